@@ -90,10 +90,15 @@ impl<'a> Call<'a> {
 
     /// Gives it a few lines to read.
     #[must_use]
-    pub fn input(mut self, text: &str) -> Self {
+    pub fn input(self, text: &str) -> Self {
         let (reader, mut writer) = std::io::pipe().unwrap();
         writer.write_all(text.as_bytes()).unwrap();
-        self.command.stdin(reader);
+        self.stdin(reader)
+    }
+
+    #[must_use]
+    pub fn stdin(mut self, from: impl Into<Stdio>) -> Self {
+        self.command.stdin(from);
         self
     }
 

@@ -137,6 +137,8 @@ impl Host {
         self.place.run(|| {
             let _ = std::fs::remove_file(&path);
             if let Some(target) = target {
+                // The host of an engine has the /run of whoever runs the tests.
+                std::fs::create_dir_all("/run/netns").unwrap();
                 symlink(target, &path).unwrap();
             }
         });

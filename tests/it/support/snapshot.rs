@@ -4,10 +4,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::Read;
 use std::path::Path;
+use std::sync::OnceLock;
 
 use netpipe_store::{Kv, LocalKv};
+use nix::fcntl::{OFlag, openat};
+use nix::sys::stat::Mode;
 
 use super::tables::Tables;
 use super::{Call, Namespaces};
@@ -119,27 +121,33 @@ fn text(place: &Namespaces, program: &str, args: &str) -> Vec<String> {
 
 /// The settings of the namespace itself, and those that new interfaces get.
 fn settings() -> Vec<String> {
-    let directories = ["", "conf/all", "conf/default"].into_iter();
-    let directories = directories.flat_map(|of| [format!("ipv4/{of}"), format!("ipv6/{of}")]);
-    let mut lines: Vec<_> = directories
-        .flat_map(|directory| files(&Path::new("/proc/sys/net").join(directory)))
-        .collect();
-    lines.sort();
+    // There are hundreds, and thousands of snapshots: to find one takes longer than to read it.
+    static NAMES: OnceLock<Vec<(String, Vec<String>)>> = OnceLock::new();
+    let (mut lines, mut value) = (Vec::new(), [0; 4096]);
+    for (path, names) in NAMES.get_or_init(names_of_settings) {
+        let directory = fs::File::open(path).unwrap();
+        for name in names {
+            let file = openat(&directory, name.as_str(), OFlag::O_CLOEXEC, Mode::empty());
+            if let Ok(length) = file.and_then(|file| nix::unistd::read(file, &mut value)) {
+                let value = String::from_utf8_lossy(&value[..length]);
+                lines.push(format!("{path}/{name}={}", value.trim_ascii_end()));
+            }
+        }
+    }
     lines
 }
 
-/// The readable files of a directory of settings.
-fn files(directory: &Path) -> Vec<String> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    // The kernel gives all of a setting in one answer, and there are hundreds of them.
-    let mut value = [0; 4096];
-    let readable = entries.filter_map(|entry| {
-        let path = entry.path();
-        let length = fs::File::open(&path).ok()?.read(&mut value).ok()?;
-        let value = String::from_utf8_lossy(&value[..length]);
-        Some(format!("{}={}", path.display(), value.trim_end()))
+/// The directories of those settings, with their files.
+fn names_of_settings() -> Vec<(String, Vec<String>)> {
+    let paths = ["", "/conf/all", "/conf/default"].into_iter();
+    let paths =
+        paths.flat_map(|of| [4, 6].map(|version| format!("/proc/sys/net/ipv{version}{of}")));
+    let all = paths.filter_map(|path| {
+        let entries = fs::read_dir(&path).ok()?.flatten();
+        let names = entries.flat_map(|entry| entry.file_name().into_string());
+        Some((path, names.collect()))
     });
-    readable.collect()
+    all.collect()
 }
 
 /// A record without the moments that leases were obtained at.
