@@ -1,4 +1,4 @@
-//! Calls as Docker makes them, for VLANs of a bridge: the engines of the tests run on kernels without.
+//! Calls as Docker makes them, for VLANs and GRE: the engines of the tests run on kernels without.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::dhcp::server::Talker;
+use crate::support::wan::Wan;
 use crate::support::{Container, Host, needs};
 
 /// An agent that serves Docker, and where.
@@ -89,4 +90,35 @@ fn two_networks_on_one_bridge_never_meet() {
     }
     drop(agent);
     before.assert_same(&host.snapshot());
+}
+
+#[test]
+fn a_network_spans_two_hosts_by_gre() {
+    if !needs("gretap") {
+        return;
+    }
+    let (wan, id) = (Wan::new(2, 1500), format!("{:0<64}", 47));
+    let sites = [0, 1].map(|nth| {
+        let host = &wan.hosts[nth].host;
+        let (agent, socket) = agent(host);
+        let options = json!({ "key": "47", "remote": wan.hosts[1 - nth].ip(false) });
+        let options = json!({ "com.docker.network.generic": options });
+        call(
+            &socket,
+            "CreateNetwork",
+            &json!({ "NetworkID": id, "Options": options }),
+        );
+        let web = host.container("web");
+        let end = connect(host, &socket, &id, (&web, &format!("10.47.0.{}", nth + 1)));
+        (web, host, socket, end, agent)
+    });
+    assert!(sites[0].0.comes_to_reach("10.47.0.2"));
+    for (_, host, socket, end, _) in &sites {
+        call(socket, "DeleteEndpoint", end);
+        call(socket, "DeleteNetwork", &json!({ "NetworkID": id }));
+        assert_eq!(host.store(), []);
+        host.try_sh("ip link")
+            .stdout_lacks("gr47")
+            .stdout_lacks("br47");
+    }
 }
