@@ -4,6 +4,7 @@ scripts/bench."""
 import argparse
 import os
 import pathlib
+import shutil
 import socket
 import subprocess
 import sys
@@ -50,7 +51,7 @@ def scraped(pid: int, port: int) -> float:
 
 
 def listed(engine: str) -> float:
-    """The milliseconds in which Docker lists its containers, which `stats` waits for."""
+    """The milliseconds in which Docker lists its containers, which a first `stats` waits for."""
     begin = time.perf_counter()
     with socket.socket(socket.AF_UNIX) as api:
         api.connect(engine.removeprefix("unix://"))
@@ -77,13 +78,21 @@ def main() -> None:
         process.wait()
     options = ["--engine", engine, "--state-dir", f"{args.dir}/look-state"]
 
-    def once() -> float:
+    state = pathlib.Path(f"{args.dir}/look-state")
+
+    def once(first: bool) -> float:
+        """A first one has neither counters nor lists of the one before."""
+        if first:
+            shutil.rmtree(state, ignore_errors=True)
+            state.mkdir(mode=0o700)
+        time.sleep(1)
         begin = time.perf_counter()
         command = [args.bin, "stats", "--json", *options]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
         return (time.perf_counter() - begin) * 1000
 
-    stats = summary(once() for _ in range(int(args.rounds)))["median"]
+    first = summary(once(True) for _ in range(int(args.rounds)))["median"]
+    stats = summary(once(False) for _ in range(int(args.rounds)))["median"]
     docker = summary(listed(engine) for _ in range(int(args.rounds)))["median"]
     print(f"{count} containers run; stats take {stats:.0f} ms", file=sys.stderr)
     address = f"127.0.0.1:{PORTS['netpipe']}"
@@ -118,13 +127,14 @@ def main() -> None:
         process.stdin.write(b"q")
         process.stdin.close()
     goals: list[Goal] = [
-        goal(f"`netpipe stats` of {count} containers, ms", stats, "≤", 50),
+        goal(f"`netpipe stats` of {count} containers, ms", first, "≤", 50),
+        goal("the same a second later, ms", stats, "≤", 50),
         goal("a scrape, ms of processor time", scrape["netpipe"], "≤", 100),
         goal("a scrape ÷ cAdvisor's", scrape["netpipe"] / scrape["cAdvisor"], "≤", 0.2),
         goal("`netpipe top`, % of a processor", watched, "≤", 2),
     ]
     lines = [f"{one['goal']:45} {one['reached']:8.2f}  {one['bound']}" for one in goals]
-    lines.append(f"{'of which Docker lists its containers, ms':45} {docker:8.2f}")
+    lines.append(f"{'Docker lists its containers, ms':45} {docker:8.2f}")
     publish("\n".join(lines) + "\n", args.out, f"{args.dir}/look.json", goals)
     sys.exit(not all(one["pass"] for one in goals))
 

@@ -224,9 +224,9 @@ impl Output {
         }
         let mut table = built(head, rows, self.colour);
         table.with(Style::empty()).with(Padding::new(0, 2, 0, 0));
-        for line in table.to_string().lines() {
-            self.line(line.trim_end());
-        }
+        let text = table.to_string();
+        let lines: Vec<_> = text.lines().map(str::trim_end).collect();
+        self.line(&lines.join("\n"));
     }
 
     /// A table with an empty line before it; nothing if it has no rows.

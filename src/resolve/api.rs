@@ -79,6 +79,7 @@ pub(super) struct Api {
     known: Option<Version>,
     /// The newest version of its API that the engine knows, once it was asked.
     newest: Option<Option<ApiVersion>>,
+    is_podman: bool,
 }
 
 impl Api {
@@ -87,6 +88,7 @@ impl Api {
             socket: socket.to_owned(),
             known: None,
             newest: None,
+            is_podman: false,
         }
     }
 
@@ -101,6 +103,19 @@ impl Api {
     pub(super) async fn get<T: DeserializeOwned>(&mut self, path: &str) -> Answer<T> {
         let path = self.versioned(path).await?;
         self.ask(&path).await
+    }
+
+    /// An answer with an object a line.
+    pub(super) async fn get_lines<T: DeserializeOwned>(&mut self, path: &str) -> Answer<Vec<T>> {
+        let body = self.stream(path).await?;
+        let text = within_deadline(whole(Response::new(body))).await?;
+        let all = serde_json::Deserializer::from_slice(&text).into_iter();
+        all.collect::<Result<_, _>>().map_err(Fault::broken)
+    }
+
+    pub(super) async fn is_podman(&mut self) -> Answer<bool> {
+        self.versioned("").await?;
+        Ok(self.is_podman)
     }
 
     /// An answer that goes on, for as long as it takes.
@@ -135,7 +150,10 @@ impl Api {
     async fn ping(&mut self) -> Answer<Option<ApiVersion>> {
         let answer = within_deadline(self.send("/_ping")).await;
         let head = match &answer {
-            Ok(answer) => answer.headers().get("api-version"),
+            Ok(answer) => {
+                self.is_podman = answer.headers().contains_key("libpod-api-version");
+                answer.headers().get("api-version")
+            }
             Err(Fault::Silent) => return Err(Fault::Silent),
             Err(_) => None,
         };

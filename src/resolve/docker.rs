@@ -59,7 +59,7 @@ pub struct Engine {
 }
 
 #[derive(Debug)]
-struct Client {
+pub(super) struct Client {
     runtime: Runtime,
     api: Api,
 }
@@ -76,7 +76,7 @@ impl Client {
 
     /// Runs a question until its answer, or until a signal arrives: then the error does not
     /// matter, for [`Interrupt::check`] has a better one.
-    fn answer<T>(
+    pub(super) fn answer<T>(
         &mut self,
         interrupt: &Interrupt,
         question: impl AsyncFnOnce(&mut Api) -> Result<T, Fault>,
@@ -205,7 +205,7 @@ impl Engine {
         real.as_ref().unwrap_or(&self.socket).display().to_string()
     }
 
-    fn client(&mut self) -> Result<&mut Client> {
+    pub(super) fn client(&mut self) -> Result<&mut Client> {
         match &mut self.client {
             Some(client) => Ok(client),
             none => Ok(none.insert(Client::new(&self.socket)?)),

@@ -10,6 +10,7 @@ pub mod created;
 pub mod docker;
 pub mod endpoint;
 pub mod events;
+pub mod history;
 pub mod host;
 pub mod inside;
 mod inspect;

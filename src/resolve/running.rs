@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::connected::NetworkSettings;
 use super::docker::Engine;
@@ -10,7 +10,7 @@ use crate::error::{Kind, Result};
 use crate::sys::signal::Interrupt;
 
 /// A container in an engine's list, with what people want to see of it.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Shown {
     pub id: String,
     pub name: String,
@@ -28,7 +28,7 @@ pub struct Shown {
     pub networks: Vec<String>,
 }
 
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Image {
     pub id: String,
     /// None for one that has lost its name to a newer one.

@@ -13,22 +13,27 @@ const MOST: usize = 200_000;
 /// Where the hierarchies are mounted: version 2's, and of version 1 the one of `devices`,
 /// which every container has a group in.
 pub fn roots() -> io::Result<Vec<PathBuf>> {
-    // They stay, and a host may have thousands of mounts.
-    static FOUND: OnceLock<Vec<PathBuf>> = OnceLock::new();
-    if let Some(found) = FOUND.get() {
-        return Ok(found.clone());
-    }
-    let mounted = mounts::list()?;
-    let of_containers = |mount: &mounts::Mount| match mount.kind.as_str() {
+    let of_containers = |mount: &&mounts::Mount| match mount.kind.as_str() {
         "cgroup2" => true,
         "cgroup" => mount.options.split(',').any(|option| option == "devices"),
         _ => false,
     };
-    let found = mounted.into_iter().filter(of_containers);
-    let mut roots: Vec<PathBuf> = found.map(|mount| mount.point).collect();
+    let found = hierarchies()?.iter().filter(of_containers);
+    let mut roots: Vec<PathBuf> = found.map(|mount| mount.point.clone()).collect();
     roots.sort_unstable();
     roots.dedup();
-    Ok(FOUND.get_or_init(|| roots).clone())
+    Ok(roots)
+}
+
+/// The mounts of all hierarchies. They stay while a program runs, and a host may have thousands of others.
+pub fn hierarchies() -> io::Result<&'static [mounts::Mount]> {
+    static FOUND: OnceLock<Vec<mounts::Mount>> = OnceLock::new();
+    if let Some(found) = FOUND.get() {
+        return Ok(found);
+    }
+    let mut all = mounts::list()?;
+    all.retain(|mount| mount.kind.starts_with("cgroup"));
+    Ok(FOUND.get_or_init(|| all))
 }
 
 /// The topmost groups of a hierarchy whose path below its root is `wanted`. Groups come and

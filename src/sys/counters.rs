@@ -48,8 +48,7 @@ pub fn extended(process: &Path, name: &str) -> u64 {
 fn parse(line: &str) -> Option<Counters> {
     let (name, numbers) = line.rsplit_once(':')?;
     let numbers: Option<Vec<u64>> = numbers
-        .split(' ')
-        .filter(|one| !one.is_empty())
+        .split_ascii_whitespace()
         .map(|one| one.parse().ok())
         .collect();
     let numbers = numbers.filter(|numbers| numbers.len() >= 16)?;

@@ -7,10 +7,12 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
+use nix::fcntl::{OFlag, openat};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::stat::Mode;
 
 /// A page: what the kernel makes of such a file at a time (`seq_read_iter` in fs/seq_file.c).
 const PAGE: usize = 4096;
@@ -47,6 +49,8 @@ pub struct Files {
     kept: RwLock<Kept>,
     /// How many stay open; without any, each is opened anew.
     most: usize,
+    /// The first few directories that have those in them.
+    parents: [OnceLock<(OsString, io::Result<File>)>; 16],
 }
 
 /// By the bytes of their directories, which are compared faster than paths.
@@ -93,10 +97,27 @@ impl Files {
         self.kept.write().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Opens a file from the parent of its directory: the walk to there is a third of all work.
+    fn open(&self, directory: &Path, name: &str) -> io::Result<File> {
+        let from_parent = || {
+            let (parent, own) = directory.to_str()?.rsplit_once('/')?;
+            let opened = || (parent.into(), File::open(parent));
+            let mut all = self.parents.iter().map(|slot| slot.get_or_init(opened));
+            let parent = all.find(|(path, _)| path == parent)?.1.as_ref().ok()?;
+            let below = [own, name].join("/");
+            openat(parent, below.as_str(), OFlag::O_CLOEXEC, Mode::empty()).ok()
+        };
+        // The parent may have been made anew.
+        from_parent().map_or_else(|| File::open(directory.join(name)), |file| Ok(file.into()))
+    }
+
     /// The text of a file; empty if it is not there any more.
     pub fn read(&self, directory: &Path, name: &'static str) -> String {
         if self.most == 0 {
-            return read(directory.join(name)).unwrap_or_default();
+            return self
+                .open(directory, name)
+                .and_then(read_open)
+                .unwrap_or_default();
         }
         let kept = self.kept();
         // One that cannot be read is of a group that has ended; there may be another by that name.

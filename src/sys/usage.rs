@@ -5,10 +5,10 @@ use std::collections::HashMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{LazyLock, OnceLock, RwLock};
+use std::sync::{LazyLock, RwLock};
 use std::time::Duration;
 
-use super::mounts;
+use super::cgroup;
 use super::procfile::Files;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -67,17 +67,8 @@ pub enum Controllers {
 }
 
 impl Controllers {
-    /// They stay where they are while a program runs, and a host may have thousands of mounts.
     pub fn find() -> io::Result<Self> {
-        static FOUND: OnceLock<Controllers> = OnceLock::new();
-        if let Some(found) = FOUND.get() {
-            return Ok(found.clone());
-        }
-        Self::look().map(|found| FOUND.get_or_init(|| found).clone())
-    }
-
-    fn look() -> io::Result<Self> {
-        let mounted = mounts::list()?;
+        let mounted = cgroup::hierarchies()?;
         let v1 = |name: &str| {
             let mut all = mounted.iter().filter(|mount| mount.kind == "cgroup");
             let found = all.find(|mount| mount.options.split(',').any(|option| option == name));
@@ -167,7 +158,8 @@ pub(super) fn setting(files: &Files, group: &Path, name: &'static str) -> Option
 
 /// The keys and numbers of a file with one of each a line.
 fn fields(text: &str) -> impl Iterator<Item = (&str, &str)> {
-    text.lines().filter_map(|line| line.split_once(' '))
+    let mut words = text.split_ascii_whitespace();
+    std::iter::from_fn(move || words.next().zip(words.next()))
 }
 
 /// The number after a key.

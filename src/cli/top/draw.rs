@@ -82,7 +82,7 @@ fn keys(screen: &Screen) -> String {
 }
 
 fn table(screen: &Screen, frame: &mut Frame<'_>, area: Rect) {
-    let lines = screen.lines();
+    let (lines, chosen) = screen.window(usize::from(area.height.saturating_sub(1)));
     let is_shown = |least: u16| area.width >= least;
     let columns = || {
         COLUMNS
@@ -110,11 +110,6 @@ fn table(screen: &Screen, frame: &mut Frame<'_>, area: Rect) {
     let table = Table::new(rows, widths)
         .header(head.style(Style::new().add_modifier(Modifier::BOLD)))
         .row_highlight_style(Style::new().add_modifier(Modifier::REVERSED));
-    let mut places = lines
-        .iter()
-        .enumerate()
-        .filter(|(_, line)| matches!(line, Line::Container(_)));
-    let chosen = places.nth(screen.chosen).map(|(place, _)| place);
     let mut state = TableState::new().with_selected(chosen);
     frame.render_stateful_widget(table, area, &mut state);
 }

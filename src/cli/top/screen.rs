@@ -145,6 +145,16 @@ impl Screen {
         lines.collect()
     }
 
+    /// The lines that fit into so many rows with the chosen one, and where that is among them.
+    pub fn window(&self, rows: usize) -> (Vec<Line>, Option<usize>) {
+        let lines = self.lines();
+        let mut places = (0..lines.len()).filter(|at| matches!(lines[*at], Line::Container(_)));
+        let chosen = places.nth(self.chosen);
+        let first = chosen.unwrap_or(0).saturating_sub(rows.saturating_sub(1));
+        let shown = lines.into_iter().skip(first).take(rows);
+        (shown.collect(), chosen.map(|at| at - first))
+    }
+
     /// The containers that a screen of so many lines may show; none if all are compared by more than their
     /// processor time.
     pub fn seen(&self, height: usize) -> Option<HashSet<String>> {

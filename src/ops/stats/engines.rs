@@ -1,15 +1,28 @@
 //! The engines' own lists of containers and images, asked beside other work.
 
-use std::path::PathBuf;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::path::{Path, PathBuf};
 use std::thread::{Scope, ScopedJoinHandle};
+use std::time::{Duration, SystemTime};
 
-use super::ImageUse;
+use serde::{Deserialize, Serialize};
+
+use super::{ImageUse, saved};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::resolve::running::{Image, Shown};
 use crate::resolve::{Engine, awake, endpoint};
+use crate::sys::signal::Interrupt;
+
+/// From how many containers on the lists are saved: Docker takes longer to list them than the kernel to
+/// count for them.
+const MANY: usize = 32;
+
+/// How long saved lists serve at most: a few changes have no event, such as a removal that fails.
+const FRESH: Duration = Duration::from_mins(1);
 
 /// What one engine has told.
+#[derive(Serialize, Deserialize)]
 pub(super) struct Told {
     pub engine: String,
     pub containers: Vec<Shown>,
@@ -17,6 +30,35 @@ pub(super) struct Told {
 }
 
 impl Told {
+    /// Asks an engine, unless its events prove that it would say the same as the last time.
+    fn by(engine: String, with_images: bool, directory: &Path, stop: &Interrupt) -> Result<Self> {
+        let mut api = Engine::connect(Some(&engine))?;
+        let question = BuildHasherDefault::<DefaultHasher>::new().hash_one((&engine, with_images));
+        let path = directory.join(format!("stats.list-{question:x}"));
+        if let Some((asked, bookmark, told)) = saved::read::<(SystemTime, _, _)>(&path) {
+            let is_fresh = asked.elapsed().is_ok_and(|age| age < FRESH);
+            if is_fresh && api.is_unchanged_since(bookmark, stop) {
+                return Ok(told);
+            }
+            let _ = std::fs::remove_file(&path);
+        }
+        let asked = SystemTime::now();
+        let containers = api.shown(stop)?;
+        let images = with_images.then(|| api.images(stop)).transpose();
+        let is_kept = images.is_ok() && containers.len() >= MANY;
+        // The containers can be told without them.
+        let images = images.ok().flatten().unwrap_or_default();
+        let told = Self {
+            engine,
+            containers,
+            images,
+        };
+        if is_kept && let Some(bookmark) = api.bookmark(asked, stop) {
+            saved::write(&path, &(asked, bookmark, &told));
+        }
+        Ok(told)
+    }
+
     /// Its images, with the names of the containers that are made of each.
     pub fn images(&self) -> Vec<ImageUse> {
         let used = |image: &Image| {
@@ -46,20 +88,9 @@ pub(super) fn ask<'scope>(
     with_images: bool,
 ) -> Result<Vec<Asked<'scope>>> {
     let asked = sockets(ctx)?.into_iter().map(|socket| {
-        let interrupt = ctx.interrupt.clone();
-        scope.spawn(move || {
-            let engine = socket.display().to_string();
-            let mut api = Engine::connect(Some(&engine))?;
-            Ok(Told {
-                containers: api.shown(&interrupt)?,
-                images: match with_images {
-                    // The containers can be told without them.
-                    true => api.images(&interrupt).unwrap_or_default(),
-                    false => Vec::new(),
-                },
-                engine,
-            })
-        })
+        let (interrupt, directory) = (ctx.interrupt.clone(), ctx.state_dir.clone());
+        let engine = socket.display().to_string();
+        scope.spawn(move || Told::by(engine, with_images, &directory, &interrupt))
     });
     Ok(asked.collect())
 }

@@ -7,10 +7,11 @@ use nix::sys::statvfs::statvfs;
 use procfs::{Current, CurrentSI, KernelStats, LoadAverage, Meminfo, Uptime};
 use serde::Serialize;
 
-use super::{Interface, Traffic, rounded};
+use super::{Interface, Purpose, Traffic, rounded};
 use crate::error::{Context as _, Result};
-use crate::ops::{Context, links, names};
+use crate::ops::{Context, names};
 use crate::sys::counters::{self, Counters};
+use crate::sys::link::{self, Link};
 use crate::sys::mounts;
 
 #[derive(Debug, Serialize)]
@@ -58,7 +59,7 @@ pub(super) struct HostLook {
 }
 
 impl HostLook {
-    pub fn now() -> Self {
+    pub fn now(purpose: Purpose) -> Self {
         let told = KernelStats::current().ok();
         let ticks = told.as_ref().map(|told| {
             let all = &told.total;
@@ -70,7 +71,10 @@ impl HostLook {
         Self {
             ticks,
             processors: told.map_or(1, |told| told.cpu_time.len()),
-            counters: counters::of_process(Path::new("/proc/thread-self")).unwrap_or_default(),
+            counters: match purpose {
+                Purpose::Screen => Vec::new(),
+                _ => counters::of_process(Path::new("/proc/thread-self")).unwrap_or_default(),
+            },
         }
     }
 
@@ -93,7 +97,7 @@ impl Host {
         ctx: &Context,
         (before, now): (&HostLook, &HostLook),
         seconds: f64,
-        with: Interfaces,
+        purpose: Purpose,
     ) -> Result<Self> {
         let cannot = || "cannot read /proc".to_owned();
         let load = LoadAverage::current().or_failed(cannot)?;
@@ -111,26 +115,19 @@ impl Host {
                 swap_total_bytes: memory.swap_total,
                 swap_free_bytes: memory.swap_free,
             },
-            disks: disks(),
-            interfaces: match with {
-                Interfaces::None => Vec::new(),
-                Interfaces::Counted => counted(now),
-                Interfaces::Wired => interfaces(ctx, now, before, seconds)?,
+            disks: match purpose {
+                Purpose::Screen => Vec::new(),
+                _ => disks(),
+            },
+            interfaces: match purpose {
+                Purpose::Stats => interfaces(ctx, now, before, seconds)?,
+                _ => counted(now),
             },
         })
     }
 }
 
-/// What is told of the host's interfaces.
-#[derive(Clone, Copy)]
-pub(super) enum Interfaces {
-    None,
-    /// Their counters, by which the kernel need not describe all links.
-    Counted,
-    /// Also how they are connected.
-    Wired,
-}
-
+/// The counters alone, for which the kernel need not describe all links.
 fn counted(now: &HostLook) -> Vec<Interface> {
     let own = now.counters.iter().filter(|one| !names::is_end(&one.name));
     let all = own.map(|one| Interface {
@@ -179,6 +176,18 @@ fn disks() -> Vec<Disk> {
     all
 }
 
+/// The links without those that netpipe or Docker has named as the end of a container's pair.
+fn described(ctx: &Context, now: &HostLook) -> Result<Vec<Link>> {
+    let is_random = |rest: &str| rest.len() == 7 && rest.bytes().all(|c| c.is_ascii_hexdigit());
+    let is_end =
+        |name: &str| names::is_end(name) || name.strip_prefix("veth").is_some_and(is_random);
+    let mut host = ctx.host_netlink()?;
+    let own = now.counters.iter().filter(|one| !is_end(&one.name));
+    let all = own.filter_map(|one| link::find(&mut host, &one.name).transpose());
+    all.collect::<Result<_, _>>()
+        .or_failed(|| "cannot look up the host's links".into())
+}
+
 /// The host's own interfaces. Ends of containers' pairs are counted there.
 fn interfaces(
     ctx: &Context,
@@ -186,7 +195,7 @@ fn interfaces(
     before: &HostLook,
     seconds: f64,
 ) -> Result<Vec<Interface>> {
-    let links = links::list(&mut ctx.host_netlink()?)?;
+    let links = described(ctx, now)?;
     let own = links
         .iter()
         .filter(|link| !link.peer_elsewhere || link.kind.as_deref() != Some("veth"));

@@ -2,7 +2,6 @@
 //! a moment shows, and cost no second look.
 
 use std::collections::HashMap;
-use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -74,8 +73,7 @@ fn read_back(all: Vec<Interface>) -> Vec<Counters> {
 
 /// The last look, if it was a moment ago.
 pub(super) fn read(ctx: &Context) -> Option<Look> {
-    let text = fs::read(path(ctx)).ok()?;
-    let saved: Saved = serde_json::from_slice(&text).ok()?;
+    let saved: Saved = super::saved::read(&path(ctx))?;
     let ago = since_boot()?.checked_sub(saved.at)?;
     if saved.boot != ctx.boot_id().ok()? || ago > FRESH {
         return None;
@@ -126,10 +124,5 @@ pub(super) fn write(ctx: &Context, look: &Look) {
         host: saved(&look.host.counters),
         used: used.collect(),
     };
-    // Another command may read it at this moment.
-    let new = path(ctx).with_extension(std::process::id().to_string());
-    let written = serde_json::to_vec(&saved).map(|text| fs::write(&new, text));
-    if !matches!(written, Ok(Ok(()))) || fs::rename(&new, path(ctx)).is_err() {
-        let _ = fs::remove_file(&new);
-    }
+    super::saved::write(&path(ctx), &saved);
 }

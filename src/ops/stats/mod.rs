@@ -7,9 +7,9 @@ mod engines;
 mod host;
 mod known;
 mod last;
+mod saved;
 mod spots;
 
-use host::Interfaces;
 pub use host::{Disk, Host, Memory};
 
 use std::collections::{BTreeMap, HashSet};
@@ -143,6 +143,16 @@ fn rounded(value: f64) -> f64 {
     (value * 10.0).round() / 10.0
 }
 
+/// Who looks; nothing is read that they do not show.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Stats,
+    /// Rates of containers, and of the host only processors and memory.
+    Screen,
+    /// Counters without rates, for which one look is enough.
+    Metrics,
+}
+
 /// Measures again and again; each time, rates are those since the time before.
 pub struct Sampler<'a> {
     ctx: &'a Context,
@@ -155,8 +165,7 @@ pub struct Sampler<'a> {
     early: Option<Look>,
     /// The containers that are looked at closely; of the others, only the processor time is read.
     closely: Option<HashSet<String>>,
-    /// Whether rates are wanted from the first time on, which takes two looks.
-    with_rates: bool,
+    purpose: Purpose,
     /// For those who look each second: what runs, until it changes.
     keeps: Option<Kept>,
     has_asked: bool,
@@ -183,7 +192,7 @@ impl<'a> Sampler<'a> {
             before: None,
             early: None,
             closely: None,
-            with_rates: true,
+            purpose: Purpose::Stats,
             keeps: None,
             has_asked: false,
         })
@@ -198,6 +207,7 @@ impl<'a> Sampler<'a> {
         });
         Ok(Self {
             keeps,
+            purpose: Purpose::Screen,
             files: Arc::new(Files::keeping()),
             ..Self::new(ctx, Vec::new())?
         })
@@ -207,7 +217,7 @@ impl<'a> Sampler<'a> {
     pub fn without_rates(ctx: &'a Context, files: &Arc<Files>) -> Result<Self> {
         Ok(Self {
             files: Arc::clone(files),
-            with_rates: false,
+            purpose: Purpose::Metrics,
             ..Self::new(ctx, Vec::new())?
         })
     }
@@ -225,9 +235,9 @@ impl<'a> Sampler<'a> {
     pub fn take(&mut self) -> Result<Stats> {
         let kept = self.kept()?;
         self.has_asked = kept.is_none();
-        let known = match kept {
+        let (since, known) = match kept {
             Some(known) => known,
-            None => self.survey()?,
+            None => (Instant::now(), self.survey()?),
         };
         let mut look = match self.early.take() {
             Some(look) => look,
@@ -237,13 +247,12 @@ impl<'a> Sampler<'a> {
             look.fill_up(before);
         }
         let stats = self.compare(&known, (self.before.as_ref().unwrap_or(&look), &look));
-        if self.with_rates && self.keeps.is_none() {
+        if self.purpose == Purpose::Stats {
             last::write(self.ctx, &look);
         }
         self.before = Some(look);
         if let Some(keeps) = &mut self.keeps {
-            let since = keeps.known.take().map(|(since, _)| since);
-            keeps.known = Some((since.unwrap_or_else(Instant::now), known));
+            keeps.known = Some((since, known));
         }
         stats
     }
@@ -262,12 +271,12 @@ impl<'a> Sampler<'a> {
             };
             wanted.is_none_or(is_wanted)
         };
-        let from = (&self.controllers, self.with_rates);
+        let from = (&self.controllers, self.purpose);
         Ok(Look::at(&known.spots, from, &self.files, &closely))
     }
 
     /// What is known still, if nothing has happened since.
-    fn kept(&mut self) -> Result<Option<Known>> {
+    fn kept(&mut self) -> Result<Option<(Instant, Known)>> {
         let Some(keeps) = &mut self.keeps else {
             return Ok(None);
         };
@@ -279,12 +288,12 @@ impl<'a> Sampler<'a> {
             .known
             .take()
             .filter(|(since, _)| !has_changed && since.elapsed() < KEPT);
-        Ok(known.map(|(_, known)| known))
+        Ok(known)
     }
 
     /// Only those who look once see images.
     fn lists_images(&self) -> bool {
-        self.targets.is_empty() && self.with_rates && self.keeps.is_none()
+        self.targets.is_empty() && self.purpose == Purpose::Stats
     }
 
     /// Finds out what runs, and takes the first look while the engines are asked.
@@ -299,10 +308,10 @@ impl<'a> Sampler<'a> {
             let groups: HashSet<_> = groups.collect();
             let is_there = |path: &Path| path.file_name().is_some_and(|name| groups.contains(name));
             self.files.keep_only(is_there);
-            let from = (&self.controllers, self.with_rates);
+            let from = (&self.controllers, self.purpose);
             let look = || Look::at(&spots, from, &self.files, &|_| true);
             let passed = self.before.as_ref().map(|before| before.at.elapsed());
-            if self.before.is_none() && self.with_rates {
+            if self.before.is_none() && self.purpose != Purpose::Metrics {
                 let now = look();
                 match last::read(self.ctx).filter(|saved| now.follows(saved)) {
                     Some(saved) => (self.before, self.early) = (Some(saved), Some(now)),
@@ -350,11 +359,7 @@ impl<'a> Sampler<'a> {
                 self.ctx,
                 (&before.host, &look.host),
                 seconds,
-                match (&self.keeps, self.with_rates) {
-                    (Some(_), _) => Interfaces::None,
-                    (None, true) => Interfaces::Wired,
-                    (None, false) => Interfaces::Counted,
-                },
+                self.purpose,
             )?),
         };
         Ok(Stats {

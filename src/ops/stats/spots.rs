@@ -1,11 +1,16 @@
 //! Where the kernel counts what is used: control groups, and the interfaces of namespaces.
 
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use super::SHORTEST;
+use nix::sched::{CpuSet, sched_getaffinity};
+use nix::unistd::Pid;
+
 use super::host::HostLook;
+use super::{Purpose, SHORTEST};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
@@ -104,38 +109,47 @@ fn key_of(group: &Path) -> Option<String> {
         return Some(format!("cgroup:{name}"));
     }
     // That of Podman's monitor has the id too.
-    let mut words = name.split(|c: char| !c.is_ascii_hexdigit());
-    let id = words.find(|word| word.len() == ID)?;
+    let mut words = name.split(['-', '.', '_', ':']);
+    // Without a branch for each digit, which no processor can predict.
+    let digits = |word: &str| word.bytes().filter(u8::is_ascii_hexdigit).count();
+    let id = words.find(|word| word.len() == ID && digits(word) == ID)?;
     (!name.contains("conmon")).then(|| id.to_owned())
 }
 
 /// All of them by their keys.
 pub(super) type Spots = HashMap<String, Spot>;
 
-pub(super) fn find(ctx: &Context, files: &Files, wiring: &Wiring) -> Result<Spots> {
+/// The groups of all containers: the key, the path below the root, and the whole path.
+fn groups() -> Vec<(String, (PathBuf, PathBuf))> {
     let mut groups = HashMap::new();
     for root in cgroup::roots().unwrap_or_default() {
         for group in cgroup::below(&root, |path| key_of(path).is_some()) {
-            if let Some(key) = key_of(&group) {
-                let below = group.strip_prefix(&root).unwrap_or(&group).to_owned();
-                groups.entry(key).or_insert((below, group));
+            if let Some(Entry::Vacant(new)) = key_of(&group).map(|key| groups.entry(key)) {
+                new.insert((
+                    group.strip_prefix(&root).unwrap_or(&group).to_owned(),
+                    group,
+                ));
             }
         }
     }
-    let groups = groups.into_iter().collect();
-    let mut found = in_two(groups, |(key, (below, group))| {
-        let pid = cgroup::first_process(files, &group);
+    groups.into_iter().collect()
+}
+
+fn containers(files: &Files, wiring: &Wiring) -> Spots {
+    let with_process = |(key, (below, group)): &(String, (PathBuf, PathBuf))| {
+        let pid = cgroup::first_process(files, group);
         let process = pid.map(|pid| Path::new("/proc").join(pid.to_string()));
         let netns = process
             .as_ref()
             .and_then(|one| netns::inode(&one.join("ns/net")));
-        (key, below, pid, process.zip(netns))
-    });
+        (key.clone(), below.clone(), pid, process.zip(netns))
+    };
+    let own = || netns::inode(Path::new("/proc/thread-self/ns/net"));
+    let (mut found, own) = spread(&groups(), with_process, own);
     // Containers may share a namespace, with each other or with the host: its traffic counts once, for the
     // one that netpipe has connected, or else for the one that was there before the others joined it.
-    let own = netns::inode(Path::new("/proc/thread-self/ns/net"));
     let mut counted: HashSet<u64> = own.into_iter().collect();
-    found.sort_unstable_by_key(|(key, _, pid, _)| (!wiring.containers.contains_key(key), *pid));
+    found.sort_by_cached_key(|(key, _, pid, _)| (!wiring.containers.contains_key(key), *pid));
     let mut all = HashMap::new();
     for (key, group, _, process) in found {
         let recorded = wiring.containers.get(&key).map(ToString::to_string);
@@ -150,6 +164,11 @@ pub(super) fn find(ctx: &Context, files: &Files, wiring: &Wiring) -> Result<Spot
         };
         all.insert(key, spot);
     }
+    all
+}
+
+pub(super) fn find(ctx: &Context, files: &Files, wiring: &Wiring) -> Result<Spots> {
+    let mut all = containers(files, wiring);
     for target in &wiring.targets {
         let key = target.to_string();
         if matches!(target, Target::Container(_)) || all.contains_key(&key) {
@@ -203,14 +222,14 @@ impl Look {
     /// Reads all counters of the containers to be looked at closely.
     pub fn at(
         spots: &Spots,
-        (controllers, with_disks): (&Controllers, bool),
+        (controllers, purpose): (&Controllers, Purpose),
         files: &Files,
         closely: &(dyn Fn(&str) -> bool + Sync),
     ) -> Self {
         let at = Instant::now();
-        let read = |group: &PathBuf| match with_disks {
-            true => controllers.read(files, group),
-            false => controllers.read_main(files, group),
+        let read = |group: &PathBuf| match purpose {
+            Purpose::Metrics => controllers.read_main(files, group),
+            _ => controllers.read(files, group),
         };
         let used = |spot: &Spot| match closely(&spot.key) {
             true => Used {
@@ -226,12 +245,12 @@ impl Look {
                 ..Used::default()
             },
         };
-        let all = in_two(spots.values().collect(), |spot| {
-            (spot.key.clone(), used(spot))
-        });
+        let spots: Vec<_> = spots.values().collect();
+        let host = || HostLook::now(purpose);
+        let (all, host) = spread(&spots, |spot| (spot.key.clone(), used(spot)), host);
         Self {
             all: all.into_iter().collect(),
-            host: HostLook::now(),
+            host,
             at,
         }
     }
@@ -266,20 +285,34 @@ impl Look {
     }
 }
 
-/// From how many containers on two look at them.
-const MANY: usize = 64;
+/// The containers for which another thread is worth its start, and the most threads.
+const SHARE: usize = 64;
+const THREADS: usize = 8;
 
-/// Does the work of many in two threads: the kernel adds numbers up when it is asked, which takes its time.
-fn in_two<T: Send, U: Send>(mut all: Vec<T>, work: impl Fn(T) -> U + Sync) -> Vec<U> {
-    if all.len() < MANY {
-        return all.into_iter().map(work).collect();
-    }
-    let second = all.split_off(all.len() / 2);
+/// Does the work of many on several processors, in any order: the kernel adds numbers up when it is asked,
+/// which takes its time. This thread does something else `first`.
+fn spread<T: Sync, U: Send, V>(
+    all: &[T],
+    work: impl Fn(&T) -> U + Sync,
+    first: impl FnOnce() -> V,
+) -> (Vec<U>, V) {
+    let next = AtomicUsize::new(0);
+    let share = || {
+        let own = std::iter::from_fn(|| all.get(next.fetch_add(1, Ordering::Relaxed)));
+        own.map(&work).collect::<Vec<_>>()
+    };
+    let allowed = sched_getaffinity(Pid::from_raw(0)).unwrap_or_default();
+    let processors = (0..CpuSet::count()).filter(|nth| allowed.is_set(*nth) == Ok(true));
+    let others = processors.take(THREADS.min(all.len() / SHARE)).skip(1);
     std::thread::scope(|scope| {
-        let other = scope.spawn(|| second.into_iter().map(&work).collect::<Vec<_>>());
-        let mut done: Vec<U> = all.into_iter().map(&work).collect();
-        done.extend(other.join().unwrap_or_default());
-        done
+        let others: Vec<_> = others.map(|_| scope.spawn(share)).collect();
+        let (first, mut done) = (first(), share());
+        done.extend(
+            others
+                .into_iter()
+                .flat_map(|one| one.join().unwrap_or_default()),
+        );
+        (done, first)
     })
 }
 

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::docker::engine::Engine;
+use crate::docker::engine::{Engine, Private};
 use crate::support::Host;
 
 fn stats(host: &Host, engine: &Engine, words: &str) -> Value {
@@ -87,4 +87,40 @@ fn of_namespaces() {
         (&"netns:blue".into(), &"running".into())
     );
     assert_eq!(blue["interfaces"][0]["network"], "br0");
+}
+
+#[test]
+fn saved_lists_of_many_containers_hide_no_change() {
+    let private = Private::start(None);
+    let engine = Engine::in_directory(&private.directory());
+    let host = engine.host();
+    host.netpipe("network add lan --subnet 10.0.0.0/24")
+        .status(0);
+    for _ in 0..32 {
+        engine.client("create local/busybox").status(0);
+    }
+    let web = engine.create("--network none");
+    let state = || stats(&host, &engine, &web.name)["containers"][0]["state"].clone();
+    let saved = || {
+        host.sh(&format!(
+            "cat {}/stats.list-* || true",
+            host.state_dir().display()
+        ))
+    };
+    let comes_to_be_saved = |now: &str| {
+        let is_saved = (0..200).any(|_| {
+            assert_eq!(state(), now);
+            !saved().is_empty()
+        });
+        assert!(is_saved, "{now}");
+    };
+    comes_to_be_saved("created");
+    web.client("start");
+    comes_to_be_saved("running");
+    let before = saved();
+    web.client_with("exec", "true");
+    assert_eq!((state(), saved()), ("running".into(), before));
+    // The engine forgets its events, and so there is none of the container's end.
+    private.script(&["restart"]);
+    assert_eq!(state(), "exited");
 }

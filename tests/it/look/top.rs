@@ -1,5 +1,8 @@
 //! The live screen, on a real terminal.
 
+use std::io::{Read as _, Write as _};
+
+use crate::docker::engine::Engine;
 use crate::support::{Call, Host};
 
 #[test]
@@ -26,4 +29,33 @@ fn it_draws_and_leaves() {
     }
     let plain = Call::new(host.place(), env!("CARGO_BIN_EXE_netpipe"), "top").run();
     plain.status(2).stderr_has("netpipe stats --watch --json");
+}
+
+/// No event of the kernel's tells of a container that has no link.
+#[test]
+fn a_new_container_appears_without_any_change_of_links() {
+    let (host, engine, name) = (Host::new(), Engine::docker(), Engine::new_name());
+    let program = env!("CARGO_BIN_EXE_netpipe");
+    let top = format!("stty cols 200 rows 30; timeout --foreground 90 {program} top");
+    let (input, mut keys) = std::io::pipe().unwrap();
+    let call = host.call_as("script", ["-qec", &top, "/dev/null"]);
+    let mut top = call
+        .env("NETPIPE_ENGINE", &engine.url)
+        .stdin(input)
+        .spawn_piped();
+    let mut screen = top.stdout.take().unwrap();
+    let mut shows = |piece: &str| {
+        let (mut seen, mut part) = (String::new(), [0; 4096]);
+        while !seen.contains(piece) {
+            let length = screen.read(&mut part).unwrap();
+            assert_ne!(length, 0, "no {piece} in {seen}");
+            seen += &String::from_utf8_lossy(&part[..length]);
+        }
+    };
+    shows("CONTAINER");
+    write!(keys, "/{name}\r").unwrap();
+    let _new = engine.create_as(&format!("{name}-NEW"), "--network none");
+    shows("NEW");
+    write!(keys, "q").unwrap();
+    assert!(top.wait().unwrap().success());
 }

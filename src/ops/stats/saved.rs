@@ -1,0 +1,35 @@
+//! Files in the state directory that spare the next command some work. It does without one that is
+//! missing or cannot be read.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
+    serde_json::from_str(&fs::read_to_string(path).ok()?).ok()
+}
+
+pub(super) fn write(path: &Path, value: &impl Serialize) {
+    // Another command may read it at this moment.
+    let new = path.with_extension(nix::unistd::gettid().to_string());
+    let write = || {
+        let mut options = File::options();
+        // Commands and labels of containers may hold secrets.
+        let mut file = options
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&new)?;
+        file.write_all(&serde_json::to_vec(value)?)?;
+        // ext4 writes a file to disk at once if it replaces another (`auto_da_alloc`).
+        let _ = fs::remove_file(path);
+        fs::rename(&new, path)
+    };
+    if write().is_err() {
+        let _ = fs::remove_file(&new);
+    }
+}
