@@ -233,6 +233,30 @@ async fn a_crash_during_defragmentation_loses_nothing() {
     }
 }
 
+/// The state is longer than one commit of its copy.
+#[tokio::test]
+async fn defragmentation_keeps_all_keys_and_gives_the_room_back() {
+    let cluster = Cluster::started(1).await;
+    let (member, value) = (&cluster.members[0], "v".repeat(250_000));
+    for number in 0..40 {
+        member.put(&format!("k{number}"), &value).await.unwrap();
+    }
+    let mut calls = member.maintenance();
+    let before = calls.hash(pb::HashRequest {}).await.unwrap().into_inner();
+    calls.defragment(pb::DefragmentRequest {}).await.unwrap();
+    let after = calls.hash(pb::HashRequest {}).await.unwrap().into_inner();
+    assert_eq!(before.hash, after.hash);
+    let status = calls
+        .status(pb::StatusRequest {})
+        .await
+        .unwrap()
+        .into_inner();
+    assert!(
+        status.db_size_in_use >= 10_000_000 && status.db_size < 13_000_000,
+        "{status:?}"
+    );
+}
+
 /// 15220: a watch that is told how far it is before it has the events up to there.
 #[tokio::test]
 async fn progress_is_told_behind_the_events() {

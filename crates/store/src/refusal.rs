@@ -139,6 +139,7 @@ macro_rules! from_redb {
 
 from_redb!(
     redb::CompactionError,
+    redb::CursorError,
     redb::StorageError,
     redb::TableError,
     redb::CommitError,

@@ -67,8 +67,10 @@ pub fn import_local(
     position: &Position,
 ) -> netpipe_store::error::Result<()> {
     let rows = store.rows(0)?;
-    let rows = rows.into_iter().map(Ok);
-    make(dir, position, |txn| netpipe_store::state::paste(txn, rows))
+    let mut rows = rows.into_iter().map(Ok);
+    make(dir, position, |txn| {
+        netpipe_store::state::paste(txn, &mut rows)
+    })
 }
 
 /// Makes an embedded store in `state_dir` of the state in `dir`, whose member must have stopped
@@ -90,7 +92,7 @@ pub fn export_local(dir: &Path, state_dir: &Path) -> netpipe_store::error::Resul
 fn make(
     dir: &Path,
     position: &Position,
-    fill: impl FnOnce(&WriteTransaction) -> Result<u64>,
+    mut fill: impl FnMut(&WriteTransaction) -> Result<u64>,
 ) -> netpipe_store::error::Result<()> {
     let path = dir.join(FILE_NAME);
     if path.exists() {
@@ -107,7 +109,7 @@ fn make(
     if partial.exists() {
         std::fs::remove_file(&partial).map_err(failed)?;
     }
-    Image::fill(&partial, None, position, fill)?;
+    Image::fill(&partial, None, position, |txn| Ok((fill(txn)?, false)))?;
     let image = Image::open(&partial, &Arc::default())?;
     Loaded::new(&Arc::new(image).view()?)?;
     std::fs::rename(&partial, &path).map_err(failed)?;

@@ -15,7 +15,10 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use openraft::alias::{LogIdOf, StoredMembershipOf};
-use redb::{Builder, Database, ReadTransaction, ReadableDatabase as _, WriteTransaction};
+use redb::{
+    Builder, Database, ReadTransaction, ReadableDatabase as _, StorageBackend as _,
+    WriteTransaction,
+};
 use serde::{Deserialize, Serialize};
 
 use super::sealed::{self, FORMAT, Head, Sealed, Waiting, head};
@@ -44,8 +47,17 @@ const IN_USE: Pace = Pace {
 /// Of one that is filled at once, which would take three times as long with so little.
 const FILLED: Pace = Pace {
     cache: 64 << 20,
-    unsynced: 4 << 20,
+    unsynced: 16 << 20,
 };
+
+/// The bytes of one commit while an image is filled. A page that leaves the cache before its commit is
+/// written, read back for its sum, and written again.
+pub(super) const PORTION: usize = FILLED.cache / 8;
+
+/// The length at which an image begins to be filled: redb's head, and a power of two of pages. redb doubles
+/// a full file, and takes pages from the smallest free block. With any other number that block is at the
+/// end, and to move its pages to the front takes three times as long as to write all.
+const EVEN: u64 = (1 + 64) * 4096;
 
 /// How many changes a fold removes at most for a compaction: so many take about a second.
 const SWEEP: usize = 100_000;
@@ -179,26 +191,34 @@ impl Image {
     }
 
     /// Fills a file that has no image yet, with no more room than the rows take; `work` returns about how
-    /// many bytes that are. Without `patience` a full disk is an error.
+    /// many bytes it added, and whether it has more for another commit. Without `patience` a full disk is an
+    /// error.
     pub(super) fn fill(
         path: &Path,
         patience: Option<&Arc<Waiting>>,
         position: &Position,
-        work: impl FnOnce(&WriteTransaction) -> Result<u64>,
+        mut work: impl FnMut(&WriteTransaction) -> Result<(u64, bool)>,
     ) -> netpipe_store::error::Result<()> {
         let impatient = Arc::new(Waiting {
             ended: AtomicBool::new(true),
             ..Waiting::default()
         });
-        let mut image = Self::in_file(path, patience.unwrap_or(&impatient), FILLED)?;
-        let (live, _) = image.change(position, |txn| Ok((work(txn)?, false)))?;
-        // redb makes a file that is full twice as long. To find out where the last pages could go takes as
-        // long again as to write them.
-        if image.size() > live + live / 2 {
-            image.db.compact().map_err(KvError::from)?;
+        let waiting = patience.unwrap_or(&impatient);
+        let disk = Self::in_file(path, waiting, FILLED)?.disk;
+        let lengthen = || Sealed::open(disk.clone(), waiting.clone(), 0)?.set_len(EVEN);
+        lengthen().map_err(KvError::from)?;
+        // redb cuts off the free pages at the end when an image is closed. Only one that was
+        // closed tells after a crash, without being read whole, which pages are free.
+        let open = || Self::sealed(disk.clone(), waiting, FILLED);
+        let (image, mut live, mut more) = (open()?, 0, true);
+        while more {
+            let sum = |(added, more)| (live + added, more);
+            (live, more) = image.change(position, |txn| work(txn).map(sum))?;
         }
-        // Only one that was closed tells after a crash, without being read whole, which pages are free.
         drop(image);
+        if disk.len().is_ok_and(|size| size > live + live / 2) {
+            open()?.db.compact().map_err(KvError::from)?;
+        }
         Ok(())
     }
 

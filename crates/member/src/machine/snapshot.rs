@@ -255,7 +255,18 @@ impl Machine {
         let partial = Partial::new(dir)?;
         let waiting = &self.shared.waiting;
         let patience = waits.then_some(waiting);
-        let fill = |txn: &_| netpipe_store::state::paste(txn, rows);
+        let mut rows = rows.peekable();
+        let fill = |txn: &_| {
+            let mut bytes = 0;
+            let portion = std::iter::from_fn(|| {
+                let next = rows.next_if(|_| bytes < super::image::PORTION)?;
+                Some(next.inspect(|one| bytes += one.key.len() + one.row.len()))
+            });
+            Ok((
+                netpipe_store::state::paste(txn, portion)?,
+                rows.peek().is_some(),
+            ))
+        };
         Image::fill(&partial.path, patience, position, fill).map_err(io::Error::other)?;
         let image = Image::open(&partial.path, waiting).map_err(io::Error::other)?;
         let view = Arc::new(image).view().map_err(failed)?;

@@ -2,7 +2,7 @@
 
 use std::ops::Bound;
 
-use redb::{ReadTransaction, TableError, WriteTransaction};
+use redb::{CursorError, ReadTransaction, Table, TableError, WriteTransaction};
 
 use crate::{KvError, Result};
 
@@ -115,12 +115,32 @@ pub fn paste(txn: &WriteTransaction, rows: impl Iterator<Item = Result<Copied>>)
         let name = name.ok_or_else(|| KvError::storage(crate::damaged("a table is unknown")))?;
         let mut open = txn.open_table(definition(name))?;
         let same = |next: &Result<Copied>| next.as_ref().is_ok_and(|row| row.table == table);
-        while let Some(row) = rows.next_if(same).transpose()? {
-            live = live.saturating_add_signed(size(&row.key, &row.row));
-            open.insert(row.key.as_slice(), row.row.as_slice())?;
-        }
+        let of_table = std::iter::from_fn(|| rows.next_if(same));
+        live = live.saturating_add_signed(fill(&mut open, of_table)?);
     }
     Ok(live)
+}
+
+/// Nearly all rows come in order, and redb appends those three times as fast as it inserts others.
+fn fill(
+    table: &mut Table<'_, &[u8], &[u8]>,
+    rows: impl Iterator<Item = Result<Copied>>,
+) -> Result<i64> {
+    let (mut bytes, mut others) = (0, Vec::new());
+    let mut end = table.upper_bound_mut(Bound::<&[u8]>::Unbounded)?;
+    for row in rows {
+        let row = row?;
+        bytes += size(&row.key, &row.row);
+        match end.insert_before(row.key.as_slice(), row.row.as_slice()) {
+            Err(CursorError::UnorderedKey) => others.push(row),
+            appended => appended?,
+        }
+    }
+    end.close()?;
+    for row in others {
+        table.insert(row.key.as_slice(), row.row.as_slice())?;
+    }
+    Ok(bytes)
 }
 
 pub fn copied(txn: &ReadTransaction) -> impl Iterator<Item = Result<Copied>> {
