@@ -1,7 +1,7 @@
 //! Members that begin a cluster without being named to each other.
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -45,17 +45,23 @@ fn member(
     how: &[&str],
 ) -> Running {
     let name = format!("m{}", peer.port());
+    let scheme = if how.contains(&"--cert-file") {
+        "https"
+    } else {
+        "http"
+    };
     let child = with_resolver(resolver, netpipe())
         .args(["kv", "serve", "--name", &name, "--insecure"])
-        .args(["--listen-client", &format!("http://{client}")])
-        .args(["--listen-peer", &format!("http://{peer}")])
+        .args(["--listen-client", &format!("{scheme}://{client}")])
+        .args(["--listen-peer", &format!("{scheme}://{peer}")])
         .args([
             "--advertise-peer",
-            &format!("http://{host}:{}", peer.port()),
+            &format!("{scheme}://{host}:{}", peer.port()),
         ])
         .arg("--data-dir")
         .arg(data.join(&name))
         .args(how)
+        .current_dir(data)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .spawn();
@@ -118,13 +124,10 @@ fn members_find_each_other_at_another_store() {
     }
 }
 
-#[test]
-fn members_and_clients_find_each_other_in_the_dns() {
-    let data = tempfile::tempdir().unwrap();
-    let all = addresses(6);
-    let place = |number: usize| (all[number], all[number + 3]);
+/// A DNS server with three ports for each of two services, and the file that names it to a resolver.
+fn dns(data: &Path, all: &[SocketAddr], services: [&str; 2]) -> (Running, PathBuf) {
     let ip = all[0].ip();
-    let resolver = data.path().join("resolv.conf");
+    let resolver = data.join("resolv.conf");
     std::fs::write(&resolver, format!("nameserver {ip}\n")).unwrap();
     let mut dns = Command::new("dnsmasq");
     dns.args([
@@ -137,14 +140,24 @@ fn members_and_clients_find_each_other_in_the_dns() {
     dns.arg(format!("--listen-address={ip}"))
         .arg(format!("--address=/lab.test/{ip}"));
     for number in 0..3 {
-        let (client, peer) = place(number);
-        for (service, port) in [("client", client.port()), ("server-blue", peer.port())] {
+        for (service, port) in services
+            .iter()
+            .zip([all[number].port(), all[number + 3].port()])
+        {
             dns.arg(format!(
                 "--srv-host=_etcd-{service}._tcp.lab.test,h{number}.lab.test,{port}"
             ));
         }
     }
-    let _dns = Running(dns.stdin(Stdio::null()).spawn().unwrap());
+    (Running(dns.stdin(Stdio::null()).spawn().unwrap()), resolver)
+}
+
+#[test]
+fn members_and_clients_find_each_other_in_the_dns() {
+    let data = tempfile::tempdir().unwrap();
+    let all = addresses(6);
+    let place = |number: usize| (all[number], all[number + 3]);
+    let (_dns, resolver) = dns(data.path(), &all, ["client", "server-blue"]);
     let how = [
         "--discovery-srv",
         "lab.test",
@@ -175,4 +188,82 @@ fn members_and_clients_find_each_other_in_the_dns() {
             .unwrap();
         assert!(put.status.success(), "{put:?}");
     }
+}
+
+const MEMBER_TLS: &str = "--cert-file tls/server.crt --key-file tls/server.key \
+    --trusted-ca-file tls/ca.crt --client-cert-auth --peer-cert-file tls/peer.crt \
+    --peer-key-file tls/peer.key --peer-trusted-ca-file tls/ca.crt --peer-client-cert-auth";
+const CLIENT_TLS: &str = "--cacert tls/ca.crt --cert tls/client.crt --key tls/client.key";
+
+/// A line of `netpipe kv` in the directory that has the certificates.
+fn kv(data: &Path, resolver: Option<&Path>, line: &str) -> Command {
+    let mut command = with_resolver(resolver, netpipe());
+    command.current_dir(data).arg("kv").args(line.split(' '));
+    command
+}
+
+#[test]
+fn members_in_the_dns_need_certificates_for_the_domain() {
+    let data = tempfile::tempdir().unwrap();
+    let (data, all) = (data.path(), addresses(6));
+    let (_dns, resolver) = dns(data, &all, ["client-ssl", "server-ssl"]);
+    let kv = |line: &str| kv(data, Some(&resolver), line);
+    let certs = "certs tls --host h0.lab.test --host h1.lab.test --host h2.lab.test";
+    until_done(|| kv(certs));
+    let how = format!("{MEMBER_TLS} --discovery-srv lab.test");
+    let how: Vec<_> = how.split(' ').collect();
+    let _members = [0, 1, 2].map(|nth| {
+        let host = format!("h{nth}.lab.test");
+        member(data, Some(&resolver), (all[nth], all[nth + 3]), &host, &how)
+    });
+    let first = format!("https://h0.lab.test:{}", all[0].port());
+    let list = format!("member list --json {CLIENT_TLS} --endpoints {first}");
+    while names(&until_done(|| kv(&list))) < 3 {}
+
+    // Whoever forges the DNS can name any host that has a certificate for itself.
+    let put = format!("put a 1 --discovery-srv lab.test {CLIENT_TLS}");
+    let refused = String::from_utf8(kv(&put).output().unwrap().stderr).unwrap();
+    assert!(
+        refused.contains("not valid for name \"lab.test\""),
+        "{refused}"
+    );
+    until_done(|| kv(&format!("{certs} --host lab.test --force")));
+    assert_eq!(until_done(|| kv(&put)), "OK\n");
+    let etcdctl = || {
+        let mut command = with_resolver(Some(&resolver), &binaries(Maker::Etcd35).join("etcdctl"));
+        command.current_dir(data).args(put.split(' '));
+        command
+    };
+    assert_eq!(until_done(etcdctl), "OK\n");
+}
+
+#[test]
+fn members_find_each_other_at_a_store_with_tls() {
+    let data = tempfile::tempdir().unwrap();
+    let (data, all) = (data.path(), addresses(6));
+    let ip = all[0].ip().to_string();
+    let kv = |line: String| until_done(|| kv(data, None, &line));
+    kv(format!("certs tls --host {ip}"));
+    kv(format!("certs other --host {ip}"));
+    let start = |nth: usize, more: &str| {
+        let how = MEMBER_TLS.split(' ').chain(more.split_whitespace());
+        member(
+            data,
+            None,
+            (all[nth], all[nth + 3]),
+            &ip,
+            &how.collect::<Vec<_>>(),
+        )
+    };
+    let _known = start(0, "");
+    let at = |nth: usize| format!("{CLIENT_TLS} --endpoints https://{}", all[nth]);
+    let url = kv(format!("discovery new --size 2 {}", at(0)));
+    let how = format!(
+        "--discovery {url} {}",
+        CLIENT_TLS.replace("--", "--discovery-")
+    );
+    let mut wary = start(1, &how.replace("tls/ca", "other/ca"));
+    assert_eq!(wary.0.wait().unwrap().code(), Some(1));
+    let _members = [1, 2].map(|nth| start(nth, &how));
+    while names(&kv(format!("member list --json {}", at(1)))) < 2 {}
 }

@@ -108,7 +108,8 @@ impl Node {
         if begun || members.is_empty() {
             return Ok(());
         }
-        let is_last = members.keys().next_back() == Some(&self.inner.id);
+        // A member that is alone wins the first election.
+        let is_last = members.len() > 1 && members.keys().next_back() == Some(&self.inner.id);
         match raft.initialize(members).await {
             Ok(()) if is_last => {
                 tokio::spawn(self.clone().stand_first());
@@ -120,14 +121,19 @@ impl Node {
         }
     }
 
-    /// Has a new cluster led as soon as a majority is there. Only the member with the last id sees to it:
-    /// several would take each other's votes. From the first election on, openraft does: one more would end the
-    /// one under way. It is asked itself, as its figures are late while a slow disk keeps the vote.
+    /// Has a new cluster led as soon as a majority is there. In term 1 each member votes for itself, so
+    /// the one with the last id stands again as soon as a pre-vote passes. Later elections are openraft's:
+    /// one more would end the one under way. It is asked itself, as its figures are late while a slow disk
+    /// keeps the vote.
     async fn stand_first(self) {
         let raft = &self.inner.raft;
-        let term = || raft.with_raft_state(|state| state.vote_ref().leader_id.term);
-        while term().await.is_ok_and(|term| term == 0) && raft.trigger().elect(true).await.is_ok() {
-            tokio::time::sleep(2 * self.inner.config.heartbeat).await;
+        loop {
+            tokio::time::sleep(self.inner.config.heartbeat).await;
+            let vote = raft.with_raft_state(|state| *state.vote_ref()).await;
+            let is_split = vote.is_ok_and(|vote| vote.leader_id.term == 1 && !vote.committed);
+            if !is_split || raft.trigger().elect(true).await.is_err() {
+                return;
+            }
         }
     }
 
