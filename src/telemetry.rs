@@ -23,10 +23,14 @@ pub fn start(verbose: u8) {
     trace(&filter);
 }
 
-/// Starts tracing at a level, unless [`start`] has started it.
+/// Starts the log of a server at a level, unless [`start`] has started it. With NETPIPE_LOG_FORMAT=json
+/// it is [`collected`].
 #[cfg(feature = "cluster")]
-pub fn start_at(level: &str) {
-    trace(&format!("netpipe={level}"));
+pub fn start_server(level: &str, write: fn(&Value)) {
+    match std::env::var("NETPIPE_LOG_FORMAT").as_deref() {
+        Ok("json") => collected(level, write),
+        _ => trace(&format!("netpipe={level}")),
+    }
 }
 
 fn trace(filter: &str) {

@@ -25,7 +25,7 @@ use netpipe_store::error::{Context as _, Error, Result};
 use netpipe_store::local::taken::socket;
 
 /// How many connections there may be to the port for health and metrics.
-const MONITORS: usize = 32;
+pub(super) const MONITORS: usize = 32;
 
 /// Runs a member until it is told to end.
 pub async fn run(mut config: Config) -> Result<()> {
@@ -150,16 +150,18 @@ async fn bind(
     let monitors = listen("--listen-metrics", urls, client_tls, insecure).await?;
     let urls = &mut config.listen_peer;
     let peers = listen("--listen-peer", urls, peer_tls, insecure).await?;
-    let within = |listeners: Vec<Listener>, places| {
-        let places = Arc::new(Semaphore::new(places));
-        let bounded = listeners.into_iter();
-        bounded.map(|listener| listener.within(&places)).collect()
-    };
     Ok([
         within(clients, descriptors::for_clients()?),
         within(monitors, MONITORS),
         peers,
     ])
+}
+
+/// Has listeners share so many places for connections.
+pub(super) fn within(listeners: Vec<Listener>, places: usize) -> Vec<Listener> {
+    let places = Arc::new(Semaphore::new(places));
+    let bounded = listeners.into_iter();
+    bounded.map(|listener| listener.within(&places)).collect()
 }
 
 /// Binds to what the URLs name, and notes the ports that the kernel chose.
@@ -176,7 +178,9 @@ pub(super) async fn listen(
             continue;
         }
         let failed = || format!("cannot listen on {url}");
-        let tcp = TcpListener::bind(url.authority()).await.or_failed(failed)?;
+        let tcp = TcpListener::bind(url.authority()).await.or_failed(failed);
+        let tcp =
+            tcp.map_err(|error| error.hint(format!("give {flag} another address or port")))?;
         let address = tcp.local_addr().or_failed(failed)?;
         let tls = tls::for_listener(flag, url.tls, address, tls.as_ref(), insecure)?;
         url.port = address.port();

@@ -2,9 +2,11 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
+use std::process::Command;
 
+use super::server::{Etcd, OWN, server};
 use super::turns::{kv, on_three};
-use super::{Running, fails, netpipe, run, stdout};
+use super::{Running, fails, netpipe, run, stdout, words};
 use crate::etcd::cluster::{Cluster, addresses};
 
 struct Proxy {
@@ -16,20 +18,30 @@ struct Proxy {
 impl Proxy {
     /// One that is told of the first member alone.
     fn start(cluster: &Cluster) -> Self {
-        let address = addresses(1)[0];
-        let mut command = netpipe();
-        let endpoint = cluster.url(0);
-        command.args(["proxy", "--endpoints", &endpoint, "--listen-addr"]);
-        let process = Running::start(command.arg(address.to_string()));
-        while TcpStream::connect(address).is_err() {}
-        let url = format!("http://{address}");
-        let proxy = Self {
-            _process: process,
-            address,
-            url,
-        };
+        let proxy = Self::with(netpipe().arg("proxy"), &cluster.url(0));
         while proxy.figure("members") < 3 {}
         proxy
+    }
+
+    /// The proxy of a version of etcd, or netpipe's by that name.
+    fn as_etcd(version: &str, member: &Etcd, options: &str) -> Self {
+        let mut command = server(version);
+        command.args(["grpc-proxy", "start"]).args(words(options));
+        Self::with(&mut command, member.endpoint())
+    }
+
+    fn with(command: &mut Command, endpoint: &str) -> Self {
+        let address = addresses(1)[0];
+        command.args(["--endpoints", endpoint, "--listen-addr"]);
+        let mut process = Running::start(command.arg(address.to_string()));
+        while TcpStream::connect(address).is_err() {
+            assert_eq!(process.child.try_wait().unwrap(), None);
+        }
+        Self {
+            _process: process,
+            address,
+            url: format!("http://{address}"),
+        }
     }
 
     /// The answer to a request of HTTP/1.1.
@@ -143,4 +155,99 @@ fn each_client_has_its_own_rights() {
         stdout(kv(&proxy.url).args(["put", "secret", "2", "--user", "root:pw"]));
         assert_eq!(allowed.lines(3), ["PUT", "secret", "2"]);
     });
+}
+
+/// What clients of a namespace see, and then the keys of the whole store.
+fn within_a_namespace(version: &str) -> Vec<String> {
+    let member = Etcd::start("35");
+    let proxy = Proxy::as_etcd(version, &member, "--namespace shop/");
+    let outside = |line: &str| stdout(kv(member.endpoint()).args(words(line)));
+    let inside = |line: &str| stdout(kv(&proxy.url).args(words(line)));
+    outside("put a outside");
+    outside("put z outside");
+    let lines = [
+        "put a 1",
+        "put shop/b 2",
+        "put a 3 --prev-kv",
+        "get '' --prefix",
+        "get b --from-key",
+        "get a b",
+        "del b --from-key --prev-kv",
+    ];
+    let mut seen = lines.map(inside).to_vec();
+    let txn = "value(\"a\") = \"3\"\n\nput c 4\nget a\n\nput d 5\n\n";
+    seen.push(String::from_utf8(run(kv(&proxy.url).arg("txn"), txn).stdout).unwrap());
+    let watch = "watch '' --prefix --prev-kv --rev 1";
+    seen.extend(Running::start(kv(&proxy.url).args(words(watch))).lines(11));
+    seen.push(outside("get '' --prefix"));
+    seen
+}
+
+#[test]
+fn a_namespace_is_that_of_etcds_proxy() {
+    let seen = within_a_namespace(OWN);
+    assert_eq!(seen, within_a_namespace("35"));
+    assert_eq!(
+        seen.last().unwrap(),
+        "a\noutside\nshop/a\n3\nshop/c\n4\nz\noutside\n"
+    );
+}
+
+#[test]
+fn locks_elections_leases_and_json_stay_in_the_namespace() {
+    let member = Etcd::start(OWN);
+    let proxy = Proxy::as_etcd(OWN, &member, "--namespace shop/");
+    let outside = |line: &str| stdout(kv(member.endpoint()).args(words(line)));
+    for line in ["lock l", "elect l me"] {
+        let mut holder = Running::start(kv(&proxy.url).args(words(line)));
+        let key = holder.lines(1).remove(0);
+        assert_eq!(
+            outside("get '' --prefix --keys-only").trim(),
+            format!("shop/{key}")
+        );
+        let lease = key.strip_prefix("l/").unwrap();
+        outside(&format!("put secret 1 --lease {lease}"));
+        let keys = stdout(kv(&proxy.url).args(["lease", "timetolive", lease, "--keys"]));
+        assert!(keys.contains(&format!("[{key}]")), "{keys}");
+        holder.signal("TERM");
+        holder.end();
+    }
+    proxy.plain("POST", "/v3/kv/put", r#"{"key": "YQ==", "value": "MQ=="}"#);
+    assert_eq!(outside("get '' --prefix"), "shop/a\n1\n");
+    let all = proxy.plain("POST", "/v3/kv/deleterange", r#"{"range_end": "AA=="}"#);
+    assert!(all.contains("key is not provided"), "{all}");
+}
+
+#[test]
+fn proxies_of_etcd_and_netpipe_list_each_other_while_they_run() {
+    let member = Etcd::start("35");
+    let [own, theirs, third] = [(OWN, "a"), ("35", "b"), (OWN, "c")].map(|(version, name)| {
+        let options = "--resolver-prefix proxies --resolver-ttl 2 --advertise-client-url";
+        Proxy::as_etcd(version, &member, &format!("{options} {name}.test:1"))
+    });
+    let comes_to_list = |proxy: &Proxy, count| {
+        let list = || stdout(kv(&proxy.url).args(["member", "list"]));
+        while list().matches(".test:1").count() != count {
+            std::thread::sleep(std::time::Duration::from_millis(100));
+        }
+    };
+    comes_to_list(&own, 3);
+    comes_to_list(&theirs, 3);
+    drop(third);
+    comes_to_list(&own, 2);
+}
+
+#[test]
+fn the_port_for_metrics_serves_no_keys() {
+    let member = Etcd::start(OWN);
+    let address = addresses(1)[0];
+    let options = format!("--metrics-addr http://{address} --enable-pprof");
+    let mut proxy = Proxy::as_etcd(OWN, &member, &options);
+    stdout(kv(&proxy.url).args(["put", "a", "1"]));
+    proxy.address = address;
+    assert_eq!(proxy.figure("members"), 1);
+    assert!(proxy.plain("GET", "/health", "").contains(r#""true""#));
+    let answer = proxy.plain("POST", "/v3/kv/range", r#"{"key": "YQ=="}"#);
+    assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
+    fails(kv(&address.to_string()).args(["get", "a"]), 1);
 }

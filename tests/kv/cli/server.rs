@@ -22,7 +22,7 @@ pub fn servers() -> Vec<&'static str> {
 }
 
 /// The server of a version.
-fn server(version: &str) -> Command {
+pub fn server(version: &str) -> Command {
     if version == OWN {
         let mut command = Command::new(env!("CARGO_BIN_EXE_netpipe"));
         std::os::unix::process::CommandExt::arg0(&mut command, "etcd");

@@ -2,6 +2,7 @@
 
 use tonic::{Request, Response, Status};
 
+use super::resolver::Resolver;
 use super::way::Way;
 use netpipe_store::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
@@ -9,10 +10,11 @@ use pb::cluster_server::Cluster;
 
 type Answered<T> = Result<Response<T>, Status>;
 
-/// Changes are passed on. The list of members has this URL alone, to which clients then keep.
+/// Changes are passed on. The list of members has this proxy, and those that have registered.
 pub struct Advertised {
     pub way: Way,
-    pub url: String,
+    pub own: pb::Member,
+    pub resolver: Option<Resolver>,
 }
 
 impl Advertised {
@@ -56,11 +58,17 @@ impl Cluster for Advertised {
         request: Request<pb::MemberListRequest>,
     ) -> Answered<pb::MemberListResponse> {
         let mut answer = self.members().member_list(request).await?;
-        answer.get_mut().members = vec![pb::Member {
-            name: "proxy".into(),
-            client_ur_ls: vec![self.url.clone()],
-            ..pb::Member::default()
-        }];
+        let mut all = match &self.resolver {
+            Some(resolver) => resolver.all(&self.way.members).await?,
+            None => Vec::new(),
+        };
+        if all
+            .iter()
+            .all(|one| one.client_ur_ls != self.own.client_ur_ls)
+        {
+            all.push(self.own.clone());
+        }
+        answer.get_mut().members = all;
         Ok(answer)
     }
 }

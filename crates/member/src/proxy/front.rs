@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{self, Method, StatusCode, header};
 use tonic::codegen::{BoxFuture, Service};
@@ -12,10 +13,12 @@ use super::Config;
 use super::cluster::Advertised;
 use super::feeds::Feeds;
 use super::members::Members;
+use super::namespace::{Within, has_keys};
 use super::watches::Watches;
 use super::way::Way;
 use crate::service::{Answer, Gateway, is_grpc, text};
 use netpipe_store::error::Result;
+use netpipe_store::etcd::Namespace;
 use netpipe_store::proto::etcdserverpb as pb;
 use pb::cluster_server::ClusterServer;
 use pb::kv_client::KvClient;
@@ -23,7 +26,18 @@ use pb::watch_server::WatchServer;
 
 /// The proxy as clients see it. Clones are of one.
 #[derive(Clone)]
-pub struct Front(Arc<Parts>);
+pub struct Front {
+    parts: Arc<Parts>,
+    serves: Serves,
+}
+
+#[derive(Clone)]
+enum Serves {
+    All,
+    Within(Namespace),
+    /// Health and metrics alone.
+    Monitors,
+}
 
 struct Parts {
     way: Way,
@@ -39,18 +53,54 @@ impl Front {
         let way = Way::new(members, config.most);
         let feeds = Feeds::new(way.clone());
         let watches = Watches::new(&feeds, config.most);
-        let advertised = config.advertise.clone().map(|url| Advertised {
+        let advertised = config.advertised().map(|own| Advertised {
             way: way.clone(),
-            url,
+            own,
+            resolver: config.resolver.clone(),
         });
-        Ok(Self(Arc::new(Parts {
+        let parts = Arc::new(Parts {
             way,
             feeds,
             watch: WatchServer::new(watches).max_decoding_message_size(config.most),
             cluster: advertised.map(ClusterServer::new),
             gateway: Gateway::new()?,
             most: config.most,
-        })))
+        });
+        let serves = match config.namespace.as_str() {
+            "" => Serves::All,
+            prefix => Serves::Within(Namespace::new(prefix.into())),
+        };
+        Ok(Self { parts, serves })
+    }
+
+    pub fn for_monitors(&self) -> Self {
+        self.serving(Serves::Monitors)
+    }
+
+    fn serving(&self, serves: Serves) -> Self {
+        let parts = Arc::clone(&self.parts);
+        Self { parts, serves }
+    }
+
+    async fn within(self, namespace: Namespace, request: http::Request<Body>) -> Answer {
+        let method = self.parts.gateway.method(request.uri().path());
+        let path = request.uri().path_and_query().cloned();
+        // A call that is not known here might name keys.
+        let Some((method, path)) = method.zip(path) else {
+            return Status::unimplemented("unknown method").into_http();
+        };
+        let mut whole = self.serving(Serves::All);
+        if !has_keys(path.path()) {
+            let Ok(answer) = whole.call(request).await;
+            return answer;
+        }
+        let call = Within {
+            namespace,
+            whole,
+            method,
+            path,
+        };
+        call.answer(request, self.parts.most).await
     }
 
     async fn plain(self, request: http::Request<Body>) -> Answer {
@@ -63,16 +113,16 @@ impl Front {
         match path {
             "/health" | "/proxy/health" => self.health().await,
             "/metrics" | "/proxy/metrics" => text(StatusCode::OK, self.metrics()),
-            _ if path.starts_with("/v3/") => {
-                let gateway = &self.0.gateway;
-                gateway.answer(&self, self.0.most, request).await
+            _ if path.starts_with("/v3/") && !matches!(self.serves, Serves::Monitors) => {
+                let gateway = &self.parts.gateway;
+                gateway.answer(&self, self.parts.most, request).await
             }
             _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
         }
     }
 
     async fn health(&self) -> Answer {
-        let mut members = KvClient::new(self.0.way.clone());
+        let mut members = KvClient::new(self.parts.way.clone());
         let question = pb::RangeRequest {
             key: b"health".to_vec(),
             ..pb::RangeRequest::default()
@@ -88,7 +138,7 @@ impl Front {
     }
 
     fn metrics(&self) -> String {
-        let (members, (feeds, watches)) = (&self.0.way.members, self.0.feeds.count());
+        let (members, (feeds, watches)) = (&self.parts.way.members, self.parts.feeds.count());
         let rows = [
             (
                 "members",
@@ -117,11 +167,17 @@ impl Service<http::Request<Body>> for Front {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        if !is_grpc(&request) {
+        if !is_grpc(&request) || matches!(self.serves, Serves::Monitors) {
             let front = self.clone();
             return Box::pin(async move { Ok(front.plain(request).await) });
         }
-        let parts = &*self.0;
+        if let Serves::Within(namespace) = &self.serves
+            && !request.uri().path().starts_with("/grpc.health.")
+        {
+            let answer = self.clone().within(namespace.clone(), request);
+            return Box::pin(async move { Ok(answer.await) });
+        }
+        let parts = &*self.parts;
         let path = request.uri().path();
         match &parts.cluster {
             _ if path.starts_with("/etcdserverpb.Watch/") => parts.watch.clone().call(request),

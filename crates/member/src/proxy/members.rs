@@ -21,9 +21,8 @@ pub const SLOW: Duration = Duration::from_secs(1);
 /// How long a request may take that a member works on: its client ends it earlier.
 const LONGEST: Duration = Duration::from_secs(60);
 
-/// The pause before members are looked at again of which one did not answer, and of which all did.
+/// The pause before members are looked at again of which one did not answer.
 const AGAIN: Duration = Duration::from_secs(1);
-const EVERY: Duration = Duration::from_secs(30);
 
 /// The least pause: many requests may fail at once.
 const MOMENT: Duration = Duration::from_millis(100);
@@ -163,6 +162,13 @@ impl Members {
         Some(Arc::clone(these[nth]))
     }
 
+    /// A connection for the proxy's own questions.
+    pub fn own(&self) -> Result<Connection, Status> {
+        let member = self.next(&[], Choice::Any);
+        let own = member.map(|member| member.own.clone());
+        own.ok_or_else(|| Status::unavailable("no member of the store answers"))
+    }
+
     /// Notes that a member failed: it gets no more requests until it answers again.
     pub fn failed(&self, member: &Member) {
         member.away.store(true, Ordering::Relaxed);
@@ -170,7 +176,7 @@ impl Members {
     }
 
     /// Follows which members there are, and which of them answer.
-    pub async fn follow(&self) {
+    pub async fn follow(&self, every: Duration) {
         loop {
             let known = self.all().clone();
             let answers = join_all(known.iter().map(|member| member.look())).await;
@@ -178,19 +184,18 @@ impl Members {
                 self.adopt(&answer).await;
                 self.find_leader().await;
             }
-            let pause = if self.away() == 0 { EVERY } else { AGAIN };
+            let pause = if self.away() == 0 { every } else { AGAIN };
             let _ = timeout(pause, self.failed.notified()).await;
             sleep(MOMENT).await;
         }
     }
 
     async fn find_leader(&self) {
-        let Some(member) = self.next(&[], Choice::Any) else {
+        let Ok(member) = self.own() else {
             return;
         };
-        let question = member
-            .own
-            .call(|to| async move { to.maintenance().status(pb::StatusRequest {}).await });
+        let question =
+            member.call(|to| async move { to.maintenance().status(pb::StatusRequest {}).await });
         let status = timeout(SLOW, question).await;
         let leader = status.map_or(0, |status| {
             status.map_or(0, |status| status.into_inner().leader)

@@ -37,7 +37,7 @@ use tonic::{Response, Status};
 
 use self::front::Front;
 pub(crate) use self::front::{Answer, is_grpc};
-pub(crate) use self::gateway::{Gateway, text};
+pub(crate) use self::gateway::{Answerer, Dynamic, Gateway, text};
 use self::http::Monitored;
 pub(crate) use self::led::last_frame;
 use self::metrics::{Calls, Counts};

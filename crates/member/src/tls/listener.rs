@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -33,6 +33,9 @@ const ALIVE: u32 = 30;
 /// their requests from thread to thread takes longer than to serve them.
 const FEW: usize = 8;
 
+/// Answers up to this length leave in one packet: h2 writes a message and its trailers one after the other.
+const GATHERED: usize = 2048;
+
 /// How long nothing is accepted after that failed, as where there are no more descriptors.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -52,9 +55,9 @@ enum Socket {
 
 pub type Connections = ReceiverStream<io::Result<Connection>>;
 
-#[derive(Debug)]
 pub struct Connection {
-    way: Way,
+    stream: BufWriter<Box<dyn Opened>>,
+    peer: PeerInfo,
     requests: Requests,
     place: Place,
 }
@@ -282,7 +285,8 @@ async fn hand_on(
     match way {
         Ok(way) => {
             let connection = Connection {
-                way,
+                peer: way.peer(),
+                stream: BufWriter::with_capacity(GATHERED, way.stream()),
                 requests: Requests::default(),
                 place,
             };
@@ -319,7 +323,13 @@ impl Connected for Connection {
     type ConnectInfo = PeerInfo;
 
     fn connect_info(&self) -> PeerInfo {
-        match &self.way {
+        self.peer.clone()
+    }
+}
+
+impl Way {
+    fn peer(&self) -> PeerInfo {
+        match self {
             Way::Local(_) => PeerInfo::default(),
             Way::Plain(stream) => PeerInfo {
                 address: stream.peer_addr().ok(),
@@ -336,14 +346,12 @@ impl Connected for Connection {
             }
         }
     }
-}
 
-impl Way {
-    fn stream(&mut self) -> Pin<&mut dyn Opened> {
+    fn stream(self) -> Box<dyn Opened> {
         match self {
-            Self::Local(stream) => Pin::new(stream),
-            Self::Plain(stream) => Pin::new(stream),
-            Self::Tls(stream) => Pin::new(stream),
+            Self::Local(stream) => Box::new(stream),
+            Self::Plain(stream) => Box::new(stream),
+            Self::Tls(stream) => stream,
         }
     }
 }
@@ -356,7 +364,7 @@ impl AsyncRead for Connection {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let before = buf.filled().len();
-        let read = this.requests.poll_read(this.way.stream(), cx, buf);
+        let read = this.requests.poll_read(Pin::new(&mut this.stream), cx, buf);
         if this.place.is_clients {
             figures::RECEIVED.add((buf.filled().len() - before) as u64);
         }
@@ -371,7 +379,7 @@ impl AsyncWrite for Connection {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let written = this.way.stream().poll_write(cx, buf);
+        let written = Pin::new(&mut this.stream).poll_write(cx, buf);
         this.place.note(&written);
         written
     }
@@ -382,24 +390,20 @@ impl AsyncWrite for Connection {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let written = this.way.stream().poll_write_vectored(cx, bufs);
+        let written = Pin::new(&mut this.stream).poll_write_vectored(cx, bufs);
         this.place.note(&written);
         written
     }
 
     fn is_write_vectored(&self) -> bool {
-        match &self.way {
-            Way::Local(stream) => stream.is_write_vectored(),
-            Way::Plain(stream) => stream.is_write_vectored(),
-            Way::Tls(stream) => stream.is_write_vectored(),
-        }
+        self.stream.is_write_vectored()
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().way.stream().poll_flush(cx)
+        Pin::new(&mut self.get_mut().stream).poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().way.stream().poll_shutdown(cx)
+        Pin::new(&mut self.get_mut().stream).poll_shutdown(cx)
     }
 }

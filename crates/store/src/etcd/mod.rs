@@ -17,6 +17,7 @@ mod wire;
 pub use crate::access::{Access, Tls, User};
 pub use connection::{Connection, open_stream};
 pub use fault::{error, is_about_token, is_of_member, was_not_done};
+pub use namespace::Namespace;
 pub use store::EtcdKv;
 pub use trust::Trust;
 pub use wire::{Wire, is_endless, was_not_sent};

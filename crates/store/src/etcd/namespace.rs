@@ -8,16 +8,16 @@ use crate::{
 
 /// The prefix of all keys; an empty one stands for the whole store.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Namespace(Vec<u8>);
+pub struct Namespace(Vec<u8>);
 
 impl Namespace {
-    pub(super) fn new(prefix: Vec<u8>) -> Self {
+    pub fn new(prefix: Vec<u8>) -> Self {
         Self(prefix)
     }
 
     /// A key and the end of its range, as they are in the store. An empty key is refused here:
     /// behind a prefix, the store would take it.
-    fn enter(&self, key: &mut Vec<u8>, end: &mut Vec<u8>) -> Result<()> {
+    pub fn enter(&self, key: &mut Vec<u8>, end: &mut Vec<u8>) -> Result<()> {
         if key.is_empty() {
             return Err(KvError::EmptyKey);
         }
@@ -33,7 +33,11 @@ impl Namespace {
         Ok(())
     }
 
-    pub(super) fn key(&self, key: &[u8]) -> Vec<u8> {
+    pub fn prefix(&self) -> &[u8] {
+        &self.0
+    }
+
+    pub fn key(&self, key: &[u8]) -> Vec<u8> {
         [&self.0, key].concat()
     }
 

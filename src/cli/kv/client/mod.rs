@@ -36,7 +36,7 @@ mod store;
 mod txn;
 mod txn_text;
 mod user;
-mod value;
+pub(super) mod value;
 mod watch;
 
 use clap::Subcommand;

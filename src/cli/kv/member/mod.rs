@@ -32,7 +32,7 @@ impl Own {
         match self {
             Self::Certs(command) => command.run(out),
             Self::Serve(command) => command.run(global, out),
-            Self::Proxy(command) => command.run(connect, global),
+            Self::Proxy(command) => command.run(connect, global, out),
             Self::TakeBack(command) => command.run(global, out),
         }
     }

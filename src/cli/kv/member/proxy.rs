@@ -1,6 +1,7 @@
 //! `netpipe kv proxy`
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use nix::sys::prctl;
@@ -8,9 +9,14 @@ use nix::sys::signal::Signal;
 
 use crate::cli::Global;
 use crate::cli::kv::client::Connect;
+use crate::cli::kv::client::value::duration;
+use crate::cli::output::Output;
 use crate::error::{Context as _, Error, Result};
+use crate::sys::boot;
+use crate::telemetry;
 use netpipe_member::config::TlsFiles;
-use netpipe_member::proxy::{self, Config};
+use netpipe_member::proxy::{self, Config, Resolver};
+use netpipe_member::tls::Terms;
 
 /// Pass requests on to the members of a store, from one address of this host
 ///
@@ -24,6 +30,7 @@ Examples:
   netpipe kv proxy --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379
   netpipe kv proxy --endpoints https://10.0.0.1:2379 --cacert ca.crt \\
     --cert client.crt --key client.key --listen-addr unix:///run/netpipe/kv.sock
+  netpipe kv proxy --endpoints http://10.0.0.1:2379 --namespace shop/
   etcdctl --endpoints 127.0.0.1:23790 get greeting")]
 pub struct Proxy {
     /// Where to listen, as HOST:PORT or unix:///PATH; several are separated by commas
@@ -32,6 +39,22 @@ pub struct Proxy {
     /// The URL that clients get instead of the members' if they ask for those
     #[arg(long, value_name = "URL")]
     advertise_client_url: Option<String>,
+    /// Put this before all keys, locks and elections: clients see no others
+    #[arg(long, value_name = "PREFIX")]
+    namespace: Option<String>,
+    /// Register under this key; clients that ask for the members get all proxies that did
+    #[arg(long, value_name = "PREFIX", requires = "resolver_ttl")]
+    resolver_prefix: Option<String>,
+    /// The time for which a proxy stays registered after its end
+    #[arg(long, value_name = "SECONDS", requires = "resolver_prefix")]
+    #[arg(value_parser = crate::cli::seconds::<u32>(1..=86_400))]
+    resolver_ttl: Option<u32>,
+    /// Serve /health and /metrics here too, and nothing else
+    #[arg(long, value_name = "ADDRESS")]
+    metrics_addr: Option<String>,
+    /// The time between two looks at the list of members [default: 30s]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    endpoints_auto_sync_interval: Option<Duration>,
     /// The certificate of the proxy itself
     #[arg(long, value_name = "FILE")]
     cert_file: Option<PathBuf>,
@@ -53,6 +76,24 @@ pub struct Proxy {
     /// The directory of that certificate
     #[arg(long, value_name = "DIR", default_value = "default.proxy")]
     data_dir: PathBuf,
+    /// The oldest version of TLS for clients, TLS1.2 or TLS1.3
+    #[arg(long, value_name = "VERSION", default_value = "TLS1.2")]
+    tls_min_version: String,
+    /// The newest version of TLS for clients
+    #[arg(long, value_name = "VERSION", default_value = "TLS1.3")]
+    tls_max_version: String,
+    /// The ciphers of TLS 1.2 for clients, separated by commas [default: all]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    listen_cipher_suites: Vec<String>,
+    /// The most calls at once on one connection, up to the default
+    #[arg(long, value_name = "N", default_value_t = 16_384, value_parser = clap::value_parser!(u32).range(1..))]
+    max_concurrent_streams: u32,
+    /// The time after which a silent client is pinged; 0 is never
+    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = duration)]
+    grpc_keepalive_interval: Duration,
+    /// The time in which it has to answer
+    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = duration)]
+    grpc_keepalive_timeout: Duration,
     /// The most bytes of a request
     #[arg(long, value_name = "BYTES", default_value_t = 2 << 20)]
     max_send_bytes: u32,
@@ -62,38 +103,119 @@ pub struct Proxy {
     /// End with the process that started this one.
     #[arg(long, hide = true)]
     with_parent: bool,
+    /// etcd's name for -vv.
+    #[arg(long, hide = true)]
+    debug: bool,
+    #[command(flatten)]
+    ignored: Ignored,
 }
 
+/// Options that tune etcd's proxy and have no counterpart here. Those that promise clients something,
+/// such as --experimental-leasing-prefix, are refused.
+#[derive(Debug, Args)]
+struct Ignored {
+    #[arg(long, hide = true)]
+    dial_keepalive_time: Option<String>,
+    #[arg(long, hide = true)]
+    dial_keepalive_timeout: Option<String>,
+    #[arg(long, hide = true)]
+    grpc_keepalive_min_time: Option<String>,
+    #[arg(long, hide = true)]
+    max_recv_bytes: Option<String>,
+    #[arg(long, hide = true)]
+    enable_pprof: bool,
+    #[arg(long, hide = true)]
+    insecure_discovery: bool,
+    #[arg(long, hide = true)]
+    permit_without_stream: bool,
+}
+
+impl Ignored {
+    fn warn(&self, out: &Output) {
+        let all = [
+            ("dial-keepalive-time", self.dial_keepalive_time.is_some()),
+            (
+                "dial-keepalive-timeout",
+                self.dial_keepalive_timeout.is_some(),
+            ),
+            (
+                "grpc-keepalive-min-time",
+                self.grpc_keepalive_min_time.is_some(),
+            ),
+            ("max-recv-bytes", self.max_recv_bytes.is_some()),
+            ("enable-pprof", self.enable_pprof),
+            ("insecure-discovery", self.insecure_discovery),
+            ("permit-without-stream", self.permit_without_stream),
+        ];
+        for (name, _) in all.iter().filter(|(_, is_given)| *is_given) {
+            out.warn(&format!("--{name} has no effect here"));
+        }
+    }
+}
+
+/// The default of --endpoints-auto-sync-interval, which is also taken for etcd's 0.
+const SYNC: Duration = Duration::from_secs(30);
+
 impl Proxy {
-    pub fn run(self, connect: &Connect, global: &Global) -> Result<()> {
+    pub fn run(self, connect: &Connect, global: &Global, out: &Output) -> Result<()> {
         if self.with_parent {
             prctl::set_pdeathsig(Signal::SIGTERM)
                 .or_failed(|| "cannot end with another process".into())?;
         }
-        let access = connect.access(global)?.ok_or_else(|| {
-            Error::usage("this host has a store of its own, and no members are named")
-                .hint("name some with --endpoints")
-        })?;
-        let tls = TlsFiles {
-            cert: self.cert_file,
-            key: self.key_file,
-            client_auth: self.trusted_ca_file.is_some(),
-            ca: self.trusted_ca_file,
-            crl: self.client_crl_file,
-            auto: self
-                .auto_tls
-                .then_some(self.self_signed_cert_validity * 365),
-            ..TlsFiles::default()
-        };
-        let mut config = Config::new(access, &self.listen_addr, tls)?;
-        config.advertise = self.advertise_client_url;
-        config.directory = self.data_dir.join("fixtures/proxy");
-        config.insecure = self.insecure;
-        config.most = self.max_send_bytes as usize;
+        self.ignored.warn(out);
+        telemetry::start_server(if self.debug { "debug" } else { "warn" }, Output::log_line);
+        let config = self.config(connect, global)?;
         tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .or_failed(|| "cannot start the proxy".into())?
             .block_on(proxy::run(config))
+    }
+
+    fn config(self, connect: &Connect, global: &Global) -> Result<Config> {
+        let access = connect.access(global)?.ok_or_else(|| {
+            Error::usage("this host has a store of its own, and no members are named")
+                .hint("name some with --endpoints")
+        })?;
+        let (tls, terms) = self.tls()?;
+        let namespace = self.namespace.unwrap_or_default();
+        let prefix = self.resolver_prefix.map(|own| format!("{namespace}{own}"));
+        let resolver = prefix.zip(self.resolver_ttl);
+        let sync = self.endpoints_auto_sync_interval;
+        Ok(Config {
+            access,
+            sync: sync.filter(|time| !time.is_zero()).unwrap_or(SYNC),
+            listen: proxy::addresses("--listen-addr", &self.listen_addr, &tls)?,
+            monitors: match &self.metrics_addr {
+                Some(text) => proxy::addresses("--metrics-addr", text, &tls)?,
+                None => Vec::new(),
+            },
+            namespace,
+            name: global.host_name.clone().map_or_else(boot::host, Ok)?,
+            resolver: resolver.map(|(prefix, ttl)| Resolver { prefix, ttl }),
+            advertise: self.advertise_client_url,
+            tls,
+            terms,
+            directory: self.data_dir.join("fixtures/proxy"),
+            insecure: self.insecure,
+            most: self.max_send_bytes as usize,
+            max_streams: self.max_concurrent_streams,
+            keepalive: (self.grpc_keepalive_interval, self.grpc_keepalive_timeout),
+        })
+    }
+
+    fn tls(&self) -> Result<(TlsFiles, Terms)> {
+        let days = self.self_signed_cert_validity * 365;
+        let files = TlsFiles {
+            cert: self.cert_file.clone(),
+            key: self.key_file.clone(),
+            client_auth: self.trusted_ca_file.is_some(),
+            ca: self.trusted_ca_file.clone(),
+            crl: self.client_crl_file.clone(),
+            auto: self.auto_tls.then_some(days),
+            ..TlsFiles::default()
+        };
+        let (least, most) = (&self.tls_min_version, &self.tls_max_version);
+        Ok((files, Terms::new(least, most, &self.listen_cipher_suites)?))
     }
 }

@@ -56,10 +56,7 @@ impl Serve {
         given.extend(self.given);
         let config = Config::new(&given, &style)?;
         if let Some(level) = config.log_level {
-            match std::env::var("NETPIPE_LOG_FORMAT").as_deref() {
-                Ok("json") => telemetry::collected(level, Output::log_line),
-                _ => telemetry::start_at(level),
-            }
+            telemetry::start_server(level, Output::log_line);
         }
         config.notes.iter().for_each(|note| out.warn(note));
         tokio::runtime::Builder::new_current_thread()
@@ -196,10 +193,14 @@ impl FromArgMatches for Serve {
 /// The command line as this subcommand reads it, if it is one of a server. A program that is
 /// called `etcd` is one, and takes a flag with one hyphen too, as Go does; `experimental-`, which
 /// etcd 3.6 took off many flags, is taken off here.
-pub fn heard(words: Vec<OsString>) -> Vec<OsString> {
+pub fn heard(mut words: Vec<OsString>) -> Vec<OsString> {
     let program = words.first().map(Path::new).and_then(Path::file_name);
     let as_etcd = program == Some(ETCD.as_ref());
     let word = |nth: usize| words.get(nth).and_then(|word| word.to_str());
+    if as_etcd && (word(1), word(2)) == (Some("grpc-proxy"), Some("start")) {
+        words.splice(1..3, ["kv", "proxy"].map(OsString::from));
+        return words;
+    }
     if !as_etcd && (word(1), word(2)) != (Some("kv"), Some("serve")) {
         return words;
     }

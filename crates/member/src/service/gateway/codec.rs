@@ -5,10 +5,10 @@ use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-/// gRPC's codec of a call by its answer's type; what is asked knows its own.
+/// gRPC's codec of a call by the type of the messages that it reads; those that it writes know their own.
 #[derive(Clone)]
 pub struct Dynamic {
-    pub answer: MessageDescriptor,
+    pub reads: MessageDescriptor,
 }
 
 impl Codec for Dynamic {
@@ -43,7 +43,7 @@ impl Decoder for Dynamic {
     type Error = Status;
 
     fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<DynamicMessage>, Status> {
-        DynamicMessage::decode(self.answer.clone(), from)
+        DynamicMessage::decode(self.reads.clone(), from)
             .map(Some)
             .map_err(|e| Status::internal(e.to_string()))
     }

@@ -19,7 +19,8 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::codegen::http::{self, StatusCode, header};
 use tonic::{Code, Request, Status};
 
-use self::codec::{Dynamic, to_json};
+pub use self::codec::Dynamic;
+use self::codec::to_json;
 use self::source::Source;
 use self::stream::Lines;
 use super::front::Answer;
@@ -39,7 +40,7 @@ impl Gateway {
     }
 
     /// Answers a request by the call of gRPC that its path stands for; none has more than `longest` bytes.
-    pub async fn answer<S: Calls>(
+    pub async fn answer<S: Answerer>(
         &self,
         service: &S,
         longest: usize,
@@ -60,7 +61,7 @@ impl Gateway {
         }
     }
 
-    fn method(&self, call: &str) -> Option<MethodDescriptor> {
+    pub fn method(&self, call: &str) -> Option<MethodDescriptor> {
         let (service, name) = call.get(1..)?.split_once('/')?;
         let service = self.interface.get_service_by_name(service)?;
         service.methods().find(|method| method.name() == name)
@@ -68,7 +69,7 @@ impl Gateway {
 }
 
 /// Whoever answers calls of gRPC in this process.
-pub trait Calls:
+pub trait Answerer:
     Service<http::Request<Body>, Response = Answer, Error = Infallible, Future: Send>
     + Clone
     + Send
@@ -76,7 +77,7 @@ pub trait Calls:
 {
 }
 
-impl<S> Calls for S where
+impl<S> Answerer for S where
     S: Service<http::Request<Body>, Response = Answer, Error = Infallible, Future: Send>
         + Clone
         + Send
@@ -84,7 +85,7 @@ impl<S> Calls for S where
 {
 }
 
-async fn forward<S: Calls>(
+async fn forward<S: Answerer>(
     (service, longest): (&S, usize),
     call: &'static str,
     method: &MethodDescriptor,
@@ -98,7 +99,7 @@ async fn forward<S: Calls>(
     let mut client = Grpc::new(service.clone()).max_decoding_message_size(usize::MAX);
     let path = PathAndQuery::from_static(call);
     let codec = Dynamic {
-        answer: method.output(),
+        reads: method.output(),
     };
     if method.is_client_streaming() {
         // The message of an error is Go's there, and no status.

@@ -1,0 +1,106 @@
+//! Proxies that register in the store, so that a client of one learns of all (`--resolver-prefix`).
+//! Keys and values are those of etcd's `client/v3/naming/endpoints`: its proxies can be among them.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::time::sleep;
+use tonic::Status;
+
+use super::members::{Members, SLOW};
+use netpipe_store::LeaseId;
+use netpipe_store::prefix_end;
+use netpipe_store::proto::etcdserverpb as pb;
+
+#[derive(Debug, Clone)]
+pub struct Resolver {
+    /// The start of the keys of all proxies, without the last slash.
+    pub prefix: String,
+    /// For how many seconds a proxy stays registered after its end.
+    pub ttl: u32,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Endpoint {
+    /// 0: added.
+    op: u8,
+    addr: String,
+    /// JSON within a string.
+    metadata: String,
+}
+
+impl Resolver {
+    /// Keeps a proxy registered, also after the store was away for longer than the lease.
+    pub async fn keep(&self, members: &Members, own: &pb::Member) {
+        let third = Duration::from_secs(self.ttl.into()) / 3;
+        let mut lease = None;
+        loop {
+            let kept = match lease {
+                Some(id) => renew(members, id).await,
+                None => self.register(members, own).await.map(Some),
+            };
+            match &kept {
+                Ok(now) => lease = *now,
+                Err(status) => tracing::warn!("cannot register the proxy: {}", status.message()),
+            }
+            sleep(match kept {
+                Ok(Some(_)) => third,
+                _ => third.min(SLOW),
+            })
+            .await;
+        }
+    }
+
+    async fn register(&self, members: &Members, own: &pb::Member) -> Result<LeaseId, Status> {
+        let member = members.own()?;
+        let ttl = self.ttl.into();
+        let grant = pb::LeaseGrantRequest { ttl, id: 0 };
+        let granted = member.call(|to| async move { to.lease().lease_grant(grant).await });
+        let endpoint = Endpoint {
+            op: 0,
+            addr: own.client_ur_ls.concat(),
+            metadata: json!({ "name": own.name }).to_string(),
+        };
+        let put = &pb::PutRequest {
+            key: format!("{}/{}", self.prefix, endpoint.addr).into(),
+            value: json!(endpoint).to_string().into(),
+            lease: granted.await?.into_inner().id,
+            ..pb::PutRequest::default()
+        };
+        let done = member.call(|to| async move { to.kv().put(put.clone()).await });
+        done.await.map(|_| put.lease)
+    }
+
+    /// The registered proxies, as if they were members.
+    pub async fn all(&self, members: &Members) -> Result<Vec<pb::Member>, Status> {
+        let key = format!("{}/", self.prefix).into_bytes();
+        let all = &pb::RangeRequest {
+            range_end: prefix_end(&key),
+            key,
+            ..pb::RangeRequest::default()
+        };
+        let member = members.own()?;
+        let found = member.call(|to| async move { to.kv().range(all.clone()).await });
+        let found = found.await?.into_inner().kvs;
+        Ok(found.iter().filter_map(|kv| read(&kv.value)).collect())
+    }
+}
+
+/// The lease, unless it has ended.
+async fn renew(members: &Members, id: LeaseId) -> Result<Option<LeaseId>, Status> {
+    let member = members.own()?;
+    let renewed = member.call(|to| async move { to.keep_alive(id, SLOW).await });
+    Ok((renewed.await?.into_inner().ttl > 0).then_some(id))
+}
+
+fn read(value: &[u8]) -> Option<pb::Member> {
+    let endpoint: Endpoint = serde_json::from_slice(value).ok()?;
+    let about: Value = serde_json::from_str(&endpoint.metadata).ok()?;
+    Some(pb::Member {
+        name: about["name"].as_str()?.to_owned(),
+        client_ur_ls: vec![endpoint.addr],
+        ..pb::Member::default()
+    })
+}
