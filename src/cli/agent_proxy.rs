@@ -34,10 +34,7 @@ pub fn start(global: &Global, socket: &Path) -> Result<()> {
     thread::spawn(move || {
         loop {
             let mut proxy = Command::new(&program);
-            proxy
-                .args(&words)
-                .stdin(Stdio::null())
-                .stdout(Stdio::null());
+            proxy.args(&words).stdin(Stdio::null());
             match proxy.spawn() {
                 // Somebody else here may have waited for it.
                 Ok(mut child) => drop(child.wait()),

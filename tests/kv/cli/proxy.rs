@@ -233,6 +233,8 @@ fn proxies_of_etcd_and_netpipe_list_each_other_while_they_run() {
     };
     comes_to_list(&own, 3);
     comes_to_list(&theirs, 3);
+    stdout(kv(member.endpoint()).args(["del", "proxies/c.test:1"]));
+    comes_to_list(&own, 3);
     drop(third);
     comes_to_list(&own, 2);
 }
@@ -241,7 +243,7 @@ fn proxies_of_etcd_and_netpipe_list_each_other_while_they_run() {
 fn the_port_for_metrics_serves_no_keys() {
     let member = Etcd::start(OWN);
     let address = addresses(1)[0];
-    let options = format!("--metrics-addr http://{address} --enable-pprof");
+    let options = format!("--metrics-addr http://{address} --enable-pprof=true --auto-tls=false");
     let mut proxy = Proxy::as_etcd(OWN, &member, &options);
     stdout(kv(&proxy.url).args(["put", "a", "1"]));
     proxy.address = address;
@@ -250,4 +252,13 @@ fn the_port_for_metrics_serves_no_keys() {
     let answer = proxy.plain("POST", "/v3/kv/range", r#"{"key": "YQ=="}"#);
     assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
     fails(kv(&address.to_string()).args(["get", "a"]), 1);
+}
+
+#[test]
+fn a_watch_in_a_namespace_ends_with_a_request_that_is_too_long() {
+    let member = Etcd::start(OWN);
+    let proxy = Proxy::as_etcd(OWN, &member, "--namespace shop/ --max-send-bytes 1000");
+    let request = format!(r#"{{"create_request": {{"key": "{}"}}}}"#, "a".repeat(1600));
+    let answer = proxy.plain("POST", "/v3/watch", &request);
+    assert!(answer.contains("too large"), "{answer}");
 }

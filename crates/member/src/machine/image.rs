@@ -54,11 +54,6 @@ const FILLED: Pace = Pace {
 /// written, read back for its sum, and written again.
 pub(super) const PORTION: usize = FILLED.cache / 8;
 
-/// The length at which an image begins to be filled: redb's head, and a power of two of pages. redb doubles
-/// a full file, and takes pages from the smallest free block. With any other number that block is at the
-/// end, and to move its pages to the front takes three times as long as to write all.
-const EVEN: u64 = (1 + 64) * 4096;
-
 /// How many changes a fold removes at most for a compaction: so many take about a second.
 const SWEEP: usize = 100_000;
 
@@ -205,8 +200,10 @@ impl Image {
         });
         let waiting = patience.unwrap_or(&impatient);
         let disk = Self::in_file(path, waiting, FILLED)?.disk;
-        let lengthen = || Sealed::open(disk.clone(), waiting.clone(), 0)?.set_len(EVEN);
-        lengthen().map_err(KvError::from)?;
+        let empty = Sealed::open(disk.clone(), waiting.clone(), 0);
+        empty
+            .and_then(|empty| round_up(&empty))
+            .map_err(KvError::from)?;
         // redb cuts off the free pages at the end when an image is closed. Only one that was
         // closed tells after a crash, without being read whole, which pages are free.
         let open = || Self::sealed(disk.clone(), waiting, FILLED);
@@ -259,6 +256,14 @@ impl Image {
     pub(super) fn size(&self) -> u64 {
         self.disk.len().unwrap_or(0)
     }
+}
+
+/// Lengthens a closed image to redb's head and a power of two of pages. redb doubles a full file, and takes
+/// pages from the smallest free block. With any other number that block is at the end, and to move its
+/// pages to the front takes longer than to write all.
+fn round_up(file: &Sealed) -> io::Result<()> {
+    const PAGE: u64 = 4096;
+    file.set_len(PAGE + file.len()?.max(64 * PAGE).next_power_of_two())
 }
 
 /// Locks the file against other openers; returns whether that was possible. Waits for a process

@@ -59,7 +59,8 @@ impl Cluster for Advertised {
     ) -> Answered<pb::MemberListResponse> {
         let mut answer = self.members().member_list(request).await?;
         let mut all = match &self.resolver {
-            Some(resolver) => resolver.all(&self.way.members).await?,
+            // The client reaches this one, whatever is known of the others.
+            Some(resolver) => resolver.all(&self.way.members).await.unwrap_or_default(),
             None => Vec::new(),
         };
         if all

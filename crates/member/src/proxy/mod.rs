@@ -78,8 +78,7 @@ pub fn addresses(flag: &str, text: &str, tls: &TlsFiles) -> Result<Vec<Url>> {
 impl Config {
     /// This proxy as a member, if clients are to take it for one.
     fn advertised(&self) -> Option<pb::Member> {
-        let first = self.listen.first().filter(|_| self.resolver.is_some());
-        let url = self.advertise.clone().or(first.map(ToString::to_string))?;
+        let url = self.advertise.clone()?;
         Some(pb::Member {
             name: self.name.clone(),
             client_ur_ls: vec![url],

@@ -2,12 +2,13 @@
 //!
 //! etcd's messages name their keys alike, so one walk over a message's fields serves all calls.
 
-use std::future::ready;
 use std::task::{Context, Poll};
 
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use prost_reflect::{DynamicMessage, MethodDescriptor, ReflectMessage as _, Value};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::body::Body;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::codegen::{BoxFuture, Service, http};
@@ -53,10 +54,14 @@ impl<S: Answerer + 'static> Within<S> {
         let (head, extensions, mut asked) = request.into_parts();
         let namespace = self.namespace.clone();
         let entered = move |mut message| enter(&namespace, &mut message).map(|()| message);
+        // A request that cannot be read ends the call with that error.
+        let (refuse, refused) = mpsc::channel(1);
         let asked = match self.method.is_client_streaming() {
-            true => asked
-                .scan((), move |(), next| ready(next.and_then(&entered).ok()))
-                .boxed(),
+            true => {
+                let tell = move |status| drop(refuse.try_send(status));
+                let next = move |next: Result<_, _>| next.and_then(&entered).map_err(&tell).ok();
+                tokio_stream::StreamExt::map_while(asked, next).boxed()
+            }
             false => {
                 let only = asked.message().await?.map(entered).transpose()?;
                 futures_util::stream::iter(only).boxed()
@@ -70,7 +75,10 @@ impl<S: Answerer + 'static> Within<S> {
             leave(self.namespace.prefix(), &mut answer);
             answer
         });
-        Ok(Response::new(answers.boxed()))
+        let refused = ReceiverStream::new(refused).map(Err);
+        Ok(Response::new(
+            futures_util::stream::select(answers, refused).boxed(),
+        ))
     }
 }
 

@@ -10,6 +10,7 @@ use tonic::Status;
 
 use super::members::{Members, SLOW};
 use netpipe_store::LeaseId;
+use netpipe_store::etcd::Connection;
 use netpipe_store::prefix_end;
 use netpipe_store::proto::etcdserverpb as pb;
 
@@ -35,29 +36,25 @@ impl Resolver {
     /// Keeps a proxy registered, also after the store was away for longer than the lease.
     pub async fn keep(&self, members: &Members, own: &pb::Member) {
         let third = Duration::from_secs(self.ttl.into()) / 3;
-        let mut lease = None;
+        let mut lease = 0;
         loop {
-            let kept = match lease {
-                Some(id) => renew(members, id).await,
-                None => self.register(members, own).await.map(Some),
-            };
-            match &kept {
-                Ok(now) => lease = *now,
-                Err(status) => tracing::warn!("cannot register the proxy: {}", status.message()),
+            let kept = self.register(members, own, &mut lease).await;
+            if let Err(status) = &kept {
+                tracing::warn!("cannot register the proxy: {}", status.message());
             }
-            sleep(match kept {
-                Ok(Some(_)) => third,
-                _ => third.min(SLOW),
-            })
-            .await;
+            sleep(if kept.is_ok() { third } else { third.min(SLOW) }).await;
         }
     }
 
-    async fn register(&self, members: &Members, own: &pb::Member) -> Result<LeaseId, Status> {
+    /// Renews the lease or gets another, and puts the key unless it is there: a client may delete it.
+    async fn register(
+        &self,
+        members: &Members,
+        own: &pb::Member,
+        lease: &mut LeaseId,
+    ) -> Result<(), Status> {
         let member = members.own()?;
-        let ttl = self.ttl.into();
-        let grant = pb::LeaseGrantRequest { ttl, id: 0 };
-        let granted = member.call(|to| async move { to.lease().lease_grant(grant).await });
+        *lease = self.renewed(&member, *lease).await?;
         let endpoint = Endpoint {
             op: 0,
             addr: own.client_ur_ls.concat(),
@@ -66,11 +63,36 @@ impl Resolver {
         let put = &pb::PutRequest {
             key: format!("{}/{}", self.prefix, endpoint.addr).into(),
             value: json!(endpoint).to_string().into(),
-            lease: granted.await?.into_inner().id,
+            lease: *lease,
             ..pb::PutRequest::default()
         };
+        let key = &pb::RangeRequest {
+            key: put.key.clone(),
+            ..pb::RangeRequest::default()
+        };
+        let found = member.call(|to| async move { to.kv().range(key.clone()).await });
+        if found
+            .await?
+            .get_ref()
+            .kvs
+            .iter()
+            .any(|kv| kv.lease == *lease)
+        {
+            return Ok(());
+        }
         let done = member.call(|to| async move { to.kv().put(put.clone()).await });
-        done.await.map(|_| put.lease)
+        done.await.map(drop)
+    }
+
+    async fn renewed(&self, member: &Connection, id: LeaseId) -> Result<LeaseId, Status> {
+        let renewed = member.call(|to| async move { to.keep_alive(id, SLOW).await });
+        if id != 0 && renewed.await?.get_ref().ttl > 0 {
+            return Ok(id);
+        }
+        let ttl = self.ttl.into();
+        let grant = pb::LeaseGrantRequest { ttl, id: 0 };
+        let granted = member.call(|to| async move { to.lease().lease_grant(grant).await });
+        Ok(granted.await?.get_ref().id)
     }
 
     /// The registered proxies, as if they were members.
@@ -86,13 +108,6 @@ impl Resolver {
         let found = found.await?.into_inner().kvs;
         Ok(found.iter().filter_map(|kv| read(&kv.value)).collect())
     }
-}
-
-/// The lease, unless it has ended.
-async fn renew(members: &Members, id: LeaseId) -> Result<Option<LeaseId>, Status> {
-    let member = members.own()?;
-    let renewed = member.call(|to| async move { to.keep_alive(id, SLOW).await });
-    Ok((renewed.await?.into_inner().ttl > 0).then_some(id))
 }
 
 fn read(value: &[u8]) -> Option<pb::Member> {

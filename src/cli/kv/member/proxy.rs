@@ -1,5 +1,6 @@
 //! `netpipe kv proxy`
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -43,7 +44,7 @@ pub struct Proxy {
     #[arg(long, value_name = "PREFIX")]
     namespace: Option<String>,
     /// Register under this key; clients that ask for the members get all proxies that did
-    #[arg(long, value_name = "PREFIX", requires = "resolver_ttl")]
+    #[arg(long, value_name = "PREFIX", requires_all = ["resolver_ttl", "advertise_client_url"])]
     resolver_prefix: Option<String>,
     /// The time for which a proxy stays registered after its end
     #[arg(long, value_name = "SECONDS", requires = "resolver_prefix")]
@@ -150,6 +151,21 @@ impl Ignored {
         for (name, _) in all.iter().filter(|(_, is_given)| *is_given) {
             out.warn(&format!("--{name} has no effect here"));
         }
+    }
+}
+
+/// A word of etcd's command line, in which Go lets a switch have `=true` or `=false`.
+pub(super) fn switch(word: OsString) -> Option<OsString> {
+    let is_switch = |name| {
+        let all = Proxy::augment_args(clap::Command::new("proxy"));
+        let mut all = all.get_arguments();
+        all.any(|one| one.get_long() == Some(name) && !one.get_action().takes_values())
+    };
+    let flag = word.to_str().and_then(|text| text.strip_prefix("--"));
+    match flag.and_then(|flag| flag.split_once('=')) {
+        Some((name, "true")) if is_switch(name) => Some(format!("--{name}").into()),
+        Some((name, "false")) if is_switch(name) => None,
+        _ => Some(word),
     }
 }
 

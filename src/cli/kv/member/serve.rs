@@ -199,7 +199,7 @@ pub fn heard(mut words: Vec<OsString>) -> Vec<OsString> {
     let word = |nth: usize| words.get(nth).and_then(|word| word.to_str());
     if as_etcd && (word(1), word(2)) == (Some("grpc-proxy"), Some("start")) {
         words.splice(1..3, ["kv", "proxy"].map(OsString::from));
-        return words;
+        return words.into_iter().filter_map(super::proxy::switch).collect();
     }
     if !as_etcd && (word(1), word(2)) != (Some("kv"), Some("serve")) {
         return words;
