@@ -168,13 +168,10 @@ fn starting(ctx: &Context, pool: &Pool, held: &[Held], asker: &Asker<'_>) -> Hol
             ..before
         };
     }
-    let id = match (ids.as_slice(), named) {
-        (_, Some(name)) => id_of(ctx, name).unwrap_or_default(),
-        ([only], _) => only.clone(),
-        _ => String::new(),
+    let (id, name) = match named {
+        Some(name) => (id_of(ctx, name).unwrap_or_default(), name.to_owned()),
+        None => only_own(ctx, &ids).unwrap_or_default(),
     };
-    let name = named.map(ToOwned::to_owned);
-    let name = name.unwrap_or_else(|| name_of(ctx, &id).unwrap_or_default());
     Holder {
         uses: true,
         fixed,
@@ -194,25 +191,32 @@ pub fn docker_answers() {
     ANSWERS.store(true, Ordering::Relaxed);
 }
 
-/// The container with that id or name, by Docker's list.
-fn listed(ctx: &Context, key: &str, value: &str) -> Option<Vec<Listed>> {
-    if value.is_empty() || !ANSWERS.load(Ordering::Relaxed) {
+/// The containers with one of these ids or names, by Docker's list.
+fn listed(ctx: &Context, key: &str, values: &[String]) -> Option<Vec<Listed>> {
+    if values.is_empty() || !ANSWERS.load(Ordering::Relaxed) {
         return None;
     }
-    let found = ctx.engine().ok()?.listed_with(key, value, &ctx.interrupt);
+    let found = ctx.engine().ok()?.listed_with(key, values, &ctx.interrupt);
     ANSWERS.store(found.is_some(), Ordering::Relaxed);
     found
 }
 
-/// The name of a new container. Docker answers this also while it starts one.
-fn name_of(ctx: &Context, id: &str) -> Option<String> {
-    let mut all = listed(ctx, "id", id)?.into_iter();
-    all.find(|one| one.id.starts_with(id)).map(|one| one.name)
+/// The short id and the name of the only one of these containers that is Docker's: Podman, Kubernetes
+/// and other daemons of the host use runc too. Docker answers this also while it starts one.
+fn only_own(ctx: &Context, ids: &[String]) -> Option<(String, String)> {
+    let Some(known) = listed(ctx, "id", ids) else {
+        return (ids.len() == 1).then(|| (ids[0].clone(), String::new()));
+    };
+    let mut own = ids.iter().filter_map(|id| {
+        let found = known.iter().find(|one| one.id.starts_with(id))?;
+        Some((id.clone(), found.name.clone()))
+    });
+    own.next().filter(|_| own.next().is_none())
 }
 
 /// The short id of the container of that name.
 fn id_of(ctx: &Context, name: &str) -> Option<String> {
-    let mut all = listed(ctx, "name", name)?.into_iter();
+    let mut all = listed(ctx, "name", &[name.to_owned()])?.into_iter();
     let id = all.find(|one| one.name == name)?.id;
     id.get(..created::SHORT).map(Into::into)
 }

@@ -256,18 +256,20 @@ impl Engine {
         self.client().ok()?.all_within(SOON, interrupt)
     }
 
-    /// Those with a value such as this for `id` or `name`, which the engine takes for a part of it.
+    /// Those with one of these values for `id` or `name`, which the engine takes for a part of it.
     pub fn listed_with(
         &mut self,
         key: &str,
-        value: &str,
+        values: &[String],
         interrupt: &Interrupt,
     ) -> Option<Vec<Listed>> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
-        if !value.chars().all(is_plain) {
+        if !values.iter().all(|value| value.chars().all(is_plain)) {
             return None;
         }
-        let filter = format!("&filters=%7B%22{key}%22%3A%5B%22{value}%22%5D%7D");
+        // {"KEY":["ONE","TWO"]}
+        let values = values.join("%22%2C%22");
+        let filter = format!("&filters=%7B%22{key}%22%3A%5B%22{values}%22%5D%7D");
         let client = self.client().ok()?;
         client.listed_within(&filter, SOON, interrupt)
     }

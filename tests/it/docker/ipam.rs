@@ -51,6 +51,14 @@ impl Site {
 fn a_container_keeps_its_address_and_nobody_else_gets_it() {
     let site = Site::new();
     let agent = site.agent();
+    // All the while, runc holds a container of another engine before its first instruction.
+    let podman = Engine::podman();
+    let waiting = podman.create("--network none");
+    site.host.sh(&format!(
+        "curl -fsS -X POST --unix-socket {} http://engine/v4.0.0/libpod/containers/{}/init",
+        podman.url.trim_start_matches("unix://"),
+        waiting.name
+    ));
     site.host
         .netpipe("network add lab --subnet 10.91.0.0/24")
         .status(0);
