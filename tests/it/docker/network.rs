@@ -3,7 +3,7 @@
 use super::compose::project::Project;
 use super::engine::{Container, Engine, Private, variable};
 use crate::dhcp::server::Talker;
-use crate::support::Host;
+use crate::support::{Call, Host};
 
 /// An engine of its own, with an agent that serves it.
 pub struct Site {
@@ -107,6 +107,9 @@ fn ports_are_published(programs: Option<String>) {
     let serve = "run -d --name web --network lan -p 8092:80 local/busybox httpd -f -p 80 -h /etc";
     site.engine.client(serve).status(0);
     site.agent.awaits("attached: web eth0");
+    let listens = "until netstat -ltn | grep -q :80; do usleep 20000; done";
+    let line = ["-H", &site.engine.url, "exec", "web", "sh", "-c", listens];
+    Call::new(site.host.place(), "docker", line).run().status(0);
     for address in ["127.0.0.1:8092", "10.92.0.2:80"] {
         let got = site
             .host

@@ -30,3 +30,10 @@ pub use ovs::Ovs;
 pub use run::Run;
 pub use skip::{has, needs};
 pub use snapshot::Snapshot;
+
+/// Waits until no other test has that file, and has it as long as the value lives.
+pub fn locked(path: impl AsRef<std::path::Path>) -> std::fs::File {
+    let file = std::fs::File::open(path).unwrap();
+    file.lock().unwrap();
+    file
+}

@@ -1,18 +1,20 @@
 //! An Open vSwitch of the test's own: a database and a daemon that know nothing of the
 //! machine's, in the namespaces of a host.
 
-use std::fs;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::{Args, Call, Namespaces, Run};
+use super::{Args, Call, Namespaces, Run, locked};
 
 /// A running ovsdb-server and, beside it, ovs-vswitchd. Both end with the value.
 pub struct Ovs {
     directory: PathBuf,
     switches: bool,
+    /// Two daemons in one network namespace, such as the engine's, would want the same links.
+    _alone: File,
 }
 
 /// Whether the kernel itself can switch for Open vSwitch. What it cannot do the daemon does.
@@ -28,6 +30,7 @@ impl Ovs {
         let ovs = Self {
             directory: directory.to_owned(),
             switches: false,
+            _alone: locked(place.path()),
         };
         let path = |name: &str| directory.join(name).display().to_string();
         let database = path("conf.db");

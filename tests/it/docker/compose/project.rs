@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::docker::engine::{Engine, variable};
-use crate::support::{Args, Call, Host, Run};
+use crate::support::{Args, Call, Host, Run, locked};
 
 /// The repository.
 pub fn root() -> &'static Path {
@@ -193,6 +193,8 @@ pub fn image() -> String {
 #[track_caller]
 pub fn import_image(engine: &Engine, host: &Host) {
     let (image, directory) = (image(), host.directory().join("image"));
+    // A second import would give the name to another image, and Compose would replace containers.
+    let _alone = locked(root().join("Dockerfile"));
     let line = format!("image inspect {image}");
     if engine.client(&line).code() == Some(0) {
         return;
