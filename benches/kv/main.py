@@ -175,6 +175,8 @@ class Bench:
             cluster.since_start(self.args.load)
             self.load("fill", cluster.urls, 10_000, 10_000)  # what is got has to be there
             members = cluster.urls.replace("http://", "")
+            # A lone client asks the first one: beside a follower, a proxy would seem to add less.
+            direct = ",".join(sorted(cluster.urls.split(","), key=cluster.leads, reverse=True))
             ways = {"etcd": [self.args.etcd, "grpc-proxy", "start"]}
             if self.args.netpipe:
                 ways["netpipe"] = [self.args.netpipe, "kv", "proxy"]
@@ -186,7 +188,7 @@ class Bench:
                         for _ in range(3):
                             times = [
                                 self.load(load, way, clients, self.args.seconds / 2)["p50"]
-                                for way in (cluster.urls, url)
+                                for way in (direct, url)
                             ]
                             spent.append(times[1] - times[0])
                         self.note(row, server, p50=statistics.median(spent))

@@ -60,7 +60,10 @@ impl Cluster for Advertised {
         let mut answer = self.members().member_list(request).await?;
         let mut all = match &self.resolver {
             // The client reaches this one, whatever is known of the others.
-            Some(resolver) => resolver.all(&self.way.members).await.unwrap_or_default(),
+            Some(resolver) => resolver.all(&self.way.members).await.unwrap_or_else(|why| {
+                tracing::warn!("cannot list the other proxies: {}", why.message());
+                Vec::new()
+            }),
             None => Vec::new(),
         };
         if all

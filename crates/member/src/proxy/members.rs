@@ -37,6 +37,8 @@ pub struct Member {
     /// As the cluster knows it; 0 until it has answered.
     id: AtomicU64,
     away: AtomicBool,
+    /// Held by each request that waits for its answer.
+    asked: Arc<()>,
     /// Whether the caller named it, and not the cluster.
     is_given: bool,
 }
@@ -46,6 +48,9 @@ pub struct Member {
 pub enum Choice {
     /// Each in turn.
     Any,
+    /// The leader while it has no request of this proxy's, for any other one has to ask it before it
+    /// answers a read. Otherwise each in turn.
+    Soonest,
     /// The same one as long as that answers.
     Same,
     /// The leader, to which any other one would pass it on.
@@ -75,6 +80,7 @@ impl Member {
             own,
             id: AtomicU64::new(0),
             away: AtomicBool::new(false),
+            asked: Arc::default(),
             is_given,
         })
     }
@@ -85,6 +91,15 @@ impl Member {
 
     pub fn watching(&self) -> Wire {
         self.watching.clone()
+    }
+
+    /// Counts a request as long as the value lives.
+    pub fn asked(&self) -> Arc<()> {
+        Arc::clone(&self.asked)
+    }
+
+    fn is_idle(&self) -> bool {
+        Arc::strong_count(&self.asked) == 1
     }
 
     pub fn is_away(&self) -> bool {
@@ -154,6 +169,7 @@ impl Members {
         let leads = |one: &&Arc<Member>| leader != 0 && one.id.load(Ordering::Relaxed) == leader;
         let chosen = match choice {
             Choice::Any => None,
+            Choice::Soonest => these.iter().position(|one| leads(one) && one.is_idle()),
             Choice::Same => Some(0),
             Choice::Leader => these.iter().position(leads),
         };

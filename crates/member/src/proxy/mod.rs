@@ -21,6 +21,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
+use tokio_stream::StreamExt as _;
 use tonic::transport::Server;
 
 use self::front::Front;
@@ -32,7 +33,7 @@ use super::service::MAX_STREAMS;
 use super::tls::{self, Listener, Side, Terms};
 use super::{descriptors, notify};
 use netpipe_store::error::{Error, Result};
-use netpipe_store::etcd::Access;
+use netpipe_store::etcd::{Access, Gathered};
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::shown;
 
@@ -137,7 +138,8 @@ pub async fn run(mut config: Config) -> Result<()> {
     for (front, listeners) in [(front.for_monitors(), monitors), (front, clients)] {
         for listener in listeners {
             let (server, front) = (config.server(), front.clone());
-            serving.spawn(server.serve_with_incoming(front, listener.incoming()));
+            let incoming = listener.incoming().map(|one| one.map(Gathered::new));
+            serving.spawn(server.serve_with_incoming(front, incoming));
         }
     }
     tell_ready(&config);

@@ -88,7 +88,7 @@ impl Way {
         let is_read = READS.contains(&path);
         let choice = match is_read {
             true if path == RANGE && may_be_old(body) => Choice::Same,
-            true => Choice::Any,
+            true => Choice::Soonest,
             false => Choice::Leader,
         };
         let mut tried = Vec::new();
@@ -137,6 +137,7 @@ impl Way {
         if waits {
             return exchange.await;
         }
+        let _asked = member.asked();
         if let Ok(answer) = timeout(SLOW, &mut exchange).await {
             return answer;
         }

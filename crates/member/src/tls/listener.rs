@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
-use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -33,9 +33,6 @@ const ALIVE: u32 = 30;
 /// their requests from thread to thread takes longer than to serve them.
 const FEW: usize = 8;
 
-/// Answers up to this length leave in one packet: h2 writes a message and its trailers one after the other.
-const GATHERED: usize = 2048;
-
 /// How long nothing is accepted after that failed, as where there are no more descriptors.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -56,7 +53,7 @@ enum Socket {
 pub type Connections = ReceiverStream<io::Result<Connection>>;
 
 pub struct Connection {
-    stream: BufWriter<Box<dyn Opened>>,
+    stream: Box<dyn Opened>,
     peer: PeerInfo,
     requests: Requests,
     place: Place,
@@ -286,7 +283,7 @@ async fn hand_on(
         Ok(way) => {
             let connection = Connection {
                 peer: way.peer(),
-                stream: BufWriter::with_capacity(GATHERED, way.stream()),
+                stream: way.stream(),
                 requests: Requests::default(),
                 place,
             };

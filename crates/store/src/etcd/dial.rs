@@ -121,8 +121,6 @@ impl Access {
         let cannot = || format!("cannot use `{url}`");
         let endpoint = Endpoint::from_shared(url.to_owned())
             .or_failed(cannot)?
-            .connect_timeout(self.dial_timeout)
-            .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
         match tls {

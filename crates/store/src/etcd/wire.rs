@@ -8,6 +8,8 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioIo;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tonic::body::Body;
@@ -15,7 +17,9 @@ use tonic::codegen::http::{HeaderValue, Request, Response};
 use tonic::codegen::{BoxFuture, Service};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, ConnectError, Status};
+use tower::ServiceExt as _;
 
+use super::Gathered;
 use crate::error::{Error, Result};
 
 /// The metadata in which a token is sent (etcd: `rpctypes.TokenFieldNameGRPC`).
@@ -163,7 +167,7 @@ impl Shared {
         let mut failures = Vec::new();
         for _ in 0..self.members.len() {
             let (url, endpoint) = &self.members[line.member];
-            let why = match timeout(self.dial_timeout, endpoint.connect()).await {
+            let why = match timeout(self.dial_timeout, self.connect(url, endpoint)).await {
                 Ok(Ok(channel)) => {
                     line.number += 1;
                     line.channel = Some(channel.clone());
@@ -183,6 +187,23 @@ impl Shared {
         let mut status = Status::unavailable(failures.join("; "));
         status.set_source(Arc::new(NotSent));
         Err(status)
+    }
+
+    async fn connect(
+        &self,
+        url: &str,
+        endpoint: &Endpoint,
+    ) -> std::result::Result<Channel, tonic::transport::Error> {
+        if url.starts_with("unix:") {
+            return endpoint.connect().await;
+        }
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_connect_timeout(Some(self.dial_timeout));
+        let gathered = |stream: TokioIo<_>| TokioIo::new(Gathered::new(stream.into_inner()));
+        let connector = tcp.map_response(gathered);
+        endpoint.connect_with_connector(connector).await
     }
 
     /// Has the next request go to the next member, unless that is so already.
