@@ -29,7 +29,7 @@ impl Job {
     /// Puts aside what there is to be folded.
     fn begin(state: &mut State) -> Self {
         state.folding = true;
-        state.unswept = false;
+        state.sweeps = std::mem::take(&mut state.unswept);
         Self {
             view: state.view.clone(),
             frozen: state.tables.freeze(),
@@ -43,7 +43,7 @@ impl Job {
             return;
         };
         let mut state = shared.state();
-        state.folding = false;
+        (state.folding, state.sweeps) = (false, false);
         let old = match done {
             Ok((view, unswept)) => {
                 state.unswept |= unswept;
@@ -97,6 +97,24 @@ impl Machine {
                 }
             }
             // The sender lives as long as this does.
+            let _ = folds.changed().await;
+        }
+    }
+
+    /// Waits until the image has no more rows that a compaction has ended.
+    pub async fn sweep(&self) -> io::Result<()> {
+        loop {
+            let mut folds = self.shared.folds.subscribe();
+            {
+                let mut state = self.shared.state();
+                state.check()?;
+                if !state.unswept && !state.sweeps {
+                    return Ok(());
+                }
+                if !state.folding {
+                    self.start(&mut state);
+                }
+            }
             let _ = folds.changed().await;
         }
     }

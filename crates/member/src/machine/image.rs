@@ -21,6 +21,7 @@ use redb::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::behind;
 use super::sealed::{self, FORMAT, Head, Sealed, Waiting, head};
 use crate::{TypeConfig, figures};
 use netpipe_store::error::Error;
@@ -46,7 +47,7 @@ const IN_USE: Pace = Pace {
 
 /// Of one that is filled at once, which would take three times as long with so little.
 const FILLED: Pace = Pace {
-    cache: 64 << 20,
+    cache: 32 << 20,
     unsynced: 16 << 20,
 };
 
@@ -87,14 +88,12 @@ pub(super) struct View {
 impl Image {
     /// Opens the image in a file, which is made if it is missing. No two processes have it open.
     pub(super) fn open(path: &Path, waiting: &Arc<Waiting>) -> netpipe_store::error::Result<Self> {
-        Self::in_file(path, waiting, IN_USE)
+        let disk = Arc::new(Arc::new(Self::file(path)?));
+        let within = |error| Error::from(error).while_doing(&path.display().to_string());
+        Self::on(disk, waiting).map_err(within)
     }
 
-    fn in_file(
-        path: &Path,
-        waiting: &Arc<Waiting>,
-        pace: Pace,
-    ) -> netpipe_store::error::Result<Self> {
+    fn file(path: &Path) -> netpipe_store::error::Result<File> {
         let within = |error: Error| error.while_doing(&path.display().to_string());
         let failed =
             |cause: io::Error| within(Error::failed("cannot open the state").because(cause));
@@ -112,23 +111,19 @@ impl Image {
                     .hint("stop it, or give this member a data directory of its own"),
             ));
         }
-        Self::with(Arc::new(Arc::new(file)), waiting, pace).map_err(|error| within(error.into()))
+        Ok(file)
     }
 
     pub(super) fn on(disk: Arc<dyn Disk>, waiting: &Arc<Waiting>) -> Result<Self> {
-        Self::with(disk, waiting, IN_USE)
-    }
-
-    fn with(disk: Arc<dyn Disk>, waiting: &Arc<Waiting>, pace: Pace) -> Result<Self> {
         match head(&*disk)? {
-            Head::Blank => return Self::make(disk, waiting, pace),
+            Head::Blank => return Self::make(disk, waiting, IN_USE),
             Head::Foreign => return Err(KvError::storage(foreign())),
             Head::State(format) if format != FORMAT => {
                 return Err(KvError::storage(other_format(format)));
             }
             Head::State(_) => {}
         }
-        Self::sealed(disk, waiting, pace)
+        Self::sealed(disk, waiting, IN_USE)
     }
 
     /// Makes an empty image. Its first bytes tell that the rest is there, so what a crash left of
@@ -192,18 +187,26 @@ impl Image {
         path: &Path,
         patience: Option<&Arc<Waiting>>,
         position: &Position,
-        mut work: impl FnMut(&WriteTransaction) -> Result<(u64, bool)>,
+        work: impl FnMut(&WriteTransaction) -> Result<(u64, bool)>,
     ) -> netpipe_store::error::Result<()> {
         let impatient = Arc::new(Waiting {
             ended: AtomicBool::new(true),
             ..Waiting::default()
         });
         let waiting = patience.unwrap_or(&impatient);
-        let disk = Self::in_file(path, waiting, FILLED)?.disk;
-        let empty = Sealed::open(disk.clone(), waiting.clone(), 0);
-        empty
-            .and_then(|empty| round_up(&empty))
-            .map_err(KvError::from)?;
+        let fill = |disk| Self::fill_disk(&disk, waiting, position, work);
+        let filled = behind::write(Self::file(path)?, fill);
+        Ok(filled.map_err(KvError::from).flatten()?)
+    }
+
+    fn fill_disk(
+        disk: &Arc<dyn Disk>,
+        waiting: &Arc<Waiting>,
+        position: &Position,
+        mut work: impl FnMut(&WriteTransaction) -> Result<(u64, bool)>,
+    ) -> Result<()> {
+        drop(Self::make(disk.clone(), waiting, FILLED)?);
+        round_up(&Sealed::open(disk.clone(), waiting.clone(), 0)?)?;
         // redb cuts off the free pages at the end when an image is closed. Only one that was
         // closed tells after a crash, without being read whole, which pages are free.
         let open = || Self::sealed(disk.clone(), waiting, FILLED);
@@ -214,7 +217,7 @@ impl Image {
         }
         drop(image);
         if disk.len().is_ok_and(|size| size > live + live / 2) {
-            open()?.db.compact().map_err(KvError::from)?;
+            open()?.db.compact()?;
         }
         Ok(())
     }

@@ -13,6 +13,7 @@
 
 mod alarms;
 mod apply;
+mod behind;
 mod database;
 mod files;
 mod fold;

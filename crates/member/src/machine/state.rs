@@ -42,6 +42,8 @@ pub(super) struct State {
     pub(super) folding: bool,
     /// Whether a compaction has left rows for the next fold to remove.
     pub(super) unswept: bool,
+    /// Whether the fold under way removes such rows.
+    pub(super) sweeps: bool,
     /// The revision of the last change that took room.
     pub(super) stored: Revision,
     /// Why nothing can be done any more.
@@ -102,6 +104,7 @@ impl State {
             view,
             folding: false,
             unswept: false,
+            sweeps: false,
             stored: 0,
             broken: None,
         }

@@ -1,12 +1,19 @@
 //! Sizes, hashes and defragmentation.
 
 use std::io;
+use std::sync::mpsc::{self, SyncSender};
+
+use redb::ReadTransaction;
 
 use super::Machine;
 use crate::EtcdError;
 use crate::error::Checked;
 use netpipe_store::Revision;
-use netpipe_store::state::{Hash, Reader, copied_swept};
+use netpipe_store::state::{Copied, Hash, Reader, copied_swept};
+
+/// How many portions of rows are read before they are written, and the bytes of each.
+const PORTIONS: usize = 32;
+const PORTION: usize = 256 << 10;
 
 impl Machine {
     pub fn size(&self) -> u64 {
@@ -72,14 +79,21 @@ impl Machine {
         let machine = self.clone();
         let work = move || {
             let view = machine.state().view.clone();
-            let rows = copied_swept(&view.rows).map_err(io::Error::other);
-            let made = rows.and_then(|rows| machine.make_image(&view.position, rows, false));
+            let made = std::thread::scope(|scope| {
+                let (sender, portions) = mpsc::sync_channel(PORTIONS);
+                let rows = &view.rows;
+                scope.spawn(move || read_ahead(rows, &sender));
+                machine.make_image(&view.position, portions.into_iter().flatten(), false)
+            });
+            drop(view);
             if let Ok((view, _)) = made {
                 let mut state = machine.state();
                 let old = state.tables.rebase(&view.rows);
                 let old = (old, std::mem::replace(&mut state.view, view));
                 drop(state);
-                drop((old, claim));
+                drop(claim);
+                // The file system takes a while to free the blocks of the old file.
+                tokio::task::spawn_blocking(|| drop(old));
                 return Ok(());
             }
             drop(claim);
@@ -87,4 +101,24 @@ impl Machine {
         };
         tokio::task::spawn_blocking(work).await?
     }
+}
+
+/// Reads the rows that a compaction has left, until nobody takes them.
+fn read_ahead(from: &ReadTransaction, to: &SyncSender<Vec<netpipe_store::Result<Copied>>>) {
+    let rows = match copied_swept(from) {
+        Ok(rows) => rows,
+        Err(error) => return drop(to.send(vec![Err(error)])),
+    };
+    let (mut portion, mut bytes) = (Vec::new(), 0);
+    for row in rows {
+        bytes += row.as_ref().map_or(0, |one| one.key.len() + one.row.len());
+        portion.push(row);
+        if bytes >= PORTION {
+            if to.send(std::mem::take(&mut portion)).is_err() {
+                return;
+            }
+            bytes = 0;
+        }
+    }
+    drop(to.send(portion));
 }

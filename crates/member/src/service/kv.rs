@@ -114,8 +114,10 @@ impl pb::kv_server::Kv for Services {
         let compact = request.into_inner();
         let outcome = self.propose(who, Change::Compact(compact.revision)).await?;
         outcome.result?;
-        // The command removes superseded versions from the tables: a physical compaction has
-        // nothing more to wait for.
+        if compact.physical {
+            let swept = self.node.machine().sweep().await;
+            swept.map_err(EtcdError::internal)?;
+        }
         Ok(Response::new(pb::CompactionResponse {
             header: self.header(outcome.revision),
         }))
