@@ -77,7 +77,7 @@ impl Agent {
                 }
                 #[cfg(feature = "cluster")]
                 if let Some(socket) = &self.kv_proxy {
-                    super::agent_proxy::start(global, socket)?;
+                    super::agent_proxy::start(global, socket, out.is_json())?;
                 }
                 self.metrics.start(global)?;
                 let _served = docker::start(global, self.docker_plugin.as_deref())?;

@@ -13,7 +13,7 @@ use netpipe_store::KvUrl;
 const AGAIN: Duration = Duration::from_secs(1);
 
 /// Has a proxy listen at a socket for as long as this process runs.
-pub fn start(global: &Global, socket: &Path) -> Result<()> {
+pub fn start(global: &Global, socket: &Path, logs_json: bool) -> Result<()> {
     let shared = global.remote.remote()?.ok_or_else(|| {
         Error::usage("--kv-proxy needs a store that hosts share")
             .hint("name its members with --kv (NETPIPE_KV)")
@@ -35,6 +35,10 @@ pub fn start(global: &Global, socket: &Path) -> Result<()> {
         loop {
             let mut proxy = Command::new(&program);
             proxy.args(&words).stdin(Stdio::null());
+            proxy.env(
+                "NETPIPE_LOG_FORMAT",
+                if logs_json { "json" } else { "text" },
+            );
             match proxy.spawn() {
                 // Somebody else here may have waited for it.
                 Ok(mut child) => drop(child.wait()),

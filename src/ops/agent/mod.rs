@@ -10,8 +10,9 @@ mod work;
 pub use others::{Announced, Hear, Heard, Meet, Others};
 pub use talk::{Told, follow, status};
 
-use std::path::PathBuf;
-use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::os::fd::AsFd as _;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -20,7 +21,8 @@ use crate::error::{Context as _, Error, Result};
 use crate::resolve::{awake, endpoint, events};
 use crate::sys::monitor::LinkEvents;
 use crate::sys::signal::Interrupt;
-use crate::sys::{lock, process};
+use crate::sys::{lock, process, watch};
+use netpipe_store::local::taken::was_taken;
 use talk::Listeners;
 use work::Work;
 
@@ -34,6 +36,8 @@ enum News {
     /// Links with these aliases are gone; none if it may be any.
     Deleted(Option<Vec<String>>),
     Heard(Heard),
+    /// The host's own store has become a member of a cluster, or is its own again.
+    Store,
     /// A signal arrived, or something cannot be heard any more.
     End(Result<()>),
 }
@@ -59,15 +63,31 @@ pub fn run(
     let engines = endpoint::all(ctx.engine.as_deref())?;
     hear(interrupt, &engines, &sender)?;
     let listeners = Listeners::open(&ctx.state_dir, engines)?;
+    if ctx.remote.is_none() || was_taken(&ctx.state_dir) {
+        hear_of_store(&ctx.state_dir, sender.clone());
+    }
     drop(ctx);
     let tell = |told: Told| {
         tell(&told);
         listeners.tell(&told);
     };
-    let others = meet(Box::new(move |heard| drop(sender.send(News::Heard(heard)))))?;
-    let mut work = Work::new(contexts, &tell, alive, others);
+    let meet = || {
+        let sender = sender.clone();
+        meet(Box::new(move |heard| drop(sender.send(News::Heard(heard)))))
+    };
+    let work = Work::new(contexts, &tell, alive, meet()?);
     work.catch_up();
     alive();
+    react(work, &news, (pulse, alive), &meet)
+}
+
+/// Works on each piece of news, and on what is due between them.
+fn react(
+    mut work: Work<'_>,
+    news: &Receiver<News>,
+    (pulse, alive): (Option<Duration>, &dyn Fn()),
+    meet: &dyn Fn() -> Result<Option<Box<dyn Others>>>,
+) -> Result<()> {
     let mut pulse_at = pulse.map(|_| Instant::now());
     loop {
         if let (Some(pulse), Some(at)) = (pulse, &mut pulse_at)
@@ -85,7 +105,11 @@ pub fn run(
             Ok(News::Engine(socket, news)) => work.on_engine(&socket, news),
             Ok(News::Deleted(aliases)) => work.on_deleted(aliases.as_deref()),
             Ok(News::Heard(Heard::Attachments)) => work.services.have_changed(None),
-            Ok(News::Heard(Heard::Told(told))) => tell(told),
+            Ok(News::Heard(Heard::Told(told))) => (work.tell)(told),
+            Ok(News::Store) => match meet() {
+                Ok(others) => work.services.tell_to(others),
+                Err(error) => work.note(Err(error)),
+            },
             Ok(News::End(end)) => return end,
             Err(RecvTimeoutError::Timeout) => work.on_time(),
             Err(RecvTimeoutError::Disconnected) => return Err(Error::failed("nothing is heard")),
@@ -123,4 +147,22 @@ fn hear(interrupt: &Interrupt, engines: &[PathBuf], sender: &Sender<News>) -> Re
         let _ = sender.send(News::End(Ok(())));
     });
     Ok(())
+}
+
+/// Starts to listen for a member that takes the host's store over, or gives it back.
+fn hear_of_store(state_dir: &Path, sender: Sender<News>) {
+    let changes = match watch::directory(state_dir) {
+        Ok(changes) => changes,
+        Err(error) => return tracing::warn!(%error, "restart the agent if the store is shared"),
+    };
+    let (state_dir, mut was) = (state_dir.to_owned(), was_taken(state_dir));
+    thread::spawn(move || {
+        while Interrupt::default().sleep(&[changes.as_fd()], None).is_ok() {
+            watch::forget(&changes);
+            let is = was_taken(&state_dir);
+            if std::mem::replace(&mut was, is) != is && sender.send(News::Store).is_err() {
+                break;
+            }
+        }
+    });
 }

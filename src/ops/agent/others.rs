@@ -71,16 +71,22 @@ impl Services {
 
     /// Has the services of all engines looked at soon, and of this one too.
     pub(super) fn have_changed(&self, engine: Option<&str>) {
-        if self.others.is_none() {
-            return;
-        }
         if let Some(engine) = engine {
             self.known
                 .borrow_mut()
                 .entry(engine.to_owned())
                 .or_default();
         }
-        self.look_in(MOMENT);
+        if self.others.is_some() {
+            self.look_in(MOMENT);
+        }
+    }
+
+    /// Has them told to the hosts of another store from now on.
+    pub(super) fn tell_to(&mut self, others: Option<Box<dyn Others>>) {
+        self.others = others;
+        self.due.set(None);
+        self.have_changed(None);
     }
 
     /// Has them looked at after a time, or earlier if that was to be.

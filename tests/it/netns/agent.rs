@@ -1,5 +1,7 @@
 //! The agent on a host without an engine.
 
+use std::time::{Duration, Instant};
+
 use crate::dhcp::server::Talker;
 use crate::support::Host;
 
@@ -40,4 +42,33 @@ fn a_deleted_bridge_comes_back_with_its_ports() {
     agent.awaits("repaired: netns:db eth1 bridge `br1` is missing");
     host.netpipe("check").status(0);
     host.sh("ip link show master br0 | grep -q nic0");
+}
+
+#[test]
+fn it_is_seen_once_the_hosts_store_is_a_member() {
+    let host = Host::new();
+    host.netpipe("network add lan --subnet 10.1.0.0/16")
+        .status(0);
+    let _agent = start(&host);
+    let _member = Talker::start(host.call("kv serve"));
+    let end = Instant::now() + Duration::from_secs(60);
+    let keys = || host.netpipe("kv get --prefix --keys-only /netpipe/").out;
+    while !keys().contains("/agents/h1") {
+        assert!(Instant::now() < end, "{}", keys());
+        std::thread::sleep(Duration::from_millis(200));
+    }
+}
+
+#[test]
+fn a_collector_of_logs_gets_json() {
+    let host = Host::new();
+    host.netpipe("bridge add br0").status(0);
+    let program = env!("CARGO_BIN_EXE_netpipe");
+    let words = ["-u", "NETPIPE_LOG_FORMAT", program, "agent"];
+    let agent = Talker::start(host.call_as("env", words));
+    while host.netpipe("agent status").code() != Some(0) {}
+    host.sh("ip link del br0");
+    let told: serde_json::Value = serde_json::from_str(&agent.awaits("br0")).unwrap();
+    assert!(told["time"].is_u64(), "{told}");
+    assert_eq!(told["event"], "repaired");
 }

@@ -160,3 +160,20 @@ fn wrong_lines_are_refused_before_anybody_is_asked() {
     let put = super::run(kv("127.0.0.1:1").args(["put", "a"]), &long);
     assert_eq!(put.status.code(), Some(2), "it is cut off: {put:?}");
 }
+
+#[test]
+fn an_empty_data_directory_is_not_the_hosts_own() {
+    let host = TempDir::new().unwrap();
+    let serve = || {
+        let mut command = on(host.path());
+        let listen = "--listen-client http://127.0.0.1:0 --listen-peer http://127.0.0.1:0";
+        command.arg("serve").args(listen.split(' '));
+        command
+    };
+    let by_flag = fails(serve().args(["--data-dir", ""]), 2);
+    let by_variable = fails(serve().env("ETCD_DATA_DIR", ""), 2);
+    for said in [by_flag, by_variable] {
+        assert!(said.contains("--data-dir is empty"), "{said}");
+    }
+    assert_eq!(std::fs::read_dir(host.path()).unwrap().count(), 0);
+}

@@ -262,3 +262,23 @@ fn a_watch_in_a_namespace_ends_with_a_request_that_is_too_long() {
     let answer = proxy.plain("POST", "/v3/watch", &request);
     assert!(answer.contains("too large"), "{answer}");
 }
+
+#[test]
+fn clients_get_only_the_versions_and_ciphers_that_are_named() {
+    let member = Etcd::start(OWN);
+    let data = tempfile::tempdir().unwrap();
+    let tls = format!("--auto-tls --data-dir {}", data.path().display());
+    let start = |options: &str| Proxy::as_etcd(OWN, &member, &format!("{tls} {options}"));
+    let takes = |proxy: &Proxy, offer: &str| {
+        let mut client = Command::new("openssl");
+        client.args(["s_client", "-connect", &proxy.address.to_string()]);
+        run(client.args(words(offer)), "").status.success()
+    };
+    let newest = start("--tls-min-version TLS1.3");
+    assert!(takes(&newest, "-tls1_3") && !takes(&newest, "-tls1_2"));
+    let cipher = "--listen-cipher-suites TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384";
+    let older = start(&format!("--tls-max-version TLS1.2 {cipher}"));
+    assert!(takes(&older, "-cipher ECDHE-ECDSA-AES256-GCM-SHA384"));
+    assert!(!takes(&older, "-cipher ECDHE-ECDSA-AES128-GCM-SHA256"));
+    assert!(!takes(&older, "-tls1_3"));
+}

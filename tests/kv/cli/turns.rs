@@ -24,6 +24,36 @@ pub(super) fn on_three(test: impl Fn(Cluster) + Sync) {
     });
 }
 
+/// Writes a key: etcd refuses what is asked just when its leader dies.
+fn put(urls: &str, key: &str, value: &str) {
+    while !run(kv(urls).args(["put", key, value]), "").status.success() {}
+}
+
+#[test]
+fn an_office_and_a_watchers_command_go_on_without_a_member() {
+    on_three(|mut cluster| {
+        let urls = cluster.urls();
+        let start = |args: &[&str]| Running::start(kv(&urls).args(args));
+        let echo = ["--", "sh", "-c", "echo ran for $ETCD_WATCH_KEY"];
+        let mut watch = start(&[&["watch", "w/", "--prefix", "--rev", "1"][..], &echo].concat());
+        let mut first = start(&["elect", "office", "one"]);
+        assert_eq!(first.lines(2)[1], "one");
+        let mut second = start(&["elect", "office", "two"]);
+        while stdout(kv(&urls).args(["get", "office/", "--prefix", "--count-only"])) != "2\n" {}
+        put(&urls, "w/before", "v");
+        cluster.members[0].kill();
+        put(&urls, "w/after", "v");
+        let told = std::iter::repeat_with(|| watch.lines(1).remove(0));
+        let ran: Vec<_> = told
+            .filter(|line| line.starts_with("ran"))
+            .take(2)
+            .collect();
+        assert_eq!(ran, [r#"ran for "w/before""#, r#"ran for "w/after""#]);
+        first.signal("TERM");
+        assert_eq!(second.lines(2)[1], "two");
+    });
+}
+
 #[test]
 fn each_value_of_a_queue_is_taken_once() {
     const VALUES: usize = 12;
@@ -64,7 +94,7 @@ fn each_value_of_a_queue_is_taken_once() {
 
 #[test]
 fn a_queue_waits_for_its_conditions() {
-    on_three(|cluster| {
+    on_three(|mut cluster| {
         let urls = cluster.urls();
         let queue = |args: &[&str]| run(kv(&urls).arg("queue").args(args), "");
         assert_eq!(queue(&["pop", "q", "--no-wait"]).status.code(), Some(4));
@@ -75,7 +105,8 @@ fn a_queue_waits_for_its_conditions() {
         }
         stdout(kv(&urls).args(["queue", "push", "q/others", "four"]));
         assert_eq!(stdout(kv(&urls).args(["queue", "len", "q"])), "3\n");
-        stdout(kv(&urls).args(["put", "go", ""]));
+        cluster.members[0].kill();
+        put(&urls, "go", "");
         assert_eq!(waiting.lines(2), ["one", "two"]);
         let left = queue(&["pop", "q", "--when-size", "2", "--no-wait"]);
         assert_eq!(left.status.code(), Some(4), "{left:?}");
@@ -193,11 +224,7 @@ fn a_file_has_the_values_and_its_program_is_told() {
         stdout(kv(&urls).args(["put", "conf/a", "listen 80"]));
         assert_eq!(watch.lines(1), ["listen 80"]);
         cluster.members[0].kill();
-        // etcd refuses what is asked just when its leader dies.
-        while !run(kv(&urls).args(["put", "conf/b", "listen 81"]), "")
-            .status
-            .success()
-        {}
+        put(&urls, "conf/b", "listen 81");
         watch.write("\n");
         assert_eq!(watch.lines(2), ["listen 80", "listen 81"]);
         assert_eq!(

@@ -51,7 +51,7 @@ impl Terms {
             return Err(Error::usage(
                 "cipher suites cannot be configured when only TLS1.3 is enabled",
             )
-            .hint("leave out --cipher-suites"));
+            .hint("leave out the cipher suites"));
         }
         let provider = match ciphers {
             [] => ring::default_provider(),
@@ -124,7 +124,7 @@ fn none_spoken(ciphers: &[String]) -> Error {
     let spoken = spoken.filter(|suite| suite.tls13().is_none());
     let spoken: Vec<_> = spoken.map(|suite| format!("{:?}", suite.suite())).collect();
     Error::usage(format!(
-        "--cipher-suites: none of `{}` is supported",
+        "none of the cipher suites `{}` is supported",
         shown(&ciphers.join(","))
     ))
     .hint(format!("name some of {}", spoken.join(", ")))

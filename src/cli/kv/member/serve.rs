@@ -8,7 +8,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches};
 
 use crate::cli::Global;
 use crate::cli::output::Output;
-use crate::error::{Context as _, Result};
+use crate::error::{Context as _, Error, Result};
 use crate::sys::boot;
 use crate::telemetry;
 use netpipe_member::config::flags::{FLAGS, Flag, Kind, find};
@@ -55,6 +55,11 @@ impl Serve {
         let mut given = variables(out);
         given.extend(self.given);
         let config = Config::new(&given, &style)?;
+        // An unset variable in a script must not make a member of the host's own store.
+        if config.local.is_some() && given.contains_key("data-dir") {
+            let error = Error::usage("--data-dir is empty, or has no effect beside --config-file");
+            return Err(error.hint("name a directory, or leave it out to share this host's store"));
+        }
         if let Some(level) = config.log_level {
             telemetry::start_server(level, Output::log_line);
         }
