@@ -124,17 +124,22 @@ fn under(record: &AttachmentRecord, target: &Target) -> Result<AttachmentRecord>
 pub(super) fn give_back(ctx: &Context, moved: &[Moved]) -> Result<()> {
     let registry = ctx.registry()?;
     for Moved { before, now } in moved {
-        let Some(current) = registry.attachment(&before.owner)? else {
-            continue;
-        };
+        let current = registry.attachment(&before.owner)?;
         let back = AttachmentRecord {
             container: before.container.clone(),
             engine: before.engine.clone(),
             described_in: before.described_in.clone(),
-            ..current.clone()
+            ..current.as_ref().unwrap_or(before).clone()
         };
-        registry.update(&current, &back)?;
-        if current != *now
+        match &current {
+            Some(current) => registry.update(current, &back)?,
+            // It was removed, for the new container did not ask for it.
+            None => {
+                let ips: Vec<_> = back.all_addresses().map(|ip| ip.ip()).collect();
+                registry.reserve(&back, None, &ips)??;
+            }
+        }
+        if current.as_ref() != Some(now)
             && let Err(error) = check::put_right(ctx, &back)
         {
             tracing::info!(%error, owner = %back.owner, "not given back");

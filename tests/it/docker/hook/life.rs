@@ -84,6 +84,21 @@ fn a_container_that_was_put_aside_hands_over_what_it_had() {
 }
 
 #[test]
+fn a_container_that_was_put_aside_keeps_its_link_if_the_next_one_does_not_start() {
+    let ready = Ready::new();
+    let own = ["--label", "netpipe.address=10.7.0.9/24"];
+    let taken = ["--label", "netpipe.address=10.7.0.8/24"];
+    ready.run("web", "lan", &own).status(0);
+    ready.run("db", "lan", &taken).status(0);
+    let (name, old) = (ready.name("web"), ready.name("web-old"));
+    ready.docker(&["rename", &name, &old]).status(0);
+    ready.run("web", "lan", &taken).status(125);
+    let inside = ready.docker(&["exec", &old, "ip", "-o", "address"]);
+    inside.status(0).stdout_has("10.7.0.9/24");
+    assert!(ready.netpipe("ip list").out.contains("10.7.0.9"));
+}
+
+#[test]
 fn a_renamed_container_keeps_its_address_over_a_restart() {
     let ready = Ready::new();
     let address = ["--label", "netpipe.address=10.7.0.9/24"];
