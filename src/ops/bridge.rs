@@ -277,7 +277,8 @@ fn del_own(ctx: &Context, name: &IfName) -> Result<bool> {
     }
     let found = find(ctx, name)?;
     if let Some(found) = &found {
-        if !found.is_ours() {
+        let is_unfinished = host_bridge::is_unfinished(ctx, &found.link, name);
+        if !found.is_ours() && !is_unfinished {
             return forget_lost(ctx, name);
         }
         refuse_tunnels(ctx, name)?;
@@ -294,7 +295,7 @@ fn del_own(ctx: &Context, name: &IfName) -> Result<bool> {
         steps.push(Step::DelLink {
             side: Side::Host,
             name: name.clone(),
-            mac: None,
+            mac: found.link.mac.filter(|_| is_unfinished),
             mark: found.link.alias.clone(),
         });
     }

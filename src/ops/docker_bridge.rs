@@ -4,19 +4,25 @@
 use super::bridge::{self, NewBridge};
 use super::{Context, links};
 use crate::error::Result;
-use crate::registry::docker::DockerNetwork;
-use crate::registry::keys;
 use crate::spec::{IfName, VlanProtocol};
 
-/// Makes the bridge that the LINK and the options of a network name. None if there is nothing to make,
-/// or if it was there and not for another network of Docker's.
-pub fn make(ctx: &Context, words: &[String]) -> Result<Option<IfName>> {
-    let link = words.first().and_then(|link| link.strip_prefix("bridge:"));
-    let Some(name) = link.map(str::parse::<IfName>).transpose()? else {
+/// The bridge that a network's LINK names, if it goes with the network: not if it is there, and was not
+/// made for another network of Docker's.
+pub fn claimed(ctx: &Context, link: &str) -> Result<Option<IfName>> {
+    let Some(name) = link.strip_prefix("bridge:") else {
         return Ok(None);
     };
-    if links::find(&mut ctx.host_netlink()?, &name)?.is_some() {
-        return Ok(is_anothers(ctx, &name)?.then_some(name));
+    let name: IfName = name.parse()?;
+    let mut others = ctx.registry()?.docker_networks()?.into_iter();
+    let is_own = others.any(|other| other.bridge.as_ref() == Some(&name))
+        || links::find(&mut ctx.host_netlink()?, &name)?.is_none();
+    Ok(is_own.then_some(name))
+}
+
+/// Makes it for the options of a network, unless it is there.
+pub fn make(ctx: &Context, name: &IfName, words: &[String]) -> Result<()> {
+    if links::find(&mut ctx.host_netlink()?, name)?.is_some() {
+        return Ok(());
     }
     let is_in_vlan = |word: &String| {
         ["--vlan=", "--trunk="]
@@ -35,25 +41,17 @@ pub fn make(ctx: &Context, words: &[String]) -> Result<Option<IfName>> {
         datapath: None,
         compose: false,
     };
-    bridge::add(ctx, &wanted)?;
-    Ok(Some(name))
+    bridge::add(ctx, &wanted).map(drop)
 }
 
-/// Removes it once its network is forgotten, unless somebody else is on it.
+/// Removes it with its last network, unless somebody else is on it.
 pub fn remove(ctx: &Context, name: &IfName) -> Result<()> {
     let found = bridge::find(ctx, name)?;
     // Somebody may have given it an address since.
     let is_taken =
         found.is_some_and(|found| !found.ports.is_empty() || !found.addresses.is_empty());
-    match is_taken || is_anothers(ctx, name)? || ctx.is_link_used(name)? {
+    match is_taken || ctx.is_link_used(name)? {
         true => Ok(()),
         false => bridge::del(ctx, name, false).map(drop),
     }
-}
-
-fn is_anothers(ctx: &Context, name: &IfName) -> Result<bool> {
-    let prefix = keys::docker_networks(&ctx.host);
-    let all = ctx.registry()?.singles::<DockerNetwork>(&prefix)?;
-    let mut bridges = all.into_iter().flatten().filter_map(|one| one.bridge);
-    Ok(bridges.any(|bridge| bridge == *name))
 }

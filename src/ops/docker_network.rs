@@ -53,7 +53,7 @@ pub fn called(endpoint: &str) -> Result<Called> {
     })
 }
 
-pub fn create(ctx: &Context, network: &DockerNetwork) -> Result<()> {
+pub fn write(ctx: &Context, network: &DockerNetwork) -> Result<()> {
     short(&network.id)?;
     let registry = ctx.registry()?;
     let key = keys::docker_network(&ctx.host, &network.id);
@@ -70,32 +70,43 @@ pub fn find(ctx: &Context, id: &str) -> Result<DockerNetwork> {
     })
 }
 
+/// Removes a network with what was made for it and no other one uses. The record goes last.
 pub fn delete(ctx: &Context, id: &str) -> Result<()> {
-    let network = match find(ctx, id) {
+    let mut network = match find(ctx, id) {
         Err(error) if error.kind() == Kind::NotFound => return Ok(()),
         found => found?,
     };
-    ctx.registry()?.forget(&network)?;
-    drop_links(ctx, &network)
-}
-
-/// Removes what was made for a network that is not recorded, and no other one uses.
-pub fn drop_links(ctx: &Context, network: &DockerNetwork) -> Result<()> {
+    network.unfinished = true;
+    write(ctx, &network)?;
+    let mut others = ctx.registry()?.docker_networks()?;
+    others.retain(|other| !other.unfinished);
     if let Some(name) = &network.tunnel
-        && !has_tunnel(ctx, name)?
+        && !others.iter().any(|other| other.tunnel == network.tunnel)
     {
         tunnel::del(ctx, name)?;
     }
-    let bridge = network.bridge.as_ref();
-    bridge.map_or(Ok(()), |name| docker_bridge::remove(ctx, name))
+    if let Some(name) = &network.bridge
+        && !others.iter().any(|other| other.bridge == network.bridge)
+    {
+        docker_bridge::remove(ctx, name)?;
+    }
+    ctx.registry()?.forget(&network)
 }
 
-/// Whether a network has a tunnel that was made for one.
-pub fn has_tunnel(ctx: &Context, name: &IfName) -> Result<bool> {
-    let prefix = keys::docker_networks(&ctx.host);
-    let all = ctx.registry()?.singles::<DockerNetwork>(&prefix)?;
-    let mut tunnels = all.into_iter().flatten().filter_map(|one| one.tunnel);
-    Ok(tunnels.any(|tunnel| tunnel == *name))
+/// Removes the networks that an earlier agent was making or removing when it ended.
+pub fn delete_unfinished(ctx: &Context) -> Result<()> {
+    let all = ctx.registry()?.docker_networks()?.into_iter();
+    let unfinished = all.filter(|one| one.unfinished);
+    let deleted: Vec<_> = unfinished.map(|one| delete(ctx, &one.id)).collect();
+    deleted.into_iter().collect()
+}
+
+/// Whether a tunnel goes with a new network: not if it is there, and was not made for another one.
+pub fn claims_tunnel(ctx: &Context, name: &IfName) -> Result<bool> {
+    let mut others = ctx.registry()?.docker_networks()?.into_iter();
+    let mut there = tunnel::list(ctx)?.into_iter();
+    Ok(others.any(|one| one.tunnel.as_ref() == Some(name))
+        || !there.any(|one| one.name() == name.as_str()))
 }
 
 /// The register in which netpipe has set an address aside for a link of Docker's. Several may have the
@@ -410,9 +421,8 @@ fn drop_former(ctx: &Context, owner: &Owner) -> Result<()> {
 
 /// The host's link by which the machines are reached that a network shares an address range with.
 pub(super) fn link_towards(ctx: &Context, ip: IpAddr) -> Result<Option<IfName>> {
-    let prefix = keys::docker_networks(&ctx.host);
-    let all = ctx.registry()?.singles::<DockerNetwork>(&prefix)?;
-    let mut near = all.into_iter().flatten().filter(|network| {
+    let all = ctx.registry()?.docker_networks()?;
+    let mut near = all.into_iter().filter(|network| {
         let is_plain = !network.words.iter().any(|word| word.starts_with("--vlan"));
         is_plain && network.subnets.iter().any(|subnet| subnet.contains(ip))
     });

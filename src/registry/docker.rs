@@ -5,8 +5,9 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use super::keys;
 use super::single::Single;
+use super::{Registry, keys};
+use crate::error::Result;
 use crate::spec::IfName;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,10 +33,21 @@ pub struct DockerNetwork {
     /// The tunnel that was made for it, with which it goes.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub tunnel: Option<IfName>,
+    /// Whether it is being made or removed. If that is cut off, Docker forgets the network.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub unfinished: bool,
 }
 
 impl Single for DockerNetwork {
     fn key(&self) -> Vec<u8> {
         keys::docker_network(&self.host, &self.id)
+    }
+}
+
+impl Registry<'_> {
+    /// Those of this host that can be read.
+    pub fn docker_networks(&self) -> Result<Vec<DockerNetwork>> {
+        let all = self.singles(&keys::docker_networks(self.host))?;
+        Ok(all.into_iter().flatten().collect())
     }
 }

@@ -21,6 +21,7 @@ use super::{docker_ipam, docker_network};
 use crate::cli::Global;
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
+use crate::ops::docker_network::delete_unfinished;
 use crate::sys::inherited;
 use crate::sys::signal::Interrupt;
 
@@ -40,7 +41,7 @@ const READ: Duration = Duration::from_millis(50);
 const AGAIN: Duration = Duration::from_secs(10);
 const TRIES: u32 = 8640;
 
-/// Docker only logs that a container's link or address could not be taken back, and forgets it: nobody asks
+/// Docker only logs that a network, a link or an address could not be taken back, and forgets it: nobody asks
 /// again.
 pub(super) fn again_later(
     global: &Global,
@@ -103,6 +104,11 @@ pub(in crate::cli) fn start(global: &Global, path: Option<&Path>) -> Result<Serv
     let (end, is_over) = oneshot::channel();
     let (tell, ended) = mpsc::channel();
     std::thread::spawn(move || {
+        // Before the first call, so that none of them is this agent's.
+        let ctx = global.context(Interrupt::default());
+        if let Err(error) = ctx.and_then(|ctx| delete_unfinished(&ctx)) {
+            tracing::warn!(%error, "a half-made network of Docker's stays");
+        }
         if let Err(error) = runtime.block_on(serve(listener, global, is_over)) {
             tracing::error!(%error, "Docker is not served any more");
         }

@@ -128,13 +128,12 @@ fn work(global: &Global, method: &str, request: Value) -> Result<Option<Value>> 
         _ => return Ok(None),
     };
     let mut ctx = global.context(Interrupt::default())?;
-    let again = (method == "DeleteEndpoint").then(|| request.clone());
+    let again = method.starts_with("Delete").then(|| request.clone());
     let answer = work(&mut ctx, request);
     if let (Some(request), Err(error)) = (again, &answer)
         && error.kind() != Kind::Usage
     {
-        let endpoint = read::<About>(request)?.endpoint;
-        again_later(global, move |ctx| networks::disconnect(ctx, &endpoint));
+        again_later(global, move |ctx| work(ctx, request.clone()).map(drop));
     }
     ctx.keep_copy(&answer);
     for warning in ctx.warnings() {
@@ -197,22 +196,33 @@ fn create(ctx: &mut Context, request: &NewNetwork) -> Result<Value> {
     }
     let words: Vec<String> = [link].into_iter().chain(words).collect();
     check(ctx, &request.id, &words)?;
-    let mut network = request.network(ctx, words)?;
+    let network = request.network(ctx, words)?;
     tie(ctx, &network.words, &network.subnets)?;
-    network.bridge = docker_bridge::make(ctx, &network.words)?;
-    let made = furnish(ctx, &mut network, tunnel);
+    let made = furnish(ctx, network, tunnel);
     // Docker forgets a network that it cannot create.
     if made.is_err()
-        && let Err(error) = networks::drop_links(ctx, &network)
+        && let Err(error) = networks::delete(ctx, &request.id)
     {
         ctx.warn(error.to_string());
     }
     made.map(|()| json!({}))
 }
 
-fn furnish(ctx: &Context, network: &mut DockerNetwork, tunnel: Option<Tunnel>) -> Result<()> {
-    network.tunnel = tunnel.map(|tunnel| tunnel.make(ctx)).transpose()?.flatten();
-    networks::create(ctx, network)
+/// Makes the bridge and the tunnel of a network. The record names them before they are there.
+fn furnish(ctx: &Context, mut network: DockerNetwork, tunnel: Option<Tunnel>) -> Result<()> {
+    network.bridge = docker_bridge::claimed(ctx, &network.words[0])?;
+    if let Some(Tunnel { name, .. }) = &tunnel {
+        network.tunnel = networks::claims_tunnel(ctx, name)?.then(|| name.clone());
+    }
+    networks::write(ctx, &network)?;
+    if let Some(name) = &network.bridge {
+        docker_bridge::make(ctx, name, &network.words)?;
+    }
+    if let Some(tunnel) = tunnel {
+        options::parse_tunnel(tunnel.words)?.make(ctx)?;
+    }
+    network.unfinished = false;
+    networks::write(ctx, &network)
 }
 
 impl NewNetwork {
@@ -237,6 +247,7 @@ impl NewNetwork {
             gives_addresses: subnets().any(|one| one.address_space == "netpipe"),
             bridge: None,
             tunnel: None,
+            unfinished: true,
         })
     }
 }
@@ -305,13 +316,6 @@ impl Tunnel {
             name,
             link,
         }))
-    }
-
-    /// Makes it; none if it was there, and not for another network.
-    fn make(self, ctx: &Context) -> Result<Option<IfName>> {
-        let is_new = options::parse_tunnel(self.words)?.make(ctx)?;
-        let is_own = is_new || networks::has_tunnel(ctx, &self.name)?;
-        Ok(is_own.then_some(self.name))
     }
 }
 

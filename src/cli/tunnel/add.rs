@@ -66,13 +66,13 @@ pub struct Add {
 }
 
 impl Add {
-    /// Makes the tunnel for something else; whether it was not there.
-    pub fn make(self, ctx: &Context) -> Result<bool> {
+    /// Makes the tunnel for something else, unless it is there.
+    pub fn make(self, ctx: &Context) -> Result<()> {
         let (spec, switched) = self.spec(ctx)?;
-        Ok(match switched {
-            true => ovs_tunnel::add(ctx, &spec)?.made,
-            false => tunnels::add(ctx, &spec)?.made,
-        })
+        match switched {
+            true => ovs_tunnel::add(ctx, &spec).map(drop),
+            false => tunnels::add(ctx, &spec).map(drop),
+        }
     }
 
     /// What is to be made, and whether it is in Open vSwitch.

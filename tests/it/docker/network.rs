@@ -337,6 +337,32 @@ fn a_container_that_ends_at_once_keeps_its_address_and_a_used_bridge_stays() {
 }
 
 #[test]
+fn a_registered_network_and_dockers_macvlan_have_netpipes_addresses() {
+    let site = Site::new(None);
+    let (host, engine) = (&site.host, &site.engine);
+    host.netpipe("network add lab --bridge br108 --subnet 10.108.0.0/24")
+        .status(0);
+    site.network("--internal --ipam-driver netpipe --subnet 10.108.0.0/24 -o network=lab lan");
+    let web = engine.create_as("web", "--network lan --ip 10.108.0.9");
+    web.client("start");
+    site.recorded(&web);
+    assert!(engine.run("--network lan").reaches("10.108.0.9"));
+    let told = engine.client("network inspect lan").status(0);
+    told.stdout_has("10.108.0.9/24");
+    for line in ["show web", "graph", "ip list lab"] {
+        host.netpipe(line).status(0).stdout_has("web");
+    }
+
+    host.sh("ip link add up0 type veth peer name up1 && ip link set up0 up && ip link set up1 up");
+    let options = "-o parent=up0 --ipam-driver netpipe --subnet 10.109.0.0/24 far";
+    let line = format!("network create -d macvlan {options}");
+    engine.client(&line).status(0);
+    let _db = engine.run("--network far --ip 10.109.0.9");
+    assert!(engine.run("--network far").reaches("10.109.0.9"));
+    host.netpipe("ip list").status(0).stdout_has("10.109.0.9");
+}
+
+#[test]
 fn wrong_options_are_refused_when_a_network_is_created() {
     let site = Site::new(None);
     for (options, why) in [

@@ -127,6 +127,67 @@ fn an_agent_that_is_killed_leaves_nothing() {
     before.assert_same(&site.host.snapshot());
 }
 
+/// The same at each step of making and of removing a network. Docker forgets it either way.
+#[test]
+fn a_network_that_a_killed_agent_left_half_done_goes() {
+    let mut site = Site::new(None);
+    let before = site.host.snapshot();
+    let options = "--internal --subnet 10.106.0.0/24 -o vni=106 -o remote=192.0.2.2 lan";
+    let create = format!("network create -d netpipe {options}");
+    site.host.sh("ip link add up0 type veth peer name up1");
+    site.host
+        .sh("ip address add 192.0.2.1/24 dev up0 && ip link set up0 up");
+    for (line, step) in [(create.as_str(), 1), (&create, 4), ("network rm lan", 1)] {
+        if line != create {
+            site.network(options);
+        }
+        site.renew_agent(&format!("kill:{step}"));
+        site.agent.awaits("connected: ");
+        let line = format!("-H {} {line}", site.engine.url);
+        let begun = Call::new(site.engine.place(), "docker", &line).spawn_piped();
+        site.agent.gone();
+        site.renew_agent("");
+        begun.wait_with_output().unwrap();
+        assert_eq!(site.host.store(), [], "{line}, step {step}");
+    }
+    site.host.sh("ip link del up0");
+    before.assert_same(&site.host.snapshot());
+}
+
+/// With `live-restore`, Docker ends and its containers run on: it asks for none of their links again.
+#[test]
+fn containers_outlive_docker() {
+    let site = Site::new(None);
+    fs::write(site.private.directory().join("runtime/live-restore"), "").unwrap();
+    site.private.script(&["restart"]);
+    let docker = |line: &str| site.engine.client(line).status(0).out;
+    let run = |name: &str| {
+        docker(&format!("run -d --name {name} --network lan local/busybox"));
+        site.agent.awaits(&format!("attached: {name} eth0"));
+    };
+    site.network("--internal --ipam-driver netpipe --subnet 10.104.0.0/24 -o bridge=br104 lan");
+    run("web");
+    run("db");
+    let state = || (docker("inspect -f {{.State.Pid}} web db"), addresses(&site));
+    let before = state();
+    site.private.script(&["restart"]);
+    assert_eq!(state(), before);
+    run("new");
+    assert_eq!(addresses(&site).len(), 3);
+    docker("exec new ping -c 1 -w 8 web");
+    site.host.netpipe("check").status(0);
+    docker("rm -f web db new");
+    docker("network rm lan");
+    assert_eq!(site.host.store(), []);
+}
+
+/// Waits until a call of Docker's lies unread at the socket of an agent that is stopped.
+fn is_asked(site: &Site) {
+    let unread = "ss -xaH | awk '$3 > 0 && /netpipe.sock/ {n++} END {exit !n}'";
+    site.host
+        .sh(&format!("until {unread}; do sleep 0.02; done"));
+}
+
 #[test]
 fn an_answer_that_comes_late_counts() {
     let site = Site::new(None);
@@ -137,11 +198,7 @@ fn an_answer_that_comes_late_counts() {
         site.engine.url
     );
     let begun = Call::new(site.engine.place(), "docker", line).spawn_piped();
-    // It is there, and Docker goes on to connect it. To ask Docker could wait for that.
-    let containers = site.private.directory().join("docker/containers");
-    while std::fs::read_dir(&containers).unwrap().next().is_none() {
-        std::thread::yield_now();
-    }
+    is_asked(&site);
     site.agent.signal(Signal::SIGCONT);
     let ended = begun.wait_with_output().unwrap();
     assert!(ended.status.success(), "{ended:?}");
@@ -161,10 +218,7 @@ fn an_agent_that_is_stopped_answers_before() {
             site.engine.url
         );
         let begun = Call::new(site.engine.place(), "docker", line).spawn_piped();
-        let containers = site.private.directory().join("docker/containers");
-        while fs::read_dir(&containers).unwrap().next().is_none() {
-            std::thread::yield_now();
-        }
+        is_asked(&site);
         site.agent.signal(Signal::SIGTERM);
         site.agent.signal(Signal::SIGCONT);
         site.agent.gone();

@@ -122,3 +122,21 @@ fn a_network_spans_two_hosts_by_gre() {
             .stdout_lacks("br47");
     }
 }
+
+#[test]
+fn the_socket_may_be_systemds() {
+    let host = Host::new();
+    let socket = host.directory().join("netpipe.sock");
+    // As sd_listen_fds(3) describes it.
+    let activate = "import os, socket, sys
+s = socket.socket(socket.AF_UNIX); s.bind(sys.argv[1]); s.listen()
+os.dup2(s.fileno(), 3); os.set_inheritable(3, True)
+os.environ.update(LISTEN_FDS='1', LISTEN_PID=str(os.getpid()))
+print('listens', flush=True); os.execv(sys.argv[2], ['netpipe', 'agent'])";
+    let program = env!("CARGO_BIN_EXE_netpipe");
+    let words = ["-c", activate, socket.to_str().unwrap(), program];
+    let agent = Talker::start(host.call_as("/usr/bin/python3", words));
+    agent.awaits("listens");
+    let told = call(&socket, "GetCapabilities", &json!({}));
+    assert_eq!(told["Scope"], "local");
+}
