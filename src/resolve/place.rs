@@ -287,9 +287,10 @@ fn pin(
         let cgroup = process.cgroup().unwrap_or_default();
         cgroup.contains(&container.id)
     };
-    if !process.as_ref().is_ok_and(is_in_its_group) {
-        engine.refuse_elsewhere(interrupt)?;
+    if process.as_ref().is_ok_and(is_in_its_group) {
+        return process;
     }
+    engine.refuse_elsewhere(interrupt)?;
     let process = process?;
     check_process(&process, container)?;
     Ok(process)

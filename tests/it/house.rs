@@ -304,6 +304,17 @@ fn the_description_of_etcds_interface_is_that_of_its_files() {
 }
 
 #[test]
+fn no_sentence_begins_with_a_question_word() {
+    let pattern = r"(^|[.!?] +|^[-*#]+ +|\| +)(What|Who|Of) ";
+    let mut grep = Command::new("grep");
+    grep.current_dir(root())
+        .args(["-rnE", "--include=*.md", "--include=*.1", pattern]);
+    grep.args(["README.md", "CONTRIBUTING.md", "CHANGELOG.md"]);
+    let found = grep.args(["docs", "examples", "man"]).output().unwrap();
+    assert_eq!(found.status.code(), Some(1), "{found:?}");
+}
+
+#[test]
 fn the_manual_pages_are_those_of_this_program() {
     let host = Host::new();
     let pages = host.directory().join("man");

@@ -282,7 +282,7 @@ fn events(ctx: &Context, text: &mut Text) {
     text.metric(
         Kind::Counter,
         name,
-        "What the agent did: links repaired, failures and more.",
+        "Events of the agent: links repaired, failures and more.",
     );
     for (event, count) in counts {
         text.sample(name, &Labels::of(&[("event", event)]), count);

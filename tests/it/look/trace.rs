@@ -66,6 +66,19 @@ impl Site {
 const MAC: &str = "ip -o link show eth1 | sed 's/.*ether //;s/ .*//'";
 
 #[test]
+fn in_another_subnet() {
+    let site = Site::new();
+    site.host.container("d");
+    site.host
+        .netpipe("attach netns:d br0 10.0.9.8/24")
+        .status(0);
+    let why = "are in different subnets";
+    // By a gateway that has no way there, and without one.
+    site.says(&site.a, "true", "true", "netns:d", why);
+    site.says(&site.a, "ip route delete default", "true", "netns:d", why);
+}
+
+#[test]
 fn on_one_bridge() {
     let site = Site::new();
     site.reaches("netns:b");
