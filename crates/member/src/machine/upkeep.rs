@@ -82,8 +82,13 @@ impl Machine {
             let made = std::thread::scope(|scope| {
                 let (sender, portions) = mpsc::sync_channel(PORTIONS);
                 let rows = &view.rows;
-                scope.spawn(move || read_ahead(rows, &sender));
-                machine.make_image(&view.position, portions.into_iter().flatten(), false)
+                let reader = scope.spawn(move || read_ahead(rows, &sender));
+                // The rows are complete only if their reader says so.
+                let lost = || Err(netpipe_store::KvError::from(io::Error::other("no reader")));
+                let end = std::iter::once_with(|| reader.join().unwrap_or_else(|_| lost()));
+                let rows = portions.into_iter().flatten().map(Ok);
+                let rows = rows.chain(end.filter_map(Result::err).map(Err));
+                machine.make_image(&view.position, rows, false)
             });
             drop(view);
             if let Ok((view, _)) = made {
@@ -104,21 +109,19 @@ impl Machine {
 }
 
 /// Reads the rows that a compaction has left, until nobody takes them.
-fn read_ahead(from: &ReadTransaction, to: &SyncSender<Vec<netpipe_store::Result<Copied>>>) {
-    let rows = match copied_swept(from) {
-        Ok(rows) => rows,
-        Err(error) => return drop(to.send(vec![Err(error)])),
-    };
+fn read_ahead(from: &ReadTransaction, to: &SyncSender<Vec<Copied>>) -> netpipe_store::Result<()> {
     let (mut portion, mut bytes) = (Vec::new(), 0);
-    for row in rows {
-        bytes += row.as_ref().map_or(0, |one| one.key.len() + one.row.len());
+    for row in copied_swept(from)? {
+        let row = row?;
+        bytes += row.key.len() + row.row.len();
         portion.push(row);
         if bytes >= PORTION {
             if to.send(std::mem::take(&mut portion)).is_err() {
-                return;
+                break;
             }
             bytes = 0;
         }
     }
-    drop(to.send(portion));
+    let _ = to.send(portion);
+    Ok(())
 }

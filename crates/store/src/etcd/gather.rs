@@ -5,7 +5,7 @@
 
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 use tonic::transport::server::Connected;
@@ -15,17 +15,25 @@ const MOST: usize = 4096;
 
 /// A stream whose flush first lets the other tasks run that are ready, which may have more to write.
 #[derive(Debug)]
-pub struct Gathered<S> {
+pub struct Gathered<S: AsyncWrite + Unpin> {
     stream: BufWriter<S>,
     has_grown: bool,
 }
 
-impl<S: AsyncWrite> Gathered<S> {
+impl<S: AsyncWrite + Unpin> Gathered<S> {
     pub fn new(stream: S) -> Self {
         Self {
             stream: BufWriter::with_capacity(MOST, stream),
             has_grown: false,
         }
+    }
+}
+
+impl<S: AsyncWrite + Unpin> Drop for Gathered<S> {
+    /// TLS writes the alert that says why it ends a connection, and does not flush it.
+    fn drop(&mut self) {
+        let mut cx = Context::from_waker(Waker::noop());
+        let _ = Pin::new(&mut self.stream).poll_flush(&mut cx);
     }
 }
 
@@ -74,7 +82,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
     }
 }
 
-impl<S: AsyncWrite + Connected> Connected for Gathered<S> {
+impl<S: AsyncWrite + Connected + Unpin> Connected for Gathered<S> {
     type ConnectInfo = S::ConnectInfo;
 
     fn connect_info(&self) -> S::ConnectInfo {
@@ -103,5 +111,18 @@ mod tests {
         assert_eq!(stream.stream.get_ref(), b"");
         assert!(Pin::new(&mut stream).poll_flush(&mut cx).is_ready());
         assert_eq!(stream.stream.get_ref(), b"headmessage");
+    }
+
+    #[test]
+    fn last_words_leave_without_a_flush() {
+        let (mut cx, mut sent) = (Context::from_waker(Waker::noop()), Vec::new());
+        let mut stream = Gathered::new(&mut sent);
+        assert!(
+            Pin::new(&mut stream)
+                .poll_write(&mut cx, b"alert")
+                .is_ready()
+        );
+        drop(stream);
+        assert_eq!(sent, b"alert");
     }
 }
