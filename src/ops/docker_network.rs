@@ -26,6 +26,7 @@ use crate::resolve::connected::{Endpoint, Endpoints, Listed};
 use crate::resolve::{Inside, Place, Wait};
 use crate::spec::{IfName, LinkKind, Mac, NetworkName, Target, shown};
 use crate::sys::link::Link;
+use crate::sys::lock::{self, Lock};
 
 /// How much of an endpoint's id is in names.
 const SHORT: usize = 12;
@@ -70,7 +71,8 @@ pub fn find(ctx: &Context, id: &str) -> Result<DockerNetwork> {
     })
 }
 
-/// Removes a network with what was made for it and no other one uses. The record goes last.
+/// Removes a network with what was made for it and no other one uses. The record goes last. The
+/// caller has the [`lock()`].
 pub fn delete(ctx: &Context, id: &str) -> Result<()> {
     let mut network = match find(ctx, id) {
         Err(error) if error.kind() == Kind::NotFound => return Ok(()),
@@ -80,25 +82,37 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
     write(ctx, &network)?;
     let mut others = ctx.registry()?.docker_networks()?;
     others.retain(|other| !other.unfinished);
+    // What somebody else has put in their place, or uses, stays.
+    let unless_taken = |removed: Result<()>| match removed {
+        Err(error) if error.kind() == Kind::Conflict => {
+            ctx.warn(error.to_string());
+            Ok(())
+        }
+        removed => removed,
+    };
     if let Some(name) = &network.tunnel
         && !others.iter().any(|other| other.tunnel == network.tunnel)
     {
-        tunnel::del(ctx, name)?;
+        unless_taken(tunnel::del(ctx, name).map(drop))?;
     }
     if let Some(name) = &network.bridge
         && !others.iter().any(|other| other.bridge == network.bridge)
     {
-        docker_bridge::remove(ctx, name)?;
+        unless_taken(docker_bridge::remove(ctx, name))?;
     }
     ctx.registry()?.forget(&network)
 }
 
-/// Removes the networks that an earlier agent was making or removing when it ended.
-pub fn delete_unfinished(ctx: &Context) -> Result<()> {
+/// Keeps others from making and removing networks. One that is unfinished then is nobody's, and goes.
+pub fn lock(ctx: &Context) -> Result<Lock> {
+    let lock = lock::take(&ctx.state_dir, "docker", "networks", &ctx.interrupt)?;
     let all = ctx.registry()?.docker_networks()?.into_iter();
-    let unfinished = all.filter(|one| one.unfinished);
-    let deleted: Vec<_> = unfinished.map(|one| delete(ctx, &one.id)).collect();
-    deleted.into_iter().collect()
+    for network in all.filter(|one| one.unfinished) {
+        if let Err(error) = delete(ctx, &network.id) {
+            ctx.warn(format!("a half-made network of Docker's stays: {error}"));
+        }
+    }
+    Ok(lock)
 }
 
 /// Whether a tunnel goes with a new network: not if it is there, and was not made for another one.

@@ -20,8 +20,7 @@ use tokio::sync::oneshot;
 use super::{docker_ipam, docker_network};
 use crate::cli::Global;
 use crate::error::{Context as _, Error, Result};
-use crate::ops::Context;
-use crate::ops::docker_network::delete_unfinished;
+use crate::ops::{Context, docker_network as networks};
 use crate::sys::inherited;
 use crate::sys::signal::Interrupt;
 
@@ -104,10 +103,11 @@ pub(in crate::cli) fn start(global: &Global, path: Option<&Path>) -> Result<Serv
     let (end, is_over) = oneshot::channel();
     let (tell, ended) = mpsc::channel();
     std::thread::spawn(move || {
-        // Before the first call, so that none of them is this agent's.
+        // An agent before this one may have been killed while it made or removed a network.
+        let tidy = |ctx: &mut Context| networks::lock(ctx).map(drop);
         let ctx = global.context(Interrupt::default());
-        if let Err(error) = ctx.and_then(|ctx| delete_unfinished(&ctx)) {
-            tracing::warn!(%error, "a half-made network of Docker's stays");
+        if ctx.and_then(|mut ctx| tidy(&mut ctx)).is_err() {
+            again_later(&global, tidy);
         }
         if let Err(error) = runtime.block_on(serve(listener, global, is_over)) {
             tracing::error!(%error, "Docker is not served any more");

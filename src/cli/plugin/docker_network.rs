@@ -116,6 +116,7 @@ fn work(global: &Global, method: &str, request: Value) -> Result<Option<Value>> 
     let work: fn(&mut Context, Value) -> Result<Value> = match method {
         "CreateNetwork" => |ctx, request| create(ctx, &read(request)?),
         "DeleteNetwork" => |ctx, request| {
+            let _lock = networks::lock(ctx)?;
             networks::delete(ctx, &read::<About>(request)?.network)?;
             Ok(json!({}))
         },
@@ -195,6 +196,7 @@ fn create(ctx: &mut Context, request: &NewNetwork) -> Result<Value> {
         );
     }
     let words: Vec<String> = [link].into_iter().chain(words).collect();
+    let _lock = networks::lock(ctx)?;
     check(ctx, &request.id, &words)?;
     let network = request.network(ctx, words)?;
     tie(ctx, &network.words, &network.subnets)?;
