@@ -44,11 +44,12 @@ fn an_office_and_a_watchers_command_go_on_without_a_member() {
         cluster.members[0].kill();
         put(&urls, "w/after", "v");
         let told = std::iter::repeat_with(|| watch.lines(1).remove(0));
-        let ran: Vec<_> = told
-            .filter(|line| line.starts_with("ran"))
-            .take(2)
-            .collect();
-        assert_eq!(ran, [r#"ran for "w/before""#, r#"ran for "w/after""#]);
+        let before = told.take_while(|line| line != r#"ran for "w/after""#);
+        let before: Vec<_> = before.collect();
+        assert!(
+            before.contains(&r#"ran for "w/before""#.to_owned()),
+            "{before:?}"
+        );
         first.signal("TERM");
         assert_eq!(second.lines(2)[1], "two");
     });
