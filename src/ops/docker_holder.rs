@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use super::{Context, docker_register, network};
 use crate::error::{Error, Result};
-use crate::resolve::connected::{Endpoints, Listed};
+use crate::resolve::connected::Listed;
 use crate::resolve::created;
 use crate::spec::{MARK, Mac, NetworkName};
 
@@ -96,13 +96,13 @@ pub(super) fn held_in(ctx: &Context, network: &NetworkName) -> Result<Vec<Held>>
 pub(super) fn identify(
     ctx: &Context,
     (network, ip): (&NetworkName, IpAddr),
-    container: &Endpoints,
+    (id, name): (&str, &str),
 ) -> Result<()> {
     ctx.registry()?.change_notes(network, ip, |note| {
         let holder = Holder {
             uses: true,
-            id: container.id.get(..created::SHORT)?.into(),
-            name: container.name.clone(),
+            id: id.get(..created::SHORT)?.into(),
+            name: name.into(),
             ..Holder::of(&ctx.host, note)?
         };
         Some(holder.note(&ctx.host))

@@ -8,10 +8,11 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use ipnetwork::IpNetwork;
 
-use super::docker_holder::{Held, Holder, free, free_one, held_in, pass_on};
+use super::docker_holder::{Held, Holder, free, free_one, held_in, identify, newcomer, pass_on};
 use super::ipam::{self, in_subnet};
 use super::{Context, docker_register, neighbours, network, occupied};
 use crate::error::{Error, Kind, Result};
@@ -265,8 +266,48 @@ fn take_kept(
     Err(Error::failed("the addresses of the network change all the time").hint("try again"))
 }
 
+/// The addresses that were given lately, perhaps without knowing to whom.
+static GIVEN: Mutex<Vec<(NetworkName, IpAddr)>> = Mutex::new(Vec::new());
+
+fn given() -> MutexGuard<'static, Vec<(NetworkName, IpAddr)>> {
+    GIVEN.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub fn has_given() -> bool {
+    !given().is_empty()
+}
+
 /// An address for a container: the one that is wanted, the one that it had, or a free one.
 pub fn request_address(ctx: &Context, pool: &Pool, asker: &Asker<'_>) -> Result<IpNetwork> {
+    let address = address_for(ctx, pool, asker)?;
+    given().push((pool.network.clone(), address.ip()));
+    Ok(address)
+}
+
+/// Puts a container's name to those of its addresses that were given without one. Where
+/// netpipe makes no link for them, nothing else tells whose they are.
+pub fn name_addresses(ctx: &Context, container: &str) -> Result<()> {
+    let lately = std::mem::take(&mut *given());
+    let mut nameless = Vec::new();
+    for (network, ip) in lately {
+        if newcomer(ctx, &network, ip)?.is_some_and(|holder| !holder.is_known()) {
+            nameless.push((network, ip));
+        }
+    }
+    if nameless.is_empty() {
+        return Ok(());
+    }
+    let found = listed(ctx, "id", &[container.to_owned()]).unwrap_or_default();
+    for (network, ip) in nameless {
+        match found.iter().find(|one| one.addresses.contains(&ip)) {
+            Some(one) => identify(ctx, (&network, ip), (&one.id, &one.name))?,
+            None => given().push((network, ip)),
+        }
+    }
+    Ok(())
+}
+
+fn address_for(ctx: &Context, pool: &Pool, asker: &Asker<'_>) -> Result<IpNetwork> {
     let spec = ipam::network(ctx, &pool.network)?;
     let (held, starting) = match take_kept(ctx, pool, asker)? {
         ControlFlow::Break(ip) => return in_subnet(&spec, &pool.network, ip),

@@ -357,7 +357,7 @@ fn settle_one(
     site.executor(ctx).run(&[marked(record, &after)])?;
     if let Some(register) = &after.network {
         for ip in &after.reserved {
-            docker_holder::identify(ctx, (register, *ip), found)?;
+            docker_holder::identify(ctx, (register, *ip), (&found.id, &found.name))?;
         }
     }
     let all = registry.of_target(target)?;

@@ -40,6 +40,10 @@ pub enum News {
     Changed {
         id: String,
     },
+    /// A container was connected to a network of another driver, perhaps with an address of netpipe's.
+    Joined {
+        id: String,
+    },
 }
 
 /// Follows the engine at a socket for as long as `tell` wants more; one that ends is waited for.
@@ -172,8 +176,11 @@ impl Event {
         let Actor { id, attributes } = self.actor?;
         if self.kind == "network" {
             let id = attributes.container?;
-            let is_ours = self.action == "connect" && attributes.driver? == "netpipe";
-            return is_ours.then_some(News::Changed { id });
+            return match (self.action.as_str(), attributes.driver?.as_str()) {
+                ("connect", "netpipe") => Some(News::Changed { id }),
+                ("connect", _) => Some(News::Joined { id }),
+                _ => None,
+            };
         }
         if !["", "container"].contains(&self.kind.as_str()) {
             return None;

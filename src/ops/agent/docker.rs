@@ -8,7 +8,7 @@ use super::work::Work;
 use super::{Context, Told};
 use crate::error::{Error, Kind, Result};
 use crate::ops::docker_holder::{self, Unheard};
-use crate::ops::docker_network as networks;
+use crate::ops::{docker_ipam, docker_network as networks};
 use crate::resolve::connected::Listed;
 
 /// The pause before Docker is asked again that did not answer.
@@ -80,7 +80,7 @@ impl Work<'_> {
                 Err(error) => outcome = Err(error),
             }
         }
-        outcome
+        outcome.and(docker_ipam::name_addresses(ctx, container))
     }
 
     /// The same for all containers: the agent may have been away when they started.

@@ -134,7 +134,10 @@ impl<'a> Work<'a> {
                 });
                 self.note(result);
             }
-            News::Stopped | News::Gone => {}
+            News::Joined { id } if docker_ipam::has_given() => {
+                self.note(self.with(Some(&engine), |ctx| docker_ipam::name_addresses(ctx, &id)));
+            }
+            News::Joined { .. } | News::Stopped | News::Gone => {}
             News::Removed { id } => self.removed.push_back((Instant::now() + GRACE, engine, id)),
         }
     }

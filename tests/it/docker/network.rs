@@ -1,5 +1,7 @@
 //! Networks of Docker whose links netpipe makes (`docker network create -d netpipe`).
 
+use std::time::{Duration, Instant};
+
 use super::compose::project::Project;
 use super::engine::{Container, Engine, Private, variable};
 use crate::dhcp::server::Talker;
@@ -359,7 +361,14 @@ fn a_registered_network_and_dockers_macvlan_have_netpipes_addresses() {
     engine.client(&line).status(0);
     let _db = engine.run("--network far --ip 10.109.0.9");
     assert!(engine.run("--network far").reaches("10.109.0.9"));
-    host.netpipe("ip list").status(0).stdout_has("10.109.0.9");
+    // Docker does not say who asks for this one, and no link of netpipe's tells.
+    let line = "network connect --ip 10.109.0.7 far web";
+    engine.client(line).status(0);
+    let is_named = |line: &str| line.contains("10.109.0.7") && line.contains("container web of");
+    let end = Instant::now() + Duration::from_secs(30);
+    while !host.netpipe("ip list").out.lines().any(is_named) {
+        assert!(Instant::now() < end, "{}", host.netpipe("ip list").out);
+    }
 }
 
 #[test]
