@@ -144,20 +144,6 @@ async fn a_saved_file_has_etcds_sum_and_makes_a_new_member() {
 }
 
 #[tokio::test]
-async fn a_sweep_ends_when_the_compacted_rows_are_gone() {
-    let dir = tempfile::tempdir().unwrap();
-    let machine = open(dir.path());
-    let mut log = Log::of(41, 2000);
-    log.apply(&machine, 1, 2000).await;
-    machine.fold().await.unwrap();
-    let (before, revision) = (machine.size_in_use(), machine.revision());
-    log.changes.push(netpipe_member::Change::Compact(revision));
-    log.apply(&machine, 2001, 2001).await;
-    machine.sweep().await.unwrap();
-    assert!(machine.size_in_use() < before);
-}
-
-#[tokio::test]
 async fn defragmentation_keeps_everything_but_the_room() {
     let dir = tempfile::tempdir().unwrap();
     let machine = open(dir.path());
@@ -167,8 +153,10 @@ async fn defragmentation_keeps_everything_but_the_room() {
     log.changes.truncate(2000);
     let revision = machine.revision();
     log.changes.push(netpipe_member::Change::Compact(revision));
+    let in_use = machine.size_in_use();
     log.apply(&machine, 2001, 2001).await;
-    machine.fold().await.unwrap();
+    machine.sweep().await.unwrap();
+    assert!(machine.size_in_use() < in_use);
     let (before, size) = (all(&machine), machine.size());
     machine.defragment().await.unwrap();
     assert_eq!(all(&machine), before);
