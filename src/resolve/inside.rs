@@ -1,6 +1,6 @@
 //! The contents of a target's namespace: links, addresses, routes, settings.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use ipnetwork::IpNetwork;
 
@@ -45,14 +45,15 @@ impl Inside {
             let cannot = || "cannot read what is inside the namespace".to_owned();
             let (routes, policy) = policy::list(&mut netlink).or_failed(cannot)?;
             let mut inside = Self {
-                links: link::list(&mut netlink).or_failed(cannot)?,
                 addresses: addr::list(&mut netlink).or_failed(cannot)?,
+                links: link::list(&mut netlink).or_failed(cannot)?,
                 routes,
                 policy,
                 qdiscs: Vec::new(),
                 sysctls: HashMap::new(),
                 cookie: netlink.cookie(),
             };
+            inside.drop_orphans();
             if inside.links.iter().any(|link| link.queues) {
                 inside.qdiscs = qdisc::list(&mut netlink).or_failed(cannot)?;
             }
@@ -64,6 +65,17 @@ impl Inside {
             }
             Ok((inside, netlink))
         })?
+    }
+
+    /// Drops the addresses and routes of interfaces that are gone. The kernel may delete one between
+    /// two dumps, as when the namespace at its other end dies, so links are dumped last.
+    fn drop_orphans(&mut self) {
+        let links: HashSet<u32> = self.links.iter().map(|link| link.index).collect();
+        // A blackhole has no interface, and a route with several next hops names none.
+        let is_there = |index: u32| index == 0 || links.contains(&index);
+        self.addresses.retain(|address| is_there(address.link));
+        self.routes.retain(|route| is_there(route.link));
+        self.policy.routes.retain(|one| is_there(one.route.link));
     }
 
     /// Drops an interface with all it has: what planning sees once it is deleted.

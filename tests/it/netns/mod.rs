@@ -35,5 +35,6 @@ mod setup;
 mod slow;
 mod source_routes;
 mod stores;
+mod vanishing;
 mod visits;
 mod wait;
