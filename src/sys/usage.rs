@@ -31,11 +31,9 @@ pub struct Memory {
     pub cache: u64,
     pub mapped: u64,
     pub swap: u64,
+    /// In version 1, without those of the groups below.
     pub faults: u64,
     pub major_faults: u64,
-    /// The faults of this group without those below.
-    pub own_faults: u64,
-    pub own_major_faults: u64,
 }
 
 impl Memory {
@@ -192,10 +190,8 @@ fn memory_v1(files: &Files, group: &Path) -> Memory {
             "total_cache" => &mut memory.cache,
             "total_mapped_file" => &mut memory.mapped,
             "total_swap" => &mut memory.swap,
-            "total_pgfault" => &mut memory.faults,
-            "total_pgmajfault" => &mut memory.major_faults,
-            "pgfault" => &mut memory.own_faults,
-            "pgmajfault" => &mut memory.own_major_faults,
+            "pgfault" => &mut memory.faults,
+            "pgmajfault" => &mut memory.major_faults,
             _ => continue,
         };
         *place = parsed(value).unwrap_or(0);
@@ -222,8 +218,6 @@ fn memory_v2(files: &Files, group: &Path) -> Memory {
         };
         *place = parsed(value).unwrap_or(0);
     }
-    memory.own_faults = memory.faults;
-    memory.own_major_faults = memory.major_faults;
     memory
 }
 

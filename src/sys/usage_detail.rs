@@ -17,6 +17,8 @@ pub struct Detail {
     pub cpu_period: Option<f64>,
     pub cpu_quota: Option<f64>,
     pub cpu_shares: Option<f64>,
+    /// None without a quota.
+    pub throttling: Option<Throttling>,
     /// How often the memory was full.
     pub limit_hits: u64,
     pub most_memory: u64,
@@ -24,6 +26,26 @@ pub struct Detail {
     pub swap_limit: u64,
     pub processes: usize,
     pub devices: Vec<Device>,
+}
+
+/// How often and how long a group has waited because its quota of processor time was used up.
+#[derive(Debug, Clone, Copy)]
+pub struct Throttling {
+    pub periods: u64,
+    pub throttled: u64,
+    pub seconds: f64,
+}
+
+impl Throttling {
+    /// From `cpu.stat`, which has the time in nanoseconds in version 1 and in microseconds in version 2.
+    fn read(text: &str) -> Self {
+        let nanoseconds = field(text, "throttled_time") + 1000 * field(text, "throttled_usec");
+        Self {
+            periods: field(text, "nr_periods"),
+            throttled: field(text, "nr_throttled"),
+            seconds: nanoseconds as f64 / 1e9,
+        }
+    }
 }
 
 /// What was read from and written to one device.
@@ -68,12 +90,14 @@ fn detail_v1(files: &Files, cpu: &Path, limits: &Path, memory: &Path) -> Detail 
     let by_processor = by_processor.split_ascii_whitespace();
     let by_processor = by_processor.filter_map(|one| one.parse().ok());
     let limit = |name| setting(files, limits, name).map(|one| one as f64);
+    let cpu_quota = limit("cpu.cfs_quota_us");
     Detail {
         by_processor: by_processor.map(Duration::from_nanos).collect(),
         cpu_user: field(&times, "user") as f64 / TICKS,
         cpu_system: field(&times, "system") as f64 / TICKS,
         cpu_period: limit("cpu.cfs_period_us"),
-        cpu_quota: limit("cpu.cfs_quota_us"),
+        cpu_quota,
+        throttling: cpu_quota.map(|_| Throttling::read(&text(files, limits, "cpu.stat"))),
         cpu_shares: limit("cpu.shares"),
         limit_hits: number(files, memory, "memory.failcnt").unwrap_or(0),
         most_memory: number(files, memory, "memory.max_usage_in_bytes").unwrap_or(0),
@@ -91,11 +115,13 @@ fn detail_v2(files: &Files, group: &Path) -> Detail {
     let mut limit = limit.split_ascii_whitespace().map(|one| one.parse().ok());
     // As runc turns shares into a weight, backwards.
     let shares = |weight: u64| 2.0 + ((weight.max(1) - 1) * 262_142 / 9999) as f64;
+    let cpu_quota = limit.next().flatten();
     Detail {
         by_processor: Vec::new(),
         cpu_user: seconds("user_usec"),
         cpu_system: seconds("system_usec"),
-        cpu_quota: limit.next().flatten(),
+        cpu_quota,
+        throttling: cpu_quota.map(|_| Throttling::read(&times)),
         cpu_period: limit.next().flatten(),
         cpu_shares: setting(files, group, "cpu.weight").map(shares),
         limit_hits: field(&text(files, group, "memory.events"), "max"),

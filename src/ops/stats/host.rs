@@ -47,6 +47,11 @@ pub struct Disk {
     /// Of these, some may be kept for root.
     pub free_bytes: u64,
     pub available_bytes: u64,
+    pub inodes: u64,
+    pub free_inodes: u64,
+    /// The major and the minor number of its device.
+    #[serde(skip)]
+    pub number: (i32, i32),
 }
 
 /// The host's counters at a moment.
@@ -117,7 +122,7 @@ impl Host {
             },
             disks: match purpose {
                 Purpose::Screen => Vec::new(),
-                _ => disks(),
+                _ => disks(purpose == Purpose::Metrics),
             },
             interfaces: match purpose {
                 Purpose::Stats => interfaces(ctx, now, before, seconds)?,
@@ -145,14 +150,15 @@ fn counted(now: &HostLook) -> Vec<Interface> {
 const WITHOUT_NUMBER: [&str; 3] = ["bcachefs", "btrfs", "zfs"];
 
 /// Nothing else is looked at: a server's file system may not answer, and another is mounted by a look.
-fn disks() -> Vec<Disk> {
+fn disks(with_tmpfs: bool) -> Vec<Disk> {
     let mounted = mounts::list().unwrap_or_default();
     // A later mount at the same place covers the one before.
     let places = mounted.iter().map(|mount| (&mount.point, mount.id));
     let seen: HashMap<_, _> = places.collect();
     let is_seen = |mount: &mounts::Mount| seen.get(&mount.point) == Some(&mount.id);
     let is_real = |mount: &mounts::Mount| {
-        mount.device.0 != 0 || WITHOUT_NUMBER.contains(&mount.kind.as_str())
+        let kind = mount.kind.as_str();
+        mount.device.0 != 0 || WITHOUT_NUMBER.contains(&kind) || with_tmpfs && kind == "tmpfs"
     };
     let real = mounted.iter().filter(|mount| is_real(mount));
     let mut known = Vec::new();
@@ -170,6 +176,9 @@ fn disks() -> Vec<Disk> {
                 total_bytes: told.blocks() * told.fragment_size(),
                 free_bytes: told.blocks_free() * told.fragment_size(),
                 available_bytes: told.blocks_available() * told.fragment_size(),
+                inodes: told.files(),
+                free_inodes: told.files_free(),
+                number: (mount.device.0.cast_signed(), mount.device.1.cast_signed()),
             });
         }
     }

@@ -1,12 +1,13 @@
 //! Metrics for Prometheus, and the same series as cAdvisor's.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::dhcp::server::Talker;
-use crate::docker::engine::{Engine, variable};
+use crate::dhcp::server::{Lan, Talker};
+use crate::docker::engine::{Engine, Private, variable};
 use crate::support::{Call, Host};
 
 #[test]
@@ -39,15 +40,22 @@ fn of_netpipe_itself() {
         .stderr_has("everybody who reaches 0.0.0.0:9273 could read the metrics");
 }
 
-/// What cAdvisor tells and netpipe does not: the files of a container would have to be added up, and
-/// the states of its tasks are zero unless a kernel module is asked.
-const ITS_OWN: [&str; 3] = [
-    "container_fs_",
-    "container_cpu_load_average_10s",
-    "container_tasks_state",
-];
+/// Whether netpipe has a series of cAdvisor's. It does not add up a container's files, and leaves out what is
+/// zero unless cAdvisor is asked for it or built with it. File systems without a device come and go with
+/// other tests.
+fn is_told(labels: &str) -> bool {
+    let without = ["cpu_load_average_10s", "tasks_state", "machine_nvm_"];
+    let is_hosts = labels.contains(r#""id":"/""#);
+    if is_hosts && labels.contains("container_network") {
+        // cAdvisor reads those of process 1, which is not on the test's host.
+        return false;
+    }
+    let is_of_disk = is_hosts && labels.contains(r#""device":"/dev/"#);
+    let is_of_files = labels.contains("container_fs_") && !labels.contains("_bytes_total");
+    !without.iter().any(|name| labels.contains(name)) && (is_of_disk || !is_of_files)
+}
 
-/// The series of a job for one container, without what differs by job.
+/// The series of a job, without what differs by job.
 fn series(answer: &Value, job: &str) -> BTreeMap<String, f64> {
     let all = answer["data"]["result"].as_array().unwrap().iter();
     let own = all.filter(|one| one["metric"]["job"] == job);
@@ -64,17 +72,21 @@ fn series(answer: &Value, job: &str) -> BTreeMap<String, f64> {
 /// Dashboards that are made for cAdvisor show the same: Prometheus scrapes both.
 #[test]
 fn of_cadvisor() {
-    let engine = Engine::docker();
+    let private = Private::start(None);
+    let engine = Engine::in_directory(&private.directory());
     let host = engine.host();
     let programs = variable("NETPIPE_TEST_MONITORING");
     let program = |name: &str| format!("{programs}/{name}");
-    let web = engine.create_as(&Engine::new_name(), "--memory 64m --label team=a");
+    let web = engine.create_as(
+        &Engine::new_name(),
+        "--memory 64m --cpus 0.5 --label team=a",
+    );
     web.client("start");
     let cadvisor = format!(
         "-port 9281 -listen_ip 127.0.0.1 -docker {} -housekeeping_interval 1s -logtostderr",
         engine.url
     );
-    let _cadvisor = Talker::start(Call::new(engine.place(), program("cadvisor"), cadvisor));
+    let _cadvisor = Talker::start(host.call_as(program("cadvisor"), cadvisor));
     let agent = host.call("agent --no-dns --metrics 127.0.0.1:9282 --cadvisor");
     let agent = Talker::start(agent.env("NETPIPE_ENGINE", &engine.url));
     agent.awaits("connected: ");
@@ -92,45 +104,90 @@ scrape_configs:
     );
     let prometheus = Talker::start(Call::new(engine.place(), program("prometheus"), prometheus));
     prometheus.awaits("Server is ready");
-    let ask = format!(
-        "busybox wget -q -O - 'http://127.0.0.1:9283/api/v1/query?query=%7Bname%3D%22{}%22%7D'",
-        web.name
-    );
-    let end = std::time::Instant::now() + std::time::Duration::from_secs(60);
-    loop {
-        let answer: Value = serde_json::from_str(&host.sh(&ask)).unwrap();
-        let (theirs, ours) = (series(&answer, "cadvisor"), series(&answer, "netpipe"));
-        // Both have been scraped, and cAdvisor has looked at the container.
-        let is_complete = theirs.keys().any(|key| key.contains("container_network"));
-        let differing = differing(&theirs, &ours);
-        if is_complete && theirs.len() > 30 && differing.is_empty() {
-            return;
-        }
-        // They look at different moments, so what changes is the same a while later.
-        assert!(
-            std::time::Instant::now() < end,
-            "{differing:#?} of {theirs:#?}"
-        );
-        std::thread::sleep(std::time::Duration::from_millis(200));
+    let of_web = format!("{{name=\"{}\"}}", web.name);
+    for (query, some) in [
+        (of_web.as_str(), "container_network"),
+        (r#"{id="/"}"#, "container_fs_inodes"),
+        (
+            r#"{__name__=~"machine_.*|container_scrape_error"}"#,
+            "machine_cpu_sockets",
+        ),
+    ] {
+        comes_to_agree(&host, query, some);
     }
 }
 
-/// The values of cAdvisor's that netpipe tells otherwise, or not.
-fn differing(theirs: &BTreeMap<String, f64>, ours: &BTreeMap<String, f64>) -> Vec<String> {
-    let mut all = Vec::new();
-    for (labels, value) in theirs {
-        if ITS_OWN
-            .iter()
-            .any(|start| labels.contains(&format!("\"{start}")))
-        {
-            continue;
+/// Waits until netpipe has told each series of cAdvisor's alike, among which is `some`. The two look at
+/// different moments, so what changes agrees only now and then.
+fn comes_to_agree(host: &Host, query: &str, some: &str) {
+    let ask =
+        format!("curl -sG --data-urlencode 'query={query}' http://127.0.0.1:9283/api/v1/query");
+    let end = Instant::now() + Duration::from_secs(90);
+    let mut agreed = BTreeSet::new();
+    loop {
+        let answer: Value = serde_json::from_str(&host.sh(&ask)).unwrap();
+        let (mut theirs, ours) = (series(&answer, "cadvisor"), series(&answer, "netpipe"));
+        let has_looked = theirs.keys().any(|labels| labels.contains(some));
+        let alike = theirs.iter().filter(|(labels, value)| {
+            let own = ours.get(*labels);
+            own.is_some_and(|own| is_near(labels, *own, **value))
+        });
+        agreed.extend(alike.map(|(labels, _)| labels.clone()));
+        theirs.retain(|labels, _| is_told(labels) && !agreed.contains(labels));
+        if has_looked && theirs.is_empty() {
+            return;
         }
-        let own = ours.get(labels);
-        let near = own.is_some_and(|own| (own - value).abs() <= value.abs() * 0.2 + 0.2);
-        let moves = labels.contains("container_network") || labels.contains("pgfault");
-        if !near && (own.is_none() || !moves) {
-            all.push(format!("{labels}: {own:?}, not {value}"));
-        }
+        assert!(Instant::now() < end, "{theirs:#?} are not in {ours:#?}");
+        std::thread::sleep(Duration::from_millis(200));
     }
-    all
+}
+
+fn is_near(labels: &str, own: f64, theirs: f64) -> bool {
+    // A packet or a write more is a large part of few.
+    let moves = labels.contains("container_network") || labels.contains("io_current");
+    let slack = if labels.contains("container_cpu") {
+        0.2
+    } else {
+        0.0
+    };
+    moves || (own - theirs).abs() <= theirs.abs() * 0.2 + slack
+}
+
+/// Each metric that the dashboard asks for is there, with the values of a lease, a tunnel and a repair.
+#[test]
+fn of_the_dashboard() {
+    let engine = Engine::docker();
+    let _web = engine.run("--network none");
+    let lan = Lan::new();
+    let _server = lan.dnsmasq("--dhcp-range=10.9.0.50,10.9.0.50,120");
+    let before = netpipe::registry::lease::now();
+    lan.host.sh("ip address add 192.0.2.1/32 dev lo");
+    for line in [
+        "attach netns:blue br0 dhcp",
+        "network add lab --bridge br1 --subnet 10.1.0.0/24",
+        "attach netns:blue net:lab auto -i eth5",
+        "tunnel add vxlan vx1 --vni 1 --local 192.0.2.1 --remote 192.0.2.2 --bridge br1",
+    ] {
+        lan.netpipe(line).status(0);
+    }
+    let agent = lan.host.call("agent --no-dns --metrics 127.0.0.1:9273");
+    let agent = Talker::start(agent.env("NETPIPE_ENGINE", &engine.url));
+    agent.awaits("connected: ");
+    lan.host.sh("ip link del br1");
+    agent.awaits("repaired: netns:blue eth5");
+    let text = lan.host.sh("curl -sf http://127.0.0.1:9273/metrics");
+    let value = |start: &str| {
+        let line = text.lines().find(|line| line.starts_with(start));
+        let value = line.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+        value.unwrap_or_else(|| panic!("no {start} in {text}")) as u64
+    };
+    assert!((before + 120..before + 600).contains(&value("netpipe_lease_expires_seconds{")));
+    assert_eq!(value("netpipe_tunnel_up{tunnel=\"vx1\"}"), 1);
+    assert!(value("netpipe_agent_events_total{event=\"repaired\"}") > 0);
+    let dashboard = include_str!("../../../examples/grafana.json");
+    assert!(serde_json::from_str::<Value>(dashboard).unwrap()["panels"].is_array());
+    let words = dashboard.split(|c: char| !c.is_ascii_alphabetic() && c != '_');
+    for name in words.filter(|word| word.starts_with("netpipe_")) {
+        value(&format!("{name}{{"));
+    }
 }

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use crate::dhcp::server::Talker;
 use crate::docker::engine::{Engine, Private};
 use crate::support::Host;
 
@@ -123,4 +124,37 @@ fn saved_lists_of_many_containers_hide_no_change() {
     // The engine forgets its events, and so there is none of the container's end.
     private.script(&["restart"]);
     assert_eq!(state(), "exited");
+}
+
+#[test]
+fn it_is_told_again_and_again() {
+    let host = Host::new();
+    host.container("blue");
+    let watch = Talker::start(host.call("stats --watch=1 --json"));
+    watch.awaits("\"containers\"");
+    host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
+    let later: Value = serde_json::from_str(&watch.awaits("netns:blue")).unwrap();
+    assert!(later["seconds"].as_f64() > Some(0.0), "{later}");
+}
+
+#[test]
+fn of_a_group_as_lxc_names_it() {
+    let host = Host::new();
+    let name = format!("stats-{}", std::process::id());
+    // Version 1 has a hierarchy by which containers are found, and one that counts processor time.
+    let roots = host.sh("cd /sys/fs/cgroup; ls -d $PWD/cpuacct $PWD/devices || pwd");
+    let groups = roots
+        .lines()
+        .map(|root| format!("{root}/lxc.payload.{name}"));
+    let groups = groups.collect::<Vec<_>>().join(" ");
+    let script = format!(
+        "for one in {groups}; do mkdir $one; echo $$ >$one/cgroup.procs; done; /bin/echo ready; exec sleep 600"
+    );
+    let mut guest = Talker::start(host.call_as("unshare", ["--net", "sh", "-ec", &script]));
+    guest.awaits("ready");
+    let run = host.netpipe(format!("stats --json cgroup:{name}"));
+    guest.kill();
+    host.sh(&format!("rmdir {groups}"));
+    let told = &run.status(0).json()["containers"][0];
+    assert!(told["cpu_seconds"].as_f64() > Some(0.0), "{told}");
 }

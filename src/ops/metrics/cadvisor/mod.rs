@@ -2,17 +2,19 @@
 //! (<https://github.com/google/cadvisor/blob/master/docs/storage/prometheus.md>). Where that runs too,
 //! sums over both would double, so these are written only on request.
 
+mod disks;
+mod machine;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::text::{Kind, Labels, Text};
 use crate::error::{Context as _, Result};
-use crate::ops::stats::{Container, Disk, Host, Interface, Stats, Traffic};
+use crate::ops::stats::{Container, Host, Interface, Stats, Traffic};
 use crate::registry::lease::now;
-use crate::sys::boot;
 use crate::sys::procfile::Files;
 use crate::sys::usage::{Controllers, Usage};
-use crate::sys::usage_detail::{Detail, Device};
+use crate::sys::usage_detail::Detail;
 
 /// What is measured of one control group.
 struct Group<'a> {
@@ -21,6 +23,7 @@ struct Group<'a> {
     detail: Detail,
     interfaces: Vec<&'a Interface>,
     created: Option<i64>,
+    is_host: bool,
 }
 
 impl<'a> Group<'a> {
@@ -44,6 +47,7 @@ impl<'a> Group<'a> {
             detail: controllers.detail(files, group),
             interfaces: container.interfaces.iter().collect(),
             created: Some(container.created).filter(|created| *created > 0),
+            is_host: false,
         })
     }
 
@@ -52,14 +56,19 @@ impl<'a> Group<'a> {
         let mut used = controllers.read(files, Path::new(""));
         if used.memory.usage == 0 {
             // Version 2 does not tell it of the root.
-            used.memory.usage = host.memory.total_bytes - host.memory.available_bytes;
+            used.memory.usage = used.memory.anonymous + used.memory.cache;
         }
+        used.memory.limit = Some(host.memory.total_bytes);
         Self {
             labels: Labels::of(&[("id", "/")]),
             used,
-            detail: controllers.detail(files, Path::new("")),
+            detail: Detail {
+                swap_limit: host.memory.swap_total_bytes,
+                ..controllers.detail(files, Path::new(""))
+            },
             interfaces: host.interfaces.iter().collect(),
-            created: None,
+            created: procfs::boot_time_secs().ok().map(u64::cast_signed),
+            is_host: true,
         }
     }
 }
@@ -84,9 +93,27 @@ type Value = (
 );
 
 /// The metrics with one value for each group.
-const VALUES: [Value; 19] = {
+const VALUES: [Value; 22] = {
     use Kind::{Counter, Gauge};
     [
+        (
+            Counter,
+            "container_cpu_cfs_periods_total",
+            "Number of elapsed enforcement period intervals.",
+            |one| Some(one.detail.throttling?.periods as f64),
+        ),
+        (
+            Counter,
+            "container_cpu_cfs_throttled_periods_total",
+            "Number of throttled period intervals.",
+            |one| Some(one.detail.throttling?.throttled as f64),
+        ),
+        (
+            Counter,
+            "container_cpu_cfs_throttled_seconds_total",
+            "Total time duration the container has been throttled.",
+            |one| Some(one.detail.throttling?.seconds),
+        ),
         (
             Counter,
             "container_cpu_system_seconds_total",
@@ -216,12 +243,18 @@ pub(super) fn write(stats: &Stats, files: &Files, text: &mut Text) -> Result<()>
     }
     processors(&all, text);
     faults(&all, text);
-    disks(&all, text);
+    disks::write(stats.host.as_ref(), &all, text);
     traffic(&all, text);
     if let Some(host) = &stats.host {
-        space(host, text);
-        machine(host, text);
+        machine::write(host, text);
     }
+    let is_unread = |one: &Container| one.group.is_some() && one.used.is_none();
+    let (name, help) = (
+        "container_scrape_error",
+        "Whether a container could not be read.",
+    );
+    let has_failed = stats.containers.iter().any(is_unread);
+    text.gauge(name, help, &Labels::default(), u8::from(has_failed));
     Ok(())
 }
 
@@ -261,43 +294,14 @@ fn faults(all: &[(Labels, Group<'_>)], text: &mut Text) {
     );
     for (labels, one) in all {
         let memory = &one.used.memory;
-        for (kind, scope, value) in [
-            ("pgfault", "container", memory.own_faults),
-            ("pgfault", "hierarchy", memory.faults),
-            ("pgmajfault", "container", memory.own_major_faults),
-            ("pgmajfault", "hierarchy", memory.major_faults),
+        for (kind, value) in [
+            ("pgfault", memory.faults),
+            ("pgmajfault", memory.major_faults),
         ] {
-            let labels = labels.with("failure_type", kind).with("scope", scope);
-            text.sample(name, &labels, value);
-        }
-    }
-}
-
-const DISKS: [Count<Device>; 4] = [
-    ("reads_bytes", "bytes read", |one| one.read),
-    ("reads", "reads completed", |one| one.reads),
-    ("writes_bytes", "bytes written", |one| one.written),
-    ("writes", "writes completed", |one| one.writes),
-];
-
-fn disks(all: &[(Labels, Group<'_>)], text: &mut Text) {
-    let names = procfs::diskstats().unwrap_or_default();
-    let name_of = |device: &Device| {
-        let (major, minor) = device.number;
-        let mut all = names.iter();
-        let found = all.find(|one| (one.major, one.minor) == (major, minor));
-        found.map_or_else(
-            || format!("{major}:{minor}"),
-            |one| format!("/dev/{}", one.name),
-        )
-    };
-    for (unit, what, value) in DISKS {
-        let name = format!("container_fs_{unit}_total");
-        text.metric(Kind::Counter, &name, &format!("Cumulative count of {what}"));
-        for (labels, one) in all {
-            for device in &one.detail.devices {
-                let labels = labels.with("device", &name_of(device));
-                text.sample(&name, &labels, value(device));
+            // cAdvisor tells the same for both.
+            for scope in ["container", "hierarchy"] {
+                let labels = labels.with("failure_type", kind).with("scope", scope);
+                text.sample(name, &labels, value);
             }
         }
     }
@@ -337,56 +341,4 @@ fn traffic(all: &[(Labels, Group<'_>)], text: &mut Text) {
             }
         }
     }
-}
-
-/// The file systems of the host. What the files of a container take is not told: to add them up, all of
-/// them would have to be looked at.
-fn space(host: &Host, text: &mut Text) {
-    let values: [Count<Disk>; 2] = [
-        (
-            "container_fs_limit_bytes",
-            "Number of bytes that can be consumed by the container on this filesystem.",
-            |disk| disk.total_bytes,
-        ),
-        (
-            "container_fs_usage_bytes",
-            "Number of bytes that are consumed by the container on this filesystem.",
-            |disk| disk.total_bytes - disk.free_bytes,
-        ),
-    ];
-    for (name, help, value) in values {
-        text.metric(Kind::Gauge, name, help);
-        for disk in &host.disks {
-            let labels = Labels::of(&[("device", &disk.device), ("id", "/")]);
-            text.sample(name, &labels, value(disk));
-        }
-    }
-}
-
-fn machine(host: &Host, text: &mut Text) {
-    let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
-    let machine = read("/etc/machine-id");
-    let firmware = read("/sys/class/dmi/id/product_uuid");
-    let own = match firmware.trim() {
-        "" => &machine,
-        _ => &firmware,
-    };
-    let labels = Labels::of(&[
-        ("boot_id", &boot::id().unwrap_or_default()),
-        ("machine_id", machine.trim()),
-        ("system_uuid", own.trim()),
-    ]);
-    text.gauge(
-        "machine_cpu_cores",
-        "Number of logical CPU cores.",
-        &labels,
-        host.processors,
-    );
-    let name = "machine_memory_bytes";
-    text.gauge(
-        name,
-        "Amount of memory installed on the machine.",
-        &labels,
-        host.memory.total_bytes,
-    );
 }
