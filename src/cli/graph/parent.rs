@@ -60,11 +60,7 @@ pub(super) fn parent_width(parent: &Parent<'_>) -> i32 {
 }
 
 fn kind_of(node: &Node) -> &str {
-    match (node.kind, &node.about) {
-        (_, Some(about)) => about,
-        (NodeKind::Bridge, None) => "bridge",
-        (_, None) => "card",
-    }
+    node.about.as_deref().unwrap_or_else(|| node.kind.label())
 }
 
 impl<'g> Draft<'g> {

@@ -75,7 +75,7 @@ impl<'g> Draft<'g> {
         }
         self.doors
             .insert(node.id.clone(), (place.right(), place.middle()));
-        let kind = node.kind.word();
+        let kind = node.kind.label();
         let about = node.about.as_deref().unwrap_or(kind);
         self.picture.blocks.push(Block {
             look: Look::Port,
@@ -89,7 +89,7 @@ impl<'g> Draft<'g> {
 }
 
 fn brief(node: &Node) -> String {
-    let about = node.about.as_deref().unwrap_or_else(|| node.kind.word());
+    let about = node.about.as_deref().unwrap_or_else(|| node.kind.label());
     let end = [" from ", " to "]
         .iter()
         .filter_map(|word| about.find(word))

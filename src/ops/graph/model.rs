@@ -22,6 +22,15 @@ pub enum NodeKind {
 }
 
 impl NodeKind {
+    /// The word for people.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Card => "interface",
+            other => other.word(),
+        }
+    }
+
+    /// The word in ids and in JSON.
     pub fn word(self) -> &'static str {
         match self {
             Self::Host => "host",
