@@ -16,7 +16,7 @@ pub struct Engine {
 
 /// A container of it, removed with the value.
 pub struct Container<'a> {
-    engine: &'a Engine,
+    pub engine: &'a Engine,
     /// Its name, unlike any other test's.
     pub name: String,
     /// Its full id.
@@ -71,6 +71,15 @@ impl Engine {
         Call::new(&self.place, "docker", format!("-H {} {line}", self.url)).run()
     }
 
+    /// A request about a container to the API, for what is not under test: the client takes ten times as long.
+    fn request(&self, method: &str, path: &str) -> Run {
+        let socket = self.url.trim_start_matches("unix://");
+        let line = format!(
+            "-sS --fail-with-body --noproxy * --unix-socket {socket} -X {method} http://engine/containers/{path}"
+        );
+        Call::new(&self.place, "curl", line).run()
+    }
+
     /// A name that no other test has.
     pub fn new_name() -> String {
         static COUNT: AtomicU32 = AtomicU32::new(0);
@@ -82,7 +91,8 @@ impl Engine {
     #[track_caller]
     pub fn run(&self, options: &str) -> Container<'_> {
         let made = self.create(options);
-        self.client(&format!("start {}", made.name)).status(0);
+        self.request("POST", &format!("{}/start", made.name))
+            .status(0);
         made
     }
 
@@ -124,9 +134,9 @@ impl Container<'_> {
 
     /// Its network namespace as it is now.
     pub fn place(&self) -> Namespaces {
-        let line = format!("inspect --format {{{{.State.Pid}}}} {}", self.name);
-        let pid = self.engine.client(&line).status(0).out;
-        Namespaces::open(&format!("/proc/{}/ns/net", pid.trim()))
+        let told = self.engine.request("GET", &format!("{}/json", self.name));
+        let pid = &told.status(0).json()["State"]["Pid"];
+        Namespaces::open(&format!("/proc/{pid}/ns/net"))
     }
 
     /// Runs a shell command of the host's in its network, which must succeed.
@@ -146,13 +156,8 @@ impl Container<'_> {
 
 impl Drop for Container<'_> {
     fn drop(&mut self) {
-        let line = format!("rm -f {}", self.name);
-        let _ = Call::new(
-            &self.engine.place,
-            "docker",
-            format!("-H {} {line}", self.engine.url),
-        )
-        .run();
+        self.engine
+            .request("DELETE", &format!("{}?force=1", self.name));
     }
 }
 

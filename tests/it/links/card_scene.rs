@@ -1,15 +1,9 @@
 //! Packets between namespaces, and who sees them.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::io::{BufRead, BufReader};
 use std::process::{Child, ChildStdout, Command, Stdio};
-use std::thread;
-use std::time::Duration;
 
-use crate::support::{Container, Host, Namespaces};
-
-/// How much is sent: enough to catch faults of MTU and checksum, in bytes.
-const AMOUNT: usize = 10 << 20;
+use crate::support::{Container, Host, stream};
 
 /// A host with a card `nic0`, whose wire ends in a container `lan` as 10.0.0.1/24 and
 /// fd00::1/64 on `eth0`.
@@ -33,34 +27,8 @@ pub fn scene() -> (Host, Container) {
 pub fn carries(one: (&Container, &str), other: (&Container, &str)) {
     assert!(one.0.comes_to_reach(other.1), "{} is not reached", other.1);
     assert!(other.0.comes_to_reach(one.1), "{} is not reached", one.1);
-    transfer(one.0.place(), other.0.place(), other.1);
-    transfer(other.0.place(), one.0.place(), one.1);
-}
-
-/// Sends much from one namespace to an address of another, and claims that it arrives.
-#[track_caller]
-pub fn transfer(from: &Namespaces, to: &Namespaces, address: &str) {
-    let ip: IpAddr = address.parse().unwrap();
-    let listener = to.run(|| TcpListener::bind((ip, 0))).unwrap();
-    let end: SocketAddr = listener.local_addr().unwrap();
-    // A socket stays in the namespace that it was made in.
-    let patience = Duration::from_secs(20);
-    let mut sender = from
-        .run(|| TcpStream::connect_timeout(&end, patience))
-        .unwrap();
-    let (mut receiver, _) = listener.accept().unwrap();
-    receiver.set_read_timeout(Some(patience)).unwrap();
-    sender.set_write_timeout(Some(patience)).unwrap();
-    let sent: Vec<u8> = (0..AMOUNT).map(|n| (n / 3 % 251) as u8).collect();
-    let mut received = Vec::with_capacity(AMOUNT);
-    thread::scope(|scope| {
-        scope.spawn(|| {
-            sender.write_all(&sent).unwrap();
-            drop(sender);
-        });
-        receiver.read_to_end(&mut received).unwrap();
-    });
-    assert!(received == sent, "{} of {AMOUNT} bytes", received.len());
+    stream::carries(one.0.place(), other.0.place(), other.1);
+    stream::carries(other.0.place(), one.0.place(), one.1);
 }
 
 /// A tcpdump in a container, ended with the test.

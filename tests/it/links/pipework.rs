@@ -3,8 +3,8 @@
 
 use std::os::unix::fs::symlink;
 
-use super::card_scene::{scene, transfer};
-use crate::support::{Call, Container, Host, Run, needs};
+use super::card_scene::scene;
+use crate::support::{Call, Container, Host, Run, needs, stream};
 
 /// Runs a line of pipework by that name: the program is a link's then.
 #[track_caller]
@@ -83,8 +83,8 @@ fn the_lamp_stack_has_a_private_network_and_the_host_peeks_inside() {
         .stderr("");
     by_name(&host, "br1 netns:mysql 192.168.1.2/24").status(0);
     assert!(apache.reaches("192.168.1.2") && mysql.reaches("192.168.1.1"));
-    transfer(apache.place(), mysql.place(), "192.168.1.2");
-    transfer(mysql.place(), apache.place(), "192.168.1.1");
+    stream::carries(apache.place(), mysql.place(), "192.168.1.2");
+    stream::carries(mysql.place(), apache.place(), "192.168.1.1");
     host.sh("ip addr add 192.168.1.254/24 dev br1");
     assert!(apache.reaches("192.168.1.254"));
     host.sh("ip addr del 192.168.1.254/24 dev br1");
@@ -193,7 +193,7 @@ fn a_card_gives_macvlans_or_itself() {
         );
         assert!(blue.sh("ip link show eth1").contains("26:2e:71:98:60:8f"));
         assert!(blue.reaches("10.0.0.1") && lan.reaches("10.0.0.5"));
-        transfer(blue.place(), lan.place(), "10.0.0.1");
+        stream::carries(blue.place(), lan.place(), "10.0.0.1");
         host.netpipe("detach netns:blue").status(0);
         before.assert_same(&host.snapshot());
     }
@@ -297,7 +297,7 @@ fn a_linux_bridge_has_vlans_too() {
         pipework(&host, &format!("{bridge} netns:green 10.0.0.7/24 @20"));
         assert!(all[0].comes_to_reach("10.0.0.6") && !all[2].reaches("10.0.0.5"));
         if bridge == "br0" {
-            transfer(all[0].place(), all[1].place(), "10.0.0.6");
+            stream::carries(all[0].place(), all[1].place(), "10.0.0.6");
         }
         for container in ["blue", "red", "green"] {
             host.netpipe(format!("detach netns:{container}")).status(0);

@@ -1,7 +1,7 @@
 //! The host's way to its own containers on a card.
 
-use super::card_scene::{scene, transfer};
-use crate::support::{Container, Host, needs};
+use super::card_scene::scene;
+use crate::support::{Container, Host, needs, stream};
 
 /// The scene with addresses of the host's own on the card.
 fn on_the_lan() -> (Host, Container) {
@@ -36,11 +36,11 @@ fn reaches_with_a_shim_alone(link: &str) {
     for _ in 0..2 {
         for address in ["10.0.0.5", "fd00::5"] {
             assert!(reaches(&host, address), "{address}");
-            transfer(host.place(), blue.place(), address);
+            stream::carries(host.place(), blue.place(), address);
         }
         for address in ["10.0.0.2", "fd00::2"] {
             assert!(blue.comes_to_reach(address), "{address}");
-            transfer(blue.place(), host.place(), address);
+            stream::carries(blue.place(), host.place(), address);
         }
         // The container speaks first, with nothing known of the host.
         blue.sh("ip neigh flush all");

@@ -1,20 +1,17 @@
 //! Frames seen and sent, and bytes carried, to prove what a link does.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
 
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, setsockopt, socket, sockopt,
 };
 use nix::sys::time::{TimeVal, TimeValLike};
 
-use crate::support::Container;
+use crate::support::{Container, stream};
 
 /// A hardware address.
 pub type Mac = [u8; 6];
@@ -164,28 +161,5 @@ pub fn parse_mac(text: &str) -> Mac {
 /// Carries so many bytes by TCP from one container to another that MTU and checksum faults
 /// show, and sees each of them arrive.
 pub fn transfer(from: &Container, to: &Container, address: &str) {
-    const SIZE: usize = 10 << 20;
-    const LONGEST: Duration = Duration::from_secs(50);
-    let address: IpAddr = address.parse().unwrap();
-    let listener = to
-        .place()
-        .run(|| TcpListener::bind(SocketAddr::new(address, 0)).unwrap());
-    let port = listener.local_addr().unwrap().port();
-    thread::scope(|scope| {
-        scope.spawn(|| {
-            let (mut stream, _) = listener.accept().unwrap();
-            stream.set_read_timeout(Some(LONGEST)).unwrap();
-            let mut bytes = Vec::with_capacity(SIZE);
-            stream.read_to_end(&mut bytes).unwrap();
-            assert_eq!(bytes.len(), SIZE);
-            assert!(bytes.iter().enumerate().all(|(at, byte)| *byte == at as u8));
-        });
-        let to = SocketAddr::new(address, port);
-        let mut stream = from
-            .place()
-            .run(|| TcpStream::connect_timeout(&to, LONGEST).unwrap());
-        stream.set_write_timeout(Some(LONGEST)).unwrap();
-        let bytes: Vec<u8> = (0..SIZE).map(|at| at as u8).collect();
-        stream.write_all(&bytes).unwrap();
-    });
+    stream::carries(from.place(), to.place(), address);
 }

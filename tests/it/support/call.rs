@@ -57,7 +57,11 @@ pub struct Call<'a> {
 impl<'a> Call<'a> {
     /// A program in a namespace. It inherits no setting of netpipe's or Docker's.
     pub fn new(place: &'a Namespaces, program: impl AsRef<OsStr>, args: impl Args) -> Self {
-        let mut command = Command::new(program);
+        let mut command = Command::new(&program);
+        if program.as_ref() == "docker" {
+            // Its start takes a tenth of a second, of which Go's collector and threads take a third.
+            command.env("GOGC", "off").env("GOMAXPROCS", "1");
+        }
         command.args(args.words()).stdin(Stdio::null());
         for (name, _) in std::env::vars_os() {
             let text = name.to_string_lossy();

@@ -1,7 +1,7 @@
 //! A transfer over TCP, large enough that a wrong MTU or checksum shows.
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, TcpListener, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use super::Namespaces;
 const SIZE: usize = 10 * 1024 * 1024 + 7;
 
 /// The longest that the connection may be silent.
-const LONGEST: Duration = Duration::from_secs(20);
+const LONGEST: Duration = Duration::from_secs(50);
 
 /// Sends 10 MB from one namespace to an address in another one.
 #[track_caller]
@@ -22,38 +22,30 @@ pub fn carries(from: &Namespaces, to: &Namespaces, address: &str) {
 /// The time that so many bytes take from one namespace to an address in another one.
 #[track_caller]
 pub fn time_of(from: &Namespaces, to: &Namespaces, address: &str, length: usize) -> Duration {
-    let listener = to.run(|| TcpListener::bind((address, 0))).unwrap();
-    let port = listener.local_addr().unwrap().port();
-    let received = thread::spawn(move || {
-        let (mut stream, _) = listener.accept().unwrap();
-        stream.set_read_timeout(Some(LONGEST)).unwrap();
-        let mut sum = 0_u64;
-        let mut size = 0;
-        let mut buffer = vec![0; 64 << 10];
-        loop {
-            match stream.read(&mut buffer) {
-                Ok(0) => return Ok((size, sum)),
-                Ok(count) => {
-                    size += count;
-                    sum += buffer[..count]
-                        .iter()
-                        .map(|byte| u64::from(*byte))
-                        .sum::<u64>();
-                }
-                Err(error) => return Err(format!("{error} after {size} bytes")),
-            }
-        }
-    });
-    let data: Vec<u8> = (0..length).map(|at| at.to_le_bytes()[at % 3]).collect();
+    let ip: IpAddr = address.parse().unwrap();
+    let listener = to.run(|| TcpListener::bind((ip, 0))).unwrap();
+    let end = listener.local_addr().unwrap();
+    // A prime number of bytes repeats, so that no segment can stand in for another. Whole slices are copied
+    // and compared, for a debug build takes long for each byte.
+    let period: Vec<u8> = (0..=250).collect();
+    let sent = &period.repeat(length / period.len() + 1)[..length];
+    let mut received = Vec::with_capacity(length);
     let start = Instant::now();
-    let sent = from.run(|| {
-        let target = SocketAddr::new(address.parse().unwrap(), port);
-        let mut stream = TcpStream::connect_timeout(&target, LONGEST)?;
-        stream.set_write_timeout(Some(LONGEST))?;
-        stream.write_all(&data)
+    // A socket stays in the namespace that it was made in.
+    let sender = from.run(|| TcpStream::connect_timeout(&end, LONGEST));
+    let mut sender = sender.unwrap_or_else(|error| panic!("cannot reach {address}: {error}"));
+    let (mut receiver, _) = listener.accept().unwrap();
+    receiver.set_read_timeout(Some(LONGEST)).unwrap();
+    sender.set_write_timeout(Some(LONGEST)).unwrap();
+    let ended = thread::scope(|scope| {
+        scope.spawn(move || sender.write_all(sent));
+        receiver.read_to_end(&mut received)
     });
-    sent.unwrap_or_else(|error| panic!("cannot send to {address}: {error}"));
-    let sum = data.iter().map(|byte| u64::from(*byte)).sum();
-    assert_eq!(received.join().unwrap(), Ok((length, sum)), "to {address}");
-    start.elapsed()
+    let (time, count) = (start.elapsed(), received.len());
+    let is_whole = ended.is_ok() && received == sent;
+    assert!(
+        is_whole,
+        "{count} of {length} bytes to {address}: {ended:?}"
+    );
+    time
 }

@@ -75,7 +75,7 @@ pub(super) fn keys(leases: &Rows, id: LeaseId) -> Result<Vec<Vec<u8>>> {
             None => break,
         }
     }
-    debug_assert_eq!(start.len(), ATTACHMENT_PREFIX);
+    assert_eq!(start.len(), ATTACHMENT_PREFIX);
     Ok(found)
 }
 

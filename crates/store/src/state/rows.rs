@@ -197,7 +197,7 @@ impl Rows {
     /// Puts what changed so far aside, for another thread to write into redb. There must be no
     /// frozen layer.
     pub(super) fn freeze(&mut self) -> (&'static str, Arc<Layer>) {
-        debug_assert!(self.frozen.is_none());
+        assert!(self.frozen.is_none());
         let layer = Arc::new(std::mem::take(&mut self.over));
         self.weight = 0;
         self.frozen = Some(layer.clone());

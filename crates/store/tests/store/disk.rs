@@ -84,7 +84,7 @@ impl FaultDisk {
         let state = self.0.lock().unwrap();
         let mut left = state.durable.clone();
         if keeps(usize::MAX) {
-            left.resize(state.cached.len(), 0);
+            resize(&mut left, state.cached.len());
         }
         for &sector in state.unsynced.keys() {
             let start = sector * SECTOR;
@@ -95,6 +95,12 @@ impl FaultDisk {
         }
         left
     }
+}
+
+/// `Vec::resize` adds byte by byte in a debug build.
+fn resize(bytes: &mut Vec<u8>, len: usize) {
+    bytes.truncate(len);
+    bytes.append(&mut vec![0; len - bytes.len()]);
 }
 
 impl State {
@@ -133,7 +139,7 @@ impl Disk for FaultDisk {
         let (start, end) = (offset as usize, offset as usize + data.len());
         state.check_room(end)?;
         if state.cached.len() < end {
-            state.cached.resize(end, 0);
+            resize(&mut state.cached, end);
         }
         state.cached[start..end].copy_from_slice(data);
         state
@@ -148,7 +154,7 @@ impl Disk for FaultDisk {
         let len = len as usize;
         state.check_room(len)?;
         let old = state.cached.len();
-        state.cached.resize(len, 0);
+        resize(&mut state.cached, len);
         state
             .unsynced
             .extend((old.min(len) / SECTOR..len.div_ceil(SECTOR)).map(|s| (s, ())));
