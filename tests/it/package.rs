@@ -8,6 +8,13 @@ use crate::support::{Host, Run, root};
 const DEVICES: &str = "etc/cdi/netpipe.json";
 const HOOK: &str = "usr/share/containers/oci/hooks.d/netpipe.json";
 const UNIT: &str = "usr/lib/systemd/system/netpipe-agent.service";
+const FOR_PEOPLE: [&str; 5] = [
+    "man/man1/netpipe-attach.1.gz",
+    "man/man1/pipework.1.gz",
+    "bash-completion/completions/netpipe",
+    "zsh/vendor-completions/_netpipe",
+    "fish/vendor_completions.d/netpipe.fish",
+];
 
 /// A system without systemd, which has dpkg's database and nothing in it.
 struct System {
@@ -73,6 +80,9 @@ fn it_sets_the_host_up_and_leaves_nothing_when_it_is_purged() {
     for link in ["usr/bin/pipework", "usr/bin/netpipe-runc"] {
         let target = fs::read_link(system.root.join(link)).unwrap();
         assert_eq!(target, Path::new("netpipe"));
+    }
+    for file in FOR_PEOPLE {
+        assert!(system.has(format!("usr/share/{file}")), "{file}");
     }
     let devices = fs::read_to_string(system.root.join(DEVICES)).unwrap();
     assert!(devices.contains("\"/usr/bin/netpipe\""), "{devices}");
