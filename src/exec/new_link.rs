@@ -1,6 +1,7 @@
 //! Links that are made straight in the target.
 
 use std::os::fd::AsFd;
+use std::time::{Duration, Instant};
 
 use super::Executor;
 use super::refusal::refused;
@@ -9,8 +10,29 @@ use crate::plan::Side;
 use crate::plan::ipoib_step::{IpoibChild, IpoibStep};
 use crate::plan::new_link::{NewLink, Virtual};
 use crate::sys::link;
-use crate::sys::netlink::KernelError;
+use crate::sys::netlink::{KernelError, KernelResult};
 use crate::sys::new_link::{self, New};
+use crate::sys::signal::Interrupt;
+
+/// How long the kernel may take to delete the links of a namespace that has ended.
+const LINGERS: Duration = Duration::from_secs(5);
+
+/// Tries again while the kernel refuses with this error. A macvlan of a namespace that has ended keeps its
+/// parent and its MAC until the kernel deletes it, which no event tells.
+pub(super) fn outlast(
+    interrupt: &Interrupt,
+    errno: i32,
+    mut work: impl FnMut() -> KernelResult<()>,
+) -> KernelResult<()> {
+    let end = Instant::now() + LINGERS;
+    loop {
+        let done = work();
+        let is_taken = done.as_ref().is_err_and(|error| error.errno == errno);
+        if !is_taken || Instant::now() >= end || interrupt.pause(LINGERS / 500).is_err() {
+            return done;
+        }
+    }
+}
 
 impl Executor<'_> {
     pub(super) fn add_link(&mut self, wanted: &NewLink) -> Result<bool> {
@@ -27,9 +49,9 @@ impl Executor<'_> {
         };
         let made = parent.and_then(|parent| match &wanted.what {
             Virtual::Dummy => new_link::add_dummy(self.host, &link),
-            Virtual::OnCard { mode, sources, .. } => {
+            Virtual::OnCard { mode, sources, .. } => outlast(self.interrupt, libc::EBUSY, || {
                 new_link::add_on_card(self.host, &link, parent, (*mode, sources))
-            }
+            }),
         });
         made.map(|()| true).map_err(|error| explain(wanted, error))
     }

@@ -2,6 +2,7 @@
 
 use std::os::fd::AsFd;
 
+use super::new_link::outlast;
 use super::refusal::{absent_is_done, refused, vanished};
 use super::{Executor, pretend};
 use crate::error::{Context, Error, Result};
@@ -33,7 +34,10 @@ impl Executor<'_> {
             Step::SetAlias {
                 side, name, alias, ..
             } => link::set_alias(self.netlink(*side)?, name, alias),
-            Step::SetUp { side, name } => link::set_up(self.netlink(*side)?, name),
+            Step::SetUp { side, name } => {
+                let (interrupt, netlink) = (self.interrupt, self.netlink(*side)?);
+                outlast(interrupt, libc::EADDRINUSE, || link::set_up(netlink, name))
+            }
             Step::SetMtu {
                 side, name, mtu, ..
             } => link::set_mtu(self.netlink(*side)?, name, *mtu),

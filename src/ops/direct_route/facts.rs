@@ -30,9 +30,10 @@ impl Facts {
     pub fn read(netlink: &mut NetlinkSocket) -> Result<Self> {
         let cannot = || "cannot look up links, addresses and routes".to_owned();
         Ok(Self {
-            links: link::list(netlink).or_failed(cannot)?,
             addresses: addr::list(netlink).or_failed(cannot)?,
             routes: verbatim::routes(netlink).or_failed(cannot)?,
+            // Last, so that a link that has just come is known with its routes.
+            links: link::list(netlink).or_failed(cannot)?,
         })
     }
 

@@ -1,6 +1,7 @@
 //! Links with MACs of their own on a network card.
 
 use super::card_scene::{carries, scene};
+use crate::dhcp::server::Talker;
 use crate::support::needs;
 
 #[test]
@@ -86,6 +87,26 @@ fn the_link_in_a_namespace_that_others_keep_makes_way() {
             _ => assert!(!lan.reaches("10.0.0.5"), "{command}"),
         }
     }
+}
+
+#[test]
+fn the_link_in_a_namespace_that_is_ending_is_waited_for() {
+    if !needs("macvlan") {
+        return;
+    }
+    let (host, _lan) = scene();
+    let old = host.container("vpn");
+    host.netpipe("attach netns:vpn nic0 10.0.0.5/24 --no-probe")
+        .status(0);
+    // Without a name or a process, it stands for one that the kernel has not yet come to.
+    let ending = std::fs::File::open(old.path()).unwrap();
+    host.remove(old);
+    let new = host.container("vpn");
+    let repair = Talker::start(host.call("check --repair -vv"));
+    repair.awaits("eth1 up");
+    drop(ending);
+    repair.ends(0);
+    assert!(new.comes_to_reach("10.0.0.1"));
 }
 
 #[test]
