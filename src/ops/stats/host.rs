@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::path::Path;
 
+use nix::sys::stat::{major, minor, stat};
 use nix::sys::statvfs::statvfs;
 use procfs::{Current, CurrentSI, KernelStats, LoadAverage, Meminfo, Uptime};
 use serde::Serialize;
@@ -178,11 +179,20 @@ fn disks(with_tmpfs: bool) -> Vec<Disk> {
                 available_bytes: told.blocks_available() * told.fragment_size(),
                 inodes: told.files(),
                 free_inodes: told.files_free(),
-                number: (mount.device.0.cast_signed(), mount.device.1.cast_signed()),
+                number: number_of(mount),
             });
         }
     }
     all
+}
+
+/// The numbers of the disk under a file system, which for btrfs are not the file system's own.
+fn number_of(mount: &mounts::Mount) -> (i32, i32) {
+    let is_named = mount.device.0 == 0 && mount.source.starts_with("/dev/");
+    match is_named.then(|| stat(mount.source.as_str())) {
+        Some(Ok(disk)) => (major(disk.st_rdev) as i32, minor(disk.st_rdev) as i32),
+        _ => (mount.device.0.cast_signed(), mount.device.1.cast_signed()),
+    }
 }
 
 /// The links without those that netpipe or Docker has named as the end of a container's pair.
