@@ -161,7 +161,10 @@ fn of_the_dashboard() {
     let lan = Lan::new();
     let _server = lan.dnsmasq("--dhcp-range=10.9.0.50,10.9.0.50,120");
     let before = netpipe::registry::lease::now();
-    lan.host.sh("ip address add 192.0.2.1/32 dev lo");
+    lan.host.sh(
+        "ip link add up0 type veth peer name up1 && ip link set up0 up && ip link set up1 up && \
+         ip address add 192.0.2.1/24 dev up0",
+    );
     for line in [
         "attach netns:blue br0 dhcp",
         "network add lab --bridge br1 --subnet 10.1.0.0/24",

@@ -82,11 +82,12 @@ fn of_namespaces() {
     host.container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let all = host.netpipe("stats --json").status(0).json();
-    let blue = &all["containers"][0];
-    assert_eq!(
-        (&blue["target"], &blue["state"]),
-        (&"netns:blue".into(), &"running".into())
-    );
+    // The control groups of other tests' containers are seen too.
+    let mut containers = all["containers"].as_array().unwrap().iter();
+    let blue = containers
+        .find(|one| one["target"] == "netns:blue")
+        .unwrap();
+    assert_eq!(blue["state"], "running");
     assert_eq!(blue["interfaces"][0]["network"], "br0");
 }
 

@@ -12,17 +12,15 @@ fn it_draws_and_leaves() {
     host.netpipe("bridge add br0 --address 10.0.0.1/24")
         .status(0);
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    let top = format!(
-        "stty cols 100 rows 30; {} top",
+    // When the screen is there: find the container, show its path, and leave by any key and `q`.
+    let script = format!(
+        "cd {}; {{ until grep -qs CONTAINER screen; do sleep 0.05; done; printf '/blue\\rpxq'; }} | \
+         script -qefc 'stty cols 100 rows 30; {} top' screen",
+        host.directory().display(),
         env!("CARGO_BIN_EXE_netpipe")
     );
-    let words = ["-qec", &top, "/dev/null"];
-    let call = host
-        .call_as("script", words)
-        .env("TERM", "xterm")
-        .env("NO_COLOR", "1");
-    // It shows the path, and then any key and `q` leave.
-    let run = call.input("pxq").run();
+    let call = host.call_as("sh", ["-c", &script]);
+    let run = call.env("TERM", "xterm").env("NO_COLOR", "1").run();
     let run = run.status(0);
     for piece in ["netns:blue", "CONTAINER", "reaches"] {
         assert!(run.out.contains(piece), "{piece}: {}", run.out);
