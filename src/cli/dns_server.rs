@@ -8,31 +8,20 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::AbortHandle;
 
 use super::Global;
+use super::dns_forward::{DATAGRAM, Forwarder, PATIENCE, PORT, framed, send};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
-use crate::ops::dns::{self, Names, Reply};
+use crate::ops::dns::{self, Asker, Names, Reply};
 use crate::sys::monitor::LinkEvents;
 use crate::sys::signal::Interrupt;
 
-const PORT: u16 = 53;
-
 /// How old the names may be that are told: the store is read once for all questions of this time.
 const FRESH: Duration = Duration::from_secs(1);
-
-/// The time in which another server must answer.
-const PATIENCE: Duration = Duration::from_secs(3);
-
-/// The questions that are worked on at once; more are dropped, and asked again.
-const AT_ONCE: usize = 256;
-
-/// The longest question, and the longest answer in a datagram (RFC 6891 section 6.2.5).
-const DATAGRAM: usize = 4096;
 
 /// The pause after a change of interfaces, of which many come at once.
 const SETTLES: Duration = Duration::from_millis(200);
@@ -54,8 +43,7 @@ struct Server {
     /// Whose turn it is to read them.
     turn: Arc<Semaphore>,
     held: Semaphore,
-    /// For questions that others are asked.
-    free: Semaphore,
+    others: Forwarder,
 }
 
 /// Begins to answer beside the agent's other work.
@@ -84,7 +72,7 @@ pub fn start(global: &Global) -> Result<()> {
         reader: reader(global.clone()),
         turn: Arc::new(Semaphore::new(1)),
         held: Semaphore::new(HELD),
-        free: Semaphore::new(AT_ONCE),
+        others: Forwarder::new(),
     });
     std::thread::spawn(move || runtime.block_on(server.run(changes)));
     dns::ANSWERS.store(true, Ordering::Relaxed);
@@ -230,34 +218,44 @@ impl Server {
         (own, from): (IpNetwork, IpAddr),
         by_tcp: bool,
     ) -> Option<Vec<u8>> {
-        let is_known = |names: &Names| from == own.ip() || names.of_address(from).is_some();
-        let mut names = self.names(FRESH).await;
-        if !is_known(&names) {
-            // It may have been connected a moment ago.
-            names = self.names(FRESH / 20).await;
-        }
-        if !is_known(&names) {
-            return None;
-        }
-        match dns::answer(&names, &question, own, by_tcp) {
+        let asker = Asker {
+            address: from,
+            server: own,
+            by_tcp,
+        };
+        // A container's start waits for this one, so it does not wait for the store.
+        let names = match dns::is_probe(&question) {
+            true => Arc::default(),
+            false => self.names_for(asker).await?,
+        };
+        let others = self
+            .others
+            .forward(&question, asker, names.sandbox_of(from));
+        match dns::answer(&names, &question, asker) {
             Reply::Answer(answer) => Some(answer),
+            Reply::AfterDocker(answer) => others
+                .await
+                .filter(|told| dns::is_positive(told))
+                .or(Some(answer)),
             Reply::Nothing => None,
-            Reply::Forward => match self.forward(&question, own.ip(), by_tcp).await {
-                None => dns::failure(&question),
-                answer => answer,
-            },
+            Reply::Forward => others.await.or_else(|| dns::failure(&question)),
         }
     }
 
-    async fn forward(&self, question: &[u8], own: IpAddr, by_tcp: bool) -> Option<Vec<u8>> {
-        let _place = self.free.try_acquire().ok()?;
-        for server in upstream(own) {
-            let asked = ask(server, question, by_tcp);
-            if let Ok(Ok(answer)) = tokio::time::timeout(PATIENCE, asked).await {
-                return Some(answer);
-            }
+    /// The names, if the asker is one who gets answers.
+    async fn names_for(self: &Arc<Self>, asker: Asker) -> Option<Arc<Names>> {
+        let from = asker.address;
+        let is_known =
+            |names: &Names| from == asker.server.ip() || names.of_address(from).is_some();
+        let mut names = self.names(FRESH).await;
+        // It may have been connected a moment ago.
+        if !is_known(&names) {
+            names = self.names(FRESH / 20).await;
         }
-        None
+        if names.awaits_docker(from) {
+            names = self.names(Duration::ZERO).await;
+        }
+        is_known(&names).then_some(names)
     }
 
     /// The names, no older than that if the store answers soon.
@@ -343,49 +341,4 @@ fn told<T>(ctx: &Context, outcome: Result<T>) -> Result<T> {
         tracing::warn!(%warning, "DNS");
     }
     outcome
-}
-
-async fn framed(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
-    let length = stream.read_u16().await?;
-    let mut message = vec![0; length.into()];
-    stream.read_exact(&mut message).await?;
-    Ok(message)
-}
-
-async fn send(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
-    let length = u16::try_from(message.len()).map_err(io::Error::other)?;
-    stream
-        .write_all(&[&length.to_be_bytes(), message].concat())
-        .await
-}
-
-/// The host's own servers (resolv.conf(5)), without this one.
-fn upstream(own: IpAddr) -> Vec<IpAddr> {
-    let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    let lines = text
-        .lines()
-        .filter_map(|line| line.trim().strip_prefix("nameserver"));
-    let servers = lines.filter_map(|rest| rest.trim().parse().ok());
-    servers.filter(|server| *server != own).collect()
-}
-
-async fn ask(server: IpAddr, question: &[u8], by_tcp: bool) -> io::Result<Vec<u8>> {
-    let to = SocketAddr::new(server, PORT);
-    if by_tcp {
-        let mut stream = TcpStream::connect(to).await?;
-        send(&mut stream, question).await?;
-        return framed(&mut stream).await;
-    }
-    let any: SocketAddr = match server {
-        IpAddr::V4(_) => ([0; 4], 0).into(),
-        IpAddr::V6(_) => ([0u16; 8], 0).into(),
-    };
-    // A port of its own for each question: nobody else can guess where the answer has to go.
-    let socket = UdpSocket::bind(any).await?;
-    socket.connect(to).await?;
-    socket.send(question).await?;
-    let mut answer = vec![0; DATAGRAM];
-    let length = socket.recv(&mut answer).await?;
-    answer.truncate(length);
-    Ok(answer)
 }

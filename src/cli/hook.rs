@@ -23,7 +23,7 @@ use crate::sys::syslog;
 const ATTACH: &str = "netpipe.attach";
 const ADDRESS: &str = "netpipe.address";
 const OPTIONAL: &str = "netpipe.optional";
-const DNS: &str = "netpipe.dns";
+const DNS: &str = dns::LABEL;
 const LABELS: [&str; 5] = [ATTACH, ADDRESS, OPTIONAL, DNS, Service::LABEL];
 
 /// The most lines of `netpipe.attach`, and the most bytes of a label.

@@ -15,6 +15,7 @@ mod detach;
 mod dhcp;
 mod direct_route;
 mod dns;
+mod dns_forward;
 mod dns_server;
 mod doctor;
 mod exec;
@@ -398,21 +399,6 @@ fn arguments() -> impl Iterator<Item = OsString> {
 }
 
 pub fn main() -> ExitCode {
-    run(|cli, out| cli.command.start(&cli.global, out))
-}
-
-/// The same for the program that members run in.
-#[cfg(feature = "cluster")]
-pub fn member() -> ExitCode {
-    run(|cli, out| match cli.command {
-        Command::Kv(kv) => kv.run_as_member(&cli.global, out),
-        _ => Err(Error::usage(
-            "this program is for members alone: call netpipe",
-        )),
-    })
-}
-
-fn run(command: impl FnOnce(Cli, &Output) -> Result<()>) -> ExitCode {
     let words: Vec<OsString> = arguments().collect();
     if completions::answer(&words) {
         return ExitCode::SUCCESS;
@@ -420,9 +406,22 @@ fn run(command: impl FnOnce(Cli, &Output) -> Result<()>) -> ExitCode {
     if runtime::is_called(&words) {
         return runtime::run(&words);
     }
-    if let Some(status) = plugin::answer(&words) {
-        return status;
-    }
+    plugin::answer(&words)
+        .unwrap_or_else(|| run(words, |cli, out| cli.command.start(&cli.global, out)))
+}
+
+/// The same for the program that members run in, which is built without the networking code.
+#[cfg(feature = "cluster")]
+pub fn member() -> ExitCode {
+    run(arguments().collect(), |cli, out| match cli.command {
+        Command::Kv(kv) => kv.run_as_member(&cli.global, out),
+        _ => Err(Error::usage(
+            "this program is for members alone: call netpipe",
+        )),
+    })
+}
+
+fn run(words: Vec<OsString>, command: impl FnOnce(Cli, &Output) -> Result<()>) -> ExitCode {
     #[cfg(feature = "cluster")]
     let words = kv::member::heard(words);
     let (words, for_compose) = compose::heard(words);

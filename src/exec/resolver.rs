@@ -1,8 +1,9 @@
-//! The file by which a container finds its DNS servers (resolv.conf(5)), before its first instruction.
+//! The file by which a container finds its DNS servers (resolv.conf(5)).
 
 use std::fs;
-use std::io;
+use std::io::{self, Read};
 use std::net::IpAddr;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 /// The most bytes of such a file.
@@ -21,6 +22,40 @@ pub fn prefer(path: &Path, server: IpAddr) -> io::Result<bool> {
     // The engine has mounted this very file, so it is written and not replaced.
     fs::write(path, new)?;
     Ok(true)
+}
+
+/// The line above a server that [`put_before`] has added.
+const MARK: &str = "# netpipe's agent, for the names of other hosts' containers\n";
+
+/// Has a server asked before `other`, or none any more, in the file of a container that runs. `choose` gets
+/// the one that is asked so far. A file with further servers is somebody's own, and gets none.
+pub fn put_before(
+    path: &Path,
+    other: IpAddr,
+    choose: impl FnOnce(Option<IpAddr>) -> Option<IpAddr>,
+) -> io::Result<()> {
+    // The container may hold a lease on the file, for which nobody waits.
+    let mut options = fs::File::options();
+    options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
+    let file = options.read(true).write(true).open(path)?;
+    let mut text = String::new();
+    (&file).take(LONGEST).read_to_string(&mut text)?;
+    let own = text.strip_prefix(MARK).and_then(|own| own.split_once('\n'));
+    let (line, rest) = own.unwrap_or(("", &text));
+    if text.len() as u64 == LONGEST || servers(rest) != [other] {
+        return Ok(());
+    }
+    let new = match choose(servers(line).pop()) {
+        Some(server) => format!("{MARK}nameserver {server}\n{rest}"),
+        None => rest.to_owned(),
+    };
+    if new == text {
+        return Ok(());
+    }
+    // The container may read it at any moment, so it is never empty, and never has a rest of the old text.
+    let padding = "\n".repeat(text.len().saturating_sub(new.len()));
+    file.write_all_at(format!("{new}{padding}").as_bytes(), 0)?;
+    file.set_len(new.len() as u64)
 }
 
 /// The file with that server first; none if it names others that somebody has asked for, or Docker's own,

@@ -18,7 +18,7 @@ use super::{Context, docker_register, neighbours, network, occupied};
 use crate::error::{Error, Kind, Result};
 use crate::registry::pool;
 use crate::registry::record::AddressRecord;
-use crate::resolve::connected::Listed;
+use crate::resolve::connected::{Endpoints, Listed};
 use crate::resolve::created;
 use crate::spec::{AddressRange, MARK, Mac, NetworkName, NetworkSpec, check_host_address};
 
@@ -287,21 +287,25 @@ pub fn request_address(ctx: &Context, pool: &Pool, asker: &Asker<'_>) -> Result<
 /// Puts a container's name to those of its addresses that were given without one. Where
 /// netpipe makes no link for them, nothing else tells whose they are.
 pub fn name_addresses(ctx: &Context, container: &str) -> Result<()> {
-    let lately = std::mem::take(&mut *given());
-    let mut nameless = Vec::new();
+    let lately = given().clone();
+    let mut found = None;
     for (network, ip) in lately {
-        if newcomer(ctx, &network, ip)?.is_some_and(|holder| !holder.is_known()) {
-            nameless.push((network, ip));
+        // An id without a name is a guess from the time when Docker did not answer.
+        if newcomer(ctx, &network, ip)?.is_some_and(|holder| holder.name.is_empty()) {
+            // Docker tells of a connection before its list has the address; to inspect waits for that.
+            let found: &Endpoints = match &found {
+                Some(found) => found,
+                None => found.insert(ctx.engine()?.endpoints(container, &ctx.interrupt)?),
+            };
+            if !found.addresses.contains(&ip) {
+                continue;
+            }
+            identify(ctx, (&network, ip), (&found.id, &found.name))?;
         }
-    }
-    if nameless.is_empty() {
-        return Ok(());
-    }
-    let found = listed(ctx, "id", &[container.to_owned()]).unwrap_or_default();
-    for (network, ip) in nameless {
-        match found.iter().find(|one| one.addresses.contains(&ip)) {
-            Some(one) => identify(ctx, (&network, ip), (&one.id, &one.name))?,
-            None => given().push((network, ip)),
+        // One entry, for the address may have been given again meanwhile.
+        let mut left = given();
+        if let Some(at) = left.iter().position(|one| one.0 == network && one.1 == ip) {
+            left.remove(at);
         }
     }
     Ok(())

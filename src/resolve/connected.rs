@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 use serde::Deserialize;
 
@@ -37,6 +38,7 @@ pub struct Endpoints {
     pub name: String,
     pub pid: u32,
     pub endpoints: Vec<Endpoint>,
+    pub addresses: Vec<IpAddr>,
 }
 
 impl NetworkSettings {
@@ -61,7 +63,7 @@ impl NetworkSettings {
         own.collect()
     }
 
-    fn addresses(&self) -> Vec<IpAddr> {
+    pub(super) fn addresses(&self) -> Vec<IpAddr> {
         let networks = self.networks.iter().flat_map(BTreeMap::values);
         let all = networks.flat_map(|network| [&network.address, &network.address_v6]);
         all.flatten().filter_map(|text| text.parse().ok()).collect()
@@ -99,5 +101,47 @@ impl Line {
             addresses: networks.addresses(),
             endpoints: networks.endpoints().into_iter().map(|one| one.id).collect(),
         })
+    }
+}
+
+/// How a container finds its DNS servers.
+#[derive(Debug)]
+pub struct Resolver {
+    pub name: String,
+    /// The resolv.conf that Docker has made for it; none if a file of the user's is mounted there.
+    pub file: Option<PathBuf>,
+    /// Whether it was given servers (`--dns`).
+    pub has_own_servers: bool,
+    pub labels: BTreeMap<String, String>,
+}
+
+/// The same as the engine writes it.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Inspected {
+    id: String,
+    name: String,
+    #[serde(default)]
+    resolv_conf_path: PathBuf,
+    config: Settings,
+    host_config: Settings,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Settings {
+    labels: Option<BTreeMap<String, String>>,
+    dns: Option<Vec<String>>,
+}
+
+impl Inspected {
+    pub(super) fn resolver(self) -> Resolver {
+        let own = format!("{}/resolv.conf", self.id);
+        Resolver {
+            name: self.name.trim_start_matches('/').to_owned(),
+            file: Some(self.resolv_conf_path).filter(|path| path.ends_with(own)),
+            has_own_servers: self.host_config.dns.is_some_and(|all| !all.is_empty()),
+            labels: self.config.labels.unwrap_or_default(),
+        }
     }
 }

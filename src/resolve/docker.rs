@@ -10,7 +10,7 @@ use tokio::runtime::Runtime;
 
 use super::abilities::Abilities;
 use super::api::{Api, Fault, Version};
-use super::connected::{Endpoints, Line, Listed};
+use super::connected::{Endpoints, Inspected, Line, Listed, Resolver};
 use super::events::Events;
 use super::starting::Starting;
 use super::{endpoint, inspect};
@@ -298,6 +298,12 @@ impl Engine {
         let path = format!("/containers/{container}/json");
         let found: inspect::Answer = self.get(&path, container, interrupt)?;
         Ok(found.endpoints())
+    }
+
+    pub fn resolver(&mut self, container: &str, interrupt: &Interrupt) -> Result<Resolver> {
+        let path = format!("/containers/{container}/json");
+        self.get(&path, container, interrupt)
+            .map(Inspected::resolver)
     }
 
     /// Whether a container runs. This is answered also while the engine starts or connects it.

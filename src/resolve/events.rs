@@ -15,10 +15,10 @@ use crate::sys::signal::Interrupt;
 use crate::sys::watch;
 
 /// The events of containers that start, continue after a pause, end, are removed or renamed, or are
-/// connected to a network: {"event":["start","unpause","die","died","destroy","remove","rename",
-/// "connect"]}.
+/// connected to a network or disconnected: {"event":["start","unpause","die","died","destroy","remove",
+/// "rename","connect","disconnect"]}.
 const FILTERS: &str = "%7B%22event%22%3A%5B%22start%22%2C%22unpause%22%2C%22die%22%2C%22died%22%2C%22destroy%22%2C\
-                       %22remove%22%2C%22rename%22%2C%22connect%22%5D%7D";
+                       %22remove%22%2C%22rename%22%2C%22connect%22%2C%22disconnect%22%5D%7D";
 
 /// An event of a container, or of the engine itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub enum News {
     Removed {
         id: String,
     },
-    /// A container was renamed, or connected to a network of netpipe's.
+    /// A container was renamed, or connected to a network of netpipe's or disconnected from one.
     Changed {
         id: String,
     },
@@ -177,7 +177,7 @@ impl Event {
         if self.kind == "network" {
             let id = attributes.container?;
             return match (self.action.as_str(), attributes.driver?.as_str()) {
-                ("connect", "netpipe") => Some(News::Changed { id }),
+                ("connect" | "disconnect", "netpipe") => Some(News::Changed { id }),
                 ("connect", _) => Some(News::Joined { id }),
                 _ => None,
             };

@@ -55,6 +55,7 @@ impl Answer {
             id: self.id,
             name: self.name.trim_start_matches('/').to_owned(),
             pid,
+            addresses: self.network_settings.addresses(),
             endpoints: self.network_settings.endpoints(),
         }
     }

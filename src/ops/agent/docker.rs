@@ -8,7 +8,7 @@ use super::work::Work;
 use super::{Context, Told};
 use crate::error::{Error, Kind, Result};
 use crate::ops::docker_holder::{self, Unheard};
-use crate::ops::{docker_ipam, docker_network as networks};
+use crate::ops::{dns, docker_ipam, docker_network as networks};
 use crate::resolve::connected::Listed;
 
 /// The pause before Docker is asked again that did not answer.
@@ -60,7 +60,25 @@ impl Later {
 impl Work<'_> {
     /// Learns from Docker about the links of a container.
     pub(super) fn settle(&self, engine: &str, container: &str) {
-        let result = self.with(Some(engine), |ctx| self.tell_settled(ctx, container));
+        self.settle_by(engine, container, |ctx| self.tell_settled(ctx, container));
+    }
+
+    /// The same if it runs. Of one that is being started, the start is told later.
+    pub(super) fn settle_running(&self, engine: &str, container: &str) {
+        self.settle_by(engine, container, |ctx| {
+            match ctx.engine()?.runs(container, &ctx.interrupt)? {
+                true => self.tell_settled(ctx, container),
+                false => Ok(()),
+            }
+        });
+    }
+
+    fn settle_by(&self, engine: &str, container: &str, work: impl FnOnce(&Context) -> Result<()>) {
+        let result = self.with(Some(engine), |ctx| match work(ctx) {
+            // It has been removed meanwhile.
+            Err(error) if error.kind() == Kind::NotFound => Ok(()),
+            outcome => outcome,
+        });
         if matches!(&result, Err(error) if error.kind() == Kind::Unreachable) {
             let (engine, container) = (engine.to_owned(), container.to_owned());
             self.later.add(AGAIN, Task::Settle { engine, container });
@@ -69,8 +87,9 @@ impl Work<'_> {
     }
 
     fn tell_settled(&self, ctx: &Context, container: &str) -> Result<()> {
-        let mut outcome = Ok(());
-        for settled in networks::settle(ctx, container)? {
+        let all = networks::settle(ctx, container)?;
+        let mut outcome = dns::docker::follow(ctx, container, all.iter().any(Result::is_ok));
+        for settled in all {
             match settled {
                 Ok(record) => {
                     let network = record.engine_network.as_ref();
@@ -127,7 +146,12 @@ impl Work<'_> {
         let result = self.with(Some(&engine), |ctx| {
             match networks::unclaimed(ctx, &listed(ctx)?)?.contains(&endpoint) {
                 true => networks::disconnect(&mut ctx.anew(ctx.interrupt.clone())?, &endpoint),
-                false => Ok(()),
+                // Docker has taken it, perhaps with an event before the agent listened.
+                false => {
+                    let engine = engine.clone();
+                    self.later.add(Duration::ZERO, Task::SettleAll { engine });
+                    Ok(())
+                }
             }
         });
         if matches!(&result, Err(error) if error.kind() == Kind::Unreachable) {

@@ -124,19 +124,8 @@ impl<'a> Work<'a> {
                 self.each(&engine, is_its, false);
                 self.settle(&engine, &id);
             }
-            News::Changed { id } => {
-                // Of one that is being started, the start is told later.
-                let result = self.with(Some(&engine), |ctx| {
-                    if ctx.engine()?.runs(&id, &ctx.interrupt)? {
-                        self.settle(&engine, &id);
-                    }
-                    Ok(())
-                });
-                self.note(result);
-            }
-            News::Joined { id } if docker_ipam::has_given() => {
-                self.note(self.with(Some(&engine), |ctx| docker_ipam::name_addresses(ctx, &id)));
-            }
+            News::Changed { id } => self.settle_running(&engine, &id),
+            News::Joined { id } if docker_ipam::has_given() => self.settle_running(&engine, &id),
             News::Joined { .. } | News::Stopped | News::Gone => {}
             News::Removed { id } => self.removed.push_back((Instant::now() + GRACE, engine, id)),
         }

@@ -3,13 +3,14 @@
 //! All hosts that share a store know the same names. A name is that of the container, alone or before the
 //! name of a network.
 
+pub mod docker;
 mod wire;
 
-pub use wire::{Reply, answer, failure, is_served, who_answers};
+pub use wire::{Asker, Reply, answer, failure, is_positive, is_probe, is_served, who_answers};
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
@@ -20,12 +21,14 @@ use crate::error::Result;
 use crate::exec::resolver;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Starting;
-use crate::spec::{NetworkSpec, Target};
-use crate::sys::addr::Address;
+use crate::spec::{IfName, NetworkSpec, Target};
 use crate::sys::link::Link;
 
 /// Whether this process answers them.
 pub static ANSWERS: AtomicBool = AtomicBool::new(false);
+
+/// The label that leaves a container its DNS servers, if it is `false`.
+pub const LABEL: &str = "netpipe.dns";
 
 /// An address of a container, with what it is called.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -41,6 +44,8 @@ pub struct Named {
 pub struct Names {
     by_name: BTreeMap<String, Vec<Named>>,
     by_address: BTreeMap<IpAddr, Named>,
+    /// The containers of this host in which Docker answers too.
+    sandboxes: BTreeMap<IpAddr, Option<docker::Sandbox>>,
 }
 
 /// What a target is called; none of a process or a file.
@@ -57,7 +62,10 @@ impl Names {
     /// Those of all hosts that share the store.
     pub fn read(ctx: &Context) -> Result<Self> {
         let all = ctx.registry()?.everything()?.attachments.records;
-        let mut names = Self::default();
+        let mut names = Self {
+            sandboxes: docker::sandboxes(ctx, &all),
+            ..Self::default()
+        };
         all.iter().for_each(|record| names.add(record));
         Ok(names)
     }
@@ -94,6 +102,15 @@ impl Names {
 
     pub fn of_address(&self, address: IpAddr) -> Option<&Named> {
         self.by_address.get(&address)
+    }
+
+    pub fn sandbox_of(&self, address: IpAddr) -> Option<&docker::Sandbox> {
+        self.sandboxes.get(&address)?.as_ref()
+    }
+
+    /// Whether Docker had not yet told where the container with this address is.
+    pub fn awaits_docker(&self, address: IpAddr) -> bool {
+        self.sandboxes.get(&address) == Some(&None)
     }
 
     /// The addresses of a name, those first that are in the asker's own subnet; none if nobody is called
@@ -154,18 +171,32 @@ pub fn servers(ctx: &Context) -> Result<Vec<IpNetwork>> {
     Ok(own.map(|held| held.ip).collect())
 }
 
+/// The addresses of a bridge; none of another link.
+fn held_by(ctx: &Context, link: &IfName) -> Vec<IpNetwork> {
+    let read = || {
+        let mut netlink = ctx.host_netlink().ok()?;
+        let bridge = links::find(&mut netlink, link).ok()?;
+        let bridge = bridge.filter(Link::is_bridge)?.index;
+        let held = links::addresses(&mut netlink).ok()?.into_iter();
+        Some(
+            held.filter(|held| held.link == bridge)
+                .map(|held| held.ip)
+                .collect(),
+        )
+    };
+    read().unwrap_or_default()
+}
+
+/// The first of these that is in a subnet of an attachment.
+fn near(record: &AttachmentRecord, servers: &[IpNetwork]) -> Option<IpAddr> {
+    let own = record.own_addresses();
+    let is_near = |server: &&IpNetwork| own.iter().any(|own| server.contains(own.ip()));
+    servers.iter().find(is_near).map(IpNetwork::ip)
+}
+
 /// The server that an attachment reaches, if the agent answers there.
 pub fn server_for(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
-    let mut netlink = ctx.host_netlink().ok()?;
-    let bridge = links::find(&mut netlink, &record.link).ok()?;
-    let bridge = bridge.filter(Link::is_bridge)?.index;
-    let held = links::addresses(&mut netlink).ok()?;
-    let own = record.own_addresses();
-    let is_near = |held: &&Address| {
-        let mut own = own.iter();
-        held.link == bridge && own.any(|own| held.ip.contains(own.ip()))
-    };
-    let server = held.iter().find(is_near)?.ip.ip();
+    let server = near(record, &held_by(ctx, &record.link))?;
     await_answer(ctx, server);
     // A firewall or a VLAN may be in between, so the container itself has to ask.
     let place = ctx.place(&record.owner.target, None).ok()?;
@@ -179,7 +210,8 @@ const BEGINS: Duration = Duration::from_secs(1);
 fn await_answer(ctx: &Context, server: IpAddr) {
     let end = Instant::now() + BEGINS;
     let is_meant = || servers(ctx).is_ok_and(|all| all.iter().any(|own| own.ip() == server));
-    let answers = || agent::status(&ctx.state_dir).is_ok_and(|status| status["dns"] == true);
+    let says = || agent::status(&ctx.state_dir).is_ok_and(|status| status["dns"] == true);
+    let answers = || ANSWERS.load(Ordering::Relaxed) || says();
     if who_answers(server).is_some() || !answers() || !is_meant() {
         return;
     }

@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 use simple_dns::rdata::{A, AAAA, OPT, PTR, RData};
 use simple_dns::{CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, TYPE};
 
-use super::Names;
+use super::{Named, Names};
 
 /// How many seconds an answer holds: a container that is replaced may have another address.
 const TTL: u32 = 5;
@@ -32,16 +32,26 @@ const HEAD: usize = 12;
 #[derive(Debug, PartialEq, Eq)]
 pub enum Reply {
     Answer(Vec<u8>),
+    /// The answer unless Docker has one: `db` of another network must not hide a service or an alias `db`.
+    AfterDocker(Vec<u8>),
     /// It is about names that netpipe does not know.
     Forward,
     /// It is no question.
     Nothing,
 }
 
-/// The reply to somebody who asks at this address, in this subnet.
-pub fn answer(names: &Names, question: &[u8], server: IpNetwork, by_tcp: bool) -> Reply {
+/// Somebody with a question.
+#[derive(Debug, Clone, Copy)]
+pub struct Asker {
+    pub address: IpAddr,
+    /// The address at which it asks, in its subnet.
+    pub server: IpNetwork,
+    pub by_tcp: bool,
+}
+
+pub fn answer(names: &Names, question: &[u8], asker: Asker) -> Reply {
     if let Ok(packet) = Packet::parse(question) {
-        return reply(names, &packet, server, by_tcp);
+        return reply(names, &packet, asker);
     }
     // It may ask for a type that others know. Of a name that is known here it is one without an answer.
     let is_question = question.get(2).is_some_and(|flags| flags >> 7 == 0);
@@ -53,7 +63,7 @@ pub fn answer(names: &Names, question: &[u8], server: IpNetwork, by_tcp: bool) -
     };
     let mut known = question.to_vec();
     known[at..at + 2].copy_from_slice(&u16::from(TYPE::TXT).to_be_bytes());
-    let found = Packet::parse(&known).map(|packet| reply(names, &packet, server, by_tcp));
+    let found = Packet::parse(&known).map(|packet| reply(names, &packet, asker));
     match found {
         Ok(Reply::Answer(mut answer)) if answer.len() >= at + 2 => {
             answer[at..at + 2].copy_from_slice(&question[at..at + 2]);
@@ -76,7 +86,7 @@ fn type_at(question: &[u8]) -> Option<usize> {
     (question.len() >= at + 5).then_some(at + 1)
 }
 
-fn reply(names: &Names, packet: &Packet<'_>, server: IpNetwork, by_tcp: bool) -> Reply {
+fn reply(names: &Names, packet: &Packet<'_>, asker: Asker) -> Reply {
     if packet.has_flags(PacketFlag::RESPONSE) {
         return Reply::Nothing;
     }
@@ -87,19 +97,10 @@ fn reply(names: &Names, packet: &Packet<'_>, server: IpNetwork, by_tcp: bool) ->
         return Reply::Forward;
     }
     let name = asked.qname.to_string();
-    let found = match reversed(&name) {
-        Some(address) => names.of_address(address).map(|named| vec![pointer(named)]),
-        None if name.eq_ignore_ascii_case(ITSELF) => Some(vec![data(server.ip())]),
-        None => names.find(&name, Some(server)).map(|all| {
-            let all = all.into_iter().map(|named| data(named.address));
-            all.collect()
-        }),
-    };
-    let Some(found) = found else {
+    let Some(mut wanted) = find(names, &name, asker) else {
         return Reply::Forward;
     };
-    let most = if by_tcp { MOST_BY_TCP } else { MOST };
-    let mut wanted: Vec<_> = found.into_iter().collect();
+    let most = if asker.by_tcp { MOST_BY_TCP } else { MOST };
     wanted.retain(|data| fits(asked.qtype, data));
     let is_cut = wanted.len() > most;
     let records = wanted
@@ -123,9 +124,41 @@ fn reply(names: &Names, packet: &Packet<'_>, server: IpNetwork, by_tcp: bool) ->
     *reply.rcode_mut() = RCODE::NoError;
     reply.answers = records.collect();
     reply.questions = vec![asked.clone()];
-    reply
-        .build_bytes_vec_compressed()
-        .map_or(Reply::Nothing, Reply::Answer)
+    match reply.build_bytes_vec_compressed() {
+        Ok(answer) if is_far(names, &name, asker) => Reply::AfterDocker(answer),
+        built => built.map_or(Reply::Nothing, Reply::Answer),
+    }
+}
+
+/// Whether a container of Docker's asks for the bare name of one that is not in its subnet.
+fn is_far(names: &Names, name: &str, asker: Asker) -> bool {
+    let is_far =
+        |one: &Named| !asker.server.contains(one.address) && one.name.eq_ignore_ascii_case(name);
+    let all = || names.find(name, Some(asker.server));
+    names.sandbox_of(asker.address).is_some()
+        && all().is_some_and(|all| all.into_iter().all(is_far))
+}
+
+/// Whether an answer says that the name exists.
+pub fn is_positive(answer: &[u8]) -> bool {
+    Packet::parse(answer).is_ok_and(|packet| packet.rcode() == RCODE::NoError)
+}
+
+/// Whether a question only asks if the agent is there.
+pub fn is_probe(question: &[u8]) -> bool {
+    question == asks_itself()
+}
+
+/// All that is known of a name.
+fn find(names: &Names, name: &str, asker: Asker) -> Option<Vec<RData<'static>>> {
+    if let Some(address) = reversed(name) {
+        return names.of_address(address).map(|named| vec![pointer(named)]);
+    }
+    if name.eq_ignore_ascii_case(ITSELF) {
+        return Some(vec![data(asker.server.ip())]);
+    }
+    let all = names.find(name, Some(asker.server))?;
+    Some(all.iter().map(|named| data(named.address)).collect())
 }
 
 /// The answer to a question that nobody has answered, so that the asker need not wait for it.
@@ -146,7 +179,7 @@ fn data(address: IpAddr) -> RData<'static> {
     }
 }
 
-fn pointer(named: &super::Named) -> RData<'static> {
+fn pointer(named: &Named) -> RData<'static> {
     let name = match &named.network {
         Some(network) => format!("{}.{network}", named.name),
         None => named.name.clone(),
@@ -205,7 +238,7 @@ pub fn asks_itself() -> Vec<u8> {
 }
 
 /// How long a container's start waits for an answer that comes at once.
-const SOON: Duration = Duration::from_millis(200);
+const SOON: Duration = Duration::from_millis(400);
 
 /// Whether netpipe's agent answers at an address.
 pub fn is_served(server: IpAddr) -> bool {
@@ -238,6 +271,14 @@ mod tests {
     use simple_dns::rdata::OPT;
     use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question, TYPE};
 
+    fn asker(by_tcp: bool) -> super::Asker {
+        super::Asker {
+            address: [10, 0, 0, 2].into(),
+            server: "10.0.0.1/24".parse().unwrap(),
+            by_tcp,
+        }
+    }
+
     #[test]
     fn names_of_addresses_are_read() {
         let ip = |text: &str| Some(text.parse().unwrap());
@@ -260,15 +301,14 @@ mod tests {
         let end = question.len();
         // SSHFP, of RFC 4255.
         question[end - 4..end - 2].copy_from_slice(&[0, 44]);
-        let server = "10.0.0.1/24".parse().unwrap();
-        let Reply::Answer(told) = answer(&Names::default(), &question, server, false) else {
+        let Reply::Answer(told) = answer(&Names::default(), &question, asker(false)) else {
             panic!("it knows itself");
         };
         assert_eq!(told[3] & 15, 0, "no error");
         assert_eq!(told[6..8], [0, 0], "and no answer");
         assert_eq!(told[HEAD..], question[HEAD..]);
         question[HEAD + 1] = b'x';
-        let other = answer(&Names::default(), &question, server, false);
+        let other = answer(&Names::default(), &question, asker(false));
         assert_eq!(other, Reply::Forward);
     }
 
@@ -299,8 +339,7 @@ mod tests {
         });
         let asked = packet.build_bytes_vec().unwrap();
         for (by_tcp, count) in [(false, super::MOST), (true, 40)] {
-            let server = "10.0.0.1/24".parse().unwrap();
-            let Reply::Answer(told) = answer(&names, &asked, server, by_tcp) else {
+            let Reply::Answer(told) = answer(&names, &asked, asker(by_tcp)) else {
                 panic!("it is known");
             };
             let told = Packet::parse(&told).unwrap();
@@ -313,20 +352,19 @@ mod tests {
     #[test]
     fn no_bytes_make_it_panic() {
         let names = Names::default();
-        let server = "10.0.0.1/24".parse().unwrap();
         let question = asks_itself();
-        let Reply::Answer(told) = answer(&names, &question, server, false) else {
+        let Reply::Answer(told) = answer(&names, &question, asker(false)) else {
             panic!("it knows itself");
         };
         assert_eq!(Packet::parse(&told).unwrap().answers.len(), 1);
         // Its own answer is no question.
-        assert_eq!(answer(&names, &told, server, false), Reply::Nothing);
+        assert_eq!(answer(&names, &told, asker(false)), Reply::Nothing);
         for at in 0..question.len() {
             for value in [0, 1, 63, 64, 192, 255] {
                 let mut bad = question.clone();
                 bad[at] = value;
-                let _ = answer(&names, &bad, server, false);
-                let _ = answer(&names, &bad[..at], server, true);
+                let _ = answer(&names, &bad, asker(false));
+                let _ = answer(&names, &bad[..at], asker(true));
             }
         }
     }

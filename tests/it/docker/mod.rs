@@ -15,6 +15,7 @@ mod locks;
 mod macvlan;
 mod network;
 mod network_faults;
+mod network_names;
 mod network_tunnel;
 mod networks;
 mod pipework;

@@ -44,7 +44,7 @@ impl Site {
     }
 
     /// Waits until a container is recorded under its name.
-    fn recorded(&self, web: &Container<'_>) {
+    pub fn recorded(&self, web: &Container<'_>) {
         self.agent.awaits(&format!("attached: {} ", web.name));
     }
 }
@@ -169,6 +169,7 @@ fn two_networks_at_once(programs: Option<String>) {
     assert!(web.sh("ip link").contains("mtu 1400"));
     assert_eq!(web.sh("cat /proc/sys/net/ipv4/ip_forward"), "1\n");
     let db = site.engine.run("--network lan");
+    site.recorded(&db);
     assert!(db.reaches("fd92::9"));
     site.host.netpipe("check").status(0);
 }

@@ -4,6 +4,7 @@ use std::os::unix::fs::symlink;
 
 use serde_json::{Value, json};
 
+use crate::dhcp::server::Talker;
 use crate::support::{Call, Container, Host, Run};
 
 const REFERENCE: &str = "/usr/lib/cni";
@@ -264,4 +265,17 @@ fn a_late_end_does_not_disconnect_the_next_pod() {
         .stdout_has("shop.web-0  eth0");
     call("DEL", "new", &blue.path());
     assert_eq!(host.store(), []);
+}
+
+#[test]
+fn the_result_names_the_agent_as_dns_server() {
+    let host = Host::new();
+    host.netpipe("bridge add br0 --address 10.0.0.1/24")
+        .status(0);
+    let agent = Talker::start(host.call("agent").env("NETPIPE_LOG", "netpipe=info"));
+    agent.awaits("DNS is answered");
+    let options = json!({ "cniVersion": "0.4.0", "bridge": "br0", "subnet": "10.0.0.0/24" });
+    let result = Runtime::new(&host, &options).add("web", &host.container("blue"));
+    assert_eq!(result["dns"]["nameservers"], json!(["10.0.0.1"]));
+    assert_eq!(result["ips"][0]["version"], "4");
 }

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::{RELEASES, Scene};
+use super::{OWN, RELEASES, Scene};
+use crate::dhcp::server::Talker;
 
 #[test]
 fn two_hosts_never_get_one_address() {
@@ -114,4 +115,25 @@ fn what_others_wrote_is_told_apart() {
         .netpipe(1, line)
         .status(3)
         .stderr_has("free it on host `h2`: netpipe detach netns:web eth");
+}
+
+#[test]
+fn all_hosts_know_the_same_names() {
+    let scene = Scene::new(OWN, 2);
+    scene.site(1).host.container("web");
+    scene
+        .netpipe(1, "attach netns:web br0 10.0.0.5/24")
+        .status(0);
+    let db = scene.site(2).host.container("db");
+    scene
+        .netpipe(2, "bridge add br0 --address 10.0.0.1/24")
+        .status(0);
+    scene
+        .netpipe(2, "attach netns:db br0 10.0.0.6/24")
+        .status(0);
+    let agent = Talker::start(scene.call(2, "agent").env("NETPIPE_LOG", "netpipe=info"));
+    agent.awaits("DNS is answered");
+    // The first answer may come before the store's.
+    let ask = "until busybox nslookup -type=a web. 10.0.0.1 | grep 10.0.0.5; do :; done";
+    db.sh(&format!("timeout 60 sh -c '{ask}'"));
 }

@@ -1,0 +1,106 @@
+//! Containers on Docker's networks of netpipe's. Docker lets a network driver name no DNS server, and
+//! has one of its own in each container. So the agent puts itself before that one when Docker has
+//! connected the container, and passes on to it what it does not know itself.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+
+use ipnetwork::IpNetwork;
+
+use super::{ANSWERS, LABEL, held_by, near, server_for};
+use crate::error::{Context as _, Result};
+use crate::exec::resolver;
+use crate::ops::Context;
+use crate::ops::docker_network::is_dockers;
+use crate::registry::record::AttachmentRecord;
+use crate::spec::Target;
+use crate::sys::netns::Netns;
+
+/// The address of Docker's server, in the container's own namespace.
+pub const SERVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
+
+/// The network namespace of a container that has Docker's server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Sandbox {
+    path: PathBuf,
+    cookie: u64,
+}
+
+impl Sandbox {
+    /// Does something in there; nothing if the path leads to another namespace by now.
+    pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Option<T> {
+        let netns = Netns::open(&self.path).ok()?;
+        (netns.cookie().ok()? == self.cookie).then(|| netns.run(work).ok())?
+    }
+}
+
+/// Whether a container's packets may reach the bridge's own address. In another VLAN, or on a bridge
+/// without an address, another container may have the same address.
+fn is_near(record: &AttachmentRecord, servers: &[IpNetwork]) -> bool {
+    record.vlan.is_none() && near(record, servers).is_some()
+}
+
+/// The containers on this host's networks of Docker that can ask the agent, by their addresses. One has
+/// no sandbox until Docker has told where it is.
+pub(super) fn sandboxes(
+    ctx: &Context,
+    all: &[AttachmentRecord],
+) -> BTreeMap<IpAddr, Option<Sandbox>> {
+    let mut bridges = BTreeMap::new();
+    let mut found = BTreeMap::new();
+    for record in all
+        .iter()
+        .filter(|one| is_dockers(one) && one.owner.host == ctx.host)
+    {
+        let servers = bridges
+            .entry(&record.link)
+            .or_insert_with(|| held_by(ctx, &record.link));
+        if is_near(record, servers) {
+            let path = record.sandbox.as_ref();
+            let cookie = record.netns_cookie;
+            let sandbox = path
+                .and_then(Target::path)
+                .map(|path| Sandbox { path, cookie });
+            found.extend(
+                record
+                    .addresses
+                    .iter()
+                    .map(|own| (own.ip(), sandbox.clone())),
+            );
+        }
+    }
+    found
+}
+
+/// Has a container ask the agent first for as long as one of its networks leads there, unless it was
+/// given servers of its own. Whether one does is tried when the container has a new link, or has lost that one.
+pub fn follow(ctx: &Context, container: &str, has_new_link: bool) -> Result<()> {
+    if !ANSWERS.load(Ordering::Relaxed) || ctx.registry()?.docker_networks()?.is_empty() {
+        return Ok(());
+    }
+    let found = ctx.engine()?.resolver(container, &ctx.interrupt)?;
+    let is_refused = found
+        .labels
+        .get(LABEL)
+        .is_some_and(|text| text.trim() == "false");
+    let Some(file) = found.file.filter(|_| !is_refused && !found.has_own_servers) else {
+        return Ok(());
+    };
+    let mut records = ctx.registry()?.of_target(&Target::Container(found.name))?;
+    records.retain(|record| is_dockers(record) && record.vlan.is_none());
+    let choose = |now: Option<IpAddr>| {
+        let mut own = records.iter().flat_map(|record| &record.addresses);
+        match now {
+            Some(server) if own.any(|own| own.contains(server)) => now,
+            None if !has_new_link => None,
+            _ => records.iter().find_map(|record| server_for(ctx, record)),
+        }
+    };
+    match resolver::put_before(&file, SERVER, choose) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        done => done.or_failed(|| format!("cannot change `{}`", file.display())),
+    }
+}

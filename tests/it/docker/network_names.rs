@@ -1,0 +1,96 @@
+//! Containers on a network of Docker's find by name what Docker knows, and what netpipe knows.
+
+use super::engine::{Container, variable};
+use super::network::Site;
+use crate::support::Call;
+
+/// The answer of the server that a container asks first.
+fn asked(container: &Container<'_>, name: &str) -> String {
+    let line = format!("exec {} nslookup -type=a {name}.", container.name);
+    container.engine.client(&line).out
+}
+
+fn servers(container: &Container<'_>) -> Vec<String> {
+    let line = format!("exec {} cat /etc/resolv.conf", container.name);
+    let text = container.engine.client(&line).status(0).out;
+    let all = text
+        .lines()
+        .filter_map(|line| line.strip_prefix("nameserver "));
+    all.map(ToOwned::to_owned).collect()
+}
+
+fn both_are_asked(programs: Option<String>) {
+    let site = Site::new(programs);
+    // `far` is as unknown to Docker as a container of another host; `db` and `log` are in another network.
+    let _others = ["far", "db", "log"].map(|name| site.host.container(name));
+    for line in [
+        "bridge add br92 --address 10.92.0.1/24",
+        "attach netns:far br92 10.92.0.50/24",
+        "attach netns:db br93 10.93.0.50/24",
+        "attach netns:log br93 10.93.0.51/24",
+    ] {
+        site.host.netpipe(line).status(0);
+    }
+    site.network("--internal --subnet 10.92.0.0/24 --gateway 10.92.0.1 -o bridge=br92 lan");
+    let run = |options: &str| {
+        let container = site.engine.run(&format!("--network lan {options}"));
+        site.recorded(&container);
+        container
+    };
+    let (web, _db) = (run(""), run("--network-alias db --ip 10.92.0.9"));
+    assert_eq!(servers(&web), ["10.92.0.1", "127.0.0.11"]);
+    for (name, address) in [
+        ("far", "10.92.0.50"),
+        ("db", "10.92.0.9"),
+        ("db.br93", "10.93.0.50"),
+        ("log", "10.93.0.51"),
+    ] {
+        let told = asked(&web, name);
+        assert!(
+            told.contains("10.92.0.1:53") && told.contains(address),
+            "{name}: {told}"
+        );
+    }
+    web.client("restart -t 0");
+    site.recorded(&web);
+    assert_eq!(servers(&web), ["10.92.0.1", "127.0.0.11"]);
+    assert_eq!(servers(&run("--label netpipe.dns=false")), ["127.0.0.11"]);
+    let own = site.host.directory().join("resolv.conf");
+    std::fs::write(&own, "nameserver 127.0.0.11\n").unwrap();
+    let mounted = format!("-v {}:/etc/resolv.conf:ro", own.display());
+    assert_eq!(servers(&run(&mounted)), ["127.0.0.11"]);
+
+    // Docker passes questions on to the agent, which does not pass them back for ever.
+    let given = run("--dns 10.92.0.1");
+    assert_eq!(servers(&given), ["127.0.0.11"]);
+    assert!(asked(&given, "far").contains("10.92.0.50"));
+
+    let leave = format!("network disconnect lan {}", web.name);
+    site.engine.client(&leave).status(0);
+    let until = "while grep -q 10.92.0.1 /etc/resolv.conf; do usleep 20000; done";
+    let words = [
+        "-H",
+        &site.engine.url,
+        "exec",
+        &web.name,
+        "timeout",
+        "60",
+        "sh",
+        "-c",
+        until,
+    ];
+    Call::new(site.host.place(), "docker", words)
+        .run()
+        .status(0);
+    assert_eq!(servers(&web), ["127.0.0.11"]);
+}
+
+#[test]
+fn both_are_asked_of_todays_docker() {
+    both_are_asked(None);
+}
+
+#[test]
+fn both_are_asked_of_docker_20_10() {
+    both_are_asked(Some(variable("NETPIPE_TEST_DOCKER20")));
+}
