@@ -10,13 +10,16 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
 
-use crate::ops::dns::Asker;
 use crate::ops::dns::docker::{self, Sandbox};
+use crate::ops::dns::{self, Asker};
 
 pub const PORT: u16 = 53;
 
 /// The time in which another server must answer.
 pub const PATIENCE: Duration = Duration::from_secs(3);
+
+/// The same for Docker's, which may pass the question back, or on to a second server.
+const DOCKERS: Duration = Duration::from_secs(5);
 
 /// The longest question, and the longest answer in a datagram (RFC 6891 section 6.2.5).
 pub const DATAGRAM: usize = 4096;
@@ -64,11 +67,11 @@ impl Forwarder {
             && let Some(_entry) = self.enter(id)
         {
             let socket = sandbox.run(|| Socket::to(docker::SERVER, asker.by_tcp))?;
-            return socket.ok()?.answer(docker::SERVER, question).await;
+            return socket.ok()?.answer(docker::SERVER, question, DOCKERS).await;
         }
-        for server in upstream(asker.server.ip()) {
+        for server in dns::upstream(asker.server.ip()) {
             if let Ok(socket) = Socket::to(server, asker.by_tcp)
-                && let Some(answer) = socket.answer(server, question).await
+                && let Some(answer) = socket.answer(server, question, PATIENCE).await
             {
                 return Some(answer);
             }
@@ -84,16 +87,6 @@ impl Forwarder {
             .unwrap_or_else(PoisonError::into_inner);
         all.insert(id).then(|| WithDocker(&self.with_docker, id))
     }
-}
-
-/// The host's own servers (resolv.conf(5)), without this one.
-fn upstream(own: IpAddr) -> Vec<IpAddr> {
-    let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    let lines = text
-        .lines()
-        .filter_map(|line| line.trim().strip_prefix("nameserver"));
-    let servers = lines.filter_map(|rest| rest.trim().parse().ok());
-    servers.filter(|server| *server != own).collect()
 }
 
 /// A socket for one question: with a port of its own, nobody else can guess where the answer has to go.
@@ -112,9 +105,9 @@ impl Socket {
         }
     }
 
-    async fn answer(self, server: IpAddr, question: &[u8]) -> Option<Vec<u8>> {
+    async fn answer(self, server: IpAddr, question: &[u8], patience: Duration) -> Option<Vec<u8>> {
         let asked = self.ask(SocketAddr::new(server, PORT), question);
-        tokio::time::timeout(PATIENCE, asked).await.ok()?.ok()
+        tokio::time::timeout(patience, asked).await.ok()?.ok()
     }
 
     async fn ask(self, to: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {

@@ -223,8 +223,8 @@ impl Server {
             server: own,
             by_tcp,
         };
-        // A container's start waits for this one, so it does not wait for the store.
-        let names = match dns::is_probe(&question) {
+        // A container's start waits for the host's probe, so that does not wait for the store.
+        let names = match from == own.ip() && dns::is_probe(&question) {
             true => Arc::default(),
             false => self.names_for(asker).await?,
         };

@@ -75,7 +75,7 @@ fn preferred(text: &str, server: IpAddr) -> Option<String> {
 /// What engines write if the host has no server that containers reach.
 const DEFAULTS: [[u8; 4]; 2] = [[8, 8, 8, 8], [8, 8, 4, 4]];
 
-fn servers(text: &str) -> Vec<IpAddr> {
+pub fn servers(text: &str) -> Vec<IpAddr> {
     let lines = text
         .lines()
         .filter_map(|line| line.trim().strip_prefix("nameserver"));

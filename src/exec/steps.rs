@@ -34,10 +34,14 @@ impl Executor<'_> {
             Step::SetAlias {
                 side, name, alias, ..
             } => link::set_alias(self.netlink(*side)?, name, alias),
-            Step::SetUp { side, name } => {
-                let (interrupt, netlink) = (self.interrupt, self.netlink(*side)?);
+            Step::SetUp {
+                side: Side::Target,
+                name,
+            } => {
+                let (interrupt, netlink) = (self.interrupt, self.netlink(Side::Target)?);
                 outlast(interrupt, libc::EADDRINUSE, || link::set_up(netlink, name))
             }
+            Step::SetUp { side, name } => link::set_up(self.netlink(*side)?, name),
             Step::SetMtu {
                 side, name, mtu, ..
             } => link::set_mtu(self.netlink(*side)?, name, *mtu),

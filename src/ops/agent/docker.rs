@@ -17,7 +17,16 @@ const AGAIN: Duration = Duration::from_secs(10);
 /// The time in which Docker takes a link that was made for it, unless it was killed meanwhile.
 const UNCLAIMED: Duration = Duration::from_secs(20);
 
+/// What has happened to a container.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Since {
+    Start,
+    /// It may have left a network too.
+    Change,
+}
+
 /// Something to be done later, for the engine at a socket.
+#[derive(PartialEq)]
 enum Task {
     Settle {
         engine: String,
@@ -41,7 +50,16 @@ pub(super) struct Later(RefCell<Vec<(Instant, Task)>>);
 
 impl Later {
     fn add(&self, pause: Duration, task: Task) {
-        self.0.borrow_mut().push((Instant::now() + pause, task));
+        let mut all = self.0.borrow_mut();
+        if !all.iter().any(|(_, other)| *other == task) {
+            all.push((Instant::now() + pause, task));
+        }
+    }
+
+    /// Asks an engine that has ended for no container any more: all are settled when it is back.
+    pub fn forget(&self, gone: &str) {
+        let is_its = |task: &Task| matches!(task, Task::Settle { engine, .. } if engine == gone);
+        self.0.borrow_mut().retain(|(_, task)| !is_its(task));
     }
 
     pub fn next(&self) -> Option<Instant> {
@@ -59,15 +77,17 @@ impl Later {
 
 impl Work<'_> {
     /// Learns from Docker about the links of a container.
-    pub(super) fn settle(&self, engine: &str, container: &str) {
-        self.settle_by(engine, container, |ctx| self.tell_settled(ctx, container));
+    pub(super) fn settle(&self, engine: &str, container: &str, since: Since) {
+        self.settle_by(engine, container, |ctx| {
+            self.tell_settled(ctx, container, since)
+        });
     }
 
     /// The same if it runs. Of one that is being started, the start is told later.
     pub(super) fn settle_running(&self, engine: &str, container: &str) {
         self.settle_by(engine, container, |ctx| {
             match ctx.engine()?.runs(container, &ctx.interrupt)? {
-                true => self.tell_settled(ctx, container),
+                true => self.tell_settled(ctx, container, Since::Change),
                 false => Ok(()),
             }
         });
@@ -86,9 +106,13 @@ impl Work<'_> {
         self.note(result);
     }
 
-    fn tell_settled(&self, ctx: &Context, container: &str) -> Result<()> {
+    fn tell_settled(&self, ctx: &Context, container: &str, since: Since) -> Result<()> {
         let all = networks::settle(ctx, container)?;
-        let mut outcome = dns::docker::follow(ctx, container, all.iter().any(Result::is_ok));
+        let has_new_link = all.iter().any(Result::is_ok);
+        let mut outcome = match has_new_link || since == Since::Change {
+            true => dns::docker::follow(ctx, container, has_new_link),
+            false => Ok(()),
+        };
         for settled in all {
             match settled {
                 Ok(record) => {
@@ -111,7 +135,7 @@ impl Work<'_> {
             }
             let listed = listed(ctx)?;
             for container in networks::unsettled(ctx, &listed)? {
-                let result = self.tell_settled(ctx, &container);
+                let result = self.tell_settled(ctx, &container, Since::Change);
                 // It may have ended meanwhile.
                 if matches!(&result, Err(error) if error.kind() != Kind::NotFound) {
                     let engine = own();
@@ -134,7 +158,9 @@ impl Work<'_> {
     pub(super) fn catch_up_with_docker(&self) {
         for task in self.later.due() {
             match task {
-                Task::Settle { engine, container } => self.settle(&engine, &container),
+                Task::Settle { engine, container } => {
+                    self.settle(&engine, &container, Since::Change);
+                }
                 Task::SettleAll { engine } => self.settle_all(&engine),
                 Task::Drop { engine, endpoint } => self.drop_unclaimed(engine, endpoint),
                 Task::Collect { engine, unheard } => self.collect_held(&engine, &unheard),

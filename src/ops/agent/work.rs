@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::docker::Later;
+use super::docker::Since;
 use super::others::{Others, Services};
 use super::retries::Retries;
 use super::{Contexts, GRACE, Told};
@@ -122,11 +123,12 @@ impl<'a> Work<'a> {
                         || peer == Some(&target)
                 };
                 self.each(&engine, is_its, false);
-                self.settle(&engine, &id);
+                self.settle(&engine, &id, Since::Start);
             }
             News::Changed { id } => self.settle_running(&engine, &id),
             News::Joined { id } if docker_ipam::has_given() => self.settle_running(&engine, &id),
-            News::Joined { .. } | News::Stopped | News::Gone => {}
+            News::Joined { .. } | News::Stopped => {}
+            News::Gone => self.later.forget(&engine),
             News::Removed { id } => self.removed.push_back((Instant::now() + GRACE, engine, id)),
         }
     }

@@ -78,7 +78,7 @@ pub(super) fn sandboxes(
 /// Has a container ask the agent first for as long as one of its networks leads there, unless it was
 /// given servers of its own. Whether one does is tried when the container has a new link, or has lost that one.
 pub fn follow(ctx: &Context, container: &str, has_new_link: bool) -> Result<()> {
-    if !ANSWERS.load(Ordering::Relaxed) || ctx.registry()?.docker_networks()?.is_empty() {
+    if !ANSWERS.load(Ordering::Relaxed) {
         return Ok(());
     }
     let found = ctx.engine()?.resolver(container, &ctx.interrupt)?;

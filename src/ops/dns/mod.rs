@@ -171,6 +171,14 @@ pub fn servers(ctx: &Context) -> Result<Vec<IpNetwork>> {
     Ok(own.map(|held| held.ip).collect())
 }
 
+/// The host's own servers, without this one.
+pub fn upstream(own: IpAddr) -> Vec<IpAddr> {
+    let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    let mut all = resolver::servers(&text);
+    all.retain(|server| *server != own);
+    all
+}
+
 /// The addresses of a bridge; none of another link.
 fn held_by(ctx: &Context, link: &IfName) -> Vec<IpNetwork> {
     let read = || {

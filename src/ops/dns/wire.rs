@@ -139,9 +139,17 @@ fn is_far(names: &Names, name: &str, asker: Asker) -> bool {
         && all().is_some_and(|all| all.into_iter().all(is_far))
 }
 
-/// Whether an answer says that the name exists.
+/// Whether an answer is of a name that Docker knows. Docker has no IPv6 address of most, and says so without
+/// the authority that comes with the empty answer for a top-level domain such as `app`.
 pub fn is_positive(answer: &[u8]) -> bool {
-    Packet::parse(answer).is_ok_and(|packet| packet.rcode() == RCODE::NoError)
+    Packet::parse(answer).is_ok_and(|packet| {
+        let is_for_ipv4 = packet
+            .questions
+            .iter()
+            .any(|one| one.qtype == QTYPE::TYPE(TYPE::A));
+        let is_dockers = !is_for_ipv4 && packet.name_servers.is_empty();
+        packet.rcode() == RCODE::NoError && (!packet.answers.is_empty() || is_dockers)
+    })
 }
 
 /// Whether a question only asks if the agent is there.
@@ -347,6 +355,18 @@ mod tests {
             assert_eq!(told.has_flags(PacketFlag::TRUNCATION), !by_tcp);
             assert!(told.opt().is_some());
         }
+    }
+
+    #[test]
+    fn an_answer_without_an_address_hides_no_name() {
+        let question = asks_itself();
+        let Reply::Answer(told) = answer(&Names::default(), &question, asker(false)) else {
+            panic!("it knows itself");
+        };
+        assert!(super::is_positive(&told));
+        let mut empty = Packet::parse(&told).unwrap();
+        empty.answers.clear();
+        assert!(!super::is_positive(&empty.build_bytes_vec().unwrap()));
     }
 
     #[test]
