@@ -57,3 +57,17 @@ fn a_new_container_appears_without_any_change_of_links() {
     write!(keys, "q").unwrap();
     assert!(top.wait().unwrap().success());
 }
+
+#[test]
+fn it_ends_with_its_terminal() {
+    let host = Host::new();
+    let script = format!(
+        "cd {}; mkfifo keys; exec 3<>keys
+         script -qefc 'stty cols 80 rows 24; echo $$ >pid; exec {} top' screen <keys >/dev/null 2>&1 &
+         until grep -qs CONTAINER screen; do sleep 0.05; done; kill -9 $!; top=$(cat pid)
+         timeout 30 sh -c \"while test -e /proc/$top/exe; do sleep 0.05; done\" || {{ kill -9 $top; false; }}",
+        host.directory().display(),
+        env!("CARGO_BIN_EXE_netpipe")
+    );
+    host.sh(&script);
+}
