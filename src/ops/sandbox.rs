@@ -334,7 +334,7 @@ pub(super) fn refuse_engines(ctx: &Context, record: &AttachmentRecord) -> Result
 }
 
 /// The command of the engine that has a network, and the network's own name.
-fn engine_and_network(name: &str) -> Option<(&str, &str)> {
+pub(super) fn engine_and_network(name: &str) -> Option<(&str, &str)> {
     let docker = name.strip_prefix("Docker network ");
     let podman = name.strip_prefix("Podman network ");
     let docker = docker.map(|name| ("docker", name));

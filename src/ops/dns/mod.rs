@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 use serde::Serialize;
 
-use super::{Context, agent, links};
+use super::{Context, agent, links, sandbox};
 use crate::error::Result;
 use crate::exec::resolver;
 use crate::registry::record::AttachmentRecord;
@@ -37,6 +37,9 @@ pub struct Named {
     pub network: Option<String>,
     pub address: IpAddr,
     pub host: String,
+    /// What its engine calls the network, which may be another name.
+    #[serde(skip)]
+    pub engine_network: Option<String>,
 }
 
 /// All names of a moment.
@@ -83,12 +86,15 @@ impl Names {
         };
         let network = record.network.as_ref();
         let network = network.map(|network| network.to_string().to_ascii_lowercase());
+        let engines = record.engine_network.as_ref();
+        let engines = engines.and_then(|own| sandbox::engine_and_network(&own.name));
         for address in record.own_addresses() {
             let named = Named {
                 name: name.clone(),
                 network: network.clone(),
                 address: address.ip(),
                 host: record.owner.host.clone(),
+                engine_network: engines.map(|(_, name)| name.to_ascii_lowercase()),
             };
             let known = self.by_address.entry(named.address);
             known.or_insert_with(|| named.clone());
@@ -131,7 +137,11 @@ impl Names {
         let (first, network) = name.split_once('.')?;
         let all = self.by_name.get(first)?.iter();
         let found: Vec<_> = all
-            .filter(|one| one.network.as_deref() == Some(network))
+            .filter(|one| {
+                [&one.network, &one.engine_network]
+                    .map(Option::as_deref)
+                    .contains(&Some(network))
+            })
             .collect();
         (!found.is_empty()).then_some(found)
     }
@@ -270,6 +280,7 @@ mod tests {
                 network: Some(network.into()),
                 address: address.parse().unwrap(),
                 host: "h1".into(),
+                engine_network: None,
             };
             names.by_name.entry(name.into()).or_default().push(named);
         }

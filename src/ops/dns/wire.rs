@@ -328,6 +328,7 @@ mod tests {
             network: None,
             address: std::net::Ipv4Addr::new(10, 0, 0, last).into(),
             host: "h1".into(),
+            engine_network: None,
         };
         names
             .by_name

@@ -51,6 +51,8 @@ fn both_are_asked(programs: Option<String>) {
             "{name}: {told}"
         );
     }
+    let in_lan = format!("dns {}.lan", web.name);
+    site.host.netpipe(in_lan).status(0).stdout_has("10.92.0.");
     web.client("restart -t 0");
     site.recorded(&web);
     assert_eq!(servers(&web), ["10.92.0.1", "127.0.0.11"]);
