@@ -5,8 +5,11 @@ use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsFd;
 
 use indicatif::{ProgressBar, ProgressStyle};
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::Serialize;
 use tabled::Table;
 use tabled::builder::Builder;
@@ -115,6 +118,15 @@ impl Output {
 
     pub fn is_terminal() -> bool {
         io::stdout().is_terminal()
+    }
+
+    /// Waits until the terminal is gone; false if that cannot be told.
+    pub fn wait_for_hang_up() -> bool {
+        let terminal = io::stdout();
+        // A hang-up is told without being asked for.
+        let mut watched = [PollFd::new(terminal.as_fd(), PollFlags::empty())];
+        let wait = || poll(&mut watched, PollTimeout::NONE);
+        std::iter::repeat_with(wait).find(|ended| *ended != Err(Errno::EINTR)) == Some(Ok(1))
     }
 
     pub fn is_json(&self) -> bool {

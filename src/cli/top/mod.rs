@@ -4,12 +4,9 @@ mod draw;
 mod screen;
 
 use std::collections::BTreeSet;
-use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyEventKind};
 
@@ -67,11 +64,7 @@ impl Run for Top {
 /// Ends the program as SIGHUP would when its terminal goes, as with an ssh session: crossterm would read
 /// from that one for ever.
 fn end_with_terminal() {
-    let terminal = std::io::stdout();
-    // A hang-up is told without being asked for.
-    let mut watched = [PollFd::new(terminal.as_fd(), PollFlags::empty())];
-    let mut wait = || poll(&mut watched, PollTimeout::NONE);
-    if std::iter::repeat_with(&mut wait).find(|ended| *ended != Err(Errno::EINTR)) == Some(Ok(1)) {
+    if Output::wait_for_hang_up() {
         std::process::exit(128 + libc::SIGHUP);
     }
 }
