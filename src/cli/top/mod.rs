@@ -18,6 +18,8 @@ use crate::ops::stats::Sampler;
 use crate::ops::trace::{self, Spot, Trace};
 use screen::{Act, Screen};
 
+const HUNG_UP: i32 = 128 + libc::SIGHUP;
+
 /// Watch what runs on this host, how much it uses, and who talks
 ///
 /// A screen of the same facts as `netpipe stats`, with the last minute of each container. It works in any
@@ -55,7 +57,10 @@ impl Run for Top {
         std::thread::spawn(end_with_terminal);
         let mut warned = BTreeSet::new();
         let outcome = self.watch(ctx, sampler, &mut terminal, &mut warned);
-        ratatui::restore();
+        if ratatui::try_restore().is_err() {
+            // The terminal is gone, and ratatui would panic in saying so.
+            std::process::exit(HUNG_UP);
+        }
         warned.into_iter().for_each(|warning| ctx.warn(warning));
         outcome
     }
@@ -65,7 +70,7 @@ impl Run for Top {
 /// from that one for ever.
 fn end_with_terminal() {
     if Output::wait_for_hang_up() {
-        std::process::exit(128 + libc::SIGHUP);
+        std::process::exit(HUNG_UP);
     }
 }
 
