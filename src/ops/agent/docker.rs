@@ -23,6 +23,8 @@ pub(super) enum Since {
     Start,
     /// It may have left a network too.
     Change,
+    /// Docker did not answer about it, which may have been after a new link.
+    Silence,
 }
 
 /// Something to be done later, for the engine at a socket.
@@ -45,33 +47,54 @@ enum Task {
     },
 }
 
+impl Task {
+    fn engine(&self) -> &str {
+        let (Self::Settle { engine, .. }
+        | Self::SettleAll { engine }
+        | Self::Drop { engine, .. }
+        | Self::Collect { engine, .. }) = self;
+        engine
+    }
+}
+
+/// Tasks with their times. Those of an engine that has ended have none.
 #[derive(Default)]
-pub(super) struct Later(RefCell<Vec<(Instant, Task)>>);
+pub(super) struct Later(RefCell<Vec<(Option<Instant>, Task)>>);
 
 impl Later {
     fn add(&self, pause: Duration, task: Task) {
         let mut all = self.0.borrow_mut();
         if !all.iter().any(|(_, other)| *other == task) {
-            all.push((Instant::now() + pause, task));
+            all.push((Some(Instant::now() + pause), task));
         }
     }
 
-    /// Asks an engine that has ended for no container any more: all are settled when it is back.
-    pub fn forget(&self, gone: &str) {
-        let is_its = |task: &Task| matches!(task, Task::Settle { engine, .. } if engine == gone);
-        self.0.borrow_mut().retain(|(_, task)| !is_its(task));
+    /// Asks an engine that has ended nothing until it is back. Only a container that has left its last
+    /// network would not be found again then.
+    pub fn suspend(&self, gone: &str) {
+        self.0.borrow_mut().retain_mut(|(at, task)| {
+            at.take_if(|_| task.engine() == gone);
+            at.is_some() || matches!(task, Task::Settle { .. })
+        });
+    }
+
+    pub fn resume(&self, back: &str) {
+        for (at, task) in self.0.borrow_mut().iter_mut() {
+            if task.engine() == back {
+                at.get_or_insert_with(Instant::now);
+            }
+        }
     }
 
     pub fn next(&self) -> Option<Instant> {
-        self.0.borrow().iter().map(|(at, _)| *at).min()
+        self.0.borrow().iter().filter_map(|(at, _)| *at).min()
     }
 
     fn due(&self) -> Vec<Task> {
         let now = Instant::now();
-        let (due, left) = self.0.take().into_iter().partition(|(at, _)| *at <= now);
-        self.0.replace(left);
-        let due: Vec<(Instant, Task)> = due;
-        due.into_iter().map(|(_, task)| task).collect()
+        let mut all = self.0.borrow_mut();
+        let due = all.extract_if(.., |(at, _)| at.is_some_and(|at| at <= now));
+        due.map(|(_, task)| task).collect()
     }
 }
 
@@ -108,7 +131,7 @@ impl Work<'_> {
 
     fn tell_settled(&self, ctx: &Context, container: &str, since: Since) -> Result<()> {
         let all = networks::settle(ctx, container)?;
-        let has_new_link = all.iter().any(Result::is_ok);
+        let has_new_link = since == Since::Silence || all.iter().any(Result::is_ok);
         let mut outcome = match has_new_link || since == Since::Change {
             true => dns::docker::follow(ctx, container, has_new_link),
             false => Ok(()),
@@ -159,7 +182,7 @@ impl Work<'_> {
         for task in self.later.due() {
             match task {
                 Task::Settle { engine, container } => {
-                    self.settle(&engine, &container, Since::Change);
+                    self.settle(&engine, &container, Since::Silence);
                 }
                 Task::SettleAll { engine } => self.settle_all(&engine),
                 Task::Drop { engine, endpoint } => self.drop_unclaimed(engine, endpoint),
@@ -208,4 +231,29 @@ impl Work<'_> {
 fn listed(ctx: &Context) -> Result<Vec<Listed>> {
     let listed = ctx.engine()?.listed(&ctx.interrupt);
     listed.ok_or_else(|| Error::unreachable("Docker does not answer"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Duration, Later, Task};
+
+    #[test]
+    fn an_engine_that_has_ended_is_asked_when_it_is_back() {
+        let settle = || Task::Settle {
+            engine: "gone".into(),
+            container: "web".into(),
+        };
+        let all = |engine: &str| Task::SettleAll {
+            engine: engine.into(),
+        };
+        let later = Later::default();
+        for task in [settle(), all("gone"), all("other")] {
+            later.add(Duration::ZERO, task);
+        }
+        later.suspend("gone");
+        assert!(later.due() == [all("other")]);
+        assert_eq!(later.next(), None);
+        later.resume("gone");
+        assert!(later.due() == [settle()]);
+    }
 }

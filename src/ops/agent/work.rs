@@ -113,6 +113,7 @@ impl<'a> Work<'a> {
                 self.settle_all(&engine);
                 self.each(&engine, |_| true, true);
                 self.collect_held(&engine, &[]);
+                self.later.resume(&engine);
             }
             News::Started { id, name } => {
                 let target = Target::Container(name);
@@ -128,7 +129,7 @@ impl<'a> Work<'a> {
             News::Changed { id } => self.settle_running(&engine, &id),
             News::Joined { id } if docker_ipam::has_given() => self.settle_running(&engine, &id),
             News::Joined { .. } | News::Stopped => {}
-            News::Gone => self.later.forget(&engine),
+            News::Gone => self.later.suspend(&engine),
             News::Removed { id } => self.removed.push_back((Instant::now() + GRACE, engine, id)),
         }
     }
