@@ -21,6 +21,9 @@ pub const PATIENCE: Duration = Duration::from_secs(3);
 /// The same for Docker's, which may pass the question back, or on to a second server.
 const DOCKERS: Duration = Duration::from_secs(5);
 
+/// The time in which Docker answers for a name of its own. Clients wait 5 s for the agent's answer after it.
+const DOCKERS_OWN: Duration = Duration::from_secs(2);
+
 /// The longest question, and the longest answer in a datagram (RFC 6891 section 6.2.5).
 pub const DATAGRAM: usize = 4096;
 
@@ -77,6 +80,26 @@ impl Forwarder {
             }
         }
         None
+    }
+
+    /// Docker's answer, if the name is one of its own.
+    pub async fn known_to_docker(
+        &self,
+        question: &[u8],
+        asker: Asker,
+        sandbox: Option<&Sandbox>,
+    ) -> Option<Vec<u8>> {
+        let asked = async {
+            let told = self.forward(question, asker, sandbox).await?;
+            if dns::has_records(&told) {
+                return Some(told);
+            }
+            // It has no IPv6 address of most of its names, and may say the same of unknown ones.
+            let for_ipv4 = dns::for_ipv4(question).filter(|other| other != question)?;
+            let addresses = self.forward(&for_ipv4, asker, sandbox).await?;
+            dns::has_records(&addresses).then_some(told)
+        };
+        tokio::time::timeout(DOCKERS_OWN, asked).await.ok()?
     }
 
     /// None for a question that Docker has already.

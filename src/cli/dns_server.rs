@@ -223,20 +223,19 @@ impl Server {
             server: own,
             by_tcp,
         };
-        // A container's start waits for the host's probe, so that does not wait for the store.
-        let names = match from == own.ip() && dns::is_probe(&question) {
+        // A container's start waits for the probe, and the names may not have that container yet.
+        let names = match dns::is_probe(&question) {
             true => Arc::default(),
             false => self.names_for(asker).await?,
         };
-        let others = self
-            .others
-            .forward(&question, asker, names.sandbox_of(from));
+        let sandbox = names.sandbox_of(from);
+        let others = self.others.forward(&question, asker, sandbox);
         match dns::answer(&names, &question, asker) {
             Reply::Answer(answer) => Some(answer),
-            Reply::AfterDocker(answer) => others
-                .await
-                .filter(|told| dns::is_positive(told))
-                .or(Some(answer)),
+            Reply::AfterDocker(answer) => {
+                let dockers = self.others.known_to_docker(&question, asker, sandbox);
+                dockers.await.or(Some(answer))
+            }
             Reply::Nothing => None,
             Reply::Forward => others.await.or_else(|| dns::failure(&question)),
         }

@@ -6,9 +6,11 @@
 pub mod docker;
 mod wire;
 
-pub use wire::{Asker, Reply, answer, failure, is_positive, is_probe, is_served, who_answers};
+pub use wire::{
+    Asker, Reply, answer, failure, for_ipv4, has_records, is_probe, is_served, who_answers,
+};
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -37,9 +39,6 @@ pub struct Named {
     pub network: Option<String>,
     pub address: IpAddr,
     pub host: String,
-    /// What its engine calls the network, which may be another name.
-    #[serde(skip)]
-    pub engine_network: Option<String>,
 }
 
 /// All names of a moment.
@@ -47,6 +46,8 @@ pub struct Named {
 pub struct Names {
     by_name: BTreeMap<String, Vec<Named>>,
     by_address: BTreeMap<IpAddr, Named>,
+    /// What this host's engines call networks, with netpipe's names. Another host may mean others by them.
+    of_engines: BTreeSet<(String, String)>,
     /// The containers of this host in which Docker answers too.
     sandboxes: BTreeMap<IpAddr, Option<docker::Sandbox>>,
 }
@@ -61,12 +62,21 @@ fn name_of(target: &Target) -> Option<String> {
     Some(name.to_ascii_lowercase())
 }
 
+/// The engine's name for the network of an attachment, and netpipe's.
+fn names_of_network(record: &AttachmentRecord) -> Option<(String, String)> {
+    let (_, engines) = sandbox::engine_and_network(&record.engine_network.as_ref()?.name)?;
+    let own = record.network.as_ref()?.as_str();
+    Some((engines.to_ascii_lowercase(), own.to_ascii_lowercase()))
+}
+
 impl Names {
     /// Those of all hosts that share the store.
     pub fn read(ctx: &Context) -> Result<Self> {
         let all = ctx.registry()?.everything()?.attachments.records;
+        let own = all.iter().filter(|record| record.owner.host == ctx.host);
         let mut names = Self {
             sandboxes: docker::sandboxes(ctx, &all),
+            of_engines: own.filter_map(names_of_network).collect(),
             ..Self::default()
         };
         all.iter().for_each(|record| names.add(record));
@@ -86,15 +96,12 @@ impl Names {
         };
         let network = record.network.as_ref();
         let network = network.map(|network| network.to_string().to_ascii_lowercase());
-        let engines = record.engine_network.as_ref();
-        let engines = engines.and_then(|own| sandbox::engine_and_network(&own.name));
         for address in record.own_addresses() {
             let named = Named {
                 name: name.clone(),
                 network: network.clone(),
                 address: address.ip(),
                 host: record.owner.host.clone(),
-                engine_network: engines.map(|(_, name)| name.to_ascii_lowercase()),
             };
             let known = self.by_address.entry(named.address);
             known.or_insert_with(|| named.clone());
@@ -135,15 +142,13 @@ impl Names {
             });
         }
         let (first, network) = name.split_once('.')?;
-        let all = self.by_name.get(first)?.iter();
-        let found: Vec<_> = all
-            .filter(|one| {
-                [&one.network, &one.engine_network]
-                    .map(Option::as_deref)
-                    .contains(&Some(network))
-            })
-            .collect();
-        (!found.is_empty()).then_some(found)
+        let all = self.by_name.get(first)?;
+        let within = |is_meant: &dyn Fn(&str) -> bool| {
+            let is_in = |one: &&Named| one.network.as_deref().is_some_and(is_meant);
+            Some(all.iter().filter(is_in).collect::<Vec<_>>()).filter(|found| !found.is_empty())
+        };
+        let is_engines = |own: &str| self.of_engines.contains(&(network.into(), own.into()));
+        within(&is_engines).or_else(|| within(&|own| own == network))
     }
 }
 
@@ -280,10 +285,10 @@ mod tests {
                 network: Some(network.into()),
                 address: address.parse().unwrap(),
                 host: "h1".into(),
-                engine_network: None,
             };
             names.by_name.entry(name.into()).or_default().push(named);
         }
+        names.of_engines.insert(("lan".into(), "br0.10".into()));
         names
     }
 
@@ -307,8 +312,9 @@ mod tests {
             "10.0.0.5 10.1.0.5"
         );
         assert_eq!(found("web.br0.10", None).unwrap(), "10.1.0.5");
+        assert_eq!(found("web.lan", None).unwrap(), "10.1.0.5");
         assert_eq!(found("db.lab", None).unwrap(), "fd00::6");
-        for unknown in ["nosuch", "web.nosuch", "example.com", ""] {
+        for unknown in ["nosuch", "web.nosuch", "db.lan", "example.com", ""] {
             assert_eq!(found(unknown, None), None, "{unknown}");
         }
     }

@@ -61,8 +61,7 @@ pub fn answer(names: &Names, question: &[u8], asker: Asker) -> Reply {
             false => Reply::Nothing,
         };
     };
-    let mut known = question.to_vec();
-    known[at..at + 2].copy_from_slice(&u16::from(TYPE::TXT).to_be_bytes());
+    let known = with_type(question, at, TYPE::TXT);
     let found = Packet::parse(&known).map(|packet| reply(names, &packet, asker));
     match found {
         Ok(Reply::Answer(mut answer)) if answer.len() >= at + 2 => {
@@ -139,17 +138,20 @@ fn is_far(names: &Names, name: &str, asker: Asker) -> bool {
         && all().is_some_and(|all| all.into_iter().all(is_far))
 }
 
-/// Whether an answer is of a name that Docker knows. Docker has no IPv6 address of most, and says so without
-/// the authority that comes with the empty answer for a top-level domain such as `app`.
-pub fn is_positive(answer: &[u8]) -> bool {
-    Packet::parse(answer).is_ok_and(|packet| {
-        let is_for_ipv4 = packet
-            .questions
-            .iter()
-            .any(|one| one.qtype == QTYPE::TYPE(TYPE::A));
-        let is_dockers = !is_for_ipv4 && packet.name_servers.is_empty();
-        packet.rcode() == RCODE::NoError && (!packet.answers.is_empty() || is_dockers)
-    })
+/// Whether an answer has anything of the type that was asked for.
+pub fn has_records(answer: &[u8]) -> bool {
+    Packet::parse(answer).is_ok_and(|packet| !packet.answers.is_empty())
+}
+
+/// The same question for IPv4 addresses.
+pub fn for_ipv4(question: &[u8]) -> Option<Vec<u8>> {
+    Some(with_type(question, type_at(question)?, TYPE::A))
+}
+
+fn with_type(question: &[u8], at: usize, kind: TYPE) -> Vec<u8> {
+    let mut other = question.to_vec();
+    other[at..at + 2].copy_from_slice(&u16::from(kind).to_be_bytes());
+    other
 }
 
 /// Whether a question only asks if the agent is there.
@@ -328,7 +330,6 @@ mod tests {
             network: None,
             address: std::net::Ipv4Addr::new(10, 0, 0, last).into(),
             host: "h1".into(),
-            engine_network: None,
         };
         names
             .by_name
@@ -364,10 +365,10 @@ mod tests {
         let Reply::Answer(told) = answer(&Names::default(), &question, asker(false)) else {
             panic!("it knows itself");
         };
-        assert!(super::is_positive(&told));
+        assert!(super::has_records(&told));
         let mut empty = Packet::parse(&told).unwrap();
         empty.answers.clear();
-        assert!(!super::is_positive(&empty.build_bytes_vec().unwrap()));
+        assert!(!super::has_records(&empty.build_bytes_vec().unwrap()));
     }
 
     #[test]

@@ -27,7 +27,7 @@ fn both_are_asked(programs: Option<String>) {
         "bridge add br92 --address 10.92.0.1/24",
         "attach netns:far br92 10.92.0.50/24",
         "attach netns:db br93 10.93.0.50/24",
-        "attach netns:log br93 10.93.0.51/24",
+        "attach netns:log br93 10.93.0.51/24 fd93::51/64",
     ] {
         site.host.netpipe(line).status(0);
     }
@@ -51,6 +51,10 @@ fn both_are_asked(programs: Option<String>) {
             "{name}: {told}"
         );
     }
+    // With `ndots`, Docker says of all unknown names that they have no such address.
+    let dotted = run("--dns-option ndots:1");
+    let line = format!("exec {} nslookup -type=aaaa log.", dotted.name);
+    site.engine.client(&line).stdout_has("fd93::51");
     let in_lan = format!("dns {}.lan", web.name);
     site.host.netpipe(in_lan).status(0).stdout_has("10.92.0.");
     web.client("restart -t 0");

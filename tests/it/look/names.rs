@@ -1,7 +1,13 @@
 //! Containers find each other by name.
 
+use std::net::UdpSocket;
+use std::time::Duration;
+
 use crate::dhcp::server::{Lan, Talker};
 use crate::support::{Call, Host};
+
+/// The question by which a start finds out whether a container reaches the agent.
+const PROBE: &[u8] = b"np\0\0\0\x01\0\0\0\0\0\0\x07netpipe\0\0\x01\0\x01";
 
 /// What a container is told about a name by the server on its bridge.
 fn asked(host: &Host, container: &str, line: &str) -> String {
@@ -69,6 +75,16 @@ fn the_agent_answers_on_the_bridge() {
     host.netpipe("dns nosuch")
         .status(4)
         .stderr_has("knows no name `nosuch`");
+    // A container that has just come is not among the names yet, and is told that the agent is there.
+    let db = host.known("db");
+    db.sh("ip address add 10.0.0.99/24 dev eth1");
+    let answer = db.place().run(|| {
+        let socket = UdpSocket::bind("10.0.0.99:0")?;
+        socket.set_read_timeout(Some(Duration::from_secs(30)))?;
+        socket.send_to(PROBE, "10.0.0.1:53")?;
+        socket.recv(&mut [0; 512])
+    });
+    assert!(answer.unwrap() > PROBE.len());
     // Who is not on the bridge gets no answer.
     let far = world.try_sh(
         "ip route add default via 192.0.2.1; busybox timeout 2 busybox nslookup web 10.0.0.1",
