@@ -4,32 +4,22 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::docker::engine::{Engine, Private};
 use crate::support::Host;
 
-/// The kernel gives the number of a mount namespace that has ended to the next one.
+/// The kernel gives the number of a mount namespace that has ended to the next one, which may be another
+/// engine's in a directory of the same name.
 #[test]
 fn an_engine_that_is_stopped_kills_nobody_in_a_namespace_of_the_same_number() {
-    let host = Host::new();
-    let directory = host.directory();
-    let mut other = Command::new("unshare");
-    let mut other = other.args(["--mount", "sleep", "1000"]).spawn().unwrap();
-    let file = format!("/proc/{}/ns/mnt", other.id());
-    let number = || fs::read_link(&file);
-    let own = fs::read_link("/proc/self/ns/mnt").unwrap();
-    while number().unwrap() == own {
-        std::thread::yield_now();
-    }
-    fs::write(directory.join("mntns"), number().unwrap().to_str().unwrap()).unwrap();
-    fs::write(directory.join("keeper"), "0").unwrap();
+    let (host, other) = (Host::new(), Private::start(None));
+    let theirs = other.directory();
+    let ended = host.directory().join(theirs.file_name().unwrap());
+    fs::create_dir(&ended).unwrap();
+    fs::copy(theirs.join("mntns"), ended.join("mntns")).unwrap();
+    fs::write(ended.join("keeper"), "0").unwrap();
     let script = root().join("scripts/engine");
-    host.sh(&format!(
-        "{} stop {}",
-        script.display(),
-        directory.display()
-    ));
-    assert!(other.try_wait().unwrap().is_none());
-    other.kill().unwrap();
-    other.wait().unwrap();
+    host.sh(&format!("{} stop {}", script.display(), ended.display()));
+    Engine::in_directory(&theirs).client("ps").status(0);
 }
 
 fn root() -> &'static Path {

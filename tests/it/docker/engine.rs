@@ -161,7 +161,7 @@ impl Drop for Container<'_> {
     }
 }
 
-/// A second engine, which ends with the value.
+/// A second Docker engine, which ends with the value.
 pub struct Private {
     directory: TempDir,
     /// The programs of another version of Docker.
@@ -187,6 +187,7 @@ impl Private {
     pub fn script(&self, words: &[&str]) {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/engine");
         let mut command = std::process::Command::new(script);
+        command.env("NETPIPE_ENGINE_PODMAN", "no");
         if let Some(programs) = &self.programs {
             command.env("NETPIPE_ENGINE_PATH", programs);
         }
