@@ -62,7 +62,9 @@ impl Run for Trace {
         out.json(&found);
         let hops = found.way.iter();
         let rows = hops.map(|hop| vec![hop.at.clone(), hop.link.clone(), hop.detail.clone()]);
-        out.table(&columns("AT LINK DETAIL"), rows);
+        if !found.way.is_empty() {
+            out.table(&columns("AT LINK DETAIL"), rows);
+        }
         let port = port.map(|port| format!(" port {port}")).unwrap_or_default();
         let ends = format!("{} to {} ({}{port})", found.from, found.to, found.address);
         match &found.stop {

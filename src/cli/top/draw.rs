@@ -240,6 +240,15 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_network_has_one_name() {
+        let mut one = container("web", 0.0, "10");
+        one.engine_networks = vec!["lan".into()];
+        assert_eq!(super::networks(&one), ["lab VLAN 10"]);
+        one.interfaces.clear();
+        assert_eq!(super::networks(&one), ["lan"]);
+    }
+
     fn screen() -> Screen {
         let mut screen = Screen::new(false);
         screen.update(Stats {

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use super::text::{Kind, Labels, Text};
 use crate::error::Result;
 use crate::ops::stats::{Interface, Stats, Traffic};
-use crate::ops::{Context, agent, links, list, network};
+use crate::ops::{Context, agent, links, list, network, occupied};
 use crate::registry::lease::FOREVER;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{AddressRange, NetworkSpec};
@@ -84,7 +84,8 @@ fn networks(ctx: &Context, text: &mut Text) -> Result<()> {
     let mut all = Vec::new();
     for (name, spec) in network::list(ctx)? {
         let taken = ctx.registry()?.taken(Some(&name))?;
-        let taken: Vec<IpAddr> = taken.into_iter().map(|(_, ip, _)| ip).collect();
+        let mut taken: Vec<IpAddr> = taken.into_iter().map(|(_, ip, _)| ip).collect();
+        taken.extend(occupied::of_host(ctx, &mut ctx.host_netlink()?)?);
         for (family, is_v4) in [("ipv4", true), ("ipv6", false)] {
             if spec.subnets.iter().any(|subnet| subnet.is_ipv4() == is_v4) {
                 let labels = Labels::of(&[("network", name.as_str()), ("family", family)]);

@@ -13,6 +13,8 @@ use crate::support::{Call, Host};
 #[test]
 fn of_netpipe_itself() {
     let host = Host::new();
+    host.netpipe("bridge add br0 --address 10.0.0.1/29")
+        .status(0);
     host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/29")
         .status(0);
     host.container("blue");
@@ -26,7 +28,7 @@ fn of_netpipe_itself() {
         "netpipe_attachments{state=\"active\"} 1",
         "netpipe_attachment_up{target=\"netns:blue\",ifname=\"eth1\",link=\"br0\",network=\"lab\"} 1",
         "netpipe_network_addresses{network=\"lab\",family=\"ipv4\"} 6",
-        "netpipe_network_addresses_free{network=\"lab\",family=\"ipv4\"} 5",
+        "netpipe_network_addresses_free{network=\"lab\",family=\"ipv4\"} 4",
         "netpipe_agent_up 0",
         "netpipe_store_up 1",
     ] {

@@ -60,6 +60,8 @@ fn of_an_engine(engine: &Engine, net: u8) {
     call.run()
         .status(4)
         .stderr_has("nothing that runs here is `nosuch`");
+    let call = host.call("stats --watch 250");
+    call.run().status(4).stderr_has("write --watch=250");
     let call = host.call(format!("stats {}", busy.name));
     let text = call.env("NETPIPE_ENGINE", &engine.url).run().status(0);
     text.stdout_has("CONTAINER").stdout_has(&format!("br{net}"));
