@@ -48,6 +48,23 @@ impl<T: AsRef<OsStr>> Args for &[T] {
     }
 }
 
+/// Docker's client. Today's takes 90 ms to start and that of 20.10 a third of it, so that one gets the verbs
+/// that only pass a name on to the engine.
+fn docker(words: &[OsString]) -> Command {
+    const PLAIN: &str = "exec inspect kill logs ps rename restart rm start stop wait";
+    let verb = words.get(if words.first().is_some_and(|first| first == "-H") {
+        2
+    } else {
+        0
+    });
+    let is_plain = verb.is_some_and(|verb| PLAIN.split(' ').any(|plain| verb == plain));
+    let older = std::env::var_os("NETPIPE_TEST_DOCKER20").filter(|_| is_plain);
+    let mut command = Command::new(Path::new(&older.unwrap_or_default()).join("docker"));
+    // Go's collector and threads take a third of a start.
+    command.env("GOGC", "off").env("GOMAXPROCS", "1");
+    command
+}
+
 /// A command that has not started yet.
 pub struct Call<'a> {
     place: &'a Namespaces,
@@ -57,12 +74,12 @@ pub struct Call<'a> {
 impl<'a> Call<'a> {
     /// A program in a namespace. It inherits no setting of netpipe's or Docker's.
     pub fn new(place: &'a Namespaces, program: impl AsRef<OsStr>, args: impl Args) -> Self {
-        let mut command = Command::new(&program);
-        if program.as_ref() == "docker" {
-            // Its start takes a tenth of a second, of which Go's collector and threads take a third.
-            command.env("GOGC", "off").env("GOMAXPROCS", "1");
-        }
-        command.args(args.words()).stdin(Stdio::null());
+        let words = args.words();
+        let mut command = match program.as_ref() == "docker" {
+            true => docker(&words),
+            false => Command::new(program),
+        };
+        command.args(words).stdin(Stdio::null());
         for (name, _) in std::env::vars_os() {
             let text = name.to_string_lossy();
             let ours = ["NETPIPE_", "DOCKER_", "OVS_", "RUST_LOG"];

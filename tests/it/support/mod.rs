@@ -17,6 +17,7 @@ pub mod ovs;
 pub mod root;
 mod run;
 pub mod scene;
+mod settings;
 mod skip;
 mod snapshot;
 pub mod stream;

@@ -7,11 +7,14 @@ use std::thread;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 
+use super::settings::Settings;
+
 /// A network namespace, and perhaps a mount namespace, that work can be done in.
 #[derive(Debug)]
 pub struct Namespaces {
     net: File,
     mnt: Option<File>,
+    pub(super) settings: Settings,
 }
 
 impl Namespaces {
@@ -28,6 +31,7 @@ impl Namespaces {
             Self {
                 net: this("net"),
                 mnt: Some(this("mnt")),
+                settings: Settings::default(),
             }
         })
     }
@@ -39,6 +43,7 @@ impl Namespaces {
             Self {
                 net: this("net"),
                 mnt: None,
+                settings: Settings::default(),
             }
         })
     }
@@ -48,6 +53,7 @@ impl Namespaces {
         Self {
             net: File::open(path).unwrap(),
             mnt: None,
+            settings: Settings::default(),
         }
     }
 
@@ -56,6 +62,7 @@ impl Namespaces {
         Self {
             net: self.net.try_clone().unwrap(),
             mnt: host.mnt.as_ref().map(|mnt| mnt.try_clone().unwrap()),
+            settings: Settings::default(),
         }
     }
 

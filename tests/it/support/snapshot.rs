@@ -3,13 +3,9 @@
 //! link-local addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::Path;
-use std::sync::OnceLock;
 
 use netpipe_store::{Kv, LocalKv};
-use nix::fcntl::{OFlag, openat};
-use nix::sys::stat::Mode;
 
 use super::tables::Tables;
 use super::{Call, Namespaces};
@@ -28,7 +24,7 @@ impl Snapshot {
                 self.0.insert(format!("{name} {what}"), lines);
             }
         };
-        let (tables, settings) = place.run(|| (Tables::read(), settings()));
+        let (tables, settings) = place.run(|| (Tables::read(), place.settings.read()));
         for (what, lines) in tables.lines {
             put(what, lines);
         }
@@ -117,37 +113,6 @@ impl Snapshot {
 fn text(place: &Namespaces, program: &str, args: &str) -> Vec<String> {
     let run = Call::new(place, program, args).run().status(0);
     run.out.lines().map(str::to_owned).collect()
-}
-
-/// The settings of the namespace itself, and those that new interfaces get.
-fn settings() -> Vec<String> {
-    // There are hundreds, and thousands of snapshots: to find one takes longer than to read it.
-    static NAMES: OnceLock<Vec<(String, Vec<String>)>> = OnceLock::new();
-    let (mut lines, mut value) = (Vec::new(), [0; 4096]);
-    for (path, names) in NAMES.get_or_init(names_of_settings) {
-        let directory = fs::File::open(path).unwrap();
-        for name in names {
-            let file = openat(&directory, name.as_str(), OFlag::O_CLOEXEC, Mode::empty());
-            if let Ok(length) = file.and_then(|file| nix::unistd::read(file, &mut value)) {
-                let value = String::from_utf8_lossy(&value[..length]);
-                lines.push(format!("{path}/{name}={}", value.trim_ascii_end()));
-            }
-        }
-    }
-    lines
-}
-
-/// The directories of those settings, with their files.
-fn names_of_settings() -> Vec<(String, Vec<String>)> {
-    let paths = ["", "/conf/all", "/conf/default"].into_iter();
-    let paths =
-        paths.flat_map(|of| [4, 6].map(|version| format!("/proc/sys/net/ipv{version}{of}")));
-    let all = paths.filter_map(|path| {
-        let entries = fs::read_dir(&path).ok()?.flatten();
-        let names = entries.flat_map(|entry| entry.file_name().into_string());
-        Some((path, names.collect()))
-    });
-    all.collect()
 }
 
 /// A record without the moments that leases were obtained at.

@@ -309,8 +309,11 @@ fn lived(etcd: &Etcd, tool: &str) -> Vec<String> {
 #[test]
 fn etcdctl_cannot_tell_netpipe_from_etcd() {
     for tool in super::server::VERSIONS {
-        let servers = ["35", super::server::OWN].map(Etcd::start);
-        let [theirs, ours] = servers.each_ref().map(|etcd| lived(etcd, tool));
-        assert_eq!(ours, theirs, "etcdctl {tool}");
+        let on = |version| {
+            let said = lived(&Etcd::start(version), tool).into_iter().enumerate();
+            said.map(|(nth, text)| (nth.to_string(), text)).collect()
+        };
+        let name = format!("etcdctl/live-{tool}");
+        crate::answers::assert_alike(&name, 14, || on("35"), || on(super::server::OWN));
     }
 }

@@ -166,7 +166,8 @@ fn netpipe(file: &Path, data: &Path, more: &[&str]) -> Output {
 
 /// Moves all from a server of one maker to one of another.
 fn moves(from: Maker, to: Maker) {
-    let old = Server::start(from);
+    // Each call as a user has its password hashed.
+    let old = Server::with(from, &["--bcrypt-cost", "4"]);
     let (compacted, lease) = fill(&old);
     let data = TempDir::new().unwrap();
     let file = data.path().join("saved");

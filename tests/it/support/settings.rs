@@ -1,0 +1,53 @@
+//! The settings of a network namespace, and those that its new interfaces get.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use nix::sys::resource::{Resource, getrlimit};
+
+/// There are hundreds, and to open one takes longer than to read it. So they stay open in a namespace that
+/// is looked at this often, if the process may have so many files.
+const OFTEN: u32 = 8;
+
+#[derive(Debug, Default)]
+pub struct Settings {
+    looks: AtomicU32,
+    kept: OnceLock<Vec<(&'static str, File)>>,
+}
+
+impl Settings {
+    /// A line for each. The thread must be in the namespace.
+    pub fn read(&self) -> Vec<String> {
+        let mut value = [0; 4096];
+        let mut line = |path: &str, file: &File| {
+            let length = file.read_at(&mut value, 0).ok()?;
+            let value = String::from_utf8_lossy(&value[..length]);
+            Some([path, "=", value.trim_ascii_end()].concat())
+        };
+        let has_room = getrlimit(Resource::RLIMIT_NOFILE).unwrap().0 >= 1 << 14;
+        if self.looks.fetch_add(1, Ordering::Relaxed) < OFTEN || !has_room {
+            return open()
+                .filter_map(|(path, file)| line(path, &file))
+                .collect();
+        }
+        let kept = self.kept.get_or_init(|| open().collect()).iter();
+        kept.filter_map(|(path, file)| line(path, file)).collect()
+    }
+}
+
+fn open() -> impl Iterator<Item = (&'static str, File)> {
+    static PATHS: OnceLock<Vec<String>> = OnceLock::new();
+    let all = PATHS.get_or_init(paths).iter();
+    all.filter_map(|path| Some((path.as_str(), File::open(path).ok()?)))
+}
+
+fn paths() -> Vec<String> {
+    let all = ["", "/conf/all", "/conf/default"].into_iter();
+    let all = all.flat_map(|of| [4, 6].map(|version| format!("/proc/sys/net/ipv{version}{of}")));
+    let entries = all.flat_map(fs::read_dir).flatten().flatten();
+    entries
+        .map(|entry| entry.path().display().to_string())
+        .collect()
+}
