@@ -8,7 +8,7 @@ use indicatif::HumanBytes;
 
 use super::output::{Output, Tone, columns};
 use super::{Run, seconds};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::stats::{self, Container, Host, Interface, Sampler, Traffic};
 use crate::spec::Target;
@@ -40,6 +40,15 @@ impl Run for Stats {
     const ONLY_READS: bool = true;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+        let mut names = self.targets.iter().map(ToString::to_string);
+        if self.watch.is_some()
+            && let Some(number) = names.find(|name| matches!(name.parse(), Ok(1..=3600_u32)))
+        {
+            let error = Error::usage(format!("`{number}` may be seconds, or a container"));
+            return Err(error.hint(format!(
+                "write --watch={number}, or more of the container's id"
+            )));
+        }
         let is_single = !self.targets.is_empty();
         let mut sampler = Sampler::new(ctx, self.targets)?;
         let Some(pause) = self.watch else {

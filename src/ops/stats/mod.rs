@@ -340,10 +340,7 @@ impl<'a> Sampler<'a> {
         let (names, ids): (Vec<_>, Vec<_>) = texts.iter().partition(|text| is_name(text));
         if let Some(id) = ids.iter().find(|id| !all.iter().any(|one| one.has_id(id))) {
             let missing = Error::not_found(format!("nothing that runs here is `{id}`"));
-            return Err(match id.parse::<u8>() {
-                Ok(_) => missing.hint(format!("for a look each {id} s, write --watch={id}")),
-                Err(_) => missing.hint("see all: netpipe stats"),
-            });
+            return Err(missing.hint("see all: netpipe stats"));
         }
         all.retain(|one| names.contains(&&one.target) || ids.iter().any(|id| one.has_id(id)));
         Ok(all)

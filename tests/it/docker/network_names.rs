@@ -56,7 +56,10 @@ fn both_are_asked(programs: Option<String>) {
     let line = format!("exec {} nslookup -type=aaaa log.", dotted.name);
     site.engine.client(&line).stdout_has("fd93::51");
     let in_lan = format!("dns {}.lan", web.name);
-    site.host.netpipe(in_lan).status(0).stdout_has("10.92.0.");
+    site.host.netpipe(&in_lan).status(0).stdout_has("10.92.0.");
+    // Another host's Docker may have another network of that name.
+    let elsewhere = site.host.call(&in_lan).env("NETPIPE_HOST", "h2");
+    elsewhere.run().status(4);
     web.client("restart -t 0");
     site.recorded(&web);
     assert_eq!(servers(&web), ["10.92.0.1", "127.0.0.11"]);

@@ -60,8 +60,6 @@ fn of_an_engine(engine: &Engine, net: u8) {
     call.run()
         .status(4)
         .stderr_has("nothing that runs here is `nosuch`");
-    let call = host.call("stats --watch 250");
-    call.run().status(4).stderr_has("write --watch=250");
     let call = host.call(format!("stats {}", busy.name));
     let text = call.env("NETPIPE_ENGINE", &engine.url).run().status(0);
     text.stdout_has("CONTAINER").stdout_has(&format!("br{net}"));
@@ -91,6 +89,8 @@ fn of_namespaces() {
         .unwrap();
     assert_eq!(blue["state"], "running");
     assert_eq!(blue["interfaces"][0]["network"], "br0");
+    let mistaken = host.netpipe("stats --watch 300").status(2);
+    mistaken.stderr_has("write --watch=300");
 }
 
 #[test]

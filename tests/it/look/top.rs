@@ -64,7 +64,7 @@ fn it_ends_with_its_terminal() {
     let script = format!(
         "cd {}; mkfifo keys; exec 3<>keys
          script -qefc 'stty cols 80 rows 24; echo $$ >pid; exec {} top' screen <keys >/dev/null 2>&1 &
-         timeout 25 sh -c 'until grep -qs CONTAINER screen; do sleep 0.05; done' || cat screen
+         timeout 25 sh -c 'until grep -qs CONTAINER screen; do sleep 0.05; done' || echo not drawn: $(cat screen)
          kill -9 $!; top=$(cat pid)
          timeout 30 sh -c \"while test -e /proc/$top/exe; do sleep 0.05; done\" || {{ kill -9 $top; false; }}",
         host.directory().display(),

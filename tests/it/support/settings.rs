@@ -40,7 +40,10 @@ impl Settings {
 fn open() -> impl Iterator<Item = (&'static str, File)> {
     static PATHS: OnceLock<Vec<String>> = OnceLock::new();
     let all = PATHS.get_or_init(paths).iter();
-    all.filter_map(|path| Some((path.as_str(), File::open(path).ok()?)))
+    all.filter_map(|path| match File::open(path) {
+        Err(error) if error.raw_os_error() == Some(libc::EMFILE) => panic!("{path}: {error}"),
+        opened => Some((path.as_str(), opened.ok()?)),
+    })
 }
 
 fn paths() -> Vec<String> {
