@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::compose::project::Project;
 use super::engine::{Container, Engine, Private, variable};
 use crate::dhcp::server::Talker;
-use crate::support::{Call, Host};
+use crate::support::{Call, Host, Namespaces};
 
 /// An engine of its own, with an agent that serves it.
 pub struct Site {
@@ -98,6 +98,23 @@ fn a_network_does_what_people_expect(programs: Option<String>) {
 
 /// The host and others reach what is published, and containers reach the world, by Docker's own
 /// gateway network. A router in the LAN is the containers' own way out, and then nothing is published.
+/// A machine beyond the host, with no route to the containers, reaches the port and answers `web`.
+fn the_world_sees_only_the_host(site: &Site) {
+    let world = Namespaces::container();
+    site.host.sh(&format!(
+        "ip link add out92 type veth peer name eth0 netns {} && ip link set out92 up && \
+         ip address add 192.0.2.1/24 dev out92",
+        world.path()
+    ));
+    let asks = "ip link set eth0 up && ip address add 192.0.2.2/24 dev eth0 && \
+                busybox wget -q -O - http://192.0.2.1:8092/passwd";
+    let told = Call::new(&world, "sh", ["-c", asks]).run();
+    told.status(0).stdout_has("root:");
+    site.engine
+        .client("exec web ping -c 1 -W 20 192.0.2.2")
+        .status(0);
+}
+
 fn ports_are_published(programs: Option<String>) {
     let site = Site::new(programs);
     site.host
@@ -118,6 +135,7 @@ fn ports_are_published(programs: Option<String>) {
             .sh(&format!("busybox wget -q -O - http://{address}/hostname"));
         assert!(got.len() > 1, "{address}");
     }
+    the_world_sees_only_the_host(&site);
 
     // A machine of the LAN.
     site.host.sh(

@@ -2,7 +2,9 @@
 
 use std::path::Path;
 use std::process::Child;
+use std::time::{Duration, Instant};
 
+use crate::dhcp::server::Talker;
 use crate::support::Call;
 use crate::support::wan::Wan;
 
@@ -67,7 +69,7 @@ fn three_hosts_share_a_registry_as_shown() {
     call(1, certs).run().status(0);
     assert!(serve.starts_with("netpipe kv serve"));
     let serve = |number| call(number, &format!("exec {}", blocks(number)[1])).spawn();
-    let _members = Members((1..=3).map(serve).collect());
+    let mut members = Members((1..=3).map(serve).collect());
     // A reader has seen them start.
     let started = "until netpipe kv endpoint health >/dev/null 2>&1; do :; done";
     call(1, &format!("{share}{started}\n{network}"))
@@ -79,4 +81,34 @@ fn three_hosts_share_a_registry_as_shown() {
         // Each has the next address.
         shown.stdout_has(&format!("10.1.0.{number}"));
     }
+    who_is_there_is_known_without_a_member(&mut members, &|number, line| {
+        call(number, &format!("{share}exec netpipe {line}"))
+    });
+}
+
+fn who_is_there_is_known_without_a_member<'a>(
+    members: &mut Members,
+    netpipe: &dyn Fn(usize, &str) -> Call<'a>,
+) {
+    let stays = Talker::start(netpipe(2, "agent"));
+    let mut goes = Talker::start(netpipe(3, "agent"));
+    let with_agents = || {
+        // It may fail while the others elect a leader.
+        let told = netpipe(2, "host list --json").run().out;
+        let all: Vec<serde_json::Value> = serde_json::from_str(&told).unwrap_or_default();
+        let hosts = all.iter().filter(|one| one["agent"] == true);
+        hosts.map(|one| one["host"].clone()).collect::<Vec<_>>()
+    };
+    let come_to_be = |hosts: &[&str]| {
+        let end = Instant::now() + Duration::from_secs(60);
+        while with_agents() != hosts {
+            assert!(Instant::now() < end, "{:?}, not {hosts:?}", with_agents());
+        }
+    };
+    come_to_be(&["h2", "h3"]);
+    members.0[0].kill().unwrap();
+    come_to_be(&["h2", "h3"]);
+    goes.kill();
+    stays.awaits("host-left");
+    come_to_be(&["h2"]);
 }

@@ -313,3 +313,20 @@ fn the_newest_snapshots_are_kept_and_nothing_else_is_removed() {
     assert_eq!(names, ["revision-2-", "revision-3-", "revision-4-"]);
     assert!(own.exists());
 }
+
+#[test]
+fn the_backup_units_command_saves_a_snapshot() {
+    let etcd = Etcd::start(super::server::OWN);
+    let unit = include_str!("../../../src/ops/setup/netpipe-backup.service");
+    let (_, line) = unit.split_once("ExecStart=/usr/bin/netpipe kv ").unwrap();
+    let (words, _) = line.split_once(" /var/backups/netpipe").unwrap();
+    let directory = etcd.directory().join("not there yet");
+    super::stdout(kv(etcd.endpoint()).args(words.split(' ')).arg(&directory));
+    let saved = std::fs::read_dir(directory).unwrap().next().unwrap();
+    let mut status = super::netpipe();
+    super::stdout(
+        status
+            .args(["snapshot", "status"])
+            .arg(saved.unwrap().path()),
+    );
+}
