@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 use super::host_bridge::{accept_ra, own_mac};
 use super::undo::run_or_undo;
 use super::words::{commands, while_doing};
-use super::{Context, bridge_owner, filtering, host_bridge, links, ovs_bridge, port};
+use super::{Context, bridge_owner, filtering, host_bridge, links, occupied, ovs_bridge, port};
 use crate::error::{Error, Result};
 use crate::plan::kind::bridge as plan;
 use crate::plan::{Side, Step};
@@ -59,15 +59,22 @@ pub fn dry_run(ctx: &Context, wanted: &NewBridge) -> Result<Vec<String>> {
 
 /// The mark of the bridge that is there, if it has one, and the steps.
 fn plan(ctx: &Context, wanted: &NewBridge) -> Result<(Option<Option<String>>, Vec<Step>)> {
-    if wanted.ovs {
+    let (mark, steps) = if wanted.ovs {
         let found = ovs_bridge::find(ctx, &wanted.name)?;
         let steps = ovs_bridge::add_steps(ctx, found.as_ref(), wanted)?;
         let mark = found.map(|found| found.bridge.mark().map(str::to_owned));
-        return Ok((mark, steps));
-    }
-    let found = there(ctx, wanted)?;
-    let steps = add_steps(ctx, found.as_ref(), wanted)?;
-    Ok((found.map(|found| found.link.alias), steps))
+        (mark, steps)
+    } else {
+        let found = there(ctx, wanted)?;
+        let steps = add_steps(ctx, found.as_ref(), wanted)?;
+        (found.map(|found| found.link.alias), steps)
+    };
+    let new = steps.iter().filter_map(|step| match step {
+        Step::AddAddress { ip, .. } => Some(ip.ip()),
+        _ => None,
+    });
+    occupied::refuse_of_containers(ctx, &wanted.name, &new.collect::<Vec<_>>())?;
+    Ok((mark, steps))
 }
 
 /// The bridge of that name, as far as [`add_steps`] needs it.

@@ -177,3 +177,19 @@ fn list_is_a_table() {
     );
     assert!(table.contains("10.0.0.1/24"), "{table}");
 }
+
+#[test]
+fn it_gets_no_address_that_a_container_on_it_has() {
+    let host = Host::new();
+    host.container("blue");
+    host.netpipe("attach netns:blue br0 10.0.0.1/24").status(0);
+    let before = host.snapshot();
+    for option in ["", "--dry-run"] {
+        host.netpipe(format!("bridge add br0 --address 10.0.0.1/24 {option}"))
+            .status(3)
+            .stderr_has("`eth1` of `netns:blue` has the address 10.0.0.1");
+    }
+    before.assert_same(&host.snapshot());
+    host.netpipe("bridge add br0 --address 10.0.0.254/24")
+        .status(0);
+}
