@@ -216,6 +216,7 @@ mod tests {
             created: 0,
             ports: Vec::new(),
             engine_networks: Vec::new(),
+            other_networks: Vec::new(),
             labels: BTreeMap::new(),
             usage: Some(Load {
                 cpu_percent: cpu,
@@ -245,8 +246,8 @@ mod tests {
         let mut one = container("web", 0.0, "10");
         one.engine_networks = vec!["lan".into()];
         assert_eq!(super::networks(&one), ["lab VLAN 10"]);
-        one.interfaces.clear();
-        assert_eq!(super::networks(&one), ["lan"]);
+        one.other_networks = vec!["bridge".into()];
+        assert_eq!(super::networks(&one), ["bridge", "lab VLAN 10"]);
     }
 
     fn screen() -> Screen {

@@ -240,11 +240,7 @@ pub(super) fn networks(one: &Container) -> Vec<String> {
             None => name.clone(),
         })
     });
-    let mut all: Vec<String> = all.collect();
-    // Where each interface has its network, the engine's names are only others for the same.
-    if all.len() < one.interfaces.len().max(1) {
-        all.extend(one.engine_networks.clone());
-    }
+    let mut all: Vec<String> = all.chain(one.other_networks.clone()).collect();
     all.sort();
     all.dedup();
     if all.is_empty() {

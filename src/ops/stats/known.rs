@@ -102,7 +102,10 @@ impl Measured<'_> {
 
 impl Container {
     fn of(engine: &str, shown: Shown, used: &Measured<'_>, wiring: &Wiring) -> Self {
+        let mut other_networks = shown.networks.clone();
+        other_networks.retain(|network| !wiring.serves(&shown.name, network));
         Self {
+            other_networks,
             interfaces: used.interfaces(&shown.name, wiring),
             target: shown.name,
             id: Some(shown.id),
@@ -125,7 +128,7 @@ impl Container {
     fn in_its_network(mut self) -> Self {
         let mut others = self.interfaces.iter_mut().filter(|one| one.link.is_none());
         if let (Some(only), None, [network]) =
-            (others.next(), others.next(), &self.engine_networks[..])
+            (others.next(), others.next(), &self.other_networks[..])
         {
             only.network = Some(network.clone());
         }
@@ -146,6 +149,7 @@ impl Container {
             created: 0,
             ports: Vec::new(),
             engine_networks: Vec::new(),
+            other_networks: Vec::new(),
             labels: BTreeMap::new(),
             usage: used.load(),
             used: used.now.and_then(|now| now.usage),

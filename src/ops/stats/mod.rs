@@ -74,6 +74,9 @@ pub struct Container {
     pub ports: Vec<String>,
     /// Its networks of the engine's own.
     pub engine_networks: Vec<String>,
+    /// Those of them whose links netpipe has not made.
+    #[serde(skip)]
+    pub other_networks: Vec<String>,
     pub labels: BTreeMap<String, String>,
     #[serde(flatten)]
     pub usage: Option<Load>,

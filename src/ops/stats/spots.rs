@@ -12,7 +12,7 @@ use nix::unistd::Pid;
 use super::host::HostLook;
 use super::{Purpose, SHORTEST};
 use crate::error::Result;
-use crate::ops::Context;
+use crate::ops::{Context, sandbox};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::Target;
 use crate::sys::cgroup;
@@ -27,6 +27,8 @@ pub(super) struct Wire {
     pub link: String,
     pub vlan: Option<String>,
     pub network: Option<String>,
+    /// What its engine calls the network.
+    pub engine_network: Option<String>,
 }
 
 /// The interfaces that netpipe has made, by target and name.
@@ -58,7 +60,10 @@ impl Wiring {
 
     fn add(&mut self, record: &AttachmentRecord) {
         let target = record.owner.target.to_string();
+        let engines = record.engine_network.as_ref();
+        let engines = engines.and_then(|own| sandbox::engine_and_network(&own.name));
         let wire = Wire {
+            engine_network: engines.map(|(_, name)| name.to_owned()),
             link: record.link.to_string(),
             vlan: record.vlan.as_ref().map(ToString::to_string),
             network: record.network.as_ref().map(ToString::to_string),
@@ -72,6 +77,12 @@ impl Wiring {
         }
         let of_target = self.all.entry(target).or_default();
         of_target.insert(record.owner.ifname.to_string(), wire);
+    }
+
+    /// Whether netpipe has plugged a target into a network of its engine's.
+    pub fn serves(&self, target: &str, network: &str) -> bool {
+        let mut all = self.all.get(target).into_iter().flatten();
+        all.any(|(_, wire)| wire.engine_network.as_deref() == Some(network))
     }
 
     pub fn of(&self, target: &str, ifname: &str) -> Option<&Wire> {

@@ -136,6 +136,12 @@ fn ports_are_published(programs: Option<String>) {
         assert!(got.len() > 1, "{address}");
     }
     the_world_sees_only_the_host(&site);
+    // Its interface in `docker_gwbridge` is not in `lan`.
+    let stats = site.host.call("stats web --json");
+    let stats = stats.env("NETPIPE_ENGINE", &site.engine.url).run().json();
+    let all = stats["containers"][0]["interfaces"].as_array().unwrap();
+    let named = all.iter().filter(|one| !one["network"].is_null());
+    assert_eq!((all.len(), named.count()), (2, 1), "{stats}");
 
     // A machine of the LAN.
     site.host.sh(
