@@ -40,13 +40,13 @@ impl Run for Stats {
     const ONLY_READS: bool = true;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let mut names = self.targets.iter().map(ToString::to_string);
-        if self.watch.is_some()
-            && let Some(number) = names.find(|name| matches!(name.parse(), Ok(1..=3600_u32)))
-        {
+        // clap does not tell which word stood behind the option.
+        let mut words = std::env::args_os().skip_while(|word| word != "--watch");
+        let next = words.nth(1).and_then(|word| word.into_string().ok());
+        if let Some(number @ 1..=3600_u32) = next.and_then(|word| word.parse().ok()) {
             let error = Error::usage(format!("`{number}` may be seconds, or a container"));
             return Err(error.hint(format!(
-                "write --watch={number}, or more of the container's id"
+                "write --watch={number}, or the container before --watch"
             )));
         }
         let is_single = !self.targets.is_empty();

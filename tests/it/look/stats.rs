@@ -91,6 +91,8 @@ fn of_namespaces() {
     assert_eq!(blue["interfaces"][0]["network"], "br0");
     let mistaken = host.netpipe("stats --watch 300").status(2);
     mistaken.stderr_has("write --watch=300");
+    let named = host.netpipe("stats nosuch 300 --watch=5").status(4);
+    named.stderr_has("nothing that runs here is `nosuch`");
 }
 
 #[test]
