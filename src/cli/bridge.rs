@@ -232,6 +232,7 @@ impl Add {
             datapath: self.datapath,
             compose: false,
         };
+        bridge::refuse_taken(ctx, &wanted)?;
         if self.dry_run {
             return out.commands(bridge::dry_run(ctx, &wanted));
         }

@@ -52,6 +52,15 @@ pub fn add(ctx: &Context, wanted: &NewBridge) -> Result<bool> {
     })
 }
 
+/// Refuses addresses that a container on the bridge has. It is no part of [`add`], for a topology moves
+/// its containers only after its bridges.
+pub fn refuse_taken(ctx: &Context, wanted: &NewBridge) -> Result<()> {
+    while_doing(&format!("cannot add bridge `{}`", wanted.name), || {
+        let ips: Vec<_> = wanted.addresses.iter().map(IpNetwork::ip).collect();
+        occupied::refuse_of_containers(ctx, &wanted.name, ips)
+    })
+}
+
 /// The steps [`add`] would run, as commands. Nothing is changed.
 pub fn dry_run(ctx: &Context, wanted: &NewBridge) -> Result<Vec<String>> {
     Ok(commands(&plan(ctx, wanted)?.1, ""))
@@ -59,22 +68,15 @@ pub fn dry_run(ctx: &Context, wanted: &NewBridge) -> Result<Vec<String>> {
 
 /// The mark of the bridge that is there, if it has one, and the steps.
 fn plan(ctx: &Context, wanted: &NewBridge) -> Result<(Option<Option<String>>, Vec<Step>)> {
-    let (mark, steps) = if wanted.ovs {
+    if wanted.ovs {
         let found = ovs_bridge::find(ctx, &wanted.name)?;
         let steps = ovs_bridge::add_steps(ctx, found.as_ref(), wanted)?;
         let mark = found.map(|found| found.bridge.mark().map(str::to_owned));
-        (mark, steps)
-    } else {
-        let found = there(ctx, wanted)?;
-        let steps = add_steps(ctx, found.as_ref(), wanted)?;
-        (found.map(|found| found.link.alias), steps)
-    };
-    let new = steps.iter().filter_map(|step| match step {
-        Step::AddAddress { ip, .. } => Some(ip.ip()),
-        _ => None,
-    });
-    occupied::refuse_of_containers(ctx, &wanted.name, &new.collect::<Vec<_>>())?;
-    Ok((mark, steps))
+        return Ok((mark, steps));
+    }
+    let found = there(ctx, wanted)?;
+    let steps = add_steps(ctx, found.as_ref(), wanted)?;
+    Ok((found.map(|found| found.link.alias), steps))
 }
 
 /// The bridge of that name, as far as [`add_steps`] needs it.

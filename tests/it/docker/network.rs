@@ -96,8 +96,6 @@ fn a_network_does_what_people_expect(programs: Option<String>) {
     before.assert_same(&site.host.snapshot());
 }
 
-/// The host and others reach what is published, and containers reach the world, by Docker's own
-/// gateway network. A router in the LAN is the containers' own way out, and then nothing is published.
 /// A machine beyond the host, with no route to the containers, reaches the port and answers `web`.
 fn the_world_sees_only_the_host(site: &Site) {
     let world = Namespaces::container();
@@ -115,6 +113,8 @@ fn the_world_sees_only_the_host(site: &Site) {
         .status(0);
 }
 
+/// The host and others reach what is published, and containers reach the world, by Docker's own
+/// gateway network. A router in the LAN is the containers' own way out, and then nothing is published.
 fn ports_are_published(programs: Option<String>) {
     let site = Site::new(programs);
     site.host

@@ -193,3 +193,31 @@ fn it_gets_no_address_that_a_container_on_it_has() {
     host.netpipe("bridge add br0 --address 10.0.0.254/24")
         .status(0);
 }
+
+#[test]
+fn it_gets_the_address_of_a_container_that_is_gone() {
+    let host = Host::new();
+    let blue = host.container("blue");
+    host.netpipe("attach netns:blue br0 10.0.0.1/24").status(0);
+    blue.sh("ip link del eth1");
+    host.remove(blue);
+    host.netpipe("bridge add br0 --address 10.0.0.1/24")
+        .status(0);
+}
+
+#[test]
+fn a_topology_moves_an_address_from_a_container_to_it() {
+    let host = Host::new();
+    host.container("blue");
+    let file = host.directory().join("lab.yaml");
+    for (own, blue) in [("", 1), ("address: 10.0.0.1/24", 5)] {
+        let text = format!(
+            "version: 1\nname: lab\nbridges: {{br0: {{{own}}}}}\n\
+             attachments:\n  netns:blue:\n    - {{link: br0, ifname: eth1, address: 10.0.0.{blue}/24}}\n"
+        );
+        std::fs::write(&file, text).unwrap();
+        host.netpipe(format!("apply --prune -f {}", file.display()))
+            .status(0);
+    }
+    assert!(host.known("blue").reaches("10.0.0.1"));
+}
