@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use netpipe::error::{Error, Result};
 use netpipe::ops::Context;
-use netpipe::ops::batch::attach_all;
-use netpipe::ops::detach::{Which, detach};
+use netpipe::ops::attachment::attach::batch::attach_all;
+use netpipe::ops::attachment::detach::{Which, detach};
 use netpipe::spec::{AddressSpec, Attachment, IfName, LinkSpec, Target};
 use netpipe::sys::netns::{self, Netns};
 use netpipe::sys::signal::Interrupt;

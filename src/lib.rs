@@ -3,15 +3,20 @@
 //! The way of a request: `cli` → `spec` → `ops` (resolve → registry → plan → exec →
 //! registry). docs/design/overview.md says what each module may use.
 
+pub mod agent;
 pub mod cli;
+pub mod engines;
 pub mod exec;
+pub mod observe;
 pub mod ops;
 pub mod plan;
+pub mod reconcile;
 pub mod registry;
 pub mod resolve;
 pub mod spec;
 pub mod sys;
 pub mod telemetry;
+pub mod topology;
 
 pub use error::{Error, Result};
 pub use netpipe_store::error;

@@ -8,11 +8,10 @@ use clap::{Args, Subcommand, ValueEnum};
 use sd_notify::NotifyState;
 
 use super::output::Output;
-use super::plugin::docker;
-use super::{Global, Run, dns_server, metrics};
+use super::{Global, Run, metrics};
+use crate::agent::{self, Told, dns, plugin};
 use crate::error::Result;
 use crate::ops::Context;
-use crate::ops::agent::{self, Told};
 use crate::registry::lease::now;
 use crate::sys::signal::Interrupt;
 use crate::telemetry;
@@ -77,10 +76,10 @@ impl Agent {
                 }
                 #[cfg(feature = "cluster")]
                 if let Some(socket) = &self.kv_proxy {
-                    super::agent_proxy::start(global, socket, out.is_json())?;
+                    crate::agent::proxy::start(global, socket, out.is_json())?;
                 }
                 self.metrics.start(global)?;
-                let _served = docker::start(global, self.docker_plugin.as_deref())?;
+                let _served = plugin::start(global, self.docker_plugin.as_deref())?;
                 serve(global, out, !self.no_dns)
             }
         }
@@ -135,7 +134,7 @@ fn serve(global: &Global, out: &Output, with_dns: bool) -> Result<()> {
     let answers = Cell::new(!with_dns);
     let alive = || {
         if !answers.replace(true)
-            && let Err(error) = dns_server::start(global)
+            && let Err(error) = dns::start(global)
         {
             out.warn(&error.to_string());
         }

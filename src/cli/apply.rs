@@ -3,14 +3,12 @@
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::Run;
-use super::attach;
 use super::output::{Output, Tone};
-use super::plan;
 use super::topology::FileOptions;
+use super::{Run, attach, plan};
 use crate::error::{Error, Result};
 use crate::ops::Context;
-use crate::ops::apply::{self, Action, Change, Fate, Report};
+use crate::topology::apply::{self, Action, Change, Fate, Report};
 
 /// Create what a topology file describes
 ///

@@ -10,9 +10,10 @@ use super::output::Output;
 use super::view::{AttachmentView, listed, view};
 use super::{Run, by, dhcp, seconds, typed};
 use crate::error::{Error, Result};
-use crate::ops::attach::{Change, Outcome};
-use crate::ops::dhcp::hold as holding;
-use crate::ops::{Context, attach, network};
+use crate::ops::Context;
+use crate::ops::attachment::attach::{self, Change, Outcome};
+use crate::ops::attachment::dhcp::hold as holding;
+use crate::ops::ipam::network;
 use crate::spec::{
     self, AddressSpec, Attachment, CardOptions, DhcpClientId, DhcpHostname, DhcpOptions,
     DhcpTimeout, IfName, LinkArg, LinkMode, Mac, MacSpec, Mtu, NetworkName, Pkey, PortVlan,

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser};
 
-use super::Run;
 use super::attach::{self, Attach, Report};
 use super::output::Output;
-use super::{Cli, Command, topology};
+use super::{Cli, Command, Run, topology};
 use crate::error::{Context as _, Error, Result};
-use crate::ops::{Context, batch};
+use crate::ops::Context;
+use crate::ops::attachment::attach::batch;
 
 /// The most bytes a file may have.
 const LONGEST: u64 = 64 << 20;

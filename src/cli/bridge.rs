@@ -4,15 +4,15 @@ use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
 use serde_json::json;
 
-use super::Run;
-use super::bridge_ovs;
 use super::output::Output;
 use super::port::Port;
 use super::view::{listed, view};
+use super::{Run, bridge_ovs};
 use crate::error::{Error, Result};
-use crate::ops::bridge::{self, Found, NewBridge};
-use crate::ops::ovs_owner::is_ours;
-use crate::ops::{Context, ovs_bridge};
+use crate::ops::Context;
+use crate::ops::host::bridge::{self, Found, NewBridge};
+use crate::ops::host::ovs::bridge as ovs_bridge;
+use crate::ops::host::ovs::owner::is_ours;
 use crate::spec::{
     Datapath, IfName, LinkKind, LinkSpec, Mac, MacSpec, Mtu, StaticAddress, VlanId, VlanProtocol,
     is_ovs_name,

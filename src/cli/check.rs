@@ -8,9 +8,11 @@ use super::Run;
 use super::output::{Output, Tone};
 use super::view::AttachmentView;
 use crate::error::{Error, Result};
-use crate::ops::check::{self, Checked, Checker};
-use crate::ops::drift::Drift;
-use crate::ops::{Context, bridge_upkeep, direct_route, port, tunnel};
+use crate::ops::Context;
+use crate::ops::attachment::check::{self, Checked, Checker};
+use crate::ops::attachment::drift::Drift;
+use crate::ops::host::bridge::repair;
+use crate::ops::host::{direct_route, port, tunnel};
 use crate::registry::found::{Broken, Found};
 use crate::spec::{IfName, Target, shown};
 
@@ -130,7 +132,7 @@ impl From<Checked> for Row {
 /// The recorded bridges: all, or of those named the ones that differ.
 fn bridges(ctx: &Context, fix: bool, only: Option<&[IfName]>) -> Result<Vec<Row>> {
     let host = ctx.host.as_str();
-    let rows = bridge_upkeep::check(ctx, fix, only)?.into_iter();
+    let rows = repair::check(ctx, fix, only)?.into_iter();
     let rows = rows.map(|one| match one {
         Ok(one) => {
             let what = json!({ "host": host, "bridge": one.name });

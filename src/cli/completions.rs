@@ -10,7 +10,8 @@ use clap_complete::env::{CompleteEnv, Shells};
 use super::output::Output;
 use super::quick;
 use crate::error::{Error, Result};
-use crate::ops::{Context, complete};
+use crate::ops::Context;
+use crate::ops::hints::complete;
 use crate::sys::signal::Interrupt;
 
 /// By this variable the script asks: it names the shell.

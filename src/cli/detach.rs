@@ -7,8 +7,7 @@ use super::output::Output;
 use super::view::{AttachmentView, listed};
 use crate::error::Result;
 use crate::ops::Context;
-use crate::ops::detach::{self, Which};
-use crate::ops::detach_preview;
+use crate::ops::attachment::detach::{self, Which, preview};
 use crate::spec::{IfName, Target};
 
 /// Disconnect a container
@@ -48,7 +47,7 @@ impl Run for Detach {
             None => Which::Only,
         };
         if self.dry_run {
-            return out.commands(detach_preview::commands(ctx, &self.target, &which));
+            return out.commands(preview::commands(ctx, &self.target, &which));
         }
         let outcome = detach::detach(ctx, &self.target, &which)?;
         let views: Vec<AttachmentView<'_>> = outcome.removed.iter().map(Into::into).collect();

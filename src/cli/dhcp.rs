@@ -9,7 +9,7 @@ use super::output::{Output, Tone, columns};
 use super::view::{AttachmentView, listed};
 use crate::error::Result;
 use crate::ops::Context;
-use crate::ops::dhcp::{self, hold};
+use crate::ops::attachment::dhcp::{self, hold};
 use crate::registry::lease::{FOREVER, Lease, LeaseKind, now};
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::spec::{IfName, Target};

@@ -11,7 +11,7 @@ use super::view::{listed, view};
 use super::{Run, grammar};
 use crate::error::{Error, Result};
 use crate::ops::Context;
-use crate::ops::direct_route::{self, Request};
+use crate::ops::host::direct_route::{self, Request};
 use crate::registry::port::DirectRouteRecord;
 use crate::spec::{IfName, RouteSpec, shown};
 

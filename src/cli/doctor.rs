@@ -7,8 +7,8 @@ use clap::Args;
 use super::Run;
 use super::output::{Output, Tone};
 use crate::error::{Error, Result};
+use crate::observe::doctor::{self, Check, Status};
 use crate::ops::Context;
-use crate::ops::doctor::{self, Check, Status};
 
 /// Check that this host can run netpipe, and suggest fixes
 ///

@@ -5,8 +5,9 @@ use clap::Args;
 use super::Run;
 use super::output::Output;
 use crate::error::Result;
-use crate::ops::{Context, export};
+use crate::ops::Context;
 use crate::spec::TopologyName;
+use crate::topology::export;
 
 /// Write a topology file of the networks, bridges, tunnels and attachments of this host
 ///

@@ -6,7 +6,9 @@ use super::Run;
 use super::output::Output;
 use crate::error::Result;
 use crate::exec::pretend;
-use crate::ops::{Context, detach, gc};
+use crate::ops::Context;
+use crate::ops::attachment::detach;
+use crate::reconcile::gc;
 
 /// Remove leftovers of crashed commands and of containers that are gone
 ///

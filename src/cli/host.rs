@@ -7,7 +7,8 @@ use super::Run;
 use super::agent::ago;
 use super::output::{Output, Tone, columns};
 use crate::error::Result;
-use crate::ops::{Context, host_list};
+use crate::observe::host_list;
+use crate::ops::Context;
 use crate::registry::lease::now;
 
 /// Show the hosts that share the store

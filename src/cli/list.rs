@@ -7,8 +7,8 @@ use super::Run;
 use super::output::{Output, Tone, columns};
 use super::view::{AttachmentView, listed};
 use crate::error::Result;
+use crate::observe::list::{self, Kernel, Listed};
 use crate::ops::Context;
-use crate::ops::list::{self, Kernel, Listed};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::Target;
 

@@ -19,7 +19,8 @@ use tokio::sync::Semaphore;
 use super::output::Output;
 use super::{Global, Run};
 use crate::error::{Context as _, Error, Result};
-use crate::ops::{Context, metrics};
+use crate::observe::metrics;
+use crate::ops::Context;
 use crate::sys::procfile::Files;
 use crate::sys::signal::Interrupt;
 

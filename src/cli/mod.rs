@@ -1,10 +1,8 @@
 //! The command line: one file a subcommand, with its arguments, its help and its run.
 
 mod agent;
-#[cfg(feature = "cluster")]
-mod agent_proxy;
 mod apply;
-mod attach;
+pub mod attach;
 mod batch;
 mod bridge;
 mod bridge_ovs;
@@ -15,14 +13,12 @@ mod detach;
 mod dhcp;
 mod direct_route;
 mod dns;
-mod dns_forward;
-mod dns_server;
 mod doctor;
 mod exec;
 mod export;
 mod gc;
 mod graph;
-mod help;
+pub mod help;
 mod hook;
 mod host;
 mod ip;
@@ -38,9 +34,8 @@ mod network;
 pub mod output;
 mod pipework;
 mod plan;
-mod plugin;
 mod port;
-mod quick;
+pub mod quick;
 mod remote;
 mod runtime;
 mod setup;
@@ -50,7 +45,7 @@ mod stats;
 mod top;
 mod topology;
 mod trace;
-mod tunnel;
+pub mod tunnel;
 mod typed;
 mod view;
 mod vlan;
@@ -63,13 +58,14 @@ use std::process::ExitCode;
 
 use clap::{ArgAction, Args, CommandFactory, Parser, Subcommand};
 
+use crate::cli::output::Output;
 use crate::error::{Error, Result};
-use crate::ops::{Context, host_name};
+use crate::ops::Context;
+use crate::ops::context::host_name;
 use crate::spec::{OvsdbRemote, shown};
 use crate::sys::patience;
 use crate::sys::signal::Interrupt;
 use crate::telemetry;
-use output::Output;
 
 macro_rules! after_help {
     () => {
@@ -115,9 +111,9 @@ Environment:
   NO_COLOR                  no colours"))]
 pub struct Cli {
     #[command(flatten)]
-    global: Global,
+    pub(crate) global: Global,
     #[command(subcommand)]
-    command: Command,
+    pub(crate) command: Command,
 }
 
 /// Options of every subcommand.
@@ -145,7 +141,7 @@ pub struct Global {
     #[arg(long, global = true, value_name = "NAME", env = "NETPIPE_HOST", value_parser = host_name)]
     host_name: Option<String>,
     #[command(flatten)]
-    remote: remote::RemoteOptions,
+    pub(crate) remote: remote::RemoteOptions,
 }
 
 /// A subcommand that works with the records of this host.
@@ -170,7 +166,7 @@ trait Run: Sized {
 macro_rules! subcommands {
     ($($(#[$attribute:meta])* $name:ident($($arguments:tt)*),)* ; $($others:tt)*) => {
         #[derive(Debug, Subcommand)]
-        enum Command {
+        pub(crate) enum Command {
             $($(#[$attribute])* $name($($arguments)*),)*
             $($others)*
         }
@@ -287,7 +283,11 @@ impl Command {
 
 /// Does the work and passes on the warnings. The process is about to end, and nothing is written
 /// when the store closes, so freeing its memory piece by piece would only take time.
-fn finish(ctx: Context, out: &Output, work: impl FnOnce(&Context) -> Result<()>) -> Result<()> {
+pub(crate) fn finish(
+    ctx: Context,
+    out: &Output,
+    work: impl FnOnce(&Context) -> Result<()>,
+) -> Result<()> {
     let outcome = work(&ctx);
     ctx.keep_copy(&outcome);
     ctx.warnings().iter().for_each(|warning| out.warn(warning));
@@ -296,7 +296,7 @@ fn finish(ctx: Context, out: &Output, work: impl FnOnce(&Context) -> Result<()>)
 }
 
 impl Global {
-    fn context(&self, interrupt: Interrupt) -> Result<Context> {
+    pub(crate) fn context(&self, interrupt: Interrupt) -> Result<Context> {
         let state_dir = self.state_dir.clone();
         let remote = self.remote.remote()?;
         // In a store of many hosts, each has the name that it has now.
@@ -406,7 +406,7 @@ pub fn main() -> ExitCode {
     if runtime::is_called(&words) {
         return runtime::run(&words);
     }
-    plugin::answer(&words)
+    crate::engines::answer(&words)
         .unwrap_or_else(|| run(words, |cli, out| cli.command.start(&cli.global, out)))
 }
 

@@ -8,7 +8,7 @@ use super::view::{listed, view};
 use super::{Run, grammar};
 use crate::error::Result;
 use crate::ops::Context;
-use crate::ops::netns::{self, Named};
+use crate::ops::host::netns::{self, Named};
 use crate::spec::Target;
 
 /// Create, remove and list named network namespaces

@@ -10,7 +10,8 @@ use super::output::{Output, columns};
 use super::view::{listed, view};
 use super::{Run, by};
 use crate::error::{Error, Result};
-use crate::ops::{Context, network};
+use crate::ops::Context;
+use crate::ops::ipam::network;
 use crate::spec::{self, AddressRange, IfName, NetworkName, NetworkSpec, VlanId};
 
 /// Register networks: named subnets from which `auto` takes addresses

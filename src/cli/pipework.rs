@@ -8,9 +8,10 @@ use super::attach::Report;
 use super::output::Output;
 use super::{Global, finish};
 use crate::error::{Error, Kind, Result};
-use crate::ops::attach::Outcome;
-use crate::ops::dhcp::hold;
-use crate::ops::{Context, attach, enter, pipework, wait};
+use crate::ops::Context;
+use crate::ops::attachment::attach::{self, Outcome, pipework};
+use crate::ops::attachment::dhcp::hold;
+use crate::ops::attachment::{enter, wait};
 use crate::spec::pipework::{Line, Plug, Run, parse};
 use crate::sys::signal::Interrupt;
 

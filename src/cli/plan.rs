@@ -8,7 +8,7 @@ use super::output::{Output, Tone};
 use super::topology::FileOptions;
 use crate::error::{Error, Result};
 use crate::ops::Context;
-use crate::ops::apply::{self, Action, Change};
+use crate::topology::apply::{self, Action, Change};
 
 /// The exit status with --exit-code if there are changes.
 pub const DIFFERS: u8 = 5;

@@ -8,7 +8,7 @@ use clap::{Args, FromArgMatches, Subcommand};
 use super::{Cli, Command, Global, pipework};
 
 /// Parses a command line. None where clap must see the whole: help, and whatever is wrong.
-pub(super) fn parse(words: &[OsString]) -> Option<Cli> {
+pub(crate) fn parse(words: &[OsString]) -> Option<Cli> {
     let words = words.get(1..)?;
     match words.first()?.to_str()? {
         "attach" => alone(words, Command::Attach),

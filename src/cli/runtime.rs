@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use super::output::Output;
-use crate::ops::runtime;
+use crate::ops::setup::runtime;
 
 /// The name by which the program is the runtime.
 const NAME: &str = "netpipe-runc";

@@ -7,8 +7,8 @@ use clap::Args;
 use super::Run;
 use super::output::Output;
 use crate::error::{Error, Result};
-use crate::ops::setup::{self, Change, Places, Runtime, Step};
-use crate::ops::{Context, runtime};
+use crate::ops::Context;
+use crate::ops::setup::{self, Change, Places, Runtime, Step, runtime};
 
 /// Have container engines connect containers before their first instruction
 ///

@@ -6,7 +6,8 @@ use super::Run;
 use super::output::{Output, Tone};
 use super::view::{listed, view};
 use crate::error::{Error, Result};
-use crate::ops::{Context, shape};
+use crate::ops::Context;
+use crate::ops::attachment::shape;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, Percent, Rate, Shape as Wanted, Size, Target, Time};
 

@@ -7,7 +7,7 @@ use super::output::{Output, Tone};
 use super::view::{AttachmentView, listed, shim_name};
 use crate::error::Result;
 use crate::ops::Context;
-use crate::ops::check::{self, Checked};
+use crate::ops::attachment::check::{self, Checked};
 use crate::registry::lease::{FOREVER, now};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, Target};

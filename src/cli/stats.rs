@@ -9,8 +9,8 @@ use indicatif::HumanBytes;
 use super::output::{Output, Tone, columns};
 use super::{Run, seconds};
 use crate::error::{Error, Result};
+use crate::observe::stats::{self, Container, Host, Interface, Sampler, Traffic};
 use crate::ops::Context;
-use crate::ops::stats::{self, Container, Host, Interface, Sampler, Traffic};
 use crate::spec::Target;
 
 /// Show what runs on this host, how much it uses, and the traffic of each interface

@@ -9,8 +9,8 @@ use clap::{Args, ValueEnum};
 use super::output::Output;
 use super::seconds;
 use crate::error::{Error, Result};
-use crate::ops::apply::{Options, Prune};
 use crate::spec::{Topology, TopologyName, shown};
+use crate::topology::apply::{Options, Prune};
 
 /// The most bytes a file may have.
 const LONGEST: u64 = 8 << 20;

@@ -8,8 +8,8 @@ use clap::Args;
 use super::output::{Output, Tone, columns};
 use super::{Run, grammar};
 use crate::error::{Error, Result};
+use crate::observe::trace::{self, Spot};
 use crate::ops::Context;
-use crate::ops::trace::{self, Spot};
 
 /// Find out where the way from one container, host or address to another ends
 ///

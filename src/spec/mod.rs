@@ -10,7 +10,7 @@ mod datapath;
 mod dhcp;
 mod grammar;
 mod ifname;
-mod ip;
+pub mod ip;
 mod ipoib;
 mod link;
 mod link_mode;

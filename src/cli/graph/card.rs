@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use super::host::{Draft, label};
 use super::picture::{Block, Label, Look, Rect};
 use super::text::{Face, natural};
-use crate::ops::graph::model::{Edge, EdgeKind, Graph, Node, NodeKind};
+use crate::observe::graph::model::{Edge, EdgeKind, Graph, Node, NodeKind};
 
 const ROW: i32 = 15;
 const SHOWN: usize = 4;

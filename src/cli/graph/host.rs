@@ -10,7 +10,7 @@ use super::edges;
 use super::parent::{Parent, parent_width, parents};
 use super::picture::{Block, Label, Line, Look, Picture, Rect};
 use super::text::Face;
-use crate::ops::graph::model::{EdgeKind, Graph, NodeKind, State};
+use crate::observe::graph::model::{EdgeKind, Graph, NodeKind, State};
 
 pub(super) const PAD: i32 = 16;
 pub(super) const HEAD: i32 = 38;

@@ -23,9 +23,9 @@ use clap::{Args, ValueEnum};
 use super::Run;
 use super::output::Output;
 use crate::error::Result;
+use crate::observe::graph;
+use crate::observe::graph::model::{Edge, EdgeKind, Graph as Model, Node, NodeKind};
 use crate::ops::Context;
-use crate::ops::graph;
-use crate::ops::graph::model::{Edge, EdgeKind, Graph as Model, Node, NodeKind};
 
 /// Draw hosts, bridges, VLANs, tunnels and containers
 ///

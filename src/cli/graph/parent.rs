@@ -4,7 +4,7 @@ use super::edges;
 use super::host::{Draft, label, titles};
 use super::picture::{Block, Look, Rect};
 use super::text::{Face, natural};
-use crate::ops::graph::model::{EdgeKind, Graph, Node, NodeKind};
+use crate::observe::graph::model::{EdgeKind, Graph, Node, NodeKind};
 
 /// A bridge or card that something is on, with its parts: itself first, if anything is on it
 /// without a VLAN, then its VLANs.

@@ -1,6 +1,6 @@
 //! The elements of a drawing, with their positions.
 
-use crate::ops::graph::model::State;
+use crate::observe::graph::model::State;
 
 use super::text::Face;
 

@@ -4,7 +4,7 @@ use super::host::{BETWEEN, Draft, HEAD, PAD, titles};
 use super::picture::{Block, Line, Look, Rect};
 use super::text::Face;
 use super::{edges, wished};
-use crate::ops::graph::model::{Edge, EdgeKind, Node, NodeKind};
+use crate::observe::graph::model::{Edge, EdgeKind, Node, NodeKind};
 
 impl<'g> Draft<'g> {
     /// Tunnels and cards that are ports, each near what it is a port of; gives where they end

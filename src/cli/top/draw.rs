@@ -8,7 +8,7 @@ use ratatui::text::Line as Text;
 use ratatui::widgets::{Block, Clear, Paragraph, Row, Table, TableState, Wrap};
 
 use super::screen::{HISTORY, Line, Screen, Sort, networks, traffic};
-use crate::ops::stats::{Container, Host};
+use crate::observe::stats::{Container, Host};
 
 /// The least width for a column, its head, and how wide it is.
 const COLUMNS: [(u16, &str, Constraint); 10] = [
@@ -124,10 +124,12 @@ fn style(screen: &Screen, colour: Color) -> Style {
 /// All cells of a container, also of columns that are not shown.
 fn cells(screen: &Screen, one: &Container) -> [String; 10] {
     let load = one.usage.as_ref();
-    let of =
-        |value: &dyn Fn(&crate::ops::stats::Load) -> String| load.map(value).unwrap_or_default();
-    let sum =
-        |of: fn(&crate::ops::stats::Interface) -> f64| one.interfaces.iter().map(of).sum::<f64>();
+    let of = |value: &dyn Fn(&crate::observe::stats::Load) -> String| {
+        load.map(value).unwrap_or_default()
+    };
+    let sum = |of: fn(&crate::observe::stats::Interface) -> f64| {
+        one.interfaces.iter().map(of).sum::<f64>()
+    };
     let name = match screen.grouped {
         true => format!("  {}", one.target),
         false => one.target.clone(),
@@ -199,7 +201,7 @@ mod tests {
 
     use super::{HISTORY, LOOKS, Screen, draw, graph};
     use crate::cli::top::screen::Act;
-    use crate::ops::stats::{Container, Interface, Load, Stats, Traffic};
+    use crate::observe::stats::{Container, Interface, Load, Stats, Traffic};
 
     fn container(name: &str, cpu: f64, vlan: &str) -> Container {
         let traffic = Traffic {

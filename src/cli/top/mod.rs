@@ -13,9 +13,9 @@ use ratatui::crossterm::event::{self, Event, KeyEventKind};
 use super::output::Output;
 use super::{Run, seconds};
 use crate::error::{Context as _, Error, Result};
+use crate::observe::stats::Sampler;
+use crate::observe::trace::{self, Spot, Trace};
 use crate::ops::Context;
-use crate::ops::stats::Sampler;
-use crate::ops::trace::{self, Spot, Trace};
 use screen::{Act, Screen};
 
 const HUNG_UP: i32 = 128 + libc::SIGHUP;

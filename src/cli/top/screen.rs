@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
-use crate::ops::stats::{Container, Stats};
+use crate::observe::stats::{Container, Stats};
 
 /// How many looks back the graph of a container goes.
 pub(super) const HISTORY: usize = 60;

@@ -1,6 +1,6 @@
 //! `netpipe tunnel`
 
-pub(super) mod add;
+pub mod add;
 mod peer;
 mod view;
 
@@ -12,7 +12,8 @@ use serde_json::json;
 use super::output::Output;
 use super::{Run, by};
 use crate::error::Result;
-use crate::ops::{Context, tunnel};
+use crate::ops::Context;
+use crate::ops::host::tunnel;
 use crate::spec::{self, IfName, Mtu, Tos, Ttl, TunnelKey, TunnelKind, TunnelSpec, UdpPort, Vni};
 use view::{View, row};
 

@@ -9,7 +9,8 @@ use super::Name;
 use crate::cli::by;
 use crate::cli::output::Output;
 use crate::error::Result;
-use crate::ops::{Context, tunnel};
+use crate::ops::Context;
+use crate::ops::host::tunnel;
 use crate::spec::{self, IfName};
 
 /// Set the VTEPs to which a VXLAN tunnel sends broadcasts

@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 
 use crate::cli::output::Output;
 use crate::cli::view::{listed, view};
-use crate::ops::tunnel::Listed;
+use crate::ops::host::tunnel::Listed;
 use crate::spec::{Mac, TunnelKind, VlanId, Wire};
 
 view! {

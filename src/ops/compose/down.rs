@@ -3,9 +3,11 @@
 use super::is_its_own;
 use crate::error::{Error, Kind, Result};
 use crate::exec::fault;
-use crate::ops::bridge::NewBridge;
-use crate::ops::undo::run_or_undo;
-use crate::ops::{Context, bridge, bridge_owner, network, tunnel as tunnels};
+use crate::ops::Context;
+use crate::ops::context::undo::run_or_undo;
+use crate::ops::host::bridge::{self, NewBridge, owner};
+use crate::ops::host::tunnel as tunnels;
+use crate::ops::ipam::network;
 use crate::plan::{Side, Step};
 use crate::registry::compose::{BridgeClaim, ComposeRecord, NetworkClaim, TunnelClaim};
 use crate::registry::record::Owner;
@@ -206,7 +208,7 @@ fn remove_bridge(
     let Some(found) = super::bridge(ctx, claim)? else {
         if claim.made && users.is_empty() {
             // Nobody is to make it again.
-            bridge_owner::forget(ctx, name)?;
+            owner::forget(ctx, name)?;
         }
         return Ok(true);
     };
@@ -273,7 +275,7 @@ fn remove_addresses(
     let done = run_or_undo(ctx, &mut ctx.host_netlink()?, &steps);
     let doing = format!("cannot remove addresses from bridge `{}`", claim.name);
     done.map_err(|error: Error| error.while_doing(&doing))?;
-    bridge_owner::change(ctx, &claim.name, |made| {
+    owner::change(ctx, &claim.name, |made| {
         made.addresses.retain(|ip| !only_mine(ip));
     })
 }

@@ -16,16 +16,18 @@ mod up;
 pub use down::Down;
 pub use up::Up;
 
-use super::gc::Outcome;
-use super::words::while_doing;
-use super::{Context, host_bridge, links, ovs_bridge, ovs_owner};
+use super::Context;
+use super::context::links;
+use super::context::messages::while_doing;
+use super::host::host_bridge;
+use super::host::ovs::{bridge, owner};
 use crate::error::{Error, Result};
+use crate::reconcile::gc::Outcome;
 use crate::registry::compose::{AddressKey, BridgeClaim, ComposeRecord};
 use crate::registry::record::{OWN_BRIDGE, State};
 use crate::registry::{keys, lifecycle};
 use crate::spec::{ComposeName, IfName, Segment};
-use crate::sys::lock;
-use crate::sys::lock::Lock;
+use crate::sys::lock::{self, Lock};
 
 /// Makes what a service asks for, or what is missing of it.
 ///
@@ -158,7 +160,7 @@ pub(super) fn made_anew(ctx: &Context, name: &IfName) -> Result<()> {
 }
 
 /// Removes what commands that were killed and projects that are down left behind.
-pub(super) fn gc(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
+pub(crate) fn gc(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
     if ctx.registry()?.each_compose()?.is_empty() {
         return Ok(());
     }
@@ -227,11 +229,11 @@ pub(super) struct Bridge {
 
 pub(super) fn bridge(ctx: &Context, claim: &BridgeClaim) -> Result<Option<Bridge>> {
     if claim.ovs {
-        let found = ovs_bridge::find(ctx, &claim.name)?;
+        let found = bridge::find(ctx, &claim.name)?;
         return Ok(found.map(|found| Bridge {
             // The daemon makes its link anew when it starts again.
             index: 0,
-            ours: ovs_owner::is_ours(&found.bridge),
+            ours: owner::is_ours(&found.bridge),
             stays: found.bridge.mark() == Some(OWN_BRIDGE),
             addresses: found.addresses.iter().map(|one| one.ip).collect(),
             ports: found.bridge.others().map(|one| one.name.clone()).collect(),

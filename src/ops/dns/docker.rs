@@ -14,7 +14,7 @@ use super::{ANSWERS, LABEL, held_by, near, server_for};
 use crate::error::{Context as _, Result};
 use crate::exec::resolver;
 use crate::ops::Context;
-use crate::ops::docker_network::is_dockers;
+use crate::ops::docker::network::is_dockers;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::Target;
 use crate::sys::netns::Netns;

@@ -18,7 +18,10 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 use serde::Serialize;
 
-use super::{Context, agent, links, sandbox};
+use super::Context;
+use super::attachment::sandbox;
+use super::context::links;
+use crate::agent;
 use crate::error::Result;
 use crate::exec::resolver;
 use crate::registry::record::AttachmentRecord;

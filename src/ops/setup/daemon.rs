@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value, json};
 
+use super::runtime::HOOK_OPTION;
 use crate::error::{Context as _, Error, Result};
-use crate::ops::runtime::HOOK_OPTION;
 
 /// The runtime's name in Docker's settings.
 pub const NAME: &str = "netpipe";

@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 
 use super::Places;
 use super::files::{read, replace};
+use super::runtime::HOOK_TIMEOUT;
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
-use crate::ops::runtime::HOOK_TIMEOUT;
 use crate::spec::NetworkName;
 use crate::sys::lock;
 use netpipe_store::local::make_directory;

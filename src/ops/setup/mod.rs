@@ -2,8 +2,9 @@
 
 mod daemon;
 mod devices;
-mod files;
+pub mod files;
 mod places;
+pub mod runtime;
 
 pub use daemon::{NAME as RUNTIME, Runtime};
 pub use devices::refresh;
@@ -14,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use super::{Context, runtime};
+use super::Context;
 use crate::error::{Context as _, Error, Result};
 use crate::resolve::abilities::{Abilities, Devices};
 use crate::resolve::endpoint;

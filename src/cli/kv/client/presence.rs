@@ -11,7 +11,7 @@ use super::changes::Changes;
 use super::lease::{AGAIN, keep_alive};
 use super::prelude::*;
 use super::service;
-use crate::ops::agent::{Announced, Hear, Heard, Others, Told};
+use crate::agent::{Announced, Hear, Heard, Others, Told};
 use crate::registry::{host, keys};
 use netpipe_store::types::prefix_end;
 

@@ -13,7 +13,7 @@ use super::lease::{AGAIN, keep_alive};
 use super::prelude::*;
 use super::run::Program;
 use super::session::{Session, Signals, Stop};
-use crate::ops::agent::Announced as Place;
+use crate::agent::Announced as Place;
 use netpipe_store::types::prefix_end;
 use netpipe_store::{Compare, Op, Txn};
 

@@ -1,0 +1,175 @@
+//! The calls of Docker's driver for addresses (`--ipam-driver netpipe`).
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+use std::str::FromStr;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use ipnetwork::IpNetwork;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::agent::plugin::again_later;
+use crate::cli::Global;
+use crate::error::{Context as _, Error, Result};
+use crate::ops::Context;
+use crate::ops::docker::holder;
+use crate::ops::docker::ipam::{self, Asker, Pool};
+use crate::spec::{NetworkName, shown};
+use crate::sys::signal::Interrupt;
+
+/// Docker's options of a request for an address.
+const TYPE: &str = "RequestAddressType";
+const GATEWAY: &str = "com.docker.network.gateway";
+/// Only containers have one, and Docker tells it because netpipe asks for it.
+const MAC: &str = "com.docker.network.endpoint.macaddress";
+/// The name of the container, from Docker 29.
+const NAME: &str = "com.docker.network.endpoint.name";
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[derive(Default)]
+struct NewPool {
+    pool: String,
+    sub_pool: String,
+    v6: bool,
+    options: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[derive(Default)]
+struct Wanted {
+    #[serde(rename = "PoolID")]
+    pool: String,
+    address: String,
+    options: Option<BTreeMap<String, String>>,
+}
+
+/// The id of a pool says all of it, so that Docker keeps it for netpipe.
+impl fmt::Display for Pool {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let range = self
+            .range
+            .map_or_else(|| "-".into(), |range| range.to_string());
+        write!(f, "{} {} {range} {}", self.network, self.subnet, self.token)
+    }
+}
+
+impl FromStr for Pool {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let words: Vec<&str> = text.split(' ').collect();
+        let unknown = || Error::usage(format!("`{}` is no pool of netpipe's", shown(text)));
+        let subnet = |text: &str| text.parse::<IpNetwork>().map_err(|_| unknown());
+        let [network, own, range, token] = words[..] else {
+            return Err(unknown());
+        };
+        Ok(Self {
+            network: network.parse()?,
+            subnet: subnet(own)?,
+            range: (range != "-").then(|| subnet(range)).transpose()?,
+            token: token.to_owned(),
+        })
+    }
+}
+
+/// Whether addresses that could not be released are about to be looked for.
+static COLLECTS: AtomicBool = AtomicBool::new(false);
+
+/// The answer to a call; none if the driver has no such method.
+pub(crate) fn answer(global: &Global, method: &str, request: Value) -> Result<Option<Value>> {
+    let ctx = || global.context(Interrupt::default());
+    Ok(Some(match method {
+        "GetCapabilities" => json!({ "RequiresMACAddress": true, "RequiresRequestReplay": false }),
+        "GetDefaultAddressSpaces" => {
+            json!({ "LocalDefaultAddressSpace": "netpipe", "GlobalDefaultAddressSpace": "netpipe" })
+        }
+        "RequestPool" => request_pool(&ctx()?, &read(request)?)?,
+        "ReleasePool" => {
+            let wanted: Wanted = read(request)?;
+            ipam::release_pool(&ctx()?, &wanted.pool.parse()?)?;
+            json!({})
+        }
+        "RequestAddress" => request_address(&ctx()?, &read(request)?)?,
+        "ReleaseAddress" => {
+            let wanted: Wanted = read(request)?;
+            let ip = ip(&wanted.address)?;
+            let ip = ip.ok_or_else(|| Error::usage("no address is named"))?;
+            let pool = wanted.pool.parse()?;
+            let done = ctx().and_then(|ctx| ipam::release_address(&ctx, &pool, ip));
+            // By then, Docker's own list tells whose each is: once is enough for all.
+            if done.is_err() && !COLLECTS.swap(true, Ordering::Relaxed) {
+                again_later(global, |ctx| {
+                    COLLECTS.store(false, Ordering::Relaxed);
+                    let done = holder::collect(ctx, &[]).map(drop);
+                    COLLECTS.fetch_or(done.is_err(), Ordering::Relaxed);
+                    done
+                });
+            }
+            done?;
+            json!({})
+        }
+        _ => return Ok(None),
+    }))
+}
+
+pub(crate) fn read<T: DeserializeOwned>(request: Value) -> Result<T> {
+    serde_json::from_value(request).or_failed(|| "this is no request of Docker's".into())
+}
+
+fn request_pool(ctx: &Context, wanted: &NewPool) -> Result<Value> {
+    let subnet = |text: &str| match text {
+        "" => Ok(None),
+        _ => {
+            let subnet = text.parse::<IpNetwork>();
+            subnet
+                .map(Some)
+                .or_failed(|| format!("`{}` is no subnet", shown(text)))
+        }
+    };
+    let options = wanted.options.iter().flatten();
+    let mut named = None;
+    for (key, value) in options {
+        match key.as_str() {
+            "network" => named = Some(value.parse::<NetworkName>()?),
+            _ => {
+                return Err(Error::usage(format!("there is no option `{}`", shown(key)))
+                    .hint("the one that there is: --ipam-opt network=NAME"));
+            }
+        }
+    }
+    let (own, range) = (subnet(&wanted.pool)?, subnet(&wanted.sub_pool)?);
+    if own.is_none() && !wanted.v6 {
+        return Err(Error::usage("no subnet is given for IPv4").hint("give --subnet 10.0.0.0/24"));
+    }
+    let pool = ipam::request_pool(ctx, named.as_ref(), own, range)?;
+    Ok(json!({ "PoolID": pool.to_string(), "Pool": pool.subnet, "Data": {} }))
+}
+
+fn request_address(ctx: &Context, wanted: &Wanted) -> Result<Value> {
+    let pool: Pool = wanted.pool.parse()?;
+    let ip = ip(&wanted.address)?;
+    let option = |name: &str| wanted.options.as_ref().and_then(|all| all.get(name));
+    let address = match ip {
+        _ if option(TYPE).is_some_and(|kind| kind == GATEWAY) => ipam::gateway(ctx, &pool, ip)?,
+        Some(ip) if option(MAC).is_none() => ipam::auxiliary(ctx, &pool, ip)?,
+        _ => {
+            let name = option(NAME).map(String::as_str);
+            let mac = option(MAC).and_then(|mac| mac.parse().ok());
+            ipam::request_address(ctx, &pool, &Asker { ip, name, mac })?
+        }
+    };
+    Ok(json!({ "Address": address, "Data": {} }))
+}
+
+/// An address, which Docker writes with its prefix length or without.
+pub(crate) fn ip(text: &str) -> Result<Option<IpAddr>> {
+    match text.split('/').next() {
+        None | Some("") => Ok(None),
+        Some(ip) => crate::spec::ip(ip).map(Some),
+    }
+}

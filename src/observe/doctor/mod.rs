@@ -1,0 +1,109 @@
+//! Checks everything on which netpipe depends, and suggests fixes. It tests the kernel instead of
+//! guessing, and changes nothing on the host.
+
+mod host;
+mod kinds;
+mod setup;
+mod store;
+
+use std::path::Path;
+
+use serde::Serialize;
+
+use crate::error::{Error, Result};
+use crate::ops::Context;
+use crate::sys::ovsdb;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Status {
+    Ok,
+    /// Something will not work that not everybody needs.
+    Warn,
+    Bad,
+    Info,
+}
+
+/// One thing looked at. The field names are stable.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Check {
+    pub check: String,
+    pub status: Status,
+    pub detail: String,
+    pub fix: Option<String>,
+}
+
+impl Check {
+    fn new(check: impl Into<String>, status: Status, detail: impl Into<String>) -> Self {
+        Self {
+            check: check.into(),
+            status,
+            detail: detail.into(),
+            fix: None,
+        }
+    }
+
+    fn fix(mut self, fix: impl Into<String>) -> Self {
+        self.fix = Some(fix.into());
+        self
+    }
+
+    /// A check that failed, with the hints of its error as the fix.
+    fn of_error(check: impl Into<String>, status: Status, error: &Error) -> Self {
+        let mut made = Self::new(check, status, error.to_string());
+        if !error.hints().is_empty() {
+            made.fix = Some(error.hints().join("; "));
+        }
+        made
+    }
+}
+
+/// Looks at everything, in the order in which it should be mended; for the files of setup, below a
+/// directory.
+pub fn examine(ctx: &Context, root: &Path) -> Vec<Check> {
+    let mut all = host::capabilities();
+    all.extend(kinds::examine());
+    all.extend(host::namespaces());
+    all.extend(store::examine(ctx));
+    let engine = engine(ctx);
+    let answers = engine.status == Status::Ok;
+    all.push(engine);
+    all.extend(setup::examine(ctx, root, answers));
+    all.push(switch(ctx));
+    all.extend(host::firewall());
+    all.extend(host::settings());
+    all
+}
+
+fn engine(ctx: &Context) -> Check {
+    let found: Result<String> = ctx
+        .engine()
+        .and_then(|mut engine| engine.version(&ctx.interrupt));
+    match found {
+        Ok(version) => Check::new("engine", Status::Ok, version),
+        // Targets such as netns:NAME and pid:N need none.
+        Err(error) => Check::of_error("engine", Status::Warn, &error),
+    }
+}
+
+const NAME: &str = "Open vSwitch";
+
+/// Whether its database answers, and where it can switch.
+fn switch(ctx: &Context) -> Check {
+    if !ctx.has_switch() {
+        let detail = format!("none at `{}`", ctx.ovs_db());
+        return Check::new(NAME, Status::Info, detail);
+    }
+    match datapaths(ctx) {
+        Ok(types) if types.is_empty() => {
+            let detail = "its database answers, but ovs-vswitchd has never run with it";
+            Check::new(NAME, Status::Warn, detail).fix("start ovs-vswitchd")
+        }
+        Ok(types) => Check::new(NAME, Status::Ok, format!("datapaths: {}", types.join(", "))),
+        Err(error) => Check::of_error(NAME, Status::Warn, &error),
+    }
+}
+
+fn datapaths(ctx: &Context) -> Result<Vec<String>> {
+    Ok(ovsdb::facts(&mut ctx.switch()?, "")?.datapath_types)
+}

@@ -1,0 +1,28 @@
+//! The hosts of a store, and their agents.
+
+use std::collections::BTreeMap;
+
+use crate::agent;
+use crate::error::Result;
+use crate::ops::Context;
+use crate::registry::host::{self, AgentRecord};
+
+/// The hosts that a store knows, each with its agent if that runs.
+pub fn list(ctx: &Context) -> Result<BTreeMap<String, Option<AgentRecord>>> {
+    let kv = ctx.kv()?;
+    let mut all: BTreeMap<_, _> = host::names(kv)?
+        .into_iter()
+        .map(|name| (name, None))
+        .collect();
+    let agents = host::agents(kv)?;
+    all.extend(agents.into_iter().map(|(name, agent)| (name, Some(agent))));
+    // Where the store is this host's alone, the agent needs no lease to be found.
+    let own = all.entry(ctx.host.clone()).or_default();
+    if own.is_none()
+        && !ctx.is_remote()
+        && let Ok(status) = agent::status(&ctx.state_dir)
+    {
+        *own = Some(AgentRecord::of_status(&status));
+    }
+    Ok(all)
+}

@@ -1,0 +1,344 @@
+//! The metrics of cAdvisor with its names, labels and units
+//! (<https://github.com/google/cadvisor/blob/master/docs/storage/prometheus.md>). Where that runs too,
+//! sums over both would double, so these are written only on request.
+
+mod disks;
+mod machine;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use super::text::{Kind, Labels, Text};
+use crate::error::{Context as _, Result};
+use crate::observe::stats::{Container, Host, Interface, Stats, Traffic};
+use crate::registry::lease::now;
+use crate::sys::procfile::Files;
+use crate::sys::usage::{Controllers, Usage};
+use crate::sys::usage_detail::Detail;
+
+/// What is measured of one control group.
+struct Group<'a> {
+    labels: Labels,
+    used: Usage,
+    detail: Detail,
+    interfaces: Vec<&'a Interface>,
+    created: Option<i64>,
+    is_host: bool,
+}
+
+impl<'a> Group<'a> {
+    fn of(container: &'a Container, (controllers, files): (&Controllers, &Files)) -> Option<Self> {
+        let group = container.group.as_ref()?;
+        let mut labels = Labels::default();
+        // Two that look alike to Prometheus would have it refuse everything.
+        let own = container
+            .labels
+            .iter()
+            .map(|(name, value)| (plain(name), value));
+        for (name, value) in own.collect::<BTreeMap<_, _>>() {
+            labels.add(&format!("container_label_{name}"), value);
+        }
+        labels.add("id", &format!("/{}", group.display()));
+        labels.add("image", &container.image);
+        labels.add("name", &container.target);
+        Some(Self {
+            labels,
+            used: container.used?,
+            detail: controllers.detail(files, group),
+            interfaces: container.interfaces.iter().collect(),
+            created: Some(container.created).filter(|created| *created > 0),
+            is_host: false,
+        })
+    }
+
+    /// The host, which cAdvisor has as the root of all groups.
+    fn host(host: &'a Host, (controllers, files): (&Controllers, &Files)) -> Self {
+        let mut used = controllers.read(files, Path::new(""));
+        if used.memory.usage == 0 {
+            // Version 2 does not tell it of the root.
+            used.memory.usage = used.memory.anonymous + used.memory.cache;
+        }
+        used.memory.limit = Some(host.memory.total_bytes);
+        Self {
+            labels: Labels::of(&[("id", "/")]),
+            used,
+            detail: Detail {
+                swap_limit: host.memory.swap_total_bytes,
+                ..controllers.detail(files, Path::new(""))
+            },
+            interfaces: host.interfaces.iter().collect(),
+            created: procfs::boot_time_secs().ok().map(u64::cast_signed),
+            is_host: true,
+        }
+    }
+}
+
+/// The name of a container's label as Prometheus takes it.
+fn plain(name: &str) -> String {
+    let is_good = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    name.chars()
+        .map(|c| if is_good(c) { c } else { '_' })
+        .collect()
+}
+
+/// The name of a metric or a part of it, words for its help, and what is counted.
+type Count<T> = (&'static str, &'static str, fn(&T) -> u64);
+type Way = (&'static str, &'static str, fn(&Interface) -> &Traffic);
+
+type Value = (
+    Kind,
+    &'static str,
+    &'static str,
+    fn(&Group<'_>) -> Option<f64>,
+);
+
+/// The metrics with one value for each group.
+const VALUES: [Value; 22] = {
+    use Kind::{Counter, Gauge};
+    [
+        (
+            Counter,
+            "container_cpu_cfs_periods_total",
+            "Number of elapsed enforcement period intervals.",
+            |one| Some(one.detail.throttling?.periods as f64),
+        ),
+        (
+            Counter,
+            "container_cpu_cfs_throttled_periods_total",
+            "Number of throttled period intervals.",
+            |one| Some(one.detail.throttling?.throttled as f64),
+        ),
+        (
+            Counter,
+            "container_cpu_cfs_throttled_seconds_total",
+            "Total time duration the container has been throttled.",
+            |one| Some(one.detail.throttling?.seconds),
+        ),
+        (
+            Counter,
+            "container_cpu_system_seconds_total",
+            "Cumulative system cpu time consumed in seconds.",
+            |one| Some(one.detail.cpu_system),
+        ),
+        (
+            Counter,
+            "container_cpu_user_seconds_total",
+            "Cumulative user cpu time consumed in seconds.",
+            |one| Some(one.detail.cpu_user),
+        ),
+        (
+            Gauge,
+            "container_last_seen",
+            "Last time a container was seen by the exporter",
+            |_| Some(now() as f64),
+        ),
+        (
+            Gauge,
+            "container_memory_cache",
+            "Number of bytes of page cache memory.",
+            |one| Some(one.used.memory.cache as f64),
+        ),
+        (
+            Counter,
+            "container_memory_failcnt",
+            "Number of memory usage hits limits",
+            |one| Some(one.detail.limit_hits as f64),
+        ),
+        (
+            Gauge,
+            "container_memory_mapped_file",
+            "Size of memory mapped files in bytes.",
+            |one| Some(one.used.memory.mapped as f64),
+        ),
+        (
+            Gauge,
+            "container_memory_max_usage_bytes",
+            "Maximum memory usage recorded in bytes",
+            |one| Some(one.detail.most_memory as f64),
+        ),
+        (
+            Gauge,
+            "container_memory_rss",
+            "Size of RSS in bytes.",
+            |one| Some(one.used.memory.anonymous as f64),
+        ),
+        (
+            Gauge,
+            "container_memory_swap",
+            "Container swap usage in bytes.",
+            |one| Some(one.used.memory.swap as f64),
+        ),
+        (
+            Gauge,
+            "container_memory_usage_bytes",
+            "Current memory usage in bytes, including all memory regardless of when it was accessed",
+            |one| Some(one.used.memory.usage as f64),
+        ),
+        (
+            Gauge,
+            "container_memory_working_set_bytes",
+            "Current working set in bytes.",
+            |one| Some(one.used.memory.working_set() as f64),
+        ),
+        (
+            Gauge,
+            "container_spec_cpu_period",
+            "CPU period of the container.",
+            |one| one.detail.cpu_period,
+        ),
+        (
+            Gauge,
+            "container_spec_cpu_quota",
+            "CPU quota of the container.",
+            |one| one.detail.cpu_quota,
+        ),
+        (
+            Gauge,
+            "container_spec_cpu_shares",
+            "CPU share of the container.",
+            |one| one.detail.cpu_shares,
+        ),
+        (
+            Gauge,
+            "container_spec_memory_limit_bytes",
+            "Memory limit for the container.",
+            |one| Some(one.used.memory.limit.unwrap_or(0) as f64),
+        ),
+        (
+            Gauge,
+            "container_spec_memory_reservation_limit_bytes",
+            "Memory reservation limit for the container.",
+            |one| Some(one.detail.reservation as f64),
+        ),
+        (
+            Gauge,
+            "container_spec_memory_swap_limit_bytes",
+            "Memory swap limit for the container.",
+            |one| Some(one.detail.swap_limit as f64),
+        ),
+        (
+            Gauge,
+            "container_start_time_seconds",
+            "Start time of the container since unix epoch in seconds.",
+            |one| Some(one.created? as f64),
+        ),
+        (
+            Gauge,
+            "container_processes",
+            "Number of processes running inside the container.",
+            |one| Some(one.detail.processes as f64),
+        ),
+    ]
+};
+
+pub(super) fn write(stats: &Stats, files: &Files, text: &mut Text) -> Result<()> {
+    let controllers = Controllers::find().or_failed(|| "cannot read what is mounted".into())?;
+    let by = (&controllers, files);
+    let host = stats.host.iter().map(|host| Group::host(host, by));
+    let others = stats.containers.iter();
+    let all = host.chain(others.filter_map(|one| Group::of(one, by)));
+    let all: Vec<(Labels, Group<'_>)> = all.map(|one| (one.labels.clone(), one)).collect();
+    for (kind, name, help, value) in VALUES {
+        text.each((kind, name, help), &all, value);
+    }
+    processors(&all, text);
+    faults(&all, text);
+    disks::write(stats.host.as_ref(), &all, text);
+    traffic(&all, text);
+    if let Some(host) = &stats.host {
+        machine::write(host, text);
+    }
+    let is_unread = |one: &Container| one.group.is_some() && one.used.is_none();
+    let (name, help) = (
+        "container_scrape_error",
+        "Whether a container could not be read.",
+    );
+    let has_failed = stats.containers.iter().any(is_unread);
+    text.gauge(name, help, &Labels::default(), u8::from(has_failed));
+    Ok(())
+}
+
+fn processors(all: &[(Labels, Group<'_>)], text: &mut Text) {
+    let name = "container_cpu_usage_seconds_total";
+    text.metric(
+        Kind::Counter,
+        name,
+        "Cumulative cpu time consumed in seconds.",
+    );
+    for (labels, one) in all {
+        if one.detail.by_processor.is_empty() {
+            text.sample(
+                name,
+                &labels.with("cpu", "total"),
+                one.used.cpu.as_secs_f64(),
+            );
+        }
+        for (nth, used) in one.detail.by_processor.iter().enumerate() {
+            if !used.is_zero() {
+                text.sample(
+                    name,
+                    &labels.with("cpu", &format!("cpu{nth:02}")),
+                    used.as_secs_f64(),
+                );
+            }
+        }
+    }
+}
+
+fn faults(all: &[(Labels, Group<'_>)], text: &mut Text) {
+    let name = "container_memory_failures_total";
+    text.metric(
+        Kind::Counter,
+        name,
+        "Cumulative count of memory allocation failures.",
+    );
+    for (labels, one) in all {
+        let memory = &one.used.memory;
+        for (kind, value) in [
+            ("pgfault", memory.faults),
+            ("pgmajfault", memory.major_faults),
+        ] {
+            // cAdvisor tells the same for both.
+            for scope in ["container", "hierarchy"] {
+                let labels = labels.with("failure_type", kind).with("scope", scope);
+                text.sample(name, &labels, value);
+            }
+        }
+    }
+}
+
+/// Interfaces that cAdvisor leaves out.
+const IGNORED: [&str; 3] = ["lo", "veth", "docker"];
+
+fn traffic(all: &[(Labels, Group<'_>)], text: &mut Text) {
+    let values: [Count<Traffic>; 4] = [
+        ("bytes", "bytes", |flow| flow.bytes),
+        ("errors", "errors encountered while", |flow| flow.errors),
+        ("packets_dropped", "packets dropped while", |flow| {
+            flow.dropped
+        }),
+        ("packets", "packets", |flow| flow.packets),
+    ];
+    let ways: [Way; 2] = [
+        ("receive", "received", |one| &one.received),
+        ("transmit", "transmitted", |one| &one.sent),
+    ];
+    for (way, past, flow) in ways {
+        for (unit, what, value) in values {
+            let name = format!("container_network_{way}_{unit}_total");
+            text.metric(
+                Kind::Counter,
+                &name,
+                &format!("Cumulative count of {what} {past}"),
+            );
+            for (labels, group) in all {
+                for one in &group.interfaces {
+                    if !IGNORED.iter().any(|start| one.ifname.starts_with(start)) {
+                        let labels = labels.with("interface", &one.ifname);
+                        text.sample(&name, &labels, value(flow(one)));
+                    }
+                }
+            }
+        }
+    }
+}

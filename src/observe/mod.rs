@@ -1,0 +1,9 @@
+//! Read-only views of the host: lists, statistics, metrics, traces, graphs and diagnoses.
+
+pub mod doctor;
+pub mod graph;
+pub mod host_list;
+pub mod list;
+pub mod metrics;
+pub mod stats;
+pub mod trace;

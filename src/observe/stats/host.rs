@@ -1,0 +1,247 @@
+//! The host itself: processors, memory, file systems and its own network interfaces.
+
+use std::collections::HashMap;
+use std::path::Path;
+
+use nix::sys::stat::{major, minor, stat};
+use nix::sys::statvfs::statvfs;
+use procfs::{Current, CurrentSI, KernelStats, LoadAverage, Meminfo, Uptime};
+use serde::Serialize;
+
+use super::{Interface, Purpose, Traffic, rounded};
+use crate::error::{Context as _, Result};
+use crate::ops::Context;
+use crate::ops::attachment::names;
+use crate::sys::counters::{self, Counters};
+use crate::sys::link::{self, Link};
+use crate::sys::mounts;
+
+#[derive(Debug, Serialize)]
+pub struct Host {
+    pub host: String,
+    pub processors: usize,
+    /// 100 is one whole processor.
+    pub cpu_percent: f64,
+    /// The mean number of processes that run or wait to, over 1, 5 and 15 minutes.
+    pub load: [f32; 3],
+    pub uptime_seconds: u64,
+    pub memory: Memory,
+    pub disks: Vec<Disk>,
+    pub interfaces: Vec<Interface>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Memory {
+    pub total_bytes: u64,
+    /// What programs can get without others being swapped out.
+    pub available_bytes: u64,
+    pub swap_total_bytes: u64,
+    pub swap_free_bytes: u64,
+}
+
+/// A file system on a device.
+#[derive(Debug, Serialize)]
+pub struct Disk {
+    pub mount: String,
+    pub device: String,
+    pub kind: String,
+    pub total_bytes: u64,
+    /// Of these, some may be kept for root.
+    pub free_bytes: u64,
+    pub available_bytes: u64,
+    pub inodes: u64,
+    pub free_inodes: u64,
+    /// The major and the minor number of its device.
+    #[serde(skip)]
+    pub number: (i32, i32),
+}
+
+/// The host's counters at a moment.
+#[derive(Debug)]
+pub(super) struct HostLook {
+    /// The ticks of all processors, and those in which they had nothing to do.
+    pub ticks: Option<(u64, u64)>,
+    pub processors: usize,
+    pub counters: Vec<Counters>,
+}
+
+impl HostLook {
+    pub fn now(purpose: Purpose) -> Self {
+        let told = KernelStats::current().ok();
+        let ticks = told.as_ref().map(|told| {
+            let all = &told.total;
+            let idle = all.idle + all.iowait.unwrap_or(0);
+            let others = [all.irq, all.softirq, all.steal];
+            let others: u64 = others.into_iter().flatten().sum();
+            (all.user + all.nice + all.system + others + idle, idle)
+        });
+        Self {
+            ticks,
+            processors: told.map_or(1, |told| told.cpu_time.len()),
+            counters: match purpose {
+                Purpose::Screen => Vec::new(),
+                _ => counters::of_process(Path::new("/proc/thread-self")).unwrap_or_default(),
+            },
+        }
+    }
+
+    fn cpu_percent(&self, before: &Self) -> f64 {
+        let (Some((all, idle)), Some((all_before, idle_before))) = (self.ticks, before.ticks)
+        else {
+            return 0.0;
+        };
+        let passed = all.saturating_sub(all_before) as f64;
+        let rested = idle.saturating_sub(idle_before) as f64;
+        match passed > 0.0 {
+            true => rounded((passed - rested).max(0.0) / passed * 100.0 * self.processors as f64),
+            false => 0.0,
+        }
+    }
+}
+
+impl Host {
+    pub(super) fn new(
+        ctx: &Context,
+        (before, now): (&HostLook, &HostLook),
+        seconds: f64,
+        purpose: Purpose,
+    ) -> Result<Self> {
+        let cannot = || "cannot read /proc".to_owned();
+        let load = LoadAverage::current().or_failed(cannot)?;
+        let memory = Meminfo::current().or_failed(cannot)?;
+        let uptime = Uptime::current().or_failed(cannot)?;
+        Ok(Self {
+            host: ctx.host.clone(),
+            processors: now.processors,
+            cpu_percent: now.cpu_percent(before),
+            load: [load.one, load.five, load.fifteen],
+            uptime_seconds: uptime.uptime as u64,
+            memory: Memory {
+                total_bytes: memory.mem_total,
+                available_bytes: memory.mem_available.unwrap_or(memory.mem_free),
+                swap_total_bytes: memory.swap_total,
+                swap_free_bytes: memory.swap_free,
+            },
+            disks: match purpose {
+                Purpose::Screen => Vec::new(),
+                _ => disks(purpose == Purpose::Metrics),
+            },
+            interfaces: match purpose {
+                Purpose::Stats => interfaces(ctx, now, before, seconds)?,
+                _ => counted(now),
+            },
+        })
+    }
+}
+
+/// The counters alone, for which the kernel need not describe all links.
+fn counted(now: &HostLook) -> Vec<Interface> {
+    let own = now.counters.iter().filter(|one| !names::is_end(&one.name));
+    let all = own.map(|one| Interface {
+        ifname: one.name.clone(),
+        link: None,
+        vlan: None,
+        network: None,
+        received: Traffic::of(one.received, None, 0.0),
+        sent: Traffic::of(one.sent, None, 0.0),
+    });
+    all.collect()
+}
+
+/// Kinds of file systems whose device is none of the kernel's numbered ones.
+const WITHOUT_NUMBER: [&str; 3] = ["bcachefs", "btrfs", "zfs"];
+
+/// Nothing else is looked at: a server's file system may not answer, and another is mounted by a look.
+fn disks(with_tmpfs: bool) -> Vec<Disk> {
+    let mounted = mounts::list().unwrap_or_default();
+    // A later mount at the same place covers the one before.
+    let places = mounted.iter().map(|mount| (&mount.point, mount.id));
+    let seen: HashMap<_, _> = places.collect();
+    let is_seen = |mount: &mounts::Mount| seen.get(&mount.point) == Some(&mount.id);
+    let is_real = |mount: &mounts::Mount| {
+        let kind = mount.kind.as_str();
+        mount.device.0 != 0 || WITHOUT_NUMBER.contains(&kind) || with_tmpfs && kind == "tmpfs"
+    };
+    let real = mounted.iter().filter(|mount| is_real(mount));
+    let mut known = Vec::new();
+    let mut all = Vec::new();
+    for mount in real.filter(|mount| is_seen(mount)) {
+        if known.contains(&mount.device) {
+            continue;
+        }
+        known.push(mount.device);
+        if let Ok(told) = statvfs(&mount.point) {
+            all.push(Disk {
+                mount: mount.point.display().to_string(),
+                device: mount.source.clone(),
+                kind: mount.kind.clone(),
+                total_bytes: told.blocks() * told.fragment_size(),
+                free_bytes: told.blocks_free() * told.fragment_size(),
+                available_bytes: told.blocks_available() * told.fragment_size(),
+                inodes: told.files(),
+                free_inodes: told.files_free(),
+                number: number_of(mount),
+            });
+        }
+    }
+    all
+}
+
+/// The numbers of the disk under a file system, which for btrfs are not the file system's own.
+fn number_of(mount: &mounts::Mount) -> (i32, i32) {
+    let is_named = mount.device.0 == 0 && mount.source.starts_with("/dev/");
+    match is_named.then(|| stat(mount.source.as_str())) {
+        Some(Ok(disk)) => (major(disk.st_rdev) as i32, minor(disk.st_rdev) as i32),
+        _ => (mount.device.0.cast_signed(), mount.device.1.cast_signed()),
+    }
+}
+
+/// The links without those that netpipe or Docker has named as the end of a container's pair.
+fn described(ctx: &Context, now: &HostLook) -> Result<Vec<Link>> {
+    let is_random = |rest: &str| rest.len() == 7 && rest.bytes().all(|c| c.is_ascii_hexdigit());
+    let is_end =
+        |name: &str| names::is_end(name) || name.strip_prefix("veth").is_some_and(is_random);
+    let mut host = ctx.host_netlink()?;
+    let own = now.counters.iter().filter(|one| !is_end(&one.name));
+    let all = own.filter_map(|one| link::find(&mut host, &one.name).transpose());
+    all.collect::<Result<_, _>>()
+        .or_failed(|| "cannot look up the host's links".into())
+}
+
+/// The host's own interfaces. Ends of containers' pairs are counted there.
+fn interfaces(
+    ctx: &Context,
+    now: &HostLook,
+    before: &HostLook,
+    seconds: f64,
+) -> Result<Vec<Interface>> {
+    let links = described(ctx, now)?;
+    let own = links
+        .iter()
+        .filter(|link| !link.peer_elsewhere || link.kind.as_deref() != Some("veth"));
+    let all = own.filter_map(|link| {
+        let of = |look: &HostLook| {
+            look.counters
+                .iter()
+                .find(|one| one.name == link.name)
+                .cloned()
+        };
+        let (now, before) = (of(now)?, of(before));
+        let master = link
+            .master
+            .and_then(|index| links.iter().find(|one| one.index == index));
+        Some(Interface {
+            ifname: link.name.clone(),
+            link: master.map(|master| master.name.clone()),
+            vlan: link.vlan.map(|(id, _)| id.to_string()),
+            network: None,
+            received: Traffic::of(
+                now.received,
+                before.as_ref().map(|one| one.received),
+                seconds,
+            ),
+            sent: Traffic::of(now.sent, before.as_ref().map(|one| one.sent), seconds),
+        })
+    });
+    Ok(all.collect())
+}

@@ -1,0 +1,368 @@
+//! Where the kernel counts what is used: control groups, and the interfaces of namespaces.
+
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
+
+use nix::sched::{CpuSet, sched_getaffinity};
+use nix::unistd::Pid;
+
+use super::host::HostLook;
+use super::{Purpose, SHORTEST};
+use crate::error::Result;
+use crate::ops::Context;
+use crate::ops::attachment::sandbox;
+use crate::registry::record::AttachmentRecord;
+use crate::spec::Target;
+use crate::sys::cgroup;
+use crate::sys::counters::{self, Counters};
+use crate::sys::netns::{self, Netns};
+use crate::sys::procfile::Files;
+use crate::sys::usage::{Controllers, Usage};
+
+/// Where netpipe has plugged an interface in.
+#[derive(Debug)]
+pub(super) struct Wire {
+    pub link: String,
+    pub vlan: Option<String>,
+    pub network: Option<String>,
+    /// What its engine calls the network.
+    pub engine_network: Option<String>,
+}
+
+/// The interfaces that netpipe has made, by target and name.
+#[derive(Debug, Default)]
+pub(super) struct Wiring {
+    all: HashMap<String, HashMap<String, Wire>>,
+    targets: Vec<Target>,
+    /// The recorded containers by their ids.
+    containers: HashMap<String, Target>,
+}
+
+impl Wiring {
+    /// Without records, the rest can be told all the same.
+    pub fn read(ctx: &Context) -> Self {
+        let found = ctx.registry().and_then(|registry| registry.attachments());
+        let records = match found {
+            Ok(found) => found.records,
+            Err(error) => {
+                ctx.warn(error.to_string());
+                Vec::new()
+            }
+        };
+        let mut wiring = Self::default();
+        for record in &records {
+            wiring.add(record);
+        }
+        wiring
+    }
+
+    fn add(&mut self, record: &AttachmentRecord) {
+        let target = record.owner.target.to_string();
+        let engines = record.engine_network.as_ref();
+        let engines = engines.and_then(|own| sandbox::engine_and_network(&own.name));
+        let wire = Wire {
+            engine_network: engines.map(|(_, name)| name.to_owned()),
+            link: record.link.to_string(),
+            vlan: record.vlan.as_ref().map(ToString::to_string),
+            network: record.network.as_ref().map(ToString::to_string),
+        };
+        if !self.all.contains_key(&target) {
+            self.targets.push(record.owner.target.clone());
+        }
+        if let Some(id) = &record.container {
+            self.containers
+                .insert(id.clone(), record.owner.target.clone());
+        }
+        let of_target = self.all.entry(target).or_default();
+        of_target.insert(record.owner.ifname.to_string(), wire);
+    }
+
+    /// Whether netpipe has plugged a target into a network of its engine's.
+    pub fn serves(&self, target: &str, network: &str) -> bool {
+        let mut all = self.all.get(target).into_iter().flatten();
+        all.any(|(_, wire)| wire.engine_network.as_deref() == Some(network))
+    }
+
+    pub fn of(&self, target: &str, ifname: &str) -> Option<&Wire> {
+        self.all.get(target)?.get(ifname)
+    }
+}
+
+/// A container's control group, or a namespace without one.
+#[derive(Debug)]
+pub(super) struct Spot {
+    /// The container's id, or the target.
+    pub key: String,
+    /// What it is called if no engine tells.
+    pub target: Option<String>,
+    pub group: Option<PathBuf>,
+    /// Its directory in /proc, of any process there.
+    process: Option<PathBuf>,
+    netns: Option<Netns>,
+}
+
+/// The length of a container's id.
+const ID: usize = 64;
+
+/// How LXC starts the name of a container's group.
+const LXC: &str = "lxc.payload.";
+
+fn key_of(group: &Path) -> Option<String> {
+    let name = group.file_name()?.to_str()?;
+    // A pod of Podman's or a unit, whose containers are below. Podman's checks of a container's health
+    // are units with its id.
+    if name.ends_with(".slice") || name.ends_with(".service") {
+        return None;
+    }
+    if let Some(name) = name.strip_prefix(LXC) {
+        return Some(format!("cgroup:{name}"));
+    }
+    // That of Podman's monitor has the id too.
+    let mut words = name.split(['-', '.', '_', ':']);
+    // Without a branch for each digit, which no processor can predict.
+    let digits = |word: &str| word.bytes().filter(u8::is_ascii_hexdigit).count();
+    let id = words.find(|word| word.len() == ID && digits(word) == ID)?;
+    (!name.contains("conmon")).then(|| id.to_owned())
+}
+
+/// All of them by their keys.
+pub(super) type Spots = HashMap<String, Spot>;
+
+/// The groups of all containers: the key, the path below the root, and the whole path.
+fn groups() -> Vec<(String, (PathBuf, PathBuf))> {
+    let mut groups = HashMap::new();
+    for root in cgroup::roots().unwrap_or_default() {
+        for group in cgroup::below(&root, |path| key_of(path).is_some()) {
+            if let Some(Entry::Vacant(new)) = key_of(&group).map(|key| groups.entry(key)) {
+                new.insert((
+                    group.strip_prefix(&root).unwrap_or(&group).to_owned(),
+                    group,
+                ));
+            }
+        }
+    }
+    groups.into_iter().collect()
+}
+
+fn containers(files: &Files, wiring: &Wiring) -> Spots {
+    let with_process = |(key, (below, group)): &(String, (PathBuf, PathBuf))| {
+        let pid = cgroup::first_process(files, group);
+        let process = pid.map(|pid| Path::new("/proc").join(pid.to_string()));
+        let netns = process
+            .as_ref()
+            .and_then(|one| netns::inode(&one.join("ns/net")));
+        (key.clone(), below.clone(), pid, process.zip(netns))
+    };
+    let own = || netns::inode(Path::new("/proc/thread-self/ns/net"));
+    let (mut found, own) = spread(&groups(), with_process, own);
+    // Containers may share a namespace, with each other or with the host: its traffic counts once, for the
+    // one that netpipe has connected, or else for the one that was there before the others joined it.
+    let mut counted: HashSet<u64> = own.into_iter().collect();
+    found.sort_by_cached_key(|(key, _, pid, _)| (!wiring.containers.contains_key(key), *pid));
+    let mut all = HashMap::new();
+    for (key, group, _, process) in found {
+        let recorded = wiring.containers.get(&key).map(ToString::to_string);
+        let spot = Spot {
+            target: recorded.or_else(|| key.starts_with("cgroup:").then(|| key.clone())),
+            key: key.clone(),
+            group: Some(group),
+            process: process
+                .filter(|(_, netns)| counted.insert(*netns))
+                .map(|(process, _)| process),
+            netns: None,
+        };
+        all.insert(key, spot);
+    }
+    all
+}
+
+pub(super) fn find(ctx: &Context, files: &Files, wiring: &Wiring) -> Result<Spots> {
+    let mut all = containers(files, wiring);
+    for target in &wiring.targets {
+        let key = target.to_string();
+        if matches!(target, Target::Container(_)) || all.contains_key(&key) {
+            continue;
+        }
+        ctx.interrupt.check()?;
+        if let Ok(place) = ctx.place(target, None) {
+            let spot = Spot {
+                key: key.clone(),
+                target: Some(key.clone()),
+                group: None,
+                process: None,
+                netns: Some(place.netns),
+            };
+            all.insert(key, spot);
+        }
+    }
+    Ok(all)
+}
+
+/// What one spot has used by a moment.
+#[derive(Debug, Default)]
+pub(super) struct Used {
+    pub usage: Option<Usage>,
+    pub counters: Vec<Counters>,
+    /// Whether all was read, and not the processor time alone.
+    pub is_close: bool,
+}
+
+impl Used {
+    fn follows(&self, before: &Self) -> bool {
+        let cpu = |used: &Self| used.usage.map(|usage| usage.cpu);
+        let grows = |now: &Counters| {
+            let mut then = before.counters.iter();
+            then.find(|then| then.name == now.name).is_some_and(|then| {
+                now.received.bytes >= then.received.bytes && now.sent.bytes >= then.sent.bytes
+            })
+        };
+        cpu(self) >= cpu(before) && self.counters.iter().all(grows)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Look {
+    pub at: Instant,
+    pub host: HostLook,
+    pub all: HashMap<String, Used>,
+}
+
+impl Look {
+    /// Reads all counters of the containers to be looked at closely.
+    pub fn at(
+        spots: &Spots,
+        (controllers, purpose): (&Controllers, Purpose),
+        files: &Files,
+        closely: &(dyn Fn(&str) -> bool + Sync),
+    ) -> Self {
+        let at = Instant::now();
+        let read = |group: &PathBuf| match purpose {
+            Purpose::Metrics => controllers.read_main(files, group),
+            _ => controllers.read(files, group),
+        };
+        let used = |spot: &Spot| match closely(&spot.key) {
+            true => Used {
+                usage: spot.group.as_ref().map(read),
+                counters: spot.counters(),
+                is_close: true,
+            },
+            false => Used {
+                usage: spot.group.as_ref().map(|group| Usage {
+                    cpu: controllers.cpu(files, group),
+                    ..Usage::default()
+                }),
+                ..Used::default()
+            },
+        };
+        let spots: Vec<_> = spots.values().collect();
+        let host = || HostLook::now(purpose);
+        let (all, host) = spread(&spots, |spot| (spot.key.clone(), used(spot)), host);
+        Self {
+            all: all.into_iter().collect(),
+            host,
+            at,
+        }
+    }
+
+    pub fn has(&self, key: &str) -> bool {
+        self.all.contains_key(key)
+    }
+
+    /// Whether all that is counted was counted by the look before too, and has not begun anew since.
+    pub fn follows(&self, before: &Self) -> bool {
+        self.at - before.at >= SHORTEST
+            && self
+                .all
+                .iter()
+                .all(|(key, now)| before.all.get(key).is_some_and(|then| now.follows(then)))
+    }
+
+    /// Takes what was not read from the look before.
+    pub fn fill_up(&mut self, before: &Self) {
+        for (key, used) in self.all.iter_mut().filter(|(_, used)| !used.is_close) {
+            let Some(before) = before.all.get(key) else {
+                continue;
+            };
+            used.counters.clone_from(&before.counters);
+            if let (Some(now), Some(before)) = (&mut used.usage, before.usage) {
+                *now = Usage {
+                    cpu: now.cpu,
+                    ..before
+                };
+            }
+        }
+    }
+}
+
+/// The containers for which another thread is worth its start, and the most threads.
+const SHARE: usize = 64;
+const THREADS: usize = 8;
+
+/// Does the work of many on several processors, in any order: the kernel adds numbers up when it is asked,
+/// which takes its time. This thread does something else `first`.
+fn spread<T: Sync, U: Send, V>(
+    all: &[T],
+    work: impl Fn(&T) -> U + Sync,
+    first: impl FnOnce() -> V,
+) -> (Vec<U>, V) {
+    let next = AtomicUsize::new(0);
+    let share = || {
+        let own = std::iter::from_fn(|| all.get(next.fetch_add(1, Ordering::Relaxed)));
+        own.map(&work).collect::<Vec<_>>()
+    };
+    let allowed = sched_getaffinity(Pid::from_raw(0)).unwrap_or_default();
+    let processors = (0..CpuSet::count()).filter(|nth| allowed.is_set(*nth) == Ok(true));
+    let others = processors.take(THREADS.min(all.len() / SHARE)).skip(1);
+    std::thread::scope(|scope| {
+        let others: Vec<_> = others.map(|_| scope.spawn(share)).collect();
+        let (first, mut done) = (first(), share());
+        done.extend(
+            others
+                .into_iter()
+                .flat_map(|one| one.join().unwrap_or_default()),
+        );
+        (done, first)
+    })
+}
+
+impl Spot {
+    fn counters(&self) -> Vec<Counters> {
+        let found = match (&self.process, &self.netns) {
+            (Some(process), _) => counters::of_process(process).ok(),
+            (None, Some(netns)) => netns
+                .run(|| counters::of_process(Path::new("/proc/thread-self")))
+                .ok()
+                .and_then(Result::ok),
+            (None, None) => None,
+        };
+        found.unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::key_of;
+    use std::path::Path;
+
+    #[test]
+    fn containers_are_known_by_their_groups() {
+        let id = "4f".repeat(32);
+        for (path, key) in [
+            (format!("/docker/{id}"), Some(id.clone())),
+            (format!("/system.slice/docker-{id}.scope"), Some(id.clone())),
+            (
+                format!("/machine.slice/libpod-{id}.scope"),
+                Some(id.clone()),
+            ),
+            (format!("/machine.slice/libpod-conmon-{id}.scope"), None),
+            ("/lxc.payload.web".into(), Some("cgroup:web".into())),
+            ("/system.slice/ssh.service".into(), None),
+            (format!("/system.slice/{id}-1f2e.service"), None),
+        ] {
+            assert_eq!(key_of(Path::new(&path)), key, "{path}");
+        }
+    }
+}

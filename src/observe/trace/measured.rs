@@ -1,0 +1,344 @@
+//! The end of the way as packets show it, and the counters that tell where they went.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+use super::end::{End, Leaving};
+use super::{Stop, Walk};
+use crate::error::Result;
+use crate::sys::counters;
+use crate::sys::firewall::{self, Stopping};
+use crate::sys::netlink::{KernelResult, NetlinkSocket};
+use crate::sys::netns::Netns;
+use crate::sys::reach::{self, Connection};
+use crate::sys::{neigh, neighbour};
+
+/// Sends packets, and says why they do not arrive. `expected` is what the configuration says.
+pub(super) fn judge(
+    walk: &Walk<'_>,
+    leaving: &Leaving,
+    expected: Option<Stop>,
+    port: Option<u16>,
+) -> Result<Option<Stop>> {
+    let before = Counted::now(walk)?;
+    if answers(walk, SMALL)? {
+        return match another(walk, leaving, expected)? {
+            None => whole(walk, leaving, port),
+            stop => Ok(stop),
+        };
+    }
+    // A rule may stop these packets and let the wanted connection pass.
+    let to = walk.address;
+    let connects = |port| {
+        walk.from
+            .netns
+            .run(|| reach::connect(SocketAddr::new(to, port)))
+    };
+    if let Some(port) = port.filter(|_| expected.is_none())
+        && connects(port)? == Connection::Accepted
+    {
+        return Ok(None);
+    }
+    if let Some(stop) = before.explains(walk, reach::SENT, &|| answers(walk, SMALL).map(drop))? {
+        return Ok(Some(stop));
+    }
+    let sent = format!(
+        "{} packets from {} were not answered",
+        reach::SENT,
+        walk.from.name
+    );
+    let found = match expected {
+        None => match unanswered(walk, leaving)? {
+            None => outdated(walk, leaving)?,
+            stop => stop,
+        },
+        expected => expected,
+    };
+    let stop = found.unwrap_or_else(|| {
+        let why = format!("packets to {to} are lost, and nothing here explains it");
+        let link = &leaving.link.name;
+        let hint = format!("tcpdump -ni {link} host {to}, on each interface above");
+        Stop::new(last(walk), why, hint)
+    });
+    Ok(Some(stop.proven(sent)))
+}
+
+/// The bytes of a packet that passes everywhere.
+const SMALL: usize = 8;
+
+fn answers(walk: &Walk<'_>, size: usize) -> Result<bool> {
+    let to = walk.address;
+    walk.from.netns.run(|| reach::echoes(to, size))
+}
+
+/// What is still to be found out where small packets are answered.
+fn whole(walk: &Walk<'_>, leaving: &Leaving, port: Option<u16>) -> Result<Option<Stop>> {
+    let size = leaving
+        .link
+        .mtu
+        .saturating_sub(reach::overhead(walk.address));
+    match answers(walk, size as usize)? {
+        true => port.map_or(Ok(None), |port| listens(walk, port)),
+        false => too_large(walk, leaving).map(Some),
+    }
+}
+
+fn last(walk: &Walk<'_>) -> String {
+    let last = walk.hops.last();
+    last.map_or_else(|| walk.from.name.clone(), |hop| hop.at.clone())
+}
+
+/// What has been dropped by a moment, here and in both ends.
+struct Counted(Vec<(String, Vec<Stopping>, u64)>);
+
+impl Counted {
+    fn now(walk: &Walk<'_>) -> Result<Self> {
+        let host = (walk.ctx.host.clone(), Netns::here()?);
+        let mut all = vec![Self::of(host.0, &host.1)?];
+        for end in [Some(walk.from), walk.to].into_iter().flatten() {
+            if !end.is_host {
+                all.push(Self::of(end.name.clone(), &end.netns)?);
+            }
+        }
+        Ok(Self(all))
+    }
+
+    fn of(name: String, netns: &Netns) -> Result<(String, Vec<Stopping>, u64)> {
+        let read = || -> Result<_> {
+            let filtered =
+                counters::extended(Path::new("/proc/thread-self"), "IPReversePathFilter");
+            Ok((firewall::stopping()?, filtered))
+        };
+        let (rules, filtered) = netns.run(read)??;
+        Ok((name, rules, filtered))
+    }
+
+    /// What has counted all packets that were sent since, and where: a rule, or the filter for reversed
+    /// paths.
+    fn grown(&self, now: Self, least: u64) -> Vec<(String, Dropper)> {
+        let both = self.0.iter().zip(now.0);
+        let all = both.flat_map(|((name, before, filtered), (_, after, now))| {
+            let rules = firewall::grown(before, after, least).into_iter();
+            let is_filter = now >= filtered + least;
+            let filter = is_filter.then_some(Dropper::ReversePath);
+            let all = rules.map(Dropper::Rule).chain(filter);
+            all.map(|one| (name.clone(), one)).collect::<Vec<_>>()
+        });
+        all.collect()
+    }
+
+    /// What has dropped the packets that were sent since, at least so many. It does so when they are sent
+    /// `again`, unless it was for those of others.
+    fn explains(
+        self,
+        walk: &Walk<'_>,
+        least: u64,
+        again: &dyn Fn() -> Result<()>,
+    ) -> Result<Option<Stop>> {
+        let mut found = self.grown(Self::now(walk)?, least);
+        if found.is_empty() {
+            return Ok(None);
+        }
+        let before = Self::now(walk)?;
+        again()?;
+        let confirmed = before.grown(Self::now(walk)?, least);
+        found.retain(|(name, one)| {
+            let mut all = confirmed.iter();
+            all.any(|(other, two)| name == other && one.is(two))
+        });
+        Ok(found.first().map(|(name, one)| one.stop(name, walk)))
+    }
+}
+
+/// What drops packets and counts them.
+enum Dropper {
+    Rule(Stopping),
+    ReversePath,
+}
+
+impl Dropper {
+    fn is(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Rule(one), Self::Rule(other)) => one.is(other),
+            (Self::ReversePath, Self::ReversePath) => true,
+            _ => false,
+        }
+    }
+
+    fn stop(&self, at: &str, walk: &Walk<'_>) -> Stop {
+        match self {
+            Self::Rule(rule) => dropped(at, rule, walk),
+            Self::ReversePath => {
+                let why =
+                    "rp_filter drops them: the way back to their source is by another interface";
+                let hint = "sysctl -w net.ipv4.conf.all.rp_filter=2, and the same of the interface";
+                let proof = "they were counted as IPReversePathFilter in /proc/net/netstat";
+                Stop::new(at, why, hint).proven(proof)
+            }
+        }
+    }
+}
+
+fn dropped(at: &str, rule: &Stopping, walk: &Walk<'_>) -> Stop {
+    let chain = format!("chain `{}` of table `{}`", rule.chain, rule.table);
+    // From Docker 28 on, containers are guarded before anything is routed.
+    let is_its = |hop: &super::Hop| hop.link.starts_with("br-") || hop.link.starts_with("docker");
+    let is_guard =
+        rule.table == "raw" && rule.chain == "PREROUTING" && walk.hops.iter().any(is_its);
+    let is_isolation = is_guard || rule.chain.starts_with("DOCKER") && rule.chain != "DOCKER-USER";
+    let (why, hint) = match is_isolation {
+        true => (
+            format!("Docker keeps its networks apart: a rule of {chain} drops them"),
+            format!(
+                "connect both to one network: docker network connect NETWORK {}",
+                walk.from.name
+            ),
+        ),
+        false => {
+            let mut ends = [Some(walk.from), walk.to].into_iter().flatten();
+            let end = ends.find(|end| end.name == at);
+            let there =
+                |command: &str| end.map_or_else(|| command.to_owned(), |end| end.within(command));
+            let [shows, removes] = rule.commands().map(|command| there(&command));
+            let why = format!("a rule of {chain} drops packets to {}", walk.address);
+            (why, format!("see it: {shows}; to remove it: {removes}"))
+        }
+    };
+    let handle = rule.handle;
+    let proof = format!("the rule with handle {handle} has counted the packets that were sent");
+    Stop::new(at, why, hint).proven(proof).apart()
+}
+
+/// Whether somebody else has the address too, or alone: another VLAN may use the same ones.
+fn another(walk: &Walk<'_>, leaving: &Leaving, expected: Option<Stop>) -> Result<Option<Stop>> {
+    let macs = asked(walk, leaving, walk.address)?;
+    // A machine answers for each of its addresses at every interface that it has there.
+    let links = walk.to.map_or(&[][..], |to| &to.inside.links);
+    let is_its = |mac: &crate::spec::Mac| links.iter().any(|link| link.mac == Some(*mac));
+    let first = macs.iter().find(|mac| is_its(mac));
+    let others = macs.iter().filter(|mac| !is_its(mac));
+    let machines: Vec<_> = first.into_iter().chain(others).collect();
+    if let [one, other, ..] = machines[..] {
+        let why = format!(
+            "two machines have the address {}: {one} and {other}",
+            walk.address
+        );
+        let hint = "give one of them another address; see netpipe ip list";
+        return Ok(Some(
+            Stop::new(&walk.from.name, why, hint).proven("both answered"),
+        ));
+    }
+    let own = walk.to.and_then(|to| to.link_with(walk.address)?.mac);
+    let is_its = macs.is_empty() || own.is_none_or(|own| macs.contains(&own));
+    let has_it = walk.from.link_with(walk.address).is_some();
+    let proof = format!("another machine answers for {}", walk.address);
+    Ok(expected
+        .filter(|_| !is_its || has_it)
+        .map(|stop| stop.proven(proof)))
+}
+
+/// The MACs that answer for the next address on the segment.
+fn asked(walk: &Walk<'_>, leaving: &Leaving, next: IpAddr) -> Result<Vec<crate::spec::Mac>> {
+    let is_near = leaving.gateway.is_none_or(|gateway| gateway == next);
+    let Some(mac) = leaving.link.mac.filter(|_| is_near) else {
+        return Ok(Vec::new());
+    };
+    let (interrupt, link) = (&walk.ctx.interrupt, leaving.link.index);
+    walk.from
+        .netns
+        .run(|| neighbour::all_with(next, (link, mac), interrupt))?
+}
+
+fn unanswered(walk: &Walk<'_>, leaving: &Leaving) -> Result<Option<Stop>> {
+    let next = leaving.gateway.unwrap_or(walk.address);
+    let Some(mac) = leaving.link.mac else {
+        return Ok(None);
+    };
+    let (by, interrupt) = ((leaving.link.index, mac), &walk.ctx.interrupt);
+    let ask = || neighbour::probe(by, &[next], interrupt);
+    let answers = walk.from.netns.run(ask)??;
+    if !answers.from.is_empty() {
+        return Ok(None);
+    }
+    let why = format!("nobody on `{}` answers for {next}", leaving.link.name);
+    let hint = match leaving.gateway {
+        Some(_) => "see whether the router runs and is on this segment".to_owned(),
+        None => format!("see who has it: netpipe ip list | grep {next}"),
+    };
+    Ok(Some(Stop::new(&walk.from.name, why, hint)))
+}
+
+/// The kernel remembers for a while where an address was.
+fn outdated(walk: &Walk<'_>, leaving: &Leaving) -> Result<Option<Stop>> {
+    let next = leaving.gateway.unwrap_or(walk.address);
+    let link = &leaving.link;
+    let read = || Ok(neigh::get(&mut NetlinkSocket::open()?, link.index, next));
+    let known: KernelResult<_> = walk.from.netns.run(read)?;
+    let there = asked(walk, leaving, next)?;
+    let Some((known, now)) = known.ok().flatten().zip(there.first().copied()) else {
+        return Ok(None);
+    };
+    Ok((!there.contains(&known)).then(|| {
+        let why = format!("it sends packets for {next} to {known}, and {now} has that address");
+        let command = format!("ip neighbour delete {next} dev {}", link.name);
+        Stop::new(&walk.from.name, why, walk.from.within(&command)).apart()
+    }))
+}
+
+/// Small packets pass, and those of the interface's size do not.
+fn too_large(walk: &Walk<'_>, leaving: &Leaving) -> Result<Stop> {
+    let links = crate::ops::context::links::list(&mut walk.ctx.host_netlink()?)?;
+    let here = walk.hops.iter().filter(|hop| hop.at == walk.ctx.host);
+    let passed = here.filter_map(|hop| links.iter().find(|link| link.name == hop.link));
+    let inner = walk.to.and_then(|to: &End| to.link_with(walk.address));
+    let least = passed.chain(inner).min_by_key(|link| link.mtu);
+    let mtu = leaving.link.mtu;
+    let name = &leaving.link.name;
+    let (why, less) = match least.filter(|link| link.mtu < mtu) {
+        Some(link) => (
+            format!(
+                "packets of {mtu} bytes are lost: `{}` takes {}",
+                link.name, link.mtu
+            ),
+            link.mtu.to_string(),
+        ),
+        None => (
+            format!("packets of {mtu} bytes are lost on the way"),
+            "LESS".into(),
+        ),
+    };
+    let hint = walk.from.within(&format!("ip link set {name} mtu {less}"));
+    Ok(Stop::new(last(walk), why, hint).proven("small ones were answered"))
+}
+
+pub(super) fn listens(walk: &Walk<'_>, port: u16) -> Result<Option<Stop>> {
+    let to = SocketAddr::new(walk.address, port);
+    let connect = || walk.from.netns.run(|| reach::connect(to));
+    let before = Counted::now(walk)?;
+    let outcome = connect()?;
+    if outcome == Connection::Silence
+        && let Some(stop) = before.explains(walk, reach::ASKED, &|| connect().map(drop))?
+    {
+        return Ok(Some(stop));
+    }
+    let name = walk
+        .to
+        .map_or_else(|| walk.address.to_string(), |to| to.name.clone());
+    let (why, proof) = match outcome {
+        Connection::Accepted => return Ok(None),
+        Connection::Refused => (
+            format!("nothing listens on port {port} of {}", walk.address),
+            "the connection was refused",
+        ),
+        Connection::Silence => (
+            format!("a firewall there drops connections to port {port}"),
+            "other packets were answered, the connection was not",
+        ),
+    };
+    let command = "ss -ltn";
+    let command = walk
+        .to
+        .map_or_else(|| command.to_owned(), |to| to.within(command));
+    let hint = format!("see what listens there: {command}");
+    Ok(Some(Stop::new(name, why, hint).proven(proof).apart()))
+}

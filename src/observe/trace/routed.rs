@@ -1,0 +1,128 @@
+//! The part of the way that this host routes: from one of its interfaces to another.
+
+use std::net::IpAddr;
+
+use super::bridged::host_end;
+use super::end::{End, Leaving};
+use super::{Spot, Stop, Walk};
+use crate::error::Result;
+use crate::ops::context::links;
+use crate::sys::link::Link;
+use crate::sys::{sysctl, way};
+
+impl Walk<'_> {
+    /// From the container to its gateway, and on from there if this host is it.
+    pub(super) fn routed(&mut self, leaving: &Leaving, gateway: IpAddr) -> Result<Option<Stop>> {
+        if let Some(stop) = self.bridged(leaving, gateway)? {
+            return Ok(Some(stop));
+        }
+        let host = End::find(self.ctx, &Spot::Host)?;
+        let Some(entry) = host.link_with(gateway).cloned() else {
+            self.passes("gateway", "", gateway.to_string());
+            return Ok(None);
+        };
+        let own = self.ctx.host.clone();
+        let key = match gateway {
+            IpAddr::V4(_) => "net/ipv4/ip_forward",
+            IpAddr::V6(_) => "net/ipv6/conf/all/forwarding",
+        };
+        let is_own = host.link_with(self.address).is_some();
+        if !is_own && sysctl::get(key).as_deref() == Some("0") {
+            let why = "this host does not forward packets";
+            return Ok(Some(Stop::new(own, why, format!("sysctl -w {key}=1"))));
+        }
+        let on = match host.leave(self.address, self.to) {
+            Ok(on) => on,
+            Err(stop) => return Ok(Some(self.in_other_subnet()?.unwrap_or(stop))),
+        };
+        // The kernel's own way to an address of the host is by `lo`.
+        let exit = &host.link_with(self.address).unwrap_or(&on.link).name;
+        let detail = match *exit == entry.name {
+            true => self.address.to_string(),
+            false => format!("routed from {} to {exit}", entry.name),
+        };
+        self.passes(&own, exit, detail);
+        match leaving.source.map(|source| self.reversed(source, &entry)) {
+            Some(Ok(Some(stop))) => Ok(Some(stop)),
+            Some(Err(error)) => Err(error),
+            _ => self.last_port(&on),
+        }
+    }
+
+    /// Two containers on one bridge reach each other without a router, but for their addresses.
+    fn in_other_subnet(&self) -> Result<Option<Stop>> {
+        let links = links::list(&mut self.ctx.host_netlink()?)?;
+        let bridge = |link: &Link| host_end(link, &links)?.master;
+        let found = || {
+            let to = self.to?;
+            let theirs = to.addresses().find(|held| held.ip.ip() == self.address)?;
+            let there = bridge(to.link_with(self.address)?)?;
+            let mut own = self.from.inside.links.iter();
+            let own = own.find(|link| bridge(link) == Some(there))?;
+            let is_alike = |ip: IpAddr| ip.is_ipv4() == self.address.is_ipv4();
+            let mut ours = self.from.addresses();
+            let ours = ours.find(|held| held.link == own.index && is_alike(held.ip.ip()))?;
+            Some(self.from.other_subnet(ours, theirs))
+        };
+        Ok(found())
+    }
+
+    /// A strict filter drops packets that come by another way than answers to them would leave.
+    fn reversed(&self, source: IpAddr, entry: &Link) -> Result<Option<Stop>> {
+        let name = &entry.name;
+        let key = |name: &str| format!("net/ipv4/conf/{name}/rp_filter");
+        let settings = [name.as_str(), "all"].into_iter().map(key);
+        let settings = settings.filter_map(|key| sysctl::get(&key)?.parse::<u8>().ok());
+        // The larger one counts; 2 is loose.
+        let is_strict = settings.max() == Some(1);
+        if !is_strict || !source.is_ipv4() {
+            return Ok(None);
+        }
+        let back = way::get(&mut self.ctx.host_netlink()?, source, None);
+        Ok(back.is_ok_and(|back| back.link != entry.index).then(|| {
+            let why = format!(
+                "rp_filter drops packets of {source} that come by `{name}`: the way back is another"
+            );
+            let hint = format!("sysctl -w net.ipv4.conf.{name}.rp_filter=2, and the same of `all`");
+            Stop::new(&self.ctx.host, why, hint)
+        }))
+    }
+
+    /// From this host itself.
+    pub(super) fn starts_here(&mut self, leaving: &Leaving) -> Result<Option<Stop>> {
+        self.last_port(leaving)
+    }
+
+    /// From the host's interface into the container.
+    fn last_port(&mut self, leaving: &Leaving) -> Result<Option<Stop>> {
+        let Some(to) = self.to.filter(|to| !to.is_host) else {
+            return Ok(None);
+        };
+        let links = links::list(&mut self.ctx.host_netlink()?)?;
+        let inner = match to.interface(self.address) {
+            Ok(inner) => inner,
+            Err(stop) => return Ok(Some(stop)),
+        };
+        if let Some(stop) = to.link_stop(inner) {
+            return Ok(Some(stop));
+        }
+        let Some(port) = host_end(inner, &links) else {
+            return Ok(None);
+        };
+        // The host may have its address on a VLAN of the bridge.
+        let on = [Some(leaving.link.index), leaving.link.peer];
+        let is_there =
+            port.master.is_some() && on.contains(&port.master) || on[0] == Some(port.index);
+        if is_there {
+            return Ok(None);
+        }
+        let theirs = links.iter().find(|link| Some(link.index) == port.master);
+        let theirs = theirs.map_or("no bridge", |link| &link.name);
+        let why = format!(
+            "packets to {} leave by `{}`, and `{}` is on `{theirs}`",
+            self.address, leaving.link.name, to.name
+        );
+        let hint = "ip route show: two interfaces have the same subnet, or a route is wrong";
+        Ok(Some(Stop::new(&self.ctx.host, why, hint)))
+    }
+}

@@ -1,0 +1,154 @@
+//! Plugging in a container that its engine is just starting, before its first instruction.
+
+mod inherit;
+
+use super::attach::{self, Change, Outcome};
+use super::site::counterpart;
+use super::target_state::Whereabouts;
+use super::{check, remove};
+use crate::error::{Error, Result};
+use crate::ops::Context;
+use crate::ops::context::messages::while_doing;
+use crate::registry::record::AttachmentRecord;
+use crate::resolve::Place;
+use crate::spec::{Attachment, Target};
+
+/// Gives the container what it asks for, or nothing of it. What else is recorded for it, because
+/// somebody attached it by hand, is made again as far as possible: a container starts without.
+///
+/// # Errors
+/// The link that could not be made. The container must not start then.
+pub fn wire(ctx: &Context, target: &Target, requests: Vec<Attachment>) -> Result<Vec<Outcome>> {
+    while_doing(&format!("cannot connect `{target}`"), || {
+        let place = ctx.place(target, None)?;
+        let _lock = ctx.lock_target(&place.target)?;
+        refuse_new(ctx, &place, &requests)?;
+        let mut moved = Vec::new();
+        let made = inherit::records(ctx, &place, !requests.is_empty(), &mut moved)
+            .and_then(|records| without_former(ctx, &place, &requests, records))
+            .and_then(|records| all_or_none(ctx, &place, requests, &records));
+        if made.is_err()
+            && let Err(error) = inherit::give_back(ctx, &moved)
+        {
+            ctx.warn(format!("the container before it has no links: {error}"));
+        }
+        let outcomes = made?;
+        if let Err(error) = by_hand(ctx, &place) {
+            ctx.warn(format!("links made by hand are not looked at: {error}"));
+        }
+        Ok(outcomes)
+    })
+}
+
+/// Refuses what is not recorded yet while a shared store does not answer, before anything is
+/// changed: the container is to find what it has when it starts again.
+fn refuse_new(ctx: &Context, place: &Place, requests: &[Attachment]) -> Result<()> {
+    let registry = ctx.registry()?;
+    let Some(silent) = ctx.silence() else {
+        return Ok(());
+    };
+    let records = registry.of_target(&place.target)?;
+    let is_recorded = |request: &Attachment| {
+        let mut words = records.iter().map(|record| &record.at_start);
+        words.any(|words| *words == request.at_start) || counterpart(request, &records).is_some()
+    };
+    match requests.iter().all(is_recorded) {
+        true => Ok(()),
+        false => Err(silent),
+    }
+}
+
+/// Frees what an earlier start was asked for and this one is not.
+fn without_former(
+    ctx: &Context,
+    place: &Place,
+    requests: &[Attachment],
+    records: Vec<AttachmentRecord>,
+) -> Result<Vec<AttachmentRecord>> {
+    let is_former = |record: &AttachmentRecord| {
+        let mut asked = requests.iter().map(|request| &request.at_start);
+        record.at_start.is_some() && !asked.any(|words| *words == record.at_start)
+    };
+    let (former, kept): (Vec<_>, Vec<_>) = records.into_iter().partition(is_former);
+    for record in former {
+        remove::record(ctx, Whereabouts::Here(place), &record)?;
+    }
+    Ok(kept)
+}
+
+fn all_or_none(
+    ctx: &Context,
+    place: &Place,
+    requests: Vec<Attachment>,
+    records: &[AttachmentRecord],
+) -> Result<Vec<Outcome>> {
+    let mut outcomes: Vec<Outcome> = Vec::with_capacity(requests.len());
+    for request in requests {
+        let request = named(request, records);
+        match attach::attach(ctx, &request, None) {
+            Ok(outcome) => outcomes.push(outcome),
+            Err(error) => {
+                ctx.interrupt.clear();
+                return Err(undone(ctx, place, &outcomes, error));
+            }
+        }
+    }
+    Ok(outcomes)
+}
+
+/// The request with the interface that it means: the one that an earlier start made of the same
+/// words, whatever has become of their network.
+fn named(mut request: Attachment, records: &[AttachmentRecord]) -> Attachment {
+    if request.ifname.is_some() {
+        return request;
+    }
+    let before = records
+        .iter()
+        .find(|record| record.at_start == request.at_start);
+    if let Some(before) = before
+        && counterpart(&request, std::slice::from_ref(before)).is_none()
+    {
+        request.ifname = Some(before.owner.ifname.clone());
+        request.replace = true;
+    }
+    request
+}
+
+/// Takes back what this start has made; what it found recorded stays so.
+fn undone(ctx: &Context, place: &Place, outcomes: &[Outcome], mut error: Error) -> Error {
+    let new = outcomes.iter().filter(|one| one.change == Change::Attached);
+    for outcome in new {
+        if let Err(why) = remove::record(ctx, Whereabouts::Here(place), &outcome.record) {
+            let ifname = &outcome.record.owner.ifname;
+            error = error.hint(format!("`{ifname}` is left for `netpipe gc`: {why}"));
+        }
+    }
+    error
+}
+
+/// Makes again what is recorded for the container and not there yet. What cannot be made is told of,
+/// and `netpipe check` shows it.
+fn by_hand(ctx: &Context, place: &Place) -> Result<()> {
+    let cookie = place.netns.cookie()?;
+    let registry = ctx.registry()?;
+    let mut records = registry.all_of_target(&place.target)?.records;
+    records.retain(|record| record.container == place.container);
+    // The veth pairs of others that end here.
+    let is_old = |record: &AttachmentRecord| {
+        let peer = record.peer.as_ref();
+        peer.is_some_and(|peer| peer.netns_cookie != cookie)
+    };
+    records.extend(registry.wired_to(&place.target)?.into_iter().filter(is_old));
+    for record in records {
+        let is_there = record.owner.target == place.target && record.is_of(ctx.boot_id()?, cookie);
+        if is_there {
+            continue;
+        }
+        if let Err(error) = check::put_right(ctx, &record) {
+            let ifname = &record.owner.ifname;
+            let target = &record.owner.target;
+            ctx.warn(format!("`{ifname}` of `{target}` is not there: {error}"));
+        }
+    }
+    Ok(())
+}

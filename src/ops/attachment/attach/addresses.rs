@@ -1,0 +1,200 @@
+//! The addresses of an attachment: those that are asked for, and those that `auto` chooses.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::compare::Difference;
+use crate::error::{Error, Kind, Result};
+use crate::ops::Context;
+use crate::ops::attachment::site::Site;
+use crate::ops::context::links;
+use crate::ops::ipam::{network, occupied};
+use crate::registry::pool;
+use crate::registry::record::{AttachmentRecord, Owner};
+use crate::resolve::host::AttachPoint;
+use crate::spec::{
+    AddressRange, Attachment, IfName, LEAST_MTU_OF_IPV6, NetworkName, NetworkSpec, check_gateway,
+    check_host_address, is_on_link,
+};
+
+/// Checks what a request could not be checked for before `auto` chose and the bridge had
+/// its say: that each gateway is in a subnet, and the MTU is enough for IPv6. A gateway may be in
+/// one that only a lease tells.
+pub fn check_parts(record: &AttachmentRecord) -> Result<()> {
+    for gateway in &record.gateways {
+        let all = record.addresses.iter();
+        let of_family = all.filter(|ip| ip.is_ipv4() == gateway.is_ipv4());
+        let reasons: Vec<_> = of_family.map(|ip| check_gateway(*ip, *gateway)).collect();
+        let may_be = match gateway.is_ipv4() {
+            true => record.leasing.asks_v4(),
+            false => record.leasing.asks_v6(),
+        };
+        if may_be || is_on_link(&record.routes, *gateway) || reasons.iter().any(Result::is_ok) {
+            continue;
+        }
+        let outside = || {
+            Error::usage(format!("gateway `{gateway}` is in no subnet of this link"))
+                .hint("give an address of its subnet as well")
+        };
+        let mut reasons = reasons.into_iter().filter_map(Result::err);
+        return Err(reasons.next().unwrap_or_else(outside));
+    }
+    if record.mtu < LEAST_MTU_OF_IPV6 && record.all_addresses().any(IpNetwork::is_ipv6) {
+        return Err(Error::usage(format!(
+            "IPv6 needs an MTU of at least 1280 (RFC 8200 section 5), and this is {}",
+            record.mtu
+        ))
+        .hint("give --mtu, or a link of the host with a larger one"));
+    }
+    Ok(())
+}
+
+/// Where `auto` addresses are chosen from.
+#[derive(Clone, Copy)]
+pub struct Pool<'a> {
+    pub name: &'a NetworkName,
+    /// The network, if it is registered.
+    pub spec: Option<&'a NetworkSpec>,
+    /// The owner whose addresses may be chosen again.
+    pub own: Option<&'a Owner>,
+}
+
+/// The addresses a request asks for that are not there yet, checked against what the
+/// target has; `auto` ones are chosen from the network's pool.
+pub fn wanted_addresses(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    request: &Attachment,
+    missing: &Difference,
+    (on, pool): (&AttachPoint, Option<Pool<'_>>),
+) -> Result<Vec<IpNetwork>> {
+    let new = || IfName::eth(u32::MAX);
+    let dev = request.ifname.clone().unwrap_or_else(new);
+    let mut addresses = missing.addresses.clone();
+    let typed: Vec<IpAddr> = addresses.iter().map(|address| address.ip()).collect();
+    if request.probe {
+        occupied::refuse_of_host(&mut site.host, (request, on), &typed)?;
+    }
+    if let Some(pool) = pool.filter(|_| missing.auto) {
+        addresses.extend(choose(ctx, site, request, pool)?);
+    }
+    for address in &addresses {
+        site.inside
+            .check_free(*address, &dev, request.same_subnet)?;
+    }
+    Ok(addresses)
+}
+
+/// Chooses `auto` addresses.
+fn choose(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    request: &Attachment,
+    Pool { name, spec, own }: Pool<'_>,
+) -> Result<Vec<IpNetwork>> {
+    let registry = ctx.registry()?;
+    let mut network = spec.cloned().unwrap_or_default();
+    if !request.subnets.is_empty() {
+        let given = NetworkSpec {
+            subnets: request.subnets.clone(),
+            ..NetworkSpec::default()
+        };
+        network.subnets = given.validated()?.subnets;
+        let subnets = &network.subnets;
+        let fits = |range: &AddressRange| subnets.iter().any(|one| one.contains(range.first));
+        network.ranges.retain(fits);
+    }
+    let mut beside = registry.registers_on(&request.link.name, request.access_vlan())?;
+    beside.retain(|register| register != name);
+    let mut used = in_use(ctx, site, request, own)?;
+    used.extend(registry.taken_in(&beside, own)?);
+    let chosen = pool::choose(&registry, name, &network, &used, own, site.lost);
+    chosen.map_err(|error| match error.kind() {
+        Kind::Conflict => {
+            site.full = beside;
+            site.full.push(name.clone());
+            shown_by_lists(ctx, &site.full, error)
+        }
+        Kind::Usage if network.subnets.is_empty() => of_link(site, request, name, error),
+        _ => error,
+    })
+}
+
+/// Says which lists show the addresses that keep a pool full: registers of one segment share them.
+fn shown_by_lists(ctx: &Context, registers: &[NetworkName], error: Error) -> Error {
+    let holds = |name: &&NetworkName| {
+        let taken = network::taken(ctx, Some(name));
+        taken.is_ok_and(|taken| !taken.is_empty())
+    };
+    let lists = registers.iter().filter(holds);
+    let lists: Vec<_> = lists
+        .map(|name| format!("`netpipe ip list {name}`"))
+        .collect();
+    match lists.is_empty() {
+        true => error,
+        false => error.hint_instead(format!("see {}, or add a subnet", lists.join(" and "))),
+    }
+}
+
+/// Says of a network without subnets which one its link is in.
+fn of_link(site: &mut Site<'_>, request: &Attachment, name: &NetworkName, error: Error) -> Error {
+    let Ok(Some(link)) = links::find(&mut site.host, &request.link.name) else {
+        return error;
+    };
+    let held = links::addresses(&mut site.host).unwrap_or_default();
+    let mut own = held.into_iter().filter(|held| held.link == link.index);
+    let subnet = own.find(|held| !held.link_scope && check_host_address(held.ip).is_ok());
+    let Some(ip) = subnet.map(|held| held.ip) else {
+        return error;
+    };
+    let subnet = format!("{}/{}", ip.network(), ip.prefix());
+    error.hint_instead(format!(
+        "give --subnet {subnet}, or register it: netpipe network add {name} --subnet {subnet}"
+    ))
+}
+
+/// A warning about addresses outside all subnets of their network.
+pub fn outside(
+    network: Option<(&NetworkName, &NetworkSpec)>,
+    addresses: &[IpNetwork],
+) -> Vec<String> {
+    let Some((name, spec)) = network.filter(|(_, spec)| !spec.subnets.is_empty()) else {
+        return Vec::new();
+    };
+    let is_in = |ip: &IpNetwork| spec.subnets.iter().any(|subnet| subnet.contains(ip.ip()));
+    let subnets: Vec<_> = spec.subnets.iter().map(ToString::to_string).collect();
+    let outside = addresses.iter().filter(|ip| !is_in(ip));
+    let told = outside.map(|ip| {
+        let subnets = subnets.join(", ");
+        format!("{ip} is in no subnet of network `{name}`, which has {subnets}")
+    });
+    told.collect()
+}
+
+/// The addresses that no register has and that are not free all the same.
+fn in_use(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    request: &Attachment,
+    own: Option<&Owner>,
+) -> Result<Vec<IpAddr>> {
+    let mut used: Vec<IpAddr> = request.gateways.clone();
+    for address in request.static_addresses() {
+        used.push(address.ip.ip());
+        used.extend(address.gateway);
+    }
+    if let (None, Some(ifname)) = (own, &request.ifname) {
+        // One that gets further addresses keeps its gateways.
+        let known = ctx
+            .registry()?
+            .attachment(&ctx.owner(&site.place.target, ifname))?;
+        used.extend(known.into_iter().flat_map(|record| record.gateways));
+    }
+    let far = request.peer.iter().flat_map(|peer| &peer.addresses);
+    used.extend(far.map(|address| address.ip.ip()));
+    used.extend(site.inside.addresses.iter().map(|held| held.ip.ip()));
+    used.extend(occupied::of_host(ctx, &mut site.host)?);
+    used.extend(ctx.heard.taken());
+    Ok(used)
+}

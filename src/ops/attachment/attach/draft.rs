@@ -1,0 +1,469 @@
+//! A new attachment on its way: what it will be, before anything is reserved.
+
+use std::net::IpAddr;
+
+pub use super::segment::{Common, Segment};
+
+use super::addresses::{Pool, check_parts, outside, wanted_addresses};
+use super::compare::Difference;
+use super::router;
+use crate::error::{Error, Result};
+use crate::ops::Context;
+use crate::ops::attachment::kind::{nic, phys, veth};
+use crate::ops::attachment::site::{Far, Site};
+use crate::ops::attachment::{displaced, names, steps};
+use crate::ops::context::links;
+use crate::ops::host::filtering;
+use crate::ops::host::host_bridge::stopped_all_the_same;
+use crate::ops::ipam::network;
+use crate::plan::{Step, default_routes, kind, policy_step};
+use crate::registry::ends::{Home, PeerEnd};
+use crate::registry::lease::{LeaseKind, Leasing};
+use crate::registry::record::{AttachmentRecord, Owner, Saved, State, VERSION};
+use crate::resolve::host::{AttachPoint, Bridge};
+use crate::resolve::{Inside, Place};
+use crate::spec::{Attachment, CardMode, IfName, LinkKind, Mac, NetworkName, NetworkSpec};
+use crate::sys::firewall::BridgeRule;
+
+/// The interface a new attachment gets: the one asked for, or the first free one.
+pub fn ifname(
+    request: &Attachment,
+    (place, inside): (&Place, &Inside),
+    records: &[AttachmentRecord],
+    wires: &[(IfName, Owner)],
+) -> IfName {
+    let own = records.iter().map(|record| &record.owner.ifname);
+    let taken: Vec<IfName> = own
+        .chain(wires.iter().map(|(name, _)| name))
+        .cloned()
+        .collect();
+    let chosen = || inside.free_ifname(place, &taken);
+    request.ifname.clone().unwrap_or_else(chosen)
+}
+
+/// A new attachment on its way.
+pub struct Draft {
+    pub record: AttachmentRecord,
+    pub attach_point: AttachPoint,
+    rules: Vec<BridgeRule>,
+    network: Option<NetworkSpec>,
+}
+
+/// The owner of the new attachment, if its interface name is free.
+fn owner(
+    ctx: &Context,
+    site: &Site<'_>,
+    request: &Attachment,
+    records: &[AttachmentRecord],
+) -> Result<Owner> {
+    let ifname = ifname(request, (site.place, &site.inside), records, &site.wires);
+    let owner = ctx.owner(&site.place.target, &ifname);
+    refuse_far_end(site, &owner)?;
+    refuse_taken(site, &ifname)?;
+    Ok(owner)
+}
+
+impl Draft {
+    /// The record for a request in this target, which has `records`: names chosen, nothing
+    /// reserved.
+    pub fn new(
+        ctx: &Context,
+        site: &mut Site<'_>,
+        request: &Attachment,
+        records: &[AttachmentRecord],
+        segment: Segment,
+        common: &Common,
+    ) -> Result<Self> {
+        let Segment {
+            mut attach_point,
+            rules,
+        } = segment;
+        let owner = owner(ctx, site, request, records)?;
+        let kind = attach_point.kind();
+        let on_card = nic::on_card(request, &attach_point)?;
+        refuse_others_options(request, kind)?;
+        let home = home(ctx, site, request, (&attach_point, &owner))?;
+        let (link, peer) = link(ctx, site, request, &owner)?;
+        let host_end = match kind.has_host_end() {
+            true => Some(host_end(site, request, &owner)?),
+            false => no_host_end(request, kind)?,
+        };
+        let (host_ifname, host_mac) = host_end.unzip();
+        let network = network_of(common, request, &link)?;
+        let record = AttachmentRecord {
+            version: VERSION,
+            named: Some(request.ifname.is_some()),
+            state: State::Pending,
+            boot_id: ctx.boot_id()?.to_owned(),
+            container: site.place.container.clone(),
+            engine: site.place.engine.clone(),
+            sandbox: site.place.sandbox.clone(),
+            engine_network: ctx.called.as_ref().map(|called| called.network.clone()),
+            described_in: site.place.described_in.clone(),
+            netns_cookie: site.inside.cookie,
+            host_cookie: ctx.host_cookie,
+            store: Some(ctx.store_id()?),
+            kind,
+            link,
+            ovs_db: attach_point.ovs_db().cloned(),
+            filters: filtering::is_for_attachments(ctx, request, &attach_point)?,
+            vlan: request.vlan.clone(),
+            ipoib: request.ipoib,
+            peer,
+            host_ifname,
+            host_mac,
+            mac: nic::mac(request, &attach_point, on_card.as_ref())?
+                .map_or_else(|| mac_of(ctx, request, home.as_ref(), &owner), Ok)?,
+            card: on_card,
+            home: home.map(Box::new),
+            mtu: kind::mtu(&attach_point, request.mtu.map(|mtu| mtu.0)),
+            asked_mtu: None,
+            owner,
+            network,
+            addresses: Vec::new(),
+            reserved: request.may_be_set_aside(),
+            adding: Vec::new(),
+            leasing: leasing(request, kind)?,
+            auto: request.wants_auto(),
+            same_subnet: request.same_subnet,
+            gateways: gateways(request),
+            default_route: request.default_route,
+            metric: request.metric,
+            routes: request.routes.clone(),
+            sysctls: request.sysctls.clone(),
+            shape: request.shape,
+            firewall: request.firewall,
+            rules: rules.clone(),
+            // The frames that netpipe sends are Ethernet's.
+            announce: request.announce && kind != LinkKind::Ipoib,
+            restoring: false,
+            detaching: false,
+            replaces: None,
+            saved: Saved::default(),
+            topology: ctx.topology().cloned(),
+            at_start: request.at_start.clone(),
+        };
+        nic::prepare(ctx, &mut site.host, &mut attach_point, &record)?;
+        Ok(Self {
+            network: common.network(record.network.as_ref())?,
+            record,
+            attach_point,
+            rules,
+        })
+    }
+
+    /// Chooses the addresses and plans the steps: all that can be done before a reservation.
+    pub fn finish(
+        mut self,
+        ctx: &Context,
+        site: &mut Site<'_>,
+        request: &Attachment,
+    ) -> Result<Planned> {
+        let mut warnings = self.warnings();
+        self.choose_addresses(ctx, site, request)?;
+        let network = self.record.network.as_ref().zip(self.network.as_ref());
+        warnings.extend(outside(network, &self.record.addresses));
+        let steps = self.plan(site)?;
+        warnings.extend(same_metric(&self.record, &steps));
+        Ok(Planned {
+            record: self.record,
+            steps,
+            warnings,
+        })
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if let AttachPoint::Card(card) = &self.attach_point {
+            warnings.extend(nic::warning(card));
+        }
+        if let AttachPoint::Bridge(Bridge::Existing(bridge)) = &self.attach_point
+            && bridge.mtu != self.record.mtu
+        {
+            warnings.push(format!(
+                "the MTU of `{}` is {}, but that of its bridge `{}` is {}: large frames may be lost",
+                self.record.owner.ifname, self.record.mtu, bridge.name, bridge.mtu
+            ));
+        }
+        if !self.rules.is_empty() {
+            warnings.extend(stopped_all_the_same());
+        }
+        warnings
+    }
+
+    /// Fills in the addresses; `auto` ones are chosen, not reserved yet.
+    fn choose_addresses(
+        &mut self,
+        ctx: &Context,
+        site: &mut Site<'_>,
+        request: &Attachment,
+    ) -> Result<()> {
+        let record = &self.record;
+        let pool = record.network.as_ref().map(|name| Pool {
+            name,
+            spec: self.network.as_ref(),
+            // The previous attachment's addresses may be taken over.
+            own: record.replaces.as_ref().map(|_| &record.owner),
+        });
+        let given = request.static_addresses().map(|address| address.ip);
+        let all = Difference {
+            addresses: given.collect(),
+            auto: request.wants_auto(),
+            ..Difference::default()
+        };
+        self.record.addresses =
+            wanted_addresses(ctx, site, request, &all, (&self.attach_point, pool))?;
+        if let Some(spec) = self.network.as_ref().filter(|_| request.default_route) {
+            for ip in &self.record.addresses {
+                let mut known = self.record.gateways.iter();
+                let known = known.any(|gateway| gateway.is_ipv4() == ip.is_ipv4());
+                if let Some(gateway) = spec.gateway_for(*ip).filter(|_| !known) {
+                    self.record.gateways.push(gateway);
+                }
+            }
+        }
+        let found = router::find(&mut site.host, &self.record, &self.attach_point)?;
+        self.record.gateways.extend(found);
+        Ok(())
+    }
+
+    /// The steps, with what they displace noted in the record.
+    fn plan(&mut self, site: &Site<'_>) -> Result<Vec<Step>> {
+        check_parts(&self.record)?;
+        policy_step::refuse_clash(&self.record, &site.inside)?;
+        let defaults = default_routes::recorded(&self.record);
+        let attach_point = (&self.attach_point, self.rules.as_slice());
+        let far = site.far.as_ref().map(Far::end);
+        let steps = steps::steps(&self.record, &defaults, attach_point, &site.inside, far)?;
+        self.record.saved = displaced::by_steps(&self.record, &steps);
+        if let Some(peer) = &mut self.record.peer {
+            peer.saved = displaced::at_far_end(peer, &steps);
+        }
+        Ok(steps)
+    }
+}
+
+/// A warning for a default route that was to join another one and replaces it.
+fn same_metric(record: &AttachmentRecord, steps: &[Step]) -> Option<String> {
+    let metric = record.metric?;
+    steps.iter().find_map(|step| match step {
+        Step::DelRoute(rival) => Some(format!(
+            "its default route replaces `{} dev {}`, which has the metric {metric} too: give \
+             another --metric to have both",
+            rival.route, rival.dev
+        )),
+        _ => None,
+    })
+}
+
+/// A new attachment that has only to be reserved and made.
+pub struct Planned {
+    pub record: AttachmentRecord,
+    pub steps: Vec<Step>,
+    pub warnings: Vec<String>,
+}
+
+/// The network that the addresses are registered in, unless they are not.
+fn network_of(common: &Common, request: &Attachment, link: &IfName) -> Result<Option<NetworkName>> {
+    Ok(match &request.network {
+        _ if !request.register => None,
+        Some(name) => Some(name.clone()),
+        None => Some(network::of_request(&common.networks, request, link)?),
+    })
+}
+
+fn gateways(request: &Attachment) -> Vec<IpAddr> {
+    let given = request.static_addresses();
+    given
+        .filter_map(|address| address.gateway)
+        .chain(request.gateways.iter().copied())
+        .collect()
+}
+
+fn refuse_taken(site: &Site<'_>, ifname: &IfName) -> Result<()> {
+    if site.inside.link(ifname).is_none() {
+        return Ok(());
+    }
+    Err(Error::conflict(format!(
+        "the target already has `{ifname}`, which is not netpipe's"
+    ))
+    .hint("give another name with --ifname"))
+}
+
+/// The name of the link, and the far end of one that is a wire.
+fn link(
+    ctx: &Context,
+    site: &Site<'_>,
+    request: &Attachment,
+    owner: &Owner,
+) -> Result<(IfName, Option<PeerEnd>)> {
+    let Some(spec) = &request.peer else {
+        return Ok((request.link.name.clone(), None));
+    };
+    let peer = veth::end(ctx, site, owner, spec)?;
+    Ok((veth::name(owner, &peer)?, Some(peer)))
+}
+
+fn host_end(site: &mut Site<'_>, request: &Attachment, owner: &Owner) -> Result<(IfName, Mac)> {
+    let cookie = site.inside.cookie;
+    let name = match &request.host_ifname {
+        Some(name) => free_host_ifname(site, name)?,
+        None => match pid_name(site, request, owner) {
+            Some(name) => name,
+            None => names::host_ifname(owner, cookie)?,
+        },
+    };
+    Ok((name, names::host_mac(owner, cookie)))
+}
+
+/// The name that pipework gives the host's end, if that is asked for, fits and is free. No
+/// more than a wish: a record keeps it when the container has another process.
+fn pid_name(site: &mut Site<'_>, request: &Attachment, owner: &Owner) -> Option<IfName> {
+    let pid = site.place.pid().filter(|_| request.pid_names)?;
+    let name: IfName = format!("v{}pl{pid}", owner.ifname).parse().ok()?;
+    free_host_ifname(site, &name).ok()
+}
+
+fn home(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    request: &Attachment,
+    (attach_point, owner): (&AttachPoint, &Owner),
+) -> Result<Option<Home>> {
+    let AttachPoint::Nic(LinkKind::Phys, link) = attach_point else {
+        return Ok(None);
+    };
+    let asked = phys::Request {
+        take_default_route: request.take_default_route,
+        own: Some(owner),
+    };
+    phys::home(ctx, &mut site.host, link, &asked).map(Some)
+}
+
+/// The MAC inside the target: the one asked for, else a card's own, else one by the owner.
+fn mac_of(ctx: &Context, request: &Attachment, home: Option<&Home>, owner: &Owner) -> Result<Mac> {
+    let given = request.mac.as_ref().map(|mac| mac.0);
+    if let Some(mac) = given.or(home.map(|home| home.mac)) {
+        return Ok(mac);
+    }
+    let mac = names::mac(owner);
+    let Some(called) = ctx
+        .called
+        .as_ref()
+        .filter(|called| called.sandbox.is_some())
+    else {
+        return Ok(mac);
+    };
+    // One that was renamed since may run with it.
+    let having = ctx.registry()?.attachments_naming(&[&mac.to_string()])?;
+    let is_taken = having
+        .iter()
+        .any(|one| one.mac == mac && one.owner != *owner);
+    Ok(match is_taken {
+        true => names::mac_in_network(&called.network, &owner.ifname),
+        false => mac,
+    })
+}
+
+/// Refuses a name that the far end of a wire has, whether that is there or not.
+fn refuse_far_end(site: &Site<'_>, owner: &Owner) -> Result<()> {
+    let mut wires = site.wires.iter();
+    let Some((ifname, near)) = wires.find(|(name, _)| *name == owner.ifname) else {
+        return Ok(());
+    };
+    Err(Error::conflict(format!(
+        "`{ifname}` of `{}` is the other end of the veth pair of `{}` of `{}`",
+        owner.target, near.ifname, near.target
+    ))
+    .hint(format!(
+        "give another name with --ifname, or detach that: netpipe detach {} {}",
+        near.target, near.ifname
+    )))
+}
+
+fn refuse_others_options(request: &Attachment, kind: LinkKind) -> Result<()> {
+    let Attachment {
+        ipoib,
+        take_default_route,
+        vlan,
+        mac,
+        ..
+    } = request;
+    let of_another = |option: &str, what: &str| {
+        Err(Error::usage(format!(
+            "{option} is for {what}, and `{}` is a {kind}",
+            request.plug()
+        )))
+    };
+    match kind {
+        LinkKind::Ipoib if mac.is_some() => {
+            Err(Error::usage("--mac is not for an InfiniBand interface")
+                .hint("its address has 20 bytes and cannot be chosen"))
+        }
+        LinkKind::Phys if vlan.is_some() => Err(Error::usage(
+            "--vlan is not for a network interface that moves into the target",
+        )
+        .hint("move a VLAN of it: `ip link add link eth1 name eth1.10 type vlan id 10`, then `phys:eth1.10`")),
+        LinkKind::Ipoib if vlan.is_some() => Err(Error::usage(
+            "--vlan and --trunk are not for an InfiniBand interface",
+        )
+        .hint("InfiniBand has partitions instead: give --pkey")),
+        LinkKind::Ipoib => Ok(()),
+        _ if ipoib.pkey.is_some() => of_another("--pkey", "a child of an InfiniBand interface"),
+        _ if ipoib.mode.is_some() => of_another("--mode", "a child of an InfiniBand interface"),
+        LinkKind::Phys => Ok(()),
+        _ if *take_default_route => of_another("--take-default-route", "a network interface that \
+                                                                        moves"),
+        _ => Ok(()),
+    }
+}
+
+/// The kinds of leases that the request needs.
+fn leasing(request: &Attachment, kind: LinkKind) -> Result<Leasing> {
+    let asks: Vec<LeaseKind> = request.addresses.iter().filter_map(LeaseKind::of).collect();
+    let Some(first) = asks.first() else {
+        return Ok(Leasing {
+            unprobed: !request.probe,
+            ..Leasing::default()
+        });
+    };
+    if kind == LinkKind::Ipoib {
+        return Err(
+            Error::usage(format!("`{first}` is for Ethernet links")).hint("give a fixed address")
+        );
+    }
+    if request.card.mode.is_some_and(CardMode::is_routed) {
+        return Err(Error::usage(format!(
+            "`{first}` needs broadcasts, which do not reach an ipvlan in mode l3 or l3s"
+        ))
+        .hint("give it a fixed address, or --mode l2"));
+    }
+    Ok(Leasing {
+        asks,
+        told: request.dhcp.clone(),
+        unprobed: !request.probe,
+        // Nobody waits beside a container that asked for it itself.
+        held: request.at_start.is_some(),
+        ..Leasing::default()
+    })
+}
+
+/// Refuses a name for what a kind of link does not have.
+fn no_host_end(request: &Attachment, kind: LinkKind) -> Result<Option<(IfName, Mac)>> {
+    match &request.host_ifname {
+        None => Ok(None),
+        Some(_) => Err(Error::usage(format!(
+            "--host-ifname is for a bridge: a {kind} has no end on the host"
+        ))),
+    }
+}
+
+/// Refuses a name for the host's end that is taken.
+fn free_host_ifname(site: &mut Site<'_>, name: &IfName) -> Result<IfName> {
+    let taken = links::find(&mut site.host, name)?;
+    match taken {
+        None => Ok(name.clone()),
+        Some(_) => Err(Error::conflict(format!("`{name}` is on the host already"))
+            .hint("give another name with --host-ifname, or leave it out")),
+    }
+}

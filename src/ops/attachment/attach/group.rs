@@ -1,0 +1,327 @@
+//! New attachments on their way: of one target, or of several in one transaction, each target's
+//! all or none. Each target is locked, entered and read once; what is planned later sees what was
+//! planned before it.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use super::draft::{Common, Draft};
+use super::{Change, Outcome};
+use crate::error::{Error, Kind, Result};
+use crate::ops::Context;
+use crate::ops::attachment::site::{Site, counterpart, open};
+use crate::ops::attachment::transaction::{self, Reservation, Work};
+use crate::ops::attachment::{recover, remove, sandbox, steps};
+use crate::ops::ipam::{neighbours, occupied};
+use crate::plan::{Step, VlanStep};
+use crate::registry::record::{AttachmentRecord, Saved};
+use crate::registry::{Taken, reservation_size};
+use crate::resolve::{Inside, Place};
+use crate::spec::{Attachment, Target, shown};
+use crate::sys::link::Link;
+use crate::sys::lock::Lock;
+
+/// The most operations of a transaction (etcd's default of --max-txn-ops).
+pub(crate) const OPERATIONS: usize = 128;
+
+#[derive(Debug)]
+pub(crate) struct Job<'a> {
+    pub place: Place,
+    /// The requests, in order.
+    pub requests: Vec<&'a Attachment>,
+}
+
+/// Whether a request can be planned with others: it touches its target and a bridge alone,
+/// and nothing has to be asked for its addresses.
+pub(crate) fn is_plain(request: &Attachment) -> bool {
+    !request.stands_alone() && !request.wants_auto()
+}
+
+/// How many operations of a transaction a plain request takes.
+pub(crate) fn size(request: &Attachment) -> usize {
+    2 + request.addresses.len()
+}
+
+/// Attaches to several targets; gives each one's outcome. None if one of the requests is not
+/// simply new, or another process came in between: nothing has changed then.
+pub(crate) fn attach(ctx: &Context, jobs: &[Job<'_>]) -> Option<Vec<Result<Vec<Outcome>>>> {
+    match attempt(ctx, jobs) {
+        None if ctx.ask_neighbours().is_ok_and(|asked| asked) => attempt(ctx, jobs),
+        done => done,
+    }
+}
+
+fn attempt(ctx: &Context, jobs: &[Job<'_>]) -> Option<Vec<Result<Vec<Outcome>>>> {
+    let targets = jobs.iter().map(|job| &job.place.target);
+    let _targets = ctx.lock_targets(targets).ok()?;
+    if !jobs.iter().all(|job| job.place.is_current()) {
+        return None;
+    }
+    let records = jobs.iter().map(|job| recover::target(ctx, &job.place));
+    let records: Vec<_> = records.collect::<Result<_>>().ok()?;
+    let sites = jobs.iter().zip(&records).map(|(job, records)| {
+        let place = (&job.place, None);
+        open(ctx, place, &job.requests, records)
+    });
+    let mut sites: Vec<_> = sites.collect::<Result<_>>().ok()?;
+    let new = sites.iter_mut().zip(jobs).zip(&records);
+    let new = new.map(|((site, job), records)| New {
+        site,
+        requests: &job.requests,
+        records,
+        replaced: None,
+    });
+    let done = make(ctx, new.collect(), false).ok()?.ok()?;
+    let named = done.into_iter().zip(jobs).map(|(done, job)| {
+        let target = &job.place.target;
+        done.map_err(|error| match job.requests.as_slice() {
+            [one] => error.while_doing(&format!("cannot attach `{target}` to `{}`", one.link.name)),
+            all => error.while_doing(&format!(
+                "cannot attach the {} links of `{target}`",
+                all.len()
+            )),
+        })
+    });
+    Some(named.collect())
+}
+
+/// The replaced attachment: its state before, and its current record.
+pub(crate) type Replaced<'a> = (&'a AttachmentRecord, &'a AttachmentRecord);
+
+/// The attachments for an open target, whose lock is held.
+pub(crate) struct New<'n, 'p> {
+    pub site: &'n mut Site<'p>,
+    pub requests: &'n [&'n Attachment],
+    /// The existing records of the target.
+    pub records: &'n [AttachmentRecord],
+    pub replaced: Option<Replaced<'n>>,
+}
+
+/// Makes new attachments; gives each target's outcome, or [`Taken`] if an address was taken.
+/// One that is made `alone` may make what others will share, and wait for it.
+///
+/// # Errors
+/// If nothing was reserved: nothing has changed then.
+pub(crate) fn make(
+    ctx: &Context,
+    mut all: Vec<New<'_, '_>>,
+    alone: bool,
+) -> Result<Result<Vec<Result<Vec<Outcome>>>, Taken>> {
+    // Held until the steps are done, so that no other process creates or removes these links
+    // meanwhile.
+    let (locks, mut common) = lock(ctx, &mut all, alone)?;
+    let plans = all.iter_mut().map(|new| new.plan(ctx, &mut common, alone));
+    let plans: Vec<Plan> = plans.collect::<Result<_>>()?;
+    look_around(ctx, &mut all, &plans)?;
+    let records = plans.iter().flat_map(|plan| &plan.records);
+    if !alone && records.map(reservation_size).sum::<usize>() > OPERATIONS {
+        return Err(not_together());
+    }
+    let works = all.into_iter().zip(&plans).map(|(new, plan)| {
+        let leaving = new.replaced.map(|(_, leaving)| leaving);
+        let reserve = |record| Reservation::new(record, leaving);
+        Work {
+            site: new.site,
+            steps: &plan.steps,
+            reservations: plan.records.iter().map(reserve).collect(),
+        }
+    });
+    let done = transaction::run(ctx, works.collect(), locks)?;
+    Ok(done.map(|done| {
+        let warnings = plans.into_iter().map(|plan| plan.warnings);
+        let ended = done.into_iter().zip(warnings);
+        ended
+            .map(|(records, warnings)| Ok(outcomes(records?, warnings)))
+            .collect()
+    }))
+}
+
+fn outcomes(records: Vec<AttachmentRecord>, warnings: Vec<Vec<String>>) -> Vec<Outcome> {
+    let outcome = |(record, warnings)| Outcome {
+        change: Change::Attached,
+        record,
+        freed: Vec::new(),
+        warnings,
+    };
+    records.into_iter().zip(warnings).map(outcome).collect()
+}
+
+/// Refuses plans that clash with what is on the segment, or that depend on what is not known yet.
+fn look_around(ctx: &Context, all: &mut [New<'_, '_>], plans: &[Plan]) -> Result<()> {
+    let requests = all.iter().flat_map(|new| new.requests).copied();
+    let records = plans.iter().flat_map(|plan| &plan.records);
+    let new: Vec<_> = requests.zip(records).collect();
+    if let Some(New { site, .. }) = all.first_mut() {
+        occupied::refuse_macs(ctx, &mut site.host, &new)?;
+    }
+    ctx.heard.complete()
+}
+
+/// Locks the links that are plugged into, and reads what the plans have in common. A wire is its
+/// targets', whose locks are held.
+fn lock(ctx: &Context, all: &mut [New<'_, '_>], alone: bool) -> Result<(Vec<Lock>, Common)> {
+    let requests = all.iter().flat_map(|new| new.requests);
+    let names = requests.filter(|request| request.peer.is_none());
+    let names: BTreeSet<_> = names.map(|request| &request.link.name).collect();
+    let Some(New { site, requests, .. }) = all.first_mut() else {
+        return Ok(Default::default());
+    };
+    let (mut locks, mut links) = ctx.lock_links(&mut site.host, &names)?;
+    if let ([request], true) = (*requests, alone)
+        && remove::may_be_away(request, links.get(&request.link.name))
+    {
+        // To bring it home takes the same lock.
+        drop(locks);
+        remove::recall(ctx, request, &site.place.target)?;
+        (locks, links) = ctx.lock_links(&mut site.host, &names)?;
+    }
+    Ok((locks, Common::read(ctx, links)?))
+}
+
+/// One target's attachments on their way.
+#[derive(Default)]
+struct Plan {
+    records: Vec<AttachmentRecord>,
+    warnings: Vec<Vec<String>>,
+    steps: Vec<Step>,
+}
+
+impl New<'_, '_> {
+    fn plan(&mut self, ctx: &Context, common: &mut Common, alone: bool) -> Result<Plan> {
+        let site = &mut *self.site;
+        let mut plan = Plan::default();
+        let mut known = Cow::Borrowed(self.records);
+        for request in self.requests {
+            let segment = common.segment(ctx, &mut site.host, request)?;
+            // Whether two fit on one card shows when the first is there.
+            if !alone && (segment.is_on_card() || counterpart(request, &known).is_some()) {
+                return Err(not_together());
+            }
+            let on = segment.attach_point.clone();
+            let mut draft = Draft::new(ctx, site, request, &known, segment, common)?;
+            draft.record.replaces = self.replaced.map(|(before, _)| Box::new(before.clone()));
+            let was_held = self.replaced.is_some_and(|(before, _)| before.leasing.held);
+            // Nobody waits beside a container that an engine connects.
+            let is_held = was_held || ctx.called.is_some();
+            draft.record.leasing.held |= is_held && !draft.record.leasing.asks.is_empty();
+            let planned = draft.finish(ctx, site, request);
+            let mut planned = planned.map_err(|error| suggest_ifname(error, request, &known))?;
+            if sandbox::is_left_outside(ctx) {
+                planned.steps.retain(sandbox::is_for_host);
+                planned.record.saved = Saved::default();
+            }
+            neighbours::check(ctx, &mut site.host, (request, &on), new_in(&planned.record))?;
+            if !alone {
+                if planned.steps.iter().any(is_shared) {
+                    return Err(not_together());
+                }
+                foresee(&mut site.inside, &planned.record, &planned.steps);
+                known.to_mut().push(planned.record.clone());
+            }
+            plan.records.push(planned.record);
+            let mut warnings = planned.warnings;
+            warnings.extend(past_the_vlan(site, request, &known));
+            plan.warnings.push(warnings);
+            plan.steps.extend(planned.steps);
+        }
+        Ok(plan)
+    }
+}
+
+/// A warning for a container in a VLAN that is also on a network which is not netpipe's.
+fn past_the_vlan(
+    site: &Site<'_>,
+    request: &Attachment,
+    known: &[AttachmentRecord],
+) -> Option<String> {
+    let Target::Container(name) = &request.target else {
+        return None;
+    };
+    request.vlan.as_ref()?;
+    let inside = &site.inside;
+    let own = |link: &Link| {
+        known
+            .iter()
+            .any(|one| one.owner.ifname.as_str() == link.name)
+    };
+    let mut others = inside
+        .links
+        .iter()
+        .filter(|link| link.name != "lo" && !own(link));
+    let other = others.find(|link| inside.addresses_of(link.index).next().is_some())?;
+    Some(format!(
+        "`{name}` is also on another network, through `{}`, where hosts reach it in spite of its \
+         VLAN; to avoid that, start containers with `--network none`",
+        shown(&other.name)
+    ))
+}
+
+/// The addresses of a record that the replaced one did not have, and which therefore have no other
+/// owner.
+fn new_in(record: &AttachmentRecord) -> impl Iterator<Item = IpAddr> {
+    let replaced = record
+        .replaces
+        .iter()
+        .flat_map(|before| before.all_addresses());
+    let had: Vec<IpAddr> = replaced.map(|ip| ip.ip()).collect();
+    let all = record.addresses.iter().map(|ip| ip.ip());
+    all.filter(move |ip| !had.contains(ip))
+}
+
+/// The error after which the caller attaches these one by one, or link by link.
+fn not_together() -> Error {
+    Error::failed("these attachments cannot be made together")
+}
+
+/// Shared objects are created by the first attachment alone, so that the next group finds them.
+/// Also, the wait for a port of a spanning tree must not hold locks.
+fn is_shared(step: &Step) -> bool {
+    use Step::{AddBridge, AddRules, AwaitForwarding, Ovs, Vlan};
+    matches!(
+        step,
+        AddBridge { .. }
+            | AddRules(_)
+            | AwaitForwarding { .. }
+            | Ovs(_)
+            | Vlan(VlanStep::SetFiltering { .. })
+    )
+}
+
+/// The contents of the target after these steps, as far as the plan for the next attachment needs
+/// them.
+pub(crate) fn foresee(inside: &mut Inside, record: &AttachmentRecord, steps: &[Step]) {
+    let dev = &record.owner.ifname;
+    // No index of the kernel's: those are positive and of 31 bits.
+    let index = u32::MAX - u32::try_from(inside.links.len()).unwrap_or_default();
+    inside.links.push(Link {
+        index,
+        name: dev.to_string(),
+        mac: Some(record.mac),
+        mtu: record.mtu,
+        up: true,
+        ipv6: inside.has_ipv6() && record.mtu >= crate::spec::LEAST_MTU_OF_IPV6,
+        ..Link::default()
+    });
+    steps::foresee(inside, steps);
+}
+
+/// To a conflict with an attachment's own subnet adds how to extend that attachment:
+/// without an interface's name a request is for a new one.
+fn suggest_ifname(error: Error, request: &Attachment, records: &[AttachmentRecord]) -> Error {
+    let near = records.iter().find(|record| {
+        let mut subnets = record.addresses.iter();
+        subnets.any(|subnet| {
+            request
+                .static_addresses()
+                .any(|wanted| subnet.contains(wanted.ip.ip()))
+        })
+    });
+    match near {
+        Some(record) if error.kind() == Kind::Conflict && request.ifname.is_none() => {
+            let ifname = &record.owner.ifname;
+            error.hint(format!("to add it to `{ifname}`, give --ifname {ifname}"))
+        }
+        _ => error,
+    }
+}

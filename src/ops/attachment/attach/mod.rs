@@ -1,0 +1,470 @@
+//! Plugging a target into a link: resolve → reserve → plan → exec → commit.
+
+pub mod addresses;
+pub mod batch;
+pub mod compare;
+pub mod draft;
+pub mod group;
+pub mod pipework;
+mod router;
+mod segment;
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use ipnetwork::IpNetwork;
+
+use super::kind::veth;
+use super::site::{Site, conflict, counterpart, extension, open};
+use super::target_state::Whereabouts;
+use super::transaction::{self, Reservation};
+use super::{detach, dhcp, recover, remove, repair, sandbox, shape, steps};
+use crate::error::{Error, Kind, Result};
+use crate::ops::Context;
+use crate::ops::context::locks::Links;
+use crate::ops::context::messages::{commands, while_doing};
+use crate::ops::host::bridge::repair as bridge_upkeep;
+use crate::ops::ipam::neighbours;
+use crate::plan::{Step, lease};
+use crate::registry::Taken;
+use crate::registry::record::AttachmentRecord;
+use crate::resolve::Place;
+use crate::resolve::host::AttachPoint;
+use crate::spec::{Attachment, LinkKind};
+use compare::Difference;
+use draft::{Common, Draft, Segment};
+use group::{New, Replaced};
+
+/// How often `auto` chooses again when somebody else was faster.
+const TRIES: u32 = 64;
+
+/// How often what was there is tried to be put back while the store does not answer.
+const RETURNS: u32 = 5;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Change {
+    Attached,
+    Extended,
+    Repaired,
+    Replaced,
+    Unchanged,
+}
+
+impl Change {
+    /// Whether the link may be another than before.
+    pub fn is_new_link(self) -> bool {
+        matches!(self, Self::Attached | Self::Repaired | Self::Replaced)
+    }
+}
+
+#[derive(Debug)]
+pub struct Outcome {
+    pub change: Change,
+    pub record: AttachmentRecord,
+    /// The addresses that what was replaced had, and this has not.
+    pub freed: Vec<IpNetwork>,
+    pub warnings: Vec<String>,
+}
+
+impl Outcome {
+    pub fn new(change: Change, record: AttachmentRecord) -> Self {
+        Self {
+            change,
+            record,
+            freed: Vec::new(),
+            warnings: Vec::new(),
+        }
+    }
+
+    /// Whether a process may still be there that renewed the leases of the link before this one,
+    /// and ends soon. With a repair it has ended.
+    pub fn outlives_holder(&self) -> bool {
+        let is_held = self.change == Change::Repaired && self.record.leasing.held;
+        self.change.is_new_link() && !is_held
+    }
+}
+
+/// Plugs a target into a link, or finds that it is. All of it happens, or none.
+pub fn attach(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> Result<Outcome> {
+    let plugged = plug(ctx, request, wait);
+    with_holder(ctx, request, plugged)
+}
+
+/// Sees to it that somebody keeps the leases that are to be kept in the background, of what was
+/// made or of what is there still.
+fn with_holder(ctx: &Context, request: &Attachment, plugged: Result<Outcome>) -> Result<Outcome> {
+    if plugged.is_err() && request.replace {
+        dhcp::hold::resume_replaced(ctx, request);
+    }
+    let mut outcome = plugged?;
+    let is_new = matches!(outcome.change, Change::Repaired | Change::Replaced);
+    if outcome.record.leasing.held
+        && let Err(error) = dhcp::hold::resume(ctx, &outcome.record.owner, is_new)
+    {
+        let why = format!("no process renews its leases: {error}");
+        outcome.warnings.push(why);
+    }
+    Ok(outcome)
+}
+
+fn plug(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> Result<Outcome> {
+    in_target(ctx, request, wait, |mut site, request, records| {
+        let Some((record, difference)) = counterpart(request, records) else {
+            return fresh(ctx, &mut site, request, records, None);
+        };
+        if !difference.is_none() {
+            sandbox::refuse_engines(ctx, record)?;
+        }
+        if difference.conflicts.is_empty() {
+            return extend_or_keep(ctx, &mut site, request, (record, records), &difference);
+        }
+        remove::recall_if_away(ctx, &mut site, request)?;
+        match request.replace {
+            true => replace(ctx, site, &in_place_of(request, record), record),
+            false => Err(conflict(record, &difference)),
+        }
+    })
+}
+
+/// The request for what takes the place of an attachment, whether it names its interface or not.
+fn in_place_of(request: &Attachment, record: &AttachmentRecord) -> Attachment {
+    let mut request = shape::kept(request, record);
+    request.ifname = Some(record.owner.ifname.clone());
+    request
+}
+
+/// Makes the recorded attachment of the interface that the request names anew, also if the
+/// request is only for less than it has.
+pub fn anew(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> Result<Outcome> {
+    let made = in_target(ctx, request, wait, |mut site, request, records| {
+        let Some((record, _)) = counterpart(request, records) else {
+            return fresh(ctx, &mut site, request, records, None);
+        };
+        remove::recall_if_away(ctx, &mut site, request)?;
+        replace(ctx, site, request, record)
+    });
+    with_holder(ctx, request, made)
+}
+
+/// Works in the target of a request: locked, settled and open, with its records.
+fn in_target(
+    ctx: &Context,
+    request: &Attachment,
+    wait: Option<Duration>,
+    work: impl FnOnce(Site<'_>, &Attachment, &[AttachmentRecord]) -> Result<Outcome>,
+) -> Result<Outcome> {
+    let target = match sandbox::is_left_outside(ctx) {
+        true => "the container".to_owned(),
+        false => format!("`{}`", request.target),
+    };
+    while_doing(
+        &format!("cannot attach {target} to `{}`", request.plug()),
+        || {
+            let (place, far, _locks) = veth::locked(ctx, request, wait)?;
+            let request = &veth::canonical(request, far.as_ref());
+            let records = recover::target(ctx, &place)?;
+            bridge_upkeep::revive(ctx, &request.link.name)?;
+            let site = open(ctx, (&place, far), &[request], &records)?;
+            work(site, request, &records)
+        },
+    )
+}
+
+/// Tries until the addresses that `auto` chose are not taken by somebody who was faster.
+fn until_free(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    request: &Attachment,
+    mut attempt: impl FnMut(&mut Site<'_>) -> Result<Result<Outcome, Taken>>,
+) -> Result<Outcome> {
+    // No link is locked between two attempts: to free an address may need the same lock, and an
+    // answer takes a while.
+    while site.lost < TRIES {
+        match attempt(site) {
+            Ok(Ok(outcome)) => return Ok(outcome),
+            Ok(Err(taken)) => make_way(ctx, request, taken)?,
+            Err(_) if ctx.ask_neighbours()? => continue,
+            Err(_) if recover::make_room(ctx, &std::mem::take(&mut site.full))? => continue,
+            Err(error) => return Err(error),
+        }
+        site.lost += 1;
+    }
+    Err(Error::failed("other processes keep taking the chosen addresses").hint("try again"))
+}
+
+/// Makes an attachment where there is none, or none any more.
+fn fresh(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    request: &Attachment,
+    records: &[AttachmentRecord],
+    replaced: Option<Replaced<'_>>,
+) -> Result<Outcome> {
+    until_free(ctx, site, request, |site| {
+        let new = New {
+            site,
+            requests: &[request],
+            records,
+            replaced,
+        };
+        transaction::only(group::make(ctx, vec![new], true)?)
+    })
+}
+
+/// Decides whether a taken address is worth another try: one chosen by netpipe is, and
+/// so is one that a crashed netpipe on this host left behind.
+fn make_way(ctx: &Context, request: &Attachment, taken: Taken) -> Result<()> {
+    let far = request.peer.iter().flat_map(|peer| &peer.addresses);
+    let mut given = request.static_addresses().chain(far);
+    let given = given.any(|address| address.ip.ip() == taken.ip);
+    if !given || recover::free_abandoned(ctx, &taken)? {
+        return Ok(());
+    }
+    match (&taken.held.owner, request.reserved) {
+        // The reservation that held the address has just been changed.
+        (None, true) => Ok(()),
+        (None, false) => Err(Error::from(taken).hint(
+            "to use the reserved address, give --reserved, or `reserved: true` in a topology",
+        )),
+        (Some(_), _) => Err(taken.into()),
+    }
+}
+
+/// The record with what the same request says now of how its link is to be made, if that has to be
+/// made anew, and of whether its addresses are asked for.
+fn told(
+    ctx: &Context,
+    site: &Site<'_>,
+    request: &Attachment,
+    record: &AttachmentRecord,
+) -> Result<Option<AttachmentRecord>> {
+    let mut told = record.clone();
+    if request.ifname.is_some() && !record.is_of(ctx.boot_id()?, site.inside.cookie) {
+        told.named = Some(true);
+    }
+    told.leasing.unprobed |= !request.probe;
+    if told == *record {
+        return Ok(None);
+    }
+    ctx.registry()?.update(record, &told)?;
+    Ok(Some(told))
+}
+
+/// The interface is there and nothing is at odds: adds what is missing.
+fn extend_or_keep(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    request: &Attachment,
+    (record, records): (&AttachmentRecord, &[AttachmentRecord]),
+    difference: &Difference,
+) -> Result<Outcome> {
+    let told = told(ctx, site, request, record)?;
+    let record = told.as_ref().unwrap_or(record);
+    let repaired = repair::record(ctx, site, record, records)?;
+    let record = repaired.as_ref().unwrap_or(record);
+    if difference.is_none() {
+        let change = match repaired {
+            Some(_) => Change::Repaired,
+            None => Change::Unchanged,
+        };
+        return Ok(Outcome::new(change, record.clone()));
+    }
+    until_free(ctx, site, request, |site| {
+        let extension = extension(ctx, site, request, record, difference)?;
+        let added = extension.pending.adding.iter().map(|ip| ip.ip());
+        neighbours::check(ctx, &mut site.host, (request, &extension.on), added)?;
+        ctx.heard.complete()?;
+        let reservation = Reservation {
+            pending: &extension.pending,
+            known: Some(record),
+            fresh: extension.pending.adding.iter().map(|ip| ip.ip()).collect(),
+        };
+        let done = transaction::install(ctx, site, &extension.steps, reservation, None)?;
+        Ok(done.map(|record| Outcome {
+            warnings: extension.warnings,
+            ..Outcome::new(Change::Extended, record)
+        }))
+    })
+}
+
+/// Takes the old attachment down and makes the new one; if that fails, the old one is
+/// made again. One of them is recorded all the while, and the old one's addresses are
+/// reserved until the new one is done.
+fn replace(
+    ctx: &Context,
+    site: Site<'_>,
+    request: &Attachment,
+    record: &AttachmentRecord,
+) -> Result<Outcome> {
+    let place = site.place;
+    let far = site.far.map(|far| far.place);
+    // The far end of the old one may be in a third target.
+    let _locks = ctx.lock_ends(record)?;
+    let given_up = dhcp::given_up(record, request);
+    // While its link is there to say it by.
+    let broken = remove::give_back(ctx, Whereabouts::Here(place), record, &given_up).pop();
+    let room = match broken {
+        Some((_, error)) => Err(error),
+        None => remove::make_room(ctx, place, record),
+    };
+    let replaced = room.and_then(|leaving| {
+        let mut others = ctx.registry()?.of_target(&place.target)?;
+        others.retain(|other| other.owner != record.owner);
+        let mut again = open(ctx, (place, far), &[request], &others)?;
+        fresh(ctx, &mut again, request, &others, Some((record, &leaving)))
+    });
+    match replaced {
+        Ok(outcome) => {
+            let has = |ip: &&IpNetwork| {
+                let mut held = outcome.record.all_addresses();
+                held.any(|held| held.ip() == ip.ip())
+            };
+            let freed = record.all_addresses().filter(|ip| !has(ip));
+            Ok(Outcome {
+                change: Change::Replaced,
+                freed: freed.copied().collect(),
+                ..outcome
+            })
+        }
+        Err(error) => Err(match put_back_patiently(ctx, place, record) {
+            Ok(()) => error.hint("the previous attachment has been restored"),
+            Err(why) => error.hint(format!(
+                "the previous attachment could not be restored ({why}); repair it: \
+                 netpipe check {} --repair",
+                place.target
+            )),
+        }),
+    }
+}
+
+/// Puts back what was there. Without the store nothing can be, and it may be away for a moment.
+fn put_back_patiently(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Result<()> {
+    ctx.interrupt.clear();
+    let mut back = put_back(ctx, place, record);
+    for _ in 0..RETURNS {
+        let away = matches!(&back, Err(why) if why.kind() == Kind::Unreachable);
+        if !away || ctx.interrupt.pause(Duration::from_secs(1)).is_err() {
+            break;
+        }
+        back = put_back(ctx, place, record);
+    }
+    back
+}
+
+/// Makes an attachment again of which all, some or nothing has been taken down.
+pub(crate) fn put_back(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Result<()> {
+    let registry = ctx.registry()?;
+    let Some(now) = registry.attachment(&record.owner)? else {
+        return Err(Error::failed("its record is gone"));
+    };
+    let mut site = Site::open(ctx, place, |inside| steps::settings(&now, inside))?;
+    let records = registry.of_target(&place.target)?;
+    match repair::record(ctx, &mut site, &now, &records)? {
+        None if now.is_unsettled() => registry.activate(&now).map(drop),
+        _ => Ok(()),
+    }
+}
+
+/// The steps an attach would run, as commands. Nothing is changed or reserved.
+pub fn dry_run(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> Result<Vec<String>> {
+    preview(ctx, request, wait, false)
+}
+
+/// The same; of one that is made anew (`anew`) if that is asked for.
+pub fn preview(
+    ctx: &Context,
+    request: &Attachment,
+    wait: Option<Duration>,
+    anew: bool,
+) -> Result<Vec<String>> {
+    let (place, far) = veth::places(ctx, request, wait)?;
+    let request = &veth::canonical(request, far.as_ref());
+    let records = ctx.registry()?.of_target(&place.target)?;
+    let mut site = open(ctx, (&place, far), &[request], &records)?;
+    let mut common = Common::read(ctx, Links::new())?;
+    let steps = match counterpart(request, &records) {
+        Some((record, difference)) if difference.conflicts.is_empty() && !anew => {
+            if difference.is_none() {
+                return Ok(Vec::new());
+            }
+            extension(ctx, &mut site, request, record, &difference)?.steps
+        }
+        Some((record, difference)) if !request.replace && !anew => {
+            return Err(conflict(record, &difference));
+        }
+        Some((record, _)) => {
+            // The request, with the shape of the existing attachment unless `anew` is set.
+            let wanted = match anew {
+                true => Cow::Borrowed(request),
+                false => Cow::Owned(in_place_of(request, record)),
+            };
+            replacement(ctx, &mut site, &mut common, &wanted, (record, &records))?
+        }
+        None => {
+            let segment = common.segment(ctx, &mut site.host, request)?;
+            let draft = Draft::new(ctx, &mut site, request, &records, segment, &common)?;
+            let mut planned = draft.finish(ctx, &mut site, request)?;
+            let foreseen = lease::foreseen(&planned.record, &site.inside)?;
+            planned.steps.extend(foreseen);
+            planned.steps
+        }
+    };
+    Ok(commands(&steps, &place.enter()))
+}
+
+/// The steps that take an attachment down for another one, which goes on with leases of the same
+/// kinds.
+fn taking_down(
+    ctx: &Context,
+    site: &Site<'_>,
+    record: &AttachmentRecord,
+    wanted: &Attachment,
+) -> Result<Vec<Step>> {
+    let mut steps = detach::steps(ctx, record, &site.inside)?;
+    let given_up = dhcp::given_up(record, wanted);
+    let mut kept = record.leasing.asks.clone();
+    kept.retain(|kind| !given_up.contains(kind));
+    let kept = lease::give_back(record, &kept);
+    steps.retain(|step| !kept.contains(step));
+    Ok(steps)
+}
+
+/// The steps that take a recorded attachment down, and those that make another in its place.
+fn replacement(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    common: &mut Common,
+    wanted: &Attachment,
+    (record, records): (&AttachmentRecord, &[AttachmentRecord]),
+) -> Result<Vec<Step>> {
+    let mut steps = taking_down(ctx, site, record, wanted)?;
+    site.inside.forget(&record.owner.ifname);
+    steps::foresee(&mut site.inside, &steps);
+    if let (Some(far), Some(peer)) = (&mut site.far, &record.peer)
+        && far.place.target == peer.target
+    {
+        far.inside.forget(&peer.ifname);
+    }
+    let others = records.iter().filter(|one| *one != record);
+    let others: Vec<_> = others.cloned().collect();
+    // The name of its host's end is free once it is gone.
+    let same = wanted.host_ifname == record.host_ifname;
+    let mut anew = wanted.clone();
+    anew.host_ifname = anew.host_ifname.filter(|_| !same);
+    let keep = record.host_ifname.clone().filter(|_| same);
+    // The same card is home by then.
+    let own = anew.link.kind == Some(LinkKind::Phys) && anew.link.name == record.link;
+    let home = record.home.as_ref().filter(|_| own);
+    let segment = match home {
+        Some(home) => Segment::bare(AttachPoint::Nic(record.kind, home.link(&record.link))),
+        None => common.segment(ctx, &mut site.host, &anew)?,
+    };
+    let mut draft = Draft::new(ctx, site, &anew, &others, segment, common)?;
+    draft.record.host_ifname = keep.or(draft.record.host_ifname);
+    draft.record.home = home.cloned().or(draft.record.home);
+    let planned = draft.finish(ctx, site, &anew)?;
+    steps.extend(planned.steps);
+    steps.extend(lease::foreseen(&planned.record, &site.inside)?);
+    Ok(steps)
+}

@@ -1,0 +1,112 @@
+//! The router of a default route that names none: a bridge's own address, for the host routes what
+//! its bridge gets. A route to the link itself would have the target ask its segment for every
+//! address there is, and nobody would answer.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use crate::error::{Context as _, Error, Result};
+use crate::ops::context::links;
+use crate::ops::ipam::neighbours::is_host_there;
+use crate::registry::record::AttachmentRecord;
+use crate::resolve::host::{AttachPoint, Bridge};
+use crate::spec::{CardMode, PortVlan, shown};
+use crate::sys::link::Link;
+use crate::sys::netlink::NetlinkSocket;
+use crate::sys::route;
+
+/// The gateways that a link needs besides those that are known.
+///
+/// # Errors
+/// If there is none at all, and the link is one that needs a router.
+pub fn find(
+    host: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+    on: &AttachPoint,
+) -> Result<Vec<IpAddr>> {
+    if !record.default_route || !needs_router(record, on) {
+        return Ok(Vec::new());
+    }
+    let is_given = |ip: &&IpNetwork| match ip.is_ipv4() {
+        true => record.leasing.asks_v4(),
+        false => record.leasing.asks_v6(),
+    };
+    let is_known = |ip: &&IpNetwork| {
+        let mut known = record.gateways.iter();
+        known.any(|gateway| gateway.is_ipv4() == ip.is_ipv4())
+    };
+    let open = record.addresses.iter();
+    let open = open.filter(|ip| !is_given(ip) && !is_known(ip));
+    let open: Vec<IpNetwork> = open.copied().collect();
+    let Some(first) = open.first() else {
+        return Ok(Vec::new());
+    };
+    let mut found: Vec<IpAddr> = Vec::new();
+    for own in bridges_own(host, on, record.vlan.as_ref())? {
+        let is_new = !found.iter().any(|other| other.is_ipv4() == own.is_ipv4());
+        if is_new && open.iter().any(|ip| ip.contains(own)) {
+            found.push(own);
+        }
+    }
+    match found.is_empty() && record.gateways.is_empty() {
+        true => Err(unknown(host, record, on, *first)?),
+        false => Ok(found),
+    }
+}
+
+/// Whether other machines are on the link. What has one other end, leads nowhere or is routed by
+/// the host takes every packet, whatever it is for.
+fn needs_router(record: &AttachmentRecord, on: &AttachPoint) -> bool {
+    match on {
+        AttachPoint::Bridge(_) | AttachPoint::Ovs(_) => true,
+        AttachPoint::Card(_) => !record.mode().is_some_and(CardMode::is_routed),
+        // Virtual ones that move are pairs and tunnels.
+        AttachPoint::Nic(_, link) => link.kind.is_none(),
+        AttachPoint::Nothing | AttachPoint::Wire => false,
+    }
+}
+
+fn bridges_own(
+    host: &mut NetlinkSocket,
+    on: &AttachPoint,
+    vlan: Option<&PortVlan>,
+) -> Result<Vec<IpAddr>> {
+    let link = match on {
+        AttachPoint::Bridge(Bridge::Existing(link)) if is_host_there(vlan, link) => Some(link),
+        AttachPoint::Ovs(bridge) if vlan.is_none() => bridge.link.as_ref(),
+        _ => None,
+    };
+    let Some(Link { index, .. }) = link else {
+        return Ok(Vec::new());
+    };
+    let mut held = links::addresses(host)?;
+    held.retain(|held| held.link == *index && !held.link_scope);
+    Ok(held.into_iter().map(|held| held.ip.ip()).collect())
+}
+
+/// The refusal, with the host's own router on that link if it would do.
+fn unknown(
+    host: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+    on: &AttachPoint,
+    ip: IpNetwork,
+) -> Result<Error> {
+    let name = shown(record.link.as_str());
+    let refused = Error::usage(match on.link().is_some_and(Link::is_bridge) {
+        true => format!(
+            "--default-route needs a gateway, and `{name}` has no address in the subnet of {ip}"
+        ),
+        false => format!("--default-route needs a gateway, and none is known for `{name}`"),
+    });
+    let routes = route::list(host).or_failed(|| "cannot read the host's routes".into())?;
+    let link = on.link().map(|link| link.index);
+    let mut near = routes.iter().filter(|route| Some(route.link) == link);
+    let near = near.find_map(|route| route.gateway.filter(|gateway| ip.contains(*gateway)));
+    Ok(match near {
+        Some(gateway) => refused.hint(format!(
+            "name it; the host's own router there is --gateway {gateway}"
+        )),
+        None => refused.hint("name it with --gateway IP, or register it: netpipe network add"),
+    })
+}

@@ -1,0 +1,137 @@
+//! Facts that many drafts share: the link of the attachments, and the networks.
+
+use crate::error::{Error, Result};
+use crate::ops::Context;
+use crate::ops::attachment::kind::nic;
+use crate::ops::context::locks::Links;
+use crate::ops::host::filtering;
+use crate::ops::ipam::network;
+use crate::resolve::host::AttachPoint;
+use crate::spec::{Attachment, LinkSpec, NetworkName, NetworkSpec};
+use crate::sys::firewall::{self, BridgeRule};
+use crate::sys::link::Link;
+use crate::sys::netlink::NetlinkSocket;
+
+/// The host's link for a request, and the firewall rules that a bridge lacks.
+#[derive(Debug, Clone)]
+pub struct Segment {
+    pub attach_point: AttachPoint,
+    pub rules: Vec<BridgeRule>,
+}
+
+impl Segment {
+    /// The host's link for a request. `known` is the host's link of that name, if it was looked up
+    /// already. Valid as long as that link is locked.
+    fn of(
+        ctx: &Context,
+        host: &mut NetlinkSocket,
+        request: &Attachment,
+        known: Option<Option<Link>>,
+    ) -> Result<Self> {
+        let attach_point = nic::attach_point_of(ctx, host, request, known)?;
+        request.card.mode_for(attach_point.kind())?;
+        if request.vlan.is_some() {
+            filtering::check(host, &attach_point, request.vlan_filtering)?;
+        }
+        let rules = match &attach_point {
+            AttachPoint::Bridge(bridge) if request.firewall => {
+                firewall::needed(bridge.name(), bridge.nf_call())?
+            }
+            _ => Vec::new(),
+        };
+        Ok(Self {
+            attach_point,
+            rules,
+        })
+    }
+
+    /// One that needs no firewall rules.
+    pub fn bare(attach_point: AttachPoint) -> Self {
+        Self {
+            attach_point,
+            rules: Vec::new(),
+        }
+    }
+
+    pub fn is_on_card(&self) -> bool {
+        matches!(self.attach_point, AttachPoint::Card(_))
+    }
+}
+
+/// The shared facts of the drafts at one moment: the networks, and the links, each looked up once.
+#[derive(Default)]
+pub struct Common {
+    pub networks: Vec<(NetworkName, NetworkSpec)>,
+    /// Those of which a newer netpipe has written what this one cannot read.
+    unreadable: Vec<NetworkName>,
+    /// The links that were looked up already.
+    links: Links,
+    segments: Vec<(LinkSpec, [bool; 3], Segment)>,
+}
+
+impl Common {
+    /// One with these networks, and nothing looked up.
+    pub fn of(networks: Vec<(NetworkName, NetworkSpec)>) -> Self {
+        Self {
+            networks,
+            ..Self::default()
+        }
+    }
+
+    pub fn read(ctx: &Context, links: Links) -> Result<Self> {
+        let mut common = Self {
+            links,
+            ..Self::default()
+        };
+        for (name, record) in ctx.registry()?.each_network()? {
+            match record {
+                Ok(record) => {
+                    let is_other = |bridge| ctx.names.is_other(bridge);
+                    let spec = match record.spec.bridge.as_ref().is_some_and(is_other) {
+                        true => network::with_link_name(ctx, record.spec)?,
+                        false => record.spec,
+                    };
+                    common.networks.push((name, spec));
+                }
+                Err(_) => common.unreadable.push(name),
+            }
+        }
+        Ok(common)
+    }
+
+    /// As [`Segment::of`].
+    pub fn segment(
+        &mut self,
+        ctx: &Context,
+        host: &mut NetlinkSocket,
+        request: &Attachment,
+    ) -> Result<Segment> {
+        let switches = [
+            request.firewall,
+            request.vlan.is_some(),
+            request.vlan_filtering,
+        ];
+        let mut known = self.segments.iter();
+        let known = known.find(|(link, on, _)| *link == request.link && *on == switches);
+        if let Some((.., segment)) = known {
+            return Ok(segment.clone());
+        }
+        let found = self.links.get(&request.link.name).cloned();
+        let segment = Segment::of(ctx, host, request, found)?;
+        self.segments
+            .push((request.link.clone(), switches, segment.clone()));
+        Ok(segment)
+    }
+
+    pub fn network(&self, name: Option<&NetworkName>) -> Result<Option<NetworkSpec>> {
+        if let Some(name) = name.filter(|name| self.unreadable.contains(name)) {
+            return Err(Error::failed(format!(
+                "the record of the network `{name}` cannot be read"
+            ))
+            .hint("a newer netpipe may have written it: use that one here too"));
+        }
+        let mut all = self.networks.iter();
+        let found = all.find(|(one, _)| Some(one) == name);
+        Ok(found.map(|(_, spec)| spec.clone()))
+    }
+}

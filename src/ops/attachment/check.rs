@@ -1,0 +1,242 @@
+//! Finding drift between records and kernel, and putting it right.
+
+use super::dhcp::hold;
+use super::drift::{Drift, needs_rebuild};
+use super::inspect::host_view::HostView;
+use super::inspect::{drift, settings_of};
+use super::site::Site;
+use super::target_state::{self, Locked, Standing};
+use super::{recover, renamed, repair, steps};
+use crate::error::{Error, Kind, Result};
+use crate::ops::Context;
+use crate::ops::hints::spelling;
+use crate::registry::found::Found;
+use crate::registry::record::AttachmentRecord;
+use crate::resolve::Inside;
+use crate::spec::{IfName, Target, shown};
+
+#[derive(Debug)]
+pub struct Checked {
+    pub record: AttachmentRecord,
+    pub drift: Vec<Drift>,
+    pub repair: Option<Result<()>>,
+}
+
+/// Where an attachment was made: those with the same answer are looked at together.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Made {
+    target: Target,
+    container: Option<String>,
+    engine: Option<String>,
+    boot_id: String,
+    cookies: (u64, u64),
+}
+
+impl Made {
+    fn of(record: &AttachmentRecord) -> Self {
+        Self {
+            target: record.owner.target.clone(),
+            container: record.container.clone(),
+            engine: record.engine.clone(),
+            boot_id: record.boot_id.clone(),
+            cookies: (record.netns_cookie, record.host_cookie),
+        }
+    }
+}
+
+/// A target with its attachments, or why there is nothing to look into.
+type Looked = std::result::Result<(Inside, Vec<AttachmentRecord>), Drift>;
+
+/// Compares attachments with the kernel. Shared facts are read once, until something is repaired.
+pub struct Checker<'a> {
+    ctx: &'a Context,
+    host: Option<HostView<'a>>,
+    target: Option<(Made, Looked)>,
+    /// The engines that do not answer, each with what it was that failed.
+    silent: Vec<(Option<String>, String)>,
+}
+
+impl<'a> Checker<'a> {
+    pub fn new(ctx: &'a Context) -> Self {
+        Self {
+            ctx,
+            host: None,
+            target: None,
+            silent: Vec::new(),
+        }
+    }
+
+    pub fn check(&mut self, record: AttachmentRecord, fix: bool) -> Result<Checked> {
+        self.ctx.interrupt.check()?;
+        let mut checked = self.look(record)?;
+        let unsettled = checked.record.is_unsettled();
+        if fix && (unsettled || !checked.drift.is_empty()) {
+            (self.host, self.target) = (None, None);
+            let is_new = needs_rebuild(&checked.record, &checked.drift);
+            let repaired = repair_one(self.ctx, &checked.record)
+                .and_then(|()| hold::resume(self.ctx, &checked.record.owner, is_new));
+            checked.repair = match repaired {
+                Err(error) if matches!(error.kind(), Kind::Interrupted(_)) => return Err(error),
+                repaired => Some(repaired),
+            };
+        }
+        Ok(checked)
+    }
+
+    /// Looks at one attachment; changes nothing. An unreadable target counts as a drift, so that it
+    /// does not hide the others.
+    fn look(&mut self, record: AttachmentRecord) -> Result<Checked> {
+        let drift = match self.differences(&record) {
+            Err(error) if matches!(error.kind(), Kind::Interrupted(_)) => return Err(error),
+            Err(error) => vec![Drift::Unseen(error.to_string())],
+            // Without its link or its lease, a missing renewal process does not matter.
+            Ok(drift) if drift.is_empty() && hold::is_missing(self.ctx, &record) => {
+                vec![Drift::NoHolder]
+            }
+            Ok(drift) => drift,
+        };
+        Ok(Checked {
+            record,
+            drift,
+            repair: None,
+        })
+    }
+
+    fn differences(&mut self, record: &AttachmentRecord) -> Result<Vec<Drift>> {
+        let made = Made::of(record);
+        let looked = match self.target.take().filter(|(of, _)| *of == made) {
+            Some((_, looked)) => looked,
+            None => self.look_into(record)?,
+        };
+        let (_, looked) = self.target.insert((made, looked));
+        let (inside, others) = match looked {
+            Ok(looked) => looked,
+            Err(why) => return Ok(vec![why.clone()]),
+        };
+        let host = match &mut self.host {
+            Some(host) => host,
+            None => self.host.insert(HostView::read(self.ctx)?),
+        };
+        let side = host.side(record)?;
+        Ok(drift(self.ctx.boot_id()?, record, others, &side, inside))
+    }
+
+    fn look_into(&mut self, record: &AttachmentRecord) -> Result<Looked> {
+        let target = &record.owner.target;
+        let of_engine = matches!(target, Target::Container(_));
+        let mut silent = self.silent.iter().filter(|_| of_engine);
+        if let Some((_, why)) = silent.find(|(engine, _)| *engine == record.engine) {
+            return Ok(Err(Drift::Unseen(why.clone())));
+        }
+        let standing = target_state::of(self.ctx, record).inspect_err(|error| {
+            if of_engine && error.kind() == Kind::Unreachable {
+                self.silent.push((record.engine.clone(), error.to_string()));
+            }
+        })?;
+        if matches!(standing, Standing::Stopped) {
+            return Ok(Err(Drift::Stopped(target.to_string())));
+        }
+        let place = match standing.or_why(target) {
+            Ok(place) => place,
+            Err(why) => return Ok(Err(Drift::TargetGone(why))),
+        };
+        let others = self.ctx.registry()?.all_of_target(target)?.records;
+        let (inside, _) = Inside::read(&place.netns, |_| settings_of(&others))?;
+        Ok(Ok((inside, others)))
+    }
+}
+
+/// The attachments of a target, each with its drift, and with a warning for each unreadable record.
+pub fn show(ctx: &Context, target: &Target, ifname: Option<&IfName>) -> Result<Vec<Checked>> {
+    let registry = ctx.registry()?;
+    let name = ctx.recorded(target)?;
+    let found = registry.all_of_target(&name)?;
+    let is_asked = |name: &IfName| ifname.is_none_or(|asked| asked == name);
+    let mut records = found.records;
+    records.retain(|record| is_asked(&record.owner.ifname));
+    // The wires that end here, each under its near end.
+    let is_end = |record: &AttachmentRecord| {
+        let peer = record.peer.as_ref();
+        peer.is_some_and(|peer| is_asked(&peer.ifname))
+    };
+    records.extend(registry.wired_to(&name)?.into_iter().filter(is_end));
+    for broken in found.broken {
+        match &broken.owner {
+            Some(owner) if !is_asked(&owner.ifname) => {}
+            _ if records.is_empty() => return Err(broken.error),
+            _ => ctx.warn(broken.to_string()),
+        }
+    }
+    if records.is_empty() {
+        let what = ifname.map(|name| format!(" `{name}`")).unwrap_or_default();
+        let nothing = Error::not_found(format!("nothing is attached to `{target}`{what}"));
+        let there = ctx.place(target, None).is_ok();
+        return Err(match spelling::target(ctx, target).filter(|_| !there) {
+            Some(near) => nothing.hint(format!("did you mean `{}`?", shown(&near))),
+            None => nothing.hint("`netpipe list` shows what is"),
+        });
+    }
+    renamed::tell(ctx, &records);
+    let mut checker = Checker::new(ctx);
+    let looked = records.into_iter().map(|record| checker.look(record));
+    looked.collect()
+}
+
+/// The records that a check looks at: all of this host, or one target's.
+pub fn records(ctx: &Context, target: Option<&Target>) -> Result<Found> {
+    let found = match target {
+        Some(target) => {
+            let name = ctx.recorded(target)?;
+            let mut found = ctx.registry()?.all_of_target(&name)?;
+            found.records.extend(ctx.registry()?.wired_to(&name)?);
+            if found.records.is_empty() && found.broken.is_empty() {
+                spelling::refuse_unknown(ctx, target)?;
+            }
+            found
+        }
+        None => ctx.registry()?.attachments()?,
+    };
+    renamed::tell(ctx, &found.records);
+    Ok(found)
+}
+
+/// Makes an attachment again whose target has started anew.
+pub(crate) fn put_right(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    repair_one(ctx, record)?;
+    hold::resume(ctx, &record.owner, true)
+}
+
+fn repair_one(ctx: &Context, seen: &AttachmentRecord) -> Result<()> {
+    let Some(locked) = target_state::locked(ctx, seen)? else {
+        return Err(Error::failed("it was detached meanwhile"));
+    };
+    let Locked {
+        record, standing, ..
+    } = &locked;
+    let place = match standing {
+        Standing::Here(place) | Standing::Renewed(place) | Standing::Recreated(place) => place,
+        Standing::Stopped => {
+            return Err(Error::failed("its container is not running").hint("start it"));
+        }
+        Standing::Gone(why) => {
+            return Err(Error::failed(why).hint("`netpipe gc` removes what was recorded"));
+        }
+    };
+    let record = if record.is_unsettled() {
+        match recover::settle(ctx, Some(place), record)?.remaining() {
+            Some(settled) => settled,
+            // A detach that was begun is finished now.
+            None if record.detaching => return Ok(()),
+            None => {
+                return Err(Error::failed(
+                    "the command that made it did not finish, so it was rolled back",
+                ));
+            }
+        }
+    } else {
+        record.clone()
+    };
+    let records = ctx.registry()?.all_of_target(&record.owner.target)?.records;
+    let mut site = Site::open(ctx, place, |inside| steps::settings(&record, inside))?;
+    repair::record(ctx, &mut site, &record, &records).map(drop)
+}

@@ -1,0 +1,331 @@
+//! Unplugging: links, rules, addresses and records go, displaced routes come back.
+
+pub mod preview;
+
+pub use crate::ops::context::undo::collected;
+
+use super::displaced::shared_settings;
+use super::target_state::{self, Standing, Whereabouts};
+use super::{remove, sandbox};
+use crate::error::{Error, Kind, Result};
+use crate::exec::Executor;
+use crate::ops::context::locks::TargetLock;
+use crate::ops::context::messages::{listed, while_doing};
+use crate::ops::context::undo::done;
+use crate::ops::hints::spelling;
+use crate::ops::{Context, compose};
+use crate::plan::{Step, lease, teardown};
+use crate::registry::record::{AttachmentRecord, Owner};
+use crate::resolve::{Inside, Place};
+use crate::spec::{IfName, Target};
+use crate::sys::link;
+
+#[derive(Debug, Default)]
+pub struct Outcome {
+    pub removed: Vec<AttachmentRecord>,
+    /// The interfaces that are attached, if none of them is the one that was named.
+    pub others: Vec<IfName>,
+}
+
+/// Which of a target's interfaces to unplug.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Which {
+    Named(IfName),
+    /// The only one; with several there is a choice, and so an error.
+    Only,
+    All,
+}
+
+/// Unplugs one interface of a target, or all. A missing interface is success. Works when the target
+/// is gone: its records say what there was.
+///
+/// # Errors
+/// A usage error if `Only` has several to choose from; failed with every error listed.
+pub fn detach(ctx: &Context, target: &Target, which: &Which) -> Result<Outcome> {
+    let outcome = while_doing(&format!("cannot detach `{target}`"), || {
+        let (own, wires) = far_ends(ctx, target, which)?;
+        let mut outcome = match own {
+            true => inner(ctx, target, which)?,
+            false => Outcome::default(),
+        };
+        // A wire is detached by its near end, under the locks of both.
+        for owner in wires {
+            let near = inner(ctx, &owner.target, &Which::Named(owner.ifname))?;
+            outcome.removed.extend(near.removed);
+        }
+        if outcome.removed.is_empty() {
+            refuse_mistaken(ctx, target, which)?;
+            outcome.others = attached(ctx, target)?;
+        }
+        Ok(outcome)
+    })?;
+    // Its locks are free again: what it was the last to use may be a project's that is down.
+    if !outcome.removed.is_empty()
+        && let Err(error) = compose::settle(ctx)
+    {
+        ctx.warn(format!("{error}; `netpipe gc` tries again"));
+    }
+    Ok(outcome)
+}
+
+/// The interfaces that a target has by attachments of its own and by wires of others.
+fn attached(ctx: &Context, target: &Target) -> Result<Vec<IfName>> {
+    let (registry, name) = (ctx.registry()?, ctx.recorded(target)?);
+    let own = registry.all_of_target(&name)?.records.into_iter();
+    let far = registry.wires_to(&name)?.into_iter().map(|(end, _)| end);
+    Ok(own.map(|record| record.owner.ifname).chain(far).collect())
+}
+
+/// Refuses what is not there because it is called otherwise.
+pub(crate) fn refuse_mistaken(ctx: &Context, target: &Target, which: &Which) -> Result<()> {
+    refuse_other_target(ctx, target, which)?;
+    spelling::refuse_typo(ctx, target)
+}
+
+/// Refuses the name of another target instead of an interface's name: the user would think that
+/// both were detached.
+fn refuse_other_target(ctx: &Context, target: &Target, which: &Which) -> Result<()> {
+    let Which::Named(ifname) = which else {
+        return Ok(());
+    };
+    let other = match target {
+        Target::Netns(_) => Target::Netns(ifname.to_string()),
+        _ => Target::Container(ifname.to_string()),
+    };
+    match ctx.place(&other, None) {
+        Ok(_) => Err(Error::not_found(format!(
+            "netpipe attached no interface `{ifname}` to it, and `{other}` is a target of its own"
+        ))
+        .hint(format!(
+            "detach one after the other: netpipe detach {target}; netpipe detach {other}"
+        ))),
+        Err(_) => Ok(()),
+    }
+}
+
+/// Whether attachments of the target itself are meant, and the wires that are meant by the
+/// ends that they have in it.
+pub(crate) fn far_ends(
+    ctx: &Context,
+    target: &Target,
+    which: &Which,
+) -> Result<(bool, Vec<Owner>)> {
+    let registry = ctx.registry()?;
+    let name = ctx.recorded(target)?;
+    let mut wires = registry.wires_to(&name)?;
+    if wires.is_empty() {
+        return Ok((true, Vec::new()));
+    }
+    let own = registry.all_of_target(&name)?.records.into_iter();
+    let own: Vec<IfName> = own.map(|record| record.owner.ifname).collect();
+    match which {
+        Which::All => {}
+        Which::Named(ifname) => wires.retain(|(end, _)| end == ifname),
+        Which::Only if own.len() + wires.len() > 1 => {
+            let ends = wires.iter().map(|(end, _)| end);
+            return Err(several(own.iter().chain(ends)));
+        }
+        Which::Only => {}
+    }
+    let owners: Vec<Owner> = wires.into_iter().map(|(_, owner)| owner).collect();
+    let is_own = match which {
+        Which::Named(ifname) => own.contains(ifname) || owners.is_empty(),
+        Which::Only => owners.is_empty(),
+        Which::All => true,
+    };
+    Ok((is_own, owners))
+}
+
+fn several<'n>(names: impl Iterator<Item = &'n IfName>) -> Error {
+    let names = listed(names);
+    Error::usage(format!("it has several interfaces: {names}")).hint("name one, or give --all")
+}
+
+/// The locks of a target and of the far ends of its wires that are to go.
+fn locks(ctx: &Context, name: &Target, which: &Which) -> Result<Vec<TargetLock>> {
+    let registry = ctx.registry()?;
+    let mut targets = vec![name.clone()];
+    for record in registry.all_of_target(name)?.records {
+        let meant = match which {
+            Which::Named(ifname) => record.owner.ifname == *ifname,
+            Which::Only | Which::All => true,
+        };
+        targets.extend(record.peer.filter(|_| meant).map(|peer| peer.target));
+    }
+    ctx.lock_targets(&targets)
+}
+
+fn inner(ctx: &Context, target: &Target, which: &Which) -> Result<Outcome> {
+    let mut found = ctx.place(target, None);
+    let mut name = canonical(ctx, target, &found)?;
+    let mut lock = locks(ctx, &name, which)?;
+    if found.as_ref().is_ok_and(|place| !place.is_current()) {
+        // It got another namespace, or went, while the lock was waited for.
+        drop(lock);
+        found = ctx.place(target, None);
+        name = canonical(ctx, target, &found)?;
+        lock = locks(ctx, &name, which)?;
+    }
+    let _lock = lock;
+    let (found, records) = judged(ctx, found, &name, which)?;
+    match whereabouts(&found, &records) {
+        Some(whereabouts) => records_of(ctx, whereabouts, records),
+        None => found.map(|_| Outcome::default()),
+    }
+}
+
+/// The records that a detach is about, and the target they are of.
+pub(crate) fn judged(
+    ctx: &Context,
+    found: Result<Place>,
+    name: &Target,
+    which: &Which,
+) -> Result<(Result<Place>, Vec<AttachmentRecord>)> {
+    let records = chosen(ctx, name, which)?;
+    for record in &records {
+        target_state::refuse_elsewhere(ctx, record)?;
+        sandbox::refuse_engines(ctx, record)?;
+    }
+    Ok((by_id(ctx, found, &records)?, records))
+}
+
+/// The known state of a target, from its look-up; none if that has failed for good.
+pub(crate) fn whereabouts<'p>(
+    found: &'p Result<Place>,
+    records: &[AttachmentRecord],
+) -> Option<Whereabouts<'p>> {
+    match found {
+        Ok(place) => Some(Whereabouts::Here(place)),
+        Err(error) if error.kind() == Kind::Unreachable => Some(Whereabouts::Unknown),
+        Err(error) if matches!(error.kind(), Kind::NotFound | Kind::Failed) => {
+            Some(Whereabouts::Gone)
+        }
+        // The name no longer belongs to a target; the recorded target is gone.
+        Err(error) if error.kind() == Kind::Usage && !records.is_empty() => Some(Whereabouts::Gone),
+        Err(_) => None,
+    }
+}
+
+/// The name may now belong to another container than the recorded one, or to nothing if that was
+/// renamed, and an id prefix may match several containers: the recorded id decides.
+fn by_id(
+    ctx: &Context,
+    found: Result<Place>,
+    records: &[AttachmentRecord],
+) -> Result<Result<Place>> {
+    let Some(record) = records.iter().find(|record| record.container.is_some()) else {
+        return Ok(found);
+    };
+    match &found {
+        Ok(place) if place.container != record.container => {
+            target_state::refuse_alive(ctx, record)?;
+            Ok(Err(Error::not_found("its container is gone")))
+        }
+        Err(error) if matches!(error.kind(), Kind::NotFound | Kind::Usage) => {
+            match target_state::of(ctx, record) {
+                Ok(Standing::Here(place) | Standing::Renewed(place)) => Ok(Ok(*place)),
+                Ok(Standing::Recreated(_) | Standing::Stopped | Standing::Gone(_)) => Ok(found),
+                // An engine that does not know it says nothing about it.
+                Err(error) => Ok(Err(Error::unreachable(error.to_string()))),
+            }
+        }
+        _ => Ok(found),
+    }
+}
+
+/// The name a target is recorded under, whether it is there or not.
+pub(crate) fn canonical(ctx: &Context, target: &Target, found: &Result<Place>) -> Result<Target> {
+    match found {
+        Ok(place) => ctx.recorded_place(place),
+        Err(_) => ctx.recorded(target),
+    }
+}
+
+fn chosen(ctx: &Context, target: &Target, which: &Which) -> Result<Vec<AttachmentRecord>> {
+    let registry = ctx.registry()?;
+    if let Which::Named(ifname) = which {
+        // The others' records do not matter, whatever is in them.
+        let named = registry.attachment(&ctx.owner(target, ifname))?;
+        return Ok(named.into_iter().collect());
+    }
+    let records = registry.of_target(target)?;
+    match which {
+        Which::Only if records.len() > 1 => {
+            Err(several(records.iter().map(|record| &record.owner.ifname)))
+        }
+        Which::Named(_) | Which::Only | Which::All => Ok(records),
+    }
+}
+
+/// The steps that take an attachment out of a target with this in it.
+pub(crate) fn steps(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    inside: &Inside,
+) -> Result<Vec<Step>> {
+    let mut steps = lease::give_back(record, &record.leasing.asks);
+    steps.extend(teardown::leave(record)?);
+    let shared = shared_settings(ctx, record)?;
+    steps.extend(teardown::restore(record, &shared, inside));
+    Ok(steps)
+}
+
+/// Unplugs these attachments of one target, whose lock the caller holds.
+fn records_of(
+    ctx: &Context,
+    whereabouts: Whereabouts<'_>,
+    records: Vec<AttachmentRecord>,
+) -> Result<Outcome> {
+    let mut errors: Vec<Error> = Vec::new();
+    // From the mark on there is no way back, so a signal is not heard: all of it is finished.
+    ctx.interrupt.check()?;
+    let records = if records.len() > 1 {
+        let owners: Vec<_> = records.iter().map(|record| &record.owner).collect();
+        let marked = ctx.registry()?.mark_detaching(&owners)?;
+        errors.extend(delete_together(ctx, &marked).err());
+        marked
+    } else {
+        records
+    };
+    let mut removed = Vec::new();
+    for record in records {
+        match remove::record(ctx, whereabouts, &record) {
+            Ok(()) => removed.push(record),
+            Err(error) => {
+                let owner = &record.owner;
+                errors.push(error.while_doing(&format!("`{}` is not detached", owner.ifname)));
+            }
+        }
+    }
+    match errors.is_empty() {
+        true => Ok(Outcome {
+            removed,
+            others: Vec::new(),
+        }),
+        false => Err(collected(errors)),
+    }
+}
+
+/// Deletes the links of many attachments in one go: the kernel's wait, some 20 ms a
+/// link, is then paid once.
+fn delete_together(ctx: &Context, records: &[AttachmentRecord]) -> Result<()> {
+    let mut netlink = ctx.host_netlink()?;
+    let mut names = Vec::new();
+    for record in records {
+        // Those inside the target go each by itself.
+        let Ok((name, mac)) = record.host_end() else {
+            continue;
+        };
+        let found = link::find(&mut netlink, name.as_str());
+        let mark = record.mark();
+        let ours = matches!(&found, Ok(Some(link)) if link.is_proven(Some(mac), Some(&mark)));
+        if ours {
+            names.push(name.clone());
+        }
+    }
+    if names.is_empty() {
+        return Ok(());
+    }
+    let steps = [Step::DelLinks { names }];
+    done(Executor::new(&mut netlink, None, &ctx.interrupt).run_all(&steps))
+}

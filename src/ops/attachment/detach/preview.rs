@@ -1,0 +1,291 @@
+//! The steps of a detach, as commands: with its checks and in its order, each planned for the state
+//! after the previous ones.
+
+use super::Which;
+use crate::error::{Error, Result};
+use crate::ops::Context;
+use crate::ops::attachment::kind::nic_side;
+use crate::ops::attachment::target_state::{self, Standing, Whereabouts};
+use crate::ops::attachment::{detach, displaced, remove, steps};
+use crate::ops::context::links;
+use crate::ops::context::messages::{self, while_doing};
+use crate::ops::host::ovs::bridge::Switched;
+use crate::ops::host::{filtering, host_bridge};
+use crate::plan::card_step::CardStep;
+use crate::plan::kind::{ovs, phys};
+use crate::plan::{PhysStep, Side, Step, teardown, wire_step};
+use crate::registry::record::AttachmentRecord;
+use crate::resolve::Inside;
+use crate::spec::{IfName, LinkKind, Target};
+use crate::sys::firewall::{self, BridgeRule};
+use crate::sys::link::Link;
+
+/// The steps a detach would run, as commands. Nothing is changed.
+pub fn commands(ctx: &Context, target: &Target, which: &Which) -> Result<Vec<String>> {
+    while_doing(&format!("cannot detach `{target}`"), || {
+        let (own, wires) = detach::far_ends(ctx, target, which)?;
+        let mut commands = match own {
+            true => inner(ctx, target, which)?,
+            false => Vec::new(),
+        };
+        for owner in wires {
+            commands.extend(inner(ctx, &owner.target, &Which::Named(owner.ifname))?);
+        }
+        if commands.is_empty() {
+            detach::refuse_mistaken(ctx, target, which)?;
+        }
+        Ok(commands)
+    })
+}
+
+fn inner(ctx: &Context, target: &Target, which: &Which) -> Result<Vec<String>> {
+    let found = ctx.place(target, None);
+    let name = detach::canonical(ctx, target, &found)?;
+    let (found, records) = detach::judged(ctx, found, &name, which)?;
+    let Some(whereabouts) = detach::whereabouts(&found, &records) else {
+        return found.map(|_| Vec::new());
+    };
+    if records.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut preview = Preview::new(ctx, whereabouts, &name, &records)?;
+    let mut steps = preview.unplug(ctx)?;
+    for record in &records {
+        steps.extend(preview.give_back(ctx, record)?);
+    }
+    let enter = match whereabouts {
+        Whereabouts::Here(place) => place.enter(),
+        Whereabouts::Gone | Whereabouts::Unknown => String::new(),
+    };
+    Ok(messages::commands(&steps, &enter))
+}
+
+/// Host and target as they would be by now.
+struct Preview<'a> {
+    /// The contents of the target, if it exists.
+    inside: Option<Inside>,
+    doomed: Vec<Link>,
+    remaining: Vec<AttachmentRecord>,
+    /// The ports in Open vSwitch.
+    switched: Switched,
+    links: Vec<Link>,
+    records: &'a [AttachmentRecord],
+    done: usize,
+}
+
+/// Refuses what has to be done inside a target of which nobody tells where it is.
+fn refuse_inside(records: &[AttachmentRecord]) -> Result<()> {
+    if records.iter().any(displaced::is_missed) {
+        return Err(Error::unreachable(
+            "the engine does not answer, so what was replaced inside the target cannot be put back",
+        )
+        .hint("repeat the command when the engine is up"));
+    }
+    match records.iter().all(|record| record.host_end().is_ok()) {
+        true => Ok(()),
+        false => Err(remove::unreachable_link()),
+    }
+}
+
+impl<'a> Preview<'a> {
+    fn new(
+        ctx: &Context,
+        whereabouts: Whereabouts<'_>,
+        name: &Target,
+        records: &'a [AttachmentRecord],
+    ) -> Result<Self> {
+        if matches!(whereabouts, Whereabouts::Unknown) {
+            refuse_inside(records)?;
+        }
+        let remaining = ctx.registry()?.all_of_target(name)?.records;
+        let settings = || remaining.iter().flat_map(displaced::settings);
+        let mut doomed = Vec::new();
+        let inside = match whereabouts {
+            Whereabouts::Here(place) => {
+                let (mut inside, _) = Inside::read(&place.netns, |_| settings().collect())?;
+                // Their links go together, before anything is put back.
+                let boot_id = ctx.boot_id()?;
+                let cookie = inside.cookie;
+                let own = |record: &&AttachmentRecord| record.is_of(boot_id, cookie);
+                for record in records.iter().filter(own) {
+                    doomed.extend(inside.link(&record.owner.ifname).cloned());
+                    inside.forget(&record.owner.ifname);
+                }
+                Some(inside)
+            }
+            Whereabouts::Gone | Whereabouts::Unknown => None,
+        };
+        Ok(Self {
+            inside,
+            doomed,
+            remaining,
+            switched: Switched::read(ctx, records)?,
+            links: links::list(&mut ctx.host_netlink()?)?,
+            records,
+            done: 0,
+        })
+    }
+
+    fn unplug(&mut self, ctx: &Context) -> Result<Vec<Step>> {
+        let mut steps = Vec::new();
+        for record in self.records {
+            steps.extend(self.stranded(ctx, record)?);
+            let (side, name, mac) = record.handle();
+            let is_its =
+                |link: &Link| is_named(link, name) && link.is_proven(mac, Some(&record.mark()));
+            let there = match side {
+                Side::Host => self.links.iter().any(is_its),
+                Side::Target => self.doomed.iter().any(is_its),
+            };
+            if self.switched.has_port(record) {
+                steps.extend(ovs::plug_out(record));
+            }
+            if there {
+                let leaving = teardown::leave(record)?.into_iter();
+                // The switch has been asked whether it has the port.
+                steps.extend(leaving.filter(|step| !matches!(step, Step::Ovs(_))));
+            }
+            if side == Side::Host {
+                self.links.retain(|link| !is_its(link));
+            }
+        }
+        Ok(steps)
+    }
+
+    /// The steps for what outlived the target: a card that the kernel brought back, the far
+    /// end of a wire.
+    fn stranded(&self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
+        let boot_id = ctx.boot_id()?;
+        let mut there = self.inside.iter();
+        if there.any(|inside| record.is_of(boot_id, inside.cookie)) {
+            return Ok(Vec::new());
+        }
+        if let Some(far) = record.far()
+            && let Standing::Here(place) = target_state::of(ctx, &far)?
+        {
+            return Ok(vec![wire_step::far(&place.enter(), teardown::link(&far))]);
+        }
+        let mark = record.mark();
+        let is_it = |link: &&Link| link.alias.as_ref() == Some(&mark);
+        let Some(found) = self.links.iter().find(is_it) else {
+            return Ok(Vec::new());
+        };
+        if record.kind != LinkKind::Phys {
+            return Ok(Vec::new());
+        }
+        let mut card = phys::card(record)?;
+        card.ifname = found.name.parse()?;
+        let steps = [PhysStep::GoHome(card.clone()), PhysStep::Unmark(card)];
+        // On the host, where nothing has to be entered.
+        let here = |step| wire_step::far("", Step::Phys(Box::new(step)));
+        Ok(steps.map(here).into())
+    }
+
+    /// The steps that put back what a wire displaced at its far end.
+    fn restore_far(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
+        let Some(far) = record.far().filter(|far| !far.saved.sysctls.is_empty()) else {
+            return Ok(Vec::new());
+        };
+        let Standing::Here(place) = target_state::of(ctx, &far)? else {
+            return Ok(Vec::new());
+        };
+        let (inside, _) = Inside::read(&place.netns, |_| displaced::settings(&far))?;
+        let steps = teardown::restore(&far, &displaced::shared_settings(ctx, &far)?, &inside);
+        let enter = place.enter();
+        let steps = steps.into_iter();
+        Ok(steps.map(|step| wire_step::far(&enter, step)).collect())
+    }
+
+    /// Updates the state after the links are deleted, for the steps of the next attachment.
+    fn give_back(&mut self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
+        let mut steps = Self::restore_far(ctx, record)?;
+        steps.extend(self.restore(ctx.boot_id()?, record));
+        self.done += 1;
+        if record.filters {
+            let gone = self.records.get(..self.done).unwrap_or_default();
+            let mut host = ctx.host_netlink()?;
+            steps.extend(filtering::last_user(ctx, &mut host, record, gone)?);
+        }
+        let owners: Vec<_> = self.records.iter().map(|record| &record.owner).collect();
+        let gone = owners.get(..self.done).unwrap_or_default();
+        if record.card.is_some() {
+            let addresses = links::addresses(&mut ctx.host_netlink()?)?;
+            let host = (self.links.as_slice(), addresses.as_slice());
+            let leaving = nic_side::leaving(ctx, record, gone, host)?;
+            self.forget(&leaving);
+            steps.extend(leaving);
+        } else if ctx.registry()?.are_only_users(gone, &record.link)? {
+            steps.extend(self.last_user(ctx, record)?);
+        }
+        self.remaining.retain(|other| other.owner != record.owner);
+        for heir in &mut self.remaining {
+            heir.saved = displaced::inherited(heir, record);
+        }
+        Ok(steps)
+    }
+
+    /// Takes the links that these steps delete for gone.
+    fn forget(&mut self, steps: &[Step]) {
+        for step in steps {
+            let (Step::DelLink { name, .. } | Step::Card(CardStep::DelUnusedVlan { name, .. })) =
+                step
+            else {
+                continue;
+            };
+            self.links.retain(|link| !is_named(link, name));
+        }
+    }
+
+    /// The steps that put back what the attachment displaced.
+    fn restore(&mut self, boot_id: &str, record: &AttachmentRecord) -> Vec<Step> {
+        let of_now = |now: &&AttachmentRecord| now.owner == record.owner;
+        let record = self.remaining.iter().find(of_now).unwrap_or(record);
+        let inside = self.inside.as_mut();
+        let Some(inside) = inside.filter(|inside| record.is_of(boot_id, inside.cookie)) else {
+            return Vec::new();
+        };
+        let shared = displaced::shared_among(&self.remaining, record);
+        let steps = teardown::restore(record, &shared, inside);
+        steps::foresee(inside, &steps);
+        steps
+    }
+
+    /// The steps of the last user of a bridge: its rules go unless others have ports in it,
+    /// and so does the bridge if it would be deleted.
+    fn last_user(&self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
+        if record.kind == LinkKind::Ovs {
+            let gone = self.records.get(..self.done).unwrap_or_default();
+            let unused = self.switched.is_unused(record, gone);
+            let last = ovs::last_user(record).filter(|_| unused);
+            return Ok(last.into_iter().collect());
+        }
+        let bridge = self.links.iter().find(|link| is_named(link, &record.link));
+        let mut steps = teardown::last_user(record, self.rules(record, bridge)?);
+        let addresses = links::addresses(&mut ctx.host_netlink()?)?;
+        steps.retain(|step| match step {
+            Step::DelUnusedBridge { mac, mark, .. } => bridge.is_some_and(|bridge| {
+                teardown::is_unused(bridge, (*mac, mark), &self.links, &addresses)
+            }),
+            _ => true,
+        });
+        Ok(steps)
+    }
+
+    fn rules(&self, record: &AttachmentRecord, bridge: Option<&Link>) -> Result<Vec<BridgeRule>> {
+        let needs_rules = |port: &Link| {
+            bridge.is_some_and(|bridge| port.master == Some(bridge.index))
+                && port
+                    .alias
+                    .as_deref()
+                    .is_some_and(host_bridge::is_attachments)
+        };
+        match self.links.iter().any(needs_rules) {
+            true => Ok(Vec::new()),
+            false => firewall::owned(Some(record.link.as_str())),
+        }
+    }
+}
+
+fn is_named(link: &Link, name: &IfName) -> bool {
+    link.name == name.as_str()
+}

@@ -1,0 +1,448 @@
+//! Addresses that servers and routers give: asked for while an attachment is made, asked for
+//! again, kept, and given back.
+
+pub mod drift;
+pub mod hold;
+pub mod judge;
+mod taken;
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::displaced;
+use super::kind::nic_side;
+use super::site::Site;
+use super::target_state::{self, Locked, Standing};
+use crate::error::{Error, Result};
+use crate::exec::Executor;
+use crate::ops::Context;
+use crate::ops::context::locks::TargetLock;
+use crate::ops::context::messages::{listed, while_doing};
+use crate::ops::context::undo::with_leftover;
+use crate::plan::{DhcpStep, Step, lease as plan, leased_routes};
+use crate::registry::lease::{Lease, LeaseKind, now};
+use crate::registry::record::{AttachmentRecord, Owner, State};
+use crate::resolve::{Inside, Place};
+use crate::spec::{Attachment, IfName, Target};
+use crate::sys::dhcp::Given;
+use judge::{Bench, judge};
+
+/// The leases by the answers to questions.
+fn judged(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    inside: &Inside,
+    given: &[Given],
+) -> Result<Vec<Lease>> {
+    let bench = Bench {
+        record,
+        inside,
+        defaults: plan::takes_defaults(record, inside),
+    };
+    let mut all: Vec<Lease> = Vec::new();
+    for one in given {
+        let (leases, left_out) = judge(&bench, one)?;
+        left_out.into_iter().for_each(|text| ctx.warn(text));
+        for lease in leases {
+            // A DHCPv6 address may be in a prefix that routers advertise.
+            let has = |other: &Lease| other.address.ip() == lease.address.ip();
+            if !all.iter().any(has) {
+                all.push(lease);
+            }
+        }
+    }
+    Ok(all)
+}
+
+/// The changes that new leases of some kinds cause.
+struct Change {
+    after: AttachmentRecord,
+    steps: Vec<Step>,
+    fresh: Vec<IpAddr>,
+    gone: Vec<IpNetwork>,
+}
+
+impl Change {
+    fn of(
+        record: &AttachmentRecord,
+        kinds: &[LeaseKind],
+        new: Vec<Lease>,
+        inside: &Inside,
+    ) -> Result<Self> {
+        let all = record.leasing.leases.iter().cloned();
+        let (old, kept): (Vec<Lease>, Vec<Lease>) =
+            all.partition(|lease| kinds.contains(&lease.kind));
+        let on_link = |lease: &Lease| plan::is_on(record, lease, inside);
+        // A link that is created again has nothing yet.
+        let there: Vec<Lease> = old.iter().filter(|lease| on_link(lease)).cloned().collect();
+        let steps = plan::change(record, (&there, &new), inside, now())?;
+        let mut after = record.clone();
+        after.leasing.leases = kept;
+        after.leasing.leases.extend(new);
+        after.leasing.leases.sort_by_key(|lease| lease.kind);
+        // The replaced attachment holds its addresses until the replacement is complete.
+        let replaced = record.replaces.iter();
+        let replaced = replaced.flat_map(|before| before.all_addresses());
+        let had = record.all_addresses().chain(replaced);
+        let had: Vec<IpAddr> = had.map(|ip| ip.ip()).collect();
+        let has: Vec<IpAddr> = after.all_addresses().map(|ip| ip.ip()).collect();
+        let fresh = has.iter().filter(|ip| !had.contains(ip)).copied().collect();
+        let gone = old.iter().map(|lease| lease.address);
+        Ok(Self {
+            fresh,
+            gone: gone.filter(|ip| !has.contains(&ip.ip())).collect(),
+            after,
+            steps,
+        })
+    }
+
+    /// Does it, once its addresses are reserved. Gives the record as it is now, and the addresses
+    /// to be freed.
+    fn run(
+        self,
+        executor: &mut Executor<'_>,
+        ways: &[Step],
+    ) -> Result<(AttachmentRecord, Vec<IpNetwork>)> {
+        executor.run(&self.steps)?;
+        executor.run(ways)?;
+        if let Some(step) = self.announcement() {
+            executor.run(&[step])?;
+        }
+        Ok((self.after, self.gone))
+    }
+
+    fn announcement(&self) -> Option<Step> {
+        let new: Vec<IpAddr> = self.after.leasing.addresses().map(|ip| ip.ip()).collect();
+        let tell = self.after.announces() && !new.is_empty();
+        tell.then(|| Step::Announce {
+            dev: self.after.owner.ifname.clone(),
+            port: self.after.host_ifname.clone(),
+            mac: self.after.mac,
+            addresses: new,
+        })
+    }
+}
+
+/// Puts what an executor was given into a record and on the link: addresses are reserved. If
+/// somebody else has one that a DHCPv4 server gave, that server is asked for another. `fresh`
+/// gets what was reserved. Gives the record as it is now, and the addresses to be freed once all
+/// of it stands.
+///
+/// # Errors
+/// A conflict if an address is taken; what failed. Nothing is undone yet.
+pub fn settle(
+    ctx: &Context,
+    executor: &mut Executor<'_>,
+    inside: &Inside,
+    record: &AttachmentRecord,
+    fresh: &mut Vec<IpAddr>,
+) -> Result<(AttachmentRecord, Vec<IpNetwork>)> {
+    for times in 0.. {
+        let given = executor.given();
+        if given.is_empty() {
+            break;
+        }
+        let refusal = match taken::on_segment(ctx, executor, record)? {
+            Some(refusal) => refusal,
+            None => {
+                let (change, ways) = changed(ctx, executor, inside, record, &given)?;
+                let reserved =
+                    ctx.registry()?
+                        .reserve(&change.after, Some(record), &change.fresh)?;
+                let Err(taken) = reserved else {
+                    fresh.extend(&change.fresh);
+                    return change.run(executor, &ways);
+                };
+                taken::in_registry(ctx, taken)?
+            }
+        };
+        taken::another(executor, record, refusal, times)?;
+    }
+    Ok((record.clone(), Vec::new()))
+}
+
+/// The changes that new leases cause, and the host's routes to them.
+fn changed(
+    ctx: &Context,
+    executor: &mut Executor<'_>,
+    inside: &Inside,
+    record: &AttachmentRecord,
+    given: &[Given],
+) -> Result<(Change, Vec<Step>)> {
+    let kinds: Vec<LeaseKind> = given.iter().map(kind_of).collect();
+    let new = judged(ctx, record, inside, given)?;
+    for error in leased_routes::unreached(record, &new) {
+        // A new attachment gets all of it or nothing; an existing one stays, wherever its server
+        // moves it.
+        if record.state == State::Pending && !record.restoring {
+            return Err(error);
+        }
+        ctx.warn(format!("left out: {error}"));
+    }
+    let mut change = Change::of(record, &kinds, new, inside)?;
+    let added: Vec<IpNetwork> = change.after.leasing.addresses().copied().collect();
+    let ways = nic_side::routes_to(executor.host(), &change.after, &added)?;
+    let replaced = displaced::by_steps(record, &change.steps);
+    change.after.saved = displaced::both(&record.saved, replaced);
+    Ok((change, ways))
+}
+
+fn kind_of(given: &Given) -> LeaseKind {
+    match given {
+        Given::V4(_) => LeaseKind::Dhcp,
+        Given::V6(_) => LeaseKind::Dhcp6,
+        Given::Routers(_) => LeaseKind::Slaac,
+    }
+}
+
+/// Does something to the leases of an attachment whose link is there: all of it, or nothing.
+fn change(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    record: &AttachmentRecord,
+    first: &[Step],
+    settled: impl FnOnce(
+        &mut Executor<'_>,
+        &Inside,
+        &mut Vec<IpAddr>,
+    ) -> Result<(AttachmentRecord, Vec<IpNetwork>)>,
+) -> Result<AttachmentRecord> {
+    let registry = ctx.registry()?;
+    let target = Some((&site.place.netns, &mut site.target));
+    let mut executor = Executor::new(&mut site.host, target, &ctx.interrupt);
+    let mut fresh = Vec::new();
+    let done = executor
+        .run(first)
+        .and_then(|()| settled(&mut executor, &site.inside, &mut fresh));
+    match done {
+        Ok((after, gone)) => {
+            executor.commit();
+            registry.free(&after, &gone)?;
+            Ok(after)
+        }
+        Err(error) => {
+            let leftover = executor.roll_back();
+            let forgotten = match registry.attachment(&record.owner)? {
+                Some(now) if now != *record => registry.update(&now, record).and_then(|()| {
+                    let mut gone: Vec<_> = now.all_addresses().copied().collect();
+                    gone.retain(|ip| fresh.contains(&ip.ip()));
+                    registry.free(&now, &gone)
+                }),
+                _ => Ok(()),
+            };
+            Err(with_leftover(error, leftover, forgotten))
+        }
+    }
+}
+
+/// Asks again for leases of these kinds, for the same addresses first, and takes what comes.
+/// Gives the record as it is now.
+///
+/// # Errors
+/// The failed step; everything is as before.
+pub fn again(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    record: &AttachmentRecord,
+    kinds: &[LeaseKind],
+) -> Result<AttachmentRecord> {
+    let steps = plan::questions(record, kinds, &site.inside);
+    change(ctx, site, record, &steps, |executor, inside, fresh| {
+        settle(ctx, executor, inside, record, fresh)
+    })
+}
+
+/// Takes over what a server gave by itself: the same for a new time, or something else.
+///
+/// # Errors
+/// The failed step; everything is as before.
+fn take(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    record: &AttachmentRecord,
+    given: Given,
+) -> Result<AttachmentRecord> {
+    change(ctx, site, record, &[], |executor, inside, fresh| {
+        executor.take(given);
+        settle(ctx, executor, inside, record, fresh)
+    })
+}
+
+/// Takes leases off the link and out of the record; with `tell` the servers are told.
+fn drop_leases(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    record: &AttachmentRecord,
+    kinds: &[LeaseKind],
+    tell: bool,
+) -> Result<AttachmentRecord> {
+    let inside = &site.inside;
+    let change = Change::of(record, kinds, Vec::new(), inside)?;
+    let mut steps = Vec::new();
+    if tell {
+        // While there are routes to the servers.
+        let back = plan::give_back(record, kinds);
+        let release = |step: &Step| matches!(step, Step::Dhcp(DhcpStep::Release(_)));
+        steps.extend(back.into_iter().filter(release));
+    }
+    steps.extend(change.steps);
+    // Remove ended leases even if something fails: nothing could undo that.
+    let failed = site.executor(ctx).run_all(&steps);
+    for (step, why) in failed {
+        let command = step.command(&site.place.enter());
+        ctx.warn(format!("not done: `{command}`: {why}"));
+    }
+    let registry = ctx.registry()?;
+    registry.update(record, &change.after)?;
+    registry.free(record, &change.gone)?;
+    Ok(change.after)
+}
+
+/// The leases of a replaced attachment that the new one does not request again: another link has
+/// another server, and another client gets another lease.
+pub fn given_up(record: &AttachmentRecord, request: &Attachment) -> Vec<LeaseKind> {
+    let same = record.link == request.link.name
+        && record.vlan == request.vlan
+        && record.leasing.told.client_id == request.dhcp.client_id;
+    let asked: Vec<_> = request.addresses.iter().filter_map(LeaseKind::of).collect();
+    let mut kinds = record.leasing.asks.clone();
+    kinds.retain(|kind| !same || !asked.contains(kind));
+    kinds
+}
+
+fn meant(record: &AttachmentRecord) -> Result<Vec<LeaseKind>> {
+    match record.leasing.asks.is_empty() {
+        false => Ok(record.leasing.asks.clone()),
+        true => Err(Error::usage(format!(
+            "`{}` of `{}` has fixed addresses only",
+            record.owner.ifname, record.owner.target
+        ))
+        .hint("attach it with `dhcp`, `dhcp6` or `slaac` as ADDRESS")),
+    }
+}
+
+/// The attachment of a target that is meant: the one that is named, or the only one that
+/// asks servers or routers.
+pub fn owner(ctx: &Context, target: &Target, ifname: Option<&IfName>) -> Result<Owner> {
+    let name = ctx.recorded(target)?;
+    if let Some(ifname) = ifname {
+        return Ok(ctx.owner(&name, ifname));
+    }
+    let mut all = ctx.registry()?.of_target(&name)?;
+    all.retain(|record| !record.leasing.asks.is_empty());
+    match all.as_slice() {
+        [one] => Ok(one.owner.clone()),
+        [] => Err(
+            Error::not_found(format!("`{target}` has no attachment with leases"))
+                .hint("attach it with `dhcp`, `dhcp6` or `slaac` as ADDRESS"),
+        ),
+        several => {
+            let names = listed(several.iter().map(|record| &record.owner.ifname));
+            let why = format!("it has several interfaces with leases: {names}");
+            Err(Error::usage(why).hint("name one"))
+        }
+    }
+}
+
+/// The record of an attachment of this host that has leases.
+fn recorded(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
+    let record = ctx.registry()?.attachment(owner)?;
+    let record = record.ok_or_else(|| {
+        Error::not_found(format!(
+            "`{}` has no attachment `{}`",
+            owner.target, owner.ifname
+        ))
+        .hint("`netpipe list` shows those there are")
+    })?;
+    meant(&record)?;
+    Ok(record)
+}
+
+/// The place of an attachment whose link is there.
+fn linked(ctx: &Context, record: &AttachmentRecord, standing: Standing) -> Result<Place> {
+    let Owner { target, ifname, .. } = &record.owner;
+    let place = standing.or_refuse(target)?;
+    if !record.is_of(ctx.boot_id()?, place.netns.cookie()?) || record.is_unsettled() {
+        return Err(
+            Error::failed(format!("`{ifname}` is not in `{target}` as it is recorded"))
+                .hint(format!("make it: netpipe check {target} --repair")),
+        );
+    }
+    Ok(*place)
+}
+
+fn standing_record(ctx: &Context, owner: &Owner) -> Result<(Place, AttachmentRecord)> {
+    let record = recorded(ctx, owner)?;
+    let place = linked(ctx, &record, target_state::of(ctx, &record)?)?;
+    Ok((place, record))
+}
+
+/// The same under the locks that come with it.
+fn locked_record(
+    ctx: &Context,
+    owner: &Owner,
+) -> Result<(Place, AttachmentRecord, Vec<TargetLock>)> {
+    let locked = target_state::locked(ctx, &recorded(ctx, owner)?)?;
+    let Some(Locked {
+        record,
+        standing,
+        locks,
+    }) = locked
+    else {
+        return Err(Error::not_found("it was detached meanwhile"));
+    };
+    let place = linked(ctx, &record, standing)?;
+    Ok((place, record, locks))
+}
+
+/// Asks again for all that an attachment asks for: the same addresses if servers agree.
+pub fn renew(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
+    while_doing(
+        &format!("cannot renew the leases of `{}`", owner.target),
+        || {
+            let (place, record, _locks) = locked_record(ctx, owner)?;
+            let mut site = Site::open(ctx, &place, |_| Vec::new())?;
+            again(ctx, &mut site, &record, &record.leasing.asks)
+        },
+    )
+}
+
+/// Gives back what an attachment has of servers. It stays, without those addresses.
+///
+/// # Errors
+/// Not found; a conflict if a process keeps them, which would ask again; if the store or the
+/// kernel refuses.
+pub fn release_all(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
+    while_doing(
+        &format!("cannot release the leases of `{}`", owner.target),
+        || {
+            if let Some(pid) = hold::holder(ctx, owner) {
+                return Err(Error::conflict(format!("process {pid} renews them"))
+                    .hint(format!("`kill {pid}` stops it, and it then releases them")));
+            }
+            let (place, record, _locks) = locked_record(ctx, owner)?;
+            release_at(ctx, &place, &record)
+        },
+    )
+}
+
+/// The same in a namespace that is known, for an attachment whose target is locked.
+fn release_at(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Result<AttachmentRecord> {
+    let mut kinds = record.leasing.asks.clone();
+    // Addresses from routers cannot be released.
+    kinds.retain(|kind| *kind != LeaseKind::Slaac);
+    let mut site = Site::open(ctx, place, |_| Vec::new())?;
+    drop_leases(ctx, &mut site, record, &kinds, true)
+}
+
+/// The attachments that ask servers or routers, of a target or of all.
+pub fn list(ctx: &Context, target: Option<&Target>) -> Result<Vec<AttachmentRecord>> {
+    let registry = ctx.registry()?;
+    let mut all = match target {
+        Some(target) => registry.of_target(&ctx.recorded(target)?)?,
+        None => registry.attachments()?.records,
+    };
+    all.retain(|record| !record.leasing.asks.is_empty());
+    Ok(all)
+}

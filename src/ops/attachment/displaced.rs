@@ -1,0 +1,190 @@
+//! Default routes and settings that attachments replace in their targets: saved in their records,
+//! handed on from one to the next, and restored by the last.
+
+use crate::error::Result;
+use crate::exec::{Executor, Leftover};
+use crate::ops::Context;
+use crate::plan::{DevRoute, Side, Step, WireStep, teardown};
+use crate::registry::ends::PeerEnd;
+use crate::registry::record::{AttachmentRecord, IPV6_OF_LOOPBACK, Owner, Saved};
+use crate::resolve::{Inside, Place};
+use crate::spec::Sysctl;
+
+/// Objects that the steps replace, for a later detach: deleted routes, and changed settings of the
+/// whole namespace.
+pub fn by_steps(record: &AttachmentRecord, steps: &[Step]) -> Saved {
+    let mut saved = Saved::default();
+    for step in steps {
+        match step {
+            Step::DelRoute(route) => saved.routes.push(route.clone()),
+            Step::SetSysctl {
+                side: Side::Target,
+                setting,
+                before,
+            } if !setting.is_of(&record.owner.ifname) => {
+                saved
+                    .sysctls
+                    .push(Sysctl::new(setting.key.clone(), before.clone()));
+            }
+            _ => {}
+        }
+    }
+    saved
+}
+
+/// Settings of the whole namespace that the steps change at the far end.
+pub fn at_far_end(peer: &PeerEnd, steps: &[Step]) -> Vec<Sysctl> {
+    let changed = |step: &Step| match step {
+        Step::Wire(WireStep::Far { step, .. }) => match &**step {
+            Step::SetSysctl {
+                setting, before, ..
+            } if !setting.is_of(&peer.ifname) => {
+                Some(Sysctl::new(setting.key.clone(), before.clone()))
+            }
+            _ => None,
+        },
+        _ => None,
+    };
+    steps.iter().filter_map(changed).collect()
+}
+
+/// Merges earlier and new replacements. For a setting the oldest value counts, because netpipe
+/// found it; for a route the newest, because another program added it after netpipe removed the
+/// first.
+pub fn both(before: &Saved, now: Saved) -> Saved {
+    let mut all = before.clone();
+    for new in now.routes {
+        let same_place = |old: &&mut DevRoute| {
+            old.route.destination == new.route.destination && old.route.metric == new.route.metric
+        };
+        match all.routes.iter_mut().find(same_place) {
+            Some(old) => *old = new,
+            None => all.routes.push(new),
+        }
+    }
+    keep_oldest(&mut all.sysctls, now.sysctls);
+    all
+}
+
+/// Adds what is displaced now; of a setting the oldest value counts.
+pub fn keep_oldest(saved: &mut Vec<Sysctl>, now: Vec<Sysctl>) {
+    for new in now {
+        if !saved.iter().any(|old| old.key == new.key) {
+            saved.push(new);
+        }
+    }
+}
+
+pub fn settings(record: &AttachmentRecord) -> Vec<String> {
+    let saved = record.saved.sysctls.iter();
+    saved.map(|setting| setting.key.clone()).collect()
+}
+
+/// The settings it changed that other attachments of the same target need as well.
+pub fn shared_settings(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<String>> {
+    let registry = ctx.registry()?;
+    let mut all = registry.all_of_target(&record.owner.target)?.records;
+    // Wires of other targets that end in this one need them as well.
+    let wires = registry.wired_to(&record.owner.target)?;
+    all.extend(wires.iter().filter_map(AttachmentRecord::far));
+    Ok(shared_among(&all, record))
+}
+
+/// The same, with all attachments of the target given.
+pub fn shared_among(all: &[AttachmentRecord], record: &AttachmentRecord) -> Vec<String> {
+    let others = all.iter().filter(|other| other.owner != record.owner);
+    let mut shared = settings(record);
+    shared.retain(|key| others.clone().any(|other| other.needs(key).is_some()));
+    shared
+}
+
+/// Whether the target lacks something that the attachment displaced. IPv6 on its loopback
+/// interface is nothing to keep an attachment for.
+pub fn is_missed(record: &AttachmentRecord) -> bool {
+    let mut settings = record.saved.sysctls.iter();
+    !record.saved.routes.is_empty() || settings.any(|setting| setting.key != IPV6_OF_LOOPBACK)
+}
+
+/// Puts back what an attachment displaced, if the namespace is still the same.
+pub fn restore(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Result<Leftover> {
+    let has_rules = record.routes.iter().any(|route| route.table.is_some());
+    if record.saved == Saved::default() && !has_rules {
+        return Ok(Leftover::new());
+    }
+    let (inside, mut target) = Inside::read(&place.netns, |_| settings(record))?;
+    if !record.is_of(ctx.boot_id()?, inside.cookie) {
+        return Ok(Leftover::new());
+    }
+    let steps = teardown::restore(record, &shared_settings(ctx, record)?, &inside);
+    let mut host = ctx.host_netlink()?;
+    let target = Some((&place.netns, &mut target));
+    Ok(Executor::new(&mut host, target, &ctx.interrupt).run_all(&steps))
+}
+
+/// Hands what this attachment displaced to those that displaced it in turn: another that
+/// replaced its default route, or its setting, saved what is gone now. So attachments can
+/// be detached in any order, and the last one puts back what was there first.
+pub fn bequeath(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    leave_to_others(ctx, record, &record.owner)?;
+    match record.far() {
+        Some(far) => leave_to_others(ctx, &far, &record.owner),
+        None => Ok(()),
+    }
+}
+
+/// The same for one target that it had an end in. `gone` is that end, of the attachment
+/// `owner`.
+fn leave_to_others(ctx: &Context, gone: &AttachmentRecord, owner: &Owner) -> Result<()> {
+    let registry = ctx.registry()?;
+    let target = &gone.owner.target;
+    // An unreadable record inherits nothing, and does not prevent the detach.
+    let near = registry.all_of_target(target)?.records.into_iter();
+    let near = near.map(|heir| {
+        let saved = inherited(&heir, gone);
+        let after = AttachmentRecord {
+            saved,
+            ..heir.clone()
+        };
+        (heir, after)
+    });
+    let far = registry.wired_to(target)?.into_iter().filter_map(|heir| {
+        let saved = inherited(&heir.far()?, gone);
+        let mut after = heir.clone();
+        after.peer.as_mut()?.saved = saved.sysctls;
+        Some((heir, after))
+    });
+    for (heir, after) in near.chain(far) {
+        if heir.owner != *owner && after != heir {
+            registry.update(&heir, &after)?;
+        }
+    }
+    Ok(())
+}
+
+/// The state that `heir` must restore once `gone` is detached.
+pub fn inherited(heir: &AttachmentRecord, gone: &AttachmentRecord) -> Saved {
+    let mut saved = heir.saved.clone();
+    for v4 in [true, false] {
+        let of_family = |route: &DevRoute| route.route.destination.is_ipv4() == v4;
+        let before = saved.routes.len();
+        saved
+            .routes
+            .retain(|route| !(of_family(route) && route.dev == gone.owner.ifname));
+        if saved.routes.len() < before {
+            saved.routes.extend(
+                gone.saved
+                    .routes
+                    .iter()
+                    .filter(|route| of_family(route))
+                    .cloned(),
+            );
+        }
+    }
+    for setting in &gone.saved.sysctls {
+        if heir.needs(&setting.key).is_some() {
+            saved.sysctls.retain(|held| held.key != setting.key);
+            saved.sysctls.push(setting.clone());
+        }
+    }
+    saved
+}

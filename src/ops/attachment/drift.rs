@@ -1,0 +1,158 @@
+//! How far the kernel is from a record.
+
+use std::fmt;
+use std::net::IpAddr;
+
+use super::kind::ovs_side::SwitchDrift;
+use super::shape;
+use crate::plan::card_step::Manner;
+use crate::registry::lease::LeaseKind;
+use crate::registry::record::AttachmentRecord;
+use crate::spec::{IfName, PortVlans, Sysctl, shown};
+use crate::sys::firewall::BridgeRule;
+use crate::sys::qdisc::{Root, Shaping};
+
+/// One way in which the kernel is not as recorded.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Drift {
+    TargetGone(String),
+    /// Nobody could tell what became of the target: why.
+    Unseen(String),
+    /// The container is there and does not run.
+    Stopped(String),
+    /// The target has another namespace than at the time of the record.
+    NewNamespace,
+    NoHostLink(IfName),
+    NoLink(IfName),
+    NoBridge(IfName),
+    NoParent(IfName),
+    /// The interface is on another link of the host than this one.
+    NotOn(IfName),
+    NotInBridge(IfName),
+    NoFiltering(IfName),
+    /// The host's end is in other VLANs: it, is, should be.
+    Vlans(IfName, Box<PortVlans>, Box<PortVlans>),
+    Down(IfName),
+    /// The MTU differs: interface, is, should be.
+    Mtu(IfName, u32, u32),
+    /// The MAC differs: interface.
+    Mac(IfName),
+    /// The interface treats frames otherwise: interface, is, should be.
+    Manner(IfName, Manner, Manner),
+    NoShim(IfName),
+    NoHostRoute(IpAddr),
+    NoAddress(ipnetwork::IpNetwork),
+    /// A lease is missing or ended: its kind, and the difference.
+    Lease(LeaseKind, String),
+    /// The process that is to renew the leases has ended.
+    NoHolder,
+    NoRoute(String),
+    /// A route of another table or the rule that leads there is missing: the command that adds it.
+    NoPolicy(String),
+    /// This default route comes before the interface's own.
+    Overtaken(String),
+    /// The interface has another shape: the current and the recorded one.
+    Shape(IfName, Box<(Root, Shaping)>),
+    /// A setting that the user asked for has another value: setting, is.
+    Sysctl(Sysctl, String),
+    NoRule(Box<BridgeRule>),
+    Switch(SwitchDrift),
+    Far(Box<Drift>),
+}
+
+impl Drift {
+    /// Whether the link itself must be made anew; the rest is mended in place.
+    fn needs_rebuild(&self) -> bool {
+        if let Self::Far(drift) = self {
+            return drift.needs_rebuild();
+        }
+        matches!(
+            self,
+            Self::NewNamespace
+                | Self::NoHostLink(_)
+                | Self::NoLink(_)
+                | Self::NoParent(_)
+                | Self::NotOn(_)
+        ) || matches!(self, Self::Manner(_, is, wanted) if !is.can_become(wanted))
+    }
+}
+
+impl Drift {
+    /// Whether a plugin after netpipe may have changed it: these set what the link is like.
+    pub fn may_be_meant(&self) -> bool {
+        use Drift::{Mac, Mtu, Overtaken, Shape, Sysctl};
+        matches!(
+            self,
+            Mac(_) | Mtu(..) | Overtaken(_) | Shape(..) | Sysctl(..)
+        )
+    }
+}
+
+impl fmt::Display for Drift {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::TargetGone(why) | Self::Unseen(why) => {
+                write!(f, "the target is not there: {why}")
+            }
+            Self::Stopped(name) => {
+                write!(
+                    f,
+                    "the target is not there: container `{name}` is not running"
+                )
+            }
+            Self::NewNamespace => f.write_str("the target has a new network namespace"),
+            Self::NoHostLink(name) => write!(f, "`{name}` is missing on the host"),
+            Self::NoLink(name) => write!(f, "`{name}` is missing in the target"),
+            Self::NoBridge(name) => write!(f, "bridge `{name}` is missing"),
+            Self::NoParent(name) => write!(f, "there is no `{name}` on the host"),
+            Self::NotOn(name) => write!(f, "the interface is not on the host's `{name}`"),
+            Self::NotInBridge(name) => write!(f, "the host's end is not in bridge `{name}`"),
+            Self::NoFiltering(name) => write!(f, "bridge `{name}` has VLAN filtering off"),
+            Self::Vlans(name, is, should) => {
+                write!(f, "the VLANs of `{name}` are {is}, not {should}")
+            }
+            Self::Down(name) => write!(f, "`{name}` is down"),
+            Self::Mtu(name, is, should) => {
+                write!(f, "the MTU of `{name}` is {is}, not {should}")
+            }
+            Self::Mac(name) => write!(f, "the MAC of `{name}` is not the recorded one"),
+            Self::Manner(name, is, wanted) if is.mode == wanted.mode => {
+                write!(f, "`{name}` accepts frames from other MACs than recorded")
+            }
+            Self::Manner(name, is, wanted) => {
+                let (is, wanted) = (is.mode, wanted.mode);
+                write!(f, "the mode of `{name}` is {is}, not {wanted}")
+            }
+            Self::NoShim(name) => {
+                write!(f, "the host shim `{name}` is missing or down")
+            }
+            Self::NoHostRoute(ip) => write!(f, "the host has no route to {ip} through its shim"),
+            Self::NoAddress(ip) => write!(f, "address {ip} is missing"),
+            Self::Lease(kind, how) => write!(f, "{kind}: {how}"),
+            Self::NoPolicy(command) => write!(f, "not applied: {command}"),
+            Self::Overtaken(first) => {
+                write!(
+                    f,
+                    "the default route `{first}` takes precedence over its own"
+                )
+            }
+            Self::NoHolder => f.write_str("no process renews its leases"),
+            Self::NoRoute(route) => write!(f, "route `{route}` is missing"),
+            Self::Shape(name, differ) => shape::tell(name, differ, f),
+            Self::Sysctl(Sysctl { key, value }, is) => {
+                write!(f, "the sysctl `{key}` is {}, not {value}", shown(is))
+            }
+            Self::NoRule(rule) => write!(f, "a firewall rule is missing: {rule}"),
+            Self::Switch(drift) => drift.fmt(f),
+            Self::Far(drift) => write!(f, "at the other end, {drift}"),
+        }
+    }
+}
+
+/// Whether the link must be made anew to mend these. A port that has VLANs is not moved
+/// into its bridge: there it would be in the default one for a moment.
+pub fn needs_rebuild(record: &AttachmentRecord, found: &[Drift]) -> bool {
+    let moves = |one: &Drift| matches!(one, Drift::NoBridge(_) | Drift::NotInBridge(_));
+    let leaks = record.vlan.is_some() && found.iter().any(moves);
+    leaks || found.iter().any(Drift::needs_rebuild)
+}

@@ -1,0 +1,426 @@
+//! Comparing records with the kernel.
+
+pub mod host_view;
+
+use std::collections::BTreeSet;
+
+use super::drift::Drift;
+use super::kind::nic_side::CardSide;
+use super::kind::ovs_side::{self, OvsSide};
+use super::{dhcp, shape, target_state};
+use crate::error::{Context as _, Result};
+use crate::ops::Context;
+use crate::ops::context::links;
+use crate::plan::card_step::Manner;
+use crate::plan::{Side, Step, default_routes, policy_step};
+use crate::registry::record::{AttachmentRecord, EngineNetwork};
+use crate::resolve::Inside;
+use crate::spec::{IfName, LinkKind, PortVlans, Sysctl, same_value};
+use crate::sys::bridge_vlan;
+use crate::sys::firewall::{self, BridgeRule};
+use crate::sys::link::{self, Link, NfCall};
+use crate::sys::netlink::NetlinkSocket;
+
+pub fn host_side(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+) -> Result<HostSide> {
+    Ok(match record.kind {
+        LinkKind::Bridge => HostSide::Bridge(bridge_side(netlink, record)?),
+        LinkKind::Ovs => HostSide::Ovs(ovs_side::read(ctx, netlink, record)?),
+        // A card that has moved is in the target, with all there is of it.
+        LinkKind::Dummy | LinkKind::Phys => HostSide::Nothing,
+        LinkKind::Veth => HostSide::Far(far_drift(ctx, record)?),
+        _ if record.card.is_some() => HostSide::Card(Box::new(CardSide::find(netlink, record)?)),
+        _ => HostSide::Nic(links::find(netlink, &record.link)?),
+    })
+}
+
+/// How far the far end is from the record; nothing if it is no wire.
+fn far_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Drift>> {
+    let Some(far) = record.far() else {
+        return Ok(Vec::new());
+    };
+    Ok(
+        match target_state::of(ctx, &far)?.or_why(&far.owner.target) {
+            Ok(place) => {
+                let (inside, _) = Inside::read(&place.netns, |_| settings(&far))?;
+                drift(ctx.boot_id()?, &far, &[], &HostSide::Nothing, &inside)
+            }
+            Err(why) => vec![Drift::TargetGone(why)],
+        },
+    )
+}
+
+/// Compares a record with the kernel. `others` may hold the other records of the target:
+/// what they displaced is not missing.
+pub fn drift(
+    boot_id: &str,
+    record: &AttachmentRecord,
+    others: &[AttachmentRecord],
+    host: &HostSide,
+    inside: &Inside,
+) -> Vec<Drift> {
+    if !record.is_of(boot_id, inside.cookie) {
+        return vec![Drift::NewNamespace];
+    }
+    let dev = &record.owner.ifname;
+    let link = inside.link(dev).filter(|link| is_its(record, link));
+    let far = |drift: &Drift| Drift::Far(Box::new(drift.clone()));
+    let mut found = match host {
+        HostSide::Bridge(side) => bridge_drift(record, side),
+        HostSide::Card(side) => card_drift(record, side, link),
+        HostSide::Nic(parent) => parent_drift(record, parent.as_ref(), link),
+        HostSide::Ovs(side) => {
+            let switch = ovs_side::drift(record, side);
+            let mut found: Vec<_> = switch.into_iter().map(Drift::Switch).collect();
+            found.extend(end_drift(record, side.link.as_ref()));
+            found
+        }
+        HostSide::Nothing => Vec::new(),
+        HostSide::Far(drift) => drift.iter().map(far).collect(),
+    };
+    match link {
+        None => found.push(Drift::NoLink(dev.clone())),
+        Some(link) => found.extend(inside_drift(record, others, link, inside)),
+    }
+    if record
+        .engine_network
+        .as_ref()
+        .is_some_and(EngineNetwork::is_chained)
+    {
+        found.retain(|one| !one.may_be_meant());
+    }
+    found
+}
+
+/// Whether a link in the target is the attachment's: one without an end on the host has to
+/// prove it itself.
+pub fn is_its(record: &AttachmentRecord, link: &Link) -> bool {
+    match record.handle() {
+        (Side::Host, ..) => true,
+        (Side::Target, _, mac) => link.is_proven(mac, Some(&record.mark())),
+    }
+}
+
+fn parent_drift(
+    record: &AttachmentRecord,
+    parent: Option<&Link>,
+    link: Option<&Link>,
+) -> Vec<Drift> {
+    match (parent, link) {
+        (None, _) => vec![Drift::NoParent(record.uplink().clone())],
+        (Some(parent), Some(link)) if link.peer != Some(parent.index) => {
+            vec![Drift::NotOn(record.uplink().clone())]
+        }
+        _ => Vec::new(),
+    }
+}
+
+fn card_drift(record: &AttachmentRecord, side: &CardSide, link: Option<&Link>) -> Vec<Drift> {
+    let Some(parent) = &side.parent else {
+        return vec![Drift::NoParent(record.uplink().clone())];
+    };
+    let mut found = parent_drift(record, Some(parent), link);
+    // The card itself is the administrator's, a VLAN of it was set up for this. One in another
+    // cannot be set up before that one.
+    let outer = side.outer.as_ref().filter(|outer| !outer.up);
+    found.extend(outer.and_then(|outer| Some(Drift::Down(outer.name.parse().ok()?))));
+    if record.uplink() != &record.link && !parent.up {
+        found.push(Drift::Down(record.uplink().clone()));
+    }
+    if let (Some(on), Some(link)) = (&record.card, link) {
+        let wanted = Manner {
+            mode: on.mode,
+            sources: on.sources.clone(),
+        };
+        let is = link.card_mode.map(|mode| Manner {
+            mode,
+            sources: link.sources.clone(),
+        });
+        if let Some(is) = is.filter(|is| *is != wanted) {
+            found.push(Drift::Manner(record.owner.ifname.clone(), is, wanted));
+        }
+    }
+    if let Some(site) = &side.shim {
+        if !site.is_whole() || !site.found.as_ref().is_some_and(|link| link.up) {
+            found.push(Drift::NoShim(site.shim.name.clone()));
+        }
+        found.extend(side.unreached(record).into_iter().map(Drift::NoHostRoute));
+    }
+    found
+}
+
+fn bridge_drift(record: &AttachmentRecord, host: &BridgeSide) -> Vec<Drift> {
+    let mut found = Vec::new();
+    match &host.bridge {
+        None => found.push(Drift::NoBridge(record.link.clone())),
+        Some(bridge) if !bridge.up => found.push(Drift::Down(record.link.clone())),
+        Some(_) => {}
+    }
+    let outside = |link: &Link| {
+        let bridge = host.bridge.as_ref();
+        bridge.is_some_and(|bridge| link.master != Some(bridge.index))
+    };
+    if host.link.as_ref().is_some_and(outside) {
+        found.push(Drift::NotInBridge(record.link.clone()));
+    }
+    found.extend(vlan_drift(record, host));
+    found.extend(end_drift(record, host.link.as_ref()));
+    if host.link.is_none() {
+        return found;
+    }
+    let missing = host.missing_rules.iter().cloned();
+    found.extend(missing.map(|rule| Drift::NoRule(Box::new(rule))));
+    found
+}
+
+/// The differences from the requested VLANs. A port without requested VLANs is in those of the
+/// bridge and its administrator.
+fn vlan_drift(record: &AttachmentRecord, host: &BridgeSide) -> Vec<Drift> {
+    let mut found = Vec::new();
+    let (Some(port), Some(wanted)) = (
+        &record.host_ifname,
+        record.vlan.as_ref().map(PortVlans::from),
+    ) else {
+        return found;
+    };
+    let bridge = host.bridge.as_ref();
+    if bridge.is_some_and(|link| !link.vlan_filtering) {
+        found.push(Drift::NoFiltering(record.link.clone()));
+    }
+    if let Some(is) = host.vlans.clone().filter(|is| *is != wanted) {
+        found.push(Drift::Vlans(port.clone(), is.into(), wanted.into()));
+    }
+    found
+}
+
+/// The differences at the host's end of a pair.
+fn end_drift(record: &AttachmentRecord, link: Option<&Link>) -> Vec<Drift> {
+    let Some(name) = &record.host_ifname else {
+        return Vec::new();
+    };
+    let Some(link) = link else {
+        return vec![Drift::NoHostLink(name.clone())];
+    };
+    let mut found = Vec::new();
+    if !link.up {
+        found.push(Drift::Down(name.clone()));
+    }
+    if link.mtu != record.mtu {
+        found.push(Drift::Mtu(name.clone(), link.mtu, record.mtu));
+    }
+    found
+}
+
+/// The differences of the link itself from its record.
+fn link_drift(record: &AttachmentRecord, link: &Link) -> Vec<Drift> {
+    let mut found = Vec::new();
+    let dev = &record.owner.ifname;
+    if !link.up {
+        found.push(Drift::Down(dev.clone()));
+    }
+    if link.mtu != record.inner_mtu() {
+        found.push(Drift::Mtu(dev.clone(), link.mtu, record.inner_mtu()));
+    }
+    // One that has the card's MAC goes along with that. An InfiniBand card gives its children
+    // addresses, of 20 bytes.
+    let own_mac = !record.shares_mac() && record.kind != LinkKind::Ipoib;
+    if own_mac && link.mac != Some(record.mac) {
+        found.push(Drift::Mac(dev.clone()));
+    }
+    found
+}
+
+fn inside_drift(
+    record: &AttachmentRecord,
+    others: &[AttachmentRecord],
+    link: &Link,
+    inside: &Inside,
+) -> Vec<Drift> {
+    let mut found = link_drift(record, link);
+    let held: Vec<_> = inside
+        .addresses_of(link.index)
+        .map(|held| held.ip)
+        .collect();
+    let missing = record.addresses.iter().filter(|ip| !held.contains(ip));
+    found.extend(missing.map(|ip| Drift::NoAddress(*ip)));
+    found.extend(dhcp::drift::drift(record, others, link, inside));
+    let network = record.engine_network.as_ref();
+    // Docker moves it to another of its networks, as it sees fit.
+    let is_dockers = network.is_some_and(EngineNetwork::is_dockers);
+    let defaults = match is_dockers {
+        true => Vec::new(),
+        false => default_routes::standing(record, others),
+    };
+    for default in defaults {
+        if !dhcp::drift::has_default(record, others, (link, inside), default) {
+            let wanted = default.route(default_routes::metric(record));
+            found.extend(wanted.map(|wanted| Drift::NoRoute(wanted.to_string())));
+        }
+        let first = default_routes::overtaking(record, others, default, inside);
+        found.extend(first.map(|first| Drift::Overtaken(first.to_string())));
+    }
+    let policy = policy_step::missing(record, inside).into_iter();
+    found.extend(policy.map(|step| Drift::NoPolicy(step.command(""))));
+    for wanted in record.routes.iter().filter(|route| route.table.is_none()) {
+        let present = inside.routes.iter().any(|route| {
+            route.link == link.index
+                && route.destination == wanted.destination
+                && route.gateway == wanted.via
+        });
+        if !present {
+            found.push(Drift::NoRoute(wanted.destination.to_string()));
+        }
+    }
+    let shape = shape::difference(record, link, inside);
+    found.extend(shape.map(|differ| Drift::Shape(record.owner.ifname.clone(), differ)));
+    found.extend(changed_settings(record, others, inside));
+    found
+}
+
+/// The settings the user asked for that have another value. If the attachments of a target disagree
+/// about a setting, either value is accepted.
+fn changed_settings(
+    record: &AttachmentRecord,
+    others: &[AttachmentRecord],
+    inside: &Inside,
+) -> Vec<Drift> {
+    let agreed = |setting: &&Sysctl| {
+        others
+            .iter()
+            .filter(|other| other.owner != record.owner)
+            .filter_map(|other| other.needs(&setting.key))
+            .all(|needed| same_value(needed, &setting.value))
+    };
+    let changed = |setting: &Sysctl| {
+        let is = inside.sysctls.get(&setting.key)?;
+        let differs = !same_value(is, &setting.value);
+        differs.then(|| Drift::Sysctl(setting.clone(), is.clone()))
+    };
+    let asked = record.sysctls.iter();
+    asked.filter(agreed).filter_map(changed).collect()
+}
+
+/// The same for all attachments of a target, each once, for it is read from the kernel.
+pub fn settings_of(records: &[AttachmentRecord]) -> Vec<String> {
+    let all: BTreeSet<String> = records.iter().flat_map(settings).collect();
+    all.into_iter().collect()
+}
+
+/// The settings that [`drift`] must know the values of.
+pub fn settings(record: &AttachmentRecord) -> Vec<String> {
+    let keys = record.sysctls.iter().map(|setting| setting.key.clone());
+    keys.collect()
+}
+
+/// The host's part of an attachment.
+#[derive(Debug)]
+pub enum HostSide {
+    Bridge(BridgeSide),
+    Card(Box<CardSide>),
+    /// The card that a link in the target is on, if it is there.
+    Nic(Option<Link>),
+    Ovs(OvsSide),
+    /// Nothing: all of it is in the target.
+    Nothing,
+    /// Nothing: it is a wire, and this is where its far end differs.
+    Far(Vec<Drift>),
+}
+
+impl HostSide {
+    /// The steps that give the host what it lacks of its ways to a link on a card.
+    pub fn ways_to(&self, record: &AttachmentRecord) -> Vec<Step> {
+        match self {
+            Self::Card(side) => side.ways_to(record),
+            _ => Vec::new(),
+        }
+    }
+
+    /// The bridge of the host's end, if that is not the recorded one.
+    pub fn elsewhere(&self) -> Option<&IfName> {
+        match self {
+            Self::Bridge(side) => side.elsewhere.as_ref(),
+            Self::Card(_) | Self::Nic(_) | Self::Ovs(_) | Self::Nothing | Self::Far(_) => None,
+        }
+    }
+}
+
+/// The host's part of an attachment to a bridge.
+#[derive(Debug, Default)]
+pub struct BridgeSide {
+    pub link: Option<Link>,
+    pub bridge: Option<Link>,
+    /// The master of the host's end, if that is not the bridge.
+    pub elsewhere: Option<IfName>,
+    /// The VLANs of the host's end, if any were asked for and it is in the bridge.
+    pub vlans: Option<PortVlans>,
+    pub missing_rules: Vec<BridgeRule>,
+}
+
+fn bridge_side(netlink: &mut NetlinkSocket, record: &AttachmentRecord) -> Result<BridgeSide> {
+    let (name, _) = record.host_end()?;
+    let found = (
+        links::find(netlink, name)?,
+        links::find(netlink, &record.link)?,
+    );
+    let bridge = found.1.as_ref().filter(|link| link.is_bridge());
+    let nf_call = bridge.map(|bridge| bridge.nf_call).unwrap_or_default();
+    let called = bridge.map_or(record.link.as_str(), |bridge| &bridge.name);
+    let rules = missing_rules(record, called, nf_call)?;
+    BridgeSide::of(netlink, record, found, rules, |netlink, index| {
+        link::get_by_index(netlink, index)
+            .or_failed(|| format!("cannot look up what `{name}` is a port of"))
+    })
+}
+
+impl BridgeSide {
+    /// From what the host has under the names of its end and of the bridge; `by_index` finds
+    /// another link.
+    pub fn of(
+        netlink: &mut NetlinkSocket,
+        record: &AttachmentRecord,
+        (port, bridge): (Option<Link>, Option<Link>),
+        missing_rules: Vec<BridgeRule>,
+        by_index: impl FnOnce(&mut NetlinkSocket, u32) -> Result<Option<Link>>,
+    ) -> Result<Self> {
+        let (name, mac) = record.host_end()?;
+        let mark = record.mark();
+        // A name alone is no proof that the link is this attachment's.
+        let link = port.filter(|link| link.is_proven(Some(mac), Some(&mark)));
+        let bridge = bridge.filter(Link::is_bridge);
+        let master = link.as_ref().and_then(|link| link.master);
+        let own = bridge.as_ref().map(|bridge| bridge.index);
+        let elsewhere = match master.filter(|index| Some(*index) != own) {
+            Some(index) => by_index(netlink, index)?.and_then(|master| master.name.parse().ok()),
+            None => None,
+        };
+        let vlans = match &link {
+            Some(link) if record.vlan.is_some() && master.is_some() && elsewhere.is_none() => {
+                let vlans = bridge_vlan::get(netlink, link.index);
+                Some(vlans.or_failed(|| format!("cannot read the VLANs of `{name}`"))?)
+            }
+            _ => None,
+        };
+        Ok(Self {
+            link,
+            bridge,
+            elsewhere,
+            vlans,
+            missing_rules,
+        })
+    }
+}
+
+/// The firewall rules that the record's bridge needs and lacks.
+pub fn missing_rules(
+    record: &AttachmentRecord,
+    bridge: &str,
+    nf_call: NfCall,
+) -> Result<Vec<BridgeRule>> {
+    match record.firewall {
+        true => firewall::needed(bridge, nf_call),
+        false => Ok(Vec::new()),
+    }
+}

@@ -1,0 +1,395 @@
+//! Links on a card: what a request means there, what forbids it, and what goes with it.
+
+use super::ovs_side;
+use crate::error::{Context as _, Error, Result};
+use crate::ops::Context;
+use crate::ops::attachment::target_state::{self, Standing};
+use crate::ops::context::links;
+use crate::ops::hints::missing;
+use crate::ops::host::port;
+use crate::registry::on_card::{OnCard, auto_vlan};
+use crate::registry::record::{AttachmentRecord, Owner};
+use crate::resolve::card::{Card, ShimState};
+use crate::resolve::host::{self, AttachPoint};
+use crate::spec::{
+    Attachment, CardMode, IfName, LinkKind, LinkSpec, Mac, PortVlan, VlanId, VlanProtocol,
+};
+use crate::sys::link::{self, Link};
+use crate::sys::netlink::NetlinkSocket;
+
+/// The host's link for a request, with the VLANs that it names. `known` is the host's link of that
+/// name, if it was looked up already.
+pub fn attach_point_of(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    request: &Attachment,
+    known: Option<Option<Link>>,
+) -> Result<AttachPoint> {
+    let (name, vlans) = (
+        &request.link.name,
+        (request.vlan.as_ref(), request.card.svlan),
+    );
+    host::attach_point(netlink, &request.link, known, &ctx.ovs())
+        .and_then(|attach_point| with_vlans(netlink, attach_point, vlans, name))
+        .map_err(|error| missing::link(ctx, netlink, request, error))
+}
+
+pub fn attach_point_of_record(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+) -> Result<AttachPoint> {
+    let spec = LinkSpec {
+        kind: Some(record.kind),
+        name: record.link.clone(),
+    };
+    let svlan = record.card.as_ref().and_then(|card| card.svlan);
+    let access = ovs_side::access(ctx, record);
+    let attach_point = host::attach_point(netlink, &spec, None, &access)?;
+    let vlans = (record.vlan.as_ref(), svlan);
+    with_vlans(netlink, attach_point, vlans, &record.link)
+}
+
+fn with_vlans(
+    netlink: &mut NetlinkSocket,
+    mut attach_point: AttachPoint,
+    (vlan, svlan): (Option<&PortVlan>, Option<VlanId>),
+    name: &IfName,
+) -> Result<AttachPoint> {
+    let inner = match (&attach_point, vlan) {
+        (AttachPoint::Card(_), Some(PortVlan::Trunk(_))) => {
+            return Err(Error::usage(format!(
+                "--trunk is for bridge ports, and `{name}` is a network interface"
+            ))
+            .hint(
+                "a link on a network interface has one VLAN: attach once for each, with --vlan",
+            ));
+        }
+        (AttachPoint::Nothing, Some(_)) => {
+            return Err(Error::usage("a dummy has no link, so it has no VLAN"));
+        }
+        (_, Some(PortVlan::Access(id))) => Some(*id),
+        _ => None,
+    };
+    if let AttachPoint::Card(card) = &mut attach_point {
+        refuse_cut_name(netlink, &card.link)?;
+        let outer = svlan.map(|id| (id, VlanProtocol::Dot1ad));
+        let inner = inner.map(|id| (id, VlanProtocol::Dot1q));
+        let ids: Vec<_> = outer.into_iter().chain(inner).collect();
+        card.find_vlans(netlink, &ids)?;
+    }
+    Ok(attach_point)
+}
+
+/// Refuses a VLAN of netpipe's own under a shortened name, which does not show its card.
+fn refuse_cut_name(netlink: &mut NetlinkSocket, link: &Link) -> Result<()> {
+    let is_auto = |alias: &str| alias.starts_with(&auto_vlan(None));
+    let (Some((id, _)), Some(below)) = (link.vlan, link.peer) else {
+        return Ok(());
+    };
+    if !link.alias.as_deref().is_some_and(is_auto) {
+        return Ok(());
+    }
+    let Some(below) = by_index(netlink, below)? else {
+        return Ok(());
+    };
+    if link.name == format!("{}.{id}", below.name) {
+        return Ok(());
+    }
+    Err(Error::usage(format!(
+        "`{}` is netpipe's own name for VLAN {id} of `{}`",
+        link.name, below.name
+    ))
+    .hint(format!(
+        "name the network interface: {} --vlan {id}",
+        below.name
+    )))
+}
+
+fn by_index(netlink: &mut NetlinkSocket, index: u32) -> Result<Option<Link>> {
+    link::get_by_index(netlink, index).or_failed(|| format!("cannot look up link {index}"))
+}
+
+/// The part of the record about a link on a card; none for other links.
+pub fn on_card(request: &Attachment, attach_point: &AttachPoint) -> Result<Option<OnCard>> {
+    let mode = request.card.mode_for(attach_point.kind())?;
+    let (Some(mode), AttachPoint::Card(card)) = (mode, attach_point) else {
+        return Ok(None);
+    };
+    let mut sources = request.card.sources.clone();
+    sources.sort_unstable();
+    Ok(Some(OnCard {
+        mode,
+        sources,
+        svlan: request.card.svlan,
+        parent: card.parent_name()?,
+        host_shim: request.card.host_shim,
+    }))
+}
+
+/// The MAC of the link: the one asked for, or the card's where it has no other; none if it
+/// is to be chosen.
+pub fn mac(
+    request: &Attachment,
+    attach_point: &AttachPoint,
+    on: Option<&OnCard>,
+) -> Result<Option<Mac>> {
+    let asked = request.mac.as_ref().map(|mac| mac.0);
+    let (Some(on), AttachPoint::Card(card)) = (on, attach_point) else {
+        return Ok(asked);
+    };
+    if !on.mode.shares_mac() {
+        return Ok(asked);
+    }
+    let name = &card.link.name;
+    if asked.is_some() {
+        let what = describe(card.kind, on.mode);
+        return Err(Error::usage(format!(
+            "--mac is not for {what}: it has the MAC of `{name}`"
+        ))
+        .hint("leave --mac out, or attach as `macvlan:` in another mode"));
+    }
+    let own = card.top().mac;
+    own.map(Some)
+        .ok_or_else(|| Error::usage(format!("`{name}` has no MAC to share")))
+}
+
+/// Looks at what a new link on a card meets there, and refuses it if it cannot be.
+pub fn prepare(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    attach_point: &mut AttachPoint,
+    record: &AttachmentRecord,
+) -> Result<()> {
+    let AttachPoint::Card(card) = attach_point else {
+        return Ok(());
+    };
+    check_card(card, record.mtu)?;
+    if let Some(parent) = card.parent().cloned() {
+        check_parent(ctx, netlink, &parent)?;
+        check_others(ctx, netlink, &parent, record)?;
+    }
+    if let Some(shim) = record.shim()? {
+        card.shim = Some(ShimState::find(netlink, shim)?);
+    }
+    Ok(())
+}
+
+fn check_card(card: &Card, mtu: u32) -> Result<()> {
+    let (name, top) = (&card.link.name, card.top());
+    if card.link.hardware != libc::ARPHRD_ETHER {
+        return Err(Error::usage(format!(
+            "`{name}` is not an Ethernet interface, and a {} needs one",
+            card.kind
+        ))
+        .hint("see `ip link`: Ethernet interfaces have link/ether"));
+    }
+    if !card.vlans.is_empty() && !card.link.up {
+        // `vlan_dev_open` in net/8021q/vlan_dev.c.
+        return Err(
+            Error::failed(format!("`{name}` is down, and so its VLANs cannot be up"))
+                .hint(format!("set it up first: ip link set {name} up")),
+        );
+    }
+    if mtu > top.mtu {
+        return Err(Error::usage(format!(
+            "an MTU of {mtu} is larger than that of `{}`, which is {}",
+            top.name, top.mtu
+        ))
+        .hint(format!(
+            "give a smaller --mtu, or raise that one first: ip link set {} mtu {mtu}",
+            top.name
+        )));
+    }
+    Ok(())
+}
+
+/// Refuses what can have no link on it, whatever else is there.
+fn check_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &Link) -> Result<()> {
+    let name = &parent.name;
+    if is_on_card(parent) {
+        let kind = parent.kind.as_deref().unwrap_or_default();
+        let below = parent.peer.filter(|_| !parent.peer_elsewhere);
+        let below = below.map(|index| by_index(netlink, index)).transpose()?;
+        let refused = Error::conflict(format!(
+            "`{name}` is a link of kind {kind}, not a network interface"
+        ));
+        return Err(match below.flatten() {
+            Some(card) => refused.hint(format!("name the network interface itself: {}", card.name)),
+            None => refused.hint("name the network interface itself; see `ip link`"),
+        });
+    }
+    let Some(master) = parent.master else {
+        return Ok(());
+    };
+    let master = by_index(netlink, master)?;
+    // A VRF takes the host's own packets alone.
+    let is_vrf = |master: &Link| master.kind.as_deref() == Some("vrf");
+    if master.as_ref().is_some_and(is_vrf) {
+        return Ok(());
+    }
+    let (what, hint) = match &master {
+        Some(Link { kind, name: of, .. }) => (
+            format!(
+                "a port of the {} `{of}`",
+                kind.as_deref().unwrap_or("device")
+            ),
+            format!("attach to {of} itself, or take `{name}` out of it"),
+        ),
+        None => ("a port of another device".into(), "see `ip link`".into()),
+    };
+    Err(Error::conflict(format!(
+        "`{name}` is {what}, and a port can have neither macvlans nor ipvlans"
+    ))
+    .hint(format!("{hint}: {}", port::way_out(ctx, name))))
+}
+
+fn is_on_card(link: &Link) -> bool {
+    let kinds = ["macvlan", "macvtap", "ipvlan", "ipvtap"];
+    link.kind
+        .as_deref()
+        .is_some_and(|kind| kinds.contains(&kind))
+}
+
+struct Other {
+    who: String,
+    kind: LinkKind,
+    mode: CardMode,
+    hint: String,
+}
+
+impl Other {
+    fn what(&self) -> String {
+        format!("{} (`{}`)", describe(self.kind, self.mode), self.who)
+    }
+}
+
+fn describe(kind: LinkKind, mode: CardMode) -> String {
+    match (kind, mode == CardMode::Passthru) {
+        (LinkKind::Ipvlan, _) => "an ipvlan".into(),
+        (_, true) => "a macvlan in mode `passthru`".into(),
+        (_, false) => "a macvlan".into(),
+    }
+}
+
+/// Refuses a link that the card cannot have beside those that it has: the kernel would say
+/// "device or resource busy" or "invalid argument", or change the others.
+fn check_others(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    parent: &Link,
+    record: &AttachmentRecord,
+) -> Result<()> {
+    let Some(mode) = record.mode() else {
+        return Ok(());
+    };
+    let name = &parent.name;
+    for other in others(ctx, netlink, parent, record)? {
+        let what = other.what();
+        let why = if other.kind != record.kind {
+            format!(
+                "`{name}` has {what}, and a network interface can have either macvlans or ipvlans"
+            )
+        } else if other.mode == CardMode::Passthru {
+            format!("`{name}` has {what}, which uses the network interface alone")
+        } else if mode == CardMode::Passthru {
+            format!("`{name}` has {what}, and mode `passthru` needs the network interface alone")
+        } else if record.kind == LinkKind::Ipvlan && other.mode != mode {
+            format!(
+                "`{name}` has {what} in mode `{}`, and all ipvlans on a network interface have the \
+                 same mode",
+                other.mode
+            )
+        } else {
+            continue;
+        };
+        return Err(Error::conflict(why).hint(other.hint));
+    }
+    Ok(())
+}
+
+/// The links on the same card: netpipe's, from the records, because they are in containers; and the
+/// host's own.
+fn others(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    parent: &Link,
+    record: &AttachmentRecord,
+) -> Result<Vec<Other>> {
+    let mut found = Vec::new();
+    for other in ctx.registry()?.users_of(&parent.name.parse()?)? {
+        let Some(mode) = other.mode().filter(|_| other.owner != record.owner) else {
+            continue;
+        };
+        // A missing link blocks nothing; its record waits for `gc`.
+        if mode.kind() == record.kind && Some(mode) == record.mode() && mode != CardMode::Passthru {
+            continue;
+        }
+        let standing = target_state::of(ctx, &other);
+        if matches!(standing, Ok(Standing::Gone(_) | Standing::Recreated(_))) {
+            continue;
+        }
+        let Owner { target, ifname, .. } = &other.owner;
+        found.push(Other {
+            who: format!("{ifname} of {target}"),
+            kind: other.kind,
+            mode,
+            hint: format!("detach that one first: netpipe detach {target} {ifname}"),
+        });
+    }
+    found.extend(others_of_host(netlink, parent, record)?);
+    Ok(found)
+}
+
+fn others_of_host(
+    netlink: &mut NetlinkSocket,
+    parent: &Link,
+    record: &AttachmentRecord,
+) -> Result<Vec<Other>> {
+    let mut found = Vec::new();
+    let links = links::list(netlink)?;
+    let shim = record.shim()?;
+    for link in links.iter().filter(|link| is_on_card(link)) {
+        let on_it = link.peer == Some(parent.index) && !link.peer_elsewhere;
+        let Some(mode) = link.card_mode.filter(|_| on_it) else {
+            continue;
+        };
+        if shim
+            .as_ref()
+            .is_some_and(|shim| link.name == shim.name.as_str())
+        {
+            continue;
+        }
+        found.push(Other {
+            who: format!("{} of the host", link.name),
+            kind: mode.kind(),
+            mode,
+            hint: format!("delete that one first: ip link del {}", link.name),
+        });
+    }
+    Ok(found)
+}
+
+/// The parts of a record that depend on the card's current state: the name of the VLAN, and the
+/// shared MAC.
+pub fn renew(record: &mut AttachmentRecord, attach_point: &AttachPoint) -> Result<()> {
+    let (Some(on), AttachPoint::Card(card)) = (&mut record.card, attach_point) else {
+        return Ok(());
+    };
+    on.parent = card.parent_name()?;
+    if on.mode.shares_mac() {
+        record.mac = card.top().mac.unwrap_or(record.mac);
+    }
+    Ok(())
+}
+
+/// Warnings about the card.
+pub fn warning(card: &Card) -> Option<String> {
+    let link = &card.link;
+    (!link.up).then(|| {
+        format!(
+            "`{0}` is down, so nothing gets through: ip link set {0} up",
+            link.name
+        )
+    })
+}

@@ -1,0 +1,164 @@
+//! The host's part of links on a card, and the objects that are removed with them.
+
+use std::net::IpAddr;
+
+use crate::error::Result;
+use crate::ops::Context;
+use crate::ops::context::links;
+use crate::plan::card_step::CardStep;
+use crate::plan::kind::card as plan;
+use crate::plan::{Step, teardown};
+use crate::registry::on_card::{Shim, auto_vlan};
+use crate::registry::record::{AttachmentRecord, Owner, mark};
+use crate::resolve::card::{ShimState, vlan_name};
+use crate::spec::IfName;
+use crate::sys::addr::Address;
+use crate::sys::elsewhere;
+use crate::sys::link::Link;
+use crate::sys::netlink::NetlinkSocket;
+
+/// The steps that give the host its ways to further addresses of an attachment.
+pub fn routes_to(
+    netlink: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+    addresses: &[ipnetwork::IpNetwork],
+) -> Result<Vec<Step>> {
+    let Some(shim) = record.shim()?.filter(|_| !addresses.is_empty()) else {
+        return Ok(Vec::new());
+    };
+    let site = ShimState::find(netlink, shim)?;
+    Ok(plan::host_routes(record, &site, addresses))
+}
+
+/// The host's part of a link on a card.
+#[derive(Debug)]
+pub struct CardSide {
+    pub parent: Option<Link>,
+    /// The outer one of two VLANs that it is on.
+    pub outer: Option<Link>,
+    pub shim: Option<ShimState>,
+}
+
+impl CardSide {
+    pub fn find(netlink: &mut NetlinkSocket, record: &AttachmentRecord) -> Result<Self> {
+        let mut find = |name: &IfName| links::find(netlink, name);
+        let svlan = record.card.as_ref().and_then(|card| card.svlan);
+        let outer = svlan
+            .map(|svlan| vlan_name(&record.link, svlan))
+            .transpose()?;
+        let parent = find(record.uplink())?;
+        let outer = outer.and_then(|name| find(&name).transpose()).transpose()?;
+        let shim = record.shim()?;
+        Ok(Self {
+            parent,
+            outer,
+            shim: shim
+                .map(|shim| ShimState::find(netlink, shim))
+                .transpose()?,
+        })
+    }
+
+    /// The steps that give the host what it lacks of its ways to an attachment.
+    pub fn ways_to(&self, record: &AttachmentRecord) -> Vec<Step> {
+        let Some(site) = &self.shim else {
+            return Vec::new();
+        };
+        let mut steps = plan::shim(site);
+        steps.extend(plan::host_routes(record, site, &record.own_addresses()));
+        steps
+    }
+
+    /// The addresses that the host lacks a way to.
+    pub fn unreached(&self, record: &AttachmentRecord) -> Vec<IpAddr> {
+        let Some(site) = &self.shim else {
+            return Vec::new();
+        };
+        let all = record.own_addresses().into_iter().map(|ip| ip.ip());
+        all.filter(|ip| !site.reached.contains(ip)).collect()
+    }
+}
+
+/// The steps that take away the host's ways to an attachment, and the link that they lead by if no
+/// other needs it, which is then none of `links` any more.
+fn leave_shim(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    gone: &[&Owner],
+    links: &mut Vec<Link>,
+) -> Result<Vec<Step>> {
+    let there = |shim: &Shim| links.iter().any(|link| link.name == shim.name.as_str());
+    let Some(shim) = record.shim()?.filter(there) else {
+        return Ok(Vec::new());
+    };
+    let needs_it = |other: &AttachmentRecord| {
+        let same = matches!(other.shim(), Ok(Some(own)) if own.name == shim.name);
+        same && !gone.contains(&&other.owner)
+    };
+    let users = ctx.registry()?.users_of(record.uplink())?;
+    if users.iter().any(needs_it) {
+        return teardown::host_routes(record, &record.own_addresses());
+    }
+    links.retain(|link| link.name != shim.name.as_str());
+    Ok(vec![teardown::shim(&shim)])
+}
+
+/// The host's objects that are removed with an attachment to a card: the host's ways to it, the
+/// link that they lead by if no other needs it, and the VLANs that netpipe made if it was their
+/// last user. `gone` are attachments that are as good as gone, itself among them; `links` and
+/// `addresses` are the host's.
+pub fn leaving(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    gone: &[&Owner],
+    (links, addresses): (&[Link], &[Address]),
+) -> Result<Vec<Step>> {
+    let Some(card) = &record.card else {
+        return Ok(Vec::new());
+    };
+    let registry = ctx.registry()?;
+    let mut links = links.to_vec();
+    let mut steps = leave_shim(ctx, record, gone, &mut links)?;
+    let is_used_by_others = |name: &IfName| -> Result<bool> {
+        let users = registry.users_on_machine(name)?;
+        Ok(users.iter().any(|user| !gone.contains(&user)))
+    };
+    let mark = auto_vlan(record.store);
+    let mut next = Some(match card.svlan {
+        // The one in it was never made, or is gone.
+        Some(svlan) if !links.iter().any(|link| link.name == card.parent.as_str()) => {
+            vlan_name(&record.link, svlan)?
+        }
+        _ => card.parent.clone(),
+    });
+    while let Some(name) = next.take() {
+        let Some(link) = links.iter().find(|link| link.name == name.as_str()) else {
+            break;
+        };
+        let unused = teardown::is_unused_vlan(link, &mark, &links, addresses);
+        if !unused || is_used_by_others(&name)? || is_used_elsewhere(link, record, gone)? {
+            break;
+        }
+        let below = links.iter().find(|below| Some(below.index) == link.peer);
+        next = below.map(|below| below.name.parse()).transpose()?;
+        links.retain(|link| link.name != name.as_str());
+        let mark = mark.clone();
+        steps.push(Step::Card(CardStep::DelUnusedVlan { name, mark }));
+    }
+    Ok(steps)
+}
+
+/// Whether links of other namespaces are on this one that do not belong to these attachments, but
+/// to those of another store or to other programs.
+fn is_used_elsewhere(link: &Link, record: &AttachmentRecord, gone: &[&Owner]) -> Result<bool> {
+    let marks = gone
+        .iter()
+        .map(|owner| mark(record.store, &owner.to_string()));
+    let marks: Vec<String> = marks.collect();
+    let strange = |other: &Link| {
+        other
+            .alias
+            .as_ref()
+            .is_none_or(|alias| !marks.contains(alias))
+    };
+    Ok(elsewhere::links_on(link.index)?.iter().any(strange))
+}

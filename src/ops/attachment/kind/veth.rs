@@ -1,0 +1,194 @@
+//! Wires between two targets: what of an operation is about the far end.
+
+use std::iter;
+use std::time::Duration;
+
+use crate::error::{Error, Result};
+use crate::exec::{Executor, Leftover};
+use crate::ops::Context;
+use crate::ops::attachment::site::{Far, Site};
+use crate::ops::attachment::target_state::{self, Standing};
+use crate::ops::attachment::{displaced, names};
+use crate::ops::context::locks::TargetLock;
+use crate::ops::hints::missing;
+use crate::plan::{Side, Step, teardown, wire_step};
+use crate::registry::ends::PeerEnd;
+use crate::registry::record::{AttachmentRecord, Owner};
+use crate::resolve::Place;
+use crate::spec::{Attachment, IfName, PeerSpec};
+use crate::sys::netlink::NetlinkSocket;
+
+/// The namespaces of a request's target and, if it is for a wire, of the other one, with
+/// their locks. While these were waited for, one may have got another namespace: then that
+/// one is meant.
+pub fn locked(
+    ctx: &Context,
+    request: &Attachment,
+    wait: Option<Duration>,
+) -> Result<(Place, Option<Place>, Vec<TargetLock>)> {
+    for _ in 0..2 {
+        let (near, far) = places(ctx, request, wait)?;
+        let both = || iter::once(&near).chain(&far);
+        let locks = ctx.lock_targets(both().map(|place| &place.target))?;
+        if both().all(Place::is_current) {
+            return Ok((near, far, locks));
+        }
+    }
+    let far = request.peer.as_ref();
+    let far = far.map_or_else(String::new, |peer| format!(" or `{}`", peer.target));
+    Err(Error::failed(format!(
+        "`{}`{far} changed its network namespace twice while another netpipe worked on it",
+        request.target
+    ))
+    .hint("see what restarts it, and repeat the command"))
+}
+
+/// The same without locks, for a look.
+pub fn places(
+    ctx: &Context,
+    request: &Attachment,
+    wait: Option<Duration>,
+) -> Result<(Place, Option<Place>)> {
+    let near = ctx
+        .place(&request.target, wait)
+        .map_err(|error| missing::target(ctx, request, error))?;
+    let Some(peer) = &request.peer else {
+        return Ok((near, None));
+    };
+    let far = ctx
+        .place(&peer.target, wait)
+        .map_err(|error| error.while_doing("the other end"))?;
+    if near.netns.is_same(&far.netns) {
+        return Err(Error::usage(format!(
+            "`{}` and `{}` are the same network namespace",
+            near.target, far.target
+        ))
+        .hint("name another target behind `veth:`"));
+    }
+    Ok((near, Some(far)))
+}
+
+/// The request with its far end under the name that records have for it.
+pub fn canonical(request: &Attachment, far: Option<&Place>) -> Attachment {
+    let mut request = request.clone();
+    if let (Some(peer), Some(far)) = (&mut request.peer, far) {
+        peer.target.clone_from(&far.target);
+    }
+    request
+}
+
+/// The far end of the wire that `near` is to have: names and addresses chosen, nothing
+/// reserved.
+pub fn end(ctx: &Context, site: &Site<'_>, near: &Owner, spec: &PeerSpec) -> Result<PeerEnd> {
+    let Some(far) = &site.far else {
+        return Err(Error::failed("the other end is not known"));
+    };
+    let target = &far.place.target;
+    let reserved = reserved(ctx, far, near)?;
+    let ifname = match &spec.ifname {
+        None => far.inside.free_ifname(&far.place, &reserved),
+        Some(name) if far.inside.link(name).is_some() || reserved.contains(name) => {
+            return Err(
+                Error::conflict(format!("`{name}` is in `{target}` already"))
+                    .hint("give another name with --peer-ifname"),
+            );
+        }
+        Some(name) => name.clone(),
+    };
+    let owner = ctx.owner(target, &ifname);
+    let addresses: Vec<_> = spec.addresses.iter().map(|address| address.ip).collect();
+    for address in &addresses {
+        far.inside
+            .check_free(*address, &ifname, false)
+            .map_err(|error| error.while_doing(&format!("in `{target}`")))?;
+    }
+    Ok(PeerEnd {
+        target: target.clone(),
+        mac: match &spec.mac {
+            Some(mac) => mac.0,
+            None => names::mac(&owner),
+        },
+        ifname,
+        container: far.place.container.clone(),
+        sandbox: far.place.sandbox.clone(),
+        engine: far.place.engine.clone(),
+        described_in: far.place.described_in.clone(),
+        netns_cookie: far.inside.cookie,
+        addresses,
+        shape: spec.shape,
+        saved: Vec::new(),
+    })
+}
+
+/// The names that attachments have in the other target, whether their links are there or not.
+/// The wire of `near` itself, if one is recorded, makes way for this one.
+fn reserved(ctx: &Context, far: &Far, near: &Owner) -> Result<Vec<IfName>> {
+    let registry = ctx.registry()?;
+    let target = &far.place.target;
+    let own = registry.all_of_target(target)?.records.into_iter();
+    let mut names: Vec<IfName> = own.map(|record| record.owner.ifname).collect();
+    let wires = registry.wires_to(target)?.into_iter();
+    let others = wires.filter(|(_, owner)| owner != near);
+    names.extend(others.map(|(name, _)| name));
+    Ok(names)
+}
+
+/// The name of the far end's attachment, as the name of its link and network.
+pub fn name(near: &Owner, peer: &PeerEnd) -> Result<IfName> {
+    names::wire(near, &peer.owner(&near.host))
+}
+
+/// Why the far end will not come back, if it will not: a namespace without a container is
+/// just itself, and another one in its place means that it is gone.
+pub fn is_cut(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    let Some(far) = record.far() else {
+        return Ok(false);
+    };
+    Ok(match target_state::of(ctx, &far)? {
+        Standing::Here(_) | Standing::Recreated(_) | Standing::Stopped => false,
+        Standing::Renewed(_) | Standing::Gone(_) => true,
+    })
+}
+
+/// Deletes the far end where the near one cannot be reached: both go together.
+pub fn cut(ctx: &Context, host: &mut NetlinkSocket, record: &AttachmentRecord) -> Result<Leftover> {
+    let Some(far) = record.far() else {
+        return Ok(Leftover::new());
+    };
+    let Standing::Here(place) = target_state::of(ctx, &far)? else {
+        return Ok(Leftover::new());
+    };
+    let mut netlink = place.netlink()?;
+    let target = Some((&place.netns, &mut netlink));
+    let steps = [teardown::link(&far)];
+    Ok(Executor::new(host, target, &ctx.interrupt).run_all(&steps))
+}
+
+/// Puts back what the wire displaced at its far end, if that is there.
+pub fn restore(ctx: &Context, record: &AttachmentRecord) -> Result<Leftover> {
+    let Some(far) = record.far().filter(|far| !far.saved.sysctls.is_empty()) else {
+        return Ok(Leftover::new());
+    };
+    match target_state::of(ctx, &far) {
+        Ok(Standing::Here(place)) => displaced::restore(ctx, &place, &far),
+        _ => Ok(Leftover::new()),
+    }
+}
+
+/// The step that deletes what is left of the far end before the wire is made anew, whatever
+/// it is called by now; links of a namespace that ended go only after a while.
+pub fn remains(record: &AttachmentRecord, far: &mut Far) -> Option<Step> {
+    let there = record.far()?;
+    let mark = there.mark();
+    let is_it = |link: &&crate::sys::link::Link| link.is_proven(Some(there.mac), Some(&mark));
+    let found = far.inside.links.iter().find(is_it)?;
+    let name: IfName = found.name.parse().ok()?;
+    far.inside.forget(&name);
+    let step = Step::DelLink {
+        side: Side::Target,
+        name,
+        mac: Some(there.mac),
+        mark: Some(mark),
+    };
+    Some(wire_step::far(&far.enter, step))
+}

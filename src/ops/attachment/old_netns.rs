@@ -1,0 +1,53 @@
+//! The namespace that a target had before. It lives on while something else is in it, such as a
+//! container that shared the network of one that has started again: with a link that is there
+//! alone, and its addresses answer.
+
+use crate::error::{Context as _, Result};
+use crate::exec::Executor;
+use crate::ops::Context;
+use crate::ops::context::undo::done;
+use crate::plan::teardown;
+use crate::registry::record::AttachmentRecord;
+use crate::spec::LinkKind;
+use crate::sys::link;
+use crate::sys::netlink::NetlinkSocket;
+use crate::sys::netns::Netns;
+
+#[derive(Debug)]
+pub struct OldNetns {
+    pub netns: Netns,
+    pub netlink: NetlinkSocket,
+}
+
+/// The namespace that an attachment was made in, if its link is there still. That of a pair goes
+/// with its other end, and a card comes home by itself or is waited for.
+pub fn find(ctx: &Context, record: &AttachmentRecord) -> Result<Option<OldNetns>> {
+    let goes_otherwise = matches!(record.kind, LinkKind::Phys | LinkKind::Veth);
+    let cookie = record.netns_cookie;
+    if goes_otherwise || record.host_end().is_ok() || !record.is_of(ctx.boot_id()?, cookie) {
+        return Ok(None);
+    }
+    let opened = ctx.namespaces().get(&cookie).map(|path| Netns::open(path));
+    // The file may be another's by now.
+    let same = |netns: &Netns| netns.cookie().is_ok_and(|own| own == cookie);
+    let Some(netns) = opened.and_then(Result::ok).filter(same) else {
+        return Ok(None);
+    };
+    let cannot = || "cannot look into the namespace that the target had before".to_owned();
+    let mut netlink = netns.run(NetlinkSocket::open)?.or_failed(cannot)?;
+    let (_, _, mac) = record.handle();
+    let mark = record.mark();
+    let links = link::list(&mut netlink).or_failed(cannot)?;
+    let has_it = links.iter().any(|link| link.is_proven(mac, Some(&mark)));
+    Ok(has_it.then_some(OldNetns { netns, netlink }))
+}
+
+/// Takes the link down there, so that another one can have its addresses.
+pub fn leave(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    let Some(mut old) = find(ctx, record)? else {
+        return Ok(());
+    };
+    let mut host = ctx.host_netlink()?;
+    let there = Some((&old.netns, &mut old.netlink));
+    done(Executor::new(&mut host, there, &ctx.interrupt).run_all(&teardown::leave(record)?))
+}

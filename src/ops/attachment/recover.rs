@@ -1,0 +1,293 @@
+//! Settles the leftovers of a crash: records of operations on which no process works any more.
+
+use super::inspect::{self, drift, settings};
+use super::kind::phys;
+use super::site::Site;
+use super::target_state::{self, Standing, Whereabouts};
+use super::{displaced, remove, transaction};
+use crate::error::{Kind, Result};
+use crate::exec::Executor;
+use crate::ops::Context;
+use crate::plan::{Step, teardown};
+use crate::registry::Taken;
+use crate::registry::lifecycle::Phase;
+use crate::registry::record::AttachmentRecord;
+use crate::resolve::Place;
+use crate::spec::NetworkName;
+
+#[derive(Debug)]
+pub enum Settled {
+    /// The kernel had all of it: it is active now.
+    Completed(AttachmentRecord),
+    /// It is of an earlier boot, whose kernel forgot it, and stands for a repair to make.
+    Kept(AttachmentRecord),
+    /// The addresses that were being added are taken back; it has those of before.
+    Shortened(AttachmentRecord),
+    /// A repair had not come to its end; its link is gone, for another repair to make.
+    Unmade(AttachmentRecord),
+    /// It was to replace this one, which is recorded again, for a repair to make.
+    PutBack(AttachmentRecord),
+    RolledBack,
+    Detached,
+}
+
+impl Settled {
+    pub fn remaining(self) -> Option<AttachmentRecord> {
+        match self {
+            Self::Completed(record)
+            | Self::Kept(record)
+            | Self::Shortened(record)
+            | Self::Unmade(record)
+            | Self::PutBack(record) => Some(record),
+            Self::RolledBack | Self::Detached => None,
+        }
+    }
+}
+
+impl std::fmt::Display for Settled {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let target = match self {
+            Self::Completed(_) => return f.write_str("completed"),
+            Self::RolledBack => return f.write_str("rolled back"),
+            Self::Detached => return f.write_str("detached, as an interrupted command had begun"),
+            Self::Shortened(record) => {
+                let kept: Vec<_> = record.addresses.iter().map(ToString::to_string).collect();
+                return match kept.is_empty() {
+                    true => f.write_str("rolled back to no address"),
+                    false => write!(f, "rolled back to {}", kept.join(",")),
+                };
+            }
+            Self::Kept(record) => {
+                f.write_str("kept from before the reboot")?;
+                &record.owner.target
+            }
+            Self::Unmade(record) => {
+                f.write_str("link removed after an interrupted repair")?;
+                &record.owner.target
+            }
+            Self::PutBack(record) => {
+                f.write_str("rolled back to the attachment that it replaced")?;
+                &record.owner.target
+            }
+        };
+        write!(f, "; to restore it: netpipe check {target} --repair")
+    }
+}
+
+/// Settles the unfinished records of a target whose lock the caller holds, so that no
+/// other process is at work on them, and drops those of an earlier container of the
+/// same name or process of the same id that is gone. Gives the active records that remain.
+///
+/// # Errors
+/// If what is left behind cannot be removed; a conflict if an earlier container of the
+/// name is still there, under another one.
+pub fn target(ctx: &Context, place: &Place) -> Result<Vec<AttachmentRecord>> {
+    let registry = ctx.registry()?;
+    let mut active = Vec::new();
+    for record in registry.of_target(&place.target)? {
+        target_state::refuse_elsewhere(ctx, &record)?;
+        if record.sandbox.is_some() != place.sandbox.is_some() {
+            // Its engine sees to one of them, and the user to the other.
+            if record.is_of(ctx.boot_id()?, place.netns.cookie()?) {
+                active.push(record);
+            }
+        } else if record.container != place.container {
+            target_state::refuse_alive(ctx, &record)?;
+            remove::record(ctx, Whereabouts::Gone, &record)?;
+        } else if place.target.is_of_process()
+            && !record.is_of(ctx.boot_id()?, place.netns.cookie()?)
+        {
+            // The process id was reused: what is recorded was of another process.
+            remove::record(ctx, Whereabouts::Gone, &record)?;
+        } else if !record.is_unsettled() {
+            active.push(record);
+        } else {
+            active.extend(settle(ctx, Some(place), &record)?.remaining());
+        }
+    }
+    Ok(active)
+}
+
+/// Completes a pending record if the kernel has all of it, else rolls it back; completes a
+/// detach that has begun. The caller holds the target's lock.
+pub fn settle(ctx: &Context, place: Option<&Place>, record: &AttachmentRecord) -> Result<Settled> {
+    if record.phase() == Phase::Leaving {
+        return remove::record(ctx, whereabouts(place), record).map(|()| Settled::Detached);
+    }
+    if record.boot_id != ctx.boot_id()? {
+        // The kernel forgot it with the boot, whatever it had of it. Success may have been
+        // reported, so it stands: a later repair makes it, or gc finds its target gone.
+        return transaction::finish(ctx, record).map(Settled::Kept);
+    }
+    let Some(place) = place else {
+        return roll_back(ctx, None, record);
+    };
+    let mut site = Site::open(ctx, place, |_| settings(record))?;
+    let host = inspect::host_side(ctx, &mut site.host, record)?;
+    let others = ctx.registry()?.all_of_target(&record.owner.target)?.records;
+    if drift(ctx.boot_id()?, record, &others, &host, &site.inside).is_empty() {
+        return transaction::finish(ctx, record).map(Settled::Completed);
+    }
+    roll_back(ctx, Some(site), record)
+}
+
+/// Takes back what a pending record was about to become, whether the kernel has all of it or
+/// not. The caller holds the target's lock.
+pub fn take_back(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Result<()> {
+    let site = Site::open(ctx, place, |_| settings(record))?;
+    roll_back(ctx, Some(site), record).map(drop)
+}
+
+fn whereabouts(place: Option<&Place>) -> Whereabouts<'_> {
+    place.map_or(Whereabouts::Gone, Whereabouts::Here)
+}
+
+fn roll_back(ctx: &Context, site: Option<Site<'_>>, record: &AttachmentRecord) -> Result<Settled> {
+    let whereabouts = whereabouts(site.as_ref().map(|site| site.place));
+    if let Some(before) = &record.replaces {
+        remove::take_back(ctx, whereabouts, record, before)?;
+        return Ok(Settled::PutBack((**before).clone()));
+    }
+    match record.phase() {
+        Phase::Restoring => {
+            let before = record.activated();
+            take_down(ctx, site, record, (&before, &teardown::leave(record)?))?;
+            Ok(Settled::Unmade(before))
+        }
+        Phase::Extending => {
+            let before = without_additions(record);
+            take_down(ctx, site, record, (&before, &teardown::extension(record)?))?;
+            Ok(Settled::Shortened(before))
+        }
+        _ => {
+            remove::record(ctx, whereabouts, record)?;
+            Ok(Settled::RolledBack)
+        }
+    }
+}
+
+fn without_additions(record: &AttachmentRecord) -> AttachmentRecord {
+    let mut before = record.activated();
+    before.addresses.retain(|ip| !record.adding.contains(ip));
+    let kept = before.clone();
+    before
+        .reserved
+        .retain(|ip| kept.all_addresses().any(|own| own.ip() == *ip));
+    let added = &record.leasing.adding;
+    before.leasing.asks.retain(|kind| !added.contains(kind));
+    before
+        .leasing
+        .leases
+        .retain(|one| !added.contains(&one.kind));
+    before
+}
+
+/// Runs the steps back to what was there before, records that, and frees the rest.
+fn take_down(
+    ctx: &Context,
+    site: Option<Site<'_>>,
+    record: &AttachmentRecord,
+    (before, steps): (&AttachmentRecord, &[Step]),
+) -> Result<()> {
+    let restoring = record.phase() == Phase::Restoring;
+    let place = site.as_ref().map(|site| site.place);
+    let mut failed = match site {
+        Some(mut site) if record.is_of(ctx.boot_id()?, site.inside.cookie) => {
+            site.executor(ctx).run_all(steps)
+        }
+        // A link inside a namespace that is gone went with it.
+        _ if restoring && record.leaves_traces() => {
+            Executor::new(&mut ctx.host_netlink()?, None, &ctx.interrupt).run_all(steps)
+        }
+        _ => Vec::new(),
+    };
+    if let Some(place) = place.filter(|_| restoring) {
+        // Until its link is made again, the target has what it had before.
+        failed.extend(displaced::restore(ctx, place, record)?);
+    }
+    failed = phys::excuse(ctx, &mut ctx.host_netlink()?, record, failed)?;
+    // A silent switch does not delay this: `gc` finds the port by its mark.
+    failed.retain(|(step, why)| !(matches!(step, Step::Ovs(_)) && why.kind() == Kind::Unreachable));
+    if let Some((_, error)) = failed.into_iter().next() {
+        return Err(error);
+    }
+    ctx.registry()?.update(record, before)?;
+    let mut gone = record.adding.clone();
+    gone.extend(record.leasing.addresses());
+    gone.retain(|ip| !before.holds(before.network.as_ref(), ip.ip()));
+    ctx.registry()?.free(record, &gone)
+}
+
+/// Frees addresses of some registers whose holders are gone; whether there are any.
+pub fn make_room(ctx: &Context, registers: &[NetworkName]) -> Result<bool> {
+    let registry = ctx.registry()?;
+    let mut freed = false;
+    for register in registers {
+        for (network, ip, held) in registry.each_taken(Some(register))?.into_iter().flatten() {
+            ctx.interrupt.check()?;
+            let taken = registry.taken_by(held, &network, ip);
+            match free_held(ctx, &taken) {
+                Ok(is_free) => freed |= is_free,
+                // An engine that is silent would be so once for every container.
+                Err(error) if error.kind() == Kind::Unreachable => return Ok(freed),
+                Err(_) => {}
+            }
+        }
+    }
+    Ok(freed)
+}
+
+/// Frees a taken address if its holder is gone, or a netpipe on this host crashed while it held it;
+/// whether it did. A target on which another process works is left alone, and so is one whose state
+/// is unknown.
+pub fn free_abandoned(ctx: &Context, taken: &Taken) -> Result<bool> {
+    match free_held(ctx, taken) {
+        Err(error) if matches!(error.kind(), Kind::Interrupted(_)) => Err(error),
+        freed => Ok(freed.unwrap_or(false)),
+    }
+}
+
+fn free_held(ctx: &Context, taken: &Taken) -> Result<bool> {
+    let owner = taken.held.owner.as_ref();
+    let Some(owner) = owner.filter(|owner| owner.host == ctx.host) else {
+        return Ok(false);
+    };
+    let registry = ctx.registry()?;
+    let is_at_work = ctx.holds_target(&owner.target);
+    let seen = registry.attachment(owner)?;
+    let standing = seen
+        .as_ref()
+        .map(|seen| target_state::ahead(ctx, seen))
+        .transpose()?;
+    let Some(_lock) = ctx.try_lock_target(&owner.target)? else {
+        return Ok(false);
+    };
+    let record = registry.attachment(owner)?;
+    if record != seen {
+        return Ok(false);
+    }
+    let (Some(record), Some(standing)) = (record, standing) else {
+        return registry.free_orphan(&taken.network, taken.ip, owner);
+    };
+    let _far = match &record.peer {
+        Some(peer) => match ctx.try_lock_target(&peer.target)? {
+            None => return Ok(false),
+            lock => lock,
+        },
+        None => None,
+    };
+    if let Standing::Gone(_) = standing {
+        release_gone(ctx, &record)?;
+    } else if record.is_unsettled() && !is_at_work {
+        settle(ctx, standing.place().as_deref(), &record)?;
+    } else {
+        return Ok(false);
+    }
+    Ok(!registry.is_taken(&taken.network, taken.ip)?)
+}
+
+/// Takes away what is left of an attachment whose target is gone.
+pub fn release_gone(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    phys::await_home(ctx, record)?;
+    remove::record(ctx, Whereabouts::Gone, record)
+}

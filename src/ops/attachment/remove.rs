@@ -1,0 +1,395 @@
+//! Taking away what the kernel has of an attachment: its link, wherever that is, what it
+//! displaced in the target, and what only it needed on the host.
+
+use super::displaced;
+use super::kind::{nic_side, phys, veth};
+use super::old_netns::{self, OldNetns};
+use super::site::Site;
+use super::target_state::{self, Standing, Whereabouts};
+use crate::error::{Context as _, Error, Kind, Result};
+use crate::exec::{Executor, Leftover, fault};
+use crate::ops::Context;
+use crate::ops::context::links;
+use crate::ops::context::undo::collected;
+use crate::ops::host::{filtering, host_bridge};
+use crate::plan::kind::ovs as plan;
+use crate::plan::{Step, lease, teardown};
+use crate::registry::ends::moved_from;
+use crate::registry::lease::LeaseKind;
+use crate::registry::record::{AttachmentRecord, Owner, State};
+use crate::resolve::Place;
+use crate::spec::{Attachment, LinkKind, Target};
+use crate::sys::link::{self, Link};
+use crate::sys::netlink::NetlinkSocket;
+use crate::sys::{addr, firewall};
+
+/// Takes the link itself down, where it is. Gives what failed.
+fn take_down(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    (site, whereabouts): (&mut LinkSite, Whereabouts<'_>),
+    record: &AttachmentRecord,
+) -> Result<Leftover> {
+    let there = match (site, whereabouts) {
+        (LinkSite::Gone, _) if record.kind == LinkKind::Phys => {
+            return phys::settle(ctx, host, record);
+        }
+        (LinkSite::Gone, _) => return veth::cut(ctx, host, record),
+        (LinkSite::Old(old), _) => Some((&old.netns, &mut old.netlink)),
+        (LinkSite::Target(netlink), Whereabouts::Here(place)) => Some((&place.netns, netlink)),
+        _ => None,
+    };
+    let steps = match there {
+        Some(_) => teardown::leave(record)?,
+        None => vec![teardown::link(record)],
+    };
+    Ok(Executor::new(host, there, &ctx.interrupt).run_all(&steps))
+}
+
+/// Takes away what the kernel has of an attachment. The caller holds the locks of its
+/// target and its link.
+pub fn unplug(
+    ctx: &Context,
+    whereabouts: Whereabouts<'_>,
+    record: &AttachmentRecord,
+) -> Result<()> {
+    let registry = ctx.registry()?;
+    let mut host = ctx.host_netlink()?;
+    let mut site = link_site(ctx, whereabouts, record)?;
+    let broken = give_back(ctx, whereabouts, record, &record.leasing.asks);
+    // First remove it from the switch, which would otherwise look for a missing link.
+    let mut switch = plug_out(ctx, &mut host, plan::plug_out(record));
+    let mut failed = take_down(ctx, &mut host, (&mut site, whereabouts), record)?;
+    failed = phys::excuse(ctx, &mut host, record, failed)?;
+    if let Some((_, error)) = failed.pop_if(|_| is_there(&mut host, &mut site, record)) {
+        // Nothing was done, and so nothing is left to be finished.
+        let before = AttachmentRecord {
+            detaching: false,
+            ..record.clone()
+        };
+        registry.update(record, &before)?;
+        return Err(error);
+    }
+    failed.append(&mut switch);
+    failed.extend(broken);
+    failed.extend(veth::restore(ctx, record)?);
+    failed.extend(put_back_displaced(ctx, whereabouts, record)?);
+    if failed.is_empty() {
+        failed = leave_host(ctx, &mut host, record)?;
+    }
+    match failed.is_empty() {
+        true => Ok(()),
+        false => Err(collected(
+            failed.into_iter().map(|(_, error)| error).collect(),
+        )),
+    }
+}
+
+/// Restores the routes and settings that an attachment replaced in its target; returns steps that a
+/// test made fail. A part that cannot return, such as a route whose gateway moved away, must not
+/// hold the attachment and its addresses for ever.
+fn put_back_displaced(
+    ctx: &Context,
+    whereabouts: Whereabouts<'_>,
+    record: &AttachmentRecord,
+) -> Result<Leftover> {
+    let place = match whereabouts {
+        Whereabouts::Here(place) => place,
+        Whereabouts::Unknown if displaced::is_missed(record) => {
+            return Err(Error::unreachable(
+                "the container engine does not answer, so the target's previous settings cannot be \
+                 restored",
+            )
+            .hint("repeat the command when the engine is up; the link itself is gone"));
+        }
+        Whereabouts::Unknown | Whereabouts::Gone => return Ok(Leftover::new()),
+    };
+    let failed = displaced::restore(ctx, place, record)?.into_iter();
+    let (broken, failed): (Leftover, Leftover) =
+        failed.partition(|(_, why)| fault::is_injected(why));
+    for (step, why) in failed {
+        let command = step.command(&place.enter());
+        ctx.warn(format!("not restored: `{command}`: {why}"));
+    }
+    Ok(broken)
+}
+
+/// Removes the host's objects for an attachment whose link is gone, unless others use them; returns
+/// the steps that failed.
+fn leave_host(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+) -> Result<Leftover> {
+    let registry = ctx.registry()?;
+    let mut failed = Leftover::new();
+    if !record.restoring {
+        let steps = filtering::last_user(ctx, host, record, std::slice::from_ref(record))?;
+        failed.extend(Executor::new(host, None, &ctx.interrupt).run_all(&steps));
+    }
+    // The bridge and its rules go before the record: whatever stops us, the record still
+    // says what is left to do.
+    let is_last = || registry.are_only_users(&[&record.owner], &record.link);
+    if failed.is_empty() && record.kind == LinkKind::Ovs && is_last()? {
+        failed.extend(plug_out(ctx, host, plan::last_user(record)));
+    }
+    if failed.is_empty() && record.kind == LinkKind::Bridge && is_last()? {
+        let mut rules = firewall::owned(Some(record.link.as_str()))?;
+        if !rules.is_empty() && host_bridge::has_attachments(host, record.link.as_str())? {
+            // Those of another host's records, or of another store, need them still.
+            rules.clear();
+        }
+        let steps = teardown::last_user(record, rules);
+        failed.extend(Executor::new(host, None, &ctx.interrupt).run_all(&steps));
+    }
+    if failed.is_empty() && record.card.is_some() {
+        let steps = leaving(ctx, host, record)?;
+        failed.extend(Executor::new(host, None, &ctx.interrupt).run_all(&steps));
+    }
+    Ok(failed)
+}
+
+/// Releases the leases while there is a link for the message. An error must not delay the detach:
+/// servers take leases back in time. Returns steps that a test made fail.
+pub(crate) fn give_back(
+    ctx: &Context,
+    whereabouts: Whereabouts<'_>,
+    record: &AttachmentRecord,
+    kinds: &[LeaseKind],
+) -> Leftover {
+    let Whereabouts::Here(place) = whereabouts else {
+        return Leftover::new();
+    };
+    let steps = lease::give_back(record, kinds);
+    if steps.is_empty() || record.restoring {
+        return Leftover::new();
+    }
+    let work = || {
+        let mut netlink = place.netlink()?;
+        if !record.is_of(ctx.boot_id()?, netlink.cookie()) {
+            return Ok(Leftover::new());
+        }
+        let target = Some((&place.netns, &mut netlink));
+        let mut host = ctx.host_netlink()?;
+        Ok::<_, Error>(Executor::new(&mut host, target, &ctx.interrupt).run_all(&steps))
+    };
+    match work() {
+        Ok(failed) => {
+            let injected = |(_, why): &(Step, Error)| fault::is_injected(why);
+            let (broken, failed): (Leftover, Leftover) = failed.into_iter().partition(injected);
+            for (step, why) in failed {
+                let command = step.command(&place.enter());
+                ctx.warn(format!("not done: `{command}`: {why}"));
+            }
+            broken
+        }
+        Err(why) => {
+            ctx.warn(format!("no lease was released: {why}"));
+            Leftover::new()
+        }
+    }
+}
+
+/// The steps that take away what of the host went with a link on a card.
+fn leaving(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+) -> Result<Vec<Step>> {
+    let plain = *record.uplink() == record.link && record.shim()?.is_none();
+    let cannot = || "cannot look at the host's links".to_owned();
+    let uplink = link::find(host, record.uplink().as_str()).or_failed(cannot)?;
+    if plain && uplink.is_none_or(|link| link.vlan.is_none()) {
+        // On the card itself: nothing was made for it.
+        return Ok(Vec::new());
+    }
+    let links = link::list(host).or_failed(cannot)?;
+    let addresses = addr::list(host).or_failed(cannot)?;
+    nic_side::leaving(ctx, record, &[&record.owner], (&links, &addresses))
+}
+
+/// Takes something out of an Open vSwitch. One that does not answer must not hold the
+/// attachment and its addresses for ever: what it has still, `gc` finds by its mark.
+fn plug_out(ctx: &Context, host: &mut NetlinkSocket, step: Option<Step>) -> Leftover {
+    let steps: Vec<_> = step.into_iter().collect();
+    let mut failed = Executor::new(host, None, &ctx.interrupt).run_all(&steps);
+    failed.retain(|(step, why)| {
+        let silent = why.kind() == Kind::Unreachable;
+        if silent {
+            ctx.warn(format!(
+                "not done: `{}`: {why}; `netpipe gc` does it once Open vSwitch answers",
+                step.command("")
+            ));
+        }
+        !silent
+    });
+    failed
+}
+
+/// Where the link of an attachment is deleted.
+enum LinkSite {
+    /// On the host: both ends of a pair go together.
+    Host,
+    Target(NetlinkSocket),
+    /// In the namespace that the target had before.
+    Old(OldNetns),
+    /// Nowhere: it went with its namespace.
+    Gone,
+}
+
+fn link_site(
+    ctx: &Context,
+    whereabouts: Whereabouts<'_>,
+    record: &AttachmentRecord,
+) -> Result<LinkSite> {
+    if record.host_end().is_ok() {
+        return Ok(LinkSite::Host);
+    }
+    match whereabouts {
+        Whereabouts::Unknown => return Err(unreachable_link()),
+        Whereabouts::Here(place) => {
+            let netlink = place.netlink()?;
+            if record.is_of(ctx.boot_id()?, netlink.cookie()) {
+                return Ok(LinkSite::Target(netlink));
+            }
+        }
+        Whereabouts::Gone => {}
+    }
+    let old = old_netns::find(ctx, record)?;
+    Ok(old.map_or(LinkSite::Gone, LinkSite::Old))
+}
+
+/// The error for a link in a target that cannot be looked up.
+pub(crate) fn unreachable_link() -> Error {
+    Error::unreachable("the container engine does not answer, and the link is in the target")
+        .hint("repeat the command when the engine is up")
+}
+
+fn is_there(host: &mut NetlinkSocket, site: &mut LinkSite, record: &AttachmentRecord) -> bool {
+    let netlink = match site {
+        LinkSite::Host => host,
+        LinkSite::Target(netlink) => netlink,
+        LinkSite::Old(old) => &mut old.netlink,
+        LinkSite::Gone => return false,
+    };
+    // A card may be home already, and something else have failed.
+    let name = record.handle().1;
+    let mark = record.mark();
+    match link::find(netlink, name.as_str()) {
+        Ok(Some(link)) => record.kind != LinkKind::Phys || link.alias == Some(mark),
+        Ok(None) => false,
+        Err(_) => true,
+    }
+}
+
+/// Unplugs one attachment whose target's lock the caller holds. The record is marked first, so that
+/// after a crash another command finishes the removal.
+///
+/// # Errors
+/// Everything that could not be removed; the record stays then, so that the command
+/// can be repeated.
+pub fn record(
+    ctx: &Context,
+    whereabouts: Whereabouts<'_>,
+    record: &AttachmentRecord,
+) -> Result<()> {
+    let registry = ctx.registry()?;
+    let _ends = ctx.lock_ends(record)?;
+    let _lock = match record.detaching {
+        // There is no way back any more: a signal does not end the wait.
+        true => ctx.lock_bridge_deaf(&record.link)?,
+        false => ctx.lock_bridge(&record.link)?,
+    };
+    // As it is now: an attachment detached before it may have left it something to put back.
+    let Some(record) = registry.mark_detaching(&[&record.owner])?.pop() else {
+        return Ok(());
+    };
+    unplug(ctx, whereabouts, &record)?;
+    displaced::bequeath(ctx, &record)?;
+    registry.release(&record)
+}
+
+/// Takes away what the kernel has of an attachment that another is to replace. The record
+/// stays, as one whose link is being made anew, and with it its addresses. Gives it.
+pub fn make_room(
+    ctx: &Context,
+    place: &Place,
+    record: &AttachmentRecord,
+) -> Result<AttachmentRecord> {
+    let _lock = ctx.lock_bridge(&record.link)?;
+    ctx.interrupt.check()?;
+    let mut leaving = record.clone();
+    leaving.state = State::Pending;
+    leaving.restoring = true;
+    ctx.registry()?.update(record, &leaving)?;
+    unplug(ctx, Whereabouts::Here(place), &leaving)?;
+    Ok(leaving)
+}
+
+/// Takes back a replacement that was not completed: what was there before is recorded
+/// again, its link still to be made.
+pub fn take_back(
+    ctx: &Context,
+    whereabouts: Whereabouts<'_>,
+    record: &AttachmentRecord,
+    before: &AttachmentRecord,
+) -> Result<()> {
+    let _ends = ctx.lock_ends(record)?;
+    let _lock = ctx.lock_bridge(&record.link)?;
+    unplug(ctx, whereabouts, record)?;
+    let registry = ctx.registry()?;
+    registry.update(record, before)?;
+    let mut gone: Vec<_> = record.all_addresses().copied().collect();
+    gone.retain(|ip| !before.holds(record.network.as_ref(), ip.ip()));
+    registry.free(record, &gone)
+}
+
+/// Whether a request may name a card that an earlier attachment, whose target is gone, has not
+/// given back yet; `found` is what the host has of that name.
+pub fn may_be_away(request: &Attachment, found: Option<&Option<Link>>) -> bool {
+    let marked = |link: &Link| link.alias.as_deref().and_then(moved_from).is_some();
+    let may_move = matches!(request.link.kind, None | Some(LinkKind::Phys));
+    may_move && found.is_some_and(|found| found.as_ref().is_none_or(marked))
+}
+
+/// Settles such a card if there is one.
+pub fn recall_if_away(ctx: &Context, site: &mut Site<'_>, request: &Attachment) -> Result<()> {
+    let found = links::find(&mut site.host, &request.link.name)?;
+    match may_be_away(request, Some(&found)) {
+        true => recall(ctx, request, &site.place.target),
+        false => Ok(()),
+    }
+}
+
+/// Settles a card that a request names and that is not on the host.
+pub fn recall(ctx: &Context, request: &Attachment, target: &Target) -> Result<()> {
+    let name = &request.link.name;
+    let registry = ctx.registry()?;
+    for owner in registry.owners_using(name)? {
+        let Some(found) = registry.attachment(&owner)? else {
+            continue;
+        };
+        if found.kind != LinkKind::Phys || owner.target == *target {
+            continue;
+        }
+        let standing = target_state::ahead(ctx, &found);
+        let Some(_lock) = ctx.try_lock_target(&owner.target)? else {
+            continue;
+        };
+        match standing {
+            Ok(Standing::Renewed(_) | Standing::Recreated(_) | Standing::Gone(_)) => {
+                phys::await_home(ctx, &found)?;
+                record(ctx, Whereabouts::Gone, &found)?;
+            }
+            Err(error) if error.kind() == Kind::Unreachable => return Err(error),
+            _ => {
+                let Owner { target, ifname, .. } = &owner;
+                return Err(
+                    Error::conflict(format!("`{name}` is in `{target}`, as `{ifname}`"))
+                        .hint(format!("detach it first: netpipe detach {target} {ifname}")),
+                );
+            }
+        }
+    }
+    Ok(())
+}

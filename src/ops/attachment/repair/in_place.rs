@@ -1,0 +1,195 @@
+//! The steps that mend an attachment whose link is there.
+
+use crate::error::Result;
+use crate::ops::attachment::drift::Drift;
+use crate::ops::attachment::inspect::HostSide;
+use crate::ops::attachment::kind::ovs_side;
+use crate::ops::attachment::site::Site;
+use crate::ops::attachment::{shape, steps};
+use crate::ops::host::host_bridge::accept_ra;
+use crate::plan::card_step::{CardStep, Manner};
+use crate::plan::kind::bridge;
+use crate::plan::{Side, Step, VlanStep, default_routes, wire_step};
+use crate::registry::record::AttachmentRecord;
+use crate::resolve::Inside;
+use crate::spec::IfName;
+
+/// The step that puts the host's end back into its bridge. If a later one fails, the port goes back
+/// to where it was found.
+fn plug_in(record: &AttachmentRecord, host: &HostSide) -> Option<Step> {
+    record.host_ifname.clone().map(|name| Step::SetMaster {
+        name,
+        master: Some(record.link.clone()),
+        before: host.elsewhere().cloned(),
+    })
+}
+
+/// The steps against one thing that is amiss, but for what is part of configuring the link.
+fn mend(record: &AttachmentRecord, host: &HostSide, inside: &Inside, drift: &Drift) -> Vec<Step> {
+    let dev = &record.owner.ifname;
+    match drift {
+        Drift::Down(name) if name != dev => vec![Step::up(Side::Host, name)],
+        Drift::NotInBridge(_) => Vec::from_iter(plug_in(record, host)),
+        Drift::Mtu(name, is, should) => vec![Step::SetMtu {
+            side: match name == dev {
+                true => Side::Target,
+                false => Side::Host,
+            },
+            name: name.clone(),
+            mtu: *should,
+            before: *is,
+        }],
+        Drift::Mac(name) => vec![mac_step(record, inside, name)],
+        Drift::Manner(name, is, wanted) => vec![manner(name, is, wanted)],
+        Drift::NoFiltering(_) | Drift::Vlans(..) => {
+            Vec::from_iter(vlan_step(drift).map(Step::Vlan))
+        }
+        Drift::NoRule(rule) => vec![Step::AddRules(vec![(**rule).clone()])],
+        Drift::NoBridge(name) => {
+            let owner = record.owner.to_string();
+            let whose = (record.store, owner.as_str());
+            let mut steps = bridge::make(name, whose, None, accept_ra().as_deref());
+            steps.extend(plug_in(record, host));
+            steps
+        }
+        Drift::Shape(name, differ) => vec![shape::mending(name, differ)],
+        Drift::Down(_)
+        | Drift::NoShim(_)
+        | Drift::NoHostRoute(_)
+        | Drift::NoAddress(_)
+        | Drift::NoRoute(_)
+        | Drift::Overtaken(_)
+        | Drift::NoPolicy(_)
+        | Drift::Lease(..)
+        | Drift::NoHolder
+        | Drift::Sysctl(..)
+        | Drift::TargetGone(_)
+        | Drift::Unseen(_)
+        | Drift::Stopped(_)
+        | Drift::NewNamespace
+        | Drift::NoHostLink(_)
+        | Drift::NoLink(_)
+        | Drift::NoParent(_)
+        | Drift::NotOn(_)
+        | Drift::Switch(_)
+        | Drift::Far(_) => Vec::new(),
+    }
+}
+
+/// The steps that mend an attachment whose link is there.
+pub(crate) fn mending(
+    record: &AttachmentRecord,
+    all: &[AttachmentRecord],
+    found: &[Drift],
+    host: &HostSide,
+    inside: &Inside,
+) -> Result<Vec<Step>> {
+    let mend = |one| mend(record, host, inside, one);
+    let mut steps: Vec<_> = found.iter().flat_map(mend).collect();
+    if let HostSide::Ovs(side) = host
+        && found.iter().any(|one| matches!(one, Drift::Switch(_)))
+    {
+        steps.extend(ovs_side::mending(record, side)?);
+    }
+    steps.extend(configuring(record, all, found, inside)?);
+    steps.extend(host.ways_to(record));
+    Ok(steps)
+}
+
+fn mac_step(record: &AttachmentRecord, inside: &Inside, name: &IfName) -> Step {
+    let before = inside.link(name).and_then(|link| link.mac);
+    Step::SetMac {
+        name: name.clone(),
+        mac: record.mac,
+        before: before.unwrap_or(record.mac),
+    }
+}
+
+fn manner(name: &IfName, is: &Manner, wanted: &Manner) -> Step {
+    Step::Card(CardStep::SetManner {
+        name: name.clone(),
+        wanted: wanted.clone(),
+        before: is.clone(),
+    })
+}
+
+/// The step that puts the VLANs of a port right, or has the bridge tell them apart.
+fn vlan_step(found: &Drift) -> Option<VlanStep> {
+    match found {
+        Drift::NoFiltering(bridge) => Some(VlanStep::SetFiltering {
+            bridge: bridge.clone(),
+            on: true,
+            before: false,
+        }),
+        Drift::Vlans(port, is, should) => Some(VlanStep::SetPortVlans {
+            port: port.clone(),
+            own: false,
+            wanted: (**should).clone(),
+            before: (**is).clone(),
+        }),
+        _ => None,
+    }
+}
+
+/// The steps that mend the far end of a wire whose link is there.
+pub(crate) fn mending_far(
+    record: &AttachmentRecord,
+    found: &[Drift],
+    site: &Site<'_>,
+) -> Result<Vec<Step>> {
+    let (Some(far), Some(end)) = (record.far(), &site.far) else {
+        return Ok(Vec::new());
+    };
+    let of_far = found.iter().filter_map(|one| match one {
+        Drift::Far(drift) => Some((**drift).clone()),
+        _ => None,
+    });
+    let found: Vec<Drift> = of_far.collect();
+    if found.is_empty() {
+        return Ok(Vec::new());
+    }
+    let steps = mending(&far, &[], &found, &HostSide::Nothing, &end.inside)?;
+    let steps = steps.into_iter();
+    Ok(steps.map(|step| wire_step::far(&end.enter, step)).collect())
+}
+
+/// The steps that configure the link and repair the differences.
+fn configuring(
+    record: &AttachmentRecord,
+    all: &[AttachmentRecord],
+    found: &[Drift],
+    inside: &Inside,
+) -> Result<Vec<Step>> {
+    let dev = &record.owner.ifname;
+    let addresses = found.iter().filter_map(|one| match one {
+        Drift::NoAddress(ip) => Some(*ip),
+        _ => None,
+    });
+    let addresses: Vec<_> = addresses.collect();
+    // A link that is set up again has lost its routes.
+    let routes = found.iter().any(|one| match one {
+        Drift::Down(name) => name == dev,
+        one => matches!(one, Drift::NoRoute(_) | Drift::Overtaken(_)),
+    });
+    let index = inside.link(dev).map(|link| link.index);
+    let defaults = default_routes::standing(record, all);
+    let configure = steps::addressing_steps(record, &defaults, &addresses, inside)?;
+    let wanted = configure.into_iter().filter(|step| match step {
+        Step::AddRoute(wanted) => {
+            routes
+                && !inside.routes.iter().any(|route| {
+                    Some(route.link) == index
+                        && route.destination == wanted.route.destination
+                        && route.gateway == wanted.route.gateway
+                        && route.metric == wanted.route.metric
+                })
+        }
+        Step::DelRoute(rival) => routes && rival.dev != *dev,
+        // Not one that another attachment of the target wants otherwise.
+        Step::SetSysctl { setting, .. } if record.sysctls.contains(setting) => found
+            .iter()
+            .any(|one| matches!(one, Drift::Sysctl(wanted, _) if wanted == setting)),
+        _ => true,
+    });
+    Ok(wanted.collect())
+}

@@ -1,0 +1,353 @@
+//! Putting back what is recorded and the kernel no longer has.
+
+mod in_place;
+mod name_clash;
+
+use super::drift::{Drift, needs_rebuild};
+use super::inspect::{drift, host_side, missing_rules};
+use super::kind::{nic, phys, veth};
+use super::site::{Far, Site};
+use super::transaction::{self, Reservation};
+use super::{dhcp, displaced, names, old_netns, steps};
+use crate::error::{Error, Result};
+use crate::ops::Context;
+use crate::ops::context::undo::with_leftover;
+use crate::ops::host::filtering;
+use crate::ops::host::host_bridge::stopped_all_the_same;
+use crate::ops::ipam::neighbours;
+use crate::plan::kind::ovs;
+use crate::plan::{Step, default_routes, policy_step, teardown};
+use crate::registry::record::{AttachmentRecord, State};
+use crate::resolve::Inside;
+use crate::resolve::host::AttachPoint;
+use crate::spec::LinkKind;
+use crate::sys::firewall::BridgeRule;
+use crate::sys::link::Link;
+use in_place::{mending, mending_far};
+
+/// Warns of other rules that stop the same packets, if a missing rule is to be restored.
+fn warn_of_stopped(ctx: &Context, found: &[Drift]) {
+    if found.iter().any(|one| matches!(one, Drift::NoRule(_))) {
+        let stopped = stopped_all_the_same().into_iter();
+        stopped.for_each(|why| ctx.warn(why));
+    }
+}
+
+/// Brings the kernel back to the record, one of the target's `all`. Gives the record as it is
+/// now, or none if nothing had to be done.
+///
+/// # Errors
+/// The failed step; everything is as before.
+pub fn record(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    record: &AttachmentRecord,
+    all: &[AttachmentRecord],
+) -> Result<Option<AttachmentRecord>> {
+    let repaired = loop {
+        match attempt(ctx, site, record, all) {
+            Err(_) if ctx.ask_neighbours()? => {}
+            done => break done?,
+        }
+    };
+    if repaired.is_some() {
+        // Last, for the rest of it is of use without that route.
+        policy_step::refuse_clash(record, &site.inside)?;
+    }
+    Ok(repaired)
+}
+
+/// The same, unless it depends on what neighbours have to be asked: no link is locked meanwhile.
+fn attempt(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    record: &AttachmentRecord,
+    all: &[AttachmentRecord],
+) -> Result<Option<AttachmentRecord>> {
+    let host = host_side(ctx, &mut site.host, record)?;
+    let found = drift(ctx.boot_id()?, record, all, &host, &site.inside);
+    if found.is_empty() {
+        return Ok(None);
+    }
+    warn_of_stopped(ctx, &found);
+    if site.far.is_none() {
+        site.far = Far::recorded(ctx, record)?;
+    }
+    if needs_rebuild(record, &found) {
+        let renamed = name_clash::renamed(ctx, site, record, all)?;
+        return rebuild(ctx, site, renamed.as_ref().unwrap_or(record), all).map(Some);
+    }
+    // Seen again under the lock of the bridge, which may have to be made.
+    let lock = ctx.lock_bridge(&record.link)?;
+    let host = host_side(ctx, &mut site.host, record)?;
+    let found = drift(ctx.boot_id()?, record, all, &host, &site.inside);
+    if needs_rebuild(record, &found) {
+        // It went away while the lock was waited for. Both ends go together.
+        drop(lock);
+        return rebuild(ctx, site, record, all).map(Some);
+    }
+    if found.iter().any(|one| matches!(one, Drift::NoFiltering(_))) {
+        let bridge = nic::attach_point_of_record(ctx, &mut site.host, record)?;
+        filtering::check(&mut site.host, &bridge, record.filters)?;
+    }
+    refuse_taken(ctx, site, record, &found)?;
+    let mut steps = mending(record, all, &found, &host, &site.inside)?;
+    steps.extend(mending_far(record, &found, site)?);
+    let mended = run(ctx, site, record, &steps)?;
+    drop(lock);
+    lease_again(ctx, site, mended, &found).map(Some)
+}
+
+/// Refuses to give a link addresses again that it lacks and a neighbour has by now. A card that has
+/// moved is not here to ask by.
+fn refuse_taken(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    record: &AttachmentRecord,
+    found: &[Drift],
+) -> Result<()> {
+    let lacks = found.iter().filter_map(|one| match one {
+        Drift::NoAddress(ip) => Some(ip.ip()),
+        _ => None,
+    });
+    let mut lacks = lacks.peekable();
+    let no_bridge = found.iter().any(|one| matches!(one, Drift::NoBridge(_)));
+    if lacks.peek().is_none() || no_bridge || record.kind == LinkKind::Phys {
+        return Ok(());
+    }
+    let on = nic::attach_point_of_record(ctx, &mut site.host, record)?;
+    neighbours::check_again(ctx, &mut site.host, (record, &on), lacks)
+}
+
+/// Mends an attachment in place, all or nothing; gives its record with what that displaced.
+fn run(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    record: &AttachmentRecord,
+    steps: &[Step],
+) -> Result<AttachmentRecord> {
+    // Noted before it happens: a crash in between leaves a note of what is still in its
+    // place, and a detach then leaves that alone.
+    let mut mended = AttachmentRecord {
+        saved: displaced::both(&record.saved, displaced::by_steps(record, steps)),
+        ..record.clone()
+    };
+    if let Some(peer) = &mut mended.peer {
+        let displaced = displaced::at_far_end(peer, steps);
+        displaced::keep_oldest(&mut peer.saved, displaced);
+    }
+    if mended != *record {
+        ctx.registry()?.update(record, &mended)?;
+    }
+    let mut executor = site.executor(ctx);
+    let Err(error) = executor.run(steps) else {
+        executor.commit();
+        return Ok(mended);
+    };
+    let leftover = executor.roll_back();
+    let forgotten = match mended == *record {
+        true => Ok(()),
+        false => ctx.registry()?.update(&mended, record),
+    };
+    Err(with_leftover(error, leftover, forgotten))
+}
+
+/// Asks again for the leases that are missing or over, once the link is as it should be.
+fn lease_again(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    record: AttachmentRecord,
+    found: &[Drift],
+) -> Result<AttachmentRecord> {
+    let kinds = found.iter().filter_map(|one| match one {
+        Drift::Lease(kind, _) => Some(*kind),
+        _ => None,
+    });
+    let mut kinds: Vec<_> = kinds.collect();
+    kinds.dedup();
+    match kinds.is_empty() {
+        true => Ok(record),
+        false => dhcp::again(ctx, site, &record, &kinds),
+    }
+}
+
+/// Takes the link of a record for gone; under another name, it still goes with the host's end.
+fn forget_link(inside: &mut Inside, record: &AttachmentRecord) -> Result<()> {
+    inside.forget(&record.owner.ifname);
+    let mark = record.mark();
+    let renamed = |link: &&Link| match record.shares_mac() {
+        true => link.alias.as_deref() == Some(&mark),
+        false => link.mac == Some(record.mac),
+    };
+    if let Some(name) = inside.links.iter().find(renamed).map(|l| l.name.parse()) {
+        inside.forget(&name?);
+    }
+    Ok(())
+}
+
+/// The bridge or network interface for the restored link, prepared for it.
+fn attach_point(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    record: &AttachmentRecord,
+    pending: &mut AttachmentRecord,
+) -> Result<AttachPoint> {
+    let mut found = nic::attach_point_of_record(ctx, &mut site.host, record)?;
+    nic::renew(pending, &found)?;
+    nic::prepare(ctx, &mut site.host, &mut found, pending)?;
+    if record.vlan.is_some() {
+        filtering::check(&mut site.host, &found, record.filters)?;
+    }
+    Ok(found)
+}
+
+/// The firewall rules that are missing, which the new record has as well.
+fn add_rules(
+    record: &AttachmentRecord,
+    found: &AttachPoint,
+    pending: &mut AttachmentRecord,
+) -> Result<Vec<BridgeRule>> {
+    let rules = match found {
+        AttachPoint::Bridge(bridge) => missing_rules(record, bridge.name(), bridge.nf_call())?,
+        _ => Vec::new(),
+    };
+    pending.rules.extend(rules.iter().cloned());
+    pending.rules.sort();
+    pending.rules.dedup();
+    Ok(rules)
+}
+
+/// The steps that take down what is left of the link. A card comes home at once.
+fn taking_down(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    record: &AttachmentRecord,
+    pending: &mut AttachmentRecord,
+) -> Result<Vec<Step>> {
+    let mut steps = Vec::from_iter(ovs::plug_out(record));
+    match record.kind {
+        LinkKind::Phys => phys::call_back(ctx, site, record, pending)?,
+        _ => steps.push(teardown::link(record)),
+    }
+    Ok(steps)
+}
+
+/// Makes the link of a record anew, keeping its addresses.
+fn rebuild(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    record: &AttachmentRecord,
+    all: &[AttachmentRecord],
+) -> Result<AttachmentRecord> {
+    let lock = ctx.lock_bridge(&record.link)?;
+    let mut pending = renewed(ctx, site, record)?;
+    let mut steps = taking_down(ctx, site, record, &mut pending)?;
+    let found = attach_point(ctx, site, record, &mut pending)?;
+    let own = record.addresses.iter().map(|ip| ip.ip());
+    neighbours::check_again(ctx, &mut site.host, (record, &found), own)?;
+    let same_netns = record.is_of(ctx.boot_id()?, site.inside.cookie);
+    if same_netns {
+        forget_link(&mut site.inside, record)?;
+    }
+    for address in &record.addresses {
+        site.inside
+            .check_free(*address, &record.owner.ifname, record.same_subnet)?;
+    }
+    let rules = add_rules(record, &found, &mut pending)?;
+    // First remove the rest of the link: one end of a broken pair is useless.
+    steps.extend(make_way_at_far_end(site, record)?);
+    let defaults = default_routes::standing(&pending, all);
+    let (inside, far) = (&site.inside, site.far.as_ref().map(Far::end));
+    let anew = steps::steps(&pending, &defaults, (&found, &rules), inside, far)?;
+    steps.extend(anew);
+    note_displaced(&mut pending, record, same_netns, &steps);
+    let reservation = Reservation {
+        pending: &pending,
+        known: Some(record),
+        // Lost addresses are reserved again, or belong to another attachment by now.
+        fresh: ctx.registry()?.lost(record)?,
+    };
+    if !same_netns {
+        // Two links with the same MAC and addresses would be in each other's way.
+        old_netns::leave(ctx, record)?;
+    }
+    transaction::install(ctx, site, &steps, reservation, Some(lock))?.map_err(Error::from)
+}
+
+/// Frees the place of a wire's far end, if there is one; gives the steps that take away what is
+/// left of it.
+fn make_way_at_far_end(site: &mut Site<'_>, record: &AttachmentRecord) -> Result<Vec<Step>> {
+    let Some(far) = &mut site.far else {
+        return Ok(Vec::new());
+    };
+    let remains = veth::remains(record, far);
+    if let Some(peer) = &record.peer {
+        far.inside.forget(&peer.ifname);
+        for address in &peer.addresses {
+            far.inside
+                .check_free(*address, &peer.ifname, record.same_subnet)?;
+        }
+    }
+    Ok(remains.into_iter().collect())
+}
+
+/// Notes in the record of a link that is made anew what the steps displace. In the same namespace,
+/// what was displaced first is what a detach puts back.
+fn note_displaced(
+    pending: &mut AttachmentRecord,
+    record: &AttachmentRecord,
+    same_netns: bool,
+    steps: &[Step],
+) {
+    pending.saved = displaced::by_steps(pending, steps);
+    if same_netns {
+        let now = std::mem::take(&mut pending.saved);
+        pending.saved = displaced::both(&record.saved, now);
+    }
+    if let (Some(peer), Some(before)) = (&mut pending.peer, &record.peer) {
+        let displaced = displaced::at_far_end(peer, steps);
+        peer.saved = match peer.netns_cookie == before.netns_cookie {
+            true => before.saved.clone(),
+            false => Vec::new(),
+        };
+        displaced::keep_oldest(&mut peer.saved, displaced);
+    }
+}
+
+/// The record for the namespace that the target has now.
+fn renewed(ctx: &Context, site: &Site<'_>, record: &AttachmentRecord) -> Result<AttachmentRecord> {
+    let mut pending = record.clone();
+    let cookie = site.inside.cookie;
+    if record.kind.has_host_end() {
+        let chosen = names::host_ifname(&record.owner, record.netns_cookie)?;
+        if record.host_ifname == Some(chosen) {
+            pending.host_ifname = Some(names::host_ifname(&record.owner, cookie)?);
+        }
+        pending.host_mac = Some(names::host_mac(&record.owner, cookie));
+    }
+    pending.state = State::Pending;
+    pending.restoring = true;
+    pending.detaching = false;
+    pending.boot_id = ctx.boot_id()?.to_owned();
+    // A socket does not tell where the same container is described.
+    if pending.container != site.place.container || site.place.described_in.is_some() {
+        pending.described_in.clone_from(&site.place.described_in);
+    }
+    pending.container.clone_from(&site.place.container);
+    pending.engine.clone_from(&site.place.engine);
+    pending.netns_cookie = cookie;
+    if let (Some(peer), Some(far)) = (&mut pending.peer, &site.far) {
+        peer.netns_cookie = far.inside.cookie;
+        if peer.container != far.place.container || far.place.described_in.is_some() {
+            peer.described_in.clone_from(&far.place.described_in);
+        }
+        peer.container.clone_from(&far.place.container);
+        peer.engine.clone_from(&far.place.engine);
+    }
+    pending.host_cookie = ctx.host_cookie;
+    if !record.is_of(ctx.boot_id()?, cookie) {
+        // In the same namespace the link may be there still, under the mark it has.
+        pending.store = Some(ctx.store_id()?);
+    }
+    Ok(pending)
+}

@@ -1,0 +1,67 @@
+//! Another name for an interface whose own is taken when its target has started again.
+//!
+//! Docker numbers the interfaces of its networks by its own list, whatever else is in the
+//! namespace (moby, libnetwork/osl/interface_linux.go). So a network that it connects to a stopped
+//! container may get the `eth1` that the container had from netpipe.
+
+use crate::error::Result;
+use crate::exec::Executor;
+use crate::ops::Context;
+use crate::ops::attachment::site::Site;
+use crate::ops::attachment::{names, old_netns};
+use crate::ops::context::undo::done;
+use crate::plan::teardown;
+use crate::registry::record::AttachmentRecord;
+use crate::spec::{IfName, LinkKind};
+
+/// The record under a free name, if its own is taken in the target's new namespace and nobody asked
+/// for that name. The rest of its link in the old namespace is removed.
+pub fn renamed(
+    ctx: &Context,
+    site: &Site<'_>,
+    record: &AttachmentRecord,
+    all: &[AttachmentRecord],
+) -> Result<Option<AttachmentRecord>> {
+    let is_taken = site.inside.link(&record.owner.ifname).is_some();
+    if !is_taken || !may_change(record) || record.is_of(ctx.boot_id()?, site.inside.cookie) {
+        return Ok(None);
+    }
+    let registry = ctx.registry()?;
+    let wires = registry.wired_to(&record.owner.target)?.into_iter();
+    let far = wires.filter_map(|wire| Some(wire.peer?.ifname));
+    let near = all.iter().map(|other| other.owner.ifname.clone());
+    let taken: Vec<IfName> = near.chain(far).collect();
+    let mut after = record.clone();
+    after.owner.ifname = site.inside.free_ifname(site.place, &taken);
+    if record.host_end().is_ok() {
+        let cookie = record.netns_cookie;
+        if record.host_ifname == Some(names::host_ifname(&record.owner, cookie)?) {
+            after.host_ifname = Some(names::host_ifname(&after.owner, cookie)?);
+        }
+        let link = [teardown::link(record)];
+        let mut host = ctx.host_netlink()?;
+        done(Executor::new(&mut host, None, &ctx.interrupt).run_all(&link))?;
+    } else {
+        old_netns::leave(ctx, record)?;
+    }
+    registry.rename(record, &after)?;
+    ctx.warn(format!(
+        "`{}` of `{}` is another interface by now: the attachment has `{}`",
+        record.owner.ifname, record.owner.target, after.owner.ifname
+    ));
+    Ok(Some(after))
+}
+
+/// Whether nothing but the record knows the interface by its name.
+fn may_change(record: &AttachmentRecord) -> bool {
+    let ifname = &record.owner.ifname;
+    let number = ifname.as_str().strip_prefix("eth");
+    let is_numbered = number.is_some_and(|number| number.bytes().all(|byte| byte.is_ascii_digit()));
+    let is_in_settings = record.sysctls.iter().any(|setting| setting.is_of(ifname));
+    let kinds = [LinkKind::Bridge, LinkKind::Macvlan, LinkKind::Ipvlan];
+    is_numbered
+        && record.named == Some(false)
+        && !is_in_settings
+        && record.leasing.asks.is_empty()
+        && kinds.contains(&record.kind)
+}

@@ -1,0 +1,344 @@
+//! Containers that their engine has netpipe connect to one of its networks, and disconnect again.
+
+use ipnetwork::IpNetwork;
+
+use super::attach::{self, Outcome};
+use super::detach::{self, Which};
+use super::site::Site;
+use super::target_state::{self, Standing};
+use super::{check, inspect};
+use crate::error::{Error, Kind, Result};
+use crate::ops::Context;
+use crate::ops::context::links;
+use crate::ops::context::undo::collected;
+use crate::plan::{Side, Step};
+use crate::registry::record::{AttachmentRecord, EngineNetwork, Owner};
+use crate::resolve::{Inside, Place};
+use crate::spec::{AddressSpec, Attachment, IfName, StaticAddress, Target, shown};
+use crate::sys::sysctl;
+
+/// An engine's call for one container.
+#[derive(Debug, Clone)]
+pub struct Called {
+    /// The container by its name.
+    pub target: Target,
+    /// Its network namespace; none if the engine moves the link there itself, and gives it its
+    /// addresses.
+    pub sandbox: Option<Target>,
+    pub network: EngineNetwork,
+}
+
+/// Whether the link is only made, and left on the host.
+pub(crate) fn is_left_outside(ctx: &Context) -> bool {
+    let called = ctx.called.as_ref();
+    called.is_some_and(|called| called.sandbox.is_none())
+}
+
+/// The contents of a namespace that is not there yet, or not known.
+pub(crate) fn not_there_yet(
+    ctx: &Context,
+    settings: impl FnOnce(&Inside) -> Vec<String>,
+) -> Result<Inside> {
+    let lo = links::find(&mut ctx.host_netlink()?, &"lo".parse()?)?;
+    let mut inside = Inside {
+        links: Vec::from_iter(lo),
+        ..Inside::default()
+    };
+    // The host's tell at least which there are.
+    let known = settings(&inside).into_iter();
+    inside.sysctls = known
+        .filter_map(|key| Some((key.clone(), sysctl::get(&key)?)))
+        .collect();
+    Ok(inside)
+}
+
+/// Whether a step is also for a link that is left on the host.
+pub(crate) fn is_for_host(step: &Step) -> bool {
+    match step {
+        Step::SetUp { side, .. }
+        | Step::SetMtu { side, .. }
+        | Step::SetSysctl { side, .. }
+        | Step::AddAddress { side, .. }
+        | Step::DelAddress { side, .. } => *side == Side::Host,
+        Step::AddRoute(_)
+        | Step::DelRoute(_)
+        | Step::Announce { .. }
+        | Step::AwaitForwarding { .. }
+        | Step::Shape(_)
+        | Step::Dhcp(_)
+        | Step::Policy(_) => false,
+        _ => true,
+    }
+}
+
+/// Refuses to connect a container again that has the interface.
+pub fn refuse_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
+    let Some(there) = ctx.registry()?.attachment(&ctx.owner(target, ifname))? else {
+        return Ok(());
+    };
+    let cookie = ctx.place(target, None)?.netns.cookie()?;
+    match there.is_of(ctx.boot_id()?, cookie) {
+        true => Err(Error::conflict(format!(
+            "`{target}` has `{ifname}` already"
+        ))),
+        false => Ok(()),
+    }
+}
+
+/// Connects the container of the call. One that was connected before and has started again gets its
+/// addresses back.
+///
+/// # Errors
+/// A conflict if the container has the interface already, and whatever `attach` fails with.
+pub fn connect(ctx: &Context, request: &Attachment) -> Result<Outcome> {
+    if let Some(ifname) = &request.ifname {
+        refuse_connected(ctx, &request.target, ifname)?;
+    }
+    let Some(ifname) = &request.ifname else {
+        return attach::attach(ctx, request, None);
+    };
+    let owner = ctx.owner(&request.target, ifname);
+    let before = match ctx.registry()?.attachment(&owner)? {
+        Some(named) if is_called(ctx, &named) => Some(named),
+        Some(former) => match (renamed(ctx, ifname)?, make_way(ctx, &former)?) {
+            (None, false) => Some(former),
+            (own, true) => own,
+            (own, false) => {
+                // Both were renamed before the host started again, and each finds its own.
+                match by_id(&former)? {
+                    Some(target) => under(ctx, &former, target).map(drop)?,
+                    None => remove(ctx, &former)?,
+                }
+                own
+            }
+        },
+        None => renamed(ctx, ifname)?,
+    };
+    match before {
+        Some(before) => again(ctx, request, &before),
+        None => attach::attach(ctx, request, None),
+    }
+}
+
+/// Whether a record is of the container of the call.
+fn is_called(ctx: &Context, record: &AttachmentRecord) -> bool {
+    let called = ctx.called.as_ref().map(|called| &called.network);
+    let own = record.engine_network.as_ref();
+    called.is_some_and(|called| own.is_some_and(|own| own.container == called.container))
+}
+
+/// The record of the container of the call, under the name that it had before.
+fn renamed(ctx: &Context, ifname: &IfName) -> Result<Option<AttachmentRecord>> {
+    let Some(called) = &ctx.called else {
+        return Ok(None);
+    };
+    let naming = ctx
+        .registry()?
+        .attachments_naming(&[&called.network.container])?;
+    let is_it =
+        |record: &AttachmentRecord| record.owner.ifname == *ifname && is_called(ctx, record);
+    Ok(naming.into_iter().find(is_it))
+}
+
+/// Makes room for the record of a container that has its name from another one. Gives whether that is
+/// still there: its record then has its id as the name.
+fn make_way(ctx: &Context, former: &AttachmentRecord) -> Result<bool> {
+    match (target_state::of(ctx, former)?, &former.engine_network) {
+        (Standing::Here(place), Some(_)) if let Some(target) = by_id(former)? => {
+            set_aside(ctx, former, &place, target).map(|()| true)
+        }
+        (Standing::Here(_) | Standing::Stopped, _) => Err(another_has(&former.owner)),
+        _ => Ok(false),
+    }
+}
+
+/// What the container of a record is called without its name.
+fn by_id(record: &AttachmentRecord) -> Result<Option<Target>> {
+    let network = record.engine_network.as_ref();
+    let id = network.map(|network| {
+        let id = network.container.as_str();
+        id.get(..SHORT).filter(|_| id.len() == LONG).unwrap_or(id)
+    });
+    id.map(str::parse).transpose()
+}
+
+/// The digits of an engine's id of a container, and how many of them are a name.
+const LONG: usize = 64;
+const SHORT: usize = 12;
+
+pub(crate) fn another_has(Owner { ifname, target, .. }: &Owner) -> Error {
+    Error::conflict(format!("`{ifname}` of `{target}` is another container's"))
+}
+
+/// Puts a record under another name.
+fn under(ctx: &Context, former: &AttachmentRecord, target: Target) -> Result<AttachmentRecord> {
+    let mut aside = former.clone();
+    aside.owner.target = target;
+    ctx.registry()?.rename(former, &aside)?;
+    Ok(aside)
+}
+
+/// Puts the record of a container that runs on under another name.
+pub(crate) fn set_aside(
+    ctx: &Context,
+    former: &AttachmentRecord,
+    place: &Place,
+    target: Target,
+) -> Result<()> {
+    let aside = under(ctx, former, target)?;
+    let mut site = Site::open(ctx, place, |_| inspect::settings(former))?;
+    site.executor(ctx).run(&[marked(former, &aside)])
+}
+
+/// Gives the link the mark of its record by now.
+pub(crate) fn marked(before: &AttachmentRecord, after: &AttachmentRecord) -> Step {
+    let (side, name) = match &after.host_ifname {
+        Some(name) => (Side::Host, name),
+        None => (Side::Target, &after.owner.ifname),
+    };
+    Step::SetAlias {
+        side,
+        name: name.clone(),
+        alias: after.mark(),
+        before: before.mark(),
+    }
+}
+
+/// Connects a container again of which an earlier run left a record, with the same addresses.
+fn again(ctx: &Context, request: &Attachment, before: &AttachmentRecord) -> Result<Outcome> {
+    let mut request = request.clone();
+    let network = |own: &EngineNetwork| own.name.clone();
+    let called = ctx.called.as_ref().map(|called| network(&called.network));
+    let is_same =
+        before.link == request.link.name && before.engine_network.as_ref().map(network) == called;
+    let keeps = is_same && request.wants_auto() && !before.addresses.is_empty();
+    let any = request.addresses.clone();
+    if keeps {
+        request.addresses = before.addresses.iter().copied().map(fixed).collect();
+    }
+    remove(ctx, before)?;
+    match attach::attach(ctx, &request, None) {
+        // Another container that starts at the same moment has taken it.
+        Err(error) if keeps && error.kind() == Kind::Conflict => {
+            request.addresses = any;
+            attach::attach(ctx, &request, None)
+        }
+        outcome => outcome,
+    }
+}
+
+fn fixed(ip: IpNetwork) -> AddressSpec {
+    AddressSpec::Static(StaticAddress { ip, gateway: None })
+}
+
+/// Disconnects the container of the call; one that is not connected is success. Another one may have
+/// its name by now: engines rename containers, and clean up late.
+pub fn disconnect(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
+    let named = ctx.registry()?.attachment(&ctx.owner(target, ifname))?;
+    match named.filter(|named| is_called(ctx, named)) {
+        Some(own) => remove(ctx, &own),
+        None => renamed(ctx, ifname)?.map_or(Ok(()), |own| remove(ctx, &own)),
+    }
+}
+
+/// Takes a container's link away, under the name that its record has.
+fn remove(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    let Owner { target, ifname, .. } = &record.owner;
+    let which = Which::Named(ifname.clone());
+    let Some(called) = ctx
+        .called
+        .as_ref()
+        .filter(|called| called.target != *target)
+    else {
+        let _lock = ctx.lock_target(target)?;
+        return unchanged(ctx, record).and_then(|()| detach::detach(ctx, target, &which).map(drop));
+    };
+    let mut there = ctx.anew(ctx.interrupt.clone())?;
+    there.called = Some(Called {
+        target: target.clone(),
+        sandbox: record.sandbox.clone(),
+        network: called.network.clone(),
+    });
+    let _lock = there.lock_target(target)?;
+    unchanged(&there, record)?;
+    let done = detach::detach(&there, target, &which);
+    there.warnings().into_iter().for_each(|text| ctx.warn(text));
+    done.map(drop)
+}
+
+/// Fails if another process was faster: the name may be another container's now.
+fn unchanged(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    match ctx.registry()?.attachment(&record.owner)? {
+        Some(now) if now.engine_network != record.engine_network => Err(another_has(&now.owner)),
+        _ => Ok(()),
+    }
+}
+
+/// Fails if the container is not connected as its record says.
+pub fn verify(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
+    let checked = check::show(ctx, target, Some(ifname))?;
+    let drift = checked.iter().flat_map(|one| &one.drift);
+    let drift: Vec<_> = drift.map(ToString::to_string).collect();
+    match drift.is_empty() {
+        true => Ok(()),
+        false => Err(Error::failed(drift.join("; "))),
+    }
+}
+
+/// Disconnects the containers of a network that its engine does not have any more. One that cannot be
+/// disconnected does not keep the others.
+pub fn collect(
+    ctx: &mut Context,
+    network: &str,
+    is_valid: impl Fn(&EngineNetwork, &IfName) -> bool,
+) -> Result<()> {
+    let records = ctx.registry()?.attachments()?.records;
+    let mut errors = Vec::new();
+    for record in records {
+        let (Some(own), Some(sandbox)) = (&record.engine_network, &record.sandbox) else {
+            continue;
+        };
+        let (target, ifname) = (&record.owner.target, &record.owner.ifname);
+        if own.name != network || is_valid(own, ifname) {
+            continue;
+        }
+        ctx.called = Some(Called {
+            target: target.clone(),
+            sandbox: Some(sandbox.clone()),
+            network: own.clone(),
+        });
+        errors.extend(disconnect(ctx, target, ifname).err());
+    }
+    match errors.is_empty() {
+        true => Ok(()),
+        false => Err(collected(errors)),
+    }
+}
+
+/// Refuses to take an engine's link away behind its back.
+pub(crate) fn refuse_engines(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    let Some(network) = record
+        .engine_network
+        .as_ref()
+        .filter(|_| ctx.called.is_none())
+    else {
+        return Ok(());
+    };
+    let (target, ifname) = (&record.owner.target, &record.owner.ifname);
+    Err(Error::conflict(format!(
+        "`{ifname}` of `{target}` is in the {}, whose engine manages it",
+        shown(&network.name)
+    ))
+    .hint(match engine_and_network(&network.name) {
+        Some((engine, name)) => format!("{engine} network disconnect {} {target}", shown(name)),
+        None => "disconnect the container with its engine".into(),
+    }))
+}
+
+/// The command of the engine that has a network, and the network's own name.
+pub(crate) fn engine_and_network(name: &str) -> Option<(&str, &str)> {
+    let docker = name.strip_prefix("Docker network ");
+    let podman = name.strip_prefix("Podman network ");
+    let docker = docker.map(|name| ("docker", name));
+    docker.or(podman.map(|name| ("podman", name)))
+}

@@ -1,0 +1,342 @@
+//! The shape of an attachment: set, cleared, and compared with the kernel.
+
+use std::fmt;
+
+use super::drift::Drift;
+use super::site::{Far, Site};
+use super::target_state::{self, Locked};
+use super::{check, inspect, recover, sandbox, steps};
+use crate::error::{Error, Kind, Result};
+use crate::exec::fault;
+use crate::exec::shape::foreign;
+use crate::ops::Context;
+use crate::ops::context::messages::{commands, while_doing};
+use crate::ops::context::undo::with_leftover;
+use crate::plan::shape::shaping;
+use crate::plan::{ShapeStep, Step, wire_step};
+use crate::registry::record::{AttachmentRecord, Owner};
+use crate::resolve::place::canonical;
+use crate::resolve::{Inside, Place};
+use crate::spec::{Attachment, IfName, Shape, Target};
+use crate::sys::link::Link;
+use crate::sys::qdisc::{Root, Shaping};
+
+/// An attachment by one of its ends.
+#[derive(Debug, Clone)]
+struct End {
+    record: AttachmentRecord,
+    far: bool,
+}
+
+impl End {
+    fn view(&self) -> Result<AttachmentRecord> {
+        let view = if self.far {
+            self.record.far()
+        } else {
+            Some(self.record.clone())
+        };
+        view.ok_or_else(|| Error::failed("its record names no other end"))
+    }
+
+    fn shaped(&self, shape: Option<Shape>) -> AttachmentRecord {
+        let mut record = self.record.clone();
+        match &mut record.peer {
+            Some(peer) if self.far => peer.shape = shape,
+            _ => record.shape = shape,
+        }
+        record
+    }
+}
+
+fn find(ctx: &Context, target: &Target, ifname: &IfName) -> Result<End> {
+    let registry = ctx.registry()?;
+    let name = ctx.recorded(target)?;
+    if let Some(record) = registry.attachment(&ctx.owner(&name, ifname))? {
+        return Ok(End { record, far: false });
+    }
+    let is_end = |record: &AttachmentRecord| {
+        let peer = record.peer.as_ref();
+        peer.is_some_and(|peer| peer.ifname == *ifname)
+    };
+    let wire = registry.wired_to(&name)?.into_iter().find(is_end);
+    wire.map(|record| End { record, far: true }).ok_or_else(|| {
+        let what = format!("nothing of netpipe's is attached to `{target}` as `{ifname}`");
+        Error::not_found(what).hint(format!(
+            "`netpipe list` shows what is; to shape another link: netpipe tc {target} qdisc add \
+             dev {ifname} …"
+        ))
+    })
+}
+
+/// The result of a change.
+#[derive(Debug)]
+pub struct Outcome {
+    pub record: AttachmentRecord,
+    pub changed: bool,
+}
+
+/// A planned change: the new record, and the steps.
+struct Change {
+    end: End,
+    after: AttachmentRecord,
+    steps: Vec<Step>,
+}
+
+/// Shapes what an attachment sends, or with none stops shaping it.
+pub fn set(
+    ctx: &Context,
+    target: &Target,
+    ifname: &IfName,
+    shape: Option<Shape>,
+) -> Result<Outcome> {
+    while_doing(&doing(target, ifname), || {
+        let seen = find(ctx, target, ifname)?;
+        // The same end is meant, even if its record is another one under the lock.
+        let locked = target_state::locked(ctx, &seen.record)?;
+        let Some(Locked {
+            record,
+            standing,
+            locks: _locks,
+        }) = locked
+        else {
+            return Err(Error::not_found("it was detached meanwhile"));
+        };
+        sandbox::refuse_engines(ctx, &record)?;
+        let place = standing.or_refuse(&record.owner.target)?;
+        let end = End { record, ..seen };
+        let end = settled(ctx, &place, end)?;
+        let (mut site, change) = plan(ctx, &place, end, shape)?;
+        run(ctx, &mut site, change)
+    })
+}
+
+fn doing(target: &Target, ifname: &IfName) -> String {
+    format!("cannot shape `{ifname}` of `{target}`")
+}
+
+/// The steps [`set`] would run, as commands. Nothing is changed.
+pub fn dry_run(
+    ctx: &Context,
+    target: &Target,
+    ifname: &IfName,
+    shape: Option<Shape>,
+) -> Result<Vec<String>> {
+    let work = || {
+        let end = find(ctx, target, ifname)?;
+        let standing = target_state::of(ctx, &end.record)?;
+        let place = standing.or_refuse(&end.record.owner.target)?;
+        let (_, change) = plan(ctx, &place, end, shape)?;
+        let enter = place.enter();
+        Ok(commands(&change.steps, &enter))
+    };
+    work().map_err(|error: Error| error.while_doing(&doing(target, ifname)))
+}
+
+/// Leftovers of a crash are settled first.
+fn settled(ctx: &Context, place: &Place, end: End) -> Result<End> {
+    if !end.record.is_unsettled() {
+        return Ok(end);
+    }
+    match recover::settle(ctx, Some(place), &end.record)?.remaining() {
+        Some(record) => Ok(End { record, ..end }),
+        None => Err(Error::not_found(
+            "the command that created or removed it did not finish, and now it is gone",
+        )),
+    }
+}
+
+fn missing(Owner { target, ifname, .. }: &Owner) -> Error {
+    Error::failed(format!("`{ifname}` is missing in the target"))
+        .hint(format!("repair it: netpipe check {target} --repair"))
+}
+
+fn plan<'p>(
+    ctx: &Context,
+    place: &'p Place,
+    end: End,
+    shape: Option<Shape>,
+) -> Result<(Site<'p>, Change)> {
+    let mut site = Site::open(ctx, place, |inside| steps::settings(&end.record, inside))?;
+    site.far = Far::recorded(ctx, &end.record)?;
+    let after = end.shaped(shape);
+    let view = End {
+        record: after.clone(),
+        far: end.far,
+    }
+    .view()?;
+    let wanted = wanted(&view)?;
+    let far = site.far.as_ref().filter(|_| end.far);
+    let inside = far.map_or(&site.inside, |far| &far.inside);
+    let dev = &view.owner.ifname;
+    let is_same = view.is_of(ctx.boot_id()?, inside.cookie);
+    let link = inside.link(dev);
+    let link = link.filter(|link| is_same && inspect::is_its(&view, link));
+    let link = link.ok_or_else(|| missing(&view.owner))?;
+    let root = inside.root(link.index);
+    if matches!(root, Root::Foreign(..)) && !wanted.is_empty() {
+        return Err(foreign(dev, &root));
+    }
+    let mut steps = Vec::new();
+    if !wanted.has_become(&root.ours()) {
+        let step = step(dev, wanted, root.ours());
+        steps.push(match far {
+            Some(far) => wire_step::far(&far.enter, step),
+            None => step,
+        });
+    }
+    Ok((site, Change { end, after, steps }))
+}
+
+/// The record comes first: what a crash leaves of the rest is a drift from it, which the same
+/// command or a repair mends.
+fn run(ctx: &Context, site: &mut Site<'_>, change: Change) -> Result<Outcome> {
+    let Change { end, after, steps } = change;
+    let registry = ctx.registry()?;
+    let recorded = after != end.record;
+    if recorded {
+        ctx.interrupt.check()?;
+        registry.update(&end.record, &after)?;
+    }
+    let mut executor = site.executor(ctx);
+    let outcome = fault::point("the record").and_then(|()| executor.run(&steps));
+    if let Err(error) = outcome {
+        let leftover = executor.roll_back();
+        let forgotten = match recorded {
+            true => registry.update(&after, &end.record),
+            false => Ok(()),
+        };
+        return Err(with_leftover(error, leftover, forgotten));
+    }
+    executor.commit();
+    let changed = recorded || !steps.is_empty();
+    let record = End {
+        record: after,
+        far: end.far,
+    }
+    .view()?;
+    Ok(Outcome { record, changed })
+}
+
+/// The shaped ends of this host's attachments, or of one target's, each as that end sees it. It
+/// warns about unreadable records.
+pub fn list(ctx: &Context, target: Option<&Target>) -> Result<Vec<AttachmentRecord>> {
+    let found = check::records(ctx, target)?;
+    let name = target.map(|target| ctx.recorded(target)).transpose()?;
+    for broken in &found.broken {
+        ctx.warn(broken.to_string());
+    }
+    let mut ends = Vec::new();
+    for record in found.records {
+        ends.extend(record.far());
+        ends.push(record);
+    }
+    let is_asked = |end: &AttachmentRecord| {
+        let named = name.as_ref();
+        end.shape.is_some() && named.is_none_or(|name| end.owner.target == *name)
+    };
+    ends.retain(is_asked);
+    ends.sort_by(|one, other| one.owner.cmp(&other.owner));
+    Ok(ends)
+}
+
+/// One attachment's end, and how its shape in the kernel differs, if it can be seen.
+pub fn show(
+    ctx: &Context,
+    target: &Target,
+    ifname: &IfName,
+) -> Result<(AttachmentRecord, Option<String>)> {
+    let view = find(ctx, target, ifname)?.view()?;
+    let found = match target_state::of(ctx, &view) {
+        Err(error) if matches!(error.kind(), Kind::Interrupted(_)) => return Err(error),
+        Err(error) => Err(error.to_string()),
+        Ok(standing) => standing.or_why(&view.owner.target),
+    };
+    let place = match found {
+        Ok(place) => place,
+        Err(why) => return Ok((view, Some(why))),
+    };
+    let (inside, _) = Inside::read(&place.netns, |_| Vec::new())?;
+    let missing = || Some(format!("`{}` is missing in the target", view.owner.ifname));
+    let differs = match inside.link(&view.owner.ifname) {
+        Some(link) => difference(&view, link, &inside)
+            .map(|differ| Drift::Shape(view.owner.ifname.clone(), differ).to_string()),
+        None => missing(),
+    };
+    Ok((view, differs))
+}
+
+/// The disciplines for the shape in a record.
+pub fn wanted(record: &AttachmentRecord) -> Result<Shaping> {
+    match &record.shape {
+        Some(shape) => shaping(shape, record.mtu),
+        None => Ok(Shaping::default()),
+    }
+}
+
+/// The root discipline of an interface whose shape differs from the record, and the recorded one.
+/// Disciplines that netpipe did not create do not matter if the record has no shape.
+pub fn difference(
+    record: &AttachmentRecord,
+    link: &Link,
+    inside: &Inside,
+) -> Option<Box<(Root, Shaping)>> {
+    let wanted = wanted(record).ok()?;
+    let root = inside.root(link.index);
+    let foreign = matches!(root, Root::Foreign(..)) && !wanted.is_empty();
+    let differs = foreign || !wanted.has_become(&root.ours());
+    differs.then(|| Box::new((root, wanted)))
+}
+
+pub fn tell(
+    name: &IfName,
+    (root, wanted): &(Root, Shaping),
+    f: &mut fmt::Formatter<'_>,
+) -> fmt::Result {
+    match root {
+        _ if wanted.is_empty() => write!(f, "`{name}` has a shape that is not recorded"),
+        Root::Plain => write!(f, "`{name}` has lost its shape"),
+        Root::Ours(_) => write!(f, "the shape of `{name}` differs from the record"),
+        Root::Foreign(..) => write!(f, "the shape of `{name}` was replaced by `{root}`"),
+    }
+}
+
+pub fn mending(name: &IfName, (root, wanted): &(Root, Shaping)) -> Step {
+    step(name, *wanted, root.ours())
+}
+
+pub fn step(name: &IfName, wanted: Shaping, before: Shaping) -> Step {
+    Step::Shape(Box::new(ShapeStep {
+        dev: name.clone(),
+        wanted,
+        before,
+    }))
+}
+
+/// The steps that shape a new link. `far` is what runs a program at the other end of a wire.
+pub fn steps(record: &AttachmentRecord, far: Option<&str>) -> Result<Vec<Step>> {
+    let mut steps = Vec::new();
+    let new = |record: &AttachmentRecord| {
+        let wanted = wanted(record)?;
+        let step = || step(&record.owner.ifname, wanted, Shaping::default());
+        Ok::<_, Error>((!wanted.is_empty()).then(step))
+    };
+    steps.extend(new(record)?);
+    if let (Some(enter), Some(end)) = (far, record.far()) {
+        steps.extend(new(&end)?.map(|step| wire_step::far(enter, step)));
+    }
+    Ok(steps)
+}
+
+/// The request for what takes an attachment's place: a shape is given to an interface by a
+/// command of its own, and stays until one clears it, or asks for another.
+pub fn kept(request: &Attachment, before: &AttachmentRecord) -> Attachment {
+    let mut request = request.clone();
+    request.shape = request.shape.or(before.shape);
+    if let (Some(wanted), Some(end)) = (&mut request.peer, &before.peer) {
+        let named = wanted.ifname.as_ref();
+        if canonical(&wanted.target) == end.target && named.is_none_or(|name| *name == end.ifname) {
+            wanted.shape = wanted.shape.or(end.shape);
+        }
+    }
+    request
+}

@@ -1,0 +1,192 @@
+//! The steps that make an attachment, from its record and what is there.
+
+use ipnetwork::IpNetwork;
+
+use super::shape;
+use crate::error::Result;
+use crate::ops::host::host_bridge;
+use crate::plan::addressing::{self, DefaultRoute, Families};
+use crate::plan::kind::bridge::is_unfinished;
+use crate::plan::{
+    PolicyStep, Side, Step, default_routes, kind, lease, leased_routes, policy_step,
+};
+use crate::registry::record::AttachmentRecord;
+use crate::resolve::Inside;
+use crate::resolve::host::{AttachPoint, Bridge};
+use crate::spec::{IfName, Sysctl};
+use crate::sys::addr::Address;
+use crate::sys::firewall::BridgeRule;
+use crate::sys::link::Link;
+use crate::sys::route::Route;
+use crate::sys::sysctl;
+
+/// The settings that planning this attachment must know.
+pub fn settings(record: &AttachmentRecord, inside: &Inside) -> Vec<String> {
+    let dev = &record.owner.ifname;
+    let families = Families::of(record.addresses.iter().copied()) | given_families(record);
+    let of = |is_there| addressing::settings(dev, families, &record.sysctls, inside, is_there);
+    let mut settings = of(false);
+    if inside.link(dev).is_some() {
+        // Mended in place it has its own; made anew it starts with the defaults.
+        settings.extend(of(true));
+    }
+    settings
+}
+
+/// The `accept_ra` of a bridge that is to be made; any other bridge keeps its own.
+fn accept_ra(record: &AttachmentRecord, attach_point: &AttachPoint) -> Option<String> {
+    match attach_point {
+        AttachPoint::Bridge(Bridge::Missing(_)) => host_bridge::accept_ra(),
+        AttachPoint::Bridge(Bridge::Existing(link)) if is_unfinished(link, record.store) => {
+            sysctl::get(&format!("net/ipv6/conf/{}/accept_ra", link.name))
+        }
+        AttachPoint::Ovs(bridge) if bridge.found.is_none() => host_bridge::accept_ra(),
+        _ => None,
+    }
+}
+
+/// Has the announcement wait for the bridge's port, without which nobody would hear it.
+fn announce_by(name: &IfName, bridge: &Bridge, steps: &mut Vec<Step>) {
+    let Some(at) = announced_at(steps) else {
+        return;
+    };
+    if let Step::Announce { port, .. } = &mut steps[at] {
+        *port = Some(name.clone());
+    }
+    if let Bridge::Existing(Link { stp: true, .. }) = bridge {
+        let port = name.clone();
+        steps.insert(at, Step::AwaitForwarding { port });
+    }
+}
+
+/// The steps that make an attachment from nothing, with these of its default routes.
+pub fn steps(
+    record: &AttachmentRecord,
+    defaults: &[DefaultRoute],
+    (attach_point, rules): (&AttachPoint, &[BridgeRule]),
+    inside: &Inside,
+    far: Option<kind::wire::FarEnd<'_>>,
+) -> Result<Vec<Step>> {
+    let accept_ra = accept_ra(record, attach_point);
+    let wanted = kind::Wanted {
+        record,
+        attach_point,
+        rules,
+        accept_ra: accept_ra.as_deref(),
+        far,
+    };
+    let enter = wanted.far.as_ref().map(|far| far.enter);
+    let mut steps = kind::steps(&wanted)?;
+    // Before it is up: nothing leaves it as it should not.
+    steps.extend(shape::steps(record, enter)?);
+    steps.extend(addressing_steps(
+        record,
+        defaults,
+        &record.addresses,
+        inside,
+    )?);
+    // Before the announcement, or where it would be.
+    let at = announced_at(&steps).unwrap_or(steps.len());
+    let questions = lease::questions(record, &record.leasing.asks, inside);
+    steps.splice(at..at, questions);
+    if let (AttachPoint::Bridge(bridge), Some(port)) = (attach_point, &record.host_ifname) {
+        announce_by(port, bridge, &mut steps);
+    }
+    if *attach_point == AttachPoint::Wire {
+        steps.extend(kind::wire::announcements(&wanted)?);
+    }
+    Ok(steps)
+}
+
+fn announced_at(steps: &[Step]) -> Option<usize> {
+    let tells = |step: &Step| matches!(step, Step::Announce { .. });
+    steps.iter().position(tells)
+}
+
+/// The steps that give the record's interface these addresses, these default routes and
+/// all its further ones.
+pub fn addressing_steps(
+    record: &AttachmentRecord,
+    defaults: &[DefaultRoute],
+    addresses: &[IpNetwork],
+    inside: &Inside,
+) -> Result<Vec<Step>> {
+    let (routes, defaults) = leased_routes::reached_now(record, defaults, inside);
+    let wanted = addressing::Wanted {
+        dev: &record.owner.ifname,
+        mac: record.mac,
+        mtu: record.mtu,
+        addresses,
+        families: Families::of(addresses.iter().copied()) | given_families(record),
+        defaults: &defaults,
+        metric: default_routes::metric(record),
+        beside: record.metric.is_some(),
+        routes: &routes,
+        sysctls: &record.sysctls,
+        announce: record.announces(),
+    };
+    let mut steps = addressing::steps(&wanted, inside)?;
+    let at = announced_at(&steps).unwrap_or(steps.len());
+    let policy = policy_step::missing(record, inside).into_iter();
+    steps.splice(at..at, policy.map(Step::Policy));
+    Ok(steps)
+}
+
+/// The families of addresses that servers or routers give an attachment.
+fn given_families(record: &AttachmentRecord) -> Families {
+    Families {
+        v4: record.leasing.asks_v4(),
+        v6: record.leasing.asks_v6(),
+    }
+}
+
+/// Changes what was read of a target as these steps will change the target.
+pub fn foresee(inside: &mut Inside, steps: &[Step]) {
+    for step in steps {
+        match step {
+            Step::AddAddress {
+                side: Side::Target,
+                dev,
+                ip,
+            } => foresee_address(inside, dev, *ip),
+            Step::AddRoute(route) => inside.expect(&route.route, &route.dev),
+            Step::Policy(PolicyStep::AddRoute { dev, route }) => inside.expect_in_table(route, dev),
+            Step::DelRoute(gone) => {
+                let link = inside.link(&gone.dev).map(|link| link.index);
+                inside.routes.retain(|route| {
+                    Some(route.link) != link
+                        || route.destination != gone.route.destination
+                        || route.metric != gone.route.metric
+                });
+            }
+            Step::SetSysctl {
+                side: Side::Target,
+                setting,
+                ..
+            } => {
+                let Sysctl { key, value } = setting.clone();
+                inside.sysctls.insert(key, value);
+            }
+            _ => {}
+        }
+    }
+}
+
+fn foresee_address(inside: &mut Inside, dev: &IfName, ip: IpNetwork) {
+    let Some(link) = inside.link(dev).map(|link| link.index) else {
+        return;
+    };
+    inside.addresses.push(Address {
+        link,
+        ip,
+        tentative: false,
+        duplicate: false,
+        link_scope: false,
+        temporary: false,
+        left: (u32::MAX, u32::MAX),
+    });
+    if let Ok(subnet) = IpNetwork::new(ip.network(), ip.prefix()) {
+        let route = Route::new(subnet, None, link, None);
+        inside.routes.push(route);
+    }
+}

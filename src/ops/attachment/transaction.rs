@@ -1,0 +1,276 @@
+//! Reserve, run the steps, commit; or take everything back. The same for one attachment and for
+//! many links of several targets.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::site::Site;
+use super::{dhcp, displaced};
+use crate::error::{Error, Kind, Result};
+use crate::exec::{Executor, fault};
+use crate::ops::Context;
+use crate::ops::context::undo::with_leftover;
+use crate::ops::host::filtering;
+use crate::plan::Step;
+use crate::registry::Taken;
+use crate::registry::record::AttachmentRecord;
+use crate::resolve::{Inside, Place};
+use crate::sys::lock::Lock;
+
+/// A record on its way.
+pub struct Reservation<'a> {
+    pub pending: &'a AttachmentRecord,
+    /// The record that stands there now, which comes back if anything fails.
+    pub known: Option<&'a AttachmentRecord>,
+    /// The addresses that are not reserved for it yet.
+    pub fresh: Vec<IpAddr>,
+}
+
+impl<'a> Reservation<'a> {
+    /// One in the place of `known`, if there is something.
+    pub fn new(pending: &'a AttachmentRecord, known: Option<&'a AttachmentRecord>) -> Self {
+        let network = pending.network.as_ref();
+        let has = |ip: &IpAddr| known.is_some_and(|known| known.holds(network, *ip));
+        let all = pending.all_addresses().map(|ip| ip.ip());
+        Self {
+            pending,
+            known,
+            fresh: all.filter(|ip| !has(ip)).collect(),
+        }
+    }
+}
+
+/// The work in one target: all of it, or nothing.
+pub struct Work<'a, 'p> {
+    pub site: &'a mut Site<'p>,
+    pub steps: &'a [Step],
+    pub reservations: Vec<Reservation<'a>>,
+}
+
+/// Reserves for all targets at once, runs the steps of each, and marks what is done at once.
+/// Gives each target's active records, or what failed there, undone; [`Taken`] if an address
+/// was taken.
+///
+/// On a bridge with the spanning tree a port takes up to a minute to forward, and what is
+/// announced before is lost. That wait comes after the commit and without `bridges`, the
+/// bridges' locks: the attachment stands, whatever becomes of the announcement.
+///
+/// # Errors
+/// If nothing was reserved. Nothing has changed then, nor if an address was taken.
+pub fn run(
+    ctx: &Context,
+    works: Vec<Work<'_, '_>>,
+    mut bridges: Vec<Lock>,
+) -> Result<Result<Vec<Result<Vec<AttachmentRecord>>>, Taken>> {
+    ctx.interrupt.check()?;
+    if let Err(taken) = reserve(ctx, &works)? {
+        return Ok(Err(taken));
+    }
+    let works = works.into_iter();
+    let mut all: Vec<Result<Begun<'_>>> = works
+        .map(|work| Begun::run(ctx, work, &mut bridges))
+        .collect();
+    if let Err(error) = mark(ctx, &mut all)
+        && let [Ok(begun)] = all.as_mut_slice()
+    {
+        all = vec![Err(begun.take_back(ctx, error))];
+    }
+    drop(bridges);
+    let ended = all.into_iter().map(|one| one?.end(ctx));
+    Ok(Ok(ended.collect()))
+}
+
+/// [`run`] for one attachment.
+///
+/// # Errors
+/// The failed step; everything has been undone, unless the error says otherwise.
+pub fn install(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    steps: &[Step],
+    reservation: Reservation<'_>,
+    bridge: Option<Lock>,
+) -> Result<Result<AttachmentRecord, Taken>> {
+    let work = Work {
+        site,
+        steps,
+        reservations: vec![reservation],
+    };
+    only(run(ctx, vec![work], Vec::from_iter(bridge))?)
+}
+
+/// The result of an attachment that was attached alone.
+pub fn only<T>(done: Result<Vec<Result<Vec<T>>>, Taken>) -> Result<Result<T, Taken>> {
+    let done = match done {
+        Ok(done) => done.into_iter().collect::<Result<Vec<_>>>()?,
+        Err(taken) => return Ok(Err(taken)),
+    };
+    let one = done.into_iter().flatten().next();
+    one.map(Ok)
+        .ok_or_else(|| Error::failed("nothing was attached"))
+}
+
+fn reserve(ctx: &Context, works: &[Work<'_, '_>]) -> Result<Result<(), Taken>> {
+    let registry = ctx.registry()?;
+    let all: Vec<_> = works.iter().flat_map(|work| &work.reservations).collect();
+    if let [one] = all.as_slice() {
+        return registry.reserve(one.pending, one.known, &one.fresh);
+    }
+    let records: Vec<_> = all.iter().map(|one| one.pending).collect();
+    match registry.reserve_all(&records)? {
+        true => Ok(Ok(())),
+        false => Err(Error::conflict("another process was faster")),
+    }
+}
+
+/// Marks the records of all that is done. Where that fails the next command on the target
+/// completes it; only a single target is taken back, if the store is there to do it.
+fn mark(ctx: &Context, all: &mut [Result<Begun<'_>>]) -> Result<()> {
+    let is_single = all.len() == 1;
+    let done = all.iter().flatten().flat_map(|begun| &begun.leased);
+    let done: Vec<_> = done.map(|(record, _)| record).collect();
+    let marked = match done.as_slice() {
+        [] => return Ok(()),
+        [one] => finish(ctx, one).map(|record| vec![record]),
+        several => ctx.registry()?.activate_all(several),
+    };
+    let noted = marked.and_then(|active| {
+        let leased = all.iter_mut().flatten().flat_map(|begun| &mut begun.leased);
+        leased
+            .zip(active)
+            .for_each(|((record, _), active)| *record = active);
+        fault::point("the commit")
+    });
+    match noted {
+        Err(error) if !is_single || error.kind() == Kind::Unreachable => {
+            ctx.warn(format!("the record may still say pending: {error}"));
+            Ok(())
+        }
+        noted => noted,
+    }
+}
+
+/// The finished steps in a target, which can be undone.
+struct Begun<'a> {
+    executor: Executor<'a>,
+    reservations: Vec<Reservation<'a>>,
+    /// The records with what servers gave, and the addresses that each has no more use for.
+    leased: Vec<(AttachmentRecord, Vec<IpNetwork>)>,
+    later: &'a [Step],
+}
+
+impl<'a> Begun<'a> {
+    /// Asks servers for addresses. They may take long: others can use the bridges meanwhile, which
+    /// have their ports now.
+    fn ask(&mut self, steps: &[Step], bridges: &mut Vec<Lock>) -> Result<()> {
+        if !steps.is_empty() {
+            bridges.clear();
+        }
+        self.executor.run(steps)
+    }
+
+    fn run(ctx: &'a Context, work: Work<'a, '_>, bridges: &mut Vec<Lock>) -> Result<Self> {
+        let Site {
+            place,
+            inside,
+            target,
+            host,
+            far,
+            ..
+        } = work.site;
+        let place: &Place = place;
+        let far = far.as_mut();
+        let (far_place, far) = far
+            .map(|far| (&far.place, (&far.place.netns, &mut far.netlink)))
+            .unzip();
+        let target = Some((&place.netns, target));
+        let (steps, later) = split(work.steps, |step| {
+            matches!(step, Step::AwaitForwarding { .. })
+        });
+        let (made, asked) = split(steps, |step| matches!(step, Step::Dhcp(_)));
+        let mut begun = Self {
+            executor: Executor::new(host, target, &ctx.interrupt).with_far(far),
+            reservations: work.reservations,
+            leased: Vec::new(),
+            later,
+        };
+        let done = fault::point("the reservation")
+            .and_then(|()| begun.executor.run(made))
+            .and_then(|()| begun.ask(asked, bridges))
+            .and_then(|()| place.still_there())
+            .and_then(|()| far_place.map_or(Ok(()), Place::still_there))
+            .and_then(|()| begun.settle_leases(ctx, inside));
+        match done {
+            Ok(()) => Ok(begun),
+            Err(error) => Err(begun.take_back(ctx, error)),
+        }
+    }
+
+    fn settle_leases(&mut self, ctx: &Context, inside: &Inside) -> Result<()> {
+        for one in &mut self.reservations {
+            let executor = &mut self.executor;
+            let leased = dhcp::settle(ctx, executor, inside, one.pending, &mut one.fresh)?;
+            self.leased.push(leased);
+        }
+        Ok(())
+    }
+
+    fn take_back(&mut self, ctx: &Context, error: Error) -> Error {
+        let leftover = self.executor.roll_back();
+        let mut all = self.reservations.iter();
+        let forgotten = all.try_for_each(|one| forget(ctx, one));
+        with_leftover(error, leftover, forgotten)
+    }
+
+    /// Does what comes after the commit.
+    fn end(mut self, ctx: &Context) -> Result<Vec<AttachmentRecord>> {
+        self.executor.commit();
+        for (record, gone) in &self.leased {
+            if !gone.is_empty() {
+                ctx.registry()?.free(record, gone)?;
+            }
+        }
+        if let Err(error) = self.executor.run(self.later)
+            && !matches!(error.kind(), Kind::Interrupted(_))
+        {
+            ctx.warn(format!("attached, but not announced: {error}"));
+        }
+        Ok(self.leased.into_iter().map(|(record, _)| record).collect())
+    }
+}
+
+/// The steps before the first of a sort, and the others.
+fn split(steps: &[Step], is: impl Fn(&Step) -> bool) -> (&[Step], &[Step]) {
+    steps.split_at(steps.iter().position(is).unwrap_or(steps.len()))
+}
+
+/// Marks a pending record as done; what it replaces goes, and leaves what it displaced.
+pub fn finish(ctx: &Context, pending: &AttachmentRecord) -> Result<AttachmentRecord> {
+    if let Some(before) = &pending.replaces {
+        displaced::bequeath(ctx, before)?;
+        let mut host = ctx.host_netlink()?;
+        let steps = filtering::last_user(ctx, &mut host, before, std::slice::from_ref(before))?;
+        for (_, error) in Executor::new(&mut host, None, &ctx.interrupt).run_all(&steps) {
+            ctx.warn(error.to_string());
+        }
+    }
+    ctx.registry()?.activate(pending)
+}
+
+/// Takes a reservation back: the record becomes what it was, fresh addresses are free.
+fn forget(ctx: &Context, reservation: &Reservation<'_>) -> Result<()> {
+    let pending = reservation.pending;
+    let registry = ctx.registry()?;
+    // The mark `active` may have been written before the failure.
+    let Some(now) = registry.attachment(&pending.owner)? else {
+        return Ok(());
+    };
+    let Some(known) = reservation.known else {
+        return registry.release(&now);
+    };
+    registry.update(&now, known)?;
+    let mut fresh: Vec<_> = now.all_addresses().copied().collect();
+    fresh.retain(|ip| reservation.fresh.contains(&ip.ip()));
+    registry.free(pending, &fresh)
+}

@@ -1,0 +1,383 @@
+//! A copy of what this host has to know of a shared store, for the time when that does not answer:
+//! at boot, before the network or the members are there.
+//!
+//! The copy is an embedded store in the state directory. [`StandIn`] works on it, and notes beside
+//! each record that it changes what was there before. As soon as the shared store answers, it gets
+//! these changes, each only where the record there is still the noted one.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::stand_in::{StandIn, refusal};
+use crate::error::{Context as _, Error, Kind, Result};
+use crate::exec::pretend;
+use crate::ops::{Context, Remote};
+use crate::registry::own::{self, Pairs};
+use crate::registry::record::encode;
+use crate::registry::{Registry, host};
+use crate::sys::boot;
+use crate::sys::lock::{self, Lock};
+use crate::sys::signal::Interrupt;
+use netpipe_store::local::FILE_NAME;
+use netpipe_store::state::MAX_TXN_OPS;
+use netpipe_store::{Compare, KeyValue, Kv, LocalKv, Op, Revision, Txn};
+
+const DIRECTORY: &str = "copy";
+
+/// The key of the [`Source`], and what those of the notes begin with. All others are as in the
+/// shared store, and begin with a slash.
+const SOURCE: &[u8] = b"source";
+const NOTES: &[u8] = b"before";
+
+/// How many changes of one attachment go into a transaction: the client of the store adds to it.
+const MOST: usize = MAX_TXN_OPS - 2;
+
+/// Keeps other processes from changing the copy.
+pub(crate) fn locked(state_dir: &Path) -> Result<Lock> {
+    lock::take(
+        state_dir,
+        "copy",
+        "the copy of the store",
+        &Interrupt::default(),
+    )
+}
+
+/// The key and value by which it is noted what a record was before.
+pub(crate) fn note(key: &[u8], before: Option<&[u8]>) -> (Vec<u8>, Vec<u8>) {
+    let text = before.map_or_else(Vec::new, |value| [b"=", value].concat());
+    ([NOTES, key].concat(), text)
+}
+
+/// Which store the copy is of.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Source {
+    /// The addresses of its members, of which some may change.
+    members: Vec<String>,
+    prefix: String,
+    host: String,
+    revision: Revision,
+}
+
+impl Source {
+    fn is_same(&self, other: &Self) -> bool {
+        let mut members = self.members.iter();
+        self.prefix == other.prefix
+            && self.host == other.host
+            && members.any(|member| other.members.contains(member))
+    }
+}
+
+/// A record that was changed while the shared store did not answer.
+struct Changed {
+    key: Vec<u8>,
+    before: Option<Vec<u8>>,
+    now: Option<Vec<u8>>,
+}
+
+impl Changed {
+    fn as_noted(&self) -> Compare {
+        match &self.before {
+            Some(value) => Compare::value(self.key.clone(), value.clone()),
+            None => Compare::missing(self.key.clone()),
+        }
+    }
+
+    fn op(&self) -> Op {
+        match &self.now {
+            Some(value) => Op::put(self.key.clone(), value.clone()),
+            None => Op::delete(self.key.clone()),
+        }
+    }
+}
+
+struct HostCopy {
+    state_dir: PathBuf,
+    directory: PathBuf,
+    source: Source,
+}
+
+impl HostCopy {
+    fn new(ctx: &Context, remote: &Remote) -> Self {
+        let members = remote.access.endpoints.iter().map(ToString::to_string);
+        Self {
+            state_dir: ctx.state_dir.clone(),
+            directory: ctx.state_dir.join(DIRECTORY),
+            source: Source {
+                members: members.collect(),
+                prefix: remote.prefix.clone(),
+                host: ctx.host.clone(),
+                revision: 0,
+            },
+        }
+    }
+
+    /// The copy as it is, if it is one of this store.
+    fn open(&self) -> Result<Option<LocalKv>> {
+        if !self.directory.join(FILE_NAME).exists() {
+            return Ok(None);
+        }
+        let kv = LocalKv::open_read_only(&self.directory);
+        let is_own = source(&kv)?.is_some_and(|source| source.is_same(&self.source));
+        Ok(is_own.then_some(kv))
+    }
+
+    /// Brings the shared store what was changed while it did not answer. Gives how many changes met
+    /// others that were made there; none if there was nothing to bring.
+    fn bring(&self, shared: &dyn Kv) -> Result<Option<usize>> {
+        let Some(kv) = self.open()?.filter(has_notes) else {
+            return Ok(None);
+        };
+        let _lock = locked(&self.state_dir)?;
+        let mut refused = 0;
+        for changes in changes(&kv)?.values().flat_map(|all| all.chunks(MOST)) {
+            if !bring_together(shared, changes)? {
+                refused += 1;
+            }
+            let notes = changes.iter().map(|one| Op::delete(note(&one.key, None).0));
+            kv.txn_later(&Txn::all(notes))?;
+        }
+        Ok(Some(refused))
+    }
+
+    /// The records in the copy. One that cannot be read, as that of another release, is removed, and so
+    /// is one of another host or store, whose changes nobody would bring.
+    fn all_or_none(&self, kv: &LocalKv) -> Result<Vec<KeyValue>> {
+        let is_own =
+            source(kv).is_ok_and(|source| source.is_none_or(|source| source.is_same(&self.source)));
+        if is_own && let Ok(all) = kv.prefix(b"/") {
+            return Ok(all);
+        }
+        tracing::info!("making the copy of the shared store anew");
+        let removed = fs::remove_file(kv.path());
+        removed.or_failed(|| format!("cannot remove `{}`", kv.path().display()))?;
+        Ok(Vec::new())
+    }
+
+    /// Makes the copy the same as the shared store.
+    fn refresh(&self, shared: &dyn Kv) -> Result<()> {
+        let kv = LocalKv::open(&self.directory)?;
+        let before = source(&kv).unwrap_or_default();
+        let (revision, wanted) = own::read(shared, &self.source.host)?;
+        let _lock = locked(&self.state_dir)?;
+        let there = self.all_or_none(&kv)?;
+        let now = source(&kv)?;
+        let is_late = now != before && now.is_some_and(|now| now.revision >= revision);
+        if is_late || has_notes(&kv) {
+            return Ok(());
+        }
+        let source = Source {
+            revision,
+            ..self.source.clone()
+        };
+        let mut ops = difference(there, wanted);
+        // Last, for the copy may be written in several parts.
+        ops.push(Op::put(SOURCE, encode(&source)?));
+        for part in ops.chunks(MAX_TXN_OPS) {
+            // The next command refreshes entries that a power failure has taken.
+            kv.txn_later(&Txn::all(part.to_vec()))?;
+        }
+        Ok(())
+    }
+}
+
+fn source(kv: &LocalKv) -> Result<Option<Source>> {
+    let found = kv.get(SOURCE)?;
+    Ok(found.and_then(|pair| serde_json::from_slice(&pair.value).ok()))
+}
+
+/// Whether the copy has changes that the shared store has not. One that cannot be read has none.
+fn has_notes(kv: &LocalKv) -> bool {
+    kv.prefix(NOTES).is_ok_and(|notes| !notes.is_empty())
+}
+
+/// The changes, by the record that each belongs to.
+fn changes(kv: &LocalKv) -> Result<BTreeMap<Vec<u8>, Vec<Changed>>> {
+    let mut all: BTreeMap<_, Vec<Changed>> = BTreeMap::new();
+    for pair in kv.prefix(NOTES)? {
+        let key = pair.key[NOTES.len()..].to_vec();
+        let before = pair.value.strip_prefix(b"=").map(<[u8]>::to_vec);
+        let now = kv.get(&key)?.map(|pair| pair.value);
+        let known = before.as_ref().or(now.as_ref());
+        let whole = own::whole(&key, known.map_or(&[], Vec::as_slice));
+        let changed = Changed { key, before, now };
+        all.entry(whole).or_default().push(changed);
+    }
+    Ok(all)
+}
+
+/// Makes changes in the shared store, all or none; whether they are made there.
+fn bring_together(shared: &dyn Kv, changes: &[Changed]) -> Result<bool> {
+    let real = || changes.iter().filter(|one| one.before != one.now);
+    if real().next().is_none() {
+        return Ok(true);
+    }
+    let txn = Txn::when(real().map(Changed::as_noted));
+    if shared.txn(&txn.then(real().map(Changed::op)))?.succeeded {
+        return Ok(true);
+    }
+    let mut are_there = true;
+    for one in real() {
+        are_there &= is_there(shared, one)?;
+    }
+    Ok(are_there)
+}
+
+/// Whether a change is in the shared store all the same: a process may have died after it brought
+/// it. If somebody else has changed the record, that stays, and only gets what is not at odds with
+/// it: in which namespace the link is, and since which boot, only this host can tell.
+fn is_there(shared: &dyn Kv, one: &Changed) -> Result<bool> {
+    let theirs = shared.get(&one.key)?;
+    if theirs.as_ref().map(|pair| &pair.value) == one.now.as_ref() {
+        return Ok(true);
+    }
+    if let Some(theirs) = theirs
+        && let Some(both) = merged(one, &theirs.value)
+    {
+        let same = Compare::mod_revision(theirs.key.clone(), theirs.mod_revision);
+        shared.txn(&Txn::when([same]).then([Op::put(theirs.key, both)]))?;
+    }
+    Ok(false)
+}
+
+/// A record with the fields that were changed here and not there; none if it came or went.
+fn merged(one: &Changed, theirs: &[u8]) -> Option<Vec<u8>> {
+    let read = |text: &[u8]| serde_json::from_slice::<Map<String, Value>>(text).ok();
+    let (before, now) = (read(one.before.as_ref()?)?, read(one.now.as_ref()?)?);
+    let mut both = read(theirs)?;
+    for name in before.keys().chain(now.keys()) {
+        let (old, new) = (before.get(name), now.get(name));
+        if old != new && both.get(name) == old {
+            match new {
+                Some(new) => both.insert(name.clone(), new.clone()),
+                None => both.remove(name),
+            };
+        }
+    }
+    serde_json::to_vec(&both).ok()
+}
+
+/// The operations that make the records in the copy the wanted ones.
+fn difference(there: Vec<KeyValue>, mut wanted: Pairs) -> Vec<Op> {
+    let mut ops = Vec::new();
+    for pair in there {
+        match wanted.remove(&pair.key) {
+            Some(value) if value == pair.value => {}
+            Some(value) => ops.push(Op::put(pair.key, value)),
+            None => ops.push(Op::delete(pair.key)),
+        }
+    }
+    ops.extend(wanted.into_iter().map(|(key, value)| Op::put(key, value)));
+    ops
+}
+
+impl Context {
+    /// Opens the store that many hosts share, or its copy if that is enough and it does not answer.
+    pub(crate) fn open_shared(&self, remote: &Remote) -> Result<Box<dyn Kv>> {
+        let copy = HostCopy::new(self, remote);
+        let opened = match self.works_alone {
+            true => remote.open_soon(&self.host),
+            false => remote.open(&self.host),
+        };
+        let shared = match opened {
+            Err(error) if self.works_alone && error.kind() == Kind::Unreachable => {
+                return self.stand_in(&copy, error);
+            }
+            opened => opened?,
+        };
+        if let Some(machine) = boot::machine().filter(|_| !self.reads_only) {
+            host::claim(&*shared, &remote.prefix, &self.host, machine)?;
+        }
+        if !pretend::is_on() {
+            self.catch_up(&copy, &*shared);
+        }
+        Ok(shared)
+    }
+
+    fn stand_in(&self, copy: &HostCopy, silent: Error) -> Result<Box<dyn Kv>> {
+        let kv = match copy.open() {
+            Ok(Some(kv)) => kv,
+            Ok(None) => return Err(silent),
+            Err(error) => return Err(silent.hint(format!("nor can its copy be read: {error}"))),
+        };
+        let recorded = Registry::new(&kv, &self.host).machine(&self.host)?;
+        if recorded.is_some_and(|other| boot::machine().is_some_and(|own| own != other)) {
+            return Err(silent.hint("the local copy of its records is another machine's"));
+        }
+        tracing::info!(%silent, "working on the local copy");
+        let members = copy.source.members.join(", ");
+        let _ = self.silent.set(members.clone());
+        Ok(Box::new(StandIn {
+            copy: kv,
+            state_dir: self.state_dir.clone(),
+            members,
+        }))
+    }
+
+    /// Why nothing new can be recorded, if the shared store did not answer when it was opened.
+    pub fn silence(&self) -> Option<Error> {
+        self.silent.get().map(|members| refusal(members))
+    }
+
+    /// A failure is no reason to refuse what was asked for: the changes stay noted.
+    fn catch_up(&self, copy: &HostCopy, shared: &dyn Kv) {
+        let brought = copy.bring(shared).and_then(|refused| {
+            if refused.is_some() {
+                copy.refresh(shared)?;
+            }
+            Ok(refused.unwrap_or(0))
+        });
+        match brought {
+            Ok(0) => {}
+            Ok(_) => self.warn(
+                "records of this host were changed in the shared store while it did not answer \
+                 here: `netpipe check --repair` applies them, and `netpipe gc` removes those of \
+                 targets that are gone"
+                    .into(),
+            ),
+            Err(error) => tracing::warn!(%error, "the shared store lacks changes of this host"),
+        }
+    }
+
+    /// Keeps a copy of what this host has to know when the shared store does not answer, after work
+    /// with that outcome. An older copy serves as well, so a failure is only noted.
+    pub fn keep_copy<T>(&self, outcome: &Result<T>) {
+        let is_silent = |error: &Error| error.kind() == Kind::Unreachable;
+        if self.reads_only || pretend::is_on() || outcome.as_ref().is_err_and(is_silent) {
+            return;
+        }
+        if let (Some(remote), Some(shared), None) = (&self.remote, self.kv.get(), self.silent.get())
+            && let Err(error) = HostCopy::new(self, remote).refresh(&**shared)
+        {
+            tracing::info!(%error, "the copy of the shared store is as before");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Changed, merged};
+
+    fn both(before: &str, now: &str, theirs: &str) -> Option<String> {
+        let changed = Changed {
+            key: Vec::new(),
+            before: Some(before.into()),
+            now: Some(now.into()),
+        };
+        let both = merged(&changed, theirs.as_bytes())?;
+        Some(String::from_utf8(both).unwrap())
+    }
+
+    #[test]
+    fn what_somebody_else_changed_stays() {
+        let before = r#"{"boot":"a","mtu":1500,"saved":1}"#;
+        let now = r#"{"boot":"b","mtu":1300,"new":true}"#;
+        let theirs = r#"{"boot":"a","mtu":1400,"saved":1}"#;
+        let want = r#"{"boot":"b","mtu":1400,"new":true}"#;
+        assert_eq!(both(before, now, theirs).as_deref(), Some(want));
+        assert_eq!(both(before, now, "x"), None);
+    }
+}

@@ -1,0 +1,64 @@
+//! The links of a namespace, looked up through its netlink socket.
+
+use crate::error::{Context as _, Error, Result};
+use crate::ops::Context;
+use crate::spec::{IfName, MARK};
+use crate::sys::addr::{self, Address};
+use crate::sys::link::{self, Link};
+use crate::sys::netlink::NetlinkSocket;
+
+pub fn find(netlink: &mut NetlinkSocket, name: &IfName) -> Result<Option<Link>> {
+    link::find(netlink, name.as_str()).or_failed(|| format!("cannot look up the link `{name}`"))
+}
+
+pub fn list(netlink: &mut NetlinkSocket) -> Result<Vec<Link>> {
+    link::list(netlink).or_failed(|| "cannot list links".into())
+}
+
+/// The addresses of all links.
+pub fn addresses(netlink: &mut NetlinkSocket) -> Result<Vec<Address>> {
+    addr::list(netlink).or_failed(|| "cannot read the host's addresses".into())
+}
+
+/// Whether a link has a mark of netpipe's, of whichever store.
+pub fn is_marked(link: &Link) -> bool {
+    let alias = link.alias.as_deref();
+    alias.is_some_and(|alias| alias.starts_with(MARK))
+}
+
+/// A link of the host that has to be there.
+pub fn there(netlink: &mut NetlinkSocket, name: &IfName) -> Result<Link> {
+    find(netlink, name)?.ok_or_else(|| {
+        Error::not_found(format!("there is no link `{name}` on this host")).hint("see `ip link`")
+    })
+}
+
+impl Context {
+    /// The name under which a link of the host is recorded, whatever it is called here: the
+    /// kernel's. An alternative name stays where an earlier netpipe has attachments under it; one
+    /// that nothing has is taken as it is.
+    pub fn link_name(&self, name: &IfName) -> Result<IfName> {
+        if self.names.is_kernels(name) {
+            return Ok(name.clone());
+        }
+        let Some(link) = find(&mut self.host_netlink()?, name)? else {
+            return Ok(name.clone());
+        };
+        self.names.learn(&link);
+        match link.name.parse() {
+            Ok(own) if own != *name && !self.registry()?.link_is_used(name)? => Ok(own),
+            _ => Ok(name.clone()),
+        }
+    }
+
+    /// Whether attachments use a link, under whichever of its names.
+    pub(crate) fn is_link_used(&self, name: &IfName) -> Result<bool> {
+        self.link_name(name)?;
+        for name in self.names.all_of(name) {
+            if self.registry()?.link_is_used(&name)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}

@@ -1,0 +1,427 @@
+//! The context of every operation: settings, store, locks and names.
+
+mod copy;
+pub mod host_name;
+pub mod links;
+pub mod locks;
+pub mod messages;
+pub mod remote;
+mod stand_in;
+pub mod typed;
+mod unchanged;
+pub mod undo;
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::Remote;
+use super::attachment::sandbox::Called;
+use super::attachment::target_state::Told;
+use super::ipam::neighbours::Heard;
+use crate::error::{Context as _, Error, Kind, Result};
+use crate::exec::pretend;
+use crate::registry::Registry;
+use crate::registry::record::{AttachmentRecord, Owner};
+use crate::registry::segment::Names;
+use crate::resolve::place::canonical;
+use crate::resolve::{Engine, Place, Starting, Wait, ovs};
+use crate::spec::{IfName, OvsdbRemote, StoreId, Target, TopologyName};
+use crate::sys::netlink::NetlinkSocket;
+use crate::sys::ovsdb::Client;
+use crate::sys::signal::Interrupt;
+use crate::sys::{boot, elsewhere, host_note, netns, store_id};
+use locks::Held;
+use netpipe_store::Kv;
+use netpipe_store::local::{FILE_NAME, LOCK_WAIT, LocalKv, make_directory};
+use unchanged::Unchanged;
+
+/// Where netpipe keeps its state on this host, and who it is.
+pub struct Context {
+    pub state_dir: PathBuf,
+    pub host: String,
+    /// The cookie of the namespace that netpipe runs in, the host's.
+    pub host_cookie: u64,
+    pub engine: Option<String>,
+    /// The container that the engine is just starting, if a hook of it runs: the engine keeps it
+    /// locked meanwhile, and cannot be asked.
+    pub starting: Option<Rc<Starting>>,
+    /// The call of an engine that has netpipe connect a container to one of its networks.
+    pub called: Option<Called>,
+    pub ovs_db: Option<OvsdbRemote>,
+    /// The store that many hosts share, if one was given: then the state directory has none.
+    pub remote: Option<Remote>,
+    /// Whether the work is only to restore what is recorded: it goes on from a local copy while a
+    /// shared store does not answer.
+    pub works_alone: bool,
+    /// The signals that undo.
+    pub interrupt: Interrupt,
+    /// Whether the host's name was not given: then its own store records it.
+    pub notes_host: bool,
+    /// Finds the attach command as it was typed, for a hint.
+    pub typed: Cell<Option<typed::Find>>,
+    pub(super) reads_only: bool,
+    warnings: RefCell<Vec<String>>,
+    boot_id: OnceCell<String>,
+    pub(super) kv: OnceCell<Box<dyn Kv>>,
+    /// The members of the shared store that does not answer, if the copy stands in for it.
+    pub(super) silent: OnceCell<String>,
+    store_id: OnceCell<StoreId>,
+    topology: OnceCell<TopologyName>,
+    namespaces: OnceCell<HashMap<u64, PathBuf>>,
+    pub(super) held: Held,
+    pub(super) heard: Heard,
+    /// What engines said last of containers, for questions under a lock: see `standing::ahead`.
+    pub(super) told: Told,
+    /// Alternative names of the links, as far as they were looked up.
+    pub(crate) names: Names,
+}
+
+impl Context {
+    /// A context; nothing is opened yet.
+    pub fn new(
+        state_dir: PathBuf,
+        host: Option<String>,
+        engine: Option<String>,
+        interrupt: Interrupt,
+    ) -> Result<Self> {
+        let host = host.map_or_else(boot::host, Ok)?;
+        let host_cookie = match interrupt.stream() {
+            Some(socket) => netns::cookie_of(socket),
+            None => netns::cookie_here(),
+        };
+        Ok(Self {
+            state_dir,
+            host,
+            host_cookie,
+            engine,
+            starting: None,
+            called: None,
+            ovs_db: None,
+            remote: None,
+            works_alone: false,
+            interrupt,
+            notes_host: false,
+            typed: Cell::default(),
+            reads_only: false,
+            warnings: RefCell::default(),
+            boot_id: OnceCell::new(),
+            kv: OnceCell::new(),
+            silent: OnceCell::new(),
+            store_id: OnceCell::new(),
+            topology: OnceCell::new(),
+            namespaces: OnceCell::new(),
+            held: Held::default(),
+            heard: Heard::default(),
+            told: Told::default(),
+            names: Names::default(),
+        })
+    }
+
+    /// The same for a command that only reads: it makes no store where there is none.
+    #[must_use]
+    pub fn reading(mut self) -> Self {
+        self.reads_only = true;
+        self
+    }
+
+    /// Has all that is made from now on recorded as this topology's.
+    pub fn work_for(&self, topology: TopologyName) {
+        let _ = self.topology.set(topology);
+    }
+
+    /// The topology that things are made for; none if they are made by hand.
+    pub fn topology(&self) -> Option<&TopologyName> {
+        self.topology.get()
+    }
+
+    /// The same for what has to be finished: no signal ends it.
+    pub fn deaf(&self) -> Result<Self> {
+        self.anew(Interrupt::default())
+    }
+
+    /// The same with nothing opened yet.
+    pub fn anew(&self, interrupt: Interrupt) -> Result<Self> {
+        let (host, engine) = (Some(self.host.clone()), self.engine.clone());
+        let mut new = Self::new(self.state_dir.clone(), host, engine, interrupt)?;
+        new.host_cookie = self.host_cookie;
+        new.starting.clone_from(&self.starting);
+        new.ovs_db.clone_from(&self.ovs_db);
+        new.remote.clone_from(&self.remote);
+        new.works_alone = self.works_alone;
+        new.topology.clone_from(&self.topology);
+        new.reads_only = self.reads_only;
+        Ok(new)
+    }
+
+    /// Notes what the user should know of an operation that went on all the same.
+    pub fn warn(&self, text: String) {
+        self.warnings.borrow_mut().push(text);
+    }
+
+    /// The notes since the last time, to be shown.
+    pub fn warnings(&self) -> Vec<String> {
+        self.warnings.take()
+    }
+
+    /// Does something, unless a signal has arrived.
+    pub fn unless_stopped<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        self.interrupt.check()?;
+        work()
+    }
+
+    /// The files of this machine's other network namespaces by their cookies, as they were when the
+    /// first was looked for: to look into all of them takes a while.
+    pub fn namespaces(&self) -> &HashMap<u64, PathBuf> {
+        self.namespaces.get_or_init(elsewhere::by_cookie)
+    }
+
+    pub fn boot_id(&self) -> Result<&str> {
+        if let Some(known) = self.boot_id.get() {
+            return Ok(known);
+        }
+        let id = boot::id()?;
+        Ok(self.boot_id.get_or_init(|| id))
+    }
+
+    /// The store, opened when first asked for.
+    pub fn kv(&self) -> Result<&dyn Kv> {
+        if self.kv.get().is_none() {
+            let _ = self.kv.set(self.open()?);
+        }
+        match self.kv.get() {
+            Some(kv) => Ok(&**kv),
+            None => Err(Error::failed("the store did not open")),
+        }
+    }
+
+    fn open(&self) -> Result<Box<dyn Kv>> {
+        let kv = self.open_store()?;
+        Ok(match pretend::is_on() {
+            true => Box::new(Unchanged(kv)),
+            false => kv,
+        })
+    }
+
+    fn open_store(&self) -> Result<Box<dyn Kv>> {
+        if let Some(remote) = &self.remote {
+            return self.open_shared(remote);
+        }
+        if self.reads_only {
+            return Ok(Box::new(LocalKv::open_read_only(&self.state_dir)));
+        }
+        let kv = LocalKv::open(&self.state_dir)?;
+        self.note_host();
+        Ok(Box::new(kv))
+    }
+
+    /// Notes under which name the host is in its own store. Without the note, the records tell it
+    /// as long as there are any.
+    fn note_host(&self) {
+        if self.notes_host
+            && let Err(error) = host_note::write(&self.state_dir, &self.host)
+        {
+            tracing::info!(%error, "the host's name cannot be saved");
+        }
+    }
+
+    /// Whether the store is one that many hosts share.
+    pub fn is_remote(&self) -> bool {
+        self.remote.is_some()
+    }
+
+    /// The id of the store, which the marks of its links name. A command that only reads
+    /// makes none where there is none, and shows one that might be chosen.
+    pub fn store_id(&self) -> Result<StoreId> {
+        if let Some(known) = self.store_id.get() {
+            return Ok(*known);
+        }
+        let dir = &self.state_dir;
+        let found = match store_id::read(dir) {
+            Ok(None) if !self.reads_only => {
+                make_directory(dir)?;
+                store_id::make(dir).map(Some)
+            }
+            found => found,
+        };
+        let id = match found {
+            Err(_) if self.reads_only => StoreId::random(),
+            found => found
+                .or_failed(|| format!("cannot read `{}`", dir.join(store_id::NAME).display()))
+                .map_err(|error| error.hint("remove it if it is not netpipe's symbolic link"))?
+                .unwrap_or_else(StoreId::random),
+        };
+        Ok(*self.store_id.get_or_init(|| id))
+    }
+
+    pub fn ovs(&self) -> ovs::Access<'_> {
+        ovs::Access {
+            given: self.ovs_db.as_ref(),
+            interrupt: &self.interrupt,
+        }
+    }
+
+    /// The database of this host's Open vSwitch, whether it is there or not.
+    pub fn ovs_db(&self) -> OvsdbRemote {
+        ovs::find(self.ovs_db.as_ref())
+    }
+
+    /// Whether this host shows any sign of an Open vSwitch.
+    pub fn has_switch(&self) -> bool {
+        ovs::is_there(self.ovs_db.as_ref())
+    }
+
+    pub fn switch(&self) -> Result<Client> {
+        Client::connect(&self.ovs_db(), &self.interrupt)
+    }
+
+    pub fn registry(&self) -> Result<Registry<'_>> {
+        Ok(Registry::new(self.kv()?, &self.host).knowing(&self.names))
+    }
+
+    /// The engine that a record names, if something listens there, and otherwise this command's.
+    pub(super) fn engine_of(&self, record: &AttachmentRecord) -> Result<Engine> {
+        let own = self.engine();
+        let is_own = |made: &&str| own.as_ref().is_ok_and(|own| own.address() == **made);
+        // A hook reads the files of its engine, which has the container or says nothing of it.
+        let made = record.engine.as_deref();
+        let made = made.filter(|made| self.starting.is_none() && !is_own(made));
+        match made.map(|made| Engine::connect(Some(made))) {
+            Some(Ok(made)) if made.listens(&self.interrupt) => Ok(made),
+            _ => own,
+        }
+    }
+
+    /// The container engine.
+    pub fn engine(&self) -> Result<Engine> {
+        let url = self.engine.as_deref();
+        match &self.starting {
+            Some(starting) => Engine::of(starting, url),
+            None => Engine::connect(url),
+        }
+    }
+
+    pub fn place(&self, target: &Target, patience: Option<std::time::Duration>) -> Result<Place> {
+        let wait = Wait {
+            patience,
+            interrupt: self.interrupt.clone(),
+        };
+        let called = self.called.as_ref();
+        if let Some(called) = called.filter(|called| called.target == *target) {
+            return match &called.sandbox {
+                Some(sandbox) => Place::in_sandbox(target, sandbox, &wait),
+                None => Place::outside(target),
+            };
+        }
+        let found = Place::find(target, &|| self.engine(), &wait, &|| self.read_ahead());
+        match found {
+            Err(error) if matches!(error.kind(), Kind::NotFound | Kind::Unreachable) => {
+                let sandbox = self.sandbox_of(target).ok_or(error)?;
+                Place::in_sandbox(target, &sandbox, &wait)
+            }
+            found => found,
+        }
+    }
+
+    /// The recorded namespace of a container that no engine here knows.
+    fn sandbox_of(&self, target: &Target) -> Option<Target> {
+        let has_store = self.is_remote() || self.state_dir.join(FILE_NAME).exists();
+        if !has_store || !matches!(target, Target::Container(_)) {
+            return None;
+        }
+        let records = self.registry().and_then(|all| all.of_target(target));
+        records.ok()?.into_iter().find_map(|record| record.sandbox)
+    }
+
+    /// Reads what will be needed, if the store is there: about as long as an engine takes for an
+    /// answer. Errors are reported on use.
+    fn read_ahead(&self) {
+        let there = self.is_remote() || self.state_dir.join(FILE_NAME).exists();
+        if self.reads_only || self.kv.get().is_some() || !there {
+            return;
+        }
+        if !self.is_remote()
+            && let Ok(kv) = LocalKv::open(&self.state_dir)
+        {
+            // Not while others keep it locked: then it is waited for once, when it is used.
+            let kv = kv.lock_wait(Duration::ZERO);
+            let _ = kv.get(b"/");
+            self.note_host();
+            let _ = self.kv.set(Box::new(kv.lock_wait(LOCK_WAIT)));
+        }
+        if let Ok(Some(id)) = store_id::read(&self.state_dir) {
+            let _ = self.store_id.set(id);
+        }
+        let _ = self.boot_id();
+    }
+
+    pub fn host_netlink(&self) -> Result<NetlinkSocket> {
+        NetlinkSocket::open().or_failed(|| "cannot open netlink".into())
+    }
+}
+
+impl Context {
+    /// The name under which a target is recorded: its own, or that of the container which
+    /// has this id, id prefix or new name. For those that need not be there any more.
+    pub fn recorded(&self, target: &Target) -> Result<Target> {
+        let Target::Container(text) = target else {
+            return Ok(canonical(target));
+        };
+        if self.registry()?.knows(target)? {
+            return Ok(target.clone());
+        }
+        if text.len() >= 4
+            && let Some(found) = self.recorded_id(text)?
+        {
+            return Ok(found);
+        }
+        let known = self
+            .engine()
+            .and_then(|mut engine| engine.container(text, &self.interrupt));
+        Ok(match known {
+            Ok(container) => self.recorded_id(&container.id)?,
+            Err(_) => None,
+        }
+        .unwrap_or_else(|| target.clone()))
+    }
+
+    pub fn recorded_place(&self, place: &Place) -> Result<Target> {
+        let unnamed = || Ok::<_, Error>(!self.registry()?.knows(&place.target)?);
+        Ok(match &place.container {
+            Some(id) if unnamed()? => self.recorded_id(id)?,
+            _ => None,
+        }
+        .unwrap_or_else(|| place.target.clone()))
+    }
+
+    /// The name under which the container of that id or id prefix is recorded.
+    fn recorded_id(&self, prefix: &str) -> Result<Option<Target>> {
+        let mut found: Option<AttachmentRecord> = None;
+        for record in self.registry()?.attachments()?.records {
+            let id = record.container.as_ref();
+            if !id.is_some_and(|id| id.starts_with(prefix)) {
+                continue;
+            }
+            let other = found.as_ref();
+            if other.is_some_and(|other| other.container != record.container) {
+                return Err(Error::usage(format!(
+                    "`{prefix}` matches the ids of several containers"
+                ))
+                .hint("give a longer prefix, or a name"));
+            }
+            found = Some(record);
+        }
+        Ok(found.map(|record| record.owner.target))
+    }
+
+    /// The owner that an interface of a target is in the records.
+    pub fn owner(&self, target: &Target, ifname: &IfName) -> Owner {
+        Owner {
+            host: self.host.clone(),
+            target: target.clone(),
+            ifname: ifname.clone(),
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! The containers that have Docker's addresses, as the notes of the addresses tell them.
+
+use std::net::IpAddr;
+
+use super::register;
+use crate::error::{Error, Result};
+use crate::ops::Context;
+use crate::ops::ipam::network;
+use crate::resolve::connected::Listed;
+use crate::resolve::created;
+use crate::spec::{MARK, Mac, NetworkName};
+
+/// The user of an address, as its note tells it. Docker may not say which container it is.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Holder {
+    /// Whether the container has it now, or only keeps it until it starts again.
+    pub uses: bool,
+    /// Whether the container asks for this very address (`--ip`).
+    pub fixed: bool,
+    /// Its short id.
+    pub id: String,
+    pub name: String,
+    /// The network of Docker's.
+    pub token: String,
+    /// That of the link which Docker is about to make, or to have made.
+    pub mac: Option<Mac>,
+}
+
+impl Holder {
+    pub fn note(&self, host: &str) -> String {
+        let word = match (self.fixed, self.uses) {
+            (false, true) => "docker",
+            (false, false) => "docker-stopped",
+            (true, true) => "docker-ip",
+            (true, false) => "docker-ip-stopped",
+        };
+        let Self {
+            name, id, token, ..
+        } = self;
+        let mac = self.mac.map(|mac| format!("/{mac}")).unwrap_or_default();
+        format!("{MARK}{host}/{word}/{name}/{id}/{token}{mac}")
+    }
+
+    fn of(host: &str, note: &str) -> Option<Self> {
+        let rest = note.strip_prefix(MARK)?.strip_prefix(host)?;
+        let parts: Vec<&str> = rest.strip_prefix('/')?.split('/').collect();
+        let (word, name, id, token, mac) = match parts[..] {
+            [word, name, id, token] => (word, name, id, token, None),
+            [word, name, id, token, mac] => (word, name, id, token, Some(mac.parse().ok()?)),
+            _ => return None,
+        };
+        let (fixed, uses) = match word {
+            "docker" => (false, true),
+            "docker-stopped" => (false, false),
+            "docker-ip" => (true, true),
+            "docker-ip-stopped" => (true, false),
+            _ => return None,
+        };
+        Some(Self {
+            uses,
+            fixed,
+            id: id.into(),
+            name: name.into(),
+            token: token.into(),
+            mac,
+        })
+    }
+
+    /// The same while the container uses the address, or does not.
+    pub fn with_use(&self, uses: bool) -> Self {
+        Self {
+            uses,
+            ..self.clone()
+        }
+    }
+
+    pub fn is_known(&self) -> bool {
+        !self.id.is_empty() || !self.name.is_empty()
+    }
+
+    pub fn is(&self, other: &Self) -> bool {
+        let same = |one: &str, other: &str| !one.is_empty() && one == other;
+        same(&self.id, &other.id) || same(&self.name, &other.name)
+    }
+}
+
+pub(crate) type Held = (IpAddr, Holder);
+
+/// The addresses of this host's containers in a register.
+pub(crate) fn held_in(ctx: &Context, network: &NetworkName) -> Result<Vec<Held>> {
+    let taken = ctx.registry()?.taken(Some(network))?.into_iter();
+    let noted = taken.filter(|(.., held)| held.owner.is_none());
+    let own = noted.filter_map(|(_, ip, held)| Some((ip, Holder::of(&ctx.host, &held.note?)?)));
+    Ok(own.collect())
+}
+
+/// Notes for which container an address is, once Docker has told it.
+pub(crate) fn identify(
+    ctx: &Context,
+    (network, ip): (&NetworkName, IpAddr),
+    (id, name): (&str, &str),
+) -> Result<()> {
+    ctx.registry()?.change_notes(network, ip, |note| {
+        let holder = Holder {
+            uses: true,
+            id: id.get(..created::SHORT)?.into(),
+            name: name.into(),
+            ..Holder::of(&ctx.host, note)?
+        };
+        Some(holder.note(&ctx.host))
+    })?;
+    // Before Docker 28, nobody knows at a start which address the container had before.
+    let now = ctx.registry()?.holder(network, ip)?;
+    let now = now.and_then(|held| Holder::of(&ctx.host, &held.note?));
+    let Some(now) = now else { return Ok(()) };
+    let is_old = |one: &Holder| !one.uses && one.id == now.id && one.token == now.token;
+    let mut old = held_in(ctx, network)?;
+    old.retain(|(other, one)| other.is_ipv4() == ip.is_ipv4() && *other != ip && is_old(one));
+    free(ctx, network, &old)
+}
+
+/// For whom Docker has just got an address from netpipe; none if a link has it already.
+pub(crate) fn newcomer(ctx: &Context, network: &NetworkName, ip: IpAddr) -> Result<Option<Holder>> {
+    let held = ctx.registry()?.holder(network, ip)?;
+    let unused = held.filter(|held| held.owner.is_none());
+    let holder = unused.and_then(|held| Holder::of(&ctx.host, &held.note?));
+    Ok(holder.filter(|one| one.uses))
+}
+
+/// Frees what a removed container has had, in all networks.
+pub fn forget(ctx: &Context, id: &str) -> Result<()> {
+    let is_its = |one: &Holder| !one.id.is_empty() && id.starts_with(&one.id);
+    let mut all = all_held(ctx)?;
+    all.iter_mut()
+        .for_each(|(_, held)| held.retain(|(_, one)| is_its(one)));
+    let is_used = |(_, held): &(NetworkName, Vec<Held>)| held.iter().any(|(_, one)| one.uses);
+    // Docker told its end for each that it released. Of the others, another may have one by now.
+    let there = match all.iter().any(is_used) {
+        true => ctx.engine()?.listed(&ctx.interrupt),
+        false => Some(Vec::new()),
+    };
+    for (name, mut held) in all {
+        held.retain(|(ip, one)| !one.uses || is_free(there.as_deref(), *ip));
+        free(ctx, &name, &held)?;
+    }
+    Ok(())
+}
+
+/// The addresses of this host's containers in all registers.
+fn all_held(ctx: &Context) -> Result<Vec<(NetworkName, Vec<Held>)>> {
+    let networks = network::list(ctx)?.into_iter();
+    let all = networks.map(|(name, _)| Ok((name.clone(), held_in(ctx, &name)?)));
+    all.collect()
+}
+
+/// Whether no container has an address, by Docker's own list.
+fn is_free(there: Option<&[Listed]>, ip: IpAddr) -> bool {
+    there.is_some_and(|there| !there.iter().any(|one| one.addresses.contains(&ip)))
+}
+
+/// An address that no container has, given to one that nobody knows: Docker may not have heard the
+/// answer, or is about to use it.
+pub type Unheard = (NetworkName, IpAddr, String);
+
+/// Frees what containers have that were removed while nobody listened to Docker, and the `unheard`
+/// that still are. Gives all of these.
+pub fn collect(ctx: &Context, unheard: &[Unheard]) -> Result<Vec<Unheard>> {
+    let mut all = all_held(ctx)?;
+    all.retain(|(_, held)| !held.is_empty());
+    if all.is_empty() {
+        return Ok(Vec::new());
+    }
+    // Asked after the addresses were read: a container is there before it has one.
+    let mut engine = ctx.engine()?;
+    if engine.abilities(&ctx.interrupt)?.is_podman() {
+        return Ok(Vec::new());
+    }
+    // Before and after, for one may start meanwhile.
+    let mut starting = created::ids();
+    let there = engine.listed(&ctx.interrupt);
+    let there = there.ok_or_else(|| Error::unreachable("Docker does not answer"))?;
+    starting.extend(created::ids());
+    let mut still = Vec::new();
+    for (name, held) in all {
+        still.extend(free_unheard(ctx, (&name, &held), &there, unheard)?);
+        free_unused(ctx, (&name, held), &there, &starting)?;
+    }
+    register::sweep(ctx)?;
+    Ok(still)
+}
+
+/// Frees addresses of which nobody knows whose they are, if they were unheard before; gives the others.
+fn free_unheard(
+    ctx: &Context,
+    (network, held): (&NetworkName, &[Held]),
+    there: &[Listed],
+    before: &[Unheard],
+) -> Result<Vec<Unheard>> {
+    let mut still = Vec::new();
+    for (ip, one) in held {
+        if one.is_known() || !is_free(Some(there), *ip) {
+            continue;
+        }
+        let unheard = (network.clone(), *ip, one.note(&ctx.host));
+        match before.contains(&unheard) {
+            true => free_one(ctx, network, &(*ip, one.clone()))?,
+            false => still.push(unheard),
+        }
+    }
+    Ok(still)
+}
+
+/// Frees what removed containers had, and notes which have only stopped: those keep theirs.
+fn free_unused(
+    ctx: &Context,
+    (network, mut held): (&NetworkName, Vec<Held>),
+    there: &[Listed],
+    starting: &[String],
+) -> Result<()> {
+    for (ip, one) in &held {
+        let is_over = one.uses && is_free(Some(there), *ip) && !starting.contains(&one.id);
+        let is_there = |found: &Listed| !one.id.is_empty() && found.id.starts_with(&one.id);
+        if is_over && there.iter().any(is_there) {
+            pass_on(ctx, (network, *ip), one, &one.with_use(false))?;
+        }
+    }
+    held.retain(|(ip, one)| {
+        let is_it = |found: &Listed| {
+            (!one.id.is_empty() && found.id.starts_with(&one.id)) || found.name == one.name
+        };
+        one.is_known() && !there.iter().any(is_it) && is_free(Some(there), *ip)
+    });
+    free(ctx, network, &held)
+}
+
+pub(crate) fn free(ctx: &Context, network: &NetworkName, held: &[Held]) -> Result<()> {
+    held.iter().try_for_each(|one| free_one(ctx, network, one))
+}
+
+/// Notes another holder of an address that is in no use; whether it was still that of `before`.
+pub(crate) fn pass_on(
+    ctx: &Context,
+    (network, ip): (&NetworkName, IpAddr),
+    before: &Holder,
+    after: &Holder,
+) -> Result<bool> {
+    let (before, after) = (before.note(&ctx.host), after.note(&ctx.host));
+    ctx.registry()?.change_note(network, ip, (&before, &after))
+}
+
+/// Frees an address unless another container has it since.
+pub(crate) fn free_one(ctx: &Context, network: &NetworkName, (ip, holder): &Held) -> Result<()> {
+    let note = holder.note(&ctx.host);
+    ctx.registry()?.free_noted(network, *ip, &note).map(drop)
+}

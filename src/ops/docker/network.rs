@@ -1,0 +1,458 @@
+//! Networks of Docker whose links netpipe makes (`docker network create -d netpipe`).
+//!
+//! Docker takes a new link from the host, moves it into the container, and names it there. Before
+//! version 28, that namespace does not exist yet when Docker asks for the link. So netpipe leaves the
+//! link on the host, recorded under a name of its own, and learns from Docker's events where it is.
+
+use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
+
+use super::{bridge, holder};
+use crate::error::{Error, Kind, Result};
+use crate::exec::Executor;
+use crate::ops::Context;
+use crate::ops::attachment::detach::{self, Which};
+use crate::ops::attachment::sandbox::{Called, another_has, marked, set_aside};
+use crate::ops::attachment::site::Site;
+use crate::ops::attachment::target_state::{self, Standing, Whereabouts};
+use crate::ops::attachment::{inspect, remove, repair};
+use crate::ops::context::links;
+use crate::ops::context::undo::done;
+use crate::ops::host::tunnel;
+use crate::ops::ipam::{neighbours, network};
+use crate::plan::{Side, Step};
+use crate::registry::docker::DockerNetwork;
+use crate::registry::keys;
+use crate::registry::record::{AttachmentRecord, EngineNetwork, Owner};
+use crate::resolve::connected::{Endpoint, Endpoints, Listed};
+use crate::resolve::{Inside, Place, Wait};
+use crate::spec::{IfName, LinkKind, Mac, NetworkName, Target, shown};
+use crate::sys::link::Link;
+use crate::sys::lock::{self, Lock};
+
+/// How much of an endpoint's id is in names.
+const SHORT: usize = 12;
+
+fn short(id: &str) -> Result<&str> {
+    let is_id = id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let short = id.get(..SHORT).filter(|_| is_id);
+    short.ok_or_else(|| Error::usage(format!("`{}` is no id of Docker's", shown(id))))
+}
+
+/// The link on the host for an endpoint, until Docker has moved it.
+pub fn link_of(endpoint: &str) -> Result<IfName> {
+    format!("npi{}", short(endpoint)?).parse()
+}
+
+/// The call of Docker for an endpoint whose container is not known yet.
+pub fn called(endpoint: &str) -> Result<Called> {
+    Ok(Called {
+        target: Target::Container(format!("docker-{}", short(endpoint)?)),
+        sandbox: None,
+        network: EngineNetwork {
+            name: EngineNetwork::DOCKER.into(),
+            container: endpoint.to_owned(),
+        },
+    })
+}
+
+pub fn write(ctx: &Context, network: &DockerNetwork) -> Result<()> {
+    short(&network.id)?;
+    let registry = ctx.registry()?;
+    let key = keys::docker_network(&ctx.host, &network.id);
+    registry.replace(registry.single(&key)?.as_ref(), network)
+}
+
+pub fn find(ctx: &Context, id: &str) -> Result<DockerNetwork> {
+    let found = ctx
+        .registry()?
+        .single(&keys::docker_network(&ctx.host, id))?;
+    found.ok_or_else(|| {
+        Error::not_found("this network was not made with the store that netpipe has now")
+            .hint("remove it and create it again: docker network rm, docker network create")
+    })
+}
+
+/// Removes a network with what was made for it and no other one uses. The record goes last. The
+/// caller has the [`lock()`].
+pub fn delete(ctx: &Context, id: &str) -> Result<()> {
+    let mut network = match find(ctx, id) {
+        Err(error) if error.kind() == Kind::NotFound => return Ok(()),
+        found => found?,
+    };
+    network.unfinished = true;
+    write(ctx, &network)?;
+    let mut others = ctx.registry()?.docker_networks()?;
+    others.retain(|other| !other.unfinished);
+    // What somebody else has put in their place, or uses, stays.
+    let unless_taken = |removed: Result<()>| match removed {
+        Err(error) if error.kind() == Kind::Conflict => {
+            ctx.warn(error.to_string());
+            Ok(())
+        }
+        removed => removed,
+    };
+    if let Some(name) = &network.tunnel
+        && !others.iter().any(|other| other.tunnel == network.tunnel)
+    {
+        unless_taken(tunnel::del(ctx, name).map(drop))?;
+    }
+    if let Some(name) = &network.bridge
+        && !others.iter().any(|other| other.bridge == network.bridge)
+    {
+        unless_taken(bridge::remove(ctx, name))?;
+    }
+    ctx.registry()?.forget(&network)
+}
+
+/// Keeps others from making and removing networks. One that is unfinished then is nobody's, and goes.
+pub fn lock(ctx: &Context) -> Result<Lock> {
+    let lock = lock::take(&ctx.state_dir, "docker", "networks", &ctx.interrupt)?;
+    let all = ctx.registry()?.docker_networks()?.into_iter();
+    for network in all.filter(|one| one.unfinished) {
+        if let Err(error) = delete(ctx, &network.id) {
+            ctx.warn(format!("a half-made network of Docker's stays: {error}"));
+        }
+    }
+    Ok(lock)
+}
+
+/// Whether a tunnel goes with a new network: not if it is there, and was not made for another one.
+pub fn claims_tunnel(ctx: &Context, name: &IfName) -> Result<bool> {
+    let mut others = ctx.registry()?.docker_networks()?.into_iter();
+    let mut there = tunnel::list(ctx)?.into_iter();
+    Ok(others.any(|one| one.tunnel.as_ref() == Some(name))
+        || !there.any(|one| one.name() == name.as_str()))
+}
+
+/// The register in which netpipe has set an address aside for a link of Docker's. Several may have the
+/// same subnet, in VLANs of their own.
+pub fn register_of(ctx: &Context, ip: IpAddr, mac: Option<Mac>) -> Result<Option<NetworkName>> {
+    let mut found = None;
+    for (name, spec) in network::list(ctx)? {
+        if !spec.subnets.iter().any(|subnet| subnet.contains(ip)) {
+            continue;
+        }
+        match holder::newcomer(ctx, &name, ip)? {
+            Some(holder) if holder.mac.is_some() && holder.mac == mac => return Ok(Some(name)),
+            // Its note is of an earlier release.
+            Some(holder) if holder.mac.is_none() => found = found.or(Some(name)),
+            _ => {}
+        }
+    }
+    Ok(found)
+}
+
+/// The attachment of an endpoint.
+pub fn attachment(ctx: &Context, endpoint: &str) -> Result<Option<AttachmentRecord>> {
+    let registry = ctx.registry()?;
+    let is_its = |record: &AttachmentRecord| {
+        let own = record.engine_network.as_ref();
+        own.is_some_and(|own| own.container == endpoint)
+    };
+    // Until it is known for which container it is, it has a name of its own.
+    let new = registry.of_target(&called(endpoint)?.target)?;
+    if let Some(new) = new.into_iter().find(is_its) {
+        return Ok(Some(new));
+    }
+    Ok(registry
+        .attachments_naming(&[endpoint])?
+        .into_iter()
+        .find(is_its))
+}
+
+/// The routers that containers of a network reach by it. Where the host is the gateway, or nobody,
+/// there are none: Docker connects the container to its own gateway network then, which also publishes
+/// ports.
+pub fn routers(
+    ctx: &Context,
+    network: &DockerNetwork,
+    record: &AttachmentRecord,
+) -> Result<Vec<IpAddr>> {
+    if network.internal || network.gateways.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut host = ctx.host_netlink()?;
+    let held = links::addresses(&mut host)?;
+    let is_here = held
+        .iter()
+        .any(|held| network.gateways.contains(&held.ip.ip()));
+    let leads_out = match record.kind {
+        LinkKind::Bridge => {
+            let bridge = links::there(&mut host, &record.link)?;
+            neighbours::leads_out(ctx, &mut host, &bridge)?
+        }
+        _ => true,
+    };
+    if !leads_out || is_here {
+        return Ok(Vec::new());
+    }
+    let is_near = |router: &&IpAddr| record.addresses.iter().any(|own| own.contains(**router));
+    Ok(network.gateways.iter().filter(is_near).copied().collect())
+}
+
+/// Disconnects an endpoint; one that is not connected is success.
+pub fn disconnect(ctx: &mut Context, endpoint: &str) -> Result<()> {
+    // The agent may give its record another name meanwhile.
+    while let Some(record) = attachment(ctx, endpoint)? {
+        if record.host_ifname.is_none() {
+            remove_returned(ctx, &record, &link_of(endpoint)?)?;
+        }
+        let is_here = matches!(target_state::of(ctx, &record), Ok(Standing::Here(_)));
+        let sandbox = match &record.sandbox {
+            // Another process may have the id by now: there is none with this one.
+            Some(_) if !is_here => Some("/proc/0/ns/net".parse()?),
+            sandbox => sandbox.clone(),
+        };
+        let Owner { target, ifname, .. } = record.owner;
+        ctx.called = Some(Called {
+            target: target.clone(),
+            sandbox,
+            ..called(endpoint)?
+        });
+        detach::detach(ctx, &target, &Which::Named(ifname))?;
+    }
+    Ok(())
+}
+
+/// Removes a link that Docker has put back on the host. Without its mark, nobody takes it for one that
+/// was lost.
+fn remove_returned(ctx: &Context, record: &AttachmentRecord, name: &IfName) -> Result<()> {
+    let mut host = ctx.host_netlink()?;
+    let mark = record.mark();
+    let own_mac = (!record.shares_mac()).then_some(record.mac);
+    let found = links::find(&mut host, name)?;
+    let Some(found) = found.filter(|link| link.is_proven(own_mac, Some(&mark))) else {
+        return Ok(());
+    };
+    let unmark = found.alias.filter(|_| own_mac.is_some());
+    let unmark = unmark.map(|before| Step::SetAlias {
+        side: Side::Host,
+        name: name.clone(),
+        alias: String::new(),
+        before,
+    });
+    let delete = Step::DelLink {
+        side: Side::Host,
+        name: name.clone(),
+        mac: own_mac,
+        mark: Some(mark),
+    };
+    let steps: Vec<Step> = unmark.into_iter().chain([delete]).collect();
+    done(Executor::new(&mut host, None, &ctx.interrupt).run_all(&steps))
+}
+
+/// Whether an attachment is of one of Docker's networks.
+pub fn is_dockers(record: &AttachmentRecord) -> bool {
+    let own = record.engine_network.as_ref();
+    own.is_some_and(EngineNetwork::is_dockers)
+}
+
+fn all(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
+    let words = [EngineNetwork::DOCKER];
+    let mut all = ctx.registry()?.attachments_naming(&words)?;
+    all.retain(is_dockers);
+    Ok(all)
+}
+
+pub fn is_any(ctx: &Context) -> Result<bool> {
+    ctx.registry()?.is_named(EngineNetwork::DOCKER)
+}
+
+fn endpoint_of(record: &AttachmentRecord) -> &str {
+    let own = record.engine_network.as_ref();
+    own.map_or("", |own| &own.container)
+}
+
+/// The containers whose records do not say what Docker does.
+pub fn unsettled(ctx: &Context, listed: &[Listed]) -> Result<Vec<String>> {
+    let all = all(ctx)?;
+    let ends = listed.iter().flat_map(|one| {
+        let ends = one.endpoints.iter();
+        ends.map(move |endpoint| (endpoint.as_str(), one))
+    });
+    let by_endpoint: HashMap<&str, &Listed> = ends.collect();
+    let by_name: HashMap<&str, &Listed> =
+        listed.iter().map(|one| (one.name.as_str(), one)).collect();
+    let differing = all.iter().filter_map(|record| {
+        let name = record.owner.target.to_string();
+        match by_endpoint.get(endpoint_of(record)) {
+            Some(one) => (record.awaits_engine() || one.name != name).then_some(one),
+            None => by_name.get(name.as_str()),
+        }
+    });
+    let mut ids: Vec<String> = differing.map(|one| one.id.clone()).collect();
+    ids.sort_unstable();
+    ids.dedup();
+    Ok(ids)
+}
+
+/// The endpoints that netpipe has made links for, and Docker knows nothing of.
+pub fn unclaimed(ctx: &Context, listed: &[Listed]) -> Result<Vec<String>> {
+    let known: HashSet<&String> = listed.iter().flat_map(|one| &one.endpoints).collect();
+    let waiting = all(ctx)?
+        .into_iter()
+        .filter(AttachmentRecord::awaits_engine);
+    let mut endpoints: Vec<String> = waiting.map(|one| endpoint_of(&one).to_owned()).collect();
+    endpoints.retain(|endpoint| !known.contains(endpoint));
+    Ok(endpoints)
+}
+
+/// Brings the records of a container's links to what Docker says: where it has put those that netpipe
+/// left on the host, what the container is called now, and from which networks it was disconnected
+/// while nobody listened. Gives those that are new, each with what became of it.
+pub fn settle(ctx: &Context, container: &str) -> Result<Vec<Result<AttachmentRecord>>> {
+    if !is_any(ctx)? {
+        return Ok(Vec::new());
+    }
+    let found = ctx.engine()?.endpoints(container, &ctx.interrupt)?;
+    if found.pid == 0 {
+        return Ok(Vec::new());
+    }
+    let sandbox = sandbox_of(found.pid)?;
+    let place = sandbox.to_string();
+    let mut words: Vec<&str> = found.endpoints.iter().map(|one| one.id.as_str()).collect();
+    words.push(&place);
+    let mut records = ctx.registry()?.attachments_naming(&words)?;
+    records.retain(is_dockers);
+    let settled = records.into_iter().filter_map(|record| {
+        let is_its = |one: &&Endpoint| one.id == endpoint_of(&record);
+        match found.endpoints.iter().find(is_its) {
+            Some(endpoint) => settle_one(ctx, &record, &found, endpoint).transpose(),
+            None if record.sandbox.as_ref() == Some(&sandbox) => ctx
+                .anew(ctx.interrupt.clone())
+                .and_then(|mut ctx| disconnect(&mut ctx, endpoint_of(&record)))
+                .err()
+                .map(Err),
+            None => None,
+        }
+    });
+    Ok(settled.collect())
+}
+
+fn sandbox_of(pid: u32) -> Result<Target> {
+    format!("/proc/{pid}/ns/net").parse()
+}
+
+fn settle_one(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    found: &Endpoints,
+    endpoint: &Endpoint,
+) -> Result<Option<AttachmentRecord>> {
+    let target = &Target::Container(found.name.clone());
+    if !record.awaits_engine() && record.owner.target == *target {
+        return Ok(None);
+    }
+    let _locks = ctx.lock_targets([&record.owner.target, target])?;
+    let registry = ctx.registry()?;
+    if registry.attachment(&record.owner)?.as_ref() != Some(record) {
+        return Ok(None);
+    }
+    let place = Place::in_sandbox(target, &sandbox_of(found.pid)?, &Wait::default())?;
+    let mut site = Site::open(ctx, &place, |_| inspect::settings(record))?;
+    let Some(after) = moved(ctx, record, &site, endpoint)? else {
+        return Ok(None);
+    };
+    drop_former(ctx, &after.owner)?;
+    registry.rename(record, &after)?;
+    site.executor(ctx).run(&[marked(record, &after)])?;
+    if let Some(register) = &after.network {
+        for ip in &after.reserved {
+            holder::identify(ctx, (register, *ip), (&found.id, &found.name))?;
+        }
+    }
+    let all = registry.of_target(target)?;
+    let after = repair::record(ctx, &mut site, &after, &all)?.unwrap_or(after);
+    if after.announces() {
+        site.executor(ctx).run(&[announced(&after)])?;
+    }
+    Ok(Some(after))
+}
+
+/// Tells neighbours, who know the address by the MAC of the start before.
+fn announced(record: &AttachmentRecord) -> Step {
+    Step::Announce {
+        dev: record.owner.ifname.clone(),
+        port: record.host_ifname.clone(),
+        mac: record.mac,
+        addresses: record.addresses.iter().map(|ip| ip.ip()).collect(),
+    }
+}
+
+/// The record of a link that Docker has moved into this place; none if it is not there.
+fn moved(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    site: &Site<'_>,
+    endpoint: &Endpoint,
+) -> Result<Option<AttachmentRecord>> {
+    let Inside {
+        links,
+        routes,
+        cookie,
+        ..
+    } = &site.inside;
+    let mark = record.mark();
+    let is_it = |link: &&Link| match record.shares_mac() {
+        true => link.alias.as_ref() == Some(&mark),
+        false => link.mac == Some(record.mac),
+    };
+    let Some(link) = links.iter().find(is_it) else {
+        return Ok(None);
+    };
+    let mut after = record.clone();
+    after.owner.target = site.place.target.clone();
+    after.owner.ifname = link.name.parse()?;
+    after.sandbox.clone_from(&site.place.sandbox);
+    after.netns_cookie = *cookie;
+    after.boot_id = ctx.boot_id()?.to_owned();
+    let defaults = routes
+        .iter()
+        .filter(|route| route.link == link.index && route.is_default());
+    after.gateways = defaults.filter_map(|route| route.gateway).collect();
+    if let Some(own) = &mut after.engine_network {
+        own.name = format!("{} {}", EngineNetwork::DOCKER, endpoint.network);
+    }
+    Ok(Some(after))
+}
+
+/// Makes room for the record of a container that has its name from another one. That may run on under
+/// another name, which Docker tells of it; or it has ended, and Docker did not come to say so.
+fn drop_former(ctx: &Context, owner: &Owner) -> Result<()> {
+    let registry = ctx.registry()?;
+    let Some(former) = registry.attachment(owner)? else {
+        return Ok(());
+    };
+    let place = match target_state::of(ctx, &former)? {
+        Standing::Here(place) if is_dockers(&former) => place,
+        Standing::Here(_) | Standing::Stopped if !is_dockers(&former) => {
+            return Err(another_has(owner));
+        }
+        _ => return remove::record(ctx, Whereabouts::Gone, &former),
+    };
+    let aside = called(endpoint_of(&former))?.target;
+    set_aside(ctx, &former, &place, aside)
+}
+
+/// The host's link by which the machines are reached that a network shares an address range with.
+pub(crate) fn link_towards(ctx: &Context, ip: IpAddr) -> Result<Option<IfName>> {
+    let all = ctx.registry()?.docker_networks()?;
+    let mut near = all.into_iter().filter(|network| {
+        let is_plain = !network.words.iter().any(|word| word.starts_with("--vlan"));
+        is_plain && network.subnets.iter().any(|subnet| subnet.contains(ip))
+    });
+    let Some(word) = near
+        .next()
+        .and_then(|network| network.words.into_iter().next())
+    else {
+        return Ok(None);
+    };
+    if let Some(name) = word.strip_prefix("net:") {
+        let registered = network::find(ctx, &name.parse()?)?;
+        return Ok(registered
+            .filter(|spec| spec.vlan.is_none())
+            .and_then(|spec| spec.bridge));
+    }
+    Ok(word.strip_prefix("bridge:").unwrap_or(&word).parse().ok())
+}

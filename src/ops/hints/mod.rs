@@ -1,0 +1,5 @@
+//! Hints and completions for names that people type.
+
+pub mod complete;
+pub mod missing;
+pub mod spelling;

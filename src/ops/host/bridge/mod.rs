@@ -1,0 +1,367 @@
+//! Bridges made and removed by hand.
+
+pub mod owner;
+pub mod repair;
+
+pub use super::host_bridge::{Found, find, list};
+
+use ipnetwork::IpNetwork;
+
+use super::host_bridge::{self, accept_ra, own_mac};
+use super::ovs::bridge;
+use super::{filtering, port};
+use crate::error::{Error, Result};
+use crate::ops::Context;
+use crate::ops::context::links;
+use crate::ops::context::messages::{commands, while_doing};
+use crate::ops::context::undo::run_or_undo;
+use crate::ops::ipam::occupied;
+use crate::plan::kind::bridge as plan;
+use crate::plan::{Side, Step};
+use crate::registry::record::{OWN_BRIDGE, is_auto_bridge, mark};
+use crate::spec::{Datapath, IfName, MARK, Mac, VlanProtocol};
+use crate::sys::addr::Address;
+use crate::sys::netlink::NetlinkSocket;
+use crate::sys::{firewall, sysctl};
+
+#[derive(Debug, Clone)]
+pub struct NewBridge {
+    pub name: IfName,
+    pub addresses: Vec<IpNetwork>,
+    pub mtu: Option<u32>,
+    /// Its MAC; one made from the name otherwise, so that it never changes.
+    pub mac: Option<Mac>,
+    pub stp: bool,
+    /// Whether it tells VLANs apart, and how they are marked.
+    pub vlans: Option<VlanProtocol>,
+    pub ports: Vec<IfName>,
+    /// Whether it is one of Open vSwitch, and its datapath if one is asked for.
+    pub ovs: bool,
+    pub datapath: Option<Datapath>,
+    /// Whether a service of Compose has it made.
+    pub compose: bool,
+}
+
+/// Makes a bridge. One that is there already and is netpipe's is taken as it is, if it
+/// has what is asked for; an implicit one becomes permanent. Whether it was made.
+pub fn add(ctx: &Context, wanted: &NewBridge) -> Result<bool> {
+    while_doing(&format!("cannot add bridge `{}`", wanted.name), || {
+        let _lock = ctx.lock_bridge(&wanted.name)?;
+        let (mark, steps) = plan(ctx, wanted)?;
+        // One that goes with its last port becomes one that stays, and so this topology's.
+        let mut there = mark.iter().flatten();
+        let is_new = there.all(|mark| is_auto_bridge(mark));
+        owner::made_as(ctx, wanted, is_new, || {
+            run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)
+        })?;
+        Ok(mark.is_none())
+    })
+}
+
+/// Refuses addresses that a container on the bridge has. It is no part of [`add`], for a topology moves
+/// its containers only after its bridges.
+pub fn refuse_taken(ctx: &Context, wanted: &NewBridge) -> Result<()> {
+    while_doing(&format!("cannot add bridge `{}`", wanted.name), || {
+        let ips: Vec<_> = wanted.addresses.iter().map(IpNetwork::ip).collect();
+        occupied::refuse_of_containers(ctx, &wanted.name, ips)
+    })
+}
+
+/// The steps [`add`] would run, as commands. Nothing is changed.
+pub fn dry_run(ctx: &Context, wanted: &NewBridge) -> Result<Vec<String>> {
+    Ok(commands(&plan(ctx, wanted)?.1, ""))
+}
+
+/// The mark of the bridge that is there, if it has one, and the steps.
+fn plan(ctx: &Context, wanted: &NewBridge) -> Result<(Option<Option<String>>, Vec<Step>)> {
+    if wanted.ovs {
+        let found = bridge::find(ctx, &wanted.name)?;
+        let steps = bridge::add_steps(ctx, found.as_ref(), wanted)?;
+        let mark = found.map(|found| found.bridge.mark().map(str::to_owned));
+        return Ok((mark, steps));
+    }
+    let found = there(ctx, wanted)?;
+    let steps = add_steps(ctx, found.as_ref(), wanted)?;
+    Ok((found.map(|found| found.link.alias), steps))
+}
+
+/// The bridge of that name, as far as [`add_steps`] needs it.
+pub(crate) fn there(ctx: &Context, wanted: &NewBridge) -> Result<Option<Found>> {
+    match wanted.vlans {
+        Some(_) => find(ctx, &wanted.name),
+        None => host_bridge::without_ports(ctx, &wanted.name),
+    }
+}
+
+/// The steps that give a bridge the addresses that it lacks, and set it up.
+pub(crate) fn furnish(wanted: &NewBridge, held: &[Address], is_up: bool) -> Vec<Step> {
+    let (side, name) = (Side::Host, &wanted.name);
+    let lacks = |ip: &&IpNetwork| !held.iter().any(|held| held.ip == **ip);
+    let addresses = wanted.addresses.iter().filter(lacks);
+    let addresses = addresses.map(|ip| Step::AddAddress {
+        side,
+        dev: name.clone(),
+        ip: *ip,
+    });
+    let name = name.clone();
+    let up = (!is_up).then_some(Step::SetUp { side, name });
+    addresses.chain(up).collect()
+}
+
+/// Refuses what is there and differs from what is asked for. `sort` is the command for its like.
+pub(crate) fn refuse_different(
+    differs: &[String],
+    sort: &str,
+    name: &dyn std::fmt::Display,
+) -> Result<()> {
+    if differs.is_empty() {
+        return Ok(());
+    }
+    Err(
+        Error::conflict(format!("it exists, and {}", differs.join("; ")))
+            .hint(format!("remove it first: netpipe {sort} del {name}")),
+    )
+}
+
+/// Refuses a link that is to be a port, and is one of something else.
+pub(crate) fn taken_port(ctx: &Context, port: &IfName) -> Error {
+    Error::conflict(format!("`{port}` is a port of another device already")).hint(format!(
+        "take it out first: {}",
+        port::way_out(ctx, port.as_str())
+    ))
+}
+
+pub(crate) fn add_steps(
+    ctx: &Context,
+    existing: Option<&Found>,
+    wanted: &NewBridge,
+) -> Result<Vec<Step>> {
+    let mut netlink = ctx.host_netlink()?;
+    let mut steps = beginning(ctx, existing, wanted)?;
+    let held = existing.map_or(&[][..], |found| &found.addresses);
+    let is_up = existing.is_some_and(|found| found.link.up);
+    steps.extend(furnish(wanted, held, is_up));
+    // Before it gets further ports: these start in its default VLAN.
+    if let Some(protocol) = wanted.vlans {
+        let found = existing.map(|found| (&found.link, found.ports.as_slice()));
+        steps.extend(filtering::turn_on(
+            &mut netlink,
+            &wanted.name,
+            found,
+            Some(protocol),
+            None,
+        )?);
+    }
+    for port in &wanted.ports {
+        steps.extend(port_step(
+            ctx,
+            &mut netlink,
+            (existing, &wanted.name),
+            port,
+        )?);
+    }
+    // The mark comes last: a bridge without it is one that a crash left unfinished.
+    let before = existing
+        .and_then(|found| found.link.alias.clone())
+        .unwrap_or_default();
+    if before != OWN_BRIDGE {
+        steps.push(Step::SetAlias {
+            side: Side::Host,
+            name: wanted.name.clone(),
+            alias: OWN_BRIDGE.into(),
+            before,
+        });
+    }
+    Ok(steps)
+}
+
+/// The steps that make a bridge, unless it is there, and give it its own settings.
+fn beginning(ctx: &Context, existing: Option<&Found>, wanted: &NewBridge) -> Result<Vec<Step>> {
+    let mut steps = Vec::new();
+    let mac = wanted.mac.unwrap_or_else(|| own_mac(ctx, &wanted.name));
+    match existing {
+        Some(found) => {
+            let is_newborn = plan::is_unfinished(&found.link, Some(ctx.store_id()?));
+            check_equal(found, wanted, (mac, is_newborn))?;
+        }
+        None => steps.push(Step::AddBridge {
+            name: wanted.name.clone(),
+            mac,
+            mtu: None,
+            stp: wanted.stp,
+            birth: None,
+        }),
+    }
+    let accept_ra = match existing {
+        None => accept_ra(),
+        // One that a crash left unfinished.
+        Some(found) if found.link.alias.is_none() => {
+            sysctl::get(&format!("net/ipv6/conf/{}/accept_ra", wanted.name))
+        }
+        Some(_) => None,
+    };
+    steps.extend(plan::deaf(&wanted.name, accept_ra.as_deref()));
+    // By a message of its own: the kernel takes the MTU of the message that makes the
+    // bridge for its own choice, and lowers or raises it with the bridge's ports.
+    let mtu = existing.map_or(1500, |found| found.link.mtu);
+    if let Some(wanted_mtu) = wanted.mtu.filter(|wanted| *wanted != mtu) {
+        steps.push(Step::SetMtu {
+            side: Side::Host,
+            name: wanted.name.clone(),
+            mtu: wanted_mtu,
+            before: mtu,
+        });
+    }
+    Ok(steps)
+}
+
+/// The step that makes a link a port, unless it is one of this bridge already.
+fn port_step(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    (bridge, name): (Option<&Found>, &IfName),
+    port: &IfName,
+) -> Result<Option<Step>> {
+    let found = links::there(netlink, port)?;
+    match found.master {
+        Some(master) if bridge.is_some_and(|bridge| bridge.link.index == master) => Ok(None),
+        Some(_) => Err(taken_port(ctx, port)),
+        None => Ok(Some(Step::SetMaster {
+            name: port.clone(),
+            master: Some(name.clone()),
+            before: None,
+        })),
+    }
+}
+
+/// `mac` is the one that the bridge would be made with: on a bridge without a mark, it
+/// tells that a command like this one made it and then was killed. A newborn one was made for an
+/// attachment, by a command that was killed.
+fn check_equal(found: &Found, wanted: &NewBridge, (mac, is_newborn): (Mac, bool)) -> Result<()> {
+    let link = &found.link;
+    let mut differs = Vec::new();
+    let unmarked = link.alias.is_none() && link.mac == Some(mac) || is_newborn;
+    if let Some(mtu) = wanted.mtu.filter(|mtu| *mtu != link.mtu && !unmarked) {
+        differs.push(format!("its MTU is {}, not {mtu}", link.mtu));
+    }
+    if let Some(mac) = wanted.mac.filter(|mac| Some(*mac) != link.mac) {
+        differs.push(format!("its MAC is not {mac}"));
+    }
+    if wanted.stp && !link.stp {
+        differs.push("it is not running the spanning tree protocol".into());
+    }
+    if let Some(wanted) = wanted.vlans
+        && link.vlan_filtering
+        && link.vlan_protocol != wanted
+    {
+        let is = link.vlan_protocol;
+        differs.push(format!("its VLAN protocol is {is}, not {wanted}"));
+    }
+    if !(found.is_ours() || unmarked) {
+        return Err(Error::conflict(format!(
+            "there is a bridge `{}`, and it is not netpipe's",
+            link.name
+        ))
+        .hint("attach to it as it is, or give another name"));
+    }
+    refuse_different(&differs, "bridge", &link.name)
+}
+
+/// Removes a bridge that netpipe made, of Open vSwitch if it is (`ovs`); whether it was there.
+pub fn del(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
+    while_doing(&format!("cannot remove bridge `{name}`"), || {
+        let _lock = ctx.lock_bridge(name)?;
+        if ctx.is_link_used(name)? {
+            return Err(
+                Error::conflict("attachments use it").hint("see `netpipe list`; detach them first")
+            );
+        }
+        match ovs {
+            true => bridge::del(ctx, name),
+            false => del_own(ctx, name),
+        }
+    })
+}
+
+fn del_own(ctx: &Context, name: &IfName) -> Result<bool> {
+    port::refuse_holder(ctx, name)?;
+    let mut steps = Vec::new();
+    let rules = firewall::owned(Some(name.as_str()))?;
+    if !rules.is_empty() {
+        steps.push(Step::DelRules(rules));
+    }
+    let found = find(ctx, name)?;
+    if let Some(found) = &found {
+        let is_unfinished = host_bridge::is_unfinished(ctx, &found.link, name);
+        if !found.is_ours() && !is_unfinished {
+            return forget_lost(ctx, name);
+        }
+        refuse_tunnels(ctx, name)?;
+        refuse_others_ports(ctx, found)?;
+        // Ports that are not netpipe's leave unharmed.
+        steps.extend(found.ports.iter().filter_map(|port| {
+            let port = port.name.parse().ok()?;
+            Some(Step::SetMaster {
+                name: port,
+                master: None,
+                before: Some(name.clone()),
+            })
+        }));
+        steps.push(Step::DelLink {
+            side: Side::Host,
+            name: name.clone(),
+            mac: found.link.mac.filter(|_| is_unfinished),
+            mark: found.link.alias.clone(),
+        });
+    }
+    let was_made = owner::without(ctx, name, || {
+        run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)
+    })?;
+    port::forget_all(ctx, name)?;
+    Ok(was_made || found.is_some())
+}
+
+/// Forgets a bridge in whose place there is somebody else's by now.
+///
+/// # Errors
+/// A conflict if netpipe never had one of that name.
+fn forget_lost(ctx: &Context, name: &IfName) -> Result<bool> {
+    if !owner::forget(ctx, name)? {
+        return Err(Error::conflict("it is not netpipe's, so it stays")
+            .hint(format!("remove it yourself: ip link del {name}")));
+    }
+    ctx.warn(format!(
+        "the bridge `{name}` that is there now is not netpipe's: it stays"
+    ));
+    Ok(true)
+}
+
+fn refuse_tunnels(ctx: &Context, bridge: &IfName) -> Result<()> {
+    let tunnels = ctx.registry()?.tunnels()?;
+    let port = tunnels
+        .iter()
+        .find(|one| one.bridge.as_ref() == Some(bridge));
+    port.map_or(Ok(()), |port| {
+        Err(
+            Error::conflict(format!("the tunnel `{}` is its port", port.name)).hint(format!(
+                "remove that first: netpipe tunnel del {}",
+                port.name
+            )),
+        )
+    })
+}
+
+/// Refuses a bridge with ports that are marked as another store's.
+fn refuse_others_ports(ctx: &Context, bridge: &Found) -> Result<()> {
+    let own = mark(Some(ctx.store_id()?), "");
+    let mut marks = bridge.ports.iter().filter_map(|port| port.alias.as_deref());
+    if !marks.any(|alias| alias.starts_with(MARK) && !alias.starts_with(&own)) {
+        return Ok(());
+    }
+    let name = &bridge.link.name;
+    Err(
+        Error::conflict("attachments of another state directory use it").hint(format!(
+            "detach them with that --state-dir; to list them: netpipe bridge show {name}"
+        )),
+    )
+}

@@ -1,0 +1,136 @@
+//! The records of bridges that stay: the topology of each, and the options with which a repair
+//! recreates it.
+
+use super::NewBridge;
+use crate::error::Result;
+use crate::exec::fault;
+use crate::ops::Context;
+use crate::registry::bridge::{BridgeRecord, MadeBridge};
+use crate::registry::keys;
+use crate::spec::IfName;
+
+/// Creates an object after recording its topology, and removes that record if the creation fails.
+/// An object that existed keeps its owner.
+pub fn made_for<T>(
+    ctx: &Context,
+    name: &IfName,
+    is_new: bool,
+    make: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    let before = of(ctx, name)?;
+    let record = noted(ctx, name, is_new, before.as_ref());
+    recorded(ctx, (before, record), make)
+}
+
+/// Makes a bridge that is recorded, beforehand, with all that is asked of it; one that is not new
+/// has what was asked for before, too.
+pub fn made_as<T>(
+    ctx: &Context,
+    wanted: &NewBridge,
+    is_new: bool,
+    make: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    let before = of(ctx, &wanted.name)?;
+    let mut record = noted(ctx, &wanted.name, is_new, before.as_ref());
+    let asked = asked(ctx, wanted)?;
+    record.made = Some(match record.made.filter(|_| !is_new) {
+        Some(earlier) => earlier.and(asked),
+        None => asked,
+    });
+    recorded(ctx, (before, record), make)
+}
+
+fn noted(
+    ctx: &Context,
+    name: &IfName,
+    is_new: bool,
+    before: Option<&BridgeRecord>,
+) -> BridgeRecord {
+    let mut record = match before {
+        Some(before) => before.clone(),
+        None => BridgeRecord::new(&ctx.host, name),
+    };
+    if let Some(topology) = ctx.topology().filter(|_| is_new) {
+        record.topology = Some(topology.clone());
+    }
+    record
+}
+
+fn asked(ctx: &Context, wanted: &NewBridge) -> Result<MadeBridge> {
+    Ok(MadeBridge {
+        boot_id: ctx.boot_id()?.to_owned(),
+        host_cookie: ctx.host_cookie,
+        ovs: wanted.ovs,
+        datapath: wanted.datapath,
+        addresses: wanted.addresses.clone(),
+        mtu: wanted.mtu,
+        mac: wanted.mac,
+        stp: wanted.stp,
+        vlans: wanted.vlans,
+        ports: wanted.ports.clone(),
+        compose: wanted.compose,
+    })
+}
+
+/// Does something with a record in the place of another one, which comes back if it fails.
+fn recorded<T>(
+    ctx: &Context,
+    (before, record): (Option<BridgeRecord>, BridgeRecord),
+    make: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    let says_something = record.topology.is_some() || record.made.is_some();
+    if !says_something || before.as_ref() == Some(&record) {
+        return make();
+    }
+    let registry = ctx.registry()?;
+    registry.replace(before.as_ref(), &record)?;
+    let made = fault::point("the record").and_then(|()| make());
+    if made.is_err() {
+        registry.restore(&record, before.as_ref())?;
+    }
+    made
+}
+
+pub fn of(ctx: &Context, name: &IfName) -> Result<Option<BridgeRecord>> {
+    ctx.registry()?.single(&keys::bridge(&ctx.host, name))
+}
+
+/// Changes what a repair makes a bridge by, if that is recorded.
+pub fn change(ctx: &Context, name: &IfName, change: impl FnOnce(&mut MadeBridge)) -> Result<()> {
+    let Some(before) = of(ctx, name)? else {
+        return Ok(());
+    };
+    let mut after = before.clone();
+    if let Some(made) = &mut after.made {
+        change(made);
+    }
+    match after == before {
+        true => Ok(()),
+        false => ctx.registry()?.swap(&before, &after),
+    }
+}
+
+/// Removes a bridge, after its record, so that no repair creates it again if this process is
+/// killed. The record returns if the bridge stays. Returns whether there was more than the
+/// topology.
+pub fn without(ctx: &Context, name: &IfName, remove: impl FnOnce() -> Result<()>) -> Result<bool> {
+    let Some(record) = of(ctx, name)? else {
+        return remove().map(|()| false);
+    };
+    let registry = ctx.registry()?;
+    registry.forget(&record)?;
+    if let Err(error) = remove() {
+        registry.restore(&record, Some(&record))?;
+        return Err(error);
+    }
+    Ok(record.made.is_some())
+}
+
+/// Drops what is recorded of a bridge that has gone; whether that was more than a note.
+pub fn forget(ctx: &Context, name: &IfName) -> Result<bool> {
+    let Some(record) = of(ctx, name)? else {
+        return Ok(false);
+    };
+    ctx.registry()?.forget(&record)?;
+    Ok(record.made.is_some())
+}

@@ -1,0 +1,248 @@
+//! Bridges in `check --repair`: each is compared with what was asked for, and made by that again.
+
+use super::{NewBridge, add_steps, owner};
+use crate::error::{Error, Kind, Result};
+use crate::ops::context::links;
+use crate::ops::context::messages::not_so;
+use crate::ops::context::undo::run_or_undo;
+use crate::ops::host::ovs::bridge as ovs_bridge;
+use crate::ops::host::{bridge, port};
+use crate::ops::{Context, compose};
+use crate::plan::{OvsStep, Side, Step};
+use crate::registry::bridge::{BridgeRecord, MadeBridge};
+use crate::registry::keys;
+use crate::registry::lifecycle::is_elsewhere;
+use crate::spec::IfName;
+use crate::sys::link::Link;
+
+#[derive(Debug)]
+pub struct Checked {
+    pub name: IfName,
+    pub drift: Vec<String>,
+    pub repair: Option<Result<()>>,
+}
+
+/// The missing parts of a bridge.
+struct Lack {
+    steps: Vec<Step>,
+    /// Why interfaces that were its ports cannot be that now.
+    lost: Vec<String>,
+}
+
+/// Compares the recorded bridges of this host with the kernel's, all or those that are named, and
+/// puts them right if asked. It returns an error for each unreadable record.
+pub fn check(ctx: &Context, fix: bool, only: Option<&[IfName]>) -> Result<Vec<Result<Checked>>> {
+    let all = ctx.registry()?;
+    let all = all.singles::<BridgeRecord>(&keys::bridges(&ctx.host))?;
+    let is_meant = |record: &Result<BridgeRecord>| match (record, only) {
+        (Ok(record), Some(only)) => only.contains(&record.name),
+        (Err(_), Some(_)) => false,
+        (_, None) => true,
+    };
+    let mut rows = Vec::new();
+    for record in all.into_iter().filter(is_meant) {
+        ctx.interrupt.check()?;
+        match record {
+            Ok(BridgeRecord { made: None, .. }) => {}
+            Ok(record) => rows.push(Ok(one(ctx, record, fix)?)),
+            Err(error) => rows.push(Err(error)),
+        }
+    }
+    Ok(rows)
+}
+
+fn one(ctx: &Context, record: BridgeRecord, fix: bool) -> Result<Checked> {
+    let is_signal = |error: &Error| matches!(error.kind(), Kind::Interrupted(_));
+    let drift = match lack(ctx, &record) {
+        Err(error) if is_signal(&error) => return Err(error),
+        Err(error) => vec![error.to_string()],
+        Ok(lack) => lack.words(),
+    };
+    let repair = match fix && !drift.is_empty() {
+        true => Some(repair(ctx, &record.name)),
+        false => None,
+    };
+    match repair {
+        Some(Err(error)) if is_signal(&error) => Err(error),
+        repair => Ok(Checked {
+            name: record.name,
+            drift,
+            repair,
+        }),
+    }
+}
+
+/// Makes a recorded bridge as it was asked for, or what is missing of it.
+pub fn repair(ctx: &Context, name: &IfName) -> Result<()> {
+    let lock = ctx.lock_bridge(name)?;
+    let Some(before) = owner::of(ctx, name)? else {
+        return Err(Error::failed("it was removed meanwhile"));
+    };
+    let lack = lack(ctx, &before)?;
+    let (boot_id, host_cookie) = (ctx.boot_id()?.to_owned(), ctx.host_cookie);
+    owner::change(ctx, name, |made| {
+        (made.boot_id, made.host_cookie) = (boot_id, host_cookie);
+    })?;
+    run_or_undo(ctx, &mut ctx.host_netlink()?, &lack.steps)?;
+    drop(lock);
+    if lack.is_gone() && before.made.is_some_and(|made| made.compose) {
+        compose::made_anew(ctx, name)?;
+    }
+    match lack.lost.first() {
+        None => Ok(()),
+        Some(lost) => Err(Error::failed(lost.clone())),
+    }
+}
+
+/// Makes a recorded bridge again if there is nothing of it, for somebody who is about to use it.
+pub fn revive(ctx: &Context, name: &IfName) -> Result<()> {
+    if links::find(&mut ctx.host_netlink()?, name)?.is_some() {
+        return Ok(());
+    }
+    let record = owner::of(ctx, name)?;
+    if record.is_some_and(|record| record.made.is_some())
+        && let Err(error) = repair(ctx, name)
+    {
+        ctx.warn(format!("bridge `{name}` is not fully restored: {error}"));
+    }
+    Ok(())
+}
+
+impl Lack {
+    /// Whether there is nothing of the bridge.
+    fn is_gone(&self) -> bool {
+        self.steps.iter().any(|step| {
+            matches!(
+                step,
+                Step::AddBridge { .. } | Step::Ovs(OvsStep::AddBridge { .. })
+            )
+        })
+    }
+
+    fn words(&self) -> Vec<String> {
+        let steps = self.steps.iter();
+        // The rest follows from that.
+        let steps = steps.take(if self.is_gone() { 1 } else { usize::MAX });
+        steps.map(not_so).chain(self.lost.clone()).collect()
+    }
+}
+
+fn lack(ctx: &Context, record: &BridgeRecord) -> Result<Lack> {
+    let name = &record.name;
+    let Some(made) = &record.made else {
+        return Ok(Lack {
+            steps: Vec::new(),
+            lost: Vec::new(),
+        });
+    };
+    let made_in = (made.boot_id.as_str(), made.host_cookie);
+    if is_elsewhere(made_in, (ctx.boot_id()?, ctx.host_cookie)) {
+        return Err(
+            Error::failed("it was made in another network namespace of this boot")
+                .hint("run netpipe there, or give another --state-dir here"),
+        );
+    }
+    let mut wanted = NewBridge {
+        name: name.clone(),
+        addresses: made.addresses.clone(),
+        mtu: made.mtu,
+        mac: made.mac,
+        stp: made.stp,
+        vlans: made.vlans,
+        ports: Vec::new(),
+        ovs: made.ovs,
+        datapath: made.datapath,
+        compose: made.compose,
+    };
+    let (ports, lost) = ports(ctx, name, made)?;
+    wanted.ports = ports;
+    let steps = match made.ovs {
+        true => of_switch(ctx, wanted)?,
+        false => of_kernel(ctx, wanted)?,
+    };
+    Ok(Lack { steps, lost })
+}
+
+/// The ports that it can have, and why it cannot have the others. Those with a record of their
+/// own are left to that.
+fn ports(ctx: &Context, name: &IfName, made: &MadeBridge) -> Result<(Vec<IfName>, Vec<String>)> {
+    let (mut ports, mut lost) = (Vec::new(), Vec::new());
+    if made.ports.is_empty() {
+        return Ok((ports, lost));
+    }
+    let recorded = port::records_of(ctx, name)?;
+    let mut netlink = ctx.host_netlink()?;
+    let bridge = links::find(&mut netlink, name)?;
+    for port in &made.ports {
+        if recorded.iter().any(|record| record.nic == *port) {
+            continue;
+        }
+        let is_elsewhere = |link: &Link| {
+            let index = bridge.as_ref().map(|bridge| bridge.index);
+            // All ports of a switch have the same master; its database knows more.
+            !made.ovs && link.master.is_some() && link.master != index
+        };
+        match links::find(&mut netlink, port)? {
+            None => lost.push(format!("its port `{port}` is gone")),
+            Some(link) if is_elsewhere(&link) => {
+                lost.push(format!("`{port}` is a port of another device"));
+            }
+            Some(_) => ports.push(port.clone()),
+        }
+    }
+    Ok((ports, lost))
+}
+
+fn of_switch(ctx: &Context, mut wanted: NewBridge) -> Result<Vec<Step>> {
+    let found = ovs_bridge::find(ctx, &wanted.name)?;
+    if found.is_some() {
+        // The switch keeps these itself.
+        (wanted.mac, wanted.mtu, wanted.datapath) = (None, None, None);
+    }
+    ovs_bridge::add_steps(ctx, found.as_ref(), &wanted)
+}
+
+fn of_kernel(ctx: &Context, mut wanted: NewBridge) -> Result<Vec<Step>> {
+    let Some(found) = bridge::there(ctx, &wanted)? else {
+        return add_steps(ctx, None, &wanted);
+    };
+    let (link, name) = (&found.link, wanted.name.clone());
+    let mut steps = Vec::new();
+    if std::mem::take(&mut wanted.stp) && !link.stp {
+        let name = name.clone();
+        steps.push(Step::SetStp { name, on: true });
+    }
+    if let Some(mtu) = mtu(ctx, &wanted)?.filter(|mtu| *mtu != link.mtu) {
+        steps.push(Step::SetMtu {
+            side: Side::Host,
+            name,
+            mtu,
+            before: link.mtu,
+        });
+    }
+    wanted.mtu = None;
+    // A port may have given it its own; before its mark it is known by the one it was made with.
+    if link.alias.is_some() {
+        wanted.mac = None;
+    }
+    let more = add_steps(ctx, Some(&found), &wanted)?;
+    // `add_steps` has refused bridges that are not netpipe's.
+    steps.extend(more);
+    Ok(steps)
+}
+
+/// The MTU that a bridge should have now: a tunnel lowers it, and a port that gave its addresses
+/// decides it.
+fn mtu(ctx: &Context, wanted: &NewBridge) -> Result<Option<u32>> {
+    let Some(mtu) = wanted.mtu else {
+        return Ok(None);
+    };
+    let name = &wanted.name;
+    let ports = port::records_of(ctx, name)?;
+    if ports.iter().any(|port| port.moved.is_some()) {
+        return Ok(None);
+    }
+    let tunnels = ctx.registry()?.tunnels()?.into_iter();
+    let tunnels = tunnels.filter(|tunnel| tunnel.bridge.as_ref() == Some(name));
+    Ok(tunnels.map(|tunnel| tunnel.mtu).chain([mtu]).min())
+}

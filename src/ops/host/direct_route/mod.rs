@@ -1,0 +1,273 @@
+//! Routes to the containers of other hosts of the LAN: each host has a subnet of its own,
+//! and knows by which host the others are reached.
+
+mod facts;
+
+use std::net::IpAddr;
+
+use facts::Facts;
+use ipnetwork::IpNetwork;
+
+use super::lifecycle::{self, Look, Resource, install};
+use crate::error::{Error, Result};
+use crate::exec::{Executor, Leftover};
+use crate::ops::Context;
+use crate::ops::context::messages::{commands, planned};
+use crate::ops::context::undo::run_or_undo;
+use crate::plan::{LanStep, Side, Step};
+use crate::reconcile::gc::Outcome;
+use crate::registry::keys;
+use crate::registry::lifecycle::Lifecycle;
+use crate::registry::port::DirectRouteRecord;
+use crate::spec::{IfName, Sysctl};
+use crate::sys::firewall::{self, RouteRule, Subnet};
+use crate::sys::lock::Lock;
+use crate::sys::netlink::NetlinkSocket;
+use crate::sys::sysctl;
+
+#[derive(Debug, Clone)]
+pub struct Request {
+    pub subnet: IpNetwork,
+    pub via: IpAddr,
+    pub metric: Option<u32>,
+    pub dev: Option<IfName>,
+    pub firewall: bool,
+}
+
+/// Adds a route, and what its packets need to be forwarded. Whether anything was done.
+pub fn add(ctx: &Context, request: &Request) -> Result<(bool, DirectRouteRecord)> {
+    let doing = doing(request);
+    add_inner(ctx, request).map_err(|error| error.while_doing(&doing))
+}
+
+fn doing(request: &Request) -> String {
+    format!("cannot route {} via `{}`", request.subnet, request.via)
+}
+
+fn add_inner(ctx: &Context, request: &Request) -> Result<(bool, DirectRouteRecord)> {
+    let _lock = ctx.lock_routes()?;
+    let mut netlink = ctx.host_netlink()?;
+    if let Some(known) = of(ctx, request.subnet)?
+        && let Some(known) = lifecycle::settle(ctx, &mut netlink, &known)?.remaining()
+    {
+        same(request, &known)?;
+        let steps = make(&known, &Facts::read(&mut netlink)?)?;
+        run_or_undo(ctx, &mut netlink, &steps)?;
+        return Ok((false, known));
+    }
+    let earlier = of(ctx, request.subnet)?;
+    anew(ctx, &mut netlink, request, earlier.as_ref()).map(|active| (true, active))
+}
+
+/// Adds a route of which nothing is recorded, or one of an earlier boot anew.
+fn anew(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    request: &Request,
+    earlier: Option<&DirectRouteRecord>,
+) -> Result<DirectRouteRecord> {
+    let facts = Facts::read(netlink)?;
+    let mut record = facts::record(ctx, request, &facts)?;
+    record.lifecycle.restoring = earlier.is_some();
+    let steps = make(&record, &facts)?;
+    install(ctx, netlink, (earlier, &record), &steps)
+}
+
+fn same(request: &Request, known: &DirectRouteRecord) -> Result<()> {
+    let other_dev = request.dev.as_ref().is_some_and(|dev| *dev != known.dev);
+    if known.via == request.via && known.metric == request.metric && !other_dev {
+        return Ok(());
+    }
+    Err(Error::conflict(format!(
+        "there is a direct route to it via `{}` dev `{}`",
+        known.via, known.dev
+    ))
+    .hint(format!(
+        "remove it first: netpipe direct-route del {}",
+        known.subnet
+    )))
+}
+
+pub fn preview(ctx: &Context, request: &Request) -> Result<Vec<String>> {
+    planned(&doing(request), || {
+        let facts = Facts::read(&mut ctx.host_netlink()?)?;
+        match of(ctx, request.subnet)? {
+            Some(known) if lifecycle::is_active_now(ctx, &known)? => {
+                same(request, &known)?;
+                make(&known, &facts)
+            }
+            _ => make(&facts::record(ctx, request, &facts)?, &facts),
+        }
+    })
+}
+
+/// The steps that make what is recorded; none where all of it is there. The way is open
+/// before packets are sent on it.
+fn make(record: &DirectRouteRecord, facts: &Facts) -> Result<Vec<Step>> {
+    let mut steps: Vec<Step> = record.settings.iter().filter_map(set).collect();
+    if record.firewall {
+        let missing = firewall::missing_for_route(Subnet::new(record.subnet)?)?;
+        let step = (!missing.is_empty()).then_some(LanStep::AddRules(missing));
+        steps.extend(step.map(Step::Lan));
+    }
+    if facts.leaves_by(record).is_empty() {
+        let dev = match record.pinned {
+            true => record.dev.clone(),
+            // The interface may have become a bridge's port since.
+            false => facts.uplink(record.via, None)?,
+        };
+        let route = record.route();
+        steps.push(Step::Lan(LanStep::AddRoute { dev, route }));
+    }
+    Ok(steps)
+}
+
+/// The steps that remove what is recorded; none where nothing is left of it.
+fn unmake(ctx: &Context, record: &DirectRouteRecord, facts: &Facts) -> Result<Vec<Step>> {
+    let mut steps = Vec::new();
+    if !record.adopted {
+        for dev in facts.leaves_by(record) {
+            let route = record.route();
+            steps.push(Step::Lan(LanStep::DelRoute { dev, route }));
+        }
+    }
+    let rules: Vec<RouteRule> = firewall::owned_for_routes(Some(Subnet::new(record.subnet)?))?;
+    if !rules.is_empty() {
+        steps.push(Step::Lan(LanStep::DelRules(rules)));
+    }
+    let is_other = |other: &DirectRouteRecord| {
+        let same_family = other.subnet.is_ipv4() == record.subnet.is_ipv4();
+        // One of an earlier boot needs nothing yet: a repair of it looks anew.
+        let of_now = other.lifecycle.is_beside(&record.lifecycle);
+        other.subnet != record.subnet && same_family && of_now
+    };
+    if !records(ctx)?.iter().any(is_other) {
+        // The first one changes the others along with it, so whether they differ is only
+        // known when it has.
+        let off = record.saved.iter().map(|saved| Step::SetSysctl {
+            side: Side::Host,
+            setting: saved.clone(),
+            before: sysctl::get(&saved.key).unwrap_or_default(),
+        });
+        let any = record.saved.iter().any(|saved| set(saved).is_some());
+        let there = |step: &Step| match step {
+            Step::SetSysctl { setting, .. } => sysctl::get(&setting.key).is_some(),
+            _ => false,
+        };
+        steps.extend(off.filter(there).filter(|_| any));
+    }
+    Ok(steps)
+}
+
+/// The step that gives a setting its value, unless it has it or there is none.
+fn set(wanted: &Sysctl) -> Option<Step> {
+    let now = sysctl::get(&wanted.key)?;
+    (Sysctl::new(wanted.key.clone(), now.clone()) != *wanted).then(|| Step::SetSysctl {
+        side: Side::Host,
+        setting: wanted.clone(),
+        before: now,
+    })
+}
+
+/// Removes a route and all that came with it; whether it was there. From the mark in the
+/// record on, no signal stops it.
+///
+/// # Errors
+/// Failed, and the same command again goes on.
+pub fn del(ctx: &Context, subnet: IpNetwork) -> Result<bool> {
+    let del = || {
+        let _lock = ctx.lock_routes()?;
+        let Some(record) = of(ctx, subnet)? else {
+            return Ok(false);
+        };
+        ctx.interrupt.check()?;
+        lifecycle::remove(ctx, &mut ctx.host_netlink()?, &record).map(|()| true)
+    };
+    del().map_err(|error: Error| error.while_doing(&format!("cannot remove the route to {subnet}")))
+}
+
+pub fn preview_del(ctx: &Context, subnet: IpNetwork) -> Result<Vec<String>> {
+    let Some(record) = of(ctx, subnet)? else {
+        return Ok(Vec::new());
+    };
+    let steps = unmake(ctx, &record, &Facts::read(&mut ctx.host_netlink()?)?)?;
+    Ok(commands(&steps, ""))
+}
+
+fn of(ctx: &Context, subnet: IpNetwork) -> Result<Option<DirectRouteRecord>> {
+    ctx.registry()?
+        .single(&keys::direct_route(&ctx.host, subnet))
+}
+
+impl Resource for DirectRouteRecord {
+    const REMOVED: &'static str = "removed";
+
+    fn lifecycle(&self) -> Lifecycle {
+        self.lifecycle.clone()
+    }
+
+    fn with_lifecycle(&self, lifecycle: Lifecycle) -> Self {
+        Self {
+            lifecycle,
+            ..self.clone()
+        }
+    }
+
+    fn name(&self) -> String {
+        format!("direct route {}", self.subnet)
+    }
+
+    fn lock(&self, ctx: &Context) -> Result<Vec<Lock>> {
+        Ok(vec![ctx.lock_routes()?])
+    }
+
+    fn make(&self, _ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
+        make(self, &Facts::read(netlink)?)
+    }
+
+    fn unmake(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
+        unmake(ctx, self, &Facts::read(netlink)?)
+    }
+
+    fn clean_up(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Leftover {
+        match self.unmake(ctx, netlink) {
+            Ok(rest) => Executor::new(netlink, None, &ctx.interrupt).run_all(&rest),
+            Err(_) => Leftover::new(),
+        }
+    }
+
+    fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()> {
+        if self.lifecycle.boot_id != ctx.boot_id()? {
+            let request = Request {
+                subnet: self.subnet,
+                via: self.via,
+                metric: self.metric,
+                dev: self.pinned.then(|| self.dev.clone()),
+                firewall: self.firewall,
+            };
+            return anew(ctx, netlink, &request, Some(self)).map(drop);
+        }
+        let steps = self.make(ctx, netlink)?;
+        run_or_undo(ctx, netlink, &steps)
+    }
+}
+
+fn all(ctx: &Context) -> Result<Vec<Result<DirectRouteRecord>>> {
+    ctx.registry()?.singles(&keys::direct_routes(&ctx.host))
+}
+
+pub fn gc(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
+    lifecycle::gc(ctx, all(ctx)?, outcome)
+}
+
+pub fn check(ctx: &Context, fix: bool) -> Result<Vec<Result<Look<DirectRouteRecord>>>> {
+    lifecycle::check(ctx, all(ctx)?, fix)
+}
+
+pub fn readable(ctx: &Context) -> Result<Vec<DirectRouteRecord>> {
+    Ok(all(ctx)?.into_iter().flatten().collect())
+}
+
+pub fn records(ctx: &Context) -> Result<Vec<DirectRouteRecord>> {
+    all(ctx)?.into_iter().collect()
+}

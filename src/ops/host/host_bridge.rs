@@ -1,0 +1,120 @@
+//! The bridges that the host has, and whose they are.
+
+use crate::error::{Context as _, Error, Result};
+use crate::ops::Context;
+pub use crate::plan::kind::bridge::is_ours;
+use crate::registry::tunnel;
+use crate::spec::{IfName, MARK, Mac};
+use crate::sys::addr::{self, Address};
+use crate::sys::firewall::ForwardState;
+use crate::sys::link::{self, Link};
+use crate::sys::netlink::NetlinkSocket;
+use crate::sys::sysctl;
+
+#[derive(Debug)]
+pub struct Found {
+    pub link: Link,
+    pub ports: Vec<Link>,
+    pub addresses: Vec<Address>,
+}
+
+impl Found {
+    pub fn is_ours(&self) -> bool {
+        is_ours(&self.link)
+    }
+}
+
+/// The MAC that a bridge is made with unless another is asked for.
+pub fn own_mac(ctx: &Context, name: &IfName) -> Mac {
+    Mac::derived(format!("bridge {name} {}", ctx.host).as_bytes())
+}
+
+/// Whether a crash of `bridge::add` left this bridge unfinished: the same again finishes it.
+pub fn is_unfinished(ctx: &Context, bridge: &Link, name: &IfName) -> bool {
+    bridge.alias.is_none() && bridge.mac == Some(own_mac(ctx, name))
+}
+
+/// Whether the host takes routers' advertisements on a link that is made now; none if it
+/// has no IPv6.
+pub fn accept_ra() -> Option<String> {
+    sysctl::get("net/ipv6/conf/default/accept_ra")
+}
+
+/// Whether a link of that name has ports that are marked as netpipe's, and are no tunnels:
+/// attachments of any store, which need the bridge's firewall rules.
+pub fn has_attachments(netlink: &mut NetlinkSocket, name: &str) -> Result<bool> {
+    let cannot = || format!("cannot look up the ports of `{name}`");
+    let Some(bridge) = link::find(netlink, name).or_failed(cannot)? else {
+        return Ok(false);
+    };
+    let ports = link::ports(netlink, bridge.index).or_failed(cannot)?;
+    let mut marks = ports.iter().filter_map(|port| port.alias.as_deref());
+    Ok(marks.any(is_attachments))
+}
+
+pub fn is_attachments(alias: &str) -> bool {
+    alias.starts_with(MARK) && !tunnel::is_tunnels(alias)
+}
+
+/// The addresses of a link but for those that every link has.
+pub fn own_addresses(all: &[Address], link: u32) -> Vec<Address> {
+    let own = all.iter().filter(|one| one.link == link && !one.link_scope);
+    own.copied().collect()
+}
+
+/// The firewall chains that drop packets between containers although netpipe's rules accept them.
+pub fn stopped_all_the_same() -> Vec<String> {
+    let state = ForwardState::read();
+    let warnings = state.map_or_else(|_| Vec::new(), |state| state.warnings());
+    warnings.into_iter().map(|warning| warning.detail).collect()
+}
+
+pub fn find(ctx: &Context, name: &IfName) -> Result<Option<Found>> {
+    let Some(found) = without_ports(ctx, name)? else {
+        return Ok(None);
+    };
+    let cannot = || format!("cannot look up the ports of `{name}`");
+    let ports = link::ports(&mut ctx.host_netlink()?, found.link.index).or_failed(cannot)?;
+    Ok(Some(Found { ports, ..found }))
+}
+
+/// The same but for its ports, for which the kernel has to look at all links.
+pub(crate) fn without_ports(ctx: &Context, name: &IfName) -> Result<Option<Found>> {
+    let mut netlink = ctx.host_netlink()?;
+    let cannot = || format!("cannot look up bridge `{name}`");
+    let Some(link) = link::find(&mut netlink, name.as_str()).or_failed(cannot)? else {
+        return Ok(None);
+    };
+    if !link.is_bridge() {
+        let kind = link.kind.unwrap_or_else(|| "network interface".into());
+        return Err(
+            Error::conflict(format!("`{name}` is a {kind}, not a bridge"))
+                .hint("see `netpipe bridge list`"),
+        );
+    }
+    let addresses = addr::get(&mut netlink, link.index).or_failed(cannot)?;
+    Ok(Some(Found {
+        addresses: own_addresses(&addresses, link.index),
+        link,
+        ports: Vec::new(),
+    }))
+}
+
+pub fn list(ctx: &Context) -> Result<Vec<Found>> {
+    let mut netlink = ctx.host_netlink()?;
+    let cannot = || "cannot list bridges".to_owned();
+    let links = link::list(&mut netlink).or_failed(cannot)?;
+    let addresses = addr::list(&mut netlink).or_failed(cannot)?;
+    let bridges = links.iter().filter(|link| link.is_bridge());
+    let found = bridges.map(|bridge| {
+        let ports = links
+            .iter()
+            .filter(|link| link.master == Some(bridge.index));
+        Found {
+            link: bridge.clone(),
+            ports: ports.cloned().collect(),
+            addresses: own_addresses(&addresses, bridge.index),
+        }
+    });
+    Ok(found.collect())
+}

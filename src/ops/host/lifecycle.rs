@@ -1,0 +1,404 @@
+//! The life cycle of records of the host's own network: ports, direct routes and tunnels. A record
+//! is written as pending, and marked as active once the object exists; for a removal it is marked
+//! as leaving, and deleted afterwards. After any interruption, the record tells how to continue.
+
+use crate::error::{Error, Kind, Result};
+use crate::exec::{Executor, Leftover, fault};
+use crate::ops::Context;
+use crate::ops::context::messages::commands;
+use crate::ops::context::undo::with_leftover;
+use crate::plan::Step;
+use crate::reconcile::gc::Outcome;
+use crate::registry::lifecycle::{Lifecycle, Phase, State};
+use crate::registry::single::Single;
+use crate::spec::IfName;
+use crate::sys::lock::Lock;
+use crate::sys::netlink::NetlinkSocket;
+
+/// An object with such a life cycle, by its record. The caller of each method except
+/// [`Resource::lock`] holds the lock.
+pub trait Resource: Single + Clone {
+    /// The message for a removal that was begun earlier and is finished now.
+    const REMOVED: &'static str;
+
+    /// Whether a repair after a boot makes it from the very record. Then a pending one stands too,
+    /// for the mark that it is active may be lost with the power. For others a repair drafts a new
+    /// record, and the mark is on disk before success is told.
+    const OUTLASTS_BOOT: bool = false;
+
+    fn lifecycle(&self) -> Lifecycle;
+    fn with_lifecycle(&self, lifecycle: Lifecycle) -> Self;
+
+    fn name(&self) -> String;
+
+    fn lock(&self, ctx: &Context) -> Result<Vec<Lock>>;
+
+    /// Further locks for the removal.
+    fn lock_more(&self, _ctx: &Context) -> Result<Option<Lock>> {
+        Ok(None)
+    }
+
+    /// The steps that make what the kernel lacks of it; none where all of it is there.
+    fn make(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>>;
+
+    /// The steps that take away what the kernel has of it.
+    fn unmake(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>>;
+
+    /// Takes back what the kernel changed by itself along with steps that were undone.
+    fn clean_up(&self, _ctx: &Context, _door: &mut NetlinkSocket) -> Leftover {
+        Leftover::new()
+    }
+
+    /// Makes what is missing of one that is settled.
+    fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()>;
+
+    /// The links that it needs and that are gone.
+    fn missing_links(&self, _door: &mut NetlinkSocket) -> Result<Vec<IfName>> {
+        Ok(Vec::new())
+    }
+
+    /// Why `gc` takes it away although it is active, if it does.
+    fn abandoned(&self, _ctx: &Context, _door: &mut NetlinkSocket) -> Result<Option<&'static str>> {
+        Ok(None)
+    }
+
+    fn forget(&self, ctx: &Context) -> Result<()> {
+        ctx.registry()?.forget(self)
+    }
+}
+
+/// The result of settling a record.
+#[derive(Debug)]
+pub enum Settled<T> {
+    /// Nothing had to be done.
+    Unchanged(T),
+    /// The kernel had all of it.
+    Completed(T),
+    /// It was pending in an earlier boot, and stands for a repair to make.
+    Kept(T),
+    /// It is of an earlier boot, and recorded until a repair makes it anew.
+    Outdated,
+    Forgotten,
+    RolledBack,
+    Removed(&'static str),
+}
+
+impl<T> Settled<T> {
+    pub fn remaining(self) -> Option<T> {
+        match self {
+            Self::Unchanged(record) | Self::Completed(record) | Self::Kept(record) => Some(record),
+            _ => None,
+        }
+    }
+
+    /// The message of `gc`, if anything was done.
+    fn words(&self) -> Option<&'static str> {
+        Some(match self {
+            Self::Unchanged(_) | Self::Outdated => return None,
+            Self::Completed(_) => "completed",
+            Self::Kept(_) => "kept from before the reboot; to restore it: netpipe check --repair",
+            Self::Forgotten => "forgotten, it is from before the reboot",
+            Self::RolledBack => "rolled back",
+            Self::Removed(words) => words,
+        })
+    }
+}
+
+/// The life of a record that is drafted now.
+pub fn begun(ctx: &Context) -> Result<Lifecycle> {
+    Ok(Lifecycle {
+        state: State::Pending,
+        leaving: false,
+        restoring: false,
+        boot_id: ctx.boot_id()?.to_owned(),
+        host_cookie: ctx.host_cookie,
+    })
+}
+
+/// Whether it is active since this boot.
+pub fn is_active_now(ctx: &Context, record: &impl Resource) -> Result<bool> {
+    Ok(record.lifecycle().is_active() && is_of_this_boot(ctx, record)?)
+}
+
+fn is_of_this_boot(ctx: &Context, record: &impl Resource) -> Result<bool> {
+    Ok(record.lifecycle().boot_id == ctx.boot_id()?)
+}
+
+/// Refuses a record whose links are in another namespace: from here they look as if they were gone.
+pub fn refuse_elsewhere(ctx: &Context, record: &impl Resource) -> Result<()> {
+    let lifecycle = record.lifecycle();
+    match lifecycle.is_elsewhere(ctx.boot_id()?, ctx.host_cookie) {
+        false => Ok(()),
+        true => Err(
+            Error::failed("it was made in another network namespace of this boot")
+                .hint("run netpipe there, or give another --state-dir here"),
+        ),
+    }
+}
+
+fn activate<T: Resource>(ctx: &Context, record: &T) -> Result<T> {
+    let active = record.with_lifecycle(record.lifecycle().done());
+    match T::OUTLASTS_BOOT {
+        true => ctx.registry()?.swap_later(record, &active)?,
+        false => ctx.registry()?.swap(record, &active)?,
+    }
+    Ok(active)
+}
+
+/// Puts back what was recorded before `record`, or forgets it.
+fn put_back<T: Resource>(ctx: &Context, record: &T, earlier: Option<&T>) -> Result<()> {
+    match earlier {
+        Some(_) => ctx.registry()?.restore(record, earlier),
+        None => record.forget(ctx),
+    }
+}
+
+fn of_earlier_boot<T: Resource>(record: &T) -> Option<T> {
+    let earlier = record.lifecycle().of_earlier_boot();
+    earlier.map(|lifecycle| record.with_lifecycle(lifecycle))
+}
+
+/// Writes the record, in the place of an earlier boot's if there is one, runs the steps, and
+/// marks it as active; or takes everything back.
+pub fn install<T: Resource>(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    (earlier, record): (Option<&T>, &T),
+    steps: &[Step],
+) -> Result<T> {
+    ctx.interrupt.check()?;
+    ctx.registry()?.replace(earlier, record)?;
+    let mut executor = Executor::new(netlink, None, &ctx.interrupt);
+    let outcome = fault::point("the reservation")
+        .and_then(|()| executor.run(steps))
+        .and_then(|()| activate(ctx, record))
+        .and_then(|active| fault::point("the commit").map(|()| active));
+    let error = match outcome {
+        Ok(active) => {
+            executor.commit();
+            return Ok(active);
+        }
+        Err(error) => error,
+    };
+    let mut leftover = executor.roll_back();
+    drop(executor);
+    leftover.extend(record.clean_up(ctx, netlink));
+    let forgotten = match leftover.is_empty() {
+        true => put_back(ctx, record, earlier),
+        // `gc` finds the rest by the record.
+        false => ctx.registry()?.restore(record, Some(record)),
+    };
+    Err(with_leftover(error, leftover, forgotten))
+}
+
+/// Completes what the kernel has all of, takes back what it has a part of, and finishes what was
+/// being taken away.
+///
+/// # Errors
+/// If store or kernel refuse; it is left for another time then.
+pub fn settle<T: Resource>(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    record: &T,
+) -> Result<Settled<T>> {
+    refuse_elsewhere(ctx, record)?;
+    let phase = record.lifecycle().phase();
+    if phase == Phase::Leaving {
+        return remove(ctx, netlink, record).map(|()| Settled::Removed(T::REMOVED));
+    }
+    Ok(match (phase, is_of_this_boot(ctx, record)?) {
+        (Phase::Active, now) if now || T::OUTLASTS_BOOT => Settled::Unchanged(record.clone()),
+        (Phase::Active, _) => Settled::Outdated,
+        (_, false) if T::OUTLASTS_BOOT => Settled::Kept(activate(ctx, record)?),
+        (_, false) => {
+            put_back(ctx, record, of_earlier_boot(record).as_ref())?;
+            Settled::Forgotten
+        }
+        (_, true) if is_complete(ctx, netlink, record)? => {
+            Settled::Completed(activate(ctx, record)?)
+        }
+        (_, true) => {
+            let _more = record.lock_more(ctx)?;
+            take_away(ctx, netlink, record)?;
+            Settled::RolledBack
+        }
+    })
+}
+
+fn is_complete(ctx: &Context, netlink: &mut NetlinkSocket, record: &impl Resource) -> Result<bool> {
+    match record.make(ctx, netlink) {
+        // Something is in its way, such as another link of the name: so it is not there itself.
+        Err(error) if matches!(error.kind(), Kind::Conflict | Kind::NotFound | Kind::Usage) => {
+            Ok(false)
+        }
+        steps => Ok(steps?.is_empty()),
+    }
+}
+
+/// Takes everything away, having said so in the record: from then on no signal stops it.
+///
+/// # Errors
+/// If a step failed: the record stays, and the same again goes on.
+pub fn remove<T: Resource>(ctx: &Context, netlink: &mut NetlinkSocket, record: &T) -> Result<()> {
+    refuse_elsewhere(ctx, record)?;
+    let _more = record.lock_more(ctx)?;
+    let leaving = record.with_lifecycle(record.lifecycle().leaving());
+    if record.lifecycle().phase() != Phase::Leaving {
+        ctx.registry()?.swap(record, &leaving)?;
+    }
+    fault::point("the mark of the removal")?;
+    take_away(ctx, netlink, &leaving)
+}
+
+fn take_away<T: Resource>(ctx: &Context, netlink: &mut NetlinkSocket, record: &T) -> Result<()> {
+    // The kernel forgot with the boot what it had, and what is there now is somebody else's doing.
+    let steps = match T::OUTLASTS_BOOT || is_of_this_boot(ctx, record)? {
+        true => record.unmake(ctx, netlink)?,
+        false => Vec::new(),
+    };
+    let mut failed = Executor::new(netlink, None, &ctx.interrupt)
+        .run_all(&steps)
+        .into_iter();
+    if let Some((_, first)) = failed.next() {
+        let first = first.hint("repeat the command to finish, or run `netpipe gc`");
+        return Err(failed.fold(first, |error, (step, why)| {
+            error.hint(format!("`{}` failed too: {why}", step.command("")))
+        }));
+    }
+    put_back(ctx, record, of_earlier_boot(record).as_ref())?;
+    fault::point("the commit")
+}
+
+/// Settles what crashes left of one kind, and takes away what is abandoned.
+pub fn gc<T: Resource>(ctx: &Context, all: Vec<Result<T>>, outcome: &mut Outcome) -> Result<()> {
+    for record in all {
+        ctx.interrupt.check()?;
+        match record {
+            Ok(record) => match collect(ctx, &record) {
+                Ok(Some(done)) => outcome.done.push(format!("{}: {done}", record.name())),
+                Ok(None) => {}
+                Err(error) => outcome.errors.push(error.while_doing(&record.name())),
+            },
+            Err(error) => outcome.errors.push(error),
+        }
+    }
+    Ok(())
+}
+
+/// The same for one; says what was done.
+fn collect<T: Resource>(ctx: &Context, seen: &T) -> Result<Option<&'static str>> {
+    let _lock = seen.lock(ctx)?;
+    // Somebody may have worked on it while we waited.
+    let Some(record) = ctx.registry()?.single::<T>(&seen.key())? else {
+        return Ok(None);
+    };
+    let mut netlink = ctx.host_netlink()?;
+    let settled = match record.lifecycle().is_active() {
+        true => Settled::Unchanged(record),
+        false => settle(ctx, &mut netlink, &record)?,
+    };
+    let done = settled.words();
+    let Some(record) = settled.remaining() else {
+        return Ok(done);
+    };
+    let abandoned = record.abandoned(ctx, &mut netlink)?;
+    if abandoned.is_some() {
+        remove(ctx, &mut netlink, &record)?;
+    }
+    Ok(abandoned.or(done))
+}
+
+/// The result of a check.
+#[derive(Debug)]
+pub struct Look<T> {
+    pub record: T,
+    /// Where the kernel differs from it.
+    pub drift: Vec<String>,
+    pub repair: Option<Result<()>>,
+}
+
+/// Compares all of one kind with the kernel and, if asked, puts them right. It returns an error for
+/// each unreadable record.
+pub fn check<T: Resource>(
+    ctx: &Context,
+    all: Vec<Result<T>>,
+    fix: bool,
+) -> Result<Vec<Result<Look<T>>>> {
+    let look = |record: T| {
+        ctx.interrupt.check()?;
+        let drift = drift(ctx, &record)?;
+        let repair = (fix && !drift.is_empty()).then(|| repair(ctx, &record));
+        if let Some(Err(error)) = &repair
+            && let Kind::Interrupted(signal) = error.kind()
+        {
+            return Err(Error::interrupted(signal));
+        }
+        Ok(Look {
+            record,
+            drift,
+            repair,
+        })
+    };
+    all.into_iter()
+        .map(|record| match record {
+            Ok(record) => look(record).map(Ok),
+            Err(error) => Ok(Err(error)),
+        })
+        .collect()
+}
+
+fn drift(ctx: &Context, record: &impl Resource) -> Result<Vec<String>> {
+    let lifecycle = record.lifecycle();
+    let known = match lifecycle.phase() {
+        _ if lifecycle.is_elsewhere(ctx.boot_id()?, ctx.host_cookie) => {
+            Some("it was made in another network namespace")
+        }
+        _ if !is_of_this_boot(ctx, record)? => Some("it is from before the reboot"),
+        Phase::Active => None,
+        _ => Some("a command that worked on it did not finish"),
+    };
+    if let Some(known) = known {
+        return Ok(vec![known.into()]);
+    }
+    let mut netlink = ctx.host_netlink()?;
+    let gone = record.missing_links(&mut netlink)?;
+    if !gone.is_empty() {
+        let gone = gone.iter().map(|name| format!("`{name}` is gone"));
+        return Ok(gone.collect());
+    }
+    match record.make(ctx, &mut netlink) {
+        Err(error) if matches!(error.kind(), Kind::Interrupted(_) | Kind::Unreachable) => {
+            Err(error)
+        }
+        Err(error) => Ok(vec![error.to_string()]),
+        Ok(steps) => {
+            let not_so = commands(&steps, "").into_iter();
+            Ok(not_so
+                .map(|command| format!("not applied: {command}"))
+                .collect())
+        }
+    }
+}
+
+/// Settles a record and makes what is missing of it.
+pub fn repair<T: Resource>(ctx: &Context, seen: &T) -> Result<()> {
+    let _lock = seen.lock(ctx)?;
+    let mut netlink = ctx.host_netlink()?;
+    let now = || ctx.registry()?.single::<T>(&seen.key());
+    let Some(record) = now()? else {
+        return Err(Error::failed("it was removed meanwhile"));
+    };
+    let is_leaving = record.lifecycle().phase() == Phase::Leaving;
+    // One of an earlier boot is the draft of the one that is made now.
+    let settled = match is_leaving || T::OUTLASTS_BOOT || is_of_this_boot(ctx, &record)? {
+        true => settle(ctx, &mut netlink, &record)?,
+        false => Settled::Outdated,
+    };
+    match (now()?, settled) {
+        (Some(record), _) => record.repair(ctx, &mut netlink),
+        (None, Settled::RolledBack) => Err(Error::failed(
+            "the command that made it did not finish, so it was rolled back",
+        )),
+        (None, _) => Ok(()),
+    }
+}

@@ -1,0 +1,5 @@
+//! Bridges and tunnels of Open vSwitch.
+
+pub mod bridge;
+pub mod owner;
+pub mod tunnel;

@@ -1,0 +1,495 @@
+//! Interfaces of the host that become ports of its bridges, and give them their addresses.
+
+mod facts;
+
+pub use facts::way_out;
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use super::bridge::owner;
+use super::host_bridge;
+use super::lifecycle::{self, Look, Resource, install};
+use crate::error::{Error, Result};
+use crate::ops::Context;
+use crate::ops::context::links;
+use crate::ops::context::messages::{planned, while_doing};
+use crate::ops::context::undo::run_or_undo;
+use crate::plan::port::{Facts, give_back, join};
+use crate::plan::{LanStep, Step};
+use crate::reconcile::gc::Outcome;
+use crate::registry::keys;
+use crate::registry::lifecycle::{Lifecycle, Phase};
+use crate::registry::port::{Moved, PortRecord};
+use crate::spec::IfName;
+use crate::sys::link::Link;
+use crate::sys::lock::Lock;
+use crate::sys::neighbour::{self, Question};
+use crate::sys::netlink::NetlinkSocket;
+use crate::sys::process;
+
+/// How long gateways are given to answer before the move, at most.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Clone)]
+pub struct Request {
+    pub bridge: IfName,
+    pub nic: IfName,
+    pub take: bool,
+    pub confirm: Option<u32>,
+}
+
+#[derive(Debug, Default)]
+pub struct Added {
+    pub made: bool,
+    pub moved: Option<Moved>,
+    pub confirmed: Vec<IpAddr>,
+}
+
+#[derive(Debug)]
+pub struct Port {
+    pub link: Link,
+    pub record: Option<PortRecord>,
+}
+
+impl Port {
+    pub fn is_attachment(&self) -> bool {
+        links::is_marked(&self.link)
+    }
+}
+
+/// A bridge and an interface under the names that the record of the port has, or will have.
+pub fn names(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<(IfName, IfName)> {
+    match of(ctx, bridge, nic)? {
+        Some(record) => Ok((record.bridge, record.nic)),
+        None => Ok((ctx.link_name(bridge)?, ctx.link_name(nic)?)),
+    }
+}
+
+pub fn add(ctx: &Context, request: &Request) -> Result<Added> {
+    let Request { bridge, nic, .. } = request;
+    add_inner(ctx, request)
+        .map_err(|error| error.while_doing(&format!("cannot make `{nic}` a port of `{bridge}`")))
+}
+
+fn add_inner(ctx: &Context, request: &Request) -> Result<Added> {
+    let _lock = ctx.lock_port(&request.bridge, &request.nic)?;
+    let mut netlink = ctx.host_netlink()?;
+    if let Some(known) = known(ctx, &mut netlink, request)? {
+        return Ok(known);
+    }
+    let earlier = of(ctx, &request.bridge, &request.nic)?;
+    make(ctx, &mut netlink, request, earlier.as_ref())
+}
+
+/// Makes a port of which nothing is recorded, or one of an earlier boot anew.
+fn make(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    request: &Request,
+    earlier: Option<&PortRecord>,
+) -> Result<Added> {
+    let facts = facts::read(ctx, netlink, &request.bridge, &request.nic)?;
+    let mut record = facts::record(ctx, request, &facts)?;
+    record.lifecycle.restoring = earlier.is_some();
+    if record.was_port && record.moved.is_none() {
+        // Somebody else has made it one.
+        earlier.map_or(Ok(()), |earlier| ctx.registry()?.forget(earlier))?;
+        return Ok(Added::default());
+    }
+    let confirm = confirmed(ctx, request, &record, &facts)?;
+    let confirmed = confirm.iter().flat_map(|(questions, _)| questions);
+    let confirmed = confirmed.map(|question| question.neighbour).collect();
+    let steps = steps(&record, &facts, confirm);
+    install(ctx, netlink, (earlier, &record), &steps)?;
+    Ok(Added {
+        made: true,
+        moved: record.moved,
+        confirmed,
+    })
+}
+
+/// The existing record, if it matches the request; leftovers of a crash are settled first.
+fn known(ctx: &Context, netlink: &mut NetlinkSocket, request: &Request) -> Result<Option<Added>> {
+    let Some(record) = of(ctx, &request.bridge, &request.nic)? else {
+        return Ok(None);
+    };
+    let Some(record) = lifecycle::settle(ctx, netlink, &record)?.remaining() else {
+        return Ok(None);
+    };
+    let facts = facts::read(ctx, netlink, &record.bridge, &record.nic)?;
+    same(&record, request, &facts)?;
+    Ok(Some(Added {
+        moved: record.moved,
+        ..Added::default()
+    }))
+}
+
+/// Refuses what is recorded, unless it is what is asked for, and as it was made.
+fn same(record: &PortRecord, request: &Request, facts: &Facts) -> Result<()> {
+    let (bridge, nic) = (&record.bridge, &record.nic);
+    if record.moved.is_some() != request.take {
+        let how = match record.moved {
+            Some(_) => "with its addresses",
+            None => "without its addresses",
+        };
+        let doing = format!("it is one already, {how}");
+        return Err(Error::conflict(doing).hint(format!(
+            "take it out first: netpipe bridge port del {bridge} {nic}"
+        )));
+    }
+    match join(record, facts, None).is_empty() {
+        true => Ok(()),
+        false => Err(
+            Error::conflict("it is one already, but it differs from the record")
+                .hint("see `netpipe check`; `netpipe check --repair` restores it"),
+        ),
+    }
+}
+
+fn steps(record: &PortRecord, facts: &Facts, confirm: Option<(Vec<Question>, u32)>) -> Vec<Step> {
+    let mut steps = join(record, facts, confirm);
+    if let Some(moved) = &record.moved {
+        let new = moved.addresses.iter().chain(&moved.copied);
+        let held = facts.addresses_of(facts.bridge.as_ref());
+        let addresses = held.into_iter().chain(new).map(|address| address.ip.ip());
+        steps.extend(announce(
+            &record.bridge,
+            record.nic_mac,
+            addresses.collect(),
+        ));
+    }
+    steps
+}
+
+fn announce(dev: &IfName, mac: Option<crate::spec::Mac>, addresses: Vec<IpAddr>) -> Option<Step> {
+    let (dev, mac) = (dev.clone(), mac?);
+    let step = LanStep::Announce {
+        dev,
+        mac,
+        addresses,
+    };
+    Some(Step::Lan(step))
+}
+
+/// The gateways that answer now, and will have to once more; of what cannot be asked for it
+/// warns.
+fn confirmed(
+    ctx: &Context,
+    request: &Request,
+    record: &PortRecord,
+    facts: &Facts,
+) -> Result<Option<(Vec<Question>, u32)>> {
+    let (Some(seconds), Some(moved)) = (request.confirm, &record.moved) else {
+        return Ok(None);
+    };
+    let mut questions = facts::gateways(moved, facts);
+    let (Some(nic), Some(mac)) = (&facts.nic, record.nic_mac) else {
+        return Ok(None);
+    };
+    if questions.is_empty() {
+        ctx.warn(format!(
+            "no route of `{}` has a gateway: nothing to confirm",
+            nic.name
+        ));
+        return Ok(None);
+    }
+    let end = Instant::now() + PATIENCE.min(Duration::from_secs(seconds.into()));
+    let answers = neighbour::ask((nic.index, mac), &questions, end, &ctx.interrupt)?;
+    process::close_in_background(answers.spent);
+    for question in &questions {
+        let gateway = question.neighbour;
+        if !answers.from.contains(&gateway) {
+            ctx.warn(format!(
+                "gateway `{gateway}` does not answer before the move, so netpipe does not wait for \
+                 it afterwards"
+            ));
+        }
+    }
+    questions.retain(|question| answers.from.contains(&question.neighbour));
+    Ok((!questions.is_empty()).then_some((questions, seconds)))
+}
+
+pub fn preview(ctx: &Context, request: &Request) -> Result<Vec<String>> {
+    let (bridge, nic) = (&request.bridge, &request.nic);
+    let doing = format!("cannot make `{nic}` a port of `{bridge}`");
+    planned(&doing, || {
+        let facts = facts::read(ctx, &mut ctx.host_netlink()?, bridge, nic)?;
+        if let Some(record) = of(ctx, bridge, nic)?
+            && lifecycle::is_active_now(ctx, &record)?
+        {
+            return same(&record, request, &facts).map(|()| Vec::new());
+        }
+        let record = facts::record(ctx, request, &facts)?;
+        let confirm = record.moved.as_ref().zip(request.confirm);
+        let confirm = confirm.map(|(moved, seconds)| (facts::gateways(moved, &facts), seconds));
+        Ok(steps(
+            &record,
+            &facts,
+            confirm.filter(|(asked, _)| !asked.is_empty()),
+        ))
+    })
+}
+
+/// Takes an interface out of a bridge; it gets back what it had. Whether it was a port. From
+/// the mark in the record on, no signal stops it.
+///
+/// # Errors
+/// Not found; a conflict if it is not an interface of the host's; failed, and the same
+/// command again goes on.
+pub fn del(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
+    while_doing(&format!("cannot take `{nic}` out of `{bridge}`"), || {
+        let _lock = ctx.lock_port(bridge, nic)?;
+        let mut netlink = ctx.host_netlink()?;
+        let was_port = match of(ctx, bridge, nic)? {
+            None => match unrecorded(ctx, &mut netlink, bridge, nic) {
+                // It is gone, or elsewhere: the bridge does not wait for it any more.
+                Err(_) if forget_plain(ctx, bridge, nic)? => return Ok(true),
+                steps => {
+                    let steps = steps?;
+                    run_or_undo(ctx, &mut netlink, &steps)?;
+                    !steps.is_empty()
+                }
+            },
+            Some(record) => {
+                may_return(ctx, &record)?;
+                ctx.interrupt.check()?;
+                lifecycle::remove(ctx, &mut netlink, &record)?;
+                true
+            }
+        };
+        forget_plain(ctx, bridge, nic)?;
+        Ok(was_port)
+    })
+}
+
+/// Forgets a port that its bridge was made with; whether it was one.
+fn forget_plain(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
+    let mut was_one = false;
+    owner::change(ctx, bridge, |made| {
+        was_one = made.ports.contains(nic);
+        made.ports.retain(|port| port != nic);
+    })?;
+    Ok(was_one)
+}
+
+pub fn preview_del(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Vec<String>> {
+    let doing = format!("cannot take `{nic}` out of `{bridge}`");
+    planned(&doing, || {
+        let mut netlink = ctx.host_netlink()?;
+        match of(ctx, bridge, nic)? {
+            None => unrecorded(ctx, &mut netlink, bridge, nic),
+            Some(record) => {
+                let facts = facts::read(ctx, &mut netlink, bridge, nic)?;
+                may_return(ctx, &record)?;
+                Ok(return_steps(&record, &facts, true))
+            }
+        }
+    })
+}
+
+fn may_return(ctx: &Context, record: &PortRecord) -> Result<()> {
+    match record.moved.is_some() && !record.lifecycle.leaving {
+        true => facts::refuse_pinned(ctx, &record.bridge),
+        false => Ok(()),
+    }
+}
+
+/// The steps that give everything back, the announcement of what the bridge keeps included.
+fn return_steps(record: &PortRecord, facts: &Facts, leave: bool) -> Vec<Step> {
+    let mut steps = give_back(record, facts, leave);
+    let Some(moved) = &record.moved else {
+        return steps;
+    };
+    let kept = facts.addresses_of(facts.bridge.as_ref()).into_iter();
+    let mut taken = moved.addresses.iter().chain(&moved.copied);
+    let kept = kept.filter(|held| !taken.any(|own| own.is_same(held)));
+    let kept: Vec<_> = kept.map(|address| address.ip.ip()).collect();
+    if moved.bridge_up && !kept.is_empty() && !steps.is_empty() {
+        steps.extend(announce(&record.bridge, moved.bridge_mac, kept));
+    }
+    steps
+}
+
+fn unrecorded(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    bridge: &IfName,
+    nic: &IfName,
+) -> Result<Vec<Step>> {
+    let facts = facts::read(ctx, netlink, bridge, nic)?;
+    let absent = |what: &str, name: &IfName| {
+        Error::not_found(format!("there is no {what} `{name}` on this host")).hint("see `ip link`")
+    };
+    let held = facts.bridge.as_ref();
+    let held = held.ok_or_else(|| absent("bridge", bridge))?;
+    if !held.is_bridge() {
+        return Err(Error::conflict(format!("`{bridge}` is not a bridge"))
+            .hint("the bridge comes first, then the interface"));
+    }
+    let found = facts.nic.as_ref().ok_or_else(|| absent("link", nic))?;
+    let Some(master) = found.master else {
+        return Ok(Vec::new());
+    };
+    if master != held.index {
+        let why = format!("`{nic}` is a port of another device");
+        return Err(Error::conflict(why).hint("see `ip link`"));
+    }
+    if links::is_marked(found) {
+        return Err(Error::conflict(format!("`{nic}` is netpipe's own link"))
+            .hint("see `netpipe list`, and detach it: netpipe detach"));
+    }
+    Ok(vec![Step::SetMaster {
+        name: nic.clone(),
+        master: None,
+        before: Some(bridge.clone()),
+    }])
+}
+
+pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<Port>> {
+    let found = host_bridge::find(ctx, name)?.ok_or_else(|| {
+        Error::not_found(format!("there is no bridge `{name}`")).hint("see `netpipe bridge list`")
+    })?;
+    let mut records = records_of(ctx, name)?;
+    let ports = found.ports.into_iter().map(|link| {
+        let own = records
+            .iter()
+            .position(|record| record.nic.as_str() == link.name);
+        Port {
+            record: own.map(|at| records.swap_remove(at)),
+            link,
+        }
+    });
+    Ok(ports.collect())
+}
+
+fn of(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Option<PortRecord>> {
+    ctx.registry()?.single(&keys::port(&ctx.host, bridge, nic))
+}
+
+pub fn records_of(ctx: &Context, bridge: &IfName) -> Result<Vec<PortRecord>> {
+    let all = ctx
+        .registry()?
+        .singles(&keys::ports_of(&ctx.host, bridge))?;
+    all.into_iter().collect()
+}
+
+/// Refuses to remove a bridge that holds addresses of its port, which would go with it.
+pub fn refuse_holder(ctx: &Context, bridge: &IfName) -> Result<()> {
+    let all = records_of(ctx, bridge)?;
+    match all.iter().find(|record| record.moved.is_some()) {
+        None => Ok(()),
+        Some(PortRecord { nic, .. }) => Err(Error::conflict(format!(
+            "it has the addresses of `{nic}`"
+        ))
+        .hint(format!(
+            "return them first: netpipe bridge port del {bridge} {nic}"
+        ))),
+    }
+}
+
+pub fn forget_all(ctx: &Context, bridge: &IfName) -> Result<()> {
+    let registry = ctx.registry()?;
+    let all = records_of(ctx, bridge)?;
+    all.iter().try_for_each(|record| registry.forget(record))
+}
+
+impl Resource for PortRecord {
+    const REMOVED: &'static str = "given back";
+
+    fn lifecycle(&self) -> Lifecycle {
+        self.lifecycle.clone()
+    }
+
+    fn with_lifecycle(&self, lifecycle: Lifecycle) -> Self {
+        Self {
+            lifecycle,
+            ..self.clone()
+        }
+    }
+
+    fn name(&self) -> String {
+        format!("port {} of {}", self.nic, self.bridge)
+    }
+
+    fn lock(&self, ctx: &Context) -> Result<Vec<Lock>> {
+        ctx.lock_port(&self.bridge, &self.nic)
+    }
+
+    fn make(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
+        let facts = facts::read(ctx, netlink, &self.bridge, &self.nic)?;
+        Ok(join(self, &facts, None))
+    }
+
+    fn unmake(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
+        let facts = facts::read(ctx, netlink, &self.bridge, &self.nic)?;
+        // A command that did not finish leaves it the port that it was.
+        let out = !self.was_port || self.lifecycle.phase() == Phase::Leaving;
+        Ok(return_steps(self, &facts, out))
+    }
+
+    fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()> {
+        if self.lifecycle.boot_id != ctx.boot_id()? {
+            let request = Request {
+                bridge: self.bridge.clone(),
+                nic: self.nic.clone(),
+                take: self.moved.is_some(),
+                confirm: None,
+            };
+            return make(ctx, netlink, &request, Some(self)).map(drop);
+        }
+        if let Some(name) = self.missing_links(netlink)?.first() {
+            return Err(Error::failed(format!("`{name}` is gone"))
+                .hint("`netpipe gc` restores what it can"));
+        }
+        let facts = facts::read(ctx, netlink, &self.bridge, &self.nic)?;
+        match join(self, &facts, None).is_empty() {
+            true => Ok(()),
+            false => run_or_undo(ctx, netlink, &steps(self, &facts, None)),
+        }
+    }
+
+    fn missing_links(&self, netlink: &mut NetlinkSocket) -> Result<Vec<IfName>> {
+        let mut missing = Vec::new();
+        for name in [&self.bridge, &self.nic] {
+            if links::find(netlink, name)?.is_none() {
+                missing.push(name.clone());
+            }
+        }
+        Ok(missing)
+    }
+
+    fn abandoned(
+        &self,
+        ctx: &Context,
+        netlink: &mut NetlinkSocket,
+    ) -> Result<Option<&'static str>> {
+        lifecycle::refuse_elsewhere(ctx, self)?;
+        if self.lifecycle.boot_id != ctx.boot_id()? {
+            return Ok(None);
+        }
+        let missing = self.missing_links(netlink)?;
+        Ok(match missing.first() {
+            None => None,
+            Some(name) if *name == self.bridge => Some("returned, the bridge is gone"),
+            // It may be there under another name, or come back: the host keeps its addresses
+            // until somebody says that it should not.
+            Some(_) if self.moved.is_some() => None,
+            Some(_) => Some("released, the interface is gone"),
+        })
+    }
+}
+
+fn all(ctx: &Context) -> Result<Vec<Result<PortRecord>>> {
+    ctx.registry()?.singles(&keys::ports(&ctx.host))
+}
+
+/// Settles what crashes left of this host's ports, and gives back what those had whose
+/// bridge or interface is gone.
+pub fn gc(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
+    lifecycle::gc(ctx, all(ctx)?, outcome)
+}
+
+pub fn check(ctx: &Context, fix: bool) -> Result<Vec<Result<Look<PortRecord>>>> {
+    lifecycle::check(ctx, all(ctx)?, fix)
+}

@@ -1,0 +1,120 @@
+//! The MTU of attachments to a bridge that a tunnel joins: both ends of each pair get the one that
+//! fits through it, for the tunnel loses longer packets without a word.
+
+use crate::error::{Error, Kind, Result};
+use crate::ops::Context;
+use crate::ops::attachment::site::Site;
+use crate::ops::attachment::target_state::{self, Standing};
+use crate::ops::context::links;
+use crate::ops::context::undo::with_leftover;
+use crate::plan::{Side, Step};
+use crate::registry::record::AttachmentRecord;
+use crate::spec::{IfName, LEAST_MTU_OF_IPV6, VlanId};
+use ipnetwork::IpNetwork;
+
+/// The ends on the host that [`fit`] will see to.
+pub fn ends(ctx: &Context, bridge: &IfName) -> Result<Vec<IfName>> {
+    let users = ctx.registry()?.users_of(bridge)?.into_iter();
+    Ok(users.filter_map(|record| record.host_ifname).collect())
+}
+
+/// Gives the attachments to a bridge an MTU that fits through its tunnel, and records it; with a
+/// VLAN those in it. The caller holds no lock of bridge or tunnel, for a target's comes first. It
+/// warns about one that keeps its own MTU: the tunnel works anyway.
+pub fn fit(ctx: &Context, bridge: &IfName, vlan: Option<VlanId>, mtu: u32) {
+    let users = ctx.registry().and_then(|all| all.users_of(bridge));
+    let users = users.unwrap_or_else(|error| {
+        ctx.warn(format!(
+            "attachments to `{bridge}` may send packets longer than {mtu}, which the tunnel drops: \
+             {error}"
+        ));
+        Vec::new()
+    });
+    let leads_there = |record: &AttachmentRecord| match (record.access_vlan(), vlan) {
+        (Some(own), Some(of_tunnel)) => own == of_tunnel,
+        _ => true,
+    };
+    let wider = |record: &&AttachmentRecord| record.mtu > mtu && leads_there(record);
+    for record in users.iter().filter(wider) {
+        let Err(error) = one(ctx, record, mtu) else {
+            continue;
+        };
+        let (target, ifname) = (&record.owner.target, &record.owner.ifname);
+        ctx.warn(format!(
+            "`{ifname}` of `{target}` keeps its MTU of {}, and the tunnel drops its packets longer \
+             than {mtu}: {error}",
+            record.mtu
+        ));
+        if matches!(error.kind(), Kind::Interrupted(_)) {
+            return;
+        }
+    }
+}
+
+fn one(ctx: &Context, seen: &AttachmentRecord, mtu: u32) -> Result<()> {
+    let Some(locked) = target_state::locked(ctx, seen)? else {
+        return Ok(());
+    };
+    let registry = ctx.registry()?;
+    let record = &locked.record;
+    if record.is_unsettled() {
+        return Err(Error::failed("a command that worked on it did not finish")
+            .hint("`netpipe check --repair` settles it"));
+    }
+    if mtu < LEAST_MTU_OF_IPV6 && record.own_addresses().iter().any(IpNetwork::is_ipv6) {
+        return Err(Error::failed(format!(
+            "it has IPv6 addresses, which need an MTU of {LEAST_MTU_OF_IPV6}"
+        )));
+    }
+    let narrow = AttachmentRecord {
+        mtu,
+        asked_mtu: record.asked_mtu.or(Some(record.mtu)),
+        ..record.clone()
+    };
+    registry.update(record, &narrow)?;
+    // One that does not run is made by its record when it does.
+    let done = match &locked.standing {
+        Standing::Here(place) => {
+            let site = Site::open(ctx, place, |_| Vec::new());
+            site.and_then(|mut site| set(ctx, &mut site, &narrow))
+        }
+        _ => Ok(()),
+    };
+    done.inspect_err(|_| {
+        // The first error is the one to tell of; `check` finds what differs.
+        let _ = registry.update(&narrow, record);
+    })
+}
+
+fn set(ctx: &Context, site: &mut Site<'_>, record: &AttachmentRecord) -> Result<()> {
+    let step = |side, name: &IfName, before, mtu| Step::SetMtu {
+        side,
+        name: name.clone(),
+        mtu,
+        before,
+    };
+    let mut steps = Vec::new();
+    let dev = &record.owner.ifname;
+    // First the end that sends.
+    let inner = site.inside.link(dev).map(|link| link.mtu);
+    if let Some(before) = inner.filter(|before| *before > record.mtu) {
+        steps.push(step(Side::Target, dev, before, record.mtu));
+    }
+    if let Some(name) = &record.host_ifname {
+        let outer = links::find(&mut site.host, name)?.map(|link| link.mtu);
+        if let Some(before) = outer.filter(|before| *before > record.mtu) {
+            steps.push(step(Side::Host, name, before, record.mtu));
+        }
+    }
+    let mut executor = site.executor(ctx);
+    match executor.run(&steps) {
+        Ok(()) => {
+            executor.commit();
+            Ok(())
+        }
+        Err(error) => {
+            let leftover = executor.roll_back();
+            Err(with_leftover(error, leftover, Ok(())))
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! Tunnels between hosts: made, removed, listed. A tunnel is recorded, so that a repair can
+//! make it anew after a boot.
+
+mod draft;
+mod holder;
+mod peer;
+mod upkeep;
+
+pub use peer::{add as add_peer, del as del_peer, list as peers};
+pub use upkeep::{Checked, check, collect};
+
+use super::ovs::tunnel as ovs_tunnel;
+use super::ovs::tunnel::TunnelPort;
+use super::{lifecycle, port_mtu};
+use crate::error::{Context as _, Error, Result};
+use crate::ops::Context;
+use crate::ops::context::messages::{commands, planned, while_doing};
+use crate::ops::context::undo::with_leftover;
+use crate::plan::{Step, tunnel as plan};
+use crate::registry::record::State;
+use crate::registry::tunnel::TunnelRecord;
+use crate::resolve::underlay;
+use crate::spec::{IfName, TunnelSpec};
+use crate::sys::lock::Lock;
+use crate::sys::netlink::NetlinkSocket;
+use crate::sys::tunnel::{self, Found};
+
+#[derive(Debug)]
+pub struct Added {
+    pub record: TunnelRecord,
+    pub made: bool,
+}
+
+#[derive(Debug, Default)]
+pub struct Listed {
+    pub record: Option<TunnelRecord>,
+    pub found: Option<Found>,
+    /// The port of Open vSwitch that it is, in place of both.
+    pub port: Option<TunnelPort>,
+}
+
+impl Listed {
+    pub fn name(&self) -> &str {
+        match (&self.record, &self.found, &self.port) {
+            (Some(record), ..) => record.name.as_str(),
+            (None, Some(found), _) => &found.link.name,
+            (None, None, Some(port)) => &port.name,
+            (None, None, None) => "",
+        }
+    }
+}
+
+/// Makes a tunnel, or what is missing of the same one.
+///
+/// # Errors
+/// A conflict if the name or the tunnel's key or VNI is taken or it differs from what is
+/// there; otherwise what failed, with nothing changed.
+pub fn add(ctx: &Context, spec: &TunnelSpec) -> Result<Added> {
+    let doing = format!("cannot add tunnel `{}`", spec.name);
+    let added = add_inner(ctx, spec).map_err(|error| error.while_doing(&doing))?;
+    if let Some(bridge) = &spec.bridge {
+        port_mtu::fit(ctx, bridge, spec.vlan, added.record.mtu);
+    }
+    Ok(added)
+}
+
+fn add_inner(ctx: &Context, spec: &TunnelSpec) -> Result<Added> {
+    let _lock = ctx.lock_tunnel(&spec.name)?;
+    let known = upkeep::known(ctx, &spec.name)?;
+    let _bridge = lock_bridge_of(ctx, spec.bridge.as_ref())?;
+    let mut netlink = ctx.host_netlink()?;
+    if let Some(record) = known {
+        draft::check_equal(&record, spec)?;
+        let (record, made) = upkeep::complete(ctx, &mut netlink, &record)?;
+        return Ok(Added { record, made });
+    }
+    let drafted = draft::new(ctx, &mut netlink, spec)?;
+    let steps = plan::steps(&drafted.record, &drafted.have);
+    let record = install(ctx, &mut netlink, &steps, &drafted.record)?;
+    drafted.warnings.into_iter().for_each(|text| ctx.warn(text));
+    Ok(Added { record, made: true })
+}
+
+pub fn dry_run(ctx: &Context, spec: &TunnelSpec) -> Result<Vec<String>> {
+    preview(ctx, spec, false)
+}
+
+/// The same; of one that is made anew (`anew`) as if it were not there.
+pub fn preview(ctx: &Context, spec: &TunnelSpec, anew: bool) -> Result<Vec<String>> {
+    let doing = format!("cannot add tunnel `{}`", spec.name);
+    planned(&doing, || {
+        let mut netlink = ctx.host_netlink()?;
+        if anew {
+            let drafted = draft::anew(ctx, &mut netlink, spec)?;
+            return Ok(plan::steps(&drafted.record, &drafted.have));
+        }
+        if let Some(record) = ctx.registry()?.tunnel(&spec.name)? {
+            draft::check_equal(&record, spec)?;
+            let have = underlay::have(&mut netlink, &record)?;
+            return Ok(plan::steps(&record, &have));
+        }
+        let drafted = draft::new(ctx, &mut netlink, spec)?;
+        drafted.warnings.into_iter().for_each(|text| ctx.warn(text));
+        Ok(plan::steps(&drafted.record, &drafted.have))
+    })
+}
+
+pub fn restore(ctx: &Context, record: &TunnelRecord) -> Result<()> {
+    let _lock = ctx.lock_tunnel(&record.name)?;
+    let _bridge = lock_bridge_of(ctx, record.bridge.as_ref())?;
+    let mut netlink = ctx.host_netlink()?;
+    let have = underlay::have(&mut netlink, record)?;
+    let pending = TunnelRecord {
+        state: State::Pending,
+        removing: false,
+        ..record.clone()
+    };
+    let steps = plan::steps(&pending, &have);
+    install(ctx, &mut netlink, &steps, &pending).map(drop)
+}
+
+fn install(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    steps: &[Step],
+    pending: &TunnelRecord,
+) -> Result<TunnelRecord> {
+    lifecycle::install(ctx, netlink, (None, pending), steps)
+        .map_err(|error| holder::name(ctx, pending, error))
+}
+
+pub fn difference(record: &TunnelRecord, spec: &TunnelSpec) -> Option<Error> {
+    draft::check_equal(record, spec).err()
+}
+
+/// Removes a tunnel that netpipe made; whether it was there.
+///
+/// # Errors
+/// A conflict if a tunnel of that name is not netpipe's, or what could not be removed.
+pub fn del(ctx: &Context, name: &IfName) -> Result<bool> {
+    while_doing(&format!("cannot remove tunnel `{name}`"), || {
+        let _lock = ctx.lock_tunnel(name)?;
+        match ctx.registry()?.tunnel(name)? {
+            Some(record) => {
+                lifecycle::remove(ctx, &mut ctx.host_netlink()?, &record).map(|()| true)
+            }
+            None => {
+                refuse_foreign(ctx, name)?;
+                ovs_tunnel::del(ctx, name)
+            }
+        }
+    })
+}
+
+pub fn dry_run_del(ctx: &Context, name: &IfName) -> Result<Vec<String>> {
+    let Some(record) = ctx.registry()?.tunnel(name)? else {
+        refuse_foreign(ctx, name)?;
+        let port = ovs_tunnel::teardown(ctx, name)?;
+        let steps = port.map(|(_, steps)| steps).unwrap_or_default();
+        return Ok(commands(&steps, ""));
+    };
+    let steps = upkeep::teardown_steps(ctx, &record)?;
+    Ok(commands(&steps, ""))
+}
+
+fn refuse_foreign(ctx: &Context, name: &IfName) -> Result<()> {
+    let found = tunnel::find(&mut ctx.host_netlink()?, name.as_str());
+    match found.or_failed(|| format!("cannot look up the link `{name}`"))? {
+        None => Ok(()),
+        Some(found) if holder::is_unrecorded(ctx, &found)? => {
+            Err(Error::conflict("it has lost its record").hint("`netpipe gc` removes it"))
+        }
+        Some(_) => Err(Error::conflict("it is not netpipe's, so it stays")
+            .hint(format!("remove it yourself: ip link del {name}"))),
+    }
+}
+
+/// All tunnels of the host, with a warning for each unreadable record.
+pub fn list(ctx: &Context) -> Result<Vec<Listed>> {
+    let found = tunnel::list(&mut ctx.host_netlink()?);
+    let mut found = found.or_failed(|| "cannot list tunnels".into())?;
+    let mut all = Vec::new();
+    for record in ctx.registry()?.each_tunnel()? {
+        match record {
+            Ok(record) => {
+                let own = |one: &Found| one.link.alias.as_ref() == Some(&record.mark());
+                let at = found.iter().position(own);
+                let found = at.map(|at| found.swap_remove(at));
+                all.push(Listed {
+                    record: Some(record),
+                    found,
+                    port: None,
+                });
+            }
+            Err((_, error)) => ctx.warn(error.to_string()),
+        }
+    }
+    all.extend(found.into_iter().map(|found| Listed {
+        found: Some(found),
+        ..Listed::default()
+    }));
+    // A switch that does not answer hides none of the kernel's.
+    match ovs_tunnel::list(ctx) {
+        Ok(ports) => all.extend(ports.into_iter().map(|port| Listed {
+            port: Some(port),
+            ..Listed::default()
+        })),
+        Err(error) => ctx.warn(format!("without those of Open vSwitch: {error}")),
+    }
+    all.sort_by(|one, other| one.name().cmp(other.name()));
+    Ok(all)
+}
+
+pub fn show(ctx: &Context, name: &IfName) -> Result<Listed> {
+    // One whose record cannot be read is an error here.
+    ctx.registry()?.tunnel(name)?;
+    let found = list(ctx)?
+        .into_iter()
+        .find(|one| one.name() == name.as_str());
+    found.ok_or_else(|| {
+        Error::not_found(format!("there is no tunnel `{name}`")).hint("see `netpipe tunnel list`")
+    })
+}
+
+fn lock_bridge_of(ctx: &Context, bridge: Option<&IfName>) -> Result<Option<Lock>> {
+    bridge.map(|bridge| ctx.lock_bridge(bridge)).transpose()
+}

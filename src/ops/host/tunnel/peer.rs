@@ -1,0 +1,173 @@
+//! The further hosts of a VXLAN tunnel: each gets what is for everybody.
+
+use std::net::IpAddr;
+
+use super::{lock_bridge_of, upkeep, with_leftover};
+use crate::error::{Context as _, Error, Result};
+use crate::exec::{Executor, fault};
+use crate::ops::Context;
+use crate::ops::context::messages::while_doing;
+use crate::plan::{Step, TunnelStep};
+use crate::registry::tunnel::TunnelRecord;
+use crate::resolve::underlay;
+use crate::spec::{IfName, TunnelKind, check_end};
+use crate::sys::addr;
+use crate::sys::netlink::NetlinkSocket;
+
+/// The most peers of one tunnel: a frame for everybody is sent once to each.
+const MOST: usize = 1024;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Peer {
+    pub host: IpAddr,
+    /// Whether it is the remote or group that the tunnel was made with.
+    pub is_default: bool,
+    pub is_there: bool,
+}
+
+/// Adds a host; whether it is new.
+///
+/// # Errors
+/// A usage error if it can be none of this tunnel, not found if there is no such tunnel.
+pub fn add(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
+    while_doing(&format!("cannot add the peer {host} to `{name}`"), || {
+        check_end("the peer", host, "give another host's address")?;
+        let _lock = ctx.lock_tunnel(name)?;
+        let record = vxlan(ctx, name)?;
+        let mut netlink = ctx.host_netlink()?;
+        check(&mut netlink, &record, host)?;
+        if record.wire.remote == Some(host) {
+            return Ok(false);
+        }
+        let have = underlay::have(&mut netlink, &record)?;
+        let mut after = record.clone();
+        if !after.peers.contains(&host) {
+            after.peers.push(host);
+        }
+        if after.peers.len() > MOST {
+            return Err(
+                Error::failed(format!("it has {MOST} peers already")).hint("use a multicast group")
+            );
+        }
+        let name = name.clone();
+        let step = Step::Tunnel(TunnelStep::AddPeer { name, host });
+        // If the link is missing, a repair creates all of it.
+        let lacks = have.tunnel.is_some() && !have.peers.contains(&host);
+        change(ctx, &mut netlink, (&record, &after), lacks.then_some(&step))
+    })
+}
+
+/// Takes a host away; whether it was there.
+///
+/// # Errors
+/// A conflict if the tunnel was made with it, not found if there is no such tunnel.
+pub fn del(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
+    while_doing(
+        &format!("cannot remove the peer {host} of `{name}`"),
+        || {
+            let _lock = ctx.lock_tunnel(name)?;
+            let record = vxlan(ctx, name)?;
+            if record.wire.remote == Some(host) {
+                return Err(Error::conflict("it is the --remote of the tunnel").hint(
+                    "to have peers only, recreate the tunnel with --local and without --remote",
+                ));
+            }
+            let mut netlink = ctx.host_netlink()?;
+            let have = underlay::have(&mut netlink, &record)?;
+            let mut after = record.clone();
+            after.peers.retain(|known| *known != host);
+            let name = name.clone();
+            let step = Step::Tunnel(TunnelStep::DelPeer { name, host });
+            let has = have.peers.contains(&host);
+            change(ctx, &mut netlink, (&record, &after), has.then_some(&step))
+        },
+    )
+}
+
+pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<Peer>> {
+    let record = ctx.registry()?.tunnel(name)?.ok_or_else(|| missing(name))?;
+    refuse_others(&record)?;
+    let have = underlay::have(&mut ctx.host_netlink()?, &record)?;
+    let default = record.wire.remote;
+    let known = default.into_iter().chain(record.peers.iter().copied());
+    let mut all: Vec<IpAddr> = known.chain(have.peers.iter().copied()).collect();
+    let mut seen = std::collections::HashSet::new();
+    all.retain(|host| seen.insert(*host));
+    Ok(all
+        .into_iter()
+        .map(|host| Peer {
+            host,
+            is_default: Some(host) == default,
+            is_there: have.peers.contains(&host),
+        })
+        .collect())
+}
+
+fn missing(name: &IfName) -> Error {
+    Error::not_found(format!("there is no tunnel `{name}` of netpipe's"))
+        .hint("see `netpipe tunnel list`")
+}
+
+fn vxlan(ctx: &Context, name: &IfName) -> Result<TunnelRecord> {
+    let record = upkeep::known(ctx, name)?.ok_or_else(|| missing(name))?;
+    refuse_others(&record)?;
+    Ok(record)
+}
+
+fn refuse_others(record: &TunnelRecord) -> Result<()> {
+    match record.wire.kind {
+        TunnelKind::Vxlan => Ok(()),
+        kind => Err(Error::usage(format!(
+            "`{}` is a {kind} tunnel, which has no peers",
+            record.name
+        ))
+        .hint("it has only its remote; only vxlan has peers")),
+    }
+}
+
+fn check(netlink: &mut NetlinkSocket, record: &TunnelRecord, host: IpAddr) -> Result<()> {
+    if host.is_ipv6() != record.wire.is_over_ipv6() {
+        return Err(
+            Error::usage("the tunnel's other ends are of another address family")
+                .hint("give an address of that family"),
+        );
+    }
+    let held = addr::list(netlink).or_failed(|| "cannot list the host's addresses".into())?;
+    match held.iter().any(|held| held.ip.ip() == host) {
+        true => {
+            Err(Error::usage("it is an address of this host").hint("give another host's address"))
+        }
+        false => Ok(()),
+    }
+}
+
+/// Writes the record, then runs the step; if it fails, the record becomes what it was. A crash
+/// between the two leaves what a repetition of the command or a repair mends. Whether anything
+/// was to be done.
+fn change(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    (before, after): (&TunnelRecord, &TunnelRecord),
+    step: Option<&Step>,
+) -> Result<bool> {
+    let registry = ctx.registry()?;
+    // The removal of another tunnel of the bridge may change this record as well.
+    let _bridge = lock_bridge_of(ctx, before.bridge.as_ref())?;
+    let changes = before != after;
+    if changes {
+        registry.swap(before, after)?;
+    }
+    let mut executor = Executor::new(netlink, None, &ctx.interrupt);
+    let done = fault::point("the record")
+        .and_then(|()| executor.run(step.map_or(&[], std::slice::from_ref)));
+    let Err(error) = done else {
+        executor.commit();
+        return Ok(changes || step.is_some());
+    };
+    let leftover = executor.roll_back();
+    let put_back = match changes {
+        true => registry.swap(after, before),
+        false => Ok(()),
+    };
+    Err(with_leftover(error, leftover, put_back))
+}

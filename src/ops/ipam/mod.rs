@@ -1,0 +1,139 @@
+//! Addresses for engines that make the links themselves: reserved, with the holder in the note.
+
+pub mod neighbours;
+pub mod network;
+pub mod occupied;
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::Context;
+use crate::error::{Error, Kind, Result};
+use crate::registry::pool;
+use crate::spec::{MARK, NetworkName, NetworkSpec};
+
+/// How often an address is chosen again when somebody else was faster.
+const TRIES: u32 = 64;
+
+/// The note of an address that an engine of this host has for `holder`.
+fn note(ctx: &Context, holder: &str) -> String {
+    format!("{MARK}{}/{holder}", ctx.host)
+}
+
+/// A registered network, whose subnets tell the addresses.
+pub fn network(ctx: &Context, name: &NetworkName) -> Result<NetworkSpec> {
+    network::find(ctx, name)?.ok_or_else(|| {
+        Error::not_found(format!("there is no network `{name}`")).hint(format!(
+            "register it: netpipe network add {name} --subnet 10.0.0.0/24"
+        ))
+    })
+}
+
+/// The addresses of a holder in a network: those that it has, or else new ones, one of each subnet or
+/// those that are `wanted`.
+pub fn take(
+    ctx: &Context,
+    name: &NetworkName,
+    wanted: &[IpAddr],
+    holder: &str,
+) -> Result<Vec<IpNetwork>> {
+    let spec = network(ctx, name)?;
+    let note = note(ctx, holder);
+    let held = of(ctx, name, |held| held == note)?;
+    if !held.is_empty() {
+        return held
+            .into_iter()
+            .map(|(ip, _)| in_subnet(&spec, name, ip))
+            .collect();
+    }
+    if !wanted.is_empty() {
+        let wanted: Result<Vec<_>> = wanted
+            .iter()
+            .map(|ip| in_subnet(&spec, name, *ip))
+            .collect();
+        let wanted = wanted?;
+        reserve(ctx, name, &wanted, &note)?;
+        return Ok(wanted);
+    }
+    let registry = ctx.registry()?;
+    network::learn(ctx, name, Some(&spec))?;
+    let used = occupied::of_host(ctx, &mut ctx.host_netlink()?)?;
+    for lost in 0..TRIES {
+        let chosen = pool::choose(&registry, name, &spec, used, None, lost)?;
+        match reserve(ctx, name, &chosen, &note) {
+            Err(error) if error.kind() == Kind::Conflict => {}
+            done => return done.map(|()| chosen),
+        }
+    }
+    Err(Error::failed("other processes keep taking the chosen addresses").hint("try again"))
+}
+
+/// Reserves all of them, or none.
+fn reserve(ctx: &Context, name: &NetworkName, all: &[IpNetwork], note: &str) -> Result<()> {
+    for (nth, ip) in all.iter().enumerate() {
+        if let Err(error) = network::reserve(ctx, name, ip.ip(), Some(note)) {
+            for before in &all[..nth] {
+                network::release(ctx, name, before.ip())?;
+            }
+            return Err(error);
+        }
+    }
+    Ok(())
+}
+
+pub fn in_subnet(spec: &NetworkSpec, name: &NetworkName, ip: IpAddr) -> Result<IpNetwork> {
+    let mut subnets = spec.subnets.iter();
+    let subnet = subnets.find(|subnet| subnet.contains(ip));
+    let subnet = subnet.and_then(|subnet| IpNetwork::new(ip, subnet.prefix()).ok());
+    subnet.ok_or_else(|| {
+        Error::usage(format!("{ip} is in no subnet of network `{name}`"))
+            .hint(format!("see `netpipe network show {name}`"))
+    })
+}
+
+/// The addresses of this host's engines whose holder is one of these, with their notes.
+fn of(
+    ctx: &Context,
+    name: &NetworkName,
+    is_meant: impl Fn(&str) -> bool,
+) -> Result<Vec<(IpAddr, String)>> {
+    let taken = ctx.registry()?.taken(Some(name))?.into_iter();
+    let unused = taken.filter(|(.., held)| held.owner.is_none());
+    let noted = unused.filter_map(|(_, ip, held)| Some((ip, held.note?)));
+    Ok(noted.filter(|(_, note)| is_meant(note)).collect())
+}
+
+/// Frees the addresses of a holder; none is success.
+pub fn give_back(ctx: &Context, name: &NetworkName, holder: &str) -> Result<()> {
+    let note = note(ctx, holder);
+    free(ctx, name, |held| held == note)
+}
+
+/// Frees what holders have that begin so and are not valid any more.
+pub fn collect(
+    ctx: &Context,
+    name: &NetworkName,
+    begin: &str,
+    is_valid: impl Fn(&str) -> bool,
+) -> Result<()> {
+    let begin = note(ctx, begin);
+    free(ctx, name, |held| {
+        held.strip_prefix(&begin)
+            .is_some_and(|rest| !is_valid(rest))
+    })
+}
+
+fn free(ctx: &Context, name: &NetworkName, is_meant: impl Fn(&str) -> bool) -> Result<()> {
+    for (ip, note) in of(ctx, name, is_meant)? {
+        // Another one may have it since.
+        ctx.registry()?.free_noted(name, ip, &note)?;
+    }
+    Ok(())
+}
+
+/// Whether a holder has its addresses.
+pub fn has(ctx: &Context, name: &NetworkName, holder: &str) -> Result<bool> {
+    let note = note(ctx, holder);
+    Ok(!of(ctx, name, |held| held == note)?.is_empty())
+}

@@ -1,0 +1,319 @@
+//! Asking a segment who has an address, before the address is used there.
+//!
+//! Machines of which netpipe has no record are on a card, and on a bridge with ports that are not
+//! netpipe's. It takes a while to find out that an address is free, so a plan only notes its open
+//! questions and fails; netpipe asks them without locks, and plans again.
+
+use std::cell::{OnceCell, RefCell};
+use std::collections::HashMap;
+use std::net::IpAddr;
+
+use crate::error::{Context as _, Error, Kind, Result};
+use crate::exec::Executor;
+use crate::ops::Context;
+use crate::ops::context::links;
+use crate::ops::docker::network;
+use crate::plan::Side;
+use crate::registry::record::{AttachmentRecord, Owner};
+use crate::registry::tunnel;
+use crate::resolve::host::{AttachPoint, Bridge};
+use crate::spec::{Attachment, CardMode, LinkKind, Mac, NetworkName, PortVlan, StoreId};
+use crate::sys::link::{self, Link};
+use crate::sys::netlink::NetlinkSocket;
+use crate::sys::{neighbour, process, route};
+
+/// How often netpipe asks if neither a host nor the router answers: for 1.2 s in all.
+const ROUNDS: u32 = 4;
+
+/// For how many addresses others may answer before no further one is chosen.
+const MOST_TAKEN: usize = 512;
+
+/// An address on the segment of the link with that index.
+type Place = (u32, IpAddr);
+
+/// A question that has not been asked yet.
+#[derive(Debug)]
+struct Open {
+    ip: IpAddr,
+    by: Link,
+    mac: Mac,
+}
+
+/// The answers of neighbours to this process, and the open questions.
+#[derive(Debug, Default)]
+pub(crate) struct Heard {
+    answers: RefCell<HashMap<Place, Option<Mac>>>,
+    /// The open questions of the current plans.
+    open: RefCell<Vec<Open>>,
+    /// The questions to ask before the plans are made again.
+    due: RefCell<Vec<Open>>,
+    /// Which bridges lead to machines without a record, by their index.
+    bridges: RefCell<HashMap<u32, bool>>,
+    /// The addresses of the host and of its routers.
+    pub host: OnceCell<Vec<IpAddr>>,
+}
+
+impl Heard {
+    /// The addresses that somebody was found to have.
+    pub fn taken(&self) -> Vec<IpAddr> {
+        let answers = self.answers.borrow();
+        let taken = answers.iter().filter(|(_, mac)| mac.is_some());
+        taken.map(|((_, ip), _)| *ip).collect()
+    }
+
+    /// The MAC that answers for an address on a link; notes an address that is yet to be probed.
+    fn holder(&self, ip: IpAddr, link: &Link, mac: Mac) -> Option<Mac> {
+        let heard = self.answers.borrow().get(&(link.index, ip)).copied();
+        if heard.is_none() {
+            let by = link.clone();
+            self.open.borrow_mut().push(Open { ip, by, mac });
+        }
+        heard.flatten()
+    }
+
+    /// Fails if the plans that were made since the last time depend on what is not known yet.
+    pub fn complete(&self) -> Result<()> {
+        let open = self.open.take();
+        if open.is_empty() {
+            return Ok(());
+        }
+        self.due.replace(open);
+        Err(Error::failed("the neighbours have not been asked yet"))
+    }
+}
+
+impl Context {
+    /// Asks what kept plans from being made, all at once on each link; whether anything did.
+    pub(crate) fn ask_neighbours(&self) -> Result<bool> {
+        self.heard.open.take();
+        let mut open = self.heard.due.take();
+        let any = !open.is_empty();
+        while let Some(first) = open.first() {
+            let (link, mac, name) = (first.by.index, first.mac, first.by.name.parse()?);
+            let (here, others): (Vec<_>, _) =
+                open.into_iter().partition(|one| one.by.index == link);
+            open = others;
+            let ips: Vec<IpAddr> = here.iter().map(|one| one.ip).collect();
+            let mut host = self.host_netlink()?;
+            // Frames sent before that are lost.
+            Executor::new(&mut host, None, &self.interrupt).await_running(Side::Host, &name)?;
+            let router = router_by(&mut host, link);
+            let heard = match self.probe((link, mac), &ips, router) {
+                Err(error) if !matches!(error.kind(), Kind::Interrupted(_)) => {
+                    // Such as without CAP_NET_RAW.
+                    self.warn(format!(
+                        "cannot check whether the addresses are in use: {error}"
+                    ));
+                    neighbour::Answers::default()
+                }
+                heard => heard?,
+            };
+            let mut answers = self.heard.answers.borrow_mut();
+            answers.extend(ips.iter().map(|ip| ((link, *ip), None)));
+            let found = heard.from.iter().zip(&heard.macs);
+            answers.extend(found.map(|(ip, mac)| ((link, *ip), Some(*mac))));
+            let taken = answers.values().flatten().count();
+            if taken > MOST_TAKEN {
+                return Err(Error::conflict(format!(
+                    "neighbours on `{name}` answer for each of {taken} unregistered addresses"
+                ))
+                .hint(
+                    "a router may answer for others (proxy ARP): give an address, or --no-probe",
+                ));
+            }
+        }
+        Ok(any)
+    }
+
+    /// Asks for addresses, and for the router with them. Where not even that answers, the network
+    /// may only be coming up: a switch takes a while to enable a port, so it is asked again.
+    fn probe(
+        &self,
+        by: (u32, Mac),
+        ips: &[IpAddr],
+        router: Option<IpAddr>,
+    ) -> Result<neighbour::Answers> {
+        let asked: Vec<IpAddr> = ips.iter().copied().chain(router).collect();
+        let mut heard = neighbour::Answers::default();
+        for _ in 0..ROUNDS {
+            heard = neighbour::probe(by, &asked, &self.interrupt)?;
+            process::close_in_background(std::mem::take(&mut heard.spent));
+            if router.is_none() || !heard.from.is_empty() {
+                break;
+            }
+        }
+        Ok(heard)
+    }
+}
+
+/// Whether a machine has an address on the network interface by which the host is in its subnet.
+/// Nobody is asked where there is none, or only a bridge.
+pub(crate) fn is_used(ctx: &Context, ip: IpAddr) -> Result<bool> {
+    let mut host = ctx.host_netlink()?;
+    let mut by = match network::link_towards(ctx, ip)? {
+        Some(name) => links::find(&mut host, &name)?,
+        None => near(&mut host, ip)?,
+    };
+    if let Some(bridge) = by.as_ref().filter(|link| link.is_bridge())
+        && !leads_out(ctx, &mut host, bridge)?
+    {
+        by = None;
+    }
+    let by = by.filter(|link| link.up && link.carrier);
+    let Some((by, mac)) = by.and_then(|link| link.mac.map(|mac| (link, mac))) else {
+        return Ok(false);
+    };
+    // Frames sent before that are lost.
+    Executor::new(&mut host, None, &ctx.interrupt).await_running(Side::Host, &by.name.parse()?)?;
+    let link = by.index;
+    Ok(!ctx.probe((link, mac), &[ip], None)?.from.is_empty())
+}
+
+/// The host's link in the subnet of an address.
+fn near(host: &mut NetlinkSocket, ip: IpAddr) -> Result<Option<Link>> {
+    let held = links::addresses(host)?;
+    let mut held = held.iter();
+    let near = held.find(|held| held.ip.contains(ip) && !held.link_scope);
+    let found = near.map(|near| link::get_by_index(host, near.link));
+    let found = found
+        .transpose()
+        .or_failed(|| "cannot look up the host's links".into())?;
+    Ok(found.flatten())
+}
+
+/// The gateway of the host's default route by a link.
+fn router_by(host: &mut NetlinkSocket, link: u32) -> Option<IpAddr> {
+    let mut all = route::list(host).ok()?.into_iter();
+    let route = all.find(|route| route.link == link && route.is_default())?;
+    route.gateway
+}
+
+/// Refuses addresses that a neighbour has; notes those for which netpipe has not asked yet.
+pub(crate) fn check(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    (request, on): (&Attachment, &AttachPoint),
+    ips: impl Iterator<Item = IpAddr>,
+) -> Result<()> {
+    let mut ips = ips.peekable();
+    if !request.probe || ips.peek().is_none() {
+        return Ok(());
+    }
+    let Some((link, mac)) = asked_by(ctx, host, (request.card.mode, request.vlan.as_ref()), on)?
+    else {
+        return Ok(());
+    };
+    let own = || NetworkName::of_link(&request.link.name, request.access_vlan());
+    let network = request.network.clone().unwrap_or_else(own);
+    for ip in ips {
+        let Some(holder) = ctx.heard.holder(ip, link, mac) else {
+            continue;
+        };
+        // The reservation names the holder that a record has, by more than its MAC.
+        if ctx.registry()?.holder_on(&network, ip)?.is_none() {
+            return Err(in_use(ip, holder, link)
+                .hint("give another address, or `auto`")
+                .hint("to use it anyway, give --no-probe"));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses to give an attachment addresses again that a neighbour has taken since. Fails too if
+/// nobody was asked for one yet.
+pub(crate) fn check_again(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    (record, on): (&AttachmentRecord, &AttachPoint),
+    ips: impl Iterator<Item = IpAddr>,
+) -> Result<()> {
+    let mut ips = ips.peekable();
+    if record.leasing.unprobed || ips.peek().is_none() {
+        return Ok(());
+    }
+    let Some((link, mac)) = asked_by(ctx, host, (record.mode(), record.vlan.as_ref()), on)? else {
+        return Ok(());
+    };
+    for ip in ips {
+        // A namespace that has not ended yet may still have the link as it was.
+        let other = ctx.heard.holder(ip, link, mac);
+        if let Some(holder) = other.filter(|holder| *holder != record.mac) {
+            let Owner { target, ifname, .. } = &record.owner;
+            return Err(in_use(ip, holder, link)
+                .hint("take it from that machine, and repair again")
+                .hint(format!(
+                    "or free it, and attach with another: netpipe detach {target} {ifname}"
+                )));
+        }
+    }
+    ctx.heard.complete()
+}
+
+fn in_use(ip: IpAddr, holder: Mac, link: &Link) -> Error {
+    let name = &link.name;
+    Error::conflict(format!(
+        "{ip} is in use: {holder} answers for it on `{name}`"
+    ))
+}
+
+/// The host's link by which machines are asked that netpipe does not know; none if there are none,
+/// or they cannot be asked.
+fn asked_by<'l>(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    (mode, vlan): (Option<CardMode>, Option<&PortVlan>),
+    on: &'l AttachPoint,
+) -> Result<Option<(&'l Link, Mac)>> {
+    let link = match on {
+        AttachPoint::Card(card) if mode.is_some_and(CardMode::is_routed) => {
+            tracing::debug!(
+                link = card.link.name,
+                "no broadcasts, so no neighbour is asked"
+            );
+            None
+        }
+        // A VLAN that is only going to be made has no link to ask by.
+        AttachPoint::Card(card) => card.parent(),
+        AttachPoint::Nic(LinkKind::Phys, link) => Some(link),
+        AttachPoint::Bridge(Bridge::Existing(link))
+            if is_host_there(vlan, link) && leads_out(ctx, host, link)? =>
+        {
+            Some(link)
+        }
+        _ => None,
+    };
+    let link = link.filter(|link| link.up && link.carrier);
+    Ok(link.and_then(|link| Some((link, link.mac?))))
+}
+
+/// Whether frames of the host itself reach the VLAN of a port.
+pub(crate) fn is_host_there(vlan: Option<&PortVlan>, bridge: &Link) -> bool {
+    match vlan {
+        None => true,
+        Some(PortVlan::Access(id)) => bridge.vlan_filtering && bridge.default_pvid == Some(*id),
+        Some(PortVlan::Trunk(_)) => false,
+    }
+}
+
+/// Whether a bridge has ports that lead to machines of which this store has no record.
+pub(crate) fn leads_out(ctx: &Context, host: &mut NetlinkSocket, bridge: &Link) -> Result<bool> {
+    if let Some(known) = ctx.heard.bridges.borrow().get(&bridge.index) {
+        return Ok(*known);
+    }
+    let cannot = || format!("cannot look up the ports of `{}`", bridge.name);
+    let ports = link::ports(host, bridge.index).or_failed(cannot)?;
+    let own = ctx.store_id()?;
+    let is_known = |port: &Link| {
+        let Some(alias) = port.alias.as_deref().filter(|_| links::is_marked(port)) else {
+            return false;
+        };
+        // Marks of before stores had ids name none.
+        let ours = StoreId::of_mark(alias).is_none_or(|store| store == own);
+        // The hosts behind a tunnel have other records, unless they share the store.
+        ours && (ctx.is_remote() || !tunnel::is_tunnels(alias))
+    };
+    let leads_out = !ports.iter().all(is_known);
+    let mut bridges = ctx.heard.bridges.borrow_mut();
+    bridges.insert(bridge.index, leads_out);
+    Ok(leads_out)
+}

@@ -1,0 +1,279 @@
+//! Networks and the addresses set aside in them.
+
+use std::net::IpAddr;
+
+use crate::error::{Error, Result};
+use crate::ops::context::links;
+use crate::ops::context::messages::listed;
+use crate::ops::host::ovs::bridge;
+use crate::ops::{Context, setup};
+use crate::registry::record::AddressRecord;
+use crate::resolve::host;
+use crate::spec::{
+    AddressSpec, Attachment, IfName, LinkArg, LinkKind, LinkSpec, NetworkName, NetworkSpec,
+    PeerSpec, PortVlan, VlanId,
+};
+
+/// Registers a network; whether it is new. The same one again is no error.
+pub fn add(ctx: &Context, name: &NetworkName, spec: NetworkSpec) -> Result<bool> {
+    add_for(ctx, name, spec, &[])
+}
+
+/// The same for networks of an engine, with the last of which it goes.
+pub(crate) fn add_for(
+    ctx: &Context,
+    name: &NetworkName,
+    spec: NetworkSpec,
+    users: &[&str],
+) -> Result<bool> {
+    let spec = with_link_name(ctx, spec.validated()?)?;
+    if let Some(bridge) = &spec.bridge {
+        refuse_other_link(ctx, name, bridge)?;
+    }
+    let registry = ctx.registry()?;
+    if registry.add_network(name, &spec, users, ctx.topology())? {
+        setup::refresh(ctx);
+        return Ok(true);
+    }
+    match registry.network(name)? {
+        Some(known) if with_link_name(ctx, known.clone())? == spec => Ok(false),
+        _ => Err(Error::conflict(format!(
+            "network `{name}` is registered already, and differs"
+        ))
+        .hint(format!(
+            "see `netpipe network show {name}`, or remove it with `netpipe network del {name}`"
+        ))),
+    }
+}
+
+/// Refuses a link that is there and is no bridge: no container could be attached to the network.
+fn refuse_other_link(ctx: &Context, name: &NetworkName, bridge: &IfName) -> Result<()> {
+    let Some(link) = links::find(&mut ctx.host_netlink()?, bridge)? else {
+        return Ok(());
+    };
+    if link.is_bridge() || bridge::is_meant(ctx, bridge)? {
+        return Ok(());
+    }
+    let kind = link.kind.unwrap_or_else(|| "network interface".into());
+    Err(
+        Error::conflict(format!("`{bridge}` is a {kind}, not a bridge")).hint(format!(
+            "leave --bridge out, and name both to attach: netpipe attach TARGET {bridge} auto \
+             --network {name}"
+        )),
+    )
+}
+
+/// A network with its bridge under the name that records have for it.
+pub fn with_link_name(ctx: &Context, mut spec: NetworkSpec) -> Result<NetworkSpec> {
+    if let Some(bridge) = &mut spec.bridge {
+        *bridge = ctx.link_name(bridge)?;
+    }
+    Ok(spec)
+}
+
+/// Forgets a network; whether it was registered.
+pub fn del(ctx: &Context, name: &NetworkName) -> Result<bool> {
+    let was_there = ctx.registry()?.del_network(name)?;
+    if was_there {
+        setup::refresh(ctx);
+    }
+    Ok(was_there)
+}
+
+pub fn list(ctx: &Context) -> Result<Vec<(NetworkName, NetworkSpec)>> {
+    ctx.registry()?.networks()
+}
+
+pub fn find(ctx: &Context, name: &NetworkName) -> Result<Option<NetworkSpec>> {
+    ctx.registry()?.network(name)
+}
+
+/// The meaning of a LINK argument.
+#[derive(Debug)]
+pub struct Meant {
+    pub link: LinkSpec,
+    pub network: Option<NetworkName>,
+    pub vlan: Option<VlanId>,
+    pub peer: Option<PeerSpec>,
+}
+
+/// Resolves a LINK argument on this host.
+pub fn link(ctx: &Context, arg: LinkArg) -> Result<Meant> {
+    let only = |link| Meant {
+        link,
+        peer: None,
+        network: None,
+        vlan: None,
+    };
+    match arg {
+        LinkArg::Link(mut link) => {
+            if !matches!(link.kind, Some(LinkKind::Dummy | LinkKind::Veth)) {
+                link.name = ctx.link_name(&link.name)?;
+            }
+            Ok(only(link))
+        }
+        LinkArg::Card(kind, mac) => {
+            let name = host::card_with(&mut ctx.host_netlink()?, mac)?;
+            Ok(only(LinkSpec { kind, name }))
+        }
+        LinkArg::Wire(target) => {
+            let link = LinkSpec {
+                kind: Some(LinkKind::Veth),
+                // Its own name depends on both ends, and these are not known yet.
+                name: "wire".parse()?,
+            };
+            Ok(Meant {
+                peer: Some(PeerSpec::new(target)),
+                ..only(link)
+            })
+        }
+        LinkArg::Network(name) => link_of(ctx, name),
+    }
+}
+
+/// The bridge and the VLAN of a network.
+fn link_of(ctx: &Context, name: NetworkName) -> Result<Meant> {
+    let spec = find(ctx, &name)?.ok_or_else(|| {
+        Error::not_found(format!("there is no network `{name}`")).hint("see `netpipe network list`")
+    })?;
+    let bridge = spec.bridge.ok_or_else(|| {
+        Error::usage(format!("network `{name}` names no bridge"))
+            .hint("name the link itself, with --network for the addresses")
+    })?;
+    let bridge = ctx.link_name(&bridge)?;
+    let kind = match bridge::is_meant(ctx, &bridge)? {
+        true => LinkKind::Ovs,
+        false => LinkKind::Bridge,
+    };
+    Ok(Meant {
+        link: LinkSpec {
+            kind: Some(kind),
+            name: bridge,
+        },
+        network: Some(name),
+        vlan: spec.vlan,
+        peer: None,
+    })
+}
+
+/// The VLANs that were given, or that of the network, which leaves no choice.
+pub fn vlan_in(given: Option<PortVlan>, network: Option<VlanId>) -> Result<Option<PortVlan>> {
+    let Some(own) = network.map(PortVlan::Access) else {
+        return Ok(given);
+    };
+    match given {
+        Some(given) if given != own => Err(Error::usage(format!(
+            "the network is in VLAN {own}, not in `{given}`"
+        ))
+        .hint("leave --vlan and --trunk out, or name the bridge itself")),
+        _ => Ok(Some(own)),
+    }
+}
+
+/// The network that the addresses of an attachment belong to if it names none: the one named
+/// after its link and VLAN, or the one that is registered for them.
+pub fn of_request(
+    all: &[(NetworkName, NetworkSpec)],
+    request: &Attachment,
+    link: &IfName,
+) -> Result<NetworkName> {
+    let vlan = request.access_vlan();
+    if let (Some(svlan), Some(vlan)) = (request.card.svlan, vlan) {
+        return format!("{link}.{svlan}.{vlan}").parse();
+    }
+    let own = NetworkName::of_link(link, vlan);
+    if all.iter().any(|(name, _)| *name == own) {
+        return Ok(own);
+    }
+    let named: Vec<NetworkName> = all
+        .iter()
+        .filter(|(_, spec)| spec.bridge.as_ref() == Some(link) && spec.vlan == vlan)
+        .map(|(name, _)| name.clone())
+        .collect();
+    match named.as_slice() {
+        [] => Ok(own),
+        [only] => Ok(only.clone()),
+        several => {
+            // One that has the address that was given, or none if nothing is to be chosen there.
+            let mut typed = request
+                .addresses
+                .iter()
+                .filter_map(|address| match address {
+                    AddressSpec::Static(address) => Some(address.ip.ip()),
+                    _ => None,
+                });
+            if let Some(ip) = typed.next() {
+                let has = |spec: &NetworkSpec| spec.subnets.iter().any(|one| one.contains(ip));
+                let mut all = all.iter().filter(|(name, _)| several.contains(name));
+                return Ok(all
+                    .find(|(_, spec)| has(spec))
+                    .map_or(own, |(name, _)| name.clone()));
+            }
+            if !request.wants_auto() {
+                return Ok(own);
+            }
+            let names = listed(several);
+            Err(Error::usage(format!(
+                "several networks are registered for the bridge `{link}`: {names}"
+            ))
+            .hint("name one with --network, or as the link: `net:NAME`"))
+        }
+    }
+}
+
+/// Looks up what the link of a network is called besides: its addresses may be registered under
+/// any of these names.
+pub(crate) fn learn(ctx: &Context, name: &NetworkName, spec: Option<&NetworkSpec>) -> Result<()> {
+    let link = match spec.and_then(|spec| spec.bridge.clone()) {
+        Some(bridge) => Some(bridge),
+        None => name.as_str().parse().ok(),
+    };
+    link.map_or(Ok(()), |link| ctx.link_name(&link).map(drop))
+}
+
+/// Sets an address aside, so that no attachment gets it.
+pub fn reserve(ctx: &Context, name: &NetworkName, ip: IpAddr, note: Option<&str>) -> Result<()> {
+    let registry = ctx.registry()?;
+    let spec = registry.network(name)?;
+    learn(ctx, name, spec.as_ref())?;
+    if let Some(spec) = spec
+        && !spec.subnets.iter().any(|subnet| subnet.contains(ip))
+    {
+        return Err(
+            Error::usage(format!("{ip} is in no subnet of network `{name}`"))
+                .hint(format!("see `netpipe network show {name}`")),
+        );
+    }
+    if registry.set_aside(name, ip, note)? {
+        return Ok(());
+    }
+    // Freed by now, it was set aside a moment ago.
+    let freed = || (name.clone(), AddressRecord::set_aside(None));
+    let (network, held) = registry.holder_on(name, ip)?.unwrap_or_else(freed);
+    Err(crate::registry::Taken {
+        network,
+        ip,
+        held,
+        host: ctx.host.clone(),
+    }
+    .into())
+}
+
+/// Frees an address that was set aside; whether it was. One that is in use is freed with the
+/// attachment that uses it.
+pub fn release(ctx: &Context, name: &NetworkName, ip: IpAddr) -> Result<bool> {
+    ctx.registry()?
+        .free_set_aside(name, ip)?
+        .map_err(Error::from)
+}
+
+pub fn taken(
+    ctx: &Context,
+    name: Option<&NetworkName>,
+) -> Result<Vec<(NetworkName, IpAddr, AddressRecord)>> {
+    let mut taken = ctx.registry()?.taken(name)?;
+    // An address of another network is told of there.
+    taken.retain(|(.., held)| held.of.is_none());
+    taken.sort_by(|one, other| (&one.0, one.1).cmp(&(&other.0, other.1)));
+    Ok(taken)
+}

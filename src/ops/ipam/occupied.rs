@@ -1,0 +1,211 @@
+//! Addresses and MACs that are in use without being registered: those of the host, its routers, and
+//! other machines on the segment.
+
+use std::net::IpAddr;
+
+use super::neighbours::is_host_there;
+use crate::error::{Context as _, Error, Result};
+use crate::ops::Context;
+use crate::ops::attachment::target_state::{self, Standing};
+use crate::ops::context::links;
+use crate::registry::record::{AttachmentRecord, Owner};
+use crate::resolve::host::AttachPoint;
+use crate::spec::{Attachment, IfName, LinkKind, Mac};
+use crate::sys::fdb::{self, Seen};
+use crate::sys::link::{self, Link};
+use crate::sys::netlink::NetlinkSocket;
+use crate::sys::{route, way};
+
+/// The link by which the host is on the segment of an attachment; none if it is on none.
+fn near<'l>(request: &Attachment, on: &'l AttachPoint) -> Option<&'l Link> {
+    match on.kind() {
+        // A card that moves takes its addresses along, and the host is no longer there.
+        LinkKind::Phys | LinkKind::Dummy | LinkKind::Veth => None,
+        LinkKind::Bridge => on
+            .link()
+            .filter(|link| is_host_there(request.vlan.as_ref(), link)),
+        _ => on.link(),
+    }
+}
+
+/// The addresses that `auto` never takes: all that the host has, for it answers on each of its
+/// links for every one of them, and the gateways of its routes. They are read once for all the
+/// attachments of a command.
+pub fn of_host<'c>(ctx: &'c Context, host: &mut NetlinkSocket) -> Result<&'c [IpAddr]> {
+    if let Some(known) = ctx.heard.host.get() {
+        return Ok(known);
+    }
+    let held = links::addresses(host)?.into_iter();
+    let routes = route::list(host).or_failed(|| "cannot read the host's routes".into())?;
+    let gateways = routes.into_iter().filter_map(|route| route.gateway);
+    let all = held.map(|held| held.ip.ip()).chain(gateways).collect();
+    Ok(ctx.heard.host.get_or_init(|| all))
+}
+
+/// Refuses an address that was typed and is the host's, or its router's on that link.
+pub fn refuse_of_host(
+    host: &mut NetlinkSocket,
+    (request, on): (&Attachment, &AttachPoint),
+    ips: &[IpAddr],
+) -> Result<()> {
+    let Some(near) = near(request, on) else {
+        return Ok(());
+    };
+    for ip in ips {
+        // Where no route leads, the host has neither.
+        let Ok(way) = way::get(host, *ip, None) else {
+            continue;
+        };
+        let whose = match way.is_own {
+            true => "of this host itself".to_owned(),
+            // Only a link that leads there can have the router: other hosts need no list of routes.
+            false if way.link == near.index && is_router(host, near, *ip)? => {
+                format!("of this host's router on `{}`", near.name)
+            }
+            false => continue,
+        };
+        return Err(Error::conflict(format!("{ip} is an address {whose}"))
+            .hint("give another address, or `auto`")
+            .hint("to use it anyway, give --no-probe"));
+    }
+    Ok(())
+}
+
+/// Refuses new addresses for a bridge that a container on it has, unless that is in a VLAN.
+pub fn refuse_of_containers(ctx: &Context, bridge: &IfName, mut ips: Vec<IpAddr>) -> Result<()> {
+    if ips.is_empty() {
+        return Ok(());
+    }
+    let held = links::addresses(&mut ctx.host_netlink()?)?;
+    ips.retain(|ip| !held.iter().any(|held| held.ip.ip() == *ip));
+    let records = ctx.registry()?.attachments_naming(&[bridge.as_str()])?;
+    let is_there = |one: &&AttachmentRecord| one.link == *bridge && one.vlan.is_none();
+    for record in records.iter().filter(is_there) {
+        let own = record.own_addresses();
+        if let Some(own) = own.iter().find(|own| ips.contains(&own.ip()))
+            && !matches!(target_state::of(ctx, record), Ok(Standing::Gone(_)))
+        {
+            let Owner { target, ifname, .. } = &record.owner;
+            let taken = format!("`{ifname}` of `{target}` has the address {}", own.ip());
+            return Err(Error::conflict(taken)
+                .hint("give another address; `netpipe ip list` shows those that are taken"));
+        }
+    }
+    Ok(())
+}
+
+fn is_router(host: &mut NetlinkSocket, near: &Link, ip: IpAddr) -> Result<bool> {
+    let all = route::list(host).or_failed(|| "cannot read the host's routes".into())?;
+    let mut defaults = all.iter().filter(|route| route.is_default());
+    Ok(defaults.any(|route| route.link == near.index && route.gateway == Some(ip)))
+}
+
+/// Refuses new attachments whose MAC was typed and is on their segment already. MACs that netpipe
+/// derives from the owner's name are unique.
+pub fn refuse_macs(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    new: &[(&Attachment, &AttachmentRecord)],
+) -> Result<()> {
+    let is_typed = |request: &Attachment| request.probe && request.mac.is_some();
+    let typed = new.iter().filter(|(request, _)| is_typed(request));
+    let typed: Vec<_> = typed.map(|(_, record)| *record).collect();
+    if typed.is_empty() {
+        return Ok(());
+    }
+    let known = ctx.registry()?.attachments()?.records;
+    for record in typed {
+        let same = |other: &&AttachmentRecord| {
+            other.owner != record.owner && other.mac == record.mac && is_beside(other, record)
+        };
+        // A missing link blocks nothing; its record waits for `gc`.
+        let is_there = |other: &&AttachmentRecord| {
+            !matches!(target_state::of(ctx, other), Ok(Standing::Gone(_)))
+        };
+        let planned = new.iter().map(|(_, other)| *other).find(same);
+        let mut recorded = known.iter().filter(same);
+        if let Some(other) = planned.or_else(|| recorded.find(is_there)) {
+            let Owner { target, ifname, .. } = &other.owner;
+            return Err(taken(record.mac, &format!("`{ifname}` of `{target}`")));
+        }
+        if let Some(seen) = seen_at(host, record, &known)? {
+            return Err(seen);
+        }
+    }
+    Ok(())
+}
+
+fn taken(mac: Mac, holder: &str) -> Error {
+    Error::conflict(format!(
+        "the MAC {mac} is on this segment already: {holder} has it"
+    ))
+    .hint("give another --mac, or leave it out")
+    .hint("to use it anyway, give --no-probe")
+}
+
+/// Whether two attachments are on one segment. A wire is a segment of its own.
+fn is_beside(one: &AttachmentRecord, other: &AttachmentRecord) -> bool {
+    let shares = !matches!(one.kind, LinkKind::Veth | LinkKind::Dummy);
+    shares && one.link == other.link && one.access_vlan() == other.access_vlan()
+}
+
+/// Within how many seconds a bridge must have seen a MAC at a port for somebody to be there with
+/// it: it remembers for minutes what has moved away.
+const LATELY: u32 = 5;
+
+/// The refusal of a new attachment whose MAC the host has seen: at a port of the bridge that is
+/// none of the `known` attachments', or at the link itself.
+fn seen_at(
+    host: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+    known: &[AttachmentRecord],
+) -> Result<Option<Error>> {
+    let own: &IfName = record.uplink();
+    let found = match record.kind {
+        LinkKind::Bridge | LinkKind::Macvlan => links::find(host, own)?,
+        _ => None,
+    };
+    let Some(found) = found else {
+        return Ok(None);
+    };
+    if found.mac == Some(record.mac) {
+        return Ok(Some(taken(record.mac, &format!("`{own}` itself"))));
+    }
+    match found.is_bridge() && record.kind == LinkKind::Bridge {
+        true => seen_behind(host, &found, record, known),
+        false => Ok(None),
+    }
+}
+
+fn seen_behind(
+    host: &mut NetlinkSocket,
+    found: &Link,
+    record: &AttachmentRecord,
+    known: &[AttachmentRecord],
+) -> Result<Option<Error>> {
+    let cannot = || format!("cannot read the forwarding table of `{}`", found.name);
+    let vlan = record.access_vlan().or(found.default_pvid);
+    let is_there = |seen: &Seen| {
+        seen.mac == record.mac
+            && (seen.vlan.is_none() || seen.vlan == vlan)
+            && seen.ago.is_none_or(|seconds| seconds < LATELY)
+    };
+    for seen in fdb::get(host, found.index).or_failed(cannot)? {
+        if !is_there(&seen) {
+            continue;
+        }
+        let Some(port) = link::get_by_index(host, seen.port).or_failed(cannot)? else {
+            continue;
+        };
+        let ends = known.iter().filter_map(|other| other.host_ifname.as_ref());
+        if !ends.into_iter().any(|end| end.as_str() == port.name) {
+            let error = taken(record.mac, &format!("a host behind `{}`", port.name));
+            let moved = format!("if it has just moved here, try again in {LATELY} seconds");
+            return Ok(Some(match seen.ago {
+                Some(_) => error.hint(moved),
+                None => error,
+            }));
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,402 @@
+//! Objects with netpipe's mark and without a record: links, bridges, firewall rules and addresses.
+//! Each is looked at twice, the second time under the lock that an attach holds while it reserves
+//! and makes such a thing, so that none of its is taken.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashSet};
+
+use super::gc::Outcome;
+use crate::error::{Context as _, Error, Result};
+use crate::exec::Executor;
+use crate::ops::Context;
+use crate::ops::context::links;
+use crate::ops::context::undo::done;
+use crate::ops::host::host_bridge;
+use crate::plan::card_step::CardStep;
+use crate::plan::{Card, PhysStep, Side, Step};
+use crate::registry::ends::{Home, WAS, moved_from};
+use crate::registry::on_card::{auto_vlan, shim_mark};
+use crate::registry::record::{AttachmentRecord, Owner, auto_bridge, mark, may_be_shortened};
+use crate::registry::tunnel::of_mark;
+use crate::spec::{IfName, LinkKind, StoreId, Target, shown};
+use crate::sys::firewall;
+use crate::sys::link::{self, Link};
+use crate::sys::lock::Lock;
+use crate::sys::netlink::NetlinkSocket;
+
+/// The links that are somebody's by the records of this moment.
+pub(crate) struct Known {
+    names: HashSet<IfName>,
+    /// The marks of attachments whose record cannot be read.
+    marks: HashSet<String>,
+}
+
+impl Known {
+    pub(crate) fn read(ctx: &Context, store: StoreId) -> Result<Self> {
+        let found = ctx.registry()?.attachments()?;
+        // A card is known by its mark alone, for its name is the host's, and so is a link that an
+        // engine is about to move.
+        let cards = found.records.iter();
+        let cards = cards.filter(|one| one.kind == LinkKind::Phys || one.awaits_engine());
+        let cards: Vec<String> = cards.map(AttachmentRecord::mark).collect();
+        let records = found.records.into_iter();
+        let names = records.filter_map(|record| record.host_ifname);
+        let owners = found.broken.into_iter().filter_map(|broken| broken.owner);
+        Ok(Self {
+            names: names.collect(),
+            marks: owners
+                .map(|owner| mark(Some(store), &owner.to_string()))
+                .chain(cards)
+                .collect(),
+        })
+    }
+
+    pub(crate) fn has(&self, name: &IfName, alias: &str) -> bool {
+        // A card whose record cannot be read has more in its mark than is known of it.
+        let (mark, _) = alias.rsplit_once(WAS).unwrap_or((alias, ""));
+        self.names.contains(name) || self.marks.contains(alias) || self.marks.contains(mark)
+    }
+}
+
+/// Ports before bridges, for a bridge with ports stays. What is on a VLAN before that, and so what
+/// is younger, for a VLAN in use stays.
+fn in_order(mut links: Vec<Link>) -> Vec<Link> {
+    links.sort_by_key(|link| (link.is_bridge(), Reverse(link.index)));
+    links
+}
+
+/// Removes links with netpipe's mark and without a record, and unused bridges.
+pub fn links(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
+    let mut netlink = ctx.host_netlink()?;
+    let links = in_order(links::list(&mut netlink)?);
+    let store = ctx.store_id()?;
+    let known = Known::read(ctx, store)?;
+    // Another host of the same namespace has links here too, which its own gc judges, and
+    // so has another store of the same host.
+    let own = mark(Some(store), &format!("{}/", ctx.host));
+    let auto = auto_bridge(Some(store));
+    for found in &links {
+        ctx.interrupt.check()?;
+        // A command that was killed may have made one of these, and not marked it yet.
+        let newborn = found.is_bridge() && found.is_newborn_of(Some(&auto));
+        let alias = found.alias.as_ref().or(newborn.then_some(&auto));
+        let (Some(alias), Ok(name)) = (alias, found.name.parse::<IfName>()) else {
+            continue;
+        };
+        let removed = if let Some(removed) = unused(ctx, &mut netlink, (&name, alias), store) {
+            removed
+        } else if alias.starts_with(&own)
+            && !known.has(&name, alias)
+            && let Some(home) = moved_from(alias)
+        {
+            let sent = card(ctx, &mut netlink, (found, alias), &home);
+            let what = format!("interface {home}: returned to the host, it has no record");
+            outcome.note(what, sent);
+            continue;
+        } else if let Some(owner) = alias.strip_prefix(&own)
+            && of_mark(owner).is_none()
+            && !known.has(&name, alias)
+        {
+            let master = links.iter().find(|link| Some(link.index) == found.master);
+            let target = target_of(&name, alias, owner);
+            target.and_then(|target| port(ctx, &mut netlink, (&name, alias), &target, master))
+        } else {
+            continue;
+        };
+        outcome.note(format!("link {name}: removed, it has no record"), removed);
+    }
+    Ok(())
+}
+
+/// The target that the rest of a mark names, `TARGET/IFNAME`; a target may be a path.
+pub(crate) fn target_of(name: &IfName, alias: &str, owner: &str) -> Result<Target> {
+    let target = owner
+        .rsplit_once('/')
+        .and_then(|(target, _)| target.parse().ok());
+    let target = target.filter(|_| !may_be_shortened(alias));
+    target.ok_or_else(|| {
+        Error::failed(format!(
+            "link `{name}` has no record, and its mark `{}` does not name its owner",
+            shown(alias)
+        ))
+        .hint(format!("if nothing needs it: ip link del {name}"))
+    })
+}
+
+/// Deletes the host's end of an attachment that has no record; whether it did.
+fn port(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    (name, alias): (&IfName, &str),
+    target: &Target,
+    master: Option<&Link>,
+) -> Result<bool> {
+    let _target = ctx.lock_target(target)?;
+    let _bridge = match master.and_then(|master| master.name.parse().ok()) {
+        Some(bridge) => Some(ctx.lock_bridge(&bridge)?),
+        None => None,
+    };
+    if Known::read(ctx, ctx.store_id()?)?.has(name, alias) {
+        return Ok(false);
+    }
+    delete(ctx, netlink, name, &marked(name, alias))
+}
+
+/// Restores the name of a card that returned from a target and has no record; its other properties
+/// are unknown. Returns whether it did.
+fn card(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    (found, alias): (&Link, &str),
+    home: &IfName,
+) -> Result<bool> {
+    let own = mark(Some(ctx.store_id()?), &format!("{}/", ctx.host));
+    let owner = alias.strip_prefix(&own).unwrap_or_default();
+    let owner = owner.rsplit_once(WAS).map_or(owner, |(owner, _)| owner);
+    let name: IfName = found.name.parse()?;
+    let _target = ctx.lock_target(&target_of(&name, alias, owner)?)?;
+    if Known::read(ctx, ctx.store_id()?)?.has(&name, alias) {
+        return Ok(false);
+    }
+    let Some(mac) = found.mac else {
+        return Ok(false);
+    };
+    let card = Card {
+        name: home.clone(),
+        ifname: name,
+        mark: alias.to_owned(),
+        home: Home {
+            alias: String::new(),
+            kind: found.kind.clone(),
+            mac,
+            mtu: found.mtu,
+            up: found.up,
+            addresses: Vec::new(),
+            routes: Vec::new(),
+            beside: Vec::new(),
+            settings: Vec::new(),
+            radio: None,
+        },
+    };
+    for step in [PhysStep::GoHome(card.clone()), PhysStep::Unmark(card)] {
+        run(ctx, netlink, Step::Phys(Box::new(step)))?;
+    }
+    Ok(true)
+}
+
+/// The lock of a link that is unused, both before the lock is held and afterwards.
+pub(crate) fn lock_unused(
+    ctx: &Context,
+    name: &IfName,
+    mut is_used: impl FnMut() -> Result<bool>,
+) -> Result<Option<Lock>> {
+    if is_used()? {
+        return Ok(None);
+    }
+    let lock = ctx.lock_bridge(name)?;
+    Ok((!is_used()?).then_some(lock))
+}
+
+/// Removes what attachments share, if none uses it any more; `None` if this is nothing of the sort.
+fn unused(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    (name, alias): (&IfName, &str),
+    store: StoreId,
+) -> Option<Result<bool>> {
+    let store = Some(store);
+    if alias == auto_bridge(store) {
+        Some(unused_bridge(ctx, netlink, name, alias))
+    } else if alias == auto_vlan(store) {
+        Some(unused_vlan(ctx, netlink, name, alias))
+    } else if alias == shim_mark(store, &ctx.host) {
+        Some(unused_shim(ctx, netlink, name, alias))
+    } else {
+        None
+    }
+}
+
+/// Deletes a bridge that an attachment had made and none uses; whether it did.
+fn unused_bridge(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+    auto: &str,
+) -> Result<bool> {
+    let registry = ctx.registry()?;
+    let Some(_lock) = lock_unused(ctx, name, || registry.link_is_used_on_machine(name))? else {
+        return Ok(false);
+    };
+    let step = Step::DelUnusedBridge {
+        name: name.clone(),
+        mac: None,
+        mark: auto.to_owned(),
+    };
+    delete(ctx, netlink, name, &step)
+}
+
+/// Deletes a VLAN of a card that an attachment had made and none uses; whether it did.
+fn unused_vlan(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+    mark: &str,
+) -> Result<bool> {
+    let registry = ctx.registry()?;
+    if may_be_renamed(ctx, netlink)? {
+        return Ok(false);
+    }
+    let Some(_lock) = lock_unused(ctx, name, || registry.link_is_used_on_machine(name))? else {
+        return Ok(false);
+    };
+    let step = Step::Card(CardStep::DelUnusedVlan {
+        name: name.clone(),
+        mark: mark.to_owned(),
+    });
+    delete(ctx, netlink, name, &step)
+}
+
+/// Whether an attachment's card or VLAN is not to be found by its name: a VLAN that nobody
+/// uses by name may be that one, under a name that somebody gave it.
+fn may_be_renamed(ctx: &Context, netlink: &mut NetlinkSocket) -> Result<bool> {
+    let found = ctx.registry()?.attachments()?;
+    let links = links::list(netlink)?;
+    let is_there = |name: &IfName| links.iter().any(|link| link.name == name.as_str());
+    let on_cards = found.records.iter().filter(|record| record.card.is_some());
+    let missing = on_cards
+        .map(AttachmentRecord::uplink)
+        .any(|name| !is_there(name));
+    Ok(missing || !found.broken.is_empty())
+}
+
+/// Deletes the host's link that reaches containers on a card if no attachment needs it;
+/// whether it did.
+fn unused_shim(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+    mark: &str,
+) -> Result<bool> {
+    let is_needed = || -> Result<bool> {
+        let found = ctx.registry()?.attachments()?;
+        let needs = |record: &AttachmentRecord| matches!(record.shim(), Ok(Some(shim)) if shim.name == *name);
+        // A record that cannot be read may need it.
+        Ok(!found.broken.is_empty() || found.records.iter().any(needs))
+    };
+    if is_needed()? {
+        return Ok(false);
+    }
+    let parent = links::find(netlink, name)?.and_then(|link| link.peer);
+    let parent = match parent {
+        Some(parent) => link::get_by_index(netlink, parent)
+            .or_failed(|| format!("cannot look up the link `{name}`"))?,
+        None => None,
+    };
+    let _lock = match parent {
+        Some(parent) => Some(ctx.lock_bridge(&parent.name.parse()?)?),
+        None => None,
+    };
+    if is_needed()? {
+        return Ok(false);
+    }
+    delete(ctx, netlink, name, &marked(name, mark))
+}
+
+/// The step that deletes a link of the host if it has that mark.
+fn marked(name: &IfName, mark: &str) -> Step {
+    Step::DelLink {
+        side: Side::Host,
+        name: name.clone(),
+        mac: None,
+        mark: Some(mark.to_owned()),
+    }
+}
+
+/// Runs a step that deletes a link if it is the one meant; whether it is gone.
+fn delete(ctx: &Context, netlink: &mut NetlinkSocket, name: &IfName, step: &Step) -> Result<bool> {
+    let deletes = Executor::new(netlink, None, &ctx.interrupt).run_one(step)?;
+    // Somebody else may have been faster.
+    Ok(deletes || links::find(netlink, name)?.is_none())
+}
+
+pub(crate) fn run(ctx: &Context, netlink: &mut NetlinkSocket, step: Step) -> Result<()> {
+    done(Executor::new(netlink, None, &ctx.interrupt).run_all(&[step]))
+}
+
+/// Removes firewall rules of bridges that no attachment uses.
+pub fn rules(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
+    let mut netlink = ctx.host_netlink()?;
+    let rules = firewall::owned(None)?;
+    let bridges: BTreeSet<_> = rules.into_iter().map(|rule| rule.bridge).collect();
+    for bridge in bridges {
+        ctx.interrupt.check()?;
+        let removed = rules_of(ctx, &mut netlink, bridge.as_str());
+        for _ in 0..*removed.as_ref().unwrap_or(&0) {
+            outcome.done.push(format!("rule for {bridge}: removed"));
+        }
+        outcome.errors.extend(removed.err());
+    }
+    Ok(())
+}
+
+/// Removes the rules of a bridge that no attachment uses; how many there were.
+fn rules_of(ctx: &Context, netlink: &mut NetlinkSocket, bridge: &str) -> Result<usize> {
+    let name: IfName = bridge.parse()?;
+    let Some(_lock) = lock_unused(ctx, &name, || has_users(ctx, netlink, &name))? else {
+        return Ok(0);
+    };
+    let rules = firewall::owned(Some(bridge))?;
+    let count = rules.len();
+    run(ctx, netlink, Step::DelRules(rules)).map(|()| count)
+}
+
+/// Whether an attachment needs the bridge's rules. Their mark names no store: ports tell
+/// whether another one has use of them.
+fn has_users(ctx: &Context, netlink: &mut NetlinkSocket, name: &IfName) -> Result<bool> {
+    Ok(ctx.registry()?.link_is_used_on_machine(name)?
+        || host_bridge::has_attachments(netlink, name.as_str())?)
+}
+
+/// Frees addresses of this host whose attachment has no record. Those of attachments whose
+/// record is `unreadable` stay.
+pub fn addresses(ctx: &Context, unreadable: &HashSet<Owner>, outcome: &mut Outcome) -> Result<()> {
+    let registry = ctx.registry()?;
+    for taken in registry.each_taken(None)? {
+        ctx.interrupt.check()?;
+        let (network, ip, held) = match taken {
+            Ok(taken) => taken,
+            Err(error) => {
+                outcome.errors.push(error);
+                continue;
+            }
+        };
+        let judged = |owner: &Owner| owner.host == ctx.host && !unreadable.contains(owner);
+        let Some(owner) = held.owner.filter(judged) else {
+            continue;
+        };
+        let freed = ctx
+            .lock_target(&owner.target)
+            .and_then(|_lock| registry.free_orphan(&network, ip, &owner));
+        outcome.note(
+            format!("address {ip} of {network}: freed, its attachment is gone"),
+            freed,
+        );
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::target_of;
+
+    #[test]
+    fn a_mark_tells_its_target() {
+        let name = "np0123456789ab".parse().unwrap();
+        for target in ["web", "netns:blue", "/proc/1/ns/net"] {
+            let found = target_of(&name, "short", &format!("{target}/eth1")).unwrap();
+            assert_eq!(found.to_string(), target);
+        }
+        assert!(target_of(&name, "short", "eth1").is_err());
+        assert!(target_of(&name, &"x".repeat(255), "web/eth1").is_err());
+    }
+}

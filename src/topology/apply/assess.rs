@@ -1,0 +1,427 @@
+//! The attachments of a file beside what is recorded and what the kernel has: which are as
+//! they should be, and what has to be done for the others.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::extras::extras;
+use super::survey::Survey;
+use super::{Action, Change, Options, Prune, Report, Sort};
+use crate::error::{Error, Result};
+use crate::ops::attachment::attach::compare::{Difference, difference};
+use crate::ops::attachment::inspect::{drift, settings_of};
+use crate::ops::attachment::shape;
+use crate::ops::context::messages::listed;
+use crate::ops::host::ovs::bridge;
+use crate::ops::ipam::network;
+use crate::registry::record::AttachmentRecord;
+use crate::resolve::place::canonical;
+use crate::resolve::{Inside, Place};
+use crate::spec::topology::{AttachmentItem, NetworkItem};
+use crate::spec::{Attachment, IfName, LinkArg, LinkKind, LinkSpec, Shape, Target, Topology};
+
+/// The work for one attachment.
+#[derive(Debug)]
+pub(super) enum Verdict {
+    Same,
+    New,
+    /// It is there, and lacks something that attaching it again adds or mends.
+    Mend,
+    Anew,
+    Reshape,
+    Refused(Error),
+}
+
+/// One attachment of a file with what has to be done.
+#[derive(Debug)]
+pub(super) struct Item {
+    pub request: Attachment,
+    pub verdict: Verdict,
+    pub record: Option<AttachmentRecord>,
+    pub change: Change,
+}
+
+#[derive(Debug)]
+pub(super) struct TargetPlan {
+    /// The target, if it is there.
+    pub place: Result<Place>,
+    pub wait: Option<Duration>,
+    /// Its attachments in the order of the file; those that are as they should be are left
+    /// out.
+    pub items: Vec<Item>,
+}
+
+/// The longest wait that the attachments of a target ask for.
+fn patience(items: &[&AttachmentItem], options: &Options) -> Option<Duration> {
+    let own = items.iter().filter_map(|item| item.wait);
+    let own = own.map(|seconds| Duration::from_secs(seconds.into()));
+    own.chain(options.wait).max()
+}
+
+/// Compares all attachments of a file; counts those that are as they should be.
+pub(super) fn attachments(survey: &mut Survey<'_>, report: &mut Report) -> Vec<TargetPlan> {
+    let mut plans = Vec::new();
+    for (target, items) in by_target(survey.topology) {
+        // The caller that runs or shows the plans reports the ones that were not begun.
+        if survey.ctx.interrupt.check().is_err() {
+            break;
+        }
+        let plan = assess(survey, (&target, &items));
+        report.unchanged += items.len() - plan.items.len();
+        if !plan.items.is_empty() {
+            plans.push(plan);
+        }
+    }
+    plans
+}
+
+pub(super) fn by_target(topology: &Topology) -> Vec<(Target, Vec<&AttachmentItem>)> {
+    let mut order: Vec<Target> = Vec::new();
+    let mut all: BTreeMap<Target, Vec<&AttachmentItem>> = BTreeMap::new();
+    let mut seen: BTreeMap<&Target, Target> = BTreeMap::new();
+    for item in &topology.attachments {
+        let asked = &item.request.target;
+        let target = seen.entry(asked).or_insert_with(|| canonical(asked));
+        let items = all.entry(target.clone()).or_default();
+        if items.is_empty() {
+            order.push(target.clone());
+        }
+        items.push(item);
+    }
+    order
+        .into_iter()
+        .filter_map(|target| {
+            let items = all.remove(&target)?;
+            Some((target, items))
+        })
+        .collect()
+}
+
+/// A request with what has to be done for it; none if it is as it should be. One that cannot be
+/// judged is refused.
+fn item_of(
+    survey: &mut Survey<'_>,
+    site: (Option<&Place>, &[AttachmentRecord]),
+    (item, request): (&AttachmentItem, Result<Attachment>),
+    record: Option<&AttachmentRecord>,
+    known: Result<Option<(&AttachmentRecord, &Inside)>, &Error>,
+) -> Option<Item> {
+    let (request, judged) = match (request, known) {
+        (Err(error), _) => (item.request.clone(), Err(error)),
+        (Ok(request), Err(error)) => (request, Err(Error::failed(error.to_string()))),
+        (Ok(request), Ok(known)) => {
+            let judged = judge(survey, site, &request, known);
+            (request, judged)
+        }
+    };
+    let (verdict, reasons) = match judged {
+        Ok((Verdict::Same, _)) => return None,
+        Ok(judged) => judged,
+        Err(error) => (Verdict::Refused(error), Vec::new()),
+    };
+    let request = match (&verdict, record) {
+        (Verdict::Anew, Some(record)) if survey.options.prune == Prune::No => {
+            shape::kept(&request, record)
+        }
+        _ => request,
+    };
+    let change = change(&request, record, &verdict, reasons);
+    Some(Item {
+        request,
+        verdict,
+        record: record.cloned(),
+        change,
+    })
+}
+
+pub(super) fn assess(
+    survey: &mut Survey<'_>,
+    (target, items): (&Target, &[&AttachmentItem]),
+) -> TargetPlan {
+    let (ctx, options) = (survey.ctx, survey.options);
+    let wait = patience(items, options);
+    let place = ctx.place(target, wait);
+    let asked = items.iter().map(|item| {
+        let mut request = resolved(survey, item)?;
+        leave_network(survey, &mut request)?;
+        Ok(request)
+    });
+    let resolved: Vec<Result<Attachment>> = asked.collect();
+    let name = place.as_ref().map_or(target, |place| &place.target);
+    let records = survey.attachments.get(name).cloned().unwrap_or_default();
+    let pairs = pair(&resolved, &records);
+    let looked = match &place {
+        Ok(place) if !records.is_empty() => look(place, &records).map(Some),
+        _ => Ok(None),
+    };
+    let mut out: Vec<Item> = Vec::new();
+    for ((request, at), item) in resolved.into_iter().zip(pairs).zip(items) {
+        let record = at.and_then(|at| records.get(at));
+        let known = looked.as_ref().map(|inside| record.zip(inside.as_ref()));
+        let site = (place.as_ref().ok(), records.as_slice());
+        out.extend(item_of(survey, site, (*item, request), record, known));
+    }
+    if let Ok(place) = &place {
+        name_them(survey, place, &records, &mut out);
+    }
+    TargetPlan {
+        place,
+        wait,
+        items: out,
+    }
+}
+
+fn change(
+    request: &Attachment,
+    record: Option<&AttachmentRecord>,
+    verdict: &Verdict,
+    reasons: Vec<String>,
+) -> Change {
+    let ifname = record.map(|record| &record.owner.ifname);
+    let name = match ifname.or(request.ifname.as_ref()) {
+        Some(ifname) => format!("{} {ifname}", request.target),
+        None => request.target.to_string(),
+    };
+    let action = match (verdict, record) {
+        (Verdict::New, _) | (_, None) => Action::Add,
+        _ => Action::Change,
+    };
+    Change {
+        action,
+        sort: Sort::Attachment,
+        name,
+        what: format!("in {} with {}", request.plug(), listed(&request.addresses)),
+        reasons,
+    }
+}
+
+/// The contents of a target, with the settings that comparing needs.
+fn look(place: &Place, records: &[AttachmentRecord]) -> Result<Inside> {
+    let read = Inside::read(&place.netns, |_| settings_of(records));
+    read.map(|(inside, _)| inside)
+}
+
+/// Which record each request is about: those that name an interface first, then the others
+/// in order, those last that ask for another prefix length, and no record twice.
+pub(super) fn pair(
+    requests: &[Result<Attachment>],
+    records: &[AttachmentRecord],
+) -> Vec<Option<usize>> {
+    let mut taken = vec![false; records.len()];
+    let mut pairs = vec![None; requests.len()];
+    for (named, resized) in [(true, false), (false, false), (false, true)] {
+        for (nth, request) in requests.iter().enumerate() {
+            let Ok(request) = request else { continue };
+            if request.ifname.is_some() != named || pairs[nth].is_some() {
+                continue;
+            }
+            let fits = |record: &AttachmentRecord| match &request.ifname {
+                Some(ifname) => record.owner.ifname == *ifname,
+                None if resized => difference(request, record).only_resizes(),
+                None => {
+                    let bare = request.static_addresses().next().is_none() && !request.wants_auto();
+                    let asks = request.asks_network(true) || request.asks_network(false);
+                    difference(request, record).is_none()
+                        && (!bare || asks || record.own_addresses().is_empty())
+                }
+            };
+            let mut all = records.iter().enumerate();
+            let found = all.position(|(at, record)| !taken[at] && fits(record));
+            if let Some(at) = found {
+                taken[at] = true;
+                pairs[nth] = Some(at);
+            }
+        }
+    }
+    pairs
+}
+
+/// The refusal to make an attachment anew that the file has no say in.
+fn anothers(record: &AttachmentRecord, conflicts: &[String]) -> Error {
+    let error = Error::conflict(format!(
+        "`{}` of `{}` is attached already, and {}",
+        record.owner.ifname,
+        record.owner.target,
+        conflicts.join("; ")
+    ));
+    let error = match &record.topology {
+        Some(other) => error.hint(format!("it belongs to the topology `{other}`")),
+        None => error.hint("it does not belong to this topology"),
+    };
+    error.hint("give --replace to recreate it, or another ifname")
+}
+
+fn lacks(found: &Difference) -> Vec<String> {
+    let addresses = found.addresses.iter();
+    let mut lacks: Vec<String> = addresses
+        .map(|ip| format!("it has no address {ip}"))
+        .collect();
+    if found.auto {
+        lacks.push("it has no address chosen by netpipe".into());
+    }
+    let asks = found.asks.iter().map(|ask| ask.word());
+    lacks.extend(asks.map(|word| format!("it does not request {word}")));
+    lacks
+}
+
+/// Decides the work for one request, and gives the reasons.
+fn judge(
+    survey: &mut Survey<'_>,
+    (place, records): (Option<&Place>, &[AttachmentRecord]),
+    request: &Attachment,
+    known: Option<(&AttachmentRecord, &Inside)>,
+) -> Result<(Verdict, Vec<String>)> {
+    let Some((record, inside)) = known else {
+        return Ok((Verdict::New, Vec::new()));
+    };
+    if place.is_some_and(|place| place.container != record.container) {
+        let reason = "it belongs to an earlier container".into();
+        return Ok((Verdict::Mend, vec![reason]));
+    }
+    if record.is_unsettled() {
+        let reason = format!("it is {}", record.state_word());
+        return Ok((Verdict::Mend, vec![reason]));
+    }
+    let mut found = difference(request, record);
+    let own = survey.is_own(record.topology.as_ref());
+    if survey.prunes(own) {
+        found.conflicts.extend(extras(request, record));
+    }
+    if !found.conflicts.is_empty() {
+        if own || survey.options.replace || request.replace {
+            return Ok((Verdict::Anew, found.conflicts));
+        }
+        return Err(anothers(record, &found.conflicts));
+    }
+    let mut reasons = lacks(&found);
+    if reasons.is_empty() {
+        let host = survey.host.side(record)?;
+        let found = drift(survey.ctx.boot_id()?, record, records, &host, inside);
+        reasons.extend(found.iter().map(ToString::to_string));
+    }
+    match reshaped(request, record, survey.prunes(own)) {
+        _ if !reasons.is_empty() => Ok((Verdict::Mend, reasons)),
+        Some(reason) => Ok((Verdict::Reshape, vec![reason])),
+        None => Ok((Verdict::Same, Vec::new())),
+    }
+}
+
+/// How the shapes of an attachment and its far end differ, if they do.
+fn reshaped(request: &Attachment, record: &AttachmentRecord, prunes: bool) -> Option<String> {
+    let differs = |is: Option<Shape>, wanted: Option<Shape>| match (is, wanted) {
+        (is, Some(wanted)) if is != Some(wanted) => Some(match is {
+            Some(is) => format!("its shape is {is}, not {wanted}"),
+            None => "it has no shape".into(),
+        }),
+        (Some(is), None) if prunes => Some(format!("its shape is {is}")),
+        _ => None,
+    };
+    let far = record.peer.as_ref().zip(request.peer.as_ref());
+    differs(record.shape, request.shape)
+        .or_else(|| far.and_then(|(is, wanted)| differs(is.shape, wanted.shape)))
+}
+
+/// Gives new attachments without a name theirs where one might be taken for another: two
+/// alike in one target, or one alike what is there.
+fn name_them(survey: &Survey<'_>, place: &Place, records: &[AttachmentRecord], items: &mut [Item]) {
+    let is_nameless =
+        |item: &Item| matches!(item.verdict, Verdict::New) && item.request.ifname.is_none();
+    let nameless = items.iter().filter(|item| is_nameless(item)).count();
+    if nameless == 0 || (nameless == 1 && records.is_empty()) {
+        return;
+    }
+    let Ok((inside, _)) = Inside::read(&place.netns, |_| Vec::new()) else {
+        // Attaching will tell.
+        return;
+    };
+    let mut taken: Vec<IfName> = records
+        .iter()
+        .map(|record| record.owner.ifname.clone())
+        .chain(items.iter().filter_map(|item| item.request.ifname.clone()))
+        .collect();
+    let wires = survey.wires.get(&place.target).into_iter().flatten();
+    taken.extend(wires.map(|(name, _)| name.clone()));
+    for item in items.iter_mut().filter(|item| is_nameless(item)) {
+        let name = inside.free_ifname(place, &taken);
+        item.change.name = format!("{} {name}", item.request.target);
+        item.request.ifname = Some(name.clone());
+        taken.push(name);
+    }
+}
+
+/// Names the network of a request whose link's network is about to go.
+fn leave_network(survey: &Survey<'_>, request: &mut Attachment) -> Result<()> {
+    if survey.leaving.is_empty() || !request.register || request.network.is_some() {
+        return Ok(());
+    }
+    let mut networks = survey.network_specs();
+    let now = network::of_request(&networks, request, &request.link.name)?;
+    if survey.leaving.contains(&now) && request.peer.is_none() {
+        networks.retain(|(name, _)| !survey.leaving.contains(name));
+        let then = network::of_request(&networks, request, &request.link.name)?;
+        request.network = Some(then).filter(|then| *then != now);
+    }
+    Ok(())
+}
+
+/// The kind of a bridge that the file has.
+fn bridge_kind(topology: &Topology, name: &IfName) -> Option<LinkKind> {
+    let mut bridges = topology.bridges.iter();
+    let found = bridges.find(|bridge| bridge.name == *name)?;
+    Some(match found.ovs {
+        true => LinkKind::Ovs,
+        false => LinkKind::Bridge,
+    })
+}
+
+/// The bridge of a network that the file has.
+fn bridge_of(survey: &Survey<'_>, network: &NetworkItem) -> Result<LinkSpec> {
+    let bridge = network.spec.bridge.clone().ok_or_else(|| {
+        Error::usage(format!("network `{}` names no bridge", network.name))
+            .hint("name the link itself, with `network` for the addresses")
+    })?;
+    let kind = match bridge_kind(survey.topology, &bridge) {
+        Some(kind) => kind,
+        None if bridge::is_meant(survey.ctx, &bridge)? => LinkKind::Ovs,
+        None => LinkKind::Bridge,
+    };
+    Ok(LinkSpec {
+        kind: Some(kind),
+        name: bridge,
+    })
+}
+
+/// The request of an item on this host: a network of the file need not be registered yet, nor
+/// a bridge of the file be there.
+pub(super) fn resolved(survey: &Survey<'_>, item: &AttachmentItem) -> Result<Attachment> {
+    let (ctx, topology) = (survey.ctx, survey.topology);
+    let mut request = item.request.clone();
+    let mut vlan = None;
+    match &item.link {
+        LinkArg::Network(name) => {
+            let mut networks = topology.networks.iter();
+            match networks.find(|net| net.name == *name) {
+                Some(net) => {
+                    request.link = bridge_of(survey, net)?;
+                    vlan = net.spec.vlan;
+                }
+                None => {
+                    let meant = network::link(ctx, item.link.clone())?;
+                    request.link = meant.link;
+                    vlan = meant.vlan;
+                }
+            }
+        }
+        LinkArg::Link(link) => {
+            if link.kind.is_none() {
+                request.link.kind = bridge_kind(topology, &link.name);
+            }
+        }
+        other => {
+            let meant = network::link(ctx, other.clone())?;
+            request.link = meant.link;
+        }
+    }
+    request.vlan = network::vlan_in(request.vlan, vlan)?;
+    request.validated()
+}

@@ -1,0 +1,236 @@
+//! A whole topology, from what is there to what a file says: networks, bridges, tunnels, then
+//! attachments, and what left the file. Everything is done as the commands for the single
+//! things do it; what is new here is the comparison, and the order.
+//!
+//! Objects that the topology no longer names go first where something new may want their place
+//! (attachments, tunnels), and last where something old may still use them (bridges, networks).
+
+mod assess;
+mod extras;
+mod host;
+mod kept;
+mod names;
+mod preview;
+mod prune;
+mod run;
+mod survey;
+mod tunnels;
+
+use std::time::Duration;
+
+use crate::error::{Error, Kind, Result};
+use crate::ops::Context;
+use crate::ops::attachment::attach::Outcome;
+use crate::spec::Topology;
+use survey::Survey;
+
+/// The treatment of objects that are not in the file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Prune {
+    #[default]
+    No,
+    /// Those go that were made for the file's topology.
+    Own,
+    /// All go that netpipe made on this host, by hand too.
+    All,
+}
+
+/// How a topology is applied.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Options {
+    /// The treatment of objects that are not in the file.
+    pub prune: Prune,
+    /// Whether things of others that differ are made anew, too.
+    pub replace: bool,
+    /// How long containers that do not run are waited for.
+    pub wait: Option<Duration>,
+}
+
+/// The kind of a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Action {
+    Add,
+    Change,
+    Remove,
+}
+
+impl Action {
+    pub fn sign(self) -> char {
+        match self {
+            Self::Add => '+',
+            Self::Change => '~',
+            Self::Remove => '-',
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Sort {
+    Network,
+    Bridge,
+    Tunnel,
+    Attachment,
+}
+
+impl Sort {
+    pub fn section(self) -> &'static str {
+        match self {
+            Self::Network => "networks",
+            Self::Bridge => "bridges",
+            Self::Tunnel => "tunnels",
+            Self::Attachment => "attachments",
+        }
+    }
+}
+
+#[derive(Debug, Clone, serde::Serialize)]
+pub struct Change {
+    pub action: Action,
+    #[serde(rename = "kind")]
+    pub sort: Sort,
+    pub name: String,
+    pub what: String,
+    /// Why it changes, if it is there.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub reasons: Vec<String>,
+}
+
+impl Change {
+    fn new(action: Action, sort: Sort, name: &dyn ToString, what: String) -> Self {
+        Self {
+            action,
+            sort,
+            name: name.to_string(),
+            what,
+            reasons: Vec::new(),
+        }
+    }
+}
+
+/// The work to do, and the number of unchanged objects.
+type Assessed<T> = (Vec<(Change, Result<T>)>, usize);
+
+/// The planned changes.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// The changes in their order, each with the commands that it equals.
+    pub changes: Vec<(Change, Result<Vec<String>>)>,
+    pub unchanged: usize,
+    /// The further objects that `--prune` would remove.
+    pub kept: Vec<String>,
+}
+
+/// The result of a change.
+#[derive(Debug)]
+pub enum Fate {
+    Done,
+    Attached(Box<Outcome>),
+    /// It failed; nothing of it stands.
+    Failed(Error),
+    /// It was taken back, because something else of its target failed.
+    TakenBack,
+    /// It was not begun: a signal arrived.
+    NotBegun,
+}
+
+impl Fate {
+    pub fn word(&self) -> &'static str {
+        match self {
+            Self::Done | Self::Attached(_) => "done",
+            Self::Failed(_) => "failed",
+            Self::TakenBack => "taken back",
+            Self::NotBegun => "not begun",
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Report {
+    /// The result of each change, in the order in which they ran.
+    pub changes: Vec<(Change, Fate)>,
+    pub unchanged: usize,
+    pub signal: Option<i32>,
+}
+
+impl Report {
+    fn note(&mut self, change: Change, done: Result<()>) {
+        let fate = match done {
+            Ok(()) => Fate::Done,
+            Err(error) => {
+                if let Kind::Interrupted(signal) = error.kind() {
+                    self.signal = Some(signal);
+                }
+                Fate::Failed(error)
+            }
+        };
+        self.changes.push((change, fate));
+    }
+
+    /// How many changes came to that.
+    pub fn count(&self, is: impl Fn(&Fate) -> bool) -> usize {
+        self.changes.iter().filter(|(_, fate)| is(fate)).count()
+    }
+}
+
+/// Makes what the topology says. Each target's attachments are all made or none; whatever
+/// fails is part of the report, and the rest goes on. A signal takes back what is being done
+/// and begins no more.
+///
+/// # Errors
+/// If store or kernel do not answer before anything has been changed.
+pub fn apply(
+    ctx: &Context,
+    topology: &Topology,
+    options: &Options,
+    progress: &dyn Fn(usize, usize),
+) -> Result<Report> {
+    check(topology, options)?;
+    if let Some(name) = &topology.name {
+        ctx.work_for(name.clone());
+    }
+    let topology = &*names::with_link_names(ctx, topology)?;
+    let mut report = Report::default();
+    let mut survey = Survey::read(ctx, topology, options)?;
+    let leaving = prune::leaving(&survey)?;
+    if leaving.has_early() {
+        leaving.early(ctx, &mut report);
+        survey = Survey::read(ctx, topology, options)?;
+    }
+    survey.leaving.clone_from(leaving.networks());
+    host::make(&survey, &mut report)?;
+    if !report.changes.is_empty() {
+        survey.look_again()?;
+    }
+    let plans = assess::attachments(&mut survey, &mut report);
+    run::attachments(ctx, plans, options, &mut report, progress);
+    leaving.late(ctx, &mut report);
+    Ok(report)
+}
+
+/// The changes that [`apply`] would make, as commands. Nothing is changed.
+pub fn plan(ctx: &Context, topology: &Topology, options: &Options) -> Result<Plan> {
+    check(topology, options)?;
+    if let Some(name) = &topology.name {
+        ctx.work_for(name.clone());
+    }
+    let topology = &*names::with_link_names(ctx, topology)?;
+    let mut plan = preview::plan(ctx, topology, options)?;
+    plan.kept = kept::without_prune(ctx, topology, options, &plan);
+    Ok(plan)
+}
+
+fn check(topology: &Topology, options: &Options) -> Result<()> {
+    if options.prune == Prune::Own && topology.name.is_none() {
+        return Err(
+            Error::usage("--prune needs the topology's name, and the file has none")
+                .hint("add one, such as `name: shop`, before you apply the file for the first time")
+                .hint(
+                    "--prune=all removes everything that is not in the file, also objects of \
+                     single commands",
+                ),
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,44 @@
+//! The links of a file under the names that records have for them, whatever the file calls them.
+
+use std::borrow::Cow;
+
+use crate::error::Result;
+use crate::ops::Context;
+use crate::ops::context::links;
+use crate::spec::{IfName, LinkArg, Topology};
+
+/// The topology with the kernel's names of the links that are there. Most have no other.
+pub(super) fn with_link_names<'t>(
+    ctx: &Context,
+    topology: &'t Topology,
+) -> Result<Cow<'t, Topology>> {
+    let links = links::list(&mut ctx.host_netlink()?)?;
+    links.iter().for_each(|link| ctx.names.learn(link));
+    if links.iter().all(|link| link.other_names.is_empty()) {
+        return Ok(Cow::Borrowed(topology));
+    }
+    let mut topology = topology.clone();
+    for name in names(&mut topology) {
+        *name = ctx.link_name(name)?;
+    }
+    Ok(Cow::Owned(topology))
+}
+
+/// All names of links of the host that a file has.
+fn names(topology: &mut Topology) -> Vec<&mut IfName> {
+    let mut all = Vec::new();
+    let networks = topology.networks.iter_mut();
+    all.extend(networks.filter_map(|item| item.spec.bridge.as_mut()));
+    for bridge in &mut topology.bridges {
+        all.push(&mut bridge.name);
+        all.extend(bridge.ports.iter_mut().map(|port| &mut port.name));
+    }
+    let tunnels = topology.tunnels.iter_mut();
+    all.extend(tunnels.filter_map(|item| item.spec.bridge.as_mut()));
+    for item in &mut topology.attachments {
+        if let LinkArg::Link(link) = &mut item.link {
+            all.extend([&mut link.name, &mut item.request.link.name]);
+        }
+    }
+    all
+}

@@ -1,0 +1,223 @@
+//! The tunnels of a file beside those there are.
+
+use std::net::IpAddr;
+
+use super::survey::Survey;
+use super::{Action, Assessed, Change, Sort};
+use crate::error::Result;
+use crate::ops::Context;
+use crate::ops::context::messages::listed;
+use crate::ops::host::ovs::{bridge, tunnel};
+use crate::ops::host::tunnel as tunnels;
+use crate::registry::tunnel::TunnelRecord;
+use crate::spec::topology::TunnelItem;
+use crate::spec::{TunnelKind, TunnelSpec};
+
+/// A tunnel as the file has it.
+#[derive(Debug)]
+pub(super) struct Wanted {
+    spec: TunnelSpec,
+    switched: bool,
+    anew: bool,
+    peers: Vec<IpAddr>,
+    /// Peers that left the file.
+    leaving: Vec<IpAddr>,
+}
+
+pub(super) fn assess(survey: &Survey<'_>) -> Assessed<Wanted> {
+    let mut tasks = Vec::new();
+    let mut same = 0;
+    for item in &survey.topology.tunnels {
+        match assess_tunnel(survey, item) {
+            None => same += 1,
+            Some(task) => tasks.push(task),
+        }
+    }
+    (tasks, same)
+}
+
+fn described(spec: &TunnelSpec) -> String {
+    let to = spec.remote.or(spec.group).or(spec.local);
+    let to = to.map(|ip| format!(" to {ip}")).unwrap_or_default();
+    format!("{}{to}", spec.kind)
+}
+
+fn assess_tunnel(survey: &Survey<'_>, item: &TunnelItem) -> Option<(Change, Result<Wanted>)> {
+    let mut spec = item.spec.clone();
+    let what = described(&spec);
+    let failed = |error| {
+        let change = Change::new(Action::Add, Sort::Tunnel, &item.spec.name, what.clone());
+        Some((change, Err(error)))
+    };
+    let switched = match is_switched(survey, &spec) {
+        Ok(switched) => switched,
+        Err(error) => return failed(error),
+    };
+    if switched && spec.kind == TunnelKind::Gre {
+        // Open vSwitch's gre carries Ethernet frames.
+        spec.kind = TunnelKind::Gretap;
+    }
+    let wanted = Wanted {
+        spec,
+        switched,
+        anew: false,
+        peers: item.peers.clone(),
+        leaving: Vec::new(),
+    };
+    let name = &item.spec.name;
+    if switched {
+        match tunnel::dry_run(survey.ctx, &wanted.spec) {
+            Ok(commands) if commands.is_empty() => return None,
+            Err(error) if !is_coming(survey, &wanted.spec) => return failed(error),
+            _ => {}
+        }
+    }
+    let mut known = survey.tunnels.iter();
+    let known = known.find(|record| record.name == *name);
+    let Some(record) = known.filter(|_| !switched) else {
+        let change = Change::new(Action::Add, Sort::Tunnel, name, what);
+        return Some((change, Ok(wanted)));
+    };
+    let change = Change::new(Action::Change, Sort::Tunnel, name, what);
+    compare_tunnel(survey, (item, record), wanted, change)
+}
+
+/// The change that a recorded tunnel needs.
+fn compare_tunnel(
+    survey: &Survey<'_>,
+    (item, record): (&TunnelItem, &TunnelRecord),
+    mut wanted: Wanted,
+    mut change: Change,
+) -> Option<(Change, Result<Wanted>)> {
+    let own = survey.is_own(record.topology.as_ref());
+    if let Some(difference) = tunnels::difference(record, &wanted.spec) {
+        change.reasons.push(difference.to_string());
+        if !own && !survey.options.replace {
+            let error =
+                difference.while_doing(&format!("cannot change tunnel `{}`", item.spec.name));
+            return Some((change, Err(error.hint("or give --replace to recreate it"))));
+        }
+        wanted.anew = true;
+        return Some((change, Ok(wanted)));
+    }
+    if survey.prunes(own) {
+        let gone = record.peers.iter().filter(|ip| !item.peers.contains(ip));
+        wanted.leaving = gone.copied().collect();
+    }
+    let new = item.peers.iter().filter(|ip| !record.peers.contains(ip));
+    let new = new.map(|ip| format!("it has no peer {ip}"));
+    let gone = wanted.leaving.iter();
+    let gone = gone.map(|ip| format!("it has the peer {ip}"));
+    change.reasons.extend(new.chain(gone));
+    let lacks = match tunnels::dry_run(survey.ctx, &wanted.spec) {
+        Err(error) => return Some((change, Err(error))),
+        Ok(commands) => !commands.is_empty(),
+    };
+    let state = record.is_unsettled().then(|| record.state_word());
+    let words = lacks.then_some("incomplete").into_iter().chain(state);
+    let words = words.map(|word| format!("it is {word}"));
+    change.reasons.extend(words);
+    match change.reasons.is_empty() {
+        true => None,
+        false => Some((change, Ok(wanted))),
+    }
+}
+
+fn is_switched(survey: &Survey<'_>, spec: &TunnelSpec) -> Result<bool> {
+    let Some(bridge) = &spec.bridge else {
+        return Ok(false);
+    };
+    let mut bridges = survey.topology.bridges.iter();
+    match bridges.find(|item| item.name == *bridge) {
+        Some(item) => Ok(item.ovs),
+        None => bridge::is_meant(survey.ctx, bridge),
+    }
+}
+
+/// Whether the tunnel's bridge is one of the file that is not there yet.
+fn is_coming(survey: &Survey<'_>, spec: &TunnelSpec) -> bool {
+    spec.bridge.as_ref().is_some_and(|name| {
+        let mut bridges = survey.topology.bridges.iter();
+        survey.host.link(name).is_none() && bridges.any(|item| item.name == *name)
+    })
+}
+
+pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
+    let spec = &wanted.spec;
+    if wanted.switched {
+        return tunnel::add(ctx, spec).map(drop);
+    }
+    let before = match wanted.anew {
+        true => ctx.registry()?.tunnel(&spec.name)?,
+        false => None,
+    };
+    if before.is_some() {
+        tunnels::del(ctx, &spec.name)?;
+    }
+    if let Err(error) = tunnels::add(ctx, spec) {
+        let Some(before) = before else {
+            return Err(error);
+        };
+        ctx.interrupt.clear();
+        // As it was, and whose it was, but for the link itself.
+        let back = tunnels::restore(ctx, &before);
+        return Err(match back {
+            Ok(()) => error.hint("the previous tunnel has been restored"),
+            Err(why) => error.hint(format!("the previous tunnel could not be restored: {why}")),
+        });
+    }
+    for peer in &wanted.peers {
+        tunnels::add_peer(ctx, &spec.name, *peer)?;
+    }
+    for peer in &wanted.leaving {
+        tunnels::del_peer(ctx, &spec.name, *peer)?;
+    }
+    Ok(())
+}
+
+/// The commands for a tunnel whose bridge is not there yet, but will be.
+fn without_bridge(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
+    let TunnelSpec { name, .. } = &wanted.spec;
+    let alone = TunnelSpec {
+        bridge: None,
+        vlan: None,
+        ..wanted.spec.clone()
+    };
+    let mut commands = tunnels::preview(ctx, &alone, wanted.anew)?;
+    let bridge = wanted.spec.bridge.as_ref();
+    commands.extend(bridge.map(|bridge| format!("ip link set {name} master {bridge}")));
+    let vlan = wanted.spec.vlan;
+    commands
+        .extend(vlan.map(|vlan| format!("bridge vlan add dev {name} vid {vlan} pvid untagged")));
+    Ok(commands)
+}
+
+pub(super) fn commands(survey: &Survey<'_>, wanted: &Wanted) -> Result<Vec<String>> {
+    let ctx = survey.ctx;
+    let name = &wanted.spec.name;
+    let mut commands = Vec::new();
+    let spec = &wanted.spec;
+    if wanted.anew {
+        commands.extend(tunnels::dry_run_del(ctx, name)?);
+    }
+    let coming = is_coming(survey, spec);
+    match (wanted.switched, coming) {
+        (true, true) => commands.push(format!(
+            "ovs-vsctl add-port {} {name} -- set Interface {name} type={}",
+            listed(&spec.bridge),
+            spec.kind
+        )),
+        (true, false) => commands.extend(tunnel::dry_run(ctx, spec)?),
+        (false, true) => commands.extend(without_bridge(ctx, wanted)?),
+        (false, false) => commands.extend(tunnels::preview(ctx, spec, wanted.anew)?),
+    }
+    let fdb = |verb: &str, ip: &IpAddr| {
+        format!("bridge fdb {verb} 00:00:00:00:00:00 dev {name} dst {ip} self")
+    };
+    let known = survey.tunnels.iter().find(|one| one.name == *name);
+    let has = |ip: &&IpAddr| !wanted.anew && known.is_some_and(|one| one.peers.contains(ip));
+    let new = wanted.peers.iter().filter(|ip| !has(ip));
+    commands.extend(new.map(|ip| fdb("append", ip)));
+    commands.extend(wanted.leaving.iter().map(|ip| fdb("del", ip)));
+    Ok(commands)
+}
