@@ -61,7 +61,7 @@ use clap::{ArgAction, Args, CommandFactory, Parser, Subcommand};
 use crate::cli::output::Output;
 use crate::error::{Error, Result};
 use crate::ops::Context;
-use crate::ops::context::host_name;
+use crate::ops::context::Settings;
 use crate::spec::{OvsdbRemote, shown};
 use crate::sys::patience;
 use crate::sys::signal::Interrupt;
@@ -296,21 +296,18 @@ pub(crate) fn finish(
 }
 
 impl Global {
+    pub(crate) fn settings(&self) -> Result<Settings> {
+        Ok(Settings {
+            state_dir: self.state_dir.clone(),
+            engine: self.engine.clone(),
+            ovs_db: self.ovs_db.clone(),
+            host_name: self.host_name.clone(),
+            remote: self.remote.remote()?,
+        })
+    }
+
     pub(crate) fn context(&self, interrupt: Interrupt) -> Result<Context> {
-        let state_dir = self.state_dir.clone();
-        let remote = self.remote.remote()?;
-        // In a store of many hosts, each has the name that it has now.
-        let is_own = remote.is_none() && self.host_name.is_none();
-        let (host, is_certain) = match is_own {
-            true => host_name::of_own_store(&state_dir).map(|(name, is)| (Some(name), is))?,
-            false => (self.host_name.clone(), false),
-        };
-        let mut ctx = Context::new(state_dir, host, self.engine.clone(), interrupt)?;
-        ctx.notes_host = is_certain;
-        ctx.ovs_db.clone_from(&self.ovs_db);
-        let of_host = || crate::ops::Remote::of_host(&self.state_dir);
-        ctx.remote = remote.or_else(of_host);
-        Ok(ctx)
+        self.settings()?.context(interrupt)
     }
 }
 

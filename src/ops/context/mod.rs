@@ -1,15 +1,18 @@
 //! The context of every operation: settings, store, locks and names.
 
 mod copy;
-pub mod host_name;
+mod host_name;
 pub mod links;
 pub mod locks;
 pub mod messages;
 pub mod remote;
+mod settings;
 mod stand_in;
 pub mod typed;
 mod unchanged;
 pub mod undo;
+
+pub use settings::Settings;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashMap;

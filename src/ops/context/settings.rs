@@ -1,0 +1,39 @@
+//! The settings from which contexts are made.
+
+use std::path::PathBuf;
+
+use super::remote::Remote;
+use super::{Context, host_name};
+use crate::error::Result;
+use crate::spec::OvsdbRemote;
+use crate::sys::signal::Interrupt;
+
+/// The global options, checked. Servers keep them, and make a context for each piece of work.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    pub state_dir: PathBuf,
+    pub engine: Option<String>,
+    pub ovs_db: Option<OvsdbRemote>,
+    pub host_name: Option<String>,
+    /// The shared store, if one was given.
+    pub remote: Option<Remote>,
+}
+
+impl Settings {
+    /// A context with nothing opened yet.
+    pub fn context(&self, interrupt: Interrupt) -> Result<Context> {
+        let state_dir = self.state_dir.clone();
+        // In a store of many hosts, each has the name that it has now.
+        let is_own = self.remote.is_none() && self.host_name.is_none();
+        let (host, is_certain) = match is_own {
+            true => host_name::of_own_store(&state_dir).map(|(name, is)| (Some(name), is))?,
+            false => (self.host_name.clone(), false),
+        };
+        let mut ctx = Context::new(state_dir, host, self.engine.clone(), interrupt)?;
+        ctx.notes_host = is_certain;
+        ctx.ovs_db.clone_from(&self.ovs_db);
+        let of_host = || Remote::of_host(&self.state_dir);
+        ctx.remote = self.remote.clone().or_else(of_host);
+        Ok(ctx)
+    }
+}
