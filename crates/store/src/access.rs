@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::error::Result;
+use crate::watch::Watchable;
 use crate::{Kv, KvUrl};
 
 /// How long one member has to take a connection (etcdctl's `--dial-timeout`).
@@ -80,15 +81,19 @@ impl Access {
 
     /// Opens the store; keys begin with `prefix` there, and each change is noted under `mark`,
     /// so that one whose answer was lost can be looked up.
-    #[cfg(feature = "etcd")]
     pub fn open(&self, prefix: &str, mark: Vec<u8>) -> Result<Box<dyn Kv>> {
+        Ok(self.watchable(prefix, mark)?)
+    }
+
+    #[cfg(feature = "etcd")]
+    pub(crate) fn watchable(&self, prefix: &str, mark: Vec<u8>) -> Result<Box<dyn Watchable>> {
         let opened = crate::etcd::EtcdKv::open(self)?;
         Ok(Box::new(opened.within(prefix).marked(mark)))
     }
 
     /// Refuses: this program was built without a client.
     #[cfg(not(feature = "etcd"))]
-    pub fn open(&self, _prefix: &str, _mark: Vec<u8>) -> Result<Box<dyn Kv>> {
+    pub(crate) fn watchable(&self, _prefix: &str, _mark: Vec<u8>) -> Result<Box<dyn Watchable>> {
         let message = "this netpipe was built without the client of a shared store";
         Err(crate::error::Error::failed(message).hint("build it with --features etcd"))
     }

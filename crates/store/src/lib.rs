@@ -3,18 +3,21 @@
 //! [`Kv`] is what the rest of netpipe calls. [`LocalKv`] is the embedded form (one file, no
 //! server); [`Access`] opens a store that many hosts share. `state` is the state machine behind
 //! them: it knows redb transactions, but neither files nor locks, so that other backends can
-//! share it.
+//! share it. [`Cache`] keeps ranges of either store in memory, by a [`watch`].
 
 pub mod access;
 #[cfg(feature = "etcd")]
 pub mod bolt;
+mod cache;
 #[cfg(feature = "etcd")]
 pub mod convert;
 pub mod duration;
 pub mod error;
 #[cfg(feature = "etcd")]
 pub mod etcd;
+mod key_range;
 pub mod local;
+mod location;
 #[cfg(feature = "etcd")]
 pub mod proto;
 mod refusal;
@@ -23,9 +26,13 @@ mod text;
 mod txn;
 pub mod types;
 mod url;
+pub mod watch;
 
 pub use access::Access;
+pub use cache::{Cache, Change, Contents};
+pub use key_range::KeyRange;
 pub use local::LocalKv;
+pub use location::Location;
 pub use refusal::{KvError, damaged};
 pub use text::{shown, without_mark};
 pub use txn::{
@@ -38,7 +45,7 @@ pub use types::{
 };
 pub use url::KvUrl;
 
-pub type Result<T> = std::result::Result<T, KvError>;
+pub type Result<T, E = KvError> = std::result::Result<T, E>;
 
 /// A store with etcd v3's data model: a sorted map of byte strings in which every change has a
 /// revision, with atomic compare-and-swap transactions and leases.

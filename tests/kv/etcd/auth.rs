@@ -4,7 +4,9 @@ use netpipe_store::Kv;
 use netpipe_store::etcd::{Access, Connection, EtcdKv, User};
 use netpipe_store::proto::etcdserverpb as pb;
 
+use super::cache::location;
 use super::cluster::{Cluster, Release};
+use crate::conformance::cache::Followed;
 
 fn access(urls: &str, user: Option<(&str, &str)>) -> Access {
     let mut access = Access::parse(urls).unwrap();
@@ -52,6 +54,11 @@ fn a_user_is_known_by_the_password() {
         runtime.block_on(async { enable(&access(&urls, None).connect().await.unwrap()).await });
         // What was open before gets its token now.
         kv.put(b"a", b"2").unwrap();
+        let followed = Followed::start(location(access(&urls, root), ""));
+        followed.hears(&["Listed"]);
+        kv.put(b"a/1", b"1").unwrap();
+        followed.hears(&["a/1 - 1"]);
+        Followed::start(location(access(&urls, None), "")).hears(&["Lost"]);
 
         // Off and on again: no token of before is good any more.
         runtime.block_on(async {

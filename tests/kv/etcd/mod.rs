@@ -1,6 +1,7 @@
 //! The store on real etcd (`scripts/test` says where its binaries are), and on netpipe's own members.
 
 mod auth;
+mod cache;
 pub mod cluster;
 mod failover;
 mod lost;

@@ -13,6 +13,7 @@ mod namespace;
 pub mod srv;
 mod store;
 mod trust;
+mod watch;
 mod wire;
 
 pub use crate::access::{Access, Tls, User};
@@ -22,4 +23,5 @@ pub use gather::Gathered;
 pub use namespace::Namespace;
 pub use store::EtcdKv;
 pub use trust::Trust;
+pub use watch::with_leader;
 pub use wire::{Wire, is_endless, was_not_sent};

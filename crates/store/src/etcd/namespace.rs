@@ -61,7 +61,7 @@ impl Namespace {
         Ok(txn)
     }
 
-    fn leave(&self, pair: &mut KeyValue) {
+    pub(super) fn leave(&self, pair: &mut KeyValue) {
         if pair.key.starts_with(&self.0) {
             pair.key.drain(..self.0.len());
         }

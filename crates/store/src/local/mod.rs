@@ -8,6 +8,7 @@ mod journal;
 mod lock;
 mod source;
 pub mod taken;
+mod watch;
 
 use std::fs::{DirBuilder, File};
 use std::hash::{BuildHasher, RandomState};
@@ -171,15 +172,21 @@ impl LocalKv {
 
     /// Takes the lock, and brings an engine up to date; `None` if there is no file.
     fn enter(&self, kept: Option<Kept>, share: Share) -> Result<Option<(Lock, Kept)>> {
-        if let Some(mut kept) = kept
-            && let Some(lock) = Lock::retake(&kept.file, &self.path, kept.inode, share)?
+        let mut lock = match &kept {
+            Some(kept) => Lock::retake(&kept.file, &self.path, kept.inode, share)?,
+            None => None,
+        };
+        if lock.is_none() {
+            lock = Lock::take(&self.path, share, self.create, self.lock_wait)?;
+        }
+        let Some(lock) = lock else {
+            return Ok(None);
+        };
+        if let Some(mut kept) = kept.filter(|kept| kept.inode == lock.inode())
             && kept.engine.resume().map_err(|e| self.name_file(e))?
         {
             return Ok(Some((lock, kept)));
         }
-        let Some(lock) = Lock::take(&self.path, share, self.create, self.lock_wait)? else {
-            return Ok(None);
-        };
         let (file, inode) = (lock.file().clone(), lock.inode());
         let engine = match share {
             Share::Exclusive => Some(self.open_engine(&lock)?),

@@ -32,6 +32,7 @@ pub use fold::{Frozen, meta_row, put_meta_row, revisions, sweep};
 pub use hash::Hash;
 pub use import::Import;
 pub use read::Reader;
+pub(crate) use span::Span;
 pub use tables::Tables;
 pub use upkeep::forget;
 pub use walk::Walk;

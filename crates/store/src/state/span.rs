@@ -7,7 +7,7 @@ pub(super) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
 /// The keys that a key and a range end stand for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Span<'a> {
+pub(crate) enum Span<'a> {
     Point(&'a [u8]),
     /// Every key at or after this one.
     From(&'a [u8]),
@@ -17,7 +17,7 @@ pub(super) enum Span<'a> {
 
 impl<'a> Span<'a> {
     /// Reads etcd's rules for `range_end`.
-    pub(super) fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
+    pub(crate) fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
         match range_end {
             [] => Self::Point(key),
             [0] => Self::From(key),
@@ -25,7 +25,7 @@ impl<'a> Span<'a> {
         }
     }
 
-    pub(super) fn contains(&self, candidate: &[u8]) -> bool {
+    pub(crate) fn contains(&self, candidate: &[u8]) -> bool {
         match self {
             Self::Point(key) => candidate == *key,
             Self::From(key) => candidate >= *key,

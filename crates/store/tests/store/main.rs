@@ -6,6 +6,7 @@
     clippy::print_stderr
 )]
 
+mod cache;
 mod conformance;
 mod crash;
 mod damage;

@@ -1,6 +1,7 @@
 //! The requirements for every backend: named cases over `&dyn Kv`, each on an empty store. They are
 //! written after etcd's rules, so that the same list can be run on etcd itself.
 
+pub mod cache;
 mod compare;
 mod lease;
 mod range;

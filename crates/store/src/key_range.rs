@@ -1,0 +1,89 @@
+//! A range of keys.
+
+use crate::RangeRequest;
+use crate::state::Span;
+use crate::types::prefix_range;
+
+/// A range of keys by etcd's rules: see [`RangeRequest::range_end`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyRange {
+    pub key: Vec<u8>,
+    pub end: Vec<u8>,
+}
+
+impl KeyRange {
+    pub fn new(key: impl Into<Vec<u8>>, end: impl Into<Vec<u8>>) -> Self {
+        let (key, end) = (key.into(), end.into());
+        Self { key, end }
+    }
+
+    /// Every key that starts with `prefix`; all keys for an empty one.
+    pub fn prefix(prefix: impl Into<Vec<u8>>) -> Self {
+        let (key, end) = prefix_range(prefix.into());
+        Self { key, end }
+    }
+
+    pub fn contains(&self, key: &[u8]) -> bool {
+        Span::new(&self.key, &self.end).contains(key)
+    }
+
+    /// Whether every key of another range is in this one.
+    pub(crate) fn covers(&self, key: &[u8], end: &[u8]) -> bool {
+        self.contains(key)
+            && match (&self.end[..], end) {
+                (_, []) | ([0], _) => true,
+                ([], _) | (_, [0]) => false,
+                (own, end) => end <= own,
+            }
+    }
+
+    /// The smallest range that covers all of these.
+    pub(crate) fn around(ranges: &[Self]) -> Self {
+        let key = ranges.iter().map(|range| range.key.clone()).min();
+        let ends = ranges.iter().map(|range| match range.end.is_empty() {
+            true => [&range.key[..], &[0]].concat(),
+            false => range.end.clone(),
+        });
+        let end = ends.max_by_key(|end| (end == &[0], end.clone()));
+        Self::new(key.unwrap_or_default(), end.unwrap_or_default())
+    }
+
+    /// The request for the number of its keys.
+    pub(crate) fn count(&self) -> RangeRequest {
+        RangeRequest {
+            count_only: true,
+            ..RangeRequest::range(self.key.clone(), self.end.clone())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::KeyRange;
+
+    #[test]
+    fn a_range_covers_only_what_lies_within_it() {
+        let covers = |own: &KeyRange, key: &str, end: &str| own.covers(key.as_ref(), end.as_ref());
+        let prefix = KeyRange::prefix("a/");
+        for (key, end) in [("a/", "a0"), ("a/x", ""), ("a/x/", "a/x0")] {
+            assert!(covers(&prefix, key, end), "{key}..{end}");
+        }
+        for (key, end) in [("a", "a0"), ("a0", ""), ("a/x", "b"), ("a/x", "\0")] {
+            assert!(!covers(&prefix, key, end), "{key}..{end}");
+        }
+        assert!(covers(&KeyRange::prefix(""), "a", "\0"));
+        assert!(covers(&KeyRange::new("a", ""), "a", ""));
+        assert!(!covers(&KeyRange::new("a", ""), "a", "b"));
+    }
+
+    #[test]
+    fn one_range_is_put_around_several() {
+        let (a, c) = (KeyRange::prefix("a/"), KeyRange::new("c", ""));
+        assert_eq!(
+            KeyRange::around(&[c, a.clone()]),
+            KeyRange::new("a/", "c\0")
+        );
+        let open = KeyRange::new("b", "\0");
+        assert_eq!(KeyRange::around(&[open, a]), KeyRange::new("a/", "\0"));
+    }
+}

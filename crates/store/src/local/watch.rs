@@ -1,0 +1,157 @@
+//! The watch of the embedded store: inotify reports a write, and the history has its events.
+//!
+//! Readers open the file for writing too, so `IN_CLOSE_WRITE` would report them. `IN_MODIFY` does not.
+
+use std::os::fd::AsFd as _;
+use std::os::unix::net::UnixDatagram;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nix::errno::Errno;
+use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
+
+use super::LocalKv;
+use crate::error::Error;
+use crate::state::EventsRequest;
+use crate::watch::{Batch, Waker, Watch, Watchable, await_readable, was_woken};
+use crate::{KeyRange, KvError, Result, Revision};
+
+/// A command writes several times in a row, and would wait for the lock of a watch that reads after
+/// each write. So the watch reads when the file was left alone for this long...
+const QUIET: Duration = Duration::from_millis(20);
+
+/// ...or this long after the first write.
+const LATEST: Duration = Duration::from_millis(100);
+
+/// How many changes are read under one lock.
+const AT_ONCE: usize = 1000;
+
+struct LocalWatch {
+    kv: Arc<LocalKv>,
+    request: EventsRequest,
+    inotify: Inotify,
+    /// The store's file, if there was one when the watch began.
+    file: Option<WatchDescriptor>,
+    /// The nearest directory above the file that exists.
+    directory: Option<WatchDescriptor>,
+    woken: UnixDatagram,
+    /// Whether the store may have events that were not read yet.
+    behind: bool,
+}
+
+impl Watchable for LocalKv {
+    fn watch(
+        self: Arc<Self>,
+        range: &KeyRange,
+        from: Revision,
+        waker: &Waker,
+    ) -> Result<Box<dyn Watch>> {
+        let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC);
+        let mut watch = LocalWatch {
+            inotify: inotify.map_err(|cause| cannot_watch(&self.path, cause))?,
+            kv: self,
+            request: EventsRequest {
+                key: range.key.clone(),
+                range_end: range.end.clone(),
+                from,
+                prev_kv: false,
+                limit: AT_ONCE,
+            },
+            file: None,
+            directory: None,
+            woken: waker.receiver.try_clone()?,
+            behind: true,
+        };
+        watch.subscribe()?;
+        if from <= 0 {
+            watch.request.from = watch.kv.read(|reader| Ok(reader.revision()))? + 1;
+        }
+        Ok(Box::new(watch))
+    }
+}
+
+impl LocalWatch {
+    /// Subscribes to the file and the directory that are at the store's path now.
+    fn subscribe(&mut self) -> Result<()> {
+        let entries = AddWatchFlags::IN_CREATE
+            | AddWatchFlags::IN_DELETE
+            | AddWatchFlags::IN_MOVE
+            | AddWatchFlags::IN_MOVE_SELF;
+        // Until it stays the same: the next directory may have been made meanwhile.
+        loop {
+            let mut above = self.kv.path.ancestors().skip(1);
+            let nearest = above.find_map(|path| self.add(path, entries).transpose());
+            let nearest = nearest.transpose()?;
+            match std::mem::replace(&mut self.directory, nearest) {
+                old if old == nearest => break,
+                Some(old) => drop(self.inotify.rm_watch(old)),
+                None => {}
+            }
+        }
+        let file = self.add(&self.kv.path, AddWatchFlags::IN_MODIFY)?;
+        match std::mem::replace(&mut self.file, file) {
+            Some(old) if Some(old) != file => Err(self.replaced()),
+            _ => Ok(()),
+        }
+    }
+
+    fn add(&self, path: &Path, events: AddWatchFlags) -> Result<Option<WatchDescriptor>> {
+        match self.inotify.add_watch(&Path::new(".").join(path), events) {
+            Ok(added) => Ok(Some(added)),
+            Err(Errno::ENOENT) => Ok(None),
+            Err(cause) => Err(cannot_watch(path, cause)),
+        }
+    }
+
+    fn replaced(&self) -> KvError {
+        let path = self.kv.path.display();
+        KvError::storage(Error::failed(format!(
+            "the key-value store {path} was replaced"
+        )))
+    }
+
+    /// Returns after a series of writes, or at once when woken.
+    fn await_writes(&self) -> Result<()> {
+        let files = [self.inotify.as_fd(), self.woken.as_fd()];
+        await_readable(&files, None)?;
+        let first = Instant::now();
+        loop {
+            while self.inotify.read_events().is_ok() {}
+            if was_woken(&self.woken)
+                || first.elapsed() >= LATEST
+                || !await_readable(&files, Some(QUIET))?
+            {
+                return Ok(());
+            }
+        }
+    }
+}
+
+impl Watch for LocalWatch {
+    fn next(&mut self) -> Result<Batch> {
+        if !self.behind {
+            self.await_writes()?;
+            self.subscribe()?;
+        }
+        let found = self.kv.read(|reader| reader.events(&self.request))?;
+        if found.revision + 1 < self.request.from {
+            return Err(self.replaced());
+        }
+        self.request.from = found.next;
+        self.behind = found.next <= found.revision;
+        Ok(Batch {
+            events: found.events,
+            revision: found.next - 1,
+        })
+    }
+}
+
+fn cannot_watch(path: &Path, cause: Errno) -> KvError {
+    let error = Error::failed(format!("cannot watch {}", path.display())).because(cause);
+    KvError::storage(match cause {
+        Errno::EMFILE => error.hint("raise the sysctl fs.inotify.max_user_instances"),
+        Errno::ENOSPC => error.hint("raise the sysctl fs.inotify.max_user_watches"),
+        _ => error,
+    })
+}
