@@ -36,7 +36,7 @@ const GRACE: Duration = Duration::from_secs(10);
 
 /// Something that happened on this host.
 enum News {
-    Engine(PathBuf, events::News),
+    Engine(PathBuf, events::Event),
     /// Links with these aliases are gone; none if it may be any.
     Deleted(Option<Vec<String>>),
     Heard(Heard),

@@ -22,7 +22,7 @@ use crate::plan::kind::bridge::is_bridges;
 use crate::reconcile::gc;
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::resolve::awake;
-use crate::resolve::events::News;
+use crate::resolve::events::Event as News;
 use crate::spec::{IfName, MARK, Target};
 
 /// The pause before a shared store is asked again that did not answer.

@@ -1,29 +1,17 @@
 //! A container engine's support for containers that ask for their links, as it reports it.
 
-use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
+use bollard::models::SystemInfo;
 
 /// Where Podman looks for devices.
 const OF_PODMAN: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 
-/// The part of an engine's `/info` that tells.
-#[derive(Debug, Default, Clone, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
+/// An engine's answer to `/info`.
+#[derive(Debug, Default, Clone)]
 pub struct Abilities {
-    server_version: String,
-    #[serde(rename = "CDISpecDirs")]
-    device_directories: Option<Vec<PathBuf>>,
-    runtimes: Option<HashMap<String, Runtime>>,
-    /// Podman alone has it.
-    buildah_version: Option<String>,
-}
-
-#[derive(Debug, Default, Clone, Deserialize)]
-#[serde(default)]
-struct Runtime {
-    path: PathBuf,
+    pub(super) info: SystemInfo,
+    pub(super) is_podman: bool,
 }
 
 /// An engine's support for CDI devices.
@@ -38,18 +26,23 @@ pub enum Devices {
 
 impl Abilities {
     pub fn is_podman(&self) -> bool {
-        self.buildah_version.is_some()
+        self.is_podman
+    }
+
+    fn version(&self) -> &str {
+        self.info.server_version.as_deref().unwrap_or_default()
     }
 
     /// The engine with its version.
     pub fn name(&self) -> String {
         let name = if self.is_podman() { "Podman" } else { "Docker" };
-        format!("{name} {}", self.server_version).trim().to_owned()
+        format!("{name} {}", self.version()).trim().to_owned()
     }
 
     pub fn devices(&self) -> Devices {
-        let read = self.device_directories.clone().unwrap_or_default();
-        let major = self.server_version.split('.').next();
+        let read = self.info.cdi_spec_dirs.iter().flatten();
+        let read: Vec<_> = read.map(PathBuf::from).collect();
+        let major = self.version().split('.').next();
         let major: u32 = major.and_then(|text| text.parse().ok()).unwrap_or_default();
         match (self.is_podman(), read.is_empty()) {
             (true, _) => Devices::In(OF_PODMAN.map(PathBuf::from).to_vec()),
@@ -61,8 +54,8 @@ impl Abilities {
 
     /// The program of a runtime in the engine's settings.
     pub fn runtime(&self, name: &str) -> Option<&Path> {
-        let found = self.runtimes.as_ref()?.get(name)?;
-        Some(&found.path)
+        let found = self.info.runtimes.as_ref()?.get(name)?;
+        Some(found.path.as_deref().unwrap_or_default().as_ref())
     }
 }
 
@@ -90,13 +83,11 @@ mod tests {
                 "Docker 20.10.24",
                 Devices::Unknown,
             ),
-            (
-                r#"{"ServerVersion": "4.3.1", "BuildahVersion": "1.28.2"}"#,
-                "Podman 4.3.1",
-                podman(),
-            ),
+            (r#"{"ServerVersion": "4.3.1"}"#, "Podman 4.3.1", podman()),
         ] {
-            let told: Abilities = serde_json::from_str(text).unwrap();
+            let info = serde_json::from_str(text).unwrap();
+            let is_podman = name.starts_with("Podman");
+            let told = Abilities { info, is_podman };
             assert_eq!((told.name().as_str(), told.devices()), (name, devices));
         }
     }
@@ -104,7 +95,10 @@ mod tests {
     #[test]
     fn a_runtime_is_found_by_its_name() {
         let text = r#"{"Runtimes": {"runc": {"path": "runc"}, "io.containerd.runc.v2": {}}}"#;
-        let told: Abilities = serde_json::from_str(text).unwrap();
+        let told = Abilities {
+            info: serde_json::from_str(text).unwrap(),
+            is_podman: false,
+        };
         assert_eq!(told.runtime("runc"), Some("runc".as_ref()));
         assert_eq!(told.runtime("netpipe"), None);
     }

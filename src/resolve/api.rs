@@ -1,60 +1,43 @@
-//! Questions to a container engine over its socket, in the version of its API that both know.
+//! Requests to a container engine through bollard, in the version of the API that both know.
 //!
-//! Answers are read as far as they are needed, and words in them are text: engines have states
-//! that others do not know.
+//! bollard's models are Docker's, with closed lists of states. Podman has more states, so a field
+//! that a model rejects is left out, and the rest of the answer is used.
 
-use std::io::ErrorKind;
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper::body::{Bytes, Incoming};
-use hyper::client::conn::http1;
-use hyper::{Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
-use serde::Deserialize;
+use bollard::errors::Error;
+use bollard::models::{
+    ContainerInspectResponse, ContainerSummary, EventMessage, ImageSummary, SystemVersion,
+};
+use bollard::query_parameters::{EventsOptions, ListContainersOptions, ListImagesOptions};
+use bollard::{ClientVersion, Docker};
+use futures_util::{Stream, StreamExt};
 use serde::de::DeserializeOwned;
-use tokio::net::UnixStream;
+use serde_json::{Map, Value, json};
+
+use super::transport::Exchange;
 
 /// The newest version of Docker's API whose answers are known to be read right.
-const NEWEST: ApiVersion = ApiVersion(1, 52);
+const NEWEST: ClientVersion = ClientVersion {
+    major_version: 1,
+    minor_version: 52,
+};
 
-const DEADLINE: Duration = Duration::from_secs(8);
+pub(super) const DEADLINE: Duration = Duration::from_secs(8);
 
-/// The most bytes of an answer that are read; a container's own is some 10 KiB.
+/// The most bytes of an answer; that about one container has some 10 KiB.
 const LONGEST: usize = 64 << 20;
 
-/// `1.41`, compared by its numbers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct ApiVersion(u32, u32);
-
-impl ApiVersion {
-    fn parse(text: &str) -> Option<Self> {
-        let (major, minor) = text.split_once('.')?;
-        Some(Self(major.parse().ok()?, minor.parse().ok()?))
-    }
-}
-
-#[derive(Debug, Default, Clone, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub(super) struct Version {
-    pub(super) platform: Platform,
-    pub(super) version: String,
-    pub(super) kernel_version: String,
-    api_version: String,
-}
-
-#[derive(Debug, Default, Clone, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub(super) struct Platform {
-    pub(super) name: String,
-}
+/// The most bytes of an event, which includes all labels.
+const LONGEST_EVENT: usize = 1 << 20;
 
 #[derive(Debug)]
 pub(super) enum Fault {
     /// The engine answered with an error.
     Refused {
-        status: StatusCode,
+        status: u16,
         message: String,
     },
     Silent,
@@ -63,7 +46,7 @@ pub(super) enum Fault {
 
 impl Fault {
     pub(super) fn is_missing(&self) -> bool {
-        matches!(self, Self::Refused { status, .. } if *status == StatusCode::NOT_FOUND)
+        matches!(self, Self::Refused { status: 404, .. })
     }
 
     pub(super) fn broken(error: impl Into<anyhow::Error>) -> Self {
@@ -71,164 +54,300 @@ impl Fault {
     }
 }
 
-type Answer<T> = Result<T, Fault>;
+impl From<Error> for Fault {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::DockerResponseServerError {
+                status_code: status,
+                message,
+            } => {
+                let message = message.trim().to_owned();
+                Self::Refused { status, message }
+            }
+            Error::RequestTimeoutError => Self::Silent,
+            // Callers look for the system's error among the causes.
+            Error::IOError { err } => Self::broken(err),
+            other => Self::broken(other),
+        }
+    }
+}
+
+pub(super) type Answer<T> = Result<T, Fault>;
+
+/// The result of the first request.
+#[derive(Debug, Default, Clone, Copy)]
+struct Dialect {
+    /// None if a proxy hides it.
+    version: Option<ClientVersion>,
+    is_podman: bool,
+}
 
 #[derive(Debug)]
 pub(super) struct Api {
     socket: PathBuf,
-    known: Option<Version>,
-    /// The newest version of its API that the engine knows, once it was asked.
-    newest: Option<Option<ApiVersion>>,
-    is_podman: bool,
+    version: Option<SystemVersion>,
+    dialect: Option<Dialect>,
 }
 
 impl Api {
     pub(super) fn new(socket: &Path) -> Self {
         Self {
             socket: socket.to_owned(),
-            known: None,
-            newest: None,
-            is_podman: false,
+            version: None,
+            dialect: None,
         }
     }
 
     /// The engine's version, asked once.
-    pub(super) async fn version(&mut self) -> Answer<&Version> {
-        if self.known.is_none() {
-            self.known = Some(self.ask("/version").await?);
+    pub(super) async fn version(&mut self) -> Answer<&SystemVersion> {
+        if self.version.is_none() {
+            let client = Exchange::new(&self.socket, None, LONGEST).client()?;
+            self.version = Some(within(DEADLINE, lenient(client.version())).await?);
         }
-        Ok(self.known.get_or_insert_default())
-    }
-
-    pub(super) async fn get<T: DeserializeOwned>(&mut self, path: &str) -> Answer<T> {
-        let path = self.versioned(path).await?;
-        self.ask(&path).await
-    }
-
-    /// An answer with an object a line.
-    pub(super) async fn get_lines<T: DeserializeOwned>(&mut self, path: &str) -> Answer<Vec<T>> {
-        let body = self.stream(path).await?;
-        let text = within_deadline(whole(Response::new(body))).await?;
-        let all = serde_json::Deserializer::from_slice(&text).into_iter();
-        all.collect::<Result<_, _>>().map_err(Fault::broken)
+        Ok(self.version.get_or_insert_default())
     }
 
     pub(super) async fn is_podman(&mut self) -> Answer<bool> {
-        self.versioned("").await?;
-        Ok(self.is_podman)
+        Ok(self.dialect().await?.is_podman)
     }
 
-    /// An answer that goes on, for as long as it takes.
-    pub(super) async fn stream(&mut self, path: &str) -> Answer<Incoming> {
-        let path = self.versioned(path).await?;
-        let answer = within_deadline(self.send(&path)).await?;
-        match answer.status().is_success() {
-            true => Ok(answer.into_body()),
-            false => Err(refusal(answer).await),
+    /// Makes a request whose answer is one object.
+    pub(super) async fn get<T: DeserializeOwned>(
+        &mut self,
+        request: impl AsyncFnOnce(Docker) -> Result<T, Error>,
+    ) -> Answer<T> {
+        let client = self.client().await?;
+        within(DEADLINE, lenient(request(client))).await
+    }
+
+    pub(super) async fn inspect(&mut self, name: &str) -> Answer<ContainerInspectResponse> {
+        let request = async |client: Docker| client.inspect_container(name, None).await;
+        match self.get(request).await? {
+            found @ ContainerInspectResponse {
+                id: Some(_),
+                name: Some(_),
+                state: Some(_),
+                ..
+            } => Ok(found),
+            _ => Err(Fault::broken(anyhow::anyhow!("no container in the answer"))),
         }
     }
 
-    /// The path for the version that both know. Without one an engine takes its own newest; a proxy
-    /// may keep it from telling.
-    async fn versioned(&mut self, path: &str) -> Answer<String> {
-        let told = match self.newest {
-            Some(told) => told,
-            None => {
-                let told = self.ping().await?;
-                self.newest = Some(told);
-                told
+    /// The containers that pass the filter, each with the engine's own word for its state.
+    pub(super) async fn containers(
+        &mut self,
+        options: ListContainersOptions,
+    ) -> Answer<Vec<(ContainerSummary, String)>> {
+        let client = self.client().await?;
+        let typed = |one: ContainerSummary| {
+            let state = one.state.map(|state| state.to_string());
+            (one, state.unwrap_or_default())
+        };
+        let untyped = |one: Value| {
+            let state = one["State"].as_str().unwrap_or_default().to_owned();
+            Ok((fitted(one)?, state))
+        };
+        let request = async {
+            match client.list_containers(Some(options)).await {
+                Ok(all) => Ok(all.into_iter().map(typed).collect()),
+                Err(error) => rejected::<Vec<_>>(error)?
+                    .into_iter()
+                    .map(untyped)
+                    .collect(),
             }
         };
-        Ok(match told.map(|told| told.min(NEWEST)) {
-            Some(ApiVersion(major, minor)) => format!("/v{major}.{minor}{path}"),
-            None => path.to_owned(),
-        })
+        within(DEADLINE, request).await
     }
 
-    /// The engine's version of the API, from the head of an answer that costs it nothing. For
-    /// `/version`, Docker runs other programs.
-    async fn ping(&mut self) -> Answer<Option<ApiVersion>> {
-        let answer = within_deadline(self.send("/_ping")).await;
-        let head = match &answer {
-            Ok(answer) => {
-                self.is_podman = answer.headers().contains_key("libpod-api-version");
-                answer.headers().get("api-version")
-            }
-            Err(Fault::Silent) => return Err(Fault::Silent),
-            Err(_) => None,
+    pub(super) async fn images(&mut self) -> Answer<Vec<ImageSummary>> {
+        let client = self.client().await?;
+        // The model requires fields that Podman 3 leaves out when they are empty.
+        let untyped = |mut one: Value| ImageSummary {
+            id: one["Id"].as_str().unwrap_or_default().to_owned(),
+            size: one["Size"].as_i64().unwrap_or_default(),
+            repo_tags: (one.get_mut("RepoTags"))
+                .and_then(|tags| serde_json::from_value(tags.take()).ok())
+                .unwrap_or_default(),
+            ..ImageSummary::default()
         };
-        if let Some(told) = head.and_then(|told| ApiVersion::parse(told.to_str().ok()?)) {
-            return Ok(Some(told));
-        }
-        match self.version().await {
-            Ok(version) => Ok(ApiVersion::parse(&version.api_version)),
-            Err(Fault::Silent) => Err(Fault::Silent),
-            Err(_) => Ok(None),
-        }
+        let request = async {
+            let all = client.list_images(None::<ListImagesOptions>).await;
+            all.or_else(|error| {
+                Ok(rejected::<Vec<_>>(error)?
+                    .into_iter()
+                    .map(untyped)
+                    .collect())
+            })
+        };
+        within(DEADLINE, request).await
     }
 
-    async fn ask<T: DeserializeOwned>(&self, path: &str) -> Answer<T> {
-        within_deadline(async {
-            let answer = self.send(path).await?;
-            if !answer.status().is_success() {
-                return Err(refusal(answer).await);
+    /// Returns once the engine has accepted the request. The stream has no deadline.
+    pub(super) async fn events(
+        &mut self,
+        options: EventsOptions,
+    ) -> Answer<impl Stream<Item = Answer<EventMessage>> + Unpin + use<>> {
+        let version = self.dialect().await?.version;
+        let exchange = Exchange::new(&self.socket, version, LONGEST_EVENT);
+        // The stream sends its request when it is first polled.
+        let mut events = Box::pin(exchange.client()?.events(Some(options)).peekable());
+        let accepted = async {
+            tokio::select! {
+                () = exchange.accepted.notified() => Ok(()),
+                refusal = events.as_mut().next_if(Result::is_err) => match refusal {
+                    Some(Err(error)) => Err(error.into()),
+                    _ => Ok(()),
+                },
             }
-            serde_json::from_slice(&whole(answer).await?).map_err(Fault::broken)
-        })
-        .await
+        };
+        within(DEADLINE, accepted).await?;
+        Ok(events.map(move |event| {
+            exchange.allow(LONGEST_EVENT);
+            Ok(event?)
+        }))
     }
 
-    async fn send(&self, path: &str) -> Answer<Response<Incoming>> {
-        let stream = UnixStream::connect(&self.socket).await;
-        let stream = stream.map_err(|error| match error.kind() {
-            // Its queue is full.
-            ErrorKind::WouldBlock => Fault::Silent,
-            _ => Fault::broken(error),
-        })?;
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(Fault::broken)?;
-        tokio::spawn(connection);
-        let request = Request::get(path).header("Host", "docker");
-        let request = request.body(Empty::<Bytes>::new()).map_err(Fault::broken)?;
-        sender.send_request(request).await.map_err(Fault::broken)
+    async fn client(&mut self) -> Answer<Docker> {
+        let version = self.dialect().await?.version;
+        Ok(Exchange::new(&self.socket, version, LONGEST).client()?)
+    }
+
+    async fn dialect(&mut self) -> Answer<Dialect> {
+        if self.dialect.is_none() {
+            self.dialect = Some(self.negotiate().await?);
+        }
+        Ok(self.dialect.unwrap_or_default())
+    }
+
+    /// Tries the headers of a ping first: to answer `/version`, Docker runs other programs.
+    async fn negotiate(&mut self) -> Answer<Dialect> {
+        let exchange = Exchange::new(&self.socket, None, LONGEST);
+        let ping = async { Ok(exchange.client()?.ping().await?) };
+        if let Err(Fault::Silent) = within(DEADLINE, ping).await {
+            return Err(Fault::Silent);
+        }
+        let header = |name| exchange.headers.get()?.get(name)?.to_str().ok();
+        let mut dialect = Dialect {
+            version: header("api-version").and_then(common_version),
+            is_podman: header("libpod-api-version").is_some(),
+        };
+        if dialect.version.is_none() {
+            match self.version().await {
+                Ok(found) => {
+                    let mut parts = found.components.iter().flatten();
+                    dialect.is_podman |= parts.any(|part| part.name == "Podman Engine");
+                    dialect.version = found.api_version.as_deref().and_then(common_version);
+                }
+                Err(Fault::Silent) => return Err(Fault::Silent),
+                Err(_) => {}
+            }
+        }
+        Ok(dialect)
     }
 }
 
-async fn within_deadline<T>(question: impl Future<Output = Answer<T>>) -> Answer<T> {
-    let answer = tokio::time::timeout(DEADLINE, question).await;
+/// The newest version that both know, given the engine's newest.
+fn common_version(text: &str) -> Option<ClientVersion> {
+    let (major, minor) = text.split_once('.')?;
+    let version = ClientVersion {
+        major_version: major.parse().ok()?,
+        minor_version: minor.parse().ok()?,
+    };
+    Some(if version < NEWEST { version } else { NEWEST })
+}
+
+pub(super) fn filters(all: &[(&str, &[&str])]) -> Option<HashMap<String, Vec<String>>> {
+    let owned = |values: &[&str]| values.iter().map(ToString::to_string).collect();
+    let all = all
+        .iter()
+        .map(|(key, values)| (key.to_string(), owned(values)));
+    Some(all.collect()).filter(|all: &HashMap<_, _>| !all.is_empty())
+}
+
+/// A time since 1970, as `since` and `until` take it.
+pub(super) fn timestamp(time: Duration) -> String {
+    format!("{}.{:09}", time.as_secs(), time.subsec_nanos())
+}
+
+pub(super) async fn within<T>(
+    time: Duration,
+    request: impl Future<Output = Answer<T>>,
+) -> Answer<T> {
+    let answer = tokio::time::timeout(time, request).await;
     answer.unwrap_or(Err(Fault::Silent))
 }
 
-async fn whole(answer: Response<Incoming>) -> Answer<Bytes> {
-    let body = Limited::new(answer.into_body(), LONGEST).collect().await;
-    body.map(http_body_util::Collected::to_bytes)
-        .map_err(|error| Fault::Broken(anyhow::Error::from_boxed(error)))
+async fn lenient<T: DeserializeOwned>(
+    request: impl Future<Output = Result<T, Error>>,
+) -> Answer<T> {
+    request.await.or_else(|error| fitted(rejected(error)?))
 }
 
-/// Docker and Podman put their words into `message`.
-async fn refusal(answer: Response<Incoming>) -> Fault {
-    #[derive(Deserialize)]
-    struct Words {
-        message: String,
+/// The answer that a model has rejected, if that is the error.
+fn rejected<T: DeserializeOwned>(error: Error) -> Answer<T> {
+    match error {
+        Error::JsonDataError { contents, .. } => {
+            serde_json::from_str(&contents).map_err(Fault::broken)
+        }
+        other => Err(other.into()),
     }
-    let status = answer.status();
-    let body = whole(answer).await.unwrap_or_default();
-    let message = match serde_json::from_slice(&body) {
-        Ok(Words { message }) => message,
-        Err(_) => String::from_utf8_lossy(&body).trim().to_owned(),
-    };
-    Fault::Refused { status, message }
+}
+
+/// Reads an object without the fields that the model rejects. All of the model's are optional.
+fn fitted<T: DeserializeOwned>(mut answer: Value) -> Answer<T> {
+    // From bytes, as bollard does: `from_value` would compile each model a second time.
+    let read = |value: &Value| serde_json::from_slice::<T>(value.to_string().as_bytes());
+    read(&answer).or_else(|_| {
+        if let Value::Object(fields) = &mut answer {
+            prune(fields, &|value| read(value).is_ok());
+        }
+        read(&answer).map_err(Fault::broken)
+    })
+}
+
+/// Removes the innermost fields that do not fit.
+fn prune(fields: &mut Map<String, Value>, fits: &dyn Fn(&Value) -> bool) {
+    fields.retain(|name, value| {
+        let fits = |value: &Value| fits(&json!({ name: value }));
+        if fits(value) {
+            return true;
+        }
+        if let Value::Object(inner) = value {
+            prune(inner, &fits);
+        }
+        fits(value)
+    });
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{ApiVersion, NEWEST};
+    use bollard::models::ContainerInspectResponse;
+    use serde_json::json;
+
+    use super::{common_version, fitted};
 
     #[test]
-    fn versions_are_compared_by_their_numbers() {
-        let version = |text| ApiVersion::parse(text).unwrap();
-        assert!(version("1.9") < version("1.41") && version("1.41") < NEWEST);
-        assert_eq!(ApiVersion::parse("latest"), None);
+    fn the_older_version_is_used() {
+        let common = |text| common_version(text).map(|version| version.to_string());
+        for (engine, used) in [("1.9", "1.9"), ("1.41", "1.41"), ("1.100", "1.52")] {
+            assert_eq!(common(engine).as_deref(), Some(used));
+        }
+        assert_eq!(common("latest"), None);
+    }
+
+    #[test]
+    fn only_the_fields_that_a_model_rejects_are_lost() {
+        let answer = json!({
+            "Id": "4f",
+            "State": { "Status": "unknown", "Pid": 7, "Health": { "Status": "reset" } },
+            "Config": { "Entrypoint": "sh", "StopSignal": 15, "Labels": { "a": "b" } },
+            "HostConfig": { "RestartPolicy": { "Name": "never" }, "Dns": ["10.0.0.1"] },
+        });
+        let found: ContainerInspectResponse = fitted(answer).unwrap();
+        let state = found.state.unwrap();
+        assert_eq!((state.status, state.pid), (None, Some(7)));
+        assert_eq!(found.config.unwrap().labels.unwrap()["a"], "b");
+        assert_eq!(found.host_config.unwrap().dns.unwrap(), ["10.0.0.1"]);
+        assert!(fitted::<ContainerInspectResponse>(json!("text")).is_err());
     }
 }

@@ -1,27 +1,37 @@
-//! What engines tell of the networks that they connect containers to.
+//! The networks that an engine has connected a container to.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use bollard::models::{ContainerInspectResponse, ContainerSummary, EndpointSettings};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
-/// The networks of a container by their names.
+use super::docker::{Container, bare};
+
+/// Whether the engine gives a container a link for the network of this name.
+pub(super) fn has_link(network: &str) -> bool {
+    !["none", "host"].contains(&network)
+}
+
+fn count<'a>(networks: impl Iterator<Item = &'a String>) -> u32 {
+    let count = networks.filter(|name| has_link(name)).count();
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
+
+/// The names of a container's networks, where they are read without bollard.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct NetworkSettings {
-    networks: Option<BTreeMap<String, Network>>,
+    networks: Option<BTreeMap<String, IgnoredAny>>,
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Network {
-    #[serde(rename = "EndpointID")]
-    endpoint: Option<String>,
-    #[serde(rename = "IPAddress")]
-    address: Option<String>,
-    #[serde(rename = "GlobalIPv6Address")]
-    address_v6: Option<String>,
+impl NetworkSettings {
+    /// How many of them the engine makes a link for.
+    pub(super) fn count(&self) -> u32 {
+        count(self.networks.iter().flat_map(BTreeMap::keys))
+    }
 }
 
 /// A link of a container by Docker's id, and the name of its network.
@@ -31,7 +41,7 @@ pub struct Endpoint {
     pub id: String,
 }
 
-/// A container that runs, with the links that its engine has given it.
+/// A running container, with the links that its engine has given it.
 #[derive(Debug, Default)]
 pub struct Endpoints {
     pub id: String,
@@ -41,67 +51,15 @@ pub struct Endpoints {
     pub addresses: Vec<IpAddr>,
 }
 
-impl NetworkSettings {
-    pub(super) fn endpoints(self) -> Vec<Endpoint> {
-        let all = self.networks.into_iter().flatten();
-        let all = all.filter_map(|(network, found)| {
-            let id = found.endpoint?;
-            Some(Endpoint { network, id })
-        });
-        all.collect()
-    }
-
-    /// How many of them are the engine's own to connect.
-    pub(super) fn count(&self) -> u32 {
-        u32::try_from(self.names().len()).unwrap_or(u32::MAX)
-    }
-
-    /// Those to which the engine connects containers.
-    pub(super) fn names(&self) -> Vec<String> {
-        let names = self.networks.iter().flat_map(BTreeMap::keys).cloned();
-        let own = names.filter(|name| !["none", "host"].contains(&name.as_str()));
-        own.collect()
-    }
-
-    pub(super) fn addresses(&self) -> Vec<IpAddr> {
-        let networks = self.networks.iter().flat_map(BTreeMap::values);
-        let all = networks.flat_map(|network| [&network.address, &network.address_v6]);
-        all.flatten().filter_map(|text| text.parse().ok()).collect()
-    }
-}
-
 /// A container in an engine's list.
 #[derive(Debug)]
 pub struct Listed {
     pub id: String,
     pub name: String,
-    /// The addresses that it has in the engine's networks.
+    /// Its addresses in the engine's networks.
     pub addresses: Vec<IpAddr>,
-    /// The links there, by the engine's ids.
+    /// Its links there, by the engine's ids.
     pub endpoints: Vec<String>,
-}
-
-/// The same as the engine writes it.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct Line {
-    id: String,
-    names: Option<Vec<String>>,
-    #[serde(default)]
-    network_settings: Option<NetworkSettings>,
-}
-
-impl Line {
-    pub(super) fn listed(self) -> Option<Listed> {
-        let names = self.names.unwrap_or_default();
-        let networks = self.network_settings.unwrap_or_default();
-        Some(Listed {
-            id: self.id,
-            name: names.first()?.trim_start_matches('/').to_owned(),
-            addresses: networks.addresses(),
-            endpoints: networks.endpoints().into_iter().map(|one| one.id).collect(),
-        })
-    }
 }
 
 /// How a container finds its DNS servers.
@@ -115,33 +73,70 @@ pub struct Resolver {
     pub labels: BTreeMap<String, String>,
 }
 
-/// The same as the engine writes it.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct Inspected {
-    id: String,
-    name: String,
-    #[serde(default)]
-    resolv_conf_path: PathBuf,
-    config: Settings,
-    host_config: Settings,
+/// Links and addresses, in the order of the networks' names.
+fn links(networks: Option<HashMap<String, EndpointSettings>>) -> (Vec<Endpoint>, Vec<IpAddr>) {
+    let (mut endpoints, mut addresses) = (Vec::new(), Vec::new());
+    for (network, link) in BTreeMap::from_iter(networks.unwrap_or_default()) {
+        endpoints.extend(link.endpoint_id.map(|id| Endpoint { network, id }));
+        let texts = [link.ip_address, link.global_ipv6_address].into_iter();
+        addresses.extend(texts.filter_map(|text| text?.parse::<IpAddr>().ok()));
+    }
+    (endpoints, addresses)
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Settings {
-    labels: Option<BTreeMap<String, String>>,
-    dns: Option<Vec<String>>,
+impl From<ContainerInspectResponse> for Container {
+    fn from(found: ContainerInspectResponse) -> Self {
+        let state = found.state.unwrap_or_default();
+        let runs = state.running == Some(true) && state.restarting != Some(true);
+        let pid = state.pid.filter(|_| runs).unwrap_or_default();
+        let networks = found.network_settings.and_then(|all| all.networks);
+        let name = found.name.unwrap_or_default();
+        Self::new(found.id.unwrap_or_default(), &name, pid)
+            .with_networks(count(networks.iter().flat_map(HashMap::keys)))
+    }
 }
 
-impl Inspected {
-    pub(super) fn resolver(self) -> Resolver {
-        let own = format!("{}/resolv.conf", self.id);
-        Resolver {
-            name: self.name.trim_start_matches('/').to_owned(),
-            file: Some(self.resolv_conf_path).filter(|path| path.ends_with(own)),
-            has_own_servers: self.host_config.dns.is_some_and(|all| !all.is_empty()),
-            labels: self.config.labels.unwrap_or_default(),
+/// Empty for a container without a process.
+impl From<ContainerInspectResponse> for Endpoints {
+    fn from(found: ContainerInspectResponse) -> Self {
+        let pid = found.state.and_then(|state| state.pid?.try_into().ok());
+        let Some(pid @ 1..) = pid else {
+            return Self::default();
+        };
+        let (endpoints, addresses) = links(found.network_settings.and_then(|all| all.networks));
+        Self {
+            id: found.id.unwrap_or_default(),
+            name: bare(&found.name.unwrap_or_default()),
+            pid,
+            endpoints,
+            addresses,
         }
+    }
+}
+
+impl From<ContainerInspectResponse> for Resolver {
+    fn from(found: ContainerInspectResponse) -> Self {
+        let own = format!("{}/resolv.conf", found.id.unwrap_or_default());
+        let file = found.resolv_conf_path.map(PathBuf::from);
+        let servers = found.host_config.and_then(|config| config.dns);
+        let labels = found.config.and_then(|config| config.labels);
+        Self {
+            name: bare(&found.name.unwrap_or_default()),
+            file: file.filter(|path| path.ends_with(own)),
+            has_own_servers: servers.is_some_and(|all| !all.is_empty()),
+            labels: labels.into_iter().flatten().collect(),
+        }
+    }
+}
+
+impl Listed {
+    pub(super) fn of(found: ContainerSummary) -> Option<Self> {
+        let (endpoints, addresses) = links(found.network_settings.and_then(|all| all.networks));
+        Some(Self {
+            id: found.id?,
+            name: bare(found.names?.first()?),
+            addresses,
+            endpoints: endpoints.into_iter().map(|one| one.id).collect(),
+        })
     }
 }

@@ -3,15 +3,16 @@
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
-use serde::de::{DeserializeOwned, IgnoredAny};
+use bollard::models::SystemVersion;
+use bollard::query_parameters::ListContainersOptions;
 use tokio::runtime::Runtime;
 
 use super::abilities::Abilities;
-use super::api::{Api, Fault, Version};
-use super::connected::{Endpoints, Inspected, Line, Listed, Resolver};
-use super::events::Events;
+use super::api::{Answer, Api, DEADLINE, Fault, filters, within};
+use super::connected::{Endpoints, Listed, Resolver};
+use super::events::until_running;
 use super::starting::Starting;
 use super::{endpoint, inspect};
 use crate::error::{Context, Error, Result};
@@ -20,9 +21,7 @@ use crate::sys::boot;
 use crate::sys::connect::to_listener;
 use crate::sys::signal::Interrupt;
 
-const DEADLINE: Duration = Duration::from_secs(8);
-
-/// The same for what an answer goes without.
+/// The deadline of a request whose answer the caller can do without.
 const SOON: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,12 +33,17 @@ pub struct Container {
     pub networks: u32,
 }
 
+/// A container's name without the slash that Docker puts before it.
+pub(super) fn bare(name: &str) -> String {
+    name.trim_start_matches('/').to_owned()
+}
+
 impl Container {
-    /// As an engine tells of it: the name with a slash, and 0 for no process.
+    /// From an engine's fields, where a process id of 0 means none.
     pub(super) fn new(id: String, name: &str, pid: i64) -> Self {
         Self {
             id,
-            name: name.trim_start_matches('/').to_owned(),
+            name: bare(name),
             pid: u32::try_from(pid).ok().filter(|pid| *pid > 0),
             networks: 0,
         }
@@ -59,7 +63,7 @@ pub struct Engine {
 }
 
 #[derive(Debug)]
-pub(super) struct Client {
+struct Client {
     runtime: Runtime,
     api: Api,
 }
@@ -76,11 +80,11 @@ impl Client {
 
     /// Runs a question until its answer, or until a signal arrives: then the error does not
     /// matter, for [`Interrupt::check`] has a better one.
-    pub(super) fn answer<T>(
+    fn answer<T>(
         &mut self,
         interrupt: &Interrupt,
-        question: impl AsyncFnOnce(&mut Api) -> Result<T, Fault>,
-    ) -> Result<T, Fault> {
+        question: impl AsyncFnOnce(&mut Api) -> Answer<T>,
+    ) -> Answer<T> {
         let Self { runtime, api } = self;
         runtime.block_on(async {
             tokio::select! {
@@ -92,27 +96,26 @@ impl Client {
 
     /// All containers; none if the engine does not say.
     fn all(&mut self, interrupt: &Interrupt) -> Vec<Listed> {
-        self.all_within(DEADLINE, interrupt).unwrap_or_default()
+        self.list(&[], DEADLINE, interrupt).unwrap_or_default()
     }
 
-    fn all_within(&mut self, time: Duration, interrupt: &Interrupt) -> Option<Vec<Listed>> {
-        self.listed_within("", time, interrupt)
-    }
-
-    /// The containers that a filter lets through, if one is given.
-    fn listed_within(
+    /// The containers that pass the filters, running or not.
+    fn list(
         &mut self,
-        filter: &str,
+        only: &[(&str, &[&str])],
         time: Duration,
         interrupt: &Interrupt,
     ) -> Option<Vec<Listed>> {
-        let path = format!("/containers/json?all=true{filter}");
-        let lines: Result<Vec<Line>, _> = self.answer(interrupt, async |api| {
-            let answer = api.get(&path);
-            let answer = tokio::time::timeout(time, answer).await;
-            answer.unwrap_or(Err(Fault::Silent))
+        let options = ListContainersOptions {
+            all: true,
+            filters: filters(only),
+            ..Default::default()
+        };
+        let all = self.answer(interrupt, async |api| {
+            within(time, api.containers(options)).await
         });
-        Some(lines.ok()?.into_iter().filter_map(Line::listed).collect())
+        let all = all.ok()?.into_iter();
+        Some(all.filter_map(|(one, _)| Listed::of(one)).collect())
     }
 
     /// The containers whose ids start so, as people know them. All are listed, for Docker's own
@@ -205,7 +208,7 @@ impl Engine {
         real.as_ref().unwrap_or(&self.socket).display().to_string()
     }
 
-    pub(super) fn client(&mut self) -> Result<&mut Client> {
+    fn client(&mut self) -> Result<&mut Client> {
         match &mut self.client {
             Some(client) => Ok(client),
             none => Ok(none.insert(Client::new(&self.socket)?)),
@@ -232,7 +235,7 @@ impl Engine {
             return Ok(found);
         }
         let client = self.client()?;
-        let answer = match client.answer(interrupt, async |api| inspected(api, name).await) {
+        let answer = match client.answer(interrupt, async |api| api.inspect(name).await) {
             Err(error) if is_ambiguous(&error) => {
                 Err(ambiguous(name, &client.candidates(name, interrupt)))
             }
@@ -248,12 +251,12 @@ impl Engine {
             answer => answer.map_err(|error| self.explain(name, error)),
         };
         interrupt.check()?;
-        answer
+        answer.map(Container::from)
     }
 
     /// All containers, if the engine says them at once.
     pub fn listed(&mut self, interrupt: &Interrupt) -> Option<Vec<Listed>> {
-        self.client().ok()?.all_within(SOON, interrupt)
+        self.client().ok()?.list(&[], SOON, interrupt)
     }
 
     /// Those with one of these values for `id` or `name`, which the engine takes for a part of it.
@@ -267,11 +270,8 @@ impl Engine {
         if !values.iter().all(|value| value.chars().all(is_plain)) {
             return None;
         }
-        // {"KEY":["ONE","TWO"]}
-        let values = values.join("%22%2C%22");
-        let filter = format!("&filters=%7B%22{key}%22%3A%5B%22{values}%22%5D%7D");
-        let client = self.client().ok()?;
-        client.listed_within(&filter, SOON, interrupt)
+        let values: Vec<_> = values.iter().map(String::as_str).collect();
+        self.client().ok()?.list(&[(key, &values)], SOON, interrupt)
     }
 
     /// The names of all containers; none if the engine does not say.
@@ -282,55 +282,63 @@ impl Engine {
     }
 
     pub fn version(&mut self, interrupt: &Interrupt) -> Result<String> {
-        let version = self.told(interrupt)?;
+        let version = self.system_version(interrupt)?;
         self.refuse_other_kernel(&version)?;
-        let name = version.platform.name;
-        Ok(format!("{name} {}", version.version).trim().to_owned())
+        let name = version.platform.unwrap_or_default().name;
+        let number = version.version.unwrap_or_default();
+        Ok(format!("{name} {number}").trim().to_owned())
     }
 
     /// The engine's support for containers that ask for their links.
     pub fn abilities(&mut self, interrupt: &Interrupt) -> Result<Abilities> {
-        self.get("/info", "", interrupt)
+        self.ask("", interrupt, async |api| {
+            let info = api.get(async |client| client.info().await).await?;
+            let is_podman = api.is_podman().await?;
+            Ok(Abilities { info, is_podman })
+        })
     }
 
     /// The links that the engine has given a container for its networks.
     pub fn endpoints(&mut self, container: &str, interrupt: &Interrupt) -> Result<Endpoints> {
-        let path = format!("/containers/{container}/json");
-        let found: inspect::Answer = self.get(&path, container, interrupt)?;
-        Ok(found.endpoints())
+        let found = self.ask(container, interrupt, async |api| {
+            api.inspect(container).await
+        });
+        found.map(Endpoints::from)
     }
 
     pub fn resolver(&mut self, container: &str, interrupt: &Interrupt) -> Result<Resolver> {
-        let path = format!("/containers/{container}/json");
-        self.get(&path, container, interrupt)
-            .map(Inspected::resolver)
+        let found = self.ask(container, interrupt, async |api| {
+            api.inspect(container).await
+        });
+        found.map(Resolver::from)
     }
 
     /// Whether a container runs. This is answered also while the engine starts or connects it.
     pub fn runs(&mut self, container: &str, interrupt: &Interrupt) -> Result<bool> {
-        // {"id":["ID"]}
-        let path = format!("/containers/json?filters=%7B%22id%22%3A%5B%22{container}%22%5D%7D");
-        let found: Vec<IgnoredAny> = self.get(&path, container, interrupt)?;
+        let options = ListContainersOptions {
+            filters: filters(&[("id", &[container])]),
+            ..Default::default()
+        };
+        let found = self.ask(container, interrupt, async |api| {
+            api.containers(options).await
+        })?;
         Ok(!found.is_empty())
     }
 
-    pub(super) fn get<T: DeserializeOwned>(
+    /// Runs a request. An error names the container `about`.
+    pub(super) fn ask<T>(
         &mut self,
-        path: &str,
         about: &str,
         interrupt: &Interrupt,
+        request: impl AsyncFnOnce(&mut Api) -> Answer<T>,
     ) -> Result<T> {
-        let client = self.client()?;
-        let answer = client.answer(interrupt, async |api| api.get(path).await);
+        let answer = self.client()?.answer(interrupt, request);
         interrupt.check()?;
         answer.map_err(|fault| self.explain(about, fault))
     }
 
-    fn told(&mut self, interrupt: &Interrupt) -> Result<Version> {
-        let client = self.client()?;
-        let answer = client.answer(interrupt, async |api| api.version().await.cloned());
-        interrupt.check()?;
-        answer.map_err(|fault| self.explain("", fault))
+    fn system_version(&mut self, interrupt: &Interrupt) -> Result<SystemVersion> {
+        self.ask("", interrupt, async |api| api.version().await.cloned())
     }
 
     /// Refuses an engine that says that it runs in a virtual machine: its containers' processes
@@ -339,17 +347,17 @@ impl Engine {
         if self.starting.is_some() {
             return Ok(());
         }
-        match self.told(interrupt) {
+        match self.system_version(interrupt) {
             Ok(version) => self.refuse_other_kernel(&version),
             Err(_) => interrupt.check(),
         }
     }
 
-    fn refuse_other_kernel(&self, version: &Version) -> Result<()> {
-        let name = &version.platform.name;
-        let is_here = match version.kernel_version.as_str() {
+    fn refuse_other_kernel(&self, version: &SystemVersion) -> Result<()> {
+        let name = version.platform.as_ref().map_or("", |one| &one.name);
+        let is_here = match version.kernel_version.as_deref().unwrap_or_default() {
             "" => !name.contains("Docker Desktop"),
-            // In its own machine that one calls itself so too.
+            // Docker Desktop has that name inside its machine too, where netpipe can work.
             kernel => is_own_kernel(kernel),
         };
         if is_here {
@@ -372,17 +380,12 @@ impl Engine {
         patience: Duration,
         interrupt: &Interrupt,
     ) -> Result<Container> {
-        let Client { runtime, api } = self.client()?;
-        let outcome = runtime.block_on(async {
-            tokio::select! {
-                found = until_running(api, name) => Some(found),
-                () = tokio::time::sleep(patience) => None,
-                () = arrival(interrupt) => None,
-            }
+        let found = self.ask(name, interrupt, async |api| {
+            let found = tokio::time::timeout(patience, until_running(api, name)).await;
+            found.ok().transpose()
         });
-        interrupt.check()?;
-        match outcome {
-            Some(found) => found.map_err(|error| self.explain(name, error)),
+        match found? {
+            Some(found) => Ok(found),
             None => Err(Error::failed(format!(
                 "container `{name}` did not start within {} seconds",
                 patience.as_secs()
@@ -431,36 +434,6 @@ fn as_docker_tells(release: &str) -> String {
     {
         true => release.to_owned(),
         false => format!("{}.0{rest}", &release[..release.len() - rest.len()]),
-    }
-}
-
-async fn inspected(api: &mut Api, name: &str) -> Result<Container, Fault> {
-    let answer: inspect::Answer = api.get(&format!("/containers/{name}/json")).await?;
-    Ok(answer.container())
-}
-
-/// Looks, and then waits for events; no start falls in between.
-async fn until_running(api: &mut Api, name: &str) -> Result<Container, Fault> {
-    // {"type":["container"],"event":["start","unpause"]}
-    const FILTERS: &str = "%7B%22type%22%3A%5B%22container%22%5D%2C%22event%22%3A%5B%22start%22%2C\
-                           %22unpause%22%5D%7D";
-    // From this second on: the engine is asked for events only after the first look, and
-    // tells then of a start that fell in between.
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let since = now.unwrap_or_default().as_secs();
-    let path = format!("/events?since={since}&filters={FILTERS}");
-    let mut events = None;
-    loop {
-        match inspected(api, name).await {
-            Ok(container) if container.pid.is_some() => return Ok(container),
-            Err(fault) if !fault.is_missing() => return Err(fault),
-            _ => {}
-        }
-        let events = match &mut events {
-            Some(events) => events,
-            none => none.insert(Events::new(api.stream(&path).await?)),
-        };
-        while !events.next().await?.speaks_of(name) {}
     }
 }
 

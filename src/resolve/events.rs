@@ -2,28 +2,37 @@
 
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
-use http_body_util::BodyExt;
-use hyper::body::Incoming;
-use serde::Deserialize;
+use bollard::models::{EventMessage, EventMessageTypeEnum};
+use bollard::query_parameters::EventsOptions;
+use futures_util::StreamExt;
 
-use super::api::{Api, Fault};
+use super::api::{Answer, Api, Fault, filters, timestamp};
 use super::awake;
+use super::docker::{Container, bare};
 use crate::error::{Context, Result};
 use crate::sys::signal::Interrupt;
 use crate::sys::watch;
 
-/// The events of containers that start, continue after a pause, end, are removed or renamed, or are
-/// connected to a network or disconnected: {"event":["start","unpause","die","died","destroy","remove",
-/// "rename","connect","disconnect"]}.
-const FILTERS: &str = "%7B%22event%22%3A%5B%22start%22%2C%22unpause%22%2C%22die%22%2C%22died%22%2C%22destroy%22%2C\
-                       %22remove%22%2C%22rename%22%2C%22connect%22%2C%22disconnect%22%5D%7D";
+/// Podman says `died` and `remove` where Docker says `die` and `destroy`.
+const ACTIONS: [&str; 9] = [
+    "start",
+    "unpause",
+    "die",
+    "died",
+    "destroy",
+    "remove",
+    "rename",
+    "connect",
+    "disconnect",
+];
 
 /// An event of a container, or of the engine itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum News {
-    /// The engine answers, perhaps again: what happened before is to be looked at.
+pub enum Event {
+    /// The engine answers, perhaps again. Earlier events are unknown; no later one is missed until
+    /// [`Event::Gone`].
     Connected,
     Started {
         id: String,
@@ -31,7 +40,7 @@ pub enum News {
     },
     /// A container has ended; it may start again.
     Stopped,
-    /// The engine is not heard any more. Its containers may run on.
+    /// The stream of events has ended. The containers may run on.
     Gone,
     Removed {
         id: String,
@@ -46,33 +55,34 @@ pub enum News {
     },
 }
 
-/// Follows the engine at a socket for as long as `tell` wants more; one that ends is waited for.
-pub fn follow(socket: &Path, tell: &mut dyn FnMut(News) -> bool) -> Result<()> {
+/// Passes the events of the engine at a socket to `tell`, until that returns false. Waits for an engine
+/// that is not there, and never starts one that systemd keeps a socket for.
+pub fn follow(socket: &Path, tell: &mut dyn FnMut(Event) -> bool) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
     let runtime = runtime.or_failed(|| "cannot start the runtime".into())?;
     loop {
         // From here on no new socket is missed.
-        let directory = standing(socket);
+        let directory = existing_parent(socket);
         let cannot = || format!("cannot watch `{}`", directory.display());
         let watch = watch::directory(&directory).or_failed(cannot)?;
         let mut left = ATTEMPTS;
         while left > 0 && socket.exists() && !awake::is_asleep(socket) {
             left -= 1;
-            let mut was_heard = false;
-            let mut heard = |news| {
-                (left, was_heard) = (ATTEMPTS, true);
-                tell(news)
+            let mut was_connected = false;
+            let mut forward = |event| {
+                (left, was_connected) = (ATTEMPTS, true);
+                tell(event)
             };
-            match runtime.block_on(until_it_ends(socket, &mut heard)) {
+            match runtime.block_on(stream(socket, &mut forward)) {
                 Ok(()) => return Ok(()),
                 Err(fault) => tracing::debug!(?fault, "no events"),
             }
-            if was_heard && !tell(News::Gone) {
+            if was_connected && !tell(Event::Gone) {
                 return Ok(());
             }
-            // It is about to listen, or to remove its socket.
+            // The engine is about to listen, or to remove its socket.
             std::thread::sleep(PAUSE);
         }
         let slept = Interrupt::default().sleep(&[watch.as_fd()], None);
@@ -80,130 +90,98 @@ pub fn follow(socket: &Path, tell: &mut dyn FnMut(News) -> bool) -> Result<()> {
     }
 }
 
-/// How often an engine is asked in vain whose socket is there, and the pause in between: then only
-/// another socket changes anything.
+/// How often a socket that does not answer is tried, and the pause in between. After that, only a change
+/// in its directory causes another try.
 const ATTEMPTS: u32 = 50;
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The nearest directory above a socket that is there.
-fn standing(socket: &Path) -> PathBuf {
+/// The nearest directory above a socket that exists.
+fn existing_parent(socket: &Path) -> PathBuf {
     let mut above = socket.ancestors().skip(1);
     let found = above.find(|directory| directory.is_dir());
     found.unwrap_or(Path::new("/")).to_owned()
 }
 
-/// Ends well if nobody wants more.
-async fn until_it_ends(
-    socket: &Path,
-    tell: &mut dyn FnMut(News) -> bool,
-) -> std::result::Result<(), Fault> {
+/// Asks for events from now on. Docker and Podman send the head of their answer before they subscribe;
+/// `since` makes them repeat what falls in between.
+fn from_now(types: &[&str], actions: &[&str]) -> EventsOptions {
+    EventsOptions {
+        since: UNIX_EPOCH.elapsed().ok().map(timestamp),
+        until: None,
+        filters: filters(&[("type", types), ("event", actions)]),
+    }
+}
+
+/// Follows one connection. Returns `Ok` when `tell` wants no more.
+async fn stream(socket: &Path, tell: &mut dyn FnMut(Event) -> bool) -> Answer<()> {
     let mut api = Api::new(socket);
-    let mut events = Events::new(api.stream(&format!("/events?filters={FILTERS}")).await?);
-    if !tell(News::Connected) {
-        return Ok(());
+    let is_podman = api.is_podman().await?;
+    // Podman applies `since` to new events too: after the clock is set back, it would drop them.
+    let clock = watch::clock().map_err(Fault::broken)?;
+    let clock = watch::readable(clock.as_fd()).map_err(Fault::broken)?;
+    // Other types, such as Podman's `pod`, are not in bollard's model and would end the stream.
+    let options = from_now(&["container", "network"], &ACTIONS);
+    let mut messages = api.events(options).await?;
+    let mut event = Some(Event::Connected);
+    while event.is_none_or(&mut *tell) {
+        event = tokio::select! {
+            message = messages.next() => Event::of(message.ok_or(Fault::Silent)??),
+            _ = clock.readable(), if is_podman => {
+                return Err(Fault::broken(anyhow::anyhow!("the clock was set")));
+            }
+        };
     }
+    Ok(())
+}
+
+/// Waits until the container of that name, id or id prefix runs.
+pub(super) async fn until_running(api: &mut Api, name: &str) -> Answer<Container> {
+    // Taken before the first look, so that a start between it and the subscription is repeated.
+    let options = from_now(&["container"], &["start", "unpause"]);
+    let mut messages = None;
     loop {
-        let event = events.next().await?;
-        let Some(news) = event.news() else { continue };
-        if !tell(news) {
-            return Ok(());
+        match api.inspect(name).await.map(Container::from) {
+            Ok(container) if container.pid.is_some() => return Ok(container),
+            Err(fault) if !fault.is_missing() => return Err(fault),
+            _ => {}
         }
+        let messages = match &mut messages {
+            Some(messages) => messages,
+            none => none.insert(api.events(options.clone()).await?),
+        };
+        while !may_concern(messages.next().await.ok_or(Fault::Silent)??, name) {}
     }
 }
 
-/// The most bytes of an event: labels are in it.
-const LONGEST_EVENT: usize = 1 << 20;
-
-/// An engine's events, one object a line.
-pub(super) struct Events {
-    body: Incoming,
-    read: Vec<u8>,
-}
-
-impl Events {
-    pub(super) fn new(body: Incoming) -> Self {
-        let read = Vec::new();
-        Self { body, read }
-    }
-
-    pub(super) async fn next(&mut self) -> std::result::Result<Event, Fault> {
-        loop {
-            if let Some(end) = self.read.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.read.drain(..=end).collect();
-                return Ok(serde_json::from_slice(&line).unwrap_or_default());
-            }
-            if self.read.len() > LONGEST_EVENT {
-                return Err(Fault::broken(anyhow::anyhow!("an event without an end")));
-            }
-            let frame = self.body.frame().await.ok_or(Fault::Silent)?;
-            let frame = frame.map_err(Fault::broken)?;
-            self.read.extend(frame.data_ref().into_iter().flatten());
-        }
-    }
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub(super) struct Event {
-    #[serde(rename = "Type")]
-    kind: String,
-    action: String,
-    actor: Option<Actor>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Actor {
-    #[serde(rename = "ID")]
-    id: String,
-    #[serde(rename = "Attributes")]
-    attributes: Attributes,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Attributes {
-    name: Option<String>,
-    /// For a network, its driver.
-    #[serde(rename = "type")]
-    driver: Option<String>,
-    container: Option<String>,
+/// False only if the message names another container.
+fn may_concern(message: EventMessage, name: &str) -> bool {
+    let actor = message.actor.unwrap_or_default();
+    let named = actor.attributes.and_then(|mut all| all.remove("name"));
+    actor.id.is_some_and(|id| id.starts_with(name))
+        || named.is_none_or(|named| bare(&named) == name)
 }
 
 impl Event {
-    /// Podman says `remove` where Docker says `destroy`.
-    fn news(self) -> Option<News> {
-        let Actor { id, attributes } = self.actor?;
-        if self.kind == "network" {
-            let id = attributes.container?;
-            return match (self.action.as_str(), attributes.driver?.as_str()) {
-                ("connect" | "disconnect", "netpipe") => Some(News::Changed { id }),
-                ("connect", _) => Some(News::Joined { id }),
+    fn of(message: EventMessage) -> Option<Self> {
+        let (action, actor) = (message.action?, message.actor?);
+        let mut attributes = actor.attributes.unwrap_or_default();
+        if message.typ == Some(EventMessageTypeEnum::NETWORK) {
+            let id = attributes.remove("container")?;
+            let driver = attributes.get("type")?;
+            return match (action.as_str(), driver.as_str()) {
+                ("connect" | "disconnect", "netpipe") => Some(Self::Changed { id }),
+                ("connect", _) => Some(Self::Joined { id }),
                 _ => None,
             };
         }
-        if !["", "container"].contains(&self.kind.as_str()) {
-            return None;
-        }
-        let name = attributes.name.unwrap_or_default();
-        let name = name.trim_start_matches('/').to_owned();
-        match self.action.as_str() {
-            "start" | "unpause" => Some(News::Started { id, name }),
-            "die" | "died" => Some(News::Stopped),
-            "destroy" | "remove" => Some(News::Removed { id }),
-            "rename" => Some(News::Changed { id }),
+        let id = actor.id.unwrap_or_default();
+        let name = bare(attributes.get("name").map_or("", String::as_str));
+        match action.as_str() {
+            "start" | "unpause" => Some(Self::Started { id, name }),
+            "die" | "died" => Some(Self::Stopped),
+            "destroy" | "remove" => Some(Self::Removed { id }),
+            "rename" => Some(Self::Changed { id }),
             _ => None,
         }
-    }
-
-    /// Whether it is about the container of that name, id or id prefix. One that does not say
-    /// whose it is might be.
-    pub(super) fn speaks_of(&self, name: &str) -> bool {
-        let Some(actor) = &self.actor else {
-            return true;
-        };
-        let named = actor.attributes.name.as_deref();
-        actor.id.starts_with(name)
-            || named.is_none_or(|named| named.trim_start_matches('/') == name)
     }
 }

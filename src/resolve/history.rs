@@ -3,8 +3,11 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use bollard::query_parameters::EventsOptions;
+use futures_util::TryStreamExt;
 use serde::{Deserialize, Serialize};
 
+use super::api::{DEADLINE, timestamp, within};
 use super::docker::Engine;
 use crate::sys::signal::Interrupt;
 
@@ -16,11 +19,8 @@ const SETTLES: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bookmark(u64);
 
-#[derive(Deserialize)]
 struct Past {
-    #[serde(rename = "Action")]
     action: String,
-    #[serde(rename = "timeNano")]
     at: Bookmark,
 }
 
@@ -50,15 +50,21 @@ impl Engine {
     }
 
     fn since(&mut self, first: Bookmark, interrupt: &Interrupt) -> Option<Vec<Past>> {
-        let times = [Duration::from_nanos(first.0), UNIX_EPOCH.elapsed().ok()?];
-        let [since, until] = times.map(|at| format!("{}.{:09}", at.as_secs(), at.subsec_nanos()));
-        let path = format!("/events?since={since}&until={until}");
-        let all = self.client().ok()?.answer(interrupt, async |api| {
+        let options = EventsOptions {
+            since: Some(timestamp(Duration::from_nanos(first.0))),
+            until: Some(timestamp(UNIX_EPOCH.elapsed().ok()?)),
+            filters: None,
+        };
+        let all = self.ask("", interrupt, async |api| {
             // Podman would read its whole journal.
-            match api.is_podman().await? {
-                true => Ok(Vec::new()),
-                false => api.get_lines(&path).await,
+            if api.is_podman().await? {
+                return Ok(Vec::new());
             }
+            let all = api.events(options).await?.map_ok(|event| Past {
+                action: event.action.unwrap_or_default(),
+                at: Bookmark(event.time_nano.unwrap_or_default().cast_unsigned()),
+            });
+            within(DEADLINE, all.try_collect()).await
         });
         all.ok()
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 
-use super::connected::{Endpoints, NetworkSettings};
+use super::connected::NetworkSettings;
 use super::docker::{self, Container};
 use crate::error::Result;
 use crate::spec::shown;
@@ -18,7 +18,7 @@ use crate::sys::signal::Interrupt;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Answer {
+struct Answer {
     id: String,
     name: String,
     state: State,
@@ -36,28 +36,11 @@ struct State {
 }
 
 impl Answer {
-    pub(super) fn container(self) -> Container {
+    fn container(self) -> Container {
         let state = self.state;
         let runs = state.running && !state.restarting;
         Container::new(self.id, &self.name, if runs { state.pid } else { 0 })
             .with_networks(self.network_settings.count())
-    }
-}
-
-impl Answer {
-    /// None of a container that does not run.
-    pub(super) fn endpoints(self) -> Endpoints {
-        let pid = u32::try_from(self.state.pid).unwrap_or_default();
-        if pid == 0 {
-            return Endpoints::default();
-        }
-        Endpoints {
-            id: self.id,
-            name: self.name.trim_start_matches('/').to_owned(),
-            pid,
-            addresses: self.network_settings.addresses(),
-            endpoints: self.network_settings.endpoints(),
-        }
     }
 }
 

@@ -18,6 +18,7 @@ pub mod ovs;
 pub mod place;
 pub mod running;
 pub mod starting;
+mod transport;
 pub mod underlay;
 
 pub use abilities::Abilities;

@@ -1,11 +1,13 @@
-//! What an engine tells of all its containers and images at once.
+//! An engine's lists of containers and images.
 
 use std::collections::BTreeMap;
 
+use bollard::models::{ContainerSummary, ImageSummary, PortSummary};
+use bollard::query_parameters::ListContainersOptions;
 use serde::{Deserialize, Serialize};
 
-use super::connected::NetworkSettings;
-use super::docker::Engine;
+use super::connected::has_link;
+use super::docker::{Engine, bare};
 use crate::error::{Kind, Result};
 use crate::sys::signal::Interrupt;
 
@@ -36,105 +38,45 @@ pub struct Image {
     pub size: u64,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ContainerLine {
-    id: String,
-    names: Option<Vec<String>>,
-    #[serde(default)]
-    image: String,
-    #[serde(default, rename = "ImageID")]
-    image_id: String,
-    #[serde(default)]
-    command: String,
-    #[serde(default)]
-    created: i64,
-    #[serde(default)]
-    state: String,
-    ports: Option<Vec<Port>>,
-    labels: Option<BTreeMap<String, String>>,
-    #[serde(default)]
-    network_settings: Option<NetworkSettings>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Port {
-    #[serde(default, rename = "IP")]
-    ip: String,
-    private_port: u16,
-    #[serde(default)]
-    public_port: u16,
-    #[serde(default, rename = "Type")]
-    protocol: String,
-}
-
-impl Port {
-    fn text(&self) -> String {
-        let Self {
-            ip,
-            private_port,
-            public_port,
-            protocol,
-        } = self;
-        match (*public_port, ip.contains(':')) {
-            (0, _) => format!("{private_port}/{protocol}"),
-            (port, true) => format!("[{ip}]:{port}->{private_port}/{protocol}"),
-            (port, false) => format!("{ip}:{port}->{private_port}/{protocol}"),
-        }
+fn port_text(port: PortSummary) -> String {
+    let protocol = port.typ.map(|name| name.to_string()).unwrap_or_default();
+    let inner = format!("{}/{protocol}", port.private_port);
+    let ip = port.ip.unwrap_or_default();
+    match port.public_port.unwrap_or_default() {
+        0 => inner,
+        outer if ip.contains(':') => format!("[{ip}]:{outer}->{inner}"),
+        outer => format!("{ip}:{outer}->{inner}"),
     }
 }
 
-impl ContainerLine {
-    fn shown(self) -> Option<Shown> {
-        let networks = self.network_settings.unwrap_or_default().names();
-        let names = self.names.unwrap_or_default();
-        Some(Shown {
-            name: names.first()?.trim_start_matches('/').to_owned(),
-            id: self.id,
-            image: self.image,
-            image_id: self.image_id,
-            command: self.command,
-            created: self.created,
-            state: self.state,
-            ports: self.ports.iter().flatten().map(Port::text).collect(),
-            labels: self.labels.unwrap_or_default(),
+impl Shown {
+    fn of((found, state): (ContainerSummary, String)) -> Option<Self> {
+        let networks = found.network_settings.and_then(|all| all.networks);
+        let mut networks: Vec<_> = networks.unwrap_or_default().into_keys().collect();
+        networks.retain(|name| has_link(name));
+        networks.sort();
+        Some(Self {
+            id: found.id?,
+            name: bare(found.names?.first()?),
+            image: found.image.unwrap_or_default(),
+            image_id: found.image_id.unwrap_or_default(),
+            command: found.command.unwrap_or_default(),
+            created: found.created.unwrap_or_default(),
+            state,
+            ports: found.ports.into_iter().flatten().map(port_text).collect(),
+            labels: found.labels.into_iter().flatten().collect(),
             networks,
         })
     }
 }
 
-/// An image that is asked for alone.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ImageAnswer {
-    #[serde(default)]
-    config: ImageConfig,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ImageConfig {
-    labels: Option<BTreeMap<String, String>>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ImageLine {
-    id: String,
-    repo_tags: Option<Vec<String>>,
-    #[serde(default)]
-    size: i64,
-}
-
-impl ImageLine {
-    fn image(self) -> Image {
-        let mut names = self.repo_tags.unwrap_or_default();
-        names.retain(|name| name != "<none>:<none>");
-        Image {
-            id: self.id,
-            names,
-            size: u64::try_from(self.size).unwrap_or_default(),
+impl Image {
+    fn of(mut found: ImageSummary) -> Self {
+        found.repo_tags.retain(|name| name != "<none>:<none>");
+        Self {
+            id: found.id,
+            names: found.repo_tags,
+            size: u64::try_from(found.size).unwrap_or_default(),
         }
     }
 }
@@ -142,13 +84,17 @@ impl ImageLine {
 impl Engine {
     /// All containers with what people want to see of them.
     pub fn shown(&mut self, interrupt: &Interrupt) -> Result<Vec<Shown>> {
-        let lines: Vec<ContainerLine> = self.get("/containers/json?all=true", "", interrupt)?;
-        Ok(lines.into_iter().filter_map(ContainerLine::shown).collect())
+        let options = ListContainersOptions {
+            all: true,
+            ..Default::default()
+        };
+        let all = self.ask("", interrupt, async |api| api.containers(options).await)?;
+        Ok(all.into_iter().filter_map(Shown::of).collect())
     }
 
     pub fn images(&mut self, interrupt: &Interrupt) -> Result<Vec<Image>> {
-        let lines: Vec<ImageLine> = self.get("/images/json", "", interrupt)?;
-        Ok(lines.into_iter().map(ImageLine::image).collect())
+        let all = self.ask("", interrupt, async |api| api.images().await)?;
+        Ok(all.into_iter().map(Image::of).collect())
     }
 
     /// The labels that an image brings; none if it is gone.
@@ -161,17 +107,20 @@ impl Engine {
         if !id.chars().all(is_plain) {
             return Ok(BTreeMap::new());
         }
-        let path = format!("/images/{id}/json");
-        match self.get::<ImageAnswer>(&path, "", interrupt) {
-            Err(error) if error.kind() == Kind::NotFound => Ok(BTreeMap::new()),
-            image => Ok(image?.config.labels.unwrap_or_default()),
-        }
+        let image = self.ask("", interrupt, async |api| {
+            api.get(async |client| client.inspect_image(id).await).await
+        });
+        let labels = match image {
+            Err(error) if error.kind() == Kind::NotFound => None,
+            image => image?.config.and_then(|config| config.labels),
+        };
+        Ok(labels.into_iter().flatten().collect())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::ContainerLine;
+    use super::Shown;
 
     #[test]
     fn a_container_is_read_with_its_ports() {
@@ -179,8 +128,8 @@ mod tests {
             {"PrivatePort":443,"Type":"tcp"},
             {"IP":"0.0.0.0","PrivatePort":80,"PublicPort":8080,"Type":"tcp"},
             {"IP":"::","PrivatePort":80,"PublicPort":8080,"Type":"tcp"}]}"#;
-        let line: ContainerLine = serde_json::from_str(text).unwrap();
-        let shown = line.shown().unwrap();
+        let found = serde_json::from_str(text).unwrap();
+        let shown = Shown::of((found, "running".into())).unwrap();
         assert_eq!(shown.name, "web");
         let ports = ["443/tcp", "0.0.0.0:8080->80/tcp", "[::]:8080->80/tcp"];
         assert_eq!(shown.ports, ports);

@@ -5,12 +5,10 @@
 use std::future::pending;
 use std::hash::{BuildHasher, RandomState};
 use std::net::Ipv4Addr;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 use mozim::{DhcpError, DhcpV4Client, DhcpV4Config, DhcpV4Lease, DhcpV4State};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep_until};
 
@@ -20,6 +18,7 @@ use super::dhcp6::Given6;
 use super::neighbour::{self, packet_socket, transmit};
 use super::process::close_in_background;
 use super::signal::Interrupt;
+use super::watch::readable;
 use crate::error::{Context, Error, Result};
 use crate::spec::{DhcpClientId, IfName, Mac};
 
@@ -140,13 +139,6 @@ pub(super) fn runtime() -> Result<Runtime> {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_io().enable_time().build();
     runtime.or_failed(|| "cannot start the DHCP client".into())
-}
-
-pub(super) fn readable<T: AsFd + AsRawFd>(fd: T) -> std::io::Result<AsyncFd<T>> {
-    // SAFETY: what is an AsFd is open for as long as it lives, and stays the same file.
-    #[allow(unsafe_code)]
-    let watched = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) };
-    watched.map_err(std::io::Error::from)
 }
 
 pub(super) async fn stopped(interrupt: &Interrupt) -> Error {

@@ -40,7 +40,7 @@ impl Tap {
     pub fn open(link: u32) -> KernelResult<Self> {
         let socket = packet_socket(link, libc::ETH_P_ALL, Some(&mut filter()))?;
         Ok(Self {
-            socket: super::dhcp::readable(socket)?,
+            socket: super::watch::readable(socket)?,
             own: Vec::new(),
             flaw: None,
         })

@@ -1,11 +1,15 @@
-//! Descriptors that become readable when something ends: a process (pidfd_open(2)), or what
-//! a directory has a name for (inotify(7)).
+//! Descriptors that become readable when a process ends (pidfd_open(2)), a directory changes
+//! (inotify(7)) or the clock is set (timerfd_create(2)).
 
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+use nix::sys::time::TimeSpec;
+use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 
 /// A descriptor that is readable once the process has ended. The caller makes sure that it is the
 /// right process.
@@ -31,6 +35,23 @@ pub fn directory(path: &Path) -> io::Result<Inotify> {
         | AddWatchFlags::IN_ATTRIB;
     watch.add_watch(path, changes)?;
     Ok(watch)
+}
+
+/// A descriptor that becomes readable when the wall clock is set.
+pub fn clock() -> io::Result<TimerFd> {
+    let timer = TimerFd::new(ClockId::CLOCK_REALTIME, TimerFlags::TFD_CLOEXEC)?;
+    let never = Expiration::OneShot(TimeSpec::new(libc::c_long::MAX, 0));
+    let flags = TimerSetTimeFlags::TFD_TIMER_ABSTIME | TimerSetTimeFlags::TFD_TIMER_CANCEL_ON_SET;
+    timer.set(never, flags)?;
+    Ok(timer)
+}
+
+/// Registers a descriptor with the current runtime.
+pub fn readable<T: AsFd + AsRawFd>(fd: T) -> io::Result<AsyncFd<T>> {
+    // SAFETY: an AsFd stays open, and the same file, for as long as it lives.
+    #[allow(unsafe_code)]
+    let watched = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) };
+    watched.map_err(io::Error::from)
 }
 
 pub fn forget(watch: &Inotify) {
