@@ -22,7 +22,7 @@ pub fn reserve(directory: &Path, count: usize) -> Result<Value> {
     let mut micros = Vec::new();
     for number in (first..).take(count) {
         let asked = Instant::now();
-        if !registry.set_aside(&network, IpAddr::from(Ipv4Addr::from(number)), None)? {
+        if !registry.add_reservation(&network, IpAddr::from(Ipv4Addr::from(number)), None)? {
             return Err(Error::conflict(
                 "the address is taken: give a new directory",
             ));

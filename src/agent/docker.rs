@@ -131,7 +131,7 @@ impl Work<'_> {
     }
 
     fn tell_settled(&self, ctx: &Context, container: &str, since: Since) -> Result<()> {
-        let all = networks::settle(ctx, container)?;
+        let all = networks::sync(ctx, container)?;
         let has_new_link = since == Since::Silence || all.iter().any(Result::is_ok);
         let mut outcome = match has_new_link || since == Since::Change {
             true => dns::docker::follow(ctx, container, has_new_link),
@@ -158,7 +158,7 @@ impl Work<'_> {
                 return Ok(());
             }
             let listed = listed(ctx)?;
-            for container in networks::unsettled(ctx, &listed)? {
+            for container in networks::out_of_sync(ctx, &listed)? {
                 let result = self.tell_settled(ctx, &container, Since::Change);
                 // It may have ended meanwhile.
                 if matches!(&result, Err(error) if error.kind() != Kind::NotFound) {

@@ -187,7 +187,7 @@ fn services_of(container: &Shown, records: &[AttachmentRecord]) -> Vec<Announced
     let target = Target::Container(container.name.clone());
     let is_its = |record: &&AttachmentRecord| {
         let own = record.container.as_ref() == Some(&container.id) || record.owner.target == target;
-        own && !record.is_unsettled()
+        own && !record.is_unfinished()
     };
     let own = records.iter().filter(is_its);
     let addresses = own.flat_map(AttachmentRecord::own_addresses);

@@ -15,9 +15,9 @@ use crate::ops::attachment::attach::{self, Change, Outcome};
 use crate::ops::attachment::dhcp::hold as holding;
 use crate::ops::ipam::network;
 use crate::spec::{
-    self, AddressSpec, Attachment, CardOptions, DhcpClientId, DhcpHostname, DhcpOptions,
-    DhcpTimeout, IfName, LinkArg, LinkMode, Mac, MacSpec, Mtu, NetworkName, Pkey, PortVlan,
-    RouteSpec, StaticAddress, Sysctl, Target, Trunk, VlanId,
+    self, AddressSpec, Attachment, DhcpClientId, DhcpHostname, DhcpOptions, DhcpTimeout, IfName,
+    LinkArg, LinkMode, Mac, MacSpec, Mtu, NetworkName, NicOptions, Pkey, PortVlan, RouteSpec,
+    StaticAddress, Sysctl, Target, Trunk, VlanId,
 };
 
 /// How long `--wait` waits without a number, in seconds.
@@ -324,8 +324,8 @@ impl Attach {
         let given = self.vlan.map(PortVlan::Access);
         let given = given.or(self.trunk.map(PortVlan::Trunk));
         request.vlan = network::vlan_in(given, meant.vlan)?;
-        request.card = CardOptions {
-            mode: self.mode.and_then(LinkMode::of_card),
+        request.nic = NicOptions {
+            mode: self.mode.and_then(LinkMode::of_nic),
             sources: self.source_macs,
             svlan: self.svlan,
             host_shim: self.host_shim,

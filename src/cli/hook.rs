@@ -112,14 +112,14 @@ impl Hook {
         ctx.starting = Some(Rc::clone(starting));
         ctx.works_alone = true;
         finish(ctx, out, |ctx| {
-            let done = self.wire(ctx, out, starting, &labels);
+            let done = self.attach_all(ctx, out, starting, &labels);
             let warnings = ctx.warnings();
             warnings.iter().for_each(|text| warn(out, starting, text));
             done
         })
     }
 
-    fn wire(
+    fn attach_all(
         self,
         ctx: &Context,
         out: &Output,
@@ -136,7 +136,7 @@ impl Hook {
         if requests.is_empty() && starting.is_new && !ctx.registry()?.knows(&target)? {
             return Ok(());
         }
-        let outcomes = at_start::wire(ctx, &target, requests)?;
+        let outcomes = at_start::attach_all(ctx, &target, requests)?;
         if starting
             .labels
             .get(DNS)

@@ -59,7 +59,7 @@ view! {
         network: &'a NetworkName = &taken.0,
         address: IpAddr = taken.1,
         owner: Option<&'a Owner> = taken.2.owner.as_ref(),
-        reserved: bool = taken.2.is_set_aside(),
+        reserved: bool = taken.2.is_reservation(),
         note: Option<&'a str> = taken.2.note.as_deref(),
     }
 }

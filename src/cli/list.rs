@@ -52,11 +52,11 @@ impl Run for List {
 }
 
 fn cells(record: &AttachmentRecord, kernel: Kernel, out: &Output) -> Vec<String> {
-    let settled = match record.is_unsettled() {
+    let tone = match record.is_unfinished() {
         true => Tone::Warn,
         false => Tone::Good,
     };
-    let state = out.toned(settled, record.state_word());
+    let state = out.toned(tone, record.state_word());
     let tone = match kernel {
         Kernel::Up => Tone::Good,
         _ => Tone::Bad,

@@ -80,11 +80,11 @@ fn on_the_host(record: &AttachmentRecord, field: &dyn Fn(&str, String)) {
         field("at home", format!("{link} {mac} {was} {held}"));
     }
     field("vlan", listed(&record.vlan));
-    if let Some(card) = &record.card {
-        field("svlan", listed(card.svlan));
-        field("on", card.parent.to_string());
-        field("mode", card.mode.to_string());
-        field("accepts", listed(&card.sources));
+    if let Some(nic) = &record.nic {
+        field("svlan", listed(nic.svlan));
+        field("on", nic.parent.to_string());
+        field("mode", nic.mode.to_string());
+        field("accepts", listed(&nic.sources));
         field("host shim", listed(shim_name(record)));
     }
     if let Ok((name, mac)) = record.host_end() {

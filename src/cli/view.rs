@@ -37,7 +37,7 @@ pub(super) use view;
 
 view! {
     pub AttachmentView of record: AttachmentRecord where
-        card = record.card.as_ref();
+        nic = record.nic.as_ref();
     {
         host: &'a str = &record.owner.host,
         target: String = record.owner.target.to_string(),
@@ -46,12 +46,12 @@ view! {
         link: &'a str = record.link.as_str(),
         vlan: Option<&'a PortVlan> = record.vlan.as_ref(),
         /// The provider's VLAN that its VLAN is in.
-        svlan: Option<VlanId> = card.and_then(|card| card.svlan),
+        svlan: Option<VlanId> = nic.and_then(|nic| nic.svlan),
         /// The parent of a link on a network interface: that interface, or a VLAN of it.
-        parent: Option<&'a str> = card.map(|card| card.parent.as_str()),
+        parent: Option<&'a str> = nic.map(|nic| nic.parent.as_str()),
         mode: Option<LinkMode> = mode(record),
         /// The MACs it accepts, in mode `source`.
-        source_macs: &'a [Mac] = card.map_or(&[], |card| &card.sources),
+        source_macs: &'a [Mac] = nic.map_or(&[], |nic| &nic.sources),
         host_shim: Option<String> = shim_name(record),
         #[serde(skip_serializing_if = "Option::is_none")]
         peer: Option<PeerView<'a>> = record.peer.as_ref().map(PeerView::from),
@@ -93,7 +93,7 @@ view! {
 
 fn mode(record: &AttachmentRecord) -> Option<LinkMode> {
     let of_ipoib = record.ipoib.mode.map(LinkMode::Ipoib);
-    record.mode().map(LinkMode::Card).or(of_ipoib)
+    record.mode().map(LinkMode::Nic).or(of_ipoib)
 }
 
 pub fn shim_name(record: &AttachmentRecord) -> Option<String> {

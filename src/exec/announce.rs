@@ -59,8 +59,8 @@ impl Executor<'_> {
             interrupt.check()?;
             let found = link::find(self.netlink(side)?, name.as_str()).or_failed(cannot)?;
             let waits = |link: Link| {
-                let deaf = link.port_state == Some(link::DISABLED);
-                link.carrier && (!link.running || deaf)
+                let is_disabled = link.port_state == Some(link::DISABLED);
+                link.carrier && (!link.running || is_disabled)
             };
             if !found.is_some_and(waits) || Instant::now() >= end {
                 return Ok(());

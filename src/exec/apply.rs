@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use super::{fault, pretend};
 use crate::error::{Context, Error, Result};
-use crate::plan::card_step::CardStep;
+use crate::plan::nic_step::NicStep;
 use crate::plan::{LanStep, Side, Step};
 use crate::spec::{IfName, Sysctl};
 use crate::sys::dhcp::Given;
@@ -170,8 +170,8 @@ impl<'a> Executor<'a> {
             Step::Ovs(step) => self.ovs(step),
             Step::Tunnel(step) => self.tunnel(step),
             Step::Vlan(step) => self.vlan(step),
-            Step::Card(step) => self.card(step),
-            Step::Wire(step) => self.wire(step),
+            Step::Nic(step) => self.nic(step),
+            Step::Veth(step) => self.veth(step),
             Step::Phys(step) => self.phys(step),
             Step::Ipoib(step) => self.ipoib(step),
             Step::Shape(step) => self.shape(step),
@@ -244,6 +244,6 @@ fn judges(step: &Step) -> bool {
         step,
         Step::DelUnusedBridge { .. }
             | Step::DelLink { .. }
-            | Step::Card(CardStep::DelUnusedVlan { .. })
+            | Step::Nic(NicStep::DelUnusedVlan { .. })
     )
 }

@@ -108,7 +108,7 @@ impl Executor<'_> {
         let (client, interrupt) = (&question.client, self.interrupt);
         let known = question.before.as_ref().and_then(held4);
         let mut before = known.map(|held| held.address);
-        if let Some(held) = known.filter(|_| client.by_card.is_none())
+        if let Some(held) = known.filter(|_| client.by_nic.is_none())
             && self.has(client, held.address.into())?
         {
             // A client that has the address renews it; one that had it requests it (RFC 2131
@@ -257,8 +257,8 @@ impl Executor<'_> {
             Held::V4(held, _) => dhcp::release(&asking(client, &client.dev, link), held, next),
             Held::V6(held) => {
                 let end = Instant::now() + Duration::from_secs(2);
-                let deaf = crate::sys::signal::Interrupt::default();
-                let source = router::await_link_local(link, end, &deaf)?;
+                let uninterrupted = crate::sys::signal::Interrupt::default();
+                let source = router::await_link_local(link, end, &uninterrupted)?;
                 dhcp6::release(&asking6(client, link, source), held)
             }
         })??;
@@ -362,8 +362,8 @@ pub fn held6(lease: &Lease) -> Option<Held6> {
 
 impl Client {
     fn side(&self) -> (Side, &IfName) {
-        match &self.by_card {
-            Some(card) => (Side::Host, card),
+        match &self.by_nic {
+            Some(nic) => (Side::Host, nic),
             None => (Side::Target, &self.dev),
         }
     }

@@ -2,11 +2,11 @@
 
 mod announce;
 mod apply;
-mod card;
 pub mod dhcp;
 pub mod fault;
 mod lan;
 mod new_link;
+mod nic;
 mod ovs;
 mod phys;
 mod policy;
@@ -16,7 +16,7 @@ pub mod resolver;
 pub mod shape;
 mod steps;
 mod tunnel;
+mod veth;
 mod vlan;
-mod wire;
 
 pub use apply::{Executor, Leftover};

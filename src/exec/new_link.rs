@@ -38,7 +38,7 @@ impl Executor<'_> {
     pub(super) fn add_link(&mut self, wanted: &NewLink) -> Result<bool> {
         let parent = match &wanted.what {
             Virtual::Dummy => Ok(0),
-            Virtual::OnCard { parent, .. } => self.index(Side::Host, parent)?,
+            Virtual::OnNic { parent, .. } => self.index(Side::Host, parent)?,
         };
         let link = New {
             netns: Some(self.netns()?.as_fd()),
@@ -49,8 +49,8 @@ impl Executor<'_> {
         };
         let made = parent.and_then(|parent| match &wanted.what {
             Virtual::Dummy => new_link::add_dummy(self.host, &link),
-            Virtual::OnCard { mode, sources, .. } => outlast(self.interrupt, libc::EBUSY, || {
-                new_link::add_on_card(self.host, &link, parent, (*mode, sources))
+            Virtual::OnNic { mode, sources, .. } => outlast(self.interrupt, libc::EBUSY, || {
+                new_link::add_on_nic(self.host, &link, parent, (*mode, sources))
             }),
         });
         made.map(|()| true).map_err(|error| explain(wanted, error))
@@ -69,7 +69,7 @@ impl Executor<'_> {
             netns: Some(self.netns()?.as_fd()),
             name: &child.ifname,
             mtu: Some(child.mtu),
-            // The card gives one, of 20 bytes.
+            // The NIC gives one, of 20 bytes.
             mac: None,
             birth: None,
         };
@@ -105,7 +105,7 @@ fn explain(wanted: &NewLink, error: KernelError) -> Error {
     let failed = refused(format!("cannot make `{ifname}`"), error);
     let (module, parent) = match what {
         Virtual::Dummy => ("dummy", None),
-        Virtual::OnCard { parent, mode, .. } => (mode.kind().word(), Some(parent)),
+        Virtual::OnNic { parent, mode, .. } => (mode.kind().word(), Some(parent)),
     };
     match (errno, parent) {
         (libc::EEXIST, _) => failed.hint(format!(

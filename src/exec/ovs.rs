@@ -11,7 +11,7 @@ use crate::sys::{addr, ethtool, link};
 impl Executor<'_> {
     pub(super) fn ovs(&mut self, step: &OvsStep) -> Result<bool> {
         // Undo is not interrupted.
-        let (hears, deaf) = (self.interrupt, Interrupt::default());
+        let (hears, uninterrupted) = (self.interrupt, Interrupt::default());
         match step {
             OvsStep::AddBridge { db, bridge } => {
                 self.indices.clear();
@@ -28,19 +28,21 @@ impl Executor<'_> {
                     return Ok(false);
                 }
                 self.indices.clear();
-                self.switch(&deaf, db, |client| {
+                self.switch(&uninterrupted, db, |client| {
                     ovsdb::delete_bridge(client, name, mark, *only_unused)
                 })
             }
             OvsStep::MarkBridge { db, name, mark, .. } => self
-                .switch(&deaf, db, |client| ovsdb::set_mark(client, name, mark))
+                .switch(&uninterrupted, db, |client| {
+                    ovsdb::set_mark(client, name, mark)
+                })
                 .map(|()| true),
             OvsStep::AddPort { db, port } => self
                 .switch(hears, db, |client| ovsdb::add_port(client, port))
                 .map(|()| true),
-            OvsStep::DelPort { db, name, mark } => {
-                self.switch(&deaf, db, |client| ovsdb::delete_port(client, name, mark))
-            }
+            OvsStep::DelPort { db, name, mark } => self.switch(&uninterrupted, db, |client| {
+                ovsdb::delete_port(client, name, mark)
+            }),
             OvsStep::WholeChecksums { dev } => self.whole_checksums(dev).map(|()| true),
         }
     }

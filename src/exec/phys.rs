@@ -1,11 +1,11 @@
-//! Cards of the host that move into a target, and come home. Wherever a card is, it is
+//! NICs of the host that move into a target, and come home. Wherever a NIC is, it is
 //! known by its mark, never by its name.
 
 use std::os::fd::AsFd;
 
 use super::Executor;
 use crate::error::{Context, Error, Result};
-use crate::plan::{Card, PhysStep, Side};
+use crate::plan::{Nic, PhysStep, Side};
 use crate::sys::link::{self, Link};
 use crate::sys::netlink::{KernelError, NetlinkSocket};
 use crate::sys::verbatim::{self, VerbatimRoute};
@@ -15,42 +15,42 @@ use crate::sys::{netns, sysctl};
 impl Executor<'_> {
     pub(super) fn phys(&mut self, step: &PhysStep) -> Result<bool> {
         match step {
-            PhysStep::MoveIn(card) => self.move_in(card),
-            PhysStep::GoHome(card) => self.go_home(card),
-            PhysStep::Unmark(card) => self.unmark(card),
+            PhysStep::MoveIn(nic) => self.move_in(nic),
+            PhysStep::GoHome(nic) => self.go_home(nic),
+            PhysStep::Unmark(nic) => self.unmark(nic),
         }
     }
 
-    /// The card by its mark. A target may give the same to a link of its own, but cannot make
+    /// The NIC by its mark. A target may give the same to a link of its own, but cannot make
     /// one that is of no kind, as hardware is.
-    fn marked(&mut self, side: Side, card: &Card) -> Result<Option<Link>> {
+    fn marked(&mut self, side: Side, nic: &Nic) -> Result<Option<Link>> {
         let links = link::list(self.netlink(side)?).or_failed(|| "cannot list links".into())?;
         let is_it =
-            |link: &Link| link.alias.as_deref() == Some(&card.mark) && link.kind == card.home.kind;
+            |link: &Link| link.alias.as_deref() == Some(&nic.mark) && link.kind == nic.home.kind;
         Ok(links.into_iter().find(is_it))
     }
 
-    fn move_in(&mut self, card: &Card) -> Result<bool> {
-        let cannot = || format!("cannot move `{}` into the target", card.name);
-        let Some(found) = self.marked(Side::Host, card)? else {
+    fn move_in(&mut self, nic: &Nic) -> Result<bool> {
+        let cannot = || format!("cannot move `{}` into the target", nic.name);
+        let Some(found) = self.marked(Side::Host, nic)? else {
             return Err(Error::failed(cannot()).hint(format!(
                 "something else took `{}` away while netpipe worked: see what does, and repeat \
                  the command",
-                card.name
+                nic.name
             )));
         };
         let (netns, netlink) = self.target()?;
-        if link::find(netlink, card.ifname.as_str())
+        if link::find(netlink, nic.ifname.as_str())
             .or_failed(cannot)?
             .is_some()
         {
             return Err(Error::conflict(cannot())
-                .because(Error::failed(format!("`{}` is there already", card.ifname)))
+                .because(Error::failed(format!("`{}` is there already", nic.ifname)))
                 .hint("give another name with --ifname"));
         }
         let netns = netns.as_fd().try_clone_to_owned().or_failed(cannot)?;
-        match card.home.radio {
-            None => link::set_netns(self.host, found.index, netns.as_fd(), &card.ifname)
+        match nic.home.radio {
+            None => link::set_netns(self.host, found.index, netns.as_fd(), &nic.ifname)
                 .map_err(|error| explain(cannot(), error))?,
             Some(radio) => {
                 let radios = Radios::open().or_failed(cannot)?;
@@ -58,58 +58,57 @@ impl Executor<'_> {
             }
         }
         self.indices.clear();
-        self.named_inside(card).map(|()| true)
+        self.named_inside(nic).map(|()| true)
     }
 
-    /// Gives the card its name in the target, where the move did not; if that fails, the card
+    /// Gives the NIC its name in the target, where the move did not; if that fails, the NIC
     /// goes home, for the step as a whole has failed.
-    fn named_inside(&mut self, card: &Card) -> Result<()> {
-        let cannot = || format!("cannot name `{}` in the target", card.ifname);
-        let named = match self.marked(Side::Target, card)? {
+    fn named_inside(&mut self, nic: &Nic) -> Result<()> {
+        let cannot = || format!("cannot name `{}` in the target", nic.ifname);
+        let named = match self.marked(Side::Target, nic)? {
             None => Err(Error::failed(cannot())
                 .hint("something else took it away while netpipe worked: see what does")),
-            Some(found) if found.name == card.ifname.as_str() => Ok(()),
-            Some(found) => link::set_name(self.netlink(Side::Target)?, found.index, &card.ifname)
+            Some(found) if found.name == nic.ifname.as_str() => Ok(()),
+            Some(found) => link::set_name(self.netlink(Side::Target)?, found.index, &nic.ifname)
                 .or_failed(cannot),
         };
         if named.is_err() {
-            self.go_home(card)?;
+            self.go_home(nic)?;
         }
         named
     }
 
-    fn go_home(&mut self, card: &Card) -> Result<bool> {
-        let cannot = || format!("cannot return `{}` to the host", card.name);
+    fn go_home(&mut self, nic: &Nic) -> Result<bool> {
+        let cannot = || format!("cannot return `{}` to the host", nic.name);
         self.indices.clear();
         if self.target.is_some()
-            && let Some(found) = self.marked(Side::Target, card)?
+            && let Some(found) = self.marked(Side::Target, nic)?
         {
-            self.leave(card, &found)?;
+            self.leave(nic, &found)?;
         }
-        let Some(mut found) = self.marked(Side::Host, card)? else {
+        let Some(mut found) = self.marked(Side::Host, nic)? else {
             return Ok(false);
         };
-        if found.name != card.name.as_str() {
+        if found.name != nic.name.as_str() {
             if found.up {
                 link::set_down_by_index(self.host, found.index).or_failed(cannot)?;
                 found.up = false;
             }
-            link::set_name(self.host, found.index, &card.name)
-                .map_err(|error| taken(card, error))?;
+            link::set_name(self.host, found.index, &nic.name).map_err(|error| taken(nic, error))?;
         }
-        furnish(self.host, card, &found)?;
+        furnish(self.host, nic, &found)?;
         Ok(true)
     }
 
-    fn leave(&mut self, card: &Card, found: &Link) -> Result<()> {
-        let cannot = || format!("cannot return `{}` to the host", card.name);
+    fn leave(&mut self, nic: &Nic, found: &Link) -> Result<()> {
+        let cannot = || format!("cannot return `{}` to the host", nic.name);
         let home = netns::here()?;
-        if let Some(radio) = card.home.radio {
+        if let Some(radio) = nic.home.radio {
             let netns = self.netns()?;
             let radios = netns.run(Radios::open)?.or_failed(cannot)?;
             return move_radio(radios, radio, home.as_fd(), &cannot);
         }
-        if link::find(self.host, card.name.as_str())
+        if link::find(self.host, nic.name.as_str())
             .or_failed(cannot)?
             .is_some()
         {
@@ -117,23 +116,23 @@ impl Executor<'_> {
                 errno: libc::EEXIST,
                 text: None,
             };
-            return Err(taken(card, error));
+            return Err(taken(nic, error));
         }
         let (_, netlink) = self.target()?;
-        link::set_netns(netlink, found.index, home.as_fd(), &card.name)
-            .map_err(|error| taken(card, error))
+        link::set_netns(netlink, found.index, home.as_fd(), &nic.name)
+            .map_err(|error| taken(nic, error))
     }
 
-    fn unmark(&mut self, card: &Card) -> Result<bool> {
-        let Some(found) = self.marked(Side::Host, card)? else {
+    fn unmark(&mut self, nic: &Nic) -> Result<bool> {
+        let Some(found) = self.marked(Side::Host, nic)? else {
             return Ok(false);
         };
-        let name = &card.name;
+        let name = &nic.name;
         // One that is not home yet is known by nothing else.
         if found.name != name.as_str() {
             return Ok(false);
         }
-        link::set_alias(self.host, name, &card.home.alias)
+        link::set_alias(self.host, name, &nic.home.alias)
             .or_failed(|| format!("cannot restore the alias of `{name}`"))?;
         Ok(true)
     }
@@ -154,10 +153,10 @@ fn move_radio(
         .map_err(|error| explain(cannot(), error))
 }
 
-/// Gives a card at home what it had; what it has already is left out. One thing that it does
+/// Gives a NIC at home what it had; what it has already is left out. One thing that it does
 /// not get keeps it from nothing else. Gives the first failure.
-fn furnish(netlink: &mut NetlinkSocket, card: &Card, found: &Link) -> Result<()> {
-    let Card { name, home, .. } = card;
+fn furnish(netlink: &mut NetlinkSocket, nic: &Nic, found: &Link) -> Result<()> {
+    let Nic { name, home, .. } = nic;
     let mut failed = Vec::new();
     if found.mac != Some(home.mac) {
         let what = format!("set the MAC of `{name}` to {}", home.mac);
@@ -184,7 +183,7 @@ fn furnish(netlink: &mut NetlinkSocket, card: &Card, found: &Link) -> Result<()>
             verbatim::add_address(netlink, found.index, held),
         ));
     }
-    failed.extend(reroute(netlink, card, found.index));
+    failed.extend(reroute(netlink, nic, found.index));
     let mut failed = failed.into_iter();
     match failed.next() {
         None => Ok(()),
@@ -192,19 +191,19 @@ fn furnish(netlink: &mut NetlinkSocket, card: &Card, found: &Link) -> Result<()>
     }
 }
 
-/// Gives a card at home its routes. Gives the failures.
-fn reroute(netlink: &mut NetlinkSocket, card: &Card, index: u32) -> Vec<Error> {
-    let what = |route: &VerbatimRoute| format!("add the route `{route} dev {}`", card.name);
+/// Gives a NIC at home its routes. Gives the failures.
+fn reroute(netlink: &mut NetlinkSocket, nic: &Nic, index: u32) -> Vec<Error> {
+    let what = |route: &VerbatimRoute| format!("add the route `{route} dev {}`", nic.name);
     // Those that others may lead through come first.
     let (near, far): (Vec<_>, Vec<_>) =
-        (card.home.routes.iter()).partition(|route| route.gateway.is_none());
+        (nic.home.routes.iter()).partition(|route| route.gateway.is_none());
     let mut failed = Vec::new();
     for route in near.into_iter().chain(far) {
         let done = verbatim::add_route(netlink, index, route);
         failed.extend(failure(&what(route), done));
     }
     // Each comes before those that are there.
-    for route in card.home.beside.iter().rev() {
+    for route in nic.home.beside.iter().rev() {
         let done = verbatim::add_route_first(netlink, index, route);
         failed.extend(failure(&what(route), done));
     }
@@ -217,8 +216,8 @@ fn failure(what: &str, outcome: Result<(), KernelError>) -> Option<Error> {
     Some(Error::failed(format!("cannot {what}")).because(error))
 }
 
-fn taken(card: &Card, error: KernelError) -> Error {
-    let Card { name, ifname, .. } = card;
+fn taken(nic: &Nic, error: KernelError) -> Error {
+    let Nic { name, ifname, .. } = nic;
     let exists = error.is_exists();
     let failed = Error::failed(format!("cannot return `{name}` to the host")).because(error);
     match exists {

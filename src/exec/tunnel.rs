@@ -45,7 +45,7 @@ impl Executor<'_> {
         };
         let wanted = tunnel::NewTunnel {
             name: &new.name,
-            wire: &new.wire,
+            encap: &new.encap,
             dev,
             mac: new.mac,
             mtu: new.mtu,
@@ -136,22 +136,22 @@ impl Executor<'_> {
 }
 
 fn explain(new: &NewTunnel, error: KernelError) -> Error {
-    let wire = &new.wire;
-    let kind = wire.link_kind();
+    let encap = &new.encap;
+    let kind = encap.link_kind();
     let what = format!("cannot make {kind} tunnel `{}`", new.name);
     match error.errno {
         // Geneve says EBUSY (`geneve_configure` in drivers/net/geneve.c).
         libc::EEXIST | libc::EBUSY => Error::conflict(format!(
             "{what}: the kernel has `{}` or {} already",
             new.name,
-            wire.identity()
+            encap.identity()
         ))
         .because(error),
         libc::EOPNOTSUPP => Error::failed(format!("kernel has no {kind} support")).hint(format!(
             "modprobe {}",
-            wire.kind.module(wire.is_over_ipv6())
+            encap.kind.module(encap.is_over_ipv6())
         )),
-        libc::EADDRNOTAVAIL | libc::EAFNOSUPPORT if wire.kind == TunnelKind::Vxlan => {
+        libc::EADDRNOTAVAIL | libc::EAFNOSUPPORT if encap.kind == TunnelKind::Vxlan => {
             refused(what, error).hint("the host needs IPv6 for a tunnel over IPv6")
         }
         _ => refused(what, error),

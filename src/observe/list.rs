@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::ops::attachment::renamed;
-use crate::ops::attachment::target_state::{self, Standing};
+use crate::ops::attachment::target_state::{self, TargetState};
 use crate::ops::context::links;
 use crate::ops::hints::spelling;
 use crate::registry::record::AttachmentRecord;
@@ -63,7 +63,7 @@ pub fn list(ctx: &Context, target: Option<&Target>) -> Result<Vec<Listed>> {
         Some(target) => {
             let name = ctx.recorded(target)?;
             let mut found = registry.all_of_target(&name)?;
-            found.records.extend(registry.wired_to(&name)?);
+            found.records.extend(registry.veth_records_to(&name)?);
             found
         }
         None => registry.attachments()?,
@@ -125,8 +125,8 @@ pub fn is_unplugged(record: &AttachmentRecord, host: &HashMap<&str, &Link>) -> b
 
 /// The state in the target, for an attachment without an end on the host.
 fn inside(ctx: &Context, record: &AttachmentRecord) -> Kernel {
-    let found = target_state::of(ctx, record).and_then(|standing| match standing {
-        Standing::Here(place) => link::find(&mut place.netlink()?, record.owner.ifname.as_str())
+    let found = target_state::of(ctx, record).and_then(|target_state| match target_state {
+        TargetState::Here(place) => link::find(&mut place.netlink()?, record.owner.ifname.as_str())
             .or_failed(|| "cannot look up the link".into()),
         _ => Ok(None),
     });

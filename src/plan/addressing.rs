@@ -213,7 +213,9 @@ fn asked_settings(wanted: &Wanted<'_>, inside: &Inside, link_is_there: bool) -> 
 
 /// Settings that the kernel needs before a link can have its addresses.
 fn own_settings(wanted: &Wanted<'_>, inside: &Inside, link_is_there: bool) -> Vec<Step> {
-    let mut steps: Vec<Step> = deaf(wanted, inside, link_is_there).into_iter().collect();
+    let mut steps: Vec<Step> = ignore_ra(wanted, inside, link_is_there)
+        .into_iter()
+        .collect();
     let dev = wanted.dev;
     let mut want = |key: String, value: &str, bad: &dyn Fn(&str) -> bool| {
         let now = inside.sysctls.get(&value_key(&key, dev, link_is_there));
@@ -242,7 +244,7 @@ fn own_settings(wanted: &Wanted<'_>, inside: &Inside, link_is_there: bool) -> Ve
 /// The step after which the link follows no router, whatever addresses it has: the kernel
 /// makes itself one of any prefix that somebody on the bridge advertises, and a default route
 /// through them. None if it follows none, or the user has a say in that.
-fn deaf(wanted: &Wanted<'_>, inside: &Inside, link_is_there: bool) -> Option<Step> {
+fn ignore_ra(wanted: &Wanted<'_>, inside: &Inside, link_is_there: bool) -> Option<Step> {
     let key = format!("net/ipv6/conf/{}/accept_ra", wanted.dev);
     let has_ipv6 = link_is_there || wanted.mtu >= LEAST_MTU_OF_IPV6;
     if !has_ipv6 || wanted.sysctls.iter().any(|asked| asked.key == key) {

@@ -75,9 +75,9 @@ impl Step {
             }
             Self::Ovs(step) => step.command(enter),
             Self::Vlan(step) => step.command(),
-            Self::Card(step) => step.command(enter),
+            Self::Nic(step) => step.command(enter),
             Self::Tunnel(step) => step.command(),
-            Self::Wire(step) => step.command(enter),
+            Self::Veth(step) => step.command(enter),
             Self::Phys(step) => step.command(enter),
             Self::Ipoib(step) => step.command(enter),
             Self::Shape(step) => step.command(enter),

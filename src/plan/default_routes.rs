@@ -85,7 +85,7 @@ pub fn recorded(record: &AttachmentRecord) -> Vec<DefaultRoute> {
 
 /// Those of its default routes that no other attachment of the same namespace has taken
 /// the place of: such a one saved the route, and brings it back when it is detached.
-pub fn standing(record: &AttachmentRecord, others: &[AttachmentRecord]) -> Vec<DefaultRoute> {
+pub fn in_effect(record: &AttachmentRecord, others: &[AttachmentRecord]) -> Vec<DefaultRoute> {
     let all = recorded(record).into_iter();
     all.filter(|default| stands(record, others, *default))
         .collect()

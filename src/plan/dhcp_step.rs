@@ -20,10 +20,10 @@ pub struct Client {
     /// The number of the association at a DHCPv6 server.
     pub iaid: u32,
     pub hostname: Option<DhcpHostname>,
-    /// The card of the host to ask by: a link that has the card's MAC gets no frame before
+    /// The NIC of the host to ask by: a link that has the NIC's MAC gets no frame before
     /// it has the address that the frame is for (`ipvlan_addr_lookup` in
     /// drivers/net/ipvlan/ipvlan_core.c).
-    pub by_card: Option<IfName>,
+    pub by_nic: Option<IfName>,
 }
 
 /// One question to a server or to routers.
@@ -127,8 +127,8 @@ fn ask_command(question: &Question, enter: &str) -> String {
         seconds,
         ..
     } = question;
-    let (enter, dev) = match &client.by_card {
-        Some(card) => (String::new(), card),
+    let (enter, dev) = match &client.by_nic {
+        Some(nic) => (String::new(), nic),
         None => (format!("{enter} "), &client.dev),
     };
     match kind {

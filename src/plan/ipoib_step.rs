@@ -1,10 +1,10 @@
-//! Changes to a child of an InfiniBand card. Its hardware address is not netpipe's choice and
-//! proves nothing, so before it is marked it is known by its name, its kind and its card.
+//! Changes to a child of an InfiniBand NIC. Its hardware address is not netpipe's choice and
+//! proves nothing, so before it is marked it is known by its name, its kind and its NIC.
 
 use super::command::netns_of;
 use crate::spec::{IfName, Ipoib};
 
-/// A child of an InfiniBand card, in the target.
+/// A child of an InfiniBand NIC, in the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IpoibChild {
     pub ifname: IfName,
@@ -18,7 +18,7 @@ pub struct IpoibChild {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IpoibStep {
     Add(IpoibChild),
-    /// Deletes it, if it has the mark, or none and is this card's.
+    /// Deletes it, if it has the mark, or none and is this NIC's.
     Del(IpoibChild),
 }
 

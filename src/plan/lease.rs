@@ -38,7 +38,7 @@ pub fn client(record: &AttachmentRecord) -> Client {
         duid: digest("duid").into(),
         iaid: u32::from_be_bytes([a, b, c, d]),
         hostname: told.hostname.clone().or(name),
-        by_card: (record.kind == LinkKind::Ipvlan).then(|| record.uplink().clone()),
+        by_nic: (record.kind == LinkKind::Ipvlan).then(|| record.uplink().clone()),
     }
 }
 

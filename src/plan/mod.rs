@@ -2,7 +2,6 @@
 //! Nothing here does I/O, so plans are tested without root and shown by `--dry-run`.
 
 pub mod addressing;
-pub mod card_step;
 mod command;
 pub mod default_routes;
 pub mod dhcp_step;
@@ -12,6 +11,7 @@ pub mod lan_step;
 pub mod lease;
 pub mod leased_routes;
 pub mod new_link;
+pub mod nic_step;
 pub mod ovs_step;
 pub mod phys_step;
 pub mod policy_step;
@@ -22,8 +22,8 @@ pub mod step;
 pub mod teardown;
 pub mod tunnel;
 pub mod tunnel_step;
+pub mod veth_step;
 pub mod vlan_step;
-pub mod wire_step;
 
 pub use crate::registry::record::Side;
 pub use crate::sys::route::DevRoute;
@@ -31,10 +31,10 @@ pub use dhcp_step::DhcpStep;
 pub use ipoib_step::IpoibStep;
 pub use lan_step::LanStep;
 pub use ovs_step::OvsStep;
-pub use phys_step::{Card, PhysStep};
+pub use phys_step::{Nic, PhysStep};
 pub use policy_step::PolicyStep;
 pub use shape_step::ShapeStep;
 pub use step::Step;
 pub use tunnel_step::TunnelStep;
+pub use veth_step::{VethPair, VethStep};
 pub use vlan_step::VlanStep;
-pub use wire_step::{Wire, WireStep};

@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::command::netns_of;
 use super::{Side, Step};
-use crate::spec::{CardMode, IfName, Mac};
+use crate::spec::{IfName, Mac, NicMode};
 
 /// A link to be made in the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,9 +23,9 @@ pub struct NewLink {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Virtual {
     Dummy,
-    OnCard {
+    OnNic {
         parent: IfName,
-        mode: CardMode,
+        mode: NicMode,
         /// The MACs that it accepts, in mode `source`.
         sources: Vec<Mac>,
     },
@@ -36,15 +36,15 @@ impl fmt::Display for Virtual {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Dummy => f.write_str("type dummy"),
-            Self::OnCard { mode, sources, .. } => f.write_str(&on_card(*mode, sources)),
+            Self::OnNic { mode, sources, .. } => f.write_str(&on_nic(*mode, sources)),
         }
     }
 }
 
-/// The rest of a line of `ip link add` or `ip link set` for a link on a card.
-pub fn on_card(mode: CardMode, sources: &[Mac]) -> String {
+/// The rest of a line of `ip link add` or `ip link set` for a link on a NIC.
+pub fn on_nic(mode: NicMode, sources: &[Mac]) -> String {
     let mut text = format!("type {} mode {mode}", mode.kind());
-    if mode == CardMode::Source {
+    if mode == NicMode::Source {
         text += " macaddr set";
         for mac in sources {
             text += &format!(" {mac}");
@@ -72,7 +72,7 @@ impl NewLink {
         let netns = netns_of(enter);
         let on = match what {
             Virtual::Dummy => String::new(),
-            Virtual::OnCard { parent, .. } => format!("link {parent} "),
+            Virtual::OnNic { parent, .. } => format!("link {parent} "),
         };
         let address = self.mac.map(|mac| format!("address {mac} "));
         format!(

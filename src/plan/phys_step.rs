@@ -1,34 +1,34 @@
-//! Changes to a network card of the host that moves into a target, and comes home.
+//! Changes to a NIC of the host that moves into a target, and comes home.
 
 use super::command::netns_of;
 use crate::registry::ends::Home;
 use crate::spec::IfName;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Card {
+pub struct Nic {
     pub name: IfName,
     pub ifname: IfName,
     pub mark: String,
     pub home: Home,
 }
 
-/// One change to a card.
+/// One change to a NIC.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PhysStep {
     /// Moves it into the target, under its name there, down: one message. A wireless one
     /// moves with its radio, and gets its name by a second message.
-    MoveIn(Card),
+    MoveIn(Nic),
     /// Brings it home from the target, or from wherever on the host the kernel has put it,
     /// and gives it what it had: name, MTU, MAC, settings, addresses, up, routes. Several
     /// messages; what it has already is left out.
-    GoHome(Card),
-    Unmark(Card),
+    GoHome(Nic),
+    Unmark(Nic),
 }
 
 impl PhysStep {
     pub fn inverse(&self) -> Option<Self> {
         match self {
-            Self::MoveIn(card) => Some(Self::GoHome(card.clone())),
+            Self::MoveIn(nic) => Some(Self::GoHome(nic.clone())),
             Self::GoHome(_) | Self::Unmark(_) => None,
         }
     }
@@ -36,25 +36,25 @@ impl PhysStep {
     /// The equal commands. `enter` is what runs a program in the target.
     pub fn command(&self, enter: &str) -> String {
         match self {
-            Self::MoveIn(card) => {
-                let Card { name, ifname, .. } = card;
+            Self::MoveIn(nic) => {
+                let Nic { name, ifname, .. } = nic;
                 let netns = netns_of(enter);
-                match card.home.radio {
+                match nic.home.radio {
                     Some(radio) => format!(
                         "iw phy#{radio} set netns name {netns}\n{enter} ip link set {name} name {ifname}"
                     ),
                     None => format!("ip link set {name} netns {netns} name {ifname}"),
                 }
             }
-            Self::GoHome(card) => card.home_commands(enter).join("\n"),
-            Self::Unmark(Card { name, home, .. }) => {
+            Self::GoHome(nic) => nic.home_commands(enter).join("\n"),
+            Self::Unmark(Nic { name, home, .. }) => {
                 format!("ip link set {name} alias '{}'", home.alias)
             }
         }
     }
 }
 
-impl Card {
+impl Nic {
     /// Without `enter` it is on the host already, perhaps under another name.
     fn home_commands(&self, enter: &str) -> Vec<String> {
         let Self {

@@ -103,7 +103,7 @@ pub fn join(
     steps
 }
 
-/// The steps by which the bridge takes over what the card has, which is a port of it by now.
+/// The steps by which the bridge takes over what the NIC has, which is a port of it by now.
 fn take_over(
     record: &PortRecord,
     moved: &Moved,
@@ -141,7 +141,7 @@ fn take_over(
     steps
 }
 
-/// The step after which nothing leaves by the bridge that does not fit through the card.
+/// The step after which nothing leaves by the bridge that does not fit through the NIC.
 fn limit_mtu(bridge: &IfName, facts: &Facts) -> Option<Step> {
     let (held, port) = (facts.bridge.as_ref()?, facts.nic.as_ref()?);
     (held.mtu > port.mtu).then(|| {

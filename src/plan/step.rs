@@ -5,18 +5,18 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::card_step::CardStep;
 use super::dhcp_step::DhcpStep;
 use super::ipoib_step::IpoibStep;
 use super::lan_step::LanStep;
 use super::new_link::NewLink;
+use super::nic_step::NicStep;
 use super::ovs_step::OvsStep;
 use super::phys_step::PhysStep;
 use super::policy_step::PolicyStep;
 use super::shape_step::ShapeStep;
 use super::tunnel_step::TunnelStep;
+use super::veth_step::VethStep;
 use super::vlan_step::VlanStep;
-use super::wire_step::WireStep;
 use crate::registry::record::Side;
 use crate::spec::{IfName, Mac, Sysctl};
 use crate::sys::firewall::BridgeRule;
@@ -149,8 +149,8 @@ pub enum Step {
     Ovs(OvsStep),
     Tunnel(TunnelStep),
     Vlan(VlanStep),
-    Card(CardStep),
-    Wire(WireStep),
+    Nic(NicStep),
+    Veth(VethStep),
     Phys(Box<PhysStep>),
     Ipoib(IpoibStep),
     /// A change to what is done to what a link of the target sends.
@@ -233,8 +233,8 @@ impl Step {
             Self::Ovs(step) => Self::Ovs(step.inverse()?),
             Self::Tunnel(step) => Self::Tunnel(step.inverse()?),
             Self::Vlan(step) => Self::Vlan(step.inverse()),
-            Self::Card(step) => step.inverse()?,
-            Self::Wire(step) => step.inverse()?,
+            Self::Nic(step) => step.inverse()?,
+            Self::Veth(step) => step.inverse()?,
             Self::Phys(step) => Self::Phys(Box::new(step.inverse()?)),
             Self::Ipoib(step) => Self::Ipoib(step.inverse()?),
             Self::Shape(step) => Self::Shape(Box::new(step.inverse())),
@@ -269,8 +269,8 @@ impl Step {
 
 #[cfg(test)]
 mod tests {
-    use super::{CardStep, Side, Step, VlanStep};
-    use crate::plan::card_step::{HostRoute, Manner};
+    use super::{NicStep, Side, Step, VlanStep};
+    use crate::plan::nic_step::{HostRoute, Manner};
     use crate::spec::{IfName, PortVlans, Sysctl};
 
     #[test]
@@ -290,17 +290,17 @@ mod tests {
                 mtu: 9000,
                 before: 1500,
             },
-            Step::Card(CardStep::Mark {
+            Step::Nic(NicStep::Mark {
                 side: Side::Target,
                 name: name.clone(),
                 mark: "netpipe:x".into(),
             }),
-            Step::Card(CardStep::SetManner {
+            Step::Nic(NicStep::SetManner {
                 name: name.clone(),
                 wanted: manner("vepa"),
                 before: manner("private"),
             }),
-            Step::Card(CardStep::AddHostRoute(HostRoute {
+            Step::Nic(NicStep::AddHostRoute(HostRoute {
                 dev: name.clone(),
                 ip: "10.0.0.5".parse().unwrap(),
                 source: None,

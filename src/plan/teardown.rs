@@ -2,13 +2,13 @@
 
 use ipnetwork::IpNetwork;
 
-use super::card_step::{CardStep, HostRoute};
 use super::ipoib_step::IpoibStep;
 use super::kind::{self, ovs};
 use super::lease;
+use super::nic_step::{HostRoute, NicStep};
 use super::{Side, Step, default_routes, policy_step};
 use crate::error::Result;
-use crate::registry::on_card::Shim;
+use crate::registry::on_nic::Shim;
 use crate::registry::record::{AttachmentRecord, auto_bridge};
 use crate::resolve::Inside;
 use crate::spec::{LinkKind, Mac, same_value};
@@ -28,7 +28,7 @@ pub fn link(record: &AttachmentRecord) -> Step {
 }
 
 /// The steps that take the attachment's link away, from where it is plugged in first: a switch
-/// is not to look for a link that is gone. It is deleted, but for a card of the host, which
+/// is not to look for a link that is gone. It is deleted, but for a NIC of the host, which
 /// comes home.
 pub fn leave(record: &AttachmentRecord) -> Result<Vec<Step>> {
     Ok(match record.kind {
@@ -135,7 +135,7 @@ pub fn extension(record: &AttachmentRecord) -> Result<Vec<Step>> {
     Ok(steps)
 }
 
-/// The step that deletes the host's link which reaches containers on a card.
+/// The step that deletes the host's link which reaches containers on a NIC.
 pub fn shim(shim: &Shim) -> Step {
     Step::DelLink {
         side: Side::Host,
@@ -151,7 +151,7 @@ pub fn host_routes(record: &AttachmentRecord, addresses: &[IpNetwork]) -> Result
         return Ok(Vec::new());
     };
     let step = |ip: &IpNetwork| {
-        Step::Card(CardStep::DelHostRoute(HostRoute {
+        Step::Nic(NicStep::DelHostRoute(HostRoute {
             dev: shim.name.clone(),
             ip: ip.ip(),
             source: None,

@@ -26,7 +26,7 @@ pub fn is_as_recorded(record: &TunnelRecord, have: &Have) -> bool {
         let mac = record.mac.is_none() || found.link.mac == record.mac;
         // For a multicast group the kernel reports its own choice; only named values count.
         let dev = record.dev.is_none() || found.dev == have.dev;
-        found.wire.as_kept() == record.wire.as_kept() && mac && dev
+        found.encap.as_kept() == record.encap.as_kept() && mac && dev
     })
 }
 
@@ -61,7 +61,7 @@ pub fn steps(record: &TunnelRecord, have: &Have) -> Vec<Step> {
     steps.extend(join_bridge(record, have, found));
     if record.bridge.is_none() && found.is_none() && record.mtu >= LEAST_MTU_OF_IPV6 {
         // The far end may be a container's, which would pretend to be a router.
-        steps.extend(bridge::deaf(name, have.accept_ra.as_deref()));
+        steps.extend(bridge::ignore_ra(name, have.accept_ra.as_deref()));
     }
     if !found.is_some_and(|found| found.link.up) {
         steps.push(Step::up(Side::Host, name));
@@ -89,7 +89,7 @@ fn make_bridge(record: &TunnelRecord, have: &Have) -> Vec<Step> {
 fn add(record: &TunnelRecord) -> Step {
     Step::Tunnel(TunnelStep::Add(NewTunnel {
         name: record.name.clone(),
-        wire: record.wire.clone(),
+        encap: record.encap.clone(),
         dev: record.dev.clone(),
         mac: record.mac,
         mtu: record.mtu,

@@ -5,12 +5,12 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::command::family;
-use crate::spec::{IfName, Mac, TunnelKind, Wire};
+use crate::spec::{Encap, IfName, Mac, TunnelKind};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewTunnel {
     pub name: IfName,
-    pub wire: Wire,
+    pub encap: Encap,
     pub dev: Option<IfName>,
     pub mac: Option<Mac>,
     pub mtu: u32,
@@ -122,29 +122,29 @@ fn route_command(verb: &str, name: &IfName, to: IpNetwork) -> String {
 
 fn add_command(tunnel: &NewTunnel) -> String {
     let NewTunnel {
-        name, wire, group, ..
+        name, encap, group, ..
     } = tunnel;
-    let kind = wire.link_kind();
+    let kind = encap.link_kind();
     let mut words = vec![format!("ip link add {name}")];
     words.extend(tunnel.mac.map(|mac| format!("address {mac}")));
     words.push(format!("mtu {} group {group} type {kind}", tunnel.mtu));
-    let id = if wire.kind.is_gre() { "key" } else { "id" };
-    words.extend(wire.id.map(|number| format!("{id} {number}")));
+    let id = if encap.kind.is_gre() { "key" } else { "id" };
+    words.extend(encap.id.map(|number| format!("{id} {number}")));
     // iproute2 knows no `local` of geneve, for the kernel has none.
-    let local = wire.local.filter(|_| wire.kind != TunnelKind::Geneve);
+    let local = encap.local.filter(|_| encap.kind != TunnelKind::Geneve);
     words.extend(local.map(|ip| format!("local {ip}")));
-    words.extend(wire.remote.map(|ip| {
-        let group = ip.is_multicast() && wire.kind == TunnelKind::Vxlan;
+    words.extend(encap.remote.map(|ip| {
+        let group = ip.is_multicast() && encap.kind == TunnelKind::Vxlan;
         format!("{} {ip}", if group { "group" } else { "remote" })
     }));
     words.extend(tunnel.dev.as_ref().map(|dev| format!("dev {dev}")));
-    words.push(match wire.ttl {
+    words.push(match encap.ttl {
         0 => "ttl inherit".into(),
         ttl => format!("ttl {ttl}"),
     });
-    let gre6 = wire.kind.is_gre() && wire.is_over_ipv6();
+    let gre6 = encap.kind.is_gre() && encap.is_over_ipv6();
     let word = if gre6 { "tclass" } else { "tos" };
-    match wire.tos {
+    match encap.tos {
         0 => {}
         1 => words.push(format!("{word} inherit")),
         tos => words.push(format!("{word} {tos:#x}")),
@@ -152,8 +152,8 @@ fn add_command(tunnel: &NewTunnel) -> String {
     if gre6 {
         words.push("encaplimit none".into());
     }
-    words.extend(wire.port.map(|port| format!("dstport {port}")));
-    if wire.kind == TunnelKind::Vxlan && !wire.learning {
+    words.extend(encap.port.map(|port| format!("dstport {port}")));
+    if encap.kind == TunnelKind::Vxlan && !encap.learning {
         words.push("nolearning".into());
     }
     words.join(" ")

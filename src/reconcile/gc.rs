@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use super::{orphans, ovs_orphans};
 use crate::error::{Error, Kind, Result};
 use crate::ops::attachment::kind::{phys, veth};
-use crate::ops::attachment::target_state::{self, Locked, Standing, Whereabouts};
+use crate::ops::attachment::target_state::{self, Locked, Presence, TargetState};
 use crate::ops::attachment::{recover, remove};
 use crate::ops::host::{direct_route, port, tunnel};
 use crate::ops::{Context, compose};
@@ -74,25 +74,27 @@ pub(crate) fn one(ctx: &Context, seen: &AttachmentRecord) -> Result<Option<Strin
         return Ok(None);
     };
     let Locked {
-        record, standing, ..
+        record,
+        target_state,
+        ..
     } = &locked;
-    let place = match standing {
-        Standing::Here(place) => Some(&**place),
+    let place = match target_state {
+        TargetState::Here(place) => Some(&**place),
         // A repair plugs in the one that was made in its place, with the same addresses.
-        Standing::Recreated(_) | Standing::Stopped => None,
+        TargetState::Recreated(_) | TargetState::Stopped => None,
         // A namespace without a container is just itself: another one in its place means
         // that it is gone.
-        Standing::Renewed(_) | Standing::Gone(_) => {
+        TargetState::Renewed(_) | TargetState::Gone(_) => {
             recover::release_gone(ctx, record)?;
             return Ok(Some("released, the target is gone".into()));
         }
     };
     if veth::is_cut(ctx, record)? {
-        let whereabouts = place.map_or(Whereabouts::Gone, Whereabouts::Here);
-        remove::record(ctx, whereabouts, record)?;
+        let presence = place.map_or(Presence::Gone, Presence::Here);
+        remove::record(ctx, presence, record)?;
         return Ok(Some("released, the target of its other end is gone".into()));
     }
-    if !record.is_unsettled() {
+    if !record.is_unfinished() {
         let home = place.is_none() && phys::rest(ctx, record)?;
         return Ok(home.then(|| {
             format!(
@@ -101,7 +103,7 @@ pub(crate) fn one(ctx: &Context, seen: &AttachmentRecord) -> Result<Option<Strin
             )
         }));
     }
-    let settled = recover::settle(ctx, place, record)?;
+    let settled = recover::recover(ctx, place, record)?;
     Ok(Some(settled.to_string()))
 }
 

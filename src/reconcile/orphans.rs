@@ -12,10 +12,10 @@ use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::context::undo::done;
 use crate::ops::host::host_bridge;
-use crate::plan::card_step::CardStep;
-use crate::plan::{Card, PhysStep, Side, Step};
+use crate::plan::nic_step::NicStep;
+use crate::plan::{Nic, PhysStep, Side, Step};
 use crate::registry::ends::{Home, WAS, moved_from};
-use crate::registry::on_card::{auto_vlan, shim_mark};
+use crate::registry::on_nic::{auto_vlan, shim_mark};
 use crate::registry::record::{AttachmentRecord, Owner, auto_bridge, mark, may_be_shortened};
 use crate::registry::tunnel::of_mark;
 use crate::spec::{IfName, LinkKind, StoreId, Target, shown};
@@ -36,9 +36,9 @@ impl Known {
         let found = ctx.registry()?.attachments()?;
         // A card is known by its mark alone, for its name is the host's, and so is a link that an
         // engine is about to move.
-        let cards = found.records.iter();
-        let cards = cards.filter(|one| one.kind == LinkKind::Phys || one.awaits_engine());
-        let cards: Vec<String> = cards.map(AttachmentRecord::mark).collect();
+        let nics = found.records.iter();
+        let nics = nics.filter(|one| one.kind == LinkKind::Phys || one.awaits_engine());
+        let nics: Vec<String> = nics.map(AttachmentRecord::mark).collect();
         let records = found.records.into_iter();
         let names = records.filter_map(|record| record.host_ifname);
         let owners = found.broken.into_iter().filter_map(|broken| broken.owner);
@@ -46,7 +46,7 @@ impl Known {
             names: names.collect(),
             marks: owners
                 .map(|owner| mark(Some(store), &owner.to_string()))
-                .chain(cards)
+                .chain(nics)
                 .collect(),
         })
     }
@@ -89,7 +89,7 @@ pub fn links(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
             && !known.has(&name, alias)
             && let Some(home) = moved_from(alias)
         {
-            let sent = card(ctx, &mut netlink, (found, alias), &home);
+            let sent = nic(ctx, &mut netlink, (found, alias), &home);
             let what = format!("interface {home}: returned to the host, it has no record");
             outcome.note(what, sent);
             continue;
@@ -144,7 +144,7 @@ fn port(
 
 /// Restores the name of a card that returned from a target and has no record; its other properties
 /// are unknown. Returns whether it did.
-fn card(
+fn nic(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     (found, alias): (&Link, &str),
@@ -161,7 +161,7 @@ fn card(
     let Some(mac) = found.mac else {
         return Ok(false);
     };
-    let card = Card {
+    let nic = Nic {
         name: home.clone(),
         ifname: name,
         mark: alias.to_owned(),
@@ -178,7 +178,7 @@ fn card(
             radio: None,
         },
     };
-    for step in [PhysStep::GoHome(card.clone()), PhysStep::Unmark(card)] {
+    for step in [PhysStep::GoHome(nic.clone()), PhysStep::Unmark(nic)] {
         run(ctx, netlink, Step::Phys(Box::new(step)))?;
     }
     Ok(true)
@@ -249,7 +249,7 @@ fn unused_vlan(
     let Some(_lock) = lock_unused(ctx, name, || registry.link_is_used_on_machine(name))? else {
         return Ok(false);
     };
-    let step = Step::Card(CardStep::DelUnusedVlan {
+    let step = Step::Nic(NicStep::DelUnusedVlan {
         name: name.clone(),
         mark: mark.to_owned(),
     });
@@ -262,8 +262,8 @@ fn may_be_renamed(ctx: &Context, netlink: &mut NetlinkSocket) -> Result<bool> {
     let found = ctx.registry()?.attachments()?;
     let links = links::list(netlink)?;
     let is_there = |name: &IfName| links.iter().any(|link| link.name == name.as_str());
-    let on_cards = found.records.iter().filter(|record| record.card.is_some());
-    let missing = on_cards
+    let on_nics = found.records.iter().filter(|record| record.nic.is_some());
+    let missing = on_nics
         .map(AttachmentRecord::uplink)
         .any(|name| !is_there(name));
     Ok(missing || !found.broken.is_empty())

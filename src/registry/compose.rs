@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use super::as_read::{AsRead, Disk};
 use super::record::{AddressRecord, State, encode};
-use super::set_aside::Seen;
+use super::reservation::Seen;
 use super::single::Single;
 use super::{Registry, keys, was_faster};
 use crate::error::Result;
-use crate::spec::{ComposeName, IfName, MARK, NetworkName, NetworkSpec, Wire};
+use crate::spec::{ComposeName, Encap, IfName, MARK, NetworkName, NetworkSpec};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, Op, Txn};
 
@@ -44,7 +44,8 @@ pub struct TunnelClaim {
     /// Its encapsulation: a tunnel with another one belongs to somebody else. None while it is not
     /// known.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub wire: Option<Wire>,
+    #[serde(rename = "wire")]
+    pub encap: Option<Encap>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -144,14 +145,14 @@ impl Registry<'_> {
         self.singles(&keys::compose(self.host))
     }
 
-    pub fn set_aside_for(
+    pub fn add_reservation_for(
         &self,
         record: &ComposeRecord,
         network: &NetworkName,
     ) -> Result<Vec<(IpAddr, Option<String>)>> {
         let taken = self.taken(Some(network))?;
-        let set_aside = taken.iter().filter(|(_, _, held)| held.is_set_aside());
-        let own = set_aside.filter_map(|(_, ip, held)| {
+        let reservation = taken.iter().filter(|(_, _, held)| held.is_reservation());
+        let own = reservation.filter_map(|(_, ip, held)| {
             let label = record.label_in(held)?;
             Some((*ip, label.map(Into::into)))
         });
@@ -167,7 +168,7 @@ impl Registry<'_> {
         ip: IpAddr,
     ) -> Result<Option<AddressRecord>> {
         let key = keys::address(network, ip);
-        let own = |held: &AddressRecord| held.is_set_aside() && record.label_in(held).is_some();
+        let own = |held: &AddressRecord| held.is_reservation() && record.label_in(held).is_some();
         self.change_if(&key, own, Seen::given_up)
     }
 
@@ -230,7 +231,7 @@ impl Registry<'_> {
 /// The record of an address that is set aside. One that was already gets another note, whoever uses
 /// it.
 fn noted(note: &str, seen: Option<&Seen>) -> AddressRecord {
-    let held = AddressRecord::set_aside(Some(note.to_owned()));
+    let held = AddressRecord::reservation(Some(note.to_owned()));
     match seen.and_then(|seen| seen.held.owner.as_ref()) {
         Some(owner) => held.lent_to(owner),
         None => held,

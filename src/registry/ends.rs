@@ -1,4 +1,4 @@
-//! The other end in a record: the far end of a wire, or the card's state on the host.
+//! The other end in a record: the far end of a wire, or the NIC's state on the host.
 
 use std::path::PathBuf;
 
@@ -52,7 +52,7 @@ impl PeerEnd {
     }
 }
 
-/// The state of a card of the host before it moved into a target, which its return restores.
+/// The state of a NIC of the host before it moved into a target, which its return restores.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Home {
     #[serde(skip_serializing_if = "String::is_empty", default)]
@@ -84,7 +84,7 @@ pub struct Home {
 }
 
 impl Home {
-    /// The card as the host has it once it is home, under that name.
+    /// The NIC as the host has it once it is home, under that name.
     pub fn link(&self, name: &IfName) -> Link {
         Link {
             name: name.to_string(),
@@ -164,10 +164,10 @@ impl AttachmentRecord {
     }
 }
 
-/// The text between the owner and the old name in the alias of a card that moved.
+/// The text between the owner and the old name in the alias of a NIC that moved.
 pub const WAS: &str = " was ";
 
-/// The alias of a card of the host that is in a target: whose it is, and what it was. Where
+/// The alias of a NIC of the host that is in a target: whose it is, and what it was. Where
 /// both do not fit, the owner is shortened.
 pub fn moved_mark(mark: &str, name: &IfName) -> String {
     let rest = format!("{WAS}{name}");
@@ -175,7 +175,7 @@ pub fn moved_mark(mark: &str, name: &IfName) -> String {
     format!("{owner}{rest}")
 }
 
-/// The name that a card had before it moved, by its alias.
+/// The name that a NIC had before it moved, by its alias.
 pub fn moved_from(alias: &str) -> Option<IfName> {
     let (_, name) = alias.strip_prefix(MARK)?.rsplit_once(WAS)?;
     name.parse().ok()
@@ -186,7 +186,7 @@ mod tests {
     use super::{moved_from, moved_mark};
 
     #[test]
-    fn a_moved_card_tells_its_name() {
+    fn a_moved_nic_tells_its_name() {
         let name = "eth1".parse().unwrap();
         let alias = moved_mark("netpipe:abc/h1/netns:blue/eth0", &name);
         assert_eq!(alias, "netpipe:abc/h1/netns:blue/eth0 was eth1");

@@ -12,7 +12,7 @@ pub mod keys;
 pub mod lease;
 pub mod lifecycle;
 mod networks;
-pub mod on_card;
+pub mod on_nic;
 pub mod own;
 #[cfg(test)]
 mod pinned;
@@ -21,12 +21,12 @@ pub mod port;
 pub mod record;
 mod release;
 mod rename;
+mod reservation;
 pub mod segment;
-mod set_aside;
 pub mod single;
 mod stored;
 pub mod tunnel;
-mod wires;
+mod veths;
 
 use std::net::IpAddr;
 
@@ -143,7 +143,7 @@ fn replacement(before: &AttachmentRecord, after: &AttachmentRecord) -> Result<(A
         ));
     }
     if before.peer != after.peer {
-        ops.extend(wires::moved(Some(before), after)?);
+        ops.extend(veths::moved(Some(before), after)?);
     }
     Ok((read, Txn::all(ops)))
 }
@@ -187,7 +187,7 @@ impl<'a> Registry<'a> {
         if let Some(known) = known.filter(|known| known.uplink() != record.uplink()) {
             ops.push(Op::delete(keys::user(&known.owner, known.uplink())));
         }
-        ops.extend(wires::moved(known, record)?);
+        ops.extend(veths::moved(known, record)?);
         let Some(network) = &record.network else {
             return Ok(());
         };

@@ -9,7 +9,7 @@ use ipnetwork::IpNetwork;
 use super::as_read::{AsRead, Disk};
 use super::record::{AddressRecord, NetworkRecord, Owner, VERSION, decode, encode};
 use super::release::held;
-use super::set_aside::Seen;
+use super::reservation::Seen;
 use super::{Registry, Taken, container_of, keys, was_faster};
 use crate::error::{Error, Result};
 use crate::spec::{NetworkName, NetworkSpec, TopologyName};
@@ -90,7 +90,7 @@ impl Registry<'_> {
         };
         let is_own = |pair: &KeyValue| {
             let held = decode::<AddressRecord>(&pair.key, &pair.value);
-            held.is_ok_and(|held| held.owner.as_ref() == own && !held.is_set_aside())
+            held.is_ok_and(|held| held.owner.as_ref() == own && !held.is_reservation())
         };
         let pairs = self.kv.range(&request)?.kvs;
         let others = pairs.iter().filter(|pair| own.is_none() || !is_own(pair));
@@ -102,8 +102,13 @@ impl Registry<'_> {
         Ok(self.kv.get(&keys::address(network, ip))?.is_some())
     }
 
-    pub fn set_aside(&self, network: &NetworkName, ip: IpAddr, note: Option<&str>) -> Result<bool> {
-        let held = AddressRecord::set_aside(note.map(Into::into));
+    pub fn add_reservation(
+        &self,
+        network: &NetworkName,
+        ip: IpAddr,
+        note: Option<&str>,
+    ) -> Result<bool> {
+        let held = AddressRecord::reservation(note.map(Into::into));
         let key = keys::address(network, ip);
         let mut free = self.beside(network, &[ip], MAX_TXN_OPS)?;
         free.push(Compare::missing(key.clone()));
@@ -120,7 +125,7 @@ impl Registry<'_> {
     ) -> Result<bool> {
         let is_it =
             |held: &AddressRecord| held.owner.is_none() && held.note.as_deref() == Some(before);
-        let after = AddressRecord::set_aside(Some(after.into()));
+        let after = AddressRecord::reservation(Some(after.into()));
         let key = keys::address(network, ip);
         let change = |seen: Seen| Ok(Op::put(seen.key, encode(&after)?));
         let changed = self.change_by(&key, is_it, change, disk_of(Some(before)))?;
@@ -182,9 +187,13 @@ impl Registry<'_> {
     ///
     /// # Errors
     /// [`Taken`] as the inner error if an attachment has it.
-    pub fn free_set_aside(&self, network: &NetworkName, ip: IpAddr) -> Result<Result<bool, Taken>> {
+    pub fn free_reservation(
+        &self,
+        network: &NetworkName,
+        ip: IpAddr,
+    ) -> Result<Result<bool, Taken>> {
         let key = keys::address(network, ip);
-        let freed = self.change_if(&key, AddressRecord::is_set_aside, Seen::given_up)?;
+        let freed = self.change_if(&key, AddressRecord::is_reservation, Seen::given_up)?;
         if freed.is_some() {
             return Ok(Ok(true));
         }

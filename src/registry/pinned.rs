@@ -53,7 +53,7 @@ fn an_attachment() {
 }
 
 #[test]
-fn a_card_that_replaces_another_attachment() {
+fn a_nic_that_replaces_another_attachment() {
     pin::<AttachmentRecord>(
         r#"{"version":1,"host":"h1","target":"netns:web","ifname":"eth1","state":"active",
         "boot_id":"b","netns_cookie":2,"host_cookie":1,"kind":"phys","link":"eth5",

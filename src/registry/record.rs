@@ -11,7 +11,7 @@ use super::ends::{Home, PeerEnd, moved_mark};
 use super::lease::Leasing;
 pub use super::lifecycle::State;
 use super::lifecycle::{self, Phase};
-use super::on_card::OnCard;
+use super::on_nic::OnNic;
 use super::stored;
 use crate::error::{Error, Result};
 use crate::spec::{
@@ -168,11 +168,12 @@ pub struct AttachmentRecord {
     pub link: IfName,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub ovs_db: Option<OvsdbRemote>,
-    /// The VLANs of its port, or of the card that it is on.
+    /// The VLANs of its port, or of the NIC that it is on.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub vlan: Option<PortVlan>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub card: Option<OnCard>,
+    #[serde(rename = "card")]
+    pub nic: Option<OnNic>,
     /// Whether the bridge, which is not netpipe's, tells VLANs apart for attachments only.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub filters: bool,
@@ -329,7 +330,7 @@ impl AttachmentRecord {
         self.phase().word("detaching")
     }
 
-    pub fn is_unsettled(&self) -> bool {
+    pub fn is_unfinished(&self) -> bool {
         self.phase() != Phase::Active
     }
 

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::record::{AddressRecord, AttachmentRecord, Owner, decode, encode};
-use super::segment::registers_of;
-use super::set_aside::Seen;
+use super::reservation::Seen;
+use super::segment::spaces_of;
 use super::{Registry, TRIES, keys, was_faster};
 use crate::error::Result;
 use netpipe_store::{Compare, Op, Txn};
@@ -16,9 +16,9 @@ const MOST: usize = 125;
 
 /// The keys of an attachment's addresses and of what it replaces, each once.
 pub(super) fn held(record: &AttachmentRecord) -> BTreeSet<Vec<u8>> {
-    let own = registers_of(record).into_iter().flat_map(|register| {
+    let own = spaces_of(record).into_iter().flat_map(|space| {
         let ips = record.all_addresses().map(ipnetwork::IpNetwork::ip);
-        ips.map(move |ip| keys::address(&register, ip))
+        ips.map(move |ip| keys::address(&space, ip))
     });
     let before = record.replaces.iter().flat_map(|before| held(before));
     own.chain(before).collect()
@@ -123,7 +123,7 @@ impl Registry<'_> {
             .into_iter()
             .map(|seen| Ok((seen.unchanged(), seen.given_back()?)));
         let mut changes: Vec<_> = back.collect::<Result<_>>()?;
-        if before.peer.is_some() && super::wires::key(before) != super::wires::key(record) {
+        if before.peer.is_some() && super::veths::key(before) != super::veths::key(record) {
             let entry = self.peer_entry(before)?;
             changes.extend(entry.map(|(key, revision)| {
                 (
@@ -161,9 +161,9 @@ impl Registry<'_> {
         let now = self.attachment(&record.owner)?;
         let kept = now.map(|now| self.keeps(&now)).transpose()?;
         let kept = kept.unwrap_or_default();
-        for register in registers_of(record) {
+        for space in spaces_of(record) {
             for address in addresses {
-                let key = keys::address(&register, address.ip());
+                let key = keys::address(&space, address.ip());
                 if !kept.contains(&key) {
                     self.free_of(&key, &record.owner)?;
                 }

@@ -13,7 +13,7 @@ use std::net::IpAddr;
 
 use super::networks::Decoded;
 use super::record::{AddressRecord, AttachmentRecord, Owner, encode};
-use super::set_aside::Seen;
+use super::reservation::Seen;
 use super::{Registry, Reserving, Taken, keys};
 use crate::error::Result;
 use crate::spec::{IfName, LinkKind, NetworkName, VlanId};
@@ -78,17 +78,17 @@ impl Names {
 
     /// The one name for the segment of a register: that of the link as the kernel has it, with
     /// the VLAN if it is another than that of ports without one.
-    fn segment(&self, register: &NetworkName) -> NetworkName {
+    fn segment(&self, space: &NetworkName) -> NetworkName {
         let links = self.links.borrow();
-        for (name, vlan) in links_in(register) {
+        for (name, vlan) in links_in(space) {
             let name = links.others.get(&name).unwrap_or(&name);
             if let Some(known) = links.known.get(name) {
                 let own = known.pvid.map(|id| id.to_string());
                 let vlan = vlan.filter(|id| own.as_deref() != Some(*id));
-                return of_link(name, vlan).unwrap_or_else(|| register.clone());
+                return of_link(name, vlan).unwrap_or_else(|| space.clone());
             }
         }
-        register.clone()
+        space.clone()
     }
 
     /// The registers of this host for a segment, one for each name of its link.
@@ -104,7 +104,7 @@ impl Names {
     }
 
     /// The registers that are the links' own on a segment.
-    fn own_registers(&self, segment: &NetworkName) -> Vec<NetworkName> {
+    fn own_spaces(&self, segment: &NetworkName) -> Vec<NetworkName> {
         let mut all = vec![segment.clone()];
         for (name, vlan) in links_in(segment) {
             let pvid = self
@@ -124,8 +124,8 @@ impl Names {
 }
 
 /// The possible parts of a register's name: a link's name, and a VLAN after it.
-fn links_in(register: &NetworkName) -> impl Iterator<Item = (IfName, Option<&str>)> {
-    let text = register.as_str();
+fn links_in(space: &NetworkName) -> impl Iterator<Item = (IfName, Option<&str>)> {
+    let text = space.as_str();
     let whole = text.parse().ok().map(|name| (name, None));
     let split = text.rsplit_once('.');
     let split = split.and_then(|(name, vlan)| Some((name.parse().ok()?, Some(vlan))));
@@ -142,7 +142,7 @@ fn of_link(name: &IfName, vlan: Option<&str>) -> Option<NetworkName> {
 
 /// An address that must not be in a register beside that in which it is reserved.
 struct Elsewhere<'r> {
-    register: NetworkName,
+    space: NetworkName,
     ip: IpAddr,
     /// The attachment that reserves it; none where it is only set aside.
     record: Option<&'r AttachmentRecord>,
@@ -152,7 +152,7 @@ struct Elsewhere<'r> {
 
 impl Elsewhere<'_> {
     fn key(&self) -> Vec<u8> {
-        keys::address(&self.register, self.ip)
+        keys::address(&self.space, self.ip)
     }
 
     /// Whether the existing record is no conflict: a replaced attachment may have been in another
@@ -191,9 +191,9 @@ impl<'a> Registry<'a> {
         self
     }
 
-    fn segment(&self, register: &NetworkName) -> NetworkName {
+    fn segment(&self, space: &NetworkName) -> NetworkName {
         self.names
-            .map_or_else(|| register.clone(), |names| names.segment(register))
+            .map_or_else(|| space.clone(), |names| names.segment(space))
     }
 
     /// The networks that are registered for a bridge, each with its segment. Those of a newer
@@ -208,13 +208,13 @@ impl<'a> Registry<'a> {
         Ok(bridged.collect())
     }
 
-    fn registers_among(
+    fn spaces_among(
         &self,
         segment: &NetworkName,
         bridged: &[(NetworkName, NetworkName)],
     ) -> Vec<NetworkName> {
         let mut all = match self.names {
-            Some(names) => names.own_registers(segment),
+            Some(names) => names.own_spaces(segment),
             None => vec![segment.clone()],
         };
         match self.names {
@@ -229,20 +229,20 @@ impl<'a> Registry<'a> {
     }
 
     /// The registers of the segment that a link is, in that VLAN.
-    pub fn registers_on(&self, link: &IfName, vlan: Option<VlanId>) -> Result<Vec<NetworkName>> {
+    pub fn spaces_on(&self, link: &IfName, vlan: Option<VlanId>) -> Result<Vec<NetworkName>> {
         let segment = self.segment(&NetworkName::of_link(link, vlan));
-        Ok(self.registers_among(&segment, &self.bridged()?))
+        Ok(self.spaces_among(&segment, &self.bridged()?))
     }
 
     /// The registers of the segment that a network is on, itself among them.
-    pub fn registers_with(&self, network: &NetworkName) -> Result<Vec<NetworkName>> {
+    pub fn spaces_with(&self, network: &NetworkName) -> Result<Vec<NetworkName>> {
         let bridged = self.bridged()?;
         let mut known = bridged.iter();
         let segment = match known.find(|(name, _)| name == network) {
             Some((_, segment)) => segment.clone(),
             None => self.segment(network),
         };
-        let mut all = self.registers_among(&segment, &bridged);
+        let mut all = self.spaces_among(&segment, &bridged);
         if !all.contains(network) {
             all.push(network.clone());
         }
@@ -255,9 +255,9 @@ impl<'a> Registry<'a> {
         network: &NetworkName,
         ip: IpAddr,
     ) -> Result<Option<(NetworkName, AddressRecord)>> {
-        for register in self.registers_with(network)? {
-            if let Some(held) = self.holder(&register, ip)? {
-                return Ok(Some((register, held)));
+        for space in self.spaces_with(network)? {
+            if let Some(held) = self.holder(&space, ip)? {
+                return Ok(Some((space, held)));
             }
         }
         Ok(None)
@@ -271,14 +271,14 @@ impl<'a> Registry<'a> {
         ips: &[IpAddr],
         room: usize,
     ) -> Result<Vec<Compare>> {
-        let mut others = self.registers_with(network)?;
-        others.retain(|register| register != network);
+        let mut others = self.spaces_with(network)?;
+        others.retain(|space| space != network);
         let each = ips
             .iter()
             .flat_map(|ip| others.iter().map(|other| (*ip, other)));
         let all: Vec<_> = each
-            .map(|(ip, register)| Elsewhere {
-                register: register.clone(),
+            .map(|(ip, space)| Elsewhere {
+                space: space.clone(),
                 ip,
                 record: None,
                 claims: false,
@@ -291,24 +291,24 @@ impl<'a> Registry<'a> {
     }
 
     /// The addresses that are taken in some registers, but for those that `own` can have again.
-    pub fn taken_in(&self, registers: &[NetworkName], own: Option<&Owner>) -> Result<Vec<IpAddr>> {
+    pub fn taken_in(&self, spaces: &[NetworkName], own: Option<&Owner>) -> Result<Vec<IpAddr>> {
         let mut all = Vec::new();
-        for register in registers {
-            all.extend(self.taken_by_others(register, own)?);
+        for space in spaces {
+            all.extend(self.taken_by_others(space, own)?);
         }
         Ok(all)
     }
 
     /// Whether an attachment is in a network that is not of its segment.
     pub(super) fn is_elsewhere(&self, record: &AttachmentRecord) -> Result<bool> {
-        let own = own_register(record);
+        let own = own_space(record);
         if own == record.network {
             return Ok(false);
         }
         let (Some(network), Some(_)) = (&record.network, own) else {
             return Ok(false);
         };
-        let all = self.registers_on(&record.link, record.access_vlan())?;
+        let all = self.spaces_on(&record.link, record.access_vlan())?;
         Ok(!all.contains(network))
     }
 
@@ -319,28 +319,28 @@ impl<'a> Registry<'a> {
         let mut seen = HashSet::new();
         let mut all = Vec::new();
         for (record, ips) in fresh {
-            let (Some(own), Some(network)) = (own_register(record), &record.network) else {
+            let (Some(own), Some(network)) = (own_space(record), &record.network) else {
                 continue;
             };
             let segment = self.segment(&own);
-            let mut registers = self.registers_among(&segment, &bridged);
-            let is_foreign = !registers.contains(network);
+            let mut spaces = self.spaces_among(&segment, &bridged);
+            let is_foreign = !spaces.contains(network);
             // Under the name that the record has, by which it is given back.
-            let held = registers_of(record);
-            let on_host = registers
+            let held = spaces_of(record);
+            let on_host = spaces
                 .iter()
                 .find(|one| *one != network && held.contains(*one));
             let on_host = on_host.cloned();
-            registers.retain(|register| register != network);
+            spaces.retain(|space| space != network);
             for ip in *ips {
                 if !seen.insert((segment.clone(), *ip)) {
                     return Ok(None);
                 }
-                all.extend(registers.iter().map(|register| Elsewhere {
-                    register: register.clone(),
+                all.extend(spaces.iter().map(|space| Elsewhere {
+                    space: space.clone(),
                     ip: *ip,
                     record: Some(record),
-                    claims: is_foreign && on_host.as_ref() == Some(register),
+                    claims: is_foreign && on_host.as_ref() == Some(space),
                 }));
             }
         }
@@ -383,14 +383,14 @@ impl<'a> Registry<'a> {
     /// The same in one condition for each register: nothing in it has changed since it was read.
     fn unchanged(&self, all: &[Elsewhere<'_>]) -> Result<Vec<Compare>> {
         let mut conditions = Vec::new();
-        let mut registers: Vec<&NetworkName> = all.iter().map(|one| &one.register).collect();
-        registers.sort_unstable();
-        registers.dedup();
-        for register in registers {
-            let prefix = keys::addresses(register);
+        let mut spaces: Vec<&NetworkName> = all.iter().map(|one| &one.space).collect();
+        spaces.sort_unstable();
+        spaces.dedup();
+        for space in spaces {
+            let prefix = keys::addresses(space);
             let read = self.kv.range(&RangeRequest::prefix(prefix.clone()))?;
             let taken: HashSet<_> = read.kvs.iter().map(|pair| pair.key.as_slice()).collect();
-            let here = all.iter().filter(|one| one.register == *register);
+            let here = all.iter().filter(|one| one.space == *space);
             for one in here {
                 let key = one.key();
                 if taken.contains(key.as_slice())
@@ -410,9 +410,9 @@ impl<'a> Registry<'a> {
     /// The holder of one of the new addresses in another register of its segment.
     pub(super) fn taken_elsewhere(&self, fresh: &Fresh<'_>) -> Result<Option<Taken>> {
         for one in self.elsewhere(fresh)?.into_iter().flatten() {
-            let held = self.holder(&one.register, one.ip)?;
+            let held = self.holder(&one.space, one.ip)?;
             if let Some(held) = held.filter(|held| !one.admits(held)) {
-                return Ok(Some(self.taken_by(held, &one.register, one.ip)));
+                return Ok(Some(self.taken_by(held, &one.space, one.ip)));
             }
         }
         Ok(None)
@@ -421,8 +421,8 @@ impl<'a> Registry<'a> {
 
 /// The register that is the own one of an attachment's link, under the name that the record has;
 /// none if nobody else can be there.
-pub(super) fn own_register(record: &AttachmentRecord) -> Option<NetworkName> {
-    let svlan = record.card.as_ref().and_then(|card| card.svlan);
+pub(super) fn own_space(record: &AttachmentRecord) -> Option<NetworkName> {
+    let svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
     match record.kind {
         LinkKind::Dummy | LinkKind::Veth => None,
         _ if svlan.is_some() => None,
@@ -432,12 +432,12 @@ pub(super) fn own_register(record: &AttachmentRecord) -> Option<NetworkName> {
 
 /// The registers in which the addresses of an attachment may be. That of its link on this host is
 /// named without the VLAN where ports are in that one by default.
-pub(super) fn registers_of(record: &AttachmentRecord) -> BTreeSet<NetworkName> {
+pub(super) fn spaces_of(record: &AttachmentRecord) -> BTreeSet<NetworkName> {
     let Some(network) = &record.network else {
         return BTreeSet::new();
     };
     let mut all = BTreeSet::from([network.clone()]);
-    if let Some(own) = own_register(record).filter(|own| own != network) {
+    if let Some(own) = own_space(record).filter(|own| own != network) {
         let plain = NetworkName::of_link(&record.link, None);
         all.extend([own, plain].map(|one| one.on_host(&record.owner.host)));
     }

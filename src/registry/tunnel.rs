@@ -12,7 +12,7 @@ use super::record::{encode, mark};
 use super::single::{Single, read};
 use super::{Registry, keys, was_faster};
 use crate::error::{Error, Result};
-use crate::spec::{IfName, Mac, StoreId, TopologyName, VlanId, Wire};
+use crate::spec::{Encap, IfName, Mac, StoreId, TopologyName, VlanId};
 use netpipe_store::{KeyValue, Op, Txn};
 
 /// The text between host and name in a tunnel's mark. No attachment's mark has it: those end with a
@@ -31,7 +31,8 @@ pub struct TunnelRecord {
     pub host_cookie: u64,
     pub store: StoreId,
     #[serde(flatten)]
-    pub wire: Wire,
+    #[serde(rename = "wire")]
+    pub encap: Encap,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub dev: Option<IfName>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -90,7 +91,7 @@ impl TunnelRecord {
         self.as_lifecycle().phase().word("removing")
     }
 
-    pub fn is_unsettled(&self) -> bool {
+    pub fn is_unfinished(&self) -> bool {
         !self.as_lifecycle().is_active()
     }
 }

@@ -1,6 +1,6 @@
 //! The host's link for an attachment.
 
-use super::card::Card;
+use super::nic::Nic;
 use super::ovs::{self, OvsBridge};
 use crate::error::{Context, Error, Result};
 use crate::spec::{IfName, LinkKind, LinkSpec, Mac, OvsdbRemote};
@@ -34,31 +34,31 @@ impl Bridge {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AttachPoint {
     Bridge(Bridge),
-    Card(Box<Card>),
+    OnNic(Box<Nic>),
     Nic(LinkKind, Link),
     Ovs(Box<OvsBridge>),
     Nothing,
-    Wire,
+    Veth,
 }
 
 impl AttachPoint {
     pub fn kind(&self) -> LinkKind {
         match self {
             Self::Bridge(_) => LinkKind::Bridge,
-            Self::Card(card) => card.kind,
+            Self::OnNic(nic) => nic.kind,
             Self::Nic(kind, _) => *kind,
             Self::Ovs(_) => LinkKind::Ovs,
             Self::Nothing => LinkKind::Dummy,
-            Self::Wire => LinkKind::Veth,
+            Self::Veth => LinkKind::Veth,
         }
     }
 
     pub fn link(&self) -> Option<&Link> {
         match self {
             Self::Bridge(Bridge::Existing(link)) | Self::Nic(_, link) => Some(link),
-            Self::Card(card) => Some(card.top()),
+            Self::OnNic(nic) => Some(nic.top()),
             Self::Ovs(bridge) => bridge.link.as_ref(),
-            Self::Bridge(Bridge::Missing(_)) | Self::Nothing | Self::Wire => None,
+            Self::Bridge(Bridge::Missing(_)) | Self::Nothing | Self::Veth => None,
         }
     }
 
@@ -78,10 +78,10 @@ impl AttachPoint {
     }
 }
 
-/// The prefixes of the names of network cards (systemd.net-naming-scheme(7), and the kernel's own).
-const CARDS: [&str; 4] = ["en", "eth", "ib", "wl"];
+/// The prefixes of the names of NICs (systemd.net-naming-scheme(7), and the kernel's own).
+const NICS: [&str; 4] = ["en", "eth", "ib", "wl"];
 
-/// Finds the link of `spec` on this host. Without a kind, a bridge is a bridge, an InfiniBand card
+/// Finds the link of `spec` on this host. Without a kind, a bridge is a bridge, an InfiniBand NIC
 /// the parent of a child of it, any other link the parent of a macvlan, and a missing `br…` is a
 /// bridge to be made, as pipework has it; so is a missing `ovs…`, by Open vSwitch. `known` is the
 /// host's link of that name, if it was looked up already.
@@ -94,7 +94,7 @@ pub fn attach_point(
     let name = &spec.name;
     match spec.kind {
         Some(LinkKind::Dummy) => return Ok(AttachPoint::Nothing),
-        Some(LinkKind::Veth) => return Ok(AttachPoint::Wire),
+        Some(LinkKind::Veth) => return Ok(AttachPoint::Veth),
         _ => {}
     }
     let found = match known {
@@ -139,11 +139,9 @@ fn of_the_kernel(spec: &LinkSpec, found: Option<Link>) -> Result<AttachPoint> {
 
 fn no_link(LinkSpec { kind, name }: &LinkSpec) -> Error {
     let missing = Error::not_found(format!("there is no link `{name}` on this host"));
-    let is_card = CARDS.iter().any(|start| name.as_str().starts_with(start));
+    let is_nic = NICS.iter().any(|start| name.as_str().starts_with(start));
     match kind {
-        None if !is_card => {
-            missing.hint(format!("to create a Linux bridge, write `bridge:{name}`"))
-        }
+        None if !is_nic => missing.hint(format!("to create a Linux bridge, write `bridge:{name}`")),
         _ => missing.hint("see `ip link` for those there are"),
     }
 }
@@ -162,14 +160,14 @@ fn nic(link: Link, kind: LinkKind) -> Result<AttachPoint> {
         );
     }
     Ok(match kind {
-        LinkKind::Macvlan | LinkKind::Ipvlan => AttachPoint::Card(Box::new(Card::new(kind, link))),
+        LinkKind::Macvlan | LinkKind::Ipvlan => AttachPoint::OnNic(Box::new(Nic::new(kind, link))),
         _ => AttachPoint::Nic(kind, link),
     })
 }
 
-/// The card of the host that has this MAC. A VLAN or the like on a card, and a bridge with
-/// the card as a port, have their MAC from it and are not meant.
-pub fn card_with(netlink: &mut NetlinkSocket, mac: Mac) -> Result<IfName> {
+/// The NIC of the host that has this MAC. A VLAN or the like on a NIC, and a bridge with
+/// the NIC as a port, have their MAC from it and are not meant.
+pub fn nic_with(netlink: &mut NetlinkSocket, mac: Mac) -> Result<IfName> {
     let mut links = link::list(netlink).or_failed(|| "cannot list links".into())?;
     links.retain(|link| link.mac == Some(mac));
     let on_another = |link: &Link| links.iter().any(|other| is_on(link, other));
@@ -177,16 +175,16 @@ pub fn card_with(netlink: &mut NetlinkSocket, mac: Mac) -> Result<IfName> {
         let mut others = links.iter();
         link.is_bridge() && others.any(|other| other.master == Some(link.index))
     };
-    let cards: Vec<&Link> = links
+    let nics: Vec<&Link> = links
         .iter()
         .filter(|link| !on_another(link) && !has_as_port(link))
         .collect();
-    match cards.as_slice() {
+    match nics.as_slice() {
         [] => Err(Error::not_found(format!(
             "no network interface of this host has the MAC {mac}"
         ))
         .hint("see `ip link` for those there are")),
-        [card] => card.name.parse(),
+        [nic] => nic.name.parse(),
         several => {
             let mut names: Vec<_> = several.iter().map(|link| link.name.as_str()).collect();
             names.sort_unstable();
@@ -198,7 +196,7 @@ pub fn card_with(netlink: &mut NetlinkSocket, mac: Mac) -> Result<IfName> {
     }
 }
 
-/// Whether a link is stacked on another of this namespace, as a VLAN is on its card. Each end of a
+/// Whether a link is stacked on another of this namespace, as a VLAN is on its NIC. Each end of a
 /// veth pair names the other.
 fn is_on(link: &Link, below: &Link) -> bool {
     let names = |one: &Link, other: &Link| one.peer == Some(other.index) && !one.peer_elsewhere;

@@ -3,7 +3,6 @@
 pub mod abilities;
 mod api;
 pub mod awake;
-pub mod card;
 pub mod cgroup;
 pub mod connected;
 pub mod created;
@@ -14,6 +13,7 @@ pub mod history;
 pub mod host;
 pub mod inside;
 mod inspect;
+pub mod nic;
 pub mod ovs;
 pub mod place;
 pub mod running;

@@ -157,7 +157,7 @@ pub fn have(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> Result<Have> 
     if record.vlan.is_some() {
         have.vlans = bridge_vlan::get(netlink, link.index).or_failed(cannot)?;
     }
-    if record.wire.kind == TunnelKind::Vxlan {
+    if record.encap.kind == TunnelKind::Vxlan {
         have.peers = fdb::list(netlink, link.index).or_failed(cannot)?;
     }
     Ok(have)

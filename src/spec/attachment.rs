@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::{
-    AddressSpec, CardOptions, DhcpOptions, IfName, Ipoib, LEAST_MTU_OF_IPV6, LinkKind, LinkSpec,
-    MacSpec, Mtu, NetworkName, PeerSpec, PortVlan, RouteSpec, Shape, StaticAddress, Sysctl, Target,
+    AddressSpec, DhcpOptions, IfName, Ipoib, LEAST_MTU_OF_IPV6, LinkKind, LinkSpec, MacSpec, Mtu,
+    NetworkName, NicOptions, PeerSpec, PortVlan, RouteSpec, Shape, StaticAddress, Sysctl, Target,
     VlanId, repeated,
 };
 use crate::error::{Error, Result};
@@ -36,17 +36,17 @@ pub struct Attachment {
     /// Whether the host's end is named as pipework does, if no name is given and that one is
     /// free: `veth1pl4242` for `eth1` of process 4242.
     pub pid_names: bool,
-    /// The VLANs of the port, or of the card that the link is on.
+    /// The VLANs of the port, or of the NIC that the link is on.
     pub vlan: Option<PortVlan>,
-    /// The options of a link on a card.
-    pub card: CardOptions,
+    /// The options of a link on a NIC.
+    pub nic: NicOptions,
     /// Whether a bridge that is not netpipe's may be made to tell VLANs apart for it.
     pub vlan_filtering: bool,
-    /// The options of a child of an InfiniBand card.
+    /// The options of a child of an InfiniBand NIC.
     pub ipoib: Ipoib,
     /// The far end, if the link is a wire to another target.
     pub peer: Option<PeerSpec>,
-    /// Whether a card may be moved although the host's default route leaves by it.
+    /// Whether a NIC may be moved although the host's default route leaves by it.
     pub take_default_route: bool,
     /// The MAC address inside the target.
     pub mac: Option<MacSpec>,
@@ -97,7 +97,7 @@ impl Attachment {
             host_ifname: None,
             pid_names: false,
             vlan: None,
-            card: CardOptions::default(),
+            nic: NicOptions::default(),
             vlan_filtering: false,
             ipoib: Ipoib::default(),
             peer: None,
@@ -130,7 +130,7 @@ impl Attachment {
         }
     }
 
-    /// Whether it touches more than its target and the link: another target, a card of the
+    /// Whether it touches more than its target and the link: another target, a NIC of the
     /// host, or a server.
     pub fn stands_alone(&self) -> bool {
         self.peer.is_some()
@@ -148,7 +148,7 @@ impl Attachment {
     }
 
     /// The addresses that may be set aside: those given as literals, of both ends.
-    pub fn may_be_set_aside(&self) -> Vec<IpAddr> {
+    pub fn may_be_reserved(&self) -> Vec<IpAddr> {
         let far = self.peer.iter().flat_map(|peer| &peer.addresses);
         let given = self.static_addresses().chain(far);
         let given = given.filter(|_| self.reserved);
@@ -197,7 +197,7 @@ impl Attachment {
         }
         self.check_dhcp()?;
         self.check_sysctls()?;
-        self.card.check(self.vlan.is_some())?;
+        self.nic.check(self.vlan.is_some())?;
         self.check_peer()?;
         self.route_to_gateways();
         Ok(self)
@@ -213,7 +213,7 @@ impl Attachment {
                     .hint("leave one of them out"),
             );
         }
-        if self.may_be_set_aside().is_empty() {
+        if self.may_be_reserved().is_empty() {
             return Err(Error::usage("--reserved needs a fixed address")
                 .hint("give the reserved address, such as 10.0.0.5/24"));
         }

@@ -74,7 +74,7 @@ impl IpoibMode {
     }
 }
 
-/// The options of a child of an InfiniBand card; the parent's are the defaults.
+/// The options of a child of an InfiniBand NIC; the parent's are the defaults.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ipoib {
     /// Its partition.

@@ -20,17 +20,17 @@ words! {
         Bridge = "bridge",
         /// An Open vSwitch bridge; the target gets one end of a veth pair.
         Ovs = "ovs",
-        /// A link with a MAC of its own on a network card of the host.
+        /// A link with a MAC of its own on a NIC of the host.
         Macvlan = "macvlan",
-        /// A link that shares the MAC of a network card of the host.
+        /// A link that shares the MAC of a NIC of the host.
         Ipvlan = "ipvlan",
-        /// A network card of the host itself, which moves into the target.
+        /// A NIC of the host itself, which moves into the target.
         Phys = "phys",
         /// A wire: the other end of the veth pair is in another target.
         Veth = "veth",
         /// A link that leads nowhere.
         Dummy = "dummy",
-        /// A child of an IP-over-InfiniBand card of the host.
+        /// A child of an IP-over-InfiniBand NIC of the host.
         Ipoib = "ipoib",
     }
 }
@@ -43,7 +43,7 @@ impl LinkKind {
     }
 }
 
-/// The prefix of a card's address.
+/// The prefix of a NIC's address.
 const MAC: &str = "mac:";
 
 /// Whether a name that nothing has yet means a bridge of Open vSwitch, as with pipework.
@@ -58,10 +58,10 @@ pub enum LinkArg {
     Link(LinkSpec),
     /// `net:acme`: the bridge of a registered network, and its addresses.
     Network(NetworkName),
-    /// `mac:26:2e:71:98:60:8f` or `macvlan:mac:…`: the card of the host with that address.
-    Card(Option<LinkKind>, Mac),
+    /// `mac:26:2e:71:98:60:8f` or `macvlan:mac:…`: the NIC of the host with that address.
+    Nic(Option<LinkKind>, Mac),
     /// `veth:db`: a wire to another target.
-    Wire(Target),
+    Veth(Target),
 }
 
 impl FromStr for LinkArg {
@@ -69,18 +69,18 @@ impl FromStr for LinkArg {
 
     fn from_str(text: &str) -> Result<Self> {
         if let Some(target) = text.strip_prefix("veth:") {
-            return target.parse().map(Self::Wire);
+            return target.parse().map(Self::Veth);
         }
         if let Some(name) = text.strip_prefix("net:") {
             return name.parse().map(Self::Network);
         }
         if let Some(mac) = text.strip_prefix(MAC) {
-            return Ok(Self::Card(None, mac.parse()?));
+            return Ok(Self::Nic(None, mac.parse()?));
         }
         if let Some((word, rest)) = text.split_once(':')
             && let Some(mac) = rest.strip_prefix(MAC)
         {
-            return Ok(Self::Card(Some(word.parse()?), mac.parse()?));
+            return Ok(Self::Nic(Some(word.parse()?), mac.parse()?));
         }
         // Before the colon of a target there is no kind of link either.
         if text.starts_with('/') || text.contains(':') && text.parse::<Target>().is_ok() {
@@ -140,14 +140,14 @@ mod tests {
     use super::{LinkArg, LinkKind};
 
     #[test]
-    fn a_card_is_known_by_its_address() {
+    fn a_nic_is_known_by_its_address() {
         let mac = "26:2e:71:98:60:8f".parse().unwrap();
         for (text, kind) in [
             ("mac:26:2e:71:98:60:8f", None),
             ("macvlan:mac:26:2e:71:98:60:8F", Some(LinkKind::Macvlan)),
             ("phys:mac:26:2e:71:98:60:8f", Some(LinkKind::Phys)),
         ] {
-            assert_eq!(text.parse::<LinkArg>().unwrap(), LinkArg::Card(kind, mac));
+            assert_eq!(text.parse::<LinkArg>().unwrap(), LinkArg::Nic(kind, mac));
         }
     }
 

@@ -96,8 +96,8 @@ fn links() {
         "mac: mac:eth0 macvlan:mac:26:2e x:mac:26:2e:71:98:60:8f",
         &[],
     );
-    keeps::<CardMode>("bridge private vepa passthru source l2 l3 l3s");
-    refuses::<CardMode>("L2", &[]);
+    keeps::<NicMode>("bridge private vepa passthru source l2 l3 l3s");
+    refuses::<NicMode>("L2", &[]);
     refuses::<IpoibMode>("Datagram", &[]);
     for text in ["0x8001", "0x1", "1", "32769", "0X0001"] {
         assert_eq!(text.parse::<Pkey>().unwrap().to_string(), "0x8001");

@@ -78,7 +78,7 @@ impl TunnelKind {
 
 /// The parameters of a tunnel in the kernel, without the device below it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wire {
+pub struct Encap {
     /// How packets get over.
     pub kind: TunnelKind,
     /// This host's end.
@@ -100,7 +100,7 @@ pub struct Wire {
     pub learning: bool,
 }
 
-impl Wire {
+impl Encap {
     /// Whether the packets between the hosts are IPv6.
     pub fn is_over_ipv6(&self) -> bool {
         let end = self.remote.or(self.local);

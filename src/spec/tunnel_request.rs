@@ -6,8 +6,8 @@ use ipnetwork::IpNetwork;
 
 use super::ip::is_link_local;
 use super::{
-    IfName, LEAST_MTU_OF_IPV6, Mtu, StaticAddress, TunnelKey, TunnelKind, UdpPort, VlanId, Vni,
-    Wire,
+    Encap, IfName, LEAST_MTU_OF_IPV6, Mtu, StaticAddress, TunnelKey, TunnelKind, UdpPort, VlanId,
+    Vni,
 };
 use crate::error::{Error, Result};
 
@@ -69,9 +69,9 @@ impl TunnelSpec {
     }
 
     /// The parameters for the kernel, with the host's own address.
-    pub fn wire(&self, local: Option<IpAddr>) -> Wire {
+    pub fn encap(&self, local: Option<IpAddr>) -> Encap {
         let usual = self.kind.usual_port();
-        Wire {
+        Encap {
             kind: self.kind,
             local,
             remote: self.remote.or(self.group),

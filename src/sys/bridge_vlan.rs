@@ -162,8 +162,8 @@ fn builder(
 /// The length of `struct ifinfomsg` (linux/rtnetlink.h), which the attributes follow.
 const IFINFOMSG: usize = 16;
 
-/// Reads a message of the dump. A network card that switches by itself has a second one, with the
-/// card's own flags, which is ignored.
+/// Reads a message of the dump. A NIC that switches by itself has a second one, with the
+/// NIC's own flags, which is ignored.
 fn membership(body: &[u8]) -> Option<Membership> {
     const IFLA_BRIDGE_FLAGS: u16 = 0;
     const IFLA_BRIDGE_VLAN_INFO: u16 = 2;
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cards_own_words_are_left_out_and_what_is_cut_off_never_panics() {
+    fn a_nics_own_words_are_left_out_and_what_is_cut_off_never_panics() {
         assert_eq!(membership(&message(&[attribute(0, &[2, 0])])), None);
         let whole = message(&[info(8, 10), info(16, 20)]);
         for end in 0..whole.len() {

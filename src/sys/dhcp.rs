@@ -242,9 +242,14 @@ pub fn release(asking: &Asking, held: &Held4, next: Ipv4Addr) -> Result<()> {
         source: held.address.into(),
     };
     // Also while what a signal stopped is taken back.
-    let deaf = Interrupt::default();
+    let uninterrupted = Interrupt::default();
     let by = (asking.link, asking.mac);
-    let answers = neighbour::ask(by, &[question], Instant::now().into_std() + ANSWERED, &deaf)?;
+    let answers = neighbour::ask(
+        by,
+        &[question],
+        Instant::now().into_std() + ANSWERED,
+        &uninterrupted,
+    )?;
     close_in_background(answers.spent);
     let next = answers.macs.first().copied().unwrap_or(EVERYBODY);
     let message = build(

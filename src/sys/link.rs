@@ -11,7 +11,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use super::linkmsg;
 use super::netlink::{KernelResult, NetlinkSocket, absent_is_false};
-use crate::spec::{CardMode, IfName, Mac, StoreId, VlanId, VlanProtocol, birth_group};
+use crate::spec::{IfName, Mac, NicMode, StoreId, VlanId, VlanProtocol, birth_group};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Link {
@@ -49,7 +49,7 @@ pub struct Link {
     pub vlan_protocol: VlanProtocol,
     /// The VLAN that new ports of this bridge are in.
     pub default_pvid: Option<VlanId>,
-    pub card_mode: Option<CardMode>,
+    pub nic_mode: Option<NicMode>,
     pub sources: Vec<Mac>,
     /// Which VLAN of the link below this is.
     pub vlan: Option<(VlanId, VlanProtocol)>,

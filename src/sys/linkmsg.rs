@@ -3,7 +3,7 @@
 
 use super::link::{Link, NfCall};
 use super::netlink::attribute::{Attributes, attribute as find, number, text, without_end};
-use crate::spec::{CardMode, Mac, VlanId, VlanProtocol};
+use crate::spec::{Mac, NicMode, VlanId, VlanProtocol};
 
 /// The length of `struct ifinfomsg` (linux/rtnetlink.h), which the attributes follow.
 const IFINFOMSG: usize = 16;
@@ -82,10 +82,10 @@ fn read_info(link: &mut Link, info: &[u8]) {
         Some(BRIDGE) => read_bridge(link, data),
         Some(b"macvlan" | b"macvtap") => read_macvlan(link, data),
         Some(b"ipvlan" | b"ipvtap") => {
-            link.card_mode = match two(data, IFLA_IPVLAN_MODE).map(u16::from_ne_bytes) {
-                Some(0) => Some(CardMode::L2),
-                Some(1) => Some(CardMode::L3),
-                Some(2) => Some(CardMode::L3s),
+            link.nic_mode = match two(data, IFLA_IPVLAN_MODE).map(u16::from_ne_bytes) {
+                Some(0) => Some(NicMode::L2),
+                Some(1) => Some(NicMode::L3),
+                Some(2) => Some(NicMode::L3s),
                 _ => None,
             };
         }
@@ -133,12 +133,12 @@ fn read_bridge(link: &mut Link, data: Attributes<'_>) {
 }
 
 fn read_macvlan(link: &mut Link, data: Attributes<'_>) {
-    link.card_mode = match data.find(IFLA_MACVLAN_MODE).and_then(number) {
-        Some(1) => Some(CardMode::Private),
-        Some(2) => Some(CardMode::Vepa),
-        Some(4) => Some(CardMode::Bridge),
-        Some(8) => Some(CardMode::Passthru),
-        Some(16) => Some(CardMode::Source),
+    link.nic_mode = match data.find(IFLA_MACVLAN_MODE).and_then(number) {
+        Some(1) => Some(NicMode::Private),
+        Some(2) => Some(NicMode::Vepa),
+        Some(4) => Some(NicMode::Bridge),
+        Some(8) => Some(NicMode::Passthru),
+        Some(16) => Some(NicMode::Source),
         _ => None,
     };
     let listed = data.inside(IFLA_MACVLAN_MACADDR_DATA).into_iter().flatten();

@@ -1,4 +1,4 @@
-//! Links on a card of the host, and links that lead nowhere.
+//! Links on a NIC of the host, and links that lead nowhere.
 //!
 //! Those for a target are made straight in its namespace, under their own name: one message
 //! to the host's kernel socket, with the namespace as IFLA_NET_NS_FD. The kernel looks the
@@ -17,7 +17,7 @@ use rtnetlink::{LinkDummy, LinkIpVlan, LinkMacVlan, LinkMessageBuilder, LinkUnsp
 
 use super::netlink::attribute::Writer;
 use super::netlink::{KernelResult, NetlinkSocket};
-use crate::spec::{CardMode, IfName, Ipoib, Mac, VlanId, VlanProtocol, birth_group};
+use crate::spec::{IfName, Ipoib, Mac, NicMode, VlanId, VlanProtocol, birth_group};
 
 #[derive(Debug, Clone, Copy)]
 pub struct New<'a> {
@@ -60,11 +60,11 @@ impl New<'_> {
 /// EEXIST if the name is taken, EBUSY if the parent is used by another kind, EINVAL if the
 /// MTU is larger than the parent's or a macvlan has the parent for itself, or another
 /// refusal.
-pub fn add_on_card(
+pub fn add_on_nic(
     netlink: &mut NetlinkSocket,
     link: &New<'_>,
     parent: u32,
-    (mode, sources): (CardMode, &[Mac]),
+    (mode, sources): (NicMode, &[Mac]),
 ) -> KernelResult<()> {
     match ipvlan_mode(mode) {
         Some(mode) => link.add(netlink, LinkIpVlan::new(link.name.as_str(), parent, mode)),
@@ -75,29 +75,29 @@ pub fn add_on_card(
     }
 }
 
-fn ipvlan_mode(mode: CardMode) -> Option<IpVlanMode> {
+fn ipvlan_mode(mode: NicMode) -> Option<IpVlanMode> {
     match mode {
-        CardMode::L2 => Some(IpVlanMode::L2),
-        CardMode::L3 => Some(IpVlanMode::L3),
-        CardMode::L3s => Some(IpVlanMode::L3S),
+        NicMode::L2 => Some(IpVlanMode::L2),
+        NicMode::L3 => Some(IpVlanMode::L3),
+        NicMode::L3s => Some(IpVlanMode::L3S),
         _ => None,
     }
 }
 
 fn macvlan(
     builder: LinkMessageBuilder<LinkMacVlan>,
-    mode: CardMode,
+    mode: NicMode,
     sources: &[Mac],
 ) -> LinkMessageBuilder<LinkMacVlan> {
     let number = match mode {
-        CardMode::Private => MacVlanMode::Private,
-        CardMode::Vepa => MacVlanMode::Vepa,
-        CardMode::Passthru => MacVlanMode::Passthrough,
-        CardMode::Source => MacVlanMode::Source,
-        CardMode::Bridge | CardMode::L2 | CardMode::L3 | CardMode::L3s => MacVlanMode::Bridge,
+        NicMode::Private => MacVlanMode::Private,
+        NicMode::Vepa => MacVlanMode::Vepa,
+        NicMode::Passthru => MacVlanMode::Passthrough,
+        NicMode::Source => MacVlanMode::Source,
+        NicMode::Bridge | NicMode::L2 | NicMode::L3 | NicMode::L3s => MacVlanMode::Bridge,
     };
     let builder = builder.mode(number);
-    if mode != CardMode::Source {
+    if mode != NicMode::Source {
         return builder;
     }
     let macs = sources.iter().map(|mac| InfoMacVlan::MacAddr(mac.0));
@@ -107,14 +107,14 @@ fn macvlan(
 }
 
 /// Sets the mode of a macvlan or ipvlan, and the MACs that one in mode `source` accepts. All
-/// ipvlans of a card have one mode, and get this one (`ipvlan_set_port_mode`).
+/// ipvlans of a NIC have one mode, and get this one (`ipvlan_set_port_mode`).
 ///
 /// # Errors
 /// ENODEV; EINVAL to or from `passthru`; or another refusal.
 pub fn set_mode(
     netlink: &mut NetlinkSocket,
     name: &IfName,
-    mode: CardMode,
+    mode: NicMode,
     sources: &[Mac],
 ) -> KernelResult<()> {
     let message = match ipvlan_mode(mode) {
@@ -177,13 +177,13 @@ pub fn set_marked(
 const IFLA_IPOIB_PKEY: u16 = 1;
 const IFLA_IPOIB_MODE: u16 = 2;
 
-/// Makes a child of the InfiniBand card with that index (`ipoib_new_child_link` in
+/// Makes a child of the InfiniBand NIC with that index (`ipoib_new_child_link` in
 /// drivers/infiniband/ulp/ipoib/ipoib_netlink.c): the very message of iproute2. The
-/// hardware address, of 20 bytes, is the card's to give.
+/// hardware address, of 20 bytes, is the NIC's to give.
 ///
 /// # Errors
-/// EEXIST if the name is taken, ENODEV if the parent is no InfiniBand card, ENOTUNIQ if the
-/// card has a child of that partition, or another refusal.
+/// EEXIST if the name is taken, ENODEV if the parent is no InfiniBand NIC, ENOTUNIQ if the
+/// NIC has a child of that partition, or another refusal.
 pub fn add_ipoib(
     netlink: &mut NetlinkSocket,
     link: &New<'_>,

@@ -12,7 +12,7 @@ use super::link::Link;
 use super::linkmsg;
 use super::netlink::attribute::{self, Attributes, Writer, attribute, number, octets, without_end};
 use super::netlink::{KernelResult, NetlinkSocket};
-use crate::spec::{IfName, Mac, TunnelKind, Wire};
+use crate::spec::{Encap, IfName, Mac, TunnelKind};
 
 const IFINFOMSG: usize = 16;
 
@@ -67,7 +67,7 @@ mod geneve {
 #[derive(Debug)]
 pub struct NewTunnel<'a> {
     pub name: &'a IfName,
-    pub wire: &'a Wire,
+    pub encap: &'a Encap,
     pub dev: Option<u32>,
     pub mac: Option<Mac>,
     pub mtu: u32,
@@ -78,7 +78,7 @@ pub struct NewTunnel<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
     pub link: Link,
-    pub wire: Wire,
+    pub encap: Encap,
     pub dev: Option<u32>,
 }
 
@@ -97,8 +97,8 @@ pub fn add(netlink: &mut NetlinkSocket, tunnel: &NewTunnel<'_>) -> KernelResult<
     }
     let mut message: LinkMessage = builder.build();
     message.attributes.push(LinkAttribute::LinkInfo(vec![
-        LinkInfo::Kind(InfoKind::Other(tunnel.wire.link_kind().into())),
-        LinkInfo::Data(InfoData::Other(data(tunnel.wire, tunnel.dev).0)),
+        LinkInfo::Kind(InfoKind::Other(tunnel.encap.link_kind().into())),
+        LinkInfo::Data(InfoData::Other(data(tunnel.encap, tunnel.dev).0)),
     ]));
     netlink.create(&RouteNetlinkMessage::NewLink(message))
 }
@@ -113,8 +113,8 @@ pub fn find(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<Option<Foun
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Found>> {
     let message = LinkMessageBuilder::<LinkUnspec>::new().build();
     let mut all = netlink.dump_with(&RouteNetlinkMessage::GetLink(message), read)?;
-    let nowhere = |wire: &Wire| wire.local.is_none() && wire.remote.is_none();
-    all.retain(|found| !(found.wire.kind.is_gre() && nowhere(&found.wire)));
+    let nowhere = |encap: &Encap| encap.local.is_none() && encap.remote.is_none();
+    all.retain(|found| !(found.encap.kind.is_gre() && nowhere(&found.encap)));
     Ok(all)
 }
 
@@ -124,33 +124,33 @@ fn put_ip(data: &mut Writer, (v4, v6): (u16, u16), ip: Option<IpAddr>) {
     }
 }
 
-fn data(wire: &Wire, dev: Option<u32>) -> Writer {
+fn data(encap: &Encap, dev: Option<u32>) -> Writer {
     let mut data = Writer::default();
-    match wire.kind {
-        TunnelKind::Vxlan => put_vxlan(&mut data, wire, dev),
-        TunnelKind::Geneve => put_geneve(&mut data, wire),
-        _ => put_gre(&mut data, wire, dev),
+    match encap.kind {
+        TunnelKind::Vxlan => put_vxlan(&mut data, encap, dev),
+        TunnelKind::Geneve => put_geneve(&mut data, encap),
+        _ => put_gre(&mut data, encap, dev),
     }
     data
 }
 
-fn put_gre(data: &mut Writer, wire: &Wire, dev: Option<u32>) {
+fn put_gre(data: &mut Writer, encap: &Encap, dev: Option<u32>) {
     if let Some(dev) = dev {
         data.put(gre::LINK, &dev.to_ne_bytes());
     }
-    put_ip(data, (gre::LOCAL, gre::LOCAL), wire.local);
-    put_ip(data, (gre::REMOTE, gre::REMOTE), wire.remote);
-    data.put(gre::TTL, &[wire.ttl]);
-    if let Some(key) = wire.id {
+    put_ip(data, (gre::LOCAL, gre::LOCAL), encap.local);
+    put_ip(data, (gre::REMOTE, gre::REMOTE), encap.remote);
+    data.put(gre::TTL, &[encap.ttl]);
+    if let Some(key) = encap.id {
         for (flags, of) in [(gre::IFLAGS, gre::IKEY), (gre::OFLAGS, gre::OKEY)] {
             data.put(flags, &gre::WITH_KEY.to_be_bytes());
             data.put(of, &key.to_be_bytes());
         }
     }
-    if !wire.is_over_ipv6() {
-        return data.put(gre::TOS, &[wire.tos]);
+    if !encap.is_over_ipv6() {
+        return data.put(gre::TOS, &[encap.tos]);
     }
-    let (class, flag) = match wire.tos {
+    let (class, flag) = match encap.tos {
         1 => (0, gre::INNER_CLASS),
         tos => (tos, 0),
     };
@@ -158,33 +158,33 @@ fn put_gre(data: &mut Writer, wire: &Wire, dev: Option<u32>) {
     data.put(gre::FLAGS, &(gre::NO_ENCAP_LIMIT | flag).to_ne_bytes());
 }
 
-fn put_vxlan(data: &mut Writer, wire: &Wire, dev: Option<u32>) {
-    data.put(vxlan::ID, &wire.id.unwrap_or_default().to_ne_bytes());
-    put_ip(data, (vxlan::GROUP, vxlan::GROUP6), wire.remote);
-    put_ip(data, (vxlan::LOCAL, vxlan::LOCAL6), wire.local);
+fn put_vxlan(data: &mut Writer, encap: &Encap, dev: Option<u32>) {
+    data.put(vxlan::ID, &encap.id.unwrap_or_default().to_ne_bytes());
+    put_ip(data, (vxlan::GROUP, vxlan::GROUP6), encap.remote);
+    put_ip(data, (vxlan::LOCAL, vxlan::LOCAL6), encap.local);
     if let Some(dev) = dev {
         data.put(vxlan::LINK, &dev.to_ne_bytes());
     }
-    match wire.ttl {
+    match encap.ttl {
         // A flag, without a value.
         0 => data.put(vxlan::TTL_INHERIT, &[]),
         ttl => data.put(vxlan::TTL, &[ttl]),
     }
-    data.put(vxlan::TOS, &[wire.tos]);
-    data.put(vxlan::LEARNING, &[u8::from(wire.learning)]);
+    data.put(vxlan::TOS, &[encap.tos]);
+    data.put(vxlan::LEARNING, &[u8::from(encap.learning)]);
     // The kernel's own default is 8472, from before the port was assigned.
-    data.put(vxlan::PORT, &wire.port.unwrap_or_default().to_be_bytes());
+    data.put(vxlan::PORT, &encap.port.unwrap_or_default().to_be_bytes());
 }
 
-fn put_geneve(data: &mut Writer, wire: &Wire) {
-    data.put(geneve::ID, &wire.id.unwrap_or_default().to_ne_bytes());
-    put_ip(data, (geneve::REMOTE, geneve::REMOTE6), wire.remote);
-    match wire.ttl {
+fn put_geneve(data: &mut Writer, encap: &Encap) {
+    data.put(geneve::ID, &encap.id.unwrap_or_default().to_ne_bytes());
+    put_ip(data, (geneve::REMOTE, geneve::REMOTE6), encap.remote);
+    match encap.ttl {
         0 => data.put(geneve::TTL_INHERIT, &[1]),
         ttl => data.put(geneve::TTL, &[ttl]),
     }
-    data.put(geneve::TOS, &[wire.tos]);
-    data.put(geneve::PORT, &wire.port.unwrap_or_default().to_be_bytes());
+    data.put(geneve::TOS, &[encap.tos]);
+    data.put(geneve::PORT, &encap.port.unwrap_or_default().to_be_bytes());
 }
 
 fn read(body: &[u8]) -> Option<Found> {
@@ -192,7 +192,7 @@ fn read(body: &[u8]) -> Option<Found> {
     let info = attribute(body.get(IFINFOMSG..)?, libc::IFLA_LINKINFO)?;
     let kind = attribute(info, libc::IFLA_INFO_KIND)?;
     let data = attribute(info, libc::IFLA_INFO_DATA).unwrap_or_default();
-    let (wire, dev) = match without_end(kind) {
+    let (encap, dev) = match without_end(kind) {
         b"gre" | b"ip6gre" => read_gre(TunnelKind::Gre, data),
         b"gretap" => read_gre(TunnelKind::Gretap, data),
         b"ip6gretap" => read_gre(TunnelKind::Ip6gretap, data),
@@ -201,11 +201,11 @@ fn read(body: &[u8]) -> Option<Found> {
         _ => return None,
     };
     let dev = dev.filter(|index| *index != 0);
-    Some(Found { link, wire, dev })
+    Some(Found { link, encap, dev })
 }
 
-fn empty(kind: TunnelKind) -> Wire {
-    Wire {
+fn empty(kind: TunnelKind) -> Encap {
+    Encap {
         kind,
         local: None,
         remote: None,
@@ -217,18 +217,18 @@ fn empty(kind: TunnelKind) -> Wire {
     }
 }
 
-fn read_gre(kind: TunnelKind, data: &[u8]) -> (Wire, Option<u32>) {
-    let mut wire = empty(kind);
+fn read_gre(kind: TunnelKind, data: &[u8]) -> (Encap, Option<u32>) {
+    let mut encap = empty(kind);
     let (mut dev, mut keyed, mut class, mut flags) = (None, false, None, 0);
     for (kind, value) in Attributes(data) {
         match kind {
             gre::LINK => dev = number(value),
-            gre::LOCAL => wire.local = ip(value),
-            gre::REMOTE => wire.remote = ip(value),
-            gre::TTL => wire.ttl = byte(value),
-            gre::TOS => wire.tos = byte(value),
+            gre::LOCAL => encap.local = ip(value),
+            gre::REMOTE => encap.remote = ip(value),
+            gre::TTL => encap.ttl = byte(value),
+            gre::TOS => encap.tos = byte(value),
             gre::IFLAGS => keyed = short(value).is_some_and(|bits| bits & gre::WITH_KEY != 0),
-            gre::IKEY => wire.id = number(value).map(u32::from_be),
+            gre::IKEY => encap.id = number(value).map(u32::from_be),
             gre::FLOWINFO => class = number(value).map(u32::from_be),
             gre::FLAGS => flags = number(value).unwrap_or_default(),
             _ => {}
@@ -236,44 +236,44 @@ fn read_gre(kind: TunnelKind, data: &[u8]) -> (Wire, Option<u32>) {
     }
     if let Some(class) = class {
         let inner = flags & gre::INNER_CLASS != 0;
-        wire.tos = if inner { 1 } else { (class >> 20) as u8 };
+        encap.tos = if inner { 1 } else { (class >> 20) as u8 };
     }
-    wire.id = wire.id.filter(|_| keyed);
-    (wire, dev)
+    encap.id = encap.id.filter(|_| keyed);
+    (encap, dev)
 }
 
-fn read_vxlan(data: &[u8]) -> (Wire, Option<u32>) {
-    let mut wire = empty(TunnelKind::Vxlan);
+fn read_vxlan(data: &[u8]) -> (Encap, Option<u32>) {
+    let mut encap = empty(TunnelKind::Vxlan);
     let mut dev = None;
     for (kind, value) in Attributes(data) {
         match kind {
-            vxlan::ID => wire.id = number(value),
-            vxlan::GROUP | vxlan::GROUP6 => wire.remote = ip(value),
-            vxlan::LOCAL | vxlan::LOCAL6 => wire.local = ip(value),
+            vxlan::ID => encap.id = number(value),
+            vxlan::GROUP | vxlan::GROUP6 => encap.remote = ip(value),
+            vxlan::LOCAL | vxlan::LOCAL6 => encap.local = ip(value),
             vxlan::LINK => dev = number(value),
-            vxlan::TTL => wire.ttl = byte(value),
-            vxlan::TOS => wire.tos = byte(value),
-            vxlan::LEARNING => wire.learning = byte(value) != 0,
-            vxlan::PORT => wire.port = short(value),
+            vxlan::TTL => encap.ttl = byte(value),
+            vxlan::TOS => encap.tos = byte(value),
+            vxlan::LEARNING => encap.learning = byte(value) != 0,
+            vxlan::PORT => encap.port = short(value),
             _ => {}
         }
     }
-    (wire, dev)
+    (encap, dev)
 }
 
-fn read_geneve(data: &[u8]) -> (Wire, Option<u32>) {
-    let mut wire = empty(TunnelKind::Geneve);
+fn read_geneve(data: &[u8]) -> (Encap, Option<u32>) {
+    let mut encap = empty(TunnelKind::Geneve);
     for (kind, value) in Attributes(data) {
         match kind {
-            geneve::ID => wire.id = number(value),
-            geneve::REMOTE | geneve::REMOTE6 => wire.remote = ip(value),
-            geneve::TTL => wire.ttl = byte(value),
-            geneve::TOS => wire.tos = byte(value),
-            geneve::PORT => wire.port = short(value),
+            geneve::ID => encap.id = number(value),
+            geneve::REMOTE | geneve::REMOTE6 => encap.remote = ip(value),
+            geneve::TTL => encap.ttl = byte(value),
+            geneve::TOS => encap.tos = byte(value),
+            geneve::PORT => encap.port = short(value),
             _ => {}
         }
     }
-    (wire, None)
+    (encap, None)
 }
 
 fn byte(value: &[u8]) -> u8 {
@@ -293,11 +293,11 @@ pub(super) fn ip(value: &[u8]) -> Option<IpAddr> {
 #[cfg(test)]
 mod tests {
     use super::{data, read_geneve, read_gre, read_vxlan};
-    use crate::spec::{TunnelKind, Wire};
+    use crate::spec::{Encap, TunnelKind};
 
-    fn wire(kind: TunnelKind, local: &str, remote: &str) -> Wire {
+    fn encap(kind: TunnelKind, local: &str, remote: &str) -> Encap {
         let udp = !kind.is_gre();
-        Wire {
+        Encap {
             kind,
             local: local.parse().ok(),
             remote: remote.parse().ok(),
@@ -313,18 +313,18 @@ mod tests {
     fn what_is_written_reads_back() {
         for (local, remote) in [("10.0.0.1", "10.0.0.2"), ("fd00::1", "fd00::2")] {
             for kind in [TunnelKind::Gre, TunnelKind::Vxlan, TunnelKind::Geneve] {
-                let wire = wire(kind, local, remote).as_kept();
-                let written = data(&wire, Some(7)).0;
+                let encap = encap(kind, local, remote).as_kept();
+                let written = data(&encap, Some(7)).0;
                 let (read, dev) = match kind {
                     TunnelKind::Vxlan => read_vxlan(&written),
                     TunnelKind::Geneve => read_geneve(&written),
                     kind => read_gre(kind, &written),
                 };
-                assert_eq!(read, wire, "{kind} {local}");
+                assert_eq!(read, encap, "{kind} {local}");
                 assert_eq!(dev, (kind != TunnelKind::Geneve).then_some(7));
             }
         }
-        let mut inherits = wire(TunnelKind::Gre, "fd00::1", "fd00::2");
+        let mut inherits = encap(TunnelKind::Gre, "fd00::1", "fd00::2");
         (inherits.tos, inherits.id) = (1, None);
         let (read, _) = read_gre(TunnelKind::Gre, &data(&inherits, None).0);
         assert_eq!(read, inherits);
@@ -332,7 +332,7 @@ mod tests {
 
     #[test]
     fn what_is_cut_off_never_panics() {
-        let whole = data(&wire(TunnelKind::Vxlan, "fd00::1", "fd00::2"), Some(7)).0;
+        let whole = data(&encap(TunnelKind::Vxlan, "fd00::1", "fd00::2"), Some(7)).0;
         for end in 0..whole.len() {
             let _ = (read_vxlan(&whole[..end]), read_geneve(&whole[..end]));
             let _ = read_gre(TunnelKind::Gre, &whole[..end]);

@@ -23,8 +23,8 @@ use crate::registry::record::{AttachmentRecord, OWN_BRIDGE, is_auto_bridge};
 use crate::registry::tunnel::TunnelRecord;
 use crate::spec::topology::{Fill, Part};
 use crate::spec::{
-    Attachment, CardMode, CardOptions, IfName, LinkKind, LinkSpec, NetworkName, NetworkSpec,
-    PortVlan, Shape, TopologyName, TunnelKind, Wire, is_ovs_name,
+    Attachment, Encap, IfName, LinkKind, LinkSpec, NetworkName, NetworkSpec, NicMode, NicOptions,
+    PortVlan, Shape, TopologyName, TunnelKind, is_ovs_name,
 };
 use crate::sys::link::Link;
 use crate::sys::verbatim::VerbatimRoute;
@@ -153,7 +153,7 @@ impl Export<'_> {
                 ctx.registry()?.single(&keys::bridge(&ctx.host, &name))?;
             let topology = note.and_then(|note| note.topology);
             if port.owned && self.takes(topology.as_ref()) {
-                let mut out = wire(&port.wire);
+                let mut out = encap(&port.encap);
                 out.value("bridge", &port.bridge);
                 out.some("vlan", port.vlan);
                 section.part(&name, out.into());
@@ -260,36 +260,36 @@ fn ovs(ctx: &Context, name: &IfName, found: &ovs_bridge::Found) -> Fill {
 }
 
 /// The properties that both kinds of tunnels have.
-fn wire(wire: &Wire) -> Fill {
+fn encap(encap: &Encap) -> Fill {
     let or_inherit = |value: u8, inherit: u8| match value == inherit {
         true => "inherit".to_owned(),
         false => value.to_string(),
     };
     let mut out = Fill::new();
-    out.value("kind", wire.kind);
-    out.some("local", wire.local);
+    out.value("kind", encap.kind);
+    out.some("local", encap.local);
     let is_group = |ip: &IpAddr| ip.is_multicast();
-    out.some("remote", wire.remote.filter(|ip| !is_group(ip)));
-    out.some("group", wire.remote.filter(is_group));
-    let id = if wire.kind.is_gre() { "key" } else { "vni" };
-    out.some(id, wire.id);
-    if wire.ttl != USUAL_TTL {
-        out.value("ttl", or_inherit(wire.ttl, 0));
+    out.some("remote", encap.remote.filter(|ip| !is_group(ip)));
+    out.some("group", encap.remote.filter(is_group));
+    let id = if encap.kind.is_gre() { "key" } else { "vni" };
+    out.some(id, encap.id);
+    if encap.ttl != USUAL_TTL {
+        out.value("ttl", or_inherit(encap.ttl, 0));
     }
-    if wire.tos != 0 {
-        out.value("tos", or_inherit(wire.tos, 1));
+    if encap.tos != 0 {
+        out.value("tos", or_inherit(encap.tos, 1));
     }
-    let usual = wire.kind.usual_port();
-    out.some("port", wire.port.filter(|port| Some(*port) != usual));
+    let usual = encap.kind.usual_port();
+    out.some("port", encap.port.filter(|port| Some(*port) != usual));
     out
 }
 
 fn tunnel(record: &TunnelRecord) -> Fill {
-    let mut out = wire(&record.wire);
+    let mut out = encap(&record.encap);
     out.some("dev", record.dev.as_ref());
     out.value("mtu", record.mtu);
-    let deaf = record.wire.kind == TunnelKind::Vxlan && !record.wire.learning;
-    out.flag("no-learning", deaf);
+    let no_learning = record.encap.kind == TunnelKind::Vxlan && !record.encap.learning;
+    out.flag("no-learning", no_learning);
     out.some("bridge", record.bridge.as_ref());
     out.some("vlan", record.vlan);
     out.all("address", &record.addresses);
@@ -324,7 +324,7 @@ fn far_end(out: &mut Fill, record: &AttachmentRecord) {
     }
 }
 
-/// Whether the host left by that card.
+/// Whether the host left by that NIC.
 fn had_default(home: &Home) -> bool {
     let mut routes = home.routes.iter().chain(&home.beside);
     routes.any(VerbatimRoute::is_default)
@@ -340,11 +340,11 @@ fn attachment(
     out.value("ifname", &record.owner.ifname);
     addresses(&mut out, record);
     vlans(&mut out, record);
-    if let Some(card) = &record.card {
-        let mode = Some(card.mode).filter(|mode| CardMode::default_of(record.kind) != Some(*mode));
+    if let Some(nic) = &record.nic {
+        let mode = Some(nic.mode).filter(|mode| NicMode::default_of(record.kind) != Some(*mode));
         out.some("mode", mode);
-        out.all("source-mac", &card.sources);
-        out.flag("host-shim", card.host_shim);
+        out.all("source-mac", &nic.sources);
+        out.flag("host-shim", nic.host_shim);
     }
     out.some("mode", record.ipoib.mode);
     out.some("pkey", record.ipoib.pkey);
@@ -394,8 +394,8 @@ fn vlans(out: &mut Fill, record: &AttachmentRecord) {
         Some(PortVlan::Access(id)) => out.value("vlan", id),
         Some(PortVlan::Trunk(trunk)) => out.value("trunk", trunk),
     }
-    let card = record.card.as_ref();
-    out.some("svlan", card.and_then(|card| card.svlan));
+    let nic = record.nic.as_ref();
+    out.some("svlan", nic.and_then(|nic| nic.svlan));
     out.flag("vlan-filtering", record.filters);
 }
 
@@ -430,9 +430,9 @@ fn usual_network(
     };
     let mut request = Attachment::new(record.owner.target.clone(), link, Vec::new());
     request.vlan.clone_from(&record.vlan);
-    request.card = CardOptions {
-        svlan: record.card.as_ref().and_then(|card| card.svlan),
-        ..CardOptions::default()
+    request.nic = NicOptions {
+        svlan: record.nic.as_ref().and_then(|nic| nic.svlan),
+        ..NicOptions::default()
     };
     network::of_request(networks, &request, &record.link)
 }

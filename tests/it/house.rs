@@ -154,10 +154,10 @@ const CHANGES: &[(&str, &[&str])] = &[
         "new_link",
         &[
             "add_dummy",
-            "add_on_card",
+            "add_on_nic",
             "add_ipoib",
             "add_vlan",
-            "add_wire",
+            "add_veth_pair",
             "set_mode",
             "set_marked",
         ],

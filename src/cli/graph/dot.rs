@@ -41,7 +41,7 @@ fn thing(node: &Node, palette: &Palette<'_>) -> String {
         NodeKind::Host | NodeKind::Container => "box",
         NodeKind::Bridge => "box3d",
         NodeKind::Vlan => "hexagon",
-        NodeKind::Card => "component",
+        NodeKind::Nic => "component",
         NodeKind::Tunnel => "tab",
         NodeKind::Peer => "ellipse",
     };

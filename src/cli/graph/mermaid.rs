@@ -81,7 +81,7 @@ fn thing(node: &Node, ids: &HashMap<&str, String>) -> String {
         NodeKind::Host | NodeKind::Container => ("[", "]"),
         NodeKind::Bridge => ("[[", "]]"),
         NodeKind::Vlan => ("{{", "}}"),
-        NodeKind::Card => ("[/", "/]"),
+        NodeKind::Nic => ("[/", "/]"),
         NodeKind::Tunnel => (">", "]"),
         NodeKind::Peer => ("([", "])"),
     };

@@ -17,7 +17,7 @@ pub(super) fn parents<'g>(graph: &'g Graph, host: &'g str) -> Vec<Parent<'g>> {
     let used =
         |id: &str| edges(graph, EdgeKind::Attachment).any(|edge| edge.to.as_deref() == Some(id));
     let mut parents = Vec::new();
-    for kind in [NodeKind::Bridge, NodeKind::Card] {
+    for kind in [NodeKind::Bridge, NodeKind::Nic] {
         for node in graph.of_host(host, kind) {
             let vlans = graph.of_host(host, NodeKind::Vlan);
             let mut vlans: Vec<&Node> = vlans

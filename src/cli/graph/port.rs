@@ -15,7 +15,7 @@ impl<'g> Draft<'g> {
         };
         let tunnels = self.graph.of_host(host, NodeKind::Tunnel);
         let nodes = tunnels
-            .chain(self.graph.of_host(host, NodeKind::Card))
+            .chain(self.graph.of_host(host, NodeKind::Nic))
             .filter(is_port);
         let port_of =
             |node: &Node| edges(self.graph, EdgeKind::Port).find(|edge| edge.from == node.id);

@@ -67,7 +67,7 @@ fn put(graph: &mut Graph, node: Node) -> String {
 fn one_host(graph: &mut Graph, nth: usize, host: &str, state: State) {
     put(graph, node(NodeKind::Host, host, host, state));
     let bridge = put(graph, node(NodeKind::Bridge, host, "br0", state));
-    let card = put(graph, node(NodeKind::Card, host, "eth1", state));
+    let card = put(graph, node(NodeKind::Nic, host, "eth1", state));
     for (tenant, (network, vlan, _)) in TENANTS.into_iter().enumerate() {
         let segment = Node {
             id: format!("vlan:{host}/br0/{vlan}"),

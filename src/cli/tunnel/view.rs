@@ -7,27 +7,27 @@ use ipnetwork::IpNetwork;
 use crate::cli::output::Output;
 use crate::cli::view::{listed, view};
 use crate::ops::host::tunnel::Listed;
-use crate::spec::{Mac, TunnelKind, VlanId, Wire};
+use crate::spec::{Encap, Mac, TunnelKind, VlanId};
 
 view! {
     pub View of listed: Listed where
         port = listed.port.as_ref(),
         record = listed.record.as_ref(),
         link = listed.found.as_ref().map(|found| &found.link),
-        wire = wire(listed),
-        gre = wire.kind.is_gre();
+        encap = encap(listed),
+        gre = encap.kind.is_gre();
     {
         name: &'a str = listed.name(),
-        kind: TunnelKind = wire.kind,
-        local: Option<IpAddr> = wire.local,
-        remote: Option<IpAddr> = wire.remote,
-        key: Option<u32> = wire.id.filter(|_| gre),
-        vni: Option<u32> = wire.id.filter(|_| !gre),
-        port: Option<u16> = wire.port,
+        kind: TunnelKind = encap.kind,
+        local: Option<IpAddr> = encap.local,
+        remote: Option<IpAddr> = encap.remote,
+        key: Option<u32> = encap.id.filter(|_| gre),
+        vni: Option<u32> = encap.id.filter(|_| !gre),
+        port: Option<u16> = encap.port,
         dev: Option<&'a str> = record.and_then(|record| record.dev.as_ref().map(|dev| dev.as_str())),
-        ttl: u8 = wire.ttl,
-        tos: u8 = wire.tos,
-        learning: bool = wire.learning,
+        ttl: u8 = encap.ttl,
+        tos: u8 = encap.tos,
+        learning: bool = encap.learning,
         mtu: u32 = record
             .map(|record| record.mtu)
             .or(link.map(|link| link.mtu))
@@ -48,7 +48,7 @@ view! {
         /// `active`, `pending`, `removing`, or `missing` if it is recorded and not there; of
         /// others' `up` or `down`.
         state: &'static str = match (record, link) {
-            (Some(record), None) if !record.is_unsettled() => "missing",
+            (Some(record), None) if !record.is_unfinished() => "missing",
             (Some(record), _) => record.state_word(),
             (None, Some(link)) if link.up => "up",
             (None, None) if port.is_some_and(|port| port.error.is_none()) => "up",
@@ -59,16 +59,16 @@ view! {
     }
 }
 
-fn wire(listed: &Listed) -> &Wire {
+fn encap(listed: &Listed) -> &Encap {
     match (&listed.record, &listed.found, &listed.port) {
-        (Some(record), ..) => &record.wire,
-        (None, Some(found), _) => &found.wire,
-        (None, None, Some(port)) => &port.wire,
+        (Some(record), ..) => &record.encap,
+        (None, Some(found), _) => &found.encap,
+        (None, None, Some(port)) => &port.encap,
         (None, None, None) => &UNKNOWN,
     }
 }
 
-const UNKNOWN: Wire = Wire {
+const UNKNOWN: Encap = Encap {
     kind: TunnelKind::Gre,
     local: None,
     remote: None,

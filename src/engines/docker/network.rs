@@ -14,7 +14,7 @@ use crate::engines::options::{self, Options};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::attachment::attach;
-use crate::ops::docker::{bridge, network as networks, register};
+use crate::ops::docker::{address_space, bridge, network as networks};
 use crate::ops::ipam::{self, network};
 use crate::registry::docker::DockerNetwork;
 use crate::registry::record::{AttachmentRecord, VERSION};
@@ -264,7 +264,7 @@ fn tie(ctx: &Context, words: &[String], pools: &[IpNetwork]) -> Result<()> {
     };
     let vlan = value("--vlan=").map(str::parse).transpose()?;
     for pool in pools {
-        register::tie(ctx, *pool, &bridge, vlan)?;
+        address_space::tie(ctx, *pool, &bridge, vlan)?;
     }
     Ok(())
 }
@@ -344,7 +344,7 @@ fn connect(ctx: &mut Context, about: &About) -> Result<Value> {
         words.push(format!("--mac={}", own.mac_address));
     }
     if network.gives_addresses {
-        let mut own = set_aside(ctx, &addresses, &own.mac_address)?;
+        let mut own = reserved_options(ctx, &addresses, &own.mac_address)?;
         let key = |word: &str| word.split('=').next().unwrap_or_default().to_owned();
         own.retain(|word| !words.iter().any(|given| key(given) == key(word)));
         words.extend(own);
@@ -361,15 +361,15 @@ fn connect(ctx: &mut Context, about: &About) -> Result<Value> {
 }
 
 /// The words for addresses that Docker has from netpipe, which has asked about them.
-fn set_aside(ctx: &Context, addresses: &[&str], mac: &str) -> Result<Vec<String>> {
+fn reserved_options(ctx: &Context, addresses: &[&str], mac: &str) -> Result<Vec<String>> {
     let first = addresses.first().map(|address| ip(address)).transpose()?;
-    let register = match first.flatten() {
-        Some(ip) => networks::register_of(ctx, ip, mac.parse().ok())?,
+    let space = match first.flatten() {
+        Some(ip) => networks::address_space_of(ctx, ip, mac.parse().ok())?,
         None => None,
     };
-    let register = register.map(|name| format!("--network={name}"));
+    let space = space.map(|name| format!("--network={name}"));
     let words = ["--reserved", "--no-probe"].map(str::to_owned);
-    Ok(words.into_iter().chain(register).collect())
+    Ok(words.into_iter().chain(space).collect())
 }
 
 /// Tells Docker which link to move into the container, and the routes there.

@@ -1,4 +1,4 @@
-//! The objects of a drawing: hosts, bridges, VLANs, cards, tunnels and containers. The records
+//! The objects of a drawing: hosts, bridges, VLANs, NICs, tunnels and containers. The records
 //! describe all hosts, and the kernel also this one.
 
 pub mod model;
@@ -122,26 +122,26 @@ impl<'a> Draft<'a> {
         self.links.get(name).copied().unwrap_or(State::Missing)
     }
 
-    fn card(&mut self, host: &str, name: &str) -> String {
+    fn nic(&mut self, host: &str, name: &str) -> String {
         let state = match host == self.here {
             true => self.link(name),
             false => State::Recorded,
         };
-        self.thing(NodeKind::Card, host, name, state)
+        self.thing(NodeKind::Nic, host, name, state)
     }
 
     fn port(&mut self, record: &PortRecord) {
         let host = record.host.as_str();
-        let card = self.card(host, record.nic.as_str());
+        let nic = self.nic(host, record.nic.as_str());
         let bridge = self.bridge(host, record.bridge.as_str(), LinkKind::Bridge);
-        let state = self.nodes[&(NodeKind::Card, card.clone())].state;
-        let edge = Edge::plain(EdgeKind::Port, &card, &bridge, state);
+        let state = self.nodes[&(NodeKind::Nic, nic.clone())].state;
+        let edge = Edge::plain(EdgeKind::Port, &nic, &bridge, state);
         self.edges.push(edge);
     }
 
-    fn moved_card(&mut self, host: &str, name: &str, state: State) -> String {
-        let id = self.thing(NodeKind::Card, host, name, state);
-        if let Some(node) = self.node(NodeKind::Card, &id) {
+    fn moved_nic(&mut self, host: &str, name: &str, state: State) -> String {
+        let id = self.thing(NodeKind::Nic, host, name, state);
+        if let Some(node) = self.node(NodeKind::Nic, &id) {
             node.about = Some("moved in".to_owned());
         }
         id
@@ -187,8 +187,8 @@ impl<'a> Draft<'a> {
         let parent = match record.kind {
             LinkKind::Dummy | LinkKind::Veth => None,
             LinkKind::Bridge | LinkKind::Ovs => Some(self.bridge(&host, link, record.kind)),
-            LinkKind::Phys => Some(self.moved_card(&host, link, state)),
-            _ => Some(self.card(&host, link)),
+            LinkKind::Phys => Some(self.moved_nic(&host, link, state)),
+            _ => Some(self.nic(&host, link)),
         };
         let texts = |all: &[ipnetwork::IpNetwork]| all.iter().map(ToString::to_string).collect();
         let leased = record.leasing.addresses();

@@ -14,7 +14,8 @@ pub enum NodeKind {
     Host,
     Bridge,
     Vlan,
-    Card,
+    #[serde(rename = "card")]
+    Nic,
     Tunnel,
     /// The other end of a tunnel that is not a host of this store.
     Peer,
@@ -25,7 +26,7 @@ impl NodeKind {
     /// The word for people.
     pub fn label(self) -> &'static str {
         match self {
-            Self::Card => "interface",
+            Self::Nic => "interface",
             other => other.word(),
         }
     }
@@ -36,7 +37,7 @@ impl NodeKind {
             Self::Host => "host",
             Self::Bridge => "bridge",
             Self::Vlan => "vlan",
-            Self::Card => "card",
+            Self::Nic => "card",
             Self::Tunnel => "tunnel",
             Self::Peer => "peer",
             Self::Container => "container",
@@ -73,7 +74,7 @@ pub struct Node {
     pub name: String,
     /// The host it is on; none of a peer.
     pub host: Option<String>,
-    /// The whole that it belongs to: the bridge or card of a VLAN.
+    /// The whole that it belongs to: the bridge or NIC of a VLAN.
     pub parent: Option<String>,
     pub state: State,
     /// Further details, such as a tunnel's kind and ends.
@@ -100,7 +101,7 @@ impl Node {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EdgeKind {
-    /// A container's interface leads to a bridge, a VLAN of it, or a card; or nowhere.
+    /// A container's interface leads to a bridge, a VLAN of it, or a NIC; or nowhere.
     Attachment,
     Wire,
     Port,

@@ -9,12 +9,12 @@ use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::host::tunnel;
 use crate::registry::tunnel::TunnelRecord;
-use crate::spec::{LinkKind, Wire};
+use crate::spec::{Encap, LinkKind};
 
 pub(super) struct End {
     host: String,
     name: String,
-    wire: Wire,
+    encap: Encap,
     peers: Vec<IpAddr>,
     bridge: Option<(String, LinkKind)>,
     vlan: Option<String>,
@@ -27,7 +27,7 @@ impl End {
         Self {
             host: record.host,
             name: record.name.to_string(),
-            wire: record.wire,
+            encap: record.encap,
             peers: record.peers,
             bridge: record
                 .bridge
@@ -43,7 +43,7 @@ impl End {
     }
 
     fn remotes(&self) -> impl Iterator<Item = IpAddr> {
-        self.wire
+        self.encap
             .remote
             .into_iter()
             .chain(self.peers.iter().copied())
@@ -52,18 +52,18 @@ impl End {
     /// Whether another is of the same kind and number.
     fn is_like(&self, other: &Self) -> bool {
         self.host != other.host
-            && self.wire.as_kept().kind == other.wire.as_kept().kind
-            && self.wire.id == other.wire.id
+            && self.encap.as_kept().kind == other.encap.as_kept().kind
+            && self.encap.id == other.encap.id
     }
 
     fn about(&self) -> String {
-        let Wire {
+        let Encap {
             kind,
             local,
             remote,
             id,
             ..
-        } = &self.wire;
+        } = &self.encap;
         let word = if kind.is_gre() { "key" } else { "VNI" };
         let mut words = vec![kind.word().to_owned()];
         words.extend(id.map(|id| format!("{word} {id}")));
@@ -91,7 +91,7 @@ pub(super) fn ends(ctx: &Context, recorded: Vec<TunnelRecord>) -> Result<Vec<End
             ends.push(End {
                 host: ctx.host.clone(),
                 name: port.name,
-                wire: port.wire,
+                encap: port.encap,
                 peers: Vec::new(),
                 bridge: Some((port.bridge, LinkKind::Ovs)),
                 vlan: port.vlan.map(|id| id.to_string()),
@@ -169,13 +169,13 @@ fn leads_to(end: &End, remote: IpAddr, other: &End, all: &[End]) -> bool {
         return false;
     }
     if remote.is_multicast() {
-        return other.wire.remote == Some(remote);
+        return other.encap.remote == Some(remote);
     }
-    match other.wire.local {
+    match other.encap.local {
         Some(local) => local == remote,
         None => all
             .iter()
-            .any(|one| one.host == other.host && one.wire.local == Some(remote)),
+            .any(|one| one.host == other.host && one.encap.local == Some(remote)),
     }
 }
 

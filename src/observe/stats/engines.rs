@@ -23,13 +23,13 @@ const FRESH: Duration = Duration::from_mins(1);
 
 /// What one engine has told.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Told {
+pub(super) struct EngineReport {
     pub engine: String,
     pub containers: Vec<Shown>,
     images: Vec<Image>,
 }
 
-impl Told {
+impl EngineReport {
     /// Asks an engine, unless its events prove that it would say the same as the last time.
     fn by(engine: String, with_images: bool, directory: &Path, stop: &Interrupt) -> Result<Self> {
         let mut api = Engine::connect(Some(&engine))?;
@@ -79,7 +79,7 @@ impl Told {
     }
 }
 
-type Asked<'scope> = ScopedJoinHandle<'scope, Result<Told>>;
+type Asked<'scope> = ScopedJoinHandle<'scope, Result<EngineReport>>;
 
 /// Asks each engine that is there.
 pub(super) fn ask<'scope>(
@@ -90,7 +90,7 @@ pub(super) fn ask<'scope>(
     let asked = sockets(ctx)?.into_iter().map(|socket| {
         let (interrupt, directory) = (ctx.interrupt.clone(), ctx.state_dir.clone());
         let engine = socket.display().to_string();
-        scope.spawn(move || Told::by(engine, with_images, &directory, &interrupt))
+        scope.spawn(move || EngineReport::by(engine, with_images, &directory, &interrupt))
     });
     Ok(asked.collect())
 }
@@ -109,7 +109,7 @@ fn sockets(ctx: &Context) -> Result<Vec<PathBuf>> {
 }
 
 /// The answers. An engine that gives none costs a warning, for the others can tell.
-pub(super) fn answers(ctx: &Context, asked: Vec<Asked<'_>>) -> Vec<Told> {
+pub(super) fn answers(ctx: &Context, asked: Vec<Asked<'_>>) -> Vec<EngineReport> {
     let mut all = Vec::new();
     for one in asked {
         match one.join() {

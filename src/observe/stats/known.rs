@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
-use super::engines::Told;
+use super::engines::EngineReport;
 use super::spots::{Look, Spot, Spots, Used, Wiring};
 use super::{Container, Interface, Load, Traffic, rate, rounded};
 use crate::resolve::running::Shown;
@@ -12,7 +12,7 @@ use crate::sys::usage::Usage;
 
 /// What runs, where it is counted, and how it is connected.
 pub(super) struct Known {
-    pub told: Vec<Told>,
+    pub told: Vec<EngineReport>,
     /// By id.
     pub names: HashMap<String, String>,
     pub wiring: Wiring,
@@ -84,14 +84,14 @@ impl Measured<'_> {
         let now = self.now.map_or(&[][..], |now| &now.counters);
         let all = now.iter().map(|one| {
             let before = before.iter().find(|before| before.name == one.name);
-            let wire = wiring.of(target, &one.name);
+            let attached = wiring.of(target, &one.name);
             let traffic =
                 |of: fn(&Counters) -> Flow| Traffic::of(of(one), before.map(of), self.seconds);
             Interface {
                 ifname: one.name.clone(),
-                link: wire.map(|wire| wire.link.clone()),
-                vlan: wire.and_then(|wire| wire.vlan.clone()),
-                network: wire.and_then(|wire| wire.network.clone()),
+                link: attached.map(|attached| attached.link.clone()),
+                vlan: attached.and_then(|attached| attached.vlan.clone()),
+                network: attached.and_then(|attached| attached.network.clone()),
                 received: traffic(|one| one.received),
                 sent: traffic(|one| one.sent),
             }

@@ -27,7 +27,7 @@ use crate::sys::counters::Flow;
 use crate::sys::monitor::LinkEvents;
 use crate::sys::procfile::Files;
 use crate::sys::usage::{Controllers, Usage};
-use engines::Told;
+use engines::EngineReport;
 use known::Known;
 use spots::{Look, Wiring};
 
@@ -369,7 +369,7 @@ impl<'a> Sampler<'a> {
             time: now(),
             seconds: (seconds * 1000.0).round() / 1000.0,
             host,
-            images: known.told.iter().flat_map(Told::images).collect(),
+            images: known.told.iter().flat_map(EngineReport::images).collect(),
             containers,
         })
     }

@@ -24,7 +24,7 @@ use crate::sys::usage::{Controllers, Usage};
 
 /// Where netpipe has plugged an interface in.
 #[derive(Debug)]
-pub(super) struct Wire {
+pub(super) struct AttachedTo {
     pub link: String,
     pub vlan: Option<String>,
     pub network: Option<String>,
@@ -35,7 +35,7 @@ pub(super) struct Wire {
 /// The interfaces that netpipe has made, by target and name.
 #[derive(Debug, Default)]
 pub(super) struct Wiring {
-    all: HashMap<String, HashMap<String, Wire>>,
+    all: HashMap<String, HashMap<String, AttachedTo>>,
     targets: Vec<Target>,
     /// The recorded containers by their ids.
     containers: HashMap<String, Target>,
@@ -63,7 +63,7 @@ impl Wiring {
         let target = record.owner.target.to_string();
         let engines = record.engine_network.as_ref();
         let engines = engines.and_then(|own| sandbox::engine_and_network(&own.name));
-        let wire = Wire {
+        let attached = AttachedTo {
             engine_network: engines.map(|(_, name)| name.to_owned()),
             link: record.link.to_string(),
             vlan: record.vlan.as_ref().map(ToString::to_string),
@@ -77,16 +77,16 @@ impl Wiring {
                 .insert(id.clone(), record.owner.target.clone());
         }
         let of_target = self.all.entry(target).or_default();
-        of_target.insert(record.owner.ifname.to_string(), wire);
+        of_target.insert(record.owner.ifname.to_string(), attached);
     }
 
     /// Whether netpipe has plugged a target into a network of its engine's.
     pub fn serves(&self, target: &str, network: &str) -> bool {
         let mut all = self.all.get(target).into_iter().flatten();
-        all.any(|(_, wire)| wire.engine_network.as_deref() == Some(network))
+        all.any(|(_, attached)| attached.engine_network.as_deref() == Some(network))
     }
 
-    pub fn of(&self, target: &str, ifname: &str) -> Option<&Wire> {
+    pub fn of(&self, target: &str, ifname: &str) -> Option<&AttachedTo> {
         self.all.get(target)?.get(ifname)
     }
 }

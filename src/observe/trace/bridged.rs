@@ -39,7 +39,7 @@ impl Walk<'_> {
         let mut host = self.ctx.host_netlink()?;
         let links = links::list(&mut host)?;
         let Some(near) = host_end(&leaving.link, &links) else {
-            self.on_card(&leaving.link, &links);
+            self.on_nic(&leaving.link, &links);
             return Ok(None);
         };
         let own = self.ctx.host.clone();
@@ -75,7 +75,7 @@ impl Walk<'_> {
     }
 
     /// A macvlan or the like has no end on the host: it is on a network interface there.
-    fn on_card(&mut self, inner: &Link, links: &[Link]) {
+    fn on_nic(&mut self, inner: &Link, links: &[Link]) {
         if inner.kind.as_deref() == Some("veth") {
             return; // a wire, whose other end is in another namespace
         }

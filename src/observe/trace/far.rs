@@ -153,8 +153,8 @@ impl Walk<'_> {
         let Some((ours, theirs)) = between(&ours, &theirs) else {
             return Ok(None);
         };
-        let remote = theirs.and_then(|one| one.wire.local);
-        let remote = remote.or(ours.wire.remote).or(ours.peers.first().copied());
+        let remote = theirs.and_then(|one| one.encap.local);
+        let remote = remote.or(ours.encap.remote).or(ours.peers.first().copied());
         let detail = remote.map_or_else(String::new, |ip| format!("tunnel to {ip}"));
         self.passes(&own, ours.name.as_str(), detail);
         let other_key = theirs.and_then(|theirs| disagreement(&own, ours, theirs));
@@ -176,22 +176,22 @@ fn between<'t>(
     theirs: &[&'t TunnelRecord],
 ) -> Option<(&'t TunnelRecord, Option<&'t TunnelRecord>)> {
     let leads = |from: &TunnelRecord, to: &TunnelRecord| {
-        let is_group = |ip: &IpAddr| ip.is_multicast() && to.wire.remote == Some(*ip);
-        let is_peer = |ip| from.wire.remote == Some(ip) || from.peers.contains(&ip);
+        let is_group = |ip: &IpAddr| ip.is_multicast() && to.encap.remote == Some(*ip);
+        let is_peer = |ip| from.encap.remote == Some(ip) || from.peers.contains(&ip);
         // Without an address of its own, it has any of its host's.
-        to.wire.local.is_none_or(is_peer) || from.wire.remote.as_ref().is_some_and(is_group)
+        to.encap.local.is_none_or(is_peer) || from.encap.remote.as_ref().is_some_and(is_group)
     };
     let pairs = ours
         .iter()
         .flat_map(|one| theirs.iter().map(move |other| (*one, *other)));
     // Of two hosts that meet in a third one, neither has a tunnel to the other.
     let best = pairs
-        .filter(|(one, other)| one.wire.kind == other.wire.kind)
+        .filter(|(one, other)| one.encap.kind == other.encap.kind)
         .filter(|(one, other)| leads(one, other) || leads(other, one))
         .min_by_key(|(one, other)| {
             // A host with many tunnels has one address for all of them.
             let apart = u8::from(!leads(one, other)) + u8::from(!leads(other, one));
-            (apart, one.wire.id != other.wire.id)
+            (apart, one.encap.id != other.encap.id)
         });
     let alone = || ours.first().map(|one| (*one, None));
     best.map(|(one, other)| (one, Some(other))).or_else(alone)
@@ -199,11 +199,11 @@ fn between<'t>(
 
 /// Two ends hear each other only with the same key.
 fn disagreement(own: &str, ours: &TunnelRecord, theirs: &TunnelRecord) -> Option<Stop> {
-    if theirs.wire.id == ours.wire.id {
+    if theirs.encap.id == ours.encap.id {
         return None;
     }
     let id = |one: &TunnelRecord| {
-        one.wire
+        one.encap
             .id
             .map_or_else(|| "no key".into(), |id| id.to_string())
     };

@@ -5,7 +5,7 @@ use super::drift::{Drift, needs_rebuild};
 use super::inspect::host_view::HostView;
 use super::inspect::{drift, settings_of};
 use super::site::Site;
-use super::target_state::{self, Locked, Standing};
+use super::target_state::{self, Locked, TargetState};
 use super::{recover, renamed, repair, steps};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
@@ -69,7 +69,7 @@ impl<'a> Checker<'a> {
     pub fn check(&mut self, record: AttachmentRecord, fix: bool) -> Result<Checked> {
         self.ctx.interrupt.check()?;
         let mut checked = self.look(record)?;
-        let unsettled = checked.record.is_unsettled();
+        let unsettled = checked.record.is_unfinished();
         if fix && (unsettled || !checked.drift.is_empty()) {
             (self.host, self.target) = (None, None);
             let is_new = needs_rebuild(&checked.record, &checked.drift);
@@ -128,15 +128,15 @@ impl<'a> Checker<'a> {
         if let Some((_, why)) = silent.find(|(engine, _)| *engine == record.engine) {
             return Ok(Err(Drift::Unseen(why.clone())));
         }
-        let standing = target_state::of(self.ctx, record).inspect_err(|error| {
+        let target_state = target_state::of(self.ctx, record).inspect_err(|error| {
             if of_engine && error.kind() == Kind::Unreachable {
                 self.silent.push((record.engine.clone(), error.to_string()));
             }
         })?;
-        if matches!(standing, Standing::Stopped) {
+        if matches!(target_state, TargetState::Stopped) {
             return Ok(Err(Drift::Stopped(target.to_string())));
         }
-        let place = match standing.or_why(target) {
+        let place = match target_state.or_why(target) {
             Ok(place) => place,
             Err(why) => return Ok(Err(Drift::TargetGone(why))),
         };
@@ -159,7 +159,7 @@ pub fn show(ctx: &Context, target: &Target, ifname: Option<&IfName>) -> Result<V
         let peer = record.peer.as_ref();
         peer.is_some_and(|peer| is_asked(&peer.ifname))
     };
-    records.extend(registry.wired_to(&name)?.into_iter().filter(is_end));
+    records.extend(registry.veth_records_to(&name)?.into_iter().filter(is_end));
     for broken in found.broken {
         match &broken.owner {
             Some(owner) if !is_asked(&owner.ifname) => {}
@@ -188,7 +188,9 @@ pub fn records(ctx: &Context, target: Option<&Target>) -> Result<Found> {
         Some(target) => {
             let name = ctx.recorded(target)?;
             let mut found = ctx.registry()?.all_of_target(&name)?;
-            found.records.extend(ctx.registry()?.wired_to(&name)?);
+            found
+                .records
+                .extend(ctx.registry()?.veth_records_to(&name)?);
             if found.records.is_empty() && found.broken.is_empty() {
                 spelling::refuse_unknown(ctx, target)?;
             }
@@ -201,7 +203,7 @@ pub fn records(ctx: &Context, target: Option<&Target>) -> Result<Found> {
 }
 
 /// Makes an attachment again whose target has started anew.
-pub(crate) fn put_right(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+pub(crate) fn reattach(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     repair_one(ctx, record)?;
     hold::resume(ctx, &record.owner, true)
 }
@@ -211,20 +213,24 @@ fn repair_one(ctx: &Context, seen: &AttachmentRecord) -> Result<()> {
         return Err(Error::failed("it was detached meanwhile"));
     };
     let Locked {
-        record, standing, ..
+        record,
+        target_state,
+        ..
     } = &locked;
-    let place = match standing {
-        Standing::Here(place) | Standing::Renewed(place) | Standing::Recreated(place) => place,
-        Standing::Stopped => {
+    let place = match target_state {
+        TargetState::Here(place) | TargetState::Renewed(place) | TargetState::Recreated(place) => {
+            place
+        }
+        TargetState::Stopped => {
             return Err(Error::failed("its container is not running").hint("start it"));
         }
-        Standing::Gone(why) => {
+        TargetState::Gone(why) => {
             return Err(Error::failed(why).hint("`netpipe gc` removes what was recorded"));
         }
     };
-    let record = if record.is_unsettled() {
-        match recover::settle(ctx, Some(place), record)?.remaining() {
-            Some(settled) => settled,
+    let record = if record.is_unfinished() {
+        match recover::recover(ctx, Some(place), record)?.remaining() {
+            Some(recovered) => recovered,
             // A detach that was begun is finished now.
             None if record.detaching => return Ok(()),
             None => {

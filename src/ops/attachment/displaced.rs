@@ -4,7 +4,7 @@
 use crate::error::Result;
 use crate::exec::{Executor, Leftover};
 use crate::ops::Context;
-use crate::plan::{DevRoute, Side, Step, WireStep, teardown};
+use crate::plan::{DevRoute, Side, Step, VethStep, teardown};
 use crate::registry::ends::PeerEnd;
 use crate::registry::record::{AttachmentRecord, IPV6_OF_LOOPBACK, Owner, Saved};
 use crate::resolve::{Inside, Place};
@@ -35,7 +35,7 @@ pub fn by_steps(record: &AttachmentRecord, steps: &[Step]) -> Saved {
 /// Settings of the whole namespace that the steps change at the far end.
 pub fn at_far_end(peer: &PeerEnd, steps: &[Step]) -> Vec<Sysctl> {
     let changed = |step: &Step| match step {
-        Step::Wire(WireStep::Far { step, .. }) => match &**step {
+        Step::Veth(VethStep::Far { step, .. }) => match &**step {
             Step::SetSysctl {
                 setting, before, ..
             } if !setting.is_of(&peer.ifname) => {
@@ -85,8 +85,8 @@ pub fn shared_settings(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<S
     let registry = ctx.registry()?;
     let mut all = registry.all_of_target(&record.owner.target)?.records;
     // Wires of other targets that end in this one need them as well.
-    let wires = registry.wired_to(&record.owner.target)?;
-    all.extend(wires.iter().filter_map(AttachmentRecord::far));
+    let veths = registry.veth_records_to(&record.owner.target)?;
+    all.extend(veths.iter().filter_map(AttachmentRecord::far));
     Ok(shared_among(&all, record))
 }
 
@@ -147,12 +147,15 @@ fn leave_to_others(ctx: &Context, gone: &AttachmentRecord, owner: &Owner) -> Res
         };
         (heir, after)
     });
-    let far = registry.wired_to(target)?.into_iter().filter_map(|heir| {
-        let saved = inherited(&heir.far()?, gone);
-        let mut after = heir.clone();
-        after.peer.as_mut()?.saved = saved.sysctls;
-        Some((heir, after))
-    });
+    let far = registry
+        .veth_records_to(target)?
+        .into_iter()
+        .filter_map(|heir| {
+            let saved = inherited(&heir.far()?, gone);
+            let mut after = heir.clone();
+            after.peer.as_mut()?.saved = saved.sysctls;
+            Some((heir, after))
+        });
     for (heir, after) in near.chain(far) {
         if heir.owner != *owner && after != heir {
             registry.update(&heir, &after)?;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::kind::ovs_side::SwitchDrift;
 use super::shape;
-use crate::plan::card_step::Manner;
+use crate::plan::nic_step::Manner;
 use crate::registry::lease::LeaseKind;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, PortVlans, Sysctl, shown};

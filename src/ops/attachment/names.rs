@@ -21,7 +21,7 @@ pub fn is_end(name: &str) -> bool {
 
 /// The name of a wire, which is that of its network too: `wire` and 8 hex digits. Two wires
 /// may use the same addresses.
-pub fn wire(near: &Owner, far: &Owner) -> Result<IfName> {
+pub fn veth(near: &Owner, far: &Owner) -> Result<IfName> {
     named("wire", 4, &format!("{near} {far}"))
 }
 

@@ -20,7 +20,7 @@ pub struct OldNetns {
 }
 
 /// The namespace that an attachment was made in, if its link is there still. That of a pair goes
-/// with its other end, and a card comes home by itself or is waited for.
+/// with its other end, and a NIC comes home by itself or is waited for.
 pub fn find(ctx: &Context, record: &AttachmentRecord) -> Result<Option<OldNetns>> {
     let goes_otherwise = matches!(record.kind, LinkKind::Phys | LinkKind::Veth);
     let cookie = record.netns_cookie;

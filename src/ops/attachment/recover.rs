@@ -3,7 +3,7 @@
 use super::inspect::{self, drift, settings};
 use super::kind::phys;
 use super::site::Site;
-use super::target_state::{self, Standing, Whereabouts};
+use super::target_state::{self, Presence, TargetState};
 use super::{displaced, remove, transaction};
 use crate::error::{Kind, Result};
 use crate::exec::Executor;
@@ -16,7 +16,7 @@ use crate::resolve::Place;
 use crate::spec::NetworkName;
 
 #[derive(Debug)]
-pub enum Settled {
+pub enum Recovered {
     /// The kernel had all of it: it is active now.
     Completed(AttachmentRecord),
     /// It is of an earlier boot, whose kernel forgot it, and stands for a repair to make.
@@ -31,7 +31,7 @@ pub enum Settled {
     Detached,
 }
 
-impl Settled {
+impl Recovered {
     pub fn remaining(self) -> Option<AttachmentRecord> {
         match self {
             Self::Completed(record)
@@ -44,7 +44,7 @@ impl Settled {
     }
 }
 
-impl std::fmt::Display for Settled {
+impl std::fmt::Display for Recovered {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let target = match self {
             Self::Completed(_) => return f.write_str("completed"),
@@ -93,16 +93,16 @@ pub fn target(ctx: &Context, place: &Place) -> Result<Vec<AttachmentRecord>> {
             }
         } else if record.container != place.container {
             target_state::refuse_alive(ctx, &record)?;
-            remove::record(ctx, Whereabouts::Gone, &record)?;
+            remove::record(ctx, Presence::Gone, &record)?;
         } else if place.target.is_of_process()
             && !record.is_of(ctx.boot_id()?, place.netns.cookie()?)
         {
             // The process id was reused: what is recorded was of another process.
-            remove::record(ctx, Whereabouts::Gone, &record)?;
-        } else if !record.is_unsettled() {
+            remove::record(ctx, Presence::Gone, &record)?;
+        } else if !record.is_unfinished() {
             active.push(record);
         } else {
-            active.extend(settle(ctx, Some(place), &record)?.remaining());
+            active.extend(recover(ctx, Some(place), &record)?.remaining());
         }
     }
     Ok(active)
@@ -110,14 +110,18 @@ pub fn target(ctx: &Context, place: &Place) -> Result<Vec<AttachmentRecord>> {
 
 /// Completes a pending record if the kernel has all of it, else rolls it back; completes a
 /// detach that has begun. The caller holds the target's lock.
-pub fn settle(ctx: &Context, place: Option<&Place>, record: &AttachmentRecord) -> Result<Settled> {
+pub fn recover(
+    ctx: &Context,
+    place: Option<&Place>,
+    record: &AttachmentRecord,
+) -> Result<Recovered> {
     if record.phase() == Phase::Leaving {
-        return remove::record(ctx, whereabouts(place), record).map(|()| Settled::Detached);
+        return remove::record(ctx, presence(place), record).map(|()| Recovered::Detached);
     }
     if record.boot_id != ctx.boot_id()? {
         // The kernel forgot it with the boot, whatever it had of it. Success may have been
         // reported, so it stands: a later repair makes it, or gc finds its target gone.
-        return transaction::finish(ctx, record).map(Settled::Kept);
+        return transaction::finish(ctx, record).map(Recovered::Kept);
     }
     let Some(place) = place else {
         return roll_back(ctx, None, record);
@@ -126,7 +130,7 @@ pub fn settle(ctx: &Context, place: Option<&Place>, record: &AttachmentRecord) -
     let host = inspect::host_side(ctx, &mut site.host, record)?;
     let others = ctx.registry()?.all_of_target(&record.owner.target)?.records;
     if drift(ctx.boot_id()?, record, &others, &host, &site.inside).is_empty() {
-        return transaction::finish(ctx, record).map(Settled::Completed);
+        return transaction::finish(ctx, record).map(Recovered::Completed);
     }
     roll_back(ctx, Some(site), record)
 }
@@ -138,30 +142,34 @@ pub fn take_back(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Res
     roll_back(ctx, Some(site), record).map(drop)
 }
 
-fn whereabouts(place: Option<&Place>) -> Whereabouts<'_> {
-    place.map_or(Whereabouts::Gone, Whereabouts::Here)
+fn presence(place: Option<&Place>) -> Presence<'_> {
+    place.map_or(Presence::Gone, Presence::Here)
 }
 
-fn roll_back(ctx: &Context, site: Option<Site<'_>>, record: &AttachmentRecord) -> Result<Settled> {
-    let whereabouts = whereabouts(site.as_ref().map(|site| site.place));
+fn roll_back(
+    ctx: &Context,
+    site: Option<Site<'_>>,
+    record: &AttachmentRecord,
+) -> Result<Recovered> {
+    let presence = presence(site.as_ref().map(|site| site.place));
     if let Some(before) = &record.replaces {
-        remove::take_back(ctx, whereabouts, record, before)?;
-        return Ok(Settled::PutBack((**before).clone()));
+        remove::take_back(ctx, presence, record, before)?;
+        return Ok(Recovered::PutBack((**before).clone()));
     }
     match record.phase() {
         Phase::Restoring => {
             let before = record.activated();
             take_down(ctx, site, record, (&before, &teardown::leave(record)?))?;
-            Ok(Settled::Unmade(before))
+            Ok(Recovered::Unmade(before))
         }
         Phase::Extending => {
             let before = without_additions(record);
             take_down(ctx, site, record, (&before, &teardown::extension(record)?))?;
-            Ok(Settled::Shortened(before))
+            Ok(Recovered::Shortened(before))
         }
         _ => {
-            remove::record(ctx, whereabouts, record)?;
-            Ok(Settled::RolledBack)
+            remove::record(ctx, presence, record)?;
+            Ok(Recovered::RolledBack)
         }
     }
 }
@@ -219,11 +227,11 @@ fn take_down(
 }
 
 /// Frees addresses of some registers whose holders are gone; whether there are any.
-pub fn make_room(ctx: &Context, registers: &[NetworkName]) -> Result<bool> {
+pub fn make_room(ctx: &Context, spaces: &[NetworkName]) -> Result<bool> {
     let registry = ctx.registry()?;
     let mut freed = false;
-    for register in registers {
-        for (network, ip, held) in registry.each_taken(Some(register))?.into_iter().flatten() {
+    for space in spaces {
+        for (network, ip, held) in registry.each_taken(Some(space))?.into_iter().flatten() {
             ctx.interrupt.check()?;
             let taken = registry.taken_by(held, &network, ip);
             match free_held(ctx, &taken) {
@@ -255,7 +263,7 @@ fn free_held(ctx: &Context, taken: &Taken) -> Result<bool> {
     let registry = ctx.registry()?;
     let is_at_work = ctx.holds_target(&owner.target);
     let seen = registry.attachment(owner)?;
-    let standing = seen
+    let target_state = seen
         .as_ref()
         .map(|seen| target_state::ahead(ctx, seen))
         .transpose()?;
@@ -266,7 +274,7 @@ fn free_held(ctx: &Context, taken: &Taken) -> Result<bool> {
     if record != seen {
         return Ok(false);
     }
-    let (Some(record), Some(standing)) = (record, standing) else {
+    let (Some(record), Some(target_state)) = (record, target_state) else {
         return registry.free_orphan(&taken.network, taken.ip, owner);
     };
     let _far = match &record.peer {
@@ -276,10 +284,10 @@ fn free_held(ctx: &Context, taken: &Taken) -> Result<bool> {
         },
         None => None,
     };
-    if let Standing::Gone(_) = standing {
+    if let TargetState::Gone(_) = target_state {
         release_gone(ctx, &record)?;
-    } else if record.is_unsettled() && !is_at_work {
-        settle(ctx, standing.place().as_deref(), &record)?;
+    } else if record.is_unfinished() && !is_at_work {
+        recover(ctx, target_state.place().as_deref(), &record)?;
     } else {
         return Ok(false);
     }
@@ -289,5 +297,5 @@ fn free_held(ctx: &Context, taken: &Taken) -> Result<bool> {
 /// Takes away what is left of an attachment whose target is gone.
 pub fn release_gone(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     phys::await_home(ctx, record)?;
-    remove::record(ctx, Whereabouts::Gone, record)
+    remove::record(ctx, Presence::Gone, record)
 }

@@ -5,7 +5,7 @@ use super::displaced;
 use super::kind::{nic_side, phys, veth};
 use super::old_netns::{self, OldNetns};
 use super::site::Site;
-use super::target_state::{self, Standing, Whereabouts};
+use super::target_state::{self, Presence, TargetState};
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::exec::{Executor, Leftover, fault};
 use crate::ops::Context;
@@ -27,16 +27,16 @@ use crate::sys::{addr, firewall};
 fn take_down(
     ctx: &Context,
     host: &mut NetlinkSocket,
-    (site, whereabouts): (&mut LinkSite, Whereabouts<'_>),
+    (site, presence): (&mut LinkSite, Presence<'_>),
     record: &AttachmentRecord,
 ) -> Result<Leftover> {
-    let there = match (site, whereabouts) {
+    let there = match (site, presence) {
         (LinkSite::Gone, _) if record.kind == LinkKind::Phys => {
-            return phys::settle(ctx, host, record);
+            return phys::restore_on_host(ctx, host, record);
         }
         (LinkSite::Gone, _) => return veth::cut(ctx, host, record),
         (LinkSite::Old(old), _) => Some((&old.netns, &mut old.netlink)),
-        (LinkSite::Target(netlink), Whereabouts::Here(place)) => Some((&place.netns, netlink)),
+        (LinkSite::Target(netlink), Presence::Here(place)) => Some((&place.netns, netlink)),
         _ => None,
     };
     let steps = match there {
@@ -48,18 +48,14 @@ fn take_down(
 
 /// Takes away what the kernel has of an attachment. The caller holds the locks of its
 /// target and its link.
-pub fn unplug(
-    ctx: &Context,
-    whereabouts: Whereabouts<'_>,
-    record: &AttachmentRecord,
-) -> Result<()> {
+pub fn unplug(ctx: &Context, presence: Presence<'_>, record: &AttachmentRecord) -> Result<()> {
     let registry = ctx.registry()?;
     let mut host = ctx.host_netlink()?;
-    let mut site = link_site(ctx, whereabouts, record)?;
-    let broken = give_back(ctx, whereabouts, record, &record.leasing.asks);
+    let mut site = link_site(ctx, presence, record)?;
+    let broken = give_back(ctx, presence, record, &record.leasing.asks);
     // First remove it from the switch, which would otherwise look for a missing link.
     let mut switch = plug_out(ctx, &mut host, plan::plug_out(record));
-    let mut failed = take_down(ctx, &mut host, (&mut site, whereabouts), record)?;
+    let mut failed = take_down(ctx, &mut host, (&mut site, presence), record)?;
     failed = phys::excuse(ctx, &mut host, record, failed)?;
     if let Some((_, error)) = failed.pop_if(|_| is_there(&mut host, &mut site, record)) {
         // Nothing was done, and so nothing is left to be finished.
@@ -73,7 +69,7 @@ pub fn unplug(
     failed.append(&mut switch);
     failed.extend(broken);
     failed.extend(veth::restore(ctx, record)?);
-    failed.extend(put_back_displaced(ctx, whereabouts, record)?);
+    failed.extend(put_back_displaced(ctx, presence, record)?);
     if failed.is_empty() {
         failed = leave_host(ctx, &mut host, record)?;
     }
@@ -90,19 +86,19 @@ pub fn unplug(
 /// hold the attachment and its addresses for ever.
 fn put_back_displaced(
     ctx: &Context,
-    whereabouts: Whereabouts<'_>,
+    presence: Presence<'_>,
     record: &AttachmentRecord,
 ) -> Result<Leftover> {
-    let place = match whereabouts {
-        Whereabouts::Here(place) => place,
-        Whereabouts::Unknown if displaced::is_missed(record) => {
+    let place = match presence {
+        Presence::Here(place) => place,
+        Presence::Unknown if displaced::is_missed(record) => {
             return Err(Error::unreachable(
                 "the container engine does not answer, so the target's previous settings cannot be \
                  restored",
             )
             .hint("repeat the command when the engine is up; the link itself is gone"));
         }
-        Whereabouts::Unknown | Whereabouts::Gone => return Ok(Leftover::new()),
+        Presence::Unknown | Presence::Gone => return Ok(Leftover::new()),
     };
     let failed = displaced::restore(ctx, place, record)?.into_iter();
     let (broken, failed): (Leftover, Leftover) =
@@ -142,7 +138,7 @@ fn leave_host(
         let steps = teardown::last_user(record, rules);
         failed.extend(Executor::new(host, None, &ctx.interrupt).run_all(&steps));
     }
-    if failed.is_empty() && record.card.is_some() {
+    if failed.is_empty() && record.nic.is_some() {
         let steps = leaving(ctx, host, record)?;
         failed.extend(Executor::new(host, None, &ctx.interrupt).run_all(&steps));
     }
@@ -153,11 +149,11 @@ fn leave_host(
 /// servers take leases back in time. Returns steps that a test made fail.
 pub(crate) fn give_back(
     ctx: &Context,
-    whereabouts: Whereabouts<'_>,
+    presence: Presence<'_>,
     record: &AttachmentRecord,
     kinds: &[LeaseKind],
 ) -> Leftover {
-    let Whereabouts::Here(place) = whereabouts else {
+    let Presence::Here(place) = presence else {
         return Leftover::new();
     };
     let steps = lease::give_back(record, kinds);
@@ -190,7 +186,7 @@ pub(crate) fn give_back(
     }
 }
 
-/// The steps that take away what of the host went with a link on a card.
+/// The steps that take away what of the host went with a link on a NIC.
 fn leaving(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -200,7 +196,7 @@ fn leaving(
     let cannot = || "cannot look at the host's links".to_owned();
     let uplink = link::find(host, record.uplink().as_str()).or_failed(cannot)?;
     if plain && uplink.is_none_or(|link| link.vlan.is_none()) {
-        // On the card itself: nothing was made for it.
+        // On the NIC itself: nothing was made for it.
         return Ok(Vec::new());
     }
     let links = link::list(host).or_failed(cannot)?;
@@ -237,23 +233,19 @@ enum LinkSite {
     Gone,
 }
 
-fn link_site(
-    ctx: &Context,
-    whereabouts: Whereabouts<'_>,
-    record: &AttachmentRecord,
-) -> Result<LinkSite> {
+fn link_site(ctx: &Context, presence: Presence<'_>, record: &AttachmentRecord) -> Result<LinkSite> {
     if record.host_end().is_ok() {
         return Ok(LinkSite::Host);
     }
-    match whereabouts {
-        Whereabouts::Unknown => return Err(unreachable_link()),
-        Whereabouts::Here(place) => {
+    match presence {
+        Presence::Unknown => return Err(unreachable_link()),
+        Presence::Here(place) => {
             let netlink = place.netlink()?;
             if record.is_of(ctx.boot_id()?, netlink.cookie()) {
                 return Ok(LinkSite::Target(netlink));
             }
         }
-        Whereabouts::Gone => {}
+        Presence::Gone => {}
     }
     let old = old_netns::find(ctx, record)?;
     Ok(old.map_or(LinkSite::Gone, LinkSite::Old))
@@ -272,7 +264,7 @@ fn is_there(host: &mut NetlinkSocket, site: &mut LinkSite, record: &AttachmentRe
         LinkSite::Old(old) => &mut old.netlink,
         LinkSite::Gone => return false,
     };
-    // A card may be home already, and something else have failed.
+    // A NIC may be home already, and something else have failed.
     let name = record.handle().1;
     let mark = record.mark();
     match link::find(netlink, name.as_str()) {
@@ -288,23 +280,19 @@ fn is_there(host: &mut NetlinkSocket, site: &mut LinkSite, record: &AttachmentRe
 /// # Errors
 /// Everything that could not be removed; the record stays then, so that the command
 /// can be repeated.
-pub fn record(
-    ctx: &Context,
-    whereabouts: Whereabouts<'_>,
-    record: &AttachmentRecord,
-) -> Result<()> {
+pub fn record(ctx: &Context, presence: Presence<'_>, record: &AttachmentRecord) -> Result<()> {
     let registry = ctx.registry()?;
     let _ends = ctx.lock_ends(record)?;
     let _lock = match record.detaching {
         // There is no way back any more: a signal does not end the wait.
-        true => ctx.lock_bridge_deaf(&record.link)?,
+        true => ctx.lock_bridge_uninterruptibly(&record.link)?,
         false => ctx.lock_bridge(&record.link)?,
     };
     // As it is now: an attachment detached before it may have left it something to put back.
     let Some(record) = registry.mark_detaching(&[&record.owner])?.pop() else {
         return Ok(());
     };
-    unplug(ctx, whereabouts, &record)?;
+    unplug(ctx, presence, &record)?;
     displaced::bequeath(ctx, &record)?;
     registry.release(&record)
 }
@@ -322,7 +310,7 @@ pub fn make_room(
     leaving.state = State::Pending;
     leaving.restoring = true;
     ctx.registry()?.update(record, &leaving)?;
-    unplug(ctx, Whereabouts::Here(place), &leaving)?;
+    unplug(ctx, Presence::Here(place), &leaving)?;
     Ok(leaving)
 }
 
@@ -330,13 +318,13 @@ pub fn make_room(
 /// again, its link still to be made.
 pub fn take_back(
     ctx: &Context,
-    whereabouts: Whereabouts<'_>,
+    presence: Presence<'_>,
     record: &AttachmentRecord,
     before: &AttachmentRecord,
 ) -> Result<()> {
     let _ends = ctx.lock_ends(record)?;
     let _lock = ctx.lock_bridge(&record.link)?;
-    unplug(ctx, whereabouts, record)?;
+    unplug(ctx, presence, record)?;
     let registry = ctx.registry()?;
     registry.update(record, before)?;
     let mut gone: Vec<_> = record.all_addresses().copied().collect();
@@ -344,7 +332,7 @@ pub fn take_back(
     registry.free(record, &gone)
 }
 
-/// Whether a request may name a card that an earlier attachment, whose target is gone, has not
+/// Whether a request may name a NIC that an earlier attachment, whose target is gone, has not
 /// given back yet; `found` is what the host has of that name.
 pub fn may_be_away(request: &Attachment, found: Option<&Option<Link>>) -> bool {
     let marked = |link: &Link| link.alias.as_deref().and_then(moved_from).is_some();
@@ -352,7 +340,7 @@ pub fn may_be_away(request: &Attachment, found: Option<&Option<Link>>) -> bool {
     may_move && found.is_some_and(|found| found.as_ref().is_none_or(marked))
 }
 
-/// Settles such a card if there is one.
+/// Settles such a NIC if there is one.
 pub fn recall_if_away(ctx: &Context, site: &mut Site<'_>, request: &Attachment) -> Result<()> {
     let found = links::find(&mut site.host, &request.link.name)?;
     match may_be_away(request, Some(&found)) {
@@ -361,7 +349,7 @@ pub fn recall_if_away(ctx: &Context, site: &mut Site<'_>, request: &Attachment) 
     }
 }
 
-/// Settles a card that a request names and that is not on the host.
+/// Settles a NIC that a request names and that is not on the host.
 pub fn recall(ctx: &Context, request: &Attachment, target: &Target) -> Result<()> {
     let name = &request.link.name;
     let registry = ctx.registry()?;
@@ -372,14 +360,14 @@ pub fn recall(ctx: &Context, request: &Attachment, target: &Target) -> Result<()
         if found.kind != LinkKind::Phys || owner.target == *target {
             continue;
         }
-        let standing = target_state::ahead(ctx, &found);
+        let target_state = target_state::ahead(ctx, &found);
         let Some(_lock) = ctx.try_lock_target(&owner.target)? else {
             continue;
         };
-        match standing {
-            Ok(Standing::Renewed(_) | Standing::Recreated(_) | Standing::Gone(_)) => {
+        match target_state {
+            Ok(TargetState::Renewed(_) | TargetState::Recreated(_) | TargetState::Gone(_)) => {
                 phys::await_home(ctx, &found)?;
-                record(ctx, Whereabouts::Gone, &found)?;
+                record(ctx, Presence::Gone, &found)?;
             }
             Err(error) if error.kind() == Kind::Unreachable => return Err(error),
             _ => {

@@ -5,7 +5,7 @@ use ipnetwork::IpNetwork;
 use super::attach::{self, Outcome};
 use super::detach::{self, Which};
 use super::site::Site;
-use super::target_state::{self, Standing};
+use super::target_state::{self, TargetState};
 use super::{check, inspect};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
@@ -144,10 +144,10 @@ fn renamed(ctx: &Context, ifname: &IfName) -> Result<Option<AttachmentRecord>> {
 /// still there: its record then has its id as the name.
 fn make_way(ctx: &Context, former: &AttachmentRecord) -> Result<bool> {
     match (target_state::of(ctx, former)?, &former.engine_network) {
-        (Standing::Here(place), Some(_)) if let Some(target) = by_id(former)? => {
-            set_aside(ctx, former, &place, target).map(|()| true)
+        (TargetState::Here(place), Some(_)) if let Some(target) = by_id(former)? => {
+            rename_running(ctx, former, &place, target).map(|()| true)
         }
-        (Standing::Here(_) | Standing::Stopped, _) => Err(another_has(&former.owner)),
+        (TargetState::Here(_) | TargetState::Stopped, _) => Err(another_has(&former.owner)),
         _ => Ok(false),
     }
 }
@@ -179,7 +179,7 @@ fn under(ctx: &Context, former: &AttachmentRecord, target: Target) -> Result<Att
 }
 
 /// Puts the record of a container that runs on under another name.
-pub(crate) fn set_aside(
+pub(crate) fn rename_running(
     ctx: &Context,
     former: &AttachmentRecord,
     place: &Place,

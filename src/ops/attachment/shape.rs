@@ -13,7 +13,7 @@ use crate::ops::Context;
 use crate::ops::context::messages::{commands, while_doing};
 use crate::ops::context::undo::with_leftover;
 use crate::plan::shape::shaping;
-use crate::plan::{ShapeStep, Step, wire_step};
+use crate::plan::{ShapeStep, Step, veth_step};
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::resolve::place::canonical;
 use crate::resolve::{Inside, Place};
@@ -58,8 +58,8 @@ fn find(ctx: &Context, target: &Target, ifname: &IfName) -> Result<End> {
         let peer = record.peer.as_ref();
         peer.is_some_and(|peer| peer.ifname == *ifname)
     };
-    let wire = registry.wired_to(&name)?.into_iter().find(is_end);
-    wire.map(|record| End { record, far: true }).ok_or_else(|| {
+    let veth = registry.veth_records_to(&name)?.into_iter().find(is_end);
+    veth.map(|record| End { record, far: true }).ok_or_else(|| {
         let what = format!("nothing of netpipe's is attached to `{target}` as `{ifname}`");
         Error::not_found(what).hint(format!(
             "`netpipe list` shows what is; to shape another link: netpipe tc {target} qdisc add \
@@ -95,16 +95,16 @@ pub fn set(
         let locked = target_state::locked(ctx, &seen.record)?;
         let Some(Locked {
             record,
-            standing,
+            target_state,
             locks: _locks,
         }) = locked
         else {
             return Err(Error::not_found("it was detached meanwhile"));
         };
         sandbox::refuse_engines(ctx, &record)?;
-        let place = standing.or_refuse(&record.owner.target)?;
+        let place = target_state.or_refuse(&record.owner.target)?;
         let end = End { record, ..seen };
-        let end = settled(ctx, &place, end)?;
+        let end = recovered(ctx, &place, end)?;
         let (mut site, change) = plan(ctx, &place, end, shape)?;
         run(ctx, &mut site, change)
     })
@@ -123,8 +123,8 @@ pub fn dry_run(
 ) -> Result<Vec<String>> {
     let work = || {
         let end = find(ctx, target, ifname)?;
-        let standing = target_state::of(ctx, &end.record)?;
-        let place = standing.or_refuse(&end.record.owner.target)?;
+        let target_state = target_state::of(ctx, &end.record)?;
+        let place = target_state.or_refuse(&end.record.owner.target)?;
         let (_, change) = plan(ctx, &place, end, shape)?;
         let enter = place.enter();
         Ok(commands(&change.steps, &enter))
@@ -133,11 +133,11 @@ pub fn dry_run(
 }
 
 /// Leftovers of a crash are settled first.
-fn settled(ctx: &Context, place: &Place, end: End) -> Result<End> {
-    if !end.record.is_unsettled() {
+fn recovered(ctx: &Context, place: &Place, end: End) -> Result<End> {
+    if !end.record.is_unfinished() {
         return Ok(end);
     }
-    match recover::settle(ctx, Some(place), &end.record)?.remaining() {
+    match recover::recover(ctx, Some(place), &end.record)?.remaining() {
         Some(record) => Ok(End { record, ..end }),
         None => Err(Error::not_found(
             "the command that created or removed it did not finish, and now it is gone",
@@ -180,7 +180,7 @@ fn plan<'p>(
     if !wanted.has_become(&root.ours()) {
         let step = step(dev, wanted, root.ours());
         steps.push(match far {
-            Some(far) => wire_step::far(&far.enter, step),
+            Some(far) => veth_step::far(&far.enter, step),
             None => step,
         });
     }
@@ -249,7 +249,7 @@ pub fn show(
     let found = match target_state::of(ctx, &view) {
         Err(error) if matches!(error.kind(), Kind::Interrupted(_)) => return Err(error),
         Err(error) => Err(error.to_string()),
-        Ok(standing) => standing.or_why(&view.owner.target),
+        Ok(target_state) => target_state.or_why(&view.owner.target),
     };
     let place = match found {
         Ok(place) => place,
@@ -322,7 +322,7 @@ pub fn steps(record: &AttachmentRecord, far: Option<&str>) -> Result<Vec<Step>> 
     };
     steps.extend(new(record)?);
     if let (Some(enter), Some(end)) = (far, record.far()) {
-        steps.extend(new(&end)?.map(|step| wire_step::far(enter, step)));
+        steps.extend(new(&end)?.map(|step| veth_step::far(enter, step)));
     }
     Ok(steps)
 }

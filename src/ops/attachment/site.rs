@@ -9,13 +9,13 @@ use super::attach::addresses::{Pool, check_parts, outside, wanted_addresses};
 use super::attach::compare::{Difference, difference};
 use super::attach::draft::ifname;
 use super::kind::{nic, nic_side};
-use super::target_state::{self, Standing};
+use super::target_state::{self, TargetState};
 use super::{displaced, sandbox, steps};
 use crate::error::{Error, Result};
 use crate::exec::Executor;
 use crate::ops::Context;
 use crate::plan::addressing::{self, Families};
-use crate::plan::kind::wire::FarEnd;
+use crate::plan::kind::veth::FarEnd;
 use crate::plan::{Step, lease, policy_step};
 use crate::registry::record::{AttachmentRecord, Owner, State};
 use crate::resolve::host::AttachPoint;
@@ -32,7 +32,7 @@ pub struct Site<'a> {
     pub host: NetlinkSocket,
     pub far: Option<Far>,
     /// The far ends of wires in it, each with the near end, if something new is planned.
-    pub wires: Vec<(IfName, Owner)>,
+    pub veths: Vec<(IfName, Owner)>,
     /// How many addresses that `auto` chose others took first.
     pub lost: u32,
     /// The registers in which `auto` found no free address.
@@ -59,7 +59,7 @@ impl<'a> Site<'a> {
             target,
             host: ctx.host_netlink()?,
             far: None,
-            wires: Vec::new(),
+            veths: Vec::new(),
             lost: 0,
             full: Vec::new(),
         })
@@ -113,14 +113,16 @@ impl Far {
         };
         let target = &far.owner.target;
         let place = match target_state::of(ctx, &far)? {
-            Standing::Here(place) | Standing::Renewed(place) | Standing::Recreated(place) => place,
-            Standing::Stopped => {
+            TargetState::Here(place)
+            | TargetState::Renewed(place)
+            | TargetState::Recreated(place) => place,
+            TargetState::Stopped => {
                 return Err(Error::failed(format!(
                     "container `{target}`, the other end, is not running"
                 ))
                 .hint("start it"));
             }
-            Standing::Gone(why) => {
+            TargetState::Gone(why) => {
                 return Err(Error::failed(format!("the other end is not there: {why}"))
                     .hint("`netpipe gc` removes what was recorded"));
             }
@@ -144,8 +146,8 @@ pub fn open<'a>(
     requests: &[&Attachment],
     records: &[AttachmentRecord],
 ) -> Result<Site<'a>> {
-    let wires = ctx.registry()?.wires_to(&place.target)?;
-    let mut site = open_among(ctx, place, requests, records, wires)?;
+    let veths = ctx.registry()?.veths_to(&place.target)?;
+    let mut site = open_among(ctx, place, requests, records, veths)?;
     let peer = requests.iter().find_map(|request| request.peer.as_ref());
     if let (Some(peer), Some(far)) = (peer, far) {
         site.far = Some(Far::requested(far, peer)?);
@@ -159,16 +161,16 @@ pub fn open_among<'a>(
     place: &'a Place,
     requests: &[&Attachment],
     records: &[AttachmentRecord],
-    wires: Vec<(IfName, Owner)>,
+    veths: Vec<(IfName, Owner)>,
 ) -> Result<Site<'a>> {
     let site = Site::open(ctx, place, |inside| {
         let keys = requests
             .iter()
-            .flat_map(|request| settings(request, (place, inside), records, &wires));
+            .flat_map(|request| settings(request, (place, inside), records, &veths));
         // Each once, for it is read from the kernel.
         BTreeSet::from_iter(keys).into_iter().collect()
     })?;
-    Ok(Site { wires, ..site })
+    Ok(Site { veths, ..site })
 }
 
 /// The settings that planning a request must know: those of the recorded interface that it
@@ -177,7 +179,7 @@ fn settings(
     request: &Attachment,
     (place, inside): (&Place, &Inside),
     records: &[AttachmentRecord],
-    wires: &[(IfName, Owner)],
+    veths: &[(IfName, Owner)],
 ) -> Vec<String> {
     let auto = request.wants_auto();
     let given = Families {
@@ -189,7 +191,7 @@ fn settings(
         addressing::settings(dev, families, &request.sysctls, inside, is_there)
     };
     let Some((record, _)) = counterpart(request, records) else {
-        let dev = ifname(request, (place, inside), records, wires);
+        let dev = ifname(request, (place, inside), records, veths);
         return of(&dev, inside.link(&dev).is_some());
     };
     let dev = &record.owner.ifname;
@@ -261,7 +263,7 @@ fn extended(
     pending
         .reserved
         .retain(|ip| record.holds(record.network.as_ref(), *ip));
-    pending.reserved.extend(request.may_be_set_aside());
+    pending.reserved.extend(request.may_be_reserved());
     if pending.leasing.asks.is_empty() {
         pending.leasing.told.clone_from(&request.dhcp);
     }
@@ -283,7 +285,7 @@ pub fn extension(
         Some(name) => ctx.registry()?.network(name)?,
         None => None,
     };
-    // A card that has moved is no longer here to be looked up.
+    // A NIC that has moved is no longer here to be looked up.
     let on = match difference.adds_addresses() && record.kind != LinkKind::Phys {
         true => nic::attach_point_of(ctx, &mut site.host, request, None)?,
         false => AttachPoint::Nothing,

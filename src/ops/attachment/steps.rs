@@ -65,7 +65,7 @@ pub fn steps(
     defaults: &[DefaultRoute],
     (attach_point, rules): (&AttachPoint, &[BridgeRule]),
     inside: &Inside,
-    far: Option<kind::wire::FarEnd<'_>>,
+    far: Option<kind::veth::FarEnd<'_>>,
 ) -> Result<Vec<Step>> {
     let accept_ra = accept_ra(record, attach_point);
     let wanted = kind::Wanted {
@@ -92,8 +92,8 @@ pub fn steps(
     if let (AttachPoint::Bridge(bridge), Some(port)) = (attach_point, &record.host_ifname) {
         announce_by(port, bridge, &mut steps);
     }
-    if *attach_point == AttachPoint::Wire {
-        steps.extend(kind::wire::announcements(&wanted)?);
+    if *attach_point == AttachPoint::Veth {
+        steps.extend(kind::veth::announcements(&wanted)?);
     }
     Ok(steps)
 }

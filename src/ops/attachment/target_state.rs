@@ -15,7 +15,7 @@ use crate::sys::netns::Netns;
 
 /// The current state of a record's target.
 #[derive(Debug)]
-pub enum Standing {
+pub enum TargetState {
     Here(Box<Place>),
     /// Where it was is another namespace now.
     Renewed(Box<Place>),
@@ -28,7 +28,7 @@ pub enum Standing {
     Gone(String),
 }
 
-impl Standing {
+impl TargetState {
     pub fn place(self) -> Option<Box<Place>> {
         match self {
             Self::Here(place) | Self::Renewed(place) | Self::Recreated(place) => Some(place),
@@ -61,7 +61,7 @@ impl Standing {
 
 /// Whether a target is there, as far as can be told.
 #[derive(Debug, Clone, Copy)]
-pub enum Whereabouts<'a> {
+pub enum Presence<'a> {
     /// It is, with this namespace.
     Here(&'a Place),
     /// It is gone, or does not run.
@@ -74,12 +74,12 @@ pub enum Whereabouts<'a> {
 ///
 /// # Errors
 /// If it cannot be judged: nothing may be done about it then.
-pub fn of(ctx: &Context, record: &AttachmentRecord) -> Result<Standing> {
+pub fn of(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
     refuse_elsewhere(ctx, record)?;
     if record.awaits_engine() {
         return Ok(match record.boot_id == ctx.boot_id()? {
-            true => Standing::Stopped,
-            false => Standing::Gone("its engine did not come to connect it".into()),
+            true => TargetState::Stopped,
+            false => TargetState::Gone("its engine did not come to connect it".into()),
         });
     }
     if let Some(sandbox) = &record.sandbox {
@@ -94,14 +94,14 @@ pub fn of(ctx: &Context, record: &AttachmentRecord) -> Result<Standing> {
 /// A record under the locks of its ends, and what became of its target.
 pub struct Locked {
     pub record: AttachmentRecord,
-    pub standing: Standing,
+    pub target_state: TargetState,
     pub locks: Vec<TargetLock>,
 }
 
 /// Judges a record whose ends are to be locked next. While an engine starts a container, it answers
 /// only once the hook has ended, and that waits for the same lock: so both ends are asked about before,
 /// and the answers are kept for the questions under the locks.
-pub fn ahead(ctx: &Context, record: &AttachmentRecord) -> Result<Standing> {
+pub fn ahead(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
     if let Some(far) = record.far() {
         of(ctx, &far)?;
     }
@@ -112,7 +112,7 @@ pub fn ahead(ctx: &Context, record: &AttachmentRecord) -> Result<Standing> {
 pub fn locked(ctx: &Context, seen: &AttachmentRecord) -> Result<Option<Locked>> {
     let mut seen = seen.clone();
     loop {
-        let standing = ahead(ctx, &seen)?;
+        let target_state = ahead(ctx, &seen)?;
         let locks = ctx.lock_ends(&seen)?;
         let Some(record) = ctx.registry()?.attachment(&seen.owner)? else {
             return Ok(None);
@@ -125,16 +125,16 @@ pub fn locked(ctx: &Context, seen: &AttachmentRecord) -> Result<Option<Locked>> 
                 one.peer.as_ref().map(|peer| peer.target.clone()),
             )
         };
-        let is_current = match &standing {
-            Standing::Here(place) | Standing::Renewed(place) | Standing::Recreated(place) => {
-                place.is_current()
-            }
-            Standing::Stopped | Standing::Gone(_) => true,
+        let is_current = match &target_state {
+            TargetState::Here(place)
+            | TargetState::Renewed(place)
+            | TargetState::Recreated(place) => place.is_current(),
+            TargetState::Stopped | TargetState::Gone(_) => true,
         };
         if is_current && made(&record) == made(&seen) {
             return Ok(Some(Locked {
                 record,
-                standing,
+                target_state,
                 locks,
             }));
         }
@@ -158,13 +158,13 @@ pub fn refuse_elsewhere(ctx: &Context, record: &AttachmentRecord) -> Result<()> 
 
 /// Judges the record of a container whose namespace its engine has told: one that starts again gets
 /// another one.
-fn in_sandbox(ctx: &Context, record: &AttachmentRecord, sandbox: &Target) -> Result<Standing> {
+fn in_sandbox(ctx: &Context, record: &AttachmentRecord, sandbox: &Target) -> Result<TargetState> {
     let wait = Wait::default();
     match Place::in_sandbox(&record.owner.target, sandbox, &wait) {
         Ok(place) if record.is_of(ctx.boot_id()?, place.netns.cookie()?) => {
-            Ok(Standing::Here(Box::new(place)))
+            Ok(TargetState::Here(Box::new(place)))
         }
-        Ok(_) => Ok(Standing::Gone(format!("`{sandbox}` is another one now"))),
+        Ok(_) => Ok(TargetState::Gone(format!("`{sandbox}` is another one now"))),
         Err(error) if matches!(error.kind(), Kind::NotFound | Kind::Usage) => {
             let is_there = record.boot_id == ctx.boot_id()?
                 && ctx.namespaces().contains_key(&record.netns_cookie);
@@ -173,7 +173,7 @@ fn in_sandbox(ctx: &Context, record: &AttachmentRecord, sandbox: &Target) -> Res
                 true => Err(Error::failed(format!(
                     "its network namespace is there, but not at `{sandbox}`"
                 ))),
-                false => Ok(Standing::Gone(error.to_string())),
+                false => Ok(TargetState::Gone(error.to_string())),
             }
         }
         Err(error) => Err(error),
@@ -182,11 +182,11 @@ fn in_sandbox(ctx: &Context, record: &AttachmentRecord, sandbox: &Target) -> Res
 
 /// Answers of engines by the engine's address and the name or id that was asked for; none is that
 /// there is no such container.
-pub type Told = RefCell<HashMap<(String, String), Option<Container>>>;
+pub type EngineAnswers = RefCell<HashMap<(String, String), Option<Container>>>;
 
 /// Asks an engine about a container of a target. Under the target's lock the last answer counts, if
 /// there is one.
-fn told(
+fn ask_engine(
     ctx: &Context,
     target: &Target,
     engine: &mut Engine,
@@ -194,7 +194,7 @@ fn told(
 ) -> Result<Option<Container>> {
     let question = (engine.address(), asked.to_owned());
     if ctx.holds_target(target)
-        && let Some(known) = ctx.told.borrow().get(&question)
+        && let Some(known) = ctx.engine_answers.borrow().get(&question)
     {
         return Ok(known.clone());
     }
@@ -202,17 +202,19 @@ fn told(
         Err(error) if error.kind() == Kind::NotFound => None,
         found => Some(found?),
     };
-    ctx.told.borrow_mut().insert(question, found.clone());
+    ctx.engine_answers
+        .borrow_mut()
+        .insert(question, found.clone());
     Ok(found)
 }
 
-fn container(ctx: &Context, record: &AttachmentRecord, name: &str) -> Result<Standing> {
+fn container(ctx: &Context, record: &AttachmentRecord, name: &str) -> Result<TargetState> {
     let target = &record.owner.target;
     let asked = record.container.as_deref().unwrap_or(name);
     let mut engine = ctx.engine_of(record)?;
     // A netpipe that runs in a container may not see it.
     let directory = record.described_in.as_ref().filter(|path| path.is_dir());
-    let found = match (told(ctx, target, &mut engine, asked)?, directory) {
+    let found = match (ask_engine(ctx, target, &mut engine, asked)?, directory) {
         (None, Some(directory)) => starting::described(directory, asked)?,
         (found, _) => found,
     };
@@ -224,12 +226,12 @@ fn container(ctx: &Context, record: &AttachmentRecord, name: &str) -> Result<Sta
         Some(directory) => starting::described(directory, name),
         None => {
             may_know(ctx, record, &engine)?;
-            told(ctx, target, &mut engine, name)
+            ask_engine(ctx, target, &mut engine, name)
         }
     };
     match heir? {
         Some(heir) => recreated(ctx, record, &mut engine, heir),
-        None => Ok(Standing::Gone(format!("there is no container `{name}`"))),
+        None => Ok(TargetState::Gone(format!("there is no container `{name}`"))),
     }
 }
 
@@ -238,7 +240,7 @@ fn existing(
     record: &AttachmentRecord,
     engine: &mut Engine,
     found: Container,
-) -> Result<Standing> {
+) -> Result<TargetState> {
     let recorded = record.container.as_ref();
     if let Some(id) = recorded.filter(|id| **id != found.id) {
         return Err(Error::unreachable(format!(
@@ -247,17 +249,17 @@ fn existing(
         )));
     }
     if found.pid.is_none() {
-        return Ok(Standing::Stopped);
+        return Ok(TargetState::Stopped);
     }
     match Place::of_found(engine, found, &ctx.interrupt) {
         Ok(mut place) => {
             // The records and locks keep their name, whatever the container is called now.
             place.target.clone_from(&record.owner.target);
-            Ok(Standing::Here(Box::new(place)))
+            Ok(TargetState::Here(Box::new(place)))
         }
         // It ended just now.
         Err(error) if matches!(error.kind(), Kind::Failed | Kind::NotFound) => {
-            Ok(Standing::Stopped)
+            Ok(TargetState::Stopped)
         }
         Err(error) => Err(error),
     }
@@ -269,7 +271,7 @@ fn recreated(
     record: &AttachmentRecord,
     engine: &mut Engine,
     heir: Container,
-) -> Result<Standing> {
+) -> Result<TargetState> {
     // One that was found by its id, or by the start of it, has another name.
     let same_name = matches!(&record.owner.target, Target::Container(name) if *name == heir.name);
     let place = match same_name {
@@ -279,12 +281,12 @@ fn recreated(
     match place {
         Ok(mut place) => {
             place.described_in.clone_from(&record.described_in);
-            Ok(Standing::Recreated(Box::new(place)))
+            Ok(TargetState::Recreated(Box::new(place)))
         }
         Err(error) if matches!(error.kind(), Kind::Interrupted(_) | Kind::Unreachable) => {
             Err(error)
         }
-        Err(_) => Ok(Standing::Gone(
+        Err(_) => Ok(TargetState::Gone(
             "another container has its name now, and is not running: start it".into(),
         )),
     }
@@ -326,16 +328,16 @@ fn has_link(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     Ok(found.is_some_and(|link| link.is_proven(Some(mac), Some(&record.mark()))))
 }
 
-fn namespace(ctx: &Context, record: &AttachmentRecord) -> Result<Standing> {
+fn namespace(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
     match ctx.place(&record.owner.target, None) {
         Ok(place) => {
             let cookie = place.netns.cookie()?;
             Ok(if record.is_of(ctx.boot_id()?, cookie) {
-                Standing::Here(Box::new(place))
+                TargetState::Here(Box::new(place))
             } else if record.owner.target.is_of_process() {
-                Standing::Gone("another process has its id now, or it left its namespace".into())
+                TargetState::Gone("another process has its id now, or it left its namespace".into())
             } else {
-                Standing::Renewed(Box::new(place))
+                TargetState::Renewed(Box::new(place))
             })
         }
         Err(error) if error.kind() == Kind::Usage && is_own(record)? => {
@@ -343,12 +345,12 @@ fn namespace(ctx: &Context, record: &AttachmentRecord) -> Result<Standing> {
             // that netpipe does not run where the record was made.
             let sure = record.owner.target.is_of_process() && record.host_cookie != 0;
             match sure {
-                true => Ok(Standing::Gone(error.to_string())),
+                true => Ok(TargetState::Gone(error.to_string())),
                 false => Err(error),
             }
         }
         Err(error) if matches!(error.kind(), Kind::NotFound | Kind::Usage) => {
-            Ok(Standing::Gone(error.to_string()))
+            Ok(TargetState::Gone(error.to_string()))
         }
         Err(error) => Err(error),
     }
@@ -365,7 +367,7 @@ fn is_own(record: &AttachmentRecord) -> Result<bool> {
 
 /// Refuses to let go of a container's record while that container is there.
 pub fn refuse_alive(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    if let Standing::Gone(_) | Standing::Recreated(_) = of(ctx, record)? {
+    if let TargetState::Gone(_) | TargetState::Recreated(_) = of(ctx, record)? {
         return Ok(());
     }
     let target = &record.owner.target;

@@ -200,17 +200,17 @@ impl<'a> Begun<'a> {
             .and_then(|()| begun.ask(asked, bridges))
             .and_then(|()| place.still_there())
             .and_then(|()| far_place.map_or(Ok(()), Place::still_there))
-            .and_then(|()| begun.settle_leases(ctx, inside));
+            .and_then(|()| begun.apply_leases(ctx, inside));
         match done {
             Ok(()) => Ok(begun),
             Err(error) => Err(begun.take_back(ctx, error)),
         }
     }
 
-    fn settle_leases(&mut self, ctx: &Context, inside: &Inside) -> Result<()> {
+    fn apply_leases(&mut self, ctx: &Context, inside: &Inside) -> Result<()> {
         for one in &mut self.reservations {
             let executor = &mut self.executor;
-            let leased = dhcp::settle(ctx, executor, inside, one.pending, &mut one.fresh)?;
+            let leased = dhcp::apply_leases(ctx, executor, inside, one.pending, &mut one.fresh)?;
             self.leased.push(leased);
         }
         Ok(())

@@ -101,7 +101,7 @@ fn hand_on(ctx: &Context, record: &ComposeRecord, others: &[ComposeRecord]) -> R
             && is_first(others, other, tunnel_of)
         {
             its.made = true;
-            its.wire.clone_from(&mine.wire);
+            its.encap.clone_from(&mine.encap);
         }
         if heir != *other {
             ctx.registry()?.swap(other, &heir)?;
@@ -142,7 +142,7 @@ fn addresses(ctx: &Context, record: &ComposeRecord, outcome: &mut Down) -> Resul
         return Ok(());
     };
     let registry = ctx.registry()?;
-    for (ip, _) in registry.set_aside_for(record, &claim.name)? {
+    for (ip, _) in registry.add_reservation_for(record, &claim.name)? {
         let what = format!("address {ip} of {}", claim.name);
         let freed = registry.free_for(record, &claim.name, ip)?;
         match freed.map(|held| held.owner) {
@@ -170,8 +170,8 @@ fn remove_tunnel(
         return Ok(true);
     }
     let known = ctx.registry()?.tunnel(name)?;
-    if let (Some(known), Some(wire)) = (known, &claim.wire)
-        && known.wire != *wire
+    if let (Some(known), Some(encap)) = (known, &claim.encap)
+        && known.encap != *encap
     {
         // Somebody removed it and made another of that name.
         return Ok(true);

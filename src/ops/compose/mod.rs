@@ -79,7 +79,7 @@ pub fn down(ctx: &Context, project: &ComposeName, service: &ComposeName) -> Resu
         // From here on there is no way back.
         ctx.interrupt.check()?;
         let leaving = down::leaving(ctx, &record)?;
-        down::down(&ctx.deaf()?, &leaving)
+        down::down(&ctx.uninterruptible()?, &leaving)
     })
 }
 
@@ -97,7 +97,7 @@ pub fn reserved(ctx: &Context, record: &ComposeRecord) -> Result<Vec<AddressKey>
     let Some(claim) = &record.network else {
         return Ok(Vec::new());
     };
-    let all = ctx.registry()?.set_aside_for(record, &claim.name)?;
+    let all = ctx.registry()?.add_reservation_for(record, &claim.name)?;
     let key = |(ip, _): &(std::net::IpAddr, _)| AddressKey::new(&claim.name, *ip);
     Ok(all.iter().map(key).collect())
 }
@@ -116,7 +116,7 @@ pub fn list(ctx: &Context) -> Result<Vec<ComposeRecord>> {
 
 /// Removes what projects that are down left because it was in use; for who has just ended
 /// such a use.
-pub(super) fn settle(ctx: &Context) -> Result<()> {
+pub(super) fn remove_unused(ctx: &Context) -> Result<()> {
     let any = |ctx: &Context| -> Result<bool> {
         let all = ctx.registry()?.each_compose()?;
         Ok(all.iter().flatten().any(|record| record.leaving))
@@ -124,7 +124,7 @@ pub(super) fn settle(ctx: &Context) -> Result<()> {
     if !any(ctx)? {
         return Ok(());
     }
-    let ctx = &ctx.deaf()?;
+    let ctx = &ctx.uninterruptible()?;
     let _lock = take_lock(ctx)?;
     for record in ctx.registry()?.each_compose()?.into_iter().flatten() {
         if record.leaving && !is_elsewhere(ctx, &record)? {
@@ -181,7 +181,7 @@ pub(crate) fn gc(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
         let what = format!("compose {}: removed, it is down", record.name());
         let work = || {
             let left = down::leaving(ctx, &record)?;
-            Ok(down::down(&ctx.deaf()?, &left)?.stays.is_empty())
+            Ok(down::down(&ctx.uninterruptible()?, &left)?.stays.is_empty())
         };
         outcome.note(what, work());
     }

@@ -79,7 +79,7 @@ pub(super) fn up(
 /// Removes what is left of a service that asked for something else.
 fn remove_rest(ctx: &Context, old: &ComposeRecord) -> Result<()> {
     let leaving = down::leaving(ctx, old)?;
-    let outcome = down::down(&ctx.deaf()?, &leaving)?;
+    let outcome = down::down(&ctx.uninterruptible()?, &leaving)?;
     match outcome.stays.first() {
         None => Ok(()),
         Some(stays) => Err(Error::conflict(format!(
@@ -161,7 +161,7 @@ fn tunnel_claim(
     Ok(TunnelClaim {
         name: spec.name.clone(),
         made: known.is_some_and(|claim| claim.made) || !tunnel_is_there(ctx, spec)?,
-        wire: known.and_then(|claim| claim.wire.clone()),
+        encap: known.and_then(|claim| claim.encap.clone()),
     })
 }
 
@@ -289,19 +289,19 @@ impl Work<'_> {
         let bridge = self.outcome.record.bridge.as_ref();
         // One that carries packets is no port, and the kernel's.
         let switched = spec.bridge.is_some() && bridge.is_some_and(|bridge| bridge.ovs);
-        let (mtu, made, wire) = if switched {
+        let (mtu, made, encap) = if switched {
             let added = tunnel::add(self.ctx, spec)?;
             (added.mtu, added.made, None)
         } else {
             let added = tunnels::add(self.ctx, spec)?;
-            (added.record.mtu, added.made, Some(added.record.wire))
+            (added.record.mtu, added.made, Some(added.record.encap))
         };
         if made {
             self.outcome.made.push(format!("tunnel {}", spec.name));
         }
         self.outcome.mtu = Some(mtu);
         if let Some(claim) = &mut self.outcome.record.tunnel {
-            claim.wire = wire;
+            claim.encap = encap;
         }
         Ok(())
     }
@@ -336,7 +336,7 @@ impl Work<'_> {
     /// it asked for stands. Gives the error that led here.
     fn roll_back(&self, before: Option<&ComposeRecord>, error: Error) -> Error {
         let undo = || {
-            let ctx = self.ctx.deaf()?;
+            let ctx = self.ctx.uninterruptible()?;
             let registry = ctx.registry()?;
             let mut leaving = self.outcome.record.clone();
             if let Some(before) = before {
@@ -375,8 +375,8 @@ fn not_for_auto(
     let on_bridge = on_bridge.map(|address| address.ip.ip());
     let fixed = wanted.addresses.iter().filter_map(|one| one.ip);
     let mut used: Vec<IpAddr> = on_bridge.chain(fixed).collect();
-    let mut beside = registry.registers_with(name)?;
-    beside.retain(|register| register != name);
+    let mut beside = registry.spaces_with(name)?;
+    beside.retain(|space| space != name);
     used.extend(registry.taken_in(&beside, None)?);
     Ok(used)
 }
@@ -388,7 +388,7 @@ impl Chosen {
         (name, spec): (&NetworkName, &NetworkSpec),
         wanted: &Segment,
     ) -> Result<Self> {
-        let mut held = registry.set_aside_for(record, name)?;
+        let mut held = registry.add_reservation_for(record, name)?;
         let mut chosen = Self::default();
         let fixed: Vec<IpAddr> = wanted.addresses.iter().filter_map(|one| one.ip).collect();
         let mut used = not_for_auto(registry, name, wanted)?;

@@ -70,7 +70,7 @@ impl Context {
         Ok(taken.map(|lock| self.held.add(bucket, lock)))
     }
 
-    /// Keeps other netpipe processes off a bridge, or off a card and its VLANs.
+    /// Keeps other netpipe processes off a bridge, or off a NIC and its VLANs.
     pub fn lock_bridge(&self, name: &IfName) -> Result<Lock> {
         self.lock_root(name, &self.interrupt)
     }
@@ -84,7 +84,7 @@ impl Context {
         Ok(locks)
     }
 
-    /// Keeps other netpipe processes off several bridges or cards, in an order that all of
+    /// Keeps other netpipe processes off several bridges or NICs, in an order that all of
     /// them keep. Gives the links as they are from then on.
     pub fn lock_links(
         &self,
@@ -133,7 +133,7 @@ impl Context {
     }
 
     /// [`Context::lock_bridge`] for what has to be finished: no signal ends the wait.
-    pub fn lock_bridge_deaf(&self, name: &IfName) -> Result<Lock> {
+    pub fn lock_bridge_uninterruptibly(&self, name: &IfName) -> Result<Lock> {
         self.lock_root(name, &Interrupt::default())
     }
 
@@ -148,9 +148,9 @@ impl Context {
 /// The most links that can be stacked (MAX_NEST_DEV in linux/netdevice.h).
 const MOST_STACKED: usize = 8;
 
-/// The lock of a link. A card and its VLANs, such as `eth0`, `eth0.10` and `eth0.10.20`, share one
+/// The lock of a link. A NIC and its VLANs, such as `eth0`, `eth0.10` and `eth0.10.20`, share one
 /// lock, because a user of one of them may have to create or delete another. A VLAN may have any
-/// name, so the kernel is asked for its card; a missing VLAN counts as one of the card in its name.
+/// name, so the kernel is asked for its NIC; a missing VLAN counts as one of the NIC in its name.
 /// Returns the link as well.
 fn root_of(netlink: &mut NetlinkSocket, name: &IfName) -> Result<(String, Option<Link>)> {
     let cannot = || format!("cannot look up the link `{name}`");
@@ -169,7 +169,7 @@ fn root_of(netlink: &mut NetlinkSocket, name: &IfName) -> Result<(String, Option
     Ok((root_in(&root).to_owned(), own))
 }
 
-/// The card's name in that of a VLAN.
+/// The NIC's name in that of a VLAN.
 fn root_in(name: &str) -> &str {
     match name.split_once('.') {
         Some((root, _)) if !root.is_empty() => root,

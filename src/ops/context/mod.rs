@@ -22,8 +22,8 @@ use std::time::Duration;
 
 use super::Remote;
 use super::attachment::sandbox::Called;
-use super::attachment::target_state::Told;
-use super::ipam::neighbours::Heard;
+use super::attachment::target_state::EngineAnswers;
+use super::ipam::neighbours::Probes;
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::exec::pretend;
 use crate::registry::Registry;
@@ -75,9 +75,9 @@ pub struct Context {
     topology: OnceCell<TopologyName>,
     namespaces: OnceCell<HashMap<u64, PathBuf>>,
     pub(super) held: Held,
-    pub(super) heard: Heard,
+    pub(super) probes: Probes,
     /// What engines said last of containers, for questions under a lock: see `standing::ahead`.
-    pub(super) told: Told,
+    pub(super) engine_answers: EngineAnswers,
     /// Alternative names of the links, as far as they were looked up.
     pub(crate) names: Names,
 }
@@ -117,8 +117,8 @@ impl Context {
             topology: OnceCell::new(),
             namespaces: OnceCell::new(),
             held: Held::default(),
-            heard: Heard::default(),
-            told: Told::default(),
+            probes: Probes::default(),
+            engine_answers: EngineAnswers::default(),
             names: Names::default(),
         })
     }
@@ -141,7 +141,7 @@ impl Context {
     }
 
     /// The same for what has to be finished: no signal ends it.
-    pub fn deaf(&self) -> Result<Self> {
+    pub fn uninterruptible(&self) -> Result<Self> {
         self.anew(Interrupt::default())
     }
 

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::register;
+use super::address_space;
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::ipam::network;
@@ -185,7 +185,7 @@ pub fn collect(ctx: &Context, unheard: &[Unheard]) -> Result<Vec<Unheard>> {
         still.extend(free_unheard(ctx, (&name, &held), &there, unheard)?);
         free_unused(ctx, (&name, held), &there, &starting)?;
     }
-    register::sweep(ctx)?;
+    address_space::sweep(ctx)?;
     Ok(still)
 }
 

@@ -12,8 +12,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use ipnetwork::IpNetwork;
 
+use super::address_space;
 use super::holder::{Held, Holder, free, free_one, held_in, identify, newcomer, pass_on};
-use super::register;
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::ipam::{self, in_subnet, neighbours, network, occupied};
@@ -68,9 +68,9 @@ pub fn request_pool(
     let subnet = subnet.ok_or_else(|| Error::usage("no subnet is given").hint("give --subnet"))?;
     let token = format!("{:08x}", RandomState::new().hash_one(()) as u32);
     for _ in 0..TRIES {
-        let network = register(ctx, named, subnet)?;
+        let network = find_space(ctx, named, subnet)?;
         // Another host may have removed its last network there a moment ago, and the register with it.
-        if register::hold(ctx, &network, &token)? {
+        if address_space::hold(ctx, &network, &token)? {
             return Ok(Pool {
                 network,
                 subnet,
@@ -82,14 +82,18 @@ pub fn request_pool(
     Err(Error::failed(format!("the network of {subnet} comes and goes")).hint("try again"))
 }
 
-fn register(ctx: &Context, named: Option<&NetworkName>, subnet: IpNetwork) -> Result<NetworkName> {
+fn find_space(
+    ctx: &Context,
+    named: Option<&NetworkName>,
+    subnet: IpNetwork,
+) -> Result<NetworkName> {
     match named {
         Some(name) if ipam::network(ctx, name)?.subnets.contains(&subnet) => Ok(name.clone()),
         Some(name) => Err(
             Error::usage(format!("network `{name}` has no subnet {subnet}"))
                 .hint(format!("see `netpipe network show {name}`")),
         ),
-        None => register::find_or_add(ctx, subnet),
+        None => address_space::find_or_add(ctx, subnet),
     }
 }
 
@@ -130,8 +134,8 @@ fn keep_off(ctx: &Context, pool: &Pool, ip: IpAddr, is_gateway: bool) -> Result<
     let Some((_, before)) = records.into_iter().find(|(name, _)| *name == pool.network) else {
         return Ok(());
     };
-    if register::is_kept_off(&before.spec, ip) {
-        return register::keep_off(ctx, pool, ip, is_gateway);
+    if address_space::is_kept_off(&before.spec, ip) {
+        return address_space::keep_off(ctx, pool, ip, is_gateway);
     }
     let mut taken = ctx.registry()?.taken(Some(&pool.network))?.into_iter();
     let is_used = |held: &AddressRecord| {
@@ -142,7 +146,7 @@ fn keep_off(ctx: &Context, pool: &Pool, ip: IpAddr, is_gateway: bool) -> Result<
         return Err(Error::conflict(format!("{ip} is in use"))
             .hint(format!("see `netpipe ip list {}`", pool.network)));
     }
-    register::keep_off(ctx, pool, ip, is_gateway)
+    address_space::keep_off(ctx, pool, ip, is_gateway)
 }
 
 /// The container that Docker is starting, which today's Docker names. It is sure if only one starts;
@@ -415,5 +419,5 @@ pub fn release_address(ctx: &Context, pool: &Pool, ip: IpAddr) -> Result<()> {
 /// Frees what the containers of a removed network have kept.
 pub fn release_pool(ctx: &Context, pool: &Pool) -> Result<()> {
     free(ctx, &pool.network, &held(ctx, pool)?)?;
-    register::let_go(ctx, &pool.network, &pool.token)
+    address_space::let_go(ctx, &pool.network, &pool.token)
 }

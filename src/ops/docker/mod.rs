@@ -1,7 +1,7 @@
 //! The records, links and addresses of Docker's own networks.
 
+pub mod address_space;
 pub mod bridge;
 pub mod holder;
 pub mod ipam;
 pub mod network;
-pub mod register;

@@ -12,9 +12,9 @@ use crate::error::{Error, Kind, Result};
 use crate::exec::Executor;
 use crate::ops::Context;
 use crate::ops::attachment::detach::{self, Which};
-use crate::ops::attachment::sandbox::{Called, another_has, marked, set_aside};
+use crate::ops::attachment::sandbox::{Called, another_has, marked, rename_running};
 use crate::ops::attachment::site::Site;
-use crate::ops::attachment::target_state::{self, Standing, Whereabouts};
+use crate::ops::attachment::target_state::{self, Presence, TargetState};
 use crate::ops::attachment::{inspect, remove, repair};
 use crate::ops::context::links;
 use crate::ops::context::undo::done;
@@ -127,7 +127,11 @@ pub fn claims_tunnel(ctx: &Context, name: &IfName) -> Result<bool> {
 
 /// The register in which netpipe has set an address aside for a link of Docker's. Several may have the
 /// same subnet, in VLANs of their own.
-pub fn register_of(ctx: &Context, ip: IpAddr, mac: Option<Mac>) -> Result<Option<NetworkName>> {
+pub fn address_space_of(
+    ctx: &Context,
+    ip: IpAddr,
+    mac: Option<Mac>,
+) -> Result<Option<NetworkName>> {
     let mut found = None;
     for (name, spec) in network::list(ctx)? {
         if !spec.subnets.iter().any(|subnet| subnet.contains(ip)) {
@@ -198,7 +202,7 @@ pub fn disconnect(ctx: &mut Context, endpoint: &str) -> Result<()> {
         if record.host_ifname.is_none() {
             remove_returned(ctx, &record, &link_of(endpoint)?)?;
         }
-        let is_here = matches!(target_state::of(ctx, &record), Ok(Standing::Here(_)));
+        let is_here = matches!(target_state::of(ctx, &record), Ok(TargetState::Here(_)));
         let sandbox = match &record.sandbox {
             // Another process may have the id by now: there is none with this one.
             Some(_) if !is_here => Some("/proc/0/ns/net".parse()?),
@@ -265,7 +269,7 @@ fn endpoint_of(record: &AttachmentRecord) -> &str {
 }
 
 /// The containers whose records do not say what Docker does.
-pub fn unsettled(ctx: &Context, listed: &[Listed]) -> Result<Vec<String>> {
+pub fn out_of_sync(ctx: &Context, listed: &[Listed]) -> Result<Vec<String>> {
     let all = all(ctx)?;
     let ends = listed.iter().flat_map(|one| {
         let ends = one.endpoints.iter();
@@ -301,7 +305,7 @@ pub fn unclaimed(ctx: &Context, listed: &[Listed]) -> Result<Vec<String>> {
 /// Brings the records of a container's links to what Docker says: where it has put those that netpipe
 /// left on the host, what the container is called now, and from which networks it was disconnected
 /// while nobody listened. Gives those that are new, each with what became of it.
-pub fn settle(ctx: &Context, container: &str) -> Result<Vec<Result<AttachmentRecord>>> {
+pub fn sync(ctx: &Context, container: &str) -> Result<Vec<Result<AttachmentRecord>>> {
     if !is_any(ctx)? {
         return Ok(Vec::new());
     }
@@ -315,10 +319,10 @@ pub fn settle(ctx: &Context, container: &str) -> Result<Vec<Result<AttachmentRec
     words.push(&place);
     let mut records = ctx.registry()?.attachments_naming(&words)?;
     records.retain(is_dockers);
-    let settled = records.into_iter().filter_map(|record| {
+    let synced = records.into_iter().filter_map(|record| {
         let is_its = |one: &&Endpoint| one.id == endpoint_of(&record);
         match found.endpoints.iter().find(is_its) {
-            Some(endpoint) => settle_one(ctx, &record, &found, endpoint).transpose(),
+            Some(endpoint) => sync_one(ctx, &record, &found, endpoint).transpose(),
             None if record.sandbox.as_ref() == Some(&sandbox) => ctx
                 .anew(ctx.interrupt.clone())
                 .and_then(|mut ctx| disconnect(&mut ctx, endpoint_of(&record)))
@@ -327,14 +331,14 @@ pub fn settle(ctx: &Context, container: &str) -> Result<Vec<Result<AttachmentRec
             None => None,
         }
     });
-    Ok(settled.collect())
+    Ok(synced.collect())
 }
 
 fn sandbox_of(pid: u32) -> Result<Target> {
     format!("/proc/{pid}/ns/net").parse()
 }
 
-fn settle_one(
+fn sync_one(
     ctx: &Context,
     record: &AttachmentRecord,
     found: &Endpoints,
@@ -357,9 +361,9 @@ fn settle_one(
     drop_former(ctx, &after.owner)?;
     registry.rename(record, &after)?;
     site.executor(ctx).run(&[marked(record, &after)])?;
-    if let Some(register) = &after.network {
+    if let Some(space) = &after.network {
         for ip in &after.reserved {
-            holder::identify(ctx, (register, *ip), (&found.id, &found.name))?;
+            holder::identify(ctx, (space, *ip), (&found.id, &found.name))?;
         }
     }
     let all = registry.of_target(target)?;
@@ -425,14 +429,14 @@ fn drop_former(ctx: &Context, owner: &Owner) -> Result<()> {
         return Ok(());
     };
     let place = match target_state::of(ctx, &former)? {
-        Standing::Here(place) if is_dockers(&former) => place,
-        Standing::Here(_) | Standing::Stopped if !is_dockers(&former) => {
+        TargetState::Here(place) if is_dockers(&former) => place,
+        TargetState::Here(_) | TargetState::Stopped if !is_dockers(&former) => {
             return Err(another_has(owner));
         }
-        _ => return remove::record(ctx, Whereabouts::Gone, &former),
+        _ => return remove::record(ctx, Presence::Gone, &former),
     };
     let aside = called(endpoint_of(&former))?.target;
-    set_aside(ctx, &former, &place, aside)
+    rename_running(ctx, &former, &place, aside)
 }
 
 /// The host's link by which the machines are reached that a network shares an address range with.

@@ -108,12 +108,12 @@ pub fn link(
         let line = line(&format!("net:{name}"));
         return error.hint_instead(format!("for the network of that name: {line}"));
     }
-    if let Some((card, vlan)) = name.as_str().rsplit_once('.')
-        && let (Ok(card), Ok(vlan)) = (card.parse::<IfName>(), vlan.parse::<VlanId>())
-        && links::find(netlink, &card).is_ok_and(|found| found.is_some())
+    if let Some((nic, vlan)) = name.as_str().rsplit_once('.')
+        && let (Ok(nic), Ok(vlan)) = (nic.parse::<IfName>(), vlan.parse::<VlanId>())
+        && links::find(netlink, &nic).is_ok_and(|found| found.is_some())
     {
-        let line = line(card.as_str());
-        return error.hint_instead(format!("for VLAN {vlan} of `{card}`: {line} --vlan {vlan}"));
+        let line = line(nic.as_str());
+        return error.hint_instead(format!("for VLAN {vlan} of `{nic}`: {line} --vlan {vlan}"));
     }
     match other_target(ctx, request, name) {
         Some(other) => {

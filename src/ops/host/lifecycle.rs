@@ -45,7 +45,7 @@ pub trait Resource: Single + Clone {
     fn unmake(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>>;
 
     /// Takes back what the kernel changed by itself along with steps that were undone.
-    fn clean_up(&self, _ctx: &Context, _door: &mut NetlinkSocket) -> Leftover {
+    fn clean_up(&self, _ctx: &Context, _netlink: &mut NetlinkSocket) -> Leftover {
         Leftover::new()
     }
 
@@ -53,12 +53,16 @@ pub trait Resource: Single + Clone {
     fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()>;
 
     /// The links that it needs and that are gone.
-    fn missing_links(&self, _door: &mut NetlinkSocket) -> Result<Vec<IfName>> {
+    fn missing_links(&self, _netlink: &mut NetlinkSocket) -> Result<Vec<IfName>> {
         Ok(Vec::new())
     }
 
     /// Why `gc` takes it away although it is active, if it does.
-    fn abandoned(&self, _ctx: &Context, _door: &mut NetlinkSocket) -> Result<Option<&'static str>> {
+    fn abandoned(
+        &self,
+        _ctx: &Context,
+        _netlink: &mut NetlinkSocket,
+    ) -> Result<Option<&'static str>> {
         Ok(None)
     }
 
@@ -69,7 +73,7 @@ pub trait Resource: Single + Clone {
 
 /// The result of settling a record.
 #[derive(Debug)]
-pub enum Settled<T> {
+pub enum Recovered<T> {
     /// Nothing had to be done.
     Unchanged(T),
     /// The kernel had all of it.
@@ -83,7 +87,7 @@ pub enum Settled<T> {
     Removed(&'static str),
 }
 
-impl<T> Settled<T> {
+impl<T> Recovered<T> {
     pub fn remaining(self) -> Option<T> {
         match self {
             Self::Unchanged(record) | Self::Completed(record) | Self::Kept(record) => Some(record),
@@ -196,31 +200,31 @@ pub fn install<T: Resource>(
 ///
 /// # Errors
 /// If store or kernel refuse; it is left for another time then.
-pub fn settle<T: Resource>(
+pub fn recover<T: Resource>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &T,
-) -> Result<Settled<T>> {
+) -> Result<Recovered<T>> {
     refuse_elsewhere(ctx, record)?;
     let phase = record.lifecycle().phase();
     if phase == Phase::Leaving {
-        return remove(ctx, netlink, record).map(|()| Settled::Removed(T::REMOVED));
+        return remove(ctx, netlink, record).map(|()| Recovered::Removed(T::REMOVED));
     }
     Ok(match (phase, is_of_this_boot(ctx, record)?) {
-        (Phase::Active, now) if now || T::OUTLASTS_BOOT => Settled::Unchanged(record.clone()),
-        (Phase::Active, _) => Settled::Outdated,
-        (_, false) if T::OUTLASTS_BOOT => Settled::Kept(activate(ctx, record)?),
+        (Phase::Active, now) if now || T::OUTLASTS_BOOT => Recovered::Unchanged(record.clone()),
+        (Phase::Active, _) => Recovered::Outdated,
+        (_, false) if T::OUTLASTS_BOOT => Recovered::Kept(activate(ctx, record)?),
         (_, false) => {
             put_back(ctx, record, of_earlier_boot(record).as_ref())?;
-            Settled::Forgotten
+            Recovered::Forgotten
         }
         (_, true) if is_complete(ctx, netlink, record)? => {
-            Settled::Completed(activate(ctx, record)?)
+            Recovered::Completed(activate(ctx, record)?)
         }
         (_, true) => {
             let _more = record.lock_more(ctx)?;
             take_away(ctx, netlink, record)?;
-            Settled::RolledBack
+            Recovered::RolledBack
         }
     })
 }
@@ -293,12 +297,12 @@ fn collect<T: Resource>(ctx: &Context, seen: &T) -> Result<Option<&'static str>>
         return Ok(None);
     };
     let mut netlink = ctx.host_netlink()?;
-    let settled = match record.lifecycle().is_active() {
-        true => Settled::Unchanged(record),
-        false => settle(ctx, &mut netlink, &record)?,
+    let recovered = match record.lifecycle().is_active() {
+        true => Recovered::Unchanged(record),
+        false => recover(ctx, &mut netlink, &record)?,
     };
-    let done = settled.words();
-    let Some(record) = settled.remaining() else {
+    let done = recovered.words();
+    let Some(record) = recovered.remaining() else {
         return Ok(done);
     };
     let abandoned = record.abandoned(ctx, &mut netlink)?;
@@ -390,13 +394,13 @@ pub fn repair<T: Resource>(ctx: &Context, seen: &T) -> Result<()> {
     };
     let is_leaving = record.lifecycle().phase() == Phase::Leaving;
     // One of an earlier boot is the draft of the one that is made now.
-    let settled = match is_leaving || T::OUTLASTS_BOOT || is_of_this_boot(ctx, &record)? {
-        true => settle(ctx, &mut netlink, &record)?,
-        false => Settled::Outdated,
+    let recovered = match is_leaving || T::OUTLASTS_BOOT || is_of_this_boot(ctx, &record)? {
+        true => recover(ctx, &mut netlink, &record)?,
+        false => Recovered::Outdated,
     };
-    match (now()?, settled) {
+    match (now()?, recovered) {
         (Some(record), _) => record.repair(ctx, &mut netlink),
-        (None, Settled::RolledBack) => Err(Error::failed(
+        (None, Recovered::RolledBack) => Err(Error::failed(
             "the command that made it did not finish, so it was rolled back",
         )),
         (None, _) => Ok(()),

@@ -4,7 +4,7 @@
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::attachment::site::Site;
-use crate::ops::attachment::target_state::{self, Standing};
+use crate::ops::attachment::target_state::{self, TargetState};
 use crate::ops::context::links;
 use crate::ops::context::undo::with_leftover;
 use crate::plan::{Side, Step};
@@ -57,7 +57,7 @@ fn one(ctx: &Context, seen: &AttachmentRecord, mtu: u32) -> Result<()> {
     };
     let registry = ctx.registry()?;
     let record = &locked.record;
-    if record.is_unsettled() {
+    if record.is_unfinished() {
         return Err(Error::failed("a command that worked on it did not finish")
             .hint("`netpipe check --repair` settles it"));
     }
@@ -73,8 +73,8 @@ fn one(ctx: &Context, seen: &AttachmentRecord, mtu: u32) -> Result<()> {
     };
     registry.update(record, &narrow)?;
     // One that does not run is made by its record when it does.
-    let done = match &locked.standing {
-        Standing::Here(place) => {
+    let done = match &locked.target_state {
+        TargetState::Here(place) => {
             let site = Site::open(ctx, place, |_| Vec::new());
             site.and_then(|mut site| set(ctx, &mut site, &narrow))
         }

@@ -1,6 +1,6 @@
 //! Asking a segment who has an address, before the address is used there.
 //!
-//! Machines of which netpipe has no record are on a card, and on a bridge with ports that are not
+//! Machines of which netpipe has no record are on a NIC, and on a bridge with ports that are not
 //! netpipe's. It takes a while to find out that an address is free, so a plan only notes its open
 //! questions and fails; netpipe asks them without locks, and plans again.
 
@@ -17,7 +17,7 @@ use crate::plan::Side;
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::registry::tunnel;
 use crate::resolve::host::{AttachPoint, Bridge};
-use crate::spec::{Attachment, CardMode, LinkKind, Mac, NetworkName, PortVlan, StoreId};
+use crate::spec::{Attachment, LinkKind, Mac, NetworkName, NicMode, PortVlan, StoreId};
 use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::{neighbour, process, route};
@@ -41,7 +41,7 @@ struct Open {
 
 /// The answers of neighbours to this process, and the open questions.
 #[derive(Debug, Default)]
-pub(crate) struct Heard {
+pub(crate) struct Probes {
     answers: RefCell<HashMap<Place, Option<Mac>>>,
     /// The open questions of the current plans.
     open: RefCell<Vec<Open>>,
@@ -53,7 +53,7 @@ pub(crate) struct Heard {
     pub host: OnceCell<Vec<IpAddr>>,
 }
 
-impl Heard {
+impl Probes {
     /// The addresses that somebody was found to have.
     pub fn taken(&self) -> Vec<IpAddr> {
         let answers = self.answers.borrow();
@@ -85,8 +85,8 @@ impl Heard {
 impl Context {
     /// Asks what kept plans from being made, all at once on each link; whether anything did.
     pub(crate) fn ask_neighbours(&self) -> Result<bool> {
-        self.heard.open.take();
-        let mut open = self.heard.due.take();
+        self.probes.open.take();
+        let mut open = self.probes.due.take();
         let any = !open.is_empty();
         while let Some(first) = open.first() {
             let (link, mac, name) = (first.by.index, first.mac, first.by.name.parse()?);
@@ -108,7 +108,7 @@ impl Context {
                 }
                 heard => heard?,
             };
-            let mut answers = self.heard.answers.borrow_mut();
+            let mut answers = self.probes.answers.borrow_mut();
             answers.extend(ips.iter().map(|ip| ((link, *ip), None)));
             let found = heard.from.iter().zip(&heard.macs);
             answers.extend(found.map(|(ip, mac)| ((link, *ip), Some(*mac))));
@@ -199,14 +199,14 @@ pub(crate) fn check(
     if !request.probe || ips.peek().is_none() {
         return Ok(());
     }
-    let Some((link, mac)) = asked_by(ctx, host, (request.card.mode, request.vlan.as_ref()), on)?
+    let Some((link, mac)) = asked_by(ctx, host, (request.nic.mode, request.vlan.as_ref()), on)?
     else {
         return Ok(());
     };
     let own = || NetworkName::of_link(&request.link.name, request.access_vlan());
     let network = request.network.clone().unwrap_or_else(own);
     for ip in ips {
-        let Some(holder) = ctx.heard.holder(ip, link, mac) else {
+        let Some(holder) = ctx.probes.holder(ip, link, mac) else {
             continue;
         };
         // The reservation names the holder that a record has, by more than its MAC.
@@ -236,7 +236,7 @@ pub(crate) fn check_again(
     };
     for ip in ips {
         // A namespace that has not ended yet may still have the link as it was.
-        let other = ctx.heard.holder(ip, link, mac);
+        let other = ctx.probes.holder(ip, link, mac);
         if let Some(holder) = other.filter(|holder| *holder != record.mac) {
             let Owner { target, ifname, .. } = &record.owner;
             return Err(in_use(ip, holder, link)
@@ -246,7 +246,7 @@ pub(crate) fn check_again(
                 )));
         }
     }
-    ctx.heard.complete()
+    ctx.probes.complete()
 }
 
 fn in_use(ip: IpAddr, holder: Mac, link: &Link) -> Error {
@@ -261,19 +261,19 @@ fn in_use(ip: IpAddr, holder: Mac, link: &Link) -> Error {
 fn asked_by<'l>(
     ctx: &Context,
     host: &mut NetlinkSocket,
-    (mode, vlan): (Option<CardMode>, Option<&PortVlan>),
+    (mode, vlan): (Option<NicMode>, Option<&PortVlan>),
     on: &'l AttachPoint,
 ) -> Result<Option<(&'l Link, Mac)>> {
     let link = match on {
-        AttachPoint::Card(card) if mode.is_some_and(CardMode::is_routed) => {
+        AttachPoint::OnNic(nic) if mode.is_some_and(NicMode::is_routed) => {
             tracing::debug!(
-                link = card.link.name,
+                link = nic.link.name,
                 "no broadcasts, so no neighbour is asked"
             );
             None
         }
         // A VLAN that is only going to be made has no link to ask by.
-        AttachPoint::Card(card) => card.parent(),
+        AttachPoint::OnNic(nic) => nic.parent(),
         AttachPoint::Nic(LinkKind::Phys, link) => Some(link),
         AttachPoint::Bridge(Bridge::Existing(link))
             if is_host_there(vlan, link) && leads_out(ctx, host, link)? =>
@@ -297,7 +297,7 @@ pub(crate) fn is_host_there(vlan: Option<&PortVlan>, bridge: &Link) -> bool {
 
 /// Whether a bridge has ports that lead to machines of which this store has no record.
 pub(crate) fn leads_out(ctx: &Context, host: &mut NetlinkSocket, bridge: &Link) -> Result<bool> {
-    if let Some(known) = ctx.heard.bridges.borrow().get(&bridge.index) {
+    if let Some(known) = ctx.probes.bridges.borrow().get(&bridge.index) {
         return Ok(*known);
     }
     let cannot = || format!("cannot look up the ports of `{}`", bridge.name);
@@ -313,7 +313,7 @@ pub(crate) fn leads_out(ctx: &Context, host: &mut NetlinkSocket, bridge: &Link) 
         ours && (ctx.is_remote() || !tunnel::is_tunnels(alias))
     };
     let leads_out = !ports.iter().all(is_known);
-    let mut bridges = ctx.heard.bridges.borrow_mut();
+    let mut bridges = ctx.probes.bridges.borrow_mut();
     bridges.insert(bridge.index, leads_out);
     Ok(leads_out)
 }

@@ -112,11 +112,11 @@ pub fn link(ctx: &Context, arg: LinkArg) -> Result<Meant> {
             }
             Ok(only(link))
         }
-        LinkArg::Card(kind, mac) => {
-            let name = host::card_with(&mut ctx.host_netlink()?, mac)?;
+        LinkArg::Nic(kind, mac) => {
+            let name = host::nic_with(&mut ctx.host_netlink()?, mac)?;
             Ok(only(LinkSpec { kind, name }))
         }
-        LinkArg::Wire(target) => {
+        LinkArg::Veth(target) => {
             let link = LinkSpec {
                 kind: Some(LinkKind::Veth),
                 // Its own name depends on both ends, and these are not known yet.
@@ -178,7 +178,7 @@ pub fn of_request(
     link: &IfName,
 ) -> Result<NetworkName> {
     let vlan = request.access_vlan();
-    if let (Some(svlan), Some(vlan)) = (request.card.svlan, vlan) {
+    if let (Some(svlan), Some(vlan)) = (request.nic.svlan, vlan) {
         return format!("{link}.{svlan}.{vlan}").parse();
     }
     let own = NetworkName::of_link(link, vlan);
@@ -244,11 +244,11 @@ pub fn reserve(ctx: &Context, name: &NetworkName, ip: IpAddr, note: Option<&str>
                 .hint(format!("see `netpipe network show {name}`")),
         );
     }
-    if registry.set_aside(name, ip, note)? {
+    if registry.add_reservation(name, ip, note)? {
         return Ok(());
     }
     // Freed by now, it was set aside a moment ago.
-    let freed = || (name.clone(), AddressRecord::set_aside(None));
+    let freed = || (name.clone(), AddressRecord::reservation(None));
     let (network, held) = registry.holder_on(name, ip)?.unwrap_or_else(freed);
     Err(crate::registry::Taken {
         network,
@@ -263,7 +263,7 @@ pub fn reserve(ctx: &Context, name: &NetworkName, ip: IpAddr, note: Option<&str>
 /// attachment that uses it.
 pub fn release(ctx: &Context, name: &NetworkName, ip: IpAddr) -> Result<bool> {
     ctx.registry()?
-        .free_set_aside(name, ip)?
+        .free_reservation(name, ip)?
         .map_err(Error::from)
 }
 

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use super::neighbours::is_host_there;
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
-use crate::ops::attachment::target_state::{self, Standing};
+use crate::ops::attachment::target_state::{self, TargetState};
 use crate::ops::context::links;
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::resolve::host::AttachPoint;
@@ -19,7 +19,7 @@ use crate::sys::{route, way};
 /// The link by which the host is on the segment of an attachment; none if it is on none.
 fn near<'l>(request: &Attachment, on: &'l AttachPoint) -> Option<&'l Link> {
     match on.kind() {
-        // A card that moves takes its addresses along, and the host is no longer there.
+        // A NIC that moves takes its addresses along, and the host is no longer there.
         LinkKind::Phys | LinkKind::Dummy | LinkKind::Veth => None,
         LinkKind::Bridge => on
             .link()
@@ -32,14 +32,14 @@ fn near<'l>(request: &Attachment, on: &'l AttachPoint) -> Option<&'l Link> {
 /// links for every one of them, and the gateways of its routes. They are read once for all the
 /// attachments of a command.
 pub fn of_host<'c>(ctx: &'c Context, host: &mut NetlinkSocket) -> Result<&'c [IpAddr]> {
-    if let Some(known) = ctx.heard.host.get() {
+    if let Some(known) = ctx.probes.host.get() {
         return Ok(known);
     }
     let held = links::addresses(host)?.into_iter();
     let routes = route::list(host).or_failed(|| "cannot read the host's routes".into())?;
     let gateways = routes.into_iter().filter_map(|route| route.gateway);
     let all = held.map(|held| held.ip.ip()).chain(gateways).collect();
-    Ok(ctx.heard.host.get_or_init(|| all))
+    Ok(ctx.probes.host.get_or_init(|| all))
 }
 
 /// Refuses an address that was typed and is the host's, or its router's on that link.
@@ -83,7 +83,7 @@ pub fn refuse_of_containers(ctx: &Context, bridge: &IfName, mut ips: Vec<IpAddr>
     for record in records.iter().filter(is_there) {
         let own = record.own_addresses();
         if let Some(own) = own.iter().find(|own| ips.contains(&own.ip()))
-            && !matches!(target_state::of(ctx, record), Ok(Standing::Gone(_)))
+            && !matches!(target_state::of(ctx, record), Ok(TargetState::Gone(_)))
         {
             let Owner { target, ifname, .. } = &record.owner;
             let taken = format!("`{ifname}` of `{target}` has the address {}", own.ip());
@@ -120,7 +120,7 @@ pub fn refuse_macs(
         };
         // A missing link blocks nothing; its record waits for `gc`.
         let is_there = |other: &&AttachmentRecord| {
-            !matches!(target_state::of(ctx, other), Ok(Standing::Gone(_)))
+            !matches!(target_state::of(ctx, other), Ok(TargetState::Gone(_)))
         };
         let planned = new.iter().map(|(_, other)| *other).find(same);
         let mut recorded = known.iter().filter(same);

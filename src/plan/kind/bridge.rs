@@ -2,7 +2,7 @@
 
 use super::{USUAL_MTU, Wanted, pair};
 use crate::error::Result;
-use crate::plan::card_step::CardStep;
+use crate::plan::nic_step::NicStep;
 use crate::plan::vlan_step::VlanStep;
 use crate::plan::{Side, Step};
 use crate::registry::record::{OWN_BRIDGE, auto_bridge, is_auto_bridge};
@@ -44,7 +44,7 @@ pub fn make(
         birth: Some(mark.clone()),
     }];
     let accept_ra = accept_ra.filter(|_| mtu.is_none_or(|mtu| mtu >= LEAST_MTU_OF_IPV6));
-    steps.extend(deaf(name, accept_ra));
+    steps.extend(ignore_ra(name, accept_ra));
     steps.extend([marked(name, mark), Step::up(Side::Host, name)]);
     steps
 }
@@ -52,7 +52,7 @@ pub fn make(
 /// The step that marks a bridge which was made to be marked so.
 fn marked(name: &IfName, mark: String) -> Step {
     let (side, name) = (Side::Host, name.clone());
-    Step::Card(CardStep::Mark { side, name, mark })
+    Step::Nic(NicStep::Mark { side, name, mark })
 }
 
 /// Whether a command that was killed had made this bridge for an attachment, and did not come to
@@ -67,7 +67,7 @@ pub fn finish(bridge: &Link, store: Option<StoreId>, accept_ra: Option<&str>) ->
         return Ok(Vec::new());
     }
     let name: IfName = bridge.name.parse()?;
-    let mut steps: Vec<_> = deaf(&name, accept_ra).into_iter().collect();
+    let mut steps: Vec<_> = ignore_ra(&name, accept_ra).into_iter().collect();
     steps.push(marked(&name, auto_bridge(store)));
     steps.extend((!bridge.up).then(|| Step::up(Side::Host, &name)));
     Ok(steps)
@@ -75,7 +75,7 @@ pub fn finish(bridge: &Link, store: Option<StoreId>, accept_ra: Option<&str>) ->
 
 /// The step after which the host itself follows no router that a container of the bridge
 /// pretends to be; none if it would not anyway.
-pub fn deaf(name: &IfName, accept_ra: Option<&str>) -> Option<Step> {
+pub fn ignore_ra(name: &IfName, accept_ra: Option<&str>) -> Option<Step> {
     let before = accept_ra.filter(|value| *value != "0")?;
     let setting = Sysctl::new(format!("net/ipv6/conf/{name}/accept_ra"), "0");
     Some(Step::set(Side::Host, setting, before))

@@ -1,4 +1,4 @@
-//! A child of an InfiniBand card of the host.
+//! A child of an InfiniBand NIC of the host.
 
 use super::{Wanted, mark};
 use crate::plan::ipoib_step::{IpoibChild, IpoibStep};

@@ -1,14 +1,14 @@
 //! One file a kind of link: the steps that give a target its link, before it has addresses.
 
 pub mod bridge;
-pub mod card;
 mod dummy;
 pub mod ipoib;
+pub mod nic;
 pub mod ovs;
 pub mod phys;
-pub mod wire;
+pub mod veth;
 
-use super::card_step::CardStep;
+use super::nic_step::NicStep;
 use crate::error::{Error, Result};
 use crate::plan::step::VethPair;
 use crate::plan::{Side, Step};
@@ -28,7 +28,7 @@ pub struct Wanted<'a> {
     pub rules: &'a [BridgeRule],
     /// The host's `accept_ra` for a new link, if it has IPv6 and a bridge is to be made.
     pub accept_ra: Option<&'a str>,
-    pub far: Option<wire::FarEnd<'a>>,
+    pub far: Option<veth::FarEnd<'a>>,
 }
 
 /// The steps that give the target its link, and mark it.
@@ -38,8 +38,8 @@ pub fn steps(wanted: &Wanted<'_>) -> Result<Vec<Step>> {
         AttachPoint::Bridge(bridge) => bridge::steps(wanted, bridge),
         AttachPoint::Ovs(bridge) => ovs::steps(wanted, bridge),
         AttachPoint::Nothing => Ok(dummy::steps(wanted)),
-        AttachPoint::Card(card) => card::steps(wanted, card),
-        AttachPoint::Wire => wire::steps(wanted),
+        AttachPoint::OnNic(nic) => nic::steps(wanted, nic),
+        AttachPoint::Veth => veth::steps(wanted),
         AttachPoint::Nic(Phys, _) => phys::steps(wanted),
         AttachPoint::Nic(Ipoib, _) => Ok(ipoib::steps(wanted)),
         AttachPoint::Nic(kind, _) => Err(Error::usage(format!(
@@ -49,7 +49,7 @@ pub fn steps(wanted: &Wanted<'_>) -> Result<Vec<Step>> {
 }
 
 /// The MTU in bytes: the one asked for, else that of the link of the host, so that no port
-/// makes a bridge lower its own and no link is larger than the card it is on.
+/// makes a bridge lower its own and no link is larger than the NIC it is on.
 pub fn mtu(attach_point: &AttachPoint, asked: Option<u32>) -> u32 {
     asked.or(attach_point.mtu()).unwrap_or(USUAL_MTU)
 }
@@ -72,7 +72,7 @@ fn pair(record: &AttachmentRecord, bridge: Option<IfName>, master: Option<u32>) 
 /// The step that marks a link which is found and deleted in the target.
 fn mark(record: &AttachmentRecord) -> Step {
     if record.shares_mac() {
-        return Step::Card(CardStep::Mark {
+        return Step::Nic(NicStep::Mark {
             side: Side::Target,
             name: record.owner.ifname.clone(),
             mark: record.mark(),

@@ -1,7 +1,7 @@
 //! A bridge of Open vSwitch: the target gets one end of a veth pair, and the other is a port
 //! of the bridge, which only the switch's database knows.
 
-use super::bridge::{deaf, pinned_mac};
+use super::bridge::{ignore_ra, pinned_mac};
 use super::{USUAL_MTU, Wanted, pair};
 use crate::error::Result;
 use crate::plan::OvsStep;
@@ -57,7 +57,7 @@ pub fn make(
         },
     })];
     let accept_ra = accept_ra.filter(|_| mtu.is_none_or(|mtu| mtu >= LEAST_MTU_OF_IPV6));
-    steps.extend(deaf(name, accept_ra));
+    steps.extend(ignore_ra(name, accept_ra));
     steps.push(Step::up(Side::Host, name));
     steps
 }

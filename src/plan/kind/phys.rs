@@ -1,19 +1,19 @@
-//! A network card of the host itself, which moves into the target.
+//! A NIC of the host itself, which moves into the target.
 
 use super::Wanted;
 use crate::error::{Error, Result};
-use crate::plan::phys_step::{Card, PhysStep};
+use crate::plan::phys_step::{Nic, PhysStep};
 use crate::plan::{Side, Step};
 use crate::registry::record::AttachmentRecord;
 
-pub fn card(record: &AttachmentRecord) -> Result<Card> {
+pub fn nic(record: &AttachmentRecord) -> Result<Nic> {
     let Some(home) = &record.home else {
         return Err(Error::failed(format!(
             "the record of `{}` lacks the original state of its network interface",
             record.owner
         )));
     };
-    Ok(Card {
+    Ok(Nic {
         name: record.link.clone(),
         ifname: record.owner.ifname.clone(),
         mark: record.mark(),
@@ -24,16 +24,16 @@ pub fn card(record: &AttachmentRecord) -> Result<Card> {
 /// The steps that move it. It is marked first, so that it is known wherever it is.
 pub fn steps(wanted: &Wanted<'_>) -> Result<Vec<Step>> {
     let record = wanted.record;
-    let card = card(record)?;
+    let nic = nic(record)?;
     let mut steps = vec![Step::SetAlias {
         side: Side::Host,
-        name: card.name.clone(),
-        alias: card.mark.clone(),
-        before: card.home.alias.clone(),
+        name: nic.name.clone(),
+        alias: nic.mark.clone(),
+        before: nic.home.alias.clone(),
     }];
     let name = &record.owner.ifname;
-    let (mtu, mac) = (card.home.mtu, card.home.mac);
-    steps.push(Step::Phys(Box::new(PhysStep::MoveIn(card))));
+    let (mtu, mac) = (nic.home.mtu, nic.home.mac);
+    steps.push(Step::Phys(Box::new(PhysStep::MoveIn(nic))));
     if mac != record.mac {
         steps.push(Step::SetMac {
             name: name.clone(),
@@ -53,9 +53,9 @@ pub fn steps(wanted: &Wanted<'_>) -> Result<Vec<Step>> {
 }
 
 pub fn leave(record: &AttachmentRecord) -> Result<Vec<Step>> {
-    let card = card(record)?;
+    let nic = nic(record)?;
     Ok(vec![
-        Step::Phys(Box::new(PhysStep::GoHome(card.clone()))),
-        Step::Phys(Box::new(PhysStep::Unmark(card))),
+        Step::Phys(Box::new(PhysStep::GoHome(nic.clone()))),
+        Step::Phys(Box::new(PhysStep::Unmark(nic))),
     ])
 }

@@ -3,14 +3,14 @@
 use std::fmt;
 
 use super::super::{
-    AddressSpec, Attachment, CardMode, IfName, LinkKind, LinkSpec, Mac, MacSpec, PortVlan,
+    AddressSpec, Attachment, IfName, LinkKind, LinkSpec, Mac, MacSpec, NicMode, PortVlan,
     StaticAddress, Target, shown,
 };
 use super::address::{Address, to_gateway};
 use super::{Options, USUAL};
 use crate::error::{Error, Result};
 
-/// The interface in a container on an InfiniBand card, if no other is asked for: the kernel's
+/// The interface in a container on an InfiniBand NIC, if no other is asked for: the kernel's
 /// driver is fussy about names.
 const USUAL_IPOIB: &str = "ib0";
 
@@ -20,7 +20,7 @@ pub enum HostLink {
     /// By its name.
     Name(IfName),
     /// By its address: `mac:26:2e:71:98:60:8f`.
-    Card(Mac),
+    Nic(Mac),
 }
 
 /// The host's link of a name.
@@ -32,10 +32,10 @@ pub enum Found {
     Bridge,
     /// A bridge of Open vSwitch.
     Ovs,
-    /// An IP-over-InfiniBand card.
+    /// An IP-over-InfiniBand NIC.
     Infiniband,
     /// Any other link.
-    Card,
+    Nic,
 }
 
 /// The parts of the request, each well-formed by itself.
@@ -66,7 +66,7 @@ impl fmt::Display for HostLink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Name(name) => name.fmt(f),
-            Self::Card(mac) => write!(f, "mac:{mac}"),
+            Self::Nic(mac) => write!(f, "mac:{mac}"),
         }
     }
 }
@@ -85,7 +85,7 @@ impl Plug {
         mac: &str,
     ) -> Result<Self> {
         let link = match link.strip_prefix("mac:") {
-            Some(mac) => HostLink::Card(mac.parse()?),
+            Some(mac) => HostLink::Nic(mac.parse()?),
             None => HostLink::Name(link.parse()?),
         };
         // As the script has it: the VLAN stands between the first two `@`.
@@ -103,10 +103,10 @@ impl Plug {
         })
     }
 
-    /// The name of the card to move: with a VLAN, that link of the card.
-    fn vlan_link(&self, card: &IfName) -> Option<IfName> {
+    /// The name of the NIC to move: with a VLAN, that link of the NIC.
+    fn vlan_link(&self, nic: &IfName) -> Option<IfName> {
         let vlan = self.vlan.as_ref().filter(|_| self.direct)?;
-        format!("{card}.{vlan}").parse().ok()
+        format!("{nic}.{vlan}").parse().ok()
     }
 
     /// The attachment: `name` is the link's, and `found` tells what the host has of a name.
@@ -123,7 +123,7 @@ impl Plug {
         let kind = self.kind(name, there)?;
         let warnings = self.ignored(name, kind);
         let own_vlan = match self.vlan_link(name).filter(|_| kind == LinkKind::Phys) {
-            Some(link) => Some((found(&link)? == Found::Card, link)),
+            Some(link) => Some((found(&link)? == Found::Nic, link)),
             None => None,
         };
         let link = link(kind, name);
@@ -178,8 +178,8 @@ impl Plug {
             Found::Bridge => LinkKind::Bridge,
             Found::Ovs => LinkKind::Ovs,
             Found::Infiniband => LinkKind::Ipoib,
-            Found::Card if self.direct => LinkKind::Phys,
-            Found::Card => LinkKind::Macvlan,
+            Found::Nic if self.direct => LinkKind::Phys,
+            Found::Nic => LinkKind::Macvlan,
             Found::Missing if starts("br") => LinkKind::Bridge,
             Found::Missing if starts("ovs") => LinkKind::Ovs,
             Found::Missing if starts("dummy") => LinkKind::Dummy,
@@ -203,7 +203,7 @@ impl Plug {
         Ok(kind)
     }
 
-    /// Sets the VLAN, or what it is for this kind of link. `own_vlan` is that link of a card
+    /// Sets the VLAN, or what it is for this kind of link. `own_vlan` is that link of a NIC
     /// which moves, and whether it is there.
     fn set_vlan(
         &self,
@@ -228,7 +228,7 @@ impl Plug {
                 // The script makes that link and moves it. A passthru macvlan on it is as
                 // exclusive, has its MAC, and the link goes with it.
                 request.link = self::link(LinkKind::Macvlan, &request.link.name);
-                request.card.mode = Some(CardMode::Passthru);
+                request.nic.mode = Some(NicMode::Passthru);
                 request.vlan = Some(PortVlan::Access(text.parse()?));
             }
             _ => request.vlan = Some(PortVlan::Access(text.parse()?)),

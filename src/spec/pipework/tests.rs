@@ -18,7 +18,7 @@ fn meant(line: &str, there: Found) -> Result<Meaning> {
     let plug = plug(line);
     let name: IfName = match &plug.link {
         HostLink::Name(name) => name.clone(),
-        HostLink::Card(_) => "eth7".parse().unwrap(),
+        HostLink::Nic(_) => "eth7".parse().unwrap(),
     };
     plug.meaning(&name, |asked| {
         Ok(if *asked == name {
@@ -54,7 +54,7 @@ fn shown(meaning: &Meaning) -> String {
     .join(" ")
 }
 
-use Found::{Bridge, Card, Infiniband, Missing, Ovs};
+use Found::{Bridge, Infiniband, Missing, Nic, Ovs};
 
 /// The state of the first word's link, and lines with their meaning then.
 const FORMS: &[(Found, &str)] = &[
@@ -83,7 +83,7 @@ const FORMS: &[(Found, &str)] = &[
         "br1 -l app1 -i eth2 web 10.0.0.1/24 => web br1 eth2 app1 10.0.0.1/24   - -",
     ),
     (
-        Card,
+        Nic,
         "eth0 web 10.0.0.1/24 => web eth0 eth1 - 10.0.0.1/24   - -
          eth0 web 10.0.0.1/24 U:myhost.foo.com@10 => web eth0 eth1 - 10.0.0.1/24   02:72:6c:cd:9b:8d 10
          eth0 web 10.0.0.1/24 26:2e:71:98:60:8f@10@x => web eth0 eth1 - 10.0.0.1/24   26:2e:71:98:60:8f 10
@@ -161,7 +161,7 @@ fn what_has_no_equivalent_is_a_warning() {
             Bridge,
             "--direct-phys is ignored",
         ),
-        ("eth0 -l app1 web 0/0", Card, "-l is ignored"),
+        ("eth0 -l app1 web 0/0", Nic, "-l is ignored"),
         ("dummy web 0/0 @10", Missing, "the VLAN is ignored"),
     ] {
         let warnings = meant(line, there).unwrap().warnings.join("\n");

@@ -11,7 +11,7 @@ use crate::spec::{IfName, LinkArg, NetworkName, PortVlan, Target, VlanId};
 /// Notes whatever two parts of the file contradict each other in.
 pub(super) fn check(topology: &Topology, problems: &mut Problems) {
     check_interfaces(topology, problems);
-    check_wires(topology, problems);
+    check_veths(topology, problems);
     check_addresses(topology, problems);
     check_networks(topology, problems);
     check_host(topology, problems);
@@ -46,8 +46,8 @@ fn check_interfaces(topology: &Topology, problems: &mut Problems) {
 }
 
 /// A wire is named at one of its ends.
-fn check_wires(topology: &Topology, problems: &mut Problems) {
-    let mut wires: HashMap<(&Target, &Target), &AttachmentItem> = HashMap::new();
+fn check_veths(topology: &Topology, problems: &mut Problems) {
+    let mut veths: HashMap<(&Target, &Target), &AttachmentItem> = HashMap::new();
     for item in &topology.attachments {
         let Some(peer) = &item.request.peer else {
             continue;
@@ -56,7 +56,7 @@ fn check_wires(topology: &Topology, problems: &mut Problems) {
             let far = one.request.peer.as_ref();
             one.request.ifname.is_some() && far.is_some_and(|far| far.ifname.is_some())
         };
-        if let Some(other) = wires.get(&(&peer.target, &item.request.target))
+        if let Some(other) = veths.get(&(&peer.target, &item.request.target))
             && !(told(item) && told(other))
         {
             let error = Error::usage(format!(
@@ -66,7 +66,7 @@ fn check_wires(topology: &Topology, problems: &mut Problems) {
             .hint("list a veth pair at one of its ends; for two pairs, name all four interfaces");
             problems.add(item.spot, &item.path, error);
         }
-        wires.insert((&item.request.target, &peer.target), item);
+        veths.insert((&item.request.target, &peer.target), item);
     }
 }
 
@@ -100,7 +100,7 @@ impl<'t> Registered<'t> {
         let LinkArg::Link(link) = &item.link else {
             return None;
         };
-        let vlan = match (&item.request.vlan, item.request.card.svlan) {
+        let vlan = match (&item.request.vlan, item.request.nic.svlan) {
             (_, Some(_)) => return None,
             (Some(PortVlan::Access(id)), None) => Some(*id),
             _ => None,

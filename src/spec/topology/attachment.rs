@@ -5,8 +5,8 @@ use super::reader::{Fields, Key, Keys, each, fields, join, keys, number, seconds
 use super::tree::{Entry, Node, Value};
 use crate::error::{Error, Result};
 use crate::spec::{
-    AddressSpec, Attachment, CardOptions, DhcpOptions, LinkArg, LinkKind, LinkMode, LinkSpec,
-    NetworkName, PeerSpec, PortVlan, RouteSpec, Shape, StaticAddress, Sysctl, Target, ip, subnet,
+    AddressSpec, Attachment, DhcpOptions, LinkArg, LinkKind, LinkMode, LinkSpec, NetworkName,
+    NicOptions, PeerSpec, PortVlan, RouteSpec, Shape, StaticAddress, Sysctl, Target, ip, subnet,
 };
 
 /// How long `wait: true` waits, in seconds.
@@ -147,11 +147,11 @@ fn complete(request: &mut Attachment, target: Target, link: &LinkArg, addresses:
         LinkArg::Network(name) => {
             request.network.get_or_insert_with(|| name.clone());
         }
-        LinkArg::Wire(target) => {
+        LinkArg::Veth(target) => {
             request.link.kind = Some(LinkKind::Veth);
             request.peer = Some(PeerSpec::new(target.clone()));
         }
-        LinkArg::Card(kind, _) => request.link.kind = *kind,
+        LinkArg::Nic(kind, _) => request.link.kind = *kind,
     }
 }
 
@@ -167,8 +167,8 @@ fn rest(found: &Fields<'_>, problems: &mut Problems) -> Attachment {
     request.host_ifname = found.one("host-ifname", problems);
     request.vlan = vlan(found, problems);
     let mode: Option<LinkMode> = found.one("mode", problems);
-    request.card = CardOptions {
-        mode: mode.and_then(LinkMode::of_card),
+    request.nic = NicOptions {
+        mode: mode.and_then(LinkMode::of_nic),
         sources: found.several("source-mac", problems),
         svlan: found.one("svlan", problems),
         host_shim: found.flag("host-shim", problems),

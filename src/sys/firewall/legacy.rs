@@ -15,7 +15,7 @@ use std::process::{Command, Stdio};
 
 use super::blocker::{Blocker, Ending, Stop};
 use super::bridge::Bridge;
-use super::others::{Listed, Obstacle, is_settled};
+use super::others::{Listed, Obstacle, is_in_position};
 use super::route::{Direction, Subnet};
 use super::rule::{Backend, Chain, Family, Rule, Subject, Table};
 use super::state::{Filter, Policy};
@@ -111,7 +111,7 @@ pub(super) fn add(rule: &Rule) -> Result<()> {
     let Some(found) = snapshot(rule.family)? else {
         return edit("-A", rule);
     };
-    if is_settled(&found.listed, &rule.subject) {
+    if is_in_position(&found.listed, &rule.subject) {
         return Ok(());
     }
     edit("-A", rule)?;

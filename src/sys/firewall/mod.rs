@@ -42,7 +42,7 @@ use std::slice::from_ref;
 use crate::error::Result;
 use crate::sys::link::NfCall;
 use nft::Nft;
-use others::{Listed, is_settled};
+use others::{Listed, is_in_position};
 
 pub use blocker::{Blocker, Stop};
 pub use bridge::Bridge;
@@ -63,7 +63,7 @@ pub fn needed(bridge: &str, own: NfCall) -> Result<Vec<BridgeRule>> {
         }
         for (backend, rules) in dropping(family)? {
             let bridge = Bridge::new(bridge)?;
-            if !is_settled(&rules, &Subject::Bridge(bridge.clone())) {
+            if !is_in_position(&rules, &Subject::Bridge(bridge.clone())) {
                 missing.push(BridgeRule {
                     family,
                     backend,
@@ -84,7 +84,7 @@ pub fn needed_for_route(subnet: Subnet) -> Result<Vec<RouteRule>> {
 
 /// Those of them that it does not have where they must be.
 pub fn missing_for_route(subnet: Subnet) -> Result<Vec<RouteRule>> {
-    rules_for_route(subnet, |rules, subject| !is_settled(rules, subject))
+    rules_for_route(subnet, |rules, subject| !is_in_position(rules, subject))
 }
 
 fn rules_for_route(

@@ -7,7 +7,7 @@ use super::blocker::Blocker;
 use super::expr;
 use super::nfchain::{self, nfproto};
 use super::nfsock::{self, Nfnetlink, is_unsupported};
-use super::others::{self, Listed, is_settled};
+use super::others::{self, Listed, is_in_position};
 use super::rule::{Backend, Chain, Family, Rule, Table};
 use super::state::Filter;
 use crate::error::{Error, Result};
@@ -81,7 +81,7 @@ impl Nft {
     /// packets, unless it is settled: all or none.
     pub(super) fn add(&mut self, rules: &[&Rule]) -> Result<()> {
         let outcome = self.transact(rules, |rule, all| {
-            if is_settled(all, &rule.subject) {
+            if is_in_position(all, &rule.subject) {
                 return Vec::new();
             }
             let mut edits = deletions(rule, all, &Chain::ALL);

@@ -95,7 +95,7 @@ impl Obstacle {
 
 /// Whether there is a rule of netpipe's for this, and no rule of others that it keeps packets
 /// from. So it undoes nothing but the policy.
-pub(super) fn is_settled(rules: &[Listed], subject: &Subject) -> bool {
+pub(super) fn is_in_position(rules: &[Listed], subject: &Subject) -> bool {
     let mut rules = rules.iter();
     let own = rules.find_map(|rule| match rule {
         Listed::Own {
@@ -239,7 +239,7 @@ mod tests {
             let output = None;
             Listed::Other(Obstacle { input, output })
         };
-        for (rules, settled) in [
+        for (rules, in_position) in [
             (vec![], false),
             (vec![other("")], false),
             (vec![own()], true),
@@ -251,7 +251,7 @@ mod tests {
             // The first one decides.
             (vec![own(), other(""), own()], false),
         ] {
-            assert_eq!(is_settled(&rules, &subject), settled, "{rules:?}");
+            assert_eq!(is_in_position(&rules, &subject), in_position, "{rules:?}");
         }
         // DOCKER-USER is called before, or a rule of an earlier netpipe is in it.
         let earlier = Listed::Own {
@@ -259,8 +259,8 @@ mod tests {
             handle: 1,
             subject: subject.clone(),
         };
-        assert!(is_settled(&[earlier, Listed::ToDockerUser], &subject));
-        assert!(is_settled(&[Listed::ToDockerUser, own()], &subject));
-        assert!(!is_settled(&[own(), Listed::ToDockerUser], &subject));
+        assert!(is_in_position(&[earlier, Listed::ToDockerUser], &subject));
+        assert!(is_in_position(&[Listed::ToDockerUser, own()], &subject));
+        assert!(!is_in_position(&[own(), Listed::ToDockerUser], &subject));
     }
 }

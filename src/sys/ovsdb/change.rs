@@ -112,7 +112,7 @@ pub fn add_bridge(client: &mut Client, bridge: &NewBridge) -> Result<()> {
             0 => Error::conflict(format!("there is an Open vSwitch bridge `{name}` already")),
             _ => taken_or_failed(&cannot, refusal),
         })?;
-    let made = settle(client, config, name).and_then(|found| {
+    let made = await_applied(client, config, name).and_then(|found| {
         found.map_err(|why| {
             Error::failed(format!("{cannot}: {why}")).hint(
                 "see the log of ovs-vswitchd; if its datapath is missing: modprobe openvswitch, \
@@ -140,7 +140,7 @@ pub fn add_port(client: &mut Client, port: &NewPort) -> Result<()> {
         Err(Refusal { operation: 1, .. }) => return Err(elsewhere(client, name)),
         Err(refusal) => return Err(taken_or_failed(&cannot, refusal)),
     };
-    let made = settle(client, config, name).and_then(|found| {
+    let made = await_applied(client, config, name).and_then(|found| {
         found.map_err(|why| {
             Error::failed(format!("{cannot}: {why}")).hint("see the log of ovs-vswitchd")
         })
@@ -272,7 +272,7 @@ fn removed(client: &mut Client, operations: &[Value], name: &IfName) -> Result<b
 
 /// Waits until the switch has done a configuration, and reads back what it says of an
 /// interface: the inner error is why it cannot use it.
-fn settle(client: &mut Client, config: i64, name: &str) -> Result<Result<(), String>> {
+fn await_applied(client: &mut Client, config: i64, name: &str) -> Result<Result<(), String>> {
     if !client.await_config(config, SWITCH_PATIENCE)? {
         return Err(Error::unreachable(format!(
             "ovs-vswitchd has not taken up `{name}` within {} s",

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::wire::Wire;
+use super::transport::Transport;
 use crate::error::{Error, Result};
 use crate::spec::{OvsdbRemote, shown};
 use crate::sys::signal::Interrupt;
@@ -23,7 +23,7 @@ const MONITOR: &str = "netpipe-cfg";
 
 #[derive(Debug)]
 pub struct Client {
-    wire: Wire,
+    transport: Transport,
     remote: OvsdbRemote,
     next_id: u64,
     monitored: bool,
@@ -55,7 +55,7 @@ impl std::error::Error for Refusal {}
 impl Client {
     pub fn connect(remote: &OvsdbRemote, interrupt: &Interrupt) -> Result<Self> {
         Ok(Self {
-            wire: Wire::connect(remote, Instant::now() + PATIENCE, interrupt)?,
+            transport: Transport::connect(remote, Instant::now() + PATIENCE, interrupt)?,
             remote: remote.clone(),
             next_id: 0,
             monitored: false,
@@ -69,7 +69,7 @@ impl Client {
 
     /// From now on a signal ends a wait, or with the default one, none does.
     pub fn listen_to(&mut self, interrupt: &Interrupt) {
-        self.wire.interrupt = interrupt.clone();
+        self.transport.interrupt = interrupt.clone();
     }
 
     /// Runs operations as one transaction: their results, or why none of them was done.
@@ -80,21 +80,22 @@ impl Client {
         self.next_id += 1;
         let id = json!(self.next_id);
         let request = json!({ "method": "transact", "params": params, "id": id });
-        self.wire.send(request.to_string().as_bytes(), deadline)?;
+        self.transport
+            .send(request.to_string().as_bytes(), deadline)?;
         let answer = loop {
             if let Some((_, answer)) = self.receive(deadline)?.filter(|(of, _)| *of == id) {
                 break answer;
             }
         };
         let Some(results) = answer.as_array() else {
-            return Err(self.wire.garbage());
+            return Err(self.transport.garbage());
         };
         if let Some(refusal) = refusal(results) {
             return Ok(Err(refusal));
         }
         match results.len() == operations.len() {
             true => Ok(Ok(results.clone())),
-            false => Err(self.wire.garbage()),
+            false => Err(self.transport.garbage()),
         }
     }
 
@@ -110,7 +111,8 @@ impl Client {
             "method": "monitor", "params": [DATABASE, MONITOR, tables], "id": MONITOR
         });
         let deadline = Instant::now() + PATIENCE;
-        self.wire.send(request.to_string().as_bytes(), deadline)
+        self.transport
+            .send(request.to_string().as_bytes(), deadline)
     }
 
     /// Sleeps on the server's events until the switch has completed that configuration;
@@ -120,7 +122,9 @@ impl Client {
         while self.done < wanted {
             match self.receive(deadline) {
                 Ok(_) => {}
-                Err(_) if Instant::now() >= deadline && self.wire.interrupt.check().is_ok() => {
+                Err(_)
+                    if Instant::now() >= deadline && self.transport.interrupt.check().is_ok() =>
+                {
                     return Ok(false);
                 }
                 Err(error) => return Err(error),
@@ -132,13 +136,14 @@ impl Client {
     /// Takes one message: an answer with the id of its request, or none if it was the
     /// server's own, which is dealt with.
     fn receive(&mut self, deadline: Instant) -> Result<Option<(Value, Value)>> {
-        let mut message = self.wire.receive(deadline)?;
+        let mut message = self.transport.receive(deadline)?;
         let mut take = |field: &str| message.get_mut(field).map(Value::take).unwrap_or_default();
         let (id, params) = (take("id"), take("params"));
         match message.get("method").and_then(Value::as_str) {
             Some("echo") => {
                 let answer = json!({ "result": params, "error": null, "id": id });
-                self.wire.send(answer.to_string().as_bytes(), deadline)?;
+                self.transport
+                    .send(answer.to_string().as_bytes(), deadline)?;
                 return Ok(None);
             }
             Some("update") if params.get(0) == Some(&json!(MONITOR)) => {
@@ -153,7 +158,7 @@ impl Client {
             return Err(self.refused(error));
         }
         let Some(result) = message.get_mut("result").map(Value::take) else {
-            return Err(self.wire.garbage());
+            return Err(self.transport.garbage());
         };
         if id == MONITOR {
             self.note(Some(&result));

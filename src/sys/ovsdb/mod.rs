@@ -6,9 +6,9 @@ mod change;
 mod client;
 mod read;
 mod split;
+mod transport;
 mod value;
 mod vlan;
-mod wire;
 
 pub use change::{NewBridge, NewPort, add_bridge, add_port, delete_bridge, delete_port, set_mark};
 pub use client::{Client, Refusal};

@@ -278,7 +278,7 @@ fn judge(
         let reason = "it belongs to an earlier container".into();
         return Ok((Verdict::Mend, vec![reason]));
     }
-    if record.is_unsettled() {
+    if record.is_unfinished() {
         let reason = format!("it is {}", record.state_word());
         return Ok((Verdict::Mend, vec![reason]));
     }
@@ -339,8 +339,8 @@ fn name_them(survey: &Survey<'_>, place: &Place, records: &[AttachmentRecord], i
         .map(|record| record.owner.ifname.clone())
         .chain(items.iter().filter_map(|item| item.request.ifname.clone()))
         .collect();
-    let wires = survey.wires.get(&place.target).into_iter().flatten();
-    taken.extend(wires.map(|(name, _)| name.clone()));
+    let veths = survey.veths.get(&place.target).into_iter().flatten();
+    taken.extend(veths.map(|(name, _)| name.clone()));
     for item in items.iter_mut().filter(|item| is_nameless(item)) {
         let name = inside.free_ifname(place, &taken);
         item.change.name = format!("{} {name}", item.request.target);

@@ -29,12 +29,12 @@ pub(super) fn extras(request: &Attachment, record: &AttachmentRecord) -> Vec<Str
     if let Some(vlan) = record.vlan.as_ref().filter(|_| request.vlan.is_none()) {
         found.push(format!("it is in VLAN {vlan}"));
     }
-    if let Some(card) = &record.card {
-        if card.host_shim && !request.card.host_shim {
+    if let Some(nic) = &record.nic {
+        if nic.host_shim && !request.nic.host_shim {
             found.push("it has a host shim".into());
         }
-        let sources = card.sources.iter();
-        let more = sources.filter(|mac| !request.card.sources.contains(mac));
+        let sources = nic.sources.iter();
+        let more = sources.filter(|mac| !request.nic.sources.contains(mac));
         found.extend(more.map(|mac| format!("it accepts frames from {mac}")));
     }
     if let (Some(peer), Some(asked)) = (&record.peer, &request.peer) {

@@ -125,14 +125,14 @@ impl<'a> Scene<'a> {
             networks.retain(|(name, _)| *name != item.name);
             networks.push((item.name.clone(), item.spec.clone()));
         }
-        let wires = survey.wires.get(&place.target).cloned();
+        let veths = survey.veths.get(&place.target).cloned();
         Ok(Self {
             site: open_among(
                 survey.ctx,
                 place,
                 asked,
                 &records,
-                wires.unwrap_or_default(),
+                veths.unwrap_or_default(),
             )?,
             records,
             common: Common::of(networks),

@@ -11,7 +11,7 @@ use crate::ops::Context;
 use crate::ops::attachment::attach::group::{self, Job, OPERATIONS};
 use crate::ops::attachment::attach::{self, Change, Outcome};
 use crate::ops::attachment::detach::{self, Which};
-use crate::ops::attachment::target_state::{self, Whereabouts};
+use crate::ops::attachment::target_state::{self, Presence};
 use crate::ops::attachment::{recover, remove, shape};
 use crate::ops::context::locks::TargetLock;
 use crate::registry::record::{AttachmentRecord, State};
@@ -416,6 +416,6 @@ fn put_back(ctx: &Context, before: &AttachmentRecord) -> Result<()> {
     let Some(now) = now else {
         return Err(Error::failed("its record is gone"));
     };
-    remove::take_back(ctx, Whereabouts::Here(&place), &now, before)?;
+    remove::take_back(ctx, Presence::Here(&place), &now, before)?;
     attach::put_back(ctx, &place, before)
 }

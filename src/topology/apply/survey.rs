@@ -19,7 +19,7 @@ pub(super) struct Survey<'a> {
     pub options: &'a Options,
     pub attachments: BTreeMap<Target, Vec<AttachmentRecord>>,
     /// The far ends of wires by target, each with the target of the near end.
-    pub wires: BTreeMap<Target, Vec<(IfName, crate::registry::record::Owner)>>,
+    pub veths: BTreeMap<Target, Vec<(IfName, crate::registry::record::Owner)>>,
     pub networks: Vec<(NetworkName, NetworkRecord)>,
     pub tunnels: Vec<TunnelRecord>,
     pub bridges: Vec<BridgeRecord>,
@@ -36,7 +36,7 @@ impl<'a> Survey<'a> {
             ctx.warn(broken.to_string());
         }
         let mut attachments: BTreeMap<Target, Vec<AttachmentRecord>> = BTreeMap::new();
-        let mut wires: BTreeMap<Target, Vec<_>> = BTreeMap::new();
+        let mut veths: BTreeMap<Target, Vec<_>> = BTreeMap::new();
         for record in found.records {
             if record.engine_network.is_some() {
                 // Its engine sees to it.
@@ -44,7 +44,7 @@ impl<'a> Survey<'a> {
             }
             if let Some(peer) = &record.peer {
                 let far = (peer.ifname.clone(), record.owner.clone());
-                wires.entry(peer.target.clone()).or_default().push(far);
+                veths.entry(peer.target.clone()).or_default().push(far);
             }
             let of_target = attachments.entry(record.owner.target.clone());
             of_target.or_default().push(record);
@@ -55,7 +55,7 @@ impl<'a> Survey<'a> {
             topology,
             options,
             attachments,
-            wires,
+            veths,
             networks: registry.network_records()?,
             tunnels: registry.tunnels()?,
             bridges: bridges.into_iter().flatten().collect(),

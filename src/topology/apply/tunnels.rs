@@ -113,7 +113,7 @@ fn compare_tunnel(
         Err(error) => return Some((change, Err(error))),
         Ok(commands) => !commands.is_empty(),
     };
-    let state = record.is_unsettled().then(|| record.state_word());
+    let state = record.is_unfinished().then(|| record.state_word());
     let words = lacks.then_some("incomplete").into_iter().chain(state);
     let words = words.map(|word| format!("it is {word}"));
     change.reasons.extend(words);

@@ -41,13 +41,13 @@ pub fn run(stage: &Arc<Stage>, client: usize) {
             until: None,
             freed: false,
         };
-        let taken = Registry::new(&store, "chaos").set_aside(&network, ip, Some(&claim.note));
+        let taken = Registry::new(&store, "chaos").add_reservation(&network, ip, Some(&claim.note));
         claim.refused = matches!(taken, Ok(false));
         if matches!(taken, Ok(true)) {
             claim.from = Some(stage.now());
             wait(&mut rng, 300);
             claim.until = Some(stage.now());
-            let freed = Registry::new(&store, "chaos").free_set_aside(&network, ip);
+            let freed = Registry::new(&store, "chaos").free_reservation(&network, ip);
             claim.freed = matches!(freed, Ok(Ok(true)));
         }
         claims.push(claim);

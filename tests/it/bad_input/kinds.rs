@@ -1,4 +1,4 @@
-//! Wires, cards that move, and InfiniBand.
+//! Wires, NICs that move, and InfiniBand.
 
 use super::{Bad, bad, host, refuses, refuses_each};
 use crate::support::Host;
@@ -322,7 +322,7 @@ pub const ROWS: &[Bad<'_>] = &[
     ),
 ];
 
-fn cards() -> Host {
+fn nics() -> Host {
     let host = host();
     host.container("red");
     host.sh("cp -P /run/netns/blue /run/netns/twin");
@@ -338,11 +338,11 @@ fn cards() -> Host {
 
 #[test]
 fn they_are_refused() {
-    refuses(cards, ROWS);
+    refuses(nics, ROWS);
 }
 
 #[test]
-fn a_card_that_others_use_stays() {
+fn a_nic_that_others_use_stays() {
     let host = host();
     host.container("red");
     for shim in ["", " --host-shim"] {

@@ -2,7 +2,6 @@
 //! is wrong, a hint that says what to do, and nothing changed.
 
 mod addresses;
-mod cards;
 mod compose;
 mod dhcp;
 mod engines;
@@ -10,6 +9,7 @@ mod graph;
 mod kinds;
 mod lan;
 mod names;
+mod nics;
 mod options;
 mod ovs;
 mod pipework;
@@ -45,7 +45,7 @@ pub const fn bad<'a>(args: &'a [&'a str], status: i32, says: &'a str, hint: &'a 
     }
 }
 
-/// A host with a container `blue`, a network card `nic0`, and a bridge `lan9` of
+/// A host with a container `blue`, a NIC `nic0`, and a bridge `lan9` of
 /// somebody else's.
 pub fn host() -> Host {
     let host = Host::new();

@@ -1,4 +1,4 @@
-//! Wires and whole cards in containers of a real engine, over restarts and removals.
+//! Wires and whole NICs in containers of a real engine, over restarts and removals.
 
 use super::engine::Engine;
 use crate::support::Host;
@@ -32,7 +32,7 @@ fn a_wire_of_two_containers_lives_on_over_a_restart_of_either() {
 }
 
 #[test]
-fn a_card_of_the_host_serves_a_container_and_comes_home() {
+fn a_nic_of_the_host_serves_a_container_and_comes_home() {
     let (engine, host) = (Engine::docker(), Host::new());
     let netpipe = |line: &str| host.call(line).env("NETPIPE_ENGINE", &engine.url).run();
     let lan = host.container("lan");

@@ -3,7 +3,7 @@
 use super::engine::Engine;
 use crate::support::{Host, needs};
 
-/// A host with a card that leads to 10.0.0.1.
+/// A host with a NIC that leads to 10.0.0.1.
 fn host() -> Host {
     let host = Host::new();
     let lan = host.container("lan");

@@ -3,7 +3,7 @@
 use super::{Collected, Failed, Plan};
 use crate::support::{Host, needs};
 
-fn container_and_card(host: &Host) {
+fn container_and_nic(host: &Host) {
     host.container("blue");
     host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up");
 }
@@ -13,12 +13,12 @@ fn detach(host: &Host) {
 }
 
 #[test]
-fn attach_to_a_card() {
+fn attach_to_a_nic() {
     if !needs("macvlan") {
         return;
     }
     Plan {
-        setup: container_and_card,
+        setup: container_and_nic,
         command: "attach netns:blue nic0 10.0.0.5/24 fd00::5/64",
         reset: detach,
         // Reservation, link, alias, setting, addresses 2, up, announce, commit.
@@ -31,13 +31,13 @@ fn attach_to_a_card() {
 }
 
 #[test]
-fn detach_from_a_card() {
+fn detach_from_a_nic() {
     if !needs("macvlan") {
         return;
     }
     Plan {
         setup: |host| {
-            container_and_card(host);
+            container_and_nic(host);
             host.netpipe("attach netns:blue nic0 10.0.0.5/24").status(0);
         },
         command: "detach netns:blue",
@@ -228,7 +228,7 @@ fn repair_of_a_wire() {
     .survives_every_fault();
 }
 
-fn container_and_furnished_card(host: &Host) {
+fn container_and_furnished_nic(host: &Host) {
     host.container("blue");
     host.sh(
         "ip link add nic0 type veth peer name nic1 && ip link set nic1 up && \
@@ -243,9 +243,9 @@ const MOVE: &str = "attach netns:blue phys:nic0 10.0.0.5/24 fd00::5/64 --mtu 140
     --mac 02:00:00:00:00:71";
 
 #[test]
-fn attach_a_card_itself() {
+fn attach_a_nic_itself() {
     Plan {
-        setup: container_and_furnished_card,
+        setup: container_and_furnished_nic,
         command: MOVE,
         reset: detach,
         // Reservation, alias, move, MAC, MTU, setting, addresses 2, up, announce, commit.
@@ -258,10 +258,10 @@ fn attach_a_card_itself() {
 }
 
 #[test]
-fn detach_a_card_itself() {
+fn detach_a_nic_itself() {
     Plan {
         setup: |host| {
-            container_and_furnished_card(host);
+            container_and_furnished_nic(host);
             host.netpipe(MOVE).status(0);
         },
         command: "detach netns:blue",

@@ -2,13 +2,13 @@
 //! failure, by Ctrl-C and by SIGKILL, and what is left is compared with what was there.
 
 mod apply;
-mod cards;
 mod compose;
 mod dhcp;
 mod gre;
 mod halfway;
 mod kinds;
 mod lan;
+mod nics;
 mod pipework;
 mod plans;
 mod replace;

@@ -1,9 +1,9 @@
-//! Replacements of one kind of link by another, and batches on a card, that are broken.
+//! Replacements of one kind of link by another, and batches on a NIC, that are broken.
 
 use super::{Collected, Failed, Plan};
 use crate::support::{Host, needs};
 
-/// Two containers and a card with an address.
+/// Two containers and a NIC with an address.
 fn scene(host: &Host) {
     host.container("blue");
     host.container("red");
@@ -50,15 +50,15 @@ macro_rules! replaced {
     };
 }
 
-replaced!(a_bridge_by_a_card_itself: BRIDGE,
+replaced!(a_bridge_by_a_nic_itself: BRIDGE,
     "attach netns:blue phys:nic0 10.2.0.5/24 -i eth1 --mtu 1400 --replace", 11);
-replaced!(a_card_itself_by_a_wire: PHYS,
+replaced!(a_nic_itself_by_a_wire: PHYS,
     "attach netns:blue veth:netns:red 10.3.0.1/30 -i eth1 --peer-address 10.3.0.2/30 --replace", 12);
-replaced!(a_wire_by_a_card_with_a_shim: WIRE,
+replaced!(a_wire_by_a_nic_with_a_shim: WIRE,
     "attach netns:blue nic0 10.1.0.5/24 -i eth1 --host-shim --replace", 12);
 
 #[test]
-fn a_batch_on_a_card() {
+fn a_batch_on_a_nic() {
     if !needs("macvlan") {
         return;
     }

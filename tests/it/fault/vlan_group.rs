@@ -111,7 +111,7 @@ fn another_vlan_of_a_bridge() {
 const FOREIGN: &str = "attach netns:blue br9 none -i eth1 --vlan 10 --vlan-filtering";
 
 #[test]
-fn from_a_bridge_of_somebody_elses_to_a_card() {
+fn from_a_bridge_of_somebody_elses_to_a_nic() {
     if !needs("vlan_filtering") {
         return;
     }
@@ -135,10 +135,10 @@ fn from_a_bridge_of_somebody_elses_to_a_card() {
     .survives_faults();
 }
 
-const ON_CARD: &str = "attach netns:blue nic0 10.0.0.5/24 -i eth1 --vlan 10 --host-shim";
+const ON_NIC: &str = "attach netns:blue nic0 10.0.0.5/24 -i eth1 --vlan 10 --host-shim";
 
 #[test]
-fn another_vlan_of_a_card() {
+fn another_vlan_of_a_nic() {
     if !needs("vlan") {
         return;
     }
@@ -146,12 +146,12 @@ fn another_vlan_of_a_card() {
         setup: |host| {
             host.container("blue");
             host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up");
-            host.netpipe(ON_CARD).status(0);
+            host.netpipe(ON_NIC).status(0);
         },
         command: "attach netns:blue nic0 10.0.0.5/24 -i eth1 --vlan 20 --replace",
         reset: |host| {
             detach(host);
-            host.netpipe(ON_CARD).status(0);
+            host.netpipe(ON_NIC).status(0);
         },
         is_batch: false,
         least: 10,
@@ -195,7 +195,7 @@ fn a_batch_on_one_bridge() {
 }
 
 #[test]
-fn a_batch_on_one_card() {
+fn a_batch_on_one_nic() {
     if !needs("vlan") {
         return;
     }

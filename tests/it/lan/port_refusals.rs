@@ -176,7 +176,7 @@ fn a_dry_run_refuses_what_the_real_one_does() {
 
 /// Names share 256 files of locks, and these two the same one.
 #[test]
-fn a_bridge_and_a_card_may_have_one_lock() {
+fn a_bridge_and_a_nic_may_have_one_lock() {
     let host = Host::new();
     scene::lan(&host);
     host.netpipe("bridge add br218").status(0);

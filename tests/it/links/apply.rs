@@ -48,7 +48,7 @@ fn vlans_of_a_bridge() {
 }
 
 #[test]
-fn links_on_a_card_and_gre() {
+fn links_on_a_nic_and_gre() {
     if !needs("vlan") || !needs("ipvlan") || !needs("gretap") || !needs("dummy") {
         return;
     }
@@ -73,7 +73,7 @@ fn links_on_a_card_and_gre() {
 }
 
 #[test]
-fn cards_shapes_peers_and_a_switch() {
+fn nics_shapes_peers_and_a_switch() {
     if !needs("macvlan") || !needs("tbf") || !needs("vxlan") {
         return;
     }

@@ -1,7 +1,7 @@
 //! Operations on links that are broken at every point, and what is left: the plans of
 //! `fault` in short, for kernels that are slow to run in.
 
-use super::card_scene::scene;
+use super::nic_scene::scene;
 use crate::support::{Container, Host, needs};
 
 /// What an operation is seen by: the host's links and routes, the target's, and the records.

@@ -1,12 +1,12 @@
-//! Leases on links that need the card's help, or a kernel that the running one is not.
+//! Leases on links that need the NIC's help, or a kernel that the running one is not.
 
-use super::card_scene::scene;
+use super::nic_scene::scene;
 use crate::dhcp::server::dnsmasq;
 use crate::support::needs;
 
-/// An ipvlan has the card's MAC, and gets no answer before it has an address.
+/// An ipvlan has the NIC's MAC, and gets no answer before it has an address.
 #[test]
-fn an_ipvlan_asks_by_its_card() {
+fn an_ipvlan_asks_by_its_nic() {
     if !needs("ipvlan") {
         return;
     }
@@ -24,7 +24,7 @@ fn an_ipvlan_asks_by_its_card() {
         let leases = host.netpipe(format!("dhcp list netns:{name} --json"));
         leases.status(0).json()[0]["address"].clone()
     };
-    // One card, two clients.
+    // One NIC, two clients.
     assert_ne!(of("blue"), of("red"));
     assert!(blue.comes_to_reach("10.0.0.1"));
     assert!(red.comes_to_reach("10.0.0.1"));

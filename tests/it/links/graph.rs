@@ -165,7 +165,7 @@ fn what_is_missing_is_drawn_as_missing() {
     host.netpipe("graph --format mermaid")
         .status(0)
         .stdout_has("stroke-dasharray");
-    // A container whose last interface is gone, and a card that is not there.
+    // A container whose last interface is gone, and a NIC that is not there.
     host.container("pink");
     host.sh("ip link add nic8 type veth peer name nic9 && ip link set nic8 up");
     if crate::support::has("macvlan") {

@@ -1,4 +1,4 @@
-//! Children of InfiniBand cards. There is no such card to test with: what the kernel is sent
+//! Children of InfiniBand NICs. There is no such NIC to test with: what the kernel is sent
 //! is compared, byte for byte, with what iproute2 sends for the same.
 
 use std::os::fd::AsFd;
@@ -122,7 +122,7 @@ fn the_message_is_that_of_iproute2() {
             .status(0);
         let our_bytes = newlink(&std::fs::read_to_string(trace).unwrap());
         assert_eq!(comparable(our_bytes), comparable(their_bytes), "{line}");
-        // A kernel without IPoIB does not know the kind; one with it finds no such card.
+        // A kernel without IPoIB does not know the kind; one with it finds no such NIC.
         let errno = match ours.out.contains(&format!("errno {}", libc::EOPNOTSUPP)) {
             true => "Unknown device type",
             false => "No such device",
@@ -132,7 +132,7 @@ fn the_message_is_that_of_iproute2() {
 }
 
 #[test]
-fn only_an_infiniband_card_has_such_children() {
+fn only_an_infiniband_nic_has_such_children() {
     let host = Host::new();
     host.container("blue");
     host.sh("ip link add nic0 type veth peer name nic1");

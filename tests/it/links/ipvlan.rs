@@ -1,6 +1,6 @@
-//! Links that share a network card's MAC.
+//! Links that share a NIC's MAC.
 
-use super::card_scene::{carries, scene};
+use super::nic_scene::{carries, scene};
 use crate::support::needs;
 
 #[test]
@@ -23,7 +23,7 @@ fn in_mode_l2_they_reach_each_other_and_the_lan() {
     assert_eq!(shown[0]["mode"], "l2");
     host.netpipe(attach).status(0).stdout_has("unchanged");
     host.netpipe("check").status(0);
-    // They go along with the card's address.
+    // They go along with the NIC's address.
     host.sh("ip link set nic0 address 02:00:00:00:00:11");
     host.netpipe("check").status(0);
     host.sh("ip link set nic0 address 02:00:00:00:00:10");
@@ -41,7 +41,7 @@ fn routed(mode: &str) {
     }
     let (host, lan) = scene();
     let (blue, red) = (host.container("blue"), host.container("red"));
-    // What nobody answers ARP for, the LAN reaches by the host's card.
+    // What nobody answers ARP for, the LAN reaches by the host's NIC.
     lan.sh(
         "ip route add 10.1.0.0/24 dev eth0 && ip route add 10.2.0.0/24 dev eth0 && \
          ip neigh add 10.1.0.5 lladdr 02:00:00:00:00:10 dev eth0 && \
@@ -56,7 +56,7 @@ fn routed(mode: &str) {
         "attach netns:red ipvlan:nic0 10.2.0.6/24 --mode {mode} --default-route"
     ))
     .status(0);
-    // The card's side routes: it has to know the LAN.
+    // The NIC's side routes: it has to know the LAN.
     host.sh("ip address add 10.0.0.2/24 dev nic0");
     carries((&blue, "10.1.0.5"), (&red, "10.2.0.6"));
     carries((&blue, "10.1.0.5"), (&lan, "10.0.0.1"));

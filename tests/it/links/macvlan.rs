@@ -1,11 +1,11 @@
-//! Links with MACs of their own on a network card.
+//! Links with MACs of their own on a NIC.
 
-use super::card_scene::{carries, scene};
+use super::nic_scene::{carries, scene};
 use crate::dhcp::server::Talker;
 use crate::support::needs;
 
 #[test]
-fn a_card_gives_a_link_of_its_own() {
+fn a_nic_gives_a_link_of_its_own() {
     if !needs("macvlan") {
         return;
     }
@@ -37,7 +37,7 @@ fn a_card_gives_a_link_of_its_own() {
 }
 
 #[test]
-fn a_card_may_be_in_a_vrf() {
+fn a_nic_may_be_in_a_vrf() {
     if !needs("macvlan") || !needs("vrf") {
         return;
     }
@@ -110,13 +110,13 @@ fn the_link_in_a_namespace_that_is_ending_is_waited_for() {
 }
 
 #[test]
-fn a_card_is_found_by_its_address() {
+fn a_nic_is_found_by_its_address() {
     if !needs("macvlan") {
         return;
     }
     let (host, _lan) = scene();
     let blue = host.container("blue");
-    // What has the card's address from it is not meant.
+    // What has the NIC's address from it is not meant.
     host.sh(
         "ip link add br9 type bridge && ip link add nic1 type veth peer name nic2 && \
          ip link set nic1 address 02:00:00:00:00:20 && ip link set nic1 master br9",
@@ -139,7 +139,7 @@ fn a_card_is_found_by_its_address() {
 }
 
 #[test]
-fn a_card_that_is_down_is_told() {
+fn a_nic_that_is_down_is_told() {
     if !needs("macvlan") {
         return;
     }
@@ -152,7 +152,7 @@ fn a_card_that_is_down_is_told() {
 }
 
 #[test]
-fn the_mtu_is_the_cards() {
+fn the_mtu_is_the_nics() {
     if !needs("macvlan") {
         return;
     }

@@ -1,9 +1,9 @@
 //! What the modes of a macvlan do with frames.
 
-use super::card_scene::{carries, scene};
+use super::nic_scene::{carries, scene};
 use crate::support::{Container, Host, needs};
 
-/// The scene with two containers on the card, in one mode.
+/// The scene with two containers on the NIC, in one mode.
 fn two(mode: &str) -> Option<(Host, Container, Container, Container)> {
     if !needs("macvlan") {
         return None;
@@ -73,7 +73,7 @@ fn in_mode_vepa_they_reach_each_other_by_the_switch() {
 }
 
 #[test]
-fn in_mode_passthru_one_has_the_card_for_itself() {
+fn in_mode_passthru_one_has_the_nic_for_itself() {
     if !needs("macvlan") {
         return;
     }

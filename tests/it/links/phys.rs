@@ -1,11 +1,11 @@
-//! Cards of the host that move into a target, and come home. A veth stands in for the card:
+//! NICs of the host that move into a target, and come home. A veth stands in for the NIC:
 //! hardware is in `phys_hardware`.
 
 use crate::support::{Container, Host, stream};
 
 const MOVE: &str = "attach netns:blue phys:nic0 10.0.0.5/24 fd00::5/64";
 
-/// A host with a card `nic0` that has all a card can have, and whose wire ends in a
+/// A host with a NIC `nic0` that has all a NIC can have, and whose wire ends in a
 /// container `lan`; and a container `blue`.
 fn scene() -> (Host, Container, Container) {
     let host = Host::new();
@@ -31,7 +31,7 @@ fn scene() -> (Host, Container, Container) {
 }
 
 #[test]
-fn a_card_moves_in_and_comes_home() {
+fn a_nic_moves_in_and_comes_home() {
     let (host, blue, lan) = scene();
     let before = host.snapshot();
     host.netpipe(format!("{MOVE} --dry-run"))
@@ -98,7 +98,7 @@ fn its_mac_mtu_and_name_are_as_asked_and_put_back() {
 }
 
 #[test]
-fn a_card_that_was_down_is_down_again() {
+fn a_nic_that_was_down_is_down_again() {
     let (host, _blue, _lan) = scene();
     host.sh("ip link set nic0 down");
     let before = host.snapshot();
@@ -127,7 +127,7 @@ fn the_hosts_default_route_is_given_up_only_if_that_is_meant() {
 #[test]
 fn what_is_named_alike_is_in_nobodys_way() {
     let (host, blue, lan) = scene();
-    // In the target there is another of the card's own name, on the host of its new one.
+    // In the target there is another of the NIC's own name, on the host of its new one.
     blue.sh("ip link add nic0 type veth peer name nic1");
     host.sh("ip link add eth1 type veth peer name eth2");
     let before = host.snapshot();
@@ -160,7 +160,7 @@ fn what_is_named_alike_is_in_nobodys_way() {
 }
 
 #[test]
-fn a_card_that_somebody_moved_is_moved_in_again() {
+fn a_nic_that_somebody_moved_is_moved_in_again() {
     let (host, blue, lan) = scene();
     host.netpipe(MOVE).status(0);
     let good = host.snapshot();
@@ -180,7 +180,7 @@ fn a_card_that_somebody_moved_is_moved_in_again() {
 }
 
 #[test]
-fn a_virtual_card_goes_with_its_namespace() {
+fn a_virtual_nic_goes_with_its_namespace() {
     let (host, blue, lan) = scene();
     host.netpipe(MOVE).status(0);
     host.remove(blue);
@@ -206,7 +206,7 @@ fn a_virtual_card_goes_with_its_namespace() {
 }
 
 #[test]
-fn a_card_is_in_one_place() {
+fn a_nic_is_in_one_place() {
     let (host, _blue, _lan) = scene();
     host.container("red");
     host.netpipe(MOVE).status(0);
@@ -223,7 +223,7 @@ fn a_card_is_in_one_place() {
 }
 
 #[test]
-fn a_card_replaces_and_is_replaced() {
+fn a_nic_replaces_and_is_replaced() {
     let (host, blue, lan) = scene();
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
         .status(0);
@@ -241,7 +241,7 @@ fn a_card_replaces_and_is_replaced() {
 }
 
 #[test]
-fn a_card_without_a_record_gets_its_name_back() {
+fn a_nic_without_a_record_gets_its_name_back() {
     let (host, _blue, _lan) = scene();
     host.netpipe(MOVE).status(0);
     let alias = "nsenter --net=/run/netns/blue ip -j link show eth1";
@@ -321,12 +321,12 @@ fn routes_of_every_table_and_beside_others_come_home() {
 }
 
 #[test]
-fn a_dry_run_shows_how_a_card_that_waits_on_the_host_gets_back_what_it_had() {
+fn a_dry_run_shows_how_a_nic_that_waits_on_the_host_gets_back_what_it_had() {
     let (host, blue, _lan) = scene();
     let seen = "ip -o -d link show nic0 | sed 's/^[0-9]*//'; ip -o address show nic0";
     let before = host.sh(seen);
     host.netpipe(MOVE).status(0);
-    // As the kernel does it with a real card.
+    // As the kernel does it with a real NIC.
     host.sh("nsenter --net=/run/netns/blue ip link set eth1 netns $$");
     host.remove(blue);
     let waiting = host.snapshot();

@@ -1,4 +1,4 @@
-//! Real cards: those of the emulated machine, in its own first namespace, where the kernel
+//! Real NICs: those of the emulated machine, in its own first namespace, where the kernel
 //! brings them back to when a namespace dies.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -16,27 +16,27 @@ pub fn machine() -> (Host, MutexGuard<'static, ()>) {
 }
 
 struct Scene {
-    // Goes after the containers, which give the cards back.
+    // Goes after the containers, which give the NICs back.
     host: Host,
-    card: String,
+    nic: String,
     lan: Container,
     other: String,
     _alone: MutexGuard<'static, ()>,
 }
 
 impl Scene {
-    /// The machine with one card in use, and the other one, at the same wire, in a
+    /// The machine with one NIC in use, and the other one, at the same wire, in a
     /// container `lan`.
     fn new() -> Self {
         let (host, alone) = machine();
-        let cards = std::env::var("NETPIPE_TEST_CARDS").unwrap();
-        let mut cards = cards.split_whitespace().map(str::to_owned);
-        let (card, other) = (cards.next().unwrap(), cards.next().unwrap());
-        host.sh(&format!("ip link set {card} up alias uplink"));
-        host.sh(&format!("ip address add 192.168.1.5/24 brd + dev {card}"));
-        host.sh(&format!("ip address add fd07::5/64 dev {card} nodad"));
+        let nics = std::env::var("NETPIPE_TEST_CARDS").unwrap();
+        let mut nics = nics.split_whitespace().map(str::to_owned);
+        let (nic, other) = (nics.next().unwrap(), nics.next().unwrap());
+        host.sh(&format!("ip link set {nic} up alias uplink"));
+        host.sh(&format!("ip address add 192.168.1.5/24 brd + dev {nic}"));
+        host.sh(&format!("ip address add fd07::5/64 dev {nic} nodad"));
         host.sh(&format!(
-            "ip route add 10.1.0.0/16 via 192.168.1.1 dev {card}"
+            "ip route add 10.1.0.0/16 via 192.168.1.1 dev {nic}"
         ));
         let lan = host.container("lan");
         host.sh(&format!("ip link set {other} netns {}", lan.path()));
@@ -45,15 +45,15 @@ impl Scene {
         ));
         let scene = Self {
             host,
-            card,
+            nic,
             lan,
             other,
             _alone: alone,
         };
         // Routes to IPv6 addresses come with the carrier.
-        let card = &scene.card;
+        let nic = &scene.nic;
         scene.host.sh(&format!(
-            "timeout 20 sh -c 'until ip -6 route show table local | grep -q \"fd07::5 dev {card}\"; \
+            "timeout 20 sh -c 'until ip -6 route show table local | grep -q \"fd07::5 dev {nic}\"; \
              do :; done'"
         ));
         scene
@@ -62,7 +62,7 @@ impl Scene {
     fn attach(&self, target: &str) -> String {
         format!(
             "attach netns:{target} phys:{} 10.0.0.5/24 -i nic9",
-            self.card
+            self.nic
         )
     }
 }
@@ -71,7 +71,7 @@ impl Drop for Scene {
     fn drop(&mut self) {
         let Self {
             host,
-            card,
+            nic,
             lan,
             other,
             ..
@@ -81,14 +81,14 @@ impl Drop for Scene {
         let home = format!("ip link set {other} down; ip link set {other} netns 1");
         let _ = lan.try_sh(&home);
         let _ = host.try_sh(&format!(
-            "ip link set {card} down; ip address flush dev {card}; ip link set {card} alias ''; \
+            "ip link set {nic} down; ip address flush dev {nic}; ip link set {nic} alias ''; \
              rm -f /run/netns/*"
         ));
     }
 }
 
 #[test]
-fn a_card_carries_and_comes_home() {
+fn a_nic_carries_and_comes_home() {
     if !needs("spare_cards") {
         return;
     }
@@ -106,12 +106,12 @@ fn a_card_carries_and_comes_home() {
 }
 
 #[test]
-fn a_card_comes_home_when_its_namespace_dies() {
+fn a_nic_comes_home_when_its_namespace_dies() {
     if !needs("spare_cards") {
         return;
     }
     let scene = Scene::new();
-    let Scene { host, card, .. } = &scene;
+    let Scene { host, nic, .. } = &scene;
     let before = host.snapshot();
     let blue = host.container("blue");
     host.netpipe(scene.attach("blue")).status(0);
@@ -134,18 +134,18 @@ fn a_card_comes_home_when_its_namespace_dies() {
     // Or its own name is: nothing is lost, and it gets it back when that is free.
     let blue = host.container("blue");
     host.netpipe(scene.attach("blue")).status(0);
-    host.sh(&format!("ip link add {card} type dummy"));
+    host.sh(&format!("ip link add {nic} type dummy"));
     host.remove(blue);
     host.netpipe("gc")
         .status(1)
         .stderr_has("another link of the host is named");
-    host.sh(&format!("ip link del {card}"));
+    host.sh(&format!("ip link del {nic}"));
     host.netpipe("gc").status(0);
     before.assert_same(&host.snapshot());
 }
 
 #[test]
-fn the_next_command_on_a_card_finds_it_home() {
+fn the_next_command_on_a_nic_finds_it_home() {
     if !needs("spare_cards") {
         return;
     }

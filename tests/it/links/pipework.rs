@@ -3,7 +3,7 @@
 
 use std::os::unix::fs::symlink;
 
-use super::card_scene::scene;
+use super::nic_scene::scene;
 use crate::support::{Call, Container, Host, Run, needs, stream};
 
 /// Runs a line of pipework by that name: the program is a link's then.
@@ -173,7 +173,7 @@ fn a_bridge_gives_interfaces_names_netmasks_gateways_and_macs() {
 }
 
 #[test]
-fn a_card_gives_macvlans_or_itself() {
+fn a_nic_gives_macvlans_or_itself() {
     if !needs("macvlan") {
         return;
     }
@@ -240,7 +240,7 @@ fn the_host_reaches_macvlans_by_one_of_its_own() {
 }
 
 #[test]
-fn a_vlan_of_a_card_is_made_and_goes_with_its_last_user() {
+fn a_vlan_of_a_nic_is_made_and_goes_with_its_last_user() {
     if !(needs("vlan") && needs("macvlan")) {
         return;
     }

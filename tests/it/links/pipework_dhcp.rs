@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::card_scene::scene;
+use super::nic_scene::scene;
 use crate::support::{Call, Container, Host, needs};
 
 /// A DHCP server in a container, ended with the value.
@@ -132,7 +132,7 @@ fn a_client_that_stays_is_one_in_the_background() {
     }
 }
 
-/// Makes a bridge whose port is the card.
+/// Makes a bridge whose port is the NIC.
 const BRIDGE: &str = "ip link add br7 address 02:00:00:00:00:77 type bridge && \
                       ip link set br7 up && ip link set nic0 master br7";
 
@@ -159,7 +159,7 @@ fn each_gets_an_address((host, blue): (&Host, &Container), lines: &[(&str, &str,
 }
 
 #[test]
-fn the_usage_texts_forms_ask_by_cards_and_bridges() {
+fn the_usage_texts_forms_ask_by_nics_and_bridges() {
     if !needs("macvlan") {
         return;
     }

@@ -1,6 +1,6 @@
-//! VLANs in a provider's VLAN of a network card (802.1ad).
+//! VLANs in a provider's VLAN of a NIC (802.1ad).
 
-use super::card_scene::{carries, scene};
+use super::nic_scene::{carries, scene};
 use crate::support::needs;
 
 #[test]

@@ -307,7 +307,7 @@ fn each_end_of_a_wire_has_its_own() {
 }
 
 #[test]
-fn a_card_that_goes_home_loses_it() {
+fn a_nic_that_goes_home_loses_it() {
     if !needs("tbf") {
         return;
     }
@@ -325,7 +325,7 @@ fn a_card_that_goes_home_loses_it() {
 }
 
 #[test]
-fn a_link_on_a_card_is_shaped_as_well() {
+fn a_link_on_a_nic_is_shaped_as_well() {
     if !needs("macvlan") || !needs("tbf") {
         return;
     }

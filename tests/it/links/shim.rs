@@ -1,9 +1,9 @@
-//! The host's way to its own containers on a card.
+//! The host's way to its own containers on a NIC.
 
-use super::card_scene::scene;
+use super::nic_scene::scene;
 use crate::support::{Container, Host, needs, stream};
 
-/// The scene with addresses of the host's own on the card.
+/// The scene with addresses of the host's own on the NIC.
 fn on_the_lan() -> (Host, Container) {
     let (host, lan) = scene();
     host.sh("ip address add 10.0.0.2/24 dev nic0 && ip address add fd00::2/64 dev nic0 nodad");
@@ -47,7 +47,7 @@ fn reaches_with_a_shim_alone(link: &str) {
         host.sh("ip neigh flush all");
         assert!(blue.comes_to_reach("10.0.0.2") && blue.comes_to_reach("fd00::2"));
     }
-    // The LAN knows the host by its card, as before.
+    // The LAN knows the host by its NIC, as before.
     lan.sh("ip neigh flush all");
     assert!(lan.comes_to_reach("10.0.0.2") && lan.comes_to_reach("fd00::2"));
     let known = lan.sh("ip neigh show 10.0.0.2; ip neigh show fd00::2");

@@ -162,7 +162,7 @@ fn on_one_bridge() {
     before.assert_same_kernel(&host.snapshot());
 }
 
-/// Two hosts with a wire between their cards, and a bridge on each that the card is a port
+/// Two hosts with a wire between their NICs, and a bridge on each that the NIC is a port
 /// of, for these VLANs and no other.
 fn wired(options: &str, vlans: &str) -> [Host; 2] {
     let hosts = [Host::new(), Host::new()];

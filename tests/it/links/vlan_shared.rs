@@ -1,6 +1,6 @@
-//! VLANs of a card that others than one store's attachments use.
+//! VLANs of a NIC that others than one store's attachments use.
 
-use super::card_scene::scene;
+use super::nic_scene::scene;
 use crate::support::{Container, Host, Run, needs};
 
 /// Runs netpipe with another state directory than the host's own.
@@ -10,7 +10,7 @@ fn other(host: &Host, line: &str) -> Run {
     host.call(line).env("NETPIPE_STATE_DIR", place).run()
 }
 
-/// A card whose VLAN 10 has 10.9.0.1 at the far end.
+/// A NIC whose VLAN 10 has 10.9.0.1 at the far end.
 fn trunk() -> (Host, Container) {
     let (host, lan) = scene();
     lan.sh(

@@ -1,4 +1,4 @@
-//! Wireless cards, which move with their radio: radios of mac80211_hwsim, in the emulated
+//! Wireless NICs, which move with their radio: radios of mac80211_hwsim, in the emulated
 //! machine's own namespace.
 
 use super::phys_hardware::machine;
@@ -21,7 +21,7 @@ fn has_radio(container: &Container) -> bool {
 }
 
 #[test]
-fn a_wireless_card_moves_with_its_radio() {
+fn a_wireless_nic_moves_with_its_radio() {
     if !needs("spare_cards") {
         return;
     }

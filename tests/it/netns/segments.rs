@@ -15,7 +15,7 @@ fn host() -> Host {
     host
 }
 
-/// A host with a card `eth0` on a LAN: see [`lan`].
+/// A host with a NIC `eth0` on a LAN: see [`lan`].
 fn on_lan() -> Host {
     let host = Host::new();
     lan(&host);

@@ -19,7 +19,7 @@ pub fn needs(feature: &str) -> bool {
 
 /// The same for a test that has something to say either way.
 pub fn has(feature: &str) -> bool {
-    // Cards that a test may move about are the emulated machine's alone.
+    // NICs that a test may move about are the emulated machine's alone.
     if feature == "spare_cards" {
         let has = std::env::var_os("NETPIPE_TEST_CARDS").is_some();
         if !has {

@@ -141,7 +141,7 @@ pub(super) fn give_back(ctx: &Context, moved: &[Moved]) -> Result<()> {
             }
         }
         if current.as_ref() != Some(now)
-            && let Err(error) = check::put_right(ctx, &back)
+            && let Err(error) = check::reattach(ctx, &back)
         {
             tracing::info!(%error, owner = %back.owner, "not given back");
         }

@@ -4,7 +4,7 @@ mod inherit;
 
 use super::attach::{self, Change, Outcome};
 use super::site::counterpart;
-use super::target_state::Whereabouts;
+use super::target_state::Presence;
 use super::{check, remove};
 use crate::error::{Error, Result};
 use crate::ops::Context;
@@ -18,7 +18,11 @@ use crate::spec::{Attachment, Target};
 ///
 /// # Errors
 /// The link that could not be made. The container must not start then.
-pub fn wire(ctx: &Context, target: &Target, requests: Vec<Attachment>) -> Result<Vec<Outcome>> {
+pub fn attach_all(
+    ctx: &Context,
+    target: &Target,
+    requests: Vec<Attachment>,
+) -> Result<Vec<Outcome>> {
     while_doing(&format!("cannot connect `{target}`"), || {
         let place = ctx.place(target, None)?;
         let _lock = ctx.lock_target(&place.target)?;
@@ -71,7 +75,7 @@ fn without_former(
     };
     let (former, kept): (Vec<_>, Vec<_>) = records.into_iter().partition(is_former);
     for record in former {
-        remove::record(ctx, Whereabouts::Here(place), &record)?;
+        remove::record(ctx, Presence::Here(place), &record)?;
     }
     Ok(kept)
 }
@@ -118,7 +122,7 @@ fn named(mut request: Attachment, records: &[AttachmentRecord]) -> Attachment {
 fn undone(ctx: &Context, place: &Place, outcomes: &[Outcome], mut error: Error) -> Error {
     let new = outcomes.iter().filter(|one| one.change == Change::Attached);
     for outcome in new {
-        if let Err(why) = remove::record(ctx, Whereabouts::Here(place), &outcome.record) {
+        if let Err(why) = remove::record(ctx, Presence::Here(place), &outcome.record) {
             let ifname = &outcome.record.owner.ifname;
             error = error.hint(format!("`{ifname}` is left for `netpipe gc`: {why}"));
         }
@@ -138,13 +142,18 @@ fn by_hand(ctx: &Context, place: &Place) -> Result<()> {
         let peer = record.peer.as_ref();
         peer.is_some_and(|peer| peer.netns_cookie != cookie)
     };
-    records.extend(registry.wired_to(&place.target)?.into_iter().filter(is_old));
+    records.extend(
+        registry
+            .veth_records_to(&place.target)?
+            .into_iter()
+            .filter(is_old),
+    );
     for record in records {
         let is_there = record.owner.target == place.target && record.is_of(ctx.boot_id()?, cookie);
         if is_there {
             continue;
         }
-        if let Err(error) = check::put_right(ctx, &record) {
+        if let Err(error) = check::reattach(ctx, &record) {
             let ifname = &record.owner.ifname;
             let target = &record.owner.target;
             ctx.warn(format!("`{ifname}` of `{target}` is not there: {error}"));

@@ -105,8 +105,8 @@ fn choose(
         let fits = |range: &AddressRange| subnets.iter().any(|one| one.contains(range.first));
         network.ranges.retain(fits);
     }
-    let mut beside = registry.registers_on(&request.link.name, request.access_vlan())?;
-    beside.retain(|register| register != name);
+    let mut beside = registry.spaces_on(&request.link.name, request.access_vlan())?;
+    beside.retain(|space| space != name);
     let mut used = in_use(ctx, site, request, own)?;
     used.extend(registry.taken_in(&beside, own)?);
     let chosen = pool::choose(&registry, name, &network, &used, own, site.lost);
@@ -122,12 +122,12 @@ fn choose(
 }
 
 /// Says which lists show the addresses that keep a pool full: registers of one segment share them.
-fn shown_by_lists(ctx: &Context, registers: &[NetworkName], error: Error) -> Error {
+fn shown_by_lists(ctx: &Context, spaces: &[NetworkName], error: Error) -> Error {
     let holds = |name: &&NetworkName| {
         let taken = network::taken(ctx, Some(name));
         taken.is_ok_and(|taken| !taken.is_empty())
     };
-    let lists = registers.iter().filter(holds);
+    let lists = spaces.iter().filter(holds);
     let lists: Vec<_> = lists
         .map(|name| format!("`netpipe ip list {name}`"))
         .collect();
@@ -195,6 +195,6 @@ fn in_use(
     used.extend(far.map(|address| address.ip.ip()));
     used.extend(site.inside.addresses.iter().map(|held| held.ip.ip()));
     used.extend(occupied::of_host(ctx, &mut site.host)?);
-    used.extend(ctx.heard.taken());
+    used.extend(ctx.probes.taken());
     Ok(used)
 }

@@ -93,7 +93,7 @@ pub fn difference(request: &Attachment, record: &AttachmentRecord) -> Difference
     found.check("metric", &or(record.metric, "the default"), request.metric);
     let vlan = or(record.vlan.as_ref(), "none");
     found.check("VLAN", &vlan, request.vlan.as_ref());
-    of_card(request, record, &mut found);
+    of_nic(request, record, &mut found);
     let conflict = match (record.network.is_some(), request.register) {
         (true, false) => Some("its addresses are registered"),
         (false, true) => Some("its addresses are not registered"),
@@ -109,15 +109,15 @@ pub fn difference(request: &Attachment, record: &AttachmentRecord) -> Difference
     found
 }
 
-/// Compares what a link on a card has beyond others.
-fn of_card(request: &Attachment, record: &AttachmentRecord, found: &mut Difference) {
-    let card = record.card.as_ref();
-    let mode = or(card.map(|card| card.mode), "none");
-    found.check("mode", &mode, request.card.mode);
-    let svlan = or(card.and_then(|card| card.svlan), "none");
-    let asked = request.card.svlan;
-    // A request that names a VLAN of a card says all of it.
-    let says = asked.is_some() || card.is_some() && request.vlan.is_some();
+/// Compares what a link on a NIC has beyond others.
+fn of_nic(request: &Attachment, record: &AttachmentRecord, found: &mut Difference) {
+    let nic = record.nic.as_ref();
+    let mode = or(nic.map(|nic| nic.mode), "none");
+    found.check("mode", &mode, request.nic.mode);
+    let svlan = or(nic.and_then(|nic| nic.svlan), "none");
+    let asked = request.nic.svlan;
+    // A request that names a VLAN of a NIC says all of it.
+    let says = asked.is_some() || nic.is_some() && request.vlan.is_some();
     found.check("provider's VLAN", &svlan, says.then(|| or(asked, "none")));
 }
 
@@ -174,12 +174,12 @@ fn missing_parts(request: &Attachment, record: &AttachmentRecord) -> Vec<String>
     if request.default_route && record.gateways.is_empty() && !record.default_route {
         missing.push("it has no default route".into());
     }
-    let card = record.card.as_ref();
-    if request.card.host_shim && !card.is_some_and(|card| card.host_shim) {
+    let nic = record.nic.as_ref();
+    if request.nic.host_shim && !nic.is_some_and(|nic| nic.host_shim) {
         missing.push("it has no host shim".into());
     }
-    for mac in &request.card.sources {
-        if !card.is_some_and(|card| card.sources.contains(mac)) {
+    for mac in &request.nic.sources {
+        if !nic.is_some_and(|nic| nic.sources.contains(mac)) {
             missing.push(format!("it does not accept frames from {mac}"));
         }
     }

@@ -22,7 +22,7 @@ use crate::registry::lease::{LeaseKind, Leasing};
 use crate::registry::record::{AttachmentRecord, Owner, Saved, State, VERSION};
 use crate::resolve::host::{AttachPoint, Bridge};
 use crate::resolve::{Inside, Place};
-use crate::spec::{Attachment, CardMode, IfName, LinkKind, Mac, NetworkName, NetworkSpec};
+use crate::spec::{Attachment, IfName, LinkKind, Mac, NetworkName, NetworkSpec, NicMode};
 use crate::sys::firewall::BridgeRule;
 
 /// The interface a new attachment gets: the one asked for, or the first free one.
@@ -30,11 +30,11 @@ pub fn ifname(
     request: &Attachment,
     (place, inside): (&Place, &Inside),
     records: &[AttachmentRecord],
-    wires: &[(IfName, Owner)],
+    veths: &[(IfName, Owner)],
 ) -> IfName {
     let own = records.iter().map(|record| &record.owner.ifname);
     let taken: Vec<IfName> = own
-        .chain(wires.iter().map(|(name, _)| name))
+        .chain(veths.iter().map(|(name, _)| name))
         .cloned()
         .collect();
     let chosen = || inside.free_ifname(place, &taken);
@@ -56,7 +56,7 @@ fn owner(
     request: &Attachment,
     records: &[AttachmentRecord],
 ) -> Result<Owner> {
-    let ifname = ifname(request, (site.place, &site.inside), records, &site.wires);
+    let ifname = ifname(request, (site.place, &site.inside), records, &site.veths);
     let owner = ctx.owner(&site.place.target, &ifname);
     refuse_far_end(site, &owner)?;
     refuse_taken(site, &ifname)?;
@@ -80,7 +80,7 @@ impl Draft {
         } = segment;
         let owner = owner(ctx, site, request, records)?;
         let kind = attach_point.kind();
-        let on_card = nic::on_card(request, &attach_point)?;
+        let on_nic = nic::on_nic(request, &attach_point)?;
         refuse_others_options(request, kind)?;
         let home = home(ctx, site, request, (&attach_point, &owner))?;
         let (link, peer) = link(ctx, site, request, &owner)?;
@@ -112,16 +112,16 @@ impl Draft {
             peer,
             host_ifname,
             host_mac,
-            mac: nic::mac(request, &attach_point, on_card.as_ref())?
+            mac: nic::mac(request, &attach_point, on_nic.as_ref())?
                 .map_or_else(|| mac_of(ctx, request, home.as_ref(), &owner), Ok)?,
-            card: on_card,
+            nic: on_nic,
             home: home.map(Box::new),
             mtu: kind::mtu(&attach_point, request.mtu.map(|mtu| mtu.0)),
             asked_mtu: None,
             owner,
             network,
             addresses: Vec::new(),
-            reserved: request.may_be_set_aside(),
+            reserved: request.may_be_reserved(),
             adding: Vec::new(),
             leasing: leasing(request, kind)?,
             auto: request.wants_auto(),
@@ -174,8 +174,8 @@ impl Draft {
 
     fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        if let AttachPoint::Card(card) = &self.attach_point {
-            warnings.extend(nic::warning(card));
+        if let AttachPoint::OnNic(nic) = &self.attach_point {
+            warnings.extend(nic::warning(nic));
         }
         if let AttachPoint::Bridge(Bridge::Existing(bridge)) = &self.attach_point
             && bridge.mtu != self.record.mtu
@@ -340,7 +340,7 @@ fn home(
     phys::home(ctx, &mut site.host, link, &asked).map(Some)
 }
 
-/// The MAC inside the target: the one asked for, else a card's own, else one by the owner.
+/// The MAC inside the target: the one asked for, else a NIC's own, else one by the owner.
 fn mac_of(ctx: &Context, request: &Attachment, home: Option<&Home>, owner: &Owner) -> Result<Mac> {
     let given = request.mac.as_ref().map(|mac| mac.0);
     if let Some(mac) = given.or(home.map(|home| home.mac)) {
@@ -367,8 +367,8 @@ fn mac_of(ctx: &Context, request: &Attachment, home: Option<&Home>, owner: &Owne
 
 /// Refuses a name that the far end of a wire has, whether that is there or not.
 fn refuse_far_end(site: &Site<'_>, owner: &Owner) -> Result<()> {
-    let mut wires = site.wires.iter();
-    let Some((ifname, near)) = wires.find(|(name, _)| *name == owner.ifname) else {
+    let mut veths = site.veths.iter();
+    let Some((ifname, near)) = veths.find(|(name, _)| *name == owner.ifname) else {
         return Ok(());
     };
     Err(Error::conflict(format!(
@@ -432,7 +432,7 @@ fn leasing(request: &Attachment, kind: LinkKind) -> Result<Leasing> {
             Error::usage(format!("`{first}` is for Ethernet links")).hint("give a fixed address")
         );
     }
-    if request.card.mode.is_some_and(CardMode::is_routed) {
+    if request.nic.mode.is_some_and(NicMode::is_routed) {
         return Err(Error::usage(format!(
             "`{first}` needs broadcasts, which do not reach an ipvlan in mode l3 or l3s"
         ))

@@ -155,7 +155,7 @@ fn look_around(ctx: &Context, all: &mut [New<'_, '_>], plans: &[Plan]) -> Result
     if let Some(New { site, .. }) = all.first_mut() {
         occupied::refuse_macs(ctx, &mut site.host, &new)?;
     }
-    ctx.heard.complete()
+    ctx.probes.complete()
 }
 
 /// Locks the links that are plugged into, and reads what the plans have in common. A wire is its
@@ -194,8 +194,8 @@ impl New<'_, '_> {
         let mut known = Cow::Borrowed(self.records);
         for request in self.requests {
             let segment = common.segment(ctx, &mut site.host, request)?;
-            // Whether two fit on one card shows when the first is there.
-            if !alone && (segment.is_on_card() || counterpart(request, &known).is_some()) {
+            // Whether two fit on one NIC shows when the first is there.
+            if !alone && (segment.is_on_nic() || counterpart(request, &known).is_some()) {
                 return Err(not_together());
             }
             let on = segment.attach_point.clone();

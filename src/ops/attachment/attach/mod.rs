@@ -16,7 +16,7 @@ use ipnetwork::IpNetwork;
 
 use super::kind::veth;
 use super::site::{Site, conflict, counterpart, extension, open};
-use super::target_state::Whereabouts;
+use super::target_state::Presence;
 use super::transaction::{self, Reservation};
 use super::{detach, dhcp, recover, remove, repair, sandbox, shape, steps};
 use crate::error::{Error, Kind, Result};
@@ -274,7 +274,7 @@ fn extend_or_keep(
         let extension = extension(ctx, site, request, record, difference)?;
         let added = extension.pending.adding.iter().map(|ip| ip.ip());
         neighbours::check(ctx, &mut site.host, (request, &extension.on), added)?;
-        ctx.heard.complete()?;
+        ctx.probes.complete()?;
         let reservation = Reservation {
             pending: &extension.pending,
             known: Some(record),
@@ -303,7 +303,7 @@ fn replace(
     let _locks = ctx.lock_ends(record)?;
     let given_up = dhcp::given_up(record, request);
     // While its link is there to say it by.
-    let broken = remove::give_back(ctx, Whereabouts::Here(place), record, &given_up).pop();
+    let broken = remove::give_back(ctx, Presence::Here(place), record, &given_up).pop();
     let room = match broken {
         Some((_, error)) => Err(error),
         None => remove::make_room(ctx, place, record),
@@ -361,7 +361,7 @@ pub(crate) fn put_back(ctx: &Context, place: &Place, record: &AttachmentRecord) 
     let mut site = Site::open(ctx, place, |inside| steps::settings(&now, inside))?;
     let records = registry.of_target(&place.target)?;
     match repair::record(ctx, &mut site, &now, &records)? {
-        None if now.is_unsettled() => registry.activate(&now).map(drop),
+        None if now.is_unfinished() => registry.activate(&now).map(drop),
         _ => Ok(()),
     }
 }
@@ -453,7 +453,7 @@ fn replacement(
     let mut anew = wanted.clone();
     anew.host_ifname = anew.host_ifname.filter(|_| !same);
     let keep = record.host_ifname.clone().filter(|_| same);
-    // The same card is home by then.
+    // The same NIC is home by then.
     let own = anew.link.kind == Some(LinkKind::Phys) && anew.link.name == record.link;
     let home = record.home.as_ref().filter(|_| own);
     let segment = match home {

@@ -20,7 +20,7 @@ pub fn meaning(ctx: &Context, plug: Plug) -> Result<Meaning> {
     while_doing(&format!("cannot attach to `{}`", plug.link), || {
         let name = match &plug.link {
             HostLink::Name(name) => ctx.link_name(name)?,
-            HostLink::Card(mac) => host::card_with(&mut ctx.host_netlink()?, *mac)?,
+            HostLink::Nic(mac) => host::nic_with(&mut ctx.host_netlink()?, *mac)?,
         };
         plug.meaning(&name, |name| found(ctx, name))
     })
@@ -33,7 +33,7 @@ fn found(ctx: &Context, name: &IfName) -> Result<Found> {
         Some(link) if link.is_bridge() => Found::Bridge,
         Some(link) if link.hardware == libc::ARPHRD_INFINIBAND => Found::Infiniband,
         Some(_) if bridge::has(ctx, name)? => Found::Ovs,
-        Some(_) => Found::Card,
+        Some(_) => Found::Nic,
     })
 }
 

@@ -11,7 +11,7 @@ use crate::ops::context::links;
 use crate::ops::ipam::neighbours::is_host_there;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::host::{AttachPoint, Bridge};
-use crate::spec::{CardMode, PortVlan, shown};
+use crate::spec::{NicMode, PortVlan, shown};
 use crate::sys::link::Link;
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::route;
@@ -60,10 +60,10 @@ pub fn find(
 fn needs_router(record: &AttachmentRecord, on: &AttachPoint) -> bool {
     match on {
         AttachPoint::Bridge(_) | AttachPoint::Ovs(_) => true,
-        AttachPoint::Card(_) => !record.mode().is_some_and(CardMode::is_routed),
+        AttachPoint::OnNic(_) => !record.mode().is_some_and(NicMode::is_routed),
         // Virtual ones that move are pairs and tunnels.
         AttachPoint::Nic(_, link) => link.kind.is_none(),
-        AttachPoint::Nothing | AttachPoint::Wire => false,
+        AttachPoint::Nothing | AttachPoint::Veth => false,
     }
 }
 

@@ -29,7 +29,7 @@ impl Segment {
         known: Option<Option<Link>>,
     ) -> Result<Self> {
         let attach_point = nic::attach_point_of(ctx, host, request, known)?;
-        request.card.mode_for(attach_point.kind())?;
+        request.nic.mode_for(attach_point.kind())?;
         if request.vlan.is_some() {
             filtering::check(host, &attach_point, request.vlan_filtering)?;
         }
@@ -53,8 +53,8 @@ impl Segment {
         }
     }
 
-    pub fn is_on_card(&self) -> bool {
-        matches!(self.attach_point, AttachPoint::Card(_))
+    pub fn is_on_nic(&self) -> bool {
+        matches!(self.attach_point, AttachPoint::OnNic(_))
     }
 }
 

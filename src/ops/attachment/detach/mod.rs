@@ -5,7 +5,7 @@ pub mod preview;
 pub use crate::ops::context::undo::collected;
 
 use super::displaced::shared_settings;
-use super::target_state::{self, Standing, Whereabouts};
+use super::target_state::{self, Presence, TargetState};
 use super::{remove, sandbox};
 use crate::error::{Error, Kind, Result};
 use crate::exec::Executor;
@@ -43,13 +43,13 @@ pub enum Which {
 /// A usage error if `Only` has several to choose from; failed with every error listed.
 pub fn detach(ctx: &Context, target: &Target, which: &Which) -> Result<Outcome> {
     let outcome = while_doing(&format!("cannot detach `{target}`"), || {
-        let (own, wires) = far_ends(ctx, target, which)?;
+        let (own, veths) = far_ends(ctx, target, which)?;
         let mut outcome = match own {
             true => inner(ctx, target, which)?,
             false => Outcome::default(),
         };
         // A wire is detached by its near end, under the locks of both.
-        for owner in wires {
+        for owner in veths {
             let near = inner(ctx, &owner.target, &Which::Named(owner.ifname))?;
             outcome.removed.extend(near.removed);
         }
@@ -61,7 +61,7 @@ pub fn detach(ctx: &Context, target: &Target, which: &Which) -> Result<Outcome> 
     })?;
     // Its locks are free again: what it was the last to use may be a project's that is down.
     if !outcome.removed.is_empty()
-        && let Err(error) = compose::settle(ctx)
+        && let Err(error) = compose::remove_unused(ctx)
     {
         ctx.warn(format!("{error}; `netpipe gc` tries again"));
     }
@@ -72,7 +72,7 @@ pub fn detach(ctx: &Context, target: &Target, which: &Which) -> Result<Outcome> 
 fn attached(ctx: &Context, target: &Target) -> Result<Vec<IfName>> {
     let (registry, name) = (ctx.registry()?, ctx.recorded(target)?);
     let own = registry.all_of_target(&name)?.records.into_iter();
-    let far = registry.wires_to(&name)?.into_iter().map(|(end, _)| end);
+    let far = registry.veths_to(&name)?.into_iter().map(|(end, _)| end);
     Ok(own.map(|record| record.owner.ifname).chain(far).collect())
 }
 
@@ -112,22 +112,22 @@ pub(crate) fn far_ends(
 ) -> Result<(bool, Vec<Owner>)> {
     let registry = ctx.registry()?;
     let name = ctx.recorded(target)?;
-    let mut wires = registry.wires_to(&name)?;
-    if wires.is_empty() {
+    let mut veths = registry.veths_to(&name)?;
+    if veths.is_empty() {
         return Ok((true, Vec::new()));
     }
     let own = registry.all_of_target(&name)?.records.into_iter();
     let own: Vec<IfName> = own.map(|record| record.owner.ifname).collect();
     match which {
         Which::All => {}
-        Which::Named(ifname) => wires.retain(|(end, _)| end == ifname),
-        Which::Only if own.len() + wires.len() > 1 => {
-            let ends = wires.iter().map(|(end, _)| end);
+        Which::Named(ifname) => veths.retain(|(end, _)| end == ifname),
+        Which::Only if own.len() + veths.len() > 1 => {
+            let ends = veths.iter().map(|(end, _)| end);
             return Err(several(own.iter().chain(ends)));
         }
         Which::Only => {}
     }
-    let owners: Vec<Owner> = wires.into_iter().map(|(_, owner)| owner).collect();
+    let owners: Vec<Owner> = veths.into_iter().map(|(_, owner)| owner).collect();
     let is_own = match which {
         Which::Named(ifname) => own.contains(ifname) || owners.is_empty(),
         Which::Only => owners.is_empty(),
@@ -168,8 +168,8 @@ fn inner(ctx: &Context, target: &Target, which: &Which) -> Result<Outcome> {
     }
     let _lock = lock;
     let (found, records) = judged(ctx, found, &name, which)?;
-    match whereabouts(&found, &records) {
-        Some(whereabouts) => records_of(ctx, whereabouts, records),
+    match presence(&found, &records) {
+        Some(presence) => records_of(ctx, presence, records),
         None => found.map(|_| Outcome::default()),
     }
 }
@@ -190,18 +190,16 @@ pub(crate) fn judged(
 }
 
 /// The known state of a target, from its look-up; none if that has failed for good.
-pub(crate) fn whereabouts<'p>(
+pub(crate) fn presence<'p>(
     found: &'p Result<Place>,
     records: &[AttachmentRecord],
-) -> Option<Whereabouts<'p>> {
+) -> Option<Presence<'p>> {
     match found {
-        Ok(place) => Some(Whereabouts::Here(place)),
-        Err(error) if error.kind() == Kind::Unreachable => Some(Whereabouts::Unknown),
-        Err(error) if matches!(error.kind(), Kind::NotFound | Kind::Failed) => {
-            Some(Whereabouts::Gone)
-        }
+        Ok(place) => Some(Presence::Here(place)),
+        Err(error) if error.kind() == Kind::Unreachable => Some(Presence::Unknown),
+        Err(error) if matches!(error.kind(), Kind::NotFound | Kind::Failed) => Some(Presence::Gone),
         // The name no longer belongs to a target; the recorded target is gone.
-        Err(error) if error.kind() == Kind::Usage && !records.is_empty() => Some(Whereabouts::Gone),
+        Err(error) if error.kind() == Kind::Usage && !records.is_empty() => Some(Presence::Gone),
         Err(_) => None,
     }
 }
@@ -223,8 +221,10 @@ fn by_id(
         }
         Err(error) if matches!(error.kind(), Kind::NotFound | Kind::Usage) => {
             match target_state::of(ctx, record) {
-                Ok(Standing::Here(place) | Standing::Renewed(place)) => Ok(Ok(*place)),
-                Ok(Standing::Recreated(_) | Standing::Stopped | Standing::Gone(_)) => Ok(found),
+                Ok(TargetState::Here(place) | TargetState::Renewed(place)) => Ok(Ok(*place)),
+                Ok(TargetState::Recreated(_) | TargetState::Stopped | TargetState::Gone(_)) => {
+                    Ok(found)
+                }
                 // An engine that does not know it says nothing about it.
                 Err(error) => Ok(Err(Error::unreachable(error.to_string()))),
             }
@@ -273,7 +273,7 @@ pub(crate) fn steps(
 /// Unplugs these attachments of one target, whose lock the caller holds.
 fn records_of(
     ctx: &Context,
-    whereabouts: Whereabouts<'_>,
+    presence: Presence<'_>,
     records: Vec<AttachmentRecord>,
 ) -> Result<Outcome> {
     let mut errors: Vec<Error> = Vec::new();
@@ -289,7 +289,7 @@ fn records_of(
     };
     let mut removed = Vec::new();
     for record in records {
-        match remove::record(ctx, whereabouts, &record) {
+        match remove::record(ctx, presence, &record) {
             Ok(()) => removed.push(record),
             Err(error) => {
                 let owner = &record.owner;

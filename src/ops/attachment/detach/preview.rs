@@ -5,15 +5,15 @@ use super::Which;
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::kind::nic_side;
-use crate::ops::attachment::target_state::{self, Standing, Whereabouts};
+use crate::ops::attachment::target_state::{self, Presence, TargetState};
 use crate::ops::attachment::{detach, displaced, remove, steps};
 use crate::ops::context::links;
 use crate::ops::context::messages::{self, while_doing};
 use crate::ops::host::ovs::bridge::Switched;
 use crate::ops::host::{filtering, host_bridge};
-use crate::plan::card_step::CardStep;
 use crate::plan::kind::{ovs, phys};
-use crate::plan::{PhysStep, Side, Step, teardown, wire_step};
+use crate::plan::nic_step::NicStep;
+use crate::plan::{PhysStep, Side, Step, teardown, veth_step};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Inside;
 use crate::spec::{IfName, LinkKind, Target};
@@ -23,12 +23,12 @@ use crate::sys::link::Link;
 /// The steps a detach would run, as commands. Nothing is changed.
 pub fn commands(ctx: &Context, target: &Target, which: &Which) -> Result<Vec<String>> {
     while_doing(&format!("cannot detach `{target}`"), || {
-        let (own, wires) = detach::far_ends(ctx, target, which)?;
+        let (own, veths) = detach::far_ends(ctx, target, which)?;
         let mut commands = match own {
             true => inner(ctx, target, which)?,
             false => Vec::new(),
         };
-        for owner in wires {
+        for owner in veths {
             commands.extend(inner(ctx, &owner.target, &Which::Named(owner.ifname))?);
         }
         if commands.is_empty() {
@@ -42,20 +42,20 @@ fn inner(ctx: &Context, target: &Target, which: &Which) -> Result<Vec<String>> {
     let found = ctx.place(target, None);
     let name = detach::canonical(ctx, target, &found)?;
     let (found, records) = detach::judged(ctx, found, &name, which)?;
-    let Some(whereabouts) = detach::whereabouts(&found, &records) else {
+    let Some(presence) = detach::presence(&found, &records) else {
         return found.map(|_| Vec::new());
     };
     if records.is_empty() {
         return Ok(Vec::new());
     }
-    let mut preview = Preview::new(ctx, whereabouts, &name, &records)?;
+    let mut preview = Preview::new(ctx, presence, &name, &records)?;
     let mut steps = preview.unplug(ctx)?;
     for record in &records {
         steps.extend(preview.give_back(ctx, record)?);
     }
-    let enter = match whereabouts {
-        Whereabouts::Here(place) => place.enter(),
-        Whereabouts::Gone | Whereabouts::Unknown => String::new(),
+    let enter = match presence {
+        Presence::Here(place) => place.enter(),
+        Presence::Gone | Presence::Unknown => String::new(),
     };
     Ok(messages::commands(&steps, &enter))
 }
@@ -90,18 +90,18 @@ fn refuse_inside(records: &[AttachmentRecord]) -> Result<()> {
 impl<'a> Preview<'a> {
     fn new(
         ctx: &Context,
-        whereabouts: Whereabouts<'_>,
+        presence: Presence<'_>,
         name: &Target,
         records: &'a [AttachmentRecord],
     ) -> Result<Self> {
-        if matches!(whereabouts, Whereabouts::Unknown) {
+        if matches!(presence, Presence::Unknown) {
             refuse_inside(records)?;
         }
         let remaining = ctx.registry()?.all_of_target(name)?.records;
         let settings = || remaining.iter().flat_map(displaced::settings);
         let mut doomed = Vec::new();
-        let inside = match whereabouts {
-            Whereabouts::Here(place) => {
+        let inside = match presence {
+            Presence::Here(place) => {
                 let (mut inside, _) = Inside::read(&place.netns, |_| settings().collect())?;
                 // Their links go together, before anything is put back.
                 let boot_id = ctx.boot_id()?;
@@ -113,7 +113,7 @@ impl<'a> Preview<'a> {
                 }
                 Some(inside)
             }
-            Whereabouts::Gone | Whereabouts::Unknown => None,
+            Presence::Gone | Presence::Unknown => None,
         };
         Ok(Self {
             inside,
@@ -152,7 +152,7 @@ impl<'a> Preview<'a> {
         Ok(steps)
     }
 
-    /// The steps for what outlived the target: a card that the kernel brought back, the far
+    /// The steps for what outlived the target: a NIC that the kernel brought back, the far
     /// end of a wire.
     fn stranded(&self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
         let boot_id = ctx.boot_id()?;
@@ -161,9 +161,9 @@ impl<'a> Preview<'a> {
             return Ok(Vec::new());
         }
         if let Some(far) = record.far()
-            && let Standing::Here(place) = target_state::of(ctx, &far)?
+            && let TargetState::Here(place) = target_state::of(ctx, &far)?
         {
-            return Ok(vec![wire_step::far(&place.enter(), teardown::link(&far))]);
+            return Ok(vec![veth_step::far(&place.enter(), teardown::link(&far))]);
         }
         let mark = record.mark();
         let is_it = |link: &&Link| link.alias.as_ref() == Some(&mark);
@@ -173,11 +173,11 @@ impl<'a> Preview<'a> {
         if record.kind != LinkKind::Phys {
             return Ok(Vec::new());
         }
-        let mut card = phys::card(record)?;
-        card.ifname = found.name.parse()?;
-        let steps = [PhysStep::GoHome(card.clone()), PhysStep::Unmark(card)];
+        let mut nic = phys::nic(record)?;
+        nic.ifname = found.name.parse()?;
+        let steps = [PhysStep::GoHome(nic.clone()), PhysStep::Unmark(nic)];
         // On the host, where nothing has to be entered.
-        let here = |step| wire_step::far("", Step::Phys(Box::new(step)));
+        let here = |step| veth_step::far("", Step::Phys(Box::new(step)));
         Ok(steps.map(here).into())
     }
 
@@ -186,14 +186,14 @@ impl<'a> Preview<'a> {
         let Some(far) = record.far().filter(|far| !far.saved.sysctls.is_empty()) else {
             return Ok(Vec::new());
         };
-        let Standing::Here(place) = target_state::of(ctx, &far)? else {
+        let TargetState::Here(place) = target_state::of(ctx, &far)? else {
             return Ok(Vec::new());
         };
         let (inside, _) = Inside::read(&place.netns, |_| displaced::settings(&far))?;
         let steps = teardown::restore(&far, &displaced::shared_settings(ctx, &far)?, &inside);
         let enter = place.enter();
         let steps = steps.into_iter();
-        Ok(steps.map(|step| wire_step::far(&enter, step)).collect())
+        Ok(steps.map(|step| veth_step::far(&enter, step)).collect())
     }
 
     /// Updates the state after the links are deleted, for the steps of the next attachment.
@@ -208,7 +208,7 @@ impl<'a> Preview<'a> {
         }
         let owners: Vec<_> = self.records.iter().map(|record| &record.owner).collect();
         let gone = owners.get(..self.done).unwrap_or_default();
-        if record.card.is_some() {
+        if record.nic.is_some() {
             let addresses = links::addresses(&mut ctx.host_netlink()?)?;
             let host = (self.links.as_slice(), addresses.as_slice());
             let leaving = nic_side::leaving(ctx, record, gone, host)?;
@@ -227,7 +227,7 @@ impl<'a> Preview<'a> {
     /// Takes the links that these steps delete for gone.
     fn forget(&mut self, steps: &[Step]) {
         for step in steps {
-            let (Step::DelLink { name, .. } | Step::Card(CardStep::DelUnusedVlan { name, .. })) =
+            let (Step::DelLink { name, .. } | Step::Nic(NicStep::DelUnusedVlan { name, .. })) =
                 step
             else {
                 continue;

@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
-use super::{drop_leases, meant, release_at, standing_record, take};
+use super::{drop_leases, meant, release_at, running_record, take};
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::exec::dhcp::{asking, asking6, held4, held6};
 use crate::ops::attachment::site::Site;
@@ -201,7 +201,7 @@ pub fn await_nobody(ctx: &Context, owner: &Owner) -> Result<bool> {
 
 fn held(ctx: &Context, owner: &Owner, tell: &dyn Fn(&str)) -> Result<End> {
     let _claim = claim(ctx, owner)?;
-    let (place, record) = standing_record(ctx, owner)?;
+    let (place, record) = running_record(ctx, owner)?;
     meant(&record)?;
     let mut holding = Holding::start(ctx, &place, record)?;
     tell(&holding.summary());
@@ -331,7 +331,7 @@ impl<'a> Holding<'a> {
     /// The record as it is now, if it is still the one that is held.
     fn recorded(&mut self, ctx: &Context) -> Result<bool> {
         match ctx.registry()?.attachment(&self.record.owner)? {
-            Some(now) if !now.is_unsettled() && now.netns_cookie == self.record.netns_cookie => {
+            Some(now) if !now.is_unfinished() && now.netns_cookie == self.record.netns_cookie => {
                 self.record = now;
                 Ok(true)
             }

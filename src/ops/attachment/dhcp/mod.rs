@@ -13,7 +13,7 @@ use ipnetwork::IpNetwork;
 use super::displaced;
 use super::kind::nic_side;
 use super::site::Site;
-use super::target_state::{self, Locked, Standing};
+use super::target_state::{self, Locked, TargetState};
 use crate::error::{Error, Result};
 use crate::exec::Executor;
 use crate::ops::Context;
@@ -131,7 +131,7 @@ impl Change {
 ///
 /// # Errors
 /// A conflict if an address is taken; what failed. Nothing is undone yet.
-pub fn settle(
+pub fn apply_leases(
     ctx: &Context,
     executor: &mut Executor<'_>,
     inside: &Inside,
@@ -202,7 +202,7 @@ fn change(
     site: &mut Site<'_>,
     record: &AttachmentRecord,
     first: &[Step],
-    settled: impl FnOnce(
+    apply: impl FnOnce(
         &mut Executor<'_>,
         &Inside,
         &mut Vec<IpAddr>,
@@ -214,7 +214,7 @@ fn change(
     let mut fresh = Vec::new();
     let done = executor
         .run(first)
-        .and_then(|()| settled(&mut executor, &site.inside, &mut fresh));
+        .and_then(|()| apply(&mut executor, &site.inside, &mut fresh));
     match done {
         Ok((after, gone)) => {
             executor.commit();
@@ -249,7 +249,7 @@ pub fn again(
 ) -> Result<AttachmentRecord> {
     let steps = plan::questions(record, kinds, &site.inside);
     change(ctx, site, record, &steps, |executor, inside, fresh| {
-        settle(ctx, executor, inside, record, fresh)
+        apply_leases(ctx, executor, inside, record, fresh)
     })
 }
 
@@ -265,7 +265,7 @@ fn take(
 ) -> Result<AttachmentRecord> {
     change(ctx, site, record, &[], |executor, inside, fresh| {
         executor.take(given);
-        settle(ctx, executor, inside, record, fresh)
+        apply_leases(ctx, executor, inside, record, fresh)
     })
 }
 
@@ -360,10 +360,10 @@ fn recorded(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
 }
 
 /// The place of an attachment whose link is there.
-fn linked(ctx: &Context, record: &AttachmentRecord, standing: Standing) -> Result<Place> {
+fn linked(ctx: &Context, record: &AttachmentRecord, target_state: TargetState) -> Result<Place> {
     let Owner { target, ifname, .. } = &record.owner;
-    let place = standing.or_refuse(target)?;
-    if !record.is_of(ctx.boot_id()?, place.netns.cookie()?) || record.is_unsettled() {
+    let place = target_state.or_refuse(target)?;
+    if !record.is_of(ctx.boot_id()?, place.netns.cookie()?) || record.is_unfinished() {
         return Err(
             Error::failed(format!("`{ifname}` is not in `{target}` as it is recorded"))
                 .hint(format!("make it: netpipe check {target} --repair")),
@@ -372,7 +372,7 @@ fn linked(ctx: &Context, record: &AttachmentRecord, standing: Standing) -> Resul
     Ok(*place)
 }
 
-fn standing_record(ctx: &Context, owner: &Owner) -> Result<(Place, AttachmentRecord)> {
+fn running_record(ctx: &Context, owner: &Owner) -> Result<(Place, AttachmentRecord)> {
     let record = recorded(ctx, owner)?;
     let place = linked(ctx, &record, target_state::of(ctx, &record)?)?;
     Ok((place, record))
@@ -386,13 +386,13 @@ fn locked_record(
     let locked = target_state::locked(ctx, &recorded(ctx, owner)?)?;
     let Some(Locked {
         record,
-        standing,
+        target_state,
         locks,
     }) = locked
     else {
         return Err(Error::not_found("it was detached meanwhile"));
     };
-    let place = linked(ctx, &record, standing)?;
+    let place = linked(ctx, &record, target_state)?;
     Ok((place, record, locks))
 }
 

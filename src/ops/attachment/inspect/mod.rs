@@ -5,13 +5,13 @@ pub mod host_view;
 use std::collections::BTreeSet;
 
 use super::drift::Drift;
-use super::kind::nic_side::CardSide;
+use super::kind::nic_side::NicSide;
 use super::kind::ovs_side::{self, OvsSide};
 use super::{dhcp, shape, target_state};
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
-use crate::plan::card_step::Manner;
+use crate::plan::nic_step::Manner;
 use crate::plan::{Side, Step, default_routes, policy_step};
 use crate::registry::record::{AttachmentRecord, EngineNetwork};
 use crate::resolve::Inside;
@@ -29,10 +29,10 @@ pub fn host_side(
     Ok(match record.kind {
         LinkKind::Bridge => HostSide::Bridge(bridge_side(netlink, record)?),
         LinkKind::Ovs => HostSide::Ovs(ovs_side::read(ctx, netlink, record)?),
-        // A card that has moved is in the target, with all there is of it.
+        // A NIC that has moved is in the target, with all there is of it.
         LinkKind::Dummy | LinkKind::Phys => HostSide::Nothing,
         LinkKind::Veth => HostSide::Far(far_drift(ctx, record)?),
-        _ if record.card.is_some() => HostSide::Card(Box::new(CardSide::find(netlink, record)?)),
+        _ if record.nic.is_some() => HostSide::OnNic(Box::new(NicSide::find(netlink, record)?)),
         _ => HostSide::Nic(links::find(netlink, &record.link)?),
     })
 }
@@ -70,7 +70,7 @@ pub fn drift(
     let far = |drift: &Drift| Drift::Far(Box::new(drift.clone()));
     let mut found = match host {
         HostSide::Bridge(side) => bridge_drift(record, side),
-        HostSide::Card(side) => card_drift(record, side, link),
+        HostSide::OnNic(side) => nic_drift(record, side, link),
         HostSide::Nic(parent) => parent_drift(record, parent.as_ref(), link),
         HostSide::Ovs(side) => {
             let switch = ovs_side::drift(record, side);
@@ -118,24 +118,24 @@ fn parent_drift(
     }
 }
 
-fn card_drift(record: &AttachmentRecord, side: &CardSide, link: Option<&Link>) -> Vec<Drift> {
+fn nic_drift(record: &AttachmentRecord, side: &NicSide, link: Option<&Link>) -> Vec<Drift> {
     let Some(parent) = &side.parent else {
         return vec![Drift::NoParent(record.uplink().clone())];
     };
     let mut found = parent_drift(record, Some(parent), link);
-    // The card itself is the administrator's, a VLAN of it was set up for this. One in another
+    // The NIC itself is the administrator's, a VLAN of it was set up for this. One in another
     // cannot be set up before that one.
     let outer = side.outer.as_ref().filter(|outer| !outer.up);
     found.extend(outer.and_then(|outer| Some(Drift::Down(outer.name.parse().ok()?))));
     if record.uplink() != &record.link && !parent.up {
         found.push(Drift::Down(record.uplink().clone()));
     }
-    if let (Some(on), Some(link)) = (&record.card, link) {
+    if let (Some(on), Some(link)) = (&record.nic, link) {
         let wanted = Manner {
             mode: on.mode,
             sources: on.sources.clone(),
         };
-        let is = link.card_mode.map(|mode| Manner {
+        let is = link.nic_mode.map(|mode| Manner {
             mode,
             sources: link.sources.clone(),
         });
@@ -224,7 +224,7 @@ fn link_drift(record: &AttachmentRecord, link: &Link) -> Vec<Drift> {
     if link.mtu != record.inner_mtu() {
         found.push(Drift::Mtu(dev.clone(), link.mtu, record.inner_mtu()));
     }
-    // One that has the card's MAC goes along with that. An InfiniBand card gives its children
+    // One that has the NIC's MAC goes along with that. An InfiniBand NIC gives its children
     // addresses, of 20 bytes.
     let own_mac = !record.shares_mac() && record.kind != LinkKind::Ipoib;
     if own_mac && link.mac != Some(record.mac) {
@@ -252,7 +252,7 @@ fn inside_drift(
     let is_dockers = network.is_some_and(EngineNetwork::is_dockers);
     let defaults = match is_dockers {
         true => Vec::new(),
-        false => default_routes::standing(record, others),
+        false => default_routes::in_effect(record, others),
     };
     for default in defaults {
         if !dhcp::drift::has_default(record, others, (link, inside), default) {
@@ -319,8 +319,8 @@ pub fn settings(record: &AttachmentRecord) -> Vec<String> {
 #[derive(Debug)]
 pub enum HostSide {
     Bridge(BridgeSide),
-    Card(Box<CardSide>),
-    /// The card that a link in the target is on, if it is there.
+    OnNic(Box<NicSide>),
+    /// The NIC that a link in the target is on, if it is there.
     Nic(Option<Link>),
     Ovs(OvsSide),
     /// Nothing: all of it is in the target.
@@ -330,10 +330,10 @@ pub enum HostSide {
 }
 
 impl HostSide {
-    /// The steps that give the host what it lacks of its ways to a link on a card.
+    /// The steps that give the host what it lacks of its ways to a link on a NIC.
     pub fn ways_to(&self, record: &AttachmentRecord) -> Vec<Step> {
         match self {
-            Self::Card(side) => side.ways_to(record),
+            Self::OnNic(side) => side.ways_to(record),
             _ => Vec::new(),
         }
     }
@@ -342,7 +342,7 @@ impl HostSide {
     pub fn elsewhere(&self) -> Option<&IfName> {
         match self {
             Self::Bridge(side) => side.elsewhere.as_ref(),
-            Self::Card(_) | Self::Nic(_) | Self::Ovs(_) | Self::Nothing | Self::Far(_) => None,
+            Self::OnNic(_) | Self::Nic(_) | Self::Ovs(_) | Self::Nothing | Self::Far(_) => None,
         }
     }
 }

@@ -1,18 +1,18 @@
-//! Links on a card: what a request means there, what forbids it, and what goes with it.
+//! Links on a NIC: what a request means there, what forbids it, and what goes with it.
 
 use super::ovs_side;
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
-use crate::ops::attachment::target_state::{self, Standing};
+use crate::ops::attachment::target_state::{self, TargetState};
 use crate::ops::context::links;
 use crate::ops::hints::missing;
 use crate::ops::host::port;
-use crate::registry::on_card::{OnCard, auto_vlan};
+use crate::registry::on_nic::{OnNic, auto_vlan};
 use crate::registry::record::{AttachmentRecord, Owner};
-use crate::resolve::card::{Card, ShimState};
 use crate::resolve::host::{self, AttachPoint};
+use crate::resolve::nic::{Nic, ShimState};
 use crate::spec::{
-    Attachment, CardMode, IfName, LinkKind, LinkSpec, Mac, PortVlan, VlanId, VlanProtocol,
+    Attachment, IfName, LinkKind, LinkSpec, Mac, NicMode, PortVlan, VlanId, VlanProtocol,
 };
 use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
@@ -27,7 +27,7 @@ pub fn attach_point_of(
 ) -> Result<AttachPoint> {
     let (name, vlans) = (
         &request.link.name,
-        (request.vlan.as_ref(), request.card.svlan),
+        (request.vlan.as_ref(), request.nic.svlan),
     );
     host::attach_point(netlink, &request.link, known, &ctx.ovs())
         .and_then(|attach_point| with_vlans(netlink, attach_point, vlans, name))
@@ -43,7 +43,7 @@ pub fn attach_point_of_record(
         kind: Some(record.kind),
         name: record.link.clone(),
     };
-    let svlan = record.card.as_ref().and_then(|card| card.svlan);
+    let svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
     let access = ovs_side::access(ctx, record);
     let attach_point = host::attach_point(netlink, &spec, None, &access)?;
     let vlans = (record.vlan.as_ref(), svlan);
@@ -57,7 +57,7 @@ fn with_vlans(
     name: &IfName,
 ) -> Result<AttachPoint> {
     let inner = match (&attach_point, vlan) {
-        (AttachPoint::Card(_), Some(PortVlan::Trunk(_))) => {
+        (AttachPoint::OnNic(_), Some(PortVlan::Trunk(_))) => {
             return Err(Error::usage(format!(
                 "--trunk is for bridge ports, and `{name}` is a network interface"
             ))
@@ -71,17 +71,17 @@ fn with_vlans(
         (_, Some(PortVlan::Access(id))) => Some(*id),
         _ => None,
     };
-    if let AttachPoint::Card(card) = &mut attach_point {
-        refuse_cut_name(netlink, &card.link)?;
+    if let AttachPoint::OnNic(nic) = &mut attach_point {
+        refuse_cut_name(netlink, &nic.link)?;
         let outer = svlan.map(|id| (id, VlanProtocol::Dot1ad));
         let inner = inner.map(|id| (id, VlanProtocol::Dot1q));
         let ids: Vec<_> = outer.into_iter().chain(inner).collect();
-        card.find_vlans(netlink, &ids)?;
+        nic.find_vlans(netlink, &ids)?;
     }
     Ok(attach_point)
 }
 
-/// Refuses a VLAN of netpipe's own under a shortened name, which does not show its card.
+/// Refuses a VLAN of netpipe's own under a shortened name, which does not show its NIC.
 fn refuse_cut_name(netlink: &mut NetlinkSocket, link: &Link) -> Result<()> {
     let is_auto = |alias: &str| alias.starts_with(&auto_vlan(None));
     let (Some((id, _)), Some(below)) = (link.vlan, link.peer) else {
@@ -110,81 +110,81 @@ fn by_index(netlink: &mut NetlinkSocket, index: u32) -> Result<Option<Link>> {
     link::get_by_index(netlink, index).or_failed(|| format!("cannot look up link {index}"))
 }
 
-/// The part of the record about a link on a card; none for other links.
-pub fn on_card(request: &Attachment, attach_point: &AttachPoint) -> Result<Option<OnCard>> {
-    let mode = request.card.mode_for(attach_point.kind())?;
-    let (Some(mode), AttachPoint::Card(card)) = (mode, attach_point) else {
+/// The part of the record about a link on a NIC; none for other links.
+pub fn on_nic(request: &Attachment, attach_point: &AttachPoint) -> Result<Option<OnNic>> {
+    let mode = request.nic.mode_for(attach_point.kind())?;
+    let (Some(mode), AttachPoint::OnNic(nic)) = (mode, attach_point) else {
         return Ok(None);
     };
-    let mut sources = request.card.sources.clone();
+    let mut sources = request.nic.sources.clone();
     sources.sort_unstable();
-    Ok(Some(OnCard {
+    Ok(Some(OnNic {
         mode,
         sources,
-        svlan: request.card.svlan,
-        parent: card.parent_name()?,
-        host_shim: request.card.host_shim,
+        svlan: request.nic.svlan,
+        parent: nic.parent_name()?,
+        host_shim: request.nic.host_shim,
     }))
 }
 
-/// The MAC of the link: the one asked for, or the card's where it has no other; none if it
+/// The MAC of the link: the one asked for, or the NIC's where it has no other; none if it
 /// is to be chosen.
 pub fn mac(
     request: &Attachment,
     attach_point: &AttachPoint,
-    on: Option<&OnCard>,
+    on: Option<&OnNic>,
 ) -> Result<Option<Mac>> {
     let asked = request.mac.as_ref().map(|mac| mac.0);
-    let (Some(on), AttachPoint::Card(card)) = (on, attach_point) else {
+    let (Some(on), AttachPoint::OnNic(nic)) = (on, attach_point) else {
         return Ok(asked);
     };
     if !on.mode.shares_mac() {
         return Ok(asked);
     }
-    let name = &card.link.name;
+    let name = &nic.link.name;
     if asked.is_some() {
-        let what = describe(card.kind, on.mode);
+        let what = describe(nic.kind, on.mode);
         return Err(Error::usage(format!(
             "--mac is not for {what}: it has the MAC of `{name}`"
         ))
         .hint("leave --mac out, or attach as `macvlan:` in another mode"));
     }
-    let own = card.top().mac;
+    let own = nic.top().mac;
     own.map(Some)
         .ok_or_else(|| Error::usage(format!("`{name}` has no MAC to share")))
 }
 
-/// Looks at what a new link on a card meets there, and refuses it if it cannot be.
+/// Looks at what a new link on a NIC meets there, and refuses it if it cannot be.
 pub fn prepare(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     attach_point: &mut AttachPoint,
     record: &AttachmentRecord,
 ) -> Result<()> {
-    let AttachPoint::Card(card) = attach_point else {
+    let AttachPoint::OnNic(nic) = attach_point else {
         return Ok(());
     };
-    check_card(card, record.mtu)?;
-    if let Some(parent) = card.parent().cloned() {
+    check_nic(nic, record.mtu)?;
+    if let Some(parent) = nic.parent().cloned() {
         check_parent(ctx, netlink, &parent)?;
         check_others(ctx, netlink, &parent, record)?;
     }
     if let Some(shim) = record.shim()? {
-        card.shim = Some(ShimState::find(netlink, shim)?);
+        nic.shim = Some(ShimState::find(netlink, shim)?);
     }
     Ok(())
 }
 
-fn check_card(card: &Card, mtu: u32) -> Result<()> {
-    let (name, top) = (&card.link.name, card.top());
-    if card.link.hardware != libc::ARPHRD_ETHER {
+fn check_nic(nic: &Nic, mtu: u32) -> Result<()> {
+    let (name, top) = (&nic.link.name, nic.top());
+    if nic.link.hardware != libc::ARPHRD_ETHER {
         return Err(Error::usage(format!(
             "`{name}` is not an Ethernet interface, and a {} needs one",
-            card.kind
+            nic.kind
         ))
         .hint("see `ip link`: Ethernet interfaces have link/ether"));
     }
-    if !card.vlans.is_empty() && !card.link.up {
+    if !nic.vlans.is_empty() && !nic.link.up {
         // `vlan_dev_open` in net/8021q/vlan_dev.c.
         return Err(
             Error::failed(format!("`{name}` is down, and so its VLANs cannot be up"))
@@ -207,7 +207,7 @@ fn check_card(card: &Card, mtu: u32) -> Result<()> {
 /// Refuses what can have no link on it, whatever else is there.
 fn check_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &Link) -> Result<()> {
     let name = &parent.name;
-    if is_on_card(parent) {
+    if is_on_nic(parent) {
         let kind = parent.kind.as_deref().unwrap_or_default();
         let below = parent.peer.filter(|_| !parent.peer_elsewhere);
         let below = below.map(|index| by_index(netlink, index)).transpose()?;
@@ -215,7 +215,7 @@ fn check_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &Link) -> Re
             "`{name}` is a link of kind {kind}, not a network interface"
         ));
         return Err(match below.flatten() {
-            Some(card) => refused.hint(format!("name the network interface itself: {}", card.name)),
+            Some(nic) => refused.hint(format!("name the network interface itself: {}", nic.name)),
             None => refused.hint("name the network interface itself; see `ip link`"),
         });
     }
@@ -244,7 +244,7 @@ fn check_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &Link) -> Re
     .hint(format!("{hint}: {}", port::way_out(ctx, name))))
 }
 
-fn is_on_card(link: &Link) -> bool {
+fn is_on_nic(link: &Link) -> bool {
     let kinds = ["macvlan", "macvtap", "ipvlan", "ipvtap"];
     link.kind
         .as_deref()
@@ -254,7 +254,7 @@ fn is_on_card(link: &Link) -> bool {
 struct Other {
     who: String,
     kind: LinkKind,
-    mode: CardMode,
+    mode: NicMode,
     hint: String,
 }
 
@@ -264,15 +264,15 @@ impl Other {
     }
 }
 
-fn describe(kind: LinkKind, mode: CardMode) -> String {
-    match (kind, mode == CardMode::Passthru) {
+fn describe(kind: LinkKind, mode: NicMode) -> String {
+    match (kind, mode == NicMode::Passthru) {
         (LinkKind::Ipvlan, _) => "an ipvlan".into(),
         (_, true) => "a macvlan in mode `passthru`".into(),
         (_, false) => "a macvlan".into(),
     }
 }
 
-/// Refuses a link that the card cannot have beside those that it has: the kernel would say
+/// Refuses a link that the NIC cannot have beside those that it has: the kernel would say
 /// "device or resource busy" or "invalid argument", or change the others.
 fn check_others(
     ctx: &Context,
@@ -290,9 +290,9 @@ fn check_others(
             format!(
                 "`{name}` has {what}, and a network interface can have either macvlans or ipvlans"
             )
-        } else if other.mode == CardMode::Passthru {
+        } else if other.mode == NicMode::Passthru {
             format!("`{name}` has {what}, which uses the network interface alone")
-        } else if mode == CardMode::Passthru {
+        } else if mode == NicMode::Passthru {
             format!("`{name}` has {what}, and mode `passthru` needs the network interface alone")
         } else if record.kind == LinkKind::Ipvlan && other.mode != mode {
             format!(
@@ -308,7 +308,7 @@ fn check_others(
     Ok(())
 }
 
-/// The links on the same card: netpipe's, from the records, because they are in containers; and the
+/// The links on the same NIC: netpipe's, from the records, because they are in containers; and the
 /// host's own.
 fn others(
     ctx: &Context,
@@ -322,11 +322,14 @@ fn others(
             continue;
         };
         // A missing link blocks nothing; its record waits for `gc`.
-        if mode.kind() == record.kind && Some(mode) == record.mode() && mode != CardMode::Passthru {
+        if mode.kind() == record.kind && Some(mode) == record.mode() && mode != NicMode::Passthru {
             continue;
         }
-        let standing = target_state::of(ctx, &other);
-        if matches!(standing, Ok(Standing::Gone(_) | Standing::Recreated(_))) {
+        let target_state = target_state::of(ctx, &other);
+        if matches!(
+            target_state,
+            Ok(TargetState::Gone(_) | TargetState::Recreated(_))
+        ) {
             continue;
         }
         let Owner { target, ifname, .. } = &other.owner;
@@ -349,9 +352,9 @@ fn others_of_host(
     let mut found = Vec::new();
     let links = links::list(netlink)?;
     let shim = record.shim()?;
-    for link in links.iter().filter(|link| is_on_card(link)) {
+    for link in links.iter().filter(|link| is_on_nic(link)) {
         let on_it = link.peer == Some(parent.index) && !link.peer_elsewhere;
-        let Some(mode) = link.card_mode.filter(|_| on_it) else {
+        let Some(mode) = link.nic_mode.filter(|_| on_it) else {
             continue;
         };
         if shim
@@ -370,22 +373,22 @@ fn others_of_host(
     Ok(found)
 }
 
-/// The parts of a record that depend on the card's current state: the name of the VLAN, and the
+/// The parts of a record that depend on the NIC's current state: the name of the VLAN, and the
 /// shared MAC.
 pub fn renew(record: &mut AttachmentRecord, attach_point: &AttachPoint) -> Result<()> {
-    let (Some(on), AttachPoint::Card(card)) = (&mut record.card, attach_point) else {
+    let (Some(on), AttachPoint::OnNic(nic)) = (&mut record.nic, attach_point) else {
         return Ok(());
     };
-    on.parent = card.parent_name()?;
+    on.parent = nic.parent_name()?;
     if on.mode.shares_mac() {
-        record.mac = card.top().mac.unwrap_or(record.mac);
+        record.mac = nic.top().mac.unwrap_or(record.mac);
     }
     Ok(())
 }
 
-/// Warnings about the card.
-pub fn warning(card: &Card) -> Option<String> {
-    let link = &card.link;
+/// Warnings about the NIC.
+pub fn warning(nic: &Nic) -> Option<String> {
+    let link = &nic.link;
     (!link.up).then(|| {
         format!(
             "`{0}` is down, so nothing gets through: ip link set {0} up",

@@ -1,16 +1,16 @@
-//! The host's part of links on a card, and the objects that are removed with them.
+//! The host's part of links on a NIC, and the objects that are removed with them.
 
 use std::net::IpAddr;
 
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::context::links;
-use crate::plan::card_step::CardStep;
-use crate::plan::kind::card as plan;
+use crate::plan::kind::nic as plan;
+use crate::plan::nic_step::NicStep;
 use crate::plan::{Step, teardown};
-use crate::registry::on_card::{Shim, auto_vlan};
+use crate::registry::on_nic::{Shim, auto_vlan};
 use crate::registry::record::{AttachmentRecord, Owner, mark};
-use crate::resolve::card::{ShimState, vlan_name};
+use crate::resolve::nic::{ShimState, vlan_name};
 use crate::spec::IfName;
 use crate::sys::addr::Address;
 use crate::sys::elsewhere;
@@ -30,19 +30,19 @@ pub fn routes_to(
     Ok(plan::host_routes(record, &site, addresses))
 }
 
-/// The host's part of a link on a card.
+/// The host's part of a link on a NIC.
 #[derive(Debug)]
-pub struct CardSide {
+pub struct NicSide {
     pub parent: Option<Link>,
     /// The outer one of two VLANs that it is on.
     pub outer: Option<Link>,
     pub shim: Option<ShimState>,
 }
 
-impl CardSide {
+impl NicSide {
     pub fn find(netlink: &mut NetlinkSocket, record: &AttachmentRecord) -> Result<Self> {
         let mut find = |name: &IfName| links::find(netlink, name);
-        let svlan = record.card.as_ref().and_then(|card| card.svlan);
+        let svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
         let outer = svlan
             .map(|svlan| vlan_name(&record.link, svlan))
             .transpose()?;
@@ -102,7 +102,7 @@ fn leave_shim(
     Ok(vec![teardown::shim(&shim)])
 }
 
-/// The host's objects that are removed with an attachment to a card: the host's ways to it, the
+/// The host's objects that are removed with an attachment to a NIC: the host's ways to it, the
 /// link that they lead by if no other needs it, and the VLANs that netpipe made if it was their
 /// last user. `gone` are attachments that are as good as gone, itself among them; `links` and
 /// `addresses` are the host's.
@@ -112,7 +112,7 @@ pub fn leaving(
     gone: &[&Owner],
     (links, addresses): (&[Link], &[Address]),
 ) -> Result<Vec<Step>> {
-    let Some(card) = &record.card else {
+    let Some(nic) = &record.nic else {
         return Ok(Vec::new());
     };
     let registry = ctx.registry()?;
@@ -123,12 +123,12 @@ pub fn leaving(
         Ok(users.iter().any(|user| !gone.contains(&user)))
     };
     let mark = auto_vlan(record.store);
-    let mut next = Some(match card.svlan {
+    let mut next = Some(match nic.svlan {
         // The one in it was never made, or is gone.
-        Some(svlan) if !links.iter().any(|link| link.name == card.parent.as_str()) => {
+        Some(svlan) if !links.iter().any(|link| link.name == nic.parent.as_str()) => {
             vlan_name(&record.link, svlan)?
         }
-        _ => card.parent.clone(),
+        _ => nic.parent.clone(),
     });
     while let Some(name) = next.take() {
         let Some(link) = links.iter().find(|link| link.name == name.as_str()) else {
@@ -142,7 +142,7 @@ pub fn leaving(
         next = below.map(|below| below.name.parse()).transpose()?;
         links.retain(|link| link.name != name.as_str());
         let mark = mark.clone();
-        steps.push(Step::Card(CardStep::DelUnusedVlan { name, mark }));
+        steps.push(Step::Nic(NicStep::DelUnusedVlan { name, mark }));
     }
     Ok(steps)
 }

@@ -1,4 +1,4 @@
-//! Cards of the host that move into targets: may they, what were they, and where are they.
+//! NICs of the host that move into targets: may they, what were they, and where are they.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ use crate::sys::sysctl;
 use crate::sys::verbatim::{self, VerbatimAddress, VerbatimRoute};
 use crate::sys::wiphy::Radios;
 
-/// How long the kernel may take to bring a card back from a namespace that has ended: its
+/// How long the kernel may take to bring a NIC back from a namespace that has ended: its
 /// worker runs after an RCU grace period, or several (`cleanup_net`).
 const HOMECOMING: Duration = Duration::from_secs(5);
 
@@ -28,40 +28,40 @@ const HOMECOMING: Duration = Duration::from_secs(5);
 /// routers.
 const LEARNT: [u8; 2] = [1, 9];
 
-/// The state of a card on the host, if it may leave.
+/// The state of a NIC on the host, if it may leave.
 pub fn home(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    card: &Link,
+    nic: &Link,
     request: &Request<'_>,
 ) -> Result<Home> {
-    let name: IfName = card.name.parse()?;
-    let Some(mac) = card.mac else {
+    let name: IfName = nic.name.parse()?;
+    let Some(mac) = nic.mac else {
         return Err(Error::usage(format!("`{name}` has no Ethernet address"))
             .hint("only Ethernet and similar interfaces can be moved"));
     };
-    refuse_ties(ctx, netlink, card, request.own)?;
+    refuse_ties(ctx, netlink, nic, request.own)?;
     let cannot = || format!("cannot read what `{name}` has");
     let all = verbatim::routes(netlink).or_failed(cannot)?;
     if !request.take_default_route {
-        refuse_default_route(card, &all)?;
+        refuse_default_route(nic, &all)?;
     }
     let held = verbatim::addresses(netlink).or_failed(cannot)?.into_iter();
-    let own = held.filter(|(link, _)| *link == card.index);
+    let own = held.filter(|(link, _)| *link == nic.index);
     let own = own.map(|(_, address)| address);
     let own = own.filter(|address| !address.is_of_the_link() && !address.passing);
     let addresses: Vec<_> = own.collect();
-    let (routes, beside) = routes(ctx, card, &all, &addresses);
-    let radio = match card.kind {
-        None => radio(ctx, netlink, card)?,
+    let (routes, beside) = routes(ctx, nic, &all, &addresses);
+    let radio = match nic.kind {
+        None => radio(ctx, netlink, nic)?,
         Some(_) => None,
     };
     Ok(Home {
-        alias: card.alias.clone().unwrap_or_default(),
-        kind: card.kind.clone(),
+        alias: nic.alias.clone().unwrap_or_default(),
+        kind: nic.kind.clone(),
         mac,
-        mtu: card.mtu,
-        up: card.up,
+        mtu: nic.mtu,
+        up: nic.up,
         addresses,
         routes,
         beside,
@@ -70,15 +70,15 @@ pub fn home(
     })
 }
 
-/// Refuses a card that the host may lose its connection with.
-fn refuse_default_route(card: &Link, all: &[(u32, VerbatimRoute)]) -> Result<()> {
-    let name = &card.name;
+/// Refuses a NIC that the host may lose its connection with.
+fn refuse_default_route(nic: &Link, all: &[(u32, VerbatimRoute)]) -> Result<()> {
+    let name = &nic.name;
     let is_default = |route: &VerbatimRoute| route.is_default() && route.is_unicast();
     let of = |link: u32| {
         let mut found = all.iter().filter(move |(index, _)| *index == link);
         found.find(|(_, route)| is_default(route))
     };
-    if let Some((_, default)) = of(card.index) {
+    if let Some((_, default)) = of(nic.index) {
         return Err(Error::conflict(format!(
             "the host's default route leaves by `{name}`: {default}"
         ))
@@ -95,18 +95,18 @@ fn refuse_default_route(card: &Link, all: &[(u32, VerbatimRoute)]) -> Result<()>
     )))
 }
 
-/// The routes that a card is to have again at home, and those of them that stand beside others. It
+/// The routes that a NIC is to have again at home, and those of them that stand beside others. It
 /// warns about those that are not its own.
 fn routes(
     ctx: &Context,
-    card: &Link,
+    nic: &Link,
     all: &[(u32, VerbatimRoute)],
     addresses: &[VerbatimAddress],
 ) -> (Vec<VerbatimRoute>, Vec<VerbatimRoute>) {
     let comes_back = |(link, route): &&(u32, VerbatimRoute)| {
         let made = |address: &VerbatimAddress| address.makes_route(route.destination);
         let by_kernel = route.is_kernels() && addresses.iter().any(made);
-        *link == card.index
+        *link == nic.index
             && !route.is_of_the_link()
             && !by_kernel
             && !LEARNT.contains(&route.protocol)
@@ -118,7 +118,7 @@ fn routes(
         ctx.warn(format!(
             "the route `{route} dev {}` has several next hops or a next-hop object: it does not \
              come back by itself",
-            card.name
+            nic.name
         ));
     }
     let place = |route: &VerbatimRoute| (route.destination, route.metric, route.table);
@@ -129,7 +129,7 @@ fn routes(
     own.into_iter().partition(alone)
 }
 
-/// The request's options for the card.
+/// The request's options for the NIC.
 #[derive(Debug, Clone, Copy)]
 pub struct Request<'a> {
     /// Whether it may move although the host's default route leaves by it.
@@ -137,22 +137,22 @@ pub struct Request<'a> {
     pub own: Option<&'a Owner>,
 }
 
-/// Refuses a card that others of the host depend on.
+/// Refuses a NIC that others of the host depend on.
 fn refuse_ties(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    card: &Link,
+    nic: &Link,
     own: Option<&Owner>,
 ) -> Result<()> {
-    let name = &card.name;
-    if card.is_bridge() {
+    let name = &nic.name;
+    if nic.is_bridge() {
         return Err(
             Error::usage(format!("`{name}` is a bridge, not a network interface"))
                 .hint(format!("plug the target into it: `bridge:{name}`")),
         );
     }
     let links = links::list(netlink)?;
-    if let Some(master) = card.master {
+    if let Some(master) = nic.master {
         let master = links.iter().find(|link| link.index == master);
         let of = master.map_or("another link", |master| master.name.as_str());
         return Err(Error::conflict(format!("`{name}` is a port of `{of}`"))
@@ -161,10 +161,10 @@ fn refuse_ties(
     // First, for what netpipe has made on it goes when they are detached.
     refuse_users(ctx, name, own)?;
     // Each end of a veth pair names the other, and works without it.
-    let pair = |link: &Link| card.peer == Some(link.index) && !card.peer_elsewhere;
+    let pair = |link: &Link| nic.peer == Some(link.index) && !nic.peer_elsewhere;
     let on_it: Vec<_> = links
         .iter()
-        .filter(|link| link.depends_on(card.index) && !pair(link))
+        .filter(|link| link.depends_on(nic.index) && !pair(link))
         .map(|link| format!("`{}`", link.name))
         .collect();
     if !on_it.is_empty() {
@@ -177,7 +177,7 @@ fn refuse_ties(
     Ok(())
 }
 
-/// Refuses a card that attachments but its own one use.
+/// Refuses a NIC that attachments but its own one use.
 fn refuse_users(ctx: &Context, name: &str, own: Option<&Owner>) -> Result<()> {
     let name: IfName = name.parse()?;
     let registry = ctx.registry()?;
@@ -192,20 +192,20 @@ fn refuse_users(ctx: &Context, name: &str, own: Option<&Owner>) -> Result<()> {
     }
 }
 
-/// The radio of a wireless card. Its other interfaces go with it; those that are in use are
+/// The radio of a wireless NIC. Its other interfaces go with it; those that are in use are
 /// not cut off unasked.
-fn radio(ctx: &Context, netlink: &mut NetlinkSocket, card: &Link) -> Result<Option<u32>> {
+fn radio(ctx: &Context, netlink: &mut NetlinkSocket, nic: &Link) -> Result<Option<u32>> {
     let cannot = || "cannot list the wireless devices".to_owned();
     let Some(mut radios) = Radios::open().or_failed(cannot)? else {
         return Ok(None);
     };
     let all = radios.interfaces().or_failed(cannot)?;
-    let Some(own) = all.iter().find(|one| one.index == card.index) else {
+    let Some(own) = all.iter().find(|one| one.index == nic.index) else {
         return Ok(None);
     };
     let mut others = Vec::new();
     for one in &all {
-        if one.radio != own.radio || one.index == card.index {
+        if one.radio != own.radio || one.index == nic.index {
             continue;
         }
         others.extend(link::get_by_index(netlink, one.index).or_failed(cannot)?);
@@ -213,7 +213,7 @@ fn radio(ctx: &Context, netlink: &mut NetlinkSocket, card: &Link) -> Result<Opti
     if let Some(busy) = others.iter().find(|link| link.up) {
         return Err(Error::conflict(format!(
             "`{}` is on the same wireless device as `{}`, and would be cut off",
-            busy.name, card.name
+            busy.name, nic.name
         ))
         .hint(format!(
             "a wireless device moves with all its interfaces; to allow that: ip link set {} down",
@@ -225,13 +225,13 @@ fn radio(ctx: &Context, netlink: &mut NetlinkSocket, card: &Link) -> Result<Opti
         ctx.warn(format!(
             "a wireless device moves with all its interfaces: {} goes along with `{}`",
             names.join(", "),
-            card.name
+            nic.name
         ));
     }
     Ok(Some(own.radio))
 }
 
-/// A card's own settings that are not those which a new link gets: the kernel forgets them
+/// A NIC's own settings that are not those which a new link gets: the kernel forgets them
 /// when it moves.
 fn own_settings(name: &IfName) -> Vec<Sysctl> {
     let mut own = Vec::new();
@@ -244,7 +244,7 @@ fn own_settings(name: &IfName) -> Vec<Sysctl> {
             let Ok(setting) = entry.file_name().into_string() else {
                 continue;
             };
-            // Settings that only the kernel sets, or that follow the card's own MTU.
+            // Settings that only the kernel sets, or that follow the NIC's own MTU.
             if ["mc_forwarding", "mtu"].contains(&setting.as_str()) {
                 continue;
             }
@@ -260,7 +260,7 @@ fn own_settings(name: &IfName) -> Vec<Sysctl> {
     own
 }
 
-/// Where a card is on the host, by its mark or as it was before it moved.
+/// Where a NIC is on the host, by its mark or as it was before it moved.
 fn find(netlink: &mut NetlinkSocket, record: &AttachmentRecord) -> Result<Option<Link>> {
     let mark = record.mark();
     let all = links::list(netlink)?;
@@ -273,7 +273,7 @@ fn find(netlink: &mut NetlinkSocket, record: &AttachmentRecord) -> Result<Option
     Ok(found.or_else(|| all.iter().find(as_it_was)).cloned())
 }
 
-/// Waits until the kernel has brought a card of a namespace that ended back to the host. A
+/// Waits until the kernel has brought a NIC of a namespace that ended back to the host. A
 /// virtual one does not come back; whether it is there.
 fn wait(ctx: &Context, netlink: &mut NetlinkSocket, record: &AttachmentRecord) -> Result<bool> {
     let cannot = || format!("cannot wait for `{}`", record.link);
@@ -292,7 +292,7 @@ fn wait(ctx: &Context, netlink: &mut NetlinkSocket, record: &AttachmentRecord) -
     }
 }
 
-/// Why a card that should be on the host is not.
+/// Why a NIC that should be on the host is not.
 fn lost(record: &AttachmentRecord) -> String {
     let name = &record.link;
     match record.home.as_ref().and_then(|home| home.kind.as_ref()) {
@@ -307,7 +307,7 @@ fn lost(record: &AttachmentRecord) -> String {
     }
 }
 
-/// Fails if a card whose target is gone has not come back, and may yet.
+/// Fails if a NIC whose target is gone has not come back, and may yet.
 pub fn await_home(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let may_come = record.home.as_ref().is_some_and(|home| home.kind.is_none());
     if record.kind != LinkKind::Phys || !may_come {
@@ -322,8 +322,8 @@ pub fn await_home(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     }
 }
 
-/// Gives a card that is on the host already what it was; says if it is nowhere.
-pub fn settle(
+/// Gives a NIC that is on the host already what it was; says if it is nowhere.
+pub fn restore_on_host(
     ctx: &Context,
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
@@ -333,7 +333,7 @@ pub fn settle(
     Ok(Executor::new(host, None, &ctx.interrupt).run_all(&steps))
 }
 
-/// Selects the failed steps of a card's return that must be tried again. Once the card is on the
+/// Selects the failed steps of a NIC's return that must be tried again. Once the NIC is on the
 /// host, a missing part, such as a route whose gateway moved away, does not hold its record.
 pub fn excuse(
     ctx: &Context,
@@ -350,7 +350,7 @@ pub fn excuse(
     }
     let mut kept = Leftover::new();
     for (step, why) in failed {
-        let going = matches!(&step, Step::Phys(card) if matches!(**card, PhysStep::GoHome(_)));
+        let going = matches!(&step, Step::Phys(nic) if matches!(**nic, PhysStep::GoHome(_)));
         if is_home && going && !fault::is_injected(&why) {
             let hints = why.hints().join("; ");
             ctx.warn(format!(
@@ -364,7 +364,7 @@ pub fn excuse(
     Ok(kept)
 }
 
-/// Brings the card of a container that does not run home; whether it did.
+/// Brings the NIC of a container that does not run home; whether it did.
 pub fn rest(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     if record.kind != LinkKind::Phys {
         return Ok(false);
@@ -381,7 +381,7 @@ pub fn rest(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     done(failed).map(|()| true)
 }
 
-/// Brings a card home, from the target or from where the kernel put it, so that it can be
+/// Brings a NIC home, from the target or from where the kernel put it, so that it can be
 /// moved in anew: what it is at home is noted in `pending`.
 pub fn call_back(
     ctx: &Context,
@@ -398,7 +398,7 @@ pub fn call_back(
     done(site.executor(ctx).run_all(&steps))?;
     let name = &record.link;
     let found = links::find(&mut site.host, name)?;
-    let Some(card) = found else {
+    let Some(nic) = found else {
         return Err(Error::not_found(lost(record)).hint(format!(
             "create `{name}` again, or detach: netpipe detach {}",
             record.owner.target
@@ -409,7 +409,7 @@ pub fn call_back(
         take_default_route: true,
         own: Some(&record.owner),
     };
-    let home = home(ctx, &mut site.host, &card, &request)?;
+    let home = home(ctx, &mut site.host, &nic, &request)?;
     if let Some(before) = &record.home {
         if before.mac == record.mac {
             pending.mac = home.mac;

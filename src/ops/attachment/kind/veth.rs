@@ -7,11 +7,11 @@ use crate::error::{Error, Result};
 use crate::exec::{Executor, Leftover};
 use crate::ops::Context;
 use crate::ops::attachment::site::{Far, Site};
-use crate::ops::attachment::target_state::{self, Standing};
+use crate::ops::attachment::target_state::{self, TargetState};
 use crate::ops::attachment::{displaced, names};
 use crate::ops::context::locks::TargetLock;
 use crate::ops::hints::missing;
-use crate::plan::{Side, Step, teardown, wire_step};
+use crate::plan::{Side, Step, teardown, veth_step};
 use crate::registry::ends::PeerEnd;
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::resolve::Place;
@@ -127,15 +127,15 @@ fn reserved(ctx: &Context, far: &Far, near: &Owner) -> Result<Vec<IfName>> {
     let target = &far.place.target;
     let own = registry.all_of_target(target)?.records.into_iter();
     let mut names: Vec<IfName> = own.map(|record| record.owner.ifname).collect();
-    let wires = registry.wires_to(target)?.into_iter();
-    let others = wires.filter(|(_, owner)| owner != near);
+    let veths = registry.veths_to(target)?.into_iter();
+    let others = veths.filter(|(_, owner)| owner != near);
     names.extend(others.map(|(name, _)| name));
     Ok(names)
 }
 
 /// The name of the far end's attachment, as the name of its link and network.
 pub fn name(near: &Owner, peer: &PeerEnd) -> Result<IfName> {
-    names::wire(near, &peer.owner(&near.host))
+    names::veth(near, &peer.owner(&near.host))
 }
 
 /// Why the far end will not come back, if it will not: a namespace without a container is
@@ -145,8 +145,8 @@ pub fn is_cut(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
         return Ok(false);
     };
     Ok(match target_state::of(ctx, &far)? {
-        Standing::Here(_) | Standing::Recreated(_) | Standing::Stopped => false,
-        Standing::Renewed(_) | Standing::Gone(_) => true,
+        TargetState::Here(_) | TargetState::Recreated(_) | TargetState::Stopped => false,
+        TargetState::Renewed(_) | TargetState::Gone(_) => true,
     })
 }
 
@@ -155,7 +155,7 @@ pub fn cut(ctx: &Context, host: &mut NetlinkSocket, record: &AttachmentRecord) -
     let Some(far) = record.far() else {
         return Ok(Leftover::new());
     };
-    let Standing::Here(place) = target_state::of(ctx, &far)? else {
+    let TargetState::Here(place) = target_state::of(ctx, &far)? else {
         return Ok(Leftover::new());
     };
     let mut netlink = place.netlink()?;
@@ -170,7 +170,7 @@ pub fn restore(ctx: &Context, record: &AttachmentRecord) -> Result<Leftover> {
         return Ok(Leftover::new());
     };
     match target_state::of(ctx, &far) {
-        Ok(Standing::Here(place)) => displaced::restore(ctx, &place, &far),
+        Ok(TargetState::Here(place)) => displaced::restore(ctx, &place, &far),
         _ => Ok(Leftover::new()),
     }
 }
@@ -190,5 +190,5 @@ pub fn remains(record: &AttachmentRecord, far: &mut Far) -> Option<Step> {
         mac: Some(there.mac),
         mark: Some(mark),
     };
-    Some(wire_step::far(&far.enter, step))
+    Some(veth_step::far(&far.enter, step))
 }

@@ -7,9 +7,9 @@ use crate::ops::attachment::kind::ovs_side;
 use crate::ops::attachment::site::Site;
 use crate::ops::attachment::{shape, steps};
 use crate::ops::host::host_bridge::accept_ra;
-use crate::plan::card_step::{CardStep, Manner};
 use crate::plan::kind::bridge;
-use crate::plan::{Side, Step, VlanStep, default_routes, wire_step};
+use crate::plan::nic_step::{Manner, NicStep};
+use crate::plan::{Side, Step, VlanStep, default_routes, veth_step};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Inside;
 use crate::spec::IfName;
@@ -106,7 +106,7 @@ fn mac_step(record: &AttachmentRecord, inside: &Inside, name: &IfName) -> Step {
 }
 
 fn manner(name: &IfName, is: &Manner, wanted: &Manner) -> Step {
-    Step::Card(CardStep::SetManner {
+    Step::Nic(NicStep::SetManner {
         name: name.clone(),
         wanted: wanted.clone(),
         before: is.clone(),
@@ -150,7 +150,7 @@ pub(crate) fn mending_far(
     }
     let steps = mending(&far, &[], &found, &HostSide::Nothing, &end.inside)?;
     let steps = steps.into_iter();
-    Ok(steps.map(|step| wire_step::far(&end.enter, step)).collect())
+    Ok(steps.map(|step| veth_step::far(&end.enter, step)).collect())
 }
 
 /// The steps that configure the link and repair the differences.
@@ -172,7 +172,7 @@ fn configuring(
         one => matches!(one, Drift::NoRoute(_) | Drift::Overtaken(_)),
     });
     let index = inside.link(dev).map(|link| link.index);
-    let defaults = default_routes::standing(record, all);
+    let defaults = default_routes::in_effect(record, all);
     let configure = steps::addressing_steps(record, &defaults, &addresses, inside)?;
     let wanted = configure.into_iter().filter(|step| match step {
         Step::AddRoute(wanted) => {

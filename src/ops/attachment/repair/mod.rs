@@ -98,7 +98,7 @@ fn attempt(
     lease_again(ctx, site, mended, &found).map(Some)
 }
 
-/// Refuses to give a link addresses again that it lacks and a neighbour has by now. A card that has
+/// Refuses to give a link addresses again that it lacks and a neighbour has by now. A NIC that has
 /// moved is not here to ask by.
 fn refuse_taken(
     ctx: &Context,
@@ -217,7 +217,7 @@ fn add_rules(
     Ok(rules)
 }
 
-/// The steps that take down what is left of the link. A card comes home at once.
+/// The steps that take down what is left of the link. A NIC comes home at once.
 fn taking_down(
     ctx: &Context,
     site: &mut Site<'_>,
@@ -256,7 +256,7 @@ fn rebuild(
     let rules = add_rules(record, &found, &mut pending)?;
     // First remove the rest of the link: one end of a broken pair is useless.
     steps.extend(make_way_at_far_end(site, record)?);
-    let defaults = default_routes::standing(&pending, all);
+    let defaults = default_routes::in_effect(&pending, all);
     let (inside, far) = (&site.inside, site.far.as_ref().map(Far::end));
     let anew = steps::steps(&pending, &defaults, (&found, &rules), inside, far)?;
     steps.extend(anew);

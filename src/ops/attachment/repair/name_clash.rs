@@ -27,8 +27,8 @@ pub fn renamed(
         return Ok(None);
     }
     let registry = ctx.registry()?;
-    let wires = registry.wired_to(&record.owner.target)?.into_iter();
-    let far = wires.filter_map(|wire| Some(wire.peer?.ifname));
+    let veths = registry.veth_records_to(&record.owner.target)?.into_iter();
+    let far = veths.filter_map(|veth| Some(veth.peer?.ifname));
     let near = all.iter().map(|other| other.owner.ifname.clone());
     let taken: Vec<IfName> = near.chain(far).collect();
     let mut after = record.clone();

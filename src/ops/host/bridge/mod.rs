@@ -200,7 +200,7 @@ fn beginning(ctx: &Context, existing: Option<&Found>, wanted: &NewBridge) -> Res
         }
         Some(_) => None,
     };
-    steps.extend(plan::deaf(&wanted.name, accept_ra.as_deref()));
+    steps.extend(plan::ignore_ra(&wanted.name, accept_ra.as_deref()));
     // By a message of its own: the kernel takes the MTU of the message that makes the
     // bridge for its own choice, and lowers or raises it with the bridge's ports.
     let mtu = existing.map_or(1500, |found| found.link.mtu);

@@ -48,7 +48,7 @@ fn add_inner(ctx: &Context, request: &Request) -> Result<(bool, DirectRouteRecor
     let _lock = ctx.lock_routes()?;
     let mut netlink = ctx.host_netlink()?;
     if let Some(known) = of(ctx, request.subnet)?
-        && let Some(known) = lifecycle::settle(ctx, &mut netlink, &known)?.remaining()
+        && let Some(known) = lifecycle::recover(ctx, &mut netlink, &known)?.remaining()
     {
         same(request, &known)?;
         let steps = make(&known, &Facts::read(&mut netlink)?)?;

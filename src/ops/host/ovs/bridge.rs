@@ -78,7 +78,7 @@ pub(crate) fn add_steps(
         None => host_bridge::accept_ra(),
         Some(_) => sysctl::get(&format!("net/ipv6/conf/{name}/accept_ra")),
     };
-    steps.extend(plan::deaf(name, accept_ra.as_deref()));
+    steps.extend(plan::ignore_ra(name, accept_ra.as_deref()));
     let held = existing.map_or(&[][..], |found| &found.addresses);
     let link = existing.and_then(|found| found.link.as_ref());
     steps.extend(furnish(wanted, held, link.is_some_and(|link| link.up)));

@@ -11,14 +11,14 @@ use crate::ops::context::messages::{planned, while_doing};
 use crate::ops::context::undo::run_or_undo;
 use crate::ops::host::bridge::owner;
 use crate::ops::host::{host_bridge, port_mtu};
-use crate::plan::kind::bridge::deaf;
+use crate::plan::kind::bridge::ignore_ra;
 use crate::plan::kind::ovs as plan;
 use crate::plan::{OvsStep, Side, Step};
 use crate::registry::record::auto_bridge;
 use crate::resolve::ovs::{self, OvsBridge, TUNNEL_TAG, tunnel_kind};
 use crate::resolve::underlay::{self, Underlay};
 use crate::spec::{
-    IfName, LinkKind, LinkSpec, PortVlan, TunnelKind, TunnelSpec, VlanId, Wire, shown,
+    Encap, IfName, LinkKind, LinkSpec, PortVlan, TunnelKind, TunnelSpec, VlanId, shown,
 };
 use crate::sys::ovsdb::{self, NewPort, Port};
 use crate::sys::sysctl;
@@ -39,7 +39,7 @@ pub struct TunnelPort {
     pub name: String,
     pub bridge: String,
     pub vlan: Option<VlanId>,
-    pub wire: Wire,
+    pub encap: Encap,
     /// The largest packet that fits through it, in bytes, if there is a way to the other end.
     pub mtu: Option<u32>,
     pub owned: bool,
@@ -73,7 +73,7 @@ fn steps(ctx: &Context, spec: &TunnelSpec) -> Result<(Vec<Step>, u32)> {
     check(spec)?;
     let mut netlink = ctx.host_netlink()?;
     let below = underlay::find(&mut netlink, spec)?;
-    let mtu = spec.wire(below.local).mtu_over(below.mtu);
+    let mtu = spec.encap(below.local).mtu_over(below.mtu);
     let mtu = mtu.saturating_sub(TUNNEL_TAG);
     let bridge = bridge(ctx, spec)?;
     let port = port(spec, &bridge.name);
@@ -117,7 +117,7 @@ fn unfinished(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
     }
     let name = bridge.name.clone();
     let accept_ra = sysctl::get(&format!("net/ipv6/conf/{name}/accept_ra"));
-    let mut steps: Vec<_> = deaf(&name, accept_ra.as_deref()).into_iter().collect();
+    let mut steps: Vec<_> = ignore_ra(&name, accept_ra.as_deref()).into_iter().collect();
     let side = Side::Host;
     steps.push(Step::SetUp { side, name });
     Ok(steps)
@@ -164,23 +164,23 @@ fn bridge(ctx: &Context, spec: &TunnelSpec) -> Result<OvsBridge> {
 
 /// The port that was asked for (ovs-vswitchd.conf.db(5), "Tunnel Options").
 fn port(spec: &TunnelSpec, bridge: &IfName) -> NewPort {
-    let wire = spec.wire(spec.local);
+    let encap = spec.encap(spec.local);
     let inherited = |number: u8, inherit: u8| match number == inherit {
         true => "inherit".to_owned(),
         false => number.to_string(),
     };
     let options = [
-        ("remote_ip", wire.remote.map(|ip| ip.to_string())),
+        ("remote_ip", encap.remote.map(|ip| ip.to_string())),
         ("local_ip", spec.local.map(|ip| ip.to_string())),
-        ("key", wire.id.map(|id| id.to_string())),
+        ("key", encap.id.map(|id| id.to_string())),
         ("dst_port", spec.port.map(|port| port.0.to_string())),
         (
             "ttl",
-            Some(inherited(wire.ttl, 0)).filter(|_| wire.ttl != USUAL_TTL),
+            Some(inherited(encap.ttl, 0)).filter(|_| encap.ttl != USUAL_TTL),
         ),
         (
             "tos",
-            Some(inherited(wire.tos, 1)).filter(|_| wire.tos != 0),
+            Some(inherited(encap.tos, 1)).filter(|_| encap.tos != 0),
         ),
     ];
     let set = |(key, value): (&str, Option<String>)| Some((key.to_owned(), value?));
@@ -316,7 +316,7 @@ pub fn list(ctx: &Context) -> Result<Vec<TunnelPort>> {
                 name: port.name.clone(),
                 bridge: bridge.name.clone(),
                 vlan: port.tag.and_then(VlanId::new),
-                wire: wire(kind, &interface.options),
+                encap: encap(kind, &interface.options),
                 mtu: ovs::through_tunnel(&mut netlink, interface),
                 owned: port.mark() == Some(MARK),
                 error: interface.error.clone(),
@@ -326,14 +326,14 @@ pub fn list(ctx: &Context) -> Result<Vec<TunnelPort>> {
     Ok(all)
 }
 
-fn wire(kind: TunnelKind, options: &BTreeMap<String, String>) -> Wire {
+fn encap(kind: TunnelKind, options: &BTreeMap<String, String>) -> Encap {
     let ip = |key: &str| options.get(key)?.parse::<IpAddr>().ok();
     let number = |key: &str, inherit: u8, usual: u8| match options.get(key).map(String::as_str) {
         Some("inherit") => inherit,
         Some(text) => text.parse().unwrap_or(usual),
         None => usual,
     };
-    Wire {
+    Encap {
         kind,
         local: ip("local_ip"),
         remote: ip("remote_ip"),

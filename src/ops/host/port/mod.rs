@@ -114,7 +114,7 @@ fn known(ctx: &Context, netlink: &mut NetlinkSocket, request: &Request) -> Resul
     let Some(record) = of(ctx, &request.bridge, &request.nic)? else {
         return Ok(None);
     };
-    let Some(record) = lifecycle::settle(ctx, netlink, &record)?.remaining() else {
+    let Some(record) = lifecycle::recover(ctx, netlink, &record)?.remaining() else {
         return Ok(None);
     };
     let facts = facts::read(ctx, netlink, &record.bridge, &record.nic)?;

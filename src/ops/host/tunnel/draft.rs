@@ -13,7 +13,7 @@ use crate::plan::tunnel as plan;
 use crate::registry::record::{State, VERSION};
 use crate::registry::tunnel::TunnelRecord;
 use crate::resolve::underlay::{self, Have, Underlay};
-use crate::spec::{IfName, LEAST_MTU_OF_IPV6, Mac, TunnelKind, TunnelSpec, Wire};
+use crate::spec::{Encap, IfName, LEAST_MTU_OF_IPV6, Mac, TunnelKind, TunnelSpec};
 use crate::sys::firewall::{self, Subnet};
 use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
@@ -52,9 +52,9 @@ pub fn anew(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Re
         check_vlans(netlink, bridge)?;
     }
     let below = underlay::find(netlink, spec)?;
-    let wire = spec.wire(below.local);
-    holder::refuse(ctx, netlink, &spec.name, &wire)?;
-    let (mtu, too_large) = mtu(spec, &below, &wire)?;
+    let encap = spec.encap(below.local);
+    holder::refuse(ctx, netlink, &spec.name, &encap)?;
+    let (mtu, too_large) = mtu(spec, &below, &encap)?;
     let mut warnings: Vec<_> = too_large.into_iter().collect();
     warnings.extend(narrower_than_bridge(ctx, netlink, bridge.as_ref(), mtu)?);
     warnings.extend(not_forwarding(spec));
@@ -65,7 +65,7 @@ pub fn anew(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Re
         ..Have::default()
     };
     Ok(Draft {
-        record: record(ctx, spec, wire, mtu, have.bridge.as_ref())?,
+        record: record(ctx, spec, encap, mtu, have.bridge.as_ref())?,
         have,
         warnings,
     })
@@ -74,11 +74,11 @@ pub fn anew(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Re
 fn record(
     ctx: &Context,
     spec: &TunnelSpec,
-    wire: Wire,
+    encap: Encap,
     mtu: u32,
     bridge: Option<&Link>,
 ) -> Result<TunnelRecord> {
-    let seed = format!("tunnel {} {} {:?}", ctx.host, spec.name, wire.local);
+    let seed = format!("tunnel {} {} {:?}", ctx.host, spec.name, encap.local);
     let has_frames = spec.kind.has_frames();
     Ok(TunnelRecord {
         version: VERSION,
@@ -88,7 +88,7 @@ fn record(
         boot_id: ctx.boot_id()?.to_owned(),
         host_cookie: ctx.host_cookie,
         store: ctx.store_id()?,
-        wire,
+        encap,
         dev: spec.dev.clone(),
         mac: has_frames.then(|| Mac::derived(seed.as_bytes())),
         mtu,
@@ -104,8 +104,8 @@ fn record(
 }
 
 /// The MTU, and a warning if packets of that size do not pass the link below in one piece.
-fn mtu(spec: &TunnelSpec, below: &Underlay, wire: &Wire) -> Result<(u32, Option<String>)> {
-    let derived = wire.mtu_over(below.mtu).min(65535);
+fn mtu(spec: &TunnelSpec, below: &Underlay, encap: &Encap) -> Result<(u32, Option<String>)> {
+    let derived = encap.mtu_over(below.mtu).min(65535);
     let mtu = spec.mtu.map_or(derived, |mtu| mtu.0);
     check_mtu(spec, below, mtu)?;
     if spec.kind == TunnelKind::Vxlan && spec.dev.is_some() && mtu > derived {
@@ -277,8 +277,8 @@ fn properties(record: &TunnelRecord, spec: &TunnelSpec) -> [(&'static str, Strin
     };
     let learning = |on: bool| Some(if on { "on" } else { "off" });
     let addresses: Vec<IpNetwork> = spec.addresses.iter().map(|one| one.ip).collect();
-    let have = &record.wire;
-    let asked = spec.wire(spec.local.or(have.local));
+    let have = &record.encap;
+    let asked = spec.encap(spec.local.or(have.local));
     let id = if have.kind.is_gre() { "key" } else { "VNI" };
     let mtu = spec.mtu.map_or(record.mtu, |mtu| mtu.0);
     let dev = spec.dev.as_ref().or(record.dev.as_ref());

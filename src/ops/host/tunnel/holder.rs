@@ -7,7 +7,7 @@ use crate::error::{Context as _, Error, Kind, Result};
 use crate::ops::Context;
 use crate::registry::record::mark;
 use crate::registry::tunnel::{TunnelRecord, of_mark};
-use crate::spec::{IfName, MARK, StoreId, Wire, shown};
+use crate::spec::{Encap, IfName, MARK, StoreId, shown};
 use crate::sys::elsewhere;
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::netns::Netns;
@@ -19,26 +19,26 @@ pub fn refuse(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     name: &IfName,
-    wire: &Wire,
+    encap: &Encap,
 ) -> Result<()> {
     let found = tunnel::list(netlink).or_failed(|| "cannot list tunnels".into())?;
-    let clash = |other: &&Found| other.link.name != name.as_str() && other.wire.clashes(wire);
+    let clash = |other: &&Found| other.link.name != name.as_str() && other.encap.clashes(encap);
     if let Some(other) = found.iter().find(clash) {
         let (whose, hint) = whose(ctx, other)?;
         return Err(Error::conflict(format!(
             "{} is taken by the link `{}`, which is {whose}",
-            wire.identity(),
+            encap.identity(),
             other.link.name
         ))
         .hint(hint));
     }
     let records = ctx.registry()?.tunnels()?;
-    let clash = |record: &&TunnelRecord| record.name != *name && record.wire.clashes(wire);
+    let clash = |record: &&TunnelRecord| record.name != *name && record.encap.clashes(encap);
     match records.iter().find(clash) {
         None => Ok(()),
         Some(other) => Err(Error::conflict(format!(
             "{} belongs to the tunnel `{}`, which is recorded but not there",
-            wire.identity(),
+            encap.identity(),
             other.name
         ))
         .hint(format!(
@@ -95,7 +95,7 @@ pub fn name(ctx: &Context, record: &TunnelRecord, error: Error) -> Error {
     if error.kind() != Kind::Conflict || ctx.interrupt.check().is_err() {
         return error;
     }
-    match moved_away(&record.wire) {
+    match moved_away(&record.encap) {
         Some((place, name)) => error.hint(format!(
             "it is `{}` in the namespace `{}`, which was made on this host and moved there",
             shown(&name),
@@ -105,7 +105,7 @@ pub fn name(ctx: &Context, record: &TunnelRecord, error: Error) -> Error {
     }
 }
 
-fn moved_away(wire: &Wire) -> Option<(PathBuf, String)> {
+fn moved_away(encap: &Encap) -> Option<(PathBuf, String)> {
     for path in elsewhere::namespaces() {
         let Ok(netns) = Netns::open(&path) else {
             continue;
@@ -115,7 +115,7 @@ fn moved_away(wire: &Wire) -> Option<(PathBuf, String)> {
         let Ok(Ok(found)) = found else {
             continue;
         };
-        let same = |one: &&Found| one.link.peer_elsewhere && one.wire.clashes(wire);
+        let same = |one: &&Found| one.link.peer_elsewhere && one.encap.clashes(encap);
         if let Some(found) = found.iter().find(same) {
             return Some((path, found.link.name.clone()));
         }

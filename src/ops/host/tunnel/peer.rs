@@ -36,7 +36,7 @@ pub fn add(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
         let record = vxlan(ctx, name)?;
         let mut netlink = ctx.host_netlink()?;
         check(&mut netlink, &record, host)?;
-        if record.wire.remote == Some(host) {
+        if record.encap.remote == Some(host) {
             return Ok(false);
         }
         let have = underlay::have(&mut netlink, &record)?;
@@ -67,7 +67,7 @@ pub fn del(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
         || {
             let _lock = ctx.lock_tunnel(name)?;
             let record = vxlan(ctx, name)?;
-            if record.wire.remote == Some(host) {
+            if record.encap.remote == Some(host) {
                 return Err(Error::conflict("it is the --remote of the tunnel").hint(
                     "to have peers only, recreate the tunnel with --local and without --remote",
                 ));
@@ -88,7 +88,7 @@ pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<Peer>> {
     let record = ctx.registry()?.tunnel(name)?.ok_or_else(|| missing(name))?;
     refuse_others(&record)?;
     let have = underlay::have(&mut ctx.host_netlink()?, &record)?;
-    let default = record.wire.remote;
+    let default = record.encap.remote;
     let known = default.into_iter().chain(record.peers.iter().copied());
     let mut all: Vec<IpAddr> = known.chain(have.peers.iter().copied()).collect();
     let mut seen = std::collections::HashSet::new();
@@ -115,7 +115,7 @@ fn vxlan(ctx: &Context, name: &IfName) -> Result<TunnelRecord> {
 }
 
 fn refuse_others(record: &TunnelRecord) -> Result<()> {
-    match record.wire.kind {
+    match record.encap.kind {
         TunnelKind::Vxlan => Ok(()),
         kind => Err(Error::usage(format!(
             "`{}` is a {kind} tunnel, which has no peers",
@@ -126,7 +126,7 @@ fn refuse_others(record: &TunnelRecord) -> Result<()> {
 }
 
 fn check(netlink: &mut NetlinkSocket, record: &TunnelRecord, host: IpAddr) -> Result<()> {
-    if host.is_ipv6() != record.wire.is_over_ipv6() {
+    if host.is_ipv6() != record.encap.is_over_ipv6() {
         return Err(
             Error::usage("the tunnel's other ends are of another address family")
                 .hint("give an address of that family"),

@@ -69,7 +69,7 @@ fn of_switch(port: TunnelPort, fix: bool) -> Option<Checked> {
     Some(Checked {
         repair: drift.first().filter(|_| fix).map(refused),
         name: port.name,
-        kind: Some(port.wire.kind),
+        kind: Some(port.encap.kind),
         state: None,
         drift,
     })
@@ -83,12 +83,12 @@ fn one(ctx: &Context, record: &TunnelRecord, fix: bool) -> Result<Checked> {
     };
     let mut checked = Checked {
         name: record.name.to_string(),
-        kind: Some(record.wire.kind),
+        kind: Some(record.encap.kind),
         state: Some(record.state_word()),
         drift,
         repair: None,
     };
-    if fix && (record.is_unsettled() || !checked.drift.is_empty()) {
+    if fix && (record.is_unfinished() || !checked.drift.is_empty()) {
         checked.repair = match lifecycle::repair(ctx, record) {
             Err(error) if matches!(error.kind(), Kind::Interrupted(_)) => return Err(error),
             repaired => Some(repaired),
@@ -197,7 +197,7 @@ impl Resource for TunnelRecord {
         Ok(plan::steps(self, &underlay::have(netlink, self)?))
     }
 
-    fn unmake(&self, ctx: &Context, _door: &mut NetlinkSocket) -> Result<Vec<Step>> {
+    fn unmake(&self, ctx: &Context, _netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
         teardown_steps(ctx, self)
     }
 
@@ -206,7 +206,11 @@ impl Resource for TunnelRecord {
         complete(ctx, netlink, self).map(drop)
     }
 
-    fn abandoned(&self, ctx: &Context, _door: &mut NetlinkSocket) -> Result<Option<&'static str>> {
+    fn abandoned(
+        &self,
+        ctx: &Context,
+        _netlink: &mut NetlinkSocket,
+    ) -> Result<Option<&'static str>> {
         lifecycle::refuse_elsewhere(ctx, self).map(|()| None)
     }
 
@@ -219,7 +223,7 @@ pub fn known(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
     let Some(record) = ctx.registry()?.tunnel(name)? else {
         return Ok(None);
     };
-    Ok(lifecycle::settle(ctx, &mut ctx.host_netlink()?, &record)?.remaining())
+    Ok(lifecycle::recover(ctx, &mut ctx.host_netlink()?, &record)?.remaining())
 }
 
 /// Makes what is missing of a tunnel; gives the record as it is then, and whether anything was.

@@ -7,7 +7,7 @@ use super::project::{Project, import_image};
 use crate::docker::engine::Engine;
 use crate::support::{Call, Host};
 
-/// The LAN: a card of the engine's host, and at its other end a server that gives out
+/// The LAN: a NIC of the engine's host, and at its other end a server that gives out
 /// 10.80.0.100 to 10.80.0.109.
 struct Lan<'a> {
     inside: &'a Host,

@@ -3,7 +3,7 @@
 use super::{Wanted, mark};
 use crate::error::{Error, Result};
 use crate::plan::addressing;
-use crate::plan::wire_step::{Wire, WireStep, far};
+use crate::plan::veth_step::{VethPair, VethStep, far};
 use crate::plan::{Side, Step};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Inside;
@@ -32,7 +32,7 @@ pub fn steps(wanted: &Wanted<'_>) -> Result<Vec<Step>> {
     let (end, record) = of(wanted)?;
     let near = wanted.record;
     let mut steps = vec![
-        Step::Wire(WireStep::Add(Wire {
+        Step::Veth(VethStep::Add(VethPair {
             ifname: near.owner.ifname.clone(),
             mac: near.mac,
             peer_ifname: record.owner.ifname.clone(),
@@ -60,7 +60,7 @@ pub fn announcements(wanted: &Wanted<'_>) -> Result<Vec<Step>> {
     let late = own
         .into_iter()
         .filter(|step| matches!(step, Step::Announce { .. }));
-    let ready = Step::Wire(WireStep::AwaitCarrier {
+    let ready = Step::Veth(VethStep::AwaitCarrier {
         enter: end.enter.to_owned(),
         ifname: record.owner.ifname,
     });

@@ -27,7 +27,7 @@ pub(super) fn moved(
 
 impl Registry<'_> {
     /// The attachments whose far ends are in a target, each with the far end's name.
-    pub fn wires_to(&self, target: &Target) -> Result<Vec<(IfName, Owner)>> {
+    pub fn veths_to(&self, target: &Target) -> Result<Vec<(IfName, Owner)>> {
         let prefix = keys::peers(self.host, target);
         let mut found = Vec::new();
         for pair in self.kv.prefix(&prefix)? {
@@ -39,9 +39,9 @@ impl Registry<'_> {
     }
 
     /// The attachments themselves. One that cannot be read is its own target's to tell of.
-    pub fn wired_to(&self, target: &Target) -> Result<Vec<AttachmentRecord>> {
+    pub fn veth_records_to(&self, target: &Target) -> Result<Vec<AttachmentRecord>> {
         let mut records = Vec::new();
-        for (_, owner) in self.wires_to(target)? {
+        for (_, owner) in self.veths_to(target)? {
             records.extend(self.attachment(&owner).ok().flatten());
         }
         Ok(records)

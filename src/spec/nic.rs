@@ -1,37 +1,37 @@
-//! The options of a link on a network card: its mode, and more.
+//! The options of a link on a NIC: its mode, and more.
 
 use super::{LinkKind, Mac, VlanId, listed, repeated, words};
 use crate::error::{Error, Result};
 
 words! {
     /// The mode of a macvlan or ipvlan, in the words of iproute2.
-    CardMode, "a mode",
+    NicMode, "a mode",
     format!(
         "those of macvlan are {}; those of ipvlan {}",
         modes_of(LinkKind::Macvlan),
         modes_of(LinkKind::Ipvlan)
     ),
     {
-        /// macvlan: those of one card reach each other.
+        /// macvlan: those of one NIC reach each other.
         Bridge = "bridge",
         /// macvlan: they do not.
         Private = "private",
         /// macvlan: they do if the switch sends back what came from it.
         Vepa = "vepa",
-        /// macvlan: it has the card for itself, with its MAC.
+        /// macvlan: it has the NIC for itself, with its MAC.
         Passthru = "passthru",
         /// macvlan: it accepts frames of certain MACs alone.
         Source = "source",
         /// ipvlan: frames are told apart by their IP address, and ARP is answered.
         L2 = "l2",
-        /// ipvlan: packets are routed by the card's side; there is no broadcast.
+        /// ipvlan: packets are routed by the NIC's side; there is no broadcast.
         L3 = "l3",
         /// ipvlan: the same, and packets pass the host's firewall.
         L3s = "l3s",
     }
 }
 
-impl CardMode {
+impl NicMode {
     /// The kind of link that has it.
     pub fn kind(self) -> LinkKind {
         match self {
@@ -49,7 +49,7 @@ impl CardMode {
         }
     }
 
-    /// Whether the link has the card's own MAC, and no say in it.
+    /// Whether the link has the NIC's own MAC, and no say in it.
     pub fn shares_mac(self) -> bool {
         self == Self::Passthru || self.kind() == LinkKind::Ipvlan
     }
@@ -67,15 +67,15 @@ impl CardMode {
 
 /// The modes of a kind of link, for messages.
 fn modes_of(kind: LinkKind) -> String {
-    let own = CardMode::ALL.into_iter().filter(|mode| mode.kind() == kind);
+    let own = NicMode::ALL.into_iter().filter(|mode| mode.kind() == kind);
     listed(own)
 }
 
-/// The options in a request for a link on a card, each well-formed by itself.
+/// The options in a request for a link on a NIC, each well-formed by itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct CardOptions {
+pub struct NicOptions {
     /// The mode; that of the kind if none is given.
-    pub mode: Option<CardMode>,
+    pub mode: Option<NicMode>,
     /// The MACs that a macvlan in mode `source` accepts.
     pub sources: Vec<Mac>,
     /// The provider's VLAN that the VLAN is in.
@@ -87,7 +87,7 @@ pub struct CardOptions {
 /// The most MACs that a macvlan accepts: each is one more comparison a frame.
 const MOST_SOURCES: usize = 64;
 
-impl CardOptions {
+impl NicOptions {
     /// Checks that the parts agree with each other.
     ///
     /// # Errors
@@ -108,11 +108,11 @@ impl CardOptions {
             );
         }
         match (self.mode, self.sources.is_empty()) {
-            (Some(CardMode::Source), true) => Err(Error::usage(
+            (Some(NicMode::Source), true) => Err(Error::usage(
                 "mode `source` needs the MACs whose frames it accepts",
             )
             .hint("give --source-mac MAC, as often as there are MACs")),
-            (Some(CardMode::Source), false) | (_, true) => Ok(()),
+            (Some(NicMode::Source), false) | (_, true) => Ok(()),
             (_, false) => Err(
                 Error::usage("--source-mac is for a macvlan in mode `source`")
                     .hint("give --mode source as well"),
@@ -125,8 +125,8 @@ impl CardOptions {
     ///
     /// # Errors
     /// A usage error that names the option that is not for this kind.
-    pub fn mode_for(&self, kind: LinkKind) -> Result<Option<CardMode>> {
-        let Some(usual) = CardMode::default_of(kind) else {
+    pub fn mode_for(&self, kind: LinkKind) -> Result<Option<NicMode>> {
+        let Some(usual) = NicMode::default_of(kind) else {
             let given = [
                 (self.mode.is_some(), "--mode"),
                 (self.svlan.is_some(), "--svlan"),
@@ -164,20 +164,20 @@ impl CardOptions {
 
 #[cfg(test)]
 mod tests {
-    use super::{CardMode, CardOptions};
+    use super::{NicMode, NicOptions};
     use crate::spec::LinkKind;
 
     #[test]
     fn a_mode_is_of_one_kind() {
-        let options = |mode: &str| CardOptions {
+        let options = |mode: &str| NicOptions {
             mode: Some(mode.parse().unwrap()),
-            ..CardOptions::default()
+            ..NicOptions::default()
         };
         assert!(options("l2").mode_for(LinkKind::Macvlan).is_err());
         assert!(options("vepa").mode_for(LinkKind::Ipvlan).is_err());
         assert!(options("vepa").mode_for(LinkKind::Bridge).is_err());
         assert!(options("source").check(false).is_err());
-        let usual = CardOptions::default().mode_for(LinkKind::Ipvlan).unwrap();
-        assert_eq!(usual, Some(CardMode::L2));
+        let usual = NicOptions::default().mode_for(LinkKind::Ipvlan).unwrap();
+        assert_eq!(usual, Some(NicMode::L2));
     }
 }

@@ -5,37 +5,37 @@ use std::os::fd::AsFd;
 use super::Executor;
 use super::refusal::refused;
 use crate::error::{Error, Result};
-use crate::plan::{Side, Wire, WireStep};
+use crate::plan::{Side, VethPair, VethStep};
 use crate::sys::link::{self, NewVeth};
 use crate::sys::netlink::KernelError;
 
 impl Executor<'_> {
-    pub(super) fn wire(&mut self, step: &WireStep) -> Result<bool> {
+    pub(super) fn veth(&mut self, step: &VethStep) -> Result<bool> {
         match step {
-            WireStep::Add(wire) => self.add_wire(wire),
-            WireStep::Far { step, .. } => self.other_way_round(|other| other.apply(step)),
-            WireStep::AwaitCarrier { ifname, .. } => self
+            VethStep::Add(pair) => self.add_veth_pair(pair),
+            VethStep::Far { step, .. } => self.other_way_round(|other| other.apply(step)),
+            VethStep::AwaitCarrier { ifname, .. } => self
                 .other_way_round(|other| other.await_running(Side::Target, ifname))
                 .map(|()| false),
         }
     }
 
-    fn add_wire(&mut self, wire: &Wire) -> Result<bool> {
+    fn add_veth_pair(&mut self, pair: &VethPair) -> Result<bool> {
         let (Some((far, _)), Some((_, netlink))) = (&self.far, &mut self.target) else {
             return Err(gone());
         };
         let veth = NewVeth {
-            name: &wire.ifname,
+            name: &pair.ifname,
             master: None,
             up: false,
-            mac: wire.mac,
-            mtu: wire.mtu,
-            peer_name: &wire.peer_ifname,
-            peer_mac: wire.peer_mac,
+            mac: pair.mac,
+            mtu: pair.mtu,
+            peer_name: &pair.peer_ifname,
+            peer_mac: pair.peer_mac,
             peer_netns: far.as_fd(),
         };
         let made = link::add_veth(netlink, &veth);
-        made.map(|_| true).map_err(|error| explain(wire, error))
+        made.map(|_| true).map_err(|error| explain(pair, error))
     }
 
     fn other_way_round<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
@@ -55,12 +55,12 @@ fn gone() -> Error {
     Error::failed("the namespace of the other end is gone")
 }
 
-fn explain(wire: &Wire, error: KernelError) -> Error {
-    let Wire {
+fn explain(pair: &VethPair, error: KernelError) -> Error {
+    let VethPair {
         ifname,
         peer_ifname,
         ..
-    } = wire;
+    } = pair;
     let errno = error.errno;
     let cannot = format!("cannot make the veth pair `{ifname}` and `{peer_ifname}`");
     let failed = refused(cannot, error);

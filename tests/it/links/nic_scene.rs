@@ -5,7 +5,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use crate::support::{Container, Host, stream};
 
-/// A host with a card `nic0`, whose wire ends in a container `lan` as 10.0.0.1/24 and
+/// A host with a NIC `nic0`, whose wire ends in a container `lan` as 10.0.0.1/24 and
 /// fd00::1/64 on `eth0`.
 pub fn scene() -> (Host, Container) {
     let host = Host::new();

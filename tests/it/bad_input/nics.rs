@@ -1,4 +1,4 @@
-//! Links on a card: their modes, VLANs and MACs, and cards that can have none.
+//! Links on a NIC: their modes, VLANs and MACs, and NICs that can have none.
 
 use super::{Bad, bad, host, refuses};
 use crate::support::{Host, needs};
@@ -287,7 +287,7 @@ pub const ROWS: &[Bad<'_>] = &[
     ),
 ];
 
-fn cards() -> Host {
+fn nics() -> Host {
     let host = host();
     host.sh(
         "ip link add port0 type veth peer name port1 && ip link set port0 master lan9 && \
@@ -301,9 +301,9 @@ fn cards() -> Host {
 }
 
 #[test]
-fn bad_cards_are_refused() {
+fn bad_nics_are_refused() {
     if needs("macvlan") {
-        refuses(cards, ROWS);
+        refuses(nics, ROWS);
     }
 }
 

@@ -1,11 +1,11 @@
-//! Changes on a card of the host and to links on it.
+//! Changes on a NIC of the host and to links on it.
 
 use super::refusal::refused;
 use super::{Executor, pretend};
 use crate::error::{Context, Error, Result};
-use crate::plan::card_step::{CardStep, HostRoute, NewVlan};
+use crate::plan::nic_step::{HostRoute, NewVlan, NicStep};
 use crate::plan::{Side, teardown};
-use crate::registry::on_card::Shim;
+use crate::registry::on_nic::Shim;
 use crate::spec::{IfName, VlanProtocol};
 use crate::sys::netlink::{KernelError, KernelResult};
 use crate::sys::new_link::{self, New};
@@ -13,22 +13,22 @@ use crate::sys::route::Route;
 use crate::sys::{addr, elsewhere, link, neigh, route};
 
 impl Executor<'_> {
-    pub(super) fn card(&mut self, step: &CardStep) -> Result<bool> {
+    pub(super) fn nic(&mut self, step: &NicStep) -> Result<bool> {
         let done = match step {
-            CardStep::DelUnusedVlan { name, mark } => return self.del_unused_vlan(name, mark),
-            CardStep::AddVlan(vlan) => self.add_vlan(vlan)?.map(|()| true),
-            CardStep::AddShim { shim } => self.add_shim(shim)?.map(|()| true),
-            CardStep::Mark { side, name, mark } | CardStep::Unmark { side, name, mark } => {
-                let on = matches!(step, CardStep::Mark { .. });
+            NicStep::DelUnusedVlan { name, mark } => return self.del_unused_vlan(name, mark),
+            NicStep::AddVlan(vlan) => self.add_vlan(vlan)?.map(|()| true),
+            NicStep::AddShim { shim } => self.add_shim(shim)?.map(|()| true),
+            NicStep::Mark { side, name, mark } | NicStep::Unmark { side, name, mark } => {
+                let on = matches!(step, NicStep::Mark { .. });
                 new_link::set_marked(self.netlink(*side)?, name, mark, on).map(|()| true)
             }
-            CardStep::SetManner { name, wanted, .. } => {
+            NicStep::SetManner { name, wanted, .. } => {
                 let netlink = self.netlink(Side::Target)?;
                 new_link::set_mode(netlink, name, wanted.mode, &wanted.sources).map(|()| true)
             }
-            CardStep::AddHostRoute(route) => self.add_host_route(route)?.map(|()| true),
-            CardStep::DelHostRoute(route) => self.del_host_route(route)?,
-            CardStep::AddProxy { dev, ip } => match self.index(Side::Host, dev)? {
+            NicStep::AddHostRoute(route) => self.add_host_route(route)?.map(|()| true),
+            NicStep::DelHostRoute(route) => self.del_host_route(route)?,
+            NicStep::AddProxy { dev, ip } => match self.index(Side::Host, dev)? {
                 Ok(index) => neigh::add_proxy(self.host, index, *ip).map(|()| true),
                 Err(error) => Err(error),
             },
@@ -59,7 +59,7 @@ impl Executor<'_> {
             birth: Some(&shim.mark),
         };
         let what = (shim.mode, [].as_slice());
-        Ok(parent.and_then(|parent| new_link::add_on_card(self.host, &link, parent, what)))
+        Ok(parent.and_then(|parent| new_link::add_on_nic(self.host, &link, parent, what)))
     }
 
     /// Deletes a VLAN of netpipe's once nothing is on it, in any namespace: the kernel would
@@ -130,37 +130,37 @@ fn host_route(wanted: &HostRoute, link: u32) -> Route {
 }
 
 /// The operation that failed.
-fn cannot(step: &CardStep) -> String {
+fn cannot(step: &NicStep) -> String {
     match step {
-        CardStep::AddVlan(vlan) => {
+        NicStep::AddVlan(vlan) => {
             format!("cannot make VLAN {} of `{}`", vlan.id, vlan.parent)
         }
-        CardStep::AddShim { shim } => {
+        NicStep::AddShim { shim } => {
             format!("cannot create the host shim on `{}`", shim.parent)
         }
-        CardStep::Mark { name, .. } | CardStep::Unmark { name, .. } => {
+        NicStep::Mark { name, .. } | NicStep::Unmark { name, .. } => {
             format!("cannot mark `{name}`")
         }
-        CardStep::SetManner { name, wanted, .. } => {
+        NicStep::SetManner { name, wanted, .. } => {
             format!("cannot set the mode of `{name}` to `{}`", wanted.mode)
         }
-        CardStep::AddHostRoute(route) | CardStep::DelHostRoute(route) => {
+        NicStep::AddHostRoute(route) | NicStep::DelHostRoute(route) => {
             format!("cannot change the host's route to {}", route.ip)
         }
         other => format!("cannot run `{}`", other.command("")),
     }
 }
 
-fn explain(step: &CardStep, error: KernelError) -> Error {
+fn explain(step: &NicStep, error: KernelError) -> Error {
     let errno = error.errno;
     let what = cannot(step);
-    if let (libc::EOPNOTSUPP, CardStep::AddVlan(vlan)) = (errno, step) {
+    if let (libc::EOPNOTSUPP, NicStep::AddVlan(vlan)) = (errno, step) {
         return Error::failed(format!("{what}: kernel has no {} support", vlan.protocol))
             .hint("modprobe 8021q");
     }
     let failed = refused(what, error);
     match (errno, step) {
-        (libc::EEXIST, CardStep::AddVlan(vlan)) => {
+        (libc::EEXIST, NicStep::AddVlan(vlan)) => {
             let proto = match vlan.protocol {
                 VlanProtocol::Dot1q => "",
                 VlanProtocol::Dot1ad => "802.1ad ",
@@ -171,11 +171,11 @@ fn explain(step: &CardStep, error: KernelError) -> Error {
                 vlan.id, vlan.parent
             ))
         }
-        (libc::EEXIST, CardStep::AddHostRoute(route)) => failed.hint(format!(
+        (libc::EEXIST, NicStep::AddHostRoute(route)) => failed.hint(format!(
             "remove the existing route, or leave --host-shim out; to see it: ip route show {}",
             route.ip
         )),
-        (libc::EOPNOTSUPP, CardStep::AddShim { shim }) => {
+        (libc::EOPNOTSUPP, NicStep::AddShim { shim }) => {
             let kind = shim.mode.kind();
             failed.hint(format!("kernel has no {kind} support: modprobe {kind}"))
         }

@@ -13,7 +13,7 @@ use crate::sys::connect::to_listener;
 use crate::sys::signal::Interrupt;
 
 #[derive(Debug)]
-pub struct Wire {
+pub struct Transport {
     /// A socket of either kind that does not block, to read and write as any file.
     socket: File,
     splitter: Splitter,
@@ -21,7 +21,7 @@ pub struct Wire {
     pub(super) interrupt: Interrupt,
 }
 
-impl Wire {
+impl Transport {
     pub fn connect(remote: &OvsdbRemote, deadline: Instant, interrupt: &Interrupt) -> Result<Self> {
         let socket = match remote {
             OvsdbRemote::Unix(path) => to_listener(path, deadline, interrupt)?.map(OwnedFd::from),

@@ -1,6 +1,6 @@
-//! VLANs of a network card.
+//! VLANs of a NIC.
 
-use super::card_scene::{Capture, carries, scene};
+use super::nic_scene::{Capture, carries, scene};
 use crate::support::{Container, Host, needs};
 
 /// The scene with the LAN's side in VLAN 10 and 20, each a container of its own that has
@@ -109,7 +109,7 @@ fn a_name_that_is_something_else_is_told() {
 }
 
 #[test]
-fn a_card_with_a_long_name_has_vlans_too() {
+fn a_nic_with_a_long_name_has_vlans_too() {
     if !needs("vlan") {
         return;
     }
@@ -166,7 +166,7 @@ fn ipvlans_and_the_host_use_a_vlan_too() {
         .status(0)
         .stderr("");
     carries((&blue, "10.0.0.5"), (&ten, "10.0.0.1"));
-    // Another VLAN of the card may have the other kind, and a way for the host.
+    // Another VLAN of the NIC may have the other kind, and a way for the host.
     host.netpipe("attach netns:red nic0 10.0.1.6/24 --vlan 20 --host-shim")
         .status(0);
     host.sh("ip address add 10.0.1.2/24 dev nic0.20 && ping -n -q -c 1 -W 2 10.0.1.6");
@@ -216,7 +216,7 @@ fn vlans_of_one_wire_never_see_each_other() {
         ))
         .status(0);
     }
-    // VLANs of one card have its MAC, and so the same one, unless they are told.
+    // VLANs of one NIC have its MAC, and so the same one, unless they are told.
     ten.sh("ip link set eth1 address 02:00:00:00:aa:10");
     twenty.sh("ip link set eth1 address 02:00:00:00:aa:20");
     // The same addresses on both; who answers is told by the MAC.

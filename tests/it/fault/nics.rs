@@ -1,10 +1,10 @@
-//! The operations on cards that are broken. For kinds that only other kernels have, see
+//! The operations on NICs that are broken. For kinds that only other kernels have, see
 //! `links::broken`.
 
 use super::{Collected, Failed, Plan};
 use crate::support::{Host, needs};
 
-fn card(host: &Host) {
+fn nic(host: &Host) {
     host.container("blue");
     host.sh(
         "ip link add nic0 address 02:00:00:00:00:10 type veth peer name nic1 && \
@@ -20,7 +20,7 @@ fn detach(host: &Host) {
 /// An attach that is broken at each point, and its detach.
 fn attach(command: &'static str, least: u32) {
     Plan {
-        setup: card,
+        setup: nic,
         command,
         reset: detach,
         least,
@@ -61,7 +61,7 @@ macro_rules! both {
                 let again = |host: &Host| drop(host.netpipe($command).status(0));
                 detached(
                     |host| {
-                        card(host);
+                        nic(host);
                         host.netpipe($command).status(0);
                     },
                     again,
@@ -94,7 +94,7 @@ fn extend_with_a_shim() {
     }
     Plan {
         setup: |host| {
-            card(host);
+            nic(host);
             first(host);
         },
         command: "attach netns:blue nic0 10.0.0.6/24 -i eth1",
@@ -124,7 +124,7 @@ fn repair_of_a_shim_and_a_mode() {
     }
     Plan {
         setup: |host| {
-            card(host);
+            nic(host);
             host.netpipe("attach netns:blue nic0 10.0.0.5/24 fd00::5/64 --host-shim")
                 .status(0);
             damage(host);

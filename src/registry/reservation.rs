@@ -14,7 +14,7 @@ use crate::error::Result;
 use netpipe_store::{Compare, Op, Revision, Txn};
 
 impl AddressRecord {
-    pub fn set_aside(note: Option<String>) -> Self {
+    pub fn reservation(note: Option<String>) -> Self {
         Self {
             version: VERSION,
             owner: None,
@@ -27,11 +27,11 @@ impl AddressRecord {
     pub fn owned_by(owner: &Owner) -> Self {
         Self {
             owner: Some(owner.clone()),
-            ..Self::set_aside(None)
+            ..Self::reservation(None)
         }
     }
 
-    pub fn is_set_aside(&self) -> bool {
+    pub fn is_reservation(&self) -> bool {
         self.owner.is_none() || self.reserved
     }
 

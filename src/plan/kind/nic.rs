@@ -1,4 +1,4 @@
-//! A macvlan or ipvlan on a network card of the host, or on a VLAN of it.
+//! A macvlan or ipvlan on a NIC of the host, or on a VLAN of it.
 
 use std::net::IpAddr;
 
@@ -6,13 +6,13 @@ use ipnetwork::IpNetwork;
 
 use super::{Wanted, mark};
 use crate::error::{Error, Result};
-use crate::plan::card_step::{CardStep, HostRoute, NewVlan};
 use crate::plan::new_link::{NewLink, Virtual};
+use crate::plan::nic_step::{HostRoute, NewVlan, NicStep};
 use crate::plan::teardown;
 use crate::plan::{Side, Step};
-use crate::registry::on_card::auto_vlan;
+use crate::registry::on_nic::auto_vlan;
 use crate::registry::record::AttachmentRecord;
-use crate::resolve::card::{Card, ShimState};
+use crate::resolve::nic::{Nic, ShimState};
 use crate::spec::{IfName, Mac, Sysctl};
 use crate::sys::link::Link;
 
@@ -20,30 +20,30 @@ use crate::sys::link::Link;
 /// to it if that is wanted.
 ///
 /// # Errors
-/// Never for the record of a link on a card.
-pub fn steps(wanted: &Wanted<'_>, card: &Card) -> Result<Vec<Step>> {
+/// Never for the record of a link on a NIC.
+pub fn steps(wanted: &Wanted<'_>, nic: &Nic) -> Result<Vec<Step>> {
     let record = wanted.record;
-    let Some(on) = &record.card else {
+    let Some(on) = &record.nic else {
         return Err(Error::failed(format!(
             "the record of `{}` names no network interface",
             record.owner
         )));
     };
-    let mut steps = vlans(record, card)?;
+    let mut steps = vlans(record, nic)?;
     let own_mac = !record.shares_mac();
     steps.push(Step::AddLink(NewLink {
         ifname: record.owner.ifname.clone(),
         mac: own_mac.then_some(record.mac),
         birth: (!own_mac).then(|| record.mark()),
         mtu: record.mtu,
-        what: Virtual::OnCard {
+        what: Virtual::OnNic {
             parent: on.parent.clone(),
             mode: on.mode,
             sources: on.sources.clone(),
         },
     }));
     steps.push(mark(record));
-    if let Some(site) = &card.shim {
+    if let Some(site) = &nic.shim {
         steps.extend(shim(site));
         steps.extend(host_routes(record, site, &record.addresses));
     }
@@ -51,15 +51,15 @@ pub fn steps(wanted: &Wanted<'_>, card: &Card) -> Result<Vec<Step>> {
 }
 
 /// The steps that make the VLANs which are not there, and set those up which are down.
-fn vlans(record: &AttachmentRecord, card: &Card) -> Result<Vec<Step>> {
+fn vlans(record: &AttachmentRecord, nic: &Nic) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
-    let mut parent: IfName = card.link.name.parse()?;
-    for vlan in &card.vlans {
+    let mut parent: IfName = nic.link.name.parse()?;
+    for vlan in &nic.vlans {
         let name = vlan.name.clone();
         let mark = auto_vlan(record.store);
         let is_newborn = |link: &Link| link.alias.is_none() && link.is_proven(None, Some(&mark));
         if vlan.found.is_none() {
-            steps.push(Step::Card(CardStep::AddVlan(NewVlan {
+            steps.push(Step::Nic(NicStep::AddVlan(NewVlan {
                 name: name.clone(),
                 parent,
                 id: vlan.id,
@@ -69,7 +69,7 @@ fn vlans(record: &AttachmentRecord, card: &Card) -> Result<Vec<Step>> {
         }
         // One that a crash left unfinished is marked as well.
         if vlan.found.as_ref().is_none_or(is_newborn) {
-            steps.push(Step::Card(CardStep::Mark {
+            steps.push(Step::Nic(NicStep::Mark {
                 side: Side::Host,
                 name: name.clone(),
                 mark,
@@ -83,8 +83,8 @@ fn vlans(record: &AttachmentRecord, card: &Card) -> Result<Vec<Step>> {
     Ok(steps)
 }
 
-/// The steps that give the host its link on the card, if it is not there. It gets no address
-/// of the network's: packets leave it with the card's. So it answers for those as well, but
+/// The steps that give the host its link on the NIC, if it is not there. It gets no address
+/// of the network's: packets leave it with the NIC's. So it answers for those as well, but
 /// to containers alone, for whose addresses the route leads to it (arp_filter): others would
 /// come to know the host by an address that goes with the last container.
 pub fn shim(site: &ShimState) -> Vec<Step> {
@@ -93,19 +93,19 @@ pub fn shim(site: &ShimState) -> Vec<Step> {
     if !site.is_whole() {
         // One that a crash left unfinished is made anew.
         steps.extend(site.found.is_some().then(|| teardown::shim(&site.shim)));
-        steps.push(Step::Card(CardStep::AddShim {
+        steps.push(Step::Nic(NicStep::AddShim {
             shim: site.shim.clone(),
         }));
         steps.extend(shim_settings(site));
         steps.push(Step::up(Side::Host, name));
         steps.extend(site.own.iter().filter_map(|own| match own.ip() {
-            IpAddr::V6(ip) => Some(Step::Card(CardStep::AddProxy {
+            IpAddr::V6(ip) => Some(Step::Nic(NicStep::AddProxy {
                 dev: name.clone(),
                 ip,
             })),
             IpAddr::V4(_) => None,
         }));
-        steps.push(Step::Card(CardStep::Mark {
+        steps.push(Step::Nic(NicStep::Mark {
             side: Side::Host,
             name: name.clone(),
             mark: site.shim.mark.clone(),
@@ -116,7 +116,7 @@ pub fn shim(site: &ShimState) -> Vec<Step> {
     steps
 }
 
-/// The steps by which the host answers on its link for the addresses that it has on the card.
+/// The steps by which the host answers on its link for the addresses that it has on the NIC.
 fn shim_settings(site: &ShimState) -> Vec<Step> {
     let set = |key: &str, value: &str, before: &str| {
         let setting = Sysctl::new(key.replace("NAME", site.shim.name.as_str()), value);
@@ -145,7 +145,7 @@ pub fn host_routes(
     addresses: &[IpNetwork],
 ) -> Vec<Step> {
     let route = |ip: &IpNetwork| {
-        Step::Card(CardStep::AddHostRoute(HostRoute {
+        Step::Nic(NicStep::AddHostRoute(HostRoute {
             dev: site.shim.name.clone(),
             ip: ip.ip(),
             source: site.source_for(ip.ip()),
@@ -158,8 +158,8 @@ pub fn host_routes(
     missing.map(route).collect()
 }
 
-/// With ipvlan the answer to the host's question for a MAC comes in by the card, which did
-/// not ask (`ipvlan_xmit_mode_l2` in drivers/net/ipvlan/ipvlan_core.c). It is the card's.
+/// With ipvlan the answer to the host's question for a MAC comes in by the NIC, which did
+/// not ask (`ipvlan_xmit_mode_l2` in drivers/net/ipvlan/ipvlan_core.c). It is the NIC's.
 fn neighbour(record: &AttachmentRecord, site: &ShimState) -> Option<Mac> {
     site.shim.mac.is_none().then_some(record.mac)
 }

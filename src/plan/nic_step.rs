@@ -1,12 +1,12 @@
-//! Changes on a card of the host and to links on it.
+//! Changes on a NIC of the host and to links on it.
 
 use std::net::{IpAddr, Ipv6Addr};
 
 use super::command::prefix;
-use super::new_link::on_card;
+use super::new_link::on_nic;
 use super::{Side, teardown};
-use crate::registry::on_card::Shim;
-use crate::spec::{CardMode, IfName, Mac, VlanId, VlanProtocol};
+use crate::registry::on_nic::Shim;
+use crate::spec::{IfName, Mac, NicMode, VlanId, VlanProtocol};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewVlan {
@@ -17,10 +17,10 @@ pub struct NewVlan {
     pub mark: String,
 }
 
-/// The mode of a link on a card.
+/// The mode of a link on a NIC.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Manner {
-    pub mode: CardMode,
+    pub mode: NicMode,
     /// The MACs it accepts, in mode `source`.
     pub sources: Vec<Mac>,
 }
@@ -29,7 +29,7 @@ impl Manner {
     /// Whether the kernel lets a link of the one become the other: `passthru` is chosen when
     /// it is made (`macvlan_changelink` in drivers/net/macvlan.c).
     pub fn can_become(&self, wanted: &Self) -> bool {
-        let alone = |manner: &Self| manner.mode == CardMode::Passthru;
+        let alone = |manner: &Self| manner.mode == NicMode::Passthru;
         alone(self) == alone(wanted) && self.mode.kind() == wanted.mode.kind()
     }
 }
@@ -45,15 +45,15 @@ pub struct HostRoute {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CardStep {
-    /// Makes a VLAN of a card, down.
+pub enum NicStep {
+    /// Makes a VLAN of a NIC, down.
     AddVlan(NewVlan),
     /// Deletes a VLAN that netpipe made, if nothing is on it and it has no addresses.
     DelUnusedVlan {
         name: IfName,
         mark: String,
     },
-    /// Makes the host's link that reaches containers on a card, down.
+    /// Makes the host's link that reaches containers on a NIC, down.
     AddShim {
         shim: Shim,
     },
@@ -86,30 +86,30 @@ pub enum CardStep {
     },
 }
 
-impl CardStep {
+impl NicStep {
     /// The inverse of this step. A created link is deleted after its mark was removed, so its birth
     /// group proves the owner.
     pub fn inverse(&self) -> Option<super::Step> {
         use super::Step;
         Some(match self.clone() {
-            Self::AddVlan(vlan) => Step::Card(Self::DelUnusedVlan {
+            Self::AddVlan(vlan) => Step::Nic(Self::DelUnusedVlan {
                 name: vlan.name,
                 mark: vlan.mark,
             }),
             Self::AddShim { shim } => teardown::shim(&shim),
-            Self::Mark { side, name, mark } => Step::Card(Self::Unmark { side, name, mark }),
-            Self::Unmark { side, name, mark } => Step::Card(Self::Mark { side, name, mark }),
+            Self::Mark { side, name, mark } => Step::Nic(Self::Unmark { side, name, mark }),
+            Self::Unmark { side, name, mark } => Step::Nic(Self::Mark { side, name, mark }),
             Self::SetManner {
                 name,
                 wanted: before,
                 before: wanted,
-            } => Step::Card(Self::SetManner {
+            } => Step::Nic(Self::SetManner {
                 name,
                 wanted,
                 before,
             }),
-            Self::AddHostRoute(route) => Step::Card(Self::DelHostRoute(route)),
-            Self::DelHostRoute(route) => Step::Card(Self::AddHostRoute(route)),
+            Self::AddHostRoute(route) => Step::Nic(Self::DelHostRoute(route)),
+            Self::DelHostRoute(route) => Step::Nic(Self::AddHostRoute(route)),
             Self::DelUnusedVlan { .. } | Self::AddProxy { .. } => return None,
         })
     }
@@ -130,7 +130,7 @@ impl CardStep {
                     shim.parent,
                     shim.name,
                     address.unwrap_or_default(),
-                    on_card(shim.mode, &[])
+                    on_nic(shim.mode, &[])
                 )
             }
             Self::Mark { side, name, mark } => {
@@ -139,7 +139,7 @@ impl CardStep {
             Self::Unmark { side, name, .. } => format!("{}ip link set {name} alias ''", at(side)),
             Self::SetManner { name, wanted, .. } => format!(
                 "{enter} ip link set {name} {}",
-                on_card(wanted.mode, &wanted.sources)
+                on_nic(wanted.mode, &wanted.sources)
             ),
             Self::AddHostRoute(route) => route_commands(route, "add"),
             Self::DelHostRoute(route) => route_commands(route, "del"),

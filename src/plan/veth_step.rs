@@ -6,7 +6,7 @@ use crate::spec::{IfName, Mac};
 
 /// A veth pair with an end in each of two targets.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wire {
+pub struct VethPair {
     pub ifname: IfName,
     /// The near end's MAC: with the alias not set yet, it proves whose link this is.
     pub mac: Mac,
@@ -18,9 +18,9 @@ pub struct Wire {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum WireStep {
+pub enum VethStep {
     /// Makes the pair, both ends down: one message.
-    Add(Wire),
+    Add(VethPair),
     /// A step of the target that happens in the other one.
     Far {
         /// The command prefix that runs a program there, for users.
@@ -37,13 +37,13 @@ pub enum WireStep {
     },
 }
 
-impl WireStep {
+impl VethStep {
     pub fn inverse(&self) -> Option<Step> {
         Some(match self.clone() {
-            Self::Add(wire) => Step::DelLink {
+            Self::Add(pair) => Step::DelLink {
                 side: super::Side::Target,
-                name: wire.ifname,
-                mac: Some(wire.mac),
+                name: pair.ifname,
+                mac: Some(pair.mac),
                 mark: None,
             },
             Self::Far { enter, step } => far(&enter, step.inverse()?),
@@ -54,15 +54,15 @@ impl WireStep {
     /// The equal command. `enter` is what runs a program in the target.
     pub fn command(&self, enter: &str) -> String {
         match self {
-            Self::Add(wire) => {
-                let Wire {
+            Self::Add(pair) => {
+                let VethPair {
                     ifname,
                     mac,
                     peer_ifname,
                     peer_mac,
                     mtu,
                     enter: far,
-                } = wire;
+                } = pair;
                 let netns = netns_of(far);
                 format!(
                     "{enter} ip link add {ifname} address {mac} mtu {mtu} numtxqueues 1 \
@@ -80,7 +80,7 @@ impl WireStep {
 
 /// A step of the target, to be done in the other one.
 pub fn far(enter: &str, step: Step) -> Step {
-    Step::Wire(WireStep::Far {
+    Step::Veth(VethStep::Far {
         enter: enter.to_owned(),
         step: Box::new(step),
     })

@@ -1,4 +1,4 @@
-//! The links on a card of the host: its VLANs, and the host's link that reaches containers.
+//! The links on a NIC of the host: its VLANs, and the host's link that reaches containers.
 
 use std::net::IpAddr;
 
@@ -6,14 +6,14 @@ use ipnetwork::IpNetwork;
 use md5::{Digest, Md5};
 
 use crate::error::{Context, Error, Result};
-use crate::registry::on_card::Shim;
+use crate::registry::on_nic::Shim;
 use crate::spec::{IfName, LEAST_MTU_OF_IPV6, LinkKind, VlanId, VlanProtocol};
 use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::{addr, route, sysctl};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Card {
+pub struct Nic {
     pub kind: LinkKind,
     pub link: Link,
     /// The VLAN of it, or the provider's VLAN and the one in that.
@@ -40,7 +40,7 @@ pub struct ShimState {
     pub reached: Vec<IpAddr>,
 }
 
-impl Card {
+impl Nic {
     pub fn new(kind: LinkKind, link: Link) -> Self {
         Self {
             kind,
@@ -50,7 +50,7 @@ impl Card {
         }
     }
 
-    /// The existing parent of the link: the VLAN, or the card.
+    /// The existing parent of the link: the VLAN, or the NIC.
     pub fn top(&self) -> &Link {
         let there = self.vlans.iter().rev().find_map(|vlan| vlan.found.as_ref());
         there.unwrap_or(&self.link)
@@ -116,7 +116,7 @@ fn is_vlan_of(link: &Link, parent: u32, what: (VlanId, VlanProtocol)) -> bool {
     link.peer == Some(parent) && !link.peer_elsewhere && link.vlan == Some(what)
 }
 
-/// The name of a VLAN of a card that netpipe makes: `eth0.10`, cut with a hash if that is
+/// The name of a VLAN of a NIC that netpipe makes: `eth0.10`, cut with a hash if that is
 /// too long for the kernel.
 pub fn vlan_name(on: &IfName, id: VlanId) -> Result<IfName> {
     let whole = format!("{on}.{id}");
@@ -143,7 +143,7 @@ fn described(link: &Link, links: &[Link]) -> String {
 }
 
 impl ShimState {
-    /// Looks at the host's link that reaches containers on a card.
+    /// Looks at the host's link that reaches containers on a NIC.
     pub fn find(netlink: &mut NetlinkSocket, shim: Shim) -> Result<Self> {
         let cannot = || format!("cannot look up the link `{}`", shim.name);
         let found = link::find(netlink, shim.name.as_str()).or_failed(cannot)?;
@@ -194,10 +194,10 @@ impl ShimState {
     }
 }
 
-/// The addresses that the host has on a card, but for those that the kernel gives it.
-fn own_addresses(netlink: &mut NetlinkSocket, card: Option<&Link>) -> Result<Vec<IpNetwork>> {
+/// The addresses that the host has on a NIC, but for those that the kernel gives it.
+fn own_addresses(netlink: &mut NetlinkSocket, nic: Option<&Link>) -> Result<Vec<IpNetwork>> {
     let all = addr::list(netlink).or_failed(|| "cannot read the host's addresses".into())?;
-    let is_own = |index: u32| card.is_some_and(|card| card.index == index);
+    let is_own = |index: u32| nic.is_some_and(|nic| nic.index == index);
     let own = all
         .iter()
         .filter(|address| is_own(address.link) && !address.is_automatic());
@@ -211,9 +211,9 @@ mod tests {
 
     #[test]
     fn a_name_fits_the_kernel_and_is_its_own() {
-        let name = |card: &str, id| {
-            let card: IfName = card.parse().unwrap();
-            vlan_name(&card, VlanId::new(id).unwrap()).unwrap()
+        let name = |nic: &str, id| {
+            let nic: IfName = nic.parse().unwrap();
+            vlan_name(&nic, VlanId::new(id).unwrap()).unwrap()
         };
         assert_eq!(name("eth0", 10).as_str(), "eth0.10");
         assert_eq!(name("enp0s31f6.10", 20).as_str(), "enp0s31f6.10.20");
