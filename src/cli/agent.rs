@@ -78,6 +78,10 @@ impl Agent {
                 if let Some(socket) = &self.kv_proxy {
                     crate::agent::proxy::start(global, socket, out.is_json())?;
                 }
+                let global = &Global {
+                    cache: Some(global.settings()?.start_cache()?),
+                    ..global.clone()
+                };
                 self.metrics.start(global)?;
                 let _served = plugin::start(global, self.docker_plugin.as_deref())?;
                 serve(global, out, !self.no_dns)

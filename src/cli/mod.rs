@@ -62,6 +62,7 @@ use crate::cli::output::Output;
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::context::Settings;
+use crate::registry::cache::RecordCache;
 use crate::spec::{OvsdbRemote, shown};
 use crate::sys::patience;
 use crate::sys::signal::Interrupt;
@@ -142,6 +143,9 @@ pub struct Global {
     host_name: Option<String>,
     #[command(flatten)]
     pub(crate) remote: remote::RemoteOptions,
+    /// The agent's cache of the records, for all contexts made from these options.
+    #[arg(skip)]
+    pub(crate) cache: Option<RecordCache>,
 }
 
 /// A subcommand that works with the records of this host.
@@ -303,6 +307,7 @@ impl Global {
             ovs_db: self.ovs_db.clone(),
             host_name: self.host_name.clone(),
             remote: self.remote.remote()?,
+            cache: self.cache.clone(),
         })
     }
 

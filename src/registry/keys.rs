@@ -74,6 +74,13 @@ pub fn of_host(host: &str) -> [Vec<u8>; 9] {
     kinds.map(|kind| key([kind, host, ""]))
 }
 
+/// The prefixes that the agent of a host keeps in memory.
+pub fn cached(host: &str) -> impl Iterator<Item = Vec<u8>> {
+    let shared = [all_addresses(), agents(), networks()];
+    let indices = ["peers", "users"].map(|kind| key([kind, host, ""]));
+    shared.into_iter().chain(of_hosts()).chain(indices)
+}
+
 /// Whether a key is only an entry of an index, which says nothing that a record does not say.
 pub fn is_index(found: &[u8]) -> bool {
     let indices = [all_users(), key(["peers", ""])];

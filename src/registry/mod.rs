@@ -3,6 +3,7 @@
 
 mod as_read;
 pub mod bridge;
+pub mod cache;
 pub mod compose;
 pub mod docker;
 pub mod ends;

@@ -278,6 +278,14 @@ impl Context {
     /// Opens the store that many hosts share, or its copy if that is enough and it does not answer.
     pub(crate) fn open_shared(&self, remote: &Remote) -> Result<Box<dyn Kv>> {
         let copy = HostCopy::new(self, remote);
+        let is_lost = self.cache.as_ref().is_some_and(|cache| cache.is_lost());
+        // The cache has found the store silent: to ask it again would only take time.
+        if self.works_alone
+            && is_lost
+            && let Ok(stand_in) = self.stand_in(&copy, refusal(&copy.source.members.join(", ")))
+        {
+            return Ok(stand_in);
+        }
         let opened = match self.works_alone {
             true => remote.open_soon(&self.host),
             false => remote.open(&self.host),
@@ -294,7 +302,7 @@ impl Context {
         if !pretend::is_on() {
             self.catch_up(&copy, &*shared);
         }
-        Ok(shared)
+        Ok(self.through_cache(shared))
     }
 
     fn stand_in(&self, copy: &HostCopy, silent: Error) -> Result<Box<dyn Kv>> {

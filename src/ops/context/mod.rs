@@ -8,6 +8,7 @@ pub mod messages;
 pub mod remote;
 mod settings;
 mod stand_in;
+mod store;
 pub mod typed;
 mod unchanged;
 pub mod undo;
@@ -27,6 +28,7 @@ use super::ipam::neighbours::Probes;
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::exec::pretend;
 use crate::registry::Registry;
+use crate::registry::cache::RecordCache;
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::registry::segment::Names;
 use crate::resolve::place::canonical;
@@ -56,6 +58,8 @@ pub struct Context {
     pub ovs_db: Option<OvsdbRemote>,
     /// The store that many hosts share, if one was given: then the state directory has none.
     pub remote: Option<Remote>,
+    /// The process's cache of the records: see [`Settings::start_cache`].
+    pub cache: Option<RecordCache>,
     /// Whether the work is only to restore what is recorded: it goes on from a local copy while a
     /// shared store does not answer.
     pub works_alone: bool,
@@ -71,6 +75,7 @@ pub struct Context {
     pub(super) kv: OnceCell<Box<dyn Kv>>,
     /// The members of the shared store that does not answer, if the copy stands in for it.
     pub(super) silent: OnceCell<String>,
+    touched: store::Touched,
     store_id: OnceCell<StoreId>,
     topology: OnceCell<TopologyName>,
     namespaces: OnceCell<HashMap<u64, PathBuf>>,
@@ -104,6 +109,7 @@ impl Context {
             called: None,
             ovs_db: None,
             remote: None,
+            cache: None,
             works_alone: false,
             interrupt,
             notes_host: false,
@@ -113,6 +119,7 @@ impl Context {
             boot_id: OnceCell::new(),
             kv: OnceCell::new(),
             silent: OnceCell::new(),
+            touched: store::Touched::default(),
             store_id: OnceCell::new(),
             topology: OnceCell::new(),
             namespaces: OnceCell::new(),
@@ -123,7 +130,8 @@ impl Context {
         })
     }
 
-    /// The same for a command that only reads: it makes no store where there is none.
+    /// The same for a command that only reads: it makes no store where there is none. With a cache,
+    /// it reads from memory without asking the store, so it may lag behind and works while that is away.
     #[must_use]
     pub fn reading(mut self) -> Self {
         self.reads_only = true;
@@ -153,6 +161,7 @@ impl Context {
         new.starting.clone_from(&self.starting);
         new.ovs_db.clone_from(&self.ovs_db);
         new.remote.clone_from(&self.remote);
+        new.cache.clone_from(&self.cache);
         new.works_alone = self.works_alone;
         new.topology.clone_from(&self.topology);
         new.reads_only = self.reads_only;
@@ -209,6 +218,9 @@ impl Context {
     }
 
     fn open_store(&self) -> Result<Box<dyn Kv>> {
+        if let Some(cache) = self.cache.as_deref().filter(|_| self.reads_only) {
+            return Ok(Box::new(cache.clone()));
+        }
         if let Some(remote) = &self.remote {
             return self.open_shared(remote);
         }
@@ -217,7 +229,7 @@ impl Context {
         }
         let kv = LocalKv::open(&self.state_dir)?;
         self.note_host();
-        Ok(Box::new(kv))
+        Ok(self.through_cache(Box::new(kv)))
     }
 
     /// Notes under which name the host is in its own store. Without the note, the records tell it
@@ -352,7 +364,9 @@ impl Context {
             let kv = kv.lock_wait(Duration::ZERO);
             let _ = kv.get(b"/");
             self.note_host();
-            let _ = self.kv.set(Box::new(kv.lock_wait(LOCK_WAIT)));
+            let _ = self
+                .kv
+                .set(self.through_cache(Box::new(kv.lock_wait(LOCK_WAIT))));
         }
         if let Ok(Some(id)) = store_id::read(&self.state_dir) {
             let _ = self.store_id.set(id);

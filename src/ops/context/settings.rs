@@ -5,8 +5,11 @@ use std::path::PathBuf;
 use super::remote::Remote;
 use super::{Context, host_name};
 use crate::error::Result;
+use crate::registry::cache::RecordCache;
+use crate::registry::keys;
 use crate::spec::OvsdbRemote;
 use crate::sys::signal::Interrupt;
+use netpipe_store::Location;
 
 /// The global options, checked. Servers keep them, and make a context for each piece of work.
 #[derive(Debug, Clone)]
@@ -17,9 +20,30 @@ pub struct Settings {
     pub host_name: Option<String>,
     /// The shared store, if one was given.
     pub remote: Option<Remote>,
+    pub cache: Option<RecordCache>,
 }
 
 impl Settings {
+    /// The cache of the host's records, started by the first call; it follows a member that takes the
+    /// store over. Contexts made from now on, by these settings or their later clones, read through it.
+    pub fn start_cache(&mut self) -> Result<RecordCache> {
+        if let Some(cache) = &self.cache {
+            return Ok(cache.clone());
+        }
+        let host = self.context(Interrupt::default())?.host;
+        let (state_dir, mark) = (self.state_dir.clone(), keys::mark(&host));
+        let location = match self.remote.clone() {
+            Some(Remote { access, prefix }) => Location::Shared {
+                access: Box::new(access),
+                prefix,
+                mark,
+            },
+            None => Location::Host { state_dir, mark },
+        };
+        let cache = RecordCache::start(location, &host)?;
+        Ok(self.cache.insert(cache).clone())
+    }
+
     /// A context with nothing opened yet.
     pub fn context(&self, interrupt: Interrupt) -> Result<Context> {
         let state_dir = self.state_dir.clone();
@@ -34,6 +58,7 @@ impl Settings {
         ctx.ovs_db.clone_from(&self.ovs_db);
         let of_host = || Remote::of_host(&self.state_dir);
         ctx.remote = self.remote.clone().or_else(of_host);
+        ctx.cache.clone_from(&self.cache);
         Ok(ctx)
     }
 }

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use super::{Progress, Shared, State};
 use crate::error::Error;
 use crate::{
-    Compare, CompareOp, CompareTarget, KvError, Op, OpResponse, RangeRequest, Result, Revision, Txn,
+    Compare, CompareOp, CompareTarget, Kv, KvError, Op, OpResponse, RangeRequest, Result, Revision,
+    Txn,
 };
 
 /// How long the watch has to report the revision, before the store is asked to compare. The time
@@ -18,7 +19,7 @@ const FIRST_WAIT: Duration = Duration::from_millis(25);
 const PATIENCE: Duration = Duration::from_secs(10);
 
 impl Shared {
-    pub(super) fn sync(&self) -> Result<()> {
+    pub(super) fn sync(&self, store: &dyn Kv) -> Result<()> {
         let known = self.progress().revision;
         // One key of the ranges, because a user may read no others.
         let key = self.ranges.first().map(|range| range.key.clone());
@@ -26,7 +27,7 @@ impl Shared {
             count_only: true,
             ..RangeRequest::key(key.unwrap_or_default())
         };
-        let revision = self.store.get()?.range(&request)?.revision;
+        let revision = store.range(&request)?.revision;
         let mut progress = self.progress();
         // The store was restored from a backup.
         progress.must_list |= revision < known && progress.revision >= known;

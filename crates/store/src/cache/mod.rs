@@ -142,6 +142,11 @@ impl Cache {
         subscribers.push(Box::new(subscriber));
     }
 
+    /// Whether contents and subscribers have had the first list.
+    pub fn is_listed(&self) -> bool {
+        self.shared.progress().revision > 0
+    }
+
     /// Whether the keys were listed and the store has not been lost since.
     pub fn is_current(&self) -> bool {
         self.shared.progress().state == State::Current
@@ -158,7 +163,12 @@ impl Cache {
     /// # Errors
     /// Those of a read, after as long a wait; [`Cache::is_lost`] does not wait.
     pub fn sync(&self) -> Result<()> {
-        self.shared.sync()
+        self.sync_with(&*self.shared.store.get()?)
+    }
+
+    /// The same for a caller that has opened the cache's store itself, with time limits of its own.
+    pub fn sync_with(&self, store: &dyn Kv) -> Result<()> {
+        self.shared.sync(store)
     }
 
     /// Reads the contents in place, without waiting; the cache stands still meanwhile.
@@ -166,15 +176,17 @@ impl Cache {
         read(&self.shared.contents())
     }
 
+    /// Whether a request is for current keys within one of the ranges, in their order.
+    pub fn covers(&self, request: &RangeRequest) -> bool {
+        let mut ranges = self.shared.ranges.iter();
+        Contents::answers(request)
+            && ranges.any(|range| range.covers(&request.key, &request.range_end))
+    }
+
     /// Answers a read from memory; `None` if only the store can.
     pub fn cached(&self, request: &RangeRequest) -> Option<RangeResponse> {
-        let mut ranges = self.shared.ranges.iter();
-        let is_covered = ranges.any(|range| range.covers(&request.key, &request.range_end));
-        if !is_covered || !Contents::answers(request) {
-            return None;
-        }
         let progress = *self.shared.progress();
-        if progress.revision == 0 {
+        if progress.revision == 0 || !self.covers(request) {
             return None;
         }
         if progress.wanted > progress.revision && progress.state != State::Lost {
@@ -183,9 +195,8 @@ impl Cache {
         Some(self.shared.contents().range(request))
     }
 
-    /// Has later reads see the store at this revision or a newer one, unless the store is lost: for
-    /// a write that this process made past the cache.
-    pub fn expect(&self, revision: Revision) {
+    /// Has later reads see this revision or a newer one, unless the store is lost.
+    fn expect(&self, revision: Revision) {
         let mut progress = self.shared.progress();
         progress.wanted = progress.wanted.max(revision);
     }
