@@ -1,4 +1,4 @@
-//! When what is on the tape is written and synced.
+//! When queued records are written and synced.
 //!
 //! One sync is for all that wait. While one is under way others come to wait, and the next is for
 //! all of these. Where it is done matters more than how: handing a sync to another thread costs as
@@ -58,7 +58,7 @@ impl Log {
             let lacks = {
                 let mut state = self.0.state();
                 state.check()?;
-                let lacks = state.tape.lacks(Kind::Known, [SMALL, SMALL]);
+                let lacks = state.appender.lacks(Kind::Known, [SMALL, SMALL]);
                 if lacks.is_none() {
                     if change(&mut state)? {
                         drop(state);
@@ -74,7 +74,7 @@ impl Log {
 }
 
 impl Shared {
-    /// Has what is on the tape flushed, unless somebody does that already.
+    /// Starts a flush of the queued records, unless one is running.
     pub(super) fn schedule(self: &Arc<Self>) {
         {
             let mut state = self.state();
@@ -96,7 +96,7 @@ impl Shared {
     /// Whether there is so little to write that handing it over would take longer.
     fn is_light(&self) -> bool {
         let state = self.state();
-        let quick = state.pace <= INLINE_PACE && !state.tape.begins_segment();
+        let quick = state.pace <= INLINE_PACE && !state.appender.begins_segment();
         state.queued <= INLINE_MOST && quick
     }
 
@@ -111,7 +111,7 @@ impl Shared {
         self.look_after();
     }
 
-    /// Writes what is on the tape; returns whether there is more by then.
+    /// Writes the queued records; returns whether there are more by then.
     fn flush_once(&self, sync: bool) -> bool {
         let mut flush = self.state().flush();
         let sync = sync || flush.is_awaited();
@@ -122,7 +122,7 @@ impl Shared {
         let mut waiters = std::mem::take(&mut flush.waiters);
         let result = match result {
             Ok(()) => {
-                self.state().settle(&flush, took, self.settings.cache);
+                self.state().mark_written(&flush, took, self.settings.cache);
                 Ok(())
             }
             Err(error) => {

@@ -2,7 +2,7 @@
 //!
 //! The log is a chain of records (`record`) in segments (`segment`) of a directory (`files`):
 //! entries, votes, and what was cut off or purged, in the order in which openraft asked for them,
-//! so a vote and entries never change places. `tape` says what goes where, `flush` when it is
+//! so a vote and entries never change places. `appender` says what goes where, `flush` when it is
 //! written and synced, `recover` reads it again, `entries` knows where each entry is and keeps the
 //! newest in memory, `read` gets the others, `upkeep` makes segments and lets go of them, and
 //! `storage` is all that for openraft.
@@ -16,6 +16,7 @@
 
 pub mod files;
 
+mod appender;
 mod entries;
 mod flush;
 mod read;
@@ -24,7 +25,6 @@ mod recover;
 mod segment;
 mod state;
 mod storage;
-mod tape;
 mod upkeep;
 
 use std::io;
@@ -198,7 +198,7 @@ impl Log {
 
     pub fn status(&self) -> Status {
         let state = self.0.state();
-        let (segments, bytes) = state.tape.extent();
+        let (segments, bytes) = state.appender.extent();
         Status {
             entries: state.entries.len(),
             segments,
@@ -212,7 +212,7 @@ impl Log {
     /// How many bytes there are for records yet, if the disk is full.
     pub fn last_room(&self) -> Option<u64> {
         let state = self.0.state();
-        state.full.is_some().then(|| state.tape.room())
+        state.full.is_some().then(|| state.appender.room())
     }
 
     /// Looks whether a full disk has room again.

@@ -32,7 +32,7 @@ impl Shared {
             }
             let first = state.entries.first().unwrap_or_default().max(range.start);
             (
-                spans(&places, |number| state.tape.segment(number))?,
+                spans(&places, |number| state.appender.segment(number))?,
                 cached,
                 first,
             )

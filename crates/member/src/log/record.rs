@@ -68,7 +68,7 @@ pub(super) fn position(segment: u32, offset: u64) -> u64 {
     u64::from(segment) << 32 | offset
 }
 
-/// Makes a record that is to be sealed.
+/// Makes a record whose checksum is still to be filled in.
 pub(super) fn encode(kind: Kind, value: &impl Serialize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(512);
     bytes.resize(HEAD, 0);

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use super::appender::Appender;
 use super::entries::{Entries, Place};
 use super::files::Files;
 use super::record::{self, Kind, Record, position};
 use super::segment::{FIRST, Segment, Spare, cannot_read, damaged, unknown};
 use super::state::State;
-use super::tape::Tape;
 use super::upkeep::{spare_name, spare_number};
 use super::{Known, LogId, Settings};
 use netpipe_store::error::Error;
@@ -34,18 +34,18 @@ pub(super) fn open(files: &dyn Files, settings: &Settings) -> netpipe_store::err
         log.segment(number)?;
     }
     let mut state = log.finish(settings.segment, spare)?;
-    state.tape.spares = spares(files, &names, settings.segment);
+    state.appender.spares = spares(files, &names, settings.segment);
     // So that nothing which is behind the end, and which may have been whole once, ever follows
     // what is written now.
     let known = record::encode(Kind::Known, &state.known.anew());
     known
         .and_then(|bytes| {
-            if let Some(size) = state.tape.lacks(Kind::Known, [bytes.len()]) {
+            if let Some(size) = state.appender.lacks(Kind::Known, [bytes.len()]) {
                 state.spare += 1;
                 let spare = Spare::create(files, spare_name(state.spare), size)?;
-                state.tape.spares.push(spare);
+                state.appender.spares.push(spare);
             }
-            state.tape.push(Kind::Known, &bytes, &state.known)
+            state.appender.push(Kind::Known, &bytes, &state.known)
         })
         .map_err(|error| cannot_begin(files, error))?;
     state.retire();
@@ -234,8 +234,8 @@ impl<'f> Replay<'f> {
         }
         let (last, tail) = (last.clone(), self.tail as u64);
         let chain = self.chain.unwrap_or_default();
-        let tape = Tape::new(self.segments, last, tail, chain, size);
-        Ok(State::new(self.known, self.entries, tape, spare))
+        let appender = Appender::new(self.segments, last, tail, chain, size);
+        Ok(State::new(self.known, self.entries, appender, spare))
     }
 
     fn check_begin(&self) -> netpipe_store::error::Result<()> {

@@ -1,4 +1,4 @@
-//! The state of a log in memory, and its changes. A change puts records on the tape; `flush` has
+//! The state of a log in memory, and its changes. A change queues records; `flush` has
 //! them written.
 
 use std::collections::VecDeque;
@@ -10,22 +10,22 @@ use openraft::entry::RaftEntry;
 use openraft::storage::IOFlushed;
 use serde::Serialize;
 
+use super::appender::{Appender, Batch};
 use super::entries::Entries;
 use super::record::{self, Kind};
 use super::segment::{Segment, Spare};
-use super::tape::{Batch, Tape};
 use super::{Entry, Known, LogId, Syncs, TypeConfig, again};
 
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) known: Known,
     /// The known state of the log on the disk.
-    settled: Known,
+    written: Known,
     pub(super) entries: Entries,
-    pub(super) tape: Tape,
-    /// Callbacks for the time when the current tape is on the disk.
+    pub(super) appender: Appender,
+    /// Callbacks for the time when the records queued so far are on the disk.
     pub(super) waiters: Waiters,
-    /// How many entries are on the tape and not on the disk.
+    /// How many entries are queued and not on the disk.
     pub(super) queued: u64,
     /// Somebody writes, and goes on until nothing is left.
     pub(super) flushing: bool,
@@ -86,12 +86,12 @@ impl Flush {
 }
 
 impl State {
-    pub(super) fn new(known: Known, entries: Entries, tape: Tape, spare: u64) -> Self {
+    pub(super) fn new(known: Known, entries: Entries, appender: Appender, spare: u64) -> Self {
         Self {
-            settled: known.clone(),
+            written: known.clone(),
             known,
             entries,
-            tape,
+            appender,
             waiters: Waiters::default(),
             queued: 0,
             flushing: false,
@@ -117,20 +117,20 @@ impl State {
 
     /// Takes a segment that is to be used next: then a full disk is one no more.
     pub(super) fn add_spare(&mut self, spare: Spare) {
-        self.tape.spares.push(spare);
+        self.appender.spares.push(spare);
         if self.full.take().is_some() {
             tracing::warn!("the Raft log has room again");
         }
     }
 
-    /// Puts a record on the tape, for which there must be room.
+    /// Queues a record, for which there must be room.
     pub(super) fn push(&mut self, kind: Kind, value: &impl Serialize) -> io::Result<()> {
         let bytes = record::encode(kind, value)?;
         self.dirty = true;
-        self.tape.push(kind, &bytes, &self.known).map(drop)
+        self.appender.push(kind, &bytes, &self.known).map(drop)
     }
 
-    /// Puts entries on the tape, for which there must be room; each comes with its record.
+    /// Queues entries, for which there must be room; each comes with its record.
     pub(super) fn append(&mut self, entries: Vec<(Entry, Vec<u8>)>) -> io::Result<()> {
         for (entry, bytes) in entries {
             let id = entry.log_id();
@@ -142,7 +142,7 @@ impl State {
                 );
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
             }
-            let place = self.tape.push(Kind::Entry, &bytes, &self.known)?;
+            let place = self.appender.push(Kind::Entry, &bytes, &self.known)?;
             self.entries.push(id, place, Some(entry));
             self.queued += 1;
             self.dirty = true;
@@ -173,14 +173,14 @@ impl State {
         Ok(true)
     }
 
-    /// Puts aside the segments that nothing needs once the tape is durable up to here.
+    /// Retires the segments that nothing needs once the log is durable up to here.
     pub(super) fn retire(&mut self) {
         if self.kept {
             return;
         }
         let oldest = self.entries.oldest().map(|place| place.segment);
-        let end = self.tape.end();
-        let retired = self.tape.retire(oldest);
+        let end = self.appender.end();
+        let retired = self.appender.retire(oldest);
         self.retired
             .extend(retired.into_iter().map(|segment| (end, segment)));
     }
@@ -190,15 +190,18 @@ impl State {
         if std::mem::take(&mut self.hint) {
             let committed = self.known.committed;
             if let Ok(bytes) = record::encode(Kind::Committed, &committed)
-                && self.tape.lacks(Kind::Committed, [bytes.len()]).is_none()
+                && self
+                    .appender
+                    .lacks(Kind::Committed, [bytes.len()])
+                    .is_none()
             {
                 // Without room it waits for the next segment, which begins with it.
-                let _ = self.tape.push(Kind::Committed, &bytes, &self.known);
+                let _ = self.appender.push(Kind::Committed, &bytes, &self.known);
             }
         }
         self.dirty = false;
         Flush {
-            batch: self.tape.batch(),
+            batch: self.appender.batch(),
             waiters: std::mem::take(&mut self.waiters),
             known: self.known.clone(),
             entries: std::mem::take(&mut self.queued),
@@ -206,10 +209,10 @@ impl State {
     }
 
     /// Takes note of what was written.
-    pub(super) fn settle(&mut self, flush: &Flush, took: Option<Duration>, cache: u64) {
-        self.tape.settle(&flush.batch, took.is_some());
-        self.settled = flush.known.clone();
-        self.entries.evict(cache, self.tape.written);
+    pub(super) fn mark_written(&mut self, flush: &Flush, took: Option<Duration>, cache: u64) {
+        self.appender.mark_written(&flush.batch, took.is_some());
+        self.written = flush.known.clone();
+        self.entries.evict(cache, self.appender.written);
         let Some(took) = took else { return };
         self.pace = (self.pace * 7 + took) / 8;
         self.syncs.count += 1;
@@ -230,9 +233,9 @@ impl State {
         let purged = self.known.purged;
         self.known = Known {
             purged,
-            ..self.settled.clone()
+            ..self.written.clone()
         };
-        let durable = self.tape.durable;
+        let durable = self.appender.durable;
         if self.entries.cut_written(durable) {
             self.entries.set_last(self.entries.last_cached());
         }

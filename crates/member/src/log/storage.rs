@@ -97,7 +97,7 @@ impl RaftLogStorage<TypeConfig> for Log {
                 let mut state = self.0.state();
                 state.check()?;
                 let lens = entries.iter().map(|(_, bytes)| bytes.len());
-                let lacks = state.tape.lacks(Kind::Entry, lens);
+                let lacks = state.appender.lacks(Kind::Entry, lens);
                 if lacks.is_none() {
                     state.append(entries)?;
                     state.waiters.0.push(callback);

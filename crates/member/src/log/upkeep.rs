@@ -76,9 +76,10 @@ impl Shared {
     pub(super) fn look_after(self: &Arc<Self>) {
         {
             let mut state = self.state();
-            let durable = state.tape.durable;
+            let durable = state.appender.durable;
             let retired = state.retired.front().is_some_and(|(at, _)| *at <= durable);
-            if state.upkeep || !(retired || state.tape.wants_spare()) || state.failed.is_some() {
+            if state.upkeep || !(retired || state.appender.wants_spare()) || state.failed.is_some()
+            {
                 return;
             }
             state.upkeep = true;
@@ -108,7 +109,10 @@ impl Shared {
         }
         let wanted = {
             let state = self.state();
-            state.tape.wants_spare().then(|| state.tape.segment_size())
+            state
+                .appender
+                .wants_spare()
+                .then(|| state.appender.segment_size())
         };
         // An error is in the status; the next flush tries again.
         if let Some(size) = wanted {
@@ -119,7 +123,7 @@ impl Shared {
 
     fn next_retired(&self) -> Option<Arc<Segment>> {
         let mut state = self.state();
-        let durable = state.tape.durable;
+        let durable = state.appender.durable;
         let next = state.retired.pop_front_if(|(at, _)| *at <= durable);
         next.map(|(_, segment)| segment)
     }
@@ -130,7 +134,8 @@ impl Shared {
         let name = Segment::name(segment.number);
         let spare = {
             let mut state = self.state();
-            let few = state.tape.spares.is_empty() && segment.size == state.tape.segment_size();
+            let few =
+                state.appender.spares.is_empty() && segment.size == state.appender.segment_size();
             state.spare += u64::from(few);
             few.then(|| spare_name(state.spare))
         };

@@ -123,7 +123,7 @@ impl State {
         Ok(reply)
     }
 
-    /// Lets the lessor know, and the next fold.
+    /// Lets the lessor know, and the next checkpoint.
     fn note(&mut self, change: &Change, reply: &Reply) {
         match (change, reply) {
             (_, Reply::Lease(lease)) => self.lessor.grant(lease.id, lease.ttl, Instant::now()),

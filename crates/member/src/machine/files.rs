@@ -74,8 +74,8 @@ pub fn import_local(
 }
 
 /// Makes an embedded store in `state_dir` of the state in `dir`, whose member must have stopped
-/// and been told to fold first, for what is in its log alone is not exported. Every lease begins
-/// anew.
+/// and been told to checkpoint first, for what is in its log alone is not exported. Every lease
+/// begins anew.
 pub fn export_local(dir: &Path, state_dir: &Path) -> netpipe_store::error::Result<()> {
     let path = dir.join(FILE_NAME);
     if !path.exists() {

@@ -1,10 +1,10 @@
-//! The state on disk: redb in a [`Sealed`] file, with the place in the log that it is at in the
-//! same transaction as the rows.
+//! The state on disk: redb in a [`Checksummed`] file, with the place in the log that it is at in
+//! the same transaction as the rows.
 //!
-//! It is always behind: the log is what makes a command durable. A fold writes what was applied
-//! since the last one, in one commit; what was applied after that is applied again from the log
-//! when the member starts. So a crash or a power cut anywhere in a fold costs nothing but a longer
-//! start.
+//! It is always behind: the log is what makes a command durable. A checkpoint writes what was
+//! applied since the last one, in one commit; what was applied after that is applied again from the
+//! log when the member starts. So a crash or a power cut anywhere in a checkpoint costs nothing but
+//! a longer start.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -22,7 +22,7 @@ use redb::{
 use serde::{Deserialize, Serialize};
 
 use super::behind;
-use super::sealed::{self, FORMAT, Head, Sealed, Waiting, head};
+use super::checksummed::{self, Checksummed, FORMAT, Head, Waiting, head};
 use crate::{TypeConfig, figures};
 use netpipe_store::error::Error;
 use netpipe_store::local::disk::Disk;
@@ -55,7 +55,7 @@ const FILLED: Pace = Pace {
 /// written, read back for its sum, and written again.
 pub(super) const PORTION: usize = FILLED.cache / 8;
 
-/// How many changes a fold removes at most for a compaction: so many take about a second.
+/// How many changes a checkpoint removes at most for a compaction: so many take about a second.
 const SWEEP: usize = 100_000;
 
 const POSITION: &[u8] = b"raft";
@@ -123,25 +123,25 @@ impl Image {
             }
             Head::State(_) => {}
         }
-        Self::sealed(disk, waiting, IN_USE)
+        Self::checksummed(disk, waiting, IN_USE)
     }
 
     /// Makes an empty image. Its first bytes tell that the rest is there, so what a crash left of
     /// an earlier try counts for nothing.
     fn make(disk: Arc<dyn Disk>, waiting: &Arc<Waiting>, pace: Pace) -> Result<Self> {
         disk.set_len(0)?;
-        sealed::clear(&*disk)?;
-        let image = Self::sealed(disk, waiting, pace)?;
+        checksummed::clear(&*disk)?;
+        let image = Self::checksummed(disk, waiting, pace)?;
         image.change(&Position::default(), |_| Ok((0, false)))?;
-        sealed::mark(&*image.disk)?;
+        checksummed::mark(&*image.disk)?;
         Ok(image)
     }
 
-    fn sealed(disk: Arc<dyn Disk>, waiting: &Arc<Waiting>, pace: Pace) -> Result<Self> {
-        let sealed = Sealed::open(disk.clone(), waiting.clone(), pace.unsynced)?;
+    fn checksummed(disk: Arc<dyn Disk>, waiting: &Arc<Waiting>, pace: Pace) -> Result<Self> {
+        let checksummed = Checksummed::open(disk.clone(), waiting.clone(), pace.unsynced)?;
         let mut builder = Builder::new();
         builder.set_cache_size(pace.cache);
-        let db = builder.create_with_backend(sealed)?;
+        let db = builder.create_with_backend(checksummed)?;
         Ok(Self { db, disk })
     }
 
@@ -165,15 +165,15 @@ impl Image {
     }
 
     /// Writes what changed into the image, with where that is in the log; returns whether a
-    /// compaction has left rows for the next fold to remove, too.
-    pub(super) fn fold(
+    /// compaction has left rows for the next checkpoint to remove, too.
+    pub(super) fn checkpoint(
         self: &Arc<Self>,
         frozen: &Frozen,
         position: &Position,
     ) -> Result<(View, bool)> {
         let before = self.view()?.live;
         let (_, unswept) = self.change(position, |txn| {
-            let grown = frozen.fold(txn)?;
+            let grown = frozen.checkpoint(txn)?;
             let (swept, unswept) = netpipe_store::state::sweep(txn, SWEEP)?;
             Ok((before.saturating_add_signed(grown + swept), unswept))
         })?;
@@ -206,10 +206,10 @@ impl Image {
         mut work: impl FnMut(&WriteTransaction) -> Result<(u64, bool)>,
     ) -> Result<()> {
         drop(Self::make(disk.clone(), waiting, FILLED)?);
-        round_up(&Sealed::open(disk.clone(), waiting.clone(), 0)?)?;
+        round_up(&Checksummed::open(disk.clone(), waiting.clone(), 0)?)?;
         // redb cuts off the free pages at the end when an image is closed. Only one that was
         // closed tells after a crash, without being read whole, which pages are free.
-        let open = || Self::sealed(disk.clone(), waiting, FILLED);
+        let open = || Self::checksummed(disk.clone(), waiting, FILLED);
         let (image, mut live, mut more) = (open()?, 0, true);
         while more {
             let sum = |(added, more)| (live + added, more);
@@ -264,7 +264,7 @@ impl Image {
 /// Lengthens a closed image to redb's head and a power of two of pages. redb doubles a full file, and takes
 /// pages from the smallest free block. With any other number that block is at the end, and to move its
 /// pages to the front takes longer than to write all.
-fn round_up(file: &Sealed) -> io::Result<()> {
+fn round_up(file: &Checksummed) -> io::Result<()> {
     const PAGE: u64 = 4096;
     file.set_len(PAGE + file.len()?.max(64 * PAGE).next_power_of_two())
 }

@@ -5,7 +5,7 @@
 //! - `alarms`: what is refused while something is wrong.
 //! - `observer`: who is told of what was applied.
 //! - `pieces`: reads that may take long.
-//! - `image`, `sealed`: the state on disk; `fold`: how it gets there.
+//! - `image`, `checksummed`: the state on disk; `checkpoint`: how it gets there.
 //! - `stream`, `snapshot`: a state on its way to another member.
 //! - `database`, `files`: a state as etcd's database, in a file, and back.
 //! - `upkeep`: sizes, hashes, defragmentation.
@@ -14,16 +14,16 @@
 mod alarms;
 mod apply;
 mod behind;
+mod checkpoint;
+mod checksummed;
 mod database;
 mod files;
-mod fold;
 mod image;
 mod leases;
 mod lessor;
 mod observer;
 mod pieces;
 mod raft;
-mod sealed;
 mod snapshot;
 mod state;
 mod stream;
@@ -41,8 +41,8 @@ pub use image::Position;
 pub use observer::Observer;
 pub use snapshot::{Incoming, Pieces, SavedSnapshot, SnapshotData};
 
+use checksummed::Waiting;
 use image::Image;
-use sealed::Waiting;
 use state::{Loaded, State};
 
 use super::Auth;
@@ -83,7 +83,7 @@ struct Shared {
     state: Mutex<State>,
     auth: Arc<Auth>,
     /// Counts how often somebody was done with writing the image.
-    folds: watch::Sender<u64>,
+    checkpoints: watch::Sender<u64>,
     /// Where the image and what is made for its place are; `None` if it is on no file system.
     dir: Option<PathBuf>,
     waiting: Arc<Waiting>,
@@ -147,7 +147,7 @@ impl Machine {
             shared: Arc::new(Shared {
                 state: Mutex::new(state),
                 auth,
-                folds: watch::Sender::new(0),
+                checkpoints: watch::Sender::new(0),
                 dir,
                 waiting,
                 quota: options.quota,

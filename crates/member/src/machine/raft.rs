@@ -42,13 +42,13 @@ impl RaftStateMachine<TypeConfig> for Machine {
                     }
                 };
                 state.position.applied = Some(entry.log_id);
-                (outcome, self.fold_if_due(&mut state))
+                (outcome, self.checkpoint_if_due(&mut state))
             };
             if let Some(responder) = responder {
                 responder.send(outcome);
             }
             if wait {
-                self.folded().await?;
+                self.checkpointed().await?;
             }
         }
         Ok(())
@@ -70,7 +70,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         self.install(position, snapshot).await
     }
 
-    /// The image as of the last fold: it costs nothing to have, and is read as it is sent.
+    /// The image as of the last checkpoint: it costs nothing to have, and is read as it is sent.
     async fn get_current_snapshot(
         &mut self,
     ) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotData>>> {
@@ -92,12 +92,12 @@ impl Machine {
     }
 }
 
-/// A snapshot is the image: to build one is to fold. Then the log is not needed up to there.
+/// A snapshot is the image: to build one is to checkpoint. Then the log is not needed up to there.
 impl RaftSnapshotBuilder<TypeConfig> for Machine {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotData>> {
-        self.fold().await?;
+        self.checkpoint().await?;
         Ok(self.snapshot())
     }
 }

@@ -177,7 +177,7 @@ impl Machine {
     /// Makes a snapshot of all that was applied before the call, as a file that is gone when it
     /// was read.
     pub async fn save(&self) -> io::Result<SavedSnapshot> {
-        self.fold().await?;
+        self.checkpoint().await?;
         let view = self.state().view.clone();
         let dir = self.dir()?.to_owned();
         let (partial, length) = tokio::task::spawn_blocking(move || {
@@ -195,7 +195,7 @@ impl Machine {
 
     /// Has the state be at another position, with all that was applied before the call.
     pub async fn move_to(&self, position: Position) -> io::Result<()> {
-        self.fold().await?;
+        self.checkpoint().await?;
         let view = self.state().view.clone();
         self.install(position, SnapshotData::of(view)).await
     }

@@ -36,13 +36,13 @@ pub(super) struct State {
     pub(super) lease_ended: Arc<Notify>,
     pub(super) observer: Option<Arc<dyn Observer>>,
     pub(super) position: Position,
-    /// The image at the last fold, on which the tables are based.
+    /// The image at the last checkpoint, on which the tables are based.
     pub(super) view: View,
     /// Whether somebody is writing the image, or another one for its place.
-    pub(super) folding: bool,
-    /// Whether a compaction has left rows for the next fold to remove.
+    pub(super) checkpointing: bool,
+    /// Whether a compaction has left rows for the next checkpoint to remove.
     pub(super) unswept: bool,
-    /// Whether the fold under way removes such rows.
+    /// Whether the checkpoint under way removes such rows.
     pub(super) sweeps: bool,
     /// The revision of the last change that took room.
     pub(super) stored: Revision,
@@ -102,7 +102,7 @@ impl State {
             observer: None,
             position: view.position.clone(),
             view,
-            folding: false,
+            checkpointing: false,
             unswept: false,
             sweeps: false,
             stored: 0,

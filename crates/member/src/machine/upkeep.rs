@@ -74,7 +74,7 @@ impl Machine {
     /// Writes the state anew, without the room that deleted rows left and without what a compaction has
     /// ended, and gives that back to the file system. Changes go on all the while.
     pub async fn defragment(&self) -> io::Result<()> {
-        self.fold().await?;
+        self.checkpoint().await?;
         let claim = self.claim().await?;
         let machine = self.clone();
         let work = move || {

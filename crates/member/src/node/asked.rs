@@ -6,10 +6,10 @@ use openraft::{Raft, ReadPolicy, ServerState};
 
 use super::Node;
 use crate::machine::Machine;
-use crate::peer::{Answer, Door, Question};
+use crate::peer::{Answer, Handler, Question};
 use crate::{EtcdError, MemberId, TypeConfig};
 
-impl Door for Node {
+impl Handler for Node {
     fn raft(&self) -> &Raft<TypeConfig, Machine> {
         &self.inner.raft
     }

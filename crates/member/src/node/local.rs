@@ -95,7 +95,7 @@ pub async fn give_back(state_dir: &Path, data_dir: &Path) -> Result<()> {
         )));
     }
     let lock = Lock::take(data_dir)?;
-    fold(data_dir, failed).await?;
+    checkpoint(data_dir, failed).await?;
     let (here, back) = (state_dir.join(FILE_NAME), state_dir.join("kv.back"));
     let taken = was_taken(state_dir);
     if here.exists() && !taken {
@@ -125,13 +125,13 @@ pub async fn give_back(state_dir: &Path, data_dir: &Path) -> Result<()> {
 }
 
 /// Has all that a member's log says in the file of its state.
-async fn fold(data_dir: &Path, failed: impl Fn() -> String) -> Result<()> {
+async fn checkpoint(data_dir: &Path, failed: impl Fn() -> String) -> Result<()> {
     let machine = Machine::open(data_dir, &MachineOptions::default())?;
     let mut log = crate::log::Log::open(&place::log_of(data_dir)?)?;
     recover::catch_up(&machine, &mut log)
         .await
         .or_failed(&failed)?;
-    machine.fold().await.or_failed(failed)
+    machine.checkpoint().await.or_failed(failed)
 }
 
 /// Keeps the data of a member that is none any more where it is not taken for one again.

@@ -85,7 +85,7 @@ impl fmt::Display for Ending {
 
 /// How a member stands, for the service's Status and for metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Standing {
+pub struct RaftStatus {
     /// The leader; none if there is none.
     pub leader: Option<MemberId>,
     pub term: u64,
@@ -191,11 +191,11 @@ impl Node {
         }
     }
 
-    pub fn standing(&self) -> Standing {
+    pub fn raft_status(&self) -> RaftStatus {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let index = |id: &Option<openraft::alias::LogIdOf<TypeConfig>>| id.map_or(0, |id| id.index);
-        Standing {
+        RaftStatus {
             leader: self.leader(),
             term: metrics.current_term,
             committed: index(&metrics.local_committed),

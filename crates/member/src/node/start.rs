@@ -121,10 +121,10 @@ impl Node {
         }
     }
 
-    /// Has a new cluster led as soon as a majority is there. In term 1 each member votes for itself, so
-    /// the one with the last id stands again as soon as a pre-vote passes. Later elections are openraft's:
-    /// one more would end the one under way. It is asked itself, as its figures are late while a slow disk
-    /// keeps the vote.
+    /// Elects a first leader as soon as a majority is there. In term 1 each member votes for
+    /// itself, so the one with the last id stands again as soon as a pre-vote passes. Later
+    /// elections are openraft's: one more would end the one under way. It is asked itself, as its
+    /// figures are late while a slow disk keeps the vote.
     async fn stand_first(self) {
         let raft = &self.inner.raft;
         loop {

@@ -13,5 +13,5 @@ mod wire;
 
 pub(super) use link::{Links, who};
 pub(super) use network::Peers;
-pub(super) use server::{Door, begins, serve};
+pub(super) use server::{Handler, begins, serve};
 pub(super) use wire::{Answer, CallError, MemberChange, Question};

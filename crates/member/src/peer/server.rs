@@ -40,7 +40,7 @@ const BACKLOG: usize = 64;
 const ENTRIES: usize = 32;
 
 /// The handler of the members' frames.
-pub(in super::super) trait Door: Clone + Send + Sync + 'static {
+pub(in super::super) trait Handler: Clone + Send + Sync + 'static {
     fn raft(&self) -> &Raft<TypeConfig, Machine>;
 
     fn machine(&self) -> &Machine;
@@ -62,16 +62,16 @@ pub(in super::super) trait Door: Clone + Send + Sync + 'static {
 }
 
 /// Serves members until the listener fails.
-pub(in super::super) async fn serve(door: impl Door, listener: Listener) {
+pub(in super::super) async fn serve(handler: impl Handler, listener: Listener) {
     let room = Arc::new(Semaphore::new(CONNECTIONS));
     let mut incoming = listener.incoming();
     while let Some(connection) = incoming.next().await {
         let Ok(connection) = connection else { continue };
         let place = Arc::clone(&room).try_acquire_owned().ok();
-        let door = door.clone();
+        let handler = handler.clone();
         tokio::spawn(async move {
             let full = place.is_none();
-            if let Err(error) = attend(door, connection, full).await {
+            if let Err(error) = attend(handler, connection, full).await {
                 tracing::info!("a connection of a member ended: {error}");
             }
             drop(place);
@@ -119,7 +119,7 @@ async fn tell_begins(
 }
 
 /// Serves one connection until it ends.
-async fn attend(door: impl Door, connection: Connection, full: bool) -> io::Result<()> {
+async fn attend(handler: impl Handler, connection: Connection, full: bool) -> io::Result<()> {
     let (mut reader, writer) = tokio::io::split(connection);
     let Some(hello) = greeted(&mut reader).await? else {
         return Ok(());
@@ -129,11 +129,11 @@ async fn attend(door: impl Door, connection: Connection, full: bool) -> io::Resu
     let refusal = if full {
         Some(Refusal::Busy)
     } else {
-        refusal(&door, &hello)
+        refusal(&handler, &hello)
     };
     let welcome = match &refusal {
         Some(refusal) => Welcome::No(refusal.clone()),
-        None => Welcome::Yes(door.own().0),
+        None => Welcome::Yes(handler.own().0),
     };
     put(&out, frame::encode(Kind::Hello, 0, &welcome)?).await?;
     let served = match refusal {
@@ -143,7 +143,7 @@ async fn attend(door: impl Door, connection: Connection, full: bool) -> io::Resu
         }
         None => {
             let session = Session {
-                door,
+                handler,
                 from: hello.from,
                 joins: hello.cluster == 0,
                 out,
@@ -168,8 +168,8 @@ async fn greeted(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Hel
     Ok(Some(hello).filter(|hello| hello.magic == MAGIC))
 }
 
-fn refusal(door: &impl Door, hello: &Hello) -> Option<Refusal> {
-    let (own, cluster) = door.own();
+fn refusal(handler: &impl Handler, hello: &Hello) -> Option<Refusal> {
+    let (own, cluster) = handler.own();
     if hello.version != VERSION {
         return Some(Refusal::Version(VERSION));
     }
@@ -182,7 +182,7 @@ fn refusal(door: &impl Door, hello: &Hello) -> Option<Refusal> {
     if hello.to != own || hello.from == own {
         return Some(Refusal::Member(own));
     }
-    (!door.admits(hello.from)).then_some(Refusal::Stranger)
+    (!handler.admits(hello.from)).then_some(Refusal::Stranger)
 }
 
 async fn put(out: &mpsc::Sender<Vec<u8>>, frame: Vec<u8>) -> io::Result<()> {
@@ -191,7 +191,7 @@ async fn put(out: &mpsc::Sender<Vec<u8>>, frame: Vec<u8>) -> io::Result<()> {
 }
 
 struct Session<D> {
-    door: D,
+    handler: D,
     from: MemberId,
     /// It may only ask who is there.
     joins: bool,
@@ -203,7 +203,7 @@ struct Session<D> {
     snapshot: Option<(u32, Begin, Incoming)>,
 }
 
-impl<D: Door> Session<D> {
+impl<D: Handler> Session<D> {
     async fn run(mut self, reader: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
         while let Some(frame) = frame::receive(reader, self.longest()).await? {
             if self.joins && frame.kind != Kind::Ask {
@@ -212,7 +212,7 @@ impl<D: Door> Session<D> {
             match frame.kind {
                 Kind::Append => self.append(&frame).await?,
                 Kind::Snapshot => {
-                    let incoming = self.door.machine().receive()?;
+                    let incoming = self.handler.machine().receive()?;
                     self.snapshot = Some((frame.id, frame.read()?, incoming));
                 }
                 Kind::Chunk => self.chunk(&frame)?,
@@ -256,7 +256,7 @@ impl<D: Door> Session<D> {
 
     async fn vote(&self, frame: &Frame, only_asks: bool) -> io::Result<()> {
         let request: VoteRequest<TypeConfig> = frame.read()?;
-        let raft = self.door.raft().clone();
+        let raft = self.handler.raft().clone();
         self.beside(frame.id, async move {
             match only_asks {
                 true => raft.pre_vote(request).await,
@@ -268,7 +268,7 @@ impl<D: Door> Session<D> {
 
     async fn transfer(&self, frame: &Frame) -> io::Result<()> {
         let request: TransferLeaderRequest<TypeConfig> = frame.read()?;
-        let raft = self.door.raft().clone();
+        let raft = self.handler.raft().clone();
         self.beside(frame.id, async move {
             raft.handle_transfer_leader(request).await
         })
@@ -280,9 +280,9 @@ impl<D: Door> Session<D> {
         if self.joins && !matches!(question, Question::Who) {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        let (door, from) = (self.door.clone(), self.from);
+        let (handler, from) = (self.handler.clone(), self.from);
         self.beside(frame.id, async move {
-            Ok::<_, io::Error>(door.answer(from, question).await)
+            Ok::<_, io::Error>(handler.answer(from, question).await)
         })
         .await
     }
@@ -291,8 +291,8 @@ impl<D: Door> Session<D> {
     /// another stream ends the one before.
     async fn append(&mut self, frame: &Frame) -> io::Result<()> {
         let request: AppendEntriesRequest<TypeConfig> = frame.read()?;
-        self.door.hear();
-        if !request.entries.is_empty() && !self.door.has_room() {
+        self.handler.hear();
+        if !request.entries.is_empty() && !self.handler.has_room() {
             // In the log they would wait, and heartbeats and votes behind them.
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -300,7 +300,10 @@ impl<D: Door> Session<D> {
             Some((id, open)) if *id == frame.id => open,
             _ => {
                 let (entries, input) = mpsc::channel(ENTRIES);
-                let answers = self.door.raft().stream_append(ReceiverStream::new(input));
+                let answers = self
+                    .handler
+                    .raft()
+                    .stream_append(ReceiverStream::new(input));
                 tokio::spawn(answer_all(Box::pin(answers), frame.id, self.out.clone()));
                 &self.entries.insert((frame.id, entries)).1
             }
@@ -319,7 +322,7 @@ impl<D: Door> Session<D> {
             self.snapshot = Some((id, begin, incoming));
             return Ok(());
         }
-        let (raft, out) = (self.door.raft().clone(), self.out.clone());
+        let (raft, out) = (self.handler.raft().clone(), self.out.clone());
         tokio::spawn(async move {
             let snapshot = Snapshot {
                 meta: begin.meta,

@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 
 use netpipe_store::KvUrl;
 use netpipe_store::error::Result;
-use netpipe_store::etcd::{Access, Connection, Wire, is_of_member};
+use netpipe_store::etcd::{Access, Connection, Transport, is_of_member};
 use netpipe_store::proto::etcdserverpb as pb;
 use tonic::Status;
 
@@ -29,9 +29,9 @@ const MOMENT: Duration = Duration::from_millis(100);
 
 pub struct Member {
     url: KvUrl,
-    wire: Wire,
+    transport: Transport,
     /// For watches: clients that do not read an answer hold up all that comes by the same connection.
-    watching: Wire,
+    watching: Transport,
     /// For the proxy's own questions, with its own user.
     own: Connection,
     /// As the cluster knows it; 0 until it has answered.
@@ -75,8 +75,8 @@ impl Member {
         access.request_timeout = LONGEST;
         Ok(Self {
             url: url.clone(),
-            wire: access.wire()?,
-            watching: access.wire()?,
+            transport: access.transport()?,
+            watching: access.transport()?,
             own,
             id: AtomicU64::new(0),
             away: AtomicBool::new(false),
@@ -85,11 +85,11 @@ impl Member {
         })
     }
 
-    pub fn wire(&self) -> Wire {
-        self.wire.clone()
+    pub fn transport(&self) -> Transport {
+        self.transport.clone()
     }
 
-    pub fn watching(&self) -> Wire {
+    pub fn watching(&self) -> Transport {
         self.watching.clone()
     }
 
@@ -115,7 +115,7 @@ impl Member {
         let answer = timeout(2 * SLOW, question).await;
         if answer.is_err() {
             // The connection may be dead, too.
-            self.wire.leave_member().await;
+            self.transport.leave_member().await;
         }
         let answer = answer.unwrap_or_else(|_| Err(Status::unavailable("silent")));
         // Who refuses a question is there.

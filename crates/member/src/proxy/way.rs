@@ -132,8 +132,8 @@ impl Way {
         is_read: bool,
     ) -> Result<Answer, Status> {
         let waits = is_endless(request.uri().path());
-        let mut wire = member.wire();
-        let mut exchange = wire.call(request);
+        let mut transport = member.transport();
+        let mut exchange = transport.call(request);
         if waits {
             return exchange.await;
         }
@@ -163,8 +163,8 @@ impl Way {
     async fn stream(&self, request: http::Request<Body>) -> Result<Answer, Status> {
         let mut tried = Vec::new();
         while let Some(member) = self.members.next(&tried, Choice::Any) {
-            if member.wire().dialled().await.is_ok() {
-                return member.wire().call(request).await;
+            if member.transport().dialled().await.is_ok() {
+                return member.transport().call(request).await;
             }
             self.members.failed(&member);
             tried.push(member);

@@ -15,8 +15,8 @@ use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
 
 use super::gateway::Gateway;
-use super::led::needs_leader;
 use super::metrics::{Calls, Method};
+use super::require_leader::needs_leader;
 use super::{Services, http as plain};
 use crate::EtcdError;
 use crate::error::Checked;
@@ -102,7 +102,10 @@ impl Front {
         };
         if led {
             let services = parts.services.clone();
-            return Counted::new(Box::pin(async move { services.led(inner).await }), method);
+            return Counted::new(
+                Box::pin(async move { services.require_leader(inner).await }),
+                method,
+            );
         }
         Counted::new(inner, method)
     }

@@ -65,18 +65,18 @@ impl pb::maintenance_server::Maintenance for Services {
             // Go's text of the message.
             errors.push(format!("memberID:{member} alarm:{name} "));
         }
-        let standing = self.node.standing();
+        let raft_status = self.node.raft_status();
         let bytes = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
         Ok(Response::new(pb::StatusResponse {
             header: self.header(machine.revision()),
             version: VERSION.to_owned(),
             leader: leader.unwrap_or(0),
-            raft_index: standing.committed,
-            raft_applied_index: standing.applied,
+            raft_index: raft_status.committed,
+            raft_applied_index: raft_status.applied,
             raft_term: self.node.term(),
             db_size: bytes(machine.size()),
             db_size_in_use: bytes(machine.size_in_use()),
-            is_learner: standing.learner,
+            is_learner: raft_status.learner,
             errors,
             ..pb::StatusResponse::default()
         }))

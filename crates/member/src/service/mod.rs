@@ -1,8 +1,8 @@
 //! etcd's services, a file each: what is asked is checked, made a command or a read, and answered
 //! with etcd's words and codes.
 //!
-//! - `front`: one port for gRPC and plain HTTP, which tells them apart; `led`: streams that end
-//!   without a leader.
+//! - `front`: one port for gRPC and plain HTTP, which tells them apart; `require_leader`: streams
+//!   that end without a leader.
 //! - `kv`, `watch`, `lease`, `cluster`, `maintenance`, `auth`, `lock`, `election`: the services.
 //! - `gateway`: the same calls in JSON; `http`: health, metrics and the version; `browser`: what of
 //!   both a page in a browser gets.
@@ -16,10 +16,10 @@ mod gateway;
 mod http;
 mod kv;
 mod lease;
-mod led;
 mod lock;
 mod maintenance;
 mod metrics;
+mod require_leader;
 mod session;
 mod watch;
 
@@ -39,8 +39,8 @@ use self::front::Front;
 pub(crate) use self::front::{Answer, is_grpc};
 pub(crate) use self::gateway::{Answerer, Dynamic, Gateway, text};
 use self::http::Monitored;
-pub(crate) use self::led::last_frame;
 use self::metrics::{Calls, Counts};
+pub(crate) use self::require_leader::last_frame;
 use self::watch::Hub;
 pub(crate) use self::watch::fragments;
 use super::Node;
@@ -159,6 +159,6 @@ impl Services {
     }
 
     fn is_learner(&self) -> bool {
-        self.node.standing().learner
+        self.node.raft_status().learner
     }
 }

@@ -8,7 +8,7 @@ use tonic::codegen::http::HeaderValue;
 use tonic::{Code, Response, Status};
 
 use super::fault;
-use super::wire::Wire;
+use super::transport::Transport;
 use crate::LeaseId;
 use crate::access::User;
 use crate::error::{Error, Result};
@@ -45,21 +45,21 @@ pub fn open_stream<T>(first: T) -> (mpsc::Sender<T>, ReceiverStream<T>) {
 /// fails for the member's sake fails; the next one goes to the next member.
 #[derive(Clone)]
 pub struct Connection {
-    wire: Wire,
+    transport: Transport,
     user: Option<User>,
 }
 
 macro_rules! services {
     ($($name:ident: $client:ident),* $(,)?) => {$(
-        pub fn $name(&self) -> $client<Wire> {
-            $client::new(self.wire.clone()).max_decoding_message_size(LONGEST_ANSWER)
+        pub fn $name(&self) -> $client<Transport> {
+            $client::new(self.transport.clone()).max_decoding_message_size(LONGEST_ANSWER)
         }
     )*};
 }
 
 impl Connection {
-    pub(super) fn new(wire: Wire, user: Option<User>) -> Self {
-        Self { wire, user }
+    pub(super) fn new(transport: Transport, user: Option<User>) -> Self {
+        Self { transport, user }
     }
 
     services! {
@@ -73,8 +73,8 @@ impl Connection {
         election: ElectionClient,
     }
 
-    pub fn wire(&self) -> &Wire {
-        &self.wire
+    pub fn transport(&self) -> &Transport {
+        &self.transport
     }
 
     /// Gets a token for the user, if one was given; where authentication is off, none is needed.
@@ -86,7 +86,7 @@ impl Connection {
             name: user.name.clone(),
             password: user.password.clone(),
         };
-        let mut tries = self.wire.members();
+        let mut tries = self.transport.members();
         let answer = loop {
             let answer = self.auth().authenticate(request.clone()).await;
             tries -= 1;
@@ -99,14 +99,14 @@ impl Connection {
             Ok(answer) => {
                 let token = HeaderValue::from_str(&answer.into_inner().token)
                     .map_err(|_| Error::failed("the store's token is invalid"))?;
-                self.wire.set_token(Some(token));
+                self.transport.set_token(Some(token));
                 Ok(())
             }
             Err(status) if fault::has_no_auth(&status) => {
-                self.wire.set_token(None);
+                self.transport.set_token(None);
                 Ok(())
             }
-            Err(status) => Err(fault::error(&self.wire, &status)
+            Err(status) => Err(fault::error(&self.transport, &status)
                 .while_doing(&format!("cannot log in to the store as `{}`", user.name))),
         }
     }
@@ -135,7 +135,7 @@ impl Connection {
             answer.ok_or_else(|| Status::unavailable("the server ended the stream"))
         };
         let Ok(answer) = tokio::time::timeout(within, exchange).await else {
-            self.wire.leave_member().await;
+            self.transport.leave_member().await;
             let text = format!("no answer within {within:?}");
             return Err(Status::deadline_exceeded(text));
         };

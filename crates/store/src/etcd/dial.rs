@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use tokio_rustls::rustls::client::danger::ServerCertVerifier;
 use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 
-use super::wire::Wire;
+use super::transport::Transport;
 use super::{Connection, srv, trust};
 use crate::access::Access;
 use crate::error::{Context as _, Error, Result};
@@ -37,15 +37,15 @@ impl Access {
     ///
     /// It needs a tokio runtime, in which the connection then lives.
     pub async fn connect(&self) -> Result<Connection> {
-        let connection = Connection::new(self.wire()?, self.user.clone());
-        connection.wire().dialled().await?;
+        let connection = Connection::new(self.transport()?, self.user.clone());
+        connection.transport().dialled().await?;
         connection.authenticate().await?;
         Ok(connection)
     }
 
     /// A connection that is made when it is needed first.
     pub fn later(&self) -> Result<Connection> {
-        Ok(Connection::new(self.wire()?, self.user.clone()))
+        Ok(Connection::new(self.transport()?, self.user.clone()))
     }
 
     /// The same, with a limit only to a store that answers within it: a member without a majority
@@ -62,13 +62,13 @@ impl Access {
         match timeout(limit, answered).await {
             Ok(reached) => reached,
             Err(_) => Err(self
-                .wire()?
+                .transport()?
                 .unreachable(&format!("no answer within {limit:?}"))),
         }
     }
 
     /// The way to the members; nothing is sent to them yet.
-    pub fn wire(&self) -> Result<Wire> {
+    pub fn transport(&self) -> Result<Transport> {
         match self.endpoints.iter().any(|url| url.srv().is_some()) {
             true => self.found()?.way(),
             false => self.way(),
@@ -93,7 +93,7 @@ impl Access {
         Ok(access)
     }
 
-    fn way(&self) -> Result<Wire> {
+    fn way(&self) -> Result<Transport> {
         if self.endpoints.is_empty() {
             return Err(Error::usage("no member of the store is given"));
         }
@@ -110,7 +110,7 @@ impl Access {
             Ok((text, endpoint))
         });
         let endpoints = endpoints.collect::<Result<Vec<_>>>()?;
-        Ok(Wire::new(
+        Ok(Transport::new(
             endpoints,
             self.dial_timeout,
             self.request_timeout,

@@ -2,7 +2,7 @@
 
 use tonic::{Code, Status};
 
-use super::wire::{Wire, was_not_sent};
+use super::transport::{Transport, was_not_sent};
 use crate::KvError;
 use crate::error::Error;
 
@@ -46,7 +46,7 @@ pub fn is_of_member(status: &Status) -> bool {
     by_code || was_not_done(status) || std::error::Error::source(status).is_some()
 }
 
-pub(super) fn refusal(wire: &Wire, status: &Status) -> KvError {
+pub(super) fn refusal(transport: &Transport, status: &Status) -> KvError {
     if let Some(known) = KvError::from_text(status.message()) {
         return known;
     }
@@ -55,11 +55,11 @@ pub(super) fn refusal(wire: &Wire, status: &Status) -> KvError {
     if too_large && status.message().contains("larger than max") {
         return KvError::RequestTooLarge;
     }
-    KvError::storage(error(wire, status))
+    KvError::storage(error(transport, status))
 }
 
 /// A failed call as netpipe's error: etcd's own words, and what to do.
-pub fn error(wire: &Wire, status: &Status) -> Error {
+pub fn error(transport: &Transport, status: &Status) -> Error {
     let text = status.message();
     let why = || match text.is_empty() {
         true => status.code().description().to_owned(),
@@ -73,7 +73,7 @@ pub fn error(wire: &Wire, status: &Status) -> Error {
         NO_SPACE => {
             Error::failed(why()).hint("compact and defragment the store, then disarm its alarm")
         }
-        _ if is_of_member(status) => wire.unreachable(&why()),
+        _ if is_of_member(status) => transport.unreachable(&why()),
         _ => Error::failed(format!("the store refused: {}", why())),
     }
 }

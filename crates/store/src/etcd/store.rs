@@ -8,8 +8,8 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time::{Instant, sleep};
 use tonic::{Response, Status};
 
-use super::look_back::{Marked, changes};
 use super::namespace::Namespace;
+use super::outcome::{Marked, changes};
 use super::{Access, Connection, fault};
 use crate::convert::revision;
 use crate::error::{Context as _, Error};
@@ -102,11 +102,11 @@ impl EtcdKv {
     }
 
     fn patience(&self) -> Patience {
-        Patience::new(self.connection.wire().request_timeout() * PATIENCE)
+        Patience::new(self.connection.transport().request_timeout() * PATIENCE)
     }
 
     pub(super) fn refusal(&self, status: &Status) -> KvError {
-        fault::refusal(self.connection.wire(), status)
+        fault::refusal(self.connection.transport(), status)
     }
 
     /// Makes a call that can be repeated, until a member answers.
@@ -176,7 +176,7 @@ impl EtcdKv {
             };
             if !only_reads && !fault::was_not_done(&status) {
                 tracing::debug!("looking up a change: {}", status.message());
-                match self.settle(&sent).await {
+                match self.find_outcome(&sent).await {
                     Ok(Some(done)) => return Ok(done),
                     Ok(None) => {}
                     Err(_) => return Err(self.unknown(&status)),
@@ -226,7 +226,7 @@ impl EtcdKv {
     }
 
     pub(super) async fn keep_alive(&self, id: LeaseId) -> Result<i64> {
-        let limit = self.connection.wire().request_timeout();
+        let limit = self.connection.transport().request_timeout();
         let answer = self.read(|to| async move { to.keep_alive(id, limit).await });
         let answer = answer.await?;
         self.see(revision(answer.header.as_ref()));

@@ -73,7 +73,7 @@ impl Watchable for EtcdKv {
 impl EtcdKv {
     /// Tries each member once.
     async fn create_at_any_member(&self, request: &pb::WatchCreateRequest) -> Result<Stream> {
-        let mut tries = self.connection.wire().members();
+        let mut tries = self.connection.transport().members();
         loop {
             tries -= 1;
             match self.connection.call(|to| create(to, request)).await {
@@ -87,7 +87,7 @@ impl EtcdKv {
 
 /// Opens a stream, and waits until the member has created the watch.
 async fn create(to: Connection, request: &pb::WatchCreateRequest) -> Result<Stream, Status> {
-    let limit = to.wire().request_timeout();
+    let limit = to.transport().request_timeout();
     let created = async {
         let (sender, requests) = open_stream(message(RequestUnion::CreateRequest(request.clone())));
         // The transport leaves a member that fails here.
@@ -96,7 +96,7 @@ async fn create(to: Connection, request: &pb::WatchCreateRequest) -> Result<Stre
         Ok((sender, answers))
     };
     let Ok(created) = timeout(limit, created).await else {
-        to.wire().leave_member().await;
+        to.transport().leave_member().await;
         let text = format!("no answer within {limit:?}");
         return Err(Status::deadline_exceeded(text));
     };
@@ -121,7 +121,7 @@ async fn receive(
         Ok(None) => Status::unavailable("the server ended the watch"),
         Err(status) => status,
     };
-    to.wire().leave_member().await;
+    to.transport().leave_member().await;
     Err(broken)
 }
 

@@ -1,15 +1,15 @@
 //! The store on a disk that its caller has locked: opening, recovering, reading and writing.
 //!
 //! A change is an entry of the journal, synced before it is acknowledged; when the journal has no
-//! room left, all of it is folded into redb. Why nothing that was acknowledged is ever lost:
+//! room left, all of it is checkpointed into redb. Why nothing that was acknowledged is ever lost:
 //!
 //! *A process dies*: the page cache has what it wrote, in the order it wrote it. An entry is there
-//! or its sum is wrong. A fold is redb's commit; redb recovers to before it, where the journal
-//! still counts, or to after it, where the new generation ends the journal.
+//! or its sum is wrong. A checkpoint is redb's commit; redb recovers to before it, where the
+//! journal still counts, or to after it, where the new generation ends the journal.
 //!
 //! *The power goes*: entries that were synced are there, and so is what they follow, for a sync is
 //! for all that was written before. A torn one has a wrong sum, and nothing after it counts. The
-//! journal is written from its begin again only once the fold that ended it is durable.
+//! journal is written from its begin again only once the checkpoint that ended it is durable.
 
 use std::io;
 use std::sync::Arc;
@@ -35,14 +35,14 @@ const HISTORY: Revision = 1000;
 #[derive(Debug)]
 pub struct Engine<D: Disk> {
     disk: Arc<D>,
-    /// redb's part as it was read; `None` if nothing was folded yet.
+    /// redb's part as it was read; `None` if nothing was checkpointed yet.
     image: Option<[u8; STAMP]>,
     tables: Tables,
     generation: u64,
     journal: Journal,
     made: bool,
-    /// The data on the disk could not be read again after a fold: that must succeed before anything
-    /// is written.
+    /// The data on the disk could not be read again after a checkpoint: that must succeed before
+    /// anything is written.
     stale: bool,
 }
 
@@ -144,7 +144,7 @@ impl<D: Disk> Engine<D> {
                 bytes += row.key.len() + row.row.len();
                 tables.restore(row.table, &row.key, Some(&row.row));
             }
-            image::fold(&disk, &mut tables, generation)?;
+            image::checkpoint(&disk, &mut tables, generation)?;
             generation += 1;
         }
         head::write(&*disk, true)?;
@@ -203,7 +203,7 @@ impl<D: Disk> Engine<D> {
     fn keep(&mut self, sync: bool) -> Result<()> {
         if self.generation == 1 && self.journal.is_empty() {
             // The process that wrote the image may have died before its mark was synced. Later
-            // folds need no such care: redb syncs last.
+            // checkpoints need no such care: redb syncs last.
             head::write(&*self.disk, true)?;
             self.disk.sync()?;
         }
@@ -217,7 +217,7 @@ impl<D: Disk> Engine<D> {
             self.disk.set_len(IMAGE_AT)?;
         }
         forget(&mut self.tables, HISTORY)?;
-        image::fold(&self.disk, &mut self.tables, self.generation + 1)?;
+        image::checkpoint(&self.disk, &mut self.tables, self.generation + 1)?;
         if first {
             head::write(&*self.disk, true)?;
             self.disk.sync()?;

@@ -19,8 +19,8 @@ pub(super) const FORMAT: u32 = 4;
 pub(super) const JOURNAL_AT: u64 = 4096;
 
 /// The length of the journal. Each opener of the file reads it, about 0.5 µs for each change, and
-/// when it is full it is folded into redb, which takes about 3 ms: this is where the sum of both is
-/// least.
+/// when it is full it is checkpointed into redb, which takes about 3 ms: this is where the sum of
+/// both is least.
 pub(super) const JOURNAL_LEN: u64 = 128 << 10;
 
 /// Where redb's part begins.

@@ -1,9 +1,9 @@
 //! redb's part of the file: as redb writes it, only that it does not begin at the file's begin.
 //!
 //! It is opened for reading, which changes nothing, and for writing just while the journal is
-//! folded into it. Then everything is redb's own: two syncs for the commit, "quick repair" (the
-//! allocator's state is kept in the file, so that recovery costs the same however much is stored),
-//! and a few syncs more to open and close it.
+//! checkpointed into it. Then everything is redb's own: two syncs for the commit, "quick repair"
+//! (the allocator's state is kept in the file, so that recovery costs the same however much is
+//! stored), and a few syncs more to open and close it.
 
 use std::io;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub(super) const STAMP: usize = 320;
 
 const MAGIC: &[u8] = b"redb\x1a\x0a\xa9\x0d\x0a";
 
-/// How many changes a fold removes at most of a history that is to be forgotten. That of one
+/// How many changes a checkpoint removes at most of a history that is to be forgotten. That of one
 /// journal is less; more is only in files that were never rid of any.
 const SWEEP: usize = 10_000;
 
@@ -60,11 +60,15 @@ pub(super) fn repair<D: Disk>(disk: &Arc<D>) -> Result<()> {
 
 /// Writes every change of the tables into it, durably, as a generation, and removes what a
 /// compaction has ended. It is made if there is nothing.
-pub(super) fn fold<D: Disk>(disk: &Arc<D>, tables: &mut Tables, generation: u64) -> Result<()> {
-    let folded = written(disk, |db| {
+pub(super) fn checkpoint<D: Disk>(
+    disk: &Arc<D>,
+    tables: &mut Tables,
+    generation: u64,
+) -> Result<()> {
+    let checkpointed = written(disk, |db| {
         let mut txn = db.begin_write()?;
         txn.set_quick_repair(true);
-        let done = tables.fold(&txn, generation);
+        let done = tables.checkpoint(&txn, generation);
         match done.and_then(|()| sweep(&txn, SWEEP)) {
             Ok(_) => txn.commit().map_err(KvError::from),
             Err(error) => {
@@ -74,9 +78,9 @@ pub(super) fn fold<D: Disk>(disk: &Arc<D>, tables: &mut Tables, generation: u64)
             }
         }
     });
-    match folded {
+    match checkpointed {
         (Err(_), true) => Err(full()),
-        (folded, _) => folded,
+        (checkpointed, _) => checkpointed,
     }
 }
 

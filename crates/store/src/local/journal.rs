@@ -8,9 +8,9 @@
 //!
 //! An entry counts if its sum is right, which is taken over all that follows in it, seeded with the
 //! sum of the entry before; the first is seeded with the generation of redb's part, which every
-//! fold changes. So what an older generation left behind, or what followed an entry that was lost
-//! with the power, is never taken for an entry. The salt keeps an entry that is made anew after
-//! such a loss, of the same rows, from making that true.
+//! checkpoint changes. So what an older generation left behind, or what followed an entry that was
+//! lost with the power, is never taken for an entry. The salt keeps an entry that is made anew
+//! after such a loss, of the same rows, from making that true.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;

@@ -247,7 +247,7 @@ mod tests {
         writer.compact_later(15).unwrap();
         writer.finish();
         let txn = db.begin_write().unwrap();
-        tables.fold(&txn, 1).unwrap();
+        tables.checkpoint(&txn, 1).unwrap();
         txn.commit().unwrap();
         let unswept = read(&db);
         let left = rows(copied_swept(&unswept).unwrap());

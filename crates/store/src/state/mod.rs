@@ -7,11 +7,11 @@
 //! of the store; see `tables` for the layout.
 
 mod check;
+mod checkpoint;
 mod codec;
 mod copy;
 mod events;
 mod export;
-mod fold;
 mod hash;
 mod import;
 mod lease;
@@ -26,9 +26,9 @@ mod walk;
 mod write;
 
 pub use check::{limits as check_limits, txn as check_txn};
+pub use checkpoint::{Frozen, meta_row, put_meta_row, revisions, sweep};
 pub use copy::{Copied, CopyPlace, copied, copied_swept, copy, paste};
 pub use events::{Event, EventKind, Events, EventsRequest};
-pub use fold::{Frozen, meta_row, put_meta_row, revisions, sweep};
 pub use hash::Hash;
 pub use import::Import;
 pub use read::Reader;

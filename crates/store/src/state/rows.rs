@@ -185,8 +185,8 @@ impl Rows {
     }
 
     /// Writes every change into redb.
-    pub(super) fn fold(&self, txn: &WriteTransaction) -> Result<()> {
-        fold(self.name, &self.over, txn).map(drop)
+    pub(super) fn checkpoint(&self, txn: &WriteTransaction) -> Result<()> {
+        checkpoint(self.name, &self.over, txn).map(drop)
     }
 
     /// About how many bytes of memory the changes take that are not frozen.
@@ -214,7 +214,7 @@ impl Rows {
 }
 
 /// Writes a layer into redb; returns by how many bytes the rows are more, or less, than before.
-pub(super) fn fold(name: &str, layer: &Layer, txn: &WriteTransaction) -> Result<i64> {
+pub(super) fn checkpoint(name: &str, layer: &Layer, txn: &WriteTransaction) -> Result<i64> {
     if layer.is_empty() {
         return Ok(0);
     }

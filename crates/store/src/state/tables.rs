@@ -9,13 +9,14 @@
 //! |           | `d` deadline, id          | (finds what has expired)                         |
 //! |           | `k` id, key               | (finds the keys of a lease)                      |
 //! | `meta`    | `store`                   | format, revision, compacted revision             |
-//! |           | `generation`              | how often changes were folded into redb          |
+//! |           | `generation`              | how often changes were checkpointed into redb
+//! |
 //! | `system`  | its owner's               | of a member of a cluster: users, roles, alarms   |
 //!
 //! A version moves from `current` to `changes` when it ends, where `history` finds it. So what is
-//! long is written at the end of a table: were it among the versions of its key, each fold would
-//! write nearly all pages of a long history anew. A compaction visits the changes that it forgets
-//! and nothing else, and a put of a new key writes `current`, `changes` and `meta` only.
+//! long is written at the end of a table: were it among the versions of its key, each checkpoint
+//! would write nearly all pages of a long history anew. A compaction visits the changes that it
+//! forgets and nothing else, and a put of a new key writes `current`, `changes` and `meta` only.
 
 use std::sync::Arc;
 
@@ -24,8 +25,8 @@ use redb::{ReadTransaction, WriteTransaction};
 use crate::error::Error;
 use crate::{KvError, Result, Revision};
 
+use super::checkpoint::Frozen;
 use super::codec::{damaged, take_i64};
-use super::fold::Frozen;
 use super::rows::{self, Row, Rows};
 
 /// The version of the tables' layout; a store with a higher one is refused. The files' own formats
@@ -167,30 +168,32 @@ impl Tables {
     }
 
     /// Writes every change into the database, with the number of its generation.
-    pub fn fold(&mut self, txn: &WriteTransaction, generation: u64) -> Result<()> {
+    pub fn checkpoint(&mut self, txn: &WriteTransaction, generation: u64) -> Result<()> {
         let row = generation.to_be_bytes().to_vec();
         self.meta.insert(GENERATION_KEY, row);
-        self.all().into_iter().try_for_each(|rows| rows.fold(txn))
+        self.all()
+            .into_iter()
+            .try_for_each(|rows| rows.checkpoint(txn))
     }
 
-    /// About how many bytes of memory the changes take that no fold has begun to write.
+    /// About how many bytes of memory the changes take that no checkpoint has begun to write.
     pub fn weight(&self) -> usize {
         self.all().iter().map(|rows| rows.weight()).sum()
     }
 
-    /// Puts aside what changed so far, for [`Frozen::fold`] to write into the database, and goes on
-    /// with it below. [`Tables::rebase`] must follow before the next.
+    /// Puts aside what changed so far, for [`Frozen::checkpoint`] to write into the database, and
+    /// goes on with it below. [`Tables::rebase`] must follow before the next.
     pub fn freeze(&mut self) -> Frozen {
         Frozen(self.all_mut().map(Rows::freeze))
     }
 
-    /// Goes on upon the database as it is after [`Frozen::fold`]. The returned value takes a while
-    /// to drop, which can happen where nobody waits.
+    /// Goes on upon the database as it is after [`Frozen::checkpoint`]. The returned value takes a
+    /// while to drop, which can happen where nobody waits.
     pub fn rebase(&mut self, image: &Arc<ReadTransaction>) -> impl Sized + Send + use<> {
         self.all_mut().map(|rows| rows.rebase(image))
     }
 
-    /// Which generation the database is of: how often changes were folded into it.
+    /// Which generation the database is of: how often changes were checkpointed into it.
     pub fn generation(&self) -> Result<u64> {
         let Some(row) = self.meta.get(GENERATION_KEY)? else {
             return Ok(0);

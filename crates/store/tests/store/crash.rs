@@ -145,7 +145,7 @@ fn power_cuts_within_commits() {
     cut_everywhere(&disk, 6, 9, 3);
 }
 
-/// A disk with commits on it, the last of them the one before which a fold happens next.
+/// A disk with commits on it, the last of them the one before which a checkpoint happens next.
 fn nearly_full() -> (FaultDisk, u64) {
     let disk = FaultDisk::default();
     let mut number = 0;
@@ -161,8 +161,8 @@ fn nearly_full() -> (FaultDisk, u64) {
 }
 
 #[test]
-fn power_cuts_while_the_journal_is_folded() {
-    // The first fold makes redb's part, the second changes it.
+fn power_cuts_while_the_journal_is_checkpointed() {
+    // The first checkpoint makes redb's part, the second changes it.
     let (first, number) = nearly_full();
     cut_everywhere(&first, number, number + 2, 1);
     let disk = FaultDisk::holding(first.cached());
@@ -188,7 +188,7 @@ fn a_power_cut_after_a_killed_writer_has_a_successor() {
 }
 
 #[test]
-fn a_power_cut_after_a_writer_was_killed_in_a_fold() {
+fn a_power_cut_after_a_writer_was_killed_in_a_checkpoint() {
     let (disk, number) = nearly_full();
     kill_then_cut(&disk, number);
 }
@@ -257,7 +257,7 @@ fn work_later(disk: &FaultDisk, from: u64, to: u64, reopen: bool) -> (u64, u64, 
 fn power_cuts_around_commits_that_may_follow() {
     let disk = FaultDisk::default();
     work(&disk, 0, 6);
-    // In the journal, and where it is folded.
+    // In the journal, and where it is checkpointed.
     for (start, from) in [(disk, 6), nearly_full()] {
         for reopen in [false, true] {
             power_cuts_around_later(&start, from, reopen);
@@ -311,7 +311,7 @@ fn an_engine_kept_sees_what_others_add() {
     for number in (2..60).step_by(2) {
         assert_eq!(work(&disk, number - 1, number), number);
         if !kept.resume().unwrap() {
-            // Somebody has folded the journal.
+            // Somebody has checkpointed the journal.
             stale += 1;
             kept = Engine::open(disk.clone()).unwrap();
         }
@@ -325,13 +325,13 @@ fn an_engine_kept_sees_what_others_add() {
 fn a_commit_is_one_sync_open_and_close_included() {
     let disk = FaultDisk::default();
     work(&disk, 0, 20);
-    let folds = (20..60).filter(|number| {
+    let checkpoints = (20..60).filter(|number| {
         let before = disk.syncs();
         assert_eq!(work(&disk, *number, number + 1), number + 1);
         disk.syncs() - before > 1
     });
-    let folds = folds.count();
-    assert!((1..=5).contains(&folds), "{folds}");
+    let checkpoints = checkpoints.count();
+    assert!((1..=5).contains(&checkpoints), "{checkpoints}");
     let before = disk.syncs();
     let shared = Engine::open_shared(disk.clone()).unwrap().unwrap();
     assert_eq!(last_commit(&shared), 60);
@@ -387,7 +387,7 @@ fn a_full_disk_refuses_the_commit_and_nothing_is_half_done() {
 }
 
 #[test]
-fn a_disk_that_is_full_in_a_fold_is_called_full() {
+fn a_disk_that_is_full_in_a_checkpoint_is_called_full() {
     let (first, number) = nearly_full();
     let second = FaultDisk::holding(first.cached());
     work(&second, number, number + 1);

@@ -194,7 +194,7 @@ impl Remote {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut left = self.connection.wire().members();
+        let mut left = self.connection.transport().members();
         loop {
             let status = match call().await {
                 Ok(answer) => return Ok(answer.into_inner()),

@@ -73,11 +73,11 @@ impl Services {
             gauge "etcd_server_is_learner" = u8::from(self.is_learner()),
                 "Whether or not this member is a learner. 1 if is, 0 otherwise.";
         }
-        let standing = self.node.standing();
+        let raft_status = self.node.raft_status();
         metrics! { text:
-            gauge "etcd_server_proposals_committed_total" = standing.committed,
+            gauge "etcd_server_proposals_committed_total" = raft_status.committed,
                 "The total number of consensus proposals committed.";
-            gauge "etcd_server_proposals_applied_total" = standing.applied,
+            gauge "etcd_server_proposals_applied_total" = raft_status.applied,
                 "The total number of consensus proposals applied.";
             count "etcd_server_health_success" = self.counts.healthy.load(Ordering::Relaxed),
                 "The total number of successful health checks";

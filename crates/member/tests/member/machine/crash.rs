@@ -1,4 +1,5 @@
-//! Power cuts and full disks while the state is folded into its image, and bits that flip in it.
+//! Power cuts and full disks while the state is checkpointed into its image, and bits that flip in
+//! it.
 
 use std::collections::BTreeMap;
 
@@ -11,39 +12,39 @@ use crate::disk::FaultDisk;
 
 const STEP: u64 = 12;
 
-/// Applies a log, with a fold after each few entries, until the disk dies; returns up to where
-/// there must be folds.
+/// Applies a log, with a checkpoint after each few entries, until the disk dies; returns up to
+/// where there must be checkpoints.
 async fn work(disk: &FaultDisk, log: &mut Log, to: u64) -> u64 {
     let options = MachineOptions::default();
     let Ok(machine) = Machine::on(std::sync::Arc::new(disk.clone()), &options) else {
         return 0;
     };
-    let mut folded = index(&machine);
-    while folded < to {
-        for index in folded + 1..=folded + STEP {
+    let mut checkpointed = index(&machine);
+    while checkpointed < to {
+        for index in checkpointed + 1..=checkpointed + STEP {
             let change = log.changes[index as usize - 1].clone();
-            // A compaction begins a fold of its own, which may be the one that fails.
+            // A compaction begins a checkpoint of its own, which may be the one that fails.
             if try_apply(&machine, index, change).await.is_err() {
-                return folded;
+                return checkpointed;
             }
         }
-        if machine.fold().await.is_err() {
+        if machine.checkpoint().await.is_err() {
             assert!(
                 machine.read(|reader| Ok(reader.revision())).is_err(),
                 "it must stop"
             );
-            return folded;
+            return checkpointed;
         }
-        folded += STEP;
+        checkpointed += STEP;
     }
-    folded
+    checkpointed
 }
 
 #[tokio::test]
-async fn a_power_cut_anywhere_in_a_fold_costs_nothing_that_is_in_the_log() {
+async fn a_power_cut_anywhere_in_a_checkpoint_costs_nothing_that_is_in_the_log() {
     let to = 4 * STEP;
     let mut log = Log::of(3, to as usize);
-    // The hash at each place where a fold may be.
+    // The hash at each place where a checkpoint may be.
     let mut hashes = BTreeMap::new();
     let whole = FaultDisk::default();
     let reference = on(&FaultDisk::default());
@@ -75,33 +76,33 @@ async fn a_power_cut_anywhere_in_a_fold_costs_nothing_that_is_in_the_log() {
         }
     }
     // Compactions may have had others made.
-    let folds = to / STEP;
+    let checkpoints = to / STEP;
     assert!(
-        seen.len() as u64 > folds,
-        "folds were cut before and after: {seen:?}"
+        seen.len() as u64 > checkpoints,
+        "checkpoints were cut before and after: {seen:?}"
     );
 }
 
 #[tokio::test]
-async fn a_full_disk_holds_the_fold_up_and_nothing_else() {
+async fn a_full_disk_holds_the_checkpoint_up_and_nothing_else() {
     let disk = FaultDisk::default();
     let machine = on(&disk);
     let mut log = Log::of(9, 60);
     log.apply(&machine, 1, 20).await;
-    machine.fold().await.unwrap();
+    machine.checkpoint().await.unwrap();
     log.apply(&machine, 21, 40).await;
     disk.limit(Some(4096));
-    let folding = machine.clone();
-    let fold = tokio::spawn(async move { folding.fold().await });
+    let checkpointing = machine.clone();
+    let checkpoint = tokio::spawn(async move { checkpointing.checkpoint().await });
     tokio::task::yield_now().await;
     log.apply(&machine, 41, 60).await;
     let found = machine
         .read(|reader| reader.range(&RangeRequest::prefix("k")))
         .unwrap();
     assert!(!found.kvs.is_empty());
-    assert!(!fold.is_finished());
+    assert!(!checkpoint.is_finished());
     disk.limit(None);
-    fold.await.unwrap().unwrap();
+    checkpoint.await.unwrap().unwrap();
     let reference = on(&FaultDisk::default());
     log.apply(&reference, 1, 60).await;
     assert_eq!(all(&machine), all(&reference));
@@ -115,7 +116,7 @@ async fn a_flipped_bit_is_found_and_never_served() {
     let mut hashes = vec![hash(&machine)];
     for from in [1, 201] {
         log.apply(&machine, from, from + 199).await;
-        machine.fold().await.unwrap();
+        machine.checkpoint().await.unwrap();
         hashes.push(hash(&machine));
     }
     drop(machine);

@@ -1,4 +1,4 @@
-//! The state machine of a member: the same state of the same log, whatever the disk, folds,
+//! The state machine of a member: the same state of the same log, whatever the disk, checkpoints,
 //! crashes and snapshots do meanwhile.
 
 mod crash;

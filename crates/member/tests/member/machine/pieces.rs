@@ -60,7 +60,7 @@ async fn a_read_in_pieces_is_of_one_revision_whatever_changes_between_them() {
                 log.apply(&machine, next as u64, to as u64).await;
                 next = to + 1;
                 if dice().is_multiple_of(50) {
-                    machine.fold().await.unwrap();
+                    machine.checkpoint().await.unwrap();
                 }
             }
             assert_eq!(walk.finish(), wanted, "seed {seed}: {request:?}");
@@ -133,7 +133,7 @@ async fn a_large_read_whose_revision_is_compacted_meanwhile_begins_anew() {
     tokio::task::yield_now().await;
     change(&machine, index).await;
     apply(&machine, index + 2, Change::Compact(before + 1)).await;
-    machine.fold().await.unwrap();
+    machine.checkpoint().await.unwrap();
     check(
         &current.await.unwrap().unwrap(),
         before + 1,

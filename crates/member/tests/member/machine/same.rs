@@ -1,4 +1,4 @@
-//! The same log gives the same state, folded or not, and after a restart.
+//! The same log gives the same state, checkpointed or not, and after a restart.
 
 use std::sync::{Arc, Mutex};
 
@@ -12,44 +12,48 @@ use crate::dice::dice;
 use crate::disk::FaultDisk;
 
 #[tokio::test]
-async fn the_same_log_gives_the_same_state_whatever_is_folded_when() {
+async fn the_same_log_gives_the_same_state_whatever_is_checkpointed_when() {
     for seed in 1..=6 {
         let mut log = Log::new(seed);
         let mut dice = dice(seed);
         let plain = in_memory();
         let dir = tempfile::tempdir().unwrap();
-        let mut folded = open(dir.path());
+        let mut checkpointed = open(dir.path());
         for step in 0..12 {
             let from = log.changes.len() as u64 + 1;
             (0..40).for_each(|_| log.extend());
             let to = log.changes.len() as u64;
             let first = log.apply(&plain, from, to).await;
-            // The fold is under way while the next commands are applied.
-            let folding = folded.clone();
-            let fold = tokio::spawn(async move { folding.fold().await });
+            // The checkpoint is under way while the next commands are applied.
+            let checkpointing = checkpointed.clone();
+            let checkpoint = tokio::spawn(async move { checkpointing.checkpoint().await });
             if dice().is_multiple_of(2) {
                 tokio::task::yield_now().await;
             }
-            let second = log.apply(&folded, from, to).await;
+            let second = log.apply(&checkpointed, from, to).await;
             assert_eq!(format!("{first:?}"), format!("{second:?}"));
-            assert_eq!(all(&plain), all(&folded), "seed {seed}, step {step}");
-            fold.await.unwrap().unwrap();
+            assert_eq!(all(&plain), all(&checkpointed), "seed {seed}, step {step}");
+            checkpoint.await.unwrap().unwrap();
             assert_eq!(
                 all(&plain),
-                all(&folded),
+                all(&checkpointed),
                 "seed {seed}, step {step}, folded"
             );
             if dice().is_multiple_of(3) {
-                drop(folded);
-                folded = open(dir.path());
-                let at = index(&folded);
-                assert!(at + 40 >= to, "the fold is on the disk");
-                log.apply(&folded, at + 1, to).await;
-                assert_eq!(all(&plain), all(&folded), "seed {seed}, step {step}, again");
+                drop(checkpointed);
+                checkpointed = open(dir.path());
+                let at = index(&checkpointed);
+                assert!(at + 40 >= to, "the checkpoint is on the disk");
+                log.apply(&checkpointed, at + 1, to).await;
+                assert_eq!(
+                    all(&plain),
+                    all(&checkpointed),
+                    "seed {seed}, step {step}, again"
+                );
             }
         }
         let [one, other] =
-            [plain.hash_kv(0), folded.hash_kv(0)].map(|hash| async { hash.await.unwrap() });
+            [plain.hash_kv(0), checkpointed.hash_kv(0)].map(|hash| async { hash.await.unwrap() });
         assert_eq!(one.await, other.await);
     }
 }
@@ -66,13 +70,13 @@ async fn what_was_compacted_goes_and_counts_in_no_hash() {
             apply(machine, at, change.clone()).await;
         }
     }
-    machine.fold().await.unwrap();
+    machine.checkpoint().await.unwrap();
     let before = machine.size_in_use();
     at += 1;
     for machine in [&machine, &kept] {
         apply(machine, at, Change::Compact(290)).await;
     }
-    machine.fold().await.unwrap();
+    machine.checkpoint().await.unwrap();
     assert!(
         machine.size_in_use() < before / 10,
         "{} of {before}",
@@ -169,7 +173,7 @@ async fn an_event_at_the_compacted_revision_is_told_and_none_before() {
     for (index, change) in (1..).zip([put("1"), put("2"), delete, Change::Compact(4), put("3")]) {
         apply(&machine, index, change).await;
     }
-    machine.fold().await.unwrap();
+    machine.checkpoint().await.unwrap();
     let events = |from| {
         machine.events(&EventsRequest {
             key: b"key".to_vec(),

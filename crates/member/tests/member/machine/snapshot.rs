@@ -80,7 +80,7 @@ async fn a_damaged_snapshot_changes_nothing() {
     }
     let elsewhere = SnapshotMetaOf::<TypeConfig>::default();
     install(&other, &elsewhere, &bytes).await.unwrap_err();
-    other.fold().await.unwrap();
+    other.checkpoint().await.unwrap();
     install(&other, &meta, &bytes).await.unwrap();
     assert_eq!(all(&other), all(&machine));
 }
@@ -149,7 +149,7 @@ async fn defragmentation_keeps_everything_but_the_room() {
     let machine = open(dir.path());
     let mut log = Log::of(41, 3000);
     log.apply(&machine, 1, 2000).await;
-    machine.fold().await.unwrap();
+    machine.checkpoint().await.unwrap();
     log.changes.truncate(2000);
     let revision = machine.revision();
     log.changes.push(netpipe_member::Change::Compact(revision));
@@ -163,7 +163,7 @@ async fn defragmentation_keeps_everything_but_the_room() {
     assert!(machine.size() < size, "{} of {size}", machine.size());
     (0..50).for_each(|_| log.extend());
     log.apply(&machine, 2002, 2051).await;
-    machine.fold().await.unwrap();
+    machine.checkpoint().await.unwrap();
     let before = all(&machine);
     drop(machine);
     assert_eq!(all(&open(dir.path())), before);

@@ -23,11 +23,14 @@ pub fn needs_leader(head: &http::HeaderMap) -> bool {
 
 impl Services {
     /// The answer of a stream, which ends when there is no leader for long.
-    pub(super) async fn led<E>(&self, answer: BoxFuture<Answer, E>) -> Result<Answer, E> {
+    pub(super) async fn require_leader<E>(
+        &self,
+        answer: BoxFuture<Answer, E>,
+    ) -> Result<Answer, E> {
         let time = TIMEOUTS * self.node.config().election;
         let lost = Box::pin(self.node.leaderless(time));
         let led = |body| {
-            Body::new(Led {
+            Body::new(RequireLeader {
                 body,
                 lost: Some(lost),
             })
@@ -44,13 +47,13 @@ pub fn last_frame(status: &Status) -> Result<Frame<Bytes>, Status> {
 }
 
 /// The body of such a stream.
-struct Led<F> {
+struct RequireLeader<F> {
     body: Body,
     /// Returns when it is to end; none once it has.
     lost: Option<Pin<Box<F>>>,
 }
 
-impl<F: Future<Output = ()>> http_body::Body for Led<F> {
+impl<F: Future<Output = ()>> http_body::Body for RequireLeader<F> {
     type Data = Bytes;
     type Error = Status;
 

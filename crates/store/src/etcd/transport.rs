@@ -43,7 +43,7 @@ pub fn is_endless(method: &str) -> bool {
 
 /// A gRPC transport to whichever member answers. Clones share the connection.
 #[derive(Clone)]
-pub struct Wire {
+pub struct Transport {
     shared: Arc<Shared>,
 }
 
@@ -87,7 +87,7 @@ pub fn was_not_sent(status: &Status) -> bool {
     false
 }
 
-impl Wire {
+impl Transport {
     pub(super) fn new(
         members: Vec<(String, Endpoint)>,
         dial_timeout: Duration,
@@ -280,7 +280,7 @@ fn is_unavailable(response: &Response<Body>) -> bool {
     status.is_some_and(|status| status.as_bytes() == unavailable.as_bytes())
 }
 
-impl Service<Request<Body>> for Wire {
+impl Service<Request<Body>> for Transport {
     type Response = Response<Body>;
     type Error = Status;
     type Future = BoxFuture<Response<Body>, Status>;

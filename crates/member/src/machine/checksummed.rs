@@ -38,7 +38,7 @@ const FULL_RETRY: Duration = Duration::from_millis(500);
 
 /// A file in which every block has a sum.
 #[derive(Debug)]
-pub(super) struct Sealed {
+pub(super) struct Checksummed {
     disk: Arc<dyn Disk>,
     sums: Mutex<Sums>,
     waiting: Arc<Waiting>,
@@ -100,7 +100,7 @@ pub(super) fn mark(disk: &dyn Disk) -> io::Result<()> {
     disk.sync()
 }
 
-impl Sealed {
+impl Checksummed {
     /// Opens what [`head`] found to be of this format, or [`clear`] has made.
     pub(super) fn open(
         disk: Arc<dyn Disk>,
@@ -228,7 +228,7 @@ fn missing() -> io::Error {
     io::ErrorKind::UnexpectedEof.into()
 }
 
-impl StorageBackend for Sealed {
+impl StorageBackend for Checksummed {
     fn len(&self) -> io::Result<u64> {
         Ok(self.sums().of.len() as u64 * BLOCK_BYTES)
     }

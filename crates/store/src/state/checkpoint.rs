@@ -18,11 +18,11 @@ pub struct Frozen(pub(super) [(&'static str, Arc<Layer>); NAMES.len()]);
 impl Frozen {
     /// Writes the changes into the database; returns by how many bytes its rows are more than
     /// before, or less.
-    pub fn fold(&self, txn: &WriteTransaction) -> Result<i64> {
+    pub fn checkpoint(&self, txn: &WriteTransaction) -> Result<i64> {
         let grown = self
             .0
             .iter()
-            .map(|(name, layer)| rows::fold(name, layer, txn));
+            .map(|(name, layer)| rows::checkpoint(name, layer, txn));
         grown.sum()
     }
 

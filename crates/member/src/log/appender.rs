@@ -26,9 +26,9 @@ struct Piece {
     spare: Option<String>,
 }
 
-/// The log as a tape, of which only the end is written.
+/// Queues records for the end of the log, the only place that is written.
 #[derive(Debug)]
-pub(super) struct Tape {
+pub(super) struct Appender {
     segments: BTreeMap<u32, Arc<Segment>>,
     current: Arc<Segment>,
     /// Where the next record goes in the current one.
@@ -53,8 +53,8 @@ pub(super) struct Batch {
     end: u64,
 }
 
-impl Tape {
-    /// A tape of segments of which the last ends, so far, at an offset, with a record of a sum.
+impl Appender {
+    /// Continues the last segment at an offset, behind a record with the given checksum.
     pub(super) fn new(
         segments: BTreeMap<u32, Arc<Segment>>,
         current: Arc<Segment>,
@@ -174,7 +174,7 @@ impl Tape {
     }
 
     /// Takes note that a batch is written, and whether it was synced.
-    pub(super) fn settle(&mut self, batch: &Batch, synced: bool) {
+    pub(super) fn mark_written(&mut self, batch: &Batch, synced: bool) {
         self.chain = batch.chain;
         self.written = batch.end;
         if synced {
@@ -268,7 +268,7 @@ impl Batch {
 }
 
 impl Piece {
-    /// Seals its records, the first one behind a record of a sum; returns the sum of the last.
+    /// Fills in the checksums of its records, chained to `chain`; returns the last one.
     fn seal(&mut self, mut chain: u64, durable: u64) -> io::Result<u64> {
         let (segment, mut offset) = (&self.segment, self.offset);
         let mut rest = self.bytes.as_mut_slice();

@@ -7,7 +7,7 @@
 //!
 //! One that was not done may still be on its way, and be done when its conditions hold again. So
 //! each transaction has one condition more: a key that only its writer knows is missing. Before
-//! the writer looks back, it writes that key.
+//! the writer asks for the outcome, it writes that key.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -109,7 +109,7 @@ fn cannot(why: &str) -> KvError {
 
 impl EtcdKv {
     /// The answer that a transaction has got, if it was done; none if it was not and never will be.
-    pub(super) async fn settle(&self, sent: &Marked<'_>) -> Result<Option<TxnResponse>> {
+    pub(super) async fn find_outcome(&self, sent: &Marked<'_>) -> Result<Option<TxnResponse>> {
         if let Some(key) = &sent.bar {
             let request = pb::LeaseGrantRequest { ttl: BARRED, id: 0 };
             let lease = self.read(|to| async move { to.lease().lease_grant(request).await });
@@ -124,14 +124,14 @@ impl EtcdKv {
             });
             put.await?;
         }
-        match self.look_back(sent).await? {
+        match self.outcome(sent).await? {
             None if sent.bar.is_none() => Err(cannot("the change may still be made")),
             found => Ok(found),
         }
     }
 
     /// The answer that a transaction has got, if it was done by now.
-    async fn look_back(&self, sent: &Marked<'_>) -> Result<Option<TxnResponse>> {
+    async fn outcome(&self, sent: &Marked<'_>) -> Result<Option<TxnResponse>> {
         let (Some((key, nonce)), true) = (&sent.mark, sent.is_whole()) else {
             return Err(cannot("the change has no mark"));
         };
