@@ -7,7 +7,7 @@ use crate::error::Result;
 use crate::ops::Context;
 use crate::registry::host::{self, AgentRecord};
 
-/// The hosts that a store knows, each with its agent if that runs.
+/// The store's hosts, each with its agent if one is running.
 pub fn list(ctx: &Context) -> Result<BTreeMap<String, Option<AgentRecord>>> {
     let kv = ctx.kv()?;
     let mut all: BTreeMap<_, _> = host::names(kv)?
@@ -16,7 +16,7 @@ pub fn list(ctx: &Context) -> Result<BTreeMap<String, Option<AgentRecord>>> {
         .collect();
     let agents = host::agents(kv)?;
     all.extend(agents.into_iter().map(|(name, agent)| (name, Some(agent))));
-    // Where the store is this host's alone, the agent needs no lease to be found.
+    // With an embedded store the agent holds no lease, so ask it directly.
     let own = all.entry(ctx.host.clone()).or_default();
     if own.is_none()
         && !ctx.is_remote()

@@ -1,5 +1,5 @@
-//! Compares records with the kernel roughly: one dump of the host's links serves all records with
-//! an end there. `check` looks closer.
+//! Compares records with the kernel cheaply: one dump of the host's links serves all records with a
+//! host end. `check` compares in detail.
 
 use std::collections::HashMap;
 
@@ -13,17 +13,17 @@ use crate::registry::record::AttachmentRecord;
 use crate::spec::{LinkKind, Target};
 use crate::sys::link::{self, Link};
 
-/// The state in the kernel: of the host's end, or of the link in the target if there is none.
+/// The kernel state of the host end, or of the link in the target if there is no host end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kernel {
-    /// It is there, up, and has carrier.
+    /// Up and with carrier.
     Up,
-    /// It is there, but down or without carrier.
+    /// Down or without carrier.
     Down,
-    /// It is there, but not in its bridge.
+    /// Not a port of its bridge.
     Unplugged,
     Missing,
-    /// It is inside a target whose engine does not answer.
+    /// The target's engine does not answer.
     Unknown,
 }
 
@@ -47,16 +47,16 @@ impl Kernel {
     }
 }
 
-/// A recorded attachment with what the host has of it.
+/// A recorded attachment with its kernel state.
 #[derive(Debug)]
 pub struct Listed {
     pub record: AttachmentRecord,
     pub kernel: Kernel,
-    /// The state of a wire's far end, as seen from there.
+    /// For a veth pair between two targets, the far end and its state.
     pub far: Option<(AttachmentRecord, Kernel)>,
 }
 
-/// All attachments of this host, or of one target. It warns about unreadable records.
+/// Lists the attachments of this host, or of one target. Warns about unreadable records.
 pub fn list(ctx: &Context, target: Option<&Target>) -> Result<Vec<Listed>> {
     let registry = ctx.registry()?;
     let found = match target {
@@ -81,7 +81,7 @@ pub fn list(ctx: &Context, target: Option<&Target>) -> Result<Vec<Listed>> {
     compared(ctx, records)
 }
 
-/// Records with what the host has of them.
+/// Adds the kernel state to each record.
 pub(crate) fn compared(ctx: &Context, records: Vec<AttachmentRecord>) -> Result<Vec<Listed>> {
     if records.is_empty() {
         return Ok(Vec::new());
@@ -114,7 +114,7 @@ pub fn by_name(links: &[Link]) -> HashMap<&str, &Link> {
         .collect()
 }
 
-/// Whether the host's end of an attachment is there, and not in its Linux bridge.
+/// Whether an attachment's host end exists but is not a port of its Linux bridge.
 pub fn is_unplugged(record: &AttachmentRecord, host: &HashMap<&str, &Link>) -> bool {
     let end = record.host_ifname.as_ref();
     let end = end.and_then(|name| host.get(name.as_str()));
@@ -123,7 +123,7 @@ pub fn is_unplugged(record: &AttachmentRecord, host: &HashMap<&str, &Link>) -> b
         && end.is_some_and(|end| end.master.is_none() || bridge.is_some() && end.master != bridge)
 }
 
-/// The state in the target, for an attachment without an end on the host.
+/// The state of the link in the target, for an attachment without a host end.
 fn inside(ctx: &Context, record: &AttachmentRecord) -> Kernel {
     let found = target_state::of(ctx, record).and_then(|target_state| match target_state {
         TargetState::Here(place) => link::find(&mut place.netlink()?, record.owner.ifname.as_str())

@@ -1,6 +1,5 @@
-//! The file that says what is there: networks, bridges, tunnels and attachments as records and
-//! kernel have them. Applied again it changes nothing; applied to a host that has none of it,
-//! it makes the same.
+//! Exports this host's networks, bridges, tunnels and attachments as a topology file. Applying the
+//! file here changes nothing; applying it to an empty host reproduces them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -41,7 +40,7 @@ struct Export<'a> {
     of: Vec<Option<TopologyName>>,
 }
 
-/// Writes down what is there, all of it or what was made for one topology.
+/// Exports all objects, or those of one topology.
 pub fn export(ctx: &Context, only: Option<&TopologyName>) -> Result<Part> {
     let mut export = Export {
         ctx,
@@ -65,7 +64,7 @@ pub fn export(ctx: &Context, only: Option<&TopologyName>) -> Result<Part> {
     file.value("version", 1);
     let mut all = export.of.iter();
     let first = all.next().cloned().flatten();
-    // A name says of all of it whose it is.
+    // The file gets a name only if all its objects belong to that topology.
     let common = first.filter(|name| all.all(|other| other.as_ref() == Some(name)));
     file.some("name", only.cloned().or(common));
     file.section("networks", networks);
@@ -76,7 +75,7 @@ pub fn export(ctx: &Context, only: Option<&TopologyName>) -> Result<Part> {
 }
 
 impl Export<'_> {
-    /// Whether something of that topology is exported; if so it is noted.
+    /// Whether an object of this topology is exported; if so, remembers the topology.
     fn takes(&mut self, of: Option<&TopologyName>) -> bool {
         let takes = self.only.is_none() || self.only == of;
         if takes {
@@ -171,7 +170,7 @@ impl Export<'_> {
         }
         let networks = registry.networks()?;
         let links = links::list(&mut ctx.host_netlink()?)?;
-        // A bridge that an attachment made has its MTU from that.
+        // An automatically created bridge got its MTU from its first attachment.
         let mtus = links.into_iter().map(|link| {
             let made = link.alias.as_deref().is_some_and(is_auto_bridge);
             (link.name, if made { USUAL_MTU } else { link.mtu })
@@ -222,7 +221,7 @@ fn linux_bridge(ctx: &Context, name: &IfName, found: &Found) -> Result<Fill> {
     Ok(out)
 }
 
-/// The ports that are neither netpipe's nor recorded: those of `bridge add --port`.
+/// The ports without netpipe's mark or a record: those of `bridge add --port`.
 fn plain_ports<'f>(found: &'f Found, records: &[PortRecord]) -> Vec<&'f str> {
     let is_recorded = |port: &Link| records.iter().any(|one| one.nic.as_str() == port.name);
     let plain = found.ports.iter();
@@ -259,7 +258,7 @@ fn ovs(ctx: &Context, name: &IfName, found: &ovs_bridge::Found) -> Fill {
     out
 }
 
-/// The properties that both kinds of tunnels have.
+/// The properties common to kernel and Open vSwitch tunnels.
 fn encap(encap: &Encap) -> Fill {
     let or_inherit = |value: u8, inherit: u8| match value == inherit {
         true => "inherit".to_owned(),
@@ -324,7 +323,7 @@ fn far_end(out: &mut Fill, record: &AttachmentRecord) {
     }
 }
 
-/// Whether the host left by that NIC.
+/// Whether the NIC carried the host's default route.
 fn had_default(home: &Home) -> bool {
     let mut routes = home.routes.iter().chain(&home.beside);
     routes.any(VerbatimRoute::is_default)
@@ -370,7 +369,7 @@ fn attachment(
     Ok(out)
 }
 
-/// The LINK that it was plugged into, with its kind where the name alone would not say it.
+/// The attachment's LINK argument, with a kind prefix if the name does not imply the kind.
 fn link_of(record: &AttachmentRecord) -> String {
     let name = &record.link;
     if let Some(peer) = &record.peer {
@@ -399,7 +398,7 @@ fn vlans(out: &mut Fill, record: &AttachmentRecord) {
     out.flag("vlan-filtering", record.filters);
 }
 
-/// Names, MAC and MTU, where they are not what netpipe would choose.
+/// Exports names, MAC and MTU where they differ from netpipe's defaults.
 fn own_names(out: &mut Fill, record: &AttachmentRecord, mtus: &HashMap<String, u32>) -> Result<()> {
     if let Some(name) = &record.host_ifname {
         let usual = names::host_ifname(&record.owner, record.netns_cookie)?;
@@ -419,7 +418,7 @@ fn own_names(out: &mut Fill, record: &AttachmentRecord, mtus: &HashMap<String, u
     Ok(())
 }
 
-/// The network that its addresses would belong to if none were named.
+/// The network that its addresses would belong to by default.
 fn usual_network(
     record: &AttachmentRecord,
     networks: &[(NetworkName, NetworkSpec)],

@@ -35,7 +35,7 @@ pub fn capabilities() -> Vec<Check> {
     Capability::ALL.into_iter().map(check).collect()
 }
 
-/// Whether namespaces can be told apart, and are seen by all who should see them.
+/// Checks that namespaces have cookies, and that named ones are visible in other mount namespaces.
 pub fn namespaces() -> Vec<Check> {
     let cookie = match netns::cookie_here() {
         0 => Check::new(
@@ -121,7 +121,7 @@ fn policy(filter: &Filter) -> Option<String> {
     Some(format!("FORWARD policy {policy} ({})", filter.backend))
 }
 
-/// Kernel settings that decide about traffic.
+/// Checks the sysctls that affect traffic.
 pub fn settings() -> Vec<Check> {
     let strict = sysctl::get("net/ipv4/conf/all/rp_filter").as_deref() == Some("1");
     let rp_filter = if strict {

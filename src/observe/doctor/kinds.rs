@@ -1,11 +1,11 @@
-//! The kinds of link that this kernel has, and the queueing disciplines that shape them.
+//! Probes the kernel for link kinds and for the queueing disciplines of traffic shaping.
 
 use super::{Check, Status};
 use crate::sys::netlink::KernelError;
 use crate::sys::probe::{Discipline, Feature, Scratch};
 use crate::sys::{module, netns};
 
-/// A check a kind, each tried in a network namespace made for it and thrown away.
+/// Returns one check for each kind, probed in a temporary network namespace.
 pub fn examine() -> Vec<Check> {
     match netns::create().and_then(Scratch::open) {
         Ok(mut scratch) => {
@@ -65,8 +65,8 @@ fn no_shaping(discipline: Discipline, error: &KernelError) -> Check {
 }
 
 fn check(feature: Feature, scratch: &mut Scratch) -> Check {
-    // Trying it would load the module, and some make links of their own on the host then
-    // (ip_gre: gre0, gretap0, erspan0).
+    // A probe would load the module, and some modules then create links on the host (ip_gre: gre0,
+    // gretap0, erspan0).
     if let Some(module) = module::loadable(feature.kind()) {
         let detail = format!("not tried: the kernel loads module {module} when it is needed");
         return Check::new(label(feature), Status::Info, detail);
@@ -89,7 +89,7 @@ fn refused(feature: Feature, error: &KernelError) -> Check {
     let (module, option) = feature.module();
     let detail = format!("kernel has no {} support", feature.name());
     let fix = match feature {
-        // The module is there; it was built without.
+        // The bridge module is loaded, but was built without VLAN filtering.
         Feature::VlanFiltering => format!("use a kernel built with {option}"),
         _ => format!("modprobe {module}, or use a kernel built with {option}"),
     };

@@ -18,13 +18,13 @@ use crate::sys::ovsdb;
 #[serde(rename_all = "lowercase")]
 pub enum Status {
     Ok,
-    /// Something will not work that not everybody needs.
+    /// An optional feature will not work.
     Warn,
     Bad,
     Info,
 }
 
-/// One thing looked at. The field names are stable.
+/// The result of one check. The field names are stable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Check {
     pub check: String,
@@ -58,8 +58,8 @@ impl Check {
     }
 }
 
-/// Looks at everything, in the order in which it should be mended; for the files of setup, below a
-/// directory.
+/// Runs all checks, in the order in which problems should be fixed. The files of `netpipe setup`
+/// are looked up below `root`.
 pub fn examine(ctx: &Context, root: &Path) -> Vec<Check> {
     let mut all = host::capabilities();
     all.extend(kinds::examine());
@@ -81,14 +81,14 @@ fn engine(ctx: &Context) -> Check {
         .and_then(|mut engine| engine.version(&ctx.interrupt));
     match found {
         Ok(version) => Check::new("engine", Status::Ok, version),
-        // Targets such as netns:NAME and pid:N need none.
+        // Only a warning: targets such as netns:NAME and pid:N need no engine.
         Err(error) => Check::of_error("engine", Status::Warn, &error),
     }
 }
 
 const NAME: &str = "Open vSwitch";
 
-/// Whether its database answers, and where it can switch.
+/// Checks that Open vSwitch's database answers, and lists its datapath types.
 fn switch(ctx: &Context) -> Check {
     if !ctx.has_switch() {
         let detail = format!("none at `{}`", ctx.ovs_db());

@@ -1,5 +1,5 @@
-//! The files of `netpipe setup`. Containers attached by hand need none of them, so a missing file is no
-//! fault; one that cannot work is.
+//! Checks the files of `netpipe setup`. Containers attached by hand need none of them, so only a
+//! broken file is a fault, not a missing one.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -14,7 +14,7 @@ use crate::resolve::abilities::Devices;
 const SETUP: &str = "netpipe setup";
 const DEVICES: &str = "engine devices";
 
-/// `answers` says whether an engine does, for a silent one is not asked twice.
+/// `answers` is false if the engine did not respond, which saves a second timeout.
 pub fn examine(ctx: &Context, root: &Path, answers: bool) -> Vec<Check> {
     let places = Places::below(root, false);
     let mut all = vec![
@@ -38,7 +38,7 @@ pub fn examine(ctx: &Context, root: &Path, answers: bool) -> Vec<Check> {
     all
 }
 
-/// Whether a file is there and names a program that is.
+/// Checks that the file and the program that it names exist.
 fn file(name: &str, path: &Path) -> Check {
     let shown = path.display();
     match setup::program_in(path) {
@@ -62,7 +62,7 @@ fn agent(ctx: &Context, is_wanted: bool) -> Check {
     }
 }
 
-/// Whether the engine reads the file of devices.
+/// Checks that the engine reads netpipe's CDI file.
 fn devices(engine: &Abilities, places: &Places) -> Check {
     let (offer, more) = setup::offered(engine);
     if let Some(more) = more {
@@ -89,7 +89,7 @@ fn devices(engine: &Abilities, places: &Places) -> Check {
     ))
 }
 
-/// Whether Docker's runtime is in its settings and runs; Podman has none.
+/// Checks that netpipe's runtime is configured in Docker and can be run. Podman needs none.
 fn runtime(engine: &Abilities) -> Option<Check> {
     if engine.is_podman() {
         return None;

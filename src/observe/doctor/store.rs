@@ -1,4 +1,4 @@
-//! The store: in the state directory, or one that many hosts share.
+//! Checks the embedded or the shared store.
 
 use std::path::Path;
 
@@ -11,12 +11,12 @@ use crate::ops::context::messages::listed;
 use netpipe_store::local::{FILE_NAME, FORMAT, LocalKv};
 use netpipe_store::{Kv, RangeRequest};
 
-/// Below this much room in the file system, there should be more.
+/// Free bytes below which the check warns.
 const LITTLE: u64 = 64 << 20;
-/// Below this much room, a commit may fail.
+/// Free bytes below which a commit may fail.
 const NONE: u64 = 1 << 20;
 
-/// Whether the store opens, can be written, and has room to grow. Nothing is made.
+/// Checks that the store opens, is writable and has space to grow. Creates nothing.
 pub fn examine(ctx: &Context) -> Vec<Check> {
     let state_dir = &ctx.state_dir;
     match shared(ctx) {
@@ -25,7 +25,7 @@ pub fn examine(ctx: &Context) -> Vec<Check> {
     }
 }
 
-/// The store that many hosts share, if there is one.
+/// Checks the shared store, if one is configured.
 fn shared(ctx: &Context) -> Option<Check> {
     let remote = ctx.remote.as_ref()?;
     let urls = listed(&remote.access.endpoints);
@@ -55,7 +55,7 @@ fn local(state_dir: &Path) -> Vec<Check> {
     ]
 }
 
-/// The directory itself, or the nearest one above it that is there.
+/// The directory itself, or its nearest existing ancestor.
 fn nearest(state_dir: &Path) -> &Path {
     let mut above = state_dir.ancestors();
     above.find(|path| path.exists()).unwrap_or(Path::new("."))

@@ -1,5 +1,5 @@
-//! The objects of a drawing: hosts, bridges, VLANs, NICs, tunnels and containers. The records
-//! describe all hosts, and the kernel also this one.
+//! Builds the graph of hosts, bridges, VLANs, NICs, tunnels and containers. The records describe
+//! all hosts; the kernel adds the state of this one.
 
 pub mod model;
 mod tunnels;
@@ -16,7 +16,7 @@ use crate::registry::record::AttachmentRecord;
 use crate::spec::{LinkKind, PortVlan};
 use model::{Edge, EdgeKind, Graph, Node, NodeKind, State};
 
-/// A graph that is being made: its things by their ids, each once.
+/// A graph under construction, with its nodes unique by kind and id.
 struct Draft<'a> {
     here: &'a str,
     nodes: BTreeMap<(NodeKind, String), Node>,
@@ -45,7 +45,7 @@ pub fn collect(ctx: &Context) -> Result<Graph> {
         draft.attachment(record, State::Recorded);
     }
     for broken in everything.attachments.broken {
-        // The list has already warned about those of this host.
+        // `list` has already warned about this host's broken records.
         let owner = broken.owner.as_ref();
         if owner.is_none_or(|owner| owner.host != ctx.host) {
             ctx.warn(broken.to_string());
@@ -105,7 +105,7 @@ impl<'a> Draft<'a> {
     fn bridge(&mut self, host: &str, name: &str, kind: LinkKind) -> String {
         let state = match kind {
             _ if host != self.here => State::Recorded,
-            // Those of the daemon in user space are no links of the kernel's.
+            // A bridge of the userspace datapath has no kernel link.
             LinkKind::Ovs => State::Up,
             _ => self.link(name),
         };
@@ -217,7 +217,8 @@ impl<'a> Draft<'a> {
         self.edges.push(edge);
     }
 
-    /// The network of a bridge without VLANs is that of those who are on it, if they agree.
+    /// Finishes the graph. A bridge without VLANs gets the network of its attachments, if they
+    /// agree.
     fn done(mut self) -> Graph {
         let mut of_parents: HashMap<String, Vec<&str>> = HashMap::new();
         for edge in &self.edges {
@@ -253,7 +254,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// A container of which nothing is there any more is missing itself.
+    /// Marks a container as missing if all its edges are missing.
     fn lost(&mut self) {
         let of = |id: &str| {
             let mut edges = self.edges.iter().filter(|edge| {

@@ -1,4 +1,4 @@
-//! The data of a drawing. The fields and words are those of `--json`, and stay.
+//! The graph's data. Field names and values are those of `--json`, and are stable.
 
 use serde::Serialize;
 
@@ -17,13 +17,13 @@ pub enum NodeKind {
     #[serde(rename = "card")]
     Nic,
     Tunnel,
-    /// The other end of a tunnel that is not a host of this store.
+    /// A remote tunnel endpoint that is not a host of this store.
     Peer,
     Container,
 }
 
 impl NodeKind {
-    /// The word for people.
+    /// The name shown to users.
     pub fn label(self) -> &'static str {
         match self {
             Self::Nic => "interface",
@@ -31,7 +31,7 @@ impl NodeKind {
         }
     }
 
-    /// The word in ids and in JSON.
+    /// The name in ids and in JSON.
     pub fn word(self) -> &'static str {
         match self {
             Self::Host => "host",
@@ -51,7 +51,7 @@ pub enum State {
     Up,
     Down,
     Missing,
-    /// It is recorded; the kernel was not asked, for it is another host's.
+    /// Known only from the record, since it is on another host.
     #[default]
     Recorded,
 }
@@ -72,9 +72,9 @@ pub struct Node {
     pub id: String,
     pub kind: NodeKind,
     pub name: String,
-    /// The host it is on; none of a peer.
+    /// None for a peer.
     pub host: Option<String>,
-    /// The whole that it belongs to: the bridge or NIC of a VLAN.
+    /// For a VLAN, its bridge or NIC.
     pub parent: Option<String>,
     pub state: State,
     /// Further details, such as a tunnel's kind and ends.
@@ -83,7 +83,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// One of which there is no more to say.
+    /// A node without optional details.
     pub fn plain(kind: NodeKind, id: String, name: &str, host: Option<&str>, state: State) -> Self {
         Self {
             id,
@@ -101,7 +101,7 @@ impl Node {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EdgeKind {
-    /// A container's interface leads to a bridge, a VLAN of it, or a NIC; or nowhere.
+    /// From a container's interface to a bridge, a VLAN, a NIC, or nothing.
     Attachment,
     Wire,
     Port,
@@ -122,17 +122,17 @@ impl EdgeKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Edge {
     pub kind: EdgeKind,
-    /// From where: of an attachment or wire, the container.
+    /// The source node: the container, for an attachment or a veth pair.
     pub from: String,
-    /// To where; nowhere, of an interface that leads nowhere.
+    /// The destination node; none for an unconnected interface.
     pub to: Option<String>,
     pub state: State,
     pub link: Option<&'static str>,
     pub ifname: Option<String>,
-    /// The interface at the other end, of a wire.
+    /// For a veth pair, the interface at the other end.
     pub peer_ifname: Option<String>,
     pub addresses: Vec<String>,
-    /// Those of the other end, of a wire.
+    /// For a veth pair, the addresses of the other end.
     pub peer_addresses: Vec<String>,
     pub vlan: Option<String>,
     pub network: Option<String>,
@@ -140,7 +140,7 @@ pub struct Edge {
 }
 
 impl Edge {
-    /// One that has only its ends.
+    /// An edge without optional details.
     pub fn plain(kind: EdgeKind, from: &str, to: &str, state: State) -> Self {
         Self {
             kind,
@@ -164,7 +164,7 @@ impl Graph {
         self.nodes.iter().find(|node| node.id == id)
     }
 
-    /// The things of one sort on one host, in order.
+    /// The nodes of one kind on one host, in order.
     pub fn of_host<'g>(&'g self, host: &'g str, kind: NodeKind) -> impl Iterator<Item = &'g Node> {
         let all = self.nodes.iter();
         all.filter(move |node| node.kind == kind && node.host.as_deref() == Some(host))

@@ -1,4 +1,4 @@
-//! Tunnels in a drawing: which of them are the two ends of one.
+//! Adds tunnels to the graph, and pairs their ends.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -49,7 +49,7 @@ impl End {
             .chain(self.peers.iter().copied())
     }
 
-    /// Whether another is of the same kind and number.
+    /// Whether `other` is on another host and has the same kind and key or VNI.
     fn is_like(&self, other: &Self) -> bool {
         self.host != other.host
             && self.encap.as_kept().kind == other.encap.as_kept().kind
@@ -75,7 +75,7 @@ impl End {
     }
 }
 
-/// All ends: of this host those that its kernel has too, of the others the recorded ones.
+/// All tunnel ends: this host's with their kernel state, other hosts' as recorded.
 pub(super) fn ends(ctx: &Context, recorded: Vec<TunnelRecord>) -> Result<Vec<End>> {
     let mut ends = Vec::new();
     for listed in tunnel::list(ctx)? {
@@ -111,7 +111,7 @@ pub(super) fn ends(ctx: &Context, recorded: Vec<TunnelRecord>) -> Result<Vec<End
     Ok(ends)
 }
 
-/// Puts a tunnel's end in, with what it is a port of.
+/// Adds a tunnel end, and the edge to its bridge or VLAN.
 fn plug_in(draft: &mut Draft<'_>, end: &End) {
     let id = draft.thing(NodeKind::Tunnel, &end.host, &end.name, end.state);
     if let Some(node) = draft.node(NodeKind::Tunnel, &id) {
@@ -129,14 +129,14 @@ fn plug_in(draft: &mut Draft<'_>, end: &End) {
     }
 }
 
-/// Puts the tunnels in, what they are ports of, and where they lead.
+/// Adds the tunnels with the edges to their bridges and remote ends.
 pub(super) fn draw(draft: &mut Draft<'_>, ends: &[End]) {
     ends.iter().for_each(|end| plug_in(draft, end));
     for (at, end) in ends.iter().enumerate() {
         for remote in end.remotes() {
             let is_reached = |other: &&End| leads_to(end, remote, other, ends);
             let reached: Vec<&End> = ends.iter().filter(is_reached).collect();
-            // From one side is enough.
+            // Draw each pair only once.
             let first = |other: &&End| {
                 let back = other.remotes().any(|ip| leads_to(other, ip, end, ends));
                 !back || ends[..at].iter().all(|before| before.id() != other.id())
@@ -162,8 +162,8 @@ pub(super) fn draw(draft: &mut Draft<'_>, ends: &[End]) {
     }
 }
 
-/// Whether what a tunnel sends to an address comes out of another one: that host has the
-/// address as the end of this or another tunnel, or both have joined one group.
+/// Whether packets that `end` sends to `remote` arrive at `other`: some tunnel of that host has
+/// `remote` as its local address, or both ends are in the same multicast group.
 fn leads_to(end: &End, remote: IpAddr, other: &End, all: &[End]) -> bool {
     if !end.is_like(other) {
         return false;
@@ -193,7 +193,7 @@ fn worse(one: State, other: State) -> State {
     }
 }
 
-/// A tunnel is of the network that what it is a port of is of.
+/// Gives each tunnel the network of the bridge or VLAN that it is a port of.
 pub(super) fn coloured(nodes: &mut BTreeMap<(NodeKind, String), Node>, edges: &[Edge]) {
     for edge in edges.iter().filter(|edge| edge.kind == EdgeKind::Port) {
         let to = edge.to.as_deref();

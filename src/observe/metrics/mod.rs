@@ -1,4 +1,4 @@
-//! Metrics for Prometheus: netpipe's own, and those of cAdvisor for dashboards that are made for it.
+//! Prometheus metrics: netpipe's own, and cAdvisor's for existing dashboards.
 
 mod cadvisor;
 mod own;
@@ -12,8 +12,8 @@ use crate::ops::Context;
 use crate::sys::procfile::Files;
 use text::Text;
 
-/// All metrics of this moment. What cannot be read is left out, with a warning. Who asks again and again
-/// keeps the files open meanwhile.
+/// Renders the current metrics. An unreadable part is left out with a warning. `files` lets a
+/// repeated caller keep the kernel's files open between scrapes.
 pub fn write(ctx: &Context, files: &Arc<Files>, with_cadvisor: bool) -> Result<String> {
     let stats = Sampler::without_rates(ctx, files)?.take()?;
     let mut text = Text::default();

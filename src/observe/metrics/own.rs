@@ -113,8 +113,8 @@ fn networks(ctx: &Context, text: &mut Text) -> Result<()> {
     Ok(())
 }
 
-/// How many addresses of a family a network can still give out; those of IPv6 are more than an integer
-/// has.
+/// The number of free addresses of one family in a network. It is a float because IPv6 counts
+/// overflow an integer.
 fn room(spec: &NetworkSpec, taken: &[IpAddr], is_v4: bool) -> f64 {
     let given = given(spec, is_v4);
     let excluded = spec.exclude.iter();
@@ -139,16 +139,16 @@ fn room(spec: &NetworkSpec, taken: &[IpAddr], is_v4: bool) -> f64 {
     (all - lost.sum::<f64>() - used.len() as f64).max(0.0)
 }
 
-/// The first and the last address of a part, as numbers.
+/// The first and last address of a range, as numbers.
 type Span = (u128, u128);
 
-/// The parts of a network that containers get addresses from, none of which shares any with another.
+/// The disjoint ranges from which a network allocates addresses.
 fn given(spec: &NetworkSpec, is_v4: bool) -> Vec<Span> {
     let subnets = spec.subnets.iter();
     let subnets = subnets.filter(|subnet| subnet.is_ipv4() == is_v4);
     merged(subnets.flat_map(|subnet| {
         let (first, last) = (number(subnet.network()), number(subnet.broadcast()));
-        // The first and the last address of IPv4 name the network and all of it.
+        // Exclude IPv4's network and broadcast addresses.
         let whole = match is_v4 && subnet.prefix() < 31 {
             true => (first + 1, last - 1),
             false => (first, last),
@@ -269,7 +269,7 @@ fn containers(stats: &Stats, text: &mut Text) {
     text.each(memory, &all, |used| Some(used.memory_bytes));
 }
 
-/// What the agent has done since its start, if one runs.
+/// The agent's event counts since its start, if it is running.
 fn events(ctx: &Context, text: &mut Text) {
     let status = agent::status(&ctx.state_dir).ok();
     let name = "netpipe_agent_up";
@@ -333,7 +333,7 @@ mod tests {
         spec.ranges = vec![range("10.0.0.10-10.0.0.19")];
         spec.exclude = vec![range("10.0.0.12")];
         assert_eq!(room(&spec, &taken, true).to_string(), "9");
-        // Where two ranges meet, an address counts once; a subnet without one is given out whole.
+        // Overlapping ranges count an address once; a subnet without a range counts in full.
         spec.ranges.push(range("10.0.0.15-10.0.0.24"));
         spec.subnets.push("10.0.1.0/24".parse().unwrap());
         assert_eq!(room(&spec, &taken, true).to_string(), "268");

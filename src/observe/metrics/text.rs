@@ -5,7 +5,6 @@ use std::fmt::{Display, Write as _};
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Kind {
-    /// It only grows.
     Counter,
     Gauge,
 }
@@ -21,7 +20,7 @@ impl Labels {
         all
     }
 
-    /// Adds one. An empty one is left out, which means the same.
+    /// Adds a label. An empty value is left out: Prometheus treats it as absent.
     pub fn add(&mut self, name: &str, value: &str) {
         if value.is_empty() {
             return;
@@ -53,13 +52,13 @@ impl Labels {
 pub(super) struct Text(String);
 
 impl Text {
-    /// Begins a metric: all its samples follow.
+    /// Writes a metric's header. All its samples must follow directly.
     pub fn metric(&mut self, kind: Kind, name: &str, help: &str) {
         let kind = match kind {
             Kind::Counter => "counter",
             Kind::Gauge => "gauge",
         };
-        // Nothing fails that is written to a string.
+        // Writing to a string cannot fail.
         let _ = write!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
     }
 
@@ -79,7 +78,7 @@ impl Text {
         self.sample(name, labels, value);
     }
 
-    /// A metric with one sample of each of these.
+    /// Writes a metric with one sample for each item that has a value.
     pub fn each<T, V: Display>(
         &mut self,
         (kind, name, help): (Kind, &str, &str),

@@ -1,4 +1,4 @@
-//! The engines' own lists of containers and images, asked beside other work.
+//! Fetches the engines' lists of containers and images in background threads.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
@@ -14,14 +14,14 @@ use crate::resolve::running::{Image, Shown};
 use crate::resolve::{Engine, awake, endpoint};
 use crate::sys::signal::Interrupt;
 
-/// From how many containers on the lists are saved: Docker takes longer to list them than the kernel to
-/// count for them.
+/// The number of containers from which the lists are cached: Docker then takes longer to list them
+/// than the kernel takes to report their counters.
 const MANY: usize = 32;
 
-/// How long saved lists serve at most: a few changes have no event, such as a removal that fails.
+/// The maximum age of a cached list. A few changes have no event, such as a failed removal.
 const FRESH: Duration = Duration::from_mins(1);
 
-/// What one engine has told.
+/// One engine's containers and images.
 #[derive(Serialize, Deserialize)]
 pub(super) struct EngineReport {
     pub engine: String,
@@ -30,7 +30,7 @@ pub(super) struct EngineReport {
 }
 
 impl EngineReport {
-    /// Asks an engine, unless its events prove that it would say the same as the last time.
+    /// Queries an engine, unless its events prove that the cached answer is still valid.
     fn by(engine: String, with_images: bool, directory: &Path, stop: &Interrupt) -> Result<Self> {
         let mut api = Engine::connect(Some(&engine))?;
         let question = BuildHasherDefault::<DefaultHasher>::new().hash_one((&engine, with_images));
@@ -46,7 +46,7 @@ impl EngineReport {
         let containers = api.shown(stop)?;
         let images = with_images.then(|| api.images(stop)).transpose();
         let is_kept = images.is_ok() && containers.len() >= MANY;
-        // The containers can be told without them.
+        // The containers are still reported if listing images fails.
         let images = images.ok().flatten().unwrap_or_default();
         let told = Self {
             engine,
@@ -59,7 +59,7 @@ impl EngineReport {
         Ok(told)
     }
 
-    /// Its images, with the names of the containers that are made of each.
+    /// The images, each with the names of the containers that use it.
     pub fn images(&self) -> Vec<ImageUse> {
         let used = |image: &Image| {
             let of_it = self
@@ -81,7 +81,7 @@ impl EngineReport {
 
 type Asked<'scope> = ScopedJoinHandle<'scope, Result<EngineReport>>;
 
-/// Asks each engine that is there.
+/// Starts a query to each available engine.
 pub(super) fn ask<'scope>(
     ctx: &Context,
     scope: &'scope Scope<'scope, '_>,
@@ -95,7 +95,7 @@ pub(super) fn ask<'scope>(
     Ok(asked.collect())
 }
 
-/// The sockets of all engines. One that sleeps is not woken: it has no containers that run.
+/// The sockets of all engines. An idle socket-activated engine is not woken: it runs no containers.
 fn sockets(ctx: &Context) -> Result<Vec<PathBuf>> {
     let mut all = endpoint::all(ctx.engine.as_deref())?;
     if ctx.engine.is_none() {
@@ -108,7 +108,7 @@ fn sockets(ctx: &Context) -> Result<Vec<PathBuf>> {
     Ok(all)
 }
 
-/// The answers. An engine that gives none costs a warning, for the others can tell.
+/// Collects the answers. A failed engine causes only a warning, so the others are still reported.
 pub(super) fn answers(ctx: &Context, asked: Vec<Asked<'_>>) -> Vec<EngineReport> {
     let mut all = Vec::new();
     for one in asked {

@@ -22,7 +22,7 @@ pub struct Host {
     pub processors: usize,
     /// 100 is one whole processor.
     pub cpu_percent: f64,
-    /// The mean number of processes that run or wait to, over 1, 5 and 15 minutes.
+    /// The load average over 1, 5 and 15 minutes.
     pub load: [f32; 3],
     pub uptime_seconds: u64,
     pub memory: Memory,
@@ -33,7 +33,7 @@ pub struct Host {
 #[derive(Debug, Serialize)]
 pub struct Memory {
     pub total_bytes: u64,
-    /// What programs can get without others being swapped out.
+    /// Memory that programs can get without swapping.
     pub available_bytes: u64,
     pub swap_total_bytes: u64,
     pub swap_free_bytes: u64,
@@ -46,7 +46,7 @@ pub struct Disk {
     pub device: String,
     pub kind: String,
     pub total_bytes: u64,
-    /// Of these, some may be kept for root.
+    /// Includes the blocks reserved for root.
     pub free_bytes: u64,
     pub available_bytes: u64,
     pub inodes: u64,
@@ -56,10 +56,10 @@ pub struct Disk {
     pub number: (i32, i32),
 }
 
-/// The host's counters at a moment.
+/// A sample of the host's counters.
 #[derive(Debug)]
 pub(super) struct HostLook {
-    /// The ticks of all processors, and those in which they had nothing to do.
+    /// Total and idle ticks of all processors.
     pub ticks: Option<(u64, u64)>,
     pub processors: usize,
     pub counters: Vec<Counters>,
@@ -134,7 +134,7 @@ impl Host {
     }
 }
 
-/// The counters alone, for which the kernel need not describe all links.
+/// Interfaces with counters only, which needs no link dump.
 fn counted(now: &HostLook) -> Vec<Interface> {
     let own = now.counters.iter().filter(|one| !names::is_end(&one.name));
     let all = own.map(|one| Interface {
@@ -148,13 +148,14 @@ fn counted(now: &HostLook) -> Vec<Interface> {
     all.collect()
 }
 
-/// Kinds of file systems whose device is none of the kernel's numbered ones.
+/// Disk file systems that have an anonymous device number (major 0).
 const WITHOUT_NUMBER: [&str; 3] = ["bcachefs", "btrfs", "zfs"];
 
-/// Nothing else is looked at: a server's file system may not answer, and another is mounted by a look.
+/// Lists local file systems only: a network file system may hang, and `statvfs` triggers an
+/// automount.
 fn disks(with_tmpfs: bool) -> Vec<Disk> {
     let mounted = mounts::list().unwrap_or_default();
-    // A later mount at the same place covers the one before.
+    // A later mount at the same path hides the earlier one.
     let places = mounted.iter().map(|mount| (&mount.point, mount.id));
     let seen: HashMap<_, _> = places.collect();
     let is_seen = |mount: &mounts::Mount| seen.get(&mount.point) == Some(&mount.id);
@@ -187,7 +188,7 @@ fn disks(with_tmpfs: bool) -> Vec<Disk> {
     all
 }
 
-/// The numbers of the disk under a file system, which for btrfs are not the file system's own.
+/// The device number of the disk below a file system; btrfs reports an anonymous one.
 fn number_of(mount: &mounts::Mount) -> (i32, i32) {
     let is_named = mount.device.0 == 0 && mount.source.starts_with("/dev/");
     match is_named.then(|| stat(mount.source.as_str())) {
@@ -196,7 +197,7 @@ fn number_of(mount: &mounts::Mount) -> (i32, i32) {
     }
 }
 
-/// The links without those that netpipe or Docker has named as the end of a container's pair.
+/// The host's links, without those that netpipe or Docker named as a container's host end.
 fn described(ctx: &Context, now: &HostLook) -> Result<Vec<Link>> {
     let is_random = |rest: &str| rest.len() == 7 && rest.bytes().all(|c| c.is_ascii_hexdigit());
     let is_end =
@@ -208,7 +209,7 @@ fn described(ctx: &Context, now: &HostLook) -> Result<Vec<Link>> {
         .or_failed(|| "cannot look up the host's links".into())
 }
 
-/// The host's own interfaces. Ends of containers' pairs are counted there.
+/// The host's own interfaces. Traffic of host ends is reported with their containers.
 fn interfaces(
     ctx: &Context,
     now: &HostLook,

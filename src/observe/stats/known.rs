@@ -1,4 +1,4 @@
-//! What runs, and what it has used between two looks.
+//! Combines the running containers with their usage between two samples.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
@@ -10,10 +10,10 @@ use crate::resolve::running::Shown;
 use crate::sys::counters::{Counters, Flow};
 use crate::sys::usage::Usage;
 
-/// What runs, where it is counted, and how it is connected.
+/// The running containers, the sources of their counters, and their attachments.
 pub(super) struct Known {
     pub told: Vec<EngineReport>,
-    /// By id.
+    /// Container names by id.
     pub names: HashMap<String, String>,
     pub wiring: Wiring,
     pub spots: Spots,
@@ -25,7 +25,7 @@ impl Known {
         self.names.get(key).or_else(other)
     }
 
-    /// All containers by their names, and then what no engine tells of.
+    /// All containers, sorted by name, including those and the namespaces that no engine lists.
     pub fn containers(&self, (before, look): (&Look, &Look), seconds: f64) -> Vec<Container> {
         let measured = |key: &str| Measured {
             now: look.all.get(key),
@@ -56,7 +56,7 @@ impl Known {
     }
 }
 
-/// What one container or namespace has used by two moments, as far as it was there.
+/// The usage of one container or namespace in two samples; none where it did not exist.
 struct Measured<'a> {
     now: Option<&'a Used>,
     before: Option<&'a Used>,
@@ -64,7 +64,7 @@ struct Measured<'a> {
 }
 
 impl Measured<'_> {
-    /// Whether what is known of before is older than the look before: then no rate follows from it.
+    /// Whether the earlier counters were carried over from an older sample, and so give no rate.
     fn has_gap(&self) -> bool {
         self.before.is_some_and(|before| !before.is_close)
     }
@@ -124,7 +124,7 @@ impl Container {
         .in_its_network()
     }
 
-    /// An interface that netpipe has not made is in the engine's network, if there is one of each.
+    /// Assigns the only interface that netpipe did not create to the engine's only other network.
     fn in_its_network(mut self) -> Self {
         let mut others = self.interfaces.iter_mut().filter(|one| one.link.is_none());
         if let (Some(only), None, [network]) =
@@ -135,7 +135,7 @@ impl Container {
         self
     }
 
-    /// A container that no engine tells of, or a namespace.
+    /// A namespace, or a container that no engine lists.
     fn other(spot: &Spot, used: &Measured<'_>, wiring: &Wiring) -> Option<Self> {
         let target = spot.target.clone()?;
         Some(Self {

@@ -1,5 +1,5 @@
-//! The counters of the last `netpipe stats`, in the state directory: rates since then are truer than what
-//! a moment shows, and cost no second look.
+//! Saves the counters of the last `netpipe stats` in the state directory. Rates since then are more
+//! accurate than those of a short interval, and need no second sample.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ use crate::sys::usage::{Disk, Usage};
 
 const NAME: &str = "stats.last";
 
-/// How long ago it may have been for rates of now.
+/// The maximum age of a sample that is used for current rates.
 const FRESH: Duration = Duration::from_secs(10);
 
 /// Bytes and packets that an interface received, and sent.
@@ -29,7 +29,7 @@ struct Saved {
     at: Duration,
     ticks: Option<(u64, u64)>,
     host: Vec<Interface>,
-    /// By the key of its spot.
+    /// By `Spot::key`.
     used: HashMap<String, SavedUse>,
 }
 
@@ -71,7 +71,7 @@ fn read_back(all: Vec<Interface>) -> Vec<Counters> {
     all.collect()
 }
 
-/// The last look, if it was a moment ago.
+/// The saved sample, if it is recent.
 pub(super) fn read(ctx: &Context) -> Option<Look> {
     let saved: Saved = super::saved::read(&path(ctx))?;
     let ago = since_boot()?.checked_sub(saved.at)?;
@@ -106,7 +106,7 @@ pub(super) fn read(ctx: &Context) -> Option<Look> {
     })
 }
 
-/// Keeps a look for the next command. Without it, that one measures for itself.
+/// Saves a sample for the next command, which takes two of its own if this fails.
 pub(super) fn write(ctx: &Context, look: &Look) {
     let used = look.all.iter().map(|(key, used)| {
         let usage = used.usage.as_ref();

@@ -1,7 +1,7 @@
-//! What runs on this host, and how much it uses. The names of all fields are stable.
+//! Resource usage of this host and its containers. All field names are stable.
 //!
-//! Counters only grow, so a rate needs two looks. The first one is that of the command before; then the second
-//! one is taken while the engines are asked. Otherwise both are this command's own.
+//! A rate needs two samples of a counter. If the previous command saved one, the second is taken
+//! while the engines are queried. Otherwise this command takes both.
 
 mod engines;
 mod host;
@@ -31,14 +31,14 @@ use engines::EngineReport;
 use known::Known;
 use spots::{Look, Wiring};
 
-/// The shortest time in which a rate is measured: a busy processor tells its time to some 10 ms.
+/// The shortest interval for a rate: a busy processor accounts its time in steps of about 10 ms.
 const SHORTEST: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Serialize)]
 pub struct Stats {
     /// Seconds since 1970.
     pub time: u64,
-    /// For how many seconds the rates were measured.
+    /// The interval over which the rates were measured.
     pub seconds: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<Host>,
@@ -59,7 +59,7 @@ pub struct ImageUse {
 /// A container, or a namespace that netpipe has connected.
 #[derive(Debug, Serialize)]
 pub struct Container {
-    /// As a TARGET.
+    /// The name in the syntax of TARGET.
     pub target: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
@@ -72,9 +72,9 @@ pub struct Container {
     /// Seconds since 1970.
     pub created: i64,
     pub ports: Vec<String>,
-    /// Its networks of the engine's own.
+    /// The engine's networks that it is connected to.
     pub engine_networks: Vec<String>,
-    /// Those of them whose links netpipe has not made.
+    /// The engine's networks whose links netpipe did not create.
     #[serde(skip)]
     pub other_networks: Vec<String>,
     pub labels: BTreeMap<String, String>,
@@ -83,7 +83,7 @@ pub struct Container {
     pub interfaces: Vec<Interface>,
     #[serde(skip)]
     pub used: Option<Usage>,
-    /// Its control group, below the root of each hierarchy.
+    /// Its cgroup, relative to the root of each hierarchy.
     #[serde(skip)]
     pub group: Option<PathBuf>,
 }
@@ -93,7 +93,7 @@ pub struct Load {
     /// 100 is one whole processor.
     pub cpu_percent: f64,
     pub cpu_seconds: f64,
-    /// Without what the kernel can drop at once.
+    /// The working set: excludes memory that the kernel can reclaim at once.
     pub memory_bytes: u64,
     pub memory_limit_bytes: Option<u64>,
     pub disk_read_bytes: u64,
@@ -105,7 +105,7 @@ pub struct Load {
 #[derive(Debug, Clone, Serialize)]
 pub struct Interface {
     pub ifname: String,
-    /// Where netpipe has plugged it in.
+    /// The link that netpipe attached it to.
     pub link: Option<String>,
     pub vlan: Option<String>,
     pub network: Option<String>,
@@ -137,7 +137,7 @@ impl Traffic {
     }
 }
 
-/// How fast a counter has grown, to one decimal place. One that is smaller now has begun anew.
+/// A counter's growth per second, to one decimal place; 0 if the counter was reset.
 fn rate(now: u64, before: u64, seconds: f64) -> f64 {
     rounded(now.saturating_sub(before) as f64 / seconds.max(0.001))
 }
@@ -146,42 +146,42 @@ fn rounded(value: f64) -> f64 {
     (value * 10.0).round() / 10.0
 }
 
-/// Who looks; nothing is read that they do not show.
+/// The consumer of the samples, which determines what is read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     Stats,
-    /// Rates of containers, and of the host only processors and memory.
+    /// Container rates, and only the host's processors and memory.
     Screen,
-    /// Counters without rates, for which one look is enough.
+    /// Counters without rates, which need only one sample.
     Metrics,
 }
 
-/// Measures again and again; each time, rates are those since the time before.
+/// Takes repeated samples, each with the rates since the previous one.
 pub struct Sampler<'a> {
     ctx: &'a Context,
-    /// Those that are wanted; all if none is named.
+    /// The targets to report; empty means all.
     targets: Vec<Target>,
     controllers: Controllers,
     files: Arc<Files>,
     before: Option<Look>,
-    /// A look that was taken while the engines were asked.
+    /// A sample taken while the engines were queried.
     early: Option<Look>,
-    /// The containers that are looked at closely; of the others, only the processor time is read.
+    /// The containers whose counters are all read; for the others only processor time is read.
     closely: Option<HashSet<String>>,
     purpose: Purpose,
-    /// For those who look each second: what runs, until it changes.
+    /// The cached container list, for callers that sample every second.
     keeps: Option<Kept>,
     has_asked: bool,
 }
 
-/// What was found out last, and the events that tell when it is to be asked for again.
+/// The last survey, and the link events that invalidate it.
 struct Kept {
     events: LinkEvents,
     known: Option<(Instant, Known)>,
 }
 
-/// How long a container without a network may run before it is noticed: no event of the kernel's tells
-/// of it.
+/// The maximum age of a survey. A container without a network causes no link event, so it is
+/// noticed only then.
 const KEPT: Duration = Duration::from_secs(15);
 
 impl<'a> Sampler<'a> {
@@ -201,7 +201,7 @@ impl<'a> Sampler<'a> {
         })
     }
 
-    /// For those who look each second: engines and records are asked again only when something changes.
+    /// A sampler for use every second: it queries engines and records again only after a change.
     pub fn keeping(ctx: &'a Context) -> Result<Self> {
         let events = LinkEvents::subscribe().or_failed(|| "cannot hear of links".into())?;
         let keeps = Some(Kept {
@@ -216,7 +216,7 @@ impl<'a> Sampler<'a> {
         })
     }
 
-    /// For those who want counters alone.
+    /// A sampler for counters only.
     pub fn without_rates(ctx: &'a Context, files: &Arc<Files>) -> Result<Self> {
         Ok(Self {
             files: Arc::clone(files),
@@ -225,12 +225,13 @@ impl<'a> Sampler<'a> {
         })
     }
 
-    /// Names the containers of which somebody sees more than the processor time; all without a list.
+    /// Limits full reads to these containers; the others report only processor time. `None` reads
+    /// all.
     pub fn look_closely(&mut self, at: Option<HashSet<String>>) {
         self.closely = at;
     }
 
-    /// Whether the engines were asked for the last time that was taken.
+    /// Whether the last sample queried the engines.
     pub fn has_asked(&self) -> bool {
         self.has_asked
     }
@@ -278,7 +279,7 @@ impl<'a> Sampler<'a> {
         Ok(Look::at(&known.spots, from, &self.files, &closely))
     }
 
-    /// What is known still, if nothing has happened since.
+    /// The cached survey, if it is still valid.
     fn kept(&mut self) -> Result<Option<(Instant, Known)>> {
         let Some(keeps) = &mut self.keeps else {
             return Ok(None);
@@ -294,12 +295,12 @@ impl<'a> Sampler<'a> {
         Ok(known)
     }
 
-    /// Only those who look once see images.
+    /// Only an unfiltered `netpipe stats` lists images.
     fn lists_images(&self) -> bool {
         self.targets.is_empty() && self.purpose == Purpose::Stats
     }
 
-    /// Finds out what runs, and takes the first look while the engines are asked.
+    /// Finds the running containers, and takes the first sample while the engines are queried.
     fn survey(&mut self) -> Result<Known> {
         std::thread::scope(|scope| {
             let asked = engines::ask(self.ctx, scope, self.lists_images())?;
@@ -335,10 +336,10 @@ impl<'a> Sampler<'a> {
         })
     }
 
-    /// Those of the containers that were named. Two engines may have one of a name.
+    /// Keeps the requested containers. Two engines may each have a container of the same name.
     fn wanted(&self, mut all: Vec<Container>) -> Result<Vec<Container>> {
         let texts: Vec<String> = self.targets.iter().map(ToString::to_string).collect();
-        // What a name is may begin an id too.
+        // A name takes precedence over an id prefix.
         let is_name = |text: &String| all.iter().any(|one| one.target == *text);
         let (names, ids): (Vec<_>, Vec<_>) = texts.iter().partition(|text| is_name(text));
         if let Some(id) = ids.iter().find(|id| !all.iter().any(|one| one.has_id(id))) {

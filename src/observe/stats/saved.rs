@@ -1,5 +1,4 @@
-//! Files in the state directory that spare the next command some work. It does without one that is
-//! missing or cannot be read.
+//! Cache files in the state directory. A missing or unreadable file is ignored.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -14,7 +13,7 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
 }
 
 pub(super) fn write(path: &Path, value: &impl Serialize) {
-    // Another command may read it at this moment.
+    // Write and rename, since another command may be reading the file.
     let new = path.with_extension(nix::unistd::gettid().to_string());
     let write = || {
         let mut options = File::options();

@@ -1,4 +1,4 @@
-//! Where the kernel counts what is used: control groups, and the interfaces of namespaces.
+//! The sources of usage counters: cgroups, and the interfaces of namespaces.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
@@ -22,17 +22,17 @@ use crate::sys::netns::{self, Netns};
 use crate::sys::procfile::Files;
 use crate::sys::usage::{Controllers, Usage};
 
-/// Where netpipe has plugged an interface in.
+/// The link and network to which netpipe attached an interface.
 #[derive(Debug)]
 pub(super) struct AttachedTo {
     pub link: String,
     pub vlan: Option<String>,
     pub network: Option<String>,
-    /// What its engine calls the network.
+    /// The engine's name for the network.
     pub engine_network: Option<String>,
 }
 
-/// The interfaces that netpipe has made, by target and name.
+/// The interfaces that netpipe created, by target and name.
 #[derive(Debug, Default)]
 pub(super) struct Wiring {
     all: HashMap<String, HashMap<String, AttachedTo>>,
@@ -42,7 +42,7 @@ pub(super) struct Wiring {
 }
 
 impl Wiring {
-    /// Without records, the rest can be told all the same.
+    /// Reads the records. A failure is only a warning, since usage can be reported without them.
     pub fn read(ctx: &Context) -> Self {
         let found = ctx.registry().and_then(|registry| registry.attachments());
         let records = match found {
@@ -80,7 +80,7 @@ impl Wiring {
         of_target.insert(record.owner.ifname.to_string(), attached);
     }
 
-    /// Whether netpipe has plugged a target into a network of its engine's.
+    /// Whether netpipe attached a target to this network of its engine.
     pub fn serves(&self, target: &str, network: &str) -> bool {
         let mut all = self.all.get(target).into_iter().flatten();
         all.any(|(_, attached)| attached.engine_network.as_deref() == Some(network))
@@ -96,10 +96,10 @@ impl Wiring {
 pub(super) struct Spot {
     /// The container's id, or the target.
     pub key: String,
-    /// What it is called if no engine tells.
+    /// The name to show if no engine lists it.
     pub target: Option<String>,
     pub group: Option<PathBuf>,
-    /// Its directory in /proc, of any process there.
+    /// The /proc directory of one of its processes.
     process: Option<PathBuf>,
     netns: Option<Netns>,
 }
@@ -107,31 +107,31 @@ pub(super) struct Spot {
 /// The length of a container's id.
 const ID: usize = 64;
 
-/// How LXC starts the name of a container's group.
+/// The prefix of an LXC container's cgroup.
 const LXC: &str = "lxc.payload.";
 
 fn key_of(group: &Path) -> Option<String> {
     let name = group.file_name()?.to_str()?;
-    // A pod of Podman's or a unit, whose containers are below. Podman's checks of a container's health
-    // are units with its id.
+    // Slices and services are not containers: a Podman pod or a unit has its containers below it,
+    // and Podman's health checks are units named after the container's id.
     if name.ends_with(".slice") || name.ends_with(".service") {
         return None;
     }
     if let Some(name) = name.strip_prefix(LXC) {
         return Some(format!("cgroup:{name}"));
     }
-    // That of Podman's monitor has the id too.
+    // The cgroup of conmon, Podman's monitor, has the id too.
     let mut words = name.split(['-', '.', '_', ':']);
-    // Without a branch for each digit, which no processor can predict.
+    // Counting avoids an unpredictable branch for each digit.
     let digits = |word: &str| word.bytes().filter(u8::is_ascii_hexdigit).count();
     let id = words.find(|word| word.len() == ID && digits(word) == ID)?;
     (!name.contains("conmon")).then(|| id.to_owned())
 }
 
-/// All of them by their keys.
+/// By `Spot::key`.
 pub(super) type Spots = HashMap<String, Spot>;
 
-/// The groups of all containers: the key, the path below the root, and the whole path.
+/// The cgroups of all containers: key, path relative to the root, and full path.
 fn groups() -> Vec<(String, (PathBuf, PathBuf))> {
     let mut groups = HashMap::new();
     for root in cgroup::roots().unwrap_or_default() {
@@ -158,8 +158,8 @@ fn containers(files: &Files, wiring: &Wiring) -> Spots {
     };
     let own = || netns::inode(Path::new("/proc/thread-self/ns/net"));
     let (mut found, own) = spread(&groups(), with_process, own);
-    // Containers may share a namespace, with each other or with the host: its traffic counts once, for the
-    // one that netpipe has connected, or else for the one that was there before the others joined it.
+    // Containers may share a namespace with each other or with the host. Its traffic counts once:
+    // for the container that netpipe attached, or else for the oldest.
     let mut counted: HashSet<u64> = own.into_iter().collect();
     found.sort_by_cached_key(|(key, _, pid, _)| (!wiring.containers.contains_key(key), *pid));
     let mut all = HashMap::new();
@@ -201,12 +201,12 @@ pub(super) fn find(ctx: &Context, files: &Files, wiring: &Wiring) -> Result<Spot
     Ok(all)
 }
 
-/// What one spot has used by a moment.
+/// A sample of one container's or namespace's counters.
 #[derive(Debug, Default)]
 pub(super) struct Used {
     pub usage: Option<Usage>,
     pub counters: Vec<Counters>,
-    /// Whether all was read, and not the processor time alone.
+    /// Whether all counters were read, not only processor time.
     pub is_close: bool,
 }
 
@@ -231,7 +231,7 @@ pub(super) struct Look {
 }
 
 impl Look {
-    /// Reads all counters of the containers to be looked at closely.
+    /// Takes a sample: all counters where `closely` holds, otherwise only processor time.
     pub fn at(
         spots: &Spots,
         (controllers, purpose): (&Controllers, Purpose),
@@ -271,7 +271,8 @@ impl Look {
         self.all.contains_key(key)
     }
 
-    /// Whether all that is counted was counted by the look before too, and has not begun anew since.
+    /// Whether `before` is old enough for rates and has every counter of this sample, none reset
+    /// since.
     pub fn follows(&self, before: &Self) -> bool {
         self.at - before.at >= SHORTEST
             && self
@@ -280,7 +281,7 @@ impl Look {
                 .all(|(key, now)| before.all.get(key).is_some_and(|then| now.follows(then)))
     }
 
-    /// Takes what was not read from the look before.
+    /// Carries over the counters that were not read from the previous sample.
     pub fn fill_up(&mut self, before: &Self) {
         for (key, used) in self.all.iter_mut().filter(|(_, used)| !used.is_close) {
             let Some(before) = before.all.get(key) else {
@@ -297,12 +298,12 @@ impl Look {
     }
 }
 
-/// The containers for which another thread is worth its start, and the most threads.
+/// The number of containers that justifies another thread, and the maximum number of threads.
 const SHARE: usize = 64;
 const THREADS: usize = 8;
 
-/// Does the work of many on several processors, in any order: the kernel adds numbers up when it is asked,
-/// which takes its time. This thread does something else `first`.
+/// Maps `work` over `all` in parallel and in any order, because the kernel sums its counters on
+/// each read, which is slow. The calling thread runs `first` before it joins in.
 fn spread<T: Sync, U: Send, V>(
     all: &[T],
     work: impl Fn(&T) -> U + Sync,

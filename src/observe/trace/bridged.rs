@@ -1,5 +1,4 @@
-//! The part of the way on one segment: the host's ends of interfaces, their bridge, its VLANs and the
-//! filters that frames pass there.
+//! Traces the path within one segment: host ends, their bridge, its VLANs and its packet filters.
 
 use std::net::IpAddr;
 
@@ -34,7 +33,8 @@ fn port_state(state: u8) -> &'static str {
 }
 
 impl Walk<'_> {
-    /// From the container's interface over its bridge to whoever has the next address.
+    /// Follows the path from the container's interface over its bridge to the owner of the next
+    /// hop.
     pub(super) fn bridged(&mut self, leaving: &Leaving, next: IpAddr) -> Result<Option<Stop>> {
         let mut host = self.ctx.host_netlink()?;
         let links = links::list(&mut host)?;
@@ -74,10 +74,10 @@ impl Walk<'_> {
         Stop::new(&self.ctx.host, why, hint)
     }
 
-    /// A macvlan or the like has no end on the host: it is on a network interface there.
+    /// A macvlan or similar link has no host end: its next hop is the parent NIC.
     fn on_nic(&mut self, inner: &Link, links: &[Link]) {
         if inner.kind.as_deref() == Some("veth") {
-            return; // a wire, whose other end is in another namespace
+            return; // the peer is in another target
         }
         let parent = links.iter().find(|link| Some(link.index) == inner.peer);
         if let Some(parent) = parent {
@@ -112,7 +112,7 @@ impl Walk<'_> {
         Some(Stop::new(own, why, hint))
     }
 
-    /// The VLANs of a port, if the bridge tells them apart.
+    /// A port's VLANs, if the bridge has VLAN filtering.
     fn vlans(
         &self,
         host: &mut NetlinkSocket,
@@ -173,7 +173,7 @@ impl Walk<'_> {
         Some(Stop::new(&self.ctx.host, why, hint))
     }
 
-    /// A bridge sends frames for a MAC to the port where it was seen last.
+    /// Detects a duplicate MAC: a bridge forwards to the port where it last saw the address.
     fn same_mac(&self, to: &End, inner: &Link, near: &Link) -> Option<Stop> {
         let mut own = self.from.inside.links.iter();
         let own = own.find(|link| Some(link.index) == near.peer)?;
@@ -185,7 +185,8 @@ impl Walk<'_> {
         })
     }
 
-    /// Frames without a tag come into the port's own VLAN, and must leave without one.
+    /// Untagged frames enter the source port's PVID, which must be untagged on the destination
+    /// port.
     fn other_vlan(
         &self,
         to: &End,
@@ -206,7 +207,8 @@ impl Walk<'_> {
     }
 }
 
-/// Docker has the kernel show bridged frames to the filters of forwarded packets, and drops these.
+/// Docker enables br_netfilter, which passes bridged frames to FORWARD, and sets its policy to
+/// drop.
 fn filtered(walk: &Walk<'_>, bridge: &Link) -> Result<Option<Stop>> {
     let missing = firewall::needed(&bridge.name, bridge.nf_call)?;
     let is_v4 = walk.address.is_ipv4();

@@ -1,4 +1,4 @@
-//! One end of the way: a namespace of this host, with what the kernel has there.
+//! One end of a trace: a namespace of this host with its links, addresses and routes.
 
 use std::net::IpAddr;
 
@@ -20,7 +20,7 @@ pub(super) struct End {
     pub is_host: bool,
 }
 
-/// How packets leave an end.
+/// The outgoing interface, source address and gateway.
 pub(super) struct Leaving {
     pub link: Link,
     pub source: Option<IpAddr>,
@@ -62,7 +62,7 @@ impl End {
         })
     }
 
-    /// The command line that runs a command there.
+    /// The command line that runs `command` in this namespace.
     pub fn within(&self, command: &str) -> String {
         match self.is_host {
             true => command.to_owned(),
@@ -70,7 +70,7 @@ impl End {
         }
     }
 
-    /// Its addresses that others could send to.
+    /// Its addresses, without loopback and link-scope ones.
     pub fn addresses(&self) -> impl Iterator<Item = &Address> {
         let is_loopback = |index| {
             self.inside
@@ -95,16 +95,16 @@ impl End {
     }
 
     fn own_links(&self) -> impl Iterator<Item = &Link> {
-        // Those that the kernel makes in each namespace carry nothing.
+        // Skip the fallback devices that the kernel creates in each namespace.
         let is_real = |link: &&Link| {
             !link.is_loopback() && (link.up || link.peer.is_some() || link.kind.is_none())
         };
         self.inside.links.iter().filter(is_real)
     }
 
-    /// The interface by which packets to an address leave, or why none does.
+    /// The outgoing interface for an address, or the reason why there is none.
     ///
-    /// The kernel chooses it: by rules, by several next hops or by a VRF too.
+    /// The kernel does the lookup, so policy rules, multipath routes and VRFs are honoured.
     pub fn leave(&self, to: IpAddr, other: Option<&Self>) -> Result<Leaving, Stop> {
         let ask = || way::get(&mut NetlinkSocket::open()?, to, None);
         let way = self.netns.run(ask).ok().and_then(Result::ok);
@@ -165,7 +165,7 @@ impl End {
         Stop::new(name, format!("it has no route to {to}"), hint)
     }
 
-    /// The interface in that subnet, if it is down: the kernel has taken its routes away.
+    /// The interface in that subnet, if it is down: the kernel has then removed its routes.
     fn down_towards(&self, to: IpAddr) -> Option<&Link> {
         let held = self.addresses().find(|held| held.ip.contains(to))?;
         let mut links = self.inside.links.iter();
@@ -191,7 +191,7 @@ impl End {
         Stop::new(&self.name, format!("`{}` is down", link.name), hint)
     }
 
-    /// Its interface with an address, which it may have lost.
+    /// The interface that has the address; a stop if the address is gone.
     pub fn interface(&self, ip: IpAddr) -> Result<&Link, Stop> {
         self.link_with(ip).ok_or_else(|| {
             let hint = format!("netpipe check {} --repair", self.name);
@@ -203,7 +203,7 @@ impl End {
         })
     }
 
-    /// What keeps an interface from sending or receiving.
+    /// The reason why an interface cannot send or receive, if any.
     pub fn link_stop(&self, link: &Link) -> Option<Stop> {
         if !link.up {
             return Some(self.down(link));

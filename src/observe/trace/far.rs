@@ -1,4 +1,4 @@
-//! The destination, and the tunnels to other hosts that have it.
+//! Resolves a trace's destination, and follows tunnels to other hosts.
 
 use std::net::IpAddr;
 
@@ -13,13 +13,12 @@ use crate::spec::{PortVlans, Target};
 use crate::sys::link::Link;
 use crate::sys::reach::echoes;
 
-/// Where a trace leads.
 pub(super) struct Destination {
     pub name: String,
     pub address: IpAddr,
     /// The namespace, if it is on this host.
     pub end: Option<End>,
-    /// Another host that has it.
+    /// The host, if it is another one.
     pub host: Option<String>,
 }
 
@@ -61,7 +60,7 @@ pub(super) fn destination(ctx: &Context, to: &Spot, from: &End) -> Result<Destin
             Ok(end) => of_end(ctx, end, from),
             Err(error) if error.kind() == Kind::NotFound => match elsewhere(ctx, target)? {
                 Some(found) => Ok(found),
-                // As containers ask for it: `db.lab`.
+                // Try it as a DNS name, such as `db.lab`.
                 None => match address_of(ctx, target)? {
                     Some(ip) => destination(ctx, &Spot::Address(ip), from),
                     None => Err(error),
@@ -78,13 +77,13 @@ fn address_of(ctx: &Context, target: &Target) -> Result<Option<IpAddr>> {
     Ok(found.first().map(|named| named.address))
 }
 
-/// The address of an end that the other one reaches most directly. Those that netpipe gave come first: a
-/// container may have an engine's network too, which mostly works.
+/// Picks the address of `end` that `from` reaches most directly. Addresses from netpipe come first:
+/// a container may also be on an engine's network, which rarely is the broken one.
 fn of_end(ctx: &Context, end: End, from: &End) -> Result<Destination> {
     let near = |ip: &IpAddr| from.addresses().any(|held| held.ip.contains(*ip));
     let mut all: Vec<IpAddr> = Vec::new();
     if !end.is_host {
-        // It may have lost what it is meant to have.
+        // Use the record, since the kernel may have lost the address.
         let records = ctx.registry()?.of_target(&end.name.parse()?)?;
         let meant = records.iter().flat_map(AttachmentRecord::own_addresses);
         all.extend(meant.map(|held| held.ip()));
@@ -122,7 +121,7 @@ fn elsewhere(ctx: &Context, target: &Target) -> Result<Option<Destination>> {
 const TUNNELS: [&str; 5] = ["vxlan", "geneve", "gretap", "ip6gretap", "gre"];
 
 impl Walk<'_> {
-    /// From a bridge to another host, in the VLANs of the port that the way has come by.
+    /// Follows the path from a bridge to another host, within the VLANs of the ingress port.
     pub(super) fn beyond(
         &mut self,
         bridge: &Link,
@@ -169,8 +168,8 @@ fn nowhere(own: &str, bridge: &Link, far: &str) -> Stop {
     Stop::new(own, why, hint)
 }
 
-/// Both ends of the tunnel between two hosts: of those whose addresses meet, the one with the same key.
-/// Without any of the other host's, the first one here.
+/// Both ends of the tunnel between two hosts. Among those whose addresses match, ends with the same
+/// key win. If the other host has none, returns the first local tunnel.
 fn between<'t>(
     ours: &[&'t TunnelRecord],
     theirs: &[&'t TunnelRecord],
@@ -178,18 +177,18 @@ fn between<'t>(
     let leads = |from: &TunnelRecord, to: &TunnelRecord| {
         let is_group = |ip: &IpAddr| ip.is_multicast() && to.encap.remote == Some(*ip);
         let is_peer = |ip| from.encap.remote == Some(ip) || from.peers.contains(&ip);
-        // Without an address of its own, it has any of its host's.
+        // A tunnel without a local address accepts any address of its host.
         to.encap.local.is_none_or(is_peer) || from.encap.remote.as_ref().is_some_and(is_group)
     };
     let pairs = ours
         .iter()
         .flat_map(|one| theirs.iter().map(move |other| (*one, *other)));
-    // Of two hosts that meet in a third one, neither has a tunnel to the other.
+    // Two hosts that are connected through a hub have no tunnel to each other.
     let best = pairs
         .filter(|(one, other)| one.encap.kind == other.encap.kind)
         .filter(|(one, other)| leads(one, other) || leads(other, one))
         .min_by_key(|(one, other)| {
-            // A host with many tunnels has one address for all of them.
+            // A host with many tunnels uses one address for all of them.
             let apart = u8::from(!leads(one, other)) + u8::from(!leads(other, one));
             (apart, one.encap.id != other.encap.id)
         });
@@ -197,7 +196,7 @@ fn between<'t>(
     best.map(|(one, other)| (one, Some(other))).or_else(alone)
 }
 
-/// Two ends hear each other only with the same key.
+/// Detects different keys, with which two ends drop each other's packets.
 fn disagreement(own: &str, ours: &TunnelRecord, theirs: &TunnelRecord) -> Option<Stop> {
     if theirs.encap.id == ours.encap.id {
         return None;
@@ -257,7 +256,7 @@ mod tests {
         let other = tunnel("h3", "vx9", 9, "192.0.2.3", "192.0.2.9");
         let (ours, theirs) = between(&[&to_h2, &to_h3], &[&other, &h3]).unwrap();
         assert_eq!((ours, theirs), (&to_h3, Some(&h3)));
-        // Without the other end there is still the own one.
+        // Without a remote end, the local one is still returned.
         assert_eq!(between(&[&to_h2], &[]), Some((&to_h2, None)));
         let to_hub = tunnel("h3", "vx2", 9, "192.0.2.3", "192.0.2.2");
         assert_eq!(between(&[&to_h2], &[&to_hub]), Some((&to_h2, None)));

@@ -1,4 +1,4 @@
-//! The end of the way as packets show it, and the counters that tell where they went.
+//! Verifies a path with probe packets, and reads counters to find where they were dropped.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -13,7 +13,8 @@ use crate::sys::netns::Netns;
 use crate::sys::reach::{self, Connection};
 use crate::sys::{neigh, neighbour};
 
-/// Sends packets, and says why they do not arrive. `expected` is what the configuration says.
+/// Sends probes and explains why they do not arrive. `expected` is the stop that the configuration
+/// predicts.
 pub(super) fn judge(
     walk: &Walk<'_>,
     leaving: &Leaving,
@@ -27,7 +28,7 @@ pub(super) fn judge(
             stop => Ok(stop),
         };
     }
-    // A rule may stop these packets and let the wanted connection pass.
+    // A rule may drop pings and still allow the requested connection.
     let to = walk.address;
     let connects = |port| {
         walk.from
@@ -63,7 +64,7 @@ pub(super) fn judge(
     Ok(Some(stop.proven(sent)))
 }
 
-/// The bytes of a packet that passes everywhere.
+/// A payload size that fits every MTU.
 const SMALL: usize = 8;
 
 fn answers(walk: &Walk<'_>, size: usize) -> Result<bool> {
@@ -71,7 +72,7 @@ fn answers(walk: &Walk<'_>, size: usize) -> Result<bool> {
     walk.from.netns.run(|| reach::echoes(to, size))
 }
 
-/// What is still to be found out where small packets are answered.
+/// The remaining tests once small packets are answered: a full-size packet, then the port.
 fn whole(walk: &Walk<'_>, leaving: &Leaving, port: Option<u16>) -> Result<Option<Stop>> {
     let size = leaving
         .link
@@ -88,7 +89,7 @@ fn last(walk: &Walk<'_>) -> String {
     last.map_or_else(|| walk.from.name.clone(), |hop| hop.at.clone())
 }
 
-/// What has been dropped by a moment, here and in both ends.
+/// A sample of the drop counters of the host and of both ends.
 struct Counted(Vec<(String, Vec<Stopping>, u64)>);
 
 impl Counted {
@@ -113,8 +114,8 @@ impl Counted {
         Ok((name, rules, filtered))
     }
 
-    /// What has counted all packets that were sent since, and where: a rule, or the filter for reversed
-    /// paths.
+    /// The rules and reverse path filters that have since dropped at least `least` packets, each
+    /// with the name of its namespace.
     fn grown(&self, now: Self, least: u64) -> Vec<(String, Dropper)> {
         let both = self.0.iter().zip(now.0);
         let all = both.flat_map(|((name, before, filtered), (_, after, now))| {
@@ -127,8 +128,8 @@ impl Counted {
         all.collect()
     }
 
-    /// What has dropped the packets that were sent since, at least so many. It does so when they are sent
-    /// `again`, unless it was for those of others.
+    /// Finds what dropped at least `least` packets since this sample. The probes are sent `again`
+    /// to confirm it, because other traffic may have raised the counter.
     fn explains(
         self,
         walk: &Walk<'_>,
@@ -150,7 +151,7 @@ impl Counted {
     }
 }
 
-/// What drops packets and counts them.
+/// A firewall rule or filter that counts its drops.
 enum Dropper {
     Rule(Stopping),
     ReversePath,
@@ -181,7 +182,7 @@ impl Dropper {
 
 fn dropped(at: &str, rule: &Stopping, walk: &Walk<'_>) -> Stop {
     let chain = format!("chain `{}` of table `{}`", rule.chain, rule.table);
-    // From Docker 28 on, containers are guarded before anything is routed.
+    // Docker 28 and later drop packets to containers before routing.
     let is_its = |hop: &super::Hop| hop.link.starts_with("br-") || hop.link.starts_with("docker");
     let is_guard =
         rule.table == "raw" && rule.chain == "PREROUTING" && walk.hops.iter().any(is_its);
@@ -209,10 +210,11 @@ fn dropped(at: &str, rule: &Stopping, walk: &Walk<'_>) -> Stop {
     Stop::new(at, why, hint).proven(proof).apart()
 }
 
-/// Whether somebody else has the address too, or alone: another VLAN may use the same ones.
+/// Detects that another machine answers for the address, as well or instead: another VLAN may use
+/// the same addresses.
 fn another(walk: &Walk<'_>, leaving: &Leaving, expected: Option<Stop>) -> Result<Option<Stop>> {
     let macs = asked(walk, leaving, walk.address)?;
-    // A machine answers for each of its addresses at every interface that it has there.
+    // Linux answers for each of its addresses on all its interfaces in the segment.
     let links = walk.to.map_or(&[][..], |to| &to.inside.links);
     let is_its = |mac: &crate::spec::Mac| links.iter().any(|link| link.mac == Some(*mac));
     let first = macs.iter().find(|mac| is_its(mac));
@@ -237,7 +239,7 @@ fn another(walk: &Walk<'_>, leaving: &Leaving, expected: Option<Stop>) -> Result
         .map(|stop| stop.proven(proof)))
 }
 
-/// The MACs that answer for the next address on the segment.
+/// The MACs that answer for the next hop.
 fn asked(walk: &Walk<'_>, leaving: &Leaving, next: IpAddr) -> Result<Vec<crate::spec::Mac>> {
     let is_near = leaving.gateway.is_none_or(|gateway| gateway == next);
     let Some(mac) = leaving.link.mac.filter(|_| is_near) else {
@@ -268,7 +270,7 @@ fn unanswered(walk: &Walk<'_>, leaving: &Leaving) -> Result<Option<Stop>> {
     Ok(Some(Stop::new(&walk.from.name, why, hint)))
 }
 
-/// The kernel remembers for a while where an address was.
+/// Detects a stale neighbour entry.
 fn outdated(walk: &Walk<'_>, leaving: &Leaving) -> Result<Option<Stop>> {
     let next = leaving.gateway.unwrap_or(walk.address);
     let link = &leaving.link;
@@ -285,7 +287,7 @@ fn outdated(walk: &Walk<'_>, leaving: &Leaving) -> Result<Option<Stop>> {
     }))
 }
 
-/// Small packets pass, and those of the interface's size do not.
+/// Explains why small packets pass and those of the interface's MTU do not.
 fn too_large(walk: &Walk<'_>, leaving: &Leaving) -> Result<Stop> {
     let links = crate::ops::context::links::list(&mut walk.ctx.host_netlink()?)?;
     let here = walk.hops.iter().filter(|hop| hop.at == walk.ctx.host);

@@ -1,7 +1,7 @@
-//! The way from one container, host or address to another, and where it ends.
+//! Traces the path from one container, host or address to another, and finds where it is blocked.
 //!
-//! First the way is walked by what the kernel knows of it: interfaces, ports, VLANs, routes. Then packets
-//! are sent, and counters tell which rule has stopped them.
+//! The trace first follows the kernel's configuration: interfaces, ports, VLANs and routes. Then it
+//! sends probes, and counters show which rule dropped them.
 
 mod bridged;
 mod end;
@@ -19,7 +19,7 @@ use crate::ops::attachment::check;
 use crate::spec::Target;
 use end::{End, Leaving};
 
-/// Something that one can trace from or to.
+/// The source or destination of a trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Spot {
     /// This host itself.
@@ -35,7 +35,7 @@ pub struct Trace {
     pub source: Option<IpAddr>,
     pub address: IpAddr,
     pub reached: bool,
-    /// What the packets pass, in order.
+    /// The hops, in order.
     pub way: Vec<Hop>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop: Option<Stop>,
@@ -49,17 +49,17 @@ pub struct Hop {
     pub detail: String,
 }
 
-/// Where the way ends.
+/// Where and why packets stop.
 #[derive(Debug, Clone, Serialize)]
 pub struct Stop {
     pub at: String,
     pub why: String,
-    /// What was measured, if anything had to be.
+    /// The measurement that confirms it, if one was needed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proof: Option<String>,
-    /// The command that helps.
+    /// A command that fixes it.
     pub hint: String,
-    /// Whether that is right although an end is not as it is recorded.
+    /// Whether the hint applies even if an end has drifted from its record.
     #[serde(skip)]
     is_apart: bool,
 }
@@ -75,7 +75,7 @@ impl Stop {
         }
     }
 
-    /// The cause has nothing to do with how the ends are connected.
+    /// Marks the cause as independent of how the ends are attached.
     fn apart(self) -> Self {
         Self {
             is_apart: true,
@@ -91,13 +91,13 @@ impl Stop {
     }
 }
 
-/// What is known of the way so far.
+/// The path found so far.
 struct Walk<'a> {
     ctx: &'a Context,
     from: &'a End,
-    /// Where the address is, if that is on this host.
+    /// The destination, if it is on this host.
     to: Option<&'a End>,
-    /// The host where it is, if the records know one.
+    /// The destination's host, if the records name another one.
     far: Option<String>,
     address: IpAddr,
     hops: Vec<Hop>,
@@ -154,7 +154,7 @@ pub fn trace(ctx: &Context, from: &Spot, to: &Spot, port: Option<u16>) -> Result
 }
 
 impl Walk<'_> {
-    /// An address of one's own is not looked for elsewhere.
+    /// Traces to one of the source's own addresses, which never leaves the namespace.
     fn stays(&mut self, link: &str, port: Option<u16>) -> Result<Option<Stop>> {
         let (name, address) = (&self.from.name, self.address);
         self.hops.push(Hop {
@@ -172,7 +172,7 @@ impl Walk<'_> {
         Ok(Some(Stop::new(name, why, hint).apart()))
     }
 
-    /// Where an end is not as it is recorded, that is to be mended first.
+    /// Suggests a repair first if an end has drifted from its record.
     fn with_repair(&self, stop: Stop) -> Stop {
         let ends = [Some(self.from), self.to].into_iter().flatten();
         let differs = |end: &&End| {
@@ -189,7 +189,7 @@ impl Walk<'_> {
         }
     }
 
-    /// Follows the way by what is configured; gives the first thing that stops every packet.
+    /// Follows the configured path, and returns the first thing that would stop every packet.
     fn walk(&mut self, leaving: &Leaving) -> Result<Option<Stop>> {
         let from = self.from;
         let source = leaving.source.map(|ip| ip.to_string()).unwrap_or_default();
@@ -221,7 +221,7 @@ impl Walk<'_> {
         }
     }
 
-    /// The other side has to know where to answer.
+    /// Checks that the destination has a route back to the source.
     fn way_back(&self, leaving: &Leaving) -> Option<Stop> {
         let (to, source) = (self.to?, leaving.source?);
         let stop = to.leave(source, Some(self.from)).err()?;

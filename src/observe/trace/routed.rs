@@ -1,4 +1,4 @@
-//! The part of the way that this host routes: from one of its interfaces to another.
+//! Traces the part of the path that this host routes between its interfaces.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use crate::sys::link::Link;
 use crate::sys::{sysctl, way};
 
 impl Walk<'_> {
-    /// From the container to its gateway, and on from there if this host is it.
+    /// Follows the path from the container to its gateway, and onward if the gateway is this host.
     pub(super) fn routed(&mut self, leaving: &Leaving, gateway: IpAddr) -> Result<Option<Stop>> {
         if let Some(stop) = self.bridged(leaving, gateway)? {
             return Ok(Some(stop));
@@ -35,7 +35,7 @@ impl Walk<'_> {
             Ok(on) => on,
             Err(stop) => return Ok(Some(self.in_other_subnet()?.unwrap_or(stop))),
         };
-        // The kernel's own way to an address of the host is by `lo`.
+        // The kernel routes the host's own addresses over `lo`; show the link that has the address.
         let exit = &host.link_with(self.address).unwrap_or(&on.link).name;
         let detail = match *exit == entry.name {
             true => self.address.to_string(),
@@ -49,7 +49,7 @@ impl Walk<'_> {
         }
     }
 
-    /// Two containers on one bridge reach each other without a router, but for their addresses.
+    /// Detects two containers that share a bridge but are in different subnets.
     fn in_other_subnet(&self) -> Result<Option<Stop>> {
         let links = links::list(&mut self.ctx.host_netlink()?)?;
         let bridge = |link: &Link| host_end(link, &links)?.master;
@@ -67,13 +67,14 @@ impl Walk<'_> {
         Ok(found())
     }
 
-    /// A strict filter drops packets that come by another way than answers to them would leave.
+    /// Strict `rp_filter` drops packets that arrive on another interface than the replies would
+    /// use.
     fn reversed(&self, source: IpAddr, entry: &Link) -> Result<Option<Stop>> {
         let name = &entry.name;
         let key = |name: &str| format!("net/ipv4/conf/{name}/rp_filter");
         let settings = [name.as_str(), "all"].into_iter().map(key);
         let settings = settings.filter_map(|key| sysctl::get(&key)?.parse::<u8>().ok());
-        // The larger one counts; 2 is loose.
+        // The kernel uses the larger value; 2 is loose mode.
         let is_strict = settings.max() == Some(1);
         if !is_strict || !source.is_ipv4() {
             return Ok(None);
@@ -88,12 +89,12 @@ impl Walk<'_> {
         }))
     }
 
-    /// From this host itself.
+    /// Follows a path that starts on this host.
     pub(super) fn starts_here(&mut self, leaving: &Leaving) -> Result<Option<Stop>> {
         self.last_port(leaving)
     }
 
-    /// From the host's interface into the container.
+    /// Follows the path from the host's interface into the container.
     fn last_port(&mut self, leaving: &Leaving) -> Result<Option<Stop>> {
         let Some(to) = self.to.filter(|to| !to.is_host) else {
             return Ok(None);

@@ -1,5 +1,4 @@
-//! The attachments of a file beside what is recorded and what the kernel has: which are as
-//! they should be, and what has to be done for the others.
+//! Compares a file's attachments with the records and the kernel, and decides what each needs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,14 +24,14 @@ use crate::spec::{Attachment, IfName, LinkArg, LinkKind, LinkSpec, Shape, Target
 pub(super) enum Verdict {
     Same,
     New,
-    /// It is there, and lacks something that attaching it again adds or mends.
+    /// It exists, but lacks something that a repeated attach adds or repairs.
     Mend,
     Anew,
     Reshape,
     Refused(Error),
 }
 
-/// One attachment of a file with what has to be done.
+/// One attachment of a file, with its verdict.
 #[derive(Debug)]
 pub(super) struct Item {
     pub request: Attachment,
@@ -43,26 +42,25 @@ pub(super) struct Item {
 
 #[derive(Debug)]
 pub(super) struct TargetPlan {
-    /// The target, if it is there.
+    /// The resolved target.
     pub place: Result<Place>,
     pub wait: Option<Duration>,
-    /// Its attachments in the order of the file; those that are as they should be are left
-    /// out.
+    /// The attachments that need work, in the order of the file.
     pub items: Vec<Item>,
 }
 
-/// The longest wait that the attachments of a target ask for.
+/// The longest wait that any attachment of a target requests.
 fn patience(items: &[&AttachmentItem], options: &Options) -> Option<Duration> {
     let own = items.iter().filter_map(|item| item.wait);
     let own = own.map(|seconds| Duration::from_secs(seconds.into()));
     own.chain(options.wait).max()
 }
 
-/// Compares all attachments of a file; counts those that are as they should be.
+/// Compares all attachments of a file, and counts the unchanged ones.
 pub(super) fn attachments(survey: &mut Survey<'_>, report: &mut Report) -> Vec<TargetPlan> {
     let mut plans = Vec::new();
     for (target, items) in by_target(survey.topology) {
-        // The caller that runs or shows the plans reports the ones that were not begun.
+        // The caller that runs or shows the plans reports the interruption.
         if survey.ctx.interrupt.check().is_err() {
             break;
         }
@@ -97,8 +95,7 @@ pub(super) fn by_target(topology: &Topology) -> Vec<(Target, Vec<&AttachmentItem
         .collect()
 }
 
-/// A request with what has to be done for it; none if it is as it should be. One that cannot be
-/// judged is refused.
+/// The work for a request; none if it is unchanged. A request that cannot be compared is refused.
 fn item_of(
     survey: &mut Survey<'_>,
     site: (Option<&Place>, &[AttachmentRecord]),
@@ -195,14 +192,15 @@ fn change(
     }
 }
 
-/// The contents of a target, with the settings that comparing needs.
+/// Reads a target's namespace, with the sysctls that the comparison needs.
 fn look(place: &Place, records: &[AttachmentRecord]) -> Result<Inside> {
     let read = Inside::read(&place.netns, |_| settings_of(records));
     read.map(|(inside, _)| inside)
 }
 
-/// Which record each request is about: those that name an interface first, then the others
-/// in order, those last that ask for another prefix length, and no record twice.
+/// Matches each request with at most one record, and each record with at most one request. Requests
+/// that name an interface match first, then the others in order, and last those that differ in
+/// prefix length.
 pub(super) fn pair(
     requests: &[Result<Attachment>],
     records: &[AttachmentRecord],
@@ -236,7 +234,7 @@ pub(super) fn pair(
     pairs
 }
 
-/// The refusal to make an attachment anew that the file has no say in.
+/// The error for recreating an attachment that does not belong to this topology.
 fn anothers(record: &AttachmentRecord, conflicts: &[String]) -> Error {
     let error = Error::conflict(format!(
         "`{}` of `{}` is attached already, and {}",
@@ -321,8 +319,8 @@ fn reshaped(request: &Attachment, record: &AttachmentRecord, prunes: bool) -> Op
         .or_else(|| far.and_then(|(is, wanted)| differs(is.shape, wanted.shape)))
 }
 
-/// Gives new attachments without a name theirs where one might be taken for another: two
-/// alike in one target, or one alike what is there.
+/// Names new attachments up front where they could be confused with each other or with an existing
+/// one of the same target.
 fn name_them(survey: &Survey<'_>, place: &Place, records: &[AttachmentRecord], items: &mut [Item]) {
     let is_nameless =
         |item: &Item| matches!(item.verdict, Verdict::New) && item.request.ifname.is_none();
@@ -331,7 +329,7 @@ fn name_them(survey: &Survey<'_>, place: &Place, records: &[AttachmentRecord], i
         return;
     }
     let Ok((inside, _)) = Inside::read(&place.netns, |_| Vec::new()) else {
-        // Attaching will tell.
+        // The attach will report the error.
         return;
     };
     let mut taken: Vec<IfName> = records
@@ -349,7 +347,7 @@ fn name_them(survey: &Survey<'_>, place: &Place, records: &[AttachmentRecord], i
     }
 }
 
-/// Names the network of a request whose link's network is about to go.
+/// Sets the network of a request whose link's current network is about to be pruned.
 fn leave_network(survey: &Survey<'_>, request: &mut Attachment) -> Result<()> {
     if survey.leaving.is_empty() || !request.register || request.network.is_some() {
         return Ok(());
@@ -364,7 +362,7 @@ fn leave_network(survey: &Survey<'_>, request: &mut Attachment) -> Result<()> {
     Ok(())
 }
 
-/// The kind of a bridge that the file has.
+/// The kind of a bridge defined in the file.
 fn bridge_kind(topology: &Topology, name: &IfName) -> Option<LinkKind> {
     let mut bridges = topology.bridges.iter();
     let found = bridges.find(|bridge| bridge.name == *name)?;
@@ -374,7 +372,7 @@ fn bridge_kind(topology: &Topology, name: &IfName) -> Option<LinkKind> {
     })
 }
 
-/// The bridge of a network that the file has.
+/// The bridge of a network defined in the file.
 fn bridge_of(survey: &Survey<'_>, network: &NetworkItem) -> Result<LinkSpec> {
     let bridge = network.spec.bridge.clone().ok_or_else(|| {
         Error::usage(format!("network `{}` names no bridge", network.name))
@@ -391,8 +389,7 @@ fn bridge_of(survey: &Survey<'_>, network: &NetworkItem) -> Result<LinkSpec> {
     })
 }
 
-/// The request of an item on this host: a network of the file need not be registered yet, nor
-/// a bridge of the file be there.
+/// Resolves an item to a request for this host. The file's networks and bridges need not exist yet.
 pub(super) fn resolved(survey: &Survey<'_>, item: &AttachmentItem) -> Result<Attachment> {
     let (ctx, topology) = (survey.ctx, survey.topology);
     let mut request = item.request.clone();

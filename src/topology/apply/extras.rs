@@ -22,7 +22,7 @@ pub(super) fn extras(request: &Attachment, record: &AttachmentRecord) -> Vec<Str
     let settings = record.sysctls.iter();
     let more = settings.filter(|setting| !request.sysctls.contains(setting));
     found.extend(more.map(|setting| format!("it has the sysctl {setting}")));
-    // The default route of a request for a lease may come with the lease.
+    // A DHCP lease may bring its own default route.
     if !request.asks_network(true) && !request.asks_network(false) {
         found.extend(default_routes(request, record));
     }

@@ -1,4 +1,4 @@
-//! Networks, bridges and tunnels of a file beside those there are.
+//! Compares and applies a file's networks, bridges and tunnels.
 
 use super::survey::Survey;
 use super::{Action, Assessed, Change, Report, Sort, tunnels};
@@ -15,29 +15,28 @@ use crate::registry::record::NetworkRecord;
 use crate::spec::topology::{BridgeItem, NetworkItem, PortItem};
 use crate::spec::{IfName, NetworkName, NetworkSpec};
 
-/// One thing to do.
 #[derive(Debug)]
 pub(super) enum Task {
     AddNetwork(NetworkName, NetworkSpec),
     ChangeNetwork(NetworkName, Box<(NetworkRecord, NetworkRecord)>),
     Bridge(Box<Wanted>),
-    /// Make a tunnel, or what it lacks; `anew`: after the one that is there has gone.
+    /// Creates or completes a tunnel; with `anew`, deletes the existing one first.
     Tunnel(Box<tunnels::Wanted>),
 }
 
-/// A bridge as the file has it.
+/// A bridge as the file defines it.
 #[derive(Debug)]
 pub(super) struct Wanted {
     bridge: NewBridge,
     ports: Vec<port::Request>,
-    /// Addresses that left the file.
+    /// Addresses that were removed from the file.
     leaving: Vec<ipnetwork::IpNetwork>,
 }
 
-/// The work for each section, in order: each is assessed when those before it are done.
+/// The sections in order. Each is assessed after the previous ones were applied.
 pub(super) const SECTIONS: [fn(&Survey<'_>) -> Assessed<Task>; 3] = [networks, bridges, tunnels];
 
-/// Makes them, in order, and reports on each.
+/// Applies the sections in order, and reports each change.
 pub(super) fn make(survey: &Survey<'_>, report: &mut Report) -> Result<()> {
     let ctx = survey.ctx;
     for section in SECTIONS {
@@ -95,7 +94,7 @@ fn networks(survey: &Survey<'_>) -> Assessed<Task> {
     (tasks, same)
 }
 
-/// An earlier netpipe may have recorded the bridge by another of its names.
+/// An earlier release may have recorded the bridge under an alternative name.
 fn is_same(ctx: &Context, known: &NetworkSpec, wanted: &NetworkSpec) -> bool {
     let named = || network::with_link_name(ctx, known.clone());
     known == wanted || named().is_ok_and(|known| known == *wanted)
@@ -163,13 +162,13 @@ fn tunnels(survey: &Survey<'_>) -> Assessed<Task> {
     (tasks.collect(), same)
 }
 
-/// The addresses of a bridge that left the file, if those are to go.
+/// The bridge's addresses that are no longer in the file, if they are to be pruned.
 fn leaving(survey: &Survey<'_>, item: &BridgeItem) -> Result<Vec<ipnetwork::IpNetwork>> {
     let ctx = survey.ctx;
     let mut noted = survey.bridges.iter().filter(|note| note.name == item.name);
     let own = noted.any(|note| survey.is_own(note.topology.as_ref()));
     match survey.host.link(&item.name) {
-        // Addresses that a bridge took from its ports leave with those ports.
+        // Addresses that a bridge took over from its ports are removed with those ports.
         Some(link) if survey.prunes(own) && !takes(ctx, &item.name)? => {
             let held = links::addresses(&mut ctx.host_netlink()?)?.into_iter();
             let held = held.filter(|held| held.link == link.index && !held.link_scope);
@@ -219,7 +218,7 @@ fn bridge_commands(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
     for request in &wanted.ports {
         match port::preview(ctx, request) {
             Ok(more) => commands.extend(more),
-            // For a bridge that does not exist yet.
+            // The preview fails because the bridge does not exist yet.
             Err(_) if is_new => commands.push(format!(
                 "netpipe bridge port add {} {}{}",
                 request.bridge,
@@ -269,8 +268,7 @@ fn act(ctx: &Context, task: &Task) -> Result<()> {
 pub(super) fn commands(survey: &Survey<'_>, task: &Task) -> Result<Vec<String>> {
     match task {
         Task::AddNetwork(name, spec) => Ok(vec![network_command(name, spec)]),
-        // Networks are records: no command of iproute2 knows them, and no other command
-        // changes one.
+        // A network is only a record, and no command but `apply` changes one.
         Task::ChangeNetwork(..) => Ok(Vec::new()),
         Task::Bridge(wanted) => bridge_commands(survey.ctx, wanted),
         Task::Tunnel(wanted) => tunnels::commands(survey, wanted),

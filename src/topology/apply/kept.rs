@@ -1,4 +1,4 @@
-//! Objects that stay although the file no longer names them, for a plan to list.
+//! Lists, for a plan, the objects that stay although the file no longer names them.
 
 use super::{Action, Change, Options, Plan, Prune, preview};
 use crate::error::Result;
@@ -8,8 +8,8 @@ use crate::spec::Topology;
 /// A change with its commands.
 type Planned = (Change, Result<Vec<String>>);
 
-/// The further objects that `--prune` would remove. The list is empty beside changes that cannot be
-/// made, and for a file without a name, which does not know its own objects.
+/// The further objects that `--prune` would remove. The list is empty if the plan has an error, or
+/// if the file has no name and so owns no objects.
 pub(super) fn without_prune(
     ctx: &Context,
     topology: &Topology,
@@ -24,7 +24,7 @@ pub(super) fn without_prune(
         prune: Prune::Own,
         ..*options
     };
-    // Its warnings have been printed.
+    // Discard the second plan's warnings, which repeat the first one's.
     let warnings = ctx.warnings();
     let more = preview::plan(ctx, topology, &pruning);
     let _ = ctx.warnings();
@@ -47,7 +47,7 @@ fn beyond((change, commands): &Planned, planned: &[Planned]) -> Vec<String> {
     let mut more: Vec<&String> = change.reasons.iter().collect();
     more.retain(|reason| !is_told(reason));
     if change.reasons.is_empty() {
-        // A bridge gives no reasons.
+        // A bridge's change has no reasons, so compare its commands.
         let known = known.and_then(|(_, commands)| commands.as_ref().ok());
         let commands = commands.iter().flatten();
         more = commands

@@ -1,9 +1,8 @@
-//! A whole topology, from what is there to what a file says: networks, bridges, tunnels, then
-//! attachments, and what left the file. Everything is done as the commands for the single
-//! things do it; what is new here is the comparison, and the order.
+//! Applies a topology file: networks, bridges, tunnels, then attachments. Each change runs the same
+//! operation as the single command; this module adds the comparison and the order.
 //!
-//! Objects that the topology no longer names go first where something new may want their place
-//! (attachments, tunnels), and last where something old may still use them (bridges, networks).
+//! Pruning comes first for objects whose names or addresses a new one may need (attachments,
+//! tunnels), and last for those that an old one may still use (bridges, networks).
 
 mod assess;
 mod extras;
@@ -29,24 +28,21 @@ use survey::Survey;
 pub enum Prune {
     #[default]
     No,
-    /// Those go that were made for the file's topology.
+    /// Remove those that belong to the file's topology.
     Own,
-    /// All go that netpipe made on this host, by hand too.
+    /// Remove all that netpipe created on this host, also by single commands.
     All,
 }
 
-/// How a topology is applied.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Options {
-    /// The treatment of objects that are not in the file.
     pub prune: Prune,
-    /// Whether things of others that differ are made anew, too.
+    /// Whether differing objects are recreated even if they belong to another topology or to none.
     pub replace: bool,
-    /// How long containers that do not run are waited for.
+    /// How long to wait for containers that are not running.
     pub wait: Option<Duration>,
 }
 
-/// The kind of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
@@ -92,7 +88,7 @@ pub struct Change {
     pub sort: Sort,
     pub name: String,
     pub what: String,
-    /// Why it changes, if it is there.
+    /// For an existing object, the reasons for the change.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub reasons: Vec<String>,
 }
@@ -115,7 +111,7 @@ type Assessed<T> = (Vec<(Change, Result<T>)>, usize);
 /// The planned changes.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// The changes in their order, each with the commands that it equals.
+    /// The changes in order, each with its equivalent commands.
     pub changes: Vec<(Change, Result<Vec<String>>)>,
     pub unchanged: usize,
     /// The further objects that `--prune` would remove.
@@ -127,11 +123,11 @@ pub struct Plan {
 pub enum Fate {
     Done,
     Attached(Box<Outcome>),
-    /// It failed; nothing of it stands.
+    /// It failed and was rolled back.
     Failed(Error),
-    /// It was taken back, because something else of its target failed.
+    /// It was rolled back because another change of its target failed.
     TakenBack,
-    /// It was not begun: a signal arrived.
+    /// It was not started because a signal arrived.
     NotBegun,
 }
 
@@ -168,15 +164,14 @@ impl Report {
         self.changes.push((change, fate));
     }
 
-    /// How many changes came to that.
+    /// The number of changes with a matching result.
     pub fn count(&self, is: impl Fn(&Fate) -> bool) -> usize {
         self.changes.iter().filter(|(_, fate)| is(fate)).count()
     }
 }
 
-/// Makes what the topology says. Each target's attachments are all made or none; whatever
-/// fails is part of the report, and the rest goes on. A signal takes back what is being done
-/// and begins no more.
+/// Applies a topology. A target gets all its attachments or none. A failure goes into the report
+/// and the rest continues. A signal rolls back the current change and starts no more.
 ///
 /// # Errors
 /// If store or kernel do not answer before anything has been changed.

@@ -1,4 +1,4 @@
-//! The links of a file under the names that records have for them, whatever the file calls them.
+//! Replaces alternative link names in a file with the kernel's names, which records use.
 
 use std::borrow::Cow;
 
@@ -7,7 +7,7 @@ use crate::ops::Context;
 use crate::ops::context::links;
 use crate::spec::{IfName, LinkArg, Topology};
 
-/// The topology with the kernel's names of the links that are there. Most have no other.
+/// The topology with the kernel's names for existing links; borrowed if no link has another name.
 pub(super) fn with_link_names<'t>(
     ctx: &Context,
     topology: &'t Topology,
@@ -24,7 +24,7 @@ pub(super) fn with_link_names<'t>(
     Ok(Cow::Owned(topology))
 }
 
-/// All names of links of the host that a file has.
+/// All names of host links in a file.
 fn names(topology: &mut Topology) -> Vec<&mut IfName> {
     let mut all = Vec::new();
     let networks = topology.networks.iter_mut();

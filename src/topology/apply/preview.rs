@@ -1,5 +1,5 @@
-//! The changes of an apply, as commands. Each attachment of a target is planned with what those
-//! before it will have left there.
+//! Previews an apply as commands. Each attachment of a target is planned against the state that the
+//! previous ones would leave.
 
 use std::collections::HashMap;
 
@@ -49,7 +49,7 @@ pub(super) fn plan(ctx: &Context, topology: &Topology, options: &Options) -> Res
     Ok(plan)
 }
 
-/// The bridges of the file that are not there yet, as they will be.
+/// The file's bridges that do not exist yet, as they will be.
 fn coming(survey: &Survey<'_>) -> HashMap<IfName, Link> {
     let missing = survey
         .topology
@@ -109,7 +109,7 @@ fn of_target(
     changes.collect()
 }
 
-/// A target as it will be by then.
+/// A target's predicted state.
 struct Scene<'a> {
     site: Site<'a>,
     records: Vec<AttachmentRecord>,
@@ -194,8 +194,7 @@ impl<'a> Scene<'a> {
     }
 }
 
-/// Nothing of an attachment's own steps is made by an earlier one of the same target but its
-/// bridge, which is then there.
+/// Whether the step creates a bridge that an earlier attachment of the same target already creates.
 fn made_before(step: &Step, bridge: &IfName, scene: &Scene<'_>) -> bool {
     let again = matches!(step, Step::AddBridge { name, .. } if name == bridge);
     let users = scene.records.iter().filter(|record| record.link == *bridge);

@@ -1,4 +1,4 @@
-//! Removes objects that left the file.
+//! Removes objects that are no longer in the file.
 
 use super::assess::{by_target, pair, resolved};
 use super::survey::Survey;
@@ -40,7 +40,7 @@ impl Leaving {
         Ok(())
     }
 
-    /// The port of a switch is noted as bridges are, and goes as tunnels do.
+    /// Moves Open vSwitch's tunnel ports, which are recorded like bridges, to the list of tunnels.
     fn part_ports(&mut self, survey: &Survey<'_>) -> Result<()> {
         let (ctx, host) = (survey.ctx, &survey.host);
         for name in std::mem::take(&mut self.bridges) {
@@ -104,7 +104,7 @@ fn attachments(
         let records = records.unwrap_or_default();
         let kept = match requests.iter().all(Result::is_ok) {
             true => pair(&requests, records).into_iter().flatten().collect(),
-            // Nothing goes for a mistake.
+            // An invalid request must not cause a removal.
             false => (0..records.len()).collect(),
         };
         named.push((name, kept));
@@ -143,7 +143,7 @@ impl Leaving {
         &self.networks
     }
 
-    /// Whether anything goes before new things come.
+    /// Whether anything is removed before new objects are created.
     pub fn has_early(&self) -> bool {
         !self.attachments.is_empty() || !self.tunnels.is_empty()
     }
@@ -175,7 +175,7 @@ impl Leaving {
         }
     }
 
-    /// The same as commands: those that come before new things, and those that come after.
+    /// The removals as commands: those before new objects are created, and those after.
     #[allow(clippy::type_complexity)]
     pub fn commands(
         &self,
@@ -208,7 +208,7 @@ impl Leaving {
     }
 }
 
-/// One outcome for several; an error is told once.
+/// Reports one result for several changes; only the first carries the error.
 fn note_all(changes: impl Iterator<Item = Change>, done: Result<()>, report: &mut Report) {
     let mut error = done.err();
     let failed = error.is_some();

@@ -1,5 +1,5 @@
-//! Making the attachments of a file: many targets together where all that is to be done is to
-//! attach, else a target by itself. Either way each target gets all of it, or nothing.
+//! Applies a file's attachments. Targets that need only plain new attachments are batched; the
+//! others run one by one. Either way a target gets all its changes or none.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::resolve::Place;
 use crate::spec::{IfName, Shape, Target};
 use crate::sys::lock;
 
-/// Does what the plans say, and reports on each of their items.
+/// Runs the plans, and reports each item.
 pub(super) fn attachments(
     ctx: &Context,
     plans: Vec<TargetPlan>,
@@ -39,7 +39,7 @@ pub(super) fn attachments(
         done += attach_group(ctx, group, &mut together, &mut alone, report);
         progress(done, total);
     }
-    // Those that were put aside on the way keep the order of the file among themselves.
+    // Plans that were deferred keep their relative order from the file.
     for plan in together.into_iter().chain(alone) {
         let items = plan.items.len();
         match stopped(ctx, report) {
@@ -64,7 +64,7 @@ fn stopped(ctx: &Context, report: &mut Report) -> bool {
     report.signal.is_some()
 }
 
-/// Whether nothing but plain new attachments is to be made, and few enough for one go.
+/// Whether the plan has only plain new attachments, and fits into one transaction.
 fn is_simple(plan: &TargetPlan) -> bool {
     let mut size = 0;
     plan.place.is_ok()
@@ -75,7 +75,7 @@ fn is_simple(plan: &TargetPlan) -> bool {
         && size <= OPERATIONS
 }
 
-/// The next targets that fit into one transaction, each with a lock that is a file of its own.
+/// The next targets that fit into one transaction and do not share a lock file.
 fn next_group(plans: &mut VecDeque<TargetPlan>) -> Option<Vec<TargetPlan>> {
     let mut group = Vec::new();
     let mut buckets = BTreeSet::new();
@@ -95,8 +95,8 @@ fn next_group(plans: &mut VecDeque<TargetPlan>) -> Option<Vec<TargetPlan>> {
     (!group.is_empty()).then_some(group)
 }
 
-/// Attaches a group; gives how many items came to an end. If something in it is out of the
-/// ordinary its first target goes by itself, after which the others may well be ordinary.
+/// Attaches a group, and returns the number of finished items. If the group cannot be batched, its
+/// first target runs alone, after which the rest often can be.
 fn attach_group(
     ctx: &Context,
     group: Vec<TargetPlan>,
@@ -131,7 +131,7 @@ fn attach_group(
     note_all(items, outcomes, report)
 }
 
-/// Does the first of these, and puts the others back; gives how many items came to an end.
+/// Runs the first plan alone and requeues the others. Returns the number of finished items.
 fn first_alone(
     ctx: &Context,
     mut group: VecDeque<TargetPlan>,
@@ -149,7 +149,7 @@ fn first_alone(
     count
 }
 
-/// Reports on a group, each target's items together; gives how many those are.
+/// Reports a group's results by target, and returns the number of items.
 fn note_all(
     items: Vec<Vec<Item>>,
     outcomes: Vec<Result<Vec<Outcome>>>,
@@ -171,7 +171,7 @@ fn note_all(
     ended
 }
 
-/// Notes of a target's changes that they failed together: the error is told once.
+/// Reports that a target's changes failed together; only the first carries the error.
 fn failed(changes: impl Iterator<Item = super::Change>, error: Error, report: &mut Report) {
     if let Kind::Interrupted(signal) = error.kind() {
         report.signal = Some(signal);
@@ -184,7 +184,7 @@ fn failed(changes: impl Iterator<Item = super::Change>, error: Error, report: &m
     report.changes.extend(noted);
 }
 
-/// Impossible changes are reported before any other change.
+/// Moves a refused item to the front, so that the target fails before anything is changed.
 fn refused_first(items: Vec<Item>) -> VecDeque<Item> {
     let mut items = VecDeque::from(items);
     let mut verdicts = items.iter().map(|item| &item.verdict);
@@ -195,7 +195,7 @@ fn refused_first(items: Vec<Item>) -> VecDeque<Item> {
     items
 }
 
-/// Does what is to be done for one target, in the order of the file; all of it or nothing.
+/// Applies one target's changes in the order of the file, all or none.
 fn one_target(ctx: &Context, plan: TargetPlan, options: &Options, report: &mut Report) {
     let wait = plan.wait.or(options.wait);
     if let Err(error) = plan.place {
@@ -217,7 +217,7 @@ fn one_target(ctx: &Context, plan: TargetPlan, options: &Options, report: &mut R
         match done {
             Ok(outcome) => fates.push((item.change, Fate::Attached(Box::new(outcome)))),
             Err(error) => {
-                // Let the next target notice a signal that arrives meanwhile.
+                // A signal that arrives during the rollback must still stop the next target.
                 let (error, signal) = take_back(ctx, undos, error);
                 report.signal = report.signal.or(signal);
                 let before = fates.into_iter().map(|(change, _)| change);
@@ -236,7 +236,7 @@ fn one_target(ctx: &Context, plan: TargetPlan, options: &Options, report: &mut R
     report.changes.extend(fates);
 }
 
-/// Takes back what was done to a target, whatever arrives meanwhile; and which signal has.
+/// Rolls back a target's changes despite a pending signal, and returns that signal.
 fn take_back(ctx: &Context, undos: Vec<Undo>, error: Error) -> (Error, Option<i32>) {
     let heard = |error: Error| match error.kind() {
         Kind::Interrupted(signal) => Some(signal),
@@ -264,7 +264,7 @@ fn take_back(ctx: &Context, undos: Vec<Undo>, error: Error) -> (Error, Option<i3
     (error, signal.or(late))
 }
 
-/// Does one thing, and notes how to take it back.
+/// Applies one item, and records its undo.
 fn act(
     ctx: &Context,
     item: &Item,
@@ -276,7 +276,7 @@ fn act(
         Verdict::Refused(error) => return Err(again(error)),
         Verdict::New => attach::attach(ctx, request, wait)?,
         Verdict::Mend => {
-            // First restore the leftovers of a replacement that crashed; then compare again.
+            // The attach first recovers an interrupted replacement, then compares again.
             let record = item.record.as_ref();
             let of = record.and_then(|record| record.topology.as_ref());
             let mut request = request.clone();
@@ -302,7 +302,7 @@ fn act(
     reshape(ctx, item, outcome, undos)
 }
 
-/// Shapes what is not made anew, and so is not shaped yet.
+/// Applies traffic shaping to an attachment that was not just created with it.
 fn reshape(
     ctx: &Context,
     item: &Item,
@@ -333,7 +333,7 @@ fn reshape(
     Ok(outcome)
 }
 
-/// The same error once more.
+/// Copies an error.
 fn again(error: &Error) -> Error {
     let text = error.to_string();
     let same = match error.kind() {
@@ -345,7 +345,7 @@ fn again(error: &Error) -> Error {
     error.hints().iter().fold(same, Error::hint)
 }
 
-/// How to take something back.
+/// The inverse of an applied item.
 #[derive(Debug)]
 pub(super) enum Undo {
     Detach(Target, IfName),
@@ -355,7 +355,7 @@ pub(super) enum Undo {
 }
 
 impl Undo {
-    /// How to take back what became of a request; none for what mended a thing only.
+    /// The undo for an outcome; none for a mere repair.
     pub fn of(outcome: &Outcome, before: Option<&AttachmentRecord>) -> Option<Self> {
         let record = &outcome.record;
         match (outcome.change, before) {
@@ -393,8 +393,7 @@ fn locked(ctx: &Context, record: &AttachmentRecord) -> Result<(Box<Place>, Vec<T
     Ok((place, locks))
 }
 
-/// Takes away the addresses that one record has and the other has not, as a crash right after
-/// they were added would have it done.
+/// Removes the addresses that `after` added, through the same path as crash recovery.
 fn shorten(ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord) -> Result<()> {
     let (place, _locks) = locked(ctx, after)?;
     let mut pending = after.clone();
@@ -409,7 +408,7 @@ fn shorten(ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord) -
     recover::take_back(ctx, &place, &pending)
 }
 
-/// Makes an attachment again that another took the place of.
+/// Restores an attachment that was replaced.
 fn put_back(ctx: &Context, before: &AttachmentRecord) -> Result<()> {
     let (place, _locks) = locked(ctx, before)?;
     let now = ctx.registry()?.attachment(&before.owner)?;

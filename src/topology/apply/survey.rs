@@ -18,7 +18,7 @@ pub(super) struct Survey<'a> {
     pub topology: &'a Topology,
     pub options: &'a Options,
     pub attachments: BTreeMap<Target, Vec<AttachmentRecord>>,
-    /// The far ends of wires by target, each with the target of the near end.
+    /// The far ends of veth pairs by target, each with the owner of the near end.
     pub veths: BTreeMap<Target, Vec<(IfName, crate::registry::record::Owner)>>,
     pub networks: Vec<(NetworkName, NetworkRecord)>,
     pub tunnels: Vec<TunnelRecord>,
@@ -39,7 +39,7 @@ impl<'a> Survey<'a> {
         let mut veths: BTreeMap<Target, Vec<_>> = BTreeMap::new();
         for record in found.records {
             if record.engine_network.is_some() {
-                // Its engine sees to it.
+                // Its engine manages it.
                 continue;
             }
             if let Some(peer) = &record.peer {
@@ -64,27 +64,27 @@ impl<'a> Survey<'a> {
         })
     }
 
-    /// Reads the host's links and the networks anew.
+    /// Reads the host's links and the networks again.
     pub fn look_again(&mut self) -> Result<()> {
         self.networks = self.ctx.registry()?.network_records()?;
         self.host = HostView::read(self.ctx)?;
         Ok(())
     }
 
-    /// The networks without what else is recorded of them.
     pub fn network_specs(&self) -> Vec<(NetworkName, NetworkSpec)> {
         let all = self.networks.iter();
         all.map(|(name, record)| (name.clone(), record.spec.clone()))
             .collect()
     }
 
-    /// Whether what a thing has beyond the file goes: `own` if it was made for the topology.
+    /// Whether an object's extra properties are pruned. `own` means that it belongs to this
+    /// topology.
     pub fn prunes(&self, own: bool) -> bool {
         let prune = self.options.prune;
         prune == Prune::All || (prune == Prune::Own && own)
     }
 
-    /// Whether something was made for the topology that is applied.
+    /// Whether an object belongs to the topology being applied.
     pub fn is_own(&self, made_for: Option<&TopologyName>) -> bool {
         made_for.is_some() && made_for == self.ctx.topology()
     }

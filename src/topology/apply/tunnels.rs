@@ -1,4 +1,4 @@
-//! The tunnels of a file beside those there are.
+//! Compares and applies a file's tunnels.
 
 use std::net::IpAddr;
 
@@ -13,14 +13,14 @@ use crate::registry::tunnel::TunnelRecord;
 use crate::spec::topology::TunnelItem;
 use crate::spec::{TunnelKind, TunnelSpec};
 
-/// A tunnel as the file has it.
+/// A tunnel as the file defines it.
 #[derive(Debug)]
 pub(super) struct Wanted {
     spec: TunnelSpec,
     switched: bool,
     anew: bool,
     peers: Vec<IpAddr>,
-    /// Peers that left the file.
+    /// Peers that were removed from the file.
     leaving: Vec<IpAddr>,
 }
 
@@ -134,7 +134,7 @@ fn is_switched(survey: &Survey<'_>, spec: &TunnelSpec) -> Result<bool> {
     }
 }
 
-/// Whether the tunnel's bridge is one of the file that is not there yet.
+/// Whether the tunnel's bridge is defined in the file and does not exist yet.
 fn is_coming(survey: &Survey<'_>, spec: &TunnelSpec) -> bool {
     spec.bridge.as_ref().is_some_and(|name| {
         let mut bridges = survey.topology.bridges.iter();
@@ -159,7 +159,7 @@ pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
             return Err(error);
         };
         ctx.interrupt.clear();
-        // As it was, and whose it was, but for the link itself.
+        // Restore the old settings and owner; only the link itself is new.
         let back = tunnels::restore(ctx, &before);
         return Err(match back {
             Ok(()) => error.hint("the previous tunnel has been restored"),
@@ -175,7 +175,7 @@ pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
     Ok(())
 }
 
-/// The commands for a tunnel whose bridge is not there yet, but will be.
+/// The commands for a tunnel whose bridge is still to be created.
 fn without_bridge(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
     let TunnelSpec { name, .. } = &wanted.spec;
     let alone = TunnelSpec {

@@ -7,7 +7,7 @@ use crate::observe::metrics::text::{Kind, Labels, Text};
 use crate::observe::stats::{Disk, Host};
 use crate::sys::usage_detail::Device;
 
-/// The size of a container's own files is not told: all of them would have to be looked at.
+/// The size of a container's own files is not reported: that would need a walk over all of them.
 const SPACE: [Count<Disk>; 4] = [
     ("limit_bytes", "Bytes of the file system.", |one| {
         one.total_bytes
@@ -23,7 +23,7 @@ const SPACE: [Count<Disk>; 4] = [
     }),
 ];
 
-/// A part of a name, its help, the count of a whole disk, and that of a control group on it.
+/// A metric's name suffix, its help text, its value for a whole disk, and its value for a cgroup.
 type Work = (
     &'static str,
     &'static str,
@@ -112,7 +112,7 @@ const WORK: [Work; 13] = [
     ),
 ];
 
-/// cAdvisor takes the kernel's milliseconds for nanoseconds, and its dashboards are made for that.
+/// cAdvisor treats the kernel's milliseconds as nanoseconds, and its dashboards expect that.
 fn time(milliseconds: u64) -> f64 {
     milliseconds as f64 / 1e9
 }

@@ -53,7 +53,7 @@ pub(super) fn write(host: &Host, text: &mut Text) {
         "Whether the hardware could not be read.",
     );
     text.gauge(name, help, &Labels::default(), u8::from(cores.is_empty()));
-    // Dashboards find their hosts by it.
+    // Dashboards discover their hosts by this metric.
     let versions = Labels::of(&[
         (
             "cadvisorVersion",

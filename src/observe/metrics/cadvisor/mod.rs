@@ -1,6 +1,6 @@
-//! The metrics of cAdvisor with its names, labels and units
-//! (<https://github.com/google/cadvisor/blob/master/docs/storage/prometheus.md>). Where that runs too,
-//! sums over both would double, so these are written only on request.
+//! cAdvisor's metrics, with its names, labels and units
+//! (<https://github.com/google/cadvisor/blob/master/docs/storage/prometheus.md>). They are opt-in,
+//! because sums would double on a host that also runs cAdvisor.
 
 mod disks;
 mod machine;
@@ -16,7 +16,7 @@ use crate::sys::procfile::Files;
 use crate::sys::usage::{Controllers, Usage};
 use crate::sys::usage_detail::Detail;
 
-/// What is measured of one control group.
+/// The measurements of one cgroup.
 struct Group<'a> {
     labels: Labels,
     used: Usage,
@@ -30,7 +30,7 @@ impl<'a> Group<'a> {
     fn of(container: &'a Container, (controllers, files): (&Controllers, &Files)) -> Option<Self> {
         let group = container.group.as_ref()?;
         let mut labels = Labels::default();
-        // Two that look alike to Prometheus would have it refuse everything.
+        // Prometheus rejects the whole scrape if two labels have the same sanitised name.
         let own = container
             .labels
             .iter()
@@ -51,11 +51,11 @@ impl<'a> Group<'a> {
         })
     }
 
-    /// The host, which cAdvisor has as the root of all groups.
+    /// The host, which cAdvisor reports as the root cgroup.
     fn host(host: &'a Host, (controllers, files): (&Controllers, &Files)) -> Self {
         let mut used = controllers.read(files, Path::new(""));
         if used.memory.usage == 0 {
-            // Version 2 does not tell it of the root.
+            // cgroup v2 reports no usage for the root.
             used.memory.usage = used.memory.anonymous + used.memory.cache;
         }
         used.memory.limit = Some(host.memory.total_bytes);
@@ -73,7 +73,7 @@ impl<'a> Group<'a> {
     }
 }
 
-/// The name of a container's label as Prometheus takes it.
+/// Sanitises a container's label name for Prometheus.
 fn plain(name: &str) -> String {
     let is_good = |c: char| c.is_ascii_alphanumeric() || c == '_';
     name.chars()
@@ -81,7 +81,7 @@ fn plain(name: &str) -> String {
         .collect()
 }
 
-/// The name of a metric or a part of it, words for its help, and what is counted.
+/// A metric's name or part of it, its help text, and its value.
 type Count<T> = (&'static str, &'static str, fn(&T) -> u64);
 type Way = (&'static str, &'static str, fn(&Interface) -> &Traffic);
 
@@ -298,7 +298,7 @@ fn faults(all: &[(Labels, Group<'_>)], text: &mut Text) {
             ("pgfault", memory.faults),
             ("pgmajfault", memory.major_faults),
         ] {
-            // cAdvisor tells the same for both.
+            // cAdvisor reports the same value for both scopes.
             for scope in ["container", "hierarchy"] {
                 let labels = labels.with("failure_type", kind).with("scope", scope);
                 text.sample(name, &labels, value);
