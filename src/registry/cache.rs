@@ -161,7 +161,7 @@ mod tests {
         let lab: NetworkName = "lab".parse().unwrap();
         let [own, other] = ["10.0.0.1", "10.0.0.2"].map(|ip| ip.parse().unwrap());
         let note = "netpipe:h/docker/web/1/2";
-        assert!(registry.set_aside(&lab, own, Some(note)).unwrap());
+        assert!(registry.add_reservation(&lab, own, Some(note)).unwrap());
         let (state_dir, mark) = (dir.path().to_owned(), Vec::new());
         let cache = RecordCache::start(Location::Host { state_dir, mark }, "h").unwrap();
         let state = || {
@@ -176,7 +176,7 @@ mod tests {
         };
         assert_eq!(state(), (vec![own], vec![note.to_owned()], [1, 0]));
         let others = Some("netpipe:h2/docker/db/1/2");
-        assert!(registry.set_aside(&lab, other, others).unwrap());
+        assert!(registry.add_reservation(&lab, other, others).unwrap());
         assert!(registry.free_noted(&lab, own, note).unwrap());
         assert_eq!(state(), (vec![other], Vec::new(), [1, 0]));
         assert!(cache.addresses("h2", |_| ()).is_none());
