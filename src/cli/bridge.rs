@@ -10,9 +10,8 @@ use super::view::{listed, view};
 use super::{Run, bridge_ovs};
 use crate::error::{Error, Result};
 use crate::ops::Context;
-use crate::ops::host::bridge::{self, Found, NewBridge};
-use crate::ops::host::ovs::bridge as ovs_bridge;
-use crate::ops::host::ovs::owner::is_ours;
+use crate::ops::host::bridge::ovs_owner::is_ours;
+use crate::ops::host::bridge::{self, Found, NewBridge, ovs_bridge};
 use crate::spec::{
     Datapath, IfName, LinkKind, LinkSpec, Mac, MacSpec, Mtu, StaticAddress, VlanId, VlanProtocol,
     is_ovs_name,

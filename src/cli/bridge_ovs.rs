@@ -7,8 +7,8 @@ use super::output::Output;
 use super::view::{listed, view};
 use crate::error::Result;
 use crate::ops::Context;
-use crate::ops::host::ovs::bridge::{self, Found};
-use crate::ops::host::ovs::owner::{PortOwner, is_ours};
+use crate::ops::host::bridge::ovs_bridge::{self, Found};
+use crate::ops::host::bridge::ovs_owner::{PortOwner, is_ours};
 use crate::spec::{IfName, shown};
 use crate::sys::ovsdb::Port;
 
@@ -50,7 +50,7 @@ fn detail<'a>(port: &'a Port, (owner, gone): &(PortOwner, bool)) -> Detail<'a> {
 }
 
 pub(super) fn show(ctx: &Context, name: &IfName, out: &Output) -> Result<()> {
-    let found = bridge::find(ctx, name)?.ok_or_else(|| missing(name))?;
+    let found = ovs_bridge::find(ctx, name)?.ok_or_else(|| missing(name))?;
     out.json(&View::from(&found));
     let details = Details::from(&found);
     let link = found.link.as_ref();

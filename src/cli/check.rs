@@ -10,9 +10,9 @@ use super::view::AttachmentView;
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::check::{self, Checked, Checker};
-use crate::ops::attachment::drift::Drift;
-use crate::ops::host::bridge::repair;
-use crate::ops::host::{direct_route, port, tunnel};
+use crate::ops::attachment::inspect::drift::Drift;
+use crate::ops::host::bridge::{port, repair};
+use crate::ops::host::{direct_route, tunnel};
 use crate::registry::found::{Broken, Found};
 use crate::spec::{IfName, Target, shown};
 

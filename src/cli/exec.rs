@@ -8,7 +8,7 @@ use super::Run;
 use super::output::Output;
 use crate::error::Result;
 use crate::ops::Context;
-use crate::ops::attachment::enter;
+use crate::ops::targets::enter;
 use crate::spec::Target;
 
 /// Run a program of this host in a container's network namespace

@@ -11,7 +11,7 @@ use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::attachment::attach::{self, Outcome, pipework};
 use crate::ops::attachment::dhcp::hold;
-use crate::ops::attachment::{enter, wait};
+use crate::ops::targets::{enter, wait};
 use crate::spec::pipework::{Line, Plug, Run, parse};
 use crate::sys::signal::Interrupt;
 

@@ -9,7 +9,7 @@ use super::seconds;
 use super::view::{listed, view};
 use crate::error::Result;
 use crate::ops::Context;
-use crate::ops::host::port::{self, Request};
+use crate::ops::host::bridge::port::{self, Request};
 use crate::registry::port::Moved;
 use crate::spec::{IfName, Mac};
 use crate::sys::link::FORWARDING;

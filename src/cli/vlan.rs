@@ -8,7 +8,7 @@ use super::output::Output;
 use super::view::{listed, view};
 use crate::error::{Error, Result};
 use crate::ops::Context;
-use crate::ops::host::vlan::{self, Change, Listed, Way};
+use crate::ops::host::bridge::vlan::{self, Change, Listed, Way};
 use crate::spec::{IfName, VlanId, VlanSet};
 
 /// Set the VLANs of bridge ports

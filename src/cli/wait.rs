@@ -7,7 +7,7 @@ use clap::Args;
 use super::output::Output;
 use super::seconds;
 use crate::error::Result;
-use crate::ops::attachment::wait;
+use crate::ops::targets::wait;
 use crate::spec::IfName;
 use crate::sys::signal::Interrupt;
 

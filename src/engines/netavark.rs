@@ -16,7 +16,7 @@ use super::options::{self, Options};
 use crate::cli::finish;
 use crate::cli::output::Output;
 use crate::error::{Context as _, Error, Result};
-use crate::ops::attachment::sandbox::{self, Called};
+use crate::ops::attachment::engine_network::{self, Called};
 use crate::ops::dns;
 use crate::registry::record::{AttachmentRecord, EngineNetwork};
 use crate::spec::{IfName, Target};
@@ -223,7 +223,7 @@ fn setup(request: &Request, netns: &str, out: &Output) -> Result<Value> {
     let mut answer = Value::Null;
     finish(ctx, out, |ctx| {
         let request = attach.request(ctx)?;
-        let record = sandbox::connect(ctx, &request)?.record;
+        let record = engine_network::connect(ctx, &request)?.record;
         answer = status(&record, dns::server_for(ctx, &record));
         Ok(())
     })?;
@@ -257,6 +257,6 @@ fn teardown(request: &Request, netns: &str, out: &Output) -> Result<()> {
     let target = called.target.clone();
     ctx.called = Some(called);
     finish(ctx, out, |ctx| {
-        sandbox::disconnect(ctx, &target, &request.network_options.interface_name)
+        engine_network::disconnect(ctx, &target, &request.network_options.interface_name)
     })
 }

@@ -5,10 +5,10 @@ use std::collections::HashMap;
 
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
-use crate::ops::attachment::renamed;
-use crate::ops::attachment::target_state::{self, TargetState};
 use crate::ops::context::links;
 use crate::ops::hints::spelling;
+use crate::ops::targets::renamed;
+use crate::ops::targets::target_state::{self, TargetState};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{LinkKind, Target};
 use crate::sys::link::{self, Link};

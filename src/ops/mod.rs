@@ -9,6 +9,7 @@ pub mod hints;
 pub mod host;
 pub mod ipam;
 pub mod setup;
+pub mod targets;
 
 pub use context::Context;
 pub use context::remote::{PASSWORD, Remote};

@@ -5,10 +5,11 @@ use std::collections::HashSet;
 
 use super::{orphans, ovs_orphans};
 use crate::error::{Error, Kind, Result};
-use crate::ops::attachment::kind::{phys, veth};
-use crate::ops::attachment::target_state::{self, Locked, Presence, TargetState};
-use crate::ops::attachment::{recover, remove};
-use crate::ops::host::{direct_route, port, tunnel};
+use crate::ops::attachment::change::{recover, remove};
+use crate::ops::attachment::link::{phys, veth};
+use crate::ops::host::bridge::port;
+use crate::ops::host::{direct_route, tunnel};
+use crate::ops::targets::target_state::{self, Locked, Presence, TargetState};
 use crate::ops::{Context, compose};
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::spec::Target;

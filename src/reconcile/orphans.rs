@@ -11,7 +11,7 @@ use crate::exec::Executor;
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::context::undo::done;
-use crate::ops::host::host_bridge;
+use crate::ops::host::bridge::host_bridge;
 use crate::plan::nic_step::NicStep;
 use crate::plan::{Nic, PhysStep, Side, Step};
 use crate::registry::ends::{Home, WAS, moved_from};

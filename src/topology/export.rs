@@ -6,13 +6,12 @@ use std::net::IpAddr;
 
 use crate::error::{Error, Result};
 use crate::ops::Context;
-use crate::ops::attachment::names;
+use crate::ops::attachment::link::names;
 use crate::ops::context::links;
-use crate::ops::host::bridge::{self, Found};
-use crate::ops::host::host_bridge::own_mac;
-use crate::ops::host::ovs::owner::{OWN_PORT, is_ours};
-use crate::ops::host::ovs::{bridge as ovs_bridge, tunnel};
-use crate::ops::host::port;
+use crate::ops::host::bridge::host_bridge::own_mac;
+use crate::ops::host::bridge::ovs_owner::{OWN_PORT, is_ours};
+use crate::ops::host::bridge::{self, Found, ovs_bridge, port};
+use crate::ops::host::tunnel::ovs_tunnel;
 use crate::ops::ipam::network;
 use crate::registry::bridge::BridgeRecord;
 use crate::registry::ends::Home;
@@ -144,7 +143,7 @@ impl Export<'_> {
                 Err((_, error)) => ctx.warn(format!("left out: {error}")),
             }
         }
-        for port in tunnel::list(ctx)? {
+        for port in ovs_tunnel::list(ctx)? {
             let Ok(name) = port.name.parse::<IfName>() else {
                 continue;
             };

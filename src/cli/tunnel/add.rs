@@ -10,9 +10,9 @@ use crate::cli::by;
 use crate::cli::output::Output;
 use crate::error::Result;
 use crate::ops::Context;
-use crate::ops::host::ovs::{bridge, tunnel};
+use crate::ops::host::bridge::ovs_bridge;
 use crate::ops::host::tunnel as tunnels;
-use crate::ops::host::tunnel::Listed;
+use crate::ops::host::tunnel::{Listed, ovs_tunnel};
 use crate::spec::{self, IfName, StaticAddress, TunnelKind, TunnelSpec, VlanId};
 
 /// Create a tunnel to one or several other hosts
@@ -72,7 +72,7 @@ impl Add {
     pub fn make(self, ctx: &Context) -> Result<()> {
         let (spec, switched) = self.spec(ctx)?;
         match switched {
-            true => tunnel::add(ctx, &spec).map(drop),
+            true => ovs_tunnel::add(ctx, &spec).map(drop),
             false => tunnels::add(ctx, &spec).map(drop),
         }
     }
@@ -82,7 +82,7 @@ impl Add {
         let bridge = self.bridge.as_ref().map(|bridge| ctx.link_name(bridge));
         let bridge = bridge.transpose()?;
         let switched = match &bridge {
-            Some(bridge) => bridge::is_meant(ctx, bridge)?,
+            Some(bridge) => ovs_bridge::is_meant(ctx, bridge)?,
             None => false,
         };
         let kind = match self.kind {
@@ -126,9 +126,9 @@ impl Add {
 
 fn run_switched(ctx: &Context, out: &Output, spec: &TunnelSpec, dry_run: bool) -> Result<()> {
     if dry_run {
-        return out.commands(tunnel::dry_run(ctx, spec));
+        return out.commands(ovs_tunnel::dry_run(ctx, spec));
     }
-    let tunnel::Added { mtu, made } = tunnel::add(ctx, spec)?;
+    let ovs_tunnel::Added { mtu, made } = ovs_tunnel::add(ctx, spec)?;
     let (name, bridge) = (&spec.name, &spec.bridge);
     let thing = json!({ "name": name, "bridge": bridge, "mtu": mtu, "switch": true });
     out.done("made", made, thing, &format!("tunnel {name}, MTU {mtu}"));

@@ -16,7 +16,7 @@ use crate::cli::attach::Attach;
 use crate::cli::output::Output;
 use crate::cli::{Global, finish};
 use crate::error::{Error, Result};
-use crate::ops::attachment::sandbox::{self, Called};
+use crate::ops::attachment::engine_network::{self, Called};
 use crate::ops::{Context, dns};
 use crate::registry::record::EngineNetwork;
 use crate::spec::{IfName, Target};
@@ -136,7 +136,7 @@ impl Plugin<'_> {
         if self.delegate.is_some() {
             let (global, _) = self.parsed(Vec::new())?;
             let ctx = self.context(&global, Some(sandbox.clone()))?.reading();
-            sandbox::refuse_connected(&ctx, &self.call.target()?, &ifname)?;
+            engine_network::refuse_connected(&ctx, &self.call.target()?, &ifname)?;
         }
         let given = self.delegate.as_ref().map(Delegate::add).transpose()?;
         let addresses = match &given {
@@ -185,7 +185,7 @@ impl Plugin<'_> {
         let mut answer = None;
         finish(ctx, self.out, |ctx| {
             let request = attach.request(ctx)?;
-            let outcome = sandbox::connect(ctx, &request)?;
+            let outcome = engine_network::connect(ctx, &request)?;
             let server = dns::server_for(ctx, &outcome.record);
             answer = Some(Answer::of(&outcome.record, &self.call.netns).answered_by(server));
             Ok(())
@@ -211,7 +211,7 @@ impl Plugin<'_> {
         if let Some(sandbox) = sandbox {
             let ctx = self.context(&global, Some(sandbox))?;
             finish(ctx, self.out, |ctx| {
-                sandbox::disconnect(ctx, &target, &ifname)
+                engine_network::disconnect(ctx, &target, &ifname)
             })?;
         }
         self.delegate
@@ -223,7 +223,9 @@ impl Plugin<'_> {
         let (global, _) = self.parsed(Vec::new())?;
         let ctx = self.context(&global, Some(self.call.sandbox()?))?.reading();
         let (target, ifname) = (self.call.target()?, self.ifname()?);
-        finish(ctx, self.out, |ctx| sandbox::verify(ctx, &target, &ifname))?;
+        finish(ctx, self.out, |ctx| {
+            engine_network::verify(ctx, &target, &ifname)
+        })?;
         self.delegate
             .as_ref()
             .map_or(Ok(()), |it| it.call("CHECK").map(drop))
@@ -235,7 +237,7 @@ impl Plugin<'_> {
         let is_valid = |own: &EngineNetwork, ifname: &IfName| {
             self.config.is_valid(&own.container, ifname.as_str())
         };
-        let collected = sandbox::collect(&mut ctx, &self.network(), is_valid);
+        let collected = engine_network::collect(&mut ctx, &self.network(), is_valid);
         let told = self
             .delegate
             .as_ref()

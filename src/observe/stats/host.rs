@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::{Interface, Purpose, Traffic, rounded};
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
-use crate::ops::attachment::names;
+use crate::ops::attachment::link::names;
 use crate::sys::counters::{self, Counters};
 use crate::sys::link::{self, Link};
 use crate::sys::mounts;

@@ -1,15 +1,18 @@
 //! Finding drift between records and kernel, and putting it right.
 
+use super::change::{recover, repair};
 use super::dhcp::hold;
-use super::drift::{Drift, needs_rebuild};
+use super::inspect::drift;
+use super::inspect::drift::{Drift, needs_rebuild};
 use super::inspect::host_view::HostView;
-use super::inspect::{drift, settings_of};
-use super::site::Site;
-use super::target_state::{self, Locked, TargetState};
-use super::{recover, renamed, repair, steps};
+use super::inspect::settings_of;
+use super::link::steps;
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::hints::spelling;
+use crate::ops::targets::renamed;
+use crate::ops::targets::site::Site;
+use crate::ops::targets::target_state::{self, Locked, TargetState};
 use crate::registry::found::Found;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Inside;

@@ -2,16 +2,18 @@
 
 use std::fmt;
 
-use super::drift::Drift;
-use super::site::{Far, Site};
-use super::target_state::{self, Locked};
-use super::{check, inspect, recover, sandbox, steps};
+use super::change::recover;
+use super::inspect::drift::Drift;
+use super::link::steps;
+use super::{check, engine_network, inspect};
 use crate::error::{Error, Kind, Result};
 use crate::exec::fault;
 use crate::exec::shape::foreign;
 use crate::ops::Context;
 use crate::ops::context::messages::{commands, while_doing};
 use crate::ops::context::undo::with_leftover;
+use crate::ops::targets::site::{Far, Site};
+use crate::ops::targets::target_state::{self, Locked};
 use crate::plan::shape::shaping;
 use crate::plan::{ShapeStep, Step, veth_step};
 use crate::registry::record::{AttachmentRecord, Owner};
@@ -101,7 +103,7 @@ pub fn set(
         else {
             return Err(Error::not_found("it was detached meanwhile"));
         };
-        sandbox::refuse_engines(ctx, &record)?;
+        engine_network::refuse_engines(ctx, &record)?;
         let place = target_state.or_refuse(&record.owner.target)?;
         let end = End { record, ..seen };
         let end = recovered(ctx, &place, end)?;

@@ -19,8 +19,7 @@ pub use up::Up;
 use super::Context;
 use super::context::links;
 use super::context::messages::while_doing;
-use super::host::host_bridge;
-use super::host::ovs::{bridge, owner};
+use super::host::bridge::{host_bridge, ovs_bridge, ovs_owner};
 use crate::error::{Error, Result};
 use crate::reconcile::gc::Outcome;
 use crate::registry::compose::{AddressKey, BridgeClaim, ComposeRecord};
@@ -229,11 +228,11 @@ pub(super) struct Bridge {
 
 pub(super) fn bridge(ctx: &Context, claim: &BridgeClaim) -> Result<Option<Bridge>> {
     if claim.ovs {
-        let found = bridge::find(ctx, &claim.name)?;
+        let found = ovs_bridge::find(ctx, &claim.name)?;
         return Ok(found.map(|found| Bridge {
             // The daemon makes its link anew when it starts again.
             index: 0,
-            ours: owner::is_ours(&found.bridge),
+            ours: ovs_owner::is_ours(&found.bridge),
             stays: found.bridge.mark() == Some(OWN_BRIDGE),
             addresses: found.addresses.iter().map(|one| one.ip).collect(),
             ports: found.bridge.others().map(|one| one.name.clone()).collect(),

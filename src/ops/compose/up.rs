@@ -8,9 +8,9 @@ use super::{down, is_its_own};
 use crate::error::{Error, Result};
 use crate::exec::fault;
 use crate::ops::Context;
-use crate::ops::host::bridge::{self, NewBridge};
-use crate::ops::host::ovs::{bridge as ovs_bridge, tunnel};
+use crate::ops::host::bridge::{self, NewBridge, ovs_bridge};
 use crate::ops::host::tunnel as tunnels;
+use crate::ops::host::tunnel::ovs_tunnel;
 use crate::ops::ipam::network;
 use crate::registry::compose::{AddressKey, BridgeClaim, ComposeRecord, NetworkClaim, TunnelClaim};
 use crate::registry::record::{State, VERSION};
@@ -200,7 +200,7 @@ fn tunnel_is_there(ctx: &Context, spec: &TunnelSpec) -> Result<bool> {
     if ctx.registry()?.tunnel(&spec.name)?.is_some() {
         return Ok(true);
     }
-    let ports = tunnel::list(ctx)?;
+    let ports = ovs_tunnel::list(ctx)?;
     Ok(ports.iter().any(|port| port.name == spec.name.as_str()))
 }
 
@@ -290,7 +290,7 @@ impl Work<'_> {
         // One that carries packets is no port, and the kernel's.
         let switched = spec.bridge.is_some() && bridge.is_some_and(|bridge| bridge.ovs);
         let (mtu, made, encap) = if switched {
-            let added = tunnel::add(self.ctx, spec)?;
+            let added = ovs_tunnel::add(self.ctx, spec)?;
             (added.mtu, added.made, None)
         } else {
             let added = tunnels::add(self.ctx, spec)?;

@@ -22,9 +22,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::Remote;
-use super::attachment::sandbox::Called;
-use super::attachment::target_state::EngineAnswers;
+use super::attachment::engine_network::Called;
 use super::ipam::neighbours::Probes;
+use super::targets::target_state::EngineAnswers;
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::exec::pretend;
 use crate::registry::Registry;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use crate::error::{Error, Result};
 use crate::ops::context::links;
 use crate::ops::context::messages::listed;
-use crate::ops::host::ovs::bridge;
+use crate::ops::host::bridge::ovs_bridge;
 use crate::ops::{Context, setup};
 use crate::registry::record::AddressRecord;
 use crate::resolve::host;
@@ -51,7 +51,7 @@ fn refuse_other_link(ctx: &Context, name: &NetworkName, bridge: &IfName) -> Resu
     let Some(link) = links::find(&mut ctx.host_netlink()?, bridge)? else {
         return Ok(());
     };
-    if link.is_bridge() || bridge::is_meant(ctx, bridge)? {
+    if link.is_bridge() || ovs_bridge::is_meant(ctx, bridge)? {
         return Ok(());
     }
     let kind = link.kind.unwrap_or_else(|| "network interface".into());
@@ -141,7 +141,7 @@ fn link_of(ctx: &Context, name: NetworkName) -> Result<Meant> {
             .hint("name the link itself, with --network for the addresses")
     })?;
     let bridge = ctx.link_name(&bridge)?;
-    let kind = match bridge::is_meant(ctx, &bridge)? {
+    let kind = match ovs_bridge::is_meant(ctx, &bridge)? {
         true => LinkKind::Ovs,
         false => LinkKind::Bridge,
     };

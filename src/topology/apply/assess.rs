@@ -11,7 +11,7 @@ use crate::ops::attachment::attach::compare::{Difference, difference};
 use crate::ops::attachment::inspect::{drift, settings_of};
 use crate::ops::attachment::shape;
 use crate::ops::context::messages::listed;
-use crate::ops::host::ovs::bridge;
+use crate::ops::host::bridge::ovs_bridge;
 use crate::ops::ipam::network;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::place::canonical;
@@ -380,7 +380,7 @@ fn bridge_of(survey: &Survey<'_>, network: &NetworkItem) -> Result<LinkSpec> {
     })?;
     let kind = match bridge_kind(survey.topology, &bridge) {
         Some(kind) => kind,
-        None if bridge::is_meant(survey.ctx, &bridge)? => LinkKind::Ovs,
+        None if ovs_bridge::is_meant(survey.ctx, &bridge)? => LinkKind::Ovs,
         None => LinkKind::Bridge,
     };
     Ok(LinkSpec {

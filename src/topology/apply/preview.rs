@@ -11,7 +11,7 @@ use crate::ops::Context;
 use crate::ops::attachment::attach::draft::{Common, Draft, Segment};
 use crate::ops::attachment::attach::{self, group};
 use crate::ops::attachment::shape;
-use crate::ops::attachment::site::{Site, open_among};
+use crate::ops::targets::site::{Site, open_among};
 use crate::plan::Step;
 use crate::registry::record::{AttachmentRecord, OWN_BRIDGE};
 use crate::resolve::Place;

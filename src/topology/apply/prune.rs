@@ -6,8 +6,9 @@ use super::{Action, Change, Prune, Report, Sort};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::attachment::detach::{self, Which, preview};
-use crate::ops::host::ovs::{bridge as ovs_bridge, owner, tunnel};
-use crate::ops::host::{bridge, port, tunnel as tunnels};
+use crate::ops::host::bridge::{self, ovs_bridge, ovs_owner, port};
+use crate::ops::host::tunnel as tunnels;
+use crate::ops::host::tunnel::ovs_tunnel;
 use crate::ops::ipam::network;
 use crate::registry::record::{AttachmentRecord, OWN_BRIDGE};
 use crate::spec::{IfName, NetworkName, Target, TopologyName};
@@ -29,10 +30,10 @@ impl Leaving {
         self.bridges.extend(kept);
         if survey.ctx.has_switch() {
             let own = ovs_bridge::list(survey.ctx)?.into_iter();
-            let own = own.filter(|found| owner::is_ours(&found.bridge));
+            let own = own.filter(|found| ovs_owner::is_ours(&found.bridge));
             let own = own.filter_map(|found| found.bridge.name.parse().ok());
             self.bridges.extend(own);
-            let ports = tunnel::list(survey.ctx)?.into_iter();
+            let ports = ovs_tunnel::list(survey.ctx)?.into_iter();
             let ports = ports.filter(|port| port.owned);
             let ports = ports.filter_map(|port| port.name.parse().ok());
             self.tunnels.extend(ports);
@@ -44,7 +45,7 @@ impl Leaving {
     fn part_ports(&mut self, survey: &Survey<'_>) -> Result<()> {
         let (ctx, host) = (survey.ctx, &survey.host);
         for name in std::mem::take(&mut self.bridges) {
-            match host.link(&name).is_none() && tunnel::teardown(ctx, &name)?.is_some() {
+            match host.link(&name).is_none() && ovs_tunnel::teardown(ctx, &name)?.is_some() {
                 true => self.tunnels.push(name),
                 false => self.bridges.push(name),
             }

@@ -7,8 +7,9 @@ use super::{Action, Assessed, Change, Sort};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::context::messages::listed;
-use crate::ops::host::ovs::{bridge, tunnel};
+use crate::ops::host::bridge::ovs_bridge;
 use crate::ops::host::tunnel as tunnels;
+use crate::ops::host::tunnel::ovs_tunnel;
 use crate::registry::tunnel::TunnelRecord;
 use crate::spec::topology::TunnelItem;
 use crate::spec::{TunnelKind, TunnelSpec};
@@ -66,7 +67,7 @@ fn assess_tunnel(survey: &Survey<'_>, item: &TunnelItem) -> Option<(Change, Resu
     };
     let name = &item.spec.name;
     if switched {
-        match tunnel::dry_run(survey.ctx, &wanted.spec) {
+        match ovs_tunnel::dry_run(survey.ctx, &wanted.spec) {
             Ok(commands) if commands.is_empty() => return None,
             Err(error) if !is_coming(survey, &wanted.spec) => return failed(error),
             _ => {}
@@ -130,7 +131,7 @@ fn is_switched(survey: &Survey<'_>, spec: &TunnelSpec) -> Result<bool> {
     let mut bridges = survey.topology.bridges.iter();
     match bridges.find(|item| item.name == *bridge) {
         Some(item) => Ok(item.ovs),
-        None => bridge::is_meant(survey.ctx, bridge),
+        None => ovs_bridge::is_meant(survey.ctx, bridge),
     }
 }
 
@@ -145,7 +146,7 @@ fn is_coming(survey: &Survey<'_>, spec: &TunnelSpec) -> bool {
 pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
     let spec = &wanted.spec;
     if wanted.switched {
-        return tunnel::add(ctx, spec).map(drop);
+        return ovs_tunnel::add(ctx, spec).map(drop);
     }
     let before = match wanted.anew {
         true => ctx.registry()?.tunnel(&spec.name)?,
@@ -207,7 +208,7 @@ pub(super) fn commands(survey: &Survey<'_>, wanted: &Wanted) -> Result<Vec<Strin
             listed(&spec.bridge),
             spec.kind
         )),
-        (true, false) => commands.extend(tunnel::dry_run(ctx, spec)?),
+        (true, false) => commands.extend(ovs_tunnel::dry_run(ctx, spec)?),
         (false, true) => commands.extend(without_bridge(ctx, wanted)?),
         (false, false) => commands.extend(tunnels::preview(ctx, spec, wanted.anew)?),
     }

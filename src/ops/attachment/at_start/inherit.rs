@@ -2,7 +2,8 @@
 
 use crate::error::{Error, Result};
 use crate::ops::Context;
-use crate::ops::attachment::{check, names};
+use crate::ops::attachment::check;
+use crate::ops::attachment::link::names;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::{Place, starting};
 use crate::spec::Target;

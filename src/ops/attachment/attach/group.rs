@@ -10,10 +10,12 @@ use super::draft::{Common, Draft};
 use super::{Change, Outcome};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
-use crate::ops::attachment::site::{Site, counterpart, open};
-use crate::ops::attachment::transaction::{self, Reservation, Work};
-use crate::ops::attachment::{recover, remove, sandbox, steps};
+use crate::ops::attachment::change::transaction::{self, Reservation, Work};
+use crate::ops::attachment::change::{recover, remove};
+use crate::ops::attachment::engine_network;
+use crate::ops::attachment::link::steps;
 use crate::ops::ipam::{neighbours, occupied};
+use crate::ops::targets::site::{Site, counterpart, open};
 use crate::plan::{Step, VlanStep};
 use crate::registry::record::{AttachmentRecord, Saved};
 use crate::registry::{Taken, reservation_size};
@@ -207,8 +209,8 @@ impl New<'_, '_> {
             draft.record.leasing.held |= is_held && !draft.record.leasing.asks.is_empty();
             let planned = draft.finish(ctx, site, request);
             let mut planned = planned.map_err(|error| suggest_ifname(error, request, &known))?;
-            if sandbox::is_left_outside(ctx) {
-                planned.steps.retain(sandbox::is_for_host);
+            if engine_network::is_left_outside(ctx) {
+                planned.steps.retain(engine_network::is_for_host);
                 planned.record.saved = Saved::default();
             }
             neighbours::check(ctx, &mut site.host, (request, &on), new_in(&planned.record))?;

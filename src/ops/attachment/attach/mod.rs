@@ -14,17 +14,18 @@ use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 
-use super::kind::veth;
-use super::site::{Site, conflict, counterpart, extension, open};
-use super::target_state::Presence;
-use super::transaction::{self, Reservation};
-use super::{detach, dhcp, recover, remove, repair, sandbox, shape, steps};
+use super::change::transaction::{self, Reservation};
+use super::change::{recover, remove, repair};
+use super::link::{steps, veth};
+use super::{detach, dhcp, engine_network, shape};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::context::locks::Links;
 use crate::ops::context::messages::{commands, while_doing};
 use crate::ops::host::bridge::repair as bridge_upkeep;
 use crate::ops::ipam::neighbours;
+use crate::ops::targets::site::{Site, conflict, counterpart, extension, open};
+use crate::ops::targets::target_state::Presence;
 use crate::plan::{Step, lease};
 use crate::registry::Taken;
 use crate::registry::record::AttachmentRecord;
@@ -114,7 +115,7 @@ fn plug(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> Result<O
             return fresh(ctx, &mut site, request, records, None);
         };
         if !difference.is_none() {
-            sandbox::refuse_engines(ctx, record)?;
+            engine_network::refuse_engines(ctx, record)?;
         }
         if difference.conflicts.is_empty() {
             return extend_or_keep(ctx, &mut site, request, (record, records), &difference);
@@ -154,7 +155,7 @@ fn in_target(
     wait: Option<Duration>,
     work: impl FnOnce(Site<'_>, &Attachment, &[AttachmentRecord]) -> Result<Outcome>,
 ) -> Result<Outcome> {
-    let target = match sandbox::is_left_outside(ctx) {
+    let target = match engine_network::is_left_outside(ctx) {
         true => "the container".to_owned(),
         false => format!("`{}`", request.target),
     };

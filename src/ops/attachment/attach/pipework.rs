@@ -6,7 +6,7 @@ use crate::error::{Kind, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::context::messages::while_doing;
-use crate::ops::host::ovs::bridge;
+use crate::ops::host::bridge::ovs_bridge;
 use crate::resolve::{cgroup, host};
 use crate::spec::pipework::{Found, HostLink, Meaning, Plug};
 use crate::spec::{IfName, Target};
@@ -32,7 +32,7 @@ fn found(ctx: &Context, name: &IfName) -> Result<Found> {
         None => Found::Missing,
         Some(link) if link.is_bridge() => Found::Bridge,
         Some(link) if link.hardware == libc::ARPHRD_INFINIBAND => Found::Infiniband,
-        Some(_) if bridge::has(ctx, name)? => Found::Ovs,
+        Some(_) if ovs_bridge::has(ctx, name)? => Found::Ovs,
         Some(_) => Found::Nic,
     })
 }

@@ -2,9 +2,9 @@
 
 use crate::error::{Error, Result};
 use crate::ops::Context;
-use crate::ops::attachment::kind::nic;
+use crate::ops::attachment::link::nic;
 use crate::ops::context::locks::Links;
-use crate::ops::host::filtering;
+use crate::ops::host::bridge::filtering;
 use crate::ops::ipam::network;
 use crate::resolve::host::AttachPoint;
 use crate::spec::{Attachment, LinkSpec, NetworkName, NetworkSpec};

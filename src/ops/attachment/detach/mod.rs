@@ -4,15 +4,16 @@ pub mod preview;
 
 pub use crate::ops::context::undo::collected;
 
-use super::displaced::shared_settings;
-use super::target_state::{self, Presence, TargetState};
-use super::{remove, sandbox};
+use super::change::remove;
+use super::engine_network;
+use super::link::displaced::shared_settings;
 use crate::error::{Error, Kind, Result};
 use crate::exec::Executor;
 use crate::ops::context::locks::TargetLock;
 use crate::ops::context::messages::{listed, while_doing};
 use crate::ops::context::undo::done;
 use crate::ops::hints::spelling;
+use crate::ops::targets::target_state::{self, Presence, TargetState};
 use crate::ops::{Context, compose};
 use crate::plan::{Step, lease, teardown};
 use crate::registry::record::{AttachmentRecord, Owner};
@@ -184,7 +185,7 @@ pub(crate) fn judged(
     let records = chosen(ctx, name, which)?;
     for record in &records {
         target_state::refuse_elsewhere(ctx, record)?;
-        sandbox::refuse_engines(ctx, record)?;
+        engine_network::refuse_engines(ctx, record)?;
     }
     Ok((by_id(ctx, found, &records)?, records))
 }

@@ -1,7 +1,6 @@
 //! Addresses that servers and routers give: asked for while an attachment is made, asked for
 //! again, kept, and given back.
 
-pub mod drift;
 pub mod hold;
 pub mod judge;
 mod taken;
@@ -10,16 +9,15 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::displaced;
-use super::kind::nic_side;
-use super::site::Site;
-use super::target_state::{self, Locked, TargetState};
+use super::link::{displaced, nic_side};
 use crate::error::{Error, Result};
 use crate::exec::Executor;
 use crate::ops::Context;
 use crate::ops::context::locks::TargetLock;
 use crate::ops::context::messages::{listed, while_doing};
 use crate::ops::context::undo::with_leftover;
+use crate::ops::targets::site::Site;
+use crate::ops::targets::target_state::{self, Locked, TargetState};
 use crate::plan::{DhcpStep, Step, lease as plan, leased_routes};
 use crate::registry::lease::{Lease, LeaseKind, now};
 use crate::registry::record::{AttachmentRecord, Owner, State};

@@ -1,16 +1,18 @@
 //! Comparing records with the kernel.
 
+pub mod drift;
 pub mod host_view;
+mod leases;
 
 use std::collections::BTreeSet;
 
-use super::drift::Drift;
-use super::kind::nic_side::NicSide;
-use super::kind::ovs_side::{self, OvsSide};
-use super::{dhcp, shape, target_state};
+use super::link::nic_side::NicSide;
+use super::link::ovs_side::{self, OvsSide};
+use super::shape;
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
+use crate::ops::targets::target_state;
 use crate::plan::nic_step::Manner;
 use crate::plan::{Side, Step, default_routes, policy_step};
 use crate::registry::record::{AttachmentRecord, EngineNetwork};
@@ -20,6 +22,7 @@ use crate::sys::bridge_vlan;
 use crate::sys::firewall::{self, BridgeRule};
 use crate::sys::link::{self, Link, NfCall};
 use crate::sys::netlink::NetlinkSocket;
+use drift::Drift;
 
 pub fn host_side(
     ctx: &Context,
@@ -246,7 +249,7 @@ fn inside_drift(
         .collect();
     let missing = record.addresses.iter().filter(|ip| !held.contains(ip));
     found.extend(missing.map(|ip| Drift::NoAddress(*ip)));
-    found.extend(dhcp::drift::drift(record, others, link, inside));
+    found.extend(leases::drift(record, others, link, inside));
     let network = record.engine_network.as_ref();
     // Docker moves it to another of its networks, as it sees fit.
     let is_dockers = network.is_some_and(EngineNetwork::is_dockers);
@@ -255,7 +258,7 @@ fn inside_drift(
         false => default_routes::in_effect(record, others),
     };
     for default in defaults {
-        if !dhcp::drift::has_default(record, others, (link, inside), default) {
+        if !leases::has_default(record, others, (link, inside), default) {
             let wanted = default.route(default_routes::metric(record));
             found.extend(wanted.map(|wanted| Drift::NoRoute(wanted.to_string())));
         }

@@ -1,15 +1,18 @@
 //! Bridges made and removed by hand.
 
+pub mod filtering;
+pub mod host_bridge;
+pub mod ovs_bridge;
+pub mod ovs_owner;
 pub mod owner;
+pub mod port;
 pub mod repair;
+pub mod vlan;
 
-pub use super::host_bridge::{Found, find, list};
+pub use host_bridge::{Found, find, list};
 
 use ipnetwork::IpNetwork;
 
-use super::host_bridge::{self, accept_ra, own_mac};
-use super::ovs::bridge;
-use super::{filtering, port};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
@@ -23,6 +26,7 @@ use crate::spec::{Datapath, IfName, MARK, Mac, VlanProtocol};
 use crate::sys::addr::Address;
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::{firewall, sysctl};
+use host_bridge::{accept_ra, own_mac};
 
 #[derive(Debug, Clone)]
 pub struct NewBridge {
@@ -75,8 +79,8 @@ pub fn dry_run(ctx: &Context, wanted: &NewBridge) -> Result<Vec<String>> {
 /// The mark of the bridge that is there, if it has one, and the steps.
 fn plan(ctx: &Context, wanted: &NewBridge) -> Result<(Option<Option<String>>, Vec<Step>)> {
     if wanted.ovs {
-        let found = bridge::find(ctx, &wanted.name)?;
-        let steps = bridge::add_steps(ctx, found.as_ref(), wanted)?;
+        let found = ovs_bridge::find(ctx, &wanted.name)?;
+        let steps = ovs_bridge::add_steps(ctx, found.as_ref(), wanted)?;
         let mark = found.map(|found| found.bridge.mark().map(str::to_owned));
         return Ok((mark, steps));
     }
@@ -277,7 +281,7 @@ pub fn del(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
             );
         }
         match ovs {
-            true => bridge::del(ctx, name),
+            true => ovs_bridge::del(ctx, name),
             false => del_own(ctx, name),
         }
     })

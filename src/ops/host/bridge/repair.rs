@@ -1,12 +1,11 @@
 //! Bridges in `check --repair`: each is compared with what was asked for, and made by that again.
 
-use super::{NewBridge, add_steps, owner};
+use super::{NewBridge, add_steps, ovs_bridge, owner, port};
 use crate::error::{Error, Kind, Result};
 use crate::ops::context::links;
 use crate::ops::context::messages::not_so;
 use crate::ops::context::undo::run_or_undo;
-use crate::ops::host::ovs::bridge as ovs_bridge;
-use crate::ops::host::{bridge, port};
+use crate::ops::host::bridge;
 use crate::ops::{Context, compose};
 use crate::plan::{OvsStep, Side, Step};
 use crate::registry::bridge::{BridgeRecord, MadeBridge};

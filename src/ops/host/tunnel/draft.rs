@@ -2,13 +2,12 @@
 
 use ipnetwork::IpNetwork;
 
-use super::holder;
+use super::{holder, port_mtu};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
-use crate::ops::host::bridge::refuse_different;
-use crate::ops::host::host_bridge::is_ours;
-use crate::ops::host::{filtering, port_mtu};
+use crate::ops::host::bridge::host_bridge::is_ours;
+use crate::ops::host::bridge::{filtering, refuse_different};
 use crate::plan::tunnel as plan;
 use crate::registry::record::{State, VERSION};
 use crate::registry::tunnel::TunnelRecord;

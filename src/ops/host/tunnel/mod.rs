@@ -3,15 +3,15 @@
 
 mod draft;
 mod holder;
+pub mod ovs_tunnel;
 mod peer;
+mod port_mtu;
 mod upkeep;
 
 pub use peer::{add as add_peer, del as del_peer, list as peers};
 pub use upkeep::{Checked, check, collect};
 
-use super::ovs::tunnel as ovs_tunnel;
-use super::ovs::tunnel::TunnelPort;
-use super::{lifecycle, port_mtu};
+use super::lifecycle;
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
 use crate::ops::context::messages::{commands, planned, while_doing};
@@ -24,6 +24,7 @@ use crate::spec::{IfName, TunnelSpec};
 use crate::sys::lock::Lock;
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::tunnel::{self, Found};
+use ovs_tunnel::TunnelPort;
 
 #[derive(Debug)]
 pub struct Added {

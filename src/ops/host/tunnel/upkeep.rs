@@ -1,5 +1,6 @@
 //! Tunnels in `check --repair` and `gc`.
 
+use super::ovs_tunnel::{self, TunnelPort};
 use super::{holder, lock_bridge_of};
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::exec::Executor;
@@ -7,8 +8,6 @@ use crate::ops::Context;
 use crate::ops::context::messages::not_so;
 use crate::ops::context::undo::run_or_undo;
 use crate::ops::host::lifecycle::{self, Resource};
-use crate::ops::host::ovs::tunnel as ovs_tunnel;
-use crate::ops::host::ovs::tunnel::TunnelPort;
 use crate::plan::{Step, TunnelStep, tunnel as plan};
 use crate::reconcile::gc::Outcome;
 use crate::registry::lifecycle::Lifecycle;

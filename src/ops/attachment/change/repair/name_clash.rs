@@ -7,9 +7,10 @@
 use crate::error::Result;
 use crate::exec::Executor;
 use crate::ops::Context;
-use crate::ops::attachment::site::Site;
-use crate::ops::attachment::{names, old_netns};
+use crate::ops::attachment::link::names;
 use crate::ops::context::undo::done;
+use crate::ops::targets::old_netns;
+use crate::ops::targets::site::Site;
 use crate::plan::teardown;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, LinkKind};

@@ -1,12 +1,12 @@
 //! The steps that mend an attachment whose link is there.
 
 use crate::error::Result;
-use crate::ops::attachment::drift::Drift;
 use crate::ops::attachment::inspect::HostSide;
-use crate::ops::attachment::kind::ovs_side;
-use crate::ops::attachment::site::Site;
-use crate::ops::attachment::{shape, steps};
-use crate::ops::host::host_bridge::accept_ra;
+use crate::ops::attachment::inspect::drift::Drift;
+use crate::ops::attachment::link::{ovs_side, steps};
+use crate::ops::attachment::shape;
+use crate::ops::host::bridge::host_bridge::accept_ra;
+use crate::ops::targets::site::Site;
 use crate::plan::kind::bridge;
 use crate::plan::nic_step::{Manner, NicStep};
 use crate::plan::{Side, Step, VlanStep, default_routes, veth_step};

@@ -3,10 +3,10 @@
 
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
-use crate::ops::attachment::site::Site;
-use crate::ops::attachment::target_state::{self, TargetState};
 use crate::ops::context::links;
 use crate::ops::context::undo::with_leftover;
+use crate::ops::targets::site::Site;
+use crate::ops::targets::target_state::{self, TargetState};
 use crate::plan::{Side, Step};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, LEAST_MTU_OF_IPV6, VlanId};

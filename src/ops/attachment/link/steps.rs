@@ -2,9 +2,9 @@
 
 use ipnetwork::IpNetwork;
 
-use super::shape;
 use crate::error::Result;
-use crate::ops::host::host_bridge;
+use crate::ops::attachment::shape;
+use crate::ops::host::bridge::host_bridge;
 use crate::plan::addressing::{self, DefaultRoute, Families};
 use crate::plan::kind::bridge::is_unfinished;
 use crate::plan::{

@@ -5,13 +5,14 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::site::Site;
-use super::{dhcp, displaced};
 use crate::error::{Error, Kind, Result};
 use crate::exec::{Executor, fault};
 use crate::ops::Context;
+use crate::ops::attachment::dhcp;
+use crate::ops::attachment::link::displaced;
 use crate::ops::context::undo::with_leftover;
-use crate::ops::host::filtering;
+use crate::ops::host::bridge::filtering;
+use crate::ops::targets::site::Site;
 use crate::plan::Step;
 use crate::registry::Taken;
 use crate::registry::record::AttachmentRecord;

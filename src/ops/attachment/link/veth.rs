@@ -3,14 +3,14 @@
 use std::iter;
 use std::time::Duration;
 
+use super::{displaced, names};
 use crate::error::{Error, Result};
 use crate::exec::{Executor, Leftover};
 use crate::ops::Context;
-use crate::ops::attachment::site::{Far, Site};
-use crate::ops::attachment::target_state::{self, TargetState};
-use crate::ops::attachment::{displaced, names};
 use crate::ops::context::locks::TargetLock;
 use crate::ops::hints::missing;
+use crate::ops::targets::site::{Far, Site};
+use crate::ops::targets::target_state::{self, TargetState};
 use crate::plan::{Side, Step, teardown, veth_step};
 use crate::registry::ends::PeerEnd;
 use crate::registry::record::{AttachmentRecord, Owner};

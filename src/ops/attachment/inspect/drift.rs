@@ -3,8 +3,8 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use super::kind::ovs_side::SwitchDrift;
-use super::shape;
+use crate::ops::attachment::link::ovs_side::SwitchDrift;
+use crate::ops::attachment::shape;
 use crate::plan::nic_step::Manner;
 use crate::registry::lease::LeaseKind;
 use crate::registry::record::AttachmentRecord;

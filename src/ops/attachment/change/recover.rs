@@ -1,13 +1,13 @@
 //! Settles the leftovers of a crash: records of operations on which no process works any more.
 
-use super::inspect::{self, drift, settings};
-use super::kind::phys;
-use super::site::Site;
-use super::target_state::{self, Presence, TargetState};
-use super::{displaced, remove, transaction};
+use super::{remove, transaction};
 use crate::error::{Kind, Result};
 use crate::exec::Executor;
 use crate::ops::Context;
+use crate::ops::attachment::inspect::{self, drift, settings};
+use crate::ops::attachment::link::{displaced, phys};
+use crate::ops::targets::site::Site;
+use crate::ops::targets::target_state::{self, Presence, TargetState};
 use crate::plan::{Step, teardown};
 use crate::registry::Taken;
 use crate::registry::lifecycle::Phase;

@@ -1,17 +1,16 @@
 //! Taking away what the kernel has of an attachment: its link, wherever that is, what it
 //! displaced in the target, and what only it needed on the host.
 
-use super::displaced;
-use super::kind::{nic_side, phys, veth};
-use super::old_netns::{self, OldNetns};
-use super::site::Site;
-use super::target_state::{self, Presence, TargetState};
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::exec::{Executor, Leftover, fault};
 use crate::ops::Context;
+use crate::ops::attachment::link::{displaced, nic_side, phys, veth};
 use crate::ops::context::links;
 use crate::ops::context::undo::collected;
-use crate::ops::host::{filtering, host_bridge};
+use crate::ops::host::bridge::{filtering, host_bridge};
+use crate::ops::targets::old_netns::{self, OldNetns};
+use crate::ops::targets::site::Site;
+use crate::ops::targets::target_state::{self, Presence, TargetState};
 use crate::plan::kind::ovs as plan;
 use crate::plan::{Step, lease, teardown};
 use crate::registry::ends::moved_from;

@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use super::port_mtu;
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::context::messages::{planned, while_doing};
 use crate::ops::context::undo::run_or_undo;
-use crate::ops::host::bridge::owner;
-use crate::ops::host::{host_bridge, port_mtu};
+use crate::ops::host::bridge::{host_bridge, owner};
 use crate::plan::kind::bridge::ignore_ra;
 use crate::plan::kind::ovs as plan;
 use crate::plan::{OvsStep, Side, Step};

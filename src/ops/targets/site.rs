@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 
 use ipnetwork::IpNetwork;
 
-use super::attach::addresses::{Pool, check_parts, outside, wanted_addresses};
-use super::attach::compare::{Difference, difference};
-use super::attach::draft::ifname;
-use super::kind::{nic, nic_side};
 use super::target_state::{self, TargetState};
-use super::{displaced, sandbox, steps};
 use crate::error::{Error, Result};
 use crate::exec::Executor;
 use crate::ops::Context;
+use crate::ops::attachment::attach::addresses::{Pool, check_parts, outside, wanted_addresses};
+use crate::ops::attachment::attach::compare::{Difference, difference};
+use crate::ops::attachment::attach::draft::ifname;
+use crate::ops::attachment::engine_network;
+use crate::ops::attachment::link::{displaced, nic, nic_side, steps};
 use crate::plan::addressing::{self, Families};
 use crate::plan::kind::veth::FarEnd;
 use crate::plan::{Step, lease, policy_step};
@@ -46,8 +46,11 @@ impl<'a> Site<'a> {
         place: &'a Place,
         settings: impl FnOnce(&Inside) -> Vec<String> + Send,
     ) -> Result<Self> {
-        let (mut inside, target) = match sandbox::is_left_outside(ctx) {
-            true => (sandbox::not_there_yet(ctx, settings)?, ctx.host_netlink()?),
+        let (mut inside, target) = match engine_network::is_left_outside(ctx) {
+            true => (
+                engine_network::not_there_yet(ctx, settings)?,
+                ctx.host_netlink()?,
+            ),
             false => Inside::read(&place.netns, settings)?,
         };
         if let Some(starting) = &ctx.starting {

@@ -3,10 +3,10 @@
 use super::ovs_side;
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
-use crate::ops::attachment::target_state::{self, TargetState};
 use crate::ops::context::links;
 use crate::ops::hints::missing;
-use crate::ops::host::port;
+use crate::ops::host::bridge::port;
+use crate::ops::targets::target_state::{self, TargetState};
 use crate::registry::on_nic::{OnNic, auto_vlan};
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::resolve::host::{self, AttachPoint};

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::ops::attachment::drift::Drift;
+use super::drift::Drift;
 use crate::plan::addressing::DefaultRoute;
 use crate::plan::default_routes::{metric, stands};
 use crate::registry::lease::{Lease, LeaseKind, now};

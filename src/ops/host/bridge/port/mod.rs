@@ -7,14 +7,13 @@ pub use facts::way_out;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use super::bridge::owner;
-use super::host_bridge;
-use super::lifecycle::{self, Look, Resource, install};
+use super::{host_bridge, owner};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::context::messages::{planned, while_doing};
 use crate::ops::context::undo::run_or_undo;
+use crate::ops::host::lifecycle::{self, Look, Resource, install};
 use crate::plan::port::{Facts, give_back, join};
 use crate::plan::{LanStep, Step};
 use crate::reconcile::gc::Outcome;

@@ -3,18 +3,20 @@
 mod in_place;
 mod name_clash;
 
-use super::drift::{Drift, needs_rebuild};
-use super::inspect::{drift, host_side, missing_rules};
-use super::kind::{nic, phys, veth};
-use super::site::{Far, Site};
 use super::transaction::{self, Reservation};
-use super::{dhcp, displaced, names, old_netns, steps};
 use crate::error::{Error, Result};
 use crate::ops::Context;
+use crate::ops::attachment::dhcp;
+use crate::ops::attachment::inspect::drift;
+use crate::ops::attachment::inspect::drift::{Drift, needs_rebuild};
+use crate::ops::attachment::inspect::{host_side, missing_rules};
+use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
 use crate::ops::context::undo::with_leftover;
-use crate::ops::host::filtering;
-use crate::ops::host::host_bridge::stopped_all_the_same;
+use crate::ops::host::bridge::filtering;
+use crate::ops::host::bridge::host_bridge::stopped_all_the_same;
 use crate::ops::ipam::neighbours;
+use crate::ops::targets::old_netns;
+use crate::ops::targets::site::{Far, Site};
 use crate::plan::kind::ovs;
 use crate::plan::{Step, default_routes, policy_step, teardown};
 use crate::registry::record::{AttachmentRecord, State};

@@ -4,13 +4,13 @@ use ipnetwork::IpNetwork;
 
 use super::attach::{self, Outcome};
 use super::detach::{self, Which};
-use super::site::Site;
-use super::target_state::{self, TargetState};
 use super::{check, inspect};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::context::undo::collected;
+use crate::ops::targets::site::Site;
+use crate::ops::targets::target_state::{self, TargetState};
 use crate::plan::{Side, Step};
 use crate::registry::record::{AttachmentRecord, EngineNetwork, Owner};
 use crate::resolve::{Inside, Place};

@@ -5,7 +5,7 @@ use std::fmt;
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
-use crate::ops::host::host_bridge;
+use crate::ops::host::bridge::host_bridge;
 use crate::plan::Step;
 use crate::plan::kind::ovs as plan;
 use crate::registry::record::AttachmentRecord;

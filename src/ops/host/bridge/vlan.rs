@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 
-use super::bridge::{self, Found};
+use super::Found;
 use super::filtering::{self, members};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::context::messages::commands;
 use crate::ops::context::undo::run_or_undo;
+use crate::ops::host::bridge;
 use crate::plan::{Step, VlanStep};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, PortVlans, VlanSet};

@@ -1,0 +1,10 @@
+//! The link of an attachment: its names, its steps, and the parts that depend on its kind.
+
+pub mod displaced;
+pub mod names;
+pub mod nic;
+pub mod nic_side;
+pub mod ovs_side;
+pub mod phys;
+pub mod steps;
+pub mod veth;

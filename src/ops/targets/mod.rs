@@ -1,0 +1,8 @@
+//! Containers and namespaces as the targets of links: whether they are there, and working in them.
+
+pub mod enter;
+pub mod old_netns;
+pub mod renamed;
+pub mod site;
+pub mod target_state;
+pub mod wait;
