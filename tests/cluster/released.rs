@@ -8,10 +8,10 @@ use serde_json::Value;
 
 use crate::support::Cluster;
 
-const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/3004e55");
+const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released");
 
-fn said(file: &str) -> String {
-    std::fs::read_to_string(Path::new(FOLDER).join(file)).unwrap()
+fn said(commit: &str, file: &str) -> String {
+    std::fs::read_to_string(Path::new(FOLDER).join(commit).join(file)).unwrap()
 }
 
 fn sh(line: &str) {
@@ -20,7 +20,7 @@ fn sh(line: &str) {
 }
 
 /// Claims that a cluster's only member has the keys and users of then.
-fn assert_whole(cluster: &Cluster) {
+fn assert_whole(cluster: &Cluster, commit: &str) {
     let ask = |words: &[&str]| {
         let url = &cluster.members[0].client;
         let mut netpipe = Command::new(env!("CARGO_BIN_EXE_netpipe"));
@@ -31,33 +31,31 @@ fn assert_whole(cluster: &Cluster) {
     };
     let pairs = |text: &str| serde_json::from_str::<Value>(text).unwrap()["kvs"].clone();
     let now = ask(&["get", "--prefix", "", "-w", "json"]);
-    assert_eq!(pairs(&now), pairs(&said("member-kv.json")));
-    assert_eq!(ask(&["user", "list"]), said("member-users.txt"));
+    assert_eq!(pairs(&now), pairs(&said(commit, "member-kv.json")));
+    assert_eq!(ask(&["user", "list"]), said(commit, "member-users.txt"));
 }
 
-#[tokio::test]
-async fn data_of_3004e55() {
+async fn data_opens(commit: &str) {
     let mut cluster = Cluster::new(1);
     let data = cluster.path("data");
     std::fs::create_dir(&data).unwrap();
     sh(&format!(
-        "tar -xJf {FOLDER}/member.tar.xz -C {}",
+        "tar -xJf {FOLDER}/{commit}/member.tar.xz -C {}",
         data.display()
     ));
     cluster.members[0].name = "m1".into();
     cluster.members[0].data = data.join("m1");
     cluster.start_all();
     cluster.ready().await;
-    assert_whole(&cluster);
+    assert_whole(&cluster, commit);
     cluster.members[0].put("after", "v").await.unwrap();
 }
 
-#[tokio::test]
-async fn a_snapshot_of_3004e55() {
+async fn snapshot_is_restored(commit: &str) {
     let mut cluster = Cluster::new(1);
     let file = cluster.path("snapshot.db");
     sh(&format!(
-        "xz -dc {FOLDER}/snapshot.db.xz > {}",
+        "xz -dc {FOLDER}/{commit}/snapshot.db.xz > {}",
         file.display()
     ));
     let member = &cluster.members[0];
@@ -77,5 +75,25 @@ async fn a_snapshot_of_3004e55() {
     assert!(run.status.success(), "{run:?}");
     cluster.start_all();
     cluster.ready().await;
-    assert_whole(&cluster);
+    assert_whole(&cluster, commit);
+}
+
+#[tokio::test]
+async fn data_of_3004e55() {
+    data_opens("3004e55").await;
+}
+
+#[tokio::test]
+async fn a_snapshot_of_3004e55() {
+    snapshot_is_restored("3004e55").await;
+}
+
+#[tokio::test]
+async fn data_of_47bf2135() {
+    data_opens("47bf2135").await;
+}
+
+#[tokio::test]
+async fn a_snapshot_of_47bf2135() {
+    snapshot_is_restored("47bf2135").await;
 }

@@ -2,7 +2,7 @@
 //! directory of a host, and what the build of that commit said of it.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
@@ -13,17 +13,25 @@ fn without_kernel(value: &mut Value) {
     for row in value.as_array_mut().unwrap() {
         let row = row.as_object_mut().unwrap();
         row.retain(|name, _| name != "kernel" && name != "peer_kernel");
+        // A tunnel has it in its state.
+        if row.get("state").is_some_and(|state| state == "missing") {
+            row.insert("state".into(), "active".into());
+        }
     }
 }
 
-#[test]
-fn state_of_3004e55() {
-    let host = Host::new();
-    // An export has the host's own bridges, which no record tells of.
-    host.netpipe("bridge add br-shop --address 10.20.0.1/24 --mtu 1400")
-        .status(0);
-    host.netpipe("bridge add br-c").status(0);
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/3004e55");
+fn folder(commit: &str) -> PathBuf {
+    let all = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
+    all.join(commit)
+}
+
+/// Claims that the state of a commit gives these lists, the export and the keys as it did then. An export has
+/// the host's own bridges, which no record tells of: `bridges` makes them.
+fn assert_whole(commit: &str, bridges: &[&str], lists: &[&str]) {
+    let (host, folder) = (Host::new(), folder(commit));
+    for bridge in bridges {
+        host.netpipe(format!("bridge add {bridge}")).status(0);
+    }
     let state = host.state_dir();
     host.sh(&format!(
         "rm -rf {0} && mkdir {0} && tar -xJf {1}/state.tar.xz -C {0}",
@@ -31,13 +39,10 @@ fn state_of_3004e55() {
         folder.display()
     ));
     let said = |file: &str| std::fs::read_to_string(folder.join(file)).unwrap();
-    for (command, file) in [
-        ("list --json", "list.json"),
-        ("ip list --json", "ip-list.json"),
-        ("network list --json", "network-list.json"),
-    ] {
-        let mut now = host.netpipe(command).status(0).json();
-        let mut then: Value = serde_json::from_str(&said(file)).unwrap();
+    for command in lists {
+        let mut now = host.netpipe(format!("{command} --json")).status(0).json();
+        let then = said(&format!("{}.json", command.replace(' ', "-")));
+        let mut then: Value = serde_json::from_str(&then).unwrap();
         without_kernel(&mut now);
         without_kernel(&mut then);
         assert_eq!(now, then, "{command}");
@@ -48,6 +53,19 @@ fn state_of_3004e55() {
     host.netpipe(["kv", "get", "--prefix", "", "-w", "json"])
         .status(0)
         .stdout(&said("kv.json"));
+}
+
+#[test]
+fn state_of_3004e55() {
+    let bridges = ["br-shop --address 10.20.0.1/24 --mtu 1400", "br-c"];
+    assert_whole("3004e55", &bridges, &["list", "ip list", "network list"]);
+}
+
+#[test]
+fn state_of_47bf2135() {
+    let bridges = ["br0 --address 10.0.0.1/24 --mtu 1400", "br-port", "br9"];
+    let lists = ["list", "ip list", "network list", "tunnel list"];
+    assert_whole("47bf2135", &bridges, &lists);
 }
 
 /// The options of a subcommand, and of those below it, each as `SUBCOMMAND --OPTION`.
@@ -61,17 +79,15 @@ fn options(command: &clap::Command, words: &str, all: &mut BTreeSet<String>) {
 }
 
 #[test]
-fn options_of_3004e55() {
+fn every_released_option_is_still_taken() {
     let mut command = netpipe::cli::command();
     command.build();
     let mut now = BTreeSet::new();
     options(&command, "", &mut now);
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/3004e55");
-    let then = std::fs::read_to_string(folder.join("options.txt")).unwrap();
-    let gone: Vec<_> = then
-        .lines()
-        .skip(1)
-        .filter(|line| !now.contains(*line))
-        .collect();
-    assert!(gone.is_empty(), "{gone:#?}");
+    for commit in ["3004e55", "47bf2135"] {
+        let then = std::fs::read_to_string(folder(commit).join("options.txt")).unwrap();
+        let then = then.lines().skip(1);
+        let gone: Vec<_> = then.filter(|line| !now.contains(*line)).collect();
+        assert!(gone.is_empty(), "of {commit}: {gone:#?}");
+    }
 }
