@@ -9,11 +9,18 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 
 import rows
-from report import Goal, Summary, asked, goal, publish, summary
+from report import NO_SLOWER, Goal, Summary, asked, goal, publish, summary
 from run import PAUSE
 
 HEAVY = (rows.Many, rows.Apply, rows.Detach)  # seconds a round: every tenth round is enough
 GOALS = [  # what it says, row, what divides it, at most or at least, bound
+    (
+        "attach ÷ that of the older build",
+        "netpipe attach",
+        "netpipe attach (older)",
+        "≤",
+        NO_SLOWER,
+    ),
     ("attach, less one fdatasync, ÷ floor", "attach alone", "floor attach", "≤", 1.5),
     ("CNI bridge ADD ÷ attach", "CNI bridge ADD", "netpipe attach", "≥", 5),
     ("CNI bridge ADD (example) ÷ attach", "CNI bridge ADD (example)", "netpipe attach", "≥", 5),
@@ -41,6 +48,7 @@ GOALS = [  # what it says, row, what divides it, at most or at least, bound
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     parser.add_argument("--bin", required=True)
+    parser.add_argument("--beside")
     parser.add_argument("--many", required=True)
     parser.add_argument("--dir", required=True)
     parser.add_argument("--rounds", type=int, required=True)
@@ -51,15 +59,17 @@ def arguments() -> argparse.Namespace:
 
 def prepare(args: argparse.Namespace) -> list[rows.Tool]:
     """The bridges, the store, and what is to be measured in one round."""
-    for name in ("state", "cni"):
-        shutil.rmtree(f"{args.dir}/{name}", ignore_errors=True)
+    shutil.rmtree(f"{args.dir}/cni", ignore_errors=True)
     for bridge in (rows.BRIDGE, rows.MANY):
         subprocess.run(["ip", "link", "add", bridge, "type", "bridge"], check=True)
         subprocess.run(["ip", "link", "set", bridge, "up"], check=True)
     bench = rows.Bench(args.dir)
     first, *others = args.bin.split(",")
-    tools: list[rows.Tool] = [rows.Floor(bench), rows.Netpipe(bench, first)]
-    tools += [rows.Netpipe(bench, other, f" ({os.path.basename(other)})") for other in others]
+    builds = [rows.Netpipe(bench, first)]
+    builds += [rows.Netpipe(bench, other, f" ({os.path.basename(other)})") for other in others]
+    if args.beside:
+        builds.append(rows.Netpipe(bench, args.beside, " (older)"))
+    tools: list[rows.Tool] = [rows.Floor(bench), rows.InTurn(builds)]
     makers: dict[str, Callable[[], rows.Tool]] = {
         "cni": lambda: rows.Cni(bench),
         "cni example": lambda: rows.Cni(bench, " (example)", rows.Cni.EXAMPLE),
@@ -72,9 +82,8 @@ def prepare(args: argparse.Namespace) -> list[rows.Tool]:
     if pipework := os.environ.get("PIPEWORK"):
         makers["pipework"] = lambda: rows.Pipework(bench, pipework)
     tools += [make() for name, make in makers.items() if asked(name, args.only)]
-    # One attachment that stays: the bridge's firewall rule is there, as it is on a host in use.
-    bench.container("resident")
-    bench.run(first, "attach", "resident", rows.BRIDGE, "10.1.255.1/16")
+    for build in builds:
+        build.add_resident()
     return tools
 
 

@@ -6,6 +6,8 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
+NO_SLOWER = 1.05  # the bound of a ratio of two medians that should be equal: the rest is noise
+
 Summary = dict[str, float]
 Goal = dict[str, Any]
 

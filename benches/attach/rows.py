@@ -3,7 +3,10 @@ name, and leaves the bridge with the ports it had."""
 
 import json
 import os
+import shutil
+import subprocess
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol
 
@@ -77,21 +80,50 @@ class Floor:
 
 
 class Netpipe:
-    """netpipe, registration and announcement included."""
+    """netpipe, registration and announcement included. A build with a label has a store and a
+    bridge of its own, for it may not know the records of the others."""
 
     def __init__(self, bench: Bench, program: str, label: str = "") -> None:
         self.bench, self.program, self.label = bench, program, label
         self.name = f"web{len(bench.pids)}"
+        self.bridge = f"br-{self.name}" if label else BRIDGE
+        self.state = f"{bench.directory}/state" + (f"-{self.name}" if label else "")
+        shutil.rmtree(self.state, ignore_errors=True)
+        if label:
+            subprocess.run(["ip", "link", "add", self.bridge, "up", "type", "bridge"], check=True)
         bench.container(self.name)
 
+    def run(self, *argv: str) -> float:
+        env = self.bench.env | {"NETPIPE_STATE_DIR": self.state}
+        return timed([self.program, *argv], env, log=f"{self.bench.directory}/log")
+
+    def add_resident(self) -> None:
+        """One attachment that stays: the bridge has its firewall rule, as on a host in use."""
+        self.bench.container(f"resident-{self.name}")
+        self.run("attach", f"resident-{self.name}", self.bridge, "10.1.255.1/16")
+
     def go(self, i: int) -> Spent:
-        run, program, name, label = self.bench.run, self.program, self.name, self.label
+        run, name, label = self.run, self.name, self.label
         ip = f"10.1.{4 + i // 250}.{1 + i % 250}/16"
         return {
-            f"netpipe --version{label}": run(program, "--version"),
-            f"netpipe attach{label}": run(program, "attach", name, BRIDGE, ip, "-i", "eth1"),
-            f"netpipe detach{label}": run(program, "detach", name, "eth1"),
+            f"netpipe --version{label}": run("--version"),
+            f"netpipe attach{label}": run("attach", name, self.bridge, ip, "-i", "eth1"),
+            f"netpipe detach{label}": run("detach", name, "eth1"),
         }
+
+
+class InTurn:
+    """Tools that are compared closely: each comes first equally often."""
+
+    def __init__(self, tools: Sequence[Tool]) -> None:
+        self.tools = tools
+
+    def go(self, i: int) -> Spent:
+        spent: Spent = {}
+        for nth in range(len(self.tools)):
+            time.sleep(PAUSE if nth else 0)
+            spent |= self.tools[(i + nth) % len(self.tools)].go(i)
+        return spent
 
 
 class Cni:

@@ -13,6 +13,7 @@ from typing import NoReturn
 
 PAUSE = 0.03  # between two tools: sockets and links of the one before close meanwhile
 CLONE_NEWNET = 0x40000000
+MS_BIND = 0x1000
 LIBC = ctypes.CDLL(None, use_errno=True)
 
 
@@ -88,6 +89,15 @@ def new_netns(ipv6: bool = True) -> int:
     thread.start()
     thread.join()
     return made[0]
+
+
+def named_netns(name: str) -> None:
+    """A new network namespace without IPv6, as `ip netns add` makes one."""
+    netns, path = new_netns(ipv6=False), Path("/run/netns", name)
+    path.touch()
+    if LIBC.mount(f"/proc/self/fd/{netns}".encode(), bytes(path), None, MS_BIND, None):
+        raise OSError(ctypes.get_errno(), "mount")
+    os.close(netns)
 
 
 def ports(bridge: str) -> int:

@@ -1,167 +1,147 @@
-"""Containers that start with netpipe's hook and without it, in turn; many at once; and an agent
-that has nothing to do. See scripts/bench."""
+"""Containers that start with netpipe's hook and without it, in turn; many at once; and the agent,
+at work and with nothing to do. See scripts/bench."""
 
 import argparse
+import contextlib
 import datetime
-import json
-import os
-import pathlib
-import shutil
+import functools
 import statistics
-import subprocess
 import sys
 import time
+from collections.abc import Sequence
 
 sys.path.insert(1, f"{sys.path[0]}/../attach")
+from agent import Agent
+from host import ALONE, AT_ONCE, Site
 from networks import compared
-from report import publish, summary
-from run import in_turn
+from report import NO_SLOWER, Goal, asked, goal, publish
+from run import in_turn, named_netns
 
-BRIDGE = "brbench"
 LONGEST_START = 10  # milliseconds that the hook may add
-SOON = 200  # milliseconds until the agent has made a link again
+SOON = 200  # milliseconds until the agent has made the link of a restarted container
+LONGEST_REPAIR = 2000  # milliseconds until it has made a deleted one
 MOST_MEMORY = 15  # MB of an agent
-AT_ONCE = 100
+CALM = 12  # seconds until the threads that worked at its start have ended
 IDLE = 20  # seconds
 
-
-class Site:
-    """The engine, and netpipe set up for it."""
-
-    def __init__(self, program: str, directory: str) -> None:
-        self.program = program
-        self.state = f"{directory}/start-state"
-        shutil.rmtree(self.state, ignore_errors=True)
-        self.engine = os.environ["NETPIPE_TEST_ENGINE"]
-        os.environ["NETPIPE_LOG_FORMAT"] = "text"  # of the agent, whose lines are waited for
-        root = pathlib.Path(self.state, "root")
-        root.joinpath("etc").mkdir(parents=True)
-        root.joinpath("etc/cdi").symlink_to(os.environ["NETPIPE_TEST_CDI"])
-        self.netpipe("network", "add", "lan", "--bridge", BRIDGE, "--subnet", "10.5.0.0/16")
-        self.netpipe("setup", "--root", str(root))
-
-    def command(self, *argv: str) -> list[str]:
-        options = ["--state-dir", self.state, "--engine", self.engine]
-        return [self.program, *argv, *options]
-
-    def netpipe(self, *argv: str) -> str:
-        run = subprocess.run(self.command(*argv), check=True, capture_output=True, text=True)
-        return run.stdout
-
-    def docker(self, *argv: str) -> str:
-        command = ["docker", "-H", self.engine, *argv]
-        return subprocess.run(command, check=True, capture_output=True, text=True).stdout
-
-    def start(self, options: list[str]) -> float:
-        """Starts a new container; the milliseconds that it took."""
-        self.docker("create", "--name", "bench", *options, "local/busybox")
-        begin = time.perf_counter()
-        self.docker("start", "bench")
-        spent = (time.perf_counter() - begin) * 1000
-        self.docker("rm", "-f", "bench")
-        return spent
-
-    def start_all(self, options: list[str], count: int = AT_ONCE) -> float:
-        """Starts many at once, and removes them; the seconds until all have started."""
-        names = [f"bench{n}" for n in range(count)]
-        for name in names:
-            self.docker("create", "--name", name, *options, "local/busybox")
-        begin = time.perf_counter()
-        started = [
-            subprocess.Popen(
-                ["docker", "-H", self.engine, "start", name], stdout=subprocess.DEVNULL
-            )
-            for name in names
-        ]
-        failed = sum(process.wait() != 0 for process in started)
-        spent = time.perf_counter() - begin
-        if failed:
-            sys.exit(f"{failed} of {count} did not start")
-        if "--device" in options:
-            self.count_addresses(names)
-        self.docker("rm", "-f", *names)
-        return spent
-
-    def count_addresses(self, names: list[str]) -> None:
-        """All have an address, and none has another's."""
-        records = json.loads(self.netpipe("list", "--json"))
-        found = [r["addresses"][0] for r in records if r["target"] in names and r["kernel"] == "up"]
-        if len(set(found)) != AT_ONCE:
-            sys.exit(f"{len(set(found))} addresses for {AT_ONCE} containers")
+# Lines for people, and the goals that decide the exit status.
+Result = tuple[list[str], list[Goal]]
 
 
-def idle_agent(site: Site) -> tuple[float, int]:
-    """The memory of an agent in MB, and how often it woke in a while without events."""
-    site.netpipe("gc")  # or it would free what the containers before it had
-    agent = subprocess.Popen(site.command("agent"), stdout=subprocess.DEVNULL)
-    time.sleep(2)
-
-    def told(name: str) -> int:
-        lines = pathlib.Path(f"/proc/{agent.pid}/status").read_text().splitlines()
-        return int(next(line for line in lines if line.startswith(name)).split()[1])
-
-    def woken() -> int:
-        tasks = pathlib.Path(f"/proc/{agent.pid}/task").glob("*/status")
-        lines = [line for task in tasks for line in task.read_text().splitlines()]
-        return sum(int(line.split()[1]) for line in lines if line.startswith("voluntary_ctxt"))
-
-    before = woken()
-    time.sleep(IDLE)
-    result = (told("VmRSS") / 1024, woken() - before)
-    agent.terminate()
-    agent.wait()
-    return result
+def medians(samples: dict[str, list[float]]) -> list[float]:
+    return [statistics.median(values) for values in samples.values()]
 
 
-def restored(site: Site, rounds: int) -> float:
-    """The milliseconds from the start of a container without the hook until the agent has made its
-    link again; the median."""
-    site.docker("run", "-d", "--name", "bench", "--network", "none", "local/busybox")
-    site.netpipe("attach", "bench", BRIDGE, "10.5.200.1/16")
-    agent = subprocess.Popen(site.command("agent"), stdout=subprocess.PIPE, text=True)
-    told = agent.stdout
-    assert told
-    next(line for line in told if line.startswith("connected"))
-    spent = []
-    for _ in range(rounds):
-        site.docker("restart", "-t", "0", "bench")
-        next(line for line in told if line.startswith("repaired"))
-        now = time.time()
-        started = site.docker("inspect", "-f", "{{.State.StartedAt}}", "bench")
-        at = datetime.datetime.fromisoformat(started.strip()[:26] + "+00:00")
-        spent.append((now - at.timestamp()) * 1000)
-    agent.terminate()
-    agent.wait()
-    site.docker("rm", "-f", "bench")
-    return statistics.median(spent)
+def hook(sites: Sequence[Site], rounds: int) -> Result:
+    """One start at a time. The builds change places each round."""
+    samples: dict[str, list[float]] = {"without": []} | {site.network: [] for site in sites}
+    for nth in range(rounds + 1):
+        spent = {"without": sites[0].start(ALONE)}
+        for site in sites[:: 1 if nth % 2 else -1]:
+            spent[site.network] = site.start(site.with_hook)
+        for name in spent if nth else ():  # the first round warms up
+            samples[name].append(spent[name])
+    plain, hooked, *older = medians(samples)
+    lines = [
+        f"a start without the hook {plain:7.1f} ms, with it {hooked:7.1f} ms: "
+        f"{hooked - plain:.1f} ms longer (goal {LONGEST_START})"
+    ]
+    goals = [goal("ms that the hook adds", hooked - plain, "≤", LONGEST_START)]
+    for then in older:
+        lines.append(f"with the older build's hook {then:.1f} ms: {hooked / then:.2f} (goal 1)")
+        goals.append(goal("a start ÷ that with the older build", hooked / then, "≤", NO_SLOWER))
+    return lines, goals
+
+
+def many(sites: Sequence[Site], _: int) -> Result:
+    plain, hooked = (sites[0].start_all(options) for options in (ALONE, sites[0].with_hook))
+    line = f"{AT_ONCE} at once without the hook {plain:.1f} s, with it {hooked:.1f} s"
+    return [f"{line}, all with an address of their own"], []
+
+
+def restarted(site: Site, agent: Agent, _: int) -> float:
+    """The milliseconds from the start of a container without the hook until it has its link."""
+    site.docker("restart", "-t", "0", site.network)
+    agent.awaits("repaired", site.network)
+    now = time.time()
+    started = site.docker("inspect", "-f", "{{.State.StartedAt}}", site.network)
+    at = datetime.datetime.fromisoformat(started.strip()[:26] + "+00:00")
+    return (now - at.timestamp()) * 1000
+
+
+def deleted(site: Site, agent: Agent, nth: int) -> float:
+    """Each round deletes another link, for the agent backs off from one that goes all the time."""
+    return agent.repair(f"{site.network}-{nth}")
+
+
+def populate(site: Site, rounds: int) -> None:
+    """Attaches a container by hand, and a namespace for each round."""
+    site.netpipe("gc")  # or the agent would free what the containers before it had
+    site.docker("run", "-d", "--name", site.network, *ALONE, "local/busybox")
+    site.netpipe("attach", site.network, f"net:{site.network}", "auto")
+    for nth in range(rounds + 1):
+        named_netns(f"{site.network}-{nth}")
+        site.netpipe("attach", f"netns:{site.network}-{nth}", f"net:{site.network}", "auto")
+
+
+def agents(sites: Sequence[Site], rounds: int) -> Result:
+    """The agents of all builds run at once."""
+    for site in sites:
+        populate(site, rounds)
+    with contextlib.ExitStack() as stack:
+        running = [stack.enter_context(Agent(site.command("agent"))) for site in sites]
+        for agent in running:
+            agent.awaits("connected")
+        time.sleep(CALM)
+        before = [agent.sleeps() for agent in running]
+        time.sleep(IDLE)
+        woken = [agent.woken_since(then) for agent, then in zip(running, before, strict=True)]
+        memory = [agent.memory() for agent in running]
+        rows = {
+            f"{work.__name__} {site.network}": functools.partial(work, site, agent)
+            for work in (restarted, deleted)
+            for site, agent in zip(sites, running, strict=True)
+        }
+        spent = medians(in_turn(rounds, rows))
+    sites[0].docker("rm", "-f", *(site.network for site in sites))
+    restart, repair = spent[: len(sites)], spent[len(sites) :]
+
+    def beside(values: Sequence[float], unit: str, bound: int) -> str:
+        older = "".join(f"; the older build {round(value, 1):g}" for value in values[1:])
+        return f"{round(values[0], 1):g} {unit} (goal {bound}{older})"
+
+    lines = [
+        f"without the hook, the agent makes the link {beside(restart, 'ms', SOON)} after the start",
+        f"a deleted link is back after {beside(repair, 'ms', LONGEST_REPAIR)}",
+        f"an idle agent with {rounds + 2} attachments: {beside(memory, 'MB', MOST_MEMORY)}, "
+        f"woken {beside(woken, 'times', 0)} in {IDLE} s",
+    ]
+    return lines, [
+        goal("ms until a deleted link is back", repair[0], "≤", LONGEST_REPAIR),
+        goal("MB of an idle agent", memory[0], "≤", MOST_MEMORY),
+        goal("wake-ups of an idle agent", woken[0], "≤", 0),
+    ]
+
+
+def networks(sites: Sequence[Site], rounds: int) -> Result:
+    return compared(sites[0], rounds), []
 
 
 def main() -> None:
     parser = argparse.ArgumentParser()
     for name in ("bin", "dir", "rounds", "out"):
         parser.add_argument(f"--{name}", required=True)
+    parser.add_argument("--beside")
+    parser.add_argument("only", nargs="*")
     args = parser.parse_args()
-    site = Site(args.bin, args.dir)
-    kinds = {"without": ["--network", "none"]}
-    kinds["with the hook"] = [*kinds["without"], "--device", "netpipe/net=lan"]
-    rows = {name: lambda _, options=options: site.start(options) for name, options in kinds.items()}
-    samples = in_turn(int(args.rounds), rows)
-    measured = {name: summary(values) for name, values in samples.items()}
-    plain, hooked = (measured[name]["median"] for name in kinds)
-    at_once = {name: site.start_all(options) for name, options in kinds.items()}
-    after = restored(site, int(args.rounds))
-    memory, woken = idle_agent(site)
-    lines = [
-        f"a start without the hook {plain:7.1f} ms, with it {hooked:7.1f} ms: "
-        f"{hooked - plain:.1f} ms longer (goal {LONGEST_START})",
-        f"{AT_ONCE} at once without it {at_once['without']:.1f} s, "
-        f"with it {at_once['with the hook']:.1f} s, all with an address of their own",
-        f"without the hook, the agent makes the link {after:.0f} ms after the start (goal {SOON})",
-        f"an idle agent: {memory:.1f} MB (goal {MOST_MEMORY}), woken {woken} times in {IDLE} s",
-        *compared(site, int(args.rounds)),
-    ]
-    publish("\n".join(lines) + "\n", args.out, f"{args.dir}/start.json", measured)
-    sys.exit(hooked - plain > LONGEST_START or memory > MOST_MEMORY or woken > 0)
+    programs = [args.bin, args.beside] if args.beside else [args.bin]
+    sites = [Site(program, args.dir, nth) for nth, program in enumerate(programs)]
+    rows = {"hook": hook, "many": many, "agent": agents, "networks": networks}
+    results = [row(sites, int(args.rounds)) for name, row in rows.items() if asked(name, args.only)]
+    text = "".join(f"{line}\n" for lines, _ in results for line in lines)
+    reached = [one for _, goals in results for one in goals]
+    publish(text, args.out, f"{args.dir}/start.json", reached)
+    sys.exit(not all(one["pass"] for one in reached))
 
 
 if __name__ == "__main__":

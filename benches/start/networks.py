@@ -3,13 +3,10 @@
 import os
 import subprocess
 import time
-from typing import TYPE_CHECKING
 
+from host import Site
 from report import summary
 from run import in_turn
-
-if TYPE_CHECKING:
-    from main import Site
 
 AT_ONCE = 50
 ROUNDS_AT_ONCE = 3
@@ -19,7 +16,7 @@ OWN = {
 }
 
 
-def connected(site: "Site", driver: str) -> float:
+def connected(site: Site, driver: str) -> float:
     """Connects a running container; the milliseconds that it took."""
     begin = time.perf_counter()
     site.docker("network", "connect", f"of-{driver}", "bench")
@@ -28,7 +25,7 @@ def connected(site: "Site", driver: str) -> float:
     return spent
 
 
-def compared(site: "Site", rounds: int) -> list[str]:
+def compared(site: Site, rounds: int) -> list[str]:
     """The lines that tell how the two drivers compare."""
     socket = f"{os.environ['NETPIPE_TEST_PLUGINS']}/netpipe.sock"
     agent = subprocess.Popen(
@@ -43,7 +40,7 @@ def compared(site: "Site", rounds: int) -> list[str]:
         agent.wait()
 
 
-def beside(site: "Site", rounds: int) -> list[str]:
+def beside(site: Site, rounds: int) -> list[str]:
     """The same while an agent serves Docker."""
     for driver, options in OWN.items():
         site.docker("network", "create", "--internal", "-d", driver, *options, f"of-{driver}")

@@ -1,0 +1,87 @@
+"""A real etcd, and a relay before it that counts what its clients read."""
+
+import base64
+import contextlib
+import http.client
+import json
+import socket
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from run import fail
+
+PORT = 12379
+AT_ONCE = 128  # operations of a transaction: the default of --max-txn-ops
+
+
+def encoded(text: str) -> str:
+    return base64.b64encode(text.encode()).decode()
+
+
+class Etcd:
+    """It runs within a `with`. Clients that use `url` are counted, its own methods are not."""
+
+    def __init__(self, program: str, directory: str) -> None:
+        url = f"http://127.0.0.1:{PORT}"
+        options = ["--listen-client-urls", url, "--advertise-client-urls", url]
+        options += ["--data-dir", directory, "--log-level", "fatal", "--unsafe-no-fsync"]
+        self.process = subprocess.Popen([program, *options])
+        self.listener = socket.create_server(("127.0.0.1", 0))
+        self.url = f"http://127.0.0.1:{self.listener.getsockname()[1]}"
+        self.sent, self.lock = 0, threading.Lock()
+        threading.Thread(target=self.relay, daemon=True).start()
+
+    def __enter__(self) -> "Etcd":
+        for _ in range(600):
+            with contextlib.suppress(ConnectionError):
+                self.ask("range", {"key": encoded("any")})
+                return self
+            time.sleep(0.05)
+        self.process.kill()
+        fail("etcd does not answer")
+
+    def __exit__(self, *_: object) -> None:
+        self.process.kill()
+        self.process.wait()
+
+    def ask(self, method: str, request: object) -> dict[str, Any]:
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", PORT)) as connection:
+            connection.request("POST", f"/v3/kv/{method}", json.dumps(request))
+            answer = connection.getresponse()
+            if answer.status != 200:
+                raise ConnectionError(answer.read())
+            return dict(json.load(answer))
+
+    def get(self, key: str) -> str:
+        pair = self.ask("range", {"key": encoded(key)})["kvs"][0]
+        return base64.b64decode(pair["value"]).decode()
+
+    def put(self, pairs: Mapping[str, str]) -> None:
+        puts = [{"request_put": {"key": encoded(k), "value": encoded(v)}} for k, v in pairs.items()]
+        for first in range(0, len(puts), AT_ONCE):
+            self.ask("txn", {"success": puts[first : first + AT_ONCE]})
+
+    def read_by(self, work: Callable[[], object]) -> int:
+        """The bytes that etcd sends to its clients while some work is done."""
+        before = self.sent
+        work()
+        return self.sent - before
+
+    def relay(self) -> None:
+        while True:
+            client, _ = self.listener.accept()
+            server = socket.create_connection(("127.0.0.1", PORT))
+            for ends in ((client, server, False), (server, client, True)):
+                threading.Thread(target=self.carry, args=ends, daemon=True).start()
+
+    def carry(self, source: socket.socket, sink: socket.socket, counts: bool) -> None:
+        with contextlib.suppress(OSError):
+            sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while data := source.recv(1 << 16):
+                with self.lock:
+                    self.sent += len(data) if counts else 0
+                sink.sendall(data)
+            sink.shutdown(socket.SHUT_RDWR)
