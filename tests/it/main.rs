@@ -13,6 +13,7 @@
 )]
 
 mod bad_input;
+mod converge;
 mod dhcp;
 mod docker;
 mod docs;

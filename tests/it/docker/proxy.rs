@@ -10,7 +10,7 @@ use super::engine::Engine;
 use crate::support::Host;
 
 /// What to do with a piece of a request before it is passed on.
-type Watch = dyn Fn(&str) + Send + Sync;
+type Watch = dyn Fn(&str, &UnixStream) + Send + Sync;
 
 /// Starts a proxy on a socket of the host's directory; gives its address.
 pub fn start(host: &Host, engine: &Engine, watch: impl Fn(&str) + Send + Sync + 'static) -> String {
@@ -25,6 +25,15 @@ pub fn serve(
     engine: &Engine,
     watch: impl Fn(&str) + Send + Sync + 'static,
 ) {
+    serve_with_client(listener, engine, move |text, _| watch(text));
+}
+
+/// The same for a watcher that also gets the client's connection.
+pub fn serve_with_client(
+    listener: UnixListener,
+    engine: &Engine,
+    watch: impl Fn(&str, &UnixStream) + Send + Sync + 'static,
+) {
     let behind = engine.url.strip_prefix("unix://").unwrap().to_owned();
     let watch: Arc<Watch> = Arc::new(watch);
     // Threads end with their connections, the listener with the test's process.
@@ -34,7 +43,7 @@ pub fn serve(
             let (back, forth) = (client.try_clone().unwrap(), engine.try_clone().unwrap());
             let watch = watch.clone();
             thread::spawn(move || pass(&engine, &back, |_| {}));
-            thread::spawn(move || pass(&client, &forth, |text| watch(text)));
+            thread::spawn(move || pass(&client, &forth, |text| watch(text, &client)));
         }
     });
 }

@@ -179,6 +179,14 @@ impl Host {
     /// Everything that netpipe could have changed on this host and in its containers.
     #[track_caller]
     pub fn snapshot(&self) -> Snapshot {
+        let mut snapshot = self.kernel();
+        snapshot.add_store(&self.state_dir());
+        snapshot
+    }
+
+    /// The same without the store.
+    #[track_caller]
+    pub fn kernel(&self) -> Snapshot {
         let mut snapshot = Snapshot::default();
         snapshot.add_namespace("host", &self.place);
         for container in self.containers.borrow().iter() {
@@ -187,7 +195,6 @@ impl Host {
         if let Some(ovs) = &*self.ovs.borrow() {
             snapshot.add_lines("Open vSwitch", ovs.rows(&self.place));
         }
-        snapshot.add_store(&self.state_dir());
         snapshot
     }
 

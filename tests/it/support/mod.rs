@@ -9,6 +9,7 @@
 //! ```
 
 mod call;
+mod etcd;
 mod host;
 mod modules;
 mod namespaces;
@@ -25,6 +26,7 @@ mod tables;
 pub mod wan;
 
 pub use call::{Args, Call};
+pub use etcd::{Etcd, Meter};
 pub use host::{Container, Host};
 pub use namespaces::Namespaces;
 pub use ovs::Ovs;

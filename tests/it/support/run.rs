@@ -55,6 +55,14 @@ impl Run {
         self.ended.code()
     }
 
+    /// Its output as an error, unless its status is 0.
+    pub fn succeeded(self) -> Result<(), String> {
+        match self.ended.success() {
+            true => Ok(()),
+            false => Err(format!("{}: {}{}", self.ended, self.out, self.err)),
+        }
+    }
+
     /// The signal that killed it, if one did.
     pub fn signal(&self) -> Option<i32> {
         self.ended.signal()

@@ -1,77 +1,15 @@
 //! Containers that start while the shared store does not answer.
 
 use std::fs;
-use std::net::TcpListener;
-use std::process::Child;
 use std::time::{Duration, Instant};
 
-use tempfile::TempDir;
-
 use super::agent::Agent;
-use super::{Engine, Ready, variable};
-use crate::support::Call;
-
-/// An etcd in the engine's network, which ends with the value.
-pub(super) struct Store {
-    engine: Engine,
-    directory: TempDir,
-    pub(super) url: String,
-    process: Option<Child>,
-}
-
-impl Store {
-    pub(super) fn start() -> Self {
-        let engine = Engine::docker();
-        let free = engine.place().run(|| TcpListener::bind("127.0.0.1:0"));
-        let url = format!("http://{}", free.unwrap().local_addr().unwrap());
-        let mut store = Self {
-            engine,
-            directory: TempDir::new().unwrap(),
-            url,
-            process: None,
-        };
-        store.start_again();
-        store
-    }
-
-    fn call(&self, program: &str, line: &str) -> Call<'_> {
-        let binaries = variable("NETPIPE_TEST_ETCD35");
-        let line = line.replace("URL", &self.url);
-        Call::new(self.engine.place(), format!("{binaries}/{program}"), line)
-    }
-
-    fn start_again(&mut self) {
-        let line = format!(
-            "--data-dir {} --listen-client-urls URL --advertise-client-urls URL \
-             --listen-peer-urls unix://peer:0 --logger zap --log-level fatal",
-            self.directory.path().join("data").display()
-        );
-        let call = self.call("etcd", &line).directory(self.directory.path());
-        self.process = Some(call.spawn());
-        let end = Instant::now() + Duration::from_secs(30);
-        let asks = || self.call("etcdctl", "--endpoints URL get any").run();
-        while asks().code() != Some(0) {
-            assert!(Instant::now() < end, "etcd does not answer");
-        }
-    }
-
-    fn stop(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            let _ = process.kill();
-            let _ = process.wait();
-        }
-    }
-}
-
-impl Drop for Store {
-    fn drop(&mut self) {
-        self.stop();
-    }
-}
+use super::{Engine, Ready};
+use crate::support::Etcd;
 
 #[test]
 fn a_container_gets_back_what_it_had_and_nothing_new() {
-    let mut store = Store::start();
+    let mut store = Etcd::start(Engine::docker().place());
     let ready = Ready::sharing(Some(store.url.clone()));
     ready.run("web", "lan", &["--network", "none"]).status(0);
     ready.run("db", "label", &[]).status(0);
@@ -117,7 +55,7 @@ fn a_container_gets_back_what_it_had_and_nothing_new() {
 
 #[test]
 fn the_agent_restores_a_link_and_tells_the_store_when_it_answers() {
-    let mut store = Store::start();
+    let mut store = Etcd::start(Engine::docker().place());
     let ready = Ready::sharing(Some(store.url.clone()));
     let name = ready.name("web");
     ready
@@ -125,9 +63,9 @@ fn the_agent_restores_a_link_and_tells_the_store_when_it_answers() {
         .status(0);
     ready.netpipe(&format!("attach {name} {} 10.7.0.5/24", ready.class));
     let mut agent = Agent::start(&ready);
-    let records = |store: &Store| {
-        let line = "--endpoints URL get --prefix --print-value-only /netpipe/v1/attachments/";
-        store.call("etcdctl", line).run().status(0).out
+    let records = |store: &Etcd| {
+        let line = "get --prefix --print-value-only /netpipe/v1/attachments/";
+        store.etcdctl(line).run().status(0).out
     };
     let before = records(&store);
     store.stop();

@@ -28,21 +28,21 @@ const TELL: &str = "ip -o -4 address; trap : TERM; sleep 1000000 & wait";
 
 /// The tests' engine and its host, set up for a registered network and for labels. Other tests set up
 /// the same engine, so its devices are of a class of their own.
-struct Ready {
-    engine: Engine,
-    host: Host,
+pub struct Ready {
+    pub engine: Engine,
+    pub host: Host,
     /// Also the name of the network's bridge, and the start of the containers' names.
-    class: String,
+    pub class: String,
     /// The shared store, if the host uses one.
     kv: Option<String>,
 }
 
 impl Ready {
-    fn new() -> Self {
+    pub fn new() -> Self {
         Self::sharing(None)
     }
 
-    fn sharing(kv: Option<String>) -> Self {
+    pub fn sharing(kv: Option<String>) -> Self {
         let engine = Engine::docker();
         let host = engine.host();
         // One that is short enough for a bridge, and is made as such.
@@ -73,7 +73,7 @@ impl Ready {
     }
 
     #[track_caller]
-    fn netpipe(&self, line: &str) -> Run {
+    pub fn netpipe(&self, line: &str) -> Run {
         self.try_netpipe(line).status(0)
     }
 
@@ -86,18 +86,18 @@ impl Ready {
     }
 
     /// The full name of a container.
-    fn name(&self, short: &str) -> String {
+    pub fn name(&self, short: &str) -> String {
         format!("{}-{short}", self.class)
     }
 
     /// `docker`, with words that may have blanks.
-    fn docker(&self, words: &[&str]) -> Run {
+    pub fn docker(&self, words: &[&str]) -> Run {
         let all = [&["-H", self.engine.url.as_str()], words].concat();
         Call::new(self.host.place(), "docker", all.as_slice()).run()
     }
 
     /// Starts a new container with the device of that name, and these options.
-    fn run(&self, short: &str, device: &str, options: &[&str]) -> Run {
+    pub fn run(&self, short: &str, device: &str, options: &[&str]) -> Run {
         let (name, device) = (self.name(short), format!("netpipe/{}={device}", self.class));
         let start = ["run", "-d", "--name", &name, "--device", &device];
         let end = ["local/busybox", "sh", "-c", TELL];

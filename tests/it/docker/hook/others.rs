@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use super::Ready;
 use super::agent::Agent;
-use super::away::Store;
+use crate::docker::engine::Engine;
+use crate::support::Etcd;
 
 /// Waits until `netpipe service list` prints this.
 fn await_services(ready: &Ready, wanted: &str) {
@@ -20,7 +21,7 @@ fn await_services(ready: &Ready, wanted: &str) {
 
 #[test]
 fn a_container_with_the_label_is_found_while_it_runs() {
-    let store = Store::start();
+    let store = Etcd::start(Engine::docker().place());
     let ready = Ready::sharing(Some(store.url.clone()));
     let agent = Agent::start(&ready);
     let label = ["--label", "netpipe.service=shop:8080, admin:81"];
@@ -66,7 +67,7 @@ fn a_container_with_the_label_is_found_while_it_runs() {
 
 #[test]
 fn agents_hear_who_comes_and_who_is_gone() {
-    let store = Store::start();
+    let store = Etcd::start(Engine::docker().place());
     let ready = Ready::sharing(Some(store.url.clone()));
     let mut agent = Agent::start(&ready);
     let other = ready.engine.host();
@@ -93,7 +94,7 @@ fn agents_hear_who_comes_and_who_is_gone() {
 
 #[test]
 fn the_agent_keeps_a_proxy_of_the_store_running() {
-    let store = Store::start();
+    let store = Etcd::start(Engine::docker().place());
     let ready = Ready::sharing(Some(store.url.clone()));
     let socket = ready.host.directory().join("proxy.sock");
     let _agent = Agent::start_with(&ready, &format!("--kv-proxy {}", socket.display()));

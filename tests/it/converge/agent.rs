@@ -1,0 +1,161 @@
+//! The agent as a process, with all that it has told.
+
+use std::io::{BufRead, BufReader, Read};
+use std::process::Child;
+use std::sync::{Arc, Mutex};
+use std::thread;
+
+use serde_json::Value;
+
+use super::until;
+use crate::support::Host;
+
+/// The target of the attachment that [`Agent::settle`] needs.
+pub const MARK: &str = "netns:mark";
+
+/// It is killed with the value. If the test fails, its lines are printed.
+pub struct Agent<'a> {
+    host: &'a Host,
+    process: Child,
+    lines: Arc<Mutex<Vec<String>>>,
+}
+
+impl<'a> Agent<'a> {
+    /// One that answers, and may still be at its first pass.
+    #[track_caller]
+    pub fn start(host: &'a Host) -> Self {
+        Self::start_with(host, &[])
+    }
+
+    /// The same with these variables.
+    #[track_caller]
+    pub fn start_with(host: &'a Host, variables: &[(&'static str, &str)]) -> Self {
+        let call = host.call("agent --json").envs(variables.iter().copied());
+        let mut process = call.spawn_piped();
+        let lines = Arc::default();
+        collect(process.stdout.take().unwrap(), Arc::clone(&lines));
+        collect(process.stderr.take().unwrap(), Arc::clone(&lines));
+        let agent = Self {
+            host,
+            process,
+            lines,
+        };
+        until("the agent does not answer", || {
+            host.netpipe("agent status").succeeded()
+        });
+        agent
+    }
+
+    /// One that is past its first pass: only events make it work from now on. It attaches [`MARK`].
+    #[track_caller]
+    pub fn settled(host: &'a Host) -> Self {
+        Self::settled_with(host, &[])
+    }
+
+    /// The same with these variables.
+    #[track_caller]
+    pub fn settled_with(host: &'a Host, variables: &[(&'static str, &str)]) -> Self {
+        host.container("mark");
+        let attach = host.call(format!("attach {MARK} br-mark 10.99.0.5/24"));
+        attach.envs(variables.iter().copied()).run().status(0);
+        let agent = Self::start_with(host, variables);
+        agent.settle();
+        agent
+    }
+
+    /// Waits until the agent has dealt with all that happened so far: it restores [`MARK`] twice, and
+    /// the second time begins after the first has ended. Five calls would be a fight.
+    #[track_caller]
+    pub fn settle(&self) {
+        self.restores_mark();
+        self.restores_mark();
+    }
+
+    #[track_caller]
+    pub fn restores_mark(&self) {
+        let before = self.told("repaired", MARK).len();
+        self.host.sh("ip -n mark link del eth1");
+        self.awaits_more(before, "repaired", MARK);
+    }
+
+    /// Its events so far.
+    pub fn events(&self) -> Vec<Value> {
+        let lines = self.lines.lock().unwrap();
+        let all = lines.iter().flat_map(|line| serde_json::from_str(line));
+        all.collect()
+    }
+
+    /// Its events of one kind about a thing: a target, or what the detail names.
+    pub fn told(&self, event: &str, thing: &str) -> Vec<Value> {
+        let mut all = self.events();
+        all.retain(|one| one["event"] == event && is_about(one, thing));
+        all
+    }
+
+    #[track_caller]
+    pub fn awaits(&self, event: &str, thing: &str) {
+        self.awaits_more(0, event, thing);
+    }
+
+    /// Waits until there are more than so many such events.
+    #[track_caller]
+    pub fn awaits_more(&self, than: usize, event: &str, thing: &str) {
+        until(&format!("no event `{event}` of {thing}"), || {
+            let count = self.told(event, thing).len();
+            (count > than).then_some(()).ok_or(count)
+        });
+    }
+
+    /// A list of `agent status`.
+    #[track_caller]
+    pub fn listed(&self, field: &str) -> Vec<Value> {
+        let status = self.host.netpipe("agent status --json").status(0).json();
+        let list = status[field].as_array();
+        list.unwrap_or_else(|| panic!("no `{field}` in {status}"))
+            .clone()
+    }
+
+    /// Waits until a thing is among the problems.
+    #[track_caller]
+    pub fn awaits_problem(&self, thing: &str) -> Value {
+        until(&format!("{thing} is no problem"), || {
+            let all = self.listed("problems");
+            let is_it = |one: &&Value| one["name"].as_str().unwrap().contains(thing);
+            let found = all.iter().find(is_it).cloned();
+            found.ok_or(all)
+        })
+    }
+
+    #[track_caller]
+    pub fn awaits_no_problem(&self) {
+        until("problems are left", || {
+            let all = self.listed("problems");
+            all.is_empty().then_some(()).ok_or(all)
+        });
+    }
+}
+
+fn is_about(event: &Value, thing: &str) -> bool {
+    match event["target"].as_str() {
+        Some(target) => target == thing,
+        None => event["detail"].as_str().unwrap_or("").contains(thing),
+    }
+}
+
+fn collect(from: impl Read + Send + 'static, lines: Arc<Mutex<Vec<String>>>) {
+    thread::spawn(move || {
+        for line in BufReader::new(from).lines().map_while(Result::ok) {
+            lines.lock().unwrap().push(line);
+        }
+    });
+}
+
+impl Drop for Agent<'_> {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+        if let (true, Ok(lines)) = (thread::panicking(), self.lines.lock()) {
+            eprintln!("--- the agent\n{}", lines.join("\n"));
+        }
+    }
+}

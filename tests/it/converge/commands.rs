@@ -1,0 +1,105 @@
+//! The agent sees each step of a command as damage, and must undo none.
+
+use std::fs;
+
+use super::agent::{Agent, MARK};
+use super::wired;
+use crate::support::{Host, needs};
+
+const ROUNDS: usize = 8;
+
+/// Runs these lines some times beside the agent, `N` being the round: a thing of a new name is in no fight.
+/// Claims that the agent does nothing, and that nothing is left.
+#[track_caller]
+fn leaves_nothing(host: &Host, lines: &[&str]) {
+    let agent = Agent::settled(host);
+    let keys = || Vec::from_iter(host.store().into_iter().map(|(key, _)| key));
+    let before = (host.kernel(), keys());
+    for round in 0..ROUNDS {
+        for line in lines {
+            let line = line.replace('N', &round.to_string());
+            let call = host.call(line).directory(host.directory());
+            call.run().status(0);
+        }
+    }
+    agent.settle();
+    let mut events = agent.events();
+    events.retain(|event| event["event"].is_string() && event["target"] != MARK);
+    assert!(events.is_empty(), "{events:#?}");
+    before.0.assert_same(&host.kernel());
+    assert_eq!(keys(), before.1);
+    agent.awaits_no_problem();
+}
+
+#[test]
+fn attach_and_detach() {
+    let host = Host::new();
+    host.container("web");
+    host.container("db");
+    leaves_nothing(
+        &host,
+        &[
+            "attach netns:web brN 10.0.0.5/24@10.0.0.1 -i eN",
+            "attach netns:web brN 10.0.0.6/24 -i eN --mtu 1400 --replace",
+            "attach netns:web veth:netns:db 10.1.0.1/30 -i pN --peer-address 10.1.0.2/30",
+            "detach netns:web --all",
+        ],
+    );
+}
+
+#[test]
+fn bridges_ports_and_routes() {
+    let host = wired();
+    host.sh("ip link add nic0 type veth peer name nic1");
+    leaves_nothing(
+        &host,
+        &[
+            "bridge add brN --address 10.0.0.1/24",
+            "bridge port add brN nic0",
+            "direct-route add 10.2.N.0/24 via 192.168.7.9",
+            "direct-route del 10.2.N.0/24",
+            "bridge port del brN nic0",
+            "bridge del brN",
+        ],
+    );
+}
+
+#[test]
+fn tunnels_and_peers() {
+    if !needs("vxlan") {
+        return;
+    }
+    leaves_nothing(
+        &wired(),
+        &[
+            "tunnel add vxlan vxN --vni 7 --remote 192.168.7.9 --bridge brN",
+            "tunnel peer add vxN 192.168.7.30",
+            "tunnel peer del vxN 192.168.7.30",
+            "tunnel del vxN",
+        ],
+    );
+}
+
+#[test]
+fn apply_and_prune() {
+    if !needs("vxlan") {
+        return;
+    }
+    let host = wired();
+    host.container("web");
+    host.container("db");
+    let head = "version: 1\nname: shop\n";
+    let write = |name: &str, text: &str| fs::write(host.directory().join(name), text).unwrap();
+    write("none.yaml", head);
+    for n in 0..ROUNDS {
+        let text = format!(
+            "{head}bridges: {{br{n}: {{address: 10.0.0.1/24}}}}\n\
+             tunnels: {{vx{n}: {{kind: vxlan, remote: 192.168.7.9, vni: 7, bridge: br{n}}}}}\n\
+             attachments:\n  \
+             netns:web: [{{link: br{n}, ifname: e{n}, address: 10.0.0.5/24}}]\n  \
+             netns:db: [{{link: br{n}, ifname: e{n}, address: 10.0.0.6/24}}]\n"
+        );
+        write(&format!("{n}.yaml"), &text);
+    }
+    leaves_nothing(&host, &["apply -f N.yaml", "apply -f none.yaml --prune"]);
+}

@@ -1,0 +1,162 @@
+//! Containers of a real engine.
+
+use std::io::Write;
+use std::os::unix::net::UnixListener;
+use std::sync::{Arc, RwLock, mpsc};
+use std::thread;
+use std::time::Instant;
+
+use nix::sys::signal::Signal;
+
+use super::agent::Agent;
+use super::slow::STORE_TIMEOUT;
+use super::{PATIENCE, host_end, until, until_sh};
+use crate::docker::compose::project::Project;
+use crate::docker::engine::Engine;
+use crate::docker::hook::Ready;
+use crate::docker::proxy;
+use crate::support::{Etcd, Host};
+
+#[test]
+fn a_container_is_looked_after_also_in_its_next_namespace() {
+    let (engine, host) = (Engine::docker(), Host::new());
+    let web = engine.run("--network none");
+    let of_engine = [("NETPIPE_ENGINE", engine.url.as_str())];
+    let attach = host.call(format!("attach {} br0 10.0.0.5/24@10.0.0.1", web.name));
+    attach.envs(of_engine).run().status(0);
+    let agent = Agent::settled_with(&host, &of_engine);
+    let is_whole = || {
+        until("no default route", || {
+            let routes = web.sh("ip route");
+            let has = routes.contains("default via 10.0.0.1");
+            has.then_some(()).ok_or(routes)
+        });
+    };
+    web.sh("ip -4 address flush dev eth1");
+    is_whole();
+    web.client("restart -t 0");
+    is_whole();
+    agent.settle();
+    web.sh("ip route del default");
+    is_whole();
+}
+
+#[test]
+fn a_container_that_restarts_again_and_again_is_in_no_fight() {
+    let (engine, host) = (Engine::docker(), Host::new());
+    let web = engine.run("--network none");
+    let of_engine = [("NETPIPE_ENGINE", engine.url.as_str())];
+    let attach = host.call(format!("attach {} br0 10.0.0.5/24", web.name));
+    attach.envs(of_engine).run().status(0);
+    let agent = Agent::start_with(&host, &of_engine);
+    agent.awaits("connected", "");
+    for before in 0..12 {
+        web.client("restart -t 0");
+        agent.awaits_more(before, "repaired", &web.name);
+    }
+    assert!(agent.told("contested", &web.name).is_empty());
+}
+
+#[test]
+fn others_are_repaired_while_an_engine_hangs() {
+    let (engine, host) = (Engine::docker(), Host::new());
+    let web = engine.run("--network none");
+    let (gate, (note, held)) = (Arc::new(RwLock::new(())), mpsc::channel());
+    let (passage, name, id) = (Arc::clone(&gate), web.name.clone(), web.id.clone());
+    let socket = host.directory().join("engine.sock");
+    let listener = UnixListener::bind(&socket).unwrap();
+    proxy::serve_with_client(listener, &engine, move |request, client| {
+        if passage.try_read().is_err() && (request.contains(&name) || request.contains(&id)) {
+            let _ = note.send(client.try_clone().unwrap());
+        }
+        drop(passage.read());
+    });
+    let url = format!("unix://{}", socket.display());
+    let of_engine = [("NETPIPE_ENGINE", url.as_str())];
+    let attach = host.call(format!("attach {} br0 10.0.0.5/24", web.name));
+    attach.envs(of_engine).run().status(0);
+    let end = host_end(&host, &web.name);
+    let agent = Agent::settled_with(&host, &of_engine);
+    agent.awaits("connected", "");
+
+    let closed = gate.write().unwrap();
+    host.sh(&format!("ip link del {end}"));
+    let mut question = held.recv_timeout(PATIENCE).unwrap();
+    agent.restores_mark();
+    // This fails once the other end has closed the connection.
+    let is_waited_for = question.write(&[]).is_ok();
+    assert!(is_waited_for, "the agent gave up on the engine first");
+    drop(closed);
+    agent.awaits("repaired", &web.name);
+}
+
+#[test]
+fn restarted_containers_do_not_queue_behind_a_silent_store() {
+    let (engine, host) = (Engine::docker(), Host::new());
+    let etcd = Etcd::start(host.place());
+    let variables = [
+        ("NETPIPE_ENGINE", engine.url.as_str()),
+        ("NETPIPE_KV", etcd.url.as_str()),
+    ];
+    let all = [1, 2, 3].map(|nth| {
+        let one = engine.run("--network none");
+        let attach = host.call(format!("attach {} br0 10.0.0.{nth}/24", one.name));
+        attach.envs(variables).run().status(0);
+        one
+    });
+    let agent = Agent::settled_with(&host, &variables);
+    agent.awaits("connected", "");
+    agent.settle();
+    etcd.signal(Signal::SIGSTOP);
+    let names = all.each_ref().map(|one| one.name.as_str());
+    let count = || {
+        let repaired = |name: &&&str| !agent.told("repaired", name).is_empty();
+        names.iter().filter(repaired).count()
+    };
+    let times = thread::scope(|scope| {
+        scope.spawn(|| {
+            let line = format!("restart -t 0 {}", names.join(" "));
+            engine.client(&line).status(0);
+        });
+        [1, 2, 3].map(|wanted| {
+            until("links are missing", || {
+                (count() >= wanted).then(Instant::now).ok_or(count())
+            })
+        })
+    });
+    // Repairs that each wait for the store are a whole timeout apart.
+    let gaps = [times[1] - times[0], times[2] - times[1]];
+    let least = gaps[0].min(gaps[1]);
+    assert!(least < STORE_TIMEOUT * 9 / 10, "{gaps:?}");
+}
+
+#[test]
+fn a_projects_bridge_and_network_go_when_the_agent_frees_their_last_address() {
+    let ready = Ready::new();
+    let (class, bridge) = (&ready.class, format!("{}s", ready.class));
+    let text = format!(
+        "services:
+  net:
+    provider: {{type: netpipe, options: {{bridge: {bridge}, network: shop, subnet: 10.6.0.0/24}}}}
+  web:
+    image: local/busybox
+    network_mode: none
+    depends_on: [net]
+    devices: [netpipe/{class}=label]
+    labels: {{netpipe.attach: 'net:shop auto'}}
+"
+    );
+    let agent = Agent::start_with(&ready.host, &[("NETPIPE_ENGINE", &ready.engine.url)]);
+    let project = Project::new(&ready.engine, &ready.host, &text);
+    project.does("up -d");
+    ready.netpipe("list").stdout_has("10.6.0.");
+    project.does("down -t 0");
+    agent.awaits("released", &format!("{}-web-1", project.name));
+    until_sh(&ready.host, &format!("! ip link show {bridge}"));
+    until("records are left", || {
+        let mut keys = ready.host.store();
+        keys.retain(|(key, _)| !key.ends_with("/networks/lan"));
+        keys.is_empty().then_some(()).ok_or(keys)
+    });
+    project.has_no(&bridge);
+}

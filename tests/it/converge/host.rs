@@ -1,0 +1,264 @@
+//! Damage on the host: to bridges, ports, tunnels, routes, the firewall and the file of devices.
+
+use std::fs;
+
+use super::agent::Agent;
+use super::{host_end, make, plug, undoes, until, until_same, until_sh, wired};
+use crate::support::{Host, needs, scene};
+
+const TUNNEL: &str = "tunnel add vxlan vx0 --vni 7 --remote 192.168.7.9 --bridge br0";
+const ROUTE: &str = "direct-route add 10.2.0.0/24 via 192.168.7.9";
+/// The first one also makes the chains that are empty, so it comes before any snapshot.
+const RELOAD: &str = "iptables-save | grep -v netpipe | iptables-restore -w 10";
+
+#[test]
+fn a_bridge_comes_back() {
+    let host = Host::new();
+    let web = host.container("web");
+    host.netpipe("bridge add br0 --address 10.0.0.1/24 --address fd00::1/64")
+        .status(0);
+    host.netpipe("attach netns:web br0 10.0.0.5/24").status(0);
+    let agent = Agent::settled(&host);
+    undoes(
+        &host,
+        &[
+            "ip link del br0",
+            "ip link set br0 down",
+            "ip address del 10.0.0.1/24 dev br0",
+            "ip address del fd00::1/64 dev br0",
+        ],
+    );
+    agent.awaits("repaired", "br0");
+    assert!(web.comes_to_reach("10.0.0.1"));
+}
+
+#[test]
+fn the_hosts_end_of_a_link_comes_back() {
+    let host = Host::new();
+    host.container("web");
+    host.netpipe("attach netns:web br0 10.0.0.5/24").status(0);
+    let _agent = Agent::settled(&host);
+    let end = host_end(&host, "netns:web");
+    let damages = ["down", "nomaster", "master br-mark", "mtu 1400"];
+    let damages = damages.map(|how| format!("ip link set {end} {how}"));
+    undoes(&host, &damages.each_ref().map(String::as_str));
+}
+
+#[test]
+fn a_tunnel_comes_back() {
+    if !needs("vxlan") {
+        return;
+    }
+    let host = wired();
+    make(&host, &[TUNNEL, "tunnel peer add vx0 192.168.7.30"]);
+    let agent = Agent::settled(&host);
+    let peer = "bridge fdb show dev vx0 | grep 'dst 192.168.7.30'";
+    undoes(
+        &host,
+        &[
+            "ip link del vx0",
+            "ip link set vx0 down",
+            "ip link set vx0 nomaster",
+            "ip link set vx0 mtu 1300",
+        ],
+    );
+    agent.awaits("repaired", "vx0");
+    host.sh(peer);
+    host.sh("bridge fdb del 00:00:00:00:00:00 dev vx0 dst 192.168.7.30");
+    until_sh(&host, peer);
+}
+
+/// As a DHCP server that gives the host another address.
+const RENUMBER: &str =
+    "ip address del 192.168.7.2/24 dev eth0 && ip address add 192.168.7.3/24 dev eth0";
+
+#[test]
+fn a_tunnel_without_a_local_address_follows_the_host() {
+    if !needs("vxlan") {
+        return;
+    }
+    let host = wired();
+    let (web, far) = (host.container("web"), host.known("far"));
+    let answer_to = |address: &str| {
+        far.sh(&format!(
+            "ip link del vx; ip link add vx address 02:00:00:00:00:09 type vxlan id 7 \
+             dstport 4789 remote {address} && ip address add 10.0.0.9/24 dev vx && \
+             ip link set vx up"
+        ))
+    };
+    make(&host, &[TUNNEL, "attach netns:web br0 10.0.0.5/24"]);
+    answer_to("192.168.7.2");
+    assert!(web.comes_to_reach("10.0.0.9"));
+    let _agent = Agent::settled(&host);
+    host.sh(RENUMBER);
+    answer_to("192.168.7.3");
+    until_sh(&host, "ip netns exec web ping -n -q -c 1 -W 1 10.0.0.9");
+    host.netpipe("check").status(0);
+}
+
+#[test]
+fn a_tunnel_that_has_lost_the_local_address_it_was_given_is_reported() {
+    if !needs("vxlan") {
+        return;
+    }
+    let host = wired();
+    host.netpipe(format!("{TUNNEL} --local 192.168.7.2"))
+        .status(0);
+    let agent = Agent::settled(&host);
+    host.sh(RENUMBER);
+    host.netpipe("check").status(1).stdout_has("192.168.7.2");
+    agent.awaits_problem("vx0");
+    host.sh("ip -d link show vx0 | grep 'local 192.168.7.2 '");
+    host.sh("ip address add 192.168.7.2/24 dev eth0");
+    agent.awaits_no_problem();
+    host.netpipe("check").status(0);
+}
+
+#[test]
+fn a_macvlan_returns_with_its_card() {
+    if !needs("macvlan") {
+        return;
+    }
+    let host = wired();
+    let web = host.container("web");
+    host.netpipe("attach netns:web eth0 192.168.7.50/24 --host-shim")
+        .status(0);
+    let agent = Agent::settled(&host);
+    let whole = host.kernel();
+    host.sh("ip link del eth0");
+    agent.settle();
+    plug(&host);
+    until_same("the card's return", &whole, || host.kernel());
+    assert!(web.comes_to_reach("192.168.7.9"));
+    assert!(web.comes_to_reach("192.168.7.2"));
+}
+
+#[test]
+fn a_direct_route_waits_for_the_hosts_address() {
+    let host = wired();
+    host.netpipe(ROUTE).status(0);
+    // A boot, at which the DHCP server has not answered yet.
+    host.sh("ip -4 address flush dev eth0");
+    scene::reboot(&host);
+    host.netpipe("check --host --repair");
+    let _agent = Agent::settled(&host);
+    host.sh("ip address add 192.168.7.2/24 dev eth0");
+    until_sh(&host, "ip route | grep '^10.2.0.0/24 via 192.168.7.9'");
+}
+
+/// systemd-networkd takes the links that it manages out of bridges that it does not know, and removes the routes
+/// that are not its own (`ManageForeignRoutes=` in networkd.conf(5)).
+#[test]
+fn ports_and_direct_routes_outlive_a_restart_of_the_network_manager() {
+    let host = wired();
+    host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up");
+    make(&host, &["bridge add br0 --port nic0", ROUTE]);
+    let agent = Agent::settled(&host);
+    undoes(
+        &host,
+        &[
+            "ip link set nic0 nomaster; ip route del 10.2.0.0/24",
+            // The kernel removes these routes without an event.
+            "ip link set eth0 down && ip link set eth0 up",
+            "ip -4 address flush dev eth0 && ip address add 192.168.7.2/24 dev eth0",
+            "echo 0 > /proc/sys/net/ipv4/ip_forward",
+        ],
+    );
+    agent.awaits("repaired", "nic0");
+    agent.awaits("repaired", "10.2.0.0/24");
+}
+
+#[test]
+fn a_port_with_the_hosts_address_comes_back() {
+    let host = wired();
+    let port = "bridge port add br0 eth0 --take-address";
+    make(&host, &["bridge add br0", port]);
+    let _agent = Agent::settled(&host);
+    undoes(&host, &["ip link set eth0 nomaster", "ip link del br0"]);
+    assert!(host.known("far").comes_to_reach("192.168.7.2"));
+}
+
+fn two_on_a_bridge(host: &Host) {
+    for (name, address) in [("web", "10.0.0.5/24"), ("db", "10.0.0.6/24")] {
+        host.container(name);
+        host.netpipe(format!("attach netns:{name} br0 {address}"))
+            .status(0);
+    }
+}
+
+#[test]
+fn rules_come_back_after_a_reload_of_the_firewall() {
+    if !needs("br_netfilter") {
+        return;
+    }
+    let host = wired();
+    scene::docker_firewall(&host);
+    host.sh(RELOAD);
+    two_on_a_bridge(&host);
+    host.netpipe(ROUTE).status(0);
+    let _agent = Agent::settled(&host);
+    let rules = || host.sh("iptables-save | grep -c netpipe");
+    let before = rules();
+    let flush = "iptables -w 10 -F FORWARD && iptables -w 10 -I FORWARD -j DOCKER-USER";
+    undoes(&host, &[RELOAD, flush]);
+    assert_eq!(rules(), before);
+    assert!(host.known("web").comes_to_reach("10.0.0.6"));
+}
+
+/// As `ufw enable` does.
+#[test]
+fn a_firewall_that_comes_later_gets_the_rule() {
+    if !needs("br_netfilter") {
+        return;
+    }
+    let host = Host::new();
+    host.sh("echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables");
+    two_on_a_bridge(&host);
+    let _agent = Agent::settled(&host);
+    host.sh("iptables -w 10 -P FORWARD DROP");
+    until_sh(&host, "ip netns exec web ping -n -q -c 1 -W 1 10.0.0.6");
+}
+
+#[test]
+fn the_file_of_devices_comes_back() {
+    let host = Host::new();
+    let setup = format!("setup --root {}", host.directory().display());
+    make(&host, &["network add lan --subnet 10.7.0.0/24", &setup]);
+    let path = host.directory().join("etc/cdi/netpipe.json");
+    let whole = fs::read_to_string(&path).unwrap();
+    let agent = Agent::settled(&host);
+    for damage in ["rm FILE", "echo '{}' > FILE", "rm FILE"] {
+        host.sh(&damage.replace("FILE", path.to_str().unwrap()));
+        until(damage, || match fs::read_to_string(&path) {
+            Ok(text) if text == whole => Ok(()),
+            other => Err(other),
+        });
+    }
+    host.netpipe(format!("{setup} --undo")).status(0);
+    agent.settle();
+    assert!(!path.exists(), "the agent has undone `setup --undo`");
+}
+
+#[test]
+fn what_happened_while_the_agent_was_away_is_repaired_at_its_start() {
+    if !needs("vxlan") || !needs("br_netfilter") {
+        return;
+    }
+    let host = wired();
+    scene::docker_firewall(&host);
+    host.sh(RELOAD);
+    host.sh("ip link add nic0 type veth peer name nic1");
+    let bridge = "bridge add br0 --address 10.0.0.1/24 --port nic0";
+    make(&host, &[bridge, TUNNEL, ROUTE]);
+    two_on_a_bridge(&host);
+    let whole = host.kernel();
+    let damage = format!(
+        "ip link del br0 && ip link del vx0 && ip route del 10.2.0.0/24 && \
+         ip -n web link del eth1 && ip -n db address flush dev eth1 && {RELOAD}"
+    );
+    host.sh(&damage);
+    let _agent = Agent::start(&host);
+    until_same(&damage, &whole, || host.kernel());
+    host.netpipe("check").status(0);
+    assert!(host.known("web").comes_to_reach("10.0.0.6"));
+}

@@ -1,0 +1,130 @@
+//! Damage inside a container, of which the host's own namespace tells nothing.
+
+use super::agent::Agent;
+use super::{Leased, holder, undoes, until, wired};
+use crate::dhcp::server::{Lan, Script, gives, good};
+use crate::support::{Host, needs};
+
+/// Claims that the agent undoes each of these commands in a container that was attached with these words.
+#[track_caller]
+fn undoes_inside(host: &Host, attach: &str, damages: &[&str]) {
+    host.container("web");
+    host.netpipe(format!("attach netns:web {attach}")).status(0);
+    let agent = Agent::settled(host);
+    for damage in damages {
+        undoes(host, &[&format!("ip netns exec web sh -c '{damage}'")]);
+    }
+    agent.awaits("repaired", "netns:web");
+}
+
+#[test]
+fn the_link_comes_back() {
+    undoes_inside(
+        &Host::new(),
+        "br0 10.0.0.5/24@10.0.0.1 fd00::5/64",
+        &[
+            "ip link set eth1 mtu 1400",
+            "ip link set eth1 down",
+            "ip link set eth1 address 02:00:00:00:00:99",
+            "ip link del eth1",
+        ],
+    );
+}
+
+#[test]
+fn addresses_come_back() {
+    undoes_inside(
+        &Host::new(),
+        "br0 10.0.0.5/24@10.0.0.1 fd00::5/64",
+        &[
+            "ip address del 10.0.0.5/24 dev eth1",
+            "ip address del fd00::5/64 dev eth1",
+            "ip address flush dev eth1",
+        ],
+    );
+}
+
+#[test]
+fn routes_and_rules_come_back() {
+    undoes_inside(
+        &Host::new(),
+        "br0 10.0.0.5/24@10.0.0.1 --route 10.9.0.0/16,via=10.0.0.2 \
+         --route default,via=10.0.0.3,table=100",
+        &[
+            "ip route del default",
+            "ip route del 10.9.0.0/16",
+            "ip route flush table 100",
+            "ip rule del from 10.0.0.5",
+        ],
+    );
+}
+
+/// The kernel tells of few settings when they change, those of `ip netconf`. The others wait for a full pass.
+#[test]
+fn a_setting_comes_back() {
+    undoes_inside(
+        &Host::new(),
+        "br0 10.0.0.5/24 --sysctl net.ipv4.conf.eth1.rp_filter=2",
+        &["echo 1 > /proc/sys/net/ipv4/conf/eth1/rp_filter"],
+    );
+}
+
+#[test]
+fn a_shape_comes_back() {
+    if !needs("tbf") {
+        return;
+    }
+    let host = Host::new();
+    host.container("web");
+    host.netpipe("attach netns:web br0 10.0.0.5/24").status(0);
+    host.netpipe("shape netns:web eth1 --rate 10mbit").status(0);
+    let _agent = Agent::settled(&host);
+    undoes(&host, &["tc -n web qdisc del dev eth1 root"]);
+}
+
+#[test]
+fn a_link_without_an_end_on_the_host_comes_back() {
+    if !needs("macvlan") {
+        return;
+    }
+    let damages = ["ip link del eth1", "ip address flush dev eth1"];
+    undoes_inside(&wired(), "eth0 192.168.7.50/24", &damages);
+}
+
+#[test]
+fn a_link_that_was_attached_after_the_agents_start_is_looked_after() {
+    let host = Host::new();
+    let _agent = Agent::settled(&host);
+    host.container("web");
+    host.container("db");
+    host.netpipe("attach netns:web veth:netns:db 10.0.0.1/30 --peer-address 10.0.0.2/30")
+        .status(0);
+    undoes(
+        &host,
+        &[
+            "ip -n web address flush dev eth1",
+            "ip -n db address flush dev eth1",
+            "ip -n db link del eth1",
+        ],
+    );
+}
+
+#[test]
+fn a_killed_lease_holder_comes_back() {
+    let Lan { host, srv, .. } = Lan::new();
+    let _server = Script::start(&srv, gives([10, 9, 0, 70], good(3600)));
+    host.netpipe("attach netns:blue br0 dhcp --hold=background")
+        .status(0);
+    let _leased = Leased(&host, "netns:blue");
+    let _agent = Agent::settled(&host);
+    // The second one is the agent's own child.
+    for _ in 0..2 {
+        let killed = holder(&host).unwrap();
+        host.sh(&format!("kill -9 {killed}"));
+        until("no other holder", || match holder(&host) {
+            Some(other) if other != killed => Ok(()),
+            other => Err(other),
+        });
+    }
+    host.netpipe("check").status(0);
+}

@@ -1,0 +1,110 @@
+//! A host comes back to its records: whatever others do to it, the agent repairs.
+//!
+//! No test here claims a speed. That one thing does not wait for another is shown by the order of events, and
+//! that the agent leaves a thing alone by repairs of another thing that was broken later ([`agent::Agent::settle`]).
+
+mod agent;
+mod commands;
+mod engine;
+mod host;
+mod inside;
+mod pause;
+mod problems;
+mod random;
+mod reads;
+mod slow;
+
+use std::fmt::Debug;
+use std::time::{Duration, Instant};
+
+use crate::support::{Host, Snapshot};
+
+/// How long a repair is waited for: long for a busy machine, and shorter than the time between two full passes,
+/// so that only an event can have caused it.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Waits until `look` succeeds; fails with its last error.
+#[track_caller]
+fn until<T, E: Debug>(what: &str, mut look: impl FnMut() -> Result<T, E>) -> T {
+    let end = Instant::now() + PATIENCE;
+    loop {
+        match look() {
+            Ok(value) => return value,
+            Err(why) => assert!(Instant::now() < end, "{what}: {why:#?}"),
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// Waits until a shell command succeeds on the host.
+#[track_caller]
+fn until_sh(host: &Host, command: &str) {
+    until(command, || host.try_sh(command).succeeded());
+}
+
+/// Waits until `look` finds what it found before the damage.
+#[track_caller]
+fn until_same(damage: &str, before: &Snapshot, look: impl Fn() -> Snapshot) {
+    until(&format!("not whole after `{damage}`"), || {
+        let difference = before.difference(&look());
+        difference.is_empty().then_some(()).ok_or(difference)
+    });
+}
+
+/// Does each damage by a shell on the host, and claims that it is undone. The agent calls the tenth repair of a
+/// thing within a minute a fight, so a list has fewer.
+#[track_caller]
+fn undoes(host: &Host, damages: &[&str]) {
+    let whole = host.kernel();
+    for damage in damages {
+        host.sh(damage);
+        until_same(damage, &whole, || host.kernel());
+    }
+    host.netpipe("check").status(0);
+}
+
+/// Runs lines of netpipe that must succeed.
+#[track_caller]
+fn make(host: &Host, lines: &[&str]) {
+    for line in lines {
+        host.netpipe(*line).status(0);
+    }
+}
+
+/// The name of the host's end of a target's first link.
+#[track_caller]
+fn host_end(host: &Host, target: &str) -> String {
+    let all = host.netpipe(format!("list {target} --json"));
+    let name = &all.status(0).json()[0]["host_ifname"];
+    name.as_str().unwrap().to_owned()
+}
+
+/// Gives the host an `eth0` with 192.168.7.2, wired to the container `far` with 192.168.7.9.
+fn plug(host: &Host) {
+    host.sh("ip link add eth0 address 02:00:00:00:07:02 type veth \
+         peer name eth0 address 02:00:00:00:07:09 netns far && \
+         ip address add 192.168.7.2/24 dev eth0 && ip link set eth0 up && \
+         ip -n far address add 192.168.7.9/24 dev eth0 && ip -n far link set eth0 up");
+}
+
+/// A host that is plugged in.
+fn wired() -> Host {
+    let host = Host::new();
+    host.container("far");
+    plug(&host);
+    host
+}
+
+/// Detaches a target with the value. That ends the holder of its lease, which would outlive a failed test.
+struct Leased<'a>(&'a Host, &'a str);
+
+impl Drop for Leased<'_> {
+    fn drop(&mut self) {
+        self.0.netpipe(["detach", self.1]);
+    }
+}
+
+/// The process that renews the host's only lease.
+fn holder(host: &Host) -> Option<u64> {
+    host.netpipe("dhcp list --json").status(0).json()[0]["holder"].as_u64()
+}

@@ -1,0 +1,130 @@
+//! A repair that fails, and one that another program undoes.
+
+use super::agent::Agent;
+use super::{plug, until, wired};
+use crate::support::{Host, needs};
+
+/// The sum of the metric's samples.
+fn counted(host: &Host) -> u64 {
+    let text = host.netpipe("metrics").status(0).out;
+    let samples = text
+        .lines()
+        .filter(|line| line.starts_with("netpipe_agent_problems"));
+    let values = samples.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap());
+    let sum = values.reduce(|sum, value| sum + value);
+    sum.unwrap_or_else(|| panic!("no netpipe_agent_problems in {text}"))
+}
+
+#[test]
+fn the_status_keeps_its_fields_and_a_whole_host_has_no_problems() {
+    let host = Host::new();
+    let agent = Agent::settled(&host);
+    agent.awaits_no_problem();
+    assert!(agent.listed("paused").is_empty());
+    assert_eq!(counted(&host), 0);
+    let status = host.netpipe("agent status --json").status(0).json();
+    for field in "pid since version engines connected events dns".split(' ') {
+        assert!(!status[field].is_null(), "no `{field}` in {status}");
+    }
+}
+
+#[test]
+fn what_cannot_be_repaired_is_listed_and_counted_until_it_can() {
+    if !needs("macvlan") {
+        return;
+    }
+    let host = wired();
+    host.container("web");
+    host.netpipe("attach netns:web eth0 192.168.7.50/24")
+        .status(0);
+    let agent = Agent::settled(&host);
+    host.sh("ip link del eth0");
+    let problem = agent.awaits_problem("netns:web");
+    assert!(problem["kind"].is_string(), "{problem}");
+    assert!(problem["since"].is_u64(), "{problem}");
+    let detail = problem["detail"].as_str().unwrap();
+    assert!(detail.contains("eth0"), "{problem}");
+    host.netpipe("agent status")
+        .status(0)
+        .stdout_has("netns:web");
+    agent.settle();
+    assert_eq!(counted(&host), 1);
+    assert_eq!(agent.listed("problems"), [problem]);
+
+    plug(&host);
+    agent.awaits("repaired", "netns:web");
+    agent.awaits_no_problem();
+    assert_eq!(counted(&host), 0);
+    assert_eq!(agent.told("failed", "netns:web").len(), 1);
+}
+
+#[test]
+fn a_problem_goes_with_its_record() {
+    let host = wired();
+    host.netpipe("direct-route add 10.2.0.0/24 via 192.168.7.9")
+        .status(0);
+    let agent = Agent::settled(&host);
+    host.sh("ip link del eth0");
+    agent.awaits_problem("10.2.0.0/24");
+    host.netpipe("direct-route del 10.2.0.0/24").status(0);
+    agent.awaits_no_problem();
+}
+
+/// No event tells that another machine has given up an address.
+#[test]
+fn a_failed_repair_is_tried_again_and_told_once() {
+    if !needs("macvlan") {
+        return;
+    }
+    let host = wired();
+    let (_web, far) = (host.container("web"), host.known("far"));
+    host.netpipe("attach netns:web eth0 192.168.7.50/24")
+        .status(0);
+    let agent = Agent::settled(&host);
+    far.sh("echo 1 > /proc/sys/net/ipv6/conf/eth0/disable_ipv6 && \
+            ip address add 192.168.7.50/24 dev eth0");
+    // All that it sends are answers to the agent's probes.
+    let answers = || far.sh("awk '$1 == \"eth0:\" {print $11}' /proc/net/dev");
+    host.sh("ip -n web link del eth1");
+    agent.awaits("failed", "netns:web");
+    for _ in 0..2 {
+        let before = answers();
+        until("no further try", || {
+            (answers() != before).then_some(()).ok_or(&before)
+        });
+    }
+    far.sh("ip address del 192.168.7.50/24 dev eth0");
+    agent.awaits("repaired", "netns:web");
+    assert_eq!(agent.told("failed", "netns:web").len(), 1);
+    agent.awaits_no_problem();
+}
+
+#[test]
+fn the_agent_backs_off_from_a_fight() {
+    let host = Host::new();
+    host.sh("ip link add nic0 type veth peer name nic1");
+    host.netpipe("bridge add br0 --port nic0").status(0);
+    let agent = Agent::settled(&host);
+    let is_port = "ip link show master br0 | grep nic0";
+    let is_contested = || !agent.told("contested", "nic0").is_empty();
+    let mut rounds = 0;
+    while !is_contested() {
+        rounds += 1;
+        assert!(rounds <= 30, "the agent fights on");
+        host.sh("ip link set nic0 nomaster");
+        until("neither repaired nor contested", || match is_contested() {
+            true => Ok(()),
+            false => host.try_sh(is_port).succeeded(),
+        });
+    }
+    assert!(rounds >= 10, "{rounds} repairs are no fight");
+    agent.awaits_problem("nic0");
+    assert_eq!(counted(&host), 1);
+    host.sh("ip link set nic0 nomaster");
+    agent.settle();
+    host.try_sh(is_port).status(1);
+    assert_eq!(agent.told("contested", "nic0").len(), 1);
+    // The administrator has the last word.
+    host.netpipe("check --repair").status(0);
+    host.sh(is_port);
+}

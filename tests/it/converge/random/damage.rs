@@ -1,0 +1,88 @@
+//! All that may happen to the scene, as lines for a shell on its host. Each succeeds on a host that is whole.
+
+use super::scene::Scene;
+
+/// These are done to each link inside a container.
+const TO_A_LINK: &[&str] = &[
+    "link del DEV",
+    "link set DEV down",
+    "link set DEV mtu 1300",
+    "-4 address flush dev DEV",
+];
+
+const INSIDE: &[(&str, &str)] = &[
+    ("blue", "eth1"),
+    ("blue", "auto0"),
+    ("blue", "wire0"),
+    ("red", "eth1"),
+    ("green", "eth1"),
+    ("green", "wire0"),
+    ("leased", "eth1"),
+    ("byhand", "eth1"),
+    ("bydevice", "eth1"),
+];
+
+const OTHERS: &[&str] = &[
+    "ip link del br0",
+    "ip link del br1",
+    "ip link del br-auto",
+    "ip link set br0 down",
+    "ip link set br-auto down",
+    "ip link set br0 mtu 1500",
+    "ip address flush dev br0 scope global",
+    "ip address del 10.1.0.1/24 dev br1",
+    "ip link set nic0 nomaster",
+    "ip link del vx0",
+    "ip link set vx0 down",
+    "ip link set vx0 nomaster",
+    "ip link set vx0 mtu 1300",
+    "bridge fdb del 00:00:00:00:00:00 dev vx0 dst 192.168.7.9",
+    "ip route del 10.2.0.0/24",
+    "echo 0 > /proc/sys/net/ipv4/ip_forward",
+    "ip route del 192.168.7.50",
+    "iptables-save | grep -v netpipe | iptables-restore -w 10",
+    "ip -n blue address del fd00::5/64 dev eth1",
+    "ip -n blue route del default",
+    "ip -n blue route flush table 100",
+    "ip -n blue rule del from 10.0.0.5",
+    "ip -n blue link set eth1 address 02:00:00:00:00:99",
+    "ip -n red route del 10.2.0.0/24",
+    "ip netns exec red sh -c 'echo 1 > /proc/sys/net/ipv4/conf/eth1/rp_filter'",
+    "ip -n leased route del default",
+    "ip -n byhand route del default",
+];
+
+pub fn all(scene: &Scene<'_>) -> Vec<String> {
+    let mut all: Vec<String> = OTHERS.iter().map(ToString::to_string).collect();
+    for (name, link) in INSIDE {
+        let line = |how: &&str| format!("ip -n {name} {}", how.replace("DEV", link));
+        all.extend(TO_A_LINK.iter().map(line));
+    }
+    for target in ["netns:blue", "netns:red", "byhand", "bydevice"] {
+        let links = scene.netpipe(&format!("list {target} --json")).json();
+        let mut links = links.as_array().unwrap().iter();
+        let link = links.find(|one| one["ifname"] == "eth1").unwrap();
+        let end = link["host_ifname"].as_str().unwrap();
+        let ways = ["down", "nomaster", "mtu 1300"];
+        all.extend(ways.map(|how| format!("ip link set {end} {how}")));
+    }
+    for mark in ["br0", "br-auto", "route"] {
+        let list = "iptables -w 10 -n -L FORWARD --line-numbers";
+        let number = format!("{list} | awk '/netpipe:{mark}/ {{print $1; exit}}'");
+        all.push(format!("iptables -w 10 -D FORWARD $({number})"));
+    }
+    let shim = "$(ip -o route get 192.168.7.50 | sed 's/.* dev //; s/ .*//')";
+    let shim = scene.host.sh(&format!("printf %s {shim}"));
+    all.push(format!("ip link del {shim}"));
+    all.push(format!("ip link set {shim} down"));
+    all.push(format!("rm {}", scene.devices.display()));
+    all.push(format!(
+        "kill -9 $({} --state-dir {} --host-name h1 dhcp list --json | jq .[0].holder)",
+        env!("CARGO_BIN_EXE_netpipe"),
+        scene.host.state_dir().display()
+    ));
+    if scene.is_shaped {
+        all.push("tc -n red qdisc del dev eth1 root".into());
+    }
+    all
+}

@@ -1,0 +1,73 @@
+//! Damage at random to all that netpipe has made on a host with containers. The host must become whole each time:
+//! by a snapshot of the kernel and by traffic, which netpipe has no part in, and by `check`.
+//!
+//! NETPIPE_TEST_SEED repeats the damages of a run, and NETPIPE_TEST_ROUNDS makes it longer.
+
+mod damage;
+mod scene;
+
+use super::agent::Agent;
+use super::{Leased, until, until_same};
+use crate::docker::engine::{Engine, Private};
+use crate::support::needs;
+use scene::Scene;
+
+const ROUNDS: u64 = 30;
+
+/// One agent gets at most so many damages, so that none of its repairs is a tenth of the same thing.
+const MOST_FOR_ONE_AGENT: usize = 7;
+
+fn setting(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{name}: no number")))
+}
+
+#[test]
+fn the_host_becomes_whole_again() {
+    if !needs("vxlan") || !needs("macvlan") || !needs("br_netfilter") {
+        return;
+    }
+    let seed = setting("NETPIPE_TEST_SEED").unwrap_or_else(|| fastrand::u64(..1_000_000));
+    eprintln!("NETPIPE_TEST_SEED={seed}");
+    let mut random = fastrand::Rng::with_seed(seed);
+    let private = Private::start(None);
+    let engine = Engine::in_directory(&private.directory());
+    let scene = Scene::new(&engine, &private.directory().join("cdi"));
+    let _leased = Leased(&scene.host, "netns:leased");
+    let whole = scene.snapshot();
+    scene.carries_traffic("nothing");
+    let all = damage::all(&scene);
+    let start = || Agent::start_with(&scene.host, &[("NETPIPE_ENGINE", &engine.url)]);
+    let (mut agent, mut suffered) = (start(), 0);
+    for round in 1..=setting("NETPIPE_TEST_ROUNDS").unwrap_or(ROUNDS) {
+        let count = [1, 1, 2, 3, 4][random.usize(..5)];
+        let chosen = (0..count).map(|_| all[random.usize(..all.len())].as_str());
+        let chosen: Vec<&str> = chosen.collect();
+        let is_away = suffered + count > MOST_FOR_ONE_AGENT;
+        let what = chosen.join("; ");
+        eprintln!("{round}{}: {what}", if is_away { ", no agent" } else { "" });
+        let damage = || {
+            scene.host.sh(chosen[0]);
+            // An earlier one may have taken away what these are to damage.
+            for line in &chosen[1..] {
+                scene.host.try_sh(line);
+            }
+        };
+        if is_away {
+            drop(agent);
+            damage();
+            assert_ne!(scene.snapshot(), whole, "no snapshot shows `{what}`");
+            (agent, suffered) = (start(), 1);
+        } else {
+            damage();
+            suffered += count;
+        }
+        until_same(&what, &whole, || scene.snapshot());
+        until(&format!("check after `{what}`"), || {
+            scene.netpipe("check").succeeded()
+        });
+        scene.carries_traffic(&what);
+        agent.awaits_no_problem();
+        whole.assert_same(&scene.snapshot());
+    }
+}

@@ -1,0 +1,188 @@
+//! The bytes that a piece of work reads from a shared store do not grow with the store. `scripts/bench scale` has
+//! the same with ten times as many records.
+
+use std::net::Ipv4Addr;
+
+use super::agent::Agent;
+use super::until;
+use crate::docker::engine::Engine;
+use crate::docker::hook::Ready;
+use crate::support::{Container, Etcd, Host, Meter};
+
+/// So many attachments have other hosts, and this one.
+const OF_OTHERS: u32 = 1000;
+const OWN: u32 = 60;
+
+/// For work that reads next to nothing from an empty store: an agent also renews its lease.
+const NOISE: usize = 1000;
+
+const NETWORK: &str = "network add lab --bridge BRIDGE --subnet 10.64.0.0/16";
+
+/// A host whose store is behind a meter.
+struct Shared<'a> {
+    host: &'a Host,
+    etcd: &'a Etcd,
+    meter: &'a Meter,
+    /// The bridge of the network `lab`.
+    bridge: &'a str,
+    /// The container that gets the host's many links.
+    many: Container,
+    /// The record of an attachment of `netns:model` with 10.64.0.1.
+    model: String,
+}
+
+impl<'a> Shared<'a> {
+    fn new(host: &'a Host, etcd: &'a Etcd, meter: &'a Meter, bridge: &'a str) -> Self {
+        let name = Engine::new_name();
+        let mut shared = Self {
+            host,
+            etcd,
+            meter,
+            bridge,
+            many: host.container(&name),
+            model: String::new(),
+        };
+        shared.netpipe(&format!("bridge add {bridge} --address 10.64.255.254/16"));
+        shared.netpipe(&NETWORK.replace("BRIDGE", bridge));
+        shared.netpipe(&format!("attach netns:{name} net:lab 10.64.0.1/16"));
+        let get = format!("get --print-value-only /netpipe/v1/attachments/h1/netns:{name}/eth1");
+        let record = etcd.etcdctl(&get).run().status(0).out;
+        shared.model = record.trim().replace(&name, "model");
+        shared
+    }
+
+    #[track_caller]
+    fn netpipe(&self, line: &str) {
+        let call = self.host.call(line).env("NETPIPE_KV", &self.meter.url);
+        call.run().status(0);
+    }
+
+    /// The keys of an attachment of another host.
+    fn of_other(&self, host: &str, name: &str, address: Ipv4Addr) -> [(String, String); 2] {
+        let record = self.model.replace("\"h1\"", &format!("\"{host}\""));
+        let record = record.replace("netns:model", &format!("netns:{name}"));
+        let owner = format!(r#"{{"host":"{host}","target":"netns:{name}","ifname":"eth1"}}"#);
+        [
+            (
+                format!("/netpipe/v1/attachments/{host}/netns:{name}/eth1"),
+                record.replace("10.64.0.1/", &format!("{address}/")),
+            ),
+            (
+                format!("/netpipe/v1/addresses/lab/{address}"),
+                format!(r#"{{"version":1,"owner":{owner}}}"#),
+            ),
+        ]
+    }
+
+    /// Others get the first addresses of `lab`, where `auto` begins to look.
+    fn fill(&self) {
+        let others = (0..OF_OTHERS).flat_map(|nth| {
+            let address = Ipv4Addr::from_bits(Ipv4Addr::new(10, 64, 0, 2).to_bits() + nth);
+            self.of_other(&format!("o{}", nth / 100), &format!("c{nth}"), address)
+        });
+        self.etcd.put(&others.collect::<Vec<_>>());
+        let (path, bridge) = (self.many.path(), self.bridge);
+        let own = (1..=OWN).map(|nth| {
+            format!(
+                "attach {path} {bridge} 10.64.200.{nth}/16 -i e{nth} --same-subnet --no-announce\n"
+            )
+        });
+        let batch = self.host.call("batch -").env("NETPIPE_KV", &self.meter.url);
+        batch.input(&own.collect::<String>()).run().status(0);
+    }
+
+    /// Claims that some work reads at most twice as much from the full store. `measure` gets a number that no
+    /// earlier call got. The least of three counts, for the first may have to catch up with the filling.
+    #[track_caller]
+    fn stays_cheap(&self, measure: impl Fn(u8) -> usize) {
+        let empty = [1, 2, 3].map(&measure);
+        self.fill();
+        let full = [4, 5, 6].map(&measure);
+        let least = |of: [usize; 3]| of.into_iter().min().unwrap();
+        assert!(
+            least(full) <= 2 * least(empty).max(NOISE),
+            "{empty:?} bytes of an empty store, {full:?} of a full one"
+        );
+    }
+}
+
+/// Runs a test on a host of its own, which has a container `web`.
+fn on_a_host(test: impl FnOnce(&Shared<'_>)) {
+    let host = Host::new();
+    host.container("web");
+    let etcd = Etcd::start(host.place());
+    test(&Shared::new(&host, &etcd, &etcd.meter(), "br0"));
+}
+
+fn attach_stays_cheap(address: &str) {
+    on_a_host(|shared| {
+        shared.stays_cheap(|_| {
+            let attach = format!("attach netns:web net:lab {address}");
+            let bytes = shared.meter.read_by(|| shared.netpipe(&attach));
+            shared.netpipe("detach netns:web");
+            bytes
+        });
+    });
+}
+
+#[test]
+fn of_an_attach() {
+    attach_stays_cheap("10.64.100.5/16");
+}
+
+#[test]
+fn of_an_attach_that_chooses_its_address() {
+    attach_stays_cheap("auto");
+}
+
+#[test]
+fn of_a_repair() {
+    on_a_host(|shared| {
+        shared.netpipe("attach netns:web net:lab 10.64.100.5/16");
+        let agent = Agent::start_with(shared.host, &[("NETPIPE_KV", &shared.meter.url)]);
+        shared.stays_cheap(|_| {
+            let before = agent.told("repaired", "netns:web").len();
+            shared.meter.read_by(|| {
+                shared.host.sh("ip -n web link del eth1");
+                agent.awaits_more(before, "repaired", "netns:web");
+            })
+        });
+    });
+}
+
+/// The answer is one that has just changed, so an agent that reads nothing at all does not pass.
+#[test]
+fn of_a_dns_answer() {
+    on_a_host(|shared| {
+        shared.netpipe("attach netns:web net:lab 10.64.100.5/16");
+        let _agent = Agent::start_with(shared.host, &[("NETPIPE_KV", &shared.meter.url)]);
+        let web = shared.host.known("web");
+        shared.stays_cheap(|nth| {
+            let address = Ipv4Addr::new(10, 64, 101, nth);
+            shared.meter.read_by(|| {
+                shared.etcd.put(&shared.of_other("h2", "db", address));
+                until("another answer", || {
+                    let run = web.try_sh("busybox nslookup -type=a db.lab 10.64.255.254");
+                    let is_new = run.out.contains(&format!(" {address}\n"));
+                    is_new.then_some(()).ok_or(run.out)
+                });
+            })
+        });
+    });
+}
+
+#[test]
+fn of_a_start_with_the_hook() {
+    let etcd = Etcd::start(Engine::docker().place());
+    let meter = etcd.meter();
+    let ready = Ready::sharing(Some(meter.url.clone()));
+    let bridge = format!("{}m", ready.class);
+    let shared = Shared::new(&ready.host, &etcd, &meter, &bridge);
+    shared.stays_cheap(|nth| {
+        meter.read_by(|| {
+            let name = format!("web{nth}");
+            ready.run(&name, "lan", &["--network", "none"]).status(0);
+        })
+    });
+    ready.host.sh(&format!("ip link del {bridge}"));
+}

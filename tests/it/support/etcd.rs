@@ -1,0 +1,153 @@
+//! A real etcd on the loopback interface of a namespace.
+
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::process::Child;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tempfile::TempDir;
+
+use super::{Call, Namespaces};
+
+/// It ends with the value.
+pub struct Etcd {
+    place: Namespaces,
+    directory: TempDir,
+    address: SocketAddr,
+    pub url: String,
+    process: Option<Child>,
+}
+
+/// Another address of an etcd, which counts what clients read there.
+pub struct Meter {
+    pub url: String,
+    bytes: Arc<AtomicUsize>,
+}
+
+impl Etcd {
+    pub fn start(place: &Namespaces) -> Self {
+        let address = listener(place).local_addr().unwrap();
+        let mut etcd = Self {
+            place: Namespaces::open(&place.path()),
+            directory: TempDir::new().unwrap(),
+            address,
+            url: format!("http://{address}"),
+            process: None,
+        };
+        etcd.start_again();
+        etcd
+    }
+
+    fn call(&self, program: &str, line: &str) -> Call<'_> {
+        let binaries = std::env::var("NETPIPE_TEST_ETCD35");
+        let binaries = binaries.expect("set NETPIPE_TEST_ETCD35: scripts/etcd");
+        let line = line.replace("URL", &self.url);
+        Call::new(&self.place, format!("{binaries}/{program}"), line)
+    }
+
+    pub fn etcdctl(&self, line: &str) -> Call<'_> {
+        self.call("etcdctl", &format!("--endpoints URL {line}"))
+    }
+
+    /// Starts it with the keys that it had.
+    pub fn start_again(&mut self) {
+        let line = format!(
+            "--data-dir {} --listen-client-urls URL --advertise-client-urls URL \
+             --listen-peer-urls unix://peer:0 --logger zap --log-level fatal",
+            self.directory.path().join("data").display()
+        );
+        let call = self.call("etcd", &line).directory(self.directory.path());
+        self.process = Some(call.spawn());
+        let end = Instant::now() + Duration::from_secs(30);
+        while self.etcdctl("get any").run().code() != Some(0) {
+            assert!(Instant::now() < end, "etcd does not answer");
+        }
+    }
+
+    pub fn stop(&mut self) {
+        if let Some(mut process) = self.process.take() {
+            let _ = process.kill();
+            let _ = process.wait();
+        }
+    }
+
+    /// Sends it a signal: after SIGSTOP it takes connections and says nothing.
+    pub fn signal(&self, signal: Signal) {
+        let pid = self.process.as_ref().unwrap().id();
+        kill(Pid::from_raw(pid.cast_signed()), signal).unwrap();
+    }
+
+    /// Writes keys and values that have no single quotes.
+    #[track_caller]
+    pub fn put(&self, pairs: &[(String, String)]) {
+        let path = self.directory.path().join("txn");
+        // The default of --max-txn-ops.
+        for some in pairs.chunks(128) {
+            let put = |(key, value): &(String, String)| format!("put '{key}' '{value}'\n");
+            let puts: String = some.iter().map(put).collect();
+            fs::write(&path, format!("\n{puts}\n\n")).unwrap();
+            let txn = self.etcdctl("--command-timeout 30s txn");
+            txn.stdin(File::open(&path).unwrap()).run().status(0);
+        }
+    }
+
+    pub fn meter(&self) -> Meter {
+        let (listener, behind) = (listener(&self.place), self.address);
+        let meter = Meter {
+            url: format!("http://{}", listener.local_addr().unwrap()),
+            bytes: Arc::default(),
+        };
+        let bytes = Arc::clone(&meter.bytes);
+        // A thread is in the namespace of the one that starts it. This one ends with the test's process.
+        let relay = move || {
+            for client in listener.incoming().flatten() {
+                let Ok(server) = TcpStream::connect(behind) else {
+                    continue;
+                };
+                let (back, forth) = (client.try_clone().unwrap(), server.try_clone().unwrap());
+                let bytes = Arc::clone(&bytes);
+                thread::spawn(move || pass(&server, &back, &bytes));
+                thread::spawn(move || pass(&client, &forth, &AtomicUsize::new(0)));
+            }
+        };
+        self.place.run(|| drop(thread::spawn(relay)));
+        meter
+    }
+}
+
+impl Drop for Etcd {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+impl Meter {
+    /// The bytes that etcd sends while some work is done.
+    pub fn read_by(&self, work: impl FnOnce()) -> usize {
+        let before = self.bytes.load(Ordering::SeqCst);
+        work();
+        self.bytes.load(Ordering::SeqCst) - before
+    }
+}
+
+fn listener(place: &Namespaces) -> TcpListener {
+    place.run(|| TcpListener::bind("127.0.0.1:0")).unwrap()
+}
+
+fn pass(mut from: &TcpStream, mut to: &TcpStream, bytes: &AtomicUsize) {
+    let _ = to.set_nodelay(true);
+    let mut buffer = [0; 16 * 1024];
+    while let Ok(length @ 1..) = from.read(&mut buffer) {
+        bytes.fetch_add(length, Ordering::SeqCst);
+        if to.write_all(&buffer[..length]).is_err() {
+            break;
+        }
+    }
+    let _ = to.shutdown(Shutdown::Both);
+}
