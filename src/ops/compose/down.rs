@@ -1,4 +1,4 @@
-//! Removing what was made for a service.
+//! Removes the objects of a Compose service.
 
 use super::is_its_own;
 use crate::error::{Error, Kind, Result};
@@ -16,14 +16,14 @@ use crate::spec::IfName;
 #[derive(Debug, Default)]
 pub struct Down {
     pub removed: Vec<String>,
-    /// Objects in use, which are removed later, a line each.
+    /// Objects that are still in use and will be removed later, one line each.
     pub stays: Vec<String>,
-    /// The addresses that were left to the attachments that use them, a line each.
+    /// Addresses that were handed over to the attachments that use them, one line each.
     pub left: Vec<String>,
 }
 
 impl Down {
-    /// Notes what became of one thing. A conflict is somebody else who uses it.
+    /// Records the result of one removal. A conflict means that the object is still in use.
     fn note(&mut self, what: String, outcome: Result<bool>) -> Result<bool> {
         match outcome {
             Ok(gone) => {
@@ -42,15 +42,15 @@ impl Down {
     }
 }
 
-/// Removes all that was made for a record and is not in use, and then the record, unless
-/// something stays. The caller holds the lock.
+/// Removes the unused objects that were created for a record, and then the record unless an object
+/// stays. The caller holds the lock.
 pub(super) fn down(ctx: &Context, record: &ComposeRecord) -> Result<Down> {
     let mut outcome = Down::default();
     let others = super::others(ctx, record)?;
     hand_on(ctx, record, &others)?;
     let mut left = record.clone();
     addresses(ctx, record, &mut outcome)?;
-    // A port before its bridge.
+    // Remove a port before its bridge.
     if let Some(claim) = &record.tunnel
         && remove_tunnel(ctx, claim, &others, &mut outcome)?
     {
@@ -75,7 +75,7 @@ pub(super) fn down(ctx: &Context, record: &ComposeRecord) -> Result<Down> {
     Ok(outcome)
 }
 
-/// Hands the objects created for this record to other services that use them.
+/// Transfers the objects created for this record to other services that use them.
 fn hand_on(ctx: &Context, record: &ComposeRecord, others: &[ComposeRecord]) -> Result<()> {
     for other in others {
         let mut heir = other.clone();
@@ -85,7 +85,7 @@ fn hand_on(ctx: &Context, record: &ComposeRecord, others: &[ComposeRecord]) -> R
             && is_first(others, other, bridge_of)
         {
             (its.made, its.index) = (true, mine.index);
-            // Both need the same proof.
+            // The index identifies the bridge only together with the boot id.
             heir.boot_id.clone_from(&record.boot_id);
         }
         if let (Some(mine), Some(its)) = (&record.network, &mut heir.network)
@@ -111,7 +111,7 @@ fn hand_on(ctx: &Context, record: &ComposeRecord, others: &[ComposeRecord]) -> R
     Ok(())
 }
 
-/// The name of what a record claims of one sort.
+/// The name of a record's bridge, network or tunnel.
 type Claimed = fn(&ComposeRecord) -> Option<&str>;
 
 fn bridge_of(record: &ComposeRecord) -> Option<&str> {
@@ -126,7 +126,7 @@ fn tunnel_of(record: &ComposeRecord) -> Option<&str> {
     record.tunnel.as_ref().map(|claim| claim.name.as_str())
 }
 
-/// Whether a record is the first of those that have the same bridge, network or tunnel.
+/// Whether a record is the first of those that share its bridge, network or tunnel.
 fn is_first(all: &[ComposeRecord], one: &ComposeRecord, of: Claimed) -> bool {
     all.iter().find(|other| of(other) == of(one)) == Some(one)
 }
@@ -135,8 +135,8 @@ fn is_used(others: &[ComposeRecord], of: Claimed, name: &str) -> bool {
     others.iter().any(|other| of(other) == Some(name))
 }
 
-/// Frees the addresses that are set aside for a record. One that is in use goes with its
-/// attachment, which knows no service.
+/// Frees a record's reserved addresses. One that is in use passes to its attachment and is freed
+/// with it.
 fn addresses(ctx: &Context, record: &ComposeRecord, outcome: &mut Down) -> Result<()> {
     let Some(claim) = &record.network else {
         return Ok(());
@@ -158,7 +158,7 @@ fn addresses(ctx: &Context, record: &ComposeRecord, outcome: &mut Down) -> Resul
     Ok(())
 }
 
-/// Removes a tunnel; whether the record is done with it.
+/// Removes a tunnel. Returns whether the claim can be dropped.
 fn remove_tunnel(
     ctx: &Context,
     claim: &TunnelClaim,
@@ -173,13 +173,13 @@ fn remove_tunnel(
     if let (Some(known), Some(encap)) = (known, &claim.encap)
         && known.encap != *encap
     {
-        // Somebody removed it and made another of that name.
+        // The tunnel was replaced by another of the same name.
         return Ok(true);
     }
     outcome.note(format!("tunnel {name}"), tunnels::del(ctx, name))
 }
 
-/// Forgets a network; whether the record is done with it.
+/// Unregisters a network. Returns whether the claim can be dropped.
 fn remove_network(
     ctx: &Context,
     claim: &NetworkClaim,
@@ -194,8 +194,8 @@ fn remove_network(
     outcome.note(format!("network {name}"), network::del(ctx, name))
 }
 
-/// Removes a bridge, or the addresses that it has for this record alone; whether the record is
-/// done with it.
+/// Removes a bridge, or only the addresses that no other service wants. Returns whether the claim
+/// can be dropped.
 fn remove_bridge(
     ctx: &Context,
     (record, claim): (&ComposeRecord, &BridgeClaim),
@@ -207,7 +207,7 @@ fn remove_bridge(
     let users: Vec<_> = others.iter().filter(is_user).collect();
     let Some(found) = super::bridge(ctx, claim)? else {
         if claim.made && users.is_empty() {
-            // Nobody is to make it again.
+            // Keep a repair from recreating it.
             owner::forget(ctx, name)?;
         }
         return Ok(true);
@@ -219,14 +219,15 @@ fn remove_bridge(
         return Ok(true);
     }
     if !claim.ovs && !found.stays {
-        // Killed before it had its mark, or what an attachment had made: as `up` would have it.
+        // `up` was killed before marking the bridge, or an attachment created it. Finish it as `up`
+        // would.
         bridge::add(ctx, &plain(name))?;
     }
     let gone = bridge::del(ctx, name, claim.ovs);
     outcome.note(format!("bridge {name}"), gone)
 }
 
-/// A bridge of which nothing is asked but that it is there.
+/// A request for a bridge without any options.
 fn plain(name: &IfName) -> NewBridge {
     NewBridge {
         name: name.clone(),
@@ -242,14 +243,14 @@ fn plain(name: &IfName) -> NewBridge {
     }
 }
 
-/// Takes from a bridge that stays for other services the addresses that only this one wants.
+/// Removes from a shared bridge the addresses that only this service wants.
 fn remove_addresses(
     ctx: &Context,
     (record, claim): (&ComposeRecord, &BridgeClaim),
     users: &[&ComposeRecord],
     found: &super::Bridge,
 ) -> Result<()> {
-    // A bridge of somebody else's has them from him.
+    // A bridge that no service created had its addresses before.
     let all = users.iter().copied().chain([record]);
     let mut claims = all.filter_map(|one| one.bridge.as_ref());
     if !claims.any(|claim| claim.made) {

@@ -1,4 +1,4 @@
-//! Making what a service asks for.
+//! Creates the objects of a Compose service.
 
 use std::net::IpAddr;
 
@@ -23,14 +23,14 @@ use crate::spec::{
 pub struct Up {
     pub record: ComposeRecord,
     pub made: Vec<String>,
-    /// The addresses that are set aside, in the order in which they were asked for.
+    /// The reserved addresses with their labels, in the order of the request.
     pub addresses: Vec<(Option<String>, IpAddr)>,
-    /// The largest packet that fits through the tunnel.
+    /// The tunnel's MTU.
     pub mtu: Option<u32>,
 }
 
-/// The existing record of the service, if it can stay. Leftovers of a crash or of a `down` with other
-/// options are removed first.
+/// The service's existing record, if it can be reused. Leftovers of a crash or a `down` are removed
+/// first if the options differ.
 fn kept(ctx: &Context, old: ComposeRecord, wanted: &Segment) -> Result<Option<ComposeRecord>> {
     if old.asked != wanted.asked && (old.leaving || old.state == State::Pending) {
         remove_rest(ctx, &old)?;
@@ -40,7 +40,7 @@ fn kept(ctx: &Context, old: ComposeRecord, wanted: &Segment) -> Result<Option<Co
     Ok(Some(old))
 }
 
-/// Makes what is missing; takes back what it made if it fails. The caller holds the lock.
+/// Creates the missing objects, and rolls back on failure. The caller holds the lock.
 pub(super) fn up(
     ctx: &Context,
     known: Option<ComposeRecord>,
@@ -76,7 +76,7 @@ pub(super) fn up(
     }
 }
 
-/// Removes what is left of a service that asked for something else.
+/// Removes the leftovers of a service that had other options.
 fn remove_rest(ctx: &Context, old: &ComposeRecord) -> Result<()> {
     let leaving = down::leaving(ctx, old)?;
     let outcome = down::down(&ctx.uninterruptible()?, &leaving)?;
@@ -89,8 +89,7 @@ fn remove_rest(ctx: &Context, old: &ComposeRecord) -> Result<()> {
     }
 }
 
-/// Refuses options that differ from those that the service is up with. Addresses may come and
-/// go.
+/// Refuses options that differ from those of the running service. Only addresses may change.
 fn refuse_other(known: &ComposeRecord, wanted: &Segment) -> Result<()> {
     let fixed = |asked: &[String]| -> Vec<String> {
         let all = asked.iter().filter(|one| !one.starts_with("address="));
@@ -112,7 +111,7 @@ fn refuse_other(known: &ComposeRecord, wanted: &Segment) -> Result<()> {
     )
 }
 
-/// The pending record, which says of each thing whether it is going to be made.
+/// Builds the pending record, whose claims say which objects are to be created.
 fn claims(
     ctx: &Context,
     known: Option<&ComposeRecord>,
@@ -124,7 +123,7 @@ fn claims(
         host: ctx.host.clone(),
         project: project.clone(),
         service: service.clone(),
-        // One that was leaving has to come up as a new one has.
+        // A service that was leaving comes up like a new one.
         state: match known {
             Some(known) if !known.leaving => known.state,
             _ => State::Pending,
@@ -191,7 +190,7 @@ fn bridge_claim(
         Some((record, claim)) => is_its_own(ctx, record, claim, &found)?,
         None => false,
     };
-    // One that would go with its last port is made to stay, as by `bridge add`.
+    // An automatic bridge becomes permanent, as with `bridge add`.
     claim.made = own || (found.ours && !found.stays);
     Ok(claim)
 }
@@ -207,7 +206,7 @@ fn tunnel_is_there(ctx: &Context, spec: &TunnelSpec) -> Result<bool> {
 struct Work<'a> {
     ctx: &'a Context,
     outcome: Up,
-    /// The record as it was written.
+    /// The record as it is in the store.
     stored: ComposeRecord,
 }
 
@@ -217,7 +216,7 @@ impl Work<'_> {
         self.make(wanted)?;
         self.ctx.interrupt.check()?;
         self.commit(wanted)?;
-        // A service that was up before is complete then.
+        // A service that was already up has no rollback after the commit.
         match was_up {
             true => Ok(()),
             false => fault::point("the commit"),
@@ -242,7 +241,7 @@ impl Work<'_> {
         Ok(())
     }
 
-    /// Between two things: here a signal is heard.
+    /// The point between two objects at which a signal is handled.
     fn passed(&self) -> Result<()> {
         fault::point("a part of a service")?;
         self.ctx.interrupt.check()
@@ -265,7 +264,7 @@ impl Work<'_> {
         let wanted = NewBridge {
             name: claim.name.clone(),
             addresses: asked.addresses.iter().map(|address| address.ip).collect(),
-            // A tunnel may have lowered that of one that is there.
+            // A tunnel may have lowered an existing bridge's MTU.
             mtu: asked.mtu.filter(|_| found.is_none()).map(|mtu| mtu.0),
             mac: None,
             stp: asked.stp,
@@ -287,7 +286,7 @@ impl Work<'_> {
 
     fn tunnel(&mut self, spec: &TunnelSpec) -> Result<()> {
         let bridge = self.outcome.record.bridge.as_ref();
-        // One that carries packets is no port, and the kernel's.
+        // A layer 3 tunnel is not a bridge port, so it is always a kernel tunnel.
         let switched = spec.bridge.is_some() && bridge.is_some_and(|bridge| bridge.ovs);
         let (mtu, made, encap) = if switched {
             let added = ovs_tunnel::add(self.ctx, spec)?;
@@ -306,8 +305,7 @@ impl Work<'_> {
         Ok(())
     }
 
-    /// Writes that it is up, and with it, all or none, the addresses that are set aside now and
-    /// those that no longer are.
+    /// Marks the record active, and reserves and frees its addresses, in one transaction.
     fn commit(&mut self, wanted: &Segment) -> Result<()> {
         let mut done = self.outcome.record.clone();
         done.state = State::Active;
@@ -328,12 +326,12 @@ impl Work<'_> {
                 self.outcome.record = done;
                 return Ok(());
             }
-            // Somebody was faster: fixed ones are refused when they are chosen again.
+            // Another process took an address. The retry chooses another, or refuses a fixed one.
         }
     }
 
-    /// Takes back what was done: all of it, or, of a service that was up before, nothing, for what
-    /// it asked for stands. Gives the error that led here.
+    /// Removes what was created, and returns the original error. A service that was already up
+    /// keeps its objects, since it still requests them.
     fn roll_back(&self, before: Option<&ComposeRecord>, error: Error) -> Error {
         let undo = || {
             let ctx = self.ctx.uninterruptible()?;
@@ -355,12 +353,12 @@ impl Work<'_> {
     }
 }
 
-/// Which addresses a service gets.
+/// The addresses chosen for a service.
 #[derive(Default)]
 struct Chosen {
-    /// All, in the order in which they were asked for.
+    /// All addresses with their labels, in the order of the request.
     all: Vec<(Option<String>, IpAddr)>,
-    /// Those of them that it has not got yet, each with its note.
+    /// The addresses to reserve, each with its note.
     new: Vec<(AddressKey, String)>,
     free: Vec<AddressKey>,
 }
@@ -410,7 +408,7 @@ impl Chosen {
             used.push(ip);
             chosen.all.push((one.label.clone(), ip));
         }
-        // One that only has another label now is written anew.
+        // An address whose label changed is overwritten, not freed.
         held.retain(|(ip, _)| !chosen.new.iter().any(|(key, _)| key.ip == *ip));
         let free = held.into_iter().map(|(ip, _)| AddressKey::new(name, ip));
         chosen.free = free.collect();
@@ -429,7 +427,7 @@ fn next_free(
     free.first().map(IpNetwork::ip).ok_or_else(none)
 }
 
-/// The same address, if no other owner has it.
+/// Returns the address unless another owner has it.
 fn free_or_refused(
     registry: &Registry<'_>,
     record: &ComposeRecord,
@@ -437,7 +435,8 @@ fn free_or_refused(
     ip: IpAddr,
 ) -> Result<IpAddr> {
     match registry.holder_on(network, ip)? {
-        // Its own in another register of the segment is in use, or freed by another change.
+        // Its own reservation in another address space of the segment counts as taken too: it is in
+        // use, or another change frees it.
         Some((other, held)) if other != *network || record.label_in(&held).is_none() => {
             Err(Taken {
                 network: other,
@@ -451,8 +450,8 @@ fn free_or_refused(
     }
 }
 
-/// Refuses a bridge of another owner that lacks a requested property: netpipe could not remove an
-/// addition again.
+/// Refuses a foreign bridge that lacks a requested property, because netpipe could not undo adding
+/// it.
 fn check_has(found: &super::Bridge, asked: &SegmentBridge) -> Result<()> {
     let name = &asked.link.name;
     let mut addresses = asked.addresses.iter().map(|address| address.ip);

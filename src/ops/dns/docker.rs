@@ -1,6 +1,6 @@
-//! Containers on Docker's networks of netpipe's. Docker lets a network driver name no DNS server, and
-//! has one of its own in each container. So the agent puts itself before that one when Docker has
-//! connected the container, and passes on to it what it does not know itself.
+//! DNS for containers on Docker networks that netpipe drives. A network driver cannot set a DNS
+//! server, and Docker embeds its own in each container. So once a container is connected, the agent
+//! lists itself before Docker's server, and forwards unknown names to it.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -19,10 +19,10 @@ use crate::registry::record::AttachmentRecord;
 use crate::spec::Target;
 use crate::sys::netns::Netns;
 
-/// The address of Docker's server, in the container's own namespace.
+/// The address of Docker's embedded DNS server in each container's namespace.
 pub const SERVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
 
-/// The network namespace of a container that has Docker's server.
+/// The network namespace of a container with Docker's embedded DNS server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sandbox {
     path: PathBuf,
@@ -30,21 +30,21 @@ pub struct Sandbox {
 }
 
 impl Sandbox {
-    /// Does something in there; nothing if the path leads to another namespace by now.
+    /// Runs `work` in the namespace; none if the path now refers to another one.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Option<T> {
         let netns = Netns::open(&self.path).ok()?;
         (netns.cookie().ok()? == self.cookie).then(|| netns.run(work).ok())?
     }
 }
 
-/// Whether a container's packets may reach the bridge's own address. In another VLAN, or on a bridge
-/// without an address, another container may have the same address.
+/// Whether a container can reach the bridge's address. Otherwise, in a VLAN or on a bridge without
+/// an address, its own address need not be unique.
 fn is_near(record: &AttachmentRecord, servers: &[IpNetwork]) -> bool {
     record.vlan.is_none() && near(record, servers).is_some()
 }
 
-/// The containers on this host's networks of Docker that can ask the agent, by their addresses. One has
-/// no sandbox until Docker has told where it is.
+/// This host's Docker containers that can query the agent, by address. The sandbox is none until
+/// Docker has reported its path.
 pub(super) fn sandboxes(
     ctx: &Context,
     all: &[AttachmentRecord],
@@ -75,8 +75,9 @@ pub(super) fn sandboxes(
     found
 }
 
-/// Has a container ask the agent first for as long as one of its networks leads there, unless it was
-/// given servers of its own. Whether one does is tried when the container has a new link, or has lost that one.
+/// Keeps the agent first in a container's resolv.conf while one of its networks reaches the agent,
+/// unless it has its own DNS servers. Reachability is tested when the container gains a link or
+/// loses the one in use.
 pub fn follow(ctx: &Context, container: &str, has_new_link: bool) -> Result<()> {
     if !ANSWERS.load(Ordering::Relaxed) {
         return Ok(());

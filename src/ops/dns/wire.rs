@@ -1,4 +1,4 @@
-//! Questions and answers as they are sent.
+//! DNS queries and responses in wire format.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::time::Duration;
@@ -9,42 +9,43 @@ use simple_dns::{CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, RCODE, Resource
 
 use super::{Named, Names};
 
-/// How many seconds an answer holds: a container that is replaced may have another address.
+/// A short TTL in seconds, since a replaced container may get another address.
 const TTL: u32 = 5;
 
-/// The name of the server itself, by which one finds out that it is netpipe's.
+/// The server's own name, by which a probe recognises netpipe.
 const ITSELF: &str = "netpipe";
 
-/// The answers that fit into a datagram of 512 bytes with the longest names; those who want more ask again
-/// by TCP.
+/// The number of records that fit into 512 bytes with the longest names. A client that wants more
+/// retries over TCP.
 const MOST: usize = 12;
 
-/// The most answers by TCP, whose messages have a length of 16 bits.
+/// The maximum number of records over TCP, whose messages have a 16-bit length.
 const MOST_BY_TCP: usize = 1000;
 
-/// The largest datagram that passes everywhere (RFC 9715).
+/// The largest UDP payload that avoids fragmentation (RFC 9715).
 const DATAGRAM: u16 = 1400;
 
-/// The length of a message's head.
+/// The length of the message header.
 const HEAD: usize = 12;
 
-/// What to do with a question.
+/// How to handle a query.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Reply {
     Answer(Vec<u8>),
-    /// The answer unless Docker has one: `db` of another network must not hide a service or an alias `db`.
+    /// Answer only if Docker has no answer: `db` of another network must not hide a service or
+    /// alias `db`.
     AfterDocker(Vec<u8>),
-    /// It is about names that netpipe does not know.
+    /// Forward it: netpipe does not know the name.
     Forward,
-    /// It is no question.
+    /// Ignore it: it is not a query.
     Nothing,
 }
 
-/// Somebody with a question.
+/// A DNS client.
 #[derive(Debug, Clone, Copy)]
 pub struct Asker {
     pub address: IpAddr,
-    /// The address at which it asks, in its subnet.
+    /// The address that it queried, with that subnet's prefix.
     pub server: IpNetwork,
     pub by_tcp: bool,
 }
@@ -53,7 +54,7 @@ pub fn answer(names: &Names, question: &[u8], asker: Asker) -> Reply {
     if let Ok(packet) = Packet::parse(question) {
         return reply(names, &packet, asker);
     }
-    // It may ask for a type that others know. Of a name that is known here it is one without an answer.
+    // The parser may not know the query's type. For a local name, answer with no records.
     let is_question = question.get(2).is_some_and(|flags| flags >> 7 == 0);
     let Some(at) = type_at(question).filter(|_| is_question) else {
         return match is_question && question.len() > HEAD {
@@ -72,7 +73,7 @@ pub fn answer(names: &Names, question: &[u8], asker: Asker) -> Reply {
     }
 }
 
-/// Where the first question has its type: behind a name of labels, each with its length.
+/// The offset of the first question's type, behind its length-prefixed labels.
 fn type_at(question: &[u8]) -> Option<usize> {
     let mut at = HEAD;
     loop {
@@ -114,7 +115,7 @@ fn reply(names: &Names, packet: &Packet<'_>, asker: Asker) -> Reply {
     if is_cut {
         reply.set_flags(PacketFlag::TRUNCATION);
     }
-    // Whoever knows EDNS is told that this server does too (RFC 6891 section 6.1.1).
+    // Answer an EDNS query with an OPT record (RFC 6891 section 6.1.1).
     *reply.opt_mut() = packet.opt().map(|_| OPT {
         opt_codes: Vec::new(),
         udp_packet_size: DATAGRAM,
@@ -129,7 +130,7 @@ fn reply(names: &Names, packet: &Packet<'_>, asker: Asker) -> Reply {
     }
 }
 
-/// Whether a container of Docker's asks for the bare name of one that is not in its subnet.
+/// Whether a Docker container asks for the bare name of a container outside its subnet.
 fn is_far(names: &Names, name: &str, asker: Asker) -> bool {
     let is_far =
         |one: &Named| !asker.server.contains(one.address) && one.name.eq_ignore_ascii_case(name);
@@ -138,12 +139,12 @@ fn is_far(names: &Names, name: &str, asker: Asker) -> bool {
         && all().is_some_and(|all| all.into_iter().all(is_far))
 }
 
-/// Whether an answer has anything of the type that was asked for.
+/// Whether a response has any answer record.
 pub fn has_records(answer: &[u8]) -> bool {
     Packet::parse(answer).is_ok_and(|packet| !packet.answers.is_empty())
 }
 
-/// The same question for IPv4 addresses.
+/// The same query with type A.
 pub fn for_ipv4(question: &[u8]) -> Option<Vec<u8>> {
     Some(with_type(question, type_at(question)?, TYPE::A))
 }
@@ -154,12 +155,12 @@ fn with_type(question: &[u8], at: usize, kind: TYPE) -> Vec<u8> {
     other
 }
 
-/// Whether a question only asks if the agent is there.
+/// Whether a query is the probe for the agent.
 pub fn is_probe(question: &[u8]) -> bool {
     question == asks_itself()
 }
 
-/// All that is known of a name.
+/// All records of a name.
 fn find(names: &Names, name: &str, asker: Asker) -> Option<Vec<RData<'static>>> {
     if let Some(address) = reversed(name) {
         return names.of_address(address).map(|named| vec![pointer(named)]);
@@ -171,7 +172,7 @@ fn find(names: &Names, name: &str, asker: Asker) -> Option<Vec<RData<'static>>> 
     Some(all.iter().map(|named| data(named.address)).collect())
 }
 
-/// The answer to a question that nobody has answered, so that the asker need not wait for it.
+/// A SERVFAIL response for a query that no server answered, which spares the client a timeout.
 pub fn failure(question: &[u8]) -> Option<Vec<u8>> {
     let id = u16::from_be_bytes(*question.first_chunk()?);
     let mut reply = Packet::new_reply(id);
@@ -233,7 +234,7 @@ fn reversed(name: &str) -> Option<IpAddr> {
     (count == 32).then(|| Ipv6Addr::from(value).into())
 }
 
-/// A question for the server's own name.
+/// The probe: a query for the server's own name.
 pub fn asks_itself() -> Vec<u8> {
     let mut packet = Packet::new_query(0x6e70);
     let name = Name::new_unchecked(ITSELF);
@@ -247,7 +248,7 @@ pub fn asks_itself() -> Vec<u8> {
     packet.build_bytes_vec().unwrap_or_default()
 }
 
-/// How long a container's start waits for an answer that comes at once.
+/// The probe's timeout. A container's start waits for it, and a local answer is immediate.
 const SOON: Duration = Duration::from_millis(400);
 
 /// Whether netpipe's agent answers at an address.
@@ -255,7 +256,7 @@ pub fn is_served(server: IpAddr) -> bool {
     who_answers(server) == Some(true)
 }
 
-/// Whether it is netpipe's agent that answers at an address; none if nobody does.
+/// Whether the server at an address is netpipe's agent; none if nothing answers.
 pub fn who_answers(server: IpAddr) -> Option<bool> {
     let ask = || {
         let any: IpAddr = match server {
@@ -379,7 +380,7 @@ mod tests {
             panic!("it knows itself");
         };
         assert_eq!(Packet::parse(&told).unwrap().answers.len(), 1);
-        // Its own answer is no question.
+        // A response is not treated as a query.
         assert_eq!(answer(&names, &told, asker(false)), Reply::Nothing);
         for at in 0..question.len() {
             for value in [0, 1, 63, 64, 192, 255] {

@@ -1,11 +1,11 @@
-//! The names that a shell completes. Unreadable sources have none.
+//! Candidates for shell completion. An unreadable source yields none.
 
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::sys::link::Link;
 use crate::sys::netns_file;
 
-/// Containers and named network namespaces, and whatever has attachments.
+/// Containers, named network namespaces, and all targets with attachments.
 pub fn targets(ctx: &Context) -> Vec<String> {
     let engine = ctx.engine();
     let mut all = engine.map_or_else(|_| Vec::new(), |mut engine| engine.names(&ctx.interrupt));
@@ -17,7 +17,7 @@ pub fn targets(ctx: &Context) -> Vec<String> {
     sorted(all)
 }
 
-/// Links of the host that are not netpipe's own ends, and networks.
+/// The host's links without netpipe's mark, and the networks.
 pub fn plugs(ctx: &Context) -> Vec<String> {
     let mut all = links(ctx, |link| link.name != "lo" && !links::is_marked(link));
     all.extend(networks(ctx).iter().map(|name| format!("net:{name}")));

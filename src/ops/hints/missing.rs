@@ -1,4 +1,4 @@
-//! Hints for commands that name a missing object: the command line that works.
+//! Suggests a working command line when a command names an object that does not exist.
 
 use super::spelling;
 use crate::error::{Error, Kind};
@@ -8,7 +8,7 @@ use crate::resolve::{Engine, endpoint};
 use crate::spec::{Attachment, IfName, LinkSpec, Target, VlanId, is_ovs_name};
 use crate::sys::netlink::NetlinkSocket;
 
-/// The command with another target and link, and the options as they were typed.
+/// The typed command line with another target and link.
 fn line(ctx: &Context, request: &Attachment, target: &str, link: &str) -> String {
     if let Some(typed) = ctx.typed.get().and_then(|typed| typed()) {
         return typed.with(&[(0, target), (1, link)]);
@@ -18,15 +18,15 @@ fn line(ctx: &Context, request: &Attachment, target: &str, link: &str) -> String
     format!("netpipe attach {target} {link}{addresses}")
 }
 
-/// Whether a name is that of a link of the host, or of a bridge that would be made.
+/// Whether a name is a link of the host, or a bridge that would be created.
 fn is_link(netlink: &mut NetlinkSocket, name: &IfName) -> bool {
     name.as_str().starts_with("br")
         || is_ovs_name(name)
         || links::find(netlink, name).is_ok_and(|found| found.is_some())
 }
 
-/// Says of a target that was not found how to write what pipework takes in another order, the
-/// link first.
+/// Adds a hint to "target not found": another engine, a similar name, or pipework's argument order,
+/// which has the link first.
 pub fn target(ctx: &Context, request: &Attachment, error: Error) -> Error {
     let is_unknown = matches!(error.kind(), Kind::NotFound | Kind::Unreachable);
     if let Target::Container(name) = &request.target
@@ -60,7 +60,7 @@ pub fn target(ctx: &Context, request: &Attachment, error: Error) -> Error {
     error.hint_instead(format!("the target comes before the link: {line}"))
 }
 
-/// The usual socket of another engine that has a container of that name.
+/// The default socket of another engine that has a container of that name.
 fn other_engine(ctx: &Context, name: &str) -> Option<String> {
     let own = ctx.engine().ok()?.address();
     let sockets = endpoint::all(None).ok()?.into_iter();
@@ -72,7 +72,7 @@ fn other_engine(ctx: &Context, name: &str) -> Option<String> {
     })
 }
 
-/// The target of the same sort as that of the request which has this name.
+/// The existing target of that name and of the same kind as the request's.
 fn other_target(ctx: &Context, request: &Attachment, name: &IfName) -> Option<Target> {
     let other = match &request.target {
         Target::Netns(_) => Target::Netns(name.to_string()),
@@ -80,14 +80,13 @@ fn other_target(ctx: &Context, request: &Attachment, name: &IfName) -> Option<Ta
     };
     match ctx.place(&other, None) {
         Ok(_) => Some(other),
-        // It does not run.
+        // It exists but is not running.
         Err(error) if error.kind() == Kind::Failed => Some(other),
         Err(_) => None,
     }
 }
 
-/// Says of a link that was not found what else has its name: a network, a container, or a VLAN that
-/// is not made yet.
+/// Adds a hint to "link not found" if the name is a network, a container, or an uncreated VLAN.
 pub fn link(
     ctx: &Context,
     netlink: &mut NetlinkSocket,

@@ -1,4 +1,4 @@
-//! Hints and completions for names that people type.
+//! Hints and completions for names that users type.
 
 pub mod complete;
 pub mod missing;

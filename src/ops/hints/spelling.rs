@@ -1,16 +1,16 @@
-//! Names that nothing has, and those that people mean by them.
+//! Suggestions for misspelt target names.
 
 use super::complete;
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::spec::{Target, near_miss, shown};
 
-/// Without its digits: `web1` is no typing error for `web2`, which is its sibling.
+/// A name without its digits: `web1` is a sibling of `web2`, not a typo.
 fn letters(name: &str) -> String {
     name.chars().filter(|c| !c.is_ascii_digit()).collect()
 }
 
-/// The target whose name is nearly that of one which is not there.
+/// An existing target whose name is close to that of a missing one.
 pub fn target(ctx: &Context, target: &Target) -> Option<String> {
     let (kind, word) = match target {
         Target::Container(name) => ("", name.as_str()),
@@ -26,14 +26,14 @@ pub fn target(ctx: &Context, target: &Target) -> Option<String> {
         true => (!name.contains([':', '/'])).then_some(name.as_str()),
         false => name.strip_prefix(kind),
     });
-    // A longer name that has it as a part is another one: `shop-web-1` may outlive `web`.
+    // A much longer name is another container, not a typo: `shop-web-1` may outlive `web`.
     let alike =
         own.filter(|name| name.len().abs_diff(word.len()) <= 2 && letters(name) != letters(word));
     near_miss(word, alike).map(|near| format!("{kind}{near}"))
 }
 
-/// Refuses a target that is not there, of which nothing is recorded, and whose name is nearly that
-/// of another: whoever wrote it would take the other for done. One that is simply gone is none.
+/// Refuses a missing, unrecorded target whose name is close to another's, because the user would
+/// believe that the command had acted on that one. A target that is simply gone passes.
 pub fn refuse_typo(ctx: &Context, name: &Target) -> Result<()> {
     match ctx.place(name, None) {
         Err(error) if matches!(error.kind(), Kind::NotFound | Kind::Unreachable) => {
@@ -46,7 +46,7 @@ pub fn refuse_typo(ctx: &Context, name: &Target) -> Result<()> {
     }
 }
 
-/// The same, and refuses one that is simply gone.
+/// Like [`refuse_typo`], but also refuses a target that is simply gone.
 pub fn refuse_unknown(ctx: &Context, name: &Target) -> Result<()> {
     refuse_typo(ctx, name)?;
     match ctx.place(name, None) {
@@ -55,7 +55,7 @@ pub fn refuse_unknown(ctx: &Context, name: &Target) -> Result<()> {
     }
 }
 
-/// Names the namespace that is meant by one that is not there. An engine does so itself.
+/// Suggests a similar name for a missing namespace. Engines' errors have their own suggestions.
 pub fn explain(ctx: &Context, name: &Target, error: Error) -> Error {
     let is_missing = error.kind() == Kind::NotFound && matches!(name, Target::Netns(_));
     match target(ctx, name).filter(|_| is_missing) {

@@ -1,6 +1,6 @@
-//! The life cycle of records of the host's own network: ports, direct routes and tunnels. A record
-//! is written as pending, and marked as active once the object exists; for a removal it is marked
-//! as leaving, and deleted afterwards. After any interruption, the record tells how to continue.
+//! The life cycle of port, direct route and tunnel records. A record is written as pending, and
+//! marked active once the object exists. For a removal it is marked as leaving, and deleted
+//! afterwards. After any interruption, the record shows how to continue.
 
 use crate::error::{Error, Kind, Result};
 use crate::exec::{Executor, Leftover, fault};
@@ -15,15 +15,14 @@ use crate::spec::IfName;
 use crate::sys::lock::Lock;
 use crate::sys::netlink::NetlinkSocket;
 
-/// An object with such a life cycle, by its record. The caller of each method except
-/// [`Resource::lock`] holds the lock.
+/// A record with this life cycle. Callers hold the lock for every method except [`Resource::lock`].
 pub trait Resource: Single + Clone {
-    /// The message for a removal that was begun earlier and is finished now.
+    /// The message for an interrupted removal that was finished now.
     const REMOVED: &'static str;
 
-    /// Whether a repair after a boot makes it from the very record. Then a pending one stands too,
-    /// for the mark that it is active may be lost with the power. For others a repair drafts a new
-    /// record, and the mark is on disk before success is told.
+    /// Whether a repair after a reboot recreates the object from this same record. A pending record
+    /// is then kept too, since a power failure may lose the write that activates it. Otherwise a
+    /// repair drafts a new record, and activation is synced before success is reported.
     const OUTLASTS_BOOT: bool = false;
 
     fn lifecycle(&self) -> Lifecycle;
@@ -38,26 +37,26 @@ pub trait Resource: Single + Clone {
         Ok(None)
     }
 
-    /// The steps that make what the kernel lacks of it; none where all of it is there.
+    /// The steps that create the parts missing from the kernel.
     fn make(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>>;
 
-    /// The steps that take away what the kernel has of it.
+    /// The steps that remove the parts present in the kernel.
     fn unmake(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>>;
 
-    /// Takes back what the kernel changed by itself along with steps that were undone.
+    /// Reverts the kernel's side effects of steps that were rolled back.
     fn clean_up(&self, _ctx: &Context, _netlink: &mut NetlinkSocket) -> Leftover {
         Leftover::new()
     }
 
-    /// Makes what is missing of one that is settled.
+    /// Creates the missing parts of a recovered record.
     fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()>;
 
-    /// The links that it needs and that are gone.
+    /// The required links that no longer exist.
     fn missing_links(&self, _netlink: &mut NetlinkSocket) -> Result<Vec<IfName>> {
         Ok(Vec::new())
     }
 
-    /// Why `gc` takes it away although it is active, if it does.
+    /// The reason, if any, for `gc` to remove it although it is active.
     fn abandoned(
         &self,
         _ctx: &Context,
@@ -71,16 +70,15 @@ pub trait Resource: Single + Clone {
     }
 }
 
-/// The result of settling a record.
+/// The result of recovering a record.
 #[derive(Debug)]
 pub enum Recovered<T> {
-    /// Nothing had to be done.
     Unchanged(T),
-    /// The kernel had all of it.
+    /// The kernel had the whole object, so the record is now active.
     Completed(T),
-    /// It was pending in an earlier boot, and stands for a repair to make.
+    /// It was pending in an earlier boot, and is kept for a repair.
     Kept(T),
-    /// It is of an earlier boot, and recorded until a repair makes it anew.
+    /// It is from an earlier boot, and stays until a repair recreates it.
     Outdated,
     Forgotten,
     RolledBack,
@@ -95,7 +93,7 @@ impl<T> Recovered<T> {
         }
     }
 
-    /// The message of `gc`, if anything was done.
+    /// The message for `gc`, if anything was done.
     fn words(&self) -> Option<&'static str> {
         Some(match self {
             Self::Unchanged(_) | Self::Outdated => return None,
@@ -108,7 +106,7 @@ impl<T> Recovered<T> {
     }
 }
 
-/// The life of a record that is drafted now.
+/// The life cycle of a new, pending record.
 pub fn begun(ctx: &Context) -> Result<Lifecycle> {
     Ok(Lifecycle {
         state: State::Pending,
@@ -119,7 +117,7 @@ pub fn begun(ctx: &Context) -> Result<Lifecycle> {
     })
 }
 
-/// Whether it is active since this boot.
+/// Whether the record is active and from this boot.
 pub fn is_active_now(ctx: &Context, record: &impl Resource) -> Result<bool> {
     Ok(record.lifecycle().is_active() && is_of_this_boot(ctx, record)?)
 }
@@ -128,7 +126,7 @@ fn is_of_this_boot(ctx: &Context, record: &impl Resource) -> Result<bool> {
     Ok(record.lifecycle().boot_id == ctx.boot_id()?)
 }
 
-/// Refuses a record whose links are in another namespace: from here they look as if they were gone.
+/// Refuses a record from another network namespace, whose links would look missing from here.
 pub fn refuse_elsewhere(ctx: &Context, record: &impl Resource) -> Result<()> {
     let lifecycle = record.lifecycle();
     match lifecycle.is_elsewhere(ctx.boot_id()?, ctx.host_cookie) {
@@ -149,7 +147,7 @@ fn activate<T: Resource>(ctx: &Context, record: &T) -> Result<T> {
     Ok(active)
 }
 
-/// Puts back what was recorded before `record`, or forgets it.
+/// Restores the record that preceded `record`, or deletes it if there was none.
 fn put_back<T: Resource>(ctx: &Context, record: &T, earlier: Option<&T>) -> Result<()> {
     match earlier {
         Some(_) => ctx.registry()?.restore(record, earlier),
@@ -162,8 +160,8 @@ fn of_earlier_boot<T: Resource>(record: &T) -> Option<T> {
     earlier.map(|lifecycle| record.with_lifecycle(lifecycle))
 }
 
-/// Writes the record, in the place of an earlier boot's if there is one, runs the steps, and
-/// marks it as active; or takes everything back.
+/// Writes the record, replacing one from an earlier boot, then runs the steps and activates it.
+/// Rolls everything back on failure.
 pub fn install<T: Resource>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -189,17 +187,17 @@ pub fn install<T: Resource>(
     leftover.extend(record.clean_up(ctx, netlink));
     let forgotten = match leftover.is_empty() {
         true => put_back(ctx, record, earlier),
-        // `gc` finds the rest by the record.
+        // Keep the record, by which `gc` finds the leftovers.
         false => ctx.registry()?.restore(record, Some(record)),
     };
     Err(with_leftover(error, leftover, forgotten))
 }
 
-/// Completes what the kernel has all of, takes back what it has a part of, and finishes what was
-/// being taken away.
+/// Recovers a record after a crash: activates a complete object, rolls back a partial one, and
+/// finishes a removal.
 ///
 /// # Errors
-/// If store or kernel refuse; it is left for another time then.
+/// The store or the kernel refused. The record stays for a later attempt.
 pub fn recover<T: Resource>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -231,7 +229,7 @@ pub fn recover<T: Resource>(
 
 fn is_complete(ctx: &Context, netlink: &mut NetlinkSocket, record: &impl Resource) -> Result<bool> {
     match record.make(ctx, netlink) {
-        // Something is in its way, such as another link of the name: so it is not there itself.
+        // Something blocks it, such as another link of that name, so it cannot exist.
         Err(error) if matches!(error.kind(), Kind::Conflict | Kind::NotFound | Kind::Usage) => {
             Ok(false)
         }
@@ -239,10 +237,10 @@ fn is_complete(ctx: &Context, netlink: &mut NetlinkSocket, record: &impl Resourc
     }
 }
 
-/// Takes everything away, having said so in the record: from then on no signal stops it.
+/// Marks the record as leaving and removes the object. From then on signals are ignored.
 ///
 /// # Errors
-/// If a step failed: the record stays, and the same again goes on.
+/// A step failed. The record stays, and a repeated call continues.
 pub fn remove<T: Resource>(ctx: &Context, netlink: &mut NetlinkSocket, record: &T) -> Result<()> {
     refuse_elsewhere(ctx, record)?;
     let _more = record.lock_more(ctx)?;
@@ -255,7 +253,7 @@ pub fn remove<T: Resource>(ctx: &Context, netlink: &mut NetlinkSocket, record: &
 }
 
 fn take_away<T: Resource>(ctx: &Context, netlink: &mut NetlinkSocket, record: &T) -> Result<()> {
-    // The kernel forgot with the boot what it had, and what is there now is somebody else's doing.
+    // The reboot removed the object, so whatever exists now belongs to someone else.
     let steps = match T::OUTLASTS_BOOT || is_of_this_boot(ctx, record)? {
         true => record.unmake(ctx, netlink)?,
         false => Vec::new(),
@@ -273,7 +271,7 @@ fn take_away<T: Resource>(ctx: &Context, netlink: &mut NetlinkSocket, record: &T
     fault::point("the commit")
 }
 
-/// Settles what crashes left of one kind, and takes away what is abandoned.
+/// Recovers all records of one kind, and removes the abandoned ones.
 pub fn gc<T: Resource>(ctx: &Context, all: Vec<Result<T>>, outcome: &mut Outcome) -> Result<()> {
     for record in all {
         ctx.interrupt.check()?;
@@ -289,10 +287,10 @@ pub fn gc<T: Resource>(ctx: &Context, all: Vec<Result<T>>, outcome: &mut Outcome
     Ok(())
 }
 
-/// The same for one; says what was done.
+/// Recovers or removes one record, and describes what was done.
 fn collect<T: Resource>(ctx: &Context, seen: &T) -> Result<Option<&'static str>> {
     let _lock = seen.lock(ctx)?;
-    // Somebody may have worked on it while we waited.
+    // Read it again: it may have changed while we waited for the lock.
     let Some(record) = ctx.registry()?.single::<T>(&seen.key())? else {
         return Ok(None);
     };
@@ -316,13 +314,13 @@ fn collect<T: Resource>(ctx: &Context, seen: &T) -> Result<Option<&'static str>>
 #[derive(Debug)]
 pub struct Look<T> {
     pub record: T,
-    /// Where the kernel differs from it.
+    /// How the kernel differs from the record.
     pub drift: Vec<String>,
     pub repair: Option<Result<()>>,
 }
 
-/// Compares all of one kind with the kernel and, if asked, puts them right. It returns an error for
-/// each unreadable record.
+/// Compares all records of one kind with the kernel, and repairs them if `fix` is set. Returns an
+/// error for each unreadable record.
 pub fn check<T: Resource>(
     ctx: &Context,
     all: Vec<Result<T>>,
@@ -384,7 +382,7 @@ fn drift(ctx: &Context, record: &impl Resource) -> Result<Vec<String>> {
     }
 }
 
-/// Settles a record and makes what is missing of it.
+/// Recovers a record and creates its missing parts.
 pub fn repair<T: Resource>(ctx: &Context, seen: &T) -> Result<()> {
     let _lock = seen.lock(ctx)?;
     let mut netlink = ctx.host_netlink()?;
@@ -393,7 +391,7 @@ pub fn repair<T: Resource>(ctx: &Context, seen: &T) -> Result<()> {
         return Err(Error::failed("it was removed meanwhile"));
     };
     let is_leaving = record.lifecycle().phase() == Phase::Leaving;
-    // One of an earlier boot is the draft of the one that is made now.
+    // A record from an earlier boot is only the template for a new one.
     let recovered = match is_leaving || T::OUTLASTS_BOOT || is_of_this_boot(ctx, &record)? {
         true => recover(ctx, &mut netlink, &record)?,
         false => Recovered::Outdated,

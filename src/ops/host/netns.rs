@@ -1,4 +1,4 @@
-//! Named network namespaces made and removed by hand.
+//! Creates, removes and lists named network namespaces.
 
 use std::path::Path;
 
@@ -16,12 +16,12 @@ use crate::sys::netns_file;
 #[derive(Debug)]
 pub struct Named {
     pub name: String,
-    /// Whether a namespace is behind it that may be opened.
+    /// Whether the name refers to a namespace that can be opened.
     pub namespace: bool,
     pub attachments: Vec<AttachmentRecord>,
 }
 
-/// Makes a network namespace of that name, as `ip netns add` does.
+/// Creates a named network namespace, as `ip netns add` does.
 pub fn add(ctx: &Context, name: &str) -> Result<()> {
     let step = Step::AddNetns { name: name.into() };
     run_or_undo(ctx, &mut ctx.host_netlink()?, &[step])

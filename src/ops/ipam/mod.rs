@@ -1,4 +1,5 @@
-//! Addresses for engines that make the links themselves: reserved, with the holder in the note.
+//! Address management. This file serves engines that create the links themselves: their addresses
+//! are reservations whose note names the holder.
 
 pub mod neighbours;
 pub mod network;
@@ -13,15 +14,15 @@ use crate::error::{Error, Kind, Result};
 use crate::registry::pool;
 use crate::spec::{MARK, NetworkName, NetworkSpec};
 
-/// How often an address is chosen again when somebody else was faster.
+/// The number of attempts when another process takes the chosen address first.
 const TRIES: u32 = 64;
 
-/// The note of an address that an engine of this host has for `holder`.
+/// The note on an address that this host's engine reserved for `holder`.
 fn note(ctx: &Context, holder: &str) -> String {
     format!("{MARK}{}/{holder}", ctx.host)
 }
 
-/// A registered network, whose subnets tell the addresses.
+/// A registered network; an error if there is none of that name.
 pub fn network(ctx: &Context, name: &NetworkName) -> Result<NetworkSpec> {
     network::find(ctx, name)?.ok_or_else(|| {
         Error::not_found(format!("there is no network `{name}`")).hint(format!(
@@ -30,8 +31,8 @@ pub fn network(ctx: &Context, name: &NetworkName) -> Result<NetworkSpec> {
     })
 }
 
-/// The addresses of a holder in a network: those that it has, or else new ones, one of each subnet or
-/// those that are `wanted`.
+/// Returns a holder's addresses in a network. If it has none, reserves those `wanted`, or else one
+/// from each subnet.
 pub fn take(
     ctx: &Context,
     name: &NetworkName,
@@ -69,7 +70,7 @@ pub fn take(
     Err(Error::failed("other processes keep taking the chosen addresses").hint("try again"))
 }
 
-/// Reserves all of them, or none.
+/// Reserves all addresses or none.
 fn reserve(ctx: &Context, name: &NetworkName, all: &[IpNetwork], note: &str) -> Result<()> {
     for (nth, ip) in all.iter().enumerate() {
         if let Err(error) = network::reserve(ctx, name, ip.ip(), Some(note)) {
@@ -92,7 +93,7 @@ pub fn in_subnet(spec: &NetworkSpec, name: &NetworkName, ip: IpAddr) -> Result<I
     })
 }
 
-/// The addresses of this host's engines whose holder is one of these, with their notes.
+/// The unused reservations whose note matches, with their notes.
 fn of(
     ctx: &Context,
     name: &NetworkName,
@@ -104,13 +105,13 @@ fn of(
     Ok(noted.filter(|(_, note)| is_meant(note)).collect())
 }
 
-/// Frees the addresses of a holder; none is success.
+/// Frees a holder's addresses, and succeeds if it has none.
 pub fn give_back(ctx: &Context, name: &NetworkName, holder: &str) -> Result<()> {
     let note = note(ctx, holder);
     free(ctx, name, |held| held == note)
 }
 
-/// Frees what holders have that begin so and are not valid any more.
+/// Frees the addresses of holders that have the prefix `begin` and are no longer valid.
 pub fn collect(
     ctx: &Context,
     name: &NetworkName,
@@ -126,13 +127,13 @@ pub fn collect(
 
 fn free(ctx: &Context, name: &NetworkName, is_meant: impl Fn(&str) -> bool) -> Result<()> {
     for (ip, note) in of(ctx, name, is_meant)? {
-        // Another one may have it since.
+        // Compare the note, since the address may have a new holder by now.
         ctx.registry()?.free_noted(name, ip, &note)?;
     }
     Ok(())
 }
 
-/// Whether a holder has its addresses.
+/// Whether a holder has any address in the network.
 pub fn has(ctx: &Context, name: &NetworkName, holder: &str) -> Result<bool> {
     let note = note(ctx, holder);
     Ok(!of(ctx, name, |held| held == note)?.is_empty())

@@ -1,4 +1,4 @@
-//! Networks and the addresses set aside in them.
+//! Networks and their reserved addresses.
 
 use std::net::IpAddr;
 
@@ -14,12 +14,12 @@ use crate::spec::{
     PeerSpec, PortVlan, VlanId,
 };
 
-/// Registers a network; whether it is new. The same one again is no error.
+/// Registers a network, and returns whether it is new. Repeating the same definition succeeds.
 pub fn add(ctx: &Context, name: &NetworkName, spec: NetworkSpec) -> Result<bool> {
     add_for(ctx, name, spec, &[])
 }
 
-/// The same for networks of an engine, with the last of which it goes.
+/// Like [`add`], on behalf of an engine's networks (`users`). The network is removed with the last.
 pub(crate) fn add_for(
     ctx: &Context,
     name: &NetworkName,
@@ -46,7 +46,7 @@ pub(crate) fn add_for(
     }
 }
 
-/// Refuses a link that is there and is no bridge: no container could be attached to the network.
+/// Refuses an existing link that is not a bridge: no container could be attached to the network.
 fn refuse_other_link(ctx: &Context, name: &NetworkName, bridge: &IfName) -> Result<()> {
     let Some(link) = links::find(&mut ctx.host_netlink()?, bridge)? else {
         return Ok(());
@@ -63,7 +63,7 @@ fn refuse_other_link(ctx: &Context, name: &NetworkName, bridge: &IfName) -> Resu
     )
 }
 
-/// A network with its bridge under the name that records have for it.
+/// Replaces an alternative name of the network's bridge with the recorded one.
 pub fn with_link_name(ctx: &Context, mut spec: NetworkSpec) -> Result<NetworkSpec> {
     if let Some(bridge) = &mut spec.bridge {
         *bridge = ctx.link_name(bridge)?;
@@ -71,7 +71,7 @@ pub fn with_link_name(ctx: &Context, mut spec: NetworkSpec) -> Result<NetworkSpe
     Ok(spec)
 }
 
-/// Forgets a network; whether it was registered.
+/// Unregisters a network, and returns whether it existed.
 pub fn del(ctx: &Context, name: &NetworkName) -> Result<bool> {
     let was_there = ctx.registry()?.del_network(name)?;
     if was_there {
@@ -88,7 +88,7 @@ pub fn find(ctx: &Context, name: &NetworkName) -> Result<Option<NetworkSpec>> {
     ctx.registry()?.network(name)
 }
 
-/// The meaning of a LINK argument.
+/// A resolved LINK argument.
 #[derive(Debug)]
 pub struct Meant {
     pub link: LinkSpec,
@@ -119,7 +119,7 @@ pub fn link(ctx: &Context, arg: LinkArg) -> Result<Meant> {
         LinkArg::Veth(target) => {
             let link = LinkSpec {
                 kind: Some(LinkKind::Veth),
-                // Its own name depends on both ends, and these are not known yet.
+                // A placeholder: the real name depends on both ends, which are not known yet.
                 name: "wire".parse()?,
             };
             Ok(Meant {
@@ -156,7 +156,7 @@ fn link_of(ctx: &Context, name: NetworkName) -> Result<Meant> {
     })
 }
 
-/// The VLANs that were given, or that of the network, which leaves no choice.
+/// The network's VLAN, or the given VLANs if it has none. A contradiction is an error.
 pub fn vlan_in(given: Option<PortVlan>, network: Option<VlanId>) -> Result<Option<PortVlan>> {
     let Some(own) = network.map(PortVlan::Access) else {
         return Ok(given);
@@ -170,8 +170,8 @@ pub fn vlan_in(given: Option<PortVlan>, network: Option<VlanId>) -> Result<Optio
     }
 }
 
-/// The network that the addresses of an attachment belong to if it names none: the one named
-/// after its link and VLAN, or the one that is registered for them.
+/// The default network of an attachment: the one named after its link and VLAN, or the one
+/// registered for them.
 pub fn of_request(
     all: &[(NetworkName, NetworkSpec)],
     request: &Attachment,
@@ -194,7 +194,7 @@ pub fn of_request(
         [] => Ok(own),
         [only] => Ok(only.clone()),
         several => {
-            // One that has the address that was given, or none if nothing is to be chosen there.
+            // A static address selects its network. Only `auto` is ambiguous.
             let mut typed = request
                 .addresses
                 .iter()
@@ -221,8 +221,8 @@ pub fn of_request(
     }
 }
 
-/// Looks up what the link of a network is called besides: its addresses may be registered under
-/// any of these names.
+/// Looks up the alternative names of a network's link, since its addresses may be recorded under
+/// any of them.
 pub(crate) fn learn(ctx: &Context, name: &NetworkName, spec: Option<&NetworkSpec>) -> Result<()> {
     let link = match spec.and_then(|spec| spec.bridge.clone()) {
         Some(bridge) => Some(bridge),
@@ -231,7 +231,7 @@ pub(crate) fn learn(ctx: &Context, name: &NetworkName, spec: Option<&NetworkSpec
     link.map_or(Ok(()), |link| ctx.link_name(&link).map(drop))
 }
 
-/// Sets an address aside, so that no attachment gets it.
+/// Reserves an address, so that no attachment gets it automatically.
 pub fn reserve(ctx: &Context, name: &NetworkName, ip: IpAddr, note: Option<&str>) -> Result<()> {
     let registry = ctx.registry()?;
     let spec = registry.network(name)?;
@@ -247,7 +247,7 @@ pub fn reserve(ctx: &Context, name: &NetworkName, ip: IpAddr, note: Option<&str>
     if registry.add_reservation(name, ip, note)? {
         return Ok(());
     }
-    // Freed by now, it was set aside a moment ago.
+    // If it is free by now, it was reserved a moment ago.
     let freed = || (name.clone(), AddressRecord::reservation(None));
     let (network, held) = registry.holder_on(name, ip)?.unwrap_or_else(freed);
     Err(crate::registry::Taken {
@@ -259,8 +259,8 @@ pub fn reserve(ctx: &Context, name: &NetworkName, ip: IpAddr, note: Option<&str>
     .into())
 }
 
-/// Frees an address that was set aside; whether it was. One that is in use is freed with the
-/// attachment that uses it.
+/// Frees a reserved address, and returns whether it was reserved. One that is in use is freed with
+/// its attachment.
 pub fn release(ctx: &Context, name: &NetworkName, ip: IpAddr) -> Result<bool> {
     ctx.registry()?
         .free_reservation(name, ip)?
@@ -272,7 +272,7 @@ pub fn taken(
     name: Option<&NetworkName>,
 ) -> Result<Vec<(NetworkName, IpAddr, AddressRecord)>> {
     let mut taken = ctx.registry()?.taken(name)?;
-    // An address of another network is told of there.
+    // An address that belongs to another network is listed under that network.
     taken.retain(|(.., held)| held.of.is_none());
     taken.sort_by(|one, other| (&one.0, one.1).cmp(&(&other.0, other.1)));
     Ok(taken)

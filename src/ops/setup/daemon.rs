@@ -1,4 +1,4 @@
-//! The runtime in Docker's settings, for engines that know no devices of this kind.
+//! Adds netpipe's runtime to Docker's daemon.json, for versions without CDI devices.
 
 use std::path::{Path, PathBuf};
 
@@ -12,10 +12,10 @@ pub const NAME: &str = "netpipe";
 
 const RUNTIMES: &str = "runtimes";
 
-/// The setting that names the runtime of containers that choose none.
+/// The key of Docker's default runtime.
 const DEFAULT: &str = "default-runtime";
 
-/// The program under the name by which it is a runtime, and the options of its hook.
+/// The path of `netpipe-runc`, and the options for its hook.
 pub struct Runtime {
     path: PathBuf,
     arguments: Vec<String>,
@@ -38,7 +38,8 @@ impl Runtime {
         &self.path
     }
 
-    /// The settings with it. Those that have it already stay as they are written.
+    /// The settings with this runtime added. If they have it already, the text is returned
+    /// unchanged.
     pub(super) fn added_to(&self, text: Option<String>) -> Result<String> {
         let text = text.unwrap_or_default();
         let mut settings = parse(&text)?;
@@ -60,9 +61,9 @@ impl Runtime {
     }
 }
 
-/// The settings without it.
+/// The settings without netpipe's runtime.
 pub(super) fn without_runtime(text: &str) -> Result<String> {
-    // Whatever else is wrong with them is nothing that has to be mended for this.
+    // Settings that do not mention netpipe need not be valid JSON.
     if !text.contains(NAME) {
         return Ok(text.to_owned());
     }
@@ -75,7 +76,7 @@ pub(super) fn without_runtime(text: &str) -> Result<String> {
     if runtimes.is_empty() {
         settings.remove(RUNTIMES);
     }
-    // Docker does not start with a default that it does not know.
+    // Docker refuses to start with an unknown default runtime.
     if settings.get(DEFAULT).is_some_and(|name| name == NAME) {
         settings.remove(DEFAULT);
     }

@@ -1,5 +1,5 @@
-//! The devices by which containers ask for networks (Container Device Interface), and Podman's hook
-//! for annotations.
+//! The CDI (Container Device Interface) devices by which containers request networks, and Podman's
+//! hook for annotations.
 
 use std::fs;
 use std::path::Path;
@@ -15,10 +15,10 @@ use crate::spec::NetworkName;
 use crate::sys::lock;
 use netpipe_store::local::make_directory;
 
-/// The device of containers that say by labels what they want.
+/// The device for containers that configure their links by labels.
 const LABEL: &str = "label";
 
-/// A symbolic link in the state directory to the file of devices: it follows the networks.
+/// A symbolic link in the state directory to the CDI file, so that network changes can update it.
 const NOTE: &str = "devices";
 
 fn hook(program: &Path, network: Option<&str>, options: &[String]) -> Value {
@@ -28,7 +28,7 @@ fn hook(program: &Path, network: Option<&str>, options: &[String]) -> Value {
     json!({ "path": program, "args": words, "timeout": HOOK_TIMEOUT })
 }
 
-/// A device for each network whose name can be a device's.
+/// The CDI file, with a device for each network whose name is a valid device name.
 pub(super) fn cdi(
     program: &Path,
     options: &[String],
@@ -46,7 +46,7 @@ pub(super) fn cdi(
             devices.push(device(&name, Some(&name)));
         }
     }
-    // The version that all engines know which know devices.
+    // Every engine with CDI supports this version.
     text(&json!({ "cdiVersion": "0.3.0", "kind": "netpipe/net", "devices": devices }))
 }
 
@@ -64,8 +64,8 @@ fn text(value: &Value) -> Result<String> {
     Ok(text + "\n")
 }
 
-/// Notes where the file of devices is, or that there is none any more. One that is made for another
-/// system does not take the place of this host's.
+/// Updates or removes the link to the CDI file. A file for another root does not replace the link
+/// to this host's.
 pub(super) fn note(ctx: &Context, places: &Places) -> Result<()> {
     let cannot = || format!("cannot write `{}`", ctx.state_dir.join(NOTE).display());
     let note = ctx.state_dir.join(NOTE);
@@ -83,7 +83,7 @@ pub(super) fn note(ctx: &Context, places: &Places) -> Result<()> {
     }
 }
 
-/// Makes the devices those of the networks that there are now, if this host has devices.
+/// Updates the CDI file to the current networks, if this host has one.
 pub fn refresh(ctx: &Context) {
     if let Err(error) = renew(ctx) {
         ctx.warn(format!(
@@ -92,12 +92,12 @@ pub fn refresh(ctx: &Context) {
     }
 }
 
-/// The program and its options stay as they were set up.
+/// Rewrites the CDI file, keeping its program and options.
 fn renew(ctx: &Context) -> Result<()> {
     let Ok(path) = fs::read_link(ctx.state_dir.join(NOTE)) else {
         return Ok(());
     };
-    // Two at once would each leave out the network of the other.
+    // Without the lock, concurrent updates would lose each other's network.
     let _lock = lock::take(&ctx.state_dir, "devices", "all", &ctx.interrupt)?;
     let Some(before) = read(&path)? else {
         return Ok(());

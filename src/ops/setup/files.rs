@@ -1,4 +1,4 @@
-//! Whole files, of which nobody reads a part.
+//! Atomic file operations: no reader sees a partial file.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -14,7 +14,7 @@ pub(super) fn read(path: &Path) -> Result<Option<String>> {
     }
 }
 
-/// Puts a whole file in the place of another, with its permissions. A link to it stays one.
+/// Replaces a file atomically, keeping its permissions. A symbolic link is followed, not replaced.
 pub(super) fn replace(path: &Path, text: &str) -> Result<()> {
     let cannot = || format!("cannot write `{}`", path.display());
     if let Some(directory) = path.parent() {
@@ -42,7 +42,7 @@ pub(super) fn remove(path: &Path) -> Result<()> {
     }
 }
 
-/// The directories above a file that are not there, the deepest first.
+/// A file's missing ancestor directories, the deepest first.
 pub(super) fn missing_above(path: &Path) -> Vec<PathBuf> {
     let above = path.ancestors().skip(1);
     let missing = above.take_while(|path| !path.as_os_str().is_empty() && !path.exists());

@@ -1,4 +1,4 @@
-//! Making this host ready: the files by which engines and systemd call netpipe.
+//! `netpipe setup`: installs the files through which engines and systemd call netpipe.
 
 mod daemon;
 mod devices;
@@ -30,7 +30,7 @@ const UNITS: [(&str, &str); 3] = [
     ),
 ];
 
-/// Where the program is in the units as they are packaged.
+/// The program's path in the packaged units.
 const PACKAGED: &str = "/usr/bin/netpipe";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -41,12 +41,11 @@ pub enum Change {
     Removed,
 }
 
-/// A file, and what is done to it.
+/// A file and the change to it.
 #[derive(Debug, Clone, Serialize)]
 pub struct Step {
     pub path: PathBuf,
     pub change: Change,
-    /// Its contents.
     #[serde(skip)]
     text: String,
 }
@@ -84,7 +83,7 @@ impl Step {
     }
 }
 
-/// The steps that make the host ready.
+/// The steps that set up this host.
 pub fn steps(ctx: &Context, places: &Places) -> Result<Vec<Step>> {
     let program = runtime::program()?;
     let options = options(ctx)?;
@@ -94,7 +93,7 @@ pub fn steps(ctx: &Context, places: &Places) -> Result<Vec<Step>> {
     };
     let chosen = || Some(format!("unix://{}", endpoint::chosen()?.display()));
     let of_docker = with_engine(ctx.engine.clone().or_else(chosen));
-    // One that was named is Docker's, unless its name says otherwise.
+    // An explicit engine counts as Docker unless its URL contains `podman`.
     let is_podman = |url: &String| url.contains("podman");
     let of_podman = with_engine(ctx.engine.clone().filter(is_podman));
     let networks = ctx
@@ -124,7 +123,7 @@ pub fn steps(ctx: &Context, places: &Places) -> Result<Vec<Step>> {
     Ok(steps)
 }
 
-/// Whether the agent has to be told of an engine: without a name, it follows all the usual ones.
+/// Whether the agent needs `--engine` for this URL. By default it follows all the usual sockets.
 fn is_unusual(url: &str) -> bool {
     let path = Path::new(url.trim_start_matches("unix://"));
     endpoint::all(None).is_ok_and(|usual| usual.iter().all(|socket| socket != path))
@@ -133,7 +132,7 @@ fn is_unusual(url: &str) -> bool {
 fn units(places: &Places, command: &str) -> Result<Vec<Step>> {
     let steps = UNITS.map(|(name, text)| {
         let text = text.replace(PACKAGED, command);
-        // A unit of the package need not be there twice.
+        // Do not duplicate an identical packaged unit.
         let (own, packaged) = (places.unit(name), places.packaged_unit(name));
         let is_packaged = !own.exists() && read(&packaged)?.as_ref() == Some(&text);
         Step::write(if is_packaged { packaged } else { own }, text)
@@ -141,7 +140,7 @@ fn units(places: &Places, command: &str) -> Result<Vec<Step>> {
     steps.into_iter().collect()
 }
 
-/// The steps that take all of it back, but for what a package has brought.
+/// The steps that undo the setup. Packaged files stay.
 pub fn undoing(places: &Places) -> Result<Vec<Step>> {
     let mut steps = vec![Step::remove(places.devices()), Step::remove(places.hook())];
     steps.extend(UNITS.map(|(name, _)| Step::remove(places.unit(name))));
@@ -158,7 +157,7 @@ fn in_file(error: Error, path: &Path) -> Error {
     error.hint(format!("mend `{}` first", path.display()))
 }
 
-/// How units call the program.
+/// The command line for systemd units.
 fn command(program: &Path, options: &[String]) -> String {
     let program = in_unit(&program.display().to_string());
     let options = options.iter().map(|word| in_unit(word));
@@ -166,7 +165,7 @@ fn command(program: &Path, options: &[String]) -> String {
     words.join(" ")
 }
 
-/// A word of a command line as a unit has it (systemd.service(5), "Command lines").
+/// Quotes a word for a unit file (systemd.service(5), "Command lines").
 fn in_unit(word: &str) -> String {
     let mut text = String::with_capacity(word.len());
     for c in word.chars() {
@@ -182,7 +181,7 @@ fn in_unit(word: &str) -> String {
     }
 }
 
-/// Does all of them, or none.
+/// Runs all steps, or rolls all of them back.
 pub fn run(ctx: &Context, places: &Places, steps: &[Step]) -> Result<()> {
     let before = steps.iter().map(|step| read(&step.path));
     let before: Vec<Option<String>> = before.collect::<Result<_>>()?;
@@ -201,12 +200,12 @@ pub fn run(ctx: &Context, places: &Places, steps: &[Step]) -> Result<()> {
             ctx.warn(format!("`{}` is not as it was: {why}", step.path.display()));
         }
     }
-    // Those that hold something else by now stay.
+    // Directories that are not empty by now stay.
     missing.iter().for_each(|path| drop(fs::remove_dir(path)));
     Err(error)
 }
 
-/// The ways in which an engine's containers can ask for links, and the command that adds more.
+/// Describes how an engine's containers can request links, with advice if setup is missing.
 pub fn offered(engine: &Abilities) -> (String, Option<&'static str>) {
     let name = engine.name();
     match engine.devices() {
@@ -227,8 +226,7 @@ pub fn offered(engine: &Abilities) -> (String, Option<&'static str>) {
 
 const FILE: &str = "netpipe.json";
 
-/// The options that a hook or a service needs to find what this command works with, but for the
-/// engine.
+/// The options, except the engine, that give a hook or service the configuration of this command.
 fn options(ctx: &Context) -> Result<Vec<String>> {
     let state_dir =
         std::path::absolute(&ctx.state_dir).or_failed(|| "cannot find the state".into())?;

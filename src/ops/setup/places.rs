@@ -1,4 +1,4 @@
-//! Where engines and systemd look for files, and which program the files there name.
+//! The paths at which engines and systemd look for netpipe's files.
 
 use std::path::{Path, PathBuf};
 
@@ -12,21 +12,21 @@ use crate::error::{Error, Result};
 
 #[derive(Debug, Clone)]
 pub struct Places {
-    /// Whether they are this host's own.
+    /// Whether the root is this host's.
     pub(super) is_host: bool,
-    /// CDI devices, of Docker and Podman.
+    /// The CDI directory of Docker and Podman.
     devices: PathBuf,
-    /// Hooks of Podman.
+    /// Podman's hook directory.
     hooks: PathBuf,
     units: PathBuf,
-    /// Where packages bring units.
+    /// The directory of packaged units.
     packaged: PathBuf,
-    /// Docker's settings, if the runtime is to be in them.
+    /// Docker's daemon.json, if the runtime is to be installed.
     pub(super) daemon: Option<PathBuf>,
 }
 
 impl Places {
-    /// The usual ones, below a directory that may be another system's root.
+    /// The default paths below `root`, which may be another system's root.
     pub fn below(root: &Path, with_daemon: bool) -> Self {
         let daemon = with_daemon.then(|| root.join("etc/docker/daemon.json"));
         Self {
@@ -47,7 +47,7 @@ impl Places {
         self.hooks.join(FILE)
     }
 
-    /// A unit of the administrator's.
+    /// The path of a unit in the administrator's directory.
     pub(super) fn unit(&self, name: &str) -> PathBuf {
         self.units.join(name)
     }
@@ -56,7 +56,7 @@ impl Places {
         self.packaged.join(name)
     }
 
-    /// The names of the services, with the files that systemd takes.
+    /// The service names, each with the unit file that systemd uses.
     pub fn services(&self) -> Vec<(&'static str, PathBuf)> {
         let names = UNITS.map(|(name, _)| name).into_iter();
         let services = names.filter(|name| name.ends_with(".service"));
@@ -70,8 +70,8 @@ impl Places {
     }
 }
 
-/// Podman reads hooks below /usr. Where that cannot be written, its settings (`hooks_dir`) have to
-/// name the directory below /etc.
+/// Podman reads hooks below /usr. If that is read-only, they go below /etc, and Podman's
+/// `hooks_dir` must name that directory.
 fn hooks(root: &Path) -> PathBuf {
     let usual = root.join("usr/share/containers/oci/hooks.d");
     let there = usual.ancestors().find(|path| path.exists());
@@ -81,7 +81,7 @@ fn hooks(root: &Path) -> PathBuf {
     }
 }
 
-/// The program that a file of setup's names; none if there is no such file.
+/// The program that one of setup's files names; none if the file does not exist.
 pub fn program_in(path: &Path) -> Result<Option<PathBuf>> {
     let Some(text) = read(path)? else {
         return Ok(None);

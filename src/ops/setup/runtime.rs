@@ -1,4 +1,4 @@
-//! The runtime of containers that are to have netpipe's hook: runc, with the hook in the bundle.
+//! `netpipe-runc`: a wrapper that adds netpipe's hook to the OCI bundle and executes runc.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -9,17 +9,16 @@ use serde_json::{Value, json};
 use crate::error::{Context as _, Error, Result};
 use crate::sys::process;
 
-/// The runtime that does the work, unless NETPIPE_RUNTIME names another one.
+/// The wrapped runtime, unless NETPIPE_RUNTIME names another.
 const RUNC: &str = "runc";
 
 /// How long the engine waits for the hook, in seconds.
 pub const HOOK_TIMEOUT: u32 = 60;
 
-/// The start of those runtime arguments that are options of the hook.
+/// The prefix of runtime arguments that are passed to the hook.
 pub const HOOK_OPTION: &str = "--netpipe-hook=";
 
-/// Adds the hook if a container is created, and replaces this process by runc. Returns only if that
-/// fails.
+/// Adds the hook if a container is being created, then executes runc. Returns only on failure.
 pub fn become_runc(arguments: &[OsString]) -> Error {
     let option = |word: &OsString| Some(word.to_str()?.strip_prefix(HOOK_OPTION)?.to_owned());
     let options: Vec<String> = arguments.iter().filter_map(option).collect();
@@ -38,7 +37,7 @@ pub fn become_runc(arguments: &[OsString]) -> Error {
         .hint("install runc, or name the runtime in NETPIPE_RUNTIME")
 }
 
-/// The bundle of the container that a command line of runc's creates.
+/// The bundle directory, if the runc command line creates a container.
 fn bundle(arguments: &[OsString]) -> Option<PathBuf> {
     let creates = |word: &OsString| word == "create" || word == "run";
     let at = arguments.iter().position(creates)?;
@@ -71,13 +70,12 @@ fn add_hook(config: &Path, options: &[String]) -> Result<()> {
     fs::write(config, text).or_failed(cannot)
 }
 
-/// This program, by the one path that leads to it without links.
+/// The canonical path of this program.
 pub fn program() -> Result<PathBuf> {
     std::env::current_exe().or_failed(|| "cannot find this program".into())
 }
 
-/// A hook as the specification of runtimes writes it, with the settings of netpipe that this process
-/// has from its environment.
+/// An OCI hook entry, which inherits this process's PATH and NETPIPE_* variables.
 fn hook(program: &Path, options: &[String]) -> Value {
     let own = |name: &OsStr| name.to_string_lossy().starts_with("NETPIPE_");
     let variables = std::env::vars_os().filter(|(name, _)| own(name) || name == "PATH");

@@ -1,4 +1,4 @@
-//! Whether a bridge tells VLANs apart, and for whom.
+//! Turns a bridge's VLAN filtering on and off.
 
 use super::host_bridge;
 use crate::error::{Context as _, Error, Result};
@@ -12,10 +12,9 @@ use crate::sys::bridge_vlan::{self, Membership};
 use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
 
-/// The steps after which a bridge tells VLANs apart. Ports that are in the bridge's default
-/// VLAN, untagged, as the kernel puts them, go on as before; a bridge with another port
-/// than these, but for netpipe's own, is refused, for that one would be cut off. `set`
-/// is a port that is told its VLANs by name.
+/// The steps that turn VLAN filtering on. Ports that are untagged in the default VLAN, as the
+/// kernel sets them up, keep working. Any other foreign port would be cut off, so the bridge is
+/// refused. `set` is a port whose VLANs the caller sets explicitly.
 pub fn turn_on(
     netlink: &mut NetlinkSocket,
     name: &IfName,
@@ -36,7 +35,7 @@ pub fn turn_on(
             before,
         }));
     }
-    // On a kernel without support, the step itself reports it.
+    // On a kernel without VLAN filtering, the step itself reports the error.
     if let Some((link, ports)) = found.filter(|(link, _)| link.knows_vlans) {
         let members = members(netlink)?;
         nobody_is_cut_off(link, ports, &members, set)?;
@@ -82,8 +81,8 @@ pub fn members(netlink: &mut NetlinkSocket) -> Result<Vec<Membership>> {
     bridge_vlan::list(netlink).or_failed(|| "cannot read the VLANs of bridges".into())
 }
 
-/// Checks that an attachment with VLANs may be plugged in here. Nobody else's bridge is made
-/// to tell VLANs apart unless `may` says so.
+/// Checks that an attachment with VLANs can be made here. Filtering is turned on for a foreign
+/// bridge only if `may` is set.
 pub fn check(netlink: &mut NetlinkSocket, attach_point: &AttachPoint, may: bool) -> Result<()> {
     let link = match attach_point {
         AttachPoint::Bridge(Bridge::Existing(link)) => link,
@@ -115,8 +114,8 @@ pub fn check(netlink: &mut NetlinkSocket, attach_point: &AttachPoint, may: bool)
     Ok(())
 }
 
-/// Whether a bridge of somebody else's tells VLANs apart for attachments alone: for this one
-/// that is about to be made, or for one that is there.
+/// Whether a foreign bridge has VLAN filtering only for netpipe's attachments, this new one or an
+/// existing one.
 pub fn is_for_attachments(
     ctx: &Context,
     request: &Attachment,
@@ -136,7 +135,7 @@ pub fn is_for_attachments(
     Ok(records.any(|other| other.filters && other.link == request.link.name))
 }
 
-/// Whether a port is in other VLANs than a new one is, but for those that go.
+/// Whether any port, except those of `gone`, has other VLANs than the default.
 fn has_vlans(
     netlink: &mut NetlinkSocket,
     bridge: &Link,
@@ -153,9 +152,8 @@ fn has_vlans(
     }))
 }
 
-/// The steps that follow when no other attachment needs a bridge of somebody else's to tell
-/// VLANs apart, if it does so for attachments alone. Where somebody has put a port into
-/// VLANs since, it goes on doing so.
+/// The steps that turn a foreign bridge's VLAN filtering off after the last attachment that needed
+/// it. It stays on if someone has put a port into VLANs since.
 pub fn last_user(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -190,8 +188,8 @@ pub fn last_user(
     })])
 }
 
-/// The record that takes the place of a detached attachment: its replacement, or the one that it
-/// was to replace.
+/// The record that succeeds a detached attachment: its replacement, or the one that it was to
+/// replace.
 fn in_its_place<'a>(
     record: &'a AttachmentRecord,
     all: &'a [AttachmentRecord],

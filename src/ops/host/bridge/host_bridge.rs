@@ -1,4 +1,4 @@
-//! The bridges that the host has, and whose they are.
+//! Looks up the host's Linux bridges and their ownership.
 
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
@@ -24,24 +24,23 @@ impl Found {
     }
 }
 
-/// The MAC that a bridge is made with unless another is asked for.
+/// A bridge's default MAC.
 pub fn own_mac(ctx: &Context, name: &IfName) -> Mac {
     Mac::derived(format!("bridge {name} {}", ctx.host).as_bytes())
 }
 
-/// Whether a crash of `bridge::add` left this bridge unfinished: the same again finishes it.
+/// Whether a crash of `bridge::add` left this bridge unfinished. Repeating the command finishes it.
 pub fn is_unfinished(ctx: &Context, bridge: &Link, name: &IfName) -> bool {
     bridge.alias.is_none() && bridge.mac == Some(own_mac(ctx, name))
 }
 
-/// Whether the host takes routers' advertisements on a link that is made now; none if it
-/// has no IPv6.
+/// The `accept_ra` value that a new link gets; none without IPv6.
 pub fn accept_ra() -> Option<String> {
     sysctl::get("net/ipv6/conf/default/accept_ra")
 }
 
-/// Whether a link of that name has ports that are marked as netpipe's, and are no tunnels:
-/// attachments of any store, which need the bridge's firewall rules.
+/// Whether a bridge has attachments of any store, which need its firewall rules: ports with
+/// netpipe's mark that are not tunnels.
 pub fn has_attachments(netlink: &mut NetlinkSocket, name: &str) -> Result<bool> {
     let cannot = || format!("cannot look up the ports of `{name}`");
     let Some(bridge) = link::find(netlink, name).or_failed(cannot)? else {
@@ -56,7 +55,7 @@ pub fn is_attachments(alias: &str) -> bool {
     alias.starts_with(MARK) && !tunnel::is_tunnels(alias)
 }
 
-/// The addresses of a link but for those that every link has.
+/// A link's addresses without the link-scope ones.
 pub fn own_addresses(all: &[Address], link: u32) -> Vec<Address> {
     let own = all.iter().filter(|one| one.link == link && !one.link_scope);
     own.copied().collect()
@@ -78,7 +77,7 @@ pub fn find(ctx: &Context, name: &IfName) -> Result<Option<Found>> {
     Ok(Some(Found { ports, ..found }))
 }
 
-/// The same but for its ports, for which the kernel has to look at all links.
+/// Looks up a bridge without its ports, for which the kernel would scan all links.
 pub(crate) fn without_ports(ctx: &Context, name: &IfName) -> Result<Option<Found>> {
     let mut netlink = ctx.host_netlink()?;
     let cannot = || format!("cannot look up bridge `{name}`");

@@ -17,26 +17,26 @@ use crate::sys::bridge_vlan::Membership;
 use crate::sys::link::Link;
 use crate::sys::netlink::NetlinkSocket;
 
-/// A request about the VLANs of a port.
+/// A requested change to a port's VLANs.
 #[derive(Debug, Clone)]
 pub struct Change {
     pub bridge: IfName,
-    /// The port, or the bridge's own name for what the host has to do with.
+    /// The port, or the bridge's own name for the host's membership.
     pub port: IfName,
     pub vlans: VlanSet,
-    /// Whether the one VLAN is that of frames without a tag.
+    /// Whether the single VLAN becomes the PVID, which untagged frames enter.
     pub pvid: bool,
     pub untagged: bool,
 }
 
-/// Which way a [`Change`] goes.
+/// The direction of a [`Change`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Way {
     Add,
     Del,
 }
 
-/// Puts a port into VLANs or takes it out of them; whether anything had to be done.
+/// Adds a port to VLANs or removes it from them. Returns whether anything changed.
 pub fn change(ctx: &Context, way: Way, wanted: &Change) -> Result<bool> {
     let change = || {
         let _lock = ctx.lock_bridge(&wanted.bridge)?;
@@ -108,14 +108,14 @@ fn steps(
         let found = Some((&bridge.link, bridge.ports.as_slice()));
         match filtering::turn_on(netlink, &wanted.bridge, found, None, Some(port.index)) {
             Ok(more) => steps.extend(more),
-            // Port by port is how it is brought about that none is.
+            // Only warn: this command is how users fix the ports that would be cut off, one by one.
             Err(error) => ctx.warn(format!("VLAN filtering stays off: {error}")),
         }
     }
     Ok(steps)
 }
 
-/// On a bridge of another owner with VLAN filtering off, VLANs have no effect.
+/// Refuses a foreign bridge without VLAN filtering, where VLANs have no effect.
 fn may_change(bridge: &Found) -> Result<()> {
     if bridge.is_ours() || bridge.link.vlan_filtering {
         return Ok(());
@@ -144,7 +144,7 @@ fn port<'a>(netlink: &mut NetlinkSocket, bridge: &'a Found, name: &IfName) -> Re
     })
 }
 
-/// The attachment decides the VLANs of its port, or a repair would change them back.
+/// Refuses an attachment's port: its record defines the VLANs, and a repair would revert a change.
 fn refuse_attachments(ctx: &Context, port: &IfName) -> Result<()> {
     let found = ctx.registry()?.attachments()?;
     let mut records = found.records.iter();
@@ -164,7 +164,7 @@ fn refuse_attachments(ctx: &Context, port: &IfName) -> Result<()> {
     }
 }
 
-/// The same of a tunnel that has a VLAN.
+/// Refuses a tunnel whose record defines a VLAN, for the same reason.
 fn refuse_tunnel(ctx: &Context, port: &IfName) -> Result<()> {
     let record = ctx.registry()?.tunnel(port)?;
     match record.filter(|record| record.vlan.is_some()) {
@@ -178,7 +178,7 @@ fn refuse_tunnel(ctx: &Context, port: &IfName) -> Result<()> {
     }
 }
 
-/// The VLANs of a port after VLANs are added. No VLAN loses a property.
+/// A port's VLANs after an addition, which never makes an untagged VLAN tagged.
 fn added(before: &PortVlans, wanted: &Change) -> Result<PortVlans> {
     let odd = wanted.vlans.ids().find(|id| before.untagged.contains(*id));
     if let Some(id) = odd.filter(|_| !wanted.untagged) {
@@ -197,8 +197,7 @@ fn added(before: &PortVlans, wanted: &Change) -> Result<PortVlans> {
     Ok(after)
 }
 
-/// The VLANs of a port after VLANs are removed. On bridges of others, the PVID is removed only with
-/// --pvid.
+/// A port's VLANs after a removal. On a foreign bridge, removing the PVID needs --pvid.
 fn removed(before: &PortVlans, wanted: &Change, bridge: &Found, port: &Link) -> Result<PortVlans> {
     let mut after = before.clone();
     after.remove(&wanted.vlans);
@@ -215,7 +214,7 @@ fn removed(before: &PortVlans, wanted: &Change, bridge: &Found, port: &Link) -> 
     Ok(after)
 }
 
-/// The VLANs of one port, as they are listed.
+/// One port's VLANs in a listing.
 #[derive(Debug)]
 pub struct Listed {
     pub bridge: Link,
@@ -223,7 +222,7 @@ pub struct Listed {
     pub attachment: Option<AttachmentRecord>,
 }
 
-/// The VLANs of the ports of that bridge, or of all bridges that tell VLANs apart.
+/// The port VLANs of one bridge, or of all bridges with VLAN filtering.
 pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<Listed>> {
     let mut netlink = ctx.host_netlink()?;
     let bridges: HashMap<u32, Link> = match bridge {

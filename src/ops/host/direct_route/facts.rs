@@ -1,4 +1,4 @@
-//! The requirements of a route to another host's containers, and their check.
+//! Reads and checks the prerequisites of a route to another host's containers.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -33,7 +33,7 @@ impl Facts {
         Ok(Self {
             addresses: addr::list(netlink).or_failed(cannot)?,
             routes: verbatim::routes(netlink).or_failed(cannot)?,
-            // Last, so that a link that has just come is known with its routes.
+            // Read links last, so that every route's link is known even if it has just appeared.
             links: link::list(netlink).or_failed(cannot)?,
         })
     }
@@ -43,7 +43,7 @@ impl Facts {
         link.map_or("?", |link| link.name.as_str())
     }
 
-    /// The interfaces by which that very route leaves.
+    /// The outgoing interfaces of the kernel routes that equal the recorded one.
     pub fn leaves_by(&self, record: &DirectRouteRecord) -> Vec<IfName> {
         let wanted = record.route();
         let all = self.routes.iter();
@@ -54,7 +54,7 @@ impl Facts {
             .collect()
     }
 
-    /// The interface by which a next hop is on the link.
+    /// The interface on whose subnet a next hop is.
     pub fn uplink(&self, via: IpAddr, dev: Option<&IfName>) -> Result<IfName> {
         self.refuse_unusable(via, dev)?;
         let is_asked =
@@ -105,8 +105,7 @@ impl Facts {
         })?)
     }
 
-    /// Refuses a route that would share addresses with another one. Whether the very route is
-    /// there already.
+    /// Refuses a route that overlaps with another. Returns whether the same route already exists.
     pub fn refuse_overlap(&self, record: &DirectRouteRecord) -> Result<bool> {
         let wanted = record.route();
         let subnet = record.subnet;
@@ -145,7 +144,7 @@ fn refuse_down(link: &Link) -> Result<()> {
     }
 }
 
-/// The subnet's own address and its broadcast address belong to no host (RFC 1122 section 3.2.1.3).
+/// A subnet's network and broadcast addresses belong to no host (RFC 1122 section 3.2.1.3).
 fn refuse_edge(subnet: IpNetwork, via: IpAddr) -> Result<()> {
     let IpNetwork::V4(v4) = subnet else {
         return Ok(());
@@ -189,8 +188,8 @@ pub fn record(ctx: &Context, request: &Request, facts: &Facts) -> Result<DirectR
     Ok(record)
 }
 
-/// The settings that make the host forward, and all that the kernel changes along with them,
-/// as it was before the first route of that family.
+/// The sysctls that enable forwarding, and the values from before the family's first route of all
+/// that change along with them.
 fn forwarding(
     ctx: &Context,
     subnet: IpNetwork,
@@ -224,7 +223,7 @@ fn forwarding(
     Ok((settings, saved))
 }
 
-/// The settings that a host needs to forward, and their previous values.
+/// The further sysctls that forwarding needs, and the current values of those that it changes.
 fn changed_along(subnet: IpNetwork, facts: &Facts) -> (Vec<Sysctl>, Vec<Sysctl>) {
     let mut names: Vec<_> = facts.links.iter().map(|link| link.name.clone()).collect();
     names.push("default".into());
@@ -236,8 +235,9 @@ fn changed_along(subnet: IpNetwork, facts: &Facts) -> (Vec<Sysctl>, Vec<Sysctl>)
         return (Vec::new(), saved.collect());
     }
     let (mut settings, mut saved) = (Vec::new(), forwarding_of("ipv6", &names));
-    // A router believes other routers only with 2 (ip-sysctl, accept_ra), and forgets
-    // those it knew otherwise (`rt6_purge_dflt_routers` in net/ipv6/route.c).
+    // A forwarding host accepts router advertisements only with 2 (ip-sysctl, accept_ra), and
+    // otherwise drops the routers that it has learnt (`rt6_purge_dflt_routers` in
+    // net/ipv6/route.c).
     for name in routers(facts) {
         let key = format!("net/ipv6/conf/{name}/accept_ra");
         if sysctl::get(&key).as_deref() == Some("1") {
@@ -248,8 +248,7 @@ fn changed_along(subnet: IpNetwork, facts: &Facts) -> (Vec<Sysctl>, Vec<Sysctl>)
     (settings, saved)
 }
 
-/// The interfaces that forward by themselves already, which all of them stop to do when the
-/// host does.
+/// The per-interface forwarding sysctls that are on. Turning global forwarding off resets them.
 fn forwarding_of(family: &str, names: &[String]) -> Vec<Sysctl> {
     let each = names.iter().filter_map(|name| {
         let key = format!("net/{family}/conf/{name}/forwarding");
@@ -259,8 +258,7 @@ fn forwarding_of(family: &str, names: &[String]) -> Vec<Sysctl> {
     each.collect()
 }
 
-/// The interfaces that live by what routers say: a default route of theirs, or an address that
-/// ends when they are not heard any more.
+/// The interfaces that depend on router advertisements, for a default route or an expiring address.
 fn routers(facts: &Facts) -> Vec<String> {
     const RTPROT_RA: u8 = 9;
     let told = facts.routes.iter().filter(|(_, route)| {

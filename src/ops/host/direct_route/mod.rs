@@ -1,5 +1,5 @@
-//! Routes to the containers of other hosts of the LAN: each host has a subnet of its own,
-//! and knows by which host the others are reached.
+//! Direct routes to the containers of other hosts on the LAN. Each host has its own subnet, and a
+//! route to every other host's.
 
 mod facts;
 
@@ -34,7 +34,7 @@ pub struct Request {
     pub firewall: bool,
 }
 
-/// Adds a route, and what its packets need to be forwarded. Whether anything was done.
+/// Adds a route with the sysctls and firewall rules for forwarding. Returns whether it is new.
 pub fn add(ctx: &Context, request: &Request) -> Result<(bool, DirectRouteRecord)> {
     let doing = doing(request);
     add_inner(ctx, request).map_err(|error| error.while_doing(&doing))
@@ -59,7 +59,7 @@ fn add_inner(ctx: &Context, request: &Request) -> Result<(bool, DirectRouteRecor
     anew(ctx, &mut netlink, request, earlier.as_ref()).map(|active| (true, active))
 }
 
-/// Adds a route of which nothing is recorded, or one of an earlier boot anew.
+/// Adds an unrecorded route, or recreates one from an earlier boot.
 fn anew(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -101,8 +101,8 @@ pub fn preview(ctx: &Context, request: &Request) -> Result<Vec<String>> {
     })
 }
 
-/// The steps that make what is recorded; none where all of it is there. The way is open
-/// before packets are sent on it.
+/// The steps that create the missing parts of a record. Sysctls and rules come before the route, so
+/// that no packet is dropped.
 fn make(record: &DirectRouteRecord, facts: &Facts) -> Result<Vec<Step>> {
     let mut steps: Vec<Step> = record.settings.iter().filter_map(set).collect();
     if record.firewall {
@@ -113,7 +113,7 @@ fn make(record: &DirectRouteRecord, facts: &Facts) -> Result<Vec<Step>> {
     if facts.leaves_by(record).is_empty() {
         let dev = match record.pinned {
             true => record.dev.clone(),
-            // The interface may have become a bridge's port since.
+            // The interface may have become a bridge port since.
             false => facts.uplink(record.via, None)?,
         };
         let route = record.route();
@@ -122,7 +122,7 @@ fn make(record: &DirectRouteRecord, facts: &Facts) -> Result<Vec<Step>> {
     Ok(steps)
 }
 
-/// The steps that remove what is recorded; none where nothing is left of it.
+/// The steps that remove what is left of a record.
 fn unmake(ctx: &Context, record: &DirectRouteRecord, facts: &Facts) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
     if !record.adopted {
@@ -137,13 +137,12 @@ fn unmake(ctx: &Context, record: &DirectRouteRecord, facts: &Facts) -> Result<Ve
     }
     let is_other = |other: &DirectRouteRecord| {
         let same_family = other.subnet.is_ipv4() == record.subnet.is_ipv4();
-        // One of an earlier boot needs nothing yet: a repair of it looks anew.
+        // A route from an earlier boot needs no forwarding yet; its repair reads the sysctls again.
         let of_now = other.lifecycle.is_beside(&record.lifecycle);
         other.subnet != record.subnet && same_family && of_now
     };
     if !records(ctx)?.iter().any(is_other) {
-        // The first one changes the others along with it, so whether they differ is only
-        // known when it has.
+        // Writing the first sysctl changes the others, so write all of them without comparing.
         let off = record.saved.iter().map(|saved| Step::SetSysctl {
             side: Side::Host,
             setting: saved.clone(),
@@ -159,7 +158,7 @@ fn unmake(ctx: &Context, record: &DirectRouteRecord, facts: &Facts) -> Result<Ve
     Ok(steps)
 }
 
-/// The step that gives a setting its value, unless it has it or there is none.
+/// The step that sets a sysctl; none if it has that value or does not exist.
 fn set(wanted: &Sysctl) -> Option<Step> {
     let now = sysctl::get(&wanted.key)?;
     (Sysctl::new(wanted.key.clone(), now.clone()) != *wanted).then(|| Step::SetSysctl {
@@ -169,11 +168,11 @@ fn set(wanted: &Sysctl) -> Option<Step> {
     })
 }
 
-/// Removes a route and all that came with it; whether it was there. From the mark in the
-/// record on, no signal stops it.
+/// Removes a route with its rules and sysctls, and returns whether it existed. Once the record is
+/// marked as leaving, signals are ignored.
 ///
 /// # Errors
-/// Failed, and the same command again goes on.
+/// A step failed. Repeating the command continues the removal.
 pub fn del(ctx: &Context, subnet: IpNetwork) -> Result<bool> {
     let del = || {
         let _lock = ctx.lock_routes()?;

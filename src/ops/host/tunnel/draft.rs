@@ -1,4 +1,4 @@
-//! A record from what was asked for and what the host has.
+//! Builds a tunnel record from a request and the host's state.
 
 use ipnetwork::IpNetwork;
 
@@ -18,7 +18,7 @@ use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::sysctl;
 
-/// The least MTU of a link (`ETH_MIN_MTU` in linux/if_ether.h; RFC 791).
+/// The minimum MTU of a link (`ETH_MIN_MTU` in linux/if_ether.h; RFC 791).
 const LEAST_MTU: u32 = 68;
 
 #[derive(Debug)]
@@ -44,7 +44,7 @@ pub fn new(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Res
     anew(ctx, netlink, spec)
 }
 
-/// The same, as if no link had the name.
+/// Like [`new`], but ignores an existing link of that name.
 pub fn anew(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Result<Draft> {
     let bridge = bridge_of(netlink, spec.bridge.as_ref())?;
     if let (Some(_), Some(bridge)) = (spec.vlan, &bridge) {
@@ -102,13 +102,13 @@ fn record(
     })
 }
 
-/// The MTU, and a warning if packets of that size do not pass the link below in one piece.
+/// The MTU, and a warning if the underlay would fragment packets of that size.
 fn mtu(spec: &TunnelSpec, below: &Underlay, encap: &Encap) -> Result<(u32, Option<String>)> {
     let derived = encap.mtu_over(below.mtu).min(65535);
     let mtu = spec.mtu.map_or(derived, |mtu| mtu.0);
     check_mtu(spec, below, mtu)?;
     if spec.kind == TunnelKind::Vxlan && spec.dev.is_some() && mtu > derived {
-        // `vxlan_config_apply` in drivers/net/vxlan/vxlan_core.c lowers it without a word.
+        // `vxlan_config_apply` in drivers/net/vxlan/vxlan_core.c would lower it silently.
         return Err(Error::usage(format!(
             "the MTU of a VXLAN tunnel with --dev can be {derived} at most"
         ))
@@ -122,8 +122,8 @@ fn mtu(spec: &TunnelSpec, below: &Underlay, encap: &Encap) -> Result<(u32, Optio
     Ok((mtu, (mtu > derived).then_some(warning)))
 }
 
-/// The bridge of that name; none if it is to be made, or none is asked for. One that is
-/// missing is made if its name says that it is a bridge, as when attaching.
+/// The named bridge; none if none is requested or it is to be created. As with `attach`, a missing
+/// bridge is created if its name starts with `br`.
 fn bridge_of(netlink: &mut NetlinkSocket, name: Option<&IfName>) -> Result<Option<Link>> {
     let Some(name) = name else {
         return Ok(None);
@@ -157,7 +157,7 @@ fn check_vlans(netlink: &mut NetlinkSocket, bridge: &Link) -> Result<()> {
     }
     let ports = link::ports(netlink, bridge.index)
         .or_failed(|| format!("cannot look up the ports of `{name}`"))?;
-    // Check the change in advance, because it refuses where a port would be cut off.
+    // Plan the change now, because it is refused if a port would be cut off.
     filtering::turn_on(netlink, &name.parse()?, Some((bridge, &ports)), None, None).map(drop)
 }
 
@@ -175,8 +175,8 @@ fn check_mtu(spec: &TunnelSpec, below: &Underlay, mtu: u32) -> Result<()> {
     .hint(format!("the tunnel needs at least {least}")))
 }
 
-/// Says of a bridge that it sends frames which do not pass the tunnel. netpipe's own ports get an
-/// MTU that does.
+/// Warns if the bridge or its foreign ports have a larger MTU than the tunnel. netpipe's own ports
+/// are adjusted.
 fn narrower_than_bridge(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -209,7 +209,7 @@ fn narrower_than_bridge(
     })
 }
 
-/// Says of routes into the tunnel that the host does not pass on what others send there.
+/// Warns if the tunnel has routes but the host does not forward packets.
 fn not_forwarding(spec: &TunnelSpec) -> Option<String> {
     let settings = [
         (false, "net/ipv4/ip_forward"),
@@ -229,7 +229,7 @@ fn not_forwarding(spec: &TunnelSpec) -> Option<String> {
     })
 }
 
-/// Says of routes into the tunnel that the host's firewall may drop what others send there.
+/// Warns if the host's firewall may drop packets forwarded to the tunnel's routes.
 fn not_let_through(spec: &TunnelSpec) -> Vec<String> {
     let needs_rules = |route: &&IpNetwork| {
         let subnet = Subnet::new(**route).ok();
@@ -267,7 +267,7 @@ fn row<T: ToString>(
     (what, shown(have), shown(asked))
 }
 
-/// Each property as it is recorded and as it is asked for.
+/// Each property's name, recorded value and requested value.
 fn properties(record: &TunnelRecord, spec: &TunnelSpec) -> [(&'static str, String, String); 14] {
     let list = |all: &[IpNetwork]| {
         let mut all: Vec<String> = all.iter().map(ToString::to_string).collect();

@@ -1,5 +1,4 @@
-//! The owner of a tunnel's key or VNI. The kernel allows each only once, and reports only that it
-//! exists.
+//! Finds the owner of a tunnel's key or VNI. The kernel rejects a duplicate with only "exists".
 
 use std::path::PathBuf;
 
@@ -13,8 +12,8 @@ use crate::sys::netlink::NetlinkSocket;
 use crate::sys::netns::Netns;
 use crate::sys::tunnel::{self, Found};
 
-/// Refuses a tunnel whose key or VNI another one has: on this host, or in the records, from
-/// which a repair would make it.
+/// Refuses a key or VNI that another tunnel has, in the kernel or in a record that a repair would
+/// restore.
 pub fn refuse(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -72,7 +71,7 @@ fn whose(ctx: &Context, other: &Found) -> Result<(&'static str, String)> {
     })
 }
 
-/// Whether an alias is that of a tunnel of this host in this store.
+/// Whether an alias marks a tunnel of this host and store.
 pub fn is_marked(ctx: &Context, alias: Option<&str>) -> Result<bool> {
     let own = mark(Some(ctx.store_id()?), &format!("{}/", ctx.host));
     let rest = alias.and_then(|alias| alias.strip_prefix(own.as_str()));
@@ -89,8 +88,8 @@ pub fn is_unrecorded(ctx: &Context, found: &Found) -> Result<bool> {
         .any(|record| record.name.as_str() == found.link.name))
 }
 
-/// Adds the owner to the kernel's "exists" error: if there is none here, the tunnel was created
-/// here and moved into a namespace, where it keeps its key or VNI of this host.
+/// Adds the owner to the kernel's "exists" error. A tunnel that was moved into another namespace
+/// still occupies its key or VNI in the one where it was created.
 pub fn name(ctx: &Context, record: &TunnelRecord, error: Error) -> Error {
     if error.kind() != Kind::Conflict || ctx.interrupt.check().is_err() {
         return error;

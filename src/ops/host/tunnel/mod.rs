@@ -1,5 +1,5 @@
-//! Tunnels between hosts: made, removed, listed. A tunnel is recorded, so that a repair can
-//! make it anew after a boot.
+//! Creates, removes and lists tunnels between hosts. Each is recorded, so that a repair can
+//! recreate it after a reboot.
 
 mod draft;
 mod holder;
@@ -36,7 +36,7 @@ pub struct Added {
 pub struct Listed {
     pub record: Option<TunnelRecord>,
     pub found: Option<Found>,
-    /// The port of Open vSwitch that it is, in place of both.
+    /// Set for an Open vSwitch tunnel, which has neither a record nor a kernel link.
     pub port: Option<TunnelPort>,
 }
 
@@ -51,11 +51,11 @@ impl Listed {
     }
 }
 
-/// Makes a tunnel, or what is missing of the same one.
+/// Creates a tunnel, or the missing parts of an identical one.
 ///
 /// # Errors
-/// A conflict if the name or the tunnel's key or VNI is taken or it differs from what is
-/// there; otherwise what failed, with nothing changed.
+/// A conflict if the name, key or VNI is taken, or if the existing tunnel differs. After any other
+/// error nothing is changed.
 pub fn add(ctx: &Context, spec: &TunnelSpec) -> Result<Added> {
     let doing = format!("cannot add tunnel `{}`", spec.name);
     let added = add_inner(ctx, spec).map_err(|error| error.while_doing(&doing))?;
@@ -86,7 +86,7 @@ pub fn dry_run(ctx: &Context, spec: &TunnelSpec) -> Result<Vec<String>> {
     preview(ctx, spec, false)
 }
 
-/// The same; of one that is made anew (`anew`) as if it were not there.
+/// The commands that [`add`] would run. With `anew`, an existing tunnel is ignored.
 pub fn preview(ctx: &Context, spec: &TunnelSpec, anew: bool) -> Result<Vec<String>> {
     let doing = format!("cannot add tunnel `{}`", spec.name);
     planned(&doing, || {
@@ -134,10 +134,10 @@ pub fn difference(record: &TunnelRecord, spec: &TunnelSpec) -> Option<Error> {
     draft::check_equal(record, spec).err()
 }
 
-/// Removes a tunnel that netpipe made; whether it was there.
+/// Removes a tunnel that netpipe created, and returns whether it existed.
 ///
 /// # Errors
-/// A conflict if a tunnel of that name is not netpipe's, or what could not be removed.
+/// A conflict if the tunnel is not netpipe's, or the step that failed.
 pub fn del(ctx: &Context, name: &IfName) -> Result<bool> {
     while_doing(&format!("cannot remove tunnel `{name}`"), || {
         let _lock = ctx.lock_tunnel(name)?;
@@ -200,7 +200,7 @@ pub fn list(ctx: &Context) -> Result<Vec<Listed>> {
         found: Some(found),
         ..Listed::default()
     }));
-    // A switch that does not answer hides none of the kernel's.
+    // The kernel's tunnels are listed even if Open vSwitch does not answer.
     match ovs_tunnel::list(ctx) {
         Ok(ports) => all.extend(ports.into_iter().map(|port| Listed {
             port: Some(port),
@@ -213,7 +213,7 @@ pub fn list(ctx: &Context) -> Result<Vec<Listed>> {
 }
 
 pub fn show(ctx: &Context, name: &IfName) -> Result<Listed> {
-    // One whose record cannot be read is an error here.
+    // Here an unreadable record is an error, not a warning.
     ctx.registry()?.tunnel(name)?;
     let found = list(ctx)?
         .into_iter()

@@ -22,14 +22,14 @@ use crate::sys::tunnel;
 pub struct Checked {
     pub name: String,
     pub kind: Option<TunnelKind>,
-    /// How far its record has come; a switch keeps none.
+    /// The record's state; none for an Open vSwitch tunnel.
     pub state: Option<&'static str>,
     pub drift: Vec<String>,
     pub repair: Option<Result<()>>,
 }
 
-/// Checks all tunnels of this host and, if asked, puts them right. Also returns the error if Open
-/// vSwitch does not answer, because its tunnels cannot be checked then.
+/// Checks all tunnels of this host, and repairs them if `fix` is set. Also returns the error if
+/// Open vSwitch does not answer, because its tunnels are then unchecked.
 pub fn check(ctx: &Context, fix: bool) -> Result<(Vec<Checked>, Option<Error>)> {
     let mut all = Vec::new();
     for record in ctx.registry()?.each_tunnel()? {
@@ -53,8 +53,8 @@ pub fn check(ctx: &Context, fix: bool) -> Result<(Vec<Checked>, Option<Error>)> 
     Ok((all, None))
 }
 
-/// A tunnel of Open vSwitch, whose database is all the record there is: what the switch says
-/// is wrong with it is for somebody else to mend.
+/// Checks an Open vSwitch tunnel. Its database is the only record, so netpipe reports its error but
+/// cannot repair it.
 fn of_switch(port: TunnelPort, fix: bool) -> Option<Checked> {
     if !port.owned {
         return None;
@@ -102,7 +102,7 @@ fn look(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     Ok(drift(record, &have))
 }
 
-/// Where the kernel differs from the record: what the steps would mend, in words.
+/// Describes how the kernel differs from the record, by the steps that a repair would run.
 fn drift(record: &TunnelRecord, have: &Have) -> Vec<String> {
     let name = &record.name;
     if have.tunnel.is_none() {
@@ -114,8 +114,7 @@ fn drift(record: &TunnelRecord, have: &Have) -> Vec<String> {
     plan::steps(record, have).iter().map(not_so).collect()
 }
 
-/// Settles what crashes left of tunnels, and removes those that are marked as netpipe's and
-/// have no record.
+/// Recovers tunnel records, and removes tunnels that have netpipe's mark but no record.
 pub fn collect(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
     let mut unreadable = Vec::new();
     let mut records = Vec::new();
@@ -139,7 +138,7 @@ pub fn collect(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
     Ok(())
 }
 
-/// Deletes the link if it still has no record; whether it did.
+/// Deletes the link if it still has no record, and returns whether it did.
 fn remove_unrecorded(ctx: &Context, name: &IfName) -> Result<bool> {
     let _lock = ctx.lock_tunnel(name)?;
     let cannot = || format!("cannot look up the link `{name}`");
@@ -225,8 +224,8 @@ pub fn known(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
     Ok(lifecycle::recover(ctx, &mut ctx.host_netlink()?, &record)?.remaining())
 }
 
-/// Makes what is missing of a tunnel; gives the record as it is then, and whether anything was.
-/// The caller holds the bridge's lock too.
+/// Creates a tunnel's missing parts. Returns the updated record and whether anything was missing.
+/// The caller also holds the bridge's lock.
 pub fn complete(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -239,11 +238,11 @@ pub fn complete(
     Ok((record, !steps.is_empty()))
 }
 
-/// The record as it has to be before its link is made anew, written: of this boot, with the
-/// MTU that the bridge has now and is to get back.
+/// Updates the record before its link is recreated: with this boot's id, and with the bridge's
+/// current MTU, which removing the tunnel restores.
 fn renewed(ctx: &Context, record: &TunnelRecord, have: &Have) -> Result<TunnelRecord> {
     let lowered = plan::lowered(have.bridge.as_ref(), record.mtu);
-    // A bridge of an earlier boot is not the one of now.
+    // A bridge MTU from an earlier boot is stale.
     let same_boot = record.boot_id == ctx.boot_id()?;
     let noted = record.bridge_mtu.filter(|_| same_boot);
     let after = TunnelRecord {
@@ -259,8 +258,8 @@ fn renewed(ctx: &Context, record: &TunnelRecord, have: &Have) -> Result<TunnelRe
 }
 
 pub fn teardown_steps(ctx: &Context, record: &TunnelRecord) -> Result<Vec<Step>> {
-    // A bridge that others have ports in stays anyway; one that attachments are recorded for
-    // is theirs to take away.
+    // A bridge with foreign ports stays anyway. One with recorded attachments is removed with the
+    // last of them.
     let used = match &record.bridge {
         Some(name) => ctx.registry()?.link_is_used_on_machine(name)?,
         None => false,

@@ -1,4 +1,4 @@
-//! The state of a bridge and an interface, and the record that is made from it.
+//! Reads the state of a bridge and a NIC, and builds a port record from it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,8 +19,7 @@ use crate::sys::netlink::NetlinkSocket;
 use crate::sys::sysctl;
 use crate::sys::verbatim::{self, VerbatimAddress, VerbatimRoute};
 
-/// The settings of IPv6 that follow the addresses: whether it is there at all, and what the
-/// host believes of routers.
+/// The IPv6 sysctls that move to the bridge with the addresses.
 const CARRIED: [&str; 4] = ["disable_ipv6", "accept_ra", "autoconf", "use_tempaddr"];
 
 pub fn read(
@@ -85,8 +84,8 @@ pub fn record(ctx: &Context, request: &Request, facts: &Facts) -> Result<PortRec
     })
 }
 
-/// The command that takes an interface out of its bridge. A bridge of netpipe's may have its
-/// addresses, and only netpipe gives them back.
+/// The command that takes an interface out of its bridge. netpipe's bridges may hold the
+/// interface's addresses, which only netpipe moves back.
 pub fn way_out(ctx: &Context, nic: &str) -> String {
     let bridge = || {
         let mut netlink = ctx.host_netlink().ok()?;
@@ -138,7 +137,7 @@ fn known_nic<'a>(request: &Request, facts: &'a Facts) -> Result<&'a Link> {
     Ok(nic)
 }
 
-/// A port's addresses are deaf: its frames are the bridge's.
+/// Refuses a NIC with addresses: they stop working on a port, whose frames go to the bridge.
 fn refuse_addresses(facts: &Facts, nic: &Link, was_port: bool) -> Result<()> {
     let own = facts.addresses_of(Some(nic));
     let own = own.iter().filter(|address| !address.is_of_the_link());
@@ -199,8 +198,8 @@ fn moved(
     })
 }
 
-/// The routes that the kernel makes with the addresses, and the others in the order in which the
-/// bridge gets them.
+/// The NIC's connected routes, and its other routes in the order in which to add them to the
+/// bridge.
 fn routes(
     facts: &Facts,
     nic: &Link,
@@ -223,7 +222,7 @@ fn routes(
     Ok((connected, routes))
 }
 
-/// Refuses to take the addresses away from an interface that a direct route has to leave by.
+/// Refuses to move the addresses of an interface to which a direct route is pinned.
 pub fn refuse_pinned(ctx: &Context, dev: &IfName) -> Result<()> {
     let all = direct_route::readable(ctx)?;
     let is_bound = |record: &&DirectRouteRecord| record.pinned && record.dev == *dev;
@@ -238,7 +237,7 @@ pub fn refuse_pinned(ctx: &Context, dev: &IfName) -> Result<()> {
     }
 }
 
-/// Whether the bridge is one that may be given another MAC and addresses of the host's.
+/// Checks that the bridge may take over the NIC's MAC and addresses.
 fn may_take(ctx: &Context, request: &Request, bridge: &Link) -> Result<()> {
     let name = &request.bridge;
     if !host_bridge::is_ours(bridge) {
@@ -276,19 +275,19 @@ fn may_take(ctx: &Context, request: &Request, bridge: &Link) -> Result<()> {
     }
 }
 
-/// The bridge's settings as the interface has them, where they differ.
+/// The sysctls to copy from the NIC to the bridge, where they differ.
 fn carried(request: &Request, facts: &Facts) -> Vec<Sysctl> {
     let wanted = facts.settings.iter().filter_map(|now| {
         let name = now.key.rsplit('/').next()?;
         let value = sysctl::get(&format!("net/ipv6/conf/{}/{name}", request.nic))?;
-        // A bridge with IPv6 keeps it: it may have addresses of its own.
+        // Never disable IPv6 on the bridge: it may have addresses of its own.
         let disables = name == "disable_ipv6" && value != "0";
         (value != now.value && !disables).then(|| Sysctl::new(now.key.clone(), value))
     });
     wanted.collect()
 }
 
-/// The next hops that the host reaches by the interface, and the address that asks for each.
+/// The gateways behind the interface, each with the source address for probing it.
 pub fn gateways(moved: &Moved, facts: &Facts) -> Vec<Question> {
     let own = facts.addresses_of(facts.nic.as_ref());
     let own: Vec<_> = own.into_iter().chain(&moved.copied).collect();
@@ -298,7 +297,6 @@ pub fn gateways(moved: &Moved, facts: &Facts) -> Vec<Question> {
         near.or_else(family).map(|address| address.ip.ip())
     };
     let gateways = moved.routes.iter().filter_map(|route| route.gateway);
-    // Each once.
     let asked = BTreeSet::from_iter(gateways).into_iter();
     let asked = asked.filter_map(|neighbour| {
         let source = source(neighbour)?;

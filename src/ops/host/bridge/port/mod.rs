@@ -1,4 +1,4 @@
-//! Interfaces of the host that become ports of its bridges, and give them their addresses.
+//! Adds host NICs to bridges, and optionally moves their addresses to the bridge.
 
 mod facts;
 
@@ -27,7 +27,7 @@ use crate::sys::neighbour::{self, Question};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::process;
 
-/// How long gateways are given to answer before the move, at most.
+/// The longest wait for gateways to answer before the move.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone)]
@@ -57,7 +57,7 @@ impl Port {
     }
 }
 
-/// A bridge and an interface under the names that the record of the port has, or will have.
+/// The bridge's and the NIC's names as the port's record has them, or will have them.
 pub fn names(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<(IfName, IfName)> {
     match of(ctx, bridge, nic)? {
         Some(record) => Ok((record.bridge, record.nic)),
@@ -81,7 +81,7 @@ fn add_inner(ctx: &Context, request: &Request) -> Result<Added> {
     make(ctx, &mut netlink, request, earlier.as_ref())
 }
 
-/// Makes a port of which nothing is recorded, or one of an earlier boot anew.
+/// Adds an unrecorded port, or recreates one from an earlier boot.
 fn make(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -92,7 +92,7 @@ fn make(
     let mut record = facts::record(ctx, request, &facts)?;
     record.lifecycle.restoring = earlier.is_some();
     if record.was_port && record.moved.is_none() {
-        // Somebody else has made it one.
+        // Someone else made it a port, so it needs no record.
         earlier.map_or(Ok(()), |earlier| ctx.registry()?.forget(earlier))?;
         return Ok(Added::default());
     }
@@ -108,7 +108,7 @@ fn make(
     })
 }
 
-/// The existing record, if it matches the request; leftovers of a crash are settled first.
+/// The existing record, if it matches the request. Leftovers of a crash are recovered first.
 fn known(ctx: &Context, netlink: &mut NetlinkSocket, request: &Request) -> Result<Option<Added>> {
     let Some(record) = of(ctx, &request.bridge, &request.nic)? else {
         return Ok(None);
@@ -124,7 +124,7 @@ fn known(ctx: &Context, netlink: &mut NetlinkSocket, request: &Request) -> Resul
     }))
 }
 
-/// Refuses what is recorded, unless it is what is asked for, and as it was made.
+/// Refuses a record that differs from the request or from the kernel.
 fn same(record: &PortRecord, request: &Request, facts: &Facts) -> Result<()> {
     let (bridge, nic) = (&record.bridge, &record.nic);
     if record.moved.is_some() != request.take {
@@ -171,8 +171,7 @@ fn announce(dev: &IfName, mac: Option<crate::spec::Mac>, addresses: Vec<IpAddr>)
     Some(Step::Lan(step))
 }
 
-/// The gateways that answer now, and will have to once more; of what cannot be asked for it
-/// warns.
+/// The gateways that answer now, and so must answer after the move. Warns about the others.
 fn confirmed(
     ctx: &Context,
     request: &Request,
@@ -230,19 +229,19 @@ pub fn preview(ctx: &Context, request: &Request) -> Result<Vec<String>> {
     })
 }
 
-/// Takes an interface out of a bridge; it gets back what it had. Whether it was a port. From
-/// the mark in the record on, no signal stops it.
+/// Takes an interface out of a bridge and restores its configuration. Returns whether it was a
+/// port. Once the record is marked as leaving, signals are ignored.
 ///
 /// # Errors
-/// Not found; a conflict if it is not an interface of the host's; failed, and the same
-/// command again goes on.
+/// Not found; a conflict if the link is netpipe's own or another device's port; or a failed step,
+/// after which repeating the command continues.
 pub fn del(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
     while_doing(&format!("cannot take `{nic}` out of `{bridge}`"), || {
         let _lock = ctx.lock_port(bridge, nic)?;
         let mut netlink = ctx.host_netlink()?;
         let was_port = match of(ctx, bridge, nic)? {
             None => match unrecorded(ctx, &mut netlink, bridge, nic) {
-                // It is gone, or elsewhere: the bridge does not wait for it any more.
+                // The link is gone or in another bridge: only drop it from the bridge's record.
                 Err(_) if forget_plain(ctx, bridge, nic)? => return Ok(true),
                 steps => {
                     let steps = steps?;
@@ -262,7 +261,7 @@ pub fn del(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
     })
 }
 
-/// Forgets a port that its bridge was made with; whether it was one.
+/// Drops a port from its bridge's recorded options. Returns whether it was listed.
 fn forget_plain(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
     let mut was_one = false;
     owner::change(ctx, bridge, |made| {
@@ -294,7 +293,7 @@ fn may_return(ctx: &Context, record: &PortRecord) -> Result<()> {
     }
 }
 
-/// The steps that give everything back, the announcement of what the bridge keeps included.
+/// The steps that restore the NIC, and announce the addresses that the bridge keeps.
 fn return_steps(record: &PortRecord, facts: &Facts, leave: bool) -> Vec<Step> {
     let mut steps = give_back(record, facts, leave);
     let Some(moved) = &record.moved else {
@@ -373,7 +372,7 @@ pub fn records_of(ctx: &Context, bridge: &IfName) -> Result<Vec<PortRecord>> {
     all.into_iter().collect()
 }
 
-/// Refuses to remove a bridge that holds addresses of its port, which would go with it.
+/// Refuses to remove a bridge that holds a port's addresses, which would be lost with it.
 pub fn refuse_holder(ctx: &Context, bridge: &IfName) -> Result<()> {
     let all = records_of(ctx, bridge)?;
     match all.iter().find(|record| record.moved.is_some()) {
@@ -422,7 +421,7 @@ impl Resource for PortRecord {
 
     fn unmake(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
         let facts = facts::read(ctx, netlink, &self.bridge, &self.nic)?;
-        // A command that did not finish leaves it the port that it was.
+        // Rolling back an unfinished add keeps the NIC in the bridge if it was a port before.
         let out = !self.was_port || self.lifecycle.phase() == Phase::Leaving;
         Ok(return_steps(self, &facts, out))
     }
@@ -471,8 +470,8 @@ impl Resource for PortRecord {
         Ok(match missing.first() {
             None => None,
             Some(name) if *name == self.bridge => Some("returned, the bridge is gone"),
-            // It may be there under another name, or come back: the host keeps its addresses
-            // until somebody says that it should not.
+            // The NIC may have been renamed or may return, so the bridge keeps its addresses until
+            // the user removes the port.
             Some(_) if self.moved.is_some() => None,
             Some(_) => Some("released, the interface is gone"),
         })
@@ -483,8 +482,7 @@ fn all(ctx: &Context) -> Result<Vec<Result<PortRecord>>> {
     ctx.registry()?.singles(&keys::ports(&ctx.host))
 }
 
-/// Settles what crashes left of this host's ports, and gives back what those had whose
-/// bridge or interface is gone.
+/// Recovers this host's port records, and releases those whose bridge or NIC is gone.
 pub fn gc(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
     lifecycle::gc(ctx, all(ctx)?, outcome)
 }
