@@ -145,7 +145,7 @@ impl Registry<'_> {
         self.singles(&keys::compose(self.host))
     }
 
-    pub fn add_reservation_for(
+    pub fn reservations_for(
         &self,
         record: &ComposeRecord,
         network: &NetworkName,

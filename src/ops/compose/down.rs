@@ -142,7 +142,7 @@ fn addresses(ctx: &Context, record: &ComposeRecord, outcome: &mut Down) -> Resul
         return Ok(());
     };
     let registry = ctx.registry()?;
-    for (ip, _) in registry.add_reservation_for(record, &claim.name)? {
+    for (ip, _) in registry.reservations_for(record, &claim.name)? {
         let what = format!("address {ip} of {}", claim.name);
         let freed = registry.free_for(record, &claim.name, ip)?;
         match freed.map(|held| held.owner) {

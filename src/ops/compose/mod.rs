@@ -96,7 +96,7 @@ pub fn reserved(ctx: &Context, record: &ComposeRecord) -> Result<Vec<AddressKey>
     let Some(claim) = &record.network else {
         return Ok(Vec::new());
     };
-    let all = ctx.registry()?.add_reservation_for(record, &claim.name)?;
+    let all = ctx.registry()?.reservations_for(record, &claim.name)?;
     let key = |(ip, _): &(std::net::IpAddr, _)| AddressKey::new(&claim.name, *ip);
     Ok(all.iter().map(key).collect())
 }

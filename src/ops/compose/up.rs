@@ -386,7 +386,7 @@ impl Chosen {
         (name, spec): (&NetworkName, &NetworkSpec),
         wanted: &Segment,
     ) -> Result<Self> {
-        let mut held = registry.add_reservation_for(record, name)?;
+        let mut held = registry.reservations_for(record, name)?;
         let mut chosen = Self::default();
         let fixed: Vec<IpAddr> = wanted.addresses.iter().filter_map(|one| one.ip).collect();
         let mut used = not_for_auto(registry, name, wanted)?;
