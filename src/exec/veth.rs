@@ -1,4 +1,4 @@
-//! Wires between two targets.
+//! Runs the steps for a veth pair between two targets.
 
 use std::os::fd::AsFd;
 

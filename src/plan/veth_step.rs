@@ -1,4 +1,4 @@
-//! Changes to a wire between two targets.
+//! Changes to a veth pair between two targets.
 
 use super::command::netns_of;
 use super::step::Step;

@@ -30,7 +30,7 @@ pub enum VlanStep {
 }
 
 impl VlanStep {
-    /// Has a bridge tell VLANs apart that did not.
+    /// The step that turns a bridge's VLAN filtering on.
     pub fn filter(bridge: &IfName) -> Self {
         Self::SetFiltering {
             bridge: bridge.clone(),

@@ -93,8 +93,8 @@ impl ComposeRecord {
         format!("{}/{}", self.project, self.service)
     }
 
-    /// The note of an address that is set aside for it, which tells whose it is: no other note
-    /// may start with netpipe's mark.
+    /// The note on a service's reserved address, which names the service. No other note may start
+    /// with netpipe's mark.
     pub fn note(&self, label: Option<&str>) -> String {
         let name = self.name();
         match label {
@@ -159,8 +159,8 @@ impl Registry<'_> {
         Ok(own.collect())
     }
 
-    /// Frees an address that is set aside for a service, and gives what it was. One that is in
-    /// use is left to its owner, and freed with him.
+    /// Frees a service's reserved address, and returns its record. One that is in use is left to
+    /// its attachment, and freed with it.
     pub fn free_for(
         &self,
         record: &ComposeRecord,
@@ -172,8 +172,8 @@ impl Registry<'_> {
         self.change_if(&key, own, Seen::given_up)
     }
 
-    /// Replaces a record, sets addresses aside for it, each with its note, and frees others that
-    /// it has, all or nothing. False if somebody was faster with one of them.
+    /// Replaces a record, reserves the `new` addresses with their notes and frees others, in one
+    /// transaction. Returns false if another process took one of them first.
     ///
     /// # Errors
     /// If the record is not as the caller saw it, or the store fails.
@@ -228,8 +228,7 @@ impl Registry<'_> {
     }
 }
 
-/// The record of an address that is set aside. One that was already gets another note, whoever uses
-/// it.
+/// The record of a reserved address. An existing reservation gets the new note and keeps its owner.
 fn noted(note: &str, seen: Option<&Seen>) -> AddressRecord {
     let held = AddressRecord::reservation(Some(note.to_owned()));
     match seen.and_then(|seen| seen.held.owner.as_ref()) {

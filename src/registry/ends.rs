@@ -1,4 +1,4 @@
-//! The other end in a record: the far end of a wire, or the NIC's state on the host.
+//! The other end in a record: the far end of a veth pair, or the NIC's state on the host.
 
 use std::path::PathBuf;
 
@@ -98,7 +98,7 @@ impl Home {
 }
 
 impl AttachmentRecord {
-    /// The attachment as its far end sees it, if it is a wire.
+    /// For a veth pair between two targets, the attachment as its far end sees it.
     pub fn far(&self) -> Option<Self> {
         let peer = self.peer.as_ref()?;
         let near = PeerEnd {
@@ -155,7 +155,7 @@ impl AttachmentRecord {
         self.addresses.iter().chain(leased).chain(far)
     }
 
-    /// Its link, for users: for a wire, the far end.
+    /// Its link as users see it; for a veth pair between two targets, the far end.
     pub fn plug(&self) -> String {
         match &self.peer {
             Some(peer) => format!("{}:{}/{}", LinkKind::Veth, peer.target, peer.ifname),

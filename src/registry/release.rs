@@ -86,8 +86,8 @@ impl Registry<'_> {
         Err(was_faster())
     }
 
-    /// The keys that [`held`] gives without those which the record has no use for: its addresses
-    /// are in the register of the link on this host only if its network is of another segment.
+    /// The keys of [`held`] that the record needs. Its addresses are in the link's address space on
+    /// this host only if its network is on another segment.
     fn keeps(&self, record: &AttachmentRecord) -> Result<BTreeSet<Vec<u8>>> {
         let mut keys = held(record);
         if record.replaces.is_none() && !self.is_elsewhere(record)? {

@@ -1,9 +1,8 @@
-//! Addresses that are set aside, and lent to attachments that may use them.
+//! Reserved addresses, and the attachments that may use them.
 //!
-//! The address has one record all the time. While an attachment uses it, the record has both:
-//! the owner, and that it is set aside (`reserved`) with the note why. When the owner goes, only
-//! the owner is taken out. When the reservation goes first, only that is, and the address is
-//! freed with its owner.
+//! An address has one record throughout. While an attachment uses it, the record has the owner, the
+//! flag `reserved` and the note. A detach removes only the owner. If the reservation ends first,
+//! only the flag is removed, and the address is freed with its owner.
 
 use std::net::IpAddr;
 
@@ -104,7 +103,7 @@ impl Registry<'_> {
         seen.transpose()
     }
 
-    /// The reservation of an address that an attachment may use, if it is set aside.
+    /// The reservation of an address, if there is one and the attachment may use it.
     pub(super) fn lendable(
         &self,
         record: &AttachmentRecord,

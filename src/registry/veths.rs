@@ -1,4 +1,4 @@
-//! The index from the far ends of wires to the attachments that own them.
+//! The index from the far ends of veth pairs to the attachments that own them.
 
 use super::record::{AddressRecord, AttachmentRecord, Owner, decode, encode};
 use super::{Registry, keys};

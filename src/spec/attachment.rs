@@ -25,7 +25,7 @@ pub struct Attachment {
     pub link: LinkSpec,
     /// The addresses in the order given.
     pub addresses: Vec<AddressSpec>,
-    /// Whether those that are given may be set aside.
+    /// Whether the static addresses may be reserved ones.
     pub reserved: bool,
     /// The options for its DHCP clients.
     pub dhcp: DhcpOptions,
@@ -40,11 +40,11 @@ pub struct Attachment {
     pub vlan: Option<PortVlan>,
     /// The options of a link on a NIC.
     pub nic: NicOptions,
-    /// Whether a bridge that is not netpipe's may be made to tell VLANs apart for it.
+    /// Whether VLAN filtering may be turned on for a bridge that is not netpipe's.
     pub vlan_filtering: bool,
     /// The options of a child of an InfiniBand NIC.
     pub ipoib: Ipoib,
-    /// The far end, if the link is a wire to another target.
+    /// The far end, if the link is a veth pair to another target.
     pub peer: Option<PeerSpec>,
     /// Whether a NIC may be moved although the host's default route leaves by it.
     pub take_default_route: bool,
@@ -147,7 +147,7 @@ impl Attachment {
         })
     }
 
-    /// The addresses that may be set aside: those given as literals, of both ends.
+    /// The addresses that may be reserved ones: the static addresses of both ends.
     pub fn may_be_reserved(&self) -> Vec<IpAddr> {
         let far = self.peer.iter().flat_map(|peer| &peer.addresses);
         let given = self.static_addresses().chain(far);
@@ -220,7 +220,7 @@ impl Attachment {
         Ok(())
     }
 
-    /// Checks the far end of a wire against the near one.
+    /// Checks the far end of a veth pair against the near one.
     fn check_peer(&self) -> Result<()> {
         let Some(peer) = &self.peer else {
             return Ok(());

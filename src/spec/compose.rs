@@ -13,8 +13,8 @@ use super::{
 };
 use crate::error::{Error, Result};
 
-/// How many addresses one service may set aside: all that it had may give way to as many others
-/// in one transaction, of which etcd allows 128 operations.
+/// The most addresses that one service may reserve. All of them may be exchanged in one
+/// transaction, for which etcd allows 128 operations.
 const MOST_ADDRESSES: usize = 60;
 
 name! {
@@ -26,7 +26,7 @@ name! {
     "use 1 to 64 letters, digits, '.', '_' or '-', starting with a letter or digit"
 }
 
-/// `[LABEL=]IP` or `[LABEL=]auto`: an address that is set aside for a project.
+/// `[LABEL=]IP` or `[LABEL=]auto`: an address reserved for a project.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reservation {
     /// Its label in the project.
@@ -91,7 +91,7 @@ pub struct SegmentBridge {
     pub ports: Vec<IfName>,
     /// Whether the spanning tree runs.
     pub stp: bool,
-    /// Whether it tells VLANs apart from the start.
+    /// Whether it has VLAN filtering from the start.
     pub vlan_filtering: bool,
     /// Where Open vSwitch switches.
     pub datapath: Option<Datapath>,
@@ -139,7 +139,7 @@ pub struct Segment {
     pub vlan: Option<VlanId>,
     /// The tunnel.
     pub tunnel: Option<TunnelSpec>,
-    /// The addresses that are set aside.
+    /// The addresses to reserve.
     pub addresses: Vec<Reservation>,
     /// All of it as it was written, `option=value`, sorted: what tells whether it changed.
     pub asked: Vec<String>,

@@ -26,7 +26,7 @@ words! {
         Ipvlan = "ipvlan",
         /// A NIC of the host itself, which moves into the target.
         Phys = "phys",
-        /// A wire: the other end of the veth pair is in another target.
+        /// A veth pair whose other end is in another target.
         Veth = "veth",
         /// A link that leads nowhere.
         Dummy = "dummy",
@@ -60,7 +60,7 @@ pub enum LinkArg {
     Network(NetworkName),
     /// `mac:26:2e:71:98:60:8f` or `macvlan:mac:…`: the NIC of the host with that address.
     Nic(Option<LinkKind>, Mac),
-    /// `veth:db`: a wire to another target.
+    /// `veth:db`: a veth pair to another target.
     Veth(Target),
 }
 

@@ -35,8 +35,8 @@ impl NetworkName {
         }
     }
 
-    /// The register of one host for a segment: another one may have a link of the same name that
-    /// leads elsewhere. It is long enough to tell hosts apart, and short enough for a name.
+    /// One host's address space for a segment, since another host's link of the same name may lead
+    /// elsewhere. The host's name is cut to fit into a network name.
     #[must_use]
     pub fn on_host(&self, host: &str) -> Self {
         let plain = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };

@@ -1,8 +1,8 @@
-//! The far end of a wire between two targets.
+//! The far end of a veth pair between two targets.
 
 use super::{IfName, MacSpec, Shape, StaticAddress, Target};
 
-/// The request for the far end of a wire.
+/// The request for the far end of a veth pair.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerSpec {
     /// Its network namespace.

@@ -43,7 +43,7 @@ pub struct Link {
     pub group: u32,
     pub stp: bool,
     pub nf_call: NfCall,
-    /// Whether this bridge could tell VLANs apart: the kernel has been built for it.
+    /// Whether the kernel was built with VLAN filtering for bridges.
     pub knows_vlans: bool,
     pub vlan_filtering: bool,
     pub vlan_protocol: VlanProtocol,

@@ -1,4 +1,4 @@
-//! The drawing of one host: containers in a column, bridges and cards with their VLANs beside
+//! The drawing of one host: containers in a column, bridges and NICs with their VLANs beside
 //! them, and tunnels and ports at the inner edge. It is drawn with that edge on the right, and
 //! turned round if it is on the left.
 

@@ -1,4 +1,4 @@
-//! The parents of containers in a drawing: bridges and cards, with their VLANs in them.
+//! The parents of containers in a drawing: bridges and NICs, with their VLANs in them.
 
 use super::edges;
 use super::host::{Draft, label, titles};
@@ -6,7 +6,7 @@ use super::picture::{Block, Look, Rect};
 use super::text::{Face, natural};
 use crate::observe::graph::model::{EdgeKind, Graph, Node, NodeKind};
 
-/// A bridge or card that something is on, with its parts: itself first, if anything is on it
+/// A bridge or NIC that something is on, with its parts: itself first, if anything is on it
 /// without a VLAN, then its VLANs.
 pub(super) struct Parent<'g> {
     pub(super) node: &'g Node,
@@ -27,7 +27,7 @@ pub(super) fn parents<'g>(graph: &'g Graph, host: &'g str) -> Vec<Parent<'g>> {
             let mut parts: Vec<&Node> = Vec::new();
             parts.extend(used(&node.id).then_some(node));
             parts.extend(vlans);
-            // A card that is only a port has its place among those.
+            // A NIC that is only a port has its place among those.
             if kind == NodeKind::Bridge || !parts.is_empty() {
                 parents.push(Parent { node, parts });
             }

@@ -1,4 +1,4 @@
-//! The connections that leave a host, in a drawing: tunnels, and cards that are bridge ports.
+//! The connections that leave a host, in a drawing: tunnels, and NICs that are bridge ports.
 
 use super::host::{BETWEEN, Draft, HEAD, PAD, titles};
 use super::picture::{Block, Line, Look, Rect};
@@ -7,7 +7,7 @@ use super::{edges, wished};
 use crate::observe::graph::model::{Edge, EdgeKind, Node, NodeKind};
 
 impl<'g> Draft<'g> {
-    /// Tunnels and cards that are ports, each near what it is a port of; gives where they end
+    /// Tunnels and NICs that are ports, each near what it is a port of; gives where they end
     /// on the right and below.
     pub(super) fn ports(&mut self, host: &'g str, edge: i32) -> (i32, i32) {
         let is_port = |node: &&Node| {

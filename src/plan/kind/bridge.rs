@@ -81,7 +81,7 @@ pub fn ignore_ra(name: &IfName, accept_ra: Option<&str>) -> Option<Step> {
     Some(Step::set(Side::Host, setting, before))
 }
 
-/// Whether a bridge tells VLANs apart, and which one a new port is in, if any.
+/// Whether a bridge has VLAN filtering, and a new port's default VLAN, if any.
 fn vlans(bridge: &Bridge) -> (bool, Option<VlanId>) {
     match bridge {
         // The kernel's own (`br_vlan_init` in net/bridge/br_vlan.c).

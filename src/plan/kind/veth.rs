@@ -1,4 +1,4 @@
-//! A wire: one end of a veth pair in the target, the other in another one.
+//! A veth pair with one end in the target and the other in a second target.
 
 use super::{Wanted, mark};
 use crate::error::{Error, Result};

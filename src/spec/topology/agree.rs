@@ -45,7 +45,7 @@ fn check_interfaces(topology: &Topology, problems: &mut Problems) {
     }
 }
 
-/// A wire is named at one of its ends.
+/// A veth pair must be defined at only one of its ends.
 fn check_veths(topology: &Topology, problems: &mut Problems) {
     let mut veths: HashMap<(&Target, &Target), &AttachmentItem> = HashMap::new();
     for item in &topology.attachments {

@@ -243,7 +243,7 @@ fn wait(text: &str) -> Result<u32> {
     }
 }
 
-/// The options of a wire's far end.
+/// The options of a veth pair's far end.
 fn add_peer(found: &Fields<'_>, request: &mut Attachment, problems: &mut Problems) -> Result<()> {
     const OPTIONS: [&str; 4] = ["peer-ifname", "peer-address", "peer-mac", "peer-shape"];
     let (ifname, mac) = (

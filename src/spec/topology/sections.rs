@@ -60,7 +60,7 @@ pub struct BridgeItem {
     pub mac: Option<MacSpec>,
     /// Whether the spanning tree runs.
     pub stp: bool,
-    /// Whether it tells VLANs apart, and how they are marked.
+    /// The VLAN protocol, if VLAN filtering is to be on.
     pub vlans: Option<VlanProtocol>,
     /// Links of the host that are its ports.
     pub ports: Vec<PortItem>,

@@ -105,8 +105,8 @@ pub(super) fn owned(family: Family) -> Result<Vec<Rule>> {
     Ok(found.map(|found| found.owned(family)).unwrap_or_default())
 }
 
-/// Puts a rule at the end of its chain, in the place of earlier ones for the same packets,
-/// unless it is settled.
+/// Appends a rule to its chain and removes earlier ones for the same packets, unless one is already
+/// in position.
 pub(super) fn add(rule: &Rule) -> Result<()> {
     let Some(found) = snapshot(rule.family)? else {
         return edit("-A", rule);

@@ -82,7 +82,7 @@ pub fn needed_for_route(subnet: Subnet) -> Result<Vec<RouteRule>> {
     rules_for_route(subnet, |_, _| true)
 }
 
-/// Those of them that it does not have where they must be.
+/// The route's missing or misplaced rules.
 pub fn missing_for_route(subnet: Subnet) -> Result<Vec<RouteRule>> {
     rules_for_route(subnet, |rules, subject| !is_in_position(rules, subject))
 }

@@ -77,8 +77,8 @@ impl Nft {
         Ok(own.collect())
     }
 
-    /// Puts each rule at the end of its chain, in the place of earlier ones for the same
-    /// packets, unless it is settled: all or none.
+    /// Appends each rule to its chain and removes earlier ones for the same packets, unless one is
+    /// already in position. All rules change in one transaction.
     pub(super) fn add(&mut self, rules: &[&Rule]) -> Result<()> {
         let outcome = self.transact(rules, |rule, all| {
             if is_in_position(all, &rule.subject) {

@@ -280,7 +280,7 @@ fn refusal(error: &RaftError<crate::TypeConfig, ClientWriteError<crate::TypeConf
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => EtcdError::NotLeader,
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => EtcdError::LeaderChanged,
-        // Another change is not settled yet, such as one of the leader before.
+        // Another change is not committed yet, such as one of the leader before.
         RaftError::APIError(_) => EtcdError::Unhealthy,
         RaftError::Fatal(_) => EtcdError::Stopped,
     }
