@@ -21,7 +21,9 @@ LONGEST_START = 10  # milliseconds that the hook may add
 SOON = 200  # milliseconds until the agent has made the link of a restarted container
 LONGEST_REPAIR = 2000  # milliseconds until it has made a deleted one
 MOST_MEMORY = 15  # MB of an agent
-CALM = 12  # seconds until the threads that worked at its start have ended
+# Seconds until nothing happens any more: a bridge tells of each new port again after its forward
+# delay of 15 s, also without spanning tree (br_forward_delay_timer_expired in the kernel).
+CALM = 18
 IDLE = 20  # seconds
 
 # Lines for people, and the goals that decide the exit status.
