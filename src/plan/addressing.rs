@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 
 use super::{DevRoute, Side, Step};
 use crate::error::{Error, Result};
-use crate::registry::record::IPV6_OF_LOOPBACK;
+use crate::registry::record::{AttachmentRecord, IPV6_OF_LOOPBACK};
 use crate::resolve::Inside;
 use crate::spec::{IfName, LEAST_MTU_OF_IPV6, Mac, RouteSpec, Sysctl, same_value};
 use crate::sys::route::Route;
@@ -79,6 +79,14 @@ pub struct Families {
 impl Families {
     /// When any address may turn up, as with `auto`.
     pub const BOTH: Self = Self { v4: true, v6: true };
+
+    /// Those of the addresses that servers or routers give an attachment.
+    pub fn leased(record: &AttachmentRecord) -> Self {
+        Self {
+            v4: record.leasing.asks_v4(),
+            v6: record.leasing.asks_v6(),
+        }
+    }
 
     pub fn of(addresses: impl Iterator<Item = IpNetwork>) -> Self {
         addresses.fold(
@@ -291,4 +299,17 @@ fn replaced(route: &Route, wanted: &Wanted<'_>, inside: &Inside) -> Result<Vec<D
             }
         })
         .collect()
+}
+
+/// The settings that planning a recorded attachment must know.
+pub fn settings_of(record: &AttachmentRecord, inside: &Inside) -> Vec<String> {
+    let dev = &record.owner.ifname;
+    let families = Families::of(record.addresses.iter().copied()) | Families::leased(record);
+    let of = |is_there| settings(dev, families, &record.sysctls, inside, is_there);
+    let mut keys = of(false);
+    if inside.link(dev).is_some() {
+        // Mended in place it has its own; made anew it starts with the defaults.
+        keys.extend(of(true));
+    }
+    keys
 }

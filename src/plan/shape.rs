@@ -1,8 +1,12 @@
 //! From a shape to what the kernel is told, and what is not said computed as one would by hand.
 
+use super::{ShapeStep, Step, veth_step};
 use crate::error::{Error, Result};
-use crate::spec::{Percent, Rate, Shape, Size, Time};
-use crate::sys::qdisc::{Netem, Shaping, TICK, Tbf, ticks};
+use crate::registry::record::AttachmentRecord;
+use crate::resolve::Inside;
+use crate::spec::{IfName, Percent, Rate, Shape, Size, Time};
+use crate::sys::link::Link;
+use crate::sys::qdisc::{Netem, Root, Shaping, TICK, Tbf, ticks};
 
 /// The frame around what the MTU counts: Ethernet's header and two VLAN tags.
 const FRAME: u32 = 14 + 2 * 4;
@@ -83,6 +87,51 @@ fn tbf(shape: &Shape, rate: Rate, mtu: u32) -> Result<Tbf> {
         burst,
         limit: u32::try_from(limit).unwrap_or(u32::MAX),
     })
+}
+
+/// The disciplines for the shape in a record.
+pub fn wanted(record: &AttachmentRecord) -> Result<Shaping> {
+    match &record.shape {
+        Some(shape) => shaping(shape, record.mtu),
+        None => Ok(Shaping::default()),
+    }
+}
+
+/// The root discipline of an interface whose shape differs from the record, and the recorded one.
+/// Disciplines that netpipe did not create do not matter if the record has no shape.
+pub fn difference(
+    record: &AttachmentRecord,
+    link: &Link,
+    inside: &Inside,
+) -> Option<Box<(Root, Shaping)>> {
+    let wanted = wanted(record).ok()?;
+    let root = inside.root(link.index);
+    let foreign = matches!(root, Root::Foreign(..)) && !wanted.is_empty();
+    let differs = foreign || !wanted.has_become(&root.ours());
+    differs.then(|| Box::new((root, wanted)))
+}
+
+pub fn step(name: &IfName, wanted: Shaping, before: Shaping) -> Step {
+    Step::Shape(Box::new(ShapeStep {
+        dev: name.clone(),
+        wanted,
+        before,
+    }))
+}
+
+/// The steps that shape a new link. `far` is what runs a program at the other end of a wire.
+pub fn steps(record: &AttachmentRecord, far: Option<&str>) -> Result<Vec<Step>> {
+    let mut steps = Vec::new();
+    let new = |record: &AttachmentRecord| {
+        let wanted = wanted(record)?;
+        let step = || step(&record.owner.ifname, wanted, Shaping::default());
+        Ok::<_, Error>((!wanted.is_empty()).then(step))
+    };
+    steps.extend(new(record)?);
+    if let (Some(enter), Some(end)) = (far, record.far()) {
+        steps.extend(new(&end)?.map(|step| veth_step::far(enter, step)));
+    }
+    Ok(steps)
 }
 
 #[cfg(test)]

@@ -126,6 +126,12 @@ impl EngineNetwork {
         self.name.starts_with(Self::DOCKER)
     }
 
+    /// The engine's command, and its own name for the network.
+    pub fn engine_and_name(&self) -> Option<(&str, &str)> {
+        let after = |engine, prefix| Some((engine, self.name.strip_prefix(prefix)?));
+        after("docker", "Docker network ").or(after("podman", "Podman network "))
+    }
+
     /// Whether further plugins may follow netpipe.
     pub fn is_chained(&self) -> bool {
         self.name.starts_with("CNI ")

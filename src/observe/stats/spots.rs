@@ -13,7 +13,6 @@ use super::host::HostLook;
 use super::{Purpose, SHORTEST};
 use crate::error::Result;
 use crate::ops::Context;
-use crate::ops::attachment::engine_network;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::Target;
 use crate::sys::cgroup;
@@ -62,7 +61,7 @@ impl Wiring {
     fn add(&mut self, record: &AttachmentRecord) {
         let target = record.owner.target.to_string();
         let engines = record.engine_network.as_ref();
-        let engines = engines.and_then(|own| engine_network::engine_and_network(&own.name));
+        let engines = engines.and_then(|own| own.engine_and_name());
         let attached = AttachedTo {
             engine_network: engines.map(|(_, name)| name.to_owned()),
             link: record.link.to_string(),

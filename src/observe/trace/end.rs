@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use super::{Spot, Stop};
 use crate::error::{Error, Result};
 use crate::ops::Context;
+use crate::registry::record::Owner;
 use crate::resolve::Inside;
 use crate::spec::Target;
 use crate::sys::addr::Address;
@@ -33,7 +34,7 @@ impl End {
             Spot::Host => Self::of(ctx.host.clone(), Netns::here()?, true),
             Spot::Target(target) => Self::of_target(ctx, target),
             Spot::Address(ip) => {
-                let owner = super::far::owner(ctx, *ip)?;
+                let owner = owner(ctx, *ip)?;
                 let target = owner.filter(|owner| owner.host == ctx.host);
                 match target {
                     Some(owner) => Self::of_target(ctx, &owner.target),
@@ -223,4 +224,15 @@ impl End {
             )
         })
     }
+}
+
+/// The attachment that has an address, on any host.
+pub(super) fn owner(ctx: &Context, ip: IpAddr) -> Result<Option<Owner>> {
+    let all = ctx.registry()?.everything()?.attachments.records;
+    let both = all
+        .into_iter()
+        .flat_map(|record| [record.far(), Some(record)]);
+    let mut both = both.flatten();
+    let found = both.find(|one| one.own_addresses().iter().any(|held| held.ip() == ip));
+    Ok(found.map(|record| record.owner))
 }

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::end::End;
+use super::end::{End, owner};
 use super::{Spot, Stop, Walk};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
@@ -20,17 +20,6 @@ pub(super) struct Destination {
     pub end: Option<End>,
     /// The host, if it is another one.
     pub host: Option<String>,
-}
-
-/// The attachment that has an address, on any host.
-pub(super) fn owner(ctx: &Context, ip: IpAddr) -> Result<Option<Owner>> {
-    let all = ctx.registry()?.everything()?.attachments.records;
-    let both = all
-        .into_iter()
-        .flat_map(|record| [record.far(), Some(record)]);
-    let mut both = both.flatten();
-    let found = both.find(|one| one.own_addresses().iter().any(|held| held.ip() == ip));
-    Ok(found.map(|record| record.owner))
 }
 
 pub(super) fn destination(ctx: &Context, to: &Spot, from: &End) -> Result<Destination> {

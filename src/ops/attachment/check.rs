@@ -2,11 +2,9 @@
 
 use super::change::{recover, repair};
 use super::dhcp::hold;
-use super::inspect::drift;
 use super::inspect::drift::{Drift, needs_rebuild};
 use super::inspect::host_view::HostView;
-use super::inspect::settings_of;
-use super::link::steps;
+use super::inspect::{drift, settings_of};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::hints::spelling;
@@ -246,6 +244,6 @@ fn repair_one(ctx: &Context, seen: &AttachmentRecord) -> Result<()> {
         record.clone()
     };
     let records = ctx.registry()?.all_of_target(&record.owner.target)?.records;
-    let mut site = Site::open(ctx, place, |inside| steps::settings(&record, inside))?;
+    let mut site = Site::recorded(ctx, place, &record)?;
     repair::record(ctx, &mut site, &record, &records).map(drop)
 }

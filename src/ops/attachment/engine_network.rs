@@ -7,69 +7,14 @@ use super::detach::{self, Which};
 use super::{check, inspect};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
-use crate::ops::context::links;
+use crate::ops::context::engine_call::Called;
 use crate::ops::context::undo::collected;
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::{self, TargetState};
 use crate::plan::{Side, Step};
 use crate::registry::record::{AttachmentRecord, EngineNetwork, Owner};
-use crate::resolve::{Inside, Place};
-use crate::spec::{AddressSpec, Attachment, IfName, StaticAddress, Target, shown};
-use crate::sys::sysctl;
-
-/// An engine's call for one container.
-#[derive(Debug, Clone)]
-pub struct Called {
-    /// The container by its name.
-    pub target: Target,
-    /// Its network namespace; none if the engine moves the link there itself, and gives it its
-    /// addresses.
-    pub sandbox: Option<Target>,
-    pub network: EngineNetwork,
-}
-
-/// Whether the link is only made, and left on the host.
-pub(crate) fn is_left_outside(ctx: &Context) -> bool {
-    let called = ctx.called.as_ref();
-    called.is_some_and(|called| called.sandbox.is_none())
-}
-
-/// The contents of a namespace that is not there yet, or not known.
-pub(crate) fn not_there_yet(
-    ctx: &Context,
-    settings: impl FnOnce(&Inside) -> Vec<String>,
-) -> Result<Inside> {
-    let lo = links::find(&mut ctx.host_netlink()?, &"lo".parse()?)?;
-    let mut inside = Inside {
-        links: Vec::from_iter(lo),
-        ..Inside::default()
-    };
-    // The host's tell at least which there are.
-    let known = settings(&inside).into_iter();
-    inside.sysctls = known
-        .filter_map(|key| Some((key.clone(), sysctl::get(&key)?)))
-        .collect();
-    Ok(inside)
-}
-
-/// Whether a step is also for a link that is left on the host.
-pub(crate) fn is_for_host(step: &Step) -> bool {
-    match step {
-        Step::SetUp { side, .. }
-        | Step::SetMtu { side, .. }
-        | Step::SetSysctl { side, .. }
-        | Step::AddAddress { side, .. }
-        | Step::DelAddress { side, .. } => *side == Side::Host,
-        Step::AddRoute(_)
-        | Step::DelRoute(_)
-        | Step::Announce { .. }
-        | Step::AwaitForwarding { .. }
-        | Step::Shape(_)
-        | Step::Dhcp(_)
-        | Step::Policy(_) => false,
-        _ => true,
-    }
-}
+use crate::resolve::Place;
+use crate::spec::{AddressSpec, Attachment, IfName, StaticAddress, Target};
 
 /// Refuses to connect a container again that has the interface.
 pub fn refuse_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
@@ -313,32 +258,4 @@ pub fn collect(
         true => Ok(()),
         false => Err(collected(errors)),
     }
-}
-
-/// Refuses to take an engine's link away behind its back.
-pub(crate) fn refuse_engines(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    let Some(network) = record
-        .engine_network
-        .as_ref()
-        .filter(|_| ctx.called.is_none())
-    else {
-        return Ok(());
-    };
-    let (target, ifname) = (&record.owner.target, &record.owner.ifname);
-    Err(Error::conflict(format!(
-        "`{ifname}` of `{target}` is in the {}, whose engine manages it",
-        shown(&network.name)
-    ))
-    .hint(match engine_and_network(&network.name) {
-        Some((engine, name)) => format!("{engine} network disconnect {} {target}", shown(name)),
-        None => "disconnect the container with its engine".into(),
-    }))
-}
-
-/// The command of the engine that has a network, and the network's own name.
-pub(crate) fn engine_and_network(name: &str) -> Option<(&str, &str)> {
-    let docker = name.strip_prefix("Docker network ");
-    let podman = name.strip_prefix("Podman network ");
-    let docker = docker.map(|name| ("docker", name));
-    docker.or(podman.map(|name| ("podman", name)))
 }

@@ -1,27 +1,23 @@
 //! The shape of an attachment: set, cleared, and compared with the kernel.
 
-use std::fmt;
-
 use super::change::recover;
 use super::inspect::drift::Drift;
-use super::link::steps;
-use super::{check, engine_network, inspect};
+use super::{check, inspect};
 use crate::error::{Error, Kind, Result};
 use crate::exec::fault;
 use crate::exec::shape::foreign;
 use crate::ops::Context;
+use crate::ops::context::engine_call;
 use crate::ops::context::messages::{commands, while_doing};
 use crate::ops::context::undo::with_leftover;
 use crate::ops::targets::site::{Far, Site};
 use crate::ops::targets::target_state::{self, Locked};
-use crate::plan::shape::shaping;
-use crate::plan::{ShapeStep, Step, veth_step};
+use crate::plan::shape::{difference, step, wanted};
+use crate::plan::{Step, veth_step};
 use crate::registry::record::{AttachmentRecord, Owner};
-use crate::resolve::place::canonical;
 use crate::resolve::{Inside, Place};
-use crate::spec::{Attachment, IfName, Shape, Target};
-use crate::sys::link::Link;
-use crate::sys::qdisc::{Root, Shaping};
+use crate::spec::{IfName, Shape, Target};
+use crate::sys::qdisc::Root;
 
 /// An attachment by one of its ends.
 #[derive(Debug, Clone)]
@@ -103,7 +99,7 @@ pub fn set(
         else {
             return Err(Error::not_found("it was detached meanwhile"));
         };
-        engine_network::refuse_engines(ctx, &record)?;
+        engine_call::refuse_engines(ctx, &record)?;
         let place = target_state.or_refuse(&record.owner.target)?;
         let end = End { record, ..seen };
         let end = recovered(ctx, &place, end)?;
@@ -158,7 +154,7 @@ fn plan<'p>(
     end: End,
     shape: Option<Shape>,
 ) -> Result<(Site<'p>, Change)> {
-    let mut site = Site::open(ctx, place, |inside| steps::settings(&end.record, inside))?;
+    let mut site = Site::recorded(ctx, place, &end.record)?;
     site.far = Far::recorded(ctx, &end.record)?;
     let after = end.shaped(shape);
     let view = End {
@@ -265,80 +261,4 @@ pub fn show(
         None => missing(),
     };
     Ok((view, differs))
-}
-
-/// The disciplines for the shape in a record.
-pub fn wanted(record: &AttachmentRecord) -> Result<Shaping> {
-    match &record.shape {
-        Some(shape) => shaping(shape, record.mtu),
-        None => Ok(Shaping::default()),
-    }
-}
-
-/// The root discipline of an interface whose shape differs from the record, and the recorded one.
-/// Disciplines that netpipe did not create do not matter if the record has no shape.
-pub fn difference(
-    record: &AttachmentRecord,
-    link: &Link,
-    inside: &Inside,
-) -> Option<Box<(Root, Shaping)>> {
-    let wanted = wanted(record).ok()?;
-    let root = inside.root(link.index);
-    let foreign = matches!(root, Root::Foreign(..)) && !wanted.is_empty();
-    let differs = foreign || !wanted.has_become(&root.ours());
-    differs.then(|| Box::new((root, wanted)))
-}
-
-pub fn tell(
-    name: &IfName,
-    (root, wanted): &(Root, Shaping),
-    f: &mut fmt::Formatter<'_>,
-) -> fmt::Result {
-    match root {
-        _ if wanted.is_empty() => write!(f, "`{name}` has a shape that is not recorded"),
-        Root::Plain => write!(f, "`{name}` has lost its shape"),
-        Root::Ours(_) => write!(f, "the shape of `{name}` differs from the record"),
-        Root::Foreign(..) => write!(f, "the shape of `{name}` was replaced by `{root}`"),
-    }
-}
-
-pub fn mending(name: &IfName, (root, wanted): &(Root, Shaping)) -> Step {
-    step(name, *wanted, root.ours())
-}
-
-pub fn step(name: &IfName, wanted: Shaping, before: Shaping) -> Step {
-    Step::Shape(Box::new(ShapeStep {
-        dev: name.clone(),
-        wanted,
-        before,
-    }))
-}
-
-/// The steps that shape a new link. `far` is what runs a program at the other end of a wire.
-pub fn steps(record: &AttachmentRecord, far: Option<&str>) -> Result<Vec<Step>> {
-    let mut steps = Vec::new();
-    let new = |record: &AttachmentRecord| {
-        let wanted = wanted(record)?;
-        let step = || step(&record.owner.ifname, wanted, Shaping::default());
-        Ok::<_, Error>((!wanted.is_empty()).then(step))
-    };
-    steps.extend(new(record)?);
-    if let (Some(enter), Some(end)) = (far, record.far()) {
-        steps.extend(new(&end)?.map(|step| veth_step::far(enter, step)));
-    }
-    Ok(steps)
-}
-
-/// The request for what takes an attachment's place: a shape is given to an interface by a
-/// command of its own, and stays until one clears it, or asks for another.
-pub fn kept(request: &Attachment, before: &AttachmentRecord) -> Attachment {
-    let mut request = request.clone();
-    request.shape = request.shape.or(before.shape);
-    if let (Some(wanted), Some(end)) = (&mut request.peer, &before.peer) {
-        let named = wanted.ifname.as_ref();
-        if canonical(&wanted.target) == end.target && named.is_none_or(|name| *name == end.ifname) {
-            wanted.shape = wanted.shape.or(end.shape);
-        }
-    }
-    request
 }

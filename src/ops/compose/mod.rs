@@ -133,31 +133,6 @@ pub(super) fn remove_unused(ctx: &Context) -> Result<()> {
     Ok(())
 }
 
-/// Updates the record after the service's bridge was created again since the boot. This needs no
-/// lock, which would come before all others: any process that changes the record meanwhile has
-/// looked at the bridge.
-pub(super) fn made_anew(ctx: &Context, name: &IfName) -> Result<()> {
-    for record in ctx.registry()?.each_compose()?.into_iter().flatten() {
-        let Some(claim) = record.bridge.as_ref() else {
-            continue;
-        };
-        if !claim.made || claim.name != *name || is_elsewhere(ctx, &record)? {
-            continue;
-        }
-        let mut after = record.clone();
-        let found = bridge(ctx, claim)?;
-        if let (Some(claim), Some(found)) = (&mut after.bridge, found) {
-            claim.index = found.index;
-        }
-        ctx.boot_id()?.clone_into(&mut after.boot_id);
-        after.host_cookie = ctx.host_cookie;
-        if let Err(error) = ctx.registry()?.swap(&record, &after) {
-            tracing::info!(%error, service = record.name(), "its record was changed meanwhile");
-        }
-    }
-    Ok(())
-}
-
 /// Removes what commands that were killed and projects that are down left behind.
 pub(crate) fn gc(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
     if ctx.registry()?.each_compose()?.is_empty() {

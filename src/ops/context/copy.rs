@@ -7,12 +7,12 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::stand_in::{StandIn, refusal};
+use super::stand_in::{NOTES, StandIn, locked, note, refusal};
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::exec::pretend;
 use crate::ops::{Context, Remote};
@@ -20,37 +20,17 @@ use crate::registry::own::{self, Pairs};
 use crate::registry::record::encode;
 use crate::registry::{Registry, host};
 use crate::sys::boot;
-use crate::sys::lock::{self, Lock};
-use crate::sys::signal::Interrupt;
 use netpipe_store::local::FILE_NAME;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, KeyValue, Kv, LocalKv, Op, Revision, Txn};
 
 const DIRECTORY: &str = "copy";
 
-/// The key of the [`Source`], and what those of the notes begin with. All others are as in the
-/// shared store, and begin with a slash.
+/// The key of the [`Source`]. Those of records are as in the shared store, and begin with a slash.
 const SOURCE: &[u8] = b"source";
-const NOTES: &[u8] = b"before";
 
 /// How many changes of one attachment go into a transaction: the client of the store adds to it.
 const MOST: usize = MAX_TXN_OPS - 2;
-
-/// Keeps other processes from changing the copy.
-pub(crate) fn locked(state_dir: &Path) -> Result<Lock> {
-    lock::take(
-        state_dir,
-        "copy",
-        "the copy of the store",
-        &Interrupt::default(),
-    )
-}
-
-/// The key and value by which it is noted what a record was before.
-pub(crate) fn note(key: &[u8], before: Option<&[u8]>) -> (Vec<u8>, Vec<u8>) {
-    let text = before.map_or_else(Vec::new, |value| [b"=", value].concat());
-    ([NOTES, key].concat(), text)
-}
 
 /// Which store the copy is of.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

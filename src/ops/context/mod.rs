@@ -1,10 +1,12 @@
 //! The context of every operation: settings, store, locks and names.
 
 mod copy;
+pub mod engine_call;
 mod host_name;
 pub mod links;
 pub mod locks;
 pub mod messages;
+pub mod probes;
 pub mod remote;
 mod settings;
 mod stand_in;
@@ -22,9 +24,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::Remote;
-use super::attachment::engine_network::Called;
-use super::ipam::neighbours::Probes;
-use super::targets::target_state::EngineAnswers;
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::exec::pretend;
 use crate::registry::Registry;
@@ -32,15 +31,17 @@ use crate::registry::cache::RecordCache;
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::registry::segment::Names;
 use crate::resolve::place::canonical;
-use crate::resolve::{Engine, Place, Starting, Wait, ovs};
+use crate::resolve::{Container, Engine, Place, Starting, Wait, ovs};
 use crate::spec::{IfName, OvsdbRemote, StoreId, Target, TopologyName};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::ovsdb::Client;
 use crate::sys::signal::Interrupt;
 use crate::sys::{boot, elsewhere, host_note, netns, store_id};
+use engine_call::Called;
 use locks::Held;
 use netpipe_store::Kv;
 use netpipe_store::local::{FILE_NAME, LOCK_WAIT, LocalKv, make_directory};
+use probes::Probes;
 use unchanged::Unchanged;
 
 /// Where netpipe keeps its state on this host, and who it is.
@@ -81,8 +82,9 @@ pub struct Context {
     namespaces: OnceCell<HashMap<u64, PathBuf>>,
     pub(super) held: Held,
     pub(super) probes: Probes,
-    /// What engines said last of containers, for questions under a lock: see `standing::ahead`.
-    pub(super) engine_answers: EngineAnswers,
+    /// The last answers of engines, for questions under a lock, by the engine's address and the name
+    /// or id that was asked for; none if there is no such container.
+    pub(super) engine_answers: RefCell<HashMap<(String, String), Option<Container>>>,
     /// Alternative names of the links, as far as they were looked up.
     pub(crate) names: Names,
 }
@@ -125,7 +127,7 @@ impl Context {
             namespaces: OnceCell::new(),
             held: Held::default(),
             probes: Probes::default(),
-            engine_answers: EngineAnswers::default(),
+            engine_answers: RefCell::default(),
             names: Names::default(),
         })
     }

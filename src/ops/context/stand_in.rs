@@ -1,17 +1,21 @@
 //! The copy of a shared store in its place, while that does not answer: what is recorded can be
 //! restored, and nothing new is recorded.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use super::copy::{locked, note};
 use crate::error::Error;
 use crate::registry::keys;
+use crate::sys::lock::{self, Lock};
+use crate::sys::signal::Interrupt;
 use netpipe_store::{
     Kv, KvError, LeaseGrant, LeaseId, LeaseTtl, LocalKv, Op, RangeRequest, RangeResponse, Revision,
     Txn, TxnResponse,
 };
 
 type Result<T> = std::result::Result<T, KvError>;
+
+/// The prefix of the notes in the copy.
+pub const NOTES: &[u8] = b"before";
 
 /// The error where the shared store would be needed; `members` are its addresses.
 pub fn refusal(members: &str) -> Error {
@@ -106,4 +110,20 @@ impl Kv for StandIn {
     fn leases(&self) -> Result<Vec<LeaseId>> {
         Err(self.refused())
     }
+}
+
+/// Keeps other processes from changing the copy.
+pub fn locked(state_dir: &Path) -> crate::Result<Lock> {
+    lock::take(
+        state_dir,
+        "copy",
+        "the copy of the store",
+        &Interrupt::default(),
+    )
+}
+
+/// The key and value by which it is noted what a record was before.
+pub fn note(key: &[u8], before: Option<&[u8]>) -> (Vec<u8>, Vec<u8>) {
+    let text = before.map_or_else(Vec::new, |value| [b"=", value].concat());
+    ([NOTES, key].concat(), text)
 }

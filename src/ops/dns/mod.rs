@@ -19,7 +19,6 @@ use ipnetwork::IpNetwork;
 use serde::Serialize;
 
 use super::Context;
-use super::attachment::engine_network;
 use super::context::links;
 use crate::agent;
 use crate::error::Result;
@@ -67,7 +66,7 @@ fn name_of(target: &Target) -> Option<String> {
 
 /// The engine's name for the network of an attachment, and netpipe's.
 fn names_of_network(record: &AttachmentRecord) -> Option<(String, String)> {
-    let (_, engines) = engine_network::engine_and_network(&record.engine_network.as_ref()?.name)?;
+    let (_, engines) = record.engine_network.as_ref()?.engine_and_name()?;
     let own = record.network.as_ref()?.as_str();
     Some((engines.to_ascii_lowercase(), own.to_ascii_lowercase()))
 }

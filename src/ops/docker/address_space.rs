@@ -5,7 +5,6 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::ipam::Pool;
 use crate::error::{Error, Result};
 use crate::ops::context::links;
 use crate::ops::ipam::network;
@@ -102,27 +101,29 @@ pub(crate) fn is_kept_off(spec: &NetworkSpec, ip: IpAddr) -> bool {
 }
 
 /// Has no container get an address while a network of Docker's is there.
-pub(crate) fn keep_off(ctx: &Context, pool: &Pool, ip: IpAddr, is_gateway: bool) -> Result<()> {
+pub(crate) fn keep_off(
+    ctx: &Context,
+    name: &NetworkName,
+    token: &str,
+    ip: IpAddr,
+    is_gateway: bool,
+) -> Result<()> {
     let kept = KeptOff {
         ip,
-        user: pool.token.clone(),
+        user: token.to_owned(),
     };
-    change(
-        ctx,
-        &pool.network,
-        |NetworkRecord { spec, kept_off, .. }| {
-            if !is_kept_off(spec, ip) {
-                match is_gateway {
-                    true => spec.gateways.push(ip),
-                    false => spec.exclude.push(only(ip)),
-                }
-            } else if kept_off.contains(&kept) || !kept_off.iter().any(|other| other.ip == ip) {
-                // It is so already, or whoever registered the network wants it.
-                return;
+    change(ctx, name, |NetworkRecord { spec, kept_off, .. }| {
+        if !is_kept_off(spec, ip) {
+            match is_gateway {
+                true => spec.gateways.push(ip),
+                false => spec.exclude.push(only(ip)),
             }
-            kept_off.push(kept.clone());
-        },
-    )
+        } else if kept_off.contains(&kept) || !kept_off.iter().any(|other| other.ip == ip) {
+            // It is so already, or whoever registered the network wants it.
+            return;
+        }
+        kept_off.push(kept.clone());
+    })
 }
 
 fn only(ip: IpAddr) -> AddressRange {

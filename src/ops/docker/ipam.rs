@@ -21,7 +21,7 @@ use crate::registry::pool;
 use crate::registry::record::AddressRecord;
 use crate::resolve::connected::{Endpoints, Listed};
 use crate::resolve::created;
-use crate::spec::{AddressRange, MARK, Mac, NetworkName, NetworkSpec, check_host_address};
+use crate::spec::{AddressRange, IfName, MARK, Mac, NetworkName, NetworkSpec, check_host_address};
 
 /// How often an address is chosen again when somebody else has it.
 const TRIES: u32 = 64;
@@ -135,7 +135,7 @@ fn keep_off(ctx: &Context, pool: &Pool, ip: IpAddr, is_gateway: bool) -> Result<
         return Ok(());
     };
     if address_space::is_kept_off(&before.spec, ip) {
-        return address_space::keep_off(ctx, pool, ip, is_gateway);
+        return address_space::keep_off(ctx, &pool.network, &pool.token, ip, is_gateway);
     }
     let mut taken = ctx.registry()?.taken(Some(&pool.network))?.into_iter();
     let is_used = |held: &AddressRecord| {
@@ -146,7 +146,7 @@ fn keep_off(ctx: &Context, pool: &Pool, ip: IpAddr, is_gateway: bool) -> Result<
         return Err(Error::conflict(format!("{ip} is in use"))
             .hint(format!("see `netpipe ip list {}`", pool.network)));
     }
-    address_space::keep_off(ctx, pool, ip, is_gateway)
+    address_space::keep_off(ctx, &pool.network, &pool.token, ip, is_gateway)
 }
 
 /// The container that Docker is starting, which today's Docker names. It is sure if only one starts;
@@ -330,7 +330,9 @@ fn address_for(ctx: &Context, pool: &Pool, asker: &Asker<'_>) -> Result<IpNetwor
         () if spec.gateways.contains(&ip) => {
             format!("is the gateway of network `{}`", pool.network)
         }
-        () if neighbours::is_used(ctx, ip)? => "is in use: another machine answers for it".into(),
+        () if neighbours::is_used(ctx, ip, link_towards(ctx, ip)?)? => {
+            "is in use: another machine answers for it".into()
+        }
         () => {
             network::reserve(ctx, &pool.network, ip, Some(&note))?;
             return in_subnet(&spec, &pool.network, ip);
@@ -372,7 +374,8 @@ fn choose(
             // It is this container's before the neighbours are asked, which takes a while: others that
             // start at the same moment choose another one.
             Ok(()) => {
-                let is_used = neighbours::is_used(ctx, chosen.ip());
+                let ip = chosen.ip();
+                let is_used = link_towards(ctx, ip).and_then(|by| neighbours::is_used(ctx, ip, by));
                 if matches!(is_used, Ok(false)) {
                     return Ok(*chosen);
                 }
@@ -420,4 +423,26 @@ pub fn release_address(ctx: &Context, pool: &Pool, ip: IpAddr) -> Result<()> {
 pub fn release_pool(ctx: &Context, pool: &Pool) -> Result<()> {
     free(ctx, &pool.network, &held(ctx, pool)?)?;
     address_space::let_go(ctx, &pool.network, &pool.token)
+}
+
+/// The host's link by which the machines are reached that a network shares an address range with.
+fn link_towards(ctx: &Context, ip: IpAddr) -> Result<Option<IfName>> {
+    let all = ctx.registry()?.docker_networks()?;
+    let mut near = all.into_iter().filter(|network| {
+        let is_plain = !network.words.iter().any(|word| word.starts_with("--vlan"));
+        is_plain && network.subnets.iter().any(|subnet| subnet.contains(ip))
+    });
+    let Some(word) = near
+        .next()
+        .and_then(|network| network.words.into_iter().next())
+    else {
+        return Ok(None);
+    };
+    if let Some(name) = word.strip_prefix("net:") {
+        let registered = network::find(ctx, &name.parse()?)?;
+        return Ok(registered
+            .filter(|spec| spec.vlan.is_none())
+            .and_then(|spec| spec.bridge));
+    }
+    Ok(word.strip_prefix("bridge:").unwrap_or(&word).parse().ok())
 }

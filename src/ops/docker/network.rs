@@ -13,8 +13,9 @@ use crate::exec::Executor;
 use crate::ops::Context;
 use crate::ops::attachment::change::{remove, repair};
 use crate::ops::attachment::detach::{self, Which};
-use crate::ops::attachment::engine_network::{Called, another_has, marked, rename_running};
+use crate::ops::attachment::engine_network::{another_has, marked, rename_running};
 use crate::ops::attachment::inspect;
+use crate::ops::context::engine_call::Called;
 use crate::ops::context::links;
 use crate::ops::context::undo::done;
 use crate::ops::host::tunnel;
@@ -438,26 +439,4 @@ fn drop_former(ctx: &Context, owner: &Owner) -> Result<()> {
     };
     let aside = called(endpoint_of(&former))?.target;
     rename_running(ctx, &former, &place, aside)
-}
-
-/// The host's link by which the machines are reached that a network shares an address range with.
-pub(crate) fn link_towards(ctx: &Context, ip: IpAddr) -> Result<Option<IfName>> {
-    let all = ctx.registry()?.docker_networks()?;
-    let mut near = all.into_iter().filter(|network| {
-        let is_plain = !network.words.iter().any(|word| word.starts_with("--vlan"));
-        is_plain && network.subnets.iter().any(|subnet| subnet.contains(ip))
-    });
-    let Some(word) = near
-        .next()
-        .and_then(|network| network.words.into_iter().next())
-    else {
-        return Ok(None);
-    };
-    if let Some(name) = word.strip_prefix("net:") {
-        let registered = network::find(ctx, &name.parse()?)?;
-        return Ok(registered
-            .filter(|spec| spec.vlan.is_none())
-            .and_then(|spec| spec.bridge));
-    }
-    Ok(word.strip_prefix("bridge:").unwrap_or(&word).parse().ok())
 }

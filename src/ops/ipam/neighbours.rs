@@ -4,20 +4,17 @@
 //! netpipe's. It takes a while to find out that an address is free, so a plan only notes its open
 //! questions and fails; netpipe asks them without locks, and plans again.
 
-use std::cell::{OnceCell, RefCell};
-use std::collections::HashMap;
 use std::net::IpAddr;
 
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::exec::Executor;
 use crate::ops::Context;
 use crate::ops::context::links;
-use crate::ops::docker::network;
 use crate::plan::Side;
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::registry::tunnel;
 use crate::resolve::host::{AttachPoint, Bridge};
-use crate::spec::{Attachment, LinkKind, Mac, NetworkName, NicMode, PortVlan, StoreId};
+use crate::spec::{Attachment, IfName, LinkKind, Mac, NetworkName, NicMode, PortVlan, StoreId};
 use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::{neighbour, process, route};
@@ -28,129 +25,70 @@ const ROUNDS: u32 = 4;
 /// For how many addresses others may answer before no further one is chosen.
 const MOST_TAKEN: usize = 512;
 
-/// An address on the segment of the link with that index.
-type Place = (u32, IpAddr);
-
-/// A question that has not been asked yet.
-#[derive(Debug)]
-struct Open {
-    ip: IpAddr,
-    by: Link,
-    mac: Mac,
-}
-
-/// The answers of neighbours to this process, and the open questions.
-#[derive(Debug, Default)]
-pub(crate) struct Probes {
-    answers: RefCell<HashMap<Place, Option<Mac>>>,
-    /// The open questions of the current plans.
-    open: RefCell<Vec<Open>>,
-    /// The questions to ask before the plans are made again.
-    due: RefCell<Vec<Open>>,
-    /// Which bridges lead to machines without a record, by their index.
-    bridges: RefCell<HashMap<u32, bool>>,
-    /// The addresses of the host and of its routers.
-    pub host: OnceCell<Vec<IpAddr>>,
-}
-
-impl Probes {
-    /// The addresses that somebody was found to have.
-    pub fn taken(&self) -> Vec<IpAddr> {
-        let answers = self.answers.borrow();
-        let taken = answers.iter().filter(|(_, mac)| mac.is_some());
-        taken.map(|((_, ip), _)| *ip).collect()
-    }
-
-    /// The MAC that answers for an address on a link; notes an address that is yet to be probed.
-    fn holder(&self, ip: IpAddr, link: &Link, mac: Mac) -> Option<Mac> {
-        let heard = self.answers.borrow().get(&(link.index, ip)).copied();
-        if heard.is_none() {
-            let by = link.clone();
-            self.open.borrow_mut().push(Open { ip, by, mac });
-        }
-        heard.flatten()
-    }
-
-    /// Fails if the plans that were made since the last time depend on what is not known yet.
-    pub fn complete(&self) -> Result<()> {
-        let open = self.open.take();
-        if open.is_empty() {
-            return Ok(());
-        }
-        self.due.replace(open);
-        Err(Error::failed("the neighbours have not been asked yet"))
-    }
-}
-
-impl Context {
-    /// Asks what kept plans from being made, all at once on each link; whether anything did.
-    pub(crate) fn ask_neighbours(&self) -> Result<bool> {
-        self.probes.open.take();
-        let mut open = self.probes.due.take();
-        let any = !open.is_empty();
-        while let Some(first) = open.first() {
-            let (link, mac, name) = (first.by.index, first.mac, first.by.name.parse()?);
-            let (here, others): (Vec<_>, _) =
-                open.into_iter().partition(|one| one.by.index == link);
-            open = others;
-            let ips: Vec<IpAddr> = here.iter().map(|one| one.ip).collect();
-            let mut host = self.host_netlink()?;
-            // Frames sent before that are lost.
-            Executor::new(&mut host, None, &self.interrupt).await_running(Side::Host, &name)?;
-            let router = router_by(&mut host, link);
-            let heard = match self.probe((link, mac), &ips, router) {
-                Err(error) if !matches!(error.kind(), Kind::Interrupted(_)) => {
-                    // Such as without CAP_NET_RAW.
-                    self.warn(format!(
-                        "cannot check whether the addresses are in use: {error}"
-                    ));
-                    neighbour::Answers::default()
-                }
-                heard => heard?,
-            };
-            let mut answers = self.probes.answers.borrow_mut();
-            answers.extend(ips.iter().map(|ip| ((link, *ip), None)));
-            let found = heard.from.iter().zip(&heard.macs);
-            answers.extend(found.map(|(ip, mac)| ((link, *ip), Some(*mac))));
-            let taken = answers.values().flatten().count();
-            if taken > MOST_TAKEN {
-                return Err(Error::conflict(format!(
-                    "neighbours on `{name}` answer for each of {taken} unregistered addresses"
-                ))
-                .hint(
-                    "a router may answer for others (proxy ARP): give an address, or --no-probe",
+/// Asks what kept plans from being made, all at once on each link; whether anything did.
+pub(crate) fn ask(ctx: &Context) -> Result<bool> {
+    ctx.probes.open.take();
+    let mut open = ctx.probes.due.take();
+    let any = !open.is_empty();
+    while let Some(first) = open.first() {
+        let (link, mac, name) = (first.by.index, first.mac, first.by.name.parse()?);
+        let (here, others): (Vec<_>, _) = open.into_iter().partition(|one| one.by.index == link);
+        open = others;
+        let ips: Vec<IpAddr> = here.iter().map(|one| one.ip).collect();
+        let mut host = ctx.host_netlink()?;
+        // Frames sent before that are lost.
+        Executor::new(&mut host, None, &ctx.interrupt).await_running(Side::Host, &name)?;
+        let router = router_by(&mut host, link);
+        let heard = match probe(ctx, (link, mac), &ips, router) {
+            Err(error) if !matches!(error.kind(), Kind::Interrupted(_)) => {
+                // Such as without CAP_NET_RAW.
+                ctx.warn(format!(
+                    "cannot check whether the addresses are in use: {error}"
                 ));
+                neighbour::Answers::default()
             }
+            heard => heard?,
+        };
+        let mut answers = ctx.probes.answers.borrow_mut();
+        answers.extend(ips.iter().map(|ip| ((link, *ip), None)));
+        let found = heard.from.iter().zip(&heard.macs);
+        answers.extend(found.map(|(ip, mac)| ((link, *ip), Some(*mac))));
+        let taken = answers.values().flatten().count();
+        if taken > MOST_TAKEN {
+            return Err(Error::conflict(format!(
+                "neighbours on `{name}` answer for each of {taken} unregistered addresses"
+            ))
+            .hint("a router may answer for others (proxy ARP): give an address, or --no-probe"));
         }
-        Ok(any)
     }
-
-    /// Asks for addresses, and for the router with them. Where not even that answers, the network
-    /// may only be coming up: a switch takes a while to enable a port, so it is asked again.
-    fn probe(
-        &self,
-        by: (u32, Mac),
-        ips: &[IpAddr],
-        router: Option<IpAddr>,
-    ) -> Result<neighbour::Answers> {
-        let asked: Vec<IpAddr> = ips.iter().copied().chain(router).collect();
-        let mut heard = neighbour::Answers::default();
-        for _ in 0..ROUNDS {
-            heard = neighbour::probe(by, &asked, &self.interrupt)?;
-            process::close_in_background(std::mem::take(&mut heard.spent));
-            if router.is_none() || !heard.from.is_empty() {
-                break;
-            }
-        }
-        Ok(heard)
-    }
+    Ok(any)
 }
 
-/// Whether a machine has an address on the network interface by which the host is in its subnet.
-/// Nobody is asked where there is none, or only a bridge.
-pub(crate) fn is_used(ctx: &Context, ip: IpAddr) -> Result<bool> {
+/// Asks for addresses, and for the router with them. Where not even that answers, the network
+/// may only be coming up: a switch takes a while to enable a port, so it is asked again.
+fn probe(
+    ctx: &Context,
+    by: (u32, Mac),
+    ips: &[IpAddr],
+    router: Option<IpAddr>,
+) -> Result<neighbour::Answers> {
+    let asked: Vec<IpAddr> = ips.iter().copied().chain(router).collect();
+    let mut heard = neighbour::Answers::default();
+    for _ in 0..ROUNDS {
+        heard = neighbour::probe(by, &asked, &ctx.interrupt)?;
+        process::close_in_background(std::mem::take(&mut heard.spent));
+        if router.is_none() || !heard.from.is_empty() {
+            break;
+        }
+    }
+    Ok(heard)
+}
+
+/// Whether a machine has an address on `link`, or else on the link by which the host is in its
+/// subnet. Nobody is asked where there is none, or only a bridge of containers.
+pub(crate) fn is_used(ctx: &Context, ip: IpAddr, link: Option<IfName>) -> Result<bool> {
     let mut host = ctx.host_netlink()?;
-    let mut by = match network::link_towards(ctx, ip)? {
+    let mut by = match link {
         Some(name) => links::find(&mut host, &name)?,
         None => near(&mut host, ip)?,
     };
@@ -166,7 +104,7 @@ pub(crate) fn is_used(ctx: &Context, ip: IpAddr) -> Result<bool> {
     // Frames sent before that are lost.
     Executor::new(&mut host, None, &ctx.interrupt).await_running(Side::Host, &by.name.parse()?)?;
     let link = by.index;
-    Ok(!ctx.probe((link, mac), &[ip], None)?.from.is_empty())
+    Ok(!probe(ctx, (link, mac), &[ip], None)?.from.is_empty())
 }
 
 /// The host's link in the subnet of an address.

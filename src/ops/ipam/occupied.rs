@@ -71,29 +71,6 @@ pub fn refuse_of_host(
     Ok(())
 }
 
-/// Refuses new addresses for a bridge that a container on it has, unless that is in a VLAN.
-pub fn refuse_of_containers(ctx: &Context, bridge: &IfName, mut ips: Vec<IpAddr>) -> Result<()> {
-    if ips.is_empty() {
-        return Ok(());
-    }
-    let held = links::addresses(&mut ctx.host_netlink()?)?;
-    ips.retain(|ip| !held.iter().any(|held| held.ip.ip() == *ip));
-    let records = ctx.registry()?.attachments_naming(&[bridge.as_str()])?;
-    let is_there = |one: &&AttachmentRecord| one.link == *bridge && one.vlan.is_none();
-    for record in records.iter().filter(is_there) {
-        let own = record.own_addresses();
-        if let Some(own) = own.iter().find(|own| ips.contains(&own.ip()))
-            && !matches!(target_state::of(ctx, record), Ok(TargetState::Gone(_)))
-        {
-            let Owner { target, ifname, .. } = &record.owner;
-            let taken = format!("`{ifname}` of `{target}` has the address {}", own.ip());
-            return Err(Error::conflict(taken)
-                .hint("give another address; `netpipe ip list` shows those that are taken"));
-        }
-    }
-    Ok(())
-}
-
 fn is_router(host: &mut NetlinkSocket, near: &Link, ip: IpAddr) -> Result<bool> {
     let all = route::list(host).or_failed(|| "cannot read the host's routes".into())?;
     let mut defaults = all.iter().filter(|route| route.is_default());

@@ -1,9 +1,6 @@
 //! Whether what a record speaks of is still there. A container is known by its id: its
 //! name may be another one's by now, or it may have been renamed.
 
-use std::cell::RefCell;
-use std::collections::HashMap;
-
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
@@ -179,10 +176,6 @@ fn in_sandbox(ctx: &Context, record: &AttachmentRecord, sandbox: &Target) -> Res
         Err(error) => Err(error),
     }
 }
-
-/// Answers of engines by the engine's address and the name or id that was asked for; none is that
-/// there is no such container.
-pub type EngineAnswers = RefCell<HashMap<(String, String), Option<Container>>>;
 
 /// Asks an engine about a container of a target. Under the target's lock the last answer counts, if
 /// there is one.

@@ -7,9 +7,8 @@ use super::extras::extras;
 use super::survey::Survey;
 use super::{Action, Change, Options, Prune, Report, Sort};
 use crate::error::{Error, Result};
-use crate::ops::attachment::attach::compare::{Difference, difference};
+use crate::ops::attachment::attach::compare::{self, Difference, difference};
 use crate::ops::attachment::inspect::{drift, settings_of};
-use crate::ops::attachment::shape;
 use crate::ops::context::messages::listed;
 use crate::ops::host::bridge::ovs_bridge;
 use crate::ops::ipam::network;
@@ -118,7 +117,7 @@ fn item_of(
     };
     let request = match (&verdict, record) {
         (Verdict::Anew, Some(record)) if survey.options.prune == Prune::No => {
-            shape::kept(&request, record)
+            compare::keep_shape(&request, record)
         }
         _ => request,
     };

@@ -2,13 +2,13 @@
 
 mod inherit;
 
+use super::attach::compare::counterpart;
 use super::attach::{self, Change, Outcome};
 use super::change::remove;
 use super::check;
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::context::messages::while_doing;
-use crate::ops::targets::site::counterpart;
 use crate::ops::targets::target_state::Presence;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Place;

@@ -2,8 +2,10 @@
 
 use ipnetwork::IpNetwork;
 
+use crate::error::Error;
 use crate::registry::lease::LeaseKind;
 use crate::registry::record::AttachmentRecord;
+use crate::resolve::place::canonical;
 use crate::spec::{Attachment, LinkKind};
 
 /// The differences between a request and a record.
@@ -192,4 +194,52 @@ fn missing_parts(request: &Attachment, record: &AttachmentRecord) -> Vec<String>
         missing.push(format!("it lacks the sysctl {setting}"));
     }
     missing
+}
+
+/// The recorded attachment a request speaks of: the one of the interface it names, or
+/// else one that has all it asks for, if only with other prefix lengths.
+pub fn counterpart<'r>(
+    request: &Attachment,
+    records: &'r [AttachmentRecord],
+) -> Option<(&'r AttachmentRecord, Difference)> {
+    let compared = || {
+        let all = records.iter();
+        all.map(|record| (record, difference(request, record)))
+    };
+    if let Some(ifname) = &request.ifname {
+        return compared().find(|(record, _)| record.owner.ifname == *ifname);
+    }
+    let has_all = |(record, difference): &(&AttachmentRecord, Difference)| {
+        let asks = request.asks_network(true) || request.asks_network(false);
+        let bare = request.static_addresses().next().is_none() && !request.wants_auto() && !asks;
+        difference.is_none() && (!bare || record.own_addresses().is_empty())
+    };
+    let resized = || compared().find(|(_, difference)| difference.only_resizes());
+    compared().find(has_all).or_else(resized)
+}
+
+pub fn conflict(record: &AttachmentRecord, difference: &Difference) -> Error {
+    let what = difference.conflicts.join("; ");
+    let error = Error::conflict(format!(
+        "`{}` is attached already, and {what}",
+        record.owner.ifname
+    ));
+    error.hint(match difference.only_resizes() {
+        true => "give --replace to attach it again",
+        false => "give --replace to attach it again, or another --ifname",
+    })
+}
+
+/// The request for what takes an attachment's place: a shape is given to an interface by a
+/// command of its own, and stays until one clears it, or asks for another.
+pub fn keep_shape(request: &Attachment, before: &AttachmentRecord) -> Attachment {
+    let mut request = request.clone();
+    request.shape = request.shape.or(before.shape);
+    if let (Some(wanted), Some(end)) = (&mut request.peer, &before.peer) {
+        let named = wanted.ifname.as_ref();
+        if canonical(&wanted.target) == end.target && named.is_none_or(|name| *name == end.ifname) {
+            wanted.shape = wanted.shape.or(end.shape);
+        }
+    }
+    request
 }

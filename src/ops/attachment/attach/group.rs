@@ -6,17 +6,19 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use super::compare::counterpart;
 use super::draft::{Common, Draft};
+use super::open::open;
 use super::{Change, Outcome};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::attachment::change::transaction::{self, Reservation, Work};
 use crate::ops::attachment::change::{recover, remove};
-use crate::ops::attachment::engine_network;
 use crate::ops::attachment::link::steps;
+use crate::ops::context::engine_call;
 use crate::ops::ipam::{neighbours, occupied};
-use crate::ops::targets::site::{Site, counterpart, open};
-use crate::plan::{Step, VlanStep};
+use crate::ops::targets::site::Site;
+use crate::plan::{Side, Step, VlanStep};
 use crate::registry::record::{AttachmentRecord, Saved};
 use crate::registry::{Taken, reservation_size};
 use crate::resolve::{Inside, Place};
@@ -49,7 +51,7 @@ pub(crate) fn size(request: &Attachment) -> usize {
 /// simply new, or another process came in between: nothing has changed then.
 pub(crate) fn attach(ctx: &Context, jobs: &[Job<'_>]) -> Option<Vec<Result<Vec<Outcome>>>> {
     match attempt(ctx, jobs) {
-        None if ctx.ask_neighbours().is_ok_and(|asked| asked) => attempt(ctx, jobs),
+        None if neighbours::ask(ctx).is_ok_and(|asked| asked) => attempt(ctx, jobs),
         done => done,
     }
 }
@@ -209,8 +211,8 @@ impl New<'_, '_> {
             draft.record.leasing.held |= is_held && !draft.record.leasing.asks.is_empty();
             let planned = draft.finish(ctx, site, request);
             let mut planned = planned.map_err(|error| suggest_ifname(error, request, &known))?;
-            if engine_network::is_left_outside(ctx) {
-                planned.steps.retain(engine_network::is_for_host);
+            if engine_call::is_left_outside(ctx) {
+                planned.steps.retain(is_for_host);
                 planned.record.saved = Saved::default();
             }
             neighbours::check(ctx, &mut site.host, (request, &on), new_in(&planned.record))?;
@@ -325,5 +327,24 @@ fn suggest_ifname(error: Error, request: &Attachment, records: &[AttachmentRecor
             error.hint(format!("to add it to `{ifname}`, give --ifname {ifname}"))
         }
         _ => error,
+    }
+}
+
+/// Whether a step is also for a link that is left on the host.
+fn is_for_host(step: &Step) -> bool {
+    match step {
+        Step::SetUp { side, .. }
+        | Step::SetMtu { side, .. }
+        | Step::SetSysctl { side, .. }
+        | Step::AddAddress { side, .. }
+        | Step::DelAddress { side, .. } => *side == Side::Host,
+        Step::AddRoute(_)
+        | Step::DelRoute(_)
+        | Step::Announce { .. }
+        | Step::AwaitForwarding { .. }
+        | Step::Shape(_)
+        | Step::Dhcp(_)
+        | Step::Policy(_) => false,
+        _ => true,
     }
 }

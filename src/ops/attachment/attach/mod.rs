@@ -4,7 +4,9 @@ pub mod addresses;
 pub mod batch;
 pub mod compare;
 pub mod draft;
+mod extend;
 pub mod group;
+pub mod open;
 pub mod pipework;
 mod router;
 mod segment;
@@ -17,14 +19,15 @@ use ipnetwork::IpNetwork;
 use super::change::transaction::{self, Reservation};
 use super::change::{recover, remove, repair};
 use super::link::{steps, veth};
-use super::{detach, dhcp, engine_network, shape};
+use super::{detach, dhcp};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
+use crate::ops::context::engine_call;
 use crate::ops::context::locks::Links;
 use crate::ops::context::messages::{commands, while_doing};
 use crate::ops::host::bridge::repair as bridge_upkeep;
 use crate::ops::ipam::neighbours;
-use crate::ops::targets::site::{Site, conflict, counterpart, extension, open};
+use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::Presence;
 use crate::plan::{Step, lease};
 use crate::registry::Taken;
@@ -32,9 +35,11 @@ use crate::registry::record::AttachmentRecord;
 use crate::resolve::Place;
 use crate::resolve::host::AttachPoint;
 use crate::spec::{Attachment, LinkKind};
-use compare::Difference;
+use compare::{Difference, conflict, counterpart};
 use draft::{Common, Draft, Segment};
+use extend::extension;
 use group::{New, Replaced};
+use open::open;
 
 /// How often `auto` chooses again when somebody else was faster.
 const TRIES: u32 = 64;
@@ -115,7 +120,7 @@ fn plug(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> Result<O
             return fresh(ctx, &mut site, request, records, None);
         };
         if !difference.is_none() {
-            engine_network::refuse_engines(ctx, record)?;
+            engine_call::refuse_engines(ctx, record)?;
         }
         if difference.conflicts.is_empty() {
             return extend_or_keep(ctx, &mut site, request, (record, records), &difference);
@@ -130,7 +135,7 @@ fn plug(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> Result<O
 
 /// The request for what takes the place of an attachment, whether it names its interface or not.
 fn in_place_of(request: &Attachment, record: &AttachmentRecord) -> Attachment {
-    let mut request = shape::kept(request, record);
+    let mut request = compare::keep_shape(request, record);
     request.ifname = Some(record.owner.ifname.clone());
     request
 }
@@ -155,7 +160,7 @@ fn in_target(
     wait: Option<Duration>,
     work: impl FnOnce(Site<'_>, &Attachment, &[AttachmentRecord]) -> Result<Outcome>,
 ) -> Result<Outcome> {
-    let target = match engine_network::is_left_outside(ctx) {
+    let target = match engine_call::is_left_outside(ctx) {
         true => "the container".to_owned(),
         false => format!("`{}`", request.target),
     };
@@ -185,7 +190,7 @@ fn until_free(
         match attempt(site) {
             Ok(Ok(outcome)) => return Ok(outcome),
             Ok(Err(taken)) => make_way(ctx, request, taken)?,
-            Err(_) if ctx.ask_neighbours()? => continue,
+            Err(_) if neighbours::ask(ctx)? => continue,
             Err(_) if recover::make_room(ctx, &std::mem::take(&mut site.full))? => continue,
             Err(error) => return Err(error),
         }
@@ -359,7 +364,7 @@ pub(crate) fn put_back(ctx: &Context, place: &Place, record: &AttachmentRecord) 
     let Some(now) = registry.attachment(&record.owner)? else {
         return Err(Error::failed("its record is gone"));
     };
-    let mut site = Site::open(ctx, place, |inside| steps::settings(&now, inside))?;
+    let mut site = Site::recorded(ctx, place, &now)?;
     let records = registry.of_target(&place.target)?;
     match repair::record(ctx, &mut site, &now, &records)? {
         None if now.is_unfinished() => registry.activate(&now).map(drop),

@@ -5,10 +5,10 @@ pub mod preview;
 pub use crate::ops::context::undo::collected;
 
 use super::change::remove;
-use super::engine_network;
 use super::link::displaced::shared_settings;
 use crate::error::{Error, Kind, Result};
 use crate::exec::Executor;
+use crate::ops::context::engine_call;
 use crate::ops::context::locks::TargetLock;
 use crate::ops::context::messages::{listed, while_doing};
 use crate::ops::context::undo::done;
@@ -185,7 +185,7 @@ pub(crate) fn judged(
     let records = chosen(ctx, name, which)?;
     for record in &records {
         target_state::refuse_elsewhere(ctx, record)?;
-        engine_network::refuse_engines(ctx, record)?;
+        engine_call::refuse_engines(ctx, record)?;
     }
     Ok((by_id(ctx, found, &records)?, records))
 }

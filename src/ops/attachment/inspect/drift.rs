@@ -4,7 +4,6 @@ use std::fmt;
 use std::net::IpAddr;
 
 use crate::ops::attachment::link::ovs_side::SwitchDrift;
-use crate::ops::attachment::shape;
 use crate::plan::nic_step::Manner;
 use crate::registry::lease::LeaseKind;
 use crate::registry::record::AttachmentRecord;
@@ -138,7 +137,16 @@ impl fmt::Display for Drift {
             }
             Self::NoHolder => f.write_str("no process renews its leases"),
             Self::NoRoute(route) => write!(f, "route `{route}` is missing"),
-            Self::Shape(name, differ) => shape::tell(name, differ, f),
+            Self::Shape(name, differ) => match &**differ {
+                (_, wanted) if wanted.is_empty() => {
+                    write!(f, "`{name}` has a shape that is not recorded")
+                }
+                (Root::Plain, _) => write!(f, "`{name}` has lost its shape"),
+                (Root::Ours(_), _) => write!(f, "the shape of `{name}` differs from the record"),
+                (root @ Root::Foreign(..), _) => {
+                    write!(f, "the shape of `{name}` was replaced by `{root}`")
+                }
+            },
             Self::Sysctl(Sysctl { key, value }, is) => {
                 write!(f, "the sysctl `{key}` is {}, not {value}", shown(is))
             }

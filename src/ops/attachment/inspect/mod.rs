@@ -8,13 +8,12 @@ use std::collections::BTreeSet;
 
 use super::link::nic_side::NicSide;
 use super::link::ovs_side::{self, OvsSide};
-use super::shape;
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::targets::target_state;
 use crate::plan::nic_step::Manner;
-use crate::plan::{Side, Step, default_routes, policy_step};
+use crate::plan::{Side, Step, default_routes, policy_step, shape};
 use crate::registry::record::{AttachmentRecord, EngineNetwork};
 use crate::resolve::Inside;
 use crate::spec::{IfName, LinkKind, PortVlans, Sysctl, same_value};

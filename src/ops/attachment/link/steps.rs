@@ -3,12 +3,11 @@
 use ipnetwork::IpNetwork;
 
 use crate::error::Result;
-use crate::ops::attachment::shape;
 use crate::ops::host::bridge::host_bridge;
 use crate::plan::addressing::{self, DefaultRoute, Families};
 use crate::plan::kind::bridge::is_unfinished;
 use crate::plan::{
-    PolicyStep, Side, Step, default_routes, kind, lease, leased_routes, policy_step,
+    PolicyStep, Side, Step, default_routes, kind, lease, leased_routes, policy_step, shape,
 };
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Inside;
@@ -19,19 +18,6 @@ use crate::sys::firewall::BridgeRule;
 use crate::sys::link::Link;
 use crate::sys::route::Route;
 use crate::sys::sysctl;
-
-/// The settings that planning this attachment must know.
-pub fn settings(record: &AttachmentRecord, inside: &Inside) -> Vec<String> {
-    let dev = &record.owner.ifname;
-    let families = Families::of(record.addresses.iter().copied()) | given_families(record);
-    let of = |is_there| addressing::settings(dev, families, &record.sysctls, inside, is_there);
-    let mut settings = of(false);
-    if inside.link(dev).is_some() {
-        // Mended in place it has its own; made anew it starts with the defaults.
-        settings.extend(of(true));
-    }
-    settings
-}
 
 /// The `accept_ra` of a bridge that is to be made; any other bridge keeps its own.
 fn accept_ra(record: &AttachmentRecord, attach_point: &AttachPoint) -> Option<String> {
@@ -117,7 +103,7 @@ pub fn addressing_steps(
         mac: record.mac,
         mtu: record.mtu,
         addresses,
-        families: Families::of(addresses.iter().copied()) | given_families(record),
+        families: Families::of(addresses.iter().copied()) | Families::leased(record),
         defaults: &defaults,
         metric: default_routes::metric(record),
         beside: record.metric.is_some(),
@@ -130,14 +116,6 @@ pub fn addressing_steps(
     let policy = policy_step::missing(record, inside).into_iter();
     steps.splice(at..at, policy.map(Step::Policy));
     Ok(steps)
-}
-
-/// The families of addresses that servers or routers give an attachment.
-fn given_families(record: &AttachmentRecord) -> Families {
-    Families {
-        v4: record.leasing.asks_v4(),
-        v6: record.leasing.asks_v6(),
-    }
 }
 
 /// Changes what was read of a target as these steps will change the target.

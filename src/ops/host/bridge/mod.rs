@@ -18,10 +18,10 @@ use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::context::messages::{commands, while_doing};
 use crate::ops::context::undo::run_or_undo;
-use crate::ops::ipam::occupied;
+use crate::ops::targets::target_state::{self, TargetState};
 use crate::plan::kind::bridge as plan;
 use crate::plan::{Side, Step};
-use crate::registry::record::{OWN_BRIDGE, is_auto_bridge, mark};
+use crate::registry::record::{AttachmentRecord, OWN_BRIDGE, Owner, is_auto_bridge, mark};
 use crate::spec::{Datapath, IfName, MARK, Mac, VlanProtocol};
 use crate::sys::addr::Address;
 use crate::sys::netlink::NetlinkSocket;
@@ -62,12 +62,32 @@ pub fn add(ctx: &Context, wanted: &NewBridge) -> Result<bool> {
     })
 }
 
-/// Refuses addresses that a container on the bridge has. It is no part of [`add`], for a topology moves
-/// its containers only after its bridges.
+/// Refuses addresses that a container on the bridge has, unless that is in a VLAN. It is no part of
+/// [`add`], for a topology moves its containers only after its bridges.
 pub fn refuse_taken(ctx: &Context, wanted: &NewBridge) -> Result<()> {
     while_doing(&format!("cannot add bridge `{}`", wanted.name), || {
-        let ips: Vec<_> = wanted.addresses.iter().map(IpNetwork::ip).collect();
-        occupied::refuse_of_containers(ctx, &wanted.name, ips)
+        let mut ips: Vec<_> = wanted.addresses.iter().map(IpNetwork::ip).collect();
+        if ips.is_empty() {
+            return Ok(());
+        }
+        let held = links::addresses(&mut ctx.host_netlink()?)?;
+        ips.retain(|ip| !held.iter().any(|held| held.ip.ip() == *ip));
+        let records = ctx
+            .registry()?
+            .attachments_naming(&[wanted.name.as_str()])?;
+        let is_there = |one: &&AttachmentRecord| one.link == wanted.name && one.vlan.is_none();
+        for record in records.iter().filter(is_there) {
+            let own = record.own_addresses();
+            if let Some(own) = own.iter().find(|own| ips.contains(&own.ip()))
+                && !matches!(target_state::of(ctx, record), Ok(TargetState::Gone(_)))
+            {
+                let Owner { target, ifname, .. } = &record.owner;
+                let taken = format!("`{ifname}` of `{target}` has the address {}", own.ip());
+                return Err(Error::conflict(taken)
+                    .hint("give another address; `netpipe ip list` shows those that are taken"));
+            }
+        }
+        Ok(())
     })
 }
 

@@ -3,13 +3,12 @@
 use std::collections::{HashMap, HashSet};
 
 use super::host_bridge::{self, own_addresses};
-use super::ovs_owner::{OWN_PORT, PortOwner, is_ours};
+use super::ovs_owner::{OWN_PORT, OWN_TUNNEL, PortOwner, is_ours};
 use super::{NewBridge, furnish, owner, refuse_different, taken_port};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::context::undo::run_or_undo;
-use crate::ops::host::tunnel::ovs_tunnel;
 use crate::plan::kind::bridge as plan;
 use crate::plan::{OvsStep, Step};
 use crate::registry::record::{AttachmentRecord, OWN_BRIDGE, auto_bridge};
@@ -173,7 +172,7 @@ pub(crate) fn del(ctx: &Context, name: &IfName) -> Result<bool> {
             return Err(Error::conflict(format!(
                 "its port `{shown}`, of type {kind}, would go with it"
             ))
-            .hint(match port.mark() == Some(ovs_tunnel::MARK) {
+            .hint(match port.mark() == Some(OWN_TUNNEL) {
                 true => format!("take it out first: netpipe tunnel del {shown}"),
                 false => format!("take it out first: ovs-vsctl del-port {shown}"),
             }));

@@ -9,6 +9,9 @@ use crate::sys::ovsdb::{Bridge, Port};
 /// The mark of a port that `netpipe bridge add --port` made: it goes with its bridge.
 pub const OWN_PORT: &str = "netpipe:port";
 
+/// The mark of a port that is a tunnel of netpipe's.
+pub const OWN_TUNNEL: &str = "netpipe:tunnel";
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PortOwner {
     /// An attachment: its store, and `host/target/ifname`.

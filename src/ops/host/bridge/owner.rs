@@ -5,8 +5,10 @@ use super::NewBridge;
 use crate::error::Result;
 use crate::exec::fault;
 use crate::ops::Context;
+use crate::ops::context::links;
 use crate::registry::bridge::{BridgeRecord, MadeBridge};
 use crate::registry::keys;
+use crate::registry::lifecycle::is_elsewhere;
 use crate::spec::IfName;
 
 /// Creates an object after recording its topology, and removes that record if the creation fails.
@@ -133,4 +135,32 @@ pub fn forget(ctx: &Context, name: &IfName) -> Result<bool> {
     };
     ctx.registry()?.forget(&record)?;
     Ok(record.made.is_some())
+}
+
+/// Points the claims of the Compose services that made a bridge at its new link. This takes no lock
+/// of Compose's, which would come before all others: any process that changes such a record
+/// meanwhile has looked at the bridge.
+pub fn renew_claims(ctx: &Context, name: &IfName) -> Result<()> {
+    let here = (ctx.boot_id()?, ctx.host_cookie);
+    for record in ctx.registry()?.each_compose()?.into_iter().flatten() {
+        let mut after = record.clone();
+        let claim = after.bridge.as_mut();
+        let Some(claim) = claim.filter(|claim| claim.made && claim.name == *name) else {
+            continue;
+        };
+        if is_elsewhere((&record.boot_id, record.host_cookie), here) {
+            continue;
+        }
+        // The claim of an Open vSwitch bridge has no index.
+        if !claim.ovs
+            && let Some(link) = links::find(&mut ctx.host_netlink()?, name)?
+        {
+            claim.index = link.index;
+        }
+        (after.boot_id, after.host_cookie) = (here.0.to_owned(), here.1);
+        if let Err(error) = ctx.registry()?.swap(&record, &after) {
+            tracing::info!(%error, service = record.name(), "its record was changed meanwhile");
+        }
+    }
+    Ok(())
 }

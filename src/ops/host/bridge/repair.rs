@@ -2,11 +2,11 @@
 
 use super::{NewBridge, add_steps, ovs_bridge, owner, port};
 use crate::error::{Error, Kind, Result};
+use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::context::messages::not_so;
 use crate::ops::context::undo::run_or_undo;
 use crate::ops::host::bridge;
-use crate::ops::{Context, compose};
 use crate::plan::{OvsStep, Side, Step};
 use crate::registry::bridge::{BridgeRecord, MadeBridge};
 use crate::registry::keys;
@@ -85,7 +85,7 @@ pub fn repair(ctx: &Context, name: &IfName) -> Result<()> {
     run_or_undo(ctx, &mut ctx.host_netlink()?, &lack.steps)?;
     drop(lock);
     if lack.is_gone() && before.made.is_some_and(|made| made.compose) {
-        compose::made_anew(ctx, name)?;
+        owner::renew_claims(ctx, name)?;
     }
     match lack.lost.first() {
         None => Ok(()),

@@ -10,6 +10,7 @@ use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::context::messages::{planned, while_doing};
 use crate::ops::context::undo::run_or_undo;
+use crate::ops::host::bridge::ovs_owner::OWN_TUNNEL;
 use crate::ops::host::bridge::{host_bridge, owner};
 use crate::plan::kind::bridge::ignore_ra;
 use crate::plan::kind::ovs as plan;
@@ -22,8 +23,6 @@ use crate::spec::{
 };
 use crate::sys::ovsdb::{self, NewPort, Port};
 use crate::sys::sysctl;
-
-pub const MARK: &str = "netpipe:tunnel";
 
 /// The default TTL, by the switch and the specifications.
 const USUAL_TTL: u8 = 64;
@@ -197,14 +196,14 @@ fn port(spec: &TunnelSpec, bridge: &IfName) -> NewPort {
         ),
         options: options.into_iter().filter_map(set).collect(),
         vlan: spec.vlan.map(PortVlan::Access),
-        mark: MARK.into(),
+        mark: OWN_TUNNEL.into(),
     }
 }
 
 fn is_same(wanted: &NewPort, bridge: &str, found: &Port) -> bool {
     let interface = found.interface();
     bridge == wanted.bridge.as_str()
-        && found.mark() == Some(MARK)
+        && found.mark() == Some(OWN_TUNNEL)
         && found.is_in(wanted.vlan.as_ref())
         && interface.is_some_and(|interface| {
             Some(&interface.kind) == wanted.kind.as_ref() && interface.options == wanted.options
@@ -217,7 +216,7 @@ fn taken(bridge: &str, found: &Port) -> Error {
         "`{name}` is a port of the Open vSwitch bridge `{}`, and not this tunnel",
         shown(bridge)
     ));
-    match found.mark() == Some(MARK) {
+    match found.mark() == Some(OWN_TUNNEL) {
         true => taken.hint(format!("remove it first: netpipe tunnel del {name}")),
         false => taken.hint("give another name"),
     }
@@ -265,7 +264,7 @@ pub fn teardown(ctx: &Context, name: &IfName) -> Result<Option<(IfName, Vec<Step
     let Some((bridge, port)) = ovsdb::port_of(&mut ctx.switch()?, name.as_str())? else {
         return Ok(None);
     };
-    if port.mark() != Some(MARK) {
+    if port.mark() != Some(OWN_TUNNEL) {
         return Err(Error::conflict("it is not netpipe's, so it stays")
             .hint(format!("remove it yourself: ovs-vsctl del-port {name}")));
     }
@@ -273,7 +272,7 @@ pub fn teardown(ctx: &Context, name: &IfName) -> Result<Option<(IfName, Vec<Step
     let mut steps = vec![Step::Ovs(OvsStep::DelPort {
         db: db.clone(),
         name: name.clone(),
-        mark: MARK.into(),
+        mark: OWN_TUNNEL.into(),
     })];
     if !ctx.registry()?.link_is_used(&bridge)? {
         steps.push(Step::Ovs(OvsStep::DelBridge {
@@ -318,7 +317,7 @@ pub fn list(ctx: &Context) -> Result<Vec<TunnelPort>> {
                 vlan: port.tag.and_then(VlanId::new),
                 encap: encap(kind, &interface.options),
                 mtu: ovs::through_tunnel(&mut netlink, interface),
-                owned: port.mark() == Some(MARK),
+                owned: port.mark() == Some(OWN_TUNNEL),
                 error: interface.error.clone(),
             });
         }

@@ -4,12 +4,11 @@ use crate::error::Result;
 use crate::ops::attachment::inspect::HostSide;
 use crate::ops::attachment::inspect::drift::Drift;
 use crate::ops::attachment::link::{ovs_side, steps};
-use crate::ops::attachment::shape;
 use crate::ops::host::bridge::host_bridge::accept_ra;
 use crate::ops::targets::site::Site;
 use crate::plan::kind::bridge;
 use crate::plan::nic_step::{Manner, NicStep};
-use crate::plan::{Side, Step, VlanStep, default_routes, veth_step};
+use crate::plan::{Side, Step, VlanStep, default_routes, shape, veth_step};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Inside;
 use crate::spec::IfName;
@@ -52,7 +51,10 @@ fn mend(record: &AttachmentRecord, host: &HostSide, inside: &Inside, drift: &Dri
             steps.extend(plug_in(record, host));
             steps
         }
-        Drift::Shape(name, differ) => vec![shape::mending(name, differ)],
+        Drift::Shape(name, differ) => {
+            let (root, wanted) = &**differ;
+            vec![shape::step(name, *wanted, root.ours())]
+        }
         Drift::Down(_)
         | Drift::NoShim(_)
         | Drift::NoHostRoute(_)

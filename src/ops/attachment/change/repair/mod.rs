@@ -7,9 +7,8 @@ use super::transaction::{self, Reservation};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::dhcp;
-use crate::ops::attachment::inspect::drift;
 use crate::ops::attachment::inspect::drift::{Drift, needs_rebuild};
-use crate::ops::attachment::inspect::{host_side, missing_rules};
+use crate::ops::attachment::inspect::{drift, host_side, missing_rules};
 use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
 use crate::ops::context::undo::with_leftover;
 use crate::ops::host::bridge::filtering;
@@ -48,7 +47,7 @@ pub fn record(
 ) -> Result<Option<AttachmentRecord>> {
     let repaired = loop {
         match attempt(ctx, site, record, all) {
-            Err(_) if ctx.ask_neighbours()? => {}
+            Err(_) if neighbours::ask(ctx)? => {}
             done => break done?,
         }
     };

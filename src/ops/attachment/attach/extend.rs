@@ -1,0 +1,91 @@
+//! Plans the addresses and leases that a request adds to an existing attachment.
+
+use ipnetwork::IpNetwork;
+
+use super::addresses::{Pool, check_parts, outside, wanted_addresses};
+use super::compare::Difference;
+use crate::error::Result;
+use crate::ops::Context;
+use crate::ops::attachment::link::{displaced, nic, nic_side, steps};
+use crate::ops::targets::site::Site;
+use crate::plan::{Step, lease, policy_step};
+use crate::registry::record::{AttachmentRecord, State};
+use crate::resolve::host::AttachPoint;
+use crate::spec::{Attachment, LinkKind};
+
+/// The additions of a request to an existing attachment.
+pub struct Extension {
+    pub pending: AttachmentRecord,
+    pub steps: Vec<Step>,
+    /// Its link, if it gets addresses.
+    pub on: AttachPoint,
+    pub warnings: Vec<String>,
+}
+
+/// The record of an attachment that is to get more.
+fn extended(
+    record: &AttachmentRecord,
+    request: &Attachment,
+    difference: &Difference,
+    added: &[IpNetwork],
+) -> AttachmentRecord {
+    let mut pending = record.clone();
+    pending.state = State::Pending;
+    pending.addresses.extend(added);
+    pending.auto |= difference.auto;
+    pending.adding = added.to_vec();
+    pending
+        .reserved
+        .retain(|ip| record.holds(record.network.as_ref(), *ip));
+    pending.reserved.extend(request.may_be_reserved());
+    if pending.leasing.asks.is_empty() {
+        pending.leasing.told.clone_from(&request.dhcp);
+    }
+    pending.leasing.unprobed |= !request.probe;
+    pending.leasing.asks.extend(&difference.asks);
+    pending.leasing.adding.clone_from(&difference.asks);
+    pending
+}
+
+/// Plans what an attachment lacks of a request: addresses, and whom it is to ask for more.
+pub fn extension(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    request: &Attachment,
+    record: &AttachmentRecord,
+    difference: &Difference,
+) -> Result<Extension> {
+    let spec = match &record.network {
+        Some(name) => ctx.registry()?.network(name)?,
+        None => None,
+    };
+    // A NIC that has moved is no longer here to be looked up.
+    let on = match difference.adds_addresses() && record.kind != LinkKind::Phys {
+        true => nic::attach_point_of(ctx, &mut site.host, request, None)?,
+        false => AttachPoint::Nothing,
+    };
+    let pool = record.network.as_ref().map(|name| Pool {
+        name,
+        spec: spec.as_ref(),
+        own: None,
+    });
+    let mut named = request.clone();
+    named.ifname = Some(record.owner.ifname.clone());
+    let added = wanted_addresses(ctx, site, &named, difference, (&on, pool))?;
+    let mut pending = extended(record, request, difference, &added);
+    check_parts(&pending)?;
+    policy_step::refuse_clash(&pending, &site.inside)?;
+    let mut steps = steps::addressing_steps(&pending, &[], &added, &site.inside)?;
+    // Its routes are there.
+    steps.retain(|step| !matches!(step, Step::AddRoute(_) | Step::DelRoute(_)));
+    steps.extend(nic_side::routes_to(&mut site.host, &pending, &added)?);
+    steps.extend(lease::questions(&pending, &difference.asks, &site.inside));
+    pending.saved = displaced::both(&record.saved, displaced::by_steps(&pending, &steps));
+    let network = record.network.as_ref().zip(spec.as_ref());
+    Ok(Extension {
+        warnings: outside(network, &added),
+        pending,
+        steps,
+        on,
+    })
+}
