@@ -9,7 +9,7 @@ use crate::exec::shape::foreign;
 use crate::ops::Context;
 use crate::ops::context::engine_call;
 use crate::ops::context::messages::{commands, while_doing};
-use crate::ops::context::undo::with_leftover;
+use crate::ops::context::undo::commit_or_undo;
 use crate::ops::targets::site::{Far, Site};
 use crate::ops::targets::target_state::{self, Locked};
 use crate::plan::shape::{difference, step, wanted};
@@ -197,15 +197,10 @@ fn run(ctx: &Context, site: &mut Site<'_>, change: Change) -> Result<Outcome> {
     }
     let mut executor = site.executor(ctx);
     let outcome = fault::point("the record").and_then(|()| executor.run(&steps));
-    if let Err(error) = outcome {
-        let leftover = executor.roll_back();
-        let forgotten = match recorded {
-            true => registry.update(&after, &end.record),
-            false => Ok(()),
-        };
-        return Err(with_leftover(error, leftover, forgotten));
-    }
-    executor.commit();
+    commit_or_undo(executor, outcome, || match recorded {
+        true => registry.update(&after, &end.record),
+        false => Ok(()),
+    })?;
     let changed = recorded || !steps.is_empty();
     let record = End {
         record: after,

@@ -12,16 +12,19 @@ use crate::sys::netlink::NetlinkSocket;
 /// The first step's failure, with what could not be undone as hints.
 pub fn run_or_undo(ctx: &Context, host: &mut NetlinkSocket, steps: &[Step]) -> Result<()> {
     let mut executor = Executor::new(host, None, &ctx.interrupt);
-    match executor.run(steps) {
-        Ok(()) => {
-            executor.commit();
-            Ok(())
-        }
-        Err(error) => {
-            let leftover = executor.roll_back();
-            Err(with_leftover(error, leftover, Ok(())))
-        }
-    }
+    let outcome = executor.run(steps);
+    commit_or_undo(executor, outcome, || Ok(()))
+}
+
+/// Commits an executor's work, or after a failure rolls it back and then calls `restore_record`.
+pub fn commit_or_undo(
+    mut executor: Executor<'_>,
+    outcome: Result<()>,
+    restore_record: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    outcome.map_err(|error| with_leftover(error, executor.roll_back(), restore_record()))?;
+    executor.commit();
+    Ok(())
 }
 
 /// Says on an error what its undo could not take back.

@@ -15,7 +15,6 @@ use super::lifecycle;
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
 use crate::ops::context::messages::{commands, planned, while_doing};
-use crate::ops::context::undo::with_leftover;
 use crate::plan::{Step, tunnel as plan};
 use crate::registry::record::State;
 use crate::registry::tunnel::TunnelRecord;

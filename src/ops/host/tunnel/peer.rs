@@ -2,11 +2,12 @@
 
 use std::net::IpAddr;
 
-use super::{lock_bridge_of, upkeep, with_leftover};
+use super::{lock_bridge_of, upkeep};
 use crate::error::{Context as _, Error, Result};
 use crate::exec::{Executor, fault};
 use crate::ops::Context;
 use crate::ops::context::messages::while_doing;
+use crate::ops::context::undo::commit_or_undo;
 use crate::plan::{Step, TunnelStep};
 use crate::registry::tunnel::TunnelRecord;
 use crate::resolve::underlay;
@@ -160,14 +161,9 @@ fn change(
     let mut executor = Executor::new(netlink, None, &ctx.interrupt);
     let done = fault::point("the record")
         .and_then(|()| executor.run(step.map_or(&[], std::slice::from_ref)));
-    let Err(error) = done else {
-        executor.commit();
-        return Ok(changes || step.is_some());
-    };
-    let leftover = executor.roll_back();
-    let put_back = match changes {
+    commit_or_undo(executor, done, || match changes {
         true => registry.swap(after, before),
         false => Ok(()),
-    };
-    Err(with_leftover(error, leftover, put_back))
+    })?;
+    Ok(changes || step.is_some())
 }

@@ -1,16 +1,17 @@
 //! The MTU of attachments to a bridge that a tunnel joins: both ends of each pair get the one that
 //! fits through it, for the tunnel loses longer packets without a word.
 
+use ipnetwork::IpNetwork;
+
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
-use crate::ops::context::undo::with_leftover;
+use crate::ops::context::undo::commit_or_undo;
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::{self, TargetState};
 use crate::plan::{Side, Step};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, LEAST_MTU_OF_IPV6, VlanId};
-use ipnetwork::IpNetwork;
 
 /// The ends on the host that [`fit`] will see to.
 pub fn ends(ctx: &Context, bridge: &IfName) -> Result<Vec<IfName>> {
@@ -107,14 +108,6 @@ fn set(ctx: &Context, site: &mut Site<'_>, record: &AttachmentRecord) -> Result<
         }
     }
     let mut executor = site.executor(ctx);
-    match executor.run(&steps) {
-        Ok(()) => {
-            executor.commit();
-            Ok(())
-        }
-        Err(error) => {
-            let leftover = executor.roll_back();
-            Err(with_leftover(error, leftover, Ok(())))
-        }
-    }
+    let outcome = executor.run(&steps);
+    commit_or_undo(executor, outcome, || Ok(()))
 }

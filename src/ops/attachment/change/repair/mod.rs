@@ -10,7 +10,7 @@ use crate::ops::attachment::dhcp;
 use crate::ops::attachment::inspect::drift::{Drift, needs_rebuild};
 use crate::ops::attachment::inspect::{drift, host_side, missing_rules};
 use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
-use crate::ops::context::undo::with_leftover;
+use crate::ops::context::undo::commit_or_undo;
 use crate::ops::host::bridge::filtering;
 use crate::ops::host::bridge::host_bridge::stopped_all_the_same;
 use crate::ops::ipam::neighbours;
@@ -141,16 +141,12 @@ fn run(
         ctx.registry()?.update(record, &mended)?;
     }
     let mut executor = site.executor(ctx);
-    let Err(error) = executor.run(steps) else {
-        executor.commit();
-        return Ok(mended);
-    };
-    let leftover = executor.roll_back();
-    let forgotten = match mended == *record {
+    let outcome = executor.run(steps);
+    commit_or_undo(executor, outcome, || match mended == *record {
         true => Ok(()),
         false => ctx.registry()?.update(&mended, record),
-    };
-    Err(with_leftover(error, leftover, forgotten))
+    })?;
+    Ok(mended)
 }
 
 /// Asks again for the leases that are missing or over, once the link is as it should be.
