@@ -1,5 +1,5 @@
-//! Under which name a host is in a store of its own. The kernel's name may change; the records,
-//! and the marks on links, keep the one that they were made with.
+//! The host's name in its embedded store. The kernel's host name may change, but records and link
+//! marks keep the one that they were created with.
 
 use std::path::Path;
 
@@ -8,8 +8,8 @@ use crate::registry::host;
 use crate::sys::{boot, host_note};
 use netpipe_store::local::{FILE_NAME, LocalKv};
 
-/// The name that the records of a state directory have, or else the kernel's; and whether that is
-/// certain enough to be noted.
+/// The host name that a state directory's records use, or else the kernel's; and whether it is
+/// certain enough to be saved.
 pub fn of_own_store(state_dir: &Path) -> Result<(String, bool)> {
     if let Some(noted) = host_note::read(state_dir) {
         return Ok((noted, true));
@@ -18,9 +18,9 @@ pub fn of_own_store(state_dir: &Path) -> Result<(String, bool)> {
     if !state_dir.join(FILE_NAME).exists() {
         return Ok((now, true));
     }
-    // Earlier releases noted none.
+    // Earlier releases did not save the name.
     let Ok(found) = host::names(&LocalKv::open_read_only(state_dir)) else {
-        // It is told of when it is used, and may only be locked for a while.
+        // The store may only be locked for now. A real error is reported when it is used.
         return Ok((now, false));
     };
     let mut found = found.into_iter();

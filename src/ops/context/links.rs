@@ -20,13 +20,13 @@ pub fn addresses(netlink: &mut NetlinkSocket) -> Result<Vec<Address>> {
     addr::list(netlink).or_failed(|| "cannot read the host's addresses".into())
 }
 
-/// Whether a link has a mark of netpipe's, of whichever store.
+/// Whether a link has netpipe's mark, of any store.
 pub fn is_marked(link: &Link) -> bool {
     let alias = link.alias.as_deref();
     alias.is_some_and(|alias| alias.starts_with(MARK))
 }
 
-/// A link of the host that has to be there.
+/// Looks up a host link that must exist.
 pub fn there(netlink: &mut NetlinkSocket, name: &IfName) -> Result<Link> {
     find(netlink, name)?.ok_or_else(|| {
         Error::not_found(format!("there is no link `{name}` on this host")).hint("see `ip link`")
@@ -34,9 +34,9 @@ pub fn there(netlink: &mut NetlinkSocket, name: &IfName) -> Result<Link> {
 }
 
 impl Context {
-    /// The name under which a link of the host is recorded, whatever it is called here: the
-    /// kernel's. An alternative name stays where an earlier netpipe has attachments under it; one
-    /// that nothing has is taken as it is.
+    /// The name under which a host link is recorded: the kernel's, even if an alternative name is
+    /// given. An alternative name is kept if an earlier release recorded attachments under it. An
+    /// unknown name is returned unchanged.
     pub fn link_name(&self, name: &IfName) -> Result<IfName> {
         if self.names.is_kernels(name) {
             return Ok(name.clone());
@@ -51,7 +51,7 @@ impl Context {
         }
     }
 
-    /// Whether attachments use a link, under whichever of its names.
+    /// Whether attachments use a link under any of its names.
     pub(crate) fn is_link_used(&self, name: &IfName) -> Result<bool> {
         self.link_name(name)?;
         for name in self.names.all_of(name) {

@@ -1,4 +1,4 @@
-//! The locks that keep netpipe processes off each other's targets, bridges and routes.
+//! The locks between netpipe processes for targets, bridges and routes.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,9 +17,8 @@ use crate::sys::signal::Interrupt;
 pub type Links = BTreeMap<IfName, Option<Link>>;
 
 impl Context {
-    /// Keeps other netpipe processes off a target. One that this process holds is shared. Several
-    /// locks are taken in the order of their files; one that is requested out of order is taken at
-    /// once or not at all, so that two processes never wait for each other.
+    /// Locks a target; reentrant within this process. Locks are taken in the order of their files.
+    /// One that is requested out of order is only tried, so that two processes cannot deadlock.
     pub fn lock_target(&self, target: &Target) -> Result<TargetLock> {
         let name = target.to_string();
         let bucket = lock::bucket(&name);
@@ -36,7 +35,7 @@ impl Context {
         Ok(self.held.add(bucket, taken))
     }
 
-    /// The same for several, in the order that keeps two processes from waiting in a circle.
+    /// Locks several targets in the order that prevents deadlock.
     pub fn lock_targets<'t>(
         &self,
         targets: impl IntoIterator<Item = &'t Target>,
@@ -48,18 +47,18 @@ impl Context {
             .collect()
     }
 
-    /// The locks of a record's target and, if it is a wire, of its far end's.
+    /// Locks a record's target, and the far target of a veth pair.
     pub fn lock_ends(&self, record: &AttachmentRecord) -> Result<Vec<TargetLock>> {
         let far = record.peer.iter().map(|peer| &peer.target);
         self.lock_targets(std::iter::once(&record.owner.target).chain(far))
     }
 
-    /// Whether this process is at work on a target, or on one with the same lock.
+    /// Whether this process holds the target's lock, which it may share with another target.
     pub fn holds_target(&self, target: &Target) -> bool {
         self.held.get(lock::bucket(&target.to_string())).is_some()
     }
 
-    /// The lock of a target, if no other process has it.
+    /// Locks a target unless another process holds its lock.
     pub fn try_lock_target(&self, target: &Target) -> Result<Option<TargetLock>> {
         let name = target.to_string();
         let bucket = lock::bucket(&name);
@@ -70,13 +69,13 @@ impl Context {
         Ok(taken.map(|lock| self.held.add(bucket, lock)))
     }
 
-    /// Keeps other netpipe processes off a bridge, or off a NIC and its VLANs.
+    /// Locks a bridge, or a NIC with its VLANs.
     pub fn lock_bridge(&self, name: &IfName) -> Result<Lock> {
         self.lock_root(name, &self.interrupt)
     }
 
-    /// Keeps other netpipe processes off a bridge and an interface that is to be its port, and
-    /// off the host's routes, of which that may take some along.
+    /// Locks a bridge and its future port, and the host's routes, some of which may move with the
+    /// port.
     pub fn lock_port(&self, bridge: &IfName, nic: &IfName) -> Result<Vec<Lock>> {
         let names = BTreeSet::from([bridge, nic]);
         let (mut locks, _) = self.lock_links(&mut self.host_netlink()?, &names)?;
@@ -84,8 +83,7 @@ impl Context {
         Ok(locks)
     }
 
-    /// Keeps other netpipe processes off several bridges or NICs, in an order that all of
-    /// them keep. Gives the links as they are from then on.
+    /// Locks several bridges or NICs in a global order. Returns the links as read under the locks.
     pub fn lock_links(
         &self,
         netlink: &mut NetlinkSocket,
@@ -100,14 +98,15 @@ impl Context {
         names: &BTreeSet<&IfName>,
         interrupt: &Interrupt,
     ) -> Result<(Vec<Lock>, Links)> {
-        // Most names are their own root, so that is tried before the kernel is asked.
+        // Most names are their own root, so try that before asking the kernel.
         let guessed = names.iter().map(|name| root_in(name.as_str()).to_owned());
         let mut wanted: BTreeMap<u8, String> =
             guessed.map(|root| (lock::bucket(&root), root)).collect();
         loop {
             let take = |root: &String| lock::take(&self.state_dir, "bridge", root, interrupt);
             let locks: Vec<Lock> = wanted.values().map(take).collect::<Result<_>>()?;
-            // A VLAN may have any name; and while they were waited for, it may have gone or come.
+            // Verify the guess: a VLAN may have any name, and may have come or gone during the
+            // wait.
             let (mut now, mut links) = (BTreeMap::new(), Links::new());
             for &name in names {
                 let (root, link) = root_of(netlink, name)?;
@@ -123,7 +122,7 @@ impl Context {
         }
     }
 
-    /// Keeps other netpipe processes off the host's routes, forwarding and their rules.
+    /// Locks the host's routes, forwarding sysctls and their firewall rules.
     pub fn lock_routes(&self) -> Result<Lock> {
         lock::take(&self.state_dir, "routes", "all", &self.interrupt)
     }
@@ -132,7 +131,7 @@ impl Context {
         lock::take(&self.state_dir, "tunnel", name.as_str(), &self.interrupt)
     }
 
-    /// [`Context::lock_bridge`] for what has to be finished: no signal ends the wait.
+    /// [`Context::lock_bridge`] for work that must finish: no signal ends the wait.
     pub fn lock_bridge_uninterruptibly(&self, name: &IfName) -> Result<Lock> {
         self.lock_root(name, &Interrupt::default())
     }
@@ -145,7 +144,7 @@ impl Context {
     }
 }
 
-/// The most links that can be stacked (MAX_NEST_DEV in linux/netdevice.h).
+/// The maximum depth of stacked links (MAX_NEST_DEV in linux/netdevice.h).
 const MOST_STACKED: usize = 8;
 
 /// The lock of a link. A NIC and its VLANs, such as `eth0`, `eth0.10` and `eth0.10.20`, share one
@@ -169,7 +168,7 @@ fn root_of(netlink: &mut NetlinkSocket, name: &IfName) -> Result<(String, Option
     Ok((root_in(&root).to_owned(), own))
 }
 
-/// The NIC's name in that of a VLAN.
+/// The NIC's name within a VLAN's name.
 fn root_in(name: &str) -> &str {
     match name.split_once('.') {
         Some((root, _)) if !root.is_empty() => root,
@@ -177,12 +176,12 @@ fn root_in(name: &str) -> &str {
     }
 }
 
-/// The locks of targets that this process holds, by the file each is of. An operation on a wire
-/// holds those of both its targets, and the order in which they are taken is one for all.
+/// The target locks that this process holds, by lock file. An operation on a veth pair holds those
+/// of both targets, taken in the global order.
 #[derive(Debug, Default)]
 pub(crate) struct Held(RefCell<BTreeMap<u8, Weak<Lock>>>);
 
-/// A held lock; the last of those that share it lets the next process in.
+/// A shared handle to a held lock, which is released when the last one is dropped.
 #[derive(Debug, Clone)]
 pub struct TargetLock(#[allow(dead_code)] Rc<Lock>);
 
@@ -198,7 +197,7 @@ impl Held {
         TargetLock(lock)
     }
 
-    /// Whether one is held that comes behind this one in the order.
+    /// Whether a lock that comes later in the order is already held.
     pub(crate) fn is_late(&self, bucket: u8) -> bool {
         let all = self.0.borrow();
         let mut behind = all.range(bucket..);

@@ -1,19 +1,19 @@
-//! How operations say things: what was being done, what steps equal, lists.
+//! Helpers for messages: error context, steps as commands, and lists.
 
 use crate::error::Result;
 use crate::plan::{Step, TunnelStep, VlanStep};
 
-/// Does something, of which an error says what it was.
+/// Runs `work`, and prefixes its error with `what`.
 pub fn while_doing<T>(what: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
     work().map_err(|error| error.while_doing(what))
 }
 
-/// The commands that steps equal; `enter` runs one in the target.
+/// The commands equivalent to the steps. `enter` is the prefix that runs one in the target.
 pub fn commands(steps: &[Step], enter: &str) -> Vec<String> {
     steps.iter().map(|step| step.command(enter)).collect()
 }
 
-/// The same of a plan, of which an error says what it was for.
+/// The commands equivalent to a plan; its error is prefixed with `what`.
 pub fn planned(what: &str, plan: impl FnOnce() -> Result<Vec<Step>>) -> Result<Vec<String>> {
     while_doing(what, || Ok(commands(&plan()?, "")))
 }

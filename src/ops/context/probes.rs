@@ -8,10 +8,10 @@ use crate::error::{Error, Result};
 use crate::spec::Mac;
 use crate::sys::link::Link;
 
-/// An address on the segment of the link with that index.
+/// A link's index and an address on its segment.
 type Place = (u32, IpAddr);
 
-/// A question that has not been asked yet.
+/// A probe that has not been sent yet.
 #[derive(Debug)]
 pub struct Open {
     pub ip: IpAddr,
@@ -19,29 +19,29 @@ pub struct Open {
     pub mac: Mac,
 }
 
-/// The answers of neighbours to this process, and the open questions.
+/// This command's probe results and pending probes.
 #[derive(Debug, Default)]
 pub struct Probes {
     pub answers: RefCell<HashMap<Place, Option<Mac>>>,
-    /// The open questions of the current plans.
+    /// The probes that the current plans need.
     pub open: RefCell<Vec<Open>>,
-    /// The questions to ask before the plans are made again.
+    /// The probes to send before planning again.
     pub due: RefCell<Vec<Open>>,
-    /// Which bridges lead to machines without a record, by their index.
+    /// By interface index, whether a bridge leads to unrecorded machines.
     pub bridges: RefCell<HashMap<u32, bool>>,
     /// The addresses of the host and of its routers.
     pub host: OnceCell<Vec<IpAddr>>,
 }
 
 impl Probes {
-    /// The addresses that somebody was found to have.
+    /// The addresses that probes found in use.
     pub fn taken(&self) -> Vec<IpAddr> {
         let answers = self.answers.borrow();
         let taken = answers.iter().filter(|(_, mac)| mac.is_some());
         taken.map(|((_, ip), _)| *ip).collect()
     }
 
-    /// The MAC that answers for an address on a link; notes an address that is yet to be probed.
+    /// The MAC that answered for an address on a link. Queues a probe if none was sent yet.
     pub fn holder(&self, ip: IpAddr, link: &Link, mac: Mac) -> Option<Mac> {
         let heard = self.answers.borrow().get(&(link.index, ip)).copied();
         if heard.is_none() {
@@ -51,7 +51,7 @@ impl Probes {
         heard.flatten()
     }
 
-    /// Fails if the plans that were made since the last time depend on what is not known yet.
+    /// Fails if the plans since the last call depend on probes that have not been sent.
     pub fn complete(&self) -> Result<()> {
         let open = self.open.take();
         if open.is_empty() {

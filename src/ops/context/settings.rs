@@ -47,7 +47,7 @@ impl Settings {
     /// A context with nothing opened yet.
     pub fn context(&self, interrupt: Interrupt) -> Result<Context> {
         let state_dir = self.state_dir.clone();
-        // In a store of many hosts, each has the name that it has now.
+        // In a shared store, a host always uses its current name.
         let is_own = self.remote.is_none() && self.host_name.is_none();
         let (host, is_certain) = match is_own {
             true => host_name::of_own_store(&state_dir).map(|(name, is)| (Some(name), is))?,

@@ -1,5 +1,5 @@
-//! The copy of a shared store in its place, while that does not answer: what is recorded can be
-//! restored, and nothing new is recorded.
+//! The local copy as a stand-in for an unreachable shared store. Existing records can be restored,
+//! but no new ones written.
 
 use std::path::{Path, PathBuf};
 
@@ -14,10 +14,10 @@ use netpipe_store::{
 
 type Result<T> = std::result::Result<T, KvError>;
 
-/// The prefix of the notes in the copy.
+/// The key prefix of the saved previous values.
 pub const NOTES: &[u8] = b"before";
 
-/// The error where the shared store would be needed; `members` are its addresses.
+/// The error for work that needs the shared store at `members`.
 pub fn refusal(members: &str) -> Error {
     Error::unreachable(format!(
         "the shared store at {members} does not answer; nothing new can be recorded until it does"
@@ -36,8 +36,8 @@ impl StandIn {
         KvError::storage(refusal(&self.members))
     }
 
-    /// The operations that note what was there before a transaction, once for each key. None if the
-    /// transaction records something new: whether that is free, only the shared store knows.
+    /// The operations that save each key's previous value, once per key. None if the transaction
+    /// creates a record, since only the shared store knows whether it is free.
     fn notes(&self, txn: &Txn) -> Result<Option<Vec<Op>>> {
         let mut notes = Vec::new();
         for op in &txn.success {
@@ -66,10 +66,10 @@ impl Kv for StandIn {
     }
 
     fn txn(&self, txn: &Txn) -> Result<TxnResponse> {
-        // Other containers start at the same time, and note their changes too.
+        // Other containers may start concurrently and save their changes too.
         let _lock = locked(&self.state_dir).map_err(KvError::storage)?;
         let Some(notes) = self.notes(txn)? else {
-            // The caller can say who has it what is taken on this very host.
+            // If the comparisons fail locally, the caller can name the holder on this host.
             let tried = Txn::when(txn.compares.clone());
             let answer = self.copy.txn(&tried)?;
             return match answer.succeeded {
@@ -79,7 +79,8 @@ impl Kv for StandIn {
         };
         let mut noted = txn.clone();
         noted.success.extend(notes);
-        // A power failure takes the links along, and the shared store has them as they were.
+        // No sync: a power failure also removes the links, and the shared store has their earlier
+        // records.
         let mut answer = self.copy.txn_later(&noted)?;
         if answer.succeeded {
             answer.responses.truncate(txn.success.len());
@@ -112,7 +113,7 @@ impl Kv for StandIn {
     }
 }
 
-/// Keeps other processes from changing the copy.
+/// Locks the copy against other processes.
 pub fn locked(state_dir: &Path) -> crate::Result<Lock> {
     lock::take(
         state_dir,
@@ -122,7 +123,7 @@ pub fn locked(state_dir: &Path) -> crate::Result<Lock> {
     )
 }
 
-/// The key and value by which it is noted what a record was before.
+/// The key and value that save a record's previous value.
 pub fn note(key: &[u8], before: Option<&[u8]>) -> (Vec<u8>, Vec<u8>) {
     let text = before.map_or_else(Vec::new, |value| [b"=", value].concat());
     ([NOTES, key].concat(), text)

@@ -1,4 +1,4 @@
-//! An attach command as it was typed, for hints that show the line which works.
+//! An attach command as it was typed, for hints that show a corrected command line.
 
 use std::borrow::Cow;
 
@@ -9,17 +9,17 @@ pub type Find = fn() -> Option<Typed>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Typed {
     pub words: Vec<String>,
-    /// Which of them are target, link and addresses.
+    /// The positions of target, link and addresses in `words`.
     pub places: Vec<usize>,
 }
 
 impl Typed {
-    /// The word at a place: 0 is the target, 1 the link, and addresses follow.
+    /// A positional argument: 0 is the target, 1 the link, and addresses follow.
     pub fn at(&self, place: usize) -> Option<&str> {
         self.places.get(place).map(|at| self.words[*at].as_str())
     }
 
-    /// The whole command with other words at some places; one that is empty is left out.
+    /// The command with some positional arguments replaced. An empty one is left out.
     pub fn with(&self, others: &[(usize, &str)]) -> String {
         let mut words: Vec<&str> = self.words.iter().map(String::as_str).collect();
         for (place, word) in others {
@@ -33,7 +33,7 @@ impl Typed {
     }
 }
 
-/// The word as a shell takes it. Commas and the like stay bare, as people write them.
+/// Quotes a word for the shell. Commas and the like stay unquoted, as users type them.
 fn quoted(word: &str) -> Cow<'_, str> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "+-./:@_=,%".contains(c);
     match word.chars().all(is_plain) {

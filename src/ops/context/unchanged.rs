@@ -1,4 +1,4 @@
-//! A store that is only looked at: each change is said to have been made, and none is.
+//! A store wrapper for dry runs: every change reports success, and none is made.
 
 use netpipe_store::{
     Kv, LeaseGrant, LeaseId, LeaseTtl, RangeRequest, RangeResponse, Revision, Txn, TxnResponse,

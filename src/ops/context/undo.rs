@@ -1,4 +1,4 @@
-//! Taking back what was done, and telling what could not be.
+//! Rolls back steps, and reports those that could not be undone.
 
 use crate::error::{Error, Result};
 use crate::exec::{Executor, Leftover};
@@ -6,10 +6,10 @@ use crate::ops::Context;
 use crate::plan::Step;
 use crate::sys::netlink::NetlinkSocket;
 
-/// Runs steps on the host; all or none.
+/// Runs steps on the host atomically.
 ///
 /// # Errors
-/// The first step's failure, with what could not be undone as hints.
+/// The first failure, with the steps that could not be undone as hints.
 pub fn run_or_undo(ctx: &Context, host: &mut NetlinkSocket, steps: &[Step]) -> Result<()> {
     let mut executor = Executor::new(host, None, &ctx.interrupt);
     let outcome = executor.run(steps);
@@ -27,7 +27,7 @@ pub fn commit_or_undo(
     Ok(())
 }
 
-/// Says on an error what its undo could not take back.
+/// Adds hints to an error for everything that its rollback left behind.
 pub fn with_leftover(error: Error, leftover: Leftover, forgotten: Result<()>) -> Error {
     let mut error = error;
     for (step, why) in leftover {
@@ -41,7 +41,7 @@ pub fn with_leftover(error: Error, leftover: Leftover, forgotten: Result<()>) ->
     }
 }
 
-/// One error for many: the first is the message, the rest are hints.
+/// Combines errors: the first is the message, the rest are hints.
 pub fn collected(errors: Vec<Error>) -> Error {
     let mut errors = errors.into_iter();
     let Some(mut first) = errors.next() else {
@@ -53,7 +53,7 @@ pub fn collected(errors: Vec<Error>) -> Error {
     first
 }
 
-/// Whether all of a teardown was done; if not, what failed first.
+/// The first failure of a teardown, if any.
 pub fn done(failed: Leftover) -> Result<()> {
     let first = failed.into_iter().next();
     first.map_or(Ok(()), |(_, error)| Err(error))

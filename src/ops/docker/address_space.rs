@@ -1,5 +1,5 @@
-//! The registers in which Docker's networks have their addresses. One that is added for them goes with
-//! the last of them.
+//! The registered networks that hold the addresses of Docker's networks. One that was added for
+//! them is removed with the last.
 
 use std::net::IpAddr;
 
@@ -12,7 +12,7 @@ use crate::ops::{Context, setup};
 use crate::registry::record::{KeptOff, NetworkRecord};
 use crate::spec::{AddressRange, IfName, NetworkName, NetworkSpec, VlanId};
 
-/// The register of a subnet.
+/// Finds or registers the network for a subnet.
 pub(crate) fn find_or_add(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
     let known = network::list(ctx)?;
     let mut same = known
@@ -35,7 +35,7 @@ pub(crate) fn find_or_add(ctx: &Context, subnet: IpNetwork) -> Result<NetworkNam
         ..NetworkSpec::default()
     };
     network::add_for(ctx, &name, spec, &[NEW])?;
-    // Another host may have registered the subnet at the same moment, under the name of its own link.
+    // Another host may have registered the subnet concurrently, under the name of its own link.
     match ctx.registry()?.first_with(subnet)? {
         Some(first) if first != name => {
             network::del(ctx, &name)?;
@@ -45,7 +45,7 @@ pub(crate) fn find_or_add(ctx: &Context, subnet: IpNetwork) -> Result<NetworkNam
     }
 }
 
-/// Refuses a subnet that is only a part of a registered one, or has one as a part.
+/// Refuses a subnet that contains a registered one or is part of it.
 fn refuse_overlap(known: &[(NetworkName, NetworkSpec)], subnet: IpNetwork) -> Result<()> {
     let overlaps =
         |other: &&IpNetwork| other.contains(subnet.network()) || subnet.contains(other.network());
@@ -62,14 +62,15 @@ fn refuse_overlap(known: &[(NetworkName, NetworkSpec)], subnet: IpNetwork) -> Re
     Ok(())
 }
 
-/// The user of a register that was added a moment ago.
+/// The placeholder user of a network that was just added.
 const NEW: &str = "new";
 
-/// The user of one whose networks are gone, while others still have addresses there.
+/// The placeholder user of a network whose Docker networks are gone while it still has addresses in
+/// use.
 const LEFT: &str = "left";
 
-/// Notes that a network of Docker's uses a register, if that was added for such ones. Gives whether it is
-/// there.
+/// Adds a Docker network to the users of a network that was registered for Docker. Returns whether
+/// the network exists.
 pub(crate) fn hold(ctx: &Context, name: &NetworkName, token: &str) -> Result<bool> {
     change(ctx, name, |NetworkRecord { users, .. }| {
         if !users.is_empty() {
@@ -80,8 +81,8 @@ pub(crate) fn hold(ctx: &Context, name: &NetworkName, token: &str) -> Result<boo
     Ok(ctx.registry()?.network(name)?.is_some())
 }
 
-/// Notes on which bridge a register is that was added for one of Docker's networks, so that others who
-/// are attached there have their addresses from it too.
+/// Sets the bridge of a network that was registered for Docker, so that other attachments to that
+/// bridge allocate from it too.
 pub fn tie(ctx: &Context, subnet: IpNetwork, bridge: &IfName, vlan: Option<VlanId>) -> Result<()> {
     for (name, record) in ctx.registry()?.network_records()? {
         let is_free = !record.users.is_empty() && record.spec.bridge.is_none();
@@ -95,12 +96,12 @@ pub fn tie(ctx: &Context, subnet: IpNetwork, bridge: &IfName, vlan: Option<VlanI
     Ok(())
 }
 
-/// Whether no container gets an address.
+/// Whether an address is a gateway or excluded.
 pub(crate) fn is_kept_off(spec: &NetworkSpec, ip: IpAddr) -> bool {
     spec.gateways.contains(&ip) || spec.exclude.iter().any(|range| range.contains(ip))
 }
 
-/// Has no container get an address while a network of Docker's is there.
+/// Excludes an address from allocation for as long as a Docker network exists.
 pub(crate) fn keep_off(
     ctx: &Context,
     name: &NetworkName,
@@ -119,7 +120,7 @@ pub(crate) fn keep_off(
                 false => spec.exclude.push(only(ip)),
             }
         } else if kept_off.contains(&kept) || !kept_off.iter().any(|other| other.ip == ip) {
-            // It is so already, or whoever registered the network wants it.
+            // It is already excluded for this Docker network, or by the network's own definition.
             return;
         }
         kept_off.push(kept.clone());
@@ -133,7 +134,7 @@ fn only(ip: IpAddr) -> AddressRange {
     }
 }
 
-/// Gives out again what was kept off for one network of Docker's only.
+/// Lifts the exclusions that only this Docker network needed.
 fn give_out(NetworkRecord { spec, kept_off, .. }: &mut NetworkRecord, token: &str) {
     let (gone, left) = std::mem::take(kept_off)
         .into_iter()
@@ -148,7 +149,7 @@ fn give_out(NetworkRecord { spec, kept_off, .. }: &mut NetworkRecord, token: &st
     }
 }
 
-/// Removes a register with the last network of Docker's for which it was added.
+/// Drops a Docker network from a network's users, and removes the network with the last one.
 pub(crate) fn let_go(ctx: &Context, name: &NetworkName, token: &str) -> Result<()> {
     change(ctx, name, |record| {
         give_out(record, token);
@@ -162,8 +163,7 @@ pub(crate) fn let_go(ctx: &Context, name: &NetworkName, token: &str) -> Result<(
     sweep(ctx)
 }
 
-/// Removes the registers that were added for networks of Docker's which are gone, and have no address
-/// in use any more.
+/// Removes the networks that were registered for Docker and have no users or addresses left.
 pub(crate) fn sweep(ctx: &Context) -> Result<()> {
     for (name, record) in ctx.registry()?.network_records()? {
         if record.users == [LEFT] && ctx.registry()?.drop_network(&name, &record)? {
@@ -173,7 +173,7 @@ pub(crate) fn sweep(ctx: &Context) -> Result<()> {
     Ok(())
 }
 
-/// Changes the record of a register, which other hosts may do at the same moment.
+/// Changes a network's record, retrying if another host changes it concurrently.
 fn change(ctx: &Context, name: &NetworkName, work: impl Fn(&mut NetworkRecord)) -> Result<()> {
     let registry = ctx.registry()?;
     let read = || -> Result<Option<NetworkRecord>> {
@@ -199,7 +199,7 @@ fn change(ctx: &Context, name: &NetworkName, work: impl Fn(&mut NetworkRecord)) 
     Ok(())
 }
 
-/// How many hosts may change a register before this one, at the same moment.
+/// The number of attempts against concurrent changes.
 const TRIES: u32 = 64;
 
 fn name_for(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {

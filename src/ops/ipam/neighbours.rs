@@ -1,8 +1,8 @@
-//! Asking a segment who has an address, before the address is used there.
+//! Duplicate address detection: probes a segment before an address is used there.
 //!
-//! Machines of which netpipe has no record are on a NIC, and on a bridge with ports that are not
-//! netpipe's. It takes a while to find out that an address is free, so a plan only notes its open
-//! questions and fails; netpipe asks them without locks, and plans again.
+//! Unrecorded machines can be behind a NIC, or behind a bridge port that is not netpipe's. A probe
+//! for a free address must wait for a timeout. So a plan only lists the probes that it needs and
+//! fails; netpipe then sends them without holding locks, and plans again.
 
 use std::net::IpAddr;
 
@@ -19,13 +19,13 @@ use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::{neighbour, process, route};
 
-/// How often netpipe asks if neither a host nor the router answers: for 1.2 s in all.
+/// The number of probe rounds, 1.2 s in all, if neither a host nor the router answers.
 const ROUNDS: u32 = 4;
 
-/// For how many addresses others may answer before no further one is chosen.
+/// The number of addresses found in use after which automatic allocation gives up.
 const MOST_TAKEN: usize = 512;
 
-/// Asks what kept plans from being made, all at once on each link; whether anything did.
+/// Sends the due probes, in one batch per link. Returns whether there were any.
 pub(crate) fn ask(ctx: &Context) -> Result<bool> {
     ctx.probes.open.take();
     let mut open = ctx.probes.due.take();
@@ -36,12 +36,12 @@ pub(crate) fn ask(ctx: &Context) -> Result<bool> {
         open = others;
         let ips: Vec<IpAddr> = here.iter().map(|one| one.ip).collect();
         let mut host = ctx.host_netlink()?;
-        // Frames sent before that are lost.
+        // Frames are lost until the link is running.
         Executor::new(&mut host, None, &ctx.interrupt).await_running(Side::Host, &name)?;
         let router = router_by(&mut host, link);
         let heard = match probe(ctx, (link, mac), &ips, router) {
             Err(error) if !matches!(error.kind(), Kind::Interrupted(_)) => {
-                // Such as without CAP_NET_RAW.
+                // For example without CAP_NET_RAW.
                 ctx.warn(format!(
                     "cannot check whether the addresses are in use: {error}"
                 ));
@@ -64,8 +64,8 @@ pub(crate) fn ask(ctx: &Context) -> Result<bool> {
     Ok(any)
 }
 
-/// Asks for addresses, and for the router with them. Where not even that answers, the network
-/// may only be coming up: a switch takes a while to enable a port, so it is asked again.
+/// Probes the addresses and the router. If not even the router answers, the probe is repeated,
+/// since a switch takes a while to enable a port.
 fn probe(
     ctx: &Context,
     by: (u32, Mac),
@@ -101,7 +101,7 @@ pub(crate) fn is_used(ctx: &Context, ip: IpAddr, link: Option<IfName>) -> Result
     let Some((by, mac)) = by.and_then(|link| link.mac.map(|mac| (link, mac))) else {
         return Ok(false);
     };
-    // Frames sent before that are lost.
+    // Frames are lost until the link is running.
     Executor::new(&mut host, None, &ctx.interrupt).await_running(Side::Host, &by.name.parse()?)?;
     let link = by.index;
     Ok(!probe(ctx, (link, mac), &[ip], None)?.from.is_empty())
@@ -119,14 +119,14 @@ fn near(host: &mut NetlinkSocket, ip: IpAddr) -> Result<Option<Link>> {
     Ok(found.flatten())
 }
 
-/// The gateway of the host's default route by a link.
+/// The gateway of the host's default route over a link.
 fn router_by(host: &mut NetlinkSocket, link: u32) -> Option<IpAddr> {
     let mut all = route::list(host).ok()?.into_iter();
     let route = all.find(|route| route.link == link && route.is_default())?;
     route.gateway
 }
 
-/// Refuses addresses that a neighbour has; notes those for which netpipe has not asked yet.
+/// Refuses addresses that a neighbour uses, and queues probes for those not yet probed.
 pub(crate) fn check(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -147,7 +147,7 @@ pub(crate) fn check(
         let Some(holder) = ctx.probes.holder(ip, link, mac) else {
             continue;
         };
-        // The reservation names the holder that a record has, by more than its MAC.
+        // For a recorded holder, the reservation fails later with a better message than a MAC.
         if ctx.registry()?.holder_on(&network, ip)?.is_none() {
             return Err(in_use(ip, holder, link)
                 .hint("give another address, or `auto`")
@@ -157,8 +157,8 @@ pub(crate) fn check(
     Ok(())
 }
 
-/// Refuses to give an attachment addresses again that a neighbour has taken since. Fails too if
-/// nobody was asked for one yet.
+/// Refuses to restore addresses that a neighbour has taken meanwhile. Also fails if a probe is
+/// still due.
 pub(crate) fn check_again(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -173,7 +173,7 @@ pub(crate) fn check_again(
         return Ok(());
     };
     for ip in ips {
-        // A namespace that has not ended yet may still have the link as it was.
+        // The attachment's old link may still answer from a dying namespace.
         let other = ctx.probes.holder(ip, link, mac);
         if let Some(holder) = other.filter(|holder| *holder != record.mac) {
             let Owner { target, ifname, .. } = &record.owner;
@@ -194,8 +194,7 @@ fn in_use(ip: IpAddr, holder: Mac, link: &Link) -> Error {
     ))
 }
 
-/// The host's link by which machines are asked that netpipe does not know; none if there are none,
-/// or they cannot be asked.
+/// The host link on which to probe; none if there are no unrecorded machines or no way to ask them.
 fn asked_by<'l>(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -210,7 +209,7 @@ fn asked_by<'l>(
             );
             None
         }
-        // A VLAN that is only going to be made has no link to ask by.
+        // A VLAN that does not exist yet has no link to probe on.
         AttachPoint::OnNic(nic) => nic.parent(),
         AttachPoint::Nic(LinkKind::Phys, link) => Some(link),
         AttachPoint::Bridge(Bridge::Existing(link))
@@ -224,7 +223,7 @@ fn asked_by<'l>(
     Ok(link.and_then(|link| Some((link, link.mac?))))
 }
 
-/// Whether frames of the host itself reach the VLAN of a port.
+/// Whether the host's own frames reach a port's VLAN.
 pub(crate) fn is_host_there(vlan: Option<&PortVlan>, bridge: &Link) -> bool {
     match vlan {
         None => true,
@@ -245,9 +244,9 @@ pub(crate) fn leads_out(ctx: &Context, host: &mut NetlinkSocket, bridge: &Link) 
         let Some(alias) = port.alias.as_deref().filter(|_| links::is_marked(port)) else {
             return false;
         };
-        // Marks of before stores had ids name none.
+        // Marks of older releases have no store id.
         let ours = StoreId::of_mark(alias).is_none_or(|store| store == own);
-        // The hosts behind a tunnel have other records, unless they share the store.
+        // Hosts behind a tunnel are unrecorded unless the store is shared.
         ours && (ctx.is_remote() || !tunnel::is_tunnels(alias))
     };
     let leads_out = !ports.iter().all(is_known);

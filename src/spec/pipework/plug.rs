@@ -51,7 +51,7 @@ pub struct Plug {
     vlan: Option<String>,
 }
 
-/// The attachment that a plug is on this host.
+/// Resolves pipework's link argument on this host.
 #[derive(Debug, Clone)]
 pub struct Meaning {
     /// The request.

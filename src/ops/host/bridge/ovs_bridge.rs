@@ -1,4 +1,4 @@
-//! Bridges of an Open vSwitch, made and removed by hand.
+//! Creates and removes permanent Open vSwitch bridges.
 
 use std::collections::{HashMap, HashSet};
 
@@ -20,18 +20,17 @@ use crate::sys::netlink::NetlinkSocket;
 use crate::sys::ovsdb::{self, Bridge, Client};
 use crate::sys::sysctl;
 
-/// A bridge of an Open vSwitch, and what the host has of it.
+/// An Open vSwitch bridge, with its kernel link and addresses.
 #[derive(Debug)]
 pub struct Found {
     pub bridge: Bridge,
     pub link: Option<Link>,
     pub addresses: Vec<Address>,
-    /// Its further ports: whose each is, and whether the link behind it is gone.
+    /// For each port but the local one: its owner, and whether its link is gone.
     pub owners: Vec<(PortOwner, bool)>,
 }
 
-/// The step that makes the bridge, or marks one that was made for attachments; none if it is there
-/// and marked.
+/// The step that creates the bridge, or makes an automatic one permanent; none if it already is.
 fn own_step(
     ctx: &Context,
     client: &mut Client,
@@ -62,8 +61,8 @@ fn own_step(
     Ok(Some(OvsStep::AddBridge { db, bridge }))
 }
 
-/// The steps that make a bridge of the switch. One that is there already and is netpipe's is taken
-/// as it is, if it has what is asked for.
+/// The steps that create an Open vSwitch bridge. An existing bridge of netpipe's is accepted if it
+/// matches the request.
 pub(crate) fn add_steps(
     ctx: &Context,
     existing: Option<&Found>,
@@ -99,7 +98,7 @@ pub(crate) fn add_steps(
     Ok(steps)
 }
 
-/// Whether a link has yet to become a port of the bridge.
+/// Whether a link still has to be added to the bridge.
 fn is_new_port(
     ctx: &Context,
     (netlink, client): (&mut NetlinkSocket, &mut Client),
@@ -150,7 +149,8 @@ fn check_equal(found: &Found, wanted: &NewBridge) -> Result<()> {
     refuse_different(&differs, "bridge", name)
 }
 
-/// Removes a bridge of the switch, whose lock is held and that no attachment uses.
+/// Removes an Open vSwitch bridge. The caller holds its lock and has checked that no attachment
+/// uses it.
 pub(crate) fn del(ctx: &Context, name: &IfName) -> Result<bool> {
     let Some(found) = find(ctx, name)? else {
         return owner::forget(ctx, name);
@@ -232,14 +232,13 @@ pub fn list(ctx: &Context) -> Result<Vec<Found>> {
     Ok(found.collect())
 }
 
-/// Whether a name means a bridge of the switch: one that is there, for what the host has of
-/// that name may be anything.
+/// Whether Open vSwitch has a bridge of that name. A host link of that name proves nothing.
 pub fn has(ctx: &Context, name: &IfName) -> Result<bool> {
     if !ctx.has_switch() {
         return Ok(false);
     }
     let link = links::find(&mut ctx.host_netlink()?, name)?;
-    // Most names need no question to the switch, which may hang.
+    // Most links can be ruled out without asking the database, which may hang.
     if link.is_some_and(|link| !may_be_local(&link)) {
         return Ok(false);
     }
@@ -247,8 +246,8 @@ pub fn has(ctx: &Context, name: &IfName) -> Result<bool> {
     Ok(facts.bridge.is_some())
 }
 
-/// Whether a name means a bridge of the switch, where one that is missing would be made: by
-/// its name then. A switch is not asked for what is a link of another kind.
+/// Whether a name refers to an Open vSwitch bridge. If no such link exists, the name decides. The
+/// database is not asked about links of other kinds.
 pub fn is_meant(ctx: &Context, name: &IfName) -> Result<bool> {
     let link = links::find(&mut ctx.host_netlink()?, name)?;
     match link {
@@ -262,12 +261,12 @@ pub(crate) fn links_of(netlink: &mut NetlinkSocket) -> Result<HashSet<String>> {
     Ok(links.into_iter().map(|link| link.name).collect())
 }
 
-/// The Open vSwitch ports of some attachments, read at one moment.
+/// A snapshot of the Open vSwitch bridges that some attachments use.
 #[derive(Debug, Default)]
 pub(crate) struct Switched(Vec<Bridge>);
 
 impl Switched {
-    /// Reads it; nothing if none of them is of a switch.
+    /// Reads the databases that the records name, if any.
     pub(crate) fn read(ctx: &Context, records: &[AttachmentRecord]) -> Result<Self> {
         let mut databases: Vec<_> = records.iter().filter_map(|r| r.ovs_db.as_ref()).collect();
         databases.sort_unstable();
@@ -279,7 +278,7 @@ impl Switched {
         Ok(Self(all))
     }
 
-    /// Whether an attachment's end is a port that is its own.
+    /// Whether an attachment's host end is a port with its mark.
     pub(crate) fn has_port(&self, record: &AttachmentRecord) -> bool {
         let mark = record.mark();
         let mut ports = self.0.iter().flat_map(Bridge::others);
@@ -289,8 +288,7 @@ impl Switched {
         })
     }
 
-    /// Whether an attachment had made its bridge, and it has no ports but those of the ones
-    /// that are gone.
+    /// Whether the attachment's bridge is automatic and has no ports except those of `gone`.
     pub(crate) fn is_unused(&self, record: &AttachmentRecord, gone: &[AttachmentRecord]) -> bool {
         let leaves = |port: &ovsdb::Port| {
             let mut ends = gone.iter().filter_map(|record| record.host_ifname.as_ref());

@@ -1,4 +1,4 @@
-//! The owner of an Open vSwitch port: netpipe, or a tool that came before it.
+//! The owner of an Open vSwitch port: netpipe, ovs-docker or pipework.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use crate::registry::record::{OWN_BRIDGE, is_auto_bridge};
 use crate::spec::{MARK, StoreId, shown};
 use crate::sys::ovsdb::{Bridge, Port};
 
-/// The mark of a port that `netpipe bridge add --port` made: it goes with its bridge.
+/// The mark of a port from `netpipe bridge add --port`, which is removed with its bridge.
 pub const OWN_PORT: &str = "netpipe:port";
 
 /// The mark of a port that is a tunnel of netpipe's.
@@ -16,14 +16,14 @@ pub const OWN_TUNNEL: &str = "netpipe:tunnel";
 pub enum PortOwner {
     /// An attachment: its store, and `host/target/ifname`.
     Attachment(Option<StoreId>, String),
-    /// Another command of netpipe's.
+    /// Another netpipe command.
     Netpipe,
-    /// ovs-docker, which notes container and interface in `external_ids`.
+    /// ovs-docker, which records container and interface in `external_ids`.
     OvsDocker {
         container: String,
         ifname: String,
     },
-    /// pipework, which tells it in the name: `veth1pl4242` is eth1 of process 4242.
+    /// pipework, which encodes them in the name: `veth1pl4242` is eth1 of process 4242.
     Pipework {
         pid: u32,
         ifname: String,
@@ -51,7 +51,7 @@ impl PortOwner {
         pipework(&port.name).unwrap_or(Self::Unknown)
     }
 
-    /// The tool to whom the user has to turn, if it is none of netpipe's.
+    /// The foreign tool that manages the port.
     pub fn tool(&self) -> Option<&'static str> {
         match self {
             Self::OvsDocker { .. } => Some("ovs-docker"),
@@ -61,7 +61,7 @@ impl PortOwner {
     }
 }
 
-/// The owner in pipework's name for a host's end (`LOCAL_IFNAME` in its script).
+/// Parses pipework's name for a host end (`LOCAL_IFNAME` in its script).
 fn pipework(name: &str) -> Option<PortOwner> {
     let (ifname, pid) = name.strip_prefix('v')?.rsplit_once("pl")?;
     let digits = !pid.is_empty() && pid.bytes().all(|byte| byte.is_ascii_digit());

@@ -1,4 +1,4 @@
-//! The records of bridges that stay: the topology of each, and the options with which a repair
+//! The records of permanent bridges: each one's topology, and the options from which a repair
 //! recreates it.
 
 use super::NewBridge;
@@ -11,8 +11,8 @@ use crate::registry::keys;
 use crate::registry::lifecycle::is_elsewhere;
 use crate::spec::IfName;
 
-/// Creates an object after recording its topology, and removes that record if the creation fails.
-/// An object that existed keeps its owner.
+/// Records an object's topology, then creates it; removes the record if that fails. An existing
+/// object keeps its topology.
 pub fn made_for<T>(
     ctx: &Context,
     name: &IfName,
@@ -24,8 +24,8 @@ pub fn made_for<T>(
     recorded(ctx, (before, record), make)
 }
 
-/// Makes a bridge that is recorded, beforehand, with all that is asked of it; one that is not new
-/// has what was asked for before, too.
+/// Records a bridge's options, then creates it. For an existing bridge they are merged with the
+/// recorded ones.
 pub fn made_as<T>(
     ctx: &Context,
     wanted: &NewBridge,
@@ -74,7 +74,7 @@ fn asked(ctx: &Context, wanted: &NewBridge) -> Result<MadeBridge> {
     })
 }
 
-/// Does something with a record in the place of another one, which comes back if it fails.
+/// Writes the record and runs `make`; restores the previous record if that fails.
 fn recorded<T>(
     ctx: &Context,
     (before, record): (Option<BridgeRecord>, BridgeRecord),
@@ -97,7 +97,7 @@ pub fn of(ctx: &Context, name: &IfName) -> Result<Option<BridgeRecord>> {
     ctx.registry()?.single(&keys::bridge(&ctx.host, name))
 }
 
-/// Changes what a repair makes a bridge by, if that is recorded.
+/// Changes a bridge's recorded options, if it has any.
 pub fn change(ctx: &Context, name: &IfName, change: impl FnOnce(&mut MadeBridge)) -> Result<()> {
     let Some(before) = of(ctx, name)? else {
         return Ok(());
@@ -112,9 +112,8 @@ pub fn change(ctx: &Context, name: &IfName, change: impl FnOnce(&mut MadeBridge)
     }
 }
 
-/// Removes a bridge, after its record, so that no repair creates it again if this process is
-/// killed. The record returns if the bridge stays. Returns whether there was more than the
-/// topology.
+/// Deletes a bridge's record and then the bridge, so that no repair recreates it if this process is
+/// killed. Restores the record on failure. Returns whether it had options, not just a topology.
 pub fn without(ctx: &Context, name: &IfName, remove: impl FnOnce() -> Result<()>) -> Result<bool> {
     let Some(record) = of(ctx, name)? else {
         return remove().map(|()| false);
@@ -128,7 +127,8 @@ pub fn without(ctx: &Context, name: &IfName, remove: impl FnOnce() -> Result<()>
     Ok(record.made.is_some())
 }
 
-/// Drops what is recorded of a bridge that has gone; whether that was more than a note.
+/// Deletes the record of a bridge that is gone. Returns whether it had options, not just a
+/// topology.
 pub fn forget(ctx: &Context, name: &IfName) -> Result<bool> {
     let Some(record) = of(ctx, name)? else {
         return Ok(false);

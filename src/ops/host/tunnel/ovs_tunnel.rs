@@ -1,5 +1,5 @@
-//! Tunnels that are ports of an Open vSwitch bridge. The switch's own database keeps them
-//! over a boot, so they have no record: their mark tells that they are netpipe's.
+//! Tunnels that are ports of an Open vSwitch bridge. They have no record, because its database
+//! keeps them across a reboot; a mark identifies them as netpipe's.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -24,7 +24,7 @@ use crate::spec::{
 use crate::sys::ovsdb::{self, NewPort, Port};
 use crate::sys::sysctl;
 
-/// The default TTL, by the switch and the specifications.
+/// The default TTL of both Open vSwitch and netpipe's requests.
 const USUAL_TTL: u8 = 64;
 
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub struct TunnelPort {
     pub bridge: String,
     pub vlan: Option<VlanId>,
     pub encap: Encap,
-    /// The largest packet that fits through it, in bytes, if there is a way to the other end.
+    /// The tunnel's MTU, if the remote end is routable.
     pub mtu: Option<u32>,
     pub owned: bool,
     pub error: Option<String>,
@@ -104,8 +104,7 @@ fn steps(ctx: &Context, spec: &TunnelSpec) -> Result<(Vec<Step>, u32)> {
     Ok((steps, mtu))
 }
 
-/// The steps that a command which was killed did not come to, of a bridge that goes with its
-/// last port.
+/// The steps that finish an automatic bridge left by a killed command.
 fn unfinished(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
     let auto = auto_bridge(Some(ctx.store_id()?));
     let (Some(found), Some(link)) = (&bridge.found, &bridge.link) else {
@@ -122,7 +121,7 @@ fn unfinished(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
     Ok(steps)
 }
 
-/// Refuses what only a tunnel of the kernel's can have.
+/// Refuses options that only kernel tunnels support.
 fn check(spec: &TunnelSpec) -> Result<()> {
     let (what, hint) = match spec {
         TunnelSpec { remote: None, .. } => ("needs --remote", "give the other host's address"),
@@ -161,7 +160,7 @@ fn bridge(ctx: &Context, spec: &TunnelSpec) -> Result<OvsBridge> {
     })
 }
 
-/// The port that was asked for (ovs-vswitchd.conf.db(5), "Tunnel Options").
+/// The port for a request (ovs-vswitchd.conf.db(5), "Tunnel Options").
 fn port(spec: &TunnelSpec, bridge: &IfName) -> NewPort {
     let encap = spec.encap(spec.local);
     let inherited = |number: u8, inherit: u8| match number == inherit {
@@ -222,7 +221,7 @@ fn taken(bridge: &str, found: &Port) -> Error {
     }
 }
 
-/// Says which ports send packets that do not fit: the switch drops those without a word.
+/// Warns about ports whose MTU exceeds the tunnel's: Open vSwitch drops large packets silently.
 fn warn_of_wider_ports(
     ctx: &Context,
     bridge: &OvsBridge,
@@ -255,8 +254,8 @@ fn warn_of_wider_ports(
     Ok(())
 }
 
-/// The steps that remove a tunnel's port, and its bridge if that was made for it; none if
-/// the switch has no such port.
+/// The steps that remove a tunnel's port, and its bridge if that is automatic and unused. None if
+/// there is no such port.
 pub fn teardown(ctx: &Context, name: &IfName) -> Result<Option<(IfName, Vec<Step>)>> {
     if !ctx.has_switch() {
         return Ok(None);

@@ -1,4 +1,4 @@
-//! The further hosts of a VXLAN tunnel: each gets what is for everybody.
+//! The remote VTEPs of a VXLAN tunnel. Each gets a copy of flooded frames.
 
 use std::net::IpAddr;
 
@@ -15,21 +15,21 @@ use crate::spec::{IfName, TunnelKind, check_end};
 use crate::sys::addr;
 use crate::sys::netlink::NetlinkSocket;
 
-/// The most peers of one tunnel: a frame for everybody is sent once to each.
+/// The maximum number of peers per tunnel, since each flooded frame is sent once to each.
 const MOST: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
     pub host: IpAddr,
-    /// Whether it is the remote or group that the tunnel was made with.
+    /// Whether it is the tunnel's own `--remote` or `--group`.
     pub is_default: bool,
     pub is_there: bool,
 }
 
-/// Adds a host; whether it is new.
+/// Adds a peer, and returns whether it is new.
 ///
 /// # Errors
-/// A usage error if it can be none of this tunnel, not found if there is no such tunnel.
+/// A usage error if the address cannot be a peer of this tunnel; not found if there is no tunnel.
 pub fn add(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
     while_doing(&format!("cannot add the peer {host} to `{name}`"), || {
         check_end("the peer", host, "give another host's address")?;
@@ -52,16 +52,17 @@ pub fn add(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
         }
         let name = name.clone();
         let step = Step::Tunnel(TunnelStep::AddPeer { name, host });
-        // If the link is missing, a repair creates all of it.
+        // If the link is missing, only the record changes; a repair creates the link with its
+        // peers.
         let lacks = have.tunnel.is_some() && !have.peers.contains(&host);
         change(ctx, &mut netlink, (&record, &after), lacks.then_some(&step))
     })
 }
 
-/// Takes a host away; whether it was there.
+/// Removes a peer, and returns whether it existed.
 ///
 /// # Errors
-/// A conflict if the tunnel was made with it, not found if there is no such tunnel.
+/// A conflict if it is the tunnel's `--remote`; not found if there is no tunnel.
 pub fn del(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
     while_doing(
         &format!("cannot remove the peer {host} of `{name}`"),
@@ -142,9 +143,8 @@ fn check(netlink: &mut NetlinkSocket, record: &TunnelRecord, host: IpAddr) -> Re
     }
 }
 
-/// Writes the record, then runs the step; if it fails, the record becomes what it was. A crash
-/// between the two leaves what a repetition of the command or a repair mends. Whether anything
-/// was to be done.
+/// Writes the record, then runs the step, and restores the record if that fails. After a crash in
+/// between, repeating the command or a repair completes it. Returns whether anything changed.
 fn change(
     ctx: &Context,
     netlink: &mut NetlinkSocket,

@@ -1,5 +1,5 @@
-//! The MTU of attachments to a bridge that a tunnel joins: both ends of each pair get the one that
-//! fits through it, for the tunnel loses longer packets without a word.
+//! Lowers the MTU of a bridge's attachments to that of its tunnel, on both ends of each veth pair.
+//! A tunnel drops larger packets silently.
 
 use ipnetwork::IpNetwork;
 
@@ -13,15 +13,15 @@ use crate::plan::{Side, Step};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, LEAST_MTU_OF_IPV6, VlanId};
 
-/// The ends on the host that [`fit`] will see to.
+/// The host ends that [`fit`] adjusts.
 pub fn ends(ctx: &Context, bridge: &IfName) -> Result<Vec<IfName>> {
     let users = ctx.registry()?.users_of(bridge)?.into_iter();
     Ok(users.filter_map(|record| record.host_ifname).collect())
 }
 
-/// Gives the attachments to a bridge an MTU that fits through its tunnel, and records it; with a
-/// VLAN those in it. The caller holds no lock of bridge or tunnel, for a target's comes first. It
-/// warns about one that keeps its own MTU: the tunnel works anyway.
+/// Lowers and records the MTU of a bridge's attachments, or of those in `vlan`. The caller must
+/// hold no bridge or tunnel lock, because target locks come first. A failure is only a warning,
+/// since the tunnel works anyway.
 pub fn fit(ctx: &Context, bridge: &IfName, vlan: Option<VlanId>, mtu: u32) {
     let users = ctx.registry().and_then(|all| all.users_of(bridge));
     let users = users.unwrap_or_else(|error| {
@@ -73,7 +73,7 @@ fn one(ctx: &Context, seen: &AttachmentRecord, mtu: u32) -> Result<()> {
         ..record.clone()
     };
     registry.update(record, &narrow)?;
-    // One that does not run is made by its record when it does.
+    // A stopped target gets the MTU from its record when it starts.
     let done = match &locked.target_state {
         TargetState::Here(place) => {
             let site = Site::open(ctx, place, |_| Vec::new());
@@ -82,7 +82,7 @@ fn one(ctx: &Context, seen: &AttachmentRecord, mtu: u32) -> Result<()> {
         _ => Ok(()),
     };
     done.inspect_err(|_| {
-        // The first error is the one to tell of; `check` finds what differs.
+        // Report the first error; `check` finds any remaining drift.
         let _ = registry.update(&narrow, record);
     })
 }
@@ -96,7 +96,7 @@ fn set(ctx: &Context, site: &mut Site<'_>, record: &AttachmentRecord) -> Result<
     };
     let mut steps = Vec::new();
     let dev = &record.owner.ifname;
-    // First the end that sends.
+    // Lower the sending end first.
     let inner = site.inside.link(dev).map(|link| link.mtu);
     if let Some(before) = inner.filter(|before| *before > record.mtu) {
         steps.push(step(Side::Target, dev, before, record.mtu));
