@@ -141,7 +141,7 @@ impl Work<'_> {
             match settled {
                 Ok(record) => {
                     let network = record.engine_network.as_ref();
-                    let network = network.map(|network| network.name.clone());
+                    let network = network.map(|network| network.name.to_string());
                     (self.tell)(Told::of("attached", &record.owner, network));
                 }
                 Err(error) => outcome = Err(error),

@@ -1,4 +1,4 @@
-//! Docker's calls to netpipe as a plugin, by HTTP on a socket of the agent: JSON in, JSON out.
+//! The HTTP server on which the agent answers Docker's calls to its plugin.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -14,56 +14,30 @@ use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use hyper_util::server::graceful::GracefulShutdown;
-use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
-use crate::cli::Global;
-use crate::engines::docker::{ipam, network};
+use crate::engines::docker::{self, refused};
 use crate::error::{Context as _, Error, Result};
-use crate::ops::Context;
-use crate::ops::docker::network as networks;
+use crate::ops::context::Settings;
 use crate::sys::inherited;
-use crate::sys::signal::Interrupt;
 
 /// The most bytes of a request.
 const LONGEST: usize = 1 << 20;
 
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The time that calls have to end when the agent does. Docker repeats one that was cut off without its
-/// text, which fails the start of a container.
+/// How long running calls may take at shutdown. Docker repeats a call that was cut off without its
+/// body, which fails the start of a container.
 const LAST: Duration = Duration::from_secs(20);
 
-/// The time in which a connection reads what is there.
+/// How long connections get at shutdown to read requests that have arrived.
 const READ: Duration = Duration::from_millis(50);
-
-/// The pause before something is tried again that failed, and how often that is: for a day.
-const AGAIN: Duration = Duration::from_secs(10);
-const TRIES: u32 = 8640;
-
-/// Docker only logs that a network, a link or an address could not be taken back, and forgets it: nobody asks
-/// again.
-pub(crate) fn again_later(
-    global: &Global,
-    work: impl Fn(&mut Context) -> Result<()> + Send + 'static,
-) {
-    let global = global.clone();
-    std::thread::spawn(move || {
-        for _ in 0..TRIES {
-            std::thread::sleep(AGAIN);
-            let ctx = global.context(Interrupt::default());
-            if ctx.and_then(|mut ctx| work(&mut ctx)).is_ok() {
-                return;
-            }
-        }
-    });
-}
 
 /// The service for Docker, until it is dropped.
 pub(crate) struct Served {
     /// The agent's own socket. Docker would try for 15 seconds to reach one that nobody serves.
     path: Option<PathBuf>,
-    /// Ends the service, and hears that it has ended.
+    /// Stops the server, and signals that it has stopped.
     end: Option<(oneshot::Sender<()>, Receiver<()>)>,
 }
 
@@ -81,7 +55,7 @@ impl Drop for Served {
 }
 
 /// Serves Docker beside the agent's other work, if there is a socket for it.
-pub(crate) fn start(global: &Global, path: Option<&Path>) -> Result<Served> {
+pub(crate) fn start(settings: &Settings, path: Option<&Path>) -> Result<Served> {
     let listener = match path {
         Some(path) => listen(path)?,
         None => match inherited::listener() {
@@ -100,17 +74,12 @@ pub(crate) fn start(global: &Global, path: Option<&Path>) -> Result<Served> {
         .enable_all()
         .build()
         .or_failed(cannot)?;
-    let global = global.clone();
+    let settings = settings.clone();
     let (end, is_over) = oneshot::channel();
     let (tell, ended) = mpsc::channel();
     std::thread::spawn(move || {
-        // An agent before this one may have been killed while it made or removed a network.
-        let tidy = |ctx: &mut Context| networks::lock(ctx).map(drop);
-        let ctx = global.context(Interrupt::default());
-        if ctx.and_then(|mut ctx| tidy(&mut ctx)).is_err() {
-            again_later(&global, tidy);
-        }
-        if let Err(error) = runtime.block_on(serve(listener, global, is_over)) {
+        docker::recover(&settings);
+        if let Err(error) = runtime.block_on(serve(listener, settings, is_over)) {
             tracing::error!(%error, "Docker is not served any more");
         }
         let _ = tell.send(());
@@ -130,7 +99,7 @@ fn listen(path: &Path) -> Result<UnixListener> {
         let busy = format!("another program listens at `{}`", path.display());
         return Err(Error::conflict(busy).hint("netpipe agent status"));
     }
-    // That of an agent that has ended.
+    // An agent that was killed leaves its socket behind.
     let _ = fs::remove_file(path);
     let listener = UnixListener::bind(path).or_failed(cannot)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o600)).or_failed(cannot)?;
@@ -139,7 +108,7 @@ fn listen(path: &Path) -> Result<UnixListener> {
 
 async fn serve(
     listener: UnixListener,
-    global: Global,
+    settings: Settings,
     mut is_over: oneshot::Receiver<()>,
 ) -> std::io::Result<()> {
     let listener = tokio::net::UnixListener::from_std(listener)?;
@@ -152,15 +121,15 @@ async fn serve(
         };
         let stream = match accepted {
             Ok((stream, _)) => stream,
-            // There are too many descriptors, which takes a while to change.
+            // Out of descriptors: trying again at once would spin.
             Err(error) => {
                 tracing::warn!(%error, "Docker has to wait");
                 tokio::time::sleep(PAUSE).await;
                 continue;
             }
         };
-        let global = global.clone();
-        let service = service_fn(move |request| answer(request, global.clone()));
+        let settings = settings.clone();
+        let service = service_fn(move |request| answer(request, settings.clone()));
         let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
         let connection = connections.watch(connection);
         tokio::spawn(async move {
@@ -170,7 +139,7 @@ async fn serve(
         });
     }
     drop(listener);
-    // A call that has come is read, and so it is answered.
+    // A graceful shutdown answers only requests that were read.
     tokio::time::sleep(READ).await;
     connections.shutdown().await;
     Ok(())
@@ -178,7 +147,7 @@ async fn serve(
 
 async fn answer(
     request: Request<Incoming>,
-    global: Global,
+    settings: Settings,
 ) -> hyper::Result<Response<Full<Bytes>>> {
     let method = request.uri().path().trim_start_matches('/').to_owned();
     let body = Limited::new(request.into_body(), LONGEST).collect().await;
@@ -189,10 +158,10 @@ async fn answer(
         ),
         Ok(body) => {
             let body = body.to_bytes();
-            // It waits for locks, and for answers of the network.
+            // The work blocks on locks and on the network.
             let work = tokio::task::spawn_blocking(move || {
                 let begin = Instant::now();
-                let answer = handle(&global, &method, &body);
+                let answer = docker::answer(&settings, &method, &body);
                 tracing::debug!(method, spent = ?begin.elapsed(), "for Docker");
                 answer
             });
@@ -203,46 +172,4 @@ async fn answer(
     let mut response = Response::new(Full::new(answer.to_string().into()));
     *response.status_mut() = status;
     Ok(response)
-}
-
-fn refused(why: &str) -> Value {
-    json!({ "Err": why, "Error": why })
-}
-
-fn handle(global: &Global, method: &str, body: &[u8]) -> (StatusCode, Value) {
-    if method == "Plugin.Activate" {
-        let all = ["NetworkDriver", "IpamDriver"];
-        return (StatusCode::OK, json!({ "Implements": all }));
-    }
-    let request = match body {
-        [] if ["GetCapabilities", "GetDefaultAddressSpaces"]
-            .iter()
-            .any(|name| method.ends_with(name)) =>
-        {
-            json!({})
-        }
-        [] => {
-            let why = "Docker repeated a call without its text: try again";
-            return (StatusCode::OK, refused(&format!("netpipe: {why}")));
-        }
-        _ => match serde_json::from_slice(body) {
-            Ok(request) => request,
-            Err(_) => return (StatusCode::BAD_REQUEST, refused("this is no JSON")),
-        },
-    };
-    let answer = match method.split_once('.') {
-        Some(("IpamDriver", name)) => ipam::answer(global, name, request),
-        Some(("NetworkDriver", name)) => network::answer(global, name, request),
-        _ => Ok(None),
-    };
-    match answer {
-        Ok(Some(answer)) => (StatusCode::OK, answer),
-        Ok(None) => (StatusCode::NOT_FOUND, refused("netpipe has no such method")),
-        Err(error) => (StatusCode::OK, refused(&text(&error))),
-    }
-}
-
-fn text(error: &Error) -> String {
-    let hints = error.hints().iter().map(|hint| format!("; {hint}"));
-    format!("netpipe: {error}{}", hints.collect::<String>())
 }

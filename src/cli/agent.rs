@@ -83,7 +83,7 @@ impl Agent {
                     ..global.clone()
                 };
                 self.metrics.start(global)?;
-                let _served = plugin::start(global, self.docker_plugin.as_deref())?;
+                let _served = plugin::start(&global.settings()?, self.docker_plugin.as_deref())?;
                 serve(global, out, !self.no_dns)
             }
         }

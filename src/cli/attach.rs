@@ -1,24 +1,17 @@
 //! `netpipe attach`
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use clap::Args;
-use ipnetwork::IpNetwork;
 
 use super::output::Output;
 use super::view::{AttachmentView, listed, view};
-use super::{Run, by, dhcp, seconds, typed};
+use super::{Run, dhcp, seconds, typed};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::attach::{self, Change, Outcome};
 use crate::ops::attachment::dhcp::hold as holding;
-use crate::ops::ipam::network;
-use crate::spec::{
-    self, AddressSpec, Attachment, DhcpClientId, DhcpHostname, DhcpOptions, DhcpTimeout, IfName,
-    LinkArg, LinkMode, Mac, MacSpec, Mtu, NetworkName, NicOptions, Pkey, PortVlan, RouteSpec,
-    StaticAddress, Sysctl, Target, Trunk, VlanId,
-};
+use crate::spec::{AttachArgs, Attachment, Target};
 
 /// How long `--wait` waits without a number, in seconds.
 const USUAL_WAIT: &str = "60";
@@ -82,80 +75,8 @@ pub struct Attach {
     /// The container's name or id, or another network namespace: pid:N, netns:NAME, cgroup:NAME or
     /// a path
     target: Target,
-    /// The bridge (br0, bridge:lan), network interface (eth0, ipvlan:eth0, phys:eth1), container
-    /// (veth:db), registered network (net:acme) or `dummy` to connect to
-    link: LinkArg,
-    /// 10.0.0.5/24, 10.0.0.5/24@10.0.0.1 with a default gateway, fd00::5/64, auto, dhcp, dhcp6,
-    /// slaac or none
-    #[arg(value_name = "ADDRESS")]
-    #[arg(num_args = 0.., allow_hyphen_values = false, value_delimiter = ',')]
-    addresses: Vec<AddressSpec>,
-    /// Use addresses that `ip reserve` or a Compose service reserved; `detach` returns them to that
-    /// state
-    #[arg(long)]
-    reserved: bool,
-    /// The interface in the container [default: the first free of np0, np1… beside networks of the
-    /// container's engine, and of eth1, eth2… elsewhere]
-    #[arg(short = 'i', long, value_name = "NAME")]
-    ifname: Option<IfName>,
-    /// The host's end of the veth pair [default: a name made from target and interface]
-    #[arg(long, value_name = "NAME")]
-    host_ifname: Option<IfName>,
-    /// The VLAN of the link, untagged in the container: of the bridge port, or on the NIC
-    #[arg(long, value_name = "N", conflicts_with = "trunk")]
-    vlan: Option<VlanId>,
-    /// The tagged VLANs of the bridge port, such as 10,20-29 or 10,20,native=5
-    #[arg(long, value_name = "LIST")]
-    trunk: Option<Trunk>,
-    /// The outer VLAN (802.1ad) on the NIC, around --vlan
-    #[arg(long, value_name = "N")]
-    svlan: Option<VlanId>,
-    /// The mode of macvlan (bridge, private, vepa, passthru, source), ipvlan (l2, l3, l3s) or IPoIB
-    /// (datagram, connected) [default: bridge, l2]
-    #[arg(long)]
-    mode: Option<LinkMode>,
-    /// A MAC whose frames a macvlan in mode `source` accepts; repeatable
-    #[arg(long = "source-mac", value_name = "MAC")]
-    #[arg(value_delimiter = ',')]
-    source_macs: Vec<Mac>,
-    /// Add an interface on the same NIC through which the host reaches the container
-    #[arg(long)]
-    host_shim: bool,
-    /// Turn on VLAN filtering on a bridge that netpipe did not create, until its last VLAN port is
-    /// removed
-    #[arg(long)]
-    vlan_filtering: bool,
     #[command(flatten)]
-    kinds: KindOptions,
-    /// The MAC in the container; U:STRING gives the same one each time
-    #[arg(long, value_name = "MAC")]
-    mac: Option<MacSpec>,
-    /// The MTU of both ends in bytes [default: the bridge's]
-    #[arg(long)]
-    mtu: Option<Mtu>,
-    /// The default gateway, one per address family; replaces an existing default route
-    #[arg(long = "gateway", value_name = "IP", value_parser = by(spec::ip), value_delimiter = ',')]
-    gateways: Vec<IpAddr>,
-    /// Add a default route through this link: to the network's gateway, to the bridge's own address,
-    /// or to the link itself where it needs no gateway
-    #[arg(long)]
-    default_route: bool,
-    /// The metric of the default route, which then joins the existing ones but for one of the same
-    #[arg(long, value_name = "N")]
-    metric: Option<u32>,
-    /// A further route, DST[,via=GATEWAY][,metric=N][,table=N]; repeatable
-    #[arg(long = "route", value_name = "ROUTE")]
-    routes: Vec<RouteSpec>,
-    /// A kernel setting in the container, such as net.ipv4.ip_forward=1; repeatable
-    #[arg(long = "sysctl", value_name = "KEY=VALUE")]
-    sysctls: Vec<Sysctl>,
-    /// The network that registers the addresses [default: the link's]
-    #[arg(long, value_name = "NAME")]
-    network: Option<NetworkName>,
-    /// A subnet from which `auto` takes addresses; repeatable
-    #[arg(long = "subnet", value_name = "SUBNET", value_parser = by(spec::subnet))]
-    #[arg(value_delimiter = ',')]
-    subnets: Vec<IpNetwork>,
+    args: AttachArgs,
     /// Wait until the container runs, for at most 60 or SECONDS seconds
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = USUAL_WAIT, value_parser = seconds::<u64>(1..=86_400))]
@@ -165,90 +86,9 @@ pub struct Attach {
     #[arg(long, value_name = "WHERE", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "foreground", hide_possible_values = true)]
     hold: Option<dhcp::Manner>,
-    /// Do not register the addresses
-    #[arg(long)]
-    no_register: bool,
-    /// Do not ask the network whether an address or the MAC is in use
-    #[arg(long)]
-    no_probe: bool,
-    /// Accept an address in the subnet of another interface of the container
-    #[arg(long)]
-    same_subnet: bool,
-    /// Do not announce the addresses (gratuitous ARP, unsolicited neighbour advertisement)
-    #[arg(long)]
-    no_announce: bool,
-    /// Do not add a firewall rule, even if the host drops the bridge's traffic
-    #[arg(long)]
-    no_firewall: bool,
-    /// Make the interface anew if it differs in more than further addresses: it then has only what
-    /// is named here, and its other addresses are freed
-    #[arg(long)]
-    replace: bool,
     /// Print the equivalent iproute2 commands and change nothing
     #[arg(long)]
     dry_run: bool,
-}
-
-/// Options for veth pairs between containers, moved network interfaces, InfiniBand and DHCP.
-#[derive(Debug, Clone, Default, Args)]
-struct KindOptions {
-    /// The interface in the other container [default: the first free ethN, from eth1]
-    #[arg(long, value_name = "NAME")]
-    peer_ifname: Option<IfName>,
-    /// An address of the other container's end, such as 10.0.0.2/30; repeatable
-    #[arg(long = "peer-address", value_name = "ADDRESS")]
-    #[arg(value_delimiter = ',')]
-    peer_addresses: Vec<StaticAddress>,
-    /// The MAC of the other container's end, or U:STRING
-    #[arg(long, value_name = "MAC")]
-    peer_mac: Option<MacSpec>,
-    /// Move the network interface even if the host's default route uses it
-    #[arg(long)]
-    take_default_route: bool,
-    /// The partition of an InfiniBand child [default: its parent's]
-    #[arg(long, value_name = "KEY")]
-    pkey: Option<Pkey>,
-    /// The client id for DHCP servers, a text or octets such as 01:02:… [default: made from host,
-    /// target and interface]
-    #[arg(long, value_name = "ID")]
-    dhcp_client_id: Option<DhcpClientId>,
-    /// The host name for DHCP servers [default: the container's name]
-    #[arg(long, value_name = "NAME")]
-    dhcp_hostname: Option<DhcpHostname>,
-    /// The time to wait for a DHCP server or a router [default: 20]
-    #[arg(long, value_name = "SECONDS")]
-    dhcp_timeout: Option<DhcpTimeout>,
-}
-
-impl KindOptions {
-    fn add_to(self, request: &mut Attachment) -> Result<()> {
-        request.take_default_route = self.take_default_route;
-        request.ipoib.pkey = self.pkey;
-        request.dhcp = DhcpOptions {
-            client_id: self.dhcp_client_id,
-            hostname: self.dhcp_hostname,
-            timeout: self.dhcp_timeout,
-        };
-        let given = [
-            ("--peer-ifname", self.peer_ifname.is_some()),
-            ("--peer-address", !self.peer_addresses.is_empty()),
-            ("--peer-mac", self.peer_mac.is_some()),
-        ];
-        if let Some(peer) = &mut request.peer {
-            peer.ifname = self.peer_ifname;
-            peer.mac = self.peer_mac;
-            peer.addresses = self.peer_addresses;
-        } else if let Some((option, _)) = given.iter().find(|(_, given)| *given) {
-            let needs = format!(
-                "{option} needs the link `veth:TARGET`, not `{}`",
-                request.link
-            );
-            return Err(
-                Error::usage(needs).hint("name the other target as the link: `veth:TARGET`")
-            );
-        }
-        Ok(())
-    }
 }
 
 view! {
@@ -305,51 +145,8 @@ impl Attach {
         given.iter().find(|(_, is)| *is).map(|(option, _)| *option)
     }
 
-    /// The same unless it has such an option, in the words for a container that its engine starts.
-    pub fn for_start(self) -> Result<Self> {
-        match self.special() {
-            None => Ok(self),
-            Some(option) => Err(Error::usage(format!(
-                "{option} is not for a container that starts"
-            ))),
-        }
-    }
-
     pub fn request(self, ctx: &Context) -> Result<Attachment> {
-        let meant = network::link(ctx, self.link)?;
-        let mut request = Attachment::new(self.target, meant.link, self.addresses);
-        request.reserved = self.reserved;
-        request.ifname = self.ifname;
-        request.host_ifname = self.host_ifname;
-        let given = self.vlan.map(PortVlan::Access);
-        let given = given.or(self.trunk.map(PortVlan::Trunk));
-        request.vlan = network::vlan_in(given, meant.vlan)?;
-        request.nic = NicOptions {
-            mode: self.mode.and_then(LinkMode::of_nic),
-            sources: self.source_macs,
-            svlan: self.svlan,
-            host_shim: self.host_shim,
-        };
-        request.vlan_filtering = self.vlan_filtering;
-        request.ipoib.mode = self.mode.and_then(LinkMode::of_ipoib);
-        request.peer = meant.peer;
-        self.kinds.add_to(&mut request)?;
-        request.mac = self.mac;
-        request.mtu = self.mtu;
-        request.gateways = self.gateways;
-        request.default_route = self.default_route;
-        request.metric = self.metric;
-        request.routes = self.routes;
-        request.sysctls = self.sysctls;
-        request.network = self.network.or(meant.network);
-        request.subnets = self.subnets;
-        request.register = !self.no_register;
-        request.probe = !self.no_probe;
-        request.same_subnet = self.same_subnet;
-        request.announce = !self.no_announce;
-        request.firewall = !self.no_firewall;
-        request.replace = self.replace;
-        request.validated()
+        attach::request(ctx, self.target, self.args)
     }
 }
 

@@ -1,5 +1,4 @@
-//! How clap reads arguments, and the command line as help texts, usage lines and manual pages show
-//! it.
+//! The command line as help texts, usage lines and manual pages show it.
 //!
 //! clap parses the plain definition. The one here is made only to be shown, because it describes
 //! every subcommand.
@@ -7,30 +6,7 @@
 use std::ffi::OsString;
 
 use clap::Command;
-use clap::builder::ValueParserFactory;
 use clap::error::ErrorKind;
-
-use super::grammar;
-
-/// Has clap read arguments of these types by their own grammars.
-macro_rules! arguments {
-    ($($type:ident)*) => {$(
-        impl ValueParserFactory for crate::spec::$type {
-            type Parser = fn(&str) -> Result<Self, String>;
-
-            fn value_parser() -> Self::Parser {
-                grammar
-            }
-        }
-    )*};
-}
-
-arguments! {
-    AddressRange AddressSpec ComposeName Datapath DhcpClientId DhcpHostname DhcpTimeout IfName
-    LinkArg LinkMode LinkSpec Mac MacSpec Mtu NetworkName Percent Pkey Rate Reservation
-    RouteSpec Size StaticAddress Sysctl Target Time TopologyName Tos Trunk Ttl TunnelKey TunnelKind
-    UdpPort VlanId VlanProtocol VlanSet Vni
-}
 
 /// As clap's own, but with `before_help`, the examples, between the usage and the options.
 const TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n\
@@ -131,15 +107,6 @@ pub fn told(words: &[OsString], error: clap::Error) -> clap::Error {
         Err(again) if again.kind() == error.kind() => again,
         _ => error,
     }
-}
-
-/// What is wrong with a command line, in one line and without the usage of a program: clap names
-/// missing arguments in lines of their own.
-pub fn mistake(error: &clap::Error) -> String {
-    let text = error.to_string();
-    let lines = text.lines().map(str::trim);
-    let lines: Vec<&str> = lines.take_while(|line| !line.is_empty()).collect();
-    lines.join(" ").trim_start_matches("error: ").to_owned()
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use super::{Run, by};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::ipam::network;
-use crate::registry::container_of;
+use crate::registry::note::Note;
 use crate::registry::record::{AddressRecord, Owner};
 use crate::spec::{self, MARK, NetworkName};
 
@@ -107,10 +107,12 @@ fn row(view: &View<'_>) -> Vec<String> {
         (Some(owner), false) => owner.to_string(),
     };
     let (network, ip) = (view.network.to_string(), view.address.to_string());
-    let note = match view.note.and_then(container_of) {
-        Some("") => "a container of Docker".to_owned(),
-        Some(name) => format!("container {name} of Docker"),
-        None => listed(view.note),
+    let note = match view.note.map(Note::from) {
+        Some(Note::Docker(_, holder)) if holder.name.is_empty() => {
+            "a container of Docker".to_owned()
+        }
+        Some(Note::Docker(_, holder)) => format!("container {} of Docker", holder.name),
+        _ => listed(view.note),
     };
     vec![network, ip, owner, note]
 }

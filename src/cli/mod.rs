@@ -2,7 +2,7 @@
 
 mod agent;
 mod apply;
-pub mod attach;
+mod attach;
 mod batch;
 mod bridge;
 mod bridge_ovs;
@@ -18,7 +18,7 @@ mod exec;
 mod export;
 mod gc;
 mod graph;
-pub mod help;
+mod help;
 mod hook;
 mod host;
 mod ip;
@@ -34,9 +34,9 @@ mod network;
 pub mod output;
 mod pipework;
 mod plan;
+mod plugin;
 mod port;
-pub mod quick;
-mod remote;
+mod quick;
 mod runtime;
 mod setup;
 mod shape;
@@ -45,25 +45,26 @@ mod stats;
 mod top;
 mod topology;
 mod trace;
-pub mod tunnel;
+mod tunnel;
 mod typed;
 mod view;
 mod vlan;
 mod wait;
 
 use std::ffi::OsString;
-use std::ops::RangeInclusive;
-use std::path::{Path, PathBuf};
+use std::ops::{Deref, RangeInclusive};
+use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{ArgAction, Args, CommandFactory, Parser, Subcommand};
 
 use crate::cli::output::Output;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::ops::Context;
-use crate::ops::context::Settings;
+use crate::ops::context::{HostOptions, Settings};
 use crate::registry::cache::RecordCache;
-use crate::spec::{OvsdbRemote, shown};
+use crate::spec::options::{by, grammar};
+use crate::spec::shown;
 use crate::sys::patience;
 use crate::sys::signal::Interrupt;
 use crate::telemetry;
@@ -127,25 +128,33 @@ pub struct Global {
     /// Print each step on stderr; -vv prints more details
     #[arg(short, long, global = true, action = ArgAction::Count)]
     verbose: u8,
-    /// The directory of records and locks
-    #[arg(long, global = true, value_name = "DIR", env = "NETPIPE_STATE_DIR")]
-    #[arg(default_value = "/var/lib/netpipe")]
-    state_dir: PathBuf,
-    /// The socket of Docker or Podman, unix:///PATH [default: as docker finds it]
-    #[arg(long, global = true, value_name = "URL", env = "NETPIPE_ENGINE")]
-    engine: Option<String>,
-    /// The database of Open vSwitch, unix:/PATH [default: as ovs-vsctl finds it]
-    #[arg(long, global = true, value_name = "URL", env = "NETPIPE_OVSDB")]
-    #[arg(value_parser = grammar::<OvsdbRemote>)]
-    ovs_db: Option<OvsdbRemote>,
-    /// The name of this host in the records [default: the kernel's host name]
-    #[arg(long, global = true, value_name = "NAME", env = "NETPIPE_HOST", value_parser = host_name)]
-    host_name: Option<String>,
     #[command(flatten)]
-    pub(crate) remote: remote::RemoteOptions,
+    host: HostOptions,
     /// The agent's cache of the records, for all contexts made from these options.
     #[arg(skip)]
     pub(crate) cache: Option<RecordCache>,
+}
+
+impl Global {
+    pub(crate) fn settings(&self) -> Result<Settings> {
+        let cache = self.cache.clone();
+        Ok(Settings {
+            cache,
+            ..self.host.settings()?
+        })
+    }
+
+    pub(crate) fn context(&self, interrupt: Interrupt) -> Result<Context> {
+        self.settings()?.context(interrupt)
+    }
+}
+
+impl Deref for Global {
+    type Target = HostOptions;
+
+    fn deref(&self) -> &HostOptions {
+        &self.host
+    }
 }
 
 /// A subcommand that works with the records of this host.
@@ -285,67 +294,8 @@ impl Command {
     }
 }
 
-/// Does the work and passes on the warnings. The process is about to end, and nothing is written
-/// when the store closes, so freeing its memory piece by piece would only take time.
-pub(crate) fn finish(
-    ctx: Context,
-    out: &Output,
-    work: impl FnOnce(&Context) -> Result<()>,
-) -> Result<()> {
-    let outcome = work(&ctx);
-    ctx.keep_copy(&outcome);
-    ctx.warnings().iter().for_each(|warning| out.warn(warning));
-    std::mem::forget(ctx);
-    outcome
-}
-
-impl Global {
-    pub(crate) fn settings(&self) -> Result<Settings> {
-        Ok(Settings {
-            state_dir: self.state_dir.clone(),
-            engine: self.engine.clone(),
-            ovs_db: self.ovs_db.clone(),
-            host_name: self.host_name.clone(),
-            remote: self.remote.remote()?,
-            cache: self.cache.clone(),
-        })
-    }
-
-    pub(crate) fn context(&self, interrupt: Interrupt) -> Result<Context> {
-        self.settings()?.context(interrupt)
-    }
-}
-
-fn host_name(text: &str) -> std::result::Result<String, String> {
-    let good = (1..=253).contains(&text.len())
-        && text
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
-    if good {
-        Ok(text.to_owned())
-    } else {
-        Err("a host name has letters, digits, '.', '-' and '_'".into())
-    }
-}
-
-/// Parses an argument by its own grammar; the hint goes below the message.
-pub(crate) fn grammar<T: std::str::FromStr<Err = Error> + 'static>(
-    text: &str,
-) -> std::result::Result<T, String> {
-    by(str::parse)(text)
-}
-
-/// The same for a grammar that is a function.
-pub(crate) fn by<T: 'static>(
-    grammar: fn(&str) -> Result<T>,
-) -> impl Fn(&str) -> std::result::Result<T, String> + Clone {
-    move |text| {
-        grammar(text).map_err(|error| {
-            let hints = error.hints().iter();
-            let hints: String = hints.map(|hint| format!("\nhint: {hint}")).collect();
-            format!("{error}{hints}")
-        })
-    }
+fn finish(ctx: Context, out: &Output, work: impl FnOnce(&Context) -> Result<()>) -> Result<()> {
+    ctx.finish(&|warning| out.warn(warning), work)
 }
 
 /// Parses a time in whole seconds: `90`, `90s` or `1m30s`.
@@ -408,7 +358,7 @@ pub fn main() -> ExitCode {
     if runtime::is_called(&words) {
         return runtime::run(&words);
     }
-    crate::engines::answer(&words)
+    plugin::answer(&words)
         .unwrap_or_else(|| run(words, |cli, out| cli.command.start(&cli.global, out)))
 }
 
@@ -417,7 +367,7 @@ pub fn main() -> ExitCode {
 pub fn member() -> ExitCode {
     run(arguments().collect(), |cli, out| match cli.command {
         Command::Kv(kv) => kv.run_as_member(&cli.global, out),
-        _ => Err(Error::usage(
+        _ => Err(crate::Error::usage(
             "this program is for members alone: call netpipe",
         )),
     })

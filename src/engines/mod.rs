@@ -1,17 +1,33 @@
-//! netpipe as the network plugin of container engines, which call the program in their own ways.
+//! The protocols of container engines: each turns a call into a typed request, and returns the answer.
 
 mod cni;
+pub mod compose;
 pub mod docker;
+pub mod hook;
 mod netavark;
 mod options;
 
 use std::ffi::OsString;
-use std::process::ExitCode;
 
-/// Answers an engine that calls the program as its plugin; none if nobody does.
-pub(crate) fn answer(words: &[OsString]) -> Option<ExitCode> {
+use crate::error::Error;
+use crate::ops::context::Warn;
+
+/// A plugin's answer for standard output.
+pub struct Reply {
+    pub text: Option<String>,
+    pub is_error: bool,
+}
+
+/// Answers an engine that runs the program as its plugin; none if the call is not an engine's.
+pub fn answer(words: &[OsString], warn: Warn<'_>) -> Option<Reply> {
     if cni::is_called(words) {
-        return Some(cni::run());
+        return Some(cni::run(warn));
     }
-    netavark::is_called(words).then(|| netavark::run(words))
+    netavark::is_called(words).then(|| netavark::run(words, warn))
+}
+
+/// An error with its hints, for engines that show one line.
+fn one_line(error: &Error) -> String {
+    let hints = error.hints().iter().map(|hint| format!("; {hint}"));
+    format!("{error}{}", hints.collect::<String>())
 }

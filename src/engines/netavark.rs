@@ -5,28 +5,28 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::Read;
 use std::net::IpAddr;
-use std::process::ExitCode;
 
 use ipnetwork::IpNetwork;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use super::options::{self, Options};
-use crate::cli::finish;
-use crate::cli::output::Output;
+use super::options::{NetworkOptions, set_once};
+use super::{Reply, one_line};
 use crate::error::{Context as _, Error, Result};
+use crate::ops::attachment::attach;
 use crate::ops::attachment::engine_network;
 use crate::ops::context::engine_call::Called;
+use crate::ops::context::{HostOptions, Warn};
 use crate::ops::dns;
-use crate::registry::record::{AttachmentRecord, EngineNetwork};
-use crate::spec::{IfName, Target};
+use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
+use crate::spec::{AddressSpec, AttachArgs, IfName, Target};
 use crate::sys::signal::Interrupt;
 
 /// The most bytes of a request.
 const LONGEST: u64 = 4 << 20;
 
-/// None of these is a command for people: `netpipe setup` takes no path.
+/// No subcommand clashes with these: `netpipe setup` takes no path.
 pub(super) fn is_called(words: &[OsString]) -> bool {
     let words = words.iter().skip(1).map(|word| word.to_str());
     let words: Option<Vec<_>> = words.collect();
@@ -37,25 +37,15 @@ pub(super) fn is_called(words: &[OsString]) -> bool {
     }
 }
 
-pub(super) fn run(words: &[OsString]) -> ExitCode {
-    let out = Output::new(false);
-    let (answer, code) = match answer(words, &out) {
-        Ok(None) => return ExitCode::SUCCESS,
-        Ok(Some(answer)) => (answer, ExitCode::SUCCESS),
-        Err(error) => {
-            let hints = error.hints().iter().map(|hint| format!("; {hint}"));
-            let text = format!("{error}{}", hints.collect::<String>());
-            (json!({ "error": text }), ExitCode::FAILURE)
-        }
-    };
-    out.raw(format!("{answer}\n").as_bytes());
-    match out.finish() {
-        Ok(()) => code,
-        Err(_) => ExitCode::FAILURE,
-    }
+pub(super) fn run(words: &[OsString], warn: Warn<'_>) -> Reply {
+    let answer = answer(words, warn);
+    let is_error = answer.is_err();
+    let body = answer.unwrap_or_else(|error| Some(json!({ "error": one_line(&error) })));
+    let text = body.map(|body| body.to_string());
+    Reply { text, is_error }
 }
 
-fn answer(words: &[OsString], out: &Output) -> Result<Option<Value>> {
+fn answer(words: &[OsString], warn: Warn<'_>) -> Result<Option<Value>> {
     let words: Vec<_> = words
         .iter()
         .skip(1)
@@ -66,8 +56,8 @@ fn answer(words: &[OsString], out: &Output) -> Result<Option<Value>> {
             json!({ "version": env!("CARGO_PKG_VERSION"), "api_version": "1.0.0" }),
         )),
         ["create"] => create(read()?).map(Some),
-        ["setup", netns] => setup(&read()?, netns, out).map(Some),
-        ["teardown", netns] => teardown(&read()?, netns, out).map(|()| None),
+        ["setup", netns] => setup(&read()?, netns, warn).map(Some),
+        ["teardown", netns] => teardown(&read()?, netns, warn).map(|()| None),
         _ => Err(Error::usage("this is no call of netavark").hint("Podman calls this program")),
     }
 }
@@ -84,7 +74,7 @@ fn read<T: DeserializeOwned>() -> Result<T> {
     serde_json::from_slice(&text).or_failed(|| "this is no request of netavark".into())
 }
 
-/// A container of a network.
+/// A call about one container.
 #[derive(Debug, Deserialize)]
 struct Request {
     container_id: String,
@@ -122,13 +112,12 @@ struct ForContainer {
     static_mac: Option<String>,
 }
 
-/// Checks a new network, and has Podman leave addresses and names to netpipe.
+/// Checks a new network, and tells Podman to leave addresses and names to netpipe.
 fn create(mut network: Map<String, Value>) -> Result<Value> {
     let parsed: Network = serde_json::from_value(Value::Object(network.clone()))
         .or_failed(|| "this is no network of netavark".into())?;
-    let words = parsed.words(&["auto".into()])?;
-    options::parse(["none".to_owned()].into_iter().chain(words))?;
-    // Podman adds a gateway to a subnet without one, whoever that may be.
+    parsed.args(&[])?;
+    // Podman later makes up a gateway for a subnet without one: note which are real.
     let given = parsed.subnets.iter().flatten();
     let given = given.filter_map(|one| Some(one.gateway?.to_string()));
     let given: Vec<String> = given.collect();
@@ -139,34 +128,40 @@ fn create(mut network: Map<String, Value>) -> Result<Value> {
 }
 
 impl Network {
-    /// The link and these addresses as words for `netpipe attach`, with the network's options.
-    fn words(&self, addresses: &[String]) -> Result<Vec<String>> {
-        let options = Options::of(&self.options.clone().unwrap_or_default())?;
-        let link = options.link.ok_or_else(|| {
-            Error::usage("the network names no link")
-                .hint("create it with `-o bridge=br0`, or with `network`, `parent` or `ovs`")
-        })?;
-        let subnets = self.subnets.iter().flatten();
-        let auto = addresses.iter().any(|address| address == "auto");
-        // Of several routers, the first one is the way out.
-        let mut has_way = [self.internal; 2];
-        let parts = subnets.flat_map(|one| {
-            let is_used = auto || addresses.iter().any(|address| is_in(address, one.subnet));
-            let is_way = |ip: &IpAddr| {
-                let way = &mut has_way[usize::from(ip.is_ipv6())];
-                is_used && self.is_given(*ip) && !std::mem::replace(way, true)
-            };
-            let gateway = one.gateway.filter(is_way);
-            let gateway = gateway.map(|gateway| format!("--gateway={gateway}"));
-            let subnet = auto.then(|| format!("--subnet={}", one.subnet));
-            gateway.into_iter().chain(subnet)
-        });
-        let words = std::iter::once(link).chain(addresses.iter().cloned());
-        Ok(words.chain(parts).chain(options.words).collect())
+    /// The request for a container with these addresses, or with free ones if there are none.
+    fn args(&self, ips: &[IpAddr]) -> Result<(HostOptions, AttachArgs)> {
+        let network = NetworkOptions::of(self.options.clone().unwrap_or_default())?;
+        let auto = ips.is_empty();
+        let addresses = match auto {
+            true => vec![AddressSpec::Auto],
+            false => ips
+                .iter()
+                .map(|ip| self.in_subnet(*ip))
+                .collect::<Result<_>>()?,
+        };
+        let hint = "create it with `-o bridge=br0`, or with `network`, `parent` or `ovs`";
+        let mut args = network.args(addresses, hint)?;
+        let (mut gateways, mut subnets) = (Vec::new(), Vec::new());
+        // The first gateway of each family is the default route.
+        let mut has_route = [self.internal; 2];
+        for one in self.subnets.iter().flatten() {
+            if auto {
+                subnets.push(one.subnet);
+            }
+            if let Some(gateway) = one.gateway.filter(|ip| self.is_given(*ip))
+                && (auto || ips.iter().any(|ip| one.subnet.contains(*ip)))
+                && !std::mem::replace(&mut has_route[usize::from(gateway.is_ipv6())], true)
+            {
+                gateways.push(gateway);
+            }
+        }
+        args.options.gateways.splice(..0, gateways);
+        args.options.subnets.splice(..0, subnets);
+        Ok((network.host, args))
     }
 
-    /// Whether somebody named a gateway when the network was created. Networks of earlier releases do
-    /// not say.
+    /// Whether the user named a gateway at the network's creation. Networks of earlier releases do not
+    /// record that.
     fn is_given(&self, gateway: IpAddr) -> bool {
         let given = self
             .ipam_options
@@ -176,18 +171,13 @@ impl Network {
         given.is_none_or(|given| given.split(' ').any(is_it))
     }
 
-    fn in_subnet(&self, ip: IpAddr) -> Result<String> {
+    fn in_subnet(&self, ip: IpAddr) -> Result<AddressSpec> {
         let mut subnets = self.subnets.iter().flatten();
         match subnets.find(|one| one.subnet.contains(ip)) {
-            Some(one) => Ok(format!("{ip}/{}", one.subnet.prefix())),
+            Some(one) => format!("{ip}/{}", one.subnet.prefix()).parse(),
             None => Err(Error::usage(format!("{ip} is in no subnet of the network"))),
         }
     }
-}
-
-fn is_in(address: &str, subnet: IpNetwork) -> bool {
-    let address = address.parse::<IpNetwork>();
-    address.is_ok_and(|address| subnet.contains(address.ip()))
 }
 
 impl Request {
@@ -196,39 +186,34 @@ impl Request {
             target: self.container_name.parse()?,
             sandbox: Some(netns.parse::<Target>()?),
             network: EngineNetwork {
-                name: format!("Podman network {}", self.network.name),
+                name: EngineNetworkName::Podman(self.network.name.clone()),
                 container: self.container_id.clone(),
             },
         })
     }
 }
 
-fn setup(request: &Request, netns: &str, out: &Output) -> Result<Value> {
-    let (network, own) = (&request.network, &request.network_options);
-    let asked = own.static_ips.iter().flatten();
-    let mut addresses: Vec<_> = asked
-        .map(|ip| network.in_subnet(*ip))
-        .collect::<Result<_>>()?;
-    if addresses.is_empty() {
-        addresses.push("auto".into());
+fn setup(request: &Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
+    let own = &request.network_options;
+    let (host, mut args) = request
+        .network
+        .args(own.static_ips.as_deref().unwrap_or_default())?;
+    set_once(
+        "ifname",
+        &mut args.options.ifname,
+        own.interface_name.clone(),
+    )?;
+    if let Some(mac) = &own.static_mac {
+        set_once("mac", &mut args.options.mac, mac.parse()?)?;
     }
     let called = request.called(netns)?;
-    let mac = own.static_mac.iter().map(|mac| format!("--mac={mac}"));
-    let words = std::iter::once(called.target.to_string()).chain(network.words(&addresses)?);
-    let words = words
-        .chain([format!("--ifname={}", own.interface_name)])
-        .chain(mac);
-    let (global, attach) = options::parse(words)?;
-    let mut ctx = global.context(Interrupt::install()?)?;
+    let target = called.target.clone();
+    let mut ctx = host.context(Interrupt::install()?)?;
     ctx.called = Some(called);
-    let mut answer = Value::Null;
-    finish(ctx, out, |ctx| {
-        let request = attach.request(ctx)?;
-        let record = engine_network::connect(ctx, &request)?.record;
-        answer = status(&record, dns::server_for(ctx, &record));
-        Ok(())
-    })?;
-    Ok(answer)
+    ctx.finish(warn, |ctx| {
+        let record = engine_network::connect(ctx, &attach::request(ctx, target, args)?)?.record;
+        Ok(status(&record, dns::server_for(ctx, &record)))
+    })
 }
 
 /// The description of a connected container, as netavark has it.
@@ -250,14 +235,13 @@ fn status(record: &AttachmentRecord, server: Option<IpAddr>) -> Value {
     })
 }
 
-fn teardown(request: &Request, netns: &str, out: &Output) -> Result<()> {
+fn teardown(request: &Request, netns: &str, warn: Warn<'_>) -> Result<()> {
     let called = request.called(netns)?;
-    let words = request.network.words(&["none".into()])?;
-    let (global, _) = options::parse([called.target.to_string()].into_iter().chain(words))?;
-    let mut ctx = global.context(Interrupt::install()?)?;
+    let network = NetworkOptions::of(request.network.options.clone().unwrap_or_default())?;
+    let mut ctx = network.host.context(Interrupt::install()?)?;
     let target = called.target.clone();
     ctx.called = Some(called);
-    finish(ctx, out, |ctx| {
+    ctx.finish(warn, |ctx| {
         engine_network::disconnect(ctx, &target, &request.network_options.interface_name)
     })
 }

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::single::Single;
 use super::{Registry, keys};
 use crate::error::Result;
-use crate::spec::IfName;
+use crate::spec::options::Given;
+use crate::spec::{AttachOptions, IfName, LinkArg};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DockerNetwork {
@@ -36,6 +37,18 @@ pub struct DockerNetwork {
     /// Whether it is being made or removed. If that is cut off, Docker forgets the network.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub unfinished: bool,
+}
+
+impl DockerNetwork {
+    pub fn link(&self) -> Result<LinkArg> {
+        self.words.first().map_or("", String::as_str).parse()
+    }
+
+    pub fn options(&self) -> Result<AttachOptions> {
+        let mut given = Given::of_words(self.words.get(1..).unwrap_or_default());
+        let options = given.take()?;
+        given.finish().map(|()| options)
+    }
 }
 
 impl Single for DockerNetwork {

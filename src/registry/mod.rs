@@ -7,12 +7,14 @@ pub mod cache;
 pub mod compose;
 pub mod docker;
 pub mod ends;
+mod engine_network;
 pub mod found;
 pub mod host;
 pub mod keys;
 pub mod lease;
 pub mod lifecycle;
 mod networks;
+pub mod note;
 pub mod on_nic;
 pub mod own;
 #[cfg(test)]
@@ -35,9 +37,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::{Error, Result};
-use crate::spec::{IfName, MARK, NetworkName, Target};
+use crate::spec::{IfName, NetworkName, Target};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, Kv, Op, RangeRequest, Txn};
+use note::{Holder, Note};
 
 use as_read::{AsRead, Disk};
 use segment::room;
@@ -61,20 +64,6 @@ pub struct Taken {
     pub host: String,
 }
 
-/// For which service of Compose an address is set aside, by its note.
-fn service_of(note: Option<&str>) -> Option<&str> {
-    let of = note?.strip_prefix(MARK)?.strip_prefix("compose ")?;
-    of.split(' ').next()
-}
-
-/// For which container of Docker an address is kept, by its note; empty if Docker did not say.
-pub fn container_of(note: &str) -> Option<&str> {
-    let (_, rest) = note.strip_prefix(MARK)?.split_once('/')?;
-    let (word, rest) = rest.split_once('/')?;
-    let is_dockers = ["docker", "docker-ip"].contains(&word.trim_end_matches("-stopped"));
-    rest.split('/').next().filter(|_| is_dockers)
-}
-
 impl From<Taken> for Error {
     fn from(taken: Taken) -> Self {
         let Taken {
@@ -83,11 +72,10 @@ impl From<Taken> for Error {
             held,
             host,
         } = taken;
-        let service = service_of(held.note.as_deref());
-        let container = held.note.as_deref().and_then(container_of);
+        let note = Note::from(held.note.as_deref().unwrap_or_default());
         let network = held.of.as_ref().unwrap_or(&network);
-        let (holder, hint) = match (&held.owner, service) {
-            _ if let Some(name) = container => (
+        let (holder, hint) = match (&held.owner, note) {
+            (_, Note::Docker(_, Holder { name, .. })) => (
                 format!("is of the container `{name}` of Docker on that network"),
                 "give another address, or remove the container".to_owned(),
             ),
@@ -106,11 +94,11 @@ impl From<Taken> for Error {
                     owner.ifname
                 ),
             ),
-            (None, Some(service)) => (
+            (None, Note::Compose(service)) => (
                 format!("is reserved for the Compose service `{service}`"),
                 "give another address, or take the service down: docker compose down".to_owned(),
             ),
-            (None, None) => (
+            (None, Note::Other) => (
                 "is reserved with `netpipe ip reserve`".to_owned(),
                 format!("give another address, or free it: netpipe ip release {network} {ip}"),
             ),

@@ -7,10 +7,11 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::as_read::{AsRead, Disk};
+use super::note::Note;
 use super::record::{AddressRecord, NetworkRecord, Owner, VERSION, decode, encode};
 use super::release::held;
 use super::reservation::Seen;
-use super::{Registry, Taken, container_of, keys, was_faster};
+use super::{Registry, Taken, keys, was_faster};
 use crate::error::{Error, Result};
 use crate::spec::{NetworkName, NetworkSpec, TopologyName};
 use netpipe_store::state::MAX_TXN_OPS;
@@ -22,9 +23,9 @@ pub(super) struct Decoded(RefCell<HashMap<Vec<u8>, (Revision, NetworkRecord)>>);
 
 /// What Docker's containers have is noted again with each of them, and is gone with them if the power is.
 fn disk_of(note: Option<&str>) -> Disk {
-    match note.and_then(container_of) {
-        Some(_) => Disk::Later,
-        None => Disk::Now,
+    match note.map(Note::from) {
+        Some(Note::Docker(..)) => Disk::Later,
+        _ => Disk::Now,
     }
 }
 

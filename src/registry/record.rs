@@ -8,6 +8,7 @@ use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize};
 
 use super::ends::{Home, PeerEnd, moved_mark};
+pub use super::engine_network::{EngineNetwork, EngineNetworkName};
 use super::lease::Leasing;
 pub use super::lifecycle::State;
 use super::lifecycle::{self, Phase};
@@ -107,35 +108,6 @@ pub struct Saved {
     /// Settings of the whole namespace with their values before.
     #[serde(default, deserialize_with = "stored::found")]
     pub sysctls: Vec<Sysctl>,
-}
-
-/// A network that a container engine manages, with the engine's id of a container in it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EngineNetwork {
-    /// Such as `CNI network lan`.
-    pub name: String,
-    pub container: String,
-}
-
-impl EngineNetwork {
-    /// What the names of Docker's networks start with.
-    pub const DOCKER: &str = "Docker network";
-
-    /// Whether Docker moves the link into the container, and sets the addresses and routes there.
-    pub fn is_dockers(&self) -> bool {
-        self.name.starts_with(Self::DOCKER)
-    }
-
-    /// The engine's command, and its own name for the network.
-    pub fn engine_and_name(&self) -> Option<(&str, &str)> {
-        let after = |engine, prefix| Some((engine, self.name.strip_prefix(prefix)?));
-        after("docker", "Docker network ").or(after("podman", "Podman network "))
-    }
-
-    /// Whether further plugins may follow netpipe.
-    pub fn is_chained(&self) -> bool {
-        self.name.starts_with("CNI ")
-    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,6 +2,7 @@
 //! these types is well-formed, and everything that changes the system takes these.
 
 mod address;
+mod attach_args;
 mod attachment;
 mod attachment_routes;
 mod compose;
@@ -17,6 +18,7 @@ mod mac;
 mod network;
 mod nic;
 mod number;
+pub(crate) mod options;
 mod ovsdb;
 pub mod pipework;
 mod route;
@@ -28,12 +30,14 @@ mod sysctl;
 mod target;
 pub mod topology;
 mod tunnel;
+mod tunnel_options;
 mod tunnel_request;
 mod veth;
 mod vlan;
 mod vlan_set;
 
 pub use address::{AddressSpec, Gateway, StaticAddress, check_gateway, check_host_address};
+pub use attach_args::{AttachArgs, AttachOptions};
 pub use attachment::Attachment;
 pub use attachment_routes::is_on_link;
 pub use compose::{ComposeName, Reservation, Segment, SegmentBridge, variable_of};
@@ -59,6 +63,7 @@ pub use sysctl::{Sysctl, same_value};
 pub use target::{NETNS_DIR, Target};
 pub use topology::{Topology, TopologyName};
 pub use tunnel::{Encap, TunnelKind};
+pub use tunnel_options::TunnelOptions;
 pub use tunnel_request::{TunnelSpec, check_end};
 pub use veth::PeerSpec;
 pub use vlan::{PortVlan, PortVlans, Trunk, VlanId, VlanProtocol};

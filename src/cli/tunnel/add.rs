@@ -4,16 +4,14 @@ use clap::Args;
 use ipnetwork::IpNetwork;
 use serde_json::json;
 
-use super::Ends;
 use super::view::View;
 use crate::cli::by;
 use crate::cli::output::Output;
 use crate::error::Result;
 use crate::ops::Context;
-use crate::ops::host::bridge::ovs_bridge;
 use crate::ops::host::tunnel as tunnels;
-use crate::ops::host::tunnel::{Listed, ovs_tunnel};
-use crate::spec::{self, IfName, StaticAddress, TunnelKind, TunnelSpec, VlanId};
+use crate::ops::host::tunnel::{Listed, choice, ovs_tunnel};
+use crate::spec::{self, IfName, StaticAddress, TunnelKind, TunnelOptions, TunnelSpec, VlanId};
 
 /// Create a tunnel to one or several other hosts
 ///
@@ -44,7 +42,7 @@ pub struct Add {
     /// The tunnel's interface on this host
     name: IfName,
     #[command(flatten)]
-    ends: Ends,
+    ends: TunnelOptions,
     /// The bridge that gets the tunnel as a port; a missing one named br* or ovs* is created
     #[arg(long, value_name = "BRIDGE")]
     bridge: Option<IfName>,
@@ -68,42 +66,17 @@ pub struct Add {
 }
 
 impl Add {
-    /// Makes the tunnel for something else, unless it is there.
-    pub fn make(self, ctx: &Context) -> Result<()> {
-        let (spec, switched) = self.spec(ctx)?;
-        match switched {
-            true => ovs_tunnel::add(ctx, &spec).map(drop),
-            false => tunnels::add(ctx, &spec).map(drop),
-        }
-    }
-
-    /// What is to be made, and whether it is in Open vSwitch.
-    fn spec(self, ctx: &Context) -> Result<(TunnelSpec, bool)> {
-        let bridge = self.bridge.as_ref().map(|bridge| ctx.link_name(bridge));
-        let bridge = bridge.transpose()?;
-        let switched = match &bridge {
-            Some(bridge) => ovs_bridge::is_meant(ctx, bridge)?,
-            None => false,
-        };
-        let kind = match self.kind {
-            // Open vSwitch's gre carries Ethernet frames.
-            TunnelKind::Gre if switched => TunnelKind::Gretap,
-            kind => kind,
-        };
+    pub fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+        let dry_run = self.dry_run;
         let spec = TunnelSpec {
             learning: !self.no_learning,
-            bridge,
+            bridge: self.bridge,
             vlan: self.vlan,
             addresses: self.addresses,
             routes: self.routes,
-            ..self.ends.spec(kind, self.name)
+            ..self.ends.spec(self.kind, self.name)
         };
-        Ok((spec.validated()?, switched))
-    }
-
-    pub fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let dry_run = self.dry_run;
-        let (spec, switched) = self.spec(ctx)?;
+        let (spec, switched) = choice::resolve(ctx, spec)?;
         if switched {
             return run_switched(ctx, out, &spec, dry_run);
         }

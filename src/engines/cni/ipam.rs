@@ -10,12 +10,11 @@ use serde_json::{Value, json};
 
 use super::call::{Call, Config, Refused};
 use super::result::{Answer, Ip, Route};
-use crate::cli::finish;
-use crate::cli::output::Output;
-use crate::engines::options::{self, Options};
+use crate::engines::options::NetworkOptions;
 use crate::error::{Context as _, Error, Result};
+use crate::ops::context::Warn;
 use crate::ops::ipam;
-use crate::spec::NetworkName;
+use crate::spec::{self, AttachArgs, NetworkName};
 use crate::sys::signal::Interrupt;
 
 /// A plugin that gives addresses.
@@ -33,7 +32,7 @@ struct Refusal {
 }
 
 impl Delegate {
-    /// The one that a configuration names, if it is another one than netpipe.
+    /// The plugin that a configuration names, unless that is netpipe.
     pub fn of(config: &Config, text: Vec<u8>) -> Option<Self> {
         let kind = config.ipam.get("type")?.as_str()?;
         (kind != config.kind).then(|| Self {
@@ -46,7 +45,7 @@ impl Delegate {
         let text = self.call("ADD")?;
         let answer = serde_json::from_slice(&text);
         answer.map_err(|_| {
-            // It has given an address all the same.
+            // It may have reserved an address.
             let _ = self.call("DEL");
             Refused::of_other(6, &format!("`{}` gave no result", self.kind))
         })
@@ -95,23 +94,27 @@ impl Delegate {
 }
 
 impl Answer {
-    /// The addresses and routes as words for `netpipe attach`.
-    pub fn addresses(&self) -> Result<Vec<String>, Refused> {
+    /// Puts the addresses and routes into a request.
+    pub fn add_to(&self, args: &mut AttachArgs) -> Result<(), Refused> {
         if self.ips.is_empty() {
             return Err(Refused::of_other(100, "the plugin for addresses gave none"));
         }
-        let mut words: Vec<_> = self.ips.iter().map(|ip| ip.address.to_string()).collect();
+        for ip in &self.ips {
+            args.addresses.push(ip.address.to_string().parse()?);
+        }
+        let (mut gateways, mut routes) = (Vec::new(), Vec::new());
         for Route { dst, gw, .. } in &self.routes {
             let of_family = |ip: &&Ip| ip.address.is_ipv4() == dst.is_ipv4();
             let near = || self.ips.iter().find(of_family)?.gateway;
-            let via = gw.or_else(near);
-            words.push(match (dst.prefix(), via) {
-                (0, Some(via)) => format!("--gateway={via}"),
-                (_, Some(via)) => format!("--route={dst},via={via}"),
-                (_, None) => format!("--route={dst}"),
-            });
+            match (dst.prefix(), gw.or_else(near)) {
+                (0, Some(via)) => gateways.push(via),
+                (_, Some(via)) => routes.push(format!("{dst},via={via}").parse()?),
+                (_, None) => routes.push(dst.to_string().parse()?),
+            }
         }
-        Ok(words)
+        args.options.gateways.splice(..0, gateways);
+        args.options.routes.splice(..0, routes);
+        Ok(())
     }
 }
 
@@ -128,7 +131,11 @@ pub(crate) fn is_asked(config: &Config) -> bool {
         && !is_own(&config.kind)
 }
 
-pub(crate) fn answer(call: &Call, config: &Config, out: &Output) -> Result<Option<Value>, Refused> {
+pub(crate) fn answer(
+    call: &Call,
+    config: &Config,
+    warn: Warn<'_>,
+) -> Result<Option<Value>, Refused> {
     let mut all = config.ipam.clone();
     all.remove("type");
     let routes = all.remove("routes");
@@ -140,18 +147,14 @@ pub(crate) fn answer(call: &Call, config: &Config, out: &Output) -> Result<Optio
         )
     })?;
     let name: NetworkName = network.parse().map_err(Refused::config)?;
-    let words = Options::of(&all).map_err(Refused::config)?.words;
-    let words = ["none".to_owned(), format!("net:{name}")]
-        .into_iter()
-        .chain(words);
-    let (global, _) = options::parse(words).map_err(Refused::config)?;
-    let ctx = global.context(Interrupt::install()?)?;
+    let options = NetworkOptions::of(all).map_err(Refused::config)?;
+    let ctx = options.host.context(Interrupt::install()?)?;
     let holder = format!("{}/{}/{}", config.name, call.container, call.ifname);
     let mut answer = None;
-    finish(ctx, out, |ctx| match call.command.as_str() {
+    ctx.finish(warn, |ctx| match call.command.as_str() {
         "ADD" => {
             let wanted = config.ips(call).into_iter();
-            let wanted = wanted.map(|ip| crate::spec::ip(ip.split('/').next().unwrap_or_default()));
+            let wanted = wanted.map(|ip| spec::ip(ip.split('/').next().unwrap_or_default()));
             let wanted: Vec<_> = wanted.collect::<Result<_>>()?;
             let ips = ipam::take(ctx, &name, &wanted, &holder)?;
             let gateways = ipam::network(ctx, &name)?.gateways;

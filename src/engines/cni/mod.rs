@@ -7,20 +7,20 @@ mod ipam;
 mod result;
 
 use std::ffi::OsString;
-use std::process::ExitCode;
 
 use serde_json::{Value, json};
 
-use super::options::{self, Options};
-use crate::cli::attach::Attach;
-use crate::cli::output::Output;
-use crate::cli::{Global, finish};
-use crate::error::{Error, Result};
+use super::Reply;
+use super::options::{NetworkOptions, set_once};
+use crate::error::Result;
+use crate::ops::attachment::attach;
 use crate::ops::attachment::engine_network;
+use crate::ops::context::Warn;
 use crate::ops::context::engine_call::Called;
+use crate::ops::ipam as pools;
 use crate::ops::{Context, dns};
-use crate::registry::record::EngineNetwork;
-use crate::spec::{IfName, Target};
+use crate::registry::record::{EngineNetwork, EngineNetworkName};
+use crate::spec::{AddressSpec, AttachArgs, IfName, LinkArg, Target};
 use crate::sys::signal::Interrupt;
 use call::{Call, Config, Refused, VERSIONS};
 use ipam::Delegate;
@@ -30,21 +30,15 @@ pub(super) fn is_called(words: &[OsString]) -> bool {
     words.len() == 1 && std::env::var_os("CNI_COMMAND").is_some()
 }
 
-pub(super) fn run() -> ExitCode {
-    let out = Output::new(false);
-    let (answer, code) = match answer(&out) {
-        Ok(None) => return ExitCode::SUCCESS,
-        Ok(Some(answer)) => (answer, ExitCode::SUCCESS),
-        Err(refused) => (refused.as_json(), ExitCode::FAILURE),
-    };
-    out.raw(format!("{answer:#}\n").as_bytes());
-    match out.finish() {
-        Ok(()) => code,
-        Err(_) => ExitCode::FAILURE,
-    }
+pub(super) fn run(warn: Warn<'_>) -> Reply {
+    let answer = answer(warn);
+    let is_error = answer.is_err();
+    let body = answer.unwrap_or_else(|refused| Some(refused.as_json()));
+    let text = body.map(|body| format!("{body:#}"));
+    Reply { text, is_error }
 }
 
-fn answer(out: &Output) -> Result<Option<Value>, Refused> {
+fn answer(warn: Warn<'_>) -> Result<Option<Value>, Refused> {
     let call = Call::read()?;
     let (config, text) = Config::read()?;
     if call.command == "VERSION" {
@@ -55,14 +49,20 @@ fn answer(out: &Output) -> Result<Option<Value>, Refused> {
     }
     config.check_version()?;
     if ipam::is_asked(&config) {
-        return ipam::answer(&call, &config, out);
+        return ipam::answer(&call, &config, warn);
     }
     let delegate = Delegate::of(&config, text);
+    let options = NetworkOptions::of(config.options()).map_err(Refused::config);
+    let options = options.map_err(|refused| match call.command.as_str() {
+        "STATUS" => refused.into_status(),
+        _ => refused,
+    })?;
     let plugin = Plugin {
         call,
         config,
+        options,
         delegate,
-        out,
+        warn,
     };
     match plugin.call.command.as_str() {
         "ADD" => plugin.add().map(Some),
@@ -78,41 +78,36 @@ fn answer(out: &Output) -> Result<Option<Value>, Refused> {
 struct Plugin<'a> {
     call: Call,
     config: Config,
+    options: NetworkOptions,
     /// The plugin that gives the addresses, if netpipe does not.
     delegate: Option<Delegate>,
-    out: &'a Output,
+    warn: Warn<'a>,
 }
 
 impl Plugin<'_> {
-    fn network(&self) -> String {
-        format!("CNI network {}", self.config.name)
+    fn network(&self) -> EngineNetworkName {
+        EngineNetworkName::Cni(self.config.name.clone())
     }
 
-    /// The settings of the call, and the attachment that it is about, with these addresses.
-    fn parsed(&self, addresses: Vec<String>) -> Result<(Global, Attach), Refused> {
-        let options = Options::of(&self.config.options()).map_err(Refused::config)?;
-        let link = options.link.ok_or_else(|| {
-            let error = Error::usage("the configuration names no link");
-            Refused::config(
-                error.hint("add `\"bridge\": \"br0\"`, or `network`, `parent` or `ovs`"),
-            )
-        })?;
-        let target = self.call.target()?.to_string();
-        let mac = self
-            .config
-            .mac(&self.call)
-            .map(|mac| format!("--mac={mac}"));
-        let ifname =
-            (!self.call.ifname.is_empty()).then(|| format!("--ifname={}", self.call.ifname));
-        let words = [target, link].into_iter().chain(addresses);
-        let words = words.chain(ifname).chain(mac).chain(options.words);
-        options::parse(words).map_err(Refused::config)
+    /// The request for the container, without addresses.
+    fn args(&self) -> Result<AttachArgs> {
+        let hint = "add `\"bridge\": \"br0\"`, or `network`, `parent` or `ovs`";
+        let mut args = self.options.args(Vec::new(), hint)?;
+        if !self.call.ifname.is_empty() {
+            set_once(
+                "ifname",
+                &mut args.options.ifname,
+                self.call.ifname.parse()?,
+            )?;
+        }
+        if let Some(mac) = self.config.mac(&self.call) {
+            set_once("mac", &mut args.options.mac, mac.parse()?)?;
+        }
+        Ok(args)
     }
 
-    fn context(&self, global: &Global, sandbox: Option<Target>) -> Result<Context, Refused> {
-        let mut ctx = Interrupt::install()
-            .and_then(|interrupt| global.context(interrupt))
-            .map_err(Refused::from)?;
+    fn context(&self, sandbox: Option<Target>) -> Result<Context, Refused> {
+        let mut ctx = self.options.host.context(Interrupt::install()?)?;
         let target = self.call.target()?;
         ctx.called = sandbox.map(|sandbox| Called {
             target,
@@ -134,22 +129,23 @@ impl Plugin<'_> {
         let ifname = self.ifname()?;
         let sandbox = self.call.sandbox()?;
         Answer::before(&self.config)?;
-        if self.delegate.is_some() {
-            let (global, _) = self.parsed(Vec::new())?;
-            let ctx = self.context(&global, Some(sandbox.clone()))?.reading();
-            engine_network::refuse_connected(&ctx, &self.call.target()?, &ifname)?;
-        }
-        let given = self.delegate.as_ref().map(Delegate::add).transpose()?;
-        let addresses = match &given {
-            Some(given) => given.addresses()?,
-            None => self.whole(self.config.addresses(&self.call))?,
+        let mut args = self.args()?;
+        let given = match &self.delegate {
+            Some(delegate) => {
+                let ctx = self.context(Some(sandbox.clone()))?.reading();
+                engine_network::refuse_connected(&ctx, &self.call.target()?, &ifname)?;
+                Some(delegate.add()?)
+            }
+            None => None,
         };
-        let done = self.connect(addresses, sandbox);
-        if done.is_err()
-            && let Some(delegate) = &self.delegate
-        {
+        let done = match &given {
+            Some(given) => given.add_to(&mut args),
+            None => self.addresses().map(|addresses| args.addresses = addresses),
+        };
+        let done = done.and_then(|()| self.connect(args, sandbox));
+        if done.is_err() {
             // The first error is the one that matters.
-            let _ = delegate.call("DEL");
+            let _ = self.delegate("DEL");
         }
         let mut answer = done?;
         if let Some(given) = given {
@@ -158,49 +154,48 @@ impl Plugin<'_> {
         answer.into_json(&self.config)
     }
 
-    /// The addresses with the length of their network's prefix: runtimes may leave that out.
-    fn whole(&self, addresses: Vec<String>) -> Result<Vec<String>, Refused> {
-        let is_bare = |text: &String| text.parse::<std::net::IpAddr>().is_ok();
-        let network = self
-            .config
-            .options()
-            .get("network")
-            .and_then(Value::as_str)
-            .map(str::parse);
-        let Some(Ok(name)) = network.filter(|_| addresses.iter().any(is_bare)) else {
-            return Ok(addresses);
+    /// The addresses that the call asks for. Runtimes may leave out the length of the prefix: it is then
+    /// that of the registered network.
+    fn addresses(&self) -> Result<Vec<AddressSpec>, Refused> {
+        let network = match &self.options.link {
+            Some(LinkArg::Network(name)) => Some(name),
+            _ => self.options.attach.network.as_ref(),
         };
-        let (global, _) = self.parsed(Vec::new())?;
-        let ctx = self.context(&global, None)?.reading();
-        let spec = crate::ops::ipam::network(&ctx, &name)?;
-        let whole = addresses.into_iter().map(|text| match text.parse() {
-            Ok(ip) => crate::ops::ipam::in_subnet(&spec, &name, ip).map(|ip| ip.to_string()),
-            Err(_) => Ok(text),
+        let texts = self.config.addresses(&self.call);
+        let is_bare = |text: &String| text.parse::<std::net::IpAddr>().is_ok();
+        let network = match network.filter(|_| texts.iter().any(is_bare)) {
+            Some(name) => Some((name, pools::network(&self.context(None)?.reading(), name)?)),
+            None => None,
+        };
+        let each = texts.iter().flat_map(|text| text.split(','));
+        let each = each.map(|text| match (text.parse(), &network) {
+            (Ok(ip), Some((name, spec))) => pools::in_subnet(spec, name, ip)?.to_string().parse(),
+            _ => text.parse(),
         });
-        Ok(whole.collect::<Result<_>>()?)
+        Ok(each.collect::<Result<_>>()?)
     }
 
-    fn connect(&self, addresses: Vec<String>, sandbox: Target) -> Result<Answer, Refused> {
-        let (global, attach) = self.parsed(addresses)?;
-        let ctx = self.context(&global, Some(sandbox))?;
-        let mut answer = None;
-        finish(ctx, self.out, |ctx| {
-            let request = attach.request(ctx)?;
-            let outcome = engine_network::connect(ctx, &request)?;
-            let server = dns::server_for(ctx, &outcome.record);
-            answer = Some(Answer::of(&outcome.record, &self.call.netns).answered_by(server));
-            Ok(())
-        })?;
-        answer.ok_or_else(|| Refused::from(Error::failed("there is no result")))
+    fn connect(&self, args: AttachArgs, sandbox: Target) -> Result<Answer, Refused> {
+        let target = self.call.target()?;
+        Ok(self.context(Some(sandbox))?.finish(self.warn, |ctx| {
+            let record = engine_network::connect(ctx, &attach::request(ctx, target, args)?)?.record;
+            let server = dns::server_for(ctx, &record);
+            Ok(Answer::of(&record, &self.call.netns).answered_by(server))
+        })?)
+    }
+
+    /// Passes the command on to the plugin that gives the addresses, if there is one.
+    fn delegate(&self, command: &str) -> Result<(), Refused> {
+        let delegate = self.delegate.as_ref();
+        delegate.map_or(Ok(()), |delegate| delegate.call(command).map(drop))
     }
 
     fn del(&self) -> Result<(), Refused> {
         let ifname = self.ifname()?;
-        let (global, _) = self.parsed(Vec::new())?;
         let target = self.call.target()?;
-        // Without a namespace the record knows which one it was.
+        // The runtime may leave out the namespace; the record has it.
         let recorded = || {
-            let ctx = self.context(&global, None)?;
+            let ctx = self.context(None)?;
             let owner = ctx.owner(&target, &ifname);
             let record = ctx.registry().and_then(|all| all.attachment(&owner));
             Ok::<_, Refused>(record?.and_then(|record| record.sandbox))
@@ -210,54 +205,44 @@ impl Plugin<'_> {
             false => Some(self.call.sandbox()?),
         };
         if let Some(sandbox) = sandbox {
-            let ctx = self.context(&global, Some(sandbox))?;
-            finish(ctx, self.out, |ctx| {
+            let ctx = self.context(Some(sandbox))?;
+            ctx.finish(self.warn, |ctx| {
                 engine_network::disconnect(ctx, &target, &ifname)
             })?;
         }
-        self.delegate
-            .as_ref()
-            .map_or(Ok(()), |it| it.call("DEL").map(drop))
+        self.delegate("DEL")
     }
 
     fn check(&self) -> Result<(), Refused> {
-        let (global, _) = self.parsed(Vec::new())?;
-        let ctx = self.context(&global, Some(self.call.sandbox()?))?.reading();
+        let ctx = self.context(Some(self.call.sandbox()?))?.reading();
         let (target, ifname) = (self.call.target()?, self.ifname()?);
-        finish(ctx, self.out, |ctx| {
+        ctx.finish(self.warn, |ctx| {
             engine_network::verify(ctx, &target, &ifname)
         })?;
-        self.delegate
-            .as_ref()
-            .map_or(Ok(()), |it| it.call("CHECK").map(drop))
+        self.delegate("CHECK")
     }
 
     fn gc(&self) -> Result<(), Refused> {
-        let (global, _) = self.parsed(Vec::new())?;
-        let mut ctx = self.context(&global, None)?;
+        let mut ctx = self.context(None)?;
         let is_valid = |own: &EngineNetwork, ifname: &IfName| {
             self.config.is_valid(&own.container, ifname.as_str())
         };
         let collected = engine_network::collect(&mut ctx, &self.network(), is_valid);
-        let told = self
-            .delegate
-            .as_ref()
-            .map_or(Ok(()), |it| it.call("GC").map(drop));
+        let told = self.delegate("GC");
         collected?;
         told
     }
 
     fn status(&self) -> Result<(), Refused> {
         let ready = || {
-            let (global, attach) = self.parsed(vec!["none".into()])?;
-            let ctx = self.context(&global, None)?.reading();
-            finish(ctx, self.out, |ctx| {
+            let (target, mut args) = (self.call.target()?, self.args()?);
+            args.addresses.push(AddressSpec::None);
+            let ctx = self.context(None)?.reading();
+            ctx.finish(self.warn, |ctx| {
                 ctx.kv()?;
-                attach.request(ctx).map(drop)
+                attach::request(ctx, target, args).map(drop)
             })?;
-            self.delegate
-                .as_ref()
-                .map_or(Ok(()), |it| it.call("STATUS").map(drop))
+            self.delegate("STATUS")
         };
         ready().map_err(Refused::into_status)
     }

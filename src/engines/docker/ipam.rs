@@ -8,13 +8,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use ipnetwork::IpNetwork;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::agent::plugin::again_later;
-use crate::cli::Global;
+use super::{again_later, read};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
+use crate::ops::context::Settings;
 use crate::ops::docker::holder;
 use crate::ops::docker::ipam::{self, Asker, Pool};
 use crate::spec::{NetworkName, shown};
@@ -23,7 +22,7 @@ use crate::sys::signal::Interrupt;
 /// Docker's options of a request for an address.
 const TYPE: &str = "RequestAddressType";
 const GATEWAY: &str = "com.docker.network.gateway";
-/// Only containers have one, and Docker tells it because netpipe asks for it.
+/// Only requests for containers have it; Docker sends it because of `RequiresMACAddress`.
 const MAC: &str = "com.docker.network.endpoint.macaddress";
 /// The name of the container, from Docker 29.
 const NAME: &str = "com.docker.network.endpoint.name";
@@ -48,7 +47,7 @@ struct Wanted {
     options: Option<BTreeMap<String, String>>,
 }
 
-/// The id of a pool says all of it, so that Docker keeps it for netpipe.
+/// The id holds the whole pool, so that Docker stores it and netpipe need not.
 impl fmt::Display for Pool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let range = self
@@ -77,12 +76,12 @@ impl FromStr for Pool {
     }
 }
 
-/// Whether addresses that could not be released are about to be looked for.
+/// Whether a retry is pending for addresses that could not be released.
 static COLLECTS: AtomicBool = AtomicBool::new(false);
 
 /// The answer to a call; none if the driver has no such method.
-pub(crate) fn answer(global: &Global, method: &str, request: Value) -> Result<Option<Value>> {
-    let ctx = || global.context(Interrupt::default());
+pub(super) fn answer(settings: &Settings, method: &str, request: Value) -> Result<Option<Value>> {
+    let ctx = || settings.context(Interrupt::default());
     Ok(Some(match method {
         "GetCapabilities" => json!({ "RequiresMACAddress": true, "RequiresRequestReplay": false }),
         "GetDefaultAddressSpaces" => {
@@ -101,9 +100,9 @@ pub(crate) fn answer(global: &Global, method: &str, request: Value) -> Result<Op
             let ip = ip.ok_or_else(|| Error::usage("no address is named"))?;
             let pool = wanted.pool.parse()?;
             let done = ctx().and_then(|ctx| ipam::release_address(&ctx, &pool, ip));
-            // By then, Docker's own list tells whose each is: once is enough for all.
+            // The retry compares all addresses with Docker's list, so one is enough.
             if done.is_err() && !COLLECTS.swap(true, Ordering::Relaxed) {
-                again_later(global, |ctx| {
+                again_later(settings, |ctx| {
                     COLLECTS.store(false, Ordering::Relaxed);
                     let done = holder::collect(ctx, &[]).map(drop);
                     COLLECTS.fetch_or(done.is_err(), Ordering::Relaxed);
@@ -115,10 +114,6 @@ pub(crate) fn answer(global: &Global, method: &str, request: Value) -> Result<Op
         }
         _ => return Ok(None),
     }))
-}
-
-pub(crate) fn read<T: DeserializeOwned>(request: Value) -> Result<T> {
-    serde_json::from_value(request).or_failed(|| "this is no request of Docker's".into())
 }
 
 fn request_pool(ctx: &Context, wanted: &NewPool) -> Result<Value> {
@@ -167,7 +162,7 @@ fn request_address(ctx: &Context, wanted: &Wanted) -> Result<Value> {
 }
 
 /// An address, which Docker writes with its prefix length or without.
-pub(crate) fn ip(text: &str) -> Result<Option<IpAddr>> {
+pub(super) fn ip(text: &str) -> Result<Option<IpAddr>> {
     match text.split('/').next() {
         None | Some("") => Ok(None),
         Some(ip) => crate::spec::ip(ip).map(Some),

@@ -1,4 +1,87 @@
 //! Docker's plugin protocols: the network driver and the IPAM driver.
 
-pub mod ipam;
-pub mod network;
+mod ipam;
+mod network;
+mod new_network;
+
+use std::time::Duration;
+
+use hyper::StatusCode;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::one_line;
+use crate::error::{Context as _, Result};
+use crate::ops::Context;
+use crate::ops::context::Settings;
+use crate::ops::docker::network as networks;
+use crate::sys::signal::Interrupt;
+
+/// The pause between tries of failed work, and the number of tries: one day in all.
+const AGAIN: Duration = Duration::from_secs(10);
+const TRIES: u32 = 8640;
+
+/// Answers a call. Docker expects a driver's errors with status 200.
+pub fn answer(settings: &Settings, method: &str, body: &[u8]) -> (StatusCode, Value) {
+    if method == "Plugin.Activate" {
+        let all = ["NetworkDriver", "IpamDriver"];
+        return (StatusCode::OK, json!({ "Implements": all }));
+    }
+    let (driver, name) = method.split_once('.').unwrap_or_default();
+    let request = match body {
+        [] if ["GetCapabilities", "GetDefaultAddressSpaces"].contains(&name) => json!({}),
+        [] => {
+            let why = "netpipe: Docker repeated a call without its text: try again";
+            return (StatusCode::OK, refused(why));
+        }
+        _ => match serde_json::from_slice(body) {
+            Ok(request) => request,
+            Err(_) => return (StatusCode::BAD_REQUEST, refused("this is no JSON")),
+        },
+    };
+    let answer = match driver {
+        "IpamDriver" => ipam::answer(settings, name, request),
+        "NetworkDriver" => network::answer(settings, name, request),
+        _ => Ok(None),
+    };
+    match answer {
+        Ok(Some(answer)) => (StatusCode::OK, answer),
+        Ok(None) => (StatusCode::NOT_FOUND, refused("netpipe has no such method")),
+        Err(error) => (
+            StatusCode::OK,
+            refused(&format!("netpipe: {}", one_line(&error))),
+        ),
+    }
+}
+
+/// An error for both drivers, which differ in the name of the field.
+pub fn refused(why: &str) -> Value {
+    json!({ "Err": why, "Error": why })
+}
+
+/// Removes networks that an earlier agent was making or removing when it was killed.
+pub fn recover(settings: &Settings) {
+    let tidy = |ctx: &mut Context| networks::lock(ctx).map(drop);
+    let ctx = settings.context(Interrupt::default());
+    if ctx.and_then(|mut ctx| tidy(&mut ctx)).is_err() {
+        again_later(settings, tidy);
+    }
+}
+
+/// Retries in the background. Docker only logs that a removal failed, and never asks again.
+fn again_later(settings: &Settings, work: impl Fn(&mut Context) -> Result<()> + Send + 'static) {
+    let settings = settings.clone();
+    std::thread::spawn(move || {
+        for _ in 0..TRIES {
+            std::thread::sleep(AGAIN);
+            let ctx = settings.context(Interrupt::default());
+            if ctx.and_then(|mut ctx| work(&mut ctx)).is_ok() {
+                return;
+            }
+        }
+    });
+}
+
+fn read<T: DeserializeOwned>(request: Value) -> Result<T> {
+    serde_json::from_value(request).or_failed(|| "this is no request of Docker's".into())
+}

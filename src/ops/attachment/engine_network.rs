@@ -12,7 +12,7 @@ use crate::ops::context::undo::collected;
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::{self, TargetState};
 use crate::plan::{Side, Step};
-use crate::registry::record::{AttachmentRecord, EngineNetwork, Owner};
+use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName, Owner};
 use crate::resolve::Place;
 use crate::spec::{AddressSpec, Attachment, IfName, StaticAddress, Target};
 
@@ -234,7 +234,7 @@ pub fn verify(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
 /// disconnected does not keep the others.
 pub fn collect(
     ctx: &mut Context,
-    network: &str,
+    network: &EngineNetworkName,
     is_valid: impl Fn(&EngineNetwork, &IfName) -> bool,
 ) -> Result<()> {
     let records = ctx.registry()?.attachments()?.records;
@@ -244,7 +244,7 @@ pub fn collect(
             continue;
         };
         let (target, ifname) = (&record.owner.target, &record.owner.ifname);
-        if own.name != network || is_valid(own, ifname) {
+        if own.name != *network || is_valid(own, ifname) {
             continue;
         }
         ctx.called = Some(Called {

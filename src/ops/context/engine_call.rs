@@ -34,7 +34,7 @@ pub(crate) fn refuse_engines(ctx: &Context, record: &AttachmentRecord) -> Result
     let (target, ifname) = (&record.owner.target, &record.owner.ifname);
     Err(Error::conflict(format!(
         "`{ifname}` of `{target}` is in the {}, whose engine manages it",
-        shown(&network.name)
+        shown(&network.name.to_string())
     ))
     .hint(match network.engine_and_name() {
         Some((engine, name)) => format!("{engine} network disconnect {} {target}", shown(name)),

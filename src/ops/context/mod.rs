@@ -6,6 +6,7 @@ mod host_name;
 pub mod links;
 pub mod locks;
 pub mod messages;
+mod options;
 pub mod probes;
 pub mod remote;
 mod settings;
@@ -15,6 +16,7 @@ pub mod typed;
 mod unchanged;
 pub mod undo;
 
+pub use options::HostOptions;
 pub use settings::Settings;
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -43,6 +45,9 @@ use netpipe_store::Kv;
 use netpipe_store::local::{FILE_NAME, LOCK_WAIT, LocalKv, make_directory};
 use probes::Probes;
 use unchanged::Unchanged;
+
+/// Shows a warning.
+pub type Warn<'a> = &'a dyn Fn(&str);
 
 /// Where netpipe keeps its state on this host, and who it is.
 pub struct Context {
@@ -178,6 +183,16 @@ impl Context {
     /// The notes since the last time, to be shown.
     pub fn warnings(&self) -> Vec<String> {
         self.warnings.take()
+    }
+
+    /// Does the last work of the process, and passes on the warnings. Nothing is written when the store
+    /// closes, so freeing its memory would only take time.
+    pub fn finish<T>(self, warn: Warn<'_>, work: impl FnOnce(&Self) -> Result<T>) -> Result<T> {
+        let outcome = work(&self);
+        self.keep_copy(&outcome);
+        self.warnings().iter().for_each(|warning| warn(warning));
+        std::mem::forget(self);
+        outcome
     }
 
     /// Does something, unless a signal has arrived.

@@ -5,38 +5,37 @@ use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::host::bridge::{self, NewBridge};
-use crate::spec::{IfName, VlanProtocol};
+use crate::spec::{AttachOptions, IfName, LinkArg, LinkKind, LinkSpec, VlanProtocol};
 
-/// The bridge that a network's LINK names, if it goes with the network: not if it is there, and was not
-/// made for another network of Docker's.
-pub fn claimed(ctx: &Context, link: &str) -> Result<Option<IfName>> {
-    let Some(name) = link.strip_prefix("bridge:") else {
+/// The network's bridge if it is to be removed with the network: if it is missing, or was made for
+/// another network of Docker's.
+pub fn claimed(ctx: &Context, link: &LinkArg) -> Result<Option<IfName>> {
+    let LinkArg::Link(LinkSpec {
+        kind: Some(LinkKind::Bridge),
+        name,
+    }) = link
+    else {
         return Ok(None);
     };
-    let name: IfName = name.parse()?;
     let mut others = ctx.registry()?.docker_networks()?.into_iter();
-    let is_own = others.any(|other| other.bridge.as_ref() == Some(&name))
-        || links::find(&mut ctx.host_netlink()?, &name)?.is_none();
-    Ok(is_own.then_some(name))
+    let is_own = others.any(|other| other.bridge.as_ref() == Some(name))
+        || links::find(&mut ctx.host_netlink()?, name)?.is_none();
+    Ok(is_own.then(|| name.clone()))
 }
 
 /// Makes it for the options of a network, unless it is there.
-pub fn make(ctx: &Context, name: &IfName, words: &[String]) -> Result<()> {
+pub fn make(ctx: &Context, name: &IfName, options: &AttachOptions) -> Result<()> {
     if links::find(&mut ctx.host_netlink()?, name)?.is_some() {
         return Ok(());
     }
-    let is_in_vlan = |word: &String| {
-        ["--vlan=", "--trunk="]
-            .iter()
-            .any(|key| word.starts_with(key))
-    };
+    let has_vlans = options.vlan.is_some() || options.trunk.is_some();
     let wanted = NewBridge {
         name: name.clone(),
         addresses: Vec::new(),
         mtu: None,
         mac: None,
         stp: false,
-        vlans: words.iter().any(is_in_vlan).then_some(VlanProtocol::Dot1q),
+        vlans: has_vlans.then_some(VlanProtocol::Dot1q),
         ports: Vec::new(),
         ovs: false,
         datapath: None,

@@ -6,83 +6,10 @@ use super::address_space;
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::ipam::network;
+pub(crate) use crate::registry::note::Holder;
 use crate::resolve::connected::Listed;
 use crate::resolve::created;
-use crate::spec::{MARK, Mac, NetworkName};
-
-/// The user of an address, as its note tells it. Docker may not say which container it is.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Holder {
-    /// Whether the container has it now, or only keeps it until it starts again.
-    pub uses: bool,
-    /// Whether the container asks for this very address (`--ip`).
-    pub fixed: bool,
-    /// Its short id.
-    pub id: String,
-    pub name: String,
-    /// The network of Docker's.
-    pub token: String,
-    /// That of the link which Docker is about to make, or to have made.
-    pub mac: Option<Mac>,
-}
-
-impl Holder {
-    pub fn note(&self, host: &str) -> String {
-        let word = match (self.fixed, self.uses) {
-            (false, true) => "docker",
-            (false, false) => "docker-stopped",
-            (true, true) => "docker-ip",
-            (true, false) => "docker-ip-stopped",
-        };
-        let Self {
-            name, id, token, ..
-        } = self;
-        let mac = self.mac.map(|mac| format!("/{mac}")).unwrap_or_default();
-        format!("{MARK}{host}/{word}/{name}/{id}/{token}{mac}")
-    }
-
-    fn of(host: &str, note: &str) -> Option<Self> {
-        let rest = note.strip_prefix(MARK)?.strip_prefix(host)?;
-        let parts: Vec<&str> = rest.strip_prefix('/')?.split('/').collect();
-        let (word, name, id, token, mac) = match parts[..] {
-            [word, name, id, token] => (word, name, id, token, None),
-            [word, name, id, token, mac] => (word, name, id, token, Some(mac.parse().ok()?)),
-            _ => return None,
-        };
-        let (fixed, uses) = match word {
-            "docker" => (false, true),
-            "docker-stopped" => (false, false),
-            "docker-ip" => (true, true),
-            "docker-ip-stopped" => (true, false),
-            _ => return None,
-        };
-        Some(Self {
-            uses,
-            fixed,
-            id: id.into(),
-            name: name.into(),
-            token: token.into(),
-            mac,
-        })
-    }
-
-    /// The same while the container uses the address, or does not.
-    pub fn with_use(&self, uses: bool) -> Self {
-        Self {
-            uses,
-            ..self.clone()
-        }
-    }
-
-    pub fn is_known(&self) -> bool {
-        !self.id.is_empty() || !self.name.is_empty()
-    }
-
-    pub fn is(&self, other: &Self) -> bool {
-        let same = |one: &str, other: &str| !one.is_empty() && one == other;
-        same(&self.id, &other.id) || same(&self.name, &other.name)
-    }
-}
+use crate::spec::NetworkName;
 
 pub(crate) type Held = (IpAddr, Holder);
 

@@ -17,11 +17,15 @@ use super::holder::{Held, Holder, free, free_one, held_in, identify, newcomer, p
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::ipam::{self, in_subnet, neighbours, network, occupied};
+use crate::registry::docker::DockerNetwork;
 use crate::registry::pool;
 use crate::registry::record::AddressRecord;
 use crate::resolve::connected::{Endpoints, Listed};
 use crate::resolve::created;
-use crate::spec::{AddressRange, IfName, MARK, Mac, NetworkName, NetworkSpec, check_host_address};
+use crate::spec::{
+    AddressRange, IfName, LinkArg, LinkKind, LinkSpec, MARK, Mac, NetworkName, NetworkSpec,
+    check_host_address,
+};
 
 /// How often an address is chosen again when somebody else has it.
 const TRIES: u32 = 64;
@@ -427,22 +431,21 @@ pub fn release_pool(ctx: &Context, pool: &Pool) -> Result<()> {
 
 /// The host's link by which the machines are reached that a network shares an address range with.
 fn link_towards(ctx: &Context, ip: IpAddr) -> Result<Option<IfName>> {
-    let all = ctx.registry()?.docker_networks()?;
-    let mut near = all.into_iter().filter(|network| {
-        let is_plain = !network.words.iter().any(|word| word.starts_with("--vlan"));
-        is_plain && network.subnets.iter().any(|subnet| subnet.contains(ip))
-    });
-    let Some(word) = near
-        .next()
-        .and_then(|network| network.words.into_iter().next())
-    else {
-        return Ok(None);
+    let is_near = |network: &DockerNetwork| {
+        network.subnets.iter().any(|subnet| subnet.contains(ip))
+            && network
+                .options()
+                .is_ok_and(|all| all.vlan.is_none() && !all.vlan_filtering)
     };
-    if let Some(name) = word.strip_prefix("net:") {
-        let registered = network::find(ctx, &name.parse()?)?;
-        return Ok(registered
+    let near = ctx.registry()?.docker_networks()?.into_iter().find(is_near);
+    Ok(match near.map(|network| network.link()).transpose()? {
+        Some(LinkArg::Network(name)) => network::find(ctx, &name)?
             .filter(|spec| spec.vlan.is_none())
-            .and_then(|spec| spec.bridge));
-    }
-    Ok(word.strip_prefix("bridge:").unwrap_or(&word).parse().ok())
+            .and_then(|spec| spec.bridge),
+        Some(LinkArg::Link(LinkSpec {
+            kind: None | Some(LinkKind::Bridge),
+            name,
+        })) => Some(name),
+        _ => None,
+    })
 }

@@ -25,7 +25,7 @@ use crate::ops::targets::target_state::{self, Presence, TargetState};
 use crate::plan::{Side, Step};
 use crate::registry::docker::DockerNetwork;
 use crate::registry::keys;
-use crate::registry::record::{AttachmentRecord, EngineNetwork, Owner};
+use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName, Owner};
 use crate::resolve::connected::{Endpoint, Endpoints, Listed};
 use crate::resolve::{Inside, Place, Wait};
 use crate::spec::{IfName, LinkKind, Mac, NetworkName, Target, shown};
@@ -52,7 +52,7 @@ pub fn called(endpoint: &str) -> Result<Called> {
         target: Target::Container(format!("docker-{}", short(endpoint)?)),
         sandbox: None,
         network: EngineNetwork {
-            name: EngineNetwork::DOCKER.into(),
+            name: EngineNetworkName::Docker(None),
             container: endpoint.to_owned(),
         },
     })
@@ -418,7 +418,7 @@ fn moved(
         .filter(|route| route.link == link.index && route.is_default());
     after.gateways = defaults.filter_map(|route| route.gateway).collect();
     if let Some(own) = &mut after.engine_network {
-        own.name = format!("{} {}", EngineNetwork::DOCKER, endpoint.network);
+        own.name = EngineNetworkName::Docker(Some(endpoint.network.clone()));
     }
     Ok(Some(after))
 }

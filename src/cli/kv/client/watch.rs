@@ -16,7 +16,7 @@ use super::run::Running;
 use super::span;
 use super::txn_text::words;
 use super::value::{bytes, quoted};
-use crate::cli::help::mistake;
+use crate::spec::options::mistake;
 use crate::spec::shown;
 use netpipe_store::etcd::{is_about_token, open_stream};
 use netpipe_store::proto::etcdserverpb::watch_request::RequestUnion;

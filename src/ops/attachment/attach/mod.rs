@@ -8,8 +8,11 @@ mod extend;
 pub mod group;
 pub mod open;
 pub mod pipework;
+mod request;
 mod router;
 mod segment;
+
+pub use request::request;
 
 use std::borrow::Cow;
 use std::time::Duration;

@@ -1,6 +1,7 @@
 //! Creates, removes and lists tunnels between hosts. Each is recorded, so that a repair can
 //! recreate it after a reboot.
 
+pub mod choice;
 mod draft;
 mod holder;
 pub mod ovs_tunnel;

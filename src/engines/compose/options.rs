@@ -6,13 +6,12 @@ use clap::Args;
 use clap::builder::BoolishValueParser;
 use ipnetwork::IpNetwork;
 
-use crate::cli::by;
-use crate::cli::tunnel::Ends;
 use crate::error::{Error, Result};
 use crate::registry::compose::{AddressKey, ComposeRecord};
+use crate::spec::options::by;
 use crate::spec::{
     self, AddressRange, Datapath, IfName, LinkSpec, Mtu, NetworkName, NetworkSpec, Reservation,
-    Segment, SegmentBridge, StaticAddress, TunnelKind, TunnelSpec, VlanId,
+    Segment, SegmentBridge, StaticAddress, TunnelKind, TunnelOptions, TunnelSpec, VlanId,
 };
 
 /// The options of a service. `metadata` returns the help text of each.
@@ -71,7 +70,7 @@ pub struct Options {
     #[arg(long, value_name = "KIND", default_value = "gretap")]
     kind: TunnelKind,
     #[command(flatten)]
-    ends: Ends,
+    ends: TunnelOptions,
     /// Learn MACs from frames that a vxlan tunnel receives
     #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new())]
     learning: Option<bool>,
@@ -85,8 +84,7 @@ pub struct Options {
     route: Vec<IpNetwork>,
 }
 
-/// The options of each part, as a service has them, and behind `=` as the command that makes the
-/// part has them, if that is another name.
+/// A service's options for each part. After `=` stands the name in the part's own command, if it differs.
 const BRIDGE: &str =
     "bridge-address=address bridge-mtu=mtu bridge-port=port stp vlan-filtering datapath";
 const NETWORK: &str = "subnet gateway range exclude";
@@ -200,7 +198,7 @@ impl Options {
     }
 }
 
-/// Those of the options that were asked for, as the command has them.
+/// The given ones of these options, as words of the part's own command.
 fn words(asked: &[String], options: &str) -> String {
     let each = options.split(' ').flat_map(|option| {
         let (name, option) = option.split_once('=').unwrap_or((option, option));

@@ -4,7 +4,7 @@
 use clap::{Arg, ArgAction, Args};
 use serde::Serialize;
 
-use super::Options;
+use super::options::Options;
 
 /// One option. Compose silently drops undeclared options.
 #[derive(Serialize)]

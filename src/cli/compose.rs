@@ -1,8 +1,5 @@
 //! `netpipe compose`
 
-mod metadata;
-mod options;
-
 use std::ffi::{OsStr, OsString};
 
 use clap::{Args, Subcommand};
@@ -10,12 +7,12 @@ use clap::{Args, Subcommand};
 use super::Run;
 use super::output::Output;
 use super::view::{listed, view};
+use crate::engines::compose::options::{self, Options};
+use crate::engines::compose::{self as provider, Message, metadata};
 use crate::error::{Error, Result};
-use crate::ops::compose::Up;
 use crate::ops::{Context, compose};
 use crate::registry::compose::ComposeRecord;
-use crate::spec::{ComposeName, Segment, variable_of};
-use options::Options;
+use crate::spec::ComposeName;
 
 /// Provide bridges, networks and tunnels to Docker Compose
 ///
@@ -105,8 +102,8 @@ view! {
     }
 }
 
-/// The words of a command line as clap is to see them, and whether Compose listens: then an
-/// option without a value is one that a variable of compose.yaml left empty, and is left out.
+/// The words for clap, and whether Compose is the caller. If it is, options without a value are dropped:
+/// a variable in compose.yaml left them empty.
 pub fn heard(mut words: Vec<OsString>) -> (Vec<OsString>, bool) {
     let word = |nth: usize| words.get(nth).and_then(|word| word.to_str());
     let is_verb = |word: &OsString| ["up", "down", "stop"].iter().any(|verb| word == verb);
@@ -121,7 +118,7 @@ pub fn heard(mut words: Vec<OsString>) -> (Vec<OsString>, bool) {
     (words, listens)
 }
 
-/// Says to Compose why a command line was refused: it shows no stderr to anybody.
+/// Reports a refused command line as a message, because Compose hides stderr.
 pub fn refuse(out: &Output, error: &clap::Error) {
     let text = error.to_string();
     let mut told = text
@@ -131,16 +128,13 @@ pub fn refuse(out: &Output, error: &clap::Error) {
         .filter(|line| !line.is_empty() && !line.starts_with("For more information"))
         .map(|line| line.trim_start_matches("error: "));
     let first = told.next().unwrap_or("the command line cannot be read");
-    let hints: Vec<_> = told.collect();
-    out.message("error", &sentence(first, &hints));
+    let hints: Vec<_> = told.map(Into::into).collect();
+    print(out, &Message::error(first, &hints));
 }
 
-/// A message with its hints on one line: Compose shows no more.
-fn sentence(message: &str, hints: &[&str]) -> String {
-    match hints.is_empty() {
-        true => message.to_owned(),
-        false => format!("{message} ({})", hints.join("; ")),
-    }
+fn print(out: &Output, message: &Message) {
+    let (kind, text) = message.fields();
+    out.message(kind, text);
 }
 
 impl Run for Compose {
@@ -154,6 +148,7 @@ impl Run for Compose {
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let project = self.project_name;
+        let send = |all: Vec<Message>| all.iter().for_each(|message| print(out, message));
         let work = || match self.command {
             Command::Metadata => {
                 out.raw(format!("{}\n", metadata::text()).as_bytes());
@@ -161,35 +156,27 @@ impl Run for Compose {
             }
             Command::List => list(ctx, project.as_ref(), out),
             Command::Up(wanted) => {
-                let (project, service) = (named(project)?, wanted.service.service);
-                let segment = wanted.options.segment()?;
-                if wanted.service.dry_run {
-                    return out.commands(Ok(options::commands(&segment)));
+                let (project, segment) = (named(project)?, wanted.options.segment()?);
+                match wanted.service.dry_run {
+                    true => out.commands(Ok(options::commands(&segment))),
+                    false => {
+                        provider::up(ctx, &project, &wanted.service.service, &segment).map(send)
+                    }
                 }
-                let up = compose::up(ctx, &project, &service, &segment)?;
-                told(&up, &segment, out);
-                Ok(())
             }
-            Command::Down(service) => down(ctx, &named(project)?, &service, out),
+            Command::Down(Service { service, dry_run }) => match dry_run {
+                true => out.commands(removal(ctx, &named(project)?, &service)),
+                false => provider::down(ctx, &named(project)?, &service).map(send),
+            },
             Command::Stop(Service { service, .. }) => {
-                let project = named(project)?;
-                let text = match compose::find(ctx, &project, &service)? {
-                    Some(_) => "stays until it is taken down",
-                    None => "not up",
-                };
-                out.message("info", text);
-                Ok(())
+                provider::stop(ctx, &named(project)?, &service).map(send)
             }
         };
         let outcome = work();
         for warning in ctx.warnings() {
-            out.message("info", &format!("warning: {warning}"));
+            print(out, &Message::Info(format!("warning: {warning}")));
         }
-        if let Err(error) = &outcome {
-            let hints: Vec<_> = error.hints().iter().map(String::as_str).collect();
-            out.message("error", &sentence(&error.to_string(), &hints));
-        }
-        outcome
+        outcome.inspect_err(|error| print(out, &Message::error(&error.to_string(), error.hints())))
     }
 }
 
@@ -199,61 +186,11 @@ fn named(project: Option<ComposeName>) -> Result<ComposeName> {
     })
 }
 
-fn down(ctx: &Context, project: &ComposeName, service: &Service, out: &Output) -> Result<()> {
-    if service.dry_run {
-        let commands = match compose::find(ctx, project, &service.service)? {
-            Some(record) => options::removal(&record, &compose::reserved(ctx, &record)?),
-            None => Vec::new(),
-        };
-        return out.commands(Ok(commands));
-    }
-    let done = compose::down(ctx, project, &service.service)?;
-    let told = |word: &str, lines: &[String]| {
-        let lines = lines.iter();
-        lines.for_each(|line| out.message("info", &format!("{word} {line}")));
-    };
-    told("removed", &done.removed);
-    told("left", &done.left);
-    told("goes later:", &done.stays);
-    Ok(())
-}
-
-/// Tells Compose what there is now. The same again for a service that was up: its dependents
-/// need their environment each time.
-fn told(up: &Up, wanted: &Segment, out: &Output) {
-    for line in &up.made {
-        out.message("info", &format!("made {line}"));
-    }
-    let set = |name: &str, value: String| out.message("setenv", &format!("{name}={value}"));
-    let bridge = wanted.bridge_name();
-    bridge
-        .iter()
-        .for_each(|bridge| set("BRIDGE", bridge.to_string()));
-    if let Some((name, spec)) = &wanted.network {
-        set("NETWORK", name.to_string());
-        set("SUBNET", listed(wanted.subnets()));
-        if !spec.gateways.is_empty() {
-            set("GATEWAY", listed(&spec.gateways));
-        }
-    }
-    match (&wanted.network, bridge) {
-        (Some((name, _)), Some(_)) => set("LINK", format!("net:{name}")),
-        (None, Some(bridge)) => set("LINK", bridge.to_string()),
-        (_, None) => {}
-    }
-    let tunnel = wanted.tunnel.iter().map(|tunnel| &tunnel.name);
-    wanted
-        .vlan
-        .iter()
-        .for_each(|vlan| set("VLAN", vlan.to_string()));
-    tunnel.for_each(|name| set("TUNNEL", name.to_string()));
-    up.mtu.iter().for_each(|mtu| set("MTU", mtu.to_string()));
-    for (nth, (label, ip)) in (1..).zip(&up.addresses) {
-        set(&format!("ADDRESS_{nth}"), ip.to_string());
-        if let Some(label) = label {
-            set(&format!("ADDRESS_{}", variable_of(label)), ip.to_string());
-        }
-    }
+fn removal(ctx: &Context, project: &ComposeName, service: &ComposeName) -> Result<Vec<String>> {
+    Ok(match compose::find(ctx, project, service)? {
+        Some(record) => options::removal(&record, &compose::reserved(ctx, &record)?),
+        None => Vec::new(),
+    })
 }
 
 fn list(ctx: &Context, project: Option<&ComposeName>, out: &Output) -> Result<()> {

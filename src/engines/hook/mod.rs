@@ -1,0 +1,125 @@
+//! The OCI hook for the stage `createRuntime`: connects a container before its first instruction.
+
+mod labels;
+
+use std::io::{IsTerminal, Read};
+use std::rc::Rc;
+use std::time::Duration;
+
+use crate::error::{Context as _, Error, Kind, Result};
+use crate::ops::attachment::at_start;
+use crate::ops::attachment::attach::Outcome;
+use crate::ops::context::{HostOptions, Warn};
+use crate::ops::setup::runtime::HOOK_TIMEOUT;
+use crate::ops::{Context, dns};
+use crate::resolve::Starting;
+use crate::resolve::starting::{CALLED_BY_ENGINES, LONGEST};
+use crate::spec::{NetworkName, Target};
+use crate::sys::signal::Interrupt;
+use crate::sys::syslog;
+use labels::{DNS, Labels, OPTIONAL};
+
+/// The hook's own deadline. It is shorter than the engine's, which would lose the error message.
+const LIMIT: u32 = HOOK_TIMEOUT - 10;
+
+/// How long the runtime may take to write the state.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Connects the container whose state is on standard input. `network` is that of the device which
+/// brought the hook. An error fails the start.
+pub fn run(
+    host: &HostOptions,
+    network: Option<&NetworkName>,
+    warn: Warn<'_>,
+) -> Result<Vec<Outcome>> {
+    let interrupt = Interrupt::install()?;
+    interrupt.end_after(LIMIT)?;
+    let starting = Rc::new(Starting::read(&state(&interrupt)?)?);
+    // Engines show a hook's output only if it fails.
+    let warn = |text: &str| {
+        warn(text);
+        syslog::warn(&format!("container {}: {text}", starting.container.name));
+    };
+    let done = Labels::of(&starting.labels).and_then(|labels| {
+        let mut ctx = host.context(interrupt)?;
+        ctx.engine = Some(starting.engine(ctx.engine.take()));
+        ctx.starting = Some(Rc::clone(&starting));
+        ctx.works_alone = true;
+        ctx.finish(&warn, |ctx| connect(ctx, &starting, &labels, network))
+    });
+    let Err(error) = done else { return done };
+    // netpipe's failures must not stop a container that asks for nothing.
+    let asks = network.is_some()
+        || !starting.devices.is_empty()
+        || starting
+            .labels
+            .keys()
+            .any(|name| name.starts_with("netpipe."));
+    if !asks || label(&starting, OPTIONAL) == "true" {
+        warn(&error.to_string());
+        return Ok(Vec::new());
+    }
+    let error = match error.kind() {
+        Kind::Interrupted(libc::SIGALRM) => {
+            Error::failed(format!("its links were not made within {LIMIT} s"))
+        }
+        _ => error,
+    };
+    Err(error.hint(format!(
+        "the label {OPTIONAL}=true starts the container without its links"
+    )))
+}
+
+fn label<'a>(starting: &'a Starting, name: &str) -> &'a str {
+    starting.labels.get(name).map_or("", |text| text.trim())
+}
+
+fn connect(
+    ctx: &Context,
+    starting: &Starting,
+    labels: &Labels<'_>,
+    network: Option<&NetworkName>,
+) -> Result<Vec<Outcome>> {
+    let mut networks = starting.devices.clone();
+    networks.extend(network.map(ToString::to_string));
+    networks.sort();
+    networks.dedup();
+    let target: Target = starting.container.name.parse()?;
+    let mut requests = labels.attachments(ctx, &target)?;
+    requests.extend(labels.in_networks(ctx, &target, &networks)?);
+    if requests.is_empty() && starting.is_new && !ctx.registry()?.knows(&target)? {
+        return Ok(Vec::new());
+    }
+    let outcomes = at_start::attach_all(ctx, &target, requests)?;
+    if label(starting, DNS) != "false" {
+        let records: Vec<_> = outcomes.iter().map(|outcome| &outcome.record).collect();
+        dns::prefer(ctx, starting, &records);
+    }
+    Ok(outcomes)
+}
+
+/// Reads what the runtime writes. Fails at once on a terminal.
+fn state(interrupt: &Interrupt) -> Result<Vec<u8>> {
+    let mut input = std::io::stdin().lock();
+    let no_state = || Error::usage("there is no state of a container on standard input");
+    if input.is_terminal() {
+        return Err(no_state().hint(CALLED_BY_ENGINES));
+    }
+    let mut state = Vec::new();
+    let mut part = [0; 16 << 10];
+    loop {
+        if !interrupt.wait_for(&input, PATIENCE)? {
+            return Err(no_state().hint(CALLED_BY_ENGINES));
+        }
+        let length = input
+            .read(&mut part)
+            .or_failed(|| "cannot read the state".into())?;
+        state.extend_from_slice(&part[..length]);
+        if length == 0 {
+            return Ok(state);
+        }
+        if state.len() as u64 > LONGEST {
+            return Err(Error::usage("the state is longer than 16 MiB").hint(CALLED_BY_ENGINES));
+        }
+    }
+}
