@@ -2,7 +2,6 @@
 
 mod cadvisor;
 mod own;
-mod text;
 
 use std::sync::Arc;
 
@@ -10,7 +9,7 @@ use super::stats::Sampler;
 use crate::error::Result;
 use crate::ops::Context;
 use crate::sys::procfile::Files;
-use text::Text;
+use netpipe_store::prometheus::Text;
 
 /// Renders the current metrics. An unreadable part is left out with a warning. `files` lets a
 /// repeated caller keep the kernel's files open between scrapes.

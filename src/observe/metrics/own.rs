@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::net::IpAddr;
 
-use super::text::{Kind, Labels, Text};
 use crate::agent;
 use crate::error::Result;
 use crate::observe::list;
@@ -16,6 +15,7 @@ use crate::registry::lease::FOREVER;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{AddressRange, NetworkSpec};
 use netpipe_store::local::FILE_NAME;
+use netpipe_store::prometheus::{Kind, Labels, Text};
 
 pub(super) fn write(ctx: &Context, stats: &Stats, text: &mut Text) {
     let version = Labels::of(&[("version", env!("CARGO_PKG_VERSION"))]);

@@ -19,6 +19,7 @@ use super::way::Way;
 use crate::service::{Answer, Gateway, is_grpc, text};
 use netpipe_store::error::Result;
 use netpipe_store::etcd::Namespace;
+use netpipe_store::prometheus::{Labels, Text};
 use netpipe_store::proto::etcdserverpb as pb;
 use pb::cluster_server::ClusterServer;
 use pb::kv_client::KvClient;
@@ -149,11 +150,16 @@ impl Front {
             ("watches", "Watches of clients", watches),
             ("feeds", "Watches at members, for all clients", feeds),
         ];
-        let row = |(name, help, value): (&str, &str, usize)| {
-            let name = format!("netpipe_proxy_{name}");
-            format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}\n")
-        };
-        rows.map(row).concat()
+        let mut text = Text::default();
+        for (name, help, value) in rows {
+            text.gauge(
+                &format!("netpipe_proxy_{name}"),
+                help,
+                &Labels::default(),
+                value,
+            );
+        }
+        text.finish()
     }
 }
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use crate::observe::metrics::text::{Labels, Text};
 use crate::observe::stats::Host;
 use crate::sys::boot;
+use netpipe_store::prometheus::{Labels, Text};
 
 fn read(path: &str) -> String {
     fs::read_to_string(path)

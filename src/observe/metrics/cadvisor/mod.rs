@@ -8,13 +8,13 @@ mod machine;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::text::{Kind, Labels, Text};
 use crate::error::{Context as _, Result};
 use crate::observe::stats::{Container, Host, Interface, Stats, Traffic};
 use crate::registry::lease::now;
 use crate::sys::procfile::Files;
 use crate::sys::usage::{Controllers, Usage};
 use crate::sys::usage_detail::Detail;
+use netpipe_store::prometheus::{Kind, Labels, Text};
 
 /// The measurements of one cgroup.
 struct Group<'a> {

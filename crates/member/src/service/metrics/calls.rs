@@ -11,7 +11,7 @@ use prost_reflect::DescriptorPool;
 use tonic::codegen::Bytes;
 use tonic::{Code, Status};
 
-use super::Text;
+use netpipe_store::prometheus::{Kind, Labels, Text};
 use netpipe_store::proto::DESCRIPTION;
 
 /// The codes of gRPC, by their number, as Prometheus' library for Go writes them.
@@ -107,33 +107,33 @@ impl Calls {
     pub fn write(&self, to: &mut Text) {
         let mut methods: Vec<_> = self.0.values().collect();
         methods.sort_by(|a, b| (&a.service, &a.name).cmp(&(&b.service, &b.name)));
-        let labels = |method: &Method| {
-            let Method {
-                service,
-                name,
-                kind,
-                ..
-            } = method;
-            format!("grpc_method=\"{name}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"")
+        let labels = |code: &str, method: &Method| {
+            Labels::of(&[
+                ("grpc_code", code),
+                ("grpc_method", &method.name),
+                ("grpc_service", &method.service),
+                ("grpc_type", method.kind),
+            ])
         };
-        to.counter(
+        to.metric(
+            Kind::Counter,
             "grpc_server_handled_total",
             "Total number of RPCs completed on the server, regardless of success or failure.",
         );
         for method in &methods {
             for (code, count) in CODES.iter().zip(&method.handled) {
-                let labels = format!("grpc_code=\"{code}\",{}", labels(method));
                 let count = count.load(Ordering::Relaxed);
-                to.labelled("grpc_server_handled_total", &labels, count);
+                to.sample("grpc_server_handled_total", &labels(code, method), count);
             }
         }
-        to.counter(
+        to.metric(
+            Kind::Counter,
             "grpc_server_started_total",
             "Total number of RPCs started on the server.",
         );
         for method in methods {
             let count = method.started.load(Ordering::Relaxed);
-            to.labelled("grpc_server_started_total", &labels(method), count);
+            to.sample("grpc_server_started_total", &labels("", method), count);
         }
     }
 }

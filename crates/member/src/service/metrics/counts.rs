@@ -2,7 +2,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::text::{Text, metrics};
+use netpipe_store::prometheus::{Kind, Labels, Text};
+
+use super::text::{histogram, metrics};
 use crate::figures;
 use crate::service::{CLUSTER_VERSION, Services, VERSION};
 
@@ -39,25 +41,22 @@ impl Services {
 
     /// Which server it is, in labels, as Prometheus has what is no number.
     fn identity(&self, text: &mut Text) {
-        text.labelled_gauge(
+        text.gauge(
             "etcd_cluster_version",
             "Which version is running. 1 for 'cluster_version' label with current cluster version",
-            &format!(
-                "cluster_version=\"{}\"",
-                CLUSTER_VERSION.trim_end_matches(".0")
-            ),
+            &Labels::of(&[("cluster_version", CLUSTER_VERSION.trim_end_matches(".0"))]),
             1,
         );
-        text.labelled_gauge(
+        text.gauge(
             "etcd_server_version",
             "Which version is running. 1 for 'server_version' label with current version.",
-            &format!("server_version=\"{VERSION}\""),
+            &Labels::of(&[("server_version", VERSION)]),
             1,
         );
-        text.labelled_gauge(
+        text.gauge(
             "etcd_server_id",
             "Server or member ID in hexadecimal format. 1 for 'server_id' label with current ID.",
-            &format!("server_id=\"{:x}\"", self.node.id()),
+            &Labels::of(&[("server_id", &format!("{:x}", self.node.id()))]),
             1,
         );
     }
@@ -66,22 +65,22 @@ impl Services {
         let leader = self.node.leader();
         let leads = leader == Some(self.node.id());
         metrics! { text:
-            gauge "etcd_server_has_leader" = u8::from(leader.is_some()),
+            Gauge "etcd_server_has_leader" = u8::from(leader.is_some()),
                 "Whether or not a leader exists. 1 is existence, 0 is not.";
-            gauge "etcd_server_is_leader" = u8::from(leads),
+            Gauge "etcd_server_is_leader" = u8::from(leads),
                 "Whether or not this member is a leader. 1 if is, 0 otherwise.";
-            gauge "etcd_server_is_learner" = u8::from(self.is_learner()),
+            Gauge "etcd_server_is_learner" = u8::from(self.is_learner()),
                 "Whether or not this member is a learner. 1 if is, 0 otherwise.";
         }
         let raft_status = self.node.raft_status();
         metrics! { text:
-            gauge "etcd_server_proposals_committed_total" = raft_status.committed,
+            Gauge "etcd_server_proposals_committed_total" = raft_status.committed,
                 "The total number of consensus proposals committed.";
-            gauge "etcd_server_proposals_applied_total" = raft_status.applied,
+            Gauge "etcd_server_proposals_applied_total" = raft_status.applied,
                 "The total number of consensus proposals applied.";
-            count "etcd_server_health_success" = self.counts.healthy.load(Ordering::Relaxed),
+            Counter "etcd_server_health_success" = self.counts.healthy.load(Ordering::Relaxed),
                 "The total number of successful health checks";
-            count "etcd_server_health_failures" = self.counts.unhealthy.load(Ordering::Relaxed),
+            Counter "etcd_server_health_failures" = self.counts.unhealthy.load(Ordering::Relaxed),
                 "The total number of failed health checks";
         }
     }
@@ -91,26 +90,26 @@ impl Services {
         let revisions = machine.read(|reader| Ok((reader.revision(), reader.compacted())));
         let (revision, compacted) = revisions.unwrap_or_default();
         metrics! { text:
-            gauge "etcd_debugging_mvcc_current_revision" = revision,
+            Gauge "etcd_debugging_mvcc_current_revision" = revision,
                 "The current revision of store.";
-            gauge "etcd_debugging_mvcc_compact_revision" = compacted,
+            Gauge "etcd_debugging_mvcc_compact_revision" = compacted,
                 "The revision of the last compaction in store.";
         }
         let (streams, watchers) = self.hub.counts();
         metrics! { text:
-            gauge "etcd_debugging_mvcc_watch_stream_total" = streams,
+            Gauge "etcd_debugging_mvcc_watch_stream_total" = streams,
                 "Total number of watch streams.";
-            gauge "etcd_debugging_mvcc_watcher_total" = watchers,
+            Gauge "etcd_debugging_mvcc_watcher_total" = watchers,
                 "Total number of watchers.";
-            gauge "etcd_debugging_mvcc_slow_watcher_total" = self.hub.slow(),
+            Gauge "etcd_debugging_mvcc_slow_watcher_total" = self.hub.slow(),
                 "Total number of unsynced slow watchers.";
-            gauge "etcd_mvcc_db_total_size_in_bytes" = machine.size(),
+            Gauge "etcd_mvcc_db_total_size_in_bytes" = machine.size(),
                 "Total size of the underlying database physically allocated in bytes.";
-            gauge "etcd_mvcc_db_total_size_in_use_in_bytes" = machine.size_in_use(),
+            Gauge "etcd_mvcc_db_total_size_in_use_in_bytes" = machine.size_in_use(),
                 "Total size of the underlying database logically in use in bytes.";
-            gauge "etcd_server_quota_backend_bytes" = machine.quota(),
+            Gauge "etcd_server_quota_backend_bytes" = machine.quota(),
                 "Current backend storage quota size in bytes.";
-            gauge "etcd_debugging_lease_total" = machine.leases().len(),
+            Gauge "etcd_debugging_lease_total" = machine.leases().len(),
                 "The number of leases.";
         }
     }
@@ -118,23 +117,23 @@ impl Services {
 
 fn of_the_work(text: &mut Text) {
     metrics! { text:
-        count "etcd_server_leader_changes_seen_total" = figures::LEADERS.get(),
+        Counter "etcd_server_leader_changes_seen_total" = figures::LEADERS.get(),
             "The number of leader changes seen.";
-        gauge "etcd_server_proposals_pending" = figures::PENDING.get(),
+        Gauge "etcd_server_proposals_pending" = figures::PENDING.get(),
             "The current number of pending proposals to commit.";
-        count "etcd_server_proposals_failed_total" = figures::FAILED.get(),
+        Counter "etcd_server_proposals_failed_total" = figures::FAILED.get(),
             "The total number of failed proposals seen.";
-        count "etcd_network_client_grpc_received_bytes_total" = figures::RECEIVED.get(),
+        Counter "etcd_network_client_grpc_received_bytes_total" = figures::RECEIVED.get(),
             "The total number of bytes received from grpc clients.";
-        count "etcd_network_client_grpc_sent_bytes_total" = figures::SENT.get(),
+        Counter "etcd_network_client_grpc_sent_bytes_total" = figures::SENT.get(),
             "The total number of bytes sent to grpc clients.";
-        count "etcd_mvcc_put_total" = figures::PUTS.get(),
+        Counter "etcd_mvcc_put_total" = figures::PUTS.get(),
             "Total number of puts seen by this member.";
-        count "etcd_mvcc_delete_total" = figures::DELETES.get(),
+        Counter "etcd_mvcc_delete_total" = figures::DELETES.get(),
             "Total number of deletes seen by this member.";
-        count "etcd_mvcc_range_total" = figures::RANGES.get(),
+        Counter "etcd_mvcc_range_total" = figures::RANGES.get(),
             "Total number of ranges seen by this member.";
-        count "etcd_mvcc_txn_total" = figures::TXNS.get(),
+        Counter "etcd_mvcc_txn_total" = figures::TXNS.get(),
             "Total number of txns seen by this member.";
     }
 }
@@ -152,15 +151,24 @@ fn of_times(text: &mut Text) {
             &figures::COMMITS,
         ),
     ] {
-        text.begin(name, help, "histogram");
-        text.times(name, "", times);
+        text.metric(Kind::Histogram, name, help);
+        histogram(text, name, &Labels::default(), times);
     }
     let name = "etcd_network_peer_round_trip_time_seconds";
     let mut is_first = true;
     figures::each_trip(|to, times| {
         if std::mem::take(&mut is_first) {
-            text.begin(name, "Round-Trip-Time histogram between peers", "histogram");
+            text.metric(
+                Kind::Histogram,
+                name,
+                "Round-Trip-Time histogram between peers",
+            );
         }
-        text.times(name, &format!("To=\"{to:x}\""), times);
+        histogram(
+            text,
+            name,
+            &Labels::of(&[("To", &format!("{to:x}"))]),
+            times,
+        );
     });
 }

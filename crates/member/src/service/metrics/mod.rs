@@ -7,4 +7,3 @@ mod text;
 
 pub use calls::{Calls, Method};
 pub use counts::Counts;
-pub use text::Text;

@@ -6,7 +6,9 @@ use std::fs;
 use nix::sys::resource::{Resource, getrlimit};
 use nix::unistd::{SysconfVar, sysconf};
 
-use super::text::{Text, metrics};
+use netpipe_store::prometheus::{Labels, Text};
+
+use super::text::metrics;
 
 /// The places of fields in `/proc/self/stat` after the name in parentheses.
 const UTIME: usize = 11;
@@ -43,17 +45,18 @@ fn time_and_memory(text: &mut Text) {
     #[allow(clippy::cast_precision_loss)]
     let seconds = |count: u64| count as f64 / ticks as f64;
     metrics! { text:
-        count "process_cpu_seconds_total" = seconds(field(UTIME) + field(STIME)),
+        Counter "process_cpu_seconds_total" = seconds(field(UTIME) + field(STIME)),
             "Total user and system CPU time spent in seconds.";
-        gauge "process_resident_memory_bytes" = field(RESIDENT) * u64::try_from(page).unwrap_or(4096),
+        Gauge "process_resident_memory_bytes" = field(RESIDENT) * u64::try_from(page).unwrap_or(4096),
             "Resident memory size in bytes.";
-        gauge "process_virtual_memory_bytes" = field(VIRTUAL),
+        Gauge "process_virtual_memory_bytes" = field(VIRTUAL),
             "Virtual memory size in bytes.";
     }
     if let Some(boot) = boot_time() {
         text.gauge(
             "process_start_time_seconds",
             "Start time of the process since unix epoch in seconds.",
+            &Labels::default(),
             boot + seconds(field(START)),
         );
     }
@@ -65,6 +68,7 @@ fn descriptors(text: &mut Text) {
         text.gauge(
             "process_open_fds",
             "Number of open file descriptors.",
+            &Labels::default(),
             open.count().saturating_sub(1),
         );
     }
@@ -72,6 +76,7 @@ fn descriptors(text: &mut Text) {
         text.gauge(
             "process_max_fds",
             "Maximum number of open file descriptors.",
+            &Labels::default(),
             most,
         );
     }

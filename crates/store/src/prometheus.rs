@@ -1,17 +1,18 @@
-//! The text format of Prometheus
+//! The text format of Prometheus, for the metrics of hosts and of members
 //! (<https://prometheus.io/docs/instrumenting/exposition_formats/>).
 
 use std::fmt::{Display, Write as _};
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Kind {
+pub enum Kind {
     Counter,
     Gauge,
+    Histogram,
 }
 
 /// The labels of a sample, as they are written between the braces.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Labels(String);
+pub struct Labels(String);
 
 impl Labels {
     pub fn of(labels: &[(&str, &str)]) -> Self {
@@ -49,7 +50,7 @@ impl Labels {
 }
 
 #[derive(Default)]
-pub(super) struct Text(String);
+pub struct Text(String);
 
 impl Text {
     /// Writes a metric's header. All its samples must follow directly.
@@ -57,6 +58,7 @@ impl Text {
         let kind = match kind {
             Kind::Counter => "counter",
             Kind::Gauge => "gauge",
+            Kind::Histogram => "histogram",
         };
         // Writing to a string cannot fail.
         let _ = write!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
