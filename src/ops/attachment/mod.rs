@@ -1,4 +1,10 @@
-//! The links of containers and namespaces: attach, detach, compare and repair.
+//! The links of containers and namespaces. Each layer uses only those below it:
+//!
+//! - for engines: `at_start` (the hook) and `engine_network` (the plugins)
+//! - the commands: `attach`, `detach`, `check`, `shape`
+//! - `change`: create, repair, remove or recover one attachment in a locked target
+//! - `inspect` compares a record with the kernel; `dhcp` gets and renews leases
+//! - `link`: names, steps, and the parts that depend on the kind of link
 
 pub mod at_start;
 pub mod attach;

@@ -1,4 +1,4 @@
-//! The shape of an attachment: set, cleared, and compared with the kernel.
+//! Sets, clears, lists and shows the traffic shaping of attachments.
 
 use super::change::recover;
 use super::inspect::drift::Drift;

@@ -1,4 +1,4 @@
-//! How a request stands to an attachment that is recorded.
+//! Finds the recorded attachment that a request means, and how the two differ.
 
 use ipnetwork::IpNetwork;
 

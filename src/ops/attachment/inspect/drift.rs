@@ -1,4 +1,4 @@
-//! How far the kernel is from a record.
+//! The ways in which the kernel can differ from an attachment's record, and their messages.
 
 use std::fmt;
 use std::net::IpAddr;

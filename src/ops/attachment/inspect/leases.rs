@@ -1,4 +1,4 @@
-//! How far the kernel is from what servers and routers gave.
+//! Compares an attachment's leases and default routes with the kernel.
 
 use std::net::IpAddr;
 

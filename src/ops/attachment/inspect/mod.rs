@@ -311,7 +311,7 @@ pub fn settings_of(records: &[AttachmentRecord]) -> Vec<String> {
     all.into_iter().collect()
 }
 
-/// The settings that [`drift`] must know the values of.
+/// The settings that [`drift()`] must know the values of.
 pub fn settings(record: &AttachmentRecord) -> Vec<String> {
     let keys = record.sysctls.iter().map(|setting| setting.key.clone());
     keys.collect()

@@ -1,4 +1,4 @@
-//! Bridges made and removed by hand.
+//! Bridges, of Linux and of Open vSwitch, with their ports and VLANs. This file adds and removes them.
 
 pub mod filtering;
 pub mod host_bridge;
