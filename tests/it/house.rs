@@ -22,12 +22,12 @@ fn an_engine_that_is_stopped_kills_nobody_in_a_namespace_of_the_same_number() {
     Engine::in_directory(&theirs).client("ps").status(0);
 }
 
-fn root() -> &'static Path {
+pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
 /// The Rust files below a directory.
-fn rust_files(directory: &Path) -> Vec<PathBuf> {
+pub fn rust_files(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
@@ -96,35 +96,6 @@ fn only_output_writes_to_stdout() {
     let pieces = ["print!(", "println!(", "stdout()", "STDOUT_FILENO", "dbg!("];
     let found = uses(&pieces, |name| name == "src/cli/output.rs");
     assert!(found.is_empty(), "use cli::output: {found:#?}");
-}
-
-#[test]
-fn a_module_uses_only_those_below_it() {
-    let page = fs::read_to_string(root().join("docs/design/overview.md")).unwrap();
-    let (_, table) = page.split_once("\n## Dependencies\n").unwrap();
-    let table = table.split("\n## ").next().unwrap();
-    let modules: Vec<&str> = table
-        .lines()
-        .filter_map(|line| line.strip_prefix("| `")?.split('`').next())
-        .collect();
-    let mut found = Vec::new();
-    for path in rust_files(&root().join("src")) {
-        let name = path.strip_prefix(root().join("src")).unwrap();
-        let first = name.components().next().unwrap().as_os_str();
-        let module = first.to_str().unwrap().trim_end_matches(".rs");
-        if ["lib", "main", "bin"].contains(&module) {
-            continue;
-        }
-        let place = modules.iter().position(|known| *known == module);
-        let place = place.unwrap_or_else(|| panic!("the table lacks `{module}`"));
-        for (number, line) in code(&path) {
-            let above = |known: &&&str| has(&line, &format!("crate::{known}::"));
-            if let Some(used) = modules[..place].iter().find(above) {
-                found.push(format!("{}:{number}: {module} uses {used}", name.display()));
-            }
-        }
-    }
-    assert!(found.is_empty(), "{found:#?}");
 }
 
 /// What changes the system, by the module of `sys` that does it.

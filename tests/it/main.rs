@@ -19,6 +19,7 @@ mod docker;
 mod docs;
 mod fault;
 mod house;
+mod imports;
 mod lan;
 mod links;
 mod look;
