@@ -58,9 +58,9 @@ impl<'a> Note<'a> {
 /// The container of Docker's that has an address. `id` and `name` are empty until Docker gives them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holder {
-    /// Whether the container has it now, or only keeps it until it starts again.
+    /// Whether the container uses the address now, or only keeps it for its next start.
     pub uses: bool,
-    /// Whether the container asks for this very address (`--ip`).
+    /// Whether the container requested this address with `--ip`.
     pub fixed: bool,
     /// Its short id.
     pub id: String,
@@ -94,7 +94,7 @@ impl Holder {
         }
     }
 
-    /// The same while the container uses the address, or does not.
+    /// A copy with `uses` set.
     pub fn with_use(&self, uses: bool) -> Self {
         Self {
             uses,

@@ -152,7 +152,7 @@ pub struct AttachmentRecord {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     #[serde(rename = "card")]
     pub nic: Option<OnNic>,
-    /// Whether the bridge, which is not netpipe's, tells VLANs apart for attachments only.
+    /// Whether the bridge is foreign and has VLAN filtering only for netpipe's attachments.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub filters: bool,
     #[serde(skip_serializing_if = "Ipoib::is_plain", default)]
@@ -175,7 +175,7 @@ pub struct AttachmentRecord {
     pub network: Option<NetworkName>,
     #[serde(default)]
     pub addresses: Vec<IpNetwork>,
-    /// Those that may be set aside: they are used, and set aside again when it goes.
+    /// The addresses that may be reservations, which it borrows and returns when it is detached.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub reserved: Vec<IpAddr>,
     /// Those of them that are only being added: a crash takes them back.
@@ -340,12 +340,12 @@ pub struct AddressRecord {
     /// Its owner; none for a reserved address that nobody uses.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub owner: Option<Owner>,
-    /// Whether it was set aside before its owner came, and is again when he goes.
+    /// Whether it was reserved before its owner took it, and stays reserved afterwards.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub reserved: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub note: Option<String>,
-    /// The network whose address it is, if this is only the register of the owner's link.
+    /// The address's own network, if this entry only blocks it in the address space of the link.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub of: Option<NetworkName>,
 }

@@ -1,4 +1,4 @@
-//! Containers that their engine has netpipe connect to one of its networks, and disconnect again.
+//! Connects containers to an engine's networks and disconnects them, on the engine's call.
 
 use ipnetwork::IpNetwork;
 
@@ -16,7 +16,7 @@ use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName
 use crate::resolve::Place;
 use crate::spec::{AddressSpec, Attachment, IfName, StaticAddress, Target};
 
-/// Refuses to connect a container again that has the interface.
+/// Refuses to connect a container that already has the interface.
 pub fn refuse_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
     let Some(there) = ctx.registry()?.attachment(&ctx.owner(target, ifname))? else {
         return Ok(());
@@ -30,11 +30,10 @@ pub fn refuse_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Resu
     }
 }
 
-/// Connects the container of the call. One that was connected before and has started again gets its
-/// addresses back.
+/// Connects the call's container. One that was connected before a restart gets its addresses back.
 ///
 /// # Errors
-/// A conflict if the container has the interface already, and whatever `attach` fails with.
+/// A conflict if the container already has the interface, or any error of `attach`.
 pub fn connect(ctx: &Context, request: &Attachment) -> Result<Outcome> {
     if let Some(ifname) = &request.ifname {
         refuse_connected(ctx, &request.target, ifname)?;
@@ -49,7 +48,7 @@ pub fn connect(ctx: &Context, request: &Attachment) -> Result<Outcome> {
             (None, false) => Some(former),
             (own, true) => own,
             (own, false) => {
-                // Both were renamed before the host started again, and each finds its own.
+                // Both containers were renamed before a reboot; each must find its own record.
                 match by_id(&former)? {
                     Some(target) => under(ctx, &former, target).map(drop)?,
                     None => remove(ctx, &former)?,
@@ -65,14 +64,14 @@ pub fn connect(ctx: &Context, request: &Attachment) -> Result<Outcome> {
     }
 }
 
-/// Whether a record is of the container of the call.
+/// Whether a record belongs to the call's container.
 fn is_called(ctx: &Context, record: &AttachmentRecord) -> bool {
     let called = ctx.called.as_ref().map(|called| &called.network);
     let own = record.engine_network.as_ref();
     called.is_some_and(|called| own.is_some_and(|own| own.container == called.container))
 }
 
-/// The record of the container of the call, under the name that it had before.
+/// The record of the call's container under its previous name.
 fn renamed(ctx: &Context, ifname: &IfName) -> Result<Option<AttachmentRecord>> {
     let Some(called) = &ctx.called else {
         return Ok(None);
@@ -85,8 +84,8 @@ fn renamed(ctx: &Context, ifname: &IfName) -> Result<Option<AttachmentRecord>> {
     Ok(naming.into_iter().find(is_it))
 }
 
-/// Makes room for the record of a container that has its name from another one. Gives whether that is
-/// still there: its record then has its id as the name.
+/// Frees a name that another container's record has. Returns whether that container is still
+/// running, in which case its record is renamed to its id.
 fn make_way(ctx: &Context, former: &AttachmentRecord) -> Result<bool> {
     match (target_state::of(ctx, former)?, &former.engine_network) {
         (TargetState::Here(place), Some(_)) if let Some(target) = by_id(former)? => {
@@ -97,7 +96,7 @@ fn make_way(ctx: &Context, former: &AttachmentRecord) -> Result<bool> {
     }
 }
 
-/// What the container of a record is called without its name.
+/// The record's container, named by its id.
 fn by_id(record: &AttachmentRecord) -> Result<Option<Target>> {
     let network = record.engine_network.as_ref();
     let id = network.map(|network| {
@@ -107,7 +106,7 @@ fn by_id(record: &AttachmentRecord) -> Result<Option<Target>> {
     id.map(str::parse).transpose()
 }
 
-/// The digits of an engine's id of a container, and how many of them are a name.
+/// The lengths of a full container id and of its short form.
 const LONG: usize = 64;
 const SHORT: usize = 12;
 
@@ -115,7 +114,7 @@ pub(crate) fn another_has(Owner { ifname, target, .. }: &Owner) -> Error {
     Error::conflict(format!("`{ifname}` of `{target}` is another container's"))
 }
 
-/// Puts a record under another name.
+/// Moves a record to another target name.
 fn under(ctx: &Context, former: &AttachmentRecord, target: Target) -> Result<AttachmentRecord> {
     let mut aside = former.clone();
     aside.owner.target = target;
@@ -123,7 +122,7 @@ fn under(ctx: &Context, former: &AttachmentRecord, target: Target) -> Result<Att
     Ok(aside)
 }
 
-/// Puts the record of a container that runs on under another name.
+/// Moves a running container's record to another name, and updates its link's mark.
 pub(crate) fn rename_running(
     ctx: &Context,
     former: &AttachmentRecord,
@@ -135,7 +134,7 @@ pub(crate) fn rename_running(
     site.executor(ctx).run(&[marked(former, &aside)])
 }
 
-/// Gives the link the mark of its record by now.
+/// The step that updates a link's mark to its renamed record.
 pub(crate) fn marked(before: &AttachmentRecord, after: &AttachmentRecord) -> Step {
     let (side, name) = match &after.host_ifname {
         Some(name) => (Side::Host, name),
@@ -149,7 +148,7 @@ pub(crate) fn marked(before: &AttachmentRecord, after: &AttachmentRecord) -> Ste
     }
 }
 
-/// Connects a container again of which an earlier run left a record, with the same addresses.
+/// Reconnects a container that has a record from an earlier run, with the same addresses.
 fn again(ctx: &Context, request: &Attachment, before: &AttachmentRecord) -> Result<Outcome> {
     let mut request = request.clone();
     let network = |own: &EngineNetwork| own.name.clone();
@@ -163,7 +162,7 @@ fn again(ctx: &Context, request: &Attachment, before: &AttachmentRecord) -> Resu
     }
     remove(ctx, before)?;
     match attach::attach(ctx, &request, None) {
-        // Another container that starts at the same moment has taken it.
+        // Another container that starts concurrently has taken the address.
         Err(error) if keeps && error.kind() == Kind::Conflict => {
             request.addresses = any;
             attach::attach(ctx, &request, None)
@@ -176,8 +175,8 @@ fn fixed(ip: IpNetwork) -> AddressSpec {
     AddressSpec::Static(StaticAddress { ip, gateway: None })
 }
 
-/// Disconnects the container of the call; one that is not connected is success. Another one may have
-/// its name by now: engines rename containers, and clean up late.
+/// Disconnects the call's container, and succeeds if it is not connected. Its name may belong to
+/// another container by now, since engines rename containers and clean up late.
 pub fn disconnect(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
     let named = ctx.registry()?.attachment(&ctx.owner(target, ifname))?;
     match named.filter(|named| is_called(ctx, named)) {
@@ -186,7 +185,7 @@ pub fn disconnect(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()>
     }
 }
 
-/// Takes a container's link away, under the name that its record has.
+/// Detaches a container under the name in its record.
 fn remove(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let Owner { target, ifname, .. } = &record.owner;
     let which = Which::Named(ifname.clone());
@@ -211,7 +210,7 @@ fn remove(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     done.map(drop)
 }
 
-/// Fails if another process was faster: the name may be another container's now.
+/// Fails if another process has given the name to another container meanwhile.
 fn unchanged(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     match ctx.registry()?.attachment(&record.owner)? {
         Some(now) if now.engine_network != record.engine_network => Err(another_has(&now.owner)),
@@ -230,8 +229,8 @@ pub fn verify(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
     }
 }
 
-/// Disconnects the containers of a network that its engine does not have any more. One that cannot be
-/// disconnected does not keep the others.
+/// Disconnects a network's containers that its engine no longer has. One failure does not stop the
+/// others.
 pub fn collect(
     ctx: &mut Context,
     network: &EngineNetworkName,

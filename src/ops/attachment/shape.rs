@@ -19,7 +19,7 @@ use crate::resolve::{Inside, Place};
 use crate::spec::{IfName, Shape, Target};
 use crate::sys::qdisc::Root;
 
-/// An attachment by one of its ends.
+/// An attachment, seen from one of its ends.
 #[derive(Debug, Clone)]
 struct End {
     record: AttachmentRecord,
@@ -80,7 +80,7 @@ struct Change {
     steps: Vec<Step>,
 }
 
-/// Shapes what an attachment sends, or with none stops shaping it.
+/// Shapes an attachment's outgoing traffic, or clears the shape if it is none.
 pub fn set(
     ctx: &Context,
     target: &Target,
@@ -89,7 +89,7 @@ pub fn set(
 ) -> Result<Outcome> {
     while_doing(&doing(target, ifname), || {
         let seen = find(ctx, target, ifname)?;
-        // The same end is meant, even if its record is another one under the lock.
+        // Keep the same end, even if the record has changed by the time it is locked.
         let locked = target_state::locked(ctx, &seen.record)?;
         let Some(Locked {
             record,
@@ -130,7 +130,7 @@ pub fn dry_run(
     work().map_err(|error: Error| error.while_doing(&doing(target, ifname)))
 }
 
-/// Leftovers of a crash are settled first.
+/// Recovers the record first if a crash left it unfinished.
 fn recovered(ctx: &Context, place: &Place, end: End) -> Result<End> {
     if !end.record.is_unfinished() {
         return Ok(end);
@@ -185,8 +185,8 @@ fn plan<'p>(
     Ok((site, Change { end, after, steps }))
 }
 
-/// The record comes first: what a crash leaves of the rest is a drift from it, which the same
-/// command or a repair mends.
+/// Writes the record, then runs the steps. A crash in between leaves drift, which the same command
+/// or a repair fixes.
 fn run(ctx: &Context, site: &mut Site<'_>, change: Change) -> Result<Outcome> {
     let Change { end, after, steps } = change;
     let registry = ctx.registry()?;
@@ -210,8 +210,8 @@ fn run(ctx: &Context, site: &mut Site<'_>, change: Change) -> Result<Outcome> {
     Ok(Outcome { record, changed })
 }
 
-/// The shaped ends of this host's attachments, or of one target's, each as that end sees it. It
-/// warns about unreadable records.
+/// The shaped ends of this host's attachments, or of one target's, each as seen from that end.
+/// Warns about unreadable records.
 pub fn list(ctx: &Context, target: Option<&Target>) -> Result<Vec<AttachmentRecord>> {
     let found = check::records(ctx, target)?;
     let name = target.map(|target| ctx.recorded(target)).transpose()?;
@@ -232,7 +232,7 @@ pub fn list(ctx: &Context, target: Option<&Target>) -> Result<Vec<AttachmentReco
     Ok(ends)
 }
 
-/// One attachment's end, and how its shape in the kernel differs, if it can be seen.
+/// One end of an attachment, with a description of its shape's drift, if any.
 pub fn show(
     ctx: &Context,
     target: &Target,

@@ -8,21 +8,20 @@ use crate::spec::{Target, shown};
 /// An engine's call for one container.
 #[derive(Debug, Clone)]
 pub struct Called {
-    /// The container by its name.
+    /// The container's name.
     pub target: Target,
-    /// Its network namespace; none if the engine moves the link there itself, and gives it its
-    /// addresses.
+    /// Its network namespace; none if the engine itself moves and configures the link.
     pub sandbox: Option<Target>,
     pub network: EngineNetwork,
 }
 
-/// Whether the link is only made, and left on the host.
+/// Whether the link is only created, and left on the host for the engine.
 pub(crate) fn is_left_outside(ctx: &Context) -> bool {
     let called = ctx.called.as_ref();
     called.is_some_and(|called| called.sandbox.is_none())
 }
 
-/// Refuses to take an engine's link away behind its back.
+/// Refuses to change an engine's link except on that engine's call.
 pub(crate) fn refuse_engines(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let Some(network) = record
         .engine_network

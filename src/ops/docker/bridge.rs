@@ -1,5 +1,5 @@
-//! The bridge of a network of Docker's: there from the network's creation on, as that of Docker's own
-//! networks is, so that no container has to wait for it.
+//! The bridge of a Docker network. Like Docker's own, it is created with the network, so that no
+//! container waits for it.
 
 use crate::error::Result;
 use crate::ops::Context;
@@ -23,7 +23,7 @@ pub fn claimed(ctx: &Context, link: &LinkArg) -> Result<Option<IfName>> {
     Ok(is_own.then(|| name.clone()))
 }
 
-/// Makes it for the options of a network, unless it is there.
+/// Creates the bridge from a network's options, unless it exists.
 pub fn make(ctx: &Context, name: &IfName, options: &AttachOptions) -> Result<()> {
     if links::find(&mut ctx.host_netlink()?, name)?.is_some() {
         return Ok(());
@@ -44,10 +44,10 @@ pub fn make(ctx: &Context, name: &IfName, options: &AttachOptions) -> Result<()>
     bridge::add(ctx, &wanted).map(drop)
 }
 
-/// Removes it with its last network, unless somebody else is on it.
+/// Removes the bridge after its last network, unless it is still in use.
 pub fn remove(ctx: &Context, name: &IfName) -> Result<()> {
     let found = bridge::find(ctx, name)?;
-    // Somebody may have given it an address since.
+    // Someone may have given it an address since.
     let is_taken =
         found.is_some_and(|found| !found.ports.is_empty() || !found.addresses.is_empty());
     match is_taken || ctx.is_link_used(name)? {

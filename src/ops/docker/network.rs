@@ -1,8 +1,9 @@
-//! Networks of Docker whose links netpipe makes (`docker network create -d netpipe`).
+//! Docker networks whose links netpipe creates (`docker network create -d netpipe`).
 //!
-//! Docker takes a new link from the host, moves it into the container, and names it there. Before
-//! version 28, that namespace does not exist yet when Docker asks for the link. So netpipe leaves the
-//! link on the host, recorded under a name of its own, and learns from Docker's events where it is.
+//! Docker takes a new link from the host, moves it into the container, and renames it. Before
+//! version 28, the container's namespace does not exist yet when Docker requests the link. So
+//! netpipe leaves the link on the host, recorded under a placeholder name, and learns from Docker's
+//! events where it went.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -32,7 +33,7 @@ use crate::spec::{IfName, LinkKind, Mac, NetworkName, Target, shown};
 use crate::sys::link::Link;
 use crate::sys::lock::{self, Lock};
 
-/// How much of an endpoint's id is in names.
+/// The length of the endpoint id's prefix in names.
 const SHORT: usize = 12;
 
 fn short(id: &str) -> Result<&str> {
@@ -41,12 +42,12 @@ fn short(id: &str) -> Result<&str> {
     short.ok_or_else(|| Error::usage(format!("`{}` is no id of Docker's", shown(id))))
 }
 
-/// The link on the host for an endpoint, until Docker has moved it.
+/// An endpoint's link name on the host, until Docker moves it.
 pub fn link_of(endpoint: &str) -> Result<IfName> {
     format!("npi{}", short(endpoint)?).parse()
 }
 
-/// The call of Docker for an endpoint whose container is not known yet.
+/// Docker's call for an endpoint whose container is not known yet.
 pub fn called(endpoint: &str) -> Result<Called> {
     Ok(Called {
         target: Target::Container(format!("docker-{}", short(endpoint)?)),
@@ -75,8 +76,8 @@ pub fn find(ctx: &Context, id: &str) -> Result<DockerNetwork> {
     })
 }
 
-/// Removes a network with what was made for it and no other one uses. The record goes last. The
-/// caller has the [`lock()`].
+/// Removes a network and the objects created for it that no other one uses; the record goes last.
+/// The caller holds the [`lock()`].
 pub fn delete(ctx: &Context, id: &str) -> Result<()> {
     let mut network = match find(ctx, id) {
         Err(error) if error.kind() == Kind::NotFound => return Ok(()),
@@ -86,7 +87,7 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
     write(ctx, &network)?;
     let mut others = ctx.registry()?.docker_networks()?;
     others.retain(|other| !other.unfinished);
-    // What somebody else has put in their place, or uses, stays.
+    // An object that someone else has replaced or uses stays.
     let unless_taken = |removed: Result<()>| match removed {
         Err(error) if error.kind() == Kind::Conflict => {
             ctx.warn(error.to_string());
@@ -107,7 +108,8 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
     ctx.registry()?.forget(&network)
 }
 
-/// Keeps others from making and removing networks. One that is unfinished then is nobody's, and goes.
+/// Locks the creation and removal of networks. Any unfinished network is then left from a crash,
+/// and is removed.
 pub fn lock(ctx: &Context) -> Result<Lock> {
     let lock = lock::take(&ctx.state_dir, "docker", "networks", &ctx.interrupt)?;
     let all = ctx.registry()?.docker_networks()?.into_iter();
@@ -119,7 +121,7 @@ pub fn lock(ctx: &Context) -> Result<Lock> {
     Ok(lock)
 }
 
-/// Whether a tunnel goes with a new network: not if it is there, and was not made for another one.
+/// Whether a new network owns its tunnel: it is missing, or was created for another Docker network.
 pub fn claims_tunnel(ctx: &Context, name: &IfName) -> Result<bool> {
     let mut others = ctx.registry()?.docker_networks()?.into_iter();
     let mut there = tunnel::list(ctx)?.into_iter();
@@ -127,8 +129,8 @@ pub fn claims_tunnel(ctx: &Context, name: &IfName) -> Result<bool> {
         || !there.any(|one| one.name() == name.as_str()))
 }
 
-/// The register in which netpipe has set an address aside for a link of Docker's. Several may have the
-/// same subnet, in VLANs of their own.
+/// The address space in which netpipe reserved an address for a Docker link. Several may have the
+/// same subnet, in different VLANs.
 pub fn address_space_of(
     ctx: &Context,
     ip: IpAddr,
@@ -141,7 +143,7 @@ pub fn address_space_of(
         }
         match holder::newcomer(ctx, &name, ip)? {
             Some(holder) if holder.mac.is_some() && holder.mac == mac => return Ok(Some(name)),
-            // Its note is of an earlier release.
+            // Notes of earlier releases have no MAC.
             Some(holder) if holder.mac.is_none() => found = found.or(Some(name)),
             _ => {}
         }
@@ -156,7 +158,7 @@ pub fn attachment(ctx: &Context, endpoint: &str) -> Result<Option<AttachmentReco
         let own = record.engine_network.as_ref();
         own.is_some_and(|own| own.container == endpoint)
     };
-    // Until it is known for which container it is, it has a name of its own.
+    // Until its container is known, it has a placeholder name.
     let new = registry.of_target(&called(endpoint)?.target)?;
     if let Some(new) = new.into_iter().find(is_its) {
         return Ok(Some(new));
@@ -167,9 +169,9 @@ pub fn attachment(ctx: &Context, endpoint: &str) -> Result<Option<AttachmentReco
         .find(is_its))
 }
 
-/// The routers that containers of a network reach by it. Where the host is the gateway, or nobody,
-/// there are none: Docker connects the container to its own gateway network then, which also publishes
-/// ports.
+/// The gateways that a network's containers reach over it. There are none if the gateway is the
+/// host or unreachable; Docker then connects the container to its own gateway network, which also
+/// publishes ports.
 pub fn routers(
     ctx: &Context,
     network: &DockerNetwork,
@@ -197,16 +199,16 @@ pub fn routers(
     Ok(network.gateways.iter().filter(is_near).copied().collect())
 }
 
-/// Disconnects an endpoint; one that is not connected is success.
+/// Disconnects an endpoint, and succeeds if it is not connected.
 pub fn disconnect(ctx: &mut Context, endpoint: &str) -> Result<()> {
-    // The agent may give its record another name meanwhile.
+    // The agent may rename its record meanwhile.
     while let Some(record) = attachment(ctx, endpoint)? {
         if record.host_ifname.is_none() {
             remove_returned(ctx, &record, &link_of(endpoint)?)?;
         }
         let is_here = matches!(target_state::of(ctx, &record), Ok(TargetState::Here(_)));
         let sandbox = match &record.sandbox {
-            // Another process may have the id by now: there is none with this one.
+            // The process id may have been reused, so name one that cannot exist.
             Some(_) if !is_here => Some("/proc/0/ns/net".parse()?),
             sandbox => sandbox.clone(),
         };
@@ -221,8 +223,8 @@ pub fn disconnect(ctx: &mut Context, endpoint: &str) -> Result<()> {
     Ok(())
 }
 
-/// Removes a link that Docker has put back on the host. Without its mark, nobody takes it for one that
-/// was lost.
+/// Removes a link that Docker has returned to the host. Its mark is cleared first, so that the
+/// deletion is not taken for a lost link.
 fn remove_returned(ctx: &Context, record: &AttachmentRecord, name: &IfName) -> Result<()> {
     let mut host = ctx.host_netlink()?;
     let mark = record.mark();
@@ -248,7 +250,7 @@ fn remove_returned(ctx: &Context, record: &AttachmentRecord, name: &IfName) -> R
     done(Executor::new(&mut host, None, &ctx.interrupt).run_all(&steps))
 }
 
-/// Whether an attachment is of one of Docker's networks.
+/// Whether an attachment belongs to a Docker network.
 pub fn is_dockers(record: &AttachmentRecord) -> bool {
     let own = record.engine_network.as_ref();
     own.is_some_and(EngineNetwork::is_dockers)
@@ -270,7 +272,7 @@ fn endpoint_of(record: &AttachmentRecord) -> &str {
     own.map_or("", |own| &own.container)
 }
 
-/// The containers whose records do not say what Docker does.
+/// The containers whose records disagree with Docker.
 pub fn out_of_sync(ctx: &Context, listed: &[Listed]) -> Result<Vec<String>> {
     let all = all(ctx)?;
     let ends = listed.iter().flat_map(|one| {
@@ -293,7 +295,7 @@ pub fn out_of_sync(ctx: &Context, listed: &[Listed]) -> Result<Vec<String>> {
     Ok(ids)
 }
 
-/// The endpoints that netpipe has made links for, and Docker knows nothing of.
+/// The endpoints that have a link from netpipe but are unknown to Docker.
 pub fn unclaimed(ctx: &Context, listed: &[Listed]) -> Result<Vec<String>> {
     let known: HashSet<&String> = listed.iter().flat_map(|one| &one.endpoints).collect();
     let waiting = all(ctx)?
@@ -304,9 +306,9 @@ pub fn unclaimed(ctx: &Context, listed: &[Listed]) -> Result<Vec<String>> {
     Ok(endpoints)
 }
 
-/// Brings the records of a container's links to what Docker says: where it has put those that netpipe
-/// left on the host, what the container is called now, and from which networks it was disconnected
-/// while nobody listened. Gives those that are new, each with what became of it.
+/// Updates a container's records from Docker: where it moved the links that netpipe left on the
+/// host, the container's current name, and disconnects that were missed. Returns the result for
+/// each changed record.
 pub fn sync(ctx: &Context, container: &str) -> Result<Vec<Result<AttachmentRecord>>> {
     if !is_any(ctx)? {
         return Ok(Vec::new());
@@ -376,7 +378,7 @@ fn sync_one(
     Ok(Some(after))
 }
 
-/// Tells neighbours, who know the address by the MAC of the start before.
+/// Announces the addresses, which neighbours may still map to the previous start's MAC.
 fn announced(record: &AttachmentRecord) -> Step {
     Step::Announce {
         dev: record.owner.ifname.clone(),
@@ -386,7 +388,7 @@ fn announced(record: &AttachmentRecord) -> Step {
     }
 }
 
-/// The record of a link that Docker has moved into this place; none if it is not there.
+/// The updated record of a link that Docker has moved into this target; none if it is not there.
 fn moved(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -423,8 +425,8 @@ fn moved(
     Ok(Some(after))
 }
 
-/// Makes room for the record of a container that has its name from another one. That may run on under
-/// another name, which Docker tells of it; or it has ended, and Docker did not come to say so.
+/// Frees a name that another container's record has. That container may run under a new name, which
+/// Docker will report, or may have ended without an event.
 fn drop_former(ctx: &Context, owner: &Owner) -> Result<()> {
     let registry = ctx.registry()?;
     let Some(former) = registry.attachment(owner)? else {

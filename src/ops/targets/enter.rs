@@ -1,4 +1,4 @@
-//! Running a program of the host in a target's namespace.
+//! Runs a host program in a target's namespace.
 
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -10,8 +10,8 @@ use crate::ops::hints::spelling;
 use crate::spec::Target;
 use crate::sys::{enter, process};
 
-/// Moves this process into the target's network namespace, with mounts of its own. Gives
-/// what the user should know.
+/// Moves this process into the target's network namespace and a private mount namespace. Returns
+/// warnings.
 pub fn enter(ctx: &Context, target: &Target) -> Result<Vec<String>> {
     while_doing(&format!("cannot run a program in `{target}`"), || {
         let place = ctx.place(target, None);
@@ -25,7 +25,7 @@ pub fn enter(ctx: &Context, target: &Target) -> Result<Vec<String>> {
     })
 }
 
-/// A program is not waited with until a container runs, so that is nothing to advise.
+/// Replaces the hint to give `--wait`, which this command does not have.
 fn explain(ctx: &Context, target: &Target, error: Error) -> Error {
     match error.kind() {
         Kind::Failed if error.hints().iter().any(|hint| hint.contains("--wait")) => {
@@ -35,8 +35,8 @@ fn explain(ctx: &Context, target: &Target, error: Error) -> Error {
     }
 }
 
-/// Becomes the program, and so has its exit status. Returns only if that fails, with the
-/// shell's status for it: 127 if there is no such program, 126 if it cannot be run.
+/// Executes the program in place of this process. Returns only on failure, with the shell's status:
+/// 127 if there is no such program, 126 if it cannot be run.
 pub fn become_program(command: &[OsString]) -> Error {
     let Some((program, arguments)) = command.split_first() else {
         return Error::usage("no program is given");

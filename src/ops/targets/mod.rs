@@ -1,4 +1,4 @@
-//! Containers and namespaces as the targets of links: whether they are there, and working in them.
+//! Containers and namespaces as the targets of links: their state, and access to them.
 
 pub mod enter;
 pub mod old_netns;

@@ -1,6 +1,6 @@
-//! The namespace that a target had before. It lives on while something else is in it, such as a
-//! container that shared the network of one that has started again: with a link that is there
-//! alone, and its addresses answer.
+//! A target's previous namespace. It survives a restart while something else uses it, such as a
+//! container that shared its network. A link without a host end then stays there, and still answers
+//! for its addresses.
 
 use crate::error::{Context as _, Result};
 use crate::exec::Executor;
@@ -19,8 +19,8 @@ pub struct OldNetns {
     pub netlink: NetlinkSocket,
 }
 
-/// The namespace that an attachment was made in, if its link is there still. That of a pair goes
-/// with its other end, and a NIC comes home by itself or is waited for.
+/// The namespace in which an attachment was created, if its link is still there. Veth pairs are
+/// deleted by their other end, and a moved NIC returns by itself.
 pub fn find(ctx: &Context, record: &AttachmentRecord) -> Result<Option<OldNetns>> {
     let goes_otherwise = matches!(record.kind, LinkKind::Phys | LinkKind::Veth);
     let cookie = record.netns_cookie;
@@ -28,7 +28,7 @@ pub fn find(ctx: &Context, record: &AttachmentRecord) -> Result<Option<OldNetns>
         return Ok(None);
     }
     let opened = ctx.namespaces().get(&cookie).map(|path| Netns::open(path));
-    // The file may be another's by now.
+    // The file may refer to another namespace by now.
     let same = |netns: &Netns| netns.cookie().is_ok_and(|own| own == cookie);
     let Some(netns) = opened.and_then(Result::ok).filter(same) else {
         return Ok(None);
@@ -42,7 +42,7 @@ pub fn find(ctx: &Context, record: &AttachmentRecord) -> Result<Option<OldNetns>
     Ok(has_it.then_some(OldNetns { netns, netlink }))
 }
 
-/// Takes the link down there, so that another one can have its addresses.
+/// Removes the link from the old namespace, so that a new one can have its addresses.
 pub fn leave(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let Some(mut old) = find(ctx, record)? else {
         return Ok(());

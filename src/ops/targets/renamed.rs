@@ -1,13 +1,12 @@
-//! Containers that were renamed since they were attached: their records keep the name that they
-//! were made with, and another container may have it now.
+//! Containers that were renamed after an attach. Their records keep the old name, which another
+//! container may have now.
 
 use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Engine;
 use crate::spec::{Target, shown};
 
-/// Tells of each record under whose name people would now look for another container. An engine
-/// that does not answer soon has nothing to say.
+/// Warns about each record whose container has been renamed. A slow engine is skipped.
 pub fn tell<'r>(ctx: &Context, records: impl IntoIterator<Item = &'r AttachmentRecord>) {
     let of_container = records.into_iter().filter_map(|record| {
         let name = match &record.owner.target {

@@ -1,4 +1,5 @@
-//! A target that is open for work: its namespace, its contents and its netlink sockets.
+//! A target that is open for changes: its namespace, a snapshot of its contents, and the netlink
+//! sockets.
 
 use super::target_state::{self, TargetState};
 use crate::error::{Error, Result};
@@ -13,7 +14,7 @@ use crate::spec::{IfName, NetworkName, PeerSpec};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::sysctl;
 
-/// A target open for work: its namespace, what is in it, and the netlink sockets.
+/// A target that is open for changes.
 #[derive(Debug)]
 pub struct Site<'a> {
     pub place: &'a Place,
@@ -21,16 +22,16 @@ pub struct Site<'a> {
     pub target: NetlinkSocket,
     pub host: NetlinkSocket,
     pub far: Option<Far>,
-    /// The far ends of wires in it, each with the near end, if something new is planned.
+    /// The far ends of veth pairs in it, each with its near end. Read only for new attachments.
     pub veths: Vec<(IfName, Owner)>,
-    /// How many addresses that `auto` chose others took first.
+    /// How often another process took an `auto` address first.
     pub lost: u32,
-    /// The registers in which `auto` found no free address.
+    /// The address spaces in which `auto` found no free address.
     pub full: Vec<NetworkName>,
 }
 
 impl<'a> Site<'a> {
-    /// Opens a target, and reads what is inside with the settings named.
+    /// Opens a target, and reads its state with the named sysctls.
     pub fn open(
         ctx: &Context,
         place: &'a Place,
@@ -60,7 +61,7 @@ impl<'a> Site<'a> {
         Self::open(ctx, place, |inside| addressing::settings_of(record, inside))
     }
 
-    /// The executor of steps here, on the host and at the far end.
+    /// An executor for steps in this target, on the host and at the far end.
     pub fn executor<'s>(&'s mut self, ctx: &'s Context) -> Executor<'s> {
         let far = self.far.as_mut();
         let far = far.map(|far| (&far.place.netns, &mut far.netlink));
@@ -69,7 +70,7 @@ impl<'a> Site<'a> {
     }
 }
 
-/// The other target, open for work.
+/// The open target at the far end of a veth pair.
 #[derive(Debug)]
 pub struct Far {
     pub place: Place,
@@ -90,7 +91,7 @@ impl Far {
         })
     }
 
-    /// Opens the other target for a wire that a request asks for.
+    /// Opens the far target of a requested veth pair.
     pub fn requested(place: Place, peer: &PeerSpec) -> Result<Self> {
         let families = Families::of(peer.addresses.iter().map(|address| address.ip));
         let any = IfName::eth(0);
@@ -99,7 +100,7 @@ impl Far {
         })
     }
 
-    /// Opens the other target of a recorded wire.
+    /// Opens the far target of a recorded veth pair.
     pub fn recorded(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Self>> {
         let Some(far) = record.far() else {
             return Ok(None);
@@ -131,14 +132,14 @@ impl Far {
     }
 }
 
-/// The contents of a namespace that is not there yet, or not known.
+/// A stand-in snapshot for a namespace that does not exist yet, or is unknown.
 fn not_there_yet(ctx: &Context, settings: impl FnOnce(&Inside) -> Vec<String>) -> Result<Inside> {
     let lo = links::find(&mut ctx.host_netlink()?, &"lo".parse()?)?;
     let mut inside = Inside {
         links: Vec::from_iter(lo),
         ..Inside::default()
     };
-    // The host's tell at least which there are.
+    // The host's sysctls at least show which ones exist.
     let known = settings(&inside).into_iter();
     inside.sysctls = known
         .filter_map(|key| Some((key.clone(), sysctl::get(&key)?)))

@@ -1,5 +1,5 @@
-//! Whether what a record speaks of is still there. A container is known by its id: its
-//! name may be another one's by now, or it may have been renamed.
+//! Whether a record's target still exists. A container is identified by its id, because it may have
+//! been renamed, and its name reused.
 
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
@@ -14,14 +14,14 @@ use crate::sys::netns::Netns;
 #[derive(Debug)]
 pub enum TargetState {
     Here(Box<Place>),
-    /// Where it was is another namespace now.
+    /// The target's name or path now refers to another namespace.
     Renewed(Box<Place>),
-    /// The container is gone, and another one runs under its name: it was made anew, of another
-    /// image perhaps, and a repair plugs it in.
+    /// The container is gone and a new one runs under its name, perhaps of another image. A repair
+    /// attaches it.
     Recreated(Box<Place>),
-    /// A container that does not run: its attachments wait for it.
+    /// The container is not running. Its attachments wait for it.
     Stopped,
-    /// It will not come back; why.
+    /// The target is gone for good, for this reason.
     Gone(String),
 }
 
@@ -42,7 +42,7 @@ impl TargetState {
         }
     }
 
-    /// The same for a command that needs the place.
+    /// The place, or an error with a hint.
     pub fn or_refuse(self, target: &Target) -> Result<Box<Place>> {
         let hint = match self {
             Self::Gone(_) => "`netpipe gc` removes what was recorded",
@@ -56,21 +56,21 @@ impl TargetState {
     }
 }
 
-/// Whether a target is there, as far as can be told.
+/// Whether a target exists, as far as is known.
 #[derive(Debug, Clone, Copy)]
 pub enum Presence<'a> {
-    /// It is, with this namespace.
+    /// It exists, with this namespace.
     Here(&'a Place),
-    /// It is gone, or does not run.
+    /// It is gone or not running.
     Gone,
-    /// Nobody answers who would know.
+    /// Its engine is unreachable.
     Unknown,
 }
 
-/// Judges a record.
+/// The current state of a record's target.
 ///
 /// # Errors
-/// If it cannot be judged: nothing may be done about it then.
+/// The state is unknown, so the record must be left alone.
 pub fn of(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
     refuse_elsewhere(ctx, record)?;
     if record.awaits_engine() {
@@ -88,16 +88,16 @@ pub fn of(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
     }
 }
 
-/// A record under the locks of its ends, and what became of its target.
+/// A record under the locks of its ends, with its target's state.
 pub struct Locked {
     pub record: AttachmentRecord,
     pub target_state: TargetState,
     pub locks: Vec<TargetLock>,
 }
 
-/// Judges a record whose ends are to be locked next. While an engine starts a container, it answers
-/// only once the hook has ended, and that waits for the same lock: so both ends are asked about before,
-/// and the answers are kept for the questions under the locks.
+/// Like [`of`], for a record whose ends are about to be locked. While an engine starts a container,
+/// it answers only after the hook has ended, and the hook waits for the same lock. So both ends are
+/// queried first, and the answers are cached for use under the locks.
 pub fn ahead(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
     if let Some(far) = record.far() {
         of(ctx, &far)?;
@@ -105,7 +105,7 @@ pub fn ahead(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
     of(ctx, record)
 }
 
-/// Judges a record and locks its ends; none if it has gone meanwhile.
+/// Finds the target's state and locks the record's ends; none if the record is gone by then.
 pub fn locked(ctx: &Context, seen: &AttachmentRecord) -> Result<Option<Locked>> {
     let mut seen = seen.clone();
     loop {
@@ -140,8 +140,7 @@ pub fn locked(ctx: &Context, seen: &AttachmentRecord) -> Result<Option<Locked>> 
     }
 }
 
-/// Refuses a record whose links are in another host namespace: from here its target may
-/// look as if it were gone.
+/// Refuses a record from another host network namespace, whose target may look gone from here.
 pub fn refuse_elsewhere(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     if !record.is_elsewhere(ctx.boot_id()?, ctx.host_cookie) {
         return Ok(());
@@ -153,8 +152,8 @@ pub fn refuse_elsewhere(ctx: &Context, record: &AttachmentRecord) -> Result<()> 
     .hint("run netpipe there, or give another --state-dir here"))
 }
 
-/// Judges the record of a container whose namespace its engine has told: one that starts again gets
-/// another one.
+/// The state of a container whose engine supplied the namespace. After a restart it has another
+/// one.
 fn in_sandbox(ctx: &Context, record: &AttachmentRecord, sandbox: &Target) -> Result<TargetState> {
     let wait = Wait::default();
     match Place::in_sandbox(&record.owner.target, sandbox, &wait) {
@@ -166,7 +165,7 @@ fn in_sandbox(ctx: &Context, record: &AttachmentRecord, sandbox: &Target) -> Res
             let is_there = record.boot_id == ctx.boot_id()?
                 && ctx.namespaces().contains_key(&record.netns_cookie);
             match is_there {
-                // A netpipe in a container may not see what was mounted since.
+                // A netpipe in a container may not see later mounts.
                 true => Err(Error::failed(format!(
                     "its network namespace is there, but not at `{sandbox}`"
                 ))),
@@ -177,8 +176,7 @@ fn in_sandbox(ctx: &Context, record: &AttachmentRecord, sandbox: &Target) -> Res
     }
 }
 
-/// Asks an engine about a container of a target. Under the target's lock the last answer counts, if
-/// there is one.
+/// Asks an engine about a target's container. Under the target's lock, a cached answer is used.
 fn ask_engine(
     ctx: &Context,
     target: &Target,
@@ -205,7 +203,7 @@ fn container(ctx: &Context, record: &AttachmentRecord, name: &str) -> Result<Tar
     let target = &record.owner.target;
     let asked = record.container.as_deref().unwrap_or(name);
     let mut engine = ctx.engine_of(record)?;
-    // A netpipe that runs in a container may not see it.
+    // A netpipe that runs in a container may not see the directory.
     let directory = record.described_in.as_ref().filter(|path| path.is_dir());
     let found = match (ask_engine(ctx, target, &mut engine, asked)?, directory) {
         (None, Some(directory)) => starting::described(directory, asked)?,
@@ -246,11 +244,11 @@ fn existing(
     }
     match Place::of_found(engine, found, &ctx.interrupt) {
         Ok(mut place) => {
-            // The records and locks keep their name, whatever the container is called now.
+            // Records and locks keep their name, even if the container was renamed.
             place.target.clone_from(&record.owner.target);
             Ok(TargetState::Here(Box::new(place)))
         }
-        // It ended just now.
+        // The container has just stopped.
         Err(error) if matches!(error.kind(), Kind::Failed | Kind::NotFound) => {
             Ok(TargetState::Stopped)
         }
@@ -258,14 +256,14 @@ fn existing(
     }
 }
 
-/// Judges a record whose container is gone, by the container that has its name now.
+/// The state of a record whose container is gone, given the container that has its name now.
 fn recreated(
     ctx: &Context,
     record: &AttachmentRecord,
     engine: &mut Engine,
     heir: Container,
 ) -> Result<TargetState> {
-    // One that was found by its id, or by the start of it, has another name.
+    // A container that was found by its id or id prefix has another name.
     let same_name = matches!(&record.owner.target, Target::Container(name) if *name == heir.name);
     let place = match same_name {
         true => Place::of_found(engine, heir, &ctx.interrupt),
@@ -285,10 +283,8 @@ fn recreated(
     }
 }
 
-/// Refuses an engine's word that there is no such container unless it would know: only the
-/// one that a container was found with can tell that it is gone. A record that does not say
-/// which one that was may be of any, so the kernel has to say the same: the link goes with
-/// the container's namespace, and with the boot.
+/// Accepts "no such container" only from the container's own engine. If the record names no engine,
+/// the kernel must confirm it: the link disappears with the container's namespace, and at a reboot.
 fn may_know(ctx: &Context, record: &AttachmentRecord, engine: &Engine) -> Result<()> {
     let asked = engine.address();
     match &record.engine {
@@ -309,7 +305,7 @@ fn may_know(ctx: &Context, record: &AttachmentRecord, engine: &Engine) -> Result
     }
 }
 
-/// Whether the kernel has the host's end still, and so the namespace of the other one.
+/// Whether the host end still exists, and therefore the namespace of its peer.
 fn has_link(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     if record.boot_id != ctx.boot_id()? {
         return Ok(false);
@@ -334,8 +330,8 @@ fn namespace(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
             })
         }
         Err(error) if error.kind() == Kind::Usage && is_own(record)? => {
-            // A process that has the id now may run on the host; of anything else this says
-            // that netpipe does not run where the record was made.
+            // A reused process id may belong to a host process. For any other target, this means
+            // that netpipe is not running where the record was created.
             let sure = record.owner.target.is_of_process() && record.host_cookie != 0;
             match sure {
                 true => Ok(TargetState::Gone(error.to_string())),
@@ -349,7 +345,7 @@ fn namespace(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
     }
 }
 
-/// Whether the record's target leads to the namespace that netpipe itself runs in.
+/// Whether the record's target refers to netpipe's own namespace.
 fn is_own(record: &AttachmentRecord) -> Result<bool> {
     let there = record.owner.target.path().map(|path| Netns::open(&path));
     match there {
@@ -358,7 +354,7 @@ fn is_own(record: &AttachmentRecord) -> Result<bool> {
     }
 }
 
-/// Refuses to let go of a container's record while that container is there.
+/// Refuses to drop a record while its container still exists.
 pub fn refuse_alive(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     if let TargetState::Gone(_) | TargetState::Recreated(_) = of(ctx, record)? {
         return Ok(());

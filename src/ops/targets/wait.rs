@@ -1,5 +1,4 @@
-//! Waiting, inside a container, for an interface to be usable. Needs no privilege, no
-//! engine and no store.
+//! Waits inside a container until an interface is usable. Needs no privilege, engine or store.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -11,7 +10,7 @@ use crate::sys::monitor::LinkEvents;
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::signal::Interrupt;
 
-/// The missing condition for the use of an interface.
+/// The reason why an interface is not usable yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Lacks {
     Link,
@@ -29,7 +28,7 @@ impl fmt::Display for Lacks {
     }
 }
 
-/// Returns once one of the interfaces is up in this namespace and has carrier, and says which.
+/// Waits until one of the interfaces is up and has carrier in this namespace, and returns it.
 pub fn wait<'n>(
     names: &'n [IfName],
     timeout: Option<Duration>,
@@ -39,7 +38,7 @@ pub fn wait<'n>(
     let named = named.join(" or ");
     let cannot = || format!("cannot wait for {named}");
     let end = timeout.map(|timeout| Instant::now() + timeout);
-    // Subscribed first, looked second: what comes in between wakes the sleep.
+    // Subscribe before looking, so that no change in between is missed.
     let events = LinkEvents::subscribe().or_failed(cannot)?;
     let mut netlink = NetlinkSocket::open().or_failed(cannot)?;
     loop {
@@ -64,7 +63,7 @@ fn lacks(link: Option<&Link>) -> Option<Lacks> {
     match link {
         None => Some(Lacks::Link),
         Some(link) if !link.up => Some(Lacks::Up),
-        // A new link counts as running until the kernel has looked at its carrier.
+        // A new link counts as running until the kernel has checked its carrier.
         Some(link) if !(link.running && link.carrier) => Some(Lacks::Carrier),
         Some(_) => None,
     }

@@ -1,5 +1,5 @@
-//! Many attaches by one process. Those of a target go together, and several targets share
-//! one transaction of the store (`group`). Each attachment is still all or nothing by itself.
+//! Many attaches in one process. Those of a target run together, and several targets share one
+//! store transaction (`group`). Each attachment is still atomic by itself.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,9 +11,8 @@ use crate::ops::attachment::attach;
 use crate::spec::{Attachment, Target};
 use crate::sys::lock;
 
-/// Attaches all of these, in groups; gives each one's outcome in the order given, and
-/// tells `progress` how many are done. Requests for one target keep their order, so that
-/// each is planned with what the one before it made.
+/// Attaches in groups, reports the count to `progress`, and returns the outcomes in request order.
+/// Requests for one target keep their order, so that each plan sees the previous one's result.
 pub fn attach_all(
     ctx: &Context,
     requests: &[Attachment],
@@ -40,8 +39,8 @@ pub fn attach_all(
                 Some(Err(error)) if indices.len() == 1 => {
                     outcomes.extend(indices.into_iter().zip([Err(error)]));
                 }
-                // Something in it is out of the ordinary, or one of several has failed: one by
-                // one, each has its say.
+                // The group cannot be batched, or one request failed: retry one by one, so that
+                // each gets its own result.
                 _ => {
                     let each = job.requests.iter();
                     let each = each.map(|request| attach::attach(ctx, request, None));
@@ -60,8 +59,7 @@ fn together(jobs: &[Job<'_>]) -> bool {
     several && all.all(|request| group::is_plain(request))
 }
 
-/// Takes the first of a queue, and with a plain one those plain ones behind it that there is room
-/// for.
+/// Takes the queue's first request and, if it is plain, the following plain ones that fit.
 fn take(requests: &[Attachment], queue: &mut VecDeque<usize>, room: &mut usize) -> Vec<usize> {
     let mut taken: Vec<usize> = Vec::new();
     while let Some(index) = queue.front().copied() {
@@ -81,9 +79,9 @@ fn take(requests: &[Attachment], queue: &mut VecDeque<usize>, room: &mut usize) 
     taken
 }
 
-/// The next requests that go together, by target: as many as fit into one transaction, each
-/// target with a lock that is a file of its own. One that is not plain goes by itself. One
-/// whose target is not there has its outcome already.
+/// The next group, by target: as many requests as fit into one transaction, from targets that do
+/// not share a lock file. A request that is not plain runs alone. One whose target is missing fails
+/// here.
 fn pick<'r>(
     ctx: &Context,
     requests: &'r [Attachment],
@@ -103,7 +101,7 @@ fn pick<'r>(
         }
         let place = match ctx.place(target, None) {
             Ok(place) if buckets.insert(lock::bucket(&place.target.to_string())) => place,
-            // Another one's lock is in the same file, or it is the same target: later.
+            // It shares a lock file with a target in this group, or is the same target: defer it.
             Ok(_) => continue,
             Err(error) => {
                 if let Some(index) = queue.pop_front() {
@@ -124,7 +122,7 @@ fn pick<'r>(
     picked
 }
 
-/// One error for many lines, each named.
+/// Combines the errors of many input lines, each with its line number.
 pub fn failures(errors: Vec<(usize, Error)>, total: usize) -> Result<()> {
     if errors.is_empty() {
         return Ok(());

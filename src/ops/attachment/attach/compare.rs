@@ -13,31 +13,31 @@ use crate::spec::{Attachment, LinkKind};
 pub struct Difference {
     /// The contradictions, each as `MTU is 1500, not 9000`.
     pub conflicts: Vec<String>,
-    /// How many of them are an address that it has with another prefix length.
+    /// The number of conflicts that are only a different prefix length.
     pub resized: usize,
-    /// Literal addresses the attachment lacks.
+    /// Static addresses that the attachment lacks.
     pub addresses: Vec<IpNetwork>,
     pub auto: bool,
     pub asks: Vec<LeaseKind>,
 }
 
 impl Difference {
-    /// Whether the request asks for just what is there.
+    /// Whether the attachment already satisfies the request.
     pub fn is_none(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Whether it asks for addresses that netpipe gives.
+    /// Whether the request adds static or `auto` addresses.
     pub fn adds_addresses(&self) -> bool {
         self.auto || !self.addresses.is_empty()
     }
 
-    /// Whether it is about the very attachment, but for the length of a prefix.
+    /// Whether prefix lengths are the only conflicts.
     pub fn only_resizes(&self) -> bool {
         self.resized > 0 && self.resized == self.conflicts.len()
     }
 
-    /// Notes the addresses that are asked for: those that it lacks, and those that it has otherwise.
+    /// Collects the requested addresses that are missing or have another prefix length.
     fn check_addresses(&mut self, request: &Attachment, record: &AttachmentRecord) {
         for ip in request.static_addresses().map(|address| address.ip) {
             if record.addresses.contains(&ip) {
@@ -56,7 +56,7 @@ impl Difference {
         }
     }
 
-    /// Notes what is at odds with what is asked for.
+    /// Adds a conflict if a requested value differs.
     fn check(&mut self, what: &str, is: &impl ToString, asked: Option<impl ToString>) {
         let is = is.to_string();
         let asked = asked.map(|asked| asked.to_string());
@@ -67,19 +67,19 @@ impl Difference {
     }
 }
 
-/// The text of something, or the word for nothing.
+/// The value as text, or `nothing`.
 fn or<T: ToString>(value: Option<T>, nothing: &str) -> String {
     value.map_or_else(|| nothing.to_owned(), |value| value.to_string())
 }
 
-/// Compares a request with a record. Options that the request leaves open do not count.
+/// Compares a request with a record. Options that the request omits are ignored.
 pub fn difference(request: &Attachment, record: &AttachmentRecord) -> Difference {
     let mut found = Difference::default();
     let (plug, wanted_plug) = plugs(request, record);
     found.check("link", &plug, Some(wanted_plug));
     found.check("kind", &record.kind, request.link.kind);
     found.check("MAC", &record.mac, request.mac.as_ref().map(|mac| mac.0));
-    // A tunnel on the bridge may have made it smaller since.
+    // A tunnel on the bridge may have lowered the MTU since.
     let mtu = request
         .mtu
         .filter(|asked| record.asked_mtu != Some(asked.0));
@@ -111,19 +111,19 @@ pub fn difference(request: &Attachment, record: &AttachmentRecord) -> Difference
     found
 }
 
-/// Compares what a link on a NIC has beyond others.
+/// Compares the options of a macvlan or ipvlan.
 fn of_nic(request: &Attachment, record: &AttachmentRecord, found: &mut Difference) {
     let nic = record.nic.as_ref();
     let mode = or(nic.map(|nic| nic.mode), "none");
     found.check("mode", &mode, request.nic.mode);
     let svlan = or(nic.and_then(|nic| nic.svlan), "none");
     let asked = request.nic.svlan;
-    // A request that names a VLAN of a NIC says all of it.
+    // A request that names a NIC's VLAN also fixes the outer VLAN, even by omitting it.
     let says = asked.is_some() || nic.is_some() && request.vlan.is_some();
     found.check("provider's VLAN", &svlan, says.then(|| or(asked, "none")));
 }
 
-/// Compares what only some kinds of link have.
+/// Compares the options of IPoIB links and veth pairs.
 fn of_kind(request: &Attachment, record: &AttachmentRecord, found: &mut Difference) {
     let (was, asked) = (&record.ipoib, &request.ipoib);
     found.check("partition", &or(was.pkey, "the parent's"), asked.pkey);
@@ -138,7 +138,7 @@ fn of_kind(request: &Attachment, record: &AttachmentRecord, found: &mut Differen
     }
 }
 
-/// Compares what its DHCP clients are told. How long they wait is no part of what it is.
+/// Compares the DHCP client options. The timeout is not part of an attachment's identity.
 fn told(request: &Attachment, record: &AttachmentRecord, found: &mut Difference) {
     let (is, asked) = (&record.leasing.told, &request.dhcp);
     let client_id = or(is.client_id.as_ref(), "the owner's");
@@ -147,7 +147,7 @@ fn told(request: &Attachment, record: &AttachmentRecord, found: &mut Difference)
     found.check("DHCP host name", &hostname, asked.hostname.as_ref());
 }
 
-/// The link of the attachment, and the one that the request wants.
+/// The recorded link and the requested one.
 fn plugs(request: &Attachment, record: &AttachmentRecord) -> (String, String) {
     match (&record.peer, &request.peer) {
         (Some(peer), Some(_)) => {
@@ -196,8 +196,8 @@ fn missing_parts(request: &Attachment, record: &AttachmentRecord) -> Vec<String>
     missing
 }
 
-/// The recorded attachment a request speaks of: the one of the interface it names, or
-/// else one that has all it asks for, if only with other prefix lengths.
+/// The attachment that a request refers to: that of the named interface, or else one that satisfies
+/// it, if need be with other prefix lengths.
 pub fn counterpart<'r>(
     request: &Attachment,
     records: &'r [AttachmentRecord],
@@ -230,8 +230,8 @@ pub fn conflict(record: &AttachmentRecord, difference: &Difference) -> Error {
     })
 }
 
-/// The request for what takes an attachment's place: a shape is given to an interface by a
-/// command of its own, and stays until one clears it, or asks for another.
+/// Copies the replaced attachment's shape into the request. Shaping is set by its own command, and
+/// lasts until it is cleared or changed.
 pub fn keep_shape(request: &Attachment, before: &AttachmentRecord) -> Attachment {
     let mut request = request.clone();
     request.shape = request.shape.or(before.shape);

@@ -1,4 +1,4 @@
-//! A new attachment on its way: what it will be, before anything is reserved.
+//! Builds the record and the plan of a new attachment, before anything is reserved.
 
 use std::net::IpAddr;
 
@@ -24,7 +24,7 @@ use crate::resolve::{Inside, Place};
 use crate::spec::{Attachment, IfName, LinkKind, Mac, NetworkName, NetworkSpec, NicMode};
 use crate::sys::firewall::BridgeRule;
 
-/// The interface a new attachment gets: the one asked for, or the first free one.
+/// A new attachment's interface name: the requested one, or the first free one.
 pub fn ifname(
     request: &Attachment,
     (place, inside): (&Place, &Inside),
@@ -40,7 +40,7 @@ pub fn ifname(
     request.ifname.clone().unwrap_or_else(chosen)
 }
 
-/// A new attachment on its way.
+/// A new attachment before its addresses are chosen.
 pub struct Draft {
     pub record: AttachmentRecord,
     pub attach_point: AttachPoint,
@@ -63,8 +63,8 @@ fn owner(
 }
 
 impl Draft {
-    /// The record for a request in this target, which has `records`: names chosen, nothing
-    /// reserved.
+    /// Drafts the record for a request in a target that has `records`. Chooses names, and reserves
+    /// nothing.
     pub fn new(
         ctx: &Context,
         site: &mut Site<'_>,
@@ -133,7 +133,7 @@ impl Draft {
             shape: request.shape,
             firewall: request.firewall,
             rules: rules.clone(),
-            // The frames that netpipe sends are Ethernet's.
+            // netpipe can only send Ethernet frames.
             announce: request.announce && kind != LinkKind::Ipoib,
             restoring: false,
             detaching: false,
@@ -151,7 +151,7 @@ impl Draft {
         })
     }
 
-    /// Chooses the addresses and plans the steps: all that can be done before a reservation.
+    /// Chooses the addresses and plans the steps, which is all that can precede the reservation.
     pub fn finish(
         mut self,
         ctx: &Context,
@@ -190,7 +190,7 @@ impl Draft {
         warnings
     }
 
-    /// Fills in the addresses; `auto` ones are chosen, not reserved yet.
+    /// Fills in the addresses. `auto` ones are chosen but not yet reserved.
     fn choose_addresses(
         &mut self,
         ctx: &Context,
@@ -201,7 +201,7 @@ impl Draft {
         let pool = record.network.as_ref().map(|name| Pool {
             name,
             spec: self.network.as_ref(),
-            // The previous attachment's addresses may be taken over.
+            // The replaced attachment's addresses may be reused.
             own: record.replaces.as_ref().map(|_| &record.owner),
         });
         let given = request.static_addresses().map(|address| address.ip);
@@ -226,7 +226,7 @@ impl Draft {
         Ok(())
     }
 
-    /// The steps, with what they displace noted in the record.
+    /// Plans the steps, and saves what they displace in the record.
     fn plan(&mut self, site: &Site<'_>) -> Result<Vec<Step>> {
         check_parts(&self.record)?;
         policy_step::refuse_clash(&self.record, &site.inside)?;
@@ -242,7 +242,7 @@ impl Draft {
     }
 }
 
-/// A warning for a default route that was to join another one and replaces it.
+/// A warning if a default route with an explicit metric replaces another instead of joining it.
 fn same_metric(record: &AttachmentRecord, steps: &[Step]) -> Option<String> {
     let metric = record.metric?;
     steps.iter().find_map(|step| match step {
@@ -255,14 +255,14 @@ fn same_metric(record: &AttachmentRecord, steps: &[Step]) -> Option<String> {
     })
 }
 
-/// A new attachment that has only to be reserved and made.
+/// A planned attachment, ready to be reserved and created.
 pub struct Planned {
     pub record: AttachmentRecord,
     pub steps: Vec<Step>,
     pub warnings: Vec<String>,
 }
 
-/// The network that the addresses are registered in, unless they are not.
+/// The network in which the addresses are recorded; none with `--no-register`.
 fn network_of(common: &Common, request: &Attachment, link: &IfName) -> Result<Option<NetworkName>> {
     Ok(match &request.network {
         _ if !request.register => None,
@@ -289,7 +289,7 @@ fn refuse_taken(site: &Site<'_>, ifname: &IfName) -> Result<()> {
     .hint("give another name with --ifname"))
 }
 
-/// The name of the link, and the far end of one that is a wire.
+/// The link's name, and the far end if it is a veth pair between two targets.
 fn link(
     ctx: &Context,
     site: &Site<'_>,
@@ -315,8 +315,8 @@ fn host_end(site: &mut Site<'_>, request: &Attachment, owner: &Owner) -> Result<
     Ok((name, names::host_mac(owner, cookie)))
 }
 
-/// The name that pipework gives the host's end, if that is asked for, fits and is free. No
-/// more than a wish: a record keeps it when the container has another process.
+/// pipework's name for the host end, if it is requested, fits and is free. It is best effort: the
+/// record keeps the name when the container's process id changes.
 fn pid_name(site: &mut Site<'_>, request: &Attachment, owner: &Owner) -> Option<IfName> {
     let pid = site.place.pid().filter(|_| request.pid_names)?;
     let name: IfName = format!("v{}pl{pid}", owner.ifname).parse().ok()?;
@@ -339,7 +339,8 @@ fn home(
     phys::home(ctx, &mut site.host, link, &asked).map(Some)
 }
 
-/// The MAC inside the target: the one asked for, else a NIC's own, else one by the owner.
+/// The MAC in the target: the requested one, else a moved NIC's own, else one derived from the
+/// owner.
 fn mac_of(ctx: &Context, request: &Attachment, home: Option<&Home>, owner: &Owner) -> Result<Mac> {
     let given = request.mac.as_ref().map(|mac| mac.0);
     if let Some(mac) = given.or(home.map(|home| home.mac)) {
@@ -353,7 +354,7 @@ fn mac_of(ctx: &Context, request: &Attachment, home: Option<&Home>, owner: &Owne
     else {
         return Ok(mac);
     };
-    // One that was renamed since may run with it.
+    // A container that was renamed may still be running with this MAC.
     let having = ctx.registry()?.attachments_naming(&[&mac.to_string()])?;
     let is_taken = having
         .iter()
@@ -364,7 +365,7 @@ fn mac_of(ctx: &Context, request: &Attachment, home: Option<&Home>, owner: &Owne
     })
 }
 
-/// Refuses a name that the far end of a wire has, whether that is there or not.
+/// Refuses the name of a veth pair's recorded far end, even if that link is missing.
 fn refuse_far_end(site: &Site<'_>, owner: &Owner) -> Result<()> {
     let mut veths = site.veths.iter();
     let Some((ifname, near)) = veths.find(|(name, _)| *name == owner.ifname) else {
@@ -417,7 +418,7 @@ fn refuse_others_options(request: &Attachment, kind: LinkKind) -> Result<()> {
     }
 }
 
-/// The kinds of leases that the request needs.
+/// The kinds of lease that the request needs.
 fn leasing(request: &Attachment, kind: LinkKind) -> Result<Leasing> {
     let asks: Vec<LeaseKind> = request.addresses.iter().filter_map(LeaseKind::of).collect();
     let Some(first) = asks.first() else {
@@ -441,13 +442,13 @@ fn leasing(request: &Attachment, kind: LinkKind) -> Result<Leasing> {
         asks,
         told: request.dhcp.clone(),
         unprobed: !request.probe,
-        // Nobody waits beside a container that asked for it itself.
+        // At a container's start no foreground process could renew the leases.
         held: request.at_start.is_some(),
         ..Leasing::default()
     })
 }
 
-/// Refuses a name for what a kind of link does not have.
+/// Refuses `--host-ifname` for a link kind without a host end.
 fn no_host_end(request: &Attachment, kind: LinkKind) -> Result<Option<(IfName, Mac)>> {
     match &request.host_ifname {
         None => Ok(None),
@@ -457,7 +458,7 @@ fn no_host_end(request: &Attachment, kind: LinkKind) -> Result<Option<(IfName, M
     }
 }
 
-/// Refuses a name for the host's end that is taken.
+/// Refuses a host end name that is taken.
 fn free_host_ifname(site: &mut Site<'_>, name: &IfName) -> Result<IfName> {
     let taken = links::find(&mut site.host, name)?;
     match taken {

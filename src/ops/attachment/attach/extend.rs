@@ -17,12 +17,12 @@ use crate::spec::{Attachment, LinkKind};
 pub struct Extension {
     pub pending: AttachmentRecord,
     pub steps: Vec<Step>,
-    /// Its link, if it gets addresses.
+    /// The attach point, if addresses are added.
     pub on: AttachPoint,
     pub warnings: Vec<String>,
 }
 
-/// The record of an attachment that is to get more.
+/// The pending record with the additions.
 fn extended(
     record: &AttachmentRecord,
     request: &Attachment,
@@ -47,7 +47,7 @@ fn extended(
     pending
 }
 
-/// Plans what an attachment lacks of a request: addresses, and whom it is to ask for more.
+/// Plans the addresses and leases that a request adds to an attachment.
 pub fn extension(
     ctx: &Context,
     site: &mut Site<'_>,
@@ -59,7 +59,7 @@ pub fn extension(
         Some(name) => ctx.registry()?.network(name)?,
         None => None,
     };
-    // A NIC that has moved is no longer here to be looked up.
+    // A moved NIC can no longer be looked up on the host.
     let on = match difference.adds_addresses() && record.kind != LinkKind::Phys {
         true => nic::attach_point_of(ctx, &mut site.host, request, None)?,
         false => AttachPoint::Nothing,
@@ -76,7 +76,7 @@ pub fn extension(
     check_parts(&pending)?;
     policy_step::refuse_clash(&pending, &site.inside)?;
     let mut steps = steps::addressing_steps(&pending, &[], &added, &site.inside)?;
-    // Its routes are there.
+    // The attachment's routes exist already.
     steps.retain(|step| !matches!(step, Step::AddRoute(_) | Step::DelRoute(_)));
     steps.extend(nic_side::routes_to(&mut site.host, &pending, &added)?);
     steps.extend(lease::questions(&pending, &difference.asks, &site.inside));

@@ -1,6 +1,5 @@
-//! New attachments on their way: of one target, or of several in one transaction, each target's
-//! all or none. Each target is locked, entered and read once; what is planned later sees what was
-//! planned before it.
+//! Creates new attachments for one target, or for several in one transaction; each target gets all
+//! or none. Each target is locked, entered and read once, and each plan sees the earlier ones.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -26,7 +25,7 @@ use crate::spec::{Attachment, Target, shown};
 use crate::sys::link::Link;
 use crate::sys::lock::Lock;
 
-/// The most operations of a transaction (etcd's default of --max-txn-ops).
+/// The maximum number of operations in a transaction (etcd's default of --max-txn-ops).
 pub(crate) const OPERATIONS: usize = 128;
 
 #[derive(Debug)]
@@ -36,19 +35,19 @@ pub(crate) struct Job<'a> {
     pub requests: Vec<&'a Attachment>,
 }
 
-/// Whether a request can be planned with others: it touches its target and a bridge alone,
-/// and nothing has to be asked for its addresses.
+/// Whether a request can be batched: it touches only its target and a bridge, and its addresses
+/// need no allocation or lease.
 pub(crate) fn is_plain(request: &Attachment) -> bool {
     !request.stands_alone() && !request.wants_auto()
 }
 
-/// How many operations of a transaction a plain request takes.
+/// The number of transaction operations for a plain request.
 pub(crate) fn size(request: &Attachment) -> usize {
     2 + request.addresses.len()
 }
 
-/// Attaches to several targets; gives each one's outcome. None if one of the requests is not
-/// simply new, or another process came in between: nothing has changed then.
+/// Attaches to several targets, and returns each one's outcome. Returns none, with nothing changed,
+/// if a request is not simply new or another process interfered.
 pub(crate) fn attach(ctx: &Context, jobs: &[Job<'_>]) -> Option<Vec<Result<Vec<Outcome>>>> {
     match attempt(ctx, jobs) {
         None if neighbours::ask(ctx).is_ok_and(|asked| asked) => attempt(ctx, jobs),
@@ -93,7 +92,7 @@ fn attempt(ctx: &Context, jobs: &[Job<'_>]) -> Option<Vec<Result<Vec<Outcome>>>>
 /// The replaced attachment: its state before, and its current record.
 pub(crate) type Replaced<'a> = (&'a AttachmentRecord, &'a AttachmentRecord);
 
-/// The attachments for an open target, whose lock is held.
+/// The new attachments of an open, locked target.
 pub(crate) struct New<'n, 'p> {
     pub site: &'n mut Site<'p>,
     pub requests: &'n [&'n Attachment],
@@ -102,11 +101,11 @@ pub(crate) struct New<'n, 'p> {
     pub replaced: Option<Replaced<'n>>,
 }
 
-/// Makes new attachments; gives each target's outcome, or [`Taken`] if an address was taken.
-/// One that is made `alone` may make what others will share, and wait for it.
+/// Creates new attachments. Returns each target's outcome, or [`Taken`] if an address was taken.
+/// Only one that runs `alone` may create shared objects and wait for them.
 ///
 /// # Errors
-/// If nothing was reserved: nothing has changed then.
+/// The failure came before the reservation, so nothing has changed.
 pub(crate) fn make(
     ctx: &Context,
     mut all: Vec<New<'_, '_>>,
@@ -151,7 +150,7 @@ fn outcomes(records: Vec<AttachmentRecord>, warnings: Vec<Vec<String>>) -> Vec<O
     records.into_iter().zip(warnings).map(outcome).collect()
 }
 
-/// Refuses plans that clash with what is on the segment, or that depend on what is not known yet.
+/// Refuses plans that clash with a MAC on the segment, or that need probes which are still unsent.
 fn look_around(ctx: &Context, all: &mut [New<'_, '_>], plans: &[Plan]) -> Result<()> {
     let requests = all.iter().flat_map(|new| new.requests).copied();
     let records = plans.iter().flat_map(|plan| &plan.records);
@@ -162,8 +161,8 @@ fn look_around(ctx: &Context, all: &mut [New<'_, '_>], plans: &[Plan]) -> Result
     ctx.probes.complete()
 }
 
-/// Locks the links that are plugged into, and reads what the plans have in common. A wire is its
-/// targets', whose locks are held.
+/// Locks the host's links, and reads the facts that the plans share. A veth pair between targets is
+/// covered by the targets' locks.
 fn lock(ctx: &Context, all: &mut [New<'_, '_>], alone: bool) -> Result<(Vec<Lock>, Common)> {
     let requests = all.iter().flat_map(|new| new.requests);
     let names = requests.filter(|request| request.peer.is_none());
@@ -175,7 +174,7 @@ fn lock(ctx: &Context, all: &mut [New<'_, '_>], alone: bool) -> Result<(Vec<Lock
     if let ([request], true) = (*requests, alone)
         && remove::may_be_away(request, links.get(&request.link.name))
     {
-        // To bring it home takes the same lock.
+        // Recalling the NIC takes the same lock.
         drop(locks);
         remove::recall(ctx, request, &site.place.target)?;
         (locks, links) = ctx.lock_links(&mut site.host, &names)?;
@@ -183,7 +182,7 @@ fn lock(ctx: &Context, all: &mut [New<'_, '_>], alone: bool) -> Result<(Vec<Lock
     Ok((locks, Common::read(ctx, links)?))
 }
 
-/// One target's attachments on their way.
+/// The planned attachments of one target.
 #[derive(Default)]
 struct Plan {
     records: Vec<AttachmentRecord>,
@@ -198,7 +197,7 @@ impl New<'_, '_> {
         let mut known = Cow::Borrowed(self.records);
         for request in self.requests {
             let segment = common.segment(ctx, &mut site.host, request)?;
-            // Whether two fit on one NIC shows when the first is there.
+            // Whether two links can share a NIC is known only once the first exists.
             if !alone && (segment.is_on_nic() || counterpart(request, &known).is_some()) {
                 return Err(not_together());
             }
@@ -206,7 +205,7 @@ impl New<'_, '_> {
             let mut draft = Draft::new(ctx, site, request, &known, segment, common)?;
             draft.record.replaces = self.replaced.map(|(before, _)| Box::new(before.clone()));
             let was_held = self.replaced.is_some_and(|(before, _)| before.leasing.held);
-            // Nobody waits beside a container that an engine connects.
+            // When an engine connects a container, no foreground process could renew the leases.
             let is_held = was_held || ctx.called.is_some();
             draft.record.leasing.held |= is_held && !draft.record.leasing.asks.is_empty();
             let planned = draft.finish(ctx, site, request);
@@ -261,8 +260,7 @@ fn past_the_vlan(
     ))
 }
 
-/// The addresses of a record that the replaced one did not have, and which therefore have no other
-/// owner.
+/// A record's addresses, except those inherited from the replaced attachment.
 fn new_in(record: &AttachmentRecord) -> impl Iterator<Item = IpAddr> {
     let replaced = record
         .replaces
@@ -273,13 +271,13 @@ fn new_in(record: &AttachmentRecord) -> impl Iterator<Item = IpAddr> {
     all.filter(move |ip| !had.contains(ip))
 }
 
-/// The error after which the caller attaches these one by one, or link by link.
+/// The error that makes the caller attach these one by one.
 fn not_together() -> Error {
     Error::failed("these attachments cannot be made together")
 }
 
-/// Shared objects are created by the first attachment alone, so that the next group finds them.
-/// Also, the wait for a port of a spanning tree must not hold locks.
+/// Whether a step rules out batching. The first attachment creates shared objects alone, so that
+/// the next group finds them, and waiting for a spanning tree port must not hold locks.
 fn is_shared(step: &Step) -> bool {
     use Step::{AddBridge, AddRules, AwaitForwarding, Ovs, Vlan};
     matches!(
@@ -292,11 +290,10 @@ fn is_shared(step: &Step) -> bool {
     )
 }
 
-/// The contents of the target after these steps, as far as the plan for the next attachment needs
-/// them.
+/// Applies the steps to the target's snapshot, as far as the next attachment's plan needs it.
 pub(crate) fn foresee(inside: &mut Inside, record: &AttachmentRecord, steps: &[Step]) {
     let dev = &record.owner.ifname;
-    // No index of the kernel's: those are positive and of 31 bits.
+    // A fake index that cannot collide: the kernel's have 31 bits.
     let index = u32::MAX - u32::try_from(inside.links.len()).unwrap_or_default();
     inside.links.push(Link {
         index,
@@ -310,8 +307,8 @@ pub(crate) fn foresee(inside: &mut Inside, record: &AttachmentRecord, steps: &[S
     steps::foresee(inside, steps);
 }
 
-/// To a conflict with an attachment's own subnet adds how to extend that attachment:
-/// without an interface's name a request is for a new one.
+/// Adds a hint to a conflict with another attachment's subnet: without `--ifname`, a request
+/// creates a new attachment instead of extending that one.
 fn suggest_ifname(error: Error, request: &Attachment, records: &[AttachmentRecord]) -> Error {
     let near = records.iter().find(|record| {
         let mut subnets = record.addresses.iter();
@@ -330,7 +327,7 @@ fn suggest_ifname(error: Error, request: &Attachment, records: &[AttachmentRecor
     }
 }
 
-/// Whether a step is also for a link that is left on the host.
+/// Whether a step also applies to a link that is left on the host.
 fn is_for_host(step: &Step) -> bool {
     match step {
         Step::SetUp { side, .. }

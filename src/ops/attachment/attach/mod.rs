@@ -1,4 +1,4 @@
-//! Plugging a target into a link: resolve → reserve → plan → exec → commit.
+//! Attaches a target to a link: resolve → reserve → plan → exec → commit.
 
 pub mod addresses;
 pub mod batch;
@@ -44,10 +44,10 @@ use extend::extension;
 use group::{New, Replaced};
 use open::open;
 
-/// How often `auto` chooses again when somebody else was faster.
+/// The number of `auto` attempts when another process takes the address first.
 const TRIES: u32 = 64;
 
-/// How often what was there is tried to be put back while the store does not answer.
+/// The number of retries to restore a replaced attachment while the store is unreachable.
 const RETURNS: u32 = 5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
@@ -61,7 +61,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// Whether the link may be another than before.
+    /// Whether the link may have been created or recreated.
     pub fn is_new_link(self) -> bool {
         matches!(self, Self::Attached | Self::Repaired | Self::Replaced)
     }
@@ -71,7 +71,7 @@ impl Change {
 pub struct Outcome {
     pub change: Change,
     pub record: AttachmentRecord,
-    /// The addresses that what was replaced had, and this has not.
+    /// The replaced attachment's addresses that this one does not have.
     pub freed: Vec<IpNetwork>,
     pub warnings: Vec<String>,
 }
@@ -86,22 +86,21 @@ impl Outcome {
         }
     }
 
-    /// Whether a process may still be there that renewed the leases of the link before this one,
-    /// and ends soon. With a repair it has ended.
+    /// Whether the previous link's lease holder may still be running, about to exit. A repair has
+    /// already waited for it.
     pub fn outlives_holder(&self) -> bool {
         let is_held = self.change == Change::Repaired && self.record.leasing.held;
         self.change.is_new_link() && !is_held
     }
 }
 
-/// Plugs a target into a link, or finds that it is. All of it happens, or none.
+/// Attaches a target to a link, atomically and idempotently.
 pub fn attach(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> Result<Outcome> {
     let plugged = plug(ctx, request, wait);
     with_holder(ctx, request, plugged)
 }
 
-/// Sees to it that somebody keeps the leases that are to be kept in the background, of what was
-/// made or of what is there still.
+/// Restarts the background lease holder of the new attachment, or of the restored one.
 fn with_holder(ctx: &Context, request: &Attachment, plugged: Result<Outcome>) -> Result<Outcome> {
     if plugged.is_err() && request.replace {
         dhcp::hold::resume_replaced(ctx, request);
@@ -136,15 +135,14 @@ fn plug(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> Result<O
     })
 }
 
-/// The request for what takes the place of an attachment, whether it names its interface or not.
+/// The request that replaces an attachment, pinned to its interface.
 fn in_place_of(request: &Attachment, record: &AttachmentRecord) -> Attachment {
     let mut request = compare::keep_shape(request, record);
     request.ifname = Some(record.owner.ifname.clone());
     request
 }
 
-/// Makes the recorded attachment of the interface that the request names anew, also if the
-/// request is only for less than it has.
+/// Recreates the attachment that the request refers to, even if the request is only a subset of it.
 pub fn anew(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> Result<Outcome> {
     let made = in_target(ctx, request, wait, |mut site, request, records| {
         let Some((record, _)) = counterpart(request, records) else {
@@ -156,7 +154,7 @@ pub fn anew(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> Resu
     with_holder(ctx, request, made)
 }
 
-/// Works in the target of a request: locked, settled and open, with its records.
+/// Locks, recovers and opens a request's target, and runs `work` with its records.
 fn in_target(
     ctx: &Context,
     request: &Attachment,
@@ -180,15 +178,15 @@ fn in_target(
     )
 }
 
-/// Tries until the addresses that `auto` chose are not taken by somebody who was faster.
+/// Retries while other processes take the addresses that `auto` chose.
 fn until_free(
     ctx: &Context,
     site: &mut Site<'_>,
     request: &Attachment,
     mut attempt: impl FnMut(&mut Site<'_>) -> Result<Result<Outcome, Taken>>,
 ) -> Result<Outcome> {
-    // No link is locked between two attempts: to free an address may need the same lock, and an
-    // answer takes a while.
+    // No link is locked between attempts: freeing an address may need the same lock, and probes are
+    // slow.
     while site.lost < TRIES {
         match attempt(site) {
             Ok(Ok(outcome)) => return Ok(outcome),
@@ -202,7 +200,7 @@ fn until_free(
     Err(Error::failed("other processes keep taking the chosen addresses").hint("try again"))
 }
 
-/// Makes an attachment where there is none, or none any more.
+/// Creates a new attachment, possibly in place of a removed one.
 fn fresh(
     ctx: &Context,
     site: &mut Site<'_>,
@@ -221,8 +219,8 @@ fn fresh(
     })
 }
 
-/// Decides whether a taken address is worth another try: one chosen by netpipe is, and
-/// so is one that a crashed netpipe on this host left behind.
+/// Succeeds if a taken address is worth a retry: `auto` chose it, or a crashed netpipe on this host
+/// had left it behind.
 fn make_way(ctx: &Context, request: &Attachment, taken: Taken) -> Result<()> {
     let far = request.peer.iter().flat_map(|peer| &peer.addresses);
     let mut given = request.static_addresses().chain(far);
@@ -231,7 +229,7 @@ fn make_way(ctx: &Context, request: &Attachment, taken: Taken) -> Result<()> {
         return Ok(());
     }
     match (&taken.held.owner, request.reserved) {
-        // The reservation that held the address has just been changed.
+        // The reservation changed concurrently.
         (None, true) => Ok(()),
         (None, false) => Err(Error::from(taken).hint(
             "to use the reserved address, give --reserved, or `reserved: true` in a topology",
@@ -240,8 +238,7 @@ fn make_way(ctx: &Context, request: &Attachment, taken: Taken) -> Result<()> {
     }
 }
 
-/// The record with what the same request says now of how its link is to be made, if that has to be
-/// made anew, and of whether its addresses are asked for.
+/// Updates `named` and `unprobed` from a repeated request. Returns the record if it changed.
 fn told(
     ctx: &Context,
     site: &Site<'_>,
@@ -260,7 +257,8 @@ fn told(
     Ok(Some(told))
 }
 
-/// The interface is there and nothing is at odds: adds what is missing.
+/// Repairs an existing attachment that does not conflict with the request, and adds what is
+/// missing.
 fn extend_or_keep(
     ctx: &Context,
     site: &mut Site<'_>,
@@ -297,9 +295,8 @@ fn extend_or_keep(
     })
 }
 
-/// Takes the old attachment down and makes the new one; if that fails, the old one is
-/// made again. One of them is recorded all the while, and the old one's addresses are
-/// reserved until the new one is done.
+/// Takes the old attachment down and creates the new one; restores the old one on failure. One of
+/// them is always recorded, and the old addresses stay reserved until the new one is complete.
 fn replace(
     ctx: &Context,
     site: Site<'_>,
@@ -308,10 +305,10 @@ fn replace(
 ) -> Result<Outcome> {
     let place = site.place;
     let far = site.far.map(|far| far.place);
-    // The far end of the old one may be in a third target.
+    // The old attachment's far end may be in a third target.
     let _locks = ctx.lock_ends(record)?;
     let given_up = dhcp::given_up(record, request);
-    // While its link is there to say it by.
+    // Release the leases while the link can still send.
     let broken = remove::give_back(ctx, Presence::Here(place), record, &given_up).pop();
     let room = match broken {
         Some((_, error)) => Err(error),
@@ -347,7 +344,7 @@ fn replace(
     }
 }
 
-/// Puts back what was there. Without the store nothing can be, and it may be away for a moment.
+/// Restores the old attachment, retrying while the store is unreachable.
 fn put_back_patiently(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Result<()> {
     ctx.interrupt.clear();
     let mut back = put_back(ctx, place, record);
@@ -361,7 +358,7 @@ fn put_back_patiently(ctx: &Context, place: &Place, record: &AttachmentRecord) -
     back
 }
 
-/// Makes an attachment again of which all, some or nothing has been taken down.
+/// Restores an attachment, however much of it has been taken down.
 pub(crate) fn put_back(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Result<()> {
     let registry = ctx.registry()?;
     let Some(now) = registry.attachment(&record.owner)? else {
@@ -380,7 +377,7 @@ pub fn dry_run(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> R
     preview(ctx, request, wait, false)
 }
 
-/// The same; of one that is made anew (`anew`) if that is asked for.
+/// Like [`dry_run`]; with `anew`, an existing attachment is recreated.
 pub fn preview(
     ctx: &Context,
     request: &Attachment,
@@ -422,8 +419,8 @@ pub fn preview(
     Ok(commands(&steps, &place.enter()))
 }
 
-/// The steps that take an attachment down for another one, which goes on with leases of the same
-/// kinds.
+/// The steps that take an attachment down for a replacement, without releasing the leases that it
+/// continues.
 fn taking_down(
     ctx: &Context,
     site: &Site<'_>,
@@ -439,7 +436,7 @@ fn taking_down(
     Ok(steps)
 }
 
-/// The steps that take a recorded attachment down, and those that make another in its place.
+/// The steps that take a recorded attachment down and create its replacement.
 fn replacement(
     ctx: &Context,
     site: &mut Site<'_>,
@@ -457,12 +454,12 @@ fn replacement(
     }
     let others = records.iter().filter(|one| *one != record);
     let others: Vec<_> = others.cloned().collect();
-    // The name of its host's end is free once it is gone.
+    // The old host end's name will be free by then.
     let same = wanted.host_ifname == record.host_ifname;
     let mut anew = wanted.clone();
     anew.host_ifname = anew.host_ifname.filter(|_| !same);
     let keep = record.host_ifname.clone().filter(|_| same);
-    // The same NIC is home by then.
+    // The same NIC will be back on the host by then.
     let own = anew.link.kind == Some(LinkKind::Phys) && anew.link.name == record.link;
     let home = record.home.as_ref().filter(|_| own);
     let segment = match home {

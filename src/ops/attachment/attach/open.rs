@@ -1,4 +1,4 @@
-//! Opens a target for requests, with the settings that their plans must know.
+//! Opens a target for requests, and reads the sysctls that their plans need.
 
 use std::collections::BTreeSet;
 
@@ -13,8 +13,8 @@ use crate::registry::record::{AttachmentRecord, Owner};
 use crate::resolve::{Inside, Place};
 use crate::spec::{Attachment, IfName};
 
-/// Opens a target, and the other one of a wire, for these requests. The wires that end in it are
-/// read from the store.
+/// Opens a target for these requests, and the far target of a veth pair. Reads the veth pairs that
+/// end in it from the store.
 pub fn open<'a>(
     ctx: &Context,
     (place, far): (&'a Place, Option<Place>),
@@ -30,7 +30,7 @@ pub fn open<'a>(
     Ok(site)
 }
 
-/// The same with the far ends of wires at hand.
+/// Like [`open`], with the veth pairs' far ends supplied by the caller.
 pub fn open_among<'a>(
     ctx: &Context,
     place: &'a Place,
@@ -42,14 +42,14 @@ pub fn open_among<'a>(
         let keys = requests
             .iter()
             .flat_map(|request| settings(request, (place, inside), records, &veths));
-        // Each once, for it is read from the kernel.
+        // Deduplicate, since each costs a read from the kernel.
         BTreeSet::from_iter(keys).into_iter().collect()
     })?;
     Ok(Site { veths, ..site })
 }
 
-/// The settings that planning a request must know: those of the recorded interface that it
-/// means, or else of the new one.
+/// The sysctls that a request's plan needs: those of its recorded interface, or else of the new
+/// one.
 fn settings(
     request: &Attachment,
     (place, inside): (&Place, &Inside),
@@ -73,7 +73,7 @@ fn settings(
     let mut settings = addressing::settings_of(record, inside);
     settings.extend(of(dev, inside.link(dev).is_some()));
     if request.replace {
-        // Made anew it starts with the defaults.
+        // A recreated interface starts with the defaults.
         settings.extend(of(dev, false));
     }
     settings.extend(displaced::settings(record));

@@ -11,11 +11,10 @@ use crate::resolve::{cgroup, host};
 use crate::spec::pipework::{Found, HostLink, Meaning, Plug};
 use crate::spec::{IfName, Target};
 
-/// How long a container that does not run yet is waited for: the script looks three times,
-/// with a second after each.
+/// How long to wait for a container to run. pipework tries three times, a second apart.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// The attachment that a plug is on this host.
+/// Resolves pipework's link argument on this host.
 pub fn meaning(ctx: &Context, plug: Plug) -> Result<Meaning> {
     while_doing(&format!("cannot attach to `{}`", plug.link), || {
         let name = match &plug.link {
@@ -37,10 +36,9 @@ fn found(ctx: &Context, name: &IfName) -> Result<Found> {
     })
 }
 
-/// Does something with a container as pipework knows it. It is the engine's to tell about,
-/// as the script has it on any kernel with version 2 of control groups; one that the engine
-/// does not know, or that has no engine, is looked for as a control group of that name, such
-/// as LXC's. One that does not run yet is waited for.
+/// Resolves a container as pipework does, and runs an operation on it. The engine is asked first,
+/// as by the script on a kernel with cgroup v2. If it is missing or does not know the name, a
+/// cgroup of that name is used, such as LXC's. A container that is not yet running is waited for.
 pub fn with_guest<T>(
     ctx: &Context,
     guest: &Target,
@@ -60,7 +58,7 @@ pub fn with_guest<T>(
     let Target::Container(name) = guest else {
         return Err(error);
     };
-    // Only where the container itself was the trouble.
+    // Retry only if the container's look-up was what failed.
     match ctx.place(guest, None) {
         Err(again) if again.kind() == Kind::Failed => run(guest, Some(PATIENCE)),
         Err(again) if matches!(again.kind(), Kind::NotFound | Kind::Unreachable) => {

@@ -1,6 +1,6 @@
-//! The router of a default route that names none: a bridge's own address, for the host routes what
-//! its bridge gets. A route to the link itself would have the target ask its segment for every
-//! address there is, and nobody would answer.
+//! Finds the gateway for a default route that names none: the bridge's own address, since the host
+//! routes what its bridge receives. An on-link default route would make the target send ARP for
+//! every destination, which nobody answers.
 
 use std::net::IpAddr;
 
@@ -16,10 +16,10 @@ use crate::sys::link::Link;
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::route;
 
-/// The gateways that a link needs besides those that are known.
+/// The gateways that a link needs beyond the known ones.
 ///
 /// # Errors
-/// If there is none at all, and the link is one that needs a router.
+/// The link needs a router and there is none.
 pub fn find(
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
@@ -55,13 +55,13 @@ pub fn find(
     }
 }
 
-/// Whether other machines are on the link. What has one other end, leads nowhere or is routed by
-/// the host takes every packet, whatever it is for.
+/// Whether the link is a shared segment. A point-to-point, dummy or host-routed link accepts
+/// packets for any destination.
 fn needs_router(record: &AttachmentRecord, on: &AttachPoint) -> bool {
     match on {
         AttachPoint::Bridge(_) | AttachPoint::Ovs(_) => true,
         AttachPoint::OnNic(_) => !record.mode().is_some_and(NicMode::is_routed),
-        // Virtual ones that move are pairs and tunnels.
+        // A moved virtual link is a veth pair or a tunnel.
         AttachPoint::Nic(_, link) => link.kind.is_none(),
         AttachPoint::Nothing | AttachPoint::Veth => false,
     }
@@ -85,7 +85,7 @@ fn bridges_own(
     Ok(held.into_iter().map(|held| held.ip.ip()).collect())
 }
 
-/// The refusal, with the host's own router on that link if it would do.
+/// The error for a missing gateway, which suggests the host's own router on that link if it fits.
 fn unknown(
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,

@@ -1,4 +1,4 @@
-//! Facts that many drafts share: the link of the attachments, and the networks.
+//! Facts that many drafts share: the attachments' link, and the networks.
 
 use crate::error::{Error, Result};
 use crate::ops::Context;
@@ -20,8 +20,8 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// The host's link for a request. `known` is the host's link of that name, if it was looked up
-    /// already. Valid as long as that link is locked.
+    /// Resolves a request's link. `known` is the result of an earlier look-up by name. The result
+    /// is valid while that link is locked.
     fn of(
         ctx: &Context,
         host: &mut NetlinkSocket,
@@ -45,7 +45,7 @@ impl Segment {
         })
     }
 
-    /// One that needs no firewall rules.
+    /// A segment that needs no firewall rules.
     pub fn bare(attach_point: AttachPoint) -> Self {
         Self {
             attach_point,
@@ -58,11 +58,11 @@ impl Segment {
     }
 }
 
-/// The shared facts of the drafts at one moment: the networks, and the links, each looked up once.
+/// A snapshot that drafts share: the networks, and each link looked up once.
 #[derive(Default)]
 pub struct Common {
     pub networks: Vec<(NetworkName, NetworkSpec)>,
-    /// Those of which a newer netpipe has written what this one cannot read.
+    /// Networks whose records only a newer netpipe can read.
     unreadable: Vec<NetworkName>,
     /// The links that were looked up already.
     links: Links,
@@ -70,7 +70,7 @@ pub struct Common {
 }
 
 impl Common {
-    /// One with these networks, and nothing looked up.
+    /// A snapshot with these networks and no links yet.
     pub fn of(networks: Vec<(NetworkName, NetworkSpec)>) -> Self {
         Self {
             networks,
@@ -99,7 +99,7 @@ impl Common {
         Ok(common)
     }
 
-    /// As [`Segment::of`].
+    /// [`Segment::of`], cached.
     pub fn segment(
         &mut self,
         ctx: &Context,

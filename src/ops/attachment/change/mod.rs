@@ -1,4 +1,4 @@
-//! Changes to one attachment whose target is locked. The commands are made of these.
+//! Changes to one attachment whose target is locked. Commands are built from these.
 
 pub mod recover;
 pub mod remove;

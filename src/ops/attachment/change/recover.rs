@@ -1,4 +1,4 @@
-//! Settles the leftovers of a crash: records of operations on which no process works any more.
+//! Crash recovery: completes or rolls back the records of operations whose process is gone.
 
 use super::{remove, transaction};
 use crate::error::{Kind, Result};
@@ -17,15 +17,15 @@ use crate::spec::NetworkName;
 
 #[derive(Debug)]
 pub enum Recovered {
-    /// The kernel had all of it: it is active now.
+    /// The kernel had the whole attachment, so the record is now active.
     Completed(AttachmentRecord),
-    /// It is of an earlier boot, whose kernel forgot it, and stands for a repair to make.
+    /// It is from an earlier boot, and is kept for a repair.
     Kept(AttachmentRecord),
-    /// The addresses that were being added are taken back; it has those of before.
+    /// The addresses that were being added were rolled back.
     Shortened(AttachmentRecord),
-    /// A repair had not come to its end; its link is gone, for another repair to make.
+    /// A repair was interrupted. Its link was removed, for another repair to create.
     Unmade(AttachmentRecord),
-    /// It was to replace this one, which is recorded again, for a repair to make.
+    /// An unfinished replacement was rolled back to this record, whose link a repair must create.
     PutBack(AttachmentRecord),
     RolledBack,
     Detached,
@@ -74,20 +74,20 @@ impl std::fmt::Display for Recovered {
     }
 }
 
-/// Settles the unfinished records of a target whose lock the caller holds, so that no
-/// other process is at work on them, and drops those of an earlier container of the
-/// same name or process of the same id that is gone. Gives the active records that remain.
+/// Recovers a target's unfinished records, and drops those of a vanished container with the same
+/// name or process with the same id. Returns the remaining active records. The caller holds the
+/// target's lock, so no other process is working on them.
 ///
 /// # Errors
-/// If what is left behind cannot be removed; a conflict if an earlier container of the
-/// name is still there, under another one.
+/// A leftover cannot be removed; a conflict if the earlier container still exists under another
+/// name.
 pub fn target(ctx: &Context, place: &Place) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
     let mut active = Vec::new();
     for record in registry.of_target(&place.target)? {
         target_state::refuse_elsewhere(ctx, &record)?;
         if record.sandbox.is_some() != place.sandbox.is_some() {
-            // Its engine sees to one of them, and the user to the other.
+            // Either the record or this command is an engine's, and the other the user's: leave it.
             if record.is_of(ctx.boot_id()?, place.netns.cookie()?) {
                 active.push(record);
             }
@@ -97,7 +97,7 @@ pub fn target(ctx: &Context, place: &Place) -> Result<Vec<AttachmentRecord>> {
         } else if place.target.is_of_process()
             && !record.is_of(ctx.boot_id()?, place.netns.cookie()?)
         {
-            // The process id was reused: what is recorded was of another process.
+            // The process id was reused, so the record belongs to another process.
             remove::record(ctx, Presence::Gone, &record)?;
         } else if !record.is_unfinished() {
             active.push(record);
@@ -108,8 +108,8 @@ pub fn target(ctx: &Context, place: &Place) -> Result<Vec<AttachmentRecord>> {
     Ok(active)
 }
 
-/// Completes a pending record if the kernel has all of it, else rolls it back; completes a
-/// detach that has begun. The caller holds the target's lock.
+/// Completes a pending record if the kernel has all of it, and otherwise rolls it back. Finishes an
+/// interrupted detach. The caller holds the target's lock.
 pub fn recover(
     ctx: &Context,
     place: Option<&Place>,
@@ -119,8 +119,8 @@ pub fn recover(
         return remove::record(ctx, presence(place), record).map(|()| Recovered::Detached);
     }
     if record.boot_id != ctx.boot_id()? {
-        // The kernel forgot it with the boot, whatever it had of it. Success may have been
-        // reported, so it stands: a later repair makes it, or gc finds its target gone.
+        // The reboot removed the link, but success may have been reported, so keep the record. A
+        // later repair creates the link, or gc finds the target gone.
         return transaction::finish(ctx, record).map(Recovered::Kept);
     }
     let Some(place) = place else {
@@ -135,8 +135,8 @@ pub fn recover(
     roll_back(ctx, Some(site), record)
 }
 
-/// Takes back what a pending record was about to become, whether the kernel has all of it or
-/// not. The caller holds the target's lock.
+/// Rolls back a pending record even if the kernel has all of it. The caller holds the target's
+/// lock.
 pub fn take_back(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Result<()> {
     let site = Site::open(ctx, place, |_| settings(record))?;
     roll_back(ctx, Some(site), record).map(drop)
@@ -190,7 +190,7 @@ fn without_additions(record: &AttachmentRecord) -> AttachmentRecord {
     before
 }
 
-/// Runs the steps back to what was there before, records that, and frees the rest.
+/// Runs the rollback steps, restores the earlier record, and frees the added addresses.
 fn take_down(
     ctx: &Context,
     site: Option<Site<'_>>,
@@ -203,18 +203,18 @@ fn take_down(
         Some(mut site) if record.is_of(ctx.boot_id()?, site.inside.cookie) => {
             site.executor(ctx).run_all(steps)
         }
-        // A link inside a namespace that is gone went with it.
+        // The link went with its namespace, but may have left objects on the host.
         _ if restoring && record.leaves_traces() => {
             Executor::new(&mut ctx.host_netlink()?, None, &ctx.interrupt).run_all(steps)
         }
         _ => Vec::new(),
     };
     if let Some(place) = place.filter(|_| restoring) {
-        // Until its link is made again, the target has what it had before.
+        // Until the link is recreated, the target gets its displaced routes and sysctls back.
         failed.extend(displaced::restore(ctx, place, record)?);
     }
     failed = phys::excuse(ctx, &mut ctx.host_netlink()?, record, failed)?;
-    // A silent switch does not delay this: `gc` finds the port by its mark.
+    // An unreachable Open vSwitch does not block this: `gc` finds the port by its mark.
     failed.retain(|(step, why)| !(matches!(step, Step::Ovs(_)) && why.kind() == Kind::Unreachable));
     if let Some((_, error)) = failed.into_iter().next() {
         return Err(error);
@@ -226,7 +226,7 @@ fn take_down(
     ctx.registry()?.free(record, &gone)
 }
 
-/// Frees addresses of some registers whose holders are gone; whether there are any.
+/// Frees the addresses of vanished targets in these address spaces. Returns whether it freed any.
 pub fn make_room(ctx: &Context, spaces: &[NetworkName]) -> Result<bool> {
     let registry = ctx.registry()?;
     let mut freed = false;
@@ -236,7 +236,7 @@ pub fn make_room(ctx: &Context, spaces: &[NetworkName]) -> Result<bool> {
             let taken = registry.taken_by(held, &network, ip);
             match free_held(ctx, &taken) {
                 Ok(is_free) => freed |= is_free,
-                // An engine that is silent would be so once for every container.
+                // Stop: each further container would wait for the same timeout.
                 Err(error) if error.kind() == Kind::Unreachable => return Ok(freed),
                 Err(_) => {}
             }
@@ -245,9 +245,8 @@ pub fn make_room(ctx: &Context, spaces: &[NetworkName]) -> Result<bool> {
     Ok(freed)
 }
 
-/// Frees a taken address if its holder is gone, or a netpipe on this host crashed while it held it;
-/// whether it did. A target on which another process works is left alone, and so is one whose state
-/// is unknown.
+/// Frees a taken address if its holder is gone, or a netpipe on this host crashed while holding it.
+/// Returns whether it did. A target that is locked or in an unknown state is left alone.
 pub fn free_abandoned(ctx: &Context, taken: &Taken) -> Result<bool> {
     match free_held(ctx, taken) {
         Err(error) if matches!(error.kind(), Kind::Interrupted(_)) => Err(error),
@@ -294,7 +293,7 @@ fn free_held(ctx: &Context, taken: &Taken) -> Result<bool> {
     Ok(!registry.is_taken(&taken.network, taken.ip)?)
 }
 
-/// Takes away what is left of an attachment whose target is gone.
+/// Removes what is left of an attachment whose target is gone.
 pub fn release_gone(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     phys::await_home(ctx, record)?;
     remove::record(ctx, Presence::Gone, record)

@@ -1,5 +1,5 @@
-//! Taking away what the kernel has of an attachment: its link, wherever that is, what it
-//! displaced in the target, and what only it needed on the host.
+//! Removes an attachment from the kernel: its link and the host objects that only it needed.
+//! Restores what it displaced in the target.
 
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::exec::{Executor, Leftover, fault};
@@ -22,7 +22,7 @@ use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::{addr, firewall};
 
-/// Takes the link itself down, where it is. Gives what failed.
+/// Removes the link itself, wherever it is. Returns the failed steps.
 fn take_down(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -45,19 +45,18 @@ fn take_down(
     Ok(Executor::new(host, there, &ctx.interrupt).run_all(&steps))
 }
 
-/// Takes away what the kernel has of an attachment. The caller holds the locks of its
-/// target and its link.
+/// Removes an attachment from the kernel. The caller holds the locks of its target and its link.
 pub fn unplug(ctx: &Context, presence: Presence<'_>, record: &AttachmentRecord) -> Result<()> {
     let registry = ctx.registry()?;
     let mut host = ctx.host_netlink()?;
     let mut site = link_site(ctx, presence, record)?;
     let broken = give_back(ctx, presence, record, &record.leasing.asks);
-    // First remove it from the switch, which would otherwise look for a missing link.
+    // Remove the port from Open vSwitch first, which would otherwise look for a missing link.
     let mut switch = plug_out(ctx, &mut host, plan::plug_out(record));
     let mut failed = take_down(ctx, &mut host, (&mut site, presence), record)?;
     failed = phys::excuse(ctx, &mut host, record, failed)?;
     if let Some((_, error)) = failed.pop_if(|_| is_there(&mut host, &mut site, record)) {
-        // Nothing was done, and so nothing is left to be finished.
+        // Nothing was removed, so there is no detach to finish.
         let before = AttachmentRecord {
             detaching: false,
             ..record.clone()
@@ -80,9 +79,8 @@ pub fn unplug(ctx: &Context, presence: Presence<'_>, record: &AttachmentRecord) 
     }
 }
 
-/// Restores the routes and settings that an attachment replaced in its target; returns steps that a
-/// test made fail. A part that cannot return, such as a route whose gateway moved away, must not
-/// hold the attachment and its addresses for ever.
+/// Restores the routes and sysctls that an attachment displaced in its target. Returns only
+/// injected faults: a route whose gateway has moved away must not block the detach for ever.
 fn put_back_displaced(
     ctx: &Context,
     presence: Presence<'_>,
@@ -122,8 +120,8 @@ fn leave_host(
         let steps = filtering::last_user(ctx, host, record, std::slice::from_ref(record))?;
         failed.extend(Executor::new(host, None, &ctx.interrupt).run_all(&steps));
     }
-    // The bridge and its rules go before the record: whatever stops us, the record still
-    // says what is left to do.
+    // Remove the bridge and its rules before the record, so that after any interruption the record
+    // still shows what is left to do.
     let is_last = || registry.are_only_users(&[&record.owner], &record.link);
     if failed.is_empty() && record.kind == LinkKind::Ovs && is_last()? {
         failed.extend(plug_out(ctx, host, plan::last_user(record)));
@@ -131,7 +129,7 @@ fn leave_host(
     if failed.is_empty() && record.kind == LinkKind::Bridge && is_last()? {
         let mut rules = firewall::owned(Some(record.link.as_str()))?;
         if !rules.is_empty() && host_bridge::has_attachments(host, record.link.as_str())? {
-            // Those of another host's records, or of another store, need them still.
+            // Attachments of another host name or store still need the rules.
             rules.clear();
         }
         let steps = teardown::last_user(record, rules);
@@ -144,8 +142,8 @@ fn leave_host(
     Ok(failed)
 }
 
-/// Releases the leases while there is a link for the message. An error must not delay the detach:
-/// servers take leases back in time. Returns steps that a test made fail.
+/// Releases the leases while the link still exists. A failure must not block the detach, since
+/// leases expire anyway. Returns only injected faults.
 pub(crate) fn give_back(
     ctx: &Context,
     presence: Presence<'_>,
@@ -185,7 +183,7 @@ pub(crate) fn give_back(
     }
 }
 
-/// The steps that take away what of the host went with a link on a NIC.
+/// The steps that remove the shim and VLANs that were created for a link on a NIC.
 fn leaving(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -195,7 +193,7 @@ fn leaving(
     let cannot = || "cannot look at the host's links".to_owned();
     let uplink = link::find(host, record.uplink().as_str()).or_failed(cannot)?;
     if plain && uplink.is_none_or(|link| link.vlan.is_none()) {
-        // On the NIC itself: nothing was made for it.
+        // The link is directly on the NIC, so nothing was created for it.
         return Ok(Vec::new());
     }
     let links = link::list(host).or_failed(cannot)?;
@@ -203,8 +201,8 @@ fn leaving(
     nic_side::leaving(ctx, record, &[&record.owner], (&links, &addresses))
 }
 
-/// Takes something out of an Open vSwitch. One that does not answer must not hold the
-/// attachment and its addresses for ever: what it has still, `gc` finds by its mark.
+/// Runs a removal in Open vSwitch. An unreachable one must not block the detach: `gc` later finds
+/// the leftovers by their mark.
 fn plug_out(ctx: &Context, host: &mut NetlinkSocket, step: Option<Step>) -> Leftover {
     let steps: Vec<_> = step.into_iter().collect();
     let mut failed = Executor::new(host, None, &ctx.interrupt).run_all(&steps);
@@ -221,14 +219,14 @@ fn plug_out(ctx: &Context, host: &mut NetlinkSocket, step: Option<Step>) -> Left
     failed
 }
 
-/// Where the link of an attachment is deleted.
+/// The namespace in which an attachment's link is deleted.
 enum LinkSite {
-    /// On the host: both ends of a pair go together.
+    /// The host's: deleting one end of a veth pair deletes both.
     Host,
     Target(NetlinkSocket),
-    /// In the namespace that the target had before.
+    /// The target's previous namespace.
     Old(OldNetns),
-    /// Nowhere: it went with its namespace.
+    /// None: the link went with its namespace.
     Gone,
 }
 
@@ -263,7 +261,7 @@ fn is_there(host: &mut NetlinkSocket, site: &mut LinkSite, record: &AttachmentRe
         LinkSite::Old(old) => &mut old.netlink,
         LinkSite::Gone => return false,
     };
-    // A NIC may be home already, and something else have failed.
+    // A NIC may already be back on the host, and another step may have failed.
     let name = record.handle().1;
     let mark = record.mark();
     match link::find(netlink, name.as_str()) {
@@ -273,21 +271,20 @@ fn is_there(host: &mut NetlinkSocket, site: &mut LinkSite, record: &AttachmentRe
     }
 }
 
-/// Unplugs one attachment whose target's lock the caller holds. The record is marked first, so that
-/// after a crash another command finishes the removal.
+/// Detaches one attachment; the caller holds its target's lock. The record is marked first, so that
+/// another command finishes the removal after a crash.
 ///
 /// # Errors
-/// Everything that could not be removed; the record stays then, so that the command
-/// can be repeated.
+/// Everything that could not be removed. The record stays, so that the command can be repeated.
 pub fn record(ctx: &Context, presence: Presence<'_>, record: &AttachmentRecord) -> Result<()> {
     let registry = ctx.registry()?;
     let _ends = ctx.lock_ends(record)?;
     let _lock = match record.detaching {
-        // There is no way back any more: a signal does not end the wait.
+        // The detach has begun, so a signal must not end the wait.
         true => ctx.lock_bridge_uninterruptibly(&record.link)?,
         false => ctx.lock_bridge(&record.link)?,
     };
-    // As it is now: an attachment detached before it may have left it something to put back.
+    // Use the current record: an earlier detach may have passed it something to restore.
     let Some(record) = registry.mark_detaching(&[&record.owner])?.pop() else {
         return Ok(());
     };
@@ -296,8 +293,8 @@ pub fn record(ctx: &Context, presence: Presence<'_>, record: &AttachmentRecord) 
     registry.release(&record)
 }
 
-/// Takes away what the kernel has of an attachment that another is to replace. The record
-/// stays, as one whose link is being made anew, and with it its addresses. Gives it.
+/// Removes an attachment from the kernel ahead of its replacement. Its record stays as `restoring`,
+/// which keeps its addresses, and is returned.
 pub fn make_room(
     ctx: &Context,
     place: &Place,
@@ -313,8 +310,7 @@ pub fn make_room(
     Ok(leaving)
 }
 
-/// Takes back a replacement that was not completed: what was there before is recorded
-/// again, its link still to be made.
+/// Rolls back an unfinished replacement to the previous record, whose link is still to be created.
 pub fn take_back(
     ctx: &Context,
     presence: Presence<'_>,
@@ -331,15 +327,15 @@ pub fn take_back(
     registry.free(record, &gone)
 }
 
-/// Whether a request may name a NIC that an earlier attachment, whose target is gone, has not
-/// given back yet; `found` is what the host has of that name.
+/// Whether a request may name a NIC that an attachment to a vanished target has not returned yet.
+/// `found` is the host's link of that name.
 pub fn may_be_away(request: &Attachment, found: Option<&Option<Link>>) -> bool {
     let marked = |link: &Link| link.alias.as_deref().and_then(moved_from).is_some();
     let may_move = matches!(request.link.kind, None | Some(LinkKind::Phys));
     may_move && found.is_some_and(|found| found.as_ref().is_none_or(marked))
 }
 
-/// Settles such a NIC if there is one.
+/// Calls [`recall`] if the request's NIC may be away.
 pub fn recall_if_away(ctx: &Context, site: &mut Site<'_>, request: &Attachment) -> Result<()> {
     let found = links::find(&mut site.host, &request.link.name)?;
     match may_be_away(request, Some(&found)) {
@@ -348,7 +344,7 @@ pub fn recall_if_away(ctx: &Context, site: &mut Site<'_>, request: &Attachment) 
     }
 }
 
-/// Settles a NIC that a request names and that is not on the host.
+/// Brings back a requested NIC that was moved into a target which is gone.
 pub fn recall(ctx: &Context, request: &Attachment, target: &Target) -> Result<()> {
     let name = &request.link.name;
     let registry = ctx.registry()?;

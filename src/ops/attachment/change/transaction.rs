@@ -1,5 +1,5 @@
-//! Reserve, run the steps, commit; or take everything back. The same for one attachment and for
-//! many links of several targets.
+//! Reserves, runs the steps and commits, or rolls everything back. It serves a single attachment as
+//! well as many links of several targets.
 
 use std::net::IpAddr;
 
@@ -19,17 +19,17 @@ use crate::registry::record::AttachmentRecord;
 use crate::resolve::{Inside, Place};
 use crate::sys::lock::Lock;
 
-/// A record on its way.
+/// A pending record to be written.
 pub struct Reservation<'a> {
     pub pending: &'a AttachmentRecord,
-    /// The record that stands there now, which comes back if anything fails.
+    /// The current record, which is restored on failure.
     pub known: Option<&'a AttachmentRecord>,
     /// The addresses that are not reserved for it yet.
     pub fresh: Vec<IpAddr>,
 }
 
 impl<'a> Reservation<'a> {
-    /// One in the place of `known`, if there is something.
+    /// A reservation that replaces `known`, if any.
     pub fn new(pending: &'a AttachmentRecord, known: Option<&'a AttachmentRecord>) -> Self {
         let network = pending.network.as_ref();
         let has = |ip: &IpAddr| known.is_some_and(|known| known.holds(network, *ip));
@@ -42,23 +42,23 @@ impl<'a> Reservation<'a> {
     }
 }
 
-/// The work in one target: all of it, or nothing.
+/// The atomic work in one target.
 pub struct Work<'a, 'p> {
     pub site: &'a mut Site<'p>,
     pub steps: &'a [Step],
     pub reservations: Vec<Reservation<'a>>,
 }
 
-/// Reserves for all targets at once, runs the steps of each, and marks what is done at once.
-/// Gives each target's active records, or what failed there, undone; [`Taken`] if an address
-/// was taken.
+/// Reserves for all targets in one transaction, runs each one's steps, and activates the finished
+/// records in another. Returns each target's active records or its error, rolled back; or [`Taken`]
+/// if an address was taken.
 ///
-/// On a bridge with the spanning tree a port takes up to a minute to forward, and what is
-/// announced before is lost. That wait comes after the commit and without `bridges`, the
-/// bridges' locks: the attachment stands, whatever becomes of the announcement.
+/// On a bridge with spanning tree, a port takes up to a minute to forward, and earlier
+/// announcements are lost. That wait comes after the commit and without `bridges`, the bridges'
+/// locks, since the attachment does not depend on the announcement.
 ///
 /// # Errors
-/// If nothing was reserved. Nothing has changed then, nor if an address was taken.
+/// The reservation failed. Nothing has changed then, nor if an address was taken.
 pub fn run(
     ctx: &Context,
     works: Vec<Work<'_, '_>>,
@@ -125,8 +125,8 @@ fn reserve(ctx: &Context, works: &[Work<'_, '_>]) -> Result<Result<(), Taken>> {
     }
 }
 
-/// Marks the records of all that is done. Where that fails the next command on the target
-/// completes it; only a single target is taken back, if the store is there to do it.
+/// Activates the finished records. If that fails, the next command on the target completes it. Only
+/// a single target is rolled back, and only if the store is reachable.
 fn mark(ctx: &Context, all: &mut [Result<Begun<'_>>]) -> Result<()> {
     let is_single = all.len() == 1;
     let done = all.iter().flatten().flat_map(|begun| &begun.leased);
@@ -152,18 +152,18 @@ fn mark(ctx: &Context, all: &mut [Result<Begun<'_>>]) -> Result<()> {
     }
 }
 
-/// The finished steps in a target, which can be undone.
+/// The steps that have run in a target and can still be undone.
 struct Begun<'a> {
     executor: Executor<'a>,
     reservations: Vec<Reservation<'a>>,
-    /// The records with what servers gave, and the addresses that each has no more use for.
+    /// The records with their leases, each with the addresses that it no longer needs.
     leased: Vec<(AttachmentRecord, Vec<IpNetwork>)>,
     later: &'a [Step],
 }
 
 impl<'a> Begun<'a> {
-    /// Asks servers for addresses. They may take long: others can use the bridges meanwhile, which
-    /// have their ports now.
+    /// Requests leases. That can be slow, so the bridges' locks are released first; the ports exist
+    /// by now.
     fn ask(&mut self, steps: &[Step], bridges: &mut Vec<Lock>) -> Result<()> {
         if !steps.is_empty() {
             bridges.clear();
@@ -224,7 +224,7 @@ impl<'a> Begun<'a> {
         with_leftover(error, leftover, forgotten)
     }
 
-    /// Does what comes after the commit.
+    /// Frees unused addresses and runs the steps that follow the commit.
     fn end(mut self, ctx: &Context) -> Result<Vec<AttachmentRecord>> {
         self.executor.commit();
         for (record, gone) in &self.leased {
@@ -241,12 +241,12 @@ impl<'a> Begun<'a> {
     }
 }
 
-/// The steps before the first of a sort, and the others.
+/// Splits the steps before the first one that matches.
 fn split(steps: &[Step], is: impl Fn(&Step) -> bool) -> (&[Step], &[Step]) {
     steps.split_at(steps.iter().position(is).unwrap_or(steps.len()))
 }
 
-/// Marks a pending record as done; what it replaces goes, and leaves what it displaced.
+/// Activates a pending record. The attachment that it replaces passes on what it had displaced.
 pub fn finish(ctx: &Context, pending: &AttachmentRecord) -> Result<AttachmentRecord> {
     if let Some(before) = &pending.replaces {
         displaced::bequeath(ctx, before)?;
@@ -259,11 +259,11 @@ pub fn finish(ctx: &Context, pending: &AttachmentRecord) -> Result<AttachmentRec
     ctx.registry()?.activate(pending)
 }
 
-/// Takes a reservation back: the record becomes what it was, fresh addresses are free.
+/// Undoes a reservation: restores the previous record and frees the fresh addresses.
 fn forget(ctx: &Context, reservation: &Reservation<'_>) -> Result<()> {
     let pending = reservation.pending;
     let registry = ctx.registry()?;
-    // The mark `active` may have been written before the failure.
+    // The record may have been activated before the failure.
     let Some(now) = registry.attachment(&pending.owner)? else {
         return Ok(());
     };

@@ -1,4 +1,4 @@
-//! Unplugging: links, rules, addresses and records go, displaced routes come back.
+//! Detaching: removes links, rules, addresses and records, and restores displaced routes.
 
 pub mod preview;
 
@@ -24,24 +24,24 @@ use crate::sys::link;
 #[derive(Debug, Default)]
 pub struct Outcome {
     pub removed: Vec<AttachmentRecord>,
-    /// The interfaces that are attached, if none of them is the one that was named.
+    /// If the named interface is not attached, those that are.
     pub others: Vec<IfName>,
 }
 
-/// Which of a target's interfaces to unplug.
+/// Which of a target's interfaces to detach.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Which {
     Named(IfName),
-    /// The only one; with several there is a choice, and so an error.
+    /// The only one; an error if there are several.
     Only,
     All,
 }
 
-/// Unplugs one interface of a target, or all. A missing interface is success. Works when the target
-/// is gone: its records say what there was.
+/// Detaches one or all interfaces of a target. A missing interface is success. It works from the
+/// records, so the target may be gone.
 ///
 /// # Errors
-/// A usage error if `Only` has several to choose from; failed with every error listed.
+/// A usage error if `Only` finds several; otherwise one error that lists every failure.
 pub fn detach(ctx: &Context, target: &Target, which: &Which) -> Result<Outcome> {
     let outcome = while_doing(&format!("cannot detach `{target}`"), || {
         let (own, veths) = far_ends(ctx, target, which)?;
@@ -49,7 +49,7 @@ pub fn detach(ctx: &Context, target: &Target, which: &Which) -> Result<Outcome> 
             true => inner(ctx, target, which)?,
             false => Outcome::default(),
         };
-        // A wire is detached by its near end, under the locks of both.
+        // A veth pair is detached by its near end, under the locks of both targets.
         for owner in veths {
             let near = inner(ctx, &owner.target, &Which::Named(owner.ifname))?;
             outcome.removed.extend(near.removed);
@@ -60,7 +60,8 @@ pub fn detach(ctx: &Context, target: &Target, which: &Which) -> Result<Outcome> 
         }
         Ok(outcome)
     })?;
-    // Its locks are free again: what it was the last to use may be a project's that is down.
+    // With the locks released, remove objects of stopped Compose services that it was the last to
+    // use.
     if !outcome.removed.is_empty()
         && let Err(error) = compose::remove_unused(ctx)
     {
@@ -69,7 +70,7 @@ pub fn detach(ctx: &Context, target: &Target, which: &Which) -> Result<Outcome> 
     Ok(outcome)
 }
 
-/// The interfaces that a target has by attachments of its own and by wires of others.
+/// A target's interfaces: its own attachments, and the far ends of other targets' veth pairs.
 fn attached(ctx: &Context, target: &Target) -> Result<Vec<IfName>> {
     let (registry, name) = (ctx.registry()?, ctx.recorded(target)?);
     let own = registry.all_of_target(&name)?.records.into_iter();
@@ -77,7 +78,7 @@ fn attached(ctx: &Context, target: &Target) -> Result<Vec<IfName>> {
     Ok(own.map(|record| record.owner.ifname).chain(far).collect())
 }
 
-/// Refuses what is not there because it is called otherwise.
+/// Refuses a detach that found nothing because a name was mistaken.
 pub(crate) fn refuse_mistaken(ctx: &Context, target: &Target, which: &Which) -> Result<()> {
     refuse_other_target(ctx, target, which)?;
     spelling::refuse_typo(ctx, target)
@@ -104,8 +105,8 @@ fn refuse_other_target(ctx: &Context, target: &Target, which: &Which) -> Result<
     }
 }
 
-/// Whether attachments of the target itself are meant, and the wires that are meant by the
-/// ends that they have in it.
+/// Whether the target's own attachments are selected, and the owners of the veth pairs that are
+/// selected by their far end in it.
 pub(crate) fn far_ends(
     ctx: &Context,
     target: &Target,
@@ -142,7 +143,7 @@ fn several<'n>(names: impl Iterator<Item = &'n IfName>) -> Error {
     Error::usage(format!("it has several interfaces: {names}")).hint("name one, or give --all")
 }
 
-/// The locks of a target and of the far ends of its wires that are to go.
+/// Locks a target and the far ends of its selected veth pairs.
 fn locks(ctx: &Context, name: &Target, which: &Which) -> Result<Vec<TargetLock>> {
     let registry = ctx.registry()?;
     let mut targets = vec![name.clone()];
@@ -161,7 +162,7 @@ fn inner(ctx: &Context, target: &Target, which: &Which) -> Result<Outcome> {
     let mut name = canonical(ctx, target, &found)?;
     let mut lock = locks(ctx, &name, which)?;
     if found.as_ref().is_ok_and(|place| !place.is_current()) {
-        // It got another namespace, or went, while the lock was waited for.
+        // The target restarted or vanished while we waited for the lock.
         drop(lock);
         found = ctx.place(target, None);
         name = canonical(ctx, target, &found)?;
@@ -175,7 +176,7 @@ fn inner(ctx: &Context, target: &Target, which: &Which) -> Result<Outcome> {
     }
 }
 
-/// The records that a detach is about, and the target they are of.
+/// The selected records, and the target that they belong to.
 pub(crate) fn judged(
     ctx: &Context,
     found: Result<Place>,
@@ -190,7 +191,7 @@ pub(crate) fn judged(
     Ok((by_id(ctx, found, &records)?, records))
 }
 
-/// The known state of a target, from its look-up; none if that has failed for good.
+/// A target's presence, from the result of its look-up; none if the error is fatal.
 pub(crate) fn presence<'p>(
     found: &'p Result<Place>,
     records: &[AttachmentRecord],
@@ -199,14 +200,14 @@ pub(crate) fn presence<'p>(
         Ok(place) => Some(Presence::Here(place)),
         Err(error) if error.kind() == Kind::Unreachable => Some(Presence::Unknown),
         Err(error) if matches!(error.kind(), Kind::NotFound | Kind::Failed) => Some(Presence::Gone),
-        // The name no longer belongs to a target; the recorded target is gone.
+        // The name no longer resolves to a valid target, so the recorded one is gone.
         Err(error) if error.kind() == Kind::Usage && !records.is_empty() => Some(Presence::Gone),
         Err(_) => None,
     }
 }
 
-/// The name may now belong to another container than the recorded one, or to nothing if that was
-/// renamed, and an id prefix may match several containers: the recorded id decides.
+/// Resolves the target by its recorded container id. The name may now belong to another container
+/// or to none, and an id prefix may match several.
 fn by_id(
     ctx: &Context,
     found: Result<Place>,
@@ -226,7 +227,7 @@ fn by_id(
                 Ok(TargetState::Recreated(_) | TargetState::Stopped | TargetState::Gone(_)) => {
                     Ok(found)
                 }
-                // An engine that does not know it says nothing about it.
+                // An engine that is not the container's cannot prove it gone.
                 Err(error) => Ok(Err(Error::unreachable(error.to_string()))),
             }
         }
@@ -234,7 +235,7 @@ fn by_id(
     }
 }
 
-/// The name a target is recorded under, whether it is there or not.
+/// The name under which a target is recorded, whether it exists or not.
 pub(crate) fn canonical(ctx: &Context, target: &Target, found: &Result<Place>) -> Result<Target> {
     match found {
         Ok(place) => ctx.recorded_place(place),
@@ -245,7 +246,7 @@ pub(crate) fn canonical(ctx: &Context, target: &Target, found: &Result<Place>) -
 fn chosen(ctx: &Context, target: &Target, which: &Which) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
     if let Which::Named(ifname) = which {
-        // The others' records do not matter, whatever is in them.
+        // Read only this record, so that a broken one of another interface does not matter.
         let named = registry.attachment(&ctx.owner(target, ifname))?;
         return Ok(named.into_iter().collect());
     }
@@ -258,7 +259,7 @@ fn chosen(ctx: &Context, target: &Target, which: &Which) -> Result<Vec<Attachmen
     }
 }
 
-/// The steps that take an attachment out of a target with this in it.
+/// The steps that remove an attachment from a target in this state.
 pub(crate) fn steps(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -271,14 +272,14 @@ pub(crate) fn steps(
     Ok(steps)
 }
 
-/// Unplugs these attachments of one target, whose lock the caller holds.
+/// Detaches these attachments of one target, whose lock the caller holds.
 fn records_of(
     ctx: &Context,
     presence: Presence<'_>,
     records: Vec<AttachmentRecord>,
 ) -> Result<Outcome> {
     let mut errors: Vec<Error> = Vec::new();
-    // From the mark on there is no way back, so a signal is not heard: all of it is finished.
+    // The last check for a signal: once the records are marked, the detach runs to its end.
     ctx.interrupt.check()?;
     let records = if records.len() > 1 {
         let owners: Vec<_> = records.iter().map(|record| &record.owner).collect();
@@ -307,13 +308,13 @@ fn records_of(
     }
 }
 
-/// Deletes the links of many attachments in one go: the kernel's wait, some 20 ms a
-/// link, is then paid once.
+/// Deletes the links of many attachments together, which pays the kernel's wait of some 20 ms once
+/// instead of for each link.
 fn delete_together(ctx: &Context, records: &[AttachmentRecord]) -> Result<()> {
     let mut netlink = ctx.host_netlink()?;
     let mut names = Vec::new();
     for record in records {
-        // Those inside the target go each by itself.
+        // Links without a host end are deleted one by one.
         let Ok((name, mac)) = record.host_end() else {
             continue;
         };

@@ -1,5 +1,5 @@
-//! The steps of a detach, as commands: with its checks and in its order, each planned for the state
-//! after the previous ones.
+//! Previews a detach as commands, with the same checks and order. Each step is planned for the
+//! state that the previous ones would leave.
 
 use super::Which;
 use crate::error::{Error, Result};
@@ -61,7 +61,7 @@ fn inner(ctx: &Context, target: &Target, which: &Which) -> Result<Vec<String>> {
     Ok(messages::commands(&steps, &enter))
 }
 
-/// Host and target as they would be by now.
+/// The predicted state of host and target.
 struct Preview<'a> {
     /// The contents of the target, if it exists.
     inside: Option<Inside>,
@@ -74,7 +74,7 @@ struct Preview<'a> {
     done: usize,
 }
 
-/// Refuses what has to be done inside a target of which nobody tells where it is.
+/// Refuses work that must be done inside a target whose engine is unreachable.
 fn refuse_inside(records: &[AttachmentRecord]) -> Result<()> {
     if records.iter().any(displaced::is_missed) {
         return Err(Error::unreachable(
@@ -104,7 +104,7 @@ impl<'a> Preview<'a> {
         let inside = match presence {
             Presence::Here(place) => {
                 let (mut inside, _) = Inside::read(&place.netns, |_| settings().collect())?;
-                // Their links go together, before anything is put back.
+                // A detach deletes all links before it restores anything.
                 let boot_id = ctx.boot_id()?;
                 let cookie = inside.cookie;
                 let own = |record: &&AttachmentRecord| record.is_of(boot_id, cookie);
@@ -143,7 +143,7 @@ impl<'a> Preview<'a> {
             }
             if there {
                 let leaving = teardown::leave(record)?.into_iter();
-                // The switch has been asked whether it has the port.
+                // The Open vSwitch port was handled above.
                 steps.extend(leaving.filter(|step| !matches!(step, Step::Ovs(_))));
             }
             if side == Side::Host {
@@ -153,8 +153,8 @@ impl<'a> Preview<'a> {
         Ok(steps)
     }
 
-    /// The steps for what outlived the target: a NIC that the kernel brought back, the far
-    /// end of a wire.
+    /// The steps for what outlived the target: a NIC that the kernel returned, or a veth pair's far
+    /// end.
     fn stranded(&self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
         let boot_id = ctx.boot_id()?;
         let mut there = self.inside.iter();
@@ -177,12 +177,12 @@ impl<'a> Preview<'a> {
         let mut nic = phys::nic(record)?;
         nic.ifname = found.name.parse()?;
         let steps = [PhysStep::GoHome(nic.clone()), PhysStep::Unmark(nic)];
-        // On the host, where nothing has to be entered.
+        // These run on the host, so they need no prefix.
         let here = |step| veth_step::far("", Step::Phys(Box::new(step)));
         Ok(steps.map(here).into())
     }
 
-    /// The steps that put back what a wire displaced at its far end.
+    /// The steps that restore what a veth pair displaced at its far end.
     fn restore_far(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
         let Some(far) = record.far().filter(|far| !far.saved.sysctls.is_empty()) else {
             return Ok(Vec::new());
@@ -197,7 +197,8 @@ impl<'a> Preview<'a> {
         Ok(steps.map(|step| veth_step::far(&enter, step)).collect())
     }
 
-    /// Updates the state after the links are deleted, for the steps of the next attachment.
+    /// The steps that follow the deletion of an attachment's link. Updates the predicted state for
+    /// the next one.
     fn give_back(&mut self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
         let mut steps = Self::restore_far(ctx, record)?;
         steps.extend(self.restore(ctx.boot_id()?, record));
@@ -225,7 +226,7 @@ impl<'a> Preview<'a> {
         Ok(steps)
     }
 
-    /// Takes the links that these steps delete for gone.
+    /// Drops the links that these steps delete from the predicted state.
     fn forget(&mut self, steps: &[Step]) {
         for step in steps {
             let (Step::DelLink { name, .. } | Step::Nic(NicStep::DelUnusedVlan { name, .. })) =
@@ -237,7 +238,7 @@ impl<'a> Preview<'a> {
         }
     }
 
-    /// The steps that put back what the attachment displaced.
+    /// The steps that restore what the attachment displaced.
     fn restore(&mut self, boot_id: &str, record: &AttachmentRecord) -> Vec<Step> {
         let of_now = |now: &&AttachmentRecord| now.owner == record.owner;
         let record = self.remaining.iter().find(of_now).unwrap_or(record);
@@ -251,8 +252,8 @@ impl<'a> Preview<'a> {
         steps
     }
 
-    /// The steps of the last user of a bridge: its rules go unless others have ports in it,
-    /// and so does the bridge if it would be deleted.
+    /// The steps for a bridge's last user: removing its rules unless other attachments need them,
+    /// and the bridge if it is automatic and unused.
     fn last_user(&self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
         if record.kind == LinkKind::Ovs {
             let gone = self.records.get(..self.done).unwrap_or_default();

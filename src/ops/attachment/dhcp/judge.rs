@@ -1,5 +1,5 @@
-//! Checks the answers of servers, which may be wrong or hostile. An address that no host can have
-//! is an error; other useless values are ignored with a warning.
+//! Validates leases, since servers may be wrong or hostile. An invalid host address is an error;
+//! other unusable values are ignored with a warning.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -18,23 +18,23 @@ use crate::sys::dhcp::{Given, Given4};
 use crate::sys::dhcp6::Given6;
 use crate::sys::router::Made;
 
-/// The most routes of a server that are used.
+/// The maximum number of routes accepted from a server.
 const MOST_ROUTES: usize = 64;
-/// The most name servers and domains that are recorded.
+/// The maximum number of name servers and of domains that are recorded.
 const MOST_NAMES: usize = 16;
-/// The least MTU that a server can ask for: what every host must take (RFC 791 section 3.1).
+/// The minimum MTU accepted from a server: the size that every host must take (RFC 791 section
+/// 3.1).
 const LEAST_MTU: u16 = 576;
 
-/// The basis of the checks: the attachment, the contents of its target, and the default routes that
-/// it takes.
+/// What a lease is checked against: the attachment and its target's state.
 pub struct Bench<'a> {
     pub record: &'a AttachmentRecord,
     pub inside: &'a Inside,
-    /// Whether it takes a default route of IPv4, and of IPv6.
+    /// Whether it accepts an IPv4 and an IPv6 default route.
     pub defaults: (bool, bool),
 }
 
-/// The leases that were given, and what was left out of them.
+/// The validated leases, and warnings about the values that were ignored.
 pub fn judge(bench: &Bench<'_>, given: &Given) -> Result<(Vec<Lease>, Vec<String>)> {
     let mut left_out = Vec::new();
     let leases = match given {
@@ -57,7 +57,7 @@ fn nonsense(who: &str, why: &str) -> Error {
         .hint("check the server's configuration, and whether another server answers on that link")
 }
 
-/// The address that was given, or why no host can have it.
+/// The leased address, or why it is not a valid host address.
 fn address(given: &Given4) -> Result<IpNetwork, String> {
     let mask = u32::from(given.mask);
     if mask == 0 {
@@ -75,7 +75,7 @@ fn address(given: &Given4) -> Result<IpNetwork, String> {
     Ok(address)
 }
 
-/// The subnet that a route leads to, if there can be hosts in it.
+/// A route's destination, if it is a unicast subnet.
 fn subnet(destination: Ipv4Addr, length: u8) -> Option<IpNetwork> {
     let leads =
         !destination.is_multicast() && !destination.is_loopback() && destination.octets()[0] != 0;
@@ -87,7 +87,7 @@ fn subnet(destination: Ipv4Addr, length: u8) -> Option<IpNetwork> {
         .ok()
 }
 
-/// Whether a router is reached without another, by the address or one of the routes.
+/// Whether a router is on-link, by the address's subnet or one of the routes.
 fn is_on_link(address: IpNetwork, routes: &[RouteSpec], router: IpAddr) -> bool {
     let mut direct = routes.iter().filter(|route| route.via.is_none());
     check_gateway(address, router).is_ok() || direct.any(|route| route.destination.contains(router))
@@ -99,7 +99,7 @@ impl Bench<'_> {
         let address = address(given).map_err(|why| nonsense(&who, &why))?;
         let mut note = |text: String| left_out.push(format!("{who}: {text}"));
         let (routes, told) = self.routes(given, address, &mut note);
-        // Routers count only without classless routes (RFC 3442).
+        // Classless routes override the router option (RFC 3442).
         let routers: Vec<Ipv4Addr> = match given.routes {
             Some(_) => told.into_iter().collect(),
             None => given.routers.iter().copied().take(MOST_NAMES).collect(),
@@ -134,8 +134,7 @@ impl Bench<'_> {
         })
     }
 
-    /// The routes that can be used, those to the link itself first, and the router of the
-    /// default route among them.
+    /// The usable classless routes, on-link ones first, and the default route's gateway.
     fn routes(
         &self,
         given: &Given4,
@@ -175,7 +174,7 @@ impl Bench<'_> {
         (routes, default.map(|route| route.2))
     }
 
-    /// Whether there is a route to that subnet already, or one of these leads there.
+    /// Whether the target, the record or `routes` already has a route to that subnet.
     fn is_taken(&self, routes: &[RouteSpec], destination: IpNetwork) -> bool {
         let own = self.inside.link(&self.record.owner.ifname);
         let foreign = self.inside.routes.iter().any(|route| {
@@ -207,7 +206,7 @@ impl Bench<'_> {
         if given.address.is_unicast_link_local() {
             return refuse("a link-local address");
         }
-        // It says nothing of a subnet, which only routers do (RFC 8415 section 18.2.10.1).
+        // DHCPv6 gives no prefix length; only routers do (RFC 8415 section 18.2.10.1).
         let address = IpNetwork::new(IpAddr::V6(given.address), 128)
             .map_err(|error| nonsense(who, &error.to_string()))?;
         check_host_address(address).map_err(|error| nonsense(who, &error.to_string()))?;
@@ -263,7 +262,7 @@ impl Bench<'_> {
     }
 }
 
-/// The name servers that can be such.
+/// The valid name servers.
 fn name_servers(all: impl Iterator<Item = IpAddr>, note: &mut dyn FnMut(String)) -> Vec<IpAddr> {
     let reserved = Ipv6Addr::UNSPECIFIED;
     let (mut good, bad): (Vec<_>, Vec<_>) = all.partition(|ip| {

@@ -1,5 +1,4 @@
-//! Addresses that servers and routers give: asked for while an attachment is made, asked for
-//! again, kept, and given back.
+//! Addresses from DHCP and SLAAC: requested during an attach, renewed, and released.
 
 pub mod hold;
 pub mod judge;
@@ -26,7 +25,7 @@ use crate::spec::{Attachment, IfName, Target};
 use crate::sys::dhcp::Given;
 use judge::{Bench, judge};
 
-/// The leases by the answers to questions.
+/// Validates the servers' answers and turns them into leases.
 fn judged(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -72,7 +71,7 @@ impl Change {
         let (old, kept): (Vec<Lease>, Vec<Lease>) =
             all.partition(|lease| kinds.contains(&lease.kind));
         let on_link = |lease: &Lease| plan::is_on(record, lease, inside);
-        // A link that is created again has nothing yet.
+        // A recreated link has none of the old leases yet.
         let there: Vec<Lease> = old.iter().filter(|lease| on_link(lease)).cloned().collect();
         let steps = plan::change(record, (&there, &new), inside, now())?;
         let mut after = record.clone();
@@ -95,8 +94,8 @@ impl Change {
         })
     }
 
-    /// Does it, once its addresses are reserved. Gives the record as it is now, and the addresses
-    /// to be freed.
+    /// Runs the steps once the addresses are reserved. Returns the updated record and the addresses
+    /// to free.
     fn run(
         self,
         executor: &mut Executor<'_>,
@@ -122,13 +121,12 @@ impl Change {
     }
 }
 
-/// Puts what an executor was given into a record and on the link: addresses are reserved. If
-/// somebody else has one that a DHCPv4 server gave, that server is asked for another. `fresh`
-/// gets what was reserved. Gives the record as it is now, and the addresses to be freed once all
-/// of it stands.
+/// Reserves and configures the leases that the executor obtained. If a DHCPv4 address is in use,
+/// the server is asked for another. Adds the reserved addresses to `fresh`. Returns the updated
+/// record, and the addresses to free after the commit.
 ///
 /// # Errors
-/// A conflict if an address is taken; what failed. Nothing is undone yet.
+/// A conflict if an address is taken, or the failed step. The caller rolls back.
 pub fn apply_leases(
     ctx: &Context,
     executor: &mut Executor<'_>,
@@ -171,8 +169,7 @@ fn changed(
     let kinds: Vec<LeaseKind> = given.iter().map(kind_of).collect();
     let new = judged(ctx, record, inside, given)?;
     for error in leased_routes::unreached(record, &new) {
-        // A new attachment gets all of it or nothing; an existing one stays, wherever its server
-        // moves it.
+        // A new attachment is all or nothing; an existing one survives a move to another subnet.
         if record.state == State::Pending && !record.restoring {
             return Err(error);
         }
@@ -194,7 +191,7 @@ fn kind_of(given: &Given) -> LeaseKind {
     }
 }
 
-/// Does something to the leases of an attachment whose link is there: all of it, or nothing.
+/// Changes the leases of an attachment whose link exists, atomically.
 fn change(
     ctx: &Context,
     site: &mut Site<'_>,
@@ -234,8 +231,7 @@ fn change(
     }
 }
 
-/// Asks again for leases of these kinds, for the same addresses first, and takes what comes.
-/// Gives the record as it is now.
+/// Requests leases of these kinds again, preferring the same addresses. Returns the updated record.
 ///
 /// # Errors
 /// The failed step; everything is as before.
@@ -251,7 +247,7 @@ pub fn again(
     })
 }
 
-/// Takes over what a server gave by itself: the same for a new time, or something else.
+/// Applies a lease that the holder received, renewed or changed.
 ///
 /// # Errors
 /// The failed step; everything is as before.
@@ -267,7 +263,7 @@ fn take(
     })
 }
 
-/// Takes leases off the link and out of the record; with `tell` the servers are told.
+/// Removes leases from the link and the record. With `tell`, also releases them at the servers.
 fn drop_leases(
     ctx: &Context,
     site: &mut Site<'_>,
@@ -279,13 +275,13 @@ fn drop_leases(
     let change = Change::of(record, kinds, Vec::new(), inside)?;
     let mut steps = Vec::new();
     if tell {
-        // While there are routes to the servers.
+        // Release first, while the routes to the servers exist.
         let back = plan::give_back(record, kinds);
         let release = |step: &Step| matches!(step, Step::Dhcp(DhcpStep::Release(_)));
         steps.extend(back.into_iter().filter(release));
     }
     steps.extend(change.steps);
-    // Remove ended leases even if something fails: nothing could undo that.
+    // Continue despite failures: the end of a lease cannot be undone.
     let failed = site.executor(ctx).run_all(&steps);
     for (step, why) in failed {
         let command = step.command(&site.place.enter());
@@ -297,8 +293,8 @@ fn drop_leases(
     Ok(change.after)
 }
 
-/// The leases of a replaced attachment that the new one does not request again: another link has
-/// another server, and another client gets another lease.
+/// The replaced attachment's leases that the new one does not continue. Another link has another
+/// server, and another client id gets another lease.
 pub fn given_up(record: &AttachmentRecord, request: &Attachment) -> Vec<LeaseKind> {
     let same = record.link == request.link.name
         && record.vlan == request.vlan
@@ -320,8 +316,7 @@ fn meant(record: &AttachmentRecord) -> Result<Vec<LeaseKind>> {
     }
 }
 
-/// The attachment of a target that is meant: the one that is named, or the only one that
-/// asks servers or routers.
+/// The named attachment of a target, or else its only one with leases.
 pub fn owner(ctx: &Context, target: &Target, ifname: Option<&IfName>) -> Result<Owner> {
     let name = ctx.recorded(target)?;
     if let Some(ifname) = ifname {
@@ -357,7 +352,7 @@ fn recorded(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
     Ok(record)
 }
 
-/// The place of an attachment whose link is there.
+/// An attachment's place; an error if its link is not there as recorded.
 fn linked(ctx: &Context, record: &AttachmentRecord, target_state: TargetState) -> Result<Place> {
     let Owner { target, ifname, .. } = &record.owner;
     let place = target_state.or_refuse(target)?;
@@ -376,7 +371,7 @@ fn running_record(ctx: &Context, owner: &Owner) -> Result<(Place, AttachmentReco
     Ok((place, record))
 }
 
-/// The same under the locks that come with it.
+/// Like [`running_record`], under the locks of the attachment's ends.
 fn locked_record(
     ctx: &Context,
     owner: &Owner,
@@ -394,7 +389,7 @@ fn locked_record(
     Ok((place, record, locks))
 }
 
-/// Asks again for all that an attachment asks for: the same addresses if servers agree.
+/// Renews all of an attachment's leases, keeping the addresses if the servers agree.
 pub fn renew(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
     while_doing(
         &format!("cannot renew the leases of `{}`", owner.target),
@@ -406,11 +401,11 @@ pub fn renew(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
     )
 }
 
-/// Gives back what an attachment has of servers. It stays, without those addresses.
+/// Releases an attachment's leases. The attachment stays, without those addresses.
 ///
 /// # Errors
-/// Not found; a conflict if a process keeps them, which would ask again; if the store or the
-/// kernel refuses.
+/// Not found; a conflict if a holder is running, which would request them again; or a failure of
+/// the store or the kernel.
 pub fn release_all(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
     while_doing(
         &format!("cannot release the leases of `{}`", owner.target),
@@ -425,16 +420,16 @@ pub fn release_all(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
     )
 }
 
-/// The same in a namespace that is known, for an attachment whose target is locked.
+/// Releases the leases in an open namespace. The caller holds the target's lock.
 fn release_at(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Result<AttachmentRecord> {
     let mut kinds = record.leasing.asks.clone();
-    // Addresses from routers cannot be released.
+    // SLAAC addresses cannot be released.
     kinds.retain(|kind| *kind != LeaseKind::Slaac);
     let mut site = Site::open(ctx, place, |_| Vec::new())?;
     drop_leases(ctx, &mut site, record, &kinds, true)
 }
 
-/// The attachments that ask servers or routers, of a target or of all.
+/// The attachments with DHCP or SLAAC, of one target or of all.
 pub fn list(ctx: &Context, target: Option<&Target>) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
     let mut all = match target {

@@ -1,5 +1,5 @@
-//! A server may give what somebody else has: it is told so (RFC 2131 section 3.1), and asked for
-//! another address, for as long as it was to be waited for.
+//! Declines a leased address that is already in use (RFC 2131 section 3.1), and requests another
+//! until the DHCP timeout.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,13 +14,13 @@ use crate::registry::record::AttachmentRecord;
 use crate::spec::Mac;
 use crate::sys::dhcp::{Given, Given4, PAUSE};
 
-/// The reason to refuse an address that a server gave.
+/// The reason to decline a leased address.
 pub struct Refusal {
     ip: IpAddr,
     why: Error,
 }
 
-/// The DHCPv4 address that was given, if somebody on the segment answers for it.
+/// Probes the leased DHCPv4 address, and returns a refusal if another machine answers.
 pub fn on_segment(
     ctx: &Context,
     executor: &mut Executor<'_>,
@@ -53,7 +53,7 @@ pub fn on_segment(
     Ok(Some(Refusal { ip, why }))
 }
 
-/// The same for an address that the registry has for somebody else.
+/// The refusal for an address that is recorded for another owner.
 pub fn in_registry(ctx: &Context, taken: Taken) -> Result<Refusal> {
     let ip = taken.ip;
     let holder = match &taken.held.owner {
@@ -77,10 +77,10 @@ fn given4(executor: &Executor<'_>) -> Option<Given4> {
     })
 }
 
-/// Has a server give another address than the one that was refused; `times` were before.
+/// Declines the address and requests another. `times` counts the earlier attempts.
 ///
 /// # Errors
-/// Why it was refused, if nothing else comes in time, or no DHCPv4 server gave it.
+/// The reason for the refusal, if no other address comes in time or it is not from DHCPv4.
 pub fn another(
     executor: &mut Executor<'_>,
     record: &AttachmentRecord,
@@ -93,7 +93,7 @@ pub fn another(
     };
     tracing::debug!(%why, "asking for another address");
     let question = lease::question(record, LeaseKind::Dhcp, None);
-    // A server that gives the same again is not asked without end.
+    // Pause, so that a server which repeats its offer is not flooded.
     let pause = if times == 0 { Duration::ZERO } else { PAUSE };
     match executor.ask_another(&question, &given, pause) {
         Err(error) if !matches!(error.kind(), Kind::Interrupted(_)) => Err(why),

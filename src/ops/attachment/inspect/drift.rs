@@ -11,48 +11,46 @@ use crate::spec::{IfName, PortVlans, Sysctl, shown};
 use crate::sys::firewall::BridgeRule;
 use crate::sys::qdisc::{Root, Shaping};
 
-/// One way in which the kernel is not as recorded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Drift {
     TargetGone(String),
-    /// Nobody could tell what became of the target: why.
+    /// The target's state is unknown, for this reason.
     Unseen(String),
-    /// The container is there and does not run.
+    /// The container exists but is not running.
     Stopped(String),
-    /// The target has another namespace than at the time of the record.
+    /// The target has another namespace than the recorded one.
     NewNamespace,
     NoHostLink(IfName),
     NoLink(IfName),
     NoBridge(IfName),
     NoParent(IfName),
-    /// The interface is on another link of the host than this one.
+    /// The interface's parent is not this link.
     NotOn(IfName),
     NotInBridge(IfName),
     NoFiltering(IfName),
-    /// The host's end is in other VLANs: it, is, should be.
+    /// The host end's VLANs differ: port, actual, wanted.
     Vlans(IfName, Box<PortVlans>, Box<PortVlans>),
     Down(IfName),
-    /// The MTU differs: interface, is, should be.
+    /// The MTU differs: interface, actual, wanted.
     Mtu(IfName, u32, u32),
-    /// The MAC differs: interface.
     Mac(IfName),
-    /// The interface treats frames otherwise: interface, is, should be.
+    /// The mode or the source MACs differ: interface, actual, wanted.
     Manner(IfName, Manner, Manner),
     NoShim(IfName),
     NoHostRoute(IpAddr),
     NoAddress(ipnetwork::IpNetwork),
-    /// A lease is missing or ended: its kind, and the difference.
+    /// A lease is missing or expired: its kind, and a description.
     Lease(LeaseKind, String),
-    /// The process that is to renew the leases has ended.
+    /// The lease holder has exited.
     NoHolder,
     NoRoute(String),
-    /// A route of another table or the rule that leads there is missing: the command that adds it.
+    /// A policy route or its rule is missing: the command that adds it.
     NoPolicy(String),
-    /// This default route comes before the interface's own.
+    /// This default route takes precedence over the interface's own.
     Overtaken(String),
-    /// The interface has another shape: the current and the recorded one.
+    /// The shape differs: interface, actual and wanted.
     Shape(IfName, Box<(Root, Shaping)>),
-    /// A setting that the user asked for has another value: setting, is.
+    /// A requested sysctl differs: wanted, actual.
     Sysctl(Sysctl, String),
     NoRule(Box<BridgeRule>),
     Switch(SwitchDrift),
@@ -60,7 +58,7 @@ pub enum Drift {
 }
 
 impl Drift {
-    /// Whether the link itself must be made anew; the rest is mended in place.
+    /// Whether the link must be recreated. Other drift is repaired in place.
     fn needs_rebuild(&self) -> bool {
         if let Self::Far(drift) = self {
             return drift.needs_rebuild();
@@ -77,7 +75,7 @@ impl Drift {
 }
 
 impl Drift {
-    /// Whether a plugin after netpipe may have changed it: these set what the link is like.
+    /// Whether a chained plugin after netpipe may have made this change on purpose.
     pub fn may_be_meant(&self) -> bool {
         use Drift::{Mac, Mtu, Overtaken, Shape, Sysctl};
         matches!(
@@ -157,8 +155,8 @@ impl fmt::Display for Drift {
     }
 }
 
-/// Whether the link must be made anew to mend these. A port that has VLANs is not moved
-/// into its bridge: there it would be in the default one for a moment.
+/// Whether the link must be recreated. A port with VLANs is never moved back into its bridge, where
+/// it would briefly be in the default VLAN.
 pub fn needs_rebuild(record: &AttachmentRecord, found: &[Drift]) -> bool {
     let moves = |one: &Drift| matches!(one, Drift::NoBridge(_) | Drift::NotInBridge(_));
     let leaks = record.vlan.is_some() && found.iter().any(moves);

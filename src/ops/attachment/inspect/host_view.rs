@@ -1,4 +1,4 @@
-//! The host's side of attachments, read once for many of them.
+//! The host side of many attachments, from one dump of the links.
 
 use std::collections::HashMap;
 
@@ -18,9 +18,9 @@ pub struct HostView<'a> {
     netlink: NetlinkSocket,
     links: HashMap<String, Link>,
     names: HashMap<u32, String>,
-    /// The kernel's names by the alternative ones.
+    /// The kernel's names by alternative name.
     others: HashMap<String, String>,
-    /// The firewall rules that each bridge lacks, as far as they were looked up.
+    /// A cache of each bridge's missing firewall rules.
     rules: HashMap<IfName, Vec<BridgeRule>>,
 }
 

@@ -11,7 +11,7 @@ use crate::resolve::Inside;
 use crate::spec::RouteSpec;
 use crate::sys::link::Link;
 
-/// The parts of a lease that the link has lost, or the end of the lease.
+/// Describes how a lease has expired, or which part of it the link has lost.
 fn lost(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
@@ -19,7 +19,7 @@ fn lost(
     lease: &Lease,
 ) -> Option<String> {
     let (at, address) = (now(), lease.address);
-    // Routers renew what they advertise by themselves.
+    // Router advertisements renew SLAAC addresses without netpipe.
     if lease.is_over(at) && lease.kind != LeaseKind::Slaac {
         let past = at - lease.obtained - u64::from(lease.seconds);
         return Some(format!("the lease of {address} ended {past} s ago"));
@@ -44,8 +44,7 @@ fn lost(
     Some(format!("route `{}` is missing", route.destination))
 }
 
-/// The differences from the leases. The clock decides whether a lease has ended, not the kernel's
-/// state.
+/// The drift of the leases. The clock decides whether a lease has expired, not the kernel's state.
 pub fn drift(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
@@ -66,7 +65,7 @@ pub fn drift(
     found
 }
 
-/// Whether a default route is there, or another attachment of the target has taken its place.
+/// Whether a default route exists, or another attachment of the target has displaced it.
 pub fn has_default(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],

@@ -1,4 +1,4 @@
-//! Comparing records with the kernel.
+//! Compares attachment records with the kernel.
 
 pub mod drift;
 pub mod host_view;
@@ -31,7 +31,7 @@ pub fn host_side(
     Ok(match record.kind {
         LinkKind::Bridge => HostSide::Bridge(bridge_side(netlink, record)?),
         LinkKind::Ovs => HostSide::Ovs(ovs_side::read(ctx, netlink, record)?),
-        // A NIC that has moved is in the target, with all there is of it.
+        // A moved NIC has no part on the host.
         LinkKind::Dummy | LinkKind::Phys => HostSide::Nothing,
         LinkKind::Veth => HostSide::Far(far_drift(ctx, record)?),
         _ if record.nic.is_some() => HostSide::OnNic(Box::new(NicSide::find(netlink, record)?)),
@@ -39,7 +39,7 @@ pub fn host_side(
     })
 }
 
-/// How far the far end is from the record; nothing if it is no wire.
+/// The drift of a veth pair's far end; empty for other attachments.
 fn far_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Drift>> {
     let Some(far) = record.far() else {
         return Ok(Vec::new());
@@ -55,8 +55,8 @@ fn far_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Drift>> {
     )
 }
 
-/// Compares a record with the kernel. `others` may hold the other records of the target:
-/// what they displaced is not missing.
+/// Compares a record with the kernel. `others` may hold the target's other records, so that what
+/// they displaced does not count as missing.
 pub fn drift(
     boot_id: &str,
     record: &AttachmentRecord,
@@ -97,8 +97,8 @@ pub fn drift(
     found
 }
 
-/// Whether a link in the target is the attachment's: one without an end on the host has to
-/// prove it itself.
+/// Whether a link in the target is the attachment's. One without a host end needs its own MAC or
+/// mark as proof.
 pub fn is_its(record: &AttachmentRecord, link: &Link) -> bool {
     match record.handle() {
         (Side::Host, ..) => true,
@@ -125,8 +125,8 @@ fn nic_drift(record: &AttachmentRecord, side: &NicSide, link: Option<&Link>) -> 
         return vec![Drift::NoParent(record.uplink().clone())];
     };
     let mut found = parent_drift(record, Some(parent), link);
-    // The NIC itself is the administrator's, a VLAN of it was set up for this. One in another
-    // cannot be set up before that one.
+    // The NIC's own state is up to the administrator, but its VLANs were set up for this
+    // attachment. The outer VLAN must come up before the inner one.
     let outer = side.outer.as_ref().filter(|outer| !outer.up);
     found.extend(outer.and_then(|outer| Some(Drift::Down(outer.name.parse().ok()?))));
     if record.uplink() != &record.link && !parent.up {
@@ -178,8 +178,8 @@ fn bridge_drift(record: &AttachmentRecord, host: &BridgeSide) -> Vec<Drift> {
     found
 }
 
-/// The differences from the requested VLANs. A port without requested VLANs is in those of the
-/// bridge and its administrator.
+/// The drift from the requested VLANs. If none were requested, the bridge and its administrator
+/// decide.
 fn vlan_drift(record: &AttachmentRecord, host: &BridgeSide) -> Vec<Drift> {
     let mut found = Vec::new();
     let (Some(port), Some(wanted)) = (
@@ -198,7 +198,7 @@ fn vlan_drift(record: &AttachmentRecord, host: &BridgeSide) -> Vec<Drift> {
     found
 }
 
-/// The differences at the host's end of a pair.
+/// The drift of a veth pair's host end.
 fn end_drift(record: &AttachmentRecord, link: Option<&Link>) -> Vec<Drift> {
     let Some(name) = &record.host_ifname else {
         return Vec::new();
@@ -216,7 +216,7 @@ fn end_drift(record: &AttachmentRecord, link: Option<&Link>) -> Vec<Drift> {
     found
 }
 
-/// The differences of the link itself from its record.
+/// The drift of the link's state, MTU and MAC.
 fn link_drift(record: &AttachmentRecord, link: &Link) -> Vec<Drift> {
     let mut found = Vec::new();
     let dev = &record.owner.ifname;
@@ -226,8 +226,8 @@ fn link_drift(record: &AttachmentRecord, link: &Link) -> Vec<Drift> {
     if link.mtu != record.inner_mtu() {
         found.push(Drift::Mtu(dev.clone(), link.mtu, record.inner_mtu()));
     }
-    // One that has the NIC's MAC goes along with that. An InfiniBand NIC gives its children
-    // addresses, of 20 bytes.
+    // A link that shares the NIC's MAC follows it. An InfiniBand NIC assigns its children's 20-byte
+    // addresses.
     let own_mac = !record.shares_mac() && record.kind != LinkKind::Ipoib;
     if own_mac && link.mac != Some(record.mac) {
         found.push(Drift::Mac(dev.clone()));
@@ -250,7 +250,7 @@ fn inside_drift(
     found.extend(missing.map(|ip| Drift::NoAddress(*ip)));
     found.extend(leases::drift(record, others, link, inside));
     let network = record.engine_network.as_ref();
-    // Docker moves it to another of its networks, as it sees fit.
+    // Docker moves the default route between its networks as it sees fit.
     let is_dockers = network.is_some_and(EngineNetwork::is_dockers);
     let defaults = match is_dockers {
         true => Vec::new(),
@@ -282,8 +282,8 @@ fn inside_drift(
     found
 }
 
-/// The settings the user asked for that have another value. If the attachments of a target disagree
-/// about a setting, either value is accepted.
+/// The requested sysctls that have another value. If a target's attachments disagree about one, any
+/// value is accepted.
 fn changed_settings(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
@@ -305,7 +305,7 @@ fn changed_settings(
     asked.filter(agreed).filter_map(changed).collect()
 }
 
-/// The same for all attachments of a target, each once, for it is read from the kernel.
+/// The [`settings`] of all attachments of a target, deduplicated because each costs a read.
 pub fn settings_of(records: &[AttachmentRecord]) -> Vec<String> {
     let all: BTreeSet<String> = records.iter().flat_map(settings).collect();
     all.into_iter().collect()
@@ -322,17 +322,17 @@ pub fn settings(record: &AttachmentRecord) -> Vec<String> {
 pub enum HostSide {
     Bridge(BridgeSide),
     OnNic(Box<NicSide>),
-    /// The NIC that a link in the target is on, if it is there.
+    /// The parent NIC of a link in the target, if it exists.
     Nic(Option<Link>),
     Ovs(OvsSide),
-    /// Nothing: all of it is in the target.
+    /// The whole attachment is in the target.
     Nothing,
-    /// Nothing: it is a wire, and this is where its far end differs.
+    /// A veth pair between targets has no host side; this is the drift of its far end.
     Far(Vec<Drift>),
 }
 
 impl HostSide {
-    /// The steps that give the host what it lacks of its ways to a link on a NIC.
+    /// The steps that restore the host's shim and routes to a link on a NIC.
     pub fn ways_to(&self, record: &AttachmentRecord) -> Vec<Step> {
         match self {
             Self::OnNic(side) => side.ways_to(record),
@@ -340,7 +340,7 @@ impl HostSide {
         }
     }
 
-    /// The bridge of the host's end, if that is not the recorded one.
+    /// The host end's bridge, if it is not the recorded one.
     pub fn elsewhere(&self) -> Option<&IfName> {
         match self {
             Self::Bridge(side) => side.elsewhere.as_ref(),
@@ -354,9 +354,9 @@ impl HostSide {
 pub struct BridgeSide {
     pub link: Option<Link>,
     pub bridge: Option<Link>,
-    /// The master of the host's end, if that is not the bridge.
+    /// The host end's master, if it is not the recorded bridge.
     pub elsewhere: Option<IfName>,
-    /// The VLANs of the host's end, if any were asked for and it is in the bridge.
+    /// The host end's VLANs, if any were requested and it is in the bridge.
     pub vlans: Option<PortVlans>,
     pub missing_rules: Vec<BridgeRule>,
 }
@@ -378,8 +378,8 @@ fn bridge_side(netlink: &mut NetlinkSocket, record: &AttachmentRecord) -> Result
 }
 
 impl BridgeSide {
-    /// From what the host has under the names of its end and of the bridge; `by_index` finds
-    /// another link.
+    /// Builds it from the links named like the host end and the bridge. `by_index` looks up another
+    /// master.
     pub fn of(
         netlink: &mut NetlinkSocket,
         record: &AttachmentRecord,
@@ -389,7 +389,7 @@ impl BridgeSide {
     ) -> Result<Self> {
         let (name, mac) = record.host_end()?;
         let mark = record.mark();
-        // A name alone is no proof that the link is this attachment's.
+        // A name alone does not prove that the link is this attachment's.
         let link = port.filter(|link| link.is_proven(Some(mac), Some(&mark)));
         let bridge = bridge.filter(Link::is_bridge);
         let master = link.as_ref().and_then(|link| link.master);

@@ -1,5 +1,5 @@
-//! Default routes and settings that attachments replace in their targets: saved in their records,
-//! handed on from one to the next, and restored by the last.
+//! Default routes and sysctls that attachments displace in their targets. They are saved in the
+//! records, passed from one attachment to the next, and restored by the last.
 
 use crate::error::Result;
 use crate::exec::{Executor, Leftover};
@@ -10,8 +10,7 @@ use crate::registry::record::{AttachmentRecord, IPV6_OF_LOOPBACK, Owner, Saved};
 use crate::resolve::{Inside, Place};
 use crate::spec::Sysctl;
 
-/// Objects that the steps replace, for a later detach: deleted routes, and changed settings of the
-/// whole namespace.
+/// What the steps displace, for a later detach: deleted routes, and changed namespace-wide sysctls.
 pub fn by_steps(record: &AttachmentRecord, steps: &[Step]) -> Saved {
     let mut saved = Saved::default();
     for step in steps {
@@ -32,7 +31,7 @@ pub fn by_steps(record: &AttachmentRecord, steps: &[Step]) -> Saved {
     saved
 }
 
-/// Settings of the whole namespace that the steps change at the far end.
+/// The namespace-wide sysctls that the steps change at the far end.
 pub fn at_far_end(peer: &PeerEnd, steps: &[Step]) -> Vec<Sysctl> {
     let changed = |step: &Step| match step {
         Step::Veth(VethStep::Far { step, .. }) => match &**step {
@@ -48,9 +47,8 @@ pub fn at_far_end(peer: &PeerEnd, steps: &[Step]) -> Vec<Sysctl> {
     steps.iter().filter_map(changed).collect()
 }
 
-/// Merges earlier and new replacements. For a setting the oldest value counts, because netpipe
-/// found it; for a route the newest, because another program added it after netpipe removed the
-/// first.
+/// Merges earlier and new displacements. For a sysctl the oldest value wins, because netpipe found
+/// it; for a route the newest, because another program added it after netpipe removed the first.
 pub fn both(before: &Saved, now: Saved) -> Saved {
     let mut all = before.clone();
     for new in now.routes {
@@ -66,7 +64,7 @@ pub fn both(before: &Saved, now: Saved) -> Saved {
     all
 }
 
-/// Adds what is displaced now; of a setting the oldest value counts.
+/// Adds newly displaced sysctls, keeping the oldest value of each.
 pub fn keep_oldest(saved: &mut Vec<Sysctl>, now: Vec<Sysctl>) {
     for new in now {
         if !saved.iter().any(|old| old.key == new.key) {
@@ -80,17 +78,17 @@ pub fn settings(record: &AttachmentRecord) -> Vec<String> {
     saved.map(|setting| setting.key.clone()).collect()
 }
 
-/// The settings it changed that other attachments of the same target need as well.
+/// The sysctls that it changed and that the target's other attachments need too.
 pub fn shared_settings(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<String>> {
     let registry = ctx.registry()?;
     let mut all = registry.all_of_target(&record.owner.target)?.records;
-    // Wires of other targets that end in this one need them as well.
+    // Other targets' veth pairs that end here need them too.
     let veths = registry.veth_records_to(&record.owner.target)?;
     all.extend(veths.iter().filter_map(AttachmentRecord::far));
     Ok(shared_among(&all, record))
 }
 
-/// The same, with all attachments of the target given.
+/// Like [`shared_settings`], with the target's attachments supplied by the caller.
 pub fn shared_among(all: &[AttachmentRecord], record: &AttachmentRecord) -> Vec<String> {
     let others = all.iter().filter(|other| other.owner != record.owner);
     let mut shared = settings(record);
@@ -98,14 +96,14 @@ pub fn shared_among(all: &[AttachmentRecord], record: &AttachmentRecord) -> Vec<
     shared
 }
 
-/// Whether the target lacks something that the attachment displaced. IPv6 on its loopback
-/// interface is nothing to keep an attachment for.
+/// Whether the attachment displaced something that the target needs back. IPv6 on loopback is not
+/// worth blocking a detach for.
 pub fn is_missed(record: &AttachmentRecord) -> bool {
     let mut settings = record.saved.sysctls.iter();
     !record.saved.routes.is_empty() || settings.any(|setting| setting.key != IPV6_OF_LOOPBACK)
 }
 
-/// Puts back what an attachment displaced, if the namespace is still the same.
+/// Restores what an attachment displaced, if the namespace is still the same.
 pub fn restore(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Result<Leftover> {
     let has_rules = record.routes.iter().any(|route| route.table.is_some());
     if record.saved == Saved::default() && !has_rules {
@@ -121,9 +119,9 @@ pub fn restore(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Resul
     Ok(Executor::new(&mut host, target, &ctx.interrupt).run_all(&steps))
 }
 
-/// Hands what this attachment displaced to those that displaced it in turn: another that
-/// replaced its default route, or its setting, saved what is gone now. So attachments can
-/// be detached in any order, and the last one puts back what was there first.
+/// Passes what this attachment displaced to those that displaced its own default route or sysctl,
+/// whose saved state is now obsolete. So attachments can be detached in any order, and the last one
+/// restores the original state.
 pub fn bequeath(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     leave_to_others(ctx, record, &record.owner)?;
     match record.far() {
@@ -132,8 +130,7 @@ pub fn bequeath(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     }
 }
 
-/// The same for one target that it had an end in. `gone` is that end, of the attachment
-/// `owner`.
+/// Does so in one target. `gone` is the end that the attachment `owner` had there.
 fn leave_to_others(ctx: &Context, gone: &AttachmentRecord, owner: &Owner) -> Result<()> {
     let registry = ctx.registry()?;
     let target = &gone.owner.target;

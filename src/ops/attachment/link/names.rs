@@ -1,5 +1,5 @@
-//! Names and MACs that netpipe chooses. They depend on who owns what alone, so that a
-//! container keeps its MAC over restarts and a crash leaves nothing unknown.
+//! The names and MACs that netpipe chooses. They depend only on the owner, so a container keeps its
+//! MAC across restarts, and a crash leaves nothing unidentifiable.
 
 use md5::{Digest, Md5};
 
@@ -7,25 +7,25 @@ use crate::error::Result;
 use crate::registry::record::{EngineNetwork, Owner};
 use crate::spec::{IfName, Mac};
 
-/// The host end's name: `np` and 12 hex digits. The namespace's cookie is part of it,
-/// for the kernel takes a dead namespace's links away only after a while.
+/// The host end's name: `np` and 12 hex digits. It depends on the namespace's cookie, because the
+/// kernel deletes a dead namespace's links only after a delay.
 pub fn host_ifname(owner: &Owner, cookie: u64) -> Result<IfName> {
     named("np", 6, &format!("{owner} {cookie}"))
 }
 
-/// Whether a host's end has the name that netpipe gives it.
+/// Whether a name has the form of netpipe's host ends.
 pub fn is_end(name: &str) -> bool {
     let digits = name.strip_prefix("np").unwrap_or_default().as_bytes();
     digits.len() == 12 && digits.iter().all(u8::is_ascii_hexdigit)
 }
 
-/// The name of a wire, which is that of its network too: `wire` and 8 hex digits. Two wires
-/// may use the same addresses.
+/// The name of a veth pair between two targets, and of its network: `wire` and 8 hex digits. So two
+/// pairs may use the same addresses.
 pub fn veth(near: &Owner, far: &Owner) -> Result<IfName> {
     named("wire", 4, &format!("{near} {far}"))
 }
 
-/// A name that ends in so many bytes of a seed's digest, in hexadecimal.
+/// A name that ends in the first `bytes` bytes of the seed's digest, in hexadecimal.
 fn named(start: &str, bytes: usize, seed: &str) -> Result<IfName> {
     let digest = Md5::digest(seed.as_bytes());
     let hex = digest.iter().take(bytes).map(|byte| format!("{byte:02x}"));
@@ -36,8 +36,8 @@ pub fn mac(owner: &Owner) -> Mac {
     Mac::derived(format!("target {owner}").as_bytes())
 }
 
-/// The same of a container that its engine connects, by the engine's id: another one may have its name by
-/// now, and both are on one bridge.
+/// A MAC derived from the engine's container id, for when another container on the same bridge has
+/// had its name.
 pub fn mac_in_network(network: &EngineNetwork, ifname: &IfName) -> Mac {
     Mac::derived(format!("container {} {ifname}", network.container).as_bytes())
 }

@@ -1,4 +1,4 @@
-//! The host's part of links on a NIC, and the objects that are removed with them.
+//! The host side of links on a NIC: VLANs, the shim and its routes.
 
 use std::net::IpAddr;
 
@@ -17,7 +17,7 @@ use crate::sys::elsewhere;
 use crate::sys::link::Link;
 use crate::sys::netlink::NetlinkSocket;
 
-/// The steps that give the host its ways to further addresses of an attachment.
+/// The steps that add the host's routes through the shim to further addresses of an attachment.
 pub fn routes_to(
     netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
@@ -34,7 +34,7 @@ pub fn routes_to(
 #[derive(Debug)]
 pub struct NicSide {
     pub parent: Option<Link>,
-    /// The outer one of two VLANs that it is on.
+    /// The outer VLAN, with QinQ.
     pub outer: Option<Link>,
     pub shim: Option<ShimState>,
 }
@@ -58,7 +58,7 @@ impl NicSide {
         })
     }
 
-    /// The steps that give the host what it lacks of its ways to an attachment.
+    /// The steps that restore the shim and the host's routes to an attachment.
     pub fn ways_to(&self, record: &AttachmentRecord) -> Vec<Step> {
         let Some(site) = &self.shim else {
             return Vec::new();
@@ -68,7 +68,7 @@ impl NicSide {
         steps
     }
 
-    /// The addresses that the host lacks a way to.
+    /// The addresses to which the host has no route through the shim.
     pub fn unreached(&self, record: &AttachmentRecord) -> Vec<IpAddr> {
         let Some(site) = &self.shim else {
             return Vec::new();
@@ -78,8 +78,8 @@ impl NicSide {
     }
 }
 
-/// The steps that take away the host's ways to an attachment, and the link that they lead by if no
-/// other needs it, which is then none of `links` any more.
+/// The steps that remove the host's routes to an attachment, or the whole shim if no other
+/// attachment needs it. A removed shim is dropped from `links`.
 fn leave_shim(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -102,10 +102,9 @@ fn leave_shim(
     Ok(vec![teardown::shim(&shim)])
 }
 
-/// The host's objects that are removed with an attachment to a NIC: the host's ways to it, the
-/// link that they lead by if no other needs it, and the VLANs that netpipe made if it was their
-/// last user. `gone` are attachments that are as good as gone, itself among them; `links` and
-/// `addresses` are the host's.
+/// The steps that remove an attachment's host objects: its routes, the shim if no other attachment
+/// needs it, and netpipe's VLANs if it was their last user. `gone` lists the attachments being
+/// removed, including this one. `links` and `addresses` are the host's.
 pub fn leaving(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -124,7 +123,7 @@ pub fn leaving(
     };
     let mark = auto_vlan(record.store);
     let mut next = Some(match nic.svlan {
-        // The one in it was never made, or is gone.
+        // The inner VLAN was never created, or is gone.
         Some(svlan) if !links.iter().any(|link| link.name == nic.parent.as_str()) => {
             vlan_name(&record.link, svlan)?
         }
@@ -147,8 +146,8 @@ pub fn leaving(
     Ok(steps)
 }
 
-/// Whether links of other namespaces are on this one that do not belong to these attachments, but
-/// to those of another store or to other programs.
+/// Whether this link carries links in other namespaces that belong to another store or program, not
+/// to these attachments.
 fn is_used_elsewhere(link: &Link, record: &AttachmentRecord, gone: &[&Owner]) -> Result<bool> {
     let marks = gone
         .iter()

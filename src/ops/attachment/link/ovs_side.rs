@@ -1,4 +1,4 @@
-//! The Open vSwitch part of an attachment, its differences from the record, and their repair.
+//! The Open vSwitch part of an attachment: its drift and its repair.
 
 use std::fmt;
 
@@ -15,7 +15,7 @@ use crate::sys::link::Link;
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::ovsdb::{self, Client, Port};
 
-/// The parts of an attachment on the host and in its switch.
+/// An attachment's host end and its state in Open vSwitch.
 #[derive(Debug)]
 pub struct OvsSide {
     pub link: Option<Link>,
@@ -25,16 +25,16 @@ pub struct OvsSide {
 #[derive(Debug)]
 enum Switch {
     Silent(String),
-    /// The bridge, there or to be made, and the port with the bridge that it is in.
+    /// The bridge, existing or to be created, and the port with the name of its actual bridge.
     Answers(Box<OvsBridge>, Option<(String, Port)>),
 }
 
-/// One way in which a switch is not as recorded.
+/// One way in which Open vSwitch differs from the record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SwitchDrift {
     Silent(String),
     NoBridge(IfName),
-    /// The host's end is no port of the bridge, or one that somebody else made.
+    /// The host end is not a port of the bridge, or the port lacks its mark.
     NoPort(IfName),
     Vlans(IfName),
     Unusable(IfName, String),
@@ -56,11 +56,10 @@ impl fmt::Display for SwitchDrift {
     }
 }
 
-/// Reads the parts of an attachment on the host and in its switch.
+/// Reads an attachment's host end and its state in Open vSwitch.
 ///
 /// # Errors
-/// If the kernel does not answer, or a signal arrives. A switch that does not is part of
-/// what is found.
+/// The kernel failed, or a signal arrived. An unreachable Open vSwitch is part of the result.
 pub fn read(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -134,7 +133,7 @@ pub fn drift(record: &AttachmentRecord, side: &OvsSide) -> Vec<SwitchDrift> {
     found
 }
 
-/// The steps that mend what is at odds in the switch: the port is made anew.
+/// The steps that repair any drift in Open vSwitch, by recreating the port.
 pub fn mending(record: &AttachmentRecord, side: &OvsSide) -> Result<Vec<Step>> {
     let bridge = match &side.switch {
         Switch::Silent(why) => {

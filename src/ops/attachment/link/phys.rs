@@ -1,4 +1,4 @@
-//! NICs of the host that move into targets: may they, what were they, and where are they.
+//! NICs that move into targets: checks before the move, their saved host state, and their return.
 
 use std::time::{Duration, Instant};
 
@@ -20,15 +20,15 @@ use crate::sys::sysctl;
 use crate::sys::verbatim::{self, VerbatimAddress, VerbatimRoute};
 use crate::sys::wiphy::Radios;
 
-/// How long the kernel may take to bring a NIC back from a namespace that has ended: its
-/// worker runs after an RCU grace period, or several (`cleanup_net`).
+/// How long the kernel may take to return a NIC from a dead namespace. Its worker runs after one or
+/// more RCU grace periods (`cleanup_net`).
 const HOMECOMING: Duration = Duration::from_secs(5);
 
-/// Routes that the kernel learns again (RTPROT_* in linux/rtnetlink.h): by redirects, and from
-/// routers.
+/// The protocols of routes that the kernel learns again by itself: redirects and router
+/// advertisements (RTPROT_* in linux/rtnetlink.h).
 const LEARNT: [u8; 2] = [1, 9];
 
-/// The state of a NIC on the host, if it may leave.
+/// Checks that a NIC may leave the host, and returns its state there.
 pub fn home(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -70,7 +70,7 @@ pub fn home(
     })
 }
 
-/// Refuses a NIC that the host may lose its connection with.
+/// Refuses a NIC that may carry the host's default route.
 fn refuse_default_route(nic: &Link, all: &[(u32, VerbatimRoute)]) -> Result<()> {
     let name = &nic.name;
     let is_default = |route: &VerbatimRoute| route.is_default() && route.is_unicast();
@@ -95,8 +95,8 @@ fn refuse_default_route(nic: &Link, all: &[(u32, VerbatimRoute)]) -> Result<()> 
     )))
 }
 
-/// The routes that a NIC is to have again at home, and those of them that stand beside others. It
-/// warns about those that are not its own.
+/// The routes to restore when a NIC returns: the unique ones, and those that share destination and
+/// metric with another. Warns about multipath routes, which are not restored.
 fn routes(
     ctx: &Context,
     nic: &Link,
@@ -132,12 +132,12 @@ fn routes(
 /// The request's options for the NIC.
 #[derive(Debug, Clone, Copy)]
 pub struct Request<'a> {
-    /// Whether it may move although the host's default route leaves by it.
+    /// Whether it may move although it carries the host's default route.
     pub take_default_route: bool,
     pub own: Option<&'a Owner>,
 }
 
-/// Refuses a NIC that others of the host depend on.
+/// Refuses a NIC that other links or attachments depend on.
 fn refuse_ties(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -158,9 +158,9 @@ fn refuse_ties(
         return Err(Error::conflict(format!("`{name}` is a port of `{of}`"))
             .hint(format!("take it out first: {}", port::way_out(ctx, name))));
     }
-    // First, for what netpipe has made on it goes when they are detached.
+    // Check attachments first: detaching them also removes the links that netpipe created on it.
     refuse_users(ctx, name, own)?;
-    // Each end of a veth pair names the other, and works without it.
+    // The ends of a veth pair refer to each other, but that is no dependency.
     let pair = |link: &Link| nic.peer == Some(link.index) && !nic.peer_elsewhere;
     let on_it: Vec<_> = links
         .iter()
@@ -177,7 +177,7 @@ fn refuse_ties(
     Ok(())
 }
 
-/// Refuses a NIC that attachments but its own one use.
+/// Refuses a NIC that other attachments use.
 fn refuse_users(ctx: &Context, name: &str, own: Option<&Owner>) -> Result<()> {
     let name: IfName = name.parse()?;
     let registry = ctx.registry()?;
@@ -192,8 +192,7 @@ fn refuse_users(ctx: &Context, name: &str, own: Option<&Owner>) -> Result<()> {
     }
 }
 
-/// The radio of a wireless NIC. Its other interfaces go with it; those that are in use are
-/// not cut off unasked.
+/// The radio of a wireless NIC. Its other interfaces move with it, so it is refused if one is up.
 fn radio(ctx: &Context, netlink: &mut NetlinkSocket, nic: &Link) -> Result<Option<u32>> {
     let cannot = || "cannot list the wireless devices".to_owned();
     let Some(mut radios) = Radios::open().or_failed(cannot)? else {
@@ -231,8 +230,7 @@ fn radio(ctx: &Context, netlink: &mut NetlinkSocket, nic: &Link) -> Result<Optio
     Ok(Some(own.radio))
 }
 
-/// A NIC's own settings that are not those which a new link gets: the kernel forgets them
-/// when it moves.
+/// A NIC's sysctls that differ from the defaults. The kernel resets them when it moves.
 fn own_settings(name: &IfName) -> Vec<Sysctl> {
     let mut own = Vec::new();
     for family in ["ipv4", "ipv6"] {
@@ -260,7 +258,7 @@ fn own_settings(name: &IfName) -> Vec<Sysctl> {
     own
 }
 
-/// Where a NIC is on the host, by its mark or as it was before it moved.
+/// Finds a NIC on the host, by its mark or by its original name and MAC.
 fn find(netlink: &mut NetlinkSocket, record: &AttachmentRecord) -> Result<Option<Link>> {
     let mark = record.mark();
     let all = links::list(netlink)?;
@@ -273,8 +271,8 @@ fn find(netlink: &mut NetlinkSocket, record: &AttachmentRecord) -> Result<Option
     Ok(found.or_else(|| all.iter().find(as_it_was)).cloned())
 }
 
-/// Waits until the kernel has brought a NIC of a namespace that ended back to the host. A
-/// virtual one does not come back; whether it is there.
+/// Waits for the kernel to return a NIC from a dead namespace, and returns whether it is on the
+/// host. A virtual one never returns.
 fn wait(ctx: &Context, netlink: &mut NetlinkSocket, record: &AttachmentRecord) -> Result<bool> {
     let cannot = || format!("cannot wait for `{}`", record.link);
     let end = Instant::now() + HOMECOMING;
@@ -292,7 +290,7 @@ fn wait(ctx: &Context, netlink: &mut NetlinkSocket, record: &AttachmentRecord) -
     }
 }
 
-/// Why a NIC that should be on the host is not.
+/// Explains why a NIC has not returned to the host.
 fn lost(record: &AttachmentRecord) -> String {
     let name = &record.link;
     match record.home.as_ref().and_then(|home| home.kind.as_ref()) {
@@ -307,7 +305,7 @@ fn lost(record: &AttachmentRecord) -> String {
     }
 }
 
-/// Fails if a NIC whose target is gone has not come back, and may yet.
+/// Fails if a NIC whose target is gone has not returned, but still may.
 pub fn await_home(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let may_come = record.home.as_ref().is_some_and(|home| home.kind.is_none());
     if record.kind != LinkKind::Phys || !may_come {
@@ -322,7 +320,7 @@ pub fn await_home(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     }
 }
 
-/// Gives a NIC that is on the host already what it was; says if it is nowhere.
+/// Restores the saved state of a NIC that the kernel returns to the host.
 pub fn restore_on_host(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -333,8 +331,8 @@ pub fn restore_on_host(
     Ok(Executor::new(host, None, &ctx.interrupt).run_all(&steps))
 }
 
-/// Selects the failed steps of a NIC's return that must be tried again. Once the NIC is on the
-/// host, a missing part, such as a route whose gateway moved away, does not hold its record.
+/// Selects the failed steps of a NIC's return that must be retried. Once the NIC is on the host, a
+/// missing part, such as a route whose gateway moved away, does not keep its record alive.
 pub fn excuse(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -364,7 +362,7 @@ pub fn excuse(
     Ok(kept)
 }
 
-/// Brings the NIC of a container that does not run home; whether it did.
+/// Restores the NIC of a stopped container on the host. Returns whether there was one.
 pub fn rest(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     if record.kind != LinkKind::Phys {
         return Ok(false);
@@ -381,8 +379,8 @@ pub fn rest(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     done(failed).map(|()| true)
 }
 
-/// Brings a NIC home, from the target or from where the kernel put it, so that it can be
-/// moved in anew: what it is at home is noted in `pending`.
+/// Returns a NIC to the host, from the target or wherever the kernel put it, so that it can be
+/// moved in again. Saves its host state in `pending`.
 pub fn call_back(
     ctx: &Context,
     site: &mut Site<'_>,
@@ -391,7 +389,7 @@ pub fn call_back(
 ) -> Result<()> {
     let (mark, mut links) = (record.mark(), site.inside.links.iter());
     if !links.any(|link| link.alias.as_ref() == Some(&mark)) {
-        // Perhaps it is on its way.
+        // The kernel may still be returning it.
         wait(ctx, &mut site.host, record)?;
     }
     let steps = teardown::leave(record)?;
@@ -405,7 +403,7 @@ pub fn call_back(
         )));
     };
     let request = Request {
-        // It was asked for when it was attached.
+        // The original attach already allowed this.
         take_default_route: true,
         own: Some(&record.owner),
     };

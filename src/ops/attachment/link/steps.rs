@@ -1,4 +1,4 @@
-//! The steps that make an attachment, from its record and what is there.
+//! The steps that create an attachment, from its record and the current state.
 
 use ipnetwork::IpNetwork;
 
@@ -19,7 +19,7 @@ use crate::sys::link::Link;
 use crate::sys::route::Route;
 use crate::sys::sysctl;
 
-/// The `accept_ra` of a bridge that is to be made; any other bridge keeps its own.
+/// The `accept_ra` of a bridge that is being created. Any other bridge keeps its own.
 fn accept_ra(record: &AttachmentRecord, attach_point: &AttachPoint) -> Option<String> {
     match attach_point {
         AttachPoint::Bridge(Bridge::Missing(_)) => host_bridge::accept_ra(),
@@ -31,7 +31,7 @@ fn accept_ra(record: &AttachmentRecord, attach_point: &AttachPoint) -> Option<St
     }
 }
 
-/// Has the announcement wait for the bridge's port, without which nobody would hear it.
+/// Makes the announcement wait until the bridge port forwards; it would be lost before.
 fn announce_by(name: &IfName, bridge: &Bridge, steps: &mut Vec<Step>) {
     let Some(at) = announced_at(steps) else {
         return;
@@ -45,7 +45,7 @@ fn announce_by(name: &IfName, bridge: &Bridge, steps: &mut Vec<Step>) {
     }
 }
 
-/// The steps that make an attachment from nothing, with these of its default routes.
+/// The steps that create an attachment from scratch, with these default routes.
 pub fn steps(
     record: &AttachmentRecord,
     defaults: &[DefaultRoute],
@@ -63,7 +63,7 @@ pub fn steps(
     };
     let enter = wanted.far.as_ref().map(|far| far.enter);
     let mut steps = kind::steps(&wanted)?;
-    // Before it is up: nothing leaves it as it should not.
+    // Shape before the link is up, so that no packet leaves unshaped.
     steps.extend(shape::steps(record, enter)?);
     steps.extend(addressing_steps(
         record,
@@ -71,7 +71,7 @@ pub fn steps(
         &record.addresses,
         inside,
     )?);
-    // Before the announcement, or where it would be.
+    // Request leases before the announcement, or last if there is none.
     let at = announced_at(&steps).unwrap_or(steps.len());
     let questions = lease::questions(record, &record.leasing.asks, inside);
     steps.splice(at..at, questions);
@@ -89,8 +89,8 @@ fn announced_at(steps: &[Step]) -> Option<usize> {
     steps.iter().position(tells)
 }
 
-/// The steps that give the record's interface these addresses, these default routes and
-/// all its further ones.
+/// The steps that give the record's interface these addresses and default routes, and all its other
+/// routes.
 pub fn addressing_steps(
     record: &AttachmentRecord,
     defaults: &[DefaultRoute],
@@ -118,7 +118,7 @@ pub fn addressing_steps(
     Ok(steps)
 }
 
-/// Changes what was read of a target as these steps will change the target.
+/// Applies these steps to a target's snapshot.
 pub fn foresee(inside: &mut Inside, steps: &[Step]) {
     for step in steps {
         match step {

@@ -1,4 +1,4 @@
-//! Wires between two targets: what of an operation is about the far end.
+//! The far end of a veth pair between two targets.
 
 use std::iter;
 use std::time::Duration;
@@ -18,9 +18,8 @@ use crate::resolve::Place;
 use crate::spec::{Attachment, IfName, PeerSpec};
 use crate::sys::netlink::NetlinkSocket;
 
-/// The namespaces of a request's target and, if it is for a wire, of the other one, with
-/// their locks. While these were waited for, one may have got another namespace: then that
-/// one is meant.
+/// Resolves and locks a request's target, and the far target of a veth pair. If one gets a new
+/// namespace during the wait for the locks, the new one is used.
 pub fn locked(
     ctx: &Context,
     request: &Attachment,
@@ -43,7 +42,7 @@ pub fn locked(
     .hint("see what restarts it, and repeat the command"))
 }
 
-/// The same without locks, for a look.
+/// Resolves the targets without locking them.
 pub fn places(
     ctx: &Context,
     request: &Attachment,
@@ -68,7 +67,7 @@ pub fn places(
     Ok((near, Some(far)))
 }
 
-/// The request with its far end under the name that records have for it.
+/// The request with its far target under the canonical name.
 pub fn canonical(request: &Attachment, far: Option<&Place>) -> Attachment {
     let mut request = request.clone();
     if let (Some(peer), Some(far)) = (&mut request.peer, far) {
@@ -77,8 +76,8 @@ pub fn canonical(request: &Attachment, far: Option<&Place>) -> Attachment {
     request
 }
 
-/// The far end of the wire that `near` is to have: names and addresses chosen, nothing
-/// reserved.
+/// Drafts the far end of the veth pair of `near`. Chooses names and addresses, and reserves
+/// nothing.
 pub fn end(ctx: &Context, site: &Site<'_>, near: &Owner, spec: &PeerSpec) -> Result<PeerEnd> {
     let Some(far) = &site.far else {
         return Err(Error::failed("the other end is not known"));
@@ -120,8 +119,8 @@ pub fn end(ctx: &Context, site: &Site<'_>, near: &Owner, spec: &PeerSpec) -> Res
     })
 }
 
-/// The names that attachments have in the other target, whether their links are there or not.
-/// The wire of `near` itself, if one is recorded, makes way for this one.
+/// The interface names recorded in the far target, whether their links exist or not. The existing
+/// pair of `near` is left out, since this one replaces it.
 fn reserved(ctx: &Context, far: &Far, near: &Owner) -> Result<Vec<IfName>> {
     let registry = ctx.registry()?;
     let target = &far.place.target;
@@ -133,13 +132,13 @@ fn reserved(ctx: &Context, far: &Far, near: &Owner) -> Result<Vec<IfName>> {
     Ok(names)
 }
 
-/// The name of the far end's attachment, as the name of its link and network.
+/// The name of a veth pair's link and network.
 pub fn name(near: &Owner, peer: &PeerEnd) -> Result<IfName> {
     names::veth(near, &peer.owner(&near.host))
 }
 
-/// Why the far end will not come back, if it will not: a namespace without a container is
-/// just itself, and another one in its place means that it is gone.
+/// Whether the far end is gone for good. A namespace without a container is gone once another one
+/// takes its place.
 pub fn is_cut(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let Some(far) = record.far() else {
         return Ok(false);
@@ -150,7 +149,7 @@ pub fn is_cut(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     })
 }
 
-/// Deletes the far end where the near one cannot be reached: both go together.
+/// Deletes the far end when the near one is unreachable, which deletes both.
 pub fn cut(ctx: &Context, host: &mut NetlinkSocket, record: &AttachmentRecord) -> Result<Leftover> {
     let Some(far) = record.far() else {
         return Ok(Leftover::new());
@@ -164,7 +163,7 @@ pub fn cut(ctx: &Context, host: &mut NetlinkSocket, record: &AttachmentRecord) -
     Ok(Executor::new(host, target, &ctx.interrupt).run_all(&steps))
 }
 
-/// Puts back what the wire displaced at its far end, if that is there.
+/// Restores what a veth pair displaced at its far end, if that target exists.
 pub fn restore(ctx: &Context, record: &AttachmentRecord) -> Result<Leftover> {
     let Some(far) = record.far().filter(|far| !far.saved.sysctls.is_empty()) else {
         return Ok(Leftover::new());
@@ -175,8 +174,8 @@ pub fn restore(ctx: &Context, record: &AttachmentRecord) -> Result<Leftover> {
     }
 }
 
-/// The step that deletes what is left of the far end before the wire is made anew, whatever
-/// it is called by now; links of a namespace that ended go only after a while.
+/// The step that deletes the remains of the far end, under whatever name, before the pair is
+/// recreated. The kernel deletes a dead namespace's links only after a delay.
 pub fn remains(record: &AttachmentRecord, far: &mut Far) -> Option<Step> {
     let there = record.far()?;
     let mark = there.mark();

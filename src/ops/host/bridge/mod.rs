@@ -33,26 +33,26 @@ pub struct NewBridge {
     pub name: IfName,
     pub addresses: Vec<IpNetwork>,
     pub mtu: Option<u32>,
-    /// Its MAC; one made from the name otherwise, so that it never changes.
+    /// By default the MAC is derived from the name, so that it never changes.
     pub mac: Option<Mac>,
     pub stp: bool,
-    /// Whether it tells VLANs apart, and how they are marked.
+    /// The VLAN protocol, if VLAN filtering is to be on.
     pub vlans: Option<VlanProtocol>,
     pub ports: Vec<IfName>,
-    /// Whether it is one of Open vSwitch, and its datapath if one is asked for.
+    /// Whether it is an Open vSwitch bridge.
     pub ovs: bool,
     pub datapath: Option<Datapath>,
-    /// Whether a service of Compose has it made.
+    /// Whether it is created for a Compose service.
     pub compose: bool,
 }
 
-/// Makes a bridge. One that is there already and is netpipe's is taken as it is, if it
-/// has what is asked for; an implicit one becomes permanent. Whether it was made.
+/// Creates a bridge, and returns whether it is new. An existing bridge of netpipe's is accepted if
+/// it matches the request; an automatic one becomes permanent.
 pub fn add(ctx: &Context, wanted: &NewBridge) -> Result<bool> {
     while_doing(&format!("cannot add bridge `{}`", wanted.name), || {
         let _lock = ctx.lock_bridge(&wanted.name)?;
         let (mark, steps) = plan(ctx, wanted)?;
-        // One that goes with its last port becomes one that stays, and so this topology's.
+        // An automatic bridge that becomes permanent counts as new, and so joins this topology.
         let mut there = mark.iter().flatten();
         let is_new = there.all(|mark| is_auto_bridge(mark));
         owner::made_as(ctx, wanted, is_new, || {
@@ -96,7 +96,7 @@ pub fn dry_run(ctx: &Context, wanted: &NewBridge) -> Result<Vec<String>> {
     Ok(commands(&plan(ctx, wanted)?.1, ""))
 }
 
-/// The mark of the bridge that is there, if it has one, and the steps.
+/// The existing bridge's mark, if any, and the steps.
 fn plan(ctx: &Context, wanted: &NewBridge) -> Result<(Option<Option<String>>, Vec<Step>)> {
     if wanted.ovs {
         let found = ovs_bridge::find(ctx, &wanted.name)?;
@@ -109,7 +109,7 @@ fn plan(ctx: &Context, wanted: &NewBridge) -> Result<(Option<Option<String>>, Ve
     Ok((found.map(|found| found.link.alias), steps))
 }
 
-/// The bridge of that name, as far as [`add_steps`] needs it.
+/// Looks up the bridge, with as much detail as [`add_steps`] needs.
 pub(crate) fn there(ctx: &Context, wanted: &NewBridge) -> Result<Option<Found>> {
     match wanted.vlans {
         Some(_) => find(ctx, &wanted.name),
@@ -117,7 +117,7 @@ pub(crate) fn there(ctx: &Context, wanted: &NewBridge) -> Result<Option<Found>> 
     }
 }
 
-/// The steps that give a bridge the addresses that it lacks, and set it up.
+/// The steps that add a bridge's missing addresses and set it up.
 pub(crate) fn furnish(wanted: &NewBridge, held: &[Address], is_up: bool) -> Vec<Step> {
     let (side, name) = (Side::Host, &wanted.name);
     let lacks = |ip: &&IpNetwork| !held.iter().any(|held| held.ip == **ip);
@@ -132,7 +132,7 @@ pub(crate) fn furnish(wanted: &NewBridge, held: &[Address], is_up: bool) -> Vec<
     addresses.chain(up).collect()
 }
 
-/// Refuses what is there and differs from what is asked for. `sort` is the command for its like.
+/// Refuses an existing object that differs from the request. `sort` is its subcommand.
 pub(crate) fn refuse_different(
     differs: &[String],
     sort: &str,
@@ -147,7 +147,7 @@ pub(crate) fn refuse_different(
     )
 }
 
-/// Refuses a link that is to be a port, and is one of something else.
+/// The error for a link that is already a port of another device.
 pub(crate) fn taken_port(ctx: &Context, port: &IfName) -> Error {
     Error::conflict(format!("`{port}` is a port of another device already")).hint(format!(
         "take it out first: {}",
@@ -165,7 +165,7 @@ pub(crate) fn add_steps(
     let held = existing.map_or(&[][..], |found| &found.addresses);
     let is_up = existing.is_some_and(|found| found.link.up);
     steps.extend(furnish(wanted, held, is_up));
-    // Before it gets further ports: these start in its default VLAN.
+    // Turn filtering on before adding ports, which start in the default VLAN.
     if let Some(protocol) = wanted.vlans {
         let found = existing.map(|found| (&found.link, found.ports.as_slice()));
         steps.extend(filtering::turn_on(
@@ -184,7 +184,7 @@ pub(crate) fn add_steps(
             port,
         )?);
     }
-    // The mark comes last: a bridge without it is one that a crash left unfinished.
+    // The mark comes last, so a bridge without it is recognised as left by a crash.
     let before = existing
         .and_then(|found| found.link.alias.clone())
         .unwrap_or_default();
@@ -199,7 +199,7 @@ pub(crate) fn add_steps(
     Ok(steps)
 }
 
-/// The steps that make a bridge, unless it is there, and give it its own settings.
+/// The steps that create a bridge if it is missing, and apply its own settings.
 fn beginning(ctx: &Context, existing: Option<&Found>, wanted: &NewBridge) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
     let mac = wanted.mac.unwrap_or_else(|| own_mac(ctx, &wanted.name));
@@ -218,15 +218,15 @@ fn beginning(ctx: &Context, existing: Option<&Found>, wanted: &NewBridge) -> Res
     }
     let accept_ra = match existing {
         None => accept_ra(),
-        // One that a crash left unfinished.
+        // A crash left this bridge unfinished.
         Some(found) if found.link.alias.is_none() => {
             sysctl::get(&format!("net/ipv6/conf/{}/accept_ra", wanted.name))
         }
         Some(_) => None,
     };
     steps.extend(plan::ignore_ra(&wanted.name, accept_ra.as_deref()));
-    // By a message of its own: the kernel takes the MTU of the message that makes the
-    // bridge for its own choice, and lowers or raises it with the bridge's ports.
+    // Set the MTU in a separate message. The kernel treats an MTU given at creation as automatic,
+    // and adjusts it to the bridge's ports.
     let mtu = existing.map_or(1500, |found| found.link.mtu);
     if let Some(wanted_mtu) = wanted.mtu.filter(|wanted| *wanted != mtu) {
         steps.push(Step::SetMtu {
@@ -239,7 +239,7 @@ fn beginning(ctx: &Context, existing: Option<&Found>, wanted: &NewBridge) -> Res
     Ok(steps)
 }
 
-/// The step that makes a link a port, unless it is one of this bridge already.
+/// The step that enslaves a link, unless it already is a port of this bridge.
 fn port_step(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -258,9 +258,9 @@ fn port_step(
     }
 }
 
-/// `mac` is the one that the bridge would be made with: on a bridge without a mark, it
-/// tells that a command like this one made it and then was killed. A newborn one was made for an
-/// attachment, by a command that was killed.
+/// Refuses an existing bridge that is foreign or differs. An unmarked bridge counts as netpipe's if
+/// it has `mac`, which a killed `bridge add` would have given it, or if a killed attach created it
+/// (`is_newborn`).
 fn check_equal(found: &Found, wanted: &NewBridge, (mac, is_newborn): (Mac, bool)) -> Result<()> {
     let link = &found.link;
     let mut differs = Vec::new();
@@ -291,7 +291,7 @@ fn check_equal(found: &Found, wanted: &NewBridge, (mac, is_newborn): (Mac, bool)
     refuse_different(&differs, "bridge", &link.name)
 }
 
-/// Removes a bridge that netpipe made, of Open vSwitch if it is (`ovs`); whether it was there.
+/// Removes a Linux or Open vSwitch bridge that netpipe created, and returns whether it existed.
 pub fn del(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
     while_doing(&format!("cannot remove bridge `{name}`"), || {
         let _lock = ctx.lock_bridge(name)?;
@@ -322,7 +322,7 @@ fn del_own(ctx: &Context, name: &IfName) -> Result<bool> {
         }
         refuse_tunnels(ctx, name)?;
         refuse_others_ports(ctx, found)?;
-        // Ports that are not netpipe's leave unharmed.
+        // Foreign ports are released, not deleted.
         steps.extend(found.ports.iter().filter_map(|port| {
             let port = port.name.parse().ok()?;
             Some(Step::SetMaster {
@@ -345,10 +345,10 @@ fn del_own(ctx: &Context, name: &IfName) -> Result<bool> {
     Ok(was_made || found.is_some())
 }
 
-/// Forgets a bridge in whose place there is somebody else's by now.
+/// Deletes the record of a bridge that a foreign one has replaced.
 ///
 /// # Errors
-/// A conflict if netpipe never had one of that name.
+/// A conflict if there is no such record.
 fn forget_lost(ctx: &Context, name: &IfName) -> Result<bool> {
     if !owner::forget(ctx, name)? {
         return Err(Error::conflict("it is not netpipe's, so it stays")
@@ -375,7 +375,7 @@ fn refuse_tunnels(ctx: &Context, bridge: &IfName) -> Result<()> {
     })
 }
 
-/// Refuses a bridge with ports that are marked as another store's.
+/// Refuses a bridge with ports that carry another store's mark.
 fn refuse_others_ports(ctx: &Context, bridge: &Found) -> Result<()> {
     let own = mark(Some(ctx.store_id()?), "");
     let mut marks = bridge.ports.iter().filter_map(|port| port.alias.as_deref());

@@ -1,4 +1,4 @@
-//! The steps that mend an attachment whose link is there.
+//! The steps that repair an attachment whose link exists.
 
 use crate::error::Result;
 use crate::ops::attachment::inspect::HostSide;
@@ -13,8 +13,7 @@ use crate::registry::record::AttachmentRecord;
 use crate::resolve::Inside;
 use crate::spec::IfName;
 
-/// The step that puts the host's end back into its bridge. If a later one fails, the port goes back
-/// to where it was found.
+/// The step that puts the host end back into its bridge. Its undo restores the previous master.
 fn plug_in(record: &AttachmentRecord, host: &HostSide) -> Option<Step> {
     record.host_ifname.clone().map(|name| Step::SetMaster {
         name,
@@ -23,7 +22,7 @@ fn plug_in(record: &AttachmentRecord, host: &HostSide) -> Option<Step> {
     })
 }
 
-/// The steps against one thing that is amiss, but for what is part of configuring the link.
+/// The steps that repair one drift, unless configuring the link does.
 fn mend(record: &AttachmentRecord, host: &HostSide, inside: &Inside, drift: &Drift) -> Vec<Step> {
     let dev = &record.owner.ifname;
     match drift {
@@ -78,7 +77,7 @@ fn mend(record: &AttachmentRecord, host: &HostSide, inside: &Inside, drift: &Dri
     }
 }
 
-/// The steps that mend an attachment whose link is there.
+/// The steps that repair an attachment whose link exists.
 pub(crate) fn mending(
     record: &AttachmentRecord,
     all: &[AttachmentRecord],
@@ -115,7 +114,7 @@ fn manner(name: &IfName, is: &Manner, wanted: &Manner) -> Step {
     })
 }
 
-/// The step that puts the VLANs of a port right, or has the bridge tell them apart.
+/// The step that corrects a port's VLANs, or turns the bridge's VLAN filtering on.
 fn vlan_step(found: &Drift) -> Option<VlanStep> {
     match found {
         Drift::NoFiltering(bridge) => Some(VlanStep::SetFiltering {
@@ -133,7 +132,7 @@ fn vlan_step(found: &Drift) -> Option<VlanStep> {
     }
 }
 
-/// The steps that mend the far end of a wire whose link is there.
+/// The steps that repair the existing far end of a veth pair.
 pub(crate) fn mending_far(
     record: &AttachmentRecord,
     found: &[Drift],
@@ -168,7 +167,7 @@ fn configuring(
         _ => None,
     });
     let addresses: Vec<_> = addresses.collect();
-    // A link that is set up again has lost its routes.
+    // A link loses its routes when it goes down.
     let routes = found.iter().any(|one| match one {
         Drift::Down(name) => name == dev,
         one => matches!(one, Drift::NoRoute(_) | Drift::Overtaken(_)),
@@ -187,7 +186,7 @@ fn configuring(
                 })
         }
         Step::DelRoute(rival) => routes && rival.dev != *dev,
-        // Not one that another attachment of the target wants otherwise.
+        // Skip a sysctl for which another attachment of the target wants a different value.
         Step::SetSysctl { setting, .. } if record.sysctls.contains(setting) => found
             .iter()
             .any(|one| matches!(one, Drift::Sysctl(wanted, _) if wanted == setting)),

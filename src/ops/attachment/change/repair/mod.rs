@@ -1,4 +1,4 @@
-//! Putting back what is recorded and the kernel no longer has.
+//! Restores the recorded state that the kernel has lost.
 
 mod in_place;
 mod name_clash;
@@ -26,7 +26,8 @@ use crate::sys::firewall::BridgeRule;
 use crate::sys::link::Link;
 use in_place::{mending, mending_far};
 
-/// Warns of other rules that stop the same packets, if a missing rule is to be restored.
+/// If a missing firewall rule is to be restored, warns about other rules that drop the same
+/// packets.
 fn warn_of_stopped(ctx: &Context, found: &[Drift]) {
     if found.iter().any(|one| matches!(one, Drift::NoRule(_))) {
         let stopped = stopped_all_the_same().into_iter();
@@ -34,11 +35,11 @@ fn warn_of_stopped(ctx: &Context, found: &[Drift]) {
     }
 }
 
-/// Brings the kernel back to the record, one of the target's `all`. Gives the record as it is
-/// now, or none if nothing had to be done.
+/// Makes the kernel match a record, one of the target's `all`. Returns the updated record, or none
+/// if there was no drift.
 ///
 /// # Errors
-/// The failed step; everything is as before.
+/// The failed step; everything was rolled back.
 pub fn record(
     ctx: &Context,
     site: &mut Site<'_>,
@@ -52,13 +53,13 @@ pub fn record(
         }
     };
     if repaired.is_some() {
-        // Last, for the rest of it is of use without that route.
+        // Check this last, since the attachment is useful without that route.
         policy_step::refuse_clash(record, &site.inside)?;
     }
     Ok(repaired)
 }
 
-/// The same, unless it depends on what neighbours have to be asked: no link is locked meanwhile.
+/// One repair attempt. It fails if probes are due, which are sent while no link is locked.
 fn attempt(
     ctx: &Context,
     site: &mut Site<'_>,
@@ -78,12 +79,12 @@ fn attempt(
         let renamed = name_clash::renamed(ctx, site, record, all)?;
         return rebuild(ctx, site, renamed.as_ref().unwrap_or(record), all).map(Some);
     }
-    // Seen again under the lock of the bridge, which may have to be made.
+    // Compare again under the lock of the bridge, which may have to be created.
     let lock = ctx.lock_bridge(&record.link)?;
     let host = host_side(ctx, &mut site.host, record)?;
     let found = drift(ctx.boot_id()?, record, all, &host, &site.inside);
     if needs_rebuild(record, &found) {
-        // It went away while the lock was waited for. Both ends go together.
+        // The link vanished while we waited for the lock. Both ends go together.
         drop(lock);
         return rebuild(ctx, site, record, all).map(Some);
     }
@@ -99,8 +100,8 @@ fn attempt(
     lease_again(ctx, site, mended, &found).map(Some)
 }
 
-/// Refuses to give a link addresses again that it lacks and a neighbour has by now. A NIC that has
-/// moved is not here to ask by.
+/// Refuses to restore addresses that a neighbour has taken meanwhile. A moved NIC is not on the
+/// host, so it cannot probe.
 fn refuse_taken(
     ctx: &Context,
     site: &mut Site<'_>,
@@ -120,15 +121,15 @@ fn refuse_taken(
     neighbours::check_again(ctx, &mut site.host, (record, &on), lacks)
 }
 
-/// Mends an attachment in place, all or nothing; gives its record with what that displaced.
+/// Repairs an attachment in place, atomically. Returns its record with what the steps displaced.
 fn run(
     ctx: &Context,
     site: &mut Site<'_>,
     record: &AttachmentRecord,
     steps: &[Step],
 ) -> Result<AttachmentRecord> {
-    // Noted before it happens: a crash in between leaves a note of what is still in its
-    // place, and a detach then leaves that alone.
+    // Save what is displaced before running the steps. After a crash in between, a detach finds it
+    // still in place and leaves it alone.
     let mut mended = AttachmentRecord {
         saved: displaced::both(&record.saved, displaced::by_steps(record, steps)),
         ..record.clone()
@@ -149,7 +150,7 @@ fn run(
     Ok(mended)
 }
 
-/// Asks again for the leases that are missing or over, once the link is as it should be.
+/// Requests missing or expired leases again, once the link is repaired.
 fn lease_again(
     ctx: &Context,
     site: &mut Site<'_>,
@@ -168,7 +169,8 @@ fn lease_again(
     }
 }
 
-/// Takes the link of a record for gone; under another name, it still goes with the host's end.
+/// Removes a record's link from the snapshot. Even if it was renamed, it is deleted with the host
+/// end.
 fn forget_link(inside: &mut Inside, record: &AttachmentRecord) -> Result<()> {
     inside.forget(&record.owner.ifname);
     let mark = record.mark();
@@ -182,7 +184,7 @@ fn forget_link(inside: &mut Inside, record: &AttachmentRecord) -> Result<()> {
     Ok(())
 }
 
-/// The bridge or network interface for the restored link, prepared for it.
+/// Resolves and prepares the bridge or NIC for the recreated link.
 fn attach_point(
     ctx: &Context,
     site: &mut Site<'_>,
@@ -198,7 +200,7 @@ fn attach_point(
     Ok(found)
 }
 
-/// The firewall rules that are missing, which the new record has as well.
+/// Returns the missing firewall rules, and adds them to the pending record.
 fn add_rules(
     record: &AttachmentRecord,
     found: &AttachPoint,
@@ -214,7 +216,7 @@ fn add_rules(
     Ok(rules)
 }
 
-/// The steps that take down what is left of the link. A NIC comes home at once.
+/// The steps that remove what is left of the link. A moved NIC is returned to the host right away.
 fn taking_down(
     ctx: &Context,
     site: &mut Site<'_>,
@@ -229,7 +231,7 @@ fn taking_down(
     Ok(steps)
 }
 
-/// Makes the link of a record anew, keeping its addresses.
+/// Recreates a record's link, keeping its addresses.
 fn rebuild(
     ctx: &Context,
     site: &mut Site<'_>,
@@ -251,7 +253,7 @@ fn rebuild(
             .check_free(*address, &record.owner.ifname, record.same_subnet)?;
     }
     let rules = add_rules(record, &found, &mut pending)?;
-    // First remove the rest of the link: one end of a broken pair is useless.
+    // First remove what is left of the link: one end of a broken pair is useless.
     steps.extend(make_way_at_far_end(site, record)?);
     let defaults = default_routes::in_effect(&pending, all);
     let (inside, far) = (&site.inside, site.far.as_ref().map(Far::end));
@@ -261,18 +263,18 @@ fn rebuild(
     let reservation = Reservation {
         pending: &pending,
         known: Some(record),
-        // Lost addresses are reserved again, or belong to another attachment by now.
+        // Lost addresses are reserved again, which fails if another attachment has them by now.
         fresh: ctx.registry()?.lost(record)?,
     };
     if !same_netns {
-        // Two links with the same MAC and addresses would be in each other's way.
+        // The old link would answer for the same MAC and addresses.
         old_netns::leave(ctx, record)?;
     }
     transaction::install(ctx, site, &steps, reservation, Some(lock))?.map_err(Error::from)
 }
 
-/// Frees the place of a wire's far end, if there is one; gives the steps that take away what is
-/// left of it.
+/// Frees the name and addresses of a veth pair's far end. Returns the steps that remove its
+/// remains.
 fn make_way_at_far_end(site: &mut Site<'_>, record: &AttachmentRecord) -> Result<Vec<Step>> {
     let Some(far) = &mut site.far else {
         return Ok(Vec::new());
@@ -288,8 +290,8 @@ fn make_way_at_far_end(site: &mut Site<'_>, record: &AttachmentRecord) -> Result
     Ok(remains.into_iter().collect())
 }
 
-/// Notes in the record of a link that is made anew what the steps displace. In the same namespace,
-/// what was displaced first is what a detach puts back.
+/// Saves in a recreated link's record what the steps displace. In the same namespace, a detach
+/// still restores what was displaced first.
 fn note_displaced(
     pending: &mut AttachmentRecord,
     record: &AttachmentRecord,
@@ -311,7 +313,7 @@ fn note_displaced(
     }
 }
 
-/// The record for the namespace that the target has now.
+/// The pending record for the target's current namespace.
 fn renewed(ctx: &Context, site: &Site<'_>, record: &AttachmentRecord) -> Result<AttachmentRecord> {
     let mut pending = record.clone();
     let cookie = site.inside.cookie;
@@ -326,7 +328,7 @@ fn renewed(ctx: &Context, site: &Site<'_>, record: &AttachmentRecord) -> Result<
     pending.restoring = true;
     pending.detaching = false;
     pending.boot_id = ctx.boot_id()?.to_owned();
-    // A socket does not tell where the same container is described.
+    // An engine's socket does not report the container's directory, so keep the known one.
     if pending.container != site.place.container || site.place.described_in.is_some() {
         pending.described_in.clone_from(&site.place.described_in);
     }
@@ -343,7 +345,7 @@ fn renewed(ctx: &Context, site: &Site<'_>, record: &AttachmentRecord) -> Result<
     }
     pending.host_cookie = ctx.host_cookie;
     if !record.is_of(ctx.boot_id()?, cookie) {
-        // In the same namespace the link may be there still, under the mark it has.
+        // In the same namespace the link may still exist with its old mark.
         pending.store = Some(ctx.store_id()?);
     }
     Ok(pending)

@@ -1,6 +1,6 @@
-//! Another name for an interface whose own is taken when its target has started again.
+//! Renames an attachment whose interface name is taken after its target restarted.
 //!
-//! Docker numbers the interfaces of its networks by its own list, whatever else is in the
+//! Docker numbers the interfaces of its networks by its own list, ignoring other links in the
 //! namespace (moby, libnetwork/osl/interface_linux.go). So a network that it connects to a stopped
 //! container may get the `eth1` that the container had from netpipe.
 
@@ -15,8 +15,8 @@ use crate::plan::teardown;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, LinkKind};
 
-/// The record under a free name, if its own is taken in the target's new namespace and nobody asked
-/// for that name. The rest of its link in the old namespace is removed.
+/// Moves the record to a free name, if its own is taken in the target's new namespace and was not
+/// requested explicitly. Removes what is left of its link in the old namespace.
 pub fn renamed(
     ctx: &Context,
     site: &Site<'_>,
@@ -53,7 +53,7 @@ pub fn renamed(
     Ok(Some(after))
 }
 
-/// Whether nothing but the record knows the interface by its name.
+/// Whether only the record depends on the interface's name.
 fn may_change(record: &AttachmentRecord) -> bool {
     let ifname = &record.owner.ifname;
     let number = ifname.as_str().strip_prefix("eth");
