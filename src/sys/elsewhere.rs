@@ -81,6 +81,19 @@ fn on_link_of(netns: BorrowedFd<'_>, index: u32) -> KernelResult<Vec<Link>> {
     Ok(links)
 }
 
+/// The number by which this namespace knows another one. If it has none yet it gets one, as it does
+/// when a link leads there; the number ends with that namespace.
+pub fn numbered(netlink: &mut NetlinkSocket, netns: BorrowedFd<'_>) -> KernelResult<Option<i32>> {
+    let mut request = Writer::after(&[0; RTGENMSG]);
+    request.put(NETNSA_FD, &netns.as_raw_fd().to_ne_bytes());
+    request.put(NETNSA_NSID, &(-1i32).to_ne_bytes());
+    let request = Request::new(libc::RTM_NEWNSID, libc::NLM_F_ACK as u16, &request.0);
+    match netlink.ask(request, |_| Some(())) {
+        Err(error) if !error.is_exists() => Err(error),
+        _ => number_of(netlink, netns),
+    }
+}
+
 fn number_of(netlink: &mut NetlinkSocket, netns: BorrowedFd<'_>) -> KernelResult<Option<i32>> {
     let mut question = Writer::after(&[0; RTGENMSG]);
     question.put(NETNSA_FD, &netns.as_raw_fd().to_ne_bytes());

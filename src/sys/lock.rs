@@ -60,7 +60,7 @@ impl Drop for OwnLock {
     }
 }
 
-fn own_path(state_dir: &Path, class: &str, name: &str) -> PathBuf {
+pub fn own_path(state_dir: &Path, class: &str, name: &str) -> PathBuf {
     let digest = Md5::digest(name.as_bytes());
     let hex: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
     state_dir.join("locks").join(format!("{class}-{hex}"))

@@ -18,6 +18,7 @@ pub mod dhcp_tap;
 pub mod elsewhere;
 pub mod enter;
 pub mod ethtool;
+pub mod events;
 pub mod fdb;
 pub mod firewall;
 pub mod host_note;

@@ -23,17 +23,18 @@ pub fn process(pid: u32) -> io::Result<OwnedFd> {
     }
 }
 
+/// A name in a directory is made, removed, replaced or written.
+pub const CHANGES: AddWatchFlags = AddWatchFlags::IN_DELETE
+    .union(AddWatchFlags::IN_MOVE)
+    .union(AddWatchFlags::IN_CREATE)
+    .union(AddWatchFlags::IN_CLOSE_WRITE)
+    .union(AddWatchFlags::IN_ATTRIB);
+
 /// A descriptor that becomes readable when a name in a directory is removed, replaced or written. [`forget`]
 /// makes it wait for the next time.
 pub fn directory(path: &Path) -> io::Result<Inotify> {
     let watch = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
-    let changes = AddWatchFlags::IN_DELETE
-        | AddWatchFlags::IN_MOVED_FROM
-        | AddWatchFlags::IN_MOVED_TO
-        | AddWatchFlags::IN_CREATE
-        | AddWatchFlags::IN_CLOSE_WRITE
-        | AddWatchFlags::IN_ATTRIB;
-    watch.add_watch(path, changes)?;
+    watch.add_watch(path, CHANGES)?;
     Ok(watch)
 }
 

@@ -1,0 +1,221 @@
+//! The kernel's notifications about networking, for the agent: rtnetlink's multicast groups
+//! (rtnetlink(7)) and the firewall's.
+
+use std::io::{self, ErrorKind, IoSliceMut};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+
+use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
+use netlink_sys::{Socket, SocketAddr};
+use nix::errno::Errno;
+use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg, setsockopt, sockopt};
+
+use super::firewall::LegacyWatch;
+use super::link::Link;
+use super::linkmsg;
+use super::netlink::attribute::{attribute, number};
+
+/// The length of `struct nlmsghdr`.
+const HEADER: usize = 16;
+
+/// The kernel's largest notification.
+const DATAGRAM: usize = 32 << 10;
+
+/// Room for the notifications of a bridge with a thousand ports that is deleted.
+const BUFFER: usize = 4 << 20;
+
+/// The most datagrams of one read, so that a flood does not hide other sources.
+const BATCH: usize = 256;
+
+#[derive(Debug)]
+pub enum Event {
+    /// A link of the host is new or may have changed.
+    Link(Box<Link>),
+    LinkGone(Box<Link>),
+    /// A link's state or VLANs as a bridge port have changed.
+    Port(Box<Link>),
+    /// An address, route, rule, forwarding setting or tunnel peer of the host has changed.
+    Routing,
+    /// Something has changed in the namespace that has this number on the host.
+    Inside(i32),
+    NamespaceGone(i32),
+    /// Notifications were dropped.
+    Overflow,
+}
+
+fn subscribed(protocol: isize, groups: &[u32]) -> io::Result<Socket> {
+    let mut socket = Socket::new(protocol)?;
+    socket.bind(&SocketAddr::new(0, 0))?;
+    let mut groups = groups.iter();
+    groups.try_for_each(|group| socket.add_membership(*group))?;
+    Ok(socket)
+}
+
+pub struct RouteEvents {
+    socket: Socket,
+    datagram: Vec<u8>,
+}
+
+impl RouteEvents {
+    pub fn subscribe() -> io::Result<Self> {
+        let groups = [
+            libc::RTNLGRP_LINK,
+            libc::RTNLGRP_NEIGH,
+            libc::RTNLGRP_TC,
+            libc::RTNLGRP_NSID,
+            libc::RTNLGRP_IPV4_IFADDR,
+            libc::RTNLGRP_IPV6_IFADDR,
+            libc::RTNLGRP_IPV4_ROUTE,
+            libc::RTNLGRP_IPV6_ROUTE,
+            libc::RTNLGRP_IPV4_RULE,
+            libc::RTNLGRP_IPV6_RULE,
+            libc::RTNLGRP_IPV4_NETCONF,
+            libc::RTNLGRP_IPV6_NETCONF,
+        ];
+        let socket = subscribed(NETLINK_ROUTE, &groups)?;
+        ignore_neighbours(&socket)?;
+        // With the default size, a burst only costs a full pass.
+        let _ = setsockopt(&socket, sockopt::RcvBufForce, &BUFFER);
+        let datagram = vec![0; DATAGRAM];
+        Ok(Self { socket, datagram })
+    }
+
+    /// Adds the notifications of all namespaces that have a number here (NETLINK_LISTEN_ALL_NSID in
+    /// netlink(7)). It needs CAP_NET_BROADCAST.
+    pub fn include_other_namespaces(&self) -> io::Result<()> {
+        let on: libc::c_int = 1;
+        set_option(
+            &self.socket,
+            libc::SOL_NETLINK,
+            libc::NETLINK_LISTEN_ALL_NSID,
+            &on,
+        )
+    }
+
+    pub fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+
+    /// The notifications that have arrived; it does not wait.
+    pub fn read(&mut self) -> io::Result<Vec<Event>> {
+        let mut events = Vec::new();
+        let mut control = nix::cmsg_space!(i32);
+        for _ in 0..BATCH {
+            let mut parts = [IoSliceMut::new(&mut self.datagram)];
+            let (fd, flags) = (self.socket.as_raw_fd(), MsgFlags::MSG_DONTWAIT);
+            let received = match recvmsg::<()>(fd, &mut parts, Some(&mut control), flags) {
+                Ok(received) => received,
+                Err(Errno::EAGAIN) => break,
+                Err(Errno::EINTR) => continue,
+                Err(Errno::ENOBUFS) => {
+                    events.push(Event::Overflow);
+                    continue;
+                }
+                Err(errno) => return Err(errno.into()),
+            };
+            let other = received.cmsgs()?.find_map(|message| match message {
+                ControlMessageOwned::Unknown(message) => number(&message.data_bytes),
+                _ => None,
+            });
+            let length = received.bytes;
+            events.extend(match other {
+                Some(number) => Some(Event::Inside(number.cast_signed())),
+                None => of_host(&self.datagram[..length]),
+            });
+        }
+        Ok(events)
+    }
+}
+
+/// A notification has one message, or several about the same thing.
+fn of_host(datagram: &[u8]) -> Option<Event> {
+    let length = number(datagram.get(..4)?)? as usize;
+    let body = datagram.get(HEADER..length)?;
+    let link = || linkmsg::link(body).map(Box::new);
+    match u16::from_ne_bytes([datagram[4], datagram[5]]) {
+        libc::RTM_NEWLINK | libc::RTM_DELLINK if i32::from(*body.first()?) == libc::AF_BRIDGE => {
+            link().map(Event::Port)
+        }
+        libc::RTM_NEWLINK => link().map(Event::Link),
+        libc::RTM_DELLINK => link().map(Event::LinkGone),
+        // NETNSA_NSID follows `struct rtgenmsg` (linux/net_namespace.h).
+        libc::RTM_DELNSID => {
+            let id = number(attribute(body.get(4..)?, 1)?)?;
+            Some(Event::NamespaceGone(id.cast_signed()))
+        }
+        libc::RTM_NEWNSID => None,
+        _ => Some(Event::Routing),
+    }
+}
+
+/// Drops the notifications of ARP, neighbour discovery and MAC learning in the kernel, because traffic
+/// causes them. The deletion of a permanent FDB entry passes: that may be a tunnel's peer.
+fn ignore_neighbours(socket: &Socket) -> io::Result<()> {
+    use libc::{BPF_ABS, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET};
+    let op = |code: u32, k: u32, jt, jf| libc::sock_filter {
+        code: code as u16,
+        jt,
+        jf,
+        k,
+    };
+    // A filter loads big-endian numbers, and netlink has the host's order.
+    let loaded = |value: u16| u32::from(value.to_be());
+    let mut program = [
+        op(BPF_LD | BPF_H | BPF_ABS, 4, 0, 0), // nlmsg_type
+        op(BPF_JMP | BPF_JEQ, loaded(libc::RTM_NEWNEIGH), 5, 0),
+        op(BPF_JMP | BPF_JEQ, loaded(libc::RTM_GETNEIGH), 4, 0),
+        op(BPF_JMP | BPF_JEQ, loaded(libc::RTM_DELNEIGH), 0, 2),
+        op(BPF_LD | BPF_H | BPF_ABS, HEADER as u32 + 8, 0, 0), // ndm_state
+        op(BPF_JMP | BPF_JSET, loaded(libc::NUD_PERMANENT), 0, 1),
+        op(BPF_RET, u32::MAX, 0, 0),
+        op(BPF_RET, 0, 0, 0),
+    ];
+    let program = libc::sock_fprog {
+        len: program.len() as u16,
+        filter: program.as_mut_ptr(),
+    };
+    set_option(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)
+}
+
+fn set_option<T>(socket: &Socket, level: i32, name: i32, value: &T) -> io::Result<()> {
+    let (fd, size) = (socket.as_raw_fd(), size_of::<T>() as libc::socklen_t);
+    // SAFETY: the kernel reads `size` bytes of `value`, and what they point to, during the call.
+    #[allow(unsafe_code)]
+    let result = unsafe { libc::setsockopt(fd, level, name, (&raw const *value).cast(), size) };
+    Ok(Errno::result(result).map(drop)?)
+}
+
+/// Changes of the host's firewall, in nf_tables and in the legacy tables.
+pub struct FirewallEvents {
+    /// `None` on a kernel without nfnetlink.
+    nftables: Option<Socket>,
+    legacy: LegacyWatch,
+}
+
+impl FirewallEvents {
+    pub fn subscribe() -> io::Result<Self> {
+        let group = libc::NFNLGRP_NFTABLES.cast_unsigned();
+        Ok(Self {
+            nftables: subscribed(NETLINK_NETFILTER, &[group]).ok(),
+            legacy: LegacyWatch::start()?,
+        })
+    }
+
+    pub fn fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        let nftables = self.nftables.iter().map(AsFd::as_fd);
+        nftables.chain([self.legacy.as_fd()])
+    }
+
+    /// Whether the firewall has changed since the last call; it does not wait.
+    pub fn changed(&mut self) -> io::Result<bool> {
+        let mut changed = self.legacy.changed();
+        for socket in self.nftables.iter().cycle().take(BATCH) {
+            match socket.recv(&mut &mut [0u8; 0][..], libc::MSG_DONTWAIT) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => break,
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) if error.raw_os_error() != Some(libc::ENOBUFS) => return Err(error),
+                _ => changed = true,
+            }
+        }
+        Ok(changed)
+    }
+}
