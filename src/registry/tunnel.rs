@@ -33,6 +33,10 @@ pub struct TunnelRecord {
     #[serde(flatten)]
     #[serde(rename = "wire")]
     pub encap: Encap,
+    /// The local address that netpipe chose at first, if none was given: the tunnel then follows the
+    /// host's address. Earlier releases did not record this, and their tunnels keep theirs.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub chosen_local: Option<IpAddr>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub dev: Option<IfName>,
     #[serde(skip_serializing_if = "Option::is_none", default)]

@@ -180,3 +180,83 @@ pub fn foreign(link: &Link) -> Error {
     ))
     .hint("give another name, or remove that link if nothing needs it")
 }
+
+/// How a tunnel's local address stands to the host's addresses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Source {
+    Recorded,
+    /// The tunnel follows the host, and is to send from another address.
+    Moved {
+        from: IpAddr,
+        to: IpAddr,
+    },
+    /// The host lacks the address, and no other one may take its place.
+    Lost(IpAddr),
+}
+
+pub fn source(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> Result<Source> {
+    let Some(local) = record
+        .encap
+        .as_kept()
+        .local
+        .filter(|ip| !ip.is_unspecified())
+    else {
+        return Ok(Source::Recorded);
+    };
+    let cannot = || "cannot look up the underlay".to_owned();
+    let held = addr::list(netlink).or_failed(cannot)?;
+    let held: Vec<IpAddr> = held.iter().map(|one| one.ip.ip()).collect();
+    let mut index = |name: &IfName| Some(link::find(netlink, name.as_str()).ok()??.index);
+    let (dev, own) = (
+        record.dev.as_ref().and_then(&mut index),
+        index(&record.name),
+    );
+    let way = record
+        .encap
+        .remote
+        .and_then(|to| way::get(netlink, to, dev).ok());
+    let way = way.filter(|way| !way.is_own && Some(way.link) != own);
+    let routed = way.and_then(|way| way.source);
+    Ok(choose_source(local, record.chosen_local, &held, routed))
+}
+
+/// Peers send to the address that the tunnel had at first, so it returns to that one when it can,
+/// and leaves any other only when it must.
+fn choose_source(
+    local: IpAddr,
+    chosen: Option<IpAddr>,
+    held: &[IpAddr],
+    routed: Option<IpAddr>,
+) -> Source {
+    let candidates = [chosen, Some(local), chosen.and(routed)];
+    match candidates
+        .into_iter()
+        .flatten()
+        .find(|ip| held.contains(ip))
+    {
+        Some(to) if to == local => Source::Recorded,
+        Some(to) => Source::Moved { from: local, to },
+        None => Source::Lost(local),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use super::{Source, choose_source};
+
+    #[test]
+    fn a_tunnel_follows_the_host_unless_its_address_was_given() {
+        let [a, b] = [10, 11].map(|last| IpAddr::from([192, 0, 2, last]));
+        let moved = |from, to| Source::Moved { from, to };
+        assert_eq!(
+            choose_source(a, Some(a), &[a, b], Some(b)),
+            Source::Recorded
+        );
+        assert_eq!(choose_source(a, Some(a), &[b], Some(b)), moved(a, b));
+        assert_eq!(choose_source(b, Some(a), &[a, b], Some(b)), moved(b, a));
+        assert_eq!(choose_source(a, Some(a), &[b], None), Source::Lost(a));
+        assert_eq!(choose_source(a, None, &[b], Some(b)), Source::Lost(a));
+    }
+}

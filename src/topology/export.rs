@@ -283,7 +283,10 @@ fn encap(encap: &Encap) -> Fill {
 }
 
 fn tunnel(record: &TunnelRecord) -> Fill {
-    let mut out = encap(&record.encap);
+    let mut shown = record.encap.clone();
+    // With the address that netpipe chose, the file would pin it.
+    shown.local.take_if(|_| record.chosen_local.is_some());
+    let mut out = encap(&shown);
     out.some("dev", record.dev.as_ref());
     out.value("mtu", record.mtu);
     let no_learning = record.encap.kind == TunnelKind::Vxlan && !record.encap.learning;

@@ -87,6 +87,7 @@ fn record(
         boot_id: ctx.boot_id()?.to_owned(),
         host_cookie: ctx.host_cookie,
         store: ctx.store_id()?,
+        chosen_local: encap.local.filter(|_| spec.local.is_none()),
         encap,
         dev: spec.dev.clone(),
         mac: has_frames.then(|| Mac::derived(seed.as_bytes())),
