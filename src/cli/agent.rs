@@ -1,31 +1,33 @@
 //! `netpipe agent` and `netpipe events`
 
-use std::cell::Cell;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use sd_notify::NotifyState;
 
 use super::output::Output;
 use super::{Global, Run, metrics};
-use crate::agent::{self, Told, dns, plugin};
-use crate::error::Result;
+use crate::agent::{self, dns, plugin};
+use crate::error::{Error, Result};
 use crate::ops::Context;
+use crate::ops::context::agent::{Event, follow};
+use crate::ops::context::pause::{self, Pause};
+use crate::reconcile::{self, Kind};
 use crate::registry::lease::now;
+use crate::spec::{near_miss, shown};
 use crate::sys::signal::Interrupt;
 use crate::telemetry;
 
-/// Keep the containers of this host connected
+/// Hold this host to its records
 ///
-/// The agent follows the events of Docker and Podman and of the kernel. It connects containers again
-/// that were attached by hand and have restarted, restores links that somebody deleted, and frees the
-/// addresses of removed containers after 10 seconds. It polls nothing. If it ends, traffic goes on.
+/// The agent follows the events of Docker and Podman, of the kernel and of the store. It repairs
+/// whatever `netpipe check` would report, connects containers again that have restarted, and frees the
+/// addresses of removed containers after 10 seconds. If it ends, traffic goes on.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
   netpipe agent
   netpipe agent status
+  netpipe agent pause br0 --for 30m
   netpipe events --json")]
 pub struct Agent {
     /// Also listen here for Docker, which asks for the links and addresses of networks with the
@@ -57,14 +59,42 @@ enum LogFormat {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show whether the agent runs, since when, and whether it is connected to the engines
+    /// Show whether the agent runs, its engines, what it cannot repair, and its pauses
     Status,
+    /// Have the agent leave a thing or the whole host alone for a while
+    ///
+    /// A link stands for everything that is attached to it too. The pause outlasts a restart of the
+    /// agent; commands such as `netpipe check --repair` work as always.
+    #[command(after_long_help = "\
+Examples:
+  netpipe agent pause web
+  netpipe agent pause --for 1h")]
+    Pause {
+        /// A target, bridge, tunnel or port, a direct route's subnet, or `devices` [default: the host]
+        thing: Option<String>,
+        /// For how long, such as 90s, 30m or 2h; at most a week
+        #[arg(long = "for", value_name = "TIME", default_value = "10m")]
+        #[arg(value_parser = super::seconds::<u64>(1..=604_800))]
+        seconds: u64,
+    },
+    /// End a pause now
+    #[command(after_long_help = "\
+Example:
+  netpipe agent resume web")]
+    Resume {
+        /// The thing that was paused [default: all pauses]
+        thing: Option<String>,
+    },
 }
 
 impl Agent {
     pub fn run(self, global: &Global, out: &Output) -> Result<()> {
         match self.command {
             Some(Command::Status) => status(global, out),
+            Some(Command::Pause { thing, seconds }) => {
+                pause(global, out, thing.as_deref(), seconds)
+            }
+            Some(Command::Resume { thing }) => resume(global, out, thing.as_deref()),
             None => {
                 let is_read = match self.log_format {
                     Some(format) => format == LogFormat::Json,
@@ -91,90 +121,142 @@ impl Agent {
 }
 
 fn status(global: &Global, out: &Output) -> Result<()> {
-    let status = agent::status(&global.state_dir)?;
+    let status = crate::ops::context::agent::status(&global.state_dir)?;
     out.json(&status);
-    out.field("pid", &status["pid"]);
-    let since = status["since"].as_u64().unwrap_or_default();
-    out.field("since", ago(now().saturating_sub(since)));
-    out.field("version", status["version"].as_str().unwrap_or_default());
-    let list = |name: &str| status[name].as_array().cloned().unwrap_or_default();
-    for engine in list("engines") {
-        let state = match list("connected").contains(&engine) {
+    out.field("pid", status.pid);
+    out.field("since", ago(now().saturating_sub(status.since)));
+    out.field("version", &status.version);
+    for engine in &status.engines {
+        let state = match status.connected.contains(engine) {
             true => "connected",
             false => "waited for",
         };
-        let engine = engine.as_str().unwrap_or_default();
-        out.field("engine", format!("{engine} {state}"));
+        out.field("engine", format!("{} {state}", engine.display()));
+    }
+    for pause in &status.paused {
+        out.field("paused", described(pause));
+    }
+    for problem in &status.problems {
+        let since = ago(now().saturating_sub(problem.since));
+        out.field(
+            "problem",
+            format!("{}: {} ({since})", problem.name, problem.detail),
+        );
+    }
+    Ok(())
+}
+
+fn described(pause: &Pause) -> String {
+    let name = pause.name.as_deref().map_or("this host".into(), shown);
+    format!("{name}, for {}", span(pause.until.saturating_sub(now())))
+}
+
+/// The name that the records have for a thing; a container may be given by its id.
+fn recorded(ctx: &Context, thing: &str) -> Result<String> {
+    let mut names = Vec::new();
+    for kind in Kind::ALL {
+        let objects = kind.objects(ctx)?;
+        names.extend(objects.iter().flat_map(|one| reconcile::names(ctx, &**one)));
+    }
+    let as_target = || Some(ctx.recorded(&thing.parse().ok()?).ok()?.to_string());
+    let known = |name: &String| names.contains(name);
+    let found = Some(thing.to_owned()).filter(known);
+    found.or_else(|| as_target().filter(known)).ok_or_else(|| {
+        let error = Error::not_found(format!("netpipe has no record of `{}`", shown(thing)));
+        match near_miss(thing, names.iter().map(String::as_str)) {
+            Some(near) => error.hint(format!("did you mean `{near}`?")),
+            None => error.hint("`netpipe check` lists what the agent repairs"),
+        }
+    })
+}
+
+fn reader(global: &Global) -> Result<Context> {
+    let mut ctx = global.context(Interrupt::default())?.reading();
+    ctx.works_alone = true;
+    Ok(ctx)
+}
+
+fn pause(global: &Global, out: &Output, thing: Option<&str>, seconds: u64) -> Result<()> {
+    let name = thing.map(|thing| recorded(&reader(global)?, thing));
+    let pause = Pause {
+        name: name.transpose()?,
+        until: now() + seconds,
+    };
+    pause::change(&global.state_dir, |all| {
+        all.retain(|other| other.name != pause.name);
+        all.push(pause.clone());
+    })?;
+    out.json(&pause);
+    out.line(&format!("paused: {}", described(&pause)));
+    Ok(())
+}
+
+fn resume(global: &Global, out: &Output, thing: Option<&str>) -> Result<()> {
+    let is_paused = |thing: &str| {
+        let all = pause::list(&global.state_dir).unwrap_or_default();
+        all.iter().any(|one| one.name.as_deref() == Some(thing))
+    };
+    // Its record may be gone by now.
+    let name = thing.map(|thing| match is_paused(thing) {
+        true => Ok(thing.to_owned()),
+        false => recorded(&reader(global)?, thing),
+    });
+    let name = name.transpose()?;
+    let (ended, left) = pause::change(&global.state_dir, |all| {
+        let ended = all.extract_if(.., |one| name.is_none() || one.name == name);
+        (ended.collect::<Vec<_>>(), all.clone())
+    })?;
+    out.json(&serde_json::json!({ "resumed": ended, "paused": left }));
+    for Pause { name, .. } in &ended {
+        out.line(&format!(
+            "resumed: {}",
+            name.as_deref().unwrap_or("this host")
+        ));
+    }
+    if ended.is_empty() {
+        out.line("no such pause");
+    }
+    for pause in &left {
+        out.line(&format!("still paused: {}", described(pause)));
     }
     Ok(())
 }
 
 pub(super) fn ago(seconds: u64) -> String {
+    format!("{} ago", span(seconds))
+}
+
+fn span(seconds: u64) -> String {
     match (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60) {
-        (0, 0, 0) => format!("{seconds} s ago"),
-        (0, 0, minutes) => format!("{minutes} min ago"),
-        (0, hours, minutes) => format!("{hours} h {minutes} min ago"),
-        (days, hours, _) => format!("{days} d {hours} h ago"),
+        (0, 0, 0) => format!("{seconds} s"),
+        (0, 0, minutes) => format!("{minutes} min"),
+        (0, hours, minutes) => format!("{hours} h {minutes} min"),
+        (days, hours, _) => format!("{days} d {hours} h"),
     }
 }
 
 fn serve(global: &Global, out: &Output, with_dns: bool) -> Result<()> {
     let interrupt = Interrupt::install()?;
-    let contexts = |engine: Option<String>| {
-        let mut ctx = global.context(interrupt.clone())?;
-        ctx.works_alone = true;
-        if engine.is_some() {
-            ctx.engine = engine;
-        }
-        Ok(ctx)
-    };
-    // systemd wants to hear from it at least so often.
-    let mut limit = 0;
-    let watched = sd_notify::watchdog_enabled(false, &mut limit);
-    let pulse = watched.then(|| Duration::from_micros(limit / 2));
-    // Services after this one may start once everything is heard.
-    let states = [NotifyState::Ready, NotifyState::Watchdog];
-    // Names are answered once the agent has caught up with the store, for it tells what it finds there.
-    let answers = Cell::new(!with_dns);
-    let alive = || {
-        if !answers.replace(true)
-            && let Err(error) = dns::start(global)
-        {
+    let is_json = out.is_json();
+    let log = move |event: &Event| say(event, &Output::new(is_json));
+    agent::run(global.settings()?, &interrupt, log, || {
+        if with_dns && let Err(error) = dns::start(global) {
             out.warn(&error.to_string());
         }
-        let _ = sd_notify::notify(false, &states);
-    };
-    #[cfg(feature = "etcd")]
-    let meet = |hear| meet(global, hear);
-    #[cfg(not(feature = "etcd"))]
-    let meet = |_| Ok(None);
-    agent::run(&contexts, &interrupt, (pulse, &alive), &meet, &|told| {
-        say(told, out);
     })
 }
 
-/// Begins to speak with the other hosts, if the store is shared.
-#[cfg(feature = "etcd")]
-fn meet(global: &Global, hear: agent::Hear) -> Result<Option<Box<dyn agent::Others>>> {
-    let ctx = global.context(Interrupt::default())?;
-    let Some(shared) = &ctx.remote else {
-        return Ok(None);
-    };
-    let presence = super::kv::presence::start(shared, &ctx.host, hear)?;
-    Ok(Some(Box::new(presence)))
-}
-
-fn say(told: &Told, out: &Output) {
+fn say(event: &Event, out: &Output) {
     let parts = [
-        &told.host,
-        &told.engine,
-        &told.target,
-        &told.ifname,
-        &told.detail,
+        &event.host,
+        &event.engine,
+        &event.target,
+        &event.ifname,
+        &event.detail,
     ];
     let parts: Vec<&str> = parts.into_iter().flatten().map(String::as_str).collect();
-    out.json_line(told);
-    out.line(&format!("{}: {}", told.event, parts.join(" ")));
+    out.json_line(event);
+    out.line(&format!("{}: {}", event.event, parts.join(" ")));
 }
 
 /// Print what the agent does, as it happens
@@ -189,8 +271,8 @@ impl Run for Events {
     const ONLY_READS: bool = true;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        agent::follow(&ctx.state_dir, &|told| {
-            say(told, out);
+        follow(&ctx.state_dir, &|event| {
+            say(event, out);
             out.check()
         })
     }

@@ -4,9 +4,9 @@ use clap::Args;
 
 use super::Run;
 use super::output::Output;
-use crate::agent;
 use crate::error::{Error, Result};
 use crate::ops::Context;
+use crate::ops::context::agent;
 use crate::ops::dns::{self, Names};
 
 /// Show the names by which containers find each other

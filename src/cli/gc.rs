@@ -8,7 +8,7 @@ use crate::error::Result;
 use crate::exec::pretend;
 use crate::ops::Context;
 use crate::ops::attachment::detach;
-use crate::reconcile::gc;
+use crate::reconcile;
 
 /// Remove leftovers of crashed commands and of containers that are gone
 ///
@@ -31,7 +31,7 @@ impl Run for Gc {
             pretend::start();
         }
         let bar = out.progress(usize::MAX, "collecting");
-        let outcome = gc::gc(ctx, |nth, total| {
+        let outcome = reconcile::gc(ctx, |nth, total| {
             bar.set_length(total as u64);
             bar.set_position(nth as u64);
         })?;

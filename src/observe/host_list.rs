@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::agent;
 use crate::error::Result;
 use crate::ops::Context;
+use crate::ops::context::agent;
 use crate::registry::host::{self, AgentRecord};
 
 /// The store's hosts, each with its agent if one is running.
@@ -22,7 +22,7 @@ pub fn list(ctx: &Context) -> Result<BTreeMap<String, Option<AgentRecord>>> {
         && !ctx.is_remote()
         && let Ok(status) = agent::status(&ctx.state_dir)
     {
-        *own = Some(AgentRecord::of_status(&status));
+        *own = Some(AgentRecord::new(status.since, status.version));
     }
     Ok(all)
 }

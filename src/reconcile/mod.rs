@@ -1,5 +1,19 @@
-//! The reconciler: compares, repairs and prunes every kind of recorded thing.
+//! The reconciler: compares, repairs and prunes every kind of recorded thing, in one order.
+//!
+//! [`Object`] is the interface and [`Kind`] the order. `check`, `gc`, `apply`, the boot unit and the
+//! agent differ only in the objects that they choose, and in when they act.
 
-pub mod gc;
+mod attachment;
+mod claim;
+mod devices;
+mod host;
+mod kind;
+mod object;
 mod orphans;
 mod ovs_orphans;
+mod pass;
+
+pub use attachment::Attachment;
+pub use kind::{Id, Kind};
+pub use object::{Diff, Object, Pruned, Remedy, Removal, Topic, names};
+pub use pass::{Finding, Scope, check, compare, gc, reconcile};

@@ -5,13 +5,14 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashSet};
 
-use super::gc::Outcome;
+use super::object::Pruned;
 use crate::error::{Context as _, Error, Result};
 use crate::exec::Executor;
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::context::undo::done;
 use crate::ops::host::bridge::host_bridge;
+use crate::ops::host::tunnel;
 use crate::plan::nic_step::NicStep;
 use crate::plan::{Nic, PhysStep, Side, Step};
 use crate::registry::ends::{Home, WAS, moved_from};
@@ -66,7 +67,7 @@ fn in_order(mut links: Vec<Link>) -> Vec<Link> {
 }
 
 /// Removes links with netpipe's mark and without a record, and unused bridges.
-pub fn links(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
+pub fn links(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
     let mut netlink = ctx.host_netlink()?;
     let links = in_order(links::list(&mut netlink)?);
     let store = ctx.store_id()?;
@@ -91,7 +92,7 @@ pub fn links(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
         {
             let sent = nic(ctx, &mut netlink, (found, alias), &home);
             let what = format!("interface {home}: returned to the host, it has no record");
-            outcome.note(what, sent);
+            pruned.note(what, sent);
             continue;
         } else if let Some(owner) = alias.strip_prefix(&own)
             && of_mark(owner).is_none()
@@ -103,7 +104,7 @@ pub fn links(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
         } else {
             continue;
         };
-        outcome.note(format!("link {name}: removed, it has no record"), removed);
+        pruned.note(format!("link {name}: removed, it has no record"), removed);
     }
     Ok(())
 }
@@ -323,8 +324,20 @@ pub(crate) fn run(ctx: &Context, netlink: &mut NetlinkSocket, step: Step) -> Res
     done(Executor::new(netlink, None, &ctx.interrupt).run_all(&[step]))
 }
 
+/// Removes tunnels with netpipe's mark and without a record.
+pub fn tunnels(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
+    for name in tunnel::unrecorded(ctx)? {
+        ctx.interrupt.check()?;
+        let removed = name
+            .parse()
+            .and_then(|name| tunnel::remove_unrecorded(ctx, &name));
+        pruned.note(format!("link {name}: removed, it has no record"), removed);
+    }
+    Ok(())
+}
+
 /// Removes firewall rules of bridges that no attachment uses.
-pub fn rules(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
+pub fn rules(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
     let mut netlink = ctx.host_netlink()?;
     let rules = firewall::owned(None)?;
     let bridges: BTreeSet<_> = rules.into_iter().map(|rule| rule.bridge).collect();
@@ -332,9 +345,9 @@ pub fn rules(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
         ctx.interrupt.check()?;
         let removed = rules_of(ctx, &mut netlink, bridge.as_str());
         for _ in 0..*removed.as_ref().unwrap_or(&0) {
-            outcome.done.push(format!("rule for {bridge}: removed"));
+            pruned.done.push(format!("rule for {bridge}: removed"));
         }
-        outcome.errors.extend(removed.err());
+        pruned.errors.extend(removed.err());
     }
     Ok(())
 }
@@ -358,15 +371,17 @@ fn has_users(ctx: &Context, netlink: &mut NetlinkSocket, name: &IfName) -> Resul
 }
 
 /// Frees addresses of this host whose attachment has no record. Those of attachments whose
-/// record is `unreadable` stay.
-pub fn addresses(ctx: &Context, unreadable: &HashSet<Owner>, outcome: &mut Outcome) -> Result<()> {
+/// record is unreadable stay.
+pub fn addresses(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
     let registry = ctx.registry()?;
+    let broken = registry.attachments()?.broken.into_iter();
+    let unreadable: HashSet<Owner> = broken.filter_map(|one| one.owner).collect();
     for taken in registry.each_taken(None)? {
         ctx.interrupt.check()?;
         let (network, ip, held) = match taken {
             Ok(taken) => taken,
             Err(error) => {
-                outcome.errors.push(error);
+                pruned.errors.push(error);
                 continue;
             }
         };
@@ -377,7 +392,7 @@ pub fn addresses(ctx: &Context, unreadable: &HashSet<Owner>, outcome: &mut Outco
         let freed = ctx
             .lock_target(&owner.target)
             .and_then(|_lock| registry.free_orphan(&network, ip, &owner));
-        outcome.note(
+        pruned.note(
             format!("address {ip} of {network}: freed, its attachment is gone"),
             freed,
         );

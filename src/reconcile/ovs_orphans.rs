@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::gc::Outcome;
+use super::object::Pruned;
 use super::orphans::{Known, lock_unused, run, target_of};
 use crate::error::{Error, Result};
 use crate::ops::Context;
@@ -16,21 +16,21 @@ use crate::sys::netlink::NetlinkSocket;
 use crate::sys::ovsdb::{self, Bridge, Client, Port};
 
 /// Goes through the switches of this host: the one that is found, and those of records.
-pub fn collect(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
+pub fn collect(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
     let records = ctx.registry()?.attachments()?.records;
     let known = records.into_iter().filter_map(|record| record.ovs_db);
     let mut databases: BTreeSet<OvsdbRemote> = known.collect();
     databases.extend(ctx.has_switch().then(|| ctx.ovs_db()));
     for db in databases {
         ctx.interrupt.check()?;
-        if let Err(error) = switch(ctx, &db, outcome) {
-            outcome.errors.push(error);
+        if let Err(error) = switch(ctx, &db, pruned) {
+            pruned.errors.push(error);
         }
     }
     Ok(())
 }
 
-fn switch(ctx: &Context, db: &OvsdbRemote, outcome: &mut Outcome) -> Result<()> {
+fn switch(ctx: &Context, db: &OvsdbRemote, pruned: &mut Pruned) -> Result<()> {
     let bridges = ovsdb::bridges(&mut Client::connect(db, &ctx.interrupt)?)?;
     let mut netlink = ctx.host_netlink()?;
     let links = links_of(&mut netlink)?;
@@ -54,14 +54,14 @@ fn switch(ctx: &Context, db: &OvsdbRemote, outcome: &mut Outcome) -> Result<()> 
             });
             let of = shown(&bridge.name);
             let what = format!("port {name} of {of}: removed, it has no record");
-            outcome.note(what, removed);
+            pruned.note(what, removed);
         }
         if let (Some(alias), Ok(name)) = (bridge.mark(), bridge.name.parse::<IfName>())
             && alias == auto_bridge(Some(store))
         {
             let removed = remove_bridge(ctx, &mut netlink, db, (&name, alias));
             let what = format!("bridge {name} of Open vSwitch: removed, nothing uses it");
-            outcome.note(what, removed);
+            pruned.note(what, removed);
         }
     }
     Ok(())

@@ -80,6 +80,11 @@ impl Single for ComposeRecord {
 }
 
 impl ComposeRecord {
+    /// Whether the service is down, or not yet up.
+    pub fn is_unfinished(&self) -> bool {
+        self.leaving || self.state == State::Pending
+    }
+
     pub fn state_word(&self) -> &'static str {
         match self.state {
             _ if self.leaving => "leaving",

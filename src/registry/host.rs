@@ -69,24 +69,18 @@ pub struct AgentRecord {
 }
 
 impl AgentRecord {
-    /// The same from what an agent says of itself.
-    pub fn of_status(status: &serde_json::Value) -> Self {
-        let release = status["version"].as_str().unwrap_or_default();
+    pub fn new(since: u64, release: String) -> Self {
         Self {
             version: VERSION,
-            since: status["since"].as_u64().unwrap_or_default(),
-            release: release.to_owned(),
+            since,
+            release,
         }
     }
 }
 
 /// The key and the value by which others know of an agent that starts now.
 pub fn agent(host: &str) -> Result<(Vec<u8>, Vec<u8>)> {
-    let record = AgentRecord {
-        version: VERSION,
-        since: now(),
-        release: env!("CARGO_PKG_VERSION").to_owned(),
-    };
+    let record = AgentRecord::new(now(), env!("CARGO_PKG_VERSION").into());
     Ok((keys::agent(host), encode(&record)?))
 }
 

@@ -26,6 +26,7 @@ mod release;
 mod rename;
 mod reservation;
 pub mod segment;
+pub mod service;
 pub mod single;
 mod stored;
 pub mod tunnel;

@@ -5,9 +5,6 @@ use std::io::{self, ErrorKind};
 use std::os::fd::AsFd;
 use std::time::Instant;
 
-use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
-use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::link::LinkAttribute;
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rtnetlink::MulticastGroup;
@@ -56,26 +53,6 @@ impl LinkEvents {
         self.socket.as_fd()
     }
 
-    /// The aliases of the links that were deleted since the last time; none if the kernel had to drop
-    /// messages, so that any may be gone.
-    pub fn deleted(&self) -> io::Result<Option<Vec<String>>> {
-        let mut aliases = Some(Vec::new());
-        loop {
-            let mut datagram = Vec::with_capacity(DATAGRAM);
-            match self.socket.recv(&mut datagram, libc::MSG_DONTWAIT) {
-                Ok(_) => {
-                    if let Some(aliases) = &mut aliases {
-                        aliases.extend(deleted_in(&datagram));
-                    }
-                }
-                Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => aliases = None,
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(aliases),
-                Err(error) => return Err(error),
-            }
-        }
-    }
-
     /// Whether something has happened since the last time; it is forgotten.
     pub fn any(&self) -> io::Result<bool> {
         let mut events = [PollFd::new(self.as_fd(), PollFlags::POLLIN)];
@@ -97,19 +74,4 @@ impl LinkEvents {
         }
         Ok(())
     }
-}
-
-/// The kernel's largest message of this kind.
-const DATAGRAM: usize = 32 << 10;
-
-/// The alias of the link that a message tells to be deleted: there is one in each datagram.
-fn deleted_in(datagram: &[u8]) -> Option<String> {
-    let message = NetlinkMessage::<RouteNetlinkMessage>::deserialize(datagram).ok()?;
-    let NetlinkPayload::InnerMessage(RouteNetlinkMessage::DelLink(link)) = message.payload else {
-        return None;
-    };
-    link.attributes.into_iter().find_map(|one| match one {
-        LinkAttribute::IfAlias(alias) => Some(alias),
-        _ => None,
-    })
 }

@@ -1,7 +1,6 @@
 //! `netpipe kv`
 
 mod client;
-pub use client::presence;
 #[cfg(feature = "cluster")]
 pub mod member;
 

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use super::{Check, Status};
-use crate::agent;
 use crate::ops::Context;
+use crate::ops::context::agent;
 use crate::ops::setup::{self, Places};
 use crate::resolve::Abilities;
 use crate::resolve::abilities::Devices;
@@ -56,7 +56,7 @@ fn file(name: &str, path: &Path) -> Check {
 fn agent(ctx: &Context, is_wanted: bool) -> Check {
     let name = "agent";
     match agent::status(&ctx.state_dir) {
-        Ok(status) => Check::new(name, Status::Ok, format!("process {}", status["pid"])),
+        Ok(status) => Check::new(name, Status::Ok, format!("process {}", status.pid)),
         Err(error) if is_wanted => Check::of_error(name, Status::Warn, &error),
         Err(error) => Check::of_error(name, Status::Info, &error),
     }

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::net::IpAddr;
 
-use crate::agent;
 use crate::error::Result;
 use crate::observe::list;
 use crate::observe::stats::{Interface, Stats, Traffic};
 use crate::ops::Context;
+use crate::ops::context::agent;
 use crate::ops::context::links;
 use crate::ops::ipam::{network, occupied};
 use crate::registry::lease::FOREVER;
@@ -279,17 +279,19 @@ fn events(ctx: &Context, text: &mut Text) {
         &Labels::default(),
         u8::from(status.is_some()),
     );
-    let counts = status
-        .as_ref()
-        .and_then(|status| status["events"].as_object());
-    let Some(counts) = counts else { return };
+    let Some(status) = status else { return };
+    let help = "Things that differ from their records, and that the agent cannot repair.";
+    let (none, count) = (Labels::default(), status.problems.len());
+    text.gauge("netpipe_agent_problems", help, &none, count);
+    let help = "Pauses of the agent's repairs that are in force.";
+    text.gauge("netpipe_agent_pauses", help, &none, status.paused.len());
     let name = "netpipe_agent_events_total";
     text.metric(
         Kind::Counter,
         name,
         "Events of the agent: links repaired, failures and more.",
     );
-    for (event, count) in counts {
+    for (event, count) in &status.events {
         text.sample(name, &Labels::of(&[("event", event)]), count);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::change::{recover, repair};
 use super::dhcp::hold;
-use super::inspect::drift::{Drift, needs_rebuild};
+use super::inspect::drift::Drift;
 use super::inspect::host_view::HostView;
 use super::inspect::{drift, settings_of};
 use crate::error::{Error, Kind, Result};
@@ -20,7 +20,6 @@ use crate::spec::{IfName, Target, shown};
 pub struct Checked {
     pub record: AttachmentRecord,
     pub drift: Vec<Drift>,
-    pub repair: Option<Result<()>>,
 }
 
 /// Where an attachment was made: those with the same answer are looked at together.
@@ -50,7 +49,9 @@ type Looked = std::result::Result<(Inside, Vec<AttachmentRecord>), Drift>;
 
 /// Compares attachments with the kernel. Shared facts are read once, until something is repaired.
 pub struct Checker<'a> {
-    ctx: &'a Context,
+    pub ctx: &'a Context,
+    /// Whether one dump of all links of the host pays.
+    is_for_many: bool,
     host: Option<HostView<'a>>,
     target: Option<(Made, Looked)>,
     /// The engines that do not answer, each with what it was that failed.
@@ -61,45 +62,37 @@ impl<'a> Checker<'a> {
     pub fn new(ctx: &'a Context) -> Self {
         Self {
             ctx,
+            is_for_many: true,
             host: None,
             target: None,
             silent: Vec::new(),
         }
     }
 
-    pub fn check(&mut self, record: AttachmentRecord, fix: bool) -> Result<Checked> {
-        self.ctx.interrupt.check()?;
-        let mut checked = self.look(record)?;
-        let unsettled = checked.record.is_unfinished();
-        if fix && (unsettled || !checked.drift.is_empty()) {
-            (self.host, self.target) = (None, None);
-            let is_new = needs_rebuild(&checked.record, &checked.drift);
-            let repaired = repair_one(self.ctx, &checked.record)
-                .and_then(|()| hold::resume(self.ctx, &checked.record.owner, is_new));
-            checked.repair = match repaired {
-                Err(error) if matches!(error.kind(), Kind::Interrupted(_)) => return Err(error),
-                repaired => Some(repaired),
-            };
+    /// The same for a single attachment: it looks up only the links of that one.
+    pub fn for_one(ctx: &'a Context) -> Self {
+        Self {
+            is_for_many: false,
+            ..Self::new(ctx)
         }
-        Ok(checked)
     }
 
-    /// Looks at one attachment; changes nothing. An unreadable target counts as a drift, so that it
-    /// does not hide the others.
-    fn look(&mut self, record: AttachmentRecord) -> Result<Checked> {
-        let drift = match self.differences(&record) {
+    /// Drops the facts, because the host is about to change.
+    pub fn forget(&mut self) {
+        (self.host, self.target) = (None, None);
+    }
+
+    /// Compares one attachment. A target that cannot be read counts as a drift, so that it does not
+    /// hide the others.
+    pub fn drift(&mut self, record: &AttachmentRecord) -> Result<Vec<Drift>> {
+        Ok(match self.differences(record) {
             Err(error) if matches!(error.kind(), Kind::Interrupted(_)) => return Err(error),
             Err(error) => vec![Drift::Unseen(error.to_string())],
             // Without its link or its lease, a missing renewal process does not matter.
-            Ok(drift) if drift.is_empty() && hold::is_missing(self.ctx, &record) => {
+            Ok(drift) if drift.is_empty() && hold::is_missing(self.ctx, record) => {
                 vec![Drift::NoHolder]
             }
             Ok(drift) => drift,
-        };
-        Ok(Checked {
-            record,
-            drift,
-            repair: None,
         })
     }
 
@@ -114,11 +107,11 @@ impl<'a> Checker<'a> {
             Ok(looked) => looked,
             Err(why) => return Ok(vec![why.clone()]),
         };
-        let host = match &mut self.host {
-            Some(host) => host,
-            None => self.host.insert(HostView::read(self.ctx)?),
+        let side = match &mut self.host {
+            Some(host) => host.side(record)?,
+            None if self.is_for_many => self.host.insert(HostView::read(self.ctx)?).side(record)?,
+            None => super::inspect::host_side(self.ctx, &mut self.ctx.host_netlink()?, record)?,
         };
-        let side = host.side(record)?;
         Ok(drift(self.ctx.boot_id()?, record, others, &side, inside))
     }
 
@@ -179,8 +172,12 @@ pub fn show(ctx: &Context, target: &Target, ifname: Option<&IfName>) -> Result<V
     }
     renamed::tell(ctx, &records);
     let mut checker = Checker::new(ctx);
-    let looked = records.into_iter().map(|record| checker.look(record));
-    looked.collect()
+    let checked = |record| {
+        checker
+            .drift(&record)
+            .map(|drift| Checked { record, drift })
+    };
+    records.into_iter().map(checked).collect()
 }
 
 /// The records that a check looks at: all of this host, or one target's.
@@ -203,10 +200,11 @@ pub fn records(ctx: &Context, target: Option<&Target>) -> Result<Found> {
     Ok(found)
 }
 
-/// Makes an attachment again whose target has started anew.
-pub(crate) fn reattach(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+/// Makes the kernel match an attachment's record, and restarts the renewal of its leases. `rebuild`
+/// says that the link is made anew, which ends the process that renewed the old one's.
+pub fn repair(ctx: &Context, record: &AttachmentRecord, rebuild: bool) -> Result<()> {
     repair_one(ctx, record)?;
-    hold::resume(ctx, &record.owner, true)
+    hold::resume(ctx, &record.owner, rebuild)
 }
 
 fn repair_one(ctx: &Context, seen: &AttachmentRecord) -> Result<()> {

@@ -21,9 +21,9 @@ use super::context::links;
 use super::context::messages::while_doing;
 use super::host::bridge::{host_bridge, ovs_bridge, ovs_owner};
 use crate::error::{Error, Result};
-use crate::reconcile::gc::Outcome;
 use crate::registry::compose::{AddressKey, BridgeClaim, ComposeRecord};
 use crate::registry::record::{OWN_BRIDGE, State};
+use crate::registry::single::Single as _;
 use crate::registry::{keys, lifecycle};
 use crate::spec::{ComposeName, IfName, Segment};
 use crate::sys::lock::{self, Lock};
@@ -116,50 +116,26 @@ pub fn list(ctx: &Context) -> Result<Vec<ComposeRecord>> {
 /// Removes what projects that are down left because it was in use; for who has just ended
 /// such a use.
 pub(super) fn remove_unused(ctx: &Context) -> Result<()> {
-    let any = |ctx: &Context| -> Result<bool> {
-        let all = ctx.registry()?.each_compose()?;
-        Ok(all.iter().flatten().any(|record| record.leaving))
-    };
-    if !any(ctx)? {
-        return Ok(());
-    }
-    let ctx = &ctx.uninterruptible()?;
-    let _lock = take_lock(ctx)?;
     for record in ctx.registry()?.each_compose()?.into_iter().flatten() {
-        if record.leaving && !is_elsewhere(ctx, &record)? {
-            down::down(ctx, &record)?;
+        if record.leaving {
+            prune(&ctx.uninterruptible()?, &record)?;
         }
     }
     Ok(())
 }
 
-/// Removes what commands that were killed and projects that are down left behind.
-pub(crate) fn gc(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
-    if ctx.registry()?.each_compose()?.is_empty() {
-        return Ok(());
-    }
+/// Removes what a service that is down, or a command that was killed, has left and nothing uses.
+/// Returns whether all of it is gone now.
+pub fn prune(ctx: &Context, seen: &ComposeRecord) -> Result<bool> {
     let _lock = take_lock(ctx)?;
-    for record in ctx.registry()?.each_compose()? {
-        ctx.interrupt.check()?;
-        let record = match record {
-            Ok(record) => record,
-            Err(error) => {
-                outcome.errors.push(error);
-                continue;
-            }
-        };
-        let unfinished = record.leaving || record.state == State::Pending;
-        if !unfinished || is_elsewhere(ctx, &record)? {
-            continue;
-        }
-        let what = format!("compose {}: removed, it is down", record.name());
-        let work = || {
-            let left = down::leaving(ctx, &record)?;
-            Ok(down::down(&ctx.uninterruptible()?, &left)?.stays.is_empty())
-        };
-        outcome.note(what, work());
+    let Some(record) = ctx.registry()?.single::<ComposeRecord>(&seen.key())? else {
+        return Ok(false);
+    };
+    if !record.is_unfinished() || is_elsewhere(ctx, &record)? {
+        return Ok(false);
     }
-    Ok(())
+    let left = down::leaving(ctx, &record)?;
+    Ok(down::down(&ctx.uninterruptible()?, &left)?.stays.is_empty())
 }
 
 fn take_lock(ctx: &Context) -> Result<Lock> {

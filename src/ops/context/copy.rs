@@ -261,7 +261,7 @@ impl Context {
         let is_lost = self.cache.as_ref().is_some_and(|cache| cache.is_lost());
         // The cache has found the store silent: to ask it again would only take time.
         if self.works_alone
-            && is_lost
+            && (is_lost || self.store_is_silent)
             && let Ok(stand_in) = self.stand_in(&copy, refusal(&copy.source.members.join(", ")))
         {
             return Ok(stand_in);

@@ -1,5 +1,6 @@
 //! The context of every operation: settings, store, locks and names.
 
+pub mod agent;
 mod copy;
 pub mod engine_call;
 mod host_name;
@@ -7,6 +8,7 @@ pub mod links;
 pub mod locks;
 pub mod messages;
 mod options;
+pub mod pause;
 pub mod probes;
 pub mod remote;
 mod settings;
@@ -69,6 +71,8 @@ pub struct Context {
     /// Whether the work is only to restore what is recorded: it goes on from a local copy while a
     /// shared store does not answer.
     pub works_alone: bool,
+    /// Such work goes to the copy at once, because other work has just waited for the store in vain.
+    pub store_is_silent: bool,
     /// The signals that undo.
     pub interrupt: Interrupt,
     /// Whether the host's name was not given: then its own store records it.
@@ -118,6 +122,7 @@ impl Context {
             remote: None,
             cache: None,
             works_alone: false,
+            store_is_silent: false,
             interrupt,
             notes_host: false,
             typed: Cell::default(),
@@ -170,6 +175,7 @@ impl Context {
         new.remote.clone_from(&self.remote);
         new.cache.clone_from(&self.cache);
         new.works_alone = self.works_alone;
+        new.store_is_silent = self.store_is_silent;
         new.topology.clone_from(&self.topology);
         new.reads_only = self.reads_only;
         Ok(new)

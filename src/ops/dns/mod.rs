@@ -20,9 +20,9 @@ use serde::Serialize;
 
 use super::Context;
 use super::context::links;
-use crate::agent;
 use crate::error::Result;
 use crate::exec::resolver;
+use crate::ops::context::agent;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Starting;
 use crate::spec::{IfName, NetworkSpec, Target};
@@ -235,7 +235,7 @@ const BEGINS: Duration = Duration::from_secs(1);
 fn await_answer(ctx: &Context, server: IpAddr) {
     let end = Instant::now() + BEGINS;
     let is_meant = || servers(ctx).is_ok_and(|all| all.iter().any(|own| own.ip() == server));
-    let says = || agent::status(&ctx.state_dir).is_ok_and(|status| status["dns"] == true);
+    let says = || agent::status(&ctx.state_dir).is_ok_and(|status| status.dns);
     let answers = || ANSWERS.load(Ordering::Relaxed) || says();
     if who_answers(server).is_some() || !answers() || !is_meant() {
         return;

@@ -8,7 +8,6 @@ use crate::ops::Context;
 use crate::ops::context::messages::commands;
 use crate::ops::context::undo::with_leftover;
 use crate::plan::Step;
-use crate::reconcile::gc::Outcome;
 use crate::registry::lifecycle::{Lifecycle, Phase, State};
 use crate::registry::single::Single;
 use crate::spec::IfName;
@@ -271,24 +270,8 @@ fn take_away<T: Resource>(ctx: &Context, netlink: &mut NetlinkSocket, record: &T
     fault::point("the commit")
 }
 
-/// Recovers all records of one kind, and removes the abandoned ones.
-pub fn gc<T: Resource>(ctx: &Context, all: Vec<Result<T>>, outcome: &mut Outcome) -> Result<()> {
-    for record in all {
-        ctx.interrupt.check()?;
-        match record {
-            Ok(record) => match collect(ctx, &record) {
-                Ok(Some(done)) => outcome.done.push(format!("{}: {done}", record.name())),
-                Ok(None) => {}
-                Err(error) => outcome.errors.push(error.while_doing(&record.name())),
-            },
-            Err(error) => outcome.errors.push(error),
-        }
-    }
-    Ok(())
-}
-
 /// Recovers or removes one record, and describes what was done.
-fn collect<T: Resource>(ctx: &Context, seen: &T) -> Result<Option<&'static str>> {
+pub fn prune<T: Resource>(ctx: &Context, seen: &T) -> Result<Option<&'static str>> {
     let _lock = seen.lock(ctx)?;
     // Read it again: it may have changed while we waited for the lock.
     let Some(record) = ctx.registry()?.single::<T>(&seen.key())? else {
@@ -310,46 +293,8 @@ fn collect<T: Resource>(ctx: &Context, seen: &T) -> Result<Option<&'static str>>
     Ok(abandoned.or(done))
 }
 
-/// The result of a check.
-#[derive(Debug)]
-pub struct Look<T> {
-    pub record: T,
-    /// How the kernel differs from the record.
-    pub drift: Vec<String>,
-    pub repair: Option<Result<()>>,
-}
-
-/// Compares all records of one kind with the kernel, and repairs them if `fix` is set. Returns an
-/// error for each unreadable record.
-pub fn check<T: Resource>(
-    ctx: &Context,
-    all: Vec<Result<T>>,
-    fix: bool,
-) -> Result<Vec<Result<Look<T>>>> {
-    let look = |record: T| {
-        ctx.interrupt.check()?;
-        let drift = drift(ctx, &record)?;
-        let repair = (fix && !drift.is_empty()).then(|| repair(ctx, &record));
-        if let Some(Err(error)) = &repair
-            && let Kind::Interrupted(signal) = error.kind()
-        {
-            return Err(Error::interrupted(signal));
-        }
-        Ok(Look {
-            record,
-            drift,
-            repair,
-        })
-    };
-    all.into_iter()
-        .map(|record| match record {
-            Ok(record) => look(record).map(Ok),
-            Err(error) => Ok(Err(error)),
-        })
-        .collect()
-}
-
-fn drift(ctx: &Context, record: &impl Resource) -> Result<Vec<String>> {
+/// Describes how the kernel differs from the record.
+pub fn drift(ctx: &Context, record: &impl Resource) -> Result<Vec<String>> {
     let lifecycle = record.lifecycle();
     let known = match lifecycle.phase() {
         _ if lifecycle.is_elsewhere(ctx.boot_id()?, ctx.host_cookie) => {

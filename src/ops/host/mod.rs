@@ -2,6 +2,6 @@
 
 pub mod bridge;
 pub mod direct_route;
-mod lifecycle;
+pub mod lifecycle;
 pub mod netns;
 pub mod tunnel;

@@ -2,17 +2,17 @@
 //! hook for annotations.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
 use super::Places;
-use super::files::{read, replace};
+use super::files::{read, remove, replace};
 use super::runtime::HOOK_TIMEOUT;
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::spec::NetworkName;
-use crate::sys::lock;
+use crate::sys::lock::{self, Lock};
 use netpipe_store::local::make_directory;
 
 /// The device for containers that configure their links by labels.
@@ -20,6 +20,9 @@ const LABEL: &str = "label";
 
 /// A symbolic link in the state directory to the CDI file, so that network changes can update it.
 const NOTE: &str = "devices";
+
+/// The file of devices as it was set up, in the state directory: a repair takes the command from it.
+const COPY: &str = "devices.json";
 
 fn hook(program: &Path, network: Option<&str>, options: &[String]) -> Value {
     let mut words = vec!["netpipe", "hook"];
@@ -64,26 +67,49 @@ fn text(value: &Value) -> Result<String> {
     Ok(text + "\n")
 }
 
-/// Updates or removes the link to the CDI file. A file for another root does not replace the link
-/// to this host's.
-pub(super) fn note(ctx: &Context, places: &Places) -> Result<()> {
-    let cannot = || format!("cannot write `{}`", ctx.state_dir.join(NOTE).display());
-    let note = ctx.state_dir.join(NOTE);
-    let devices = std::path::absolute(places.devices()).or_failed(cannot)?;
-    let is_noted = fs::read_link(&note).is_ok_and(|path| path == devices);
-    match (devices.exists(), is_noted) {
-        (true, true) | (false, false) => Ok(()),
-        (false, true) => fs::remove_file(&note).or_failed(cannot),
-        (true, false) if !places.is_host && note.exists() => Ok(()),
-        (true, false) => {
-            make_directory(&ctx.state_dir)?;
-            let _ = fs::remove_file(&note);
-            std::os::unix::fs::symlink(devices, &note).or_failed(cannot)
-        }
-    }
+pub fn note_file(state_dir: &Path) -> PathBuf {
+    state_dir.join(NOTE)
 }
 
-/// Updates the CDI file to the current networks, if this host has one.
+/// The file of devices that this host keeps current. One that was set up for another system's root
+/// counts only while that root is there.
+pub fn path(ctx: &Context) -> Option<PathBuf> {
+    let path = fs::read_link(note_file(&ctx.state_dir)).ok()?;
+    path.ancestors().nth(2)?.is_dir().then_some(path)
+}
+
+/// Keeps others from writing the file: two at once would each leave out the network of the other.
+pub fn lock(ctx: &Context) -> Result<Lock> {
+    lock::take(&ctx.state_dir, "devices", "all", &ctx.interrupt)
+}
+
+/// Notes where the file of devices is, or that there is none any more. One that is made for another
+/// system does not replace this host's.
+pub(super) fn note(ctx: &Context, places: &Places) -> Result<()> {
+    let note = note_file(&ctx.state_dir);
+    let cannot = || format!("cannot write `{}`", note.display());
+    let devices = std::path::absolute(places.devices()).or_failed(cannot)?;
+    let is_noted = fs::read_link(&note).is_ok_and(|path| path == devices);
+    let Some(text) = read(&devices)? else {
+        let mut own = [&note, &ctx.state_dir.join(COPY)];
+        return own
+            .iter_mut()
+            .filter(|_| is_noted)
+            .try_for_each(|path| remove(path));
+    };
+    if !is_noted && !places.is_host && note.exists() {
+        return Ok(());
+    }
+    make_directory(&ctx.state_dir)?;
+    replace(&ctx.state_dir.join(COPY), &text)?;
+    if is_noted {
+        return Ok(());
+    }
+    let _ = fs::remove_file(&note);
+    std::os::unix::fs::symlink(devices, &note).or_failed(cannot)
+}
+
+/// Updates the devices to the current networks, if this host has devices.
 pub fn refresh(ctx: &Context) {
     if let Err(error) = renew(ctx) {
         ctx.warn(format!(
@@ -92,33 +118,39 @@ pub fn refresh(ctx: &Context) {
     }
 }
 
-/// Rewrites the CDI file, keeping its program and options.
-fn renew(ctx: &Context) -> Result<()> {
-    let Ok(path) = fs::read_link(ctx.state_dir.join(NOTE)) else {
-        return Ok(());
-    };
-    // Without the lock, concurrent updates would lose each other's network.
-    let _lock = lock::take(&ctx.state_dir, "devices", "all", &ctx.interrupt)?;
-    let Some(before) = read(&path)? else {
-        return Ok(());
-    };
-    let known: Value = serde_json::from_str(&before).unwrap_or_default();
+/// The program and the options that a file of devices calls.
+fn command(text: &str) -> Option<(PathBuf, Vec<String>)> {
+    let known: Value = serde_json::from_str(text).ok()?;
     let hook = &known["devices"][0]["containerEdits"]["hooks"][0];
-    let Some(program) = hook["path"].as_str() else {
-        return Ok(());
+    let words = hook["args"].as_array()?.iter().skip(2);
+    let options = words.filter_map(|word| Some(word.as_str()?.to_owned()));
+    Some((hook["path"].as_str()?.into(), options.collect()))
+}
+
+/// The text that the file should have, if it has another. The program and its options stay as they
+/// were set up; on a host that an earlier release has set up, only the file itself tells them.
+pub fn outdated(ctx: &Context, path: &Path) -> Result<Option<String>> {
+    let (copy, now) = (read(&ctx.state_dir.join(COPY))?, read(path)?);
+    let Some((program, options)) = copy.iter().chain(&now).find_map(|text| command(text)) else {
+        return Ok(None);
     };
-    let words = hook["args"].as_array().into_iter().flatten().skip(2);
-    let options: Vec<String> = words
-        .filter_map(|word| Some(word.as_str()?.to_owned()))
-        .collect();
-    let networks = ctx
-        .registry()?
-        .networks()?
-        .into_iter()
-        .map(|(name, _)| name);
-    let now = cdi(Path::new(program), &options, networks)?;
-    match now == before {
-        true => Ok(()),
-        false => replace(&path, &now),
+    let networks = ctx.registry()?.networks()?.into_iter();
+    let wanted = cdi(&program, &options, networks.map(|(name, _)| name))?;
+    Ok(Some(wanted).filter(|wanted| now.as_ref() != Some(wanted)))
+}
+
+pub fn renew(ctx: &Context) -> Result<()> {
+    if path(ctx).is_none() {
+        return Ok(());
+    }
+    let _lock = lock(ctx)?;
+    let Some(path) = path(ctx) else { return Ok(()) };
+    if let Some(wanted) = outdated(ctx, &path)? {
+        replace(&path, &wanted)?;
+    }
+    let copy = ctx.state_dir.join(COPY);
+    match read(&path)? {
+        Some(text) if !copy.exists() => replace(&copy, &text),
+        _ => Ok(()),
     }
 }

@@ -1,7 +1,7 @@
 //! `netpipe setup`: installs the files through which engines and systemd call netpipe.
 
 mod daemon;
-mod devices;
+pub mod devices;
 pub mod files;
 mod places;
 pub mod runtime;
@@ -183,6 +183,8 @@ fn in_unit(word: &str) -> String {
 
 /// Runs all steps, or rolls all of them back.
 pub fn run(ctx: &Context, places: &Places, steps: &[Step]) -> Result<()> {
+    // The agent would restore the file of devices before its note is gone.
+    let _lock = devices::path(ctx).map(|_| devices::lock(ctx)).transpose()?;
     let before = steps.iter().map(|step| read(&step.path));
     let before: Vec<Option<String>> = before.collect::<Result<_>>()?;
     let missing: Vec<PathBuf> = steps.iter().flat_map(|s| missing_above(&s.path)).collect();

@@ -32,12 +32,6 @@ impl<'a> Changes<'a> {
         }
     }
 
-    /// The same without the keys: that something has changed is enough.
-    pub fn without_keys(mut self) -> Self {
-        self.request.count_only = true;
-        self
-    }
-
     /// The keys as they are now; from the second call on, after the next change. Once a server has
     /// answered, there may be none for a while.
     pub async fn next(&mut self) -> Result<pb::RangeResponse> {

@@ -19,7 +19,6 @@ mod lock;
 mod member;
 mod move_leader;
 mod password;
-pub mod presence;
 mod print;
 mod put;
 mod queue;

@@ -13,9 +13,17 @@ use super::lease::{AGAIN, keep_alive};
 use super::prelude::*;
 use super::run::Program;
 use super::session::{Session, Signals, Stop};
-use crate::agent::Announced as Place;
+use crate::registry::service::{ADDRESSES, key, value};
 use netpipe_store::types::prefix_end;
 use netpipe_store::{Compare, Op, Txn};
+
+/// A service at an address.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    service: String,
+    /// `HOST:PORT`
+    address: String,
+}
 
 /// Announce and find the addresses of services
 ///
@@ -84,7 +92,6 @@ pub struct Register {
 }
 
 /// Where the addresses are, and who uses them.
-const ADDRESSES: &str = "services/";
 const USES: &str = "service-uses/";
 
 /// The time after which a dead user of an address does not count any more, in seconds.
@@ -224,18 +231,11 @@ impl Register {
     }
 }
 
-/// The key of an address. It ends with the lease, so that two programs can announce the same address, and one
-/// that ends does not remove it for the other.
-pub fn key(service: &str, address: &str, lease: i64) -> Vec<u8> {
-    format!("{ADDRESSES}{service}/{address}/{lease:016x}").into()
-}
-
 /// Announces an address under a lease, as etcd's naming/endpoints has it.
-pub async fn put(remote: &Remote, service: &str, address: &str, lease: i64) -> Result<()> {
-    let value = serde_json::json!({"Op": 0, "Addr": address, "Metadata": null});
+async fn put(remote: &Remote, service: &str, address: &str, lease: i64) -> Result<()> {
     let request = pb::PutRequest {
         key: key(service, address, lease),
-        value: value.to_string().into(),
+        value: value(address),
         lease,
         ..pb::PutRequest::default()
     };

@@ -142,7 +142,7 @@ pub(super) fn give_back(ctx: &Context, moved: &[Moved]) -> Result<()> {
             }
         }
         if current.as_ref() != Some(now)
-            && let Err(error) = check::reattach(ctx, &back)
+            && let Err(error) = check::repair(ctx, &back, true)
         {
             tracing::info!(%error, owner = %back.owner, "not given back");
         }

@@ -154,7 +154,7 @@ fn by_hand(ctx: &Context, place: &Place) -> Result<()> {
         if is_there {
             continue;
         }
-        if let Err(error) = check::reattach(ctx, &record) {
+        if let Err(error) = check::repair(ctx, &record, true) {
             let ifname = &record.owner.ifname;
             let target = &record.owner.target;
             ctx.warn(format!("`{ifname}` of `{target}` is not there: {error}"));

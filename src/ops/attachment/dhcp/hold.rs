@@ -48,6 +48,11 @@ pub fn holder(ctx: &Context, owner: &Owner) -> Option<u32> {
     text.trim().parse().ok()
 }
 
+/// The file that this process has open for writing, and closes when it ends.
+pub fn lock_file(ctx: &Context, owner: &Owner) -> std::path::PathBuf {
+    lock::own_path(&ctx.state_dir, CLASS, &owner.to_string())
+}
+
 /// Takes the right to keep an attachment's leases.
 pub fn claim(ctx: &Context, owner: &Owner) -> Result<OwnLock> {
     let name = owner.to_string();

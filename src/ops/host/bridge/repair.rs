@@ -1,7 +1,7 @@
 //! Bridges in `check --repair`: each is compared with what was asked for, and made by that again.
 
 use super::{NewBridge, add_steps, ovs_bridge, owner, port};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::context::messages::not_so;
@@ -9,17 +9,9 @@ use crate::ops::context::undo::run_or_undo;
 use crate::ops::host::bridge;
 use crate::plan::{OvsStep, Side, Step};
 use crate::registry::bridge::{BridgeRecord, MadeBridge};
-use crate::registry::keys;
 use crate::registry::lifecycle::is_elsewhere;
 use crate::spec::IfName;
 use crate::sys::link::Link;
-
-#[derive(Debug)]
-pub struct Checked {
-    pub name: IfName,
-    pub drift: Vec<String>,
-    pub repair: Option<Result<()>>,
-}
 
 /// The missing parts of a bridge.
 struct Lack {
@@ -28,47 +20,9 @@ struct Lack {
     lost: Vec<String>,
 }
 
-/// Compares the recorded bridges of this host with the kernel's, all or those that are named, and
-/// puts them right if asked. It returns an error for each unreadable record.
-pub fn check(ctx: &Context, fix: bool, only: Option<&[IfName]>) -> Result<Vec<Result<Checked>>> {
-    let all = ctx.registry()?;
-    let all = all.singles::<BridgeRecord>(&keys::bridges(&ctx.host))?;
-    let is_meant = |record: &Result<BridgeRecord>| match (record, only) {
-        (Ok(record), Some(only)) => only.contains(&record.name),
-        (Err(_), Some(_)) => false,
-        (_, None) => true,
-    };
-    let mut rows = Vec::new();
-    for record in all.into_iter().filter(is_meant) {
-        ctx.interrupt.check()?;
-        match record {
-            Ok(BridgeRecord { made: None, .. }) => {}
-            Ok(record) => rows.push(Ok(one(ctx, record, fix)?)),
-            Err(error) => rows.push(Err(error)),
-        }
-    }
-    Ok(rows)
-}
-
-fn one(ctx: &Context, record: BridgeRecord, fix: bool) -> Result<Checked> {
-    let is_signal = |error: &Error| matches!(error.kind(), Kind::Interrupted(_));
-    let drift = match lack(ctx, &record) {
-        Err(error) if is_signal(&error) => return Err(error),
-        Err(error) => vec![error.to_string()],
-        Ok(lack) => lack.words(),
-    };
-    let repair = match fix && !drift.is_empty() {
-        true => Some(repair(ctx, &record.name)),
-        false => None,
-    };
-    match repair {
-        Some(Err(error)) if is_signal(&error) => Err(error),
-        repair => Ok(Checked {
-            name: record.name,
-            drift,
-            repair,
-        }),
-    }
+/// Describes how the kernel's bridge differs from its record.
+pub fn drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
+    Ok(lack(ctx, record)?.words())
 }
 
 /// Makes a recorded bridge as it was asked for, or what is missing of it.

@@ -8,14 +8,13 @@ use std::net::IpAddr;
 use facts::Facts;
 use ipnetwork::IpNetwork;
 
-use super::lifecycle::{self, Look, Resource, install};
+use super::lifecycle::{self, Resource, install};
 use crate::error::{Error, Result};
 use crate::exec::{Executor, Leftover};
 use crate::ops::Context;
 use crate::ops::context::messages::{commands, planned};
 use crate::ops::context::undo::run_or_undo;
 use crate::plan::{LanStep, Side, Step};
-use crate::reconcile::gc::Outcome;
 use crate::registry::keys;
 use crate::registry::lifecycle::Lifecycle;
 use crate::registry::port::DirectRouteRecord;
@@ -253,14 +252,6 @@ impl Resource for DirectRouteRecord {
 
 fn all(ctx: &Context) -> Result<Vec<Result<DirectRouteRecord>>> {
     ctx.registry()?.singles(&keys::direct_routes(&ctx.host))
-}
-
-pub fn gc(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
-    lifecycle::gc(ctx, all(ctx)?, outcome)
-}
-
-pub fn check(ctx: &Context, fix: bool) -> Result<Vec<Result<Look<DirectRouteRecord>>>> {
-    lifecycle::check(ctx, all(ctx)?, fix)
 }
 
 pub fn readable(ctx: &Context) -> Result<Vec<DirectRouteRecord>> {

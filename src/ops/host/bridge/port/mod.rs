@@ -13,10 +13,9 @@ use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::context::messages::{planned, while_doing};
 use crate::ops::context::undo::run_or_undo;
-use crate::ops::host::lifecycle::{self, Look, Resource, install};
+use crate::ops::host::lifecycle::{self, Resource, install};
 use crate::plan::port::{Facts, give_back, join};
 use crate::plan::{LanStep, Step};
-use crate::reconcile::gc::Outcome;
 use crate::registry::keys;
 use crate::registry::lifecycle::{Lifecycle, Phase};
 use crate::registry::port::{Moved, PortRecord};
@@ -476,17 +475,4 @@ impl Resource for PortRecord {
             Some(_) => Some("released, the interface is gone"),
         })
     }
-}
-
-fn all(ctx: &Context) -> Result<Vec<Result<PortRecord>>> {
-    ctx.registry()?.singles(&keys::ports(&ctx.host))
-}
-
-/// Recovers this host's port records, and releases those whose bridge or NIC is gone.
-pub fn gc(ctx: &Context, outcome: &mut Outcome) -> Result<()> {
-    lifecycle::gc(ctx, all(ctx)?, outcome)
-}
-
-pub fn check(ctx: &Context, fix: bool) -> Result<Vec<Result<Look<PortRecord>>>> {
-    lifecycle::check(ctx, all(ctx)?, fix)
 }

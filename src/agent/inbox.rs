@@ -1,0 +1,132 @@
+//! The keys of the agent's queue, and the way into it: by name, or by a topic that they subscribe to.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::mpsc::UnboundedSender;
+
+use super::queue::{Priority, Ranked};
+use super::run::Message;
+use crate::error::Result;
+use crate::reconcile::{Id, Kind, Topic};
+
+/// How long a removed container keeps its addresses, so that its replacement gets the same ones.
+pub const GRACE: Duration = Duration::from_secs(10);
+
+/// Something to look at. A key never says what has happened.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Key {
+    /// The full pass: it adds the keys of everything.
+    All,
+    /// Adds the keys of the objects of one kind.
+    Kind(Kind),
+    Object(Id),
+    /// Whether the store answers, and has what was changed while it did not.
+    Store,
+    /// Whether the engine at this socket answers, and what its networks hold of netpipe's.
+    Engine(PathBuf),
+    /// The links and addresses that a container has in Docker's networks.
+    Endpoints(PathBuf, String),
+    /// The addresses in Docker's networks of a container that was removed.
+    Removed(PathBuf, String),
+    /// The services of an engine's containers.
+    Services(PathBuf),
+    /// The lease under which other hosts see this one and its services.
+    Presence,
+}
+
+impl Ranked for Key {
+    fn rank(&self) -> Option<u8> {
+        match self {
+            Self::Object(id) => Some(id.kind as u8),
+            _ => None,
+        }
+    }
+}
+
+/// What [`Key::Endpoints`] may assume of its container, to save questions to the engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Hint {
+    /// It runs, and has left no network.
+    Started,
+    /// It has no new link unless the records say so, and may not run yet.
+    Changed,
+    Nothing,
+}
+
+/// Locks a mutex, also if a thread has panicked with it.
+pub fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub struct Inbox {
+    queue: UnboundedSender<Message<Key>>,
+    subscriptions: Mutex<BTreeMap<Key, Vec<Topic>>>,
+    hints: Mutex<BTreeMap<String, Hint>>,
+}
+
+impl Inbox {
+    pub fn new(queue: UnboundedSender<Message<Key>>) -> Self {
+        Self {
+            queue,
+            subscriptions: Mutex::default(),
+            hints: Mutex::default(),
+        }
+    }
+
+    // A send fails only when the loop has ended.
+    pub fn add(&self, key: Key, delay: Duration) {
+        let _ = self.queue.send(Message::Add(key, delay, Priority::Event));
+    }
+
+    pub fn add_in_background(&self, key: Key) {
+        let message = Message::Add(key, Duration::ZERO, Priority::Background);
+        let _ = self.queue.send(message);
+    }
+
+    /// Notes a hint for a container; of two, the one that assumes less counts.
+    pub fn hint(&self, container: &str, hint: Hint) {
+        let mut hints = locked(&self.hints);
+        let known = hints.entry(container.to_owned()).or_insert(hint);
+        *known = hint.max(*known);
+    }
+
+    pub fn take_hint(&self, container: &str) -> Hint {
+        let hint = locked(&self.hints).remove(container);
+        hint.unwrap_or(Hint::Nothing)
+    }
+
+    pub fn stop(&self, end: Result<()>) {
+        let _ = self.queue.send(Message::Stop(end));
+    }
+
+    /// Replaces the topics of a key. It subscribes before it looks, so that it misses no event.
+    pub fn subscribe(&self, key: Key, topics: Vec<Topic>) {
+        locked(&self.subscriptions).insert(key, topics);
+    }
+
+    pub fn unsubscribe(&self, key: &Key) {
+        locked(&self.subscriptions).remove(key);
+    }
+
+    /// The objects of a kind that were there when they were last looked at.
+    pub fn known(&self, kind: Kind) -> Vec<Key> {
+        let all = locked(&self.subscriptions);
+        let is_of_kind = |key: &&Key| matches!(key, Key::Object(id) if id.kind == kind);
+        all.keys().filter(is_of_kind).cloned().collect()
+    }
+
+    /// Adds the keys that subscribe to one of these topics.
+    pub fn publish(&self, changed: &BTreeSet<Topic>, delay: Duration) {
+        if changed.is_empty() {
+            return;
+        }
+        for (key, topics) in locked(&self.subscriptions).iter() {
+            if topics.iter().any(|topic| changed.contains(topic)) {
+                self.add(key.clone(), delay);
+            }
+        }
+    }
+}

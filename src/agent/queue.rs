@@ -1,0 +1,243 @@
+//! The work queue: it merges keys, orders them, and backs off from failures and from fights.
+//!
+//! It has no clock and does no I/O; each call gets the time.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The time for which events gather before their key runs: one change makes several.
+pub const GATHER: Duration = Duration::from_millis(50);
+
+/// A run that takes longer is waiting for something, and gives its slot to the next key.
+const BUSY: Duration = Duration::from_millis(100);
+
+/// The slots, and the most runs including those that wait. Background keys get half of each.
+const SLOTS: usize = 4;
+const MOST: usize = 128;
+
+/// The longest time for which a key waits for one of a lower rank.
+const ORDER: Duration = Duration::from_secs(1);
+
+/// The backoff after failures doubles from the first to the last.
+const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_mins(1));
+
+/// A failed repair undoes its steps. Events for its key within this time count as its own echo.
+const ECHO: Duration = Duration::from_millis(250);
+
+/// A key is contested after so many equal repairs in a row, or so many of any sort...
+const FIGHT: (u32, u32) = (10, 50);
+
+/// ...without a pause of this length.
+const CALM: Duration = Duration::from_mins(2);
+
+/// The pause between repairs of a contested key doubles from the first to the last.
+const HOLD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_mins(10));
+
+pub trait Ranked: Ord + Clone {
+    /// Keys that are due together run in the order of their ranks. A key without a rank changes no
+    /// link, and neither waits nor is waited for.
+    fn rank(&self) -> Option<u8>;
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Priority {
+    /// An event has named the key.
+    Event,
+    /// A timer or a full pass has.
+    Background,
+}
+
+/// The result of running a key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Outcome {
+    Done,
+    /// Done for now; run it again after this time.
+    Again(Duration),
+    /// These differences were repaired.
+    Repaired(String),
+    Failed(String),
+}
+
+/// A change of a key's health. Each is given once, however often the key runs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Notice {
+    Failed(String),
+    /// Another program keeps undoing the repair of these differences.
+    Contested(String),
+    Healthy,
+}
+
+/// The repairs of a key since it was last calm.
+struct Repairs {
+    last: Instant,
+    differences: String,
+    equal: u32,
+    total: u32,
+    /// The repairs since it is contested.
+    contested: u32,
+}
+
+#[derive(Default)]
+struct Entry {
+    due: Option<(Instant, Priority)>,
+    started: Option<Instant>,
+    /// No event makes it run earlier.
+    floor: Option<Instant>,
+    echo_until: Option<Instant>,
+    /// Failures since the last event.
+    failures: u32,
+    repairs: Option<Repairs>,
+    problem: Option<Notice>,
+}
+
+fn doubled((first, last): (Duration, Duration), count: u32) -> Duration {
+    last.min(first * (1 << count.saturating_sub(1).min(16)))
+}
+
+impl Entry {
+    fn schedule(&mut self, at: Instant, priority: Priority) {
+        let at = self.floor.map_or(at, |floor| floor.max(at));
+        let (before, had) = self.due.unwrap_or((at, priority));
+        self.due = Some((at.min(before), priority.min(had)));
+    }
+
+    fn fail(&mut self, now: Instant, has_echo: bool) {
+        self.failures += 1;
+        self.floor = Some(now + RETRY.0);
+        let events = self.due.take().filter(|_| !has_echo);
+        self.echo_until = has_echo.then(|| now + ECHO);
+        self.schedule(now + doubled(RETRY, self.failures), Priority::Event);
+        if let Some((at, priority)) = events {
+            self.schedule(at, priority);
+        }
+    }
+
+    fn count_repair(&mut self, now: Instant, differences: String) {
+        let before = self.repairs.take().filter(|one| now < one.last + CALM);
+        let same = before.as_ref().filter(|one| one.differences == differences);
+        let equal = same.map_or(0, |one| one.equal) + 1;
+        let (total, mut contested) = before.map_or((1, 0), |one| (one.total + 1, one.contested));
+        if contested > 0 || equal >= FIGHT.0 || total >= FIGHT.1 {
+            contested += 1;
+            self.floor = Some(now + doubled(HOLD, contested));
+            self.due = None;
+        }
+        self.repairs = Some(Repairs {
+            // The hold is no calm: the other program has nothing to undo meanwhile.
+            last: self.floor.map_or(now, |floor| floor.max(now)),
+            differences,
+            equal,
+            total,
+            contested,
+        });
+        // The next run confirms the repair, and subscribes to what the object depends on now.
+        self.schedule(now + GATHER, Priority::Event);
+    }
+
+    /// The fight that is going on; a calm ends it.
+    fn fight(&mut self, now: Instant) -> Option<Notice> {
+        self.repairs.take_if(|one| now >= one.last + CALM);
+        let repairs = self.repairs.as_ref().filter(|one| one.contested > 0)?;
+        let (end, differences) = (repairs.last + CALM, repairs.differences.clone());
+        self.schedule(end, Priority::Background);
+        Some(Notice::Contested(differences))
+    }
+}
+
+pub struct Queue<K> {
+    entries: BTreeMap<K, Entry>,
+}
+
+/// The queue's answer to the question what to run.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Next<K> {
+    Run(K),
+    /// Nothing until this time; without one, until a key is added or has finished.
+    Wait(Option<Instant>),
+}
+
+impl<K: Ranked> Queue<K> {
+    pub fn new() -> Self {
+        let entries = BTreeMap::new();
+        Self { entries }
+    }
+
+    /// Has a key run after `delay`, or earlier if it was to. One that is running runs again.
+    pub fn add(&mut self, key: K, delay: Duration, priority: Priority, now: Instant) {
+        let entry = self.entries.entry(key).or_default();
+        if entry.echo_until.is_some_and(|end| now < end) {
+            return;
+        }
+        if priority == Priority::Event && entry.started.is_none() {
+            entry.failures = 0;
+        }
+        entry.schedule(now + delay, priority);
+    }
+
+    pub fn running(&self) -> usize {
+        let all = self.entries.values();
+        all.filter(|entry| entry.started.is_some()).count()
+    }
+
+    /// The lowest rank that has just started, or is about to for an event.
+    fn rank_in_turn(&self, now: Instant) -> Option<u8> {
+        let in_turn = self.entries.iter().filter(|(_, entry)| match entry {
+            Entry {
+                started: Some(at), ..
+            } => now < *at + ORDER,
+            Entry { due, .. } => due.is_some_and(|(at, priority)| {
+                at <= now + GATHER && (priority == Priority::Event || at <= now)
+            }),
+        });
+        in_turn.filter_map(|(key, _)| key.rank()).min()
+    }
+
+    /// Takes the next key; it counts as running until [`Queue::finish`].
+    pub fn next(&mut self, now: Instant) -> Next<K> {
+        let starts = self.entries.values().filter_map(|entry| entry.started);
+        let busy = starts.filter(|at| now < *at + BUSY).count();
+        let (running, in_turn) = (self.running(), self.rank_in_turn(now));
+        let idle = self.entries.iter().filter(|(_, one)| one.started.is_none());
+        let waiting = idle.filter_map(|(key, entry)| Some((key, entry.due?)));
+        let may_start = |(key, (at, priority)): &(&K, (Instant, Priority))| {
+            let share = if *priority == Priority::Event { 1 } else { 2 };
+            let is_turn = key.rank() <= in_turn || now >= *at + ORDER;
+            *at <= now && is_turn && busy < SLOTS / share && running < MOST / share
+        };
+        let ready = waiting.clone().filter(may_start);
+        let first = ready.min_by_key(|(key, (at, priority))| (*priority, key.rank(), *at));
+        let Some(key) = first.map(|(key, _)| key.clone()) else {
+            let later = |at: Instant| if at > now { at } else { now + GATHER };
+            return Next::Wait(waiting.map(|(_, (at, _))| later(at)).min());
+        };
+        let entry = self.entries.entry(key.clone()).or_default();
+        (entry.due, entry.started) = (None, Some(now));
+        Next::Run(key)
+    }
+
+    pub fn finish(&mut self, key: &K, outcome: Outcome, now: Instant) -> Option<Notice> {
+        let entry = self.entries.get_mut(key)?;
+        entry.started = None;
+        let mut failure = None;
+        match outcome {
+            Outcome::Done => {}
+            Outcome::Again(delay) => entry.schedule(now + delay, Priority::Event),
+            Outcome::Repaired(differences) => entry.count_repair(now, differences),
+            Outcome::Failed(why) => failure = Some(Notice::Failed(why)),
+        }
+        match failure {
+            Some(_) => entry.fail(now, key.rank().is_some()),
+            None => entry.failures = 0,
+        }
+        let problem = failure.or_else(|| entry.fight(now));
+        let sort = |problem: &Option<Notice>| problem.as_ref().map(std::mem::discriminant);
+        let is_news = sort(&problem) != sort(&entry.problem);
+        entry.problem.clone_from(&problem);
+        if entry.due.is_none() && entry.repairs.is_none() {
+            self.entries.remove(key);
+        }
+        is_news.then(|| problem.unwrap_or(Notice::Healthy))
+    }
+}

@@ -1,0 +1,65 @@
+//! The events of Docker and Podman.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use crate::agent::inbox::{GRACE, Hint, Inbox, Key};
+use crate::agent::status::Reporter;
+use crate::ops::context::agent::{self, What};
+use crate::ops::docker::ipam;
+use crate::reconcile::Topic;
+use crate::resolve::awake;
+use crate::resolve::events::{self, Event};
+use crate::spec::Target;
+
+/// Services are listed after this time, because containers come several at once.
+pub const SERVICES: Duration = Duration::from_millis(300);
+
+pub fn start(socket: PathBuf, inbox: Arc<Inbox>, reporter: Arc<Reporter>) {
+    thread::spawn(move || {
+        let mut each = |event| {
+            if event == Event::Connected {
+                reporter.report(&agent::Event {
+                    engine: Some(socket.display().to_string()),
+                    ..agent::Event::new(What::Connected, "")
+                });
+            }
+            queue(&socket, event, &inbox);
+            true
+        };
+        if let Err(error) = events::follow(&awake::behind(&socket), &mut each) {
+            inbox.stop(Err(error));
+        }
+    });
+}
+
+/// A container waits for its links, so its keys run at once.
+fn queue(socket: &Path, event: Event, inbox: &Inbox) {
+    ipam::docker_answers();
+    inbox.add(Key::Services(socket.into()), SERVICES);
+    let endpoints = |id: String, hint| {
+        inbox.hint(&id, hint);
+        inbox.add(Key::Endpoints(socket.into(), id), Duration::ZERO);
+    };
+    match event {
+        Event::Connected => inbox.add(Key::All, Duration::ZERO),
+        Event::Started { id, name } => {
+            let name = Topic::Target(Target::Container(name));
+            let topics = BTreeSet::from([name, Topic::Container(id.clone())]);
+            inbox.publish(&topics, Duration::ZERO);
+            endpoints(id, Hint::Started);
+        }
+        Event::Changed { id } => endpoints(id, Hint::Changed),
+        Event::Joined { id } if ipam::has_given() => endpoints(id, Hint::Changed),
+        Event::Removed { id } => {
+            let topics = BTreeSet::from([Topic::Container(id.clone())]);
+            inbox.publish(&topics, Duration::ZERO);
+            inbox.add(Key::Removed(socket.into(), id), GRACE);
+        }
+        // The kernel reports the end of a container's namespace.
+        Event::Joined { .. } | Event::Stopped | Event::Gone => {}
+    }
+}

@@ -1,0 +1,5 @@
+//! The sources of events. Each has a thread, and only puts keys into the queue.
+
+pub mod engine;
+pub mod kernel;
+pub mod store;

@@ -1,0 +1,99 @@
+//! The changes of the records, as the cache of the store reports them.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::engine::SERVICES;
+use crate::agent::inbox::{Inbox, Key};
+use crate::agent::status::Reporter;
+use crate::ops::context::agent::{Event, What};
+use crate::reconcile::{Id, Kind};
+use crate::registry::keys;
+use netpipe_store::{Cache, Change, Contents};
+
+/// A command writes its record before and after its work, and has mostly ended after this time.
+const COMMAND: Duration = Duration::from_millis(100);
+
+struct Source {
+    host: String,
+    engines: Vec<PathBuf>,
+    inbox: Arc<Inbox>,
+    reporter: Arc<Reporter>,
+    /// The other hosts that have an agent; `None` until the first list.
+    agents: Option<BTreeSet<String>>,
+}
+
+pub fn start(
+    cache: &Cache,
+    host: String,
+    engines: Vec<PathBuf>,
+    inbox: Arc<Inbox>,
+    reporter: Arc<Reporter>,
+) {
+    let mut source = Source {
+        host,
+        engines,
+        inbox,
+        reporter,
+        agents: None,
+    };
+    cache.subscribe(move |change, contents| match change {
+        Change::Key { key, now, .. } if key.starts_with(&keys::agents()) => {
+            source.report_agents(contents);
+            if now.is_none() && key == keys::agent(&source.host) {
+                source.inbox.add(Key::Presence, Duration::ZERO);
+            }
+        }
+        Change::Key { key, now, .. } => source.queue(key, now.is_none()),
+        Change::Listed | Change::Resumed => {
+            source.report_agents(contents);
+            source.inbox.add(Key::All, Duration::ZERO);
+        }
+        Change::Lost => source.inbox.add(Key::Store, Duration::ZERO),
+    });
+}
+
+impl Source {
+    fn queue(&self, key: &[u8], is_deleted: bool) {
+        let has = |kind: &Kind| {
+            kind.prefix(&self.host)
+                .is_some_and(|it| key.starts_with(&it))
+        };
+        let kind = Kind::ALL.into_iter().find(has);
+        match kind {
+            Some(kind @ Kind::Attachment) => {
+                let key = key.to_vec();
+                self.inbox.add(Key::Object(Id { kind, key }), COMMAND);
+                for engine in &self.engines {
+                    self.inbox.add(Key::Services(engine.clone()), SERVICES);
+                }
+            }
+            Some(kind) => self.inbox.add(Key::Kind(kind), COMMAND),
+            None => {}
+        }
+        // It may have been the last user of a bridge or network of a project that is down.
+        if is_deleted && (kind.is_some() || key.starts_with(&keys::all_addresses())) {
+            self.inbox.add(Key::Kind(Kind::Claim), COMMAND);
+        }
+    }
+
+    fn report_agents(&mut self, contents: &Contents) {
+        let prefix = keys::agents();
+        let names = contents.prefix(&prefix);
+        let names = names.filter_map(|(key, _)| keys::parse_agent(key));
+        let now: BTreeSet<String> = names.filter(|name| *name != self.host).collect();
+        if let Some(before) = &self.agents {
+            let left = before.difference(&now).map(|host| (What::HostLeft, host));
+            let joined = now.difference(before).map(|host| (What::HostJoined, host));
+            for (what, host) in left.chain(joined) {
+                self.reporter.report(&Event {
+                    host: Some(host.clone()),
+                    ..Event::new(what, "")
+                });
+            }
+        }
+        self.agents = Some(now);
+    }
+}

@@ -1,0 +1,148 @@
+//! The agent's part in Docker's networks: Docker moves the links that netpipe makes, and only its API
+//! tells where they are and whose an address is.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use super::Work;
+use crate::agent::inbox::{Hint, Key, locked};
+use crate::agent::queue::Outcome;
+use crate::error::{Error, Kind, Result};
+use crate::ops::context::agent::{Event, What};
+use crate::ops::docker::holder::{self, Unheard};
+use crate::ops::docker::{ipam, network};
+use crate::ops::{Context, dns};
+use crate::resolve::awake;
+
+/// The time in which Docker takes a link or address that it asked for, unless it was killed.
+const UNCLAIMED: Duration = Duration::from_secs(20);
+
+/// The links and addresses that Docker did not know of at some time.
+#[derive(Default)]
+struct Unclaimed {
+    endpoints: Vec<String>,
+    addresses: Vec<Unheard>,
+}
+
+/// For each engine, what was unclaimed and when.
+#[derive(Default)]
+pub(super) struct Memory(Mutex<BTreeMap<PathBuf, (Instant, Unclaimed)>>);
+
+fn silent() -> Error {
+    Error::unreachable("it does not answer")
+}
+
+/// Finds out whether an engine answers, and catches up with what it did while nobody listened.
+pub(super) fn engine(work: &Work, socket: &Path) -> Result<Outcome> {
+    let silent_engines = &work.memory.silent_engines;
+    if !awake::answers(socket) {
+        locked(silent_engines).remove(socket);
+        return Ok(Outcome::Done);
+    }
+    let ctx = work.context(Some(socket))?;
+    let nobody = ["0".repeat(64)];
+    if ctx
+        .engine()?
+        .listed_with("id", &nobody, &ctx.interrupt)
+        .is_none()
+    {
+        ctx.interrupt.check()?;
+        locked(silent_engines).insert(socket.into());
+        return Err(silent());
+    }
+    if locked(silent_engines).remove(socket) {
+        work.inbox.add(Key::All, Duration::ZERO);
+    }
+    work.finish(&ctx, catch_up(work, &ctx, socket))
+}
+
+fn catch_up(work: &Work, ctx: &Context, socket: &Path) -> Result<Outcome> {
+    let mut now = Unclaimed::default();
+    if network::is_any(ctx)? {
+        let listed = ctx.engine()?.listed(&ctx.interrupt).ok_or_else(silent)?;
+        for container in network::out_of_sync(ctx, &listed)? {
+            let key = Key::Endpoints(socket.into(), container);
+            work.inbox.add(key, Duration::ZERO);
+        }
+        now.endpoints = network::unclaimed(ctx, &listed)?;
+    }
+    if let Some(paused) = work.paused(&[])? {
+        return Ok(paused);
+    }
+    let memory = &work.memory.docker.0;
+    let before = locked(memory).remove(socket);
+    let (overdue, waiting) = match before {
+        Some((since, before)) if since.elapsed() >= UNCLAIMED => (before, None),
+        waiting => (Unclaimed::default(), waiting),
+    };
+    let is_overdue = |endpoint: &mut String| overdue.endpoints.contains(endpoint);
+    for endpoint in now.endpoints.extract_if(.., is_overdue) {
+        let mut own = ctx.anew(ctx.interrupt.clone())?;
+        let removed = network::disconnect(&mut own, &endpoint);
+        work.finish(&own, removed)?;
+    }
+    now.addresses = holder::collect(ctx, &overdue.addresses)?;
+    if now.endpoints.is_empty() && now.addresses.is_empty() {
+        return Ok(Outcome::Done);
+    }
+    let waiting = waiting.unwrap_or((Instant::now(), now));
+    let left = UNCLAIMED.saturating_sub(waiting.0.elapsed());
+    locked(memory).insert(socket.into(), waiting);
+    Ok(Outcome::Again(left))
+}
+
+/// Brings the records of a container's links and addresses to what Docker says.
+pub(super) fn endpoints(work: &Work, socket: &Path, container: &str) -> Result<Outcome> {
+    let hint = work.inbox.take_hint(container);
+    if awake::is_asleep(socket) {
+        return Ok(Outcome::Done);
+    }
+    let ctx = work.context(Some(socket))?;
+    match work.finish(&ctx, sync(work, &ctx, container, hint)) {
+        // The container has been removed, or the engine has ended.
+        Err(error) if error.kind() == Kind::NotFound || !awake::answers(socket) => {}
+        synced => synced?,
+    }
+    Ok(Outcome::Done)
+}
+
+fn sync(work: &Work, ctx: &Context, container: &str, hint: Hint) -> Result<()> {
+    // The start of one that does not run yet is another event.
+    if hint == Hint::Changed && !ctx.engine()?.runs(container, &ctx.interrupt)? {
+        return Ok(());
+    }
+    let all = network::sync(ctx, container)?;
+    let has_new_link = hint == Hint::Nothing || all.iter().any(Result::is_ok);
+    let mut outcome = match has_new_link || hint == Hint::Changed {
+        true => dns::docker::follow(ctx, container, has_new_link),
+        false => Ok(()),
+    };
+    for synced in all {
+        match synced {
+            Ok(record) => {
+                let network = record
+                    .engine_network
+                    .map(|network| network.name.to_string());
+                let network = network.unwrap_or_default();
+                let event = Event::of_attachment(What::Attached, &record.owner, &network);
+                work.reporter.report(&event);
+            }
+            Err(error) => outcome = Err(error),
+        }
+    }
+    outcome.and(ipam::name_addresses(ctx, container))
+}
+
+/// Frees the addresses that a removed container has kept in Docker's networks.
+pub(super) fn removed(work: &Work, socket: &Path, container: &str) -> Result<Outcome> {
+    if let Some(paused) = work.paused(&[])? {
+        return Ok(paused);
+    }
+    if work.answers(socket) {
+        let ctx = work.context(Some(socket))?;
+        work.finish(&ctx, holder::forget(&ctx, container))?;
+    }
+    Ok(Outcome::Done)
+}

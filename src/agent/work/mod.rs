@@ -1,0 +1,230 @@
+//! The work behind each key. It runs on a thread of its own, with a context of its own.
+
+mod docker;
+mod object;
+mod presence;
+mod services;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use tokio::sync::oneshot;
+
+use super::inbox::{Inbox, Key, locked};
+use super::queue::{Notice, Outcome};
+use super::run::Runner;
+use super::sources::kernel::Watches;
+use super::status::{Reporter, Subject};
+use crate::error::{self, Result};
+use crate::ops::Context;
+use crate::ops::context::agent::{Event, What};
+use crate::ops::context::{Settings, pause};
+use crate::ops::setup::devices;
+use crate::reconcile::{Id, Kind, Topic};
+use crate::registry::lease::now;
+use crate::resolve::awake;
+use crate::sys::process;
+use crate::sys::signal::Interrupt;
+
+/// The interval of full passes. They find the changes for which the kernel sends no event.
+const FULL_PASS: Duration = Duration::from_mins(5);
+
+pub struct Work {
+    pub settings: Settings,
+    pub interrupt: Interrupt,
+    /// The sockets of the engines that are followed.
+    pub engines: Vec<PathBuf>,
+    pub inbox: Arc<Inbox>,
+    pub reporter: Arc<Reporter>,
+    pub watches: Arc<Watches>,
+    pub memory: Memory,
+}
+
+/// What one run leaves for later ones. None of it is needed after a restart.
+#[derive(Default)]
+pub struct Memory {
+    store_is_silent: AtomicBool,
+    /// The engines that listen and do not answer, by their real paths.
+    silent_engines: Mutex<BTreeSet<PathBuf>>,
+    /// Since when the containers of these attachments are gone.
+    gone: Mutex<BTreeMap<Id, Instant>>,
+    docker: docker::Memory,
+    services: services::Memory,
+    presence: presence::Presence,
+}
+
+impl Runner<Key> for Arc<Work> {
+    type Subject = Subject;
+
+    async fn run(&self, key: Key) -> (Subject, Outcome) {
+        let (done, result) = oneshot::channel();
+        let (work, unknown) = (Self::clone(self), subject(&key));
+        let thread = std::thread::Builder::new().spawn(move || drop(done.send(work.on(&key))));
+        let why = thread.map_or_else(|error| error.to_string(), |_| "it has crashed".into());
+        result.await.unwrap_or((unknown, Outcome::Failed(why)))
+    }
+
+    fn notice(&self, key: Key, subject: Subject, notice: Notice) {
+        self.reporter.notice(key, &subject, notice);
+    }
+
+    // While a key runs, it may be waiting for a child process of its own.
+    fn idle(&self) {
+        process::forget_ended();
+    }
+}
+
+fn subject(key: &Key) -> Subject {
+    match key {
+        Key::All | Key::Store | Key::Presence => Subject::new("store", "store"),
+        Key::Kind(kind) => Subject::new("store", format!("{} records", kind.word())),
+        Key::Object(id) => Subject::new(id.kind.word(), String::from_utf8_lossy(&id.key)),
+        Key::Engine(socket) | Key::Services(socket) => {
+            Subject::new("engine", format!("engine {}", socket.display()))
+        }
+        Key::Endpoints(_, id) | Key::Removed(_, id) => {
+            Subject::new("engine", format!("container {id:.12}"))
+        }
+    }
+}
+
+fn real(socket: &Path) -> PathBuf {
+    socket.canonicalize().unwrap_or_else(|_| socket.into())
+}
+
+impl Work {
+    pub fn on(&self, key: &Key) -> (Subject, Outcome) {
+        let mut subject = subject(key);
+        let outcome = match key {
+            Key::All => Ok(self.full_pass()),
+            Key::Kind(kind) => self.list(*kind),
+            Key::Object(id) => object::reconcile(self, id, &mut subject),
+            Key::Store => self.catch_up(),
+            Key::Engine(socket) => docker::engine(self, socket),
+            Key::Endpoints(socket, id) => docker::endpoints(self, socket, id),
+            Key::Removed(socket, id) => docker::removed(self, socket, id),
+            Key::Services(socket) => services::list(self, socket),
+            Key::Presence => self.renew_presence(),
+        };
+        let outcome = outcome.unwrap_or_else(|error| match error.kind() {
+            error::Kind::Interrupted(_) => Outcome::Done,
+            _ => Outcome::Failed(error.to_string()),
+        });
+        (subject, outcome)
+    }
+
+    fn full_pass(&self) -> Outcome {
+        let state_dir = &self.settings.state_dir;
+        self.subscribe(Key::All, vec![Topic::File(pause::file(state_dir))]);
+        let note = Topic::File(devices::note_file(state_dir));
+        self.subscribe(Key::Kind(Kind::Devices), vec![note]);
+        self.subscribe(Key::Kind(Kind::Rules), vec![Topic::Firewall]);
+        let kinds = Kind::ALL.map(Key::Kind);
+        let engines = self.engines.iter();
+        let engines = engines.flat_map(|one| [Key::Engine(real(one)), Key::Services(one.clone())]);
+        let keys = [Key::Store, Key::Presence].into_iter().chain(kinds);
+        for key in keys.chain(engines) {
+            self.inbox.add(key, Duration::ZERO);
+        }
+        Outcome::Again(FULL_PASS)
+    }
+
+    /// Adds the objects of a kind, and those whose records have gone: they have problems to clear.
+    fn list(&self, kind: Kind) -> Result<Outcome> {
+        let objects = kind.objects(&self.reader(None)?)?.into_iter();
+        let keys = objects.map(|object| object.key());
+        let keys = keys.map(|key| Key::Object(Id { kind, key }));
+        for key in keys.chain(self.inbox.known(kind)) {
+            match kind {
+                Kind::Attachment => self.inbox.add_in_background(key),
+                _ => self.inbox.add(key, Duration::ZERO),
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Opens the store, which gives a shared one the changes that were made while it was silent.
+    fn catch_up(&self) -> Result<Outcome> {
+        let mut ctx = self.context(None)?;
+        ctx.store_is_silent = false;
+        self.finish(&ctx, ctx.kv().map(drop))?;
+        if let Some(silence) = ctx.silence() {
+            return Err(silence);
+        }
+        if self.memory.store_is_silent.swap(false, Ordering::SeqCst) {
+            self.inbox.add(Key::All, Duration::ZERO);
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn renew_presence(&self) -> Result<Outcome> {
+        let ctx = self.context(None)?;
+        Ok(self
+            .memory
+            .presence
+            .renew(&ctx, &self.memory.services.all()))
+    }
+
+    /// Tells the other hosts that the agent ends.
+    pub fn leave(&self) {
+        self.memory.presence.leave();
+    }
+
+    fn subscribe(&self, key: Key, topics: Vec<Topic>) {
+        let watched = topics.into_iter().filter_map(|topic| match topic {
+            Topic::File(path) => self.watches.add_file(&path),
+            topic => Some(topic),
+        });
+        self.inbox.subscribe(key, watched.collect());
+    }
+
+    /// A context whose reads are current. While a shared store is silent, it works on the local copy.
+    fn context(&self, engine: Option<&Path>) -> Result<Context> {
+        let mut ctx = self.settings.context(self.interrupt.clone())?;
+        ctx.works_alone = true;
+        ctx.store_is_silent = self.memory.store_is_silent.load(Ordering::SeqCst);
+        if let Some(socket) = engine {
+            ctx.engine = Some(format!("unix://{}", socket.display()));
+        }
+        Ok(ctx)
+    }
+
+    /// A context for a first look: it reads from memory, and may lag behind the store.
+    fn reader(&self, engine: Option<&Path>) -> Result<Context> {
+        let ctx = self.context(engine)?;
+        let is_cached = ctx.cache.as_ref().is_some_and(|cache| cache.is_current());
+        Ok(match is_cached && !ctx.store_is_silent {
+            true => ctx.reading(),
+            false => ctx,
+        })
+    }
+
+    /// Ends the work of a context that may have changed records, and passes its result on.
+    fn finish<T>(&self, ctx: &Context, result: Result<T>) -> Result<T> {
+        ctx.keep_copy(&result);
+        for warning in ctx.warnings() {
+            self.reporter.report(&Event::new(What::Warning, &warning));
+        }
+        if ctx.silence().is_some() && !self.memory.store_is_silent.swap(true, Ordering::SeqCst) {
+            self.inbox.add(Key::Store, Duration::ZERO);
+        }
+        result
+    }
+
+    /// Whether an engine may be asked. Work for one that may not waits for the full pass that follows
+    /// its return.
+    fn answers(&self, socket: &Path) -> bool {
+        !locked(&self.memory.silent_engines).contains(&real(socket)) && awake::answers(socket)
+    }
+
+    /// The rest of the longest pause of the host, or of a thing with one of these names.
+    fn paused(&self, names: &[String]) -> Result<Option<Outcome>> {
+        let all = pause::list(&self.settings.state_dir)?.into_iter();
+        let own = all.filter(|one| one.name.as_ref().is_none_or(|name| names.contains(name)));
+        let left = own.map(|one| one.until.saturating_sub(now())).max();
+        Ok(left.map(|seconds| Outcome::Again(Duration::from_secs(seconds))))
+    }
+}

@@ -1,0 +1,192 @@
+//! The agent as a caller of the reconciler: when it repairs or prunes one object, and when it waits.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use super::{Work, real};
+use crate::agent::inbox::{GRACE, Key, locked};
+use crate::agent::queue::{GATHER, Outcome};
+use crate::agent::status::Subject;
+use crate::error::{Kind, Result};
+use crate::ops::Context;
+use crate::ops::attachment::check::Checker;
+use crate::ops::context::agent::What;
+use crate::ops::docker::network;
+use crate::ops::targets::target_state;
+use crate::reconcile::{self, Diff, Id, Object, Remedy, Removal};
+use crate::registry::record::AttachmentRecord;
+use crate::spec::{LinkKind, Target};
+
+/// The pause before an object is looked at again whose lock a command has held for very long.
+const LOCKED: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Action {
+    Repair,
+    Prune,
+    /// Prune it unless its container is replaced soon.
+    PruneAfterGrace,
+    /// Only an administrator can decide.
+    Report,
+}
+
+fn is_container(record: &AttachmentRecord) -> bool {
+    matches!(record.owner.target, Target::Container(_))
+}
+
+/// The action for a difference; `None` if the host is as it should be for now.
+fn action(diff: &Diff, record: Option<&AttachmentRecord>, boot_id: &str) -> Option<Action> {
+    Some(match (diff.remedy.as_ref()?, record) {
+        (Remedy::Repair, _) if diff.may_be_meant => return None,
+        (Remedy::Repair, _) => Action::Repair,
+        (Remedy::Unknown | Remedy::Unreadable, _) => Action::Report,
+        (Remedy::Start(_), record) => {
+            let holds = |one: &&AttachmentRecord| one.is_unfinished() || one.kind == LinkKind::Phys;
+            record.filter(holds).map(|_| Action::Prune)?
+        }
+        (Remedy::Prune, None) => Action::Prune,
+        // An engine that connects its containers itself asks for the same addresses after a boot.
+        (Remedy::Prune, Some(one))
+            if one.sandbox.is_some() && one.boot_id != boot_id && !network::is_dockers(one) =>
+        {
+            return None;
+        }
+        (Remedy::Prune, Some(one)) if is_container(one) => Action::PruneAfterGrace,
+        // A namespace may be made again under its name; `gc` gives it up.
+        (Remedy::Prune, Some(_)) => Action::Report,
+    })
+}
+
+/// The engines that have to be asked about an attachment.
+fn engines(ctx: &Context, record: &AttachmentRecord) -> Vec<PathBuf> {
+    let mut ends: Vec<_> = record.far().into_iter().chain([record.clone()]).collect();
+    ends.retain(|end| is_container(end) && (end.sandbox.is_none() || network::is_dockers(end)));
+    let default = || ctx.engine().map(|one| one.address()).unwrap_or_default();
+    let sockets = ends
+        .into_iter()
+        .map(|end| end.engine.unwrap_or_else(default));
+    sockets.map(PathBuf::from).collect()
+}
+
+/// Has the namespaces of an attachment watched. If one cannot be entered, the comparison says why.
+fn watch_namespaces(work: &Work, ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    for end in record.far().iter().chain([record]) {
+        if !work.watches.has_namespace(end.netns_cookie)
+            && let Ok(Some(place)) = target_state::of(ctx, end).map(|state| state.place())
+        {
+            let mut netlink = ctx.host_netlink()?;
+            work.watches.add_namespace(&mut netlink, &place.netns)?;
+        }
+    }
+    Ok(())
+}
+
+fn look(ctx: &Context, object: &dyn Object) -> Result<Option<(Action, Diff)>> {
+    let diff = reconcile::compare(&mut Checker::for_one(ctx), object)?;
+    let action = action(&diff, object.attachment(), ctx.boot_id()?);
+    Ok(action.map(|action| (action, diff)))
+}
+
+/// Brings one object to its record. The first look costs the store nothing, and mostly ends it.
+pub(super) fn reconcile(work: &Work, id: &Id, subject: &mut Subject) -> Result<Outcome> {
+    let key = Key::Object(id.clone());
+    let gone_since = locked(&work.memory.gone).remove(id);
+    let reader = work.reader(None)?;
+    let Some(object) = id.find(&reader)? else {
+        work.inbox.unsubscribe(&key);
+        return Ok(Outcome::Done);
+    };
+    subject.label = object.label();
+    work.subscribe(key, object.topics(&reader));
+    let mut engines = Vec::new();
+    if let Some(record) = object.attachment() {
+        subject.owner = Some(record.owner.clone());
+        engines = self::engines(&reader, record);
+        if !engines.iter().all(|socket| work.answers(socket)) {
+            return Ok(Outcome::Done);
+        }
+        watch_namespaces(work, &reader, record)?;
+    }
+    let Some((action, diff)) = work.finish(&reader, look(&reader, &*object))? else {
+        return Ok(Outcome::Done);
+    };
+    if diff.remedy == Some(Remedy::Unknown) {
+        for socket in &engines {
+            work.inbox.add(Key::Engine(real(socket)), Duration::ZERO);
+        }
+    }
+    if action == Action::PruneAfterGrace {
+        let since = gone_since.unwrap_or_else(Instant::now);
+        locked(&work.memory.gone).insert(id.clone(), since);
+        if let Some(left) = GRACE.checked_sub(since.elapsed()) {
+            return Ok(Outcome::Again(left));
+        }
+    }
+    let ctx = work.context(None)?;
+    match object.await_commands(&ctx) {
+        Err(error) if error.kind() == Kind::Unreachable => return Ok(Outcome::Again(LOCKED)),
+        waited => waited?,
+    }
+    if let Some(paused) = work.paused(&reconcile::names(&ctx, &*object))? {
+        return Ok(paused);
+    }
+    if let Some(record) = object.attachment().filter(|one| network::is_dockers(one))
+        && action == Action::Repair
+    {
+        // Docker may be taking the link away. It answers when it has, and the record goes then.
+        match network::sync(&ctx, &record.owner.target.to_string()) {
+            Err(error) if error.kind() == Kind::NotFound => return Ok(Outcome::Done),
+            synced => drop(work.finish(&ctx, synced)?),
+        }
+    }
+    work.finish(&ctx, act(work, &ctx, id, action, subject))
+}
+
+/// Looks again, now that no command is at work, and acts if the action is still the same.
+fn act(work: &Work, ctx: &Context, id: &Id, seen: Action, subject: &Subject) -> Result<Outcome> {
+    let Some(object) = id.find(ctx)? else {
+        return Ok(Outcome::Done);
+    };
+    let diff = match look(ctx, &*object)? {
+        Some((action, diff)) if action == seen => diff,
+        Some(_) => return Ok(Outcome::Again(GATHER)),
+        None => return Ok(Outcome::Done),
+    };
+    let differences = diff.lines.join("; ");
+    let report = |what, detail: &str| work.reporter.report(&subject.event(what, detail));
+    match seen {
+        Action::Report => Ok(Outcome::Failed(differences)),
+        Action::Prune | Action::PruneAfterGrace => {
+            let of_docker = object.attachment().filter(|one| network::is_dockers(one));
+            let engines = of_docker.map(|record| engines(ctx, record));
+            match object.prune(ctx)? {
+                Some(Removal::Released(why)) => report(What::Released, why),
+                Some(Removal::Other(what)) => report(What::Released, &what),
+                None => return Ok(Outcome::Done),
+            }
+            // Its addresses are still reserved for Docker.
+            for socket in engines.into_iter().flatten() {
+                work.inbox.add(Key::Engine(socket), Duration::ZERO);
+            }
+            Ok(Outcome::Done)
+        }
+        Action::Repair => match object.repair(ctx, &diff) {
+            Ok(()) => {
+                report(What::Repaired, &differences);
+                // A container that restarts often fights nobody.
+                Ok(match diff.restarted {
+                    true => Outcome::Again(GATHER),
+                    false => Outcome::Repaired(differences),
+                })
+            }
+            Err(error) => {
+                // It may have been removed meanwhile, or its target may have ended.
+                let now = id.find(ctx)?.map(|object| look(ctx, &*object));
+                match now.transpose()?.flatten() {
+                    Some((Action::Repair, _)) => Err(error),
+                    _ => Ok(Outcome::Again(GATHER)),
+                }
+            }
+        },
+    }
+}

@@ -1,0 +1,124 @@
+//! The running agent as other processes see it: its status and its events. Field names are stable.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::pause::Pause;
+use crate::error::{Context, Error, Result};
+use crate::registry::lease::now;
+use crate::registry::record::Owner;
+
+/// An agent of an earlier release sends fewer fields.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Status {
+    pub pid: u32,
+    /// Seconds since 1970, as all times here.
+    pub since: u64,
+    pub version: String,
+    /// The sockets of the engines that it follows.
+    pub engines: Vec<PathBuf>,
+    pub connected: Vec<PathBuf>,
+    /// The number of events of each name.
+    pub events: BTreeMap<String, u64>,
+    pub dns: bool,
+    pub problems: Vec<Problem>,
+    pub paused: Vec<Pause>,
+}
+
+/// Something that the agent cannot repair.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Problem {
+    pub kind: String,
+    pub name: String,
+    pub detail: String,
+    pub since: u64,
+}
+
+/// The events that this release sends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum What {
+    Connected,
+    Attached,
+    Repaired,
+    Released,
+    HostJoined,
+    HostLeft,
+    Warning,
+    Failed,
+    Contested,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Event {
+    pub time: u64,
+    /// A [`What`], or the event of a later release.
+    pub event: String,
+    /// Another host of the shared store.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub engine: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ifname: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub detail: Option<String>,
+}
+
+impl Event {
+    /// An empty `detail` is left out.
+    pub fn new(what: What, detail: &str) -> Self {
+        let name = serde_json::to_value(what).unwrap_or_default();
+        Self {
+            time: now(),
+            event: name.as_str().unwrap_or_default().to_owned(),
+            detail: (!detail.is_empty()).then(|| detail.to_owned()),
+            ..Self::default()
+        }
+    }
+
+    pub fn of_attachment(what: What, owner: &Owner, detail: &str) -> Self {
+        Self {
+            target: Some(owner.target.to_string()),
+            ifname: Some(owner.ifname.to_string()),
+            ..Self::new(what, detail)
+        }
+    }
+}
+
+pub fn socket(state_dir: &Path) -> PathBuf {
+    state_dir.join("agent.sock")
+}
+
+fn lines(state_dir: &Path) -> Result<impl Iterator<Item = std::io::Result<String>>> {
+    let stream = UnixStream::connect(socket(state_dir)).map_err(|error| {
+        Error::unreachable("no agent runs on this host")
+            .because(error)
+            .hint("start it: systemctl start netpipe-agent, or `netpipe agent`")
+    })?;
+    Ok(BufReader::new(stream).lines())
+}
+
+pub fn status(state_dir: &Path) -> Result<Status> {
+    let cannot = || "the agent did not answer".to_owned();
+    let line = lines(state_dir)?.next();
+    let line = line.ok_or_else(|| Error::unreachable(cannot()))?;
+    serde_json::from_str(&line.or_failed(cannot)?).or_failed(cannot)
+}
+
+/// Passes on the events until the agent ends or `each` fails.
+pub fn follow(state_dir: &Path, each: &dyn Fn(&Event) -> Result<()>) -> Result<()> {
+    for line in lines(state_dir)?.skip(1) {
+        let line = line.or_failed(|| "the connection to the agent broke".into())?;
+        let event = serde_json::from_str(&line);
+        each(&event.or_failed(|| "the agent sent something unknown".into())?)?;
+    }
+    Err(Error::unreachable("the agent has ended"))
+}

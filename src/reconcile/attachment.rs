@@ -1,0 +1,220 @@
+//! Attachments with their leases, and the firewall rules that they share.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
+use super::object::{Diff, Object, Objects, Remedy, Removal, Topic, Unreadable, objects};
+use crate::error::Result;
+use crate::ops::Context;
+use crate::ops::attachment::change::{recover, remove};
+use crate::ops::attachment::check::{self, Checker};
+use crate::ops::attachment::dhcp::hold;
+use crate::ops::attachment::inspect::drift::{Drift, needs_rebuild};
+use crate::ops::attachment::link::{phys, veth};
+use crate::ops::context::links;
+use crate::ops::context::undo::run_or_undo;
+use crate::ops::host::bridge::{self, host_bridge};
+use crate::ops::targets::target_state::{self, Locked, Presence, TargetState};
+use crate::plan::Step;
+use crate::registry::found::{Broken, Found};
+use crate::registry::keys;
+use crate::registry::record::AttachmentRecord;
+use crate::spec::{IfName, LinkKind, Target, shown};
+use crate::sys::firewall::{self, BridgeRule};
+use crate::sys::link::Link;
+
+pub struct Attachment(pub AttachmentRecord);
+
+pub(super) fn of(found: Found) -> Objects {
+    let mut all = objects(found.records.into_iter().map(Attachment).map(Ok));
+    for Broken { key, owner, error } in found.broken {
+        let owner = owner.as_ref();
+        let fields = json!({
+            "host": owner.map(|owner| owner.host.as_str()),
+            "target": owner.map(|owner| owner.target.to_string()),
+            "ifname": owner.map(|owner| owner.ifname.as_str()),
+            "key": key,
+        });
+        let label = shown(&key);
+        all.push(Box::new(Unreadable {
+            label,
+            fields,
+            error,
+        }));
+    }
+    all
+}
+
+fn diff(record: &AttachmentRecord, drift: &[Drift]) -> Diff {
+    let remedy = match drift.first() {
+        Some(Drift::Stopped(name)) => Some(Remedy::Start(name.clone())),
+        Some(Drift::TargetGone(_)) => Some(Remedy::Prune),
+        Some(Drift::Far(far)) if matches!(**far, Drift::TargetGone(_)) => Some(Remedy::Prune),
+        Some(Drift::Unseen(_)) => Some(Remedy::Unknown),
+        Some(_) => Some(Remedy::Repair),
+        None => record.is_unfinished().then_some(Remedy::Repair),
+    };
+    let is_restart = |one: &Drift| match one {
+        Drift::Far(far) => **far == Drift::NewNamespace,
+        one => *one == Drift::NewNamespace,
+    };
+    let network = record.engine_network.as_ref();
+    let is_chained = network.is_some_and(|network| network.is_chained());
+    let is_route = |one: &Drift| matches!(one, Drift::NoRoute(_));
+    Diff {
+        lines: drift.iter().map(ToString::to_string).collect(),
+        remedy,
+        rebuild: needs_rebuild(record, drift),
+        restarted: drift.iter().any(is_restart),
+        may_be_meant: is_chained && !drift.is_empty() && drift.iter().all(is_route),
+    }
+}
+
+impl Object for Attachment {
+    fn label(&self) -> String {
+        format!("{} {}", self.0.owner.target, self.0.owner.ifname)
+    }
+
+    fn key(&self) -> Vec<u8> {
+        keys::attachment(&self.0.owner)
+    }
+
+    fn fields(&self) -> Value {
+        json!({ "target": self.0.owner.target, "ifname": self.0.owner.ifname })
+    }
+
+    fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
+        Ok(diff(&self.0, &checker.drift(&self.0)?))
+    }
+
+    fn repair(&self, ctx: &Context, diff: &Diff) -> Result<()> {
+        if matches!(self.0.kind, LinkKind::Bridge | LinkKind::Ovs) {
+            // Otherwise the attachment would make a plain bridge in the place of the recorded one.
+            bridge::repair::revive(ctx, &self.0.link)?;
+        }
+        check::repair(ctx, &self.0, diff.rebuild)
+    }
+
+    fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<Removal>> {
+        let Some(Locked {
+            record,
+            target_state,
+            locks: _locks,
+        }) = &target_state::locked(ctx, &self.0)?
+        else {
+            return Ok(None);
+        };
+        let place = match target_state {
+            TargetState::Here(place) => Some(&**place),
+            // A repair attaches the container that has its name now, with the same addresses.
+            TargetState::Recreated(_) | TargetState::Stopped => None,
+            // A namespace has no identity beside itself: with another one in its place, it is gone.
+            TargetState::Renewed(_) | TargetState::Gone(_) => {
+                recover::release_gone(ctx, record)?;
+                return Ok(Some(Removal::Released("the target is gone")));
+            }
+        };
+        if veth::is_cut(ctx, record)? {
+            let presence = place.map_or(Presence::Gone, Presence::Here);
+            remove::record(ctx, presence, record)?;
+            return Ok(Some(Removal::Released(
+                "the target of its other end is gone",
+            )));
+        }
+        if record.is_unfinished() {
+            let recovered = recover::recover(ctx, place, record)?;
+            return Ok(Some(Removal::Other(recovered.to_string())));
+        }
+        let is_back = place.is_none() && phys::rest(ctx, record)?;
+        let nic = &record.link;
+        let what = format!("`{nic}` is back on the host, the target is not running");
+        Ok(is_back.then_some(Removal::Other(what)))
+    }
+
+    fn await_commands(&self, ctx: &Context) -> Result<()> {
+        ctx.lock_ends(&self.0).map(drop)
+    }
+
+    fn topics(&self, ctx: &Context) -> Vec<Topic> {
+        let record = &self.0;
+        let shim = record.shim().ok().flatten().map(|shim| shim.name);
+        let links = [&record.link, record.uplink()].into_iter();
+        let mut all = Topic::links(links.chain(&record.host_ifname).chain(&shim));
+        all.extend(shim.map(|_| Topic::Routing));
+        for end in [Some(record.clone()), record.far()].into_iter().flatten() {
+            let target = end.owner.target;
+            let is_file = !target.is_of_process() && !matches!(target, Target::Container(_));
+            all.extend(target.path().filter(|_| is_file).map(Topic::File));
+            all.extend([Topic::Namespace(end.netns_cookie), Topic::Target(target)]);
+            all.extend(end.container.map(Topic::Container));
+        }
+        if record.leasing.held {
+            all.push(Topic::File(hold::lock_file(ctx, &record.owner)));
+        }
+        all
+    }
+
+    fn attachment(&self) -> Option<&AttachmentRecord> {
+        Some(&self.0)
+    }
+}
+
+/// The firewall rules of a bridge with attachments. A reload of the firewall concerns all of these
+/// alike, so it costs one comparison and not one for each.
+struct Rules(IfName);
+
+pub(super) fn rules(ctx: &Context) -> Result<Objects> {
+    let mut records = ctx.registry()?.attachments()?.records;
+    records.retain(|one| one.kind == LinkKind::Bridge && one.firewall && !one.is_unfinished());
+    let bridges: BTreeSet<_> = records.into_iter().map(|record| record.link).collect();
+    Ok(objects(bridges.into_iter().map(Rules).map(Ok)))
+}
+
+impl Rules {
+    fn missing(&self, ctx: &Context) -> Result<Vec<BridgeRule>> {
+        let mut netlink = ctx.host_netlink()?;
+        let Some(bridge) = links::find(&mut netlink, &self.0)?.filter(Link::is_bridge) else {
+            return Ok(Vec::new());
+        };
+        let missing = firewall::needed(&bridge.name, bridge.nf_call)?;
+        // The detach of the last attachment removes the rules before the record.
+        match missing.is_empty() || host_bridge::has_attachments(&mut netlink, &bridge.name)? {
+            true => Ok(missing),
+            false => Ok(Vec::new()),
+        }
+    }
+}
+
+impl Object for Rules {
+    fn label(&self) -> String {
+        format!("firewall of {}", self.0)
+    }
+
+    fn fields(&self) -> Value {
+        json!({ "bridge": self.0 })
+    }
+
+    fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
+        let missing = self.missing(checker.ctx)?.into_iter();
+        let lines = missing.map(|rule| Drift::NoRule(Box::new(rule)).to_string());
+        Ok(Diff::of(lines.collect()))
+    }
+
+    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
+        let _lock = ctx.lock_bridge(&self.0)?;
+        let steps = [Step::AddRules(self.missing(ctx)?)];
+        run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)?;
+        let stopped = host_bridge::stopped_all_the_same().into_iter();
+        stopped.for_each(|why| ctx.warn(why));
+        Ok(())
+    }
+
+    fn await_commands(&self, ctx: &Context) -> Result<()> {
+        ctx.lock_bridge(&self.0).map(drop)
+    }
+
+    fn topics(&self, _ctx: &Context) -> Vec<Topic> {
+        Topic::links([&self.0])
+    }
+}

@@ -1,0 +1,129 @@
+//! The kinds of recorded things, in their order.
+
+use super::object::{Object, Objects, Pruned, objects};
+use super::{attachment, claim, devices, host, orphans, ovs_orphans};
+use crate::error::Result;
+use crate::ops::Context;
+use crate::registry::keys;
+use crate::registry::port::{DirectRouteRecord, PortRecord};
+
+/// A kind is repaired after those before it, and pruned before them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    /// The claim of a Compose service on bridges, networks and tunnels.
+    Claim,
+    /// The file of CDI devices.
+    Devices,
+    Bridge,
+    /// With its peers. It comes before attachments, because it sets the MTU of its bridge.
+    Tunnel,
+    /// A tunnel of Open vSwitch, whose database is its only record.
+    SwitchTunnel,
+    /// With its leases.
+    Attachment,
+    /// The firewall rules that the attachments of one bridge share.
+    Rules,
+    /// Its bridge may be one that an attachment makes.
+    Port,
+    /// A direct route, with its firewall rules. It may leave by a port's bridge.
+    Route,
+}
+
+/// Names one object, whether it is recorded or not.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Id {
+    pub kind: Kind,
+    /// [`Object::key`]
+    pub key: Vec<u8>,
+}
+
+impl Kind {
+    pub const ALL: [Self; 9] = [
+        Self::Claim,
+        Self::Devices,
+        Self::Bridge,
+        Self::Tunnel,
+        Self::SwitchTunnel,
+        Self::Attachment,
+        Self::Rules,
+        Self::Port,
+        Self::Route,
+    ];
+
+    /// Its name in `agent status` and in metrics.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Claim => "compose",
+            Self::Devices => "devices",
+            Self::Bridge => "bridge",
+            Self::Tunnel | Self::SwitchTunnel => "tunnel",
+            Self::Attachment => "attachment",
+            Self::Rules => "firewall",
+            Self::Port => "port",
+            Self::Route => "route",
+        }
+    }
+
+    /// The prefix of the records that define its objects on a host, if it has its own.
+    pub fn prefix(self, host: &str) -> Option<Vec<u8>> {
+        Some(match self {
+            Self::Claim => keys::compose(host),
+            Self::Devices => keys::networks(),
+            Self::Bridge => keys::bridges(host),
+            Self::Tunnel => keys::tunnels(host),
+            Self::Attachment => keys::attachments(host),
+            Self::Port => keys::ports(host),
+            Self::Route => keys::direct_routes(host),
+            Self::SwitchTunnel | Self::Rules => return None,
+        })
+    }
+
+    /// Its objects on this host.
+    pub fn objects(self, ctx: &Context) -> Result<Objects> {
+        let registry = ctx.registry()?;
+        let prefix = self.prefix(&ctx.host).unwrap_or_default();
+        Ok(match self {
+            Self::Claim => claim::all(ctx)?,
+            Self::Devices => devices::all(ctx),
+            Self::Bridge => host::bridges(ctx)?,
+            Self::Tunnel => host::tunnels(ctx)?,
+            Self::SwitchTunnel => host::switch_tunnels(ctx)?,
+            Self::Attachment => attachment::of(registry.attachments()?),
+            Self::Rules => attachment::rules(ctx)?,
+            Self::Port => objects(registry.singles::<PortRecord>(&prefix)?),
+            Self::Route => objects(registry.singles::<DirectRouteRecord>(&prefix)?),
+        })
+    }
+
+    /// Whether its objects have anything to prune.
+    pub(super) fn is_pruned(self) -> bool {
+        use Kind::{Attachment, Claim, Port, Route, Tunnel};
+        matches!(self, Claim | Tunnel | Attachment | Port | Route)
+    }
+
+    /// Removes the things of this kind that have netpipe's mark and no record.
+    pub(super) fn remove_orphans(self, ctx: &Context, pruned: &mut Pruned) -> Result<()> {
+        match self {
+            Self::Tunnel => orphans::tunnels(ctx, pruned),
+            // A bridge stays while it has ports, and its rules while it has attachments.
+            Self::Bridge => {
+                orphans::links(ctx, pruned)?;
+                ovs_orphans::collect(ctx, pruned)?;
+                orphans::rules(ctx, pruned)?;
+                orphans::addresses(ctx, pruned)
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Id {
+    /// The object as it is recorded now. Of attachments, only its own target's are read.
+    pub fn find(&self, ctx: &Context) -> Result<Option<Box<dyn Object>>> {
+        let all = match keys::parse_attachment(&self.key) {
+            Some(owner) => attachment::of(ctx.registry()?.all_of_target(&owner.target)?),
+            None => self.kind.objects(ctx)?,
+        };
+        Ok(all.into_iter().find(|object| object.key() == self.key))
+    }
+}

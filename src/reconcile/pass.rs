@@ -1,0 +1,156 @@
+//! One pass over the objects of a host: `check`, `check --repair` and `gc`.
+
+use std::collections::HashSet;
+
+use super::attachment;
+use super::kind::Kind;
+use super::object::{Diff, Object, Pruned, Remedy, Topic};
+use crate::error::{self, Error, Result};
+use crate::ops::Context;
+use crate::ops::attachment::check::{self, Checker};
+use crate::spec::Target;
+
+/// The objects that a pass looks at.
+#[derive(Debug, Clone, Copy)]
+pub enum Scope<'a> {
+    All,
+    /// All but the attachments, whose engines may not run yet.
+    Host,
+    /// The attachments of a target, and their bridges.
+    Target(&'a Target),
+}
+
+/// An object, how it differed, and the result of its repair if one was tried.
+pub struct Finding {
+    pub kind: Kind,
+    pub object: Box<dyn Object>,
+    pub diff: Diff,
+    pub repair: Option<Result<()>>,
+}
+
+/// Passes a signal on, and leaves every other error to the caller.
+fn unless_interrupted<T>(result: Result<T>) -> Result<Result<T>> {
+    match result {
+        Err(error) if matches!(error.kind(), error::Kind::Interrupted(_)) => Err(error),
+        result => Ok(result),
+    }
+}
+
+/// Compares one object. A failure counts as a difference, so that it hides no other object.
+pub fn compare(checker: &mut Checker<'_>, object: &dyn Object) -> Result<Diff> {
+    let compared = unless_interrupted(object.compare(checker))?;
+    Ok(compared.unwrap_or_else(|error| Diff::of(vec![error.to_string()])))
+}
+
+/// Compares one object, and repairs it if it differs and `repair` is set.
+pub fn reconcile(
+    ctx: &Context,
+    checker: &mut Checker<'_>,
+    (kind, object): (Kind, Box<dyn Object>),
+    repair: bool,
+) -> Result<Finding> {
+    ctx.interrupt.check()?;
+    let diff = compare(checker, &*object)?;
+    let repair = match &diff.remedy {
+        Some(remedy) if repair && *remedy != Remedy::Unreadable => {
+            checker.forget();
+            Some(unless_interrupted(object.repair(ctx, &diff))?)
+        }
+        _ => None,
+    };
+    Ok(Finding {
+        kind,
+        object,
+        diff,
+        repair,
+    })
+}
+
+fn chosen(ctx: &Context, scope: Scope<'_>) -> Result<Vec<(Kind, Box<dyn Object>)>> {
+    let of_kind = |kind| move |object| (kind, object);
+    let mut all = Vec::new();
+    if let Scope::Target(target) = scope {
+        let found = check::records(ctx, Some(target))?;
+        let used = Topic::links(found.records.iter().map(|record| &record.link));
+        let mut bridges = Kind::Bridge.objects(ctx)?;
+        bridges.retain(|one| one.topics(ctx).first().is_some_and(|it| used.contains(it)));
+        all.extend(bridges.into_iter().map(of_kind(Kind::Bridge)));
+        let attachments = attachment::of(found).into_iter();
+        all.extend(attachments.map(of_kind(Kind::Attachment)));
+        return Ok(all);
+    }
+    for kind in Kind::ALL {
+        let objects = match (kind, scope) {
+            // Claims are only pruned, and each attachment reports the rules that it lacks.
+            (Kind::Claim | Kind::Rules, _) | (Kind::Attachment, Scope::Host) => continue,
+            (Kind::Attachment, _) => attachment::of(check::records(ctx, None)?),
+            _ => kind.objects(ctx)?,
+        };
+        all.extend(objects.into_iter().map(of_kind(kind)));
+    }
+    Ok(all)
+}
+
+/// Compares the objects of a scope, and repairs them if asked. `progress` gets how many of how many
+/// are done.
+pub fn check(
+    ctx: &Context,
+    scope: Scope<'_>,
+    repair: bool,
+    progress: impl Fn(usize, usize),
+) -> Result<Vec<Finding>> {
+    let all = chosen(ctx, scope)?;
+    let total = all.len();
+    let mut checker = Checker::new(ctx);
+    let mut findings = Vec::with_capacity(total);
+    for (nth, object) in all.into_iter().enumerate() {
+        progress(nth, total);
+        findings.push(reconcile(ctx, &mut checker, object, repair)?);
+    }
+    Ok(findings)
+}
+
+/// Prunes all objects of this host, and removes orphans. Objects that cannot be judged stay.
+pub fn gc(ctx: &Context, progress: impl Fn(usize, usize)) -> Result<Pruned> {
+    let mut pruned = Pruned::default();
+    for kind in Kind::ALL.into_iter().rev() {
+        if kind.is_pruned() {
+            prune(ctx, kind, &progress, &mut pruned)?;
+        }
+        kind.remove_orphans(ctx, &mut pruned)?;
+    }
+    Ok(pruned)
+}
+
+fn prune(
+    ctx: &Context,
+    kind: Kind,
+    progress: impl Fn(usize, usize),
+    pruned: &mut Pruned,
+) -> Result<()> {
+    let all = kind.objects(ctx)?;
+    let total = all.len();
+    // An engine that hangs would hang once for every container.
+    let mut silent = HashSet::new();
+    for (nth, object) in all.into_iter().enumerate() {
+        ctx.interrupt.check()?;
+        progress(nth, total);
+        let record = object.attachment();
+        let record = record.filter(|record| matches!(record.owner.target, Target::Container(_)));
+        let engine = record.map(|record| record.engine.clone());
+        if engine.is_some() && silent.contains(&engine) {
+            continue;
+        }
+        let label = object.label();
+        match object.prune(ctx) {
+            Ok(done) => pruned.done.extend(done.map(|it| format!("{label}: {it}"))),
+            Err(error) => {
+                if error.kind() == error::Kind::Unreachable {
+                    silent.insert(engine);
+                }
+                pruned.errors.push(Error::while_doing(error, &label));
+            }
+        }
+    }
+    Ok(())
+}
