@@ -345,3 +345,18 @@ fn an_address_of_anothers_network_is_left_to_its_user() {
     host.netpipe("detach netns:blue").status(0);
     before.assert_same(&host.snapshot());
 }
+
+/// The service knows its bridge by the index, which changes with the repair.
+#[test]
+fn a_repaired_bridge_still_goes_with_its_service() {
+    let host = Host::new();
+    host.netpipe("compose --project-name=lamp up --bridge=br-lamp net")
+        .status(0);
+    host.sh("ip link del br-lamp");
+    host.netpipe("check --repair").status(0);
+    host.sh("ip link show br-lamp");
+    host.netpipe("compose --project-name=lamp down net")
+        .status(0);
+    host.try_sh("ip link show br-lamp").status(1);
+    assert_eq!(host.store(), []);
+}
