@@ -1,82 +1,72 @@
 //! Keys that a verb waits for, also while members die.
 
-use tokio_stream::StreamExt as _;
+use std::sync::Arc;
+
+use tokio::sync::Notify;
 
 use super::lease::AGAIN;
 use super::prelude::*;
 use super::store::{Store, needs_a_server};
-use super::watch::open;
-use crate::error::Kind;
-use netpipe_store::Kv;
 use netpipe_store::etcd::EtcdKv;
+use netpipe_store::watch::{Waker, Watchable as _};
+use netpipe_store::{Cache, Change, KeyRange, Kv, Location, RangeRequest};
 
 /// The keys of a range, each time that they may have changed.
 pub struct Changes<'a> {
     remote: &'a Remote,
-    request: pb::RangeRequest,
-    /// That of the last answer; 0 before there was one.
-    revision: i64,
+    request: RangeRequest,
+    has_read: bool,
+    /// Started by the first wait, with the notice of its changes.
+    cache: Option<(Cache, Arc<Notify>)>,
 }
 
 impl<'a> Changes<'a> {
     pub fn new(remote: &'a Remote, (key, range_end): (Vec<u8>, Vec<u8>)) -> Self {
-        let request = pb::RangeRequest {
-            key,
-            range_end,
-            ..pb::RangeRequest::default()
-        };
         Self {
             remote,
-            request,
-            revision: 0,
+            request: RangeRequest::range(key, range_end),
+            has_read: false,
+            cache: None,
         }
     }
 
-    /// The keys as they are now; from the second call on, after the next change. Once a server has
-    /// answered, there may be none for a while.
+    /// The keys as they are now; from the second call on, after the next change. Only the first call
+    /// fails if no server answers.
     pub async fn next(&mut self) -> Result<pb::RangeResponse> {
-        if self.revision > 0 {
-            self.wait().await;
+        if !self.has_read {
+            let remote = self.remote;
+            let found = rpc!(remote.ask(kv.range(pb::RangeRequest::from(self.request.clone()))))?;
+            self.has_read = true;
+            return Ok(found);
         }
-        let remote = self.remote;
-        loop {
-            match rpc!(remote.ask(kv.range(self.request.clone()))) {
-                Err(error) if self.revision > 0 && error.kind() == Kind::Unreachable => {
-                    tokio::time::sleep(AGAIN).await;
-                }
-                found => {
-                    let found = found?;
-                    self.revision = revision(found.header);
-                    return Ok(found);
-                }
-            }
-        }
+        let (cache, changed) = match &self.cache {
+            Some(started) => started,
+            None => self.cache.insert(self.start()?),
+        };
+        changed.notified().await;
+        Ok(cache.range(&self.request)?.into())
     }
 
     /// Has the next call return the keys as they are then.
     pub fn begin_anew(&mut self) {
-        self.revision = 0;
+        (self.has_read, self.cache) = (false, None);
     }
 
-    /// Returns after the next change, or when one may have been missed.
-    async fn wait(&self) {
-        let request = pb::WatchCreateRequest {
-            key: self.request.key.clone(),
-            range_end: self.request.range_end.clone(),
-            start_revision: self.revision + 1,
-            ..pb::WatchCreateRequest::default()
+    fn start(&self) -> Result<(Cache, Arc<Notify>)> {
+        let location = Location::Shared {
+            access: Box::new(self.remote.access().clone()),
+            prefix: String::new(),
+            mark: MARK.to_vec(),
         };
-        if let Ok((_requests, mut answers)) = open(self.remote, &request).await {
-            while let Some(Ok(answer)) = answers.next().await {
-                if !answer.events.is_empty() {
-                    return;
-                }
-                if answer.canceled {
-                    break;
-                }
+        let range = KeyRange::new(self.request.key.clone(), self.request.range_end.clone());
+        let (cache, changed) = (Cache::start(location, [range])?, Arc::new(Notify::new()));
+        let tell = Arc::clone(&changed);
+        cache.subscribe(move |change, _| {
+            if matches!(change, Change::Key { .. } | Change::Listed) {
+                tell.notify_one();
             }
-        }
-        tokio::time::sleep(AGAIN).await;
+        });
+        Ok((cache, changed))
     }
 }
 
@@ -86,31 +76,30 @@ const MARK: &[u8] = b"netpipe/changes/";
 /// A store whose keys are changed in turns with others: each change is made once, whichever member
 /// dies meanwhile.
 pub struct Turns {
-    pub kv: Box<dyn Kv>,
-    server: Option<Server>,
+    pub kv: Arc<dyn Kv>,
+    server: Option<Arc<EtcdKv>>,
 }
 
 impl Turns {
     /// The store for changes of what has this name.
     pub fn of(store: Store, name: &[u8]) -> Result<Self> {
-        Ok(match store {
-            Store::Local(kv) => Self { kv, server: None },
-            Store::Remote(server) => Self {
-                kv: Box::new(EtcdKv::open(server.access())?.marked([MARK, name].concat())),
-                server: Some(*server),
-            },
-        })
+        let (kv, server): (Arc<dyn Kv>, _) = match store {
+            Store::Local(kv) => (Arc::new(*kv), None),
+            Store::Remote(server) => {
+                let kv = Arc::new(EtcdKv::open(server.access())?.marked([MARK, name].concat()));
+                (kv.clone(), Some(kv))
+            }
+        };
+        Ok(Self { kv, server })
     }
 
     /// Returns when a key of the range has changed since a revision, or may have.
-    pub fn wait(&self, verb: &str, range: (Vec<u8>, Vec<u8>), revision: i64) -> Result<()> {
+    pub fn wait(&self, verb: &str, (key, end): (Vec<u8>, Vec<u8>), revision: i64) -> Result<()> {
         let server = self.server.clone().ok_or_else(|| needs_a_server(verb))?;
-        let waited = server.run(|remote| async move {
-            let changes = Changes {
-                revision,
-                ..Changes::new(&remote, range)
-            };
-            changes.wait().await;
+        let waker = Waker::new().or_failed(|| "cannot watch the store".into())?;
+        let watch = server.watch(&KeyRange::new(key, end), revision + 1, &waker);
+        let waited = watch.and_then(|mut watch| {
+            while watch.next()?.events.is_empty() {}
             Ok(())
         });
         // Without a server, the next read says so; it has the patience for another leader.

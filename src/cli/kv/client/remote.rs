@@ -5,8 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Runtime};
-use tonic::metadata::MetadataValue;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Response, Status};
 
 use super::connect::Connect;
 use super::store::needs_a_server;
@@ -161,6 +160,10 @@ impl Remote {
         })
     }
 
+    pub fn access(&self) -> &Access {
+        &self.access
+    }
+
     /// Another connection to the same.
     pub async fn another(&self) -> Result<Self> {
         Self::connect(self.access.clone(), self.patience).await
@@ -269,12 +272,4 @@ async fn at_most<T>(patience: Duration, work: impl Future<Output = Result<T>>) -
     tokio::time::timeout(patience, work)
         .await
         .unwrap_or_else(over)
-}
-
-/// A request that is refused by a server that has no leader, instead of waiting for one.
-pub fn with_leader<T>(message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    let yes = MetadataValue::from_static("true");
-    request.metadata_mut().insert("hasleader", yes);
-    request
 }

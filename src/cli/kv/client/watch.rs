@@ -10,7 +10,6 @@ use tonic::Streaming;
 
 use super::json::{etcd_key_value, header_fields, key_value};
 use super::prelude::*;
-use super::remote::with_leader;
 use super::render::Render;
 use super::run::Running;
 use super::span;
@@ -18,7 +17,7 @@ use super::txn_text::words;
 use super::value::{bytes, quoted};
 use crate::spec::options::mistake;
 use crate::spec::shown;
-use netpipe_store::etcd::{is_about_token, open_stream};
+use netpipe_store::etcd::{is_about_token, open_stream, with_leader};
 use netpipe_store::proto::etcdserverpb::watch_request::RequestUnion;
 use netpipe_store::proto::mvccpb::Event;
 use netpipe_store::proto::mvccpb::event::EventType;
@@ -264,7 +263,7 @@ impl Shown {
 }
 
 /// Opens a stream with this as the first request; more can be sent.
-pub async fn open(
+async fn open(
     remote: &Remote,
     request: &pb::WatchCreateRequest,
 ) -> Result<(mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>)> {
