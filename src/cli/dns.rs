@@ -62,7 +62,7 @@ impl Run for Dns {
 }
 
 fn print_servers(ctx: &Context, out: &Output) -> Result<()> {
-    let all = dns::servers(ctx)?;
+    let all: Vec<_> = dns::servers(ctx)?.into_iter().map(|(_, ip)| ip).collect();
     let mut served = all
         .iter()
         .filter(|server| dns::is_served(server.ip()))

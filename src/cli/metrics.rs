@@ -164,6 +164,7 @@ async fn answer(
         (&Method::GET, "/metrics") => {
             let work = tokio::task::spawn_blocking(move || {
                 let ctx = global.context(Interrupt::default())?.reading();
+                ctx.await_cache();
                 let text = metrics::write(&ctx, &files, cadvisor);
                 for warning in ctx.warnings() {
                     tracing::warn!(%warning, "for Prometheus");

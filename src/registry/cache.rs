@@ -30,7 +30,7 @@ impl RecordCache {
             match change {
                 Change::Key { key, now, .. } => index.set(key, now),
                 Change::Listed => {
-                    index.registers.clear();
+                    index.spaces.clear();
                     for (key, value) in contents.prefix(&keys::all_addresses()) {
                         index.set(key, Some(value));
                     }
@@ -64,16 +64,16 @@ impl std::fmt::Debug for RecordCache {
     }
 }
 
-/// The taken addresses of all registers, as one host needs them.
+/// The taken addresses of all address spaces, as one host needs them.
 #[derive(Debug)]
 pub struct Addresses {
     /// The start of the notes that this host writes for Docker's containers.
     note_start: String,
-    registers: BTreeMap<NetworkName, Register>,
+    spaces: BTreeMap<NetworkName, Space>,
 }
 
 #[derive(Debug, Default)]
-struct Register {
+struct Space {
     taken: BTreeSet<IpAddr>,
     /// The addresses without an owner that have a note of this host.
     noted: BTreeMap<IpAddr, String>,
@@ -87,7 +87,7 @@ impl Addresses {
     fn new(host: &str) -> Self {
         Self {
             note_start: note_start(host),
-            registers: BTreeMap::new(),
+            spaces: BTreeMap::new(),
         }
     }
 
@@ -96,41 +96,41 @@ impl Addresses {
         let Some((name, ip)) = keys::parse_address(key) else {
             return;
         };
-        let register = self.registers.entry(name.clone()).or_default();
-        register.noted.remove(&ip);
+        let space = self.spaces.entry(name.clone()).or_default();
+        space.noted.remove(&ip);
         let Some(value) = value else {
-            register.taken.remove(&ip);
-            if register.taken.is_empty() {
-                self.registers.remove(&name);
+            space.taken.remove(&ip);
+            if space.taken.is_empty() {
+                self.spaces.remove(&name);
             }
             return;
         };
-        register.taken.insert(ip);
+        space.taken.insert(ip);
         let held = decode::<AddressRecord>(key, value).ok();
         let note = held.and_then(|held| held.note.filter(|_| held.owner.is_none()));
         let note = note.filter(|note| note.starts_with(&self.note_start));
-        register.noted.extend(note.map(|note| (ip, note)));
+        space.noted.extend(note.map(|note| (ip, note)));
     }
 
     pub fn taken(&self, network: &NetworkName) -> impl Iterator<Item = IpAddr> {
-        let register = self.registers.get(network).into_iter();
-        register.flat_map(|register| register.taken.iter().copied())
+        let space = self.spaces.get(network).into_iter();
+        space.flat_map(|space| space.taken.iter().copied())
     }
 
-    /// The registers that have an address of the subnet.
-    pub fn registers_in(&self, subnet: IpNetwork) -> impl Iterator<Item = &NetworkName> {
-        let has_one = move |register: &Register| {
-            let mut from = register.taken.range(subnet.network()..);
+    /// The address spaces that have an address of the subnet.
+    pub fn spaces_in(&self, subnet: IpNetwork) -> impl Iterator<Item = &NetworkName> {
+        let has_one = move |space: &Space| {
+            let mut from = space.taken.range(subnet.network()..);
             from.next().is_some_and(|ip| subnet.contains(*ip))
         };
-        let registers = self.registers.iter();
-        registers.filter_map(move |(name, register)| has_one(register).then_some(name))
+        let spaces = self.spaces.iter();
+        spaces.filter_map(move |(name, space)| has_one(space).then_some(name))
     }
 
     /// The addresses without an owner that this host has noted, each with its note.
     pub fn noted(&self, network: &NetworkName) -> impl Iterator<Item = (IpAddr, &str)> {
-        let register = self.registers.get(network).into_iter();
-        let noted = register.flat_map(|register| &register.noted);
+        let space = self.spaces.get(network).into_iter();
+        let noted = space.flat_map(|space| &space.noted);
         noted.map(|(ip, note)| (*ip, note.as_str()))
     }
 }
@@ -168,9 +168,9 @@ mod tests {
             cache.sync().unwrap();
             let state = cache.addresses("h", |all| {
                 let notes = all.noted(&lab).map(|(_, note)| note.to_owned());
-                let registers = ["10.0.0.0/24", "10.0.1.0/24"]
-                    .map(|subnet| all.registers_in(subnet.parse().unwrap()).count());
-                (all.taken(&lab).collect(), notes.collect(), registers)
+                let spaces = ["10.0.0.0/24", "10.0.1.0/24"]
+                    .map(|subnet| all.spaces_in(subnet.parse().unwrap()).count());
+                (all.taken(&lab).collect(), notes.collect(), spaces)
             });
             state.unwrap()
         };

@@ -4,10 +4,11 @@
 use super::port::PortRecord;
 use super::record::{AttachmentRecord, Owner, decode};
 use super::tunnel::TunnelRecord;
-use super::{Registry, keys};
+use super::{Registry, keys, own};
 use crate::error::{Error, Result};
-use crate::spec::Target;
-use netpipe_store::{KeyValue, RangeRequest, Revision};
+use crate::spec::{IfName, Target};
+use netpipe_store::state::MAX_TXN_OPS;
+use netpipe_store::{KeyValue, RangeRequest};
 
 #[derive(Debug, Default)]
 pub struct Found {
@@ -35,7 +36,7 @@ impl Found {
     pub(super) fn of(pairs: &[KeyValue]) -> Self {
         let mut found = Self::default();
         for pair in pairs {
-            match read(pair) {
+            match read(&pair.key, &pair.value) {
                 Ok(record) => found.records.push(record),
                 Err(error) => found.broken.push(Broken {
                     key: String::from_utf8_lossy(&pair.key).into_owned(),
@@ -52,14 +53,15 @@ fn names(pair: &KeyValue, word: &str) -> bool {
     std::str::from_utf8(&pair.value).is_ok_and(|text| text.contains(word))
 }
 
-fn read(pair: &KeyValue) -> Result<AttachmentRecord> {
-    let record: AttachmentRecord = decode(&pair.key, &pair.value)?;
-    match keys::attachment(&record.owner) == pair.key {
+/// The attachment that a key and its value stand for.
+pub fn read(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
+    let record: AttachmentRecord = decode(key, value)?;
+    match keys::attachment(&record.owner) == key {
         true => Ok(record),
         // Later changes of a record use its own key.
         false => Err(Error::failed(format!(
             "the record `{}` is of another attachment, `{}`",
-            crate::spec::shown(&String::from_utf8_lossy(&pair.key)),
+            crate::spec::shown(&String::from_utf8_lossy(key)),
             record.owner
         ))
         .hint("something else wrote it; delete it if nothing needs it")),
@@ -75,14 +77,59 @@ impl Registry<'_> {
     /// The readable attachments whose records have one of these words. The others, of which there may
     /// be many, are not decoded.
     pub fn attachments_naming(&self, words: &[&str]) -> Result<Vec<AttachmentRecord>> {
-        let mut pairs = self.kv.prefix(&keys::attachments(self.host))?;
-        pairs.retain(|pair| words.iter().any(|word| names(pair, word)));
-        Ok(Found::of(&pairs).records)
+        let is_meant = |pair: &KeyValue| words.iter().any(|word| names(pair, word));
+        Ok(Found::of(&self.search(is_meant, usize::MAX)?).records)
     }
 
     pub fn is_named(&self, word: &str) -> Result<bool> {
-        let pairs = self.kv.prefix(&keys::attachments(self.host))?;
-        Ok(pairs.iter().any(|pair| names(pair, word)))
+        Ok(!self.search(|pair| names(pair, word), 1)?.is_empty())
+    }
+
+    /// Those of [`Registry::users_of`] that meet a condition.
+    pub fn users_where(
+        &self,
+        link: &IfName,
+        is_meant: impl Fn(&AttachmentRecord) -> bool,
+    ) -> Result<Vec<AttachmentRecord>> {
+        if self.copy.is_none() {
+            return Ok(self.users_of(link)?.into_iter().filter(is_meant).collect());
+        }
+        let is_user = |pair: &KeyValue| {
+            let record = || read(&pair.key, &pair.value);
+            names(pair, link.as_str())
+                && record().is_ok_and(|record| record.uplink() == link && is_meant(&record))
+        };
+        Ok(Found::of(&self.search(is_user, usize::MAX)?).records)
+    }
+
+    /// Finds up to `most` attachments of this host by their contents. A local copy says which records
+    /// are worth reading; the shared store then sends only these, and those that are newer than the copy.
+    fn search(&self, is_meant: impl Fn(&KeyValue) -> bool, most: usize) -> Result<Vec<KeyValue>> {
+        let all = RangeRequest::prefix(keys::attachments(self.host));
+        let pick = |pairs: Vec<KeyValue>| pairs.into_iter().filter(&is_meant).take(most).collect();
+        let Some((since, copied)) = self.copy.and_then(|copy| copy.attachments()) else {
+            return Ok(pick(self.kv.range(&all)?.kvs));
+        };
+        let newer = self.kv.range(&own::after(all.clone(), since))?;
+        // The store was restored from a backup.
+        if newer.revision < since {
+            return Ok(pick(self.kv.range(&all)?.kvs));
+        }
+        let mut found: Vec<KeyValue> = pick(newer.kvs);
+        let is_found = |pair: &KeyValue| found.iter().any(|one| one.key == pair.key);
+        let older = copied
+            .into_iter()
+            .filter(&is_meant)
+            .filter(|one| !is_found(one));
+        let older: Vec<_> = older.map(|pair| pair.key).collect();
+        for keys in older.chunks(most.min(MAX_TXN_OPS)) {
+            if found.len() >= most {
+                break;
+            }
+            found.extend(own::get_all(self.kv, keys)?.into_iter().filter(&is_meant));
+        }
+        found.sort_by(|one, other| one.key.cmp(&other.key));
+        Ok(found)
     }
 
     /// The attachments of one target of this host, those that cannot be read included.
@@ -111,14 +158,6 @@ fn readable<T>(all: Vec<Result<T>>, broken: &mut Vec<String>) -> Vec<T> {
 }
 
 impl Registry<'_> {
-    /// Changes with each change of any record.
-    pub fn revision(&self) -> Result<Revision> {
-        Ok(self
-            .kv
-            .range(&RangeRequest::key(keys::all_tunnels()))?
-            .revision)
-    }
-
     pub fn everything(&self) -> Result<Everything> {
         let mut broken = Vec::new();
         Ok(Everything {

@@ -1,15 +1,16 @@
 //! Which machine has a host's name in a store that many share. Two with one name would take each
 //! other's records for their own: they would collect them, and give their addresses away.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::lease::now;
 use super::record::{Owner, VERSION, decode, encode};
-use super::{Registry, keys};
+use super::{Registry, keys, own};
 use crate::error::{Error, Result};
 use crate::spec::IfName;
+use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, Kv, Op, RangeRequest, Txn, prefix_end};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -117,26 +118,44 @@ impl Registry<'_> {
     /// The hosts whose attachments use a link of that name on this machine: hosts of several names
     /// may share a namespace.
     pub fn users_on_machine(&self, link: &IfName) -> Result<Vec<Owner>> {
-        let all = self.kv.prefix(&keys::all_users())?;
-        let all = all.iter().filter(|pair| keys::is_user(&pair.key, link));
-        let mut users: Vec<_> = all.filter_map(|pair| keys::parse_user(&pair.key)).collect();
-        if users.iter().all(|user| user.host == self.host) {
-            return Ok(users);
+        let users = keys::all_users();
+        let (mut from, mut ranges) = (users.clone(), Vec::new());
+        // All keys of the index but those of other machines, which are most.
+        for (prefix, here) in self.users_by_machine()? {
+            ranges.push(RangeRequest::range(from, prefix.clone()));
+            from = prefix_end(&prefix);
+            ranges.extend(here.map(|host| RangeRequest::prefix(keys::users(&host, link))));
         }
-        let own = self.machine(self.host)?;
-        let mut machines = HashMap::new();
-        for user in &users {
-            if !machines.contains_key(&user.host) {
-                machines.insert(user.host.clone(), self.machine(&user.host)?);
-            }
+        ranges.push(RangeRequest::range(from, prefix_end(&users)));
+        let mut owners = Vec::new();
+        for ranges in ranges.chunks(MAX_TXN_OPS) {
+            let found = match ranges {
+                [one] => vec![self.kv.range(one)?],
+                many => own::read_all(self.kv, many.to_vec())?.1,
+            };
+            let pairs = found.iter().flat_map(|range| &range.kvs);
+            let pairs = pairs.filter(|pair| keys::is_user(&pair.key, link));
+            owners.extend(pairs.filter_map(|pair| keys::parse_user(&pair.key)));
         }
-        // A host without a recorded machine may be this one.
-        let here = |host: &String| match (&own, &machines[host]) {
-            (Some(own), Some(other)) => own == other,
-            _ => true,
+        Ok(owners)
+    }
+
+    /// The prefix in the index of users of each host with a recorded machine, sorted, with the
+    /// host's name if it is on this machine. A host without a recorded machine may be on this one.
+    fn users_by_machine(&self) -> Result<BTreeMap<Vec<u8>, Option<String>>> {
+        let Some(own) = self.machine(self.host)? else {
+            return Ok(BTreeMap::new());
         };
-        users.retain(|user| here(&user.host));
-        Ok(users)
+        let prefix = keys::hosts();
+        let hosts = self.kv.prefix(&prefix)?.into_iter().filter_map(|pair| {
+            let (host, _) = keys::parse_host(&prefix, &pair.key)?;
+            let record: HostRecord = decode(&pair.key, &pair.value).ok()?;
+            Some((
+                keys::users_of_host(&host),
+                (record.machine == own).then_some(host),
+            ))
+        });
+        Ok(hosts.collect())
     }
 
     pub fn link_is_used_on_machine(&self, link: &IfName) -> Result<bool> {

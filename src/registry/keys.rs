@@ -96,6 +96,10 @@ pub fn parse_host(prefix: &[u8], key: &[u8]) -> Option<(String, Vec<u8>)> {
     Some((host, [prefix, part, b"/"].concat()))
 }
 
+pub fn hosts() -> Vec<u8> {
+    key(["hosts", ""])
+}
+
 pub fn host(host: &str) -> Vec<u8> {
     key(["hosts", host])
 }
@@ -130,6 +134,24 @@ pub fn addresses(network: &NetworkName) -> Vec<u8> {
     key(["addresses", network.as_str(), ""])
 }
 
+/// A prefix of the keys of a subnet's addresses: the parts of their text that all of them share.
+pub fn addresses_near(network: &NetworkName, subnet: IpNetwork) -> Vec<u8> {
+    let bits = usize::from(subnet.prefix());
+    let parts: Vec<String> = match subnet.network() {
+        IpAddr::V4(ip) => {
+            let octets = ip.octets().into_iter().take(bits.min(24) / 8);
+            octets.map(|octet| format!("{octet}.")).collect()
+        }
+        // A group of zeros may be written as `::`.
+        IpAddr::V6(ip) => {
+            let groups = ip.segments().into_iter().take(bits.min(112) / 16);
+            let groups = groups.take_while(|group| *group != 0);
+            groups.map(|group| format!("{group:x}:")).collect()
+        }
+    };
+    key(["addresses", network.as_str(), &parts.concat()])
+}
+
 pub fn address(network: &NetworkName, ip: IpAddr) -> Vec<u8> {
     key(["addresses", network.as_str(), &ip.to_string()])
 }
@@ -162,6 +184,10 @@ pub fn parse_attachment(key: &[u8]) -> Option<Owner> {
 
 pub fn all_users() -> Vec<u8> {
     key(["users", ""])
+}
+
+pub fn users_of_host(host: &str) -> Vec<u8> {
+    key(["users", host, ""])
 }
 
 /// The attachments that use one link of a host: an index, so that the last one to go

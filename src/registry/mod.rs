@@ -55,6 +55,7 @@ pub struct Registry<'a> {
     kv: &'a dyn Kv,
     host: &'a str,
     names: Option<&'a segment::Names>,
+    copy: Option<&'a dyn own::LocalCopy>,
 }
 
 #[derive(Debug)]
@@ -152,8 +153,20 @@ pub fn reservation_size(record: &AttachmentRecord) -> usize {
 
 impl<'a> Registry<'a> {
     pub fn new(kv: &'a dyn Kv, host: &'a str) -> Self {
-        let names = None;
-        Self { kv, host, names }
+        let (names, copy) = (None, None);
+        Self {
+            kv,
+            host,
+            names,
+            copy,
+        }
+    }
+
+    /// The same with a local copy of this host's records, which makes searches cheap.
+    #[must_use]
+    pub fn with_copy(mut self, copy: &'a dyn own::LocalCopy) -> Self {
+        self.copy = Some(copy);
+        self
     }
 
     /// Adds to a transaction what reserves an attachment and its `fresh` addresses.

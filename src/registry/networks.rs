@@ -1,7 +1,7 @@
 //! Networks, and the addresses taken in them.
 
 use std::cell::RefCell;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
@@ -15,7 +15,7 @@ use super::{Registry, Taken, keys, was_faster};
 use crate::error::{Error, Result};
 use crate::spec::{NetworkName, NetworkSpec, TopologyName};
 use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{Compare, KeyValue, Op, RangeRequest, Revision, Txn};
+use netpipe_store::{Compare, KeyValue, Op, Revision, Txn};
 
 /// Records of networks as they were read last, by their key.
 #[derive(Debug, Default)]
@@ -79,26 +79,6 @@ impl Registry<'_> {
             .collect())
     }
 
-    /// The addresses of a network that are taken, but for those that `own` can have again.
-    pub fn taken_by_others(
-        &self,
-        network: &NetworkName,
-        own: Option<&Owner>,
-    ) -> Result<HashSet<IpAddr>> {
-        let request = RangeRequest {
-            keys_only: own.is_none(),
-            ..RangeRequest::prefix(keys::addresses(network))
-        };
-        let is_own = |pair: &KeyValue| {
-            let held = decode::<AddressRecord>(&pair.key, &pair.value);
-            held.is_ok_and(|held| held.owner.as_ref() == own && !held.is_reservation())
-        };
-        let pairs = self.kv.range(&request)?.kvs;
-        let others = pairs.iter().filter(|pair| own.is_none() || !is_own(pair));
-        let ips = others.filter_map(|pair| Some(keys::parse_address(&pair.key)?.1));
-        Ok(ips.collect())
-    }
-
     pub fn is_taken(&self, network: &NetworkName, ip: IpAddr) -> Result<bool> {
         Ok(self.kv.get(&keys::address(network, ip))?.is_some())
     }
@@ -155,23 +135,6 @@ impl Registry<'_> {
             },
         );
         done.map(drop)
-    }
-
-    /// The addresses of a subnet that are taken on links for which no network is registered.
-    pub fn taken_on_links(&self, subnet: IpNetwork) -> Result<Vec<IpAddr>> {
-        let networks = self.networks()?;
-        let request = RangeRequest {
-            keys_only: true,
-            ..RangeRequest::prefix(keys::all_addresses())
-        };
-        let pairs = self.kv.range(&request)?.kvs;
-        let taken = pairs
-            .iter()
-            .filter_map(|pair| keys::parse_address(&pair.key));
-        let taken = taken.filter(|(network, ip)| {
-            subnet.contains(*ip) && !networks.iter().any(|(name, _)| name == network)
-        });
-        Ok(taken.map(|(_, ip)| ip).collect())
     }
 
     /// Frees an address that is set aside with this note and in no use; whether it was the one.

@@ -7,45 +7,151 @@ use super::record::{AddressRecord, AttachmentRecord, decode};
 use super::release::held;
 use crate::error::Result;
 use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{Kv, Op, OpResponse, RangeRequest, Revision, Txn, TxnResponse};
+use netpipe_store::{KeyValue, Kv, Op, OpResponse, RangeRequest, RangeResponse, Revision, Txn};
 
 /// The values of keys.
 pub type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// The records of a host with its addresses, all networks, and the revision that they are of.
-pub fn read(kv: &dyn Kv, host: &str) -> Result<(Revision, Pairs)> {
-    let prefixes = keys::of_host(host).into_iter().chain([keys::networks()]);
-    let ranges = prefixes.map(|prefix| Op::Range(RangeRequest::prefix(prefix)));
-    let all = ranges.chain([Op::get(keys::host(host))]);
-    let answer = kv.txn(&Txn::all(all))?;
-    let revision = answer.revision;
-    let mut pairs = Pairs::new();
-    pairs.extend(found(answer));
-    // The register of a network has the addresses of all hosts, which may be very many.
-    let held: Vec<_> = addresses(&pairs).into_iter().collect();
-    for keys in held.chunks(MAX_TXN_OPS) {
-        let gets = keys.iter().map(|key| Op::get(key.clone()));
-        pairs.extend(found(kv.txn(&Txn::all(gets))?));
-    }
-    Ok((revision, pairs))
+/// A local copy of a host's part of a shared store.
+pub trait LocalCopy {
+    /// Its attachments, which have all changes up to the revision; `None` if it cannot be used.
+    fn attachments(&self) -> Option<(Revision, Vec<KeyValue>)>;
 }
 
-fn found(answer: TxnResponse) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
+/// The ranges of a host's records, of all networks, and of the host's own entry.
+fn ranges(host: &str) -> Vec<RangeRequest> {
+    let prefixes = keys::of_host(host).into_iter().chain([keys::networks()]);
+    let ranges = prefixes.map(RangeRequest::prefix);
+    ranges
+        .chain([RangeRequest::key(keys::host(host))])
+        .collect()
+}
+
+/// The same request for the keys that were written after a revision. It still counts all keys.
+pub(super) fn after(request: RangeRequest, revision: Revision) -> RangeRequest {
+    RangeRequest {
+        min_mod_revision: revision + 1,
+        ..request
+    }
+}
+
+/// Makes up to [`MAX_TXN_OPS`] reads at one revision, which it returns too.
+pub(super) fn read_all(
+    kv: &dyn Kv,
+    requests: impl IntoIterator<Item = RangeRequest>,
+) -> Result<(Revision, Vec<RangeResponse>)> {
+    let answer = kv.txn(&Txn::all(requests.into_iter().map(Op::Range)))?;
     let ranges = answer.responses.into_iter().map(|response| match response {
-        OpResponse::Range(range) => range.kvs,
-        _ => Vec::new(),
+        OpResponse::Range(range) => range,
+        _ => RangeResponse::default(),
     });
-    ranges.flatten().map(|pair| (pair.key, pair.value))
+    Ok((answer.revision, ranges.collect()))
+}
+
+/// Those of the keys that exist.
+pub(super) fn get_all(kv: &dyn Kv, keys: &[Vec<u8>]) -> Result<Vec<KeyValue>> {
+    let mut pairs = Vec::new();
+    for keys in keys.chunks(MAX_TXN_OPS) {
+        let (_, found) = read_all(kv, keys.iter().cloned().map(RangeRequest::key))?;
+        pairs.extend(found.into_iter().flat_map(|range| range.kvs));
+    }
+    Ok(pairs)
+}
+
+/// The records of a host with its addresses, all networks, and the revision that they are of.
+pub fn read(kv: &dyn Kv, host: &str) -> Result<(Revision, Pairs)> {
+    let (revision, found) = read_all(kv, ranges(host))?;
+    let mut pairs: Vec<_> = found.into_iter().flat_map(|range| range.kvs).collect();
+    // An address space has the addresses of all hosts, which may be very many.
+    let held: Vec<_> = addresses(&pairs).into_iter().collect();
+    pairs.extend(get_all(kv, &held)?);
+    let pairs = pairs.into_iter().map(|pair| (pair.key, pair.value));
+    Ok((revision, pairs.collect()))
+}
+
+/// What [`read`] would give differently from a copy, as far as that can be found cheaply.
+pub struct Update {
+    pub revision: Revision,
+    /// The new value of each key; `None` if it goes.
+    pub pairs: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    /// The number of keys in each range of the shared store.
+    counts: Vec<(RangeRequest, i64)>,
+}
+
+impl Update {
+    /// Reads what was written after the revision `since` of a copy. A revision shows no deletion, and
+    /// a host's addresses lie among those of all others: `touched` are the keys to look at for these.
+    /// `None` if only [`read`] can bring the copy up to date.
+    pub fn read(
+        shared: &dyn Kv,
+        copy: &dyn Kv,
+        host: &str,
+        since: Revision,
+        touched: &BTreeSet<Vec<u8>>,
+    ) -> Result<Option<Self>> {
+        let in_copy = |key: &Vec<u8>| copy.get(key).ok().flatten();
+        let touched: Vec<_> = touched.iter().filter_map(in_copy).collect();
+        let ranges = ranges(host);
+        let newer = ranges.iter().map(|range| after(range.clone(), since));
+        let again = touched
+            .iter()
+            .map(|pair| RangeRequest::key(pair.key.clone()));
+        let requests: Vec<_> = newer.chain(again).collect();
+        if requests.len() > MAX_TXN_OPS {
+            return Ok(None);
+        }
+        let (revision, found) = read_all(shared, requests)?;
+        let counts = found.iter().map(|range| range.count);
+        let counts = ranges.into_iter().zip(counts).collect();
+        let now: Vec<_> = found.into_iter().flat_map(|range| range.kvs).collect();
+
+        let mut before: Vec<_> = now.iter().filter_map(|pair| in_copy(&pair.key)).collect();
+        before.extend(touched);
+        let (held_before, held_now) = (addresses(&before), addresses(&now));
+        let held: Vec<_> = held_before.union(&held_now).cloned().collect();
+        // Another attachment of this host may have taken an address that one has given up.
+        let is_own = |pair: &KeyValue| {
+            let held = decode::<AddressRecord>(&pair.key, &pair.value).ok();
+            let owner = held.and_then(|held| held.owner);
+            held_now.contains(&pair.key) || owner.is_some_and(|owner| owner.host == host)
+        };
+        let mut now: Vec<_> = now.into_iter().chain(get_all(shared, &held)?).collect();
+        now.retain(|pair| keys::parse_address(&pair.key).is_none() || is_own(pair));
+
+        let old = before.into_iter().map(|pair| pair.key).chain(held);
+        let mut pairs: BTreeMap<_, _> = old.map(|key| (key, None)).collect();
+        pairs.extend(now.into_iter().map(|pair| (pair.key, Some(pair.value))));
+        // An older revision is that of a store from a backup.
+        Ok((revision >= since).then_some(Self {
+            revision,
+            pairs,
+            counts,
+        }))
+    }
+
+    /// Whether a copy with this update has as many records as the shared store. If not, somebody else
+    /// has deleted one.
+    pub fn completes(&self, copy: &dyn Kv) -> Result<bool> {
+        for (range, count) in &self.counts {
+            let request = RangeRequest {
+                count_only: true,
+                ..range.clone()
+            };
+            if copy.range(&request)?.count != *count {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
 }
 
 /// The keys of the addresses that the attachments among these records hold.
-fn addresses(pairs: &Pairs) -> BTreeSet<Vec<u8>> {
+fn addresses(pairs: &[KeyValue]) -> BTreeSet<Vec<u8>> {
     let attachments = pairs
         .iter()
-        .filter(|(key, _)| keys::parse_attachment(key).is_some());
-    let records =
-        attachments.filter_map(|(key, value)| decode::<AttachmentRecord>(key, value).ok());
-    records.flat_map(|record| held(&record)).collect()
+        .filter(|pair| keys::parse_attachment(&pair.key).is_some());
+    let records = attachments.map(|pair| decode::<AttachmentRecord>(&pair.key, &pair.value));
+    records.flatten().flat_map(|record| held(&record)).collect()
 }
 
 /// The key of the record that a key belongs to: an attachment changes together with its addresses

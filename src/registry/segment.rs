@@ -12,7 +12,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 
 use super::networks::Decoded;
-use super::record::{AddressRecord, AttachmentRecord, Owner, encode};
+use super::record::{AddressRecord, AttachmentRecord, encode};
 use super::reservation::Seen;
 use super::{Registry, Reserving, Taken, keys};
 use crate::error::Result;
@@ -288,15 +288,6 @@ impl<'a> Registry<'a> {
             true => self.unchanged(&all),
             false => Ok(all.iter().map(|one| Compare::missing(one.key())).collect()),
         }
-    }
-
-    /// The addresses that are taken in some registers, but for those that `own` can have again.
-    pub fn taken_in(&self, spaces: &[NetworkName], own: Option<&Owner>) -> Result<Vec<IpAddr>> {
-        let mut all = Vec::new();
-        for space in spaces {
-            all.extend(self.taken_by_others(space, own)?);
-        }
-        Ok(all)
     }
 
     /// Whether an attachment is in a network that is not of its segment.

@@ -1,29 +1,31 @@
 //! The agent's DNS server, on the addresses of the bridges that containers are attached to.
 
 mod forward;
+mod names;
 
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::AbortHandle;
 
 use crate::cli::Global;
 use crate::error::{Context as _, Error, Result};
-use crate::ops::Context;
-use crate::ops::dns::{self, Asker, Names, Reply};
+use crate::ops::context::Settings;
+use crate::ops::dns::{self, Asker, Reply};
 use crate::sys::monitor::LinkEvents;
 use crate::sys::signal::Interrupt;
 use forward::{DATAGRAM, Forwarder, PATIENCE, PORT, framed, send};
+use names::CurrentNames;
 
-/// How old the names may be that are told: the store is read once for all questions of this time.
-const FRESH: Duration = Duration::from_secs(1);
+/// The pause after a connection that could not be accepted, for lack of descriptors.
+const NO_ROOM: Duration = Duration::from_secs(1);
 
 /// The pause after a change of interfaces, of which many come at once.
 const SETTLES: Duration = Duration::from_millis(200);
@@ -31,19 +33,12 @@ const SETTLES: Duration = Duration::from_millis(200);
 /// The questions that are answered at once, without those that others are asked.
 const HELD: usize = 1024;
 
-/// How long a question waits for the store, before what was known is told.
-const SOON: Duration = Duration::from_millis(300);
-
 /// The pause before the store is asked again where to listen.
 const AGAIN: Duration = Duration::from_secs(10);
 
 struct Server {
-    global: Global,
-    names: Mutex<Option<(Instant, Arc<Names>)>>,
-    /// Who reads them: see [`reader`].
-    reader: std::sync::mpsc::Sender<Asked>,
-    /// Whose turn it is to read them.
-    turn: Arc<Semaphore>,
+    settings: Settings,
+    names: CurrentNames,
     held: Semaphore,
     others: Forwarder,
 }
@@ -58,6 +53,9 @@ pub fn start(global: &Global) -> Result<()> {
         .or_failed(cannot)?;
     let events = LinkEvents::subscribe_to_all_addresses().or_failed(cannot)?;
     let (changed, changes) = mpsc::channel(1);
+    let mut settings = global.settings()?;
+    let host = settings.context(Interrupt::default())?.host;
+    let names = CurrentNames::follow(settings.start_cache()?, host, changed.clone());
     std::thread::spawn(move || {
         let nobody = Interrupt::default();
         while events.sleep(&nobody, None).is_ok() {
@@ -69,10 +67,8 @@ pub fn start(global: &Global) -> Result<()> {
         }
     });
     let server = Arc::new(Server {
-        global: global.clone(),
-        names: Mutex::default(),
-        reader: reader(global.clone()),
-        turn: Arc::new(Semaphore::new(1)),
+        settings,
+        names,
         held: Semaphore::new(HELD),
         others: Forwarder::new(),
     });
@@ -86,14 +82,15 @@ impl Server {
     async fn run(self: Arc<Self>, mut changes: mpsc::Receiver<()>) {
         let mut served: HashMap<IpNetwork, AbortHandle> = HashMap::new();
         loop {
-            let global = self.global.clone();
+            let settings = self.settings.clone();
             let work = tokio::task::spawn_blocking(move || {
-                let ctx = global.context(Interrupt::default())?.reading();
-                told(&ctx, dns::servers(&ctx))
+                dns::servers(&settings.context(Interrupt::default())?.reading())
             });
             let wanted = work.await.map_err(|error| Error::failed(error.to_string()));
             let again = match wanted.flatten() {
-                Ok(wanted) => {
+                Ok(servers) => {
+                    let wanted: Vec<_> = servers.iter().map(|(_, address)| *address).collect();
+                    self.names.set_servers(servers);
                     served.retain(|address, task| {
                         let stays = wanted.contains(address) && !task.is_finished();
                         if !stays {
@@ -184,7 +181,7 @@ impl Server {
     async fn streams(self: Arc<Self>, listener: TcpListener, own: IpNetwork) {
         loop {
             let Ok((stream, from)) = listener.accept().await else {
-                tokio::time::sleep(FRESH).await;
+                tokio::time::sleep(NO_ROOM).await;
                 continue;
             };
             if own.contains(from.ip()) {
@@ -226,13 +223,17 @@ impl Server {
             by_tcp,
         };
         // A container's start waits for the probe, and the names may not have that container yet.
-        let names = match dns::is_probe(&question) {
-            true => Arc::default(),
-            false => self.names_for(asker).await?,
+        if !dns::is_probe(&question) && from != own.ip() && !self.names.knows(from).await {
+            return None;
+        }
+        let (reply, sandbox) = {
+            let names = self.names.read();
+            let reply = dns::answer(&names, &question, asker);
+            (reply, names.sandbox_of(from).cloned())
         };
-        let sandbox = names.sandbox_of(from);
+        let sandbox = sandbox.as_ref();
         let others = self.others.forward(&question, asker, sandbox);
-        match dns::answer(&names, &question, asker) {
+        match reply {
             Reply::Answer(answer) => Some(answer),
             Reply::AfterDocker(answer) => {
                 let dockers = self.others.known_to_docker(&question, asker, sandbox);
@@ -242,104 +243,4 @@ impl Server {
             Reply::Forward => others.await.or_else(|| dns::failure(&question)),
         }
     }
-
-    /// The names, if the asker is one who gets answers.
-    async fn names_for(self: &Arc<Self>, asker: Asker) -> Option<Arc<Names>> {
-        let from = asker.address;
-        let is_known =
-            |names: &Names| from == asker.server.ip() || names.of_address(from).is_some();
-        let mut names = self.names(FRESH).await;
-        // It may have been connected a moment ago.
-        if !is_known(&names) {
-            names = self.names(FRESH / 20).await;
-        }
-        if names.awaits_docker(from) {
-            names = self.names(Duration::ZERO).await;
-        }
-        is_known(&names).then_some(names)
-    }
-
-    /// The names, no older than that if the store answers soon.
-    async fn names(self: &Arc<Self>, oldest: Duration) -> Arc<Names> {
-        let before = self.known();
-        if let Some((at, names)) = &before
-            && at.elapsed() < oldest
-        {
-            return Arc::clone(names);
-        }
-        // One reads for all; it goes on if nobody waits any more.
-        let this = Arc::clone(self);
-        let read = tokio::spawn(async move {
-            let turn = Arc::clone(&this.turn).acquire_owned().await;
-            if this.known().is_none_or(|(at, _)| at.elapsed() >= oldest) {
-                this.read().await;
-            }
-            drop(turn);
-        });
-        let _ = tokio::time::timeout(SOON, read).await;
-        let now = self.known().or(before);
-        now.map_or_else(Arc::default, |(_, names)| names)
-    }
-
-    fn known(&self) -> Option<(Instant, Arc<Names>)> {
-        let known = self.names.lock();
-        known.unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    async fn read(self: &Arc<Self>) {
-        let (tell, told) = oneshot::channel();
-        if self.reader.send(tell).is_err() {
-            return;
-        }
-        if let Ok(names) = told.await {
-            let new = Some((Instant::now(), names));
-            *self.names.lock().unwrap_or_else(PoisonError::into_inner) = new;
-        }
-    }
-}
-
-/// Where the names of this moment are to be told; dropped if they cannot be read.
-type Asked = oneshot::Sender<Arc<Names>>;
-
-/// A thread that keeps the store open, which tells at once whether anything has changed: a quick answer
-/// comes before that of another server that was asked too.
-fn reader(global: Global) -> std::sync::mpsc::Sender<Asked> {
-    let (sender, asked) = std::sync::mpsc::channel::<Asked>();
-    std::thread::spawn(move || {
-        let mut store = None;
-        for asked in asked {
-            store = look(&global, store).ok();
-            if let Some((_, _, names)) = &store {
-                let _ = asked.send(Arc::clone(names));
-            }
-            // The copy of a store that is silent does not tell when that one answers again.
-            store = store.filter(|(ctx, ..)| ctx.silence().is_none());
-        }
-    });
-    sender
-}
-
-/// An open store, with the revision and the names of the last look.
-type Store = (Context, i64, Arc<Names>);
-
-fn look(global: &Global, before: Option<Store>) -> Result<Store> {
-    let (ctx, known) = match before {
-        Some((ctx, revision, names)) => (ctx, Some((revision, names))),
-        None => (global.context(Interrupt::default())?.reading(), None),
-    };
-    let revision = told(&ctx, ctx.registry().and_then(|all| all.revision()))?;
-    let known = known.filter(|(then, _)| *then == revision);
-    let names = match known {
-        Some((_, names)) => names,
-        None => Arc::new(told(&ctx, Names::read(&ctx))?),
-    };
-    Ok((ctx, revision, names))
-}
-
-/// An outcome, with what was noticed on the way.
-fn told<T>(ctx: &Context, outcome: Result<T>) -> Result<T> {
-    for warning in ctx.warnings() {
-        tracing::warn!(%warning, "DNS");
-    }
-    outcome
 }

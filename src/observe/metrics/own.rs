@@ -86,9 +86,12 @@ fn leases(all: &[(Labels, &list::Listed)], text: &mut Text) {
 
 fn networks(ctx: &Context, text: &mut Text) -> Result<()> {
     let mut all = Vec::new();
-    for (name, spec) in network::list(ctx)? {
-        let taken = ctx.registry()?.taken(Some(&name))?;
-        let mut taken: Vec<IpAddr> = taken.into_iter().map(|(_, ip, _)| ip).collect();
+    let networks = network::list(ctx)?;
+    let taken: Vec<Vec<IpAddr>> = ctx.addresses(|all| {
+        let taken = networks.iter().map(|(name, _)| all.taken(name).collect());
+        taken.collect()
+    })?;
+    for ((name, spec), mut taken) in networks.into_iter().zip(taken) {
         taken.extend(occupied::of_host(ctx, &mut ctx.host_netlink()?)?);
         for (family, is_v4) in [("ipv4", true), ("ipv6", false)] {
             if spec.subnets.iter().any(|subnet| subnet.is_ipv4() == is_v4) {

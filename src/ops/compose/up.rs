@@ -363,20 +363,12 @@ struct Chosen {
     free: Vec<AddressKey>,
 }
 
-/// The bridge's own addresses, the given ones, and those taken outside the network.
-fn not_for_auto(
-    registry: &Registry<'_>,
-    name: &NetworkName,
-    wanted: &Segment,
-) -> Result<Vec<IpAddr>> {
+/// The bridge's own addresses and the given ones.
+fn not_for_auto(wanted: &Segment) -> Vec<IpAddr> {
     let on_bridge = wanted.bridge.iter().flat_map(|bridge| &bridge.addresses);
     let on_bridge = on_bridge.map(|address| address.ip.ip());
     let fixed = wanted.addresses.iter().filter_map(|one| one.ip);
-    let mut used: Vec<IpAddr> = on_bridge.chain(fixed).collect();
-    let mut beside = registry.spaces_with(name)?;
-    beside.retain(|space| space != name);
-    used.extend(registry.taken_in(&beside, None)?);
-    Ok(used)
+    on_bridge.chain(fixed).collect()
 }
 
 impl Chosen {
@@ -389,7 +381,7 @@ impl Chosen {
         let mut held = registry.reservations_for(record, name)?;
         let mut chosen = Self::default();
         let fixed: Vec<IpAddr> = wanted.addresses.iter().filter_map(|one| one.ip).collect();
-        let mut used = not_for_auto(registry, name, wanted)?;
+        let mut used = not_for_auto(wanted);
         for one in &wanted.addresses {
             let fits = |(ip, label): &(IpAddr, Option<String>)| {
                 let same = one.ip.map_or(!fixed.contains(ip), |wanted| wanted == *ip);
@@ -422,7 +414,13 @@ fn next_free(
     spec: &NetworkSpec,
     used: &[IpAddr],
 ) -> Result<IpAddr> {
-    let free = pool::choose(registry, name, spec, used, None, 0)?;
+    let mut beside = registry.spaces_with(name)?;
+    beside.retain(|space| space != name);
+    let pool = pool::Pool {
+        beside: &beside,
+        ..pool::Pool::new(name, spec, used)
+    };
+    let free = pool.choose(registry, 0)?;
     let none = || Error::conflict(format!("network `{name}` has no free address"));
     free.first().map(IpNetwork::ip).ok_or_else(none)
 }

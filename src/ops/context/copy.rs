@@ -5,7 +5,7 @@
 //! each record that it changes what was there before. As soon as the shared store answers, it gets
 //! these changes, each only where the record there is still the noted one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 
@@ -16,9 +16,9 @@ use super::stand_in::{NOTES, StandIn, locked, note, refusal};
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::exec::pretend;
 use crate::ops::{Context, Remote};
-use crate::registry::own::{self, Pairs};
+use crate::registry::own::{self, LocalCopy, Pairs, Update};
 use crate::registry::record::encode;
-use crate::registry::{Registry, host};
+use crate::registry::{Registry, host, keys};
 use crate::sys::boot;
 use netpipe_store::local::FILE_NAME;
 use netpipe_store::state::MAX_TXN_OPS;
@@ -67,11 +67,12 @@ impl Changed {
     }
 
     fn op(&self) -> Op {
-        match &self.now {
-            Some(value) => Op::put(self.key.clone(), value.clone()),
-            None => Op::delete(self.key.clone()),
-        }
+        set(&self.key, self.now.as_deref())
     }
+}
+
+fn set(key: &[u8], value: Option<&[u8]>) -> Op {
+    value.map_or_else(|| Op::delete(key), |value| Op::put(key, value))
 }
 
 struct HostCopy {
@@ -95,20 +96,20 @@ impl HostCopy {
         }
     }
 
-    /// The copy as it is, if it is one of this store.
-    fn open(&self) -> Result<Option<LocalKv>> {
+    /// The copy as it is, if it is one of this store, and the revision that it is of.
+    fn open(&self) -> Result<Option<(LocalKv, Revision)>> {
         if !self.directory.join(FILE_NAME).exists() {
             return Ok(None);
         }
         let kv = LocalKv::open_read_only(&self.directory);
-        let is_own = source(&kv)?.is_some_and(|source| source.is_same(&self.source));
-        Ok(is_own.then_some(kv))
+        let own = source(&kv)?.filter(|source| source.is_same(&self.source));
+        Ok(own.map(|source| (kv, source.revision)))
     }
 
     /// Brings the shared store what was changed while it did not answer. Gives how many changes met
     /// others that were made there; none if there was nothing to bring.
     fn bring(&self, shared: &dyn Kv) -> Result<Option<usize>> {
-        let Some(kv) = self.open()?.filter(has_notes) else {
+        let Some((kv, _)) = self.open()?.filter(|(kv, _)| has_notes(kv)) else {
             return Ok(None);
         };
         let _lock = locked(&self.state_dir)?;
@@ -137,8 +138,46 @@ impl HostCopy {
         Ok(Vec::new())
     }
 
-    /// Makes the copy the same as the shared store.
-    fn refresh(&self, shared: &dyn Kv) -> Result<()> {
+    /// Makes the copy the same as the shared store, by reading only what has changed if it can.
+    fn refresh(&self, shared: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> Result<()> {
+        match self.update(shared, touched)? {
+            true => Ok(()),
+            false => self.renew(shared),
+        }
+    }
+
+    /// Applies the changes since the last refresh; returns whether these were enough.
+    fn update(&self, shared: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> Result<bool> {
+        let Ok(Some((kv, since))) = self.open() else {
+            return Ok(false);
+        };
+        let Some(update) = Update::read(shared, &kv, &self.source.host, since, touched)? else {
+            return Ok(false);
+        };
+        let _lock = locked(&self.state_dir)?;
+        let now = source(&kv).unwrap_or_default();
+        let Some(now) = now.filter(|now| now.is_same(&self.source) && now.revision >= since) else {
+            return Ok(false);
+        };
+        let is_late = now.revision != since && now.revision >= update.revision;
+        if is_late || has_notes(&kv) {
+            return Ok(true);
+        }
+        let mut ops = Vec::new();
+        for (key, value) in &update.pairs {
+            let there = kv.get(key).ok().flatten().map(|pair| pair.value);
+            ops.extend((there != *value).then(|| set(key, value.as_deref())));
+        }
+        // The revision may be written before the counts are compared: the next refresh compares them
+        // again.
+        let written = self.write(&kv, ops, update.revision);
+        Ok(written
+            .and_then(|()| update.completes(&kv))
+            .unwrap_or(false))
+    }
+
+    /// Reads all of the host's records anew.
+    fn renew(&self, shared: &dyn Kv) -> Result<()> {
         let kv = LocalKv::open(&self.directory)?;
         let before = source(&kv).unwrap_or_default();
         let (revision, wanted) = own::read(shared, &self.source.host)?;
@@ -149,11 +188,14 @@ impl HostCopy {
         if is_late || has_notes(&kv) {
             return Ok(());
         }
+        self.write(&kv, difference(there, wanted), revision)
+    }
+
+    fn write(&self, kv: &LocalKv, mut ops: Vec<Op>, revision: Revision) -> Result<()> {
         let source = Source {
             revision,
             ..self.source.clone()
         };
-        let mut ops = difference(there, wanted);
         // Last, for the copy may be written in several parts.
         ops.push(Op::put(SOURCE, encode(&source)?));
         for part in ops.chunks(MAX_TXN_OPS) {
@@ -254,6 +296,14 @@ fn difference(there: Vec<KeyValue>, mut wanted: Pairs) -> Vec<Op> {
     ops
 }
 
+impl LocalCopy for Context {
+    fn attachments(&self) -> Option<(Revision, Vec<KeyValue>)> {
+        let copy = HostCopy::new(self, self.remote.as_ref()?).open().ok()?;
+        let (kv, revision) = copy.filter(|(kv, _)| !has_notes(kv))?;
+        Some((revision, kv.prefix(&keys::attachments(&self.host)).ok()?))
+    }
+}
+
 impl Context {
     /// Opens the store that many hosts share, or its copy if that is enough and it does not answer.
     pub(crate) fn open_shared(&self, remote: &Remote) -> Result<Box<dyn Kv>> {
@@ -287,7 +337,7 @@ impl Context {
 
     fn stand_in(&self, copy: &HostCopy, silent: Error) -> Result<Box<dyn Kv>> {
         let kv = match copy.open() {
-            Ok(Some(kv)) => kv,
+            Ok(Some((kv, _))) => kv,
             Ok(None) => return Err(silent),
             Err(error) => return Err(silent.hint(format!("nor can its copy be read: {error}"))),
         };
@@ -314,7 +364,7 @@ impl Context {
     fn catch_up(&self, copy: &HostCopy, shared: &dyn Kv) {
         let brought = copy.bring(shared).and_then(|refused| {
             if refused.is_some() {
-                copy.refresh(shared)?;
+                copy.renew(shared)?;
             }
             Ok(refused.unwrap_or(0))
         });
@@ -338,7 +388,7 @@ impl Context {
             return;
         }
         if let (Some(remote), Some(shared), None) = (&self.remote, self.kv.get(), self.silent.get())
-            && let Err(error) = HostCopy::new(self, remote).refresh(&**shared)
+            && let Err(error) = HostCopy::new(self, remote).refresh(&**shared, &self.touched.take())
         {
             tracing::info!(%error, "the copy of the shared store is as before");
         }

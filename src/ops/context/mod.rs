@@ -316,7 +316,12 @@ impl Context {
     }
 
     pub fn registry(&self) -> Result<Registry<'_>> {
-        Ok(Registry::new(self.kv()?, &self.host).knowing(&self.names))
+        let registry = Registry::new(self.kv()?, &self.host).knowing(&self.names);
+        let reads_far = self.is_remote() && self.cache.is_none() && self.silent.get().is_none();
+        Ok(match reads_far {
+            true => registry.with_copy(self),
+            false => registry,
+        })
     }
 
     /// The engine that a record names, if something listens there, and otherwise this command's.
@@ -439,7 +444,7 @@ impl Context {
     /// The name under which the container of that id or id prefix is recorded.
     fn recorded_id(&self, prefix: &str) -> Result<Option<Target>> {
         let mut found: Option<AttachmentRecord> = None;
-        for record in self.registry()?.attachments()?.records {
+        for record in self.registry()?.attachments_naming(&[prefix])? {
             let id = record.container.as_ref();
             if !id.is_some_and(|id| id.starts_with(prefix)) {
                 continue;

@@ -11,7 +11,7 @@ use netpipe_store::{Access, Kv, KvUrl};
 
 /// How long a shared store may take to answer who can do without it, and one of its members to take a
 /// connection: a container waits for that when it starts.
-const SOON: Duration = Duration::from_secs(3);
+pub(super) const SOON: Duration = Duration::from_secs(3);
 const SOON_DIALLED: Duration = Duration::from_secs(1);
 
 /// The variable of the user's password.

@@ -1,9 +1,10 @@
 //! The store as a context uses it: long reads come from the process's cache, if it has one.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
 
 use super::Context;
+use super::remote::SOON;
 use crate::registry::cache::{Addresses, RecordCache};
 use crate::registry::keys;
 use netpipe_store::{
@@ -26,6 +27,10 @@ impl Touched {
         });
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.extend(keys);
+    }
+
+    pub(super) fn take(&self) -> BTreeSet<Vec<u8>> {
+        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
@@ -93,7 +98,26 @@ impl Context {
         Box::new(Store { kv, cache, touched })
     }
 
-    /// Reads the taken addresses of all registers: from the cache's index, or else from the store.
+    /// Lets the cache catch up, for a context that only reads. If the store does not answer soon, the
+    /// context reads the last contents, and [`Context::silence`] says so.
+    pub fn await_cache(&self) {
+        let Some(cache) = self.cache.clone() else {
+            return;
+        };
+        let (tell, told) = mpsc::channel();
+        let sync = move || tell.send(!cache.is_lost() && cache.sync().is_ok());
+        let _ = std::thread::Builder::new().spawn(sync);
+        if told.recv_timeout(SOON) != Ok(true) {
+            let members = self
+                .remote
+                .iter()
+                .flat_map(|remote| &remote.access.endpoints);
+            let members: Vec<_> = members.map(ToString::to_string).collect();
+            let _ = self.silent.set(members.join(", "));
+        }
+    }
+
+    /// Reads the taken addresses of all address spaces: from the cache's index, or else from the store.
     pub fn addresses<T>(&self, read: impl Fn(&Addresses) -> T) -> crate::error::Result<T> {
         let kv = self.kv()?;
         let is_usable = |cache: &&RecordCache| {

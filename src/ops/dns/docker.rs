@@ -2,15 +2,12 @@
 //! server, and Docker embeds its own in each container. So once a container is connected, the agent
 //! lists itself before Docker's server, and forwards unknown names to it.
 
-use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
-use ipnetwork::IpNetwork;
-
-use super::{ANSWERS, LABEL, held_by, near, server_for};
+use super::{ANSWERS, LABEL, server_for};
 use crate::error::{Context as _, Result};
 use crate::exec::resolver;
 use crate::ops::Context;
@@ -30,49 +27,20 @@ pub struct Sandbox {
 }
 
 impl Sandbox {
+    /// The sandbox of a container on a Docker network that can ask the agent; `Some(None)` until Docker
+    /// has told where it is. In a VLAN, another container may have the same address.
+    pub(super) fn of(record: &AttachmentRecord) -> Option<Option<Self>> {
+        let path = record.sandbox.as_ref().and_then(Target::path);
+        let cookie = record.netns_cookie;
+        let can_ask = is_dockers(record) && record.vlan.is_none();
+        can_ask.then(|| path.map(|path| Self { path, cookie }))
+    }
+
     /// Runs `work` in the namespace; none if the path now refers to another one.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Option<T> {
         let netns = Netns::open(&self.path).ok()?;
         (netns.cookie().ok()? == self.cookie).then(|| netns.run(work).ok())?
     }
-}
-
-/// Whether a container can reach the bridge's address. Otherwise, in a VLAN or on a bridge without
-/// an address, its own address need not be unique.
-fn is_near(record: &AttachmentRecord, servers: &[IpNetwork]) -> bool {
-    record.vlan.is_none() && near(record, servers).is_some()
-}
-
-/// This host's Docker containers that can query the agent, by address. The sandbox is none until
-/// Docker has reported its path.
-pub(super) fn sandboxes(
-    ctx: &Context,
-    all: &[AttachmentRecord],
-) -> BTreeMap<IpAddr, Option<Sandbox>> {
-    let mut bridges = BTreeMap::new();
-    let mut found = BTreeMap::new();
-    for record in all
-        .iter()
-        .filter(|one| is_dockers(one) && one.owner.host == ctx.host)
-    {
-        let servers = bridges
-            .entry(&record.link)
-            .or_insert_with(|| held_by(ctx, &record.link));
-        if is_near(record, servers) {
-            let path = record.sandbox.as_ref();
-            let cookie = record.netns_cookie;
-            let sandbox = path
-                .and_then(Target::path)
-                .map(|path| Sandbox { path, cookie });
-            found.extend(
-                record
-                    .addresses
-                    .iter()
-                    .map(|own| (own.ip(), sandbox.clone())),
-            );
-        }
-    }
-    found
 }
 
 /// Keeps the agent first in a container's resolv.conf while one of its networks reaches the agent,

@@ -332,9 +332,7 @@ mod tests {
             address: std::net::Ipv4Addr::new(10, 0, 0, last).into(),
             host: "h1".into(),
         };
-        names
-            .by_name
-            .insert("netpipes".into(), (1..=40).map(named).collect());
+        (1..=40).for_each(|last| names.edit_one(crate::ops::dns::Edit::Add, named(last)));
         let mut packet = Packet::new_query(1);
         let question = Question::new(
             Name::new_unchecked("netpipes"),

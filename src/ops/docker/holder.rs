@@ -6,6 +6,7 @@ use super::address_space;
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::ipam::network;
+use crate::registry::cache::Addresses;
 pub(crate) use crate::registry::note::Holder;
 use crate::resolve::connected::Listed;
 use crate::resolve::created;
@@ -15,10 +16,13 @@ pub(crate) type Held = (IpAddr, Holder);
 
 /// The addresses of this host's containers in a register.
 pub(crate) fn held_in(ctx: &Context, network: &NetworkName) -> Result<Vec<Held>> {
-    let taken = ctx.registry()?.taken(Some(network))?.into_iter();
-    let noted = taken.filter(|(.., held)| held.owner.is_none());
-    let own = noted.filter_map(|(_, ip, held)| Some((ip, Holder::of(&ctx.host, &held.note?)?)));
-    Ok(own.collect())
+    ctx.addresses(|all| held_among(all, &ctx.host, network))
+}
+
+fn held_among(all: &Addresses, host: &str, network: &NetworkName) -> Vec<Held> {
+    let noted = all.noted(network);
+    let own = noted.filter_map(|(ip, note)| Some((ip, Holder::of(host, note)?)));
+    own.collect()
 }
 
 /// Notes for which container an address is, once Docker has told it.
@@ -75,9 +79,11 @@ pub fn forget(ctx: &Context, id: &str) -> Result<()> {
 
 /// The addresses of this host's containers in all registers.
 fn all_held(ctx: &Context) -> Result<Vec<(NetworkName, Vec<Held>)>> {
-    let networks = network::list(ctx)?.into_iter();
-    let all = networks.map(|(name, _)| Ok((name.clone(), held_in(ctx, &name)?)));
-    all.collect()
+    let networks = network::list(ctx)?;
+    ctx.addresses(|all| {
+        let held = |(name, _): &(NetworkName, _)| (name.clone(), held_among(all, &ctx.host, name));
+        networks.iter().map(held).collect()
+    })
 }
 
 /// Whether no container has an address, by Docker's own list.

@@ -4,6 +4,7 @@
 //! in it; so it gets the address again that it had, or that the one before it of the same name had. An
 //! address is kept until its container is removed.
 
+use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
 use std::ops::ControlFlow;
@@ -115,7 +116,7 @@ pub fn gateway(ctx: &Context, pool: &Pool, wanted: Option<IpAddr>) -> Result<IpN
 }
 
 fn first_free(ctx: &Context, pool: &Pool, spec: &NetworkSpec) -> Result<IpAddr> {
-    let taken = ctx.registry()?.taken_by_others(&pool.network, None)?;
+    let taken = ctx.addresses(|all| all.taken(&pool.network).collect::<HashSet<_>>())?;
     let is_free = |ip: &IpAddr| {
         let address = IpNetwork::new(*ip, pool.subnet.prefix());
         address.is_ok_and(|address| check_host_address(address).is_ok())
@@ -141,12 +142,12 @@ fn keep_off(ctx: &Context, pool: &Pool, ip: IpAddr, is_gateway: bool) -> Result<
     if address_space::is_kept_off(&before.spec, ip) {
         return address_space::keep_off(ctx, &pool.network, &pool.token, ip, is_gateway);
     }
-    let mut taken = ctx.registry()?.taken(Some(&pool.network))?.into_iter();
+    let held = ctx.registry()?.holder(&pool.network, ip)?;
     let is_used = |held: &AddressRecord| {
         let note = held.note.as_deref().unwrap_or_default();
         held.owner.is_some() || note.starts_with(MARK)
     };
-    if taken.any(|(_, held, record)| held == ip && is_used(&record)) {
+    if held.as_ref().is_some_and(is_used) {
         return Err(Error::conflict(format!("{ip} is in use"))
             .hint(format!("see `netpipe ip list {}`", pool.network)));
     }
@@ -360,14 +361,21 @@ fn choose(
     }
     let registry = ctx.registry()?;
     let mut used = occupied::of_host(ctx, &mut ctx.host_netlink()?)?.to_vec();
-    used.extend(registry.taken_on_links(pool.subnet)?);
+    // Attachments to links without a registered network may be in the subnet too.
+    let networks = registry.networks()?;
+    let mut beside: Vec<_> = ctx.addresses(|all| all.spaces_in(pool.subnet).cloned().collect())?;
+    beside.retain(|space| !networks.iter().any(|(name, _)| name == space));
     if !spec.gateways.iter().any(|ip| pool.subnet.contains(*ip)) {
         // Most people have their router there.
         let first = pool.subnet.iter().nth(1);
         used.extend(first.filter(|_| pool.subnet.iter().nth(LEAST).is_some()));
     }
     for lost in 0..TRIES {
-        let chosen = match pool::choose(&registry, &pool.network, &spec, &used, None, lost) {
+        let free = pool::Pool {
+            beside: &beside,
+            ..pool::Pool::new(&pool.network, &spec, &used)
+        };
+        let chosen = match free.choose(&registry, lost) {
             Err(full) if full.kind() == Kind::Conflict => {
                 return inherited(ctx, pool, held, starting)?.ok_or(full);
             }

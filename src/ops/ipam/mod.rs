@@ -60,8 +60,9 @@ pub fn take(
     let registry = ctx.registry()?;
     network::learn(ctx, name, Some(&spec))?;
     let used = occupied::of_host(ctx, &mut ctx.host_netlink()?)?;
+    let pool = pool::Pool::new(name, &spec, used);
     for lost in 0..TRIES {
-        let chosen = pool::choose(&registry, name, &spec, used, None, lost)?;
+        let chosen = pool.choose(&registry, lost)?;
         match reserve(ctx, name, &chosen, &note) {
             Err(error) if error.kind() == Kind::Conflict => {}
             done => return done.map(|()| chosen),

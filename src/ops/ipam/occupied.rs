@@ -90,7 +90,9 @@ pub fn refuse_macs(
     if typed.is_empty() {
         return Ok(());
     }
-    let known = ctx.registry()?.attachments()?.records;
+    let macs: Vec<_> = typed.iter().map(|record| record.mac.to_string()).collect();
+    let macs: Vec<_> = macs.iter().map(String::as_str).collect();
+    let known = ctx.registry()?.attachments_naming(&macs)?;
     for record in typed {
         let same = |other: &&AttachmentRecord| {
             other.owner != record.owner && other.mac == record.mac && is_beside(other, record)
@@ -105,7 +107,7 @@ pub fn refuse_macs(
             let Owner { target, ifname, .. } = &other.owner;
             return Err(taken(record.mac, &format!("`{ifname}` of `{target}`")));
         }
-        if let Some(seen) = seen_at(host, record, &known)? {
+        if let Some(seen) = seen_at(ctx, host, record)? {
             return Err(seen);
         }
     }
@@ -131,11 +133,11 @@ fn is_beside(one: &AttachmentRecord, other: &AttachmentRecord) -> bool {
 const LATELY: u32 = 5;
 
 /// The refusal of a new attachment whose MAC the host has seen: at a port of the bridge that is
-/// none of the `known` attachments', or at the link itself.
+/// no attachment's, or at the link itself.
 fn seen_at(
+    ctx: &Context,
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
-    known: &[AttachmentRecord],
 ) -> Result<Option<Error>> {
     let own: &IfName = record.uplink();
     let found = match record.kind {
@@ -149,16 +151,16 @@ fn seen_at(
         return Ok(Some(taken(record.mac, &format!("`{own}` itself"))));
     }
     match found.is_bridge() && record.kind == LinkKind::Bridge {
-        true => seen_behind(host, &found, record, known),
+        true => seen_behind(ctx, host, &found, record),
         false => Ok(None),
     }
 }
 
 fn seen_behind(
+    ctx: &Context,
     host: &mut NetlinkSocket,
     found: &Link,
     record: &AttachmentRecord,
-    known: &[AttachmentRecord],
 ) -> Result<Option<Error>> {
     let cannot = || format!("cannot read the forwarding table of `{}`", found.name);
     let vlan = record.access_vlan().or(found.default_pvid);
@@ -174,6 +176,7 @@ fn seen_behind(
         let Some(port) = link::get_by_index(host, seen.port).or_failed(cannot)? else {
             continue;
         };
+        let known = ctx.registry()?.attachments_naming(&[&port.name])?;
         let ends = known.iter().filter_map(|other| other.host_ifname.as_ref());
         if !ends.into_iter().any(|end| end.as_str() == port.name) {
             let error = taken(record.mac, &format!("a host behind `{}`", port.name));

@@ -97,6 +97,44 @@ fn a_rebooted_host_restores_its_links_and_tells_the_store_later() {
     assert_eq!(scene.keys(), [""; 0], "left in etcd");
 }
 
+/// Each command brings the copy only what has changed.
+#[test]
+fn the_copy_follows_every_kind_of_change() {
+    let scene = Scene::new(RELEASES[1], 1);
+    let host = &scene.site(1).host;
+    host.container("web");
+    host.container("db");
+    let copy = LocalKv::open_read_only(&host.state_dir().join("copy"));
+    let after = |line: &str, addresses: &[&str]| {
+        scene.netpipe(1, line).status(0);
+        let text = |bytes| String::from_utf8(bytes).unwrap();
+        let mut keys = Vec::new();
+        for pair in copy.prefix(b"/").unwrap() {
+            let (key, value) = (text(pair.key), text(pair.value));
+            if !key.contains("/hosts/") {
+                assert_eq!(scene.record(&key).1, value, "{key} after {line}");
+                keys.push(key);
+            }
+        }
+        let mut wanted = scene.keys();
+        let is_held = |key: &str| addresses.iter().any(|ip| key.ends_with(ip));
+        wanted.retain(|key| !key.contains("/addresses/") || is_held(key));
+        assert_eq!(keys.len(), wanted.len(), "{keys:?} after {line}");
+    };
+    after("network add lab --subnet 10.0.0.0/24 --bridge br0", &[]);
+    after("attach netns:web net:lab auto", &["10.0.0.1"]);
+    after("ip reserve lab 10.0.0.9", &["10.0.0.1"]);
+    let both = ["10.0.0.1", "10.0.0.9"];
+    after("attach netns:db net:lab 10.0.0.9/24 --reserved", &both);
+    after("ip release lab 10.0.0.9", &both);
+    after("detach netns:web", &["10.0.0.9"]);
+    // Others change and delete records too.
+    scene.rewrite("netns:db/eth1", MTU, OTHER_MTU);
+    after("network add two --subnet 10.8.0.0/24", &["10.0.0.9"]);
+    scene.etcdctl(&format!("del {}", scene.record("networks/two").0));
+    after("attach netns:web net:lab auto", &both);
+}
+
 #[test]
 fn what_somebody_changed_meanwhile_stays() {
     let scene = Scene::new(RELEASES[1], 1);

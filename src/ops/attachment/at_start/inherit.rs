@@ -98,7 +98,8 @@ fn follow_rename(ctx: &Context, place: &Place) -> Result<()> {
         // The other end of a veth pair knows this one by the old name.
         record.container.is_some() && record.container == place.container && record.peer.is_none()
     };
-    for record in registry.attachments()?.records.into_iter().filter(is_its) {
+    let naming = registry.attachments_naming(place.container.as_deref().as_slice())?;
+    for record in naming.into_iter().filter(is_its) {
         let Some(_lock) = ctx.try_lock_target(&record.owner.target)? else {
             continue;
         };

@@ -107,9 +107,14 @@ fn choose(
     }
     let mut beside = registry.spaces_on(&request.link.name, request.access_vlan())?;
     beside.retain(|space| space != name);
-    let mut used = in_use(ctx, site, request, own)?;
-    used.extend(registry.taken_in(&beside, own)?);
-    let chosen = pool::choose(&registry, name, &network, &used, own, site.lost);
+    let pool = pool::Pool {
+        name,
+        beside: &beside,
+        network: &network,
+        used: &in_use(ctx, site, request, own)?,
+        own,
+    };
+    let chosen = pool.choose(&registry, site.lost);
     chosen.map_err(|error| match error.kind() {
         Kind::Conflict => {
             site.full = beside;

@@ -317,14 +317,20 @@ fn others(
     record: &AttachmentRecord,
 ) -> Result<Vec<Other>> {
     let mut found = Vec::new();
-    for other in ctx.registry()?.users_of(&parent.name.parse()?)? {
-        let Some(mode) = other.mode().filter(|_| other.owner != record.owner) else {
+    let may_conflict = |other: &AttachmentRecord| {
+        let is_alike = |mode: NicMode| {
+            mode.kind() == record.kind && Some(mode) == record.mode() && mode != NicMode::Passthru
+        };
+        other.owner != record.owner && !other.mode().is_none_or(is_alike)
+    };
+    for other in ctx
+        .registry()?
+        .users_where(&parent.name.parse()?, may_conflict)?
+    {
+        let Some(mode) = other.mode() else {
             continue;
         };
         // A missing link blocks nothing; its record waits for `gc`.
-        if mode.kind() == record.kind && Some(mode) == record.mode() && mode != NicMode::Passthru {
-            continue;
-        }
         let target_state = target_state::of(ctx, &other);
         if matches!(
             target_state,

@@ -130,9 +130,10 @@ pub fn is_for_attachments(
     if !link.vlan_filtering {
         return Ok(true);
     }
-    let found = ctx.registry()?.attachments()?;
-    let mut records = found.records.iter();
-    Ok(records.any(|other| other.filters && other.link == request.link.name))
+    let filtering = ctx
+        .registry()?
+        .users_where(&request.link.name, |other| other.filters)?;
+    Ok(!filtering.is_empty())
 }
 
 /// Whether any port, except those of `gone`, has other VLANs than the default.
