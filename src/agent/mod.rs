@@ -5,6 +5,7 @@
 
 pub mod dns;
 mod inbox;
+pub mod metrics;
 pub mod plugin;
 #[cfg(feature = "cluster")]
 pub mod proxy;

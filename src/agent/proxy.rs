@@ -5,16 +5,16 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use crate::cli::Global;
 use crate::error::{Context as _, Error, Result};
+use crate::ops::context::remote::Remote;
 use netpipe_store::KvUrl;
 
 /// The pause before a proxy that has ended is started again.
 const AGAIN: Duration = Duration::from_secs(1);
 
 /// Has a proxy listen at a socket for as long as this process runs.
-pub fn start(global: &Global, socket: &Path, logs_json: bool) -> Result<()> {
-    let shared = global.remote.remote()?.ok_or_else(|| {
+pub fn start(shared: Option<Remote>, socket: &Path, logs_json: bool) -> Result<()> {
+    let shared = shared.ok_or_else(|| {
         Error::usage("--kv-proxy needs a store that hosts share")
             .hint("name its members with --kv (NETPIPE_KV)")
     })?;

@@ -9,6 +9,7 @@ use super::{Global, Run, metrics};
 use crate::agent::{self, dns, plugin};
 use crate::error::{Error, Result};
 use crate::ops::Context;
+use crate::ops::context::Settings;
 use crate::ops::context::agent::{Event, follow};
 use crate::ops::context::pause::{self, Pause};
 use crate::reconcile::{self, Kind};
@@ -106,15 +107,13 @@ impl Agent {
                 }
                 #[cfg(feature = "cluster")]
                 if let Some(socket) = &self.kv_proxy {
-                    crate::agent::proxy::start(global, socket, out.is_json())?;
+                    crate::agent::proxy::start(global.remote.remote()?, socket, out.is_json())?;
                 }
-                let global = &Global {
-                    cache: Some(global.settings()?.start_cache()?),
-                    ..global.clone()
-                };
-                self.metrics.start(global)?;
-                let _served = plugin::start(&global.settings()?, self.docker_plugin.as_deref())?;
-                serve(global, out, !self.no_dns)
+                let mut settings = global.settings()?;
+                settings.start_cache()?;
+                self.metrics.start(&settings)?;
+                let _served = plugin::start(&settings, self.docker_plugin.as_deref())?;
+                serve(settings, out, !self.no_dns)
             }
         }
     }
@@ -235,12 +234,12 @@ fn span(seconds: u64) -> String {
     }
 }
 
-fn serve(global: &Global, out: &Output, with_dns: bool) -> Result<()> {
+fn serve(settings: Settings, out: &Output, with_dns: bool) -> Result<()> {
     let interrupt = Interrupt::install()?;
     let is_json = out.is_json();
     let log = move |event: &Event| say(event, &Output::new(is_json));
-    agent::run(global.settings()?, &interrupt, log, || {
-        if with_dns && let Err(error) = dns::start(global) {
+    agent::run(settings.clone(), &interrupt, log, || {
+        if with_dns && let Err(error) = dns::start(settings) {
             out.warn(&error.to_string());
         }
     })

@@ -1,28 +1,19 @@
-//! `netpipe metrics`, and the same served by the agent.
+//! `netpipe metrics`, and the agent's options for serving them.
 
 use std::fs;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use clap::Args;
-use http_body_util::Full;
-use hyper::body::{Bytes, Incoming};
-use hyper::header::CONTENT_TYPE;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::sync::Semaphore;
 
+use super::Run;
 use super::output::Output;
-use super::{Global, Run};
+use crate::agent;
 use crate::error::{Context as _, Error, Result};
 use crate::observe::metrics;
 use crate::ops::Context;
-use crate::sys::procfile::Files;
-use crate::sys::signal::Interrupt;
+use crate::ops::context::Settings;
 
 /// Print metrics for Prometheus
 ///
@@ -83,17 +74,9 @@ pub struct Served {
     insecure: bool,
 }
 
-/// The scrapes at once; others wait.
-const AT_ONCE: usize = 2;
-
-/// The time in which a request must have come.
-const SOON: Duration = Duration::from_secs(10);
-
-const PAUSE: Duration = Duration::from_secs(1);
-
 impl Served {
     /// Begins to serve, if that was asked for.
-    pub fn start(&self, global: &Global) -> Result<()> {
+    pub fn start(&self, settings: &Settings) -> Result<()> {
         let Some(address) = self.metrics else {
             return Ok(());
         };
@@ -102,87 +85,6 @@ impl Served {
             return Err(Error::usage(open)
                 .hint("listen on 127.0.0.1, or add --insecure if a firewall guards the port"));
         }
-        let cannot = || format!("cannot serve metrics at {address}");
-        let listener = TcpListener::bind(address).or_failed(cannot)?;
-        listener.set_nonblocking(true).or_failed(cannot)?;
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .max_blocking_threads(AT_ONCE)
-            .build()
-            .or_failed(cannot)?;
-        let (global, cadvisor) = (global.clone(), self.cadvisor);
-        std::thread::spawn(move || {
-            if let Err(error) = runtime.block_on(serve(listener, global, cadvisor)) {
-                tracing::error!(%error, "metrics are not served any more");
-            }
-        });
-        Ok(())
+        agent::metrics::start(settings, address, self.cadvisor)
     }
-}
-
-/// The most connections at once.
-const CONNECTIONS: usize = 64;
-
-async fn serve(listener: TcpListener, global: Global, cadvisor: bool) -> std::io::Result<()> {
-    let listener = tokio::net::TcpListener::from_std(listener)?;
-    let free = Arc::new(Semaphore::new(CONNECTIONS));
-    let files = Arc::new(Files::keeping());
-    loop {
-        let Ok(place) = free.clone().acquire_owned().await else {
-            return Ok(());
-        };
-        let Ok((stream, _)) = listener.accept().await else {
-            // There are too many descriptors, which takes a while to change.
-            tokio::time::sleep(PAUSE).await;
-            continue;
-        };
-        let (global, files) = (global.clone(), Arc::clone(&files));
-        let service = service_fn(move |request| {
-            let files = Arc::clone(&files);
-            answer(request, global.clone(), files, cadvisor)
-        });
-        tokio::spawn(async move {
-            let connection = http1::Builder::new()
-                .timer(TokioTimer::new())
-                .header_read_timeout(SOON)
-                .serve_connection(TokioIo::new(stream), service);
-            if let Err(error) = connection.await {
-                tracing::debug!(%error, "a connection of Prometheus");
-            }
-            drop(place);
-        });
-    }
-}
-
-async fn answer(
-    request: Request<Incoming>,
-    global: Global,
-    files: Arc<Files>,
-    cadvisor: bool,
-) -> hyper::Result<Response<Full<Bytes>>> {
-    let (status, text) = match (request.method(), request.uri().path()) {
-        (&Method::GET, "/metrics") => {
-            let work = tokio::task::spawn_blocking(move || {
-                let ctx = global.context(Interrupt::default())?.reading();
-                ctx.await_cache();
-                let text = metrics::write(&ctx, &files, cadvisor);
-                for warning in ctx.warnings() {
-                    tracing::warn!(%warning, "for Prometheus");
-                }
-                text
-            });
-            match work.await {
-                Ok(Ok(text)) => (StatusCode::OK, text),
-                Ok(Err(error)) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
-                Err(_) => (StatusCode::INTERNAL_SERVER_ERROR, "netpipe failed\n".into()),
-            }
-        }
-        (&Method::GET, _) => (StatusCode::NOT_FOUND, "metrics are at /metrics\n".into()),
-        _ => (StatusCode::METHOD_NOT_ALLOWED, "only GET is known\n".into()),
-    };
-    let mut response = Response::new(Full::new(text.into()));
-    *response.status_mut() = status;
-    let kind = hyper::header::HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-    response.headers_mut().insert(CONTENT_TYPE, kind);
-    Ok(response)
 }

@@ -61,8 +61,7 @@ use clap::{ArgAction, Args, CommandFactory, Parser, Subcommand};
 use crate::cli::output::Output;
 use crate::error::Result;
 use crate::ops::Context;
-use crate::ops::context::{HostOptions, Settings};
-use crate::registry::cache::RecordCache;
+use crate::ops::context::HostOptions;
 use crate::spec::options::{by, grammar};
 use crate::spec::shown;
 use crate::sys::patience;
@@ -130,23 +129,6 @@ pub struct Global {
     verbose: u8,
     #[command(flatten)]
     host: HostOptions,
-    /// The agent's cache of the records, for all contexts made from these options.
-    #[arg(skip)]
-    pub(crate) cache: Option<RecordCache>,
-}
-
-impl Global {
-    pub(crate) fn settings(&self) -> Result<Settings> {
-        let cache = self.cache.clone();
-        Ok(Settings {
-            cache,
-            ..self.host.settings()?
-        })
-    }
-
-    pub(crate) fn context(&self, interrupt: Interrupt) -> Result<Context> {
-        self.settings()?.context(interrupt)
-    }
 }
 
 impl Deref for Global {

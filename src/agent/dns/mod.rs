@@ -15,7 +15,6 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::AbortHandle;
 
-use crate::cli::Global;
 use crate::error::{Context as _, Error, Result};
 use crate::ops::context::Settings;
 use crate::ops::dns::{self, Asker, Reply};
@@ -44,7 +43,7 @@ struct Server {
 }
 
 /// Begins to answer beside the agent's other work.
-pub fn start(global: &Global) -> Result<()> {
+pub fn start(mut settings: Settings) -> Result<()> {
     let cannot = || "cannot answer by DNS".to_owned();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -53,7 +52,6 @@ pub fn start(global: &Global) -> Result<()> {
         .or_failed(cannot)?;
     let events = LinkEvents::subscribe_to_all_addresses().or_failed(cannot)?;
     let (changed, changes) = mpsc::channel(1);
-    let mut settings = global.settings()?;
     let host = settings.context(Interrupt::default())?.host;
     let names = CurrentNames::follow(settings.start_cache()?, host, changed.clone());
     std::thread::spawn(move || {
