@@ -279,7 +279,7 @@ pub fn docker_network(host: &str, id: &str) -> Vec<u8> {
     key(["docker", host, id])
 }
 
-/// The far ends of wires in one target: an index from them to the attachments.
+/// The index from the far ends of veth pairs in one target to their attachments.
 pub fn peers(host: &str, target: &Target) -> Vec<u8> {
     key(["peers", host, &target.to_string(), ""])
 }

@@ -307,7 +307,7 @@ impl<'a> Registry<'a> {
         let Some(network) = &record.network else {
             return Err(was_faster());
         };
-        // First, for one that is set aside here may be in use there.
+        // Check the other address spaces first: an address reserved here may be in use there.
         if let Some(taken) = self.taken_elsewhere(&[(record, fresh)])? {
             return Ok(Err(taken));
         }

@@ -97,7 +97,7 @@ impl Registry<'_> {
         self.run(&txn, disk_of(note))
     }
 
-    /// Replaces the note of an address that is set aside and in no use; whether it was the one.
+    /// Replaces the note of an unused reservation if it is `before`, and returns whether it was.
     pub fn change_note(
         &self,
         network: &NetworkName,
@@ -113,7 +113,7 @@ impl Registry<'_> {
         Ok(changed.is_some())
     }
 
-    /// Changes the note of an address that is set aside, whether it is in use or not.
+    /// Changes the note of a reserved address, whether it is in use or not.
     pub fn change_notes(
         &self,
         network: &NetworkName,
@@ -137,7 +137,7 @@ impl Registry<'_> {
         done.map(drop)
     }
 
-    /// Frees an address that is set aside with this note and in no use; whether it was the one.
+    /// Frees an unused reservation if it has this note, and returns whether it did.
     pub fn free_noted(&self, network: &NetworkName, ip: IpAddr, note: &str) -> Result<bool> {
         let is_it =
             |held: &AddressRecord| held.owner.is_none() && held.note.as_deref() == Some(note);
@@ -146,8 +146,8 @@ impl Registry<'_> {
         Ok(freed.is_some())
     }
 
-    /// Frees an address that was set aside; whether it was. One that is in use is left to its
-    /// owner, and freed with him.
+    /// Frees a reserved address, and returns whether it was reserved. One that is in use is left to
+    /// its attachment, and freed with it.
     ///
     /// # Errors
     /// [`Taken`] as the inner error if an attachment has it.

@@ -36,7 +36,7 @@ pub struct Pool<'a> {
     pub network: &'a NetworkSpec,
     /// Addresses known to be taken outside the registry, such as the bridge's.
     pub used: &'a [IpAddr],
-    /// The owner whose addresses may be chosen again.
+    /// The owner whose current addresses may be reused.
     pub own: Option<&'a Owner>,
 }
 

@@ -1,11 +1,11 @@
-//! One address has one holder on a segment, in whichever register it is.
+//! An address has one holder on a segment, across all of the segment's address spaces.
 //!
-//! Addresses are registered under a network's name. Several names may be of one segment: that of
-//! the link, its alternative ones, and those of the networks that are registered for it. So who
-//! reserves an address in one of these registers requires that it is in none of the others.
+//! An address space is the set of addresses recorded under one network name. A segment can have
+//! several: the link's name, its alternative names, and the networks registered for it. So the
+//! transaction that takes an address in one requires that it is in none of the others.
 //!
-//! An address in a named network outside the segment is also in a register of the link on this host:
-//! nobody else on the link would look for it in the network's register.
+//! An address of a network from outside the segment is also recorded in the link's address space on
+//! this host, because no other attachment to the link would look for it in that network.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -76,8 +76,8 @@ impl Names {
         std::iter::once(name).chain(others).cloned().collect()
     }
 
-    /// The one name for the segment of a register: that of the link as the kernel has it, with
-    /// the VLAN if it is another than that of ports without one.
+    /// The canonical name of an address space's segment: the kernel's name of the link, with the
+    /// VLAN unless it is the ports' default.
     fn segment(&self, space: &NetworkName) -> NetworkName {
         let links = self.links.borrow();
         for (name, vlan) in links_in(space) {
@@ -91,7 +91,7 @@ impl Names {
         space.clone()
     }
 
-    /// The registers of this host for a segment, one for each name of its link.
+    /// This host's address spaces for a segment, one for each name of its link.
     fn on_host(&self, segment: &NetworkName, host: &str) -> Vec<NetworkName> {
         let mut all = vec![segment.on_host(host)];
         for (name, vlan) in links_in(segment) {
@@ -103,7 +103,7 @@ impl Names {
         all
     }
 
-    /// The registers that are the links' own on a segment.
+    /// The address spaces named after a segment's link.
     fn own_spaces(&self, segment: &NetworkName) -> Vec<NetworkName> {
         let mut all = vec![segment.clone()];
         for (name, vlan) in links_in(segment) {
@@ -123,7 +123,7 @@ impl Names {
     }
 }
 
-/// The possible parts of a register's name: a link's name, and a VLAN after it.
+/// The ways to split an address space's name into a link and a VLAN.
 fn links_in(space: &NetworkName) -> impl Iterator<Item = (IfName, Option<&str>)> {
     let text = space.as_str();
     let whole = text.parse().ok().map(|name| (name, None));
@@ -140,11 +140,11 @@ fn of_link(name: &IfName, vlan: Option<&str>) -> Option<NetworkName> {
     }
 }
 
-/// An address that must not be in a register beside that in which it is reserved.
+/// An address that must be absent from another address space of its segment.
 struct Elsewhere<'r> {
     space: NetworkName,
     ip: IpAddr,
-    /// The attachment that reserves it; none where it is only set aside.
+    /// The attachment that takes it; none for a plain reservation.
     record: Option<&'r AttachmentRecord>,
     /// Whether it is reserved there as well.
     claims: bool,
@@ -156,7 +156,7 @@ impl Elsewhere<'_> {
     }
 
     /// Whether the existing record is no conflict: a replaced attachment may have been in another
-    /// register, and a reserved address may be used with --reserved.
+    /// address space, and a reserved address may be used with --reserved.
     fn admits(&self, held: &AddressRecord) -> bool {
         self.record.is_some_and(|record| match &held.owner {
             Some(owner) => *owner == record.owner,
@@ -176,7 +176,7 @@ impl Elsewhere<'_> {
 #[derive(Default)]
 pub(super) struct Alone {
     pub compares: Vec<Compare>,
-    /// Reserves them in the registers of this host's links too.
+    /// Records them in the address spaces of this host's links too.
     pub ops: Vec<Op>,
 }
 
@@ -228,13 +228,13 @@ impl<'a> Registry<'a> {
         all
     }
 
-    /// The registers of the segment that a link is, in that VLAN.
+    /// The address spaces of a link's segment in that VLAN.
     pub fn spaces_on(&self, link: &IfName, vlan: Option<VlanId>) -> Result<Vec<NetworkName>> {
         let segment = self.segment(&NetworkName::of_link(link, vlan));
         Ok(self.spaces_among(&segment, &self.bridged()?))
     }
 
-    /// The registers of the segment that a network is on, itself among them.
+    /// The address spaces of a network's segment, including its own.
     pub fn spaces_with(&self, network: &NetworkName) -> Result<Vec<NetworkName>> {
         let bridged = self.bridged()?;
         let mut known = bridged.iter();
@@ -249,7 +249,7 @@ impl<'a> Registry<'a> {
         Ok(all)
     }
 
-    /// The holder of an address on the segment of a network, and its register.
+    /// The holder of an address on a network's segment, with the address space that records it.
     pub fn holder_on(
         &self,
         network: &NetworkName,
@@ -263,8 +263,8 @@ impl<'a> Registry<'a> {
         Ok(None)
     }
 
-    /// The conditions that addresses which are to be set aside are in no other register of a
-    /// network's segment, in `room` for so many.
+    /// At most `room` conditions that the addresses to reserve are in no other address space of a
+    /// network's segment.
     pub(super) fn beside(
         &self,
         network: &NetworkName,
@@ -398,7 +398,7 @@ impl<'a> Registry<'a> {
         Ok(conditions)
     }
 
-    /// The holder of one of the new addresses in another register of its segment.
+    /// The holder of one of the new addresses in another address space of its segment.
     pub(super) fn taken_elsewhere(&self, fresh: &Fresh<'_>) -> Result<Option<Taken>> {
         for one in self.elsewhere(fresh)?.into_iter().flatten() {
             let held = self.holder(&one.space, one.ip)?;
@@ -410,8 +410,8 @@ impl<'a> Registry<'a> {
     }
 }
 
-/// The register that is the own one of an attachment's link, under the name that the record has;
-/// none if nobody else can be there.
+/// The address space named after an attachment's link, as the record spells it; none if the link
+/// cannot be shared.
 pub(super) fn own_space(record: &AttachmentRecord) -> Option<NetworkName> {
     let svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
     match record.kind {
@@ -421,8 +421,8 @@ pub(super) fn own_space(record: &AttachmentRecord) -> Option<NetworkName> {
     }
 }
 
-/// The registers in which the addresses of an attachment may be. That of its link on this host is
-/// named without the VLAN where ports are in that one by default.
+/// The address spaces that may hold an attachment's addresses. The name of the link's space on this
+/// host omits the ports' default VLAN.
 pub(super) fn spaces_of(record: &AttachmentRecord) -> BTreeSet<NetworkName> {
     let Some(network) = &record.network else {
         return BTreeSet::new();

@@ -1,4 +1,4 @@
-//! Finding drift between records and kernel, and putting it right.
+//! Finds and repairs drift between attachment records and the kernel.
 
 use super::change::{recover, repair};
 use super::dhcp::hold;
@@ -22,7 +22,7 @@ pub struct Checked {
     pub drift: Vec<Drift>,
 }
 
-/// Where an attachment was made: those with the same answer are looked at together.
+/// The identity of an attachment's namespace. Attachments that share it are checked with one read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Made {
     target: Target,
@@ -44,7 +44,7 @@ impl Made {
     }
 }
 
-/// A target with its attachments, or why there is nothing to look into.
+/// A target's snapshot and attachments, or the reason why it cannot be read.
 type Looked = std::result::Result<(Inside, Vec<AttachmentRecord>), Drift>;
 
 /// Compares attachments with the kernel. Shared facts are read once, until something is repaired.
@@ -54,7 +54,7 @@ pub struct Checker<'a> {
     is_for_many: bool,
     host: Option<HostView<'a>>,
     target: Option<(Made, Looked)>,
-    /// The engines that do not answer, each with what it was that failed.
+    /// The unreachable engines, each with its error.
     silent: Vec<(Option<String>, String)>,
 }
 
@@ -88,7 +88,7 @@ impl<'a> Checker<'a> {
         Ok(match self.differences(record) {
             Err(error) if matches!(error.kind(), Kind::Interrupted(_)) => return Err(error),
             Err(error) => vec![Drift::Unseen(error.to_string())],
-            // Without its link or its lease, a missing renewal process does not matter.
+            // A missing lease holder matters only if link and lease are intact.
             Ok(drift) if drift.is_empty() && hold::is_missing(self.ctx, record) => {
                 vec![Drift::NoHolder]
             }
@@ -140,7 +140,7 @@ impl<'a> Checker<'a> {
     }
 }
 
-/// The attachments of a target, each with its drift, and with a warning for each unreadable record.
+/// A target's attachments with their drift. Warns about unreadable records.
 pub fn show(ctx: &Context, target: &Target, ifname: Option<&IfName>) -> Result<Vec<Checked>> {
     let registry = ctx.registry()?;
     let name = ctx.recorded(target)?;
@@ -148,7 +148,7 @@ pub fn show(ctx: &Context, target: &Target, ifname: Option<&IfName>) -> Result<V
     let is_asked = |name: &IfName| ifname.is_none_or(|asked| asked == name);
     let mut records = found.records;
     records.retain(|record| is_asked(&record.owner.ifname));
-    // The wires that end here, each under its near end.
+    // Include the veth pairs that end here, under their near ends.
     let is_end = |record: &AttachmentRecord| {
         let peer = record.peer.as_ref();
         peer.is_some_and(|peer| is_asked(&peer.ifname))
@@ -180,7 +180,7 @@ pub fn show(ctx: &Context, target: &Target, ifname: Option<&IfName>) -> Result<V
     records.into_iter().map(checked).collect()
 }
 
-/// The records that a check looks at: all of this host, or one target's.
+/// The records to check: all of this host's, or one target's.
 pub fn records(ctx: &Context, target: Option<&Target>) -> Result<Found> {
     let found = match target {
         Some(target) => {
@@ -230,7 +230,7 @@ fn repair_one(ctx: &Context, seen: &AttachmentRecord) -> Result<()> {
     let record = if record.is_unfinished() {
         match recover::recover(ctx, Some(place), record)?.remaining() {
             Some(recovered) => recovered,
-            // A detach that was begun is finished now.
+            // Recovery finished an interrupted detach.
             None if record.detaching => return Ok(()),
             None => {
                 return Err(Error::failed(

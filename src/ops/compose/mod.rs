@@ -1,14 +1,13 @@
-//! netpipe as a provider for projects of Compose: a bridge, a network, a tunnel and reserved
-//! addresses, created by `up` and removed by `down`.
+//! netpipe as a Compose provider: `up` creates a bridge, a network, a tunnel and reserved
+//! addresses, and `down` removes them.
 //!
-//! Services may share a bridge, a network or a tunnel. The record of each has the objects that it
-//! uses (its claims), and which of them were created for it. Those are removed with the last
-//! service that uses them: a service that leaves hands them on to another one. Objects that are
-//! still in use otherwise when the last service leaves, mostly by attachments, stay with the
-//! record, which is `leaving` then; the detach of the last attachment, or `gc`, removes it.
+//! Services may share a bridge, a network or a tunnel. Each service's record lists the objects that
+//! it uses (its claims), and which of them were created for it. A service that goes down transfers
+//! those to another user; the last one removes them. If an object is still in use then, usually by
+//! attachments, the record stays as `leaving` until the last detach or `gc` removes both.
 //!
-//! All of it happens under one lock of the host, so services that Compose brings up at the same
-//! time see each other's records whole.
+//! One lock per host covers all of this, so services that Compose starts in parallel see each
+//! other's complete records.
 
 mod down;
 mod up;
@@ -28,11 +27,11 @@ use crate::registry::{keys, lifecycle};
 use crate::spec::{ComposeName, IfName, Segment};
 use crate::sys::lock::{self, Lock};
 
-/// Makes what a service asks for, or what is missing of it.
+/// Creates the objects that a service requests, or those that are missing.
 ///
 /// # Errors
-/// A conflict if something of it belongs to others, or if the service is up and asked for
-/// something else; otherwise what failed, with nothing changed.
+/// A conflict if an object belongs to someone else, or if the service is up with other options.
+/// After any other error nothing is changed.
 pub fn up(
     ctx: &Context,
     project: &ComposeName,
@@ -42,7 +41,7 @@ pub fn up(
     while_doing(&format!("cannot bring up `{project}/{service}`"), || {
         let _lock = take_lock(ctx)?;
         let known = known(ctx, project, service)?;
-        // A service that is up keeps the names that it came up with.
+        // A running service keeps the link names with which it came up.
         let wanted = match &known {
             Some(_) => wanted.clone(),
             None => with_link_names(ctx, wanted.clone())?,
@@ -51,7 +50,7 @@ pub fn up(
     })
 }
 
-/// The request of a service, with its links under their recorded names.
+/// A service's request with alternative link names replaced by the recorded ones.
 fn with_link_names(ctx: &Context, mut wanted: Segment) -> Result<Segment> {
     if let Some(bridge) = &mut wanted.bridge {
         bridge.link.name = ctx.link_name(&bridge.link.name)?;
@@ -75,7 +74,7 @@ pub fn down(ctx: &Context, project: &ComposeName, service: &ComposeName) -> Resu
         let Some(record) = known(ctx, project, service)? else {
             return Ok(Down::default());
         };
-        // From here on there is no way back.
+        // The last point at which a signal cancels the command.
         ctx.interrupt.check()?;
         let leaving = down::leaving(ctx, &record)?;
         down::down(&ctx.uninterruptible()?, &leaving)
@@ -91,7 +90,7 @@ pub fn find(
     ctx.registry()?.single(&key)
 }
 
-/// The addresses that are set aside for a service.
+/// The addresses reserved for a service.
 pub fn reserved(ctx: &Context, record: &ComposeRecord) -> Result<Vec<AddressKey>> {
     let Some(claim) = &record.network else {
         return Ok(Vec::new());
@@ -113,8 +112,7 @@ pub fn list(ctx: &Context) -> Result<Vec<ComposeRecord>> {
     Ok(all)
 }
 
-/// Removes what projects that are down left because it was in use; for who has just ended
-/// such a use.
+/// Removes objects that stopped services left because they were in use. Called after a detach.
 pub(super) fn remove_unused(ctx: &Context) -> Result<()> {
     for record in ctx.registry()?.each_compose()?.into_iter().flatten() {
         if record.leaving {
@@ -142,7 +140,7 @@ fn take_lock(ctx: &Context) -> Result<Lock> {
     lock::take(&ctx.state_dir, "compose", "all", &ctx.interrupt)
 }
 
-/// The record of a service, unless it is another host's namespace's.
+/// A service's record; an error if it belongs to another network namespace of this host.
 fn known(
     ctx: &Context,
     project: &ComposeName,
@@ -157,7 +155,7 @@ fn known(
     }
 }
 
-/// Whether it was made in another namespace than the host's one, of this very boot.
+/// Whether the record was created in this boot, but in another network namespace.
 fn is_elsewhere(ctx: &Context, record: &ComposeRecord) -> Result<bool> {
     let made_in = (record.boot_id.as_str(), record.host_cookie);
     Ok(lifecycle::is_elsewhere(
@@ -168,10 +166,10 @@ fn is_elsewhere(ctx: &Context, record: &ComposeRecord) -> Result<bool> {
 
 #[derive(Debug)]
 pub(super) struct Bridge {
-    /// Its index; zero if the host has no link of it.
+    /// The interface index; zero if it is unknown.
     pub index: u32,
     pub ours: bool,
-    /// Whether it stays until it is removed; others go with their last port.
+    /// Whether it is permanent; other bridges are removed with their last port.
     pub stays: bool,
     pub addresses: Vec<ipnetwork::IpNetwork>,
     pub ports: Vec<String>,
@@ -181,7 +179,7 @@ pub(super) fn bridge(ctx: &Context, claim: &BridgeClaim) -> Result<Option<Bridge
     if claim.ovs {
         let found = ovs_bridge::find(ctx, &claim.name)?;
         return Ok(found.map(|found| Bridge {
-            // The daemon makes its link anew when it starts again.
+            // ovs-vswitchd recreates the link at each start, so the index identifies nothing.
             index: 0,
             ours: ovs_owner::is_ours(&found.bridge),
             stays: found.bridge.mark() == Some(OWN_BRIDGE),
@@ -204,8 +202,8 @@ pub(super) fn is_there(ctx: &Context, name: &IfName) -> Result<bool> {
     Ok(links::find(&mut ctx.host_netlink()?, name)?.is_some())
 }
 
-/// Whether the bridge that is there is the one that was made for a record: by its index in the boot
-/// in which it was made, because a bridge's mark names no service.
+/// Whether the existing bridge is the one created for this record. A bridge's mark names no
+/// service, so the interface index and the boot id decide.
 pub(super) fn is_its_own(
     ctx: &Context,
     record: &ComposeRecord,
@@ -216,7 +214,7 @@ pub(super) fn is_its_own(
         return Ok(false);
     }
     if claim.ovs {
-        // The database outlives boots.
+        // Open vSwitch's database survives a reboot.
         return Ok(true);
     }
     let unknown = claim.index == 0 && record.state == State::Pending;

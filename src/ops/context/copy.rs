@@ -1,9 +1,9 @@
-//! A copy of what this host has to know of a shared store, for the time when that does not answer:
-//! at boot, before the network or the members are there.
+//! A local copy of this host's records in a shared store, for when that is unreachable: at boot,
+//! before the network or the members are up.
 //!
-//! The copy is an embedded store in the state directory. [`StandIn`] works on it, and notes beside
-//! each record that it changes what was there before. As soon as the shared store answers, it gets
-//! these changes, each only where the record there is still the noted one.
+//! The copy is an embedded store in the state directory. [`StandIn`] works on it, and saves the
+//! previous value of each record that it changes. Once the shared store answers, these changes are
+//! replayed there, each only if the record still has that previous value.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -26,16 +26,17 @@ use netpipe_store::{Compare, KeyValue, Kv, LocalKv, Op, Revision, Txn};
 
 const DIRECTORY: &str = "copy";
 
-/// The key of the [`Source`]. Those of records are as in the shared store, and begin with a slash.
+/// The key of the [`Source`]. Records have the same keys as in the shared store, which begin with a
+/// slash.
 const SOURCE: &[u8] = b"source";
 
-/// How many changes of one attachment go into a transaction: the client of the store adds to it.
+/// The maximum number of changes per transaction, leaving room for the client's own operations.
 const MOST: usize = MAX_TXN_OPS - 2;
 
-/// Which store the copy is of.
+/// The store that the copy mirrors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Source {
-    /// The addresses of its members, of which some may change.
+    /// Its members' addresses, some of which may change.
     members: Vec<String>,
     prefix: String,
     host: String,
@@ -51,7 +52,7 @@ impl Source {
     }
 }
 
-/// A record that was changed while the shared store did not answer.
+/// A record that was changed while the shared store was unreachable.
 struct Changed {
     key: Vec<u8>,
     before: Option<Vec<u8>>,
@@ -106,8 +107,8 @@ impl HostCopy {
         Ok(own.map(|source| (kv, source.revision)))
     }
 
-    /// Brings the shared store what was changed while it did not answer. Gives how many changes met
-    /// others that were made there; none if there was nothing to bring.
+    /// Replays the offline changes to the shared store. Returns the number of conflicts, or none if
+    /// there was nothing to replay.
     fn bring(&self, shared: &dyn Kv) -> Result<Option<usize>> {
         let Some((kv, _)) = self.open()?.filter(|(kv, _)| has_notes(kv)) else {
             return Ok(None);
@@ -124,8 +125,9 @@ impl HostCopy {
         Ok(Some(refused))
     }
 
-    /// The records in the copy. One that cannot be read, as that of another release, is removed, and so
-    /// is one of another host or store, whose changes nobody would bring.
+    /// The records in the copy. The copy is deleted if it is unreadable, such as one of another
+    /// release, or if it belongs to another host or store, where its changes could never be
+    /// replayed.
     fn all_or_none(&self, kv: &LocalKv) -> Result<Vec<KeyValue>> {
         let is_own =
             source(kv).is_ok_and(|source| source.is_none_or(|source| source.is_same(&self.source)));
@@ -196,10 +198,10 @@ impl HostCopy {
             revision,
             ..self.source.clone()
         };
-        // Last, for the copy may be written in several parts.
+        // Write the source last, since the update may take several transactions.
         ops.push(Op::put(SOURCE, encode(&source)?));
         for part in ops.chunks(MAX_TXN_OPS) {
-            // The next command refreshes entries that a power failure has taken.
+            // No sync: the next command refreshes whatever a power failure loses.
             kv.txn_later(&Txn::all(part.to_vec()))?;
         }
         Ok(())
@@ -211,12 +213,12 @@ fn source(kv: &LocalKv) -> Result<Option<Source>> {
     Ok(found.and_then(|pair| serde_json::from_slice(&pair.value).ok()))
 }
 
-/// Whether the copy has changes that the shared store has not. One that cannot be read has none.
+/// Whether the copy has changes to replay. An unreadable copy has none.
 fn has_notes(kv: &LocalKv) -> bool {
     kv.prefix(NOTES).is_ok_and(|notes| !notes.is_empty())
 }
 
-/// The changes, by the record that each belongs to.
+/// The changes, grouped by the record that they belong to.
 fn changes(kv: &LocalKv) -> Result<BTreeMap<Vec<u8>, Vec<Changed>>> {
     let mut all: BTreeMap<_, Vec<Changed>> = BTreeMap::new();
     for pair in kv.prefix(NOTES)? {
@@ -231,7 +233,7 @@ fn changes(kv: &LocalKv) -> Result<BTreeMap<Vec<u8>, Vec<Changed>>> {
     Ok(all)
 }
 
-/// Makes changes in the shared store, all or none; whether they are made there.
+/// Applies changes to the shared store atomically. Returns whether it has them now.
 fn bring_together(shared: &dyn Kv, changes: &[Changed]) -> Result<bool> {
     let real = || changes.iter().filter(|one| one.before != one.now);
     if real().next().is_none() {
@@ -248,9 +250,9 @@ fn bring_together(shared: &dyn Kv, changes: &[Changed]) -> Result<bool> {
     Ok(are_there)
 }
 
-/// Whether a change is in the shared store all the same: a process may have died after it brought
-/// it. If somebody else has changed the record, that stays, and only gets what is not at odds with
-/// it: in which namespace the link is, and since which boot, only this host can tell.
+/// Whether the shared store already has a change, because a process died after replaying it. If
+/// someone else changed the record, their change wins and only the other fields are merged: only
+/// this host knows the link's namespace and boot.
 fn is_there(shared: &dyn Kv, one: &Changed) -> Result<bool> {
     let theirs = shared.get(&one.key)?;
     if theirs.as_ref().map(|pair| &pair.value) == one.now.as_ref() {
@@ -265,7 +267,7 @@ fn is_there(shared: &dyn Kv, one: &Changed) -> Result<bool> {
     Ok(false)
 }
 
-/// A record with the fields that were changed here and not there; none if it came or went.
+/// Their record with the fields that only this host changed; none if it was created or deleted.
 fn merged(one: &Changed, theirs: &[u8]) -> Option<Vec<u8>> {
     let read = |text: &[u8]| serde_json::from_slice::<Map<String, Value>>(text).ok();
     let (before, now) = (read(one.before.as_ref()?)?, read(one.now.as_ref()?)?);
@@ -282,7 +284,7 @@ fn merged(one: &Changed, theirs: &[u8]) -> Option<Vec<u8>> {
     serde_json::to_vec(&both).ok()
 }
 
-/// The operations that make the records in the copy the wanted ones.
+/// The operations that turn the copy's records into the wanted ones.
 fn difference(there: Vec<KeyValue>, mut wanted: Pairs) -> Vec<Op> {
     let mut ops = Vec::new();
     for pair in there {
@@ -305,11 +307,11 @@ impl LocalCopy for Context {
 }
 
 impl Context {
-    /// Opens the store that many hosts share, or its copy if that is enough and it does not answer.
+    /// Opens the shared store, or its copy if the store is unreachable and the copy is enough.
     pub(crate) fn open_shared(&self, remote: &Remote) -> Result<Box<dyn Kv>> {
         let copy = HostCopy::new(self, remote);
         let is_lost = self.cache.as_ref().is_some_and(|cache| cache.is_lost());
-        // The cache has found the store silent: to ask it again would only take time.
+        // The cache already knows that the store is unreachable, so skip the timeout.
         if self.works_alone
             && (is_lost || self.store_is_silent)
             && let Ok(stand_in) = self.stand_in(&copy, refusal(&copy.source.members.join(", ")))
@@ -355,12 +357,12 @@ impl Context {
         }))
     }
 
-    /// Why nothing new can be recorded, if the shared store did not answer when it was opened.
+    /// The error for new records, if the shared store was unreachable when it was opened.
     pub fn silence(&self) -> Option<Error> {
         self.silent.get().map(|members| refusal(members))
     }
 
-    /// A failure is no reason to refuse what was asked for: the changes stay noted.
+    /// Replays the copy's changes. A failure does not stop the command; they stay for the next one.
     fn catch_up(&self, copy: &HostCopy, shared: &dyn Kv) {
         let brought = copy.bring(shared).and_then(|refused| {
             if refused.is_some() {
@@ -380,8 +382,8 @@ impl Context {
         }
     }
 
-    /// Keeps a copy of what this host has to know when the shared store does not answer, after work
-    /// with that outcome. An older copy serves as well, so a failure is only noted.
+    /// Refreshes the copy after an operation with this outcome. A failure is only logged, since an
+    /// older copy works too.
     pub fn keep_copy<T>(&self, outcome: &Result<T>) {
         let is_silent = |error: &Error| error.kind() == Kind::Unreachable;
         if self.reads_only || pretend::is_on() || outcome.as_ref().is_err_and(is_silent) {

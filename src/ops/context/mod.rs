@@ -51,31 +51,31 @@ use unchanged::Unchanged;
 /// Shows a warning.
 pub type Warn<'a> = &'a dyn Fn(&str);
 
-/// Where netpipe keeps its state on this host, and who it is.
+/// This host's identity and state directory, and the resources that one operation has opened.
 pub struct Context {
     pub state_dir: PathBuf,
     pub host: String,
-    /// The cookie of the namespace that netpipe runs in, the host's.
+    /// The cookie of netpipe's own network namespace, which counts as the host's.
     pub host_cookie: u64,
     pub engine: Option<String>,
-    /// The container that the engine is just starting, if a hook of it runs: the engine keeps it
-    /// locked meanwhile, and cannot be asked.
+    /// In a hook, the container that is starting. The engine keeps it locked and cannot be asked
+    /// about it.
     pub starting: Option<Rc<Starting>>,
-    /// The call of an engine that has netpipe connect a container to one of its networks.
+    /// Set while an engine has netpipe connect a container to one of its networks.
     pub called: Option<Called>,
     pub ovs_db: Option<OvsdbRemote>,
-    /// The store that many hosts share, if one was given: then the state directory has none.
+    /// The shared store, if one is configured. It replaces the embedded one.
     pub remote: Option<Remote>,
     /// The process's cache of the records: see [`Settings::start_cache`].
     pub cache: Option<RecordCache>,
-    /// Whether the work is only to restore what is recorded: it goes on from a local copy while a
-    /// shared store does not answer.
+    /// Whether the work only restores records, and so may use the local copy while a shared store
+    /// is unreachable.
     pub works_alone: bool,
     /// Such work goes to the copy at once, because other work has just waited for the store in vain.
     pub store_is_silent: bool,
-    /// The signals that undo.
+    /// The signals that cancel and roll back the operation.
     pub interrupt: Interrupt,
-    /// Whether the host's name was not given: then its own store records it.
+    /// Whether the host name was not given explicitly, and is saved with the embedded store.
     pub notes_host: bool,
     /// Finds the attach command as it was typed, for a hint.
     pub typed: Cell<Option<typed::Find>>,
@@ -83,7 +83,7 @@ pub struct Context {
     warnings: RefCell<Vec<String>>,
     boot_id: OnceCell<String>,
     pub(super) kv: OnceCell<Box<dyn Kv>>,
-    /// The members of the shared store that does not answer, if the copy stands in for it.
+    /// The unreachable shared store's members, while the copy stands in for it.
     pub(super) silent: OnceCell<String>,
     touched: store::Touched,
     store_id: OnceCell<StoreId>,
@@ -91,15 +91,15 @@ pub struct Context {
     namespaces: OnceCell<HashMap<u64, PathBuf>>,
     pub(super) held: Held,
     pub(super) probes: Probes,
-    /// The last answers of engines, for questions under a lock, by the engine's address and the name
-    /// or id that was asked for; none if there is no such container.
+    /// The engines' last answers, for use under a lock, by the engine's address and the requested
+    /// name or id; none if there is no such container.
     pub(super) engine_answers: RefCell<HashMap<(String, String), Option<Container>>>,
-    /// Alternative names of the links, as far as they were looked up.
+    /// A cache of the links' alternative names.
     pub(crate) names: Names,
 }
 
 impl Context {
-    /// A context; nothing is opened yet.
+    /// Creates a context without opening anything.
     pub fn new(
         state_dir: PathBuf,
         host: Option<String>,
@@ -142,30 +142,30 @@ impl Context {
         })
     }
 
-    /// The same for a command that only reads: it makes no store where there is none. With a cache,
-    /// it reads from memory without asking the store, so it may lag behind and works while that is away.
+    /// Makes the context read-only, so that it creates no store. With a cache it reads from memory,
+    /// so it may lag behind and works while the store is unreachable.
     #[must_use]
     pub fn reading(mut self) -> Self {
         self.reads_only = true;
         self
     }
 
-    /// Has all that is made from now on recorded as this topology's.
+    /// Records everything created from now on as this topology's.
     pub fn work_for(&self, topology: TopologyName) {
         let _ = self.topology.set(topology);
     }
 
-    /// The topology that things are made for; none if they are made by hand.
+    /// The topology being applied; none for single commands.
     pub fn topology(&self) -> Option<&TopologyName> {
         self.topology.get()
     }
 
-    /// The same for what has to be finished: no signal ends it.
+    /// A copy for work that must finish, which no signal interrupts.
     pub fn uninterruptible(&self) -> Result<Self> {
         self.anew(Interrupt::default())
     }
 
-    /// The same with nothing opened yet.
+    /// A copy with the same settings and nothing opened.
     pub fn anew(&self, interrupt: Interrupt) -> Result<Self> {
         let (host, engine) = (Some(self.host.clone()), self.engine.clone());
         let mut new = Self::new(self.state_dir.clone(), host, engine, interrupt)?;
@@ -181,12 +181,12 @@ impl Context {
         Ok(new)
     }
 
-    /// Notes what the user should know of an operation that went on all the same.
+    /// Adds a warning for the user.
     pub fn warn(&self, text: String) {
         self.warnings.borrow_mut().push(text);
     }
 
-    /// The notes since the last time, to be shown.
+    /// Takes the warnings collected since the last call.
     pub fn warnings(&self) -> Vec<String> {
         self.warnings.take()
     }
@@ -201,14 +201,14 @@ impl Context {
         outcome
     }
 
-    /// Does something, unless a signal has arrived.
+    /// Runs `work` unless a signal has arrived.
     pub fn unless_stopped<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
         self.interrupt.check()?;
         work()
     }
 
-    /// The files of this machine's other network namespaces by their cookies, as they were when the
-    /// first was looked for: to look into all of them takes a while.
+    /// The files of this machine's other network namespaces, by cookie. The scan is slow, so it is
+    /// cached from the first call.
     pub fn namespaces(&self) -> &HashMap<u64, PathBuf> {
         self.namespaces.get_or_init(elsewhere::by_cookie)
     }
@@ -221,7 +221,7 @@ impl Context {
         Ok(self.boot_id.get_or_init(|| id))
     }
 
-    /// The store, opened when first asked for.
+    /// The store, opened on first use.
     pub fn kv(&self) -> Result<&dyn Kv> {
         if self.kv.get().is_none() {
             let _ = self.kv.set(self.open()?);
@@ -255,8 +255,8 @@ impl Context {
         Ok(self.through_cache(Box::new(kv)))
     }
 
-    /// Notes under which name the host is in its own store. Without the note, the records tell it
-    /// as long as there are any.
+    /// Saves the host's name in the embedded store's directory. Without it the name can be inferred
+    /// only while there are records.
     fn note_host(&self) {
         if self.notes_host
             && let Err(error) = host_note::write(&self.state_dir, &self.host)
@@ -265,13 +265,13 @@ impl Context {
         }
     }
 
-    /// Whether the store is one that many hosts share.
+    /// Whether the store is shared.
     pub fn is_remote(&self) -> bool {
         self.remote.is_some()
     }
 
-    /// The id of the store, which the marks of its links name. A command that only reads
-    /// makes none where there is none, and shows one that might be chosen.
+    /// The store's id, which its links' marks contain. A read-only command creates none, and uses a
+    /// random one if it is missing.
     pub fn store_id(&self) -> Result<StoreId> {
         if let Some(known) = self.store_id.get() {
             return Ok(*known);
@@ -301,12 +301,12 @@ impl Context {
         }
     }
 
-    /// The database of this host's Open vSwitch, whether it is there or not.
+    /// The address of this host's Open vSwitch database, whether it exists or not.
     pub fn ovs_db(&self) -> OvsdbRemote {
         ovs::find(self.ovs_db.as_ref())
     }
 
-    /// Whether this host shows any sign of an Open vSwitch.
+    /// Whether this host shows any sign of Open vSwitch.
     pub fn has_switch(&self) -> bool {
         ovs::is_there(self.ovs_db.as_ref())
     }
@@ -324,11 +324,12 @@ impl Context {
         })
     }
 
-    /// The engine that a record names, if something listens there, and otherwise this command's.
+    /// The record's engine if it is listening, and otherwise this command's.
     pub(super) fn engine_of(&self, record: &AttachmentRecord) -> Result<Engine> {
         let own = self.engine();
         let is_own = |made: &&str| own.as_ref().is_ok_and(|own| own.address() == **made);
-        // A hook reads the files of its engine, which has the container or says nothing of it.
+        // A hook can only read its own engine's files, which either describe the container or prove
+        // nothing.
         let made = record.engine.as_deref();
         let made = made.filter(|made| self.starting.is_none() && !is_own(made));
         match made.map(|made| Engine::connect(Some(made))) {
@@ -337,7 +338,6 @@ impl Context {
         }
     }
 
-    /// The container engine.
     pub fn engine(&self) -> Result<Engine> {
         let url = self.engine.as_deref();
         match &self.starting {
@@ -378,8 +378,8 @@ impl Context {
         records.ok()?.into_iter().find_map(|record| record.sandbox)
     }
 
-    /// Reads what will be needed, if the store is there: about as long as an engine takes for an
-    /// answer. Errors are reported on use.
+    /// Opens an existing store while the engine is being asked, which takes about as long. Errors
+    /// are reported on use.
     fn read_ahead(&self) {
         let there = self.is_remote() || self.state_dir.join(FILE_NAME).exists();
         if self.reads_only || self.kv.get().is_some() || !there {
@@ -388,7 +388,7 @@ impl Context {
         if !self.is_remote()
             && let Ok(kv) = LocalKv::open(&self.state_dir)
         {
-            // Not while others keep it locked: then it is waited for once, when it is used.
+            // Do not wait for the store's lock here; the first real use does.
             let kv = kv.lock_wait(Duration::ZERO);
             let _ = kv.get(b"/");
             self.note_host();
@@ -408,8 +408,8 @@ impl Context {
 }
 
 impl Context {
-    /// The name under which a target is recorded: its own, or that of the container which
-    /// has this id, id prefix or new name. For those that need not be there any more.
+    /// The name under which a target is recorded: its own, or that of the container with this id,
+    /// id prefix or new name. The target need not exist any more.
     pub fn recorded(&self, target: &Target) -> Result<Target> {
         let Target::Container(text) = target else {
             return Ok(canonical(target));
@@ -461,7 +461,7 @@ impl Context {
         Ok(found.map(|record| record.owner.target))
     }
 
-    /// The owner that an interface of a target is in the records.
+    /// The record owner for a target's interface on this host.
     pub fn owner(&self, target: &Target, ifname: &IfName) -> Owner {
         Owner {
             host: self.host.clone(),

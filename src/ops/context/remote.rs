@@ -1,4 +1,4 @@
-//! A store that many hosts share.
+//! The settings of a shared store.
 
 use std::ffi::OsString;
 use std::path::{Path, absolute};
@@ -9,15 +9,15 @@ use crate::registry::keys;
 use netpipe_store::local::taken::{socket, was_taken};
 use netpipe_store::{Access, Kv, KvUrl};
 
-/// How long a shared store may take to answer who can do without it, and one of its members to take a
-/// connection: a container waits for that when it starts.
+/// The answer and connect timeouts for callers that can do without the store. They are short
+/// because a starting container waits for them.
 pub(super) const SOON: Duration = Duration::from_secs(3);
 const SOON_DIALLED: Duration = Duration::from_secs(1);
 
-/// The variable of the user's password.
+/// The environment variable with the store user's password.
 pub const PASSWORD: &str = "NETPIPE_KV_PASSWORD";
 
-/// Where the shared store is, who asks, and which part of it is netpipe's.
+/// The shared store's endpoints, credentials and key prefix.
 #[derive(Debug, Clone)]
 pub struct Remote {
     pub access: Access,
@@ -26,8 +26,7 @@ pub struct Remote {
 }
 
 impl Remote {
-    /// The member on this host that has taken over the store of a state directory; none if none
-    /// has.
+    /// The member on this host that has taken over a state directory's store, if any.
     pub fn of_host(state_dir: &Path) -> Option<Self> {
         let taken = was_taken(state_dir);
         let path = taken.then(|| absolute(socket(state_dir)).ok()).flatten()?;
@@ -40,7 +39,7 @@ impl Remote {
         self.access.open(&self.prefix, keys::mark(host))
     }
 
-    /// The same for a caller that can do without it.
+    /// Opens the store with short timeouts, for a caller that can do without it.
     pub fn open_soon(&self, host: &str) -> Result<Box<dyn Kv>> {
         let mut access = self.access.clone();
         access.dial_timeout = access.dial_timeout.min(SOON_DIALLED);
@@ -48,8 +47,7 @@ impl Remote {
         access.open(&self.prefix, keys::mark(host))
     }
 
-    /// The options that name it, for another process that stands in another directory; the
-    /// password is not among them.
+    /// The command line options for this store, with absolute paths and without the password.
     pub fn words(&self) -> Result<Vec<OsString>> {
         let Access {
             endpoints,

@@ -1,7 +1,6 @@
-//! The names of attached containers, as the agent answers them by DNS (RFC 1035).
+//! The names of attached containers, which the agent serves by DNS (RFC 1035).
 //!
-//! All hosts that share a store know the same names. A name is that of the container, alone or before the
-//! name of a network.
+//! All hosts that share a store know the same names. A name is `CONTAINER` or `CONTAINER.NETWORK`.
 
 pub mod docker;
 mod names;
@@ -28,16 +27,16 @@ use crate::resolve::Starting;
 use crate::spec::{IfName, NetworkSpec};
 use crate::sys::link::Link;
 
-/// Whether this process answers them.
+/// Whether this process serves DNS.
 pub static ANSWERS: AtomicBool = AtomicBool::new(false);
 
-/// The label that leaves a container its DNS servers, if it is `false`.
+/// A container with this label set to `false` keeps its own DNS servers.
 pub const LABEL: &str = "netpipe.dns";
 
-/// Whether a bridge is that of a container engine, which may want to answer there itself.
+/// Whether a bridge belongs to a container engine, which may run its own DNS server there.
 fn is_engines(name: &str) -> bool {
     let known = ["cni-", "docker", "podman", "virbr"];
-    // Docker calls those of its networks by their ids.
+    // Docker names a network's bridge after the network's id.
     let is_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     known.iter().any(|start| name.starts_with(start)) || name.strip_prefix("br-").is_some_and(is_id)
 }
@@ -67,7 +66,7 @@ pub fn servers(ctx: &Context) -> Result<Vec<(IfName, IpNetwork)>> {
     Ok(servers)
 }
 
-/// The host's own servers, without this one.
+/// The host's DNS servers, without `own`.
 pub fn upstream(own: IpAddr) -> Vec<IpAddr> {
     let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let mut all = resolver::servers(&text);
@@ -75,7 +74,7 @@ pub fn upstream(own: IpAddr) -> Vec<IpAddr> {
     all
 }
 
-/// The addresses of a bridge; none of another link.
+/// The addresses of a bridge; empty for any other link.
 fn held_by(ctx: &Context, link: &IfName) -> Vec<IpNetwork> {
     let read = || {
         let mut netlink = ctx.host_netlink().ok()?;
@@ -91,24 +90,24 @@ fn held_by(ctx: &Context, link: &IfName) -> Vec<IpNetwork> {
     read().unwrap_or_default()
 }
 
-/// The first of these that is in a subnet of an attachment.
+/// The first server whose subnet contains an address of the attachment.
 fn near(record: &AttachmentRecord, servers: &[IpNetwork]) -> Option<IpAddr> {
     let own = record.own_addresses();
     let is_near = |server: &&IpNetwork| own.iter().any(|own| server.contains(own.ip()));
     servers.iter().find(is_near).map(IpNetwork::ip)
 }
 
-/// The server that an attachment reaches, if the agent answers there.
+/// The agent's address, if the attachment can reach it.
 pub fn server_for(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
     let server = near(record, &held_by(ctx, &record.link))?;
     await_answer(ctx, server);
-    // A firewall or a VLAN may be in between, so the container itself has to ask.
+    // A firewall or a VLAN may be in the way, so query from inside the container.
     let place = ctx.place(&record.owner.target, None).ok()?;
     let is_reached = place.netns.run(|| is_served(server)).ok()?;
     is_reached.then_some(server)
 }
 
-/// How long a container's start waits for the agent to answer on a bridge that has just come into use.
+/// How long a starting container waits for the agent to listen on a newly used bridge.
 const BEGINS: Duration = Duration::from_secs(1);
 
 fn await_answer(ctx: &Context, server: IpAddr) {
@@ -127,7 +126,7 @@ fn await_answer(ctx: &Context, server: IpAddr) {
     ctx.warn(format!("the agent does not answer DNS at {server}"));
 }
 
-/// Has a container that is just starting ask the agent first, unless it was given other servers.
+/// Lists the agent first in a starting container's resolv.conf, unless it has its own DNS servers.
 pub fn prefer(ctx: &Context, starting: &Starting, records: &[&AttachmentRecord]) {
     let Some(file) = &starting.resolv_conf else {
         return;

@@ -13,7 +13,7 @@ use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, Target};
 
-/// An address of a container, with what it is called.
+/// A container's address with its name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Named {
     pub name: String,
@@ -70,7 +70,7 @@ impl<K: Ord + Clone, V: PartialEq> Index<K, V> {
     }
 }
 
-/// What a target is called; none of a process or a file.
+/// A target's DNS name; none for a process or a file.
 fn name_of(target: &Target) -> Option<String> {
     let name = match target {
         Target::Container(name) | Target::Netns(name) => name.as_str(),
@@ -161,7 +161,7 @@ impl Names {
         self.docker_at(address)?.as_ref()
     }
 
-    /// Whether Docker had not yet told where the container with this address is.
+    /// Whether Docker has yet to report the sandbox of the container with this address.
     pub fn awaits_docker(&self, address: IpAddr) -> bool {
         self.docker_at(address) == Some(&None)
     }
@@ -178,7 +178,7 @@ impl Names {
                 .filter(is_near)
                 .map(|one| &one.network)
                 .collect();
-            // With the addresses of the other family there.
+            // Matching by network includes the other address family.
             let own = |one: &&Named| networks.is_empty() || networks.contains(&&one.network);
             return Some(all.filter(own).collect());
         }

@@ -1,4 +1,4 @@
-//! The containers that have Docker's addresses, as the notes of the addresses tell them.
+//! The containers that hold Docker's addresses, as recorded in the reservations' notes.
 
 use std::net::IpAddr;
 
@@ -14,7 +14,7 @@ use crate::spec::NetworkName;
 
 pub(crate) type Held = (IpAddr, Holder);
 
-/// The addresses of this host's containers in a register.
+/// The addresses of this host's containers in an address space.
 pub(crate) fn held_in(ctx: &Context, network: &NetworkName) -> Result<Vec<Held>> {
     ctx.addresses(|all| held_among(all, &ctx.host, network))
 }
@@ -25,7 +25,7 @@ fn held_among(all: &Addresses, host: &str, network: &NetworkName) -> Vec<Held> {
     own.collect()
 }
 
-/// Notes for which container an address is, once Docker has told it.
+/// Records an address's container, once Docker has reported it.
 pub(crate) fn identify(
     ctx: &Context,
     (network, ip): (&NetworkName, IpAddr),
@@ -40,7 +40,7 @@ pub(crate) fn identify(
         };
         Some(holder.note(&ctx.host))
     })?;
-    // Before Docker 28, nobody knows at a start which address the container had before.
+    // Free its previous address: before Docker 28, that is unknown when the container starts.
     let now = ctx.registry()?.holder(network, ip)?;
     let now = now.and_then(|held| Holder::of(&ctx.host, &held.note?));
     let Some(now) = now else { return Ok(()) };
@@ -50,7 +50,7 @@ pub(crate) fn identify(
     free(ctx, network, &old)
 }
 
-/// For whom Docker has just got an address from netpipe; none if a link has it already.
+/// The holder of an address that Docker has just been given; none if a link has it already.
 pub(crate) fn newcomer(ctx: &Context, network: &NetworkName, ip: IpAddr) -> Result<Option<Holder>> {
     let held = ctx.registry()?.holder(network, ip)?;
     let unused = held.filter(|held| held.owner.is_none());
@@ -58,14 +58,14 @@ pub(crate) fn newcomer(ctx: &Context, network: &NetworkName, ip: IpAddr) -> Resu
     Ok(holder.filter(|one| one.uses))
 }
 
-/// Frees what a removed container has had, in all networks.
+/// Frees a removed container's addresses in all networks.
 pub fn forget(ctx: &Context, id: &str) -> Result<()> {
     let is_its = |one: &Holder| !one.id.is_empty() && id.starts_with(&one.id);
     let mut all = all_held(ctx)?;
     all.iter_mut()
         .for_each(|(_, held)| held.retain(|(_, one)| is_its(one)));
     let is_used = |(_, held): &(NetworkName, Vec<Held>)| held.iter().any(|(_, one)| one.uses);
-    // Docker told its end for each that it released. Of the others, another may have one by now.
+    // Docker released the unused ones itself. Any other may belong to a new container by now.
     let there = match all.iter().any(is_used) {
         true => ctx.engine()?.listed(&ctx.interrupt),
         false => Some(Vec::new()),
@@ -77,7 +77,7 @@ pub fn forget(ctx: &Context, id: &str) -> Result<()> {
     Ok(())
 }
 
-/// The addresses of this host's containers in all registers.
+/// The addresses of this host's containers in all address spaces.
 fn all_held(ctx: &Context) -> Result<Vec<(NetworkName, Vec<Held>)>> {
     let networks = network::list(ctx)?;
     ctx.addresses(|all| {
@@ -86,29 +86,29 @@ fn all_held(ctx: &Context) -> Result<Vec<(NetworkName, Vec<Held>)>> {
     })
 }
 
-/// Whether no container has an address, by Docker's own list.
+/// Whether Docker's list shows that no container has the address.
 fn is_free(there: Option<&[Listed]>, ip: IpAddr) -> bool {
     there.is_some_and(|there| !there.iter().any(|one| one.addresses.contains(&ip)))
 }
 
-/// An address that no container has, given to one that nobody knows: Docker may not have heard the
-/// answer, or is about to use it.
+/// An unused address that was given to an unidentified container. Docker may have missed the
+/// answer, or may be about to use it.
 pub type Unheard = (NetworkName, IpAddr, String);
 
-/// Frees what containers have that were removed while nobody listened to Docker, and the `unheard`
-/// that still are. Gives all of these.
+/// Frees the addresses of containers that were removed while no agent followed Docker's events, and
+/// those of `unheard` that are still unused. Returns the newly unheard ones.
 pub fn collect(ctx: &Context, unheard: &[Unheard]) -> Result<Vec<Unheard>> {
     let mut all = all_held(ctx)?;
     all.retain(|(_, held)| !held.is_empty());
     if all.is_empty() {
         return Ok(Vec::new());
     }
-    // Asked after the addresses were read: a container is there before it has one.
+    // Ask Docker after reading the addresses: a container exists before it has one.
     let mut engine = ctx.engine()?;
     if engine.abilities(&ctx.interrupt)?.is_podman() {
         return Ok(Vec::new());
     }
-    // Before and after, for one may start meanwhile.
+    // Read the starting containers before and after, since one may start meanwhile.
     let mut starting = created::ids();
     let there = engine.listed(&ctx.interrupt);
     let there = there.ok_or_else(|| Error::unreachable("Docker does not answer"))?;
@@ -122,7 +122,7 @@ pub fn collect(ctx: &Context, unheard: &[Unheard]) -> Result<Vec<Unheard>> {
     Ok(still)
 }
 
-/// Frees addresses of which nobody knows whose they are, if they were unheard before; gives the others.
+/// Frees unidentified addresses that were already unheard at the last pass, and returns the others.
 fn free_unheard(
     ctx: &Context,
     (network, held): (&NetworkName, &[Held]),
@@ -143,7 +143,7 @@ fn free_unheard(
     Ok(still)
 }
 
-/// Frees what removed containers had, and notes which have only stopped: those keep theirs.
+/// Frees the addresses of removed containers, and marks those of stopped ones as kept.
 fn free_unused(
     ctx: &Context,
     (network, mut held): (&NetworkName, Vec<Held>),
@@ -170,7 +170,8 @@ pub(crate) fn free(ctx: &Context, network: &NetworkName, held: &[Held]) -> Resul
     held.iter().try_for_each(|one| free_one(ctx, network, one))
 }
 
-/// Notes another holder of an address that is in no use; whether it was still that of `before`.
+/// Transfers an address that no link has to another holder, if `before` still has it. Returns
+/// whether it did.
 pub(crate) fn pass_on(
     ctx: &Context,
     (network, ip): (&NetworkName, IpAddr),
@@ -181,7 +182,7 @@ pub(crate) fn pass_on(
     ctx.registry()?.change_note(network, ip, (&before, &after))
 }
 
-/// Frees an address unless another container has it since.
+/// Frees an address unless it has another holder by now.
 pub(crate) fn free_one(ctx: &Context, network: &NetworkName, (ip, holder): &Held) -> Result<()> {
     let note = holder.note(&ctx.host);
     ctx.registry()?.free_noted(network, *ip, &note).map(drop)

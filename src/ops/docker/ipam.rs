@@ -1,8 +1,8 @@
-//! Addresses for Docker's own networks, whatever driver makes their links.
+//! The IPAM driver for Docker's networks, whichever driver creates their links.
 //!
-//! Docker does not say for which container it asks. A container that starts is known by runc's process
-//! in it; so it gets the address again that it had, or that the one before it of the same name had. An
-//! address is kept until its container is removed.
+//! Docker does not say for which container it requests an address. netpipe recognises a starting
+//! container by runc's process in it, and gives it its previous address, or that of the previous
+//! container of that name. An address is kept until its container is removed.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};
@@ -28,53 +28,53 @@ use crate::spec::{
     check_host_address,
 };
 
-/// How often an address is chosen again when somebody else has it.
+/// The number of attempts when a chosen address turns out to be taken.
 const TRIES: u32 = 64;
 
-/// The fewest addresses of a subnet of which one is kept for a router.
+/// In a subnet with more addresses than this, one is kept free for a router.
 const LEAST: usize = 7;
 
-/// The register and the addresses of a network of Docker's, as Docker names them to netpipe.
+/// A Docker network's address space and subnet, which Docker passes back as the pool id.
 #[derive(Debug, Clone)]
 pub struct Pool {
     pub network: NetworkName,
     pub subnet: IpNetwork,
     /// The part of the subnet from which addresses are chosen.
     pub range: Option<IpNetwork>,
-    /// Tells apart the networks of Docker's that have one subnet.
+    /// Distinguishes Docker networks that share a subnet.
     pub token: String,
 }
 
-/// What Docker says of the container for which it asks for an address.
+/// What Docker says about the container in an address request.
 #[derive(Debug, Default)]
 pub struct Asker<'a> {
-    /// The address that it must have (`--ip`).
+    /// The fixed address (`--ip`).
     pub ip: Option<IpAddr>,
     pub name: Option<&'a str>,
     pub mac: Option<Mac>,
 }
 
-/// The same of one network of Docker's, and one family.
+/// The held addresses of one Docker network and subnet.
 fn held(ctx: &Context, pool: &Pool) -> Result<Vec<Held>> {
     let mut held = held_in(ctx, &pool.network)?;
     held.retain(|(ip, holder)| holder.token == pool.token && pool.subnet.contains(*ip));
     Ok(held)
 }
 
-/// The pool for a new network: in the register that is named, in the one that has the subnet, or else
-/// in a new one, under the name of the host's link in that subnet if there is one.
+/// The pool for a new Docker network. It uses the named network, or the one that has the subnet, or
+/// else a new one, named after the host's link in that subnet if there is one.
 pub fn request_pool(
     ctx: &Context,
     named: Option<&NetworkName>,
     subnet: Option<IpNetwork>,
     range: Option<IpNetwork>,
 ) -> Result<Pool> {
-    // Docker before 27 asks again for ever if a subnet that it has not named does not suit it.
+    // Docker before 27 retries for ever if it dislikes a subnet that it did not name.
     let subnet = subnet.ok_or_else(|| Error::usage("no subnet is given").hint("give --subnet"))?;
     let token = format!("{:08x}", RandomState::new().hash_one(()) as u32);
     for _ in 0..TRIES {
         let network = find_space(ctx, named, subnet)?;
-        // Another host may have removed its last network there a moment ago, and the register with it.
+        // Another host may just have removed the address space with its last Docker network.
         if address_space::hold(ctx, &network, &token)? {
             return Ok(Pool {
                 network,
@@ -102,7 +102,7 @@ fn find_space(
     }
 }
 
-/// The gateway of a network. Every host asks for it, and gets the same one.
+/// A network's gateway. Every host requests it and gets the same one.
 pub fn gateway(ctx: &Context, pool: &Pool, wanted: Option<IpAddr>) -> Result<IpNetwork> {
     let spec = ipam::network(ctx, &pool.network)?;
     let mut known = spec.gateways.iter().filter(|ip| pool.subnet.contains(**ip));
@@ -127,13 +127,13 @@ fn first_free(ctx: &Context, pool: &Pool, spec: &NetworkSpec) -> Result<IpAddr> 
     found.ok_or_else(|| Error::conflict(format!("{} has no free address", pool.subnet)))
 }
 
-/// An address that no container gets (`--aux-address`).
+/// Excludes an address from allocation (`--aux-address`).
 pub fn auxiliary(ctx: &Context, pool: &Pool, ip: IpAddr) -> Result<IpNetwork> {
     keep_off(ctx, pool, ip, false)?;
     in_subnet(&ipam::network(ctx, &pool.network)?, &pool.network, ip)
 }
 
-/// Notes in the network that an address is not to be given out.
+/// Excludes an address in the network's record, unless it is in use.
 fn keep_off(ctx: &Context, pool: &Pool, ip: IpAddr, is_gateway: bool) -> Result<()> {
     let records = ctx.registry()?.network_records()?;
     let Some((_, before)) = records.into_iter().find(|(name, _)| *name == pool.network) else {
@@ -154,11 +154,12 @@ fn keep_off(ctx: &Context, pool: &Pool, ip: IpAddr, is_gateway: bool) -> Result<
     address_space::keep_off(ctx, &pool.network, &pool.token, ip, is_gateway)
 }
 
-/// The container that Docker is starting, which today's Docker names. It is sure if only one starts;
-/// of several, one that was in this network before is meant rather than one that may be in another.
+/// Identifies the container that Docker is starting; recent versions name it. Otherwise it is
+/// certain only if just one is starting. Of several, one that was in this network before is
+/// preferred.
 fn starting(ctx: &Context, pool: &Pool, held: &[Held], asker: &Asker<'_>) -> Holder {
     let named = asker.name;
-    // A container that must have its address asks for that one.
+    // A container with a fixed address would have requested it.
     let asks_otherwise = |one: &Holder| one.fixed && asker.ip.is_none() && named.is_none();
     let is_other = |one: &Holder| one.uses || asks_otherwise(one);
     let mut ids = created::ids();
@@ -193,11 +194,11 @@ fn starting(ctx: &Context, pool: &Pool, held: &[Held], asker: &Asker<'_>) -> Hol
     }
 }
 
-/// Whether Docker answers questions. When it starts, it takes them and answers none until its
-/// containers have started again, and these need their addresses for that.
+/// Whether Docker's API responds. A starting daemon accepts requests but answers none until its
+/// containers have restarted, and those need their addresses first.
 static ANSWERS: AtomicBool = AtomicBool::new(false);
 
-/// Docker has begun to tell of its containers.
+/// Notes that Docker's API has begun to respond.
 pub fn docker_answers() {
     ANSWERS.store(true, Ordering::Relaxed);
 }
@@ -212,8 +213,8 @@ fn listed(ctx: &Context, key: &str, values: &[String]) -> Option<Vec<Listed>> {
     found
 }
 
-/// The short id and the name of the only one of these containers that is Docker's: Podman, Kubernetes
-/// and other daemons of the host use runc too. Docker answers this also while it starts one.
+/// The short id and name of the only Docker container among these ids. Podman, Kubernetes and other
+/// daemons use runc too. Docker answers this query even while it starts a container.
 fn only_own(ctx: &Context, ids: &[String]) -> Option<(String, String)> {
     let Some(known) = listed(ctx, "id", ids) else {
         return (ids.len() == 1).then(|| (ids[0].clone(), String::new()));
@@ -232,14 +233,15 @@ fn id_of(ctx: &Context, name: &str) -> Option<String> {
     id.get(..created::SHORT).map(Into::into)
 }
 
-/// The address that a container has kept, with its holder before and from now on.
+/// The address that a container has kept, with its old and new holder.
 fn kept<'h>(held: &'h [Held], starting: &Holder, asker: &Asker<'_>) -> Option<(&'h Held, Holder)> {
     let (wanted, named) = (asker.ip, asker.name);
     let is_again = |one: &Holder| named.is_some() && !one.id.is_empty() && one.id == starting.id;
     let is_own = |(ip, one): &&Held| match wanted {
-        // Who asks for an address that is kept is the one for whom it is, unless Docker tells another.
+        // A request for a kept address comes from its holder, unless Docker names another
+        // container.
         Some(wanted) => !one.uses && wanted == *ip && (named.is_none() || one.is(starting)),
-        // One that Docker names may ask again: it did not get the first answer.
+        // A named container may ask again if it missed the first answer.
         None => one.is(starting) && (!one.uses || is_again(one)),
     };
     let own = held.iter().find(is_own)?;
@@ -254,8 +256,8 @@ fn kept<'h>(held: &'h [Held], starting: &Holder, asker: &Asker<'_>) -> Option<(&
     Some((own, holder))
 }
 
-/// The address that a container has kept, which is its own again from now on. Without one: what all hold,
-/// and who asks.
+/// Gives a container its kept address back. If it has none, returns all held addresses and the
+/// requester.
 fn take_kept(
     ctx: &Context,
     pool: &Pool,
@@ -270,13 +272,13 @@ fn take_kept(
         if pass_on(ctx, (&pool.network, *ip), before, &holder)? {
             return Ok(ControlFlow::Break(*ip));
         }
-        // Another one that starts at this moment was taken for the same container, and was first: the next
-        // look tells them apart.
+        // A concurrently starting container was mistaken for the same one and won. The next round
+        // tells them apart.
     }
     Err(Error::failed("the addresses of the network change all the time").hint("try again"))
 }
 
-/// The addresses that were given lately, perhaps without knowing to whom.
+/// Recently allocated addresses, whose container may be unknown.
 static GIVEN: Mutex<Vec<(NetworkName, IpAddr)>> = Mutex::new(Vec::new());
 
 fn given() -> MutexGuard<'static, Vec<(NetworkName, IpAddr)>> {
@@ -287,22 +289,23 @@ pub fn has_given() -> bool {
     !given().is_empty()
 }
 
-/// An address for a container: the one that is wanted, the one that it had, or a free one.
+/// An address for a container: the requested one, its previous one, or a free one.
 pub fn request_address(ctx: &Context, pool: &Pool, asker: &Asker<'_>) -> Result<IpNetwork> {
     let address = address_for(ctx, pool, asker)?;
     given().push((pool.network.clone(), address.ip()));
     Ok(address)
 }
 
-/// Puts a container's name to those of its addresses that were given without one. Where
-/// netpipe makes no link for them, nothing else tells whose they are.
+/// Adds a container's name to its addresses that were allocated without one. If netpipe creates no
+/// link for them, nothing else shows their owner.
 pub fn name_addresses(ctx: &Context, container: &str) -> Result<()> {
     let lately = given().clone();
     let mut found = None;
     for (network, ip) in lately {
-        // An id without a name is a guess from the time when Docker did not answer.
+        // An id without a name is a guess from when Docker's API did not respond.
         if newcomer(ctx, &network, ip)?.is_some_and(|holder| holder.name.is_empty()) {
-            // Docker tells of a connection before its list has the address; to inspect waits for that.
+            // Docker sends the connect event before its list has the address; an inspect call waits
+            // for it.
             let found: &Endpoints = match &found {
                 Some(found) => found,
                 None => found.insert(ctx.engine()?.endpoints(container, &ctx.interrupt)?),
@@ -312,7 +315,7 @@ pub fn name_addresses(ctx: &Context, container: &str) -> Result<()> {
             }
             identify(ctx, (&network, ip), (&found.id, &found.name))?;
         }
-        // One entry, for the address may have been given again meanwhile.
+        // Remove only one entry, since the address may have been allocated again meanwhile.
         let mut left = given();
         if let Some(at) = left.iter().position(|one| one.0 == network && one.1 == ip) {
             left.remove(at);
@@ -366,7 +369,7 @@ fn choose(
     let mut beside: Vec<_> = ctx.addresses(|all| all.spaces_in(pool.subnet).cloned().collect())?;
     beside.retain(|space| !networks.iter().any(|(name, _)| name == space));
     if !spec.gateways.iter().any(|ip| pool.subnet.contains(*ip)) {
-        // Most people have their router there.
+        // Skip the first address, where most networks have their router.
         let first = pool.subnet.iter().nth(1);
         used.extend(first.filter(|_| pool.subnet.iter().nth(LEAST).is_some()));
     }
@@ -383,8 +386,8 @@ fn choose(
         };
         let Some(chosen) = chosen.first() else { break };
         match network::reserve(ctx, &pool.network, chosen.ip(), Some(&note)) {
-            // It is this container's before the neighbours are asked, which takes a while: others that
-            // start at the same moment choose another one.
+            // Reserve before the slow probe, so that containers which start concurrently choose
+            // another address.
             Ok(()) => {
                 let ip = chosen.ip();
                 let is_used = link_towards(ctx, ip).and_then(|by| neighbours::is_used(ctx, ip, by));
@@ -402,8 +405,8 @@ fn choose(
     Err(Error::failed("the chosen addresses are all in use").hint("try again, or give --ip"))
 }
 
-/// An address that a stopped container has kept, once there is no other: it gets another one when it
-/// starts again, unless it must have this one.
+/// Takes a stopped container's address when the pool is full, unless it is fixed. That container
+/// gets another at its next start.
 fn inherited(
     ctx: &Context,
     pool: &Pool,
@@ -419,7 +422,7 @@ fn inherited(
     Ok(None)
 }
 
-/// Takes an address back. A container that has stopped keeps it for its next start.
+/// Releases an address. A stopped container keeps it for its next start.
 pub fn release_address(ctx: &Context, pool: &Pool, ip: IpAddr) -> Result<()> {
     let mut held = held(ctx, pool)?.into_iter();
     let Some((_, holder)) = held.find(|(one, _)| *one == ip) else {
@@ -431,13 +434,13 @@ pub fn release_address(ctx: &Context, pool: &Pool, ip: IpAddr) -> Result<()> {
     }
 }
 
-/// Frees what the containers of a removed network have kept.
+/// Frees the addresses kept for a removed network's containers.
 pub fn release_pool(ctx: &Context, pool: &Pool) -> Result<()> {
     free(ctx, &pool.network, &held(ctx, pool)?)?;
     address_space::let_go(ctx, &pool.network, &pool.token)
 }
 
-/// The host's link by which the machines are reached that a network shares an address range with.
+/// The host's link to the machines with which a Docker network shares an address's subnet.
 fn link_towards(ctx: &Context, ip: IpAddr) -> Result<Option<IfName>> {
     let is_near = |network: &DockerNetwork| {
         network.subnets.iter().any(|subnet| subnet.contains(ip))

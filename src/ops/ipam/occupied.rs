@@ -1,5 +1,5 @@
-//! Addresses and MACs that are in use without being registered: those of the host, its routers, and
-//! other machines on the segment.
+//! Addresses and MACs that are in use without a record: those of the host, its routers, and other
+//! machines on the segment.
 
 use std::net::IpAddr;
 
@@ -16,10 +16,10 @@ use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::{route, way};
 
-/// The link by which the host is on the segment of an attachment; none if it is on none.
+/// The host's link on an attachment's segment, if it has one.
 fn near<'l>(request: &Attachment, on: &'l AttachPoint) -> Option<&'l Link> {
     match on.kind() {
-        // A NIC that moves takes its addresses along, and the host is no longer there.
+        // A moved NIC takes its addresses along, so the host leaves the segment.
         LinkKind::Phys | LinkKind::Dummy | LinkKind::Veth => None,
         LinkKind::Bridge => on
             .link()
@@ -28,9 +28,8 @@ fn near<'l>(request: &Attachment, on: &'l AttachPoint) -> Option<&'l Link> {
     }
 }
 
-/// The addresses that `auto` never takes: all that the host has, for it answers on each of its
-/// links for every one of them, and the gateways of its routes. They are read once for all the
-/// attachments of a command.
+/// The addresses that `auto` skips: the host's gateways, and all its own addresses, because Linux
+/// answers for each of them on every link. They are read once per command.
 pub fn of_host<'c>(ctx: &'c Context, host: &mut NetlinkSocket) -> Result<&'c [IpAddr]> {
     if let Some(known) = ctx.probes.host.get() {
         return Ok(known);
@@ -42,7 +41,7 @@ pub fn of_host<'c>(ctx: &'c Context, host: &mut NetlinkSocket) -> Result<&'c [Ip
     Ok(ctx.probes.host.get_or_init(|| all))
 }
 
-/// Refuses an address that was typed and is the host's, or its router's on that link.
+/// Refuses a static address that belongs to the host, or to its router on that link.
 pub fn refuse_of_host(
     host: &mut NetlinkSocket,
     (request, on): (&Attachment, &AttachPoint),
@@ -52,13 +51,13 @@ pub fn refuse_of_host(
         return Ok(());
     };
     for ip in ips {
-        // Where no route leads, the host has neither.
+        // An unroutable address is neither the host's nor its router's.
         let Ok(way) = way::get(host, *ip, None) else {
             continue;
         };
         let whose = match way.is_own {
             true => "of this host itself".to_owned(),
-            // Only a link that leads there can have the router: other hosts need no list of routes.
+            // Dump the routes only if the address is routed over this link.
             false if way.link == near.index && is_router(host, near, *ip)? => {
                 format!("of this host's router on `{}`", near.name)
             }
@@ -77,7 +76,7 @@ fn is_router(host: &mut NetlinkSocket, near: &Link, ip: IpAddr) -> Result<bool> 
     Ok(defaults.any(|route| route.link == near.index && route.gateway == Some(ip)))
 }
 
-/// Refuses new attachments whose MAC was typed and is on their segment already. MACs that netpipe
+/// Refuses new attachments whose explicit MAC is already on their segment. MACs that netpipe
 /// derives from the owner's name are unique.
 pub fn refuse_macs(
     ctx: &Context,
@@ -97,7 +96,7 @@ pub fn refuse_macs(
         let same = |other: &&AttachmentRecord| {
             other.owner != record.owner && other.mac == record.mac && is_beside(other, record)
         };
-        // A missing link blocks nothing; its record waits for `gc`.
+        // The record of a vanished target blocks nothing; it only waits for `gc`.
         let is_there = |other: &&AttachmentRecord| {
             !matches!(target_state::of(ctx, other), Ok(TargetState::Gone(_)))
         };
@@ -122,14 +121,14 @@ fn taken(mac: Mac, holder: &str) -> Error {
     .hint("to use it anyway, give --no-probe")
 }
 
-/// Whether two attachments are on one segment. A wire is a segment of its own.
+/// Whether two attachments share a segment. A veth pair or a dummy link is a segment of its own.
 fn is_beside(one: &AttachmentRecord, other: &AttachmentRecord) -> bool {
     let shares = !matches!(one.kind, LinkKind::Veth | LinkKind::Dummy);
     shares && one.link == other.link && one.access_vlan() == other.access_vlan()
 }
 
-/// Within how many seconds a bridge must have seen a MAC at a port for somebody to be there with
-/// it: it remembers for minutes what has moved away.
+/// The maximum age in seconds of a forwarding entry that counts as in use. A bridge remembers a MAC
+/// for minutes after it has moved away.
 const LATELY: u32 = 5;
 
 /// The refusal of a new attachment whose MAC the host has seen: at a port of the bridge that is

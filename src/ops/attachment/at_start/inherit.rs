@@ -1,4 +1,5 @@
-//! Records from before this start: the container's own, or those of the one whose name it has now.
+//! Takes over records from before this start: the container's own, or those of an earlier container
+//! with its name.
 
 use crate::error::{Error, Result};
 use crate::ops::Context;
@@ -8,15 +9,15 @@ use crate::registry::record::AttachmentRecord;
 use crate::resolve::{Place, starting};
 use crate::spec::Target;
 
-/// A record that another container had until this start.
+/// A record that belonged to another container until this start.
 pub(super) struct Moved {
     before: AttachmentRecord,
     now: AttachmentRecord,
 }
 
-/// The records under the container's name. Those of an earlier container of that name are the new
-/// one's from now on, and `moved` tells them: it is gone, or was put aside under another name, perhaps to be removed once this
-/// one runs. Its links go when the new ones are made.
+/// The records under the container's name. Those of an earlier container of that name are
+/// transferred to the new one and listed in `moved`. The earlier one is gone, or was renamed and
+/// may be removed once this one runs. Its links are deleted when the new ones are created.
 pub(super) fn records(
     ctx: &Context,
     place: &Place,
@@ -28,7 +29,7 @@ pub(super) fn records(
     let mut own = Vec::new();
     for record in registry.of_target(&place.target)? {
         if record.sandbox.is_some() {
-            // Its engine sees to it.
+            // Its engine manages it.
             continue;
         }
         if record.container == place.container {
@@ -55,8 +56,8 @@ pub(super) fn records(
     Ok(own)
 }
 
-/// Whether another engine has the recorded container. Two of one kind may be recorded at one socket,
-/// but each has a directory of its own, which describes the container as long as there is one.
+/// Whether the recorded container belongs to another engine. Two engines may be recorded with the
+/// same socket, but each has its own directory, which describes a container as long as it exists.
 fn is_of_other_engine(record: &AttachmentRecord, place: &Place) -> bool {
     match (&record.described_in, &place.described_in) {
         (Some(made), Some(own)) => {
@@ -67,7 +68,7 @@ fn is_of_other_engine(record: &AttachmentRecord, place: &Place) -> bool {
     }
 }
 
-/// Two engines may have containers of one name, and records know them by their names.
+/// Refuses a name clash between two engines, since records identify containers by name.
 fn refuse_other_engine(record: &AttachmentRecord, asks: bool) -> Result<()> {
     if !asks {
         return Ok(());
@@ -83,19 +84,19 @@ fn refuse_other_engine(record: &AttachmentRecord, asks: bool) -> Result<()> {
     .hint("give this one another name; if the other one is gone: netpipe gc"))
 }
 
-/// Puts the records of a container that was renamed under its new name.
+/// Moves a renamed container's records to its new name.
 fn follow_rename(ctx: &Context, place: &Place) -> Result<()> {
     let registry = ctx.registry()?;
     let is_new = ctx
         .starting
         .as_ref()
         .is_some_and(|starting| starting.is_new);
-    // A copy of a shared store takes no new names.
+    // The local copy of a shared store accepts no new keys.
     if is_new || ctx.silence().is_some() || registry.knows(&place.target)? {
         return Ok(());
     }
     let is_its = |record: &AttachmentRecord| {
-        // The other end of a veth pair knows this one by the old name.
+        // The other end of a veth pair refers to this one by its old name.
         record.container.is_some() && record.container == place.container && record.peer.is_none()
     };
     let naming = registry.attachments_naming(place.container.as_deref().as_slice())?;
@@ -111,7 +112,8 @@ fn follow_rename(ctx: &Context, place: &Place) -> Result<()> {
 fn under(record: &AttachmentRecord, target: &Target) -> Result<AttachmentRecord> {
     let mut after = record.clone();
     after.owner.target.clone_from(target);
-    // Its links are made anew, and another container may get its old name, and what follows from that.
+    // Derive MAC and host end from the new name: another container may get the old name, and with
+    // it the old ones.
     if record.mac == names::mac(&record.owner) {
         after.mac = names::mac(&after.owner);
     }
@@ -122,8 +124,8 @@ fn under(record: &AttachmentRecord, target: &Target) -> Result<AttachmentRecord>
     Ok(after)
 }
 
-/// Gives back what a container took over that does not start after all. The one before it may still
-/// run, under another name.
+/// Returns the records that a container took over if it fails to start. Their previous owner may
+/// still run under another name.
 pub(super) fn give_back(ctx: &Context, moved: &[Moved]) -> Result<()> {
     let registry = ctx.registry()?;
     for Moved { before, now } in moved {
@@ -136,7 +138,7 @@ pub(super) fn give_back(ctx: &Context, moved: &[Moved]) -> Result<()> {
         };
         match &current {
             Some(current) => registry.update(current, &back)?,
-            // It was removed, for the new container did not ask for it.
+            // The record was removed because the new container did not request it.
             None => {
                 let ips: Vec<_> = back.all_addresses().map(|ip| ip.ip()).collect();
                 registry.reserve(&back, None, &ips)??;

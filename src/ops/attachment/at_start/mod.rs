@@ -1,4 +1,4 @@
-//! Plugging in a container that its engine is just starting, before its first instruction.
+//! Attaches a container while its engine starts it, before its first instruction.
 
 mod inherit;
 
@@ -14,11 +14,11 @@ use crate::registry::record::AttachmentRecord;
 use crate::resolve::Place;
 use crate::spec::{Attachment, Target};
 
-/// Gives the container what it asks for, or nothing of it. What else is recorded for it, because
-/// somebody attached it by hand, is made again as far as possible: a container starts without.
+/// Makes all attachments that the container requests, or none. Recorded attachments that were made
+/// by hand are restored if possible, but do not block the start.
 ///
 /// # Errors
-/// The link that could not be made. The container must not start then.
+/// A requested link could not be created. The container must not start then.
 pub fn attach_all(
     ctx: &Context,
     target: &Target,
@@ -45,8 +45,8 @@ pub fn attach_all(
     })
 }
 
-/// Refuses what is not recorded yet while a shared store does not answer, before anything is
-/// changed: the container is to find what it has when it starts again.
+/// Refuses unrecorded requests while a shared store is unreachable. This comes before any change,
+/// so that the container's records are intact at its next start.
 fn refuse_new(ctx: &Context, place: &Place, requests: &[Attachment]) -> Result<()> {
     let registry = ctx.registry()?;
     let Some(silent) = ctx.silence() else {
@@ -63,7 +63,7 @@ fn refuse_new(ctx: &Context, place: &Place, requests: &[Attachment]) -> Result<(
     }
 }
 
-/// Frees what an earlier start was asked for and this one is not.
+/// Removes the attachments that an earlier start requested and this one does not.
 fn without_former(
     ctx: &Context,
     place: &Place,
@@ -101,8 +101,8 @@ fn all_or_none(
     Ok(outcomes)
 }
 
-/// The request with the interface that it means: the one that an earlier start made of the same
-/// words, whatever has become of their network.
+/// Pins a request to the interface that an earlier start created from the same options, even if
+/// their network has changed.
 fn named(mut request: Attachment, records: &[AttachmentRecord]) -> Attachment {
     if request.ifname.is_some() {
         return request;
@@ -119,7 +119,7 @@ fn named(mut request: Attachment, records: &[AttachmentRecord]) -> Attachment {
     request
 }
 
-/// Takes back what this start has made; what it found recorded stays so.
+/// Rolls back the attachments that this start created. Those that were already recorded stay.
 fn undone(ctx: &Context, place: &Place, outcomes: &[Outcome], mut error: Error) -> Error {
     let new = outcomes.iter().filter(|one| one.change == Change::Attached);
     for outcome in new {
@@ -131,14 +131,14 @@ fn undone(ctx: &Context, place: &Place, outcomes: &[Outcome], mut error: Error) 
     error
 }
 
-/// Makes again what is recorded for the container and not there yet. What cannot be made is told of,
-/// and `netpipe check` shows it.
+/// Restores the container's other recorded attachments. A failure is a warning, and `netpipe check`
+/// shows it.
 fn by_hand(ctx: &Context, place: &Place) -> Result<()> {
     let cookie = place.netns.cookie()?;
     let registry = ctx.registry()?;
     let mut records = registry.all_of_target(&place.target)?.records;
     records.retain(|record| record.container == place.container);
-    // The veth pairs of others that end here.
+    // Include other targets' veth pairs that end here.
     let is_old = |record: &AttachmentRecord| {
         let peer = record.peer.as_ref();
         peer.is_some_and(|peer| peer.netns_cookie != cookie)

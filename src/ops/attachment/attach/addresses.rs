@@ -1,4 +1,4 @@
-//! The addresses of an attachment: those that are asked for, and those that `auto` chooses.
+//! An attachment's addresses: the static ones, and those that `auto` allocates.
 
 use std::net::IpAddr;
 
@@ -18,9 +18,8 @@ use crate::spec::{
     check_host_address, is_on_link,
 };
 
-/// Checks what a request could not be checked for before `auto` chose and the bridge had
-/// its say: that each gateway is in a subnet, and the MTU is enough for IPv6. A gateway may be in
-/// one that only a lease tells.
+/// The checks that need the allocated addresses and the bridge's MTU: each gateway is in a subnet,
+/// and the MTU suffices for IPv6. A gateway's subnet may also come from a lease.
 pub fn check_parts(record: &AttachmentRecord) -> Result<()> {
     for gateway in &record.gateways {
         let all = record.addresses.iter();
@@ -50,18 +49,18 @@ pub fn check_parts(record: &AttachmentRecord) -> Result<()> {
     Ok(())
 }
 
-/// Where `auto` addresses are chosen from.
+/// The source of `auto` addresses.
 #[derive(Clone, Copy)]
 pub struct Pool<'a> {
     pub name: &'a NetworkName,
     /// The network, if it is registered.
     pub spec: Option<&'a NetworkSpec>,
-    /// The owner whose addresses may be chosen again.
+    /// The owner whose current addresses may be reused.
     pub own: Option<&'a Owner>,
 }
 
-/// The addresses a request asks for that are not there yet, checked against what the
-/// target has; `auto` ones are chosen from the network's pool.
+/// The requested addresses that are still missing, checked against the target's. `auto` ones come
+/// from the network's pool.
 pub fn wanted_addresses(
     ctx: &Context,
     site: &mut Site<'_>,
@@ -86,7 +85,6 @@ pub fn wanted_addresses(
     Ok(addresses)
 }
 
-/// Chooses `auto` addresses.
 fn choose(
     ctx: &Context,
     site: &mut Site<'_>,
@@ -126,7 +124,7 @@ fn choose(
     })
 }
 
-/// Says which lists show the addresses that keep a pool full: registers of one segment share them.
+/// Adds a hint to list the address spaces that fill the pool, since those of one segment share it.
 fn shown_by_lists(ctx: &Context, spaces: &[NetworkName], error: Error) -> Error {
     let holds = |name: &&NetworkName| {
         let taken = network::taken(ctx, Some(name));
@@ -142,7 +140,7 @@ fn shown_by_lists(ctx: &Context, spaces: &[NetworkName], error: Error) -> Error 
     }
 }
 
-/// Says of a network without subnets which one its link is in.
+/// For a network without subnets, suggests the subnet of its link.
 fn of_link(site: &mut Site<'_>, request: &Attachment, name: &NetworkName, error: Error) -> Error {
     let Ok(Some(link)) = links::find(&mut site.host, &request.link.name) else {
         return error;
@@ -177,7 +175,7 @@ pub fn outside(
     told.collect()
 }
 
-/// The addresses that no register has and that are not free all the same.
+/// The addresses that are in use although no address space records them.
 fn in_use(
     ctx: &Context,
     site: &mut Site<'_>,
@@ -190,7 +188,7 @@ fn in_use(
         used.extend(address.gateway);
     }
     if let (None, Some(ifname)) = (own, &request.ifname) {
-        // One that gets further addresses keeps its gateways.
+        // An attachment that gains addresses keeps its gateways.
         let known = ctx
             .registry()?
             .attachment(&ctx.owner(&site.place.target, ifname))?;

@@ -1,5 +1,5 @@
-//! Keeping leases: a process that renews them in time, follows what servers change, and gives
-//! them back when its target ends or it is told to stop.
+//! The lease holder: a process that renews leases, applies the servers' changes, and releases the
+//! leases when its target ends or it is stopped.
 
 use std::ffi::OsString;
 use std::io::{BufRead, BufReader, Read};
@@ -24,25 +24,25 @@ use crate::sys::lock::{self, OwnLock};
 use crate::sys::monitor::LinkEvents;
 use crate::sys::{link, process, router};
 
-/// The class of the locks that holders have.
+/// The lock class of holders.
 const CLASS: &str = "hold";
 
-/// The pause before a store is asked again that did not answer.
+/// The pause before retrying an unreachable store.
 const AWAY: Duration = Duration::from_secs(5);
 
-/// How long a holder may take to end once there is nothing to hold.
+/// How long a holder may take to exit once its link is gone.
 const LAST_WORDS: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum End {
     Gone,
-    /// Somebody detached it, or deleted its link.
+    /// The attachment was detached, or its link deleted.
     Detached,
     Stopped,
 }
 
-/// Which process keeps the leases of an attachment.
+/// The process id of an attachment's lease holder.
 pub fn holder(ctx: &Context, owner: &Owner) -> Option<u32> {
     let text = lock::holder(&ctx.state_dir, CLASS, &owner.to_string())?;
     text.trim().parse().ok()
@@ -53,7 +53,7 @@ pub fn lock_file(ctx: &Context, owner: &Owner) -> std::path::PathBuf {
     lock::own_path(&ctx.state_dir, CLASS, &owner.to_string())
 }
 
-/// Takes the right to keep an attachment's leases.
+/// Takes the holder's lock for an attachment.
 pub fn claim(ctx: &Context, owner: &Owner) -> Result<OwnLock> {
     let name = owner.to_string();
     lock::try_take_own(&ctx.state_dir, CLASS, &name)?.ok_or_else(|| {
@@ -66,15 +66,15 @@ pub fn claim(ctx: &Context, owner: &Owner) -> Result<OwnLock> {
     })
 }
 
-/// Keeps the leases of an attachment until its target ends, it is detached, or a signal
-/// arrives; then they are given back. `tell` is told what happens, a line each.
+/// Renews an attachment's leases until its target ends, it is detached, or a signal arrives; then
+/// they are released. `tell` gets one line for each event.
 pub fn hold(ctx: &Context, owner: &Owner, tell: &dyn Fn(&str)) -> Result<End> {
     let doing = format!("cannot hold the leases of `{}`", owner.target);
     while_doing(&doing, || held(ctx, owner, tell))
 }
 
-/// Has another process of this program keep the leases, now and after the target restarts.
-/// Gives its id once it does.
+/// Starts a background holder, and records that one is needed after restarts too. Returns its
+/// process id once it is running.
 pub fn background(ctx: &Context, owner: &Owner) -> Result<u32> {
     let registry = ctx.registry()?;
     let is_held = registry
@@ -98,8 +98,8 @@ pub fn is_missing(ctx: &Context, record: &AttachmentRecord) -> bool {
     record.leasing.held && holder(ctx, &record.owner).is_none()
 }
 
-/// Starts that process again if it has ended, for an attachment that has been repaired. For a new
-/// link (`is_new`), the process that renewed the old one ends by itself.
+/// Restarts the holder of a repaired attachment if it has exited. For a new link (`is_new`), first
+/// waits for the old link's holder to exit.
 pub fn resume(ctx: &Context, owner: &Owner, is_new: bool) -> Result<()> {
     let record = ctx.registry()?.attachment(owner)?;
     if !record.as_ref().is_some_and(|record| record.leasing.held) {
@@ -115,8 +115,8 @@ pub fn resume(ctx: &Context, owner: &Owner, is_new: bool) -> Result<()> {
     }
 }
 
-/// The same after a failed replacement, for the restored attachment. The error of the replacement
-/// is reported, not one from here.
+/// Restarts the holder after a failed replacement was rolled back. Errors are only warnings, since
+/// the replacement's error is the one to report.
 pub fn resume_replaced(ctx: &Context, request: &Attachment) {
     let records = ctx
         .recorded(&request.target)
@@ -139,10 +139,10 @@ fn start(ctx: &Context, owner: &Owner) -> Result<u32> {
     let cannot = || "cannot start a process in the background".to_owned();
     let mut child = process::start_again(&words, password(ctx)).or_failed(cannot)?;
     if ctx.starting.is_some() {
-        // It asks the engine, which answers once the container runs.
+        // Do not wait: the holder queries the engine, which answers only once the container runs.
         return Ok(child.id());
     }
-    // The first line says that it holds them; without one it has ended.
+    // Its first line of output means that it is running; without one it has exited.
     let mut line = String::new();
     if let Some(out) = child.stdout.take() {
         BufReader::new(out).read_line(&mut line).or_failed(cannot)?;
@@ -163,14 +163,14 @@ fn start(ctx: &Context, owner: &Owner) -> Result<u32> {
     }))
 }
 
-/// Secrets for that process, which no command line may show.
+/// The store's password as an environment variable, since command lines are public.
 fn password(ctx: &Context) -> Option<(&str, &str)> {
     Some((PASSWORD, ctx.remote.as_ref()?.password()?))
 }
 
-/// The command line of that process: all that the context was made of.
+/// The holder's command line, with this context's global options.
 fn words(ctx: &Context, owner: &Owner) -> Result<Vec<OsString>> {
-    // It stands in another directory.
+    // The holder has another working directory.
     let state_dir = std::path::absolute(&ctx.state_dir)
         .or_failed(|| format!("cannot find `{}`", ctx.state_dir.display()))?;
     let mut words: Vec<OsString> = vec!["--state-dir".into(), state_dir.into()];
@@ -190,9 +190,8 @@ fn words(ctx: &Context, owner: &Owner) -> Result<Vec<OsString>> {
     Ok(words)
 }
 
-/// Waits for the end of a process that renews the leases of a link that is gone: of an attachment
-/// that was replaced, or of a target that was restarted. Such a process ends by itself. Returns
-/// whether there is none now.
+/// Waits for the holder of a vanished link to exit, as it does after a replacement or a restart.
+/// Returns whether there is no holder now.
 pub fn await_nobody(ctx: &Context, owner: &Owner) -> Result<bool> {
     let end = Instant::now() + LAST_WORDS;
     while holder(ctx, owner).is_some() {
@@ -227,7 +226,7 @@ fn held(ctx: &Context, owner: &Owner, tell: &dyn Fn(&str)) -> Result<End> {
     ended
 }
 
-/// Leases that are being kept.
+/// The state of a running holder.
 struct Holding<'a> {
     place: &'a Place,
     record: AttachmentRecord,
@@ -294,7 +293,7 @@ impl<'a> Holding<'a> {
         )
     }
 
-    /// Waits for what happens next, and does what it takes.
+    /// Waits for the next event and handles it.
     fn next(&mut self, ctx: &Context, tell: &dyn Fn(&str)) -> Result<Option<End>> {
         let Self {
             place,
@@ -320,7 +319,7 @@ impl<'a> Holding<'a> {
         Ok(None)
     }
 
-    /// Whether the target and the link are still there.
+    /// Checks that the target and the link still exist.
     fn look(&mut self) -> Result<Option<End>> {
         self.target.forget();
         let cannot = || "cannot look at the links of the target".to_owned();
@@ -333,7 +332,7 @@ impl<'a> Holding<'a> {
         Ok(found.is_none().then_some(End::Detached))
     }
 
-    /// The record as it is now, if it is still the one that is held.
+    /// Reloads the record, and returns whether it is still the held one.
     fn recorded(&mut self, ctx: &Context) -> Result<bool> {
         match ctx.registry()?.attachment(&self.record.owner)? {
             Some(now) if !now.is_unfinished() && now.netns_cookie == self.record.netns_cookie => {
@@ -344,12 +343,12 @@ impl<'a> Holding<'a> {
         }
     }
 
-    /// Takes what a DHCPv4 server gave. If somebody has that address, the server is asked for
-    /// another, and what it gave in the end is what is kept.
+    /// Applies a DHCPv4 lease. If its address is in use, another is requested, and the keeper
+    /// continues with the final one.
     fn apply4(&mut self, ctx: &Context, given: Given4, tell: &dyn Fn(&str)) -> Result<Option<End>> {
         let address = given.address;
         match self.apply(ctx, (LeaseKind::Dhcp, &Given::V4(given)), tell) {
-            // It may be free by the time that it is given again.
+            // The address may be free by the time the server offers it again.
             Err(error) if error.kind() == Kind::Conflict => {
                 tell(&error.to_string());
                 self.keeper.keep4(None)?;
@@ -365,7 +364,7 @@ impl<'a> Holding<'a> {
         Ok(None)
     }
 
-    /// Records new leases once the store answers, because no other process renews them.
+    /// Records new leases, waiting for the store if need be, because no other process renews them.
     fn apply(
         &mut self,
         ctx: &Context,
@@ -400,7 +399,7 @@ impl<'a> Holding<'a> {
             let valid = |lease: &&Lease| !lease.is_over(now());
             let now = self.record.leasing.of(kind).filter(valid).find_map(held4);
             if let Some(other) = now.filter(|held| Some(held.address) != had) {
-                // Somebody else renewed it meanwhile, and was given another.
+                // Another process renewed it meanwhile and got a different address.
                 return self.keeper.keep4(Some(other));
             }
             let mut site = Site::open(ctx, self.place, |_| Vec::new())?;
@@ -409,7 +408,7 @@ impl<'a> Holding<'a> {
         Ok(())
     }
 
-    /// Gives back what is held, through the namespace that is still open.
+    /// Releases the leases through the namespace, which is still held open.
     fn give_back(&mut self, ctx: &Context) -> Result<()> {
         let _lock = ctx.lock_target(&self.record.owner.target)?;
         if self.recorded(ctx)? {
@@ -419,8 +418,8 @@ impl<'a> Holding<'a> {
     }
 }
 
-/// Does something in the store. A holder that started while a shared store was silent lives for long
-/// after that, so it does not stay with the local copy.
+/// Runs `work` on the store. A holder that started on the local copy outlives the outage, so it
+/// tries the shared store again each time.
 fn with_store<T>(ctx: &Context, work: impl FnOnce(&Context) -> Result<T>) -> Result<T> {
     if ctx.silence().is_none() {
         return work(ctx);

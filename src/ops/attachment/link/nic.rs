@@ -1,4 +1,4 @@
-//! Links on a NIC: what a request means there, what forbids it, and what goes with it.
+//! Macvlans and ipvlans on a NIC: resolving a request, and checking that the NIC allows it.
 
 use super::ovs_side;
 use crate::error::{Context as _, Error, Result};
@@ -17,8 +17,7 @@ use crate::spec::{
 use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
 
-/// The host's link for a request, with the VLANs that it names. `known` is the host's link of that
-/// name, if it was looked up already.
+/// Resolves a request's link and VLANs. `known` is the result of an earlier look-up by name.
 pub fn attach_point_of(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -81,7 +80,7 @@ fn with_vlans(
     Ok(attach_point)
 }
 
-/// Refuses a VLAN of netpipe's own under a shortened name, which does not show its NIC.
+/// Refuses one of netpipe's VLAN links by its shortened name, which does not show its NIC.
 fn refuse_cut_name(netlink: &mut NetlinkSocket, link: &Link) -> Result<()> {
     let is_auto = |alias: &str| alias.starts_with(&auto_vlan(None));
     let (Some((id, _)), Some(below)) = (link.vlan, link.peer) else {
@@ -110,7 +109,7 @@ fn by_index(netlink: &mut NetlinkSocket, index: u32) -> Result<Option<Link>> {
     link::get_by_index(netlink, index).or_failed(|| format!("cannot look up link {index}"))
 }
 
-/// The part of the record about a link on a NIC; none for other links.
+/// The record's NIC part; none for other links.
 pub fn on_nic(request: &Attachment, attach_point: &AttachPoint) -> Result<Option<OnNic>> {
     let mode = request.nic.mode_for(attach_point.kind())?;
     let (Some(mode), AttachPoint::OnNic(nic)) = (mode, attach_point) else {
@@ -127,8 +126,8 @@ pub fn on_nic(request: &Attachment, attach_point: &AttachPoint) -> Result<Option
     }))
 }
 
-/// The MAC of the link: the one asked for, or the NIC's where it has no other; none if it
-/// is to be chosen.
+/// The link's MAC: the requested one, or the NIC's if the mode shares it. None means that it is to
+/// be derived.
 pub fn mac(
     request: &Attachment,
     attach_point: &AttachPoint,
@@ -154,7 +153,7 @@ pub fn mac(
         .ok_or_else(|| Error::usage(format!("`{name}` has no MAC to share")))
 }
 
-/// Looks at what a new link on a NIC meets there, and refuses it if it cannot be.
+/// Checks that the NIC allows the new link, and looks up its shim.
 pub fn prepare(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -204,7 +203,7 @@ fn check_nic(nic: &Nic, mtu: u32) -> Result<()> {
     Ok(())
 }
 
-/// Refuses what can have no link on it, whatever else is there.
+/// Refuses a parent that can carry no macvlan or ipvlan at all.
 fn check_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &Link) -> Result<()> {
     let name = &parent.name;
     if is_on_nic(parent) {
@@ -223,7 +222,7 @@ fn check_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &Link) -> Re
         return Ok(());
     };
     let master = by_index(netlink, master)?;
-    // A VRF takes the host's own packets alone.
+    // A VRF takes only the host's own packets.
     let is_vrf = |master: &Link| master.kind.as_deref() == Some("vrf");
     if master.as_ref().is_some_and(is_vrf) {
         return Ok(());
@@ -272,8 +271,8 @@ fn describe(kind: LinkKind, mode: NicMode) -> String {
     }
 }
 
-/// Refuses a link that the NIC cannot have beside those that it has: the kernel would say
-/// "device or resource busy" or "invalid argument", or change the others.
+/// Refuses a link that cannot coexist with the NIC's others. The kernel would say only "device or
+/// resource busy" or "invalid argument", or would change the others.
 fn check_others(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -308,8 +307,8 @@ fn check_others(
     Ok(())
 }
 
-/// The links on the same NIC: netpipe's, from the records, because they are in containers; and the
-/// host's own.
+/// The other links on the same NIC: the host's own, and netpipe's, which come from the records
+/// because they are in containers.
 fn others(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -330,7 +329,7 @@ fn others(
         let Some(mode) = other.mode() else {
             continue;
         };
-        // A missing link blocks nothing; its record waits for `gc`.
+        // A compatible link is no obstacle, and neither is the record of a vanished target.
         let target_state = target_state::of(ctx, &other);
         if matches!(
             target_state,
@@ -379,7 +378,7 @@ fn others_of_host(
     Ok(found)
 }
 
-/// The parts of a record that depend on the NIC's current state: the name of the VLAN, and the
+/// Updates the parts of a record that depend on the NIC's current state: the VLAN's name and the
 /// shared MAC.
 pub fn renew(record: &mut AttachmentRecord, attach_point: &AttachPoint) -> Result<()> {
     let (Some(on), AttachPoint::OnNic(nic)) = (&mut record.nic, attach_point) else {
@@ -392,7 +391,7 @@ pub fn renew(record: &mut AttachmentRecord, attach_point: &AttachPoint) -> Resul
     Ok(())
 }
 
-/// Warnings about the NIC.
+/// A warning if the NIC is down.
 pub fn warning(nic: &Nic) -> Option<String> {
     let link = &nic.link;
     (!link.up).then(|| {

@@ -1,4 +1,4 @@
-//! Bridges in `check --repair`: each is compared with what was asked for, and made by that again.
+//! Compares bridges with their recorded options, and repairs them.
 
 use super::{NewBridge, add_steps, ovs_bridge, owner, port};
 use crate::error::{Error, Result};
@@ -16,7 +16,7 @@ use crate::sys::link::Link;
 /// The missing parts of a bridge.
 struct Lack {
     steps: Vec<Step>,
-    /// Why interfaces that were its ports cannot be that now.
+    /// Why former ports cannot be added again.
     lost: Vec<String>,
 }
 
@@ -25,7 +25,7 @@ pub fn drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     Ok(lack(ctx, record)?.words())
 }
 
-/// Makes a recorded bridge as it was asked for, or what is missing of it.
+/// Recreates a recorded bridge, or its missing parts.
 pub fn repair(ctx: &Context, name: &IfName) -> Result<()> {
     let lock = ctx.lock_bridge(name)?;
     let Some(before) = owner::of(ctx, name)? else {
@@ -47,7 +47,7 @@ pub fn repair(ctx: &Context, name: &IfName) -> Result<()> {
     }
 }
 
-/// Makes a recorded bridge again if there is nothing of it, for somebody who is about to use it.
+/// Recreates a recorded bridge that is missing, before a caller uses it.
 pub fn revive(ctx: &Context, name: &IfName) -> Result<()> {
     if links::find(&mut ctx.host_netlink()?, name)?.is_some() {
         return Ok(());
@@ -62,7 +62,7 @@ pub fn revive(ctx: &Context, name: &IfName) -> Result<()> {
 }
 
 impl Lack {
-    /// Whether there is nothing of the bridge.
+    /// Whether the bridge itself is missing.
     fn is_gone(&self) -> bool {
         self.steps.iter().any(|step| {
             matches!(
@@ -74,7 +74,7 @@ impl Lack {
 
     fn words(&self) -> Vec<String> {
         let steps = self.steps.iter();
-        // The rest follows from that.
+        // If the bridge is missing, the other steps follow from that.
         let steps = steps.take(if self.is_gone() { 1 } else { usize::MAX });
         steps.map(not_so).chain(self.lost.clone()).collect()
     }
@@ -116,8 +116,8 @@ fn lack(ctx: &Context, record: &BridgeRecord) -> Result<Lack> {
     Ok(Lack { steps, lost })
 }
 
-/// The ports that it can have, and why it cannot have the others. Those with a record of their
-/// own are left to that.
+/// The ports that can be added, and the reasons why the others cannot. Ports with their own record
+/// are repaired through that.
 fn ports(ctx: &Context, name: &IfName, made: &MadeBridge) -> Result<(Vec<IfName>, Vec<String>)> {
     let (mut ports, mut lost) = (Vec::new(), Vec::new());
     if made.ports.is_empty() {
@@ -132,7 +132,7 @@ fn ports(ctx: &Context, name: &IfName, made: &MadeBridge) -> Result<(Vec<IfName>
         }
         let is_elsewhere = |link: &Link| {
             let index = bridge.as_ref().map(|bridge| bridge.index);
-            // All ports of a switch have the same master; its database knows more.
+            // All Open vSwitch ports share one master, so only its database knows their bridge.
             !made.ovs && link.master.is_some() && link.master != index
         };
         match links::find(&mut netlink, port)? {
@@ -149,7 +149,7 @@ fn ports(ctx: &Context, name: &IfName, made: &MadeBridge) -> Result<(Vec<IfName>
 fn of_switch(ctx: &Context, mut wanted: NewBridge) -> Result<Vec<Step>> {
     let found = ovs_bridge::find(ctx, &wanted.name)?;
     if found.is_some() {
-        // The switch keeps these itself.
+        // Open vSwitch persists these settings itself.
         (wanted.mac, wanted.mtu, wanted.datapath) = (None, None, None);
     }
     ovs_bridge::add_steps(ctx, found.as_ref(), &wanted)
@@ -174,18 +174,18 @@ fn of_kernel(ctx: &Context, mut wanted: NewBridge) -> Result<Vec<Step>> {
         });
     }
     wanted.mtu = None;
-    // A port may have given it its own; before its mark it is known by the one it was made with.
+    // A port may have replaced the MAC. Only an unmarked bridge is identified by its original one.
     if link.alias.is_some() {
         wanted.mac = None;
     }
     let more = add_steps(ctx, Some(&found), &wanted)?;
-    // `add_steps` has refused bridges that are not netpipe's.
+    // `add_steps` has refused a foreign bridge.
     steps.extend(more);
     Ok(steps)
 }
 
-/// The MTU that a bridge should have now: a tunnel lowers it, and a port that gave its addresses
-/// decides it.
+/// The MTU that a bridge should have now. A tunnel lowers it; none if the bridge took over a port's
+/// addresses, since that port then determines it.
 fn mtu(ctx: &Context, wanted: &NewBridge) -> Result<Option<u32>> {
     let Some(mtu) = wanted.mtu else {
         return Ok(None);
