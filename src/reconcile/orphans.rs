@@ -35,7 +35,7 @@ pub(crate) struct Known {
 impl Known {
     pub(crate) fn read(ctx: &Context, store: StoreId) -> Result<Self> {
         let found = ctx.registry()?.attachments()?;
-        // A card is known by its mark alone, for its name is the host's, and so is a link that an
+        // A NIC is known by its mark alone, for its name is the host's, and so is a link that an
         // engine is about to move.
         let nics = found.records.iter();
         let nics = nics.filter(|one| one.kind == LinkKind::Phys || one.awaits_engine());
@@ -53,7 +53,7 @@ impl Known {
     }
 
     pub(crate) fn has(&self, name: &IfName, alias: &str) -> bool {
-        // A card whose record cannot be read has more in its mark than is known of it.
+        // A NIC whose record cannot be read has more in its mark than is known of it.
         let (mark, _) = alias.rsplit_once(WAS).unwrap_or((alias, ""));
         self.names.contains(name) || self.marks.contains(alias) || self.marks.contains(mark)
     }
@@ -143,7 +143,7 @@ fn port(
     delete(ctx, netlink, name, &marked(name, alias))
 }
 
-/// Restores the name of a card that returned from a target and has no record; its other properties
+/// Restores the name of a NIC that returned from a target and has no record; its other properties
 /// are unknown. Returns whether it did.
 fn nic(
     ctx: &Context,
@@ -236,7 +236,7 @@ fn unused_bridge(
     delete(ctx, netlink, name, &step)
 }
 
-/// Deletes a VLAN of a card that an attachment had made and none uses; whether it did.
+/// Deletes a VLAN of a NIC that an attachment had made and none uses; whether it did.
 fn unused_vlan(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -257,7 +257,7 @@ fn unused_vlan(
     delete(ctx, netlink, name, &step)
 }
 
-/// Whether an attachment's card or VLAN is not to be found by its name: a VLAN that nobody
+/// Whether an attachment's NIC or VLAN is not to be found by its name: a VLAN that nobody
 /// uses by name may be that one, under a name that somebody gave it.
 fn may_be_renamed(ctx: &Context, netlink: &mut NetlinkSocket) -> Result<bool> {
     let found = ctx.registry()?.attachments()?;
@@ -270,7 +270,7 @@ fn may_be_renamed(ctx: &Context, netlink: &mut NetlinkSocket) -> Result<bool> {
     Ok(missing || !found.broken.is_empty())
 }
 
-/// Deletes the host's link that reaches containers on a card if no attachment needs it;
+/// Deletes the host's link that reaches containers on a NIC if no attachment needs it;
 /// whether it did.
 fn unused_shim(
     ctx: &Context,

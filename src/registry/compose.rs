@@ -237,7 +237,7 @@ impl Registry<'_> {
 fn noted(note: &str, seen: Option<&Seen>) -> AddressRecord {
     let held = AddressRecord::reservation(Some(note.to_owned()));
     match seen.and_then(|seen| seen.held.owner.as_ref()) {
-        Some(owner) => held.lent_to(owner),
+        Some(owner) => held.used_by(owner),
         None => held,
     }
 }

@@ -198,7 +198,7 @@ impl<'a> Registry<'a> {
         for ip in fresh {
             let key = keys::address(network, *ip);
             let (as_seen, value) = match self.lendable(record, *ip, &key)? {
-                Some(seen) => (seen.unchanged(), encode(&seen.held.lent_to(&record.owner))?),
+                Some(seen) => (seen.unchanged(), encode(&seen.held.used_by(&record.owner))?),
                 None => (Compare::missing(key.clone()), owned.clone()),
             };
             compares.push(as_seen);

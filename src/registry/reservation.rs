@@ -35,7 +35,7 @@ impl AddressRecord {
     }
 
     #[must_use]
-    pub fn lent_to(mut self, owner: &Owner) -> Self {
+    pub fn used_by(mut self, owner: &Owner) -> Self {
         self.owner = Some(owner.clone());
         self.reserved = true;
         self

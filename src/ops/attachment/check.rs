@@ -69,7 +69,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// The same for a single attachment: it looks up only the links of that one.
+    /// A checker for a single attachment, which looks up only that one's links.
     pub fn for_one(ctx: &'a Context) -> Self {
         Self {
             is_for_many: false,
@@ -200,8 +200,8 @@ pub fn records(ctx: &Context, target: Option<&Target>) -> Result<Found> {
     Ok(found)
 }
 
-/// Makes the kernel match an attachment's record, and restarts the renewal of its leases. `rebuild`
-/// says that the link is made anew, which ends the process that renewed the old one's.
+/// Makes the kernel match an attachment's record, and restarts its lease holder. `rebuild` means
+/// that the link is recreated, which ends the old link's holder.
 pub fn repair(ctx: &Context, record: &AttachmentRecord, rebuild: bool) -> Result<()> {
     repair_one(ctx, record)?;
     hold::resume(ctx, &record.owner, rebuild)

@@ -140,7 +140,7 @@ impl HostCopy {
         Ok(Vec::new())
     }
 
-    /// Makes the copy the same as the shared store, by reading only what has changed if it can.
+    /// Updates the copy from the shared store, incrementally if possible.
     fn refresh(&self, shared: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> Result<()> {
         match self.update(shared, touched)? {
             true => Ok(()),
@@ -178,7 +178,7 @@ impl HostCopy {
             .unwrap_or(false))
     }
 
-    /// Reads all of the host's records anew.
+    /// Reads all of the host's records again.
     fn renew(&self, shared: &dyn Kv) -> Result<()> {
         let kv = LocalKv::open(&self.directory)?;
         let before = source(&kv).unwrap_or_default();

@@ -166,8 +166,8 @@ impl Names {
         self.docker_at(address) == Some(&None)
     }
 
-    /// The addresses of a name; `None` if nobody is called so. If the name has an address in the
-    /// client's subnet, returns only that network's: others may be out of reach.
+    /// The addresses of a name; `None` if it is unknown. If the name has an address in the client's
+    /// subnet, returns only that network's, because the others may be unreachable.
     pub fn find(&self, name: &str, near: Option<IpNetwork>) -> Option<Vec<&Named>> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let called = |name: &str| Some(self.by_name.0.get(name)?.iter().map(Arc::as_ref));

@@ -84,8 +84,8 @@ fn probe(
     Ok(heard)
 }
 
-/// Whether a machine has an address on `link`, or else on the link by which the host is in its
-/// subnet. Nobody is asked where there is none, or only a bridge of containers.
+/// Probes for an address on `link`, or else on the host's link in that subnet. Returns false if
+/// there is no such link, or if it is a bridge with only recorded ports.
 pub(crate) fn is_used(ctx: &Context, ip: IpAddr, link: Option<IfName>) -> Result<bool> {
     let mut host = ctx.host_netlink()?;
     let mut by = match link {

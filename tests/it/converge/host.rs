@@ -115,7 +115,7 @@ fn a_tunnel_that_has_lost_the_local_address_it_was_given_is_reported() {
 }
 
 #[test]
-fn a_macvlan_returns_with_its_card() {
+fn a_macvlan_returns_with_its_nic() {
     if !needs("macvlan") {
         return;
     }
