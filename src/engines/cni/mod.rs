@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::Reply;
 use super::options::{NetworkOptions, set_once};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::ops::attachment::attach;
 use crate::ops::attachment::engine_network;
 use crate::ops::context::Warn;
@@ -20,7 +20,7 @@ use crate::ops::context::engine_call::Called;
 use crate::ops::ipam as pools;
 use crate::ops::{Context, dns};
 use crate::registry::record::{EngineNetwork, EngineNetworkName};
-use crate::spec::{AddressSpec, AttachArgs, IfName, LinkArg, Target};
+use crate::spec::{AddressSpec, AttachArgs, IfName, LinkArg, Target, shown};
 use crate::sys::signal::Interrupt;
 use call::{Call, Config, Refused, VERSIONS};
 use ipam::Delegate;
@@ -170,7 +170,9 @@ impl Plugin<'_> {
         let each = texts.iter().flat_map(|text| text.split(','));
         let each = each.map(|text| match (text.parse(), &network) {
             (Ok(ip), Some((name, spec))) => pools::in_subnet(spec, name, ip)?.to_string().parse(),
-            _ => text.parse(),
+            _ => text
+                .parse()
+                .map_err(|error: Error| error.while_doing(&format!("address `{}`", shown(text)))),
         });
         Ok(each.collect::<Result<_>>()?)
     }
