@@ -70,6 +70,13 @@ class Etcd:
         work()
         return self.sent - before
 
+    def calm_down(self) -> None:
+        """Waits until clients read no more in half a second than the renewal of a lease takes."""
+        end = time.monotonic() + 300
+        while self.read_by(lambda: time.sleep(0.5)) > 200:
+            if time.monotonic() > end:
+                fail("netpipe reads from the store all the time")
+
     def relay(self) -> None:
         while True:
             client, _ = self.listener.accept()

@@ -103,6 +103,11 @@ class Host:
                 fail(f"the agent does not answer with {address}")
             time.sleep(0.05)
 
+    def repair(self, agent: Agent) -> None:
+        """With the agent's look at the link after the repair."""
+        agent.repair("web")
+        self.etcd.calm_down()
+
     def measure(self) -> tuple[Samples, float]:
         """All rows, and the agent's memory after them. It does not run beside the commands, or the
         bytes of its watch would count as theirs."""
@@ -117,11 +122,11 @@ class Host:
             agent.awaits("connected")
             # It has read the store and made its first pass when it has done both once.
             self.answer()
-            agent.repair("web")
+            self.repair(agent)
             samples |= rounds(
                 {
                     "DNS answer after a change": lambda: self.etcd.read_by(self.answer),
-                    "repaired link": lambda: self.etcd.read_by(lambda: agent.repair("web")),
+                    "repaired link": lambda: self.etcd.read_by(lambda: self.repair(agent)),
                 }
             )
             return samples, agent.memory()

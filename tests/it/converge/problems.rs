@@ -1,5 +1,7 @@
 //! A repair that fails, and one that another program undoes.
 
+use std::time::{Duration, Instant};
+
 use super::agent::Agent;
 use super::{plug, until, wired};
 use crate::support::{Host, needs};
@@ -105,26 +107,30 @@ fn the_agent_backs_off_from_a_fight() {
     host.sh("ip link add nic0 type veth peer name nic1");
     host.netpipe("bridge add br0 --port nic0").status(0);
     let agent = Agent::settled(&host);
-    let is_port = "ip link show master br0 | grep nic0";
-    let is_contested = || !agent.told("contested", "nic0").is_empty();
-    let mut rounds = 0;
-    while !is_contested() {
-        rounds += 1;
-        assert!(rounds <= 30, "the agent fights on");
+    let undo = || {
+        let (begin, before) = (Instant::now(), agent.told("repaired", "nic0").len());
         host.sh("ip link set nic0 nomaster");
-        until("neither repaired nor contested", || match is_contested() {
-            true => Ok(()),
-            false => host.try_sh(is_port).succeeded(),
-        });
+        agent.awaits_more(before, "repaired", "nic0");
+        begin
+    };
+    for _ in 0..9 {
+        undo();
     }
-    assert!(rounds >= 10, "{rounds} repairs are no fight");
-    agent.awaits_problem("nic0");
+    agent.settle();
+    assert!(agent.told("contested", "nic0").is_empty());
+    let tenth = undo();
+    agent.awaits("contested", "nic0");
+    let problem = agent.awaits_problem("br0");
+    assert!(problem["detail"].as_str().unwrap().contains("nic0"));
     assert_eq!(counted(&host), 1);
+    // It waits a second before the next repair, and then twice as long each time.
+    undo();
+    undo();
+    assert!(tenth.elapsed() >= Duration::from_secs(3), "it fights on");
     host.sh("ip link set nic0 nomaster");
     agent.settle();
-    host.try_sh(is_port).status(1);
     assert_eq!(agent.told("contested", "nic0").len(), 1);
-    // The administrator has the last word.
+    // A repair by hand does not wait.
     host.netpipe("check --repair").status(0);
-    host.sh(is_port);
+    host.sh("ip link show master br0 | grep nic0");
 }

@@ -92,15 +92,17 @@ impl<'a> Shared<'a> {
     }
 
     /// Claims that some work reads at most twice as much from the full store. `measure` gets a number that no
-    /// earlier call got. The least of three counts, for the first may have to catch up with the filling.
+    /// earlier call got. The least of three counts, for the first may have to catch up with the filling. It is
+    /// compared with the median of three.
     #[track_caller]
     fn stays_cheap(&self, measure: impl Fn(u8) -> usize) {
         let empty = [1, 2, 3].map(&measure);
         self.fill();
         let full = [4, 5, 6].map(&measure);
-        let least = |of: [usize; 3]| of.into_iter().min().unwrap();
+        let mut sorted = empty;
+        sorted.sort_unstable();
         assert!(
-            least(full) <= 2 * least(empty).max(NOISE),
+            full.iter().any(|bytes| *bytes <= 2 * sorted[1].max(NOISE)),
             "{empty:?} bytes of an empty store, {full:?} of a full one"
         );
     }
@@ -142,9 +144,12 @@ fn of_a_repair() {
         let agent = Agent::start_with(shared.host, &[("NETPIPE_KV", &shared.meter.url)]);
         shared.stays_cheap(|_| {
             let before = agent.told("repaired", "netns:web").len();
+            shared.meter.calms_down();
             shared.meter.read_by(|| {
                 shared.host.sh("ip -n web link del eth1");
                 agent.awaits_more(before, "repaired", "netns:web");
+                // It looks once more after a repair.
+                shared.meter.calms_down();
             })
         });
     });

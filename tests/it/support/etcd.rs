@@ -128,6 +128,15 @@ impl Drop for Etcd {
 }
 
 impl Meter {
+    /// Waits until a client has read no more in half a second than the renewal of a lease takes.
+    #[track_caller]
+    pub fn calms_down(&self) {
+        let end = Instant::now() + Duration::from_secs(60);
+        while self.read_by(|| thread::sleep(Duration::from_millis(500))) > 200 {
+            assert!(Instant::now() < end, "it reads all the time");
+        }
+    }
+
     /// The bytes that etcd sends while some work is done.
     pub fn read_by(&self, work: impl FnOnce()) -> usize {
         let before = self.bytes.load(Ordering::SeqCst);
