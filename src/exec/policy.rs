@@ -26,9 +26,7 @@ impl Executor<'_> {
                 let netlink = self.netlink(Side::Target)?;
                 absent_is_done(route.and_then(|route| policy::delete_route(netlink, &route)))
             }
-            PolicyStep::AddRule(rule) => {
-                added(policy::add_rule(self.netlink(Side::Target)?, *rule))
-            }
+            PolicyStep::AddRule(rule) => policy::add_rule(self.netlink(Side::Target)?, *rule),
             PolicyStep::DelRule(rule) => {
                 absent_is_done(policy::delete_rule(self.netlink(Side::Target)?, *rule))
             }

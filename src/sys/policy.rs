@@ -51,10 +51,14 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<(Vec<Route>, Policy)> {
         }
     }
     if !policy.routes.is_empty() {
-        let all = netlink.dump(&RouteNetlinkMessage::GetRule(RuleMessage::default()))?;
-        policy.rules = all.into_iter().filter_map(read_rule).collect();
+        policy.rules = rules(netlink)?;
     }
     Ok((main, policy))
+}
+
+fn rules(netlink: &mut NetlinkSocket) -> KernelResult<Vec<SourceRule>> {
+    let all = netlink.dump(&RouteNetlinkMessage::GetRule(RuleMessage::default()))?;
+    Ok(all.into_iter().filter_map(read_rule).collect())
 }
 
 /// A rule with a whole address as its only condition.
@@ -112,8 +116,13 @@ pub fn delete_route(netlink: &mut NetlinkSocket, gone: &TableRoute) -> KernelRes
     netlink.delete(&RouteNetlinkMessage::DelRoute(in_table(gone)))
 }
 
-pub fn add_rule(netlink: &mut NetlinkSocket, wanted: SourceRule) -> KernelResult<()> {
-    netlink.create(&RouteNetlinkMessage::NewRule(rule(wanted)))
+/// Returns whether the rule is new. The kernel would add it again, with the next free priority.
+pub fn add_rule(netlink: &mut NetlinkSocket, wanted: SourceRule) -> KernelResult<bool> {
+    if rules(netlink)?.contains(&wanted) {
+        return Ok(false);
+    }
+    let message = RouteNetlinkMessage::NewRule(rule(wanted));
+    netlink.create(&message).map(|()| true)
 }
 
 pub fn delete_rule(netlink: &mut NetlinkSocket, gone: SourceRule) -> KernelResult<bool> {
