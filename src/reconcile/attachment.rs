@@ -47,17 +47,16 @@ pub(super) fn of(found: Found) -> Objects {
 }
 
 fn diff(record: &AttachmentRecord, drift: &[Drift]) -> Diff {
-    let remedy = match drift.first() {
+    let at_either_end = drift.iter().map(|one| match one {
+        Drift::Far(far) => &**far,
+        near => near,
+    });
+    let remedy = match at_either_end.clone().next() {
         Some(Drift::Stopped(name)) => Some(Remedy::Start(name.clone())),
         Some(Drift::TargetGone(_)) => Some(Remedy::Prune),
-        Some(Drift::Far(far)) if matches!(**far, Drift::TargetGone(_)) => Some(Remedy::Prune),
         Some(Drift::Unseen(_)) => Some(Remedy::Unknown),
         Some(_) => Some(Remedy::Repair),
         None => record.is_unfinished().then_some(Remedy::Repair),
-    };
-    let is_restart = |one: &Drift| match one {
-        Drift::Far(far) => **far == Drift::NewNamespace,
-        one => *one == Drift::NewNamespace,
     };
     let network = record.engine_network.as_ref();
     let is_chained = network.is_some_and(|network| network.is_chained());
@@ -66,7 +65,7 @@ fn diff(record: &AttachmentRecord, drift: &[Drift]) -> Diff {
         lines: drift.iter().map(ToString::to_string).collect(),
         remedy,
         rebuild: needs_rebuild(record, drift),
-        restarted: drift.iter().any(is_restart),
+        restarted: at_either_end.clone().any(|one| *one == Drift::NewNamespace),
         may_be_meant: is_chained && !drift.is_empty() && drift.iter().all(is_route),
     }
 }

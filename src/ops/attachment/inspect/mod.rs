@@ -44,15 +44,17 @@ fn far_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Drift>> {
     let Some(far) = record.far() else {
         return Ok(Vec::new());
     };
-    Ok(
-        match target_state::of(ctx, &far)?.or_why(&far.owner.target) {
-            Ok(place) => {
-                let (inside, _) = Inside::read(&place.netns, |_| settings(&far))?;
-                drift(ctx.boot_id()?, &far, &[], &HostSide::Nothing, &inside)
-            }
-            Err(why) => vec![Drift::TargetGone(why)],
-        },
-    )
+    let state = target_state::of(ctx, &far)?;
+    if matches!(state, target_state::TargetState::Stopped) {
+        return Ok(vec![Drift::Stopped(far.owner.target.to_string())]);
+    }
+    Ok(match state.or_why(&far.owner.target) {
+        Ok(place) => {
+            let (inside, _) = Inside::read(&place.netns, |_| settings(&far))?;
+            drift(ctx.boot_id()?, &far, &[], &HostSide::Nothing, &inside)
+        }
+        Err(why) => vec![Drift::TargetGone(why)],
+    })
 }
 
 /// Compares a record with the kernel. `others` may hold the target's other records, so that what
