@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::queue::{Priority, Ranked};
+use super::queue::{GATHER, Priority, Ranked};
 use super::run::Message;
 use crate::error::Result;
 use crate::reconcile::{Id, Kind, Topic};
@@ -27,6 +27,8 @@ pub enum Key {
     Store,
     /// Whether the engine at this socket answers, and what its networks hold of netpipe's.
     Engine(PathBuf),
+    /// The same for an engine that was just connected: what it removed meanwhile gets no grace.
+    Connected(PathBuf),
     /// The links and addresses that a container has in Docker's networks.
     Endpoints(PathBuf, String),
     /// The addresses in Docker's networks of a container that was removed.
@@ -119,14 +121,14 @@ impl Inbox {
     }
 
     /// Adds the keys that subscribe to one of these topics.
-    pub fn publish(&self, changed: &BTreeSet<Topic>, delay: Duration) {
-        if changed.is_empty() {
-            return;
-        }
+    pub fn publish(&self, changed: &BTreeSet<Topic>) {
         for (key, topics) in locked(&self.subscriptions).iter() {
-            if topics.iter().any(|topic| changed.contains(topic)) {
-                self.add(key.clone(), delay);
-            }
+            let (delay, priority) = match topics.iter().find(|topic| changed.contains(topic)) {
+                None => continue,
+                Some(Topic::Container(_) | Topic::Target(_)) => (Duration::ZERO, Priority::Engine),
+                Some(_) => (GATHER, Priority::Event),
+            };
+            let _ = self.queue.send(Message::Add(key.clone(), delay, priority));
         }
     }
 }

@@ -59,6 +59,7 @@ pub fn run(
         inbox: inbox.clone(),
         reporter: reporter.clone(),
         watches,
+        switches: Default::default(),
         memory: work::Memory::default(),
     });
     // A failure is reported by the full pass, which tries again.

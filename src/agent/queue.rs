@@ -35,6 +35,10 @@ const CALM: Duration = Duration::from_mins(2);
 /// The pause between repairs of a contested key doubles from the first to the last.
 const HOLD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_mins(10));
 
+/// After so many runs in a row that found nothing to do, a key runs once in this time: routes may
+/// change all the time, in a container too.
+const CHURN: (u32, Duration) = (5, Duration::from_secs(1));
+
 pub trait Ranked: Ord + Clone {
     /// Keys that are due together run in the order of their ranks. A key without a rank changes no
     /// link, and neither waits nor is waited for.
@@ -43,7 +47,9 @@ pub trait Ranked: Ord + Clone {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
-    /// An event has named the key.
+    /// An engine has named the key: a container is waiting, and no repair has caused that.
+    Engine,
+    /// Another event has.
     Event,
     /// A timer or a full pass has.
     Background,
@@ -66,6 +72,8 @@ pub enum Notice {
     Failed(String),
     /// Another program keeps undoing the repair of these differences.
     Contested(String),
+    /// The problem goes on for this other reason.
+    Still(String),
     Healthy,
 }
 
@@ -88,6 +96,8 @@ struct Entry {
     echo_until: Option<Instant>,
     /// Failures since the last event.
     failures: u32,
+    /// The number of recent runs that found nothing to do, and the end of the last one.
+    idle: Option<(u32, Instant)>,
     repairs: Option<Repairs>,
     problem: Option<Notice>,
 }
@@ -106,12 +116,36 @@ impl Entry {
     fn fail(&mut self, now: Instant, has_echo: bool) {
         self.failures += 1;
         self.floor = Some(now + RETRY.0);
-        let events = self.due.take().filter(|_| !has_echo);
+        let events = self
+            .due
+            .take()
+            .filter(|(_, by)| !has_echo || *by == Priority::Engine);
         self.echo_until = has_echo.then(|| now + ECHO);
         self.schedule(now + doubled(RETRY, self.failures), Priority::Event);
         if let Some((at, priority)) = events {
             self.schedule(at, priority);
         }
+    }
+
+    fn recent_idle_runs(&self, now: Instant) -> u32 {
+        let recent = self.idle.filter(|(_, last)| now < *last + CHURN.1 * 2);
+        recent.map_or(0, |(count, _)| count)
+    }
+
+    fn count_idle_run(&mut self, now: Instant) {
+        let count = self.recent_idle_runs(now) + 1;
+        self.idle = Some((count, now));
+        if count >= CHURN.0 {
+            self.floor = self.floor.max(Some(now + CHURN.1));
+            let due = self.due.take();
+            due.inspect(|(at, priority)| self.schedule(*at, *priority));
+        }
+    }
+
+    /// Whether the queue has anything to remember of its key.
+    fn is_needed(&self, now: Instant) -> bool {
+        let is_active = self.due.is_some() || self.started.is_some();
+        is_active || self.repairs.is_some() || self.recent_idle_runs(now) > 0
     }
 
     fn count_repair(&mut self, now: Instant, differences: String) {
@@ -167,10 +201,10 @@ impl<K: Ranked> Queue<K> {
     /// Has a key run after `delay`, or earlier if it was to. One that is running runs again.
     pub fn add(&mut self, key: K, delay: Duration, priority: Priority, now: Instant) {
         let entry = self.entries.entry(key).or_default();
-        if entry.echo_until.is_some_and(|end| now < end) {
+        if priority != Priority::Engine && entry.echo_until.is_some_and(|end| now < end) {
             return;
         }
-        if priority == Priority::Event && entry.started.is_none() {
+        if priority != Priority::Background && entry.started.is_none() {
             entry.failures = 0;
         }
         entry.schedule(now + delay, priority);
@@ -188,7 +222,7 @@ impl<K: Ranked> Queue<K> {
                 started: Some(at), ..
             } => now < *at + ORDER,
             Entry { due, .. } => due.is_some_and(|(at, priority)| {
-                at <= now + GATHER && (priority == Priority::Event || at <= now)
+                at <= now + GATHER && (priority != Priority::Background || at <= now)
             }),
         });
         in_turn.filter_map(|(key, _)| key.rank()).min()
@@ -196,13 +230,18 @@ impl<K: Ranked> Queue<K> {
 
     /// Takes the next key; it counts as running until [`Queue::finish`].
     pub fn next(&mut self, now: Instant) -> Next<K> {
+        self.entries.retain(|_, entry| entry.is_needed(now));
         let starts = self.entries.values().filter_map(|entry| entry.started);
         let busy = starts.filter(|at| now < *at + BUSY).count();
         let (running, in_turn) = (self.running(), self.rank_in_turn(now));
         let idle = self.entries.iter().filter(|(_, one)| one.started.is_none());
         let waiting = idle.filter_map(|(key, entry)| Some((key, entry.due?)));
         let may_start = |(key, (at, priority)): &(&K, (Instant, Priority))| {
-            let share = if *priority == Priority::Event { 1 } else { 2 };
+            let share = if *priority == Priority::Background {
+                2
+            } else {
+                1
+            };
             let is_turn = key.rank() <= in_turn || now >= *at + ORDER;
             *at <= now && is_turn && busy < SLOTS / share && running < MOST / share
         };
@@ -222,6 +261,10 @@ impl<K: Ranked> Queue<K> {
         entry.started = None;
         let mut failure = None;
         match outcome {
+            Outcome::Done | Outcome::Again(_) => entry.count_idle_run(now),
+            Outcome::Repaired(_) | Outcome::Failed(_) => entry.idle = None,
+        }
+        match outcome {
             Outcome::Done => {}
             Outcome::Again(delay) => entry.schedule(now + delay, Priority::Event),
             Outcome::Repaired(differences) => entry.count_repair(now, differences),
@@ -232,12 +275,14 @@ impl<K: Ranked> Queue<K> {
             None => entry.failures = 0,
         }
         let problem = failure.or_else(|| entry.fight(now));
-        let sort = |problem: &Option<Notice>| problem.as_ref().map(std::mem::discriminant);
-        let is_news = sort(&problem) != sort(&entry.problem);
-        entry.problem.clone_from(&problem);
-        if entry.due.is_none() && entry.repairs.is_none() {
-            self.entries.remove(key);
+        let before = std::mem::replace(&mut entry.problem, problem.clone());
+        match problem {
+            _ if problem == before => None,
+            Some(Notice::Failed(why)) if matches!(before, Some(Notice::Failed(_))) => {
+                Some(Notice::Still(why))
+            }
+            Some(Notice::Contested(_)) if matches!(before, Some(Notice::Contested(_))) => None,
+            problem => Some(problem.unwrap_or(Notice::Healthy)),
         }
-        is_news.then(|| problem.unwrap_or(Notice::Healthy))
     }
 }

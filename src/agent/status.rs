@@ -82,6 +82,11 @@ impl Reporter {
     pub fn notice(&self, key: Key, subject: &Subject, notice: Notice) {
         let (what, detail) = match notice {
             Notice::Healthy => return drop(locked(&self.state).problems.remove(&key)),
+            Notice::Still(why) => {
+                let problem = |one: &mut Problem| one.detail = why;
+                locked(&self.state).problems.entry(key).and_modify(problem);
+                return;
+            }
             Notice::Failed(why) => (What::Failed, why),
             Notice::Contested(differences) => (
                 What::Contested,

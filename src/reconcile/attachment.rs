@@ -148,6 +148,10 @@ impl Object for Attachment {
             all.extend([Topic::Namespace(end.netns_cookie), Topic::Target(target)]);
             all.extend(end.container.map(Topic::Container));
         }
+        if record.kind == LinkKind::Ovs {
+            let database = record.ovs_db.clone();
+            all.extend(Topic::switch(database.unwrap_or_else(|| ctx.ovs_db())));
+        }
         if record.leasing.held {
             all.push(Topic::File(hold::lock_file(ctx, &record.owner)));
         }

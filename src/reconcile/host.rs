@@ -49,9 +49,13 @@ impl Object for BridgeRecord {
     }
 
     /// Its own link comes first.
-    fn topics(&self, _ctx: &Context) -> Vec<Topic> {
+    fn topics(&self, ctx: &Context) -> Vec<Topic> {
         let ports = self.made.iter().flat_map(|made| &made.ports);
-        routed([&self.name].into_iter().chain(ports))
+        let mut all = routed([&self.name].into_iter().chain(ports));
+        if self.made.as_ref().is_some_and(|made| made.ovs) {
+            all.extend(Topic::switch(ctx.ovs_db()));
+        }
+        all
     }
 }
 
@@ -185,6 +189,11 @@ impl Object for TunnelPort {
     fn repair(&self, _ctx: &Context, diff: &Diff) -> Result<()> {
         let hint = format!("recreate it: netpipe tunnel del {}", self.name);
         Err(Error::failed(diff.lines.join("; ")).hint(hint))
+    }
+
+    fn topics(&self, ctx: &Context) -> Vec<Topic> {
+        let own = vec![Topic::Link(self.name.clone())];
+        [own, Topic::switch(ctx.ovs_db())].concat()
     }
 }
 

@@ -8,7 +8,7 @@ use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::check::Checker;
 use crate::registry::record::AttachmentRecord;
-use crate::spec::{IfName, Target};
+use crate::spec::{IfName, OvsdbRemote, Target};
 
 /// A recorded thing, as it was when its record was read.
 ///
@@ -83,12 +83,21 @@ pub enum Topic {
     /// The container or namespace that has this name at the moment.
     Target(Target),
     File(PathBuf),
+    /// The server of Open vSwitch's database; its bridges and ports count as links.
+    Switch(OvsdbRemote),
 }
 
 impl Topic {
     pub(super) fn links<'n>(names: impl IntoIterator<Item = &'n IfName>) -> Vec<Self> {
         let names = names.into_iter();
         names.map(|name| Self::Link(name.to_string())).collect()
+    }
+
+    pub(super) fn switch(database: OvsdbRemote) -> Vec<Self> {
+        match &database {
+            OvsdbRemote::Unix(socket) => vec![Self::File(socket.clone()), Self::Switch(database)],
+            OvsdbRemote::Tcp(_) => vec![Self::Switch(database)],
+        }
     }
 }
 

@@ -94,7 +94,10 @@ pub fn numbered(netlink: &mut NetlinkSocket, netns: BorrowedFd<'_>) -> KernelRes
     }
 }
 
-fn number_of(netlink: &mut NetlinkSocket, netns: BorrowedFd<'_>) -> KernelResult<Option<i32>> {
+pub(super) fn number_of(
+    netlink: &mut NetlinkSocket,
+    netns: BorrowedFd<'_>,
+) -> KernelResult<Option<i32>> {
     let mut question = Writer::after(&[0; RTGENMSG]);
     question.put(NETNSA_FD, &netns.as_raw_fd().to_ne_bytes());
     let mut found = netlink.ask(Request::new(RTM_GETNSID, 0, &question.0), |answer| {

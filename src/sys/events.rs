@@ -11,8 +11,9 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg, setsockopt, socko
 
 use super::firewall::LegacyWatch;
 use super::link::Link;
-use super::linkmsg;
+use super::netlink::NetlinkSocket;
 use super::netlink::attribute::{attribute, number};
+use super::{elsewhere, linkmsg, netns};
 
 /// The length of `struct nlmsghdr`.
 const HEADER: usize = 16;
@@ -53,6 +54,16 @@ fn subscribed(protocol: isize, groups: &[u32]) -> io::Result<Socket> {
 pub struct RouteEvents {
     socket: Socket,
     datagram: Vec<u8>,
+    /// The number that the host's namespace has for itself, if some program has made one. Kernels
+    /// before 2026 tag its own notifications with that (`do_one_broadcast` in net/netlink/af_netlink.c).
+    own: Option<i32>,
+}
+
+fn own_number() -> io::Result<Option<i32>> {
+    let here = netns::here().map_err(io::Error::other)?;
+    let number =
+        NetlinkSocket::open().and_then(|mut it| elsewhere::number_of(&mut it, here.as_fd()));
+    number.map_err(io::Error::other)
 }
 
 impl RouteEvents {
@@ -76,7 +87,12 @@ impl RouteEvents {
         // With the default size, a burst only costs a full pass.
         let _ = setsockopt(&socket, sockopt::RcvBufForce, &BUFFER);
         let datagram = vec![0; DATAGRAM];
-        Ok(Self { socket, datagram })
+        let own = own_number()?;
+        Ok(Self {
+            socket,
+            datagram,
+            own,
+        })
     }
 
     /// Adds the notifications of all namespaces that have a number here (NETLINK_LISTEN_ALL_NSID in
@@ -117,10 +133,19 @@ impl RouteEvents {
                 _ => None,
             });
             let length = received.bytes;
-            events.extend(match other {
-                Some(number) => Some(Event::Inside(number.cast_signed())),
-                None => of_host(&self.datagram[..length]),
-            });
+            if self.own.is_none() && self.datagram[4..6] == libc::RTM_NEWNSID.to_ne_bytes() {
+                // A failure leaves the question to the next namespace that gets a number.
+                self.own = own_number().unwrap_or_default();
+            }
+            events.extend(
+                match other
+                    .map(u32::cast_signed)
+                    .filter(|it| Some(*it) != self.own)
+                {
+                    Some(number) => Some(Event::Inside(number)),
+                    None => of_host(&self.datagram[..length]),
+                },
+            );
         }
         Ok(events)
     }

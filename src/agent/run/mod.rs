@@ -1,8 +1,5 @@
 //! The agent's loop: it takes keys from the queue and runs each apart from all others.
 
-#[cfg(test)]
-mod tests;
-
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -75,3 +72,6 @@ pub async fn run<K: Ranked>(
     while running.next().await.is_some() {}
     end
 }
+
+#[cfg(test)]
+mod tests;

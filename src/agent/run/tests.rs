@@ -215,3 +215,28 @@ async fn a_timer_repeats_and_a_stop_waits_for_what_runs() {
     assert_eq!(scene.starts(WEB), [50, 301_050, 602_050]);
     assert_eq!(scene.begin.elapsed(), ms(603_050));
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_start_of_a_container_during_a_failing_run_is_no_echo() {
+    // The runs end at 19, 39, 60 and 83 s; the next one would begin 8 s later.
+    let events = [event(0, WEB), (70_000, WEB, Priority::Engine)];
+    let scene = Scene::play(|_, _| (19_000, failed()), Some(10), &events, 90_000).await;
+    assert_eq!(scene.starts(WEB)[3..], [64_050, 84_050]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_reason_updates_a_problem() {
+    let work = |_, now| (0, Outcome::Failed(format!("{}", now / 5000)));
+    let scene = Scene::play(work, None, &[event(0, WEB)], 8000).await;
+    let told = [Notice::Failed("0".into()), Notice::Still("1".into())];
+    assert_eq!(*scene.notices.borrow(), told);
+}
+
+#[tokio::test(start_paused = true)]
+async fn events_without_end_cost_one_run_a_second() {
+    let events: Vec<_> = (0..6000).map(|nth| event(nth * 10, WEB)).collect();
+    let scene = Scene::play(|_, _| (5, Outcome::Done), None, &events, 70_000).await;
+    let starts = scene.starts(WEB);
+    assert!((60..70).contains(&starts.len()), "{starts:?}");
+    assert!(starts.windows(2).all(|two| two[1] - two[0] < 1100));
+}

@@ -45,18 +45,21 @@ fn queue(socket: &Path, event: Event, inbox: &Inbox) {
         inbox.add(Key::Endpoints(socket.into(), id), Duration::ZERO);
     };
     match event {
-        Event::Connected => inbox.add(Key::All, Duration::ZERO),
+        Event::Connected => {
+            inbox.add(Key::Connected(socket.into()), Duration::ZERO);
+            inbox.add(Key::All, Duration::ZERO);
+        }
         Event::Started { id, name } => {
             let name = Topic::Target(Target::Container(name));
             let topics = BTreeSet::from([name, Topic::Container(id.clone())]);
-            inbox.publish(&topics, Duration::ZERO);
+            inbox.publish(&topics);
             endpoints(id, Hint::Started);
         }
         Event::Changed { id } => endpoints(id, Hint::Changed),
         Event::Joined { id } if ipam::has_given() => endpoints(id, Hint::Changed),
         Event::Removed { id } => {
             let topics = BTreeSet::from([Topic::Container(id.clone())]);
-            inbox.publish(&topics, Duration::ZERO);
+            inbox.publish(&topics);
             inbox.add(Key::Removed(socket.into(), id), GRACE);
         }
         // The kernel reports the end of a container's namespace.

@@ -98,7 +98,9 @@ pub fn start(inbox: Arc<Inbox>) -> Result<Arc<Watches>> {
             if let Err(error) = source.read() {
                 break error;
             }
-            inbox.publish(&std::mem::take(&mut source.changed), GATHER);
+            if !source.changed.is_empty() {
+                inbox.publish(&std::mem::take(&mut source.changed));
+            }
             if std::mem::take(&mut source.overflowed) {
                 source.links.clear();
                 locked(&source.watches.namespaces).clear();
@@ -117,6 +119,14 @@ fn compared(mut link: Link) -> Link {
         (link.mac, link.running, link.carrier) = (None, false, false);
     }
     link
+}
+
+/// A [`Link`] does not have the ends of a tunnel, so any notification about one may be a change.
+fn is_tunnel(link: &Link) -> bool {
+    let kind = link.kind.as_deref().unwrap_or_default();
+    ["gre", "vxlan", "geneve"]
+        .iter()
+        .any(|it| kind.contains(it))
 }
 
 impl Source {
@@ -147,7 +157,7 @@ impl Source {
             Event::Link(link) => {
                 let link = compared(*link);
                 match self.links.insert(link.index, link.clone()) {
-                    Some(before) if before == link => return,
+                    Some(before) if before == link && !is_tunnel(&link) => return,
                     before => [before, Some(link)],
                 }
             }

@@ -3,3 +3,4 @@
 pub mod engine;
 pub mod kernel;
 pub mod store;
+pub mod switch;

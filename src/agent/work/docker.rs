@@ -1,7 +1,7 @@
 //! The agent's part in Docker's networks: Docker moves the links that netpipe makes, and only its API
 //! tells where they are and whose an address is.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use crate::agent::inbox::{Hint, Key, locked};
 use crate::agent::queue::Outcome;
 use crate::error::{Error, Kind, Result};
 use crate::ops::context::agent::{Event, What};
-use crate::ops::docker::holder::{self, Unheard};
+use crate::ops::docker::holder::{self, Unused};
 use crate::ops::docker::{ipam, network};
 use crate::ops::{Context, dns};
 use crate::resolve::awake;
@@ -23,12 +23,16 @@ const UNCLAIMED: Duration = Duration::from_secs(20);
 #[derive(Default)]
 struct Unclaimed {
     endpoints: Vec<String>,
-    addresses: Vec<Unheard>,
+    addresses: Vec<Unused>,
 }
 
-/// For each engine, what was unclaimed and when.
 #[derive(Default)]
-pub(super) struct Memory(Mutex<BTreeMap<PathBuf, (Instant, Unclaimed)>>);
+pub(super) struct Memory {
+    /// For each engine, what was unclaimed and when.
+    unclaimed: Mutex<BTreeMap<PathBuf, (Instant, Unclaimed)>>,
+    /// The keys whose engine had ended. No record leads to a container that has left its last network.
+    postponed: Mutex<BTreeSet<Key>>,
+}
 
 fn silent() -> Error {
     Error::unreachable("it does not answer")
@@ -42,15 +46,11 @@ pub(super) fn engine(work: &Work, socket: &Path) -> Result<Outcome> {
         return Ok(Outcome::Done);
     }
     let ctx = work.context(Some(socket))?;
-    let nobody = ["0".repeat(64)];
-    if ctx
-        .engine()?
-        .listed_with("id", &nobody, &ctx.interrupt)
-        .is_none()
+    if let Err(error) = ctx.engine()?.runs(&"0".repeat(64), &ctx.interrupt)
+        && error.kind() == Kind::Unreachable
     {
-        ctx.interrupt.check()?;
         locked(silent_engines).insert(socket.into());
-        return Err(silent());
+        return Err(error);
     }
     if locked(silent_engines).remove(socket) {
         work.inbox.add(Key::All, Duration::ZERO);
@@ -71,7 +71,7 @@ fn catch_up(work: &Work, ctx: &Context, socket: &Path) -> Result<Outcome> {
     if let Some(paused) = work.paused(&[])? {
         return Ok(paused);
     }
-    let memory = &work.memory.docker.0;
+    let memory = &work.memory.docker.unclaimed;
     let before = locked(memory).remove(socket);
     let (overdue, waiting) = match before {
         Some((since, before)) if since.elapsed() >= UNCLAIMED => (before, None),
@@ -83,7 +83,7 @@ fn catch_up(work: &Work, ctx: &Context, socket: &Path) -> Result<Outcome> {
         let removed = network::disconnect(&mut own, &endpoint);
         work.finish(&own, removed)?;
     }
-    now.addresses = holder::collect(ctx, &overdue.addresses)?;
+    now.addresses = holder::collect(ctx, &overdue.addresses, false)?;
     if now.endpoints.is_empty() && now.addresses.is_empty() {
         return Ok(Outcome::Done);
     }
@@ -93,17 +93,33 @@ fn catch_up(work: &Work, ctx: &Context, socket: &Path) -> Result<Outcome> {
     Ok(Outcome::Again(left))
 }
 
+/// Frees what containers have kept that went while nobody listened, before others start.
+pub(super) fn connected(work: &Work, socket: &Path) -> Result<Outcome> {
+    for key in std::mem::take(&mut *locked(&work.memory.docker.postponed)) {
+        work.inbox.add(key, Duration::ZERO);
+    }
+    if work.paused(&[])?.is_none() && awake::answers(socket) {
+        let ctx = work.context(Some(socket))?;
+        // After a failure, `Key::Engine` does the same later, and reports.
+        let _ = work.finish(&ctx, holder::collect(&ctx, &[], true));
+    }
+    Ok(Outcome::Done)
+}
+
 /// Brings the records of a container's links and addresses to what Docker says.
 pub(super) fn endpoints(work: &Work, socket: &Path, container: &str) -> Result<Outcome> {
     let hint = work.inbox.take_hint(container);
-    if awake::is_asleep(socket) {
-        return Ok(Outcome::Done);
-    }
     let ctx = work.context(Some(socket))?;
-    match work.finish(&ctx, sync(work, &ctx, container, hint)) {
-        // The container has been removed, or the engine has ended.
-        Err(error) if error.kind() == Kind::NotFound || !awake::answers(socket) => {}
-        synced => synced?,
+    let is_awake = !awake::is_asleep(socket);
+    match is_awake.then(|| work.finish(&ctx, sync(work, &ctx, container, hint))) {
+        Some(Ok(())) => {}
+        // The container has been removed.
+        Some(Err(error)) if error.kind() == Kind::NotFound => {}
+        Some(Err(error)) if awake::answers(socket) => return Err(error),
+        _ => {
+            let key = Key::Endpoints(socket.into(), container.into());
+            locked(&work.memory.docker.postponed).insert(key);
+        }
     }
     Ok(Outcome::Done)
 }

@@ -17,6 +17,7 @@ use super::inbox::{Inbox, Key, locked};
 use super::queue::{Notice, Outcome};
 use super::run::Runner;
 use super::sources::kernel::Watches;
+use super::sources::switch::Switches;
 use super::status::{Reporter, Subject};
 use crate::error::{self, Result};
 use crate::ops::Context;
@@ -40,6 +41,7 @@ pub struct Work {
     pub inbox: Arc<Inbox>,
     pub reporter: Arc<Reporter>,
     pub watches: Arc<Watches>,
+    pub switches: Switches,
     pub memory: Memory,
 }
 
@@ -79,10 +81,9 @@ impl Runner<Key> for Arc<Work> {
 
 fn subject(key: &Key) -> Subject {
     match key {
-        Key::All | Key::Store | Key::Presence => Subject::new("store", "store"),
-        Key::Kind(kind) => Subject::new("store", format!("{} records", kind.word())),
+        Key::All | Key::Kind(_) | Key::Store | Key::Presence => Subject::new("store", "store"),
         Key::Object(id) => Subject::new(id.kind.word(), String::from_utf8_lossy(&id.key)),
-        Key::Engine(socket) | Key::Services(socket) => {
+        Key::Engine(socket) | Key::Connected(socket) | Key::Services(socket) => {
             Subject::new("engine", format!("engine {}", socket.display()))
         }
         Key::Endpoints(_, id) | Key::Removed(_, id) => {
@@ -104,6 +105,7 @@ impl Work {
             Key::Object(id) => object::reconcile(self, id, &mut subject),
             Key::Store => self.catch_up(),
             Key::Engine(socket) => docker::engine(self, socket),
+            Key::Connected(socket) => docker::connected(self, socket),
             Key::Endpoints(socket, id) => docker::endpoints(self, socket, id),
             Key::Removed(socket, id) => docker::removed(self, socket, id),
             Key::Services(socket) => services::list(self, socket),
@@ -134,7 +136,16 @@ impl Work {
 
     /// Adds the objects of a kind, and those whose records have gone: they have problems to clear.
     fn list(&self, kind: Kind) -> Result<Outcome> {
-        let objects = kind.objects(&self.reader(None)?)?.into_iter();
+        let objects = match self.reader(None).and_then(|ctx| kind.objects(&ctx)) {
+            Ok(objects) => objects.into_iter(),
+            // The store is one problem, and its return starts a full pass.
+            Err(error) if error.kind() == error::Kind::Unreachable => {
+                self.memory.store_is_silent.store(true, Ordering::SeqCst);
+                self.inbox.add(Key::Store, Duration::ZERO);
+                return Ok(Outcome::Done);
+            }
+            Err(error) => return Err(error),
+        };
         let keys = objects.map(|object| object.key());
         let keys = keys.map(|key| Key::Object(Id { kind, key }));
         for key in keys.chain(self.inbox.known(kind)) {
@@ -150,7 +161,7 @@ impl Work {
     fn catch_up(&self) -> Result<Outcome> {
         let mut ctx = self.context(None)?;
         ctx.store_is_silent = false;
-        self.finish(&ctx, ctx.kv().map(drop))?;
+        self.finish(&ctx, Kind::Bridge.objects(&ctx))?;
         if let Some(silence) = ctx.silence() {
             return Err(silence);
         }
@@ -176,6 +187,10 @@ impl Work {
     fn subscribe(&self, key: Key, topics: Vec<Topic>) {
         let watched = topics.into_iter().filter_map(|topic| match topic {
             Topic::File(path) => self.watches.add_file(&path),
+            Topic::Switch(database) => {
+                self.switches.add(database.clone(), &self.inbox);
+                Some(Topic::Switch(database))
+            }
             topic => Some(topic),
         });
         self.inbox.subscribe(key, watched.collect());
@@ -217,7 +232,12 @@ impl Work {
     /// Whether an engine may be asked. Work for one that may not waits for the full pass that follows
     /// its return.
     fn answers(&self, socket: &Path) -> bool {
-        !locked(&self.memory.silent_engines).contains(&real(socket)) && awake::answers(socket)
+        let is_silent = locked(&self.memory.silent_engines).contains(&real(socket));
+        if is_silent {
+            // Its event stream outlasts a hang, so only a question tells that it is back.
+            self.inbox.add(Key::Engine(real(socket)), Duration::ZERO);
+        }
+        !is_silent && awake::answers(socket)
     }
 
     /// The rest of the longest pause of the host, or of a thing with one of these names.

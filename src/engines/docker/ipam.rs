@@ -104,7 +104,7 @@ pub(super) fn answer(settings: &Settings, method: &str, request: Value) -> Resul
             if done.is_err() && !COLLECTS.swap(true, Ordering::Relaxed) {
                 again_later(settings, |ctx| {
                     COLLECTS.store(false, Ordering::Relaxed);
-                    let done = holder::collect(ctx, &[]).map(drop);
+                    let done = holder::collect(ctx, &[], true).map(drop);
                     COLLECTS.fetch_or(done.is_err(), Ordering::Relaxed);
                     done
                 });

@@ -91,13 +91,14 @@ fn is_free(there: Option<&[Listed]>, ip: IpAddr) -> bool {
     there.is_some_and(|there| !there.iter().any(|one| one.addresses.contains(&ip)))
 }
 
-/// An unused address that was given to an unidentified container. Docker may have missed the
-/// answer, or may be about to use it.
-pub type Unheard = (NetworkName, IpAddr, String);
+/// An address that no container has in Docker's list, with its note.
+pub type Unused = (NetworkName, IpAddr, String);
 
-/// Frees the addresses of containers that were removed while no agent followed Docker's events, and
-/// those of `unheard` that are still unused. Returns the newly unheard ones.
-pub fn collect(ctx: &Context, unheard: &[Unheard]) -> Result<Vec<Unheard>> {
+/// Frees the addresses that no container has, and marks those of stopped containers as kept.
+///
+/// Docker may be about to use an address, or to replace a container. So only those change that were
+/// unused `before`, and with `at_once` all whose holder is known. Returns the other unused ones.
+pub fn collect(ctx: &Context, before: &[Unused], at_once: bool) -> Result<Vec<Unused>> {
     let mut all = all_held(ctx)?;
     all.retain(|(_, held)| !held.is_empty());
     if all.is_empty() {
@@ -115,55 +116,24 @@ pub fn collect(ctx: &Context, unheard: &[Unheard]) -> Result<Vec<Unheard>> {
     starting.extend(created::ids());
     let mut still = Vec::new();
     for (name, held) in all {
-        still.extend(free_unheard(ctx, (&name, &held), &there, unheard)?);
-        free_unused(ctx, (&name, held), &there, &starting)?;
+        for (ip, one) in held {
+            let by_id = |found: &Listed| !one.id.is_empty() && found.id.starts_with(&one.id);
+            let is_it = |found: &Listed| by_id(found) || found.name == one.name;
+            let is_gone = !one.is_known() || !there.iter().any(is_it);
+            let is_stopped = one.uses && !starting.contains(&one.id) && there.iter().any(by_id);
+            if !is_free(Some(&there), ip) || !(is_gone || is_stopped) {
+                continue;
+            }
+            let unused = (name.clone(), ip, one.note(&ctx.host));
+            match before.contains(&unused) || at_once && one.is_known() {
+                false => still.push(unused),
+                true if is_gone => free_one(ctx, &name, &(ip, one))?,
+                true => pass_on(ctx, (&name, ip), &one, &one.with_use(false)).map(drop)?,
+            }
+        }
     }
     address_space::sweep(ctx)?;
     Ok(still)
-}
-
-/// Frees unidentified addresses that were already unheard at the last pass, and returns the others.
-fn free_unheard(
-    ctx: &Context,
-    (network, held): (&NetworkName, &[Held]),
-    there: &[Listed],
-    before: &[Unheard],
-) -> Result<Vec<Unheard>> {
-    let mut still = Vec::new();
-    for (ip, one) in held {
-        if one.is_known() || !is_free(Some(there), *ip) {
-            continue;
-        }
-        let unheard = (network.clone(), *ip, one.note(&ctx.host));
-        match before.contains(&unheard) {
-            true => free_one(ctx, network, &(*ip, one.clone()))?,
-            false => still.push(unheard),
-        }
-    }
-    Ok(still)
-}
-
-/// Frees the addresses of removed containers, and marks those of stopped ones as kept.
-fn free_unused(
-    ctx: &Context,
-    (network, mut held): (&NetworkName, Vec<Held>),
-    there: &[Listed],
-    starting: &[String],
-) -> Result<()> {
-    for (ip, one) in &held {
-        let is_over = one.uses && is_free(Some(there), *ip) && !starting.contains(&one.id);
-        let is_there = |found: &Listed| !one.id.is_empty() && found.id.starts_with(&one.id);
-        if is_over && there.iter().any(is_there) {
-            pass_on(ctx, (network, *ip), one, &one.with_use(false))?;
-        }
-    }
-    held.retain(|(ip, one)| {
-        let is_it = |found: &Listed| {
-            (!one.id.is_empty() && found.id.starts_with(&one.id)) || found.name == one.name
-        };
-        one.is_known() && !there.iter().any(is_it) && is_free(Some(there), *ip)
-    });
-    free(ctx, network, &held)
 }
 
 pub(crate) fn free(ctx: &Context, network: &NetworkName, held: &[Held]) -> Result<()> {

@@ -21,6 +21,13 @@ pub const SWITCH_PATIENCE: Duration = Duration::from_secs(10);
 /// The name of the one thing that is monitored: how far the switch has come.
 const MONITOR: &str = "netpipe-cfg";
 
+const YEAR: Duration = Duration::from_hours(365 * 24);
+
+/// The values of an object: the tables of an update, their rows, or the old and new form of a row.
+fn members(object: &Value) -> impl Iterator<Item = &Value> {
+    object.as_object().into_iter().flat_map(|all| all.values())
+}
+
 #[derive(Debug)]
 pub struct Client {
     transport: Transport,
@@ -113,6 +120,37 @@ impl Client {
         let deadline = Instant::now() + PATIENCE;
         self.transport
             .send(request.to_string().as_bytes(), deadline)
+    }
+
+    /// Calls `changed` with the name of each bridge, port and interface: first of all, then of each that
+    /// comes, goes or changes. Returns when the connection ends.
+    pub fn follow(&mut self, mut changed: impl FnMut(Vec<String>)) -> Result<()> {
+        let port = ["name", "tag", "trunks", "vlan_mode", "external_ids"];
+        let tables = json!({
+            "Bridge": { "columns": ["name", "stp_enable"] },
+            "Port": { "columns": port },
+            "Interface": { "columns": ["name", "error"] },
+        });
+        let request = json!({ "method": "monitor", "params": [DATABASE, 0, tables], "id": 0 });
+        let soon = || Instant::now() + PATIENCE;
+        self.transport
+            .send(request.to_string().as_bytes(), soon())?;
+        loop {
+            let message = self.transport.receive(Instant::now() + YEAR)?;
+            let tables = match message["method"].as_str() {
+                Some("echo") => {
+                    let (params, id) = (&message["params"], &message["id"]);
+                    let answer = json!({ "result": params, "error": null, "id": id });
+                    self.transport.send(answer.to_string().as_bytes(), soon())?;
+                    continue;
+                }
+                Some(_) => &message["params"][1],
+                None => &message["result"],
+            };
+            let rows = members(tables).flat_map(members).flat_map(members);
+            let names = rows.filter_map(|row| Some(row["name"].as_str()?.to_owned()));
+            changed(names.collect());
+        }
     }
 
     /// Sleeps on the server's events until the switch has completed that configuration;
