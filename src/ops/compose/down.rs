@@ -1,14 +1,12 @@
 //! Removes the objects of a Compose service.
 
 use super::is_its_own;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Kind, Result};
 use crate::exec::fault;
 use crate::ops::Context;
-use crate::ops::context::undo::run_or_undo;
 use crate::ops::host::bridge::{self, NewBridge, owner};
 use crate::ops::host::tunnel as tunnels;
 use crate::ops::ipam::network;
-use crate::plan::{Side, Step};
 use crate::registry::compose::{BridgeClaim, ComposeRecord, NetworkClaim, TunnelClaim};
 use crate::registry::record::Owner;
 use crate::spec::IfName;
@@ -205,6 +203,8 @@ fn remove_bridge(
     let name = &claim.name;
     let is_user = |one: &&ComposeRecord| bridge_of(one) == Some(name.as_str());
     let users: Vec<_> = others.iter().filter(is_user).collect();
+    // No repair may make a missing bridge between the look and the end of its record.
+    let lock = ctx.lock_bridge(name)?;
     let Some(found) = super::bridge(ctx, claim)? else {
         if claim.made && users.is_empty() {
             // Keep a repair from recreating it.
@@ -212,6 +212,7 @@ fn remove_bridge(
         }
         return Ok(true);
     };
+    drop(lock);
     if !users.is_empty() {
         return remove_addresses(ctx, (record, claim), &users, &found).map(|()| true);
     }
@@ -261,24 +262,12 @@ fn remove_addresses(
     };
     let only_mine =
         |ip: &ipnetwork::IpNetwork| wants(record, ip) && !users.iter().any(|user| wants(user, ip));
-    let steps: Vec<_> = found
-        .addresses
-        .iter()
-        .copied()
-        .filter(only_mine)
-        .map(|ip| Step::DelAddress {
-            side: Side::Host,
-            dev: claim.name.clone(),
-            ip,
-        })
-        .collect();
-    let _lock = ctx.lock_bridge(&claim.name)?;
-    let done = run_or_undo(ctx, &mut ctx.host_netlink()?, &steps);
-    let doing = format!("cannot remove addresses from bridge `{}`", claim.name);
-    done.map_err(|error: Error| error.while_doing(&doing))?;
-    owner::change(ctx, &claim.name, |made| {
-        made.addresses.retain(|ip| !only_mine(ip));
-    })
+    let recorded = owner::of(ctx, &claim.name)?.and_then(|bridge| bridge.made);
+    let mut leaving = recorded.map(|made| made.addresses).unwrap_or_default();
+    leaving.retain(|ip| !found.addresses.contains(ip));
+    leaving.extend(&found.addresses);
+    leaving.retain(only_mine);
+    bridge::addresses::remove(ctx, &claim.name, &leaving)
 }
 
 pub(super) fn leaving(ctx: &Context, record: &ComposeRecord) -> Result<ComposeRecord> {

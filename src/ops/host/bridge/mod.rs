@@ -1,5 +1,6 @@
 //! Bridges, of Linux and of Open vSwitch, with their ports and VLANs. This file adds and removes them.
 
+pub mod addresses;
 pub mod filtering;
 pub mod host_bridge;
 pub mod ovs_bridge;

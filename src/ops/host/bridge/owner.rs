@@ -1,6 +1,8 @@
 //! The records of permanent bridges: each one's topology, and the options from which a repair
 //! recreates it.
 
+use ipnetwork::IpNetwork;
+
 use super::NewBridge;
 use crate::error::Result;
 use crate::exec::fault;
@@ -40,6 +42,21 @@ pub fn made_as<T>(
         None => asked,
     });
     recorded(ctx, (before, record), make)
+}
+
+/// Drops addresses from a bridge's record, then removes them; restores the record if that fails.
+pub fn without_addresses(
+    ctx: &Context,
+    name: &IfName,
+    leaving: &[IpNetwork],
+    remove: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    let before = of(ctx, name)?;
+    let mut record = noted(ctx, name, false, before.as_ref());
+    if let Some(made) = &mut record.made {
+        made.addresses.retain(|ip| !leaving.contains(ip));
+    }
+    recorded(ctx, (before, record), remove)
 }
 
 fn noted(
@@ -97,7 +114,7 @@ pub fn of(ctx: &Context, name: &IfName) -> Result<Option<BridgeRecord>> {
     ctx.registry()?.single(&keys::bridge(&ctx.host, name))
 }
 
-/// Changes a bridge's recorded options, if it has any.
+/// Changes a bridge's recorded options, if it has any. The caller holds the bridge's lock.
 pub fn change(ctx: &Context, name: &IfName, change: impl FnOnce(&mut MadeBridge)) -> Result<()> {
     let Some(before) = of(ctx, name)? else {
         return Ok(());

@@ -1,0 +1,59 @@
+//! Takes addresses from a bridge and from its record.
+
+use ipnetwork::IpNetwork;
+
+use super::owner;
+use crate::error::Result;
+use crate::ops::Context;
+use crate::ops::context::links;
+use crate::ops::context::messages::while_doing;
+use crate::ops::context::undo::run_or_undo;
+use crate::plan::{Side, Step};
+use crate::spec::{IfName, Sysctl};
+use crate::sys::sysctl;
+
+/// A bridge's addresses, except those of link scope; none if it is missing.
+pub fn held(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {
+    let mut netlink = ctx.host_netlink()?;
+    let index = links::find(&mut netlink, name)?.map(|link| link.index);
+    let mut all = links::addresses(&mut netlink)?;
+    all.retain(|held| Some(held.link) == index && !held.link_scope);
+    Ok(all.into_iter().map(|held| held.ip).collect())
+}
+
+/// The steps that remove addresses from a bridge that has `held`.
+///
+/// With the first IPv4 address of a subnet the kernel deletes the others, unless it is told to
+/// promote one (`__inet_del_ifa` in net/ipv4/devinet.c).
+pub fn removal(name: &IfName, held: &[IpNetwork], leaving: &[IpNetwork]) -> Vec<Step> {
+    let delete = |ip: &IpNetwork| Step::DelAddress {
+        side: Side::Host,
+        dev: name.clone(),
+        ip: *ip,
+    };
+    let mut steps: Vec<Step> = leaving.iter().map(delete).collect();
+    let is_beside = |ip: &IpNetwork| leaving.iter().any(|gone| gone.contains(ip.ip()));
+    let is_at_risk = |ip: &IpNetwork| ip.is_ipv4() && !leaving.contains(ip) && is_beside(ip);
+    let key = format!("net/ipv4/conf/{name}/promote_secondaries");
+    if held.iter().any(is_at_risk) && sysctl::get(&key).is_some_and(|now| now.trim() == "0") {
+        let set = |to: &str, from| Step::set(Side::Host, Sysctl::new(key.clone(), to), from);
+        steps.insert(0, set("1", "0"));
+        steps.push(set("0", "1"));
+    }
+    steps
+}
+
+/// Removes addresses from the record and then from the bridge, under the bridge's lock.
+pub fn remove(ctx: &Context, name: &IfName, leaving: &[IpNetwork]) -> Result<()> {
+    if leaving.is_empty() {
+        return Ok(());
+    }
+    let doing = format!("cannot remove addresses from bridge `{name}`");
+    while_doing(&doing, || {
+        let _lock = ctx.lock_bridge(name)?;
+        let steps = removal(name, &held(ctx, name)?, leaving);
+        owner::without_addresses(ctx, name, leaving, || {
+            run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)
+        })
+    })
+}
