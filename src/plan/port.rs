@@ -22,6 +22,7 @@ pub struct Facts {
     /// The interface, if it is there.
     pub nic: Option<Link>,
     pub addresses: Vec<(u32, VerbatimAddress)>,
+    /// The routes of all links.
     pub routes: Vec<(u32, VerbatimRoute)>,
     pub settings: Vec<Sysctl>,
     /// Routes with a record of their own, which leave by whichever of the two has the
@@ -114,7 +115,11 @@ fn take_over(
     let found = facts.nic.as_ref();
     let mut steps: Vec<_> = limit_mtu(bridge, facts).into_iter().collect();
     let to = (bridge, facts.bridge.as_ref());
-    for route in moved.routes.iter().chain(facts.following(found)) {
+    let is_due = |route: &&VerbatimRoute| {
+        facts.has_route(found, route) || !is_outdated(record, moved, facts, route)
+    };
+    let routes = moved.routes.iter().filter(is_due);
+    for route in routes.chain(facts.following(found)) {
         move_route(&mut steps, (facts, route), (nic, found), to);
     }
     for route in &moved.connected {
@@ -139,6 +144,40 @@ fn take_over(
         }
     }
     steps
+}
+
+/// Whether an address was given for a time, and neither link has it any more. Only its DHCP client
+/// or router can tell whether it is still this host's. Some clients set no lifetime.
+fn is_lapsed(record: &PortRecord, moved: &Moved, facts: &Facts, address: &VerbatimAddress) -> bool {
+    let sends = |route: &VerbatimRoute| route.is_leased() && route.source == Some(address.ip.ip());
+    let is_leased = address.lifetime.is_some() || moved.routes.iter().any(sends);
+    let mut links = [&facts.bridge, &facts.nic].into_iter();
+    is_leased
+        && record.lifecycle.is_active()
+        && links.all(|link| facts.address(link.as_ref(), address).is_none())
+}
+
+/// Whether a recorded route must not come back: it went with a lease, or another route has taken its
+/// place.
+fn is_outdated(record: &PortRecord, moved: &Moved, facts: &Facts, route: &VerbatimRoute) -> bool {
+    let all = moved.addresses.iter();
+    let (lapsed, kept): (Vec<_>, Vec<_>) = all.partition(|it| is_lapsed(record, moved, facts, it));
+    let reaches =
+        |address: &&VerbatimAddress| route.gateway.is_some_and(|it| address.ip.contains(it));
+    let is_its = |address: &&VerbatimAddress| {
+        let same_family = address.ip.is_ipv4() == route.destination.is_ipv4();
+        route.source == Some(address.ip.ip()) || route.is_leased() && same_family
+    };
+    let is_cut_off = lapsed.iter().any(reaches) && !kept.iter().any(reaches);
+    let is = |link: &Option<Link>, index| link.as_ref().is_some_and(|link| link.index == index);
+    let replaces = |(link, other): &(u32, VerbatimRoute)| {
+        (other.destination, other.table) == (route.destination, route.table)
+            && !moved.routes.iter().any(|own| own.is_same(other))
+            && !is(&facts.nic, *link)
+            && (other.metric == route.metric || is(&facts.bridge, *link))
+    };
+    let is_replaced = record.lifecycle.is_active() && facts.routes.iter().any(replaces);
+    lapsed.iter().any(is_its) || is_cut_off || is_replaced
 }
 
 /// The step after which nothing leaves by the bridge that does not fit through the NIC.
@@ -172,9 +211,12 @@ fn prepare(record: &PortRecord, moved: &Moved, facts: &Facts) -> Vec<Step> {
         steps.push(Step::Lan(LanStep::SetAdmin { name, up: true }));
     }
     for address in moved.addresses.iter().chain(&moved.copied) {
-        // One that ends by itself may have done so.
-        let gone = address.lifetime.is_some() && record.lifecycle.is_active();
-        if facts.address(held, address).is_none() && !gone {
+        if facts.address(held, address).is_none() && !is_lapsed(record, moved, facts, address) {
+            // A DHCP client on the NIC may have renewed it there, for another time.
+            let renewed = facts.address(facts.nic.as_ref(), address);
+            let address = renewed
+                .filter(|_| record.lifecycle.is_active())
+                .unwrap_or(address);
             let address = address.relabelled(record.nic.as_str(), name.as_str());
             let dev = name.clone();
             steps.push(Step::Lan(LanStep::AddAddress { dev, address }));

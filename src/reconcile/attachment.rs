@@ -19,6 +19,7 @@ use crate::ops::targets::target_state::{self, Locked, Presence, TargetState};
 use crate::plan::Step;
 use crate::registry::found::{Broken, Found};
 use crate::registry::keys;
+use crate::registry::lease::LeaseKind;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, LinkKind, Target, shown};
 use crate::sys::firewall::{self, BridgeRule};
@@ -46,6 +47,20 @@ pub(super) fn of(found: Found) -> Objects {
     all
 }
 
+/// Whether all drift comes from `dhcp release`. A lease that has merely expired stays in the record,
+/// and one that a background process holds is to be there at all times.
+fn is_released(record: &AttachmentRecord, drift: &[Drift]) -> bool {
+    let leasing = &record.leasing;
+    let is_given_back = |one: &Drift| match one {
+        Drift::Lease(kind, _) => *kind != LeaseKind::Slaac && leasing.of(*kind).next().is_none(),
+        _ => false,
+    };
+    let follows = |one: &Drift| matches!(one, Drift::NoRoute(_) | Drift::NoPolicy(_));
+    !leasing.held
+        && drift.iter().any(is_given_back)
+        && drift.iter().all(|one| is_given_back(one) || follows(one))
+}
+
 fn diff(record: &AttachmentRecord, drift: &[Drift]) -> Diff {
     let at_either_end = drift.iter().map(|one| match one {
         Drift::Far(far) => &**far,
@@ -66,7 +81,8 @@ fn diff(record: &AttachmentRecord, drift: &[Drift]) -> Diff {
         remedy,
         rebuild: needs_rebuild(record, drift),
         restarted: at_either_end.clone().any(|one| *one == Drift::NewNamespace),
-        may_be_meant: is_chained && !drift.is_empty() && drift.iter().all(is_route),
+        may_be_meant: !drift.is_empty()
+            && (is_chained && drift.iter().all(is_route) || is_released(record, drift)),
     }
 }
 

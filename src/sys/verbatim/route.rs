@@ -111,6 +111,12 @@ impl VerbatimRoute {
         key(self) == key(other)
     }
 
+    /// Whether a DHCP client added it.
+    pub fn is_leased(&self) -> bool {
+        const RTPROT_DHCP: u8 = 16;
+        self.protocol == RTPROT_DHCP
+    }
+
     pub fn is_kernels(&self) -> bool {
         self.protocol == RTPROT_KERNEL
     }

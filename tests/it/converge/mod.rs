@@ -8,6 +8,7 @@ mod commands;
 mod engine;
 mod host;
 mod inside;
+mod leases;
 mod pause;
 mod problems;
 mod random;

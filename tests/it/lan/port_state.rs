@@ -272,3 +272,22 @@ fn a_port_takes_no_route_that_another_command_is_about_to_delete() {
         Run::wait(child, words, Duration::from_secs(60)).status(0);
     }
 }
+
+#[test]
+fn an_interface_is_recorded_for_one_bridge_only() {
+    let host = Host::new();
+    host.sh("ip link add nic0 type veth peer name nic1");
+    for line in [
+        "bridge add br0",
+        "bridge add br1",
+        "bridge port add br0 nic0",
+    ] {
+        host.netpipe(line).status(0);
+    }
+    host.sh("ip link set nic0 nomaster");
+    host.netpipe("bridge port add br1 nic0")
+        .status(3)
+        .stderr_has("netpipe bridge port del br0 nic0");
+    host.netpipe("bridge port del br0 nic0").status(0);
+    host.netpipe("bridge port add br1 nic0").status(0);
+}

@@ -110,7 +110,11 @@ pub fn resume(ctx: &Context, owner: &Owner, is_new: bool) -> Result<()> {
         false => holder(ctx, owner).is_none(),
     };
     match nobody {
-        true => start(ctx, owner).map(drop),
+        // A command and the agent may both start one; either will do.
+        true => match start(ctx, owner) {
+            Err(error) if holder(ctx, owner).is_none() => Err(error),
+            _ => Ok(()),
+        },
         false => Ok(()),
     }
 }

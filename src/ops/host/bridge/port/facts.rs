@@ -10,6 +10,7 @@ use crate::ops::context::links;
 use crate::ops::host::bridge::host_bridge;
 use crate::ops::host::{direct_route, lifecycle};
 use crate::plan::port::Facts;
+use crate::registry::keys;
 use crate::registry::port::{DirectRouteRecord, Moved, PortRecord};
 use crate::registry::record::VERSION;
 use crate::spec::{IfName, Sysctl};
@@ -35,7 +36,7 @@ pub fn read(
     let mut addresses = verbatim::addresses(netlink).or_failed(cannot)?;
     addresses.retain(|(link, _)| indices.contains(&Some(*link)));
     let mut routes = verbatim::routes(netlink).or_failed(cannot)?;
-    routes.retain(|(link, route)| indices.contains(&Some(*link)) && !route.is_of_the_link());
+    routes.retain(|(_, route)| !route.is_of_the_link());
     let settings = CARRIED.iter().filter_map(|name| {
         let key = format!("net/ipv6/conf/{bridge}/{name}");
         sysctl::get(&key).map(|value| Sysctl::new(key, value))
@@ -64,6 +65,7 @@ pub fn record(ctx: &Context, request: &Request, facts: &Facts) -> Result<PortRec
                 .hint(format!("take it out first: {}", way_out(ctx, &nic.name))),
         );
     }
+    refuse_recorded(ctx, request)?;
     let moved = match request.take {
         true => Some(moved(ctx, request, facts, (bridge, nic))?),
         false => {
@@ -82,6 +84,24 @@ pub fn record(ctx: &Context, request: &Request, facts: &Facts) -> Result<PortRec
         was_port,
         moved,
     })
+}
+
+/// Refuses a NIC that is recorded as another bridge's port: the repairs of the two records would take
+/// it from each other.
+fn refuse_recorded(ctx: &Context, request: &Request) -> Result<()> {
+    let all = ctx.registry()?.singles(&keys::ports(&ctx.host))?;
+    for other in all.into_iter().flatten() {
+        let PortRecord { bridge, nic, .. } = &other;
+        if *nic == request.nic
+            && *bridge != request.bridge
+            && lifecycle::is_active_now(ctx, &other)?
+        {
+            let recorded = format!("`{nic}` is recorded as a port of `{bridge}`");
+            let hint = format!("take it out first: netpipe bridge port del {bridge} {nic}");
+            return Err(Error::conflict(recorded).hint(hint));
+        }
+    }
+    Ok(())
 }
 
 /// The command that takes an interface out of its bridge. netpipe's bridges may hold the

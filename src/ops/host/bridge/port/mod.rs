@@ -147,15 +147,16 @@ fn same(record: &PortRecord, request: &Request, facts: &Facts) -> Result<()> {
 
 fn steps(record: &PortRecord, facts: &Facts, confirm: Option<(Vec<Question>, u32)>) -> Vec<Step> {
     let mut steps = join(record, facts, confirm);
-    if let Some(moved) = &record.moved {
-        let new = moved.addresses.iter().chain(&moved.copied);
+    if record.moved.is_some() {
+        // Not all that are recorded: an address whose lease has ended may be another host's now.
+        let new = steps.iter().filter_map(|step| match step {
+            Step::Lan(LanStep::AddAddress { address, .. }) => Some(address),
+            _ => None,
+        });
         let held = facts.addresses_of(facts.bridge.as_ref());
         let addresses = held.into_iter().chain(new).map(|address| address.ip.ip());
-        steps.extend(announce(
-            &record.bridge,
-            record.nic_mac,
-            addresses.collect(),
-        ));
+        let addresses = addresses.collect();
+        steps.extend(announce(&record.bridge, record.nic_mac, addresses));
     }
     steps
 }

@@ -1,0 +1,72 @@
+//! Leases come and go by their own rules, and no repair works against those.
+
+use super::agent::Agent;
+use super::{make, undoes, wired};
+use crate::dhcp::server::{Lan, Script, gives, good};
+use crate::support::Host;
+
+/// A host whose bridge has taken a leased address and a default route from `eth0`.
+fn bridged(lifetime: &str, route: &str) -> Host {
+    let host = wired();
+    host.sh(&format!(
+        "ip address change 192.168.7.2/24 dev eth0 {lifetime} && \
+         ip route add default via 192.168.7.9 {route}"
+    ));
+    let port = "bridge port add br0 eth0 --take-address";
+    make(&host, &["bridge add br0", port]);
+    host
+}
+
+const LEASED: &str = "valid_lft 500 preferred_lft 500";
+
+#[test]
+fn the_hosts_lease_ends_or_changes() {
+    // Some clients set no lifetime, and others do not mark their routes.
+    for (lifetime, route) in [(LEASED, ""), ("", "proto dhcp src 192.168.7.2")] {
+        let host = bridged(lifetime, route);
+        let agent = Agent::settled(&host);
+        for change in ["del 192.168.7.2/24", "add 192.168.7.3/24"] {
+            host.sh(&format!("ip address {change} dev br0"));
+            agent.restores_mark();
+            host.netpipe("check").status(0);
+            assert!(!host.sh("ip -4 address").contains("192.168.7.2/"));
+            assert_eq!(host.sh("ip route show default"), "");
+        }
+    }
+}
+
+#[test]
+fn a_lost_default_route_comes_back_and_a_replaced_one_does_not() {
+    let host = bridged(LEASED, "proto dhcp");
+    let agent = Agent::settled(&host);
+    undoes(&host, &["ip route del default"]);
+    host.sh("ip route replace default via 192.168.7.8");
+    agent.settle();
+    host.netpipe("check").status(0);
+    assert!(!host.sh("ip route show default").contains("192.168.7.9"));
+}
+
+#[test]
+fn a_lease_that_is_renewed_on_the_port_goes_to_the_bridge() {
+    let host = bridged(LEASED, "");
+    host.sh("ip address del 192.168.7.2/24 dev br0 && \
+         ip address add 192.168.7.2/24 dev eth0 valid_lft 9500 preferred_lft 9500");
+    host.netpipe("check --repair").status(0);
+    host.sh("ip -o -4 address show br0 | grep -E '192.168.7.2/24.*valid_lft 9[0-9]{3}sec'");
+    assert_eq!(host.sh("ip -4 address show eth0"), "");
+}
+
+#[test]
+fn a_released_lease_stays_released() {
+    let Lan { host, srv, .. } = Lan::new();
+    let _server = Script::start(&srv, gives([10, 9, 0, 70], good(3600)));
+    host.netpipe("attach netns:blue br0 dhcp").status(0);
+    let agent = Agent::settled(&host);
+    host.netpipe("dhcp release netns:blue").status(0);
+    agent.settle();
+    host.netpipe("check")
+        .status(1)
+        .stdout_has("it has no lease");
+    assert!(agent.told("repaired", "netns:blue").is_empty());
+    agent.awaits_no_problem();
+}
