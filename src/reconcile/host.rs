@@ -6,6 +6,7 @@ use super::object::{Diff, Object, Objects, Remedy, Removal, Topic, Unreadable, o
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::attachment::check::Checker;
+use crate::ops::context::messages::commands;
 use crate::ops::host::lifecycle::{self, Resource};
 use crate::ops::host::tunnel::ovs_tunnel::{self, TunnelPort};
 use crate::ops::host::{bridge, tunnel};
@@ -44,6 +45,10 @@ impl Object for BridgeRecord {
         bridge::repair::repair(ctx, &self.name)
     }
 
+    fn preview(&self, ctx: &Context) -> Result<Vec<String>> {
+        bridge::repair::preview(ctx, self)
+    }
+
     fn await_commands(&self, ctx: &Context) -> Result<()> {
         ctx.lock_bridge(&self.name).map(drop)
     }
@@ -79,6 +84,10 @@ macro_rules! by_lifecycle {
     () => {
         fn label(&self) -> String {
             Resource::name(self)
+        }
+
+        fn preview(&self, ctx: &Context) -> Result<Vec<String>> {
+            Ok(commands(&self.make(ctx, &mut ctx.host_netlink()?)?, ""))
         }
 
         fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<Removal>> {

@@ -32,6 +32,11 @@ pub trait Object {
     /// Makes the host match the record.
     fn repair(&self, ctx: &Context, diff: &Diff) -> Result<()>;
 
+    /// The commands of that repair, as far as they are known beforehand.
+    fn preview(&self, _ctx: &Context) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
     /// Removes it if it is abandoned, and recovers from a command that died. Says what it did.
     fn prune(self: Box<Self>, _ctx: &Context) -> Result<Option<Removal>> {
         Ok(None)
@@ -112,7 +117,8 @@ pub struct Diff {
     pub rebuild: bool,
     /// The target has started again, which explains all differences.
     pub restarted: bool,
-    /// A CNI plugin after netpipe, such as `sbr`, may have made all differences on purpose.
+    /// All differences may be on purpose: a CNI plugin after netpipe, such as `sbr`, has made them, or
+    /// `dhcp release`.
     pub may_be_meant: bool,
 }
 

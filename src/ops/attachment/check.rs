@@ -13,7 +13,7 @@ use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::{self, Locked, TargetState};
 use crate::registry::found::Found;
 use crate::registry::record::AttachmentRecord;
-use crate::resolve::Inside;
+use crate::resolve::{Inside, Place};
 use crate::spec::{IfName, Target, shown};
 
 #[derive(Debug)]
@@ -80,6 +80,16 @@ impl<'a> Checker<'a> {
     /// Drops the facts, because the host is about to change.
     pub fn forget(&mut self) {
         (self.host, self.target) = (None, None);
+    }
+
+    /// Reads a target that the caller has found already, with its records, so that neither engine
+    /// nor store is asked again.
+    pub fn enter(&mut self, place: &Place, records: &[AttachmentRecord]) -> Result<()> {
+        if let Some(record) = records.iter().find(|one| one.container == place.container) {
+            let (inside, _) = Inside::read(&place.netns, |_| settings_of(records))?;
+            self.target = Some((Made::of(record), Ok((inside, records.to_vec()))));
+        }
+        Ok(())
     }
 
     /// Compares one attachment. A target that cannot be read counts as a drift, so that it does not

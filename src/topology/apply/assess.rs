@@ -1,4 +1,5 @@
-//! Compares a file's attachments with the records and the kernel, and decides what each needs.
+//! Compares a file's attachments with the records, asks the reconciler about the kernel, and
+//! decides what each needs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,10 +9,11 @@ use super::survey::Survey;
 use super::{Action, Change, Options, Prune, Report, Sort};
 use crate::error::{Error, Result};
 use crate::ops::attachment::attach::compare::{self, Difference, difference};
-use crate::ops::attachment::inspect::{drift, settings_of};
+use crate::ops::attachment::check::Checker;
 use crate::ops::context::messages::listed;
 use crate::ops::host::bridge::ovs_bridge;
 use crate::ops::ipam::network;
+use crate::reconcile::{self, Remedy};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::place::canonical;
 use crate::resolve::{Inside, Place};
@@ -23,7 +25,9 @@ use crate::spec::{Attachment, IfName, LinkArg, LinkKind, LinkSpec, Shape, Target
 pub(super) enum Verdict {
     Same,
     New,
-    /// It exists, but lacks something that a repeated attach adds or repairs.
+    /// It is recorded as the file says, and the kernel differs.
+    Repair,
+    /// Its record lacks something that a repeated attach adds or recovers.
     Mend,
     Anew,
     Reshape,
@@ -56,14 +60,15 @@ fn patience(items: &[&AttachmentItem], options: &Options) -> Option<Duration> {
 }
 
 /// Compares all attachments of a file, and counts the unchanged ones.
-pub(super) fn attachments(survey: &mut Survey<'_>, report: &mut Report) -> Vec<TargetPlan> {
+pub(super) fn attachments(survey: &Survey<'_>, report: &mut Report) -> Vec<TargetPlan> {
     let mut plans = Vec::new();
+    let mut checker = Checker::new(survey.ctx);
     for (target, items) in by_target(survey.topology) {
         // The caller that runs or shows the plans reports the interruption.
         if survey.ctx.interrupt.check().is_err() {
             break;
         }
-        let plan = assess(survey, (&target, &items));
+        let plan = assess(survey, &mut checker, &target, &items);
         report.unchanged += items.len() - plan.items.len();
         if !plan.items.is_empty() {
             plans.push(plan);
@@ -96,20 +101,11 @@ pub(super) fn by_target(topology: &Topology) -> Vec<(Target, Vec<&AttachmentItem
 
 /// The work for a request; none if it is unchanged. A request that cannot be compared is refused.
 fn item_of(
-    survey: &mut Survey<'_>,
-    site: (Option<&Place>, &[AttachmentRecord]),
-    (item, request): (&AttachmentItem, Result<Attachment>),
+    survey: &Survey<'_>,
+    request: Attachment,
     record: Option<&AttachmentRecord>,
-    known: Result<Option<(&AttachmentRecord, &Inside)>, &Error>,
+    judged: Result<(Verdict, Vec<String>)>,
 ) -> Option<Item> {
-    let (request, judged) = match (request, known) {
-        (Err(error), _) => (item.request.clone(), Err(error)),
-        (Ok(request), Err(error)) => (request, Err(Error::failed(error.to_string()))),
-        (Ok(request), Ok(known)) => {
-            let judged = judge(survey, site, &request, known);
-            (request, judged)
-        }
-    };
     let (verdict, reasons) = match judged {
         Ok((Verdict::Same, _)) => return None,
         Ok(judged) => judged,
@@ -130,9 +126,11 @@ fn item_of(
     })
 }
 
-pub(super) fn assess(
-    survey: &mut Survey<'_>,
-    (target, items): (&Target, &[&AttachmentItem]),
+fn assess(
+    survey: &Survey<'_>,
+    checker: &mut Checker<'_>,
+    target: &Target,
+    items: &[&AttachmentItem],
 ) -> TargetPlan {
     let (ctx, options) = (survey.ctx, survey.options);
     let wait = patience(items, options);
@@ -146,16 +144,23 @@ pub(super) fn assess(
     let name = place.as_ref().map_or(target, |place| &place.target);
     let records = survey.attachments.get(name).cloned().unwrap_or_default();
     let pairs = pair(&resolved, &records);
-    let looked = match &place {
-        Ok(place) if !records.is_empty() => look(place, &records).map(Some),
-        _ => Ok(None),
+    let entered = match &place {
+        Ok(place) => checker.enter(place, &records),
+        Err(_) => Ok(()),
     };
     let mut out: Vec<Item> = Vec::new();
     for ((request, at), item) in resolved.into_iter().zip(pairs).zip(items) {
         let record = at.and_then(|at| records.get(at));
-        let known = looked.as_ref().map(|inside| record.zip(inside.as_ref()));
-        let site = (place.as_ref().ok(), records.as_slice());
-        out.extend(item_of(survey, site, (*item, request), record, known));
+        let (request, judged) = match (request, &entered, record.zip(place.as_ref().ok())) {
+            (Err(error), ..) => (item.request.clone(), Err(error)),
+            (Ok(request), Err(error), _) => (request, Err(Error::failed(error.to_string()))),
+            (Ok(request), Ok(()), None) => (request, Ok((Verdict::New, Vec::new()))),
+            (Ok(request), Ok(()), Some((record, place))) => {
+                let judged = judge(survey, checker, place, &request, record);
+                (request, judged)
+            }
+        };
+        out.extend(item_of(survey, request, record, judged));
     }
     if let Ok(place) = &place {
         name_them(survey, place, &records, &mut out);
@@ -189,12 +194,6 @@ fn change(
         what: format!("in {} with {}", request.plug(), listed(&request.addresses)),
         reasons,
     }
-}
-
-/// Reads a target's namespace, with the sysctls that the comparison needs.
-fn look(place: &Place, records: &[AttachmentRecord]) -> Result<Inside> {
-    let read = Inside::read(&place.netns, |_| settings_of(records));
-    read.map(|(inside, _)| inside)
 }
 
 /// Matches each request with at most one record, and each record with at most one request. Requests
@@ -261,17 +260,15 @@ fn lacks(found: &Difference) -> Vec<String> {
     lacks
 }
 
-/// Decides the work for one request, and gives the reasons.
+/// Decides the work for a recorded attachment, and gives the reasons.
 fn judge(
-    survey: &mut Survey<'_>,
-    (place, records): (Option<&Place>, &[AttachmentRecord]),
+    survey: &Survey<'_>,
+    checker: &mut Checker<'_>,
+    place: &Place,
     request: &Attachment,
-    known: Option<(&AttachmentRecord, &Inside)>,
+    record: &AttachmentRecord,
 ) -> Result<(Verdict, Vec<String>)> {
-    let Some((record, inside)) = known else {
-        return Ok((Verdict::New, Vec::new()));
-    };
-    if place.is_some_and(|place| place.container != record.container) {
+    if place.container != record.container {
         let reason = "it belongs to an earlier container".into();
         return Ok((Verdict::Mend, vec![reason]));
     }
@@ -291,13 +288,18 @@ fn judge(
         return Err(anothers(record, &found.conflicts));
     }
     let mut reasons = lacks(&found);
-    if reasons.is_empty() {
-        let host = survey.host.side(record)?;
-        let found = drift(survey.ctx.boot_id()?, record, records, &host, inside);
-        reasons.extend(found.iter().map(ToString::to_string));
-    }
+    let diff = reconcile::compare(checker, &reconcile::Attachment(record.clone()))?;
+    // The file may pin the name or turn probes off, which a repair does not know. And only an attach
+    // waits for the target at the other end.
+    let pins = diff.restarted && request.ifname.is_some() && record.named != Some(true);
+    let tells_more = pins || !request.probe && !record.leasing.unprobed;
+    let verdict = match diff.remedy {
+        Some(Remedy::Repair) if reasons.is_empty() && !tells_more => Verdict::Repair,
+        _ => Verdict::Mend,
+    };
+    reasons.extend(diff.lines);
     match reshaped(request, record, survey.prunes(own)) {
-        _ if !reasons.is_empty() => Ok((Verdict::Mend, reasons)),
+        _ if !reasons.is_empty() => Ok((verdict, reasons)),
         Some(reason) => Ok((Verdict::Reshape, vec![reason])),
         None => Ok((Verdict::Same, Vec::new())),
     }

@@ -1,6 +1,6 @@
 //! Lists, for a plan, the objects that stay although the file no longer names them.
 
-use super::{Action, Change, Options, Plan, Prune, preview};
+use super::{Action, Change, Options, Plan, Prune, Sort, preview};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::spec::Topology;
@@ -46,8 +46,8 @@ fn beyond((change, commands): &Planned, planned: &[Planned]) -> Vec<String> {
     let is_told = |reason: &String| known.is_some_and(|(one, _)| one.reasons.contains(reason));
     let mut more: Vec<&String> = change.reasons.iter().collect();
     more.retain(|reason| !is_told(reason));
-    if change.reasons.is_empty() {
-        // A bridge's change has no reasons, so compare its commands.
+    if change.sort == Sort::Bridge || change.reasons.is_empty() {
+        // A bridge's reasons are only its drift, so compare its commands.
         let known = known.and_then(|(_, commands)| commands.as_ref().ok());
         let commands = commands.iter().flatten();
         more = commands

@@ -1,16 +1,19 @@
 //! Applies a topology file: networks, bridges, tunnels, then attachments. Each change runs the same
-//! operation as the single command; this module adds the comparison and the order.
+//! operation as the single command. This module compares the file with the records, and adds the
+//! order; how the host differs from a record, and its repair, are the reconciler's.
 //!
 //! Pruning comes first for objects whose names or addresses a new one may need (attachments,
 //! tunnels), and last for those that an old one may still use (bridges, networks).
 
 mod assess;
+mod bridges;
 mod extras;
 mod host;
 mod kept;
 mod names;
 mod preview;
 mod prune;
+mod repairs;
 mod run;
 mod survey;
 mod tunnels;
@@ -196,9 +199,9 @@ pub fn apply(
     survey.leaving.clone_from(leaving.networks());
     host::make(&survey, &mut report)?;
     if !report.changes.is_empty() {
-        survey.look_again()?;
+        survey.networks = ctx.registry()?.network_records()?;
     }
-    let plans = assess::attachments(&mut survey, &mut report);
+    let plans = assess::attachments(&survey, &mut report);
     run::attachments(ctx, plans, options, &mut report, progress);
     leaving.late(ctx, &mut report);
     Ok(report)

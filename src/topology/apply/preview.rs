@@ -39,7 +39,7 @@ pub(super) fn plan(ctx: &Context, topology: &Topology, options: &Options) -> Res
     }
     let mut report = Report::default();
     let coming = coming(&survey);
-    let plans = assess::attachments(&mut survey, &mut report);
+    let plans = assess::attachments(&survey, &mut report);
     plan.unchanged += report.unchanged;
     ctx.interrupt.check()?;
     for target in plans {
@@ -56,7 +56,7 @@ fn coming(survey: &Survey<'_>) -> HashMap<IfName, Link> {
         .topology
         .bridges
         .iter()
-        .filter(|item| !item.ovs && survey.host.link(&item.name).is_none());
+        .filter(|item| !item.ovs && survey.is_coming(&item.name));
     missing
         .map(|item| {
             let link = Link {
@@ -157,6 +157,7 @@ impl<'a> Scene<'a> {
                 request.replace = true;
                 return attach::preview(ctx, &request, None, true);
             }
+            Verdict::Repair => return Ok(Vec::new()),
             Verdict::Reshape => {
                 let Some(record) = &item.record else {
                     return Ok(Vec::new());

@@ -6,6 +6,7 @@ use super::{Action, Change, Prune, Report, Sort};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::attachment::detach::{self, Which, preview};
+use crate::ops::context::links;
 use crate::ops::host::bridge::{self, ovs_bridge, ovs_owner, port};
 use crate::ops::host::tunnel as tunnels;
 use crate::ops::host::tunnel::ovs_tunnel;
@@ -24,7 +25,8 @@ pub(super) struct Leaving {
 impl Leaving {
     /// Adds the bridges and tunnels that are marked as netpipe's and have no record.
     fn add_unrecorded(&mut self, survey: &Survey<'_>) -> Result<()> {
-        let kept = survey.host.links().filter(|link| link.is_bridge());
+        let all = links::list(&mut survey.ctx.host_netlink()?)?;
+        let kept = all.iter().filter(|link| link.is_bridge());
         let kept = kept.filter(|link| link.alias.as_deref() == Some(OWN_BRIDGE));
         let kept = kept.filter_map(|link| link.name.parse().ok());
         self.bridges.extend(kept);
@@ -43,9 +45,11 @@ impl Leaving {
 
     /// Moves Open vSwitch's tunnel ports, which are recorded like bridges, to the list of tunnels.
     fn part_ports(&mut self, survey: &Survey<'_>) -> Result<()> {
-        let (ctx, host) = (survey.ctx, &survey.host);
+        let ctx = survey.ctx;
+        let mut netlink = ctx.host_netlink()?;
         for name in std::mem::take(&mut self.bridges) {
-            match host.link(&name).is_none() && ovs_tunnel::teardown(ctx, &name)?.is_some() {
+            let has_link = links::find(&mut netlink, &name)?.is_some();
+            match !has_link && ovs_tunnel::teardown(ctx, &name)?.is_some() {
                 true => self.tunnels.push(name),
                 false => self.bridges.push(name),
             }

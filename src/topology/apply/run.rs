@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::assess::{Item, TargetPlan, Verdict};
-use super::{Fate, Options, Report};
+use super::{Fate, Options, Report, repairs};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::attachment::attach::group::{self, Job, OPERATIONS};
@@ -15,6 +15,8 @@ use crate::ops::attachment::detach::{self, Which};
 use crate::ops::attachment::shape;
 use crate::ops::context::locks::TargetLock;
 use crate::ops::targets::target_state::{self, Presence};
+use crate::reconcile::{self, Id};
+use crate::registry::keys;
 use crate::registry::record::{AttachmentRecord, State};
 use crate::resolve::Place;
 use crate::spec::{IfName, Shape, Target};
@@ -273,6 +275,8 @@ fn act(
     undos: &mut Vec<Undo>,
 ) -> Result<Outcome> {
     let request = &item.request;
+    let unknown = || Error::failed("there is no record of it");
+    let recorded = || item.record.as_ref().ok_or_else(unknown);
     let outcome = match &item.verdict {
         Verdict::Refused(error) => return Err(again(error)),
         Verdict::New => attach::attach(ctx, request, wait)?,
@@ -292,15 +296,25 @@ fn act(
             }
             attach::anew(ctx, &request, wait)?
         }
-        Verdict::Same | Verdict::Reshape => {
-            let Some(record) = item.record.clone() else {
-                return Err(Error::failed("there is no record of it"));
-            };
-            Outcome::new(Change::Unchanged, record)
-        }
+        Verdict::Repair => repair(ctx, recorded()?)?,
+        Verdict::Same | Verdict::Reshape => Outcome::new(Change::Unchanged, recorded()?.clone()),
     };
     undos.extend(Undo::of(&outcome, item.record.as_ref()));
     reshape(ctx, item, outcome, undos)
+}
+
+fn repair(ctx: &Context, seen: &AttachmentRecord) -> Result<Outcome> {
+    let (kind, key) = (reconcile::Kind::Attachment, keys::attachment(&seen.owner));
+    let change = match repairs::repair(ctx, &Id { kind, key })? {
+        true => Change::Repaired,
+        false => Change::Unchanged,
+    };
+    // The link has another name now if the restarted target uses the recorded one.
+    let mut all = ctx.registry()?.all_of_target(&seen.owner.target)?.records;
+    all.retain(|now| now.owner == seen.owner || now.mac == seen.mac);
+    let record = all.into_iter().max_by_key(|now| now.owner == seen.owner);
+    let record = record.ok_or_else(|| Error::failed("it was detached meanwhile"))?;
+    Ok(Outcome::new(change, record))
 }
 
 /// Applies traffic shaping to an attachment that was not just created with it.

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use super::{Options, Prune};
 use crate::error::Result;
 use crate::ops::Context;
-use crate::ops::attachment::inspect::host_view::HostView;
+use crate::ops::context::links;
 use crate::registry::bridge::BridgeRecord;
 use crate::registry::keys;
 use crate::registry::record::{AttachmentRecord, NetworkRecord};
 use crate::registry::tunnel::TunnelRecord;
 use crate::spec::{IfName, NetworkName, NetworkSpec, Target, Topology, TopologyName};
 
-/// The state with which a topology is compared: the records of this host, and the host's links.
+/// The state with which a topology is compared: the records of this host.
 pub(super) struct Survey<'a> {
     pub ctx: &'a Context,
     pub topology: &'a Topology,
@@ -24,7 +24,8 @@ pub(super) struct Survey<'a> {
     pub tunnels: Vec<TunnelRecord>,
     pub bridges: Vec<BridgeRecord>,
     pub leaving: Vec<NetworkName>,
-    pub host: HostView<'a>,
+    /// The file's bridges that do not exist.
+    coming: Vec<&'a IfName>,
 }
 
 impl<'a> Survey<'a> {
@@ -50,6 +51,13 @@ impl<'a> Survey<'a> {
             of_target.or_default().push(record);
         }
         let bridges = registry.singles::<BridgeRecord>(&keys::bridges(&ctx.host))?;
+        let mut netlink = ctx.host_netlink()?;
+        let mut coming = Vec::new();
+        for item in &topology.bridges {
+            if links::find(&mut netlink, &item.name)?.is_none() {
+                coming.push(&item.name);
+            }
+        }
         Ok(Self {
             ctx,
             topology,
@@ -60,15 +68,13 @@ impl<'a> Survey<'a> {
             tunnels: registry.tunnels()?,
             bridges: bridges.into_iter().flatten().collect(),
             leaving: Vec::new(),
-            host: HostView::read(ctx)?,
+            coming,
         })
     }
 
-    /// Reads the host's links and the networks again.
-    pub fn look_again(&mut self) -> Result<()> {
-        self.networks = self.ctx.registry()?.network_records()?;
-        self.host = HostView::read(self.ctx)?;
-        Ok(())
+    /// Whether the file defines this bridge, and it does not exist yet.
+    pub fn is_coming(&self, bridge: &IfName) -> bool {
+        self.coming.contains(&bridge)
     }
 
     pub fn network_specs(&self) -> Vec<(NetworkName, NetworkSpec)> {

@@ -2,14 +2,16 @@
 
 use std::net::IpAddr;
 
+use super::repairs::Repairs;
 use super::survey::Survey;
-use super::{Action, Assessed, Change, Sort};
+use super::{Action, Change, Sort};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::context::messages::listed;
 use crate::ops::host::bridge::ovs_bridge;
 use crate::ops::host::tunnel as tunnels;
 use crate::ops::host::tunnel::ovs_tunnel;
+use crate::reconcile::{Id, Kind};
 use crate::registry::tunnel::TunnelRecord;
 use crate::spec::topology::TunnelItem;
 use crate::spec::{TunnelKind, TunnelSpec};
@@ -23,18 +25,8 @@ pub(super) struct Wanted {
     peers: Vec<IpAddr>,
     /// Peers that were removed from the file.
     leaving: Vec<IpAddr>,
-}
-
-pub(super) fn assess(survey: &Survey<'_>) -> Assessed<Wanted> {
-    let mut tasks = Vec::new();
-    let mut same = 0;
-    for item in &survey.topology.tunnels {
-        match assess_tunnel(survey, item) {
-            None => same += 1,
-            Some(task) => tasks.push(task),
-        }
-    }
-    (tasks, same)
+    /// Set if it is recorded as the file defines it, so that it is repaired and not added.
+    repairs: Option<Repairs>,
 }
 
 fn described(spec: &TunnelSpec) -> String {
@@ -43,7 +35,8 @@ fn described(spec: &TunnelSpec) -> String {
     format!("{}{to}", spec.kind)
 }
 
-fn assess_tunnel(survey: &Survey<'_>, item: &TunnelItem) -> Option<(Change, Result<Wanted>)> {
+/// The change that a tunnel needs, if any.
+pub(super) fn assess(survey: &Survey<'_>, item: &TunnelItem) -> Option<(Change, Result<Wanted>)> {
     let mut spec = item.spec.clone();
     let what = described(&spec);
     let failed = |error| {
@@ -58,17 +51,29 @@ fn assess_tunnel(survey: &Survey<'_>, item: &TunnelItem) -> Option<(Change, Resu
         // Open vSwitch's gre carries Ethernet frames.
         spec.kind = TunnelKind::Gretap;
     }
-    let wanted = Wanted {
+    let mut wanted = Wanted {
         spec,
         switched,
         anew: false,
         peers: item.peers.clone(),
         leaving: Vec::new(),
+        repairs: None,
     };
     let name = &item.spec.name;
     if switched {
         match ovs_tunnel::dry_run(survey.ctx, &wanted.spec) {
-            Ok(commands) if commands.is_empty() => return None,
+            Ok(commands) if commands.is_empty() => {
+                let mut change = Change::new(Action::Change, Sort::Tunnel, name, what);
+                return match switch_repairs(survey.ctx, &wanted.spec) {
+                    Ok(repairs) if repairs.is_empty() => None,
+                    Ok(repairs) => {
+                        change.reasons.clone_from(&repairs.reasons);
+                        wanted.repairs = Some(repairs);
+                        Some((change, Ok(wanted)))
+                    }
+                    Err(error) => Some((change, Err(error))),
+                };
+            }
             Err(error) if !is_coming(survey, &wanted.spec) => return failed(error),
             _ => {}
         }
@@ -110,18 +115,33 @@ fn compare_tunnel(
     let gone = wanted.leaving.iter();
     let gone = gone.map(|ip| format!("it has the peer {ip}"));
     change.reasons.extend(new.chain(gone));
-    let lacks = match tunnels::dry_run(survey.ctx, &wanted.spec) {
-        Err(error) => return Some((change, Err(error))),
-        Ok(commands) => !commands.is_empty(),
-    };
-    let state = record.is_unfinished().then(|| record.state_word());
-    let words = lacks.then_some("incomplete").into_iter().chain(state);
-    let words = words.map(|word| format!("it is {word}"));
-    change.reasons.extend(words);
+    let mut repairs = Repairs::default();
+    if let Err(error) = repairs.compare(survey.ctx, Kind::Tunnel, record) {
+        return Some((change, Err(error)));
+    }
+    change.reasons.extend(repairs.reasons.iter().cloned());
+    match record.is_unfinished() {
+        // A repair might roll it back; adding it recovers the record, and then makes it.
+        true => change
+            .reasons
+            .push(format!("it is {}", record.state_word())),
+        false => wanted.repairs = Some(repairs),
+    }
     match change.reasons.is_empty() {
         true => None,
         false => Some((change, Ok(wanted))),
     }
+}
+
+/// Open vSwitch's complaints about a tunnel that its database has.
+fn switch_repairs(ctx: &Context, spec: &TunnelSpec) -> Result<Repairs> {
+    let kind = Kind::SwitchTunnel;
+    let key = format!("tunnel {}", spec.name).into();
+    let mut repairs = Repairs::default();
+    if let Some(object) = (Id { kind, key }).find(ctx)? {
+        repairs.compare(ctx, kind, &*object)?;
+    }
+    Ok(repairs)
 }
 
 fn is_switched(survey: &Survey<'_>, spec: &TunnelSpec) -> Result<bool> {
@@ -137,18 +157,29 @@ fn is_switched(survey: &Survey<'_>, spec: &TunnelSpec) -> Result<bool> {
 
 /// Whether the tunnel's bridge is defined in the file and does not exist yet.
 fn is_coming(survey: &Survey<'_>, spec: &TunnelSpec) -> bool {
-    spec.bridge.as_ref().is_some_and(|name| {
-        let mut bridges = survey.topology.bridges.iter();
-        survey.host.link(name).is_none() && bridges.any(|item| item.name == *name)
-    })
+    spec.bridge.iter().any(|name| survey.is_coming(name))
 }
 
 pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
     let spec = &wanted.spec;
-    if wanted.switched {
-        return ovs_tunnel::add(ctx, spec).map(drop);
+    match (&wanted.repairs, wanted.switched) {
+        (Some(repairs), true) => return repairs.run(ctx, Kind::SwitchTunnel),
+        (None, true) => return ovs_tunnel::add(ctx, spec).map(drop),
+        (Some(repairs), false) => repairs.run(ctx, Kind::Tunnel)?,
+        (None, false) => add(ctx, spec, wanted.anew)?,
     }
-    let before = match wanted.anew {
+    for peer in &wanted.peers {
+        tunnels::add_peer(ctx, &spec.name, *peer)?;
+    }
+    for peer in &wanted.leaving {
+        tunnels::del_peer(ctx, &spec.name, *peer)?;
+    }
+    Ok(())
+}
+
+/// Adds a tunnel; with `anew`, in the place of the recorded one, which is restored on failure.
+fn add(ctx: &Context, spec: &TunnelSpec, anew: bool) -> Result<()> {
+    let before = match anew {
         true => ctx.registry()?.tunnel(&spec.name)?,
         false => None,
     };
@@ -166,12 +197,6 @@ pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
             Ok(()) => error.hint("the previous tunnel has been restored"),
             Err(why) => error.hint(format!("the previous tunnel could not be restored: {why}")),
         });
-    }
-    for peer in &wanted.peers {
-        tunnels::add_peer(ctx, &spec.name, *peer)?;
-    }
-    for peer in &wanted.leaving {
-        tunnels::del_peer(ctx, &spec.name, *peer)?;
     }
     Ok(())
 }
@@ -202,15 +227,16 @@ pub(super) fn commands(survey: &Survey<'_>, wanted: &Wanted) -> Result<Vec<Strin
         commands.extend(tunnels::dry_run_del(ctx, name)?);
     }
     let coming = is_coming(survey, spec);
-    match (wanted.switched, coming) {
-        (true, true) => commands.push(format!(
+    match (&wanted.repairs, wanted.switched, coming) {
+        (Some(repairs), ..) => commands.extend(repairs.commands(ctx)?),
+        (None, true, true) => commands.push(format!(
             "ovs-vsctl add-port {} {name} -- set Interface {name} type={}",
             listed(&spec.bridge),
             spec.kind
         )),
-        (true, false) => commands.extend(ovs_tunnel::dry_run(ctx, spec)?),
-        (false, true) => commands.extend(without_bridge(ctx, wanted)?),
-        (false, false) => commands.extend(tunnels::preview(ctx, spec, wanted.anew)?),
+        (None, true, false) => commands.extend(ovs_tunnel::dry_run(ctx, spec)?),
+        (None, false, true) => commands.extend(without_bridge(ctx, wanted)?),
+        (None, false, false) => commands.extend(tunnels::preview(ctx, spec, wanted.anew)?),
     }
     let fdb = |verb: &str, ip: &IpAddr| {
         format!("bridge fdb {verb} 00:00:00:00:00:00 dev {name} dst {ip} self")

@@ -4,6 +4,7 @@
 //! that the agent leaves a thing alone by repairs of another thing that was broken later ([`agent::Agent::settle`]).
 
 mod agent;
+mod apply;
 mod commands;
 mod engine;
 mod host;

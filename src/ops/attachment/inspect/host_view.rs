@@ -46,13 +46,9 @@ impl<'a> HostView<'a> {
         })
     }
 
-    pub fn link(&self, name: &IfName) -> Option<&Link> {
+    fn link(&self, name: &IfName) -> Option<&Link> {
         let other = || self.links.get(self.others.get(name.as_str())?);
         self.links.get(name.as_str()).or_else(other)
-    }
-
-    pub fn links(&self) -> impl Iterator<Item = &Link> {
-        self.links.values()
     }
 
     pub fn side(&mut self, record: &AttachmentRecord) -> Result<HostSide> {

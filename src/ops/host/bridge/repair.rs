@@ -4,7 +4,7 @@ use super::{NewBridge, add_steps, ovs_bridge, owner, port};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
-use crate::ops::context::messages::not_so;
+use crate::ops::context::messages::{commands, not_so};
 use crate::ops::context::undo::run_or_undo;
 use crate::ops::host::bridge;
 use crate::plan::{OvsStep, Side, Step};
@@ -23,6 +23,11 @@ struct Lack {
 /// Describes how the kernel's bridge differs from its record.
 pub fn drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     Ok(lack(ctx, record)?.words())
+}
+
+/// The steps of [`repair`], as commands.
+pub fn preview(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
+    Ok(commands(&lack(ctx, record)?.steps, ""))
 }
 
 /// Recreates a recorded bridge, or its missing parts.

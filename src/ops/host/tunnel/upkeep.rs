@@ -115,7 +115,14 @@ impl Resource for TunnelRecord {
     }
 
     fn make(&self, _ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
-        Ok(plan::steps(self, &underlay::have(netlink, self)?))
+        let mut record = self.clone();
+        // A pending record is judged as it was written.
+        if !self.is_unfinished()
+            && let Source::Moved { to, .. } = underlay::source(netlink, self)?
+        {
+            record.encap.local = Some(to);
+        }
+        Ok(plan::steps(&record, &underlay::have(netlink, self)?))
     }
 
     fn unmake(&self, ctx: &Context, _netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
