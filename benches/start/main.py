@@ -23,7 +23,8 @@ LONGEST_REPAIR = 2000  # milliseconds until it has made a deleted one
 MOST_MEMORY = 15  # MB of an agent
 # Seconds until nothing happens any more: a bridge tells of each new port again after its forward
 # delay of 15 s, also without spanning tree (br_forward_delay_timer_expired in the kernel).
-CALM = 18
+# The agent's thread that looked at the port ends 10 s after that.
+CALM = 28
 IDLE = 20  # seconds
 
 # Lines for people, and the goals that decide the exit status.
