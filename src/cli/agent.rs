@@ -97,6 +97,7 @@ impl Agent {
             }
             Some(Command::Resume { thing }) => resume(global, out, thing.as_deref()),
             None => {
+                crate::sys::heap::keep_small();
                 let is_read = match self.log_format {
                     Some(format) => format == LogFormat::Json,
                     None => !Output::is_terminal(),

@@ -32,7 +32,7 @@ impl RecordCache {
                 Change::Listed => {
                     index.spaces.clear();
                     for (key, value) in contents.prefix(&keys::all_addresses()) {
-                        index.set(key, Some(value));
+                        index.set(key, Some(&value));
                     }
                 }
                 Change::Lost | Change::Resumed => {}

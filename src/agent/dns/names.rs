@@ -109,7 +109,7 @@ fn write(names: &RwLock<Names>) -> RwLockWriteGuard<'_, Names> {
 fn list(contents: &Contents, host: &str) -> Names {
     let mut names = Names::default();
     for (key, value) in contents.prefix(&keys::all_attachments()) {
-        if let Ok(record) = found::read(key, value) {
+        if let Ok(record) = found::read(key, &value) {
             names.edit(Edit::Add, &record, host);
         }
     }

@@ -1,9 +1,10 @@
 //! The keys that a cache holds.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::Arc;
 
+use super::packed::Packed;
 use crate::state::{Event, EventKind};
 use crate::{
     KeyRange, KeyValue, LeaseId, RangeRequest, RangeResponse, Revision, SortOrder, SortTarget,
@@ -19,8 +20,7 @@ pub struct Contents {
 
 #[derive(Debug)]
 pub(super) struct Entry {
-    /// Shared with the next list, so that listing again does not double the memory.
-    pub(super) value: Arc<[u8]>,
+    pub(super) value: Packed,
     create_revision: Revision,
     mod_revision: Revision,
     version: i64,
@@ -28,7 +28,7 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    fn new(pair: &KeyValue, value: Arc<[u8]>) -> Self {
+    fn new(pair: &KeyValue, value: Packed) -> Self {
         Self {
             value,
             create_revision: pair.create_revision,
@@ -42,7 +42,7 @@ impl Entry {
         KeyValue {
             key: key.to_vec(),
             value: match with_value {
-                true => self.value.to_vec(),
+                true => self.value.get().into_owned(),
                 false => Vec::new(),
             },
             create_revision: self.create_revision,
@@ -58,15 +58,18 @@ impl Contents {
         self.revision
     }
 
-    pub fn get(&self, key: &[u8]) -> Option<&[u8]> {
-        self.entries.get(key).map(|entry| &*entry.value)
+    pub fn get(&self, key: &[u8]) -> Option<Cow<'_, [u8]>> {
+        self.entries.get(key).map(|entry| entry.value.get())
     }
 
-    /// The keys that start with `prefix` and their values, sorted, without a copy.
-    pub fn prefix<'a>(&'a self, prefix: &'a [u8]) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+    /// The keys that start with `prefix` and their values, sorted, unpacked one by one.
+    pub fn prefix<'a>(
+        &'a self,
+        prefix: &'a [u8],
+    ) -> impl Iterator<Item = (&'a [u8], Cow<'a, [u8]>)> {
         let entries = self.from(prefix);
         let entries = entries.take_while(move |(key, _)| key.starts_with(prefix));
-        entries.map(|(key, entry)| (key, &*entry.value))
+        entries.map(|(key, entry)| (key, entry.value.get()))
     }
 
     fn from<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = (&'a [u8], &'a Entry)> + use<'a> {
@@ -118,24 +121,20 @@ impl Contents {
         }
     }
 
-    /// Adds a listed key; `old` are the contents that this list replaces.
-    pub(super) fn insert(&mut self, pair: &KeyValue, old: &Self) {
-        let value = match old.entries.get(&*pair.key) {
-            Some(old) if *old.value == *pair.value => Arc::clone(&old.value),
-            _ => pair.value.as_slice().into(),
-        };
+    /// Stores a key; returns the entry that it replaces.
+    pub(super) fn insert(&mut self, pair: &KeyValue) -> Option<Entry> {
+        let up_to = (Bound::Unbounded, Bound::Included(&pair.key[..]));
+        let neighbour = self.entries.range::<[u8], _>(up_to).next_back();
+        let value = Packed::new(&pair.value, neighbour.map(|(_, entry)| &entry.value));
         let key = pair.key.as_slice().into();
-        self.entries.insert(key, Entry::new(pair, value));
+        self.entries.insert(key, Entry::new(pair, value))
     }
 
     /// Applies an event; returns the entry that it ended.
     pub(super) fn apply(&mut self, event: &Event) -> Option<Entry> {
         let pair = &event.kv;
         match event.kind {
-            EventKind::Put => {
-                let entry = Entry::new(pair, pair.value.as_slice().into());
-                self.entries.insert(pair.key.as_slice().into(), entry)
-            }
+            EventKind::Put => self.insert(pair),
             EventKind::Delete => self.entries.remove(&*pair.key),
         }
     }

@@ -78,8 +78,7 @@ impl Shared {
                 if listed.revision == 0 {
                     listed.revision = page.revision;
                 }
-                let old = self.contents();
-                page.kvs.iter().for_each(|pair| listed.insert(pair, &old));
+                page.kvs.iter().for_each(|pair| drop(listed.insert(pair)));
                 match page.kvs.last() {
                     Some(last) if page.more => request.key = [&last.key[..], &[0]].concat(),
                     _ => break,
@@ -147,9 +146,10 @@ impl Shared {
         contents.revision = batch.revision;
         drop(contents);
         for (event, ended) in batch.events.iter().zip(&ended) {
+            let before = ended.as_ref().map(|entry| entry.value.get());
             let change = Change::Key {
                 key: &event.kv.key,
-                before: ended.as_ref().map(|entry| &*entry.value),
+                before: before.as_deref(),
                 now: (event.kind == EventKind::Put).then_some(&event.kv.value),
             };
             self.notify(&mut subscribers, change);

@@ -3,6 +3,7 @@
 mod catch_up;
 mod contents;
 mod follow;
+mod packed;
 
 use std::sync::{
     Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard,

@@ -83,7 +83,7 @@ pub fn run<S: Kv>(fresh: impl Fn() -> (Location, S)) {
 
 fn lists_in_pages(location: Location, store: &dyn Kv) {
     for part in 0..11 {
-        let puts = (0..100).map(|one| Op::put(format!("a/{part}/{one}"), "v"));
+        let puts = (0..100).map(|one| Op::put(format!("a/{part}/{one}"), format!("{one:200}")));
         store.txn(&Txn::all(puts)).unwrap();
     }
     store.put(b"c/1", b"last").unwrap();
