@@ -35,7 +35,10 @@ impl Snapshot {
             put("queues", all);
         }
         if tables.has_nftables {
-            put("nftables", text(place, "nft", "-s list ruleset"));
+            put(
+                "nftables",
+                with_tables(text(place, "nft", "-s list ruleset")),
+            );
         }
         put("settings", settings);
     }
@@ -113,6 +116,18 @@ impl Snapshot {
 fn text(place: &Namespaces, program: &str, args: &str) -> Vec<String> {
     let run = Call::new(place, program, args).run().status(0);
     run.out.lines().map(str::to_owned).collect()
+}
+
+/// Each line of a ruleset behind its table's: the rule of one family must not stand in for that of the other.
+fn with_tables(lines: Vec<String>) -> Vec<String> {
+    let mut table = String::new();
+    let named = lines.into_iter().map(|line| {
+        if line.starts_with("table ") {
+            table.clone_from(&line);
+        }
+        format!("{table} {line}")
+    });
+    named.collect()
 }
 
 /// A record without the moments that leases were obtained at.
