@@ -61,7 +61,11 @@ impl Run for Check {
             (Kind::Devices, _) | (Kind::Bridge, Scope::Target(_)) => one.diff.remedy.is_some(),
             _ => true,
         });
-        found.sort_by_key(|one| one.kind != Kind::Attachment);
+        found.sort_by_key(|one| match one.kind {
+            Kind::Attachment => 0,
+            Kind::Port | Kind::Route => 2,
+            _ => 1,
+        });
         let rows: Vec<Value> = found.iter().map(|one| self.json(ctx, one)).collect();
         out.json(&rows);
         found.iter().for_each(|one| print(one, out));

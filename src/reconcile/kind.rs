@@ -15,6 +15,8 @@ pub enum Kind {
     /// The file of CDI devices.
     Devices,
     Bridge,
+    /// It may bring the address that a tunnel sends from.
+    Port,
     /// With its peers. It comes before attachments, because it sets the MTU of its bridge.
     Tunnel,
     /// A tunnel of Open vSwitch, whose database is its only record.
@@ -23,8 +25,6 @@ pub enum Kind {
     Attachment,
     /// The firewall rules that the attachments of one bridge share.
     Rules,
-    /// Its bridge may be one that an attachment makes.
-    Port,
     /// A direct route, with its firewall rules. It may leave by a port's bridge.
     Route,
 }
@@ -42,11 +42,11 @@ impl Kind {
         Self::Claim,
         Self::Devices,
         Self::Bridge,
+        Self::Port,
         Self::Tunnel,
         Self::SwitchTunnel,
         Self::Attachment,
         Self::Rules,
-        Self::Port,
         Self::Route,
     ];
 

@@ -107,6 +107,12 @@ pub fn check(
         progress(nth, total);
         findings.push(reconcile(ctx, &mut checker, object, repair)?);
     }
+    // A port's bridge may be one that a tunnel or an attachment has made since.
+    for one in findings.iter_mut().filter(|one| one.kind == Kind::Port) {
+        if matches!(one.repair, Some(Err(_))) {
+            one.repair = Some(unless_interrupted(one.object.repair(ctx, &one.diff))?);
+        }
+    }
     Ok(findings)
 }
 

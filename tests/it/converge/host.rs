@@ -262,3 +262,20 @@ fn what_happened_while_the_agent_was_away_is_repaired_at_its_start() {
     host.netpipe("check").status(0);
     assert!(host.known("web").comes_to_reach("10.0.0.6"));
 }
+
+#[test]
+fn one_repair_restores_a_port_of_a_bridge_that_an_attachment_made() {
+    let host = Host::new();
+    host.container("web");
+    host.sh("ip link add nic0 type veth peer name nic1");
+    make(
+        &host,
+        &[
+            "attach netns:web br0 10.0.0.5/24",
+            "bridge port add br0 nic0",
+        ],
+    );
+    host.sh("ip link del br0");
+    make(&host, &["check --repair", "check"]);
+    host.sh("ip link show master br0 | grep nic0");
+}
