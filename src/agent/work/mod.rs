@@ -161,6 +161,9 @@ impl Work {
     fn catch_up(&self) -> Result<Outcome> {
         let mut ctx = self.context(None)?;
         ctx.store_is_silent = false;
+        if let Err(error) = devices::keep_copy(&ctx) {
+            tracing::warn!(%error, "the file of devices cannot be restored if it is deleted");
+        }
         self.finish(&ctx, Kind::Bridge.objects(&ctx))?;
         if let Some(silence) = ctx.silence() {
             return Err(silence);

@@ -145,12 +145,19 @@ pub fn renew(ctx: &Context) -> Result<()> {
     }
     let _lock = lock(ctx)?;
     let Some(path) = path(ctx) else { return Ok(()) };
-    if let Some(wanted) = outdated(ctx, &path)? {
-        replace(&path, &wanted)?;
-    }
+    let wanted = outdated(ctx, &path)?;
+    wanted.map_or(Ok(()), |wanted| replace(&path, &wanted))
+}
+
+/// Makes the copy on a host that an earlier release has set up.
+pub fn keep_copy(ctx: &Context) -> Result<()> {
     let copy = ctx.state_dir.join(COPY);
+    let Some(path) = path(ctx).filter(|_| !copy.exists()) else {
+        return Ok(());
+    };
+    let _lock = lock(ctx)?;
     match read(&path)? {
-        Some(text) if !copy.exists() => replace(&copy, &text),
+        Some(text) if command(&text).is_some() && !copy.exists() => replace(&copy, &text),
         _ => Ok(()),
     }
 }

@@ -226,6 +226,8 @@ fn the_file_of_devices_comes_back() {
     make(&host, &["network add lan --subnet 10.7.0.0/24", &setup]);
     let path = host.directory().join("etc/cdi/netpipe.json");
     let whole = fs::read_to_string(&path).unwrap();
+    // Release 47bf2135 kept no copy.
+    fs::remove_file(host.state_dir().join("devices.json")).unwrap();
     let agent = Agent::settled(&host);
     for damage in ["rm FILE", "echo '{}' > FILE", "rm FILE"] {
         host.sh(&damage.replace("FILE", path.to_str().unwrap()));
