@@ -160,3 +160,20 @@ fn a_projects_bridge_and_network_go_when_the_agent_frees_their_last_address() {
     });
     project.has_no(&bridge);
 }
+
+#[test]
+fn a_stopped_far_end_is_no_problem() {
+    let (engine, host) = (Engine::docker(), Host::new());
+    let web = engine.run("--network none");
+    host.container("near");
+    let of_engine = [("NETPIPE_ENGINE", engine.url.as_str())];
+    let call = |line: &str| host.call(line).envs(of_engine).run();
+    call(&format!("attach netns:near veth:{} 10.0.0.5/24", web.name)).status(0);
+    let agent = Agent::settled_with(&host, &of_engine);
+    web.client("stop -t 0");
+    call("check").status(1).stderr_has("docker start");
+    agent.settle();
+    assert!(agent.told("failed", "netns:near").is_empty());
+    web.client("start");
+    agent.awaits("repaired", "netns:near");
+}

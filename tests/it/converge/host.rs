@@ -66,6 +66,8 @@ fn a_tunnel_comes_back() {
     host.sh(peer);
     host.sh("bridge fdb del 00:00:00:00:00:00 dev vx0 dst 192.168.7.30");
     until_sh(&host, peer);
+    host.sh("ip link set vx0 type vxlan remote 192.168.7.77");
+    until_sh(&host, "ip -d link show vx0 | grep 'remote 192.168.7.9 '");
 }
 
 /// As a DHCP server that gives the host another address.
@@ -203,6 +205,39 @@ fn rules_come_back_after_a_reload_of_the_firewall() {
     undoes(&host, &[RELOAD, flush]);
     assert_eq!(rules(), before);
     assert!(host.known("web").comes_to_reach("10.0.0.6"));
+}
+
+/// They send no events.
+#[test]
+fn the_legacy_tables_get_their_rule_too() {
+    if !needs("br_netfilter") {
+        return;
+    }
+    let host = Host::new();
+    host.sh("echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables");
+    host.sh("iptables-legacy -w 10 -P FORWARD ACCEPT");
+    two_on_a_bridge(&host);
+    let _agent = Agent::settled(&host);
+    for change in ["-P FORWARD DROP", "-F FORWARD"] {
+        host.sh(&format!("iptables-legacy -w 10 {change}"));
+        until_sh(&host, "iptables-legacy -w 10 -S FORWARD | grep netpipe:br0");
+    }
+}
+
+#[test]
+fn a_port_of_open_vswitch_comes_back_with_its_vlan() {
+    let host = Host::new();
+    host.start_ovs();
+    host.container("web");
+    make(&host, &["attach netns:web ovs0 10.0.0.5/24 --vlan 10"]);
+    let agent = Agent::settled(&host);
+    let end = host_end(&host, "netns:web");
+    for damage in [format!("set Port {end} tag=20"), format!("del-port {end}")] {
+        let before = agent.told("repaired", "netns:web").len();
+        host.vsctl(&damage);
+        agent.awaits_more(before, "repaired", "netns:web");
+        assert_eq!(host.vsctl(&format!("get Port {end} tag")).trim(), "10");
+    }
 }
 
 /// As `ufw enable` does.
