@@ -79,7 +79,7 @@ fn is_unreadable(one: &Finding) -> bool {
 
 fn print(one: &Finding, out: &Output) {
     let (tone, word) = match (&one.repair, one.diff.lines.is_empty()) {
-        _ if is_unreadable(one) => (Tone::Bad, "unreadable"),
+        _ if is_unreadable(one) && one.kind == Kind::Attachment => (Tone::Bad, "unreadable"),
         (Some(Ok(())), _) => (Tone::Warn, "repaired"),
         (Some(Err(_)), _) => (Tone::Bad, "not repaired"),
         (None, true) => (Tone::Good, "ok"),

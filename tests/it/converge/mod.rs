@@ -53,8 +53,8 @@ fn until_same(damage: &str, before: &Snapshot, look: impl Fn() -> Snapshot) {
     });
 }
 
-/// Does each damage by a shell on the host, and claims that it is undone. The agent calls the tenth repair of a
-/// thing within a minute a fight, so a list has fewer.
+/// Does each damage by a shell on the host, and claims that it is undone. The agent calls the tenth equal repair
+/// in a row a fight, so a list has fewer.
 #[track_caller]
 fn undoes(host: &Host, damages: &[&str]) {
     let whole = host.kernel();

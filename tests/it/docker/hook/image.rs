@@ -45,7 +45,7 @@ fn build(ready: &Ready, image: &str) {
 
 /// The options of the page's command, with the places of this test.
 fn options(ready: &Ready) -> Vec<String> {
-    let page = fs::read_to_string(root().join("docs/start.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/agent.md")).unwrap();
     let (_, block) = page
         .split_once("docker run -d --name netpipe-agent ")
         .unwrap();
