@@ -316,3 +316,24 @@ fn one_repair_restores_a_port_of_a_bridge_that_an_attachment_made() {
     make(&host, &["check --repair", "check"]);
     host.sh("ip link show master br0 | grep nic0");
 }
+
+#[test]
+fn a_bridge_gets_its_mac_back() {
+    let host = Host::new();
+    host.container("web");
+    make(
+        &host,
+        &["bridge add br0", "bridge add br1 --mac 02:00:00:00:00:01"],
+    );
+    make(&host, &["attach netns:web br2 10.0.0.5/24"]);
+    let macs = || host.sh("for b in br0 br1; do ip -br link show $b | awk '{print $3}'; done");
+    let before = macs();
+    // As if the repair of an attachment had made br0, right after somebody deleted it.
+    let plain = host.sh("ip -o link show br2 | grep -o 'netpipe:bridge:auto:[0-9a-z]*'");
+    host.sh(&format!(
+        "ip link set br0 address 02:00:00:00:00:77 alias {plain}"
+    ));
+    host.sh("ip link set br1 address 02:00:00:00:00:78");
+    make(&host, &["check --repair", "check"]);
+    assert_eq!(macs(), before);
+}

@@ -1,5 +1,6 @@
 //! Compares bridges with their recorded options, and repairs them.
 
+use super::host_bridge::own_mac;
 use super::{NewBridge, add_steps, ovs_bridge, owner, port};
 use crate::error::{Error, Result};
 use crate::ops::Context;
@@ -7,9 +8,10 @@ use crate::ops::context::links;
 use crate::ops::context::messages::{commands, not_so};
 use crate::ops::context::undo::run_or_undo;
 use crate::ops::host::bridge;
-use crate::plan::{OvsStep, Side, Step};
+use crate::plan::{LanStep, OvsStep, Side, Step};
 use crate::registry::bridge::{BridgeRecord, MadeBridge};
 use crate::registry::lifecycle::is_elsewhere;
+use crate::registry::record::is_auto_bridge;
 use crate::spec::IfName;
 use crate::sys::link::Link;
 
@@ -179,9 +181,17 @@ fn of_kernel(ctx: &Context, mut wanted: NewBridge) -> Result<Vec<Step>> {
         });
     }
     wanted.mtu = None;
-    // A port may have replaced the MAC. Only an unmarked bridge is identified by its original one.
-    if link.alias.is_some() {
-        wanted.mac = None;
+    // Only an unmarked bridge is identified by its MAC.
+    if let Some(alias) = &link.alias {
+        // An attachment that was being repaired may have made a plain bridge in its place.
+        let own = is_auto_bridge(alias).then(|| own_mac(ctx, &wanted.name));
+        if let Some((mac, before)) = wanted.mac.take().or(own).zip(link.mac)
+            && mac != before
+            && !has_taken_addresses(ctx, &wanted.name)?
+        {
+            let name = wanted.name.clone();
+            steps.push(Step::Lan(LanStep::SetMac { name, mac, before }));
+        }
     }
     let more = add_steps(ctx, Some(&found), &wanted)?;
     // `add_steps` has refused a foreign bridge.
@@ -196,11 +206,16 @@ fn mtu(ctx: &Context, wanted: &NewBridge) -> Result<Option<u32>> {
         return Ok(None);
     };
     let name = &wanted.name;
-    let ports = port::records_of(ctx, name)?;
-    if ports.iter().any(|port| port.moved.is_some()) {
+    if has_taken_addresses(ctx, name)? {
         return Ok(None);
     }
     let tunnels = ctx.registry()?.tunnels()?.into_iter();
     let tunnels = tunnels.filter(|tunnel| tunnel.bridge.as_ref() == Some(name));
     Ok(tunnels.map(|tunnel| tunnel.mtu).chain([mtu]).min())
+}
+
+/// Whether a port has given the bridge its addresses, and with them its MAC and MTU.
+fn has_taken_addresses(ctx: &Context, name: &IfName) -> Result<bool> {
+    let ports = port::records_of(ctx, name)?;
+    Ok(ports.iter().any(|port| port.moved.is_some()))
 }
