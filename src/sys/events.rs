@@ -230,6 +230,11 @@ impl FirewallEvents {
         nftables.chain([self.legacy.as_fd()])
     }
 
+    /// When [`FirewallEvents::changed`] has to be called even without an event.
+    pub fn due(&self) -> Option<std::time::Instant> {
+        self.legacy.due()
+    }
+
     /// Whether the firewall has changed since the last call; it does not wait.
     pub fn changed(&mut self) -> io::Result<bool> {
         let mut changed = self.legacy.changed();

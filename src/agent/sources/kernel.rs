@@ -134,7 +134,7 @@ impl Source {
     fn read(&mut self) -> io::Result<()> {
         let mut all = vec![self.routes.as_fd(), self.watches.inotify.as_fd()];
         all.extend(self.firewall.fds());
-        Interrupt::default().sleep(&all, None)?;
+        Interrupt::default().sleep(&all, self.firewall.due())?;
         for event in self.routes.read()? {
             self.note(event);
         }

@@ -120,7 +120,11 @@ impl<'a> Checker<'a> {
         let side = match &mut self.host {
             Some(host) => host.side(record)?,
             None if self.is_for_many => self.host.insert(HostView::read(self.ctx)?).side(record)?,
-            None => super::inspect::host_side(self.ctx, &mut self.ctx.host_netlink()?, record)?,
+            None => {
+                let mut record = record.clone();
+                record.firewall = false;
+                super::inspect::host_side(self.ctx, &mut self.ctx.host_netlink()?, &record)?
+            }
         };
         Ok(drift(self.ctx.boot_id()?, record, others, &side, inside))
     }

@@ -92,7 +92,12 @@ pub(super) fn snapshot(family: Family) -> Result<Option<Snapshot>> {
     if !in_use(family)? {
         return Ok(None);
     }
-    let listing = run(family, &["-S".to_owned()])?;
+    // `-S` takes xtables' lock, and ufw fails when it meets that; `-save` takes none.
+    let save = find_program(family).map(|program| format!("{}-save", program.display()));
+    let listing = match save.map(PathBuf::from).filter(|save| save.exists()) {
+        Some(save) => execute(&save, &[], &[])?,
+        None => run(family, &["-S".to_owned()])?,
+    };
     Ok(Some(parse(family, &listing)))
 }
 
@@ -145,7 +150,8 @@ fn edit(action: &str, rule: &Rule) -> Result<()> {
     run(rule.family, &args).map(drop)
 }
 
-/// Reads what `iptables -S` prints: `-P FORWARD DROP`, `-N DOCKER-USER`, `-A …`.
+/// Reads what `iptables -S` prints: `-P FORWARD DROP`, `-N DOCKER-USER`, `-A …`; or the same from
+/// `iptables-save`, which has `:FORWARD DROP [0:0]` and `:DOCKER-USER - [0:0]`.
 fn parse(family: Family, listing: &str) -> Snapshot {
     let mut filter = Filter {
         backend: Backend::Legacy,
@@ -155,10 +161,11 @@ fn parse(family: Family, listing: &str) -> Snapshot {
     let mut chains = Chain::ALL.map(|_| Vec::new());
     let ending = listing.lines().find_map(parse_ending);
     for line in listing.lines() {
-        match line {
-            "-P FORWARD DROP" => filter.forward_policy = Some(Policy::Drop),
-            "-P FORWARD ACCEPT" => filter.forward_policy = Some(Policy::Accept),
-            "-N DOCKER-USER" => filter.docker_user = true,
+        let chain = line.split_once(" [").filter(|_| line.starts_with(':'));
+        match chain.map_or(line, |(chain, _counters)| chain) {
+            "-P FORWARD DROP" | ":FORWARD DROP" => filter.forward_policy = Some(Policy::Drop),
+            "-P FORWARD ACCEPT" | ":FORWARD ACCEPT" => filter.forward_policy = Some(Policy::Accept),
+            "-N DOCKER-USER" | ":DOCKER-USER -" => filter.docker_user = true,
             _ => {
                 let of = |chain: &Chain| line.strip_prefix("-A ")?.strip_prefix(chain.as_str());
                 for (chain, rules) in Chain::ALL.iter().zip(&mut chains) {
@@ -268,15 +275,20 @@ fn run(family: Family, args: &[String]) -> Result<String> {
             "install {name}-legacy, or leave the firewall alone with --no-firewall"
         ))
     })?;
+    execute(&program, &["-w", LOCK_SECONDS], args)
+}
+
+fn execute(program: &Path, options: &[&str], args: &[String]) -> Result<String> {
     let shown = format!("{} {}", program.display(), args.join(" "));
-    let mut command = Command::new(&program);
+    let mut command = Command::new(program);
     if env::var_os(LOCK_VARIABLE).is_none()
         && let Some(lock) = lock_of_host(Path::new("/proc/1/root/run"))
     {
         command.env(LOCK_VARIABLE, lock);
     }
     let output = command
-        .args(["-w", LOCK_SECONDS, "-t", Table::Filter.as_str()])
+        .args(options)
+        .args(["-t", Table::Filter.as_str()])
         .args(args)
         .env("LC_ALL", "C")
         // A Ctrl-C is netpipe's to hear: it would end the program in the midst of an undo too.

@@ -337,3 +337,22 @@ fn a_bridge_gets_its_mac_back() {
     make(&host, &["check --repair", "check"]);
     assert_eq!(macs(), before);
 }
+
+/// ufw does not wait for the lock of the legacy tables.
+#[test]
+fn a_reload_of_the_legacy_tables_never_meets_the_agent() {
+    if !needs("br_netfilter") {
+        return;
+    }
+    let host = Host::new();
+    host.sh("echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables");
+    host.sh("iptables-legacy -w 10 -P FORWARD DROP");
+    two_on_a_bridge(&host);
+    let agent = Agent::settled(&host);
+    // With the lock taken for all that time, a program that needs it would fail after 10 seconds.
+    let program = env!("CARGO_BIN_EXE_netpipe");
+    let line = ["/run/xtables.lock", program, "check"];
+    host.call_as("flock", line).run().status(0);
+    host.sh("for i in $(seq 200); do iptables-legacy -A INPUT -p tcp --dport $i || exit 1; done");
+    agent.awaits_no_problem();
+}
