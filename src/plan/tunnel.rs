@@ -1,6 +1,8 @@
 //! A tunnel from its record and what is there: what is missing is made, and all of it is
 //! taken away again.
 
+use std::net::IpAddr;
+
 use ipnetwork::IpNetwork;
 
 use super::kind::bridge;
@@ -10,7 +12,7 @@ use super::{Side, Step};
 use crate::registry::record::auto_bridge;
 use crate::registry::tunnel::TunnelRecord;
 use crate::resolve::underlay::Have;
-use crate::spec::{LEAST_MTU_OF_IPV6, PortVlans, VlanId};
+use crate::spec::{LEAST_MTU_OF_IPV6, PortVlans, TunnelKind, VlanId};
 use crate::sys::link::Link;
 use crate::sys::tunnel::Found;
 
@@ -166,7 +168,16 @@ fn inside(record: &TunnelRecord, have: &Have, is_there: bool) -> Vec<Step> {
         let (name, to) = (name.clone(), *to);
         steps.push(Step::Tunnel(TunnelStep::AddRoute { name, to }));
     }
-    for host in &record.peers {
+    // The kernel keeps the other end of a VXLAN tunnel as a peer too, where it can be deleted.
+    let is_entry =
+        |ip: &&IpAddr| is_there && record.encap.kind == TunnelKind::Vxlan && !ip.is_multicast();
+    for host in record
+        .encap
+        .remote
+        .iter()
+        .filter(is_entry)
+        .chain(&record.peers)
+    {
         if !is_there || !have.peers.contains(host) {
             let (name, host) = (name.clone(), *host);
             steps.push(Step::Tunnel(TunnelStep::AddPeer { name, host }));

@@ -31,6 +31,7 @@ pub struct Vlan {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShimState {
+    is_whole: bool,
     pub shim: Shim,
     pub found: Option<Link>,
     pub own: Vec<IpNetwork>,
@@ -160,7 +161,13 @@ impl ShimState {
             .as_ref()
             .is_some_and(|link| link.mtu < LEAST_MTU_OF_IPV6);
         let accept_ra = sysctl::get("net/ipv6/conf/default/accept_ra").filter(|_| !small);
-        let whole = found.as_ref().filter(|link| shim.is_marked(link));
+        // The NIC may have been renamed, and another one have its name now.
+        let is_on_parent =
+            |link: &Link| parent.as_ref().is_none_or(|it| link.peer == Some(it.index));
+        let whole = found
+            .as_ref()
+            .filter(|link| shim.is_marked(link) && is_on_parent(link));
+        let is_whole = whole.is_some();
         let reached = match whole {
             None => Vec::new(),
             Some(link) => route::list(netlink)
@@ -176,13 +183,13 @@ impl ShimState {
             own,
             accept_ra,
             reached,
+            is_whole,
         })
     }
 
     /// Whether it is there and all that belongs to it was done: the mark comes last.
     pub fn is_whole(&self) -> bool {
-        let mut found = self.found.iter();
-        found.any(|link| self.shim.is_marked(link))
+        self.is_whole
     }
 
     /// The host's address that one is best reached from: of its subnet, or else any of its

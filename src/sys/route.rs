@@ -101,9 +101,35 @@ impl Route {
         }
     }
 
+    /// The route to an address's subnet as the kernel makes it; a host address has none.
+    fn connected(address: IpNetwork) -> Option<Self> {
+        let subnet = IpNetwork::new(address.network(), address.prefix()).ok()?;
+        let is_host = address.prefix() == if address.is_ipv4() { 32 } else { 128 };
+        (!is_host).then(|| Self {
+            source: address.is_ipv4().then(|| address.ip()),
+            protocol: RouteProtocol::Kernel.into(),
+            ..Self::new(subnet, None, 0, address.is_ipv6().then_some(256))
+        })
+    }
+
     pub fn is_default(&self) -> bool {
         self.destination.prefix() == 0
     }
+}
+
+/// The kernel's routes for these addresses of a link that is up, where no route leads to the subnet.
+pub fn lost_connected(addresses: impl Iterator<Item = IpNetwork>, there: &[Route]) -> Vec<Route> {
+    let mut lost: Vec<Route> = Vec::new();
+    for route in addresses.filter_map(Route::connected) {
+        if there
+            .iter()
+            .chain(&lost)
+            .all(|other| other.destination != route.destination)
+        {
+            lost.push(route);
+        }
+    }
+    lost
 }
 
 impl fmt::Display for Route {

@@ -210,6 +210,7 @@ fn every_function_of_sys_that_changes_is_known_here() {
         "ticks",
         "addresses",
         "routes",
+        "lost_connected",
     ];
     for (module, known) in CHANGES.iter().filter(|(name, _)| *name != "firewall") {
         let file = match *module {

@@ -1,7 +1,7 @@
 //! Helpers for messages: error context, steps as commands, and lists.
 
 use crate::error::Result;
-use crate::plan::{Step, TunnelStep, VlanStep};
+use crate::plan::{LanStep, Step, TunnelStep, VlanStep};
 
 /// Runs `work`, and prefixes its error with `what`.
 pub fn while_doing<T>(what: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
@@ -35,6 +35,7 @@ pub fn not_so(step: &Step) -> String {
         Step::SetMtu { mtu, before, .. } => format!("its MTU is {before}, not {mtu}"),
         Step::SetUp { name, .. } => format!("`{name}` is down"),
         Step::AddAddress { ip, .. } => format!("address {ip} is missing"),
+        Step::Lan(LanStep::AddRoute { route, .. }) => format!("route `{route}` is missing"),
         Step::SetStp { name, .. } => format!("`{name}` runs no spanning tree"),
         Step::SetAlias { name, .. } => format!("`{name}` has lost its mark"),
         Step::Vlan(VlanStep::SetFiltering { bridge, .. }) => {

@@ -4,4 +4,5 @@ pub mod bridge;
 pub mod direct_route;
 pub mod lifecycle;
 pub mod netns;
+mod subnets;
 pub mod tunnel;

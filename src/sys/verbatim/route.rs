@@ -93,6 +93,15 @@ impl VerbatimRoute {
         }
     }
 
+    /// The same route to a link's own subnet.
+    pub fn of_connected(route: &crate::sys::route::Route) -> Self {
+        Self {
+            source: route.source,
+            scope: route.scope,
+            ..Self::connected(route.destination, route.metric)
+        }
+    }
+
     /// The route to the subnet of an address, as the kernel makes it.
     pub(super) fn connected(subnet: IpNetwork, metric: u32) -> Self {
         Self {

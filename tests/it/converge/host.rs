@@ -356,3 +356,50 @@ fn a_reload_of_the_legacy_tables_never_meets_the_agent() {
     host.sh("for i in $(seq 200); do iptables-legacy -A INPUT -p tcp --dport $i || exit 1; done");
     agent.awaits_no_problem();
 }
+
+#[test]
+fn routes_to_subnets_and_a_tunnels_own_peer_come_back() {
+    if !needs("vxlan") {
+        return;
+    }
+    let host = wired();
+    host.container("web");
+    make(
+        &host,
+        &[
+            "bridge add br0 --address 10.0.0.1/24 --address fd00::1/64",
+            "attach netns:web br0 10.0.0.5/24@10.0.0.1 fd00::5/64 --route 10.5.0.0/24,via=10.0.0.7",
+            "tunnel add vxlan vx1 --vni 8 --remote 192.168.7.9 --address 10.8.0.1/24",
+        ],
+    );
+    let _agent = Agent::settled(&host);
+    undoes(
+        &host,
+        &[
+            "ip route flush dev br0",
+            "ip -6 route del fd00::/64",
+            "ip route flush dev vx1",
+            "ip -n web route flush dev eth1",
+            "ip -n web -6 route del fd00::/64",
+            "ip -n web route change default via 10.0.0.77 metric 1",
+            "ip -n web route change 10.5.0.0/24 via 10.0.0.77",
+        ],
+    );
+    host.sh("bridge fdb del 00:00:00:00:00:00 dev vx1 dst 192.168.7.9");
+    until_sh(&host, "bridge fdb show dev vx1 | grep 'dst 192.168.7.9 '");
+}
+
+#[test]
+fn the_shim_moves_to_the_nic_that_has_the_name_now() {
+    let host = wired();
+    host.container("web");
+    make(
+        &host,
+        &["attach netns:web eth0 192.168.7.50/24 --host-shim"],
+    );
+    host.sh("ip link set eth0 down && ip link set eth0 name old0 && ip address flush dev old0");
+    host.sh("ip link add eth0 type veth peer name far0 && ip link set far0 up");
+    host.sh("ip address add 192.168.7.2/24 dev eth0 && ip link set eth0 up");
+    make(&host, &["check --repair", "check"]);
+    until_sh(&host, "ping -n -q -c 1 -W 1 192.168.7.50");
+}

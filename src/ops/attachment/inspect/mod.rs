@@ -21,6 +21,7 @@ use crate::sys::bridge_vlan;
 use crate::sys::firewall::{self, BridgeRule};
 use crate::sys::link::{self, Link, NfCall};
 use crate::sys::netlink::NetlinkSocket;
+use crate::sys::route::{self, Route};
 use drift::Drift;
 
 pub fn host_side(
@@ -237,6 +238,28 @@ fn link_drift(record: &AttachmentRecord, link: &Link) -> Vec<Drift> {
     found
 }
 
+/// The routes that the kernel made for the link's addresses, and that somebody has deleted. A later CNI
+/// plugin may have moved them to another table.
+pub fn lost_subnets(record: &AttachmentRecord, inside: &Inside) -> Vec<Route> {
+    let network = record.engine_network.as_ref();
+    let link = inside.link(&record.owner.ifname);
+    let link = link.filter(|link| link.up && !network.is_some_and(EngineNetwork::is_chained));
+    let held = link
+        .into_iter()
+        .flat_map(|link| inside.addresses_of(link.index));
+    let own = held
+        .map(|held| held.ip)
+        .filter(|ip| record.addresses.contains(ip));
+    let mut lost = route::lost_connected(own, &inside.routes);
+    lost.retain(|route| {
+        record
+            .routes
+            .iter()
+            .all(|asked| asked.destination != route.destination)
+    });
+    lost
+}
+
 fn inside_drift(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
@@ -251,6 +274,8 @@ fn inside_drift(
     let missing = record.addresses.iter().filter(|ip| !held.contains(ip));
     found.extend(missing.map(|ip| Drift::NoAddress(*ip)));
     found.extend(leases::drift(record, others, link, inside));
+    let lost = lost_subnets(record, inside).into_iter();
+    found.extend(lost.map(|route| Drift::NoRoute(route.destination.to_string())));
     let network = record.engine_network.as_ref();
     // Docker moves the default route between its networks as it sees fit.
     let is_dockers = network.is_some_and(EngineNetwork::is_dockers);

@@ -8,6 +8,7 @@ use crate::ops::context::links;
 use crate::ops::context::messages::{commands, not_so};
 use crate::ops::context::undo::run_or_undo;
 use crate::ops::host::bridge;
+use crate::ops::host::subnets;
 use crate::plan::{LanStep, OvsStep, Side, Step};
 use crate::registry::bridge::{BridgeRecord, MadeBridge};
 use crate::registry::lifecycle::is_elsewhere;
@@ -116,10 +117,15 @@ fn lack(ctx: &Context, record: &BridgeRecord) -> Result<Lack> {
     };
     let (ports, lost) = ports(ctx, name, made)?;
     wanted.ports = ports;
-    let steps = match made.ovs {
+    let mut steps = match made.ovs {
         true => of_switch(ctx, wanted)?,
         false => of_kernel(ctx, wanted)?,
     };
+    steps.extend(subnets::restore(
+        &mut ctx.host_netlink()?,
+        name,
+        &made.addresses,
+    )?);
     Ok(Lack { steps, lost })
 }
 

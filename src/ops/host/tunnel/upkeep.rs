@@ -9,6 +9,7 @@ use crate::ops::Context;
 use crate::ops::context::messages::not_so;
 use crate::ops::context::undo::run_or_undo;
 use crate::ops::host::lifecycle::{self, Resource};
+use crate::ops::host::subnets;
 use crate::plan::{Step, TunnelStep, tunnel as plan};
 use crate::registry::lifecycle::Lifecycle;
 use crate::registry::tunnel::TunnelRecord;
@@ -29,7 +30,9 @@ pub fn drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     } else if !plan::is_as_recorded(record, &have) {
         vec![format!("the link `{name}` has other ends than recorded")]
     } else {
-        plan::steps(record, &have).iter().map(not_so).collect()
+        let routes = subnets::restore(&mut netlink, name, &record.addresses)?;
+        let steps = plan::steps(record, &have);
+        steps.iter().chain(&routes).map(not_so).collect()
     };
     match underlay::source(&mut netlink, record)? {
         Source::Recorded => {}
@@ -132,6 +135,8 @@ impl Resource for TunnelRecord {
     fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()> {
         let _bridge = self.lock_more(ctx)?;
         let (record, _) = complete(ctx, netlink, self)?;
+        let routes = subnets::restore(netlink, &record.name, &record.addresses)?;
+        run_or_undo(ctx, netlink, &routes)?;
         match underlay::source(netlink, &record)? {
             Source::Lost(local) => Err(Error::failed(lost(local))
                 .hint("give the host that address again, or make the tunnel anew")),

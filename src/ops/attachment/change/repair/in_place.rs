@@ -3,6 +3,7 @@
 use crate::error::Result;
 use crate::ops::attachment::inspect::HostSide;
 use crate::ops::attachment::inspect::drift::Drift;
+use crate::ops::attachment::inspect::lost_subnets;
 use crate::ops::attachment::link::{ovs_side, steps};
 use crate::ops::host::bridge::host_bridge::accept_ra;
 use crate::ops::targets::site::Site;
@@ -12,6 +13,7 @@ use crate::plan::{Side, Step, VlanStep, default_routes, shape, veth_step};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Inside;
 use crate::spec::IfName;
+use crate::sys::route::DevRoute;
 
 /// The step that puts the host end back into its bridge. Its undo restores the previous master.
 fn plug_in(record: &AttachmentRecord, host: &HostSide) -> Option<Step> {
@@ -192,5 +194,24 @@ fn configuring(
             .any(|one| matches!(one, Drift::Sysctl(wanted, _) if wanted == setting)),
         _ => true,
     });
-    Ok(wanted.collect())
+    let on_link = |route| DevRoute {
+        dev: dev.clone(),
+        route,
+    };
+    // Gateways are reached by these.
+    let subnets = lost_subnets(record, inside).into_iter();
+    let mut steps: Vec<_> = subnets.map(on_link).map(Step::AddRoute).collect();
+    for step in wanted {
+        if let Step::AddRoute(DevRoute { route: new, .. }) = &step {
+            // Somebody has changed its gateway.
+            let mut changed = inside.routes.clone();
+            changed.retain(|old| {
+                Some(old.link) == index
+                    && (old.destination, old.metric) == (new.destination, new.metric)
+            });
+            steps.extend(changed.into_iter().map(on_link).map(Step::DelRoute));
+        }
+        steps.push(step);
+    }
+    Ok(steps)
 }

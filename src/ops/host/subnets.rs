@@ -1,0 +1,38 @@
+//! The routes that the kernel makes for the addresses of the host's links.
+
+use ipnetwork::IpNetwork;
+
+use crate::error::{Context as _, Result};
+use crate::ops::context::links;
+use crate::plan::{LanStep, Step};
+use crate::spec::IfName;
+use crate::sys::netlink::NetlinkSocket;
+use crate::sys::route;
+use crate::sys::verbatim::VerbatimRoute;
+
+/// The steps that restore those of a link's recorded addresses, if somebody has deleted them.
+pub(super) fn restore(
+    netlink: &mut NetlinkSocket,
+    dev: &IfName,
+    recorded: &[IpNetwork],
+) -> Result<Vec<Step>> {
+    let link = links::find(netlink, dev)?;
+    let Some(link) = link.filter(|link| link.up && !recorded.is_empty()) else {
+        return Ok(Vec::new());
+    };
+    let held = links::addresses(netlink)?.into_iter();
+    let own = held.filter(|held| held.link == link.index && recorded.contains(&held.ip));
+    let there = route::list(netlink).or_failed(|| "cannot read the host's routes".into())?;
+    let lost = route::lost_connected(own.map(|held| held.ip), &there);
+    let step = |route| {
+        Step::Lan(LanStep::AddRoute {
+            dev: dev.clone(),
+            route,
+        })
+    };
+    Ok(lost
+        .iter()
+        .map(VerbatimRoute::of_connected)
+        .map(step)
+        .collect())
+}
