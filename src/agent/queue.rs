@@ -115,6 +115,8 @@ impl Entry {
 
     fn fail(&mut self, now: Instant, has_echo: bool) {
         self.failures += 1;
+        // A NIC that goes down and up is nobody who fights: each repair follows a failure.
+        self.repairs.take_if(|one| one.contested == 0);
         self.floor = Some(now + RETRY.0);
         let events = self
             .due

@@ -27,6 +27,9 @@ const BUFFER: usize = 4 << 20;
 /// The most datagrams of one read, so that a flood does not hide other sources.
 const BATCH: usize = 256;
 
+/// Zebra, BIRD, Babel, BGP, IS-IS, OSPF, RIP and EIGRP (RTPROT_* in linux/rtnetlink.h).
+const DAEMONS: [u8; 8] = [11, 12, 42, 186, 187, 188, 189, 192];
+
 #[derive(Debug)]
 pub enum Event {
     /// A link of the host is new or may have changed.
@@ -168,6 +171,8 @@ fn of_host(datagram: &[u8]) -> Option<Event> {
             Some(Event::NamespaceGone(id.cast_signed()))
         }
         libc::RTM_NEWNSID => None,
+        // `rtm_protocol`: the routes of routing daemons are many, and change all the time.
+        libc::RTM_NEWROUTE | libc::RTM_DELROUTE if DAEMONS.contains(body.get(5)?) => None,
         _ => Some(Event::Routing),
     }
 }

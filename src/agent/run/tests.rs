@@ -240,3 +240,21 @@ async fn events_without_end_cost_one_run_a_second() {
     assert!((60..70).contains(&starts.len()), "{starts:?}");
     assert!(starts.windows(2).all(|two| two[1] - two[0] < 1100));
 }
+
+#[tokio::test(start_paused = true)]
+async fn repairs_after_failures_are_no_fight() {
+    let events: Vec<_> = (0..30).map(|nth| event(nth * 5000, WEB)).collect();
+    let work = |_, now| match now % 5000 {
+        50 => (0, failed()),
+        1050 => (0, Outcome::Repaired("the route is missing".into())),
+        _ => (0, Outcome::Done),
+    };
+    let scene = Scene::play(work, None, &events, 200_000).await;
+    assert_eq!(scene.starts(WEB).len(), 90);
+    let notices = scene.notices.borrow();
+    assert!(
+        !notices
+            .iter()
+            .any(|one| matches!(one, Notice::Contested(_)))
+    );
+}

@@ -38,24 +38,32 @@ fn silent() -> Error {
     Error::unreachable("it does not answer")
 }
 
+/// Asks an engine a question that locks no container, and remembers if it does not answer.
+pub(super) fn probe(work: &Work, socket: &Path) -> Result<()> {
+    let ctx = work.context(Some(socket))?;
+    match ctx.engine()?.runs(&"0".repeat(64), &ctx.interrupt) {
+        Err(error) if error.kind() == Kind::Unreachable => {
+            locked(&work.memory.silent_engines).insert(socket.into());
+            Err(error)
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Finds out whether an engine answers, and catches up with what it did while nobody listened.
 pub(super) fn engine(work: &Work, socket: &Path) -> Result<Outcome> {
-    let silent_engines = &work.memory.silent_engines;
-    if !awake::answers(socket) {
-        locked(silent_engines).remove(socket);
-        return Ok(Outcome::Done);
+    let is_there = awake::answers(socket);
+    if is_there {
+        probe(work, socket)?;
     }
-    let ctx = work.context(Some(socket))?;
-    if let Err(error) = ctx.engine()?.runs(&"0".repeat(64), &ctx.interrupt)
-        && error.kind() == Kind::Unreachable
-    {
-        locked(silent_engines).insert(socket.into());
-        return Err(error);
-    }
-    if locked(silent_engines).remove(socket) {
+    if locked(&work.memory.silent_engines).remove(socket) {
         work.inbox.add(Key::All, Duration::ZERO);
     }
-    work.finish(&ctx, catch_up(work, &ctx, socket))
+    let ctx = work.context(Some(socket))?;
+    match is_there {
+        true => work.finish(&ctx, catch_up(work, &ctx, socket)),
+        false => Ok(Outcome::Done),
+    }
 }
 
 fn catch_up(work: &Work, ctx: &Context, socket: &Path) -> Result<Outcome> {

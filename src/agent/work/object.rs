@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use super::{Work, real};
+use super::{Work, docker, real};
 use crate::agent::inbox::{GRACE, Key, locked};
 use crate::agent::queue::{GATHER, Outcome};
 use crate::agent::status::Subject;
@@ -110,9 +110,14 @@ pub(super) fn reconcile(work: &Work, id: &Id, subject: &mut Subject) -> Result<O
     let Some((action, diff)) = work.finish(&reader, look(&reader, &*object))? else {
         return Ok(Outcome::Done);
     };
-    if diff.remedy == Some(Remedy::Unknown) {
-        for socket in &engines {
+    for socket in engines
+        .iter()
+        .filter(|_| diff.remedy == Some(Remedy::Unknown))
+    {
+        // An engine that hangs is one problem, and not one for each of its containers.
+        if docker::probe(work, &real(socket)).is_err() {
             work.inbox.add(Key::Engine(real(socket)), Duration::ZERO);
+            return Ok(Outcome::Done);
         }
     }
     if action == Action::PruneAfterGrace {
