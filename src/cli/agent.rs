@@ -73,7 +73,7 @@ Examples:
     Pause {
         /// A target, bridge, tunnel or port, a direct route's subnet, or `devices` [default: the host]
         thing: Option<String>,
-        /// For how long, such as 90s, 30m or 2h; at most a week
+        /// For how long, such as 90s, 30m or 2h; at most 168h
         #[arg(long = "for", value_name = "TIME", default_value = "10m")]
         #[arg(value_parser = super::seconds::<u64>(1..=604_800))]
         seconds: u64,
@@ -162,7 +162,10 @@ fn recorded(ctx: &Context, thing: &str) -> Result<String> {
     let known = |name: &String| names.contains(name);
     let found = Some(thing.to_owned()).filter(known);
     found.or_else(|| as_target().filter(known)).ok_or_else(|| {
-        let error = Error::not_found(format!("netpipe has no record of `{}`", shown(thing)));
+        let error = Error::not_found(format!(
+            "the agent repairs nothing that is called `{}`",
+            shown(thing)
+        ));
         match near_miss(thing, names.iter().map(String::as_str)) {
             Some(near) => error.hint(format!("did you mean `{near}`?")),
             None => error.hint("`netpipe check` lists what the agent repairs"),

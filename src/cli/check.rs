@@ -90,7 +90,9 @@ fn print(one: &Finding, out: &Output) {
     for line in &one.diff.lines {
         out.line(&format!("  {line}"));
     }
-    if let Some(Err(error)) = &one.repair {
+    if let Some(Err(error)) = &one.repair
+        && !one.diff.lines.contains(&error.to_string())
+    {
         out.line(&format!("  {error}"));
     }
 }
@@ -143,7 +145,10 @@ impl Check {
         let remedies: BTreeSet<_> = wrong().filter_map(|one| one.diff.remedy.as_ref()).collect();
         if remedies.contains(&Remedy::Repair) {
             error = error.hint(match self.repair {
-                true => "put right what is said of each, or `netpipe detach` them",
+                true if wrong().any(|one| one.kind == Kind::Attachment) => {
+                    "put right what is said of each, or `netpipe detach` them"
+                }
+                true => "put right what is said of each; the agent then repairs them",
                 false => "`netpipe check --repair` restores them",
             });
         }

@@ -99,6 +99,10 @@ pub fn socket(state_dir: &Path) -> PathBuf {
 
 fn lines(state_dir: &Path) -> Result<impl Iterator<Item = std::io::Result<String>>> {
     let stream = UnixStream::connect(socket(state_dir)).map_err(|error| {
+        if error.kind() == std::io::ErrorKind::PermissionDenied {
+            let refused = Error::unreachable("cannot ask the agent").because(error);
+            return refused.hint("run it as root");
+        }
         Error::unreachable("no agent runs on this host")
             .because(error)
             .hint("start it: systemctl start netpipe-agent, or `netpipe agent`")

@@ -114,6 +114,7 @@ macro_rules! pages {
 
 pages! {
     readme: "README.md",
+    agent: "docs/agent.md",
     attach: "docs/attach.md",
     cluster: "docs/cluster.md",
     engines: "docs/engines.md",

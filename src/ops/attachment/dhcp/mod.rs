@@ -412,7 +412,8 @@ pub fn release_all(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
         || {
             if let Some(pid) = hold::holder(ctx, owner) {
                 return Err(Error::conflict(format!("process {pid} renews them"))
-                    .hint(format!("`kill {pid}` stops it, and it then releases them")));
+                    .hint(format!("`kill {pid}` stops it, and it then releases them"))
+.hint("the agent restarts one of --hold=background; `netpipe detach` releases them for good"));
             }
             let (place, record, _locks) = locked_record(ctx, owner)?;
             release_at(ctx, &place, &record)
