@@ -69,7 +69,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// A checker for a single attachment, which looks up only that one's links.
+    /// The same for a single attachment. It looks up only the links of that one, and leaves out the
+    /// firewall rules that it shares with others.
     pub fn for_one(ctx: &'a Context) -> Self {
         Self {
             is_for_many: false,

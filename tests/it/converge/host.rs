@@ -352,7 +352,8 @@ fn a_reload_of_the_legacy_tables_never_meets_the_agent() {
     // With the lock taken for all that time, a program that needs it would fail after 10 seconds.
     let program = env!("CARGO_BIN_EXE_netpipe");
     let line = ["/run/xtables.lock", program, "check"];
-    host.call_as("flock", line).run().status(0);
+    let check = host.call_as("flock", line);
+    check.env("XTABLES_LOCKFILE", line[0]).run().status(0);
     host.sh("for i in $(seq 200); do iptables-legacy -A INPUT -p tcp --dport $i || exit 1; done");
     agent.awaits_no_problem();
 }

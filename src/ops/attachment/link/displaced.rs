@@ -15,9 +15,7 @@ pub fn by_steps(record: &AttachmentRecord, steps: &[Step]) -> Saved {
     let mut saved = Saved::default();
     for step in steps {
         match step {
-            Step::DelRoute(route) if route.dev != record.owner.ifname => {
-                saved.routes.push(route.clone())
-            }
+            Step::DelRoute(route) => saved.routes.push(route.clone()),
             Step::SetSysctl {
                 side: Side::Target,
                 setting,

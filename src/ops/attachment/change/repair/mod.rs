@@ -128,10 +128,15 @@ fn run(
     record: &AttachmentRecord,
     steps: &[Step],
 ) -> Result<AttachmentRecord> {
+    let mut displaced = displaced::by_steps(record, steps);
+    // A changed route of the link itself is not put back.
+    displaced
+        .routes
+        .retain(|route| route.dev != record.owner.ifname);
     // Save what is displaced before running the steps. After a crash in between, a detach finds it
     // still in place and leaves it alone.
     let mut mended = AttachmentRecord {
-        saved: displaced::both(&record.saved, displaced::by_steps(record, steps)),
+        saved: displaced::both(&record.saved, displaced),
         ..record.clone()
     };
     if let Some(peer) = &mut mended.peer {
