@@ -108,8 +108,10 @@ pub fn check(
         findings.push(reconcile(ctx, &mut checker, object, repair)?);
     }
     // A port's bridge may be one that a tunnel or an attachment has made since.
-    for one in findings.iter_mut().filter(|one| one.kind == Kind::Port) {
-        if matches!(one.repair, Some(Err(_))) {
+    let mut repaired = findings.iter();
+    let last = repaired.rposition(|one| matches!(one.repair, Some(Ok(()))));
+    for one in &mut findings[..last.unwrap_or(0)] {
+        if one.kind == Kind::Port && matches!(one.repair, Some(Err(_))) {
             one.repair = Some(unless_interrupted(one.object.repair(ctx, &one.diff))?);
         }
     }
