@@ -116,3 +116,16 @@ fn prune_moves_a_bridges_address_within_its_subnet() {
     ));
     host.netpipe("check").status(0);
 }
+
+#[test]
+fn a_firewall_rule_is_put_back() {
+    if !needs("br_netfilter") {
+        return;
+    }
+    let host = Host::new();
+    host.container("web");
+    host.sh("echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables");
+    host.sh("iptables -w 10 -P FORWARD DROP");
+    let file = "version: 1\nattachments: {netns:web: {link: br0, address: 10.0.0.5/24}}\n";
+    repairs(&host, file, &[("iptables -w 10 -F FORWARD", "firewall")]);
+}
