@@ -220,7 +220,8 @@ fn the_legacy_tables_get_their_rule_too() {
     let _agent = Agent::settled(&host);
     for change in ["-P FORWARD DROP", "-F FORWARD"] {
         host.sh(&format!("iptables-legacy -w 10 {change}"));
-        until_sh(&host, "iptables-legacy -w 10 -S FORWARD | grep netpipe:br0");
+        // `-S` would take the lock, and the agent waits for that to rest.
+        until_sh(&host, "iptables-legacy-save | grep netpipe:br0");
     }
 }
 
@@ -382,7 +383,7 @@ fn routes_to_subnets_and_a_tunnels_own_peer_come_back() {
             "ip route flush dev vx1",
             "ip -n web route flush dev eth1",
             "ip -n web -6 route del fd00::/64",
-            "ip -n web route change default via 10.0.0.77 metric 1",
+            "ip -n web route change default via 10.0.0.77",
             "ip -n web route change 10.5.0.0/24 via 10.0.0.77",
         ],
     );
