@@ -1,5 +1,8 @@
 //! The arguments of an attachment as people and engines give them, before the link is looked up.
 
+// The doc comments are help texts, in which brackets mark what is optional.
+#![allow(rustdoc::broken_intra_doc_links)]
+
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;

@@ -99,7 +99,7 @@ impl Common {
         Ok(common)
     }
 
-    /// [`Segment::of`], cached.
+    /// `Segment::of`, cached.
     pub fn segment(
         &mut self,
         ctx: &Context,
