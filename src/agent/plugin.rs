@@ -13,8 +13,8 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use hyper_util::server::graceful::GracefulShutdown;
 use tokio::sync::oneshot;
+use tokio::task::JoinSet;
 
 use crate::engines::docker::{self, refused};
 use crate::error::{Context as _, Error, Result};
@@ -29,9 +29,6 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// How long running calls may take at shutdown. Docker repeats a call that was cut off without its
 /// body, which fails the start of a container.
 const LAST: Duration = Duration::from_secs(20);
-
-/// How long connections get at shutdown to read requests that have arrived.
-const READ: Duration = Duration::from_millis(50);
 
 /// The service for Docker, until it is dropped.
 pub(crate) struct Served {
@@ -112,37 +109,43 @@ async fn serve(
     mut is_over: oneshot::Receiver<()>,
 ) -> std::io::Result<()> {
     let listener = tokio::net::UnixListener::from_std(listener)?;
-    let connections = GracefulShutdown::new();
+    let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
-            biased;
             accepted = listener.accept() => accepted,
             _ = &mut is_over => break,
+            Some(_) = connections.join_next() => continue,
         };
-        let stream = match accepted {
-            Ok((stream, _)) => stream,
+        match accepted {
+            Ok((stream, _)) => drop(connections.spawn(call(stream, settings.clone()))),
             // Out of descriptors: trying again at once would spin.
             Err(error) => {
                 tracing::warn!(%error, "Docker has to wait");
                 tokio::time::sleep(PAUSE).await;
-                continue;
             }
-        };
-        let settings = settings.clone();
-        let service = service_fn(move |request| answer(request, settings.clone()));
-        let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
-        let connection = connections.watch(connection);
-        tokio::spawn(async move {
-            if let Err(error) = connection.await {
-                tracing::debug!(%error, "a connection of Docker's");
-            }
-        });
+        }
     }
-    drop(listener);
-    // A graceful shutdown answers only requests that were read.
-    tokio::time::sleep(READ).await;
-    connections.shutdown().await;
+    // The backlog may have connections of which the runtime has not heard yet.
+    for stream in listener.into_std()?.incoming().map_while(|it| it.ok()) {
+        stream.set_nonblocking(true)?;
+        let stream = tokio::net::UnixStream::from_std(stream)?;
+        connections.spawn(call(stream, settings.clone()));
+    }
+    while connections.join_next().await.is_some() {}
     Ok(())
+}
+
+/// Serves one call. An idle connection would have to be closed at shutdown, perhaps just as Docker
+/// writes to it.
+async fn call(stream: tokio::net::UnixStream, settings: Settings) {
+    let service = service_fn(move |request| answer(request, settings.clone()));
+    let mut http = http1::Builder::new();
+    let connection = http
+        .keep_alive(false)
+        .serve_connection(TokioIo::new(stream), service);
+    if let Err(error) = connection.await {
+        tracing::debug!(%error, "a connection of Docker's");
+    }
 }
 
 async fn answer(
