@@ -20,6 +20,8 @@ pub struct Address {
     pub tentative: bool,
     /// Whether another host was found to have it (IFA_F_DADFAILED).
     pub duplicate: bool,
+    /// Whether the kernel makes a route to its subnet (no IFA_F_NOPREFIXROUTE).
+    pub prefix_route: bool,
     /// Whether it is of link scope, such as fe80::.
     pub link_scope: bool,
     /// Whether it ends by itself unless somebody renews it (no IFA_F_PERMANENT), as those do
@@ -78,6 +80,7 @@ fn read(answer: RouteNetlinkMessage) -> Option<Address> {
         ip,
         tentative: flags.contains(AddressFlags::Tentative),
         duplicate: flags.contains(AddressFlags::Dadfailed),
+        prefix_route: !flags.contains(AddressFlags::Noprefixroute),
         link_scope: message.header.scope == AddressScope::Link,
         temporary: !flags.contains(AddressFlags::Permanent),
         left,

@@ -78,6 +78,12 @@ pub const DISABLED: u8 = 0;
 pub const FORWARDING: u8 = 3;
 
 impl Link {
+    /// Whether the routes to its subnets belong in the main table. A master may be a VRF, which has its
+    /// own.
+    pub fn has_main_routes(&self) -> bool {
+        self.up && self.master.is_none()
+    }
+
     /// Whether it is the link that was made with that MAC, or marked with that alias. MACs
     /// depend on the owner alone, so another store may give the same one: of a link that is
     /// marked as another store's it is no proof.

@@ -17,10 +17,11 @@ pub(super) fn restore(
     recorded: &[IpNetwork],
 ) -> Result<Vec<Step>> {
     let link = links::find(netlink, dev)?;
-    let Some(link) = link.filter(|link| link.up && !recorded.is_empty()) else {
+    let Some(link) = link.filter(|link| link.has_main_routes() && !recorded.is_empty()) else {
         return Ok(Vec::new());
     };
     let held = links::addresses(netlink)?.into_iter();
+    let held = held.filter(|held| held.prefix_route);
     let own = held.filter(|held| held.link == link.index && recorded.contains(&held.ip));
     let there = route::list(netlink).or_failed(|| "cannot read the host's routes".into())?;
     let lost = route::lost_connected(own.map(|held| held.ip), &there);

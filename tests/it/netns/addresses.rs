@@ -1,6 +1,6 @@
 //! Which addresses are given, and which are refused because of what is there.
 
-use crate::support::{Host, scene};
+use crate::support::{Host, needs, scene};
 
 #[test]
 fn several_of_both_families_at_once() {
@@ -140,4 +140,32 @@ fn an_address_that_a_killed_command_reserved_is_free_at_once() {
     host.netpipe("attach netns:red br0 10.0.0.5/24").status(0);
     // Not after the 30 seconds that a lock is waited for.
     assert!(began.elapsed() < std::time::Duration::from_secs(20));
+}
+
+#[test]
+fn one_without_a_prefix_route_lacks_nothing() {
+    let host = Host::new();
+    let blue = host.container("blue");
+    host.netpipe("bridge add br0 --address 10.0.0.1/24")
+        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
+    host.sh("ip -4 address flush br0 && ip address add 10.0.0.1/24 dev br0 noprefixroute");
+    blue.sh("ip -4 address flush eth1 && ip address add 10.0.0.5/24 dev eth1 noprefixroute");
+    host.netpipe("check").status(0);
+}
+
+#[test]
+fn those_in_a_vrf_lack_no_route() {
+    if !needs("vrf") {
+        return;
+    }
+    let host = Host::new();
+    let blue = host.container("blue");
+    host.netpipe("bridge add br0 --address 10.0.0.1/24")
+        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
+    let vrf = "ip link add vrf1 up type vrf table 10";
+    host.sh(&format!("{vrf} && ip link set br0 master vrf1"));
+    blue.sh(&format!("{vrf} && ip link set eth1 master vrf1"));
+    host.netpipe("check").status(0);
 }

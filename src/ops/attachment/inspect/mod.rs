@@ -243,11 +243,13 @@ fn link_drift(record: &AttachmentRecord, link: &Link) -> Vec<Drift> {
 pub fn lost_subnets(record: &AttachmentRecord, inside: &Inside) -> Vec<Route> {
     let network = record.engine_network.as_ref();
     let link = inside.link(&record.owner.ifname);
-    let link = link.filter(|link| link.up && !network.is_some_and(EngineNetwork::is_chained));
+    let link = link
+        .filter(|link| link.has_main_routes() && !network.is_some_and(EngineNetwork::is_chained));
     let held = link
         .into_iter()
         .flat_map(|link| inside.addresses_of(link.index));
     let own = held
+        .filter(|held| held.prefix_route)
         .map(|held| held.ip)
         .filter(|ip| record.addresses.contains(ip));
     let mut lost = route::lost_connected(own, &inside.routes);

@@ -159,6 +159,7 @@ fn foresee_address(inside: &mut Inside, dev: &IfName, ip: IpNetwork) {
         ip,
         tentative: false,
         duplicate: false,
+        prefix_route: true,
         link_scope: false,
         temporary: false,
         left: (u32::MAX, u32::MAX),
