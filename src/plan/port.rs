@@ -171,10 +171,13 @@ fn is_outdated(record: &PortRecord, moved: &Moved, facts: &Facts, route: &Verbat
     let is_cut_off = lapsed.iter().any(reaches) && !kept.iter().any(reaches);
     let is = |link: &Option<Link>, index| link.as_ref().is_some_and(|link| link.index == index);
     let replaces = |(link, other): &(u32, VerbatimRoute)| {
+        // A backup has another metric, and an advertised route stands beside any other.
+        let is_in_place = other.metric == route.metric && !other.is_advertised();
+        let is_next_lease = is(&facts.bridge, *link) && (route.is_leased() || other.is_leased());
         (other.destination, other.table) == (route.destination, route.table)
             && !moved.routes.iter().any(|own| own.is_same(other))
             && !is(&facts.nic, *link)
-            && (other.metric == route.metric || is(&facts.bridge, *link))
+            && (is_in_place || is_next_lease)
     };
     let is_replaced = record.lifecycle.is_active() && facts.routes.iter().any(replaces);
     lapsed.iter().any(is_its) || is_cut_off || is_replaced

@@ -126,6 +126,12 @@ impl VerbatimRoute {
         self.protocol == RTPROT_DHCP
     }
 
+    /// Whether a router has advertised it.
+    pub fn is_advertised(&self) -> bool {
+        const RTPROT_RA: u8 = 9;
+        self.protocol == RTPROT_RA
+    }
+
     pub fn is_kernels(&self) -> bool {
         self.protocol == RTPROT_KERNEL
     }

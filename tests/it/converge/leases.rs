@@ -70,3 +70,13 @@ fn a_released_lease_stays_released() {
     assert!(agent.told("repaired", "netns:blue").is_empty());
     agent.awaits_no_problem();
 }
+
+#[test]
+fn a_backup_route_replaces_nothing() {
+    let host = bridged("", "");
+    host.sh("ip route add default via 192.168.7.8 metric 500");
+    host.sh("ip route del default via 192.168.7.9");
+    host.netpipe("check").status(1);
+    host.netpipe("check --repair").status(0);
+    host.sh("ip route show default | grep 192.168.7.9");
+}
