@@ -7,6 +7,7 @@ use super::survey::Survey;
 use super::{Action, Change, Sort};
 use crate::error::Result;
 use crate::ops::Context;
+use crate::ops::context::links;
 use crate::ops::context::messages::{commands, listed};
 use crate::ops::host::bridge::{self, NewBridge, addresses, port};
 use crate::ops::host::lifecycle;
@@ -25,6 +26,8 @@ pub(super) struct Wanted {
     ports: Vec<port::Request>,
     /// Addresses that were removed from the file.
     leaving: Vec<IpNetwork>,
+    /// Plain ports that neither the file nor the host has any more.
+    gone: Vec<IfName>,
     repairs: Repairs,
     pub commands: Vec<String>,
 }
@@ -88,6 +91,7 @@ fn wanted(survey: &Survey<'_>, item: &BridgeItem) -> Result<Wanted> {
         more: Some(requested(item)),
         ports: Vec::new(),
         leaving: leaving(survey, item, record)?,
+        gone: Vec::new(),
         repairs: Repairs::default(),
         commands: Vec::new(),
     };
@@ -95,8 +99,14 @@ fn wanted(survey: &Survey<'_>, item: &BridgeItem) -> Result<Wanted> {
         && let Some(made) = record.made.as_ref().filter(|made| made.ovs == item.ovs)
     {
         let more = beyond(made, requested(item));
-        // A missing bridge that the file changes is made as the file says, and recorded anew.
-        if more.is_none() || !survey.is_coming(name) {
+        // A missing or automatic bridge that the file changes is made as the file says, and
+        // recorded anew.
+        let keeps_record = match &more {
+            Some(more) => !survey.is_coming(name) && bridge::would_merge(ctx, more)?,
+            None => true,
+        };
+        if keeps_record {
+            wanted.gone = gone(ctx, item, made)?;
             wanted.more = more;
             wanted.repairs.compare(ctx, Kind::Bridge, record)?;
         }
@@ -106,6 +116,17 @@ fn wanted(survey: &Survey<'_>, item: &BridgeItem) -> Result<Wanted> {
     }
     wanted.commands = preview(ctx, &wanted)?;
     Ok(wanted)
+}
+
+fn gone(ctx: &Context, item: &BridgeItem, made: &MadeBridge) -> Result<Vec<IfName>> {
+    let mut gone = Vec::new();
+    for nic in &made.ports {
+        let is_named = item.ports.iter().any(|port| port.name == *nic);
+        if !is_named && links::find(&mut ctx.host_netlink()?, nic)?.is_none() {
+            gone.push(nic.clone());
+        }
+    }
+    Ok(gone)
 }
 
 fn compare_ports(ctx: &Context, item: &BridgeItem, wanted: &mut Wanted) -> Result<()> {
@@ -159,6 +180,8 @@ fn preview(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
         Some(more) => bridge::dry_run(ctx, more)?,
         None => Vec::new(),
     };
+    let gone = wanted.gone.iter();
+    all.extend(gone.map(|nic| format!("netpipe bridge port del {name} {nic}")));
     let mut repairs = wanted.repairs.commands(ctx)?;
     let is_changed = !all.is_empty() || !wanted.repairs.is_empty();
     for request in &wanted.ports {
@@ -193,6 +216,9 @@ pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
         bridge::add(ctx, more)?;
     }
     addresses::remove(ctx, &wanted.name, &wanted.leaving)?;
+    for nic in &wanted.gone {
+        port::del(ctx, &wanted.name, nic)?;
+    }
     wanted.repairs.run(ctx, Kind::Bridge)?;
     for request in &wanted.ports {
         port::add(ctx, request)?;

@@ -129,3 +129,31 @@ fn a_firewall_rule_is_put_back() {
     let file = "version: 1\nattachments: {netns:web: {link: br0, address: 10.0.0.5/24}}\n";
     repairs(&host, file, &[("iptables -w 10 -F FORWARD", "firewall")]);
 }
+
+#[test]
+fn a_port_that_got_another_name_in_host_and_file_is_forgotten() {
+    let host = Host::new();
+    let file = |nic| format!("version: 1\nbridges: {{br0: {{ports: [{nic}]}}}}\n");
+    host.sh("ip link add nic0 type veth peer name far0");
+    run(&host, "apply", &file("nic0")).status(0);
+    host.sh("ip link del nic0 && ip link add nic1 type veth peer name far0");
+    run(&host, "plan", &file("nic1"))
+        .status(0)
+        .stdout_has("netpipe bridge port del br0 nic0");
+    run(&host, "apply", &file("nic1")).status(0);
+    host.sh("ip link show master br0 | grep nic1");
+    host.netpipe("check").status(0);
+    run(&host, "plan --exit-code", &file("nic1")).status(0);
+}
+
+#[test]
+fn a_bridge_that_lost_its_mark_keeps_all_of_a_changed_file() {
+    let host = Host::new();
+    let file = |all| format!("version: 1\nbridges: {{br0: {{address: [{all}]}}}}\n");
+    run(&host, "apply", &file("10.0.0.1/24")).status(0);
+    host.sh("ip link set br0 alias ''");
+    run(&host, "apply", &file("10.0.0.1/24, 10.1.0.1/24")).status(0);
+    host.sh("ip link del br0");
+    host.netpipe("check --repair").status(0);
+    host.sh("ip address show br0 | grep 10.0.0.1/24 && ip address show br0 | grep 10.1.0.1/24");
+}

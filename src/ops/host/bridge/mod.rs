@@ -54,13 +54,20 @@ pub fn add(ctx: &Context, wanted: &NewBridge) -> Result<bool> {
         let _lock = ctx.lock_bridge(&wanted.name)?;
         let (mark, steps) = plan(ctx, wanted)?;
         // An automatic bridge that becomes permanent counts as new, and so joins this topology.
-        let mut there = mark.iter().flatten();
-        let is_new = there.all(|mark| is_auto_bridge(mark));
-        owner::made_as(ctx, wanted, is_new, || {
+        owner::made_as(ctx, wanted, !is_permanent(&mark), || {
             run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)
         })?;
         Ok(mark.is_none())
     })
+}
+
+fn is_permanent(mark: &Option<Option<String>>) -> bool {
+    mark.iter().flatten().any(|mark| !is_auto_bridge(mark))
+}
+
+/// Whether [`add`] would merge this request with the bridge's record, and not replace that.
+pub fn would_merge(ctx: &Context, wanted: &NewBridge) -> Result<bool> {
+    Ok(is_permanent(&plan(ctx, wanted)?.0))
 }
 
 /// Refuses addresses that a container on the bridge has, unless that is in a VLAN. It is no part of
