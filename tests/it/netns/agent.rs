@@ -34,8 +34,11 @@ fn a_deleted_bridge_comes_back_with_its_ports() {
 
     let agent = start(&host);
     host.sh("ip link del br0");
+    // The repair of the bridge or that of its port makes it again, whichever comes first.
+    agent.awaits("repaired: netns:web eth1 ");
+    assert!(web.comes_to_reach("10.0.0.1"));
+    host.sh("ip address del 10.0.0.1/24 dev br0");
     agent.awaits("repaired: bridge br0: ");
-    agent.awaits("repaired: netns:web eth1 the host's end is not in bridge `br0`");
     assert!(web.comes_to_reach("10.0.0.1"));
     // One that an attachment had made.
     host.sh("ip link del br1");
