@@ -1,0 +1,251 @@
+//! A machine of `scripts/boot`, with its LAN.
+
+use std::os::unix::process::CommandExt;
+use std::process::{self, Child, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::run::Run;
+
+/// The machine's address on the LAN, static or leased.
+pub const ADDRESS: &str = "192.0.2.10";
+/// The LAN's router, DHCP server and name server.
+pub const ROUTER: &str = "192.0.2.1";
+
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/boot");
+/// Longer than the script's own limit, which comes with a reason.
+const LONGEST_COMMAND: Duration = Duration::from_secs(330);
+const LONGEST_WAIT: Duration = Duration::from_secs(120);
+
+/// The program that configures eth0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(clippy::enum_variant_names, reason = "the program has that name")]
+pub enum Manager {
+    Networkd,
+    NetworkManager,
+    Ifupdown,
+}
+
+/// How eth0 gets [`ADDRESS`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Addressing {
+    Static,
+    Dhcp,
+    /// By DHCP, and at each boot the carrier comes some seconds late.
+    Late,
+}
+
+/// A running machine. It is removed when this is dropped, or when the test is killed.
+pub struct Machine {
+    name: String,
+    /// Removes the machine when its standard input ends.
+    guard: Child,
+}
+
+impl Machine {
+    /// Boots with `netpipe` and `netpipe-member` in /usr/local/bin. Nothing is set up, eth0 is down,
+    /// and the engines have no image: the command `images [docker] [podman]` makes `busybox`.
+    #[track_caller]
+    pub fn start() -> Self {
+        Self::with(&[
+            env!("CARGO_BIN_EXE_netpipe"),
+            env!("CARGO_BIN_EXE_netpipe-member"),
+        ])
+    }
+
+    /// Boots with just these programs in /usr/local/bin.
+    #[track_caller]
+    pub fn with(programs: &[&str]) -> Self {
+        static COUNT: AtomicU32 = AtomicU32::new(0);
+        let count = COUNT.fetch_add(1, Ordering::Relaxed);
+        let name = format!("test-{}-{count}", process::id());
+        let mut guard = Command::new(SCRIPT);
+        // A group of its own, which a signal to the test's group does not reach.
+        guard.args(["guard", &name]).process_group(0);
+        guard.stdout(Stdio::null()).stderr(Stdio::null());
+        let guard = guard.stdin(Stdio::piped()).spawn().unwrap();
+        let machine = Self { name, guard };
+        machine.script("start", programs).status(0);
+        machine
+    }
+
+    /// Its host name.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn command(&self, verb: &str, arguments: &[&str]) -> Command {
+        let mut command = Command::new(SCRIPT);
+        command.args([verb, &self.name]).args(arguments);
+        command.stdin(Stdio::null());
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+    }
+
+    #[track_caller]
+    fn script(&self, verb: &str, arguments: &[&str]) -> Run {
+        let line = format!("{verb}: {}", arguments.last().unwrap_or(&""));
+        let child = self.command(verb, arguments).spawn().unwrap();
+        Run::wait(child, &line, LONGEST_COMMAND)
+    }
+
+    /// Runs lines of `bash -e` in the machine.
+    #[track_caller]
+    pub fn run(&self, lines: &str) -> Run {
+        self.script("exec", &["bash", "-ec", lines])
+    }
+
+    /// The output of lines that must succeed, without the last newline.
+    #[track_caller]
+    pub fn sh(&self, lines: &str) -> String {
+        self.run(lines).status(0).out.trim_end().to_owned()
+    }
+
+    /// Runs lines of `bash -e` on the router, with the programs and files of the test's own machine.
+    #[track_caller]
+    pub fn lan(&self, lines: &str) -> Run {
+        self.script("lan", &["bash", "-ec", lines])
+    }
+
+    /// Writes a file in the machine, and makes its directory.
+    #[track_caller]
+    pub fn write(&self, path: &str, text: &str) {
+        let lines = r#"mkdir -p "${1%/*}"; printf %s "$0" >"$1""#;
+        self.script("exec", &["sh", "-ec", lines, text, path])
+            .status(0);
+    }
+
+    /// Copies a file of the test's own machine into this one, with mode 755.
+    #[track_caller]
+    pub fn copy(&self, from: impl AsRef<std::path::Path>, to: &str) {
+        let mut install = self.command("exec", &["install", "-D", "/dev/stdin", to]);
+        install.stdin(std::fs::File::open(from).unwrap());
+        Run::wait(install.spawn().unwrap(), to, LONGEST_COMMAND).status(0);
+    }
+
+    /// Repeats lines in the machine until they succeed, and returns their output.
+    #[track_caller]
+    pub fn until(&self, lines: &str) -> String {
+        until(|| self.run(lines))
+    }
+
+    /// Repeats lines on the router until they succeed, and returns their output.
+    #[track_caller]
+    pub fn until_on_lan(&self, lines: &str) -> String {
+        until(|| self.lan(lines))
+    }
+
+    /// Shuts down in order, and waits for the end of the next boot.
+    #[track_caller]
+    pub fn reboot(&self) {
+        self.script("reboot", &[]).status(0);
+    }
+
+    /// As [`Self::reboot`], but waits only until systemd answers.
+    #[track_caller]
+    pub fn begin_reboot(&self) {
+        let child = self.command("reboot", &[]).env("BOOT_NOWAIT", "1").spawn();
+        Run::wait(child.unwrap(), "reboot", LONGEST_COMMAND).status(0);
+    }
+
+    /// Kills all of its processes at once, and waits for the end of the next boot. The LAN is new too.
+    #[track_caller]
+    pub fn power_cut(&self) {
+        self.script("cut", &[]).status(0);
+        self.script("start", &[]).status(0);
+    }
+
+    /// From the next boot on, eth0 appears only after this time.
+    #[track_caller]
+    pub fn delay_card(&self, seconds: u32) {
+        self.script("late", &["card", &seconds.to_string()])
+            .status(0);
+    }
+
+    /// Enables and starts a manager for eth0, and waits for the address and the default route. The
+    /// files are /etc/systemd/network/50-eth0.network, the connection `eth0`, and /etc/network/interfaces.
+    #[track_caller]
+    pub fn configure(&self, manager: Manager, addressing: Addressing) {
+        let by = |fixed: String, leased: &str| match addressing {
+            Addressing::Static => fixed,
+            Addressing::Dhcp | Addressing::Late => leased.to_owned(),
+        };
+        match manager {
+            Manager::Networkd => {
+                let lines = by(
+                    format!("Address={ADDRESS}/24\nGateway={ROUTER}"),
+                    "DHCP=ipv4",
+                );
+                let text = format!("[Match]\nName=eth0\n[Network]\n{lines}\n");
+                self.write("/etc/systemd/network/50-eth0.network", &text);
+                self.sh("systemctl -q enable systemd-networkd-wait-online
+                    systemctl -q enable --now systemd-networkd");
+            }
+            Manager::NetworkManager => {
+                let method = by(format!("manual ip4 {ADDRESS}/24 gw4 {ROUTER}"), "auto");
+                self.sh(&format!(
+                    "umask 077
+                    nmcli --offline connection add type ethernet con-name eth0 ifname eth0 \
+                      ipv4.method {method} >/etc/NetworkManager/system-connections/eth0.nmconnection
+                    systemctl -q enable NetworkManager-wait-online
+                    systemctl -q enable --now NetworkManager"
+                ));
+            }
+            Manager::Ifupdown => {
+                let method = by(
+                    format!("static\n  address {ADDRESS}/24\n  gateway {ROUTER}"),
+                    "dhcp",
+                );
+                let text = format!("auto eth0\niface eth0 inet {method}\n");
+                self.write("/etc/network/interfaces", &text);
+                self.sh("systemctl -q enable --now networking");
+            }
+        }
+        if addressing == Addressing::Late {
+            self.script("late", &["cable", "3"]).status(0);
+        }
+        self.until(&format!(
+            "ip route get 198.51.100.1 | grep 'via {ROUTER} .*src {ADDRESS} '"
+        ));
+    }
+
+    /// Claims that no unit has failed.
+    #[track_caller]
+    pub fn no_unit_has_failed(&self) {
+        self.run("systemctl --failed --no-legend --plain")
+            .status(0)
+            .stdout("");
+    }
+}
+
+#[track_caller]
+fn until(attempt: impl Fn() -> Run) -> String {
+    let end = Instant::now() + LONGEST_WAIT;
+    loop {
+        let run = attempt();
+        if run.code() == Some(0) || Instant::now() > end {
+            return run.status(0).out.trim_end().to_owned();
+        }
+        thread::sleep(Duration::from_millis(250));
+    }
+}
+
+impl Drop for Machine {
+    #[allow(clippy::print_stderr)]
+    fn drop(&mut self) {
+        if thread::panicking() {
+            let lines = "exec 2>&1; systemctl --failed --no-legend; systemctl list-jobs
+                ip -br addr; ip route
+                echo '--- netpipe'; journalctl -q -o short-precise -n 80 -t netpipe -t netpipe-member
+                echo '--- all'; journalctl -q -o short-precise -n 80 | cut -c-240";
+            let mut show = self.command("exec", &["timeout", "20", "sh", "-c", lines]);
+            if let Ok(shown) = show.output() {
+                let text = String::from_utf8_lossy(&shown.stdout);
+                eprintln!("--- the machine {}\n{text}", self.name);
+            }
+        }
+        // This closes its standard input first.
+        let _ = self.guard.wait();
+    }
+}
