@@ -23,6 +23,8 @@ pub enum Key {
     /// Adds the keys of the objects of one kind.
     Kind(Kind),
     Object(Id),
+    /// Whether the settings are still those that the agent started with.
+    Settings,
     /// Whether the store answers, and has what was changed while it did not.
     Store,
     /// Whether the engine at this socket answers, and what its networks hold of netpipe's.

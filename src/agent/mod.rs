@@ -22,8 +22,8 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 
 use crate::error::{Context as _, Error, Result};
-use crate::ops::context::Settings;
 use crate::ops::context::agent::Event;
+use crate::ops::context::{HostOptions, Settings};
 use crate::resolve::endpoint;
 use crate::sys::lock;
 use crate::sys::signal::Interrupt;
@@ -31,9 +31,11 @@ use inbox::{Inbox, Key};
 use status::Reporter;
 use work::Work;
 
-/// Works until a signal arrives. `log` gets each event. `ready` is called once the agent is subscribed
+/// Works until a signal arrives, or `options` and the host's file no longer give these `settings`.
+/// `log` gets each event. `ready` is called once the agent is subscribed
 /// to all sources and has caught up with the store.
 pub fn run(
+    options: &HostOptions,
     mut settings: Settings,
     interrupt: &Interrupt,
     log: impl Fn(&Event) + Send + Sync + 'static,
@@ -48,11 +50,12 @@ pub fn run(
     let (queue, messages) = tokio::sync::mpsc::unbounded_channel();
     let (inbox, reporter) = (Arc::new(Inbox::new(queue)), Arc::new(Reporter::new(log)));
     let watches = sources::kernel::start(inbox.clone())?;
-    let _socket = reporter.listen(&settings.state_dir, &engines)?;
+    let _socket = reporter.listen(&settings, &engines)?;
     let (to_inbox, to_reporter) = (inbox.clone(), reporter.clone());
     sources::store::start(&cache, host, engines.clone(), to_inbox, to_reporter);
     stop_at_signal(interrupt.clone(), inbox.clone());
     let work = Arc::new(Work {
+        origin: work::Origin::new(options, &settings),
         settings,
         interrupt: interrupt.clone(),
         engines: engines.clone(),

@@ -5,7 +5,7 @@ use std::fs;
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -14,6 +14,7 @@ use std::time::Duration;
 use super::inbox::{Key, locked};
 use super::queue::Notice;
 use crate::error::{Context, Result};
+use crate::ops::context::Settings;
 use crate::ops::context::agent::{self, Event, Problem, Status, What};
 use crate::ops::context::pause;
 use crate::ops::dns;
@@ -105,7 +106,8 @@ impl Reporter {
     }
 
     /// Serves status and events until the value is dropped. The caller holds the agent's lock.
-    pub fn listen(self: &Arc<Self>, state_dir: &Path, engines: &[PathBuf]) -> Result<Socket> {
+    pub fn listen(self: &Arc<Self>, settings: &Settings, engines: &[PathBuf]) -> Result<Socket> {
+        let state_dir = &settings.state_dir;
         let path = agent::socket(state_dir);
         let cannot = || format!("cannot listen at `{}`", path.display());
         // An agent that was killed leaves its socket behind.
@@ -117,6 +119,7 @@ impl Reporter {
             pid: std::process::id(),
             since: now(),
             version: env!("CARGO_PKG_VERSION").into(),
+            store: settings.store(),
             engines: engines.to_vec(),
             ..Status::default()
         };

@@ -15,6 +15,7 @@ use crate::ops::context::pause::{self, Pause};
 use crate::reconcile::{self, Kind};
 use crate::registry::lease::now;
 use crate::spec::{near_miss, shown};
+use crate::sys::inherited;
 use crate::sys::signal::Interrupt;
 use crate::telemetry;
 
@@ -22,7 +23,8 @@ use crate::telemetry;
 ///
 /// The agent follows the events of Docker and Podman, of the kernel and of the store. It repairs
 /// whatever `netpipe check` would report, connects containers again that have restarted, and frees the
-/// addresses of removed containers after 10 seconds. If it ends, traffic goes on.
+/// addresses of removed containers after 10 seconds. It follows a change of the host's
+/// settings. If it ends, traffic goes on.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -106,26 +108,36 @@ impl Agent {
                 if out.is_json() {
                     telemetry::collected("warn", Output::log_line);
                 }
+                let mut settings = global.settings()?;
                 #[cfg(feature = "cluster")]
                 if let Some(socket) = &self.kv_proxy {
-                    crate::agent::proxy::start(global.remote.remote()?, socket, out.is_json())?;
+                    crate::agent::proxy::start(settings.remote.clone(), socket, out.is_json())?;
                 }
-                let mut settings = global.settings()?;
                 settings.start_cache()?;
                 self.metrics.start(&settings)?;
-                let _served = plugin::start(&settings, self.docker_plugin.as_deref())?;
-                serve(settings, out, !self.no_dns)
+                let served = plugin::start(&settings, self.docker_plugin.as_deref())?;
+                let interrupt = Interrupt::install()?;
+                serve(global, settings, &interrupt, out, !self.no_dns)?;
+                drop(served);
+                // It ends without a signal when the settings have changed.
+                match interrupt.release() {
+                    Ok(()) => Err(inherited::begin_again()),
+                    Err(_) => Ok(()),
+                }
             }
         }
     }
 }
 
 fn status(global: &Global, out: &Output) -> Result<()> {
-    let status = crate::ops::context::agent::status(&global.state_dir)?;
+    let status = crate::ops::context::agent::status(&global.completed()?.directory())?;
     out.json(&status);
     out.field("pid", status.pid);
     out.field("since", ago(now().saturating_sub(status.since)));
     out.field("version", &status.version);
+    if !status.store.is_empty() {
+        out.field("store", &status.store);
+    }
     for engine in &status.engines {
         let state = match status.connected.contains(engine) {
             true => "connected",
@@ -185,7 +197,7 @@ fn pause(global: &Global, out: &Output, thing: Option<&str>, seconds: u64) -> Re
         name: name.transpose()?,
         until: now() + seconds,
     };
-    pause::change(&global.state_dir, |all| {
+    pause::change(&global.completed()?.directory(), |all| {
         all.retain(|other| other.name != pause.name);
         all.push(pause.clone());
     })?;
@@ -195,8 +207,9 @@ fn pause(global: &Global, out: &Output, thing: Option<&str>, seconds: u64) -> Re
 }
 
 fn resume(global: &Global, out: &Output, thing: Option<&str>) -> Result<()> {
+    let state_dir = global.completed()?.directory();
     let is_paused = |thing: &str| {
-        let all = pause::list(&global.state_dir).unwrap_or_default();
+        let all = pause::list(&state_dir).unwrap_or_default();
         all.iter().any(|one| one.name.as_deref() == Some(thing))
     };
     // Its record may be gone by now.
@@ -205,7 +218,7 @@ fn resume(global: &Global, out: &Output, thing: Option<&str>) -> Result<()> {
         false => recorded(&reader(global)?, thing),
     });
     let name = name.transpose()?;
-    let (ended, left) = pause::change(&global.state_dir, |all| {
+    let (ended, left) = pause::change(&state_dir, |all| {
         let ended = all.extract_if(.., |one| name.is_none() || one.name == name);
         (ended.collect::<Vec<_>>(), all.clone())
     })?;
@@ -238,11 +251,16 @@ fn span(seconds: u64) -> String {
     }
 }
 
-fn serve(settings: Settings, out: &Output, with_dns: bool) -> Result<()> {
-    let interrupt = Interrupt::install()?;
+fn serve(
+    global: &Global,
+    settings: Settings,
+    interrupt: &Interrupt,
+    out: &Output,
+    with_dns: bool,
+) -> Result<()> {
     let is_json = out.is_json();
     let log = move |event: &Event| say(event, &Output::new(is_json));
-    agent::run(settings.clone(), &interrupt, log, || {
+    agent::run(global, settings.clone(), interrupt, log, || {
         if with_dns && let Err(error) = dns::start(settings) {
             out.warn(&error.to_string());
         }

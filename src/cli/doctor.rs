@@ -4,17 +4,17 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::Run;
+use super::Global;
 use super::output::{Output, Tone};
 use crate::error::{Error, Result};
 use crate::observe::doctor::{self, Check, Status};
-use crate::ops::Context;
+use crate::sys::signal::Interrupt;
 
 /// Check that this host can run netpipe, and suggest fixes
 ///
 /// Creates each kind of link in a temporary network namespace, and checks privileges, store,
-/// container engine, firewall, settings, and what `netpipe setup` writes. Changes nothing. The exit status is 1 if a check is
-/// bad; a warning affects only some uses.
+/// container engine, firewall, and the files and services of `netpipe setup`. Shows where each setting
+/// comes from. Changes nothing. The exit status is 1 if a check is bad; a warning affects only some uses.
 #[derive(Debug, Args)]
 pub struct Doctor {
     /// Look below this directory for what `setup --root` wrote
@@ -27,9 +27,9 @@ pub struct Doctor {
     root: PathBuf,
 }
 
-impl Run for Doctor {
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let all = doctor::examine(ctx, &self.root);
+impl Doctor {
+    pub fn run(self, global: &Global, out: &Output) -> Result<()> {
+        let all = doctor::examine(global, &self.root, Interrupt::install()?)?;
         let row = |check: &&Check| cells(check, out);
         out.list("CHECK STATUS DETAIL", all.iter(), row);
         let bad: Vec<_> = all

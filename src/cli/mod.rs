@@ -96,6 +96,8 @@ Exit status:
 #[command(arg_required_else_help = true, subcommand_required = true)]
 #[command(after_help = after_help!(), after_long_help = concat!(after_help!(), "\n\n\
 Files:
+  /etc/netpipe/netpipe.toml
+                            the settings of this host: see `netpipe setup --help`
   /var/lib/netpipe/kv.redb  the store
   /var/lib/netpipe/id       the id of the store, part of the alias of each link
   /var/lib/netpipe/host     the name of this host in the store
@@ -230,12 +232,12 @@ subcommands! {
     #[command(subcommand)]
     Netns(netns::Netns),
     Compose(compose::Compose),
-    Doctor(doctor::Doctor),
     Events(agent::Events),
-    Setup(setup::Setup),
     #[command(subcommand)]
     Ip(ip::Ip),
     ;
+    Doctor(doctor::Doctor),
+    Setup(setup::Setup),
     Wait(wait::Wait),
     Hook(hook::Hook),
     Agent(agent::Agent),
@@ -253,6 +255,8 @@ impl Command {
             Self::Man(command) => return command.run(out),
             // Inside a container there is no state to have a context of.
             Self::Wait(command) => return command.run(out),
+            Self::Doctor(command) => return command.run(global, out),
+            Self::Setup(command) => return command.run(global, out),
             Self::Hook(command) => return command.run(global, out),
             Self::Agent(command) => return command.run(global, out),
             Self::Pipework(command) => return command.run(global, out),

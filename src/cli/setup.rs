@@ -1,41 +1,57 @@
 //! `netpipe setup`
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
 
-use super::Run;
+use super::Global;
 use super::output::Output;
 use crate::error::{Error, Result};
 use crate::ops::Context;
-use crate::ops::setup::{self, Change, Places, Runtime, Step, runtime};
+use crate::ops::context::settings_file::Member;
+use crate::ops::setup::{self, Change, Places, Plan, Runtime, Step, runtime, systemd};
+use crate::sys::signal::Interrupt;
 
-/// Have container engines connect containers before their first instruction
+/// Set this host up: its settings, the engines' hooks, and the services
 ///
-/// Writes the file of devices for Docker and Podman (CDI), Podman's hook for annotations, and two
-/// systemd services: netpipe-boot restores bridges, tunnels and routes before the engines start, and
-/// netpipe-agent does what no hook can. `network add` and `network del` keep the devices up to date.
+/// Saves the global options in /etc/netpipe/netpipe.toml, which every command, hook, plugin and service
+/// reads. Writes the file of devices for Docker and Podman (CDI) and Podman's hook for annotations, so
+/// that containers are connected before their first instruction. Enables and starts the systemd
+/// services: netpipe-boot restores bridges, tunnels and routes before the engines start, and
+/// netpipe-agent holds the host to its records. It may be repeated: settings that are not given stay.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Docker before 28.2 has devices only with `\"features\": {\"cdi\": true}` in daemon.json (from 25), and
 before 25 none: there, --docker-runtime adds an OCI runtime, and `docker run --runtime netpipe` obeys
 the labels.
 
+Settings:
+  The file is TOML. Its keys are the global options without the dashes, such as
+  kv = [\"https://10.0.0.1:2379\"], and its table [member] has those of `netpipe kv serve`.
+  Options and variables go before it. A running agent follows a change.
+
 Examples:
-  netpipe setup --dry-run
   netpipe setup
+  netpipe setup --kv https://10.0.0.1:2379 --kv-cacert ca.crt --kv-cert client.crt --kv-key client.key
+  netpipe setup --member -- --listen-client http://127.0.0.1:2379
   netpipe setup --docker-runtime
   netpipe setup --undo")]
 pub struct Setup {
-    /// Remove what setup wrote
+    /// Stop the services and remove what setup wrote; settings stay
     #[arg(long)]
     undo: bool,
     /// Print the files and change nothing
     #[arg(long)]
     dry_run: bool,
+    /// Only write or remove files, and leave systemd alone
+    #[arg(long)]
+    no_start: bool,
     /// Add the runtime `netpipe` to Docker's settings as well
     #[arg(long)]
     docker_runtime: bool,
+    /// Run a member of the shared store on this host, as the service netpipe-member
+    #[arg(long, conflicts_with = "undo")]
+    member: bool,
     /// Write below this directory instead of /, for packages and images
     #[arg(
         long,
@@ -44,44 +60,99 @@ pub struct Setup {
         env = "NETPIPE_SETUP_ROOT"
     )]
     root: PathBuf,
+    /// With --member: all of its options, which are those of `netpipe kv serve`
+    #[arg(last = true, requires = "member", value_name = "OPTION")]
+    options: Vec<String>,
 }
 
-impl Run for Setup {
-    // It makes no store for the networks that it reads: an image would bring it to many hosts.
-    const ONLY_READS: bool = true;
-
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        if self.docker_runtime && !self.undo {
-            has_runtime()?;
-        }
-        let places = Places::below(&self.root, self.docker_runtime || self.undo);
-        let steps = match self.undo {
-            true => setup::undoing(&places)?,
-            false => setup::steps(ctx, &places)?,
+impl Setup {
+    pub fn run(self, global: &Global, out: &Output) -> Result<()> {
+        let (places, interrupt) = (Places::below(&self.root), Interrupt::install()?);
+        let manages = places.is_host && !self.no_start && !self.dry_run;
+        let plan = if self.undo {
+            Plan::undo(global, places, interrupt)?
+        } else {
+            if self.docker_runtime {
+                has_runtime()?;
+            }
+            let member = self.member.then(|| member(&self.options)).transpose()?;
+            Plan::new(
+                global,
+                member.as_ref(),
+                self.docker_runtime,
+                places,
+                interrupt,
+            )?
         };
-        if !self.dry_run {
-            setup::run(ctx, &places, &steps)?;
+        let units = match self.dry_run {
+            true => Ok(Vec::new()),
+            false => plan.run(manages && systemd::runs()),
+        };
+        plan.ctx.warnings().iter().for_each(|text| out.warn(text));
+        let units = units?;
+        out.json(&plan.steps);
+        plan.steps.iter().for_each(|step| self.tell(out, step));
+        if !units.is_empty() {
+            let state = if self.undo { "stopped" } else { "running" };
+            out.line(&format!("{state}: {}", units.join(" ")));
         }
-        out.json(&steps);
-        for step in &steps {
-            let word = match (step.change, self.dry_run) {
-                (Change::Written, true) => "to write",
-                (Change::Written, false) => "written",
-                (Change::Removed, true) => "to remove",
-                (Change::Removed, false) => "removed",
-                (Change::Unchanged, _) => "unchanged",
+        if manages && !self.undo && !systemd::runs() {
+            let member = if plan.has_member {
+                "`netpipe kv serve` and "
+            } else {
+                ""
             };
-            out.line(&format!("{word}: {}", step.path.display()));
+            out.line(&format!(
+                "next: without systemd, keep {member}`netpipe agent --docker-plugin \
+                 /run/docker/plugins/netpipe.sock` running, from before the engines start"
+            ));
         }
         if !self.dry_run {
-            self.next(out, &steps);
+            next(out, &plan.steps);
         }
         // JSON has no place for it, and packages are made without an engine.
         if !self.undo && !out.is_json() {
-            offered(ctx, out);
+            offered(&plan.ctx, out);
         }
         Ok(())
     }
+
+    fn tell(&self, out: &Output, step: &Step) {
+        let word = match (step.change, self.dry_run) {
+            (Change::Written, true) => "to write",
+            (Change::Written, false) => "written",
+            (Change::Removed, true) => "to remove",
+            (Change::Removed, false) => "removed",
+            (Change::Unchanged, _) => "unchanged",
+            (Change::Kept, _) => "kept",
+        };
+        let path = step.path.display();
+        out.line(&format!("{word}: {path}"));
+        if step.change == Change::Kept && !self.undo && !step.path.is_symlink() {
+            out.warn(&format!(
+                "`{path}` was edited, and so is not brought up to date: move the changes into \
+                 `systemctl edit`, delete the file, and run `netpipe setup` again"
+            ));
+        }
+    }
+}
+
+/// The settings for a member with these options of `netpipe kv serve`.
+#[cfg(feature = "cluster")]
+fn member(words: &[String]) -> Result<Member> {
+    use crate::ops::context::settings_file::{is_path, member_option};
+
+    let given = super::kv::member::flags(words)?.into_iter();
+    let full = given.map(|(key, value)| match std::path::absolute(&value) {
+        Ok(path) if is_path(key) => member_option(key, &path.to_string_lossy().into()),
+        _ => member_option(key, &value.into()),
+    });
+    full.collect()
+}
+
+#[cfg(not(feature = "cluster"))]
+fn member(_words: &[String]) -> Result<Member> {
+    Err(Error::usage("this netpipe was built without members"))
 }
 
 /// Refuses to name a runtime in Docker's settings that is not there.
@@ -111,27 +182,19 @@ fn offered(ctx: &Context, out: &Output) {
     });
 }
 
-impl Setup {
-    /// The remaining steps by hand: the administrator starts services.
-    fn next(&self, out: &Output, steps: &[Step]) {
-        let units = "netpipe-boot.service netpipe-agent.socket netpipe-agent.service";
-        if self.root == Path::new("/") && Path::new("/run/systemd/system").exists() {
-            out.line(&match self.undo {
-                true => format!("next: systemctl disable --now {units}"),
-                false => format!("next: systemctl daemon-reload && systemctl enable --now {units}"),
-            });
-        }
-        let is_device = |step: &&Step| step.path.ends_with("cdi/netpipe.json");
-        let devices = steps.iter().find(is_device).map(|step| step.change);
-        if devices == Some(Change::Removed) {
-            out.line(
-                "containers with `--device netpipe/net=…` do not start any more (`unresolvable CDI \
-                 devices`): create them anew without it, or run `netpipe setup` again",
-            );
-        }
-        let mut changed = steps.iter().filter(|step| step.change != Change::Unchanged);
-        if changed.any(|step| step.path.ends_with("docker/daemon.json")) {
-            out.line("next: systemctl reload docker");
-        }
+/// The remaining steps by hand.
+fn next(out: &Output, steps: &[Step]) {
+    let change = |end: &str| {
+        let step = steps.iter().find(|step| step.path.ends_with(end));
+        step.map(|step| step.change)
+    };
+    if change("cdi/netpipe.json") == Some(Change::Removed) {
+        out.line(
+            "containers with `--device netpipe/net=…` do not start any more (`unresolvable CDI \
+             devices`): create them anew without it, or run `netpipe setup` again",
+        );
+    }
+    if change("docker/daemon.json") == Some(Change::Written) {
+        out.line("next: systemctl reload docker");
     }
 }

@@ -22,6 +22,19 @@ pub fn chosen() -> Option<PathBuf> {
     (!USUAL.iter().any(|usual| found == Path::new(usual))).then_some(found)
 }
 
+/// Whether netpipe finds the engine at this URL without being told.
+pub fn is_usual(url: &str) -> bool {
+    USUAL.contains(&url.trim_start_matches("unix://"))
+}
+
+/// Whether Docker's variables name an engine.
+pub fn is_named_by_variable() -> bool {
+    let mut values = ["DOCKER_HOST", "DOCKER_CONTEXT"]
+        .into_iter()
+        .filter_map(env::var_os);
+    values.any(|value| !value.is_empty())
+}
+
 /// The sockets to follow: the one that was named, or those that engines usually have.
 pub fn all(given: Option<&str>) -> Result<Vec<PathBuf>> {
     match given {

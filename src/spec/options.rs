@@ -130,8 +130,8 @@ pub(crate) fn parse<T: FromStr<Err: Refusal>>(text: &str) -> Result<T> {
 /// One option with its value: a text, a number, a list of these, or a switch.
 pub(crate) struct Entry<'a> {
     pub arg: &'a Arg,
-    key: &'a str,
-    value: &'a Value,
+    pub key: &'a str,
+    pub value: &'a Value,
 }
 
 impl Entry<'_> {

@@ -52,6 +52,17 @@ impl Interrupt {
         })
     }
 
+    /// Lets signals end the process again, and fails if one has arrived: exec(2) would forget it.
+    pub fn release(&self) -> Result<()> {
+        let action = SigAction::new(SigHandler::SigDfl, SaFlags::empty(), SigSet::empty());
+        for signal in STOPPING {
+            // SAFETY: the default action runs no code of this process.
+            #[allow(unsafe_code)]
+            let _ = unsafe { sigaction(signal, &action) };
+        }
+        self.check()
+    }
+
     /// Has SIGALRM arrive after a while, for what must end by itself before somebody kills it.
     pub fn end_after(&self, seconds: u32) -> Result<()> {
         handle(Signal::SIGALRM)?;

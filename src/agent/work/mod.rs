@@ -4,6 +4,9 @@ mod docker;
 mod object;
 mod presence;
 mod services;
+mod settings;
+
+pub use settings::Origin;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -35,6 +38,7 @@ const FULL_PASS: Duration = Duration::from_mins(5);
 
 pub struct Work {
     pub settings: Settings,
+    pub origin: Origin,
     pub interrupt: Interrupt,
     /// The sockets of the engines that are followed.
     pub engines: Vec<PathBuf>,
@@ -82,6 +86,7 @@ impl Runner<Key> for Arc<Work> {
 fn subject(key: &Key) -> Subject {
     match key {
         Key::All | Key::Kind(_) | Key::Store | Key::Presence => Subject::new("store", "store"),
+        Key::Settings => Subject::new("settings", "settings"),
         Key::Object(id) => Subject::new(id.kind.word(), String::from_utf8_lossy(&id.key)),
         Key::Engine(socket) | Key::Connected(socket) | Key::Services(socket) => {
             Subject::new("engine", format!("engine {}", socket.display()))
@@ -103,6 +108,7 @@ impl Work {
             Key::All => Ok(self.full_pass()),
             Key::Kind(kind) => self.list(*kind),
             Key::Object(id) => object::reconcile(self, id, &mut subject),
+            Key::Settings => settings::follow(self),
             Key::Store => self.catch_up(),
             Key::Engine(socket) => docker::engine(self, socket),
             Key::Connected(socket) => docker::connected(self, socket),
@@ -127,7 +133,9 @@ impl Work {
         let kinds = Kind::ALL.map(Key::Kind);
         let engines = self.engines.iter();
         let engines = engines.flat_map(|one| [Key::Engine(real(one)), Key::Services(one.clone())]);
-        let keys = [Key::Store, Key::Presence].into_iter().chain(kinds);
+        let keys = [Key::Settings, Key::Store, Key::Presence]
+            .into_iter()
+            .chain(kinds);
         for key in keys.chain(engines) {
             self.inbox.add(key, Duration::ZERO);
         }

@@ -3,6 +3,7 @@
 
 mod host;
 mod kinds;
+mod settings;
 mod setup;
 mod store;
 
@@ -12,7 +13,10 @@ use serde::Serialize;
 
 use crate::error::{Error, Result};
 use crate::ops::Context;
+use crate::ops::context::HostOptions;
+use crate::ops::setup::Places;
 use crate::sys::ovsdb;
+use crate::sys::signal::Interrupt;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -60,19 +64,23 @@ impl Check {
 
 /// Runs all checks, in the order in which problems should be fixed. The files of `netpipe setup`
 /// are looked up below `root`.
-pub fn examine(ctx: &Context, root: &Path) -> Vec<Check> {
+pub fn examine(given: &HostOptions, root: &Path, interrupt: Interrupt) -> Result<Vec<Check>> {
+    let (file, places) = (given.file()?, Places::below(root));
+    let settings = given.over(&file.options).checked()?;
+    let ctx = &settings.context(interrupt)?;
     let mut all = host::capabilities();
     all.extend(kinds::examine());
     all.extend(host::namespaces());
+    all.extend(settings::examine(ctx, given, &file, &places));
     all.extend(store::examine(ctx));
     let engine = engine(ctx);
     let answers = engine.status == Status::Ok;
     all.push(engine);
-    all.extend(setup::examine(ctx, root, answers));
+    all.extend(setup::examine(ctx, &settings, &file, &places, answers));
     all.push(switch(ctx));
     all.extend(host::firewall());
     all.extend(host::settings());
-    all
+    Ok(all)
 }
 
 fn engine(ctx: &Context) -> Check {

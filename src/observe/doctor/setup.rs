@@ -6,8 +6,11 @@ use std::process::{Command, Stdio};
 
 use super::{Check, Status};
 use crate::ops::Context;
-use crate::ops::context::agent;
-use crate::ops::setup::{self, Places};
+use crate::ops::context::settings_file::SettingsFile;
+use crate::ops::context::{Settings, agent};
+use crate::ops::setup::systemd::{self, Unit};
+use crate::ops::setup::units::{AGENT, BOOT, MEMBER, SOCKET};
+use crate::ops::setup::{self, Places, files};
 use crate::resolve::Abilities;
 use crate::resolve::abilities::Devices;
 
@@ -15,22 +18,26 @@ const SETUP: &str = "netpipe setup";
 const DEVICES: &str = "engine devices";
 
 /// `answers` is false if the engine did not respond, which saves a second timeout.
-pub fn examine(ctx: &Context, root: &Path, answers: bool) -> Vec<Check> {
-    let places = Places::below(root, false);
+pub fn examine(
+    ctx: &Context,
+    settings: &Settings,
+    of_host: &SettingsFile,
+    places: &Places,
+    answers: bool,
+) -> Vec<Check> {
     let mut all = vec![
         file("devices", &places.devices()),
         file("Podman hook", &places.hook()),
     ];
-    let services = places.services();
-    all.extend(services.iter().map(|(name, path)| file(name, path)));
-    all.push(agent(ctx, services.iter().any(|(_, path)| path.exists())));
+    all.extend(services(places, of_host.member.is_some()));
+    all.push(agent(settings, places.unit_in_use(AGENT).exists()));
     if !answers {
         return all;
     }
     let engine = ctx.engine();
     match engine.and_then(|mut engine| engine.abilities(&ctx.interrupt)) {
         Ok(engine) => {
-            all.push(devices(&engine, &places));
+            all.push(devices(&engine, places));
             all.extend(runtime(&engine));
         }
         Err(error) => all.push(Check::of_error(DEVICES, Status::Warn, &error)),
@@ -43,6 +50,13 @@ fn file(name: &str, path: &Path) -> Check {
     let shown = path.display();
     match setup::program_in(path) {
         Ok(None) => Check::new(name, Status::Info, format!("there is no {shown}")).fix(SETUP),
+        Ok(Some(_)) if !files::is_closed(path) => {
+            Check::new(name, Status::Warn, format!("other users can write {shown}")).fix(SETUP)
+        }
+        Ok(Some(_)) if has_options(path) => {
+            let detail = format!("{shown} has options of its own, which go before the settings");
+            Check::new(name, Status::Warn, detail).fix(SETUP)
+        }
         Ok(Some(program)) if program.exists() => Check::new(name, Status::Ok, format!("{shown}")),
         Ok(Some(program)) => {
             let program = program.display();
@@ -53,13 +67,79 @@ fn file(name: &str, path: &Path) -> Check {
     }
 }
 
-fn agent(ctx: &Context, is_wanted: bool) -> Check {
+/// Whether a file is of a release that knew no settings.
+fn has_options(path: &Path) -> bool {
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    ["--kv", "--host-name", "--ovs-db"]
+        .iter()
+        .any(|it| text.contains(it))
+}
+
+/// The units' files, and where systemd runs, its word on them.
+fn services(places: &Places, has_member: bool) -> Vec<Check> {
+    let asks = places.is_host && systemd::runs();
+    let check = |name: &'static str| {
+        let path = places.unit_in_use(name);
+        let unit = match asks.then(|| Unit::ask(name)).transpose() {
+            Ok(unit) => unit,
+            Err(error) => return Some(Check::of_error(name, Status::Warn, &error)),
+        };
+        let is_used = |unit: &Unit| unit.is_enabled() || unit.active != "inactive";
+        if name == MEMBER && !has_member && !unit.as_ref().is_some_and(is_used) {
+            return None;
+        }
+        let of_file = (name != SOCKET).then(|| file(name, &path));
+        match unit.filter(|unit| unit.load != "not-found") {
+            Some(unit) if unit.is_masked() => Some(judged(&unit)),
+            Some(unit) => of_file
+                .filter(|it| it.status == Status::Warn)
+                .or(Some(judged(&unit))),
+            None => of_file,
+        }
+    };
+    [MEMBER, BOOT, SOCKET, AGENT]
+        .into_iter()
+        .filter_map(check)
+        .collect()
+}
+
+fn judged(unit: &Unit) -> Check {
+    let name = unit.name;
+    let state = format!("{}, {}", unit.file, unit.active);
+    let (more, fix) = match unit {
+        _ if unit.is_masked() => ("", format!("systemctl unmask {name} && {SETUP}")),
+        _ if !unit.is_active() && unit.active != "inactive" => (
+            "",
+            format!("mend what `journalctl -e -u {name}` says, and run `{SETUP}`"),
+        ),
+        _ if !unit.is_active() || !unit.is_enabled() => ("", SETUP.into()),
+        _ if unit.is_outdated => (", with a program that was replaced", SETUP.into()),
+        _ if unit.needs_reload => (", and its file has changed", SETUP.into()),
+        _ => return Check::new(name, Status::Ok, state),
+    };
+    Check::new(name, Status::Warn, format!("{state}{more}")).fix(fix)
+}
+
+fn agent(settings: &Settings, is_wanted: bool) -> Check {
     let name = "agent";
-    match agent::status(&ctx.state_dir) {
-        Ok(status) => Check::new(name, Status::Ok, format!("process {}", status.pid)),
-        Err(error) if is_wanted => Check::of_error(name, Status::Warn, &error),
-        Err(error) => Check::of_error(name, Status::Info, &error),
+    let status = match agent::status(&settings.state_dir) {
+        Ok(status) => status,
+        Err(error) if is_wanted => return Check::of_error(name, Status::Warn, &error),
+        Err(error) => return Check::of_error(name, Status::Info, &error),
+    };
+    let (process, store) = (format!("process {}", status.pid), status.store);
+    if store.is_empty() || store == settings.store() {
+        return Check::new(name, Status::Ok, process);
     }
+    Check::new(
+        name,
+        Status::Warn,
+        format!("{process} uses another store: {store}"),
+    )
+    .fix(
+        "options and variables go before the settings: see this shell's, and the agent's in \
+         `systemctl cat netpipe-agent`",
+    )
 }
 
 /// Checks that the engine reads netpipe's CDI file.

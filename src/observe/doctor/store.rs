@@ -19,6 +19,9 @@ const NONE: u64 = 1 << 20;
 /// Checks that the store opens, is writable and has space to grow. Creates nothing.
 pub fn examine(ctx: &Context) -> Vec<Check> {
     let state_dir = &ctx.state_dir;
+    if let Err(error) = ctx.refuse_second_registry() {
+        return vec![Check::of_error("store", Status::Bad, &error)];
+    }
     match shared(ctx) {
         Some(check) => vec![check, writable(state_dir, nearest(state_dir))],
         None => local(state_dir),

@@ -20,6 +20,8 @@ pub struct Status {
     /// Seconds since 1970, as all times here.
     pub since: u64,
     pub version: String,
+    /// As [`super::Settings::store`] names it.
+    pub store: String,
     /// The sockets of the engines that it follows.
     pub engines: Vec<PathBuf>,
     pub connected: Vec<PathBuf>,

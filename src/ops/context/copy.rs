@@ -208,6 +208,16 @@ impl HostCopy {
     }
 }
 
+/// The copy in a state directory, with the members of its store and the host's name there.
+pub(super) fn of(state_dir: &std::path::Path) -> Option<(LocalKv, Vec<String>, String)> {
+    let directory = state_dir.join(DIRECTORY);
+    let kv = directory
+        .exists()
+        .then(|| LocalKv::open_read_only(&directory))?;
+    let source = source(&kv).ok()??;
+    Some((kv, source.members, source.host))
+}
+
 fn source(kv: &LocalKv) -> Result<Option<Source>> {
     let found = kv.get(SOURCE)?;
     Ok(found.and_then(|pair| serde_json::from_slice(&pair.value).ok()))

@@ -8,17 +8,19 @@ pub mod links;
 pub mod locks;
 pub mod messages;
 mod options;
+mod own_store;
 pub mod pause;
 pub mod probes;
 pub mod remote;
 mod settings;
+pub mod settings_file;
 mod stand_in;
 mod store;
 pub mod typed;
 mod unchanged;
 pub mod undo;
 
-pub use options::HostOptions;
+pub use options::{EMBEDDED, HostOptions};
 pub use settings::Settings;
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -66,6 +68,8 @@ pub struct Context {
     pub ovs_db: Option<OvsdbRemote>,
     /// The shared store, if one is configured. It replaces the embedded one.
     pub remote: Option<Remote>,
+    /// Whether the embedded store was asked for by name.
+    pub is_embedded: bool,
     /// The process's cache of the records: see [`Settings::start_cache`].
     pub cache: Option<RecordCache>,
     /// Whether the work only restores records, and so may use the local copy while a shared store
@@ -120,6 +124,7 @@ impl Context {
             called: None,
             ovs_db: None,
             remote: None,
+            is_embedded: false,
             cache: None,
             works_alone: false,
             store_is_silent: false,
@@ -173,6 +178,7 @@ impl Context {
         new.starting.clone_from(&self.starting);
         new.ovs_db.clone_from(&self.ovs_db);
         new.remote.clone_from(&self.remote);
+        new.is_embedded = self.is_embedded;
         new.cache.clone_from(&self.cache);
         new.works_alone = self.works_alone;
         new.store_is_silent = self.store_is_silent;
@@ -247,6 +253,7 @@ impl Context {
         if let Some(remote) = &self.remote {
             return self.open_shared(remote);
         }
+        self.refuse_second_registry()?;
         if self.reads_only {
             return Ok(Box::new(LocalKv::open_read_only(&self.state_dir)));
         }
@@ -386,6 +393,7 @@ impl Context {
             return;
         }
         if !self.is_remote()
+            && self.refuse_second_registry().is_ok()
             && let Ok(kv) = LocalKv::open(&self.state_dir)
         {
             // Do not wait for the store's lock here; the first real use does.

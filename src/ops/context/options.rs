@@ -1,27 +1,48 @@
-//! The global options that say where the state is. Configurations of CNI and netavark have them too.
+//! The global options that say where the state is. Configurations of CNI and netavark have them too,
+//! and the host's settings fill in those that are not given.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use serde_json::{Value, json};
+
 use super::remote::{PASSWORD, Remote};
-use super::{Context, Settings};
 use crate::error::{Context as _, Error, Result};
+use crate::resolve::endpoint;
 use crate::spec::options::{options, parse};
 use crate::spec::{OvsdbRemote, is_name};
-use crate::sys::signal::Interrupt;
 use netpipe_store::KvUrl;
 use netpipe_store::access::{Access, Tls, User};
 
 /// The longest password file that is read, in bytes.
 const LONGEST_PASSWORD: u64 = 4096;
 
+const STATE_DIR: &str = "/var/lib/netpipe";
+
+/// The word of `--kv` for the store in the state directory.
+pub const EMBEDDED: &str = "embedded";
+
+/// A value of `--kv`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Store {
+    Embedded,
+    Member(KvUrl),
+}
+
+fn store(text: &str) -> Result<Store> {
+    match text {
+        EMBEDDED => Ok(Store::Embedded),
+        url => KvUrl::from_str(url).map(Store::Member),
+    }
+}
+
 options! {
+    #[derive(Default)]
     pub struct HostOptions {
-        /// The directory of records and locks
+        /// The directory of records and locks [default: /var/lib/netpipe]
         #[arg(long, global = true, value_name = "DIR", env = "NETPIPE_STATE_DIR")]
-        #[arg(default_value = "/var/lib/netpipe")]
-        state_dir: PathBuf,
+        state_dir: Option<PathBuf>,
         /// The socket of Docker or Podman, unix:///PATH [default: as docker finds it]
         #[arg(long, global = true, value_name = "URL", env = "NETPIPE_ENGINE")]
         engine: Option<String>,
@@ -36,15 +57,17 @@ options! {
 }
 
 options! {
+    #[derive(Default)]
     #[command(next_help_heading = "Shared store")]
     pub struct RemoteOptions {
         /// Keep records in a shared store: netpipe's own servers or any etcd v3
         ///
         /// Separate several members of one cluster with commas; any of them may answer. The state
-        /// directory then holds only locks and a copy of this host's records.
+        /// directory then holds only locks and a copy of this host's records. `embedded` chooses the
+        /// store in the state directory, also on a host that has used a shared one.
         #[arg(long, global = true, value_name = "URL", env = "NETPIPE_KV")]
         #[arg(value_delimiter = ',')]
-        kv: Vec<KvUrl> = KvUrl::from_str,
+        kv: Vec<Store> = store,
         /// The CA certificates that sign the servers' certificates [default: the system's]
         ///
         /// A PEM file. netpipe refuses servers with other certificates.
@@ -114,28 +137,158 @@ fn timeout(text: &str) -> Result<u64> {
 }
 
 impl HostOptions {
-    pub fn settings(&self) -> Result<Settings> {
-        Ok(Settings {
-            state_dir: self.state_dir.clone(),
-            engine: self.engine.clone(),
-            ovs_db: self.ovs_db.clone(),
-            host_name: self.host_name.clone(),
-            remote: self.remote.remote()?,
-            cache: None,
-        })
+    pub fn directory(&self) -> PathBuf {
+        self.state_dir.clone().unwrap_or_else(|| STATE_DIR.into())
     }
 
-    pub fn context(&self, interrupt: Interrupt) -> Result<Context> {
-        self.settings()?.context(interrupt)
+    /// The state directory, unless it is the default one.
+    pub fn own_directory(&self) -> Option<&Path> {
+        self.state_dir
+            .as_deref()
+            .filter(|it| *it != Path::new(STATE_DIR))
+    }
+
+    /// These options, with those of the settings where they have none.
+    pub fn over(&self, below: &Self) -> Self {
+        let engine = below.engine.clone();
+        let engine = engine.filter(|_| !endpoint::is_named_by_variable());
+        Self {
+            state_dir: or(&self.state_dir, &below.state_dir),
+            engine: or(&self.engine, &engine),
+            ovs_db: or(&self.ovs_db, &below.ovs_db),
+            host_name: or(&self.host_name, &below.host_name),
+            remote: self.remote.over(&below.remote),
+        }
+    }
+
+    /// The same options for a process in any other directory.
+    pub fn absolute(mut self) -> Result<Self> {
+        let remote = &mut self.remote;
+        let paths = [
+            &mut self.state_dir,
+            &mut remote.kv_cacert,
+            &mut remote.kv_cert,
+            &mut remote.kv_key,
+            &mut remote.kv_password_file,
+        ];
+        for path in paths.into_iter().flatten() {
+            let full = std::path::absolute(&path)
+                .ok()
+                .filter(|it| it.to_str().is_some());
+            let refused = || Error::usage(format!("`{}` is no path in UTF-8", path.display()));
+            *path = full.ok_or_else(refused)?;
+        }
+        self.state_dir = self.own_directory().map(Into::into);
+        Ok(self)
+    }
+
+    /// Each option's name and its value, if it has one; without passwords.
+    pub fn entries(&self) -> Vec<(&'static str, Option<Value>)> {
+        let remote = &self.remote;
+        let word = |store: &Store| match store {
+            Store::Embedded => EMBEDDED.to_owned(),
+            Store::Member(url) => url.to_string(),
+        };
+        let kv: Vec<_> = remote.kv.iter().map(word).collect();
+        let path = |path: &Option<PathBuf>| json!(path.as_ref().map(|it| it.to_string_lossy()));
+        let user = remote.kv_user.as_ref().and_then(|it| it.split(':').next());
+        let all = [
+            ("state-dir", path(&self.state_dir)),
+            ("engine", json!(self.engine)),
+            (
+                "ovs-db",
+                json!(self.ovs_db.as_ref().map(ToString::to_string)),
+            ),
+            ("host-name", json!(self.host_name)),
+            ("kv", json!(Some(kv).filter(|all| !all.is_empty()))),
+            ("kv-cacert", path(&remote.kv_cacert)),
+            ("kv-cert", path(&remote.kv_cert)),
+            ("kv-key", path(&remote.kv_key)),
+            ("kv-server-name", json!(remote.kv_server_name)),
+            ("kv-user", json!(user)),
+            ("kv-password-file", path(&remote.kv_password_file)),
+            (
+                "kv-prefix",
+                json!(remote.kv_prefix.as_ref().filter(|it| !it.is_empty())),
+            ),
+            ("kv-timeout", json!(remote.kv_timeout)),
+        ];
+        let entry = |(key, value): (_, Value)| (key, Some(value).filter(|it| !it.is_null()));
+        all.map(entry).into()
     }
 }
 
+fn or<T: Clone>(first: &Option<T>, second: &Option<T>) -> Option<T> {
+    first.as_ref().or(second.as_ref()).cloned()
+}
+
 impl RemoteOptions {
+    /// Certificates, user and prefix belong to one store, and are never shown to another.
+    fn over(&self, below: &Self) -> Self {
+        if !self.kv.is_empty() && !self.is_same(below) {
+            return self.clone();
+        }
+        let has_password = std::env::var_os(PASSWORD).is_some();
+        let is_its_user = self.kv_user.is_none() || self.kv_user == below.kv_user;
+        let password_file = below.kv_password_file.clone();
+        let password_file = password_file.filter(|_| is_its_user && !has_password);
+        Self {
+            kv: if self.kv.is_empty() {
+                &below.kv
+            } else {
+                &self.kv
+            }
+            .clone(),
+            kv_cacert: or(&self.kv_cacert, &below.kv_cacert),
+            kv_cert: or(&self.kv_cert, &below.kv_cert),
+            kv_key: or(&self.kv_key, &below.kv_key),
+            kv_server_name: or(&self.kv_server_name, &below.kv_server_name),
+            kv_user: or(&self.kv_user, &below.kv_user),
+            kv_password_file: or(&self.kv_password_file, &password_file),
+            kv_prefix: or(&self.kv_prefix, &below.kv_prefix),
+            kv_timeout: self.kv_timeout.or(below.kv_timeout),
+        }
+    }
+
+    /// Whether both name the same store, as far as its members' addresses tell.
+    pub fn is_same(&self, other: &Self) -> bool {
+        self.kv == other.kv || self.kv.iter().any(|one| other.kv.contains(one))
+    }
+
+    pub fn is_embedded(&self) -> bool {
+        self.kv == [Store::Embedded]
+    }
+
+    pub(super) fn members(&self) -> Result<Vec<KvUrl>> {
+        let url = |store: &Store| match store {
+            Store::Member(url) => Ok(url.clone()),
+            Store::Embedded => Err(Error::usage("`embedded` stands alone: it is no member")),
+        };
+        match self.is_embedded() {
+            true => Ok(Vec::new()),
+            false => self.kv.iter().map(url).collect(),
+        }
+    }
+
+    /// Refuses a password that only this process has.
+    pub fn refuse_password(&self) -> Result<()> {
+        match &self.kv_user {
+            Some(user) if user.contains(':') || self.kv_password_file.is_none() => {
+                Err(Error::usage(
+                    "engines and services cannot get the store's password from this command",
+                )
+                .hint("give --kv-user NAME with --kv-password-file, or --kv-cert and --kv-key"))
+            }
+            _ => Ok(()),
+        }
+    }
+
     pub fn remote(&self) -> Result<Option<Remote>> {
-        if self.kv.is_empty() {
+        let members = self.members()?;
+        if members.is_empty() {
             return self.nothing_without();
         }
-        let mut access = Access::new(self.kv.iter().cloned());
+        let mut access = Access::new(members);
         access.tls = Tls {
             ca: self.kv_cacert.clone(),
             cert: self.kv_cert.clone(),
@@ -221,6 +374,30 @@ mod tests {
         let parsed = Line::try_parse_from(name.chain(line.iter().cloned())).unwrap();
         let remote = parsed.options.remote().unwrap().unwrap();
         remote.words().unwrap()
+    }
+
+    #[test]
+    fn the_settings_of_a_store_count_for_no_other() {
+        let parse = |line: &str| Line::parse_from(format!("netpipe {line}").split_whitespace());
+        let file = parse("--kv a:1,b:1 --kv-prefix /lab --kv-timeout 7").options;
+        let prefix = |line: &str| parse(line).options.over(&file).kv_prefix;
+        assert_eq!(prefix("").as_deref(), Some("/lab"));
+        assert_eq!(prefix("--kv b:1").as_deref(), Some("/lab"));
+        assert_eq!(prefix("--kv-prefix /new").as_deref(), Some("/new"));
+        assert_eq!(prefix("--kv c:1"), None);
+        assert_eq!(prefix("--kv embedded"), None);
+    }
+
+    #[test]
+    fn every_option_is_a_setting() {
+        use clap::Args as _;
+        let command = super::HostOptions::augment_args(clap::Command::new("netpipe"));
+        let options: Vec<_> = command
+            .get_arguments()
+            .filter_map(|it| it.get_long())
+            .collect();
+        let entries = super::HostOptions::default().entries();
+        assert_eq!(options, Vec::from_iter(entries.iter().map(|(key, _)| *key)));
     }
 
     #[test]

@@ -1,9 +1,10 @@
 //! The settings from which contexts are made.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::remote::Remote;
-use super::{Context, host_name};
+use super::settings_file::{self, SettingsFile};
+use super::{Context, HostOptions, host_name};
 use crate::error::Result;
 use crate::registry::cache::RecordCache;
 use crate::registry::keys;
@@ -20,17 +21,79 @@ pub struct Settings {
     pub host_name: Option<String>,
     /// The shared store, if one was given.
     pub remote: Option<Remote>,
+    /// Whether the embedded store was asked for by name.
+    pub is_embedded: bool,
     pub cache: Option<RecordCache>,
 }
 
+impl HostOptions {
+    /// The host's file of settings. It is about one state directory: another one is another registry,
+    /// with the same host name but other links, and gets no settings.
+    pub fn file(&self) -> Result<SettingsFile> {
+        let file = SettingsFile::below(&settings_file::root(self.own_directory()))?;
+        let real = |path: &Path| {
+            path.canonicalize()
+                .or_else(|_| std::path::absolute(path))
+                .ok()
+        };
+        let its = file.options.directory();
+        Ok(match &self.state_dir {
+            Some(given) if *given != its && real(given) != real(&its) => SettingsFile {
+                path: file.path,
+                ..SettingsFile::default()
+            },
+            _ => file,
+        })
+    }
+
+    /// These options, and the host's settings for those that are not given.
+    pub fn completed(&self) -> Result<Self> {
+        Ok(self.over(&self.file()?.options))
+    }
+
+    pub fn settings(&self) -> Result<Settings> {
+        self.completed()?.checked()
+    }
+
+    pub fn context(&self, interrupt: Interrupt) -> Result<Context> {
+        self.settings()?.context(interrupt)
+    }
+
+    /// The settings of these options alone.
+    pub fn checked(&self) -> Result<Settings> {
+        Ok(Settings {
+            state_dir: self.directory(),
+            engine: self.engine.clone(),
+            ovs_db: self.ovs_db.clone(),
+            host_name: self.host_name.clone(),
+            remote: self.remote.remote()?,
+            is_embedded: self.remote.is_embedded(),
+            cache: None,
+        })
+    }
+}
+
 impl Settings {
+    /// The store in words: `embedded`, or its members and its prefix.
+    pub fn store(&self) -> String {
+        let Some(Remote { access, prefix }) = &self.remote else {
+            return super::EMBEDDED.into();
+        };
+        let members: Vec<_> = access.endpoints.iter().map(ToString::to_string).collect();
+        format!("{} {prefix}", members.join(","))
+            .trim_end()
+            .to_owned()
+    }
+
     /// The cache of the host's records, started by the first call; it follows a member that takes the
     /// store over. Contexts made from now on, by these settings or their later clones, read through it.
     pub fn start_cache(&mut self) -> Result<RecordCache> {
         if let Some(cache) = &self.cache {
             return Ok(cache.clone());
         }
-        let host = self.context(Interrupt::default())?.host;
+        let ctx = self.context(Interrupt::default())?;
+        ctx.refuse_second_registry()?;
+        let host = ctx.host;
         let (state_dir, mark) = (self.state_dir.clone(), keys::mark(&host));
         let location = match self.remote.clone() {
             Some(Remote { access, prefix }) => Location::Shared {
@@ -55,6 +118,7 @@ impl Settings {
         };
         let mut ctx = Context::new(state_dir, host, self.engine.clone(), interrupt)?;
         ctx.notes_host = is_certain;
+        ctx.is_embedded = self.is_embedded;
         ctx.ovs_db.clone_from(&self.ovs_db);
         let of_host = || Remote::of_host(&self.state_dir);
         ctx.remote = self.remote.clone().or_else(of_host);

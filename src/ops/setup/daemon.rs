@@ -61,6 +61,10 @@ impl Runtime {
     }
 }
 
+pub(super) fn has_runtime(text: &str) -> bool {
+    parse(text).is_ok_and(|all| all.get(RUNTIMES).is_some_and(|it| it[NAME].is_object()))
+}
+
 /// The settings without netpipe's runtime.
 pub(super) fn without_runtime(text: &str) -> Result<String> {
     // Settings that do not mention netpipe need not be valid JSON.

@@ -11,15 +11,13 @@ use super::files::{read, remove, replace};
 use super::runtime::HOOK_TIMEOUT;
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
+use crate::ops::context::settings_file::{NOTE, hook_in, noted_root};
 use crate::spec::NetworkName;
 use crate::sys::lock::{self, Lock};
 use netpipe_store::local::make_directory;
 
 /// The device for containers that configure their links by labels.
 const LABEL: &str = "label";
-
-/// A symbolic link in the state directory to the CDI file, so that network changes can update it.
-const NOTE: &str = "devices";
 
 /// The file of devices as it was set up, in the state directory: a repair takes the command from it.
 const COPY: &str = "devices.json";
@@ -35,7 +33,7 @@ fn hook(program: &Path, network: Option<&str>, options: &[String]) -> Value {
 pub(super) fn cdi(
     program: &Path,
     options: &[String],
-    networks: impl Iterator<Item = NetworkName>,
+    networks: impl IntoIterator<Item = NetworkName>,
 ) -> Result<String> {
     let device = |name: &str, network: Option<&str>| {
         let mut hook = hook(program, network, options);
@@ -44,7 +42,7 @@ pub(super) fn cdi(
     };
     let mut devices = vec![device(LABEL, None)];
     let plain = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
-    for name in networks.map(|name| name.to_string()) {
+    for name in networks.into_iter().map(|name| name.to_string()) {
         if name != LABEL && name.chars().all(plain) {
             devices.push(device(&name, Some(&name)));
         }
@@ -74,8 +72,7 @@ pub fn note_file(state_dir: &Path) -> PathBuf {
 /// The file of devices that this host keeps current. One that was set up for another system's root
 /// counts only while that root is there.
 pub fn path(ctx: &Context) -> Option<PathBuf> {
-    let path = fs::read_link(note_file(&ctx.state_dir)).ok()?;
-    path.ancestors().nth(2)?.is_dir().then_some(path)
+    noted_root(&ctx.state_dir).map(|root| Places::below(&root).devices())
 }
 
 /// Keeps others from writing the file: two at once would each leave out the network of the other.
@@ -88,7 +85,7 @@ pub fn lock(ctx: &Context) -> Result<Lock> {
 pub(super) fn note(ctx: &Context, places: &Places) -> Result<()> {
     let note = note_file(&ctx.state_dir);
     let cannot = || format!("cannot write `{}`", note.display());
-    let devices = std::path::absolute(places.devices()).or_failed(cannot)?;
+    let devices = places.devices();
     let is_noted = fs::read_link(&note).is_ok_and(|path| path == devices);
     let Some(text) = read(&devices)? else {
         let mut own = [&note, &ctx.state_dir.join(COPY)];
@@ -118,20 +115,20 @@ pub fn refresh(ctx: &Context) {
     }
 }
 
-/// The program and the options that a file of devices calls.
-fn command(text: &str) -> Option<(PathBuf, Vec<String>)> {
-    let known: Value = serde_json::from_str(text).ok()?;
-    let hook = &known["devices"][0]["containerEdits"]["hooks"][0];
-    let words = hook["args"].as_array()?.iter().skip(2);
-    let options = words.filter_map(|word| Some(word.as_str()?.to_owned()));
-    Some((hook["path"].as_str()?.into(), options.collect()))
+/// The networks that have devices in a file.
+pub(super) fn networks_in(path: &Path) -> Vec<NetworkName> {
+    let text = fs::read_to_string(path).unwrap_or_default();
+    let file: Value = serde_json::from_str(&text).unwrap_or_default();
+    let devices = file["devices"].as_array().into_iter().flatten().skip(1);
+    let names = devices.filter_map(|device| device["name"].as_str()?.parse().ok());
+    names.collect()
 }
 
 /// The text that the file should have, if it has another. The program and its options stay as they
 /// were set up; on a host that an earlier release has set up, only the file itself tells them.
 pub fn outdated(ctx: &Context, path: &Path) -> Result<Option<String>> {
     let (copy, now) = (read(&ctx.state_dir.join(COPY))?, read(path)?);
-    let Some((program, options)) = copy.iter().chain(&now).find_map(|text| command(text)) else {
+    let Some((program, options)) = copy.iter().chain(&now).find_map(|text| hook_in(text)) else {
         return Ok(None);
     };
     let networks = ctx.registry()?.networks()?.into_iter();
@@ -157,7 +154,7 @@ pub fn keep_copy(ctx: &Context) -> Result<()> {
     };
     let _lock = lock(ctx)?;
     match read(&path)? {
-        Some(text) if command(&text).is_some() && !copy.exists() => replace(&copy, &text),
+        Some(text) if hook_in(&text).is_some() && !copy.exists() => replace(&copy, &text),
         _ => Ok(()),
     }
 }

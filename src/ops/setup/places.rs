@@ -6,67 +6,56 @@ use nix::errno::Errno;
 use nix::unistd::{AccessFlags, access};
 use serde_json::Value;
 
+use super::FILE;
 use super::files::read;
-use super::{FILE, UNITS};
 use crate::error::{Error, Result};
+use crate::ops::context::settings_file::DEVICES;
 
 #[derive(Debug, Clone)]
 pub struct Places {
+    pub root: PathBuf,
     /// Whether the root is this host's.
-    pub(super) is_host: bool,
-    /// The CDI directory of Docker and Podman.
-    devices: PathBuf,
-    /// Podman's hook directory.
-    hooks: PathBuf,
-    units: PathBuf,
-    /// The directory of packaged units.
-    packaged: PathBuf,
-    /// Docker's daemon.json, if the runtime is to be installed.
-    pub(super) daemon: Option<PathBuf>,
+    pub is_host: bool,
 }
 
 impl Places {
-    /// The default paths below `root`, which may be another system's root.
-    pub fn below(root: &Path, with_daemon: bool) -> Self {
-        let daemon = with_daemon.then(|| root.join("etc/docker/daemon.json"));
-        Self {
-            is_host: root == Path::new("/"),
-            devices: root.join("etc/cdi"),
-            hooks: hooks(root),
-            units: root.join("etc/systemd/system"),
-            packaged: root.join("usr/lib/systemd/system"),
-            daemon,
-        }
+    /// The paths below `root`, which may be another system's root.
+    pub fn below(root: &Path) -> Self {
+        let root = std::path::absolute(root).unwrap_or_else(|_| root.to_owned());
+        let is_host = root == Path::new("/");
+        Self { root, is_host }
     }
 
+    /// The file in the CDI directory of Docker and Podman.
     pub fn devices(&self) -> PathBuf {
-        self.devices.join(FILE)
+        self.root.join(DEVICES)
     }
 
     pub fn hook(&self) -> PathBuf {
-        self.hooks.join(FILE)
+        hooks(&self.root).join(FILE)
+    }
+
+    pub(super) fn daemon(&self) -> PathBuf {
+        self.root.join("etc/docker/daemon.json")
     }
 
     /// The path of a unit in the administrator's directory.
     pub(super) fn unit(&self, name: &str) -> PathBuf {
-        self.units.join(name)
+        self.root.join("etc/systemd/system").join(name)
     }
 
     pub(super) fn packaged_unit(&self, name: &str) -> PathBuf {
-        self.packaged.join(name)
+        self.root.join("usr/lib/systemd/system").join(name)
     }
 
-    /// The service names, each with the unit file that systemd uses.
-    pub fn services(&self) -> Vec<(&'static str, PathBuf)> {
-        let names = UNITS.map(|(name, _)| name).into_iter();
-        let services = names.filter(|name| name.ends_with(".service"));
-        let files = services.map(|name| {
-            let own = self.unit(name);
-            let packaged = self.packaged_unit(name);
-            let is_packaged = !own.exists() && packaged.exists();
-            (name, if is_packaged { packaged } else { own })
-        });
-        files.collect()
+    /// The file of a unit that systemd uses.
+    pub fn unit_in_use(&self, name: &str) -> PathBuf {
+        let (own, packaged) = (self.unit(name), self.packaged_unit(name));
+        if !own.exists() && packaged.exists() {
+            packaged
+        } else {
+            own
+        }
     }
 }
 
@@ -95,7 +84,7 @@ pub fn program_in(path: &Path) -> Result<Option<PathBuf>> {
         Err(_) => {
             let mut lines = text.lines();
             let command = lines.find_map(|line| line.strip_prefix("ExecStart="));
-            command.and_then(|line| Some(line.split(' ').next()?.into()))
+            command.and_then(|line| Some(shlex::split(line)?.first()?.into()))
         }
     };
     let unknown = || Error::failed(format!("`{}` names no program", path.display()));

@@ -9,13 +9,16 @@ use serde_json::{Value, json};
 
 use crate::support::{Host, Run};
 
-const FILES: [&str; 5] = [
+const FILES: [&str; 6] = [
     "etc/cdi/netpipe.json",
     "usr/share/containers/oci/hooks.d/netpipe.json",
+    "etc/systemd/system/netpipe-member.service",
     "etc/systemd/system/netpipe-boot.service",
     "etc/systemd/system/netpipe-agent.socket",
     "etc/systemd/system/netpipe-agent.service",
 ];
+
+const SETTINGS: &str = "etc/netpipe/netpipe.toml";
 
 const DAEMON: &str = "etc/docker/daemon.json";
 
@@ -79,7 +82,7 @@ impl Site {
     }
 }
 
-/// What `setup` prints about all of its files.
+/// What `setup` prints about its files, but for the settings.
 fn told(word: &str, root: &Path) -> String {
     let lines = FILES.map(|name| format!("{word}: {}\n", root.join(name).display()));
     lines.concat()
@@ -88,17 +91,17 @@ fn told(word: &str, root: &Path) -> String {
 #[test]
 fn what_is_written_stays_unchanged_the_second_time() {
     let site = Site::new();
-    site.setup("")
-        .status(0)
-        .stdout(&told("written", &site.root));
+    let all = |word: &str| {
+        let settings = site.root.join(SETTINGS);
+        format!("{word}: {}\n{}", settings.display(), told(word, &site.root))
+    };
+    site.setup("").status(0).stdout(&all("written"));
     for name in FILES.iter().filter(|name| !name.ends_with(".socket")) {
         let text = fs::read_to_string(site.root.join(name)).unwrap();
         assert!(text.contains(site.program.to_str().unwrap()), "{text}");
     }
     let before = site.tree();
-    site.setup("")
-        .status(0)
-        .stdout(&told("unchanged", &site.root));
+    site.setup("").status(0).stdout(&all("unchanged"));
     assert_eq!(site.tree(), before);
     // It reads the networks, and makes no store for that.
     assert!(!site.host.state_dir().join("kv.redb").exists());
@@ -107,13 +110,13 @@ fn what_is_written_stays_unchanged_the_second_time() {
 #[test]
 fn the_agent_follows_an_engine_at_an_unusual_place() {
     let site = Site::new();
-    let unit = || fs::read_to_string(site.root.join(FILES[4])).unwrap();
+    let settings = || fs::read_to_string(site.root.join(SETTINGS)).unwrap();
     site.setup("--engine unix:///srv/docker.sock").status(0);
-    let line = "--engine unix:///srv/docker.sock agent\n";
-    assert!(unit().contains(line), "{}", unit());
+    let line = "engine = \"unix:///srv/docker.sock\"\n";
+    assert!(settings().contains(line), "{}", settings());
     // Beside Docker, there may be Podman.
     site.setup("--engine unix:///var/run/docker.sock").status(0);
-    assert!(!unit().contains("--engine"), "{}", unit());
+    assert!(!settings().contains("engine ="), "{}", settings());
 }
 
 /// systemd ends an agent that says nothing for longer than this.
@@ -130,6 +133,52 @@ fn the_agent_may_wait_for_servers() {
         ))
         .status(2)
         .stderr_has("from 1 to 3600");
+}
+
+#[test]
+fn only_root_can_write_what_names_programs_whatever_the_umask() {
+    let site = Site::new();
+    let (program, root) = (site.program.display(), site.root.display());
+    let state = site.host.state_dir();
+    let setup = format!(
+        "{program} setup --root {root} --state-dir {}",
+        state.display()
+    );
+    let modes = format!("find {root} -mindepth 1 -printf '%y%m\\n' | sort -u");
+    for umask in ["0", "077"] {
+        site.host.sh(&format!(
+            "rm -rf {root}/*; umask {umask}; {setup} --docker-runtime"
+        ));
+        assert_eq!(site.host.sh(&modes).trim(), "d755\nf644", "umask {umask}");
+    }
+    // As an earlier release has left them.
+    site.host.sh(&format!(
+        "chmod 666 {root}/etc/cdi/* {root}/etc/systemd/system/*; {setup}"
+    ));
+    assert_eq!(site.host.sh(&modes).trim(), "d755\nf644");
+    site.host.sh(&format!("chmod 777 {root}/etc/cdi"));
+    site.setup("")
+        .status(0)
+        .stderr_has(&format!("chmod go-w {root}/etc/cdi"));
+}
+
+#[test]
+fn units_that_are_masked_or_edited_stay_the_administrators() {
+    let site = Site::new();
+    site.setup("").status(0);
+    let (boot, agent) = (site.root.join(FILES[3]), site.root.join(FILES[5]));
+    fs::remove_file(&boot).unwrap();
+    symlink("/dev/null", &boot).unwrap();
+    let edited = fs::read_to_string(&agent)
+        .unwrap()
+        .replace(" agent\n", " agent --no-dns\n");
+    fs::write(&agent, &edited).unwrap();
+    site.setup("")
+        .status(0)
+        .stderr_has("netpipe-agent.service` was edited");
+    site.setup("--undo").status(0);
+    assert_eq!(fs::read_link(&boot).unwrap(), Path::new("/dev/null"));
+    assert_eq!(fs::read_to_string(&agent).unwrap(), edited);
 }
 
 #[test]
@@ -250,7 +299,7 @@ fn a_directory_that_cannot_be_written_leaves_everything_as_before() {
     let before = site.tree();
     site.setup("")
         .status(1)
-        .stderr_has(&format!("cannot write `{units}/netpipe-boot.service`"));
+        .stderr_has(&format!("cannot write `{units}/netpipe-member.service`"));
     assert_eq!(site.tree(), before);
     // So does a state directory that cannot be made.
     site.host.sh(&format!("umount {units}"));

@@ -32,6 +32,7 @@ fn here(block: &str, number: usize) -> String {
     for host in 1..=3 {
         text = text.replace(&format!("10.0.0.{host}"), &format!("192.0.{host}.2"));
     }
+    let text = text.replace("cd /etc/netpipe\n", "");
     text.replace("attach web", "attach netns:web")
 }
 
@@ -61,28 +62,31 @@ fn three_hosts_share_a_registry_as_shown() {
             )
             .env("NETPIPE_STATE_DIR", host.state_dir())
             .env("NETPIPE_HOST", format!("h{number}"))
+            .env("NETPIPE_SETUP_ROOT", host.directory())
             .directory(shared.path())
     };
-    let [certs, serve, share, network, attach] = &blocks(1)[..] else {
+    let [certs, setup, network, attach] = &blocks(1)[..] else {
         panic!("the chapter has other blocks");
     };
     call(1, certs).run().status(0);
-    assert!(serve.starts_with("netpipe kv serve"));
-    let serve = |number| call(number, &format!("exec {}", blocks(number)[1])).spawn();
+    assert!(setup.starts_with("netpipe setup"));
+    // Below another root, systemd's part is the test's.
+    let serve = |number| {
+        call(number, &blocks(number)[1]).run().status(0);
+        call(number, "cd / && exec netpipe kv serve").spawn()
+    };
     let mut members = Members((1..=3).map(serve).collect());
     // A reader has seen them start.
     let started = "until netpipe kv endpoint health >/dev/null 2>&1; do :; done";
-    call(1, &format!("{share}{started}\n{network}"))
-        .run()
-        .status(0);
+    call(1, &format!("{started}\n{network}")).run().status(0);
     for number in 1..=3 {
         wan.hosts[number - 1].host.container("web");
-        let shown = call(number, &format!("{share}{attach}")).run().status(0);
+        let shown = call(number, attach).run().status(0);
         // Each has the next address.
         shown.stdout_has(&format!("10.1.0.{number}"));
     }
     who_is_there_is_known_without_a_member(&mut members, &|number, line| {
-        call(number, &format!("{share}exec netpipe {line}"))
+        call(number, &format!("exec netpipe {line}"))
     });
 }
 

@@ -10,6 +10,7 @@ use super::print::Form;
 use super::value::duration;
 use crate::cli::Global;
 use crate::error::Result;
+use crate::ops::context::Settings;
 use netpipe_store::etcd::{Access, User};
 use netpipe_store::local::FILE_NAME;
 
@@ -79,10 +80,13 @@ impl Connect {
     pub fn access(&self, global: &Global) -> Result<Option<Access>> {
         let mut access = match self.named()? {
             Some(access) => access,
-            None => match global.remote.remote()? {
-                Some(shared) => shared.access,
-                None if global.state_dir.join(FILE_NAME).exists() => return Ok(None),
-                None => Access::parse(DEFAULT_ENDPOINT)?,
+            None => match global.settings()? {
+                Settings {
+                    remote: Some(shared),
+                    ..
+                } => shared.access,
+                own if own.state_dir.join(FILE_NAME).exists() => return Ok(None),
+                _ => Access::parse(DEFAULT_ENDPOINT)?,
             },
         };
         let files = [

@@ -103,8 +103,8 @@ pub enum Verb {
 /// Refuses `--kv-prefix` where keys are given: here they are whole, and without their prefix others
 /// would be meant.
 fn refuse_prefix(global: &Global) -> Result<()> {
-    match global.remote.remote()? {
-        Some(shared) if !shared.prefix.is_empty() => Err(Error::usage(
+    match &global.remote.kv_prefix {
+        Some(prefix) if !prefix.is_empty() => Err(Error::usage(
             "the keys of `netpipe kv` are whole: --kv-prefix (NETPIPE_KV_PREFIX) is not for them",
         )
         .hint("write the prefix in the keys, and give --kv-prefix ''")),
@@ -180,8 +180,9 @@ impl Verb {
 fn or_own_member(connect: &Connect, global: &Global) -> Result<Connect> {
     let mut connect = connect.clone();
     if connect.endpoints.is_empty()
-        && global.remote.remote()?.is_none()
-        && let Some(member) = crate::ops::Remote::of_host(&global.state_dir)
+        && let settings = global.settings()?
+        && settings.remote.is_none()
+        && let Some(member) = crate::ops::Remote::of_host(&settings.state_dir)
     {
         let urls = member.access.endpoints.iter();
         connect.endpoints = urls.map(ToString::to_string).collect();

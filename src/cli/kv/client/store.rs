@@ -40,9 +40,10 @@ impl Store {
             let server = Server::new(access, options.command_timeout)?;
             return Ok(Self::Remote(Box::new(server)));
         }
+        let state_dir = global.completed()?.directory();
         Ok(Self::Local(Box::new(match need {
-            Need::Read => LocalKv::open_read_only(&global.state_dir),
-            Need::Write => LocalKv::open(&global.state_dir)?,
+            Need::Read => LocalKv::open_read_only(&state_dir),
+            Need::Write => LocalKv::open(&state_dir)?,
         })))
     }
 

@@ -15,7 +15,7 @@ use crate::cli::output::Output;
 use crate::error::Result;
 pub use program::start;
 pub use restore::Restore;
-pub use serve::heard;
+pub use serve::{flags, heard};
 
 /// The subcommands that work on the files of a member.
 #[derive(Debug, Subcommand)]

@@ -207,7 +207,7 @@ impl Proxy {
                 None => Vec::new(),
             },
             namespace,
-            name: global.host_name.clone().map_or_else(boot::host, Ok)?,
+            name: global.completed()?.host_name.map_or_else(boot::host, Ok)?,
             resolver: resolver.map(|(prefix, ttl)| Resolver { prefix, ttl }),
             advertise: self.advertise_client_url,
             tls,

@@ -9,6 +9,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches};
 use crate::cli::Global;
 use crate::cli::output::Output;
 use crate::error::{Context as _, Error, Result};
+use crate::ops::context::settings_file::Member;
 use crate::sys::boot;
 use crate::telemetry;
 use netpipe_member::config::flags::{FLAGS, Flag, Kind, find};
@@ -44,16 +45,19 @@ impl Serve {
             out.raw(VERSIONS.as_bytes());
             return Ok(());
         }
+        let mut given = variables(out);
+        given.extend(self.given);
         let style = if self.as_etcd {
             Style::Etcd
         } else {
+            let file = global.file()?;
+            let options = global.over(&file.options);
+            given = over(given, file.member.unwrap_or_default());
             Style::Own {
-                host: global.host_name.clone().map_or_else(boot::host, Ok)?,
-                state_dir: global.state_dir.clone(),
+                state_dir: options.directory(),
+                host: options.host_name.map_or_else(boot::host, Ok)?,
             }
         };
-        let mut given = variables(out);
-        given.extend(self.given);
         let config = Config::new(&given, &style)?;
         // An unset variable in a script must not make a member of the host's own store.
         if config.local.is_some() && given.contains_key("data-dir") {
@@ -70,6 +74,19 @@ impl Serve {
             .or_failed(|| "cannot start the server".into())?
             .block_on(serve::run(config))
     }
+}
+
+/// The given flags, and those of the host's settings. Another data directory is another member, which
+/// must not appear under this one's name.
+fn over(given: Given, member: Member) -> Given {
+    let directory = given.get("data-dir").map(std::path::absolute);
+    let its = member.get("data-dir").map(Path::new);
+    if directory.is_some_and(|given| given.ok().as_deref() != its) {
+        return given;
+    }
+    let flags = member.into_iter();
+    let flags = flags.filter_map(|(name, value)| Some((find(name)?.name, value)));
+    flags.chain(given).collect()
 }
 
 /// The flags set by environment variables, with a warning for unknown ones (etcd:
@@ -126,7 +143,9 @@ impl Args for Serve {
                 "Run a member of an etcd-compatible store\n\nOne member is a single server; a \
                  cluster of three survives the loss of any one. The options and environment \
                  variables (ETCD_NAME for --name) are those of etcd; etcd options that are not \
-                 listed here work too. Called as `etcd`, the program also has etcd's defaults.",
+                 listed here work too. Called as `etcd`, the program also has etcd's defaults. \
+                 `netpipe setup --member` keeps the options in the host's settings, and runs the \
+                 member as a service.",
             )
             .after_long_help(
                 "\
@@ -193,6 +212,18 @@ impl FromArgMatches for Serve {
         *self = Self::from_arg_matches(matches)?;
         Ok(())
     }
+}
+
+/// The flags in these options of `netpipe kv serve`.
+pub fn flags(options: &[String]) -> Result<Given> {
+    let line = ["netpipe", "kv", "serve"].into_iter();
+    let line = line.chain(options.iter().map(String::as_str));
+    let words = heard(line.map(Into::into).collect());
+    let found = Serve::augment_args(clap::Command::new("serve")).try_get_matches_from(&words[2..]);
+    let serve = found.and_then(|found| Serve::from_arg_matches(&found));
+    serve.map(|serve| serve.given).map_err(|error| {
+        Error::usage(crate::spec::options::mistake(&error)).hint("see `netpipe kv serve --help`")
+    })
 }
 
 /// The command line as this subcommand reads it, if it is one of a server. A program that is

@@ -16,7 +16,7 @@ use netpipe_member::node::local;
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Example:
-  systemctl stop netpipe-kv
+  systemctl disable --now netpipe-member
   netpipe kv take-back")]
 pub struct TakeBack {
     /// The data directory of the member [default: STATE_DIR/cluster]
@@ -26,7 +26,7 @@ pub struct TakeBack {
 
 impl TakeBack {
     pub(super) fn run(self, global: &Global, out: &Output) -> Result<()> {
-        let state_dir = &global.state_dir;
+        let state_dir = &global.completed()?.directory();
         let data_dir = self.data_dir.unwrap_or_else(|| state_dir.join("cluster"));
         tokio::runtime::Builder::new_current_thread()
             .enable_all()

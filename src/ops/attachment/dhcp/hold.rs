@@ -187,6 +187,8 @@ fn words(ctx: &Context, owner: &Owner) -> Result<Vec<OsString>> {
     }
     if let Some(remote) = &ctx.remote {
         words.extend(remote.words()?);
+    } else if ctx.is_embedded {
+        words.extend(["--kv".into(), crate::ops::context::EMBEDDED.into()]);
     }
     words.extend(["dhcp".into(), "hold".into(), "--".into()]);
     words.push(owner.target.to_string().into());

@@ -1,0 +1,239 @@
+//! What `setup` and `setup --undo` change, and how they do all of it or nothing.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::files::{missing_above, read, remove, replace};
+use super::systemd::{self, Unit};
+use super::units::{self, AGENT, BOOT, MEMBER, UNITS};
+use super::{Change, Places, Runtime, Step, daemon, devices, exposure, runtime, settings};
+use crate::error::{Error, Kind, Result};
+use crate::ops::Context;
+use crate::ops::context::HostOptions;
+use crate::ops::context::settings_file::{self, Member, SettingsFile};
+use crate::resolve::endpoint;
+use crate::spec::NetworkName;
+use crate::sys::signal::Interrupt;
+
+pub struct Plan {
+    /// The host with the settings that it will have.
+    pub ctx: Context,
+    pub steps: Vec<Step>,
+    places: Places,
+    is_undo: bool,
+    pub has_member: bool,
+    /// The units that must start again because their settings change.
+    outdated: Vec<&'static str>,
+}
+
+impl Plan {
+    /// Sets a host up. The `given` options, and `member`, replace those in its settings.
+    pub fn new(
+        given: &HostOptions,
+        member: Option<&Member>,
+        adds_runtime: bool,
+        places: Places,
+        interrupt: Interrupt,
+    ) -> Result<Self> {
+        let file = SettingsFile::below(&places.root)?;
+        let chosen = endpoint::chosen().map(|socket| format!("unix://{}", socket.display()));
+        let mut options = given.over(&file.options).absolute()?;
+        options.engine = (given.engine.clone().or(chosen)).or(file.options.engine.clone());
+        options.remote.refuse_password()?;
+        let mut ctx = options.checked()?.context(interrupt)?.reading();
+        // Without a setting the agent follows both usual sockets.
+        options.engine = options.engine.filter(|url| !endpoint::is_usual(url));
+        // A shared store knows the host by this name, whatever the kernel calls it later. An image is
+        // for many hosts.
+        if !ctx.notes_host && (places.is_host || options.state_dir.is_some()) {
+            options.host_name = Some(ctx.host.clone());
+        }
+        let has_member = member.is_some() || file.member.is_some();
+        ctx.works_alone = true;
+        let is_known = has_member || options.remote.is_same(&file.options.remote);
+        let networks = networks(&ctx, &places, is_known)?;
+        // Below another root, the state directory leads to the settings.
+        let state_dir = options.state_dir.iter().filter(|_| !places.is_host);
+        let words = state_dir.flat_map(|it| ["--state-dir".into(), it.display().to_string()]);
+        let words: Vec<String> = words.collect();
+        let program = runtime::program()?;
+        let text = settings::text(&file, &options, member)?;
+        let written = SettingsFile::parse(file.path.clone(), text.clone())?;
+        let mut steps = vec![
+            match file.text.as_ref() == Some(&text) {
+                true => Step::of(file.path.clone(), Change::Unchanged),
+                false => Step::write(file.path.clone(), text)?,
+            },
+            Step::write(places.devices(), devices::cdi(&program, &words, networks)?)?,
+            Step::write(places.hook(), devices::podman(&program, &words)?)?,
+        ];
+        steps.extend(units::steps(&places, &program, &words)?);
+        let daemon = places.daemon();
+        if adds_runtime
+            || read(&daemon).is_ok_and(|it| it.as_deref().is_some_and(daemon::has_runtime))
+        {
+            let with = Runtime::new(&program, &words).added_to(read(&daemon)?);
+            let with = with.map_err(|error| in_file(error, &daemon))?;
+            steps.push(Step::write(daemon, with)?);
+        }
+        for exposed in exposure::of_host(&written, &places, &program) {
+            ctx.warn(format!("{}: {}", exposed.what, exposed.fix));
+        }
+        let mut outdated = Vec::new();
+        if options.entries() != file.options.entries() {
+            outdated.extend([BOOT, AGENT]);
+        }
+        if written.member != file.member || options.state_dir != file.options.state_dir {
+            outdated.push(MEMBER);
+        }
+        Ok(Self {
+            ctx,
+            steps,
+            places,
+            is_undo: false,
+            has_member,
+            outdated,
+        })
+    }
+
+    /// Undoes the setup. Packaged files stay, and so do settings: commands still need them.
+    pub fn undo(given: &HostOptions, places: Places, interrupt: Interrupt) -> Result<Self> {
+        // A mistake in the settings must not keep a package from being removed.
+        let file = SettingsFile::below(&places.root);
+        let known = file.as_ref().map(|file| given.over(&file.options));
+        let state_dir = known.as_ref().unwrap_or(given).directory();
+        let ctx = Context::new(state_dir, None, None, interrupt)?;
+        let path = places.root.join(settings_file::PATH);
+        let is_blank = |text: Option<String>| text.is_none_or(|text| settings::is_blank(&text));
+        let mut steps = vec![
+            match read(&path).is_ok_and(is_blank) {
+                true => Step::remove(path),
+                false => Step::of(path, Change::Kept),
+            },
+            Step::remove(places.devices()),
+            Step::remove(places.hook()),
+        ];
+        steps.extend(units::undoing(&places)?);
+        let daemon = places.daemon();
+        if let Some(text) = read(&daemon)? {
+            let without = daemon::without_runtime(&text).map_err(|it| in_file(it, &daemon))?;
+            steps.push(match without == text {
+                true => Step::of(daemon, Change::Unchanged),
+                false => Step::write(daemon, without)?,
+            });
+        }
+        Ok(Self {
+            ctx,
+            steps,
+            places,
+            is_undo: true,
+            has_member: true,
+            outdated: Vec::new(),
+        })
+    }
+
+    /// Runs all steps, and with `starts` has systemd start or stop the units, which it returns. A
+    /// failure rolls all of it back.
+    pub fn run(&self, starts: bool) -> Result<Vec<&'static str>> {
+        let units = if starts { self.units()? } else { Vec::new() };
+        let changing = || self.steps.iter().filter(|step| step.changes());
+        let before: Vec<_> = changing().map(|step| fs::read(&step.path).ok()).collect();
+        let mut missing: Vec<PathBuf> = changing().flat_map(|it| missing_above(&it.path)).collect();
+        missing.sort_by(|one, other| other.cmp(one));
+        let noted = fs::read_link(devices::note_file(&self.ctx.state_dir)).ok();
+        let changed = |unit: &str| {
+            self.outdated.contains(&unit) || changing().any(|step| step.path.ends_with(unit))
+        };
+        let done = match (starts, self.is_undo) {
+            (false, _) => self.write(),
+            (true, false) => self.write().and_then(|()| systemd::start(&units, changed)),
+            (true, true) => {
+                (systemd::stop(&units).and_then(|()| self.write())).and_then(|()| systemd::reload())
+            }
+        };
+        let Err(error) = done else {
+            if self.is_undo {
+                // It stays if it has keys or settings.
+                let _ = fs::remove_dir(self.places.root.join("etc/netpipe"));
+            }
+            return Ok(units.iter().map(|unit| unit.name).collect());
+        };
+        systemd::retract(&units);
+        for (step, before) in changing().zip(&before) {
+            let back = match before {
+                _ if fs::read(&step.path).ok() == *before => Ok(()),
+                Some(bytes) => replace(&step.path, bytes),
+                None => remove(&step.path),
+            };
+            if let Err(why) = back {
+                let path = step.path.display();
+                self.ctx.warn(format!("`{path}` is not as it was: {why}"));
+            }
+        }
+        if noted.is_none_or(|path| path == self.places.devices()) {
+            let _ = devices::note(&self.ctx, &self.places);
+        }
+        // Directories that are not empty by now stay.
+        missing.iter().for_each(|path| drop(fs::remove_dir(path)));
+        if starts && let Err(why) = systemd::restore(&units, changed) {
+            self.ctx
+                .warn(format!("the services are not as they were: {why}"));
+        }
+        Err(error.hint("nothing was changed"))
+    }
+
+    /// The units that this host runs, as they are now.
+    fn units(&self) -> Result<Vec<Unit>> {
+        let names = UNITS.into_iter().map(|(name, _)| name);
+        let names = names.filter(|name| self.has_member || *name != MEMBER);
+        let mut units = names.map(Unit::ask).collect::<Result<Vec<_>>>()?;
+        for unit in units.extract_if(.., |unit| unit.is_masked()) {
+            let name = unit.name;
+            self.ctx
+                .warn(format!("{name} is masked: systemctl unmask {name}"));
+        }
+        Ok(units)
+    }
+
+    fn write(&self) -> Result<()> {
+        // The agent would restore the file of devices before its note is gone.
+        let lock = devices::path(&self.ctx).map(|_| devices::lock(&self.ctx));
+        let _lock = lock.transpose()?;
+        self.steps.iter().try_for_each(Step::run)?;
+        devices::note(&self.ctx, &self.places)
+    }
+}
+
+/// The networks that get devices. A store that the host has not used yet must answer, which finds a
+/// mistyped address; otherwise the agent brings the devices up to date when it does.
+fn networks(ctx: &Context, places: &Places, is_known: bool) -> Result<Vec<NetworkName>> {
+    match ctx.registry().and_then(|registry| registry.networks()) {
+        Ok(all) => Ok(all.into_iter().map(|(name, _)| name).collect()),
+        Err(error) if is_known && error.kind() == Kind::Unreachable => {
+            Ok(devices::networks_in(&places.devices()))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+fn in_file(error: Error, path: &Path) -> Error {
+    error.hint(format!("mend `{}` first", path.display()))
+}
+
+/// Writes the file of settings on a host that an earlier release has set up.
+pub fn adopt(ctx: &Context) -> Result<()> {
+    let Some(root) = settings_file::noted_root(&ctx.state_dir) else {
+        return Ok(());
+    };
+    if root.join(settings_file::PATH).exists() {
+        return Ok(());
+    }
+    let _lock = devices::lock(ctx)?;
+    let file = SettingsFile::below(&root)?;
+    // Without options there is nothing to save, and the file may just be being replaced.
+    let has_options = file.places.keys().any(|key| key != "state-dir");
+    match file.text.is_none() && has_options {
+        true => replace(&file.path, settings::text(&file, &file.options, None)?),
+        false => Ok(()),
+    }
+}

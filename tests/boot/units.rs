@@ -1,0 +1,144 @@
+//! `netpipe setup` and its units under systemd.
+
+use crate::machine::Machine;
+
+const UNITS: &str = "netpipe-boot.service netpipe-agent.socket netpipe-agent.service";
+const AGENT_PID: &str = "systemctl show --value -p MainPID netpipe-agent";
+
+/// One that `netpipe setup` has set up, with a container on a network of Docker's driver.
+fn with_a_container() -> Machine {
+    let machine = Machine::start();
+    machine
+        .run("images docker >/dev/null; netpipe setup")
+        .status(0)
+        .stdout_has(&format!("running: {UNITS}"));
+    machine.sh(
+        "docker network create -d netpipe --ipam-driver netpipe --subnet 10.2.0.0/24 -o bridge=br2 dn
+        docker run -d --restart always --name web --network dn busybox",
+    );
+    machine
+}
+
+#[track_caller]
+fn all_run(machine: &Machine, units: &str) {
+    machine.sh(&format!(
+        "for unit in {units}; do systemctl is-active $unit; systemctl is-enabled $unit; done"
+    ));
+    machine.no_unit_has_failed();
+}
+
+fn doctor(machine: &Machine, check: &str) -> String {
+    machine.sh(&format!(
+        r#"netpipe doctor --json | jq -r '.[] | select(.check == "{check}") | "\(.status): \(.detail)"'"#
+    ))
+}
+
+#[test]
+fn setup_leaves_the_units_running_and_doctor_asks_systemd() {
+    let machine = with_a_container();
+    all_run(&machine, UNITS);
+    machine
+        .run("systemd-analyze verify --man=no /etc/systemd/system/netpipe-*")
+        .status(0)
+        .stderr("");
+    let pid = machine.sh(AGENT_PID);
+    machine
+        .run("netpipe setup")
+        .status(0)
+        .stdout_lacks("written");
+    assert_eq!(machine.sh(AGENT_PID), pid, "nothing has changed");
+    assert_eq!(
+        doctor(&machine, "netpipe-agent.service"),
+        "ok: enabled, active"
+    );
+
+    // The agent follows an edit, and keeps Docker's socket.
+    machine.sh("echo \"ovs-db = 'unix:/run/none.sock'\" >>/etc/netpipe/netpipe.toml");
+    machine.until("journalctl -u netpipe-agent | grep 'settings have changed'");
+    machine.sh("docker restart -t 0 web");
+    assert_eq!(machine.sh(AGENT_PID), pid);
+
+    // The socket comes with its service.
+    machine.sh("systemctl stop netpipe-agent.{socket,service}; systemctl start netpipe-agent");
+    all_run(&machine, UNITS);
+
+    machine.sh("systemctl -q disable netpipe-boot; systemctl stop netpipe-agent.{socket,service}");
+    assert_eq!(
+        doctor(&machine, "netpipe-boot.service"),
+        "warn: disabled, active"
+    );
+    assert_eq!(
+        doctor(&machine, "netpipe-agent.socket"),
+        "warn: enabled, inactive"
+    );
+    machine.sh(
+        "cp /etc/netpipe/netpipe.toml /root; echo mistake >>/etc/netpipe/netpipe.toml
+        ! systemctl restart netpipe-boot; cp /root/netpipe.toml /etc/netpipe",
+    );
+    assert_eq!(
+        doctor(&machine, "netpipe-boot.service"),
+        "warn: disabled, failed"
+    );
+    machine.sh("netpipe setup");
+    all_run(&machine, UNITS);
+
+    // A new program starts the agent again.
+    let pid = machine.sh(AGENT_PID);
+    machine.sh("cd /usr/local/bin; cp netpipe new; mv new netpipe; netpipe setup");
+    assert_ne!(machine.sh(AGENT_PID), pid);
+
+    machine.sh("docker rm -f web; docker network rm dn; netpipe setup --undo");
+    machine
+        .run("pgrep -a netpipe; find /etc /run/docker/plugins -name '*netpipe*'")
+        .stdout("");
+    machine.no_unit_has_failed();
+}
+
+#[test]
+fn a_member_starts_first_and_stops_last() {
+    let machine = with_a_container();
+    let files = "find /etc -name '*netpipe*' | sort; cat /etc/netpipe/*";
+    let before = machine.sh(files);
+    let member = "netpipe setup --member -- --listen-client";
+    let failed = machine.run(&format!(
+        "{member} https://127.0.0.1:2379 --cert-file no --key-file no"
+    ));
+    failed
+        .status(1)
+        .stderr_has("netpipe-member.service does not start");
+    assert_eq!(machine.sh(files), before);
+    all_run(&machine, UNITS);
+    machine.run("netpipe list").status(0).stdout_has("10.2.0.");
+
+    machine.sh(&format!("{member} http://127.0.0.1:2479"));
+    machine.sh("netpipe kv get --endpoints 127.0.0.1:2479 --prefix / | grep 10.2.0.");
+    machine.sh("netpipe kv snapshot save /root/backup");
+    machine.reboot();
+    all_run(&machine, &format!("netpipe-member.service {UNITS}"));
+    let order = |boot: i32, words: &str| {
+        machine.sh(&format!(
+            "journalctl -b {boot} -o cat _PID=1 | grep -oP '^({words}) \\K(netpipe-\\w+|docker)(?=.service)' | tail -n 4 | xargs"
+        ))
+    };
+    assert_eq!(
+        order(0, "Started|Finished"),
+        "netpipe-member netpipe-boot netpipe-agent docker"
+    );
+    assert_eq!(
+        order(-1, "Stopped"),
+        "docker netpipe-agent netpipe-boot netpipe-member"
+    );
+    machine.sh("! journalctl -b -1 -u docker | grep 'Force shutdown'");
+    machine.until("docker exec web ip -o -4 address | grep 10.2.0.");
+}
+
+#[test]
+fn without_systemd_setup_says_what_to_run() {
+    let machine = Machine::start();
+    let setup = "unshare --mount sh -c 'mount -t tmpfs none /run/systemd && netpipe setup'";
+    machine
+        .run(setup)
+        .status(0)
+        .stdout_has("next: without systemd, keep `netpipe agent --docker-plugin");
+    machine.sh("! systemctl is-active netpipe-agent");
+}
