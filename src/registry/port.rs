@@ -82,6 +82,7 @@ pub struct DirectRouteRecord {
     /// Whether the route was there before, and stays.
     #[serde(default)]
     pub adopted: bool,
+    /// The sysctls that earlier releases keep set. This one derives them from the interfaces.
     #[serde(default, deserialize_with = "stored::found")]
     pub settings: Vec<Sysctl>,
     /// The values of settings before the first route, in the order in which they are restored.

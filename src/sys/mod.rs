@@ -21,6 +21,7 @@ pub mod ethtool;
 pub mod events;
 pub mod fdb;
 pub mod firewall;
+pub mod forwarding;
 pub mod heap;
 pub mod host_note;
 pub mod inherited;

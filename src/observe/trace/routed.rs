@@ -8,7 +8,7 @@ use super::{Spot, Stop, Walk};
 use crate::error::Result;
 use crate::ops::context::links;
 use crate::sys::link::Link;
-use crate::sys::{sysctl, way};
+use crate::sys::{forwarding, sysctl, way};
 
 impl Walk<'_> {
     /// Follows the path from the container to its gateway, and onward if the gateway is this host.
@@ -22,12 +22,8 @@ impl Walk<'_> {
             return Ok(None);
         };
         let own = self.ctx.host.clone();
-        let key = match gateway {
-            IpAddr::V4(_) => "net/ipv4/ip_forward",
-            IpAddr::V6(_) => "net/ipv6/conf/all/forwarding",
-        };
         let is_own = host.link_with(self.address).is_some();
-        if !is_own && sysctl::get(key).as_deref() == Some("0") {
+        if !is_own && let Some(key) = forwarding::missing(gateway.is_ipv6(), &entry.name) {
             let why = "this host does not forward packets";
             return Ok(Some(Stop::new(own, why, format!("sysctl -w {key}=1"))));
         }

@@ -163,7 +163,7 @@ fn ports_and_direct_routes_outlive_a_restart_of_the_network_manager() {
             // The kernel removes these routes without an event.
             "ip link set eth0 down && ip link set eth0 up",
             "ip -4 address flush dev eth0 && ip address add 192.168.7.2/24 dev eth0",
-            "echo 0 > /proc/sys/net/ipv4/ip_forward",
+            "echo 0 > /proc/sys/net/ipv4/conf/eth0/forwarding",
         ],
     );
     agent.awaits("repaired", "nic0");

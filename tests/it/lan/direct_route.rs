@@ -142,7 +142,8 @@ fn a_repeat_changes_nothing_and_a_dry_run_shows_all() {
     before.assert_same(&host.snapshot());
     assert_eq!(
         shown,
-        "sysctl -w 'net/ipv4/ip_forward=1'\n\
+        "sysctl -w 'net/ipv4/conf/default/forwarding=1'\n\
+         sysctl -w 'net/ipv4/conf/eth0/forwarding=1'\n\
          iptables -A FORWARD -s 10.2.0.0/24 -m comment --comment netpipe:route:10.2.0.0/24 -j ACCEPT\n\
          iptables -A FORWARD -d 10.2.0.0/24 -m comment --comment netpipe:route:10.2.0.0/24 -j ACCEPT\n\
          ip route prepend 10.2.0.0/24 via 192.168.7.9 metric 5 proto static dev eth0\n"
@@ -189,11 +190,47 @@ fn the_last_route_puts_forwarding_back_as_it_was() {
     host.netpipe("direct-route add 10.3.0.0/24 via 192.168.7.9")
         .status(0);
     host.netpipe("direct-route del 10.2.0.0/24").status(0);
-    assert_eq!(host.sh("cat /proc/sys/net/ipv4/ip_forward"), "1\n");
+    assert_eq!(
+        host.sh("cat /proc/sys/net/ipv4/conf/default/forwarding"),
+        "1\n"
+    );
     for subnet in ["10.3.0.0/24", "fd02::/64"] {
         host.netpipe(format!("direct-route del {subnet}")).status(0);
     }
     before.assert_same(&host.snapshot());
+}
+
+#[test]
+fn an_engine_finds_forwarding_off_and_keeps_it_on() {
+    let host = host();
+    host.netpipe(ADD).status(0);
+    host.netpipe("direct-route add fd02::/64 via fd07::9")
+        .status(0);
+    let read = "cd /proc/sys/net && cat ipv4/ip_forward ipv6/conf/default/forwarding";
+    assert_eq!(host.sh(read), "0\n0\n");
+    host.sh(
+        "sysctl -q net.ipv4.ip_forward=1 net.ipv6.conf.default.forwarding=1 \
+         net.ipv6.conf.all.forwarding=1 && ip link add docker0 type bridge && \
+         ip address add fd17::1/64 dev docker0",
+    );
+    for subnet in ["10.2.0.0/24", "fd02::/64"] {
+        host.netpipe(format!("direct-route del {subnet}")).status(0);
+    }
+    let read = "cd /proc/sys/net && cat ipv4/conf/*/forwarding ipv6/conf/all/forwarding | sort -u";
+    assert_eq!(host.sh(read), "1\n");
+}
+
+#[test]
+fn a_later_bridge_forwards_and_another_nic_does_not() {
+    let host = host();
+    host.sh("ip link add eth7 type veth peer name far7");
+    host.netpipe(ADD).status(0);
+    host.netpipe("bridge add br0").status(0);
+    let read = "cd /proc/sys/net/ipv4/conf && cat br0/forwarding eth7/forwarding";
+    assert_eq!(host.sh(read), "1\n0\n");
+    host.netpipe("check").status(0);
+    host.netpipe("direct-route del 10.2.0.0/24").status(0);
+    assert_eq!(host.sh(read), "0\n0\n");
 }
 
 #[test]
@@ -206,7 +243,11 @@ fn a_router_that_advertised_itself_stays_the_default_route() {
     let before = host.snapshot();
     host.netpipe("direct-route add fd02::/64 via fd07::9")
         .status(0);
-    assert_eq!(host.sh("cat /proc/sys/net/ipv6/conf/eth0/accept_ra"), "2\n");
+    assert_eq!(host.sh("cat /proc/sys/net/ipv6/conf/eth0/accept_ra"), "1\n");
+    assert_eq!(
+        host.sh("cat /proc/sys/net/ipv6/conf/eth0/forwarding"),
+        "0\n"
+    );
     host.sh("ip -6 route | grep -q '^default via fd07::1'");
     host.netpipe("direct-route del fd02::/64").status(0);
     before.assert_same(&host.snapshot());
@@ -218,11 +259,11 @@ fn a_check_finds_what_changed_and_repairs_it() {
     host.netpipe(ADD).status(0);
     let after = host.snapshot();
     host.sh("ip route del 10.2.0.0/24 && iptables -F FORWARD && \
-         iptables -A FORWARD -j DOCKER-USER && sysctl -q net.ipv4.ip_forward=0");
+         iptables -A FORWARD -j DOCKER-USER && sysctl -q net.ipv4.conf.eth0.forwarding=0");
     host.netpipe("check")
         .status(1)
         .stdout_has("direct route 10.2.0.0/24: drift\n")
-        .stdout_has("not applied: sysctl -w 'net/ipv4/ip_forward=1'");
+        .stdout_has("not applied: sysctl -w 'net/ipv4/conf/eth0/forwarding=1'");
     host.netpipe("check --repair")
         .status(0)
         .stdout_has("direct route 10.2.0.0/24: repaired\n");
@@ -278,7 +319,7 @@ fn a_route_of_somebody_elses_is_taken_as_it_is_and_stays() {
 
 /// What a boot does to the kernel and to what the records say of it.
 fn reboot(host: &Host) {
-    host.sh("ip route flush 10.2.0.0/24 && sysctl -q net.ipv4.ip_forward=0");
+    host.sh("ip route flush 10.2.0.0/24 && sysctl -q net.ipv4.ip_forward=1 net.ipv4.ip_forward=0");
     scene::reboot(host);
 }
 

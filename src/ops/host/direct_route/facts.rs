@@ -1,11 +1,11 @@
 //! Reads and checks the prerequisites of a route to another host's containers.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
 use super::Request;
+use super::forwarding::Forwarding;
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
 use crate::ops::host::lifecycle;
@@ -14,6 +14,7 @@ use crate::registry::record::VERSION;
 use crate::spec::{IfName, Sysctl};
 use crate::sys::addr::{self, Address};
 use crate::sys::firewall::{self, Subnet};
+use crate::sys::forwarding::global_key;
 use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::sysctl;
@@ -41,6 +42,24 @@ impl Facts {
     fn name(&self, index: u32) -> &str {
         let link = self.links.iter().find(|link| link.index == index);
         link.map_or("?", |link| link.name.as_str())
+    }
+
+    pub fn forwarding(&self, subnet: IpNetwork) -> Forwarding<'_> {
+        Forwarding {
+            ipv6: subnet.is_ipv6(),
+            links: &self.links,
+            addresses: &self.addresses,
+            get: &sysctl::get,
+        }
+    }
+
+    /// The interface of a recorded route. It may have become a bridge port since the record was made.
+    pub fn dev_of(&self, record: &DirectRouteRecord) -> Result<IfName> {
+        match self.leaves_by(record).into_iter().next() {
+            Some(dev) => Ok(dev),
+            None if record.pinned => Ok(record.dev.clone()),
+            None => self.uplink(record.via, None),
+        }
     }
 
     /// The outgoing interfaces of the kernel routes that equal the recorded one.
@@ -168,7 +187,6 @@ pub fn record(ctx: &Context, request: &Request, facts: &Facts) -> Result<DirectR
         true => firewall::needed_for_route(subnet)?,
         false => Vec::new(),
     };
-    let (settings, saved) = forwarding(ctx, request.subnet, facts)?;
     let mut record = DirectRouteRecord {
         version: VERSION,
         host: ctx.host.clone(),
@@ -179,8 +197,8 @@ pub fn record(ctx: &Context, request: &Request, facts: &Facts) -> Result<DirectR
         metric: request.metric,
         lifecycle: lifecycle::begun(ctx)?,
         adopted: false,
-        settings,
-        saved,
+        settings: Vec::new(),
+        saved: saved(ctx, request.subnet, facts)?,
         firewall: request.firewall,
         rules,
     };
@@ -188,86 +206,16 @@ pub fn record(ctx: &Context, request: &Request, facts: &Facts) -> Result<DirectR
     Ok(record)
 }
 
-/// The sysctls that enable forwarding, and the values from before the family's first route of all
-/// that change along with them.
-fn forwarding(
-    ctx: &Context,
-    subnet: IpNetwork,
-    facts: &Facts,
-) -> Result<(Vec<Sysctl>, Vec<Sysctl>)> {
-    let key = match subnet {
-        IpNetwork::V4(_) => "net/ipv4/ip_forward",
-        IpNetwork::V6(_) => "net/ipv6/conf/all/forwarding",
-    };
-    let now = sysctl::get(key).ok_or_else(|| {
-        Error::failed(format!("the kernel has no setting `{key}`"))
-            .hint("see whether IPv6 is disabled: cat /proc/cmdline")
-    })?;
-    let on = Sysctl::new(key, "1");
-    // The last route of the family restores the values that the first one found.
-    let others = super::records(ctx)?;
-    let mut others = others
-        .into_iter()
-        .filter(|other| other.subnet.is_ipv4() == subnet.is_ipv4());
-    if let Some(other) =
-        others.find(|other| other.lifecycle.boot_id == ctx.boot_id().unwrap_or_default())
-    {
-        return Ok((other.settings, other.saved));
+/// The sysctls from before the family's first route, which the last one restores.
+fn saved(ctx: &Context, subnet: IpNetwork, facts: &Facts) -> Result<Vec<Sysctl>> {
+    let key = global_key(subnet.is_ipv6());
+    if sysctl::get(key).is_none() {
+        return Err(Error::failed(format!("the kernel has no setting `{key}`"))
+            .hint("see whether IPv6 is disabled: cat /proc/cmdline"));
     }
-    if now != "0" {
-        return Ok((vec![on], Vec::new()));
-    }
-    let (mut settings, mut saved) = changed_along(subnet, facts);
-    settings.push(on);
-    saved.insert(0, Sysctl::new(key, now));
-    Ok((settings, saved))
-}
-
-/// The further sysctls that forwarding needs, and the current values of those that it changes.
-fn changed_along(subnet: IpNetwork, facts: &Facts) -> (Vec<Sysctl>, Vec<Sysctl>) {
-    let mut names: Vec<_> = facts.links.iter().map(|link| link.name.clone()).collect();
-    names.push("default".into());
-    if subnet.is_ipv4() {
-        // `inet_forward_change` in net/ipv4/devinet.c sets these too.
-        let along = "net/ipv4/conf/all/accept_redirects";
-        let along = sysctl::get(along).map(|value| Sysctl::new(along, value));
-        let saved = along.into_iter().chain(forwarding_of("ipv4", &names));
-        return (Vec::new(), saved.collect());
-    }
-    let (mut settings, mut saved) = (Vec::new(), forwarding_of("ipv6", &names));
-    // A forwarding host accepts router advertisements only with 2 (ip-sysctl, accept_ra), and
-    // otherwise drops the routers that it has learnt (`rt6_purge_dflt_routers` in
-    // net/ipv6/route.c).
-    for name in routers(facts) {
-        let key = format!("net/ipv6/conf/{name}/accept_ra");
-        if sysctl::get(&key).as_deref() == Some("1") {
-            settings.push(Sysctl::new(key.clone(), "2"));
-            saved.push(Sysctl::new(key, "1"));
-        }
-    }
-    (settings, saved)
-}
-
-/// The per-interface forwarding sysctls that are on. Turning global forwarding off resets them.
-fn forwarding_of(family: &str, names: &[String]) -> Vec<Sysctl> {
-    let each = names.iter().filter_map(|name| {
-        let key = format!("net/{family}/conf/{name}/forwarding");
-        let value = sysctl::get(&key)?;
-        (value != "0").then(|| Sysctl::new(key, value))
+    let boot = ctx.boot_id()?;
+    let first = super::records(ctx)?.into_iter().find(|other| {
+        other.subnet.is_ipv4() == subnet.is_ipv4() && other.lifecycle.boot_id == boot
     });
-    each.collect()
-}
-
-/// The interfaces that depend on router advertisements, for a default route or an expiring address.
-fn routers(facts: &Facts) -> Vec<String> {
-    const RTPROT_RA: u8 = 9;
-    let told = facts.routes.iter().filter(|(_, route)| {
-        route.is_default() && route.destination.is_ipv6() && route.protocol == RTPROT_RA
-    });
-    let given = facts.addresses.iter();
-    let given = given.filter(|address| address.ip.is_ipv6() && address.temporary);
-    let links = told.map(|(index, _)| *index);
-    let links: BTreeSet<_> = links.chain(given.map(|address| address.link)).collect();
-    let names = links.into_iter().map(|index| facts.name(index).to_owned());
-    names.collect()
+    Ok(first.map_or_else(|| facts.forwarding(subnet).saved(), |first| first.saved))
 }

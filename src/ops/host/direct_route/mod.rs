@@ -2,6 +2,7 @@
 //! route to every other host's.
 
 mod facts;
+mod forwarding;
 
 use std::net::IpAddr;
 
@@ -14,15 +15,14 @@ use crate::exec::{Executor, Leftover};
 use crate::ops::Context;
 use crate::ops::context::messages::{commands, planned};
 use crate::ops::context::undo::run_or_undo;
-use crate::plan::{LanStep, Side, Step};
+use crate::plan::{LanStep, Step};
 use crate::registry::keys;
 use crate::registry::lifecycle::Lifecycle;
 use crate::registry::port::DirectRouteRecord;
-use crate::spec::{IfName, Sysctl};
+use crate::spec::IfName;
 use crate::sys::firewall::{self, RouteRule, Subnet};
 use crate::sys::lock::Lock;
 use crate::sys::netlink::NetlinkSocket;
-use crate::sys::sysctl;
 
 #[derive(Debug, Clone)]
 pub struct Request {
@@ -103,18 +103,14 @@ pub fn preview(ctx: &Context, request: &Request) -> Result<Vec<String>> {
 /// The steps that create the missing parts of a record. Sysctls and rules come before the route, so
 /// that no packet is dropped.
 fn make(record: &DirectRouteRecord, facts: &Facts) -> Result<Vec<Step>> {
-    let mut steps: Vec<Step> = record.settings.iter().filter_map(set).collect();
+    let dev = facts.dev_of(record)?;
+    let mut steps = facts.forwarding(record.subnet).turn_on(dev.as_str());
     if record.firewall {
         let missing = firewall::missing_for_route(Subnet::new(record.subnet)?)?;
         let step = (!missing.is_empty()).then_some(LanStep::AddRules(missing));
         steps.extend(step.map(Step::Lan));
     }
     if facts.leaves_by(record).is_empty() {
-        let dev = match record.pinned {
-            true => record.dev.clone(),
-            // The interface may have become a bridge port since.
-            false => facts.uplink(record.via, None)?,
-        };
         let route = record.route();
         steps.push(Step::Lan(LanStep::AddRoute { dev, route }));
     }
@@ -140,31 +136,19 @@ fn unmake(ctx: &Context, record: &DirectRouteRecord, facts: &Facts) -> Result<Ve
         let of_now = other.lifecycle.is_beside(&record.lifecycle);
         other.subnet != record.subnet && same_family && of_now
     };
-    if !records(ctx)?.iter().any(is_other) {
-        // Writing the first sysctl changes the others, so write all of them without comparing.
-        let off = record.saved.iter().map(|saved| Step::SetSysctl {
-            side: Side::Host,
-            setting: saved.clone(),
-            before: sysctl::get(&saved.key).unwrap_or_default(),
-        });
-        let any = record.saved.iter().any(|saved| set(saved).is_some());
-        let there = |step: &Step| match step {
-            Step::SetSysctl { setting, .. } => sysctl::get(&setting.key).is_some(),
-            _ => false,
-        };
-        steps.extend(off.filter(there).filter(|_| any));
-    }
+    let uplink = |record: &DirectRouteRecord| {
+        let dev = facts.dev_of(record);
+        dev.unwrap_or_else(|_| record.dev.clone()).to_string()
+    };
+    let others = records(ctx)?.into_iter().filter(is_other);
+    let others: Vec<_> = others.map(|other| uplink(&other)).collect();
+    let forwarding = facts.forwarding(record.subnet);
+    let mut off = forwarding.turn_off(&record.saved, &uplink(record), &others);
+    // The route may have moved since it was added.
+    let first = forwarding.turn_off(&record.saved, record.dev.as_str(), &others);
+    off.retain(|step| !first.contains(step));
+    steps.extend(first.into_iter().chain(off));
     Ok(steps)
-}
-
-/// The step that sets a sysctl; none if it has that value or does not exist.
-fn set(wanted: &Sysctl) -> Option<Step> {
-    let now = sysctl::get(&wanted.key)?;
-    (Sysctl::new(wanted.key.clone(), now.clone()) != *wanted).then(|| Step::SetSysctl {
-        side: Side::Host,
-        setting: wanted.clone(),
-        before: now,
-    })
 }
 
 /// Removes a route with its rules and sysctls, and returns whether it existed. Once the record is

@@ -14,6 +14,7 @@ use crate::registry::tunnel::TunnelRecord;
 use crate::resolve::underlay::{self, Have, Underlay};
 use crate::spec::{Encap, IfName, LEAST_MTU_OF_IPV6, Mac, TunnelKind, TunnelSpec};
 use crate::sys::firewall::{self, Subnet};
+use crate::sys::forwarding;
 use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::sysctl;
@@ -212,15 +213,11 @@ fn narrower_than_bridge(
 
 /// Warns if the tunnel has routes but the host does not forward packets.
 fn not_forwarding(spec: &TunnelSpec) -> Option<String> {
-    let settings = [
-        (false, "net/ipv4/ip_forward"),
-        (true, "net/ipv6/conf/all/forwarding"),
-    ];
-    let off: Vec<String> = settings
-        .iter()
-        .filter(|(ipv6, _)| spec.routes.iter().any(|route| route.is_ipv6() == *ipv6))
-        .filter(|(_, key)| sysctl::get(key).is_some_and(|value| value == "0"))
-        .map(|(_, key)| format!("sysctl -w {key}=1"))
+    let off: Vec<String> = [false, true]
+        .into_iter()
+        .filter(|ipv6| spec.routes.iter().any(|route| route.is_ipv6() == *ipv6))
+        .filter_map(|ipv6| forwarding::missing(ipv6, forwarding::DEFAULT))
+        .map(|key| format!("sysctl -w {key}=1"))
         .collect();
     (!off.is_empty()).then(|| {
         format!(

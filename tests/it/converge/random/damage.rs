@@ -38,7 +38,7 @@ const OTHERS: &[&str] = &[
     "ip link set vx0 mtu 1300",
     "bridge fdb del 00:00:00:00:00:00 dev vx0 dst 192.168.7.9",
     "ip route del 10.2.0.0/24",
-    "echo 0 > /proc/sys/net/ipv4/ip_forward",
+    "echo 0 > /proc/sys/net/ipv4/conf/eth0/forwarding",
     "ip route del 192.168.7.50",
     "iptables-save | grep -v netpipe | iptables-restore -w 10",
     "ip -n blue address del fd00::5/64 dev eth1",
