@@ -25,6 +25,8 @@ pub enum Key {
     Object(Id),
     /// Whether the settings are still those that the agent started with.
     Settings,
+    /// Who renews the DHCP leases of an attachment.
+    Leases(Id),
     /// Whether the store answers, and has what was changed while it did not.
     Store,
     /// Whether the engine at this socket answers, and what its networks hold of netpipe's.

@@ -22,10 +22,9 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 
 use crate::error::{Context as _, Error, Result};
-use crate::ops::context::agent::Event;
+use crate::ops::context::agent::{self, Event};
 use crate::ops::context::{HostOptions, Settings};
 use crate::resolve::endpoint;
-use crate::sys::lock;
 use crate::sys::signal::Interrupt;
 use inbox::{Inbox, Key};
 use status::Reporter;
@@ -41,7 +40,7 @@ pub fn run(
     log: impl Fn(&Event) + Send + Sync + 'static,
     ready: impl FnOnce(),
 ) -> Result<()> {
-    let _only = lock::try_take_own(&settings.state_dir, "agent", "agent")?.ok_or_else(|| {
+    let _only = agent::claim(&settings.state_dir)?.ok_or_else(|| {
         Error::conflict("another agent runs on this host").hint("netpipe agent status")
     })?;
     let cache = settings.start_cache()?;

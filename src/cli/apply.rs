@@ -8,6 +8,7 @@ use super::topology::FileOptions;
 use super::{Run, attach, plan};
 use crate::error::{Error, Result};
 use crate::ops::Context;
+use crate::ops::attachment::dhcp::hold;
 use crate::topology::apply::{self, Action, Change, Fate, Report};
 
 /// Create what a topology file describes
@@ -75,6 +76,11 @@ impl Run for Apply {
         bar.finish_and_clear();
         let report = report?;
         show(&report, out);
+        let attached = report.changes.iter().filter_map(|(_, fate)| match fate {
+            Fate::Attached(outcome) => Some(&outcome.record),
+            _ => None,
+        });
+        hold::warn_of_end(ctx, attached);
         outcome(&report)
     }
 }

@@ -129,7 +129,10 @@ impl Run for Attach {
                 }
                 dhcp::keep(ctx, out, &outcome.record.owner, manner)
             }
-            None => Ok(()),
+            None => {
+                holding::warn_of_end(ctx, [&outcome.record]);
+                Ok(())
+            }
         }
     }
 }

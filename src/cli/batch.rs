@@ -10,6 +10,7 @@ use super::{Cli, Command, Run, topology};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::attach::batch;
+use crate::ops::attachment::dhcp::hold;
 
 /// The most bytes a file may have.
 const LONGEST: u64 = 64 << 20;
@@ -45,6 +46,7 @@ impl Run for Batch {
         }
         out.json(&done.iter().map(Report::from).collect::<Vec<_>>());
         done.iter().for_each(|outcome| attach::line(outcome, out));
+        hold::warn_of_end(ctx, done.iter().map(|outcome| &outcome.record));
         batch::failures(errors, lines.len())
     }
 }

@@ -9,6 +9,7 @@ use super::output::{Output, Tone, columns};
 use super::view::{AttachmentView, listed};
 use crate::error::Result;
 use crate::ops::Context;
+use crate::ops::attachment::dhcp::holding::End;
 use crate::ops::attachment::dhcp::{self, hold};
 use crate::registry::lease::{FOREVER, Lease, LeaseKind, now};
 use crate::registry::record::{AttachmentRecord, Owner};
@@ -16,10 +17,11 @@ use crate::spec::{IfName, Target};
 
 /// List, renew, keep and release DHCP leases
 ///
-/// The kernel removes an address when its lease ends. `hold` renews the lease in time, applies
-/// changes from the server, and releases the lease when the container ends, or on SIGINT or
-/// SIGTERM. `netpipe attach --hold` does the same right after an attach. `netpipe check --repair`
-/// requests an ended lease again, with the same address first, and restarts a background process.
+/// The kernel removes an address when its lease ends. A running agent renews every lease in time, and
+/// applies changes from the server. `hold` does that for one attachment without the agent, and
+/// releases the lease when the container ends, or on SIGINT or SIGTERM. `netpipe attach --hold` does
+/// the same right after an attach. `netpipe check --repair` requests an ended lease again, with the
+/// same address first, and restarts a background process.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -132,9 +134,9 @@ pub fn keep(ctx: &Context, out: &Output, owner: &Owner, manner: Manner) -> Resul
     let end = hold::hold(ctx, owner, &|text| out.line(text))?;
     let shown = json!({ "target": target.to_string(), "ifname": ifname, "end": end });
     let why = match end {
-        hold::End::Gone => "its target is gone",
-        hold::End::Detached => "it was detached",
-        hold::End::Stopped => "stopped",
+        End::Gone => "its target is gone",
+        End::Detached => "it was detached",
+        End::Stopped => "stopped",
     };
     out.both(&shown, &format!("ended: {target} {ifname}: {why}"));
     Ok(())
@@ -155,7 +157,7 @@ fn list(ctx: &Context, out: &Output, target: Option<&Target>) -> Result<()> {
     let at = now();
     let (mut rows, mut lines) = (Vec::new(), Vec::new());
     for record in &records {
-        let holder = hold::holder(ctx, &record.owner);
+        let holder = hold::renewer(ctx, record);
         let (target, ifname) = (record.owner.target.to_string(), &record.owner.ifname);
         let line = |kind: LeaseKind, lease: Option<&Lease>| {
             let left = lease.map(|lease| left(lease.left(at), out));

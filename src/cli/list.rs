@@ -9,6 +9,7 @@ use super::view::{AttachmentView, listed};
 use crate::error::Result;
 use crate::observe::list::{self, Kernel, Listed};
 use crate::ops::Context;
+use crate::registry::lease::now;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::Target;
 
@@ -61,11 +62,16 @@ fn cells(record: &AttachmentRecord, kernel: Kernel, out: &Output) -> Vec<String>
         Kernel::Up => Tone::Good,
         _ => Tone::Bad,
     };
+    let addresses = record.own_addresses().into_iter();
+    let addresses = addresses.map(|ip| match record.leasing.has_ended(&ip, now()) {
+        true => out.toned(Tone::Bad, &format!("{ip}(expired)")),
+        false => ip.to_string(),
+    });
     vec![
         record.owner.target.to_string(),
         record.owner.ifname.to_string(),
         record.plug(),
-        listed(record.own_addresses()),
+        listed(addresses),
         listed(&record.network),
         state,
         out.toned(tone, kernel.word()),

@@ -48,7 +48,7 @@ pub(super) fn of(found: Found) -> Objects {
 }
 
 /// Whether all drift comes from `dhcp release`. A lease that has merely expired stays in the record,
-/// and one that a background process holds is to be there at all times.
+/// and one that is held is to be there at all times.
 fn is_released(record: &AttachmentRecord, drift: &[Drift]) -> bool {
     let leasing = &record.leasing;
     let is_given_back = |one: &Drift| match one {
@@ -168,7 +168,7 @@ impl Object for Attachment {
             let database = record.ovs_db.clone();
             all.extend(Topic::switch(database.unwrap_or_else(|| ctx.ovs_db())));
         }
-        if record.leasing.held {
+        if !record.leasing.asks.is_empty() {
             all.push(Topic::File(hold::lock_file(ctx, &record.owner)));
         }
         all

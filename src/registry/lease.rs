@@ -128,7 +128,8 @@ pub struct Leasing {
     pub told: DhcpOptions,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub leases: Vec<Lease>,
-    /// Whether a process in the background is to renew them, after a restart too.
+    /// Whether they are to be there at all times, after a restart too. Without an agent, a process in
+    /// the background renews them.
     #[serde(skip_serializing_if = "is_false", default)]
     pub held: bool,
     /// Whether the check for other users of an address is off, of one that a server gave or that a
@@ -144,6 +145,28 @@ fn is_false(flag: &bool) -> bool {
 impl Leasing {
     pub fn is_none(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// Whether `dhcp release` has given them back. A lease that has merely expired stays in the record.
+    pub fn is_released(&self) -> bool {
+        !self.held && self.leases.iter().all(|one| one.kind == LeaseKind::Slaac)
+    }
+
+    /// Whether a server has to be asked from time to time. The kernel follows routers by itself.
+    pub fn needs_renewal(&self) -> bool {
+        self.asks.iter().any(|kind| *kind != LeaseKind::Slaac) && !self.is_released()
+    }
+
+    /// Whether an address is lost unless its lease is renewed.
+    pub fn can_run_out(&self) -> bool {
+        let ends = |one: &Lease| one.kind != LeaseKind::Slaac && one.seconds != FOREVER;
+        self.leases.iter().any(ends)
+    }
+
+    /// Whether this address had a lease that has run out, so that the kernel has removed it.
+    pub fn has_ended(&self, address: &IpNetwork, at: u64) -> bool {
+        let mut own = self.leases.iter().filter(|one| one.address == *address);
+        own.any(|one| one.kind != LeaseKind::Slaac && one.is_over(at))
     }
 
     pub fn asks_v4(&self) -> bool {
@@ -184,7 +207,24 @@ impl AttachmentRecord {
 
 #[cfg(test)]
 mod tests {
-    use super::{FOREVER, Lease, LeaseKind};
+    use super::{FOREVER, Lease, LeaseKind, Leasing};
+
+    #[test]
+    fn only_leases_of_servers_that_were_not_given_back_are_renewed() {
+        let leasing = |kind: &str, has_lease: bool, held: bool| -> Leasing {
+            let lease = serde_json::json!({
+                "kind": kind, "address": "10.0.0.5/24", "client": "", "obtained": 1000,
+                "seconds": 60, "renew": 30, "rebind": 52,
+            });
+            let leases = Vec::from_iter(has_lease.then_some(lease));
+            let all = serde_json::json!({ "asks": [kind], "leases": leases, "held": held });
+            serde_json::from_value(all).unwrap()
+        };
+        assert!(leasing("dhcp", true, false).needs_renewal());
+        assert!(leasing("dhcp6", false, true).needs_renewal());
+        assert!(!leasing("dhcp", false, false).needs_renewal());
+        assert!(!leasing("slaac", true, true).needs_renewal());
+    }
 
     #[test]
     fn a_lease_ends_when_its_seconds_are_over() {

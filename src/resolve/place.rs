@@ -13,7 +13,7 @@ use crate::spec::{NETNS_DIR, Target};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::netns::{Netns, PinnedProcess};
 use crate::sys::signal::Interrupt;
-use crate::sys::watch;
+use crate::sys::{elsewhere, watch};
 
 #[derive(Debug, Clone, Default)]
 pub struct Wait {
@@ -145,6 +145,18 @@ impl Place {
             sandbox: Some(found.target),
             ..found
         })
+    }
+
+    /// The place of a container whose namespace has this cookie, by that namespace's name or first process.
+    pub fn by_cookie(target: &Target, cookie: u64) -> Option<Self> {
+        let path = elsewhere::by_cookie().remove(&cookie)?;
+        let process = path.strip_prefix("/proc").ok();
+        let sandbox = match process.and_then(|rest| rest.iter().next()) {
+            Some(pid) => Target::Pid(pid.to_str()?.parse().ok()?),
+            None => Target::Path(path),
+        };
+        let place = Self::in_sandbox(target, &sandbox, &Wait::default()).ok()?;
+        (place.netns.cookie().ok()? == cookie).then_some(place)
     }
 
     /// The host itself, for a link that its engine moves into the container.

@@ -85,7 +85,13 @@ pub fn try_take_own(state_dir: &Path, class: &str, name: &str) -> Result<Option<
                 write!(&*held, "{}", std::process::id()).or_failed(cannot)?;
                 return Ok(Some(OwnLock { _held: held, path }));
             }
-            Err((_, Errno::EWOULDBLOCK)) => return Ok(None),
+            // Whoever only asks for the holder has a shared lock, and that for a moment.
+            Err((file, Errno::EWOULDBLOCK)) => {
+                match Flock::lock(file, FlockArg::LockSharedNonblock) {
+                    Ok(_) => std::thread::yield_now(),
+                    Err(_) => return Ok(None),
+                }
+            }
             Err((_, errno)) => return Err(refused(&path, errno)),
         }
     }

@@ -11,7 +11,6 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 
 use nix::sys::signal::{SigSet, SigmaskHow};
-use nix::sys::wait::{WaitPidFlag, waitpid};
 
 /// Becomes another program (execvp(3)), with the signals as a program expects them: the
 /// runtime ignores SIGPIPE, and what is ignored would stay so. Returns only if it fails.
@@ -44,13 +43,6 @@ pub fn start_again(
         command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(Into::into));
     }
     command.spawn()
-}
-
-/// Lets go of the processes that this one started and that have ended since.
-pub fn forget_ended() {
-    while matches!(waitpid(None, Some(WaitPidFlag::WNOHANG)), Ok(status) if status.pid().is_some())
-    {
-    }
 }
 
 /// Whether a process listens at a Unix socket whose path ends so, which others may have open too; none

@@ -76,13 +76,17 @@ const OTHERS: u64 = 256;
 /// How old the text of a file may be that hardly ever changes.
 const SELDOM: Duration = Duration::from_mins(1);
 
+/// Raises the limit of open files as far as this process may, and returns it.
+pub fn raise_limit() -> u64 {
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default();
+    let raised = setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok();
+    if raised { hard } else { soft }
+}
+
 impl Files {
     /// Keeps them open, as many as this process may have.
     pub fn keeping() -> Self {
-        let allowed = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default();
-        let (soft, hard) = allowed;
-        let raised = setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok();
-        let most = if raised { hard } else { soft };
+        let most = raise_limit();
         Self {
             most: usize::try_from(most.saturating_sub(OTHERS)).unwrap_or(usize::MAX),
             ..Self::default()

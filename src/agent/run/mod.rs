@@ -25,9 +25,6 @@ pub trait Runner<K> {
     fn run(&self, key: K) -> impl Future<Output = (Self::Subject, Outcome)>;
 
     fn notice(&self, key: K, subject: Self::Subject, notice: Notice);
-
-    /// Called whenever the last running key has finished.
-    fn idle(&self);
 }
 
 /// Runs keys until it is stopped, and then waits for those that have begun.
@@ -58,9 +55,6 @@ pub async fn run<K: Ranked>(
             Some(((subject, outcome), key)) = running.next() => {
                 if let Some(notice) = queue.finish(&key, outcome, Instant::now()) {
                     runner.notice(key, subject, notice);
-                }
-                if running.is_empty() {
-                    runner.idle();
                 }
             }
             count = messages.recv_many(&mut inbox, usize::MAX) => if count == 0 {

@@ -60,8 +60,6 @@ impl Runner<Key> for Scene {
     fn notice(&self, _key: Key, (): (), notice: Notice) {
         self.notices.borrow_mut().push(notice);
     }
-
-    fn idle(&self) {}
 }
 
 impl Scene {

@@ -1,6 +1,7 @@
 //! The work behind each key. It runs on a thread of its own, with a context of its own.
 
 mod docker;
+mod leases;
 mod object;
 mod presence;
 mod services;
@@ -30,7 +31,6 @@ use crate::ops::setup::devices;
 use crate::reconcile::{Id, Kind, Topic};
 use crate::registry::lease::now;
 use crate::resolve::awake;
-use crate::sys::process;
 use crate::sys::signal::Interrupt;
 
 /// The interval of full passes. They find the changes for which the kernel sends no event.
@@ -58,6 +58,7 @@ pub struct Memory {
     /// Since when the containers of these attachments are gone.
     gone: Mutex<BTreeMap<Id, Instant>>,
     docker: docker::Memory,
+    leases: leases::Memory,
     services: services::Memory,
     presence: presence::Presence,
 }
@@ -76,18 +77,15 @@ impl Runner<Key> for Arc<Work> {
     fn notice(&self, key: Key, subject: Subject, notice: Notice) {
         self.reporter.notice(key, &subject, notice);
     }
-
-    // While a key runs, it may be waiting for a child process of its own.
-    fn idle(&self) {
-        process::forget_ended();
-    }
 }
 
 fn subject(key: &Key) -> Subject {
     match key {
         Key::All | Key::Kind(_) | Key::Store | Key::Presence => Subject::new("store", "store"),
         Key::Settings => Subject::new("settings", "settings"),
-        Key::Object(id) => Subject::new(id.kind.word(), String::from_utf8_lossy(&id.key)),
+        Key::Object(id) | Key::Leases(id) => {
+            Subject::new(id.kind.word(), String::from_utf8_lossy(&id.key))
+        }
         Key::Engine(socket) | Key::Connected(socket) | Key::Services(socket) => {
             Subject::new("engine", format!("engine {}", socket.display()))
         }
@@ -109,6 +107,7 @@ impl Work {
             Key::Kind(kind) => self.list(*kind),
             Key::Object(id) => object::reconcile(self, id, &mut subject),
             Key::Settings => settings::follow(self),
+            Key::Leases(id) => leases::assign(self, id, &mut subject),
             Key::Store => self.catch_up(),
             Key::Engine(socket) => docker::engine(self, socket),
             Key::Connected(socket) => docker::connected(self, socket),

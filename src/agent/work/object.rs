@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use super::{Work, docker, real};
+use super::{Work, docker, leases, real};
 use crate::agent::inbox::{GRACE, Key, locked};
 use crate::agent::queue::{GATHER, Outcome};
 use crate::agent::status::Subject;
@@ -58,7 +58,7 @@ fn action(diff: &Diff, record: Option<&AttachmentRecord>, boot_id: &str) -> Opti
 }
 
 /// The engines that have to be asked about an attachment.
-fn engines(ctx: &Context, record: &AttachmentRecord) -> Vec<PathBuf> {
+pub(super) fn engines(ctx: &Context, record: &AttachmentRecord) -> Vec<PathBuf> {
     let mut ends: Vec<_> = record.far().into_iter().chain([record.clone()]).collect();
     ends.retain(|end| is_container(end) && (end.sandbox.is_none() || network::is_dockers(end)));
     let default = || ctx.engine().map(|one| one.address()).unwrap_or_default();
@@ -94,10 +94,12 @@ pub(super) fn reconcile(work: &Work, id: &Id, subject: &mut Subject) -> Result<O
     let reader = work.reader(None)?;
     let Some(object) = id.find(&reader)? else {
         work.inbox.unsubscribe(&key);
+        leases::notice(work, id, None);
         return Ok(Outcome::Done);
     };
     subject.label = object.label();
     work.subscribe(key, object.topics(&reader));
+    leases::notice(work, id, object.attachment());
     let mut engines = Vec::new();
     if let Some(record) = object.attachment() {
         subject.owner = Some(record.owner.clone());

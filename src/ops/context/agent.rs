@@ -11,6 +11,7 @@ use super::pause::Pause;
 use crate::error::{Context, Error, Result};
 use crate::registry::lease::now;
 use crate::registry::record::Owner;
+use crate::sys::lock::{self, OwnLock};
 
 /// An agent of an earlier release sends fewer fields.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -93,6 +94,19 @@ impl Event {
             ..Self::new(what, detail)
         }
     }
+}
+
+/// The class and the name of the agent's lock.
+const LOCK: &str = "agent";
+
+/// Takes the lock that the agent has while it runs; none if another one has it.
+pub fn claim(state_dir: &Path) -> Result<Option<OwnLock>> {
+    lock::try_take_own(state_dir, LOCK, LOCK)
+}
+
+/// The process id of the running agent. The agent is not asked, so this never waits.
+pub fn process(state_dir: &Path) -> Option<u32> {
+    lock::holder(state_dir, LOCK, LOCK)?.trim().parse().ok()
 }
 
 pub fn socket(state_dir: &Path) -> PathBuf {

@@ -78,6 +78,10 @@ impl<'a> Agent<'a> {
         self.awaits_more(before, "repaired", MARK);
     }
 
+    pub fn pid(&self) -> u64 {
+        self.process.id().into()
+    }
+
     /// Its events so far.
     pub fn events(&self) -> Vec<Value> {
         let lines = self.lines.lock().unwrap();

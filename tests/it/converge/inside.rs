@@ -1,8 +1,7 @@
 //! Damage inside a container, of which the host's own namespace tells nothing.
 
 use super::agent::Agent;
-use super::{Leased, holder, undoes, until, wired};
-use crate::dhcp::server::{Lan, Script, gives, good};
+use super::{undoes, wired};
 use crate::support::{Host, needs};
 
 /// Claims that the agent undoes each of these commands in a container that was attached with these words.
@@ -107,24 +106,4 @@ fn a_link_that_was_attached_after_the_agents_start_is_looked_after() {
             "ip -n db link del eth1",
         ],
     );
-}
-
-#[test]
-fn a_killed_lease_holder_comes_back() {
-    let Lan { host, srv, .. } = Lan::new();
-    let _server = Script::start(&srv, gives([10, 9, 0, 70], good(3600)));
-    host.netpipe("attach netns:blue br0 dhcp --hold=background")
-        .status(0);
-    let _leased = Leased(&host, "netns:blue");
-    let _agent = Agent::settled(&host);
-    // The second one is the agent's own child.
-    for _ in 0..2 {
-        let killed = holder(&host).unwrap();
-        host.sh(&format!("kill -9 {killed}"));
-        until("no other holder", || match holder(&host) {
-            Some(other) if other != killed => Ok(()),
-            other => Err(other),
-        });
-    }
-    host.netpipe("check").status(0);
 }

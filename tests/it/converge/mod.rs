@@ -14,6 +14,7 @@ mod pause;
 mod problems;
 mod random;
 mod reads;
+mod renewal;
 mod settings;
 mod slow;
 

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::server::{
-    ACK, DECLINE, DISCOVER, Lan, NAK, OFFER, RELEASE, REQUEST, Script, gives, good, option,
+    ACK, DECLINE, DISCOVER, Lan, NAK, OFFER, RELEASE, REQUEST, Script, UNRENEWED, gives, good,
+    option,
 };
 
 const RANGE: &str = "--dhcp-range=10.9.0.50,10.9.0.60,120";
@@ -24,7 +25,7 @@ fn an_attach_asks_udhcpd_and_applies_what_it_gives() {
     before.assert_same(&lan.host.snapshot());
     lan.netpipe("attach netns:blue br0 dhcp")
         .status(0)
-        .stderr("")
+        .stderr(UNRENEWED)
         .stdout_has("attached: netns:blue eth1 in br0 with 10.9.0.2");
     server.awaits("sending ACK");
     let leases = lan.leases();
@@ -114,7 +115,7 @@ fn classless_routes_come_before_the_router() {
     let _server = lan.dnsmasq(&format!("{RANGE} {routes} --dhcp-option=3,10.9.0.1"));
     lan.netpipe("attach netns:blue br0 dhcp")
         .status(0)
-        .stderr("");
+        .stderr(UNRENEWED);
     let shown = lan.blue.sh("ip route");
     assert!(shown.contains("default via 10.9.0.2 dev eth1"), "{shown}");
     assert!(

@@ -1,6 +1,6 @@
 //! DHCPv6 and addresses of advertised prefixes.
 
-use super::server::Lan;
+use super::server::{Lan, UNRENEWED};
 
 const STATEFUL: &str = "--dhcp-range=fd09::100,fd09::200,64,120 --enable-ra \
     --ra-param=eth0,10,300 --dhcp-option=option6:dns-server,[fd09::53]";
@@ -13,7 +13,7 @@ fn a_dhcpv6_server_gives_an_address_and_gets_it_back() {
     let server = lan.dnsmasq(STATEFUL);
     lan.netpipe("attach netns:blue br0 dhcp6")
         .status(0)
-        .stderr("")
+        .stderr(UNRENEWED)
         .stdout_has("with fd09::");
     let leases = lan.leases();
     assert_eq!(leases[0]["kind"], "dhcp6");

@@ -1,6 +1,6 @@
 //! Routes and gateways of the user's own in a subnet that only a lease tells.
 
-use super::server::{Lan, RELEASE, Script, gives, good, option};
+use super::server::{Lan, RELEASE, Script, UNRENEWED, gives, good, option};
 
 const OWN: &str = "attach netns:blue br0 dhcp --gateway 10.9.0.2 \
                    --route 10.50.0.0/16,via=10.9.0.20 --dhcp-timeout 5";
@@ -31,7 +31,7 @@ fn own_routes_come_with_the_lease_and_go_with_it() {
         .status(0)
         .stdout_has("default via 10.9.0.2")
         .stdout_has("10.50.0.0/16 via 10.9.0.20");
-    lan.netpipe(OWN).status(0).stderr("");
+    lan.netpipe(OWN).status(0).stderr(UNRENEWED);
     assert_own(&lan);
     lan.netpipe(OWN).status(0).stdout_has("unchanged");
     lan.netpipe("dhcp renew netns:blue").status(0).stderr("");

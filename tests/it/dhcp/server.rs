@@ -351,3 +351,7 @@ pub fn gives(ip: [u8; 4], options: Vec<u8>) -> impl FnMut(&Asked) -> Vec<Vec<u8>
         _ => Vec::new(),
     }
 }
+
+/// All that an attach says on stderr if no agent runs.
+pub const UNRENEWED: &str = "warning: nobody renews the lease, because no agent runs: `netpipe setup` \
+    starts it; `netpipe dhcp hold` renews a lease without it\n";

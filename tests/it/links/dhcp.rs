@@ -1,7 +1,7 @@
 //! Leases on links that need the NIC's help, or a kernel that the running one is not.
 
 use super::nic_scene::scene;
-use crate::dhcp::server::dnsmasq;
+use crate::dhcp::server::{UNRENEWED, dnsmasq};
 use crate::support::needs;
 
 /// An ipvlan has the NIC's MAC, and gets no answer before it has an address.
@@ -16,10 +16,10 @@ fn an_ipvlan_asks_by_its_nic() {
     let before = host.snapshot();
     host.netpipe("attach netns:blue ipvlan:nic0 dhcp")
         .status(0)
-        .stderr("");
+        .stderr(UNRENEWED);
     host.netpipe("attach netns:red ipvlan:nic0 dhcp")
         .status(0)
-        .stderr("");
+        .stderr(UNRENEWED);
     let of = |name: &str| {
         let leases = host.netpipe(format!("dhcp list netns:{name} --json"));
         leases.status(0).json()[0]["address"].clone()
@@ -45,7 +45,7 @@ fn a_macvlan_gets_an_address_of_the_lan() {
     let server = dnsmasq(&host, &lan, "--dhcp-range=10.0.0.50,10.0.0.60,120");
     host.netpipe("attach netns:blue nic0 dhcp")
         .status(0)
-        .stderr("");
+        .stderr(UNRENEWED);
     assert!(blue.comes_to_reach("10.0.0.1"));
     host.netpipe("check").status(0);
     host.netpipe("detach netns:blue").status(0).stderr("");

@@ -1,6 +1,7 @@
 //! Addresses from DHCP and SLAAC: requested during an attach, renewed, and released.
 
 pub mod hold;
+pub mod holding;
 pub mod judge;
 mod taken;
 
@@ -365,13 +366,17 @@ fn linked(ctx: &Context, record: &AttachmentRecord, target_state: TargetState) -
     Ok(*place)
 }
 
-fn running_record(ctx: &Context, owner: &Owner) -> Result<(Place, AttachmentRecord)> {
-    let record = recorded(ctx, owner)?;
-    let place = linked(ctx, &record, target_state::of(ctx, &record)?)?;
-    Ok((place, record))
+/// Records whether the leases are to be there at all times. The caller holds the target's lock.
+fn set_held(ctx: &Context, record: &AttachmentRecord, held: bool) -> Result<AttachmentRecord> {
+    let mut after = record.clone();
+    after.leasing.held = held;
+    if after != *record {
+        ctx.registry()?.update(record, &after)?;
+    }
+    Ok(after)
 }
 
-/// Like [`running_record`], under the locks of the attachment's ends.
+/// An attachment's place and record, under the locks of its ends.
 fn locked_record(
     ctx: &Context,
     owner: &Owner,
@@ -412,11 +417,10 @@ pub fn release_all(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
         || {
             if let Some(pid) = hold::holder(ctx, owner) {
                 return Err(Error::conflict(format!("process {pid} renews them"))
-                    .hint(format!("`kill {pid}` stops it, and it then releases them"))
-.hint("the agent restarts one of --hold=background; `netpipe detach` releases them for good"));
+                    .hint(format!("`kill {pid}` stops it, and it then releases them")));
             }
             let (place, record, _locks) = locked_record(ctx, owner)?;
-            release_at(ctx, &place, &record)
+            release_at(ctx, &place, &set_held(ctx, &record, false)?)
         },
     )
 }

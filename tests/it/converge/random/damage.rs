@@ -76,9 +76,9 @@ pub fn all(scene: &Scene<'_>) -> Vec<String> {
     all.push(format!("ip link del {shim}"));
     all.push(format!("ip link set {shim} down"));
     all.push(format!("rm {}", scene.devices.display()));
+    // Once the agent has taken its place, nobody has this lock.
     all.push(format!(
-        "kill -9 $({} --state-dir {} --host-name h1 dhcp list --json | jq .[0].holder)",
-        env!("CARGO_BIN_EXE_netpipe"),
+        "for file in {}/locks/hold-*; do [ ! -e $file ] || flock -ns $file true || kill -9 $(cat $file); done",
         scene.host.state_dir().display()
     ));
     if scene.is_shaped {

@@ -1,0 +1,113 @@
+//! A running agent renews every lease.
+
+use nix::sys::signal::Signal;
+
+use super::agent::Agent;
+use super::{Leased, holder, until};
+use crate::dhcp::server::{Lan, NAK, RELEASE, REQUEST, Script, UNRENEWED, gives, good, option};
+use crate::support::Host;
+
+const FIRST: [u8; 4] = [10, 9, 0, 70];
+
+/// Waits for a request that extends the lease of an address: the repair of an expired one has no address.
+fn renews(server: &Script, address: [u8; 4]) {
+    while server.awaits(REQUEST).ciaddr.octets() != address {}
+}
+
+#[track_caller]
+fn until_lease(host: &Host, address: &str, seconds: u32) {
+    until("no such lease", || {
+        let all = host.netpipe("dhcp list --json").status(0).json();
+        let is_it = all[0]["address"] == address && all[0]["seconds"] == seconds;
+        is_it.then_some(()).ok_or(all)
+    });
+}
+
+#[test]
+fn a_lease_outlasts_agents_a_pause_and_a_refusal() {
+    let Lan { host, srv, .. } = Lan::new();
+    let server = Script::start(&srv, gives(FIRST, good(8)));
+    let agent = Agent::start(&host);
+    host.netpipe("attach netns:blue br0 dhcp")
+        .status(0)
+        .stderr("");
+    assert_eq!(holder(&host), Some(agent.pid()));
+    host.netpipe("agent pause").status(0);
+    renews(&server, FIRST);
+    drop(agent);
+    assert_eq!(holder(&host), None);
+    host.netpipe("agent resume").status(0);
+    let agent = Agent::start(&host);
+    server.now(gives(FIRST, good(9)));
+    until_lease(&host, "10.9.0.70/24", 9);
+
+    // Only the second request for another address is answered.
+    let (mut other, mut is_late) = (gives([10, 9, 0, 80], good(600)), false);
+    server.now(move |asked| match asked.kind {
+        REQUEST if asked.ciaddr.octets() == FIRST => {
+            vec![asked.reply(NAK, [0; 4].into(), &option(54, &[10, 9, 0, 1]))]
+        }
+        _ if !std::mem::replace(&mut is_late, true) => Vec::new(),
+        _ => other(asked),
+    });
+    until_lease(&host, "10.9.0.80/24", 600);
+    host.netpipe("dhcp release netns:blue").status(0);
+    assert_eq!(holder(&host), None);
+    agent.awaits_no_problem();
+}
+
+#[test]
+fn the_agent_takes_the_place_of_a_holder_and_gives_it_up_for_one() {
+    let lan = Lan::new();
+    let host = &lan.host;
+    let server = Script::start(&lan.srv, gives(FIRST, good(600)));
+    lan.netpipe("attach netns:blue br0 dhcp --hold=background")
+        .status(0);
+    let _leased = Leased(host, "netns:blue");
+    let agent = Agent::settled(host);
+    let process = holder(host).unwrap();
+    assert_ne!(process, agent.pid());
+    server.now(gives(FIRST, good(8)));
+    lan.netpipe("dhcp renew netns:blue").status(0);
+    host.sh(&format!("kill -9 {process}"));
+    server.now(gives(FIRST, good(601)));
+    until_lease(host, "10.9.0.70/24", 601);
+    assert_eq!(holder(host), Some(agent.pid()));
+    lan.netpipe("check").status(0);
+    let children = format!("cat /proc/{}/task/*/children || true", agent.pid());
+    until("the agent has children", || {
+        let all = host.sh(&children);
+        all.trim().is_empty().then_some(()).ok_or(all)
+    });
+
+    let held = lan.start("dhcp hold netns:blue");
+    held.awaits("holding");
+    assert_ne!(holder(host), Some(agent.pid()));
+    server.now(gives(FIRST, good(602)));
+    held.signal(Signal::SIGTERM);
+    held.ends(0);
+    server.awaits(RELEASE);
+    until_lease(host, "10.9.0.70/24", 602);
+    // Its thread gives a held lease back when the target ends.
+    agent.settle();
+    host.sh("rm /run/netns/blue");
+    server.awaits(RELEASE);
+}
+
+#[test]
+fn without_an_agent_the_attach_warns_and_the_list_shows_the_end() {
+    let lan = Lan::new();
+    let _server = Script::start(&lan.srv, gives(FIRST, good(6)));
+    let file = lan.host.directory().join("lan.yaml");
+    let topology =
+        "{version: 1, name: lan, attachments: {'netns:blue': [{link: br0, address: dhcp}]}}";
+    std::fs::write(&file, topology).unwrap();
+    lan.netpipe(&format!("apply -f {}", file.display()))
+        .status(0)
+        .stderr(UNRENEWED);
+    until("it has not expired", || {
+        let list = lan.netpipe("list").status(0).out;
+        let has_expired = list.contains("10.9.0.70/24(expired)");
+        has_expired.then_some(()).ok_or(list)
+    });
+}
