@@ -17,10 +17,13 @@ fn main() {
     if !wanted() {
         return;
     }
-    if env::var("PROFILE").is_ok_and(|profile| profile == "debug") {
+    let is_debug = env::var("PROFILE").is_ok_and(|profile| profile == "debug");
+    if is_debug {
         // The tests run it thousands of times, and relocating itself is a third of a short run.
         println!("cargo::rustc-link-arg-bins=-no-pie");
-    } else if prepare().is_none() {
+    }
+    // The example `static` is the program that the tests of the package take.
+    if prepare(if is_debug { "examples" } else { "bins" }).is_none() {
         println!(
             "cargo::warning=no static C library (libc6-dev): the program is linked dynamically"
         );
@@ -35,8 +38,8 @@ fn wanted() -> bool {
         && env::var_os("NETPIPE_DYNAMIC").is_none()
 }
 
-/// Makes the linker scripts; none if a library is missing.
-fn prepare() -> Option<()> {
+/// Makes the linker scripts, and has this kind of targets linked with them; none if a library is missing.
+fn prepare(targets: &str) -> Option<()> {
     let directory = PathBuf::from(env::var_os("OUT_DIR")?).join("static");
     let [c, m, eh, gcc] = ["libc.a", "libm.a", "libgcc_eh.a", "libgcc.a"].map(archive);
     let (c, m, eh, gcc) = (c?, m?, eh?, gcc?);
@@ -46,10 +49,10 @@ fn prepare() -> Option<()> {
         ("gcc_s", vec![&eh, &gcc, &c]),
     ];
     scripts(&directory, &libraries).ok()?;
-    println!("cargo::rustc-link-arg-bins=-L{}", directory.display());
-    println!("cargo::rustc-link-arg-bins=-static-pie");
+    println!("cargo::rustc-link-arg-{targets}=-L{}", directory.display());
+    println!("cargo::rustc-link-arg-{targets}=-static-pie");
     // A table of the places to relocate that is a tenth as long.
-    println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
+    println!("cargo::rustc-link-arg-{targets}=-Wl,-z,pack-relative-relocs");
     Some(())
 }
 
