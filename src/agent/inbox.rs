@@ -25,7 +25,7 @@ pub enum Key {
     Object(Id),
     /// Whether the settings are still those that the agent started with.
     Settings,
-    /// Who renews the DHCP leases of an attachment.
+    /// The thread that renews the DHCP leases of an attachment.
     Leases(Id),
     /// Whether the store answers, and has what was changed while it did not.
     Store,

@@ -25,6 +25,7 @@ use crate::error::{Context as _, Error, Result};
 use crate::ops::context::agent::{self, Event};
 use crate::ops::context::{HostOptions, Settings};
 use crate::resolve::endpoint;
+use crate::sys::process;
 use crate::sys::signal::Interrupt;
 use inbox::{Inbox, Key};
 use status::Reporter;
@@ -43,6 +44,7 @@ pub fn run(
     let _only = agent::claim(&settings.state_dir)?.ok_or_else(|| {
         Error::conflict("another agent runs on this host").hint("netpipe agent status")
     })?;
+    process::stay();
     let cache = settings.start_cache()?;
     let host = settings.context(Interrupt::default())?.host;
     let engines = endpoint::all(settings.engine.as_deref())?;

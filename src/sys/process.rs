@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use nix::sys::signal::{SigSet, SigmaskHow};
@@ -104,6 +105,9 @@ fn keep_descriptors() -> std::io::Result<()> {
 /// absence is an error, and with every signal blocked nothing interrupts the sleep, nor does
 /// a handler of ours run in the child.
 pub fn close_in_background(sockets: Vec<OwnedFd>) {
+    if STAYS.load(Ordering::Relaxed) {
+        return drop(std::thread::Builder::new().spawn(move || drop(sockets)));
+    }
     let numbers = || sockets.iter().map(AsRawFd::as_raw_fd);
     let (Some(lowest), Some(highest)) = (numbers().min(), numbers().max()) else {
         return;
@@ -120,6 +124,14 @@ pub fn close_in_background(sockets: Vec<OwnedFd>) {
     }
     // The child has its own table of descriptors; these are the parent's.
     drop(sockets);
+}
+
+static STAYS: AtomicBool = AtomicBool::new(false);
+
+/// Says that this process runs for long. A thread closes its spent sockets then, because a child would
+/// stay as a zombie.
+pub fn stay() {
+    STAYS.store(true, Ordering::Relaxed);
 }
 
 /// The children at work or done, with the stacks they run on. Each stays in its place, where

@@ -7,14 +7,14 @@ use std::os::unix::net::UnixStream;
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 
-use super::{Work, object};
+use super::Work;
 use crate::agent::inbox::{Key, locked};
 use crate::agent::queue::{GATHER, Outcome};
 use crate::agent::status::Subject;
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::attachment::dhcp::hold;
-use crate::ops::attachment::dhcp::holding::{Holder, Holding, without_engine};
+use crate::ops::attachment::dhcp::holding::{Holder, Holding, needs_engine, without_engine};
 use crate::ops::context::agent::{Event, What};
 use crate::ops::targets::target_state::{self, TargetState};
 use crate::reconcile::Id;
@@ -82,8 +82,8 @@ fn place(work: &Work, ctx: &Context, record: &AttachmentRecord) -> Result<Option
     if record.is_unfinished() {
         return Ok(None);
     }
-    let engines = object::engines(ctx, record);
-    let may_ask = engines.iter().all(|socket| work.answers(socket));
+    let answers = |socket: &String| work.answers(socket.as_ref());
+    let may_ask = !needs_engine(record) || record.engine.as_ref().is_some_and(answers);
     let place = match may_ask.then(|| target_state::of(ctx, record)) {
         Some(Ok(TargetState::Here(place))) => Some(*place),
         Some(Ok(_)) => None,

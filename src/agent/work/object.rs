@@ -58,7 +58,7 @@ fn action(diff: &Diff, record: Option<&AttachmentRecord>, boot_id: &str) -> Opti
 }
 
 /// The engines that have to be asked about an attachment.
-pub(super) fn engines(ctx: &Context, record: &AttachmentRecord) -> Vec<PathBuf> {
+fn engines(ctx: &Context, record: &AttachmentRecord) -> Vec<PathBuf> {
     let mut ends: Vec<_> = record.far().into_iter().chain([record.clone()]).collect();
     ends.retain(|end| is_container(end) && (end.sandbox.is_none() || network::is_dockers(end)));
     let default = || ctx.engine().map(|one| one.address()).unwrap_or_default();

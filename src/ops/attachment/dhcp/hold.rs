@@ -1,4 +1,4 @@
-//! Who renews an attachment's leases: a process of its own if there is one, and otherwise the agent.
+//! The holder of an attachment's leases: a process of its own if there is one, and otherwise the agent.
 
 use std::ffi::OsString;
 use std::io::{BufRead, BufReader, Read};
@@ -73,6 +73,7 @@ pub fn hold(ctx: &Context, owner: &Owner, tell: &dyn Fn(&str)) -> Result<End> {
     let doing = format!("cannot hold the leases of `{}`", owner.target);
     while_doing(&doing, || {
         let _claim = claim(ctx, owner)?;
+        process::stay();
         let record = recorded(ctx, owner)?;
         Holding::start(ctx, Holder::Process, place(ctx, &record)?, record)?.run(ctx, tell)
     })

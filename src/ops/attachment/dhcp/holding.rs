@@ -42,15 +42,18 @@ pub enum Holder {
     Agent(UnixStream),
 }
 
+/// Whether the usual way to an attachment's namespace is to ask an engine.
+pub fn needs_engine(record: &AttachmentRecord) -> bool {
+    matches!(record.owner.target, Target::Container(_)) && record.sandbox.is_none()
+}
+
 /// A container's place, found by the cookie of its namespace. Its engine may have no socket, or keep the
 /// container locked while it starts.
 pub fn without_engine(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Place>> {
-    let target = &record.owner.target;
-    let is_engines = matches!(target, Target::Container(_)) && record.sandbox.is_none();
-    if !is_engines || record.boot_id != ctx.boot_id()? || record.is_unfinished() {
+    if !needs_engine(record) || record.boot_id != ctx.boot_id()? || record.is_unfinished() {
         return Ok(None);
     }
-    Ok(Place::by_cookie(target, record.netns_cookie))
+    Ok(Place::by_cookie(&record.owner.target, record.netns_cookie))
 }
 
 /// The state of a running holder.
