@@ -10,4 +10,5 @@ mod machine;
 mod run;
 
 mod harness;
+mod leases;
 mod units;
