@@ -110,13 +110,16 @@ impl<'a> Scene<'a> {
 
     #[track_caller]
     pub fn snapshot(&self) -> Snapshot {
-        let mut snapshot = self.host.kernel();
+        // Its MAC depends on the attachment whose repair makes it, and two may be repaired at once.
+        let mut snapshot = self.host.kernel().without("ifname=\"br-auto\" ifalias");
         for (container, place) in &self.containers {
             snapshot.add_namespace(&container.name, place);
         }
         let mut add = |name: &str, text: String| {
             snapshot.add_lines(name, text.lines().map(Into::into).collect());
         };
+        let auto = "ip -o link show br-auto up | grep -oE 'mtu [0-9]+|alias .*'";
+        add("br-auto", self.host.try_sh(auto).out);
         let peers = "bridge fdb show dev vx0 | grep ^00:00:00:00:00:00 | sort";
         add("peers", self.host.try_sh(peers).out);
         // Lines are compared as sets, in which a rule that is there twice would not show.
