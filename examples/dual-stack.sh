@@ -2,6 +2,7 @@
 # dual-stack.sh [IMAGE]: a container with IPv4 and IPv6, the host on the same bridge as
 # its gateway, and a default route that comes back on detach; run as root.
 set -euo pipefail
+trap 'echo "${0##*/}: line $LINENO has failed with status $?: $BASH_COMMAND" >&2' ERR
 image=${1:-busybox}
 name=netpipe-ex-dual
 

@@ -2,6 +2,7 @@
 # two-containers.sh [IMAGE]: two containers on a bridge of their own, which they do not
 # share with Docker; run as root. Addresses come from a pool.
 set -euo pipefail
+trap 'echo "${0##*/}: line $LINENO has failed with status $?: $BASH_COMMAND" >&2' ERR
 image=${1:-busybox}
 names=(netpipe-ex-one netpipe-ex-two)
 

@@ -300,3 +300,51 @@ fn the_completions_are_those_of_this_program() {
     }
     checked_in("completions", &directory);
 }
+
+/// `set -e` alone ends a script without a word.
+#[test]
+fn every_script_says_why_it_ends() {
+    let mut silent = Vec::new();
+    for directory in ["scripts", "scripts/package.d", ".ci", "examples"] {
+        for entry in fs::read_dir(root().join(directory)).unwrap() {
+            let path = entry.unwrap().path();
+            let text = fs::read_to_string(&path).unwrap_or_default();
+            let mut lines = text.lines();
+            let is_shell = lines
+                .next()
+                .is_some_and(|line| line.starts_with("#!") && line.ends_with("sh"));
+            let is_trap = |line: &str| line.starts_with("trap '") && line.contains("$?");
+            if is_shell && text.to_lowercase().contains("\nset -e") && !lines.any(is_trap) {
+                silent.push(path);
+            }
+        }
+    }
+    assert!(
+        silent.is_empty(),
+        "source scripts/strict.bash first: {silent:#?}"
+    );
+
+    let run = |lines: &str| {
+        let mut bash = Command::new("bash");
+        let lines = format!(". scripts/strict.bash\n{lines}");
+        let ended = bash
+            .args(["-c", &lines, "it"])
+            .current_dir(root())
+            .output()
+            .unwrap();
+        (
+            ended.status.code(),
+            String::from_utf8(ended.stderr).unwrap(),
+        )
+    };
+    let (status, told) = run("f() { x=$(grep x /dev/null | cat); }; f");
+    assert_eq!((status, told.lines().count()), (Some(1), 1), "{told}");
+    assert!(
+        told.contains("failed with status 1: x=$(grep x /dev/null | cat)"),
+        "{told}"
+    );
+    assert_eq!(
+        run("x=$(false; echo); false || true"),
+        (Some(0), String::new())
+    );
+}
