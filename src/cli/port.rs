@@ -48,8 +48,8 @@ pub struct Place {
 Moving addresses:
   --take-address needs a bridge that netpipe created. The bridge gets the interface's MAC,
   addresses, settings for router advertisements, and routes of all tables. The host stays
-  reachable, and its connections survive. Configure the host's DHCP client for the bridge
-  afterwards; it gets the same address there.
+  reachable, and its connections survive. The host's network manager should configure the bridge
+  from then on: netpipe prints the commands that make it do so.
 
 Examples:
   netpipe bridge port add br0 eth0 --take-address --confirm 10

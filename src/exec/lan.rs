@@ -21,6 +21,11 @@ impl Executor<'_> {
             | LanStep::DelAddress { .. }
             | LanStep::AddRoute { .. }
             | LanStep::DelRoute { .. } => self.moved(step),
+            LanStep::RenewAddress { dev, address } => self
+                .index(Side::Host, dev)?
+                .and_then(|index| verbatim::replace_address(self.host, index, address))
+                .map(|()| true)
+                .map_err(|error| explain(step, error)),
             LanStep::SetMac { name, mac, .. } => link::set_mac(self.host, name, *mac)
                 .map(|()| true)
                 .map_err(|error| explain(step, error)),

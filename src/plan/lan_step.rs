@@ -21,6 +21,11 @@ pub enum LanStep {
         dev: IfName,
         address: VerbatimAddress,
     },
+    /// Gives an address a later end.
+    RenewAddress {
+        dev: IfName,
+        address: VerbatimAddress,
+    },
     /// Adds a route, before those of the same destination by other interfaces.
     AddRoute {
         dev: IfName,
@@ -96,7 +101,10 @@ impl LanStep {
             },
             Self::AddRules(rules) => Self::DelRules(rules),
             Self::DelRules(rules) => Self::AddRules(rules),
-            Self::RestoreMtu { .. } | Self::Confirm { .. } | Self::Announce { .. } => return None,
+            Self::RenewAddress { .. }
+            | Self::RestoreMtu { .. }
+            | Self::Confirm { .. }
+            | Self::Announce { .. } => return None,
         })
     }
 
@@ -105,6 +113,9 @@ impl LanStep {
         match self {
             Self::AddAddress { dev, address } => format!("ip address add {address} dev {dev}"),
             Self::DelAddress { dev, address } => format!("ip address del {} dev {dev}", address.ip),
+            Self::RenewAddress { dev, address } => {
+                format!("ip address replace {address} dev {dev}")
+            }
             Self::AddRoute { dev, route } => route_command("prepend", dev, route),
             Self::DelRoute { dev, route } => route_command("del", dev, route),
             Self::SetMac { name, mac, .. } => format!("ip link set {name} address {mac}"),

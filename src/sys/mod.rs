@@ -22,6 +22,7 @@ pub mod events;
 pub mod fdb;
 pub mod firewall;
 pub mod forwarding;
+pub mod glob;
 pub mod heap;
 pub mod host_note;
 pub mod inherited;

@@ -11,4 +11,5 @@ mod run;
 
 mod harness;
 mod leases;
+mod managers;
 mod units;

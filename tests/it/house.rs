@@ -149,6 +149,7 @@ const CHANGES: &[(&str, &[&str])] = &[
         "verbatim",
         &[
             "add_address",
+            "replace_address",
             "delete_address",
             "add_route",
             "add_route_first",

@@ -3,6 +3,7 @@
 
 mod host;
 mod kinds;
+mod managers;
 mod settings;
 mod setup;
 mod store;
@@ -79,6 +80,7 @@ pub fn examine(given: &HostOptions, root: &Path, interrupt: Interrupt) -> Result
     all.extend(setup::examine(ctx, &settings, &file, &places, answers));
     all.push(switch(ctx));
     all.extend(host::firewall());
+    all.extend(managers::examine(ctx));
     all.extend(host::settings());
     Ok(all)
 }

@@ -34,7 +34,7 @@ impl Typed {
 }
 
 /// Quotes a word for the shell. Commas and the like stay unquoted, as users type them.
-fn quoted(word: &str) -> Cow<'_, str> {
+pub fn quoted(word: &str) -> Cow<'_, str> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "+-./:@_=,%".contains(c);
     match word.chars().all(is_plain) {
         true => word.into(),

@@ -3,6 +3,7 @@
 pub mod bridge;
 pub mod direct_route;
 pub mod lifecycle;
+pub mod manager;
 pub mod netns;
 mod subnets;
 pub mod tunnel;

@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use netlink_packet_core::DefaultNla;
+use netlink_packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use serde::{Deserialize, Serialize};
@@ -237,6 +237,16 @@ pub fn add_address(
     address: &VerbatimAddress,
 ) -> KernelResult<()> {
     netlink.create(&RouteNetlinkMessage::NewAddress(message(link, address)))
+}
+
+/// Gives an address new lifetimes. Its routes stay.
+pub fn replace_address(
+    netlink: &mut NetlinkSocket,
+    link: u32,
+    address: &VerbatimAddress,
+) -> KernelResult<()> {
+    let message = RouteNetlinkMessage::NewAddress(message(link, address));
+    netlink.change(&message, NLM_F_CREATE | NLM_F_REPLACE)
 }
 
 pub fn delete_address(

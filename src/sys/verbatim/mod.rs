@@ -4,7 +4,7 @@
 mod address;
 mod route;
 
-pub use address::{VerbatimAddress, add_address, addresses, delete_address};
+pub use address::{VerbatimAddress, add_address, addresses, delete_address, replace_address};
 pub(super) use route::usual_metric;
 pub use route::{VerbatimRoute, add_route, add_route_first, delete_route, routes};
 

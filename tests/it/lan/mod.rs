@@ -3,6 +3,7 @@
 mod confirm;
 mod direct_route;
 mod port;
+mod port_addresses;
 mod port_refusals;
 mod port_state;
 mod stream;

@@ -13,6 +13,7 @@ use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
 use crate::ops::context::links;
 use crate::ops::host::bridge::filtering;
 use crate::ops::host::bridge::host_bridge::stopped_all_the_same;
+use crate::ops::host::manager;
 use crate::ops::ipam::network;
 use crate::ops::targets::site::{Far, Site};
 use crate::plan::{Step, default_routes, kind, policy_step};
@@ -176,6 +177,17 @@ impl Draft {
         if let AttachPoint::OnNic(nic) = &self.attach_point {
             warnings.extend(nic::warning(nic));
         }
+        // Only with the first of a bridge's or a NIC's containers, because it reads files.
+        let own = match &self.attach_point {
+            AttachPoint::Bridge(Bridge::Missing(name)) => {
+                manager::catch_all(&[(name.as_str(), "bridge"), manager::VETHS])
+            }
+            AttachPoint::OnNic(nic) if nic.shim.as_ref().is_some_and(|it| it.found.is_none()) => {
+                manager::catch_all(&[manager::SHIMS])
+            }
+            _ => None,
+        };
+        warnings.extend(own.map(|advice| advice.to_string()));
         if let AttachPoint::Bridge(Bridge::Existing(bridge)) = &self.attach_point
             && bridge.mtu != self.record.mtu
         {

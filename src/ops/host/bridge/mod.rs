@@ -19,6 +19,7 @@ use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::context::messages::{commands, while_doing};
 use crate::ops::context::undo::run_or_undo;
+use crate::ops::host::manager;
 use crate::ops::targets::target_state::{self, TargetState};
 use crate::plan::kind::bridge as plan;
 use crate::plan::{Side, Step};
@@ -57,8 +58,18 @@ pub fn add(ctx: &Context, wanted: &NewBridge) -> Result<bool> {
         owner::made_as(ctx, wanted, !is_permanent(&mark), || {
             run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)
         })?;
+        warn_of_managers(ctx, wanted);
         Ok(mark.is_none())
     })
+}
+
+fn warn_of_managers(ctx: &Context, wanted: &NewBridge) {
+    let own = manager::catch_all(&[(wanted.name.as_str(), "bridge"), manager::VETHS]);
+    let ports = wanted.ports.iter();
+    let ports = ports.filter_map(|nic| port::plain_advice(ctx, &wanted.name, nic));
+    for advice in own.into_iter().chain(ports) {
+        ctx.warn(advice.to_string());
+    }
 }
 
 fn is_permanent(mark: &Option<Option<String>>) -> bool {

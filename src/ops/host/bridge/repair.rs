@@ -12,7 +12,7 @@ use crate::ops::host::subnets;
 use crate::plan::{LanStep, OvsStep, Side, Step};
 use crate::registry::bridge::{BridgeRecord, MadeBridge};
 use crate::registry::lifecycle::is_elsewhere;
-use crate::registry::record::is_auto_bridge;
+use crate::registry::record::{OWN_BRIDGE, is_auto_bridge};
 use crate::spec::IfName;
 use crate::sys::link::Link;
 
@@ -169,11 +169,21 @@ fn of_switch(ctx: &Context, mut wanted: NewBridge) -> Result<Vec<Step>> {
 }
 
 fn of_kernel(ctx: &Context, mut wanted: NewBridge) -> Result<Vec<Step>> {
-    let Some(found) = bridge::there(ctx, &wanted)? else {
+    let Some(mut found) = bridge::there(ctx, &wanted)? else {
         return add_steps(ctx, None, &wanted);
     };
-    let (link, name) = (&found.link, wanted.name.clone());
     let mut steps = Vec::new();
+    // The host's network manager makes the bridge with the host's addresses, if it comes first.
+    if found.link.alias.is_none() && has_taken_addresses(ctx, &wanted.name)? {
+        found.link.alias = Some(OWN_BRIDGE.into());
+        steps.push(Step::SetAlias {
+            side: Side::Host,
+            name: wanted.name.clone(),
+            alias: OWN_BRIDGE.into(),
+            before: String::new(),
+        });
+    }
+    let (link, name) = (&found.link, wanted.name.clone());
     if std::mem::take(&mut wanted.stp) && !link.stp {
         let name = name.clone();
         steps.push(Step::SetStp { name, on: true });

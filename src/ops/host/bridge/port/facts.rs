@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::Request;
+use super::{Request, managers};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::host::bridge::host_bridge;
 use crate::ops::host::{direct_route, lifecycle};
-use crate::plan::port::Facts;
+use crate::plan::port::{Facts, routes_to_take};
 use crate::registry::keys;
 use crate::registry::port::{DirectRouteRecord, Moved, PortRecord};
 use crate::registry::record::VERSION;
@@ -45,6 +45,7 @@ pub fn read(
     let following = following.filter(|route| !route.pinned && !route.adopted);
     let following = following.map(|route| route.route());
     Ok(Facts {
+        is_bridge_managed: managers::claim(bridge_link.as_ref()).manager().is_some(),
         bridge: bridge_link,
         nic: nic_link,
         addresses,
@@ -54,7 +55,13 @@ pub fn read(
     })
 }
 
-pub fn record(ctx: &Context, request: &Request, facts: &Facts) -> Result<PortRecord> {
+/// A new record. A repair takes whatever addresses the NIC has after a boot, also none.
+pub fn record(
+    ctx: &Context,
+    request: &Request,
+    facts: &Facts,
+    is_repair: bool,
+) -> Result<PortRecord> {
     let (bridge, nic) = (known_bridge(request, facts)?, known_nic(request, facts)?);
     let was_port = nic.master == Some(bridge.index);
     if let Some(master) = nic.master.filter(|_| !was_port) {
@@ -67,7 +74,7 @@ pub fn record(ctx: &Context, request: &Request, facts: &Facts) -> Result<PortRec
     }
     refuse_recorded(ctx, request)?;
     let moved = match request.take {
-        true => Some(moved(ctx, request, facts, (bridge, nic))?),
+        true => Some(moved(ctx, request, facts, (bridge, nic), is_repair)?),
         false => {
             refuse_addresses(facts, nic, was_port)?;
             None
@@ -159,8 +166,7 @@ fn known_nic<'a>(request: &Request, facts: &'a Facts) -> Result<&'a Link> {
 
 /// Refuses a NIC with addresses: they stop working on a port, whose frames go to the bridge.
 fn refuse_addresses(facts: &Facts, nic: &Link, was_port: bool) -> Result<()> {
-    let own = facts.addresses_of(Some(nic));
-    let own = own.iter().filter(|address| !address.is_of_the_link());
+    let own = facts.addresses_to_take().into_iter();
     let own: Vec<_> = own.map(|address| address.ip.to_string()).collect();
     if own.is_empty() || was_port {
         return Ok(());
@@ -184,22 +190,27 @@ fn moved(
     request: &Request,
     facts: &Facts,
     (bridge, nic): (&Link, &Link),
+    is_repair: bool,
 ) -> Result<Moved> {
-    may_take(ctx, request, bridge)?;
+    let is_expected = is_repair || facts.is_bridge_managed;
+    if !(is_repair && facts.addresses_to_take().is_empty()) {
+        may_take(ctx, request, bridge)?;
+    }
     let all = facts.addresses_of(Some(nic)).into_iter().cloned();
     let (mut copied, addresses): (Vec<_>, Vec<_>) =
         all.partition(|address| address.is_of_the_link());
-    if addresses.is_empty() {
+    if addresses.is_empty() && !is_expected {
         return Err(Error::conflict(format!("`{}` has no address", nic.name))
             .hint("leave --take-address away"));
     }
     let held = facts.addresses_of(Some(bridge));
     let is_held = |own: &VerbatimAddress| held.iter().any(|held| held.is_same(own));
-    if let Some(twice) = addresses.iter().find(|own| is_held(own)) {
+    if let Some(twice) = addresses.iter().find(|own| is_held(own) && !is_expected) {
         return Err(has_as_well(bridge, twice));
     }
     copied.retain(|own| !is_held(own));
-    let (connected, routes) = routes(facts, nic, &addresses)?;
+    let (connected, routes) = routes_to_take(facts);
+    refuse_shared(nic, &routes)?;
     refuse_pinned(ctx, &request.nic)?;
     let settings = carried(request, facts);
     let mut saved = facts.settings.clone();
@@ -218,28 +229,15 @@ fn moved(
     })
 }
 
-/// The NIC's connected routes, and its other routes in the order in which to add them to the
-/// bridge.
-fn routes(
-    facts: &Facts,
-    nic: &Link,
-    addresses: &[VerbatimAddress],
-) -> Result<(Vec<VerbatimRoute>, Vec<VerbatimRoute>)> {
-    let makes = |subnet| addresses.iter().any(|address| address.makes_route(subnet));
-    let all = facts.routes_of(Some(nic)).into_iter().cloned();
-    let (connected, mut routes): (Vec<_>, Vec<_>) =
-        all.partition(|route| route.is_kernels() && makes(route.destination));
-    if let Some(shared) = routes.iter().find(|route| route.shared) {
-        return Err(Error::conflict(format!(
-            "the route `{shared} dev {}` has several next hops or a next-hop object",
-            nic.name
-        ))
-        .hint("netpipe does not move such a route: remove it first, and add it again afterwards"));
-    }
-    routes.retain(|route| !facts.follows(route));
-    routes.reverse();
-    routes.sort_by_key(|route| route.gateway.is_some());
-    Ok((connected, routes))
+fn refuse_shared(nic: &Link, routes: &[VerbatimRoute]) -> Result<()> {
+    let Some(shared) = routes.iter().find(|route| route.shared) else {
+        return Ok(());
+    };
+    Err(Error::conflict(format!(
+        "the route `{shared} dev {}` has several next hops or a next-hop object",
+        nic.name
+    ))
+    .hint("netpipe does not move such a route: remove it first, and add it again afterwards"))
 }
 
 /// Refuses to move the addresses of an interface to which a direct route is pinned.

@@ -1,6 +1,8 @@
 //! Adds host NICs to bridges, and optionally moves their addresses to the bridge.
 
 mod facts;
+mod managers;
+mod resource;
 
 pub use facts::way_out;
 
@@ -13,15 +15,14 @@ use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::context::messages::{planned, while_doing};
 use crate::ops::context::undo::run_or_undo;
-use crate::ops::host::lifecycle::{self, Resource, install};
+use crate::ops::host::lifecycle::{self, install};
+use crate::ops::host::manager::Advice;
 use crate::plan::port::{Facts, give_back, join};
 use crate::plan::{LanStep, Step};
 use crate::registry::keys;
-use crate::registry::lifecycle::{Lifecycle, Phase};
 use crate::registry::port::{Moved, PortRecord};
 use crate::spec::IfName;
 use crate::sys::link::Link;
-use crate::sys::lock::Lock;
 use crate::sys::neighbour::{self, Question};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::process;
@@ -73,11 +74,32 @@ pub fn add(ctx: &Context, request: &Request) -> Result<Added> {
 fn add_inner(ctx: &Context, request: &Request) -> Result<Added> {
     let _lock = ctx.lock_port(&request.bridge, &request.nic)?;
     let mut netlink = ctx.host_netlink()?;
-    if let Some(known) = known(ctx, &mut netlink, request)? {
-        return Ok(known);
+    let added = match known(ctx, &mut netlink, request)? {
+        Some(known) => known,
+        None => {
+            let earlier = of(ctx, &request.bridge, &request.nic)?;
+            make(ctx, &mut netlink, request, earlier.as_ref(), false)?
+        }
+    };
+    // The port is made, so a failure to look must not fail the command.
+    if let Ok(Some(record)) = of(ctx, &request.bridge, &request.nic)
+        && let Ok(Some(advice)) = advice(ctx, &record)
+    {
+        ctx.warn(advice.to_string());
     }
-    let earlier = of(ctx, &request.bridge, &request.nic)?;
-    make(ctx, &mut netlink, request, earlier.as_ref())
+    Ok(added)
+}
+
+/// What the user has to change so that the host's network manager agrees with a port.
+pub fn advice(ctx: &Context, record: &PortRecord) -> Result<Option<Advice>> {
+    let facts = facts::read(ctx, &mut ctx.host_netlink()?, &record.bridge, &record.nic)?;
+    Ok(managers::advice(record, &facts))
+}
+
+/// The same for a port that has no record of its own.
+pub fn plain_advice(ctx: &Context, bridge: &IfName, nic: &IfName) -> Option<Advice> {
+    let link = links::find(&mut ctx.host_netlink().ok()?, nic).ok()?;
+    managers::plain_advice(&managers::claim(link.as_ref()), bridge, nic)
 }
 
 /// Adds an unrecorded port, or recreates one from an earlier boot.
@@ -86,9 +108,13 @@ fn make(
     netlink: &mut NetlinkSocket,
     request: &Request,
     earlier: Option<&PortRecord>,
+    is_repair: bool,
 ) -> Result<Added> {
     let facts = facts::read(ctx, netlink, &request.bridge, &request.nic)?;
-    let mut record = facts::record(ctx, request, &facts)?;
+    let mut record = facts::record(ctx, request, &facts, is_repair)?;
+    if is_repair && request.take {
+        managers::await_addresses(&record, &facts)?;
+    }
     record.lifecycle.restoring = earlier.is_some();
     if record.was_port && record.moved.is_none() {
         // Someone else made it a port, so it needs no record.
@@ -218,7 +244,10 @@ pub fn preview(ctx: &Context, request: &Request) -> Result<Vec<String>> {
         {
             return same(&record, request, &facts).map(|()| Vec::new());
         }
-        let record = facts::record(ctx, request, &facts)?;
+        let record = facts::record(ctx, request, &facts, false)?;
+        if let Some(advice) = managers::advice(&record, &facts) {
+            ctx.warn(advice.to_string());
+        }
         let confirm = record.moved.as_ref().zip(request.confirm);
         let confirm = confirm.map(|(moved, seconds)| (facts::gateways(moved, &facts), seconds));
         Ok(steps(
@@ -287,10 +316,12 @@ pub fn preview_del(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Vec<S
 }
 
 fn may_return(ctx: &Context, record: &PortRecord) -> Result<()> {
-    match record.moved.is_some() && !record.lifecycle.leaving {
-        true => facts::refuse_pinned(ctx, &record.bridge),
-        false => Ok(()),
+    if record.moved.is_none() || record.lifecycle.leaving {
+        return Ok(());
     }
+    let facts = facts::read(ctx, &mut ctx.host_netlink()?, &record.bridge, &record.nic)?;
+    managers::refuse_cutting_off(record, &facts)?;
+    facts::refuse_pinned(ctx, &record.bridge)
 }
 
 /// The steps that restore the NIC, and announce the addresses that the bridge keeps.
@@ -390,90 +421,4 @@ pub fn forget_all(ctx: &Context, bridge: &IfName) -> Result<()> {
     let registry = ctx.registry()?;
     let all = records_of(ctx, bridge)?;
     all.iter().try_for_each(|record| registry.forget(record))
-}
-
-impl Resource for PortRecord {
-    const REMOVED: &'static str = "given back";
-
-    fn lifecycle(&self) -> Lifecycle {
-        self.lifecycle.clone()
-    }
-
-    fn with_lifecycle(&self, lifecycle: Lifecycle) -> Self {
-        Self {
-            lifecycle,
-            ..self.clone()
-        }
-    }
-
-    fn name(&self) -> String {
-        format!("port {} of {}", self.nic, self.bridge)
-    }
-
-    fn lock(&self, ctx: &Context) -> Result<Vec<Lock>> {
-        ctx.lock_port(&self.bridge, &self.nic)
-    }
-
-    fn make(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
-        let facts = facts::read(ctx, netlink, &self.bridge, &self.nic)?;
-        Ok(join(self, &facts, None))
-    }
-
-    fn unmake(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
-        let facts = facts::read(ctx, netlink, &self.bridge, &self.nic)?;
-        // Rolling back an unfinished add keeps the NIC in the bridge if it was a port before.
-        let out = !self.was_port || self.lifecycle.phase() == Phase::Leaving;
-        Ok(return_steps(self, &facts, out))
-    }
-
-    fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()> {
-        if self.lifecycle.boot_id != ctx.boot_id()? {
-            let request = Request {
-                bridge: self.bridge.clone(),
-                nic: self.nic.clone(),
-                take: self.moved.is_some(),
-                confirm: None,
-            };
-            return make(ctx, netlink, &request, Some(self)).map(drop);
-        }
-        if let Some(name) = self.missing_links(netlink)?.first() {
-            return Err(Error::failed(format!("`{name}` is gone"))
-                .hint("`netpipe gc` restores what it can"));
-        }
-        let facts = facts::read(ctx, netlink, &self.bridge, &self.nic)?;
-        match join(self, &facts, None).is_empty() {
-            true => Ok(()),
-            false => run_or_undo(ctx, netlink, &steps(self, &facts, None)),
-        }
-    }
-
-    fn missing_links(&self, netlink: &mut NetlinkSocket) -> Result<Vec<IfName>> {
-        let mut missing = Vec::new();
-        for name in [&self.bridge, &self.nic] {
-            if links::find(netlink, name)?.is_none() {
-                missing.push(name.clone());
-            }
-        }
-        Ok(missing)
-    }
-
-    fn abandoned(
-        &self,
-        ctx: &Context,
-        netlink: &mut NetlinkSocket,
-    ) -> Result<Option<&'static str>> {
-        lifecycle::refuse_elsewhere(ctx, self)?;
-        if self.lifecycle.boot_id != ctx.boot_id()? {
-            return Ok(None);
-        }
-        let missing = self.missing_links(netlink)?;
-        Ok(match missing.first() {
-            None => None,
-            Some(name) if *name == self.bridge => Some("returned, the bridge is gone"),
-            // The NIC may have been renamed or may return, so the bridge keeps its addresses until
-            // the user removes the port.
-            Some(_) if self.moved.is_some() => None,
-            Some(_) => Some("released, the interface is gone"),
-        })
-    }
 }

@@ -8,6 +8,10 @@
 //! moment is one of them nobody's, which would take the routes that prefer it along
 //! (`fib_sync_down_addr` in net/ipv4/fib_semantics.c).
 
+mod upkeep;
+
+pub use upkeep::{extended, has_lost_its_lease, routes_to_take};
+
 use super::{LanStep, Side, Step};
 use crate::registry::port::{Moved, PortRecord};
 use crate::spec::{IfName, Sysctl};
@@ -28,11 +32,20 @@ pub struct Facts {
     /// Routes with a record of their own, which leave by whichever of the two has the
     /// addresses.
     pub follow: Vec<VerbatimRoute>,
+    /// Whether a network manager gives the bridge addresses.
+    pub is_bridge_managed: bool,
 }
 
 impl Facts {
     pub fn addresses_of(&self, link: Option<&Link>) -> Vec<&VerbatimAddress> {
         of(link, &self.addresses)
+    }
+
+    /// The NIC's addresses but for the link-local ones.
+    pub fn addresses_to_take(&self) -> Vec<&VerbatimAddress> {
+        let mut all = self.addresses_of(self.nic.as_ref());
+        all.retain(|address| !address.is_of_the_link());
+        all
     }
 
     pub fn routes_of(&self, link: Option<&Link>) -> Vec<&VerbatimRoute> {
@@ -60,7 +73,7 @@ impl Facts {
         own.filter(|route| self.follows(route))
     }
 
-    fn is_port(&self) -> bool {
+    pub fn is_port(&self) -> bool {
         let bridge = self.bridge.as_ref().map(|bridge| bridge.index);
         bridge.is_some() && self.nic.as_ref().and_then(|nic| nic.master) == bridge
     }
@@ -83,7 +96,10 @@ pub fn join(
 ) -> Vec<Step> {
     let (bridge, nic) = (&record.bridge, &record.nic);
     let mut steps = Vec::new();
-    if let Some(moved) = &record.moved {
+    let left = record.moved.as_ref().filter(|_| facts.is_bridge_managed);
+    let left = left.map(|moved| upkeep::left_to_move(moved, facts));
+    let moved = left.as_ref().or(record.moved.as_ref());
+    if let Some(moved) = moved {
         steps.extend(prepare(record, moved, facts));
     }
     let found = facts.nic.as_ref();
@@ -98,7 +114,7 @@ pub fn join(
             before: None,
         });
     }
-    if let Some(moved) = &record.moved {
+    if let Some(moved) = moved {
         steps.extend(take_over(record, moved, facts, confirm));
     }
     steps
@@ -138,7 +154,8 @@ fn take_over(
     }
     // Secondary addresses before the primary one, with which they would go.
     for address in moved.addresses.iter().rev() {
-        if facts.address(found, address).is_some() {
+        let own = facts.address(found, address);
+        if own.is_some_and(|own| !upkeep::is_held_by_client(record, facts, own)) {
             let (dev, address) = (nic.clone(), address.clone());
             steps.push(Step::Lan(LanStep::DelAddress { dev, address }));
         }
@@ -223,6 +240,10 @@ fn prepare(record: &PortRecord, moved: &Moved, facts: &Facts) -> Vec<Step> {
             let address = address.relabelled(record.nic.as_str(), name.as_str());
             let dev = name.clone();
             steps.push(Step::Lan(LanStep::AddAddress { dev, address }));
+        } else if let Some(renewed) = upkeep::renewed(facts, address) {
+            let address = renewed.relabelled(record.nic.as_str(), name.as_str());
+            let dev = name.clone();
+            steps.push(Step::Lan(LanStep::RenewAddress { dev, address }));
         }
     }
     steps

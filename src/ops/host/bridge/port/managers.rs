@@ -1,0 +1,122 @@
+//! A port beside the host's network managers: when to wait for one, and what to tell the user.
+
+use crate::error::{Error, Result};
+use crate::ops::host::manager::{self, Advice, Bridging, Claim};
+use crate::plan::port::{Facts, has_lost_its_lease};
+use crate::registry::port::PortRecord;
+use crate::spec::IfName;
+use crate::sys::link::Link;
+
+pub(super) fn claim(link: Option<&Link>) -> Claim {
+    link.map(manager::claim).unwrap_or_default()
+}
+
+/// Fails while a manager is still to give the NIC the addresses that the bridge will take. Most DHCP
+/// clients hear no answer on a port, because the bridge gets the frames.
+pub(super) fn await_addresses(record: &PortRecord, facts: &Facts) -> Result<()> {
+    let (claim, has_none) = (
+        claim(facts.nic.as_ref()),
+        facts.addresses_to_take().is_empty(),
+    );
+    let name = match &claim {
+        Claim::Addressed(manager) if has_none || manager.is_busy() => manager.name(),
+        Claim::Undecided if has_none && !facts.is_bridge_managed => "the network manager",
+        _ => return Ok(()),
+    };
+    match facts.is_port() && has_none {
+        true => Ok(()),
+        false => Err(waiting(record, name)),
+    }
+}
+
+pub(super) fn waiting(record: &PortRecord, manager: &str) -> Error {
+    Error::failed(format!(
+        "it waits for {manager} to configure `{}`",
+        record.nic
+    ))
+    .hint("the agent adds it then; `netpipe doctor` shows how to configure the bridge instead")
+}
+
+/// Whether the host has lost its lease because the DHCP client runs on the port. The NIC has to
+/// leave the bridge until the client has a new one.
+pub(super) fn is_stranded(record: &PortRecord, facts: &Facts) -> bool {
+    record.lifecycle.is_active()
+        && !facts.is_bridge_managed
+        && has_lost_its_lease(record, facts)
+        && matches!(
+            claim(facts.nic.as_ref()),
+            Claim::Addressed(_) | Claim::Undecided
+        )
+}
+
+/// Refuses to take the port from a bridge whose addresses are a manager's, and so cannot go with it.
+pub(super) fn refuse_cutting_off(record: &PortRecord, facts: &Facts) -> Result<()> {
+    let returns_none = record
+        .moved
+        .as_ref()
+        .is_some_and(|it| it.addresses.is_empty());
+    let claim = claim(facts.bridge.as_ref());
+    let Some(manager) = claim.manager().filter(|_| returns_none && facts.is_port()) else {
+        return Ok(());
+    };
+    let (PortRecord { bridge, nic, .. }, name) = (record, manager.name());
+    Err(Error::conflict(format!(
+        "{name} keeps the host's addresses on `{bridge}`, so the host would be off the LAN"
+    ))
+    .hint(format!(
+        "let {name} configure `{nic}` instead of `{bridge}` first"
+    )))
+}
+
+/// What the user has to change so that the host's network manager and this port agree.
+pub(super) fn advice(record: &PortRecord, facts: &Facts) -> Option<Advice> {
+    let PortRecord { bridge, nic, .. } = record;
+    let claim = claim(facts.nic.as_ref());
+    let Some(moved) = &record.moved else {
+        return plain_advice(&claim, bridge, nic);
+    };
+    let mut addresses = moved.addresses.iter();
+    let ends = addresses.any(|it| it.ip.is_ipv4() && it.lifetime.is_some());
+    let Some(manager) = claim.manager() else {
+        return (ends && !facts.is_bridge_managed).then(|| Advice {
+            problem: format!(
+                "the address of `{nic}` is leased, and ends unless the host's DHCP client runs on \
+                 `{bridge}` from now on"
+            ),
+            commands: Vec::new(),
+        });
+    };
+    let is_leased = ends || moved.routes.iter().any(|route| route.is_leased());
+    let fixed = moved.addresses.iter().filter(|it| it.lifetime.is_none());
+    let ways = moved.routes.iter().filter(|it| it.is_default());
+    let ways = ways.filter(|it| !it.is_leased() && !it.is_advertised());
+    let commands = manager.bridging(&Bridging {
+        bridge,
+        nic,
+        mac: record.nic_mac?,
+        is_leased,
+        addresses: fixed.map(|address| address.ip).collect(),
+        gateways: ways.filter_map(|route| route.gateway).collect(),
+    });
+    let when = match is_leased {
+        true => "when its lease ends or the manager restarts",
+        false => "when the manager restarts",
+    };
+    let problem = format!(
+        "{} still configures `{nic}` and not `{bridge}`: {when}, the host may be off the LAN until \
+         netpipe's agent has repaired the port",
+        manager.name()
+    );
+    Some(Advice { problem, commands })
+}
+
+/// The same for a port whose addresses the bridge does not take.
+pub(super) fn plain_advice(claim: &Claim, bridge: &IfName, nic: &IfName) -> Option<Advice> {
+    claim.manager().map(|manager| Advice {
+        problem: format!(
+            "{} gives `{nic}` addresses, which do not work on a port of `{bridge}`",
+            manager.name()
+        ),
+        commands: manager.releasing(nic),
+    })
+}

@@ -1,0 +1,117 @@
+//! A bridged interface beside systemd-networkd, NetworkManager and ifupdown.
+
+use crate::machine::{ADDRESS, Addressing, Machine, Manager, ROUTER};
+
+const TAKE: &str = "netpipe bridge add br0; netpipe bridge port add br0 eth0 --take-address";
+
+/// A machine with netpipe's units and without engines, which only take time.
+fn machine(manager: Manager, addressing: Addressing) -> Machine {
+    let machine = Machine::start();
+    machine.sh("systemctl -q mask --now docker.socket docker containerd");
+    machine.configure(manager, addressing);
+    machine.sh("netpipe setup; systemctl daemon-reload
+        systemctl -q enable --now netpipe-boot netpipe-agent");
+    machine
+}
+
+/// The commands that a warning proposes.
+#[track_caller]
+fn proposed(warning: &str) -> &str {
+    let found = warning.split_once("run these commands as root:\n");
+    found.unwrap_or_else(|| panic!("{warning}")).1
+}
+
+#[track_caller]
+fn is_on_the_lan(machine: &Machine) {
+    machine.until(&format!(
+        "ip link show eth0 | grep 'master br0 '
+        ip route get 198.51.100.1 | grep 'via {ROUTER} dev br0 src {ADDRESS} '
+        netpipe check"
+    ));
+    machine.until_on_lan(&format!("ping -c 1 -W 1 {ADDRESS}"));
+}
+
+fn restart(manager: Manager) -> &'static str {
+    match manager {
+        Manager::Networkd => "systemctl restart systemd-networkd; networkctl reconfigure eth0",
+        Manager::NetworkManager => "systemctl restart NetworkManager; nm-online -s",
+        Manager::Ifupdown => "systemctl restart networking",
+    }
+}
+
+/// The user ignores the warning for one boot, and then runs the commands that `doctor` shows.
+fn ignored_and_then_followed(manager: Manager, addressing: Addressing, name: &str) {
+    let machine = machine(manager, addressing);
+    machine
+        .run(TAKE)
+        .status(0)
+        .stderr_has(&format!("{name} still configures `eth0`"));
+    machine.reboot();
+    is_on_the_lan(&machine);
+    machine.no_unit_has_failed();
+
+    let advice = "netpipe doctor --json | jq -r '.[] | select(.check == \"network manager\").fix'";
+    let commands = machine.until(&format!("{advice} | grep ."));
+    machine.sh(&commands);
+    is_on_the_lan(&machine);
+    machine.reboot();
+    is_on_the_lan(&machine);
+    machine.sh(restart(manager));
+    is_on_the_lan(&machine);
+    machine.no_unit_has_failed();
+    assert_eq!(machine.sh(advice), "");
+    machine
+        .run("netpipe bridge port del br0 eth0")
+        .status(3)
+        .stderr_has("the host would be off the LAN");
+}
+
+#[test]
+fn networkd_with_a_static_address() {
+    ignored_and_then_followed(Manager::Networkd, Addressing::Static, "systemd-networkd");
+}
+
+#[test]
+fn network_manager_with_a_lease() {
+    ignored_and_then_followed(Manager::NetworkManager, Addressing::Dhcp, "NetworkManager");
+}
+
+#[test]
+fn ifupdown_with_a_static_address() {
+    ignored_and_then_followed(Manager::Ifupdown, Addressing::Static, "ifupdown");
+}
+
+#[test]
+fn a_host_is_back_after_its_lease_has_ended_and_with_its_client_on_the_bridge() {
+    let machine = machine(Manager::Networkd, Addressing::Dhcp);
+    machine.sh(TAKE);
+    // The end of the lease, for the kernel and for the client.
+    machine.sh(&format!(
+        "ip address del {ADDRESS}/24 dev br0
+        networkctl reconfigure eth0"
+    ));
+    is_on_the_lan(&machine);
+
+    machine.sh("sed -i s/eth0/br0/ /etc/systemd/network/50-eth0.network");
+    machine.reboot();
+    is_on_the_lan(&machine);
+    machine.no_unit_has_failed();
+}
+
+#[test]
+fn a_file_of_networkd_that_matches_every_link_is_warned_of() {
+    let machine = machine(Manager::Networkd, Addressing::Static);
+    let file = "/etc/systemd/network/99-all.network";
+    machine.write(file, "[Match]\nType=ether bridge\n[Network]\nDHCP=yes\n");
+    machine.sh("networkctl reload");
+    let added = machine.run("netpipe bridge add br1 --address 10.1.0.1/24");
+    let added = added.status(0).stderr_has(file);
+    machine.sh(proposed(&added.err));
+    machine
+        .run("netpipe netns add blue; netpipe attach netns:blue br1 10.1.0.2/24")
+        .status(0)
+        .stderr("");
+    machine.sh(restart(Manager::Networkd));
+    machine.until("/usr/lib/systemd/systemd-networkd-wait-online --timeout 5");
+    machine.until("netpipe check; ping -c 1 -W 1 10.1.0.2");
+}
