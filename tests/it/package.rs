@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::support::{Host, Run, root};
 
 const DEVICES: &str = "etc/cdi/netpipe.json";
+const SETTINGS: &str = "etc/netpipe/netpipe.toml";
 const HOOK: &str = "usr/share/containers/oci/hooks.d/netpipe.json";
 const UNIT: &str = "usr/lib/systemd/system/netpipe-agent.service";
 const FOR_PEOPLE: [&str; 5] = [
@@ -107,14 +108,14 @@ fn it_sets_the_host_up_and_leaves_nothing_when_it_is_purged() {
     // What was set up with options stays so.
     system.netpipe("--host-name other setup");
     system.dpkg(&install);
-    let hook = fs::read_to_string(system.root.join(HOOK)).unwrap();
-    assert!(hook.contains("\"other\""), "{hook}");
+    let settings = || fs::read_to_string(system.root.join(SETTINGS)).unwrap();
+    assert!(settings().contains("\"other\""), "{}", settings());
 
     system.dpkg("--remove netpipe");
     assert!(!system.has(DEVICES) && !system.has(HOOK) && !system.has("usr/bin/netpipe"));
-    assert!(system.has("var/lib/netpipe/kv.redb"));
+    assert!(system.has("var/lib/netpipe/kv.redb") && settings().contains("\"other\""));
     system.dpkg("--purge netpipe");
-    assert!(!system.has("var/lib/netpipe"));
+    assert!(!system.has("var/lib/netpipe") && !system.has("etc/netpipe"));
     system
         .host
         .sh(&format!("umount {}/proc", system.root.display()));
