@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use super::{drop_leases, release_at, set_held, take};
 use crate::error::{Context as _, Kind, Result};
 use crate::exec::dhcp::{asking, asking6, held4, held6};
-use crate::ops::Context;
 use crate::ops::targets::site::Site;
+use crate::ops::{Context, Remote};
 use crate::plan::lease::client;
 use crate::registry::lease::{Lease, LeaseKind, now};
 use crate::registry::record::AttachmentRecord;
@@ -308,7 +308,9 @@ impl Holding {
 /// Runs `work` on the shared store, or on the local copy while that is away. A holder outlives
 /// outages, so it chooses each time.
 fn with_store<T>(ctx: &Context, work: impl FnOnce(&Context) -> Result<T>) -> Result<T> {
-    let ctx = ctx.anew(ctx.interrupt.clone())?;
+    let mut ctx = ctx.anew(ctx.interrupt.clone())?;
+    // A member on this host may have taken the embedded store over.
+    ctx.remote = ctx.remote.or_else(|| Remote::of_host(&ctx.state_dir));
     let done = work(&ctx);
     ctx.keep_copy(&done);
     done
