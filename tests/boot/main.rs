@@ -12,4 +12,5 @@ mod run;
 mod harness;
 mod leases;
 mod managers;
+mod package;
 mod units;

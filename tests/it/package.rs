@@ -89,7 +89,7 @@ fn it_sets_the_host_up_and_leaves_nothing_when_it_is_purged() {
     assert!(devices.contains("\"/usr/bin/netpipe\""), "{devices}");
     assert!(!system.has("var/lib/netpipe/kv.redb"));
     // The units are what the program itself would write.
-    let told = system.netpipe("setup");
+    let told = system.netpipe("setup --no-start");
     assert!(
         told.out
             .lines()

@@ -1,0 +1,211 @@
+//! The life of the Debian package on a host with running containers.
+//!
+//! The upgrades start from the package that `NETPIPE_TEST_OLD_PACKAGE` names (`scripts/package-of`), and
+//! without that variable from today's.
+
+use std::path::Path;
+use std::process::Command;
+
+use crate::machine::{Addressing, Machine, Manager};
+
+const UNITS: &str = "netpipe-boot.service netpipe-agent.socket netpipe-agent.service";
+const CONTAINERS: &str = "hooked driven leased";
+const AGENT: &str = "systemctl show -P MainPID netpipe-agent";
+
+/// A machine with today's package in /new.deb, on which the old one is installed.
+fn with_old_package() -> Machine {
+    let program = Path::new(env!("CARGO_BIN_EXE_netpipe")).with_file_name("examples/static");
+    assert!(program.exists(), "build it: scripts/cargo test --no-run");
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let lines = r#"strip -o netpipe "$0"; strip -o netpipe-member "$1"
+        readelf -h netpipe | grep -q DYN; if ldd netpipe | grep libc; then exit 1; fi
+        NETPIPE_PACKAGE_BIN=netpipe DPKG_DEB_COMPRESSOR_TYPE=none "$2/scripts/package" .
+        mv netpipe_*.deb new.deb"#;
+    let mut pack = Command::new("sh");
+    pack.args(["-ec", lines]).arg(program);
+    pack.args([
+        env!("CARGO_BIN_EXE_netpipe-member"),
+        env!("CARGO_MANIFEST_DIR"),
+    ]);
+    let packed = pack.current_dir(&directory).output().unwrap();
+    assert!(packed.status.success(), "{packed:?}");
+    let new = directory.path().join("new.deb");
+
+    let machine = Machine::with(&[]);
+    machine.configure(Manager::Networkd, Addressing::Static);
+    machine.copy(&new, "/new.deb");
+    match std::env::var_os("NETPIPE_TEST_OLD_PACKAGE") {
+        Some(old) => machine.copy(old, "/old.deb"),
+        None => drop(machine.sh("ln /new.deb /old.deb")),
+    }
+    machine.sh(&format!(
+        "images docker; dpkg -i /old.deb; {}",
+        all_are("active")
+    ));
+    machine
+}
+
+/// Lines that claim `systemctl is-active` or `is-enabled` for each of the units.
+fn all_are(state: &str) -> String {
+    format!("for unit in {UNITS}; do systemctl is-{state} $unit; done")
+}
+
+fn start_containers(machine: &Machine) {
+    machine.sh("netpipe bridge add br0 --address 10.7.0.1/24
+        run() { docker run -d --restart always --name \"$@\" busybox; }
+        label='--network none --device netpipe/net=label --label'
+        run hooked $label 'netpipe.attach=br0 10.7.0.5/24'
+        run leased $label 'netpipe.attach=eth0 dhcp'
+        docker network create -d netpipe --ipam-driver netpipe --subnet 10.7.0.0/24 --gateway 10.7.0.1 -o bridge=br0 lan
+        run driven --network lan --ip 10.7.0.6");
+    machine.until("netpipe dhcp list --json | jq -e '.[0].holder'");
+}
+
+/// Does `work` while each container pings its router, and claims that no answer is missing.
+#[track_caller]
+fn loses_no_packet(machine: &Machine, work: impl FnOnce()) {
+    let answers_from_now_on = || {
+        machine.sh(&format!(
+            "for name in {CONTAINERS}; do wc -l </run/$name.ping >/run/$name.seen; done"
+        ));
+        machine.until(&format!(
+            "for name in {CONTAINERS}; do
+               (($(grep -c 'bytes from' /run/$name.ping) > $(</run/$name.seen) + 3)) || exit 1
+             done"
+        ));
+    };
+    machine.sh(&format!(
+        "for name in {CONTAINERS}; do
+           router=10.7.0.1; [[ $name != leased ]] || router=192.0.2.1
+           : >/run/$name.ping
+           systemd-run -q -u ping-$name -p StandardOutput=append:/run/$name.ping \
+             nsenter -n -t $(docker inspect -f '{{{{.State.Pid}}}}' $name) ping -n -i 0.02 $router
+         done"
+    ));
+    answers_from_now_on();
+    work();
+    answers_from_now_on();
+    let gaps = format!(
+        "for name in {CONTAINERS}; do
+           systemctl stop ping-$name
+           grep -oP 'bytes from.*icmp_seq=\\K[0-9]+' /run/$name.ping | sort -nu |
+             awk -v name=$name '$1 != last + 1 {{print name, \"lost\", last + 1, \"to\", $1 - 1}} {{last = $1}}'
+         done"
+    );
+    machine.run(&gaps).status(0).stdout("");
+}
+
+/// Upgrades, and claims that the new agent runs from the package's unit and finds all in order.
+fn upgrade(machine: &Machine) {
+    let links = "netpipe list --json | jq -c 'map([.target, .ifname, .mac, .addresses])'";
+    let (agent, before) = (machine.sh(AGENT), machine.sh(links));
+    machine.run("dpkg -i /new.deb").status(0).stderr("");
+    assert_ne!(machine.sh(AGENT), agent);
+    assert_eq!(machine.sh(links), before);
+    machine.sh(&format!(
+        "{}; {}; netpipe check
+        [[ /proc/$({AGENT})/exe -ef /usr/bin/netpipe ]]
+        [[ $(systemctl show -P FragmentPath netpipe-agent) == /usr/lib/* ]]",
+        all_are("active"),
+        all_are("enabled"),
+    ));
+    machine.no_unit_has_failed();
+}
+
+#[track_caller]
+fn nothing_runs(machine: &Machine) {
+    machine.until("! ls -l /proc/[0-9]*/exe 2>/dev/null | grep ' /usr/.*/netpipe'");
+}
+
+#[test]
+fn it_is_upgraded_removed_and_purged_beside_running_containers() {
+    let machine = with_old_package();
+    start_containers(&machine);
+    loses_no_packet(&machine, || {
+        upgrade(&machine);
+        machine.sh("netpipe dhcp list --json | jq -e --argjson agent $(systemctl show -P MainPID netpipe-agent) \
+            '.[0].holder != $agent' || netpipe dhcp hold --background leased");
+        machine
+            .run("dpkg --remove netpipe")
+            .status(0)
+            .stderr_has("cannot start any more: lan\n");
+        nothing_runs(&machine);
+        machine.run("dpkg -i /new.deb").status(0).stderr("");
+        machine.sh(&format!("{}; netpipe check", all_are("active")));
+    });
+    machine.sh("[[ ! -e /etc/docker/plugins ]]; docker restart -t 0 driven hooked; netpipe check");
+
+    // What the administrator has decided stays so.
+    let agent = machine.sh(AGENT);
+    machine.sh(
+        "printf '#!/bin/sh\\nexit 101\\n' | install /dev/stdin /usr/sbin/policy-rc.d
+        dpkg -i /new.deb; rm /usr/sbin/policy-rc.d",
+    );
+    assert_eq!(machine.sh(AGENT), agent);
+    let off = "netpipe-agent.socket netpipe-agent.service";
+    machine.sh(&format!("systemctl disable --now {off}; dpkg -i /new.deb"));
+    let state = "systemctl show -P UnitFileState -P ActiveState netpipe-agent | sort | xargs";
+    assert_eq!(machine.sh(state), "disabled inactive");
+
+    machine.sh(&format!(
+        "netpipe check --repair; systemctl enable --now {off}; dpkg --purge netpipe"
+    ));
+    nothing_runs(&machine);
+    machine.reboot();
+    let left =
+        "find /etc /usr /var/lib /run -xdev -name '*netpipe*' -not -path '/var/lib/docker/*'";
+    assert_eq!(machine.sh(left), "/etc/docker/plugins/netpipe.json");
+    // Docker logs each of its waits for a plugin.
+    machine
+        .run("journalctl -q -b -u docker")
+        .stdout_has("the package netpipe is removed")
+        .stdout_lacks("retrying in");
+    machine.no_unit_has_failed();
+}
+
+#[test]
+fn a_host_of_a_shared_store_keeps_that_store() {
+    let machine = with_old_package();
+    machine.sh(
+        "install -t /opt /usr/bin/netpipe /usr/lib/netpipe/netpipe-member
+        systemd-run -q -u store /opt/netpipe --state-dir /opt/state kv serve --data-dir /opt/data \
+          --listen-client-urls http://127.0.0.1:2379 --advertise-client-urls http://127.0.0.1:2379",
+    );
+    machine.until("netpipe kv --endpoints 127.0.0.1:2379 endpoint health");
+    let shared = "netpipe --kv http://127.0.0.1:2379";
+    machine.sh(&format!(
+        "{shared} setup; systemctl daemon-reload; systemctl restart netpipe-agent
+        printf '#!/bin/sh\\nexec /usr/bin/{shared} \"$@\"\\n' | install /dev/stdin /usr/local/bin/netpipe"
+    ));
+    start_containers(&machine);
+    let settings = "grep -F 127.0.0.1:2379 /etc/netpipe/netpipe.toml; netpipe show hooked";
+    loses_no_packet(&machine, || {
+        upgrade(&machine);
+        machine.sh(&format!("rm /usr/local/bin/netpipe; {settings}"));
+        machine.sh(&format!(
+            "dpkg --remove netpipe; dpkg -i /new.deb; {settings}"
+        ));
+    });
+    machine.sh("docker restart -t 0 driven hooked leased; netpipe check");
+
+    // The host becomes the only member of a store of its own.
+    machine.sh(&format!(
+        "docker rm -f {CONTAINERS}; docker network rm lan; dpkg --purge netpipe; systemctl stop store
+        dpkg -i /new.deb; netpipe setup --member -- --name one; netpipe kv put key value"
+    ));
+    let member = "systemctl is-active -q netpipe-member; systemctl show -P MainPID netpipe-member";
+    let before = machine.sh(member);
+    machine.run("dpkg -i /new.deb").status(0).stderr("");
+    assert_ne!(machine.sh(member), before);
+    machine.sh("dpkg --remove netpipe");
+    nothing_runs(&machine);
+    machine.sh("dpkg -i /new.deb; netpipe kv get key | grep value; touch /etc/netpipe/host.key");
+    machine
+        .run("dpkg --purge netpipe")
+        .status(0)
+        .stderr_has("member is kept in /var/backups/netpipe/purged.");
+    nothing_runs(&machine);
+    let left = "find /etc /var/lib -xdev -path '*netpipe*' -not -path '/var/lib/docker/*'";
+    assert_eq!(machine.sh(left), "/etc/netpipe\n/etc/netpipe/host.key");
+    machine.no_unit_has_failed();
+}
