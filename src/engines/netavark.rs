@@ -21,6 +21,7 @@ use crate::ops::context::{HostOptions, Warn};
 use crate::ops::dns;
 use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
 use crate::spec::{AddressSpec, AttachArgs, IfName, Target};
+use crate::sys::boot::{self, Phase};
 use crate::sys::signal::Interrupt;
 
 /// The most bytes of a request.
@@ -236,6 +237,10 @@ fn status(record: &AttachmentRecord, server: Option<IpAddr>) -> Value {
 }
 
 fn teardown(request: &Request, netns: &str, warn: Warn<'_>) -> Result<()> {
+    // The link ends with the machine, and the record keeps the addresses for the next boot.
+    if boot::phase() == Some(Phase::Stopping) {
+        return Ok(());
+    }
     let called = request.called(netns)?;
     let network = NetworkOptions::of(request.network.options.clone().unwrap_or_default())?;
     let mut ctx = network.host.context(Interrupt::install()?)?;

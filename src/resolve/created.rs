@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::DirEntryExt as _;
+use std::path::Path;
 use std::sync::{Mutex, PoisonError};
+use std::time::SystemTime;
 
 /// The name of runc's process in such a container.
 const WAITING: &[u8] = b"runc:[2:INIT]";
@@ -17,25 +19,39 @@ pub const SHORT: usize = 12;
 /// `runc:[1:CHILD]`. A later process with the same id has another inode in /proc.
 static OTHERS: Mutex<BTreeSet<(u32, u64)>> = Mutex::new(BTreeSet::new());
 
-/// The short ids of these containers, the earliest first.
+/// The short ids of these containers, in the order in which Docker connects them.
 pub fn ids() -> Vec<String> {
     let mut others = OTHERS.lock().unwrap_or_else(PoisonError::into_inner);
     let all = fs::read_dir("/proc").into_iter().flatten().flatten();
     let all = all.filter_map(|one| Some((one.file_name().to_str()?.parse().ok()?, one.ino())));
     let mut all: BTreeSet<(u32, u64)> = all.collect();
-    let mut ids = Vec::new();
+    let mut waiting = Vec::new();
     all.retain(|process @ &(pid, _)| {
         others.contains(process)
             || name_of(pid).is_some_and(|name| {
                 if name == WAITING {
-                    ids.extend(container_of(pid));
+                    waiting.extend(container_of(pid).map(|id| (pid, id)));
                 }
                 !name.starts_with(b"runc")
             })
     });
     *others = all;
-    ids.dedup();
-    ids
+    waiting.dedup_by(|(_, one), (_, other)| one == other);
+    waiting.sort_by_cached_key(|(pid, _)| {
+        let since = ready_since(Path::new(&format!("/proc/{pid}/root")));
+        (since.is_none(), since)
+    });
+    waiting.into_iter().map(|(_, id)| id).collect()
+}
+
+/// When Docker began to connect the container with this root; none if it has not.
+///
+/// Docker 28 writes the container's /etc/hosts before runc makes its /dev, and again as the last step
+/// before it queues for an address (`Sandbox.SetKey` in moby's libnetwork).
+fn ready_since(root: &Path) -> Option<SystemTime> {
+    let written = |name| fs::symlink_metadata(root.join(name)).ok()?.modified().ok();
+    let (hosts, made) = (written("etc/hosts")?, written("dev")?);
+    (hosts >= made).then_some(hosts)
 }
 
 fn name_of(pid: u32) -> Option<Vec<u8>> {

@@ -1,4 +1,7 @@
-//! Which boot of the machine this is.
+//! Which boot of the machine this is, and how far it has come.
+
+use std::path::Path;
+use std::process::Command;
 
 use sha2::{Digest as _, Sha256};
 
@@ -11,6 +14,30 @@ pub fn id() -> Result<String> {
     let text = procfile::read("/proc/sys/kernel/random/boot_id")
         .or_failed(|| "cannot read the boot id".into())?;
     Ok(text.trim().to_owned())
+}
+
+/// How far the service manager has come in this boot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Phase {
+    Starting,
+    Running,
+    Stopping,
+}
+
+/// The phase by systemd; none on a host without it. Only D-Bus tells it, and no file.
+pub fn phase() -> Option<Phase> {
+    if !Path::new("/run/systemd/system").exists() {
+        return None;
+    }
+    let mut ask = Command::new("systemctl");
+    // It would report its exit status in the name of the caller's service.
+    ask.arg("is-system-running").env_remove("NOTIFY_SOCKET");
+    match ask.output().ok()?.stdout.trim_ascii() {
+        b"initializing" | b"starting" | b"maintenance" => Some(Phase::Starting),
+        b"running" | b"degraded" => Some(Phase::Running),
+        b"stopping" => Some(Phase::Stopping),
+        _ => None,
+    }
 }
 
 /// The identity of this machine, which also differs between clones as far as the firmware does: a

@@ -238,7 +238,7 @@ impl Drop for Machine {
             let lines = "exec 2>&1; systemctl --failed --no-legend; systemctl list-jobs
                 ip -br addr; ip route
                 echo '--- netpipe'; journalctl -q -o short-precise -n 80 -t netpipe -t netpipe-member
-                echo '--- all'; journalctl -q -o short-precise -n 80 | cut -c-240";
+                echo '--- all'; journalctl -q -o short-precise | grep -v ' level=info ' | tail -n 80 | cut -c-240";
             let mut show = self.command("exec", &["timeout", "20", "sh", "-c", lines]);
             if let Ok(shown) = show.output() {
                 let text = String::from_utf8_lossy(&shown.stdout);

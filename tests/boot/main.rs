@@ -9,6 +9,7 @@ mod machine;
 #[path = "../it/support/run.rs"]
 mod run;
 
+mod addresses;
 mod harness;
 mod leases;
 mod managers;

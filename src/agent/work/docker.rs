@@ -12,7 +12,7 @@ use crate::agent::queue::Outcome;
 use crate::error::{Error, Kind, Result};
 use crate::ops::context::agent::{Event, What};
 use crate::ops::docker::holder::{self, Unused};
-use crate::ops::docker::{ipam, network};
+use crate::ops::docker::{ipam, network, reboot};
 use crate::ops::{Context, dns};
 use crate::resolve::awake;
 
@@ -91,7 +91,11 @@ fn catch_up(work: &Work, ctx: &Context, socket: &Path) -> Result<Outcome> {
         let removed = network::disconnect(&mut own, &endpoint);
         work.finish(&own, removed)?;
     }
-    now.addresses = holder::collect(ctx, &overdue.addresses, false)?;
+    let mut unused = overdue.addresses;
+    if !unused.is_empty() && delay(work).is_some() {
+        unused.clear();
+    }
+    now.addresses = holder::collect(ctx, &unused, false)?;
     if now.endpoints.is_empty() && now.addresses.is_empty() {
         return Ok(Outcome::Done);
     }
@@ -101,12 +105,17 @@ fn catch_up(work: &Work, ctx: &Context, socket: &Path) -> Result<Outcome> {
     Ok(Outcome::Again(left))
 }
 
+/// The time for which removed containers still keep their addresses because of a reboot.
+fn delay(work: &Work) -> Option<Duration> {
+    work.memory.boot.delay(reboot::is_new_boot())
+}
+
 /// Frees what containers have kept that went while nobody listened, before others start.
 pub(super) fn connected(work: &Work, socket: &Path) -> Result<Outcome> {
     for key in std::mem::take(&mut *locked(&work.memory.docker.postponed)) {
         work.inbox.add(key, Duration::ZERO);
     }
-    if work.paused(&[])?.is_none() && awake::answers(socket) {
+    if work.paused(&[])?.is_none() && awake::answers(socket) && delay(work).is_none() {
         let ctx = work.context(Some(socket))?;
         // After a failure, `Key::Engine` does the same later, and reports.
         let _ = work.finish(&ctx, holder::collect(&ctx, &[], true));
@@ -166,6 +175,11 @@ pub(super) fn removed(work: &Work, socket: &Path, container: &str) -> Result<Out
     }
     if work.answers(socket) {
         let ctx = work.context(Some(socket))?;
+        if holder::holds_any(&ctx, container)?
+            && let Some(left) = delay(work)
+        {
+            return Ok(Outcome::Again(left));
+        }
         work.finish(&ctx, holder::forget(&ctx, container))?;
     }
     Ok(Outcome::Done)

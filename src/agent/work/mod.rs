@@ -1,5 +1,6 @@
 //! The work behind each key. It runs on a thread of its own, with a context of its own.
 
+mod boot;
 mod docker;
 mod leases;
 mod object;
@@ -57,6 +58,7 @@ pub struct Memory {
     silent_engines: Mutex<BTreeSet<PathBuf>>,
     /// Since when the containers of these attachments are gone.
     gone: Mutex<BTreeMap<Id, Instant>>,
+    boot: boot::Memory,
     docker: docker::Memory,
     leases: leases::Memory,
     services: services::Memory,

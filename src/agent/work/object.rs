@@ -125,7 +125,12 @@ pub(super) fn reconcile(work: &Work, id: &Id, subject: &mut Subject) -> Result<O
     if action == Action::PruneAfterGrace {
         let since = gone_since.unwrap_or_else(Instant::now);
         locked(&work.memory.gone).insert(id.clone(), since);
-        if let Some(left) = GRACE.checked_sub(since.elapsed()) {
+        let boot_id = reader.boot_id()?;
+        let is_old = object
+            .attachment()
+            .is_some_and(|one| one.boot_id != boot_id);
+        let left = GRACE.checked_sub(since.elapsed());
+        if let Some(left) = left.or_else(|| work.memory.boot.delay(is_old)) {
             return Ok(Outcome::Again(left));
         }
     }

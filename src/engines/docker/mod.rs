@@ -14,7 +14,7 @@ use super::one_line;
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::ops::context::Settings;
-use crate::ops::docker::network as networks;
+use crate::ops::docker::{network as networks, reboot};
 use crate::sys::signal::Interrupt;
 
 /// The pause between tries of failed work, and the number of tries: one day in all.
@@ -59,9 +59,13 @@ pub fn refused(why: &str) -> Value {
     json!({ "Err": why, "Error": why })
 }
 
-/// Removes networks that an earlier agent was making or removing when it was killed.
+/// Keeps the addresses of the last boot, and removes networks that an earlier agent was making or
+/// removing when it was killed.
 pub fn recover(settings: &Settings) {
-    let tidy = |ctx: &mut Context| networks::lock(ctx).map(drop);
+    let tidy = |ctx: &mut Context| {
+        let kept = reboot::keep_addresses(ctx);
+        networks::lock(ctx).map(drop).and(kept)
+    };
     let ctx = settings.context(Interrupt::default());
     if ctx.and_then(|mut ctx| tidy(&mut ctx)).is_err() {
         again_later(settings, tidy);

@@ -58,12 +58,22 @@ pub(crate) fn newcomer(ctx: &Context, network: &NetworkName, ip: IpAddr) -> Resu
     Ok(holder.filter(|one| one.uses))
 }
 
+/// A container's addresses in all address spaces.
+fn held_by(ctx: &Context, id: &str) -> Result<Vec<(NetworkName, Vec<Held>)>> {
+    let mut all = all_held(ctx)?;
+    for (_, held) in &mut all {
+        held.retain(|(_, one)| !one.id.is_empty() && id.starts_with(&one.id));
+    }
+    Ok(all)
+}
+
+pub fn holds_any(ctx: &Context, id: &str) -> Result<bool> {
+    Ok(held_by(ctx, id)?.iter().any(|(_, held)| !held.is_empty()))
+}
+
 /// Frees a removed container's addresses in all networks.
 pub fn forget(ctx: &Context, id: &str) -> Result<()> {
-    let is_its = |one: &Holder| !one.id.is_empty() && id.starts_with(&one.id);
-    let mut all = all_held(ctx)?;
-    all.iter_mut()
-        .for_each(|(_, held)| held.retain(|(_, one)| is_its(one)));
+    let all = held_by(ctx, id)?;
     let is_used = |(_, held): &(NetworkName, Vec<Held>)| held.iter().any(|(_, one)| one.uses);
     // Docker released the unused ones itself. Any other may belong to a new container by now.
     let there = match all.iter().any(is_used) {
@@ -78,7 +88,7 @@ pub fn forget(ctx: &Context, id: &str) -> Result<()> {
 }
 
 /// The addresses of this host's containers in all address spaces.
-fn all_held(ctx: &Context) -> Result<Vec<(NetworkName, Vec<Held>)>> {
+pub(super) fn all_held(ctx: &Context) -> Result<Vec<(NetworkName, Vec<Held>)>> {
     let networks = network::list(ctx)?;
     ctx.addresses(|all| {
         let held = |(name, _): &(NetworkName, _)| (name.clone(), held_among(all, &ctx.host, name));
@@ -134,6 +144,15 @@ pub fn collect(ctx: &Context, before: &[Unused], at_once: bool) -> Result<Vec<Un
     }
     address_space::sweep(ctx)?;
     Ok(still)
+}
+
+/// Keeps an address for its container's next start, or frees it if the container is unknown.
+pub(super) fn release(ctx: &Context, network: &NetworkName, held: &Held) -> Result<()> {
+    let (ip, holder) = held;
+    match holder.is_known() {
+        true => pass_on(ctx, (network, *ip), holder, &holder.with_use(false)).map(drop),
+        false => free_one(ctx, network, held),
+    }
 }
 
 pub(crate) fn free(ctx: &Context, network: &NetworkName, held: &[Held]) -> Result<()> {

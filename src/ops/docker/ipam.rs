@@ -13,8 +13,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use ipnetwork::IpNetwork;
 
-use super::address_space;
-use super::holder::{Held, Holder, free, free_one, held_in, identify, newcomer, pass_on};
+use super::holder::{Held, Holder, free, free_one, held_in, identify, newcomer, pass_on, release};
+use super::{address_space, reboot};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::ipam::{self, in_subnet, neighbours, network, occupied};
@@ -291,6 +291,7 @@ pub fn has_given() -> bool {
 
 /// An address for a container: the requested one, its previous one, or a free one.
 pub fn request_address(ctx: &Context, pool: &Pool, asker: &Asker<'_>) -> Result<IpNetwork> {
+    reboot::keep_addresses(ctx)?;
     let address = address_for(ctx, pool, asker)?;
     given().push((pool.network.clone(), address.ip()));
     Ok(address)
@@ -424,14 +425,8 @@ fn inherited(
 
 /// Releases an address. A stopped container keeps it for its next start.
 pub fn release_address(ctx: &Context, pool: &Pool, ip: IpAddr) -> Result<()> {
-    let mut held = held(ctx, pool)?.into_iter();
-    let Some((_, holder)) = held.find(|(one, _)| *one == ip) else {
-        return Ok(());
-    };
-    match holder.is_known() {
-        true => pass_on(ctx, (&pool.network, ip), &holder, &holder.with_use(false)).map(drop),
-        false => free_one(ctx, &pool.network, &(ip, holder)),
-    }
+    let held = held(ctx, pool)?.into_iter().find(|(one, _)| *one == ip);
+    held.map_or(Ok(()), |held| release(ctx, &pool.network, &held))
 }
 
 /// Frees the addresses kept for a removed network's containers.

@@ -5,3 +5,4 @@ pub mod bridge;
 pub mod holder;
 pub mod ipam;
 pub mod network;
+pub mod reboot;

@@ -256,7 +256,7 @@ pub fn is_dockers(record: &AttachmentRecord) -> bool {
     own.is_some_and(EngineNetwork::is_dockers)
 }
 
-fn all(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
+pub(super) fn all(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
     let words = [EngineNetwork::DOCKER];
     let mut all = ctx.registry()?.attachments_naming(&words)?;
     all.retain(is_dockers);
