@@ -13,5 +13,6 @@ mod addresses;
 mod harness;
 mod leases;
 mod managers;
+mod matrix;
 mod package;
 mod units;
