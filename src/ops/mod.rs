@@ -5,6 +5,7 @@ pub mod compose;
 pub mod context;
 pub mod dns;
 pub mod docker;
+pub mod firewall;
 pub mod hints;
 pub mod host;
 pub mod ipam;

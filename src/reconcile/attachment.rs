@@ -224,8 +224,7 @@ impl Object for Rules {
         let _lock = ctx.lock_bridge(&self.0)?;
         let steps = [Step::AddRules(self.missing(ctx)?)];
         run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)?;
-        let stopped = host_bridge::stopped_all_the_same().into_iter();
-        stopped.for_each(|why| ctx.warn(why));
+        crate::ops::firewall::warn(ctx, |survey| survey.bridge(self.0.as_str(), &[]));
         Ok(())
     }
 

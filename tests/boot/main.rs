@@ -10,6 +10,7 @@ mod machine;
 mod run;
 
 mod addresses;
+mod firewalls;
 mod harness;
 mod leases;
 mod managers;

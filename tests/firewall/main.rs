@@ -9,5 +9,6 @@ mod host;
 mod docker;
 mod legacy;
 mod ownership;
+mod probe;
 mod state;
 mod traffic;

@@ -74,13 +74,13 @@ fn named() -> Check {
     }
 }
 
-/// The firewall's effect on frames between two ports of a bridge.
+/// The policies of FORWARD, and whether frames between two ports of a bridge meet them.
 pub fn firewall() -> Vec<Check> {
     let state = match ForwardState::read() {
         Ok(state) => state,
         Err(error) => return vec![Check::of_error("firewall", Status::Warn, &error)],
     };
-    let warnings = state.warnings().into_iter();
+    let warnings = state.families.iter().filter_map(|one| one.unread.clone());
     let warnings = warnings.map(|warning| {
         let check = Check::new("firewall", Status::Warn, warning.detail);
         match warning.fix {
@@ -140,7 +140,7 @@ pub fn settings() -> Vec<Check> {
         "ip_forward",
         Status::Info,
         format!(
-            "IPv4 {}, IPv6 {}: needed only to route between networks",
+            "IPv4 {}, IPv6 {} for all interfaces: needed only to route between networks; `direct-route` turns on what it needs",
             value("net/ipv4/ip_forward"),
             value("net/ipv6/conf/all/forwarding")
         ),

@@ -1,6 +1,7 @@
 //! Checks everything on which netpipe depends, and suggests fixes. It tests the kernel instead of
 //! guessing, and changes nothing on the host.
 
+mod firewall;
 mod host;
 mod kinds;
 mod managers;
@@ -81,6 +82,9 @@ pub fn examine(given: &HostOptions, root: &Path, interrupt: Interrupt) -> Result
     all.push(switch(ctx));
     all.extend(host::firewall());
     all.extend(managers::examine(ctx));
+    let is_store = |one: &Check| one.check == "store" && one.status == Status::Ok;
+    let has_store = all.iter().any(is_store);
+    all.extend(firewall::examine(ctx, has_store));
     all.extend(host::settings());
     Ok(all)
 }

@@ -7,6 +7,7 @@ use super::{Stop, Walk};
 use crate::error::{Context as _, Result};
 use crate::ops::context::links;
 use crate::spec::PortVlans;
+use crate::sys::firewall::{Flow, Service};
 use crate::sys::link::{DISABLED, FORWARDING, Link};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::{bridge_vlan, firewall};
@@ -20,6 +21,11 @@ pub(super) fn host_end<'l>(inner: &Link, host: &'l [Link]) -> Option<&'l Link> {
     };
     let is_veth = inner.kind.as_deref() == Some("veth");
     host.iter().find(is_pair).filter(|_| is_veth)
+}
+
+pub(super) fn to_host(link: &Link, source: IpAddr, destination: IpAddr) -> Flow {
+    let what = format!("traffic from `{}` to this host", link.name);
+    Flow::to_host(what, &link.name, (source, destination), Service::Ping)
 }
 
 fn port_state(state: u8) -> &'static str {
@@ -57,12 +63,19 @@ impl Walk<'_> {
         if next != self.address {
             return Ok(None);
         }
-        let Some(to) = self.to else {
-            return self.beyond(bridge, &links, vlans.as_ref());
+        let stop = match self.to {
+            None => self.beyond(bridge, &links, vlans.as_ref())?,
+            Some(to) => self.last_part(&mut host, (near, vlans.as_ref()), to, bridge, &links)?,
         };
-        let stop = self.last_part(&mut host, (near, vlans.as_ref()), to, bridge, &links)?;
-        match stop {
-            None => filtered(self, bridge),
+        if stop.is_some() {
+            return Ok(stop);
+        }
+        let source = leaving.source.unwrap_or(next);
+        if self.to.is_some_and(|to| to.is_host) {
+            return self.filter(to_host(bridge, source, next));
+        }
+        match lacks_rule(self, bridge)? {
+            None => self.filter(Flow::bridged(&bridge.name, source, next)),
             stop => Ok(stop),
         }
     }
@@ -209,7 +222,7 @@ impl Walk<'_> {
 
 /// Docker enables br_netfilter, which passes bridged frames to FORWARD, and sets its policy to
 /// drop.
-fn filtered(walk: &Walk<'_>, bridge: &Link) -> Result<Option<Stop>> {
+fn lacks_rule(walk: &Walk<'_>, bridge: &Link) -> Result<Option<Stop>> {
     let missing = firewall::needed(&bridge.name, bridge.nf_call)?;
     let is_v4 = walk.address.is_ipv4();
     let mut missing = missing

@@ -7,6 +7,7 @@ use super::{Spot, Stop, Walk};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::dns::Names;
+use crate::ops::firewall::Survey;
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::registry::tunnel::TunnelRecord;
 use crate::spec::{PortVlans, Target};
@@ -118,7 +119,7 @@ impl Walk<'_> {
         vlans: Option<&PortVlans>,
     ) -> Result<Option<Stop>> {
         let Some(far) = self.far.clone() else {
-            return Ok(None);
+            return self.tunnels_of(bridge);
         };
         let own = self.ctx.host.clone();
         let on = links
@@ -146,7 +147,26 @@ impl Walk<'_> {
         let detail = remote.map_or_else(String::new, |ip| format!("tunnel to {ip}"));
         self.passes(&own, ours.name.as_str(), detail);
         let other_key = theirs.and_then(|theirs| disagreement(&own, ours, theirs));
-        Ok(other_key.or_else(|| unreachable(&own, ours, remote)))
+        let mut survey = Survey::new(self.ctx)?;
+        survey.tunnel(ours.name.as_str(), &ours.encap, remote.as_slice())?;
+        let stop = other_key.or_else(|| self.stop_at(survey.found));
+        Ok(stop.or_else(|| unreachable(&own, ours, remote)))
+    }
+
+    /// What the firewall does to the bridge's tunnels, if no record says which of them is meant.
+    fn tunnels_of(&self, bridge: &Link) -> Result<Option<Stop>> {
+        let mut survey = Survey::new(self.ctx)?;
+        let tunnels = self.ctx.registry().and_then(|registry| registry.tunnels());
+        for one in tunnels.into_iter().flatten() {
+            if one
+                .bridge
+                .as_ref()
+                .is_some_and(|name| name.as_str() == bridge.name)
+            {
+                survey.tunnel(one.name.as_str(), &one.encap, &one.peers)?;
+            }
+        }
+        Ok(self.stop_at(survey.found))
     }
 }
 

@@ -35,12 +35,16 @@ pub(super) fn judge(
             .netns
             .run(|| reach::connect(SocketAddr::new(to, port)))
     };
-    if let Some(port) = port.filter(|_| expected.is_none())
+    if let Some(port) = port.filter(|_| expected.is_none() || walk.flow.is_some())
         && connects(port)? == Connection::Accepted
     {
         return Ok(None);
     }
-    if let Some(stop) = before.explains(walk, reach::SENT, &|| answers(walk, SMALL).map(drop))? {
+    let is_default = expected.as_ref().is_some_and(|stop| stop.is_default);
+    if !is_default
+        && let Some(stop) =
+            before.explains(walk, reach::SENT, &|| answers(walk, SMALL).map(drop))?
+    {
         return Ok(Some(stop));
     }
     let sent = format!(
@@ -318,6 +322,11 @@ pub(super) fn listens(walk: &Walk<'_>, port: u16) -> Result<Option<Stop>> {
     let connect = || walk.from.netns.run(|| reach::connect(to));
     let before = Counted::now(walk)?;
     let outcome = connect()?;
+    if outcome != Connection::Accepted
+        && let Some(stop) = walk.closed(port)?.filter(|stop| stop.is_default)
+    {
+        return Ok(Some(stop.proven("the connection was not accepted")));
+    }
     if outcome == Connection::Silence
         && let Some(stop) = before.explains(walk, reach::ASKED, &|| connect().map(drop))?
     {

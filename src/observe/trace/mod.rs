@@ -6,6 +6,7 @@
 mod bridged;
 mod end;
 mod far;
+mod filtered;
 mod measured;
 mod routed;
 
@@ -17,6 +18,7 @@ use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::attachment::check;
 use crate::spec::Target;
+use crate::sys::firewall::Flow;
 use end::{End, Leaving};
 
 /// The source or destination of a trace.
@@ -62,6 +64,9 @@ pub struct Stop {
     /// Whether the hint applies even if an end has drifted from its record.
     #[serde(skip)]
     is_apart: bool,
+    /// Whether a firewall stops all that it does not allow, so that no single rule is to blame.
+    #[serde(skip)]
+    is_default: bool,
 }
 
 impl Stop {
@@ -72,6 +77,7 @@ impl Stop {
             proof: None,
             hint: hint.into(),
             is_apart: false,
+            is_default: false,
         }
     }
 
@@ -101,6 +107,8 @@ struct Walk<'a> {
     far: Option<String>,
     address: IpAddr,
     hops: Vec<Hop>,
+    /// The packets as the host's firewall sees them, if it does.
+    flow: Option<Flow>,
 }
 
 impl Walk<'_> {
@@ -123,6 +131,7 @@ pub fn trace(ctx: &Context, from: &Spot, to: &Spot, port: Option<u16>) -> Result
         far: found.host,
         address: found.address,
         hops: Vec::new(),
+        flow: None,
     };
     let own = from.link_with(found.address).map(|link| link.name.clone());
     let (source, stop) = match from.leave(found.address, walk.to) {

@@ -2,11 +2,13 @@
 
 use std::net::IpAddr;
 
-use super::bridged::host_end;
+use super::bridged::{host_end, to_host};
 use super::end::{End, Leaving};
 use super::{Spot, Stop, Walk};
 use crate::error::Result;
 use crate::ops::context::links;
+use crate::ops::host::direct_route;
+use crate::sys::firewall::{Flow, Scope};
 use crate::sys::link::Link;
 use crate::sys::{forwarding, sysctl, way};
 
@@ -38,11 +40,29 @@ impl Walk<'_> {
             false => format!("routed from {} to {exit}", entry.name),
         };
         self.passes(&own, exit, detail);
-        match leaving.source.map(|source| self.reversed(source, &entry)) {
-            Some(Ok(Some(stop))) => Ok(Some(stop)),
-            Some(Err(error)) => Err(error),
-            _ => self.last_port(&on),
+        let Some(source) = leaving.source else {
+            return self.last_port(&on);
+        };
+        if let Some(stop) = self.reversed(source, &entry)?.or(self.last_port(&on)?) {
+            return Ok(Some(stop));
         }
+        match is_own {
+            true => self.filter(to_host(&entry, source, self.address)),
+            false => self.filter(self.forwarded((&entry.name, source), exit)),
+        }
+    }
+
+    /// The flow of routed packets. Those of a direct route are allowed by its subnet.
+    fn forwarded(&self, from: (&str, IpAddr), exit: &str) -> Flow {
+        let mut flow = Flow::routed(from, (exit, self.address));
+        let mut routes = direct_route::readable(self.ctx).into_iter().flatten();
+        if let Some(route) = routes.find(|route| route.subnet.contains(self.address)) {
+            flow.scope = Scope {
+                destination: Some(route.subnet),
+                ..Scope::default()
+            };
+        }
+        flow
     }
 
     /// Detects two containers that share a bridge but are in different subnets.

@@ -192,6 +192,13 @@ impl Context {
         self.warnings.borrow_mut().push(text);
     }
 
+    /// Adds a warning that several parts of one command may come to.
+    pub fn warn_once(&self, text: String) {
+        if !self.warnings.borrow().contains(&text) {
+            self.warn(text);
+        }
+    }
+
     /// Takes the warnings collected since the last call.
     pub fn warnings(&self) -> Vec<String> {
         self.warnings.take()

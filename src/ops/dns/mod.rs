@@ -104,6 +104,16 @@ pub fn server_for(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
     // A firewall or a VLAN may be in the way, so query from inside the container.
     let place = ctx.place(&record.owner.target, None).ok()?;
     let is_reached = place.netns.run(|| is_served(server)).ok()?;
+    if !is_reached && who_answers(server) == Some(true) {
+        let own = record.own_addresses();
+        let client = own
+            .iter()
+            .map(IpNetwork::ip)
+            .find(|ip| ip.is_ipv4() == server.is_ipv4())?;
+        super::firewall::warn(ctx, |survey| {
+            survey.dns(record.link.as_str(), client, server)
+        });
+    }
     is_reached.then_some(server)
 }
 

@@ -43,7 +43,7 @@ const NFT_REG_1: u32 = 1;
 pub(super) const NF_DROP: u32 = 0;
 pub(super) const NF_ACCEPT: u32 = 1;
 pub(super) const NFTA_MATCH_NAME: u16 = 1;
-const NFTA_MATCH_INFO: u16 = 3;
+pub(super) const NFTA_MATCH_INFO: u16 = 3;
 /// `NFTNL_UDATA_RULE_COMMENT` (libnftnl/udata.h): a byte of type, one of length, text.
 const UDATA_COMMENT: u8 = 0;
 

@@ -13,9 +13,8 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::blocker::{Blocker, Ending, Stop};
 use super::bridge::Bridge;
-use super::others::{Listed, Obstacle, is_in_position};
+use super::others::{Foreign, Listed, is_in_position};
 use super::route::{Direction, Subnet};
 use super::rule::{Backend, Chain, Family, Rule, Subject, Table};
 use super::state::{Filter, Policy};
@@ -33,8 +32,6 @@ pub(super) struct Snapshot {
     pub(super) filter: Filter,
     /// The rules of both chains, in the order in which a packet meets them.
     pub(super) listed: Vec<Listed>,
-    /// The verdict of FORWARD's first rule without a condition.
-    ending: Option<Ending>,
 }
 
 impl Snapshot {
@@ -51,23 +48,6 @@ impl Snapshot {
             Listed::ToDockerUser | Listed::Other(_) => None,
         });
         own.collect()
-    }
-
-    pub(super) fn blocker(&self, family: Family) -> Option<Blocker> {
-        let Some(Ending::Stop(stop)) = self.ending else {
-            return None;
-        };
-        let table_family = match family {
-            Family::V4 => "ip",
-            Family::V6 => "ip6",
-        };
-        Some(Blocker {
-            backend: Backend::Legacy,
-            table_family,
-            table: Table::Filter.as_str().to_owned(),
-            chain: Chain::Forward.as_str().to_owned(),
-            stop,
-        })
     }
 }
 
@@ -89,16 +69,24 @@ pub(super) fn in_use(family: Family) -> Result<bool> {
 }
 
 pub(super) fn snapshot(family: Family) -> Result<Option<Snapshot>> {
+    Ok(listing(family)?.map(|listing| parse(family, &listing)))
+}
+
+/// The filter table as text; none if it is not in use.
+///
+/// Reading must not touch xtables' lock: ufw fails when it meets that, and the agent takes its use
+/// for a change. `-save` takes none, and `-S` gets a file of its own process to lock.
+pub(super) fn listing(family: Family) -> Result<Option<String>> {
     if !in_use(family)? {
         return Ok(None);
     }
-    // `-S` takes xtables' lock, and ufw fails when it meets that; `-save` takes none.
-    let save = find_program(family).map(|program| format!("{}-save", program.display()));
-    let listing = match save.map(PathBuf::from).filter(|save| save.exists()) {
-        Some(save) => execute(&save, &[], &[])?,
-        None => run(family, &["-S".to_owned()])?,
+    let program = program(family)?;
+    let save = PathBuf::from(format!("{}-save", program.display()));
+    let listing = match save.exists() {
+        true => execute(&save, None, &[]),
+        false => execute(&program, Some("/proc/self/comm".into()), &["-S".to_owned()]),
     };
-    Ok(Some(parse(family, &listing)))
+    listing.map(Some)
 }
 
 /// netpipe's own rules. A missing program means none, for netpipe adds with it.
@@ -145,9 +133,11 @@ pub(super) fn remove(rule: &Rule) -> Result<()> {
 }
 
 fn edit(action: &str, rule: &Rule) -> Result<()> {
-    let mut args = vec![action.to_owned(), rule.chain.as_str().to_owned()];
+    let mut args = Vec::from(["-w", LOCK_SECONDS, action, rule.chain.as_str()].map(str::to_owned));
     args.extend(rule.matches(&rule.subject.mark()));
-    run(rule.family, &args).map(drop)
+    let lock = lock_of_host(Path::new("/proc/1/root/run"));
+    let lock = lock.filter(|_| env::var_os(LOCK_VARIABLE).is_none());
+    execute(&program(rule.family)?, lock, &args).map(drop)
 }
 
 /// Reads what `iptables -S` prints: `-P FORWARD DROP`, `-N DOCKER-USER`, `-A …`; or the same from
@@ -159,7 +149,6 @@ fn parse(family: Family, listing: &str) -> Snapshot {
         docker_user: false,
     };
     let mut chains = Chain::ALL.map(|_| Vec::new());
-    let ending = listing.lines().find_map(parse_ending);
     for line in listing.lines() {
         let chain = line.split_once(" [").filter(|_| line.starts_with(':'));
         match chain.map_or(line, |(chain, _counters)| chain) {
@@ -178,7 +167,6 @@ fn parse(family: Family, listing: &str) -> Snapshot {
     Snapshot {
         filter,
         listed: chains.into_iter().flatten().collect(),
-        ending,
     }
 }
 
@@ -203,29 +191,11 @@ fn parse_listed(family: Family, line: &str, rest: &str) -> Option<Listed> {
         let found = threes.find(|three| three[1] == option && three[0] != "!")?;
         Some(found[2].to_owned())
     };
-    let obstacle = Obstacle {
+    let obstacle = Foreign {
         input: value("-i"),
         output: value("-o"),
     };
     Listed::other(target, obstacle)
-}
-
-fn parse_ending(line: &str) -> Option<Ending> {
-    let mut rest = line.strip_prefix("-A FORWARD ")?;
-    if let Some(comment) = rest.strip_prefix("-m comment --comment ") {
-        // Quoted where it is more than a word, with what it quotes escaped.
-        rest = match comment.strip_prefix('"') {
-            Some(quoted) => quoted.split_once("\" ")?.1,
-            None => comment.split_once(' ')?.1,
-        };
-    }
-    let mut words = rest.strip_prefix("-j ")?.split(' ');
-    match words.next()? {
-        "ACCEPT" => Some(Ending::Accept),
-        "DROP" => Some(Ending::Stop(Stop::Drop)),
-        "REJECT" => Some(Ending::Stop(Stop::Reject)),
-        _ => None,
-    }
 }
 
 fn parse_rule(family: Family, line: &str) -> Option<Rule> {
@@ -265,8 +235,8 @@ fn listed(rule: &Rule) -> String {
     format!("-A {chain} {}", rule.matches(&mark).join(" "))
 }
 
-fn run(family: Family, args: &[String]) -> Result<String> {
-    let program = find_program(family).ok_or_else(|| {
+fn program(family: Family) -> Result<PathBuf> {
+    find_program(family).ok_or_else(|| {
         let name = family.program();
         Error::failed(format!(
             "{family} has rules in a legacy filter table, but there is no {name}-legacy program"
@@ -274,22 +244,18 @@ fn run(family: Family, args: &[String]) -> Result<String> {
         .hint(format!(
             "install {name}-legacy, or leave the firewall alone with --no-firewall"
         ))
-    })?;
-    execute(&program, &["-w", LOCK_SECONDS], args)
+    })
 }
 
-fn execute(program: &Path, options: &[&str], args: &[String]) -> Result<String> {
+fn execute(program: &Path, lock: Option<PathBuf>, args: &[String]) -> Result<String> {
     let shown = format!("{} {}", program.display(), args.join(" "));
     let mut command = Command::new(program);
-    if env::var_os(LOCK_VARIABLE).is_none()
-        && let Some(lock) = lock_of_host(Path::new("/proc/1/root/run"))
-    {
+    if let Some(lock) = lock {
         command.env(LOCK_VARIABLE, lock);
     }
     let output = command
-        .args(options)
-        .args(["-t", Table::Filter.as_str()])
         .args(args)
+        .args(["-t", Table::Filter.as_str()])
         .env("LC_ALL", "C")
         // A Ctrl-C is netpipe's to hear: it would end the program in the midst of an undo too.
         .process_group(0)
@@ -347,32 +313,6 @@ fn speaks_nf_tables(program: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_rule_without_a_condition_has_the_last_word() {
-        let ending = |rules: &str| parse(Family::V4, rules).blocker(Family::V4).map(|b| b.stop);
-        for (rules, stop) in [
-            ("", None),
-            ("-A FORWARD -j DROP", Some(Stop::Drop)),
-            (
-                "-A FORWARD -j LOG\n-A FORWARD -j REJECT --reject-with icmp-host-prohibited",
-                Some(Stop::Reject),
-            ),
-            (
-                "-A FORWARD -m comment --comment \"a -j b\" -j DROP",
-                Some(Stop::Drop),
-            ),
-            (
-                "-A FORWARD -m comment --comment a -j DROP",
-                Some(Stop::Drop),
-            ),
-            ("-A FORWARD -i eth0 -j DROP\n-A INPUT -j DROP", None),
-            ("-A FORWARD -j ACCEPT\n-A FORWARD -j DROP", None),
-            ("-A FORWARD -m comment --comment a -m limit -j DROP", None),
-        ] {
-            assert_eq!(ending(rules), stop, "{rules}");
-        }
-    }
 
     #[test]
     fn a_rule_that_may_stop_packets_is_known_by_its_interfaces() {

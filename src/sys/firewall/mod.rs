@@ -20,10 +20,8 @@
 //! - A rule of somebody else's that accepts the same traffic does not count: it may go
 //!   when its owner likes.
 //! - A drop policy outside the filter tables cannot be answered by a rule in them, and
-//!   gets none. `netpipe doctor` tells of it, and of chains that end with a rule that drops or
-//!   rejects everything: see [`Blocker`].
+//!   gets none. A [`Probe`] finds it, and all else that stops netpipe's traffic.
 
-mod blocker;
 mod bridge;
 mod counted;
 mod expr;
@@ -33,6 +31,7 @@ mod nfchain;
 mod nfsock;
 mod nft;
 mod others;
+mod probe;
 mod route;
 mod rule;
 mod state;
@@ -45,10 +44,10 @@ use crate::sys::link::NfCall;
 use nft::Nft;
 use others::{Listed, is_in_position};
 
-pub use blocker::{Blocker, Stop};
 pub use bridge::Bridge;
 pub use counted::{Stopping, grown, stopping};
 pub use legacy_watch::LegacyWatch;
+pub use probe::{Cause, Flow, Hook, Obstacle, Probe, Scope, Service};
 pub use route::{Direction, RouteRule, Subnet};
 pub use rule::{Backend, BridgeRule, Chain, Family, Rule, Subject, Table};
 pub use state::{FamilyState, Filter, ForwardState, Policy, Warning};
@@ -77,6 +76,25 @@ pub fn needed(bridge: &str, own: NfCall) -> Result<Vec<BridgeRule>> {
         }
     }
     Ok(missing)
+}
+
+/// Whether nf_tables has a table of somebody other than iptables and the engines. It costs one
+/// question, however many chains there are.
+pub fn has_other_tables() -> Result<bool> {
+    const USUAL: [&str; 7] = [
+        "filter",
+        "nat",
+        "mangle",
+        "raw",
+        "security",
+        "netavark",
+        "docker-bridges",
+    ];
+    let tables = Nft::open()?.ask("cannot list the nf_tables tables", nfchain::tables)?;
+    let is_usual = |(family, name): &(&str, String)| {
+        USUAL.contains(&name.as_str()) && (family.starts_with("ip") || name == "netavark")
+    };
+    Ok(!tables.iter().all(is_usual))
 }
 
 /// The rules that a route's subnet needs, whether it has them or not.

@@ -1,15 +1,17 @@
-//! The chains of nf_tables that decide about forwarded packets.
+//! The chains of nf_tables, with their rules and sets.
 //!
 //! Source: linux/netfilter/nf_tables.h; net/netfilter/nf_tables_api.c.
 
-use super::blocker::{Blocker, Ending, Stop};
+use super::expr::NFTA_LIST_ELEM;
 use super::nfsock::Nfnetlink;
-use super::others;
 use super::rule::{Backend, Chain, Family, Table};
 use super::state::{Filter, Policy};
 use crate::sys::netlink::KernelResult;
 use crate::sys::netlink::attribute::{Attributes, Writer};
 
+const NFT_MSG_GETTABLE: u16 = 1;
+const NFT_MSG_GETSET: u16 = 10;
+const NFT_MSG_GETSETELEM: u16 = 13;
 const NFT_MSG_GETCHAIN: u16 = 4;
 const NFT_MSG_GETRULE: u16 = 7;
 const NFTA_CHAIN_TABLE: u16 = 1;
@@ -19,6 +21,14 @@ const NFTA_CHAIN_POLICY: u16 = 5;
 const NFTA_HOOK_HOOKNUM: u16 = 1;
 const NFTA_RULE_TABLE: u16 = 1;
 const NFTA_RULE_CHAIN: u16 = 2;
+const NFTA_TABLE_NAME: u16 = 1;
+const NFTA_TABLE_FLAGS: u16 = 2;
+const NFT_TABLE_F_DORMANT: u32 = 1;
+/// Requests for a set and for its elements name it by the same attributes.
+const NFTA_SET_TABLE: u16 = 1;
+const NFTA_SET_NAME: u16 = 2;
+const NFTA_SET_KEY_LEN: u16 = 5;
+const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
 
 /// `NF_INET_FORWARD` and `NF_BR_FORWARD` are the same number.
 const HOOK_FORWARD: u32 = 2;
@@ -76,63 +86,128 @@ fn policy_at_forward(chain: Attributes<'_>) -> Option<Policy> {
     (hook == HOOK_FORWARD).then_some(if drops { Policy::Drop } else { Policy::Accept })
 }
 
-/// The base chains that stop one family's forwarded packets, by policy or by a rule without a
-/// condition. The filter table's FORWARD is one of them only by such a rule: to its policy
-/// netpipe has an answer. A base chain of another name there is not iptables' own.
-pub(super) fn blockers(nf: &mut Nfnetlink, family: Family) -> KernelResult<Vec<Blocker>> {
-    let chains = nf.dump(
+/// A chain that is hooked into the way of packets.
+#[derive(Debug, Clone)]
+pub(super) struct BaseChain {
+    pub(super) family: u8,
+    pub(super) table: String,
+    pub(super) name: String,
+    pub(super) hook: u32,
+    /// Whether its policy drops.
+    pub(super) drops: bool,
+}
+
+impl BaseChain {
+    pub(super) fn family_name(&self) -> &'static str {
+        family_name(self.family).unwrap_or_default()
+    }
+
+    pub(super) fn is_iptables(&self) -> bool {
+        matches!(self.family, NFPROTO_IPV4 | NFPROTO_IPV6)
+            && self.table == Table::Filter.as_str()
+            && ["INPUT", "FORWARD", "OUTPUT"].contains(&self.name.as_str())
+    }
+}
+
+/// As nft spells it; none for a family that has no hooks for IP.
+fn family_name(nfproto: u8) -> Option<&'static str> {
+    match nfproto {
+        NFPROTO_INET => Some("inet"),
+        NFPROTO_BRIDGE => Some("bridge"),
+        NFPROTO_IPV4 => Some("ip"),
+        NFPROTO_IPV6 => Some("ip6"),
+        _ => None,
+    }
+}
+
+/// The family and name of each table that is in force.
+pub(super) fn tables(nf: &mut Nfnetlink) -> KernelResult<Vec<(&'static str, String)>> {
+    nf.dump(
+        NFT_MSG_GETTABLE,
+        0,
+        |_| {},
+        |family, table| {
+            let is_awake = table.be32(NFTA_TABLE_FLAGS)? & NFT_TABLE_F_DORMANT == 0;
+            let name = table.string(NFTA_TABLE_NAME).filter(|_| is_awake)?;
+            Some((family_name(family)?, name.to_owned()))
+        },
+    )
+}
+
+/// The base chains of those tables.
+pub(super) fn bases(nf: &mut Nfnetlink) -> KernelResult<Vec<BaseChain>> {
+    let tables = tables(nf)?;
+    nf.dump(
         NFT_MSG_GETCHAIN,
         0,
         |_| {},
-        |nfproto, chain| Some((nfproto, blocker(family, nfproto, chain)?)),
-    )?;
-    let mut found = Vec::new();
-    for (nfproto, (mut chain, policy)) in chains {
-        if policy == Policy::Drop && !chain.is_iptables() {
-            found.push(chain);
-        } else if let Some(stop) = last_word(nf, nfproto, &chain)? {
-            chain.stop = stop;
-            found.push(chain);
-        }
-    }
-    Ok(found)
+        |family, chain| {
+            let hook = chain.inside(NFTA_CHAIN_HOOK)?.be32(NFTA_HOOK_HOOKNUM)?;
+            let table = (
+                family_name(family)?,
+                chain.string(NFTA_CHAIN_TABLE)?.to_owned(),
+            );
+            let name = chain.string(NFTA_CHAIN_NAME)?.to_owned();
+            tables.contains(&table).then(|| BaseChain {
+                family,
+                table: table.1,
+                name,
+                hook,
+                drops: chain.be32(NFTA_CHAIN_POLICY) == Some(NF_DROP),
+            })
+        },
+    )
 }
 
-fn blocker(family: Family, nfproto: u8, chain: Attributes<'_>) -> Option<(Blocker, Policy)> {
-    let table_family = match (nfproto, family) {
-        (NFPROTO_INET, _) => "inet",
-        (NFPROTO_BRIDGE, _) => "bridge",
-        (NFPROTO_IPV4, Family::V4) => "ip",
-        (NFPROTO_IPV6, Family::V6) => "ip6",
-        _ => return None,
-    };
-    let policy = policy_at_forward(chain)?;
-    let found = Blocker {
-        backend: Backend::Nft,
-        table_family,
-        table: chain.string(NFTA_CHAIN_TABLE)?.to_owned(),
-        chain: chain.string(NFTA_CHAIN_NAME)?.to_owned(),
-        stop: Stop::Policy,
-    };
-    Some((found, policy))
-}
-
-/// The verdict of a chain's first rule without a condition, if it stops packets. Chains to which it
-/// jumps are not searched.
-fn last_word(nf: &mut Nfnetlink, nfproto: u8, chain: &Blocker) -> KernelResult<Option<Stop>> {
+/// The attributes of each rule of a chain in the table of `base`; none if it has gone meanwhile.
+pub(super) fn rules(
+    nf: &mut Nfnetlink,
+    base: &BaseChain,
+    chain: &str,
+) -> KernelResult<Vec<Vec<u8>>> {
     let place = |body: &mut Writer| {
-        body.string(NFTA_RULE_TABLE, &chain.table);
-        body.string(NFTA_RULE_CHAIN, &chain.chain);
+        body.string(NFTA_RULE_TABLE, &base.table);
+        body.string(NFTA_RULE_CHAIN, chain);
     };
-    let endings = match nf.dump(NFT_MSG_GETRULE, nfproto, place, |_, rule| {
-        others::ending(rule)
+    match nf.dump(NFT_MSG_GETRULE, base.family, place, |_, rule| {
+        Some(rule.0.to_vec())
     }) {
-        // It went meanwhile.
-        Err(error) if error.errno == libc::ENOENT => return Ok(None),
-        endings => endings?,
+        Err(error) if error.errno == libc::ENOENT => Ok(Vec::new()),
+        rules => rules,
+    }
+}
+
+fn write_set(body: &mut Writer, base: &BaseChain, set: &str) {
+    body.string(NFTA_SET_TABLE, &base.table);
+    body.string(NFTA_SET_NAME, set);
+}
+
+pub(super) fn key_length(
+    nf: &mut Nfnetlink,
+    base: &BaseChain,
+    set: &str,
+) -> KernelResult<Option<usize>> {
+    let name = |body: &mut Writer| write_set(body, base, set);
+    nf.get(NFT_MSG_GETSET, base.family, name, |set| {
+        Some(set.be32(NFTA_SET_KEY_LEN)? as usize)
+    })
+}
+
+/// The attributes of the element that `key` describes, or of the range that holds it.
+pub(super) fn element(
+    nf: &mut Nfnetlink,
+    base: &BaseChain,
+    set: &str,
+    key: impl FnOnce(&mut Writer),
+) -> KernelResult<Option<Vec<u8>>> {
+    let question = |body: &mut Writer| {
+        write_set(body, base, set);
+        body.nest(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
+            list.nest(NFTA_LIST_ELEM, key);
+        });
     };
-    Ok(match endings.first() {
-        Some(Ending::Stop(stop)) => Some(*stop),
-        Some(Ending::Accept) | None => None,
+    nf.get(NFT_MSG_GETSETELEM, base.family, question, |answer| {
+        let list = answer.inside(NFTA_SET_ELEM_LIST_ELEMENTS)?;
+        list.find(NFTA_LIST_ELEM).map(<[u8]>::to_vec)
     })
 }

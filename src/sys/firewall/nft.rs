@@ -3,7 +3,6 @@
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 use nix::errno::Errno;
 
-use super::blocker::Blocker;
 use super::expr;
 use super::nfchain::{self, nfproto};
 use super::nfsock::{self, Nfnetlink, is_unsupported};
@@ -52,14 +51,6 @@ impl Nft {
 
     pub(super) fn listed(&mut self, family: Family) -> Result<Vec<Listed>> {
         self.ask("cannot list the nf_tables rules", |nf| listed(nf, family))
-    }
-
-    /// The chains that stop packets and that a rule in the family's filter table does not
-    /// reach, or comes behind.
-    pub(super) fn blockers(&mut self, family: Family) -> Result<Vec<Blocker>> {
-        self.ask("cannot list the nf_tables chains", |nf| {
-            nfchain::blockers(nf, family)
-        })
     }
 
     pub(super) fn owned(&mut self, family: Family) -> Result<Vec<Rule>> {
@@ -113,7 +104,7 @@ impl Nft {
         }
     }
 
-    fn ask<T: Default>(
+    pub(super) fn ask<T: Default>(
         &mut self,
         what: &str,
         question: impl FnOnce(&mut Nfnetlink) -> KernelResult<T>,

@@ -1,10 +1,9 @@
 //! Rules of others: whether they may stop packets that a rule of netpipe's accepts.
 
-use super::blocker::{Ending, Stop};
 use super::expr::{
-    NF_ACCEPT, NF_DROP, NFT_META_IIFNAME, NFT_META_OIFNAME, NFTA_CMP_DATA, NFTA_CMP_OP,
-    NFTA_DATA_VALUE, NFTA_DATA_VERDICT, NFTA_EXPR_DATA, NFTA_EXPR_NAME, NFTA_IMMEDIATE_DATA,
-    NFTA_LIST_ELEM, NFTA_MATCH_NAME, NFTA_META_KEY, NFTA_RULE_EXPRESSIONS, NFTA_VERDICT_CODE,
+    NF_ACCEPT, NFT_META_IIFNAME, NFT_META_OIFNAME, NFTA_CMP_DATA, NFTA_CMP_OP, NFTA_DATA_VALUE,
+    NFTA_DATA_VERDICT, NFTA_EXPR_DATA, NFTA_EXPR_NAME, NFTA_IMMEDIATE_DATA, NFTA_LIST_ELEM,
+    NFTA_META_KEY, NFTA_RULE_EXPRESSIONS, NFTA_VERDICT_CODE,
 };
 use super::rule::{Chain, Subject};
 use crate::sys::netlink::attribute::{Attributes, c_string};
@@ -54,13 +53,13 @@ pub(super) enum Listed {
     },
     /// The jump to DOCKER-USER, whose rules come before all others of the list.
     ToDockerUser,
-    Other(Obstacle),
+    Other(Foreign),
 }
 
 impl Listed {
     /// A rule of somebody else's that ends in that target; none if it lets go on all that is not
     /// an engine's.
-    pub(super) fn other(target: Option<&str>, obstacle: Obstacle) -> Option<Self> {
+    pub(super) fn other(target: Option<&str>, obstacle: Foreign) -> Option<Self> {
         match target {
             Some(name) if name == Chain::DockerUser.as_str() => Some(Self::ToDockerUser),
             Some("ACCEPT" | "RETURN") => None,
@@ -74,12 +73,12 @@ impl Listed {
 /// A rule of somebody else's that may stop packets, and the interfaces that it is limited to:
 /// as iptables writes them, with a `+` for any end.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Obstacle {
+pub(super) struct Foreign {
     pub(super) input: Option<String>,
     pub(super) output: Option<String>,
 }
 
-impl Obstacle {
+impl Foreign {
     fn concerns(&self, subject: &Subject) -> bool {
         let Subject::Bridge(bridge) = subject else {
             return true;
@@ -115,7 +114,7 @@ pub(super) fn is_in_position(rules: &[Listed], subject: &Subject) -> bool {
 
 /// Reads somebody else's rule from the kernel; none if it stops nothing of netpipe's.
 pub(super) fn read(rule: Attributes<'_>) -> Option<Listed> {
-    let mut found = Obstacle::default();
+    let mut found = Foreign::default();
     let (mut loaded, mut target) = (None, None);
     // One that only counts, logs or marks has no verdict.
     let mut decides = false;
@@ -176,40 +175,6 @@ fn interface(cmp: Attributes<'_>) -> Option<String> {
     Some(format!("{name}{end}"))
 }
 
-/// The verdict of a rule on all packets; none for one that has a condition, or that neither accepts
-/// nor stops them.
-pub(super) fn ending(rule: Attributes<'_>) -> Option<Ending> {
-    let mut ending = None;
-    for (kind, element) in rule.inside(NFTA_RULE_EXPRESSIONS)? {
-        if kind != NFTA_LIST_ELEM {
-            continue;
-        }
-        let element = Attributes(element);
-        let data = element.inside(NFTA_EXPR_DATA);
-        ending = match element.string(NFTA_EXPR_NAME)? {
-            "counter" | "log" => continue,
-            "match" if data?.string(NFTA_MATCH_NAME)? == "comment" => continue,
-            "reject" => Some(Ending::Stop(Stop::Reject)),
-            // iptables' own, with xtables' module behind it.
-            "target" if data?.string(NFTA_TARGET_NAME)? == "REJECT" => {
-                Some(Ending::Stop(Stop::Reject))
-            }
-            "immediate" => {
-                let verdict = data?
-                    .inside(NFTA_IMMEDIATE_DATA)?
-                    .inside(NFTA_DATA_VERDICT)?;
-                match verdict.be32(NFTA_VERDICT_CODE)? {
-                    NF_ACCEPT => Some(Ending::Accept),
-                    NF_DROP => Some(Ending::Stop(Stop::Drop)),
-                    _ => return None,
-                }
-            }
-            _ => return None,
-        };
-    }
-    ending
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -217,7 +182,7 @@ mod tests {
 
     #[test]
     fn a_rule_that_stops_nothing_is_no_obstacle() {
-        let read = |target| Listed::other(Some(target), Obstacle::default());
+        let read = |target| Listed::other(Some(target), Foreign::default());
         for target in ["LOG", "MARK", "ACCEPT", "RETURN", "DOCKER-FORWARD"] {
             assert!(read(target).is_none(), "{target}");
         }
@@ -237,7 +202,7 @@ mod tests {
         let other = |input: &str| {
             let input = (!input.is_empty()).then(|| input.to_owned());
             let output = None;
-            Listed::Other(Obstacle { input, output })
+            Listed::Other(Foreign { input, output })
         };
         for (rules, in_position) in [
             (vec![], false),

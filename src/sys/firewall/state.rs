@@ -6,7 +6,6 @@ use std::io::ErrorKind;
 
 use serde::Serialize;
 
-use super::blocker::Blocker;
 use super::legacy;
 use super::nft::Nft;
 use super::rule::{Backend, Family};
@@ -54,8 +53,6 @@ pub struct FamilyState {
     /// The bridges that have it done with their own packets, whatever the setting for all.
     pub bridges: Vec<String>,
     pub filters: Vec<Filter>,
-    /// Chains whose verdict netpipe's rule cannot override.
-    pub blockers: Vec<Blocker>,
     pub unread: Option<Warning>,
 }
 
@@ -89,36 +86,13 @@ impl ForwardState {
             families: families.collect::<Result<_>>()?,
         })
     }
-
-    /// Warnings for the administrator; empty if all is well or netpipe's own rules are enough.
-    pub fn warnings(&self) -> Vec<Warning> {
-        let mut found: Vec<Warning> = Vec::new();
-        for state in &self.families {
-            let blockers = state.blockers.iter();
-            let filtered = state.bridge_netfilter || !state.bridges.is_empty();
-            let acting = blockers.filter(|b| filtered || b.table_family == "bridge");
-            let warnings = acting.map(Blocker::warning).chain(state.unread.clone());
-            for warning in warnings {
-                // A chain of an inet or bridge table is met by both families.
-                if !found.contains(&warning) {
-                    found.push(warning);
-                }
-            }
-        }
-        found
-    }
 }
 
 fn family_state(family: Family, links: &[Link], nft: &mut Nft) -> Result<FamilyState> {
     let mut filters: Vec<Filter> = nft.filter(family)?.into_iter().collect();
-    let mut blockers = nft.blockers(family)?;
     let mut unread = None;
     match legacy::snapshot(family) {
-        Ok(Some(found)) => {
-            blockers.extend(found.blocker(family));
-            filters.push(found.filter);
-        }
-        Ok(None) => {}
+        Ok(found) => filters.extend(found.map(|found| found.filter)),
         Err(error) => {
             unread = Some(Warning {
                 detail: error.to_string(),
@@ -135,7 +109,6 @@ fn family_state(family: Family, links: &[Link], nft: &mut Nft) -> Result<FamilyS
         bridge_netfilter: for_all.unwrap_or(false),
         bridges: own.map(|link| link.name.clone()).collect(),
         filters,
-        blockers,
         unread,
     })
 }

@@ -27,6 +27,7 @@ features! {
     attach_veth: "docs/attach.md" "veth",
     compose: "docs/compose.md" "bridge",
     dhcp: "docs/dhcp.md" "bridge",
+    firewall: "docs/firewall.md" "vxlan",
     graph: "docs/graph.md" "bridge",
     monitoring: "docs/monitoring.md" "bridge",
     names: "docs/names.md" "bridge",

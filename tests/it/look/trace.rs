@@ -271,6 +271,11 @@ fn where_the_host_routes() {
         &format!("echo 1 > {forward}"),
         "this host does not forward packets",
     );
+    says(
+        "iptables -w 10 -P FORWARD DROP",
+        "iptables -w 10 -P FORWARD ACCEPT",
+        "iptables -I FORWARD -i br0 -o br1 -j ACCEPT",
+    );
     let filter = "/proc/sys/net/ipv4/conf/br0/rp_filter";
     says(
         &format!("echo 1 > {filter} && ip route add 10.0.0.5/32 dev br1"),

@@ -204,7 +204,11 @@ fn a_drop_policy_is_told_with_its_fix_apart() {
     let all = doctor(&host);
     let warning = find(&all, "firewall");
     assert_eq!(warning["status"], "warn");
-    assert_eq!(warning["fix"], "nft insert rule bridge l2 crossing accept");
+    let fix = warning["fix"].as_str().unwrap();
+    assert!(
+        fix.starts_with("nft 'insert rule bridge l2 crossing accept'"),
+        "{fix}"
+    );
     let detail = warning["detail"].as_str().unwrap();
     assert!(
         detail.starts_with("chain `crossing` of `table bridge l2` drops"),

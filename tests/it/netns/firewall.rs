@@ -257,3 +257,42 @@ fn a_tunnel_keeps_no_rule() {
     host.netpipe("tunnel del vx0").status(0);
     host.netpipe("gc").status(0).stdout("nothing to collect\n");
 }
+
+#[test]
+fn reading_the_legacy_tables_without_their_save_program_takes_no_lock() {
+    let (host, path) = legacy("");
+    let lock = host.directory().join("xtables.lock");
+    let call = host.call("doctor").env("PATH", &path);
+    call.env("XTABLES_LOCKFILE", lock.to_str().unwrap())
+        .run()
+        .stdout_has("FORWARD policy DROP (legacy)\nrp_filter");
+    assert!(!lock.exists());
+}
+
+#[test]
+fn attach_trace_and_doctor_give_one_advice_until_it_is_followed() {
+    if !needs("br_netfilter") {
+        return;
+    }
+    let (host, blue, _red) = pair();
+    host.netpipe("attach netns:blue br0 10.0.0.5/24")
+        .status(0)
+        .stderr("");
+    host.sh("nft 'table inet mine { chain crossing { \
+         type filter hook forward priority 0; counter drop; }; }'");
+    let fix = r#"nft 'insert rule inet mine crossing iifname "br0" oifname "br0" accept'"#;
+    host.netpipe("attach netns:red br0 10.0.0.6/24")
+        .status(0)
+        .stderr_has(fix);
+    host.netpipe("trace netns:blue netns:red")
+        .status(1)
+        .stdout_has(fix);
+    host.netpipe("doctor").stdout_has(fix);
+    host.sh(fix);
+    assert!(blue.comes_to_reach("10.0.0.6"));
+    assert!(!host.netpipe("doctor").out.contains("inet mine"));
+    host.netpipe("detach netns:red").status(0);
+    host.netpipe("attach netns:red br0 10.0.0.6/24")
+        .status(0)
+        .stderr("");
+}

@@ -12,7 +12,6 @@ use crate::ops::Context;
 use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
 use crate::ops::context::links;
 use crate::ops::host::bridge::filtering;
-use crate::ops::host::bridge::host_bridge::stopped_all_the_same;
 use crate::ops::host::manager;
 use crate::ops::ipam::network;
 use crate::ops::targets::site::{Far, Site};
@@ -195,9 +194,6 @@ impl Draft {
                 "the MTU of `{}` is {}, but that of its bridge `{}` is {}: large frames may be lost",
                 self.record.owner.ifname, self.record.mtu, bridge.name, bridge.mtu
             ));
-        }
-        if !self.rules.is_empty() {
-            warnings.extend(stopped_all_the_same());
         }
         warnings
     }

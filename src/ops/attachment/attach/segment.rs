@@ -1,12 +1,12 @@
 //! Facts that many drafts share: the attachments' link, and the networks.
 
 use crate::error::{Error, Result};
-use crate::ops::Context;
 use crate::ops::attachment::link::nic;
 use crate::ops::context::locks::Links;
 use crate::ops::host::bridge::filtering;
 use crate::ops::ipam::network;
-use crate::resolve::host::AttachPoint;
+use crate::ops::{self, Context};
+use crate::resolve::host::{AttachPoint, Bridge};
 use crate::spec::{Attachment, LinkSpec, NetworkName, NetworkSpec};
 use crate::sys::firewall::{self, BridgeRule};
 use crate::sys::link::Link;
@@ -118,9 +118,37 @@ impl Common {
         }
         let found = self.links.get(&request.link.name).cloned();
         let segment = Segment::of(ctx, host, request, found)?;
+        self.warn_of_firewall(ctx, request, &segment);
         self.segments
             .push((request.link.clone(), switches, segment.clone()));
         Ok(segment)
+    }
+
+    /// Looks for obstacles where some are likely: for a bridge's first port, after a reload of
+    /// iptables, and beside another firewall. Other attachments pay for one question to the kernel.
+    fn warn_of_firewall(&self, ctx: &Context, request: &Attachment, segment: &Segment) {
+        let AttachPoint::Bridge(bridge) = &segment.attach_point else {
+            return;
+        };
+        let (name, leases) = (bridge.name(), request.asks_network(true));
+        let is_used = matches!(bridge, Bridge::Existing(link) if link.carrier);
+        let is_likely = || {
+            let is_settled = is_used && segment.rules.is_empty() && !leases;
+            !is_settled || firewall::has_other_tables().unwrap_or(false)
+        };
+        if !request.firewall || !is_likely() {
+            return;
+        }
+        let networks = self.networks.iter().map(|(_, spec)| spec);
+        let networks = networks.filter(|spec| spec.bridge.as_ref() == Some(&request.link.name));
+        let given = request.static_addresses().map(|address| address.ip);
+        let subnets: Vec<_> = given
+            .chain(networks.flat_map(|spec| spec.subnets.clone()))
+            .collect();
+        ops::firewall::warn(ctx, |survey| {
+            survey.bridge(name, &subnets)?;
+            if leases { survey.dhcp(name) } else { Ok(()) }
+        });
     }
 
     pub fn network(&self, name: Option<&NetworkName>) -> Result<Option<NetworkSpec>> {

@@ -6,7 +6,6 @@ pub use crate::plan::kind::bridge::is_ours;
 use crate::registry::tunnel;
 use crate::spec::{IfName, MARK, Mac};
 use crate::sys::addr::{self, Address};
-use crate::sys::firewall::ForwardState;
 use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::sysctl;
@@ -59,13 +58,6 @@ pub fn is_attachments(alias: &str) -> bool {
 pub fn own_addresses(all: &[Address], link: u32) -> Vec<Address> {
     let own = all.iter().filter(|one| one.link == link && !one.link_scope);
     own.copied().collect()
-}
-
-/// The firewall chains that drop packets between containers although netpipe's rules accept them.
-pub fn stopped_all_the_same() -> Vec<String> {
-    let state = ForwardState::read();
-    let warnings = state.map_or_else(|_| Vec::new(), |state| state.warnings());
-    warnings.into_iter().map(|warning| warning.detail).collect()
 }
 
 pub fn find(ctx: &Context, name: &IfName) -> Result<Option<Found>> {

@@ -59,6 +59,7 @@ pub fn add(ctx: &Context, wanted: &NewBridge) -> Result<bool> {
             run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)
         })?;
         warn_of_managers(ctx, wanted);
+        crate::ops::firewall::warn(ctx, |survey| survey.bridge(wanted.name.as_str(), &[]));
         Ok(mark.is_none())
     })
 }

@@ -36,7 +36,13 @@ pub struct Request {
 /// Adds a route with the sysctls and firewall rules for forwarding. Returns whether it is new.
 pub fn add(ctx: &Context, request: &Request) -> Result<(bool, DirectRouteRecord)> {
     let doing = doing(request);
-    add_inner(ctx, request).map_err(|error| error.while_doing(&doing))
+    let (made, record) = add_inner(ctx, request).map_err(|error| error.while_doing(&doing))?;
+    if record.firewall {
+        crate::ops::firewall::warn(ctx, |survey| {
+            survey.route(record.dev.as_str(), record.subnet)
+        });
+    }
+    Ok((made, record))
 }
 
 fn doing(request: &Request) -> String {

@@ -66,6 +66,16 @@ pub fn add(ctx: &Context, spec: &TunnelSpec) -> Result<Added> {
     if let Some(advice) = super::manager::catch_all(&own) {
         ctx.warn(advice.to_string());
     }
+    crate::ops::firewall::warn(ctx, |survey| {
+        let (name, record) = (spec.name.as_str(), &added.record);
+        survey.tunnel(name, &record.encap, &record.peers)?;
+        spec.routes
+            .iter()
+            .try_for_each(|subnet| survey.route(name, *subnet))?;
+        spec.bridge
+            .iter()
+            .try_for_each(|bridge| survey.bridge(bridge.as_str(), &[]))
+    });
     Ok(added)
 }
 

@@ -60,6 +60,9 @@ pub fn add(ctx: &Context, spec: &TunnelSpec) -> Result<Added> {
     if let Some(bridge) = &spec.bridge {
         port_mtu::fit(ctx, bridge, spec.vlan, added.mtu);
     }
+    crate::ops::firewall::warn(ctx, |survey| {
+        survey.tunnel(spec.name.as_str(), &spec.encap(spec.local), &[])
+    });
     Ok(added)
 }
 

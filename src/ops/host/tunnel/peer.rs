@@ -50,6 +50,9 @@ pub fn add(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
                 Error::failed(format!("it has {MOST} peers already")).hint("use a multicast group")
             );
         }
+        crate::ops::firewall::warn(ctx, |survey| {
+            survey.tunnel(name.as_str(), &record.encap, &[host])
+        });
         let name = name.clone();
         let step = Step::Tunnel(TunnelStep::AddPeer { name, host });
         // If the link is missing, only the record changes; a repair creates the link with its

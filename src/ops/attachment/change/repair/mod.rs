@@ -5,17 +5,16 @@ mod name_clash;
 
 use super::transaction::{self, Reservation};
 use crate::error::{Error, Result};
-use crate::ops::Context;
 use crate::ops::attachment::dhcp;
 use crate::ops::attachment::inspect::drift::{Drift, needs_rebuild};
 use crate::ops::attachment::inspect::{drift, host_side, missing_rules};
 use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
 use crate::ops::context::undo::commit_or_undo;
 use crate::ops::host::bridge::filtering;
-use crate::ops::host::bridge::host_bridge::stopped_all_the_same;
 use crate::ops::ipam::neighbours;
 use crate::ops::targets::old_netns;
 use crate::ops::targets::site::{Far, Site};
+use crate::ops::{Context, firewall};
 use crate::plan::kind::ovs;
 use crate::plan::{Step, default_routes, policy_step, teardown};
 use crate::registry::record::{AttachmentRecord, State};
@@ -29,9 +28,8 @@ use in_place::{mending, mending_far};
 /// If a missing firewall rule is to be restored, warns about other rules that drop the same
 /// packets.
 fn warn_of_stopped(ctx: &Context, found: &[Drift]) {
-    if found.iter().any(|one| matches!(one, Drift::NoRule(_))) {
-        let stopped = stopped_all_the_same().into_iter();
-        stopped.for_each(|why| ctx.warn(why));
+    if let Some(Drift::NoRule(rule)) = found.iter().find(|one| matches!(one, Drift::NoRule(_))) {
+        firewall::warn(ctx, |survey| survey.bridge(rule.bridge.as_str(), &[]));
     }
 }
 

@@ -1,0 +1,85 @@
+//! Checks that the host's firewall lets the traffic of bridges, tunnels and routes pass.
+
+use std::collections::BTreeMap;
+
+use ipnetwork::IpNetwork;
+
+use super::{Check, Status};
+use crate::error::Result;
+use crate::ops::Context;
+use crate::ops::firewall::Survey;
+use crate::ops::host::tunnel::ovs_tunnel;
+use crate::ops::host::{bridge, direct_route};
+use crate::spec::LinkKind;
+
+/// The records are read only if the store `answers`, for opening one that is missing would create it.
+pub fn examine(ctx: &Context, answers: bool) -> Vec<Check> {
+    // The checks of the policies and of the store say why something cannot be read.
+    let Ok(mut survey) = Survey::new(ctx) else {
+        return Vec::new();
+    };
+    let mut bridges = BTreeMap::new();
+    let own = bridge::list(ctx).into_iter().flatten();
+    bridges.extend(
+        own.filter(bridge::Found::is_ours)
+            .map(|one| (one.link.name, Vec::new())),
+    );
+    if answers {
+        let _ = recorded(ctx, &mut survey, &mut bridges);
+    }
+    if bridges.is_empty() {
+        bridges.insert("BRIDGE".to_owned(), Vec::new());
+    }
+    for (name, subnets) in bridges {
+        let _ = survey
+            .bridge(&name, &subnets)
+            .and_then(|()| survey.dhcp(&name));
+    }
+    let found = survey.found.into_iter();
+    found
+        .map(|one| Check::new("firewall", Status::Warn, one.detail).fix(one.fix))
+        .collect()
+}
+
+/// Checks the recorded tunnels and routes, and adds the bridges that are in use, with their subnets.
+fn recorded(
+    ctx: &Context,
+    survey: &mut Survey<'_>,
+    bridges: &mut BTreeMap<String, Vec<IpNetwork>>,
+) -> Result<()> {
+    let registry = ctx.registry()?;
+    for record in registry.attachments()?.records {
+        if record.kind == LinkKind::Bridge && record.firewall {
+            let subnets = bridges.entry(record.link.to_string()).or_default();
+            subnets.extend(record.own_addresses());
+        }
+    }
+    for (_, network) in registry.networks()? {
+        if let Some(bridge) = network.bridge {
+            bridges
+                .entry(bridge.to_string())
+                .or_default()
+                .extend(network.subnets);
+        }
+    }
+    for tunnel in registry.tunnels()? {
+        let name = tunnel.name.as_str();
+        survey.tunnel(name, &tunnel.encap, &tunnel.peers)?;
+        tunnel
+            .routes
+            .iter()
+            .try_for_each(|subnet| survey.route(name, *subnet))?;
+    }
+    for route in direct_route::readable(ctx)?
+        .iter()
+        .filter(|route| route.firewall)
+    {
+        survey.route(route.dev.as_str(), route.subnet)?;
+    }
+    if ctx.has_switch() {
+        for port in ovs_tunnel::list(ctx)?.iter().filter(|port| port.owned) {
+            survey.tunnel(&port.name, &port.encap, &[])?;
+        }
+    }
+    Ok(())
+}

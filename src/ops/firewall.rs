@@ -1,0 +1,266 @@
+//! Says what the host's firewall has to allow for bridges, tunnels and routes. netpipe opens nothing
+//! there by itself: that is the administrator's decision.
+
+use std::io::BufReader;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+use ipnetwork::IpNetwork;
+
+use super::Context;
+use super::context::{agent, links};
+use crate::error::Result;
+use crate::spec::Encap;
+use crate::sys::addr::Address;
+use crate::sys::firewall::{Flow, Hook, Obstacle, Probe, Scope, Service};
+use crate::sys::link::Link;
+use crate::sys::{procfile, way};
+
+const DHCP_SERVER: u16 = 67;
+
+/// Collects the obstacles to the traffic of several objects, each once.
+pub struct Survey<'a> {
+    ctx: &'a Context,
+    probe: Probe,
+    links: Vec<Link>,
+    addresses: Vec<Address>,
+    pub found: Vec<Obstacle>,
+}
+
+/// Warns of all that `look` finds. A firewall that cannot be read fails no command; `doctor` reports it.
+pub fn warn(ctx: &Context, look: impl FnOnce(&mut Survey<'_>) -> Result<()>) {
+    if let Ok(mut survey) = Survey::new(ctx) {
+        let _ = look(&mut survey);
+        let found = survey.found.iter();
+        found.for_each(|obstacle| ctx.warn_once(obstacle.to_string()));
+    }
+}
+
+/// An address of the subnet for a sample packet; the subnet's own, unless that names no host.
+fn host_of(subnet: IpNetwork) -> IpAddr {
+    match subnet.ip() {
+        IpAddr::V4(ip) if subnet.ip() == subnet.network() && subnet.prefix() < 31 => {
+            Ipv4Addr::from_bits(ip.to_bits() | 2).into()
+        }
+        ip => ip,
+    }
+}
+
+/// An address that no rule names, from the ranges for benchmarks (RFC 2544, RFC 5180).
+fn anybody(ipv6: bool) -> IpAddr {
+    match ipv6 {
+        false => Ipv4Addr::new(198, 18, 0, 2).into(),
+        true => Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, 2).into(),
+    }
+}
+
+impl<'a> Survey<'a> {
+    pub fn new(ctx: &'a Context) -> Result<Self> {
+        Ok(Self {
+            ctx,
+            probe: Probe::open()?,
+            links: Vec::new(),
+            addresses: Vec::new(),
+            found: Vec::new(),
+        })
+    }
+
+    fn link(&mut self, name: &str) -> Result<Option<Link>> {
+        if let Some(known) = self.links.iter().find(|link| link.name == name) {
+            return Ok(Some(known.clone()));
+        }
+        let found = links::find(&mut self.ctx.host_netlink()?, &name.parse()?)?;
+        self.links.extend(found.clone());
+        Ok(found)
+    }
+
+    fn addresses_of(&mut self, link: Option<&Link>) -> Result<Vec<IpNetwork>> {
+        let Some(link) = link else {
+            return Ok(Vec::new());
+        };
+        if self.addresses.is_empty() {
+            self.addresses = links::addresses(&mut self.ctx.host_netlink()?)?;
+        }
+        let own = self.addresses.iter();
+        let own = own.filter(|held| held.link == link.index && !held.link_scope);
+        Ok(own.map(|held| held.ip).collect())
+    }
+
+    /// What stops a flow.
+    pub fn obstacles(&mut self, flow: &Flow) -> Result<Vec<Obstacle>> {
+        let bridge = if flow.is_bridged {
+            self.link(&flow.input)?
+        } else {
+            None
+        };
+        let own = bridge.map(|bridge| bridge.nf_call).unwrap_or_default();
+        self.probe.obstacles(flow, own)
+    }
+
+    fn keep(&mut self, obstacles: Vec<Obstacle>) {
+        for obstacle in obstacles {
+            if !self.found.iter().any(|known| known.fix == obstacle.fix) {
+                self.found.push(obstacle);
+            }
+        }
+    }
+
+    fn check(&mut self, flow: &Flow) -> Result<()> {
+        self.obstacles(flow).map(|found| self.keep(found))
+    }
+
+    /// A bridge, which need not exist yet, with containers in these subnets.
+    pub fn bridge(&mut self, name: &str, subnets: &[IpNetwork]) -> Result<()> {
+        let link = self.link(name)?;
+        let own = self.addresses_of(link.as_ref())?;
+        let mut samples: Vec<_> = subnets.iter().chain(&own).copied().map(host_of).collect();
+        samples.sort_by_key(IpAddr::is_ipv6);
+        samples.dedup_by_key(|ip| ip.is_ipv6());
+        if samples.is_empty() {
+            samples.push(anybody(false));
+        }
+        // Open vSwitch shows netfilter nothing that stays in a bridge.
+        for sample in samples
+            .into_iter()
+            .filter(|_| link.as_ref().is_none_or(Link::is_bridge))
+        {
+            self.check(&Flow::bridged(name, sample, sample))?;
+        }
+        for server in own.iter().map(IpNetwork::ip) {
+            let found = self.obstacles(&dns(name, server, server))?;
+            if !found.is_empty() && agent_serves_dns(self.ctx) {
+                self.keep(found);
+            }
+        }
+        Ok(())
+    }
+
+    /// The agent's DNS server on a bridge.
+    pub fn dns(&mut self, bridge: &str, client: IpAddr, server: IpAddr) -> Result<()> {
+        self.check(&dns(bridge, client, server))
+    }
+
+    /// A DHCP server on the host itself, if there is one and the bridge has an address for it.
+    pub fn dhcp(&mut self, bridge: &str) -> Result<()> {
+        let link = self.link(bridge)?;
+        let sockets = procfile::read("/proc/thread-self/net/udp").unwrap_or_default();
+        let port = format!(":{DHCP_SERVER:04X}");
+        let mut locals = sockets
+            .lines()
+            .filter_map(|line| line.split_whitespace().nth(1));
+        let has_address = self
+            .addresses_of(link.as_ref())?
+            .iter()
+            .any(IpNetwork::is_ipv4);
+        if !has_address || !locals.any(|local| local.ends_with(&port)) {
+            return Ok(());
+        }
+        let what = format!("DHCP from `{bridge}` to this host's server");
+        let ends = (Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::BROADCAST.into());
+        let mut flow = Flow::to_host(what, bridge, ends, Service::Udp(DHCP_SERVER));
+        flow.scope.destination = None;
+        self.check(&flow)
+    }
+
+    /// The interface and the own address by which the host reaches another.
+    fn way(&self, to: IpAddr) -> Result<(String, Option<IpAddr>)> {
+        let mut netlink = self.ctx.host_netlink()?;
+        let Ok(way) = way::get(&mut netlink, to, None) else {
+            return Ok((String::new(), None));
+        };
+        let mut all = links::list(&mut netlink)?.into_iter();
+        let link = all.find(|link| link.index == way.link);
+        Ok((link.map(|link| link.name).unwrap_or_default(), way.source))
+    }
+
+    /// The outer packets of a tunnel, in both directions.
+    pub fn tunnel(&mut self, name: &str, encap: &Encap, peers: &[IpAddr]) -> Result<()> {
+        let service = encap.port.map_or(Service::Gre, Service::Udp);
+        let ends = encap.remote.iter().chain(peers);
+        let mut ends: Vec<_> = ends
+            .map(|end| (!end.is_multicast()).then_some(*end))
+            .collect();
+        if ends.is_empty() {
+            ends.push(None);
+        }
+        for end in ends {
+            let remote = end.unwrap_or(anybody(encap.is_over_ipv6()));
+            let (link, source) = self.way(end.or(encap.remote).unwrap_or(remote))?;
+            let local = encap.local.or(source).unwrap_or(remote);
+            let whom = end.map_or_else(|| "other hosts".to_owned(), |end| end.to_string());
+            let what = |way: &str| format!("the traffic of tunnel `{name}` {way} {whom}");
+            let mut flow = Flow::to_host(what("from"), &link, (remote, local), service);
+            flow.scope = Scope {
+                source: end.map(Into::into),
+                ..Scope::default()
+            };
+            self.check(&flow)?;
+            self.check(&reversed(flow, what("to"), Hook::Output))?;
+        }
+        Ok(())
+    }
+
+    /// Traffic between the containers of this host and a subnet behind `link`.
+    pub fn route(&mut self, link: &str, subnet: IpNetwork) -> Result<()> {
+        let mut near = Vec::new();
+        for bridge in links::list(&mut self.ctx.host_netlink()?)? {
+            if bridge.is_bridge() && links::is_marked(&bridge) {
+                let own = self.addresses_of(Some(&bridge))?;
+                let own = own.iter().find(|own| own.is_ipv6() == subnet.is_ipv6());
+                near.extend(own.map(|own| (bridge.name, own.ip())));
+            }
+        }
+        if near.is_empty() {
+            near.push((String::new(), anybody(subnet.is_ipv6())));
+        }
+        let what = |way: &str| format!("traffic that is routed {way} {subnet}");
+        for (bridge, address) in near {
+            let flow = Flow {
+                what: what("from"),
+                scope: Scope {
+                    source: Some(subnet),
+                    ..Scope::default()
+                },
+                gets_rule: true,
+                ..Flow::routed((link, host_of(subnet)), (&bridge, address))
+            };
+            self.check(&flow)?;
+            self.check(&reversed(flow, what("to"), Hook::Forward))?;
+        }
+        Ok(())
+    }
+}
+
+/// An agent that systemd has yet to start, perhaps after this very command, counts as serving.
+fn agent_serves_dns(ctx: &Context) -> bool {
+    UnixStream::connect(agent::socket(&ctx.state_dir)).is_ok_and(|stream| {
+        let _ = stream.set_read_timeout(Some(Duration::from_millis(200)));
+        let answers = serde_json::Deserializer::from_reader(BufReader::new(stream));
+        let status = answers.into_iter::<agent::Status>().next();
+        status
+            .and_then(std::result::Result::ok)
+            .is_none_or(|status| status.dns)
+    })
+}
+
+fn dns(bridge: &str, client: IpAddr, server: IpAddr) -> Flow {
+    let what = format!("DNS from `{bridge}` to the agent at {server}");
+    Flow::to_host(what, bridge, (client, server), Service::Dns)
+}
+
+fn reversed(flow: Flow, what: String, hook: Hook) -> Flow {
+    Flow {
+        what,
+        hook,
+        input: flow.output,
+        output: flow.input,
+        source: flow.destination,
+        destination: flow.source,
+        scope: Scope {
+            destination: flow.scope.source,
+            ..Scope::default()
+        },
+        ..flow
+    }
+}

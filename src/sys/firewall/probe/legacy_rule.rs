@@ -1,0 +1,91 @@
+//! Applies a rule, as `iptables-save` prints it, to a flow's sample packet.
+
+use ipnetwork::IpNetwork;
+
+use super::flow::Flow;
+use super::walk::{Met, Verdict};
+
+/// `rule` is the line behind the chain. None if it has no verdict for the packet.
+pub(super) fn meet(rule: &str, flow: &Flow) -> Option<Met> {
+    let words = shlex::split(rule)?;
+    let mut words = words.iter().map(String::as_str).peekable();
+    let mut met = Met::unconditional(Verdict::Accept);
+    loop {
+        let is_inverted = words.next_if_eq(&"!").is_some();
+        let option = words.next()?;
+        let value = words.next_if(|word| option == "--comment" || !word.starts_with(['-', '!']));
+        let verdict = match (option, value.unwrap_or_default()) {
+            ("-m" | "--comment", _) => continue,
+            ("-j", "ACCEPT" | "NFQUEUE") => Verdict::Accept,
+            ("-j", "DROP" | "REJECT") => Verdict::Stop,
+            ("-j", "RETURN") => Verdict::Return,
+            // A target such as LOG is like a chain without rules.
+            ("-j", chain) => Verdict::Jump(chain.to_owned()),
+            ("-g", chain) => Verdict::Goto(chain.to_owned()),
+            (_, value) => {
+                met.given(holds(option, value, flow).map(|holds| holds != is_inverted))?;
+                continue;
+            }
+        };
+        return Some(Met { verdict, ..met });
+    }
+}
+
+/// None if it cannot be decided.
+fn holds(option: &str, value: &str, flow: &Flow) -> Option<bool> {
+    let is_link = |name: &str| match value.strip_suffix('+') {
+        Some(start) => name.starts_with(start),
+        None => name == value,
+    };
+    let has = |word: &str| value.split(',').any(|one| one == word);
+    let has_port = |port: u16| {
+        let is_within = |range: &str| {
+            let (first, last) = range.split_once(':').unwrap_or((range, range));
+            Some((first.parse::<u16>().ok()?..=last.parse().ok()?).contains(&port))
+        };
+        value.split(',').any(|range| is_within(range) == Some(true))
+    };
+    Some(match option {
+        "-i" => is_link(&flow.input),
+        "-o" => is_link(&flow.output),
+        "-s" => value.parse::<IpNetwork>().ok()?.contains(flow.source),
+        "-d" => value.parse::<IpNetwork>().ok()?.contains(flow.destination),
+        "-p" => has(flow.protocol().1) || has(&flow.protocol().0.to_string()),
+        "--sport" | "--sports" => has_port(flow.source_port()),
+        "--dport" | "--dports" => has_port(flow.port()?),
+        "--ctstate" | "--state" => has("NEW"),
+        "--dst-type" => has(flow.destination_kind().1),
+        "--icmp-type" | "--icmpv6-type" => {
+            has("any") || value.split('/').next()?.parse() == Ok(flow.echo())
+        }
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::flow::Service;
+    use super::*;
+
+    #[test]
+    fn a_rule_is_met_surely_perhaps_or_not() {
+        let ends = ("10.0.0.5".parse().unwrap(), "10.0.0.1".parse().unwrap());
+        let flow = Flow::to_host(String::new(), "br0", ends, Service::Dns);
+        for (rule, is_certain) in [
+            ("-m comment --comment \"-j DROP\" -j ACCEPT", Some(true)),
+            (
+                "-s 10.0.0.0/24 -i br+ -p udp -m multiport --dports 7,50:60 -j ACCEPT",
+                Some(true),
+            ),
+            ("! -i lo -m addrtype --dst-type LOCAL -j ACCEPT", Some(true)),
+            ("-m limit --limit 3/min -j ACCEPT", Some(false)),
+            ("-m limit --limit 3/min ! -i br0 -j ACCEPT", None),
+            ("-m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT", None),
+            ("-p tcp -m tcp --dport 53 -j ACCEPT", None),
+            ("-i br0", None),
+        ] {
+            let met = meet(rule, &flow).map(|met| (met.verdict, met.is_certain));
+            assert_eq!(met, is_certain.map(|it| (Verdict::Accept, it)), "{rule}");
+        }
+    }
+}

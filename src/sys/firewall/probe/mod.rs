@@ -1,0 +1,159 @@
+//! Finds the chains that would stop a flow, from the rules alone: it sends no packet, and so works
+//! before a link exists and without a second host.
+//!
+//! The kernel runs the base chains of a hook one after another, and each of them has to accept a
+//! packet (nft(8), "Verdict statement"). So no rule of netpipe's can make up for another table's,
+//! and netpipe says what to allow there.
+
+mod advice;
+mod flow;
+mod legacy_rule;
+mod nft_rule;
+mod walk;
+mod xt_match;
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use super::expr::NFTA_DATA_VALUE;
+use super::nfchain::{self, BaseChain};
+use super::nft::Nft;
+use super::{Backend, Family, legacy, state};
+use crate::error::Result;
+use crate::sys::link::NfCall;
+use crate::sys::netlink::attribute::Attributes;
+use nft_rule::Element;
+use walk::Walk;
+
+pub use advice::Obstacle;
+pub use flow::{Flow, Hook, Scope, Service};
+pub use walk::Cause;
+
+/// The firewall of the calling thread's network namespace. Each part is read once, when a flow
+/// first meets it.
+pub struct Probe {
+    nft: Nft,
+    bases: Vec<BaseChain>,
+    /// The rules by family, table and chain.
+    chains: BTreeMap<(u8, String, String), Vec<Vec<u8>>>,
+    legacy: BTreeMap<Family, String>,
+}
+
+impl Probe {
+    pub fn open() -> Result<Self> {
+        let mut nft = Nft::open()?;
+        Ok(Self {
+            bases: nft.ask("cannot list the nf_tables chains", nfchain::bases)?,
+            nft,
+            chains: BTreeMap::new(),
+            legacy: BTreeMap::new(),
+        })
+    }
+
+    /// What stops the flow. `own` is the setting of its bridge, if it is bridged.
+    pub fn obstacles(&mut self, flow: &Flow, own: NfCall) -> Result<Vec<Obstacle>> {
+        let family = flow.family();
+        let meets_ip = !flow.is_bridged
+            || state::bridge_netfilter(family)?.is_some_and(|all| all || family.is_called(own));
+        let is_met = |base: &&BaseChain| match base.family_name() {
+            _ if base.hook != flow.hook as u32 => false,
+            "bridge" => flow.is_bridged,
+            "inet" => meets_ip,
+            _ => meets_ip && base.family == nfchain::nfproto(family),
+        };
+        let mut found = Vec::new();
+        for base in self
+            .bases
+            .iter()
+            .filter(is_met)
+            .cloned()
+            .collect::<Vec<_>>()
+        {
+            found.extend(self.in_nft(&base, flow)?);
+        }
+        if meets_ip {
+            found.extend(self.in_legacy(flow)?);
+        }
+        Ok(found)
+    }
+
+    fn in_nft(&mut self, base: &BaseChain, flow: &Flow) -> Result<Option<Obstacle>> {
+        let Self { nft, chains, .. } = self;
+        let mut walk = Walk::new(|chain: &str| {
+            let rules = match chains.entry((base.family, base.table.clone(), chain.to_owned())) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(place) => {
+                    place.insert(nft.ask("cannot list the nf_tables rules", |nf| {
+                        nfchain::rules(nf, base, chain)
+                    })?)
+                }
+            };
+            let mut sets = |set: &str, key: &[Option<u8>]| element(nft, base, set, key);
+            let sees_ports = base.family_name() == "bridge";
+            let meet = |rule: &Vec<u8>| nft_rule::meet(rule, flow, sees_ports, &mut sets);
+            Ok(rules.iter().filter_map(meet).collect())
+        });
+        let stop = walk.stop(&base.name, drops(base, flow))?;
+        Ok(stop.map(|stop| Obstacle::new(flow, Backend::Nft, base, stop, &walk.entered())))
+    }
+
+    fn in_legacy(&mut self, flow: &Flow) -> Result<Option<Obstacle>> {
+        let family = flow.family();
+        let listing = match self.legacy.entry(family) {
+            Entry::Occupied(known) => known.into_mut(),
+            // `doctor` reports a table that cannot be read.
+            Entry::Vacant(place) => {
+                place.insert(legacy::listing(family).ok().flatten().unwrap_or_default())
+            }
+        };
+        let name = match flow.hook {
+            Hook::Input => "INPUT",
+            Hook::Forward => "FORWARD",
+            Hook::Output => "OUTPUT",
+        };
+        let policies = [format!(":{name} DROP"), format!("-P {name} DROP")];
+        let is_drop = |line: &str| policies.iter().any(|policy| line.starts_with(policy));
+        let base = BaseChain {
+            family: nfchain::nfproto(family),
+            table: "filter".to_owned(),
+            name: name.to_owned(),
+            hook: flow.hook as u32,
+            drops: listing.lines().any(is_drop),
+        };
+        let mut walk = Walk::new(|chain: &str| {
+            let start = format!("-A {chain} ");
+            let rules = listing.lines().filter_map(|line| line.strip_prefix(&start));
+            Ok(rules
+                .filter_map(|rule| legacy_rule::meet(rule, flow))
+                .collect())
+        });
+        let stop = walk.stop(name, drops(&base, flow))?;
+        Ok(stop.map(|stop| Obstacle::new(flow, Backend::Legacy, &base, stop, &walk.entered())))
+    }
+}
+
+/// Whether the chain's policy drops the flow, once netpipe has added its own rule.
+fn drops(base: &BaseChain, flow: &Flow) -> bool {
+    base.drops && !(flow.gets_rule && base.is_iptables())
+}
+
+/// The kernel does the search, since a set may hold ranges, or a million addresses.
+fn element(nft: &mut Nft, base: &BaseChain, set: &str, key: &[Option<u8>]) -> Element {
+    const NFTA_SET_ELEM_KEY: u16 = 1;
+    const NFTA_SET_ELEM_DATA: u16 = 2;
+    let found = nft.ask("cannot read an nf_tables set", |nf| {
+        let length = nfchain::key_length(nf, base, set)?;
+        let key = length.and_then(|length| key.get(..length));
+        let Some(key) = key.and_then(|key| key.iter().copied().collect::<Option<Vec<_>>>()) else {
+            return Ok(None);
+        };
+        let found = nfchain::element(nf, base, set, |element| {
+            element.nest(NFTA_SET_ELEM_KEY, |value| value.put(NFTA_DATA_VALUE, &key));
+        })?;
+        Ok(Some(found.map_or(Element::Absent, |found| {
+            let data = Attributes(&found).inside(NFTA_SET_ELEM_DATA);
+            Element::Present(data.and_then(nft_rule::verdict))
+        })))
+    });
+    found.ok().flatten().unwrap_or(Element::Unknown)
+}

@@ -1,0 +1,137 @@
+//! The probe's verdicts equal what the kernel does to packets, and its advice works.
+
+use std::process::Command;
+
+use netpipe::sys::firewall::{Family, Flow, Obstacle, Probe, Service};
+use netpipe::sys::link::NfCall;
+
+use crate::host::{Container, on_a_new_host, set_bridge_netfilter, sh};
+
+fn shell(script: &str) {
+    let output = Command::new("sh").args(["-ec", script]).output().unwrap();
+    assert!(output.status.success(), "{script}: {output:?}");
+}
+
+fn obstacles(flow: &Flow) -> Vec<Obstacle> {
+    let mut probe = Probe::open().unwrap();
+    probe.obstacles(flow, NfCall::default()).unwrap()
+}
+
+const CLEAR: &str = "nft flush ruleset; iptables-legacy -w 10 -F; iptables-legacy -w 10 -X; \
+    iptables-legacy -w 10 -P FORWARD ACCEPT; iptables-legacy -w 10 -P INPUT ACCEPT";
+
+fn table(family: &str, hook: &str, policy: &str, rules: &str) -> String {
+    format!(
+        "nft 'table {family} mine {{ chain other {{ ; }}; chain base {{ \
+         type filter hook {hook} priority 0; policy {policy}; {rules}; }}; }}'"
+    )
+}
+
+#[test]
+fn bridged_packets_fare_as_foretold_and_pass_after_the_fix() {
+    let inet = |policy, rules| table("inet", "forward", policy, rules);
+    let mut cases = vec![
+        (inet("drop", "ct state established,related accept"), true),
+        (inet("accept", "iif lo accept; counter reject"), true),
+        (
+            inet("drop", "iifname { br0, br1 } oifname \"br*\" accept"),
+            false,
+        ),
+        (inet("drop", "iifname . oifname { br0 . br1 } accept"), true),
+        (
+            inet("drop", "iifname vmap { br0 : accept, br1 : drop }"),
+            false,
+        ),
+        (inet("accept", "ct state vmap { new : drop }"), true),
+        (
+            inet("drop", "ip saddr { 9.0.0.0/8, 10.0.0.0/9 } accept"),
+            false,
+        ),
+        (
+            inet("drop", "ip saddr { 9.0.0.0/8, 11.0.0.0/9 } accept"),
+            true,
+        ),
+        (inet("drop", "ip daddr != 10.0.0.0-10.99.0.0 accept"), true),
+        (inet("drop", "goto other; accept"), true),
+        (
+            inet("drop", "jump other; limit rate 1000/second accept"),
+            false,
+        ),
+        (
+            table("bridge", "forward", "drop", "ether type arp accept"),
+            true,
+        ),
+        (table("ip6", "forward", "drop", "counter"), false),
+    ];
+    for program in ["iptables-nft", "iptables-legacy -w 10"] {
+        let rules = |first: &str| {
+            format!("{program} -A FORWARD {first} -j ACCEPT; {program} -A FORWARD -j REJECT")
+        };
+        cases.extend([
+            (rules("-m conntrack --ctstate RELATED,ESTABLISHED"), true),
+            (rules("-m conntrack ! --ctstate INVALID"), false),
+            (rules("-p icmp --icmp-type 3"), true),
+            (rules("-i br+ -s 10.0.0.0/8"), false),
+        ]);
+    }
+    on_a_new_host(|| {
+        sh("ip link add br0 type bridge");
+        sh("ip link set br0 up");
+        set_bridge_netfilter(true);
+        let (one, _two) = (Container::new("br0", 1), Container::new("br0", 2));
+        let ends = ["10.9.0.1", "10.9.0.2"].map(|ip| ip.parse().unwrap());
+        let flow = Flow {
+            service: Service::Ping,
+            ..Flow::bridged("br0", ends[0], ends[1])
+        };
+        for (rules, stops) in &cases {
+            shell(&format!("{CLEAR}; {rules}"));
+            let found = obstacles(&flow);
+            assert_eq!(found.len(), usize::from(*stops), "{rules}: {found:?}");
+            assert_eq!(one.reaches(Family::V4, 2, !stops), !stops, "{rules}");
+            for obstacle in found {
+                shell(&obstacle.fix);
+                assert_eq!(obstacles(&flow), [], "{rules}");
+                assert!(one.reaches(Family::V4, 2, true), "{rules}");
+            }
+        }
+        shell(&format!("{CLEAR}; {}", cases[0].0));
+        set_bridge_netfilter(false);
+        assert_eq!(obstacles(&flow), []);
+    });
+}
+
+#[test]
+fn ports_of_the_host_are_judged_by_all_spellings() {
+    let inet = |rules| table("inet", "input", "drop", rules);
+    let mut cases = vec![
+        (
+            inet("tcp dport 53 accept; udp dport { 50, 60-70 } accept"),
+            true,
+        ),
+        (inet("udp dport { 7, 50-60 } accept"), false),
+        (inet("fib daddr type != local accept"), true),
+    ];
+    for program in ["iptables-nft", "iptables-legacy -w 10"] {
+        let rules =
+            |rule: &str| format!("{program} -P INPUT DROP; {program} -A INPUT {rule} -j ACCEPT");
+        cases.extend([
+            (rules("-p udp -m multiport --dports 7,50:60"), false),
+            (rules("-p udp -m multiport --dports 7,60:70,80"), true),
+            (rules("-p udp --sport 53"), true),
+            (rules("-m addrtype --dst-type LOCAL"), false),
+            (rules("-m addrtype --dst-type BROADCAST"), true),
+        ]);
+    }
+    on_a_new_host(|| {
+        let ends = ("10.0.0.2".parse().unwrap(), "10.0.0.1".parse().unwrap());
+        let flow = Flow::to_host("DNS".into(), "br0", ends, Service::Dns);
+        for (rules, stops) in &cases {
+            shell(&format!("{CLEAR}; {rules}"));
+            let found = obstacles(&flow);
+            assert_eq!(found.len(), usize::from(*stops), "{rules}: {found:?}");
+            found.iter().for_each(|obstacle| shell(&obstacle.fix));
+            assert_eq!(obstacles(&flow), [], "{rules}");
+        }
+    });
+}
