@@ -27,7 +27,8 @@ pub enum Key {
     Settings,
     /// The thread that renews the DHCP leases of an attachment.
     Leases(Id),
-    /// Whether the store answers, and has what was changed while it did not.
+    /// Whether the store answers, and has what was changed while it did not; then the copy and
+    /// the devices follow it.
     Store,
     /// Whether the engine at this socket answers, and what its networks hold of netpipe's.
     Engine(PathBuf),

@@ -20,10 +20,11 @@ use std::thread;
 use std::time::Duration;
 
 use sd_notify::NotifyState;
+use tokio::sync::oneshot;
 
 use crate::error::{Context as _, Error, Result};
 use crate::ops::context::agent::{self, Event};
-use crate::ops::context::{HostOptions, Settings};
+use crate::ops::context::{HostOptions, Settings, silence};
 use crate::resolve::endpoint;
 use crate::sys::process;
 use crate::sys::signal::Interrupt;
@@ -33,7 +34,7 @@ use work::Work;
 
 /// Works until a signal arrives, or `options` and the host's file no longer give these `settings`.
 /// `log` gets each event. `ready` is called once the agent is subscribed
-/// to all sources and has caught up with the store.
+/// to all sources and has caught up with the store, or has found it silent.
 pub fn run(
     options: &HostOptions,
     mut settings: Settings,
@@ -54,10 +55,11 @@ pub fn run(
     let _socket = reporter.listen(&settings, &engines)?;
     let (to_inbox, to_reporter) = (inbox.clone(), reporter.clone());
     sources::store::start(&cache, host, engines.clone(), to_inbox, to_reporter);
-    stop_at_signal(interrupt.clone(), inbox.clone());
+    let stopped = stop_at_signal(interrupt.clone(), inbox.clone());
     let work = Arc::new(Work {
         origin: work::Origin::new(options, &settings),
         settings,
+        cache,
         interrupt: interrupt.clone(),
         engines: engines.clone(),
         inbox: inbox.clone(),
@@ -67,7 +69,7 @@ pub fn run(
         memory: work::Memory::default(),
     });
     // A failure is reported by the full pass, which tries again.
-    work.on(&Key::Store);
+    let _ = work.catch_up(silence::AT_BOOT);
     ready();
     for socket in engines {
         sources::engine::start(socket, inbox.clone(), reporter.clone());
@@ -77,16 +79,39 @@ pub fn run(
     let runtime = runtime.enable_time().build();
     let runtime = runtime.or_failed(|| "cannot start the runtime".into())?;
     runtime.spawn(notify_systemd());
-    let end = runtime.block_on(run::run(messages, &work));
+    let end = runtime.block_on(async {
+        tokio::select! {
+            end = run::run(messages, &work) => end,
+            () = stuck(stopped, &work) => Ok(()),
+        }
+    });
     work.leave();
     end
 }
 
-fn stop_at_signal(interrupt: Interrupt, inbox: Arc<Inbox>) {
+fn stop_at_signal(interrupt: Interrupt, inbox: Arc<Inbox>) -> oneshot::Receiver<()> {
+    let (tell, stopped) = oneshot::channel();
     thread::spawn(move || {
         while interrupt.check().is_ok() && interrupt.sleep(&[], None).is_ok() {}
         inbox.stop(Ok(()));
+        tell.send(())
     });
+    stopped
+}
+
+/// How long work may go on after a signal while the store is silent.
+const LAST: Duration = Duration::from_millis(500);
+
+/// Returns when the agent was told to stop, and its work waits for a silent store. That would hold up a
+/// shutdown, and the next start settles what is cut off.
+async fn stuck(stopped: oneshot::Receiver<()>, work: &Work) {
+    let _ = stopped.await;
+    loop {
+        tokio::time::sleep(LAST).await;
+        if work.is_stuck() {
+            return;
+        }
+    }
 }
 
 /// Reports readiness, and feeds systemd's watchdog from the thread of the loop.

@@ -34,6 +34,13 @@ pub struct Check {
     repair: bool,
 }
 
+impl Check {
+    /// A boot waits for the repair of the host, when the network or the members may not be there yet.
+    pub(super) fn patience(&self) -> Option<std::time::Duration> {
+        (self.host && self.repair).then_some(crate::ops::context::silence::AT_BOOT)
+    }
+}
+
 impl Run for Check {
     fn only_reads(&self) -> bool {
         !self.repair

@@ -37,6 +37,10 @@ pub struct Metrics {
 impl Run for Metrics {
     const ONLY_READS: bool = true;
 
+    fn works_alone(&self) -> bool {
+        true
+    }
+
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let text = metrics::write(ctx, &Arc::default(), self.cadvisor)?;
         let Some(path) = self.output else {

@@ -271,6 +271,9 @@ impl Command {
         };
         let mut ctx = global.context(interrupt)?;
         ctx.works_alone = self.works_alone();
+        if let Self::Check(check) = &self {
+            ctx.patience = check.patience();
+        }
         let ctx = if self.only_reads() {
             ctx.reading()
         } else {

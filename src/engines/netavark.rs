@@ -210,7 +210,7 @@ fn setup(request: &Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
     let called = request.called(netns)?;
     let target = called.target.clone();
     let mut ctx = host.context(Interrupt::install()?)?;
-    ctx.called = Some(called);
+    (ctx.called, ctx.works_alone) = (Some(called), true);
     ctx.finish(warn, |ctx| {
         let record = engine_network::connect(ctx, &attach::request(ctx, target, args)?)?.record;
         Ok(status(&record, dns::server_for(ctx, &record)))
@@ -245,7 +245,7 @@ fn teardown(request: &Request, netns: &str, warn: Warn<'_>) -> Result<()> {
     let network = NetworkOptions::of(request.network.options.clone().unwrap_or_default())?;
     let mut ctx = network.host.context(Interrupt::install()?)?;
     let target = called.target.clone();
-    ctx.called = Some(called);
+    (ctx.called, ctx.works_alone) = (Some(called), true);
     ctx.finish(warn, |ctx| {
         engine_network::disconnect(ctx, &target, &request.network_options.interface_name)
     })

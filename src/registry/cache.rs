@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::Deref;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use ipnetwork::IpNetwork;
@@ -18,6 +19,7 @@ use netpipe_store::{Cache, Change, KeyRange, Location};
 pub struct RecordCache {
     cache: Cache,
     addresses: Arc<Mutex<Addresses>>,
+    is_silent: Arc<AtomicBool>,
 }
 
 impl RecordCache {
@@ -38,7 +40,27 @@ impl RecordCache {
                 Change::Lost | Change::Resumed => {}
             }
         });
-        Ok(Self { cache, addresses })
+        let is_silent = Arc::default();
+        Ok(Self {
+            cache,
+            addresses,
+            is_silent,
+        })
+    }
+
+    /// Notes whether work has waited for the store in vain, which it does long before the watch ends.
+    /// Returns what was noted before.
+    pub fn set_silent(&self, is_silent: bool) -> bool {
+        self.is_silent.swap(is_silent, Ordering::SeqCst)
+    }
+
+    pub fn is_silent(&self) -> bool {
+        self.is_silent.load(Ordering::SeqCst)
+    }
+
+    /// Whether the store is silent or the watch is lost.
+    pub fn is_away(&self) -> bool {
+        self.is_silent() || self.is_lost()
     }
 
     /// Reads the index of addresses; `None` if it is that of another host, or not filled yet.
@@ -79,7 +101,7 @@ struct Space {
     noted: BTreeMap<IpAddr, String>,
 }
 
-fn note_start(host: &str) -> String {
+pub(super) fn note_start(host: &str) -> String {
     format!("{MARK}{host}/")
 }
 
@@ -125,6 +147,14 @@ impl Addresses {
         };
         let spaces = self.spaces.iter();
         spaces.filter_map(move |(name, space)| has_one(space).then_some(name))
+    }
+
+    /// The keys of the addresses without an owner that this host has noted, in all address spaces.
+    pub fn noted_keys(&self) -> Vec<Vec<u8>> {
+        let spaces = self.spaces.iter();
+        let keys =
+            spaces.flat_map(|(name, space)| space.noted.keys().map(|ip| keys::address(name, *ip)));
+        keys.collect()
     }
 
     /// The addresses without an owner that this host has noted, each with its note.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::cache::note_start;
 use super::keys;
 use super::record::{AddressRecord, AttachmentRecord, decode};
 use super::release::held;
@@ -58,15 +59,42 @@ pub(super) fn get_all(kv: &dyn Kv, keys: &[Vec<u8>]) -> Result<Vec<KeyValue>> {
     Ok(pairs)
 }
 
-/// The records of a host with its addresses, all networks, and the revision that they are of.
-pub fn read(kv: &dyn Kv, host: &str) -> Result<(Revision, Pairs)> {
+/// The records of a host with its addresses, all networks, and the revision that they are of. No
+/// record leads to the addresses that its engines have reserved: they are looked for among `others`.
+pub fn read(kv: &dyn Kv, host: &str, others: &BTreeSet<Vec<u8>>) -> Result<(Revision, Pairs)> {
     let (revision, found) = read_all(kv, ranges(host))?;
     let mut pairs: Vec<_> = found.into_iter().flat_map(|range| range.kvs).collect();
     // An address space has the addresses of all hosts, which may be very many.
-    let held: Vec<_> = addresses(&pairs).into_iter().collect();
-    pairs.extend(get_all(kv, &held)?);
+    let held = addresses(&pairs);
+    let reserved = addresses_among(kv, host, &(others - &held))?;
+    pairs.extend(get_all(kv, &Vec::from_iter(held))?);
     let pairs = pairs.into_iter().map(|pair| (pair.key, pair.value));
-    Ok((revision, pairs.collect()))
+    Ok((revision, pairs.chain(reserved).collect()))
+}
+
+/// Those of the keys that are addresses of a host.
+pub fn addresses_among(kv: &dyn Kv, host: &str, all: &BTreeSet<Vec<u8>>) -> Result<Pairs> {
+    let addresses: Vec<_> = all.iter().filter(|key| is_address(key)).cloned().collect();
+    let found = get_all(kv, &addresses)?.into_iter();
+    let own = found.filter(|pair| is_of(host, pair));
+    Ok(own.map(|pair| (pair.key, pair.value)).collect())
+}
+
+fn is_address(key: &[u8]) -> bool {
+    keys::parse_address(key).is_some()
+}
+
+/// Whether an attachment of this host has an address, or one of its engines has reserved it.
+fn is_of(host: &str, address: &KeyValue) -> bool {
+    match decode(&address.key, &address.value) {
+        Ok(AddressRecord {
+            owner: Some(owner), ..
+        }) => owner.host == host,
+        Ok(AddressRecord {
+            note: Some(note), ..
+        }) => note.starts_with(&note_start(host)),
+        _ => false,
+    }
 }
 
 /// What [`read`] would give differently from a copy, as far as that can be found cheaply.
@@ -90,6 +118,8 @@ impl Update {
         touched: &BTreeSet<Vec<u8>>,
     ) -> Result<Option<Self>> {
         let in_copy = |key: &Vec<u8>| copy.get(key).ok().flatten();
+        let is_new = |key: &&Vec<u8>| is_address(key) && in_copy(key).is_none();
+        let new: BTreeSet<_> = touched.iter().filter(is_new).cloned().collect();
         let touched: Vec<_> = touched.iter().filter_map(in_copy).collect();
         let ranges = ranges(host);
         let newer = ranges.iter().map(|range| after(range.clone(), since));
@@ -108,15 +138,11 @@ impl Update {
         let mut before: Vec<_> = now.iter().filter_map(|pair| in_copy(&pair.key)).collect();
         before.extend(touched);
         let (held_before, held_now) = (addresses(&before), addresses(&now));
-        let held: Vec<_> = held_before.union(&held_now).cloned().collect();
+        let held: Vec<_> = (&(&held_before | &held_now) | &new).into_iter().collect();
         // Another attachment of this host may have taken an address that one has given up.
-        let is_own = |pair: &KeyValue| {
-            let held = decode::<AddressRecord>(&pair.key, &pair.value).ok();
-            let owner = held.and_then(|held| held.owner);
-            held_now.contains(&pair.key) || owner.is_some_and(|owner| owner.host == host)
-        };
+        let is_own = |pair: &KeyValue| held_now.contains(&pair.key) || is_of(host, pair);
         let mut now: Vec<_> = now.into_iter().chain(get_all(shared, &held)?).collect();
-        now.retain(|pair| keys::parse_address(&pair.key).is_none() || is_own(pair));
+        now.retain(|pair| !is_address(&pair.key) || is_own(pair));
 
         let old = before.into_iter().map(|pair| pair.key).chain(held);
         let mut pairs: BTreeMap<_, _> = old.map(|key| (key, None)).collect();

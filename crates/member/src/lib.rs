@@ -17,6 +17,7 @@ pub mod config;
 mod descriptors;
 pub mod error;
 mod figures;
+mod host;
 mod ids;
 pub mod log;
 pub mod machine;

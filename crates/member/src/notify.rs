@@ -3,6 +3,11 @@
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
+/// Whether systemd waits for these messages.
+pub(super) fn is_heard() -> bool {
+    std::env::var_os("NOTIFY_SOCKET").is_some()
+}
+
 pub(super) fn ready() {
     tell("READY=1");
 }

@@ -2,14 +2,16 @@
 
 use std::fs::Permissions;
 use std::io::ErrorKind;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tokio::net::{TcpListener, UnixListener};
+use nix::sys::socket::{setsockopt, sockopt};
+use tokio::net::{TcpListener, TcpSocket, UnixListener};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
@@ -20,12 +22,18 @@ use super::node::Ending;
 use super::service::{CLUSTER_VERSION, Services};
 use super::threads::Threads;
 use super::tls::{self, Connector, Listener, Side, Tls};
-use super::{Node, descriptors, notify};
+use super::{Node, descriptors, host, notify};
 use netpipe_store::error::{Context as _, Error, Result};
-use netpipe_store::local::taken::socket;
+use netpipe_store::own_member::{socket, socket_beside};
 
 /// How many connections there may be to the port for health and metrics.
 pub(super) const MONITORS: usize = 32;
+
+/// How long systemd's boot waits for the member to find a majority.
+const MAJORITY: Duration = Duration::from_millis(300);
+
+/// The kernel lowers it to `net.core.somaxconn` (listen(2)).
+const BACKLOG: u32 = 4096;
 
 /// Runs a member until it is told to end.
 pub async fn run(mut config: Config) -> Result<()> {
@@ -36,10 +44,21 @@ pub async fn run(mut config: Config) -> Result<()> {
     let mut told = told_to_end()?;
     let starting = async {
         let node = Node::start(&config, Connector::new(peer_tls), peers).await?;
-        let ready = node.wait_ready().await;
-        Ok::<_, Error>((node, ready))
+        let of_host = for_host(&node)?;
+        let mut ready = pin!(node.wait_ready());
+        let soon = tokio::time::timeout(MAJORITY, &mut ready).await;
+        // etcd's units wait for the majority.
+        let is_announced = soon.is_err() && !config.as_etcd;
+        if is_announced {
+            notify::ready();
+        }
+        let ready = match soon {
+            Ok(ready) => ready,
+            Err(_) => ready.await,
+        };
+        Ok::<_, Error>((node.clone(), of_host, ready, is_announced))
     };
-    let (node, ready) = tokio::select! {
+    let (node, of_host, ready, is_announced) = tokio::select! {
         started = starting => started?,
         () = &mut told => return Ok(()),
     };
@@ -47,9 +66,11 @@ pub async fn run(mut config: Config) -> Result<()> {
         return end(&config, &ending);
     }
     let threads = Threads::start()?;
-    let mut serving = serve(&node, clients, monitors, &threads)?;
+    let mut serving = serve(&node, clients, monitors, of_host, &threads);
     tell_ready(&config, &node);
-    notify::ready();
+    if !is_announced {
+        notify::ready();
+    }
     let ended = tokio::select! {
         Some(ended) = serving.join_next() => Ended::Listener(ended),
         ending = node.ended() => Ended::Within(ending),
@@ -70,8 +91,9 @@ fn serve(
     node: &Node,
     clients: Vec<Listener>,
     monitors: Vec<Listener>,
+    of_host: Option<Listener>,
     threads: &Threads,
-) -> Result<JoinSet<Result<()>>> {
+) -> JoinSet<Result<()>> {
     let mut serving = JoinSet::new();
     let services = Services::new(node.clone());
     for listener in clients {
@@ -80,11 +102,25 @@ fn serve(
     for listener in monitors {
         serving.spawn(services.clone().serve_metrics(listener));
     }
-    if let Some(state_dir) = &node.config().local {
-        let here = vec![Handle::current()];
-        serving.spawn(services.serve(local(&socket(state_dir))?, here));
+    if let Some(listener) = of_host {
+        serving.spawn(services.serve(listener, vec![Handle::current()]));
     }
-    Ok(serving)
+    serving
+}
+
+/// The socket for the netpipe of this host. A member with its data elsewhere has one only if the
+/// state directory is there, and no other such member was first.
+fn for_host(node: &Node) -> Result<Option<Listener>> {
+    let (path, listener) = match (&node.config().local, &node.config().state_dir) {
+        (Some(state_dir), _) => (socket(state_dir), local(&socket(state_dir))?),
+        (None, Some(state_dir)) => match local(&socket_beside(state_dir)) {
+            Ok(listener) => (socket_beside(state_dir), listener),
+            Err(_) => return Ok(None),
+        },
+        (None, None) => return Ok(None),
+    };
+    tokio::spawn(host::note_others(node.clone(), path));
+    Ok(Some(listener))
 }
 
 /// The result of a member that ends by itself: a removed one has succeeded, so that it is not
@@ -178,15 +214,49 @@ pub(super) async fn listen(
             continue;
         }
         let failed = || format!("cannot listen on {url}");
-        let tcp = TcpListener::bind(url.authority()).await.or_failed(failed);
+        let tcp = bind_url(url).await.or_failed(failed);
         let tcp =
             tcp.map_err(|error| error.hint(format!("give {flag} another address or port")))?;
         let address = tcp.local_addr().or_failed(failed)?;
         let tls = tls::for_listener(flag, url.tls, address, tls.as_ref(), insecure)?;
         url.port = address.port();
+        // Clients resolve this name to either address, and a host may have no IPv6.
+        if url.host == LOCALHOST
+            && let Ok(second) = TcpListener::bind((Ipv6Addr::LOCALHOST, url.port)).await
+        {
+            listeners.push(Listener::new(second, tls.clone()));
+        }
         listeners.push(Listener::new(tcp, tls));
     }
     Ok(listeners)
+}
+
+const LOCALHOST: &str = "localhost";
+
+/// Binds to a URL's address. Under systemd the host may get that only later, as from DHCP; by hand,
+/// an address that it lacks is more likely a mistake.
+async fn bind_url(url: &Url) -> std::io::Result<TcpListener> {
+    if url.host == LOCALHOST {
+        return TcpListener::bind((Ipv4Addr::LOCALHOST, url.port)).await;
+    }
+    let bound = TcpListener::bind(url.authority()).await;
+    match (bound, url.authority().parse::<SocketAddr>()) {
+        (Err(error), Ok(address))
+            if error.kind() == ErrorKind::AddrNotAvailable && notify::is_heard() =>
+        {
+            tracing::warn!("{url} is served once this host has that address");
+            let socket = match address {
+                SocketAddr::V4(_) => TcpSocket::new_v4()?,
+                SocketAddr::V6(_) => TcpSocket::new_v6()?,
+            };
+            socket.set_reuseaddr(true)?;
+            // It counts for IPv6 too (Linux: `ipv6_can_nonlocal_bind`).
+            setsockopt(&socket, sockopt::IpFreebind, &true)?;
+            socket.bind(address)?;
+            socket.listen(BACKLOG)
+        }
+        (bound, _) => bound,
+    }
 }
 
 /// Returns when a signal says to end; the next one after that ends the process at once.

@@ -1,12 +1,12 @@
 //! Where a store is, and its handle, which follows a take-over.
 
-use std::path::{PathBuf, absolute};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::error::Error;
 use crate::local::{FILE_NAME, taken};
 use crate::watch::Watchable;
-use crate::{Access, KvError, KvUrl, LocalKv, Result};
+use crate::{Access, KvError, KvUrl, LocalKv, Result, own_member};
 
 /// Where a store is. `mark` is the key that each change of a shared store writes: see
 /// [`Access::open`].
@@ -22,12 +22,15 @@ pub enum Location {
     },
 }
 
-/// A store that is opened on first use, and again after a member has taken it over or given it back.
+/// A store that is opened on first use, and again after a member has taken it over or given it back,
+/// or has learnt of other members.
 pub(crate) struct Handle {
     location: Location,
-    /// The open store, and whether it is a member in place of the embedded one.
-    open: Mutex<Option<(Arc<dyn Watchable>, bool)>>,
+    open: Mutex<Option<(Arc<dyn Watchable>, Members)>>,
 }
+
+/// The members that stand in place of the embedded store, if one has taken it over.
+type Members = Option<Vec<KvUrl>>;
 
 impl Handle {
     pub(crate) fn new(location: Location) -> Self {
@@ -37,17 +40,21 @@ impl Handle {
 
     /// The store. A missing embedded one reads as empty, and stays missing.
     pub(crate) fn get(&self) -> Result<Arc<dyn Watchable>> {
-        let is_taken = match &self.location {
-            Location::Host { state_dir, .. } => taken::was_taken(state_dir),
-            Location::Shared { .. } => false,
+        let own = match &self.location {
+            Location::Host { state_dir, .. } if taken::was_taken(state_dir) => {
+                let access = own_member::access(&own_member::socket(state_dir));
+                Some(access.unwrap_or_else(|| Access::new([])))
+            }
+            _ => None,
         };
+        let members = own.as_ref().map(|access| access.endpoints.clone());
         let known = || self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((store, _)) = known().as_ref().filter(|(_, was)| *was == is_taken) {
+        if let Some((store, _)) = known().as_ref().filter(|(_, was)| *was == members) {
             return Ok(Arc::clone(store));
         }
         // Without the lock, or callers would wait for a silent store one after the other.
-        let store = self.connect(is_taken).map_err(KvError::storage)?;
-        *known() = Some((Arc::clone(&store), is_taken));
+        let store = self.connect(own).map_err(KvError::storage)?;
+        *known() = Some((Arc::clone(&store), members));
         Ok(store)
     }
 
@@ -61,19 +68,17 @@ impl Handle {
         }
     }
 
-    fn connect(&self, is_taken: bool) -> Result<Arc<dyn Watchable>, Error> {
+    fn connect(&self, own: Option<Access>) -> Result<Arc<dyn Watchable>, Error> {
         Ok(match &self.location {
             Location::Shared {
                 access,
                 prefix,
                 mark,
             } => access.watchable(prefix, mark.clone())?.into(),
-            Location::Host { state_dir, mark } if is_taken => {
-                let socket = absolute(taken::socket(state_dir)).ok();
-                let url = socket.and_then(|path| KvUrl::socket(&path));
-                Access::new(url).watchable("", mark.clone())?.into()
-            }
-            Location::Host { state_dir, .. } => Arc::new(LocalKv::open_read_only(state_dir)),
+            Location::Host { state_dir, mark } => match own {
+                Some(access) => access.watchable("", mark.clone())?.into(),
+                None => Arc::new(LocalKv::open_read_only(state_dir)),
+            },
         })
     }
 }

@@ -53,7 +53,8 @@ pub fn start(mut settings: Settings) -> Result<()> {
     let events = LinkEvents::subscribe_to_all_addresses().or_failed(cannot)?;
     let (changed, changes) = mpsc::channel(1);
     let host = settings.context(Interrupt::default())?.host;
-    let names = CurrentNames::follow(settings.start_cache()?, host, changed.clone());
+    let cache = settings.start_cache()?;
+    let names = CurrentNames::follow(cache, settings.clone(), host, changed.clone());
     std::thread::spawn(move || {
         let nobody = Interrupt::default();
         while events.sleep(&nobody, None).is_ok() {
@@ -220,6 +221,7 @@ impl Server {
             server: own,
             by_tcp,
         };
+        self.names.follow_copy().await;
         // A container's start waits for the probe, and the names may not have that container yet.
         if !dns::is_probe(&question) && from != own.ip() && !self.names.knows(from).await {
             return None;

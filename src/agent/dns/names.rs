@@ -1,17 +1,22 @@
-//! The names that the server answers with, kept current from the agent's cache of the records.
+//! The names that the server answers with, kept current from the agent's cache of the records. While
+//! a shared store is away, those of this host come from the copy, where its containers come and go.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::Deref;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
 use tokio::sync::{Mutex, mpsc};
 
+use crate::ops::context::Settings;
 use crate::ops::dns::{Edit, Names};
 use crate::registry::cache::RecordCache;
 use crate::registry::{found, keys};
 use crate::spec::IfName;
-use netpipe_store::{Change, Contents};
+use crate::sys::signal::Interrupt;
+use netpipe_store::{Change, Contents, Kv as _};
 
 /// How long a question waits for the store, before it is answered with what is known.
 const SOON: Duration = Duration::from_millis(300);
@@ -19,37 +24,101 @@ const SOON: Duration = Duration::from_millis(300);
 /// The store is asked at most once in this time for clients that have no record.
 const STRANGERS: Duration = Duration::from_millis(50);
 
+/// The copy is read at most once in this time for clients that have a record.
+const COPY: Duration = Duration::from_millis(200);
+
 pub struct CurrentNames {
-    names: Arc<RwLock<Names>>,
+    names: Arc<RwLock<Known>>,
     cache: RecordCache,
+    settings: Settings,
     /// When the last wait for the cache began; locked while one lasts.
     synced: Arc<Mutex<Option<Instant>>>,
+    /// When the copy was read last; none while all names are the cache's.
+    copied: Mutex<Option<Instant>>,
+}
+
+/// The names, and the records behind those of this host, which have two sources.
+#[derive(Default)]
+pub struct Known {
+    names: Names,
+    host: String,
+    own: BTreeMap<Vec<u8>, Vec<u8>>,
+}
+
+impl Deref for Known {
+    type Target = Names;
+
+    fn deref(&self) -> &Names {
+        &self.names
+    }
+}
+
+impl Known {
+    /// Takes in a change of an attachment.
+    fn set(&mut self, key: &[u8], before: Option<&[u8]>, now: Option<&[u8]>) {
+        let before = match (key.starts_with(&keys::attachments(&self.host)), now) {
+            (true, Some(now)) => self.own.insert(key.to_vec(), now.to_vec()),
+            (true, None) => self.own.remove(key),
+            (false, _) => before.map(<[u8]>::to_vec),
+        };
+        if before.as_deref() == now {
+            return;
+        }
+        for (edit, value) in [(Edit::Remove, before.as_deref()), (Edit::Add, now)] {
+            if let Some(Ok(record)) = value.map(|value| found::read(key, value)) {
+                self.names.edit(edit, &record, &self.host);
+            }
+        }
+    }
+
+    /// Replaces the attachments of this host.
+    fn set_own(&mut self, all: &BTreeMap<Vec<u8>, Vec<u8>>) {
+        let gone = self.own.keys().filter(|key| !all.contains_key(*key));
+        for key in gone.cloned().collect::<Vec<_>>() {
+            self.set(&key, None, None);
+        }
+        for (key, value) in all {
+            self.set(key, None, Some(value));
+        }
+    }
+
+    fn listed(contents: &Contents, host: &str) -> Self {
+        let mut known = Self {
+            host: host.into(),
+            ..Self::default()
+        };
+        for (key, value) in contents.prefix(&keys::all_attachments()) {
+            known.set(key, None, Some(&value));
+        }
+        known
+    }
 }
 
 impl CurrentNames {
     /// Follows the cache. `bridges_changed` is told when other bridges may be in use.
-    pub fn follow(cache: RecordCache, host: String, bridges_changed: mpsc::Sender<()>) -> Self {
-        let names = Arc::<RwLock<Names>>::default();
+    pub fn follow(
+        cache: RecordCache,
+        settings: Settings,
+        host: String,
+        bridges_changed: mpsc::Sender<()>,
+    ) -> Self {
+        let names = Arc::new(RwLock::new(Known {
+            host: host.clone(),
+            ..Known::default()
+        }));
         let (shared, attachments) = (Arc::clone(&names), keys::all_attachments());
         let of_bridges = [keys::networks(), keys::users_of_host(&host)];
         cache.subscribe(move |change, contents| {
             match change {
                 Change::Key { key, before, now } if key.starts_with(&attachments) => {
-                    let edits = [(Edit::Remove, before), (Edit::Add, now)];
-                    let mut names = write(&shared);
-                    for (edit, value) in edits {
-                        if let Some(Ok(record)) = value.map(|value| found::read(key, value)) {
-                            names.edit(edit, &record, &host);
-                        }
-                    }
-                    return;
+                    return write(&shared).set(key, before, now);
                 }
                 Change::Key { key, .. } if of_bridges.iter().any(|of| key.starts_with(of)) => {}
                 Change::Listed => {
-                    let mut listed = list(contents, &host);
-                    let mut names = write(&shared);
-                    listed.servers = std::mem::take(&mut names.servers);
-                    *names = listed;
+                    let mut listed = Known::listed(contents, &host);
+                    let mut known = write(&shared);
+                    listed.names.servers = std::mem::take(&mut known.names.servers);
+                    *known = listed;
                 }
                 _ => return,
             }
@@ -59,16 +128,52 @@ impl CurrentNames {
         Self {
             names,
             cache,
+            settings,
             synced: Arc::default(),
+            copied: Mutex::default(),
         }
     }
 
-    pub fn read(&self) -> RwLockReadGuard<'_, Names> {
+    pub fn read(&self) -> RwLockReadGuard<'_, Known> {
         self.names.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn set_servers(&self, servers: Vec<(IfName, IpNetwork)>) {
-        write(&self.names).servers = servers;
+        write(&self.names).names.servers = servers;
+    }
+
+    /// Takes this host's names from the copy while the store is away, and from the cache again after it.
+    pub async fn follow_copy(&self) {
+        self.read_copy(COPY).await;
+    }
+
+    async fn read_copy(&self, age: Duration) {
+        let asked = Instant::now();
+        let mut copied = self.copied.lock().await;
+        if self.cache.is_current() && !self.cache.is_silent() {
+            if copied.take().is_some() {
+                self.cache.read(|contents| {
+                    let mut known = write(&self.names);
+                    let prefix = keys::attachments(&known.host);
+                    let own = contents.prefix(&prefix);
+                    known.set_own(
+                        &own.map(|(key, value)| (key.to_vec(), value.to_vec()))
+                            .collect(),
+                    );
+                });
+            }
+        } else if copied.is_none_or(|last| last + age < asked) {
+            *copied = Some(Instant::now());
+            let settings = self.settings.clone();
+            let read = tokio::task::spawn_blocking(move || {
+                let ctx = settings.context(Interrupt::default()).ok()?;
+                ctx.copy()?.prefix(&keys::attachments(&ctx.host)).ok()
+            });
+            if let Ok(Some(own)) = read.await {
+                let own = own.into_iter().map(|pair| (pair.key, pair.value));
+                write(&self.names).set_own(&own.collect());
+            }
+        }
     }
 
     /// Whether an attachment has this address. Its record may be newer than the cache, or about to
@@ -86,8 +191,8 @@ impl CurrentNames {
 
     /// Waits until the names are no older than `age`, if the store answers soon.
     async fn sync(&self, age: Duration) {
-        if self.cache.is_lost() {
-            return;
+        if self.cache.is_away() {
+            return self.read_copy(age).await;
         }
         let (asked, cache) = (Instant::now(), self.cache.clone());
         let synced = async {
@@ -102,16 +207,6 @@ impl CurrentNames {
     }
 }
 
-fn write(names: &RwLock<Names>) -> RwLockWriteGuard<'_, Names> {
+fn write(names: &RwLock<Known>) -> RwLockWriteGuard<'_, Known> {
     names.write().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn list(contents: &Contents, host: &str) -> Names {
-    let mut names = Names::default();
-    for (key, value) in contents.prefix(&keys::all_attachments()) {
-        if let Ok(record) = found::read(key, &value) {
-            names.edit(Edit::Add, &record, host);
-        }
-    }
-    names
 }

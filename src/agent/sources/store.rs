@@ -46,6 +46,10 @@ pub fn start(
                 source.inbox.add(Key::Presence, Duration::ZERO);
             }
         }
+        // The devices and the copy have all networks.
+        Change::Key { key, .. } if key.starts_with(&keys::networks()) => {
+            source.inbox.add(Key::Store, Duration::ZERO);
+        }
         Change::Key { key, now, .. } => source.queue(key, now.is_none()),
         Change::Listed | Change::Resumed => {
             source.report_agents(contents);

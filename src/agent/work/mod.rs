@@ -7,12 +7,12 @@ mod object;
 mod presence;
 mod services;
 mod settings;
+mod store;
 
 pub use settings::Origin;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -27,11 +27,13 @@ use super::status::{Reporter, Subject};
 use crate::error::{self, Result};
 use crate::ops::Context;
 use crate::ops::context::agent::{Event, What};
-use crate::ops::context::{Settings, pause};
+use crate::ops::context::{Settings, pause, silence};
 use crate::ops::setup::devices;
 use crate::reconcile::{Id, Kind, Topic};
+use crate::registry::cache::RecordCache;
 use crate::registry::lease::now;
 use crate::resolve::awake;
+use crate::sys::lock::OwnLock;
 use crate::sys::signal::Interrupt;
 
 /// The interval of full passes. They find the changes for which the kernel sends no event.
@@ -40,6 +42,7 @@ const FULL_PASS: Duration = Duration::from_mins(5);
 pub struct Work {
     pub settings: Settings,
     pub origin: Origin,
+    pub cache: RecordCache,
     pub interrupt: Interrupt,
     /// The sockets of the engines that are followed.
     pub engines: Vec<PathBuf>,
@@ -53,7 +56,8 @@ pub struct Work {
 /// What one run leaves for later ones. None of it is needed after a restart.
 #[derive(Default)]
 pub struct Memory {
-    store_is_silent: AtomicBool,
+    /// Tells other processes that the shared store is silent.
+    silence: Mutex<Option<OwnLock>>,
     /// The engines that listen and do not answer, by their real paths.
     silent_engines: Mutex<BTreeSet<PathBuf>>,
     /// Since when the containers of these attachments are gone.
@@ -110,7 +114,7 @@ impl Work {
             Key::Object(id) => object::reconcile(self, id, &mut subject),
             Key::Settings => settings::follow(self),
             Key::Leases(id) => leases::assign(self, id, &mut subject),
-            Key::Store => self.catch_up(),
+            Key::Store => self.catch_up(silence::SOON),
             Key::Engine(socket) => docker::engine(self, socket),
             Key::Connected(socket) => docker::connected(self, socket),
             Key::Endpoints(socket, id) => docker::endpoints(self, socket, id),
@@ -149,7 +153,7 @@ impl Work {
             Ok(objects) => objects.into_iter(),
             // The store is one problem, and its return starts a full pass.
             Err(error) if error.kind() == error::Kind::Unreachable => {
-                self.memory.store_is_silent.store(true, Ordering::SeqCst);
+                self.cache.set_silent(true);
                 self.inbox.add(Key::Store, Duration::ZERO);
                 return Ok(Outcome::Done);
             }
@@ -164,36 +168,6 @@ impl Work {
             }
         }
         Ok(Outcome::Done)
-    }
-
-    /// Opens the store, which gives a shared one the changes that were made while it was silent.
-    fn catch_up(&self) -> Result<Outcome> {
-        let mut ctx = self.context(None)?;
-        ctx.store_is_silent = false;
-        if let Err(error) = devices::keep_copy(&ctx) {
-            tracing::warn!(%error, "the file of devices cannot be restored if it is deleted");
-        }
-        self.finish(&ctx, Kind::Bridge.objects(&ctx))?;
-        if let Some(silence) = ctx.silence() {
-            return Err(silence);
-        }
-        if self.memory.store_is_silent.swap(false, Ordering::SeqCst) {
-            self.inbox.add(Key::All, Duration::ZERO);
-        }
-        Ok(Outcome::Done)
-    }
-
-    fn renew_presence(&self) -> Result<Outcome> {
-        let ctx = self.context(None)?;
-        Ok(self
-            .memory
-            .presence
-            .renew(&ctx, &self.memory.services.all()))
-    }
-
-    /// Tells the other hosts that the agent ends.
-    pub fn leave(&self) {
-        self.memory.presence.leave();
     }
 
     fn subscribe(&self, key: Key, topics: Vec<Topic>) {
@@ -212,7 +186,7 @@ impl Work {
     fn context(&self, engine: Option<&Path>) -> Result<Context> {
         let mut ctx = self.settings.context(self.interrupt.clone())?;
         ctx.works_alone = true;
-        ctx.store_is_silent = self.memory.store_is_silent.load(Ordering::SeqCst);
+        ctx.patience = self.cache.is_away().then_some(Duration::ZERO);
         if let Some(socket) = engine {
             ctx.engine = Some(format!("unix://{}", socket.display()));
         }
@@ -222,8 +196,7 @@ impl Work {
     /// A context for a first look: it reads from memory, and may lag behind the store.
     fn reader(&self, engine: Option<&Path>) -> Result<Context> {
         let ctx = self.context(engine)?;
-        let is_cached = ctx.cache.as_ref().is_some_and(|cache| cache.is_current());
-        Ok(match is_cached && !ctx.store_is_silent {
+        Ok(match self.cache.is_current() && ctx.patience.is_none() {
             true => ctx.reading(),
             false => ctx,
         })
@@ -235,8 +208,8 @@ impl Work {
         for warning in ctx.warnings() {
             self.reporter.report(&Event::new(What::Warning, &warning));
         }
-        if ctx.silence().is_some() && !self.memory.store_is_silent.swap(true, Ordering::SeqCst) {
-            self.inbox.add(Key::Store, Duration::ZERO);
+        if ctx.silence().is_some() {
+            self.note_silence(ctx);
         }
         result
     }

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::{Mutex, mpsc};
+use std::sync::{Arc, Mutex, TryLockError, mpsc};
 use std::time::Duration;
 
 use crate::agent::inbox::locked;
 use crate::agent::queue::Outcome;
 use crate::error::Result;
 use crate::ops::{Context, Remote};
+use crate::registry::cache::RecordCache;
 use crate::registry::{host, keys, service};
 use netpipe_store::{Kv, LeaseId, Op, Txn};
 
@@ -17,17 +18,17 @@ const TTL: i64 = 10;
 
 const RENEW: Duration = Duration::from_secs(3);
 
-/// The pause after a failure: the lease may outlast a change of the store's leader.
-const AGAIN: Duration = Duration::from_secs(1);
+/// How long a renewal is waited for; it goes on by itself after that.
+const ANSWER: Duration = Duration::from_millis(700);
 
 /// How long the agent waits at its end for the lease to be revoked; otherwise it expires.
-const GOODBYE: Duration = Duration::from_secs(1);
+const GOODBYE: Duration = Duration::from_millis(700);
 
 /// Names of services with their addresses.
 pub(super) type Services = BTreeSet<(String, SocketAddr)>;
 
 #[derive(Default)]
-pub(super) struct Presence(Mutex<Session>);
+pub(super) struct Presence(Arc<Mutex<Session>>);
 
 #[derive(Default)]
 struct Session {
@@ -42,51 +43,77 @@ struct Session {
 
 impl Presence {
     /// Keeps this host registered, with exactly these services; takes a new lease when one expires.
-    pub(super) fn renew(&self, ctx: &Context, services: &Services) -> Outcome {
-        let mut session = locked(&self.0);
-        let Some(remote) = &ctx.remote else {
-            *session = Session::default();
-            return Outcome::Done;
+    /// None if the store does not answer in time.
+    pub(super) fn renew(&self, ctx: &Context, services: Services) -> Option<Outcome> {
+        if self.is_waiting() {
+            return None;
+        }
+        let Some(remote) = ctx.remote.clone() else {
+            *locked(&self.0) = Session::default();
+            return Some(Outcome::Done);
         };
-        match session.renew(ctx, remote, services) {
-            Ok(()) => Outcome::Again(RENEW),
+        let (session, host, cache) = (Arc::clone(&self.0), ctx.host.clone(), ctx.cache.clone());
+        let (done, renewed) = mpsc::channel();
+        std::thread::spawn(move || {
+            let mut session = locked(&session);
+            let renewed = session.renew(&host, &remote, cache.as_ref(), &services);
+            if renewed.is_err() {
+                // The members may be others by now.
+                session.kv = None;
+            }
+            drop(session);
+            done.send(renewed)
+        });
+        match renewed.recv_timeout(ANSWER).ok()? {
+            Ok(()) => {}
             // The store's silence is reported under a key of its own.
             Err(error) if error.kind() == crate::error::Kind::Unreachable => {
                 tracing::debug!("other hosts do not see this one: {error}");
-                Outcome::Again(AGAIN)
+                return None;
             }
-            Err(error) => {
-                tracing::warn!("this host or its services are not announced: {error}");
-                Outcome::Again(RENEW)
-            }
+            Err(error) => tracing::warn!("this host or its services are not announced: {error}"),
         }
+        Some(Outcome::Again(RENEW))
+    }
+
+    /// Whether a renewal is waiting for the store.
+    pub(super) fn is_waiting(&self) -> bool {
+        matches!(self.0.try_lock(), Err(TryLockError::WouldBlock))
     }
 
     pub(super) fn leave(&self) {
-        let Session { kv, lease, .. } = std::mem::take(&mut *locked(&self.0));
-        let (done, revoked) = mpsc::channel();
-        std::thread::spawn(move || done.send(kv.map(|kv| kv.lease_revoke(lease).is_ok())));
+        let (session, (done, revoked)) = (Arc::clone(&self.0), mpsc::channel());
+        std::thread::spawn(move || {
+            let Session { kv, lease, .. } = std::mem::take(&mut *locked(&session));
+            done.send(kv.map(|kv| kv.lease_revoke(lease).is_ok()))
+        });
         let _ = revoked.recv_timeout(GOODBYE);
     }
 }
 
 impl Session {
-    fn renew(&mut self, ctx: &Context, remote: &Remote, services: &Services) -> Result<()> {
+    fn renew(
+        &mut self,
+        host: &str,
+        remote: &Remote,
+        cache: Option<&RecordCache>,
+        services: &Services,
+    ) -> Result<()> {
         let whole = |key: &[u8]| [remote.prefix.as_bytes(), key].concat();
         let kv = match &mut self.kv {
             Some(kv) => kv,
-            none => none.insert(remote.access.open("", whole(&keys::mark(&ctx.host)))?),
+            none => none.insert(remote.access.open("", whole(&keys::mark(host)))?),
         };
         let (key, value) = match &mut self.agent {
             Some(agent) => agent,
-            none => none.insert(host::agent(&ctx.host)?),
+            none => none.insert(host::agent(host)?),
         };
         if self.lease == 0 || kv.lease_keepalive(self.lease)? == 0 {
             (self.lease, self.published) = (kv.lease_grant(TTL, 0)?.id, None);
         }
         let (lease, write) = (self.lease, |op| kv.txn(&Txn::all([op])));
         // A machine with the same name may have been started by mistake, and have taken the key along.
-        let cache = ctx.cache.as_ref().filter(|cache| cache.is_current());
+        let cache = cache.filter(|cache| cache.is_current());
         let is_lost = cache.is_some_and(|cache| cache.read(|all| all.get(key).is_none()));
         if self.published.is_none() || is_lost {
             write(Op::put_leased(whole(key), value.clone(), lease))?;

@@ -11,6 +11,7 @@ use crate::agent::inbox::Key;
 use crate::agent::queue::Outcome;
 use crate::error::{Kind, Result};
 use crate::ops::context::agent::{Event, What};
+use crate::ops::context::silence::SOON;
 use crate::ops::context::{HostOptions, Settings, settings_file};
 use crate::ops::setup;
 use crate::reconcile::Topic;
@@ -76,7 +77,7 @@ pub(super) fn follow(work: &Work) -> Result<Outcome> {
     ctx.refuse_second_registry()?;
     // A new certificate may still lack its key. A store that is away is no mistake of the settings.
     if let Some(remote) = &settings.remote
-        && let Err(error) = remote.open_soon(&ctx.host)
+        && let Err(error) = remote.open(&ctx.host, Some(SOON))
         && error.kind() != Kind::Unreachable
     {
         return Err(error);

@@ -148,7 +148,8 @@ pub(crate) fn answer(
     })?;
     let name: NetworkName = network.parse().map_err(Refused::config)?;
     let options = NetworkOptions::of(all).map_err(Refused::config)?;
-    let ctx = options.host.context(Interrupt::install()?)?;
+    let mut ctx = options.host.context(Interrupt::install()?)?;
+    ctx.works_alone = call.command != "STATUS";
     let holder = format!("{}/{}/{}", config.name, call.container, call.ifname);
     let mut answer = None;
     ctx.finish(warn, |ctx| match call.command.as_str() {

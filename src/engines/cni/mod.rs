@@ -108,6 +108,7 @@ impl Plugin<'_> {
 
     fn context(&self, sandbox: Option<Target>) -> Result<Context, Refused> {
         let mut ctx = self.options.host.context(Interrupt::install()?)?;
+        ctx.works_alone = true;
         let target = self.call.target()?;
         ctx.called = sandbox.map(|sandbox| Called {
             target,
@@ -230,6 +231,7 @@ impl Plugin<'_> {
             self.config.is_valid(&own.container, ifname.as_str())
         };
         let collected = engine_network::collect(&mut ctx, &self.network(), is_valid);
+        ctx.keep_copy(&collected);
         let told = self.delegate("GC");
         collected?;
         told
@@ -242,6 +244,8 @@ impl Plugin<'_> {
             let ctx = self.context(None)?.reading();
             ctx.finish(self.warn, |ctx| {
                 ctx.kv()?;
+                // The runtime asks whether new containers can be connected.
+                ctx.silence().map_or(Ok(()), Err)?;
                 attach::request(ctx, target, args).map(drop)
             })?;
             self.delegate("STATUS")

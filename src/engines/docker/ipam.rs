@@ -10,14 +10,13 @@ use ipnetwork::IpNetwork;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{again_later, read};
-use crate::error::{Context as _, Error, Result};
+use super::{again_later, on_records, on_store, read};
+use crate::error::{Context as _, Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::context::Settings;
 use crate::ops::docker::holder;
 use crate::ops::docker::ipam::{self, Asker, Pool};
 use crate::spec::{NetworkName, shown};
-use crate::sys::signal::Interrupt;
 
 /// Docker's options of a request for an address.
 const TYPE: &str = "RequestAddressType";
@@ -81,25 +80,30 @@ static COLLECTS: AtomicBool = AtomicBool::new(false);
 
 /// The answer to a call; none if the driver has no such method.
 pub(super) fn answer(settings: &Settings, method: &str, request: Value) -> Result<Option<Value>> {
-    let ctx = || settings.context(Interrupt::default());
     Ok(Some(match method {
         "GetCapabilities" => json!({ "RequiresMACAddress": true, "RequiresRequestReplay": false }),
         "GetDefaultAddressSpaces" => {
             json!({ "LocalDefaultAddressSpace": "netpipe", "GlobalDefaultAddressSpace": "netpipe" })
         }
-        "RequestPool" => request_pool(&ctx()?, &read(request)?)?,
+        "RequestPool" => on_store(settings, |ctx| request_pool(ctx, &read(request)?))?,
         "ReleasePool" => {
             let wanted: Wanted = read(request)?;
-            ipam::release_pool(&ctx()?, &wanted.pool.parse()?)?;
+            let pool: Pool = wanted.pool.parse()?;
+            let release = move |ctx: &mut Context| ipam::release_pool(ctx, &pool);
+            on_store(settings, &release).inspect_err(|error| {
+                if error.kind() == Kind::Unreachable {
+                    again_later(settings, release.clone());
+                }
+            })?;
             json!({})
         }
-        "RequestAddress" => request_address(&ctx()?, &read(request)?)?,
+        "RequestAddress" => on_records(settings, |ctx| request_address(ctx, &read(request)?))?,
         "ReleaseAddress" => {
             let wanted: Wanted = read(request)?;
             let ip = ip(&wanted.address)?;
             let ip = ip.ok_or_else(|| Error::usage("no address is named"))?;
             let pool = wanted.pool.parse()?;
-            let done = ctx().and_then(|ctx| ipam::release_address(&ctx, &pool, ip));
+            let done = on_records(settings, |ctx| ipam::release_address(ctx, &pool, ip));
             // The retry compares all addresses with Docker's list, so one is enough.
             if done.is_err() && !COLLECTS.swap(true, Ordering::Relaxed) {
                 again_later(settings, |ctx| {

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::one_line;
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
-use crate::ops::context::Settings;
+use crate::ops::context::{Settings, silence};
 use crate::ops::docker::{network as networks, reboot};
 use crate::sys::signal::Interrupt;
 
@@ -62,14 +62,48 @@ pub fn refused(why: &str) -> Value {
 /// Keeps the addresses of the last boot, and removes networks that an earlier agent was making or
 /// removing when it was killed.
 pub fn recover(settings: &Settings) {
-    let tidy = |ctx: &mut Context| {
-        let kept = reboot::keep_addresses(ctx);
-        networks::lock(ctx).map(drop).and(kept)
+    // A failure is tried again below, and by Docker's first request for an address.
+    let _ = on_records(settings, |ctx| {
+        ctx.patience = Some(silence::AT_BOOT);
+        reboot::keep_addresses(ctx)
+    });
+    let is_shared = settings
+        .context(Interrupt::default())
+        .is_ok_and(|ctx| ctx.is_remote());
+    let settings = settings.clone();
+    let work = move || {
+        let tidy = |ctx: &mut Context| {
+            networks::lock(ctx).map(drop)?;
+            reboot::keep_addresses(ctx)
+        };
+        if on_store(&settings, tidy).is_err() {
+            again_later(&settings, tidy);
+        }
     };
-    let ctx = settings.context(Interrupt::default());
-    if ctx.and_then(|mut ctx| tidy(&mut ctx)).is_err() {
-        again_later(settings, tidy);
+    // A shared store may be silent, and Docker's calls must not wait for it.
+    match is_shared {
+        true => drop(std::thread::spawn(work)),
+        false => work(),
     }
+}
+
+/// Does work that needs the store itself, and keeps the copy current.
+fn on_store<T>(settings: &Settings, work: impl FnOnce(&mut Context) -> Result<T>) -> Result<T> {
+    let mut ctx = settings.context(Interrupt::default())?;
+    let answer = work(&mut ctx);
+    ctx.keep_copy(&answer);
+    for warning in ctx.warnings() {
+        tracing::warn!(%warning, "for Docker");
+    }
+    answer
+}
+
+/// Does work for a container, which the copy is enough for while a shared store is away.
+fn on_records<T>(settings: &Settings, work: impl FnOnce(&mut Context) -> Result<T>) -> Result<T> {
+    on_store(settings, |ctx| {
+        ctx.works_alone = true;
+        work(ctx)
+    })
 }
 
 /// Retries in the background. Docker only logs that a removal failed, and never asks again.
@@ -78,8 +112,7 @@ fn again_later(settings: &Settings, work: impl Fn(&mut Context) -> Result<()> + 
     std::thread::spawn(move || {
         for _ in 0..TRIES {
             std::thread::sleep(AGAIN);
-            let ctx = settings.context(Interrupt::default());
-            if ctx.and_then(|mut ctx| work(&mut ctx)).is_ok() {
+            if on_store(&settings, &work).is_ok() {
                 return;
             }
         }

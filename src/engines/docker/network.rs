@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::ipam::ip;
-use super::{again_later, new_network, read};
+use super::{again_later, new_network, on_records, on_store, read};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::attachment::attach;
@@ -15,7 +15,6 @@ use crate::ops::context::Settings;
 use crate::ops::docker::network as networks;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{AddressSpec, AttachArgs, RouteSpec};
-use crate::sys::signal::Interrupt;
 
 /// The ports to publish.
 const PORTS: &str = "com.docker.network.portmap";
@@ -79,17 +78,15 @@ fn work(settings: &Settings, method: &str, request: Value) -> Result<Option<Valu
         },
         _ => return Ok(None),
     };
-    let mut ctx = settings.context(Interrupt::default())?;
     let again = method.starts_with("Delete").then(|| request.clone());
-    let answer = work(&mut ctx, request);
+    let answer = match method.ends_with("Network") {
+        true => on_store(settings, |ctx| work(ctx, request)),
+        false => on_records(settings, |ctx| work(ctx, request)),
+    };
     if let (Some(request), Err(error)) = (again, &answer)
         && error.kind() != Kind::Usage
     {
         again_later(settings, move |ctx| work(ctx, request.clone()).map(drop));
-    }
-    ctx.keep_copy(&answer);
-    for warning in ctx.warnings() {
-        tracing::warn!(%warning, method, "for Docker");
     }
     answer.map(Some)
 }

@@ -1,6 +1,7 @@
 //! Checks everything on which netpipe depends, and suggests fixes. It tests the kernel instead of
 //! guessing, and changes nothing on the host.
 
+mod devices;
 mod firewall;
 mod host;
 mod kinds;

@@ -26,7 +26,7 @@ pub fn examine(
     answers: bool,
 ) -> Vec<Check> {
     let mut all = vec![
-        file("devices", &places.devices()),
+        super::devices::if_current(ctx, &places.devices(), file("devices", &places.devices())),
         file("Podman hook", &places.hook()),
     ];
     all.extend(services(places, of_host.member.is_some()));

@@ -36,8 +36,8 @@ fn shared(ctx: &Context) -> Option<Check> {
         count_only: true,
         ..RangeRequest::prefix("/")
     };
-    let answer = remote
-        .open(&ctx.host)
+    let answer = ctx
+        .reach(remote)
         .and_then(|kv| kv.range(&all).map_err(Into::into));
     Some(match answer {
         Ok(found) => Check::new(

@@ -87,6 +87,10 @@ fn leases(all: &[(Labels, &list::Listed)], text: &mut Text) {
 fn networks(ctx: &Context, text: &mut Text) -> Result<()> {
     let mut all = Vec::new();
     let networks = network::list(ctx)?;
+    // The copy has only this host's addresses.
+    if ctx.silence().is_some() && !ctx.cache.as_ref().is_some_and(|cache| cache.is_listed()) {
+        return Ok(());
+    }
     let taken: Vec<Vec<IpAddr>> = ctx.addresses(|all| {
         let taken = networks.iter().map(|(name, _)| all.taken(name).collect());
         taken.collect()

@@ -1,5 +1,7 @@
 //! Connects containers to an engine's networks and disconnects them, on the engine's call.
 
+use std::time::Duration;
+
 use ipnetwork::IpNetwork;
 
 use super::attach::{self, Outcome};
@@ -12,7 +14,8 @@ use crate::ops::context::undo::collected;
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::{self, TargetState};
 use crate::plan::{Side, Step};
-use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName, Owner};
+use crate::registry::keys;
+use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName, Owner, decode};
 use crate::resolve::Place;
 use crate::spec::{AddressSpec, Attachment, IfName, StaticAddress, Target};
 
@@ -60,8 +63,19 @@ pub fn connect(ctx: &Context, request: &Attachment) -> Result<Outcome> {
     };
     match before {
         Some(before) => again(ctx, request, &before),
-        None => attach::attach(ctx, request, None),
+        None => match disconnected(ctx, &owner)? {
+            Some(before) => with_addresses_of(ctx, request, &before),
+            None => attach::attach(ctx, request, None),
+        },
     }
+}
+
+/// The record of a container that was disconnected while the shared store is silent. Its addresses are
+/// the only ones that it can get until the store answers.
+fn disconnected(ctx: &Context, owner: &Owner) -> Result<Option<AttachmentRecord>> {
+    let key = keys::attachment(owner);
+    let value = ctx.before_silence(&key)?.remove(&key);
+    value.map(|value| decode(&key, &value)).transpose()
 }
 
 /// Whether a record belongs to the call's container.
@@ -150,6 +164,15 @@ pub(crate) fn marked(before: &AttachmentRecord, after: &AttachmentRecord) -> Ste
 
 /// Reconnects a container that has a record from an earlier run, with the same addresses.
 fn again(ctx: &Context, request: &Attachment, before: &AttachmentRecord) -> Result<Outcome> {
+    remove(ctx, before)?;
+    with_addresses_of(ctx, request, before)
+}
+
+fn with_addresses_of(
+    ctx: &Context,
+    request: &Attachment,
+    before: &AttachmentRecord,
+) -> Result<Outcome> {
     let mut request = request.clone();
     let network = |own: &EngineNetwork| own.name.clone();
     let called = ctx.called.as_ref().map(|called| network(&called.network));
@@ -160,7 +183,6 @@ fn again(ctx: &Context, request: &Attachment, before: &AttachmentRecord) -> Resu
     if keeps {
         request.addresses = before.addresses.iter().copied().map(fixed).collect();
     }
-    remove(ctx, before)?;
     match attach::attach(ctx, &request, None) {
         // Another container that starts concurrently has taken the address.
         Err(error) if keeps && error.kind() == Kind::Conflict => {
@@ -198,6 +220,9 @@ fn remove(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
         return unchanged(ctx, record).and_then(|()| detach::detach(ctx, target, &which).map(drop));
     };
     let mut there = ctx.anew(ctx.interrupt.clone())?;
+    if ctx.silence().is_some() {
+        there.patience = Some(Duration::ZERO);
+    }
     there.called = Some(Called {
         target: target.clone(),
         sandbox: record.sandbox.clone(),
@@ -206,6 +231,7 @@ fn remove(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let _lock = there.lock_target(target)?;
     unchanged(&there, record)?;
     let done = detach::detach(&there, target, &which);
+    there.keep_copy(&done);
     there.warnings().into_iter().for_each(|text| ctx.warn(text));
     done.map(drop)
 }

@@ -1,7 +1,7 @@
 //! A local copy of this host's records in a shared store, for when that is unreachable: at boot,
 //! before the network or the members are up.
 //!
-//! The copy is an embedded store in the state directory. [`StandIn`] works on it, and saves the
+//! The copy is an embedded store in the state directory. [`StandIn`](super::stand_in::StandIn) works on it, and saves the
 //! previous value of each record that it changes. Once the shared store answers, these changes are
 //! replayed there, each only if the record still has that previous value.
 
@@ -12,14 +12,12 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::stand_in::{NOTES, StandIn, locked, note, refusal};
-use crate::error::{Context as _, Error, Kind, Result};
-use crate::exec::pretend;
+use super::stand_in::{NOTES, locked, note};
+use crate::error::{Context as _, Result};
 use crate::ops::{Context, Remote};
-use crate::registry::own::{self, LocalCopy, Pairs, Update};
+use crate::registry::keys;
+use crate::registry::own::{self, Pairs, Update};
 use crate::registry::record::encode;
-use crate::registry::{Registry, host, keys};
-use crate::sys::boot;
 use netpipe_store::local::FILE_NAME;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, KeyValue, Kv, LocalKv, Op, Revision, Txn};
@@ -76,14 +74,14 @@ fn set(key: &[u8], value: Option<&[u8]>) -> Op {
     value.map_or_else(|| Op::delete(key), |value| Op::put(key, value))
 }
 
-struct HostCopy {
+pub(super) struct HostCopy {
     state_dir: PathBuf,
     directory: PathBuf,
     source: Source,
 }
 
 impl HostCopy {
-    fn new(ctx: &Context, remote: &Remote) -> Self {
+    pub(super) fn new(ctx: &Context, remote: &Remote) -> Self {
         let members = remote.access.endpoints.iter().map(ToString::to_string);
         Self {
             state_dir: ctx.state_dir.clone(),
@@ -98,7 +96,7 @@ impl HostCopy {
     }
 
     /// The copy as it is, if it is one of this store, and the revision that it is of.
-    fn open(&self) -> Result<Option<(LocalKv, Revision)>> {
+    pub(super) fn open(&self) -> Result<Option<(LocalKv, Revision)>> {
         if !self.directory.join(FILE_NAME).exists() {
             return Ok(None);
         }
@@ -109,7 +107,7 @@ impl HostCopy {
 
     /// Replays the offline changes to the shared store. Returns the number of conflicts, or none if
     /// there was nothing to replay.
-    fn bring(&self, shared: &dyn Kv) -> Result<Option<usize>> {
+    pub(super) fn bring(&self, shared: &dyn Kv) -> Result<Option<usize>> {
         let Some((kv, _)) = self.open()?.filter(|(kv, _)| has_notes(kv)) else {
             return Ok(None);
         };
@@ -141,10 +139,10 @@ impl HostCopy {
     }
 
     /// Updates the copy from the shared store, incrementally if possible.
-    fn refresh(&self, shared: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> Result<()> {
+    pub(super) fn refresh(&self, shared: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> Result<()> {
         match self.update(shared, touched)? {
             true => Ok(()),
-            false => self.renew(shared),
+            false => self.renew(shared, touched),
         }
     }
 
@@ -162,8 +160,11 @@ impl HostCopy {
             return Ok(false);
         };
         let is_late = now.revision != since && now.revision >= update.revision;
-        if is_late || has_notes(&kv) {
+        if has_notes(&kv) {
             return Ok(true);
+        }
+        if is_late {
+            return self.write_addresses(&kv, shared, touched).map(|()| true);
         }
         let mut ops = Vec::new();
         for (key, value) in &update.pairs {
@@ -179,18 +180,49 @@ impl HostCopy {
     }
 
     /// Reads all of the host's records again.
-    fn renew(&self, shared: &dyn Kv) -> Result<()> {
+    pub(super) fn renew(&self, shared: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> Result<()> {
         let kv = LocalKv::open(&self.directory)?;
         let before = source(&kv).unwrap_or_default();
-        let (revision, wanted) = own::read(shared, &self.source.host)?;
+        let known = kv.prefix(&keys::all_addresses()).unwrap_or_default();
+        let mut addresses = touched.clone();
+        addresses.extend(known.into_iter().map(|pair| pair.key));
+        let (revision, wanted) = own::read(shared, &self.source.host, &addresses)?;
         let _lock = locked(&self.state_dir)?;
-        let there = self.all_or_none(&kv)?;
+        let mut there = self.all_or_none(&kv)?;
+        // Another process may have copied a reservation since.
+        there.retain(|KeyValue { key, .. }| {
+            keys::parse_address(key).is_none()
+                || addresses.contains(key)
+                || wanted.contains_key(key)
+        });
         let now = source(&kv)?;
         let is_late = now != before && now.is_some_and(|now| now.revision >= revision);
-        if is_late || has_notes(&kv) {
-            return Ok(());
+        match (has_notes(&kv), is_late) {
+            (true, _) => Ok(()),
+            (false, true) => self.write_addresses(&kv, shared, touched),
+            (false, false) => self.write(&kv, difference(there, wanted), revision),
         }
-        self.write(&kv, difference(there, wanted), revision)
+    }
+
+    /// Another process has brought the copy further, but knew nothing of the reservations that this one
+    /// changed. They are read again under the lock, which the caller holds.
+    fn write_addresses(
+        &self,
+        kv: &LocalKv,
+        shared: &dyn Kv,
+        touched: &BTreeSet<Vec<u8>>,
+    ) -> Result<()> {
+        let mut now = own::addresses_among(shared, &self.source.host, touched)?;
+        let addresses = touched
+            .iter()
+            .filter(|key| keys::parse_address(key).is_some());
+        let ops: Vec<_> = addresses
+            .map(|key| set(key, now.remove(key).as_deref()))
+            .collect();
+        for part in ops.chunks(MAX_TXN_OPS) {
+            kv.txn_later(&Txn::all(part.to_vec()))?;
+        }
+        Ok(())
     }
 
     fn write(&self, kv: &LocalKv, mut ops: Vec<Op>, revision: Revision) -> Result<()> {
@@ -224,7 +256,7 @@ fn source(kv: &LocalKv) -> Result<Option<Source>> {
 }
 
 /// Whether the copy has changes to replay. An unreadable copy has none.
-fn has_notes(kv: &LocalKv) -> bool {
+pub(super) fn has_notes(kv: &LocalKv) -> bool {
     kv.prefix(NOTES).is_ok_and(|notes| !notes.is_empty())
 }
 
@@ -268,7 +300,8 @@ fn is_there(shared: &dyn Kv, one: &Changed) -> Result<bool> {
     if theirs.as_ref().map(|pair| &pair.value) == one.now.as_ref() {
         return Ok(true);
     }
-    if let Some(theirs) = theirs
+    // An address has one holder: two records of it cannot be merged.
+    if let Some(theirs) = theirs.filter(|_| keys::parse_address(&one.key).is_none())
         && let Some(both) = merged(one, &theirs.value)
     {
         let same = Compare::mod_revision(theirs.key.clone(), theirs.mod_revision);
@@ -306,105 +339,6 @@ fn difference(there: Vec<KeyValue>, mut wanted: Pairs) -> Vec<Op> {
     }
     ops.extend(wanted.into_iter().map(|(key, value)| Op::put(key, value)));
     ops
-}
-
-impl LocalCopy for Context {
-    fn attachments(&self) -> Option<(Revision, Vec<KeyValue>)> {
-        let copy = HostCopy::new(self, self.remote.as_ref()?).open().ok()?;
-        let (kv, revision) = copy.filter(|(kv, _)| !has_notes(kv))?;
-        Some((revision, kv.prefix(&keys::attachments(&self.host)).ok()?))
-    }
-}
-
-impl Context {
-    /// Opens the shared store, or its copy if the store is unreachable and the copy is enough.
-    pub(crate) fn open_shared(&self, remote: &Remote) -> Result<Box<dyn Kv>> {
-        let copy = HostCopy::new(self, remote);
-        let is_lost = self.cache.as_ref().is_some_and(|cache| cache.is_lost());
-        // The cache already knows that the store is unreachable, so skip the timeout.
-        if self.works_alone
-            && (is_lost || self.store_is_silent)
-            && let Ok(stand_in) = self.stand_in(&copy, refusal(&copy.source.members.join(", ")))
-        {
-            return Ok(stand_in);
-        }
-        let opened = match self.works_alone {
-            true => remote.open_soon(&self.host),
-            false => remote.open(&self.host),
-        };
-        let shared = match opened {
-            Err(error) if self.works_alone && error.kind() == Kind::Unreachable => {
-                return self.stand_in(&copy, error);
-            }
-            opened => opened?,
-        };
-        if let Some(machine) = boot::machine().filter(|_| !self.reads_only) {
-            host::claim(&*shared, &remote.prefix, &self.host, machine)?;
-        }
-        if !pretend::is_on() {
-            self.catch_up(&copy, &*shared);
-        }
-        Ok(self.through_cache(shared))
-    }
-
-    fn stand_in(&self, copy: &HostCopy, silent: Error) -> Result<Box<dyn Kv>> {
-        let kv = match copy.open() {
-            Ok(Some((kv, _))) => kv,
-            Ok(None) => return Err(silent),
-            Err(error) => return Err(silent.hint(format!("nor can its copy be read: {error}"))),
-        };
-        let recorded = Registry::new(&kv, &self.host).machine(&self.host)?;
-        if recorded.is_some_and(|other| boot::machine().is_some_and(|own| own != other)) {
-            return Err(silent.hint("the local copy of its records is another machine's"));
-        }
-        tracing::info!(%silent, "working on the local copy");
-        let members = copy.source.members.join(", ");
-        let _ = self.silent.set(members.clone());
-        Ok(Box::new(StandIn {
-            copy: kv,
-            state_dir: self.state_dir.clone(),
-            members,
-        }))
-    }
-
-    /// The error for new records, if the shared store was unreachable when it was opened.
-    pub fn silence(&self) -> Option<Error> {
-        self.silent.get().map(|members| refusal(members))
-    }
-
-    /// Replays the copy's changes. A failure does not stop the command; they stay for the next one.
-    fn catch_up(&self, copy: &HostCopy, shared: &dyn Kv) {
-        let brought = copy.bring(shared).and_then(|refused| {
-            if refused.is_some() {
-                copy.renew(shared)?;
-            }
-            Ok(refused.unwrap_or(0))
-        });
-        match brought {
-            Ok(0) => {}
-            Ok(_) => self.warn(
-                "records of this host were changed in the shared store while it did not answer \
-                 here: `netpipe check --repair` applies them, and `netpipe gc` removes those of \
-                 targets that are gone"
-                    .into(),
-            ),
-            Err(error) => tracing::warn!(%error, "the shared store lacks changes of this host"),
-        }
-    }
-
-    /// Refreshes the copy after an operation with this outcome. A failure is only logged, since an
-    /// older copy works too.
-    pub fn keep_copy<T>(&self, outcome: &Result<T>) {
-        let is_silent = |error: &Error| error.kind() == Kind::Unreachable;
-        if self.reads_only || pretend::is_on() || outcome.as_ref().is_err_and(is_silent) {
-            return;
-        }
-        if let (Some(remote), Some(shared), None) = (&self.remote, self.kv.get(), self.silent.get())
-            && let Err(error) = HostCopy::new(self, remote).refresh(&**shared, &self.touched.take())
-        {
-            tracing::info!(%error, "the copy of the shared store is as before");
-        }
-    }
 }
 
 #[cfg(test)]

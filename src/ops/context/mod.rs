@@ -14,6 +14,8 @@ pub mod probes;
 pub mod remote;
 mod settings;
 pub mod settings_file;
+mod shared;
+pub mod silence;
 mod stand_in;
 mod store;
 pub mod typed;
@@ -75,8 +77,9 @@ pub struct Context {
     /// Whether the work only restores records, and so may use the local copy while a shared store
     /// is unreachable.
     pub works_alone: bool,
-    /// Such work goes to the copy at once, because other work has just waited for the store in vain.
-    pub store_is_silent: bool,
+    /// How long such work waits for the store; none: by what the agent knows. With zero it goes to the
+    /// copy at once.
+    pub patience: Option<Duration>,
     /// The signals that cancel and roll back the operation.
     pub interrupt: Interrupt,
     /// Whether the host name was not given explicitly, and is saved with the embedded store.
@@ -127,7 +130,7 @@ impl Context {
             is_embedded: false,
             cache: None,
             works_alone: false,
-            store_is_silent: false,
+            patience: None,
             interrupt,
             notes_host: false,
             typed: Cell::default(),
@@ -181,7 +184,7 @@ impl Context {
         new.is_embedded = self.is_embedded;
         new.cache.clone_from(&self.cache);
         new.works_alone = self.works_alone;
-        new.store_is_silent = self.store_is_silent;
+        new.patience = self.patience;
         new.topology.clone_from(&self.topology);
         new.reads_only = self.reads_only;
         Ok(new)
@@ -254,8 +257,8 @@ impl Context {
     }
 
     fn open_store(&self) -> Result<Box<dyn Kv>> {
-        if let Some(cache) = self.cache.as_deref().filter(|_| self.reads_only) {
-            return Ok(Box::new(cache.clone()));
+        if let Some(cache) = self.cache.as_ref().filter(|_| self.reads_only) {
+            return self.open_cached(cache);
         }
         if let Some(remote) = &self.remote {
             return self.open_shared(remote);

@@ -7,8 +7,8 @@ use std::path::Path;
 use super::{Context, copy};
 use crate::error::{Error, Result};
 use crate::registry::{host, keys};
-use netpipe_store::local::{FILE_NAME, taken};
-use netpipe_store::{Kv, KvUrl, LocalKv, RangeRequest};
+use netpipe_store::local::FILE_NAME;
+use netpipe_store::{Kv, KvUrl, LocalKv, RangeRequest, own_member};
 
 impl Context {
     /// Refuses the embedded store if the host's records are in a shared one, unless it was asked for.
@@ -25,7 +25,7 @@ fn is_current(state_dir: &Path) -> Result<()> {
         return Ok(());
     };
     // `kv take-back` has brought the records of the host's own member back.
-    let socket = std::path::absolute(taken::socket(state_dir)).ok();
+    let socket = std::path::absolute(own_member::socket(state_dir)).ok();
     let own = socket.and_then(|socket| KvUrl::socket(&socket));
     if own.is_some_and(|own| members.contains(&own.to_string())) {
         return Ok(());

@@ -6,12 +6,10 @@ use std::time::Duration;
 
 use crate::error::{Context as _, Result};
 use crate::registry::keys;
-use netpipe_store::local::taken::{socket, was_taken};
-use netpipe_store::{Access, Kv, KvUrl};
+use netpipe_store::local::taken::was_taken;
+use netpipe_store::{Access, Kv, own_member};
 
-/// The answer and connect timeouts for callers that can do without the store. They are short
-/// because a starting container waits for them.
-pub(super) const SOON: Duration = Duration::from_secs(3);
+/// The connect timeout of callers that wait for a limited time.
 const SOON_DIALLED: Duration = Duration::from_secs(1);
 
 /// The environment variable with the store user's password.
@@ -26,24 +24,32 @@ pub struct Remote {
 }
 
 impl Remote {
-    /// The member on this host that has taken over a state directory's store, if any.
+    /// The member on this host that has taken over a state directory's store, if any, and behind it
+    /// the other members that it knows.
     pub fn of_host(state_dir: &Path) -> Option<Self> {
-        let taken = was_taken(state_dir);
-        let path = taken.then(|| absolute(socket(state_dir)).ok()).flatten()?;
-        let access = Access::new([KvUrl::socket(&path)?]);
-        let prefix = String::new();
+        let socket = was_taken(state_dir).then(|| own_member::socket(state_dir))?;
+        let (access, prefix) = (own_member::access(&socket)?, String::new());
         Some(Self { access, prefix })
     }
 
-    pub fn open(&self, host: &str) -> Result<Box<dyn Kv>> {
-        self.access.open(&self.prefix, keys::mark(host))
+    /// The members' URLs, for a message.
+    pub fn members(&self) -> String {
+        let urls: Vec<_> = self
+            .access
+            .endpoints
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        urls.join(", ")
     }
 
-    /// Opens the store with short timeouts, for a caller that can do without it.
-    pub fn open_soon(&self, host: &str) -> Result<Box<dyn Kv>> {
+    /// Opens the store; with a limit, only if a majority of its members answers within it.
+    pub fn open(&self, host: &str, limit: Option<Duration>) -> Result<Box<dyn Kv>> {
         let mut access = self.access.clone();
-        access.dial_timeout = access.dial_timeout.min(SOON_DIALLED);
-        access.answer_within = Some(SOON);
+        if limit.is_some() {
+            access.dial_timeout = access.dial_timeout.min(SOON_DIALLED);
+            access.answer_within = limit;
+        }
         access.open(&self.prefix, keys::mark(host))
     }
 

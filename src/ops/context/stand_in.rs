@@ -1,10 +1,11 @@
-//! The local copy as a stand-in for an unreachable shared store. Existing records can be restored,
-//! but no new ones written.
+//! The local copy as a stand-in for an unreachable shared store. What the store has as this host's can
+//! be changed, but nothing new can be claimed.
 
 use std::path::{Path, PathBuf};
 
 use crate::error::Error;
 use crate::registry::keys;
+use crate::registry::own::Pairs;
 use crate::sys::lock::{self, Lock};
 use crate::sys::signal::Interrupt;
 use netpipe_store::{
@@ -37,7 +38,7 @@ impl StandIn {
     }
 
     /// The operations that save each key's previous value, once per key. None if the transaction
-    /// creates a record, since only the shared store knows whether it is free.
+    /// needs the shared store.
     fn notes(&self, txn: &Txn) -> Result<Option<Vec<Op>>> {
         let mut notes = Vec::new();
         for op in &txn.success {
@@ -48,16 +49,38 @@ impl StandIn {
                 _ => return Ok(None),
             };
             let before = self.copy.get(key)?.map(|pair| pair.value);
-            if is_put && before.is_none() && !keys::is_index(key) {
+            let (place, text) = note(key, before.as_deref());
+            let noted = self.copy.get(&place)?;
+            let in_store = noted.as_ref().map_or(&text, |noted| &noted.value);
+            if !may_change(key, is_put && in_store.is_empty()) {
                 return Ok(None);
             }
-            let (place, text) = note(key, before.as_deref());
-            if self.copy.get(&place)?.is_none() {
+            if noted.is_none() {
                 notes.push(Op::put(place, text));
             }
         }
         Ok(Some(notes))
     }
+}
+
+/// Whether a key may be changed without the store; `is_new` if the store does not have it as this
+/// host's. Only the store knows whether an address is free, and whether other hosts use a network. An
+/// attachment may be new: engines make one at each start, around addresses that are recorded.
+fn may_change(key: &[u8], is_new: bool) -> bool {
+    match is_new {
+        true => keys::is_index(key) || keys::parse_attachment(key).is_some(),
+        false => !key.starts_with(&keys::networks()),
+    }
+}
+
+/// The values that the changed keys behind a prefix have in the shared store.
+pub fn before(copy: &dyn Kv, prefix: &[u8]) -> Result<Pairs> {
+    let notes = copy.prefix(&[NOTES, prefix].concat())?.into_iter();
+    let pairs = notes.filter_map(|note| {
+        let value = note.value.strip_prefix(b"=")?.to_vec();
+        Some((note.key[NOTES.len()..].to_vec(), value))
+    });
+    Ok(pairs.collect())
 }
 
 impl Kv for StandIn {

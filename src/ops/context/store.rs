@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 
-use super::Context;
-use super::remote::SOON;
+use super::silence::SOON;
+use super::{Context, Remote};
 use crate::registry::cache::{Addresses, RecordCache};
 use crate::registry::keys;
 use netpipe_store::{
@@ -25,6 +25,10 @@ impl Touched {
             Op::DeleteRange(delete) => Some(delete.key.clone()),
             _ => None,
         });
+        self.add(keys);
+    }
+
+    pub(super) fn add(&self, keys: impl IntoIterator<Item = Vec<u8>>) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.extend(keys);
     }
@@ -105,15 +109,11 @@ impl Context {
             return;
         };
         let (tell, told) = mpsc::channel();
-        let sync = move || tell.send(!cache.is_lost() && cache.sync().is_ok());
+        let sync = move || tell.send(!cache.is_away() && cache.sync().is_ok());
         let _ = std::thread::Builder::new().spawn(sync);
         if told.recv_timeout(SOON) != Ok(true) {
-            let members = self
-                .remote
-                .iter()
-                .flat_map(|remote| &remote.access.endpoints);
-            let members: Vec<_> = members.map(ToString::to_string).collect();
-            let _ = self.silent.set(members.join(", "));
+            let members = self.remote.as_ref().map(Remote::members);
+            let _ = self.silent.set(members.unwrap_or_default());
         }
     }
 

@@ -166,7 +166,9 @@ pub(crate) fn let_go(ctx: &Context, name: &NetworkName, token: &str) -> Result<(
 /// Removes the networks that were registered for Docker and have no users or addresses left.
 pub(crate) fn sweep(ctx: &Context) -> Result<()> {
     for (name, record) in ctx.registry()?.network_records()? {
-        if record.users == [LEFT] && ctx.registry()?.drop_network(&name, &record)? {
+        // The copy does not show the addresses of other hosts.
+        let is_left = record.users == [LEFT] && ctx.silence().is_none();
+        if is_left && ctx.registry()?.drop_network(&name, &record)? {
             setup::refresh(ctx);
         }
     }

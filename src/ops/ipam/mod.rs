@@ -11,7 +11,8 @@ use ipnetwork::IpNetwork;
 
 use super::Context;
 use crate::error::{Error, Kind, Result};
-use crate::registry::pool;
+use crate::registry::record::{AddressRecord, decode};
+use crate::registry::{keys, pool};
 use crate::spec::{MARK, NetworkName, NetworkSpec};
 
 /// The number of attempts when another process takes the chosen address first.
@@ -48,6 +49,10 @@ pub fn take(
             .map(|(ip, _)| in_subnet(&spec, name, ip))
             .collect();
     }
+    let wanted = match wanted {
+        [] => &given_back(ctx, name, &note)?,
+        wanted => wanted,
+    };
     if !wanted.is_empty() {
         let wanted: Result<Vec<_>> = wanted
             .iter()
@@ -69,6 +74,17 @@ pub fn take(
         }
     }
     Err(Error::failed("other processes keep taking the chosen addresses").hint("try again"))
+}
+
+/// The addresses that a holder gave back while the shared store is silent, which still has them as its.
+fn given_back(ctx: &Context, name: &NetworkName, note: &str) -> Result<Vec<IpAddr>> {
+    let before = ctx.before_silence(&keys::addresses(name))?.into_iter();
+    let own = before.filter_map(|(key, value)| {
+        let held: AddressRecord = decode(&key, &value).ok()?;
+        let (_, ip) = keys::parse_address(&key)?;
+        (held.note? == note).then_some(ip)
+    });
+    Ok(own.collect())
 }
 
 /// Reserves all addresses or none.

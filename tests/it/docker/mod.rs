@@ -14,6 +14,7 @@ mod lifecycle;
 mod locks;
 mod macvlan;
 mod network;
+mod network_away;
 mod network_faults;
 mod network_names;
 mod network_tunnel;

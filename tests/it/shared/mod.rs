@@ -1,7 +1,9 @@
 //! Hosts that share a store: real etcd, or netpipe's own, on a host of its own.
 
+mod alone;
 mod away;
 mod hosts;
+mod own_member;
 mod program;
 mod three_hosts;
 
@@ -16,6 +18,16 @@ use crate::support::{Args, Call, Run};
 /// The least and the newest etcd that a store may be, and `netpipe kv serve`.
 const RELEASES: &[&str] = &["NETPIPE_TEST_ETCD34", "NETPIPE_TEST_ETCD35", OWN];
 const OWN: &str = "netpipe";
+
+/// Waits until something is so.
+#[track_caller]
+pub fn until(what: &str, is_so: impl Fn() -> bool) {
+    let end = Instant::now() + Duration::from_mins(1);
+    while !is_so() {
+        assert!(Instant::now() < end, "it is never so: {what}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
 
 /// Hosts h1, h2… and one more, on which etcd runs.
 struct Scene {

@@ -74,6 +74,8 @@ pub struct Config {
     /// The state directory whose own store is taken over, and where the host's netpipe finds the
     /// server; none of a server that has its data elsewhere.
     pub local: Option<PathBuf>,
+    /// The state directory of the host, also if the data is elsewhere; none as etcd.
+    pub state_dir: Option<PathBuf>,
     pub listen_client: Vec<Url>,
     pub advertise_client: Vec<Url>,
     pub listen_peer: Vec<Url>,
@@ -218,6 +220,10 @@ impl Config {
                     Some(state_dir.clone())
                 }
                 _ => None,
+            },
+            state_dir: match style {
+                Style::Own { state_dir, .. } => Some(state_dir.clone()),
+                Style::Etcd => None,
             },
             notes: of.notes(),
         };

@@ -216,6 +216,15 @@ impl Node {
         nodes.map(|(id, member)| (*id, member.clone())).collect()
     }
 
+    /// Calls `each` now, and whenever the members may have changed, until the member stops.
+    pub async fn at_changes_of_members(&self, each: impl Fn()) {
+        let mut metrics = self.inner.raft.server_metrics();
+        each();
+        while metrics.changed().await.is_ok() {
+            each();
+        }
+    }
+
     pub async fn ended(&self) -> Ending {
         let mut ending = self.inner.ending.subscribe();
         loop {

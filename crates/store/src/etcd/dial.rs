@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::timeout;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::rustls::client::danger::ServerCertVerifier;
 use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 
@@ -20,6 +21,9 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 /// How long that sign may take.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long one member has to answer a first question before the next one is asked too.
+const STAGGER: Duration = Duration::from_millis(200);
 
 /// Where systems keep the certificates they trust.
 const SYSTEM_ROOTS: [&str; 4] = [
@@ -54,25 +58,33 @@ impl Access {
         let Some(limit) = self.answer_within else {
             return self.connect().await;
         };
+        let mut access = self.found()?;
+        let way = access.way()?;
+        let mut first = Some(way.clone());
+        let members = u32::try_from(access.endpoints.len()).unwrap_or(u32::MAX);
+        let stagger = STAGGER.min(limit / members.saturating_add(1));
         let answered = async {
-            let connection = self.connect().await?;
-            connection.await_answer().await;
-            Ok(connection)
+            // A member that is frozen or cut off must not use up the time of the others.
+            let mut tries = JoinSet::new();
+            loop {
+                if tries.len() < access.endpoints.len() {
+                    let way = first.take().map_or_else(|| access.way(), Ok)?;
+                    tries.spawn(answering(Connection::new(way, self.user.clone())));
+                    access.endpoints.rotate_left(1);
+                }
+                tokio::select! {
+                    Some(Ok(done)) = tries.join_next() => return done,
+                    () = sleep(stagger) => {}
+                }
+            }
         };
-        match timeout(limit, answered).await {
-            Ok(reached) => reached,
-            Err(_) => Err(self
-                .transport()?
-                .unreachable(&format!("no answer within {limit:?}"))),
-        }
+        let silent = |_| Err(way.unreachable(&format!("no answer within {limit:?}")));
+        timeout(limit, answered).await.unwrap_or_else(silent)
     }
 
     /// The way to the members; nothing is sent to them yet.
     pub fn transport(&self) -> Result<Transport> {
-        match self.endpoints.iter().any(|url| url.srv().is_some()) {
-            true => self.found()?.way(),
-            false => self.way(),
-        }
+        self.found()?.way()
     }
 
     /// The same with the members that the DNS has for a domain. Their certificates must be for that domain,
@@ -161,6 +173,13 @@ impl Access {
         }
         Ok((config, trust::of_servers(&roots)?))
     }
+}
+
+async fn answering(connection: Connection) -> Result<Connection> {
+    connection.transport().dialled().await?;
+    connection.authenticate().await?;
+    connection.await_answer().await;
+    Ok(connection)
 }
 
 fn read(path: &Path) -> Result<Vec<u8>> {

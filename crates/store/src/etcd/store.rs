@@ -53,7 +53,14 @@ impl EtcdKv {
             .enable_all()
             .build()
             .or_failed(|| "cannot start a runtime".into())?;
-        let connection = wait(&runtime, access.reach())??;
+        let connection = match wait(&runtime, access.reach()).flatten() {
+            Ok(connection) => connection,
+            Err(error) => {
+                // Dropping the runtime would wait for a name server that does not answer either.
+                runtime.shutdown_background();
+                return Err(error);
+            }
+        };
         Ok(Self {
             runtime: Some(runtime),
             connection,

@@ -1,7 +1,7 @@
 //! A store that a member of a cluster has taken over.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::FILE_NAME;
 
@@ -13,9 +13,4 @@ pub fn was_taken(state_dir: &Path) -> bool {
     let path = state_dir.join(FILE_NAME);
     let as_long = fs::metadata(&path).is_ok_and(|found| found.len() == NOTE.len() as u64);
     as_long && fs::read(&path).is_ok_and(|found| found == NOTE.as_bytes())
-}
-
-/// The socket at which a member serves the netpipe of its host.
-pub fn socket(state_dir: &Path) -> PathBuf {
-    state_dir.join("kv.sock")
 }

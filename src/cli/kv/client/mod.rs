@@ -38,12 +38,16 @@ mod user;
 pub(super) mod value;
 mod watch;
 
+use std::os::unix::net::UnixStream;
+
 use clap::Subcommand;
 
 use crate::cli::Global;
 use crate::cli::output::Output;
 use crate::error::{Error, Result};
 pub use connect::Connect;
+use netpipe_store::local::taken::was_taken;
+use netpipe_store::own_member;
 use print::Printer;
 use remote::Server;
 use store::{Need, Store};
@@ -137,7 +141,7 @@ impl Verb {
             hex: connect.hex,
             value_only: false,
         };
-        let connect = &or_own_member(connect, global)?;
+        let connect = &or_own_member(connect, global, self.maintains())?;
         if self.has_keys() && connect.endpoints.is_empty() {
             refuse_prefix(global)?;
         }
@@ -175,17 +179,53 @@ impl Verb {
     }
 }
 
-/// Where to connect to: the member that has taken over the store of this host, if no other server
-/// is named.
-fn or_own_member(connect: &Connect, global: &Global) -> Result<Connect> {
+impl Verb {
+    /// Whether it is about a server itself, and not about the keys that the host's records are among.
+    fn maintains(&self) -> bool {
+        matches!(
+            self,
+            Self::Status(_)
+                | Self::Member(_)
+                | Self::Endpoint(_)
+                | Self::MoveLeader(_)
+                | Self::Snapshot(_)
+                | Self::Defrag(_)
+                | Self::Alarm(_)
+        )
+    }
+}
+
+/// Where to connect to if no server is named: the member that has taken over the store of this host,
+/// and the other members while it is down. To be maintained, any member that runs here will do.
+fn or_own_member(connect: &Connect, global: &Global, maintains: bool) -> Result<Connect> {
     let mut connect = connect.clone();
-    if connect.endpoints.is_empty()
-        && let settings = global.settings()?
-        && settings.remote.is_none()
-        && let Some(member) = crate::ops::Remote::of_host(&settings.state_dir)
-    {
-        let urls = member.access.endpoints.iter();
-        connect.endpoints = urls.map(ToString::to_string).collect();
+    if !connect.endpoints.is_empty() || connect.discovery_srv.is_some() {
+        return Ok(connect);
+    }
+    let settings = global.settings()?;
+    if settings.remote.is_some() {
+        return Ok(connect);
+    }
+    let is_taken = was_taken(&settings.state_dir);
+    let socket = match is_taken {
+        true => own_member::socket(&settings.state_dir),
+        false if maintains => own_member::socket_beside(&settings.state_dir),
+        false => return Ok(connect),
+    };
+    let runs = UnixStream::connect(&socket).is_ok();
+    let Some(mut access) = own_member::access(&socket).filter(|_| runs || is_taken) else {
+        return Ok(connect);
+    };
+    // Some verbs work on each endpoint that they are given.
+    if runs || access.endpoints.len() == 1 {
+        access.endpoints.truncate(1);
+    } else {
+        access.endpoints.remove(0);
+    }
+    connect.endpoints = access.endpoints.iter().map(ToString::to_string).collect();
+    connect.cacert = connect.cacert.or(access.tls.ca);
+    if connect.cert.is_none() && connect.key.is_none() {
+        (connect.cert, connect.key) = (access.tls.cert, access.tls.key);
     }
     Ok(connect)
 }

@@ -40,7 +40,11 @@ struct Report {
 
 impl Status {
     pub fn run(self, server: Server, printer: Printer<'_>) -> Result<()> {
-        let members = server.clone().run(members)?;
+        let Seen {
+            members,
+            has_majority,
+            own,
+        } = server.clone().run(seen)?;
         let urls = members.iter().flat_map(|one| one.client_ur_ls.clone());
         let mut told = server.run_at(urls.collect(), |all| async {
             let asked = futures_util::future::join_all(all.into_iter().map(ask)).await;
@@ -49,12 +53,17 @@ impl Status {
         let rows = members.into_iter().map(|member| {
             let urls = member.client_ur_ls.iter();
             let mut answers: Vec<_> = urls.filter_map(|url| told.remove(url)).collect();
+            let is_own = |own: &&pb::StatusResponse| {
+                let header = own.header.as_ref();
+                header.is_some_and(|header| header.member_id == member.id)
+            };
+            answers.extend(own.iter().filter(is_own).cloned().map(Ok));
             answers.sort_by_key(Result::is_err);
             let none = || Err("it has not started yet".to_owned());
             let told = answers.into_iter().next().unwrap_or_else(none);
             Row { member, told }
         });
-        let report = Report::of(rows.collect());
+        let report = Report::of(rows.collect(), has_majority);
         report.print(printer)?;
         match report.wrong.len() {
             0 => Ok(()),
@@ -63,17 +72,32 @@ impl Status {
     }
 }
 
-/// The members, as any of them knows them: without a leader too.
-async fn members(remote: Remote) -> Result<Vec<pb::Member>> {
+/// What the first member that answers knows, also without a leader.
+struct Seen {
+    members: Vec<pb::Member>,
+    has_majority: bool,
+    /// Its own status: it may have been reached at a socket, and refuse this client at its URLs.
+    own: Option<pb::StatusResponse>,
+}
+
+async fn seen(remote: Remote) -> Result<Seen> {
     let ask = async |linearizable| {
         let request = pb::MemberListRequest { linearizable };
         let found = rpc!(remote.ask(cluster.member_list(request)))?;
         Ok::<_, Error>(found.members)
     };
-    match ask(true).await {
-        Ok(found) => Ok(found),
-        Err(_) => ask(false).await,
-    }
+    let (members, has_majority) = match ask(true).await {
+        Ok(found) => (found, true),
+        Err(_) => (ask(false).await?, false),
+    };
+    let own = rpc!(remote.ask(maintenance.status(pb::StatusRequest {}))).ok();
+    // etcd 3.4 lists its members without asking the others.
+    let has_majority = has_majority && own.as_ref().is_some_and(|own| own.leader != 0);
+    Ok(Seen {
+        members,
+        has_majority,
+        own,
+    })
 }
 
 async fn ask(one: Endpoint) -> (String, Result<pb::StatusResponse, String>) {
@@ -128,14 +152,23 @@ impl Row {
 }
 
 impl Report {
-    fn of(rows: Vec<Row>) -> Self {
+    fn of(rows: Vec<Row>, has_majority: bool) -> Self {
         let mut report = Self {
             rows,
             wrong: Vec::new(),
             advice: Vec::new(),
         };
-        report.look_at_majority();
-        report.look_at_members();
+        let (there, voters) = report.voters();
+        if has_majority && there <= voters / 2 {
+            report.advice.push(
+                "the store works, but not all members answer this client: see the URLs that they \
+                 advertise, and --cacert, --cert and --key"
+                    .into(),
+            );
+        } else {
+            report.look_at_majority();
+            report.look_at_members();
+        }
         report.look_at_alarms();
         report
     }
@@ -145,10 +178,15 @@ impl Report {
         told.map(|told| told.raft_applied_index).max().unwrap_or(0)
     }
 
-    fn look_at_majority(&mut self) {
+    /// How many voting members answer, and how many there are.
+    fn voters(&self) -> (usize, usize) {
         let voters = self.rows.iter().filter(|row| !row.member.is_learner);
         let there = voters.clone().filter(|row| row.told.is_ok()).count();
-        let voters = voters.count();
+        (there, voters.count())
+    }
+
+    fn look_at_majority(&mut self) {
+        let (there, voters) = self.voters();
         let needed = voters / 2 + 1;
         let led = |row: &Row| row.told.as_ref().is_ok_and(|told| told.leader != 0);
         if there < needed {

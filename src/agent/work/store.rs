@@ -1,0 +1,85 @@
+//! The agent's part in a store's silence: it finds out, tells other processes, and catches up after it.
+
+use std::time::Duration;
+
+use super::Work;
+use crate::agent::inbox::{Key, locked};
+use crate::agent::queue::Outcome;
+use crate::error::{self, Result};
+use crate::ops::Context;
+use crate::ops::setup::devices;
+use crate::reconcile::Kind;
+
+/// The pause after the lease could not be renewed in time.
+const AGAIN: Duration = Duration::from_secs(1);
+
+impl Work {
+    /// Opens the store, which gives a shared one the changes that were made while it was silent.
+    pub fn catch_up(&self, patience: Duration) -> Result<Outcome> {
+        let mut ctx = self.context(None)?;
+        ctx.patience = Some(patience);
+        if let Err(error) = devices::keep_copy(&ctx) {
+            tracing::warn!(%error, "the file of devices cannot be restored if it is deleted");
+        }
+        let read = Kind::Bridge.objects(&ctx);
+        let is_silent = |error: &error::Error| error.kind() == error::Kind::Unreachable;
+        if read.as_ref().is_err_and(is_silent) {
+            self.note_silence(&ctx);
+        } else if read.is_ok() && ctx.is_remote() && ctx.silence().is_none() {
+            self.follow_networks(&ctx);
+            ctx.compare_copy();
+        }
+        self.finish(&ctx, read)?;
+        if let Some(silence) = ctx.silence() {
+            return Err(silence);
+        }
+        *locked(&self.memory.silence) = None;
+        if self.cache.set_silent(false) {
+            self.inbox.add(Key::All, Duration::ZERO);
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Updates the devices. Another host's new network is no fault, so this does not count as a repair.
+    fn follow_networks(&self, ctx: &Context) {
+        let is_free = matches!(self.paused(&["devices".into()]), Ok(None));
+        if !is_free || devices::renew(ctx).is_err() {
+            self.inbox.add(Key::Kind(Kind::Devices), Duration::ZERO);
+        }
+    }
+
+    /// Remembers that a context has found the store silent.
+    pub(super) fn note_silence(&self, ctx: &Context) {
+        // Work that has not waited may only have met the election of a leader.
+        if ctx.patience != Some(Duration::ZERO) {
+            let mut announced = locked(&self.memory.silence);
+            *announced = announced.take().or_else(|| ctx.announce_silence());
+        }
+        if !self.cache.set_silent(true) {
+            self.inbox.add(Key::Store, Duration::ZERO);
+        }
+    }
+
+    /// Renews the lease. This is all that an idle agent asks of the store, and so how it hears that
+    /// the store has fallen silent or is back.
+    pub(super) fn renew_presence(&self) -> Result<Outcome> {
+        let (ctx, services) = (self.context(None)?, self.memory.services.all());
+        let outcome = self.memory.presence.renew(&ctx, services);
+        if outcome.is_some() == self.cache.is_silent() && ctx.is_remote() {
+            self.inbox.add(Key::Store, Duration::ZERO);
+        }
+        Ok(outcome.unwrap_or(Outcome::Again(AGAIN)))
+    }
+
+    /// Whether work that has begun is likely to be waiting for a store that does not answer.
+    pub fn is_stuck(&self) -> bool {
+        self.cache.is_away() || self.memory.presence.is_waiting()
+    }
+
+    /// Tells the other hosts that the agent ends.
+    pub fn leave(&self) {
+        if !self.cache.is_away() {
+            self.memory.presence.leave();
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Docker's networks of netpipe while the shared store does not answer.
+
+use nix::sys::signal::Signal;
+
+use super::engine::{Engine, Private};
+use crate::dhcp::server::Talker;
+use crate::shared::until;
+use crate::support::Etcd;
+
+#[test]
+fn containers_keep_their_addresses_and_names_without_the_store() {
+    let private = Private::start(None);
+    let engine = Engine::in_directory(&private.directory());
+    let (host, mut etcd) = (engine.host(), Etcd::start(engine.place()));
+    let variables = [
+        ("NETPIPE_ENGINE", engine.url.clone()),
+        ("NETPIPE_KV", etcd.url.clone()),
+    ];
+    let call = |line: &str| host.call(line).envs(variables.clone());
+    let socket = private.directory().join("plugins/netpipe.sock");
+    let start = || {
+        let agent = Talker::start(call(&format!("agent --docker-plugin {}", socket.display())));
+        agent.awaits("connected: ");
+        agent
+    };
+    let docker = |line: &str| engine.client(line).status(0).out;
+    // `docker exec` may fail after the restart of a container that has a restart policy.
+    let inside = |name: &str, line: &str| {
+        let pid = engine
+            .client(&format!("inspect -f {{{{.State.Pid}}}} {name}"))
+            .out;
+        host.try_sh(&format!("nsenter -n -t {} {line}", pid.trim()))
+            .out
+    };
+    let addresses = |name: &str| {
+        let shown = inside(name, "ip -o -4 address");
+        let own = shown
+            .split_whitespace()
+            .filter(|word| word.ends_with("/24"));
+        own.collect::<String>()
+    };
+    let both = || ["web", "db"].map(addresses);
+    let theirs = ["10.3.0.1/24", "10.3.0.2/24"];
+    let finds = |name: &str, other: &str, address: &str| {
+        until(&format!("{name} finds {other}"), || {
+            let line = format!("busybox nslookup -type=a {other} 10.3.0.254");
+            inside(name, &line).contains(&format!("{address}\n"))
+        });
+    };
+    call("bridge add br3 --address 10.3.0.254/24")
+        .run()
+        .status(0);
+    let mut agent = start();
+    docker(
+        "network create -d netpipe --ipam-driver netpipe --internal --subnet 10.3.0.0/24 --gateway 10.3.0.254 -o bridge=br3 lan",
+    );
+    for (name, policy) in [("web", "always"), ("db", "no")] {
+        docker(&format!(
+            "run -d --stop-timeout 0 --restart {policy} --name {name} --network lan local/busybox"
+        ));
+        agent.awaits(&format!("attached: {name} "));
+    }
+    assert_eq!(both(), theirs);
+    docker("stop db");
+
+    etcd.signal(Signal::SIGSTOP);
+    agent.awaits("does not answer");
+    docker("restart web");
+    docker("start db");
+    assert_eq!(both(), theirs);
+    finds("db", "web", "10.3.0.1");
+    let new = engine.client("run --rm --network lan local/busybox true");
+    new.status(125).stderr_has("does not answer");
+
+    // The agent and Docker start without the store.
+    etcd.stop();
+    agent.kill();
+    let agent = start();
+    private.script(&["restart"]);
+    until("web runs", || addresses("web") == theirs[0]);
+    docker("start db");
+    assert_eq!(both(), theirs);
+    finds("web", "db", "10.3.0.2");
+
+    etcd.start_again();
+    until("the store has the records", || {
+        let listed = call("list").run().out;
+        listed.contains("web") && listed.contains("db") && call("check").run().code() == Some(0)
+    });
+    docker("restart web");
+    assert_eq!(both(), theirs);
+    let new = docker("run --rm --network lan local/busybox ip -o -4 address");
+    assert!(new.contains(" 10.3.0.3/24 "), "{new}");
+    docker("rm -f web db");
+    drop(agent);
+}

@@ -1,0 +1,262 @@
+//! Without the store, what is recorded works by the plugins, the names and the metrics too, and nobody
+//! waits for a silence that is known.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::os::unix::net::UnixDatagram;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+
+use super::until;
+use crate::dhcp::server::Talker;
+use crate::support::{Call, Container, Etcd, Host, Run};
+
+/// What work that can do without the store waits for it, unless it knows better.
+const SOON: Duration = Duration::from_secs(3);
+
+/// A host with the network `lab`, whose first addresses another host has.
+struct Site {
+    etcd: Etcd,
+    host: Host,
+}
+
+impl Site {
+    fn new() -> Self {
+        let host = Host::new();
+        host.sh("ip link set lo up");
+        symlink(
+            env!("CARGO_BIN_EXE_netpipe"),
+            host.directory().join("netpipe"),
+        )
+        .unwrap();
+        let etcd = Etcd::start(host.place());
+        let site = Self { etcd, host };
+        site.elsewhere("network add lab --bridge br0 --subnet 10.0.0.0/24");
+        site.elsewhere("ip reserve lab 10.0.0.1");
+        site.call("bridge add br0 --address 10.0.0.254/24")
+            .run()
+            .status(0);
+        site
+    }
+
+    fn call(&self, line: &str) -> Call<'_> {
+        let call = self
+            .host
+            .call_as(self.host.directory().join("netpipe"), line);
+        let nothing = self.host.directory().join("no-engine.sock");
+        call.env("NETPIPE_KV", &self.etcd.url)
+            .env("NETPIPE_ENGINE", format!("unix://{}", nothing.display()))
+    }
+
+    /// Runs a command as another host of the store.
+    #[track_caller]
+    fn elsewhere(&self, line: &str) {
+        let call = self.call(line).env("NETPIPE_HOST", "other");
+        let call = call.env("NETPIPE_STATE_DIR", self.host.directory().join("other"));
+        call.run().status(0);
+    }
+
+    fn cni(&self, config: &Value, command: &str, id: &str, container: &Container) -> Run {
+        self.call("")
+            .env("CNI_COMMAND", command)
+            .env("CNI_CONTAINERID", id)
+            .env("CNI_NETNS", container.path())
+            .env("CNI_IFNAME", "eth0")
+            .env("CNI_PATH", self.host.directory())
+            .input(&config.to_string())
+            .run()
+    }
+
+    #[track_caller]
+    fn awaits_name(&self, asker: &Container, name: &str, address: Option<&str>) {
+        until(&format!("{name} is {address:?}"), || {
+            let told = asker.try_sh(&format!("busybox nslookup -type=a {name} 10.0.0.254"));
+            told.out.contains(address.unwrap_or("can't find"))
+        });
+    }
+
+    fn scrape(&self) -> String {
+        let line = "curl -s --noproxy '*' http://127.0.0.1:9273/metrics";
+        self.host.try_sh(line).out
+    }
+}
+
+fn link() -> Value {
+    json!({ "cniVersion": "1.1.0", "name": "lan", "type": "netpipe", "network": "lab" })
+}
+
+#[track_caller]
+fn address(added: Run) -> Value {
+    added.status(0).json()["ips"][0]["address"].clone()
+}
+
+/// Expects that work ends before anybody would give up on the store. One of several tries is enough,
+/// since the machine may be busy.
+#[track_caller]
+fn does_not_wait(work: impl Fn() -> Duration) {
+    let mut tries = (0..5).map(|_| work());
+    assert!(tries.any(|spent| spent < SOON), "it waits for the store");
+}
+
+fn timed<T>(work: impl FnOnce() -> T) -> Duration {
+    let begin = Instant::now();
+    work();
+    begin.elapsed()
+}
+
+#[test]
+fn a_runtime_stops_and_starts_its_containers() {
+    let mut site = Site::new();
+    let [web, db, new] = ["web", "db", "new"].map(|name| site.host.container(name));
+    let ipam = json!({
+        "cniVersion": "1.1.0", "name": "far", "type": "macvlan",
+        "ipam": { "type": "netpipe", "network": "lab" },
+    });
+    let both = [(link(), "web", &web), (ipam, "db", &db)];
+    let add = |site: &Site| {
+        both.each_ref()
+            .map(|(config, id, at)| address(site.cni(config, "ADD", id, at)))
+    };
+    let before = add(&site);
+    site.etcd.stop();
+    for _ in 0..2 {
+        for (config, id, at) in &both {
+            site.cni(config, "CHECK", id, at).status(0);
+            site.cni(config, "DEL", id, at).status(0);
+        }
+        assert_eq!(add(&site), before);
+    }
+    for (config, ..) in &both {
+        let refused = site.cni(config, "ADD", "new", &new);
+        refused.status(1).stdout_has("does not answer");
+        site.cni(config, "STATUS", "", &new).status(1);
+    }
+    site.cni(&both[1].0, "DEL", "db", &db).status(0);
+
+    site.etcd.start_again();
+    site.call("check").run().status(0).stderr("");
+    let taken = site.call("ip list lab").run().status(0);
+    taken.stdout_has("10.0.0.2 ").stdout_lacks("10.0.0.3 ");
+}
+
+#[test]
+fn podman_stops_and_starts_its_containers() {
+    let mut site = Site::new();
+    let [first, second] = ["first", "second"].map(|name| site.host.container(name));
+    let request = json!({
+        "container_id": "f00d", "container_name": "web",
+        "network": { "name": "lan", "options": { "network": "lab" } },
+        "network_options": { "interface_name": "eth0" },
+    });
+    let call = |site: &Site, verb: &str, at: &Container| {
+        let call = site.call(&format!("{verb} {}", at.path()));
+        call.input(&request.to_string()).run().status(0)
+    };
+    call(&site, "setup", &first).stdout_has("10.0.0.2/24");
+    site.etcd.stop();
+    call(&site, "teardown", &first);
+    call(&site, "setup", &second).stdout_has("10.0.0.2/24");
+    // After a power failure there is no teardown.
+    site.host.remove(second);
+    call(&site, "setup", &first).stdout_has("10.0.0.2/24");
+    site.etcd.start_again();
+    site.call("check").run().status(0).stderr("");
+    call(&site, "teardown", &first);
+    site.call("ip list lab").run().stdout_lacks("10.0.0.2 ");
+}
+
+/// As at a boot before the members have a majority.
+#[test]
+fn an_agent_that_starts_in_the_silence_serves_from_the_copy() {
+    let site = Site::new();
+    let [web, db] = ["web", "db"].map(|name| site.host.container(name));
+    site.call("attach netns:web net:lab 10.0.0.5/24")
+        .run()
+        .status(0);
+    assert_eq!(address(site.cni(&link(), "ADD", "db", &db)), "10.0.0.2/24");
+    site.etcd.signal(Signal::SIGSTOP);
+    does_not_wait(|| timed(|| site.call("check --host --repair").run().status(0)));
+    let path = site.host.directory().join("notify");
+    let systemd = UnixDatagram::bind(&path).unwrap();
+    systemd.set_read_timeout(Some(10 * SOON)).unwrap();
+    let start = || {
+        let call = site.call("agent --metrics 127.0.0.1:9273");
+        let agent = Talker::start(call.env("NOTIFY_SOCKET", &path));
+        systemd.recv(&mut [0; 64]).unwrap();
+        agent
+    };
+    does_not_wait(|| {
+        timed(|| {
+            let agent = start();
+            agent.signal(Signal::SIGTERM);
+            agent.ends(0);
+        })
+    });
+
+    let _agent = start();
+    site.awaits_name(&web, "db", Some("10.0.0.2"));
+    does_not_wait(|| timed(|| site.cni(&link(), "CHECK", "db", &db).status(0)));
+    does_not_wait(|| timed(|| site.call("ip reserve lab 10.0.0.9").run().status(1)));
+    does_not_wait(|| timed(|| site.scrape()));
+    for told in [site.scrape(), site.call("metrics").run().status(0).out] {
+        assert!(told.contains("netpipe_store_up 0"), "{told}");
+        assert!(told.contains("netns:web"), "{told}");
+    }
+    site.cni(&link(), "DEL", "db", &db).status(0);
+    site.awaits_name(&web, "db", None);
+    site.cni(&link(), "ADD", "db", &db).status(0);
+    site.awaits_name(&web, "db", Some("10.0.0.2"));
+
+    site.etcd.signal(Signal::SIGCONT);
+    until("the store is up", || {
+        site.scrape().contains("netpipe_store_up 1")
+    });
+    site.cni(&link(), "DEL", "db", &db).status(0);
+    site.awaits_name(&web, "db", None);
+}
+
+#[test]
+fn an_idle_agent_notices_a_silence_and_takes_its_knowledge_along() {
+    let site = Site::new();
+    let mut agent = Talker::start(site.call("agent --metrics 127.0.0.1:9273"));
+    until("the store is up", || {
+        site.scrape().contains("netpipe_store_up 1")
+    });
+    site.etcd.signal(Signal::SIGSTOP);
+    agent.awaits("does not answer");
+    does_not_wait(|| timed(|| assert!(site.scrape().contains("netpipe_store_up 0"))));
+    does_not_wait(|| timed(|| site.call("check --repair").run().status(0)));
+    agent.kill();
+    assert!(timed(|| site.call("check --repair").run().status(0)) >= SOON);
+}
+
+#[test]
+fn the_devices_follow_the_networks_of_other_hosts() {
+    let site = Site::new();
+    let root = site.host.directory().join("root");
+    let call = |line: &str| site.call(line).env("NETPIPE_SETUP_ROOT", &root);
+    call("setup").run().status(0);
+    let devices = || {
+        let checks = call("doctor --json").run().json();
+        let mut all = checks
+            .as_array()
+            .or(checks["checks"].as_array())
+            .unwrap()
+            .iter();
+        all.find(|one| one["check"] == "devices").unwrap()["status"].clone()
+    };
+    let has = |name: &str| {
+        let file = fs::read_to_string(root.join("etc/cdi/netpipe.json"));
+        file.unwrap().contains(&format!("\"{name}\""))
+    };
+    site.elsewhere("network add one --subnet 10.1.0.0/24");
+    assert_eq!(devices(), "warn");
+    let _agent = Talker::start(call("agent"));
+    until("the agent has caught up", || has("one"));
+    site.elsewhere("network add two --subnet 10.2.0.0/24");
+    site.elsewhere("network del one");
+    until("the devices are current", || has("two") && !has("one"));
+    assert_eq!(devices(), "ok");
+}
