@@ -9,8 +9,7 @@ fn machine(manager: Manager, addressing: Addressing) -> Machine {
     let machine = Machine::start();
     machine.sh("systemctl -q mask --now docker.socket docker containerd");
     machine.configure(manager, addressing);
-    machine.sh("netpipe setup; systemctl daemon-reload
-        systemctl -q enable --now netpipe-boot netpipe-agent");
+    machine.sh("netpipe setup");
     machine
 }
 
@@ -84,7 +83,10 @@ fn ifupdown_with_a_static_address() {
 #[test]
 fn a_host_is_back_after_its_lease_has_ended_and_with_its_client_on_the_bridge() {
     let machine = machine(Manager::Networkd, Addressing::Dhcp);
-    machine.sh(TAKE);
+    let file = "{version: 1, bridges: {br0: {port: [{name: eth0, take-address: true}]}}}";
+    machine.write("/root/lan.yaml", file);
+    let warned = machine.run("netpipe apply -f /root/lan.yaml").status(0).err;
+    assert_eq!(warned.matches("still configures").count(), 1, "{warned}");
     // The end of the lease, for the kernel and for the client.
     machine.sh(&format!(
         "ip address del {ADDRESS}/24 dev br0
@@ -96,13 +98,17 @@ fn a_host_is_back_after_its_lease_has_ended_and_with_its_client_on_the_bridge() 
     machine.reboot();
     is_on_the_lan(&machine);
     machine.no_unit_has_failed();
+    machine.sh("netpipe apply -f /root/lan.yaml");
 }
 
 #[test]
 fn a_file_of_networkd_that_matches_every_link_is_warned_of() {
     let machine = machine(Manager::Networkd, Addressing::Static);
     let file = "/etc/systemd/network/99-all.network";
-    machine.write(file, "[Match]\nType=ether bridge\n[Network]\nDHCP=yes\n");
+    machine.write(
+        file,
+        "[Match]\nType=ether bridge\nName=!docker0\n[Network]\nDHCP=yes\n",
+    );
     machine.sh("networkctl reload");
     let added = machine.run("netpipe bridge add br1 --address 10.1.0.1/24");
     let added = added.status(0).stderr_has(file);

@@ -45,6 +45,8 @@ pub fn extended(record: &PortRecord, facts: &Facts) -> Option<PortRecord> {
     next.connected.extend(connected);
     Some(PortRecord {
         moved: Some(next),
+        // It may have been down at the boot, but must stay up when it gets these back.
+        nic_up: true,
         ..record.clone()
     })
 }

@@ -171,22 +171,29 @@ impl Draft {
         })
     }
 
+    /// The names and kinds of the links that the host gets with the first container on a bridge or
+    /// a NIC. Later ones do not look for network managers, which takes time.
+    fn new_links(&self) -> Vec<(&str, &str)> {
+        match &self.attach_point {
+            AttachPoint::Bridge(Bridge::Missing(name)) => {
+                vec![(name.as_str(), "bridge"), manager::VETHS]
+            }
+            AttachPoint::OnNic(nic) => {
+                let vlans = nic.vlans.iter().filter(|vlan| vlan.found.is_none());
+                let shim = nic.shim.iter().filter(|shim| shim.found.is_none());
+                let vlans = vlans.map(|vlan| (vlan.name.as_str(), "vlan"));
+                vlans.chain(shim.map(|_| manager::SHIMS)).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
     fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         if let AttachPoint::OnNic(nic) = &self.attach_point {
             warnings.extend(nic::warning(nic));
         }
-        // Only with the first of a bridge's or a NIC's containers, because it reads files.
-        let own = match &self.attach_point {
-            AttachPoint::Bridge(Bridge::Missing(name)) => {
-                manager::catch_all(&[(name.as_str(), "bridge"), manager::VETHS])
-            }
-            AttachPoint::OnNic(nic) if nic.shim.as_ref().is_some_and(|it| it.found.is_none()) => {
-                manager::catch_all(&[manager::SHIMS])
-            }
-            _ => None,
-        };
-        warnings.extend(own.map(|advice| advice.to_string()));
+        warnings.extend(manager::catch_all(&self.new_links()).map(|advice| advice.to_string()));
         if let AttachPoint::Bridge(Bridge::Existing(bridge)) = &self.attach_point
             && bridge.mtu != self.record.mtu
         {

@@ -58,14 +58,16 @@ pub fn add(ctx: &Context, wanted: &NewBridge) -> Result<bool> {
         owner::made_as(ctx, wanted, !is_permanent(&mark), || {
             run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)
         })?;
-        warn_of_managers(ctx, wanted);
+        warn_of_managers(ctx, wanted, mark.is_none());
         crate::ops::firewall::warn(ctx, |survey| survey.bridge(wanted.name.as_str(), &[]));
         Ok(mark.is_none())
     })
 }
 
-fn warn_of_managers(ctx: &Context, wanted: &NewBridge) {
-    let own = manager::catch_all(&[(wanted.name.as_str(), "bridge"), manager::VETHS]);
+fn warn_of_managers(ctx: &Context, wanted: &NewBridge, is_new: bool) {
+    // An older bridge may have the host's addresses from that very file.
+    let own = [(wanted.name.as_str(), "bridge"), manager::VETHS];
+    let own = is_new.then(|| manager::catch_all(&own)).flatten();
     let ports = wanted.ports.iter();
     let ports = ports.filter_map(|nic| port::plain_advice(ctx, &wanted.name, nic));
     for advice in own.into_iter().chain(ports) {

@@ -92,7 +92,8 @@ impl Stanza {
         let first = format!(
             "1i auto {bridge}\\niface {bridge} inet manual\\n  \
              pre-up test -e /sys/class/net/{bridge} || ip link add {bridge} address {mac} type bridge\\n  \
-             pre-up ip link set {nic} master {bridge} up || true\\niface {nic} inet manual"
+             pre-up ip link set {nic} master {bridge} up || true\\n\
+             iface {nic} inet manual\\n  post-up ip link set {nic} master {bridge} || true"
         );
         let name = quoted(bridge.as_str());
         vec![

@@ -43,6 +43,8 @@ pub fn bridging(entry: &str, wanted: &Bridging<'_>) -> Vec<String> {
     let path = format!("/etc/netplan/90-netpipe-{bridge}.yaml");
     let lines = [
         "network:".to_owned(),
+        // netplan drops an entry that has become empty.
+        format!(" ethernets: {{{entry}: {{}}}}"),
         " bridges:".to_owned(),
         format!("  {bridge}:"),
         format!("   interfaces: [{entry}]"),

@@ -123,7 +123,7 @@ pub fn releasing<'a>(patterns: impl IntoIterator<Item = &'a str>) -> Vec<String>
 /// Finds files by which networkd would manage links of netpipe's without naming them. Each link is
 /// given by its name, with `?` for any digit, and its kind. It need not exist.
 pub fn catch_all(links: &[(&str, &str)]) -> Option<Advice> {
-    if !files::runs(SERVICE) || !files::is_hosts_namespace() {
+    if links.is_empty() || !files::runs(SERVICE) || !files::is_hosts_namespace() {
         return None;
     }
     let places = ["/usr/lib", "/usr/local/lib", "/run", "/etc"];
