@@ -18,8 +18,9 @@ services:
     security_opt: [systempaths=unconfined, apparmor=unconfined]
     volumes:
       - ${DOCKER_SOCK:-/var/run/docker.sock}:/var/run/docker.sock
-      # The records, where a netpipe on the host itself has them too, the provider above all.
-      - ${NETPIPE_STATE_DIR:-/var/lib/netpipe}:/var/lib/netpipe
+      # The settings and the records of the host's own netpipe, the provider above all.
+      - ${NETPIPE_SETUP_ROOT:-}/etc/netpipe:/etc/netpipe:ro
+      - ${NETPIPE_STATE_DIR:-/var/lib/netpipe}:${NETPIPE_STATE_DIR:-/var/lib/netpipe}
     # Taken over from the shell, if they are set there: what netpipe on the host knows as well. A
     # container on the host's network has the host's name by itself.
-    environment: [NETPIPE_HOST, NETPIPE_LOG]
+    environment: [NETPIPE_STATE_DIR, NETPIPE_HOST, NETPIPE_LOG]

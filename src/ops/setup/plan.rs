@@ -52,6 +52,13 @@ impl Plan {
         ctx.works_alone = true;
         let is_known = has_member || options.remote.is_same(&file.options.remote);
         let networks = networks(&ctx, &places, is_known)?;
+        if !options.remote.is_same(&file.options.remote) && leaves_records(&ctx, &file.options) {
+            ctx.warn(
+                "the new store lacks this host's attachments, and `netpipe gc` would remove their \
+                 links: attach the containers again, or go back and move the records first"
+                    .into(),
+            );
+        }
         // Below another root, the state directory leads to the settings.
         let state_dir = options.state_dir.iter().filter(|_| !places.is_host);
         let words = state_dir.flat_map(|it| ["--state-dir".into(), it.display().to_string()]);
@@ -214,6 +221,18 @@ fn networks(ctx: &Context, places: &Places, is_known: bool) -> Result<Vec<Networ
         }
         Err(error) => Err(error),
     }
+}
+
+/// Whether the host has attachments in the store of its former settings, and none in the new one.
+fn leaves_records(ctx: &Context, before: &HostOptions) -> bool {
+    let has_any =
+        |ctx: &Context| Ok::<_, Error>(!ctx.registry()?.attachments()?.records.is_empty());
+    let former = || {
+        let mut former = before.checked()?.context(ctx.interrupt.clone())?.reading();
+        former.works_alone = true;
+        has_any(&former)
+    };
+    has_any(ctx).is_ok_and(|has| !has) && former().unwrap_or(false)
 }
 
 fn in_file(error: Error, path: &Path) -> Error {

@@ -26,7 +26,8 @@ pub struct TakeBack {
 
 impl TakeBack {
     pub(super) fn run(self, global: &Global, out: &Output) -> Result<()> {
-        let state_dir = &global.completed()?.directory();
+        let file = global.file()?;
+        let state_dir = &global.over(&file.options).directory();
         let data_dir = self.data_dir.unwrap_or_else(|| state_dir.join("cluster"));
         tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -37,6 +38,13 @@ impl TakeBack {
             "taken_back",
             &format!("the store of this host is in {} again", state_dir.display()),
         );
+        if file.member.is_some() || file.options.remote.remote()?.is_some() {
+            out.warn(&format!(
+                "`{}` still names the cluster: delete `[member]` and the keys `kv…` there, and set \
+                 kv = \"embedded\"",
+                file.path.display()
+            ));
+        }
         Ok(())
     }
 }

@@ -88,6 +88,7 @@ impl<'a> Project<'a> {
         .env("IMAGE", "local/busybox")
         .env("NETPIPE_IMAGE", image())
         .env("NETPIPE_STATE_DIR", self.host.state_dir())
+        .env("NETPIPE_SETUP_ROOT", self.host.directory())
         .env("NETPIPE_HOST", "h1")
         .envs(self.host.ovs_rundir().map(|path| ("OVS_RUNDIR", path)));
         for (name, value) in &self.variables {
