@@ -48,7 +48,10 @@ pub fn run(
     process::stay();
     let cache = settings.start_cache()?;
     let host = settings.context(Interrupt::default())?.host;
-    let engines = endpoint::all(settings.engine.as_deref())?;
+    // A usual socket in the settings is the commands' choice: the other engine's containers count too.
+    let engine = settings.engine.as_deref();
+    let engine = engine.filter(|url| options.engine.is_some() || !endpoint::is_usual(url));
+    let engines = endpoint::all(engine)?;
     let (queue, messages) = tokio::sync::mpsc::unbounded_channel();
     let (inbox, reporter) = (Arc::new(Inbox::new(queue)), Arc::new(Reporter::new(log)));
     let watches = sources::kernel::start(inbox.clone())?;

@@ -58,6 +58,20 @@ fn setup_leaves_the_units_running_and_doctor_asks_systemd() {
     machine.sh("docker restart -t 0 web");
     assert_eq!(machine.sh(AGENT_PID), pid);
 
+    // Quadlet's containers start after the agent.
+    machine.write(
+        "/etc/containers/systemd/q.container",
+        "[Container]\nImage=busybox\n",
+    );
+    machine.sh("systemctl daemon-reload; systemctl show -p After q | grep netpipe-agent");
+
+    // The devices follow a new state directory.
+    machine.sh("cp /etc/netpipe/netpipe.toml /root; echo 'state-dir = \"/srv/np\"' >>/etc/netpipe/netpipe.toml
+        netpipe network add two --subnet 10.8.0.0/24");
+    machine.until("grep two /etc/cdi/netpipe.json");
+    machine.sh("cp /root/netpipe.toml /etc/netpipe");
+    machine.until("netpipe agent status");
+
     // The socket comes with its service.
     machine.sh("systemctl stop netpipe-agent.{socket,service}; systemctl start netpipe-agent");
     all_run(&machine, UNITS);
@@ -109,6 +123,20 @@ fn a_member_starts_first_and_stops_last() {
     assert_eq!(machine.sh(files), before);
     all_run(&machine, UNITS);
     machine.run("netpipe list").status(0).stdout_has("10.2.0.");
+
+    // A member that has started gives the store back when a later unit fails.
+    let broken = "/run/systemd/system/netpipe-boot.service.d";
+    machine.write(
+        &format!("{broken}/no.conf"),
+        "[Service]\nExecStartPre=test ! -S /var/lib/netpipe/kv.sock\n",
+    );
+    machine.sh("systemctl daemon-reload; systemctl stop netpipe-boot");
+    let failed = machine.run(&format!("{member} http://127.0.0.1:2479"));
+    failed
+        .status(1)
+        .stderr_has("netpipe-boot.service does not start");
+    machine.run("netpipe list").status(0).stdout_has("10.2.0.");
+    machine.sh(&format!("rm -r {broken}"));
 
     machine.sh(&format!("{member} http://127.0.0.1:2479"));
     machine.sh("netpipe kv get --endpoints 127.0.0.1:2479 --prefix / | grep 10.2.0.");

@@ -72,7 +72,7 @@ pub(super) fn follow(work: &Work) -> Result<Outcome> {
     let settings = options.settings()?;
     let ctx = settings.context(Interrupt::default())?.reading();
     if digest(&settings) == work.origin.digest {
-        return setup::adopt(&ctx).map(|()| Outcome::Done);
+        return setup::adopt(&ctx, options).map(|()| Outcome::Done);
     }
     ctx.refuse_second_registry()?;
     // A new certificate may still lack its key. A store that is away is no mistake of the settings.

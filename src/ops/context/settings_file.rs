@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Command};
+use nix::unistd::geteuid;
 use serde_json::Value;
 use toml_edit::{Document, Item, Key};
 
@@ -250,6 +251,10 @@ fn read(path: &Path) -> Result<Option<String>> {
     let cannot = || format!("cannot read `{name}`");
     let file = match fs::File::open(path) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            return Ok(None);
+        }
+        // Other users have state directories and stores of their own.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied && !geteuid().is_root() => {
             return Ok(None);
         }
         file => file.or_failed(cannot)?,

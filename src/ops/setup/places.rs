@@ -35,6 +35,12 @@ impl Places {
         hooks(&self.root).join(FILE)
     }
 
+    /// A drop-in for all of Quadlet's containers (podman-systemd.unit(5)).
+    pub(super) fn quadlet(&self) -> PathBuf {
+        self.root
+            .join("etc/containers/systemd/container.d/netpipe.conf")
+    }
+
     pub(super) fn daemon(&self) -> PathBuf {
         self.root.join("etc/docker/daemon.json")
     }

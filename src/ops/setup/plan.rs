@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use super::files::{missing_above, read, remove, replace};
 use super::systemd::{self, Unit};
@@ -12,8 +13,9 @@ use crate::ops::Context;
 use crate::ops::context::HostOptions;
 use crate::ops::context::settings_file::{self, Member, SettingsFile};
 use crate::resolve::endpoint;
-use crate::spec::NetworkName;
+use crate::spec::{NetworkName, shown};
 use crate::sys::signal::Interrupt;
+use netpipe_store::local::taken::was_taken;
 
 pub struct Plan {
     /// The host with the settings that it will have.
@@ -40,9 +42,14 @@ impl Plan {
         let mut options = given.over(&file.options).absolute()?;
         options.engine = (given.engine.clone().or(chosen)).or(file.options.engine.clone());
         options.remote.refuse_password()?;
+        let dropped = dropped(given, &options, &file.options)?;
         let mut ctx = options.checked()?.context(interrupt)?.reading();
-        // Without a setting the agent follows both usual sockets.
-        options.engine = options.engine.filter(|url| !endpoint::is_usual(url));
+        if !dropped.is_empty() {
+            ctx.warn(format!(
+                "settings of the former store are dropped: {}",
+                dropped.join(", ")
+            ));
+        }
         // A shared store knows the host by this name, whatever the kernel calls it later. An image is
         // for many hosts.
         if !ctx.notes_host && (places.is_host || options.state_dir.is_some()) {
@@ -148,6 +155,7 @@ impl Plan {
         let mut missing: Vec<PathBuf> = changing().flat_map(|it| missing_above(&it.path)).collect();
         missing.sort_by(|one, other| other.cmp(one));
         let noted = fs::read_link(devices::note_file(&self.ctx.state_dir)).ok();
+        let had_member = was_taken(&self.ctx.state_dir);
         let changed = |unit: &str| {
             self.outdated.contains(&unit) || changing().any(|step| step.path.ends_with(unit))
         };
@@ -166,6 +174,9 @@ impl Plan {
             return Ok(units.iter().map(|unit| unit.name).collect());
         };
         systemd::retract(&units);
+        if !had_member && was_taken(&self.ctx.state_dir) {
+            self.take_back();
+        }
         for (step, before) in changing().zip(&before) {
             let back = match before {
                 _ if fs::read(&step.path).ok() == *before => Ok(()),
@@ -187,6 +198,19 @@ impl Plan {
                 .warn(format!("the services are not as they were: {why}"));
         }
         Err(error.hint("nothing was changed"))
+    }
+
+    /// Gives the host its store back from a member that has just taken it over. Only the program of
+    /// members can read their files.
+    fn take_back(&self) {
+        let mut command = Command::new(runtime::program().unwrap_or_default());
+        command
+            .args(["kv", "take-back", "--state-dir"])
+            .arg(&self.ctx.state_dir);
+        if !command.output().is_ok_and(|ended| ended.status.success()) {
+            let text = "the member has taken this host's store over: netpipe kv take-back";
+            self.ctx.warn(text.into());
+        }
     }
 
     /// The units that this host runs, as they are now.
@@ -223,6 +247,26 @@ fn networks(ctx: &Context, places: &Places, is_known: bool) -> Result<Vec<Networ
     }
 }
 
+/// The settings that go with a former store. The same store may only have a new address, and without
+/// its prefix it would be another registry.
+fn dropped(given: &HostOptions, new: &HostOptions, old: &HostOptions) -> Result<Vec<&'static str>> {
+    let pairs = new.entries().into_iter().zip(old.entries());
+    let gone = pairs.filter(|((_, new), (_, old))| new.is_none() && old.is_some());
+    let gone = gone
+        .map(|((key, _), _)| key)
+        .filter(|key| key.starts_with("kv-"));
+    let gone: Vec<_> = gone.filter(|_| !new.remote.is_same(&old.remote)).collect();
+    let is_told = given.remote.kv_prefix.is_some() || given.remote.is_embedded();
+    match &old.remote.kv_prefix {
+        Some(prefix) if gone.contains(&"kv-prefix") && !is_told => Err(Error::usage(format!(
+            "the former store has the prefix `{}`, and the new one is given none",
+            shown(prefix)
+        ))
+        .hint("give --kv-prefix too; '' is for none")),
+        _ => Ok(gone),
+    }
+}
+
 /// Whether the host has attachments in the store of its former settings, and none in the new one.
 fn leaves_records(ctx: &Context, before: &HostOptions) -> bool {
     let has_any =
@@ -239,20 +283,22 @@ fn in_file(error: Error, path: &Path) -> Error {
     error.hint(format!("mend `{}` first", path.display()))
 }
 
-/// Writes the file of settings on a host that an earlier release has set up.
-pub fn adopt(ctx: &Context) -> Result<()> {
-    let Some(root) = settings_file::noted_root(&ctx.state_dir) else {
-        return Ok(());
-    };
-    if root.join(settings_file::PATH).exists() {
+/// Completes the setup of a running agent's host: the file of settings where an earlier release has set
+/// it up, and the note of the devices where that file names a new state directory.
+pub fn adopt(ctx: &Context, given: &HostOptions) -> Result<()> {
+    let file = given.file()?;
+    let places = Places::below(&settings_file::root(given.own_directory()));
+    if file.text.is_some() && devices::path(ctx).is_none() && places.devices().exists() {
+        let _lock = devices::lock(ctx)?;
+        return devices::note(ctx, &places);
+    }
+    // Without options there is nothing to save, and an editor may just be replacing the file.
+    if file.text.is_some() || file.places.keys().all(|key| key == "state-dir") {
         return Ok(());
     }
     let _lock = devices::lock(ctx)?;
-    let file = SettingsFile::below(&root)?;
-    // Without options there is nothing to save, and the file may just be being replaced.
-    let has_options = file.places.keys().any(|key| key != "state-dir");
-    match file.text.is_none() && has_options {
-        true => replace(&file.path, settings::text(&file, &file.options, None)?),
-        false => Ok(()),
+    match file.path.exists() {
+        true => Ok(()),
+        false => replace(&file.path, settings::text(&file, &file.options, None)?),
     }
 }

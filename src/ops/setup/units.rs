@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use sha2::{Digest as _, Sha256};
+
 use super::files::read;
 use super::{Change, Places, Step};
 use crate::error::Result;
@@ -19,6 +21,13 @@ pub(super) const UNITS: [(&str, &str); 4] = [
     (SOCKET, include_str!("netpipe-agent.socket")),
     (AGENT, include_str!("netpipe-agent.service")),
 ];
+
+/// Quadlet's units have names of their own, so netpipe's cannot name them. `Before=network-online.target`
+/// would be a cycle where /var is a network mount.
+const QUADLET: &str = "# Written by `netpipe setup`.\n[Unit]\nAfter=netpipe-agent.service\n";
+
+/// The start of a written unit's last line, which has the checksum of all before it.
+const SEAL: &str = "# `netpipe setup` leaves this file alone once it is edited. ";
 
 /// The program's path in the packaged units.
 const PACKAGED: &str = "/usr/bin/netpipe";
@@ -41,10 +50,11 @@ pub(super) fn steps(places: &Places, program: &Path, options: &[String]) -> Resu
         match read(&packaged)?.as_ref() == Some(&text) {
             true if own.exists() => Ok(Step::remove(own)),
             true => Ok(Step::of(packaged, Change::Unchanged)),
-            false => Step::write(own, text),
+            false => Step::write(own, sealed(&text)),
         }
     });
-    steps.into_iter().collect()
+    let quadlet = Step::write(places.quadlet(), QUADLET.into());
+    steps.into_iter().chain([quadlet]).collect()
 }
 
 pub(super) fn undoing(places: &Places) -> Result<Vec<Step>> {
@@ -55,7 +65,14 @@ pub(super) fn undoing(places: &Places) -> Result<Vec<Step>> {
             false => Step::remove(own),
         })
     });
-    steps.into_iter().collect()
+    let quadlet = Ok(Step::remove(places.quadlet()));
+    steps.into_iter().chain([quadlet]).collect()
+}
+
+fn sealed(text: &str) -> String {
+    let digest = Sha256::digest(text);
+    let sum: String = digest[..4].iter().map(|it| format!("{it:02x}")).collect();
+    format!("{text}{SEAL}{sum}\n")
 }
 
 /// Whether a unit is masked, linked or edited.
@@ -66,13 +83,16 @@ fn is_administrators(path: &Path, template: &str) -> Result<bool> {
     Ok(read(path)?.is_some_and(|text| is_edited(&text, template)))
 }
 
-/// Whether a unit has a directive or a subcommand that no `setup` has written. Releases differ in
-/// values and have fewer directives, so a directive that a template drops has to be named here.
+/// Whether a unit differs from what `setup` wrote. One of a release that wrote no checksum has other
+/// values and fewer directives, so only a new directive or another subcommand tells.
 fn is_edited(text: &str, template: &str) -> bool {
     fn directives(text: &str) -> impl Iterator<Item = (&str, &str)> {
         let lines = text.lines().map(str::trim);
         let lines = lines.filter(|line| !line.starts_with(['#', ';']));
         lines.filter_map(|line| line.split_once('='))
+    }
+    if let Some((body, _)) = text.split_once(SEAL) {
+        return sealed(body) != text;
     }
     directives(text).any(
         |(name, value)| match directives(template).find(|(own, _)| *own == name) {
@@ -100,7 +120,7 @@ fn quoted(word: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{UNITS, is_edited};
+    use super::{UNITS, is_edited, sealed};
 
     #[test]
     fn an_earlier_releases_unit_is_not_the_administrators() {
@@ -117,6 +137,13 @@ mod tests {
             &earlier.replace("a:1 agent", "a:1 agent --no-dns"),
             agent
         ));
-        assert!(UNITS.iter().all(|(_, text)| !is_edited(text, text)));
+    }
+
+    #[test]
+    fn any_edit_of_a_written_unit_shows() {
+        let (template, written) = (UNITS[3].1, sealed("[Service]\nRestartSec=1\nGone=1\n"));
+        assert!(!is_edited(&written, template));
+        assert!(is_edited(&written.replace("Sec=1", "Sec=7"), template));
+        assert!(is_edited(&format!("{written}RestartSec=7\n"), template));
     }
 }

@@ -52,6 +52,10 @@ fn a_shell_without_variables_uses_the_shared_store() {
     setup(&host, "").status(0).stdout_lacks("written");
     host.netpipe("kv get /lab --prefix --keys-only")
         .stdout_has("/other");
+    let renamed = format!("--kv {}", etcd.url.replace("127.0.0.1", "localhost"));
+    setup(&host, &renamed)
+        .status(2)
+        .stderr_has("has the prefix `/lab`");
     // Options and variables go before the file.
     let elsewhere = host.call("network list").env("NETPIPE_KV_PREFIX", "/b");
     elsewhere.run().status(0).stdout_lacks("other");
@@ -193,6 +197,13 @@ fn a_host_of_an_earlier_release_keeps_its_store_and_gets_the_file() {
     make_old();
     let _agent = Agent::start(&host);
     until("the agent writes no settings", has_file);
+}
+
+#[test]
+fn the_agent_follows_the_usual_engines_beside_that_of_the_commands() {
+    let host = Host::new();
+    setup(&host, "--engine unix:///run/podman/podman.sock").status(0);
+    assert_eq!(Agent::start(&host).listed("engines").len(), 2);
 }
 
 #[test]

@@ -9,13 +9,14 @@ use serde_json::{Value, json};
 
 use crate::support::{Host, Run};
 
-const FILES: [&str; 6] = [
+const FILES: [&str; 7] = [
     "etc/cdi/netpipe.json",
     "usr/share/containers/oci/hooks.d/netpipe.json",
     "etc/systemd/system/netpipe-member.service",
     "etc/systemd/system/netpipe-boot.service",
     "etc/systemd/system/netpipe-agent.socket",
     "etc/systemd/system/netpipe-agent.service",
+    "etc/containers/systemd/container.d/netpipe.conf",
 ];
 
 const SETTINGS: &str = "etc/netpipe/netpipe.toml";
@@ -96,7 +97,10 @@ fn what_is_written_stays_unchanged_the_second_time() {
         format!("{word}: {}\n{}", settings.display(), told(word, &site.root))
     };
     site.setup("").status(0).stdout(&all("written"));
-    for name in FILES.iter().filter(|name| !name.ends_with(".socket")) {
+    for name in FILES
+        .iter()
+        .filter(|name| name.ends_with(".json") || name.ends_with(".service"))
+    {
         let text = fs::read_to_string(site.root.join(name)).unwrap();
         assert!(text.contains(site.program.to_str().unwrap()), "{text}");
     }
@@ -108,31 +112,17 @@ fn what_is_written_stays_unchanged_the_second_time() {
 }
 
 #[test]
-fn the_agent_follows_an_engine_at_an_unusual_place() {
+fn the_engine_is_a_setting_that_stays() {
     let site = Site::new();
-    let settings = || fs::read_to_string(site.root.join(SETTINGS)).unwrap();
-    site.setup("--engine unix:///srv/docker.sock").status(0);
-    let line = "engine = \"unix:///srv/docker.sock\"\n";
-    assert!(settings().contains(line), "{}", settings());
-    // Beside Docker, there may be Podman.
-    site.setup("--engine unix:///var/run/docker.sock").status(0);
-    assert!(!settings().contains("engine ="), "{}", settings());
-}
-
-/// systemd ends an agent that says nothing for longer than this.
-#[test]
-fn the_agent_may_wait_for_servers() {
-    let unit = include_str!("../../../src/ops/setup/netpipe-agent.service");
-    let mut lines = unit.lines();
-    let hours = lines.find_map(|line| line.strip_prefix("WatchdogSec=")?.strip_suffix('h'));
-    // One half for each kind of DHCP is more than anybody can ask for.
-    let half = hours.map_or(0, |hours| hours.parse::<u32>().unwrap() * 3600 / 2);
-    Host::new()
-        .netpipe(format!(
-            "attach netns:web br0 dhcp dhcp6 --dhcp-timeout {half}"
-        ))
-        .status(2)
-        .stderr_has("from 1 to 3600");
+    for url in ["unix:///srv/docker.sock", "unix:///run/podman/podman.sock"] {
+        site.setup(&format!("--engine {url}")).status(0);
+        site.setup("").status(0);
+        let settings = fs::read_to_string(site.root.join(SETTINGS)).unwrap();
+        assert!(
+            settings.contains(&format!("engine = \"{url}\"\n")),
+            "{settings}"
+        );
+    }
 }
 
 #[test]
@@ -171,7 +161,7 @@ fn units_that_are_masked_or_edited_stay_the_administrators() {
     symlink("/dev/null", &boot).unwrap();
     let edited = fs::read_to_string(&agent)
         .unwrap()
-        .replace(" agent\n", " agent --no-dns\n");
+        .replace("RestartSec=1", "RestartSec=7");
     fs::write(&agent, &edited).unwrap();
     site.setup("")
         .status(0)

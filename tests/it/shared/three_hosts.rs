@@ -69,6 +69,10 @@ fn three_hosts_share_a_registry_as_shown() {
         panic!("the chapter has other blocks");
     };
     call(1, certs).run().status(0);
+    // A store without records, as the package's agent leaves it, is in nobody's way.
+    call(2, "netpipe gc; test -e $NETPIPE_STATE_DIR/kv.redb")
+        .run()
+        .status(0);
     assert!(setup.starts_with("netpipe setup"));
     // Below another root, systemd's part is the test's.
     let serve = |number| {

@@ -13,10 +13,10 @@ use super::identity::{Identity, Lock};
 use super::{place, recover};
 use crate::config::{Bootstrap, Config};
 use crate::machine::{self, Machine, MachineOptions};
-use netpipe_store::LocalKv;
 use netpipe_store::error::{Context as _, Error, Result};
 use netpipe_store::local::FILE_NAME;
 use netpipe_store::local::taken::{NOTE, was_taken};
+use netpipe_store::{Kv as _, LocalKv};
 
 /// Where the file of an embedded store is kept that was taken over.
 const TAKEN: &str = "kv.taken";
@@ -63,6 +63,13 @@ fn cannot_take_over(state_dir: &Path) -> String {
 fn leave_note(state_dir: &Path, new: &Path, alone: bool) -> Result<()> {
     let failed = || cannot_take_over(state_dir);
     let here = state_dir.join(FILE_NAME);
+    // The agent makes a store as soon as it runs; its leased keys are no records.
+    if !alone && here.exists() {
+        let all = LocalKv::open_read_only(state_dir).prefix(b"")?;
+        if all.iter().all(|pair| pair.lease != 0) {
+            fs::remove_file(&here).or_failed(failed)?;
+        }
+    }
     let there = here.exists();
     if there && !alone {
         return Err(Error::conflict(format!(
