@@ -90,11 +90,14 @@ fn is_of(host: &str, address: &KeyValue) -> bool {
         Ok(AddressRecord {
             owner: Some(owner), ..
         }) => owner.host == host,
-        Ok(AddressRecord {
-            note: Some(note), ..
-        }) => note.starts_with(&note_start(host)),
-        _ => false,
+        _ => is_reserved_by(host, &address.key, &address.value),
     }
+}
+
+/// Whether a key is an address that an engine of this host has reserved.
+pub fn is_reserved_by(host: &str, key: &[u8], value: &[u8]) -> bool {
+    let note = || decode::<AddressRecord>(key, value).ok()?.note;
+    is_address(key) && note().is_some_and(|note| note.starts_with(&note_start(host)))
 }
 
 /// What [`read`] would give differently from a copy, as far as that can be found cheaply.

@@ -114,7 +114,18 @@ fn it_sets_the_host_up_and_leaves_nothing_when_it_is_purged() {
     system.dpkg("--remove netpipe");
     assert!(!system.has(DEVICES) && !system.has(HOOK) && !system.has("usr/bin/netpipe"));
     assert!(system.has("var/lib/netpipe/kv.redb") && settings().contains("\"other\""));
-    system.dpkg("--purge netpipe");
+    let kept = system.root.join("var/lib/netpipe/disk");
+    let mount = format!(
+        "mount --mkdir -t tmpfs disk {0}; touch {0}/data",
+        kept.display()
+    );
+    system.host.sh(&mount);
+    let purge = system.dpkg("--purge netpipe");
+    purge.stderr_has("/var/lib/netpipe/disk has a mount, and is kept");
+    system.host.sh(&format!(
+        "set -e; rm {0}/data; umount {0}; rmdir {0} $(dirname {0})",
+        kept.display()
+    ));
     assert!(!system.has("var/lib/netpipe") && !system.has("etc/netpipe"));
     system
         .host

@@ -10,7 +10,7 @@ use crate::agent::inbox::{Inbox, Key};
 use crate::agent::status::Reporter;
 use crate::ops::context::agent::{Event, What};
 use crate::reconcile::{Id, Kind};
-use crate::registry::keys;
+use crate::registry::{keys, own};
 use netpipe_store::{Cache, Change, Contents};
 
 /// A command writes its record before and after its work, and has mostly ended after this time.
@@ -50,7 +50,14 @@ pub fn start(
         Change::Key { key, .. } if key.starts_with(&keys::networks()) => {
             source.inbox.add(Key::Store, Duration::ZERO);
         }
-        Change::Key { key, now, .. } => source.queue(key, now.is_none()),
+        Change::Key { key, before, now } => {
+            source.queue(key, now.is_none());
+            // If another host has freed it, the copy would still give it out.
+            let is_own = |value: &[u8]| own::is_reserved_by(&source.host, key, value);
+            if before.is_some_and(is_own) && !now.is_some_and(is_own) {
+                source.inbox.add(Key::Store, COMMAND);
+            }
+        }
         Change::Listed | Change::Resumed => {
             source.report_agents(contents);
             source.inbox.add(Key::All, Duration::ZERO);

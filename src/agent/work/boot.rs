@@ -10,8 +10,13 @@ use crate::sys::boot::{self, Phase};
 /// The time that a boot is given on a host where no systemd tells its end.
 const LONGEST_BOOT: Duration = Duration::from_mins(5);
 
+/// The time after which a boot counts as over although one of its jobs hangs.
+const HUNG: Duration = Duration::from_mins(15);
+
 #[derive(Default)]
 pub(super) struct Memory {
+    /// When the boot was first asked about.
+    began: OnceLock<Instant>,
     /// When the boot was first seen to be over.
     over: OnceLock<Instant>,
 }
@@ -20,7 +25,12 @@ impl Memory {
     /// The time after which to ask again; none if the addresses may be freed now.
     pub(super) fn delay(&self, of_earlier_boot: bool) -> Option<Duration> {
         let since_over = || self.over.get_or_init(Instant::now).elapsed();
-        delay(boot::phase(), of_earlier_boot, since_over)
+        let hangs = self.began.get_or_init(Instant::now).elapsed() > HUNG;
+        let phase = boot::phase().map(|phase| match phase {
+            Phase::Starting if hangs => Phase::Running,
+            phase => phase,
+        });
+        delay(phase, of_earlier_boot, since_over)
     }
 }
 

@@ -233,6 +233,30 @@ fn an_idle_agent_notices_a_silence_and_takes_its_knowledge_along() {
 }
 
 #[test]
+fn an_address_that_another_host_has_freed_leaves_the_copy() {
+    let site = Site::new();
+    let ipam = json!({
+        "cniVersion": "1.1.0", "name": "far", "type": "macvlan",
+        "ipam": { "type": "netpipe", "network": "lab" },
+    });
+    let added = site.cni(&ipam, "ADD", "db", &site.host.container("db"));
+    assert_eq!(address(added), "10.0.0.2/24");
+    let copy = netpipe_store::LocalKv::open_read_only(&site.host.state_dir().join("copy"));
+    let has = || {
+        let all = netpipe_store::Kv::prefix(&copy, b"/").unwrap();
+        all.iter()
+            .any(|pair| pair.value.windows(6).any(|it| it == b"\"note\""))
+    };
+    let _agent = Talker::start(site.call("agent"));
+    until("the agent has begun", || {
+        site.call("host list --json").run().out.contains("true")
+    });
+    assert!(has());
+    site.elsewhere("ip release lab 10.0.0.2");
+    until("the copy lacks the address", || !has());
+}
+
+#[test]
 fn the_devices_follow_the_networks_of_other_hosts() {
     let site = Site::new();
     let root = site.host.directory().join("root");
