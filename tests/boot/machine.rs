@@ -142,25 +142,11 @@ impl Machine {
         self.script("reboot", &[]).status(0);
     }
 
-    /// As [`Self::reboot`], but waits only until systemd answers.
-    #[track_caller]
-    pub fn begin_reboot(&self) {
-        let child = self.command("reboot", &[]).env("BOOT_NOWAIT", "1").spawn();
-        Run::wait(child.unwrap(), "reboot", LONGEST_COMMAND).status(0);
-    }
-
     /// Kills all of its processes at once, and waits for the end of the next boot. The LAN is new too.
     #[track_caller]
     pub fn power_cut(&self) {
         self.script("cut", &[]).status(0);
         self.script("start", &[]).status(0);
-    }
-
-    /// From the next boot on, eth0 appears only after this time.
-    #[track_caller]
-    pub fn delay_card(&self, seconds: u32) {
-        self.script("late", &["card", &seconds.to_string()])
-            .status(0);
     }
 
     /// Enables and starts a manager for eth0, and waits for the address and the default route. The

@@ -3,7 +3,6 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-#[allow(dead_code)]
 mod machine;
 #[allow(dead_code, reason = "tests/it uses the rest")]
 #[path = "../it/support/run.rs"]
