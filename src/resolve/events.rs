@@ -2,6 +2,7 @@
 
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bollard::models::{EventMessage, EventMessageTypeEnum};
@@ -58,10 +59,6 @@ pub enum Event {
 /// Passes the events of the engine at a socket to `tell`, until that returns false. Waits for an engine
 /// that is not there, and never starts one that systemd keeps a socket for.
 pub fn follow(socket: &Path, tell: &mut dyn FnMut(Event) -> bool) -> Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    let runtime = runtime.or_failed(|| "cannot start the runtime".into())?;
     loop {
         // From here on no new socket is missed.
         let directory = existing_parent(socket);
@@ -75,7 +72,13 @@ pub fn follow(socket: &Path, tell: &mut dyn FnMut(Event) -> bool) -> Result<()> 
                 (left, was_connected) = (ATTEMPTS, true);
                 tell(event)
             };
-            match runtime.block_on(stream(socket, &mut forward)) {
+            // The connection is a task, which ends only with its runtime.
+            let streamed = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .or_failed(|| "cannot start the runtime".into())?
+                .block_on(stream(socket, &mut forward));
+            match streamed {
                 Ok(()) => return Ok(()),
                 Err(fault) => tracing::debug!(?fault, "no events"),
             }
@@ -123,9 +126,11 @@ async fn stream(socket: &Path, tell: &mut dyn FnMut(Event) -> bool) -> Answer<()
     let options = from_now(&["container", "network"], &ACTIONS);
     let mut messages = api.events(options).await?;
     let mut event = Some(Event::Connected);
+    let mut stops = pin!(awake::falls_asleep(socket));
     while event.is_none_or(&mut *tell) {
         event = tokio::select! {
             message = messages.next() => Event::of(message.ok_or(Fault::Silent)??),
+            () = &mut stops => return Err(Fault::Silent),
             _ = clock.readable(), if is_podman => {
                 return Err(Fault::broken(anyhow::anyhow!("the clock was set")));
             }

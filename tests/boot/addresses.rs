@@ -64,7 +64,9 @@ fn dockers_containers_keep_their_addresses() {
     machine
         .run("journalctl -b -1 -u docker")
         .stdout_has("Daemon shutdown complete")
-        .stdout_lacks("Force shutdown");
+        .stdout_lacks("Force shutdown")
+        // It has waited in vain for the end of the agent's stream of events.
+        .stdout_lacks("Error shutting down http server");
     machine.power_cut();
     is_as_before();
 
