@@ -64,6 +64,9 @@ pub struct Add {
     #[arg(long, value_name = "SECONDS", requires = "take_address")]
     #[arg(value_parser = seconds::<u32>(1..=3600))]
     confirm: Option<u32>,
+    /// Move the addresses even if the firewall treats the bridge and the interface differently
+    #[arg(long, requires = "take_address")]
+    no_firewall: bool,
     /// Print the equivalent iproute2 commands and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -139,6 +142,7 @@ impl Add {
             nic,
             take: self.take_address,
             confirm: self.confirm,
+            firewall: !self.no_firewall,
         };
         if self.dry_run {
             return out.commands(port::preview(ctx, &request));

@@ -48,7 +48,7 @@ fn host_of(subnet: IpNetwork) -> IpAddr {
 }
 
 /// An address that no rule names, from the ranges for benchmarks (RFC 2544, RFC 5180).
-fn anybody(ipv6: bool) -> IpAddr {
+pub fn anybody(ipv6: bool) -> IpAddr {
     match ipv6 {
         false => Ipv4Addr::new(198, 18, 0, 2).into(),
         true => Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, 2).into(),
@@ -249,7 +249,8 @@ fn dns(bridge: &str, client: IpAddr, server: IpAddr) -> Flow {
     Flow::to_host(what, bridge, (client, server), Service::Dns)
 }
 
-fn reversed(flow: Flow, what: String, hook: Hook) -> Flow {
+/// The same traffic in the other direction.
+pub fn reversed(flow: Flow, what: String, hook: Hook) -> Flow {
     Flow {
         what,
         hook,

@@ -144,6 +144,7 @@ fn compare_ports(ctx: &Context, item: &BridgeItem, wanted: &mut Wanted) -> Resul
             nic: port.name.clone(),
             take,
             confirm: port.confirm,
+            firewall: true,
         }));
     }
     Ok(())

@@ -4,6 +4,7 @@ mod confirm;
 mod direct_route;
 mod port;
 mod port_addresses;
+mod port_firewall;
 mod port_refusals;
 mod port_state;
 mod stream;

@@ -7,9 +7,7 @@ mod netplan;
 mod network_manager;
 mod networkd;
 
-use std::net::IpAddr;
-
-use ipnetwork::IpNetwork;
+use std::path::Path;
 
 use crate::spec::{IfName, Mac};
 use crate::sys::link::Link;
@@ -24,6 +22,16 @@ pub const SHIMS: (&str, &str) = ("nh????????????", "macvlan");
 pub struct Advice {
     pub problem: String,
     pub commands: Vec<String>,
+}
+
+impl Advice {
+    /// Without commands, the problem ends with what to do `by_hand`.
+    pub fn new(mut problem: String, commands: Vec<String>, by_hand: &str) -> Self {
+        if commands.is_empty() {
+            problem = format!("{problem}; {by_hand} (\"Network managers\" in docs/lan.md)");
+        }
+        Self { problem, commands }
+    }
 }
 
 impl std::fmt::Display for Advice {
@@ -67,9 +75,6 @@ pub struct Bridging<'a> {
     pub nic: &'a IfName,
     pub mac: Mac,
     pub is_leased: bool,
-    /// The addresses without a lifetime, and the gateways of the static default routes.
-    pub addresses: Vec<IpNetwork>,
-    pub gateways: Vec<IpAddr>,
 }
 
 pub fn claim(link: &Link) -> Claim {
@@ -85,6 +90,16 @@ pub fn claim(link: &Link) -> Claim {
     let all = [ifupdown::claim, network_manager::claim, networkd::claim];
     let all = all.into_iter().map(|claim| claim(link));
     all.max_by_key(rank).unwrap_or_default()
+}
+
+/// Whether a link is wired Ethernet that no manager has to create. A veth stands in for such a card.
+fn is_ethernet(link: &Link) -> bool {
+    let radio = Path::new("/sys/class/net")
+        .join(&link.name)
+        .join("phy80211");
+    matches!(link.kind.as_deref(), None | Some("veth"))
+        && link.hardware == libc::ARPHRD_ETHER
+        && !radio.exists()
 }
 
 impl Claim {
@@ -120,8 +135,22 @@ impl Manager {
         }
     }
 
+    /// Whether netpipe's commands keep all that the link needs. Wrong ones take a host off the LAN
+    /// for good, so there are none in doubt.
+    fn has_commands(&self, link: &Link) -> bool {
+        let entry = self.netplans_entry();
+        match self {
+            Self::Networkd(_) => entry.is_none_or(|it| is_ethernet(link) && !netplan::logs_in(it)),
+            Self::NetworkManager(profile) => is_ethernet(link) && profile.is_plain(),
+            Self::Ifupdown(stanza) => is_ethernet(link) && stanza.is_plain,
+        }
+    }
+
     /// Shell commands after which the manager makes the bridge and configures it in the port's place.
-    pub fn bridging(&self, wanted: &Bridging<'_>) -> Vec<String> {
+    pub fn bridging(&self, link: &Link, wanted: &Bridging<'_>) -> Vec<String> {
+        if !self.has_commands(link) {
+            return Vec::new();
+        }
         if let Some(entry) = self.netplans_entry() {
             return netplan::bridging(entry, wanted);
         }
@@ -133,12 +162,15 @@ impl Manager {
     }
 
     /// Shell commands after which the manager leaves the link alone.
-    pub fn releasing(&self, nic: &IfName) -> Vec<String> {
+    pub fn releasing(&self, link: &Link, nic: &IfName) -> Vec<String> {
+        if !self.has_commands(link) {
+            return Vec::new();
+        }
         if let Some(entry) = self.netplans_entry() {
             return netplan::releasing(entry);
         }
         match self {
-            Self::Networkd(_) => networkd::releasing([nic.as_str()]),
+            Self::Networkd(network) => networkd::releasing(&network.path, [nic.as_str()]),
             Self::NetworkManager(_) => network_manager::releasing(nic),
             Self::Ifupdown(stanza) => stanza.releasing(nic),
         }
@@ -152,8 +184,6 @@ fn sample_bridging(lines: impl FnOnce(&Bridging<'_>) -> Vec<String>) -> String {
         nic: &"eth0".parse().unwrap(),
         mac: "02:00:00:00:00:10".parse().unwrap(),
         is_leased: false,
-        addresses: vec!["192.0.2.10/24".parse().unwrap()],
-        gateways: vec!["192.0.2.1".parse().unwrap()],
     });
     all.join("\n")
 }

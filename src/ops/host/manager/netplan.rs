@@ -28,6 +28,11 @@ pub fn entry(path: &Path) -> Option<&str> {
     (path.starts_with("/run") && !entry.starts_with("NM-")).then_some(entry)
 }
 
+/// Whether an entry has 802.1X, for which netplan configures wpa_supplicant beside networkd.
+pub fn logs_in(entry: &str) -> bool {
+    Path::new(&format!("/run/netplan/wpa-{entry}.conf")).exists()
+}
+
 /// A dot separates the parts of netplan's keys.
 fn key(entry: &str) -> String {
     format!("ethernets.{}", entry.replace('.', "\\."))

@@ -59,6 +59,14 @@ impl Profile {
         self.settings.get(".nmmeta", "external") == Some("true")
     }
 
+    /// Whether it is known to be for Ethernet without 802.1X.
+    pub(super) fn is_plain(&self) -> bool {
+        matches!(
+            self.get("type"),
+            Some("ethernet" | "802-3-ethernet" | "veth")
+        ) && self.settings.of("802-1x").next().is_none()
+    }
+
     fn gives_addresses(&self) -> bool {
         let gives = |family| {
             let method = self.settings.get(family, "method");
@@ -102,9 +110,6 @@ impl Profile {
     pub(super) fn bridging(&self, wanted: &Bridging<'_>) -> Vec<String> {
         let (bridge, nic) = (wanted.bridge.as_str(), wanted.nic.as_str());
         let mut own = [self.properties("ipv4"), self.properties("ipv6")].concat();
-        if own.is_empty() {
-            own = of_kernel(wanted);
-        }
         if let Some(zone) = self.get("zone") {
             own.extend(["connection.zone".into(), zone.into()]);
         }
@@ -127,25 +132,6 @@ impl Profile {
             format!("nmcli connection up {name}"),
         ]
     }
-}
-
-/// The properties that give the bridge the static addresses that it has now.
-fn of_kernel(wanted: &Bridging<'_>) -> Vec<String> {
-    let family = |is_ipv4| if is_ipv4 { "ipv4" } else { "ipv6" };
-    let mut all = Vec::new();
-    if !wanted.is_leased && wanted.addresses.iter().any(|ip| ip.is_ipv4()) {
-        all.extend(["ipv4.method".into(), "manual".into()]);
-    }
-    for ip in &wanted.addresses {
-        all.extend([
-            format!("+{}.addresses", family(ip.is_ipv4())),
-            ip.to_string(),
-        ]);
-    }
-    for ip in &wanted.gateways {
-        all.extend([format!("{}.gateway", family(ip.is_ipv4())), ip.to_string()]);
-    }
-    all
 }
 
 pub fn releasing(nic: &IfName) -> Vec<String> {
@@ -192,9 +178,10 @@ mod tests {
     }
 
     #[test]
-    fn without_a_keyfile_the_kernel_tells_the_settings() {
-        let lines = sample_bridging(|wanted| Profile::default().bridging(wanted));
-        let own = "ipv4.method manual +ipv4.addresses 192.0.2.10/24 ipv4.gateway 192.0.2.1\n";
-        assert!(lines.contains(own), "{lines}");
+    fn only_ethernet_without_a_login_is_plain() {
+        assert!(profile("[connection]\ntype=ethernet").is_plain());
+        assert!(!profile("[connection]\ntype=ethernet\n[802-1x]\neap=tls;").is_plain());
+        assert!(!profile("[connection]\ntype=bond").is_plain());
+        assert!(!Profile::default().is_plain());
     }
 }

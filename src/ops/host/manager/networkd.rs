@@ -10,9 +10,13 @@ use crate::sys::link::Link;
 
 const SERVICE: &str = "systemd-networkd";
 
-/// The start of the proposed files' paths. The first file that matches a link counts, so the user's
-/// files need no change.
-const PROPOSED: &str = "/etc/systemd/network/00-netpipe";
+/// The start of the paths of proposed files, if one sorts before the user's file. The first file that
+/// matches a link counts, so the user's needs no change.
+fn before(users: &Path) -> Option<String> {
+    let is_first = |start: &&str| format!("{start}-~").as_str() < files::name(users);
+    let start = ["00-netpipe", "0-netpipe"].into_iter().find(is_first)?;
+    Some(format!("/etc/systemd/network/{start}"))
+}
 
 /// The `.network` file of a link, with its drop-ins.
 #[derive(Debug, Clone)]
@@ -67,6 +71,9 @@ impl Network {
         let Bridging {
             bridge, nic, mac, ..
         } = wanted;
+        let Some(start) = before(&self.path) else {
+            return Vec::new();
+        };
         let (name, mac) = (format!("Name={bridge}"), format!("MACAddress={mac}"));
         let own = self.settings.0.iter().filter(|one| one.section != "Match");
         let own = own.map(|one| match one.key.as_str() {
@@ -79,13 +86,13 @@ impl Network {
         if let Some(mtu) = self.settings.get("Link", "MTUBytes") {
             port.extend(["[Link]".to_owned(), format!("MTUBytes={mtu}")]);
         }
-        let network = format!("{PROPOSED}-{bridge}.network");
+        let network = format!("{start}-{bridge}.network");
         let mut all = vec![
             writing(
-                &format!("{PROPOSED}-{bridge}.netdev"),
+                &format!("{start}-{bridge}.netdev"),
                 ["[NetDev]", &name, "Kind=bridge", &mac],
             ),
-            writing(&format!("{PROPOSED}-{nic}.network"), port),
+            writing(&format!("{start}-{nic}.network"), port),
             writing(&network, own),
         ];
         // The default client id depends on the link's name, and a server may know the host by it.
@@ -102,10 +109,14 @@ impl Network {
     }
 }
 
-/// The commands after which networkd leaves the links alone whose names match these patterns.
-pub fn releasing<'a>(patterns: impl IntoIterator<Item = &'a str>) -> Vec<String> {
+/// The commands after which networkd leaves the links alone whose names match these patterns,
+/// although the file `users` matches them.
+pub fn releasing<'a>(users: &Path, patterns: impl IntoIterator<Item = &'a str>) -> Vec<String> {
+    let Some(start) = before(users) else {
+        return Vec::new();
+    };
     let file = |pattern: &str| {
-        let path = format!("{PROPOSED}-{}.network", pattern.trim_end_matches('?'));
+        let path = format!("{start}-{}.network", pattern.trim_end_matches('?'));
         writing(
             &path,
             [
@@ -142,16 +153,16 @@ pub fn catch_all(links: &[(&str, &str)]) -> Option<Advice> {
         let is_meant = names.any(|(_, value)| value.split_whitespace().any(|word| word == name));
         (!is_meant && !is_on(settings.get("Link", "Unmanaged"))).then_some(path)
     };
-    let path = links.iter().find_map(catching)?;
+    let paths = links.iter().filter_map(catching);
+    let path = paths.min_by_key(|path| path.file_name())?;
     let caught = links.iter().filter(|link| catching(link).is_some());
-    Some(Advice {
-        problem: format!(
-            "`{}` matches netpipe's links too: systemd-networkd takes them out of their bridges, \
-             removes their addresses, and waits for them at the boot",
-            path.display()
-        ),
-        commands: releasing(caught.map(|(pattern, _)| *pattern)),
-    })
+    let problem = format!(
+        "`{}` matches netpipe's links too: systemd-networkd takes them out of their bridges, \
+         removes their addresses, and waits for them at the boot",
+        path.display()
+    );
+    let commands = releasing(path, caught.map(|(pattern, _)| *pattern));
+    Some(Advice::new(problem, commands, "narrow its [Match]"))
 }
 
 /// Whether a file's [Match] fits a virtual link. Other keys than these are taken not to fit.
@@ -189,8 +200,21 @@ fn matches(settings: &Settings, name: &str, kind: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample_bridging;
-    use super::{Network, Settings, gives_addresses, matches};
+    use super::super::{Link, Manager, sample_bridging};
+    use super::{Network, Settings, before, gives_addresses, matches};
+
+    #[test]
+    fn proposed_files_sort_before_the_users() {
+        for (users, start) in [
+            ("/run/10-eth0.network", Some("00-netpipe")),
+            ("/run/00-eth0.network", Some("0-netpipe")),
+            ("/run/00-netpipe-eth0.network", Some("0-netpipe")),
+            ("/run/0-eth0.network", None),
+        ] {
+            let path = start.map(|start| format!("/etc/systemd/network/{start}"));
+            assert_eq!(before(users.as_ref()), path, "{users}");
+        }
+    }
 
     #[test]
     fn a_port_and_a_link_without_settings_get_no_addresses() {
@@ -203,6 +227,26 @@ mod tests {
             ("[Network]\nKeepMaster=yes", false),
         ] {
             assert_eq!(gives_addresses(&Settings::parse(text)), gives, "{text}");
+        }
+    }
+
+    #[test]
+    fn netplan_gets_commands_only_for_ethernet() {
+        let manager = Manager::Networkd(Network {
+            path: "/run/systemd/network/10-netplan-id0.network".into(),
+            is_busy: false,
+            settings: Settings::default(),
+        });
+        for (kind, has_none) in [("veth", false), ("bond", true), ("vlan", true)] {
+            let link = Link {
+                kind: Some(kind.into()),
+                hardware: libc::ARPHRD_ETHER,
+                ..Link::default()
+            };
+            let lines = sample_bridging(|wanted| manager.bridging(&link, wanted));
+            assert_eq!(lines.is_empty(), has_none, "{kind}");
+            let lines = manager.releasing(&link, &"eth0".parse().unwrap());
+            assert_eq!(lines.is_empty(), has_none, "{kind}");
         }
     }
 

@@ -71,10 +71,10 @@ pub(super) fn refuse_cutting_off(record: &PortRecord, facts: &Facts) -> Result<(
 /// What the user has to change so that the host's network manager and this port agree.
 pub(super) fn advice(record: &PortRecord, facts: &Facts) -> Option<Advice> {
     let PortRecord { bridge, nic, .. } = record;
-    let claim = claim(facts.nic.as_ref());
     let Some(moved) = &record.moved else {
-        return plain_advice(&claim, bridge, nic);
+        return plain_advice(facts.nic.as_ref()?, bridge, nic);
     };
+    let claim = claim(facts.nic.as_ref());
     let mut addresses = moved.addresses.iter();
     let ends = addresses.any(|it| it.ip.is_ipv4() && it.lifetime.is_some());
     let Some(manager) = claim.manager() else {
@@ -87,17 +87,13 @@ pub(super) fn advice(record: &PortRecord, facts: &Facts) -> Option<Advice> {
         });
     };
     let is_leased = ends || moved.routes.iter().any(|route| route.is_leased());
-    let fixed = moved.addresses.iter().filter(|it| it.lifetime.is_none());
-    let ways = moved.routes.iter().filter(|it| it.is_default());
-    let ways = ways.filter(|it| !it.is_leased() && !it.is_advertised());
-    let commands = manager.bridging(&Bridging {
+    let wanted = Bridging {
         bridge,
         nic,
         mac: record.nic_mac?,
         is_leased,
-        addresses: fixed.map(|address| address.ip).collect(),
-        gateways: ways.filter_map(|route| route.gateway).collect(),
-    });
+    };
+    let commands = manager.bridging(facts.nic.as_ref()?, &wanted);
     let when = match is_leased {
         true => "when its lease ends or the manager restarts",
         false => "when the manager restarts",
@@ -107,16 +103,20 @@ pub(super) fn advice(record: &PortRecord, facts: &Facts) -> Option<Advice> {
          netpipe's agent has repaired the port",
         manager.name()
     );
-    Some(Advice { problem, commands })
+    let by_hand = format!(
+        "set the addresses and routes on `{bridge}`, and keep the other settings on `{nic}` as its port"
+    );
+    Some(Advice::new(problem, commands, &by_hand))
 }
 
 /// The same for a port whose addresses the bridge does not take.
-pub(super) fn plain_advice(claim: &Claim, bridge: &IfName, nic: &IfName) -> Option<Advice> {
-    claim.manager().map(|manager| Advice {
-        problem: format!(
-            "{} gives `{nic}` addresses, which do not work on a port of `{bridge}`",
-            manager.name()
-        ),
-        commands: manager.releasing(nic),
-    })
+pub(super) fn plain_advice(link: &Link, bridge: &IfName, nic: &IfName) -> Option<Advice> {
+    let claim = manager::claim(link);
+    let manager = claim.manager()?;
+    let problem = format!(
+        "{} gives `{nic}` addresses, which do not work on a port of `{bridge}`",
+        manager.name()
+    );
+    let by_hand = format!("remove the addresses and routes from its settings of `{nic}`");
+    Some(Advice::new(problem, manager.releasing(link, nic), &by_hand))
 }

@@ -1,6 +1,7 @@
 //! Adds host NICs to bridges, and optionally moves their addresses to the bridge.
 
 mod facts;
+mod firewall;
 mod managers;
 mod resource;
 
@@ -36,6 +37,8 @@ pub struct Request {
     pub nic: IfName,
     pub take: bool,
     pub confirm: Option<u32>,
+    /// Whether to refuse a move that changes what the firewall lets pass.
+    pub firewall: bool,
 }
 
 #[derive(Debug, Default)]
@@ -99,7 +102,7 @@ pub fn advice(ctx: &Context, record: &PortRecord) -> Result<Option<Advice>> {
 /// The same for a port that has no record of its own.
 pub fn plain_advice(ctx: &Context, bridge: &IfName, nic: &IfName) -> Option<Advice> {
     let link = links::find(&mut ctx.host_netlink().ok()?, nic).ok()?;
-    managers::plain_advice(&managers::claim(link.as_ref()), bridge, nic)
+    managers::plain_advice(&link?, bridge, nic)
 }
 
 /// Adds an unrecorded port, or recreates one from an earlier boot.
@@ -121,6 +124,7 @@ fn make(
         earlier.map_or(Ok(()), |earlier| ctx.registry()?.forget(earlier))?;
         return Ok(Added::default());
     }
+    firewall::refuse_difference(request, &record, earlier)?;
     let confirm = confirmed(ctx, request, &record, &facts)?;
     let confirmed = confirm.iter().flat_map(|(questions, _)| questions);
     let confirmed = confirmed.map(|question| question.neighbour).collect();
@@ -239,12 +243,14 @@ pub fn preview(ctx: &Context, request: &Request) -> Result<Vec<String>> {
     let doing = format!("cannot make `{nic}` a port of `{bridge}`");
     planned(&doing, || {
         let facts = facts::read(ctx, &mut ctx.host_netlink()?, bridge, nic)?;
-        if let Some(record) = of(ctx, bridge, nic)?
-            && lifecycle::is_active_now(ctx, &record)?
+        let earlier = of(ctx, bridge, nic)?;
+        if let Some(record) = &earlier
+            && lifecycle::is_active_now(ctx, record)?
         {
-            return same(&record, request, &facts).map(|()| Vec::new());
+            return same(record, request, &facts).map(|()| Vec::new());
         }
         let record = facts::record(ctx, request, &facts, false)?;
+        firewall::refuse_difference(request, &record, earlier.as_ref())?;
         if let Some(advice) = managers::advice(&record, &facts) {
             ctx.warn(advice.to_string());
         }

@@ -80,6 +80,7 @@ impl Resource for PortRecord {
                 nic: self.nic.clone(),
                 take: self.moved.is_some(),
                 confirm: None,
+                firewall: false,
             };
             return make(ctx, netlink, &request, Some(self), true).map(drop);
         }
