@@ -174,26 +174,31 @@ impl<'a> Survey<'a> {
         Ok((link.map(|link| link.name).unwrap_or_default(), way.source))
     }
 
-    /// The outer packets of a tunnel, in both directions.
+    /// The outer packets of a tunnel, in both directions. Without a peer there are none.
     pub fn tunnel(&mut self, name: &str, encap: &Encap, peers: &[IpAddr]) -> Result<()> {
         let service = encap.port.map_or(Service::Gre, Service::Udp);
-        let ends = encap.remote.iter().chain(peers);
-        let mut ends: Vec<_> = ends
-            .map(|end| (!end.is_multicast()).then_some(*end))
-            .collect();
-        if ends.is_empty() {
-            ends.push(None);
-        }
-        for end in ends {
-            let remote = end.unwrap_or(anybody(encap.is_over_ipv6()));
-            let (link, source) = self.way(end.or(encap.remote).unwrap_or(remote))?;
+        for &end in encap.remote.iter().chain(peers) {
+            let (mut link, source) = self.way(end)?;
+            let mut scope = Scope::default();
+            // The members of a group are not known, but the interface that they are behind is.
+            let (remote, whom) = if end.is_multicast() {
+                let mut all = self.ctx.registry()?.tunnels()?.into_iter();
+                let record = all.find(|record| record.name.as_str() == name);
+                let Some(dev) = record.and_then(|record| record.dev) else {
+                    continue;
+                };
+                link = dev.to_string();
+                scope.input = Some(link.clone());
+                (anybody(end.is_ipv6()), format!("the hosts on `{link}`"))
+            } else {
+                scope.source = Some(end.into());
+                (end, end.to_string())
+            };
             let local = encap.local.or(source).unwrap_or(remote);
-            let whom = end.map_or_else(|| "other hosts".to_owned(), |end| end.to_string());
             let what = |way: &str| format!("the traffic of tunnel `{name}` {way} {whom}");
-            let mut flow = Flow::to_host(what("from"), &link, (remote, local), service);
-            flow.scope = Scope {
-                source: end.map(Into::into),
-                ..Scope::default()
+            let flow = Flow {
+                scope,
+                ..Flow::to_host(what("from"), &link, (remote, local), service)
             };
             self.check(&flow)?;
             self.check(&reversed(flow, what("to"), Hook::Output))?;
@@ -259,6 +264,7 @@ pub fn reversed(flow: Flow, what: String, hook: Hook) -> Flow {
         source: flow.destination,
         destination: flow.source,
         scope: Scope {
+            output: flow.scope.input,
             destination: flow.scope.source,
             ..Scope::default()
         },

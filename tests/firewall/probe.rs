@@ -89,7 +89,7 @@ fn bridged_packets_fare_as_foretold_and_pass_after_the_fix() {
             let found = obstacles(&flow);
             assert_eq!(found.len(), usize::from(*stops), "{rules}: {found:?}");
             assert_eq!(one.reaches(Family::V4, 2, !stops), !stops, "{rules}");
-            for obstacle in found {
+            for obstacle in found.iter().filter(|it| it.is_command) {
                 shell(&obstacle.fix);
                 assert_eq!(obstacles(&flow), [], "{rules}");
                 assert!(one.reaches(Family::V4, 2, true), "{rules}");

@@ -12,7 +12,7 @@ use crate::ops::host::tunnel::ovs_tunnel;
 use crate::ops::host::{bridge, direct_route};
 use crate::spec::LinkKind;
 
-/// The records are read only if the store `answers`, for opening one that is missing would create it.
+/// The records are read only if the store `answers`.
 pub fn examine(ctx: &Context, answers: bool) -> Vec<Check> {
     // The checks of the policies and of the store say why something cannot be read.
     let Ok(mut survey) = Survey::new(ctx) else {

@@ -70,7 +70,7 @@ impl Check {
 pub fn examine(given: &HostOptions, root: &Path, interrupt: Interrupt) -> Result<Vec<Check>> {
     let (file, places) = (given.file()?, Places::below(root));
     let settings = given.over(&file.options).checked()?;
-    let ctx = &settings.context(interrupt)?;
+    let ctx = &settings.context(interrupt)?.reading();
     let mut all = host::capabilities();
     all.extend(kinds::examine());
     all.extend(host::namespaces());

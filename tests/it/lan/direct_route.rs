@@ -142,8 +142,7 @@ fn a_repeat_changes_nothing_and_a_dry_run_shows_all() {
     before.assert_same(&host.snapshot());
     assert_eq!(
         shown,
-        "sysctl -w 'net/ipv4/conf/default/forwarding=1'\n\
-         sysctl -w 'net/ipv4/conf/eth0/forwarding=1'\n\
+        "sysctl -w 'net/ipv4/conf/eth0/forwarding=1'\n\
          iptables -A FORWARD -s 10.2.0.0/24 -m comment --comment netpipe:route:10.2.0.0/24 -j ACCEPT\n\
          iptables -A FORWARD -d 10.2.0.0/24 -m comment --comment netpipe:route:10.2.0.0/24 -j ACCEPT\n\
          ip route prepend 10.2.0.0/24 via 192.168.7.9 metric 5 proto static dev eth0\n"
@@ -183,6 +182,7 @@ fn the_last_route_puts_forwarding_back_as_it_was() {
         "sysctl -q net.ipv4.conf.all.accept_redirects=0 net.ipv4.conf.eth0.forwarding=1 \
          net.ipv6.conf.eth0.forwarding=1",
     );
+    host.netpipe("bridge add br0").status(0);
     let before = host.snapshot();
     for add in [ADD, "direct-route add fd02::/64 via fd07::9"] {
         host.netpipe(add).status(0);
@@ -190,10 +190,7 @@ fn the_last_route_puts_forwarding_back_as_it_was() {
     host.netpipe("direct-route add 10.3.0.0/24 via 192.168.7.9")
         .status(0);
     host.netpipe("direct-route del 10.2.0.0/24").status(0);
-    assert_eq!(
-        host.sh("cat /proc/sys/net/ipv4/conf/default/forwarding"),
-        "1\n"
-    );
+    assert_eq!(host.sh("cat /proc/sys/net/ipv4/conf/br0/forwarding"), "1\n");
     for subnet in ["10.3.0.0/24", "fd02::/64"] {
         host.netpipe(format!("direct-route del {subnet}")).status(0);
     }
@@ -231,6 +228,56 @@ fn a_later_bridge_forwards_and_another_nic_does_not() {
     host.netpipe("check").status(0);
     host.netpipe("direct-route del 10.2.0.0/24").status(0);
     assert_eq!(host.sh(read), "0\n0\n");
+}
+
+fn switches(host: &Host, links: &str) -> String {
+    host.sh(&format!(
+        "for link in {links}; do tr -d '\\n' </proc/sys/net/ipv4/conf/$link/forwarding; done"
+    ))
+}
+
+#[test]
+fn with_the_global_switch_on_only_the_uplink_and_own_links_change() {
+    let host = host();
+    host.netpipe("bridge add br0").status(0);
+    host.sh(
+        "ip link add dmz type bridge && sysctl -q net.ipv4.ip_forward=1 \
+         net.ipv4.conf.dmz.forwarding=0 net.ipv4.conf.eth0.forwarding=0 \
+         net.ipv4.conf.br0.forwarding=0",
+    );
+    host.netpipe(ADD).status(0);
+    host.netpipe("bridge add br1").status(0);
+    assert_eq!(switches(&host, "dmz eth0 br0 br1 all"), "01111");
+    host.netpipe("direct-route del 10.2.0.0/24").status(0);
+    assert_eq!(switches(&host, "dmz eth0 br0 br1 all"), "00011");
+}
+
+#[test]
+fn later_links_of_others_keep_what_their_owner_has_set() {
+    let host = host();
+    host.sh("ip link add old type bridge");
+    host.netpipe(ADD).status(0);
+    host.sh(
+        "ip link add late type bridge && ip link add wg0 up type veth peer name far0 && \
+         ip link set far0 up && ip address add 10.99.0.1/24 dev wg0",
+    );
+    host.container("blue");
+    host.netpipe("attach netns:blue br5 10.5.0.5/24").status(0);
+    host.netpipe("check").status(0);
+    let links = "old late wg0 default br5";
+    assert_eq!(switches(&host, links), "10000");
+    host.sh(
+        "sysctl -q net.ipv4.conf.late.forwarding=1 net.ipv4.conf.wg0.forwarding=1 && \
+         ip address add 10.5.0.1/24 dev br5",
+    );
+    host.netpipe("check --repair").status(0);
+    assert_eq!(switches(&host, links), "11101");
+    host.netpipe("direct-route add 10.3.0.0/24 via 10.99.0.2")
+        .status(0);
+    for subnet in ["10.2.0.0/24", "10.3.0.0/24"] {
+        host.netpipe(format!("direct-route del {subnet}")).status(0);
+    }
+    assert_eq!(switches(&host, links), "01100");
 }
 
 #[test]

@@ -206,7 +206,7 @@ fn a_drop_policy_is_told_with_its_fix_apart() {
     assert_eq!(warning["status"], "warn");
     let fix = warning["fix"].as_str().unwrap();
     assert!(
-        fix.starts_with("nft 'insert rule bridge l2 crossing accept'"),
+        fix.starts_with("add a rule there for the ports of `BRIDGE` alone"),
         "{fix}"
     );
     let detail = warning["detail"].as_str().unwrap();

@@ -296,3 +296,36 @@ fn attach_trace_and_doctor_give_one_advice_until_it_is_followed() {
         .status(0)
         .stderr("");
 }
+
+fn drop_in(host: &Host, family: &str, hook: &str) {
+    host.sh(&format!(
+        "nft 'table {family} mine {{ chain {hook} {{ type filter hook {hook} priority 0; policy drop; }}; }}'"
+    ));
+}
+
+#[test]
+fn no_command_is_advised_that_opens_all_bridges() {
+    let host = Host::new();
+    drop_in(&host, "bridge", "forward");
+    let said = host.netpipe("bridge add br0").status(0).err;
+    assert!(said.contains("for the ports of `br0` alone"), "{said}");
+    assert!(!said.contains("insert rule"), "{said}");
+}
+
+#[test]
+fn a_tunnel_is_advised_only_for_its_peers_or_its_underlay() {
+    let host = Host::new();
+    scene::lan(&host);
+    drop_in(&host, "inet", "input");
+    drop_in(&host, "inet", "output");
+    let add = "tunnel add vxlan vx7 --vni 7 --local 192.168.7.2";
+    let said = host.netpipe(add).status(0).err;
+    assert!(!said.contains("to allow it"), "{said}");
+    host.netpipe("tunnel peer add vx7 192.168.7.9")
+        .status(0)
+        .stderr_has("input ip saddr 192.168.7.9 udp dport 4789 accept");
+    host.netpipe("tunnel add vxlan vx8 --vni 8 --group 239.1.1.1 --dev eth0")
+        .status(0)
+        .stderr_has("input iifname \"eth0\" udp dport 4789 accept")
+        .stderr_has("output oifname \"eth0\" udp dport 4789 accept");
+}

@@ -58,6 +58,7 @@ pub fn add(ctx: &Context, wanted: &NewBridge) -> Result<bool> {
         owner::made_as(ctx, wanted, !is_permanent(&mark), || {
             run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)
         })?;
+        super::direct_route::admit(ctx, &wanted.name);
         warn_of_managers(ctx, wanted, mark.is_none());
         crate::ops::firewall::warn(ctx, |survey| survey.bridge(wanted.name.as_str(), &[]));
         Ok(mark.is_none())

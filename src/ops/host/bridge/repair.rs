@@ -46,6 +46,7 @@ pub fn repair(ctx: &Context, name: &IfName) -> Result<()> {
     })?;
     run_or_undo(ctx, &mut ctx.host_netlink()?, &lack.steps)?;
     drop(lock);
+    crate::ops::host::direct_route::admit(ctx, name);
     if lack.is_gone() && before.made.is_some_and(|made| made.compose) {
         owner::renew_claims(ctx, name)?;
     }

@@ -9,6 +9,8 @@ use super::forwarding::Forwarding;
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
 use crate::ops::host::lifecycle;
+use crate::registry::bridge::BridgeRecord;
+use crate::registry::keys;
 use crate::registry::port::DirectRouteRecord;
 use crate::registry::record::VERSION;
 use crate::spec::{IfName, Sysctl};
@@ -26,12 +28,18 @@ pub struct Facts {
     links: Vec<Link>,
     addresses: Vec<Address>,
     routes: Vec<(u32, VerbatimRoute)>,
+    bridges: Vec<IfName>,
 }
 
 impl Facts {
-    pub fn read(netlink: &mut NetlinkSocket) -> Result<Self> {
+    pub fn read(ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Self> {
         let cannot = || "cannot look up links, addresses and routes".to_owned();
+        let bridges = ctx
+            .registry()?
+            .singles::<BridgeRecord>(&keys::bridges(&ctx.host))?;
+        let bridges = bridges.into_iter().flatten().filter(|it| it.made.is_some());
         Ok(Self {
+            bridges: bridges.map(|bridge| bridge.name).collect(),
             addresses: addr::list(netlink).or_failed(cannot)?,
             routes: verbatim::routes(netlink).or_failed(cannot)?,
             // Read links last, so that every route's link is known even if it has just appeared.
@@ -49,6 +57,7 @@ impl Facts {
             ipv6: subnet.is_ipv6(),
             links: &self.links,
             addresses: &self.addresses,
+            bridges: &self.bridges,
             get: &sysctl::get,
         }
     }
@@ -187,6 +196,7 @@ pub fn record(ctx: &Context, request: &Request, facts: &Facts) -> Result<DirectR
         true => firewall::needed_for_route(subnet)?,
         false => Vec::new(),
     };
+    let saved = saved(ctx, request.subnet, &dev, facts)?;
     let mut record = DirectRouteRecord {
         version: VERSION,
         host: ctx.host.clone(),
@@ -198,7 +208,7 @@ pub fn record(ctx: &Context, request: &Request, facts: &Facts) -> Result<DirectR
         lifecycle: lifecycle::begun(ctx)?,
         adopted: false,
         settings: Vec::new(),
-        saved: saved(ctx, request.subnet, facts)?,
+        saved,
         firewall: request.firewall,
         rules,
     };
@@ -207,15 +217,21 @@ pub fn record(ctx: &Context, request: &Request, facts: &Facts) -> Result<DirectR
 }
 
 /// The sysctls from before the family's first route, which the last one restores.
-fn saved(ctx: &Context, subnet: IpNetwork, facts: &Facts) -> Result<Vec<Sysctl>> {
+fn saved(ctx: &Context, subnet: IpNetwork, dev: &IfName, facts: &Facts) -> Result<Vec<Sysctl>> {
     let key = global_key(subnet.is_ipv6());
     if sysctl::get(key).is_none() {
         return Err(Error::failed(format!("the kernel has no setting `{key}`"))
             .hint("see whether IPv6 is disabled: cat /proc/cmdline"));
     }
     let boot = ctx.boot_id()?;
-    let first = super::records(ctx)?.into_iter().find(|other| {
+    let mut earlier = super::records(ctx)?;
+    earlier.retain(|other| {
         other.subnet.is_ipv4() == subnet.is_ipv4() && other.lifecycle.boot_id == boot
     });
-    Ok(first.map_or_else(|| facts.forwarding(subnet).saved(), |first| first.saved))
+    let forwarding = facts.forwarding(subnet);
+    if earlier.is_empty() {
+        return Ok(forwarding.saved());
+    }
+    let earlier = earlier.into_iter().flat_map(|other| other.saved);
+    Ok(forwarding.saved_after(earlier.collect(), dev.as_str()))
 }

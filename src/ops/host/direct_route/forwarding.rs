@@ -3,13 +3,15 @@
 //! The global switch is left to the engines. Docker sets the policy of FORWARD to DROP only if it
 //! finds that switch off (`setupIPv4Forwarding` in moby's bridge driver), and every engine needs it
 //! for as long as it runs. So netpipe sets the switches of single interfaces, which also keeps the
-//! host from routing for its other networks.
+//! host from routing for its other networks. It leaves the default for new interfaces alone, and
+//! changes the switch of somebody else's interface only if it has saved the value.
 
 use std::collections::BTreeSet;
 
 use crate::ops::context::links::is_marked;
 use crate::plan::{Side, Step};
-use crate::spec::Sysctl;
+use crate::registry::record::is_auto_bridge;
+use crate::spec::{IfName, Sysctl};
 use crate::sys::addr::Address;
 use crate::sys::forwarding::{DEFAULT, global_key, link_key};
 use crate::sys::link::Link;
@@ -19,12 +21,21 @@ pub struct Forwarding<'a> {
     pub ipv6: bool,
     pub links: &'a [Link],
     pub addresses: &'a [Address],
+    /// The recorded bridges. Those of Open vSwitch have no mark in the kernel.
+    pub bridges: &'a [IfName],
     /// Reads a sysctl.
     pub get: &'a dyn Fn(&str) -> Option<String>,
 }
 
+/// The interface by which a route leaves, and the values that it has saved.
+pub type Route<'a> = (&'a str, &'a [Sysctl]);
+
 fn write(key: &str, value: &str, before: &str) -> Step {
     Step::set(Side::Host, Sysctl::new(key, value), before)
+}
+
+fn is_switch(link: &Link) -> bool {
+    link.is_bridge() || link.kind.as_deref() == Some("openvswitch")
 }
 
 /// Whether an interface acts as a router in neighbour discovery. It does not decide about forwarding.
@@ -50,48 +61,74 @@ impl Forwarding<'_> {
         (self.get)(&link_key(self.ipv6, DEFAULT)).is_some()
     }
 
-    /// The interfaces, and the default for new ones. The many ports of attachments go by the default.
+    /// The interfaces, and the default for new ones. The many ports of attachments do not route.
     fn names(&self) -> impl Iterator<Item = &str> {
         let is_port = |link: &Link| link.master.is_some() && is_marked(link);
         let others = self.links.iter().filter(move |link| !is_port(link));
         others.map(|link| link.name.as_str()).chain([DEFAULT])
     }
 
-    /// The ports that may come to route: netpipe's own, and those to which `uplink` may return the
-    /// host's addresses. Whoever has set the global switch has set theirs.
-    fn ports(&self, uplink: &str) -> impl Iterator<Item = &str> {
-        let uplink = self.links.iter().find(|link| link.name == uplink);
-        let is_meant = move |port: &&Link| {
-            port.master.is_some_and(|master| {
-                is_marked(port) || uplink.is_some_and(|uplink| uplink.index == master)
-            })
-        };
-        let links = if self.is_global() { &[] } else { self.links };
-        links.iter().filter(is_meant).map(|port| port.name.as_str())
+    fn saved_global<'s>(&self, saved: &'s [Sysctl]) -> Option<&'s str> {
+        let found = saved.iter().find(|one| one.key == global_key(self.ipv6));
+        found.map(|one| one.value.as_str())
     }
 
-    /// The interfaces that containers can have their gateway on, now and later.
-    fn of_containers(&self) -> impl Iterator<Item = &str> {
-        let is_switch = |link: &Link| {
-            link.is_bridge() || link.kind.as_deref() == Some("openvswitch") || is_marked(link)
+    /// Whether the global switch is as the first route found it. A change has overwritten IPv4's
+    /// switches of all interfaces, so the saved ones no longer count.
+    fn is_current(&self, saved: &[Sysctl]) -> bool {
+        self.ipv6 || self.is_global() == self.saved_global(saved).is_some_and(|was| was != "0")
+    }
+
+    fn saved_of<'s>(&self, saved: &'s [Sysctl], name: &str) -> Option<&'s Sysctl> {
+        let key = link_key(self.ipv6, name);
+        saved.iter().find(|one| one.key == key)
+    }
+
+    fn is_own(&self, link: &Link) -> bool {
+        is_marked(link) || self.bridges.iter().any(|name| name.as_str() == link.name)
+    }
+
+    /// Whether containers can have their gateway on a link of netpipe's. A bridge that `attach` has
+    /// made has no address at first, and a shim only leads to the host.
+    fn is_gateway(&self, link: &Link) -> bool {
+        let is_asked_for = is_switch(link) && !link.alias.as_deref().is_some_and(is_auto_bridge);
+        let is_its = |one: &Address| one.link == link.index && !one.link_scope;
+        let has_address = link.nic_mode.is_none() && self.addresses.iter().any(is_its);
+        link.master.is_none() && (is_asked_for || has_address)
+    }
+
+    /// The interfaces that have to forward for a route. Whoever has set the global switch has
+    /// decided about those that are not netpipe's.
+    fn needed<'s>(&'s self, (uplink, saved): Route<'s>) -> BTreeSet<&'s str> {
+        let by_index = |index| self.links.iter().find(|one| Some(one.index) == index);
+        let may_route = |link: &Link| match by_index(link.master) {
+            // The uplink may return the host's addresses to its port.
+            Some(master) => master.name == uplink,
+            None => {
+                let below = link.vlan.and_then(|_| by_index(link.peer));
+                is_switch(below.unwrap_or(link))
+            }
         };
-        let below = |link: &Link| self.links.iter().find(|one| Some(one.index) == link.peer);
-        let found = self.links.iter().filter(move |link| {
-            let is_on_switch = link.vlan.is_some() && below(link).is_some_and(is_switch);
-            link.master.is_none() && (is_switch(link) || is_on_switch)
+        let with_others = !self.is_global() && self.is_current(saved);
+        let found = self.links.iter().filter(|link| match self.is_own(link) {
+            true => self.is_gateway(link),
+            false => with_others && may_route(link) && self.saved_of(saved, &link.name).is_some(),
         });
-        found.map(|link| link.name.as_str()).chain([DEFAULT])
+        let names = found.map(|link| link.name.as_str());
+        names.chain([uplink]).collect()
     }
 
     /// The values to save before the first route.
     pub fn saved(&self) -> Vec<Sysctl> {
         let read = |key: String| Some(Sysctl::new(&key, (self.get)(&key)?));
-        if self.is_global() {
-            return Vec::new();
-        }
         if self.has_link_switches() {
             let keys = self.names().map(|name| link_key(self.ipv6, name));
-            return keys.filter_map(read).collect();
+            let is_on = !self.ipv6 && self.is_global();
+            let global = is_on.then(|| global_key(false).to_owned());
+            return global.into_iter().chain(keys).filter_map(read).collect();
+        }
+        if self.is_global() {
+            return Vec::new();
         }
         // Turning the global switch off resets the roles.
         let routers = self.names().map(role_key).filter(|key| self.is(key, "1"));
@@ -99,17 +136,40 @@ impl Forwarding<'_> {
         keys.filter_map(read).collect()
     }
 
-    /// The steps that make the host forward between `uplink` and its containers.
-    pub fn turn_on(&self, uplink: &str) -> Vec<Step> {
+    /// The values to save for a further route: those of the earlier ones, and that of an uplink
+    /// which is newer than they are.
+    pub fn saved_after(&self, earlier: Vec<Sysctl>, uplink: &str) -> Vec<Sysctl> {
+        let mut saved = earlier;
+        let is_meant = |link: &Link| link.name == uplink && !self.is_own(link);
+        if self.links.iter().any(is_meant)
+            && self.saved_global(&saved) != Some("0")
+            && self.is_current(&saved)
+        {
+            let key = link_key(self.ipv6, uplink);
+            saved.extend((self.get)(&key).map(|value| Sysctl::new(&key, value)));
+        }
+        let mut seen = BTreeSet::new();
+        saved.retain(|one| seen.insert(one.key.clone()));
+        saved
+    }
+
+    /// The step that a link of netpipe's lacks to forward for a route.
+    pub fn turn_on_at(&self, route: Route<'_>, link: &str) -> Option<Step> {
+        let is_needed = !(self.ipv6 && self.is_global()) && self.needed(route).contains(link);
+        let step = self.change(&link_key(self.ipv6, link), "1");
+        step.filter(|_| is_needed)
+    }
+
+    /// The steps that make the host forward between a route's uplink and its containers.
+    pub fn turn_on(&self, route: Route<'_>) -> Vec<Step> {
         if self.ipv6 && self.is_global() {
             return Vec::new();
         }
         if !self.has_link_switches() {
             return self.turn_on_globally();
         }
-        let names = self.of_containers().chain(self.ports(uplink));
-        let names: BTreeSet<_> = names.chain([uplink]).collect();
-        let keys = names.into_iter().map(|name| link_key(self.ipv6, name));
+        let names = self.needed(route).into_iter();
+        let keys = names.map(|name| link_key(self.ipv6, name));
         keys.filter_map(|key| self.change(&key, "1")).collect()
     }
 
@@ -131,40 +191,32 @@ impl Forwarding<'_> {
         steps
     }
 
-    /// The steps that follow the removal of a route by `uplink`. `others` are the uplinks of the
-    /// routes that stay.
-    pub fn turn_off(&self, saved: &[Sysctl], uplink: &str, others: &[String]) -> Vec<Step> {
-        if saved.iter().any(|one| one.key == global_key(self.ipv6)) {
+    /// The steps that follow the removal of a route. `others` are the routes that stay.
+    pub fn turn_off(&self, route: Route<'_>, others: &[Route<'_>]) -> Vec<Step> {
+        let (_, saved) = route;
+        if self.saved_global(saved) == Some("0") {
             return match others.is_empty() && !self.is_needed_by_engine() {
                 true => self.restore(saved),
                 false => Vec::new(),
             };
         }
-        // Whoever has set IPv4's global switch has set those of the interfaces with it.
-        if !self.ipv6 && self.is_global() {
+        let is_current = self.is_current(saved);
+        if !is_current && self.is_global() {
             return Vec::new();
         }
-        let before = |name: &str| {
-            let key = link_key(self.ipv6, name);
-            saved.iter().find(|one| one.key == key)
-        };
-        let mut names = BTreeSet::from([uplink]);
+        let mut names = self.needed(route);
         if others.is_empty() {
-            names.extend(self.of_containers().chain(self.ports(uplink)));
-            // Interfaces that are newer than the first route have inherited the default.
-            let all = self.links.iter().map(|link| link.name.as_str());
-            names.extend(all.filter(|name| before(name).is_none()));
-        } else {
-            let mut needed = self
-                .of_containers()
-                .chain(others.iter().map(String::as_str));
-            if needed.any(|name| name == uplink) {
-                return Vec::new();
-            }
+            // One may have lost its address or become a port since it was turned on.
+            let own = self.links.iter().filter(|link| self.is_own(link));
+            let own = own.filter(|_| !self.is_global());
+            names.extend(own.map(|link| link.name.as_str()));
+        }
+        for other in others {
+            names = &names - &self.needed(*other);
         }
         let was_on = |name: &str| {
-            let before = before(name).or(before(DEFAULT));
-            before.is_some_and(|one| one.value != "0")
+            let before = self.saved_of(saved, name).or(self.saved_of(saved, DEFAULT));
+            is_current && before.is_some_and(|one| one.value != "0")
         };
         let names = names.into_iter().filter(|name| !was_on(name));
         let keys = names.map(|name| link_key(self.ipv6, name));
@@ -211,6 +263,7 @@ mod tests {
             ..Link::default()
         });
         links[2].alias = Some(MARK.into());
+        links[2].kind = Some("bridge".into());
         let get = |key: &str| {
             let value = u8::from(on.iter().any(|end| key.ends_with(end)));
             (is_recent || !key.ends_with("force_forwarding")).then(|| value.to_string())
@@ -219,6 +272,7 @@ mod tests {
             ipv6,
             links: &links,
             addresses: &[],
+            bridges: &[],
             get: &get,
         });
         let short = steps.iter().map(|step| match step {
@@ -234,8 +288,8 @@ mod tests {
     #[test]
     fn only_the_uplink_and_the_bridges_forward() {
         assert_eq!(
-            written((false, true), &[], |host| host.turn_on("eth0")),
-            "br0/forwarding=1 default/forwarding=1 eth0/forwarding=1"
+            written((false, true), &[], |host| host.turn_on(("eth0", &[]))),
+            "br0/forwarding=1 eth0/forwarding=1"
         );
     }
 
@@ -245,7 +299,7 @@ mod tests {
             written(
                 (true, false),
                 &["eth0/accept_ra", "br0/forwarding"],
-                |host| host.turn_on("eth0")
+                |host| host.turn_on(("eth0", &[]))
             ),
             "eth0/accept_ra=2 all/forwarding=1 eth0/forwarding=0 eth1/forwarding=0 \
              default/forwarding=0 eth0/accept_ra=1"
@@ -256,15 +310,15 @@ mod tests {
     fn forwarding_stays_for_whoever_else_needs_it() {
         let saved = [("eth0", "0"), ("eth1", "0"), ("br0", "1"), (DEFAULT, "0")];
         let saved = saved.map(|(name, value)| Sysctl::new(link_key(false, name), value));
-        let off = |on: &[&str], others: &[String]| {
+        let off = |on: &[&str], others: &[Route<'_>]| {
             written((false, true), on, |host| {
-                host.turn_off(&saved, "eth0", others)
+                host.turn_off(("eth0", &saved), others)
             })
         };
         let all = ["/forwarding"];
-        assert_eq!(off(&all, &[]), "default/forwarding=0 eth0/forwarding=0");
-        assert_eq!(off(&all, &["eth1".into()]), "eth0/forwarding=0");
-        assert_eq!(off(&all, &["eth0".into()]), "");
+        assert_eq!(off(&all, &[]), "eth0/forwarding=0");
+        assert_eq!(off(&all, &[("eth1", &saved)]), "eth0/forwarding=0");
+        assert_eq!(off(&all, &[("eth0", &saved)]), "");
         assert_eq!(off(&["/forwarding", "ip_forward"], &[]), "");
     }
 }

@@ -56,7 +56,7 @@ fn add_inner(ctx: &Context, request: &Request) -> Result<(bool, DirectRouteRecor
         && let Some(known) = lifecycle::recover(ctx, &mut netlink, &known)?.remaining()
     {
         same(request, &known)?;
-        let steps = make(&known, &Facts::read(&mut netlink)?)?;
+        let steps = make(&known, &Facts::read(ctx, &mut netlink)?)?;
         run_or_undo(ctx, &mut netlink, &steps)?;
         return Ok((false, known));
     }
@@ -71,7 +71,7 @@ fn anew(
     request: &Request,
     earlier: Option<&DirectRouteRecord>,
 ) -> Result<DirectRouteRecord> {
-    let facts = Facts::read(netlink)?;
+    let facts = Facts::read(ctx, netlink)?;
     let mut record = facts::record(ctx, request, &facts)?;
     record.lifecycle.restoring = earlier.is_some();
     let steps = make(&record, &facts)?;
@@ -95,7 +95,7 @@ fn same(request: &Request, known: &DirectRouteRecord) -> Result<()> {
 
 pub fn preview(ctx: &Context, request: &Request) -> Result<Vec<String>> {
     planned(&doing(request), || {
-        let facts = Facts::read(&mut ctx.host_netlink()?)?;
+        let facts = Facts::read(ctx, &mut ctx.host_netlink()?)?;
         match of(ctx, request.subnet)? {
             Some(known) if lifecycle::is_active_now(ctx, &known)? => {
                 same(request, &known)?;
@@ -110,7 +110,9 @@ pub fn preview(ctx: &Context, request: &Request) -> Result<Vec<String>> {
 /// that no packet is dropped.
 fn make(record: &DirectRouteRecord, facts: &Facts) -> Result<Vec<Step>> {
     let dev = facts.dev_of(record)?;
-    let mut steps = facts.forwarding(record.subnet).turn_on(dev.as_str());
+    let mut steps = facts
+        .forwarding(record.subnet)
+        .turn_on((dev.as_str(), &record.saved));
     if record.firewall {
         let missing = firewall::missing_for_route(Subnet::new(record.subnet)?)?;
         let step = (!missing.is_empty()).then_some(LanStep::AddRules(missing));
@@ -121,6 +123,34 @@ fn make(record: &DirectRouteRecord, facts: &Facts) -> Result<Vec<Step>> {
         steps.push(Step::Lan(LanStep::AddRoute { dev, route }));
     }
     Ok(steps)
+}
+
+/// Lets a link that netpipe has just made forward for the routes. A failure is only a warning, since
+/// the link works, and the route's repair does the same.
+pub fn admit(ctx: &Context, link: &IfName) {
+    let admit = || -> Result<()> {
+        if readable(ctx)?.is_empty() {
+            return Ok(());
+        }
+        let _lock = ctx.lock_routes()?;
+        let mut netlink = ctx.host_netlink()?;
+        let facts = Facts::read(ctx, &mut netlink)?;
+        for record in readable(ctx)? {
+            let route = (record.dev.as_str(), record.saved.as_slice());
+            let step = facts
+                .forwarding(record.subnet)
+                .turn_on_at(route, link.as_str());
+            if lifecycle::is_active_now(ctx, &record)? {
+                run_or_undo(ctx, &mut netlink, step.as_slice())?;
+            }
+        }
+        Ok(())
+    };
+    if let Err(error) = admit() {
+        ctx.warn(format!(
+            "`{link}` may not forward for the direct routes: {error}; run: netpipe check --repair"
+        ));
+    }
 }
 
 /// The steps that remove what is left of a record.
@@ -147,11 +177,15 @@ fn unmake(ctx: &Context, record: &DirectRouteRecord, facts: &Facts) -> Result<Ve
         dev.unwrap_or_else(|_| record.dev.clone()).to_string()
     };
     let others = records(ctx)?.into_iter().filter(is_other);
-    let others: Vec<_> = others.map(|other| uplink(&other)).collect();
+    let others: Vec<_> = others.map(|other| (uplink(&other), other.saved)).collect();
+    let others: Vec<_> = others
+        .iter()
+        .map(|(dev, saved)| (dev.as_str(), saved.as_slice()))
+        .collect();
     let forwarding = facts.forwarding(record.subnet);
-    let mut off = forwarding.turn_off(&record.saved, &uplink(record), &others);
+    let mut off = forwarding.turn_off((&uplink(record), &record.saved), &others);
     // The route may have moved since it was added.
-    let first = forwarding.turn_off(&record.saved, record.dev.as_str(), &others);
+    let first = forwarding.turn_off((record.dev.as_str(), &record.saved), &others);
     off.retain(|step| !first.contains(step));
     steps.extend(first.into_iter().chain(off));
     Ok(steps)
@@ -178,7 +212,7 @@ pub fn preview_del(ctx: &Context, subnet: IpNetwork) -> Result<Vec<String>> {
     let Some(record) = of(ctx, subnet)? else {
         return Ok(Vec::new());
     };
-    let steps = unmake(ctx, &record, &Facts::read(&mut ctx.host_netlink()?)?)?;
+    let steps = unmake(ctx, &record, &Facts::read(ctx, &mut ctx.host_netlink()?)?)?;
     Ok(commands(&steps, ""))
 }
 
@@ -209,12 +243,12 @@ impl Resource for DirectRouteRecord {
         Ok(vec![ctx.lock_routes()?])
     }
 
-    fn make(&self, _ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
-        make(self, &Facts::read(netlink)?)
+    fn make(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
+        make(self, &Facts::read(ctx, netlink)?)
     }
 
     fn unmake(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
-        unmake(ctx, self, &Facts::read(netlink)?)
+        unmake(ctx, self, &Facts::read(ctx, netlink)?)
     }
 
     fn clean_up(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Leftover {

@@ -62,6 +62,7 @@ pub fn add(ctx: &Context, spec: &TunnelSpec) -> Result<Added> {
     if let Some(bridge) = &spec.bridge {
         port_mtu::fit(ctx, bridge, spec.vlan, added.record.mtu);
     }
+    super::direct_route::admit(ctx, &spec.name);
     let own = [(spec.name.as_str(), added.record.encap.link_kind())];
     if let Some(advice) = super::manager::catch_all(&own) {
         ctx.warn(advice.to_string());

@@ -137,6 +137,7 @@ impl Resource for TunnelRecord {
         let (record, _) = complete(ctx, netlink, self)?;
         let routes = subnets::restore(netlink, &record.name, &record.addresses)?;
         run_or_undo(ctx, netlink, &routes)?;
+        crate::ops::host::direct_route::admit(ctx, &record.name);
         match underlay::source(netlink, &record)? {
             Source::Lost(local) => Err(Error::failed(lost(local))
                 .hint("give the host that address again, or make the tunnel anew")),

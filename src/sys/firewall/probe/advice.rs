@@ -21,11 +21,14 @@ pub struct Obstacle {
     /// A shell command. It outlasts a reload and a reboot wherever netpipe can tell where the rules
     /// come from, and ends with a comment otherwise.
     pub fix: String,
+    /// If not, no command is narrow enough, and `fix` says in words what to do.
+    pub is_command: bool,
 }
 
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}; to allow it, run: {}", self.detail, self.fix)
+        let run = if self.is_command { " run:" } else { "" };
+        write!(f, "{}; to allow it,{run} {}", self.detail, self.fix)
     }
 }
 
@@ -51,7 +54,18 @@ impl Obstacle {
         let is_ufws = |chain: &String| chain.starts_with("ufw") && chain.contains("-user-");
         let is_ufw =
             entered.iter().any(is_ufws) && (chain == base.name || chain.starts_with("ufw"));
-        let (who, fix) = if base.table == "firewalld" {
+        // In that family the interfaces are the ports, and not every kernel can name their bridge.
+        let is_command = base.family_name() != "bridge";
+        let (who, fix) = if !is_command {
+            let (chain, table, bridge) = (shown(&chain), shown(&table), &flow.input);
+            (
+                format!("chain `{chain}` of `table {table}`"),
+                format!(
+                    "add a rule there for the ports of `{bridge}` alone; `meta ibrname` matches \
+                     them if the kernel has nft_meta_bridge"
+                ),
+            )
+        } else if base.table == "firewalld" {
             (
                 format!("firewalld (chain `{}`)", base.name),
                 firewalld(flow, entered),
@@ -65,7 +79,7 @@ impl Obstacle {
             let (legacy, fix) = match backend {
                 Backend::Legacy => ("the legacy ", iptables(flow, "-legacy", &chain)),
                 Backend::Nft if base.is_iptables() => ("", iptables(flow, "", &chain)),
-                Backend::Nft => ("", nft(flow, &table, &chain, file_of(&table))),
+                Backend::Nft => ("", nft(flow, &table, &chain, file_of(&table, &chain))),
             };
             let (chain, table) = (shown(&chain), shown(&table));
             (format!("chain `{chain}` of {legacy}`table {table}`"), fix)
@@ -76,7 +90,12 @@ impl Obstacle {
             ""
         };
         let detail = format!("{who} drops {}{how}", flow.what);
-        Self { cause, detail, fix }
+        Self {
+            cause,
+            detail,
+            fix,
+            is_command,
+        }
     }
 }
 
@@ -118,7 +137,7 @@ fn ufw(flow: &Flow, is_denied: bool) -> String {
         ""
     };
     let place = if is_denied { " prepend" } else { "" };
-    let out = if flow.hook == Hook::Output {
+    let out = if flow.hook == Hook::Output && flow.scope.output.is_none() {
         " out"
     } else {
         ""
@@ -157,22 +176,36 @@ fn iptables(flow: &Flow, flavour: &str, chain: &str) -> String {
     )
 }
 
-/// The file of nftables.service, if it defines the table. A rule for another table would keep the
+/// The file of nftables.service, if it defines the chain. A rule for another chain would keep the
 /// whole file from loading.
-fn file_of(table: &str) -> Option<&'static str> {
-    let defines = |file: &&str| {
-        let is_head = |line: &str| {
-            let words: Vec<_> = line
-                .split('{')
-                .next()
-                .unwrap_or_default()
-                .split_whitespace()
-                .collect();
-            words.join(" ").strip_prefix("table ") == Some(table)
-        };
-        fs::read_to_string(file).is_ok_and(|text| text.lines().any(is_head))
-    };
-    NFT_FILES.into_iter().find(defines)
+fn file_of(table: &str, chain: &str) -> Option<&'static str> {
+    let has = |file: &&str| fs::read_to_string(file).is_ok_and(|it| defines(&it, table, chain));
+    NFT_FILES.into_iter().find(has)
+}
+
+/// Whether a script for nft(8) has the block of a chain within that of a table.
+fn defines(script: &str, table: &str, chain: &str) -> bool {
+    let wanted = [format!("table {table}"), format!("chain {chain}")];
+    let (mut blocks, mut head) = (Vec::new(), String::new());
+    let mut rest = script.chars();
+    while let Some(next) = rest.next() {
+        match next {
+            '{' => blocks.push(head.split_whitespace().collect::<Vec<_>>().join(" ")),
+            '}' => drop(blocks.pop()),
+            '#' => _ = rest.find(|c| *c == '\n'),
+            '"' => _ = rest.find(|c| *c == '"'),
+            ';' | '\n' => {}
+            _ => {
+                head.push(next);
+                continue;
+            }
+        }
+        if blocks == wanted {
+            return true;
+        }
+        head.clear();
+    }
+    false
 }
 
 /// The rule is added to the kernel too, for a reload would flush the rules of the engines.
@@ -180,11 +213,7 @@ fn nft(flow: &Flow, table: &str, chain: &str, file: Option<&str>) -> String {
     let ip = if flow.source.is_ipv4() { "ip" } else { "ip6" };
     let (source, destination) = (format!("{ip} saddr"), format!("{ip} daddr"));
     let keywords = ["iifname", "oifname", &source, &destination];
-    let scope = match table.starts_with("bridge ") {
-        // There the interfaces are the ports, and not every kernel can name their bridge.
-        true => String::new(),
-        false => conditions(&flow.scope, keywords, |name| format!("\"{name}\"")),
-    };
+    let scope = conditions(&flow.scope, keywords, |name| format!("\"{name}\""));
     let service = match flow.service {
         Service::Any => String::new(),
         Service::Ping | Service::Gre => format!(" meta l4proto {}", flow.protocol().0),
@@ -196,7 +225,7 @@ fn nft(flow: &Flow, table: &str, chain: &str, file: Option<&str>) -> String {
     let now = format!("nft {}", word(&rule));
     match file {
         Some(file) => format!("{now} && sed -i {} {file}", word(&format!("$a {rule}"))),
-        None => format!("{now} # and add it to the file that defines the table"),
+        None => format!("{now} # and add it to the file that defines the chain"),
     }
 }
 
@@ -234,7 +263,13 @@ fn firewalld(flow: &Flow, entered: &[String]) -> String {
             )
         }
     };
-    format!("{commands} && firewall-cmd --reload")
+    // A rich rule cannot name an interface.
+    let wider = match (flow.hook, &flow.scope.input, &flow.scope.output) {
+        (Hook::Input, Some(_), _) => " # this opens it on every interface of the zone",
+        (Hook::Output, _, Some(_)) => " # this opens it on every interface",
+        _ => "",
+    };
+    format!("{commands} && firewall-cmd --reload{wider}")
 }
 
 /// A rich rule cannot name an interface, so one for forwarding gets the sample's addresses.
@@ -286,7 +321,8 @@ mod tests {
         assert_eq!(
             firewalld(&flow, &entered),
             "firewall-cmd --permanent --zone=my_lan --add-rich-rule='rule family=ipv4 destination \
-             address=10.0.0.1 service name=dns accept' && firewall-cmd --reload"
+             address=10.0.0.1 service name=dns accept' && firewall-cmd --reload \
+             # this opens it on every interface of the zone"
         );
         let rule = "insert rule inet f in iifname \"br$0\" ip daddr 10.0.0.1 \
                     meta l4proto { tcp, udp } th dport 53 accept";
@@ -294,5 +330,14 @@ mod tests {
             nft(&flow, "inet f", "in", Some("/f")),
             format!("nft '{rule}' && sed -i '$a {rule}' /f")
         );
+    }
+
+    #[test]
+    fn a_file_has_to_define_the_chain_in_the_table() {
+        let script = "table inet filter { # }\n chain input { log prefix \"}\"; tcp dport { 22 } accept; }\n\
+                      # chain old {\n\tchain  output{\n}\n}\ntable ip nat { chain late { }; }";
+        let found = ["input", "output", "old", "late", "in"];
+        let found = found.map(|chain| defines(script, "inet filter", chain));
+        assert_eq!(found, [true, true, false, false, false]);
     }
 }
