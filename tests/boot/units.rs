@@ -128,7 +128,7 @@ fn a_member_starts_first_and_stops_last() {
     let broken = "/run/systemd/system/netpipe-boot.service.d";
     machine.write(
         &format!("{broken}/no.conf"),
-        "[Service]\nExecStartPre=test ! -S /var/lib/netpipe/kv.sock\n",
+        "[Service]\nExecStartPre=sh -c 'test ! -S /var/lib/netpipe/kv.sock || exit 7'\n",
     );
     machine.sh("systemctl daemon-reload; systemctl stop netpipe-boot");
     let failed = machine.run(&format!("{member} http://127.0.0.1:2479"));
