@@ -1,7 +1,5 @@
 //! A host with everything on it (`scene.sh`) is the same after a reboot and after a power cut: alone,
 //! and then as a member of a shared store.
-//!
-//! The rows that always run have each manager and each addressing once.
 
 use crate::machine::Addressing::{self, Dhcp, Late, Static};
 use crate::machine::Machine;
@@ -34,9 +32,8 @@ fn comes_back(manager: Manager, addressing: Addressing) {
 }
 
 macro_rules! rows {
-    ($($(#[$mark:meta])* $name:ident: $manager:expr, $addressing:expr;)*) => {$(
+    ($($name:ident: $manager:expr, $addressing:expr;)*) => {$(
         #[test]
-        $(#[$mark])*
         fn $name() {
             comes_back($manager, $addressing);
         }
@@ -47,10 +44,10 @@ rows! {
     networkd_late: Networkd, Late;
     network_manager_dhcp: NetworkManager, Dhcp;
     ifupdown_static: Ifupdown, Static;
-    #[ignore = "a further row"] networkd_static: Networkd, Static;
-    #[ignore = "a further row"] networkd_dhcp: Networkd, Dhcp;
-    #[ignore = "a further row"] network_manager_static: NetworkManager, Static;
-    #[ignore = "a further row"] network_manager_late: NetworkManager, Late;
-    #[ignore = "a further row"] ifupdown_dhcp: Ifupdown, Dhcp;
-    #[ignore = "a further row"] ifupdown_late: Ifupdown, Late;
+    networkd_static: Networkd, Static;
+    networkd_dhcp: Networkd, Dhcp;
+    network_manager_static: NetworkManager, Static;
+    network_manager_late: NetworkManager, Late;
+    ifupdown_dhcp: Ifupdown, Dhcp;
+    ifupdown_late: Ifupdown, Late;
 }
