@@ -1,6 +1,7 @@
 //! The HTTP server on which the agent answers Docker's calls to its plugin.
 
 use std::fs;
+use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
@@ -85,6 +86,24 @@ pub(crate) fn start(settings: &Settings, path: Option<&Path>) -> Result<Served> 
         path: path.map(Into::into),
         end: Some((end, ended)),
     })
+}
+
+/// Tells the calls that wait in systemd's socket why the agent does not start. Unanswered, each would
+/// hold Docker's own start for 15 seconds.
+pub(crate) fn refuse(error: &Error) {
+    let listener = inherited::listener().filter(|it| it.set_nonblocking(true).is_ok());
+    let body = refused(&error.to_string()).to_string();
+    let head = "HTTP/1.1 500 Internal Server Error\r\nConnection: close\r\nContent-Length";
+    for mut call in listener
+        .iter()
+        .flat_map(|it| it.incoming().map_while(|it| it.ok()))
+    {
+        let _ = call.set_read_timeout(Some(PAUSE));
+        // Go's client takes an answer before its request for a broken connection.
+        let _ = call.read(&mut [0; 4096]);
+        let _ = write!(call, "{head}: {}\r\n\r\n{body}", body.len());
+        let _ = io::copy(&mut call.take(LONGEST as u64), &mut io::sink());
+    }
 }
 
 fn listen(path: &Path) -> Result<UnixListener> {

@@ -108,13 +108,7 @@ impl Agent {
                 if out.is_json() {
                     telemetry::collected("warn", Output::log_line);
                 }
-                let mut settings = global.settings()?;
-                #[cfg(feature = "cluster")]
-                if let Some(socket) = &self.kv_proxy {
-                    crate::agent::proxy::start(settings.remote.clone(), socket, out.is_json())?;
-                }
-                settings.start_cache()?;
-                self.metrics.start(&settings)?;
+                let settings = self.prepare(global, out).inspect_err(plugin::refuse)?;
                 let served = plugin::start(&settings, self.docker_plugin.as_deref())?;
                 let interrupt = Interrupt::install()?;
                 serve(global, settings, &interrupt, out, !self.no_dns)?;
@@ -126,6 +120,19 @@ impl Agent {
                 }
             }
         }
+    }
+
+    /// Starts what comes before Docker is served.
+    #[cfg_attr(not(feature = "cluster"), allow(unused_variables))]
+    fn prepare(&self, global: &Global, out: &Output) -> Result<Settings> {
+        let mut settings = global.settings()?;
+        #[cfg(feature = "cluster")]
+        if let Some(socket) = &self.kv_proxy {
+            crate::agent::proxy::start(settings.remote.clone(), socket, out.is_json())?;
+        }
+        settings.start_cache()?;
+        self.metrics.start(&settings)?;
+        Ok(settings)
     }
 }
 

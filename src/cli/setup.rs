@@ -104,7 +104,8 @@ impl Setup {
             };
             out.line(&format!(
                 "next: without systemd, keep {member}`netpipe agent --docker-plugin \
-                 /run/docker/plugins/netpipe.sock` running, from before the engines start"
+                 {}` running, from before the engines start",
+                systemd::PLUGIN
             ));
         }
         if !self.dry_run {

@@ -274,6 +274,20 @@ impl Engine {
         self.client().ok()?.list(&[(key, &values)], SOON, interrupt)
     }
 
+    /// The names of the networks that have their links or addresses from a plugin.
+    pub fn networks_of(&mut self, plugin: &str, interrupt: &Interrupt) -> Option<Vec<String>> {
+        let all = self.client().ok()?.answer(interrupt, async |api| {
+            api.get(async |client| client.list_networks(None).await)
+                .await
+        });
+        let mut all: Vec<bollard::models::Network> = all.ok()?;
+        all.retain(|one| {
+            let ipam = one.ipam.as_ref().and_then(|ipam| ipam.driver.as_deref());
+            [one.driver.as_deref(), ipam].contains(&Some(plugin))
+        });
+        Some(all.into_iter().filter_map(|one| one.name).collect())
+    }
+
     /// The names of all containers; none if the engine does not say.
     pub fn names(&mut self, interrupt: &Interrupt) -> Vec<String> {
         let all = self.client().map(|client| client.all(interrupt));

@@ -63,6 +63,13 @@ fn ignored_and_then_followed(manager: Manager, addressing: Addressing, name: &st
         .run("netpipe bridge port del br0 eth0")
         .status(3)
         .stderr_has("the host would be off the LAN");
+    if manager == Manager::NetworkManager {
+        // It deletes the bridge, and the agent makes it again.
+        machine.sh("nmcli networking off");
+        machine.until("ip link show master br0 | grep eth0");
+        machine.sh("nmcli networking on");
+        is_on_the_lan(&machine);
+    }
 }
 
 #[test]

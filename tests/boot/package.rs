@@ -158,7 +158,7 @@ fn it_is_upgraded_removed_and_purged_beside_running_containers() {
     // Docker logs each of its waits for a plugin.
     machine
         .run("journalctl -q -b -u docker")
-        .stdout_has("the package netpipe is removed")
+        .stdout_has("netpipe is not set up")
         .stdout_lacks("retrying in");
     machine.no_unit_has_failed();
 }

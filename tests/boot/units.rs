@@ -96,10 +96,35 @@ fn setup_leaves_the_units_running_and_doctor_asks_systemd() {
     machine.sh("netpipe setup");
     all_run(&machine, UNITS);
 
+    machine.sh("systemctl restart netpipe-agent.socket; rm /run/docker/plugins/netpipe.sock");
+    assert_eq!(
+        doctor(&machine, "netpipe-agent.socket"),
+        "warn: enabled, active, but its file was deleted"
+    );
+    machine.sh("netpipe setup; test -S /run/docker/plugins/netpipe.sock");
+
     // A new program starts the agent again.
     let pid = machine.sh(AGENT_PID);
     machine.sh("cd /usr/local/bin; cp netpipe new; mv new netpipe; netpipe setup");
     assert_ne!(machine.sh(AGENT_PID), pid);
+
+    // Docker does not wait for an agent that cannot start, and hears its reason.
+    machine.sh("echo mistake >>/etc/netpipe/netpipe.toml");
+    machine.reboot();
+    machine.sh("! journalctl -b -u docker | grep 'retrying in'");
+    machine
+        .run("docker start web")
+        .status(1)
+        .stderr_has("netpipe.toml`, line ");
+    machine.sh("cp /root/netpipe.toml /etc/netpipe; docker start web; netpipe setup");
+    all_run(&machine, UNITS);
+
+    // Nor for one that is gone.
+    let undone = machine.run("netpipe setup --undo").status(0);
+    undone.stderr_has("cannot start any more: dn\n");
+    machine.sh(
+        "test -e /etc/docker/plugins/netpipe.json; netpipe setup; test ! -e /etc/docker/plugins",
+    );
 
     machine.sh("docker rm -f web; docker network rm dn; netpipe setup --undo");
     machine
@@ -157,7 +182,17 @@ fn a_member_starts_first_and_stops_last() {
         "docker netpipe-agent netpipe-boot netpipe-member"
     );
     machine.sh("! journalctl -b -1 -u docker | grep 'Force shutdown'");
-    machine.until("docker exec web ip -o -4 address | grep 10.2.0.");
+    machine.until("netpipe list | grep 10.2.0.");
+
+    machine.sh("systemctl stop netpipe-member");
+    machine
+        .run("netpipe kv take-back")
+        .status(0)
+        .stderr_has("netpipe setup --kv embedded");
+    machine.sh(
+        "sed -i '/^.member/,$d' /etc/netpipe/netpipe.toml; netpipe setup --kv embedded
+        netpipe list | grep 10.2.0.; ! systemctl is-enabled netpipe-member",
+    );
 }
 
 #[test]

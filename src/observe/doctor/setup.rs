@@ -113,6 +113,7 @@ fn judged(unit: &Unit) -> Check {
             format!("mend what `journalctl -e -u {name}` says, and run `{SETUP}`"),
         ),
         _ if !unit.is_active() || !unit.is_enabled() => ("", SETUP.into()),
+        _ if unit.is_outdated && name == SOCKET => (", but its file was deleted", SETUP.into()),
         _ if unit.is_outdated => (", with a program that was replaced", SETUP.into()),
         _ if unit.needs_reload => (", and its file has changed", SETUP.into()),
         _ => return Check::new(name, Status::Ok, state),

@@ -44,7 +44,9 @@ pub fn of_host(file: &SettingsFile, places: &Places, program: &Path) -> Vec<Expo
         file.path.clone(),
     ];
     let directories = files.iter().map(AsRef::as_ref).chain([program]);
-    let run = directories.filter_map(Path::parent).chain([program]);
+    let run = directories
+        .filter_map(Path::parent)
+        .chain([program, &file.path]);
     let run = run
         .filter(|path| others_may(path, 0o2))
         .map(|path| Exposed {

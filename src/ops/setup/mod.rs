@@ -8,6 +8,7 @@ mod places;
 mod plan;
 pub mod runtime;
 mod settings;
+mod stand_in;
 pub mod systemd;
 pub mod units;
 

@@ -7,7 +7,9 @@ use std::process::Command;
 use super::files::{missing_above, read, remove, replace};
 use super::systemd::{self, Unit};
 use super::units::{self, AGENT, BOOT, MEMBER, UNITS};
-use super::{Change, Places, Runtime, Step, daemon, devices, exposure, runtime, settings};
+use super::{
+    Change, Places, Runtime, Step, daemon, devices, exposure, runtime, settings, stand_in,
+};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::context::HostOptions;
@@ -61,9 +63,10 @@ impl Plan {
         let networks = networks(&ctx, &places, is_known)?;
         if !options.remote.is_same(&file.options.remote) && leaves_records(&ctx, &file.options) {
             ctx.warn(
-                "the new store lacks this host's attachments, and `netpipe gc` would remove their \
-                 links: attach the containers again, or go back and move the records first"
-                    .into(),
+                "the new store lacks this host's attachments and networks: their addresses may be given \
+                 out again, and `netpipe gc` would remove their links. Go back with the former --kv \
+                 (`embedded` for the host's own store), detach the containers, and then change the store"
+.into(),
             );
         }
         // Below another root, the state directory leads to the settings.
@@ -82,6 +85,7 @@ impl Plan {
             Step::write(places.hook(), devices::podman(&program, &words)?)?,
         ];
         steps.extend(units::steps(&places, &program, &words)?);
+        steps.extend(stand_in::removing(&places));
         let daemon = places.daemon();
         if adds_runtime
             || read(&daemon).is_ok_and(|it| it.as_deref().is_some_and(daemon::has_runtime))
@@ -115,8 +119,8 @@ impl Plan {
         // A mistake in the settings must not keep a package from being removed.
         let file = SettingsFile::below(&places.root);
         let known = file.as_ref().map(|file| given.over(&file.options));
-        let state_dir = known.as_ref().unwrap_or(given).directory();
-        let ctx = Context::new(state_dir, None, None, interrupt)?;
+        let options = known.as_ref().unwrap_or(given);
+        let ctx = Context::new(options.directory(), None, options.engine.clone(), interrupt)?;
         let path = places.root.join(settings_file::PATH);
         let is_blank = |text: Option<String>| text.is_none_or(|text| settings::is_blank(&text));
         let mut steps = vec![
@@ -128,6 +132,7 @@ impl Plan {
             Step::remove(places.hook()),
         ];
         steps.extend(units::undoing(&places)?);
+        steps.extend(stand_in::writing(&ctx, &places)?);
         let daemon = places.daemon();
         if let Some(text) = read(&daemon)? {
             let without = daemon::without_runtime(&text).map_err(|it| in_file(it, &daemon))?;
@@ -167,6 +172,13 @@ impl Plan {
             }
         };
         let Err(error) = done else {
+            if starts && !self.has_member && !was_taken(&self.ctx.state_dir) {
+                // It would take the store over again at the next boot, with default options.
+                systemd::retire(MEMBER).unwrap_or_else(|why| self.ctx.warn(why.to_string()));
+            }
+            if changing().any(|step| step.path.ends_with("plugins/netpipe.json")) {
+                let _ = fs::remove_dir(self.places.root.join("etc/docker/plugins"));
+            }
             if self.is_undo {
                 // It stays if it has keys or settings.
                 let _ = fs::remove_dir(self.places.root.join("etc/netpipe"));

@@ -7,6 +7,9 @@ use std::process::{Command, Stdio};
 use super::units::{AGENT, SOCKET};
 use crate::error::{Context as _, Error, Result};
 
+/// The path at which Docker looks for the plugin.
+pub const PLUGIN: &str = "/run/docker/plugins/netpipe.sock";
+
 /// Whether systemd is this host's init (sd_booted(3)).
 pub fn runs() -> bool {
     Path::new("/run/systemd/system").exists()
@@ -21,7 +24,7 @@ pub struct Unit {
     pub file: String,
     /// Whether its file has changed since systemd read it.
     pub needs_reload: bool,
-    /// Whether its process runs a program that has been replaced since.
+    /// Whether its program has been replaced, or its socket's file deleted, since it started.
     pub is_outdated: bool,
 }
 
@@ -35,13 +38,15 @@ impl Unit {
             found.map(|(_, value)| value.to_owned()).unwrap_or_default()
         };
         let program = fs::read_link(format!("/proc/{}/exe", value("MainPID")));
+        let is_replaced = program.is_ok_and(|it| it.to_string_lossy().ends_with(" (deleted)"));
+        let is_listening = name == SOCKET && value("ActiveState") == "active";
         Ok(Self {
             name,
             load: value("LoadState"),
             active: value("ActiveState"),
             file: value("UnitFileState"),
             needs_reload: value("NeedDaemonReload") == "yes",
-            is_outdated: program.is_ok_and(|it| it.to_string_lossy().ends_with(" (deleted)")),
+            is_outdated: is_replaced || is_listening && !Path::new(PLUGIN).exists(),
         })
     }
 
@@ -95,7 +100,7 @@ pub(super) fn start(units: &[Unit], changed: impl Fn(&str) -> bool) -> Result<()
             systemctl(&["stop"], &names(units, |it| it.name == AGENT))?;
         }
         // Docker's calls wait in the socket while the agent restarts.
-        let again = unit.name != SOCKET && (changed(unit.name) || unit.is_outdated);
+        let again = unit.is_outdated || unit.name != SOCKET && changed(unit.name);
         let started = systemctl(&[if again { "restart" } else { "start" }], &[unit.name]);
         started.map_err(|_| not_started(unit.name))?;
     }
@@ -113,6 +118,13 @@ pub(super) fn stop(units: &[Unit]) -> Result<()> {
     systemctl(&["disable"], &names(units, Unit::is_enabled))?;
     let _ = systemctl(&["reset-failed"], &names(units, |it| it.active == "failed"));
     Ok(())
+}
+
+/// Disables a unit that is enabled and has been stopped.
+pub(super) fn retire(name: &'static str) -> Result<()> {
+    let unit = [Unit::ask(name)?];
+    let is_stopped = |it: &Unit| it.is_enabled() && it.active == "inactive";
+    systemctl(&["disable"], &names(&unit, is_stopped)).map(drop)
 }
 
 pub(super) fn reload() -> Result<()> {

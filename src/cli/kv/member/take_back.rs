@@ -34,14 +34,12 @@ impl TakeBack {
             .build()
             .or_failed(|| "cannot start the runtime".into())?
             .block_on(local::give_back(state_dir, &data_dir))?;
-        out.message(
-            "taken_back",
-            &format!("the store of this host is in {} again", state_dir.display()),
-        );
+        let done = format!("the store of this host is in {} again", state_dir.display());
+        out.message("taken_back", &done);
         if file.member.is_some() || file.options.remote.remote()?.is_some() {
             out.warn(&format!(
-                "`{}` still names the cluster: delete `[member]` and the keys `kv…` there, and set \
-                 kv = \"embedded\"",
+                "`{}` still names the cluster: delete `[member]` there, and run `netpipe setup --kv \
+                 embedded`, which also disables the member's service",
                 file.path.display()
             ));
         }

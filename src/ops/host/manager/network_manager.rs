@@ -118,8 +118,18 @@ impl Profile {
         // NetworkManager has a profile with the bridge's own name already, of what it sees.
         let [name, port] = [bridge, nic].map(|link| words([format!("netpipe-{link}")]));
         let mac = wanted.mac;
+        // Otherwise a bridge that the agent restores counts as somebody else's, and gets no address.
+        let lines = [
+            &format!("[device-netpipe-{bridge}]"),
+            &format!("match-device=interface-name:{bridge},interface-name:{nic}"),
+            "keep-configuration=no",
+        ];
+        let file = format!("/etc/NetworkManager/conf.d/netpipe-{bridge}.conf");
+        let takes_over = writing(&file, lines);
         let (bridge, nic, own) = (words([bridge]), words([nic]), words(own));
         vec![
+            takes_over,
+            "nmcli general reload conf".into(),
             format!(
                 "nmcli connection add type bridge con-name {name} ifname {bridge} stp no \
                  bridge.mac-address {mac} connection.autoconnect-slaves yes {own}"
