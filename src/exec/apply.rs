@@ -3,6 +3,7 @@
 use std::os::fd::OwnedFd;
 use std::time::Instant;
 
+use super::dhcp::Unanswered;
 use super::{fault, pretend};
 use crate::error::{Context, Error, Result};
 use crate::plan::nic_step::NicStep;
@@ -30,6 +31,7 @@ pub struct Executor<'a> {
     pub(super) indices: Vec<(Side, IfName, u32)>,
     pub(super) switch: Option<Client>,
     pub(super) given: Vec<Given>,
+    pub(super) unanswered: Vec<Unanswered>,
     /// Until when servers may take to answer, once one was asked.
     pub(super) patient_until: Option<Instant>,
 }
@@ -50,6 +52,7 @@ impl<'a> Executor<'a> {
             indices: Vec::new(),
             switch: None,
             given: Vec::new(),
+            unanswered: Vec::new(),
             patient_until: None,
         }
     }

@@ -6,23 +6,35 @@ use std::time::{Duration, Instant};
 
 use super::Executor;
 use super::announce::LONGEST_LEARNING;
+use super::recorded_lease::as_given;
 use super::refusal::absent_is_done;
-use crate::error::{Context, Error, Result};
+use crate::error::{Context, Error, Kind, Result};
 use crate::plan::Side;
 use crate::plan::dhcp_step::{Client, DhcpStep, Following, Question, from_hex};
 use crate::registry::lease::{Lease, LeaseKind, now};
 use crate::spec::{IfName, Mac};
 use crate::sys::dhcp::{self, Asking, Given, Given4, Held4};
 use crate::sys::dhcp_keep;
-use crate::sys::dhcp6::{self, Asking6, Given6, Held6};
+use crate::sys::dhcp6::{self, Asking6, Held6};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::router::{self, Made};
 use crate::sys::{addr, neighbour, route, sysctl};
 
+/// The least that is left of a lease that is kept: it must outlast the question and the probe.
+const LEAST_LEFT: Duration = dhcp::BRIEF.saturating_add(Duration::from_secs(3));
+
+/// The result of a question that may stay without an answer.
+#[derive(Debug)]
+pub enum Unanswered {
+    /// The recorded lease is among what was given.
+    Kept(Box<Lease>),
+    Without(Error),
+}
+
 impl Executor<'_> {
     pub(super) fn dhcp(&mut self, step: &DhcpStep) -> Result<bool> {
         match step {
-            DhcpStep::Ask(question) => self.ask(question).map(|()| true),
+            DhcpStep::Ask(question) => self.ask(question),
             DhcpStep::Forget(question) => self.forget(question),
             DhcpStep::Release(held) => {
                 let (client, lease) = &**held;
@@ -53,6 +65,10 @@ impl Executor<'_> {
         self.given.clone()
     }
 
+    pub fn take_unanswered(&mut self) -> Vec<Unanswered> {
+        std::mem::take(&mut self.unanswered)
+    }
+
     /// Takes something for given that a server gave by itself.
     pub fn take(&mut self, given: Given) {
         self.given.push(given);
@@ -67,16 +83,41 @@ impl Executor<'_> {
             .or_failed(|| format!("cannot look up the link `{dev}`"))
     }
 
-    fn ask(&mut self, question: &Question) -> Result<()> {
+    /// Returns whether a server gave something, which a rollback gives back.
+    fn ask(&mut self, question: &Question) -> Result<bool> {
         let end = self.await_port(question)?;
         self.patient_until = Some(end);
+        let lasts = |lease: &&Lease| u64::from(lease.left(now())) > LEAST_LEFT.as_secs();
+        let kept = question
+            .before
+            .iter()
+            .filter(|_| question.keeps)
+            .find(lasts);
+        let kept = kept.and_then(|lease| Some((lease.clone(), as_given(lease)?)));
         let given = match question.kind {
-            LeaseKind::Dhcp => self.ask_dhcp(question, end).map(Given::V4),
-            LeaseKind::Dhcp6 => self.ask_dhcp6(question, end).map(Given::V6),
-            LeaseKind::Slaac => self.ask_routers(question, end).map(Given::Routers),
+            LeaseKind::Dhcp => self.ask_dhcp(question, end, kept.is_some()),
+            LeaseKind::Dhcp6 => self.ask_dhcp6(question, end, kept.is_some()),
+            LeaseKind::Slaac => self
+                .ask_routers(question, end)
+                .map(Given::Routers)
+                .map(Some),
         };
-        self.given.push(given?);
-        Ok(())
+        match (given, kept) {
+            (Ok(None), Some((lease, given))) => {
+                self.given.push(given);
+                self.unanswered.push(Unanswered::Kept(Box::new(lease)));
+            }
+            (Err(error), _)
+                if question.optional && !matches!(error.kind(), Kind::Interrupted(_)) =>
+            {
+                self.unanswered.push(Unanswered::Without(error));
+            }
+            (given, _) => {
+                self.given.extend(given?);
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Waits until questions get through. Gives the time until which answers are waited for.
@@ -104,7 +145,12 @@ impl Executor<'_> {
         Ok(from + patience)
     }
 
-    fn ask_dhcp(&mut self, question: &Question, end: Instant) -> Result<Given4> {
+    fn ask_dhcp(
+        &mut self,
+        question: &Question,
+        end: Instant,
+        is_brief: bool,
+    ) -> Result<Option<Given>> {
         let (client, interrupt) = (&question.client, self.interrupt);
         let known = question.before.as_ref().and_then(held4);
         let mut before = known.map(|held| held.address);
@@ -115,13 +161,16 @@ impl Executor<'_> {
             // section 4.3.2).
             let renew = |asking: &Asking| dhcp_keep::renew(asking, &held, interrupt);
             if let Some(given) = self.by_client(client, renew)? {
-                return Ok(given);
+                return Ok(Some(Given::V4(given)));
             }
             before = None;
         }
-        self.by_client(client, |asking| {
-            dhcp::ask(asking, before, left_until(end), interrupt)
-        })
+        // A renewal that failed may have been refused, and a refused lease is not kept.
+        let is_brief = is_brief && before.is_some();
+        let given = self.by_client(client, |asking| {
+            dhcp::ask(asking, before, (left_until(end), is_brief), interrupt)
+        })?;
+        Ok(given.map(Given::V4))
     }
 
     /// Does something where the client sends.
@@ -189,12 +238,17 @@ impl Executor<'_> {
             .patient_until
             .get_or_insert_with(|| Instant::now() + patience);
         self.interrupt.pause(pause.min(left_until(end)))?;
-        let given = self.ask_dhcp(question, end)?;
-        self.given.push(Given::V4(given));
+        let given = self.ask_dhcp(question, end, false)?;
+        self.given.extend(given);
         Ok(())
     }
 
-    fn ask_dhcp6(&mut self, question: &Question, end: Instant) -> Result<Given6> {
+    fn ask_dhcp6(
+        &mut self,
+        question: &Question,
+        end: Instant,
+        is_brief: bool,
+    ) -> Result<Option<Given>> {
         let (client, interrupt) = (&question.client, self.interrupt);
         let link = self.link_of(Side::Target, &client.dev)?;
         self.netns()?.run(|| {
@@ -203,7 +257,7 @@ impl Executor<'_> {
             router::solicit(link, source);
             let asking = asking6(client, link, source);
             let left = left_until(end).max(Duration::from_secs(1));
-            dhcp6::ask(&asking, left, interrupt)
+            Ok(dhcp6::ask(&asking, (left, is_brief), interrupt)?.map(Given::V6))
         })?
     }
 

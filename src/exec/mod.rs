@@ -11,6 +11,7 @@ mod ovs;
 mod phys;
 mod policy;
 pub mod pretend;
+mod recorded_lease;
 mod refusal;
 pub mod resolver;
 pub mod shape;

@@ -32,6 +32,10 @@ pub struct Question {
     pub kind: LeaseKind,
     pub client: Client,
     pub before: Option<Lease>,
+    /// Whether the lease of `before` is used for the rest of its time if no server answers.
+    pub keeps: bool,
+    /// Whether the link is made without the address if there is none.
+    pub optional: bool,
     /// How many seconds an answer is waited for.
     pub seconds: u32,
     /// Whether that is the user's own limit: then the wait for the port is part of it.

@@ -82,6 +82,8 @@ pub fn question(record: &AttachmentRecord, kind: LeaseKind, before: Option<Lease
         kind,
         client: client(record),
         before,
+        keeps: false,
+        optional: false,
         seconds: timeout.unwrap_or_default().0,
         limited: timeout.is_some(),
         port: port.filter(|_| record.kind == LinkKind::Bridge),

@@ -26,6 +26,10 @@ use crate::spec::{DhcpClientId, IfName, Mac};
 /// asked for.
 const CONFIRM: Duration = Duration::from_secs(4);
 
+/// How long a client with a valid lease waits for any sign of a server. After a third of it, it asks
+/// for any address: a server that has lost its leases may answer only that, after a ping of 3 s.
+pub const BRIEF: Duration = Duration::from_secs(6);
+
 const SELECT: Duration = Duration::from_secs(5);
 
 /// How long a client that was refused, or that could not send, waits before it asks again:
@@ -162,18 +166,19 @@ pub(super) async fn stopped(interrupt: &Interrupt) -> Error {
     }
 }
 
+/// Asks for a lease. Gives none only if `is_brief`, when no server has sent anything in [`BRIEF`].
 pub fn ask(
     asking: &Asking,
     before: Option<Ipv4Addr>,
-    patience: Duration,
+    (patience, is_brief): (Duration, bool),
     interrupt: &Interrupt,
-) -> Result<Given4> {
+) -> Result<Option<Given4>> {
     interrupt.check()?;
     runtime()?.block_on(async {
         tokio::select! {
             biased;
             error = stopped(interrupt) => Err(error),
-            given = asked(asking, before, patience, 0) => given,
+            given = asked(asking, before, (patience, is_brief), 0) => given,
         }
     })
 }
@@ -183,19 +188,25 @@ pub fn ask(
 pub(super) async fn asked(
     asking: &Asking,
     before: Option<Ipv4Addr>,
-    patience: Duration,
+    (patience, is_brief): (Duration, bool),
     mut refusals: u32,
-) -> Result<Given4> {
+) -> Result<Option<Given4>> {
     let end = Instant::now() + patience;
+    let brief_end = end.min(Instant::now() + BRIEF);
     let tap = Tap::open(asking.link);
     let mut tap = tap.or_failed(|| format!("cannot watch `{}`", asking.dev))?;
     let known = before.map(known);
-    let mut phase = known.is_some().then(|| Instant::now() + CONFIRM);
+    let confirm = if is_brief { BRIEF / 3 } else { CONFIRM };
+    let mut phase = known.is_some().then(|| Instant::now() + confirm);
     let mut client = DhcpV4Client::init(config(asking)?, known).await;
     loop {
         let mut running = client.map_err(failed)?;
         let state = tokio::select! {
             biased;
+            () = sleep_until(brief_end), if is_brief && tap.flaw.is_none() => match tap.flaw {
+                None => return Ok(None),
+                Some(_) => None,
+            },
             () = sleep_until(end) => return Err(silence(asking, &tap, patience)),
             _ = tap.refusal() => {
                 refusals += 1;
@@ -207,7 +218,7 @@ pub(super) async fn asked(
         let selects = matches!(state, Some(DhcpV4State::Selecting));
         phase = selects.then(|| Instant::now() + SELECT);
         match state {
-            Some(DhcpV4State::Done(lease)) => return Ok(Given4::from(&*lease)),
+            Some(DhcpV4State::Done(lease)) => return Ok(Some(Given4::from(&*lease))),
             Some(_) => client = Ok(running),
             // Refused, or forgotten: any address will do.
             None => {

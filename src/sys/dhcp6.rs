@@ -8,7 +8,7 @@ use mozim::{
 };
 use tokio::time::{Instant, sleep_until};
 
-use super::dhcp::{PAUSE, failed, runtime, stopped};
+use super::dhcp::{BRIEF, PAUSE, failed, runtime, stopped};
 use super::dhcp_keep::Event;
 use super::signal::Interrupt;
 use crate::error::{Error, Result};
@@ -96,19 +96,25 @@ fn lease(asking: &Asking6<'_>, held: &Held6) -> DhcpV6Lease {
     lease
 }
 
-pub fn ask(asking: &Asking6<'_>, patience: Duration, interrupt: &Interrupt) -> Result<Given6> {
+/// Asks for a lease. Gives none only if `is_brief`, when no server has given one in [`BRIEF`].
+pub fn ask(
+    asking: &Asking6<'_>,
+    (patience, is_brief): (Duration, bool),
+    interrupt: &Interrupt,
+) -> Result<Option<Given6>> {
     interrupt.check()?;
     runtime()?.block_on(async {
         tokio::select! {
             biased;
             error = stopped(interrupt) => Err(error),
+            () = tokio::time::sleep(patience.min(BRIEF)), if is_brief => Ok(None),
             () = tokio::time::sleep(patience) => Err(Error::failed(format!(
                 "no DHCPv6 server gave `{}` an address in {} s",
                 asking.dev,
                 patience.as_secs()
             ))
             .hint("see that one serves that link, or give --dhcp-timeout to wait longer")),
-            given = asked(asking) => given,
+            given = asked(asking) => given.map(Some),
         }
     })
 }

@@ -132,7 +132,7 @@ struct Keep4 {
 
 enum State {
     Held(Renewal),
-    Asked(Pin<Box<dyn Future<Output = Result<Given4>> + Send>>),
+    Asked(Pin<Box<dyn Future<Output = Result<Option<Given4>>> + Send>>),
     /// Until another is asked for.
     Lost(Instant),
 }
@@ -168,13 +168,13 @@ impl Keep4 {
                     return self.take(given);
                 }
                 State::Asked(answer) => match answer.await {
-                    Ok(given) => return self.take(given),
-                    Err(_) => self.state = State::Lost(Instant::now() + PAUSE),
+                    Ok(Some(given)) => return self.take(given),
+                    Ok(None) | Err(_) => self.state = State::Lost(Instant::now() + PAUSE),
                 },
                 State::Lost(until) => {
                     sleep_until(*until).await;
                     let asking = self.asking.clone();
-                    let answer = async move { asked(&asking, None, FOREVER, 1).await };
+                    let answer = async move { asked(&asking, None, (FOREVER, false), 1).await };
                     self.state = State::Asked(Box::pin(answer));
                 }
             }
@@ -215,6 +215,9 @@ struct Renewal {
     times: (Duration, Duration, Duration),
     /// The question that is open: its number, and when it is asked again.
     open: Option<(u32, Duration)>,
+    /// The pause after the next request for a lease that was overdue from the start. It doubles up to
+    /// [`AGAIN`], since a server that has lost its leases should hear of this one soon after its return.
+    overdue: Option<Duration>,
     /// Open until there is an answer, or the kernel would tell the server that nobody listens.
     socket: Option<UdpSocket>,
 }
@@ -228,6 +231,7 @@ impl Renewal {
             held: *held,
             times: (after(renew), after(rebind), after(over)),
             open: None,
+            overdue: (rebind == 0).then_some(PAUSE),
             socket: None,
         })
     }
@@ -255,7 +259,8 @@ impl Renewal {
                     // A link that is down may be up again.
                     Ok(()) | Err(_) => {}
                 }
-                let again = now + ((end - now) / 2).max(AGAIN);
+                let again = now + self.overdue.unwrap_or(((end - now) / 2).max(AGAIN));
+                self.overdue = self.overdue.map(|pause| AGAIN.min(pause * 2));
                 self.open = Some((xid, again.min(end)));
             }
             let (xid, until) = self.open.unzip();

@@ -18,6 +18,7 @@ use crate::ops::attachment::dhcp::holding::{Holder, Holding, needs_engine, witho
 use crate::ops::context::agent::{Event, What};
 use crate::ops::targets::target_state::{self, TargetState};
 use crate::reconcile::Id;
+use crate::registry::lease::Lease;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Place;
 use crate::sys::{link, procfile};
@@ -40,9 +41,12 @@ struct Thread {
 impl Thread {
     fn works_for(&self, record: &AttachmentRecord) -> bool {
         let (was, is) = (&self.record, record);
+        // A repair that found no server leaves its lease due at once.
+        let is_newly_due = |lease: &Lease| lease.rebind == 0 && !was.leasing.leases.contains(lease);
         matches!(self.alive.try_recv(), Err(mpsc::TryRecvError::Empty))
             && (was.netns_cookie, was.mac) == (is.netns_cookie, is.mac)
             && (&was.leasing.asks, &was.leasing.told) == (&is.leasing.asks, &is.leasing.told)
+            && !is.leasing.leases.iter().any(is_newly_due)
     }
 }
 

@@ -64,7 +64,7 @@ pub fn connect(ctx: &Context, request: &Attachment) -> Result<Outcome> {
     match before {
         Some(before) => again(ctx, request, &before),
         None => match disconnected(ctx, &owner)? {
-            Some(before) => with_addresses_of(ctx, request, &before),
+            Some(before) => with_addresses_of(ctx, request, &before, false),
             None => attach::attach(ctx, request, None),
         },
     }
@@ -165,13 +165,15 @@ pub(crate) fn marked(before: &AttachmentRecord, after: &AttachmentRecord) -> Ste
 /// Reconnects a container that has a record from an earlier run, with the same addresses.
 fn again(ctx: &Context, request: &Attachment, before: &AttachmentRecord) -> Result<Outcome> {
     remove(ctx, before)?;
-    with_addresses_of(ctx, request, before)
+    with_addresses_of(ctx, request, before, true)
 }
 
+/// `has_leases` is false after a disconnect, which has returned them.
 fn with_addresses_of(
     ctx: &Context,
     request: &Attachment,
     before: &AttachmentRecord,
+    has_leases: bool,
 ) -> Result<Outcome> {
     let mut request = request.clone();
     let network = |own: &EngineNetwork| own.name.clone();
@@ -183,11 +185,12 @@ fn with_addresses_of(
     if keeps {
         request.addresses = before.addresses.iter().copied().map(fixed).collect();
     }
-    match attach::attach(ctx, &request, None) {
+    let earlier = Some(before).filter(|_| has_leases && is_same && before.vlan == request.vlan);
+    match attach::after(ctx, &request, earlier) {
         // Another container that starts concurrently has taken the address.
         Err(error) if keeps && error.kind() == Kind::Conflict => {
             request.addresses = any;
-            attach::attach(ctx, &request, None)
+            attach::after(ctx, &request, earlier)
         }
         outcome => outcome,
     }

@@ -28,6 +28,8 @@ pub struct Site<'a> {
     pub lost: u32,
     /// The address spaces in which `auto` found no free address.
     pub full: Vec<NetworkName>,
+    /// The removed record of an earlier run, whose leases a new attachment may fall back on.
+    pub earlier: Option<Box<AttachmentRecord>>,
 }
 
 impl<'a> Site<'a> {
@@ -53,6 +55,7 @@ impl<'a> Site<'a> {
             veths: Vec::new(),
             lost: 0,
             full: Vec::new(),
+            earlier: None,
         })
     }
 

@@ -7,7 +7,7 @@ use nix::sys::signal::Signal;
 
 use super::agent::Agent;
 use super::{PATIENCE, make, until_sh};
-use crate::dhcp::server::{Lan, Script, gives, good};
+use crate::dhcp::server::{Lan, NAK, Script, gives, good, option};
 use crate::support::{Etcd, Host};
 
 /// How long netpipe waits for a shared store before it works from its copy.
@@ -29,9 +29,10 @@ fn others_are_repaired_while_a_dhcp_server_is_waited_for() {
     );
     let agent = Agent::settled(&host);
     let (note, asked) = mpsc::channel();
-    server.now(move |_| {
+    // Silence would end the wait early, with the recorded lease.
+    server.now(move |asked| {
         let _ = note.send(());
-        Vec::new()
+        vec![asked.reply(NAK, [0; 4].into(), &option(54, &[10, 9, 0, 1]))]
     });
     host.sh("ip -n blue link del eth1");
     asked.recv_timeout(PATIENCE).unwrap();

@@ -1,6 +1,7 @@
 //! Addresses that servers and routers give: real servers, and one that says anything.
 
 mod acquire;
+mod away;
 mod hold;
 mod hostile;
 mod ipv6;

@@ -4,7 +4,7 @@ use std::os::unix::fs::symlink;
 
 use serde_json::{Value, json};
 
-use crate::dhcp::server::Talker;
+use crate::dhcp::server::{Lan, Talker};
 use crate::support::{Call, Container, Host, Run};
 
 const REFERENCE: &str = "/usr/lib/cni";
@@ -278,4 +278,23 @@ fn the_result_names_the_agent_as_dns_server() {
     let result = Runtime::new(&host, &options).add("web", &host.container("blue"));
     assert_eq!(result["dns"]["nameservers"], json!(["10.0.0.1"]));
     assert_eq!(result["ips"][0]["version"], "4");
+}
+
+#[test]
+fn a_lease_outlasts_a_power_cut_while_its_server_is_away() {
+    let lan = Lan::new();
+    let host = &lan.host;
+    let server = lan.dnsmasq("--dhcp-range=10.9.0.50,10.9.0.50,1h");
+    // Otherwise a background process would renew the lease, and return it.
+    let mut agent = Talker::start(host.call("agent"));
+    while host.netpipe("agent status").code() != Some(0) {}
+    let runtime = Runtime::new(host, &json!({ "bridge": "br0", "address": "dhcp" }));
+    runtime.add("web", &lan.blue);
+    agent.kill();
+    drop(server);
+    host.remove(host.known("blue"));
+    let blue = host.container("blue");
+    let added = runtime.run("ADD", "web", &blue.path());
+    runtime.run("DEL", "web", &blue.path()).status(0);
+    assert_eq!(added.status(0).json()["ips"][0]["address"], "10.9.0.50/24");
 }

@@ -13,6 +13,7 @@ use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::attachment::change::transaction::{self, Reservation, Work};
 use crate::ops::attachment::change::{recover, remove};
+use crate::ops::attachment::dhcp::silence;
 use crate::ops::attachment::link::steps;
 use crate::ops::context::engine_call;
 use crate::ops::ipam::{neighbours, occupied};
@@ -210,6 +211,9 @@ impl New<'_, '_> {
             draft.record.leasing.held |= is_held && !draft.record.leasing.asks.is_empty();
             let planned = draft.finish(ctx, site, request);
             let mut planned = planned.map_err(|error| suggest_ifname(error, request, &known))?;
+            if let Some(earlier) = &site.earlier {
+                silence::allow(ctx, earlier, &mut planned.steps);
+            }
             if engine_call::is_left_outside(ctx) {
                 planned.steps.retain(is_for_host);
                 planned.record.saved = Saved::default();

@@ -96,8 +96,17 @@ impl Outcome {
 
 /// Attaches a target to a link, atomically and idempotently.
 pub fn attach(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> Result<Outcome> {
-    let plugged = plug(ctx, request, wait);
+    let plugged = plug(ctx, request, wait, None);
     with_holder(ctx, request, plugged)
+}
+
+/// Attaches an engine's container whose record of an earlier run was just removed, with its leases.
+pub fn after(
+    ctx: &Context,
+    request: &Attachment,
+    earlier: Option<&AttachmentRecord>,
+) -> Result<Outcome> {
+    with_holder(ctx, request, plug(ctx, request, None, earlier))
 }
 
 /// Restarts the background lease holder of the new attachment, or of the restored one.
@@ -116,9 +125,15 @@ fn with_holder(ctx: &Context, request: &Attachment, plugged: Result<Outcome>) ->
     Ok(outcome)
 }
 
-fn plug(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> Result<Outcome> {
+fn plug(
+    ctx: &Context,
+    request: &Attachment,
+    wait: Option<Duration>,
+    earlier: Option<&AttachmentRecord>,
+) -> Result<Outcome> {
     in_target(ctx, request, wait, |mut site, request, records| {
         let Some((record, difference)) = counterpart(request, records) else {
+            site.earlier = earlier.cloned().map(Box::new);
             return fresh(ctx, &mut site, request, records, None);
         };
         if !difference.is_none() {

@@ -3,6 +3,7 @@
 pub mod hold;
 pub mod holding;
 pub mod judge;
+pub mod silence;
 mod taken;
 
 use std::net::IpAddr;
@@ -135,6 +136,7 @@ pub fn apply_leases(
     record: &AttachmentRecord,
     fresh: &mut Vec<IpAddr>,
 ) -> Result<(AttachmentRecord, Vec<IpNetwork>)> {
+    let kept = silence::kept(ctx, executor);
     for times in 0.. {
         let given = executor.given();
         if given.is_empty() {
@@ -143,7 +145,7 @@ pub fn apply_leases(
         let refusal = match taken::on_segment(ctx, executor, record)? {
             Some(refusal) => refusal,
             None => {
-                let (change, ways) = changed(ctx, executor, inside, record, &given)?;
+                let (change, ways) = changed(ctx, executor, inside, record, (&given, &kept))?;
                 let reserved =
                     ctx.registry()?
                         .reserve(&change.after, Some(record), &change.fresh)?;
@@ -165,10 +167,11 @@ fn changed(
     executor: &mut Executor<'_>,
     inside: &Inside,
     record: &AttachmentRecord,
-    given: &[Given],
+    (given, kept): (&[Given], &[Lease]),
 ) -> Result<(Change, Vec<Step>)> {
     let kinds: Vec<LeaseKind> = given.iter().map(kind_of).collect();
-    let new = judged(ctx, record, inside, given)?;
+    let mut new = judged(ctx, record, inside, given)?;
+    silence::backdate(ctx, record, &mut new, kept);
     for error in leased_routes::unreached(record, &new) {
         // A new attachment is all or nothing; an existing one survives a move to another subnet.
         if record.state == State::Pending && !record.restoring {
@@ -232,7 +235,7 @@ fn change(
     }
 }
 
-/// Requests leases of these kinds again, preferring the same addresses. Returns the updated record.
+/// Runs the questions for an attachment whose link exists. Returns the updated record.
 ///
 /// # Errors
 /// The failed step; everything is as before.
@@ -240,10 +243,9 @@ pub fn again(
     ctx: &Context,
     site: &mut Site<'_>,
     record: &AttachmentRecord,
-    kinds: &[LeaseKind],
+    questions: &[Step],
 ) -> Result<AttachmentRecord> {
-    let steps = plan::questions(record, kinds, &site.inside);
-    change(ctx, site, record, &steps, |executor, inside, fresh| {
+    change(ctx, site, record, questions, |executor, inside, fresh| {
         apply_leases(ctx, executor, inside, record, fresh)
     })
 }
@@ -401,7 +403,8 @@ pub fn renew(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
         || {
             let (place, record, _locks) = locked_record(ctx, owner)?;
             let mut site = Site::open(ctx, &place, |_| Vec::new())?;
-            again(ctx, &mut site, &record, &record.leasing.asks)
+            let questions = plan::questions(&record, &record.leasing.asks, &site.inside);
+            again(ctx, &mut site, &record, &questions)
         },
     )
 }

@@ -2,8 +2,10 @@
 
 use std::fs;
 use std::process::Child;
+use std::time::{Duration, Instant};
 
 use super::Ready;
+use super::agent::Agent;
 use crate::docker::locks::watched;
 use crate::support::Call;
 
@@ -14,6 +16,11 @@ impl Server {
     fn start(ready: &Ready) -> Self {
         let bridge = &ready.class;
         ready.netpipe(&format!("bridge add {bridge} --address 10.7.0.1/24"));
+        Self::again(ready)
+    }
+
+    fn again(ready: &Ready) -> Self {
+        let bridge = &ready.class;
         let path = |name: &str| ready.host.directory().join(name).display().to_string();
         let settings = format!(
             "start 10.7.0.100\nend 10.7.0.109\ninterface {bridge}\nlease_file {}\npidfile {}\n\
@@ -50,7 +57,7 @@ fn a_lease_is_there_at_the_start_and_kept_by_a_process_of_its_own() {
             if held(&leases) {
                 break;
             }
-            std::thread::sleep(std::time::Duration::from_millis(50));
+            std::thread::sleep(Duration::from_millis(50));
             leases = ready.netpipe("dhcp list --json").json();
         }
         assert!(held(&leases), "nobody renews it: {leases}");
@@ -65,4 +72,31 @@ fn a_lease_is_there_at_the_start_and_kept_by_a_process_of_its_own() {
     renew.run().status(0);
     assert_eq!(*late.lock().unwrap(), [""; 0]);
     ready.netpipe(&format!("detach {}", ready.name("web")));
+}
+
+#[test]
+fn without_a_lease_or_a_server_it_starts_again_and_the_agent_adds_the_address() {
+    let ready = Ready::new();
+    let server = Server::start(&ready);
+    let _agent = Agent::start(&ready);
+    let label = format!("netpipe.attach={} dhcp --dhcp-timeout 10", ready.class);
+    ready.run("web", "label", &["--label", &label]).status(0);
+    let has_leases = |count: usize| {
+        let end = Instant::now() + Duration::from_secs(90);
+        let leases = || ready.netpipe("dhcp list --json").json();
+        while leases().as_array().unwrap().len() != count {
+            assert!(Instant::now() < end, "not {count} leases: {}", leases());
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    };
+    drop(server);
+    let name = ready.name("web");
+    ready.docker(&["stop", "-t", "0", &name]).status(0);
+    has_leases(0);
+    ready.docker(&["start", &name]).status(0);
+    assert!(!ready.first_words("web").contains("10.7.0."));
+    let _server = Server::again(&ready);
+    has_leases(1);
+    let shown = ready.docker(&["exec", &name, "ip", "address"]);
+    shown.status(0).stdout_has("10.7.0.10");
 }

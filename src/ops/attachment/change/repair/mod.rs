@@ -16,7 +16,7 @@ use crate::ops::targets::old_netns;
 use crate::ops::targets::site::{Far, Site};
 use crate::ops::{Context, firewall};
 use crate::plan::kind::ovs;
-use crate::plan::{Step, default_routes, policy_step, teardown};
+use crate::plan::{Step, default_routes, lease, policy_step, teardown};
 use crate::registry::record::{AttachmentRecord, State};
 use crate::resolve::Inside;
 use crate::resolve::host::AttachPoint;
@@ -166,10 +166,12 @@ fn lease_again(
     });
     let mut kinds: Vec<_> = kinds.collect();
     kinds.dedup();
-    match kinds.is_empty() {
-        true => Ok(record),
-        false => dhcp::again(ctx, site, &record, &kinds),
+    if kinds.is_empty() {
+        return Ok(record);
     }
+    let mut questions = lease::questions(&record, &kinds, &site.inside);
+    dhcp::silence::allow(ctx, &record, &mut questions);
+    dhcp::again(ctx, site, &record, &questions)
 }
 
 /// Removes a record's link from the snapshot. Even if it was renamed, it is deleted with the host
@@ -262,6 +264,7 @@ fn rebuild(
     let (inside, far) = (&site.inside, site.far.as_ref().map(Far::end));
     let anew = steps::steps(&pending, &defaults, (&found, &rules), inside, far)?;
     steps.extend(anew);
+    dhcp::silence::allow(ctx, record, &mut steps);
     note_displaced(&mut pending, record, same_netns, &steps);
     let reservation = Reservation {
         pending: &pending,
