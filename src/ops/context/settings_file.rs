@@ -90,7 +90,9 @@ impl SettingsFile {
         for pair in words.chunks_exact(2) {
             let (key, value) = (pair[0].trim_start_matches('-'), pair[1].as_str());
             let is_default = key == "engine" && endpoint::is_usual(value);
-            if !is_default && file.set(key, &value.into()).is_ok() {
+            // A container may have the host's state directory at the default path.
+            let is_elsewhere = key == "state-dir" && !Path::new(value).exists();
+            if !is_default && !is_elsewhere && file.set(key, &value.into()).is_ok() {
                 let place = devices.display().to_string();
                 file.places.insert(key.into(), place);
             }

@@ -300,7 +300,8 @@ fn in_file(error: Error, path: &Path) -> Error {
 pub fn adopt(ctx: &Context, given: &HostOptions) -> Result<()> {
     let file = given.file()?;
     let places = Places::below(&settings_file::root(given.own_directory()));
-    if file.text.is_some() && devices::path(ctx).is_none() && places.devices().exists() {
+    let is_noted = devices::note_file(&ctx.state_dir).is_symlink();
+    if file.text.is_some() && !is_noted && places.devices().exists() {
         let _lock = devices::lock(ctx)?;
         return devices::note(ctx, &places);
     }

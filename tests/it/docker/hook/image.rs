@@ -51,21 +51,18 @@ fn options(ready: &Ready) -> Vec<String> {
         .unwrap();
     let (options, _) = block.split_once("  netpipe netpipe agent\n").unwrap();
     let state = ready.host.state_dir().display().to_string();
-    let devices = ready.host.directory().join("etc/cdi").display().to_string();
+    let etc = ready.host.directory().join("etc").display().to_string();
     let words = options.split_whitespace().filter(|word| *word != "\\");
     let mut words: Vec<String> = words
-        .map(|word| word.replace("/var/lib/netpipe:", &format!("{state}:")))
-        .map(|word| word.replace("/etc/cdi:", &format!("{devices}:")))
+        .map(|word| word.replace("/var/lib/netpipe", &state))
+        .map(|word| match word.strip_prefix("/etc/") {
+            Some(rest) => format!("{etc}/{rest}"),
+            None => word,
+        })
         .collect();
     let socket = ready.engine.url.trim_start_matches("unix://");
     let engine = Path::new(socket).parent().unwrap().display().to_string();
-    for (option, value) in [
-        ("-v", format!("{engine}:{engine}")),
-        ("-e", format!("NETPIPE_ENGINE={}", ready.engine.url)),
-        ("-e", "NETPIPE_HOST=h1".to_owned()),
-    ] {
-        words.extend([option.to_owned(), value]);
-    }
+    words.extend(["-v".to_owned(), format!("{engine}:{engine}")]);
     words
 }
 
