@@ -12,8 +12,9 @@ use crate::ops::Context;
 use crate::resolve::awake;
 use crate::spec::shown;
 
+/// The colon makes the address no URL; Docker would try to reach any other text.
 const TEXT: &str =
-    "{\"Name\": \"netpipe\", \"Addr\": \"netpipe is not set up, and this network needs it\"}\n";
+    "{\"Name\": \"netpipe\", \"Addr\": \"netpipe is not set up: this network needs it\"}\n";
 
 /// Docker's own record of its networks, for the time when it is stopped.
 const NETWORKS: &str = "/var/lib/docker/network/files/local-kv.db";
