@@ -35,11 +35,17 @@ fn parent(file: &Path) -> (PathBuf, String) {
 
 #[test]
 fn every_file_is_a_module() {
-    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
+    let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let manifest = fs::read_to_string(package.join("Cargo.toml")).unwrap();
+    let is_target = |file: &Path| {
+        let path = file.strip_prefix(package).unwrap().display();
+        manifest.contains(&format!("path = \"{path}\""))
+    };
+    let tests = package.join("tests");
     for suite in fs::read_dir(&tests).unwrap() {
         let root = suite.unwrap().path();
         for file in rust_files(&root) {
-            if file.ends_with("main.rs") || root.is_file() {
+            if file.ends_with("main.rs") || root.is_file() || is_target(&file) {
                 continue;
             }
             let (owner, name) = parent(&file);
