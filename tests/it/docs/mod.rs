@@ -118,9 +118,11 @@ pages! {
     attach: "docs/attach.md",
     cluster: "docs/cluster.md",
     engines: "docs/engines.md",
+    install: "docs/install.md",
     pipework: "docs/pipework.md",
     reference: "docs/reference.md",
     services: "docs/services.md",
+    settings: "docs/settings.md",
     start: "docs/start.md",
     troubleshooting: "docs/troubleshooting.md",
 }
