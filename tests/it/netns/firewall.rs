@@ -260,6 +260,9 @@ fn a_tunnel_keeps_no_rule() {
 
 #[test]
 fn reading_the_legacy_tables_without_their_save_program_takes_no_lock() {
+    if !needs("br_netfilter") {
+        return;
+    }
     let (host, path) = legacy("");
     let lock = host.directory().join("xtables.lock");
     let call = host.call("doctor").env("PATH", &path);
