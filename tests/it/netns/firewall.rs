@@ -317,6 +317,9 @@ fn no_command_is_advised_that_opens_all_bridges() {
 
 #[test]
 fn a_tunnel_is_advised_only_for_its_peers_or_its_underlay() {
+    if !needs("iptables") {
+        return;
+    }
     let host = Host::new();
     scene::lan(&host);
     drop_in(&host, "inet", "input");
