@@ -131,7 +131,11 @@ impl Work {
 
     fn full_pass(&self) -> Outcome {
         let state_dir = &self.settings.state_dir;
-        self.subscribe(Key::All, vec![Topic::File(pause::file(state_dir))]);
+        // The cache may follow a member that takes the store over without a gap, and so without a word.
+        let member = netpipe_store::own_member::socket(state_dir);
+        let members = member.with_extension("members");
+        let files = [pause::file(state_dir), member, members];
+        self.subscribe(Key::All, files.map(Topic::File).into());
         let note = Topic::File(devices::note_file(state_dir));
         self.subscribe(Key::Kind(Kind::Devices), vec![note]);
         self.subscribe(Key::Kind(Kind::Rules), vec![Topic::Firewall]);
