@@ -17,8 +17,10 @@ name! {
     /// named after a bridge in a namespace other than the first.
     NetworkName,
     |text| {
-        text.len() <= 63
-            && text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
+        // Each name of a link is one, since records name the network of their link.
+        (1..=63).contains(&text.len())
+            && !text.starts_with('-')
+            && !matches!(text, "." | "..")
             && text.chars().all(|c| c.is_ascii_graphic() && !"/:%*'\"\\`$".contains(c))
     },
     "a network name",

@@ -49,7 +49,8 @@ fn names() {
         ". .. abcdefghijklmnop a/b a:b é -x eth%d",
         &["a b", "a\n", "a\0"],
     );
-    refuses::<NetworkName>("a/b -a é", &["a b", "a\n"]);
+    keeps::<NetworkName>("lan br0.10@h1 +x .x");
+    refuses::<NetworkName>(". .. a/b -a é", &["a b", "a\n"]);
     keeps::<ComposeName>("a lamp my_project-1 web.1 0 _x");
     refuses::<ComposeName>(
         "-a . a/b é",
