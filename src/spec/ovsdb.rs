@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use super::{refused, serde_as_text};
@@ -51,9 +51,10 @@ impl FromStr for OvsdbRemote {
         };
         match path {
             _ if !path.starts_with('/') => Err(bad("the path is not absolute")),
-            _ if path.contains('\0') => Err(bad("there is a NUL in the path")),
+            _ if path.contains(char::is_control) => Err(bad("the path has a control character")),
             _ if path.len() > LONGEST_PATH => Err(bad("the path is longer than 107 bytes")),
-            _ => Ok(Self::Unix(path.into())),
+            // With two slashes at its start, the path would be printed as a URL's host.
+            _ => Ok(Self::Unix(Path::new(path).components().collect())),
         }
     }
 }

@@ -201,6 +201,7 @@ fn places_of_a_switchs_database() {
     rewrites::<OvsdbRemote>(&[
         ("unix:/run/ovs/db.sock", "unix:/run/ovs/db.sock"),
         ("unix:///run/db.sock", "unix:/run/db.sock"),
+        ("//run//db.sock", "unix:/run/db.sock"),
         ("/run/a:b.sock", "unix:/run/a:b.sock"),
         ("tcp:127.0.0.1:6641", "tcp:127.0.0.1:6641"),
         ("tcp:127.0.0.1", "tcp:127.0.0.1:6640"),
@@ -211,7 +212,7 @@ fn places_of_a_switchs_database() {
         "unix: unix:db.sock db.sock tcp:10.0.0.1:6640 tcp:0.0.0.0:6640 tcp:127.0.0.1:0
          tcp:127.0.0.1:65536 tcp:localhost:6640 tcp: ssl:127.0.0.1:6640 punix:/run/db.sock
          http://127.0.0.1",
-        &["unix:/a\0b", &format!("unix:/{}", "x".repeat(107))],
+        &["unix:/a\0b", "/a\nb", &format!("unix:/{}", "x".repeat(107))],
     );
 }
 
