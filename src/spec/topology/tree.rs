@@ -27,6 +27,8 @@ pub(super) struct Node {
     pub spot: Spot,
     /// Its value.
     pub value: Value,
+    /// Whether it is a bare `<<`. In quotes that is a text like any other, such as a link's name.
+    merges: bool,
 }
 
 /// The value of a node.
@@ -97,8 +99,8 @@ enum Parts {
     Map {
         entries: Vec<Entry>,
         keys: HashSet<String>,
-        /// The key whose value comes next.
-        key: Option<(Spot, String)>,
+        /// The key whose value comes next, and whether it merges that.
+        key: Option<(Spot, String, bool)>,
         /// The values of `<<`, merged once all own keys are known.
         merged: Vec<(Spot, Rc<Node>)>,
     },
@@ -115,14 +117,14 @@ impl Parts {
                 key,
                 merged,
             } => match key.take() {
-                None => *key = Some((node.spot, key_text(&node)?)),
-                Some((spot, name)) if name == "<<" => merged.push((spot, node)),
-                Some((spot, name)) if keys.insert(name.clone()) => entries.push(Entry {
+                None => *key = Some((node.spot, key_text(&node)?, node.merges)),
+                Some((spot, _, true)) => merged.push((spot, node)),
+                Some((spot, name, _)) if keys.insert(name.clone()) => entries.push(Entry {
                     spot,
                     key: name,
                     node,
                 }),
-                Some((spot, name)) => {
+                Some((spot, name, _)) => {
                     let error = Error::usage(format!("`{}` is given twice", shown(&name)))
                         .hint("leave one of the two out");
                     problems.add(spot, "", error);
@@ -199,7 +201,12 @@ impl Builder<'_> {
             Event::Scalar(text, style, anchor, tag) => {
                 check_tag(at, tag.as_deref())?;
                 let value = Value::of_scalar(&text, style);
-                let node = Rc::new(Node { spot: at, value });
+                let merges = style == ScalarStyle::Plain && text == "<<";
+                let node = Rc::new(Node {
+                    spot: at,
+                    value,
+                    merges,
+                });
                 let whole = Whole {
                     node,
                     nodes: 1,
@@ -302,6 +309,7 @@ impl Builder<'_> {
             node: Rc::new(Node {
                 spot: open.spot,
                 value,
+                merges: false,
             }),
             nodes: open.nodes,
             levels: open.levels,

@@ -117,6 +117,9 @@ impl Part {
                 for item in list {
                     let _ = write!(out, "{pad}- ");
                     item.write(out, indent + 2, true);
+                    if item.is_flat() {
+                        out.push('\n');
+                    }
                 }
             }
             Self::Map(entries) if entries.is_empty() => out.push_str("{}"),
@@ -196,12 +199,15 @@ mod tests {
     fn what_is_written_is_read_back() {
         let words =
             "10.0.0.5/24 fd00:: ::1/128 null #x ~ é\"\\ a,b [x] 10,20-29,native=5 netns:blue
-                     *x &x !x 02:00:00:00:00:01";
+                     *x &x !x << 02:00:00:00:00:01";
         let others = ["", "a: b", "- x", "x #y", "a\nb"];
         for text in words.split_whitespace().chain(others) {
             let mut one = Fill::new();
             one.value("key", text);
             one.all("list", [text, text]);
+            // As the ports of a bridge: names, then mappings.
+            let mapping = Part::Map(vec![(text.into(), Part::Text(text.into()))]);
+            one.part("mixed", Part::List(vec![Part::Text(text.into()), mapping]));
             let mut file = Fill::new();
             file.part(format!("k{text}"), Part::List(vec![one.into()]));
             let file = Part::from(file);
