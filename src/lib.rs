@@ -20,3 +20,6 @@ pub mod topology;
 
 pub use error::{Error, Result};
 pub use netpipe_store::error;
+
+#[cfg(test)]
+mod fuzz;

@@ -73,4 +73,6 @@ pub(crate) use grammar::{digits, is_name, listed, near_miss, refused, repeated, 
 use grammar::{name, number, serde_as_text, words};
 
 #[cfg(test)]
+mod properties;
+#[cfg(test)]
 mod tests;

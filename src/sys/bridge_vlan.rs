@@ -164,7 +164,7 @@ const IFINFOMSG: usize = 16;
 
 /// Reads a message of the dump. A NIC that switches by itself has a second one, with the
 /// NIC's own flags, which is ignored.
-fn membership(body: &[u8]) -> Option<Membership> {
+pub(super) fn membership(body: &[u8]) -> Option<Membership> {
     const IFLA_BRIDGE_FLAGS: u16 = 0;
     const IFLA_BRIDGE_VLAN_INFO: u16 = 2;
     let mut found = Membership {

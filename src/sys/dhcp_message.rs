@@ -97,7 +97,7 @@ pub(super) fn options(mut rest: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
 }
 
 /// The options of a message, if it is one; what came in parts is joined (RFC 3396).
-fn joined(body: &[u8]) -> Option<BTreeMap<u8, Vec<u8>>> {
+pub(super) fn joined(body: &[u8]) -> Option<BTreeMap<u8, Vec<u8>>> {
     if body.get(236..OPTIONS)? != COOKIE {
         return None;
     }

@@ -9,7 +9,7 @@ use nix::errno::Errno;
 use tokio::io::unix::AsyncFd;
 
 use super::dhcp::Given4;
-use super::dhcp_message::{ACK, NAK, given, options};
+use super::dhcp_message::{ACK, NAK, given, joined};
 use super::neighbour::packet_socket;
 use super::netlink::KernelResult;
 
@@ -162,10 +162,7 @@ fn body(frame: &[u8]) -> Option<&[u8]> {
 }
 
 fn parse(body: &[u8]) -> Option<Message> {
-    const OPTIONS: usize = 240;
-    if body.get(236..OPTIONS)? != [99, 130, 83, 99] {
-        return None;
-    }
+    let options = joined(body)?;
     let four = |at: usize| -> Option<[u8; 4]> { body.get(at..at + 4)?.try_into().ok() };
     let mut message = Message {
         is_reply: body[0] == 2,
@@ -177,13 +174,13 @@ fn parse(body: &[u8]) -> Option<Message> {
         times: (None, None),
         text: None,
     };
-    for (code, value) in options(body.get(OPTIONS..)?) {
-        let number = || value.try_into().ok().map(u32::from_be_bytes);
+    for (code, value) in options {
+        let number = || value[..].try_into().ok().map(u32::from_be_bytes);
         match code {
             51 => message.lease = number(),
             53 => message.kind = value.first().copied().unwrap_or(0),
-            54 => message.server = <[u8; 4]>::try_from(value).ok().map(Ipv4Addr::from),
-            56 => message.text = Some(String::from_utf8_lossy(value).into_owned()),
+            54 => message.server = value.first_chunk::<4>().copied().map(Ipv4Addr::from),
+            56 => message.text = Some(String::from_utf8_lossy(&value).into_owned()),
             58 => message.times.0 = number(),
             59 => message.times.1 = number(),
             _ => {}
@@ -217,6 +214,9 @@ fn filter() -> [libc::sock_filter; 12] {
         step(RETURN, 0, 0, u32::MAX),
     ]
 }
+
+#[cfg(test)]
+mod properties;
 
 #[cfg(test)]
 mod tests {

@@ -296,7 +296,8 @@ fn sender(frame: &[u8]) -> Option<(IpAddr, Mac)> {
     match bytes(ETHER_TYPE, 2)? {
         [8, 6] => {
             let ip: [u8; 4] = bytes(28, 4)?.try_into().ok()?;
-            (bytes(20, 2)? == [0, 2]).then(|| (ip.into(), mac))
+            // A reply, about IPv4, with addresses of six and four octets (RFC 826).
+            (bytes(16, 6)? == [8, 0, 6, 4, 0, 2]).then(|| (ip.into(), mac))
         }
         [0x86, 0xdd] => {
             let ip: [u8; 16] = bytes(62, 16)?.try_into().ok()?;
@@ -362,6 +363,9 @@ fn solicitation(mac: Mac, neighbour: Ipv6Addr, source: Ipv6Addr) -> Vec<u8> {
 }
 
 #[cfg(test)]
+mod properties;
+
+#[cfg(test)]
 mod tests {
     use super::{Question, sender};
     use crate::spec::Mac;
@@ -400,6 +404,9 @@ mod tests {
             let mac = Mac([2, 0, 0, 0, 0, 1]);
             assert_eq!(sender(&frame), Some((who.parse().unwrap(), mac)));
             assert_eq!(sender(&frame[..frame.len() / 2]), None);
+            // Of another protocol, whose sender is elsewhere in the frame.
+            frame[if question.source.is_ipv4() { 19 } else { 20 }] = 16;
+            assert_eq!(sender(&frame), None);
         }
     }
 }

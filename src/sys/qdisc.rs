@@ -167,7 +167,7 @@ pub fn root(all: &[Qdisc], link: u32) -> Root {
     })
 }
 
-fn read(body: &[u8]) -> Option<Qdisc> {
+pub(super) fn read(body: &[u8]) -> Option<Qdisc> {
     let number = |at: usize| word(body, at);
     let all = body.get(TCMSG..)?;
     let kind = without_end(attribute(all, TCA_KIND)?);
@@ -248,7 +248,7 @@ fn words(numbers: &[u32]) -> Vec<u8> {
 
 /// All of it is said: what a message leaves out, the kernel leaves as it is (`netem_change` in
 /// net/sched/sch_netem.c).
-fn netem_options(netem: &Netem) -> Vec<u8> {
+pub(super) fn netem_options(netem: &Netem) -> Vec<u8> {
     let ticks = |time: u64| u32::try_from(time / TICK).unwrap_or(u32::MAX);
     let mut out = Writer::after(&words(&[
         ticks(netem.delay),
@@ -266,7 +266,7 @@ fn netem_options(netem: &Netem) -> Vec<u8> {
     out.0
 }
 
-fn tbf_options(tbf: &Tbf) -> Vec<u8> {
+pub(super) fn tbf_options(tbf: &Tbf) -> Vec<u8> {
     // struct tc_tbf_qopt: two struct tc_ratespec of 12 bytes, the second for a peak rate that
     // there is none of, and limit, buffer and mtu.
     let mut parms = vec![0; 36];

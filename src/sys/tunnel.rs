@@ -124,7 +124,7 @@ fn put_ip(data: &mut Writer, (v4, v6): (u16, u16), ip: Option<IpAddr>) {
     }
 }
 
-fn data(encap: &Encap, dev: Option<u32>) -> Writer {
+pub(super) fn data(encap: &Encap, dev: Option<u32>) -> Writer {
     let mut data = Writer::default();
     match encap.kind {
         TunnelKind::Vxlan => put_vxlan(&mut data, encap, dev),
@@ -187,7 +187,7 @@ fn put_geneve(data: &mut Writer, encap: &Encap) {
     data.put(geneve::PORT, &encap.port.unwrap_or_default().to_be_bytes());
 }
 
-fn read(body: &[u8]) -> Option<Found> {
+pub(super) fn read(body: &[u8]) -> Option<Found> {
     let link = linkmsg::link(body)?;
     let info = attribute(body.get(IFINFOMSG..)?, libc::IFLA_LINKINFO)?;
     let kind = attribute(info, libc::IFLA_INFO_KIND)?;

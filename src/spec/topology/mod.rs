@@ -101,3 +101,6 @@ pub fn keys(section: &str) -> Vec<&'static str> {
 fn empty() -> Error {
     Error::usage("the file is empty").hint("start it with version: 1; see examples/topology.yaml")
 }
+
+#[cfg(test)]
+mod properties;

@@ -71,7 +71,7 @@ pub fn grown(before: &[Stopping], mut now: Vec<Stopping>, least: u64) -> Vec<Sto
     now
 }
 
-fn read(family: u8, rule: Attributes<'_>) -> Option<Stopping> {
+pub(super) fn read(family: u8, rule: Attributes<'_>) -> Option<Stopping> {
     let mut stops = false;
     let mut packets = None;
     for (kind, element) in rule.inside(NFTA_RULE_EXPRESSIONS)? {

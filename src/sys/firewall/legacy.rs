@@ -142,7 +142,7 @@ fn edit(action: &str, rule: &Rule) -> Result<()> {
 
 /// Reads what `iptables -S` prints: `-P FORWARD DROP`, `-N DOCKER-USER`, `-A …`; or the same from
 /// `iptables-save`, which has `:FORWARD DROP [0:0]` and `:DOCKER-USER - [0:0]`.
-fn parse(family: Family, listing: &str) -> Snapshot {
+pub(super) fn parse(family: Family, listing: &str) -> Snapshot {
     let mut filter = Filter {
         backend: Backend::Legacy,
         forward_policy: None,

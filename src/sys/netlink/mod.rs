@@ -429,6 +429,9 @@ impl<'a> Iterator for Frames<'a> {
 }
 
 #[cfg(test)]
+mod properties;
+
+#[cfg(test)]
 mod tests {
     use super::{Frame, Frames, NLMSG_DONE, NLMSG_ERROR, NetlinkSocket};
     use crate::sys::netns::cookie_here;

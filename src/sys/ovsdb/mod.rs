@@ -14,3 +14,6 @@ pub use change::{NewBridge, NewPort, add_bridge, add_port, delete_bridge, delete
 pub use client::{Client, Refusal};
 pub use read::{Bridge, Facts, Interface, MARK_KEY, Port, bridges, facts, port_of};
 pub use vlan::columns;
+
+#[cfg(test)]
+mod properties;

@@ -235,7 +235,7 @@ fn bridge_of(row: &Value, ports: Vec<Port>) -> Bridge {
     }
 }
 
-fn port_with(row: &Value, interfaces: &mut BTreeMap<String, Interface>) -> Port {
+pub(super) fn port_with(row: &Value, interfaces: &mut BTreeMap<String, Interface>) -> Port {
     Port {
         uuid: id(row),
         name: text(&row["name"]),
@@ -253,7 +253,7 @@ fn port_with(row: &Value, interfaces: &mut BTreeMap<String, Interface>) -> Port 
     }
 }
 
-fn interface_of(row: &Value) -> Interface {
+pub(super) fn interface_of(row: &Value) -> Interface {
     Interface {
         uuid: id(row),
         name: text(&row["name"]),

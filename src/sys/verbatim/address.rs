@@ -153,7 +153,7 @@ pub fn addresses(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, Verbatim
     netlink.dump_with(&RouteNetlinkMessage::GetAddress(all), read)
 }
 
-fn read(body: &[u8]) -> Option<(u32, VerbatimAddress)> {
+pub(super) fn read(body: &[u8]) -> Option<(u32, VerbatimAddress)> {
     let link = number(body.get(4..IFADDRMSG)?)?;
     let mut address = None;
     let mut local = None;
@@ -191,7 +191,7 @@ fn read(body: &[u8]) -> Option<(u32, VerbatimAddress)> {
     Some((link, address))
 }
 
-fn message(link: u32, address: &VerbatimAddress) -> AddressMessage {
+pub(super) fn message(link: u32, address: &VerbatimAddress) -> AddressMessage {
     let v4 = address.ip.is_ipv4();
     let mut message = AddressMessage::default();
     message.header.family = if v4 {

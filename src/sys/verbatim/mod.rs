@@ -36,3 +36,6 @@ pub(super) fn handed_on<'a>(
     let known = kept.iter().filter(|(kind, _)| known.contains(kind));
     known.filter_map(|(kind, value)| Some(DefaultNla::new(*kind, from_hex(value)?)))
 }
+
+#[cfg(test)]
+mod properties;

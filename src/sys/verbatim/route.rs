@@ -257,7 +257,7 @@ fn header(body: &[u8]) -> Option<VerbatimRoute> {
     })
 }
 
-fn read(body: &[u8]) -> Option<Vec<(u32, VerbatimRoute)>> {
+pub(super) fn read(body: &[u8]) -> Option<Vec<(u32, VerbatimRoute)>> {
     let mut route = header(body)?;
     let mut destination = route.destination.ip();
     let (mut links, mut legs) = (Vec::new(), Vec::new());
@@ -330,7 +330,7 @@ fn hops(mut rest: &[u8]) -> Vec<Hop> {
     all
 }
 
-fn message(link: u32, route: &VerbatimRoute) -> RouteMessage {
+pub(super) fn message(link: u32, route: &VerbatimRoute) -> RouteMessage {
     let mut message = RouteMessage::default();
     let header = &mut message.header;
     header.address_family = match route.destination {

@@ -37,3 +37,6 @@ impl Own {
         }
     }
 }
+
+#[cfg(test)]
+mod properties;

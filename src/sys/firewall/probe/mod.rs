@@ -157,3 +157,6 @@ fn element(nft: &mut Nft, base: &BaseChain, set: &str, key: &[Option<u8>]) -> El
     });
     found.ok().flatten().unwrap_or(Element::Unknown)
 }
+
+#[cfg(test)]
+mod properties;
