@@ -71,18 +71,37 @@ pub fn holds_any(ctx: &Context, id: &str) -> Result<bool> {
     Ok(held_by(ctx, id)?.iter().any(|(_, held)| !held.is_empty()))
 }
 
-/// Frees a removed container's addresses in all networks.
+/// Frees a removed container's addresses in all networks. A new container of its name that has not
+/// started yet gets them instead: Compose may wait long for what that one depends on.
 pub fn forget(ctx: &Context, id: &str) -> Result<()> {
     let all = held_by(ctx, id)?;
-    let is_used = |(_, held): &(NetworkName, Vec<Held>)| held.iter().any(|(_, one)| one.uses);
-    // Docker released the unused ones itself. Any other may belong to a new container by now.
-    let there = match all.iter().any(is_used) {
+    let holders = || all.iter().flat_map(|(_, held)| held).map(|(_, one)| one);
+    let mut names: Vec<_> = holders().map(|one| one.name.clone()).collect();
+    names.retain(|name| !name.is_empty());
+    let there = match holders().any(|one| one.uses) {
         true => ctx.engine()?.listed(&ctx.interrupt),
-        false => Some(Vec::new()),
+        false if names.is_empty() => None,
+        false => ctx.engine()?.listed_with("name", &names, &ctx.interrupt),
     };
-    for (name, mut held) in all {
-        held.retain(|(ip, one)| !one.uses || is_free(there.as_deref(), *ip));
-        free(ctx, &name, &held)?;
+    let heir = |one: &Holder| {
+        let mut waiting = there.iter().flatten().filter(|it| it.addresses.is_empty());
+        let found = waiting.find(|it| it.name == one.name && !it.id.starts_with(&one.id))?;
+        Some(Holder {
+            id: found.id.get(..created::SHORT)?.into(),
+            ..one.clone()
+        })
+    };
+    for (name, held) in all {
+        for (ip, one) in held {
+            match heir(&one).filter(|_| !one.uses && !one.fixed) {
+                Some(heir) => pass_on(ctx, (&name, ip), &one, &heir).map(drop)?,
+                // Docker released the unused ones itself. Any other may belong to a new container by now.
+                None if !one.uses || is_free(there.as_deref(), ip) => {
+                    free_one(ctx, &name, &(ip, one))?
+                }
+                None => {}
+            }
+        }
     }
     Ok(())
 }

@@ -182,7 +182,7 @@ fn starting(ctx: &Context, pool: &Pool, held: &[Held], asker: &Asker<'_>) -> Hol
     }
     let (id, name) = match named {
         Some(name) => (id_of(ctx, name).unwrap_or_default(), name.to_owned()),
-        None => only_own(ctx, &ids).unwrap_or_default(),
+        None => likeliest(ctx, &ids, held, asker).unwrap_or_default(),
     };
     Holder {
         uses: true,
@@ -213,17 +213,27 @@ fn listed(ctx: &Context, key: &str, values: &[String]) -> Option<Vec<Listed>> {
     found
 }
 
-/// The short id and name of the only Docker container among these ids. Podman, Kubernetes and other
-/// daemons use runc too. Docker answers this query even while it starts a container.
-fn only_own(ctx: &Context, ids: &[String]) -> Option<(String, String)> {
+/// The short id and name of the only Docker container among these ids, or else of the first that
+/// replaces one of its name with a kept address. Podman, Kubernetes and other daemons use runc too.
+/// Docker answers this query even while it starts a container.
+fn likeliest(
+    ctx: &Context,
+    ids: &[String],
+    held: &[Held],
+    asker: &Asker<'_>,
+) -> Option<(String, String)> {
     let Some(known) = listed(ctx, "id", ids) else {
         return (ids.len() == 1).then(|| (ids[0].clone(), String::new()));
     };
-    let mut own = ids.iter().filter_map(|id| {
+    let own = ids.iter().filter_map(|id| {
         let found = known.iter().find(|one| one.id.starts_with(id))?;
         Some((id.clone(), found.name.clone()))
     });
-    own.next().filter(|_| own.next().is_none())
+    let own: Vec<_> = own.collect();
+    let is_kept = |(ip, one): &&Held| !one.uses && asker.ip.map_or(!one.fixed, |own| own == *ip);
+    let replaces = |name: &str| held.iter().filter(is_kept).any(|(_, one)| one.name == name);
+    let is_alone = own.len() == 1;
+    own.into_iter().find(|(_, name)| is_alone || replaces(name))
 }
 
 /// The short id of the container of that name.
