@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::error::{Error, Result};
 use crate::ops::context::HostOptions;
 use crate::spec::options::Given;
-use crate::spec::{AddressSpec, AttachArgs, AttachOptions, LinkArg, TunnelOptions};
+use crate::spec::{AddressSpec, AttachArgs, AttachOptions, LinkArg, NicMode, TunnelOptions};
 
 /// The keys that name the link, each with the prefix that it stands for in a LINK.
 const LINKS: [(&str, &str); 4] = [
@@ -59,13 +59,28 @@ impl NetworkOptions {
     }
 }
 
-/// Takes the link, as a LINK argument. `network` is the link only if no other key names one.
+pub(super) fn names_link(all: &BTreeMap<String, Value>) -> bool {
+    LINKS.iter().any(|(key, _)| all.contains_key(*key)) || all.contains_key("network")
+}
+
+/// Takes the link, as a LINK argument. `network` is the link only if no other key names one. The mode
+/// tells whether a `parent` carries a macvlan or an ipvlan.
 pub(super) fn take_link(given: &mut Given) -> Result<Option<String>> {
+    let mode = given
+        .text("mode")
+        .and_then(|mode| mode.parse::<NicMode>().ok());
     let mut link = None;
     for (key, prefix) in LINKS {
-        if let Some(name) = given.take_text(key)?
-            && let Some(other) = link.replace(format!("{prefix}{name}"))
-        {
+        let Some(name) = given.take_text(key)? else {
+            continue;
+        };
+        let named = match mode {
+            Some(mode) if key == "parent" && !name.contains(':') => {
+                format!("{}:{name}", mode.kind())
+            }
+            _ => format!("{prefix}{name}"),
+        };
+        if let Some(other) = link.replace(named) {
             let why = format!("`{key}` names a second link beside `{other}`");
             return Err(Error::usage(why).hint("leave one of the two out"));
         }

@@ -31,6 +31,15 @@ pub struct DockerNetwork {
     /// The bridge that was made for it, which goes with the last network on it.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub bridge: Option<IfName>,
+    /// The gateways that the host got on that bridge.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub bridge_addresses: Vec<IpNetwork>,
+    /// The start of the names of its interfaces in containers, if it is not `eth`.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub prefix: Option<String>,
+    /// Whether the containers' default route has no gateway.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub on_link: bool,
     /// The tunnel that was made for it, with which it goes.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub tunnel: Option<IfName>,

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::{
-    AddressSpec, DhcpOptions, IfName, Ipoib, LEAST_MTU_OF_IPV6, LinkKind, LinkSpec, MacSpec, Mtu,
-    NetworkName, NicOptions, PeerSpec, PortVlan, RouteSpec, Shape, StaticAddress, Sysctl, Target,
-    VlanId, repeated,
+    AddressRange, AddressSpec, DhcpOptions, IfName, Ipoib, LEAST_MTU_OF_IPV6, LinkKind, LinkSpec,
+    MacSpec, Mtu, NetworkName, NicOptions, PeerSpec, PortVlan, RouteSpec, Shape, StaticAddress,
+    Sysctl, Target, VlanId, repeated,
 };
 use crate::error::{Error, Result};
 
@@ -66,6 +66,9 @@ pub struct Attachment {
     pub network: Option<NetworkName>,
     /// The subnets that `auto` draws from when the network is not registered.
     pub subnets: Vec<IpNetwork>,
+    /// The ranges that `auto` draws from instead of the network's, and addresses that it leaves out.
+    pub ranges: Vec<AddressRange>,
+    pub exclude: Vec<AddressRange>,
     /// Whether the addresses are reserved in the store.
     pub register: bool,
     /// Whether the segment is asked who has the addresses before they are used.
@@ -111,6 +114,8 @@ impl Attachment {
             sysctls: Vec::new(),
             network: None,
             subnets: Vec::new(),
+            ranges: Vec::new(),
+            exclude: Vec::new(),
             register: true,
             probe: true,
             same_subnet: false,

@@ -208,7 +208,7 @@ fn check_subnet(subnet: IpNetwork) -> Result<()> {
         return Err(Error::usage(format!("subnet `{subnet}` has host bits set"))
             .hint(format!("did you mean {network}/{length}?")));
     }
-    if subnet.prefix() == 0 || subnet.ip().is_multicast() || subnet.ip().is_loopback() {
+    if subnet.ip().is_unspecified() || subnet.ip().is_multicast() || subnet.ip().is_loopback() {
         return Err(
             Error::usage(format!("`{subnet}` is not a subnet for hosts"))
                 .hint("give one such as 10.0.0.0/24 or fd00::/64"),
@@ -253,6 +253,8 @@ mod tests {
             network(&["10.0.0.0/24"], &["10.0.0.1", "10.0.0.2"], &[]),
             network(&["10.0.0.0/24"], &[], &["10.0.0.9-10.0.1.9"]),
             network(&["0.0.0.0/0"], &[], &[]),
+            network(&["0.0.0.0/24"], &[], &[]),
+            network(&["::/64"], &[], &[]),
         ] {
             assert!(bad.clone().validated().is_err(), "{bad:?} was accepted");
         }

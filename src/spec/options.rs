@@ -218,6 +218,11 @@ impl Given {
         self.values.contains_key(key)
     }
 
+    /// An option's text, which stays for its reader.
+    pub fn text(&self, key: &str) -> Option<&str> {
+        self.values.get(key)?.as_str()
+    }
+
     /// The name of one given option of `T`.
     pub fn any_of<T: Options>(&self) -> Option<String> {
         let command = T::augment_args(Command::new("netpipe"));

@@ -10,7 +10,7 @@ use ipnetwork::IpNetwork;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{again_later, on_records, on_store, read};
+use super::{again_later, gateway, on_records, on_store, read};
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::context::Settings;
@@ -85,7 +85,8 @@ pub(super) fn answer(settings: &Settings, method: &str, request: Value) -> Resul
         "GetDefaultAddressSpaces" => {
             json!({ "LocalDefaultAddressSpace": "netpipe", "GlobalDefaultAddressSpace": "netpipe" })
         }
-        "RequestPool" => on_store(settings, |ctx| request_pool(ctx, &read(request)?))?,
+        "RequestPool" => on_store(settings, |ctx| request_pool(ctx, &read(request)?))
+            .inspect_err(|_| gateway::forget())?,
         "ReleasePool" => {
             let wanted: Wanted = read(request)?;
             let pool: Pool = wanted.pool.parse()?;
@@ -142,6 +143,11 @@ fn request_pool(ctx: &Context, wanted: &NewPool) -> Result<Value> {
         }
     }
     let (own, range) = (subnet(&wanted.pool)?, subnet(&wanted.sub_pool)?);
+    if let Some(any) = own.filter(|own| own.ip().is_unspecified()) {
+        // From Docker 29 on, this asks for any subnet of that size.
+        let why = format!("netpipe does not choose a subnet for {any}");
+        return Err(Error::usage(why).hint("name one, such as --subnet 10.0.0.0/24 or fd00::/64"));
+    }
     if own.is_none() && !wanted.v6 {
         return Err(Error::usage("no subnet is given for IPv4").hint("give --subnet 10.0.0.0/24"));
     }
@@ -153,8 +159,10 @@ fn request_address(ctx: &Context, wanted: &Wanted) -> Result<Value> {
     let pool: Pool = wanted.pool.parse()?;
     let ip = ip(&wanted.address)?;
     let option = |name: &str| wanted.options.as_ref().and_then(|all| all.get(name));
+    let is_gateway = option(TYPE).is_some_and(|kind| kind == GATEWAY);
     let address = match ip {
-        _ if option(TYPE).is_some_and(|kind| kind == GATEWAY) => ipam::gateway(ctx, &pool, ip)?,
+        None if is_gateway && let Some(spared) = gateway::spare(pool.subnet) => spared,
+        _ if is_gateway => ipam::gateway(ctx, &pool, ip)?,
         Some(ip) if option(MAC).is_none() => ipam::auxiliary(ctx, &pool, ip)?,
         _ => {
             let name = option(NAME).map(String::as_str);

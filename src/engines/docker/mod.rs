@@ -1,8 +1,11 @@
 //! Docker's plugin protocols: the network driver and the IPAM driver.
 
+mod gateway;
+mod ifname;
 mod ipam;
 mod network;
 mod new_network;
+mod options;
 
 use std::time::Duration;
 

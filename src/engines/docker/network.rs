@@ -7,7 +7,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::ipam::ip;
-use super::{again_later, new_network, on_records, on_store, read};
+use super::options::ForEndpoint;
+use super::{again_later, gateway, ifname, new_network, on_records, on_store, read};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::attachment::attach;
@@ -29,6 +30,9 @@ struct About {
     endpoint: String,
     #[serde(default)]
     interface: Option<Interface>,
+    /// The file of the container's network namespace.
+    #[serde(default)]
+    sandbox_key: String,
     #[serde(default)]
     options: Option<BTreeMap<String, Value>>,
 }
@@ -51,8 +55,6 @@ pub(super) fn answer(settings: &Settings, method: &str, request: Value) -> Resul
             json!({ "Scope": "local", "ConnectivityScope": "local", "GwAllocChecker": true })
         }
         "ProgramExternalConnectivity" => publish(&read(request)?)?,
-        // Without this, Docker makes up a gateway where none is given, as it does before version 28.
-        "GwAllocCheck" => json!({ "SkipIPv4": true, "SkipIPv6": true }),
         "EndpointOperInfo" => json!({ "Value": {} }),
         "Leave" | "RevokeExternalConnectivity" | "DiscoverNew" | "DiscoverDelete" => json!({}),
         _ => return work(settings, method, request),
@@ -62,6 +64,10 @@ pub(super) fn answer(settings: &Settings, method: &str, request: Value) -> Resul
 
 fn work(settings: &Settings, method: &str, request: Value) -> Result<Option<Value>> {
     let work: fn(&mut Context, Value) -> Result<Value> = match method {
+        "GwAllocCheck" => |ctx, request| {
+            let wanted = new_network::wanted(ctx, &read(request)?)?;
+            gateway::check(ctx, &wanted)
+        },
         "CreateNetwork" => {
             |ctx, request| new_network::create(ctx, &read(request)?).map(|()| json!({}))
         }
@@ -73,7 +79,9 @@ fn work(settings: &Settings, method: &str, request: Value) -> Result<Option<Valu
         "CreateEndpoint" => |ctx, request| connect(ctx, &read(request)?),
         "Join" => |ctx, request| join(ctx, &read(request)?),
         "DeleteEndpoint" => |ctx, request| {
-            networks::disconnect(ctx, &read::<About>(request)?.endpoint)?;
+            let endpoint = read::<About>(request)?.endpoint;
+            ifname::take(ctx, &endpoint);
+            networks::disconnect(ctx, &endpoint)?;
             Ok(json!({}))
         },
         _ => return Ok(None),
@@ -96,8 +104,10 @@ fn connect(ctx: &mut Context, about: &About) -> Result<Value> {
     let network = networks::find(ctx, &about.network)?;
     let none = Interface::default();
     let own = about.interface.as_ref().unwrap_or(&none);
-    let texts = [&own.address, &own.address_v6].map(String::as_str);
-    let texts: Vec<_> = texts.into_iter().filter(|text| !text.is_empty()).collect();
+    let asked = ForEndpoint::of(&about.options.clone().unwrap_or_default())?;
+    let mut texts = vec![own.address.as_str()];
+    texts.extend((!asked.lacks_ipv6).then_some(own.address_v6.as_str()));
+    texts.retain(|text| !text.is_empty());
     let mut addresses: Vec<_> = texts
         .iter()
         .map(|text| text.parse())
@@ -126,7 +136,12 @@ fn connect(ctx: &mut Context, about: &About) -> Result<Value> {
     };
     let request = attach::request(ctx, called.target.clone(), args)?;
     ctx.called = Some(called);
-    let record = attach::attach(ctx, &request, None)?.record;
+    if let Some(prefix) = &asked.prefix {
+        ifname::keep(ctx, &about.endpoint, prefix)?;
+    }
+    let attached = attach::attach(ctx, &request, None);
+    let forget = |_: &Error| drop(ifname::take(ctx, &about.endpoint));
+    let record = attached.inspect_err(forget)?.record;
     // Docker refuses an answer with a field that it has set itself.
     Ok(match own.mac_address.is_empty() && !record.shares_mac() {
         true => json!({ "Interface": { "MacAddress": record.mac } }),
@@ -139,9 +154,23 @@ fn join(ctx: &mut Context, about: &About) -> Result<Value> {
     let network = networks::find(ctx, &about.network)?;
     let record = networks::attachment(ctx, &about.endpoint)?
         .ok_or_else(|| Error::not_found("netpipe has made no link for this container"))?;
+    let name = ifname::take(ctx, &about.endpoint);
+    if let Some(name) = &name {
+        ifname::refuse_taken(&about.sandbox_key, name)?;
+    }
+    let prefix = name.as_ref().and_then(|it| it.as_str().strip_suffix('0'));
+    let prefix = prefix.or(network.prefix.as_deref()).unwrap_or("eth");
+    let mut routes = routes(&record);
+    if network.on_link && !network.internal {
+        routes.extend(record.addresses.iter().map(|own| {
+            let everywhere = if own.is_ipv4() { "0.0.0.0/0" } else { "::/0" };
+            json!({ "Destination": everywhere, "RouteType": 1 })
+        }));
+    }
     let mut answer = json!({
-        "InterfaceName": { "SrcName": networks::link_of(&about.endpoint)?, "DstPrefix": "eth" },
-        "StaticRoutes": routes(&record),
+        "InterfaceName": { "SrcName": networks::link_of(&about.endpoint)?, "DstPrefix": prefix },
+        "StaticRoutes": routes,
+        "DisableGatewayService": network.internal || network.on_link,
     });
     for router in networks::routers(ctx, &network, &record)? {
         let key = if router.is_ipv4() {

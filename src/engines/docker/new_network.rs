@@ -1,53 +1,34 @@
 //! Docker's call `CreateNetwork`: checks the options, and makes the bridge and the tunnel.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
-
+use ipnetwork::IpNetwork;
 use serde::Deserialize;
-use serde_json::Value;
 
+use super::gateway;
 use super::ipam::ip;
-use super::read;
-use crate::engines::options::{take_attach, take_link};
+use super::options::{self, Wanted};
+use crate::engines::builtin::{self, Map};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::attach;
-use crate::ops::context::HostOptions;
+use crate::ops::context::links;
 use crate::ops::docker::{address_space, bridge, network as networks};
 use crate::ops::host::tunnel::choice;
 use crate::ops::ipam::{self, network};
 use crate::registry::docker::DockerNetwork;
 use crate::registry::record::VERSION;
-use crate::spec::options::Given;
 use crate::spec::{
-    AddressSpec, AttachArgs, AttachOptions, LinkArg, LinkKind, LinkSpec, TunnelKind, TunnelOptions,
-    TunnelSpec,
+    AddressSpec, AttachArgs, LinkArg, LinkKind, LinkMode, LinkSpec, NicMode, TunnelKind,
+    TunnelOptions, TunnelSpec,
 };
 
-/// Docker's own options of a network.
-const INTERNAL: &str = "com.docker.network.internal";
-const GIVEN: &str = "com.docker.network.generic";
-const MTU: &str = "com.docker.network.driver.mtu";
-
-/// Options of `netpipe attach` that Docker has for each network or container itself.
-const DOCKERS: [(&str, &str); 8] = [
-    ("address", "docker run --ip"),
-    ("default-route", "docker network create --gateway"),
-    ("gateway", "docker network create --gateway"),
-    ("host-ifname", ""),
-    ("ifname", ""),
-    ("mac", "docker run --mac-address"),
-    ("metric", ""),
-    ("subnet", "docker network create --subnet"),
-];
-
+/// A new network. Docker's first question about it has the options alone.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct NewNetwork {
-    #[serde(rename = "NetworkID")]
+    #[serde(rename = "NetworkID", default)]
     id: String,
     #[serde(default)]
-    options: Option<BTreeMap<String, Value>>,
+    options: Option<Map>,
     #[serde(rename = "IPv4Data", default)]
     v4: Option<Vec<Subnet>>,
     #[serde(rename = "IPv6Data", default)]
@@ -63,57 +44,31 @@ struct Subnet {
     gateway: String,
 }
 
-/// The user's options. Docker's own option for the MTU counts as `mtu`.
-fn given(request: &NewNetwork) -> Result<Given> {
-    let options = request.options.as_ref().and_then(|all| all.get(GIVEN));
-    let mut given: BTreeMap<String, Value> = match options {
-        None | Some(Value::Null) => BTreeMap::new(),
-        Some(options) => read(options.clone())?,
-    };
-    if let Some(mtu) = given.remove(MTU) {
-        given.entry("mtu".into()).or_insert(mtu);
-    }
-    let given = Given::new(given);
-    let of_output = ["json", "verbose"].into_iter().find(|key| given.has(key));
-    if let Some(key) = given.any_of::<HostOptions>().as_deref().or(of_output) {
-        let error = Error::usage(format!("`{key}` is no option of a network of Docker's"));
-        return Err(error.hint("it is one of the agent, which serves all networks"));
-    }
-    for (key, instead) in DOCKERS {
-        if given.has(key) {
-            let error = Error::usage(format!("`{key}` is no option of a network of Docker's"));
-            return Err(match instead {
-                "" => error.hint("leave it out: it is for one container"),
-                _ => error.hint(format!("Docker has its own: {instead}")),
-            });
-        }
-    }
-    Ok(given)
+pub(super) fn wanted(ctx: &Context, request: &NewNetwork) -> Result<Wanted> {
+    let options = request.options.clone().unwrap_or_default();
+    let mut all = options::of_user(&options)?;
+    builtin::split_parent(ctx, &mut all)?;
+    Wanted::of(all, options::is_internal(&options))
 }
 
 pub(super) fn create(ctx: &mut Context, request: &NewNetwork) -> Result<()> {
-    let mut given = given(request)?;
-    let link = take_link(&mut given)?;
-    let mut words = given.words::<AttachOptions>()?;
-    let options = take_attach(&mut given)?;
-    let has_tunnel = given.any_of::<TunnelOptions>().is_some();
-    let ends = Some(given.take::<TunnelOptions>()?).filter(|_| has_tunnel);
-    given.finish()?;
-    let link = link.or_else(|| Some(format!("bridge:br{}", identity(ends.as_ref()?).2)));
-    let link = link.ok_or_else(|| {
-        Error::usage("the network names no link")
-            .hint("create it with `-o bridge=br0`, or with `parent`, `ovs`, `network` or `vni`")
-    })?;
+    let mut wanted = wanted(ctx, request)?;
+    let of_tunnel = || Some(format!("bridge:br{}", identity(wanted.ends.as_ref()?).2));
+    let of_network = || Some(format!("bridge:{}", bridge::name_for(&request.id)?));
+    let link = wanted.link.clone().or_else(of_tunnel).or_else(of_network);
+    let link = link.ok_or_else(|| Error::usage("the network has no id"))?;
     let args = AttachArgs {
         link: shared(link.parse()?)?,
         addresses: vec![AddressSpec::None],
-        options,
+        options: wanted.options.clone(),
     };
-    words.insert(0, link);
+    wanted.words.insert(0, link);
+    let ends = wanted.ends.take();
     let tunnel = ends.map(|ends| tunnel(ctx, ends, &args)).transpose()?;
     let _lock = networks::lock(ctx)?;
+    let network = request.record(ctx, &args, wanted)?;
+    refuse_macs(&network, &args)?;
     check(ctx, &request.id, args.clone())?;
-    let network = request.record(ctx, &args.link, words)?;
     if let LinkArg::Link(LinkSpec {
         kind: Some(LinkKind::Bridge | LinkKind::Ovs),
         name,
@@ -146,6 +101,22 @@ fn shared(link: LinkArg) -> Result<LinkArg> {
         )
         .hint("attach each container to it: netpipe attach")),
         _ => Ok(link),
+    }
+}
+
+/// Docker gives each container a MAC if netpipe gives the addresses, and cannot set it on such a link.
+fn refuse_macs(network: &DockerNetwork, args: &AttachArgs) -> Result<()> {
+    let kind = match &args.link {
+        LinkArg::Link(LinkSpec { kind, .. }) | LinkArg::Nic(kind, _) => *kind,
+        _ => None,
+    };
+    let mode = args.options.mode.and_then(LinkMode::of_nic);
+    match mode.or_else(|| NicMode::default_of(kind?)) {
+        Some(mode) if mode.shares_mac() && network.gives_addresses => Err(Error::usage(format!(
+            "--ipam-driver netpipe needs a MAC for each container, which mode `{mode}` does not have"
+        ))
+        .hint("leave --ipam-driver out")),
+        _ => Ok(()),
     }
 }
 
@@ -191,7 +162,7 @@ fn make(
     }
     networks::write(ctx, &network)?;
     if let Some(name) = &network.bridge {
-        bridge::make(ctx, name, &args.options)?;
+        bridge::make(ctx, name, &args.options, &network.bridge_addresses)?;
     }
     if let Some(tunnel) = tunnel {
         choice::add(ctx, tunnel)?;
@@ -200,26 +171,60 @@ fn make(
     networks::write(ctx, &network)
 }
 
+impl Subnet {
+    /// None for that of `--ipam-driver null`, which has no addresses.
+    fn pool(&self) -> Option<IpNetwork> {
+        let pool = self.pool.parse::<IpNetwork>().ok();
+        pool.filter(|pool| pool.prefix() > 0)
+    }
+
+    fn gateway(&self) -> Result<Option<IpNetwork>> {
+        let both = ip(&self.gateway)?.zip(self.pool());
+        Ok(both.and_then(|(ip, pool)| IpNetwork::new(ip, pool.prefix()).ok()))
+    }
+}
+
 impl NewNetwork {
-    fn record(&self, ctx: &Context, link: &LinkArg, words: Vec<String>) -> Result<DockerNetwork> {
-        let subnets = || self.v4.iter().chain(&self.v6).flatten();
-        let gateways = subnets().map(|one| ip(&one.gateway));
-        let gateways: Vec<Option<IpAddr>> = gateways.collect::<Result<_>>()?;
-        let mut gateways: Vec<IpAddr> = gateways.into_iter().flatten().collect();
-        if let (true, LinkArg::Network(name)) = (gateways.is_empty(), link) {
+    fn record(&self, ctx: &Context, args: &AttachArgs, wanted: Wanted) -> Result<DockerNetwork> {
+        let all = || self.v4.iter().chain(&self.v6).flatten();
+        let given = all().filter_map(|one| one.gateway().transpose());
+        let mut given: Vec<IpNetwork> = given.collect::<Result<_>>()?;
+        let meant = network::link(ctx, args.link.clone())?;
+        if wanted.on_host.is_none() {
+            gateway::drop_spared(ctx, &meant, &mut given)?;
+        }
+        let subnets: Vec<_> = all().filter_map(Subnet::pool).collect();
+        if let Some(name) = args.options.network.as_ref().or(meant.network.as_ref()) {
+            builtin::keep_to(ctx, name, &subnets, "--ipam-driver netpipe ")?;
+        }
+        let mut gateways: Vec<_> = given.iter().map(|gateway| gateway.ip()).collect();
+        if let (true, Some(name)) = (gateways.is_empty(), &meant.network) {
             gateways = ipam::network(ctx, name)?.gateways;
         }
-        let internal = self.options.as_ref().and_then(|all| all.get(INTERNAL));
+        if wanted.on_link {
+            gateways.clear();
+        }
+        // A bridge that is there keeps the addresses that it has.
+        let is_new = links::find(&mut ctx.host_netlink()?, &meant.link.name)?.is_none();
+        let on_host = wanted.on_host.filter(|_| is_new).unwrap_or_default();
+        given.retain(|gateway| on_host[usize::from(gateway.is_ipv6())]);
+        if let Some((subnet, link)) = builtin::of_host(ctx, &given)? {
+            let subnet = IpNetwork::new(subnet.network(), subnet.prefix()).unwrap_or(subnet);
+            return Err(builtin::taken_subnet(subnet, &link));
+        }
         Ok(DockerNetwork {
             version: VERSION,
             host: ctx.host.clone(),
             id: self.id.clone(),
-            words,
-            internal: internal == Some(&Value::Bool(true)),
-            subnets: subnets().filter_map(|one| one.pool.parse().ok()).collect(),
+            words: wanted.words,
+            internal: wanted.internal,
+            subnets,
             gateways,
-            gives_addresses: subnets().any(|one| one.address_space == "netpipe"),
+            gives_addresses: all().any(|one| one.address_space == "netpipe"),
             bridge: None,
+            bridge_addresses: given,
+            prefix: wanted.prefix,
+            on_link: wanted.on_link,
             tunnel: None,
             unfinished: true,
         })

@@ -180,7 +180,9 @@ fn with_addresses_of(
     let called = ctx.called.as_ref().map(|called| network(&called.network));
     let is_same =
         before.link == request.link.name && before.engine_network.as_ref().map(network) == called;
-    let keeps = is_same && request.wants_auto() && !before.addresses.is_empty();
+    let had = |address: &StaticAddress| before.addresses.contains(&address.ip);
+    let is_free = request.wants_auto() && request.static_addresses().all(had);
+    let keeps = is_same && is_free && !before.addresses.is_empty();
     let any = request.addresses.clone();
     if keeps {
         request.addresses = before.addresses.iter().copied().map(fixed).collect();

@@ -1,11 +1,18 @@
 //! The bridge of a Docker network. Like Docker's own, it is created with the network, so that no
-//! container waits for it.
+//! container waits for it. A network of Podman has one like it while it has containers.
+
+use ipnetwork::IpNetwork;
 
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::host::bridge::{self, NewBridge};
 use crate::spec::{AttachOptions, IfName, LinkArg, LinkKind, LinkSpec, VlanProtocol};
+
+/// The name for the bridge of a network that names no link, made of the engine's id of the network.
+pub fn name_for(id: &str) -> Option<IfName> {
+    format!("npb{}", id.get(..12)?).parse().ok()
+}
 
 /// The network's bridge if it is to be removed with the network: if it is missing, or was made for
 /// another network of Docker's.
@@ -24,15 +31,23 @@ pub fn claimed(ctx: &Context, link: &LinkArg) -> Result<Option<IfName>> {
 }
 
 /// Creates the bridge from a network's options, unless it exists.
-pub fn make(ctx: &Context, name: &IfName, options: &AttachOptions) -> Result<()> {
+pub fn make(
+    ctx: &Context,
+    name: &IfName,
+    options: &AttachOptions,
+    addresses: &[IpNetwork],
+) -> Result<()> {
     if links::find(&mut ctx.host_netlink()?, name)?.is_some() {
         return Ok(());
     }
     let has_vlans = options.vlan.is_some() || options.trunk.is_some();
     let wanted = NewBridge {
         name: name.clone(),
-        addresses: Vec::new(),
-        mtu: None,
+        addresses: addresses.to_vec(),
+        mtu: options
+            .mtu
+            .map(|mtu| mtu.0)
+            .filter(|_| !addresses.is_empty()),
         mac: None,
         stp: false,
         vlans: has_vlans.then_some(VlanProtocol::Dot1q),
@@ -44,12 +59,14 @@ pub fn make(ctx: &Context, name: &IfName, options: &AttachOptions) -> Result<()>
     bridge::add(ctx, &wanted).map(drop)
 }
 
-/// Removes the bridge after its last network, unless it is still in use.
-pub fn remove(ctx: &Context, name: &IfName) -> Result<()> {
+/// Removes the bridge after its last network, unless it is still in use. It was made with the
+/// addresses `own`.
+pub fn remove(ctx: &Context, name: &IfName, own: &[IpNetwork]) -> Result<()> {
     let found = bridge::find(ctx, name)?;
     // Someone may have given it an address since.
-    let is_taken =
-        found.is_some_and(|found| !found.ports.is_empty() || !found.addresses.is_empty());
+    let is_taken = found.is_some_and(|found| {
+        !found.ports.is_empty() || found.addresses.iter().any(|held| !own.contains(&held.ip))
+    });
     match is_taken || ctx.is_link_used(name)? {
         true => Ok(()),
         false => bridge::del(ctx, name, false).map(drop),

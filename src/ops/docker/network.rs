@@ -103,7 +103,7 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
     if let Some(name) = &network.bridge
         && !others.iter().any(|other| other.bridge == network.bridge)
     {
-        unless_taken(bridge::remove(ctx, name))?;
+        unless_taken(bridge::remove(ctx, name, &network.bridge_addresses))?;
     }
     ctx.registry()?.forget(&network)
 }

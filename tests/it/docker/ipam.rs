@@ -112,6 +112,10 @@ fn a_wrong_network_is_refused_in_dockers_own_output() {
     for (options, why) in [
         ("lan", "no subnet is given for IPv4; give --subnet"),
         (
+            "--subnet 0.0.0.0/24 lan",
+            "does not choose a subnet for 0.0.0.0/24",
+        ),
+        (
             "--ipam-opt network=nosuch --subnet 10.1.0.0/24 lan",
             "there is no network `nosuch`",
         ),

@@ -17,6 +17,7 @@ mod network;
 mod network_away;
 mod network_faults;
 mod network_names;
+mod network_options;
 mod network_tunnel;
 mod networks;
 mod pipework;

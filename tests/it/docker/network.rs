@@ -400,7 +400,7 @@ fn a_registered_network_and_dockers_macvlan_have_netpipes_addresses() {
 fn wrong_options_are_refused_when_a_network_is_created() {
     let site = Site::new(None);
     for (options, why) in [
-        ("lan", "the network names no link"),
+        ("-o macvlan_mode=private lan", "needs a network interface"),
         ("-o bridge=br0 -o vlann=10 lan", "did you mean `vlan`?"),
         ("-o bridge=br0 -o mtu=x lan", "`x` is not an MTU"),
         ("-o parent=nosuch0 lan", "nosuch0"),

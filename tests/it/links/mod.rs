@@ -5,6 +5,7 @@ mod broken;
 mod cgroup;
 mod dhcp;
 mod disturb;
+mod docker_parent;
 mod dummy;
 mod graph;
 mod gre;

@@ -12,7 +12,7 @@ use crate::support::wan::Wan;
 use crate::support::{Container, Host, needs};
 
 /// An agent that serves Docker, and where.
-fn agent(host: &Host) -> (Talker, PathBuf) {
+pub fn agent(host: &Host) -> (Talker, PathBuf) {
     let socket = host.directory().join("netpipe.sock");
     let agent = Talker::start(host.call(["agent", "--docker-plugin", socket.to_str().unwrap()]));
     let end = Instant::now() + Duration::from_secs(30);
@@ -24,7 +24,7 @@ fn agent(host: &Host) -> (Talker, PathBuf) {
 }
 
 #[track_caller]
-fn call(socket: &Path, method: &str, request: &Value) -> Value {
+pub fn call(socket: &Path, method: &str, request: &Value) -> Value {
     let mut stream = UnixStream::connect(socket).unwrap();
     let body = request.to_string();
     let length = body.len();
@@ -42,7 +42,7 @@ fn call(socket: &Path, method: &str, request: &Value) -> Value {
 }
 
 /// Connects a container as Docker does, which moves the link and gives it the address.
-fn connect(host: &Host, socket: &Path, network: &str, (web, ip): (&Container, &str)) -> Value {
+pub fn connect(host: &Host, socket: &Path, network: &str, (web, ip): (&Container, &str)) -> Value {
     let endpoint = format!("{:0<64}", ip.replace('.', "") + &network[..2]);
     let about = json!({
         "NetworkID": network, "EndpointID": endpoint, "SandboxKey": web.path(),

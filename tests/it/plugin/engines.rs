@@ -53,6 +53,14 @@ podman root run -d --name web --network lan local/busybox
 podman root exec db ping -c 1 -w 8 10.10.0.5
 podman root rm -f -t 0 web db old
 podman root network rm lan
+podman root network create -d netpipe --subnet 10.12.0.0/24 --ip-range 10.12.0.128/25 \
+  --route 10.9.0.0/16,10.12.0.9 --dns 10.12.0.53 -o metric=50 plain
+podman root run --rm --network plain local/busybox sh -c 'ip route; cat /etc/resolv.conf' >seen
+grep 'src 10.12.0.129' seen
+grep '^10.9.0.0/16 via 10.12.0.9' seen
+grep '^default via 10.12.0.1 .*metric 50' seen
+grep 'nameserver 10.12.0.53' seen
+podman root network rm plain
 "#;
 
 const CONTAINERD: &str = r#"

@@ -1,6 +1,7 @@
 //! netpipe as the network plugin of container engines.
 
 mod cni;
-mod docker_calls;
+pub mod docker_calls;
 mod engines;
 mod netavark;
+mod netavark_options;

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::support::{Container, Host, Run};
 
 #[track_caller]
-fn call(host: &Host, words: &str, input: &Value) -> Run {
+pub fn call(host: &Host, words: &str, input: &Value) -> Run {
     let directory = host.directory().join("netavark");
     if !directory.exists() {
         fs::create_dir(&directory).unwrap();
@@ -65,7 +65,7 @@ fn a_container_of_podmans_network_is_connected() {
 }
 
 /// A call's request for one container of a network.
-fn request(network: &Value, (id, name): (&str, &str), ips: &Value) -> Value {
+pub fn request(network: &Value, (id, name): (&str, &str), ips: &Value) -> Value {
     json!({
         "container_id": id, "container_name": name, "port_mappings": [], "network": network,
         "network_options": { "interface_name": "eth0", "static_ips": ips, "static_mac": null },

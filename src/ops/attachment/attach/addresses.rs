@@ -103,6 +103,10 @@ fn choose(
         let fits = |range: &AddressRange| subnets.iter().any(|one| one.contains(range.first));
         network.ranges.retain(fits);
     }
+    if !request.ranges.is_empty() {
+        network.ranges.clone_from(&request.ranges);
+    }
+    network.exclude.extend(&request.exclude);
     let mut beside = registry.spaces_on(&request.link.name, request.access_vlan())?;
     beside.retain(|space| space != name);
     let pool = pool::Pool {

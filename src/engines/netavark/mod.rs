@@ -1,0 +1,226 @@
+//! netpipe as a plugin of Podman's netavark, called with the command as its first word and JSON on
+//! standard input.
+
+mod create;
+mod network;
+
+use std::ffi::OsString;
+use std::io::Read;
+use std::net::IpAddr;
+
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::builtin::{Map, take};
+use super::options::set_once;
+use super::{Reply, one_line};
+use crate::error::{Context as _, Error, Result};
+use crate::ops::attachment::attach;
+use crate::ops::attachment::engine_network;
+use crate::ops::context::Warn;
+use crate::ops::context::engine_call::Called;
+use crate::ops::docker::bridge;
+use crate::ops::{Context, dns};
+use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
+use crate::spec::{AttachArgs, AttachOptions, IfName, Target, shown};
+use crate::sys::boot::{self, Phase};
+use crate::sys::signal::Interrupt;
+use network::{Network, SERVERS};
+
+/// The most bytes of a request.
+const LONGEST: u64 = 4 << 20;
+
+/// No subcommand clashes with these: `netpipe setup` takes no path.
+pub(super) fn is_called(words: &[OsString]) -> bool {
+    let words = words.iter().skip(1).map(|word| word.to_str());
+    let words: Option<Vec<_>> = words.collect();
+    match words.as_deref() {
+        Some(["create" | "info"]) => true,
+        Some(["setup" | "teardown", netns]) => netns.starts_with('/'),
+        _ => false,
+    }
+}
+
+pub(super) fn run(words: &[OsString], warn: Warn<'_>) -> Reply {
+    let answer = answer(words, warn);
+    let is_error = answer.is_err();
+    let body = answer.unwrap_or_else(|error| Some(json!({ "error": one_line(&error) })));
+    let text = body.map(|body| body.to_string());
+    Reply { text, is_error }
+}
+
+fn answer(words: &[OsString], warn: Warn<'_>) -> Result<Option<Value>> {
+    let words: Vec<_> = words
+        .iter()
+        .skip(1)
+        .map(|word| word.to_str().unwrap_or_default())
+        .collect();
+    match words.as_slice() {
+        ["info"] => Ok(Some(
+            json!({ "version": env!("CARGO_PKG_VERSION"), "api_version": "1.0.0" }),
+        )),
+        ["create"] => create::run(read()?, warn).map(Some),
+        ["setup", netns] => setup(&read()?, netns, warn).map(Some),
+        ["teardown", netns] => teardown(&read()?, netns, warn).map(|()| None),
+        _ => Err(Error::usage("this is no call of netavark").hint("Podman calls this program")),
+    }
+}
+
+fn read<T: DeserializeOwned>() -> Result<T> {
+    let mut text = Vec::new();
+    let input = std::io::stdin().lock().take(LONGEST + 1);
+    { input }
+        .read_to_end(&mut text)
+        .or_failed(|| "cannot read the request".into())?;
+    if text.len() as u64 > LONGEST {
+        return Err(Error::usage("the request is longer than 4 MiB"));
+    }
+    serde_json::from_slice(&text).or_failed(|| "this is no request of netavark".into())
+}
+
+/// A call about one container.
+#[derive(Debug, Deserialize)]
+struct Request {
+    container_id: String,
+    container_name: String,
+    network: Network,
+    network_options: ForContainer,
+    #[serde(default)]
+    port_mappings: Option<Vec<Value>>,
+}
+
+#[derive(Debug, Deserialize)]
+struct ForContainer {
+    interface_name: IfName,
+    #[serde(default)]
+    static_ips: Option<Vec<IpAddr>>,
+    #[serde(default)]
+    static_mac: Option<String>,
+    #[serde(default)]
+    options: Option<Map>,
+}
+
+impl ForContainer {
+    fn apply(&self, options: &mut AttachOptions) -> Result<()> {
+        set_once("ifname", &mut options.ifname, self.interface_name.clone())?;
+        if let Some(mac) = &self.static_mac {
+            set_once("mac", &mut options.mac, mac.parse()?)?;
+        }
+        let mut rest = self.options.clone().unwrap_or_default();
+        if let Some(name) = take(&mut rest, "host_interface_name") {
+            set_once("host-ifname", &mut options.host_ifname, name.parse()?)?;
+        }
+        match rest.keys().next() {
+            None => Ok(()),
+            Some(key) => Err(Error::usage(format!(
+                "`{}` is no option of a container's connection",
+                shown(key)
+            ))
+            .hint("netpipe's options are those of the network")),
+        }
+    }
+}
+
+impl Request {
+    fn called(&self, netns: &str) -> Result<Called> {
+        Ok(Called {
+            target: self.container_name.parse()?,
+            sandbox: Some(netns.parse::<Target>()?),
+            network: EngineNetwork {
+                name: EngineNetworkName::Podman(self.network.name.clone()),
+                container: self.container_id.clone(),
+            },
+        })
+    }
+}
+
+fn setup(request: &Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
+    let (network, own) = (&request.network, &request.network_options);
+    let ips = own.static_ips.as_deref().unwrap_or_default();
+    let (host, mut args) = network.args(ips, &own.interface_name)?;
+    own.apply(&mut args.options)?;
+    let called = request.called(netns)?;
+    let target = called.target.clone();
+    let mut ctx = host.context(Interrupt::install()?)?;
+    (ctx.called, ctx.works_alone) = (Some(called), true);
+    ctx.finish(warn, |ctx| {
+        let record = connect(ctx, network, target, args);
+        let record = record.inspect_err(|_| remove_bridge(ctx, network))?;
+        // Not an error, for another network of the container may publish them.
+        if request.port_mappings.iter().flatten().next().is_some() {
+            ctx.warn(format!(
+                "network `{}` publishes no ports (-p): use the container's own address",
+                shown(&network.name)
+            ));
+        }
+        let given = network.noted(SERVERS).filter(|all| !all.is_empty());
+        let servers = given.or_else(|| Some(vec![dns::server_for(ctx, &record)?]));
+        Ok(status(&record, servers))
+    })
+}
+
+fn connect(
+    ctx: &Context,
+    network: &Network,
+    target: Target,
+    args: AttachArgs,
+) -> Result<AttachmentRecord> {
+    if let Some((name, addresses)) = network.own_bridge() {
+        bridge::make(ctx, &name, &args.options, &addresses)?;
+    }
+    let mut request = attach::request(ctx, target, args)?;
+    (request.ranges, request.exclude) = (network.ranges(), network.excluded());
+    Ok(engine_network::connect(ctx, &request)?.record)
+}
+
+/// Removes a network's own bridge after its last container: no call tells of the network's end.
+fn remove_bridge(ctx: &Context, network: &Network) {
+    if let Some((name, addresses)) = network.own_bridge()
+        && let Err(error) = bridge::remove(ctx, &name, &addresses)
+    {
+        ctx.warn(error.to_string());
+    }
+}
+
+/// The description of a connected container, as netavark has it. Without other DNS `servers`, it has
+/// those of its leases.
+fn status(record: &AttachmentRecord, servers: Option<Vec<IpAddr>>) -> Value {
+    let leases = || record.leasing.leases.iter();
+    let leased = || leases().flat_map(|lease| lease.dns.clone()).collect();
+    let domains = leases().flat_map(|lease| lease.domain.iter().chain(&lease.search));
+    let mut domains: Vec<_> = domains.collect();
+    domains.dedup();
+    let subnets = record.own_addresses().into_iter().map(|ip| {
+        let mut near = record
+            .gateways
+            .iter()
+            .filter(|gateway| ip.contains(**gateway));
+        json!({ "ipnet": ip, "gateway": near.next() })
+    });
+    let subnets: Vec<_> = subnets.collect();
+    json!({
+        "dns_search_domains": domains,
+        "dns_server_ips": servers.unwrap_or_else(leased),
+        "interfaces": {
+            record.owner.ifname.as_str(): { "mac_address": record.mac, "subnets": subnets },
+        },
+    })
+}
+
+fn teardown(request: &Request, netns: &str, warn: Warn<'_>) -> Result<()> {
+    // The link ends with the machine, and the record keeps the addresses for the next boot.
+    if boot::phase() == Some(Phase::Stopping) {
+        return Ok(());
+    }
+    let called = request.called(netns)?;
+    let network = request.network.options()?;
+    let mut ctx = network.host.context(Interrupt::install()?)?;
+    let target = called.target.clone();
+    (ctx.called, ctx.works_alone) = (Some(called), true);
+    ctx.finish(warn, |ctx| {
+        engine_network::disconnect(ctx, &target, &request.network_options.interface_name)?;
+        remove_bridge(ctx, &request.network);
+        Ok(())
+    })
+}

@@ -1,0 +1,120 @@
+//! Networks of Docker's own drivers that change only the driver's name.
+
+use super::compose::project::Project;
+use super::network::Site;
+use crate::support::Container;
+
+/// A LAN on `lan0` with a router at its first address.
+fn lan(site: &Site) -> Container {
+    let router = site.host.container("router");
+    site.host.sh(&format!(
+        "ip link add lan0 type veth peer name eth0 netns {} && ip link set lan0 up",
+        router.path()
+    ));
+    router.sh(
+        "ip link set eth0 up && ip address add 10.120.0.1/24 dev eth0 && \
+         until ip link show eth0 | grep -q 'state UP'; do sleep 0.05; done",
+    );
+    router
+}
+
+/// The addresses and routes that a container has at its first instruction.
+#[track_caller]
+fn first_look(site: &Site, network: &str) -> String {
+    let line = format!("run --rm --network {network} local/busybox ip route");
+    site.engine.client(&line).status(0).out
+}
+
+#[test]
+fn a_macvlan_network_keeps_its_options() {
+    let site = Site::new(None);
+    let (host, engine) = (&site.host, &site.engine);
+    let _router = lan(&site);
+    let on_lan = "-o parent=lan0 --subnet 10.120.0.0/24";
+    site.network(&format!("{on_lan} -o macvlan_mode=bridge lan"));
+    let named = |name| format!("name=lan,driver-opt=com.docker.network.endpoint.ifname={name}");
+    let routes = first_look(&site, &named("wan0"));
+    assert!(
+        routes.contains("default via 10.120.0.1 dev wan0"),
+        "{routes}"
+    );
+    assert!(
+        routes.contains("src 10.120.0.2") && !routes.contains("eth"),
+        "{routes}"
+    );
+    let line = format!("run --rm --network {} local/busybox true", named("wan"));
+    engine
+        .client(&line)
+        .status(125)
+        .stderr_has("interface_name");
+    engine.client("network rm lan").status(0);
+
+    // A gateway that Docker makes up is no way out unless it is the router.
+    for more in ["--ip-range 10.120.0.128/25", "--ipam-driver netpipe"] {
+        site.network(&format!("{on_lan} {more} lan"));
+        let routes = first_look(&site, "lan");
+        assert!(routes.contains("default via 172."), "{more}: {routes}");
+        engine.client("network rm lan").status(0);
+    }
+
+    host.sh("ip address add 10.120.0.10/24 dev lan0");
+    host.netpipe("network add home --bridge br0 --subnet 10.121.0.0/24")
+        .status(0);
+    for (options, why) in [
+        (
+            "-o network=home",
+            "--ipam-driver netpipe --subnet 10.121.0.0/24",
+        ),
+        ("--subnet 10.120.0.0/24", "give `-o parent=lan0`"),
+        (
+            "-o com.docker.network.bridge.enable_icc=false",
+            "enable_icc=false",
+        ),
+    ] {
+        let line = format!("network create -d netpipe {options} lan");
+        engine.client(&line).status(1).stderr_has(why);
+    }
+}
+
+#[test]
+fn a_project_on_a_plain_bridge_keeps_its_addresses_when_it_is_created_anew() {
+    let site = Site::new(None);
+    let text = "services:
+  a: &service {image: local/busybox, networks: [back]}
+  b: *service
+  c: {image: local/busybox, networks: [back, default]}
+networks:
+  default: {driver: netpipe}
+  back:
+    driver: netpipe
+    driver_opts:
+      com.docker.network.bridge.name: shop
+      com.docker.network.bridge.enable_icc: 'true'
+      com.docker.network.container_iface_prefix: back
+      com.docker.network.driver.mtu: 1400
+    ipam: {driver: netpipe, config: [{subnet: 10.122.0.0/24}]}
+";
+    let project = Project::new(&site.engine, &site.host, text);
+    let addresses = || {
+        let own = |service| {
+            let seen = project.exec(service, "ip -o -4 address show back0");
+            let seen = seen.status(0).out;
+            seen.split_whitespace().nth(3).unwrap().to_owned()
+        };
+        let mut all = ["a", "b", "c"].map(own);
+        all.sort();
+        all
+    };
+    project.does("up -d");
+    let before = addresses();
+    project.reaches("a", "10.122.0.1");
+    project.exec("a", "ip link").stdout_has("mtu 1400");
+    // The agent has to know whose the addresses are.
+    (0..4).for_each(|_| drop(site.agent.awaits("attached: ")));
+    project.does("up -d -t 0 --force-recreate");
+    assert_eq!(addresses(), before);
+    project.does("down -t 0");
+    let links = site.host.try_sh("ip link");
+    links.stdout_lacks("shop").stdout_lacks("npb");
+    assert_eq!(site.host.store(), []);
+}
