@@ -13,6 +13,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::Semaphore;
 
+use super::quota::Quota;
 use crate::error::{Context as _, Result};
 use crate::observe::metrics;
 use crate::ops::context::Settings;
@@ -46,36 +47,34 @@ pub fn start(settings: &Settings, address: SocketAddr, cadvisor: bool) -> Result
     Ok(())
 }
 
-/// The most connections at once.
-const CONNECTIONS: usize = 64;
+/// The most connections of one address, and of all.
+const CONNECTIONS: (usize, usize) = (16, 64);
 
 async fn serve(listener: TcpListener, settings: Settings, cadvisor: bool) -> std::io::Result<()> {
     let listener = tokio::net::TcpListener::from_std(listener)?;
-    let free = Arc::new(Semaphore::new(CONNECTIONS));
+    let connections = Quota::new(CONNECTIONS.0, CONNECTIONS.1);
+    let turns = Arc::new(Semaphore::new(AT_ONCE));
     let files = Arc::new(Files::keeping());
     loop {
-        let Ok(place) = free.clone().acquire_owned().await else {
-            return Ok(());
-        };
-        let Ok((stream, _)) = listener.accept().await else {
+        let Ok((stream, from)) = listener.accept().await else {
             // There are too many descriptors, which takes a while to change.
             tokio::time::sleep(PAUSE).await;
             continue;
         };
-        let (settings, files) = (settings.clone(), Arc::clone(&files));
+        let place = connections.take(from.ip()).await;
+        let (settings, files, turns) = (settings.clone(), Arc::clone(&files), Arc::clone(&turns));
         let service = service_fn(move |request| {
-            let files = Arc::clone(&files);
-            answer(request, settings.clone(), files, cadvisor)
+            let (files, turns) = (Arc::clone(&files), Arc::clone(&turns));
+            answer(request, settings.clone(), files, turns, cadvisor)
         });
         tokio::spawn(async move {
             let connection = http1::Builder::new()
                 .timer(TokioTimer::new())
                 .header_read_timeout(SOON)
                 .serve_connection(TokioIo::new(stream), service);
-            if let Err(error) = connection.await {
+            if let Some(Err(error)) = place.hold(connection).await {
                 tracing::debug!(%error, "a connection of Prometheus");
             }
-            drop(place);
         });
     }
 }
@@ -84,11 +83,15 @@ async fn answer(
     request: Request<Incoming>,
     settings: Settings,
     files: Arc<Files>,
+    turns: Arc<Semaphore>,
     cadvisor: bool,
 ) -> hyper::Result<Response<Full<Bytes>>> {
     let (status, text) = match (request.method(), request.uri().path()) {
         (&Method::GET, "/metrics") => {
+            // Work that is spawned outlives its connection; a request that waits here does not.
+            let turn = turns.acquire_owned().await;
             let work = tokio::task::spawn_blocking(move || {
+                let _turn = turn;
                 let ctx = settings.context(Interrupt::default())?.reading();
                 ctx.await_cache();
                 let text = metrics::write(&ctx, &files, cadvisor);

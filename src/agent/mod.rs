@@ -10,6 +10,7 @@ pub mod plugin;
 #[cfg(feature = "cluster")]
 pub mod proxy;
 mod queue;
+mod quota;
 mod run;
 mod sources;
 mod status;

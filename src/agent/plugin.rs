@@ -13,7 +13,7 @@ use hyper::body::{Bytes, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
@@ -24,6 +24,12 @@ use crate::sys::inherited;
 
 /// The most bytes of a request.
 const LONGEST: usize = 1 << 20;
+
+/// The most connections at once. Others wait in the socket's backlog, where they take no file.
+const CONNECTIONS: usize = 128;
+
+/// The time in which the head of a request must have come, and then its body.
+const SOON: Duration = Duration::from_secs(10);
 
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -131,7 +137,7 @@ async fn serve(
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
+            accepted = listener.accept(), if connections.len() < CONNECTIONS => accepted,
             _ = &mut is_over => break,
             Some(_) = connections.join_next() => continue,
         };
@@ -161,6 +167,8 @@ async fn call(stream: tokio::net::UnixStream, settings: Settings) {
     let mut http = http1::Builder::new();
     let connection = http
         .keep_alive(false)
+        .timer(TokioTimer::new())
+        .header_read_timeout(SOON)
         .serve_connection(TokioIo::new(stream), service);
     if let Err(error) = connection.await {
         tracing::debug!(%error, "a connection of Docker's");
@@ -172,13 +180,13 @@ async fn answer(
     settings: Settings,
 ) -> hyper::Result<Response<Full<Bytes>>> {
     let method = request.uri().path().trim_start_matches('/').to_owned();
-    let body = Limited::new(request.into_body(), LONGEST).collect().await;
-    let (status, answer) = match body {
-        Err(_) => (
+    let body = Limited::new(request.into_body(), LONGEST).collect();
+    let (status, answer) = match tokio::time::timeout(SOON, body).await {
+        Err(_) | Ok(Err(_)) => (
             StatusCode::PAYLOAD_TOO_LARGE,
             refused("the request cannot be read"),
         ),
-        Ok(body) => {
+        Ok(Ok(body)) => {
             let body = body.to_bytes();
             // The work blocks on locks and on the network.
             let work = tokio::task::spawn_blocking(move || {

@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 pub struct EngineNetwork {
     pub name: EngineNetworkName,
     pub container: String,
+    /// Whether the engine keeps the network from the outside (`--internal`), and so from its names.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub internal: bool,
 }
 
 /// Stored and shown as text, such as `CNI network lan`.

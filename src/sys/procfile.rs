@@ -70,9 +70,6 @@ fn find<'d, T>(all: &'d Directories<T>, directory: &Path, name: &str) -> Option<
         .find_map(|(known, kept)| (*known == name).then_some(kept))
 }
 
-/// The files that this process may have open besides.
-const OTHERS: u64 = 256;
-
 /// How old the text of a file may be that hardly ever changes.
 const SELDOM: Duration = Duration::from_mins(1);
 
@@ -84,11 +81,11 @@ pub fn raise_limit() -> u64 {
 }
 
 impl Files {
-    /// Keeps them open, as many as this process may have.
+    /// Keeps them open, up to a quarter of the files that this process may have.
     pub fn keeping() -> Self {
-        let most = raise_limit();
+        let most = raise_limit() / 4;
         Self {
-            most: usize::try_from(most.saturating_sub(OTHERS)).unwrap_or(usize::MAX),
+            most: usize::try_from(most).unwrap_or(usize::MAX),
             ..Self::default()
         }
     }

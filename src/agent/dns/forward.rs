@@ -1,170 +1,271 @@
 //! Questions that the agent's DNS server passes on to other servers.
 
-use std::collections::HashSet;
-use std::io;
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpSocket, TcpStream, UdpSocket};
-use tokio::sync::Semaphore;
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, timeout, timeout_at};
 
+use super::exchange::{Peer, Told};
+use super::limits;
+use crate::agent::inbox::locked;
+use crate::agent::quota::Quota;
 use crate::ops::dns::docker::{self, Sandbox};
-use crate::ops::dns::{self, Asker};
+use crate::ops::dns::{self, Account, Message, Upstream, Verdict};
 
 pub const PORT: u16 = 53;
-
-/// The time in which another server must answer.
-pub const PATIENCE: Duration = Duration::from_secs(3);
-
-/// The same for Docker's, which may pass the question back, or on to a second server.
-const DOCKERS: Duration = Duration::from_secs(5);
 
 /// The time in which Docker answers for a name of its own. Clients wait 5 s for the agent's answer after it.
 const DOCKERS_OWN: Duration = Duration::from_secs(2);
 
-/// The longest question, and the longest answer in a datagram (RFC 6891 section 6.2.5).
-pub const DATAGRAM: usize = 4096;
+/// The longest time for which a server is asked alone.
+const HEAD_START: Duration = Duration::from_secs(1);
 
-/// The questions that are passed on at once; more fail, and are asked again.
-const AT_ONCE: usize = 256;
+/// How long a server that was waited for in vain gets no more than a [`GLANCE`].
+const SILENT: Duration = Duration::from_secs(30);
+const GLANCE: Duration = Duration::from_millis(200);
 
-/// A question by its asker and its id.
-type Id = (IpAddr, [u8; 2]);
-
-pub struct Forwarder {
-    free: Semaphore,
-    /// The questions that Docker is being asked. It passes them back if the agent is its own server.
-    with_docker: Mutex<HashSet<Id>>,
+/// A client whose question is passed on.
+pub struct Client {
+    pub address: IpAddr,
+    pub account: Account,
+    /// Where Docker's server answers for it.
+    pub sandbox: Option<Sandbox>,
+    /// Whether its networks keep it from the host's servers.
+    pub is_internal: bool,
 }
 
-/// A question's entry in [`Forwarder::with_docker`].
-struct WithDocker<'f>(&'f Mutex<HashSet<Id>>, Id);
+/// The servers that get a question; Docker's comes first.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Route {
+    docker: bool,
+    host: bool,
+}
 
-impl Drop for WithDocker<'_> {
+/// A question that is with other servers. A client that asks it again waits for the same answer. So
+/// a forger has one id to hit (RFC 5452 section 5), and a loop through other servers ends here.
+struct Flight {
+    client: IpAddr,
+    route: Route,
+    /// The id under which it was sent.
+    id: u16,
+    told: OnceCell<Option<Told>>,
+}
+
+/// The flights by [`Message::key`].
+type Flights = Mutex<HashMap<Vec<u8>, Vec<Arc<Flight>>>>;
+
+/// One of those who wait for a flight.
+struct Waiting<'f> {
+    flights: &'f Flights,
+    key: Vec<u8>,
+    flight: Arc<Flight>,
+}
+
+impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.remove(&self.1);
+        let mut flights = locked(self.flights);
+        // The map has the other reference.
+        let is_over = self.flight.told.initialized() || Arc::strong_count(&self.flight) <= 2;
+        if is_over && let Some(alike) = flights.get_mut(&self.key) {
+            alike.retain(|other| !Arc::ptr_eq(other, &self.flight));
+            if alike.is_empty() {
+                flights.remove(&self.key);
+            }
+        }
     }
+}
+
+pub struct Forwarder {
+    sockets: Quota<Account>,
+    flights: Flights,
+    /// The host's servers that were waited for in vain, and when.
+    silent: Mutex<HashMap<SocketAddr, Instant>>,
 }
 
 impl Forwarder {
     pub fn new() -> Self {
         Self {
-            free: Semaphore::new(AT_ONCE),
-            with_docker: Mutex::default(),
+            sockets: limits::sockets(),
+            flights: Mutex::default(),
+            silent: Mutex::default(),
         }
     }
 
-    /// The answer of Docker's server in the asker's sandbox, or else of the host's servers.
-    pub async fn forward(
-        &self,
-        question: &[u8],
-        asker: Asker,
-        sandbox: Option<&Sandbox>,
-    ) -> Option<Vec<u8>> {
-        let _place = self.free.try_acquire().ok()?;
-        let id = (asker.address, *question.first_chunk()?);
-        if let Some(sandbox) = sandbox
-            && let Some(_entry) = self.enter(id)
-        {
-            let socket = sandbox.run(|| Socket::to(docker::SERVER, asker.by_tcp))?;
-            return socket.ok()?.answer(docker::SERVER, question, DOCKERS).await;
-        }
-        for server in dns::upstream(asker.server.ip()) {
-            if let Ok(socket) = Socket::to(server, asker.by_tcp)
-                && let Some(answer) = socket.answer(server, question, PATIENCE).await
-            {
-                return Some(answer);
-            }
-        }
-        None
+    /// The answer of Docker's server in the client's sandbox, or else of the host's servers.
+    pub async fn forward(&self, query: &Message<'_>, client: &Client) -> Option<Vec<u8>> {
+        let told = self.fly(query, client, !client.is_internal).await;
+        told.map(|(_, answer)| answer)
     }
 
     /// Docker's answer, if the name is one of its own.
-    pub async fn known_to_docker(
-        &self,
-        question: &[u8],
-        asker: Asker,
-        sandbox: Option<&Sandbox>,
-    ) -> Option<Vec<u8>> {
+    pub async fn known_to_docker(&self, query: &Message<'_>, client: &Client) -> Option<Vec<u8>> {
         let asked = async {
-            let told = self.forward(question, asker, sandbox).await?;
-            if dns::has_records(&told) {
-                return Some(told);
+            let (verdict, answer) = self.fly(query, client, false).await?;
+            if verdict == Verdict::Found {
+                return Some(answer);
             }
             // It has no IPv6 address of most of its names, and may say the same of unknown ones.
-            let for_ipv4 = dns::for_ipv4(question).filter(|other| other != question)?;
-            let addresses = self.forward(&for_ipv4, asker, sandbox).await?;
-            dns::has_records(&addresses).then_some(told)
+            let for_ipv4 = dns::for_ipv4(query)?;
+            let (verdict, _) = self.fly(&Message::parse(&for_ipv4)?, client, false).await?;
+            (verdict == Verdict::Found).then_some(answer)
         };
-        tokio::time::timeout(DOCKERS_OWN, asked).await.ok()?
+        timeout(DOCKERS_OWN, asked).await.ok()?
     }
 
-    /// None for a question that Docker has already.
-    fn enter(&self, id: Id) -> Option<WithDocker<'_>> {
-        let mut all = self
-            .with_docker
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        all.insert(id).then(|| WithDocker(&self.with_docker, id))
+    async fn fly(&self, query: &Message<'_>, client: &Client, host: bool) -> Option<Told> {
+        let docker = client.sandbox.is_some();
+        let waiting = self.join(query, client.address, Route { docker, host })?;
+        let flight = &waiting.flight;
+        let told = flight.told.get_or_init(|| async {
+            let (sent, options) = (query.with_id(flight.id), Upstream::read());
+            let sandbox = client.sandbox.as_ref().filter(|_| flight.route.docker);
+            let dockers = sandbox.map(|_| (SocketAddr::new(docker::SERVER, PORT), sandbox));
+            let hosts = options.servers.iter().filter(|_| flight.route.host);
+            let peers = dockers.into_iter().chain(hosts.map(|at| (*at, None)));
+            let peers = peers.map(|(address, sandbox)| Peer { address, sandbox });
+            let peers: Vec<_> = peers.collect();
+            let round = Round {
+                forwarder: self,
+                account: client.account,
+                query: Message::parse(&sent)?,
+                due: Instant::now() + options.timeout * 9 / 10,
+                options,
+            };
+            round.in_turn(&peers).await
+        });
+        told.await.clone()
     }
-}
 
-/// A socket for one question: with a port of its own, nobody else can guess where the answer has to go.
-enum Socket {
-    Stream(TcpSocket),
-    Datagram(std::net::UdpSocket),
-}
+    /// The flight that answers a question; none if no server is left for it.
+    fn join(&self, query: &Message<'_>, client: IpAddr, mut route: Route) -> Option<Waiting<'_>> {
+        let (key, mut flights) = (query.key(), locked(&self.flights));
+        let alike = flights.get(&key).map_or(&[][..], Vec::as_slice);
+        // With the id of a flight it is the agent's own question. Docker passes that back if the agent
+        // is its server; otherwise the host names the agent as one of its own.
+        if let Some(own) = alike.iter().find(|flight| flight.id == query.id()) {
+            route.docker = false;
+            route.host &= own.route.docker;
+        }
+        if !route.docker && !route.host {
+            return None;
+        }
+        let is_same = |it: &&Arc<Flight>| it.client == client && it.route == route;
+        let flight = alike.iter().find(is_same).cloned().unwrap_or_else(|| {
+            let flight = Arc::new(Flight {
+                client,
+                route,
+                // Its keys are the kernel's random bytes.
+                id: RandomState::new().hash_one(()) as u16,
+                told: OnceCell::new(),
+            });
+            let alike = flights.entry(key.clone()).or_default();
+            alike.push(Arc::clone(&flight));
+            flight
+        });
+        Some(Waiting {
+            flights: &self.flights,
+            key,
+            flight,
+        })
+    }
 
-impl Socket {
-    fn to(server: IpAddr, by_tcp: bool) -> io::Result<Self> {
-        match (server, by_tcp) {
-            (IpAddr::V4(_), true) => TcpSocket::new_v4().map(Self::Stream),
-            (IpAddr::V6(_), true) => TcpSocket::new_v6().map(Self::Stream),
-            (IpAddr::V4(_), false) => std::net::UdpSocket::bind("0.0.0.0:0").map(Self::Datagram),
-            (IpAddr::V6(_), false) => std::net::UdpSocket::bind("[::]:0").map(Self::Datagram),
+    fn is_silent(&self, peer: Peer<'_>) -> bool {
+        let mut silent = locked(&self.silent);
+        silent.retain(|_, since| since.elapsed() < SILENT);
+        peer.sandbox.is_none() && silent.contains_key(&peer.address)
+    }
+
+    /// Each container has its own server of Docker's, so these are not remembered.
+    fn set_silent(&self, peer: Peer<'_>, is_silent: bool) {
+        let mut silent = locked(&self.silent);
+        match (peer.sandbox, is_silent) {
+            (Some(_), _) => {}
+            (None, true) => {
+                silent.entry(peer.address).or_insert_with(Instant::now);
+            }
+            (None, false) => {
+                silent.remove(&peer.address);
+            }
         }
     }
+}
 
-    async fn answer(self, server: IpAddr, question: &[u8], patience: Duration) -> Option<Vec<u8>> {
-        let asked = self.ask(SocketAddr::new(server, PORT), question);
-        tokio::time::timeout(patience, asked).await.ok()?.ok()
-    }
+/// One question on its way through the servers.
+struct Round<'r> {
+    forwarder: &'r Forwarder,
+    account: Account,
+    query: Message<'r>,
+    options: Upstream,
+    /// Shortly before a client with the host's options gives up.
+    due: Instant,
+}
 
-    async fn ask(self, to: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
-        match self {
-            Self::Stream(socket) => {
-                let mut stream = socket.connect(to).await?;
-                send(&mut stream, question).await?;
-                framed(&mut stream).await
-            }
-            Self::Datagram(socket) => {
-                socket.set_nonblocking(true)?;
-                let socket = UdpSocket::from_std(socket)?;
-                socket.connect(to).await?;
-                socket.send(question).await?;
-                let mut answer = vec![0; DATAGRAM];
-                let length = socket.recv(&mut answer).await?;
-                answer.truncate(length);
-                Ok(answer)
-            }
-        }
+type Answer<'a> = Pin<Box<dyn Future<Output = Option<Told>> + Send + 'a>>;
+
+fn verdict(told: Option<&Told>) -> Option<Verdict> {
+    told.map(|(verdict, _)| *verdict)
+}
+
+/// Whether libc asks no further server after it.
+fn settles(told: Option<&Told>) -> bool {
+    verdict(told) >= Some(Verdict::Absent)
+}
+
+/// The answer of the earlier server, unless it leaves the question to the later ones.
+fn better(earlier: Option<Told>, later: Option<Told>) -> Option<Told> {
+    match settles(earlier.as_ref()) || verdict(earlier.as_ref()) >= verdict(later.as_ref()) {
+        true => earlier,
+        false => later,
     }
 }
 
-/// One message by TCP (RFC 1035 section 4.2.2).
-pub async fn framed(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
-    let length = stream.read_u16().await?;
-    let mut message = vec![0; length.into()];
-    stream.read_exact(&mut message).await?;
-    Ok(message)
-}
+impl Round<'_> {
+    async fn ask(&self, peer: Peer<'_>) -> Option<Told> {
+        let place = self.forwarder.sockets.take(self.account).await;
+        let told = place.hold(peer.ask(&self.query, &self.options)).await??;
+        self.forwarder.set_silent(peer, false);
+        Some(told)
+    }
 
-pub async fn send(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
-    let length = u16::try_from(message.len()).map_err(io::Error::other)?;
-    stream
-        .write_all(&[&length.to_be_bytes(), message].concat())
-        .await
+    /// Asks the first server, and the others once it has failed or had its head start. A client waits
+    /// no longer for the agent than the host waits for one server, so these times have to overlap.
+    fn in_turn<'a>(&'a self, peers: &'a [Peer<'a>]) -> Answer<'a> {
+        Box::pin(async move {
+            let (&first, others) = peers.split_first()?;
+            let (head_start, due) = match self.forwarder.is_silent(first) {
+                true => (GLANCE, Instant::now()),
+                false => (HEAD_START.min(self.options.timeout / 5), self.due),
+            };
+            let mut own = pin!(self.ask(first));
+            let mut later = self.in_turn(others);
+            let told = match timeout(head_start, &mut own).await {
+                Ok(told) => told,
+                Err(_) => tokio::select! {
+                    biased;
+                    told = &mut own => told,
+                    later = &mut later => return match verdict(later.as_ref()) {
+                        Some(Verdict::Found) => later,
+                        None => own.await,
+                        // The first may be slow, and the only one that knows the name.
+                        Some(_) => match timeout_at(due, own).await {
+                            Ok(told) => better(told, later),
+                            Err(_) => {
+                                self.forwarder.set_silent(first, true);
+                                later
+                            }
+                        },
+                    },
+                },
+            };
+            match settles(told.as_ref()) {
+                true => told,
+                false => better(told, later.await),
+            }
+        })
+    }
 }

@@ -1,6 +1,8 @@
 //! The agent's DNS server, on the addresses of the bridges that containers are attached to.
 
+mod exchange;
 mod forward;
+mod limits;
 mod names;
 mod serve;
 
@@ -13,9 +15,10 @@ use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 use tokio::net::{TcpListener, UdpSocket};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
+use super::quota::Quota;
 use crate::error::{Context as _, Error, Result};
 use crate::ops::context::Settings;
 use crate::ops::dns;
@@ -27,16 +30,14 @@ use names::CurrentNames;
 /// The pause after a change of interfaces, of which many come at once.
 const SETTLES: Duration = Duration::from_millis(200);
 
-/// The questions that are answered at once, without those that others are asked.
-const HELD: usize = 1024;
-
 /// The pause before the store is asked again where to listen.
 const AGAIN: Duration = Duration::from_secs(10);
 
 struct Server {
     settings: Settings,
     names: CurrentNames,
-    held: Semaphore,
+    questions: Quota<dns::Account>,
+    connections: Quota<dns::Account>,
     others: Forwarder,
 }
 
@@ -66,7 +67,8 @@ pub fn start(mut settings: Settings) -> Result<()> {
     let server = Arc::new(Server {
         settings,
         names,
-        held: Semaphore::new(HELD),
+        questions: limits::questions(),
+        connections: limits::connections(),
         others: Forwarder::new(),
     });
     std::thread::spawn(move || runtime.block_on(server.run(changes)));

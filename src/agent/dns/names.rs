@@ -11,7 +11,7 @@ use ipnetwork::IpNetwork;
 use tokio::sync::{Mutex, mpsc};
 
 use crate::ops::context::Settings;
-use crate::ops::dns::{Edit, Names};
+use crate::ops::dns::{Account, Edit, Names};
 use crate::registry::cache::RecordCache;
 use crate::registry::{found, keys};
 use crate::spec::IfName;
@@ -176,10 +176,10 @@ impl CurrentNames {
         }
     }
 
-    /// Whether an attachment has this address. Its record may be newer than the cache, or about to
+    /// Whether the host or an attachment has this address. A record may be newer than the cache, or about to
     /// get its sandbox.
     pub async fn knows(&self, client: IpAddr) -> bool {
-        let is_known = || self.read().of_address(client).is_some();
+        let is_known = || self.read().account(client) != Account::Stranger;
         if !is_known() {
             self.sync(STRANGERS).await;
         }

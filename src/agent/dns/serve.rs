@@ -1,112 +1,184 @@
 //! The serving of a UDP socket and of a TCP listener.
 
-use std::io;
-use std::net::IpAddr;
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
+use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::yield_now;
+use tokio::time::timeout;
 
 use super::Server;
-use super::forward::{DATAGRAM, PATIENCE, framed, send};
-use crate::ops::dns::{self, Asker, Reply};
+use super::exchange::{receive, send};
+use super::forward::Client;
+use super::limits::Backlog;
+use crate::ops::dns::{self, Account, Asker, DATAGRAM, Message, Reply};
 
 /// The pause after a connection that could not be accepted, for lack of descriptors.
 const NO_ROOM: Duration = Duration::from_secs(1);
 
+/// The time in which a connection must bring its next question, and take an answer (RFC 7766 section 6.2.3).
+const IDLE: Duration = Duration::from_secs(10);
+
+/// The open questions of one connection; the next ones are read when these have their answers.
+const PIPELINED: usize = 128;
+
+/// The datagrams that are read before other work has its turn.
+const READS: usize = 1024;
+
+/// The bytes of datagrams that the kernel keeps for the server. Its default holds about 250 questions.
+const RECEIVED: usize = 4 << 20;
+
+/// The bytes that the kernel keeps of answers that a connection's client does not read.
+const UNREAD: usize = 32 << 10;
+
 impl Server {
     pub(super) async fn datagrams(self: Arc<Self>, socket: Arc<UdpSocket>, own: IpNetwork) {
-        let mut question = [0; DATAGRAM];
-        loop {
-            // Errors are of earlier answers that nobody waited for.
-            let Ok((length, from)) = socket.recv_from(&mut question).await else {
-                continue;
-            };
-            // Others than the bridge's own segment get no answer, so that nobody else is sent any.
-            if !own.contains(from.ip()) {
-                continue;
-            }
-            let (this, socket, question) = (
-                Arc::clone(&self),
-                Arc::clone(&socket),
-                question[..length].to_vec(),
-            );
-            tokio::spawn(async move {
-                let Ok(_place) = this.held.try_acquire() else {
-                    return;
+        if setsockopt(&*socket, sockopt::RcvBufForce, &RECEIVED).is_err() {
+            let _ = setsockopt(&*socket, sockopt::RcvBuf, &RECEIVED);
+        }
+        let mut backlog = Backlog::new();
+        while !backlog.is_empty() || socket.readable().await.is_ok() {
+            self.read_datagrams(&socket, own, &mut backlog);
+            for (account, (from, question)) in backlog.turn() {
+                let (this, socket) = (Arc::clone(&self), Arc::clone(&socket));
+                let asker = Asker {
+                    address: from.ip(),
+                    server: own,
+                    by_tcp: false,
                 };
-                if let Some(answer) = this.answer(question, (own, from.ip()), false).await {
-                    let _ = socket.send_to(&answer, from).await;
+                tokio::spawn(async move {
+                    let place = this.questions.take(account).await;
+                    let answered = place.hold(async {
+                        let answer = this.answer(&question, asker).await?;
+                        socket.send_to(&answer, from).await.ok()
+                    });
+                    answered.await;
+                });
+            }
+            yield_now().await;
+        }
+    }
+
+    fn read_datagrams(
+        &self,
+        socket: &UdpSocket,
+        own: IpNetwork,
+        backlog: &mut Backlog<(SocketAddr, Vec<u8>)>,
+    ) {
+        let mut question = [0; DATAGRAM];
+        for _ in 0..READS {
+            match socket.try_recv_from(&mut question) {
+                Ok((length, from)) if own.contains(from.ip()) => {
+                    let account = self.names.read().account(from.ip());
+                    backlog.push(account, || (from, question[..length].to_vec()));
                 }
-            });
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return,
+                // Others than the bridge's own segment get no answer, so that nobody else is sent any.
+                // Errors are of earlier answers that nobody waited for.
+                _ => {}
+            }
         }
     }
 
     pub(super) async fn streams(self: Arc<Self>, listener: TcpListener, own: IpNetwork) {
         loop {
-            let Ok((stream, from)) = listener.accept().await else {
-                tokio::time::sleep(NO_ROOM).await;
-                continue;
+            let (stream, from) = match listener.accept().await {
+                Ok((_, from)) if !own.contains(from.ip()) => continue,
+                Ok(accepted) => accepted,
+                Err(error) if error.kind() == ErrorKind::ConnectionAborted => continue,
+                Err(_) => {
+                    tokio::time::sleep(NO_ROOM).await;
+                    continue;
+                }
             };
-            if own.contains(from.ip()) {
-                let this = Arc::clone(&self);
-                tokio::spawn(async move {
-                    let Ok(_place) = this.held.try_acquire() else {
-                        return;
-                    };
-                    let asked = this.stream(stream, (own, from.ip()));
-                    let _ = tokio::time::timeout(PATIENCE * 2, asked).await;
-                });
-            }
+            let asker = Asker {
+                address: from.ip(),
+                server: own,
+                by_tcp: true,
+            };
+            let account = self.names.read().account(from.ip());
+            let place = self.connections.take(account).await;
+            tokio::spawn(place.hold(Arc::clone(&self).stream(stream, asker, account)));
         }
     }
 
-    /// One question by TCP (RFC 1035 section 4.2.2).
+    /// Answers the questions of a connection, each as soon as it can (RFC 7766 section 6.2.1.1).
     async fn stream(
-        self: &Arc<Self>,
+        self: Arc<Self>,
         mut stream: TcpStream,
-        ends: (IpNetwork, IpAddr),
+        asker: Asker,
+        account: Account,
     ) -> io::Result<()> {
-        let question = framed(&mut stream).await?;
-        if let Some(answer) = self.answer(question, ends, true).await {
-            send(&mut stream, &answer).await?;
-        }
-        Ok(())
+        stream.set_nodelay(true)?;
+        setsockopt(&stream, sockopt::SndBuf, &UNREAD)?;
+        let (mut from, mut to) = stream.split();
+        // An answer that waits here keeps its question's place, which bounds the memory.
+        let (queue, mut answers) = mpsc::channel::<Vec<u8>>(1);
+        let open = Arc::new(Semaphore::new(PIPELINED));
+        let read = async move {
+            while let Ok(turn) = Arc::clone(&open).acquire_owned().await
+                && let Ok(Ok(question)) = timeout(IDLE, receive(&mut from, DATAGRAM)).await
+            {
+                let (this, queue) = (Arc::clone(&self), queue.clone());
+                tokio::spawn(async move {
+                    let place = this.questions.take(account).await;
+                    let answered = place.hold(async {
+                        let answer = this.answer(&question, asker).await?;
+                        queue.send(answer).await.ok()
+                    });
+                    answered.await;
+                    drop(turn);
+                });
+                yield_now().await;
+            }
+            // The connection ends with the last answer, also if the client has closed its half.
+            drop(queue);
+            io::Result::Ok(())
+        };
+        let write = async {
+            while let Some(answer) = answers.recv().await {
+                timeout(IDLE, send(&mut to, &answer)).await??;
+            }
+            io::Result::Ok(())
+        };
+        tokio::try_join!(read, write).map(drop)
     }
 
     /// Answers containers and this host. Other machines on the segment have servers of their own.
-    async fn answer(
-        self: &Arc<Self>,
-        question: Vec<u8>,
-        (own, from): (IpNetwork, IpAddr),
-        by_tcp: bool,
-    ) -> Option<Vec<u8>> {
-        let asker = Asker {
-            address: from,
-            server: own,
-            by_tcp,
-        };
+    async fn answer(&self, question: &[u8], asker: Asker) -> Option<Vec<u8>> {
+        let address = asker.address;
         self.names.follow_copy().await;
         // A container's start waits for the probe, and the names may not have that container yet.
-        if !dns::is_probe(&question) && from != own.ip() && !self.names.knows(from).await {
+        if !dns::is_probe(question) && !self.names.knows(address).await {
             return None;
         }
-        let (reply, sandbox) = {
+        let (own, client) = {
             let names = self.names.read();
-            let reply = dns::answer(&names, &question, asker);
-            (reply, names.sandbox_of(from).cloned())
+            let own = match dns::answer(&names, question, asker) {
+                Reply::Answer(answer) => return Some(answer),
+                Reply::Nothing => return None,
+                Reply::AfterDocker(answer) => Some(answer),
+                Reply::Forward => None,
+            };
+            let client = Client {
+                address,
+                account: names.account(address),
+                sandbox: names.sandbox_of(address).cloned(),
+                is_internal: names.is_internal(address),
+            };
+            (own, client)
         };
-        let sandbox = sandbox.as_ref();
-        let others = self.others.forward(&question, asker, sandbox);
-        match reply {
-            Reply::Answer(answer) => Some(answer),
-            Reply::AfterDocker(answer) => {
-                let dockers = self.others.known_to_docker(&question, asker, sandbox);
-                dockers.await.or(Some(answer))
-            }
-            Reply::Nothing => None,
-            Reply::Forward => others.await.or_else(|| dns::failure(&question)),
-        }
+        let query = Message::parse(question)?;
+        let told = match own {
+            Some(_) => self.others.known_to_docker(&query, &client).await,
+            None => self.others.forward(&query, &client).await,
+        };
+        let told = told.and_then(|told| query.fitted(&told, asker.by_tcp));
+        told.or(own).or_else(|| dns::failure(question))
     }
 }

@@ -116,6 +116,7 @@ impl Plugin<'_> {
             network: EngineNetwork {
                 name: self.network(),
                 container: self.call.container.clone(),
+                internal: false,
             },
         });
         Ok(ctx)

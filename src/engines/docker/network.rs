@@ -128,7 +128,8 @@ fn connect(ctx: &mut Context, about: &About) -> Result<Value> {
             options.network = options.network.or(space);
         }
     }
-    let called = networks::called(&about.endpoint)?;
+    let mut called = networks::called(&about.endpoint)?;
+    called.network.internal = network.internal;
     let args = AttachArgs {
         link,
         addresses,

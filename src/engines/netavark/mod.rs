@@ -130,6 +130,7 @@ impl Request {
             network: EngineNetwork {
                 name: EngineNetworkName::Podman(self.network.name.clone()),
                 container: self.container_id.clone(),
+                internal: self.network.internal,
             },
         })
     }

@@ -3,13 +3,15 @@
 //! All hosts that share a store know the same names. A name is `CONTAINER` or `CONTAINER.NETWORK`.
 
 pub mod docker;
+mod message;
 mod names;
+mod upstream;
 mod wire;
 
-pub use names::{Edit, Named, Names};
-pub use wire::{
-    Asker, Reply, answer, failure, for_ipv4, has_records, is_probe, is_served, who_answers,
-};
+pub use message::{DATAGRAM, Message, SMALLEST, Verdict};
+pub use names::{Account, Edit, Named, Names};
+pub use upstream::Upstream;
+pub use wire::{Asker, Reply, answer, failure, for_ipv4, is_probe, is_served, who_answers};
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -64,14 +66,6 @@ pub fn servers(ctx: &Context) -> Result<Vec<(IfName, IpNetwork)>> {
         }
     }
     Ok(servers)
-}
-
-/// The host's DNS servers, without `own`.
-pub fn upstream(own: IpAddr) -> Vec<IpAddr> {
-    let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    let mut all = resolver::servers(&text);
-    all.retain(|server| *server != own);
-    all
 }
 
 /// The addresses of a bridge; empty for any other link.

@@ -1,6 +1,7 @@
 //! The names and addresses of attached containers, indexed both ways.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -30,11 +31,34 @@ pub struct Names {
     /// netpipe's networks by the names that this host's engines have for them. Another host may mean
     /// other networks by these names.
     of_engines: Index<String, String>,
-    /// The containers on this host's Docker networks, each with its bridge. A container has no sandbox
-    /// until Docker has told where it is.
-    sandboxes: Index<IpAddr, (IfName, Option<Sandbox>)>,
+    /// The attachments of this host.
+    clients: Index<IpAddr, Client>,
+    /// The containers of this host, once for each network that is not internal.
+    outward: Index<Account, ()>,
     /// The addresses at which the agent answers, each with its bridge.
     pub servers: Vec<(IfName, IpNetwork)>,
+}
+
+/// The one that a question or a connection counts against. More addresses give nobody more of these.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Account {
+    Host,
+    /// A container on one of this host's bridges, by the hash of its target.
+    Container(u64),
+    /// All other containers together.
+    Elsewhere,
+    /// All addresses that no attachment has.
+    Stranger,
+}
+
+/// An attachment of this host, as one who asks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Client {
+    link: IfName,
+    account: Account,
+    is_internal: bool,
+    /// As [`Sandbox::of`].
+    docker: Option<Option<Sandbox>>,
 }
 
 /// A map with several values for a key; equal ones count each.
@@ -121,11 +145,18 @@ impl Names {
         if let Some((engines, own)) = names_of_network(record) {
             self.of_engines.edit(edit, &engines, own);
         }
-        if let Some(sandbox) = Sandbox::of(record) {
-            for address in &record.addresses {
-                let place = (record.link.clone(), sandbox.clone());
-                self.sandboxes.edit(edit, &address.ip(), place);
-            }
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        let client = Client {
+            link: record.link.clone(),
+            account: Account::Container(hasher.hash_one(&record.owner.target)),
+            is_internal: record.engine_network.as_ref().is_some_and(|it| it.internal),
+            docker: Sandbox::of(record),
+        };
+        if !client.is_internal {
+            self.outward.edit(edit, &client.account, ());
+        }
+        for address in record.own_addresses() {
+            self.clients.edit(edit, &address.ip(), client.clone());
         }
     }
 
@@ -148,22 +179,41 @@ impl Names {
 
     /// Only a container that reaches a server on its own bridge counts: on a bridge without an
     /// address, another container may have the same one.
-    fn docker_at(&self, address: IpAddr) -> Option<&Option<Sandbox>> {
-        let mut all = self.sandboxes.0.get(&address)?.iter();
-        let found = all.rfind(|(link, _)| {
+    fn client_at(&self, address: IpAddr) -> Option<&Client> {
+        let all = self.clients.0.get(&address)?.iter().filter(|client| {
             let mut servers = self.servers.iter();
-            servers.any(|(bridge, server)| bridge == link && server.contains(address))
+            servers.any(|(bridge, server)| *bridge == client.link && server.contains(address))
         });
-        found.map(|(_, sandbox)| sandbox)
+        all.max_by_key(|client| client.docker.is_some())
+    }
+
+    pub fn account(&self, address: IpAddr) -> Account {
+        match self.client_at(address) {
+            _ if self.servers.iter().any(|(_, own)| own.ip() == address) => Account::Host,
+            Some(client) => client.account,
+            None if self.by_address.0.contains_key(&address) => Account::Elsewhere,
+            None => Account::Stranger,
+        }
+    }
+
+    /// Whether the container with this address has only internal networks.
+    pub fn is_internal(&self, address: IpAddr) -> bool {
+        let client = self.client_at(address);
+        client.is_some_and(|client| !self.outward.0.contains_key(&client.account))
+    }
+
+    pub(super) fn is_dockers(&self, address: IpAddr) -> bool {
+        let client = self.client_at(address);
+        client.is_some_and(|client| client.docker.is_some())
     }
 
     pub fn sandbox_of(&self, address: IpAddr) -> Option<&Sandbox> {
-        self.docker_at(address)?.as_ref()
+        self.client_at(address)?.docker.as_ref()?.as_ref()
     }
 
     /// Whether Docker has yet to report the sandbox of the container with this address.
     pub fn awaits_docker(&self, address: IpAddr) -> bool {
-        self.docker_at(address) == Some(&None)
+        self.is_dockers(address) && self.sandbox_of(address).is_none()
     }
 
     /// The addresses of a name; `None` if it is unknown. If the name has an address in the client's
@@ -182,8 +232,13 @@ impl Names {
             let own = |one: &&Named| networks.is_empty() || networks.contains(&&one.network);
             return Some(all.filter(own).collect());
         }
-        let (first, network) = name.split_once('.')?;
-        let all = called(first)?;
+        // Names of containers and of networks may both have dots.
+        let mut dots = name.match_indices('.');
+        dots.find_map(|(at, _)| self.in_network(&name[..at], &name[at + 1..]))
+    }
+
+    fn in_network(&self, name: &str, network: &str) -> Option<Vec<&Named>> {
+        let all = self.by_name.0.get(name)?.iter().map(Arc::as_ref);
         let within = |is_meant: &dyn Fn(&String) -> bool| {
             let is_in = |one: &&Named| one.network.as_ref().is_some_and(is_meant);
             Some(all.clone().filter(is_in).collect::<Vec<_>>()).filter(|found| !found.is_empty())
@@ -212,6 +267,7 @@ mod tests {
         names.edit_one(Edit::Add, named("web", "lab", "10.0.0.5"));
         names.edit_one(Edit::Add, named("web", "br0.10", "10.1.0.5"));
         names.edit_one(Edit::Add, named("db", "lab", "fd00::6"));
+        names.edit_one(Edit::Add, named("my.app", "br0.10", "10.1.0.7"));
         let (engines, own) = ("lan".into(), "br0.10".into());
         names.of_engines.edit(Edit::Add, &engines, own);
         names
@@ -251,6 +307,7 @@ mod tests {
         );
         assert_eq!(found("web.br0.10", None).unwrap(), "10.1.0.5");
         assert_eq!(found("web.lan", None).unwrap(), "10.1.0.5");
+        assert_eq!(found("my.app.br0.10", None).unwrap(), "10.1.0.7");
         assert_eq!(found("db.lab", None).unwrap(), "fd00::6");
         for unknown in ["nosuch", "web.nosuch", "db.lan", "example.com", ""] {
             assert_eq!(found(unknown, None), None, "{unknown}");

@@ -1,12 +1,12 @@
-//! DNS queries and responses in wire format.
+//! The server's own answers to DNS queries.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
-use simple_dns::rdata::{A, AAAA, OPT, PTR, RData};
-use simple_dns::{CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, TYPE};
+use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, RCODE, TYPE};
 
+use super::message::{self, Message, code, flag};
 use super::{Named, Names};
 
 /// A short TTL in seconds, since a replaced container may get another address.
@@ -15,18 +15,22 @@ const TTL: u32 = 5;
 /// The server's own name, by which a probe recognises netpipe.
 const ITSELF: &str = "netpipe";
 
-/// The number of records that fit into 512 bytes with the longest names. A client that wants more
-/// retries over TCP.
-const MOST: usize = 12;
+/// The most records of an answer, which fit into a message by TCP.
+const MOST: usize = 2000;
 
-/// The maximum number of records over TCP, whose messages have a 16-bit length.
-const MOST_BY_TCP: usize = 1000;
+/// Types of records and questions, and classes (RFC 1035 section 3.2).
+const A: u16 = 1;
+const SOA: u16 = 6;
+const PTR: u16 = 12;
+const AAAA: u16 = 28;
+const IXFR: u16 = 251;
+const AXFR: u16 = 252;
+const ANY: u16 = 255;
+const IN: u16 = 1;
 
-/// The largest UDP payload that avoids fragmentation (RFC 9715).
-const DATAGRAM: u16 = 1400;
-
-/// The length of the message header.
-const HEAD: usize = 12;
+/// The owners of records: a pointer to the question's name, and the root.
+const ASKED: &[u8] = &[0xc0, message::HEAD as u8];
+const ROOT: &[u8] = &[0];
 
 /// How to handle a query.
 #[derive(Debug, PartialEq, Eq)]
@@ -51,83 +55,64 @@ pub struct Asker {
 }
 
 pub fn answer(names: &Names, question: &[u8], asker: Asker) -> Reply {
-    if let Ok(packet) = Packet::parse(question) {
-        return reply(names, &packet, asker);
+    // An answer to a response could be answered in turn, for ever.
+    let Some(flags) = message::flags(question).filter(|flags| flags & flag::RESPONSE == 0) else {
+        return Reply::Nothing;
+    };
+    let other_opcode = (flags & flag::OPCODE != 0).then_some(code::NOTIMP);
+    let Some(query) = Message::parse(question) else {
+        let refusal = message::bare_response(question, other_opcode.unwrap_or(code::FORMERR));
+        return refusal.map_or(Reply::Nothing, Reply::Answer);
+    };
+    // A transfer of a zone has many messages.
+    let is_served = matches!(query.class(), IN | ANY) && !matches!(query.kind(), IXFR | AXFR);
+    let unserved = (!is_served).then_some(code::REFUSED);
+    match other_opcode.or(query.flaw()).or(unserved) {
+        Some(code) => Reply::Answer(query.response((code, 0), &[], &[])),
+        None => reply(names, &query, asker),
     }
-    // The parser may not know the query's type. For a local name, answer with no records.
-    let is_question = question.get(2).is_some_and(|flags| flags >> 7 == 0);
-    let Some(at) = type_at(question).filter(|_| is_question) else {
-        return match is_question && question.len() > HEAD {
-            true => Reply::Forward,
-            false => Reply::Nothing,
+}
+
+fn reply(names: &Names, query: &Message<'_>, asker: Asker) -> Reply {
+    let name = query.name().unwrap_or_default();
+    let Some(all) = find(names, &name, asker) else {
+        // Docker's server knows more names, also on an internal network.
+        return match names.is_internal(asker.address) && !names.is_dockers(asker.address) {
+            true => Reply::Answer(query.response((code::NXDOMAIN, 0), &[], &[soa(ROOT)])),
+            false => Reply::Forward,
         };
     };
-    let known = with_type(question, at, TYPE::TXT);
-    let found = Packet::parse(&known).map(|packet| reply(names, &packet, asker));
-    match found {
-        Ok(Reply::Answer(mut answer)) if answer.len() >= at + 2 => {
-            answer[at..at + 2].copy_from_slice(&question[at..at + 2]);
-            Reply::Answer(answer)
-        }
-        _ => Reply::Forward,
+    let is_wanted = |(kind, _): &&Data| [*kind, ANY].contains(&query.kind());
+    let wanted = all.iter().filter(is_wanted).take(MOST);
+    let wanted: Vec<_> = wanted
+        .map(|(kind, data)| record(ASKED, *kind, data))
+        .collect();
+    let own = (code::NOERROR, flag::AUTHORITATIVE);
+    let whole = match (query.kind(), wanted.is_empty()) {
+        (SOA, _) => query.response(own, &[soa(ASKED)], &[]),
+        (_, true) => query.response(own, &[], &[soa(ASKED)]),
+        (_, false) => query.response(own, &wanted, &[]),
+    };
+    match query.fitted(&whole, asker.by_tcp) {
+        Some(answer) if is_far(names, &name, asker) => Reply::AfterDocker(answer),
+        fitted => fitted.map_or(Reply::Nothing, Reply::Answer),
     }
 }
 
-/// The offset of the first question's type, behind its length-prefixed labels.
-fn type_at(question: &[u8]) -> Option<usize> {
-    let mut at = HEAD;
-    loop {
-        match usize::from(*question.get(at)?) {
-            0 => break,
-            length @ 1..64 => at += 1 + length,
-            _ => return None,
-        }
-    }
-    (question.len() >= at + 5).then_some(at + 1)
+/// The type and the data of a record.
+type Data = (u16, Vec<u8>);
+
+fn record(owner: &[u8], kind: u16, data: &[u8]) -> Vec<u8> {
+    let (kind, class) = (kind.to_be_bytes(), IN.to_be_bytes());
+    let length = u16::try_from(data.len()).unwrap_or_default().to_be_bytes();
+    [owner, &kind, &class, &TTL.to_be_bytes(), &length, data].concat()
 }
 
-fn reply(names: &Names, packet: &Packet<'_>, asker: Asker) -> Reply {
-    if packet.has_flags(PacketFlag::RESPONSE) {
-        return Reply::Nothing;
-    }
-    let [asked] = &packet.questions[..] else {
-        return Reply::Forward;
-    };
-    if packet.opcode() != OPCODE::StandardQuery {
-        return Reply::Forward;
-    }
-    let name = asked.qname.to_string();
-    let Some(mut wanted) = find(names, &name, asker) else {
-        return Reply::Forward;
-    };
-    let most = if asker.by_tcp { MOST_BY_TCP } else { MOST };
-    wanted.retain(|data| fits(asked.qtype, data));
-    let is_cut = wanted.len() > most;
-    let records = wanted
-        .into_iter()
-        .take(most)
-        .map(|data| ResourceRecord::new(asked.qname.clone(), CLASS::IN, TTL, data));
-    let mut reply = Packet::new_reply(packet.id());
-    reply.set_flags(PacketFlag::AUTHORITATIVE_ANSWER | PacketFlag::RECURSION_AVAILABLE);
-    if packet.has_flags(PacketFlag::RECURSION_DESIRED) {
-        reply.set_flags(PacketFlag::RECURSION_DESIRED);
-    }
-    if is_cut {
-        reply.set_flags(PacketFlag::TRUNCATION);
-    }
-    // Answer an EDNS query with an OPT record (RFC 6891 section 6.1.1).
-    *reply.opt_mut() = packet.opt().map(|_| OPT {
-        opt_codes: Vec::new(),
-        udp_packet_size: DATAGRAM,
-        version: 0,
-    });
-    *reply.rcode_mut() = RCODE::NoError;
-    reply.answers = records.collect();
-    reply.questions = vec![asked.clone()];
-    match reply.build_bytes_vec_compressed() {
-        Ok(answer) if is_far(names, &name, asker) => Reply::AfterDocker(answer),
-        built => built.map_or(Reply::Nothing, Reply::Answer),
-    }
+/// Tells caches how long an empty answer holds (RFC 2308 section 3). Each name is a zone of its own.
+fn soa(zone: &[u8]) -> Vec<u8> {
+    let server = message::encoded(ITSELF).unwrap_or_default();
+    let serial_and_times = [1, TTL, TTL, TTL, TTL].map(u32::to_be_bytes).concat();
+    record(zone, SOA, &[&server, ROOT, &serial_and_times].concat())
 }
 
 /// Whether a Docker container asks for the bare name of a container outside its subnet.
@@ -139,20 +124,9 @@ fn is_far(names: &Names, name: &str, asker: Asker) -> bool {
         && all().is_some_and(|all| all.into_iter().all(is_far))
 }
 
-/// Whether a response has any answer record.
-pub fn has_records(answer: &[u8]) -> bool {
-    Packet::parse(answer).is_ok_and(|packet| !packet.answers.is_empty())
-}
-
-/// The same query with type A.
-pub fn for_ipv4(question: &[u8]) -> Option<Vec<u8>> {
-    Some(with_type(question, type_at(question)?, TYPE::A))
-}
-
-fn with_type(question: &[u8], at: usize, kind: TYPE) -> Vec<u8> {
-    let mut other = question.to_vec();
-    other[at..at + 2].copy_from_slice(&u16::from(kind).to_be_bytes());
-    other
+/// The same query with type A; none if it has that type.
+pub fn for_ipv4(query: &Message<'_>) -> Option<Vec<u8>> {
+    (query.kind() != A).then(|| query.with_kind(A))
 }
 
 /// Whether a query is the probe for the agent.
@@ -161,9 +135,9 @@ pub fn is_probe(question: &[u8]) -> bool {
 }
 
 /// All records of a name.
-fn find(names: &Names, name: &str, asker: Asker) -> Option<Vec<RData<'static>>> {
+fn find(names: &Names, name: &str, asker: Asker) -> Option<Vec<Data>> {
     if let Some(address) = reversed(name) {
-        return names.of_address(address).map(|named| vec![pointer(named)]);
+        return Some(Vec::from_iter(pointer(names.of_address(address)?)));
     }
     if name.eq_ignore_ascii_case(ITSELF) {
         return Some(vec![data(asker.server.ip())]);
@@ -174,49 +148,28 @@ fn find(names: &Names, name: &str, asker: Asker) -> Option<Vec<RData<'static>>> 
 
 /// A SERVFAIL response for a query that no server answered, which spares the client a timeout.
 pub fn failure(question: &[u8]) -> Option<Vec<u8>> {
-    let id = u16::from_be_bytes(*question.first_chunk()?);
-    let mut reply = Packet::new_reply(id);
-    *reply.rcode_mut() = RCODE::ServerFailure;
-    if let Ok(packet) = Packet::parse(question) {
-        reply.questions = packet.questions;
-    }
-    reply.build_bytes_vec().ok()
+    Some(Message::parse(question)?.response((code::SERVFAIL, 0), &[], &[]))
 }
 
-fn data(address: IpAddr) -> RData<'static> {
+fn data(address: IpAddr) -> Data {
     match address {
-        IpAddr::V4(ip) => RData::A(A { address: ip.into() }),
-        IpAddr::V6(ip) => RData::AAAA(AAAA { address: ip.into() }),
+        IpAddr::V4(ip) => (A, ip.octets().into()),
+        IpAddr::V6(ip) => (AAAA, ip.octets().into()),
     }
 }
 
-fn pointer(named: &Named) -> RData<'static> {
-    let name = match &named.network {
-        Some(network) => format!("{}.{network}", named.name),
-        None => named.name.clone(),
-    };
-    RData::PTR(PTR(Name::new_unchecked(&name).into_owned()))
-}
-
-fn fits(asked: QTYPE, data: &RData<'_>) -> bool {
-    match asked {
-        QTYPE::ANY => true,
-        QTYPE::TYPE(kind) => matches!(
-            (kind, data),
-            (TYPE::A, RData::A(_)) | (TYPE::AAAA, RData::AAAA(_)) | (TYPE::PTR, RData::PTR(_))
-        ),
-        _ => false,
-    }
+/// The longest name of a container that DNS can hold; an id of 64 digits is none.
+fn pointer(named: &Named) -> Option<Data> {
+    let network = named.network.as_ref();
+    let full = network.and_then(|network| message::encoded(&format!("{}.{network}", named.name)));
+    Some((PTR, full.or_else(|| message::encoded(&named.name))?))
 }
 
 /// The address that a name under `in-addr.arpa` or `ip6.arpa` stands for.
 fn reversed(name: &str) -> Option<IpAddr> {
     let name = name.trim_end_matches('.').to_ascii_lowercase();
     if let Some(numbers) = name.strip_suffix(".in-addr.arpa") {
-        let parts: Option<Vec<u8>> = numbers.split('.').map(|part| part.parse().ok()).collect();
-        let [d, c, b, a] = parts?[..] else {
-            return None;
-        };
+        let [d, c, b, a] = numbers.parse::<Ipv4Addr>().ok()?.octets();
         return Some(Ipv4Addr::new(a, b, c, d).into());
     }
     let digits = name.strip_suffix(".ip6.arpa")?.split('.').rev();
@@ -278,9 +231,12 @@ pub fn who_answers(server: IpAddr) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
-    use super::{HEAD, Names, Reply, answer, asks_itself, reversed};
-    use simple_dns::rdata::OPT;
-    use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question, TYPE};
+    use super::super::message::tests::query;
+    use super::super::message::{HEAD, code};
+    use super::super::{Edit, Named};
+    use super::{A, AAAA, AXFR, Names, PTR, Reply, SOA, answer, asks_itself, reversed};
+    use simple_dns::rdata::RData;
+    use simple_dns::{Packet, PacketFlag};
 
     fn asker(by_tcp: bool) -> super::Asker {
         super::Asker {
@@ -306,68 +262,104 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_known_name_has_no_answer_of_an_unknown_type() {
-        let mut question = asks_itself();
-        let end = question.len();
-        // SSHFP, of RFC 4255.
-        question[end - 4..end - 2].copy_from_slice(&[0, 44]);
-        let Reply::Answer(told) = answer(&Names::default(), &question, asker(false)) else {
-            panic!("it knows itself");
+    #[track_caller]
+    fn told(names: &Names, question: &[u8], by_tcp: bool) -> Vec<u8> {
+        match answer(names, question, asker(by_tcp)) {
+            Reply::Answer(told) => told,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn add(names: &mut Names, name: &str, network: &str, last: u8) {
+        let named = Named {
+            name: name.into(),
+            network: Some(network.into()),
+            address: [10, 0, 0, last].into(),
+            host: "h1".into(),
         };
-        assert_eq!(told[3] & 15, 0, "no error");
-        assert_eq!(told[6..8], [0, 0], "and no answer");
-        assert_eq!(told[HEAD..], question[HEAD..]);
-        question[HEAD + 1] = b'x';
-        let other = answer(&Names::default(), &question, asker(false));
-        assert_eq!(other, Reply::Forward);
+        names.edit_one(Edit::Add, named);
     }
 
     #[test]
-    fn many_addresses_are_all_told_by_tcp() {
-        let mut names = Names::default();
-        let named = |last: u8| crate::ops::dns::Named {
-            name: "netpipes".into(),
-            network: None,
-            address: std::net::Ipv4Addr::new(10, 0, 0, last).into(),
-            host: "h1".into(),
-        };
-        (1..=40).for_each(|last| names.edit_one(crate::ops::dns::Edit::Add, named(last)));
-        let mut packet = Packet::new_query(1);
-        let question = Question::new(
-            Name::new_unchecked("netpipes"),
-            QTYPE::TYPE(TYPE::A),
-            CLASS::IN.into(),
-            false,
-        );
-        packet.questions.push(question);
-        *packet.opt_mut() = Some(OPT {
-            opt_codes: Vec::new(),
-            udp_packet_size: 4096,
-            version: 0,
-        });
-        let asked = packet.build_bytes_vec().unwrap();
-        for (by_tcp, count) in [(false, super::MOST), (true, 40)] {
-            let Reply::Answer(told) = answer(&names, &asked, asker(by_tcp)) else {
-                panic!("it is known");
-            };
-            let told = Packet::parse(&told).unwrap();
-            assert_eq!(told.answers.len(), count);
-            assert_eq!(told.has_flags(PacketFlag::TRUNCATION), !by_tcp);
-            assert!(told.opt().is_some());
+    fn an_empty_answer_has_the_start_of_its_zone() {
+        let names = Names::default();
+        let empty = told(&names, &query("netpipe", AAAA, None), false);
+        let zone = &Packet::parse(&empty).unwrap().name_servers[0];
+        assert!(matches!(&zone.rdata, RData::SOA(soa) if soa.minimum == 5));
+        // The code, and the counts of answers and authorities. 44 is SSHFP, of RFC 4255.
+        for (kind, head) in [(AAAA, [0, 0, 1]), (44, [0, 0, 1]), (SOA, [0, 1, 0])] {
+            let told = told(&names, &query("netpipe", kind, None), false);
+            assert_eq!([told[3] & 15, told[7], told[9]], head, "{kind}");
+            let other = answer(&names, &query("other", kind, None), asker(false));
+            assert_eq!(other, Reply::Forward);
         }
     }
 
     #[test]
-    fn an_answer_without_an_address_hides_no_name() {
-        let question = asks_itself();
-        let Reply::Answer(told) = answer(&Names::default(), &question, asker(false)) else {
-            panic!("it knows itself");
+    fn what_is_not_served_gets_its_code() {
+        let good = query("netpipe", A, Some(1232));
+        let (opt, end) = (good.len() - 11, good.len());
+        let changed = |at: usize, value: u8| {
+            let mut question = good.clone();
+            question[at] = value;
+            question
         };
-        assert!(super::has_records(&told));
-        let mut empty = Packet::parse(&told).unwrap();
-        empty.answers.clear();
-        assert!(!super::has_records(&empty.build_bytes_vec().unwrap()));
+        let two_opts = [&changed(11, 2), &good[opt..]].concat();
+        for (what, question, code) in [
+            ("EDNS 1", changed(opt + 6, 1), code::BADVERS),
+            ("class CH", changed(opt - 1, 3), code::REFUSED),
+            ("a transfer", query("netpipe", AXFR, None), code::REFUSED),
+            ("an update", changed(2, 5 << 3), code::NOTIMP),
+            ("no question", changed(5, 0), code::FORMERR),
+            ("two questions", changed(5, 2), code::FORMERR),
+            ("a label of 64", changed(HEAD, 64), code::FORMERR),
+            ("a pointer", changed(HEAD, 0xc0), code::FORMERR),
+            ("two OPT records", two_opts, code::FORMERR),
+            ("half a record", good[..end - 1].to_vec(), code::FORMERR),
+        ] {
+            let told = told(&Names::default(), &question, false);
+            let extended = (told[11] == 1).then(|| told[told.len() - 6]);
+            let whole = u16::from(extended.unwrap_or(0) << 4 | told[3] & 15);
+            assert_eq!((whole, told[7]), (code, 0), "{what}");
+            assert_eq!(told[..2], question[..2], "{what}");
+        }
+    }
+
+    #[test]
+    fn a_pointer_has_only_what_a_name_can_hold() {
+        let (mut names, long) = (Names::default(), "ab".repeat(32));
+        let many = vec![&long[1..]; 4].join(".");
+        for (last, name, network, pointer) in [
+            (1, "web", "lab", Some("web.lab")),
+            (2, "web", &long, Some("web")),
+            (3, &long, "lab", None),
+            (4, &many, "lab", None),
+            (5, "a..b", "lab", None),
+        ] {
+            add(&mut names, name, network, last);
+            let question = query(&format!("{last}.0.0.10.in-addr.arpa"), PTR, None);
+            let told = told(&names, &question, false);
+            let told = Packet::parse(&told).unwrap();
+            let found = told.answers.first().map(|record| match &record.rdata {
+                RData::PTR(name) => name.0.to_string(),
+                other => panic!("{other:?}"),
+            });
+            assert_eq!(found.as_deref(), pointer, "{name}");
+        }
+    }
+
+    #[test]
+    fn many_addresses_are_all_told_where_they_fit() {
+        let mut names = Names::default();
+        (1..=40).for_each(|last| add(&mut names, "many", "lab", last));
+        for (size, by_tcp, count) in [(None, false, 30), (Some(1232), false, 40), (None, true, 40)]
+        {
+            let told = told(&names, &query("many", A, size), by_tcp);
+            let told = Packet::parse(&told).unwrap();
+            assert_eq!(told.answers.len(), count);
+            assert_eq!(told.has_flags(PacketFlag::TRUNCATION), count < 40);
+            assert_eq!(told.opt().is_some(), size.is_some());
+        }
     }
 
     #[test]

@@ -55,6 +55,7 @@ pub fn called(endpoint: &str) -> Result<Called> {
         network: EngineNetwork {
             name: EngineNetworkName::Docker(None),
             container: endpoint.to_owned(),
+            internal: false,
         },
     })
 }

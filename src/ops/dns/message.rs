@@ -1,0 +1,453 @@
+//! The frame of a DNS message (RFC 1035 section 4.1). The data of records is not read, so types that
+//! are unknown here pass like all others.
+
+use std::ops::Range;
+
+/// The length of the header.
+pub(super) const HEAD: usize = 12;
+
+/// The longest question, and the longest answer in a datagram (RFC 6891 section 6.2.5).
+pub const DATAGRAM: usize = 4096;
+
+/// The datagram that every client and server takes.
+pub const SMALLEST: usize = 512;
+
+/// The most bytes of a label and of a name (RFC 1035 section 2.3.4).
+const LABEL: usize = 63;
+const NAME: usize = 255;
+
+/// The type of the record that holds EDNS (RFC 6891), and its length without options.
+const OPT: u16 = 41;
+const BARE_OPT: usize = 11;
+
+/// The bits of the header's second word.
+pub(super) mod flag {
+    pub const RESPONSE: u16 = 0x8000;
+    pub const OPCODE: u16 = 0x7800;
+    pub const AUTHORITATIVE: u16 = 0x0400;
+    pub const TRUNCATED: u16 = 0x0200;
+    pub const RECURSION_DESIRED: u16 = 0x0100;
+    pub const RECURSION_AVAILABLE: u16 = 0x0080;
+    pub const CHECKING_DISABLED: u16 = 0x0010;
+    pub const CODE: u16 = 0x000f;
+}
+
+/// Response codes.
+pub(super) mod code {
+    pub const NOERROR: u16 = 0;
+    pub const FORMERR: u16 = 1;
+    pub const SERVFAIL: u16 = 2;
+    pub const NXDOMAIN: u16 = 3;
+    pub const NOTIMP: u16 = 4;
+    pub const REFUSED: u16 = 5;
+    pub const BADVERS: u16 = 16;
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Section {
+    Answer,
+    Authority,
+    Additional,
+}
+
+const SECTIONS: [Section; 3] = [Section::Answer, Section::Authority, Section::Additional];
+
+#[derive(Debug)]
+struct Record {
+    section: Section,
+    kind: u16,
+    span: Range<usize>,
+}
+
+/// A message with one question.
+#[derive(Debug)]
+pub struct Message<'m> {
+    bytes: &'m [u8],
+    /// Where the question ends.
+    asked: usize,
+    records: Vec<Record>,
+    /// Whether it has all records that its header counts.
+    is_whole: bool,
+}
+
+/// What a server's answer is worth, from worst to best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Verdict {
+    /// The server does not understand the question, perhaps for its EDNS.
+    Misread,
+    /// The server cannot or will not say.
+    Failed,
+    Truncated,
+    /// There is no such name or record.
+    Absent,
+    Found,
+}
+
+fn word(bytes: &[u8], at: usize) -> Option<u16> {
+    Some(u16::from_be_bytes(*bytes.get(at..)?.first_chunk()?))
+}
+
+/// The flags of what is long enough for a header.
+pub(super) fn flags(bytes: &[u8]) -> Option<u16> {
+    word(bytes, 2).filter(|_| bytes.len() >= HEAD)
+}
+
+/// Where the name at `start` ends. Pointers are not followed.
+fn name_end(bytes: &[u8], start: usize, may_point: bool) -> Option<usize> {
+    let mut at = start;
+    while at - start < NAME {
+        match usize::from(*bytes.get(at)?) {
+            0 => return Some(at + 1),
+            length @ 1..=LABEL => at += 1 + length,
+            0xc0.. if may_point => return Some(at + 2),
+            _ => return None,
+        }
+    }
+    None
+}
+
+/// A name in wire format; none if DNS cannot hold it.
+pub(super) fn encoded(name: &str) -> Option<Vec<u8>> {
+    let mut bytes = Vec::new();
+    for label in name.split('.') {
+        let length = u8::try_from(label.len()).ok();
+        bytes.push(length.filter(|_| (1..=LABEL).contains(&label.len()))?);
+        bytes.extend(label.as_bytes());
+    }
+    bytes.push(0);
+    (bytes.len() <= NAME).then_some(bytes)
+}
+
+fn header(id: u16, flags: u16, counts: [usize; 4]) -> Vec<u8> {
+    let counts = counts.map(|count| u16::try_from(count).unwrap_or(u16::MAX));
+    let words = [id, flags].into_iter().chain(counts);
+    words.flat_map(u16::to_be_bytes).collect()
+}
+
+/// The flags of a response to a query with these.
+fn responding(asked: u16, code: u16) -> u16 {
+    let kept = flag::OPCODE | flag::RECURSION_DESIRED | flag::CHECKING_DISABLED;
+    flag::RESPONSE | flag::RECURSION_AVAILABLE | asked & kept | code & flag::CODE
+}
+
+/// The response to a query whose question cannot be read.
+pub(super) fn bare_response(query: &[u8], code: u16) -> Option<Vec<u8>> {
+    let flags = responding(flags(query)?, code);
+    Some(header(word(query, 0)?, flags, [0; 4]))
+}
+
+impl<'m> Message<'m> {
+    pub fn parse(bytes: &'m [u8]) -> Option<Self> {
+        word(bytes, 4).filter(|questions| *questions == 1)?;
+        let asked = name_end(bytes, HEAD, false)? + 4;
+        let mut message = Self {
+            bytes,
+            asked: (asked <= bytes.len()).then_some(asked)?,
+            records: Vec::new(),
+            is_whole: false,
+        };
+        message.is_whole = message.read_records().is_some();
+        Some(message)
+    }
+
+    fn read_records(&mut self) -> Option<()> {
+        for (section, count_at) in SECTIONS.into_iter().zip([6, 8, 10]) {
+            for _ in 0..word(self.bytes, count_at)? {
+                let start = self.end();
+                let fixed = name_end(self.bytes, start, true)?;
+                let end = fixed + 10 + usize::from(word(self.bytes, fixed + 8)?);
+                self.records.push(Record {
+                    section,
+                    kind: word(self.bytes, fixed)?,
+                    span: start..(end <= self.bytes.len()).then_some(end)?,
+                });
+            }
+        }
+        Some(())
+    }
+
+    fn end(&self) -> usize {
+        self.records.last().map_or(self.asked, |last| last.span.end)
+    }
+
+    /// The message without what follows its last whole record.
+    pub fn bytes(&self) -> &'m [u8] {
+        &self.bytes[..self.end()]
+    }
+
+    fn word(&self, at: usize) -> u16 {
+        word(self.bytes, at).unwrap_or_default()
+    }
+
+    pub fn id(&self) -> u16 {
+        self.word(0)
+    }
+
+    fn has(&self, flags: u16) -> bool {
+        self.word(2) & flags != 0
+    }
+
+    fn question(&self) -> &'m [u8] {
+        &self.bytes[HEAD..self.asked]
+    }
+
+    fn raw_name(&self) -> &'m [u8] {
+        &self.bytes[HEAD..self.asked - 4]
+    }
+
+    /// The question's name; none if its text would stand for another one.
+    pub(super) fn name(&self) -> Option<String> {
+        let (mut rest, mut labels) = (self.raw_name(), Vec::new());
+        while let [length @ 1..=u8::MAX, tail @ ..] = rest {
+            let (label, next) = tail.split_at_checked(usize::from(*length))?;
+            labels.push(str::from_utf8(label).ok().filter(|it| !it.contains('.'))?);
+            rest = next;
+        }
+        Some(labels.join("."))
+    }
+
+    pub(super) fn kind(&self) -> u16 {
+        self.word(self.asked - 4)
+    }
+
+    pub(super) fn class(&self) -> u16 {
+        self.word(self.asked - 2)
+    }
+
+    fn opts(&self) -> impl Iterator<Item = &'m [u8]> {
+        let all = self.records.iter().filter(|record| record.kind == OPT);
+        all.map(|record| &self.bytes[record.span.clone()])
+    }
+
+    /// The OPT record without its options.
+    fn opt(&self) -> Option<[u8; BARE_OPT]> {
+        let mut bare = *self.opts().find(|opt| opt[0] == 0)?.first_chunk()?;
+        (bare[9], bare[10]) = (0, 0);
+        Some(bare)
+    }
+
+    /// The code that refuses a query for its form (RFC 6891 sections 6.1.1 and 6.1.3).
+    pub(super) fn flaw(&self) -> Option<u16> {
+        let opt = self.opt();
+        if !self.is_whole || self.opts().count() != usize::from(opt.is_some()) {
+            return Some(code::FORMERR);
+        }
+        opt.filter(|opt| opt[6] != 0).map(|_| code::BADVERS)
+    }
+
+    fn with_word(&self, at: usize, word: u16) -> Vec<u8> {
+        let mut bytes = self.bytes().to_vec();
+        bytes[at..at + 2].copy_from_slice(&word.to_be_bytes());
+        bytes
+    }
+
+    pub fn with_id(&self, id: u16) -> Vec<u8> {
+        self.with_word(0, id)
+    }
+
+    pub(super) fn with_kind(&self, kind: u16) -> Vec<u8> {
+        self.with_word(self.asked - 4, kind)
+    }
+
+    /// The query for a server that does not know EDNS; none if it has none.
+    pub fn without_edns(&self) -> Option<Vec<u8>> {
+        self.opt()?;
+        let head = header(self.id(), self.word(2), [1, 0, 0, 0]);
+        Some([&head, self.question()].concat())
+    }
+
+    /// What queries that get the same answer have in common.
+    pub fn key(&self) -> Vec<u8> {
+        let mut key = self.with_id(0);
+        key[HEAD..self.asked - 4].make_ascii_lowercase();
+        key
+    }
+
+    /// The response to this query with these records, and these flags besides the usual ones.
+    pub(super) fn response(
+        &self,
+        (code, flags): (u16, u16),
+        answers: &[Vec<u8>],
+        authority: &[Vec<u8>],
+    ) -> Vec<u8> {
+        let opt = self.opt().map(|asked| {
+            let ([_, kind], [high, low]) = (OPT.to_be_bytes(), (DATAGRAM as u16).to_be_bytes());
+            let (extended, dnssec_ok) = ((code >> 4) as u8, asked[7] & 0x80);
+            [0, 0, kind, high, low, extended, 0, dnssec_ok, 0, 0, 0]
+        });
+        let counts = [1, answers.len(), authority.len(), opt.iter().len()];
+        let mut bytes = header(self.id(), responding(self.word(2), code) | flags, counts);
+        bytes.extend(self.question());
+        bytes.extend(answers.iter().chain(authority).flatten());
+        bytes.extend(opt.iter().flatten());
+        bytes
+    }
+
+    /// What a server has sent, if it answers this query (RFC 5452 section 9.1).
+    pub fn accept(&self, received: &[u8]) -> Option<(Verdict, Vec<u8>)> {
+        let flags = flags(received).filter(|flags| flags & flag::RESPONSE != 0)?;
+        word(received, 0).filter(|id| *id == self.id() && flags & flag::OPCODE == 0)?;
+        let (code, truncated) = (flags & flag::CODE, flags & flag::TRUNCATED);
+        // Servers leave the question out when they say nothing about the name.
+        let says_nothing = truncated != 0 || !matches!(code, code::NOERROR | code::NXDOMAIN);
+        let bytes = match word(received, 4)? {
+            0 if says_nothing => self.response((code, truncated), &[], &[]),
+            _ => received.to_vec(),
+        };
+        let answer = Message::parse(&bytes).filter(|answer| answer.asks_as(self))?;
+        Some((answer.verdict(), bytes))
+    }
+
+    fn asks_as(&self, other: &Message<'_>) -> bool {
+        self.raw_name().eq_ignore_ascii_case(other.raw_name())
+            && (self.kind(), self.class()) == (other.kind(), other.class())
+    }
+
+    pub fn verdict(&self) -> Verdict {
+        let has_in = |section| self.records.iter().any(|one| one.section == section);
+        match self.word(2) & flag::CODE {
+            code::NOERROR | code::NXDOMAIN if self.has(flag::TRUNCATED) || !self.is_whole => {
+                Verdict::Truncated
+            }
+            code::NOERROR if has_in(Section::Answer) => Verdict::Found,
+            // Without these it is the referral of a server that resolves nothing for this host.
+            code::NOERROR if self.has(flag::AUTHORITATIVE | flag::RECURSION_AVAILABLE) => {
+                Verdict::Absent
+            }
+            code::NXDOMAIN => Verdict::Absent,
+            code::FORMERR | code::NOTIMP => Verdict::Misread,
+            _ => Verdict::Failed,
+        }
+    }
+
+    /// An answer as this query's client takes it: with its id, its spelling and its size.
+    pub fn fitted(&self, answer: &[u8], by_tcp: bool) -> Option<Vec<u8>> {
+        let answer = Message::parse(answer).filter(|answer| answer.asks_as(self))?;
+        let room = match (by_tcp, self.opt()) {
+            (true, _) => u16::MAX.into(),
+            (false, Some(opt)) => usize::from(word(&opt, 3)?).clamp(SMALLEST, DATAGRAM),
+            (false, None) => SMALLEST,
+        };
+        let mut bytes = match answer.is_whole && answer.end() <= room {
+            true => answer.bytes().to_vec(),
+            false => answer.cut(room),
+        };
+        bytes[..2].copy_from_slice(&self.bytes[..2]);
+        bytes[HEAD..self.asked].copy_from_slice(self.question());
+        Some(bytes)
+    }
+
+    /// The records that fit, for clients that use them and do not ask again by TCP, as musl before
+    /// 1.2.4. Missing additional records are no truncation (RFC 2181 section 9).
+    fn cut(&self, room: usize) -> Vec<u8> {
+        let opt = self.opt();
+        let room = room - opt.map_or(0, |opt| opt.len());
+        let needed = (self.records).partition_point(|one| one.section != Section::Additional);
+        let fits = self.records[..needed].partition_point(|one| one.span.end <= room);
+        let kept = &self.records[..fits];
+        let answers = kept.partition_point(|one| one.section == Section::Answer);
+        let flags = match fits < needed || !self.is_whole {
+            true => self.word(2) | flag::TRUNCATED,
+            false => self.word(2),
+        };
+        let counts = [1, answers, fits - answers, opt.iter().len()];
+        let mut bytes = header(self.id(), flags, counts);
+        bytes.extend(&self.bytes[HEAD..kept.last().map_or(self.asked, |last| last.span.end)]);
+        bytes.extend(opt.iter().flatten());
+        bytes
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::{HEAD, Message, Verdict, code, encoded, flag, header};
+    use simple_dns::{Packet, PacketFlag};
+
+    /// A query of class IN, with EDNS if it has a size.
+    pub fn query(name: &str, kind: u16, size: Option<u16>) -> Vec<u8> {
+        let mut bytes = header(7, flag::RECURSION_DESIRED, [1, 0, 0, size.iter().len()]);
+        bytes.extend(encoded(name).unwrap());
+        bytes.extend([kind, 1].map(u16::to_be_bytes).concat());
+        if let Some([high, low]) = size.map(u16::to_be_bytes) {
+            bytes.extend([0, 0, 41, high, low, 0, 0, 0, 0, 0, 0]);
+        }
+        bytes
+    }
+
+    fn addresses(count: u8) -> Vec<Vec<u8>> {
+        let record = |last| vec![0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4, 192, 0, 2, last];
+        (0..count).map(record).collect()
+    }
+
+    #[test]
+    fn labels_and_names_have_their_limits() {
+        let label = "a".repeat(63);
+        let longest = format!("{label}.{label}.{label}.{}", "a".repeat(61));
+        for bad in [
+            &format!("{label}a"),
+            &format!("{longest}a"),
+            "a..b",
+            "a.",
+            "",
+        ] {
+            assert_eq!(encoded(bad), None, "{bad}");
+        }
+        let mut bytes = query(&longest, 1, None);
+        assert_eq!(Message::parse(&bytes).unwrap().name(), Some(longest));
+        bytes[HEAD + 3 * 64] += 1;
+        bytes.insert(HEAD + 3 * 64 + 1, b'a');
+        assert!(Message::parse(&bytes).is_none());
+        let mut dotted = query("web-lab", 1, None);
+        dotted[HEAD + 4] = b'.';
+        assert_eq!(Message::parse(&dotted).unwrap().name(), None);
+    }
+
+    #[test]
+    fn only_the_answer_to_the_question_is_accepted() {
+        let bytes = query("example.test", 1, None);
+        let sent = Message::parse(&bytes).unwrap();
+        let right = sent.response((code::NOERROR, 0), &addresses(1), &[]);
+        let changed = |at: usize, bits: u8| {
+            let mut other = right.clone();
+            other[at] ^= bits;
+            sent.accept(&other).map(|(verdict, _)| verdict)
+        };
+        assert_eq!(changed(HEAD + 1, 0x20), Some(Verdict::Found), "case");
+        let end = bytes.len();
+        // The id, the bit of responses, the opcode, the count, the name, the type and the class.
+        let others = [(1, 1), (2, 0x80), (2, 8), (5, 1), (HEAD + 1, 1)];
+        for (at, bits) in others.into_iter().chain([(end - 3, 2), (end - 1, 2)]) {
+            assert_eq!(changed(at, bits), None, "{at}");
+        }
+        let verdict = |received: &[u8]| sent.accept(received).map(|(verdict, _)| verdict);
+        assert_eq!(verdict(&right[..right.len() - 1]), Some(Verdict::Truncated));
+        let bare = |code| verdict(&header(7, flag::RESPONSE | code, [0; 4]));
+        assert_eq!(bare(code::REFUSED), Some(Verdict::Failed));
+        assert_eq!(bare(code::FORMERR), Some(Verdict::Misread));
+        assert_eq!(bare(code::NXDOMAIN), None);
+        let mut empty = sent.response((code::NOERROR, 0), &[], &[]);
+        assert_eq!(verdict(&empty), Some(Verdict::Absent));
+        empty[3] = 0;
+        assert_eq!(verdict(&empty), Some(Verdict::Failed), "a referral");
+    }
+
+    #[test]
+    fn an_answer_is_cut_to_the_size_of_its_client() {
+        for (size, by_tcp, count) in [
+            (None, false, 30),
+            (Some(0), false, 29),
+            (Some(1232), false, 74),
+            (Some(u16::MAX), false, 253),
+            (None, true, 255),
+        ] {
+            let bytes = query("example.test", 1, size);
+            let asked = Message::parse(&bytes).unwrap();
+            let whole = asked.response((code::NOERROR, 0), &addresses(255), &[]);
+            let fitted = asked.fitted(&whole, by_tcp).unwrap();
+            let told = Packet::parse(&fitted).unwrap();
+            assert_eq!(told.answers.len(), count, "{size:?}");
+            assert_eq!(told.has_flags(PacketFlag::TRUNCATION), !by_tcp);
+            assert_eq!(told.opt().is_some(), size.is_some());
+        }
+    }
+}
