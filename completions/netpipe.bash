@@ -1,3 +1,16 @@
+_netpipe() {
+    local rest=${COMP_LINE:0:COMP_POINT} joined=() piece
+    for piece in "${COMP_WORDS[@]:0:COMP_CWORD+1}"; do
+        [[ ${#joined[@]} != 0 && $rest != [[:space:]]* ]] || joined+=("")
+        rest=${rest#"${rest%%[![:space:]]*}"}
+        joined[${#joined[@]}-1]+=${rest:0:${#piece}}
+        rest=${rest:${#piece}}
+    done
+    local COMP_WORDS=("${joined[@]}") COMP_CWORD=$((${#joined[@]} - 1))
+    local word=${joined[COMP_CWORD]#[\"\']}
+    _clap_complete_netpipe "$1" "$word"
+    COMPREPLY=(${COMPREPLY[@]+"${COMPREPLY[@]#"${word%"$2"}"}"})
+}
 
 _clap_complete_netpipe() {
     local IFS=$'\013'
@@ -27,8 +40,8 @@ _clap_complete_netpipe() {
     fi
 }
 if [[ "${BASH_VERSINFO[0]}" -eq 4 && "${BASH_VERSINFO[1]}" -ge 4 || "${BASH_VERSINFO[0]}" -gt 4 ]]; then
-    complete -o nospace -o bashdefault -o nosort -F _clap_complete_netpipe netpipe
+    complete -o nospace -o bashdefault -o nosort -F _netpipe netpipe
 else
-    complete -o nospace -o bashdefault -F _clap_complete_netpipe netpipe
+    complete -o nospace -o bashdefault -F _netpipe netpipe
 fi
 

@@ -1,10 +1,10 @@
 //! `netpipe completions`, and the answers to the shells that have its script.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
-use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
+use clap_complete::engine::{ArgValueCandidates, ArgValueCompleter, CompletionCandidate};
 use clap_complete::env::{CompleteEnv, Shells};
 
 use super::output::Output;
@@ -16,6 +16,23 @@ use crate::sys::signal::Interrupt;
 
 /// By this variable the script asks: it names the shell.
 const ASKED: &str = "NETPIPE_COMPLETE";
+
+/// Bash cuts words at `:`, `=` and `@`, and replaces only the last piece. This joins the pieces for
+/// clap's function, and takes what stays from its answers.
+const JOINING: &str = r#"_netpipe() {
+    local rest=${COMP_LINE:0:COMP_POINT} joined=() piece
+    for piece in "${COMP_WORDS[@]:0:COMP_CWORD+1}"; do
+        [[ ${#joined[@]} != 0 && $rest != [[:space:]]* ]] || joined+=("")
+        rest=${rest#"${rest%%[![:space:]]*}"}
+        joined[${#joined[@]}-1]+=${rest:0:${#piece}}
+        rest=${rest:${#piece}}
+    done
+    local COMP_WORDS=("${joined[@]}") COMP_CWORD=$((${#joined[@]} - 1))
+    local word=${joined[COMP_CWORD]#[\"\']}
+    _clap_complete_netpipe "$1" "$word"
+    COMPREPLY=(${COMPREPLY[@]+"${COMPREPLY[@]#"${word%"$2"}"}"})
+}
+"#;
 
 /// Print shell completions
 ///
@@ -41,6 +58,11 @@ impl Completions {
         shell
             .write_registration(ASKED, "netpipe", "netpipe", "netpipe", &mut script)
             .map_err(|error| Error::failed("cannot write the script").because(error))?;
+        if self.shell == "bash" {
+            let own = String::from_utf8_lossy(&script);
+            let own = own.replace("-F _clap_complete_netpipe", "-F _netpipe");
+            script = format!("{JOINING}{own}").into_bytes();
+        }
         out.raw(&script);
         Ok(())
     }
@@ -61,6 +83,7 @@ type Names = fn(&Context) -> Vec<String>;
 fn named(command: clap::Command, parent: &str) -> clap::Command {
     let name = command.get_name().to_owned();
     let command = command.mut_args(|arg| match names(parent, arg.get_id().as_str()) {
+        Some(_) if arg.get_id() == "link" => arg.add(ArgValueCompleter::new(links)),
         Some(names) => arg.add(ArgValueCandidates::new(move || candidates(names))),
         None => arg,
     });
@@ -69,7 +92,11 @@ fn named(command: clap::Command, parent: &str) -> clap::Command {
 
 fn names(parent: &str, argument: &str) -> Option<Names> {
     Some(match (parent, argument) {
-        (_, "target") => complete::targets,
+        (_, "target" | "targets") => complete::targets,
+        ("netpipe", "from" | "to") => complete::ends,
+        ("netns", "name") => complete::namespaces,
+        ("tunnel" | "peer", "name") => complete::tunnels,
+        (_, "nic" | "dev" | "ports") => complete::interfaces,
         (_, "link") => complete::plugs,
         (_, "bridge") | ("bridge", "name") => complete::bridges,
         (_, "network") | ("network", "name") => complete::networks,
@@ -77,10 +104,35 @@ fn names(parent: &str, argument: &str) -> Option<Names> {
     })
 }
 
+/// Completes LINK, also behind a kind such as `macvlan:`.
+fn links(typed: &OsStr) -> Vec<CompletionCandidate> {
+    let typed = typed.to_str().unwrap_or_default();
+    let (kind, start) = typed.split_at(typed.find(':').map_or(0, |colon| colon + 1));
+    let names: Names = match kind {
+        "" => complete::plugs,
+        "net:" => complete::networks,
+        "veth:" => complete::targets,
+        "bridge:" | "ovs:" => complete::bridges,
+        _ => complete::interfaces,
+    };
+    let fitting = read(names)
+        .into_iter()
+        .filter(|name| name.starts_with(start));
+    fitting
+        .map(|name| CompletionCandidate::new(format!("{kind}{name}")))
+        .collect()
+}
+
 fn candidates(names: Names) -> Vec<CompletionCandidate> {
+    read(names)
+        .into_iter()
+        .map(CompletionCandidate::new)
+        .collect()
+}
+
+fn read(names: Names) -> Vec<String> {
     // With the variables that give options their defaults.
     let cli = quick::parse(&["netpipe", "list"].map(OsString::from));
     let ctx = cli.and_then(|cli| cli.global.context(Interrupt::default()).ok());
-    let names = ctx.map(|ctx| names(&ctx.reading())).unwrap_or_default();
-    names.into_iter().map(CompletionCandidate::new).collect()
+    ctx.map(|ctx| names(&ctx.reading())).unwrap_or_default()
 }

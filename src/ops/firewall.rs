@@ -70,7 +70,14 @@ impl<'a> Survey<'a> {
         if let Some(known) = self.links.iter().find(|link| link.name == name) {
             return Ok(Some(known.clone()));
         }
-        let found = links::find(&mut self.ctx.host_netlink()?, &name.parse()?)?;
+        let mut netlink = self.ctx.host_netlink()?;
+        let found = match name.parse() {
+            Ok(name) => links::find(&mut netlink, &name)?,
+            // Other programs' links may have any bytes in their names.
+            Err(_) => links::list(&mut netlink)?
+                .into_iter()
+                .find(|link| link.name == name),
+        };
         self.links.extend(found.clone());
         Ok(found)
     }

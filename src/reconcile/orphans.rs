@@ -293,8 +293,8 @@ fn unused_shim(
             .or_failed(|| format!("cannot look up the link `{name}`"))?,
         None => None,
     };
-    let _lock = match parent {
-        Some(parent) => Some(ctx.lock_bridge(&parent.name.parse()?)?),
+    let _lock = match parent.and_then(|parent| parent.name.parse().ok()) {
+        Some(parent) => Some(ctx.lock_bridge(&parent)?),
         None => None,
     };
     if is_needed()? {

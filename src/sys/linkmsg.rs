@@ -3,6 +3,7 @@
 
 use super::link::{Link, NfCall};
 use super::netlink::attribute::{Attributes, attribute as find, number, text, without_end};
+use super::procfile::escaped;
 use crate::spec::{Mac, NicMode, VlanId, VlanProtocol};
 
 /// The length of `struct ifinfomsg` (linux/rtnetlink.h), which the attributes follow.
@@ -41,7 +42,7 @@ pub(super) fn link(body: &[u8]) -> Option<Link> {
     let mut state = IF_OPER_UNKNOWN;
     for (kind, value) in Attributes(body.get(IFINFOMSG..)?) {
         match kind {
-            libc::IFLA_IFNAME => link.name = text(value),
+            libc::IFLA_IFNAME => link.name = escaped(without_end(value)),
             libc::IFLA_PROP_LIST => link.other_names = other_names(value),
             libc::IFLA_ADDRESS => link.mac = value.try_into().ok().map(Mac),
             libc::IFLA_MTU => link.mtu = number(value)?,
@@ -70,7 +71,7 @@ pub(super) fn link(body: &[u8]) -> Option<Link> {
 
 fn other_names(properties: &[u8]) -> Vec<String> {
     let names = Attributes(properties).filter(|(kind, _)| *kind == libc::IFLA_ALT_IFNAME);
-    names.map(|(_, name)| text(name)).collect()
+    names.map(|(_, name)| escaped(without_end(name))).collect()
 }
 
 /// Reads the kind of a link, and the properties that only that kind has.

@@ -71,7 +71,7 @@ pub fn names() -> Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in entries {
         let name = entry.or_failed(cannot)?.file_name();
-        names.push(name.to_string_lossy().into_owned());
+        names.push(super::procfile::escaped(name.as_encoded_bytes()));
     }
     names.sort_unstable();
     Ok(names)

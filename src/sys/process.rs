@@ -50,7 +50,7 @@ pub fn start_again(
 /// if that cannot be told.
 pub fn listens(pid: u32, path: &str) -> Option<bool> {
     // `Num RefCount Protocol Flags Type St Inode Path` (proc_net(5)); the flag is __SO_ACCEPTCON.
-    let all = std::fs::read_to_string("/proc/net/unix").ok()?;
+    let all = super::procfile::read("/proc/net/unix").ok()?;
     let sockets = all.lines().filter_map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();
         let [_, _, _, "00010000", _, _, inode, at] = words[..] else {

@@ -40,7 +40,18 @@ pub fn read_open(file: impl Read) -> io::Result<String> {
             Err(error) => return Err(error),
         }
     }
-    String::from_utf8(text).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
+    Ok(String::from_utf8(text).unwrap_or_else(|error| escaped(error.as_bytes())))
+}
+
+/// A name of the kernel's as text. Bytes that are not UTF-8 become `\xfc`, so that different names
+/// stay different.
+pub fn escaped(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        text.push_str(chunk.valid());
+        text.extend(chunk.invalid().escape_ascii().map(char::from));
+    }
+    text
 }
 
 /// Files of many directories that are read again and again: to open one takes longer than to read it.

@@ -111,7 +111,10 @@ impl Export<'_> {
         let notes = notes.filter_map(|note| Some((note.name, note.topology?)));
         let notes: HashMap<IfName, TopologyName> = notes.collect();
         for found in bridge::list(ctx)? {
-            let name: IfName = found.link.name.parse()?;
+            // A name that netpipe refuses is that of another program's bridge.
+            let Ok(name) = found.link.name.parse::<IfName>() else {
+                continue;
+            };
             let own = found.link.alias.as_deref() == Some(OWN_BRIDGE);
             if own && self.takes(notes.get(&name)) {
                 section.part(&name, linux_bridge(ctx, &name, &found)?.into());
@@ -119,7 +122,9 @@ impl Export<'_> {
         }
         if ctx.has_switch() {
             for found in ovs_bridge::list(ctx)? {
-                let name: IfName = found.bridge.name.parse()?;
+                let Ok(name) = found.bridge.name.parse::<IfName>() else {
+                    continue;
+                };
                 let stays = found.bridge.mark() == Some(OWN_BRIDGE);
                 if is_ours(&found.bridge) && stays && self.takes(notes.get(&name)) {
                     section.part(&name, ovs(ctx, &name, &found).into());

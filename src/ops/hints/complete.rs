@@ -2,8 +2,10 @@
 
 use crate::ops::Context;
 use crate::ops::context::links;
+use crate::spec::IfName;
 use crate::sys::link::Link;
 use crate::sys::netns_file;
+use crate::sys::ovsdb;
 
 /// Containers, named network namespaces, and all targets with attachments.
 pub fn targets(ctx: &Context) -> Vec<String> {
@@ -17,15 +19,47 @@ pub fn targets(ctx: &Context) -> Vec<String> {
     sorted(all)
 }
 
-/// The host's links without netpipe's mark, and the networks.
+/// The ends of a trace.
+pub fn ends(ctx: &Context) -> Vec<String> {
+    let mut all = targets(ctx);
+    all.push("host".to_owned());
+    all
+}
+
+pub fn namespaces(_ctx: &Context) -> Vec<String> {
+    netns_file::names().unwrap_or_default()
+}
+
+/// What LINK can be: bridges, other interfaces, and networks.
 pub fn plugs(ctx: &Context) -> Vec<String> {
-    let mut all = links(ctx, |link| link.name != "lo" && !links::is_marked(link));
+    let mut all = sorted([bridges(ctx), interfaces(ctx)].concat());
     all.extend(networks(ctx).iter().map(|name| format!("net:{name}")));
     all
 }
 
+/// The host's links, without bridges and without those that netpipe has made.
+pub fn interfaces(ctx: &Context) -> Vec<String> {
+    links(ctx, |link| {
+        !link.is_loopback() && !link.is_bridge() && !links::is_marked(link)
+    })
+}
+
+/// The kernel's bridges and those of Open vSwitch.
 pub fn bridges(ctx: &Context) -> Vec<String> {
-    links(ctx, Link::is_bridge)
+    let mut all = links(ctx, Link::is_bridge);
+    if ctx.has_switch() {
+        let switched = ctx
+            .switch()
+            .and_then(|mut client| ovsdb::bridges(&mut client));
+        all.extend(switched.into_iter().flatten().map(|bridge| bridge.name));
+    }
+    sorted(all)
+}
+
+pub fn tunnels(ctx: &Context) -> Vec<String> {
+    let found = ctx.registry().and_then(|registry| registry.tunnels());
+    let all = found.unwrap_or_default().into_iter();
+    sorted(all.map(|one| one.name.to_string()).collect())
 }
 
 pub fn networks(ctx: &Context) -> Vec<String> {
@@ -39,7 +73,8 @@ fn links(ctx: &Context, wanted: impl Fn(&Link) -> bool) -> Vec<String> {
         .host_netlink()
         .and_then(|mut host| links::list(&mut host));
     let all = all.unwrap_or_default().into_iter();
-    sorted(all.filter(wanted).map(|link| link.name).collect())
+    let all = all.filter(|link| wanted(link) && link.name.parse::<IfName>().is_ok());
+    sorted(all.map(|link| link.name).collect())
 }
 
 fn sorted(mut names: Vec<String>) -> Vec<String> {

@@ -82,7 +82,7 @@ fn is_label(hook: &Hook) -> bool {
 /// How many interfaces a process has beside its loopback: those of Podman's networks are there before
 /// the hooks run.
 fn connected(pid: u32) -> u32 {
-    let text = fs::read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default();
+    let text = crate::sys::procfile::read(format!("/proc/{pid}/net/dev")).unwrap_or_default();
     let names = text
         .lines()
         .filter_map(|line| Some(line.split_once(':')?.0.trim()));

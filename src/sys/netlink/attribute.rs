@@ -66,6 +66,27 @@ pub fn text(value: &[u8]) -> String {
     String::from_utf8_lossy(without_end(value)).into_owned()
 }
 
+/// The body of an rtnetlink message with `?` for all that is not ASCII in its names of interfaces:
+/// the kernel takes any bytes there, and netlink-packet-route refuses what is not UTF-8.
+pub fn in_ascii(message: u16, body: &[u8]) -> Vec<u8> {
+    const FRA_IIFNAME: u16 = 3;
+    const FRA_OIFNAME: u16 = 17;
+    // The lengths of `struct ifaddrmsg` and `struct fib_rule_hdr`.
+    let (head, names): (usize, &[u16]) = match message {
+        libc::RTM_NEWADDR => (8, &[libc::IFA_LABEL]),
+        libc::RTM_NEWRULE => (12, &[FRA_IIFNAME, FRA_OIFNAME]),
+        _ => return body.to_vec(),
+    };
+    let (head, rest) = body.split_at(head.min(body.len()));
+    let mut copy = Writer::after(head);
+    for (kind, value) in Attributes(rest) {
+        let is_kept = |byte: u8| byte.is_ascii() || !names.contains(&kind);
+        let ascii = |byte: &u8| if is_kept(*byte) { *byte } else { b'?' };
+        copy.put(kind, &value.iter().map(ascii).collect::<Vec<_>>());
+    }
+    copy.0
+}
+
 pub fn number(value: &[u8]) -> Option<u32> {
     Some(u32::from_ne_bytes(value.try_into().ok()?))
 }

@@ -372,7 +372,9 @@ impl Frame<'_> {
     fn object(&self) -> KernelResult<RouteNetlinkMessage> {
         let mut header = NetlinkHeader::default();
         header.message_type = self.kind;
-        RouteNetlinkMessage::deserialize(&header, self.body).map_err(|error| KernelError {
+        let read = |body: &[u8]| RouteNetlinkMessage::deserialize(&header, body);
+        let found = read(self.body).or_else(|_| read(&attribute::in_ascii(self.kind, self.body)));
+        found.map_err(|error| KernelError {
             errno: libc::EBADMSG,
             text: Some(error.to_string()),
         })

@@ -1,0 +1,51 @@
+//! What Tab offers in bash.
+
+use std::fs;
+
+use crate::support::Host;
+
+/// Calls the function as bash does. `words` is the line as bash cuts it, and `last` what it replaces.
+const TAB: &str = r#"netpipe() { "$NETPIPE" "$@"; }
+source <(netpipe completions bash)
+COMP_LINE=$1 COMP_POINT=${#1} COMP_WORDS=($2) COMP_TYPE=9
+[[ $1 != *' ' ]] || COMP_WORDS+=("")
+COMP_CWORD=$((${#COMP_WORDS[@]} - 1))
+$(complete -p netpipe | sed 's/.*-F \([^ ]*\).*/\1/') netpipe "$3"
+echo "${COMPREPLY[*]}"
+"#;
+
+#[test]
+fn names_of_the_host_are_offered() {
+    let host = Host::new();
+    host.container("web");
+    host.sh("ip link add up0 type veth peer name down0");
+    for line in [
+        "network add lan --bridge br0 --subnet 10.0.0.0/24",
+        "attach netns:web net:lan auto",
+    ] {
+        host.netpipe(line).status(0);
+    }
+    let script = host.directory().join("tab");
+    fs::write(&script, TAB).unwrap();
+    for (line, last, offered) in [
+        ("attach web br", "br", "br0"),
+        ("attach netns:web br", "br", "br0"),
+        ("attach web np", "np", ""),
+        ("attach web net:l", "l", "lan"),
+        ("attach web net:", "", "lan"),
+        ("attach web macvlan:u", "u", "up0"),
+        ("attach web veth:netns:w", "w", "web"),
+        ("attach web br0 auto --network=l", "l", "lan"),
+        ("trace net", "net", "netns:web"),
+        ("trace netns:web ho", "ho", "host"),
+        ("stats netns:", "", "web"),
+        ("netns del w", "w", "web"),
+        ("bridge port add br0 u", "u", "up0"),
+    ] {
+        let line = format!("netpipe {line}");
+        let words = line.replace(':', " : ").replace('=', " = ");
+        let call = host.call_as("bash", [script.to_str().unwrap(), &line, &words, last]);
+        let run = call.env("NETPIPE", env!("CARGO_BIN_EXE_netpipe")).run();
+        assert_eq!(run.status(0).out.trim(), offered, "{line}");
+    }
+}
