@@ -80,9 +80,12 @@ impl Inside {
 
     /// Drops an interface with all it has: what planning sees once it is deleted.
     pub fn forget(&mut self, name: &IfName) {
-        let Some(index) = self.link(name).map(|link| link.index) else {
-            return;
-        };
+        if let Some(index) = self.link(name).map(|link| link.index) {
+            self.forget_index(index);
+        }
+    }
+
+    pub fn forget_index(&mut self, index: u32) {
         self.links.retain(|link| link.index != index);
         self.addresses.retain(|address| address.link != index);
         self.routes.retain(|route| route.link != index);

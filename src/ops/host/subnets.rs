@@ -1,4 +1,4 @@
-//! The routes that the kernel makes for the addresses of the host's links.
+//! What the kernel makes of the addresses of the host's links: routes, and failed detections of duplicates.
 
 use ipnetwork::IpNetwork;
 
@@ -36,4 +36,26 @@ pub(super) fn restore(
         .map(VerbatimRoute::of_connected)
         .map(step)
         .collect())
+}
+
+/// Describes the recorded addresses that a link lists but does not use, because another machine had
+/// them first.
+pub(super) fn unusable(
+    netlink: &mut NetlinkSocket,
+    dev: &IfName,
+    recorded: &[IpNetwork],
+) -> Result<Vec<String>> {
+    if !recorded.iter().any(IpNetwork::is_ipv6) {
+        return Ok(Vec::new());
+    }
+    let link = links::find(netlink, dev)?.map(|link| link.index);
+    let mut held = links::addresses(netlink)?;
+    held.retain(|held| held.duplicate && Some(held.link) == link && recorded.contains(&held.ip));
+    let told = held.iter().map(|held| held.ip).map(|ip| {
+        format!(
+            "address {ip} is unusable: duplicate address detection has failed; once it is free, \
+             run `ip address del {ip} dev {dev}` and repair"
+        )
+    });
+    Ok(told.collect())
 }

@@ -417,3 +417,30 @@ fn a_link_that_goes_while_the_repair_waits_is_made_anew() {
         .stdout_has("netns:blue eth1: repaired\n");
     before.assert_same(&host.snapshot());
 }
+
+#[test]
+fn an_address_that_failed_duplicate_detection_is_not_there() {
+    let host = Host::new();
+    let (a, b) = (host.container("a"), host.container("b"));
+    host.netpipe("bridge add br0 --address fd00::1/64")
+        .status(0);
+    host.netpipe("attach netns:a br0 fd00::5/64").status(0);
+    host.netpipe("attach netns:b br0 fd00::6/64").status(0);
+    let anew = |ip: &str, dev: &str| {
+        format!(
+            "ip address del {ip}/64 dev {dev} && ip address add {ip}/64 dev {dev} && \
+             until ip address show dev {dev} | grep -q dadfailed; do sleep 0.05; done"
+        )
+    };
+    b.sh("ip address add fd00::5/64 dev eth1 nodad && ip address add fd00::1/64 dev eth1 nodad");
+    a.sh(&anew("fd00::5", "eth1"));
+    host.sh(&anew("fd00::1", "br0"));
+    host.netpipe("check")
+        .status(1)
+        .stdout_has("address fd00::5/64 is unusable")
+        .stdout_has("address fd00::1/64 is unusable");
+    b.sh("ip address del fd00::5/64 dev eth1 && ip address del fd00::1/64 dev eth1");
+    host.sh("ip address del fd00::1/64 dev br0");
+    host.netpipe("check --repair").status(0);
+    assert!(b.comes_to_reach("fd00::5"));
+}

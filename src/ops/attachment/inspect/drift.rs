@@ -39,6 +39,8 @@ pub enum Drift {
     NoShim(IfName),
     NoHostRoute(IpAddr),
     NoAddress(ipnetwork::IpNetwork),
+    /// The interface lists the address but does not use it: duplicate address detection has failed.
+    Duplicate(ipnetwork::IpNetwork),
     /// A lease is missing or expired: its kind, and a description.
     Lease(LeaseKind, String),
     /// The lease holder has exited.
@@ -125,6 +127,12 @@ impl fmt::Display for Drift {
             }
             Self::NoHostRoute(ip) => write!(f, "the host has no route to {ip} through its shim"),
             Self::NoAddress(ip) => write!(f, "address {ip} is missing"),
+            Self::Duplicate(ip) => {
+                write!(
+                    f,
+                    "address {ip} is unusable: duplicate address detection has failed"
+                )
+            }
             Self::Lease(kind, how) => write!(f, "{kind}: {how}"),
             Self::NoPolicy(command) => write!(f, "not applied: {command}"),
             Self::Overtaken(first) => {

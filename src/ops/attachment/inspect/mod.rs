@@ -275,6 +275,9 @@ fn inside_drift(
         .collect();
     let missing = record.addresses.iter().filter(|ip| !held.contains(ip));
     found.extend(missing.map(|ip| Drift::NoAddress(*ip)));
+    let failed = inside.addresses_of(link.index);
+    let failed = failed.filter(|held| held.duplicate && record.addresses.contains(&held.ip));
+    found.extend(failed.map(|held| Drift::Duplicate(held.ip)));
     found.extend(leases::drift(record, others, link, inside));
     let lost = lost_subnets(record, inside).into_iter();
     found.extend(lost.map(|route| Drift::NoRoute(route.destination.to_string())));

@@ -19,7 +19,7 @@ use crate::sys::link::Link;
 /// The missing parts of a bridge.
 struct Lack {
     steps: Vec<Step>,
-    /// Why former ports cannot be added again.
+    /// What no step repairs, such as why former ports cannot be added again.
     lost: Vec<String>,
 }
 
@@ -116,7 +116,12 @@ fn lack(ctx: &Context, record: &BridgeRecord) -> Result<Lack> {
         datapath: made.datapath,
         compose: made.compose,
     };
-    let (ports, lost) = ports(ctx, name, made)?;
+    let (ports, mut lost) = ports(ctx, name, made)?;
+    lost.extend(subnets::unusable(
+        &mut ctx.host_netlink()?,
+        name,
+        &made.addresses,
+    )?);
     wanted.ports = ports;
     let mut steps = match made.ovs {
         true => of_switch(ctx, wanted)?,

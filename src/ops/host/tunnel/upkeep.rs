@@ -34,6 +34,7 @@ pub fn drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
         let steps = plan::steps(record, &have);
         steps.iter().chain(&routes).map(not_so).collect()
     };
+    lines.extend(subnets::unusable(&mut netlink, name, &record.addresses)?);
     match underlay::source(&mut netlink, record)? {
         Source::Recorded => {}
         Source::Moved { from, to } => {

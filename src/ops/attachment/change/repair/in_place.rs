@@ -39,6 +39,10 @@ fn mend(record: &AttachmentRecord, host: &HostSide, inside: &Inside, drift: &Dri
             mtu: *should,
             before: *is,
         }],
+        Drift::Duplicate(ip) => vec![
+            Step::del_address(Side::Target, dev, *ip),
+            Step::add_address(Side::Target, dev, *ip),
+        ],
         Drift::Mac(name) => vec![mac_step(record, inside, name)],
         Drift::Manner(name, is, wanted) => vec![manner(name, is, wanted)],
         Drift::NoFiltering(_) | Drift::Vlans(..) => {

@@ -107,7 +107,7 @@ fn refuse_taken(
     found: &[Drift],
 ) -> Result<()> {
     let lacks = found.iter().filter_map(|one| match one {
-        Drift::NoAddress(ip) => Some(ip.ip()),
+        Drift::NoAddress(ip) | Drift::Duplicate(ip) => Some(ip.ip()),
         _ => None,
     });
     let mut lacks = lacks.peekable();
@@ -176,17 +176,16 @@ fn lease_again(
 
 /// Removes a record's link from the snapshot. Even if it was renamed, it is deleted with the host
 /// end.
-fn forget_link(inside: &mut Inside, record: &AttachmentRecord) -> Result<()> {
+fn forget_link(inside: &mut Inside, record: &AttachmentRecord) {
     inside.forget(&record.owner.ifname);
     let mark = record.mark();
     let renamed = |link: &&Link| match record.shares_mac() {
         true => link.alias.as_deref() == Some(&mark),
         false => link.mac == Some(record.mac),
     };
-    if let Some(name) = inside.links.iter().find(renamed).map(|l| l.name.parse()) {
-        inside.forget(&name?);
+    if let Some(index) = inside.links.iter().find(renamed).map(|link| link.index) {
+        inside.forget_index(index);
     }
-    Ok(())
 }
 
 /// Resolves and prepares the bridge or NIC for the recreated link.
@@ -251,7 +250,7 @@ fn rebuild(
     neighbours::check_again(ctx, &mut site.host, (record, &found), own)?;
     let same_netns = record.is_of(ctx.boot_id()?, site.inside.cookie);
     if same_netns {
-        forget_link(&mut site.inside, record)?;
+        forget_link(&mut site.inside, record);
     }
     for address in &record.addresses {
         site.inside
