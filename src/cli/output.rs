@@ -16,7 +16,7 @@ use tabled::builder::Builder;
 use tabled::settings::object::Rows;
 use tabled::settings::{Alignment, Padding, Style};
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Kind, Result};
 
 #[derive(Debug)]
 pub struct Output {
@@ -185,6 +185,26 @@ impl Output {
         let [kind, text] = [kind, text].map(|text| serde_json::Value::from(text).to_string());
         let line = format!("{{\"type\":{kind},\"message\":{text}}}\n");
         self.raw(line.as_bytes());
+    }
+
+    /// The outcome of a command in one sentence; with `--json`, as a [`Self::message`].
+    pub fn outcome(&self, kind: &str, text: &str) {
+        match self.json {
+            true => self.message(kind, text),
+            false => self.line(text),
+        }
+    }
+
+    /// The end of a command that runs until it is stopped: a signal is no error there, and only
+    /// decides the exit status.
+    pub fn until_stopped(&self, outcome: Result<()>) -> Result<()> {
+        match outcome {
+            Err(error) if matches!(error.kind(), Kind::Interrupted(_)) => {
+                self.exit_with(u8::try_from(error.exit_code()).unwrap_or(1));
+                Ok(())
+            }
+            outcome => outcome,
+        }
     }
 
     /// The commands of a dry run.

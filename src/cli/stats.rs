@@ -58,7 +58,7 @@ impl Run for Stats {
             return Ok(());
         };
         let mut warned = HashSet::new();
-        loop {
+        let mut watch = || loop {
             let stats = sampler.take()?;
             out.json_line(&stats);
             out.clear();
@@ -71,7 +71,8 @@ impl Run for Stats {
             }
             out.check()?;
             ctx.interrupt.pause(Duration::from_secs(pause.into()))?;
-        }
+        };
+        out.until_stopped(watch())
     }
 }
 

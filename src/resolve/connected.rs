@@ -8,7 +8,7 @@ use bollard::models::{ContainerInspectResponse, ContainerSummary, EndpointSettin
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::docker::{Container, bare};
+use super::docker::{Container, bare, own_name};
 
 /// Whether the engine gives a container a link for the network of this name.
 pub(super) fn has_link(network: &str) -> bool {
@@ -134,7 +134,7 @@ impl Listed {
         let (endpoints, addresses) = links(found.network_settings.and_then(|all| all.networks));
         Some(Self {
             id: found.id?,
-            name: bare(found.names?.first()?),
+            name: own_name(&found.names?)?,
             addresses,
             endpoints: endpoints.into_iter().map(|one| one.id).collect(),
         })

@@ -38,6 +38,12 @@ pub(super) fn bare(name: &str) -> String {
     name.trim_start_matches('/').to_owned()
 }
 
+/// A container's own name among those of a list. Docker adds `/app/db` for each `--link` to it.
+pub(super) fn own_name(names: &[String]) -> Option<String> {
+    let all = names.iter().map(|name| bare(name));
+    all.min_by_key(|name| name.contains('/'))
+}
+
 impl Container {
     /// From an engine's fields, where a process id of 0 means none.
     pub(super) fn new(id: String, name: &str, pid: i64) -> Self {

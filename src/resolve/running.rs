@@ -7,7 +7,7 @@ use bollard::query_parameters::ListContainersOptions;
 use serde::{Deserialize, Serialize};
 
 use super::connected::has_link;
-use super::docker::{Engine, bare};
+use super::docker::{Engine, own_name};
 use crate::error::{Kind, Result};
 use crate::sys::signal::Interrupt;
 
@@ -57,7 +57,7 @@ impl Shown {
         networks.sort();
         Some(Self {
             id: found.id?,
-            name: bare(found.names?.first()?),
+            name: own_name(&found.names?)?,
             image: found.image.unwrap_or_default(),
             image_id: found.image_id.unwrap_or_default(),
             command: found.command.unwrap_or_default(),
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn a_container_is_read_with_its_ports() {
-        let text = r#"{"Id":"4f","Names":["/web"],"State":"running","Command":"httpd","Ports":[
+        let text = r#"{"Id":"4f","Names":["/app/web","/web"],"State":"running","Command":"httpd","Ports":[
             {"PrivatePort":443,"Type":"tcp"},
             {"IP":"0.0.0.0","PrivatePort":80,"PublicPort":8080,"Type":"tcp"},
             {"IP":"::","PrivatePort":80,"PublicPort":8080,"Type":"tcp"}]}"#;

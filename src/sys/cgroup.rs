@@ -55,7 +55,7 @@ pub fn below(root: &Path, wanted: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
     found
 }
 
-fn children(group: &Path) -> Vec<PathBuf> {
+pub fn children(group: &Path) -> Vec<PathBuf> {
     let is_group = |entry: &DirEntry| entry.file_type().is_ok_and(|kind| kind.is_dir());
     let entries = fs::read_dir(group).into_iter().flatten().flatten();
     entries.filter(is_group).map(|entry| entry.path()).collect()
@@ -79,6 +79,30 @@ fn listed(text: &str) -> impl Iterator<Item = u32> {
 pub fn first_process(files: &Files, group: &Path) -> Option<u32> {
     let first = |group: &Path| listed(&files.read(group, PROCESSES)).next();
     first(group).or_else(|| with_all_below(group).iter().find_map(|one| first(one)))
+}
+
+/// When the first process of a container's group started, in ticks since the boot. That is process 1
+/// of its PID namespace, or the oldest one where it shares another's.
+pub fn started(files: &Files, group: &Path) -> Option<u64> {
+    let of = |pid: u32, name: &str| procfile::read(format!("/proc/{pid}/{name}")).ok();
+    let is_init = |pid: &u32| {
+        let is_first = |line: &str| line.starts_with("NSpid:") && line.ends_with("\t1");
+        of(*pid, "status").is_some_and(|status| status.lines().any(is_first))
+    };
+    // Field 22 of proc_pid_stat(5). The second one, the name, may have blanks and brackets.
+    let start = |pid: u32| -> Option<u64> {
+        let stat = of(pid, "stat")?;
+        stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()
+    };
+    let own = files.read(group, PROCESSES);
+    if let Some(pid) = listed(&own).find(is_init) {
+        return start(pid);
+    }
+    let all = with_all_below(group);
+    all.iter()
+        .flat_map(|one| processes(one))
+        .filter_map(start)
+        .min()
 }
 
 /// A group and all groups below it, each before those below it.

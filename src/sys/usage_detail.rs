@@ -62,6 +62,12 @@ pub struct Device {
 const TICKS: f64 = 100.0;
 
 impl Controllers {
+    /// When a container last started, in seconds since the boot.
+    pub fn started(&self, files: &Files, group: &Path) -> Option<f64> {
+        let (Self::V1 { memory: root, .. } | Self::V2(root)) = self;
+        super::cgroup::started(files, &root.join(group)).map(|ticks| ticks as f64 / TICKS)
+    }
+
     pub fn detail(&self, files: &Files, group: &Path) -> Detail {
         match self {
             Self::V1 {

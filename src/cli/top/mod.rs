@@ -62,7 +62,7 @@ impl Run for Top {
             std::process::exit(HUNG_UP);
         }
         warned.into_iter().for_each(|warning| ctx.warn(warning));
-        outcome
+        out.until_stopped(outcome)
     }
 }
 

@@ -127,6 +127,18 @@ fn key_of(group: &Path) -> Option<String> {
     (!name.contains("conmon")).then(|| id.to_owned())
 }
 
+/// Whether it is the cgroup of a Podman pod, to which the manager cgroupfs gives the pod's id as its
+/// name. Docker's many groups, which are named alike, are not looked into.
+fn is_pod(root: &Path, group: &Path) -> bool {
+    let is_member = |child: &PathBuf| {
+        let name = child.file_name().and_then(|name| name.to_str());
+        name.is_some_and(|name| name.starts_with("libpod-"))
+    };
+    group.file_name().is_some_and(|name| name.len() == ID)
+        && !group.starts_with("docker")
+        && cgroup::children(&root.join(group)).iter().any(is_member)
+}
+
 /// By `Spot::key`.
 pub(super) type Spots = HashMap<String, Spot>;
 
@@ -134,7 +146,8 @@ pub(super) type Spots = HashMap<String, Spot>;
 fn groups() -> Vec<(String, (PathBuf, PathBuf))> {
     let mut groups = HashMap::new();
     for root in cgroup::roots().unwrap_or_default() {
-        for group in cgroup::below(&root, |path| key_of(path).is_some()) {
+        let is_container = |path: &Path| key_of(path).is_some() && !is_pod(&root, path);
+        for group in cgroup::below(&root, is_container) {
             if let Some(Entry::Vacant(new)) = key_of(&group).map(|key| groups.entry(key)) {
                 new.insert((
                     group.strip_prefix(&root).unwrap_or(&group).to_owned(),

@@ -1,10 +1,15 @@
 //! What runs, and how much it uses.
 
+use std::io::Read;
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::Value;
 
 use crate::dhcp::server::Talker;
 use crate::docker::engine::{Engine, Private};
-use crate::support::Host;
+use crate::support::{Call, Host, Run};
 
 fn stats(host: &Host, engine: &Engine, words: &str) -> Value {
     let call = host.call(format!("stats --json {words}"));
@@ -140,6 +145,60 @@ fn it_is_told_again_and_again() {
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let later: Value = serde_json::from_str(&watch.awaits("netns:blue")).unwrap();
     assert!(later["seconds"].as_f64() > Some(0.0), "{later}");
+}
+
+#[test]
+fn a_signal_ends_a_watch_without_an_error() {
+    let host = Host::new();
+    let mut watch = host.call("stats --watch=1 --json").spawn_piped();
+    watch.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    kill(Pid::from_raw(watch.id().cast_signed()), Signal::SIGTERM).unwrap();
+    let run = Run::wait(watch, "stats --watch", Duration::from_secs(60)).status(143);
+    assert!(!run.err.contains("error"), "{}", run.err);
+}
+
+#[test]
+fn a_linked_container_has_its_name_and_its_last_start() {
+    let engine = Engine::docker();
+    let host = engine.host();
+    let db = engine.run("");
+    // Docker sorts the names, and this one comes first.
+    let app = engine.create_as(&format!("a-{}", db.name), &format!("--link {}", db.name));
+    app.client("start");
+    assert_eq!(
+        stats(&host, &engine, &db.name)["containers"][0]["target"],
+        db.name
+    );
+    let started = || -> f64 {
+        let call = host.call("metrics --cadvisor");
+        let text = call.env("NETPIPE_ENGINE", &engine.url).run().status(0).out;
+        let name = format!("name=\"{}\"", app.name);
+        let mut lines = text.lines().filter(|line| line.contains(&name));
+        let line = lines.find(|line| line.starts_with("container_start_time_seconds"));
+        line.unwrap().rsplit(' ').next().unwrap().parse().unwrap()
+    };
+    let first = started();
+    app.client("restart -t 0");
+    let (second, now) = (started(), netpipe::registry::lease::now() as f64);
+    assert!(
+        first < second && (second - now).abs() < 60.0,
+        "{first} {second} {now}"
+    );
+}
+
+#[test]
+fn a_container_in_a_pod_is_measured() {
+    let engine = Engine::podman();
+    let podman = |line: String| {
+        let line = format!("--url {} {line}", engine.url);
+        Call::new(engine.place(), "podman", line).run().status(0);
+    };
+    let (pod, web) = (Engine::new_name(), Engine::new_name());
+    podman(format!("pod create --infra=false --name {pod}"));
+    podman(format!("run -d --pod {pod} --name {web} --network none local/busybox"));
+    let told = stats(&engine.host(), &engine, &web);
+    podman(format!("pod rm -f -t 0 {pod}"));
+    assert!(told["containers"][0]["memory_bytes"].as_u64() > Some(0), "{told}");
 }
 
 #[test]

@@ -62,7 +62,7 @@ impl Restore {
         given.extend(self.wal_dir.map(|value| ("wal-dir", value)));
         let config = Config::new(&given, &Style::Etcd)?;
         let revision = recover::restore(&self.file, self.skip_hash_check, &config)?;
-        out.message(
+        out.outcome(
             "restored",
             &format!(
                 "restored {} up to revision {revision} as the data of {} in {}",

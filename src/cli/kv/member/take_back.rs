@@ -35,7 +35,7 @@ impl TakeBack {
             .or_failed(|| "cannot start the runtime".into())?
             .block_on(local::give_back(state_dir, &data_dir))?;
         let done = format!("the store of this host is in {} again", state_dir.display());
-        out.message("taken_back", &done);
+        out.outcome("taken_back", &done);
         if file.member.is_some() || file.options.remote.remote()?.is_some() {
             out.warn(&format!(
                 "`{}` still names the cluster: delete `[member]` there, and run `netpipe setup --kv \

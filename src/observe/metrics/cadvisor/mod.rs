@@ -22,7 +22,8 @@ struct Group<'a> {
     used: Usage,
     detail: Detail,
     interfaces: Vec<&'a Interface>,
-    created: Option<i64>,
+    /// In seconds since the boot.
+    started: Option<f64>,
     is_host: bool,
 }
 
@@ -46,7 +47,7 @@ impl<'a> Group<'a> {
             used: container.used?,
             detail: controllers.detail(files, group),
             interfaces: container.interfaces.iter().collect(),
-            created: Some(container.created).filter(|created| *created > 0),
+            started: controllers.started(files, group),
             is_host: false,
         })
     }
@@ -67,7 +68,7 @@ impl<'a> Group<'a> {
                 ..controllers.detail(files, Path::new(""))
             },
             interfaces: host.interfaces.iter().collect(),
-            created: procfs::boot_time_secs().ok().map(u64::cast_signed),
+            started: Some(0.0),
             is_host: true,
         }
     }
@@ -220,7 +221,7 @@ const VALUES: [Value; 22] = {
             Gauge,
             "container_start_time_seconds",
             "Start time of the container since unix epoch in seconds.",
-            |one| Some(one.created? as f64),
+            |one| Some(procfs::boot_time_secs().ok()? as f64 + one.started?),
         ),
         (
             Gauge,
