@@ -57,6 +57,8 @@ pub struct Link {
     pub queues: bool,
     /// A bridge port's state ([`FORWARDING`] or less).
     pub port_state: Option<u8>,
+    /// Whether it is a bridge port that gets no frames from other isolated ports.
+    pub isolated: bool,
     /// Whether it has IPv6, if only to have it disabled by a setting.
     pub ipv6: bool,
 }

@@ -28,6 +28,7 @@ const IFLA_IPVLAN_MODE: u16 = 1;
 const IFLA_VLAN_ID: u16 = 1;
 const IFLA_VLAN_PROTOCOL: u16 = 5;
 const IFLA_BRPORT_STATE: u16 = 1;
+const IFLA_BRPORT_ISOLATED: u16 = 33;
 const BRIDGE: &[u8] = b"bridge";
 
 pub(super) fn link(body: &[u8]) -> Option<Link> {
@@ -101,6 +102,7 @@ fn read_info(link: &mut Link, info: &[u8]) {
         let port = find(info, libc::IFLA_INFO_SLAVE_DATA);
         let state = port.and_then(|port| find(port, IFLA_BRPORT_STATE));
         link.port_state = state.and_then(|state| state.first().copied());
+        link.isolated = port.and_then(|port| find(port, IFLA_BRPORT_ISOLATED)) == Some(&[1]);
     }
 }
 

@@ -9,6 +9,7 @@ pub mod bridge_vlan;
 pub mod capability;
 pub mod cgroup;
 pub mod connect;
+pub mod conntrack;
 pub mod counters;
 pub mod dhcp;
 pub mod dhcp6;

@@ -27,8 +27,12 @@ pub const SENT: u64 = 3;
 /// Whether one of a few ICMP echo requests with so many bytes is answered by that address itself. Each
 /// goes as one packet, if it fits the interface.
 pub fn echoes(to: IpAddr, size: usize) -> bool {
-    let own = std::process::id() as u16;
-    (1..=SENT as u16).any(|nth| echo(to, size, (own, nth)).is_ok())
+    (1..=SENT as u16).any(|nth| echo(to, size, (echo_id(), nth)).is_ok())
+}
+
+/// The identifier in this process's echo requests.
+pub fn echo_id() -> u16 {
+    std::process::id() as u16
 }
 
 fn echo(to: IpAddr, size: usize, id: (u16, u16)) -> nix::Result<()> {

@@ -2,17 +2,14 @@
 
 use std::net::IpAddr;
 
-use super::{Spot, Stop};
-use crate::error::{Error, Result};
+use super::Stop;
+use crate::error::Result;
 use crate::ops::Context;
-use crate::registry::record::Owner;
 use crate::resolve::Inside;
 use crate::spec::Target;
 use crate::sys::addr::Address;
 use crate::sys::link::Link;
-use crate::sys::netlink::NetlinkSocket;
 use crate::sys::netns::Netns;
-use crate::sys::way;
 
 pub(super) struct End {
     pub name: String,
@@ -29,22 +26,8 @@ pub(super) struct Leaving {
 }
 
 impl End {
-    pub fn find(ctx: &Context, spot: &Spot) -> Result<Self> {
-        match spot {
-            Spot::Host => Self::of(ctx.host.clone(), Netns::here()?, true),
-            Spot::Target(target) => Self::of_target(ctx, target),
-            Spot::Address(ip) => {
-                let owner = owner(ctx, *ip)?;
-                let target = owner.filter(|owner| owner.host == ctx.host);
-                match target {
-                    Some(owner) => Self::of_target(ctx, &owner.target),
-                    None => Err(Error::usage(format!(
-                        "{ip} is no address of this host's containers"
-                    ))
-                    .hint("trace from a container, or from `host`")),
-                }
-            }
-        }
+    pub fn host(ctx: &Context) -> Result<Self> {
+        Self::of(ctx.host.clone(), Netns::here()?, true)
     }
 
     pub fn of_target(ctx: &Context, target: &Target) -> Result<Self> {
@@ -95,7 +78,7 @@ impl End {
             .find(|link| link.index == held.link)
     }
 
-    fn own_links(&self) -> impl Iterator<Item = &Link> {
+    pub fn own_links(&self) -> impl Iterator<Item = &Link> {
         // Skip the fallback devices that the kernel creates in each namespace.
         let is_real = |link: &&Link| {
             !link.is_loopback() && (link.up || link.peer.is_some() || link.kind.is_none())
@@ -103,88 +86,7 @@ impl End {
         self.inside.links.iter().filter(is_real)
     }
 
-    /// The outgoing interface for an address, or the reason why there is none.
-    ///
-    /// The kernel does the lookup, so policy rules, multipath routes and VRFs are honoured.
-    pub fn leave(&self, to: IpAddr, other: Option<&Self>) -> Result<Leaving, Stop> {
-        let ask = || way::get(&mut NetlinkSocket::open()?, to, None);
-        let way = self.netns.run(ask).ok().and_then(Result::ok);
-        let way = way.ok_or_else(|| self.no_route(to, other))?;
-        let mut links = self.inside.links.iter();
-        let link = links.find(|link| link.index == way.link);
-        let link = link.ok_or_else(|| self.no_route(to, other))?;
-        let own = self.inside.addresses_of(link.index);
-        let mut own = own.filter(|held| held.ip.is_ipv4() == to.is_ipv4() && !held.link_scope);
-        Ok(Leaving {
-            source: way.source.or_else(|| own.next().map(|held| held.ip.ip())),
-            gateway: way.gateway,
-            link: link.clone(),
-        })
-    }
-
-    fn no_route(&self, to: IpAddr, other: Option<&Self>) -> Stop {
-        let name = &self.name;
-        if self.is_host {
-            let hint = match other {
-                Some(_) => "give its bridge an address of that subnet: \
-                            netpipe bridge add BRIDGE --address ADDRESS/LENGTH"
-                    .to_owned(),
-                None => format!("ip route add {to} via ROUTER"),
-            };
-            return Stop::new(name, format!("this host has no route to {to}"), hint);
-        }
-        let Some(link) = self.own_links().next() else {
-            let hint = format!("netpipe attach {name} BRIDGE ADDRESS");
-            return Stop::new(name, "it has no network interface", hint);
-        };
-        if let Some(link) = self.down_towards(to).or(Some(link).filter(|link| !link.up)) {
-            return self.down(link);
-        }
-        let mut own = self.addresses();
-        let Some(held) = own.find(|held| held.ip.is_ipv4() == to.is_ipv4()) else {
-            let why = format!("`{}` has no address of the family of {to}", link.name);
-            let hint = format!(
-                "netpipe attach {name} BRIDGE ADDRESS --ifname {}",
-                link.name
-            );
-            return Stop::new(name, why, hint);
-        };
-        let meets = other.and_then(|other| other.addresses().find(|held| held.ip.ip() == to));
-        if let Some(near) = self.addresses().find(|held| held.ip.contains(to)) {
-            let subnet = format!("{}/{}", near.ip.network(), near.ip.prefix());
-            let why = format!("its route to its own subnet {subnet} is missing");
-            let links = &self.inside.links;
-            let dev = links.iter().find(|link| link.index == near.link);
-            let dev = dev.map_or("INTERFACE", |link| &link.name);
-            let hint = self.within(&format!("ip route add {subnet} dev {dev}"));
-            return Stop::new(name, why, hint).apart();
-        }
-        if let Some(theirs) = meets {
-            return self.other_subnet(held, theirs);
-        }
-        let hint = format!("netpipe route {name} add default via ROUTER");
-        Stop::new(name, format!("it has no route to {to}"), hint)
-    }
-
-    /// The interface in that subnet, if it is down: the kernel has then removed its routes.
-    fn down_towards(&self, to: IpAddr) -> Option<&Link> {
-        let held = self.addresses().find(|held| held.ip.contains(to))?;
-        let mut links = self.inside.links.iter();
-        links.find(|link| link.index == held.link && !link.up)
-    }
-
-    pub fn other_subnet(&self, ours: &Address, theirs: &Address) -> Stop {
-        let (own, far, name) = (ours.ip, theirs.ip, &self.name);
-        let why = format!("{own} and {far} are in different subnets, and no route leads over");
-        let subnet = format!("{}/{}", far.network(), far.prefix());
-        let hint = format!(
-            "give both addresses of one subnet, or add a route: \
-             netpipe route {name} add {subnet} via ROUTER"
-        );
-        Stop::new(name, why, hint)
-    }
-
-    fn down(&self, link: &Link) -> Stop {
+    pub fn down(&self, link: &Link) -> Stop {
         let hint = match self.is_host {
             true => format!("ip link set {} up", link.name),
             false => format!("netpipe check {} --repair", self.name),
@@ -224,15 +126,4 @@ impl End {
             )
         })
     }
-}
-
-/// The attachment that has an address, on any host.
-pub(super) fn owner(ctx: &Context, ip: IpAddr) -> Result<Option<Owner>> {
-    let all = ctx.registry()?.everything()?.attachments.records;
-    let both = all
-        .into_iter()
-        .flat_map(|record| [record.far(), Some(record)]);
-    let mut both = both.flatten();
-    let found = both.find(|one| one.own_addresses().iter().any(|held| held.ip() == ip));
-    Ok(found.map(|record| record.owner))
 }

@@ -11,7 +11,7 @@ use crate::sys::firewall::{self, Stopping};
 use crate::sys::netlink::{KernelResult, NetlinkSocket};
 use crate::sys::netns::Netns;
 use crate::sys::reach::{self, Connection};
-use crate::sys::{neigh, neighbour};
+use crate::sys::{neigh, neighbour, sysctl};
 
 /// Sends probes and explains why they do not arrive. `expected` is the stop that the configuration
 /// predicts.
@@ -35,13 +35,15 @@ pub(super) fn judge(
             .netns
             .run(|| reach::connect(SocketAddr::new(to, port)))
     };
-    if let Some(port) = port.filter(|_| expected.is_none() || walk.flow.is_some())
-        && connects(port)? == Connection::Accepted
-    {
+    let may_pass = expected
+        .as_ref()
+        .is_none_or(|stop| stop.is_apart || walk.flow.is_some());
+    let connection = port.filter(|_| may_pass).map(connects).transpose()?;
+    if connection == Some(Connection::Accepted) {
         return Ok(None);
     }
-    let is_default = expected.as_ref().is_some_and(|stop| stop.is_default);
-    if !is_default
+    let is_certain = expected.as_ref().is_some_and(|stop| stop.is_certain);
+    if !is_certain
         && let Some(stop) =
             before.explains(walk, reach::SENT, &|| answers(walk, SMALL).map(drop))?
     {
@@ -52,20 +54,56 @@ pub(super) fn judge(
         reach::SENT,
         walk.from.name
     );
-    let found = match expected {
-        None => match unanswered(walk, leaving)? {
-            None => outdated(walk, leaving)?,
-            stop => stop,
-        },
-        expected => expected,
+    let stop = match (expected, port) {
+        (Some(stop), _) => stop,
+        // The refusal has come all the way back.
+        (None, Some(port)) if connection == Some(Connection::Refused) => {
+            return listens(walk, Some(leaving), port);
+        }
+        (None, _) => lost(walk, leaving)?,
     };
-    let stop = found.unwrap_or_else(|| {
-        let why = format!("packets to {to} are lost, and nothing here explains it");
-        let link = &leaving.link.name;
-        let hint = format!("tcpdump -ni {link} host {to}, on each interface above");
-        Stop::new(last(walk), why, hint)
-    });
     Ok(Some(stop.proven(sent)))
+}
+
+/// Explains lost packets for which the configuration gives no reason.
+fn lost(walk: &Walk<'_>, leaving: &Leaving) -> Result<Stop> {
+    let (from, to) = (walk.from, walk.address);
+    if let Some(stop) = unanswered(walk, leaving)? {
+        return Ok(stop);
+    }
+    if let Some(stop) = outdated(walk, leaving)?.or_else(|| ignores_pings(walk)) {
+        return Ok(stop);
+    }
+    if let Some(exit) = &walk.exit
+        && let Some(stop) = walk.onward(leaving, exit)?
+    {
+        return Ok(stop);
+    }
+    let is_foreign = |ip: &IpAddr| walk.fabric.host.link_with(*ip).is_none();
+    if let Some(gateway) = leaving.gateway.filter(is_foreign) {
+        let why = format!("packets to {to} are handed to {gateway}, and no answer comes back");
+        let hint = format!("see whether {to} answers pings, and the routes of {gateway} both ways");
+        return Ok(Stop::new("gateway", why, hint).apart());
+    }
+    let why = format!("packets to {to} are lost, and nothing here explains it");
+    let command = from.within(&format!("tcpdump -ni {} host {to}", leaving.link.name));
+    let hint = format!("{command}, and the same on each interface above");
+    Ok(Stop::new(last(walk), why, hint))
+}
+
+fn ignores_pings(walk: &Walk<'_>) -> Option<Stop> {
+    let key = match walk.address {
+        IpAddr::V4(_) => "net/ipv4/icmp_echo_ignore_all",
+        IpAddr::V6(_) => "net/ipv6/icmp/echo_ignore_all",
+    };
+    let to = walk.to?;
+    (to.netns.run(|| sysctl::get(key)).ok()?? != "0").then(|| {
+        let hint = format!(
+            "name a TCP port: netpipe trace {} {} PORT",
+            walk.from.name, walk.address
+        );
+        Stop::new(&to.name, format!("it ignores pings: {key} is on"), hint).apart()
+    })
 }
 
 /// A payload size that fits every MTU.
@@ -83,7 +121,7 @@ fn whole(walk: &Walk<'_>, leaving: &Leaving, port: Option<u16>) -> Result<Option
         .mtu
         .saturating_sub(reach::overhead(walk.address));
     match answers(walk, size as usize)? {
-        true => port.map_or(Ok(None), |port| listens(walk, port)),
+        true => port.map_or(Ok(None), |port| listens(walk, Some(leaving), port)),
         false => too_large(walk, leaving).map(Some),
     }
 }
@@ -195,7 +233,8 @@ fn dropped(at: &str, rule: &Stopping, walk: &Walk<'_>) -> Stop {
         true => (
             format!("Docker keeps its networks apart: a rule of {chain} drops them"),
             format!(
-                "connect both to one network: docker network connect NETWORK {}",
+                "connect both to one network: docker network connect {} {}",
+                network_of(walk).as_deref().unwrap_or("NETWORK"),
                 walk.from.name
             ),
         ),
@@ -212,6 +251,14 @@ fn dropped(at: &str, rule: &Stopping, walk: &Walk<'_>) -> Stop {
     let handle = rule.handle;
     let proof = format!("the rule with handle {handle} has counted the packets that were sent");
     Stop::new(at, why, hint).proven(proof).apart()
+}
+
+/// A network of the engine's that the destination is on.
+fn network_of(walk: &Walk<'_>) -> Option<String> {
+    let name = &walk.to?.name;
+    let all = walk.ctx.engine().ok()?.shown(&walk.ctx.interrupt).ok()?;
+    let found = all.into_iter().find(|one| one.name == *name)?;
+    found.networks.into_iter().next()
 }
 
 /// Detects that another machine answers for the address, as well or instead: another VLAN may use
@@ -239,7 +286,7 @@ fn another(walk: &Walk<'_>, leaving: &Leaving, expected: Option<Stop>) -> Result
     let has_it = walk.from.link_with(walk.address).is_some();
     let proof = format!("another machine answers for {}", walk.address);
     Ok(expected
-        .filter(|_| !is_its || has_it)
+        .filter(|_| !walk.is_any && (!is_its || has_it))
         .map(|stop| stop.proven(proof)))
 }
 
@@ -266,10 +313,13 @@ fn unanswered(walk: &Walk<'_>, leaving: &Leaving) -> Result<Option<Stop>> {
     if !answers.from.is_empty() {
         return Ok(None);
     }
+    if walk.if_unanswered.is_some() {
+        return Ok(walk.if_unanswered.clone());
+    }
     let why = format!("nobody on `{}` answers for {next}", leaving.link.name);
     let hint = match leaving.gateway {
         Some(_) => "see whether the router runs and is on this segment".to_owned(),
-        None => format!("see who has it: netpipe ip list | grep {next}"),
+        None => format!("see whether the machine with {next} runs and is on this segment"),
     };
     Ok(Some(Stop::new(&walk.from.name, why, hint)))
 }
@@ -293,9 +343,8 @@ fn outdated(walk: &Walk<'_>, leaving: &Leaving) -> Result<Option<Stop>> {
 
 /// Explains why small packets pass and those of the interface's MTU do not.
 fn too_large(walk: &Walk<'_>, leaving: &Leaving) -> Result<Stop> {
-    let links = crate::ops::context::links::list(&mut walk.ctx.host_netlink()?)?;
     let here = walk.hops.iter().filter(|hop| hop.at == walk.ctx.host);
-    let passed = here.filter_map(|hop| links.iter().find(|link| link.name == hop.link));
+    let passed = here.filter_map(|hop| walk.fabric.links().find(|link| link.name == hop.link));
     let inner = walk.to.and_then(|to: &End| to.link_with(walk.address));
     let least = passed.chain(inner).min_by_key(|link| link.mtu);
     let mtu = leaving.link.mtu;
@@ -306,24 +355,40 @@ fn too_large(walk: &Walk<'_>, leaving: &Leaving) -> Result<Stop> {
                 "packets of {mtu} bytes are lost: `{}` takes {}",
                 link.name, link.mtu
             ),
-            link.mtu.to_string(),
+            link.mtu,
         ),
         None => (
             format!("packets of {mtu} bytes are lost on the way"),
-            "LESS".into(),
+            largest(walk, mtu)?,
         ),
     };
     let hint = walk.from.within(&format!("ip link set {name} mtu {less}"));
     Ok(Stop::new(last(walk), why, hint).proven("small ones were answered"))
 }
 
-pub(super) fn listens(walk: &Walk<'_>, port: u16) -> Result<Option<Stop>> {
+/// The largest of the usual MTUs that passes. They are tried upwards, since only a loss takes time.
+fn largest(walk: &Walk<'_>, below: u32) -> Result<u32> {
+    let mut found = 576;
+    for mtu in [1200, 1280, 1350, 1400, 1420, 1450, 1476, 1492, 1500, 8950] {
+        if mtu >= below || !answers(walk, (mtu - reach::overhead(walk.address)) as usize)? {
+            break;
+        }
+        found = mtu;
+    }
+    Ok(found)
+}
+
+pub(super) fn listens(
+    walk: &Walk<'_>,
+    leaving: Option<&Leaving>,
+    port: u16,
+) -> Result<Option<Stop>> {
     let to = SocketAddr::new(walk.address, port);
     let connect = || walk.from.netns.run(|| reach::connect(to));
     let before = Counted::now(walk)?;
     let outcome = connect()?;
     if outcome != Connection::Accepted
-        && let Some(stop) = walk.closed(port)?.filter(|stop| stop.is_default)
+        && let Some(stop) = walk.closed(leaving, port)?.filter(|stop| stop.is_certain)
     {
         return Ok(Some(stop.proven("the connection was not accepted")));
     }

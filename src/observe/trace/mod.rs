@@ -5,10 +5,14 @@
 
 mod bridged;
 mod end;
+mod fabric;
 mod far;
 mod filtered;
 mod measured;
+mod onward;
 mod routed;
+mod routes;
+mod tunnels;
 
 use std::net::IpAddr;
 
@@ -17,9 +21,13 @@ use serde::Serialize;
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::attachment::check;
+use crate::ops::attachment::inspect::drift::Drift;
+use crate::registry::record::AttachmentRecord;
 use crate::spec::Target;
-use crate::sys::firewall::Flow;
+use crate::sys::firewall::{Flow, Service};
+use crate::sys::link::Link;
 use end::{End, Leaving};
+use fabric::Fabric;
 
 /// The source or destination of a trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,9 +72,10 @@ pub struct Stop {
     /// Whether the hint applies even if an end has drifted from its record.
     #[serde(skip)]
     is_apart: bool,
-    /// Whether a firewall stops all that it does not allow, so that no single rule is to blame.
+    /// Whether it says more than a rule's counter can: of a firewall that stops all that it does not
+    /// allow, or of a tunnel's port.
     #[serde(skip)]
-    is_default: bool,
+    is_certain: bool,
 }
 
 impl Stop {
@@ -77,7 +86,7 @@ impl Stop {
             proof: None,
             hint: hint.into(),
             is_apart: false,
-            is_default: false,
+            is_certain: false,
         }
     }
 
@@ -100,15 +109,22 @@ impl Stop {
 /// The path found so far.
 struct Walk<'a> {
     ctx: &'a Context,
+    fabric: &'a Fabric<'a>,
     from: &'a End,
     /// The destination, if it is on this host.
     to: Option<&'a End>,
-    /// The destination's host, if the records name another one.
-    far: Option<String>,
+    /// The destination's attachment, if it is on another host.
+    far: Option<&'a AttachmentRecord>,
+    /// Whether only the address was asked for, so that it does not matter who answers.
+    is_any: bool,
     address: IpAddr,
     hops: Vec<Hop>,
     /// The packets as the host's firewall sees them, if it does.
     flow: Option<Flow>,
+    /// The host's way out, if it routes the packets to another machine.
+    exit: Option<Leaving>,
+    /// The likely reason, should nobody answer for the next hop.
+    if_unanswered: Option<Stop>,
 }
 
 impl Walk<'_> {
@@ -122,31 +138,40 @@ impl Walk<'_> {
 }
 
 pub fn trace(ctx: &Context, from: &Spot, to: &Spot, port: Option<u16>) -> Result<Trace> {
-    let from = End::find(ctx, from)?;
-    let found = far::destination(ctx, to, &from)?;
+    let fabric = Fabric::read(ctx)?;
+    let from = far::source(&fabric, from)?;
+    let found = far::destination(&fabric, to, &from)?;
     let mut walk = Walk {
         ctx,
+        fabric: &fabric,
         from: &from,
         to: found.end.as_ref(),
-        far: found.host,
+        far: found.far.as_ref(),
+        is_any: matches!(to, Spot::Address(_)),
         address: found.address,
         hops: Vec::new(),
         flow: None,
+        exit: None,
+        if_unanswered: None,
     };
-    let own = from.link_with(found.address).map(|link| link.name.clone());
-    let (source, stop) = match from.leave(found.address, walk.to) {
-        _ if let Some(link) = own => (Some(found.address), walk.stays(&link, port)?),
+    let (source, stop) = match from.leave(found.address, walk.to, &fabric) {
+        _ if let Some(link) = from.link_with(found.address) => {
+            (Some(found.address), walk.stays(link, port)?)
+        }
         Err(stop) => (None, Some(stop)),
         Ok(leaving) => {
             let expected = walk.walk(&leaving)?;
             let stop = measured::judge(&walk, &leaving, expected, port)?;
+            if stop.is_none() && !walk.has_arrived() {
+                walk.arrive();
+            }
             (leaving.source, stop)
         }
     };
     let stop = stop.map(|stop| walk.with_repair(stop));
     if let (Some(stop), Some(last)) = (&stop, walk.hops.last())
-        && last.at == found.name
-        && stop.at != found.name
+        && (last.at == found.name || walk.far.is_some_and(|far| last.at == far.owner.host))
+        && stop.at != last.at
         && walk.hops.len() > 1
     {
         walk.hops.pop();
@@ -164,20 +189,41 @@ pub fn trace(ctx: &Context, from: &Spot, to: &Spot, port: Option<u16>) -> Result
 
 impl Walk<'_> {
     /// Traces to one of the source's own addresses, which never leaves the namespace.
-    fn stays(&mut self, link: &str, port: Option<u16>) -> Result<Option<Stop>> {
+    fn stays(&mut self, link: &Link, port: Option<u16>) -> Result<Option<Stop>> {
         let (name, address) = (&self.from.name, self.address);
-        self.hops.push(Hop {
-            at: name.clone(),
-            link: link.to_owned(),
-            detail: address.to_string(),
-        });
+        self.passes(name, &link.name, address.to_string());
         // Containers may share a namespace, with each other or with the host.
-        let is_elsewhere = |to: &&End| !to.netns.is_same(&self.from.netns);
-        let Some(to) = self.to.filter(is_elsewhere) else {
-            return port.map_or(Ok(None), |port| measured::listens(self, port));
+        let is_elsewhere = |to: &&End| !self.is_any && !to.netns.is_same(&self.from.netns);
+        let ours = self.fabric.segment(link);
+        let (other, theirs) = match (self.to.filter(is_elsewhere), self.far) {
+            (Some(to), _) => {
+                let theirs = to.link_with(address).and_then(|it| self.fabric.segment(it));
+                let theirs =
+                    theirs.filter(|it| ours.as_ref().is_some_and(|ours| !ours.reaches(it)));
+                (to.name.clone(), theirs.map(|theirs| theirs.to_string()))
+            }
+            (None, Some(far)) if !self.is_any => {
+                let mut own = self.fabric.records_of(self.from);
+                let is_apart = own.all(|own| own.network != far.network);
+                let theirs = format!("`{}` of host `{}`", far.link, far.owner.host);
+                (far.owner.target.to_string(), is_apart.then_some(theirs))
+            }
+            _ => return port.map_or(Ok(None), |port| measured::listens(self, None, port)),
         };
-        let why = format!("it has the address {address} of `{}` itself", to.name);
-        let hint = format!("give one of them another address; see {name} in: netpipe ip list");
+        let (why, hint) = match ours.zip(theirs) {
+            Some((ours, theirs)) => (
+                format!(
+                    "`{name}` and `{other}` are in separate networks, and each has {address} in its \
+                     own: on {ours}, and on {theirs}"
+                ),
+                "nothing is broken; if they are meant to meet, attach both to one more network"
+                    .into(),
+            ),
+            None => (
+                format!("it has the address {address} of `{other}` itself"),
+                format!("give one of them another address; see {name} in: netpipe ip list"),
+            ),
+        };
         Ok(Some(Stop::new(name, why, hint).apart()))
     }
 
@@ -187,7 +233,9 @@ impl Walk<'_> {
         let differs = |end: &&End| {
             let target = end.name.parse().ok().filter(|_| !end.is_host);
             let checked = target.and_then(|target| check::show(self.ctx, &target, None).ok());
-            checked.is_some_and(|all| all.iter().any(|one| !one.drift.is_empty()))
+            let mut drift = checked.iter().flatten().flat_map(|one| &one.drift);
+            // The rule of a bridge explains nothing but a firewall's drops.
+            drift.any(|one| stop.is_certain || !matches!(one, Drift::NoRule(_)))
         };
         match ends.filter(|_| !stop.is_apart).find(differs) {
             Some(end) => Stop {
@@ -214,7 +262,13 @@ impl Walk<'_> {
         if stop.is_none() {
             self.arrive();
         }
-        Ok(stop.or_else(|| self.way_back(leaving)))
+        let stop = stop.or_else(|| self.way_back(leaving));
+        Ok(stop.or_else(|| self.filter_inside(leaving, Service::Ping)))
+    }
+
+    fn has_arrived(&self) -> bool {
+        let last = self.hops.last().filter(|_| self.hops.len() > 1);
+        last.is_some_and(|hop| hop.detail == self.address.to_string())
     }
 
     fn arrive(&mut self) {
@@ -225,15 +279,15 @@ impl Walk<'_> {
                 &link.unwrap_or_default(),
                 self.address.to_string(),
             );
-        } else if let Some(host) = self.far.clone() {
-            self.passes(&host, "", self.address.to_string());
+        } else if let Some(far) = self.far {
+            self.passes(&far.owner.host, "", self.address.to_string());
         }
     }
 
     /// Checks that the destination has a route back to the source.
     fn way_back(&self, leaving: &Leaving) -> Option<Stop> {
         let (to, source) = (self.to?, leaving.source?);
-        let stop = to.leave(source, Some(self.from)).err()?;
+        let stop = to.leave(source, Some(self.from), self.fabric).err()?;
         let why = format!("answers do not come back: {}", stop.why);
         Some(Stop { why, ..stop })
     }

@@ -2,13 +2,13 @@
 
 use std::net::IpAddr;
 
-use super::bridged::{host_end, to_host};
-use super::end::{End, Leaving};
-use super::{Spot, Stop, Walk};
+use super::bridged::to_host;
+use super::end::Leaving;
+use super::{Stop, Walk};
 use crate::error::Result;
-use crate::ops::context::links;
+use crate::ops::firewall::reversed;
 use crate::ops::host::direct_route;
-use crate::sys::firewall::{Flow, Scope};
+use crate::sys::firewall::{Flow, Hook, Scope};
 use crate::sys::link::Link;
 use crate::sys::{forwarding, sysctl, way};
 
@@ -18,7 +18,7 @@ impl Walk<'_> {
         if let Some(stop) = self.bridged(leaving, gateway)? {
             return Ok(Some(stop));
         }
-        let host = End::find(self.ctx, &Spot::Host)?;
+        let host = &self.fabric.host;
         let Some(entry) = host.link_with(gateway).cloned() else {
             self.passes("gateway", "", gateway.to_string());
             return Ok(None);
@@ -29,23 +29,28 @@ impl Walk<'_> {
             let why = "this host does not forward packets";
             return Ok(Some(Stop::new(own, why, format!("sysctl -w {key}=1"))));
         }
-        let on = match host.leave(self.address, self.to) {
+        let on = match host.leave(self.address, self.to, self.fabric) {
             Ok(on) => on,
-            Err(stop) => return Ok(Some(self.in_other_subnet()?.unwrap_or(stop))),
+            Err(stop) => return Ok(Some(self.in_other_subnet().unwrap_or(stop))),
         };
         // The kernel routes the host's own addresses over `lo`; show the link that has the address.
-        let exit = &host.link_with(self.address).unwrap_or(&on.link).name;
+        let exit = &host
+            .link_with(self.address)
+            .unwrap_or(&on.link)
+            .name
+            .clone();
         let detail = match *exit == entry.name {
             true => self.address.to_string(),
             false => format!("routed from {} to {exit}", entry.name),
         };
         self.passes(&own, exit, detail);
         let Some(source) = leaving.source else {
-            return self.last_port(&on);
+            return Ok(self.last_port(&on));
         };
-        if let Some(stop) = self.reversed(source, &entry)?.or(self.last_port(&on)?) {
+        if let Some(stop) = self.reversed(source, &entry)?.or(self.last_port(&on)) {
             return Ok(Some(stop));
         }
+        self.exit = self.to.is_none().then_some(on);
         match is_own {
             true => self.filter(to_host(&entry, source, self.address)),
             false => self.filter(self.forwarded((&entry.name, source), exit)),
@@ -66,21 +71,17 @@ impl Walk<'_> {
     }
 
     /// Detects two containers that share a bridge but are in different subnets.
-    fn in_other_subnet(&self) -> Result<Option<Stop>> {
-        let links = links::list(&mut self.ctx.host_netlink()?)?;
-        let bridge = |link: &Link| host_end(link, &links)?.master;
-        let found = || {
-            let to = self.to?;
-            let theirs = to.addresses().find(|held| held.ip.ip() == self.address)?;
-            let there = bridge(to.link_with(self.address)?)?;
-            let mut own = self.from.inside.links.iter();
-            let own = own.find(|link| bridge(link) == Some(there))?;
-            let is_alike = |ip: IpAddr| ip.is_ipv4() == self.address.is_ipv4();
-            let mut ours = self.from.addresses();
-            let ours = ours.find(|held| held.link == own.index && is_alike(held.ip.ip()))?;
-            Some(self.from.other_subnet(ours, theirs))
-        };
-        Ok(found())
+    fn in_other_subnet(&self) -> Option<Stop> {
+        let bridge = |link: &Link| Some(self.fabric.segment(link)?.link);
+        let to = self.to?;
+        let theirs = to.addresses().find(|held| held.ip.ip() == self.address)?;
+        let there = bridge(to.link_with(self.address)?)?;
+        let mut own = self.from.inside.links.iter();
+        let own = own.find(|link| bridge(link).as_ref() == Some(&there))?;
+        let is_alike = |ip: IpAddr| ip.is_ipv4() == self.address.is_ipv4();
+        let mut ours = self.from.addresses();
+        let ours = ours.find(|held| held.link == own.index && is_alike(held.ip.ip()))?;
+        Some(self.from.other_subnet(ours, theirs, self.fabric))
     }
 
     /// Strict `rp_filter` drops packets that arrive on another interface than the replies would
@@ -107,39 +108,56 @@ impl Walk<'_> {
 
     /// Follows a path that starts on this host.
     pub(super) fn starts_here(&mut self, leaving: &Leaving) -> Result<Option<Stop>> {
-        self.last_port(leaving)
+        let stop = self.last_port(leaving);
+        let Some(source) = leaving.source.filter(|_| stop.is_none()) else {
+            return Ok(stop);
+        };
+        let what = format!("traffic from this host to `{}`", leaving.link.name);
+        let mut flow = reversed(
+            to_host(&leaving.link, self.address, source),
+            what,
+            Hook::Output,
+        );
+        flow.scope.destination = Some(self.address.into());
+        self.filter(flow)
     }
 
     /// Follows the path from the host's interface into the container.
-    fn last_port(&mut self, leaving: &Leaving) -> Result<Option<Stop>> {
-        let Some(to) = self.to.filter(|to| !to.is_host) else {
-            return Ok(None);
-        };
-        let links = links::list(&mut self.ctx.host_netlink()?)?;
+    fn last_port(&mut self, leaving: &Leaving) -> Option<Stop> {
+        let (to, fabric) = (self.to.filter(|to| !to.is_host)?, self.fabric);
         let inner = match to.interface(self.address) {
             Ok(inner) => inner,
-            Err(stop) => return Ok(Some(stop)),
+            Err(stop) => return Some(stop),
         };
         if let Some(stop) = to.link_stop(inner) {
-            return Ok(Some(stop));
+            return Some(stop);
         }
-        let Some(port) = host_end(inner, &links) else {
-            return Ok(None);
+        let exit = &leaving.link;
+        if leaving.gateway.is_none()
+            && fabric
+                .parent(inner)
+                .is_some_and(|it| it.index == exit.index)
+        {
+            self.if_unanswered = Some(self.without_shim(to, inner, exit));
+        }
+        if fabric.host_end(inner)?.index == exit.index {
+            return None;
+        }
+        let port = match fabric.port(inner)? {
+            Ok(port) => port,
+            Err(stop) => return Some(stop),
         };
         // The host may have its address on a VLAN of the bridge.
-        let on = [Some(leaving.link.index), leaving.link.peer];
-        let is_there =
-            port.master.is_some() && on.contains(&port.master) || on[0] == Some(port.index);
-        if is_there {
-            return Ok(None);
+        if [Some(exit.index), exit.peer].contains(&Some(port.bridge.index)) {
+            return self.port_stop(&port);
         }
-        let theirs = links.iter().find(|link| Some(link.index) == port.master);
-        let theirs = theirs.map_or("no bridge", |link| &link.name);
         let why = format!(
-            "packets to {} leave by `{}`, and `{}` is on `{theirs}`",
-            self.address, leaving.link.name, to.name
+            "packets to {} leave by `{}`, and `{}` is on `{}`",
+            self.address, exit.name, to.name, port.bridge.name
         );
-        let hint = "ip route show: two interfaces have the same subnet, or a route is wrong";
-        Ok(Some(Stop::new(&self.ctx.host, why, hint)))
+        let hint = to.host_joins(self.address, fabric).unwrap_or_else(|| {
+            "ip route show: two interfaces have the same subnet, or a route is wrong".to_owned()
+        });
+        Some(Stop::new(&self.ctx.host, why, hint))
     }
 }

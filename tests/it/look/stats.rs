@@ -195,10 +195,15 @@ fn a_container_in_a_pod_is_measured() {
     };
     let (pod, web) = (Engine::new_name(), Engine::new_name());
     podman(format!("pod create --infra=false --name {pod}"));
-    podman(format!("run -d --pod {pod} --name {web} --network none local/busybox"));
+    podman(format!(
+        "run -d --pod {pod} --name {web} --network none local/busybox"
+    ));
     let told = stats(&engine.host(), &engine, &web);
     podman(format!("pod rm -f -t 0 {pod}"));
-    assert!(told["containers"][0]["memory_bytes"].as_u64() > Some(0), "{told}");
+    assert!(
+        told["containers"][0]["memory_bytes"].as_u64() > Some(0),
+        "{told}"
+    );
 }
 
 #[test]

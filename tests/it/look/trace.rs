@@ -4,7 +4,7 @@ use std::net::TcpListener;
 
 use crate::docker::engine::Engine;
 use crate::support::wan::Wan;
-use crate::support::{Container, Host, needs, scene};
+use crate::support::{Container, Host, Run, needs, scene};
 
 /// Containers `a` and `b` on one bridge, which is their gateway, and `c` on another one.
 struct Site {
@@ -325,6 +325,119 @@ fn in_a_tunnel() {
     netpipe(1, "trace netns:c1 netns:c2")
         .status(1)
         .stdout_has("the other end of tunnel `vx0`, 192.0.2.2, does not answer");
+}
+
+/// Runs the command of a trace's hint on the host.
+#[track_caller]
+fn follow(host: &Host, run: &Run) {
+    let hint = run.out.lines().find_map(|line| line.strip_prefix("hint: "));
+    let hint = hint.unwrap();
+    match hint.split_once("netpipe ") {
+        Some((_, line)) => drop(host.netpipe(line).status(0)),
+        None => drop(host.sh(hint)),
+    }
+}
+
+#[test]
+fn on_the_way_out_of_the_host() {
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    host.container("a");
+    host.sh("echo 1 > /proc/sys/net/ipv4/ip_forward");
+    host.netpipe("bridge add br0 --address 10.7.0.1/24")
+        .status(0);
+    host.netpipe("attach netns:a br0 10.7.0.2/24").status(0);
+    host.sh("iptables -w 10 -P FORWARD DROP");
+    let trace = || host.netpipe("trace netns:a 192.0.1.1");
+    for why in [
+        "it has no route to 192.0.1.1",
+        "`FORWARD` of `table ip filter` drops traffic that is routed from `br0` to `up0`",
+        "nothing masquerades 10.7.0.0/24 on `up0`",
+    ] {
+        follow(host, &trace().status(1).stdout_has(why));
+    }
+    trace().status(0);
+    host.sh("iptables -w 10 -D FORWARD 1");
+    trace().status(1).stdout_has("drops the answers to traffic");
+    // It is masqueraded now, so that is not to blame.
+    host.sh("iptables -w 10 -P FORWARD ACCEPT");
+    wan.router(
+        "iptables -w 10 -A INPUT -m ttl --ttl-lt 64 -j DROP || nft 'add table t; \
+        add chain t c { type filter hook input priority 0; }; add rule t c ip ttl < 64 drop'",
+    );
+    trace().status(1).stdout_lacks("masquerade");
+}
+
+#[test]
+fn between_tenants_with_one_address() {
+    let host = Host::new();
+    for (name, bridge, last) in [("a", 1, 2), ("b", 2, 2), ("c", 2, 3), ("d", 1, 4)] {
+        host.container(name);
+        host.netpipe(format!("attach netns:{name} br{bridge} 10.0.0.{last}/24"))
+            .status(0);
+    }
+    host.netpipe("trace netns:a netns:b")
+        .status(1)
+        .stdout_has("are in separate networks")
+        .stdout_lacks("another address");
+    host.netpipe("trace netns:c 10.0.0.2")
+        .status(0)
+        .stdout_has("reaches: netns:c to netns:b");
+    host.netpipe("trace 10.0.0.2 netns:c")
+        .status(2)
+        .stderr_has("several targets: netns:a, netns:b");
+    follow(&host, &host.netpipe("trace netns:c netns:d").status(1));
+    host.netpipe("trace netns:c netns:d").status(0);
+}
+
+#[test]
+fn in_open_vswitch() {
+    let host = Host::new();
+    host.start_ovs();
+    for (name, vlan) in [("a", 10), ("b", 20)] {
+        host.container(name);
+        host.netpipe(format!(
+            "attach netns:{name} ovs0 10.0.0.{vlan}/24 --vlan {vlan}"
+        ))
+        .status(0);
+    }
+    let trace = || host.netpipe("trace netns:a netns:b");
+    follow(
+        &host,
+        &trace().status(1).stdout_has("are in different VLANs"),
+    );
+    trace().status(0).stdout_has("ovs0");
+}
+
+#[test]
+fn in_a_tunnel_without_the_peer_or_the_port() {
+    let wan = Wan::new(2, 1500);
+    let [one, two] = &wan.hosts[..] else { panic!() };
+    let netpipe = |nth: usize, line: &str| {
+        let call = wan.hosts[nth - 1].host.call(line);
+        let call = call.env("NETPIPE_HOST", format!("h{nth}"));
+        call.env("NETPIPE_STATE_DIR", one.host.state_dir()).run()
+    };
+    let _containers = [one.host.container("a"), two.host.container("b")];
+    netpipe(1, "attach netns:a br0 10.0.0.1/24").status(0);
+    netpipe(2, "attach netns:b br0 10.0.0.2/24").status(0);
+    netpipe(
+        1,
+        "tunnel add vxlan vx0 --vni 7 --remote 192.0.1.1 --bridge br0",
+    )
+    .status(0);
+    let trace = || netpipe(1, "trace netns:a netns:b").status(1);
+    let theirs = "tunnel add vxlan vx0 --remote 192.0.1.2 --vni 7 --bridge br0";
+    trace().stdout_has(&format!("on `h2`: netpipe {theirs}"));
+    netpipe(2, theirs).status(0);
+    let peer = "tunnel peer add vx0 192.0.2.2";
+    trace().stdout_has(peer).stdout_lacks("tunnel to");
+    netpipe(1, peer).status(0);
+    let rule = "iptables -w 10 -A INPUT -p udp --dport 4789 -j DROP";
+    two.host.sh(rule);
+    trace().stdout_has("UDP port 4789 may be blocked");
+    one.host.sh(rule);
+    trace().stdout_has("UDP port 4789 is blocked: chain `INPUT`");
 }
 
 /// Docker keeps the containers of two networks apart.

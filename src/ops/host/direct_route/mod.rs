@@ -33,7 +33,8 @@ pub struct Request {
     pub firewall: bool,
 }
 
-/// Adds a route with the sysctls and firewall rules for forwarding. Returns whether it is new.
+/// Adds a route with the sysctls and firewall rules for forwarding. Returns whether any of it was
+/// missing.
 pub fn add(ctx: &Context, request: &Request) -> Result<(bool, DirectRouteRecord)> {
     let doing = doing(request);
     let (made, record) = add_inner(ctx, request).map_err(|error| error.while_doing(&doing))?;
@@ -58,7 +59,7 @@ fn add_inner(ctx: &Context, request: &Request) -> Result<(bool, DirectRouteRecor
         same(request, &known)?;
         let steps = make(&known, &Facts::read(ctx, &mut netlink)?)?;
         run_or_undo(ctx, &mut netlink, &steps)?;
-        return Ok((false, known));
+        return Ok((!steps.is_empty(), known));
     }
     let earlier = of(ctx, request.subnet)?;
     anew(ctx, &mut netlink, request, earlier.as_ref()).map(|active| (true, active))

@@ -149,7 +149,7 @@ fn ufw(flow: &Flow, is_denied: bool) -> String {
         ""
     };
     let service = match flow.service {
-        Service::Any | Service::Ping => String::new(),
+        Service::Any | Service::Ping | Service::Pong => String::new(),
         Service::Tcp(port) => format!("{to} port {port} proto tcp"),
         Service::Udp(port) => format!("{to} port {port} proto udp"),
         Service::Dns => format!("{to} port 53"),
@@ -162,6 +162,7 @@ fn iptables(flow: &Flow, flavour: &str, chain: &str) -> String {
     let scope = conditions(&flow.scope, ["-i", "-o", "-s", "-d"], word);
     let services = match flow.service {
         Service::Any => vec![String::new()],
+        Service::Pong => vec![" -m conntrack --ctstate RELATED,ESTABLISHED".into()],
         Service::Ping | Service::Gre => vec![format!(" -p {}", flow.protocol().0)],
         Service::Tcp(port) => vec![format!(" -p tcp --dport {port}")],
         Service::Udp(port) => vec![format!(" -p udp --dport {port}")],
@@ -216,6 +217,7 @@ fn nft(flow: &Flow, table: &str, chain: &str, file: Option<&str>) -> String {
     let scope = conditions(&flow.scope, keywords, |name| format!("\"{name}\""));
     let service = match flow.service {
         Service::Any => String::new(),
+        Service::Pong => " ct state related,established".to_owned(),
         Service::Ping | Service::Gre => format!(" meta l4proto {}", flow.protocol().0),
         Service::Tcp(port) => format!(" tcp dport {port}"),
         Service::Udp(port) => format!(" udp dport {port}"),
@@ -290,7 +292,9 @@ fn rich_rule(flow: &Flow) -> String {
     );
     let service = match flow.service {
         Service::Any => String::new(),
-        Service::Ping | Service::Gre => format!(" protocol value={}", flow.protocol().1),
+        Service::Ping | Service::Pong | Service::Gre => {
+            format!(" protocol value={}", flow.protocol().1)
+        }
         Service::Tcp(port) => format!(" port port={port} protocol=tcp"),
         Service::Udp(port) => format!(" port port={port} protocol=udp"),
         Service::Dns => " service name=dns".to_owned(),

@@ -19,6 +19,8 @@ pub enum Service {
     /// All protocols. The sample is TCP to a port that nobody opens on purpose.
     Any,
     Ping,
+    /// The answers to pings, which belong to an established connection.
+    Pong,
     Tcp(u16),
     Udp(u16),
     /// Port 53 of UDP and TCP.
@@ -38,7 +40,7 @@ pub struct Scope {
     pub destination: Option<IpNetwork>,
 }
 
-/// The first packet of a connection.
+/// The first packet of a connection, or its answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Flow {
     /// Its name in messages.
@@ -115,6 +117,45 @@ impl Flow {
         }
     }
 
+    /// The answers to this flow's pings.
+    #[must_use]
+    pub fn answers(&self) -> Self {
+        let Scope {
+            input,
+            output,
+            source,
+            destination,
+        } = self.scope.clone();
+        Self {
+            what: format!("the answers to {}", self.what),
+            hook: match self.hook {
+                Hook::Input => Hook::Output,
+                Hook::Forward => Hook::Forward,
+                Hook::Output => Hook::Input,
+            },
+            input: self.output.clone(),
+            output: self.input.clone(),
+            source: self.destination,
+            destination: self.source,
+            service: Service::Pong,
+            scope: Scope {
+                input: output,
+                output: input,
+                source: destination,
+                destination: source,
+            },
+            ..*self
+        }
+    }
+
+    /// The sample's state in connection tracking: `NF_CT_STATE_BIT`, and its name in iptables.
+    pub(super) fn state(&self) -> (u16, &'static str) {
+        match self.service {
+            Service::Pong => (2, "ESTABLISHED"),
+            _ => (8, "NEW"),
+        }
+    }
+
     pub(super) fn family(&self) -> Family {
         match self.source {
             IpAddr::V4(_) => Family::V4,
@@ -128,8 +169,8 @@ impl Flow {
             Service::Any | Service::Tcp(_) => (6, "tcp"),
             Service::Udp(_) | Service::Dns => (17, "udp"),
             Service::Gre => (47, "gre"),
-            Service::Ping if self.source.is_ipv4() => (1, "icmp"),
-            Service::Ping => (58, "ipv6-icmp"),
+            Service::Ping | Service::Pong if self.source.is_ipv4() => (1, "icmp"),
+            Service::Ping | Service::Pong => (58, "ipv6-icmp"),
         }
     }
 
@@ -138,7 +179,7 @@ impl Flow {
             Service::Any => Some(UNUSED_PORT),
             Service::Tcp(port) | Service::Udp(port) => Some(port),
             Service::Dns => Some(53),
-            Service::Ping | Service::Gre => None,
+            Service::Ping | Service::Pong | Service::Gre => None,
         }
     }
 
@@ -151,9 +192,14 @@ impl Flow {
         }
     }
 
-    /// The ICMP type of an echo request.
+    /// The ICMP type of an echo request or reply.
     pub(super) fn echo(&self) -> u8 {
-        if self.source.is_ipv4() { 8 } else { 128 }
+        let (v4, v6) = if self.service == Service::Pong {
+            (0, 129)
+        } else {
+            (8, 128)
+        };
+        if self.source.is_ipv4() { v4 } else { v6 }
     }
 
     /// The kind of the destination: `RTN_*` of linux/rtnetlink.h, and its name in iptables.

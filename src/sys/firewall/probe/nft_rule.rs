@@ -61,7 +61,7 @@ pub(super) fn meet(rule: &[u8], flow: &Flow, sees_ports: bool, sets: Sets<'_>) -
             "counter" | "log" => {}
             "meta" => registers.load(data.be32(1), meta(data, flow, sees_ports)),
             "payload" => registers.load(data.be32(1), payload(data, flow)),
-            "ct" => registers.load(data.be32(1), connection(data)),
+            "ct" => registers.load(data.be32(1), connection(data, flow)),
             "fib" => registers.load(data.be32(1), fib(data, flow)),
             "bitwise" => registers.load(data.be32(2), registers.masked(data)),
             "cmp" => met.given(registers.compares(data))?,
@@ -248,7 +248,9 @@ fn payload(data: Attributes<'_>, flow: &Flow) -> Option<Bytes> {
                 &[flow.source_port().to_be_bytes(), port.to_be_bytes()].concat(),
             );
         }
-        (libc::NFT_PAYLOAD_TRANSPORT_HEADER, _) if flow.service == Service::Ping => {
+        (libc::NFT_PAYLOAD_TRANSPORT_HEADER, _)
+            if matches!(flow.service, Service::Ping | Service::Pong) =>
+        {
             put(0, &[flow.echo(), 0]);
         }
         _ => return None,
@@ -257,10 +259,12 @@ fn payload(data: Attributes<'_>, flow: &Flow) -> Option<Bytes> {
     Some(rest.get(..data.be32(4)? as usize)?.to_vec())
 }
 
-fn connection(data: Attributes<'_>) -> Option<Bytes> {
+fn connection(data: Attributes<'_>, flow: &Flow) -> Option<Bytes> {
     match data.be32(2)?.cast_signed() {
-        libc::NFT_CT_STATE => Some(known(&u32::from(xt_match::STATE_NEW).to_ne_bytes())),
-        libc::NFT_CT_DIRECTION | libc::NFT_CT_STATUS => Some(known(&[0; 4])),
+        libc::NFT_CT_STATE => Some(known(&u32::from(flow.state().0).to_ne_bytes())),
+        libc::NFT_CT_DIRECTION | libc::NFT_CT_STATUS if flow.service != Service::Pong => {
+            Some(known(&[0; 4]))
+        }
         _ => None,
     }
 }

@@ -8,9 +8,6 @@ use crate::sys::netlink::attribute::Attributes;
 
 const NFTA_MATCH_REV: u16 = 2;
 
-/// `NF_CT_STATE_BIT(IP_CT_NEW)`.
-pub(super) const STATE_NEW: u16 = 8;
-
 /// None if it cannot be decided.
 pub(super) fn holds(data: Attributes<'_>, flow: &Flow) -> Option<bool> {
     let info = data.find(NFTA_MATCH_INFO)?;
@@ -25,7 +22,7 @@ pub(super) fn holds(data: Attributes<'_>, flow: &Flow) -> Option<bool> {
         ("conntrack", 2 | 3) => {
             // Beside the state, only the flag for its older spelling `--state`.
             let is_state = word(146)? & !(1 << 13) == 1;
-            is_state.then_some((word(150)? & STATE_NEW != 0) == (word(148)? & 1 == 0))
+            is_state.then_some((word(150)? & flow.state().0 != 0) == (word(148)? & 1 == 0))
         }
         ("addrtype", 1) if word(0)? == 0 => {
             let is_kind = word(2)? & (1 << flow.destination_kind().0) != 0;
