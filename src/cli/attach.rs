@@ -10,6 +10,7 @@ use super::{Run, dhcp, seconds, typed};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::attach::{self, Change, Outcome};
+use crate::ops::attachment::check;
 use crate::ops::attachment::dhcp::hold as holding;
 use crate::spec::{AttachArgs, Attachment, Target};
 
@@ -116,7 +117,9 @@ impl Run for Attach {
                 .hint("give `dhcp`, `dhcp6` or `slaac` as ADDRESS"));
         }
         if dry_run {
-            return out.commands(attach::dry_run(ctx, &request, wait));
+            let commands = attach::dry_run(ctx, &request, wait)?;
+            warn_of_repair(ctx, &request);
+            return out.commands(Ok(commands));
         }
         let outcome = attach::attach(ctx, &request, wait)?;
         out.json(&Report::from(&outcome));
@@ -178,4 +181,16 @@ pub fn line(outcome: &Outcome, out: &Output) {
         listed(record.own_addresses()),
         far.unwrap_or_default()
     ));
+}
+
+/// A dry run has no commands for a repair, so its silence must not pass for "unchanged".
+fn warn_of_repair(ctx: &Context, request: &Attachment) {
+    let all = check::show(ctx, &request.target, request.ifname.as_ref()).unwrap_or_default();
+    for one in all {
+        let found = attach::compare::counterpart(request, std::slice::from_ref(&one.record));
+        if found.is_some_and(|(_, difference)| difference.is_none()) && !one.drift.is_empty() {
+            let (ifname, drift) = (&one.record.owner.ifname, listed(&one.drift));
+            ctx.warn(format!("`{ifname}` would be repaired: {drift}"));
+        }
+    }
 }

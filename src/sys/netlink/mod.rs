@@ -1,9 +1,7 @@
 //! The one netlink socket, for all families: rtnetlink, nfnetlink and generic netlink.
 //!
-//! It is synchronous. A change is one send and one receive on a socket that no
-//! other task shares, so an executor would add wake-ups and nothing else.
-//!
-//! Source: linux/netlink.h, net/netlink/af_netlink.c.
+//! It is synchronous. A change is one send and one receive on a socket that no other task shares, so
+//! an executor would add only wake-ups. Source: linux/netlink.h, net/netlink/af_netlink.c.
 
 pub(in crate::sys) mod attribute;
 

@@ -446,3 +446,11 @@ fn a_record_that_cannot_be_read_keeps_no_port_from_being_checked() {
         .stdout_has("port eth0 of br0: ok");
     host.netpipe("bridge port del br0 eth0").status(0);
 }
+
+#[test]
+fn a_route_that_is_put_back_was_not_there_already() {
+    let host = host();
+    host.netpipe(ADD).status(0);
+    host.sh("ip route del 10.2.0.0/24");
+    host.netpipe(ADD).status(0).stdout_has("made: direct route");
+}

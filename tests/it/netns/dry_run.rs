@@ -205,3 +205,15 @@ fn no_store_is_made_for_it() {
         assert!(!host.state_dir().exists(), "{line}");
     }
 }
+
+#[test]
+fn a_repair_is_announced() {
+    let host = Host::new();
+    let blue = host.container("blue");
+    let attach = "attach netns:blue br0 10.0.0.5/24";
+    host.netpipe(attach).status(0);
+    let dry_run = || host.netpipe(format!("{attach} --dry-run")).status(0);
+    dry_run().stdout("").stderr("");
+    blue.sh("ip link set eth1 down");
+    dry_run().stderr_has("`eth1` would be repaired: `eth1` is down");
+}
