@@ -16,7 +16,8 @@ use crate::spec::Target;
 /// Compare the records with the kernel, and repair differences
 ///
 /// The exit status is 1 if anything differs or a record is unreadable. --repair restores missing
-/// links, also after a restart gave the container a new network namespace.
+/// links, also after a restart gave the container a new network namespace. It also records
+/// links that have netpipe's mark and no record. An address with two holders is only reported.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -66,6 +67,7 @@ impl Run for Check {
         // What was not asked about is shown only if it differs.
         found.retain(|one| match (one.kind, scope) {
             (Kind::Devices, _) | (Kind::Bridge, Scope::Target(_)) => one.diff.remedy.is_some(),
+            (Kind::Records, _) => one.diff.remedy.is_some(),
             _ => true,
         });
         found.sort_by_key(|one| match one.kind {
@@ -169,6 +171,12 @@ impl Check {
         }
         if remedies.contains(&Remedy::Prune) {
             error = error.hint("`netpipe gc` removes what is recorded of targets that are gone");
+        }
+        if remedies.contains(&Remedy::Choose) {
+            error = error.hint(
+                "detach one holder of each address in conflict; if its host is gone for good: \
+                 netpipe host del HOST",
+            );
         }
         if remedies.contains(&Remedy::Unreadable) {
             error = error.hint("a record that cannot be read is not repaired");

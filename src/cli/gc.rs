@@ -13,12 +13,16 @@ use crate::reconcile;
 /// Remove leftovers of crashed commands and of containers that are gone
 ///
 /// Undoes unfinished commands, and releases the links and addresses of containers and namespaces
-/// that no longer exist. Stopped containers keep theirs.
+/// that no longer exist. Stopped containers keep theirs. A link that a container uses stays even
+/// if it has no record; `netpipe check --repair` records it.
 #[derive(Debug, Args)]
 pub struct Gc {
     /// Print what would be removed, and change nothing
     #[arg(long)]
     dry_run: bool,
+    /// Remove ports and tunnels without a record even if running containers use them
+    #[arg(long)]
+    force: bool,
 }
 
 impl Run for Gc {
@@ -31,7 +35,7 @@ impl Run for Gc {
             pretend::start();
         }
         let bar = out.progress(usize::MAX, "collecting");
-        let outcome = reconcile::gc(ctx, |nth, total| {
+        let outcome = reconcile::gc(ctx, self.force, |nth, total| {
             bar.set_length(total as u64);
             bar.set_position(nth as u64);
         })?;

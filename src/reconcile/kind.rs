@@ -1,7 +1,7 @@
 //! The kinds of recorded things, in their order.
 
 use super::object::{Object, Objects, Pruned, objects};
-use super::{attachment, claim, devices, host, orphans, ovs_orphans};
+use super::{attachment, claim, devices, host, orphans, ovs_orphans, records};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::registry::keys;
@@ -27,6 +27,8 @@ pub enum Kind {
     Rules,
     /// A direct route, with its firewall rules. It may leave by a port's bridge.
     Route,
+    /// A record that is missing, or contradicts another.
+    Records,
 }
 
 /// Names one object, whether it is recorded or not.
@@ -38,7 +40,7 @@ pub struct Id {
 }
 
 impl Kind {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Claim,
         Self::Devices,
         Self::Bridge,
@@ -48,6 +50,7 @@ impl Kind {
         Self::Attachment,
         Self::Rules,
         Self::Route,
+        Self::Records,
     ];
 
     /// Its name in `agent status` and in metrics.
@@ -61,6 +64,7 @@ impl Kind {
             Self::Rules => "firewall",
             Self::Port => "port",
             Self::Route => "route",
+            Self::Records => "record",
         }
     }
 
@@ -74,7 +78,7 @@ impl Kind {
             Self::Attachment => keys::attachments(host),
             Self::Port => keys::ports(host),
             Self::Route => keys::direct_routes(host),
-            Self::SwitchTunnel | Self::Rules => return None,
+            Self::SwitchTunnel | Self::Rules | Self::Records => return None,
         })
     }
 
@@ -89,6 +93,7 @@ impl Kind {
             Self::Tunnel => host::tunnels(ctx)?,
             Self::SwitchTunnel => host::switch_tunnels(ctx)?,
             Self::Attachment => attachment::of(registry.attachments()?),
+            Self::Records => records::all(ctx)?,
             Self::Rules => attachment::rules(ctx)?,
             Self::Port => objects(registry.singles::<PortRecord>(&prefix)?),
             Self::Route => objects(registry.singles::<DirectRouteRecord>(&prefix)?),
@@ -101,14 +106,20 @@ impl Kind {
         matches!(self, Claim | Tunnel | Attachment | Port | Route)
     }
 
-    /// Removes the things of this kind that have netpipe's mark and no record.
-    pub(super) fn remove_orphans(self, ctx: &Context, pruned: &mut Pruned) -> Result<()> {
+    /// Removes the things of this kind that have netpipe's mark and no record: those that
+    /// containers use only with `force`.
+    pub(super) fn remove_orphans(
+        self,
+        ctx: &Context,
+        force: bool,
+        pruned: &mut Pruned,
+    ) -> Result<()> {
         match self {
-            Self::Tunnel => orphans::tunnels(ctx, pruned),
+            Self::Tunnel => orphans::tunnels(ctx, force, pruned),
             // A bridge stays while it has ports, and its rules while it has attachments.
             Self::Bridge => {
-                orphans::links(ctx, pruned)?;
-                ovs_orphans::collect(ctx, pruned)?;
+                orphans::links(ctx, force, pruned)?;
+                ovs_orphans::collect(ctx, force, pruned)?;
                 orphans::rules(ctx, pruned)?;
                 orphans::addresses(ctx, pruned)
             }

@@ -12,6 +12,7 @@ mod object;
 mod orphans;
 mod ovs_orphans;
 mod pass;
+mod records;
 
 pub use attachment::Attachment;
 pub use kind::{Id, Kind};

@@ -128,6 +128,8 @@ pub enum Remedy {
     /// Start the container of this name.
     Start(String),
     Prune,
+    /// An address has two holders, and only an administrator can say which one gives it up.
+    Choose,
     /// The comparison failed; the lines say why.
     Unknown,
     /// None: the record cannot be read.

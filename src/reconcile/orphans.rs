@@ -9,6 +9,7 @@ use super::object::Pruned;
 use crate::error::{Context as _, Error, Result};
 use crate::exec::Executor;
 use crate::ops::Context;
+use crate::ops::attachment::stray;
 use crate::ops::context::links;
 use crate::ops::context::undo::done;
 use crate::ops::host::bridge::host_bridge;
@@ -20,10 +21,10 @@ use crate::registry::on_nic::{auto_vlan, shim_mark};
 use crate::registry::record::{AttachmentRecord, Owner, auto_bridge, mark, may_be_shortened};
 use crate::registry::tunnel::of_mark;
 use crate::spec::{IfName, LinkKind, StoreId, Target, shown};
-use crate::sys::firewall;
 use crate::sys::link::{self, Link};
 use crate::sys::lock::Lock;
 use crate::sys::netlink::NetlinkSocket;
+use crate::sys::{elsewhere, firewall};
 
 /// The links that are somebody's by the records of this moment.
 pub(crate) struct Known {
@@ -67,7 +68,7 @@ fn in_order(mut links: Vec<Link>) -> Vec<Link> {
 }
 
 /// Removes links with netpipe's mark and without a record, and unused bridges.
-pub fn links(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
+pub fn links(ctx: &Context, force: bool, pruned: &mut Pruned) -> Result<()> {
     let mut netlink = ctx.host_netlink()?;
     let links = in_order(links::list(&mut netlink)?);
     let store = ctx.store_id()?;
@@ -100,7 +101,9 @@ pub fn links(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
         {
             let master = links.iter().find(|link| Some(link.index) == found.master);
             let target = target_of(&name, alias, owner);
-            target.and_then(|target| port(ctx, &mut netlink, (&name, alias), &target, master))
+            let stays = stray::is_plugged(found) && !force;
+            let port = |target| port(ctx, &mut netlink, (&name, alias), (&target, stays), master);
+            target.and_then(port)
         } else {
             continue;
         };
@@ -124,12 +127,12 @@ pub(crate) fn target_of(name: &IfName, alias: &str, owner: &str) -> Result<Targe
     })
 }
 
-/// Deletes the host's end of an attachment that has no record; whether it did.
+/// Deletes the host's end of an attachment that has no record, unless it `stays`; whether it did.
 fn port(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     (name, alias): (&IfName, &str),
-    target: &Target,
+    (target, stays): (&Target, bool),
     master: Option<&Link>,
 ) -> Result<bool> {
     let _target = ctx.lock_target(target)?;
@@ -137,7 +140,7 @@ fn port(
         Some(bridge) => Some(ctx.lock_bridge(&bridge)?),
         None => None,
     };
-    if Known::read(ctx, ctx.store_id()?)?.has(name, alias) {
+    if stays || Known::read(ctx, ctx.store_id()?)?.has(name, alias) {
         return Ok(false);
     }
     delete(ctx, netlink, name, &marked(name, alias))
@@ -250,6 +253,9 @@ fn unused_vlan(
     let Some(_lock) = lock_unused(ctx, name, || registry.link_is_used_on_machine(name))? else {
         return Ok(false);
     };
+    if !stray::all(ctx)?.is_empty() {
+        return Ok(false);
+    }
     let step = Step::Nic(NicStep::DelUnusedVlan {
         name: name.clone(),
         mark: mark.to_owned(),
@@ -284,7 +290,7 @@ fn unused_shim(
         // A record that cannot be read may need it.
         Ok(!found.broken.is_empty() || found.records.iter().any(needs))
     };
-    if is_needed()? {
+    if is_needed()? || !stray::all(ctx)?.is_empty() {
         return Ok(false);
     }
     let parent = links::find(netlink, name)?.and_then(|link| link.peer);
@@ -324,10 +330,31 @@ pub(crate) fn run(ctx: &Context, netlink: &mut NetlinkSocket, step: Step) -> Res
     done(Executor::new(netlink, None, &ctx.interrupt).run_all(&[step]))
 }
 
+fn tell_kept(ctx: &Context, label: &str) {
+    ctx.warn(format!(
+        "{label} has no record, and stays because it is in use: `netpipe check --repair` records it"
+    ));
+}
+
+/// Whether containers are on a link of the host, or on its bridge.
+fn carries_containers(ctx: &Context, name: &str) -> Result<bool> {
+    let all = links::list(&mut ctx.host_netlink()?)?;
+    let Some(own) = all.iter().find(|link| link.name == name) else {
+        return Ok(false);
+    };
+    let mut beside = all.iter().filter(|link| link.master == own.master);
+    let has_neighbour = own.master.is_some() && beside.any(stray::is_plugged);
+    Ok(has_neighbour || !elsewhere::links_on(own.index)?.is_empty())
+}
+
 /// Removes tunnels with netpipe's mark and without a record.
-pub fn tunnels(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
+pub fn tunnels(ctx: &Context, force: bool, pruned: &mut Pruned) -> Result<()> {
     for name in tunnel::unrecorded(ctx)? {
         ctx.interrupt.check()?;
+        if !force && carries_containers(ctx, &name)? {
+            tell_kept(ctx, &format!("tunnel {}", shown(&name)));
+            continue;
+        }
         let removed = name
             .parse()
             .and_then(|name| tunnel::remove_unrecorded(ctx, &name));
@@ -371,11 +398,15 @@ fn has_users(ctx: &Context, netlink: &mut NetlinkSocket, name: &IfName) -> Resul
 }
 
 /// Frees addresses of this host whose attachment has no record. Those of attachments whose
-/// record is unreadable stay.
+/// record is unreadable stay, and so do those of links that are in use.
 pub fn addresses(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
     let registry = ctx.registry()?;
     let broken = registry.attachments()?.broken.into_iter();
-    let unreadable: HashSet<Owner> = broken.filter_map(|one| one.owner).collect();
+    let mut kept: HashSet<Owner> = broken.filter_map(|one| one.owner).collect();
+    for stray in stray::all(ctx)? {
+        tell_kept(ctx, &stray.label());
+        kept.extend(stray.owner);
+    }
     for taken in registry.each_taken(None)? {
         ctx.interrupt.check()?;
         let (network, ip, held) = match taken {
@@ -385,7 +416,7 @@ pub fn addresses(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
                 continue;
             }
         };
-        let judged = |owner: &Owner| owner.host == ctx.host && !unreadable.contains(owner);
+        let judged = |owner: &Owner| owner.host == ctx.host && !kept.contains(owner);
         let Some(owner) = held.owner.filter(judged) else {
             continue;
         };

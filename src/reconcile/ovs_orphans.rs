@@ -7,6 +7,7 @@ use super::object::Pruned;
 use super::orphans::{Known, lock_unused, run, target_of};
 use crate::error::{Error, Result};
 use crate::ops::Context;
+use crate::ops::attachment::stray;
 use crate::ops::host::bridge::ovs_bridge::links_of;
 use crate::ops::host::bridge::ovs_owner::PortOwner;
 use crate::plan::{OvsStep, Step};
@@ -16,21 +17,21 @@ use crate::sys::netlink::NetlinkSocket;
 use crate::sys::ovsdb::{self, Bridge, Client, Port};
 
 /// Goes through the switches of this host: the one that is found, and those of records.
-pub fn collect(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
+pub fn collect(ctx: &Context, force: bool, pruned: &mut Pruned) -> Result<()> {
     let records = ctx.registry()?.attachments()?.records;
     let known = records.into_iter().filter_map(|record| record.ovs_db);
     let mut databases: BTreeSet<OvsdbRemote> = known.collect();
     databases.extend(ctx.has_switch().then(|| ctx.ovs_db()));
     for db in databases {
         ctx.interrupt.check()?;
-        if let Err(error) = switch(ctx, &db, pruned) {
+        if let Err(error) = switch(ctx, &db, force, pruned) {
             pruned.errors.push(error);
         }
     }
     Ok(())
 }
 
-fn switch(ctx: &Context, db: &OvsdbRemote, pruned: &mut Pruned) -> Result<()> {
+fn switch(ctx: &Context, db: &OvsdbRemote, force: bool, pruned: &mut Pruned) -> Result<()> {
     let bridges = ovsdb::bridges(&mut Client::connect(db, &ctx.interrupt)?)?;
     let mut netlink = ctx.host_netlink()?;
     let links = links_of(&mut netlink)?;
@@ -45,6 +46,10 @@ fn switch(ctx: &Context, db: &OvsdbRemote, pruned: &mut Pruned) -> Result<()> {
                 continue;
             };
             if !alias.starts_with(&own) || known.has(&name, alias) {
+                continue;
+            }
+            let link = crate::ops::context::links::find(&mut netlink, &name)?;
+            if !force && link.as_ref().is_some_and(stray::is_plugged) {
                 continue;
             }
             let owner = alias.strip_prefix(&own).unwrap_or_default();

@@ -68,7 +68,16 @@ pub fn reconcile(
 
 fn chosen(ctx: &Context, scope: Scope<'_>) -> Result<Vec<(Kind, Box<dyn Object>)>> {
     let of_kind = |kind| move |object| (kind, object);
-    let mut all = Vec::new();
+    // The records are put right before the host is made to match them.
+    let mut wrong = match scope {
+        Scope::Host => Vec::new(),
+        _ => Kind::Records.objects(ctx)?,
+    };
+    if let (Scope::Target(target), false) = (scope, wrong.is_empty() || ctx.is_store_behind()?) {
+        let own = Topic::Target(ctx.recorded(target)?);
+        wrong.retain(|one| one.topics(ctx).contains(&own));
+    }
+    let mut all: Vec<_> = wrong.into_iter().map(of_kind(Kind::Records)).collect();
     if let Scope::Target(target) = scope {
         let found = check::records(ctx, Some(target))?;
         let used = Topic::links(found.records.iter().map(|record| &record.link));
@@ -83,6 +92,7 @@ fn chosen(ctx: &Context, scope: Scope<'_>) -> Result<Vec<(Kind, Box<dyn Object>)
         let objects = match (kind, scope) {
             // Claims are only pruned, and each attachment reports the rules that it lacks.
             (Kind::Claim | Kind::Rules, _) | (Kind::Attachment, Scope::Host) => continue,
+            (Kind::Records, _) => continue,
             (Kind::Attachment, _) => attachment::of(check::records(ctx, None)?),
             _ => kind.objects(ctx)?,
         };
@@ -118,14 +128,15 @@ pub fn check(
     Ok(findings)
 }
 
-/// Prunes all objects of this host, and removes orphans. Objects that cannot be judged stay.
-pub fn gc(ctx: &Context, progress: impl Fn(usize, usize)) -> Result<Pruned> {
+/// Prunes all objects of this host, and removes orphans. Objects that cannot be judged stay, and
+/// without `force` so do the orphans that containers use.
+pub fn gc(ctx: &Context, force: bool, progress: impl Fn(usize, usize)) -> Result<Pruned> {
     let mut pruned = Pruned::default();
     for kind in Kind::ALL.into_iter().rev() {
         if kind.is_pruned() {
             prune(ctx, kind, &progress, &mut pruned)?;
         }
-        kind.remove_orphans(ctx, &mut pruned)?;
+        kind.remove_orphans(ctx, force, &mut pruned)?;
     }
     Ok(pruned)
 }

@@ -8,55 +8,16 @@ use serde::{Deserialize, Serialize};
 use super::lease::now;
 use super::record::{Owner, VERSION, decode, encode};
 use super::{Registry, keys, own};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::spec::IfName;
 use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{Compare, Kv, Op, RangeRequest, Txn, prefix_end};
+use netpipe_store::{Kv, RangeRequest, prefix_end};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct HostRecord {
-    version: u32,
+    pub version: u32,
     /// The identity of the machine; see `sys::boot::machine`.
-    machine: String,
-}
-
-/// Takes a name for a machine, which keeps it. `prefix` is what all keys of the store begin with.
-///
-/// # Errors
-/// A conflict if another machine has it; if the store does not answer.
-pub fn claim(kv: &dyn Kv, prefix: &str, host: &str, machine: String) -> Result<()> {
-    let key = keys::host(host);
-    let own = HostRecord {
-        version: VERSION,
-        machine,
-    };
-    let mut found = kv.get(&key)?;
-    if found.is_none() {
-        let free = Txn::when([Compare::missing(key.clone())]);
-        let taken = free.then([Op::put(key.clone(), encode(&own)?)]);
-        if kv.txn(&taken)?.succeeded {
-            return Ok(());
-        }
-        found = kv.get(&key)?;
-    }
-    let Some(found) = found else { return Ok(()) };
-    let found: HostRecord = decode(&found.key, &found.value)?;
-    if found.machine == own.machine {
-        return Ok(());
-    }
-    let key = format!("{prefix}{}", String::from_utf8_lossy(&key));
-    let whole = if prefix.is_empty() {
-        ""
-    } else {
-        "--kv-prefix '' "
-    };
-    Err(
-        Error::conflict(format!("another host has the name `{host}` in this store"))
-            .hint("give this host another name: --host-name NAME (NETPIPE_HOST)")
-            .hint(format!(
-                "if this host replaces it: netpipe kv del {whole}{key}"
-            )),
-    )
+    pub machine: String,
 }
 
 /// The agent of a host. Its key lives as long as the agent.
@@ -67,6 +28,12 @@ pub struct AgentRecord {
     pub since: u64,
     /// The version of the program.
     pub release: String,
+    /// The boot that it runs in; earlier releases do not say.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    boot: Option<String>,
+    /// Whether another boot of the host has asked it for a sign of life.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub asked: bool,
 }
 
 impl AgentRecord {
@@ -75,13 +42,27 @@ impl AgentRecord {
             version: VERSION,
             since,
             release,
+            ..Self::default()
         }
+    }
+
+    pub fn is_of_other(&self, boot: &str) -> bool {
+        self.boot.as_ref().is_some_and(|own| own != boot)
+    }
+
+    #[must_use]
+    pub(super) fn with_question(self) -> Self {
+        let asked = true;
+        Self { asked, ..self }
     }
 }
 
 /// The key and the value by which others know of an agent that starts now.
-pub fn agent(host: &str) -> Result<(Vec<u8>, Vec<u8>)> {
-    let record = AgentRecord::new(now(), env!("CARGO_PKG_VERSION").into());
+pub fn agent(host: &str, boot: &str) -> Result<(Vec<u8>, Vec<u8>)> {
+    let record = AgentRecord {
+        boot: Some(boot.to_owned()),
+        ..AgentRecord::new(now(), env!("CARGO_PKG_VERSION").into())
+    };
     Ok((keys::agent(host), encode(&record)?))
 }
 

@@ -43,6 +43,27 @@ pub fn mark(host: &str) -> Vec<u8> {
     key(["marks", host])
 }
 
+/// The same for the changes of its agent's lease, which are not among the host's records.
+pub fn presence_mark(host: &str) -> Vec<u8> {
+    key(["marks", host, "agent"])
+}
+
+/// A key that a host writes and deletes only to raise the revision.
+pub fn scratch(host: &str) -> Vec<u8> {
+    key(["marks", host, "scratch"])
+}
+
+/// The kind of a host's record, and the parts of its key after the host.
+pub fn kind_and_name(key: &[u8]) -> Option<(String, String)> {
+    let mut parts = std::str::from_utf8(key)
+        .ok()?
+        .strip_prefix(ROOT)?
+        .split('/');
+    let kind = parts.nth(1)?.to_owned();
+    let name = parts.skip(1).collect::<Vec<_>>().join(" ");
+    Some((kind, name.replace("%2F", "/").replace("%25", "%")))
+}
+
 /// The first parts of the keys that belong to one host; the host is the next part.
 pub fn of_hosts() -> [Vec<u8>; 7] {
     let kinds = [

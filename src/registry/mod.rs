@@ -8,6 +8,7 @@ pub mod compose;
 pub mod docker;
 pub mod ends;
 mod engine_network;
+pub mod entry;
 pub mod found;
 pub mod host;
 pub mod keys;
@@ -25,6 +26,9 @@ pub mod record;
 mod release;
 mod rename;
 mod reservation;
+pub mod restore;
+pub mod retire;
+pub mod rival;
 pub mod segment;
 pub mod service;
 pub mod single;
@@ -105,7 +109,9 @@ impl From<Taken> for Error {
                 format!("give another address, or free it: netpipe ip release {network} {ip}"),
             ),
         };
-        Self::conflict(format!("address {ip} of network `{network}` {holder}")).hint(hint)
+        let error = Self::conflict(format!("address {ip} of network `{network}` {holder}"));
+        let gone = held.host().filter(|other| *other != host).map(retire::hint);
+        gone.into_iter().fold(error.hint(hint), Self::hint)
     }
 }
 

@@ -106,9 +106,12 @@ impl Registry<'_> {
     ) -> Result<bool> {
         let is_it =
             |held: &AddressRecord| held.owner.is_none() && held.note.as_deref() == Some(before);
-        let after = AddressRecord::reservation(Some(after.into()));
         let key = keys::address(network, ip);
-        let change = |seen: Seen| Ok(Op::put(seen.key, encode(&after)?));
+        let change = |seen: Seen| {
+            let note = Some(after.into());
+            let after = AddressRecord { note, ..seen.held };
+            Ok(Op::put(seen.key, encode(&after)?))
+        };
         let changed = self.change_by(&key, is_it, change, disk_of(Some(before)))?;
         Ok(changed.is_some())
     }

@@ -86,12 +86,8 @@ fn is_address(key: &[u8]) -> bool {
 
 /// Whether an attachment of this host has an address, or one of its engines has reserved it.
 fn is_of(host: &str, address: &KeyValue) -> bool {
-    match decode(&address.key, &address.value) {
-        Ok(AddressRecord {
-            owner: Some(owner), ..
-        }) => owner.host == host,
-        _ => is_reserved_by(host, &address.key, &address.value),
-    }
+    let held = decode::<AddressRecord>(&address.key, &address.value);
+    held.is_ok_and(|held| held.involves(host))
 }
 
 /// Whether a key is an address that an engine of this host has reserved.

@@ -86,10 +86,11 @@ impl<'a> Pool<'a> {
         let free = |subnet: &IpNetwork| {
             let free = self.choose_in(registry, *subnet, known.clone(), lost)?;
             free.ok_or_else(|| {
-                Error::conflict(format!(
+                let full = Error::conflict(format!(
                     "subnet {subnet} of network `{name}` has no free address"
-                ))
-                .hint(format!("see `netpipe ip list {name}`, or add a subnet"))
+                ));
+                let full = full.hint(format!("see `netpipe ip list {name}`, or add a subnet"));
+                registry.hint_at_absent(name, full)
             })
         };
         network.subnets.iter().map(free).collect()

@@ -348,6 +348,9 @@ pub struct AddressRecord {
     /// The address's own network, if this entry only blocks it in the address space of the link.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub of: Option<NetworkName>,
+    /// The next holder, if a store that had lost records gave the address out twice.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub rival: Option<Box<AddressRecord>>,
 }
 
 /// An address that no container gets while an engine's network is there.
@@ -423,6 +426,7 @@ mod tests {
             reserved: false,
             note: Some("printer".into()),
             of: None,
+            rival: None,
         };
         let value = encode(&record).unwrap();
         assert!(value.starts_with(OWN_START));

@@ -65,12 +65,18 @@ impl Registry<'_> {
     pub fn release(&self, record: &AttachmentRecord) -> Result<()> {
         let keys = held(record);
         for _ in 0..TRIES {
-            let mut owned = self.owned(&keys, &record.owner)?;
+            let mut owned = Vec::with_capacity(keys.len());
+            for key in &keys {
+                owned.extend(
+                    self.seen(key)?
+                        .filter(|seen| seen.held.lists(&record.owner)),
+                );
+            }
             // More than one transaction takes: the record stays until the last of them.
             let last = owned.len() <= MOST;
             owned.truncate(MOST);
             let txn = Txn::when(owned.iter().map(Seen::unchanged));
-            let back = owned.into_iter().map(Seen::given_back);
+            let back = owned.into_iter().map(|it| it.given_back_by(&record.owner));
             let mut ops: Vec<Op> = back.collect::<Result<_>>()?;
             if last {
                 ops.push(Op::delete(keys::attachment(&record.owner)));

@@ -7,8 +7,8 @@
 use std::net::IpAddr;
 
 use super::as_read::Disk;
-use super::record::{AddressRecord, AttachmentRecord, Owner, VERSION, decode, encode};
-use super::{Registry, TRIES, was_faster};
+use super::record::{AddressRecord, AttachmentRecord, Owner, VERSION, decode};
+use super::{Registry, TRIES, rival, was_faster};
 use crate::error::Result;
 use netpipe_store::{Compare, Op, Revision, Txn};
 
@@ -20,6 +20,7 @@ impl AddressRecord {
             reserved: false,
             note,
             of: None,
+            rival: None,
         }
     }
 
@@ -75,19 +76,29 @@ impl Seen {
     }
 
     pub fn given_back(self) -> Result<Op> {
-        becoming(self.key, self.held.without_owner())
+        self.becoming(AddressRecord::without_owner)
+    }
+
+    /// The same by one of its holders, who may be a rival.
+    pub fn given_back_by(self, owner: &Owner) -> Result<Op> {
+        let left = |one: AddressRecord| match one.owner.as_ref() == Some(owner) {
+            true => one.without_owner(),
+            false => Some(one),
+        };
+        let holders = self.held.holders().into_iter().filter_map(left);
+        rival::written(&self.key, holders.collect())
     }
 
     pub fn given_up(self) -> Result<Op> {
-        becoming(self.key, self.held.without_reservation())
+        self.becoming(AddressRecord::without_reservation)
     }
-}
 
-fn becoming(key: Vec<u8>, left: Option<AddressRecord>) -> Result<Op> {
-    Ok(match left {
-        Some(left) => Op::put(key, encode(&left)?),
-        None => Op::delete(key),
-    })
+    /// Changes the holder. If nothing is left of it, its rival has the address.
+    fn becoming(self, change: fn(AddressRecord) -> Option<AddressRecord>) -> Result<Op> {
+        let mut holders = self.held.holders().into_iter();
+        let first = holders.next().and_then(change);
+        rival::written(&self.key, first.into_iter().chain(holders).collect())
+    }
 }
 
 impl Registry<'_> {

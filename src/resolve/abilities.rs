@@ -29,6 +29,11 @@ impl Abilities {
         self.is_podman
     }
 
+    /// Whether it has neither an image nor a container.
+    pub fn is_blank(&self) -> bool {
+        (self.info.images, self.info.containers) == (Some(0), Some(0))
+    }
+
     fn version(&self) -> &str {
         self.info.server_version.as_deref().unwrap_or_default()
     }

@@ -20,8 +20,7 @@ pub fn read(state_dir: &Path) -> Result<Option<StoreId>> {
         .ok_or_else(|| Error::new(ErrorKind::InvalidData, "its target is not an id"))
 }
 
-pub fn make(state_dir: &Path) -> Result<StoreId> {
-    let id = StoreId::random();
+pub fn make(state_dir: &Path, id: StoreId) -> Result<StoreId> {
     match symlink(id.to_string(), state_dir.join(NAME)) {
         Ok(()) => Ok(id),
         // Another process was faster.
@@ -34,14 +33,14 @@ pub fn make(state_dir: &Path) -> Result<StoreId> {
 
 #[cfg(test)]
 mod tests {
-    use super::{NAME, make, read};
+    use super::{NAME, StoreId, make, read};
 
     #[test]
     fn it_is_made_once_and_stays() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read(dir.path()).unwrap(), None);
-        let id = make(dir.path()).unwrap();
-        assert_eq!(make(dir.path()).unwrap(), id);
+        let id = make(dir.path(), StoreId::random()).unwrap();
+        assert_eq!(make(dir.path(), StoreId::random()).unwrap(), id);
         assert_eq!(read(dir.path()).unwrap(), Some(id));
     }
 
@@ -50,6 +49,6 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink("../etc", dir.path().join(NAME)).unwrap();
         assert!(read(dir.path()).is_err());
-        assert!(make(dir.path()).is_err());
+        assert!(make(dir.path(), StoreId::random()).is_err());
     }
 }

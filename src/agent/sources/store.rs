@@ -10,11 +10,16 @@ use crate::agent::inbox::{Inbox, Key};
 use crate::agent::status::Reporter;
 use crate::ops::context::agent::{Event, What};
 use crate::reconcile::{Id, Kind};
-use crate::registry::{keys, own};
+use crate::registry::host::AgentRecord;
+use crate::registry::record::{AddressRecord, decode};
+use crate::registry::{found, keys, own};
 use netpipe_store::{Cache, Change, Contents};
 
 /// A command writes its record before and after its work, and has mostly ended after this time.
 const COMMAND: Duration = Duration::from_millis(100);
+
+/// The time in which the reasons for one look at the records gather.
+const DOUBT: Duration = Duration::from_secs(1);
 
 struct Source {
     host: String,
@@ -42,8 +47,11 @@ pub fn start(
     cache.subscribe(move |change, contents| match change {
         Change::Key { key, now, .. } if key.starts_with(&keys::agents()) => {
             source.report_agents(contents);
-            if now.is_none() && key == keys::agent(&source.host) {
+            let is_asked = |now| decode::<AgentRecord>(key, now).is_ok_and(|it| it.asked);
+            if key == keys::agent(&source.host) && now.is_none_or(is_asked) {
                 source.inbox.add(Key::Presence, Duration::ZERO);
+                // All records may have gone with the key.
+                source.inbox.add(Key::Store, Duration::ZERO);
             }
         }
         // The devices and the copy have all networks.
@@ -52,6 +60,7 @@ pub fn start(
         }
         Change::Key { key, before, now } => {
             source.queue(key, now.is_none());
+            source.doubt(key, before, now);
             // If another host has freed it, the copy would still give it out.
             let is_own = |value: &[u8]| own::is_reserved_by(&source.host, key, value);
             if before.is_some_and(is_own) && !now.is_some_and(is_own) {
@@ -87,6 +96,26 @@ impl Source {
         // It may have been the last user of a bridge or network of a project that is down.
         if is_deleted && (kind.is_some() || key.starts_with(&keys::all_addresses())) {
             self.inbox.add(Key::Kind(Kind::Claim), COMMAND);
+        }
+    }
+
+    /// Has the records looked at if a change may have left them wrong. That visits all namespaces, so a
+    /// detach does not cause it.
+    fn doubt(&self, key: &[u8], before: Option<&[u8]>, now: Option<&[u8]>) {
+        let is_active = |value| found::read(key, value).is_ok_and(|it| !it.is_unfinished());
+        let is_disputed = |value| {
+            let held = decode::<AddressRecord>(key, value);
+            held.is_ok_and(|held| held.rival.is_some() && held.involves(&self.host))
+        };
+        let is_due = match key.starts_with(&keys::attachments(&self.host)) {
+            true => now.is_none() && before.is_some_and(is_active),
+            false => {
+                key.starts_with(&keys::all_addresses())
+                    && before.into_iter().chain(now).any(is_disputed)
+            }
+        };
+        if is_due {
+            self.inbox.add(Key::Kind(Kind::Records), DOUBT);
         }
     }
 

@@ -10,8 +10,10 @@ use crate::agent::queue::Outcome;
 use crate::error::Result;
 use crate::ops::{Context, Remote};
 use crate::registry::cache::RecordCache;
-use crate::registry::{host, keys, service};
-use netpipe_store::{Kv, LeaseId, Op, Txn};
+use crate::registry::host::{self, AgentRecord};
+use crate::registry::record::decode;
+use crate::registry::{keys, service};
+use netpipe_store::{Compare, Contents, Kv, LeaseId, Op, Txn};
 
 /// The time after which others know that a host is gone, in seconds.
 const TTL: i64 = 10;
@@ -53,10 +55,11 @@ impl Presence {
             return Some(Outcome::Done);
         };
         let (session, host, cache) = (Arc::clone(&self.0), ctx.host.clone(), ctx.cache.clone());
+        let boot = ctx.boot_id().ok()?.to_owned();
         let (done, renewed) = mpsc::channel();
         std::thread::spawn(move || {
             let mut session = locked(&session);
-            let renewed = session.renew(&host, &remote, cache.as_ref(), &services);
+            let renewed = session.renew((&host, &boot), &remote, cache.as_ref(), &services);
             if renewed.is_err() {
                 // The members may be others by now.
                 session.kv = None;
@@ -94,7 +97,7 @@ impl Presence {
 impl Session {
     fn renew(
         &mut self,
-        host: &str,
+        (host, boot): (&str, &str),
         remote: &Remote,
         cache: Option<&RecordCache>,
         services: &Services,
@@ -102,21 +105,34 @@ impl Session {
         let whole = |key: &[u8]| [remote.prefix.as_bytes(), key].concat();
         let kv = match &mut self.kv {
             Some(kv) => kv,
-            none => none.insert(remote.access.open("", whole(&keys::mark(host)))?),
+            none => none.insert(remote.access.open("", whole(&keys::presence_mark(host)))?),
         };
         let (key, value) = match &mut self.agent {
             Some(agent) => agent,
-            none => none.insert(host::agent(host)?),
+            none => none.insert(host::agent(host, boot)?),
         };
         if self.lease == 0 || kv.lease_keepalive(self.lease)? == 0 {
             (self.lease, self.published) = (kv.lease_grant(TTL, 0)?.id, None);
         }
         let (lease, write) = (self.lease, |op| kv.txn(&Txn::all([op])));
-        // A machine with the same name may have been started by mistake, and have taken the key along.
+        // The key may be gone, or another boot of this host may ask whether this one still runs.
+        let read = |value: &[u8]| decode::<AgentRecord>(key, value).unwrap_or_default();
+        let is_due = |all: &Contents| all.get(key).is_none_or(|now| read(&now).asked);
         let cache = cache.filter(|cache| cache.is_current());
-        let is_lost = cache.is_some_and(|cache| cache.read(|all| all.get(key).is_none()));
-        if self.published.is_none() || is_lost {
-            write(Op::put_leased(whole(key), value.clone(), lease))?;
+        if self.published.is_none() || cache.is_some_and(|cache| cache.read(is_due)) {
+            let now = kv.get(&whole(key))?;
+            // Whoever opens the store finds out whether that agent runs, and reports or removes it.
+            if now
+                .as_ref()
+                .is_some_and(|now| read(&now.value).is_of_other(boot))
+            {
+                return Ok(());
+            }
+            let same = Compare::mod_revision(whole(key), now.map_or(0, |now| now.mod_revision));
+            let put = Op::put_leased(whole(key), value.clone(), lease);
+            if !kv.txn(&Txn::when([same]).then([put]))?.succeeded {
+                return Ok(());
+            }
         }
         let published = self.published.get_or_insert_default();
         for one in published.clone().symmetric_difference(services) {

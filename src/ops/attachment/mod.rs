@@ -1,7 +1,7 @@
 //! The links of containers and namespaces. Each layer uses only those below it:
 //!
 //! - for engines: `at_start` (the hook) and `engine_network` (the plugins)
-//! - the commands: `attach`, `detach`, `check`, `shape`
+//! - the commands: `attach`, `detach`, `check`, `shape`; `stray` finds links without a record
 //! - `change`: create, repair, remove or recover one attachment in a locked target
 //! - `inspect` compares a record with the kernel; `dhcp` gets and renews leases
 //! - `link`: names, steps, and the parts that depend on the kind of link
@@ -16,3 +16,4 @@ pub mod engine_network;
 pub mod inspect;
 pub mod link;
 pub mod shape;
+pub mod stray;

@@ -39,6 +39,9 @@ struct Source {
     prefix: String,
     host: String,
     revision: Revision,
+    /// The revision of the host's last change, as far as it is known.
+    #[serde(default)]
+    position: Revision,
 }
 
 impl Source {
@@ -91,8 +94,15 @@ impl HostCopy {
                 prefix: remote.prefix.clone(),
                 host: ctx.host.clone(),
                 revision: 0,
+                position: 0,
             },
         }
+    }
+
+    /// The same for a refresh after the host's change of that revision.
+    pub(super) fn at(mut self, position: Revision) -> Self {
+        self.source.position = position;
+        self
     }
 
     /// The copy as it is, if it is one of this store, and the revision that it is of.
@@ -103,6 +113,17 @@ impl HostCopy {
         let kv = LocalKv::open_read_only(&self.directory);
         let own = source(&kv)?.filter(|source| source.is_same(&self.source));
         Ok(own.map(|source| (kv, source.revision)))
+    }
+
+    pub(super) fn whole(&self) -> Option<Copied> {
+        let (kv, revision) = self.open().ok()??;
+        let position = source(&kv).ok()??.position;
+        let all = kv.prefix(b"/").ok()?.into_iter();
+        Some(Copied {
+            pairs: all.map(|pair| (pair.key, pair.value)).collect(),
+            revision,
+            position,
+        })
     }
 
     /// Replays the offline changes to the shared store. Returns the number of conflicts, or none if
@@ -248,6 +269,20 @@ pub(super) fn of(state_dir: &std::path::Path) -> Option<(LocalKv, Vec<String>, S
         .then(|| LocalKv::open_read_only(&directory))?;
     let source = source(&kv).ok()??;
     Some((kv, source.members, source.host))
+}
+
+/// All of a copy.
+pub(super) struct Copied {
+    pub pairs: Pairs,
+    revision: Revision,
+    pub position: Revision,
+}
+
+impl Copied {
+    /// Whether it has changes that a store at this position and revision has lost.
+    pub(super) fn is_past(&self, position: Revision, revision: Revision) -> bool {
+        self.position > position || self.revision > revision
+    }
 }
 
 fn source(kv: &LocalKv) -> Result<Option<Source>> {

@@ -4,6 +4,7 @@ pub mod agent;
 mod copy;
 pub mod engine_call;
 mod host_name;
+mod journal;
 pub mod links;
 pub mod locks;
 pub mod messages;
@@ -21,9 +22,11 @@ mod store;
 pub mod typed;
 mod unchanged;
 pub mod undo;
+mod witness;
 
 pub use options::{EMBEDDED, HostOptions};
 pub use settings::Settings;
+pub use witness::BEHIND;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashMap;
@@ -93,6 +96,7 @@ pub struct Context {
     /// The unreachable shared store's members, while the copy stands in for it.
     pub(super) silent: OnceCell<String>,
     touched: store::Touched,
+    told: std::sync::Arc<witness::Told>,
     store_id: OnceCell<StoreId>,
     topology: OnceCell<TopologyName>,
     namespaces: OnceCell<HashMap<u64, PathBuf>>,
@@ -140,6 +144,7 @@ impl Context {
             kv: OnceCell::new(),
             silent: OnceCell::new(),
             touched: store::Touched::default(),
+            told: Default::default(),
             store_id: OnceCell::new(),
             topology: OnceCell::new(),
             namespaces: OnceCell::new(),
@@ -204,7 +209,7 @@ impl Context {
 
     /// Takes the warnings collected since the last call.
     pub fn warnings(&self) -> Vec<String> {
-        self.warnings.take()
+        [self.told.warnings(), self.warnings.take()].concat()
     }
 
     /// Does the last work of the process, and passes on the warnings. Nothing is written when the store
@@ -265,11 +270,11 @@ impl Context {
         }
         self.refuse_second_registry()?;
         if self.reads_only {
-            return Ok(Box::new(LocalKv::open_read_only(&self.state_dir)));
+            return self.entered(Box::new(LocalKv::open_read_only(&self.state_dir)), false);
         }
         let kv = LocalKv::open(&self.state_dir)?;
         self.note_host();
-        Ok(self.through_cache(Box::new(kv)))
+        self.entered(Box::new(kv), true)
     }
 
     /// Saves the host's name in the embedded store's directory. Without it the name can be inferred
@@ -295,9 +300,11 @@ impl Context {
         }
         let dir = &self.state_dir;
         let found = match store_id::read(dir) {
-            Ok(None) if !self.reads_only => {
+            Ok(None) if self.reads_only => Ok(self.remembered_id()),
+            Ok(None) => {
                 make_directory(dir)?;
-                store_id::make(dir).map(Some)
+                let id = self.remembered_id().unwrap_or_else(StoreId::random);
+                store_id::make(dir, id).map(Some)
             }
             found => found,
         };
@@ -408,16 +415,14 @@ impl Context {
         {
             // Do not wait for the store's lock here; the first real use does.
             let kv = kv.lock_wait(Duration::ZERO);
-            let _ = kv.get(b"/");
             self.note_host();
-            let _ = self
-                .kv
-                .set(self.through_cache(Box::new(kv.lock_wait(LOCK_WAIT))));
+            if kv.get(b"/").is_ok()
+                && let Ok(kv) = self.entered(Box::new(kv.lock_wait(LOCK_WAIT)), true)
+            {
+                let _ = self.kv.set(kv);
+            }
         }
-        if let Ok(Some(id)) = store_id::read(&self.state_dir) {
-            let _ = self.store_id.set(id);
-        }
-        let _ = self.boot_id();
+        let _ = (self.store_id(), self.boot_id());
     }
 
     pub fn host_netlink(&self) -> Result<NetlinkSocket> {

@@ -1,6 +1,7 @@
 //! How a context opens a shared store, falls back to the copy, and keeps the copy current.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::copy::{HostCopy, has_notes};
@@ -10,7 +11,7 @@ use crate::error::{Error, Kind, Result};
 use crate::exec::pretend;
 use crate::registry::cache::{Addresses, RecordCache};
 use crate::registry::own::{self, LocalCopy};
-use crate::registry::{Registry, host, keys};
+use crate::registry::{Registry, keys};
 use crate::sys::boot;
 use netpipe_store::{KeyValue, Kv, LocalKv, Revision};
 
@@ -37,13 +38,13 @@ impl Context {
             }
             opened => opened?,
         };
-        if let Some(machine) = boot::machine().filter(|_| !self.reads_only) {
-            host::claim(&*shared, &remote.prefix, &self.host, machine)?;
+        // Whoever opens the store first brings it the changes of the copy.
+        let writes = !self.reads_only || self.copy().is_some_and(|kv| has_notes(&kv));
+        let shared = self.entered(shared, writes)?;
+        if writes && !pretend::is_on() {
+            self.catch_up(HostCopy::new(self, remote), &*shared);
         }
-        if !pretend::is_on() {
-            self.catch_up(&HostCopy::new(self, remote), &*shared);
-        }
-        Ok(self.through_cache(shared))
+        Ok(shared)
     }
 
     /// Opens the cache for reading. While the store is away, the copy takes its place if the cache was
@@ -120,10 +121,10 @@ impl Context {
     }
 
     /// Replays the copy's changes. A failure does not stop the command; they stay for the next one.
-    fn catch_up(&self, copy: &HostCopy, shared: &dyn Kv) {
+    fn catch_up(&self, copy: HostCopy, shared: &dyn Kv) {
         let brought = copy.bring(shared).and_then(|refused| {
             if refused.is_some() {
-                copy.renew(shared, &BTreeSet::new())?;
+                copy.at(self.position()).renew(shared, &BTreeSet::new())?;
             }
             Ok(refused.unwrap_or(0))
         });
@@ -146,9 +147,20 @@ impl Context {
         if self.reads_only || pretend::is_on() || outcome.as_ref().is_err_and(is_silent) {
             return;
         }
-        if let (Some(remote), Some(shared), None) = (&self.remote, self.kv.get(), self.silent.get())
-            && let Err(error) = HostCopy::new(self, remote).refresh(&**shared, &self.touched.take())
-        {
+        let (Some(remote), Some(shared), None) = (&self.remote, self.kv.get(), self.silent.get())
+        else {
+            return;
+        };
+        let copy = HostCopy::new(self, remote).at(self.position());
+        let mut touched = self.touched.take();
+        let kept = match self.told.has_restored.swap(false, Ordering::SeqCst) {
+            true => {
+                touched.extend(self.remembered().into_keys());
+                copy.renew(&**shared, &touched)
+            }
+            false => copy.refresh(&**shared, &touched),
+        };
+        if let Err(error) = kept {
             tracing::info!(%error, "the copy of the shared store is as before");
         }
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 
 use super::silence::SOON;
+use super::witness::Witness;
 use super::{Context, Remote};
 use crate::registry::cache::{Addresses, RecordCache};
 use crate::registry::keys;
@@ -44,6 +45,17 @@ pub(super) struct Store {
     pub kv: Box<dyn Kv>,
     pub cache: Option<RecordCache>,
     pub touched: Touched,
+    witness: Option<Witness>,
+}
+
+impl Store {
+    fn change(&self, txn: &Txn, run: impl FnOnce() -> Result<TxnResponse>) -> Result<TxnResponse> {
+        self.touched.note(txn);
+        match &self.witness {
+            Some(witness) => witness.watch(&*self.kv, txn, run),
+            None => run(),
+        }
+    }
 }
 
 impl Kv for Store {
@@ -62,13 +74,11 @@ impl Kv for Store {
     }
 
     fn txn(&self, txn: &Txn) -> Result<TxnResponse> {
-        self.touched.note(txn);
-        self.kv.txn(txn)
+        self.change(txn, || self.kv.txn(txn))
     }
 
     fn txn_later(&self, txn: &Txn) -> Result<TxnResponse> {
-        self.touched.note(txn);
-        self.kv.txn_later(txn)
+        self.change(txn, || self.kv.txn_later(txn))
     }
 
     fn compact(&self, revision: Revision) -> Result<Revision> {
@@ -97,9 +107,18 @@ impl Kv for Store {
 }
 
 impl Context {
-    pub(super) fn through_cache(&self, kv: Box<dyn Kv>) -> Box<dyn Kv> {
-        let (cache, touched) = (self.cache.clone(), self.touched.clone());
-        Box::new(Store { kv, cache, touched })
+    /// A store that was just opened, once it has all changes of this host.
+    pub(super) fn entered(
+        &self,
+        kv: Box<dyn Kv>,
+        writes: bool,
+    ) -> crate::error::Result<Box<dyn Kv>> {
+        Ok(Box::new(Store {
+            witness: self.enter(&*kv, writes)?,
+            kv,
+            cache: self.cache.clone(),
+            touched: self.touched.clone(),
+        }))
     }
 
     /// Lets the cache catch up, for a context that only reads. If the store does not answer soon, the

@@ -135,7 +135,9 @@ pub fn collect(ctx: &Context, before: &[Unused], at_once: bool) -> Result<Vec<Un
     }
     // Ask Docker after reading the addresses: a container exists before it has one.
     let mut engine = ctx.engine()?;
-    if engine.abilities(&ctx.interrupt)?.is_podman() {
+    // One that has started with an empty data directory knows none of its containers.
+    let abilities = engine.abilities(&ctx.interrupt)?;
+    if abilities.is_podman() || abilities.is_blank() {
         return Ok(Vec::new());
     }
     // Read the starting containers before and after, since one may start meanwhile.

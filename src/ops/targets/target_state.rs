@@ -222,8 +222,48 @@ fn container(ctx: &Context, record: &AttachmentRecord, name: &str) -> Result<Tar
     };
     match heir? {
         Some(heir) => recreated(ctx, record, &mut engine, heir),
-        None => Ok(TargetState::Gone(format!("there is no container `{name}`"))),
+        None => {
+            doubt_engine(ctx, record, &mut engine)?;
+            Ok(TargetState::Gone(format!("there is no container `{name}`")))
+        }
     }
+}
+
+/// Refuses an engine's word that a container is gone if the engine may have lost its data, as when it has
+/// started before their disk was mounted.
+fn doubt_engine(ctx: &Context, record: &AttachmentRecord, engine: &mut Engine) -> Result<()> {
+    let why = if has_process(ctx, record)? {
+        "its processes still run"
+    } else if ctx.starting.is_none()
+        && engine
+            .abilities(&ctx.interrupt)
+            .is_ok_and(|it| it.is_blank())
+    {
+        "it has no images and no containers at all, as with an empty data directory"
+    } else {
+        return Ok(());
+    };
+    let (address, target) = (engine.address(), &record.owner.target);
+    Err(Error::failed(format!(
+        "the engine at {address} has no container `{target}`, but {why}"
+    ))
+    .hint(format!(
+        "start it with its data; if the container is gone: netpipe detach {target} --all"
+    )))
+}
+
+/// Whether the recorded namespace has a process in a control group that is named after the container.
+fn has_process(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    let Some(id) = record.container.as_deref() else {
+        return Ok(false);
+    };
+    if record.boot_id != ctx.boot_id()? {
+        return Ok(false);
+    }
+    let file = ctx.namespaces().get(&record.netns_cookie);
+    let process = file.and_then(|file| file.ancestors().nth(2));
+    let groups = process.and_then(|it| std::fs::read_to_string(it.join("cgroup")).ok());
+    Ok(groups.is_some_and(|groups| groups.contains(id)))
 }
 
 fn existing(

@@ -168,7 +168,7 @@ fn an_address_that_is_no_record_keeps_gc_from_no_other() {
     let store = LocalKv::open(&host.state_dir()).unwrap();
     store.delete(RECORD.as_bytes()).unwrap();
     put(&host, "/netpipe/v1/addresses/br0/10.0.0.1", "garbage");
-    host.netpipe("gc")
+    host.netpipe("gc --force")
         .status(1)
         .stdout_has("address 10.0.0.5 of br0: freed")
         .stderr_has("10.0.0.1` is not netpipe's");

@@ -9,6 +9,7 @@ use std::thread;
 use netpipe::resolve::Engine;
 use netpipe::resolve::events::{Event, follow};
 use netpipe::sys::signal::Interrupt;
+use netpipe_store::{Kv, LocalKv};
 use serde_json::{Value, json};
 
 use crate::support::Host;
@@ -37,6 +38,7 @@ fn answer(mut client: &UnixStream, version: &Value, web: &Value, tell: &Sender<S
         asked if asked.contains("/version") => version,
         asked if asked.contains("/containers/web/json") => web,
         asked if asked.contains("/containers/json") => &list,
+        asked if asked.contains("/info") => &version["Info"],
         _ => &Value::Null,
     };
     let _ = tell.send(question);
@@ -55,6 +57,40 @@ fn running() -> Value {
         "Id": "5e".repeat(32), "Name": "/web",
         "State": { "Status": "running", "Running": true, "Pid": std::process::id() },
     })
+}
+
+#[test]
+fn an_engine_with_an_empty_data_directory_frees_nothing() {
+    for (images, status) in [(0, 1), (1, 0)] {
+        let host = Host::new();
+        host.container("blue");
+        let info = json!({ "Images": images, "Containers": 0 });
+        let (url, _) = engine(
+            &host,
+            json!({ "ApiVersion": "1.43", "Info": info }),
+            Value::Null,
+        );
+        host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
+        // The same record, of the container `db`.
+        let socket = url.strip_prefix("unix://").unwrap();
+        let of_engine = format!(
+            r#""engine":"{socket}","container":"{}","state""#,
+            "5e".repeat(32)
+        );
+        let store = LocalKv::open(&host.state_dir()).unwrap();
+        for (key, value) in host.store() {
+            store.delete(key.as_bytes()).unwrap();
+            let value = value.replace(r#""state""#, &of_engine);
+            let [key, value] = [key, value].map(|text| text.replace("netns:blue", "db"));
+            store.put(key.as_bytes(), value.as_bytes()).unwrap();
+        }
+        let gc = host.call("gc").env("NETPIPE_ENGINE", &url).run();
+        assert_eq!(
+            gc.status(status).err.contains("empty data directory"),
+            images == 0
+        );
+        assert_eq!(host.store().is_empty(), images > 0);
+    }
 }
 
 #[test]

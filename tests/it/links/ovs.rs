@@ -144,7 +144,9 @@ fn a_port_that_lost_its_record_is_collected() {
     let before = host.snapshot();
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24").status(0);
     std::fs::remove_file(host.state_dir().join("kv.redb")).unwrap();
-    host.netpipe("gc")
+    host.sh("rm -r /run/netpipe/journal");
+    host.netpipe("gc").status(0).stdout("nothing to collect\n");
+    host.netpipe("gc --force")
         .status(0)
         .stdout_has("of ovs0: removed, it has no record")
         .stdout_has("bridge ovs0 of Open vSwitch: removed, nothing uses it");

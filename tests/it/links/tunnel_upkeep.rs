@@ -136,6 +136,7 @@ fn a_link_that_lost_its_record_is_collected_and_others_are_not() {
     site.netpipe("tunnel del vx11").status(0);
     let id = std::fs::read_link(site.host.state_dir().join("id")).unwrap();
     std::fs::remove_file(site.host.state_dir().join("kv.redb")).unwrap();
+    site.host.sh("rm -r /run/netpipe/journal");
     site.netpipe("tunnel del vx10")
         .status(3)
         .stderr_has("it has lost its record")

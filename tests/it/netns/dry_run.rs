@@ -38,7 +38,7 @@ fn the_commands_make_the_same() {
     let rules = || host.sh("iptables -S; ip6tables -S");
     let rules_by_hand = rules();
     // What they made has the marks of netpipe and no record: gc takes it away.
-    host.netpipe("gc").status(0);
+    host.netpipe("gc --force").status(0);
     blue.sh("ip route add default via 192.168.7.1 && ip -6 route add default via fd07::1");
     blue.sh("echo 0 > /proc/sys/net/ipv4/ip_forward");
     before.assert_same(&host.snapshot());

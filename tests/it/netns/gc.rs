@@ -179,7 +179,7 @@ fn forget(host: &Host, piece: &str) {
 }
 
 #[test]
-fn links_rules_and_addresses_without_a_record_are_removed() {
+fn links_rules_and_addresses_without_a_record_are_removed_by_force() {
     let host = Host::new();
     host.container("blue");
     scene::docker_firewall(&host);
@@ -187,7 +187,7 @@ fn links_rules_and_addresses_without_a_record_are_removed() {
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     forget(&host, "/attachments/");
     forget(&host, "/users/");
-    let gone = host.netpipe("gc").status(0);
+    let gone = host.netpipe("gc --force").status(0);
     gone.stdout_has("link np")
         .stdout_has("link br0: removed, it has no record")
         .stdout_has("rule for br0: removed")

@@ -5,6 +5,7 @@ mod agent;
 mod announce;
 mod apply;
 mod attach;
+mod backup;
 mod batch;
 mod bridge;
 mod bridge_record;

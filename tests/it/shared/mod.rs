@@ -2,6 +2,7 @@
 
 mod alone;
 mod away;
+mod backup;
 mod hosts;
 mod own_member;
 mod program;

@@ -108,6 +108,7 @@ impl<D: Disk> Engine<D> {
             Some(stamp) => image::stamp(&*self.disk)? == stamp,
             None => self.made && head::read(&*self.disk)? == Head::Store(FORMAT, false),
         };
+        let same = same && self.journal.is_on(&*self.disk)?;
         if same {
             self.journal.read_on(&*self.disk, &mut self.tables, NEWS)?;
         }

@@ -31,6 +31,8 @@ const REMOVED: u32 = u32::MAX;
 pub(super) struct Journal {
     /// The sum of the last entry.
     chain: u64,
+    /// Where that entry begins.
+    last: u64,
     /// Where the next entry begins, from the journal's begin.
     tail: u64,
 }
@@ -40,12 +42,23 @@ impl Journal {
     pub(super) fn of(generation: u64) -> Self {
         Self {
             chain: xxh3_64_with_seed(b"journal", generation),
+            last: 0,
             tail: 0,
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.tail == 0
+    }
+
+    /// Whether the disk still has what was read: an older file may have been copied over it.
+    pub(super) fn is_on(&self, disk: &impl Disk) -> io::Result<bool> {
+        if self.is_empty() {
+            return Ok(true);
+        }
+        let mut sum = [0; 8];
+        disk.read(JOURNAL_AT + self.last, &mut sum)?;
+        Ok(u64::from_be_bytes(sum) == self.chain)
     }
 
     /// Reads on, and makes the changes that it finds; `chunk` is about how many bytes those are.
@@ -89,6 +102,7 @@ impl Journal {
             restore(&mut body, tables)?;
         }
         self.chain = u64::from_be_bytes(*entry.first_chunk()?);
+        self.last = self.tail;
         self.tail += entry.len() as u64;
         Some(())
     }
@@ -117,6 +131,7 @@ impl Journal {
             return Err(error);
         }
         self.chain = u64::from_be_bytes(*entry.first_chunk().unwrap_or(&[0; 8]));
+        self.last = self.tail;
         self.tail += entry.len() as u64;
         Ok(true)
     }

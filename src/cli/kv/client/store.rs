@@ -43,7 +43,13 @@ impl Store {
         let state_dir = global.completed()?.directory();
         Ok(Self::Local(Box::new(match need {
             Need::Read => LocalKv::open_read_only(&state_dir),
-            Need::Write => LocalKv::open(&state_dir)?,
+            Need::Write => {
+                // A write would hide that the store is from a backup, so the records come back first.
+                if let Ok(ctx) = global.context(crate::sys::signal::Interrupt::default()) {
+                    ctx.mend_embedded()?;
+                }
+                LocalKv::open(&state_dir)?
+            }
         })))
     }
 

@@ -121,7 +121,7 @@ fn choose(
         Kind::Conflict => {
             site.full = beside;
             site.full.push(name.clone());
-            shown_by_lists(ctx, &site.full, error)
+            registry.hint_at_absent(name, shown_by_lists(ctx, &site.full, error))
         }
         Kind::Usage if network.subnets.is_empty() => of_link(site, request, name, error),
         _ => error,

@@ -10,7 +10,7 @@ mod port_mtu;
 mod upkeep;
 
 pub use peer::{add as add_peer, del as del_peer, list as peers};
-pub use upkeep::{drift, remove_unrecorded, unrecorded};
+pub use upkeep::{adopt, drift, remove_unrecorded, unrecorded};
 
 use super::lifecycle;
 use crate::error::{Context as _, Error, Result};

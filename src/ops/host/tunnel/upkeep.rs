@@ -6,18 +6,21 @@ use super::{holder, lock_bridge_of};
 use crate::error::{Context as _, Error, Result};
 use crate::exec::Executor;
 use crate::ops::Context;
+use crate::ops::context::links;
 use crate::ops::context::messages::not_so;
 use crate::ops::context::undo::run_or_undo;
 use crate::ops::host::lifecycle::{self, Resource};
 use crate::ops::host::subnets;
 use crate::plan::{Step, TunnelStep, tunnel as plan};
+use crate::registry::keys;
 use crate::registry::lifecycle::Lifecycle;
+use crate::registry::record::{State, VERSION, decode};
 use crate::registry::tunnel::TunnelRecord;
 use crate::resolve::underlay::{self, Have, Source};
 use crate::spec::IfName;
 use crate::sys::lock::Lock;
 use crate::sys::netlink::NetlinkSocket;
-use crate::sys::tunnel;
+use crate::sys::{fdb, tunnel};
 
 /// Describes how the kernel differs from the record, by the steps that a repair would run.
 pub fn drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
@@ -86,6 +89,54 @@ pub fn remove_unrecorded(ctx: &Context, name: &IfName) -> Result<bool> {
         None => Ok(true),
         Some((_, error)) => Err(error),
     }
+}
+
+/// Records a marked tunnel that has no record: as the host remembers it, or else as the kernel has it.
+pub fn adopt(ctx: &Context, name: &IfName) -> Result<()> {
+    let _lock = ctx.lock_tunnel(name)?;
+    let cannot = || format!("cannot look up the link `{name}`");
+    let mut netlink = ctx.host_netlink()?;
+    let found = match tunnel::find(&mut netlink, name.as_str()).or_failed(cannot)? {
+        Some(found) if holder::is_unrecorded(ctx, &found)? => found,
+        _ => return Ok(()),
+    };
+    let key = keys::tunnel(&ctx.host, name);
+    if let Some(value) = ctx.remembered().get(&key) {
+        return ctx
+            .registry()?
+            .put_new(&decode::<TunnelRecord>(&key, value)?);
+    }
+    let all = links::list(&mut netlink)?;
+    let named = |index: Option<u32>| -> Option<IfName> {
+        let link = all.iter().find(|link| Some(link.index) == index)?;
+        link.name.parse().ok()
+    };
+    let mut addresses = links::addresses(&mut netlink)?;
+    addresses.retain(|one| one.link == found.link.index && !one.link_scope && !one.temporary);
+    let mut peers = fdb::list(&mut netlink, found.link.index).unwrap_or_default();
+    peers.retain(|peer| Some(*peer) != found.encap.remote && !peer.is_multicast());
+    ctx.registry()?.put_new(&TunnelRecord {
+        version: VERSION,
+        host: ctx.host.clone(),
+        name: name.clone(),
+        state: State::Active,
+        boot_id: ctx.boot_id()?.to_owned(),
+        host_cookie: ctx.host_cookie,
+        store: ctx.store_id()?,
+        chosen_local: None,
+        dev: named(found.dev),
+        mac: found.link.mac,
+        mtu: found.link.mtu,
+        bridge: named(found.link.master),
+        vlan: None,
+        bridge_mtu: None,
+        addresses: addresses.iter().map(|one| one.ip).collect(),
+        routes: Vec::new(),
+        peers,
+        removing: false,
+        topology: None,
+        encap: found.encap,
+    })
 }
 
 impl Resource for TunnelRecord {

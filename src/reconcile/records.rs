@@ -1,0 +1,187 @@
+//! Where the records are wrong, and not the host: changes that the store has lost, links without a
+//! record, and addresses with two holders. No repair of these touches a link.
+
+use serde_json::{Value, json};
+
+use super::object::{Diff, Object, Objects, Remedy, Topic, objects};
+use crate::error::{Error, Result};
+use crate::ops::Context;
+use crate::ops::attachment::check::Checker;
+use crate::ops::attachment::stray::{self, Stray};
+use crate::ops::context::BEHIND;
+use crate::ops::host::tunnel;
+use crate::registry::keys;
+use crate::registry::record::AddressRecord;
+use crate::registry::rival::Disputed;
+use crate::spec::IfName;
+
+pub(super) fn all(ctx: &Context) -> Result<Objects> {
+    if ctx.is_store_behind()? {
+        return Ok(objects([Ok(Behind)]));
+    }
+    let tunnels = tunnel::unrecorded(ctx)?.into_iter();
+    let mut all = objects(tunnels.map(|name| name.parse().map(StrayTunnel)));
+    all.extend(objects(stray::all(ctx)?.into_iter().map(Ok)));
+    // The copy has no addresses of other hosts.
+    if ctx.silence().is_none() {
+        all.extend(objects(disputed(ctx)?.into_iter().map(Ok)));
+    }
+    Ok(all)
+}
+
+fn disputed(ctx: &Context) -> Result<Vec<Disputed>> {
+    let registry = ctx.registry()?;
+    let written = ctx.remembered().into_keys();
+    let written = written.filter(|key| keys::parse_address(key).is_some());
+    registry.disputed(&registry.attachments()?.records, written.collect())
+}
+
+/// Only a command that changes nothing meets it: any other gives the changes back first.
+struct Behind;
+
+impl Object for Behind {
+    fn label(&self) -> String {
+        "store".into()
+    }
+
+    fn fields(&self) -> Value {
+        json!({ "store": "behind" })
+    }
+
+    fn compare(&self, _checker: &mut Checker<'_>) -> Result<Diff> {
+        Ok(Diff::of(vec![BEHIND.into()]))
+    }
+
+    fn repair(&self, _ctx: &Context, _diff: &Diff) -> Result<()> {
+        Err(Error::failed(BEHIND))
+    }
+}
+
+const UNRECORDED: &str = "the link has netpipe's mark, but no record";
+
+impl Object for Stray {
+    fn label(&self) -> String {
+        Self::label(self)
+    }
+
+    fn fields(&self) -> Value {
+        let owner = self.owner.as_ref();
+        json!({
+            "target": owner.map(|owner| &owner.target),
+            "ifname": owner.map(|owner| &owner.ifname),
+            "mark": self.mark,
+        })
+    }
+
+    fn compare(&self, _checker: &mut Checker<'_>) -> Result<Diff> {
+        Ok(Diff::of(vec![UNRECORDED.into()]))
+    }
+
+    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
+        self.adopt(ctx)
+    }
+
+    fn topics(&self, _ctx: &Context) -> Vec<Topic> {
+        let owner = self.owner.iter();
+        owner.map(|it| Topic::Target(it.target.clone())).collect()
+    }
+}
+
+struct StrayTunnel(IfName);
+
+impl Object for StrayTunnel {
+    fn label(&self) -> String {
+        format!("tunnel {}", self.0)
+    }
+
+    fn fields(&self) -> Value {
+        json!({ "tunnel": self.0 })
+    }
+
+    fn compare(&self, _checker: &mut Checker<'_>) -> Result<Diff> {
+        Ok(Diff::of(vec![UNRECORDED.into()]))
+    }
+
+    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
+        tunnel::adopt(ctx, &self.0)
+    }
+
+    fn topics(&self, _ctx: &Context) -> Vec<Topic> {
+        Topic::links([&self.0])
+    }
+}
+
+/// Whether a rival is an engine's reservation on this host. Its engine does not find it there to free it.
+fn is_own_reservation(ctx: &Context, rival: &AddressRecord) -> bool {
+    rival.owner.is_none() && rival.host() == Some(&ctx.host)
+}
+
+fn is_given_up(ctx: &Context, one: &Disputed) -> Result<bool> {
+    let mut rivals = one.holders.iter().skip(1);
+    Ok(rivals.any(|it| is_own_reservation(ctx, it)) && !stray::is_in_use(ctx, one.ip)?)
+}
+
+/// The words for an address with several holders; none if it has only one.
+fn conflict(one: &Disputed) -> Option<String> {
+    let unlisted = one.unlisted.iter().map(AddressRecord::owned_by);
+    let all = one.holders.iter().cloned().chain(unlisted);
+    let all: Vec<_> = all.map(|holder| holder.described()).collect();
+    (all.len() > 1).then(|| format!("conflict: it belongs to {}", all.join(" and to ")))
+}
+
+impl Object for Disputed {
+    fn label(&self) -> String {
+        format!("address {} of {}", self.ip, self.network)
+    }
+
+    fn fields(&self) -> Value {
+        let unlisted = self.unlisted.iter().map(AddressRecord::owned_by);
+        let all = self.holders.iter().cloned().chain(unlisted);
+        let holders = all.map(|one| json!({ "host": one.host(), "holder": one.described() }));
+        let holders: Vec<_> = holders.collect();
+        json!({ "network": self.network, "address": self.ip, "holders": holders })
+    }
+
+    fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
+        let ctx = checker.ctx;
+        if let Some(owner) = &self.unlisted {
+            // A command may have been at work between the reads of the record and of the address.
+            let record = ctx.registry()?.attachment(owner)?;
+            let now = ctx.registry()?.disputed(record.as_slice(), [].into())?;
+            if !now.contains(self) {
+                return Ok(Diff::default());
+            }
+        }
+        let unlisted = self.unlisted.as_ref().map(|owner| {
+            let (ifname, target) = (&owner.ifname, &owner.target);
+            format!("`{ifname}` on `{target}` has it, but it is not registered")
+        });
+        let diff = Diff::of(conflict(self).or(unlisted).into_iter().collect());
+        let is_settled = self.unlisted.is_none() && !is_given_up(ctx, self)?;
+        Ok(diff.with(is_settled.then_some(Remedy::Choose)))
+    }
+
+    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
+        let registry = ctx.registry()?;
+        if let Some(owner) = &self.unlisted {
+            let _lock = ctx.lock_target(&owner.target)?;
+            if let Some(record) = registry.attachment(owner)? {
+                registry.claim_addresses(&record)?;
+            }
+        } else if is_given_up(ctx, self)? {
+            return registry.change_holders(&keys::address(&self.network, self.ip), |all| {
+                let rivals = all.split_off(all.len().min(1)).into_iter();
+                all.extend(rivals.filter(|it| !is_own_reservation(ctx, it)));
+            });
+        }
+        conflict(self).map_or(Ok(()), |words| Err(Error::conflict(words)))
+    }
+
+    fn topics(&self, ctx: &Context) -> Vec<Topic> {
+        let listed = self.holders.iter().filter_map(|one| one.owner.as_ref());
+        let own = listed
+            .chain(&self.unlisted)
+            .filter(|it| it.host == ctx.host);
+        own.map(|it| Topic::Target(it.target.clone())).collect()
+    }
+}

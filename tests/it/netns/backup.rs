@@ -1,0 +1,176 @@
+//! The embedded store lacks what the host has: it is from a backup, is lost, or records were deleted.
+
+use std::os::unix::fs::symlink;
+
+use netpipe_store::{Kv, LocalKv, Op, Txn};
+
+use super::gc_races::take;
+use crate::dhcp::server::Talker;
+use crate::shared::until;
+use crate::support::{Host, scene};
+
+#[track_caller]
+fn all(host: &Host, lines: &[&str]) {
+    for line in lines {
+        host.netpipe(*line).status(0);
+    }
+}
+
+/// Runs a shell command in the directory that has `state`.
+#[track_caller]
+fn beside_state(host: &Host, command: &str) {
+    host.sh(&format!("cd {} && {command}", host.directory().display()));
+}
+
+/// A host with a backup that has `old`, which has since left its address to `web`, and lacks the rest.
+fn backed_up() -> Host {
+    let host = Host::new();
+    for name in ["old", "web", "db", "new"] {
+        host.container(name);
+    }
+    let lab = "network add lab --bridge br0 --subnet 10.0.0.0/24";
+    all(&host, &[lab, "attach netns:old net:lab 10.0.0.1/24"]);
+    beside_state(&host, "cp -a state backup");
+    let later = [
+        "detach netns:old",
+        "attach netns:web net:lab 10.0.0.1/24",
+        "network add late --bridge br1 --subnet 10.1.0.0/24",
+        "bridge add br1 --address 10.1.0.254/24",
+        "attach netns:db net:late auto",
+        "ip reserve lab 10.0.0.2",
+    ];
+    all(&host, &later);
+    host
+}
+
+#[test]
+fn the_store_gets_back_what_the_host_has() {
+    let host = backed_up();
+    let before = host.snapshot();
+    for (damage, next) in [
+        ("cp backup/kv.redb state/", "kv del nothing"),
+        ("rm -r state && cp -a backup state", "check --repair"),
+        ("rm state/kv.redb", "gc"),
+        ("rm -r state", "gc"),
+    ] {
+        beside_state(&host, damage);
+        host.netpipe("check")
+            .status(1)
+            .stdout_has("the store lacks changes of this host");
+        host.netpipe(next).status(0);
+        before.assert_same(&host.snapshot());
+        host.netpipe("check").status(0).stderr("");
+    }
+    beside_state(&host, "cp backup/kv.redb state/");
+    host.netpipe("attach netns:new net:lab auto")
+        .status(0)
+        .stdout_has("10.0.0.3/24")
+        .stderr_has("has got them back");
+}
+
+#[test]
+fn a_backup_is_noticed_that_comes_after_a_new_store() {
+    let host = Host::new();
+    host.container("web");
+    host.container("db");
+    // The new store will have far fewer revisions.
+    let store = LocalKv::open(&host.state_dir()).unwrap();
+    for _ in 0..300 {
+        store.txn_later(&Txn::all([Op::put("other", "")])).unwrap();
+    }
+    beside_state(&host, "cp -a state backup");
+    all(&host, &["attach netns:web br0 10.0.0.5/24"]);
+    for damage in ["rm state/kv.redb", "cp backup/kv.redb state/"] {
+        beside_state(&host, damage);
+        host.netpipe("attach netns:db br0 10.0.0.5/24").status(3);
+    }
+}
+
+#[test]
+fn an_address_plugin_gives_nothing_out_twice() {
+    let host = Host::new();
+    let blue = host.container("blue");
+    all(&host, &["network add lab --subnet 10.0.0.0/24"]);
+    beside_state(&host, "cp -a state backup");
+    let plugin = host.directory().join("netpipe");
+    symlink(env!("CARGO_BIN_EXE_netpipe"), &plugin).unwrap();
+    let config = r#"{"cniVersion":"1.0.0","name":"lab","type":"bridge",
+        "ipam":{"type":"netpipe","network":"lab"}}"#;
+    let add = |id: &str| {
+        let call = host.call_as(&plugin, "").env("CNI_COMMAND", "ADD");
+        let call = call.env("CNI_CONTAINERID", id).env("CNI_IFNAME", "eth0");
+        let call = call.env("CNI_NETNS", blue.path()).env("CNI_PATH", "/");
+        call.input(config).run().status(0).json()["ips"][0]["address"].clone()
+    };
+    let first = add("web");
+    beside_state(&host, "cp backup/kv.redb state/");
+    assert_ne!(add("db"), first);
+    assert_eq!(add("web"), first);
+}
+
+#[test]
+fn the_agent_needs_no_command() {
+    let host = backed_up();
+    let before = host.snapshot();
+    let _agent = Talker::start(host.call("agent --no-dns"));
+    until("it runs", || host.netpipe("agent status").code() == Some(0));
+    let is_whole = || before.difference(&host.snapshot()).is_empty();
+    for damage in [
+        "cp backup/kv.redb new && mv new state/kv.redb",
+        "cp backup/kv.redb state/",
+    ] {
+        beside_state(&host, damage);
+        until(damage, is_whole);
+    }
+    take(&host, &["netns:web", "10.0.0.1"]);
+    until("the link is adopted", is_whole);
+}
+
+#[test]
+fn links_without_a_record_stay_and_are_adopted() {
+    let host = Host::new();
+    for name in ["web", "db", "new"] {
+        host.container(name);
+    }
+    scene::docker_firewall(&host);
+    host.sh(
+        "ip link add nic0 type veth peer name far0 && ip link set nic0 up && ip link set far0 up",
+    );
+    host.sh("ip address add 192.0.2.1/24 dev far0");
+    let lines = [
+        "network add lab --bridge br0 --subnet 10.0.0.0/24",
+        "tunnel add vxlan vx10 --local 192.0.2.1 --vni 10 --bridge br0",
+        "attach netns:web net:lab 10.0.0.1/24@10.0.0.254",
+        "attach netns:db macvlan:nic0 10.1.0.1/24 --no-probe",
+    ];
+    all(&host, &lines);
+    let (kernel, store) = (host.kernel(), host.store());
+    for is_remembered in [true, false] {
+        take(
+            &host,
+            &["/attachments/", "/users/", "/tunnels/", "10.0.0.1"],
+        );
+        if !is_remembered {
+            host.sh("rm -r /run/netpipe/journal");
+        }
+        host.netpipe("gc")
+            .status(0)
+            .stdout("nothing to collect\n")
+            .stderr_has("netns:db eth1 has no record, and stays")
+            .stderr_has("tunnel vx10 has no record, and stays");
+        host.netpipe("check netns:web")
+            .status(1)
+            .stdout("netns:web eth1: drift\n  the link has netpipe's mark, but no record\n");
+        all(&host, &["check --repair", "check"]);
+        kernel.assert_same(&host.kernel());
+        assert!(!is_remembered || host.store() == store);
+        host.netpipe("attach netns:new net:lab 10.0.0.1/24")
+            .status(3)
+            .stderr_has("belongs to `eth1` on `netns:web`");
+    }
+    all(
+        &host,
+        &["detach netns:web", "detach netns:db", "tunnel del vx10"],
+    );
+    assert!(host.store().iter().all(|(key, _)| !key.contains("netns:")));
+}

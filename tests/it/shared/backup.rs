@@ -1,0 +1,186 @@
+//! A shared store that has lost records, a host that is gone for good, and a clone of one that runs.
+
+use std::fs;
+
+use super::{OWN, RELEASES, Scene, until};
+use crate::dhcp::server::Talker;
+
+const LAB: &str = "network add lab --bridge br0 --subnet 10.0.0.0/29";
+
+impl Scene {
+    #[track_caller]
+    fn attach(&self, number: usize, name: &str, last: u32) {
+        self.site(number).host.container(name);
+        let line = format!("attach netns:{name} net:lab 10.0.0.{last}/29");
+        self.netpipe(number, line).status(0);
+    }
+
+    fn file(&self, name: &str) -> String {
+        let place = self.wan.hosts.last().unwrap();
+        place.host.directory().join(name).display().to_string()
+    }
+
+    /// Starts the store anew: from the snapshot, or empty.
+    fn replace(&self, release: &str, has_backup: bool) {
+        self.stop();
+        let (data, backup) = (self.file("etcd"), self.file("backup"));
+        fs::remove_dir_all(&data).unwrap();
+        let line = format!("snapshot restore {backup} --data-dir {data}");
+        match (has_backup, release) {
+            (true, OWN) => drop(self.netpipe(1, format!("kv {line}")).status(0)),
+            (true, _) => drop(self.etcdctl(&line)),
+            (false, _) => {}
+        }
+        self.start();
+    }
+
+    /// The boot id that commands on a host read from now on.
+    fn boot(&self, number: usize, last: u32) {
+        let host = &self.site(number).host;
+        let file = host.directory().join(format!("boot{last}"));
+        fs::write(&file, format!("11111111-2222-3333-4444-{last:012}\n")).unwrap();
+        let file = file.display();
+        host.sh(&format!(
+            "mount --bind {file} /proc/sys/kernel/random/boot_id"
+        ));
+    }
+
+    fn holder(&self, last: u32) -> String {
+        self.etcdctl(&format!("get /netpipe/v1/addresses/lab/10.0.0.{last}"))
+    }
+}
+
+#[test]
+fn each_host_gives_a_restored_store_its_records_back() {
+    for release in [OWN, RELEASES[1]] {
+        let scene = Scene::new(release, 2);
+        scene.netpipe(1, LAB).status(0);
+        scene.attach(1, "old", 1);
+        scene.etcdctl(&format!("snapshot save {}", scene.file("backup")));
+        scene.netpipe(1, "detach netns:old").status(0);
+        scene.attach(2, "db", 1);
+        scene.attach(1, "web", 2);
+        let (keys, kernel) = (scene.keys(), scene.site(1).host.kernel());
+
+        // The second host comes first, and its address is the first one's in the backup.
+        scene.replace(release, true);
+        scene.netpipe(2, "gc").status(0);
+        for _ in 0..8 {
+            scene.etcdctl("put other writes");
+        }
+        scene
+            .netpipe(1, "check")
+            .status(1)
+            .stdout_has("store: drift");
+        for number in [1, 2] {
+            scene.netpipe(number, "check --repair").status(0);
+        }
+        assert_eq!(scene.keys(), keys);
+        assert!(!scene.holder(1).contains("netns:old"));
+
+        // After a reboot only the copy knows.
+        scene.replace(release, false);
+        scene.site(1).host.sh("rm -r /run/netpipe/journal");
+        let _agent = Talker::start(scene.call(2, "agent --no-dns"));
+        scene.netpipe(1, "gc").status(0);
+        until("all is back", || {
+            let mut now = scene.keys();
+            now.retain(|key| !key.contains("/agents/"));
+            now == keys
+        });
+        kernel.assert_same(&scene.site(1).host.kernel());
+
+        scene.replace(release, true);
+        until("the agent has acted", || {
+            scene.holder(1).contains("netns:db")
+        });
+    }
+}
+
+#[test]
+fn a_host_is_removed_and_returns_to_a_conflict() {
+    let scene = Scene::new(OWN, 2);
+    scene
+        .netpipe(1, format!("{LAB} --range 10.0.0.1-10.0.0.2"))
+        .status(0);
+    scene.attach(2, "db", 1);
+    scene.attach(2, "cache", 2);
+    scene
+        .netpipe(2, "bridge add br9 --address 10.9.0.1/24")
+        .status(0);
+    scene.site(1).host.container("web");
+    for address in ["10.0.0.1/29", "auto"] {
+        let refused = scene.netpipe(1, format!("attach netns:web net:lab {address}"));
+        refused.status(3).stderr_has("netpipe host del h2");
+    }
+    scene
+        .netpipe(1, "host list")
+        .status(0)
+        .stderr_has("netpipe host del");
+    scene.netpipe(1, "host del h1").status(2);
+    let keys = scene.keys();
+    scene
+        .netpipe(1, "host del h2 --dry-run")
+        .status(0)
+        .stdout_has("would be freed: 10.0.0.1 of lab");
+    assert_eq!(scene.keys(), keys);
+    let report = scene.netpipe(1, "host del h2 --json").status(0).json();
+    assert_eq!(report["records"][0]["name"], "netns:cache eth1");
+    assert_eq!(scene.keys(), ["/netpipe/v1/networks/lab"]);
+    scene
+        .netpipe(1, "host del h2")
+        .status(0)
+        .stdout("not there: host h2\n");
+
+    scene.attach(1, "web", 1);
+    let kernels = [1, 2].map(|number| scene.site(number).host.kernel());
+    let both = "`netns:web` of host `h1` and to `eth1` on `netns:db` of host `h2`";
+    for (number, line) in [(2, "check --repair"), (2, "check"), (1, "check")] {
+        scene.netpipe(number, line).status(1).stdout_has(both);
+        scene.netpipe(number, "gc").status(0);
+        kernels[number - 1].assert_same(&scene.site(number).host.kernel());
+    }
+    assert!(scene.holder(2).contains("netns:cache"));
+    // The address is never free while one of them has it.
+    scene.netpipe(1, "detach netns:web").status(0);
+    assert!(scene.holder(1).contains("netns:db"));
+    scene.netpipe(2, "check").status(0);
+}
+
+#[test]
+fn a_clone_is_refused_and_a_reboot_is_not() {
+    let scene = Scene::new(OWN, 2);
+    scene.netpipe(1, LAB).status(0);
+    scene.attach(1, "web", 1);
+    let mut agent = Talker::start(scene.call(1, "agent --no-dns"));
+    until("it has a lease", || {
+        scene.keys().join("").contains("/agents/h1")
+    });
+    scene
+        .netpipe(2, "host del h1")
+        .status(3)
+        .stderr_has("is running");
+
+    let [original, clone] = [1, 2].map(|number| scene.site(number).host.state_dir());
+    let (original, clone) = (original.display(), clone.display());
+    scene
+        .site(2)
+        .host
+        .sh(&format!("rm -rf {clone} && cp -a {original} {clone}"));
+    scene.boot(2, 1);
+    let as_first = |line: &str| scene.call(2, line).env("NETPIPE_HOST", "h1").run();
+    let keys = scene.keys();
+    for line in ["gc", "check --repair"] {
+        as_first(line)
+            .status(3)
+            .stderr_has("is a clone")
+            .stderr_has("--host-name");
+    }
+    assert_eq!(scene.keys(), keys);
+    scene.netpipe(1, "check --repair").status(0);
+
+    // A power cut leaves the lease behind.
+    agent.kill();
+    as_first("ip reserve lab 10.0.0.2").status(0);
+    assert!(!scene.keys().join("").contains("/agents/h1"));
+}
