@@ -1,11 +1,16 @@
 //! `netpipe hook`
 
+use std::ffi::OsString;
+use std::fmt::Display;
+use std::process::ExitCode;
+
 use clap::Args;
 
 use super::output::Output;
 use super::{Global, attach};
 use crate::engines::hook;
 use crate::error::Result;
+use crate::ops::dns::start::BeforeDocker;
 use crate::spec::NetworkName;
 
 /// Connect a container that is just starting; container engines call this
@@ -32,10 +37,24 @@ Examples:
 pub struct Hook {
     /// The network of the device that the container has
     network: Option<NetworkName>,
+    #[arg(long = BeforeDocker::OPTION, hide = true)]
+    before_docker: Option<String>,
+}
+
+/// The exit status for a failure of the program: none for a hook that nobody has asked for.
+pub fn status(words: &[OsString], error: &dyn Display, status: u8) -> ExitCode {
+    let is_hook = words.get(1).is_some_and(|word| word == "hook");
+    match is_hook && hook::is_excused(&error.to_string()) {
+        true => ExitCode::SUCCESS,
+        false => ExitCode::from(status),
+    }
 }
 
 impl Hook {
     pub fn run(self, global: &Global, out: &Output) -> Result<()> {
+        if let Some(json) = &self.before_docker {
+            return hook::before_docker(json);
+        }
         let outcomes = hook::run(global, self.network.as_ref(), &|text| out.warn(text))?;
         outcomes
             .iter()

@@ -381,7 +381,7 @@ fn run(words: Vec<OsString>, command: impl FnOnce(Cli, &Output) -> Result<()>) -
             }
             // Help and version go to stdout with status 0, errors to stderr with 2.
             let _ = error.print();
-            return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2));
+            return hook::status(&words, &error, u8::try_from(error.exit_code()).unwrap_or(2));
         }
     };
     telemetry::start(cli.global.verbose);
@@ -392,7 +392,7 @@ fn run(words: Vec<OsString>, command: impl FnOnce(Cli, &Output) -> Result<()>) -
         Ok(()) => ExitCode::from(out.status()),
         Err(error) => {
             out.error(&error);
-            ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(1))
+            hook::status(&words, &error, u8::try_from(error.exit_code()).unwrap_or(1))
         }
     }
 }

@@ -3,6 +3,7 @@
 mod announce;
 mod apply;
 pub mod dhcp;
+pub mod dns_port;
 pub mod fault;
 mod lan;
 mod new_link;

@@ -1,104 +1,183 @@
-//! The file by which a container finds its DNS servers (resolv.conf(5)).
+//! netpipe's lines in the resolv.conf(5) that an engine has made for a container.
+//!
+//! Each of them follows a comment that marks it, and the engine's lines stay as they are. So netpipe's
+//! can be found, replaced and removed.
 
-use std::fs;
+use std::fs::File;
 use std::io::{self, Read};
 use std::net::IpAddr;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
+use serde::{Deserialize, Serialize};
+
 /// The most bytes of such a file.
 const LONGEST: u64 = 64 << 10;
 
-/// Puts a server before those that the engine has written; whether it did. If that one is gone one day,
-/// the others are asked.
-pub fn prefer(path: &Path, server: IpAddr) -> io::Result<bool> {
-    if fs::metadata(path)?.len() > LONGEST {
-        return Ok(false);
-    }
-    let text = fs::read_to_string(path)?;
-    let Some(new) = preferred(&text, server) else {
-        return Ok(false);
-    };
-    // The engine has mounted this very file, so it is written and not replaced.
-    fs::write(path, new)?;
-    Ok(true)
+const MARK: &str = "# netpipe's agent, for the names of other hosts' containers";
+const PROCESS: &str = "; process ";
+
+/// The domain below which the agent answers all its names, and forwards none.
+pub const DOMAIN: &str = "netpipe.internal";
+
+/// The agent, as the first server of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Listed {
+    pub server: IpAddr,
+    /// The container's process, through which the agent reaches Docker's server. The container can
+    /// write the file, so this is no more than a hint.
+    pub process: Option<u32>,
 }
 
-/// The line above a server that [`put_before`] has added.
-const MARK: &str = "# netpipe's agent, for the names of other hosts' containers\n";
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ResolvConf {
+    pub listed: Option<Listed>,
+    /// All lines but netpipe's.
+    pub engines: String,
+}
 
-/// Has a server asked before `other`, or none any more, in the file of a container that runs. `choose` gets
-/// the one that is asked so far. A file with further servers is somebody's own, and gets none.
-pub fn put_before(
-    path: &Path,
-    other: IpAddr,
-    choose: impl FnOnce(Option<IpAddr>) -> Option<IpAddr>,
-) -> io::Result<()> {
-    // The container may hold a lease on the file, for which nobody waits.
-    let mut options = fs::File::options();
+impl ResolvConf {
+    pub fn read(path: &Path) -> io::Result<Self> {
+        Ok(Self::parse(&open(path, false)?.1))
+    }
+
+    /// Writes the file if `edit` changes it.
+    pub fn edit(path: &Path, edit: impl FnOnce(&mut Self)) -> io::Result<()> {
+        let (file, text) = open(path, true)?;
+        let before = Self::parse(&text);
+        let mut after = before.clone();
+        edit(&mut after);
+        if after == before {
+            return Ok(());
+        }
+        // The engine has mounted this very file, so it is written and not replaced. The container may
+        // read it at any moment, so it is never empty, and never has a rest of the old text.
+        let new = after.text();
+        let padding = "\n".repeat(text.len().saturating_sub(new.len()));
+        file.write_all_at(format!("{new}{padding}").as_bytes(), 0)?;
+        file.set_len(new.len() as u64)
+    }
+
+    fn parse(text: &str) -> Self {
+        let (mut listed, mut engines) = (None, String::new());
+        let mut lines = text.split_inclusive('\n').peekable();
+        while let Some(line) = lines.next() {
+            let Some(note) = line.strip_prefix(MARK) else {
+                engines += line;
+                continue;
+            };
+            let process = note.strip_prefix(PROCESS);
+            let process = process.and_then(|number| number.trim().parse().ok());
+            let is_own = |line: &&str| !servers(line).is_empty() || line.contains(DOMAIN);
+            let server = lines.next_if(is_own).and_then(|line| servers(line).pop());
+            listed = listed.or(server.map(|server| Listed { server, process }));
+        }
+        Self { listed, engines }
+    }
+
+    fn text(&self) -> String {
+        let engines = &self.engines;
+        let Some(Listed { server, process }) = self.listed else {
+            return engines.clone();
+        };
+        let note = process.map_or_else(String::new, |pid| format!("{PROCESS}{pid}"));
+        let text = format!("{MARK}{note}\nnameserver {server}\n{engines}");
+        match search(engines).as_slice() {
+            [] => text,
+            // Resolvers take the last such line.
+            all => format!("{}\n{MARK}\nsearch {}\n", chomped(&text), all.join(" ")),
+        }
+    }
+}
+
+fn chomped(text: &str) -> &str {
+    text.strip_suffix('\n').unwrap_or(text)
+}
+
+/// Opens a regular file, not through a link. The container may hold a lease on it, for which nobody waits.
+fn open(path: &Path, writes: bool) -> io::Result<(File, String)> {
+    let mut options = File::options();
     options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
-    let file = options.read(true).write(true).open(path)?;
+    let file = options.read(true).write(writes).open(path)?;
     let mut text = String::new();
-    (&file).take(LONGEST).read_to_string(&mut text)?;
-    let own = text.strip_prefix(MARK).and_then(|own| own.split_once('\n'));
-    let (line, rest) = own.unwrap_or(("", &text));
-    if text.len() as u64 == LONGEST || servers(rest) != [other] {
-        return Ok(());
+    if !file.metadata()?.is_file()
+        || (&file).take(LONGEST).read_to_string(&mut text)? as u64 == LONGEST
+    {
+        let why = "it is no file of less than 64 KiB";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
     }
-    let new = match choose(servers(line).pop()) {
-        Some(server) => format!("{MARK}nameserver {server}\n{rest}"),
-        None => rest.to_owned(),
-    };
-    if new == text {
-        return Ok(());
-    }
-    // The container may read it at any moment, so it is never empty, and never has a rest of the old text.
-    let padding = "\n".repeat(text.len().saturating_sub(new.len()));
-    file.write_all_at(format!("{new}{padding}").as_bytes(), 0)?;
-    file.set_len(new.len() as u64)
+    Ok((file, text))
 }
 
-/// The file with that server first; none if it names others that somebody has asked for, or Docker's own,
-/// which knows more.
-fn preferred(text: &str, server: IpAddr) -> Option<String> {
-    let own = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    let behind = fs::read_to_string("/run/systemd/resolve/resolv.conf").unwrap_or_default();
-    let usual = [&own, &behind].into_iter().flat_map(|text| servers(text));
-    let usual: Vec<IpAddr> = usual.chain(DEFAULTS.map(Into::into)).collect();
-    let told = servers(text);
-    if told.iter().any(|one| !usual.contains(one)) {
-        return None;
-    }
-    Some(format!("nameserver {server}\n{text}"))
+/// The words behind the keyword, of each line that has one of these.
+fn values<'t>(text: &'t str, keywords: &[&str]) -> Vec<Vec<&'t str>> {
+    let lines = text.lines().map(str::split_whitespace);
+    let lines = lines.filter_map(|mut words| keywords.contains(&words.next()?).then_some(words));
+    lines.map(Iterator::collect).collect()
 }
-
-/// What engines write if the host has no server that containers reach.
-const DEFAULTS: [[u8; 4]; 2] = [[8, 8, 8, 8], [8, 8, 4, 4]];
 
 pub fn servers(text: &str) -> Vec<IpAddr> {
-    let lines = text
-        .lines()
-        .filter_map(|line| line.trim().strip_prefix("nameserver"));
-    lines.filter_map(|rest| rest.trim().parse().ok()).collect()
+    let lines = values(text, &["nameserver"]).into_iter();
+    let words = lines.filter_map(|words| words.first()?.split('%').next());
+    words.filter_map(|word| word.parse().ok()).collect()
+}
+
+/// The search list of a file with [`DOMAIN`] first, so that no wildcard in another domain hides a
+/// container; empty if short names are asked first as they are. `ndots:0` would do that too, but
+/// makes musl ignore the list.
+pub fn search(text: &str) -> Vec<&str> {
+    let mut options = values(text, &["options"]).into_iter().flatten();
+    let is_asked_first = options.rfind(|word| word.starts_with("ndots:")) == Some("ndots:0");
+    let mut domains = values(text, &["search", "domain"])
+        .pop()
+        .unwrap_or_default();
+    domains.retain(|domain| ![".", DOMAIN].contains(domain) && !is_asked_first);
+    if !domains.is_empty() {
+        domains.insert(0, DOMAIN);
+    }
+    domains
 }
 
 #[cfg(test)]
 mod tests {
-    use super::preferred;
+    use super::{Listed, MARK, ResolvConf, search};
 
     #[test]
-    fn what_somebody_asked_for_stays() {
+    fn netpipes_lines_come_and_go_without_a_trace() {
         let server = "10.0.0.1".parse().unwrap();
-        let with = |text: &str| preferred(text, server);
-        let usual = "search lan\nnameserver 8.8.8.8\n";
-        assert_eq!(
-            with(usual).unwrap(),
-            format!("nameserver 10.0.0.1\n{usual}")
-        );
-        assert_eq!(with("").unwrap(), "nameserver 10.0.0.1\n");
-        for other in ["nameserver 192.0.2.53\n", "nameserver 127.0.0.11\n"] {
-            assert_eq!(with(other), None);
+        for engines in [
+            "",
+            "nameserver 127.0.0.11\noptions ndots:0\n",
+            "# Generated\n\nnameserver 192.0.2.1\nsearch a.test b.test\noptions rotate\n\n",
+        ] {
+            for process in [None, Some(7)] {
+                let file = ResolvConf {
+                    listed: Some(Listed { server, process }),
+                    engines: engines.into(),
+                };
+                let text = file.text();
+                assert_eq!(text.lines().nth(1), Some("nameserver 10.0.0.1"));
+                assert_eq!(ResolvConf::parse(&text), file);
+                // The container adds a line.
+                let added = ResolvConf::parse(&format!("{text}options edns0\n"));
+                assert_eq!(added.engines, format!("{engines}options edns0\n"));
+            }
         }
-        assert_eq!(with("nameserver 10.0.0.1\nnameserver 8.8.8.8\n"), None);
+        let bare = ResolvConf::parse(&format!("{MARK}\noptions edns0\n{MARK}"));
+        assert_eq!((bare.listed, &*bare.engines), (None, "options edns0\n"));
+    }
+
+    #[test]
+    fn the_agents_domain_is_searched_first() {
+        for (text, wanted) in [
+            ("nameserver 192.0.2.1", ""),
+            ("search .", ""),
+            ("search a b\noptions ndots:5", "netpipe.internal a b"),
+            ("search a\ndomain\tb", "netpipe.internal b"),
+            ("search netpipe.internal a", "netpipe.internal a"),
+            ("search a\noptions ndots:2 ndots:0", ""),
+        ] {
+            assert_eq!(search(text).join(" "), wanted, "{text}");
+        }
     }
 }

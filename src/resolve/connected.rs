@@ -32,6 +32,12 @@ impl NetworkSettings {
     pub(super) fn count(&self) -> u32 {
         count(self.networks.iter().flat_map(BTreeMap::keys))
     }
+
+    /// Whether one of them is a user's, on which containers have Docker's DNS server.
+    pub(super) fn has_users(&self) -> bool {
+        let mut names = self.networks.iter().flat_map(BTreeMap::keys);
+        names.any(|name| has_link(name) && !["bridge", "default"].contains(&name.as_str()))
+    }
 }
 
 /// A link of a container by Docker's id, and the name of its network.

@@ -17,7 +17,7 @@ use crate::agent::quota::Quota;
 use crate::ops::dns::docker::{self, Sandbox};
 use crate::ops::dns::{self, Account, Message, Upstream, Verdict};
 
-pub const PORT: u16 = 53;
+const PORT: u16 = 53;
 
 /// The time in which Docker answers for a name of its own. Clients wait 5 s for the agent's answer after it.
 const DOCKERS_OWN: Duration = Duration::from_secs(2);
@@ -32,6 +32,8 @@ const GLANCE: Duration = Duration::from_millis(200);
 /// A client whose question is passed on.
 pub struct Client {
     pub address: IpAddr,
+    /// The address that it has asked.
+    pub server: IpAddr,
     pub account: Account,
     /// Where Docker's server answers for it.
     pub sandbox: Option<Sandbox>,
@@ -136,7 +138,11 @@ impl Forwarder {
                 due: Instant::now() + options.timeout * 9 / 10,
                 options,
             };
-            round.in_turn(&peers).await
+            let told = round.in_turn(&peers).await;
+            if flight.route.host && client.account != Account::Host {
+                return round.or_beside(told, client.server).await;
+            }
+            told
         });
         told.await.clone()
     }
@@ -230,6 +236,26 @@ impl Round<'_> {
         let told = place.hold(peer.ask(&self.query, &self.options)).await??;
         self.forwarder.set_silent(peer, false);
         Some(told)
+    }
+
+    /// The answer of the host's servers, unless only a server that shares the agent's address has the
+    /// name: without the agent, the client would have asked that one. It knows its own names at once.
+    async fn or_beside(&self, told: Option<Told>, server: IpAddr) -> Option<Told> {
+        if verdict(told.as_ref()) == Some(Verdict::Found) || !dns::is_shared(server) {
+            return told;
+        }
+        let (address, sandbox) = (SocketAddr::new(server, PORT), None);
+        let patience = if settles(told.as_ref()) {
+            GLANCE
+        } else {
+            HEAD_START
+        };
+        let other = timeout(patience, self.ask(Peer { address, sandbox })).await;
+        let other = other.ok().flatten();
+        match verdict(other.as_ref()) {
+            Some(Verdict::Found) => other,
+            _ => better(told, other),
+        }
     }
 
     /// Asks the first server, and the others once it has failed or had its head start. A client waits

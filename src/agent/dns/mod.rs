@@ -3,20 +3,15 @@
 mod exchange;
 mod forward;
 mod limits;
+mod listen;
 mod names;
 mod serve;
 
-use std::collections::HashMap;
-use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use ipnetwork::IpNetwork;
-use tokio::net::{TcpListener, UdpSocket};
-use tokio::sync::mpsc;
-use tokio::task::AbortHandle;
+use tokio::sync::{Mutex, mpsc};
 
 use super::quota::Quota;
 use crate::error::{Context as _, Error, Result};
@@ -24,7 +19,8 @@ use crate::ops::context::Settings;
 use crate::ops::dns;
 use crate::sys::monitor::LinkEvents;
 use crate::sys::signal::Interrupt;
-use forward::{Forwarder, PORT};
+use forward::Forwarder;
+use listen::Listeners;
 use names::CurrentNames;
 
 /// The pause after a change of interfaces, of which many come at once.
@@ -77,76 +73,54 @@ pub fn start(mut settings: Settings) -> Result<()> {
 }
 
 impl Server {
+    async fn run(self: Arc<Self>, changes: mpsc::Receiver<()>) {
+        let listeners = Mutex::new(Listeners::default());
+        let own_changed = Arc::clone(&self.names.read().own_changed);
+        // A new container asks at once, so this does not wait for things to settle.
+        let containers = async {
+            loop {
+                own_changed.notified().await;
+                listeners.lock().await.follow_containers(&self);
+            }
+        };
+        tokio::select! {
+            () = self.follow_bridges(&listeners, changes) => {}
+            () = containers => {}
+        }
+    }
+
     /// Listens at the bridges' addresses, as they come and go.
-    async fn run(self: Arc<Self>, mut changes: mpsc::Receiver<()>) {
-        let mut served: HashMap<IpNetwork, AbortHandle> = HashMap::new();
+    async fn follow_bridges(
+        self: &Arc<Self>,
+        listeners: &Mutex<Listeners>,
+        mut changes: mpsc::Receiver<()>,
+    ) {
         loop {
             let settings = self.settings.clone();
             let work = tokio::task::spawn_blocking(move || {
                 dns::servers(&settings.context(Interrupt::default())?.reading())
             });
             let wanted = work.await.map_err(|error| Error::failed(error.to_string()));
-            let again = match wanted.flatten() {
+            let tries_again = match wanted.flatten() {
                 Ok(servers) => {
                     let wanted: Vec<_> = servers.iter().map(|(_, address)| *address).collect();
                     self.names.set_servers(servers);
-                    served.retain(|address, task| {
-                        let stays = wanted.contains(address) && !task.is_finished();
-                        if !stays {
-                            task.abort();
-                        }
-                        stays
-                    });
-                    for address in wanted {
-                        let this = Arc::clone(&self);
-                        served
-                            .entry(address)
-                            .or_insert_with(|| tokio::spawn(this.serve(address)).abort_handle());
-                    }
-                    None
+                    self.names.follow_copy().await;
+                    let mut listeners = listeners.lock().await;
+                    listeners.set(self, &wanted).await;
+                    listeners.is_incomplete()
                 }
                 Err(error) => {
                     tracing::warn!(%error, "DNS");
-                    Some(AGAIN)
-                }
-            };
-            let pause = async {
-                match again {
-                    Some(pause) => tokio::time::sleep(pause).await,
-                    None => std::future::pending().await,
+                    true
                 }
             };
             tokio::select! {
                 change = changes.recv() => if change.is_none() { return },
-                () = pause => {}
+                () = tokio::time::sleep(AGAIN), if tries_again => {}
             }
             tokio::time::sleep(SETTLES).await;
             while changes.try_recv().is_ok() {}
         }
-    }
-
-    async fn serve(self: Arc<Self>, address: IpNetwork) {
-        let at = SocketAddr::new(address.ip(), PORT);
-        let bind = || async {
-            Ok::<_, io::Error>((UdpSocket::bind(at).await?, TcpListener::bind(at).await?))
-        };
-        let mut is_refused = false;
-        let (datagrams, streams) = loop {
-            match bind().await {
-                Ok(both) => break both,
-                // Another server is there, which may know more, and may end.
-                Err(error) if !is_refused => {
-                    tracing::warn!(%error, %at, "DNS is not answered here");
-                    is_refused = true;
-                }
-                Err(_) => {}
-            }
-            tokio::time::sleep(AGAIN).await;
-        };
-        tracing::info!(%at, "DNS is answered");
-        tokio::join!(
-            Arc::clone(&self).datagrams(Arc::new(datagrams), address),
-            self.streams(streams, address)
-        );
     }
 }

@@ -8,7 +8,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::{Mutex, Notify, mpsc};
 
 use crate::ops::context::Settings;
 use crate::ops::dns::{Account, Edit, Names};
@@ -43,6 +43,8 @@ pub struct Known {
     names: Names,
     host: String,
     own: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// Is told when these have changed.
+    pub own_changed: Arc<Notify>,
 }
 
 impl Deref for Known {
@@ -63,6 +65,9 @@ impl Known {
         };
         if before.as_deref() == now {
             return;
+        }
+        if key.starts_with(&keys::attachments(&self.host)) {
+            self.own_changed.notify_one();
         }
         for (edit, value) in [(Edit::Remove, before.as_deref()), (Edit::Add, now)] {
             if let Some(Ok(record)) = value.map(|value| found::read(key, value)) {
@@ -118,6 +123,7 @@ impl CurrentNames {
                     let mut listed = Known::listed(contents, &host);
                     let mut known = write(&shared);
                     listed.names.servers = std::mem::take(&mut known.names.servers);
+                    listed.own_changed = Arc::clone(&known.own_changed);
                     *known = listed;
                 }
                 _ => return,

@@ -168,7 +168,8 @@ impl Server {
             let client = Client {
                 address,
                 account: names.account(address),
-                sandbox: names.sandbox_of(address).cloned(),
+                sandbox: names.sandbox_of(address),
+                server: asker.server.ip(),
                 is_internal: names.is_internal(address),
             };
             (own, client)

@@ -9,6 +9,7 @@ use crate::error::{Error, Result};
 use crate::ops::attachment::attach;
 use crate::ops::ipam::network;
 use crate::ops::{Context, dns};
+use crate::resolve::starting::is_own_label;
 use crate::spec::options::mistake;
 use crate::spec::{
     AddressSpec, AttachArgs, AttachOptions, Attachment, LinkArg, NetworkName, Service,
@@ -33,7 +34,7 @@ pub(super) struct Labels<'l> {
 
 impl<'l> Labels<'l> {
     pub fn of(all: &'l BTreeMap<String, String>) -> Result<Self> {
-        for (name, value) in all.iter().filter(|(name, _)| name.starts_with("netpipe.")) {
+        for (name, value) in all.iter().filter(|(name, _)| is_own_label(name)) {
             if !LABELS.contains(&name.as_str()) {
                 let error = Error::usage(format!("netpipe knows no label `{}`", shown(name)));
                 let near = near_miss(name, LABELS).unwrap_or(ATTACH);
@@ -73,6 +74,10 @@ impl<'l> Labels<'l> {
             lines,
             addresses: addresses.map_err(|error| in_label(ADDRESS, error))?,
         })
+    }
+
+    pub fn ask_for_links(&self) -> bool {
+        !self.lines.is_empty() || !self.addresses.is_empty()
     }
 
     pub fn attachments(&self, ctx: &Context, target: &Target) -> Result<Vec<Attachment>> {

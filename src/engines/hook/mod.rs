@@ -10,11 +10,12 @@ use crate::error::{Context as _, Error, Kind, Result};
 use crate::ops::attachment::at_start;
 use crate::ops::attachment::attach::Outcome;
 use crate::ops::context::{HostOptions, Warn};
-use crate::ops::setup::runtime::HOOK_TIMEOUT;
+use crate::ops::dns::start::BeforeDocker;
+use crate::ops::setup::runtime::{HOOK_TIMEOUT, UNASKED};
 use crate::ops::{Context, dns};
 use crate::resolve::Starting;
 use crate::resolve::starting::{CALLED_BY_ENGINES, LONGEST};
-use crate::spec::{NetworkName, Target};
+use crate::spec::{NetworkName, Target, shown};
 use crate::sys::signal::Interrupt;
 use crate::sys::syslog;
 use labels::{DNS, Labels, OPTIONAL};
@@ -40,7 +41,12 @@ pub fn run(
         warn(text);
         syslog::warn(&format!("container {}: {text}", starting.container.name));
     };
-    let done = Labels::of(&starting.labels).and_then(|labels| {
+    let labels = Labels::of(&starting.labels);
+    // netpipe's failures must not stop a container that asks for no link. A mistake in its labels does.
+    let asks = network.is_some()
+        || !starting.devices.is_empty()
+        || labels.as_ref().ok().is_none_or(Labels::ask_for_links);
+    let done = labels.and_then(|labels| {
         let mut ctx = host.context(interrupt)?;
         ctx.engine = Some(starting.engine(ctx.engine.take()));
         ctx.starting = Some(Rc::clone(&starting));
@@ -48,13 +54,6 @@ pub fn run(
         ctx.finish(&warn, |ctx| connect(ctx, &starting, &labels, network))
     });
     let Err(error) = done else { return done };
-    // netpipe's failures must not stop a container that asks for nothing.
-    let asks = network.is_some()
-        || !starting.devices.is_empty()
-        || starting
-            .labels
-            .keys()
-            .any(|name| name.starts_with("netpipe."));
     if !asks || label(&starting, OPTIONAL) == "true" {
         warn(&error.to_string());
         return Ok(Vec::new());
@@ -68,6 +67,22 @@ pub fn run(
     Err(error.hint(format!(
         "the label {OPTIONAL}=true starts the container without its links"
     )))
+}
+
+/// The process that the hook leaves behind for a container's resolv.conf. Nobody reads its output.
+pub fn before_docker(json: &str) -> Result<()> {
+    let cannot = || "a container does not ask the agent for names".to_owned();
+    let listing: BeforeDocker = serde_json::from_str(json).or_failed(cannot)?;
+    let done = listing.wait().or_failed(cannot);
+    done.inspect_err(|error| syslog::warn(&format!("{error}: {json}")))
+}
+
+/// Whether this process is the hook of a container that asks for nothing, which has to start whatever
+/// has failed here. The failure goes to the system's log then.
+pub fn is_excused(error: &str) -> bool {
+    let container = std::env::var(UNASKED);
+    let log = |id: String| syslog::warn(&format!("container {}: {error}", shown(&id)));
+    container.map(log).is_ok()
 }
 
 fn label<'a>(starting: &'a Starting, name: &str) -> &'a str {
@@ -93,7 +108,7 @@ fn connect(
     let outcomes = at_start::attach_all(ctx, &target, requests)?;
     if label(starting, DNS) != "false" {
         let records: Vec<_> = outcomes.iter().map(|outcome| &outcome.record).collect();
-        dns::prefer(ctx, starting, &records);
+        dns::start::prefer(ctx, starting, &records);
     }
     Ok(outcomes)
 }

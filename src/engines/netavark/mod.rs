@@ -156,8 +156,8 @@ fn setup(request: &Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
             ));
         }
         let given = network.noted(SERVERS).filter(|all| !all.is_empty());
-        let servers = given.or_else(|| Some(vec![dns::server_for(ctx, &record)?]));
-        Ok(status(&record, servers))
+        let agent = given.is_none().then(|| dns::server_for(ctx, &record));
+        Ok(status(&record, given, agent.flatten()))
     })
 }
 
@@ -184,14 +184,18 @@ fn remove_bridge(ctx: &Context, network: &Network) {
     }
 }
 
-/// The description of a connected container, as netavark has it. Without other DNS `servers`, it has
-/// those of its leases.
-fn status(record: &AttachmentRecord, servers: Option<Vec<IpAddr>>) -> Value {
+/// The description of a connected container, as netavark has it. Without `given` DNS servers or the
+/// `agent`, it has those of its leases.
+fn status(record: &AttachmentRecord, given: Option<Vec<IpAddr>>, agent: Option<IpAddr>) -> Value {
+    let servers = given.or(agent.map(|agent| vec![agent]));
     let leases = || record.leasing.leases.iter();
     let leased = || leases().flat_map(|lease| lease.dns.clone()).collect();
     let domains = leases().flat_map(|lease| lease.domain.iter().chain(&lease.search));
-    let mut domains: Vec<_> = domains.collect();
+    let mut domains: Vec<_> = domains.map(ToString::to_string).collect();
     domains.dedup();
+    if agent.is_some() {
+        domains = dns::start::search_list(&domains);
+    }
     let subnets = record.own_addresses().into_iter().map(|ip| {
         let mut near = record
             .gateways

@@ -9,15 +9,59 @@ use std::sync::atomic::Ordering;
 
 use super::{ANSWERS, LABEL, server_for};
 use crate::error::{Context as _, Result};
-use crate::exec::resolver;
+use crate::exec::resolver::{self, Listed, ResolvConf};
 use crate::ops::Context;
 use crate::ops::docker::network::is_dockers;
 use crate::registry::record::AttachmentRecord;
+use crate::resolve::starting;
 use crate::spec::Target;
 use crate::sys::netns::Netns;
+use crate::sys::procfile;
 
 /// The address of Docker's embedded DNS server in each container's namespace.
 pub const SERVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
+
+/// Whether Docker's server is the only one that the engine has named. A file with others is
+/// somebody's own.
+pub(super) fn is_alone(conf: &ResolvConf) -> bool {
+    resolver::servers(&conf.engines) == [SERVER]
+}
+
+/// Whether a server is in a subnet of an attachment.
+pub(super) fn is_near(record: &AttachmentRecord, server: IpAddr) -> bool {
+    let own = record.own_addresses();
+    own.iter().any(|own| own.contains(server))
+}
+
+/// A container that was connected at its start, and may be on a network with Docker's server too,
+/// now or later.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Started {
+    resolv_conf: PathBuf,
+    cookie: u64,
+}
+
+impl Started {
+    pub(super) fn of(record: &AttachmentRecord) -> Option<Self> {
+        let (all, id) = (record.described_in.as_ref()?, record.container.as_ref()?);
+        record.at_start.is_some().then(|| Self {
+            resolv_conf: starting::dockers_resolv_conf(all, id),
+            cookie: record.netns_cookie,
+        })
+    }
+
+    /// Its sandbox, if Docker's server listens there. Another server of the container may have all
+    /// addresses, and ask the agent in turn.
+    pub(super) fn sandbox(&self) -> Option<Sandbox> {
+        let pid = ResolvConf::read(&self.resolv_conf).ok()?.listed?.process?;
+        let sockets = procfile::read(format!("/proc/{pid}/net/udp")).ok()?;
+        let own = format!(": {:08X}:", u32::from_ne_bytes([127, 0, 0, 11]));
+        sockets.contains(&own).then(|| Sandbox {
+            path: format!("/proc/{pid}/ns/net").into(),
+            cookie: self.cookie,
+        })
+    }
+}
 
 /// The network namespace of a container with Docker's embedded DNS server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,18 +102,24 @@ pub fn follow(ctx: &Context, container: &str, has_new_link: bool) -> Result<()> 
     let Some(file) = found.file.filter(|_| !is_refused && !found.has_own_servers) else {
         return Ok(());
     };
-    let mut records = ctx.registry()?.of_target(&Target::Container(found.name))?;
-    records.retain(|record| is_dockers(record) && record.vlan.is_none());
-    let choose = |now: Option<IpAddr>| {
-        let mut own = records.iter().flat_map(|record| &record.addresses);
-        match now {
-            Some(server) if own.any(|own| own.contains(server)) => now,
-            None if !has_new_link => None,
-            _ => records.iter().find_map(|record| server_for(ctx, record)),
+    let records = ctx.registry()?.of_target(&Target::Container(found.name))?;
+    let is_reached = |now: &Listed| records.iter().any(|record| is_near(record, now.server));
+    let choose = |conf: &mut ResolvConf| {
+        let stays = conf.listed.as_ref().map_or(!has_new_link, is_reached);
+        if is_alone(conf) && !stays {
+            let mut own = records
+                .iter()
+                .filter(|it| is_dockers(it) && it.vlan.is_none());
+            let server = own.find_map(|record| server_for(ctx, record));
+            let process = None;
+            conf.listed = server.map(|server| Listed { server, process });
         }
     };
-    match resolver::put_before(&file, SERVER, choose) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+    match ResolvConf::edit(&file, choose) {
+        // The container has gone, or has made the file its own.
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => {
+            Ok(())
+        }
         done => done.or_failed(|| format!("cannot change `{}`", file.display())),
     }
 }

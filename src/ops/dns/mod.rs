@@ -5,13 +5,16 @@
 pub mod docker;
 mod message;
 mod names;
+pub mod start;
 mod upstream;
 mod wire;
 
 pub use message::{DATAGRAM, Message, SMALLEST, Verdict};
 pub use names::{Account, Edit, Named, Names};
 pub use upstream::Upstream;
-pub use wire::{Asker, Reply, answer, failure, for_ipv4, is_probe, is_served, who_answers};
+pub use wire::{
+    Asker, Reply, answer, asks_itself, failure, for_ipv4, is_probe, is_served, who_answers,
+};
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,12 +25,11 @@ use ipnetwork::IpNetwork;
 use super::Context;
 use super::context::links;
 use crate::error::Result;
-use crate::exec::resolver;
 use crate::ops::context::agent;
 use crate::registry::record::AttachmentRecord;
-use crate::resolve::Starting;
 use crate::spec::{IfName, NetworkSpec};
 use crate::sys::link::Link;
+use crate::sys::procfile;
 
 /// Whether this process serves DNS.
 pub static ANSWERS: AtomicBool = AtomicBool::new(false);
@@ -66,6 +68,26 @@ pub fn servers(ctx: &Context) -> Result<Vec<(IfName, IpNetwork)>> {
         }
     }
     Ok(servers)
+}
+
+/// Whether a socket of this host has port 53 at one of the agent's addresses, or at all addresses.
+pub fn is_shared(server: IpAddr) -> bool {
+    // proc_net(5) has an address as words in the machine's order.
+    let words = match server {
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    };
+    let words = words.as_chunks().0.iter();
+    let own = words.map(|word| format!("{:08X}", u32::from_ne_bytes(*word)));
+    let own = own.collect::<Vec<_>>().concat();
+    let is_it = |local: &str| local == own || local.bytes().all(|digit| digit == b'0');
+    ["udp", "udp6"].into_iter().any(|file| {
+        let all = procfile::read(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
+        let mut locals = all
+            .lines()
+            .filter_map(|line| line.split_whitespace().nth(1));
+        locals.any(|local| local.strip_suffix(":0035").is_some_and(is_it))
+    })
 }
 
 /// The addresses of a bridge; empty for any other link.
@@ -128,19 +150,6 @@ fn await_answer(ctx: &Context, server: IpAddr) {
         }
     }
     ctx.warn(format!("the agent does not answer DNS at {server}"));
-}
-
-/// Lists the agent first in a starting container's resolv.conf, unless it has its own DNS servers.
-pub fn prefer(ctx: &Context, starting: &Starting, records: &[&AttachmentRecord]) {
-    let Some(file) = &starting.resolv_conf else {
-        return;
-    };
-    let server = records.iter().find_map(|record| server_for(ctx, record));
-    if let Some(server) = server
-        && let Err(error) = resolver::prefer(file, server)
-    {
-        ctx.warn(format!("it does not ask {server} for names: {error}"));
-    }
 }
 
 #[cfg(test)]

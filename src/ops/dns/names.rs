@@ -8,7 +8,7 @@ use std::sync::Arc;
 use ipnetwork::IpNetwork;
 use serde::Serialize;
 
-use super::docker::Sandbox;
+use super::docker::{Sandbox, Started};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
@@ -59,6 +59,7 @@ struct Client {
     is_internal: bool,
     /// As [`Sandbox::of`].
     docker: Option<Option<Sandbox>>,
+    started: Option<Started>,
 }
 
 /// A map with several values for a key; equal ones count each.
@@ -151,6 +152,7 @@ impl Names {
             account: Account::Container(hasher.hash_one(&record.owner.target)),
             is_internal: record.engine_network.as_ref().is_some_and(|it| it.internal),
             docker: Sandbox::of(record),
+            started: Started::of(record),
         };
         if !client.is_internal {
             self.outward.edit(edit, &client.account, ());
@@ -207,8 +209,17 @@ impl Names {
         client.is_some_and(|client| client.docker.is_some())
     }
 
-    pub fn sandbox_of(&self, address: IpAddr) -> Option<&Sandbox> {
-        self.client_at(address)?.docker.as_ref()?.as_ref()
+    /// Where Docker's server answers for the container with this address.
+    pub fn sandbox_of(&self, address: IpAddr) -> Option<Sandbox> {
+        let client = self.client_at(address)?;
+        let of_start = || client.started.as_ref()?.sandbox();
+        client.docker.clone().unwrap_or_else(of_start)
+    }
+
+    /// The addresses of this host's containers that reach the agent on their bridge.
+    pub fn clients(&self) -> impl Iterator<Item = IpAddr> {
+        let all = self.clients.0.keys().copied();
+        all.filter(|address| self.client_at(*address).is_some())
     }
 
     /// Whether Docker has yet to report the sandbox of the container with this address.

@@ -8,6 +8,7 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, RCODE, TYPE};
 
 use super::message::{self, Message, code, flag};
 use super::{Named, Names};
+use crate::exec::resolver::DOMAIN;
 
 /// A short TTL in seconds, since a replaced container may get another address.
 const TTL: u32 = 5;
@@ -75,9 +76,13 @@ pub fn answer(names: &Names, question: &[u8], asker: Asker) -> Reply {
 
 fn reply(names: &Names, query: &Message<'_>, asker: Asker) -> Reply {
     let name = query.name().unwrap_or_default();
-    let Some(all) = find(names, &name, asker) else {
+    let short = below_domain(&name);
+    // The client goes on to the bare name, for which Docker's server comes first.
+    let is_dockers = short.is_some_and(|short| is_far(names, short, asker));
+    let Some(all) = find(names, short.unwrap_or(&name), asker).filter(|_| !is_dockers) else {
         // Docker's server knows more names, also on an internal network.
-        return match names.is_internal(asker.address) && !names.is_dockers(asker.address) {
+        let is_closed = names.is_internal(asker.address) && !names.is_dockers(asker.address);
+        return match is_closed || short.is_some() {
             true => Reply::Answer(query.response((code::NXDOMAIN, 0), &[], &[soa(ROOT)])),
             false => Reply::Forward,
         };
@@ -97,6 +102,14 @@ fn reply(names: &Names, query: &Message<'_>, asker: Asker) -> Reply {
         Some(answer) if is_far(names, &name, asker) => Reply::AfterDocker(answer),
         fitted => fitted.map_or(Reply::Nothing, Reply::Answer),
     }
+}
+
+/// A name without the agent's own domain; none if it is in another.
+fn below_domain(name: &str) -> Option<&str> {
+    let (short, domain) = name.split_at_checked(name.len().checked_sub(DOMAIN.len())?)?;
+    short
+        .strip_suffix('.')
+        .filter(|_| domain.eq_ignore_ascii_case(DOMAIN))
 }
 
 /// The type and the data of a record.
@@ -120,8 +133,8 @@ fn is_far(names: &Names, name: &str, asker: Asker) -> bool {
     let is_far =
         |one: &Named| !asker.server.contains(one.address) && one.name.eq_ignore_ascii_case(name);
     let all = || names.find(name, Some(asker.server));
-    names.sandbox_of(asker.address).is_some()
-        && all().is_some_and(|all| all.into_iter().all(is_far))
+    all().is_some_and(|all| all.into_iter().all(is_far))
+        && names.sandbox_of(asker.address).is_some()
 }
 
 /// The same query with type A; none if it has that type.

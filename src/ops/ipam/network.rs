@@ -33,6 +33,9 @@ pub(crate) fn add_for(
     let registry = ctx.registry()?;
     if registry.add_network(name, &spec, users, ctx.topology())? {
         setup::refresh(ctx);
+        if users.is_empty() {
+            setup::devices::warn_if_none(ctx, name);
+        }
         if let Some(bridge) = &spec.bridge {
             crate::ops::firewall::warn(ctx, |survey| survey.bridge(bridge.as_str(), &spec.subnets));
         }

@@ -41,14 +41,42 @@ pub(super) fn cdi(
         json!({ "name": name, "containerEdits": { "hooks": [hook] } })
     };
     let mut devices = vec![device(LABEL, None)];
-    let plain = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
-    for name in networks.into_iter().map(|name| name.to_string()) {
-        if name != LABEL && name.chars().all(plain) {
-            devices.push(device(&name, Some(&name)));
+    // Every engine with CDI reads this version; a first digit needs that of Podman 4.3.
+    let mut version = "0.3.0";
+    for name in networks.into_iter().filter(is_device) {
+        if name.as_str().starts_with(|c: char| c.is_ascii_digit()) {
+            version = "0.5.0";
         }
+        devices.push(device(name.as_str(), Some(name.as_str())));
     }
-    // Every engine with CDI supports this version.
-    text(&json!({ "cdiVersion": "0.3.0", "kind": "netpipe/net", "devices": devices }))
+    text(&json!({ "cdiVersion": version, "kind": "netpipe/net", "devices": devices }))
+}
+
+/// Whether a network's name can be that of a device (`ValidateDeviceName` in CDI's pkg/parser).
+/// Engines ignore a whole file that has any other, or one name twice.
+fn is_device(name: &NetworkName) -> bool {
+    let (name, is_plain) = (name.as_str(), |c: char| c.is_ascii_alphanumeric());
+    name != LABEL
+        && name.starts_with(is_plain)
+        && name.ends_with(is_plain)
+        && name.chars().all(|c| is_plain(c) || "_-.".contains(c))
+}
+
+/// Says how containers ask for a network that has no device, on a host that has devices.
+pub fn warn_if_none(ctx: &Context, name: &NetworkName) {
+    if is_device(name) || path(ctx).is_none() {
+        return;
+    }
+    let why = match name.as_str() {
+        LABEL => "the device of that name is for containers with labels",
+        _ => {
+            "its name must start and end with a letter or digit, and may have `_`, `-` and `.` between"
+        }
+    };
+    ctx.warn(format!(
+        "network `{name}` gets no device: {why}; containers ask for it with \
+         `--device netpipe/net={LABEL} --label netpipe.attach='net:{name} auto'`"
+    ));
 }
 
 pub(super) fn podman(program: &Path, options: &[String]) -> Result<String> {
@@ -156,5 +184,27 @@ pub fn keep_copy(ctx: &Context) -> Result<()> {
     match read(&path)? {
         Some(text) if hook_in(&text).is_some() && !copy.exists() => replace(&copy, &text),
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    #[test]
+    fn only_names_that_engines_take_are_devices() {
+        for (networks, version, devices) in [
+            ("a br0.10 my_lan-2", "0.3.0", "label a br0.10 my_lan-2"),
+            ("dmz_ _dmz a- a. a@b a=b a,b label 1_", "0.3.0", "label"),
+            ("lan 10g", "0.5.0", "label lan 10g"),
+        ] {
+            let names = networks.split(' ').map(|name| name.parse().unwrap());
+            let text = super::cdi("/netpipe".as_ref(), &[], names).unwrap();
+            let file: Value = serde_json::from_str(&text).unwrap();
+            let all = file["devices"].as_array().unwrap().iter();
+            let all: Vec<_> = all.map(|one| one["name"].as_str().unwrap()).collect();
+            assert_eq!(all.join(" "), devices);
+            assert_eq!(file["cdiVersion"], version);
+        }
     }
 }

@@ -5,8 +5,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
-use super::{Bundle, Siblings, Starting, State, is_id, read_json};
+use super::{
+    Bundle, Siblings, Starting, State, dockers_resolv_conf, is_id, is_own_label, read_json,
+};
 use crate::error::{Context, Error, Result};
 use crate::resolve::connected::NetworkSettings;
 use crate::resolve::docker::Container;
@@ -48,18 +51,27 @@ struct Config {
     labels: Option<BTreeMap<String, String>>,
 }
 
-/// The directory of a container, which is where Docker keeps the files that it mounts into it, such
-/// as /etc/hostname. One that shares another one's network has that one's files.
+/// The options of a container, in `hostconfig.json`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Options {
+    dns: Option<Vec<IgnoredAny>>,
+}
+
+/// The directory of a container. Docker has its root file system and the files that it mounts into
+/// it, such as /etc/hostname, below the same data root.
 pub(super) fn directory(id: &str, bundle: &Bundle) -> Option<PathBuf> {
-    let mut sources = bundle
-        .mounts
-        .iter()
-        .flat_map(|mount| mount.source.ancestors());
-    let of_any = sources.find(|path| {
-        let name = path.file_name().and_then(|name| name.to_str());
-        name.is_some_and(is_id) && path.join(FILE).exists()
-    })?;
-    Some(of_any.with_file_name(id))
+    let above = bundle.directories();
+    let mut all = above.flat_map(|path| [path.join("containers").join(id), path.join(id)]);
+    all.find(|directory| directory.join(FILE).exists())
+}
+
+/// The labels of a container, with those of its image.
+pub(super) fn labels(directory: &Path) -> Option<BTreeMap<String, String>> {
+    read_json::<Described>(&directory.join(FILE))
+        .ok()?
+        .config
+        .labels
 }
 
 /// An image, as far as it matters here.
@@ -121,11 +133,11 @@ fn hex(digest: &str) -> Result<&str> {
     hex.ok_or_else(|| Error::failed("its image has an unknown name"))
 }
 
-pub(super) fn starting(state: &State, directory: &Path) -> Result<Starting> {
+pub(super) fn starting(state: &State, bundle: &Bundle, directory: &Path) -> Result<Starting> {
     let described: Described = read_json(&directory.join(FILE))?;
     let all = directory.parent().unwrap_or(directory);
     let mut labels = described.config.labels.clone().unwrap_or_default();
-    if labels.keys().any(|name| name.starts_with("netpipe.")) {
+    if labels.keys().any(|name| is_own_label(name)) {
         // The builder of an image does not decide which links its containers get on this host.
         let of_image = of_image(&described, all, &state.bundle).map_err(|error| {
             let error = error.while_doing("labels of the container and of its image look the same");
@@ -135,13 +147,20 @@ pub(super) fn starting(state: &State, directory: &Path) -> Result<Starting> {
     }
     // Annotations come from `docker run --annotation` alone; Docker takes none from images.
     labels.extend(state.annotations.clone());
+    let own = dockers_resolv_conf(all, &state.id);
+    let has_servers = || {
+        let options = read_json::<Options>(&directory.join("hostconfig.json"));
+        options.is_ok_and(|options| options.dns.is_some_and(|all| !all.is_empty()))
+    };
+    let is_in_use = bundle.resolv_conf() == Some(own.as_path()) && !has_servers();
     Ok(Starting {
         container: Container::new(described.id, &described.name, state.pid.into())
             .with_networks(described.network_settings.count()),
         labels,
         devices: Vec::new(),
         is_new: !described.has_been_started_before,
-        resolv_conf: None,
+        resolv_conf: is_in_use.then_some(own),
+        gets_dockers_server: described.network_settings.has_users(),
         siblings: Siblings::Docker(all.to_owned()),
     })
 }

@@ -30,8 +30,11 @@ pub struct Starting {
     pub devices: Vec<String>,
     /// Whether it has never run, so that nobody can have attached it, under whatever name.
     pub is_new: bool,
-    /// The file that the engine mounts as its resolv.conf(5).
+    /// The resolv.conf(5) that the engine has made for it. None if it has a user's file or another
+    /// container's there, or was given servers by Docker's `--dns`.
     pub resolv_conf: Option<PathBuf>,
+    /// Whether it is on a network with Docker's own DNS server.
+    pub gets_dockers_server: bool,
     siblings: Siblings,
 }
 
@@ -60,6 +63,34 @@ struct Bundle {
     mounts: Vec<Mount>,
     #[serde(default)]
     hooks: Hooks,
+    #[serde(default)]
+    root: Root,
+    #[serde(default)]
+    annotations: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Root {
+    path: PathBuf,
+}
+
+impl Bundle {
+    /// The directories above the container's files. The engine's own is among them, whatever the user
+    /// has mounted.
+    fn directories(&self) -> impl Iterator<Item = &Path> {
+        let sources = self.mounts.iter().map(|mount| &mount.source);
+        let all = std::iter::once(&self.root.path).chain(sources);
+        all.filter(|path| path.is_absolute())
+            .flat_map(|path| path.ancestors())
+    }
+
+    /// The file that is mounted as /etc/resolv.conf.
+    fn resolv_conf(&self) -> Option<&Path> {
+        let mut mounts = self.mounts.iter();
+        let last = mounts.rfind(|mount| mount.destination == Path::new("/etc/resolv.conf"));
+        last.map(|mount| mount.source.as_path())
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -97,15 +128,16 @@ impl Starting {
         }
         let bundle: Bundle = read_json(&state.bundle.join("config.json"))?;
         let mut starting = match docker::directory(&state.id, &bundle) {
-            Some(directory) => docker::starting(&state, &directory)?,
+            Some(directory) => docker::starting(&state, &bundle, &directory)?,
             None => podman::starting(&state, &bundle)?,
         };
         let hooks = bundle.hooks.create_runtime.into_iter();
         starting.devices = hooks.filter_map(|hook| device(&hook)).collect();
-        let mut mounts = bundle.mounts.into_iter();
-        let found = mounts.find(|mount| mount.destination == Path::new("/etc/resolv.conf"));
-        starting.resolv_conf = found.map(|mount| mount.source);
         Ok(starting)
+    }
+
+    pub fn is_dockers(&self) -> bool {
+        matches!(self.siblings, Siblings::Docker(_))
     }
 
     /// The address of its engine. Docker and Podman read the same file of devices, and so the same
@@ -143,6 +175,35 @@ pub fn described(directory: &Path, name: &str) -> Result<Option<Container>> {
         true => podman::find(directory, name),
         false => docker::find(directory, name),
     }
+}
+
+/// The resolv.conf that an engine has made for the container with this id.
+pub fn resolv_conf(directory: &Path, id: &str) -> Option<PathBuf> {
+    match podman::is_storage(directory) {
+        true => podman::resolv_conf(id, &podman::bundle(directory, id).ok()?),
+        false => Some(dockers_resolv_conf(directory, id)),
+    }
+}
+
+/// The same for Docker alone, without a look at any file.
+pub fn dockers_resolv_conf(directory: &Path, id: &str) -> PathBuf {
+    directory.join(id).join("resolv.conf")
+}
+
+/// Whether a label or an annotation is for netpipe.
+pub fn is_own_label(name: &str) -> bool {
+    name.starts_with("netpipe.")
+}
+
+/// Whether the container of a bundle is known to have a label or an annotation for netpipe.
+pub fn has_own_labels(bundle: &Path, id: &str) -> bool {
+    read_json::<Bundle>(&bundle.join("config.json")).is_ok_and(|bundle| {
+        let directory = docker::directory(id, &bundle);
+        let labels = directory.and_then(|directory| docker::labels(&directory));
+        let labels = labels.unwrap_or_default();
+        let mut names = bundle.annotations.keys().chain(labels.keys());
+        names.any(|name| is_own_label(name))
+    })
 }
 
 /// The hint for a hook that was called by hand.

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use super::{Bundle, Hook, Siblings, Starting, State, device, read_json};
+use super::{Bundle, Hook, Siblings, Starting, State, device, is_own_label, read_json};
 use crate::error::{Error, Result};
 use crate::resolve::docker::Container;
 use crate::spec::shown;
@@ -42,7 +42,7 @@ pub(super) fn starting(state: &State, bundle: &Bundle) -> Result<Starting> {
         );
     };
     let mut labels = state.annotations.clone();
-    let asks = labels.keys().any(|name| name.starts_with("netpipe."));
+    let asks = labels.keys().any(|name| is_own_label(name));
     if !asks && bundle.hooks.create_runtime.iter().any(is_label) {
         return Err(Error::usage(format!(
             "`{}` has netpipe's device `label`, but no annotation says what to connect",
@@ -53,9 +53,10 @@ pub(super) fn starting(state: &State, bundle: &Bundle) -> Result<Starting> {
              `--label netpipe.attach=…`",
         ));
     }
-    if asks {
+    // A container of `--rootfs` has no image.
+    if asks && !listed.image.is_empty() {
         // The builder of an image does not decide which links its containers get on this host.
-        let of_image = of_image(&storage, &listed.image)?;
+        let of_image = of_image(&storage, bundle, &listed.image)?;
         labels.retain(|name, value| of_image.get(name) != Some(value));
     }
     Ok(Starting {
@@ -64,7 +65,8 @@ pub(super) fn starting(state: &State, bundle: &Bundle) -> Result<Starting> {
         labels,
         devices: Vec::new(),
         is_new: false,
-        resolv_conf: None,
+        resolv_conf: resolv_conf(&listed.id, bundle),
+        gets_dockers_server: false,
         siblings: Siblings::Podman(storage),
     })
 }
@@ -89,13 +91,35 @@ fn connected(pid: u32) -> u32 {
     u32::try_from(names.filter(|name| *name != "lo").count()).unwrap_or(u32::MAX)
 }
 
-/// The annotations that an image brings, which Podman adds to those of its containers.
-fn of_image(storage: &Path, image: &str) -> Result<BTreeMap<String, String>> {
+/// The annotations that an image brings, which Podman adds to those of its containers. With
+/// `--transient-store`, the images are beside the root file systems, and not beside the lists.
+fn of_image(storage: &Path, bundle: &Bundle, image: &str) -> Result<BTreeMap<String, String>> {
     let directory = storage.file_name().and_then(|name| name.to_str());
     let images = directory.map(|name| name.replace("-containers", "-images"));
-    let images = storage.with_file_name(images.unwrap_or_default());
-    let manifest: Manifest = read_json(&images.join(image).join("manifest"))?;
-    Ok(manifest.annotations)
+    let file = Path::new(&images.unwrap_or_default())
+        .join(image)
+        .join("manifest");
+    let stores = storage.parent().into_iter().chain(bundle.directories());
+    let found = stores
+        .map(|store| store.join(&file))
+        .find(|file| file.exists());
+    let found = found.ok_or_else(|| {
+        Error::not_found("its image is not in Podman's own store, so the image's annotations are not known")
+            .hint("pull the image into that store, or give `--device netpipe/net=NETWORK` without annotations")
+    })?;
+    Ok(read_json::<Manifest>(&found)?.annotations)
+}
+
+/// The resolv.conf of a container, if it is the one that Podman has made for it.
+pub(super) fn resolv_conf(id: &str, bundle: &Bundle) -> Option<PathBuf> {
+    let own = Path::new(id).join("userdata/resolv.conf");
+    let mounted = bundle.resolv_conf().filter(|path| path.ends_with(own));
+    mounted.map(Path::to_owned)
+}
+
+/// One that has never run has none yet.
+pub(super) fn bundle(storage: &Path, id: &str) -> Result<Bundle> {
+    read_json(&storage.join(id).join("userdata/config.json"))
 }
 
 pub(super) fn is_storage(directory: &Path) -> bool {
@@ -107,9 +131,7 @@ pub(super) fn find(storage: &Path, wanted: &str) -> Result<Option<Container>> {
     let Some(found) = listed(storage, wanted)? else {
         return Ok(None);
     };
-    // One that has never run has no bundle yet.
-    let bundle = read_json(&storage.join(&found.id).join("userdata/config.json"));
-    let pid = bundle.map_or(0, |bundle| pid(&found.id, &bundle));
+    let pid = bundle(storage, &found.id).map_or(0, |bundle| pid(&found.id, &bundle));
     Ok(Some(Container::new(found.id.clone(), name(&found), pid)))
 }
 

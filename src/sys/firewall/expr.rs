@@ -55,16 +55,20 @@ pub(super) fn write(body: &mut Writer, subject: &Subject) {
             Subject::Route(subnet, direction) => write_subnet(list, *subnet, *direction),
         }
         expression(list, "counter", |_| {});
-        expression(list, "immediate", |data| {
-            data.be32(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT);
-            data.nest(NFTA_IMMEDIATE_DATA, |value| {
-                value.nest(NFTA_DATA_VERDICT, |verdict| {
-                    verdict.be32(NFTA_VERDICT_CODE, NF_ACCEPT);
-                });
+        write_verdict(list, NF_ACCEPT);
+    });
+    body.put(NFTA_RULE_USERDATA, &comment(&subject.mark()));
+}
+
+pub(super) fn write_verdict(list: &mut Writer, code: u32) {
+    expression(list, "immediate", |data| {
+        data.be32(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT);
+        data.nest(NFTA_IMMEDIATE_DATA, |value| {
+            value.nest(NFTA_DATA_VERDICT, |verdict| {
+                verdict.be32(NFTA_VERDICT_CODE, code)
             });
         });
     });
-    body.put(NFTA_RULE_USERDATA, &comment(&subject.mark()));
 }
 
 fn write_bridge(list: &mut Writer, bridge: &Bridge) {
@@ -123,7 +127,7 @@ fn mask(prefix: usize, length: usize) -> Vec<u8> {
     (0..length).map(byte).collect()
 }
 
-fn expression(list: &mut Writer, name: &str, data: impl FnOnce(&mut Writer)) {
+pub(super) fn expression(list: &mut Writer, name: &str, data: impl FnOnce(&mut Writer)) {
     list.nest(NFTA_LIST_ELEM, |element| {
         element.string(NFTA_EXPR_NAME, name);
         element.nest(NFTA_EXPR_DATA, data);

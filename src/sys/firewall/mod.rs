@@ -31,10 +31,12 @@ mod nfchain;
 mod nfsock;
 mod nft;
 mod others;
+mod own_table;
 mod probe;
 mod route;
 mod rule;
 mod state;
+mod term;
 
 use std::collections::BTreeSet;
 use std::slice::from_ref;
@@ -47,10 +49,12 @@ use others::{Listed, is_in_position};
 pub use bridge::Bridge;
 pub use counted::{Stopping, grown, stopping};
 pub use legacy_watch::LegacyWatch;
+pub use own_table::{At, OwnChain, OwnTable};
 pub use probe::{Cause, Flow, Hook, Obstacle, Probe, Scope, Service};
 pub use route::{Direction, RouteRule, Subnet};
 pub use rule::{Backend, BridgeRule, Chain, Family, Rule, Subject, Table};
 pub use state::{FamilyState, Filter, ForwardState, Policy, Warning};
+pub use term::{End, Set, Term, Transport};
 
 /// The rules that the bridge needs and does not have where they must be. Changes nothing.
 ///

@@ -4,6 +4,7 @@
 
 use super::expr::NFTA_LIST_ELEM;
 use super::nfsock::Nfnetlink;
+use super::own_table;
 use super::rule::{Backend, Chain, Family, Table};
 use super::state::{Filter, Policy};
 use crate::sys::netlink::KernelResult;
@@ -35,7 +36,7 @@ const HOOK_FORWARD: u32 = 2;
 const NF_DROP: u32 = 0;
 
 /// `NFPROTO_*` of linux/netfilter.h.
-const NFPROTO_INET: u8 = 1;
+pub(super) const NFPROTO_INET: u8 = 1;
 const NFPROTO_IPV4: u8 = 2;
 const NFPROTO_BRIDGE: u8 = 7;
 const NFPROTO_IPV6: u8 = 10;
@@ -120,7 +121,7 @@ fn family_name(nfproto: u8) -> Option<&'static str> {
     }
 }
 
-/// The family and name of each table that is in force.
+/// The family and name of each table that is in force, but netpipe's own.
 pub(super) fn tables(nf: &mut Nfnetlink) -> KernelResult<Vec<(&'static str, String)>> {
     nf.dump(
         NFT_MSG_GETTABLE,
@@ -128,7 +129,8 @@ pub(super) fn tables(nf: &mut Nfnetlink) -> KernelResult<Vec<(&'static str, Stri
         |_| {},
         |family, table| {
             let is_awake = table.be32(NFTA_TABLE_FLAGS)? & NFT_TABLE_F_DORMANT == 0;
-            let name = table.string(NFTA_TABLE_NAME).filter(|_| is_awake)?;
+            let name = table.string(NFTA_TABLE_NAME)?;
+            let name = (is_awake && !name.starts_with(own_table::PREFIX)).then_some(name)?;
             Some((family_name(family)?, name.to_owned()))
         },
     )

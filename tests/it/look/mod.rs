@@ -4,6 +4,7 @@ mod completion;
 mod foreign_names;
 mod metrics;
 mod names;
+mod port_53;
 mod stats;
 mod top;
 mod trace;

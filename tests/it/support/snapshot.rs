@@ -35,10 +35,10 @@ impl Snapshot {
             put("queues", all);
         }
         if tables.has_nftables {
-            put(
-                "nftables",
-                with_tables(text(place, "nft", "-s list ruleset")),
-            );
+            let mut all = with_tables(text(place, "nft", "-s list ruleset"));
+            // It comes and goes with the agent, as its sockets do.
+            all.retain(|line| !line.starts_with("table inet netpipe-dns "));
+            put("nftables", all);
         }
         put("settings", settings);
     }

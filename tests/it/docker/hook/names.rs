@@ -1,7 +1,72 @@
 //! Containers that are connected at their start find each other by name.
 
+use std::fs;
+
 use super::table::Site;
 use crate::dhcp::server::Talker;
+
+/// Starts a container in the network `lan`.
+fn run(site: &Site, name: &str, options: &str) {
+    let line = format!("run -d --device netpipe/net=lan --name {name} {options} local/busybox");
+    site.docker(&line.split_whitespace().collect::<Vec<_>>())
+        .status(0);
+}
+
+#[track_caller]
+fn sh(site: &Site, name: &str, script: &str) -> String {
+    let words = ["exec", name, "timeout", "60", "sh", "-c", script];
+    site.docker(&words).status(0).out
+}
+
+/// Only the engine's own file is written, and only if nobody has chosen its servers.
+fn the_files_of_others_stay(site: &Site) {
+    let (own, link) = (
+        site.host.directory().join("own"),
+        site.host.directory().join("link"),
+    );
+    fs::write(&own, "").unwrap();
+    std::os::unix::fs::symlink(&own, &link).unwrap();
+    let three = ["hosts", "hostname", "resolv.conf"];
+    let three = three.map(|name| format!("-v {}:/etc/{name}:ro", link.display()));
+    for (name, options) in [
+        ("given", "--dns 8.8.8.8 --dns 8.8.4.4"),
+        ("not", "--label netpipe.dns=false"),
+        ("mounted", &three.join(" ")),
+    ] {
+        run(site, name, &format!("--network none {options}"));
+        let told = sh(site, name, "cat /etc/resolv.conf; ip -o address");
+        assert!(
+            told.contains("inet 10.7.0.") && !told.contains("nameserver 10.7"),
+            "{name}: {told}"
+        );
+    }
+    assert_eq!(fs::read(&own).unwrap(), b"");
+}
+
+fn dockers_names_are_found_too(site: &Site) {
+    site.docker(&["network", "create", "--subnet", "10.8.0.0/24", "own"])
+        .status(0);
+    run(site, "app", "--network own --network-alias service");
+    let listed = "until grep -q 10.7.0.1 /etc/resolv.conf; do usleep 9000; done; grep ^names /etc/resolv.conf";
+    let servers = sh(site, "app", listed);
+    assert_eq!(servers, "nameserver 10.7.0.1\nnameserver 127.0.0.11\n");
+    // Docker leaves the file of this one as it is by now.
+    site.docker(&["network", "connect", "own", "web"]).status(0);
+    for name in ["app", "web"] {
+        let told = sh(
+            site,
+            name,
+            "nslookup -type=a service.; nslookup -type=a db.",
+        );
+        assert!(
+            told.contains("10.8.0.2") && told.contains("10.7.0.2"),
+            "{name}: {told}"
+        );
+    }
+    site.netpipe("detach app").status(0);
+    let servers = sh(site, "app", "grep ^names /etc/resolv.conf");
+    assert_eq!(servers, "nameserver 127.0.0.11\n");
+}
 
 #[test]
 fn a_container_asks_the_agent_first() {
@@ -14,30 +79,47 @@ fn a_container_asks_the_agent_first() {
         .env("NETPIPE_ENGINE", &site.engine.url);
     let agent = Talker::start(call.env("NETPIPE_LOG", "netpipe=info"));
     agent.awaits("DNS is answered");
-    let run = |name: &str, options: &[&str]| {
-        let start = [
-            "run",
-            "-d",
-            "--network",
-            "none",
-            "--device",
-            "netpipe/net=lan",
-        ];
-        let words = [&start[..], &["--name", name], options, &["local/busybox"]].concat();
-        site.docker(&words).status(0);
-    };
-    run("db", &[]);
-    run("web", &[]);
-    let look = ["exec", "web", "nslookup", "db"];
-    let told = site.docker(&look);
-    assert!(told.out.contains("10.7.0."), "{told:?}");
-    // Who has servers of its own keeps them.
-    for (name, options) in [
-        ("given", ["--dns", "192.0.2.53"]),
-        ("not", ["--label", "netpipe.dns=false"]),
-    ] {
-        run(name, &options);
-        let servers = site.docker(&["exec", name, "cat", "/etc/resolv.conf"]);
-        assert!(!servers.status(0).out.contains("10.7.0.1"), "{name}");
+    // No name of a network takes the devices of others away.
+    for (nth, name) in (1..).zip(["dmz_", "_dmz", "label"]) {
+        let added = site.netpipe(&format!("network add {name} --subnet 10.{nth}.0.0/24"));
+        added.status(0).stderr_has("gets no device");
     }
+    site.netpipe("network add 10g --bridge br8 --subnet 10.9.0.0/24")
+        .status(0);
+    run(&site, "db", "--network none");
+    run(&site, "web", "--dns-search home.test");
+    // The container's search list and options stay, behind the agent's own domain.
+    let told = sh(&site, "web", "cat /etc/resolv.conf; ping -c 1 db");
+    assert!(
+        told.contains("search netpipe.internal home.test\n"),
+        "{told}"
+    );
+    assert!(
+        told.contains("(10.7.0.2)") && !told.contains("ndots:0"),
+        "{told}"
+    );
+    let told = sh(
+        &site,
+        "web",
+        "nslookup -type=a db; nslookup -type=a no.netpipe.internal; true",
+    );
+    assert!(
+        told.contains("db.netpipe.internal\nAddress: 10.7.0.2"),
+        "{told}"
+    );
+    assert!(told.contains("no.netpipe.internal: NXDOMAIN"), "{told}");
+    the_files_of_others_stay(&site);
+    dockers_names_are_found_too(&site);
+    let published = [
+        "run",
+        "--rm",
+        "-p",
+        "53:53/udp",
+        "-p",
+        "53:53",
+        "--device",
+        "netpipe/net=10g",
+    ];
+    site.docker(&[&published[..], &["local/busybox", "true"]].concat())
+        .status(0);
 }

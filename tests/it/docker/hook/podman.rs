@@ -103,3 +103,16 @@ fn an_annotation_alone_is_enough() {
         .status(126)
         .stderr_has(&format!("belongs to `np0` on `{name}`"));
 }
+
+#[test]
+fn a_container_needs_no_image() {
+    let podman = Podman::new();
+    let rootfs = podman.host.directory().join("rootfs");
+    fs::create_dir(&rootfs).unwrap();
+    fs::copy("/bin/busybox", rootfs.join("ip")).unwrap();
+    let attach = format!("netpipe.attach={} 10.7.0.5/24", podman.class);
+    let start = ["run", "--rm", "--network", "none", "--annotation", &attach];
+    let end = ["--rootfs", rootfs.to_str().unwrap(), "/ip", "address"];
+    let told = podman.run(&[&start[..], &end].concat());
+    told.status(0).stdout_has("10.7.0.5/24");
+}

@@ -2,6 +2,8 @@
 
 use std::os::unix::net::UnixDatagram;
 
+use serde_json::Value;
+
 use crate::support::Host;
 
 #[test]
@@ -68,4 +70,79 @@ fn why_an_optional_link_is_not_there_is_in_the_systems_log() {
         line.contains("]: container web: ") && line.contains("nowhere9"),
         "{line}"
     );
+}
+
+/// With `--transient-store`, Podman's lists and bundles are in /run, and its images are not.
+#[test]
+fn podmans_images_are_found_beside_the_root_file_system() {
+    let host = Host::new();
+    let (id, top) = ("a".repeat(64), host.directory().display().to_string());
+    let bundle = format!("{top}/run/vfs-containers/{id}/userdata");
+    host.sh(&format!(
+        r#"mkdir -p {bundle} {top}/lib/vfs-images/b && cd {bundle}
+        echo '[{{"id":"{id}","names":["web"],"image":"b"}}]' > ../../volatile-containers.json
+        echo '{{"root":{{"path":"{top}/lib/vfs/dir/c"}}}}' > config.json
+        echo '{{"annotations":{{"netpipe.image":"x"}}}}' > {top}/lib/vfs-images/b/manifest"#
+    ));
+    let state = format!(
+        r#"{{"id":"{id}","pid":4194304,"bundle":"{bundle}","annotations":
+            {{"netpipe.image":"x","netpipe.own":"x"}}}}"#
+    );
+    let run = host.call("hook").input(&state).run();
+    run.status(2).stderr_has("knows no label `netpipe.own`");
+}
+
+/// As Docker's default runtime, netpipe also gets its plugins and the steps of builds.
+#[test]
+fn what_asks_for_nothing_starts_whatever_is_wrong() {
+    let host = Host::new();
+    let (id, top) = ("a".repeat(64), host.directory().display().to_string());
+    let runtime = host.directory().join("netpipe-runc");
+    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_netpipe"), &runtime).unwrap();
+    let described = format!("{top}/containers/{id}");
+    std::fs::create_dir_all(&described).unwrap();
+    let of = |labels: &str| {
+        format!(r#"{{"ID":"{id}","Name":"/web","Config":{{"Labels":{{{labels}}}}}}}"#)
+    };
+    let (asking, plain) = (of(r#""netpipe.attach":"br0 none""#), of(""));
+    let no_store = "--state-dir=/dev/null/state";
+    for (id, description, option, starts) in [
+        ("step-of-a-build", "", "-v", true),
+        (&*"b".repeat(64), "", "-v", true),
+        (&id, "{", "-v", true),
+        (&id, &plain, "--no-such-option", true),
+        (&id, &plain, no_store, true),
+        (&id, &asking, no_store, false),
+    ] {
+        let config = host.directory().join("config.json");
+        std::fs::write(format!("{described}/config.v2.json"), description).unwrap();
+        std::fs::write(
+            &config,
+            format!(r#"{{"root":{{"path":"{top}/vfs/dir/c"}}}}"#),
+        )
+        .unwrap();
+        let line = format!("--netpipe-hook={option} create --bundle {top} {id}");
+        let create = host.call_as(&runtime, line).env("NETPIPE_RUNTIME", "true");
+        create.run().status(0);
+        let config: Value = serde_json::from_slice(&std::fs::read(config).unwrap()).unwrap();
+        let words = |key: &str| {
+            let all = config["hooks"]["createRuntime"][0][key].as_array().unwrap();
+            all.iter()
+                .map(|word| word.as_str().unwrap())
+                .collect::<Vec<_>>()
+        };
+        let variables = words("env").into_iter().map(|one| &*one.to_owned().leak());
+        let variables = variables.map(|one| one.split_once('=').unwrap());
+        let state = format!(r#"{{"id":"{id}","pid":4194304,"bundle":"{top}"}}"#);
+        let run = host
+            .call(&words("args")[1..])
+            .envs(variables)
+            .input(&state)
+            .run();
+        assert_eq!(
+            run.code() == Some(0),
+            starts,
+            "{description} {option}: {run:?}"
+        );
+    }
 }

@@ -1,0 +1,207 @@
+//! The DNS servers of containers that connect at their start.
+//!
+//! Docker 26 and later name their own server in a container's resolv.conf after the hook, and only if
+//! nobody has changed the file (`rebuildDNS` in libnetwork/sandbox_dns_unix.go). So for a container
+//! that gets this server, the hook leaves a process behind that waits for Docker's change.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::net::IpAddr;
+use std::os::fd::AsFd;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use super::{docker, server_for};
+use crate::exec::resolver::{self, Listed, ResolvConf};
+use crate::ops::Context;
+use crate::registry::record::AttachmentRecord;
+use crate::resolve::{Starting, starting};
+use crate::sys::signal::Interrupt;
+use crate::sys::{process, watch};
+
+/// How long Docker may take to connect a container to its first network.
+const CONNECTS: Duration = Duration::from_secs(60);
+
+/// The files from which engines take a container's servers.
+const HOSTS: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
+
+/// What engines write if the host has no server that containers reach.
+const DEFAULTS: &str = "nameserver 8.8.8.8\nnameserver 8.8.4.4\n";
+const DEFAULTS_OF_IPV6: &str = "nameserver 2001:4860:4860::8888\nnameserver 2001:4860:4860::8844\n";
+
+/// Lists the agent first in a starting container's resolv.conf, unless it has its own DNS servers.
+pub fn prefer(ctx: &Context, starting: &Starting, records: &[&AttachmentRecord]) {
+    let Some(file) = starting.resolv_conf.clone() else {
+        return;
+    };
+    let Some(server) = records.iter().find_map(|record| server_for(ctx, record)) else {
+        return;
+    };
+    let process = starting.container.pid.filter(|_| starting.is_dockers());
+    let listed = Listed { server, process };
+    let done = match starting.gets_dockers_server {
+        true => BeforeDocker { file, listed }.now_or_later(),
+        false => ResolvConf::edit(&file, |conf| {
+            let hosts = HOSTS.map(|path| fs::read_to_string(path).unwrap_or_default());
+            if conf.listed.is_none() && is_inherited(&conf.engines, &hosts) {
+                conf.listed = Some(listed);
+                if starting.is_dockers() {
+                    conf.engines = without_loopback(&conf.engines);
+                }
+            }
+        }),
+    };
+    if let Err(error) = done {
+        ctx.warn(format!("it does not ask {server} for names: {error}"));
+    }
+}
+
+/// Whether the servers of a file are those that an engine gives by itself, and nobody's choice. It
+/// leaves out those of loopback, and may leave out those of IPv6.
+fn is_inherited(text: &str, hosts: &[String]) -> bool {
+    let told = resolver::servers(text);
+    let defaults = format!("{DEFAULTS}{DEFAULTS_OF_IPV6}");
+    let mut sources = hosts.iter().chain([&defaults]);
+    told.is_empty()
+        || sources.any(|source| {
+            let all = resolver::servers(source);
+            let far = all.iter().copied().filter(|server| !server.is_loopback());
+            all == told
+                || far.clone().eq(told.clone())
+                || far.filter(IpAddr::is_ipv4).eq(told.clone())
+        })
+}
+
+/// Does what Docker 28 does after the hook to a file that nobody has changed (`TransformForLegacyNw`).
+fn without_loopback(text: &str) -> String {
+    let is_far = |line: &&str| !resolver::servers(line).iter().any(IpAddr::is_loopback);
+    let far = text.lines().filter(is_far).flat_map(|line| [line, "\n"]);
+    let far: String = far.collect();
+    match resolver::servers(&far).is_empty() {
+        true => far + DEFAULTS,
+        false => far,
+    }
+}
+
+/// The listing of the agent before Docker's own server.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct BeforeDocker {
+    file: PathBuf,
+    listed: Listed,
+}
+
+impl BeforeDocker {
+    /// The option of `netpipe hook` that has one of these, as JSON.
+    pub const OPTION: &str = "before-docker";
+
+    fn now_or_later(&self) -> io::Result<()> {
+        if self.is_done()? {
+            return Ok(());
+        }
+        let option = format!("--{}={}", Self::OPTION, serde_json::to_string(self)?);
+        process::start_again(&["hook".into(), option.into()], None).map(drop)
+    }
+
+    fn is_done(&self) -> io::Result<bool> {
+        // Closing a file that is open for writing is a change to inotify.
+        if !docker::is_alone(&ResolvConf::read(&self.file)?) {
+            return Ok(false);
+        }
+        ResolvConf::edit(&self.file, |conf| {
+            if docker::is_alone(conf) {
+                conf.listed = Some(self.listed);
+            }
+        })?;
+        Ok(true)
+    }
+
+    /// Waits until Docker has named its server, and lists the agent.
+    pub fn wait(&self) -> io::Result<()> {
+        let end = Instant::now() + CONNECTS;
+        let changes = watch::directory(self.file.parent().unwrap_or(&self.file))?;
+        while Instant::now() < end {
+            watch::forget(&changes);
+            match self.is_done() {
+                Ok(false) => Interrupt::default().sleep(&[changes.as_fd()], Some(end))?,
+                // The container has been removed.
+                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+                done => return done.map(drop),
+            }
+        }
+        Err(io::Error::other("Docker has not named its own server"))
+    }
+}
+
+/// Takes the agent out of the resolv.conf of a container that has reached it only by links that are
+/// removed. Each of its questions would wait for the agent first.
+pub fn forget(ctx: &Context, removed: &[AttachmentRecord]) {
+    for record in removed {
+        let described = record.described_in.as_ref().zip(record.container.as_ref());
+        let Some(file) = described.and_then(|(all, id)| starting::resolv_conf(all, id)) else {
+            continue;
+        };
+        let done = ResolvConf::edit(&file, |conf| {
+            conf.listed.take_if(|listed| {
+                let left = || ctx.registry()?.of_target(&record.owner.target);
+                let reaches = |record: &AttachmentRecord| docker::is_near(record, listed.server);
+                reaches(record) && left().is_ok_and(|left| !left.iter().any(reaches))
+            });
+        });
+        if let Err(error) = done
+            && error.kind() != ErrorKind::NotFound
+        {
+            ctx.warn(format!("`{}` is as before: {error}", file.display()));
+        }
+    }
+}
+
+/// The search list for a container whose engine takes the agent as its only server: with the
+/// domains of its leases, or else the host's.
+pub fn search_list(leased: &[String]) -> Vec<String> {
+    let text = match leased {
+        [] => fs::read_to_string(HOSTS[0]).unwrap_or_default(),
+        _ => format!("search {}", leased.join(" ")),
+    };
+    let all = resolver::search(&text).into_iter();
+    all.map(ToOwned::to_owned).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{DEFAULTS, is_inherited, without_loopback};
+
+    fn file(servers: &str) -> String {
+        let lines = servers.split_whitespace();
+        lines
+            .map(|one| ["nameserver ", one, "\n"].concat())
+            .collect()
+    }
+
+    #[test]
+    fn servers_that_somebody_asked_for_are_told_from_the_hosts() {
+        let hosts = [file("127.0.0.1 192.0.2.1 fd00::1 192.0.2.2"), file("")];
+        for (servers, wanted) in [
+            ("", true),
+            ("127.0.0.1 192.0.2.1 fd00::1 192.0.2.2", true),
+            ("192.0.2.1 fd00::1 192.0.2.2", true),
+            ("192.0.2.1 192.0.2.2", true),
+            ("8.8.8.8 8.8.4.4", true),
+            ("8.8.8.8", false),
+            ("192.0.2.2", false),
+            ("192.0.2.2 192.0.2.1", false),
+            ("127.0.0.1", false),
+            ("127.0.0.11", false),
+        ] {
+            assert_eq!(is_inherited(&file(servers), &hosts), wanted, "{servers}");
+        }
+    }
+
+    #[test]
+    fn the_hosts_loopback_is_not_the_containers() {
+        assert_eq!(without_loopback(&file("::1 192.0.2.1")), file("192.0.2.1"));
+        let own = without_loopback("nameserver 127.0.0.53\nsearch lan");
+        assert_eq!(own, format!("search lan\n{DEFAULTS}"));
+    }
+}

@@ -1,0 +1,148 @@
+//! The agent shares port 53 with another DNS server.
+
+use std::io::{Read, Write};
+use std::net::{IpAddr, TcpStream, UdpSocket};
+use std::time::{Duration, Instant};
+
+use crate::dhcp::server::Talker;
+use crate::support::{Call, Host, Namespaces};
+
+const DB: [u8; 4] = [10, 0, 0, 6];
+/// What the other server says of every name.
+const OTHERS: [u8; 4] = [192, 0, 2, 7];
+
+fn ask(server: IpAddr, name: &str, by_tcp: bool) -> std::io::Result<Vec<u8>> {
+    let patience = Duration::from_secs(1);
+    let head = b"it\x01\0\0\x01\0\0\0\0\0\0";
+    let question = [
+        head,
+        &[name.len() as u8][..],
+        name.as_bytes(),
+        b"\0\0\x01\0\x01",
+    ]
+    .concat();
+    let mut answer = [0; 512];
+    let length = if by_tcp {
+        let mut stream = TcpStream::connect_timeout(&(server, 53).into(), patience)?;
+        stream.set_read_timeout(Some(patience))?;
+        stream.write_all(&[&[0, question.len() as u8][..], &question].concat())?;
+        stream.read_exact(&mut answer[..2])?;
+        let length = usize::from(answer[1]);
+        stream.read_exact(&mut answer[..length]).map(|()| length)?
+    } else {
+        let socket = UdpSocket::bind((if server.is_ipv4() { "0.0.0.0" } else { "::" }, 0))?;
+        socket.connect((server, 53))?;
+        socket.set_read_timeout(Some(patience))?;
+        socket.send(&question)?;
+        socket.recv(&mut answer)?
+    };
+    Ok(answer[..length].to_vec())
+}
+
+/// Waits until each of the bridge's addresses gives this answer, by UDP and by TCP.
+#[track_caller]
+fn is_told(place: &Namespaces, name: &str, address: [u8; 4]) {
+    let end = Instant::now() + Duration::from_secs(30);
+    for server in ["10.0.0.1", "fd00::1"].map(|text| text.parse().unwrap()) {
+        for by_tcp in [false, true] {
+            loop {
+                let told = place.run(|| ask(server, name, by_tcp));
+                if told.as_ref().is_ok_and(|told| told.ends_with(&address)) {
+                    break;
+                }
+                assert!(Instant::now() < end, "{server}, TCP {by_tcp}: {told:?}");
+            }
+        }
+    }
+}
+
+fn host() -> Host {
+    let host = Host::new();
+    let line = "bridge add br0 --address 10.0.0.1/24 --address fd00::1/64";
+    host.netpipe(line).status(0);
+    host.container("db");
+    host.netpipe("attach netns:db br0 10.0.0.6/24 fd00::6/64")
+        .status(0);
+    host
+}
+
+fn agent(host: &Host) -> Talker {
+    Talker::start(host.call("agent").env("NETPIPE_LOG", "netpipe=info"))
+}
+
+fn other(place: &Namespaces, options: &str) -> Talker {
+    let line = format!(
+        "--keep-in-foreground --conf-file=/dev/null --no-resolv --no-hosts --pid-file= \
+         --log-facility=- --address=/#/192.0.2.7 {options}"
+    );
+    let server = Talker::start(Call::new(place, "dnsmasq", line));
+    server.awaits("started");
+    server
+}
+
+#[test]
+fn containers_ask_the_agent_and_all_others_the_other_server() {
+    let host = host();
+    let (db, lan) = (host.known("db"), host.container("lan"));
+    host.sh(&format!(
+        "ip link add up0 type veth peer name eth0 netns {} && ip link set up0 master br0 up",
+        lan.path()
+    ));
+    lan.sh(
+        "ip link set eth0 up && ip address add 10.0.0.200/24 dev eth0 && \
+            ip address add fd00::200/64 dev eth0 nodad",
+    );
+    // The other server is there first.
+    let first = other(host.place(), "");
+    let mut agent = agent(&host);
+    is_told(db.place(), "db", DB);
+    is_told(db.place(), "printer", OTHERS);
+    is_told(lan.place(), "db", OTHERS);
+    is_told(host.place(), "db", OTHERS);
+    let listed = host.netpipe("dns").status(0);
+    listed.stdout_has("answered at 10.0.0.1");
+    drop(first);
+    is_told(host.place(), "db", DB);
+
+    // It comes later, and so does a container. The firewall is loaded anew, and knows port 53 alone.
+    let _later = other(host.place(), "--bind-interfaces --interface=br0");
+    let web = host.container("web");
+    host.netpipe("attach netns:web br0 10.0.0.5/24 fd00::5/64")
+        .status(0);
+    host.sh("nft -f - <<END
+        flush ruleset
+        table inet host {
+            chain input {
+                type filter hook input priority 0; policy drop;
+                meta l4proto ipv6-icmp accept; ct state invalid drop
+                meta l4proto { tcp, udp } th dport 53 accept
+            }
+            chain output {
+                type filter hook output priority 0; policy drop;
+                meta l4proto ipv6-icmp accept; ct state established accept
+            }
+        }\nEND");
+    is_told(web.place(), "db", DB);
+    is_told(lan.place(), "db", OTHERS);
+    // An engine publishes the port.
+    host.sh("nft 'add table inet engine; add chain inet engine published \
+             { type nat hook prerouting priority -100; meta l4proto { tcp, udp } th dport 53 redirect to :9; }'");
+    is_told(web.place(), "db", DB);
+    host.sh("nft flush ruleset");
+    // A ruleset that was saved with the table loads at the next boot, and leaves nothing of it.
+    let saved = "nft list ruleset | unshare --net sh -c 'nft -f - && nft list ruleset'";
+    assert_eq!(host.sh(saved).trim(), "");
+
+    agent.kill();
+    is_told(web.place(), "db", OTHERS);
+    assert_eq!(host.sh("nft list ruleset").trim(), "");
+}
+
+#[test]
+fn without_its_table_the_agent_listens_at_port_53() {
+    let host = host();
+    host.sh("nft add table inet netpipe-dns");
+    let agent = agent(&host);
+    agent.awaits("the agent needs port 53 for itself");
+    is_told(host.known("db").place(), "db", DB);
+}
