@@ -2,6 +2,8 @@
 
 use super::engine::{Container, variable};
 use super::network::Site;
+use crate::dhcp::server::Talker;
+use crate::look::dns::dnsmasq;
 use crate::support::Call;
 
 /// The answer of the server that a container asks first.
@@ -102,4 +104,43 @@ fn both_are_asked_of_todays_docker() {
 #[test]
 fn both_are_asked_of_docker_20_10() {
     both_are_asked(Some(variable("NETPIPE_TEST_DOCKER20")));
+}
+
+/// An agent for which the host's server is on the loopback interface.
+fn agent_with_local_server(site: &Site) -> Talker {
+    let host = &site.host;
+    let line = format!(
+        "cd {} && echo nameserver 127.0.0.2 >resolv.conf && mount --bind resolv.conf /etc/resolv.conf && \
+         exec {} agent --docker-plugin {}/plugins/netpipe.sock",
+        host.directory().display(),
+        env!("CARGO_BIN_EXE_netpipe"),
+        site.private.directory().display()
+    );
+    let words = ["--mount", "--propagation", "private", "sh", "-c", &line];
+    let call = host.call_as("unshare", words);
+    let agent = Talker::start(call.env("NETPIPE_ENGINE", &site.engine.url));
+    agent.awaits("connected: ");
+    agent
+}
+
+/// Docker's own server finds no outside name here: the engine's namespace has no way out.
+#[test]
+fn the_hosts_servers_stand_in_for_dockers_except_on_an_internal_network() {
+    let mut site = Site::new(None);
+    site.agent.kill();
+    site.agent = agent_with_local_server(&site);
+    let options = "--listen-address=127.0.0.2 --address=/example.test/192.0.2.7";
+    let _server = dnsmasq(&site.host, options);
+    for (n, option, finds) in [(92, "", true), (93, "--internal", false)] {
+        let bridge = format!("bridge add br{n} --address 10.{n}.0.1/24");
+        site.host.netpipe(bridge).status(0);
+        site.network(&format!(
+            "{option} --subnet 10.{n}.0.0/24 --gateway 10.{n}.0.1 -o bridge=br{n} lan{n}"
+        ));
+        let web = site.engine.run(&format!("--network lan{n}"));
+        site.recorded(&web);
+        let told = asked(&web, "example.test");
+        assert!(told.contains(&format!("10.{n}.0.1:53")), "{told}");
+        assert_eq!(told.contains("192.0.2.7"), finds, "{option}: {told}");
+    }
 }

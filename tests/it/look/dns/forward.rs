@@ -1,0 +1,152 @@
+//! What the agent sends to the host's servers, and what it takes from them.
+
+use std::collections::BTreeSet;
+use std::io::Read as _;
+use std::net::Shutdown;
+
+use serde_json::json;
+
+use super::{
+    Client, FORMERR, NOERROR, NOTIMP, NXDOMAIN, PATIENT, REFUSED, SERVFAIL, Scene, connect, gist,
+    query, receive, response, send,
+};
+
+#[test]
+fn the_servers_are_asked_in_turn() {
+    // The agent itself and a closed port come to nothing.
+    let scene = Scene::new(&format!(
+        "nameserver 10.0.0.1\nnameserver 127.0.0.9\nnameserver 127.0.0.3\n{PATIENT}"
+    ));
+    let [first, second] = ["127.0.0.2", "127.0.0.3"].map(|address| scene.server(address));
+    let client = Client::new(&scene.web);
+    client.ask(1, "loop.test");
+    second.answer(NOERROR, 1);
+    assert_eq!(gist(&client.told()), (1, NOERROR, 1));
+    scene.set_resolv_conf("nameserver 10.0.0.1");
+    client.ask(2, "only-a-loop.test");
+    assert_eq!(gist(&client.told()), (2, SERVFAIL, 0));
+
+    scene.set_resolv_conf(&format!(
+        "nameserver 127.0.0.2\nnameserver 127.0.0.3\n{PATIENT}"
+    ));
+    for code in [REFUSED, SERVFAIL, NOTIMP] {
+        client.ask(3, "refused.test");
+        first.answer(code, 0);
+        second.answer(NOERROR, 1);
+        assert_eq!(gist(&client.told()), (3, NOERROR, 1), "{code}");
+    }
+    client.ask(4, "silent.test");
+    first.asked();
+    second.answer(NOERROR, 1);
+    assert_eq!(gist(&client.told()), (4, NOERROR, 1));
+    // A slow server may be the only one that knows the name.
+    client.ask(5, "slow.test");
+    second.answer(NXDOMAIN, 0);
+    client.ask(6, "db");
+    assert_eq!(gist(&client.told()), (6, NOERROR, 1));
+    first.answer(NOERROR, 2);
+    assert_eq!(gist(&client.told()), (5, NOERROR, 2));
+    // One that stays silent is not waited for beyond the client's time.
+    scene.set_resolv_conf("nameserver 127.0.0.2\nnameserver 127.0.0.3\noptions timeout:1");
+    client.ask(7, "absent.test");
+    second.answer(NXDOMAIN, 0);
+    assert_eq!(gist(&client.told()), (7, NXDOMAIN, 0));
+}
+
+#[test]
+fn only_the_answer_to_the_question_is_taken() {
+    let scene = Scene::new(&format!("nameserver 127.0.0.2\n{PATIENT}"));
+    let [server, other] = ["127.0.0.2", "127.0.0.3"].map(|address| scene.server(address));
+    let client = Client::new(&scene.web);
+    let (mut ids, mut ports) = (BTreeSet::new(), BTreeSet::new());
+    for _ in 0..8 {
+        client.ask(1, "Example.test");
+        let (asked, by) = server.asked();
+        let id = gist(&asked).0;
+        ids.insert(id);
+        ports.insert(by.port());
+        other.say(by, &response(&asked, NXDOMAIN, 0));
+        for stray in [query(id ^ 1, "example.test"), query(id, "other.test")] {
+            server.say(by, &response(&stray, NXDOMAIN, 0));
+        }
+        server.say(by, &asked);
+        server.say(by, &response(&query(id, "example.test"), NOERROR, 1));
+        let right = response(&query(1, "Example.test"), NOERROR, 1);
+        assert_eq!(client.told(), right);
+    }
+    assert!(ids.len() > 4 && ports.len() > 4, "{ids:?} {ports:?}");
+
+    // A question that is asked again, as by a loop through other servers, waits for the first.
+    for (id, name) in [(2, "twice.test"), (3, "TWICE.test"), (4, "db")] {
+        client.ask(id, name);
+    }
+    assert_eq!(gist(&client.told()).0, 4);
+    server.answer(NOERROR, 1);
+    let both = BTreeSet::from([client.told(), client.told()].map(|told| gist(&told)));
+    assert_eq!(both, [(2, NOERROR, 1), (3, NOERROR, 1)].into());
+
+    // A server from before EDNS.
+    let mut with_edns = query(5, "old.test");
+    with_edns[11] = 1;
+    with_edns.extend([0, 0, 41, 4, 0, 0, 0, 0, 0, 0, 0]);
+    client.0.send(&with_edns).unwrap();
+    server.answer(FORMERR, 0);
+    server.answer(NOERROR, 1);
+    assert_eq!(gist(&client.told()), (5, NOERROR, 1));
+
+    // A server that truncates to nothing: a client without TCP still gets addresses.
+    let listener = scene.listener("127.0.0.2");
+    client.ask(6, "many.test");
+    let (asked, by) = server.asked();
+    let mut truncated = response(&asked, NOERROR, 0);
+    truncated[2] |= 2;
+    server.say(by, &truncated);
+    let (mut stream, _) = listener.accept().unwrap();
+    let asked = receive(&mut stream);
+    send(&mut stream, &response(&asked, NOERROR, 100));
+    let told = client.told();
+    assert_eq!((gist(&told), told[2] & 2), ((6, NOERROR, 30), 2));
+}
+
+#[test]
+fn a_connection_has_many_questions_and_none_waits_for_another() {
+    let scene = Scene::new(&format!("nameserver 127.0.0.2\n{PATIENT}"));
+    let server = scene.server("127.0.0.2");
+    let mut stream = connect(&scene.web);
+    send(&mut stream, &query(1000, "slow.test"));
+    send(&mut stream, &response(&query(1001, "db"), NOERROR, 0));
+    (0..300).for_each(|id| send(&mut stream, &query(id, "db")));
+    let told: BTreeSet<_> = (0..300).map(|_| gist(&receive(&mut stream))).collect();
+    assert_eq!(told, (0..300).map(|id| (id, NOERROR, 1)).collect());
+    stream.shutdown(Shutdown::Write).unwrap();
+    server.answer(NOERROR, 1);
+    assert_eq!(gist(&receive(&mut stream)), (1000, NOERROR, 1));
+    assert_eq!(stream.read(&mut [0]).unwrap(), 0, "a response gets none");
+}
+
+#[test]
+fn an_internal_network_of_podmans_has_no_outside_names() {
+    let scene = Scene::new(&format!("nameserver 127.0.0.2\n{PATIENT}"));
+    let (host, server) = (&scene.host, scene.server("127.0.0.2"));
+    let inside = host.container("inside");
+    let plugin = host.directory().join("netavark/netpipe");
+    std::fs::create_dir(plugin.parent().unwrap()).unwrap();
+    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_netpipe"), &plugin).unwrap();
+    let request = json!({
+        "container_id": "1f", "container_name": "inside", "port_mappings": [],
+        "network": {
+            "name": "lan", "internal": true, "subnets": [{ "subnet": "10.0.0.0/24" }],
+            "options": { "bridge": "br0" },
+        },
+        "network_options": { "interface_name": "eth0", "static_ips": ["10.0.0.7"] },
+    });
+    let setup = host.call_as(&plugin, format!("setup {}", inside.path()));
+    setup.input(&request.to_string()).run().status(0);
+    let client = Client::new(&inside);
+    for (name, code, addresses) in [("db", NOERROR, 1), ("secret.test", NXDOMAIN, 0)] {
+        client.ask(1, name);
+        assert_eq!(gist(&client.told()), (1, code, addresses), "{name}");
+    }
+    Client::new(&scene.web).ask(1, "open.test");
+    assert_eq!(server.asked().0[2..], query(1, "open.test")[2..]);
+}

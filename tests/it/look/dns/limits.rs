@@ -1,0 +1,75 @@
+//! No client takes the service, or the agent's files, from another.
+
+use std::io::Write as _;
+use std::net::TcpStream;
+use std::os::unix::net::UnixStream;
+
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+
+use super::{
+    AGENT, Client, NOERROR, PATIENT, Scene, connect, gist, query, receive, response, send,
+};
+
+#[test]
+fn a_client_that_holds_all_it_can_leaves_the_others_served() {
+    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
+    let scene = Scene::new(&format!("nameserver 127.0.0.2\n{PATIENT}"));
+    let server = scene.server("127.0.0.2");
+    let (client, greedy) = (Client::new(&scene.db), Client::new(&scene.web));
+    let mut early = connect(&scene.db);
+    send(&mut early, &query(1, "early.test"));
+    let (waiting, by) = server.asked();
+
+    // A burst of open questions is within the limits.
+    (0..200).for_each(|id| greedy.ask(id, &format!("n{id}.test")));
+    let open: Vec<_> = (0..200).map(|_| server.asked()).collect();
+    for (asked, by) in open {
+        server.say(by, &response(&asked, NOERROR, 1));
+        assert_eq!(gist(&greedy.told()).2, 1);
+    }
+
+    for id in 0..1100 {
+        greedy.ask(id, &format!("never{id}.test"));
+        server.asked();
+    }
+    // Half of the connections come from the container's address, the others from a hundred more.
+    scene.web.sh(
+        "for n in $(seq 100 199); do echo address add 10.0.0.$n/24 dev eth1; done | ip -batch -",
+    );
+    let _idle = scene.web.place().run(|| {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build();
+        runtime.unwrap().block_on(async {
+            let mut all = Vec::new();
+            for n in 0..1200 {
+                let last = if n % 2 == 0 { 5 } else { 100 + n / 2 % 100 };
+                let socket = tokio::net::TcpSocket::new_v4().unwrap();
+                socket.bind(format!("10.0.0.{last}:0").parse().unwrap()).unwrap();
+                let stream = socket.connect(AGENT.parse().unwrap()).await.unwrap();
+                let mut stream = stream.into_std().unwrap();
+                // The start of a question that never comes.
+                let _ = stream.write_all(&[0, 30, 0]);
+                all.push(stream);
+            }
+            all
+        })
+    });
+    let plugin = scene.host.directory().join("plugin");
+    let _others = scene.host.place().run(|| {
+        let scrapers = (0..100).map(|_| TcpStream::connect("127.0.0.1:9273").unwrap());
+        let callers = (0..700).map(|_| UnixStream::connect(&plugin).unwrap());
+        (scrapers.collect::<Vec<_>>(), callers.collect::<Vec<_>>())
+    });
+
+    // What the other container had begun goes on, and it can begin more.
+    server.say(by, &response(&waiting, NOERROR, 1));
+    assert_eq!(gist(&receive(&mut early)), (1, NOERROR, 1));
+    let mut late = connect(&scene.db);
+    send(&mut late, &query(2, "web"));
+    assert_eq!(gist(&receive(&mut late)), (2, NOERROR, 1));
+    client.ask(3, "late.test");
+    server.answer(NOERROR, 1);
+    assert_eq!(gist(&client.told()), (3, NOERROR, 1));
+    let metrics = scene.host.sh("curl -sf http://127.0.0.1:9273/metrics");
+    assert!(metrics.contains("\nnetpipe_store_up 1\n"), "{metrics}");
+}
