@@ -38,13 +38,17 @@ fn a_client_that_holds_all_it_can_leaves_the_others_served() {
         "for n in $(seq 100 199); do echo address add 10.0.0.$n/24 dev eth1; done | ip -batch -",
     );
     let _idle = scene.web.place().run(|| {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_io()
+            .build();
         runtime.unwrap().block_on(async {
             let mut all = Vec::new();
             for n in 0..1200 {
                 let last = if n % 2 == 0 { 5 } else { 100 + n / 2 % 100 };
                 let socket = tokio::net::TcpSocket::new_v4().unwrap();
-                socket.bind(format!("10.0.0.{last}:0").parse().unwrap()).unwrap();
+                socket
+                    .bind(format!("10.0.0.{last}:0").parse().unwrap())
+                    .unwrap();
                 let stream = socket.connect(AGENT.parse().unwrap()).await.unwrap();
                 let mut stream = stream.into_std().unwrap();
                 // The start of a question that never comes.
