@@ -185,6 +185,7 @@ impl<'a> Executor<'a> {
             | Step::SetUp { .. }
             | Step::SetMtu { .. }
             | Step::SetStp { .. }
+            | Step::Rename { .. }
             | Step::SetMac { .. } => self.link(step),
         }
     }

@@ -46,6 +46,9 @@ impl Executor<'_> {
                 side, name, mtu, ..
             } => link::set_mtu(self.netlink(*side)?, name, *mtu),
             Step::SetStp { name, on } => link::set_stp(self.host, name, *on),
+            Step::Rename { name, before } => {
+                link::rename(self.netlink(Side::Target)?, before, name)
+            }
             Step::SetMac { name, mac, .. } => {
                 link::set_mac(self.netlink(Side::Target)?, name, *mac)
             }
@@ -267,6 +270,7 @@ fn explain(step: &Step, error: KernelError) -> Error {
         Step::SetUp { name, .. } => format!("cannot set `{name}` up"),
         Step::SetAlias { name, .. } => format!("cannot mark `{name}`"),
         Step::SetMtu { name, mtu, .. } => format!("cannot set the MTU of `{name}` to {mtu}"),
+        Step::Rename { name, before } => format!("cannot rename `{before}` to `{name}`"),
         Step::SetMac { name, mac, .. } => format!("cannot set the MAC of `{name}` to {mac}"),
         Step::AddAddress { dev, ip, .. } => format!("cannot give `{dev}` the address {ip}"),
         Step::DelAddress { dev, ip, .. } => format!("cannot take the address {ip} from `{dev}`"),

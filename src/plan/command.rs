@@ -50,6 +50,10 @@ impl Step {
                 format!("ip link set {name} type bridge stp_state {}", u8::from(*on))
             }
             Self::SetMac { name, mac, .. } => format!("{enter} ip link set {name} address {mac}"),
+            Self::Rename { name, before } => format!(
+                "{enter} ip link set {before} name {name} && \
+                 {enter} ip link property add dev {name} altname {before}"
+            ),
             Self::SetSysctl { side, setting, .. } => {
                 format!("{}sysctl -w '{setting}'", prefix(*side, enter))
             }

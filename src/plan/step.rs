@@ -104,6 +104,11 @@ pub enum Step {
         mac: Mac,
         before: Mac,
     },
+    /// Renames a link in the target. Its name `before` stays as an alternative one.
+    Rename {
+        name: IfName,
+        before: IfName,
+    },
     SetSysctl {
         side: Side,
         setting: Sysctl,
@@ -206,6 +211,7 @@ impl Step {
             | Self::SetMaster { .. }
             | Self::SetMtu { .. }
             | Self::SetMac { .. }
+            | Self::Rename { .. }
             | Self::SetSysctl { .. } => step,
             Self::SetStp { name, on } => Self::SetStp { name, on: !on },
             // Its mark is taken back before it is.
@@ -258,6 +264,7 @@ impl Step {
             Self::SetMaster { master, before, .. } => swap(master, before),
             Self::SetMtu { mtu, before, .. } => swap(mtu, before),
             Self::SetMac { mac, before, .. } => swap(mac, before),
+            Self::Rename { name, before } => swap(name, before),
             Self::SetSysctl {
                 setting, before, ..
             } => swap(&mut setting.value, before),

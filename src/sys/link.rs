@@ -3,7 +3,7 @@
 use netlink_packet_core::DefaultNla;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{
-    BridgeStpState, InfoData, InfoKind, InfoVeth, LinkAttribute, LinkExtentMask,
+    BridgeStpState, InfoData, InfoKind, InfoVeth, LinkAttribute, LinkExtentMask, Prop,
 };
 use nix::errno::Errno;
 use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth};
@@ -264,6 +264,21 @@ pub fn set_stp(netlink: &mut NetlinkSocket, bridge: &IfName, on: bool) -> Kernel
     };
     let message = LinkBridge::new(bridge.as_str()).stp_state(state).build();
     netlink.change(&RouteNetlinkMessage::NewLink(message), 0)
+}
+
+/// Renames a link, and keeps its old name as an alternative one.
+pub fn rename(netlink: &mut NetlinkSocket, old: &IfName, new: &IfName) -> KernelResult<()> {
+    let link = find(netlink, old.as_str())?.ok_or(Errno::ENODEV)?;
+    let it = || LinkUnspec::new_with_index(link.index);
+    let other = |name: &IfName| {
+        let names = LinkAttribute::PropList(vec![Prop::AltIfName(name.to_string())]);
+        it().append_extra_attribute(names).build()
+    };
+    if link.other_names.iter().any(|name| name == new.as_str()) {
+        netlink.change(&RouteNetlinkMessage::DelLinkProp(other(new)), 0)?;
+    }
+    set(netlink, it().name(new.as_str()))?;
+    netlink.create(&RouteNetlinkMessage::NewLinkProp(other(old)))
 }
 
 pub fn set_mac(netlink: &mut NetlinkSocket, name: &IfName, mac: Mac) -> KernelResult<()> {

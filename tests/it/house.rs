@@ -113,6 +113,7 @@ const CHANGES: &[(&str, &[&str])] = &[
             "set_mac",
             "set_stp",
             "set_name",
+            "rename",
             "set_down",
             "set_netns",
             "delete",

@@ -55,7 +55,6 @@ pub(super) fn answer(settings: &Settings, method: &str, request: Value) -> Resul
             json!({ "Scope": "local", "ConnectivityScope": "local", "GwAllocChecker": true })
         }
         "ProgramExternalConnectivity" => publish(&read(request)?)?,
-        "EndpointOperInfo" => json!({ "Value": {} }),
         "Leave" | "RevokeExternalConnectivity" | "DiscoverNew" | "DiscoverDelete" => json!({}),
         _ => return work(settings, method, request),
     };
@@ -78,9 +77,16 @@ fn work(settings: &Settings, method: &str, request: Value) -> Result<Option<Valu
         },
         "CreateEndpoint" => |ctx, request| connect(ctx, &read(request)?),
         "Join" => |ctx, request| join(ctx, &read(request)?),
+        "EndpointOperInfo" => |ctx, request| {
+            // Docker would not show the error.
+            if let Err(error) = ifname::rename(ctx, &read::<About>(request)?.endpoint) {
+                ctx.warn(error.to_string());
+            }
+            Ok(json!({ "Value": {} }))
+        },
         "DeleteEndpoint" => |ctx, request| {
             let endpoint = read::<About>(request)?.endpoint;
-            ifname::take(ctx, &endpoint);
+            ifname::forget(ctx, &endpoint);
             networks::disconnect(ctx, &endpoint)?;
             Ok(json!({}))
         },
@@ -137,11 +143,11 @@ fn connect(ctx: &mut Context, about: &About) -> Result<Value> {
     };
     let request = attach::request(ctx, called.target.clone(), args)?;
     ctx.called = Some(called);
-    if let Some(prefix) = &asked.prefix {
-        ifname::keep(ctx, &about.endpoint, prefix)?;
+    if let Some(name) = &asked.ifname {
+        ifname::keep(ctx, &about.endpoint, "", name)?;
     }
     let attached = attach::attach(ctx, &request, None);
-    let forget = |_: &Error| drop(ifname::take(ctx, &about.endpoint));
+    let forget = |_: &Error| ifname::forget(ctx, &about.endpoint);
     let record = attached.inspect_err(forget)?.record;
     // Docker refuses an answer with a field that it has set itself.
     Ok(match own.mac_address.is_empty() && !record.shares_mac() {
@@ -155,12 +161,9 @@ fn join(ctx: &mut Context, about: &About) -> Result<Value> {
     let network = networks::find(ctx, &about.network)?;
     let record = networks::attachment(ctx, &about.endpoint)?
         .ok_or_else(|| Error::not_found("netpipe has made no link for this container"))?;
-    let name = ifname::take(ctx, &about.endpoint);
-    if let Some(name) = &name {
-        ifname::refuse_taken(&about.sandbox_key, name)?;
-    }
-    let prefix = name.as_ref().and_then(|it| it.as_str().strip_suffix('0'));
-    let prefix = prefix.or(network.prefix.as_deref()).unwrap_or("eth");
+    let prefix = ifname::prefix(ctx, &about.endpoint, &about.sandbox_key)?;
+    let prefix = prefix.as_deref().or(network.prefix.as_deref());
+    let prefix = prefix.unwrap_or("eth");
     let mut routes = routes(&record);
     if network.on_link && !network.internal {
         routes.extend(record.addresses.iter().map(|own| {

@@ -203,8 +203,7 @@ fn refuse_others(given: &Given) -> Result<()> {
 /// What the options of a container's endpoint ask of the driver. Docker carries out the rest of its own.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ForEndpoint {
-    /// The prefix that gives the interface the name that is asked for.
-    pub prefix: Option<String>,
+    pub ifname: Option<IfName>,
     /// Whether Docker is about to turn IPv6 off on the interface, and to take its address back.
     pub lacks_ipv6: bool,
 }
@@ -218,27 +217,12 @@ impl ForEndpoint {
         let text = |key: &str| all.get(key).and_then(Value::as_str).unwrap_or_default();
         let is_off = |one: &str| one.eq_ignore_ascii_case("net.ipv6.conf.IFNAME.disable_ipv6=1");
         let name = Some(text(IFNAME)).filter(|name| !name.is_empty());
+        let ifname = name.map(str::parse::<IfName>).transpose();
         Ok(Self {
-            prefix: name.map(prefix_of).transpose()?,
+            ifname: ifname.map_err(|error| error.while_doing("option `interface_name`"))?,
             lacks_ipv6: text(SYSCTLS).split(',').any(is_off),
         })
     }
-}
-
-/// Docker ignores the name that a plugin gives, and adds the lowest free number to its prefix (moby,
-/// libnetwork/drivers/remote/driver.go). It connects a container's networks in no fixed order, so
-/// only the number 0 is certain.
-fn prefix_of(name: &str) -> Result<String> {
-    let option = format!("option `{IFNAME}` (interface_name)");
-    let name = name.parse::<IfName>();
-    let name = name.map_err(|error| error.while_doing(&option))?;
-    let prefix = name.as_str().strip_suffix('0').map(Into::into);
-    prefix.ok_or_else(|| {
-        Error::usage(format!(
-            "{option}: a plugin of Docker cannot name an interface `{name}`"
-        ))
-        .hint("give a name that ends in 0, such as `lan0` or `wan0`")
-    })
 }
 
 #[cfg(test)]
@@ -337,15 +321,12 @@ mod tests {
     fn an_endpoint_has_dockers_options_alone() {
         let of = |line: &str| ForEndpoint::of(&map(line)).map_err(|error| one_line(&error));
         let off = "~endpoint.sysctls=net.ipv6.conf.IFNAME.disable_ipv6=1";
-        let found = of(&format!("~endpoint.ifname=eth10 {off}")).unwrap();
-        assert_eq!(
-            (found.prefix, found.lacks_ipv6),
-            (Some("eth1".into()), true)
-        );
+        let found = of(&format!("~endpoint.ifname=wan {off}")).unwrap();
+        assert_eq!((found.ifname, found.lacks_ipv6), ("wan".parse().ok(), true));
         assert!(
-            of("~endpoint.ifname=wan")
+            of("~endpoint.ifname=a/b")
                 .unwrap_err()
-                .contains("ends in 0")
+                .contains("interface_name")
         );
         assert!(of("vlan=10").unwrap_err().contains("`vlan` is no option"));
     }

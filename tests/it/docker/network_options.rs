@@ -2,7 +2,8 @@
 
 use super::compose::project::Project;
 use super::network::Site;
-use crate::support::Container;
+use crate::dhcp::server::Talker;
+use crate::support::{Container, Host};
 
 /// A LAN on `lan0` with a router at its first address.
 fn lan(site: &Site) -> Container {
@@ -18,6 +19,27 @@ fn lan(site: &Site) -> Container {
     router
 }
 
+/// Runs the agent with Docker's mounts, as on a real host, so that it sees the files of the namespaces.
+fn share_mounts(site: &mut Site) {
+    let directory = site.private.directory();
+    let pid = std::fs::read_to_string(directory.join("docker.pid")).unwrap();
+    let line = format!(
+        "--mount=/proc/{}/ns/mnt {} agent --docker-plugin {}/plugins/netpipe.sock",
+        pid.trim(),
+        env!("CARGO_BIN_EXE_netpipe"),
+        directory.display()
+    );
+    site.agent.kill();
+    let call = site.host.call_as("nsenter", line);
+    site.agent = Talker::start(call.env("NETPIPE_ENGINE", &site.engine.url));
+    site.agent.awaits("connected: ");
+}
+
+fn renames_links_that_are_up(host: &Host) -> bool {
+    let tried = "ip link add a0 up type bridge && ip link set a0 name a1";
+    host.try_sh(tried).code() == Some(0)
+}
+
 /// The addresses and routes that a container has at its first instruction.
 #[track_caller]
 fn first_look(site: &Site, network: &str) -> String {
@@ -27,7 +49,8 @@ fn first_look(site: &Site, network: &str) -> String {
 
 #[test]
 fn a_macvlan_network_keeps_its_options() {
-    let site = Site::new(None);
+    let mut site = Site::new(None);
+    share_mounts(&mut site);
     let (host, engine) = (&site.host, &site.engine);
     let _router = lan(&site);
     let on_lan = "-o parent=lan0 --subnet 10.120.0.0/24";
@@ -42,11 +65,19 @@ fn a_macvlan_network_keeps_its_options() {
         routes.contains("src 10.120.0.2") && !routes.contains("eth"),
         "{routes}"
     );
-    let line = format!("run --rm --network {} local/busybox true", named("wan"));
-    engine
-        .client(&line)
-        .status(125)
-        .stderr_has("interface_name");
+    // Docker cannot make this name, and has to find the link all the same.
+    if renames_links_that_are_up(host) {
+        let routes = first_look(&site, &named("wan"));
+        assert!(
+            routes.contains("default via 10.120.0.1 dev wan "),
+            "{routes}"
+        );
+        let web = engine.run(&format!("--network {}", named("eth7")));
+        site.agent.awaits(&format!("attached: {} eth7", web.name));
+        host.netpipe("check").status(0);
+        web.client("network disconnect lan");
+        assert!(!web.sh("ip link").contains("eth7"));
+    }
     engine.client("network rm lan").status(0);
 
     // A gateway that Docker makes up is no way out unless it is the router.
