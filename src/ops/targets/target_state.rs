@@ -252,12 +252,13 @@ fn doubt_engine(ctx: &Context, record: &AttachmentRecord, engine: &mut Engine) -
     )))
 }
 
-/// Whether the recorded namespace has a process in a control group that is named after the container.
+/// Whether the link is there, beside a process in a control group that is named after the container.
 fn has_process(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let Some(id) = record.container.as_deref() else {
         return Ok(false);
     };
-    if record.boot_id != ctx.boot_id()? {
+    let has_no_link = record.host_end().is_ok() && !has_link(ctx, record)?;
+    if has_no_link || record.boot_id != ctx.boot_id()? {
         return Ok(false);
     }
     let file = ctx.namespaces().get(&record.netns_cookie);

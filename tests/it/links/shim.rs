@@ -162,9 +162,11 @@ fn one_without_records_is_collected() {
             std::fs::remove_file(entry.path()).unwrap();
         }
     }
+    host.sh("rm -r /run/netpipe/journal");
+    host.netpipe("gc").status(0).stdout("nothing to collect\n");
+    blue.sh("ip link del eth1");
     host.netpipe("gc")
         .status(0)
         .stdout_has(&format!("link {name}: removed"));
-    blue.sh("ip link del eth1");
     before.assert_same_kernel(&host.snapshot());
 }

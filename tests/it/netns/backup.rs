@@ -127,6 +127,26 @@ fn the_agent_needs_no_command() {
 }
 
 #[test]
+fn pruning_leaves_the_bridge_of_a_link_without_a_record() {
+    let host = Host::new();
+    host.container("web");
+    all(
+        &host,
+        &["bridge add br0", "attach netns:web br0 10.0.0.5/24"],
+    );
+    take(&host, &["/"]);
+    let before = host.kernel();
+    let prune = host
+        .call("apply -f - --prune=all")
+        .input("version: 1\nname: t\n");
+    assert_ne!(prune.run().code(), Some(0));
+    host.netpipe("bridge del br0")
+        .status(3)
+        .stderr_has("has no record");
+    before.assert_same(&host.kernel());
+}
+
+#[test]
 fn links_without_a_record_stay_and_are_adopted() {
     let host = Host::new();
     for name in ["web", "db", "new"] {

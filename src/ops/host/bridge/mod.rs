@@ -398,12 +398,22 @@ fn refuse_tunnels(ctx: &Context, bridge: &IfName) -> Result<()> {
     })
 }
 
-/// Refuses a bridge with ports that carry another store's mark.
+/// Refuses a bridge with ports that carry another store's mark, or lead into containers although the
+/// caller has found no record of them.
 fn refuse_others_ports(ctx: &Context, bridge: &Found) -> Result<()> {
     let own = mark(Some(ctx.store_id()?), "");
     let mut marks = bridge.ports.iter().filter_map(|port| port.alias.as_deref());
     if !marks.any(|alias| alias.starts_with(MARK) && !alias.starts_with(&own)) {
-        return Ok(());
+        let is_in_use =
+            |port: &&crate::sys::link::Link| port.peer_elsewhere && links::is_marked(port);
+        let Some(port) = bridge.ports.iter().find(is_in_use) else {
+            return Ok(());
+        };
+        return Err(Error::conflict(format!(
+            "its port `{}` leads into a container, and has no record",
+            crate::spec::shown(&port.name)
+        ))
+        .hint("`netpipe check --repair` records it; `netpipe gc --force` removes it"));
     }
     let name = &bridge.link.name;
     Err(
