@@ -11,7 +11,7 @@ use super::{Run, bridge_ovs};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::host::bridge::ovs_owner::is_ours;
-use crate::ops::host::bridge::{self, Found, NewBridge, ovs_bridge};
+use crate::ops::host::bridge::{self, Added, Found, NewBridge, ovs_bridge};
 use crate::spec::{
     Datapath, IfName, LinkKind, LinkSpec, Mac, MacSpec, Mtu, StaticAddress, VlanId, VlanProtocol,
     is_ovs_name,
@@ -231,18 +231,21 @@ impl Add {
             datapath: self.datapath,
             compose: false,
         };
-        bridge::refuse_taken(ctx, &wanted)?;
         if self.dry_run {
             return out.commands(bridge::dry_run(ctx, &wanted));
         }
-        let made = bridge::add(ctx, &wanted)?;
+        let Added { made, changes } = bridge::add(ctx, &wanted)?;
         let name = &wanted.name;
-        out.done(
-            "made",
-            made,
-            json!({ "name": name }),
-            &format!("bridge {name}"),
+        if changes.is_empty() {
+            let what = format!("bridge {name}");
+            out.done("made", made, json!({ "name": name }), &what);
+            return Ok(());
+        }
+        out.both(
+            &json!({ "name": name, "made": made, "changes": changes }),
+            &format!("changed: bridge {name}"),
         );
+        changes.iter().for_each(|one| out.line(&format!("  {one}")));
         Ok(())
     }
 }

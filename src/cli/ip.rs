@@ -11,9 +11,10 @@ use super::{Run, by};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::ipam::network;
+use crate::registry::host_address::HostLink;
 use crate::registry::note::Note;
 use crate::registry::record::{AddressRecord, Owner};
-use crate::spec::{self, MARK, NetworkName};
+use crate::spec::{self, MARK, NetworkName, shown};
 
 /// Reserve, release and list addresses
 #[derive(Debug, Subcommand)]
@@ -55,12 +56,14 @@ fn note(text: &str) -> std::result::Result<String, String> {
 }
 
 view! {
-    View of taken: (NetworkName, IpAddr, AddressRecord) {
+    pub(super) View of taken: (NetworkName, IpAddr, AddressRecord) {
         network: &'a NetworkName = &taken.0,
         address: IpAddr = taken.1,
         owner: Option<&'a Owner> = taken.2.owner.as_ref(),
         reserved: bool = taken.2.is_reservation(),
         note: Option<&'a str> = taken.2.note.as_deref(),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        holder: Option<&'a HostLink> = taken.2.holder.as_ref(),
     }
 }
 
@@ -98,13 +101,14 @@ impl Run for Ip {
     }
 }
 
-const HEAD: &str = "NETWORK ADDRESS OWNER NOTE";
+pub(super) const HEAD: &str = "NETWORK ADDRESS OWNER NOTE";
 
-fn row(view: &View<'_>) -> Vec<String> {
-    let owner = match (view.owner, view.reserved) {
-        (None, _) => "reserved".to_owned(),
-        (Some(owner), true) => format!("{owner} (reserved)"),
-        (Some(owner), false) => owner.to_string(),
+pub(super) fn row(view: &View<'_>) -> Vec<String> {
+    let owner = match (view.holder, view.owner, view.reserved) {
+        (Some(link), ..) => format!("{}/{}:{}", shown(&link.host), link.kind.word(), link.name),
+        (None, None, _) => "reserved".to_owned(),
+        (None, Some(owner), true) => format!("{owner} (reserved)"),
+        (None, Some(owner), false) => owner.to_string(),
     };
     let (network, ip) = (view.network.to_string(), view.address.to_string());
     let note = match view.note.map(Note::from) {

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::output::{Output, columns};
 use super::view::{listed, view};
-use super::{Run, by};
+use super::{Run, by, ip};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::ipam::network;
@@ -23,7 +23,7 @@ pub enum Network {
     Del(Name),
     /// List the networks
     List,
-    /// Show a network
+    /// Show a network, and the owners of its addresses
     Show(Name),
 }
 
@@ -97,10 +97,18 @@ impl Run for Network {
                     Error::not_found(format!("there is no network `{name}`"))
                         .hint("see `netpipe network list`")
                 })?;
+                let taken = network::taken(ctx, Some(&name))?;
+                let addresses: Vec<_> = taken.iter().map(ip::View::from).collect();
                 let network = (name, spec);
                 let view = View::from(&network);
-                out.json(&view);
+                let mut all = json!(view);
+                all["addresses"] = json!(addresses);
+                out.json(&all);
                 out.table(&columns(HEAD), [row(&view)]);
+                if !addresses.is_empty() {
+                    out.line("");
+                    out.table(&columns(ip::HEAD), addresses.iter().map(ip::row));
+                }
             }
         }
         Ok(())

@@ -1,5 +1,6 @@
 //! Operations on this host, from a typed request to an outcome. Nothing here prints.
 
+pub mod address;
 pub mod attachment;
 pub mod compose;
 pub mod context;

@@ -13,6 +13,7 @@ mod orphans;
 mod ovs_orphans;
 mod pass;
 mod records;
+mod twice;
 
 pub use attachment::Attachment;
 pub use kind::{Id, Kind};

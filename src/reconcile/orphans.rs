@@ -17,6 +17,7 @@ use crate::ops::host::tunnel;
 use crate::plan::nic_step::NicStep;
 use crate::plan::{Nic, PhysStep, Side, Step};
 use crate::registry::ends::{Home, WAS, moved_from};
+use crate::registry::host_address::HostAddress;
 use crate::registry::on_nic::{auto_vlan, shim_mark};
 use crate::registry::record::{AttachmentRecord, Owner, auto_bridge, mark, may_be_shortened};
 use crate::registry::tunnel::of_mark;
@@ -416,6 +417,13 @@ pub fn addresses(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
                 continue;
             }
         };
+        if let Some(holder) = held.holder.clone().filter(|link| link.host == ctx.host) {
+            let what = format!("address {ip} of {}: freed, no record has it", holder.name);
+            pruned.note(
+                what,
+                registry.is_left_over(&HostAddress { holder, ip }, true),
+            );
+        }
         let judged = |owner: &Owner| owner.host == ctx.host && !kept.contains(owner);
         let Some(owner) = held.owner.filter(judged) else {
             continue;

@@ -2,11 +2,12 @@
 
 use std::collections::HashSet;
 
-use super::attachment;
 use super::kind::Kind;
 use super::object::{Diff, Object, Pruned, Remedy, Topic};
+use super::{attachment, twice};
 use crate::error::{self, Error, Result};
 use crate::ops::Context;
+use crate::ops::address::migration;
 use crate::ops::attachment::check::{self, Checker};
 use crate::spec::Target;
 
@@ -109,7 +110,14 @@ pub fn check(
     repair: bool,
     progress: impl Fn(usize, usize),
 ) -> Result<Vec<Finding>> {
-    let all = chosen(ctx, scope)?;
+    migration::run(ctx)?;
+    let mut all = chosen(ctx, scope)?;
+    // A boot does not fail for a conflict that it cannot repair.
+    if !matches!(scope, Scope::Host) {
+        let records: Vec<_> = all.iter().filter_map(|(_, one)| one.attachment()).collect();
+        let found = twice::of(ctx, &records, !matches!(scope, Scope::Target(_)))?;
+        all.extend(found.into_iter().map(|one| (Kind::Records, one)));
+    }
     let total = all.len();
     let mut checker = Checker::new(ctx);
     let mut findings = Vec::with_capacity(total);
@@ -131,6 +139,7 @@ pub fn check(
 /// Prunes all objects of this host, and removes orphans. Objects that cannot be judged stay, and
 /// without `force` so do the orphans that containers use.
 pub fn gc(ctx: &Context, force: bool, progress: impl Fn(usize, usize)) -> Result<Pruned> {
+    migration::run(ctx)?;
     let mut pruned = Pruned::default();
     for kind in Kind::ALL.into_iter().rev() {
         if kind.is_pruned() {

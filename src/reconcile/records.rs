@@ -33,7 +33,18 @@ fn disputed(ctx: &Context) -> Result<Vec<Disputed>> {
     let registry = ctx.registry()?;
     let written = ctx.remembered().into_keys();
     let written = written.filter(|key| keys::parse_address(key).is_some());
-    registry.disputed(&registry.attachments()?.records, written.collect())
+    let mut all = Vec::new();
+    for one in registry.disputed(&registry.attachments()?.records, written.collect())? {
+        // A bridge may have got the address while its target was gone, and keeps it.
+        let held = match one.holders.is_empty() {
+            true => registry.holder_on(&one.network, one.ip)?,
+            false => None,
+        };
+        if held.is_none_or(|(_, held)| held.holder.is_none()) {
+            all.push(one);
+        }
+    }
+    Ok(all)
 }
 
 /// Only a command that changes nothing meets it: any other gives the changes back first.

@@ -3,6 +3,7 @@
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
+use super::host_address::{HostAddress, HostLink, Role};
 use super::keys;
 use super::record::VERSION;
 use super::single::Single;
@@ -92,5 +93,10 @@ impl MadeBridge {
 impl Single for BridgeRecord {
     fn key(&self) -> Vec<u8> {
         keys::bridge(&self.host, &self.name)
+    }
+
+    fn host_addresses(&self) -> Vec<HostAddress> {
+        let all = self.made.iter().flat_map(|made| &made.addresses);
+        HostLink::new(&self.host, Role::Bridge, &self.name).with(all.copied())
     }
 }

@@ -177,8 +177,27 @@ pub fn address(network: &NetworkName, ip: IpAddr) -> Vec<u8> {
     key(["addresses", network.as_str(), &ip.to_string()])
 }
 
+/// The key of an address that a host has on its link `name`. Earlier releases pass over it.
+pub fn host_address(space: &NetworkName, ip: IpAddr, host: &str, name: &IfName) -> Vec<u8> {
+    let ip = ip.to_string();
+    key(["addresses", space.as_str(), &ip, host, name.as_str()])
+}
+
+/// The range of [`address`] and of each [`host_address`] below it: `0` is the byte after `/`.
+pub fn holders(network: &NetworkName, ip: IpAddr) -> (Vec<u8>, Vec<u8>) {
+    let first = address(network, ip);
+    let end = [first.as_slice(), b"0"].concat();
+    (first, end)
+}
+
+pub fn is_host_address(key: &[u8]) -> bool {
+    parts::<4>(key, "addresses").is_some()
+}
+
+/// The address space and the address in an [`address`] or a [`host_address`].
 pub fn parse_address(key: &[u8]) -> Option<(NetworkName, IpAddr)> {
-    let [network, ip] = parts(key, "addresses")?;
+    let of_host = || parts(key, "addresses").map(|[space, ip, _, _]| [space, ip]);
+    let [network, ip] = parts(key, "addresses").or_else(of_host)?;
     Some((network.parse().ok()?, ip.parse().ok()?))
 }
 
@@ -261,6 +280,10 @@ pub fn direct_routes(host: &str) -> Vec<u8> {
 
 pub fn direct_route(host: &str, subnet: IpNetwork) -> Vec<u8> {
     key(["routes", host, &subnet.to_string()])
+}
+
+pub fn all_bridges() -> Vec<u8> {
+    key(["bridges", ""])
 }
 
 /// The bridges of a host that topologies made.

@@ -11,9 +11,11 @@ mod engine_network;
 pub mod entry;
 pub mod found;
 pub mod host;
+pub mod host_address;
 pub mod keys;
 pub mod lease;
 pub mod lifecycle;
+mod names;
 mod networks;
 pub mod note;
 pub mod on_nic;
@@ -44,7 +46,7 @@ use serde::de::DeserializeOwned;
 use crate::error::{Error, Result};
 use crate::spec::{IfName, NetworkName, Target};
 use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{Compare, Kv, Op, RangeRequest, Txn};
+use netpipe_store::{Compare, KeyValue, Kv, Op, RangeRequest, Txn};
 use note::{Holder, Note};
 
 use as_read::{AsRead, Disk};
@@ -70,6 +72,14 @@ pub struct Taken {
     pub host: String,
 }
 
+impl Taken {
+    /// The same as an address of a host, if it is one.
+    pub fn of_host(&self) -> Option<host_address::HostAddress> {
+        let (holder, ip) = (self.held.holder.clone()?, self.ip);
+        Some(host_address::HostAddress { holder, ip })
+    }
+}
+
 impl From<Taken> for Error {
     fn from(taken: Taken) -> Self {
         let Taken {
@@ -80,31 +90,26 @@ impl From<Taken> for Error {
         } = taken;
         let note = Note::from(held.note.as_deref().unwrap_or_default());
         let network = held.of.as_ref().unwrap_or(&network);
-        let (holder, hint) = match (&held.owner, note) {
-            (_, Note::Docker(_, Holder { name, .. })) => (
+        let free = |of: &str, command: String| match of == host {
+            true => format!("give another address, or free it: {command}"),
+            false => format!("give another address, or free it on host `{of}`: {command}"),
+        };
+        let belongs = format!("belongs to {}", held.described());
+        let (holder, hint) = match (&held.holder, &held.owner, note) {
+            (Some(link), ..) => (belongs, free(&link.host, link.removal())),
+            (.., Note::Docker(_, Holder { name, .. })) => (
                 format!("is of the container `{name}` of Docker on that network"),
                 "give another address, or remove the container".to_owned(),
             ),
-            (Some(owner), _) => (
-                format!(
-                    "belongs to `{}` on `{}` of host `{}`",
-                    owner.ifname, owner.target, owner.host
-                ),
-                format!(
-                    "give another address, or free it{}: netpipe detach {} {}",
-                    match owner.host == host {
-                        true => String::new(),
-                        false => format!(" on host `{}`", owner.host),
-                    },
-                    owner.target,
-                    owner.ifname
-                ),
-            ),
-            (None, Note::Compose(service)) => (
+            (_, Some(owner), _) => {
+                let command = format!("netpipe detach {} {}", owner.target, owner.ifname);
+                (belongs, free(&owner.host, command))
+            }
+            (_, None, Note::Compose(service)) => (
                 format!("is reserved for the Compose service `{service}`"),
                 "give another address, or take the service down: docker compose down".to_owned(),
             ),
-            (None, Note::Other) => (
+            (_, None, Note::Other) => (
                 "is reserved with `netpipe ip reserve`".to_owned(),
                 format!("give another address, or free it: netpipe ip release {network} {ip}"),
             ),
@@ -216,6 +221,20 @@ impl<'a> Registry<'a> {
     fn get<T: DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>> {
         let pair = self.kv.get(key)?;
         pair.map(|pair| decode(&pair.key, &pair.value)).transpose()
+    }
+
+    /// The pairs in several ranges. A transaction saves questions to a shared store, but would pass the
+    /// cache by, and needs an embedded store that exists.
+    fn ranges(&self, requests: impl IntoIterator<Item = RangeRequest>) -> Result<Vec<KeyValue>> {
+        let requests: Vec<_> = requests.into_iter().collect();
+        let mut found = Vec::new();
+        for part in requests.chunks(if self.copy.is_some() { MAX_TXN_OPS } else { 1 }) {
+            match part {
+                [one] => found.push(self.kv.range(one)?),
+                many => found.extend(own::read_all(self.kv, many.to_vec())?.1),
+            }
+        }
+        Ok(found.into_iter().flat_map(|range| range.kvs).collect())
     }
 
     /// Writes a record if its key is free; whether it was.

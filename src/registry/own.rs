@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::cache::note_start;
-use super::keys;
 use super::record::{AddressRecord, AttachmentRecord, decode};
 use super::release::held;
+use super::{host_address, keys};
 use crate::error::Result;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{KeyValue, Kv, Op, OpResponse, RangeRequest, RangeResponse, Revision, Txn};
@@ -84,7 +84,7 @@ fn is_address(key: &[u8]) -> bool {
     keys::parse_address(key).is_some()
 }
 
-/// Whether an attachment of this host has an address, or one of its engines has reserved it.
+/// Whether an attachment or a link of this host has an address, or one of its engines has reserved it.
 fn is_of(host: &str, address: &KeyValue) -> bool {
     let held = decode::<AddressRecord>(&address.key, &address.value);
     held.is_ok_and(|held| held.involves(host))
@@ -170,18 +170,27 @@ impl Update {
     }
 }
 
-/// The keys of the addresses that the attachments among these records hold.
+/// The keys of the addresses that these records hold.
 fn addresses(pairs: &[KeyValue]) -> BTreeSet<Vec<u8>> {
     let attachments = pairs
         .iter()
         .filter(|pair| keys::parse_attachment(&pair.key).is_some());
     let records = attachments.map(|pair| decode::<AttachmentRecord>(&pair.key, &pair.value));
-    records.flatten().flat_map(|record| held(&record)).collect()
+    let of_links = pairs.iter().flat_map(host_address::listed_in);
+    let of_attachments = records.flatten().flat_map(|record| held(&record));
+    let all = of_attachments.chain(of_links.map(|one| one.key()));
+    all.collect()
 }
 
 /// The key of the record that a key belongs to: an attachment changes together with its addresses
 /// and with its entries in the indices.
 pub fn whole(key: &[u8], value: &[u8]) -> Vec<u8> {
+    if let Ok(AddressRecord {
+        holder: Some(link), ..
+    }) = decode(key, value)
+    {
+        return link.record_key();
+    }
     let owner = keys::parse_attachment(key).or_else(|| keys::parse_user(key));
     let owner = owner.or_else(|| decode::<AddressRecord>(key, value).ok()?.owner);
     owner.map_or_else(|| key.to_vec(), |owner| keys::attachment(&owner))

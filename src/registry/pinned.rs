@@ -84,6 +84,10 @@ fn an_address_and_a_network() {
         r#"{"version":1,"owner":{"host":"h1","target":"netns:web","ifname":"eth1"},
         "reserved":true,"note":"printer"}"#,
     );
+    pin::<AddressRecord>(
+        r#"{"version":1,"of":"br0",
+        "holder":{"host":"h1","kind":"port","name":"eth0","link":"br0"}}"#,
+    );
     pin::<NetworkRecord>(
         r#"{"version":1,"bridge":"br-shop","subnets":["10.20.0.0/24","fd20::/64"],
         "gateways":["10.20.0.1"],"ranges":["10.20.0.10-10.20.0.99"],

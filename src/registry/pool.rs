@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 
 use super::record::{AddressRecord, Owner, decode};
-use super::{Registry, keys, own};
+use super::{Registry, keys};
 use crate::error::{Error, Result};
 use crate::spec::{AddressRange, NetworkName, NetworkSpec, check_host_address};
 use netpipe_store::{KeyValue, RangeRequest};
@@ -71,9 +71,11 @@ impl<'a> Pool<'a> {
         let Self { name, network, .. } = self;
         if network.subnets.is_empty() {
             return Err(
-                Error::usage(format!("network `{name}` has no subnet to choose from")).hint(format!(
-                    "give --subnet, or register one: netpipe network add {name} --subnet 10.0.0.0/24"
-                )),
+                Error::usage(format!("network `{name}` has no subnet to choose from")).hint(
+                    format!(
+                        "give --subnet, or register one: netpipe network add {name} --subnet SUBNET"
+                    ),
+                ),
             );
         }
         let mut known = Known::default();
@@ -187,11 +189,11 @@ impl<'a> Pool<'a> {
             places.map(|place| near[place]).collect()
         };
         for tried in std::iter::once(first).chain((0..ROUNDS).map(random)) {
-            let keys = tried.iter().flat_map(|address| {
+            let places = tried.iter().flat_map(|address| {
                 let spaces = known.large.iter();
-                spaces.map(|(space, _)| keys::address(space, address.ip()))
+                spaces.map(|(space, _)| (*space, address.ip()))
             });
-            let taken = self.of_others(&own::get_all(registry.kv, &keys.collect::<Vec<_>>())?);
+            let taken = self.of_others(&registry.entries_at(places)?);
             if let Some(free) = tried.iter().find(|one| !taken.contains(&one.ip())) {
                 return Ok(Some(*free));
             }

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
+use super::host_address::{HostAddress, HostLink, Role};
 use super::lifecycle::Lifecycle;
 use super::single::Single;
 use super::{keys, stored};
@@ -62,6 +63,15 @@ pub struct Moved {
 impl Single for PortRecord {
     fn key(&self) -> Vec<u8> {
         keys::port(&self.host, &self.bridge, &self.nic)
+    }
+
+    fn host_addresses(&self) -> Vec<HostAddress> {
+        let holder = HostLink {
+            link: self.bridge.clone(),
+            ..HostLink::new(&self.host, Role::Port, &self.nic)
+        };
+        let all = self.moved.iter().flat_map(|moved| &moved.addresses);
+        holder.with(all.map(|address| address.ip))
     }
 }
 

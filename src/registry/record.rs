@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ends::{Home, PeerEnd, moved_mark};
 pub use super::engine_network::{EngineNetwork, EngineNetworkName};
+use super::host_address::HostLink;
 use super::lease::Leasing;
 pub use super::lifecycle::State;
 use super::lifecycle::{self, Phase};
@@ -351,6 +352,9 @@ pub struct AddressRecord {
     /// The next holder, if a store that had lost records gave the address out twice.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub rival: Option<Box<AddressRecord>>,
+    /// The link that has it, if it is an address of a host.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub holder: Option<HostLink>,
 }
 
 /// An address that no container gets while an engine's network is there.
@@ -427,6 +431,7 @@ mod tests {
             note: Some("printer".into()),
             of: None,
             rival: None,
+            holder: None,
         };
         let value = encode(&record).unwrap();
         assert!(value.starts_with(OWN_START));

@@ -178,6 +178,20 @@ impl Registry<'_> {
         Ok(())
     }
 
+    /// Takes an address from an attachment whose target is gone, for a new owner. Should the target
+    /// return, its repair asks for the address again.
+    pub fn dispossess(&self, taken: &super::Taken) -> Result<()> {
+        let key = keys::address(&taken.network, taken.ip);
+        let Some(owner) = &taken.held.owner else {
+            return Ok(());
+        };
+        self.free_of(&key, owner)?;
+        if let Some(network) = &taken.held.of {
+            self.free_of(&keys::address(network, taken.ip), owner)?;
+        }
+        Ok(())
+    }
+
     /// Takes its owner from an address if that is the one; whether it was.
     pub(super) fn free_of(&self, key: &[u8], owner: &Owner) -> Result<bool> {
         let mine = |held: &AddressRecord| held.owner.as_ref() == Some(owner);

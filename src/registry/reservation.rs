@@ -7,9 +7,11 @@
 use std::net::IpAddr;
 
 use super::as_read::Disk;
+use super::note::Note;
 use super::record::{AddressRecord, AttachmentRecord, Owner, VERSION, decode};
 use super::{Registry, TRIES, rival, was_faster};
 use crate::error::Result;
+use crate::spec::MARK;
 use netpipe_store::{Compare, Op, Revision, Txn};
 
 impl AddressRecord {
@@ -21,6 +23,7 @@ impl AddressRecord {
             note,
             of: None,
             rival: None,
+            holder: None,
         }
     }
 
@@ -32,7 +35,13 @@ impl AddressRecord {
     }
 
     pub fn is_reservation(&self) -> bool {
-        self.owner.is_none() || self.reserved
+        self.owner.is_none() && self.holder.is_none() || self.reserved
+    }
+
+    /// Whether an engine has reserved it for a container.
+    pub fn is_engines(&self) -> bool {
+        let note = self.note.as_deref().filter(|note| note.starts_with(MARK));
+        note.is_some_and(|note| !matches!(Note::from(note), Note::Compose(_)))
     }
 
     #[must_use]

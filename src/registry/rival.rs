@@ -33,7 +33,8 @@ impl AddressRecord {
     /// The host of the holder; none for a reservation of `ip reserve`.
     pub fn host(&self) -> Option<&str> {
         let owner = self.owner.as_ref().map(|owner| owner.host.as_str());
-        owner.or_else(|| self.noted_host())
+        let link = self.holder.as_ref().map(|link| link.host.as_str());
+        owner.or(link).or_else(|| self.noted_host())
     }
 
     /// The host whose engine has reserved the address.
@@ -67,6 +68,9 @@ impl AddressRecord {
 
     /// The holder in words.
     pub fn described(&self) -> String {
+        if let Some(link) = &self.holder {
+            return link.to_string();
+        }
         let note = self.note.as_deref().unwrap_or_default();
         match (&self.owner, Note::from(note)) {
             (Some(owner), _) => format!(

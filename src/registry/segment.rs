@@ -4,139 +4,69 @@
 //! several: the link's name, its alternative names, and the networks registered for it. So the
 //! transaction that takes an address in one requires that it is in none of the others.
 //!
+//! The addresses of the hosts' own links are in one more: see [`super::host_address`].
+//!
 //! An address of a network from outside the segment is also recorded in the link's address space on
 //! this host, because no other attachment to the link would look for it in that network.
 
-use std::cell::RefCell;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 
-use super::networks::Decoded;
-use super::record::{AddressRecord, AttachmentRecord, encode};
+pub use super::names::Names;
+use super::record::{AddressRecord, AttachmentRecord, decode, encode};
 use super::reservation::Seen;
 use super::{Registry, Reserving, Taken, keys};
 use crate::error::Result;
-use crate::spec::{IfName, LinkKind, NetworkName, VlanId};
-use crate::sys::link::Link;
+use crate::spec::{IfName, LinkKind, NetworkName, NetworkSpec, VlanId};
 use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{Compare, CompareOp, CompareTarget, Op, RangeRequest, prefix_end};
+use netpipe_store::{Compare, CompareOp, CompareTarget, KeyValue, Op, RangeRequest, prefix_end};
 
-/// The alternative names of this host's links, as far as they were looked up, and the networks that
-/// may belong to their segments.
-#[derive(Debug, Default)]
-pub struct Names {
-    links: RefCell<Links>,
-    pub(super) networks: Decoded,
+/// Up to so many entries are looked up one by one.
+const FEW: usize = 64;
+
+/// A broadcast domain: a bridge or a network interface, or one VLAN of it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Segment {
+    pub link: IfName,
+    pub vlan: Option<VlanId>,
 }
 
-#[derive(Debug, Default)]
-struct Links {
-    /// By the kernel's name.
-    known: HashMap<IfName, Known>,
-    /// The kernel's name by each other one.
-    others: HashMap<IfName, IfName>,
-}
-
-#[derive(Debug)]
-struct Known {
-    others: Vec<IfName>,
-    /// The VLAN that ports of the bridge are in unless they are put into another.
-    pvid: Option<VlanId>,
-}
-
-impl Names {
-    pub fn learn(&self, link: &Link) {
-        let Ok(name) = link.name.parse::<IfName>() else {
-            return;
-        };
-        let others = link.other_names.iter().filter_map(|name| name.parse().ok());
-        let others: Vec<IfName> = others.collect();
-        let links = &mut *self.links.borrow_mut();
-        let named = others.iter().map(|other| (other.clone(), name.clone()));
-        links.others.extend(named);
-        let pvid = link.default_pvid;
-        links.known.insert(name, Known { others, pvid });
+impl Segment {
+    pub fn new(link: &IfName, vlan: Option<VlanId>) -> Self {
+        let link = link.clone();
+        Self { link, vlan }
     }
 
-    /// Whether it is the kernel's name of a link that was looked up.
-    pub fn is_kernels(&self, name: &IfName) -> bool {
-        self.links.borrow().known.contains_key(name)
-    }
-
-    /// Whether it is another name of a link that was looked up.
-    pub fn is_other(&self, name: &IfName) -> bool {
-        self.links.borrow().others.contains_key(name)
-    }
-
-    /// All names of a link, the kernel's first.
-    pub fn all_of(&self, name: &IfName) -> Vec<IfName> {
-        let links = self.links.borrow();
-        let known = links.known.get(name);
-        let others = known.into_iter().flat_map(|known| &known.others);
-        std::iter::once(name).chain(others).cloned().collect()
-    }
-
-    /// The canonical name of an address space's segment: the kernel's name of the link, with the
-    /// VLAN unless it is the ports' default.
-    fn segment(&self, space: &NetworkName) -> NetworkName {
-        let links = self.links.borrow();
-        for (name, vlan) in links_in(space) {
-            let name = links.others.get(&name).unwrap_or(&name);
-            if let Some(known) = links.known.get(name) {
-                let own = known.pvid.map(|id| id.to_string());
-                let vlan = vlan.filter(|id| own.as_deref() != Some(*id));
-                return of_link(name, vlan).unwrap_or_else(|| space.clone());
-            }
+    /// That of an attachment, as its record spells it; none if its link cannot be shared.
+    pub fn of(record: &AttachmentRecord) -> Option<Self> {
+        let svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
+        match record.kind {
+            LinkKind::Dummy | LinkKind::Veth => None,
+            _ if svlan.is_some() => None,
+            _ => Some(Self::new(&record.link, record.access_vlan())),
         }
-        space.clone()
     }
 
-    /// This host's address spaces for a segment, one for each name of its link.
-    fn on_host(&self, segment: &NetworkName, host: &str) -> Vec<NetworkName> {
-        let mut all = vec![segment.on_host(host)];
-        for (name, vlan) in links_in(segment) {
-            let names = self.all_of(&name).into_iter();
-            all.extend(names.filter_map(|name| Some(of_link(&name, vlan)?.on_host(host))));
+    /// That of a network: its bridge, or else the link that it is named after.
+    pub fn of_network(name: &NetworkName, spec: Option<&NetworkSpec>) -> Option<Self> {
+        match spec.and_then(|spec| Some((spec.bridge.as_ref()?, spec.vlan))) {
+            Some((bridge, vlan)) => Some(Self::new(bridge, vlan)),
+            None => Some(Self::new(&name.as_str().parse().ok()?, None)),
         }
-        all.sort_unstable();
-        all.dedup();
-        all
     }
 
-    /// The address spaces named after a segment's link.
-    fn own_spaces(&self, segment: &NetworkName) -> Vec<NetworkName> {
-        let mut all = vec![segment.clone()];
-        for (name, vlan) in links_in(segment) {
-            let pvid = self
-                .links
-                .borrow()
-                .known
-                .get(&name)
-                .and_then(|one| one.pvid);
-            let pvid = pvid.filter(|_| vlan.is_none()).map(|id| id.to_string());
-            for name in self.all_of(&name) {
-                all.extend(of_link(&name, vlan));
-                all.extend(pvid.as_deref().and_then(|id| of_link(&name, Some(id))));
-            }
-        }
-        all
+    /// The address space of attachments that name no network.
+    pub fn space(&self) -> NetworkName {
+        NetworkName::of_link(&self.link, self.vlan)
     }
 }
 
-/// The ways to split an address space's name into a link and a VLAN.
-fn links_in(space: &NetworkName) -> impl Iterator<Item = (IfName, Option<&str>)> {
-    let text = space.as_str();
-    let whole = text.parse().ok().map(|name| (name, None));
-    let split = text.rsplit_once('.');
-    let split = split.and_then(|(name, vlan)| Some((name.parse().ok()?, Some(vlan))));
-    whole.into_iter().chain(split)
-}
-
-/// As [`NetworkName::of_link`], of a VLAN as text.
-fn of_link(name: &IfName, vlan: Option<&str>) -> Option<NetworkName> {
-    match vlan {
-        Some(id) => format!("{name}.{id}").parse().ok(),
-        None => Some(NetworkName::of_link(name, None)),
+impl std::fmt::Display for Segment {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.vlan {
+            Some(id) => write!(f, "`{}` in VLAN {id}", self.link),
+            None => write!(f, "`{}`", self.link),
+        }
     }
 }
 
@@ -155,12 +85,17 @@ impl Elsewhere<'_> {
         keys::address(&self.space, self.ip)
     }
 
+    fn is_free(&self) -> Compare {
+        let (first, end) = keys::holders(&self.space, self.ip);
+        Compare::missing(first).over(end)
+    }
+
     /// Whether the existing record is no conflict: a replaced attachment may have been in another
     /// address space, and a reserved address may be used with --reserved.
     fn admits(&self, held: &AddressRecord) -> bool {
         self.record.is_some_and(|record| match &held.owner {
             Some(owner) => *owner == record.owner,
-            None => record.reserved.contains(&self.ip),
+            None => held.is_reservation() && record.reserved.contains(&self.ip),
         })
     }
 
@@ -180,6 +115,9 @@ pub(super) struct Alone {
     pub ops: Vec<Op>,
 }
 
+/// The registered networks.
+pub type Networks = [(NetworkName, NetworkSpec)];
+
 /// Records that are reserved at once, each with its new addresses.
 pub(super) type Fresh<'r> = [(&'r AttachmentRecord, &'r [IpAddr])];
 
@@ -191,62 +129,103 @@ impl<'a> Registry<'a> {
         self
     }
 
-    fn segment(&self, space: &NetworkName) -> NetworkName {
-        self.names
-            .map_or_else(|| space.clone(), |names| names.segment(space))
+    /// A segment in the one spelling by which it is compared.
+    pub fn canonical(&self, segment: &Segment) -> Segment {
+        match self.names {
+            Some(names) => names.canonical(segment),
+            None => Names::default().canonical(segment),
+        }
     }
 
-    /// The networks that are registered for a bridge, each with its segment. Those of a newer
-    /// netpipe that cannot be read are left out.
-    fn bridged(&self) -> Result<Vec<(NetworkName, NetworkName)>> {
+    /// The registered networks. Those of a newer netpipe that cannot be read are left out.
+    pub fn readable_networks(&self) -> Result<Vec<(NetworkName, NetworkSpec)>> {
         let all = self.each_network()?.into_iter();
         let read = all.filter_map(|(name, record)| Some((name, record.ok()?.spec)));
-        let bridged = read.filter_map(|(name, spec)| {
-            let own = NetworkName::of_link(spec.bridge.as_ref()?, spec.vlan);
-            Some((name, self.segment(&own)))
-        });
-        Ok(bridged.collect())
+        Ok(read.collect())
     }
 
-    fn spaces_among(
-        &self,
-        segment: &NetworkName,
-        bridged: &[(NetworkName, NetworkName)],
-    ) -> Vec<NetworkName> {
+    /// The address spaces of a segment, given the registered networks.
+    pub fn spaces_among(&self, segment: &Segment, networks: &Networks) -> Vec<NetworkName> {
+        let segment = self.canonical(segment);
         let mut all = match self.names {
-            Some(names) => names.own_spaces(segment),
-            None => vec![segment.clone()],
+            Some(names) => names.spaces(&segment, self.host),
+            None => Names::default().spaces(&segment, self.host),
         };
-        match self.names {
-            Some(names) => all.extend(names.on_host(segment, self.host)),
-            None => all.push(segment.on_host(self.host)),
-        }
-        let networks = bridged.iter().filter(|(_, of)| of == segment);
-        all.extend(networks.map(|(name, _)| name.clone()));
+        all.extend(self.registered_for(&segment.space(), networks));
         all.sort_unstable();
         all.dedup();
         all
     }
 
+    /// The networks of the bridge whose segment has this address space. A VLAN interface with the
+    /// usual name, such as `br0.10`, shares it with that VLAN of the bridge.
+    fn registered_for(&self, space: &NetworkName, networks: &Networks) -> Vec<NetworkName> {
+        let is_there = |spec: &NetworkSpec| {
+            let own = spec
+                .bridge
+                .as_ref()
+                .map(|link| Segment::new(link, spec.vlan));
+            own.is_some_and(|own| self.canonical(&own).space() == *space)
+        };
+        let found = networks.iter().filter(|(_, spec)| is_there(spec));
+        found.map(|(name, _)| name.clone()).collect()
+    }
+
     /// The address spaces of a link's segment in that VLAN.
     pub fn spaces_on(&self, link: &IfName, vlan: Option<VlanId>) -> Result<Vec<NetworkName>> {
-        let segment = self.segment(&NetworkName::of_link(link, vlan));
-        Ok(self.spaces_among(&segment, &self.bridged()?))
+        Ok(self.spaces_among(&Segment::new(link, vlan), &self.readable_networks()?))
     }
 
     /// The address spaces of a network's segment, including its own.
     pub fn spaces_with(&self, network: &NetworkName) -> Result<Vec<NetworkName>> {
-        let bridged = self.bridged()?;
-        let mut known = bridged.iter();
-        let segment = match known.find(|(name, _)| name == network) {
-            Some((_, segment)) => segment.clone(),
-            None => self.segment(network),
+        let networks = self.readable_networks()?;
+        let known = networks.iter().find(|(name, _)| name == network);
+        let mut all = match Segment::of_network(network, known.map(|(_, spec)| spec)) {
+            Some(segment) => self.spaces_among(&segment, &networks),
+            None => self.registered_for(network, &networks),
         };
-        let mut all = self.spaces_among(&segment, &bridged);
         if !all.contains(network) {
             all.push(network.clone());
         }
         Ok(all)
+    }
+
+    /// The entries of these addresses, each in one address space.
+    pub(super) fn entries_at<'n>(
+        &self,
+        places: impl Iterator<Item = (&'n NetworkName, IpAddr)>,
+    ) -> Result<Vec<KeyValue>> {
+        let places: BTreeSet<_> = places.collect();
+        if self.copy.is_some() || places.len() <= FEW {
+            let ranges = places.iter().map(|(space, ip)| keys::holders(space, *ip));
+            return self.ranges(ranges.map(|(first, end)| RangeRequest::range(first, end)));
+        }
+        // The records are at hand, in a file or in memory.
+        let spaces: BTreeSet<_> = places.iter().map(|(space, _)| *space).collect();
+        let whole = |space: &NetworkName| RangeRequest::prefix(keys::addresses(space));
+        let mut pairs = self.ranges(spaces.into_iter().map(whole))?;
+        pairs.retain(|pair| {
+            let place = keys::parse_address(&pair.key);
+            place.is_some_and(|(space, ip)| places.contains(&(&space, ip)))
+        });
+        Ok(pairs)
+    }
+
+    /// All holders of these addresses, each in one address space. An entry that cannot be read counts
+    /// as a reservation.
+    pub fn holders<'n>(
+        &self,
+        places: impl Iterator<Item = (&'n NetworkName, IpAddr)>,
+    ) -> Result<Vec<Taken>> {
+        let taken = |pair: &KeyValue| {
+            let (space, ip) = keys::parse_address(&pair.key)?;
+            let held = decode(&pair.key, &pair.value);
+            let held = held.unwrap_or_else(|_| AddressRecord::reservation(None));
+            let all = held.holders().into_iter();
+            Some(all.map(move |held| self.taken_by(held, &space, ip)))
+        };
+        let pairs = self.entries_at(places)?;
+        Ok(pairs.iter().filter_map(taken).flatten().collect())
     }
 
     /// The holder of an address on a network's segment, with the address space that records it.
@@ -255,12 +234,11 @@ impl<'a> Registry<'a> {
         network: &NetworkName,
         ip: IpAddr,
     ) -> Result<Option<(NetworkName, AddressRecord)>> {
-        for space in self.spaces_with(network)? {
-            if let Some(held) = self.holder(&space, ip)? {
-                return Ok(Some((space, held)));
-            }
-        }
-        Ok(None)
+        let spaces = self.spaces_with(network)?;
+        let mut found = self
+            .holders(spaces.iter().map(|space| (space, ip)))?
+            .into_iter();
+        Ok(found.next().map(|taken| (taken.network, taken.held)))
     }
 
     /// At most `room` conditions that the addresses to reserve are in no other address space of a
@@ -286,7 +264,7 @@ impl<'a> Registry<'a> {
             .collect();
         match all.len() > room {
             true => self.unchanged(&all),
-            false => Ok(all.iter().map(|one| Compare::missing(one.key())).collect()),
+            false => Ok(all.iter().map(Elsewhere::is_free).collect()),
         }
     }
 
@@ -306,15 +284,15 @@ impl<'a> Registry<'a> {
     /// Where else on their segments the new addresses could be. None if two of the records
     /// would have the same one.
     fn elsewhere<'r>(&self, fresh: &Fresh<'r>) -> Result<Option<Vec<Elsewhere<'r>>>> {
-        let bridged = self.bridged()?;
+        let networks = self.readable_networks()?;
         let mut seen = HashSet::new();
         let mut all = Vec::new();
         for (record, ips) in fresh {
-            let (Some(own), Some(network)) = (own_space(record), &record.network) else {
+            let (Some(own), Some(network)) = (Segment::of(record), &record.network) else {
                 continue;
             };
-            let segment = self.segment(&own);
-            let mut spaces = self.spaces_among(&segment, &bridged);
+            let segment = self.canonical(&own);
+            let mut spaces = self.spaces_among(&segment, &networks);
             let is_foreign = !spaces.contains(network);
             // Under the name that the record has, by which it is given back.
             let held = spaces_of(record);
@@ -324,7 +302,7 @@ impl<'a> Registry<'a> {
             let on_host = on_host.cloned();
             spaces.retain(|space| space != network);
             for ip in *ips {
-                if !seen.insert((segment.clone(), *ip)) {
+                if !seen.insert((segment.space(), *ip)) {
                     return Ok(None);
                 }
                 all.extend(spaces.iter().map(|space| Elsewhere {
@@ -363,7 +341,7 @@ impl<'a> Registry<'a> {
                 };
                 alone.ops.push(Op::put(key.clone(), encode(&held)?));
             }
-            let missing = || Compare::missing(key.clone());
+            let missing = || one.is_free();
             alone
                 .compares
                 .push(seen.as_ref().map_or_else(missing, Seen::unchanged));
@@ -380,15 +358,19 @@ impl<'a> Registry<'a> {
         for space in spaces {
             let prefix = keys::addresses(space);
             let read = self.kv.range(&RangeRequest::prefix(prefix.clone()))?;
-            let taken: HashSet<_> = read.kvs.iter().map(|pair| pair.key.as_slice()).collect();
+            let taken = read
+                .kvs
+                .iter()
+                .filter_map(|pair| keys::parse_address(&pair.key));
+            let taken: HashSet<_> = taken.map(|(_, ip)| ip).collect();
             let here = all.iter().filter(|one| one.space == *space);
             for one in here {
                 let key = one.key();
-                if taken.contains(key.as_slice())
+                if taken.contains(&one.ip)
                     && !self.seen(&key)?.is_some_and(|seen| one.admits(&seen.held))
                 {
                     // It fails, and who has the address is looked up.
-                    return Ok(vec![Compare::missing(key)]);
+                    return Ok(vec![one.is_free()]);
                 }
             }
             let since = CompareTarget::Mod(read.revision + 1);
@@ -401,24 +383,19 @@ impl<'a> Registry<'a> {
     /// The holder of one of the new addresses in another address space of its segment.
     pub(super) fn taken_elsewhere(&self, fresh: &Fresh<'_>) -> Result<Option<Taken>> {
         for one in self.elsewhere(fresh)?.into_iter().flatten() {
-            let held = self.holder(&one.space, one.ip)?;
-            if let Some(held) = held.filter(|held| !one.admits(held)) {
-                return Ok(Some(self.taken_by(held, &one.space, one.ip)));
+            let mut found = self
+                .holders([(&one.space, one.ip)].into_iter())?
+                .into_iter();
+            if let Some(taken) = found.find(|taken| !one.admits(&taken.held)) {
+                return Ok(Some(taken));
             }
         }
         Ok(None)
     }
 }
 
-/// The address space named after an attachment's link, as the record spells it; none if the link
-/// cannot be shared.
-pub(super) fn own_space(record: &AttachmentRecord) -> Option<NetworkName> {
-    let svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
-    match record.kind {
-        LinkKind::Dummy | LinkKind::Veth => None,
-        _ if svlan.is_some() => None,
-        _ => Some(NetworkName::of_link(&record.link, record.access_vlan())),
-    }
+fn own_space(record: &AttachmentRecord) -> Option<NetworkName> {
+    Segment::of(record).map(|segment| segment.space())
 }
 
 /// The address spaces that may hold an attachment's addresses. The name of the link's space on this

@@ -4,14 +4,32 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::as_read::{AsRead, Disk};
+use super::host_address::HostAddress;
 use super::record::{decode, encode};
 use super::{Registry, was_faster};
 use crate::error::{Error, Result};
 use crate::spec::shown;
-use netpipe_store::{KeyValue, Op, Txn};
+use netpipe_store::{Compare, KeyValue, Op, Txn};
 
 pub trait Single: Serialize + DeserializeOwned {
     fn key(&self) -> Vec<u8>;
+
+    /// The addresses that it gives the host. Their entries are written and deleted with it.
+    fn host_addresses(&self) -> Vec<HostAddress> {
+        Vec::new()
+    }
+}
+
+/// The entries that change in the transaction of their record, of the 128 operations that etcd allows.
+const MOST: usize = 100;
+
+/// The operations by which the entries of `before` become those of `after`.
+pub(super) fn entries<T: Single>(before: Option<&T>, after: Option<&T>) -> Result<Vec<Op>> {
+    let [before, after] = [before, after].map(|one| one.map_or_else(Vec::new, T::host_addresses));
+    let new = after.iter().filter(|one| !before.contains(one));
+    let gone = before.iter().filter(|one| !after.contains(one));
+    let gone = gone.map(|one| Ok(Op::delete(one.key())));
+    new.map(HostAddress::put).chain(gone).collect()
 }
 
 pub(super) fn read<T: Single>(pair: &KeyValue) -> Result<T> {
@@ -45,8 +63,27 @@ impl Registry<'_> {
         let value = encode(record)?;
         // A record that cannot be read again could never be removed.
         let _: T = decode(&key, &value)?;
-        let is_new = self.insert(key, record)?;
-        is_new.then_some(()).ok_or_else(was_faster)
+        let txn = Txn::when([Compare::missing(key.clone())]).then([Op::put(key, value)]);
+        self.write(&[], txn, entries(None, Some(record))?, Disk::Now)
+    }
+
+    /// Changes a record together with the entries of its addresses.
+    pub(super) fn write(
+        &self,
+        read: &[AsRead],
+        mut txn: Txn,
+        mut entries: Vec<Op>,
+        disk: Disk,
+    ) -> Result<()> {
+        let rest = entries.split_off(entries.len().min(MOST));
+        txn.success.extend(entries);
+        if !self.change(read, txn, disk)? {
+            return Err(was_faster());
+        }
+        for part in rest.chunks(MOST) {
+            self.run(&Txn::all(part.to_vec()), disk)?;
+        }
+        Ok(())
     }
 
     pub fn swap<T: Single>(&self, before: &T, after: &T) -> Result<()> {
@@ -61,8 +98,7 @@ impl Registry<'_> {
     fn swap_by<T: Single>(&self, before: &T, after: &T, disk: Disk) -> Result<()> {
         let read = AsRead::new(before.key(), before)?;
         let txn = Txn::all([Op::put(before.key(), encode(after)?)]);
-        let done = self.change(&[read], txn, disk)?;
-        done.then_some(()).ok_or_else(was_faster)
+        self.write(&[read], txn, entries(Some(before), Some(after))?, disk)
     }
 
     /// Writes a record in the place of `earlier`, or where none is yet.
@@ -79,11 +115,21 @@ impl Registry<'_> {
             return self.forget(record);
         };
         let back = Txn::when([]).then([Op::put(before.key(), encode(before)?)]);
-        self.kv.txn(&back).map(drop).map_err(Into::into)
+        // `record` may have been forgotten, so the entries that both have are written too.
+        let mut entries = entries(Some(record), Some(before))?;
+        let now = record.host_addresses();
+        for kept in before
+            .host_addresses()
+            .iter()
+            .filter(|one| now.contains(one))
+        {
+            entries.push(kept.put()?);
+        }
+        self.write(&[], back, entries, Disk::Now)
     }
 
     pub fn forget<T: Single>(&self, record: &T) -> Result<()> {
         let gone = Txn::when([]).then([Op::delete(record.key())]);
-        self.kv.txn(&gone).map(drop).map_err(Into::into)
+        self.write(&[], gone, entries(Some(record), None)?, Disk::Now)
     }
 }

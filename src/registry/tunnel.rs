@@ -7,10 +7,11 @@ use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize};
 
 use super::as_read::{AsRead, Disk};
+use super::host_address::{HostAddress, HostLink, Role};
 use super::lifecycle::{Lifecycle, State};
 use super::record::{encode, mark};
-use super::single::{Single, read};
-use super::{Registry, keys, was_faster};
+use super::single::{Single, entries, read};
+use super::{Registry, keys};
 use crate::error::{Error, Result};
 use crate::spec::{Encap, IfName, Mac, StoreId, TopologyName, VlanId};
 use netpipe_store::{KeyValue, Op, Txn};
@@ -104,6 +105,11 @@ impl Single for TunnelRecord {
     fn key(&self) -> Vec<u8> {
         keys::tunnel(&self.host, &self.name)
     }
+
+    fn host_addresses(&self) -> Vec<HostAddress> {
+        let holder = HostLink::new(&self.host, Role::Tunnel, &self.name);
+        holder.with(self.addresses.iter().copied())
+    }
 }
 
 /// The tunnel that the rest of a mark, behind the host, names.
@@ -164,8 +170,7 @@ impl Registry<'_> {
             };
             txn.success.push(Op::put(after.key(), encode(&after)?));
         }
-        let done = self.change(&read, txn, Disk::Now)?;
-        done.then_some(()).ok_or_else(was_faster)
+        self.write(&read, txn, entries(Some(record), None)?, Disk::Now)
     }
 }
 

@@ -37,6 +37,11 @@ impl NetworkName {
         }
     }
 
+    /// The address space of what the hosts themselves have on their links of this name.
+    pub fn of_hosts(link: &IfName) -> Self {
+        Self(format!("{link}@"))
+    }
+
     /// One host's address space for a segment, since another host's link of the same name may lead
     /// elsewhere. The host's name is cut to fit into a network name.
     #[must_use]

@@ -68,6 +68,26 @@ fn state_of_47bf2135() {
     assert_whole("47bf2135", &bridges, &lists);
 }
 
+#[test]
+fn the_bridges_of_47bf2135_get_their_entries_and_nothing_else_changes() {
+    let host = Host::new();
+    let (state, folder) = (host.state_dir(), folder("47bf2135"));
+    host.sh(&format!(
+        "mkdir -p {0} && tar -xJf {1}/state.tar.xz -C {0}",
+        state.display(),
+        folder.display()
+    ));
+    let before = host.store();
+    host.netpipe("ip reserve lan 10.0.0.1")
+        .status(3)
+        .stderr_has("belongs to bridge `br0` of host `h1`");
+    let mut new = host.store();
+    assert!(before.iter().all(|pair| new.contains(pair)));
+    new.retain(|pair| !before.contains(pair));
+    let keys: Vec<_> = new.iter().map(|(key, _)| key.as_str()).collect();
+    assert_eq!(keys, ["/netpipe/v1/addresses/br0@/10.0.0.1/h1/br0"]);
+}
+
 /// The options of a subcommand, and of those below it, each as `SUBCOMMAND --OPTION`.
 fn options(command: &clap::Command, words: &str, all: &mut BTreeSet<String>) {
     let named = command.get_arguments().filter_map(clap::Arg::get_long);

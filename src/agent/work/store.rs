@@ -7,6 +7,7 @@ use crate::agent::inbox::{Key, locked};
 use crate::agent::queue::Outcome;
 use crate::error::{self, Result};
 use crate::ops::Context;
+use crate::ops::address::migration;
 use crate::ops::setup::devices;
 use crate::reconcile::Kind;
 
@@ -21,7 +22,7 @@ impl Work {
         if let Err(error) = devices::keep_copy(&ctx) {
             tracing::warn!(%error, "the file of devices cannot be restored if it is deleted");
         }
-        let read = Kind::Bridge.objects(&ctx);
+        let read = migration::run(&ctx).and_then(|()| Kind::Bridge.objects(&ctx));
         let is_silent = |error: &error::Error| error.kind() == error::Kind::Unreachable;
         if read.as_ref().is_err_and(is_silent) {
             self.note_silence(&ctx);

@@ -15,9 +15,9 @@ use super::options::Wanted;
 use crate::engines::builtin::first_of;
 use crate::error::Result;
 use crate::ops::Context;
+use crate::ops::address::{neighbours, occupied};
 use crate::ops::context::links;
 use crate::ops::ipam::network::{self, Meant};
-use crate::ops::ipam::{neighbours, occupied};
 use crate::spec::LinkKind;
 
 /// The time in which Docker goes on from its question to the creation of that network.
@@ -83,7 +83,7 @@ fn has_first(ctx: &Context, meant: &Meant, v4: bool) -> Result<bool> {
 fn is_there(ctx: &Context, meant: &Meant, ip: IpAddr) -> Result<bool> {
     Ok(
         occupied::of_host(ctx, &mut ctx.host_netlink()?)?.contains(&ip)
-            || neighbours::is_used(ctx, ip, Some(meant.link.name.clone()))?,
+            || neighbours::is_used(ctx, ip, &meant.link.name)?,
     )
 }
 

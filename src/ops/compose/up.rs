@@ -8,13 +8,14 @@ use super::{down, is_its_own};
 use crate::error::{Error, Result};
 use crate::exec::fault;
 use crate::ops::Context;
+use crate::ops::address::{Taker, occupied};
 use crate::ops::host::bridge::{self, NewBridge, ovs_bridge};
 use crate::ops::host::tunnel as tunnels;
 use crate::ops::host::tunnel::ovs_tunnel;
 use crate::ops::ipam::network;
 use crate::registry::compose::{AddressKey, BridgeClaim, ComposeRecord, NetworkClaim, TunnelClaim};
 use crate::registry::record::{State, VERSION};
-use crate::registry::{Registry, Taken, pool};
+use crate::registry::{Registry, pool};
 use crate::spec::{
     ComposeName, NetworkName, NetworkSpec, Segment, SegmentBridge, TunnelSpec, VlanProtocol,
 };
@@ -274,7 +275,7 @@ impl Work<'_> {
             datapath: asked.datapath,
             compose: true,
         };
-        if bridge::add(self.ctx, &wanted)? {
+        if bridge::add(self.ctx, &wanted)?.made {
             self.outcome.made.push(format!("bridge {}", claim.name));
         }
         let index = super::bridge(self.ctx, &claim)?.map_or(0, |found| found.index);
@@ -314,7 +315,7 @@ impl Work<'_> {
         loop {
             self.ctx.interrupt.check()?;
             let chosen = match &wanted.network {
-                Some((name, spec)) => Chosen::of(&registry, &done, (name, spec), wanted)?,
+                Some((name, spec)) => Chosen::of(self.ctx, &done, (name, spec), wanted)?,
                 None => Chosen::default(),
             };
             if registry.commit_compose((&self.stored, &done), &chosen.new, &chosen.free)? {
@@ -373,15 +374,17 @@ fn not_for_auto(wanted: &Segment) -> Vec<IpAddr> {
 
 impl Chosen {
     fn of(
-        registry: &Registry<'_>,
+        ctx: &Context,
         record: &ComposeRecord,
         (name, spec): (&NetworkName, &NetworkSpec),
         wanted: &Segment,
     ) -> Result<Self> {
+        let registry = &ctx.registry()?;
         let mut held = registry.reservations_for(record, name)?;
         let mut chosen = Self::default();
         let fixed: Vec<IpAddr> = wanted.addresses.iter().filter_map(|one| one.ip).collect();
         let mut used = not_for_auto(wanted);
+        used.extend(occupied::of_host(ctx, &mut ctx.host_netlink()?)?);
         for one in &wanted.addresses {
             let fits = |(ip, label): &(IpAddr, Option<String>)| {
                 let same = one.ip.map_or(!fixed.contains(ip), |wanted| wanted == *ip);
@@ -390,7 +393,7 @@ impl Chosen {
             let known = held.iter().position(fits).map(|at| held.swap_remove(at).0);
             let ip = match (known, one.ip) {
                 (Some(ip), _) => ip,
-                (None, Some(ip)) => free_or_refused(registry, record, name, ip)?,
+                (None, Some(ip)) => free_or_refused(ctx, record, (name, spec), ip)?,
                 (None, None) => next_free(registry, name, spec, &used)?,
             };
             if known.is_none() {
@@ -427,25 +430,18 @@ fn next_free(
 
 /// Returns the address unless another owner has it.
 fn free_or_refused(
-    registry: &Registry<'_>,
+    ctx: &Context,
     record: &ComposeRecord,
-    network: &NetworkName,
+    (name, spec): (&NetworkName, &NetworkSpec),
     ip: IpAddr,
 ) -> Result<IpAddr> {
-    match registry.holder_on(network, ip)? {
-        // Its own reservation in another address space of the segment counts as taken too: it is in
-        // use, or another change frees it.
-        Some((other, held)) if other != *network || record.label_in(&held).is_none() => {
-            Err(Taken {
-                network: other,
-                ip,
-                held,
-                host: registry.host().to_owned(),
-            }
-            .into())
-        }
-        _ => Ok(ip),
+    // Its own reservation in another address space of the segment counts as taken too: it is in use,
+    // or another change frees it.
+    let held = ctx.registry()?.holder(name, ip)?;
+    if held.is_none_or(|held| record.label_in(&held).is_none()) {
+        network::admit(ctx, (name, Some(spec)), Taker::Reservation, &[ip])?;
     }
+    Ok(ip)
 }
 
 /// Refuses a foreign bridge that lacks a requested property, because netpipe could not undo adding

@@ -1,7 +1,7 @@
 //! A store wrapper for dry runs: every change reports success, and none is made.
 
 use netpipe_store::{
-    Kv, LeaseGrant, LeaseId, LeaseTtl, RangeRequest, RangeResponse, Revision, Txn, TxnResponse,
+    Kv, LeaseGrant, LeaseId, LeaseTtl, Op, RangeRequest, RangeResponse, Revision, Txn, TxnResponse,
 };
 
 type Result<T> = std::result::Result<T, netpipe_store::KvError>;
@@ -13,7 +13,11 @@ impl Kv for Unchanged {
         self.0.range(request)
     }
 
-    fn txn(&self, _txn: &Txn) -> Result<TxnResponse> {
+    fn txn(&self, txn: &Txn) -> Result<TxnResponse> {
+        let mut ops = txn.success.iter().chain(&txn.failure);
+        if txn.compares.is_empty() && ops.all(|op| matches!(op, Op::Range(_))) {
+            return self.0.txn(txn);
+        }
         Ok(TxnResponse {
             succeeded: true,
             ..TxnResponse::default()

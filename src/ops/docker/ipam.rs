@@ -13,18 +13,17 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use ipnetwork::IpNetwork;
 
-use super::holder::{Held, Holder, free, free_one, held_in, identify, newcomer, pass_on, release};
+use super::holder::{Held, Holder, free, held_in, identify, newcomer, pass_on, release};
 use super::{address_space, reboot};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
-use crate::ops::ipam::{self, in_subnet, neighbours, network, occupied};
+use crate::ops::ipam::container::Request;
+use crate::ops::ipam::{self, in_subnet, network};
 use crate::registry::docker::DockerNetwork;
-use crate::registry::pool;
-use crate::registry::record::AddressRecord;
 use crate::resolve::connected::{Endpoints, Listed};
 use crate::resolve::created;
 use crate::spec::{
-    AddressRange, IfName, LinkArg, LinkKind, LinkSpec, MARK, Mac, NetworkName, NetworkSpec,
+    AddressRange, IfName, LinkArg, LinkKind, LinkSpec, Mac, NetworkName, NetworkSpec,
     check_host_address,
 };
 
@@ -142,15 +141,7 @@ fn keep_off(ctx: &Context, pool: &Pool, ip: IpAddr, is_gateway: bool) -> Result<
     if address_space::is_kept_off(&before.spec, ip) {
         return address_space::keep_off(ctx, &pool.network, &pool.token, ip, is_gateway);
     }
-    let held = ctx.registry()?.holder(&pool.network, ip)?;
-    let is_used = |held: &AddressRecord| {
-        let note = held.note.as_deref().unwrap_or_default();
-        held.owner.is_some() || note.starts_with(MARK)
-    };
-    if held.as_ref().is_some_and(is_used) {
-        return Err(Error::conflict(format!("{ip} is in use"))
-            .hint(format!("see `netpipe ip list {}`", pool.network)));
-    }
+    network::admit_gateways(ctx, &pool.network, &before.spec, &[ip])?;
     address_space::keep_off(ctx, &pool.network, &pool.token, ip, is_gateway)
 }
 
@@ -345,19 +336,9 @@ fn address_for(ctx: &Context, pool: &Pool, asker: &Asker<'_>) -> Result<IpNetwor
         return choose(ctx, pool, spec, &held, &starting);
     };
     let note = starting.note(&ctx.host);
-    let refused = match () {
-        () if spec.gateways.contains(&ip) => {
-            format!("is the gateway of network `{}`", pool.network)
-        }
-        () if neighbours::is_used(ctx, ip, link_towards(ctx, ip)?)? => {
-            "is in use: another machine answers for it".into()
-        }
-        () => {
-            network::reserve(ctx, &pool.network, ip, Some(&note))?;
-            return in_subnet(&spec, &pool.network, ip);
-        }
-    };
-    Err(Error::conflict(format!("{ip} {refused}")).hint("give another address"))
+    let link = link_towards(ctx, ip)?;
+    Request::on(ctx, (&pool.network, &spec), &note, link.as_ref())?.take(&[ip])?;
+    in_subnet(&spec, &pool.network, ip)
 }
 
 fn choose(
@@ -373,10 +354,9 @@ fn choose(
         let (first, last) = (range.network(), range.broadcast());
         spec.ranges = vec![AddressRange { first, last }];
     }
-    let registry = ctx.registry()?;
-    let mut used = occupied::of_host(ctx, &mut ctx.host_netlink()?)?.to_vec();
+    let mut used = Vec::new();
     // Attachments to links without a registered network may be in the subnet too.
-    let networks = registry.networks()?;
+    let networks = ctx.registry()?.networks()?;
     let mut beside: Vec<_> = ctx.addresses(|all| all.spaces_in(pool.subnet).cloned().collect())?;
     beside.retain(|space| !networks.iter().any(|(name, _)| name == space));
     if !spec.gateways.iter().any(|ip| pool.subnet.contains(*ip)) {
@@ -384,36 +364,17 @@ fn choose(
         let first = pool.subnet.iter().nth(1);
         used.extend(first.filter(|_| pool.subnet.iter().nth(LEAST).is_some()));
     }
-    for lost in 0..TRIES {
-        let free = pool::Pool {
-            beside: &beside,
-            ..pool::Pool::new(&pool.network, &spec, &used)
-        };
-        let chosen = match free.choose(&registry, lost) {
-            Err(full) if full.kind() == Kind::Conflict => {
-                return inherited(ctx, pool, held, starting)?.ok_or(full);
-            }
-            chosen => chosen?,
-        };
-        let Some(chosen) = chosen.first() else { break };
-        match network::reserve(ctx, &pool.network, chosen.ip(), Some(&note)) {
-            // Reserve before the slow probe, so that containers which start concurrently choose
-            // another address.
-            Ok(()) => {
-                let ip = chosen.ip();
-                let is_used = link_towards(ctx, ip).and_then(|by| neighbours::is_used(ctx, ip, by));
-                if matches!(is_used, Ok(false)) {
-                    return Ok(*chosen);
-                }
-                free_one(ctx, &pool.network, &(chosen.ip(), starting.clone()))?;
-                is_used?;
-            }
-            Err(error) if error.kind() == Kind::Conflict => {}
-            Err(error) => return Err(error),
+    let link = link_towards(ctx, pool.subnet.network())?;
+    let request = Request::on(ctx, (&pool.network, &spec), &note, link.as_ref())?;
+    match request.choose(&used, &beside) {
+        Err(full) if full.kind() == Kind::Conflict => {
+            inherited(ctx, pool, held, starting)?.ok_or(full)
         }
-        used.push(chosen.ip());
+        chosen => {
+            let none = || Error::failed(format!("no address of {} was chosen", pool.subnet));
+            chosen?.first().copied().ok_or_else(none)
+        }
     }
-    Err(Error::failed("the chosen addresses are all in use").hint("try again, or give --ip"))
 }
 
 /// Takes a stopped container's address when the pool is full, unless it is fixed. That container

@@ -5,6 +5,7 @@
 use crate::error::{Error, Kind, Result};
 use crate::exec::{Executor, Leftover, fault};
 use crate::ops::Context;
+use crate::ops::address::of_link::{self, Stage};
 use crate::ops::context::messages::commands;
 use crate::ops::context::undo::with_leftover;
 use crate::plan::Step;
@@ -168,9 +169,13 @@ pub fn install<T: Resource>(
     steps: &[Step],
 ) -> Result<T> {
     ctx.interrupt.check()?;
+    // What is made again after a boot has had its addresses before.
+    let new = earlier.map_or_else(|| record.host_addresses(), |_| Vec::new());
+    of_link::admit_listed(ctx, &new, Stage::Planned)?;
     ctx.registry()?.replace(earlier, record)?;
     let mut executor = Executor::new(netlink, None, &ctx.interrupt);
     let outcome = fault::point("the reservation")
+        .and_then(|()| of_link::admit_listed(ctx, &new, Stage::Recorded))
         .and_then(|()| executor.run(steps))
         .and_then(|()| activate(ctx, record))
         .and_then(|active| fault::point("the commit").map(|()| active));

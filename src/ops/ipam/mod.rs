@@ -1,22 +1,20 @@
 //! Address management. This file serves engines that create the links themselves: their addresses
 //! are reservations whose note names the holder.
 
-pub mod neighbours;
+pub mod container;
 pub mod network;
-pub mod occupied;
 
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
 use super::Context;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Result};
+use crate::registry::keys;
 use crate::registry::record::{AddressRecord, decode};
-use crate::registry::{keys, pool};
 use crate::spec::{MARK, NetworkName, NetworkSpec};
-
-/// The number of attempts when another process takes the chosen address first.
-const TRIES: u32 = 64;
+use container::Request;
+pub use network::in_subnet;
 
 /// The note on an address that this host's engine reserved for `holder`.
 fn note(ctx: &Context, holder: &str) -> String {
@@ -27,7 +25,7 @@ fn note(ctx: &Context, holder: &str) -> String {
 pub fn network(ctx: &Context, name: &NetworkName) -> Result<NetworkSpec> {
     network::find(ctx, name)?.ok_or_else(|| {
         Error::not_found(format!("there is no network `{name}`")).hint(format!(
-            "register it: netpipe network add {name} --subnet 10.0.0.0/24"
+            "see `netpipe network list`, or register it: netpipe network add {name} --subnet SUBNET"
         ))
     })
 }
@@ -53,27 +51,11 @@ pub fn take(
         [] => &given_back(ctx, name, &note)?,
         wanted => wanted,
     };
-    if !wanted.is_empty() {
-        let wanted: Result<Vec<_>> = wanted
-            .iter()
-            .map(|ip| in_subnet(&spec, name, *ip))
-            .collect();
-        let wanted = wanted?;
-        reserve(ctx, name, &wanted, &note)?;
-        return Ok(wanted);
+    let request = Request::new(ctx, name, &spec, &note)?;
+    match wanted.is_empty() {
+        true => request.choose(&[], &[]),
+        false => request.take(wanted),
     }
-    let registry = ctx.registry()?;
-    network::learn(ctx, name, Some(&spec))?;
-    let used = occupied::of_host(ctx, &mut ctx.host_netlink()?)?;
-    let pool = pool::Pool::new(name, &spec, used);
-    for lost in 0..TRIES {
-        let chosen = pool.choose(&registry, lost)?;
-        match reserve(ctx, name, &chosen, &note) {
-            Err(error) if error.kind() == Kind::Conflict => {}
-            done => return done.map(|()| chosen),
-        }
-    }
-    Err(Error::failed("other processes keep taking the chosen addresses").hint("try again"))
 }
 
 /// The addresses that a holder gave back while the shared store is silent, which still has them as its.
@@ -85,29 +67,6 @@ fn given_back(ctx: &Context, name: &NetworkName, note: &str) -> Result<Vec<IpAdd
         (held.note? == note).then_some(ip)
     });
     Ok(own.collect())
-}
-
-/// Reserves all addresses or none.
-fn reserve(ctx: &Context, name: &NetworkName, all: &[IpNetwork], note: &str) -> Result<()> {
-    for (nth, ip) in all.iter().enumerate() {
-        if let Err(error) = network::reserve(ctx, name, ip.ip(), Some(note)) {
-            for before in &all[..nth] {
-                network::release(ctx, name, before.ip())?;
-            }
-            return Err(error);
-        }
-    }
-    Ok(())
-}
-
-pub fn in_subnet(spec: &NetworkSpec, name: &NetworkName, ip: IpAddr) -> Result<IpNetwork> {
-    let mut subnets = spec.subnets.iter();
-    let subnet = subnets.find(|subnet| subnet.contains(ip));
-    let subnet = subnet.and_then(|subnet| IpNetwork::new(ip, subnet.prefix()).ok());
-    subnet.ok_or_else(|| {
-        Error::usage(format!("{ip} is in no subnet of network `{name}`"))
-            .hint(format!("see `netpipe network show {name}`"))
-    })
 }
 
 /// The unused reservations whose note matches, with their notes.

@@ -2,12 +2,16 @@
 
 use std::net::IpAddr;
 
+use ipnetwork::IpNetwork;
+
 use crate::error::{Error, Result};
+use crate::ops::address::{self, Taker, Wanted};
 use crate::ops::context::links;
 use crate::ops::context::messages::listed;
 use crate::ops::host::bridge::ovs_bridge;
 use crate::ops::{Context, setup};
 use crate::registry::record::AddressRecord;
+use crate::registry::segment::Segment;
 use crate::resolve::host;
 use crate::spec::{
     AddressSpec, Attachment, IfName, LinkArg, LinkKind, LinkSpec, NetworkName, NetworkSpec,
@@ -31,6 +35,9 @@ pub(crate) fn add_for(
         refuse_other_link(ctx, name, bridge)?;
     }
     let registry = ctx.registry()?;
+    if registry.network(name)?.is_none() {
+        admit_gateways(ctx, name, &spec, &spec.gateways)?;
+    }
     if registry.add_network(name, &spec, users, ctx.topology())? {
         setup::refresh(ctx);
         if users.is_empty() {
@@ -50,6 +57,34 @@ pub(crate) fn add_for(
             "see `netpipe network show {name}`, or remove it with `netpipe network del {name}`"
         ))),
     }
+}
+
+/// Refuses addresses that containers on a network's segment have, as its gateways.
+pub fn admit_gateways(
+    ctx: &Context,
+    name: &NetworkName,
+    spec: &NetworkSpec,
+    ips: &[IpAddr],
+) -> Result<()> {
+    if ips.is_empty() {
+        return Ok(());
+    }
+    admit(ctx, (name, Some(spec)), Taker::Gateway, ips)
+}
+
+/// Admits addresses in a network, for a taker that only the records can stop.
+pub fn admit(
+    ctx: &Context,
+    (name, spec): (&NetworkName, Option<&NetworkSpec>),
+    taker: Taker<'_>,
+    ips: &[IpAddr],
+) -> Result<()> {
+    learn(ctx, name, spec)?;
+    let networks = ctx.registry()?.readable_networks()?;
+    let segment = Segment::of_network(name, spec);
+    let spaces = address::spaces(ctx, &networks, segment.as_ref(), Some(name))?;
+    let wanted = Wanted::new(taker, ips, &spaces);
+    address::admit(ctx, &mut ctx.host_netlink()?, &wanted)
 }
 
 /// Refuses an existing link that is not a bridge: no container could be attached to the network.
@@ -237,19 +272,35 @@ pub(crate) fn learn(ctx: &Context, name: &NetworkName, spec: Option<&NetworkSpec
     link.map_or(Ok(()), |link| ctx.link_name(&link).map(drop))
 }
 
+/// An address with the prefix length of its subnet.
+pub fn in_subnet(spec: &NetworkSpec, name: &NetworkName, ip: IpAddr) -> Result<IpNetwork> {
+    let mut subnets = spec.subnets.iter();
+    let subnet = subnets.find(|subnet| subnet.contains(ip));
+    let subnet = subnet.and_then(|subnet| IpNetwork::new(ip, subnet.prefix()).ok());
+    subnet.ok_or_else(|| {
+        Error::usage(format!("{ip} is in no subnet of network `{name}`"))
+            .hint(format!("see `netpipe network show {name}`"))
+    })
+}
+
 /// Reserves an address, so that no attachment gets it automatically.
 pub fn reserve(ctx: &Context, name: &NetworkName, ip: IpAddr, note: Option<&str>) -> Result<()> {
-    let registry = ctx.registry()?;
-    let spec = registry.network(name)?;
-    learn(ctx, name, spec.as_ref())?;
-    if let Some(spec) = spec
-        && !spec.subnets.iter().any(|subnet| subnet.contains(ip))
-    {
-        return Err(
-            Error::usage(format!("{ip} is in no subnet of network `{name}`"))
-                .hint(format!("see `netpipe network show {name}`")),
-        );
+    let spec = find(ctx, name)?;
+    if let Some(spec) = &spec {
+        in_subnet(spec, name, ip)?;
     }
+    admit(ctx, (name, spec.as_ref()), Taker::Reservation, &[ip])?;
+    write_reservation(ctx, name, ip, note)
+}
+
+/// Reserves an admitted address, unless another process has been faster.
+pub(super) fn write_reservation(
+    ctx: &Context,
+    name: &NetworkName,
+    ip: IpAddr,
+    note: Option<&str>,
+) -> Result<()> {
+    let registry = ctx.registry()?;
     if registry.add_reservation(name, ip, note)? {
         return Ok(());
     }
@@ -268,18 +319,48 @@ pub fn reserve(ctx: &Context, name: &NetworkName, ip: IpAddr, note: Option<&str>
 /// Frees a reserved address, and returns whether it was reserved. One that is in use is freed with
 /// its attachment.
 pub fn release(ctx: &Context, name: &NetworkName, ip: IpAddr) -> Result<bool> {
-    ctx.registry()?
-        .free_reservation(name, ip)?
-        .map_err(Error::from)
+    let registry = ctx.registry()?;
+    if registry.free_reservation(name, ip)?.map_err(Error::from)? {
+        return Ok(true);
+    }
+    match registry.holder_on(name, ip)? {
+        Some((space, held)) if held.holder.is_some() => {
+            Err(registry.taken_by(held, &space, ip).into())
+        }
+        _ => Ok(false),
+    }
 }
 
+/// The registered addresses of one network or of all. That of a host is listed under the network of
+/// its link whose subnet it is in, or else under the link's name.
 pub fn taken(
     ctx: &Context,
     name: Option<&NetworkName>,
 ) -> Result<Vec<(NetworkName, IpAddr, AddressRecord)>> {
-    let mut taken = ctx.registry()?.taken(name)?;
-    // An address that belongs to another network is listed under that network.
-    taken.retain(|(.., held)| held.of.is_none());
+    let registry = ctx.registry()?;
+    let networks = registry.readable_networks()?;
+    let mut found = registry.taken(name)?;
+    let spec = networks.iter().find(|(known, _)| Some(known) == name);
+    let segment = name.and_then(|name| Segment::of_network(name, spec.map(|(_, spec)| spec)));
+    if let Some(Segment { link, vlan: None }) = segment.map(|one| registry.canonical(&one)) {
+        found.extend(registry.taken(Some(&NetworkName::of_hosts(&link)))?);
+    }
+    let mut taken = Vec::with_capacity(found.len());
+    for (space, ip, held) in found {
+        let Some(holder) = &held.holder else {
+            // An address that belongs to another network is listed under that network.
+            taken.extend(held.of.is_none().then_some((space, ip, held)));
+            continue;
+        };
+        let spaces = registry.spaces_among(&holder.segment(), &networks);
+        let own = networks.iter().find(|(name, spec)| {
+            spaces.contains(name) && spec.subnets.iter().any(|subnet| subnet.contains(ip))
+        });
+        let own = own.map_or_else(|| holder.segment().space(), |(name, _)| name.clone());
+        if name.is_none_or(|name| *name == own) {
+            taken.push((own, ip, held));
+        }
+    }
     taken.sort_by(|one, other| (&one.0, one.1).cmp(&(&other.0, other.1)));
     Ok(taken)
 }

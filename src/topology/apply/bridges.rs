@@ -1,5 +1,7 @@
 //! Compares and applies a file's bridges, each with its ports.
 
+use std::net::IpAddr;
+
 use ipnetwork::IpNetwork;
 
 use super::repairs::Repairs;
@@ -13,8 +15,10 @@ use crate::ops::host::bridge::{self, NewBridge, addresses, port};
 use crate::ops::host::lifecycle;
 use crate::reconcile::Kind;
 use crate::registry::bridge::{BridgeRecord, MadeBridge};
-use crate::spec::IfName;
+use crate::registry::record::AttachmentRecord;
+use crate::resolve::place::canonical;
 use crate::spec::topology::BridgeItem;
+use crate::spec::{Attachment, IfName};
 
 /// The work for one bridge.
 #[derive(Debug)]
@@ -22,6 +26,8 @@ pub(super) struct Wanted {
     name: IfName,
     /// What the file has and the bridge's record lacks.
     more: Option<NewBridge>,
+    /// The addresses that it gets once the file's attachments have given them up.
+    pub later: Option<NewBridge>,
     /// The ports that have no record yet, or none that can be repaired.
     ports: Vec<port::Request>,
     /// Addresses that were removed from the file.
@@ -89,6 +95,7 @@ fn wanted(survey: &Survey<'_>, item: &BridgeItem) -> Result<Wanted> {
     let mut wanted = Wanted {
         name: name.clone(),
         more: Some(requested(item)),
+        later: None,
         ports: Vec::new(),
         leaving: leaving(survey, item, record)?,
         gone: Vec::new(),
@@ -111,11 +118,42 @@ fn wanted(survey: &Survey<'_>, item: &BridgeItem) -> Result<Wanted> {
             wanted.repairs.compare(ctx, Kind::Bridge, record)?;
         }
     }
+    if let Some(more) = &mut wanted.more {
+        let all = std::mem::take(&mut more.addresses).into_iter();
+        let (addresses, now): (Vec<_>, _) = all.partition(|ip| is_given_up(survey, name, ip.ip()));
+        more.addresses = now;
+        // A tunnel may have lowered the MTU by then.
+        wanted.later = (!addresses.is_empty()).then(|| NewBridge {
+            addresses,
+            mtu: None,
+            mac: None,
+            ..more.clone()
+        });
+    }
     if !item.ports.is_empty() {
         compare_ports(ctx, item, &mut wanted)?;
     }
     wanted.commands = preview(ctx, &wanted)?;
     Ok(wanted)
+}
+
+/// Whether an attachment on the bridge has an address that the file takes from it.
+fn is_given_up(survey: &Survey<'_>, bridge: &IfName, ip: IpAddr) -> bool {
+    let has = |record: &&AttachmentRecord| {
+        record.link == *bridge && record.addresses.iter().any(|own| own.ip() == ip)
+    };
+    let mut records = survey.attachments.values().flatten().filter(has);
+    records.any(|record| {
+        let all = survey.topology.attachments.iter().map(|item| &item.request);
+        let all = all.filter(|request| canonical(&request.target) == record.owner.target);
+        let requests: Vec<_> = all.collect();
+        let keeps = |request: &&Attachment| {
+            request.wants_auto() || request.static_addresses().any(|own| own.ip.ip() == ip)
+        };
+        let own = survey.is_own(record.topology.as_ref());
+        let may_change = !requests.is_empty() && (own || survey.options.replace);
+        (may_change || survey.prunes(own)) && !requests.iter().any(keeps)
+    })
 }
 
 fn gone(ctx: &Context, item: &BridgeItem, made: &MadeBridge) -> Result<Vec<IfName>> {
@@ -207,6 +245,9 @@ fn preview(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
         held.extend(wanted.more.iter().flat_map(|more| &more.addresses));
         let removal = addresses::removal(name, &held, &wanted.leaving);
         all.extend(commands(&removal, ""));
+    }
+    if let Some(later) = &wanted.later {
+        all.extend(commands(&bridge::furnish(later, &[], true), ""));
     }
     Ok(all)
 }

@@ -1,10 +1,11 @@
 //! Compares and applies a file's networks, bridges and tunnels.
 
 use super::survey::Survey;
-use super::{Action, Assessed, Change, Report, Sort, bridges, tunnels};
+use super::{Action, Assessed, Change, Fate, Report, Sort, bridges, tunnels};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::context::messages::listed;
+use crate::ops::host::bridge::{self, NewBridge};
 use crate::ops::ipam::network;
 use crate::registry::record::NetworkRecord;
 use crate::spec::topology::NetworkItem;
@@ -22,22 +23,46 @@ pub(super) enum Task {
 /// The sections in order. Each is assessed after the previous ones were applied.
 pub(super) const SECTIONS: [fn(&Survey<'_>) -> Assessed<Task>; 3] = [networks, bridges, tunnels];
 
+/// What bridges get after the attachments, each with the place of its change in the report.
+pub(super) struct Later(Vec<(usize, NewBridge)>);
+
+impl Later {
+    pub fn make(self, ctx: &Context, report: &mut Report) {
+        for (at, more) in self.0 {
+            if let Err(error) = ctx.unless_stopped(|| bridge::add(ctx, &more))
+                && let Some((_, fate)) = report.changes.get_mut(at)
+            {
+                *fate = Fate::Failed(error.hint("the bridge has its other changes"));
+            }
+        }
+    }
+}
+
 /// Applies the sections in order, and reports each change.
-pub(super) fn make(survey: &Survey<'_>, report: &mut Report) -> Result<()> {
+pub(super) fn make(survey: &Survey<'_>, report: &mut Report) -> Later {
     let ctx = survey.ctx;
+    let mut later = Vec::new();
     for section in SECTIONS {
         let (tasks, same) = section(survey);
         report.unchanged += same;
         for (change, task) in tasks {
             if report.signal.is_some() {
-                report.changes.push((change, super::Fate::NotBegun));
+                report.changes.push((change, Fate::NotBegun));
                 continue;
             }
+            let more = match &task {
+                Ok(Task::Bridge(wanted)) => wanted.later.clone(),
+                _ => None,
+            };
             let done = ctx.unless_stopped(|| act(ctx, &task?));
+            later.extend(
+                more.filter(|_| done.is_ok())
+                    .map(|more| (report.changes.len(), more)),
+            );
             report.note(change, done);
         }
     }
-    Ok(())
+    Later(later)
 }
 
 fn networks(survey: &Survey<'_>) -> Assessed<Task> {
@@ -140,8 +165,10 @@ fn act(ctx: &Context, task: &Task) -> Result<()> {
         Task::ChangeNetwork(name, records) => {
             let (before, after) = &**records;
             let doing = format!("cannot change network `{name}`");
-            ctx.registry()?
-                .change_network(name, before, after)
+            let mut new = after.spec.gateways.clone();
+            new.retain(|ip| !before.spec.gateways.contains(ip));
+            network::admit_gateways(ctx, name, &after.spec, &new)
+                .and_then(|()| ctx.registry()?.change_network(name, before, after))
                 .map_err(|error| error.while_doing(&doing))
         }
         Task::Bridge(wanted) => bridges::make(ctx, wanted),

@@ -197,12 +197,13 @@ pub fn apply(
         survey = Survey::read(ctx, topology, options)?;
     }
     survey.leaving.clone_from(leaving.networks());
-    host::make(&survey, &mut report)?;
+    let later = host::make(&survey, &mut report);
     if !report.changes.is_empty() {
         survey.networks = ctx.registry()?.network_records()?;
     }
     let plans = assess::attachments(&survey, &mut report);
     run::attachments(ctx, plans, options, &mut report, progress);
+    later.make(ctx, &mut report);
     leaving.late(ctx, &mut report);
     Ok(report)
 }

@@ -322,6 +322,11 @@ fn free_addresses_are_free_everywhere() {
         .client(line)
         .status(125)
         .stderr_has("10.99.0.2 is in use");
+    site.host.sh("ip address add 10.99.0.77/24 dev up99");
+    site.engine
+        .client(&line.replace(".2 ", ".77 "))
+        .status(125)
+        .stderr_has("10.99.0.77 is an address of this host itself");
 
     site.network("--internal --ipam-driver netpipe --subnet 10.100.0.0/24 -o bridge=br100 own");
     site.host.container("hand");

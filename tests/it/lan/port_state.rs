@@ -83,9 +83,10 @@ fn of_an_interface_that_is_gone_the_bridge_keeps_nothing() {
             .count(),
         3
     );
-    let [(key, _)] = &host.store()[..] else {
+    let [(address, _), (key, _)] = &host.store()[..] else {
         panic!("{:?}", host.store())
     };
+    assert!(address.ends_with("/10.1.0.1/h1/br0"), "{address}");
     assert!(key.ends_with("/bridges/h1/br0"), "{key}");
     let mut links = before.difference(&now);
     links.retain(|line| line.starts_with("host links"));

@@ -27,6 +27,7 @@ mod netns_verb;
 mod network_ip;
 mod options;
 mod other_release;
+mod owners;
 mod pools;
 mod replace;
 mod reserved;

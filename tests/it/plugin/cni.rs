@@ -199,6 +199,27 @@ fn the_reference_plugins_get_addresses_that_nobody_has() {
     host.netpipe("ip list lab").stdout_lacks("/lan/web/eth0");
 }
 
+#[test]
+fn the_plugin_for_addresses_asks_the_host_and_the_lan() {
+    let host = Host::new();
+    crate::support::scene::lan(&host);
+    let blue = host.container("blue");
+    host.netpipe("network add lab --subnet 192.168.7.0/24 --range 192.168.7.9-192.168.7.20")
+        .status(0);
+    let ipam = json!({ "type": "netpipe", "network": "lab" });
+    let options = json!({ "cniVersion": "1.0.0", "type": "macvlan", "ipam": ipam });
+    let mut lan = Runtime::new(&host, &options);
+    let add = |lan: &Runtime<'_>| lan.call("netpipe", "ADD", "web", &blue.path()).run();
+    for (last, why) in [(2, "of this host itself"), (1, "router"), (9, "is in use")] {
+        lan.config["runtimeConfig"] = json!({ "ips": [format!("192.168.7.{last}/24")] });
+        add(&lan).status(1).stdout_has(why);
+    }
+    host.netpipe("ip list").stdout_lacks("192.168.7.");
+    lan.config["runtimeConfig"] = json!({});
+    let result = add(&lan).status(0).json();
+    assert_eq!(result["ips"][0]["address"], "192.168.7.10/24");
+}
+
 /// An option beside those of a good call, the command, the container and its namespace; the code and a
 /// part of the message.
 const BAD: &str = r#"

@@ -5,6 +5,7 @@ mod away;
 mod backup;
 mod hosts;
 mod own_member;
+mod owners;
 mod program;
 mod three_hosts;
 

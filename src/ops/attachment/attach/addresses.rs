@@ -7,11 +7,13 @@ use ipnetwork::IpNetwork;
 use super::compare::Difference;
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
+use crate::ops::address::{self, Taker, Wanted, neighbours, occupied};
 use crate::ops::context::links;
-use crate::ops::ipam::{network, occupied};
+use crate::ops::ipam::network;
 use crate::ops::targets::site::Site;
 use crate::registry::pool;
 use crate::registry::record::{AttachmentRecord, Owner};
+use crate::registry::segment::{Networks, Segment};
 use crate::resolve::host::AttachPoint;
 use crate::spec::{
     AddressRange, Attachment, IfName, LEAST_MTU_OF_IPV6, NetworkName, NetworkSpec, check_gateway,
@@ -49,35 +51,65 @@ pub fn check_parts(record: &AttachmentRecord) -> Result<()> {
     Ok(())
 }
 
-/// The source of `auto` addresses.
-#[derive(Clone, Copy)]
-pub struct Pool<'a> {
-    pub name: &'a NetworkName,
-    /// The network, if it is registered.
-    pub spec: Option<&'a NetworkSpec>,
-    /// The owner whose current addresses may be reused.
-    pub own: Option<&'a Owner>,
+/// Where an attachment's addresses come from.
+pub struct Source<'a> {
+    /// The attachment, without the new addresses.
+    pub record: &'a AttachmentRecord,
+    pub on: &'a AttachPoint,
+    pub networks: &'a Networks,
 }
 
-/// The requested addresses that are still missing, checked against the target's. `auto` ones come
-/// from the network's pool.
+/// The requested addresses that are still missing, admitted and checked against the target's. `auto`
+/// ones come from the network's pool.
 pub fn wanted_addresses(
     ctx: &Context,
     site: &mut Site<'_>,
     request: &Attachment,
     missing: &Difference,
-    (on, pool): (&AttachPoint, Option<Pool<'_>>),
+    source: &Source<'_>,
 ) -> Result<Vec<IpNetwork>> {
+    let Source {
+        record,
+        on,
+        networks,
+    } = *source;
+    let network = record.network.as_ref();
+    let spaces = address::spaces(ctx, networks, Segment::of(record).as_ref(), network)?;
+    let reserved = request.may_be_reserved();
+    let wanted = Wanted {
+        // Without a record, no network has a say.
+        networks: if request.register { networks } else { &[] },
+        ..Wanted::new(Taker::Attachment(&reserved), &[], &spaces)
+    };
+    let mut addresses = missing.addresses.clone();
+    if let Some(name) = network.filter(|_| missing.auto) {
+        // The replaced attachment's addresses may be reused.
+        let own = record.replaces.as_ref().map(|_| &record.owner);
+        addresses.extend(choose(ctx, site, request, &wanted, (name, own))?);
+    }
+    let replaced = record
+        .replaces
+        .iter()
+        .flat_map(|before| before.all_addresses());
+    let had: Vec<IpAddr> = replaced.map(|ip| ip.ip()).collect();
+    let ips = addresses.iter().map(|address| address.ip());
+    let ips: Vec<IpAddr> = ips.filter(|ip| !had.contains(ip)).collect();
+    let asked_by = match request.probe && !ips.is_empty() {
+        true => {
+            let how = (request.nic.mode, request.vlan.as_ref());
+            neighbours::asked_by(ctx, &mut site.host, how, on)?
+        }
+        false => None,
+    };
+    let wanted = Wanted {
+        ips: &ips,
+        near: occupied::near(request, on).filter(|_| request.probe),
+        asked_by: asked_by.map_or(&[], |(link, _)| std::slice::from_ref(link)),
+        ..wanted
+    };
+    address::admit(ctx, &mut site.host, &wanted)?;
     let new = || IfName::eth(u32::MAX);
     let dev = request.ifname.clone().unwrap_or_else(new);
-    let mut addresses = missing.addresses.clone();
-    let typed: Vec<IpAddr> = addresses.iter().map(|address| address.ip()).collect();
-    if request.probe {
-        occupied::refuse_of_host(&mut site.host, (request, on), &typed)?;
-    }
-    if let Some(pool) = pool.filter(|_| missing.auto) {
-        addresses.extend(choose(ctx, site, request, pool)?);
-    }
     for address in &addresses {
         site.inside
             .check_free(*address, &dev, request.same_subnet)?;
@@ -89,10 +121,12 @@ fn choose(
     ctx: &Context,
     site: &mut Site<'_>,
     request: &Attachment,
-    Pool { name, spec, own }: Pool<'_>,
+    wanted: &Wanted<'_>,
+    (name, own): (&NetworkName, Option<&Owner>),
 ) -> Result<Vec<IpNetwork>> {
     let registry = ctx.registry()?;
-    let mut network = spec.cloned().unwrap_or_default();
+    let spec = wanted.networks.iter().find(|(known, _)| known == name);
+    let mut network = spec.map(|(_, spec)| spec.clone()).unwrap_or_default();
     if !request.subnets.is_empty() {
         let given = NetworkSpec {
             subnets: request.subnets.clone(),
@@ -107,13 +141,15 @@ fn choose(
         network.ranges.clone_from(&request.ranges);
     }
     network.exclude.extend(&request.exclude);
-    let mut beside = registry.spaces_on(&request.link.name, request.access_vlan())?;
+    let mut beside = wanted.spaces.to_vec();
     beside.retain(|space| space != name);
+    let mut used = in_use(ctx, site, request, own)?;
+    used.extend(wanted.gateways().map(|(_, ip)| ip));
     let pool = pool::Pool {
         name,
         beside: &beside,
         network: &network,
-        used: &in_use(ctx, site, request, own)?,
+        used: &used,
         own,
     };
     let chosen = pool.choose(&registry, site.lost);

@@ -1,10 +1,11 @@
 //! Builds the record and the plan of a new attachment, before anything is reserved.
 
 use std::net::IpAddr;
+use std::rc::Rc;
 
 pub use super::segment::{Common, Segment};
 
-use super::addresses::{Pool, check_parts, outside, wanted_addresses};
+use super::addresses::{Source, check_parts, outside, wanted_addresses};
 use super::compare::Difference;
 use super::router;
 use crate::error::{Error, Result};
@@ -19,6 +20,7 @@ use crate::plan::{Step, default_routes, kind, policy_step};
 use crate::registry::ends::{Home, PeerEnd};
 use crate::registry::lease::{LeaseKind, Leasing};
 use crate::registry::record::{AttachmentRecord, Owner, Saved, State, VERSION};
+use crate::registry::segment::Networks;
 use crate::resolve::host::{AttachPoint, Bridge};
 use crate::resolve::{Inside, Place};
 use crate::spec::{Attachment, IfName, LinkKind, Mac, NetworkName, NetworkSpec, NicMode};
@@ -46,6 +48,7 @@ pub struct Draft {
     pub attach_point: AttachPoint,
     rules: Vec<BridgeRule>,
     network: Option<NetworkSpec>,
+    networks: Rc<Networks>,
 }
 
 /// The owner of the new attachment, if its interface name is free.
@@ -145,6 +148,7 @@ impl Draft {
         nic::prepare(ctx, &mut site.host, &mut attach_point, &record)?;
         Ok(Self {
             network: common.network(record.network.as_ref())?,
+            networks: Rc::clone(&common.networks),
             record,
             attach_point,
             rules,
@@ -212,21 +216,18 @@ impl Draft {
         site: &mut Site<'_>,
         request: &Attachment,
     ) -> Result<()> {
-        let record = &self.record;
-        let pool = record.network.as_ref().map(|name| Pool {
-            name,
-            spec: self.network.as_ref(),
-            // The replaced attachment's addresses may be reused.
-            own: record.replaces.as_ref().map(|_| &record.owner),
-        });
+        let source = Source {
+            record: &self.record,
+            on: &self.attach_point,
+            networks: &self.networks,
+        };
         let given = request.static_addresses().map(|address| address.ip);
         let all = Difference {
             addresses: given.collect(),
             auto: request.wants_auto(),
             ..Difference::default()
         };
-        self.record.addresses =
-            wanted_addresses(ctx, site, request, &all, (&self.attach_point, pool))?;
+        self.record.addresses = wanted_addresses(ctx, site, request, &all, &source)?;
         if let Some(spec) = self.network.as_ref().filter(|_| request.default_route) {
             for ip in &self.record.addresses {
                 let mut known = self.record.gateways.iter();

@@ -2,7 +2,7 @@
 
 use ipnetwork::IpNetwork;
 
-use super::addresses::{Pool, check_parts, outside, wanted_addresses};
+use super::addresses::{Source, check_parts, outside, wanted_addresses};
 use super::compare::Difference;
 use crate::error::Result;
 use crate::ops::Context;
@@ -17,8 +17,6 @@ use crate::spec::{Attachment, LinkKind};
 pub struct Extension {
     pub pending: AttachmentRecord,
     pub steps: Vec<Step>,
-    /// The attach point, if addresses are added.
-    pub on: AttachPoint,
     pub warnings: Vec<String>,
 }
 
@@ -55,6 +53,7 @@ pub fn extension(
     record: &AttachmentRecord,
     difference: &Difference,
 ) -> Result<Extension> {
+    let networks = ctx.registry()?.readable_networks()?;
     let spec = match &record.network {
         Some(name) => ctx.registry()?.network(name)?,
         None => None,
@@ -64,14 +63,14 @@ pub fn extension(
         true => nic::attach_point_of(ctx, &mut site.host, request, None)?,
         false => AttachPoint::Nothing,
     };
-    let pool = record.network.as_ref().map(|name| Pool {
-        name,
-        spec: spec.as_ref(),
-        own: None,
-    });
+    let source = Source {
+        record,
+        on: &on,
+        networks: &networks,
+    };
     let mut named = request.clone();
     named.ifname = Some(record.owner.ifname.clone());
-    let added = wanted_addresses(ctx, site, &named, difference, (&on, pool))?;
+    let added = wanted_addresses(ctx, site, &named, difference, &source)?;
     let mut pending = extended(record, request, difference, &added);
     check_parts(&pending)?;
     policy_step::refuse_clash(&pending, &site.inside)?;
@@ -86,6 +85,5 @@ pub fn extension(
         warnings: outside(network, &added),
         pending,
         steps,
-        on,
     })
 }

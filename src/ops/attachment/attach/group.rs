@@ -3,7 +3,6 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
 use super::compare::counterpart;
 use super::draft::{Common, Draft};
@@ -11,12 +10,12 @@ use super::open::open;
 use super::{Change, Outcome};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
+use crate::ops::address::{neighbours, occupied};
 use crate::ops::attachment::change::transaction::{self, Reservation, Work};
 use crate::ops::attachment::change::{recover, remove};
 use crate::ops::attachment::dhcp::silence;
 use crate::ops::attachment::link::steps;
 use crate::ops::context::engine_call;
-use crate::ops::ipam::{neighbours, occupied};
 use crate::ops::targets::site::Site;
 use crate::plan::{Side, Step, VlanStep};
 use crate::registry::record::{AttachmentRecord, Saved};
@@ -202,7 +201,6 @@ impl New<'_, '_> {
             if !alone && (segment.is_on_nic() || counterpart(request, &known).is_some()) {
                 return Err(not_together());
             }
-            let on = segment.attach_point.clone();
             let mut draft = Draft::new(ctx, site, request, &known, segment, common)?;
             draft.record.replaces = self.replaced.map(|(before, _)| Box::new(before.clone()));
             let was_held = self.replaced.is_some_and(|(before, _)| before.leasing.held);
@@ -218,7 +216,6 @@ impl New<'_, '_> {
                 planned.steps.retain(is_for_host);
                 planned.record.saved = Saved::default();
             }
-            neighbours::check(ctx, &mut site.host, (request, &on), new_in(&planned.record))?;
             if !alone {
                 if planned.steps.iter().any(is_shared) {
                     return Err(not_together());
@@ -262,17 +259,6 @@ fn past_the_vlan(
          VLAN; to avoid that, start containers with `--network none`",
         shown(&other.name)
     ))
-}
-
-/// A record's addresses, except those inherited from the replaced attachment.
-fn new_in(record: &AttachmentRecord) -> impl Iterator<Item = IpAddr> {
-    let replaced = record
-        .replaces
-        .iter()
-        .flat_map(|before| before.all_addresses());
-    let had: Vec<IpAddr> = replaced.map(|ip| ip.ip()).collect();
-    let all = record.addresses.iter().map(|ip| ip.ip());
-    all.filter(move |ip| !had.contains(ip))
 }
 
 /// The error that makes the caller attach these one by one.

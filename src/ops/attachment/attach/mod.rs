@@ -8,38 +8,35 @@ mod extend;
 pub mod group;
 pub mod open;
 pub mod pipework;
+mod preview;
 mod request;
 mod router;
 mod segment;
 
+pub use preview::{dry_run, preview};
 pub use request::request;
 
-use std::borrow::Cow;
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 
 use super::change::transaction::{self, Reservation};
 use super::change::{recover, remove, repair};
-use super::link::{steps, veth};
-use super::{detach, dhcp};
+use super::dhcp;
+use super::link::veth;
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
+use crate::ops::address::neighbours;
 use crate::ops::context::engine_call;
-use crate::ops::context::locks::Links;
-use crate::ops::context::messages::{commands, while_doing};
+use crate::ops::context::messages::while_doing;
 use crate::ops::host::bridge::repair as bridge_upkeep;
-use crate::ops::ipam::neighbours;
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::Presence;
-use crate::plan::{Step, lease};
 use crate::registry::Taken;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Place;
-use crate::resolve::host::AttachPoint;
-use crate::spec::{Attachment, LinkKind};
+use crate::spec::Attachment;
 use compare::{Difference, conflict, counterpart};
-use draft::{Common, Draft, Segment};
 use extend::extension;
 use group::{New, Replaced};
 use open::open;
@@ -186,11 +183,23 @@ fn in_target(
             let (place, far, _locks) = veth::locked(ctx, request, wait)?;
             let request = &veth::canonical(request, far.as_ref());
             let records = recover::target(ctx, &place)?;
-            bridge_upkeep::revive(ctx, &request.link.name)?;
-            let site = open(ctx, (&place, far), &[request], &records)?;
-            work(site, request, &records)
+            let link = &request.link.name;
+            let revived = bridge_upkeep::revive(ctx, link)?;
+            let site = open(ctx, (&place, far), &[request], &records);
+            let done = site.and_then(|site| work(site, request, &records));
+            done.map_err(|error| mended(error, revived, &format!("the bridge `{link}`")))
         },
     )
+}
+
+/// Tells of a repair that came before a failure. It stays, as `check --repair` would make it too.
+fn mended(error: Error, did: bool, what: &str) -> Error {
+    match did {
+        true => error.hint(format!(
+            "{what} differed from its record, and has been repaired"
+        )),
+        false => error,
+    }
 }
 
 /// Retries while other processes take the addresses that `auto` chose.
@@ -243,6 +252,9 @@ fn make_way(ctx: &Context, request: &Attachment, taken: Taken) -> Result<()> {
     if !given || recover::free_abandoned(ctx, &taken)? {
         return Ok(());
     }
+    if taken.held.holder.is_some() {
+        return Err(taken.into());
+    }
     match (&taken.held.owner, request.reserved) {
         // The reservation changed concurrently.
         (None, true) => Ok(()),
@@ -294,8 +306,6 @@ fn extend_or_keep(
     }
     until_free(ctx, site, request, |site| {
         let extension = extension(ctx, site, request, record, difference)?;
-        let added = extension.pending.adding.iter().map(|ip| ip.ip());
-        neighbours::check(ctx, &mut site.host, (request, &extension.on), added)?;
         ctx.probes.complete()?;
         let reservation = Reservation {
             pending: &extension.pending,
@@ -307,6 +317,13 @@ fn extend_or_keep(
             warnings: extension.warnings,
             ..Outcome::new(Change::Extended, record)
         }))
+    })
+    .map_err(|error| {
+        mended(
+            error,
+            repaired.is_some(),
+            &format!("`{}`", record.owner.ifname),
+        )
     })
 }
 
@@ -385,107 +402,4 @@ pub(crate) fn put_back(ctx: &Context, place: &Place, record: &AttachmentRecord) 
         None if now.is_unfinished() => registry.activate(&now).map(drop),
         _ => Ok(()),
     }
-}
-
-/// The steps an attach would run, as commands. Nothing is changed or reserved.
-pub fn dry_run(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> Result<Vec<String>> {
-    preview(ctx, request, wait, false)
-}
-
-/// Like [`dry_run`]; with `anew`, an existing attachment is recreated.
-pub fn preview(
-    ctx: &Context,
-    request: &Attachment,
-    wait: Option<Duration>,
-    anew: bool,
-) -> Result<Vec<String>> {
-    let (place, far) = veth::places(ctx, request, wait)?;
-    let request = &veth::canonical(request, far.as_ref());
-    let records = ctx.registry()?.of_target(&place.target)?;
-    let mut site = open(ctx, (&place, far), &[request], &records)?;
-    let mut common = Common::read(ctx, Links::new())?;
-    let steps = match counterpart(request, &records) {
-        Some((record, difference)) if difference.conflicts.is_empty() && !anew => {
-            if difference.is_none() {
-                return Ok(Vec::new());
-            }
-            extension(ctx, &mut site, request, record, &difference)?.steps
-        }
-        Some((record, difference)) if !request.replace && !anew => {
-            return Err(conflict(record, &difference));
-        }
-        Some((record, _)) => {
-            // The request, with the shape of the existing attachment unless `anew` is set.
-            let wanted = match anew {
-                true => Cow::Borrowed(request),
-                false => Cow::Owned(in_place_of(request, record)),
-            };
-            replacement(ctx, &mut site, &mut common, &wanted, (record, &records))?
-        }
-        None => {
-            let segment = common.segment(ctx, &mut site.host, request)?;
-            let draft = Draft::new(ctx, &mut site, request, &records, segment, &common)?;
-            let mut planned = draft.finish(ctx, &mut site, request)?;
-            let foreseen = lease::foreseen(&planned.record, &site.inside)?;
-            planned.steps.extend(foreseen);
-            planned.steps
-        }
-    };
-    Ok(commands(&steps, &place.enter()))
-}
-
-/// The steps that take an attachment down for a replacement, without releasing the leases that it
-/// continues.
-fn taking_down(
-    ctx: &Context,
-    site: &Site<'_>,
-    record: &AttachmentRecord,
-    wanted: &Attachment,
-) -> Result<Vec<Step>> {
-    let mut steps = detach::steps(ctx, record, &site.inside)?;
-    let given_up = dhcp::given_up(record, wanted);
-    let mut kept = record.leasing.asks.clone();
-    kept.retain(|kind| !given_up.contains(kind));
-    let kept = lease::give_back(record, &kept);
-    steps.retain(|step| !kept.contains(step));
-    Ok(steps)
-}
-
-/// The steps that take a recorded attachment down and create its replacement.
-fn replacement(
-    ctx: &Context,
-    site: &mut Site<'_>,
-    common: &mut Common,
-    wanted: &Attachment,
-    (record, records): (&AttachmentRecord, &[AttachmentRecord]),
-) -> Result<Vec<Step>> {
-    let mut steps = taking_down(ctx, site, record, wanted)?;
-    site.inside.forget(&record.owner.ifname);
-    steps::foresee(&mut site.inside, &steps);
-    if let (Some(far), Some(peer)) = (&mut site.far, &record.peer)
-        && far.place.target == peer.target
-    {
-        far.inside.forget(&peer.ifname);
-    }
-    let others = records.iter().filter(|one| *one != record);
-    let others: Vec<_> = others.cloned().collect();
-    // The old host end's name will be free by then.
-    let same = wanted.host_ifname == record.host_ifname;
-    let mut anew = wanted.clone();
-    anew.host_ifname = anew.host_ifname.filter(|_| !same);
-    let keep = record.host_ifname.clone().filter(|_| same);
-    // The same NIC will be back on the host by then.
-    let own = anew.link.kind == Some(LinkKind::Phys) && anew.link.name == record.link;
-    let home = record.home.as_ref().filter(|_| own);
-    let segment = match home {
-        Some(home) => Segment::bare(AttachPoint::Nic(record.kind, home.link(&record.link))),
-        None => common.segment(ctx, &mut site.host, &anew)?,
-    };
-    let mut draft = Draft::new(ctx, site, &anew, &others, segment, common)?;
-    draft.record.host_ifname = keep.or(draft.record.host_ifname);
-    draft.record.home = home.cloned().or(draft.record.home);
-    let planned = draft.finish(ctx, site, &anew)?;
-    steps.extend(planned.steps);
-    steps.extend(lease::foreseen(&planned.record, &site.inside)?);
-    Ok(steps)
 }

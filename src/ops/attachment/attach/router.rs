@@ -7,8 +7,8 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::error::{Context as _, Error, Result};
+use crate::ops::address::neighbours::is_host_there;
 use crate::ops::context::links;
-use crate::ops::ipam::neighbours::is_host_there;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::host::{AttachPoint, Bridge};
 use crate::spec::{NicMode, PortVlan, shown};

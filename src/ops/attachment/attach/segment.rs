@@ -1,11 +1,14 @@
 //! Facts that many drafts share: the attachments' link, and the networks.
 
+use std::rc::Rc;
+
 use crate::error::{Error, Result};
 use crate::ops::attachment::link::nic;
 use crate::ops::context::locks::Links;
 use crate::ops::host::bridge::filtering;
 use crate::ops::ipam::network;
 use crate::ops::{self, Context};
+use crate::registry::segment::Networks;
 use crate::resolve::host::{AttachPoint, Bridge};
 use crate::spec::{Attachment, LinkSpec, NetworkName, NetworkSpec};
 use crate::sys::firewall::{self, BridgeRule};
@@ -61,7 +64,7 @@ impl Segment {
 /// A snapshot that drafts share: the networks, and each link looked up once.
 #[derive(Default)]
 pub struct Common {
-    pub networks: Vec<(NetworkName, NetworkSpec)>,
+    pub networks: Rc<Networks>,
     /// Networks whose records only a newer netpipe can read.
     unreadable: Vec<NetworkName>,
     /// The links that were looked up already.
@@ -73,7 +76,7 @@ impl Common {
     /// A snapshot with these networks and no links yet.
     pub fn of(networks: Vec<(NetworkName, NetworkSpec)>) -> Self {
         Self {
-            networks,
+            networks: networks.into(),
             ..Self::default()
         }
     }
@@ -83,6 +86,7 @@ impl Common {
             links,
             ..Self::default()
         };
+        let mut networks = Vec::new();
         for (name, record) in ctx.registry()?.each_network()? {
             match record {
                 Ok(record) => {
@@ -91,11 +95,12 @@ impl Common {
                         true => network::with_link_name(ctx, record.spec)?,
                         false => record.spec,
                     };
-                    common.networks.push((name, spec));
+                    networks.push((name, spec));
                 }
                 Err(_) => common.unreadable.push(name),
             }
         }
+        common.networks = networks.into();
         Ok(common)
     }
 

@@ -255,6 +255,9 @@ pub fn free_abandoned(ctx: &Context, taken: &Taken) -> Result<bool> {
 }
 
 fn free_held(ctx: &Context, taken: &Taken) -> Result<bool> {
+    if let Some(entry) = taken.of_host() {
+        return ctx.registry()?.is_left_over(&entry, true);
+    }
     let owner = taken.held.owner.as_ref();
     let Some(owner) = owner.filter(|owner| owner.host == ctx.host) else {
         return Ok(false);

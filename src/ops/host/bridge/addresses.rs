@@ -1,16 +1,51 @@
-//! Takes addresses from a bridge and from its record.
+//! Admits the addresses of a bridge, and takes them from it and from its record.
+
+use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::owner;
+use super::{NewBridge, owner};
 use crate::error::Result;
 use crate::ops::Context;
+use crate::ops::address::of_link::{self, Stage};
 use crate::ops::context::links;
 use crate::ops::context::messages::while_doing;
 use crate::ops::context::undo::run_or_undo;
 use crate::plan::{Side, Step};
+use crate::registry::host_address::{HostLink, Role};
 use crate::spec::{IfName, Sysctl};
 use crate::sys::sysctl;
+
+/// The address that a step gives a link.
+pub(super) fn added_by(step: &Step) -> Option<IpAddr> {
+    match step {
+        Step::AddAddress { ip, .. } => Some(ip.ip()),
+        _ => None,
+    }
+}
+
+/// The wanted addresses that the bridge lacks in its record, or gets by these steps.
+pub(super) fn new(ctx: &Context, wanted: &NewBridge, steps: &[Step]) -> Result<Vec<IpAddr>> {
+    if wanted.addresses.is_empty() {
+        return Ok(Vec::new());
+    }
+    let made = owner::of(ctx, &wanted.name)?.and_then(|record| record.made);
+    let recorded = made.map(|made| made.addresses).unwrap_or_default();
+    let is_new = |ip: &&IpNetwork| {
+        !recorded.contains(ip) || steps.iter().any(|step| added_by(step) == Some(ip.ip()))
+    };
+    Ok(wanted
+        .addresses
+        .iter()
+        .filter(is_new)
+        .map(IpNetwork::ip)
+        .collect())
+}
+
+pub(super) fn admit(ctx: &Context, bridge: &NewBridge, ips: &[IpAddr], stage: Stage) -> Result<()> {
+    let link = HostLink::new(&ctx.host, Role::Bridge, &bridge.name);
+    of_link::admit(ctx, (&link, stage), ips, &bridge.ports)
+}
 
 /// A bridge's addresses, except those of link scope; none if it is missing.
 pub fn held(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {

@@ -16,14 +16,14 @@ use ipnetwork::IpNetwork;
 
 use crate::error::{Error, Result};
 use crate::ops::Context;
+use crate::ops::address::of_link::Stage;
 use crate::ops::context::links;
 use crate::ops::context::messages::{commands, while_doing};
 use crate::ops::context::undo::run_or_undo;
 use crate::ops::host::manager;
-use crate::ops::targets::target_state::{self, TargetState};
 use crate::plan::kind::bridge as plan;
 use crate::plan::{Side, Step};
-use crate::registry::record::{AttachmentRecord, OWN_BRIDGE, Owner, is_auto_bridge, mark};
+use crate::registry::record::{OWN_BRIDGE, is_auto_bridge, mark};
 use crate::spec::{Datapath, IfName, MARK, Mac, VlanProtocol};
 use crate::sys::addr::Address;
 use crate::sys::netlink::NetlinkSocket;
@@ -48,20 +48,34 @@ pub struct NewBridge {
     pub compose: bool,
 }
 
-/// Creates a bridge, and returns whether it is new. An existing bridge of netpipe's is accepted if
-/// it matches the request; an automatic one becomes permanent.
-pub fn add(ctx: &Context, wanted: &NewBridge) -> Result<bool> {
+/// What [`add`] did.
+#[derive(Debug)]
+pub struct Added {
+    pub made: bool,
+    /// What an existing bridge lacked, as commands.
+    pub changes: Vec<String>,
+}
+
+/// Creates a bridge. An existing bridge of netpipe's is accepted if it matches the request, and gets
+/// what it lacks; an automatic one becomes permanent.
+pub fn add(ctx: &Context, wanted: &NewBridge) -> Result<Added> {
     while_doing(&format!("cannot add bridge `{}`", wanted.name), || {
         let _lock = ctx.lock_bridge(&wanted.name)?;
         let (mark, steps) = plan(ctx, wanted)?;
+        let new = addresses::new(ctx, wanted, &steps)?;
+        addresses::admit(ctx, wanted, &new, Stage::Planned)?;
         // An automatic bridge that becomes permanent counts as new, and so joins this topology.
         owner::made_as(ctx, wanted, !is_permanent(&mark), || {
+            addresses::admit(ctx, wanted, &new, Stage::Recorded)?;
             run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)
         })?;
         super::direct_route::admit(ctx, &wanted.name);
         warn_of_managers(ctx, wanted, mark.is_none());
         crate::ops::firewall::warn(ctx, |survey| survey.bridge(wanted.name.as_str(), &[]));
-        Ok(mark.is_none())
+        Ok(Added {
+            made: mark.is_none(),
+            changes: mark.map_or_else(Vec::new, |_| commands(&steps, "")),
+        })
     })
 }
 
@@ -85,38 +99,14 @@ pub fn would_merge(ctx: &Context, wanted: &NewBridge) -> Result<bool> {
     Ok(is_permanent(&plan(ctx, wanted)?.0))
 }
 
-/// Refuses addresses that a container on the bridge has, unless that is in a VLAN. It is no part of
-/// [`add`], for a topology moves its containers only after its bridges.
-pub fn refuse_taken(ctx: &Context, wanted: &NewBridge) -> Result<()> {
-    while_doing(&format!("cannot add bridge `{}`", wanted.name), || {
-        let mut ips: Vec<_> = wanted.addresses.iter().map(IpNetwork::ip).collect();
-        if ips.is_empty() {
-            return Ok(());
-        }
-        let held = links::addresses(&mut ctx.host_netlink()?)?;
-        ips.retain(|ip| !held.iter().any(|held| held.ip.ip() == *ip));
-        let records = ctx
-            .registry()?
-            .attachments_naming(&[wanted.name.as_str()])?;
-        let is_there = |one: &&AttachmentRecord| one.link == wanted.name && one.vlan.is_none();
-        for record in records.iter().filter(is_there) {
-            let own = record.own_addresses();
-            if let Some(own) = own.iter().find(|own| ips.contains(&own.ip()))
-                && !matches!(target_state::of(ctx, record), Ok(TargetState::Gone(_)))
-            {
-                let Owner { target, ifname, .. } = &record.owner;
-                let taken = format!("`{ifname}` of `{target}` has the address {}", own.ip());
-                return Err(Error::conflict(taken)
-                    .hint("give another address; `netpipe ip list` shows those that are taken"));
-            }
-        }
-        Ok(())
-    })
-}
-
 /// The steps [`add`] would run, as commands. Nothing is changed.
 pub fn dry_run(ctx: &Context, wanted: &NewBridge) -> Result<Vec<String>> {
-    Ok(commands(&plan(ctx, wanted)?.1, ""))
+    let steps = plan(ctx, wanted)?.1;
+    while_doing(&format!("cannot add bridge `{}`", wanted.name), || {
+        let new = addresses::new(ctx, wanted, &steps)?;
+        addresses::admit(ctx, wanted, &new, Stage::Planned)
+    })?;
+    Ok(commands(&steps, ""))
 }
 
 /// The existing bridge's mark, if any, and the steps.

@@ -1,9 +1,13 @@
 //! Compares bridges with their recorded options, and repairs them.
 
+use std::net::IpAddr;
+
+use super::addresses::added_by;
 use super::host_bridge::own_mac;
 use super::{NewBridge, add_steps, ovs_bridge, owner, port};
-use crate::error::{Error, Result};
+use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
+use crate::ops::address::of_link::{self, Stage};
 use crate::ops::context::links;
 use crate::ops::context::messages::{commands, not_so};
 use crate::ops::context::undo::run_or_undo;
@@ -11,6 +15,7 @@ use crate::ops::host::bridge;
 use crate::ops::host::subnets;
 use crate::plan::{LanStep, OvsStep, Side, Step};
 use crate::registry::bridge::{BridgeRecord, MadeBridge};
+use crate::registry::host_address::{HostLink, Role};
 use crate::registry::lifecycle::is_elsewhere;
 use crate::registry::record::{OWN_BRIDGE, is_auto_bridge};
 use crate::spec::IfName;
@@ -39,7 +44,8 @@ pub fn repair(ctx: &Context, name: &IfName) -> Result<()> {
     let Some(before) = owner::of(ctx, name)? else {
         return Err(Error::failed("it was removed meanwhile"));
     };
-    let lack = lack(ctx, &before)?;
+    let mut lack = lack(ctx, &before)?;
+    lack.leave_taken(ctx, name)?;
     let (boot_id, host_cookie) = (ctx.boot_id()?.to_owned(), ctx.host_cookie);
     owner::change(ctx, name, |made| {
         (made.boot_id, made.host_cookie) = (boot_id, host_cookie);
@@ -56,21 +62,44 @@ pub fn repair(ctx: &Context, name: &IfName) -> Result<()> {
     }
 }
 
-/// Recreates a recorded bridge that is missing, before a caller uses it.
-pub fn revive(ctx: &Context, name: &IfName) -> Result<()> {
+/// Recreates a recorded bridge that is missing, before a caller uses it. Returns whether it did.
+pub fn revive(ctx: &Context, name: &IfName) -> Result<bool> {
     if links::find(&mut ctx.host_netlink()?, name)?.is_some() {
-        return Ok(());
+        return Ok(false);
     }
-    let record = owner::of(ctx, name)?;
-    if record.is_some_and(|record| record.made.is_some())
-        && let Err(error) = repair(ctx, name)
-    {
+    if owner::of(ctx, name)?.is_none_or(|record| record.made.is_none()) {
+        return Ok(false);
+    }
+    let repaired = repair(ctx, name);
+    if let Err(error) = &repaired {
         ctx.warn(format!("bridge `{name}` is not fully restored: {error}"));
     }
-    Ok(())
+    Ok(repaired.is_ok())
 }
 
 impl Lack {
+    /// Leaves out the addresses that somebody else uses by now; the rest is still restored.
+    fn leave_taken(&mut self, ctx: &Context, name: &IfName) -> Result<()> {
+        let link = HostLink::new(&ctx.host, Role::Bridge, name);
+        let admit = |ips: &[IpAddr]| of_link::admit(ctx, (&link, Stage::Restoring), ips, &[]);
+        let ips: Vec<_> = self.steps.iter().filter_map(added_by).collect();
+        // All at once, so that they share one probe.
+        if admit(&ips).is_ok() {
+            return Ok(());
+        }
+        for ip in ips {
+            match admit(&[ip]) {
+                Err(error) if error.kind() == Kind::Conflict => {
+                    self.steps.retain(|step| added_by(step) != Some(ip));
+                    self.lost
+                        .push(format!("it does not get {ip} back: {error}"));
+                }
+                admitted => admitted?,
+            }
+        }
+        Ok(())
+    }
+
     /// Whether the bridge itself is missing.
     fn is_gone(&self) -> bool {
         self.steps.iter().any(|step| {

@@ -5,11 +5,13 @@ use ipnetwork::IpNetwork;
 use super::{holder, port_mtu};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
+use crate::ops::address::of_link::{self, Stage};
 use crate::ops::context::links;
 use crate::ops::host::bridge::host_bridge::is_ours;
 use crate::ops::host::bridge::{filtering, refuse_different};
 use crate::plan::tunnel as plan;
 use crate::registry::record::{State, VERSION};
+use crate::registry::single::Single as _;
 use crate::registry::tunnel::TunnelRecord;
 use crate::resolve::underlay::{self, Have, Underlay};
 use crate::spec::{Encap, IfName, LEAST_MTU_OF_IPV6, Mac, TunnelKind, TunnelSpec};
@@ -64,8 +66,10 @@ pub fn anew(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Re
         accept_ra: sysctl::get("net/ipv6/conf/default/accept_ra"),
         ..Have::default()
     };
+    let record = record(ctx, spec, encap, mtu, have.bridge.as_ref())?;
+    of_link::admit_listed(ctx, &record.host_addresses(), Stage::Planned)?;
     Ok(Draft {
-        record: record(ctx, spec, encap, mtu, have.bridge.as_ref())?,
+        record,
         have,
         warnings,
     })

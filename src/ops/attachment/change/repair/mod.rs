@@ -5,13 +5,13 @@ mod name_clash;
 
 use super::transaction::{self, Reservation};
 use crate::error::{Error, Result};
+use crate::ops::address::neighbours;
 use crate::ops::attachment::dhcp;
 use crate::ops::attachment::inspect::drift::{Drift, needs_rebuild};
 use crate::ops::attachment::inspect::{drift, host_side, missing_rules};
 use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
 use crate::ops::context::undo::commit_or_undo;
 use crate::ops::host::bridge::filtering;
-use crate::ops::ipam::neighbours;
 use crate::ops::targets::old_netns;
 use crate::ops::targets::site::{Far, Site};
 use crate::ops::{Context, firewall};

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use super::{host_bridge, owner};
 use crate::error::{Error, Result};
 use crate::ops::Context;
+use crate::ops::address::of_link::{self, Stage};
 use crate::ops::context::links;
 use crate::ops::context::messages::{planned, while_doing};
 use crate::ops::context::undo::run_or_undo;
@@ -22,6 +23,7 @@ use crate::plan::port::{Facts, give_back, join};
 use crate::plan::{LanStep, Step};
 use crate::registry::keys;
 use crate::registry::port::{Moved, PortRecord};
+use crate::registry::single::Single as _;
 use crate::spec::IfName;
 use crate::sys::link::Link;
 use crate::sys::neighbour::{self, Question};
@@ -251,6 +253,9 @@ pub fn preview(ctx: &Context, request: &Request) -> Result<Vec<String>> {
         }
         let record = facts::record(ctx, request, &facts, false)?;
         firewall::refuse_difference(request, &record, earlier.as_ref())?;
+        if earlier.is_none() {
+            of_link::admit_listed(ctx, &record.host_addresses(), Stage::Planned)?;
+        }
         if let Some(advice) = managers::advice(&record, &facts) {
             ctx.warn(advice.to_string());
         }

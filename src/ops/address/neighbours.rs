@@ -6,15 +6,18 @@
 
 use std::net::IpAddr;
 
+use ipnetwork::IpNetwork;
+
+use super::{Taker, Wanted, rivals};
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::exec::Executor;
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::plan::Side;
 use crate::registry::record::{AttachmentRecord, Owner};
-use crate::registry::tunnel;
+use crate::registry::{Taken, tunnel};
 use crate::resolve::host::{AttachPoint, Bridge};
-use crate::spec::{Attachment, IfName, LinkKind, Mac, NetworkName, NicMode, PortVlan, StoreId};
+use crate::spec::{IfName, LinkKind, Mac, NicMode, PortVlan, StoreId};
 use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::{neighbour, process, route};
@@ -84,34 +87,35 @@ fn probe(
     Ok(heard)
 }
 
-/// Probes for an address on `link`, or else on the host's link in that subnet. Returns false if
-/// there is no such link, or if it is a bridge with only recorded ports.
-pub(crate) fn is_used(ctx: &Context, ip: IpAddr, link: Option<IfName>) -> Result<bool> {
+/// Whether a machine without a record answers for an address on a link.
+pub(crate) fn is_used(ctx: &Context, ip: IpAddr, link: &IfName) -> Result<bool> {
     let mut host = ctx.host_netlink()?;
-    let mut by = match link {
-        Some(name) => links::find(&mut host, &name)?,
-        None => near(&mut host, ip)?,
-    };
-    if let Some(bridge) = by.as_ref().filter(|link| link.is_bridge())
-        && !leads_out(ctx, &mut host, bridge)?
-    {
-        by = None;
-    }
-    let by = by.filter(|link| link.up && link.carrier);
-    let Some((by, mac)) = by.and_then(|link| link.mac.map(|mac| (link, mac))) else {
+    let found = links::find(&mut host, link)?.filter(|link| link.up && link.carrier);
+    let Some((mac, by)) = found.and_then(|link| Some((link.mac?, link))) else {
         return Ok(false);
     };
+    if !is_open(ctx, &mut host, &by)? {
+        return Ok(false);
+    }
     // Frames are lost until the link is running.
-    Executor::new(&mut host, None, &ctx.interrupt).await_running(Side::Host, &by.name.parse()?)?;
-    let link = by.index;
-    Ok(!probe(ctx, (link, mac), &[ip], None)?.from.is_empty())
+    Executor::new(&mut host, None, &ctx.interrupt).await_running(Side::Host, link)?;
+    Ok(!probe(ctx, (by.index, mac), &[ip], None)?.from.is_empty())
 }
 
-/// The host's link in the subnet of an address.
-fn near(host: &mut NetlinkSocket, ip: IpAddr) -> Result<Option<Link>> {
+/// Whether machines without a record may be on a link's segment.
+pub(crate) fn is_open(ctx: &Context, host: &mut NetlinkSocket, link: &Link) -> Result<bool> {
+    Ok(!link.is_bridge() || leads_out(ctx, host, link)?)
+}
+
+/// The host's link in one of these subnets.
+pub(crate) fn near(host: &mut NetlinkSocket, subnets: &[IpNetwork]) -> Result<Option<Link>> {
     let held = links::addresses(host)?;
     let mut held = held.iter();
-    let near = held.find(|held| held.ip.contains(ip) && !held.link_scope);
+    let overlaps = |own: IpNetwork| {
+        let mut subnets = subnets.iter();
+        subnets.any(|subnet| subnet.contains(own.ip()) || own.contains(subnet.network()))
+    };
+    let near = held.find(|held| overlaps(held.ip) && !held.link_scope);
     let found = near.map(|near| link::get_by_index(host, near.link));
     let found = found
         .transpose()
@@ -127,31 +131,31 @@ fn router_by(host: &mut NetlinkSocket, link: u32) -> Option<IpAddr> {
 }
 
 /// Refuses addresses that a neighbour uses, and queues probes for those not yet probed.
-pub(crate) fn check(
-    ctx: &Context,
-    host: &mut NetlinkSocket,
-    (request, on): (&Attachment, &AttachPoint),
-    ips: impl Iterator<Item = IpAddr>,
-) -> Result<()> {
-    let mut ips = ips.peekable();
-    if !request.probe || ips.peek().is_none() {
-        return Ok(());
-    }
-    let Some((link, mac)) = asked_by(ctx, host, (request.nic.mode, request.vlan.as_ref()), on)?
-    else {
-        return Ok(());
-    };
-    let own = || NetworkName::of_link(&request.link.name, request.access_vlan());
-    let network = request.network.clone().unwrap_or_else(own);
-    for ip in ips {
-        let Some(holder) = ctx.probes.holder(ip, link, mac) else {
-            continue;
-        };
-        // For a recorded holder, the reservation fails later with a better message than a MAC.
-        if ctx.registry()?.holder_on(&network, ip)?.is_none() {
-            return Err(in_use(ip, holder, link)
-                .hint("give another address, or `auto`")
-                .hint("to use it anyway, give --no-probe"));
+pub(super) fn check(ctx: &Context, wanted: &Wanted<'_>) -> Result<()> {
+    let running = wanted
+        .asked_by
+        .iter()
+        .filter(|link| link.up && link.carrier);
+    for (link, mac) in running.filter_map(|link| Some((link, link.mac?))) {
+        for ip in wanted.ips {
+            let Some(holder) = ctx.probes.holder(*ip, link, mac) else {
+                continue;
+            };
+            let error = in_use(*ip, holder, link);
+            let Taker::Attachment(reserved) = wanted.taker else {
+                return Err(error.hint("give another address"));
+            };
+            // For a recorded holder, the reservation fails later with a better message than a MAC.
+            let bars = |taken: &Taken| {
+                let held = &taken.held;
+                taken.ip == *ip
+                    && (held.owner.is_some() || held.holder.is_some() || !reserved.contains(ip))
+            };
+            if !rivals::recorded(ctx, wanted)?.iter().any(bars) {
+                return Err(error
+                    .hint("give another address, or `auto`")
+                    .hint("to use it anyway, give --no-probe"));
+            }
         }
     }
     Ok(())
@@ -195,7 +199,7 @@ fn in_use(ip: IpAddr, holder: Mac, link: &Link) -> Error {
 }
 
 /// The host link on which to probe; none if there are no unrecorded machines or no way to ask them.
-fn asked_by<'l>(
+pub(crate) fn asked_by<'l>(
     ctx: &Context,
     host: &mut NetlinkSocket,
     (mode, vlan): (Option<NicMode>, Option<&PortVlan>),

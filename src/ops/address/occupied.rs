@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 
 use super::neighbours::is_host_there;
+use super::{Taker, Wanted, rivals};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
@@ -17,7 +18,7 @@ use crate::sys::netlink::NetlinkSocket;
 use crate::sys::{route, way};
 
 /// The host's link on an attachment's segment, if it has one.
-fn near<'l>(request: &Attachment, on: &'l AttachPoint) -> Option<&'l Link> {
+pub fn near<'l>(request: &Attachment, on: &'l AttachPoint) -> Option<&'l Link> {
     match on.kind() {
         // A moved NIC takes its addresses along, so the host leaves the segment.
         LinkKind::Phys | LinkKind::Dummy | LinkKind::Veth => None,
@@ -41,16 +42,18 @@ pub fn of_host<'c>(ctx: &'c Context, host: &mut NetlinkSocket) -> Result<&'c [Ip
     Ok(ctx.probes.host.get_or_init(|| all))
 }
 
-/// Refuses a static address that belongs to the host, or to its router on that link.
-pub fn refuse_of_host(
+/// Refuses an address that belongs to the host, or to its router on that link.
+pub(super) fn refuse_of_host(
+    ctx: &Context,
     host: &mut NetlinkSocket,
-    (request, on): (&Attachment, &AttachPoint),
-    ips: &[IpAddr],
+    wanted: &Wanted<'_>,
 ) -> Result<()> {
-    let Some(near) = near(request, on) else {
+    let Some(near) = wanted.near else {
         return Ok(());
     };
-    for ip in ips {
+    // `auto` has read them all.
+    let may_be = |ip: &&IpAddr| ctx.probes.host.get().is_none_or(|all| all.contains(ip));
+    for ip in wanted.ips.iter().filter(may_be) {
         // An unroutable address is neither the host's nor its router's.
         let Ok(way) = way::get(host, *ip, None) else {
             continue;
@@ -63,9 +66,17 @@ pub fn refuse_of_host(
             }
             false => continue,
         };
-        return Err(Error::conflict(format!("{ip} is an address {whose}"))
-            .hint("give another address, or `auto`")
-            .hint("to use it anyway, give --no-probe"));
+        let error = Error::conflict(format!("{ip} is an address {whose}"));
+        if !matches!(wanted.taker, Taker::Attachment(_)) {
+            return Err(error.hint("give another address"));
+        }
+        let error = error.hint("give another address, or `auto`");
+        let recorded = rivals::recorded(ctx, wanted)?.into_iter();
+        let mut holders = recorded.filter(|taken| taken.ip == *ip);
+        return Err(match holders.find_map(|taken| taken.held.holder) {
+            Some(holder) => error.hint(format!("it belongs to {holder}")),
+            None => error.hint("to use it anyway, give --no-probe"),
+        });
     }
     Ok(())
 }

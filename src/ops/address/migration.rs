@@ -1,0 +1,47 @@
+//! Earlier releases recorded the addresses of bridges, ports and tunnels without entries.
+//!
+//! A host adds its own before it first gives an address out. The symbolic link `owners` in the state
+//! directory names the store for which that is done, so later commands pay one system call.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
+use crate::error::Result;
+use crate::exec::pretend;
+use crate::ops::Context;
+
+const NOTE: &str = "owners";
+
+fn store(ctx: &Context) -> String {
+    match &ctx.remote {
+        Some(remote) => format!("{} {} {}", ctx.host, remote.members(), remote.prefix),
+        None => ctx.host.clone(),
+    }
+}
+
+/// [`run`], unless it has been done for this store.
+pub(super) fn once(ctx: &Context) -> Result<()> {
+    let noted = fs::read_link(ctx.state_dir.join(NOTE));
+    match noted.is_ok_and(|noted| noted == Path::new(&store(ctx))) {
+        true => Ok(()),
+        false => run(ctx),
+    }
+}
+
+/// Adds the entries that this host's records lack. Repairs do so each time, since an earlier release
+/// may have been at work in between.
+pub fn run(ctx: &Context) -> Result<()> {
+    let registry = ctx.registry()?;
+    if ctx.reads_only || pretend::is_on() || ctx.silence().is_some() {
+        return Ok(());
+    }
+    registry.add_missing_entries()?;
+    let (note, store) = (ctx.state_dir.join(NOTE), store(ctx));
+    if !fs::read_link(&note).is_ok_and(|noted| noted == Path::new(&store)) {
+        // Without the note, the next command only looks again.
+        let _ = fs::remove_file(&note);
+        let _ = symlink(store, note);
+    }
+    Ok(())
+}

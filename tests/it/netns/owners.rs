@@ -1,0 +1,254 @@
+//! An address has one owner on its segment: a container, a bridge, a port, a tunnel or a gateway.
+
+use serde_json::json;
+
+use crate::support::scene::lan;
+use crate::support::{Host, Run};
+
+fn apply(host: &Host, options: &str, body: &str) -> Run {
+    let file = host.directory().join("topology.yaml");
+    std::fs::write(&file, format!("{{version: 1, name: t, {body}}}")).unwrap();
+    host.netpipe(format!("{options} -f {}", file.display()))
+}
+
+fn addresses(host: &Host, link: &str) -> String {
+    let shown = host.sh(&format!(
+        "ip -o -4 address show {link} | awk '{{print $4}}'"
+    ));
+    shown.trim().to_owned()
+}
+
+/// Deletes keys as an earlier release would have left the store, which knew of no migration either.
+fn without(host: &Host, part: &str) {
+    for (key, _) in host.store() {
+        if key.contains(part) {
+            host.netpipe(["kv", "del", key.as_str()]).status(0);
+        }
+    }
+    let _ = std::fs::remove_file(host.state_dir().join("owners"));
+}
+
+#[test]
+fn a_bridge_gets_no_address_of_a_container_by_any_way() {
+    let host = Host::new();
+    let web = host.container("web");
+    host.netpipe("attach netns:web br0 10.0.0.1/24 fd00::1/64")
+        .status(0);
+    host.netpipe("attach netns:web br0 10.0.1.1/24 -i eth2 --no-register")
+        .status(0);
+    host.netpipe("ip reserve br0 10.0.0.9").status(0);
+    let before = host.snapshot();
+    for (line, holder) in [
+        ("bridge add br0 --address 10.0.0.1/24", "`netns:web`"),
+        (
+            "bridge add br0 --address 10.0.0.1/16 --dry-run",
+            "`netns:web`",
+        ),
+        (
+            "bridge add br0 --address 10.5.0.1/24,fd00::1/64",
+            "`netns:web`",
+        ),
+        ("bridge add br0 --address 10.0.1.1/24", "`eth2`"),
+        ("bridge add br0 --address 10.0.0.9/24", "ip release br0"),
+        (
+            "network add lab --bridge br0 --subnet 10.0.0.0/24 --gateway 10.0.0.1",
+            "`netns:web`",
+        ),
+    ] {
+        host.netpipe(line).status(3).stderr_has(holder);
+    }
+    for verb in ["plan", "apply", "apply --prune"] {
+        let refused = apply(&host, verb, "bridges: {br0: {address: 10.0.0.1/24}}");
+        assert_ne!(refused.code(), Some(0));
+        refused.stderr_has("`eth1` of `netns:web` has the address 10.0.0.1");
+    }
+    before.assert_same(&host.snapshot());
+    host.netpipe("bridge add br1 --address 10.0.0.1/24")
+        .status(0);
+
+    // The address of a container that is gone is free, and stays the bridge's if it comes back.
+    host.remove(web);
+    host.netpipe("bridge add br0 --address 10.0.0.1/24")
+        .status(0)
+        .stdout_has("changed: bridge br0\n")
+        .stdout_has("address add 10.0.0.1/24");
+    host.netpipe("bridge add br0 --address 10.0.0.1/24")
+        .stdout("there already: bridge br0\n");
+    let web = host.container("web");
+    host.netpipe("check --repair")
+        .status(1)
+        .stdout_has("belongs to bridge `br0`");
+    assert!(!web.sh("ip -o address").contains("10.0.0.1/"));
+}
+
+#[test]
+fn a_container_gets_no_address_of_the_host_while_the_kernel_lacks_it() {
+    let host = Host::new();
+    host.container("web");
+    host.netpipe("bridge add br0 --address 10.0.0.1/24")
+        .status(0);
+    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24")
+        .status(0);
+    host.sh("ip address del 10.0.0.1/24 dev br0");
+    let before = host.snapshot();
+    for line in [
+        "attach netns:web br0 10.0.0.1/24",
+        "attach netns:web br0 10.0.0.1/24 --no-probe --reserved",
+        "attach netns:web br0 10.0.0.1/24 --network other",
+        "ip reserve lab 10.0.0.1",
+        "ip release lab 10.0.0.1",
+    ] {
+        host.netpipe(line)
+            .status(3)
+            .stderr_has("belongs to bridge `br0` of host `h1`");
+    }
+    before.assert_same(&host.snapshot());
+    host.netpipe("attach netns:web net:lab auto")
+        .stdout_has("with 10.0.0.2/24");
+    let listed = host.netpipe("ip list lab --json").status(0).json();
+    let holder = json!({ "host": "h1", "kind": "bridge", "name": "br0", "link": "br0" });
+    assert_eq!(
+        listed[0],
+        json!({
+            "network": "lab", "address": "10.0.0.1", "owner": null, "reserved": false,
+            "note": null, "holder": holder,
+        })
+    );
+    host.netpipe("network show lab").stdout_has("h1/bridge:br0");
+    for line in ["detach netns:web", "network del lab", "bridge del br0"] {
+        host.netpipe(line).status(0);
+    }
+    assert_eq!(host.store(), []);
+}
+
+#[test]
+fn only_a_router_gets_the_gateway() {
+    let host = Host::new();
+    host.container("router");
+    let add = "network add lab --bridge br0 --subnet 10.0.0.0/24 --gateway 10.0.0.1";
+    host.netpipe(add).status(0);
+    for more in ["", "--network br0"] {
+        host.netpipe(format!("attach netns:router br0 10.0.0.1/24 {more}"))
+            .status(3)
+            .stderr_has("10.0.0.1 is the gateway of network `lab`")
+            .stderr_has("--reserved");
+    }
+    host.netpipe("attach netns:router br0 10.0.0.1/24 --reserved")
+        .status(0);
+    host.netpipe(add.replace("lab", "lab2")).status(0);
+    host.netpipe("check").status(0);
+}
+
+#[test]
+fn ports_and_tunnels_own_their_addresses() {
+    let host = Host::new();
+    lan(&host);
+    host.container("web");
+    // The LAN is asked through the port that is about to join.
+    let before = host.snapshot();
+    host.netpipe("bridge add br1 --port eth0 --address 192.168.7.9/24")
+        .status(3)
+        .stderr_has("192.168.7.9 is in use");
+    before.assert_same(&host.snapshot());
+    host.netpipe("attach netns:web br0 192.168.7.3/24")
+        .status(0);
+    host.netpipe("bridge add br0").status(0);
+    host.netpipe("bridge port add br0 eth0 --take-address")
+        .status(3)
+        .stderr_has("`netns:web` has the address 192.168.7.3");
+    host.netpipe("detach netns:web").status(0);
+    host.netpipe("bridge port add br0 eth0 --take-address")
+        .status(0);
+    host.netpipe("tunnel add vxlan vx0 --remote 192.168.7.9 --vni 7 --address 10.9.0.1/24")
+        .status(0);
+    host.netpipe("ip list")
+        .stdout_has("h1/port:eth0")
+        .stdout_has("h1/tunnel:vx0");
+    host.netpipe("ip reserve vx0 10.9.0.1").status(3);
+    host.netpipe("tunnel del vx0").status(0);
+    host.netpipe("bridge port del br0 eth0").status(0);
+    host.netpipe("ip list --json").stdout_lacks("address");
+}
+
+#[test]
+fn a_file_moves_addresses_between_a_bridge_and_a_container() {
+    let host = Host::new();
+    let web = host.container("web");
+    let file = |bridge: u8, web: u8| {
+        format!(
+            "bridges: {{br0: {{address: 10.0.0.{bridge}/24}}}}, \
+             attachments: {{\"netns:web\": [{{link: br0, address: 10.0.0.{web}/24}}]}}"
+        )
+    };
+    for (bridge, own) in [(1, 5), (2, 5), (5, 2)] {
+        apply(&host, "apply --prune", &file(bridge, own)).status(0);
+        assert_eq!(addresses(&host, "br0"), format!("10.0.0.{bridge}/24"));
+        assert!(
+            web.sh("ip -o address")
+                .contains(&format!("10.0.0.{own}/24"))
+        );
+        let listed = host.netpipe("ip list --json").json();
+        assert_eq!(listed.as_array().unwrap().len(), 2, "{listed}");
+    }
+    host.netpipe("check").status(0);
+}
+
+#[test]
+fn a_conflict_from_an_earlier_release_is_reported_and_cuts_nobody_off() {
+    let host = Host::new();
+    let web = host.container("web");
+    host.container("db");
+    host.netpipe("bridge add br0 --address 10.0.0.1/24,10.0.1.1/24")
+        .status(0);
+    host.sh("ip address flush dev br0");
+    let store = host.store();
+    without(&host, "/bridges/");
+    // The entries of a bridge that an earlier release has removed hold nobody up.
+    host.netpipe("attach netns:web br0 10.0.0.1/24").status(0);
+    host.netpipe("gc")
+        .stdout_has("address 10.0.1.1 of br0: freed");
+    let (key, value) = store
+        .iter()
+        .find(|(key, _)| key.contains("/bridges/"))
+        .unwrap();
+    host.netpipe(["kv", "put", key.as_str(), value.as_str()])
+        .status(0);
+    without(&host, "/br0@/");
+
+    let twice =
+        "10.0.0.1 is twice on `br0`: `eth1` on `netns:web` of host `h1` has it, and bridge `br0`";
+    host.netpipe("check").status(1).stdout_has(twice);
+    host.netpipe("attach netns:db br0 10.0.1.1/24")
+        .status(3)
+        .stderr_has("belongs to bridge `br0`");
+    host.netpipe("check --repair")
+        .status(1)
+        .stdout_has("it does not get 10.0.0.1 back");
+    assert_eq!(addresses(&host, "br0"), "10.0.1.1/24");
+    assert!(web.sh("ip -o address").contains("10.0.0.1/24"));
+    host.netpipe("detach netns:web").status(0);
+    host.netpipe("check --repair").status(0);
+
+    // An address that was added by hand has no record, and is found all the same.
+    host.netpipe("attach netns:db br0 10.0.0.7/24").status(0);
+    host.sh("ip address add 10.0.0.7/24 dev br0");
+    host.netpipe("check netns:db")
+        .status(1)
+        .stdout_has("10.0.0.7 is twice");
+}
+
+#[test]
+fn a_refused_attach_tells_of_its_repair() {
+    let host = Host::new();
+    host.container("a");
+    host.container("b");
+    host.netpipe("attach netns:a br0 10.0.0.5/24").status(0);
+    host.netpipe("attach netns:b br0 10.0.1.6/24").status(0);
+    host.sh("ip link del br0");
+    let refused = || {
+        host.netpipe("attach netns:b br0 10.0.0.5/24 -i eth1")
+            .status(3)
+    };
+    refused().stderr_has("`eth1` differed from its record, and has been repaired");
+    assert!(!refused().err.contains("repaired"));
+}
