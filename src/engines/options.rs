@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::error::{Error, Result};
 use crate::ops::context::HostOptions;
 use crate::spec::options::Given;
-use crate::spec::{AddressSpec, AttachArgs, AttachOptions, LinkArg, NicMode, TunnelOptions};
+use crate::spec::{AddressSpec, AttachArgs, AttachOptions, LinkArg, NicMode, TunnelOptions, shown};
 
 /// The keys that name the link, each with the prefix that it stands for in a LINK.
 const LINKS: [(&str, &str); 4] = [
@@ -81,7 +81,7 @@ pub(super) fn take_link(given: &mut Given) -> Result<Option<String>> {
             _ => format!("{prefix}{name}"),
         };
         if let Some(other) = link.replace(named) {
-            let why = format!("`{key}` names a second link beside `{other}`");
+            let why = format!("`{key}` names a second link beside `{}`", shown(&other));
             return Err(Error::usage(why).hint("leave one of the two out"));
         }
     }

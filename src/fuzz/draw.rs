@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 
 /// The choices that are left. Behind their end, each choice is the first one.
+#[derive(Default)]
 pub(crate) struct Draw<'a>(pub(super) &'a [u8]);
 
 impl Draw<'_> {

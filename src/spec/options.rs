@@ -40,7 +40,9 @@ pub(crate) fn mistake(error: &clap::Error) -> String {
     let text = error.to_string();
     let lines = text.lines().map(str::trim);
     let lines: Vec<&str> = lines.take_while(|line| !line.is_empty()).collect();
-    lines.join(" ").trim_start_matches("error: ").to_owned()
+    // clap quotes a wrong word as it is, and engines pass the line on to a terminal.
+    let line = lines.join(" ").replace(char::is_control, "\u{fffd}");
+    line.trim_start_matches("error: ").to_owned()
 }
 
 /// Makes clap parse arguments of these types by their own grammars.

@@ -125,3 +125,6 @@ fn again_later(settings: &Settings, work: impl Fn(&mut Context) -> Result<()> + 
 fn read<T: DeserializeOwned>(request: Value) -> Result<T> {
     serde_json::from_value(request).or_failed(|| "this is no request of Docker's".into())
 }
+
+#[cfg(test)]
+mod properties;

@@ -164,3 +164,6 @@ fn parse(line: &str) -> Result<AttachArgs> {
     let parsed = parsed.and_then(|found| AttachArgs::from_arg_matches(&found));
     parsed.map_err(|error| refuse(&mistake(&error)))
 }
+
+#[cfg(test)]
+mod properties;

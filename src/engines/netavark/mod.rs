@@ -229,3 +229,6 @@ fn teardown(request: &Request, netns: &str, warn: Warn<'_>) -> Result<()> {
         Ok(())
     })
 }
+
+#[cfg(test)]
+mod properties;

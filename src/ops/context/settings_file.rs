@@ -294,6 +294,9 @@ fn decoded(bytes: &[u8]) -> Result<String, usize> {
 }
 
 #[cfg(test)]
+mod properties;
+
+#[cfg(test)]
 mod tests {
     use super::{SettingsFile, decoded};
 

@@ -153,6 +153,9 @@ fn await_answer(ctx: &Context, server: IpAddr) {
 }
 
 #[cfg(test)]
+mod properties;
+
+#[cfg(test)]
 mod tests {
     use super::is_engines;
 

@@ -40,7 +40,7 @@ fn split(stream: &[u8], size: usize) -> Vec<Option<Value>> {
 /// The messages are those that serde_json finds, in whatever pieces they arrive.
 #[test]
 fn streams() {
-    fuzz::bytes(500, &[STREAM.into()], &|stream| {
+    fuzz::bytes(500, &[STREAM.into(), b"{}\x0c{}".into()], &|stream| {
         let theirs = serde_json::Deserializer::from_slice(stream).into_iter::<Value>();
         let is_message = |value: &Value| value.is_object() && depth(value) <= 64;
         let theirs = theirs.map_while(Result::ok).take_while(is_message);

@@ -66,7 +66,7 @@ impl Splitter {
                 return Ok(self.depth == 0);
             }
             b'"' if self.depth > 0 => self.in_string = true,
-            _ if self.depth > 0 || byte.is_ascii_whitespace() => {}
+            _ if self.depth > 0 || b" \t\n\r".contains(&byte) => {}
             _ => return Err(Broken::NotJson),
         }
         match self.depth > DEEPEST {
