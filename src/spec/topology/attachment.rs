@@ -1,7 +1,7 @@
 //! The attachments of a topology file: each key is an option of `netpipe attach`.
 
 use super::problem::{Problems, Spot};
-use super::reader::{Fields, Key, Keys, each, fields, join, keys, number, seconds, value};
+use super::reader::{Fields, Key, Keys, boolean, each, fields, join, keys, number, seconds, value};
 use super::tree::{Entry, Node, Value};
 use crate::error::{Error, Result};
 use crate::spec::{
@@ -97,7 +97,7 @@ fn read_one(
     let hint = "give one, a list, `auto`, or `none` for a bare link";
     found.need("address", hint, problems);
     let mut request = rest(&found, problems);
-    let wait = found.parsed("wait", problems, wait);
+    let wait = found.parsed("wait", problems, wait).flatten();
     let (target, link) = (target?, link?);
     complete(&mut request, target, &link, addresses);
     if let Err(error) = add_peer(&found, &mut request, problems) {
@@ -235,11 +235,11 @@ fn sysctls(found: &Fields<'_>, problems: &mut Problems) -> Vec<Sysctl> {
     read.collect()
 }
 
-fn wait(text: &str) -> Result<u32> {
+fn wait(text: &str) -> Result<Option<u32>> {
     let hint = "write true, or a number of seconds from 1 to 86400";
-    match text {
-        "true" => Ok(USUAL_WAIT),
-        _ => seconds(text, LONGEST_WAIT, hint),
+    match boolean(text) {
+        Some(waits) => Ok(waits.then_some(USUAL_WAIT)),
+        None => seconds(text, LONGEST_WAIT, hint).map(Some),
     }
 }
 

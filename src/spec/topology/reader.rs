@@ -117,6 +117,15 @@ fn unknown(key: &str, known: &[Key]) -> Error {
     }
 }
 
+/// A boolean as YAML's core schema spells it (YAML 1.2.2 section 10.3.2).
+pub(super) fn boolean(text: &str) -> Option<bool> {
+    match text {
+        "true" | "True" | "TRUE" => Some(true),
+        "false" | "False" | "FALSE" => Some(false),
+        _ => None,
+    }
+}
+
 impl<'n> Fields<'n> {
     /// The path of one of its keys.
     pub fn path_of(&self, key: &str) -> String {
@@ -192,13 +201,11 @@ impl<'n> Fields<'n> {
 
     /// Whether a switch is on.
     pub fn flag(&self, key: &str, problems: &mut Problems) -> bool {
-        let read = self.parsed(key, problems, |text| match text {
-            "true" => Ok(true),
-            "false" => Ok(false),
-            _ => Err(
+        let read = self.parsed(key, problems, |text| {
+            boolean(text).ok_or_else(|| {
                 Error::usage(format!("`{}` is neither true nor false", shown(text)))
-                    .hint("write true, or leave it out"),
-            ),
+                    .hint("write true, or leave it out")
+            })
         });
         read.unwrap_or_default()
     }

@@ -54,7 +54,8 @@ fn files_take_the_same_forms() {
     host.container("blue");
     let file = host.directory().join("lab.yaml");
     let text = "\u{feff}version: 1\r\nattachments:\r\n  netns:blue:\r\n    link: br0\r\n    \
-                address: 10.0.0.5/255.255.255.0, fd00::5/64\r\n    mac: 02-A1-00-00-00-07\r\n";
+                address: 10.0.0.5/255.255.255.0, fd00::5/64\r\n    mac: 02-A1-00-00-00-07\r\n    \
+                no-probe: TRUE\r\n    same-subnet: False\r\n    wait: false\r\n";
     std::fs::write(&file, text).unwrap();
     host.netpipe(["apply", "-f", file.to_str().unwrap()])
         .status(0);
