@@ -186,6 +186,7 @@ impl<'a> Executor<'a> {
             | Step::SetMtu { .. }
             | Step::SetStp { .. }
             | Step::Rename { .. }
+            | Step::SetFlag { .. }
             | Step::SetMac { .. } => self.link(step),
         }
     }

@@ -49,6 +49,9 @@ impl Executor<'_> {
             Step::Rename { name, before } => {
                 link::rename(self.netlink(Side::Target)?, before, name)
             }
+            Step::SetFlag { name, flag, on } => self
+                .index(Side::Host, name)?
+                .and_then(|index| link::set_flag(self.host, index, *flag, *on)),
             Step::SetMac { name, mac, .. } => {
                 link::set_mac(self.netlink(Side::Target)?, name, *mac)
             }

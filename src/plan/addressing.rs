@@ -177,7 +177,7 @@ pub fn steps(wanted: &Wanted<'_>, inside: &Inside) -> Result<Vec<Step>> {
     let in_main = wanted.routes.iter().filter(|spec| spec.table.is_none());
     let (on_link, beyond): (Vec<_>, Vec<_>) = in_main.partition(|spec| spec.via.is_none());
     let add = |spec: &RouteSpec| {
-        let route = Route::new(spec.destination, spec.via, 0, spec.metric);
+        let route = Route::from(*spec);
         Step::AddRoute(DevRoute { dev: dev(), route })
     };
     steps.extend(on_link.into_iter().map(add));

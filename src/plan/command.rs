@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 
 use super::step::VethPair;
 use super::{DevRoute, Side, Step};
-use crate::spec::IfName;
+use crate::spec::{BridgeFlag, IfName};
 
 impl Step {
     /// The equal commands of iproute2, sysctl, iptables and arping. `enter` is what
@@ -49,6 +49,7 @@ impl Step {
             Self::SetStp { name, on } => {
                 format!("ip link set {name} type bridge stp_state {}", u8::from(*on))
             }
+            Self::SetFlag { name, flag, on } => flag_command(name, *flag, *on),
             Self::SetMac { name, mac, .. } => format!("{enter} ip link set {name} address {mac}"),
             Self::Rename { name, before } => format!(
                 "{enter} ip link set {before} name {name} && \
@@ -133,6 +134,16 @@ pub(super) fn del_rules_commands(rules: &[impl ToString]) -> String {
     lines(added.map(|rule| rule.replacen(" -A ", " -D ", 1)))
 }
 
+fn flag_command(name: &IfName, flag: BridgeFlag, on: bool) -> String {
+    let of_port = if flag.is_of_port() {
+        " type bridge_slave"
+    } else {
+        ""
+    };
+    let state = if on { "on" } else { "off" };
+    format!("ip link set {name}{of_port} {flag} {state}")
+}
+
 fn veth_command(pair: &VethPair, enter: &str) -> String {
     let VethPair {
         host_ifname,
@@ -168,7 +179,8 @@ fn route_command(verb: &str, DevRoute { dev, route }: &DevRoute) -> String {
         other => format!(" proto {other}"),
     };
     format!(
-        "ip {family}route {verb} {route} dev {dev}{tos}{}{onlink}{protocol}",
-        source.unwrap_or_default()
+        "ip {family}route {verb} {route} dev {dev}{tos}{}{onlink}{protocol}{}",
+        source.unwrap_or_default(),
+        route.sizes()
     )
 }

@@ -316,7 +316,7 @@ fn leave(record: &AttachmentRecord, lease: &Lease, inside: &Inside) -> Result<Ve
     let defaults = defaults.map(|default| default.route(default_routes::metric(record)));
     let mut routes: Vec<Route> = defaults.collect::<Result<_>>()?;
     let specs = own_routes.iter().chain(&lease.routes).rev();
-    routes.extend(specs.map(|spec| Route::new(spec.destination, spec.via, 0, spec.metric)));
+    routes.extend(specs.map(|spec| Route::from(*spec)));
     let there = routes
         .into_iter()
         .filter(|route| inside.has_route(dev, route));

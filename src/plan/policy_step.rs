@@ -46,7 +46,10 @@ impl PolicyStep {
             Self::DelRule(rule) => return format!("{enter}{}", rule_command("del", *rule)),
         };
         let family = family(route.destination);
-        format!("{enter}ip {family}route {verb} {route} dev {dev} table {table} proto static")
+        let sizes = route.sizes();
+        format!(
+            "{enter}ip {family}route {verb} {route} dev {dev} table {table} proto static{sizes}"
+        )
     }
 }
 
@@ -75,7 +78,7 @@ fn rules(record: &AttachmentRecord, sources: impl Iterator<Item = IpAddr>) -> Ve
 /// addresses, or their neighbours would be sent to a gateway.
 fn routes(record: &AttachmentRecord) -> Vec<TableRoute> {
     let asked = record.routes.iter().filter_map(|spec| {
-        let route = Route::new(spec.destination, spec.via, 0, spec.metric);
+        let route = Route::from(*spec);
         let table = spec.table?;
         Some(TableRoute { table, route })
     });

@@ -18,7 +18,7 @@ use super::tunnel_step::TunnelStep;
 use super::veth_step::VethStep;
 use super::vlan_step::VlanStep;
 use crate::registry::record::Side;
-use crate::spec::{IfName, Mac, Sysctl};
+use crate::spec::{BridgeFlag, IfName, Mac, Sysctl};
 use crate::sys::firewall::BridgeRule;
 use crate::sys::route::DevRoute;
 
@@ -97,6 +97,12 @@ pub enum Step {
     /// Has a bridge run the spanning tree protocol, or not.
     SetStp {
         name: IfName,
+        on: bool,
+    },
+    /// Turns a switch of a bridge, or of its port, on or off.
+    SetFlag {
+        name: IfName,
+        flag: BridgeFlag,
         on: bool,
     },
     SetMac {
@@ -191,6 +197,12 @@ impl Step {
         }
     }
 
+    /// Turns a switch on.
+    pub fn flag(name: &IfName, flag: BridgeFlag) -> Self {
+        let (name, on) = (name.clone(), true);
+        Self::SetFlag { name, flag, on }
+    }
+
     pub fn add_address(side: Side, dev: &IfName, ip: IpNetwork) -> Self {
         let dev = dev.clone();
         Self::AddAddress { side, dev, ip }
@@ -214,6 +226,11 @@ impl Step {
             | Self::Rename { .. }
             | Self::SetSysctl { .. } => step,
             Self::SetStp { name, on } => Self::SetStp { name, on: !on },
+            Self::SetFlag { name, flag, on } => Self::SetFlag {
+                name,
+                flag,
+                on: !on,
+            },
             // Its mark is taken back before it is.
             Self::AddBridge { name, mac, .. } => Self::DelUnusedBridge {
                 name,

@@ -55,7 +55,7 @@ fn is_released(record: &AttachmentRecord, drift: &[Drift]) -> bool {
         Drift::Lease(kind, _) => *kind != LeaseKind::Slaac && leasing.of(*kind).next().is_none(),
         _ => false,
     };
-    let follows = |one: &Drift| matches!(one, Drift::NoRoute(_) | Drift::NoPolicy(_));
+    let follows = |one: &Drift| matches!(one, Drift::NoRoute(..) | Drift::NoPolicy(_));
     !leasing.held
         && drift.iter().any(is_given_back)
         && drift.iter().all(|one| is_given_back(one) || follows(one))
@@ -75,7 +75,7 @@ fn diff(record: &AttachmentRecord, drift: &[Drift]) -> Diff {
     };
     let network = record.engine_network.as_ref();
     let is_chained = network.is_some_and(|network| network.is_chained());
-    let is_route = |one: &Drift| matches!(one, Drift::NoRoute(_));
+    let is_route = |one: &Drift| matches!(one, Drift::NoRoute(..));
     Diff {
         lines: drift.iter().map(ToString::to_string).collect(),
         remedy,

@@ -17,8 +17,8 @@ use super::on_nic::OnNic;
 use super::stored;
 use crate::error::{Error, Result};
 use crate::spec::{
-    IfName, Ipoib, LinkKind, MARK, Mac, NetworkName, NetworkSpec, OvsdbRemote, PortVlan, RouteSpec,
-    Shape, StoreId, Sysctl, Target, TopologyName, VlanId, shown,
+    BridgeFlag, IfName, Ipoib, LinkKind, MARK, Mac, NetworkName, NetworkSpec, OvsdbRemote,
+    PortVlan, RouteSpec, Shape, StoreId, Sysctl, Target, TopologyName, VlanId, shown,
 };
 use crate::sys::firewall::BridgeRule;
 use crate::sys::route::DevRoute;
@@ -156,6 +156,8 @@ pub struct AttachmentRecord {
     /// Whether the bridge is foreign and has VLAN filtering only for netpipe's attachments.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub filters: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub bridge_flags: Vec<BridgeFlag>,
     #[serde(skip_serializing_if = "Ipoib::is_plain", default)]
     pub ipoib: Ipoib,
     #[serde(skip_serializing_if = "Option::is_none", default)]

@@ -108,7 +108,7 @@ options! {
         /// The metric of the default route, which then joins the existing ones but for one of the same
         #[arg(long, value_name = "N")]
         metric: Option<u32>,
-        /// A further route, DST[,via=GATEWAY][,metric=N][,table=N]; repeatable
+        /// A further route, DST[,via=GATEWAY][,metric=N][,table=N][,mtu=N][,advmss=N]; repeatable
         #[arg(long = "route", value_name = "ROUTE")]
         routes: Vec<RouteSpec>,
         /// A kernel setting in the container, such as net.ipv4.ip_forward=1; repeatable

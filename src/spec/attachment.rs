@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::{
-    AddressRange, AddressSpec, DhcpOptions, IfName, Ipoib, LEAST_MTU_OF_IPV6, LinkKind, LinkSpec,
-    MacSpec, Mtu, NetworkName, NicOptions, PeerSpec, PortVlan, RouteSpec, Shape, StaticAddress,
-    Sysctl, Target, VlanId, repeated,
+    AddressRange, AddressSpec, BridgeFlag, DhcpOptions, IfName, Ipoib, LEAST_MTU_OF_IPV6, LinkKind,
+    LinkSpec, MacSpec, Mtu, NetworkName, NicOptions, PeerSpec, PortVlan, RouteSpec, Shape,
+    StaticAddress, Sysctl, Target, VlanId, repeated,
 };
 use crate::error::{Error, Result};
 
@@ -42,6 +42,8 @@ pub struct Attachment {
     pub nic: NicOptions,
     /// Whether VLAN filtering may be turned on for a bridge that is not netpipe's.
     pub vlan_filtering: bool,
+    /// The switches that it needs on its Linux bridge.
+    pub bridge_flags: Vec<BridgeFlag>,
     /// The options of a child of an InfiniBand NIC.
     pub ipoib: Ipoib,
     /// The far end, if the link is a veth pair to another target.
@@ -102,6 +104,7 @@ impl Attachment {
             vlan: None,
             nic: NicOptions::default(),
             vlan_filtering: false,
+            bridge_flags: Vec::new(),
             ipoib: Ipoib::default(),
             peer: None,
             take_default_route: false,

@@ -30,12 +30,8 @@ impl Attachment {
             let is_near = own().any(|ip| ip.contains(gateway));
             let is_apart = own().any(|ip| is_gateway_apart(ip, gateway));
             if is_apart && !is_near && !is_on_link(&self.routes, gateway) {
-                self.routes.push(RouteSpec {
-                    destination: IpNetwork::from(gateway),
-                    via: None,
-                    metric: None,
-                    table: None,
-                });
+                self.routes
+                    .push(RouteSpec::new(IpNetwork::from(gateway), None));
             }
         }
     }

@@ -5,6 +5,7 @@ mod address;
 mod attach_args;
 mod attachment;
 mod attachment_routes;
+mod bridge_flag;
 mod compose;
 mod datapath;
 mod dhcp;
@@ -40,6 +41,7 @@ pub use address::{AddressSpec, Gateway, StaticAddress, check_gateway, check_host
 pub use attach_args::{AttachArgs, AttachOptions};
 pub use attachment::Attachment;
 pub use attachment_routes::is_on_link;
+pub use bridge_flag::BridgeFlag;
 pub use compose::{ComposeName, Reservation, Segment, SegmentBridge, variable_of};
 pub use datapath::Datapath;
 pub use dhcp::{DhcpClientId, DhcpHostname, DhcpOptions, DhcpTimeout};

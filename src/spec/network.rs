@@ -193,6 +193,19 @@ impl NetworkSpec {
         })
     }
 
+    /// The network with the subnets and ranges of an engine's `pool`. The addresses that either keeps
+    /// out stay out.
+    #[must_use]
+    pub fn with_pool(mut self, pool: &Self) -> Self {
+        self.subnets.clone_from(&pool.subnets);
+        if !pool.ranges.is_empty() {
+            self.ranges.clone_from(&pool.ranges);
+        }
+        self.gateways.splice(..0, pool.gateways.iter().copied());
+        self.exclude.extend(&pool.exclude);
+        self
+    }
+
     /// The gateway of the subnet that holds `ip`, or else a link-local one.
     pub fn gateway_for(&self, ip: IpNetwork) -> Option<IpAddr> {
         let reached = |gateway: &IpAddr| check_gateway(ip, *gateway).is_ok();

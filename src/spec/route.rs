@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 /// (linux/rtnetlink.h).
 const KERNELS: [u32; 4] = [0, 253, 254, 255];
 
-/// `DST[,via=GATEWAY][,metric=N][,table=N]`: one route in the target's main table, or in another
+/// `DST[,via=GATEWAY][,metric=N][,table=N][,mtu=N][,advmss=N]`: one route in the target's main table, or in another
 /// one for packets from the link's own addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RouteSpec {
@@ -24,9 +24,30 @@ pub struct RouteSpec {
     /// The route's metric; none leaves the kernel's default.
     pub metric: Option<u32>,
     pub table: Option<u32>,
+    /// The MTU of the path in bytes, if it is not the link's.
+    pub mtu: Option<u16>,
+    /// The largest segment that TCP asks the destination for, in bytes.
+    pub advmss: Option<u16>,
 }
 
 impl RouteSpec {
+    /// A route of the main table with the kernel's defaults.
+    pub fn new(destination: IpNetwork, via: Option<IpAddr>) -> Self {
+        Self {
+            destination,
+            via,
+            metric: None,
+            table: None,
+            mtu: None,
+            advmss: None,
+        }
+    }
+
+    /// Whether it says no more than its destination and next hop.
+    pub fn is_plain(&self) -> bool {
+        *self == Self::new(self.destination, self.via)
+    }
+
     /// Whether this is a default route.
     pub fn is_default(&self) -> bool {
         self.destination.prefix() == 0
@@ -35,9 +56,10 @@ impl RouteSpec {
     /// Sets what a part behind the destination says; none may be given twice.
     fn set(&mut self, part: &str) -> Result<()> {
         let bad = |what: &str| {
-            let hint = "write DST[,via=GATEWAY][,metric=N][,table=N]";
+            let hint = "write DST[,via=GATEWAY][,metric=N][,table=N][,mtu=N][,advmss=N]";
             refused(part, format_args!("{what} of a route"), hint)
         };
+        let bytes = |number: &str| digits::<u16>(number).filter(|bytes| *bytes > 0);
         match part.split_once('=') {
             Some(("via", ip)) if self.via.is_none() => {
                 self.via = Some(ip.parse().map_err(|_| bad("a gateway"))?);
@@ -53,6 +75,12 @@ impl RouteSpec {
                          the kernel's",
                     )
                 })?);
+            }
+            Some(("mtu", number)) if self.mtu.is_none() => {
+                self.mtu = Some(bytes(number).ok_or_else(|| bad("an MTU"))?);
+            }
+            Some(("advmss", number)) if self.advmss.is_none() => {
+                self.advmss = Some(bytes(number).ok_or_else(|| bad("a segment size"))?);
             }
             _ => return Err(bad("a part")),
         }
@@ -101,9 +129,6 @@ fn destination(text: &str, of_table: bool) -> Result<IpNetwork> {
             network.prefix()
         )));
     }
-    if network.ip().is_multicast() {
-        return Err(refuse("it is a multicast group"));
-    }
     Ok(network)
 }
 
@@ -113,15 +138,11 @@ impl FromStr for RouteSpec {
     fn from_str(text: &str) -> Result<Self> {
         let mut parts = text.split(',');
         let to = parts.next().unwrap_or_default();
-        let mut route = Self {
-            destination: match default_of_table(to, text) {
-                Some(default) => default,
-                None => destination(to, text.contains(",table="))?,
-            },
-            via: None,
-            metric: None,
-            table: None,
+        let to = match default_of_table(to, text) {
+            Some(default) => default,
+            None => destination(to, text.contains(",table="))?,
         };
+        let mut route = Self::new(to, None);
         for part in parts {
             route.set(part)?;
         }
@@ -150,13 +171,18 @@ impl fmt::Display for RouteSpec {
         if let Some(via) = self.via {
             write!(f, ",via={via}")?;
         }
-        if let Some(metric) = self.metric {
-            write!(f, ",metric={metric}")?;
+        let numbers = [
+            ("metric", self.metric),
+            ("table", self.table),
+            ("mtu", self.mtu.map(u32::from)),
+            ("advmss", self.advmss.map(u32::from)),
+        ];
+        for (key, number) in numbers {
+            if let Some(number) = number {
+                write!(f, ",{key}={number}")?;
+            }
         }
-        match self.table {
-            Some(table) => write!(f, ",table={table}"),
-            None => Ok(()),
-        }
+        Ok(())
     }
 }
 

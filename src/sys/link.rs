@@ -6,12 +6,12 @@ use netlink_packet_route::link::{
     BridgeStpState, InfoData, InfoKind, InfoVeth, LinkAttribute, LinkExtentMask, Prop,
 };
 use nix::errno::Errno;
-use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth};
+use rtnetlink::{LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth};
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use super::linkmsg;
 use super::netlink::{KernelResult, NetlinkSocket, absent_is_false};
-use crate::spec::{IfName, Mac, NicMode, StoreId, VlanId, VlanProtocol, birth_group};
+use crate::spec::{BridgeFlag, IfName, Mac, NicMode, StoreId, VlanId, VlanProtocol, birth_group};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Link {
@@ -57,8 +57,8 @@ pub struct Link {
     pub queues: bool,
     /// A bridge port's state ([`FORWARDING`] or less).
     pub port_state: Option<u8>,
-    /// Whether it is a bridge port that gets no frames from other isolated ports.
-    pub isolated: bool,
+    /// The switches that are on.
+    pub flags: Vec<BridgeFlag>,
     /// Whether it has IPv6, if only to have it disabled by a setting.
     pub ipv6: bool,
 }
@@ -279,6 +279,22 @@ pub fn rename(netlink: &mut NetlinkSocket, old: &IfName, new: &IfName) -> Kernel
     }
     set(netlink, it().name(new.as_str()))?;
     netlink.create(&RouteNetlinkMessage::NewLinkProp(other(old)))
+}
+
+pub fn set_flag(
+    netlink: &mut NetlinkSocket,
+    index: u32,
+    flag: BridgeFlag,
+    on: bool,
+) -> KernelResult<()> {
+    let port = match flag {
+        BridgeFlag::Hairpin => LinkBridgePort::new(index).hairpin(on),
+        BridgeFlag::Isolated => LinkBridgePort::new(index).isolated(on),
+        BridgeFlag::Promiscuous => {
+            return set(netlink, LinkUnspec::new_with_index(index).promiscuous(on));
+        }
+    };
+    netlink.change(&RouteNetlinkMessage::NewLink(port.build()), 0)
 }
 
 pub fn set_mac(netlink: &mut NetlinkSocket, name: &IfName, mac: Mac) -> KernelResult<()> {

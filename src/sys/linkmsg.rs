@@ -4,13 +4,14 @@
 use super::link::{Link, NfCall};
 use super::netlink::attribute::{Attributes, attribute as find, number, text, without_end};
 use super::procfile::escaped;
-use crate::spec::{Mac, NicMode, VlanId, VlanProtocol};
+use crate::spec::{BridgeFlag, Mac, NicMode, VlanId, VlanProtocol};
 
 /// The length of `struct ifinfomsg` (linux/rtnetlink.h), which the attributes follow.
 const IFINFOMSG: usize = 16;
 
 const IFF_UP: u32 = 1;
 const IFF_RUNNING: u32 = 1 << 6;
+const IFF_PROMISC: u32 = 1 << 8;
 const IFF_LOWER_UP: u32 = 1 << 16;
 /// The state of an interface that has not reported one yet (linux/if.h).
 const IF_OPER_UNKNOWN: u8 = 0;
@@ -28,6 +29,7 @@ const IFLA_IPVLAN_MODE: u16 = 1;
 const IFLA_VLAN_ID: u16 = 1;
 const IFLA_VLAN_PROTOCOL: u16 = 5;
 const IFLA_BRPORT_STATE: u16 = 1;
+const IFLA_BRPORT_MODE: u16 = 4;
 const IFLA_BRPORT_ISOLATED: u16 = 33;
 const BRIDGE: &[u8] = b"bridge";
 
@@ -38,6 +40,7 @@ pub(super) fn link(body: &[u8]) -> Option<Link> {
         hardware: u16::from_ne_bytes([*body.get(2)?, *body.get(3)?]),
         up: flags & IFF_UP != 0,
         carrier: flags & IFF_LOWER_UP != 0,
+        flags: Vec::from_iter((flags & IFF_PROMISC != 0).then_some(BridgeFlag::Promiscuous)),
         ..Link::default()
     };
     let mut state = IF_OPER_UNKNOWN;
@@ -102,7 +105,13 @@ fn read_info(link: &mut Link, info: &[u8]) {
         let port = find(info, libc::IFLA_INFO_SLAVE_DATA);
         let state = port.and_then(|port| find(port, IFLA_BRPORT_STATE));
         link.port_state = state.and_then(|state| state.first().copied());
-        link.isolated = port.and_then(|port| find(port, IFLA_BRPORT_ISOLATED)) == Some(&[1]);
+        for (kind, value) in Attributes(port.unwrap_or_default()) {
+            match (kind, value) {
+                (IFLA_BRPORT_MODE, [1]) => link.flags.push(BridgeFlag::Hairpin),
+                (IFLA_BRPORT_ISOLATED, [1]) => link.flags.push(BridgeFlag::Isolated),
+                _ => {}
+            }
+        }
     }
 }
 

@@ -12,9 +12,10 @@ use netlink_packet_route::route::{
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use serde::{Deserialize, Serialize};
 
+use super::netlink::attribute::{Attributes, Writer, number};
 use super::netlink::{KernelResult, NetlinkSocket};
-use super::verbatim::{Kept, handed_on, to_hex, usual_metric};
-use crate::spec::IfName;
+use super::verbatim::{Kept, from_hex, handed_on, to_hex, usual_metric};
+use crate::spec::{IfName, RouteSpec};
 
 /// A route by the name of its interface: the index may be another one by the time
 /// the route is put back.
@@ -68,6 +69,11 @@ const KEPT: [u16; 7] = [
     26, // RTA_TTL_PROPAGATE
 ];
 
+/// The attribute with a route's metrics, and two of them (RTA_METRICS and RTAX_* in linux/rtnetlink.h).
+const METRICS: u16 = 8;
+const MTU: u16 = 2;
+const ADVMSS: u16 = 8;
+
 fn is_zero(number: &u8) -> bool {
     *number == 0
 }
@@ -114,6 +120,36 @@ impl Route {
 
     pub fn is_default(&self) -> bool {
         self.destination.prefix() == 0
+    }
+
+    /// Its MTU and segment size as `ip route` takes them, each after a space.
+    pub fn sizes(&self) -> String {
+        let metrics = self.kept.iter().find(|(kind, _)| *kind == METRICS);
+        let metrics = metrics.and_then(|(_, value)| from_hex(value));
+        let metrics = metrics.unwrap_or_default();
+        let word = |(kind, word): (u16, &str)| {
+            let bytes = number(Attributes(&metrics).find(kind)?)?;
+            Some(format!(" {word} {bytes}"))
+        };
+        let words = [(MTU, "mtu"), (ADVMSS, "advmss")].into_iter();
+        words.filter_map(word).collect()
+    }
+}
+
+/// The route on a link whose index is not known yet.
+impl From<RouteSpec> for Route {
+    fn from(spec: RouteSpec) -> Self {
+        let mut route = Self::new(spec.destination, spec.via, 0, spec.metric);
+        let mut metrics = Writer::default();
+        for (kind, bytes) in [(MTU, spec.mtu), (ADVMSS, spec.advmss)] {
+            if let Some(bytes) = bytes {
+                metrics.put(kind, &u32::from(bytes).to_ne_bytes());
+            }
+        }
+        if !metrics.0.is_empty() {
+            route.kept.push((METRICS, to_hex(&metrics.0)));
+        }
+        route
     }
 }
 

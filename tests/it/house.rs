@@ -112,6 +112,7 @@ const CHANGES: &[(&str, &[&str])] = &[
             "set_mtu",
             "set_mac",
             "set_stp",
+            "set_flag",
             "set_name",
             "rename",
             "set_down",

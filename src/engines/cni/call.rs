@@ -1,31 +1,17 @@
-//! A call of a CNI runtime: its parameters, the network's configuration, and how it is refused.
+//! A call of a CNI runtime: its parameters, and how it is refused.
 
 use std::collections::BTreeMap;
 use std::env;
-use std::io::Read;
 
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::error::{Error, Kind, Result};
-use crate::spec::Target;
+use crate::ops::Context;
+use crate::ops::context::Warn;
+use crate::spec::{IfName, Target};
 
 /// The versions of the specification, oldest first.
-pub(crate) const VERSIONS: [&str; 3] = ["0.4.0", "1.0.0", "1.1.0"];
-
-/// The most bytes of a configuration.
-const LONGEST: u64 = 4 << 20;
-
-/// Keys of a configuration that are the runtime's own, and no options of netpipe.
-const OF_RUNTIMES: [&str; 7] = [
-    "address",
-    "capabilities",
-    "disableCheck",
-    "disableGC",
-    "ipMasq",
-    "loadOnlyInlinedPlugins",
-    "plugins",
-];
+pub(crate) const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
 /// An error as CNI has it, with one of its codes.
 #[derive(Debug)]
@@ -35,6 +21,21 @@ pub(crate) struct Refused {
 }
 
 impl Refused {
+    pub fn version(error: Error) -> Self {
+        Self { code: 1, error }
+    }
+
+    /// A key that netpipe cannot follow. The specification wants its value in the message too.
+    pub fn unsupported(key: &str, value: impl std::fmt::Display, hint: &str) -> Self {
+        let value = crate::spec::shown(&value.to_string());
+        let error = Error::usage(format!("`{key}`: {value} is not supported")).hint(hint);
+        Self { code: 2, error }
+    }
+
+    pub fn undecoded(error: Error) -> Self {
+        Self { code: 6, error }
+    }
+
     pub fn environment(why: &str) -> Self {
         let error = Error::usage(why).hint("container runtimes call this, with CNI's environment");
         Self { code: 4, error }
@@ -42,6 +43,12 @@ impl Refused {
 
     pub fn config(error: Error) -> Self {
         Self { code: 7, error }
+    }
+
+    /// Adds what could not be undone after this error.
+    pub fn left(self, what: &str, why: &Self) -> Self {
+        let error = self.error.hint(format!("{what} until DEL: {}", why.error));
+        Self { error, ..self }
     }
 
     /// The error of another plugin.
@@ -60,9 +67,10 @@ impl Refused {
         Self { code, ..self }
     }
 
-    pub fn as_json(&self) -> Value {
+    /// The answer to a configuration of that version, if it could be read.
+    pub fn as_json(&self, version: Option<&str>) -> Value {
         json!({
-            "cniVersion": VERSIONS[VERSIONS.len() - 1],
+            "cniVersion": version.unwrap_or(VERSIONS[VERSIONS.len() - 1]),
             "code": self.code,
             "msg": self.error.to_string(),
             "details": self.error.hints().join("\n"),
@@ -80,6 +88,22 @@ impl From<Error> for Refused {
         };
         Self { code, error }
     }
+}
+
+/// [`Context::finish`] for work whose errors keep their codes.
+pub(crate) fn finish<T>(
+    ctx: Context,
+    warn: Warn<'_>,
+    work: impl FnOnce(&Context) -> Result<T, Refused>,
+) -> Result<T, Refused> {
+    let mut code = 0;
+    let done = ctx.finish(warn, |ctx| {
+        work(ctx).map_err(|refused| {
+            code = refused.code;
+            refused.error
+        })
+    });
+    done.map_err(|error| Refused { code, error })
 }
 
 /// The parameters in the environment.
@@ -112,8 +136,14 @@ impl Call {
         })
     }
 
+    pub fn interface(&self) -> Result<IfName, Refused> {
+        let ifname = self.ifname.parse();
+        ifname.map_err(|_| Refused::environment("CNI_IFNAME is no interface name"))
+    }
+
     pub fn arg(&self, name: &str) -> Option<&str> {
-        self.args.get(name).map(String::as_str)
+        let value = self.args.get(name).map(String::as_str);
+        value.filter(|value| !value.is_empty())
     }
 
     /// The name of the container in netpipe's records: that of a pod, or else the runtime's id.
@@ -139,146 +169,5 @@ impl Call {
             Some(Ok(sandbox)) => Ok(sandbox),
             _ => Err(Refused::environment("CNI_NETNS is no path")),
         }
-    }
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct Config {
-    #[serde(default)]
-    cni_version: Option<String>,
-    #[serde(default)]
-    pub name: String,
-    #[serde(rename = "type", default)]
-    pub kind: String,
-    #[serde(default)]
-    pub ipam: BTreeMap<String, Value>,
-    #[serde(default)]
-    pub prev_result: Option<Value>,
-    #[serde(default)]
-    pub dns: Option<Value>,
-    #[serde(default)]
-    runtime_config: ForContainer,
-    #[serde(default)]
-    args: Args,
-    #[serde(rename = "cni.dev/valid-attachments", default)]
-    valid: Option<Vec<Valid>>,
-    #[serde(flatten)]
-    others: BTreeMap<String, Value>,
-}
-
-/// The wishes for one container.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct ForContainer {
-    ips: Vec<String>,
-    mac: Option<String>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Args {
-    cni: ForContainer,
-}
-
-#[derive(Debug, Deserialize)]
-struct Valid {
-    #[serde(rename = "containerID")]
-    container: String,
-    ifname: String,
-}
-
-impl Config {
-    /// The configuration, and its text for other plugins.
-    pub fn read() -> Result<(Self, Vec<u8>), Refused> {
-        let mut text = Vec::new();
-        let read = std::io::stdin()
-            .lock()
-            .take(LONGEST + 1)
-            .read_to_end(&mut text);
-        let undecoded = |error: Error| Refused { code: 6, error };
-        read.map_err(|error| {
-            undecoded(Error::failed("cannot read the configuration").because(error))
-        })?;
-        if text.len() as u64 > LONGEST {
-            return Err(undecoded(Error::usage(
-                "the configuration is longer than 4 MiB",
-            )));
-        }
-        let config = serde_json::from_slice(&text);
-        let config = config.map_err(|error| {
-            undecoded(Error::usage("this is no configuration of a network").because(error))
-        })?;
-        Ok((config, text))
-    }
-
-    pub fn version(&self) -> &str {
-        self.cni_version.as_deref().unwrap_or(VERSIONS[0])
-    }
-
-    pub fn check_version(&self) -> Result<(), Refused> {
-        let version = self.cni_version.as_deref().unwrap_or("0.1.0");
-        if VERSIONS.contains(&version) {
-            return Ok(());
-        }
-        let version = crate::spec::shown(version);
-        Err(Refused {
-            code: 1,
-            error: Error::usage(format!("version {version} of CNI is not supported"))
-                .hint(format!("those that are: {}", VERSIONS.join(", "))),
-        })
-    }
-
-    /// The options for `netpipe attach`. Those of netpipe's own addresses may stand below `ipam`.
-    pub fn options(&self) -> BTreeMap<String, Value> {
-        let own = self
-            .ipam
-            .get("type")
-            .is_some_and(|kind| *kind == self.kind.as_str());
-        let of_ipam = self.ipam.iter().filter(|(key, _)| own && *key != "type");
-        let all = self.others.iter().chain(of_ipam);
-        let all = all.filter(|(key, _)| !OF_RUNTIMES.contains(&key.as_str()) && !key.contains('.'));
-        all.map(|(key, value)| (key.clone(), value.clone()))
-            .collect()
-    }
-
-    /// The addresses for a container: its own, those of the network, or free ones.
-    pub fn addresses(&self, call: &Call) -> Vec<String> {
-        let mut given = self.ips(call);
-        if given.is_empty() {
-            given = match self.others.get("address") {
-                Some(Value::Array(all)) => all
-                    .iter()
-                    .filter_map(Value::as_str)
-                    .map(Into::into)
-                    .collect(),
-                Some(Value::String(one)) => vec![one.clone()],
-                _ => vec!["auto".into()],
-            };
-        }
-        given
-    }
-
-    /// The addresses that were asked for this container.
-    pub fn ips(&self, call: &Call) -> Vec<String> {
-        let of_args = call.arg("IP").into_iter().flat_map(|ips| ips.split(','));
-        let of_args: Vec<String> = of_args.map(Into::into).collect();
-        let mut all = [&self.runtime_config.ips, &self.args.cni.ips, &of_args].into_iter();
-        all.find(|ips| !ips.is_empty()).cloned().unwrap_or_default()
-    }
-
-    pub fn mac<'c>(&'c self, call: &'c Call) -> Option<&'c str> {
-        let asked = self
-            .runtime_config
-            .mac
-            .as_deref()
-            .or(self.args.cni.mac.as_deref());
-        asked.or_else(|| call.arg("MAC"))
-    }
-
-    /// Whether the runtime still has the container in this network, in a call of GC.
-    pub fn is_valid(&self, container: &str, ifname: &str) -> bool {
-        let mut valid = self.valid.iter().flatten();
-        valid.any(|one| one.container == container && one.ifname == ifname)
     }
 }

@@ -1,134 +1,111 @@
-//! The addresses of a CNI network: given by another plugin, or by netpipe to another one.
+//! netpipe as the plugin for addresses, while another plugin makes the link.
 
 use std::env;
-use std::io::Write;
+use std::net::IpAddr;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::call::{Call, Config, Refused};
-use super::result::{Answer, Ip, Route};
-use crate::engines::options::NetworkOptions;
-use crate::error::{Context as _, Error, Result};
-use crate::ops::context::Warn;
-use crate::ops::ipam;
-use crate::spec::{self, AttachArgs, NetworkName};
+use super::call::{self, Call, Refused};
+use super::config::{Config, take};
+use super::ranges::Ranges;
+use super::result::Ip;
+use crate::error::{Error, Result};
+use crate::ops::attachment::engine_host;
+use crate::ops::context::{HostOptions, Warn};
+use crate::ops::{Context, ipam};
+use crate::spec::options::Given;
+use crate::spec::{self, AddressRange, IfName, NetworkName, NetworkSpec, VlanId};
 use crate::sys::signal::Interrupt;
 
-/// A plugin that gives addresses.
-pub(crate) struct Delegate {
-    kind: String,
-    config: Vec<u8>,
-}
-
-#[derive(Deserialize)]
-struct Refusal {
-    #[serde(default)]
-    code: u32,
-    #[serde(default)]
-    msg: String,
-}
-
-impl Delegate {
-    /// The plugin that a configuration names, unless that is netpipe.
-    pub fn of(config: &Config, text: Vec<u8>) -> Option<Self> {
-        let kind = config.ipam.get("type")?.as_str()?;
-        (kind != config.kind).then(|| Self {
-            kind: kind.to_owned(),
-            config: text,
-        })
-    }
-
-    pub fn add(&self) -> Result<Answer, Refused> {
-        let text = self.call("ADD")?;
-        let answer = serde_json::from_slice(&text);
-        answer.map_err(|_| {
-            // It may have reserved an address.
-            let _ = self.call("DEL");
-            Refused::of_other(6, &format!("`{}` gave no result", self.kind))
-        })
-    }
-
-    /// Calls it with the environment of this call.
-    pub fn call(&self, command: &str) -> Result<Vec<u8>, Refused> {
-        let name = Path::new(&self.kind).file_name().unwrap_or_default();
-        let path = env::var_os("CNI_PATH").unwrap_or_default();
-        let mut found = env::split_paths(&path).map(|directory| directory.join(name));
-        let program = found.find(|path| path.is_file()).ok_or_else(|| {
-            Refused::of_other(
-                100,
-                &format!("there is no plugin `{}` in CNI_PATH", self.kind),
-            )
-        })?;
-        let done = self.run(&program, command)?;
-        if done.status.success() {
-            return Ok(done.stdout);
-        }
-        let refusal: Refusal = serde_json::from_slice(&done.stdout).unwrap_or(Refusal {
-            code: 100,
-            msg: "it failed".into(),
-        });
-        Err(Refused::of_other(
-            refusal.code,
-            &format!("{}: {}", self.kind, refusal.msg),
-        ))
-    }
-
-    fn run(&self, program: &Path, command: &str) -> Result<std::process::Output> {
-        let cannot = || format!("cannot run `{}`", program.display());
-        let mut child = Command::new(program)
-            .env("CNI_COMMAND", command)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .or_failed(cannot)?;
-        // It may end without reading.
-        let _ = child
-            .stdin
-            .take()
-            .map(|mut input| input.write_all(&self.config));
-        child.wait_with_output().or_failed(cannot)
-    }
-}
-
-impl Answer {
-    /// Puts the addresses and routes into a request.
-    pub fn add_to(&self, args: &mut AttachArgs) -> Result<(), Refused> {
-        if self.ips.is_empty() {
-            return Err(Refused::of_other(100, "the plugin for addresses gave none"));
-        }
-        for ip in &self.ips {
-            args.addresses.push(ip.address.to_string().parse()?);
-        }
-        let (mut gateways, mut routes) = (Vec::new(), Vec::new());
-        for Route { dst, gw, .. } in &self.routes {
-            let of_family = |ip: &&Ip| ip.address.is_ipv4() == dst.is_ipv4();
-            let near = || self.ips.iter().find(of_family)?.gateway;
-            match (dst.prefix(), gw.or_else(near)) {
-                (0, Some(via)) => gateways.push(via),
-                (_, Some(via)) => routes.push(format!("{dst},via={via}").parse()?),
-                (_, None) => routes.push(dst.to_string().parse()?),
-            }
-        }
-        args.options.gateways.splice(..0, gateways);
-        args.options.routes.splice(..0, routes);
-        Ok(())
-    }
-}
-
-/// Whether another plugin makes the link, and netpipe is asked for the addresses alone.
+/// Whether netpipe is asked for the addresses alone.
 pub(crate) fn is_asked(config: &Config) -> bool {
     let program = env::args_os().next().unwrap_or_default();
     let own = Path::new(&program).file_name().unwrap_or_default();
-    let is_own = |kind: &str| own == kind;
-    config
-        .ipam
-        .get("type")
-        .and_then(Value::as_str)
-        .is_some_and(is_own)
-        && !is_own(&config.kind)
+    config.ipam_kind().is_some_and(|kind| own == kind) && !config.is_own_ipam()
+}
+
+/// The addresses that were asked for the container. Their subnets tell the lengths.
+pub(crate) fn wanted(call: &Call, config: &Config) -> Result<Vec<IpAddr>> {
+    let all = config.ips(call).into_iter();
+    all.map(|ip| spec::ip(ip.split('/').next().unwrap_or_default()))
+        .collect()
+}
+
+/// The link of the host that the other plugin uses, and the VLAN.
+fn segment(config: &Config) -> (Option<IfName>, Option<VlanId>) {
+    let keys = config.keys();
+    let name = ["bridge", "master"]
+        .iter()
+        .find_map(|key| keys.get(*key)?.as_str());
+    let name = name.or((config.kind == "bridge").then_some("cni0"));
+    let vlan = ["vlan", "vlanId"]
+        .iter()
+        .find_map(|key| keys.get(*key)?.as_u64());
+    let vlan = vlan.and_then(|id| VlanId::new(id.try_into().ok()?));
+    (name.and_then(|name| name.parse().ok()), vlan)
+}
+
+/// A call for the addresses of one network.
+struct Addresses<'a> {
+    call: &'a Call,
+    config: &'a Config,
+    name: NetworkName,
+    holder: String,
+}
+
+impl Addresses<'_> {
+    /// The registered network, with the ranges of the configuration if it has any.
+    fn pool(&self, ctx: &Context, ranges: &Ranges, wanted: &[IpAddr]) -> Result<NetworkSpec> {
+        if ranges.is_empty() {
+            return ipam::network(ctx, &self.name);
+        }
+        let network = ipam::network::find(ctx, &self.name)?.unwrap_or_else(|| {
+            let (bridge, vlan) = segment(self.config);
+            NetworkSpec {
+                bridge,
+                vlan,
+                ..NetworkSpec::default()
+            }
+        });
+        let pool = ranges.pool(ctx, (&self.name, &network), wanted)?;
+        Ok(network.with_pool(&pool))
+    }
+
+    fn add(&self, ctx: &Context, ranges: &Ranges) -> Result<Value, Refused> {
+        let mut answer = ranges.answer()?;
+        let mut wanted = wanted(self.call, self.config)?;
+        let mut pool = self.pool(ctx, ranges, &wanted)?;
+        if !ranges.is_empty() && wanted.len() < pool.subnets.len() {
+            // Each set gives an address, also those of which none is wanted.
+            for ip in std::mem::take(&mut wanted) {
+                let subnet = ipam::in_subnet(&pool, &self.name, ip)?;
+                pool.ranges.retain(|range| !subnet.contains(range.first));
+                pool.ranges.push(AddressRange {
+                    first: ip,
+                    last: ip,
+                });
+            }
+        }
+        let ips = ipam::take(ctx, (&self.name, pool.clone()), &wanted, &self.holder)?;
+        for ip in ips {
+            let gateway = ranges.gateway_for(ip.ip()).or(pool.gateway_for(ip));
+            answer.ips.push(Ip::new(ip, gateway));
+        }
+        Ok(answer.into_json(self.config.version()?))
+    }
+
+    fn status(&self, ctx: &Context, ranges: &Ranges) -> Result<()> {
+        engine_host::find_room(ctx, &self.name, &self.pool(ctx, ranges, &[])?)
+    }
+
+    fn collect(&self, ctx: &Context) -> Result<()> {
+        let begin = format!("{}/", self.config.name);
+        ipam::collect(ctx, &self.name, &begin, |rest| {
+            let parts = rest.split_once('/');
+            parts.is_some_and(|(container, ifname)| self.config.is_valid(container, ifname))
+        })
+    }
 }
 
 pub(crate) fn answer(
@@ -136,44 +113,48 @@ pub(crate) fn answer(
     config: &Config,
     warn: Warn<'_>,
 ) -> Result<Option<Value>, Refused> {
-    let mut all = config.ipam.clone();
-    all.remove("type");
-    let routes = all.remove("routes");
-    let network = all.remove("network");
-    let network = network.as_ref().and_then(Value::as_str).ok_or_else(|| {
-        let error = Error::usage("`ipam` names no network");
-        Refused::config(
-            error.hint("add `\"network\": \"lan\"`, as `netpipe network add` registers it"),
-        )
-    })?;
-    let name: NetworkName = network.parse().map_err(Refused::config)?;
-    let options = NetworkOptions::of(all).map_err(Refused::config)?;
-    let mut ctx = options.host.context(Interrupt::install()?)?;
+    let mut keys = config.ipam_keys();
+    let named: Option<NetworkName> = take(&mut keys, "network")?;
+    let ranges = Ranges::take(&mut keys, config);
+    let mut given = Given::new(keys);
+    let mut ctx = given
+        .take::<HostOptions>()?
+        .context(Interrupt::install()?)?;
     ctx.works_alone = call.command != "STATUS";
-    let holder = format!("{}/{}/{}", config.name, call.container, call.ifname);
-    let mut answer = None;
-    ctx.finish(warn, |ctx| match call.command.as_str() {
-        "ADD" => {
-            let wanted = config.ips(call).into_iter();
-            let wanted = wanted.map(|ip| spec::ip(ip.split('/').next().unwrap_or_default()));
-            let wanted: Vec<_> = wanted.collect::<Result<_>>()?;
-            let ips = ipam::take(ctx, &name, &wanted, &holder)?;
-            let gateways = ipam::network(ctx, &name)?.gateways;
-            let ips: Vec<_> = ips.into_iter().map(|ip| Ip::new(ip, &gateways)).collect();
-            let routes = routes.unwrap_or_else(|| json!([]));
-            answer = Some(json!({
-                "cniVersion": config.version(), "ips": ips, "routes": routes, "dns": {},
-            }));
-            Ok(())
+    // A mistake in the other keys must not keep DEL and GC from cleaning up.
+    let ranges = ranges.and_then(|ranges| {
+        given.take_switch("json")?;
+        given.take_switch("verbose")?;
+        given.finish()?;
+        match ranges.is_empty() && named.is_none() {
+            true => Err(Error::usage("`ipam` names no network and no subnet").hint(
+                "add `subnet` or `ranges`, or `network` as `netpipe network add` registers it",
+            )),
+            false => Ok(ranges),
         }
-        "DEL" => ipam::give_back(ctx, &name, &holder),
-        "CHECK" if ipam::has(ctx, &name, &holder)? => Ok(()),
-        "CHECK" => Err(Error::failed("its address is not reserved any more")),
-        "GC" => ipam::collect(ctx, &name, &format!("{}/", config.name), |rest| {
-            let parts = rest.split_once('/');
-            parts.is_some_and(|(container, ifname)| config.is_valid(container, ifname))
-        }),
-        _ => ipam::network(ctx, &name).map(drop),
-    })?;
-    Ok(answer)
+    });
+    // Without a name, the addresses are among those that `attach` gives out on the same link.
+    let name = match (named, segment(config)) {
+        (Some(name), _) => name,
+        (None, (Some(link), vlan)) => NetworkName::of_link(&link, vlan),
+        (None, (None, _)) => config.name.parse()?,
+    };
+    let holder = format!("{}/{}/{}", config.name, call.container, call.ifname);
+    let own = Addresses {
+        call,
+        config,
+        name,
+        holder,
+    };
+    call::finish(ctx, warn, |ctx| {
+        match call.command.as_str() {
+            "ADD" => return own.add(ctx, &ranges?).map(Some),
+            "DEL" => ipam::give_back(ctx, &own.name, &own.holder)?,
+            "CHECK" if ipam::has(ctx, &own.name, &own.holder)? => {}
+            "CHECK" => return Err(Error::failed("its address is not reserved any more").into()),
+            "GC" => own.collect(ctx)?,
+            _ => own.status(ctx, &ranges?)?,
+        }
+        Ok(None)
+    })
 }

@@ -1,29 +1,36 @@
 //! netpipe as a CNI plugin, for containerd, nerdctl, Kubernetes and Nomad: the command is in the
-//! environment, the network's configuration on standard input (the specification's versions 0.4.0 to
+//! environment, the network's configuration on standard input (the specification's versions 0.3.0 to
 //! 1.1.0).
 
+mod add;
 mod call;
+mod config;
+mod delegate;
 mod ipam;
+mod keys;
+mod network;
+mod ranges;
 mod result;
+mod routes;
 
 use std::ffi::OsString;
 
 use serde_json::{Value, json};
 
 use super::Reply;
-use super::options::{NetworkOptions, set_once};
-use crate::error::{Error, Result};
-use crate::ops::attachment::attach;
-use crate::ops::attachment::engine_network;
-use crate::ops::context::Warn;
+use crate::error::Result;
+use crate::ops::Context;
+use crate::ops::attachment::{engine_host, engine_network};
 use crate::ops::context::engine_call::Called;
-use crate::ops::ipam as pools;
-use crate::ops::{Context, dns};
+use crate::ops::context::{HostOptions, Warn};
 use crate::registry::record::{EngineNetwork, EngineNetworkName};
-use crate::spec::{AddressSpec, AttachArgs, IfName, LinkArg, Target, shown};
+use crate::spec::options::Given;
+use crate::spec::{IfName, Target};
 use crate::sys::signal::Interrupt;
-use call::{Call, Config, Refused, VERSIONS};
-use ipam::Delegate;
+use call::{Call, Refused, VERSIONS, finish};
+use config::Config;
+use delegate::Delegate;
+use network::Network;
 use result::Answer;
 
 pub(super) fn is_called(words: &[OsString]) -> bool {
@@ -31,56 +38,51 @@ pub(super) fn is_called(words: &[OsString]) -> bool {
 }
 
 pub(super) fn run(warn: Warn<'_>) -> Reply {
-    let answer = answer(warn);
+    let config = Config::read();
+    let version = config.as_ref().ok().and_then(|all| all.version().ok());
+    let answer = Call::read().and_then(|call| match call.command.as_str() {
+        // Any configuration may ask this, or none.
+        "VERSION" => Ok(Some(json!({
+            "cniVersion": version.or(VERSIONS.last().copied()),
+            "supportedVersions": VERSIONS,
+        }))),
+        "STATUS" => answer(&call, &config?, warn).map_err(Refused::into_status),
+        "ADD" | "DEL" | "CHECK" | "GC" => answer(&call, &config?, warn),
+        _ => Err(Refused::environment("CNI_COMMAND is no command of CNI")),
+    });
     let is_error = answer.is_err();
-    let body = answer.unwrap_or_else(|refused| Some(refused.as_json()));
+    let body = answer.unwrap_or_else(|refused| Some(refused.as_json(version)));
     let text = body.map(|body| format!("{body:#}"));
     Reply { text, is_error }
 }
 
-fn answer(warn: Warn<'_>) -> Result<Option<Value>, Refused> {
-    let call = Call::read()?;
-    let (config, text) = Config::read()?;
-    if call.command == "VERSION" {
-        let version = config.version();
-        return Ok(Some(
-            json!({ "cniVersion": version, "supportedVersions": VERSIONS }),
-        ));
+fn answer(call: &Call, config: &Config, warn: Warn<'_>) -> Result<Option<Value>, Refused> {
+    config.version()?;
+    if ipam::is_asked(config) {
+        return ipam::answer(call, config, warn);
     }
-    config.check_version()?;
-    if ipam::is_asked(&config) {
-        return ipam::answer(&call, &config, warn);
-    }
-    let delegate = Delegate::of(&config, text);
-    let options = NetworkOptions::of(config.options()).map_err(Refused::config);
-    let options = options.map_err(|refused| match call.command.as_str() {
-        "STATUS" => refused.into_status(),
-        _ => refused,
-    })?;
+    // Only ADD and STATUS read the other keys: runtimes call DEL after a refused ADD, until it succeeds.
+    let host = Given::new(network::all_keys(config)).take();
     let plugin = Plugin {
         call,
         config,
-        options,
-        delegate,
+        host: host.map_err(Refused::config)?,
         warn,
     };
-    match plugin.call.command.as_str() {
+    match call.command.as_str() {
         "ADD" => plugin.add().map(Some),
         "DEL" => plugin.del().map(|()| None),
         "CHECK" => plugin.check().map(|()| None),
         "GC" => plugin.gc().map(|()| None),
-        "STATUS" => plugin.status().map(|()| None),
-        _ => Err(Refused::environment("CNI_COMMAND is no command of CNI")),
+        _ => plugin.status().map(|()| None),
     }
 }
 
 /// A call for one network.
 struct Plugin<'a> {
-    call: Call,
-    config: Config,
-    options: NetworkOptions,
-    /// The plugin that gives the addresses, if netpipe does not.
-    delegate: Option<Delegate>,
+    call: &'a Call,
+    config: &'a Config,
+    host: HostOptions,
     warn: Warn<'a>,
 }
 
@@ -89,25 +91,8 @@ impl Plugin<'_> {
         EngineNetworkName::Cni(self.config.name.clone())
     }
 
-    /// The request for the container, without addresses.
-    fn args(&self) -> Result<AttachArgs> {
-        let hint = "add `\"bridge\": \"br0\"`, or `network`, `parent` or `ovs`";
-        let mut args = self.options.args(Vec::new(), hint)?;
-        if !self.call.ifname.is_empty() {
-            set_once(
-                "ifname",
-                &mut args.options.ifname,
-                self.call.ifname.parse()?,
-            )?;
-        }
-        if let Some(mac) = self.config.mac(&self.call) {
-            set_once("mac", &mut args.options.mac, mac.parse()?)?;
-        }
-        Ok(args)
-    }
-
     fn context(&self, sandbox: Option<Target>) -> Result<Context, Refused> {
-        let mut ctx = self.options.host.context(Interrupt::install()?)?;
+        let mut ctx = self.host.context(Interrupt::install()?)?;
         ctx.works_alone = true;
         let target = self.call.target()?;
         ctx.called = sandbox.map(|sandbox| Called {
@@ -122,106 +107,50 @@ impl Plugin<'_> {
         Ok(ctx)
     }
 
-    fn ifname(&self) -> Result<IfName, Refused> {
-        let ifname = self.call.ifname.parse();
-        ifname.map_err(|_| Refused::environment("CNI_IFNAME is no interface name"))
-    }
-
     fn add(&self) -> Result<Value, Refused> {
-        let ifname = self.ifname()?;
-        let sandbox = self.call.sandbox()?;
-        Answer::before(&self.config)?;
-        let mut args = self.args()?;
-        let given = match &self.delegate {
-            Some(delegate) => {
-                let ctx = self.context(Some(sandbox.clone()))?.reading();
-                engine_network::refuse_connected(&ctx, &self.call.target()?, &ifname)?;
-                Some(delegate.add()?)
-            }
-            None => None,
-        };
-        let done = match &given {
-            Some(given) => given.add_to(&mut args),
-            None => self.addresses().map(|addresses| args.addresses = addresses),
-        };
-        let done = done.and_then(|()| self.connect(args, sandbox));
-        if done.is_err() {
-            // The first error is the one that matters.
-            let _ = self.delegate("DEL");
-        }
-        let mut answer = done?;
-        if let Some(given) = given {
-            answer.add_given(&given);
-        }
-        answer.into_json(&self.config)
-    }
-
-    /// The addresses that the call asks for. Runtimes may leave out the length of the prefix: it is then
-    /// that of the registered network.
-    fn addresses(&self) -> Result<Vec<AddressSpec>, Refused> {
-        let network = match &self.options.link {
-            Some(LinkArg::Network(name)) => Some(name),
-            _ => self.options.attach.network.as_ref(),
-        };
-        let texts = self.config.addresses(&self.call);
-        let is_bare = |text: &String| text.parse::<std::net::IpAddr>().is_ok();
-        let network = match network.filter(|_| texts.iter().any(is_bare)) {
-            Some(name) => Some((name, pools::network(&self.context(None)?.reading(), name)?)),
-            None => None,
-        };
-        let each = texts.iter().flat_map(|text| text.split(','));
-        let each = each.map(|text| match (text.parse(), &network) {
-            (Ok(ip), Some((name, spec))) => pools::in_subnet(spec, name, ip)?.to_string().parse(),
-            _ => text
-                .parse()
-                .map_err(|error: Error| error.while_doing(&format!("address `{}`", shown(text)))),
-        });
-        Ok(each.collect::<Result<_>>()?)
-    }
-
-    fn connect(&self, args: AttachArgs, sandbox: Target) -> Result<Answer, Refused> {
-        let target = self.call.target()?;
-        Ok(self.context(Some(sandbox))?.finish(self.warn, |ctx| {
-            let record = engine_network::connect(ctx, &attach::request(ctx, target, args)?)?.record;
-            let server = dns::server_for(ctx, &record);
-            Ok(Answer::of(&record, &self.call.netns).answered_by(server))
-        })?)
+        self.call.interface()?;
+        let ctx = self.context(Some(self.call.sandbox()?))?;
+        finish(ctx, self.warn, |ctx| add::add(ctx, self.call, self.config))
     }
 
     /// Passes the command on to the plugin that gives the addresses, if there is one.
     fn delegate(&self, command: &str) -> Result<(), Refused> {
-        let delegate = self.delegate.as_ref();
+        let delegate = Delegate::of(self.config);
         delegate.map_or(Ok(()), |delegate| delegate.call(command).map(drop))
     }
 
     fn del(&self) -> Result<(), Refused> {
-        let ifname = self.ifname()?;
-        let target = self.call.target()?;
+        // A lease is returned over the link. Any other address is free only once its link is gone.
+        if Delegate::of(self.config).is_some_and(|delegate| delegate.is_dhcp()) {
+            let told = self.delegate("DEL");
+            return self.disconnect().and(told);
+        }
+        self.disconnect()?;
+        self.delegate("DEL")
+    }
+
+    fn disconnect(&self) -> Result<(), Refused> {
+        let (target, ifname) = (self.call.target()?, self.call.interface()?);
         // The runtime may leave out the namespace; the record has it.
-        let recorded = || {
-            let ctx = self.context(None)?;
-            let owner = ctx.owner(&target, &ifname);
-            let record = ctx.registry().and_then(|all| all.attachment(&owner));
-            Ok::<_, Refused>(record?.and_then(|record| record.sandbox))
-        };
         let sandbox = match self.call.netns.is_empty() {
-            true => recorded()?,
+            true => {
+                engine_network::sandbox_of(&self.context(None)?, &self.call.container, &ifname)?
+            }
             false => Some(self.call.sandbox()?),
         };
-        if let Some(sandbox) = sandbox {
-            let ctx = self.context(Some(sandbox))?;
-            ctx.finish(self.warn, |ctx| {
-                engine_network::disconnect(ctx, &target, &ifname)
-            })?;
+        if sandbox.is_some() {
+            let disconnect = |ctx: &Context| engine_network::disconnect(ctx, &target, &ifname);
+            self.context(sandbox)?.finish(self.warn, disconnect)?;
         }
-        self.delegate("DEL")
+        Ok(())
     }
 
     fn check(&self) -> Result<(), Refused> {
         let ctx = self.context(Some(self.call.sandbox()?))?.reading();
-        let (target, ifname) = (self.call.target()?, self.ifname()?);
+        let (target, ifname) = (self.call.target()?, self.call.interface()?);
+        let listed = Answer::before(self.config)?.map(|all| all.listed(ifname.as_str()));
         ctx.finish(self.warn, |ctx| {
-            engine_network::verify(ctx, &target, &ifname)
+            engine_network::verify(ctx, (&target, &ifname), listed.as_ref())
         })?;
         self.delegate("CHECK")
     }
@@ -238,19 +167,28 @@ impl Plugin<'_> {
         told
     }
 
+    /// Fails unless a new container could be connected.
     fn status(&self) -> Result<(), Refused> {
-        let ready = || {
-            let (target, mut args) = (self.call.target()?, self.args()?);
-            args.addresses.push(AddressSpec::None);
-            let ctx = self.context(None)?.reading();
-            ctx.finish(self.warn, |ctx| {
-                ctx.kv()?;
-                // The runtime asks whether new containers can be connected.
-                ctx.silence().map_or(Ok(()), Err)?;
-                attach::request(ctx, target, args).map(drop)
-            })?;
-            self.delegate("STATUS")
-        };
-        ready().map_err(Refused::into_status)
+        let network = Network::of(self.call, self.config)?;
+        finish(self.context(None)?.reading(), self.warn, |ctx| {
+            ctx.kv()?;
+            ctx.silence().map_or(Ok(()), Err)?;
+            let mut args = network.args(ctx)?;
+            engine_host::find_link(ctx, &network.request(ctx, network::bare(&args))?)?;
+            match Delegate::of(self.config) {
+                Some(_) if network.keys.masquerades => return Err(network::no_masquerading()),
+                Some(_) => return Ok(()),
+                None => {}
+            }
+            let pool = network.offer(ctx, &mut args)?.pool;
+            let request = network.request(ctx, args)?;
+            if request.wants_auto() {
+                let (name, spec) = engine_host::network_of(ctx, &request)?;
+                let spec = spec.with_pool(&pool.unwrap_or_default());
+                engine_host::find_room_to_attach(ctx, &name, &spec)?;
+            }
+            Ok(())
+        })?;
+        self.delegate("STATUS")
     }
 }

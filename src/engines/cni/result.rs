@@ -1,118 +1,178 @@
 //! The result of a CNI plugin's ADD.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::call::{Config, Refused};
+use super::call::Refused;
+use super::config::Config;
+use crate::ops::attachment::engine_network::Listed;
 use crate::registry::record::AttachmentRecord;
+use crate::spec::{Mac, RouteSpec};
 
 /// The parts of a result that netpipe reads and writes.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Answer {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     interfaces: Vec<Value>,
     pub ips: Vec<Ip>,
     pub routes: Vec<Route>,
-    dns: Option<Value>,
+    pub dns: Option<Value>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Ip {
-    /// `4` or `6`, up to version 0.4.0.
+    /// `4` or `6`, before version 1.0.0.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     version: Option<String>,
     pub address: IpNetwork,
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub gateway: Option<std::net::IpAddr>,
+    pub gateway: Option<IpAddr>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     interface: Option<usize>,
 }
 
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Route {
     pub dst: IpNetwork,
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub gw: Option<std::net::IpAddr>,
-    /// What other plugins say besides, such as its MTU.
+    pub gw: Option<IpAddr>,
+    /// What version 1.1.0 has added, such as its MTU.
     #[serde(flatten)]
-    others: Map<String, Value>,
+    pub others: Map<String, Value>,
 }
 
 impl Route {
-    fn new(dst: IpNetwork, gw: Option<std::net::IpAddr>) -> Self {
-        let others = Map::new();
-        Self { dst, gw, others }
+    pub fn default_via(gateway: IpAddr) -> Self {
+        let everywhere: IpAddr = match gateway {
+            IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        Self {
+            dst: IpNetwork::new(everywhere, 0).unwrap_or_else(|_| everywhere.into()),
+            gw: Some(gateway),
+            others: Map::new(),
+        }
+    }
+
+    fn of(spec: &RouteSpec) -> Self {
+        let numbers = [
+            ("priority", spec.metric),
+            ("table", spec.table),
+            ("mtu", spec.mtu.map(u32::from)),
+            ("advmss", spec.advmss.map(u32::from)),
+        ];
+        let told =
+            |(key, number): (&str, Option<u32>)| Some((key.to_owned(), Value::from(number?)));
+        Self {
+            dst: spec.destination,
+            gw: spec.via,
+            others: numbers.into_iter().filter_map(told).collect(),
+        }
     }
 }
 
 impl Ip {
-    pub fn new(address: IpNetwork, gateways: &[std::net::IpAddr]) -> Self {
-        let mut near = gateways
-            .iter()
-            .filter(|gateway| address.contains(**gateway));
+    pub fn new(address: IpNetwork, gateway: Option<IpAddr>) -> Self {
         Self {
             version: None,
             address,
-            gateway: near.next().copied(),
+            gateway,
             interface: None,
         }
     }
 }
 
 impl Answer {
-    /// The result for an attachment in the namespace of that path.
-    pub fn of(record: &AttachmentRecord, netns: &str) -> Self {
+    /// The result for an attachment in the namespace of that path. A Linux bridge comes first, with its
+    /// MAC: the plugin `firewall` takes the first interface for the bridge.
+    pub fn of(record: &AttachmentRecord, netns: &str, bridge: Option<Mac>) -> Self {
         let (ifname, mac) = (&record.owner.ifname, record.mac);
-        let host = record.host_end().ok();
-        let host = host.map(|(name, mac)| json!({ "name": name, "mac": mac }));
-        let mut interfaces: Vec<Value> = host.into_iter().collect();
+        let bridge = bridge.map(|mac| (&record.link, mac));
+        let on_host = bridge.into_iter().chain(record.host_end().ok());
+        let on_host = on_host.map(|(name, mac)| json!({ "name": name, "mac": mac }));
+        let mut interfaces: Vec<Value> = on_host.collect();
         interfaces.push(json!({ "name": ifname, "mac": mac, "mtu": record.mtu, "sandbox": netns }));
         let own = interfaces.len() - 1;
+        let gateways = || record.gateways.iter().copied();
         let ips = record.own_addresses().into_iter().map(|ip| Ip {
             interface: Some(own),
-            ..Ip::new(ip, &record.gateways)
+            ..Ip::new(ip, gateways().find(|gateway| ip.contains(*gateway)))
         });
-        let defaults = record.gateways.iter().filter_map(|gateway| {
-            let whole = if gateway.is_ipv4() {
-                "0.0.0.0/0"
-            } else {
-                "::/0"
-            };
-            Some(Route::new(whole.parse().ok()?, Some(*gateway)))
-        });
-        let others = record.routes.iter();
-        let others = others.map(|route| Route::new(route.destination, route.via));
+        let defaults = gateways().map(Route::default_via);
         Self {
             interfaces,
             ips: ips.collect(),
-            routes: defaults.chain(others).collect(),
+            routes: defaults
+                .chain(record.routes.iter().map(Route::of))
+                .collect(),
             dns: None,
         }
     }
 
-    /// Names the DNS server that the container reaches.
-    pub fn answered_by(self, server: Option<IpAddr>) -> Self {
-        let dns = server.map(|server| json!({ "nameservers": [server] }));
-        Self { dns, ..self }
+    /// The first gateway of a family.
+    pub fn gateway(&self, v4: bool) -> Option<IpAddr> {
+        let mut all = self.ips.iter().filter_map(|ip| ip.gateway);
+        all.find(|gateway| gateway.is_ipv4() == v4)
     }
 
-    /// Adds what another plugin said of the addresses that it gave.
-    pub fn add_given(&mut self, given: &Self) {
-        for ip in &mut self.ips {
-            let mut all = given.ips.iter();
-            let same = all.find(|other| other.address == ip.address);
-            ip.gateway = ip.gateway.or(same.and_then(|same| same.gateway));
+    /// Adds a default route for each family that has a gateway and no such route.
+    pub fn add_defaults(&mut self) {
+        for gateway in [self.gateway(true), self.gateway(false)]
+            .into_iter()
+            .flatten()
+        {
+            let default = Route::default_via(gateway);
+            let is_same =
+                |route: &Route| route.dst == default.dst && !route.others.contains_key("table");
+            if !self.routes.iter().any(is_same) {
+                self.routes.push(default);
+            }
         }
-        self.dns = given.dns.clone().or(self.dns.take());
     }
 
-    /// The whole result: that of the plugins before this one with its own.
-    pub fn into_json(self, config: &Config) -> Result<Value, Refused> {
-        let version = config.version();
-        let mut all = Self::before(config)?;
+    /// Takes the gateways from the addresses, or the subnets, that were given.
+    pub fn add_gateways(&mut self, given: &Self) {
+        for ip in &mut self.ips {
+            let same = given.ips.iter().find(|one| one.address == ip.address);
+            let near = same.or_else(|| {
+                given
+                    .ips
+                    .iter()
+                    .find(|one| one.address.contains(ip.address.ip()))
+            });
+            ip.gateway = near.and_then(|near| near.gateway).or(ip.gateway);
+        }
+    }
+
+    /// What it says of the container's interface of that name.
+    pub fn listed(&self, ifname: &str) -> Listed {
+        let is_own = |ip: &&Ip| {
+            let interface = ip.interface.and_then(|nth| self.interfaces.get(nth));
+            interface.is_some_and(|one| one["name"] == ifname && one["sandbox"].is_string())
+        };
+        Listed {
+            addresses: self
+                .ips
+                .iter()
+                .filter(is_own)
+                .map(|ip| ip.address)
+                .collect(),
+            routes: self.routes.iter().map(|route| route.dst).collect(),
+        }
+    }
+
+    /// This result after that of the plugins before it, with the first of these DNS settings that says
+    /// something, or else the earlier ones.
+    pub fn after(self, before: Option<Self>, dns: impl Iterator<Item = Value>) -> Self {
+        // The reference plugins drop the result of `loopback`, and later ones would take `lo` for the
+        // bridge and 127.0.0.1 for the container's address.
+        let is_loopback =
+            |all: &Self| matches!(&all.interfaces[..], [only] if only["name"] == "lo");
+        let mut all = before.filter(|all| !is_loopback(all)).unwrap_or_default();
         let others = all.interfaces.len();
         all.interfaces.extend(self.interfaces);
         all.ips.extend(self.ips.into_iter().map(|ip| Ip {
@@ -120,37 +180,32 @@ impl Answer {
             ..ip
         }));
         all.routes.extend(self.routes);
-        if version == "0.4.0" {
-            for ip in &mut all.ips {
-                let family = if ip.address.is_ipv4() { "4" } else { "6" };
-                ip.version = Some(family.into());
-            }
+        let is_told = |dns: &Value| dns.as_object().is_some_and(|dns| !dns.is_empty());
+        all.dns = dns.chain(all.dns.take()).find(is_told);
+        all
+    }
+
+    /// The result in the form of that version.
+    pub fn into_json(mut self, version: &str) -> Value {
+        for ip in &mut self.ips {
+            let family = if ip.address.is_ipv4() { "4" } else { "6" };
+            ip.version = version.starts_with("0.").then(|| family.into());
         }
         if version != "1.1.0" {
-            for interface in all.interfaces.iter_mut().filter_map(Value::as_object_mut) {
+            for interface in self.interfaces.iter_mut().filter_map(Value::as_object_mut) {
                 interface.remove("mtu");
             }
         }
-        let is_told = |dns: &Value| dns.as_object().is_some_and(|dns| !dns.is_empty());
-        let mut dns = [config.dns.clone(), self.dns, all.dns]
-            .into_iter()
-            .flatten();
-        let dns = dns.find(is_told);
-        Ok(json!({
-            "cniVersion": version,
-            "interfaces": all.interfaces,
-            "ips": all.ips,
-            "routes": all.routes,
-            "dns": dns.unwrap_or_else(|| json!({})),
-        }))
+        self.dns.get_or_insert_with(|| json!({}));
+        let mut all = json!(self);
+        all["cniVersion"] = version.into();
+        all
     }
 
-    /// The result of the plugins before this one.
-    pub fn before(config: &Config) -> Result<Self, Refused> {
-        match &config.prev_result {
-            None | Some(Value::Null) => Ok(Self::default()),
-            Some(before) => serde_json::from_value(before.clone())
-                .map_err(|error| Refused::of_other(6, &format!("`prevResult`: {error}"))),
-        }
+    /// The result of the plugins before this one, or of the whole chain for CHECK.
+    pub fn before(config: &Config) -> Result<Option<Self>, Refused> {
+        let before = config.prev_result.clone().map(serde_json::from_value);
+        let before = before.transpose();
+        before.map_err(|error| Refused::of_other(6, &format!("`prevResult`: {error}")))
     }
 }

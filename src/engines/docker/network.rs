@@ -189,7 +189,7 @@ fn join(ctx: &mut Context, about: &About) -> Result<Value> {
 
 /// The routes that Docker can add before the container's first instruction.
 fn routes(record: &AttachmentRecord) -> Vec<Value> {
-    let is_plain = |route: &&RouteSpec| route.metric.is_none() && route.table.is_none();
+    let is_plain = |route: &&RouteSpec| route.is_plain();
     let plain = record.routes.iter().filter(is_plain);
     let told = plain.map(
         |RouteSpec {

@@ -6,6 +6,7 @@ use super::end::{End, Leaving};
 use super::fabric::{Port, Segment};
 use super::{Stop, Walk};
 use crate::error::Result;
+use crate::spec::BridgeFlag;
 use crate::sys::firewall::{self, Flow, Service};
 use crate::sys::link::{DISABLED, FORWARDING, Link};
 
@@ -175,7 +176,8 @@ impl Walk<'_> {
     }
 
     fn isolated(&self, near: &Link, far: &Link) -> Option<Stop> {
-        (near.isolated && far.isolated).then(|| {
+        let is_isolated = |port: &Link| port.flags.contains(&BridgeFlag::Isolated);
+        (is_isolated(near) && is_isolated(far)).then(|| {
             let why = format!(
                 "the ports `{}` and `{}` are both isolated",
                 near.name, far.name

@@ -6,6 +6,7 @@ use ipnetwork::IpNetwork;
 
 use super::attach::{self, Outcome};
 use super::detach::{self, Which};
+use super::inspect::drift::Drift;
 use super::{check, inspect};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
@@ -16,7 +17,7 @@ use crate::ops::targets::target_state::{self, TargetState};
 use crate::plan::{Side, Step};
 use crate::registry::keys;
 use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName, Owner, decode};
-use crate::resolve::Place;
+use crate::resolve::{Inside, Place};
 use crate::spec::{AddressSpec, Attachment, IfName, StaticAddress, Target};
 
 /// Refuses to connect a container that already has the interface.
@@ -31,6 +32,49 @@ pub fn refuse_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Resu
         ))),
         false => Ok(()),
     }
+}
+
+/// The links, addresses and routes that the call's container has now.
+pub fn inside(ctx: &Context, target: &Target) -> Result<Inside> {
+    let place = ctx.place(target, None)?;
+    Ok(Inside::read(&place.netns, |_| Vec::new())?.0)
+}
+
+/// Gives a link that was connected without addresses those of `request`, and its routes. The link
+/// stays, because a DHCP client may be listening on it.
+pub fn complete(ctx: &Context, request: &Attachment) -> Result<AttachmentRecord> {
+    let _lock = ctx.lock_target(&request.target)?;
+    let addressed = Attachment {
+        gateways: Vec::new(),
+        default_route: false,
+        metric: None,
+        routes: Vec::new(),
+        ..request.clone()
+    };
+    let record = attach::attach(ctx, &addressed, None)?.record;
+    let routed = AttachmentRecord {
+        gateways: request.gateways.clone(),
+        default_route: request.default_route,
+        metric: request.metric,
+        routes: request.routes.clone(),
+        ..record.clone()
+    };
+    if routed != record {
+        attach::addresses::check_parts(&routed)?;
+        ctx.registry()?.update(&record, &routed)?;
+        attach::put_back(ctx, &ctx.place(&request.target, None)?, &routed)?;
+    }
+    Ok(routed)
+}
+
+/// The recorded namespace of an engine's container, whatever its name is.
+pub fn sandbox_of(ctx: &Context, container: &str, ifname: &IfName) -> Result<Option<Target>> {
+    let naming = ctx.registry()?.attachments_naming(&[container])?;
+    let is_it = |record: &AttachmentRecord| {
+        let own = record.engine_network.as_ref();
+        record.owner.ifname == *ifname && own.is_some_and(|own| own.container == container)
+    };
+    Ok(naming.into_iter().find(is_it).and_then(|own| own.sandbox))
 }
 
 /// Connects the call's container. One that was connected before a restart gets its addresses back.
@@ -249,11 +293,32 @@ fn unchanged(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     }
 }
 
-/// Fails if the container is not connected as its record says.
-pub fn verify(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
-    let checked = check::show(ctx, target, Some(ifname))?;
-    let drift = checked.iter().flat_map(|one| &one.drift);
-    let drift: Vec<_> = drift.map(ToString::to_string).collect();
+/// The link's addresses and the destinations of the routes, as the last plugin of a chain told them.
+#[derive(Debug)]
+pub struct Listed {
+    pub addresses: Vec<IpNetwork>,
+    pub routes: Vec<IpNetwork>,
+}
+
+/// Fails if the container is not connected as its record says, or lacks a listed address. A route
+/// that is not listed was removed on purpose.
+pub fn verify(
+    ctx: &Context,
+    (target, ifname): (&Target, &IfName),
+    listed: Option<&Listed>,
+) -> Result<()> {
+    let checked = check::show(ctx, target, Some(ifname))?.into_iter();
+    let mut drift: Vec<_> = checked.flat_map(|one| one.drift).collect();
+    if let Some(listed) = listed {
+        drift.retain(|one| !matches!(one, Drift::NoRoute(to, _) if !listed.routes.contains(to)));
+        if drift.is_empty() {
+            let held = inside(ctx, target)?.addresses;
+            let lacks = |ip: &&IpNetwork| held.iter().all(|held| held.ip != **ip);
+            let missing = listed.addresses.iter().filter(lacks);
+            drift.extend(missing.map(|ip| Drift::NoAddress(*ip)));
+        }
+    }
+    let drift: Vec<_> = drift.iter().map(ToString::to_string).collect();
     match drift.is_empty() {
         true => Ok(()),
         false => Err(Error::failed(drift.join("; "))),

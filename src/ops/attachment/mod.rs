@@ -1,6 +1,6 @@
 //! The links of containers and namespaces. Each layer uses only those below it:
 //!
-//! - for engines: `at_start` (the hook) and `engine_network` (the plugins)
+//! - for engines: `at_start` (the hook) and `engine_network` with `engine_host` (the plugins)
 //! - the commands: `attach`, `detach`, `check`, `shape`; `stray` finds links without a record
 //! - `change`: create, repair, remove or recover one attachment in a locked target
 //! - `inspect` compares a record with the kernel; `dhcp` gets and renews leases
@@ -12,6 +12,7 @@ pub mod change;
 pub mod check;
 pub mod detach;
 pub mod dhcp;
+pub mod engine_host;
 pub mod engine_network;
 pub mod inspect;
 pub mod link;

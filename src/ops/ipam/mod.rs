@@ -31,14 +31,13 @@ pub fn network(ctx: &Context, name: &NetworkName) -> Result<NetworkSpec> {
 }
 
 /// Returns a holder's addresses in a network. If it has none, reserves those `wanted`, or else one
-/// from each subnet.
+/// from each subnet of `spec`. The network need not be registered.
 pub fn take(
     ctx: &Context,
-    name: &NetworkName,
+    (name, spec): (&NetworkName, NetworkSpec),
     wanted: &[IpAddr],
     holder: &str,
 ) -> Result<Vec<IpNetwork>> {
-    let spec = network(ctx, name)?;
     let note = note(ctx, holder);
     let held = of(ctx, name, |held| held == note)?;
     if !held.is_empty() {

@@ -119,7 +119,14 @@ pub fn steps(wanted: &Wanted<'_>, bridge: &Bridge) -> Result<Vec<Step>> {
     if !wanted.rules.is_empty() {
         steps.push(Step::AddRules(wanted.rules.to_vec()));
     }
-    steps.push(pair(record, Some(name), master)?);
+    steps.push(pair(record, Some(name.clone()), master)?);
+    for flag in &record.bridge_flags {
+        match bridge {
+            _ if flag.is_of_port() => steps.push(Step::flag(host_ifname, *flag)),
+            Bridge::Existing(link) if link.flags.contains(flag) => {}
+            _ => steps.push(Step::flag(&name, *flag)),
+        }
+    }
     // The target's end is still down, so nothing has come through in the default VLAN.
     if let Some(vlan) = &record.vlan {
         steps.push(Step::Vlan(VlanStep::SetPortVlans {

@@ -104,10 +104,5 @@ fn gateway(text: &str, address: Option<IpNetwork>) -> Result<IpAddr> {
 /// adds it if `ip route get` finds no way there.
 pub(super) fn to_gateway(ip: Option<IpNetwork>, gateway: IpAddr) -> Option<RouteSpec> {
     let near = ip.is_some_and(|ip| ip.contains(gateway));
-    (!near && !is_link_local(gateway)).then_some(RouteSpec {
-        destination: IpNetwork::from(gateway),
-        via: None,
-        metric: None,
-        table: None,
-    })
+    (!near && !is_link_local(gateway)).then_some(RouteSpec::new(IpNetwork::from(gateway), None))
 }

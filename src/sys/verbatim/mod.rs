@@ -19,7 +19,7 @@ pub(super) fn to_hex(value: &[u8]) -> String {
 }
 
 /// None of what is no hexadecimal: a record may be anybody's.
-fn from_hex(text: &str) -> Option<Vec<u8>> {
+pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
     let pair = |pair: &[u8]| {
         let digits = pair.len() == 2 && pair.iter().all(u8::is_ascii_hexdigit);
         let text = std::str::from_utf8(pair).ok().filter(|_| digits)?;

@@ -237,7 +237,7 @@ pub const ROWS: &[Bad<'_>] = &[
         "is not a part of a route",
         ""
     ),
-    with!("--route", "224.0.0.0/4", "it is a multicast group", ""),
+    with!("--route", "10.1.0.0/16,mtu=0", "is not an MTU", ""),
     with!("--route", "10.1.0.0/16,via=0.0.0.0", "is not a host", ""),
     bad(
         &[

@@ -25,6 +25,7 @@ macro_rules! features {
 features! {
     attach_ovs: "docs/attach.md" "ovs",
     attach_veth: "docs/attach.md" "veth",
+    cni: "docs/cni.md" "bridge",
     compose: "docs/compose.md" "bridge",
     dhcp: "docs/dhcp.md" "bridge",
     firewall: "docs/firewall.md" "vxlan",

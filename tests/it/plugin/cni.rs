@@ -7,16 +7,16 @@ use serde_json::{Value, json};
 use crate::dhcp::server::{Lan, Talker};
 use crate::support::{Call, Container, Host, Run};
 
-const REFERENCE: &str = "/usr/lib/cni";
+pub(super) const REFERENCE: &str = "/usr/lib/cni";
 
 /// A runtime with one network.
-struct Runtime<'h> {
+pub(super) struct Runtime<'h> {
     host: &'h Host,
-    config: Value,
+    pub config: Value,
 }
 
 impl<'h> Runtime<'h> {
-    fn new(host: &'h Host, options: &Value) -> Self {
+    pub fn new(host: &'h Host, options: &Value) -> Self {
         let mut config = json!({ "cniVersion": "1.1.0", "name": "lan", "type": "netpipe" });
         let all = config.as_object_mut().unwrap();
         all.extend(options.as_object().unwrap().clone());
@@ -28,7 +28,7 @@ impl<'h> Runtime<'h> {
     }
 
     /// A call of the plugin of that name for the container `id` in this namespace.
-    fn call(&self, plugin: &str, command: &str, id: &str, netns: &str) -> Call<'h> {
+    pub fn call(&self, plugin: &str, command: &str, id: &str, netns: &str) -> Call<'h> {
         let own = self.host.directory();
         let directory = if plugin == "netpipe" {
             own
@@ -46,12 +46,12 @@ impl<'h> Runtime<'h> {
     }
 
     #[track_caller]
-    fn run(&self, command: &str, id: &str, netns: &str) -> Run {
+    pub fn run(&self, command: &str, id: &str, netns: &str) -> Run {
         self.call("netpipe", command, id, netns).run()
     }
 
     #[track_caller]
-    fn add(&self, id: &str, container: &Container) -> Value {
+    pub fn add(&self, id: &str, container: &Container) -> Value {
         self.run("ADD", id, &container.path()).status(0).json()
     }
 }
@@ -227,7 +227,11 @@ cniVersion="2.0.0" ADD web blue => 1 version 2.0.0
 cniVersion=null ADD web blue => 1 version 0.1.0
 vlann=10 ADD web blue => 7 no option `vlann`
 address="10.0.0.5/99" ADD web blue => 7 10.0.0.5/99
-bridge=null ADD web blue => 7 the option `bridge` needs
+bridge=null ADD web blue => 7 names no link
+ipMasq=true ADD web blue => 2 `ipMasq`: true is not supported
+macspoofchk=true ADD web blue => 2 `macspoofchk`
+ipam={"subnet":"10.0.0.0/24"} ADD web blue => 7 no `type`
+ipam={"type":"netpipe","rangeEnds":1} ADD web blue => 7 no option `rangeEnds`
 mtu=1400 ADD ../web blue => 4 CNI_CONTAINERID
 mtu=1400 ADD web no-path => 4 CNI_NETNS
 mtu=1400 MOVE web blue => 4 CNI_COMMAND
@@ -256,6 +260,12 @@ fn bad_calls_are_refused_with_cnis_codes() {
         assert_eq!(refused["code"].to_string(), code, "{line}: {refused}");
         let text = refused["msg"].as_str().unwrap();
         assert!(text.contains(why), "{line}: {refused}");
+        // A runtime cleans up after a refusal, and repeats that until it succeeds.
+        if ["2", "7", "100"].contains(&code) {
+            Runtime::new(&host, &options)
+                .run("DEL", id, netns)
+                .status(0);
+        }
     }
     let torn = Runtime::new(&host, &plain).call("netpipe", "ADD", "web", &blue.path());
     let refused = torn.input("{\"name\":").run().status(1).json();
@@ -263,7 +273,10 @@ fn bad_calls_are_refused_with_cnis_codes() {
     Runtime::new(&host, &plain).run("STATUS", "", "").status(0);
     let version = Runtime::new(&host, &json!({})).run("VERSION", "", "");
     let supported = &version.status(0).json()["supportedVersions"];
-    assert_eq!(*supported, json!(["0.4.0", "1.0.0", "1.1.0"]));
+    assert_eq!(
+        *supported,
+        json!(["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"])
+    );
     before.assert_same(&host.snapshot());
 }
 

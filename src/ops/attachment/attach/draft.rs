@@ -110,6 +110,7 @@ impl Draft {
             ovs_db: attach_point.ovs_db().cloned(),
             filters: filtering::is_for_attachments(ctx, request, &attach_point)?,
             vlan: request.vlan.clone(),
+            bridge_flags: request.bridge_flags.clone(),
             ipoib: request.ipoib,
             peer,
             host_ifname,
@@ -411,6 +412,13 @@ fn refuse_others_options(request: &Attachment, kind: LinkKind) -> Result<()> {
             request.plug()
         )))
     };
+    if let Some(flag) = request
+        .bridge_flags
+        .first()
+        .filter(|_| kind != LinkKind::Bridge)
+    {
+        return of_another(&format!("the flag `{flag}`"), "a Linux bridge");
+    }
     match kind {
         LinkKind::Ipoib if mac.is_some() => {
             Err(Error::usage("--mac is not for an InfiniBand interface")

@@ -154,12 +154,7 @@ impl Bench<'_> {
             let usable = reached && routes.len() < MOST_ROUTES;
             match subnet(destination, length).filter(|_| usable) {
                 Some(destination) if !self.is_taken(&routes, destination) => {
-                    routes.push(RouteSpec {
-                        destination,
-                        via,
-                        metric: None,
-                        table: None,
-                    });
+                    routes.push(RouteSpec::new(destination, via));
                 }
                 _ => refused += 1,
             }

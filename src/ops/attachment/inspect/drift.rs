@@ -7,7 +7,7 @@ use crate::ops::attachment::link::ovs_side::SwitchDrift;
 use crate::plan::nic_step::Manner;
 use crate::registry::lease::LeaseKind;
 use crate::registry::record::AttachmentRecord;
-use crate::spec::{IfName, PortVlans, Sysctl, shown};
+use crate::spec::{BridgeFlag, IfName, PortVlans, Sysctl, shown};
 use crate::sys::firewall::BridgeRule;
 use crate::sys::qdisc::{Root, Shaping};
 
@@ -28,6 +28,8 @@ pub enum Drift {
     NotOn(IfName),
     NotInBridge(IfName),
     NoFiltering(IfName),
+    /// A switch of the bridge or of the host end is off.
+    NoFlag(IfName, BridgeFlag),
     /// The host end's VLANs differ: port, actual, wanted.
     Vlans(IfName, Box<PortVlans>, Box<PortVlans>),
     Down(IfName),
@@ -45,7 +47,8 @@ pub enum Drift {
     Lease(LeaseKind, String),
     /// The lease holder has exited.
     NoHolder,
-    NoRoute(String),
+    /// A route is missing: its destination, and a description.
+    NoRoute(ipnetwork::IpNetwork, String),
     /// A policy route or its rule is missing: the command that adds it.
     NoPolicy(String),
     /// This default route takes precedence over the interface's own.
@@ -76,17 +79,6 @@ impl Drift {
     }
 }
 
-impl Drift {
-    /// Whether a chained plugin after netpipe may have made this change on purpose.
-    pub fn may_be_meant(&self) -> bool {
-        use Drift::{Mac, Mtu, Overtaken, Shape, Sysctl};
-        matches!(
-            self,
-            Mac(_) | Mtu(..) | Overtaken(_) | Shape(..) | Sysctl(..)
-        )
-    }
-}
-
 impl fmt::Display for Drift {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -107,6 +99,7 @@ impl fmt::Display for Drift {
             Self::NotOn(name) => write!(f, "the interface is not on the host's `{name}`"),
             Self::NotInBridge(name) => write!(f, "the host's end is not in bridge `{name}`"),
             Self::NoFiltering(name) => write!(f, "bridge `{name}` has VLAN filtering off"),
+            Self::NoFlag(name, flag) => write!(f, "`{name}` has `{flag}` off"),
             Self::Vlans(name, is, should) => {
                 write!(f, "the VLANs of `{name}` are {is}, not {should}")
             }
@@ -142,7 +135,7 @@ impl fmt::Display for Drift {
                 )
             }
             Self::NoHolder => f.write_str("no process renews its leases"),
-            Self::NoRoute(route) => write!(f, "route `{route}` is missing"),
+            Self::NoRoute(_, route) => write!(f, "route `{route}` is missing"),
             Self::Shape(name, differ) => match &**differ {
                 (_, wanted) if wanted.is_empty() => {
                     write!(f, "`{name}` has a shape that is not recorded")

@@ -1,5 +1,6 @@
 //! Compares attachment records with the kernel.
 
+pub mod chain;
 pub mod drift;
 pub mod host_view;
 mod leases;
@@ -90,13 +91,7 @@ pub fn drift(
         None => found.push(Drift::NoLink(dev.clone())),
         Some(link) => found.extend(inside_drift(record, others, link, inside)),
     }
-    if record
-        .engine_network
-        .as_ref()
-        .is_some_and(EngineNetwork::is_chained)
-    {
-        found.retain(|one| !one.may_be_meant());
-    }
+    found.retain(|one| !chain::may_be_meant(record, inside, one));
     found
 }
 
@@ -173,8 +168,17 @@ fn bridge_drift(record: &AttachmentRecord, host: &BridgeSide) -> Vec<Drift> {
     }
     found.extend(vlan_drift(record, host));
     found.extend(end_drift(record, host.link.as_ref()));
-    if host.link.is_none() {
+    let (Some(port), Some(_)) = (&record.host_ifname, &host.link) else {
         return found;
+    };
+    for flag in &record.bridge_flags {
+        let (name, link) = match flag.is_of_port() {
+            true => (port, &host.link),
+            false => (&record.link, &host.bridge),
+        };
+        if !link.as_ref().is_some_and(|link| link.flags.contains(flag)) {
+            found.push(Drift::NoFlag(name.clone(), *flag));
+        }
     }
     let missing = host.missing_rules.iter().cloned();
     found.extend(missing.map(|rule| Drift::NoRule(Box::new(rule))));
@@ -241,10 +245,8 @@ fn link_drift(record: &AttachmentRecord, link: &Link) -> Vec<Drift> {
 /// The routes that the kernel made for the link's addresses, and that somebody has deleted. A later CNI
 /// plugin may have moved them to another table.
 pub fn lost_subnets(record: &AttachmentRecord, inside: &Inside) -> Vec<Route> {
-    let network = record.engine_network.as_ref();
     let link = inside.link(&record.owner.ifname);
-    let link = link
-        .filter(|link| link.has_main_routes() && !network.is_some_and(EngineNetwork::is_chained));
+    let link = link.filter(|link| link.has_main_routes() && !chain::is_chained(record));
     let held = link
         .into_iter()
         .flat_map(|link| inside.addresses_of(link.index));
@@ -280,7 +282,8 @@ fn inside_drift(
     found.extend(failed.map(|held| Drift::Duplicate(held.ip)));
     found.extend(leases::drift(record, others, link, inside));
     let lost = lost_subnets(record, inside).into_iter();
-    found.extend(lost.map(|route| Drift::NoRoute(route.destination.to_string())));
+    found
+        .extend(lost.map(|route| Drift::NoRoute(route.destination, route.destination.to_string())));
     let network = record.engine_network.as_ref();
     // Docker moves the default route between its networks as it sees fit.
     let is_dockers = network.is_some_and(EngineNetwork::is_dockers);
@@ -291,7 +294,9 @@ fn inside_drift(
     for default in defaults {
         if !leases::has_default(record, others, (link, inside), default) {
             let wanted = default.route(default_routes::metric(record));
-            found.extend(wanted.map(|wanted| Drift::NoRoute(wanted.to_string())));
+            found.extend(
+                wanted.map(|wanted| Drift::NoRoute(wanted.destination, wanted.to_string())),
+            );
         }
         let first = default_routes::overtaking(record, others, default, inside);
         found.extend(first.map(|first| Drift::Overtaken(first.to_string())));
@@ -305,7 +310,10 @@ fn inside_drift(
                 && route.gateway == wanted.via
         });
         if !present {
-            found.push(Drift::NoRoute(wanted.destination.to_string()));
+            found.push(Drift::NoRoute(
+                wanted.destination,
+                wanted.destination.to_string(),
+            ));
         }
     }
     let shape = shape::difference(record, link, inside);

@@ -2,6 +2,7 @@
 
 pub mod addresses;
 pub mod filtering;
+pub mod gateway;
 pub mod host_bridge;
 pub mod ovs_bridge;
 pub mod ovs_owner;

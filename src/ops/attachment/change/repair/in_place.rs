@@ -3,7 +3,7 @@
 use crate::error::Result;
 use crate::ops::attachment::inspect::HostSide;
 use crate::ops::attachment::inspect::drift::Drift;
-use crate::ops::attachment::inspect::lost_subnets;
+use crate::ops::attachment::inspect::{chain, lost_subnets};
 use crate::ops::attachment::link::{ovs_side, steps};
 use crate::ops::host::bridge::host_bridge::accept_ra;
 use crate::ops::targets::site::Site;
@@ -48,6 +48,7 @@ fn mend(record: &AttachmentRecord, host: &HostSide, inside: &Inside, drift: &Dri
         Drift::NoFiltering(_) | Drift::Vlans(..) => {
             Vec::from_iter(vlan_step(drift).map(Step::Vlan))
         }
+        Drift::NoFlag(name, flag) => vec![Step::flag(name, *flag)],
         Drift::NoRule(rule) => vec![Step::AddRules(vec![(**rule).clone()])],
         Drift::NoBridge(name) => {
             let owner = record.owner.to_string();
@@ -64,7 +65,7 @@ fn mend(record: &AttachmentRecord, host: &HostSide, inside: &Inside, drift: &Dri
         | Drift::NoShim(_)
         | Drift::NoHostRoute(_)
         | Drift::NoAddress(_)
-        | Drift::NoRoute(_)
+        | Drift::NoRoute(..)
         | Drift::Overtaken(_)
         | Drift::NoPolicy(_)
         | Drift::Lease(..)
@@ -176,11 +177,12 @@ fn configuring(
     // A link loses its routes when it goes down.
     let routes = found.iter().any(|one| match one {
         Drift::Down(name) => name == dev,
-        one => matches!(one, Drift::NoRoute(_) | Drift::Overtaken(_)),
+        one => matches!(one, Drift::NoRoute(..) | Drift::Overtaken(_)),
     });
     let index = inside.link(dev).map(|link| link.index);
-    let defaults = default_routes::in_effect(record, all);
-    let configure = steps::addressing_steps(record, &defaults, &addresses, inside)?;
+    let left = chain::as_left(record, inside);
+    let defaults = default_routes::in_effect(&left, all);
+    let configure = steps::addressing_steps(&left, &defaults, &addresses, inside)?;
     let wanted = configure.into_iter().filter(|step| match step {
         Step::AddRoute(wanted) => {
             routes
@@ -192,6 +194,10 @@ fn configuring(
                 })
         }
         Step::DelRoute(rival) => routes && rival.dev != *dev,
+        // A later plugin may have set it. No IPv6 address can be added while IPv6 is off.
+        Step::SetSysctl { setting, .. } if chain::is_chained(record) => {
+            setting.key.ends_with("/disable_ipv6") && !addresses.is_empty()
+        }
         // Skip a sysctl for which another attachment of the target wants a different value.
         Step::SetSysctl { setting, .. } if record.sysctls.contains(setting) => found
             .iter()

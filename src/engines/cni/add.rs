@@ -1,0 +1,219 @@
+//! ADD: connects a container, or leaves nothing behind, at the plugin for addresses neither.
+
+use ipnetwork::IpNetwork;
+use serde_json::{Value, json};
+
+use super::call::{Call, Refused};
+use super::config::Config;
+use super::delegate::Delegate;
+use super::keys::Gateway;
+use super::network::{Network, Offer, bare, fixed, no_masquerading};
+use super::ranges::first_host;
+use super::result::Answer;
+use super::routes;
+use crate::error::{Error, Kind, Result};
+use crate::ops::address::neighbours::is_host_there;
+use crate::ops::attachment::engine_network;
+use crate::ops::context::links;
+use crate::ops::host::bridge::gateway;
+use crate::ops::{Context, dns};
+use crate::registry::record::AttachmentRecord;
+use crate::resolve::Inside;
+use crate::spec::{AddressRange, AttachArgs, LinkArg, LinkKind, PortVlan};
+use crate::sys::link::Link;
+
+pub(crate) fn add(ctx: &Context, call: &Call, config: &Config) -> Result<Value, Refused> {
+    let mut adding = Adding {
+        ctx,
+        call,
+        config,
+        network: Network::of(call, config)?,
+        delegate: Delegate::of(config),
+        is_connected: false,
+        has_asked: false,
+    };
+    adding.run().map_err(|refused| adding.undo(refused))
+}
+
+struct Adding<'a> {
+    ctx: &'a Context,
+    call: &'a Call,
+    config: &'a Config,
+    network: Network<'a>,
+    delegate: Option<Delegate<'a>>,
+    is_connected: bool,
+    /// Whether the plugin for addresses may have reserved one.
+    has_asked: bool,
+}
+
+impl Adding<'_> {
+    fn run(&mut self) -> Result<Value, Refused> {
+        let (ctx, config) = (self.ctx, self.config);
+        let before = Answer::before(config)?;
+        for key in &self.network.keys.idle {
+            ctx.warn(format!("`{key}` has no effect: it is for a bridge"));
+        }
+        let (record, given) = self.connect()?;
+        let bridge = match record.kind {
+            LinkKind::Bridge => links::find(&mut ctx.host_netlink()?, &record.link)?,
+            _ => None,
+        };
+        let mut answer = Answer::of(
+            &record,
+            &self.call.netns,
+            bridge.as_ref().and_then(|link| link.mac),
+        );
+        answer.add_gateways(&given);
+        if let Some(gateway) = self.network.keys.gateway {
+            self.serve((&record, bridge.as_ref()), &answer, gateway)?;
+        }
+        let agent = std::iter::once_with(|| dns::server_for(ctx, &record)).flatten();
+        let agent = agent.map(|server| json!({ "nameservers": [server] }));
+        let dns = config.dns.clone().into_iter().chain(given.dns).chain(agent);
+        Ok(answer.after(before, dns).into_json(config.version()?))
+    }
+
+    /// Returns the record, and what came with its addresses.
+    fn connect(&mut self) -> Result<(AttachmentRecord, Answer), Refused> {
+        let (ctx, target) = (self.ctx, self.call.target()?);
+        let mut args = self.network.args(ctx)?;
+        let mut inside = None;
+        let Offer { mut given, pool } = match self.delegate {
+            Some(_) => self.ask(
+                inside.insert(engine_network::inside(ctx, &target)?),
+                &mut args,
+            )?,
+            None => self.network.offer(ctx, &mut args)?,
+        };
+        let gateway = self.network.keys.gateway;
+        for ip in given.ips.iter_mut().filter(|_| gateway.is_some()) {
+            ip.gateway.get_or_insert(first_host(ip.address));
+        }
+        // A link that is there already does not look for a router by itself.
+        let needs_router = self.is_connected && args.options.default_route;
+        if needs_router || gateway.is_some_and(|gateway| gateway.is_default) {
+            given.add_defaults();
+        }
+        let inside = match inside {
+            None if !given.routes.is_empty() => engine_network::inside(ctx, &target)?,
+            inside => inside.unwrap_or_default(),
+        };
+        let defaults = routes::add(&given, &inside, &mut args.options)?;
+        let mut request = self.network.request(ctx, args)?;
+        request.routes.extend(defaults);
+        if let Some(pool) = pool {
+            let gateways = pool.gateways.into_iter();
+            request.exclude = pool.exclude;
+            request.exclude.extend(gateways.map(|ip| AddressRange {
+                first: ip,
+                last: ip,
+            }));
+            request.ranges = pool.ranges;
+        }
+        let record = match self.is_connected {
+            true => engine_network::complete(ctx, &request)?,
+            false => engine_network::connect(ctx, &request)?.record,
+        };
+        self.is_connected = true;
+        Ok((record, given))
+    }
+
+    /// Gets the addresses from another plugin.
+    fn ask(&mut self, inside: &Inside, args: &mut AttachArgs) -> Result<Offer, Refused> {
+        let Some(delegate) = &self.delegate else {
+            return Ok(Offer::default());
+        };
+        if self.network.keys.masquerades {
+            return Err(no_masquerading());
+        }
+        // After a refusal, DEL would free the addresses of the interface that is there.
+        let (target, ifname) = (self.call.target()?, self.call.interface()?);
+        if inside.link(&ifname).is_some() {
+            return Err(Error::conflict(format!("`{target}` has `{ifname}` already")).into());
+        }
+        if delegate.needs_link() {
+            let request = self.network.request(self.ctx, bare(args))?;
+            engine_network::connect(self.ctx, &request)?;
+            self.is_connected = true;
+            // A network interface that has moved is no longer found by its MAC.
+            if matches!(args.link, LinkArg::Nic(..)) {
+                args.link = LinkArg::Link(request.link);
+            }
+        }
+        self.has_asked = true;
+        let given = delegate.add()?;
+        let addresses = given.ips.iter().map(|ip| fixed(ip.address));
+        args.addresses = addresses.collect::<Result<_>>()?;
+        Ok(Offer { given, pool: None })
+    }
+
+    /// Makes the host the gateway of the container's addresses.
+    fn serve(
+        &self,
+        (record, bridge): (&AttachmentRecord, Option<&Link>),
+        answer: &Answer,
+        asked: Gateway,
+    ) -> Result<(), Refused> {
+        let ips = answer.ips.iter();
+        let gateways = ips.filter_map(|ip| IpNetwork::new(ip.gateway?, ip.address.prefix()).ok());
+        let mut gateways: Vec<_> = gateways.collect();
+        gateways.dedup();
+        let is_leased = !record.leasing.asks.is_empty()
+            || self.delegate.as_ref().is_some_and(Delegate::is_dhcp);
+        let untagged = match &record.vlan {
+            Some(PortVlan::Trunk(trunk)) if let Some(id) = trunk.native() => {
+                Some(PortVlan::Access(id))
+            }
+            vlan => vlan.clone(),
+        };
+        let obstacle = match bridge {
+            Some(_) if is_leased => "the DHCP server names another router: leave the key out",
+            Some(link) if !is_host_there(untagged.as_ref(), link) => {
+                "give the host the gateway's address in the VLAN first: netpipe vlan add"
+            }
+            Some(_) => {
+                let served = gateway::serve(self.ctx, &record.link, &gateways, asked.replaces);
+                return Ok(served.map_err(|error| {
+                    let error = error.while_doing("`isGateway`");
+                    match error.kind() == Kind::Conflict && !asked.replaces {
+                        true => error.hint(
+                            "name another `gateway`, or replace a bridge's own address with `forceAddress`",
+                        ),
+                        false => error,
+                    }
+                })?);
+            }
+            None => "netpipe gives the gateway's address to a Linux bridge only: leave the key out",
+        };
+        let held = links::addresses(&mut self.ctx.host_netlink()?)?;
+        match gateways
+            .iter()
+            .all(|ip| held.iter().any(|held| held.ip.ip() == ip.ip()))
+        {
+            true => Ok(gateway::forwarding_with(self.ctx, &gateways, || Ok(()))?),
+            false => Err(Refused::unsupported("isGateway", true, obstacle)),
+        }
+    }
+
+    fn undo(&self, mut refused: Refused) -> Refused {
+        // This comes first, because a lease is returned over the link.
+        if let Some(delegate) = self.delegate.as_ref().filter(|_| self.has_asked)
+            && let Err(why) = delegate.call("DEL")
+        {
+            refused = refused.left("the plugin for addresses may keep one", &why);
+        }
+        let disconnect = || -> Result<(), Refused> {
+            let mut ctx = self.ctx.uninterruptible()?;
+            ctx.called.clone_from(&self.ctx.called);
+            Ok(engine_network::disconnect(
+                &ctx,
+                &self.call.target()?,
+                &self.call.interface()?,
+            )?)
+        };
+        match self.is_connected.then(disconnect) {
+            Some(Err(why)) => refused.left("the interface stays", &why),
+            _ => refused,
+        }
+    }
+}
