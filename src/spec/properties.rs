@@ -19,7 +19,7 @@ const SAMPLES: &str = "
     10.0.0.5/24@10.0.0.1 fd00::5/64@fe80::1 10.0.0.6/255.255.255.0 198.51.100.9/32@203.0.113.1
     ::ffff:10.0.0.5/120 auto dhcp dhcp6 slaac none 0/0 10.0.0.10-10.0.0.99 fd00::1-fd00::ff
     10.0.0.5 web=10.0.0.5 db-2=auto 10.1.0.0/16 fd01::/48,via=fe80::1
-    10.1.0.0/16,via=10.0.0.1,metric=5,table=100 default,via=10.0.0.1,table=7
+    10.1.0.0/16,via=10.0.0.1,metric=5,table=100,mtu=1400,advmss=1300 default,via=10.0.0.1,table=7
     02:42:AC:11:00:02 02-A1-00-00-00-07 02a1.0000.0007 02a100000007 U:web 00:77:65:62 01:02:ff
     net.ipv4.ip_forward=1 net/ipv4/conf/eth0.10/rp_filter=2 shop:8080
     unix:/run/ovs/db.sock unix:///run/db.sock tcp:127.0.0.1:6641 tcp:[::1]
@@ -27,7 +27,7 @@ const SAMPLES: &str = "
     1 68 1500 3600 4094 65535 16777215 0x8001 0x10 inherit 1m30s
     10,20-29,4094 10-12,native=11 trunk:10,20-29,native=5 802.1ad
     1.5mbit 1kibit/s 10mbps 1000gbit 32kb 1601b 1.5s 200µs 0.000001% 100%
-    l3s passthru connected netdev vxlan ip6gretap";
+    hairpin l3s passthru connected netdev vxlan ip6gretap";
 
 /// A refusal is the user's mistake, and quotes no more than the start of the text.
 fn read<T>(text: &str, grammar: fn(&str) -> Result<T>) -> Option<T> {
@@ -186,6 +186,7 @@ fn numbers_and_words() {
         stored::<NicMode>(text, |_| true);
         stored::<IpoibMode>(text, |_| true);
         stored::<Datapath>(text, |_| true);
+        stored::<BridgeFlag>(text, |_| true);
         stored::<TunnelKind>(text, |_| true);
     });
 }

@@ -108,6 +108,7 @@ pub(crate) fn finish<T>(
 
 /// The parameters in the environment.
 #[derive(Debug)]
+#[cfg_attr(test, derive(Default))]
 pub(crate) struct Call {
     pub command: String,
     pub container: String,

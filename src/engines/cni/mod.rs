@@ -192,3 +192,6 @@ impl Plugin<'_> {
         self.delegate("STATUS")
     }
 }
+
+#[cfg(test)]
+mod properties;
