@@ -23,6 +23,7 @@ mod imports;
 mod lan;
 mod links;
 mod look;
+mod model;
 mod netns;
 mod package;
 mod plugin;

@@ -13,7 +13,7 @@ mod kinds;
 mod lifecycle;
 mod locks;
 mod macvlan;
-mod network;
+pub mod network;
 mod network_away;
 mod network_faults;
 mod network_names;

@@ -18,9 +18,14 @@ pub struct Site {
 
 impl Site {
     pub fn new(programs: Option<String>) -> Self {
+        Self::within(programs, Engine::host)
+    }
+
+    /// The same with another view of the engine's host.
+    pub fn within(programs: Option<String>, host: fn(&Engine) -> Host) -> Self {
         let private = Private::start(programs);
         let engine = Engine::in_directory(&private.directory());
-        let host = engine.host();
+        let host = host(&engine);
         let agent = agent(&private, &engine, &host, "");
         agent.awaits("connected: ");
         Self {

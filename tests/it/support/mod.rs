@@ -13,7 +13,7 @@ mod etcd;
 mod host;
 mod modules;
 mod namespaces;
-mod netlink;
+pub mod netlink;
 pub mod ovs;
 pub mod root;
 mod run;
@@ -22,7 +22,7 @@ mod settings;
 mod skip;
 mod snapshot;
 pub mod stream;
-mod tables;
+pub mod tables;
 pub mod wan;
 
 pub use call::{Args, Call};
@@ -39,4 +39,10 @@ pub fn locked(path: impl AsRef<std::path::Path>) -> std::fs::File {
     let file = std::fs::File::open(path).unwrap();
     file.lock().unwrap();
     file
+}
+
+/// The number in a variable that changes a seeded test.
+pub fn setting(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{name}: no number")))
 }

@@ -120,7 +120,7 @@ fn put(line: &mut String, name: &str, value: Option<impl Debug>) {
 }
 
 /// An address as people write it, of either family.
-fn ip(bytes: &[u8]) -> Option<IpAddr> {
+pub fn ip(bytes: &[u8]) -> Option<IpAddr> {
     match bytes.len() {
         4 => <[u8; 4]>::try_from(bytes)
             .ok()

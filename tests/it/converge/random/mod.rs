@@ -9,18 +9,13 @@ mod scene;
 use super::agent::Agent;
 use super::{Leased, until, until_same};
 use crate::docker::engine::{Engine, Private};
-use crate::support::needs;
+use crate::support::{needs, setting};
 use scene::Scene;
 
 const ROUNDS: u64 = 30;
 
 /// One agent gets at most so many damages, so that none of its repairs is a tenth of the same thing.
 const MOST_FOR_ONE_AGENT: usize = 7;
-
-fn setting(name: &str) -> Option<u64> {
-    let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name}: no number")))
-}
 
 #[test]
 fn the_host_becomes_whole_again() {

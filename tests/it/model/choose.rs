@@ -1,0 +1,316 @@
+//! The random choice of steps. Names and addresses are few, so that steps get in each other's way.
+
+use fastrand::Rng;
+use serde_json::json;
+
+use super::kernel::NIC;
+use super::scene::{CONTAINERS, OF_DOCKER};
+use super::step::{Action, Links, Step};
+
+/// A segment, with the network that may be registered for it.
+#[derive(Clone, Copy)]
+struct Segment {
+    link: &'static str,
+    network: &'static str,
+    /// Its subnet, without the last number.
+    prefix: &'static str,
+}
+
+const SEGMENTS: [Segment; 3] = [
+    Segment {
+        link: "br0",
+        network: "lab",
+        prefix: "10.0.0.",
+    },
+    Segment {
+        link: "br1",
+        network: "dmz",
+        prefix: "10.1.0.",
+    },
+    Segment {
+        link: NIC,
+        network: NIC,
+        prefix: "192.168.7.",
+    },
+];
+
+/// What one step is about, as far as it needs it.
+struct Choice {
+    container: &'static str,
+    segment: Segment,
+    /// A segment that is a bridge.
+    bridge: Segment,
+    number: u8,
+    /// For the variants of a step.
+    coin: bool,
+    is_six: bool,
+}
+
+pub fn without_engine(random: &mut Rng) -> Step {
+    let choice = Choice::new(random);
+    match random.u8(..20) {
+        0..=2 => choice.outside(random),
+        3 => Step::new([Action::Backup, Action::Restore][random.usize(..2)].clone()),
+        4 | 5 => Step::netpipe("check --repair").in_parts(),
+        6 => Step::netpipe("gc").in_parts(),
+        _ => choice.command(random),
+    }
+}
+
+/// `converge::random` does damage beside the agent.
+pub fn with_docker(random: &mut Rng) -> Step {
+    let choice = Choice::new(random);
+    match random.u8(..5) {
+        0 | 1 => choice.docker(random),
+        _ => choice.command(random),
+    }
+}
+
+impl Choice {
+    fn new(random: &mut Rng) -> Self {
+        Self {
+            container: CONTAINERS[random.usize(..CONTAINERS.len())],
+            segment: SEGMENTS[[0, 0, 0, 1, 1, 2][random.usize(..6)]],
+            bridge: SEGMENTS[[0, 0, 1][random.usize(..3)]],
+            number: random.u8(1..=6),
+            coin: random.bool(),
+            is_six: random.u8(..6) == 0,
+        }
+    }
+
+    fn ip(&self, segment: Segment) -> String {
+        format!("{}{}", segment.prefix, self.number)
+    }
+
+    fn address(&self, segment: Segment) -> String {
+        match self.is_six {
+            true => format!("fd07::{}/64", self.number),
+            false => format!("{}/24", self.ip(segment)),
+        }
+    }
+
+    fn command(&self, random: &mut Rng) -> Step {
+        let mut step = match random.u8(..20) {
+            0..=6 => self.attachment(random),
+            7..=10 => self.of_host(random),
+            11 | 12 => self.network(random),
+            13 | 14 => self.apply(random),
+            _ => self.plugin(random),
+        };
+        if random.u8(..5) == 0 {
+            let kind = ["kill", "kill", "fail", "int"][random.usize(..4)];
+            step.fault = Some(format!("{kind}:{}", random.u8(1..=6)));
+        }
+        step
+    }
+
+    fn attachment(&self, random: &mut Rng) -> Step {
+        let (container, Segment { link, network, .. }) = (self.container, self.segment);
+        let ifname = ["eth1", "eth2"][random.usize(..2)];
+        let on = Links(container, Some(ifname));
+        let attach = |to: &str, address: &str, more: &str| {
+            let line = format!("attach netns:{container} {to} {address} -i {ifname}{more}");
+            Step::netpipe(line).gives(on, link, address)
+        };
+        let address = self.address(self.segment);
+        let net = if link == NIC {
+            NIC.into()
+        } else {
+            format!("net:{network}")
+        };
+        match random.u8(..8) {
+            0..=2 => attach(link, &address, ""),
+            3 => attach(link, &address, " --replace").may_take([on]),
+            4 => attach(&net, &address, " --reserved"),
+            5 => attach(&net, "auto", ""),
+            _ => Step::netpipe(format!("detach netns:{container} {ifname}")).takes(on),
+        }
+    }
+
+    fn of_host(&self, random: &mut Rng) -> Step {
+        let (bridge, address) = (self.bridge.link, self.address(self.bridge));
+        let (on, tunnel) = (Links::of_host(bridge), Links::of_host("vx0"));
+        let add_tunnel = "tunnel add vxlan vx0 --vni 7 --remote 192.168.7.9";
+        let compose = |words: &str| Step::netpipe(format!("compose --project-name=p {words} net"));
+        let port = [Links::of_host(NIC), Links::of_host("br2")];
+        match (random.u8(..9), self.coin) {
+            (0..=2, _) => Step::netpipe(format!("bridge add {bridge} --address {address}"))
+                .gives(on, bridge, &address),
+            (3, _) => Step::netpipe(format!("bridge del {bridge}")).takes(on),
+            (4, true) => Step::netpipe(format!("{add_tunnel} --address {address}"))
+                .gives(tunnel, "vx0", &address),
+            (4, false) => Step::netpipe(format!("{add_tunnel} --bridge {bridge}")),
+            (5, _) => Step::netpipe("tunnel del vx0").takes(tunnel),
+            (6, _) => compose(&format!("up --bridge={bridge} --bridge-address={address}"))
+                .gives(on, bridge, &address)
+                .may_take(bridges()),
+            (7, _) => compose("down").may_take(bridges()),
+            (_, true) => Step::netpipe(format!("bridge port add br2 {NIC} --take-address"))
+                .gives(port[1], NIC, "192.168.7.2")
+                .may_take(port),
+            (_, false) => Step::netpipe(format!("bridge port del br2 {NIC}"))
+                .gives(port[0], NIC, "192.168.7.2")
+                .may_take(port),
+        }
+    }
+
+    fn network(&self, random: &mut Rng) -> Step {
+        let (
+            Segment {
+                link,
+                network,
+                prefix,
+            },
+            ip,
+        ) = (self.segment, self.ip(self.segment));
+        let bridge = if link == NIC {
+            String::new()
+        } else {
+            format!("--bridge {link}")
+        };
+        let add = format!("network add {network} {bridge} --subnet {prefix}0/24");
+        Step::netpipe(match random.u8(..7) {
+            0 | 1 => add,
+            2 | 3 => format!("{add} --gateway {ip}"),
+            4 => format!("network del {network}"),
+            5 => format!("ip reserve {network} {ip}"),
+            _ => format!("ip release {network} {ip}"),
+        })
+    }
+
+    fn apply(&self, random: &mut Rng) -> Step {
+        let other = Self::new(random);
+        let (bridge, container) = (self.bridge.link, self.container);
+        let (own, address) = (self.address(self.bridge), other.address(self.bridge));
+        let file = json!({
+            "version": 1, "name": "t", "bridges": { bridge: { "address": own } },
+            "attachments": {
+                format!("netns:{container}"): [{ "link": bridge, "ifname": "top0", "address": address }],
+            },
+        });
+        let on = Links(container, Some("top0"));
+        let line = format!("apply -f -{}", if self.coin { " --prune" } else { "" });
+        let step = Step::new(Action::Netpipe(line, file.to_string()))
+            .gives(Links::of_host(bridge), bridge, &own)
+            .gives(on, bridge, &address)
+            .may_take([on])
+            .in_parts();
+        let all = CONTAINERS.map(|name| Links(name, on.1));
+        match self.coin {
+            true => step.may_take(all).may_take(bridges()),
+            false => step,
+        }
+    }
+
+    fn plugin(&self, random: &mut Rng) -> Step {
+        let (
+            name,
+            Segment {
+                link,
+                network,
+                prefix,
+            },
+        ) = (self.container, self.bridge);
+        let (cni, ipam, podman) = (
+            Links(name, Some("cni0")),
+            Links(name, Some("ipam0")),
+            Links(name, Some("pod0")),
+        );
+        let wish = if self.coin {
+            self.ip(self.bridge)
+        } else {
+            "auto".into()
+        };
+        let ips = if self.coin {
+            vec![wish.as_str()]
+        } else {
+            Vec::new()
+        };
+        // A runtime disconnects with the configuration that it connected with, so these have one network each.
+        let whole = json!({
+            "cniVersion": "1.0.0", "name": "whole", "type": "netpipe", "network": network,
+            "args": { "cni": { "ips": ips } },
+        });
+        let (lab, wish_in_lab) = (SEGMENTS[0], wish.replace(prefix, SEGMENTS[0].prefix));
+        let addresses_only = json!({
+            "cniVersion": "1.0.0", "name": "addresses", "type": "bridge", "bridge": lab.link,
+            "ipam": { "type": "netpipe", "network": lab.network },
+            "args": { "cni": { "ips": if self.coin { vec![&wish_in_lab] } else { Vec::new() } } },
+        });
+        let of_podman = json!({
+            "container_id": name, "container_name": format!("pod-{name}"),
+            "network": {
+                "name": "pod", "subnets": [{ "subnet": format!("{prefix}0/24") }], "options": { "bridge": link },
+            },
+            "network_options": { "interface_name": podman.1, "static_ips": ips },
+        });
+        match random.u8(..9) {
+            0 | 1 => Step::new(Action::Cni("ADD", cni, whole)).gives(cni, link, &wish),
+            2 => Step::new(Action::Cni("DEL", cni, whole)).takes(cni),
+            // The reference plugin leaves its link behind when it fails.
+            3 | 4 => Step::new(Action::Cni("ADD", ipam, addresses_only))
+                .gives(ipam, lab.link, &wish_in_lab)
+                .in_parts(),
+            5 => Step::new(Action::Cni("DEL", ipam, addresses_only))
+                .takes(ipam)
+                .in_parts(),
+            6 | 7 => {
+                Step::new(Action::Netavark("setup", name, of_podman)).gives(podman, link, &wish)
+            }
+            _ => Step::new(Action::Netavark("teardown", name, of_podman)).takes(podman),
+        }
+    }
+
+    /// The hook, Docker's driver and its plugin for addresses.
+    fn docker(&self, random: &mut Rng) -> Step {
+        let name = OF_DOCKER[random.usize(..OF_DOCKER.len())];
+        let (all, lab) = (Links(name, None), SEGMENTS[0]);
+        let wish = if self.coin {
+            self.ip(lab)
+        } else {
+            "auto".into()
+        };
+        let docker = |line: String| Step::new(Action::Docker(name, line));
+        let run = |options: &str, address: String| {
+            let address = if self.coin { &address } else { "" };
+            docker(format!(
+                "run -d --name {name} {options} {address} local/busybox"
+            ))
+            .gives(all, lab.link, &wish)
+            .may_take([all])
+        };
+        // The agent ends the work of each, at a time of its own.
+        let step = match random.u8(..7) {
+            0 | 1 => run(
+                "--network none --device netpipe/net=lab",
+                format!("--label netpipe.address={wish}/24"),
+            ),
+            2 | 3 => run("--network lab", format!("--ip {wish}")),
+            4 => docker(format!("restart -t 0 {name}"))
+                .gives(all, lab.link, "auto")
+                .may_take([all]),
+            _ => docker(format!("rm -f {name}")).takes(all),
+        };
+        step.in_parts()
+    }
+
+    fn outside(&self, random: &mut Rng) -> Step {
+        let (name, bridge) = (self.container, self.bridge.link);
+        let ifname = ["eth1", "eth1", "eth2", "top0"][random.usize(..4)];
+        Step::new(match random.u8(..9) {
+            0 => Action::Damage(format!("ip -n {name} link del {ifname}")),
+            1 => Action::Damage(format!(
+                "ip -n {name} address flush dev {ifname} scope global"
+            )),
+            2 => Action::Damage(format!("ip -n {name} link set {ifname} down")),
+            3 => Action::Damage(format!("ip link del {bridge}")),
+            4 | 5 => Action::Damage(format!("ip address flush dev {bridge} scope global")),
+            6 => Action::Foreign(bridge, self.address(self.bridge)),
+            _ => Action::Restart(name),
+        })
+    }
+}
+
+fn bridges() -> [Links; 2] {
+    ["br0", "br1"].map(Links::of_host)
+}

@@ -1,0 +1,105 @@
+//! Random commands by every way in, among outside changes, kills and restored backups. After each step,
+//! [`judge`] compares the kernel with what has been promised. A run that fails is shrunk to a few steps.
+//!
+//! NETPIPE_TEST_SEED gives the first seed, and NETPIPE_TEST_ROUNDS the number of runs, one for each seed.
+
+mod choose;
+mod judge;
+mod kernel;
+mod scene;
+mod step;
+
+use judge::Model;
+use scene::Scene;
+use step::Step;
+
+use crate::support::{needs, setting};
+
+const STEPS: usize = 40;
+
+#[test]
+fn commands_and_plugins_keep_their_promises() {
+    try_seeds(3, choose::without_engine, Scene::without_engine);
+}
+
+#[test]
+fn so_they_do_beside_docker_and_the_agent() {
+    try_seeds(1, choose::with_docker, Scene::with_docker);
+}
+
+fn try_seeds(runs: u64, choose: fn(&mut fastrand::Rng) -> Step, scene: fn() -> Scene) {
+    if !needs("vxlan") || !needs("macvlan") {
+        return;
+    }
+    let first = setting("NETPIPE_TEST_SEED").unwrap_or(1);
+    for seed in first..first + setting("NETPIPE_TEST_ROUNDS").unwrap_or(runs) {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let steps: Vec<Step> = (0..STEPS).map(|_| choose(&mut random)).collect();
+        let Err(fault) = play(scene(), &steps, |told| eprintln!("{told}")) else {
+            continue;
+        };
+        eprintln!("NETPIPE_TEST_SEED={seed}: {}; shrinking", fault.rule);
+        let rule = fault.rule;
+        let mut last = fault;
+        let length = last.story.len();
+        shrink(steps[..length].to_vec(), |fewer| {
+            let again = play(scene(), fewer, |_| {}).err();
+            let same = again.filter(|fault| fault.rule == rule);
+            same.map(|fault| last = fault).is_some()
+        });
+        let (story, detail) = (last.story.join("\n"), last.detail);
+        panic!("NETPIPE_TEST_SEED={seed}: {rule}\n{story}\n{detail}");
+    }
+}
+
+/// A rule that is broken, and each step that led there with its output.
+struct Fault {
+    rule: &'static str,
+    detail: String,
+    story: Vec<String>,
+}
+
+fn play(mut scene: Scene, steps: &[Step], tell: fn(&str)) -> Result<(), Fault> {
+    let mut model = Model::new(&scene);
+    let mut story = Vec::new();
+    for step in steps {
+        let outcome = scene.run(step);
+        let told = format!("$ {step}{outcome}");
+        tell(&told);
+        story.push(told);
+        if let Err((rule, detail)) = model.judge(&scene, step, &outcome) {
+            return Err(Fault {
+                rule,
+                detail,
+                story,
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Leaves out ever smaller parts while the rest still fails, until no single item can go.
+fn shrink<T: Clone>(mut items: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
+    let mut size = items.len().div_ceil(2).max(1);
+    loop {
+        let (length, mut start) = (items.len(), 0);
+        while start < items.len() {
+            let mut fewer = items.clone();
+            fewer.drain(start..items.len().min(start + size));
+            match fails(&fewer) {
+                true => items = fewer,
+                false => start += size,
+            }
+        }
+        if size == 1 && items.len() == length {
+            return items;
+        }
+        size = size.div_ceil(2);
+    }
+}
+
+#[test]
+fn shrinking_leaves_only_what_the_failure_needs() {
+    let fails = |items: &[u32]| [3, 17, 38].iter().all(|item| items.contains(item));
+    assert_eq!(shrink((0..40).collect(), fails), [3, 17, 38]);
+}
