@@ -25,6 +25,13 @@ pub struct DockerNetwork {
     pub subnets: Vec<IpNetwork>,
     #[serde(default)]
     pub gateways: Vec<IpAddr>,
+    /// Whether Docker may have made the gateways up. Its first container finds that out.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub unsure: bool,
+    /// Whether unknown options of a container's connection are refused. Earlier releases ignored them,
+    /// so the containers of their networks may have some.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub strict: bool,
     /// Whether its addresses are netpipe's too (`--ipam-driver netpipe`).
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub gives_addresses: bool,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use bollard::models::{ContainerInspectResponse, ContainerSummary, EndpointSettings};
+use bollard::models::{ContainerInspectResponse, ContainerSummary, EndpointSettings, IpamConfig};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
@@ -77,6 +77,17 @@ pub struct Resolver {
     /// Whether it was given servers (`--dns`).
     pub has_own_servers: bool,
     pub labels: BTreeMap<String, String>,
+}
+
+/// The gateways in a network's configuration. Docker 28 lists one that it has made up only for a subnet
+/// that it has chosen too. One at the start of `--ip-range` counts as made up in any version.
+pub(super) fn given_gateways(subnets: &[IpamConfig]) -> Vec<IpAddr> {
+    let ip = |text: &str| text.split('/').next()?.parse::<IpAddr>().ok();
+    let given = |one: &IpamConfig| {
+        let start = one.ip_range.as_deref().and_then(ip);
+        ip(one.gateway.as_deref()?).filter(|gateway| Some(*gateway) != start)
+    };
+    subnets.iter().filter_map(given).collect()
 }
 
 /// Links and addresses, in the order of the networks' names.

@@ -1,5 +1,6 @@
 //! Containers, through the Docker Engine API (Podman's socket answers the same).
 
+use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -11,7 +12,7 @@ use tokio::runtime::Runtime;
 
 use super::abilities::Abilities;
 use super::api::{Answer, Api, DEADLINE, Fault, filters, within};
-use super::connected::{Endpoints, Listed, Resolver};
+use super::connected::{Endpoints, Listed, Resolver, given_gateways};
 use super::events::until_running;
 use super::starting::Starting;
 use super::{endpoint, inspect};
@@ -292,6 +293,17 @@ impl Engine {
             [one.driver.as_deref(), ipam].contains(&Some(plugin))
         });
         Some(all.into_iter().filter_map(|one| one.name).collect())
+    }
+
+    /// The gateways that the user has named for the network of this id, if the engine says them soon.
+    pub fn gateways_of(&mut self, id: &str, interrupt: &Interrupt) -> Option<Vec<IpAddr>> {
+        let all = self.client().ok()?.answer(interrupt, async |api| {
+            let listed = api.get(async |client| client.list_networks(None).await);
+            within(3 * SOON, listed).await
+        });
+        let all: Vec<bollard::models::Network> = all.ok()?;
+        let found = all.into_iter().find(|one| one.id.as_deref() == Some(id))?;
+        Some(given_gateways(&found.ipam?.config?))
     }
 
     /// The names of all containers; none if the engine does not say.

@@ -15,7 +15,7 @@ use crate::spec::{BridgeFlag, LinkKind, NicMode, shown};
 /// netpipe's own keys for the link.
 const LINKS: [&str; 4] = ["bridge", "link", "ovs", "parent"];
 
-/// The keys that only the `bridge` plugin has.
+/// The keys that the `bridge` plugin has, and those for network interfaces do not.
 const OF_BRIDGE: [&str; 13] = [
     "disableContainerInterface",
     "enabledad",
@@ -134,7 +134,9 @@ impl Keys {
     /// is meant.
     fn take_link(&mut self, all: &mut Section, device: Option<&str>) -> Result<()> {
         let has = |keys: &[&str]| keys.iter().any(|key| all.contains_key(*key));
-        let (was_nic, was_bridge) = (has(&OF_NICS), has(&OF_BRIDGE) || has(&["vlan"]));
+        // `ptp` has the keys of NAT too, and a bridge would leave its containers without their gateway.
+        let tells = |key: &&str| !key.starts_with("ipMasq") && all.contains_key(*key);
+        let (was_nic, was_bridge) = (has(&OF_NICS), OF_BRIDGE.iter().any(tells) || has(&["vlan"]));
         let has_network = has(&["network"]);
         let mode = all.get("mode").and_then(Value::as_str);
         let mode = mode.and_then(|mode| mode.parse::<NicMode>().ok());

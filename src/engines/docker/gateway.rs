@@ -2,7 +2,8 @@
 //!
 //! Docker's own allocator hands out the first address of a subnet, where most LANs have their router,
 //! unless it has made that address the gateway. From version 28 on it asks the driver whether to do
-//! so, before it knows the subnet, and later does not say whether a gateway is the user's.
+//! so, before it knows the subnet, and does not tell it whether a gateway is the user's. Its API does,
+//! once the network exists.
 
 use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -17,8 +18,10 @@ use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::address::{neighbours, occupied};
 use crate::ops::context::links;
+use crate::ops::docker::network as networks;
 use crate::ops::ipam::network::{self, Meant};
-use crate::spec::LinkKind;
+use crate::registry::docker::DockerNetwork;
+use crate::spec::{IfName, LinkArg, LinkKind};
 
 /// The time in which Docker goes on from its question to the creation of that network.
 const SOON: Duration = Duration::from_secs(5);
@@ -73,17 +76,17 @@ fn has_first(ctx: &Context, meant: &Meant, v4: bool) -> Result<bool> {
         });
     }
     for first in firsts {
-        if is_there(ctx, meant, first)? {
+        if is_there(ctx, &meant.link.name, first)? {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-fn is_there(ctx: &Context, meant: &Meant, ip: IpAddr) -> Result<bool> {
+fn is_there(ctx: &Context, link: &IfName, ip: IpAddr) -> Result<bool> {
     Ok(
         occupied::of_host(ctx, &mut ctx.host_netlink()?)?.contains(&ip)
-            || neighbours::is_used(ctx, ip, &meant.link.name)?,
+            || neighbours::is_used(ctx, ip, link)?,
     )
 }
 
@@ -101,24 +104,37 @@ pub(super) fn forget() {
     *spared() = None;
 }
 
-/// Removes from a new network's gateways those that are known to be made up and to be no router.
-pub(super) fn drop_spared(ctx: &Context, meant: &Meant, all: &mut Vec<IpNetwork>) -> Result<()> {
-    let Some((_, told)) = spared().take() else {
-        return Ok(());
-    };
-    for gateway in std::mem::take(all) {
-        let ip = gateway.ip();
-        let is_unreal = told.contains(&ip) || begins_range(ip) && !is_there(ctx, meant, ip)?;
-        all.extend((!is_unreal).then_some(gateway));
+/// Removes from a new network's gateways those that [`spare`] has made up.
+pub(super) fn drop_spared(all: &mut Vec<IpNetwork>) {
+    if let Some((_, told)) = spared().take() {
+        all.retain(|gateway| !told.contains(&gateway.ip()));
     }
-    Ok(())
 }
 
-/// Whether an address may be the first of an `--ip-range`, which Docker then takes for the gateway.
-fn begins_range(ip: IpAddr) -> bool {
-    let last = match ip {
-        IpAddr::V4(ip) => ip.octets()[3],
-        IpAddr::V6(ip) => ip.octets()[15],
+/// Removes from a network the gateways that Docker has made up and that no machine on `link` has. While
+/// Docker or the link cannot be asked, they count, and the next container asks again.
+pub(super) fn settle(ctx: &Context, network: &mut DockerNetwork, link: &IfName) -> Result<()> {
+    if !network.unsure {
+        return Ok(());
+    }
+    let found = links::find(&mut ctx.host_netlink()?, link)?;
+    let engine = ctx.engine().ok();
+    let engine = engine.filter(|_| found.is_some_and(|link| link.carrier));
+    let Some(given) = engine.and_then(|mut it| it.gateways_of(&network.id, &ctx.interrupt)) else {
+        return Ok(());
     };
-    last.is_multiple_of(8)
+    for ip in std::mem::take(&mut network.gateways) {
+        if given.contains(&ip) || is_there(ctx, link, ip)? {
+            network.gateways.push(ip);
+        }
+    }
+    if let (true, LinkArg::Network(name)) = (network.gateways.is_empty(), network.link()?) {
+        network.gateways = network::find(ctx, &name)?.unwrap_or_default().gateways;
+    }
+    network.unsure = false;
+    // The container starts also while a shared store is silent.
+    if let Err(error) = networks::write(ctx, network) {
+        ctx.warn(error.to_string());
+    }
+    Ok(())
 }

@@ -110,7 +110,12 @@ fn connect(ctx: &mut Context, about: &About) -> Result<Value> {
     let network = networks::find(ctx, &about.network)?;
     let none = Interface::default();
     let own = about.interface.as_ref().unwrap_or(&none);
-    let asked = ForEndpoint::of(&about.options.clone().unwrap_or_default())?;
+    let all = about.options.clone().unwrap_or_default();
+    match ForEndpoint::refuse_unknown(&all) {
+        Err(error) if !network.strict => ctx.warn(error.to_string()),
+        known => known?,
+    }
+    let asked = ForEndpoint::of(&all)?;
     let mut texts = vec![own.address.as_str()];
     texts.extend((!asked.lacks_ipv6).then_some(own.address_v6.as_str()));
     texts.retain(|text| !text.is_empty());
@@ -158,9 +163,10 @@ fn connect(ctx: &mut Context, about: &About) -> Result<Value> {
 
 /// Tells Docker which link to move into the container, and the routes there.
 fn join(ctx: &mut Context, about: &About) -> Result<Value> {
-    let network = networks::find(ctx, &about.network)?;
+    let mut network = networks::find(ctx, &about.network)?;
     let record = networks::attachment(ctx, &about.endpoint)?
         .ok_or_else(|| Error::not_found("netpipe has made no link for this container"))?;
+    gateway::settle(ctx, &mut network, record.uplink())?;
     let prefix = ifname::prefix(ctx, &about.endpoint, &about.sandbox_key)?;
     let prefix = prefix.as_deref().or(network.prefix.as_deref());
     let prefix = prefix.unwrap_or("eth");

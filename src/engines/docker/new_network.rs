@@ -191,8 +191,10 @@ impl NewNetwork {
         let mut given: Vec<IpNetwork> = given.collect::<Result<_>>()?;
         let meant = network::link(ctx, args.link.clone())?;
         if wanted.on_host.is_none() {
-            gateway::drop_spared(ctx, &meant, &mut given)?;
+            gateway::drop_spared(&mut given);
         }
+        let gives_addresses = all().any(|one| one.address_space == "netpipe");
+        let is_sure = gives_addresses || given.is_empty() || wanted.on_host.is_some();
         let subnets: Vec<_> = all().filter_map(Subnet::pool).collect();
         if let Some(name) = args.options.network.as_ref().or(meant.network.as_ref()) {
             builtin::keep_to(ctx, name, &subnets, "--ipam-driver netpipe ")?;
@@ -220,7 +222,9 @@ impl NewNetwork {
             internal: wanted.internal,
             subnets,
             gateways,
-            gives_addresses: all().any(|one| one.address_space == "netpipe"),
+            unsure: !(is_sure || wanted.on_link || wanted.internal),
+            strict: true,
+            gives_addresses,
             bridge: None,
             bridge_addresses: given,
             prefix: wanted.prefix,

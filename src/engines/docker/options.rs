@@ -209,11 +209,15 @@ pub(super) struct ForEndpoint {
 }
 
 impl ForEndpoint {
-    pub fn of(all: &Map) -> Result<Self> {
+    pub fn refuse_unknown(all: &Map) -> Result<()> {
         if let Some(key) = all.keys().find(|key| !key.starts_with("com.docker.")) {
             let why = format!("`{}` is no option of a container's connection", shown(key));
             return Err(Error::usage(why).hint("netpipe's options are those of the network"));
         }
+        Ok(())
+    }
+
+    pub fn of(all: &Map) -> Result<Self> {
         let text = |key: &str| all.get(key).and_then(Value::as_str).unwrap_or_default();
         let is_off = |one: &str| one.eq_ignore_ascii_case("net.ipv6.conf.IFNAME.disable_ipv6=1");
         let name = Some(text(IFNAME)).filter(|name| !name.is_empty());
@@ -328,6 +332,5 @@ mod tests {
                 .unwrap_err()
                 .contains("interface_name")
         );
-        assert!(of("vlan=10").unwrap_err().contains("`vlan` is no option"));
     }
 }

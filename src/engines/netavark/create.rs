@@ -13,6 +13,7 @@ use crate::engines::builtin::{self, Map, first_of, overlap};
 use crate::engines::options::names_link;
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
+use crate::ops::attachment::engine_host;
 use crate::ops::context::{Warn, links};
 use crate::ops::docker::bridge;
 use crate::ops::ipam::network as networks;
@@ -151,17 +152,26 @@ fn as_podman(
     let has_vlan = told.all.contains_key("vlan");
     // A VLAN of a bridge may have the subnet that the host has elsewhere.
     let shared = builtin::of_host(ctx, &subnets(network))?.filter(|_| !has_vlan);
-    let way_out = way_out(ctx)?;
+    let uplink = engine_host::uplink(ctx)?;
     // Podman refuses a bridge in a subnet of the host.
-    let both = shared.as_ref().zip(way_out.as_ref());
+    let both = shared.as_ref().zip(uplink.as_ref());
     let is_in_lan = both.is_some_and(|((_, link), name)| link.name == name.as_str());
+    let is_managed = !(is_on_nic || told.is_unmanaged || has_vlan || network.internal);
+    let lacks_gateway = is_managed && shared.is_none() && network.subnets().next().is_some();
+    if let Some(bridge) = found.as_ref().filter(|it| it.is_bridge() && lacks_gateway) {
+        let name = shown(&bridge.name);
+        ctx.warn(format!(
+            "the bridge `{name}` keeps its addresses, so the host is not the gateway; for that, give it \
+             one: netpipe bridge add {name} --address ADDRESS"
+        ));
+    }
     let (key, name, link) = match (&told.interface, shared) {
         (Some(name), _) if told.is_unmanaged => ("bridge", name.clone(), Link::Lan),
         (Some(name), _) if found.is_some() || is_on_nic => ("parent", name.clone(), Link::Lan),
         (None, _) if is_on_nic || is_in_lan => {
             let missing =
                 || Error::usage("the network names no parent, and the host has no default route");
-            let name = way_out.ok_or_else(|| missing().hint("name one: -o parent=eth0"))?;
+            let name = uplink.ok_or_else(|| missing().hint("name one: -o parent=eth0"))?;
             ("parent", name, Link::Lan)
         }
         (_, Some((subnet, link))) => return Err(builtin::taken_subnet(subnet, &link)),
@@ -182,17 +192,6 @@ fn as_podman(
 
 fn routes(ctx: &Context) -> Result<Vec<Route>> {
     route::list(&mut ctx.host_netlink()?).or_failed(|| "cannot read the host's routes".into())
-}
-
-/// The link of the host's default route, which Podman's macvlan takes if it is told no parent.
-fn way_out(ctx: &Context) -> Result<Option<IfName>> {
-    let defaults = routes(ctx)?.into_iter().filter(Route::is_default);
-    let Some(best) = defaults.min_by_key(|one| (one.destination.is_ipv6(), one.metric)) else {
-        return Ok(None);
-    };
-    let mut all = links::list(&mut ctx.host_netlink()?)?.into_iter();
-    let found = all.find(|link| link.index == best.link);
-    found.map(|link| link.name.parse()).transpose()
 }
 
 /// Whether the link has a registered network, whose addresses go before those of DHCP.

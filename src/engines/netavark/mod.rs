@@ -102,7 +102,7 @@ struct ForContainer {
 }
 
 impl ForContainer {
-    fn apply(&self, options: &mut AttachOptions) -> Result<()> {
+    fn apply(&self, options: &mut AttachOptions, warn: Warn<'_>) -> Result<()> {
         set_once("ifname", &mut options.ifname, self.interface_name.clone())?;
         if let Some(mac) = &self.static_mac {
             set_once("mac", &mut options.mac, mac.parse()?)?;
@@ -111,14 +111,15 @@ impl ForContainer {
         if let Some(name) = take(&mut rest, "host_interface_name") {
             set_once("host-ifname", &mut options.host_ifname, name.parse()?)?;
         }
-        match rest.keys().next() {
-            None => Ok(()),
-            Some(key) => Err(Error::usage(format!(
-                "`{}` is no option of a container's connection",
+        // Podman's own drivers ignore them, so a container that has some must start.
+        for key in rest.keys() {
+            warn(&format!(
+                "`{}` has no effect on a container's connection: netpipe's options are those of the \
+                 network",
                 shown(key)
-            ))
-            .hint("netpipe's options are those of the network")),
+            ));
         }
+        Ok(())
     }
 }
 
@@ -140,7 +141,7 @@ fn setup(request: &Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
     let (network, own) = (&request.network, &request.network_options);
     let ips = own.static_ips.as_deref().unwrap_or_default();
     let (host, mut args) = network.args(ips, &own.interface_name)?;
-    own.apply(&mut args.options)?;
+    own.apply(&mut args.options, warn)?;
     let called = request.called(netns)?;
     let target = called.target.clone();
     let mut ctx = host.context(Interrupt::install()?)?;

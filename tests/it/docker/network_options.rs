@@ -78,13 +78,22 @@ fn a_macvlan_network_keeps_its_options() {
         web.client("network disconnect lan");
         assert!(!web.sh("ip link").contains("eth7"));
     }
+    let line = "run --rm --network name=lan,driver-opt=vlan=10 local/busybox true";
+    let refused = engine.client(line).status(125);
+    refused.stderr_has("`vlan` is no option");
     engine.client("network rm lan").status(0);
 
     // A gateway that Docker makes up is no way out unless it is the router.
-    for more in ["--ip-range 10.120.0.128/25", "--ipam-driver netpipe"] {
-        site.network(&format!("{on_lan} {more} lan"));
+    for (more, way) in [
+        ("10.120.0.0/24 --ip-range 10.120.0.100/30", "172."),
+        ("10.120.0.0/24 --ipam-driver netpipe", "172."),
+        ("10.123.0.0/24", "172."),
+        ("10.123.0.0/24 --gateway 10.123.0.200", "10.123.0.200"),
+    ] {
+        site.network(&format!("-o parent=lan0 --subnet {more} lan"));
         let routes = first_look(&site, "lan");
-        assert!(routes.contains("default via 172."), "{more}: {routes}");
+        let wanted = format!("default via {way}");
+        assert!(routes.contains(&wanted), "{more}: {routes}");
         engine.client("network rm lan").status(0);
     }
 

@@ -90,6 +90,10 @@ fn a_file_for_the_bridge_plugin_works() {
         held.contains("10.5.0.1/24") && !held.contains("10.4.0.1"),
         "{held}"
     );
+    // A file for `ptp` is not taken for that of a bridge.
+    let ptp = Runtime::new(&host, &json!({ "ipMasq": false, "ipam": ipam }));
+    let refused = ptp.run("ADD", "ptp", &host.container("green").path());
+    refused.status(1).stdout_has("names no link");
     // Without `ipam`'s plugin, there is nothing to masquerade.
     let bare = json!({ "bridge": "br5", "ipMasq": true, "ipam": {} });
     let result = Runtime::new(&host, &bare).add("vm", &host.container("white"));

@@ -140,3 +140,19 @@ print('listens', flush=True); os.execv(sys.argv[2], ['netpipe', 'agent'])";
     let told = call(&socket, "GetCapabilities", &json!({}));
     assert_eq!(told["Scope"], "local");
 }
+
+#[test]
+fn containers_of_an_earlier_releases_network_keep_their_unknown_options() {
+    let (host, id) = (Host::new(), "a".repeat(64));
+    let (_agent, socket) = agent(&host);
+    call(&socket, "CreateNetwork", &json!({ "NetworkID": id }));
+    let mut all = host.store().into_iter();
+    let (key, value) = all.find(|(key, _)| key.ends_with(&id)).unwrap();
+    let mut record: Value = serde_json::from_str(&value).unwrap();
+    record.as_object_mut().unwrap().remove("strict").unwrap();
+    host.netpipe(["kv", "put", &key, &record.to_string()])
+        .status(0);
+    let about = json!({ "NetworkID": id, "EndpointID": id, "Options": { "foo": "bar" } });
+    call(&socket, "CreateEndpoint", &about);
+    host.netpipe("list").stdout_has("docker-aaaa");
+}

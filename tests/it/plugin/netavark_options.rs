@@ -33,9 +33,10 @@ fn a_network_without_a_link_is_a_bridge_with_the_host_as_its_gateway() {
     let gateways = [0, 1].map(|nth| network["subnets"][nth]["gateway"].as_str().unwrap());
     let mut web = request(&network, ("1f", "web"), &Value::Null);
     web["port_mappings"] = json!([{ "container_port": 80, "host_port": 8080 }]);
-    web["network_options"]["options"] = json!({ "host_interface_name": "to-web" });
+    web["network_options"]["options"] = json!({ "host_interface_name": "to-web", "foo": "1" });
     let told = call(&host, &format!("setup {}", blue.path()), &web);
-    told.status(0).stderr_has("publishes no ports");
+    let told = told.status(0).stderr_has("publishes no ports");
+    told.stderr_has("`foo` has no effect");
     assert!(gateways.iter().all(|ip| blue.comes_to_reach(ip)));
     assert!(blue.sh("ip route show default").contains("metric 200"));
     assert!(host.sh("ip link show to-web").contains("npbf0f0f0f0f0f0"));
@@ -44,6 +45,11 @@ fn a_network_without_a_link_is_a_bridge_with_the_host_as_its_gateway() {
     web["network_options"]["static_ips"] = json!(["192.0.2.1"]);
     call(&host, &format!("setup {}", blue.path()), &web).status(1);
     before.assert_same(&host.snapshot());
+
+    host.sh("ip link add br9 type bridge");
+    let old = json!({ "network_interface": "br9", "subnets": [{ "subnet": "10.9.0.0/24" }] });
+    let made = create(&host, &old).status(0);
+    made.stderr_has("the host is not the gateway");
 }
 
 #[test]
