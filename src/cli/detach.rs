@@ -50,7 +50,6 @@ impl Run for Detach {
             return out.commands(preview::commands(ctx, &self.target, &which));
         }
         let outcome = detach::detach(ctx, &self.target, &which)?;
-        crate::ops::dns::start::forget(ctx, &outcome.removed);
         let views: Vec<AttachmentView<'_>> = outcome.removed.iter().map(Into::into).collect();
         out.json(&serde_json::json!({ "removed": views }));
         for record in &outcome.removed {

@@ -10,7 +10,7 @@ use super::output::Output;
 use super::{Global, attach};
 use crate::engines::hook;
 use crate::error::Result;
-use crate::ops::dns::start::BeforeDocker;
+use crate::ops::dns::start::Listing;
 use crate::spec::NetworkName;
 
 /// Connect a container that is just starting; container engines call this
@@ -37,8 +37,8 @@ Examples:
 pub struct Hook {
     /// The network of the device that the container has
     network: Option<NetworkName>,
-    #[arg(long = BeforeDocker::OPTION, hide = true)]
-    before_docker: Option<String>,
+    #[arg(long = Listing::OPTION, hide = true)]
+    listing: Option<String>,
 }
 
 /// The exit status for a failure of the program: none for a hook that nobody has asked for.
@@ -52,8 +52,8 @@ pub fn status(words: &[OsString], error: &dyn Display, status: u8) -> ExitCode {
 
 impl Hook {
     pub fn run(self, global: &Global, out: &Output) -> Result<()> {
-        if let Some(json) = &self.before_docker {
-            return hook::before_docker(json);
+        if let Some(json) = &self.listing {
+            return hook::list_agent(json);
         }
         let outcomes = hook::run(global, self.network.as_ref(), &|text| out.warn(text))?;
         outcomes

@@ -11,6 +11,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use super::pretend;
+
 /// The most bytes of such a file.
 const LONGEST: u64 = 64 << 10;
 
@@ -24,7 +26,7 @@ pub const DOMAIN: &str = "netpipe.internal";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listed {
     pub server: IpAddr,
-    /// The container's process, through which the agent reaches Docker's server. The container can
+    /// The container's process, through which the agent reaches the engine's server. The container can
     /// write the file, so this is no more than a hint.
     pub process: Option<u32>,
 }
@@ -47,7 +49,7 @@ impl ResolvConf {
         let before = Self::parse(&text);
         let mut after = before.clone();
         edit(&mut after);
-        if after == before {
+        if after == before || pretend::is_on() {
             return Ok(());
         }
         // The engine has mounted this very file, so it is written and not replaced. The container may
@@ -122,15 +124,19 @@ pub fn servers(text: &str) -> Vec<IpAddr> {
     words.filter_map(|word| word.parse().ok()).collect()
 }
 
+/// The search list as the file has it.
+pub fn domains(text: &str) -> Vec<&str> {
+    let last = values(text, &["search", "domain"]).pop();
+    last.unwrap_or_default()
+}
+
 /// The search list of a file with [`DOMAIN`] first, so that no wildcard in another domain hides a
 /// container; empty if short names are asked first as they are. `ndots:0` would do that too, but
 /// makes musl ignore the list.
 pub fn search(text: &str) -> Vec<&str> {
     let mut options = values(text, &["options"]).into_iter().flatten();
     let is_asked_first = options.rfind(|word| word.starts_with("ndots:")) == Some("ndots:0");
-    let mut domains = values(text, &["search", "domain"])
-        .pop()
-        .unwrap_or_default();
+    let mut domains = domains(text);
     domains.retain(|domain| ![".", DOMAIN].contains(domain) && !is_asked_first);
     if !domains.is_empty() {
         domains.insert(0, DOMAIN);

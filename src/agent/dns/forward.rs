@@ -14,7 +14,7 @@ use super::exchange::{Peer, Told};
 use super::limits;
 use crate::agent::inbox::locked;
 use crate::agent::quota::Quota;
-use crate::ops::dns::docker::{self, Sandbox};
+use crate::ops::dns::docker::Sandbox;
 use crate::ops::dns::{self, Account, Message, Upstream, Verdict};
 
 const PORT: u16 = 53;
@@ -126,7 +126,7 @@ impl Forwarder {
         let told = flight.told.get_or_init(|| async {
             let (sent, options) = (query.with_id(flight.id), Upstream::read());
             let sandbox = client.sandbox.as_ref().filter(|_| flight.route.docker);
-            let dockers = sandbox.map(|_| (SocketAddr::new(docker::SERVER, PORT), sandbox));
+            let dockers = sandbox.map(|it| (SocketAddr::new(it.server, PORT), sandbox));
             let hosts = options.servers.iter().filter(|_| flight.route.host);
             let peers = dockers.into_iter().chain(hosts.map(|at| (*at, None)));
             let peers = peers.map(|(address, sandbox)| Peer { address, sandbox });

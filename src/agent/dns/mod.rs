@@ -34,6 +34,7 @@ struct Server {
     names: CurrentNames,
     questions: Quota<dns::Account>,
     connections: Quota<dns::Account>,
+    hosts: std::sync::Mutex<dns::Hosts>,
     others: Forwarder,
 }
 
@@ -65,6 +66,7 @@ pub fn start(mut settings: Settings) -> Result<()> {
         names,
         questions: limits::questions(),
         connections: limits::connections(),
+        hosts: std::sync::Mutex::default(),
         others: Forwarder::new(),
     });
     std::thread::spawn(move || runtime.block_on(server.run(changes)));

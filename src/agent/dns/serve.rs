@@ -16,6 +16,7 @@ use super::Server;
 use super::exchange::{receive, send};
 use super::forward::Client;
 use super::limits::Backlog;
+use crate::agent::inbox::locked;
 use crate::ops::dns::{self, Account, Asker, DATAGRAM, Message, Reply};
 
 /// The pause after a connection that could not be accepted, for lack of descriptors.
@@ -175,6 +176,11 @@ impl Server {
             (own, client)
         };
         let query = Message::parse(question)?;
+        let own = own.or_else(|| {
+            let mut hosts = (!client.is_internal).then(|| locked(&self.hosts))?;
+            hosts.follow();
+            dns::from_hosts(&hosts, &query, asker)
+        });
         let told = match own {
             Some(_) => self.others.known_to_docker(&query, &client).await,
             None => self.others.forward(&query, &client).await,

@@ -10,7 +10,7 @@ use crate::error::{Context as _, Error, Kind, Result};
 use crate::ops::attachment::at_start;
 use crate::ops::attachment::attach::Outcome;
 use crate::ops::context::{HostOptions, Warn};
-use crate::ops::dns::start::BeforeDocker;
+use crate::ops::dns::start::Listing;
 use crate::ops::setup::runtime::{HOOK_TIMEOUT, UNASKED};
 use crate::ops::{Context, dns};
 use crate::resolve::Starting;
@@ -70,9 +70,9 @@ pub fn run(
 }
 
 /// The process that the hook leaves behind for a container's resolv.conf. Nobody reads its output.
-pub fn before_docker(json: &str) -> Result<()> {
+pub fn list_agent(json: &str) -> Result<()> {
     let cannot = || "a container does not ask the agent for names".to_owned();
-    let listing: BeforeDocker = serde_json::from_str(json).or_failed(cannot)?;
+    let listing: Listing = serde_json::from_str(json).or_failed(cannot)?;
     let done = listing.wait().or_failed(cannot);
     done.inspect_err(|error| syslog::warn(&format!("{error}: {json}")))
 }

@@ -1,12 +1,17 @@
 //! DNS for containers on Docker networks that netpipe drives. A network driver cannot set a DNS
 //! server, and Docker embeds its own in each container. So once a container is connected, the agent
 //! lists itself before Docker's server, and forwards unknown names to it.
+//!
+//! For a container that connects at its start, Podman's server has the same place as Docker's.
 
-use std::io::ErrorKind;
+use std::fs::File;
+use std::io::{ErrorKind, Read as _};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use super::rationed::Rationed;
 use super::{ANSWERS, LABEL, server_for};
 use crate::error::{Context as _, Result};
 use crate::exec::resolver::{self, Listed, ResolvConf};
@@ -19,7 +24,13 @@ use crate::sys::netns::Netns;
 use crate::sys::procfile;
 
 /// The address of Docker's embedded DNS server in each container's namespace.
-pub const SERVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
+const SERVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
+
+/// Podman searches this domain on the networks that have its server, aardvark-dns.
+const PODMANS_DOMAIN: &str = "dns.podman";
+
+/// The bytes that are read of a container's list of sockets, which hold 8,000 of them.
+const SOCKETS: u64 = 1 << 20;
 
 /// Whether Docker's server is the only one that the engine has named. A file with others is
 /// somebody's own.
@@ -27,47 +38,80 @@ pub(super) fn is_alone(conf: &ResolvConf) -> bool {
     resolver::servers(&conf.engines) == [SERVER]
 }
 
+/// The server of Podman's own that a file names.
+pub(super) fn podmans_server(conf: &ResolvConf) -> Option<IpAddr> {
+    let first = resolver::servers(&conf.engines).first().copied();
+    first.filter(|_| resolver::domains(&conf.engines).contains(&PODMANS_DOMAIN))
+}
+
+/// Whether Docker's server listens in the namespace of a process. Another server of the container may
+/// have all addresses, and ask the agent in turn.
+fn listens(pid: u32) -> bool {
+    let file = File::open(format!("/proc/{pid}/net/udp"));
+    let sockets = file.and_then(|file| procfile::read_open(file.take(SOCKETS)));
+    let own = format!(": {:08X}:", u32::from_ne_bytes([127, 0, 0, 11]));
+    sockets.is_ok_and(|sockets| sockets.contains(&own))
+}
+
 /// Whether a server is in a subnet of an attachment.
-pub(super) fn is_near(record: &AttachmentRecord, server: IpAddr) -> bool {
+fn is_near(record: &AttachmentRecord, server: IpAddr) -> bool {
     let own = record.own_addresses();
     own.iter().any(|own| own.contains(server))
 }
 
-/// A container that was connected at its start, and may be on a network with Docker's server too,
+/// A container that was connected at its start, and may be on a network with its engine's server too,
 /// now or later.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct Started {
-    resolv_conf: PathBuf,
+    described_in: PathBuf,
+    id: String,
     cookie: u64,
+    /// The container decides how long its file and its list of sockets are.
+    sandbox: Arc<Rationed<Option<Sandbox>>>,
 }
+
+impl PartialEq for Started {
+    fn eq(&self, other: &Self) -> bool {
+        self.id == other.id && self.cookie == other.cookie
+    }
+}
+
+impl Eq for Started {}
 
 impl Started {
     pub(super) fn of(record: &AttachmentRecord) -> Option<Self> {
         let (all, id) = (record.described_in.as_ref()?, record.container.as_ref()?);
         record.at_start.is_some().then(|| Self {
-            resolv_conf: starting::dockers_resolv_conf(all, id),
+            described_in: all.into(),
+            id: id.into(),
             cookie: record.netns_cookie,
+            sandbox: Arc::new(Rationed::new()),
         })
     }
 
-    /// Its sandbox, if Docker's server listens there. Another server of the container may have all
-    /// addresses, and ask the agent in turn.
+    /// Its sandbox, if its engine's server answers there.
     pub(super) fn sandbox(&self) -> Option<Sandbox> {
-        let pid = ResolvConf::read(&self.resolv_conf).ok()?.listed?.process?;
-        let sockets = procfile::read(format!("/proc/{pid}/net/udp")).ok()?;
-        let own = format!(": {:08X}:", u32::from_ne_bytes([127, 0, 0, 11]));
-        sockets.contains(&own).then(|| Sandbox {
-            path: format!("/proc/{pid}/ns/net").into(),
-            cookie: self.cookie,
+        self.sandbox.get(|| {
+            let file = starting::resolv_conf(&self.described_in, &self.id)?;
+            let conf = ResolvConf::read(&file).ok()?;
+            let pid = conf.listed?.process?;
+            let dockers = || (is_alone(&conf) || listens(pid)).then_some(SERVER);
+            Some(Sandbox {
+                path: format!("/proc/{pid}/ns/net").into(),
+                cookie: self.cookie,
+                server: podmans_server(&conf).or_else(dockers)?,
+            })
         })
     }
 }
 
-/// The network namespace of a container with Docker's embedded DNS server.
+/// The network namespace of a container with a DNS server of its engine's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sandbox {
     path: PathBuf,
     cookie: u64,
+    /// The server's address in that namespace.
+    pub server: IpAddr,
 }
 
 impl Sandbox {
@@ -75,9 +119,15 @@ impl Sandbox {
     /// has told where it is. In a VLAN, another container may have the same address.
     pub(super) fn of(record: &AttachmentRecord) -> Option<Option<Self>> {
         let path = record.sandbox.as_ref().and_then(Target::path);
-        let cookie = record.netns_cookie;
+        let (cookie, server) = (record.netns_cookie, SERVER);
         let can_ask = is_dockers(record) && record.vlan.is_none();
-        can_ask.then(|| path.map(|path| Self { path, cookie }))
+        can_ask.then(|| {
+            path.map(|path| Self {
+                path,
+                cookie,
+                server,
+            })
+        })
     }
 
     /// Runs `work` in the namespace; none if the path now refers to another one.

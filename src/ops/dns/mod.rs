@@ -3,17 +3,21 @@
 //! All hosts that share a store know the same names. A name is `CONTAINER` or `CONTAINER.NETWORK`.
 
 pub mod docker;
+mod hosts;
 mod message;
 mod names;
+mod rationed;
 pub mod start;
 mod upstream;
 mod wire;
 
+pub use hosts::Hosts;
 pub use message::{DATAGRAM, Message, SMALLEST, Verdict};
 pub use names::{Account, Edit, Named, Names};
 pub use upstream::Upstream;
 pub use wire::{
-    Asker, Reply, answer, asks_itself, failure, for_ipv4, is_probe, is_served, who_answers,
+    Asker, Reply, answer, asks_itself, failure, for_ipv4, from_hosts, is_probe, is_served,
+    who_answers,
 };
 
 use std::net::IpAddr;
@@ -30,6 +34,7 @@ use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, NetworkSpec};
 use crate::sys::link::Link;
 use crate::sys::procfile;
+use rationed::Rationed;
 
 /// Whether this process serves DNS.
 pub static ANSWERS: AtomicBool = AtomicBool::new(false);
@@ -80,14 +85,20 @@ pub fn is_shared(server: IpAddr) -> bool {
     let words = words.as_chunks().0.iter();
     let own = words.map(|word| format!("{:08X}", u32::from_ne_bytes(*word)));
     let own = own.collect::<Vec<_>>().concat();
-    let is_it = |local: &str| local == own || local.bytes().all(|digit| digit == b'0');
-    ["udp", "udp6"].into_iter().any(|file| {
-        let all = procfile::read(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
-        let mut locals = all
-            .lines()
-            .filter_map(|line| line.split_whitespace().nth(1));
-        locals.any(|local| local.strip_suffix(":0035").is_some_and(is_it))
-    })
+    let is_it = |local: &String| *local == own || local.bytes().all(|digit| digit == b'0');
+    AT_PORT_53.get(at_port_53).iter().any(is_it)
+}
+
+/// The list of sockets grows with the open questions, and is read for each that finds nothing.
+static AT_PORT_53: Rationed<Vec<String>> = Rationed::new();
+
+/// The addresses of this host's UDP sockets with port 53.
+fn at_port_53() -> Vec<String> {
+    let read = |file| procfile::read(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
+    let all = ["udp", "udp6"].map(read).concat();
+    let lines = all.lines();
+    let locals = lines.filter_map(|line| line.split_whitespace().nth(1)?.strip_suffix(":0035"));
+    locals.map(ToOwned::to_owned).collect()
 }
 
 /// The addresses of a bridge; empty for any other link.

@@ -1,8 +1,9 @@
 //! The DNS servers of containers that connect at their start.
 //!
 //! Docker 26 and later name their own server in a container's resolv.conf after the hook, and only if
-//! nobody has changed the file (`rebuildDNS` in libnetwork/sandbox_dns_unix.go). So for a container
-//! that gets this server, the hook leaves a process behind that waits for Docker's change.
+//! nobody has changed the file (`rebuildDNS` in libnetwork/sandbox_dns_unix.go). Podman 5 has an empty
+//! file during the hook, and writes over it (`completeNetworkSetup` in libpod/container_internal.go).
+//! For these containers, the hook leaves a process behind that waits for the engine's change.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -17,11 +18,11 @@ use super::{docker, server_for};
 use crate::exec::resolver::{self, Listed, ResolvConf};
 use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
-use crate::resolve::{Starting, starting};
+use crate::resolve::Starting;
 use crate::sys::signal::Interrupt;
 use crate::sys::{process, watch};
 
-/// How long Docker may take to connect a container to its first network.
+/// How long an engine may take to connect a container, and to name its servers.
 const CONNECTS: Duration = Duration::from_secs(60);
 
 /// The files from which engines take a container's servers.
@@ -39,20 +40,19 @@ pub fn prefer(ctx: &Context, starting: &Starting, records: &[&AttachmentRecord])
     let Some(server) = records.iter().find_map(|record| server_for(ctx, record)) else {
         return;
     };
-    let process = starting.container.pid.filter(|_| starting.is_dockers());
+    let process = starting.container.pid;
     let listed = Listed { server, process };
-    let done = match starting.gets_dockers_server {
-        true => BeforeDocker { file, listed }.now_or_later(),
-        false => ResolvConf::edit(&file, |conf| {
-            let hosts = HOSTS.map(|path| fs::read_to_string(path).unwrap_or_default());
-            if conf.listed.is_none() && is_inherited(&conf.engines, &hosts) {
-                conf.listed = Some(listed);
-                if starting.is_dockers() {
-                    conf.engines = without_loopback(&conf.engines);
-                }
-            }
-        }),
+    let engines = match (starting.is_dockers(), starting.gets_dockers_server) {
+        (true, true) => Engines::DockersServer,
+        (true, false) => Engines::DockersCopy,
+        (false, _) => Engines::Podmans,
     };
+    let done = Listing {
+        file,
+        listed,
+        engines,
+    }
+    .now_or_later();
     if let Err(error) = done {
         ctx.warn(format!("it does not ask {server} for names: {error}"));
     }
@@ -85,16 +85,26 @@ fn without_loopback(text: &str) -> String {
     }
 }
 
-/// The listing of the agent before Docker's own server.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct BeforeDocker {
-    file: PathBuf,
-    listed: Listed,
+/// The lines that an engine gives a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum Engines {
+    DockersServer,
+    /// The host's file, or the servers in Docker's configuration.
+    DockersCopy,
+    Podmans,
 }
 
-impl BeforeDocker {
+/// The listing of the agent before the engine's servers.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Listing {
+    file: PathBuf,
+    listed: Listed,
+    engines: Engines,
+}
+
+impl Listing {
     /// The option of `netpipe hook` that has one of these, as JSON.
-    pub const OPTION: &str = "before-docker";
+    pub const OPTION: &str = "listing";
 
     fn now_or_later(&self) -> io::Result<()> {
         if self.is_done()? {
@@ -106,18 +116,35 @@ impl BeforeDocker {
 
     fn is_done(&self) -> io::Result<bool> {
         // Closing a file that is open for writing is a change to inotify.
-        if !docker::is_alone(&ResolvConf::read(&self.file)?) {
-            return Ok(false);
+        let conf = ResolvConf::read(&self.file)?;
+        let is_written = match self.engines {
+            Engines::DockersServer => docker::is_alone(&conf),
+            Engines::DockersCopy => true,
+            Engines::Podmans => !conf.engines.is_empty(),
+        };
+        if is_written {
+            ResolvConf::edit(&self.file, |conf| self.list(conf))?;
         }
-        ResolvConf::edit(&self.file, |conf| {
-            if docker::is_alone(conf) {
-                conf.listed = Some(self.listed);
-            }
-        })?;
-        Ok(true)
+        Ok(is_written)
     }
 
-    /// Waits until Docker has named its server, and lists the agent.
+    fn list(&self, conf: &mut ResolvConf) {
+        let hosts = || HOSTS.map(|path| fs::read_to_string(path).unwrap_or_default());
+        let is_hosts = || conf.listed.is_none() && is_inherited(&conf.engines, &hosts());
+        let is_nobodys_choice = match self.engines {
+            Engines::DockersServer => docker::is_alone(conf),
+            Engines::DockersCopy => is_hosts(),
+            Engines::Podmans => docker::podmans_server(conf).is_some() || is_hosts(),
+        };
+        if is_nobodys_choice {
+            conf.listed = Some(self.listed);
+            if self.engines == Engines::DockersCopy {
+                conf.engines = without_loopback(&conf.engines);
+            }
+        }
+    }
+
+    /// Waits until the engine has named its servers, and lists the agent.
     pub fn wait(&self) -> io::Result<()> {
         let end = Instant::now() + CONNECTS;
         let changes = watch::directory(self.file.parent().unwrap_or(&self.file))?;
@@ -130,30 +157,7 @@ impl BeforeDocker {
                 done => return done.map(drop),
             }
         }
-        Err(io::Error::other("Docker has not named its own server"))
-    }
-}
-
-/// Takes the agent out of the resolv.conf of a container that has reached it only by links that are
-/// removed. Each of its questions would wait for the agent first.
-pub fn forget(ctx: &Context, removed: &[AttachmentRecord]) {
-    for record in removed {
-        let described = record.described_in.as_ref().zip(record.container.as_ref());
-        let Some(file) = described.and_then(|(all, id)| starting::resolv_conf(all, id)) else {
-            continue;
-        };
-        let done = ResolvConf::edit(&file, |conf| {
-            conf.listed.take_if(|listed| {
-                let left = || ctx.registry()?.of_target(&record.owner.target);
-                let reaches = |record: &AttachmentRecord| docker::is_near(record, listed.server);
-                reaches(record) && left().is_ok_and(|left| !left.iter().any(reaches))
-            });
-        });
-        if let Err(error) = done
-            && error.kind() != ErrorKind::NotFound
-        {
-            ctx.warn(format!("`{}` is as before: {error}", file.display()));
-        }
+        Err(io::Error::other("its engine has named no servers"))
     }
 }
 

@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, RCODE, TYPE};
 
 use super::message::{self, Message, code, flag};
-use super::{Named, Names};
+use super::{Hosts, Named, Names};
 use crate::exec::resolver::DOMAIN;
 
 /// A short TTL in seconds, since a replaced container may get another address.
@@ -87,6 +87,14 @@ fn reply(names: &Names, query: &Message<'_>, asker: Asker) -> Reply {
             false => Reply::Forward,
         };
     };
+    match told(query, &all, asker) {
+        Some(answer) if is_far(names, &name, asker) => Reply::AfterDocker(answer),
+        fitted => fitted.map_or(Reply::Nothing, Reply::Answer),
+    }
+}
+
+/// The answer for a name that has these records.
+fn told(query: &Message<'_>, all: &[Data], asker: Asker) -> Option<Vec<u8>> {
     let is_wanted = |(kind, _): &&Data| [*kind, ANY].contains(&query.kind());
     let wanted = all.iter().filter(is_wanted).take(MOST);
     let wanted: Vec<_> = wanted
@@ -98,10 +106,19 @@ fn reply(names: &Names, query: &Message<'_>, asker: Asker) -> Reply {
         (_, true) => query.response(own, &[], &[soa(ASKED)]),
         (_, false) => query.response(own, &wanted, &[]),
     };
-    match query.fitted(&whole, asker.by_tcp) {
-        Some(answer) if is_far(names, &name, asker) => Reply::AfterDocker(answer),
-        fitted => fitted.map_or(Reply::Nothing, Reply::Answer),
-    }
+    query.fitted(&whole, asker.by_tcp)
+}
+
+/// The answer from the host's own file. As for libc, a name there has no addresses beside those, of
+/// either family, and its other records are the servers' business.
+pub fn from_hosts(hosts: &Hosts, query: &Message<'_>, asker: Asker) -> Option<Vec<u8>> {
+    let name = query.name()?;
+    let all: Vec<Data> = match query.kind() {
+        A | AAAA => hosts.addresses(&name)?.iter().copied().map(data).collect(),
+        PTR => vec![(PTR, message::encoded(hosts.name(reversed(&name)?)?)?)],
+        _ => return None,
+    };
+    told(query, &all, asker)
 }
 
 /// A name without the agent's own domain; none if it is in another.

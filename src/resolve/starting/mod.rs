@@ -185,8 +185,7 @@ pub fn resolv_conf(directory: &Path, id: &str) -> Option<PathBuf> {
     }
 }
 
-/// The same for Docker alone, without a look at any file.
-pub fn dockers_resolv_conf(directory: &Path, id: &str) -> PathBuf {
+fn dockers_resolv_conf(directory: &Path, id: &str) -> PathBuf {
     directory.join(id).join("resolv.conf")
 }
 

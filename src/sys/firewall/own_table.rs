@@ -3,6 +3,10 @@
 //! With `NFT_TABLE_F_OWNER` (Linux 5.12), nobody else can change the table, `flush ruleset` skips it, and
 //! the kernel removes it when the process ends, also by SIGKILL.
 //!
+//! The kernel refuses a whole ruleset that names such a table, and `nft list ruleset` lists it. So the
+//! table's name ends with a space, which nft prints and does not read back. A saved ruleset then makes
+//! another table, which belongs to that nft and ends with it.
+//!
 //! Source: linux/netfilter/nf_tables.h; net/netfilter/nf_tables_api.c.
 
 use std::net::IpAddr;
@@ -74,7 +78,7 @@ impl OwnTable {
     pub fn create(purpose: &str, sets: &[Set], chains: &[OwnChain]) -> KernelResult<Self> {
         let mut table = Self {
             nf: Nfnetlink::open()?,
-            name: format!("{PREFIX}{purpose}"),
+            name: format!("{PREFIX}{purpose} "),
         };
         let flags = |body: &mut Writer| body.be32(NFTA_TABLE_FLAGS, NFT_TABLE_F_OWNER);
         let mut batch = vec![table.change(NFT_MSG_NEWTABLE, NLM_F_CREATE | NLM_F_EXCL, flags)];

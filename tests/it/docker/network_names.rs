@@ -111,6 +111,7 @@ fn agent_with_local_server(site: &Site) -> Talker {
     let host = &site.host;
     let line = format!(
         "cd {} && echo nameserver 127.0.0.2 >resolv.conf && mount --bind resolv.conf /etc/resolv.conf && \
+         echo 192.0.2.8 nas >hosts && mount --bind hosts /etc/hosts && \
          exec {} agent --docker-plugin {}/plugins/netpipe.sock",
         host.directory().display(),
         env!("CARGO_BIN_EXE_netpipe"),
@@ -142,5 +143,7 @@ fn the_hosts_servers_stand_in_for_dockers_except_on_an_internal_network() {
         let told = asked(&web, "example.test");
         assert!(told.contains(&format!("10.{n}.0.1:53")), "{told}");
         assert_eq!(told.contains("192.0.2.7"), finds, "{option}: {told}");
+        let told = asked(&web, "nas");
+        assert_eq!(told.contains("192.0.2.8"), finds, "{option}: {told}");
     }
 }

@@ -128,7 +128,12 @@ fn containers_ask_the_agent_and_all_others_the_other_server() {
     host.sh("nft 'add table inet engine; add chain inet engine published \
              { type nat hook prerouting priority -100; meta l4proto { tcp, udp } th dport 53 redirect to :9; }'");
     is_told(web.place(), "db", DB);
-    host.sh("nft flush ruleset");
+    // A ruleset that was saved with the table loads again, with a flush before it and without.
+    let before = host.sh("nft list ruleset");
+    host.sh("{ echo flush ruleset; nft list ruleset; } | nft -f -");
+    assert_eq!(host.sh("nft list ruleset"), before);
+    host.sh("nft flush ruleset && nft list ruleset | nft -f -");
+    is_told(web.place(), "db", DB);
     // A ruleset that was saved with the table loads at the next boot, and leaves nothing of it.
     let saved = "nft list ruleset | unshare --net sh -c 'nft -f - && nft list ruleset'";
     assert_eq!(host.sh(saved).trim(), "");
@@ -141,7 +146,8 @@ fn containers_ask_the_agent_and_all_others_the_other_server() {
 #[test]
 fn without_its_table_the_agent_listens_at_port_53() {
     let host = host();
-    host.sh("nft add table inet netpipe-dns");
+    let taken = r#"{"nftables": [{"table": {"family": "inet", "name": "netpipe-dns "}}]}"#;
+    host.sh(&format!("echo '{taken}' | nft -j -f -"));
     let agent = agent(&host);
     agent.awaits("the agent needs port 53 for itself");
     is_told(host.known("db").place(), "db", DB);

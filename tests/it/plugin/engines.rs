@@ -39,6 +39,9 @@ podman() {
 }
 podman=$3/podman
 podman root import --change 'CMD ["/bin/sleep", "1000"]' image.tar local/busybox
+"#;
+
+const PLUGIN: &str = r#"
 podman root network create -d netpipe -o bridge=br10 --subnet 10.10.0.0/24 lan
 trap 'podman root rm -f -i -t 0 web db old' EXIT
 podman root run -d --name web --network lan --ip 10.10.0.5 local/busybox
@@ -61,6 +64,27 @@ grep '^10.9.0.0/16 via 10.12.0.9' seen
 grep '^default via 10.12.0.1 .*metric 50' seen
 grep 'nameserver 10.12.0.53' seen
 podman root network rm plain
+"#;
+
+const NAMES: &str = r#"
+$netpipe bridge add br13 --address 10.13.0.1/24
+$netpipe netns add far
+$netpipe attach netns:far br13 10.13.0.7/24
+$netpipe setup --root "$1/setup"
+$netpipe --engine unix:///run/none.sock agent >agent.log 2>&1 &
+trap 'podman root rm -f -i -t 0 db; kill $!; wait' EXIT
+timeout 60 sh -c "until $netpipe dns 2>&1 | grep 'answered at 10.13.0.1'; do sleep 0.1; done"
+podman root network create --subnet 10.14.0.0/24 own
+podman root run -d --name db --network own --ip 10.14.0.5 local/busybox
+listed='until grep -q 10.13.0.1 /etc/resolv.conf; do usleep 9000; done'
+for network in podman own; do
+  podman root --hooks-dir "$1/setup/usr/share/containers/oci/hooks.d" run --rm --network $network --cap-add net_raw \
+    --annotation 'netpipe.attach=br13 10.13.0.5/24' local/busybox timeout 60 sh -c \
+    "$listed; ping -c 1 far; [ $network = podman ] || ping -c 1 db" >seen
+  grep '(10.13.0.7)' seen
+done
+grep '(10.14.0.5)' seen
+$netpipe list --json >list
 "#;
 
 const CONTAINERD: &str = r#"
@@ -123,9 +147,19 @@ fn run(host: &Host, script: &str, programs: &str) -> Vec<String> {
 fn podman_5_has_a_network_of_netpipes() {
     let host = Host::new();
     let before = host.snapshot();
-    let names = run(&host, PODMAN, &variable("NETPIPE_TEST_PODMAN5"));
+    let names = run(
+        &host,
+        &[PODMAN, PLUGIN].concat(),
+        &variable("NETPIPE_TEST_PODMAN5"),
+    );
     assert_eq!(names, ["db", "web"]);
     before.assert_same(&host.snapshot());
+}
+
+#[test]
+fn a_container_finds_podmans_names_and_the_agents() {
+    let script = [PODMAN, NAMES].concat();
+    run(&Host::new(), &script, &variable("NETPIPE_TEST_PODMAN5"));
 }
 
 #[test]

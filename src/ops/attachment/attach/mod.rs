@@ -354,6 +354,7 @@ fn replace(
     });
     match replaced {
         Ok(outcome) => {
+            super::change::resolver::forget(ctx, record);
             let has = |ip: &&IpNetwork| {
                 let mut held = outcome.record.all_addresses();
                 held.any(|held| held.ip() == ip.ip())

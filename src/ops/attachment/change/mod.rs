@@ -3,4 +3,5 @@
 pub mod recover;
 pub mod remove;
 pub mod repair;
+pub mod resolver;
 pub mod transaction;

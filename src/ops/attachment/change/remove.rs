@@ -290,7 +290,12 @@ pub fn record(ctx: &Context, presence: Presence<'_>, record: &AttachmentRecord) 
     };
     unplug(ctx, presence, &record)?;
     displaced::bequeath(ctx, &record)?;
-    registry.release(&record)
+    registry.release(&record)?;
+    // An engine writes the file anew for a container that starts again.
+    if !matches!(presence, Presence::Gone) {
+        super::resolver::forget(ctx, &record);
+    }
+    Ok(())
 }
 
 /// Removes an attachment from the kernel ahead of its replacement. Its record stays as `restoring`,

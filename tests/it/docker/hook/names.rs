@@ -68,6 +68,37 @@ fn dockers_names_are_found_too(site: &Site) {
     assert_eq!(servers, "nameserver 127.0.0.11\n");
 }
 
+fn the_agents_line_goes_with_the_last_link_to_it(site: &Site, mut agent: Talker) {
+    let is_listed = |name: &str| sh(site, name, "cat /etc/resolv.conf").contains("server 10.7.0.1");
+    let file = site.host.directory().join("topology.yaml");
+    let apply = |attachments: &str| {
+        let text = format!("version: 1\nname: more\nattachments: {{{attachments}}}\n");
+        fs::write(&file, text).unwrap();
+        site.netpipe(&format!("apply --prune -f {}", file.display()))
+            .status(0);
+    };
+    apply("web: [{link: br7, ifname: more, address: 10.7.0.99/24, same-subnet: true}]");
+    site.netpipe("detach web np0").status(0);
+    assert!(is_listed("web"));
+    apply("");
+    assert!(!is_listed("web"));
+
+    run(site, "moved", "--network none");
+    assert!(is_listed("moved"));
+    site.netpipe("attach moved br9 -i eth1 10.19.0.5/24 --replace")
+        .status(0);
+    assert!(!is_listed("moved"));
+
+    // A detach is killed once it has begun, and `gc` finishes it. The agent would do that first.
+    agent.kill();
+    let call = site.host.call("detach db").fault("kill:1");
+    call.env("NETPIPE_ENGINE", &site.engine.url).run();
+    site.netpipe("gc --dry-run").status(0);
+    assert!(is_listed("db"));
+    site.netpipe("gc").status(0);
+    assert!(!is_listed("db"));
+}
+
 #[test]
 fn a_container_asks_the_agent_first() {
     let site = Site::new(None);
@@ -122,4 +153,5 @@ fn a_container_asks_the_agent_first() {
     ];
     site.docker(&[&published[..], &["local/busybox", "true"]].concat())
         .status(0);
+    the_agents_line_goes_with_the_last_link_to_it(&site, agent);
 }

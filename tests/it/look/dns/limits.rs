@@ -1,13 +1,13 @@
 //! No client takes the service, or the agent's files, from another.
 
 use std::io::Write as _;
-use std::net::TcpStream;
+use std::net::{TcpStream, UdpSocket};
 use std::os::unix::net::UnixStream;
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use super::{
-    AGENT, Client, NOERROR, PATIENT, Scene, connect, gist, query, receive, response, send,
+    AGENT, Client, NOERROR, NXDOMAIN, PATIENT, Scene, connect, gist, query, receive, response, send,
 };
 
 #[test]
@@ -76,4 +76,27 @@ fn a_client_that_holds_all_it_can_leaves_the_others_served() {
     assert_eq!(gist(&client.told()), (3, NOERROR, 1));
     let metrics = scene.host.sh("curl -sf http://127.0.0.1:9273/metrics");
     assert!(metrics.contains("\nnetpipe_store_up 1\n"), "{metrics}");
+}
+
+#[test]
+fn names_that_do_not_exist_do_not_each_cost_the_list_of_sockets() {
+    let scene = Scene::new(&format!("nameserver 127.0.0.2\n{PATIENT}"));
+    let (server, client) = (scene.server("127.0.0.2"), Client::new(&scene.web));
+    let bind = |_| UdpSocket::bind("0.0.0.0:0").unwrap();
+    let _sockets: Vec<_> = scene.host.place().run(|| (0..400).map(bind).collect());
+    let read = || {
+        let text = std::fs::read_to_string(format!("/proc/{}/io", scene.agent.id())).unwrap();
+        text.split_whitespace()
+            .nth(1)
+            .unwrap()
+            .parse::<u64>()
+            .unwrap()
+    };
+    let before = read();
+    (0..100).for_each(|id| client.ask(id, &format!("n{id}.test")));
+    (0..100).for_each(|_| server.answer(NXDOMAIN, 0));
+    (0..100).for_each(|_| drop(client.told()));
+    // The list has 128 bytes for each socket.
+    let lists = (read() - before) / (400 * 128);
+    assert!(lists < 50, "{lists}");
 }

@@ -1,6 +1,7 @@
 //! The agent's DNS server between containers and the host's servers.
 
 mod forward;
+mod hosts;
 mod libcs;
 mod limits;
 
@@ -28,7 +29,7 @@ const REFUSED: u8 = 5;
 
 /// A host whose agent answers `web` (10.0.0.5) and `db` (10.0.0.6), and may open 1,024 files.
 struct Scene {
-    _agent: Talker,
+    agent: Talker,
     web: Container,
     db: Container,
     host: Host,
@@ -57,7 +58,7 @@ impl Scene {
         let agent = Talker::start(call.env("NETPIPE_LOG", "netpipe=info"));
         agent.awaits("DNS is answered");
         Self {
-            _agent: agent,
+            agent,
             web,
             db,
             host,

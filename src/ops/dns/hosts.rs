@@ -1,0 +1,75 @@
+//! The names in the host's hosts(5).
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader, Read as _};
+use std::net::IpAddr;
+use std::os::unix::fs::MetadataExt as _;
+
+const FILE: &str = "/etc/hosts";
+
+/// The most bytes that are read of the file. Lists of blocked names have some millions.
+const LONGEST: u64 = 64 << 20;
+
+/// The device, inode, size and time of change of a file.
+type Version = (u64, u64, u64, i64, i64);
+
+#[derive(Debug, Default)]
+pub struct Hosts {
+    version: Option<Version>,
+    /// By the name in lower case.
+    addresses: HashMap<String, Vec<IpAddr>>,
+    names: HashMap<IpAddr, String>,
+}
+
+impl Hosts {
+    /// Reads the file if it has changed.
+    pub fn follow(&mut self) {
+        let version = fs::metadata(FILE).ok();
+        let version = version.map(|it| (it.dev(), it.ino(), it.len(), it.ctime(), it.ctime_nsec()));
+        if version == self.version {
+            return;
+        }
+        *self = Self::default();
+        // Without a version, the next question tries again.
+        let Ok(file) = File::open(FILE) else { return };
+        self.version = version;
+        let lines = BufReader::new(file.take(LONGEST)).split(b'\n');
+        for line in lines.map_while(Result::ok) {
+            self.add(&String::from_utf8_lossy(&line));
+        }
+    }
+
+    fn add(&mut self, line: &str) {
+        let before_comment = line.split('#').next().unwrap_or_default();
+        let mut words = before_comment.split_ascii_whitespace();
+        let address = words.next().and_then(|word| word.parse::<IpAddr>().ok());
+        let address = address.map(|address| address.to_canonical());
+        let Some(address) = address.filter(is_same_in_containers) else {
+            return;
+        };
+        for name in words.map(|name| name.trim_end_matches('.')) {
+            self.names.entry(address).or_insert_with(|| name.into());
+            let all = self.addresses.entry(name.to_ascii_lowercase()).or_default();
+            if !all.contains(&address) {
+                all.push(address);
+            }
+        }
+    }
+
+    pub(super) fn addresses(&self, name: &str) -> Option<&[IpAddr]> {
+        let all = self.addresses.get(&name.to_ascii_lowercase());
+        all.map(Vec::as_slice)
+    }
+
+    /// The first name of the first line with this address.
+    pub(super) fn name(&self, address: IpAddr) -> Option<&str> {
+        self.names.get(&address).map(String::as_str)
+    }
+}
+
+/// Whether an address means in a container what it means on the host.
+fn is_same_in_containers(address: &IpAddr) -> bool {
+    let is_of_link = matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    !(address.is_loopback() || address.is_unspecified() || is_of_link)
+}
