@@ -89,7 +89,14 @@ impl Object for Stray {
     }
 
     fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
-        self.adopt(ctx)
+        let record = self.adopt(ctx)?;
+        // The store may have given its addresses to others meanwhile.
+        let disputed = ctx.registry()?.disputed(&[record], [].into())?;
+        let words = disputed.iter().find_map(|one| {
+            let words = conflict(one)?;
+            Some(format!("it has a record now, but {} is in {words}", one.ip))
+        });
+        words.map_or(Ok(()), |words| Err(Error::conflict(words)))
     }
 
     fn topics(&self, _ctx: &Context) -> Vec<Topic> {

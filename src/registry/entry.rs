@@ -74,6 +74,9 @@ impl Entry {
                 .hint("give this host another name: --host-name NAME (NETPIPE_HOST)")
                 .hint(format!(
                     "if this host replaces it: netpipe kv del {whole}{key}"
+                ))
+                .hint(format!(
+                    "or, to begin without its records, on another host: netpipe host del {host}"
                 )),
         )
     }

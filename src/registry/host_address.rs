@@ -4,6 +4,7 @@
 //! addresses of its segment, which changes in the same transaction as the record. Bridges of one
 //! name on several hosts need not be connected, so an entry's key ends with its holder.
 
+use std::collections::HashSet;
 use std::fmt;
 use std::net::IpAddr;
 
@@ -172,14 +173,21 @@ impl Registry<'_> {
         Ok(self.link_records()?.iter().flat_map(listed_in).collect())
     }
 
-    /// Writes the entries that this host's records lack, because an earlier release wrote them. It
-    /// asks for no other holder: whoever has an address keeps it, and `check` reports a conflict.
-    pub fn add_missing_entries(&self) -> Result<()> {
-        for pair in self.link_records()? {
+    /// Writes the entries that this host's records lack, or those of all hosts, because an earlier release
+    /// wrote them. It asks for no other holder: whoever has an address keeps it, and `check` reports a
+    /// conflict.
+    pub fn add_missing_entries(&self, of_all_hosts: bool) -> Result<()> {
+        let all = [keys::all_bridges(), keys::all_ports(), keys::all_tunnels()];
+        let records = match of_all_hosts {
+            true => self.ranges(all.map(RangeRequest::prefix))?,
+            false => self.link_records()?,
+        };
+        let listed = records.iter().flat_map(listed_in);
+        let there = self.ranges(listed.map(|one| RangeRequest::key(one.key())))?;
+        let there: HashSet<_> = there.into_iter().map(|entry| entry.key).collect();
+        for pair in records {
             let mut missing = listed_in(&pair);
-            let keys: Vec<_> = missing.iter().map(HostAddress::key).collect();
-            let there = self.ranges(keys.into_iter().map(RangeRequest::key))?;
-            missing.retain(|one| !there.iter().any(|entry| entry.key == one.key()));
+            missing.retain(|one| !there.contains(&one.key()));
             for one in missing {
                 // Whoever changes the record meanwhile changes its entries too.
                 let same = Compare::mod_revision(pair.key.clone(), pair.mod_revision);

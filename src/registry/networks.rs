@@ -296,11 +296,12 @@ impl Registry<'_> {
             return Ok(known);
         }
         let taken = self.taken(Some(name))?.len();
-        Err(Error::conflict(format!(
+        let error = Error::conflict(format!(
             "network `{name}` still has {taken} registered addresses"
         ))
         .hint(format!(
             "see `netpipe ip list {name}`; detach the containers that have them"
-        )))
+        ));
+        Err(self.hint_at_absent(name, error))
     }
 }

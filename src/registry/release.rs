@@ -105,11 +105,12 @@ impl Registry<'_> {
         Ok(keys)
     }
 
+    /// The entries that list an attachment, as the holder or as a rival.
     pub(super) fn owned(&self, keys: &BTreeSet<Vec<u8>>, owner: &Owner) -> Result<Vec<Seen>> {
         let mut owned = Vec::with_capacity(keys.len());
         for key in keys {
             let seen = self.seen(key)?;
-            owned.extend(seen.filter(|seen| seen.held.owner.as_ref() == Some(owner)));
+            owned.extend(seen.filter(|seen| seen.held.lists(owner)));
         }
         Ok(owned)
     }
@@ -127,7 +128,7 @@ impl Registry<'_> {
         owned.truncate(MOST - 2);
         let back = owned
             .into_iter()
-            .map(|seen| Ok((seen.unchanged(), seen.given_back()?)));
+            .map(|seen| Ok((seen.unchanged(), seen.given_back_by(&record.owner)?)));
         let mut changes: Vec<_> = back.collect::<Result<_>>()?;
         if before.peer.is_some() && super::veths::key(before) != super::veths::key(record) {
             let entry = self.peer_entry(before)?;
@@ -147,7 +148,9 @@ impl Registry<'_> {
         let Some(network) = &record.network else {
             return Ok(Vec::new());
         };
-        let owned = self.owned(&held(record), &record.owner)?;
+        let mut owned = self.owned(&held(record), &record.owner)?;
+        // A rival keeps the link that it has, but gets no new one beside the holder.
+        owned.retain(|seen| seen.held.owner.as_ref() == Some(&record.owner));
         let ips = record.all_addresses().map(ipnetwork::IpNetwork::ip);
         Ok(ips
             .filter(|ip| {
@@ -192,10 +195,11 @@ impl Registry<'_> {
         Ok(())
     }
 
-    /// Takes its owner from an address if that is the one; whether it was.
+    /// Takes an address from one of its holders; whether it was one.
     pub(super) fn free_of(&self, key: &[u8], owner: &Owner) -> Result<bool> {
-        let mine = |held: &AddressRecord| held.owner.as_ref() == Some(owner);
-        Ok(self.change_if(key, mine, Seen::given_back)?.is_some())
+        let mine = |held: &AddressRecord| held.lists(owner);
+        let freed = self.change_if(key, mine, |seen| seen.given_back_by(owner))?;
+        Ok(freed.is_some())
     }
 }
 

@@ -3,7 +3,7 @@
 use super::as_read::{AsRead, Disk};
 use super::record::{AttachmentRecord, encode};
 use super::release::held;
-use super::{Registry, keys, was_faster};
+use super::{Registry, keys, rival, was_faster};
 use crate::error::Result;
 use netpipe_store::{Compare, Op, Txn};
 
@@ -18,10 +18,15 @@ impl Registry<'_> {
             Op::put(keys::attachment(new), encode(after)?),
             Op::put(keys::user(new, after.uplink()), Vec::new()),
         ]);
-        for mut seen in self.owned(&held(before), old)? {
+        for seen in self.owned(&held(before), old)? {
             txn.compares.push(seen.unchanged());
-            seen.held.owner = Some(new.clone());
-            txn.success.push(Op::put(seen.key, encode(&seen.held)?));
+            let mut holders = seen.held.holders();
+            for one in &mut holders {
+                if one.owner.as_ref() == Some(old) {
+                    one.owner = Some(new.clone());
+                }
+            }
+            txn.success.push(rival::written(&seen.key, holders)?);
         }
         let read = AsRead::new(keys::attachment(old), before)?;
         let done = self.change(&[read], txn, Disk::Now)?;

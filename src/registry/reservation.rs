@@ -84,11 +84,7 @@ impl Seen {
         Compare::mod_revision(self.key.clone(), self.revision)
     }
 
-    pub fn given_back(self) -> Result<Op> {
-        self.becoming(AddressRecord::without_owner)
-    }
-
-    /// The same by one of its holders, who may be a rival.
+    /// The change by which one of its holders, who may be a rival, leaves the address.
     pub fn given_back_by(self, owner: &Owner) -> Result<Op> {
         let left = |one: AddressRecord| match one.owner.as_ref() == Some(owner) {
             true => one.without_owner(),
@@ -98,14 +94,10 @@ impl Seen {
         rival::written(&self.key, holders.collect())
     }
 
+    /// Ends the holder's reservation. If nothing is left of it, its rival has the address.
     pub fn given_up(self) -> Result<Op> {
-        self.becoming(AddressRecord::without_reservation)
-    }
-
-    /// Changes the holder. If nothing is left of it, its rival has the address.
-    fn becoming(self, change: fn(AddressRecord) -> Option<AddressRecord>) -> Result<Op> {
         let mut holders = self.held.holders().into_iter();
-        let first = holders.next().and_then(change);
+        let first = holders.next().and_then(AddressRecord::without_reservation);
         rival::written(&self.key, first.into_iter().chain(holders).collect())
     }
 }

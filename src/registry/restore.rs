@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::own::{self, Pairs};
-use super::record::{AddressRecord, NetworkRecord, decode};
-use super::{TRIES, keys, rival, was_faster};
+use super::record::{AddressRecord, NetworkRecord, decode, encode};
+use super::{TRIES, host_address, keys, rival, was_faster};
 use crate::error::Result;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, KeyValue, Kv, Op, Revision, Txn};
@@ -49,6 +49,23 @@ pub fn restore(kv: &dyn Kv, known: &Known<'_>) -> Result<usize> {
         }
     }
     Err(was_faster())
+}
+
+/// Adds the entries of the addresses that bridges, ports and tunnels list. An earlier release wrote none,
+/// and another host may have added them.
+pub fn add_entries(pairs: &mut Pairs) -> Result<()> {
+    let listed = pairs.iter().flat_map(|(key, value)| {
+        host_address::listed_in(&KeyValue {
+            key: key.clone(),
+            value: value.clone(),
+            ..KeyValue::default()
+        })
+    });
+    let listed: Vec<_> = listed.collect();
+    for one in listed {
+        pairs.insert(one.key(), encode(&one.entry())?);
+    }
+    Ok(())
 }
 
 /// The host's part of a store. Its reservations are looked for among `addresses`, or else among all.

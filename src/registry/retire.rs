@@ -93,7 +93,7 @@ impl Registry<'_> {
         Ok(())
     }
 
-    /// Adds to the error of a full network the hosts without an agent that have addresses in it.
+    /// Adds to an error about a network the hosts without an agent that have addresses in it.
     pub fn hint_at_absent(&self, network: &NetworkName, error: Error) -> Error {
         let (Ok(taken), Ok(agents)) = (self.each_taken(Some(network)), host::agents(self.kv))
         else {

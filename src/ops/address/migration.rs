@@ -1,7 +1,8 @@
 //! Earlier releases recorded the addresses of bridges, ports and tunnels without entries.
 //!
-//! A host adds its own before it first gives an address out. The symbolic link `owners` in the state
-//! directory names the store for which that is done, so later commands pay one system call.
+//! A host adds those of all hosts before it first gives an address out: the others may be idle, or not
+//! upgraded yet. The symbolic link `owners` in the state directory names the store for which that is
+//! done, so later commands pay one system call.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -36,9 +37,10 @@ pub fn run(ctx: &Context) -> Result<()> {
     if ctx.reads_only || pretend::is_on() || ctx.silence().is_some() {
         return Ok(());
     }
-    registry.add_missing_entries()?;
     let (note, store) = (ctx.state_dir.join(NOTE), store(ctx));
-    if !fs::read_link(&note).is_ok_and(|noted| noted == Path::new(&store)) {
+    let is_first = !fs::read_link(&note).is_ok_and(|noted| noted == Path::new(&store));
+    registry.add_missing_entries(is_first)?;
+    if is_first {
         // Without the note, the next command only looks again.
         let _ = fs::remove_file(&note);
         let _ = symlink(store, note);

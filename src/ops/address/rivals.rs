@@ -7,6 +7,7 @@ use crate::ops::targets::target_state::{self, TargetState};
 use crate::registry::Taken;
 use crate::registry::host_address::HostLink;
 use crate::registry::record::{AddressRecord, AttachmentRecord, Owner};
+use crate::registry::retire;
 use crate::registry::segment::Segment;
 use crate::spec::shown;
 
@@ -134,15 +135,19 @@ fn for_link(taken: Taken) -> Error {
     else {
         return taken.into();
     };
-    let place = match *host == taken.host {
-        true => String::new(),
-        false => format!(" on host `{}`", shown(host)),
+    let (place, gone) = match *host == taken.host {
+        true => (String::new(), None),
+        false => (
+            format!(" on host `{}`", shown(host)),
+            Some(retire::hint(host)),
+        ),
     };
-    Error::conflict(format!(
+    let error = Error::conflict(format!(
         "`{ifname}` of `{target}` has the address {}{place}",
         taken.ip
     ))
-    .hint("give another address; `netpipe ip list` shows those that are taken")
+    .hint("give another address; `netpipe ip list` shows those that are taken");
+    gone.into_iter().fold(error, Error::hint)
 }
 
 /// Refuses a container's address, unless it was attached as a router: with `--reserved`.
@@ -161,6 +166,8 @@ fn refuse_for_gateway(ctx: &Context, taken: &Taken) -> Result<()> {
     }
     let error = Error::conflict(format!("{ip} is in use: {} has it", held.described()))
         .hint("give another gateway; `netpipe ip list` shows the addresses that are taken");
+    let gone = held.host().filter(|host| *host != ctx.host);
+    let error = gone.map(retire::hint).into_iter().fold(error, Error::hint);
     Err(match held.is_engines() {
         true => error,
         false => error.hint("if it is the router, attach it again with --reserved --replace"),

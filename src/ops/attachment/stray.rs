@@ -132,8 +132,8 @@ impl Stray {
     }
 
     /// Writes its record: the one that the host remembers, or else one of what the kernel has. The link
-    /// is not touched.
-    pub fn adopt(&self, ctx: &Context) -> Result<()> {
+    /// is not touched. Returns the record.
+    pub fn adopt(&self, ctx: &Context) -> Result<AttachmentRecord> {
         let boot = ctx.boot_id()?;
         let remembered = ctx.remembered().into_iter();
         let remembered = remembered.filter(|(key, _)| keys::parse_attachment(key).is_some());
@@ -143,10 +143,10 @@ impl Stray {
             None => self.as_found(ctx)?,
         };
         let _locks = ctx.lock_ends(&record)?;
-        match all(ctx)?.iter().any(|one| one.mark == self.mark) {
-            true => ctx.registry()?.adopt(&record),
-            false => Ok(()),
+        if all(ctx)?.iter().any(|one| one.mark == self.mark) {
+            ctx.registry()?.adopt(&record)?;
         }
+        Ok(record)
     }
 
     fn unknown(&self, why: &str) -> Error {

@@ -123,6 +123,7 @@ impl HostCopy {
             pairs: all.map(|pair| (pair.key, pair.value)).collect(),
             revision,
             position,
+            has_notes: has_notes(&kv),
         })
     }
 
@@ -276,9 +277,27 @@ pub(super) struct Copied {
     pub pairs: Pairs,
     revision: Revision,
     pub position: Revision,
+    has_notes: bool,
 }
 
 impl Copied {
+    /// The records of a journal at this position, with what only the copy knows: the networks as other
+    /// hosts have changed them, and the changes of an earlier release, which keeps no journal.
+    pub(super) fn over(mut self, mut journal: Pairs, position: Revision) -> Pairs {
+        let networks = keys::networks();
+        // Changes that were made without the store are replayed afterwards.
+        if self.revision < position || self.has_notes {
+            self.pairs.retain(|key, _| key.starts_with(&networks));
+        }
+        if self.position >= position {
+            let used = journal.keys().filter_map(|key| keys::parse_address(key));
+            let used: BTreeSet<_> = used.map(|(name, _)| keys::network(&name)).collect();
+            journal.retain(|key, _| !key.starts_with(&networks) || used.contains(key));
+        }
+        journal.extend(self.pairs);
+        journal
+    }
+
     /// Whether it has changes that a store at this position and revision has lost.
     pub(super) fn is_past(&self, position: Revision, revision: Revision) -> bool {
         self.position > position || self.revision > revision

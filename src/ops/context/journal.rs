@@ -43,6 +43,9 @@ pub struct Header {
     pub members: Vec<String>,
     /// The highest position that a store has lost in this boot.
     pub lost_at: Revision,
+    /// When the last loss was noticed, in seconds since 1970; 0 if there was none.
+    #[serde(default)]
+    pub lost_when: u64,
 }
 
 impl Header {
@@ -248,6 +251,7 @@ mod tests {
             prefix: None,
             members: Vec::new(),
             lost_at: 0,
+            lost_when: 0,
         };
         let pairs = |all: &[(&str, &str)]| -> Pairs {
             let bytes = |text: &str| text.as_bytes().to_vec();

@@ -18,6 +18,7 @@ use crate::error::{Context as _, Result};
 use crate::exec::pretend;
 use crate::registry::entry::{Claimant, Entry};
 use crate::registry::keys;
+use crate::registry::lease::now;
 use crate::registry::own::Pairs;
 use crate::registry::restore::{self, Known};
 use crate::spec::StoreId;
@@ -27,6 +28,9 @@ use netpipe_store::{Kv, Op, RangeRequest, Revision, Txn, TxnResponse};
 
 /// A process that has had the store open for so long looks again before it writes.
 const TRUSTED: Duration = Duration::from_secs(1);
+
+/// The seconds after a loss in which other hosts may not have given their records back.
+const DOUBTED: u64 = 24 * 60 * 60;
 
 const MOST_MEMBERS: usize = 9;
 
@@ -113,24 +117,23 @@ impl Witness {
             .as_ref()
             .is_some_and(|it| it.is_past(position, revision));
         let is_lost = head.is_some() || is_past;
-        let (mut last, mut pairs) = copied.map(|it| (it.position, it.pairs)).unwrap_or_default();
-        let mut header = self.header.clone();
-        if let Some(head) = head {
-            // Only the copy has the networks that other hosts have made since the boot.
-            let networks = keys::networks();
-            pairs.retain(|key, _| key.starts_with(&networks));
-            pairs = readable(self.journal.pairs())?
-                .into_iter()
-                .chain(pairs)
-                .collect();
-            last = if head.position == LOST {
-                0
-            } else {
-                head.position
-            };
-            header = head.header;
-        }
+        let (mut header, last, mut pairs) = match head {
+            Some(head) => {
+                let mut pairs = readable(self.journal.pairs())?;
+                if let Some(copied) = copied {
+                    pairs = copied.over(pairs, head.position);
+                }
+                let last = Some(head.position).filter(|last| *last != LOST);
+                (head.header, last.unwrap_or(0), pairs)
+            }
+            None => {
+                let (last, pairs) = copied.map(|it| (it.position, it.pairs)).unwrap_or_default();
+                (self.header.clone(), last, pairs)
+            }
+        };
         if is_lost {
+            restore::add_entries(&mut pairs)?;
+            header.lost_when = now();
             header.lost_at = header.lost_at.max(last);
             readable(self.journal.write(&header, LOST, pairs.clone()))?;
         }
@@ -241,6 +244,7 @@ impl Context {
                     .map(ToString::to_string)
                     .collect(),
                 lost_at: 0,
+                lost_when: 0,
             },
             host: self.host.clone(),
             copy: remote.map(|remote| HostCopy::new(self, remote)),
@@ -326,6 +330,14 @@ impl Context {
     pub fn is_store_behind(&self) -> Result<bool> {
         self.kv()?;
         Ok(self.told.is_behind.load(Ordering::SeqCst))
+    }
+
+    /// Whether the store has the records of other hosts. If it has lately lost changes of this one, it
+    /// may still lack theirs.
+    pub fn knows_other_hosts(&self) -> bool {
+        let is_recent = |head: Head| now().saturating_sub(head.header.lost_when) < DOUBTED;
+        let head = || self.reading_witness()?.head();
+        self.is_remote() && !head().is_some_and(is_recent)
     }
 
     /// The records as this host has last written them in this boot.

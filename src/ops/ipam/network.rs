@@ -346,7 +346,11 @@ pub fn taken(
         found.extend(registry.taken(Some(&NetworkName::of_hosts(&link)))?);
     }
     let mut taken = Vec::with_capacity(found.len());
-    for (space, ip, held) in found {
+    let each_holder = found.into_iter().flat_map(|(space, ip, held)| {
+        let all = held.holders().into_iter();
+        all.map(move |held| (space.clone(), ip, held))
+    });
+    for (space, ip, held) in each_holder {
         let Some(holder) = &held.holder else {
             // An address that belongs to another network is listed under that network.
             taken.extend(held.of.is_none().then_some((space, ip, held)));

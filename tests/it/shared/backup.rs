@@ -98,6 +98,39 @@ fn each_host_gives_a_restored_store_its_records_back() {
 }
 
 #[test]
+fn a_restore_spares_an_absent_host_and_what_the_journal_has_missed() {
+    let scene = Scene::new(OWN, 2);
+    scene
+        .netpipe(2, "network add unused --subnet 10.5.0.0/24")
+        .status(0);
+    scene.netpipe(1, LAB).status(0);
+    for (near, far) in [(1, 2), (2, 1)] {
+        let ends = scene.site(near).ends(scene.site(far), false);
+        let line = format!("tunnel add vxlan vx0 {ends} --vni 7 --bridge br0");
+        scene.netpipe(near, line).status(0);
+    }
+    scene.netpipe(2, "network del unused").status(0);
+    // An earlier release leaves the journal as it is.
+    let (host, saved) = (&scene.site(1).host, scene.file("journal"));
+    host.sh(&format!("cp -a /run/netpipe/journal {saved}"));
+    scene.attach(1, "early", 1);
+    host.sh(&format!("cp {saved}/* /run/netpipe/journal"));
+    scene.etcdctl(&format!("snapshot save {}", scene.file("backup")));
+    scene.attach(2, "db", 2);
+    scene.attach(1, "web", 3);
+
+    scene.replace(OWN, true);
+    host.container("new");
+    scene
+        .netpipe(1, "attach netns:new net:lab auto")
+        .stdout_has("with 10.0.0.4/29");
+    assert!(!scene.keys().join("").contains("unused"));
+    for number in [2, 1] {
+        scene.netpipe(number, "check --repair").status(0);
+    }
+}
+
+#[test]
 fn a_host_is_removed_and_returns_to_a_conflict() {
     let scene = Scene::new(OWN, 2);
     scene
@@ -111,6 +144,14 @@ fn a_host_is_removed_and_returns_to_a_conflict() {
     scene.site(1).host.container("web");
     for address in ["10.0.0.1/29", "auto"] {
         let refused = scene.netpipe(1, format!("attach netns:web net:lab {address}"));
+        refused.status(3).stderr_has("netpipe host del h2");
+    }
+    for line in [
+        "network del lab",
+        "bridge add br0 --address 10.0.0.1/29",
+        "network add other --bridge br0 --subnet 10.0.0.0/30 --gateway 10.0.0.1",
+    ] {
+        let refused = scene.netpipe(1, line);
         refused.status(3).stderr_has("netpipe host del h2");
     }
     scene
@@ -133,6 +174,7 @@ fn a_host_is_removed_and_returns_to_a_conflict() {
         .stdout("not there: host h2\n");
 
     scene.attach(1, "web", 1);
+    scene.attach(1, "mail", 2);
     let kernels = [1, 2].map(|number| scene.site(number).host.kernel());
     let both = "`netns:web` of host `h1` and to `eth1` on `netns:db` of host `h2`";
     for (number, line) in [(2, "check --repair"), (2, "check"), (1, "check")] {
@@ -140,7 +182,13 @@ fn a_host_is_removed_and_returns_to_a_conflict() {
         scene.netpipe(number, "gc").status(0);
         kernels[number - 1].assert_same(&scene.site(number).host.kernel());
     }
-    assert!(scene.holder(2).contains("netns:cache"));
+    scene
+        .netpipe(1, "ip list")
+        .stdout_has("h1/netns:mail")
+        .stdout_has("h2/netns:cache");
+    let moved = "attach netns:cache net:lab 10.0.0.5/29 -i eth1 --mtu 1400 --replace";
+    scene.netpipe(2, moved).status(0);
+    assert!(!scene.holder(2).contains("netns:cache"));
     // The address is never free while one of them has it.
     scene.netpipe(1, "detach netns:web").status(0);
     assert!(scene.holder(1).contains("netns:db"));
@@ -183,4 +231,20 @@ fn a_clone_is_refused_and_a_reboot_is_not() {
     agent.kill();
     as_first("ip reserve lab 10.0.0.2").status(0);
     assert!(!scene.keys().join("").contains("/agents/h1"));
+}
+
+#[test]
+fn a_link_that_is_recorded_into_a_conflict_is_not_called_repaired() {
+    let scene = Scene::new(OWN, 2);
+    scene.netpipe(1, LAB).status(0);
+    scene.attach(1, "web", 1);
+    for kind in ["attachments", "addresses", "users"] {
+        scene.etcdctl(&format!("del --prefix /netpipe/v1/{kind}/"));
+    }
+    scene.attach(2, "db", 1);
+    scene
+        .netpipe(1, "check --repair")
+        .status(1)
+        .stdout_has("10.0.0.1 is in conflict")
+        .stdout_has("`netns:db` of host `h2`");
 }

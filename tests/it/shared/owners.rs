@@ -38,3 +38,17 @@ fn a_bridge_and_a_container_of_two_hosts_never_get_one_address() {
     add(2, 2).status(0);
     scene.netpipe(2, "check").status(0);
 }
+
+#[test]
+fn the_first_upgraded_host_adds_the_entries_of_the_others() {
+    let scene = Scene::new(OWN, 2);
+    scene
+        .netpipe(1, "bridge add br0 --address 10.1.0.1/24")
+        .status(0);
+    scene.etcdctl("del --prefix /netpipe/v1/addresses/");
+    scene.site(2).host.container("web");
+    scene
+        .netpipe(2, "attach netns:web br0 10.1.0.1/24")
+        .status(3)
+        .stderr_has("belongs to bridge `br0` of host `h1`");
+}
