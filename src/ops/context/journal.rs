@@ -19,6 +19,9 @@ use crate::registry::own::Pairs;
 use crate::spec::StoreId;
 use netpipe_store::{Op, Revision};
 
+/// The revision, key and value of a record's last change.
+type Written = (Revision, Vec<u8>, Vec<u8>);
+
 const DIRECTORY: &str = "/run/netpipe/journal";
 
 /// The position while the store is known to lack changes.
@@ -162,7 +165,7 @@ impl Journal {
             .collect())
     }
 
-    fn latest(&self) -> Result<Vec<(Revision, Vec<u8>, Vec<u8>)>> {
+    fn latest(&self) -> Result<Vec<Written>> {
         let length = usize::try_from(self.0.metadata()?.len()).unwrap_or_default();
         let mut text = vec![0; length];
         self.0.read_exact_at(&mut text, 0)?;

@@ -358,7 +358,7 @@ mod tests {
     #[test]
     fn a_pointer_has_only_what_a_name_can_hold() {
         let (mut names, long) = (Names::default(), "ab".repeat(32));
-        let many = vec![&long[1..]; 4].join(".");
+        let many = [&long[1..]; 4].join(".");
         for (last, name, network, pointer) in [
             (1, "web", "lab", Some("web.lab")),
             (2, "web", &long, Some("web")),

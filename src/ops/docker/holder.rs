@@ -97,7 +97,7 @@ pub fn forget(ctx: &Context, id: &str) -> Result<()> {
                 Some(heir) => pass_on(ctx, (&name, ip), &one, &heir).map(drop)?,
                 // Docker released the unused ones itself. Any other may belong to a new container by now.
                 None if !one.uses || is_free(there.as_deref(), ip) => {
-                    free_one(ctx, &name, &(ip, one))?
+                    free_one(ctx, &name, &(ip, one))?;
                 }
                 None => {}
             }

@@ -65,7 +65,7 @@ pub(super) fn write_verdict(list: &mut Writer, code: u32) {
         data.be32(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT);
         data.nest(NFTA_IMMEDIATE_DATA, |value| {
             value.nest(NFTA_DATA_VERDICT, |verdict| {
-                verdict.be32(NFTA_VERDICT_CODE, code)
+                verdict.be32(NFTA_VERDICT_CODE, code);
             });
         });
     });

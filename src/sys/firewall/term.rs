@@ -216,7 +216,7 @@ fn immediate(list: &mut Writer, bytes: &[u8]) {
     expression(list, "immediate", |data| {
         data.be32(NFTA_IMMEDIATE_DREG, NFT_REG32_00);
         data.nest(NFTA_IMMEDIATE_DATA, |value| {
-            value.put(NFTA_DATA_VALUE, bytes)
+            value.put(NFTA_DATA_VALUE, bytes);
         });
     });
 }
