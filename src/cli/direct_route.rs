@@ -82,6 +82,7 @@ fn subnet(text: &str) -> std::result::Result<IpNetwork, String> {
     match destination.ip() {
         _ if destination.prefix() == 0 => refuse("it includes all addresses"),
         ip if ip.is_loopback() => refuse("it is a loopback address"),
+        ip if ip.is_multicast() => refuse("it is a multicast group"),
         IpAddr::V6(v6) if v6.is_unicast_link_local() => refuse("it is link-local"),
         IpAddr::V4(v4) if v4.is_unspecified() => refuse("it is the unspecified address"),
         _ => Ok(destination),

@@ -116,14 +116,14 @@ fn what_two_projects_share_goes_with_the_last_of_them() {
     let two = Project::new(
         &engine,
         &host,
-        &text(&format!("{options}, bridge-address: 10.55.0.1/24")),
+        &text(&format!("{options}, bridge-address: 10.55.0.254/24")),
     );
     one.does("up -d");
     two.does("up -d");
     let addresses = || host.sh("ip -o -4 address show dev br-both");
-    assert!(addresses().contains("10.55.0.1/24"));
+    assert!(addresses().contains("10.55.0.254/24"));
     one.does("down -t 1");
-    assert!(addresses().contains("10.55.0.1/24"));
+    assert!(addresses().contains("10.55.0.254/24"));
     two.netpipe("compose list")
         .status(0)
         .stdout_has(&format!("{}  my-net", two.name))
