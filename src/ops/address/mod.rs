@@ -17,6 +17,7 @@ use std::net::IpAddr;
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::registry::host_address::HostLink;
+use crate::registry::record::{AddressRecord, AttachmentRecord};
 use crate::registry::segment::{Networks, Segment};
 use crate::spec::NetworkName;
 use crate::sys::link::Link;
@@ -123,6 +124,33 @@ pub fn admit_now(ctx: &Context, host: &mut NetlinkSocket, wanted: &Wanted<'_>) -
         }
         neighbours::ask(ctx)?;
     }
+}
+
+/// For a preview: refuses what the transaction of a drafted attachment would. `may_leave` tells the
+/// holders that earlier changes of the same run may take away.
+pub fn foresee(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    networks: &Networks,
+    may_leave: impl Fn(&AddressRecord) -> bool,
+) -> Result<()> {
+    let Some(network) = &record.network else {
+        return Ok(());
+    };
+    let spaces = spaces(ctx, networks, Segment::of(record).as_ref(), Some(network))?;
+    let ips: Vec<_> = record.own_addresses().iter().map(|own| own.ip()).collect();
+    let wanted = Wanted::new(Taker::Attachment(&record.reserved), &ips, &spaces);
+    for taken in rivals::recorded(ctx, &wanted)? {
+        let held = &taken.held;
+        let is_free = match &held.owner {
+            Some(owner) => *owner == record.owner || rivals::is_gone(ctx, owner)?,
+            None => held.holder.is_none() && record.reserved.contains(&taken.ip),
+        };
+        if !is_free && !may_leave(held) {
+            return Err(taken.into());
+        }
+    }
+    Ok(())
 }
 
 fn refuse_gateways(wanted: &Wanted<'_>) -> Result<()> {

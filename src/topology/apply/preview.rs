@@ -7,12 +7,12 @@ use super::assess::{self, Item, TargetPlan, Verdict};
 use super::survey::Survey;
 use super::{Change, Options, Plan, Report, host, prune};
 use crate::error::{Error, Result};
-use crate::ops::Context;
 use crate::ops::attachment::attach::draft::{Common, Draft, Segment};
 use crate::ops::attachment::attach::open::open_among;
 use crate::ops::attachment::attach::{self, group};
 use crate::ops::attachment::shape;
 use crate::ops::targets::site::Site;
+use crate::ops::{Context, address};
 use crate::plan::Step;
 use crate::registry::record::{AttachmentRecord, OWN_BRIDGE};
 use crate::resolve::Place;
@@ -101,7 +101,7 @@ fn of_target(
             (_, Verdict::Refused(error)) => Err(error),
             (Ok(scene), verdict) => {
                 item.verdict = verdict;
-                scene.commands(survey.ctx, coming, &item)
+                scene.commands(survey, coming, &item)
             }
             (Err(error), _) => Err(Error::failed(error.to_string())),
         };
@@ -142,10 +142,11 @@ impl<'a> Scene<'a> {
 
     fn commands(
         &mut self,
-        ctx: &Context,
+        survey: &Survey<'_>,
         coming: &HashMap<IfName, Link>,
         item: &Item,
     ) -> Result<Vec<String>> {
+        let ctx = survey.ctx;
         let mut request = item.request.clone();
         if let Some(record) = &item.record {
             request.ifname = Some(record.owner.ifname.clone());
@@ -172,6 +173,9 @@ impl<'a> Scene<'a> {
         let site = &mut self.site;
         let draft = Draft::new(ctx, site, &request, &self.records, segment, &self.common)?;
         let planned = draft.finish(ctx, site, &request)?;
+        address::foresee(ctx, &planned.record, &self.common.networks, |held| {
+            survey.may_free(held)
+        })?;
         group::foresee(&mut site.inside, &planned.record, &planned.steps);
         self.records.push(planned.record);
         let enter = place.enter();

@@ -8,7 +8,7 @@ use crate::ops::Context;
 use crate::ops::context::links;
 use crate::registry::bridge::BridgeRecord;
 use crate::registry::keys;
-use crate::registry::record::{AttachmentRecord, NetworkRecord};
+use crate::registry::record::{AddressRecord, AttachmentRecord, NetworkRecord};
 use crate::registry::tunnel::TunnelRecord;
 use crate::spec::{IfName, NetworkName, NetworkSpec, Target, Topology, TopologyName};
 
@@ -81,6 +81,19 @@ impl<'a> Survey<'a> {
         let all = self.networks.iter();
         all.map(|(name, record)| (name.clone(), record.spec.clone()))
             .collect()
+    }
+
+    /// Whether applying the file may take an address from its holder.
+    pub fn may_free(&self, held: &AddressRecord) -> bool {
+        let Some(owner) = &held.owner else {
+            return held.holder.is_some() && self.options.prune != Prune::No;
+        };
+        let mut named = self.topology.attachments.iter();
+        let mut records = self.attachments.get(&owner.target).into_iter().flatten();
+        let is_own = |one: &AttachmentRecord| self.is_own(one.topology.as_ref());
+        owner.host == self.ctx.host
+            && (named.any(|item| item.request.target == owner.target)
+                || records.any(|one| one.owner == *owner && self.prunes(is_own(one))))
     }
 
     /// Whether an object's extra properties are pruned. `own` means that it belongs to this

@@ -252,3 +252,20 @@ fn a_refused_attach_tells_of_its_repair() {
     refused().stderr_has("`eth1` differed from its record, and has been repaired");
     assert!(!refused().err.contains("repaired"));
 }
+
+#[test]
+fn a_preview_refuses_a_taken_address_too() {
+    let host = Host::new();
+    host.container("web");
+    host.container("db");
+    let has =
+        |name| format!("attachments: {{'netns:{name}': [{{link: br0, address: 10.0.0.9/24}}]}}");
+    apply(&host, "apply", &has("db")).status(0);
+    host.netpipe("attach netns:web br0 10.0.0.9/24 --dry-run")
+        .status(3)
+        .stderr_has("`netns:db`");
+    let plan = apply(&host, "plan", &has("web"));
+    assert_ne!(plan.code(), Some(0));
+    plan.stderr_has("`netns:db`");
+    apply(&host, "plan --prune", &has("web")).status(0);
+}

@@ -9,12 +9,12 @@ use super::extend::extension;
 use super::in_place_of;
 use super::open::open;
 use crate::error::Result;
-use crate::ops::Context;
 use crate::ops::attachment::link::{steps, veth};
 use crate::ops::attachment::{detach, dhcp};
 use crate::ops::context::locks::Links;
 use crate::ops::context::messages::commands;
 use crate::ops::targets::site::Site;
+use crate::ops::{Context, address};
 use crate::plan::{Step, lease};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::host::AttachPoint;
@@ -59,6 +59,7 @@ pub fn preview(
             let segment = common.segment(ctx, &mut site.host, request)?;
             let draft = Draft::new(ctx, &mut site, request, &records, segment, &common)?;
             let mut planned = draft.finish(ctx, &mut site, request)?;
+            address::foresee(ctx, &planned.record, &common.networks, |_| false)?;
             let foreseen = lease::foreseen(&planned.record, &site.inside)?;
             planned.steps.extend(foreseen);
             planned.steps
