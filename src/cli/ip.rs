@@ -10,6 +10,7 @@ use super::view::{listed, view};
 use super::{Run, by};
 use crate::error::{Error, Result};
 use crate::ops::Context;
+use crate::ops::attachment::stray;
 use crate::ops::ipam::network;
 use crate::registry::host_address::HostLink;
 use crate::registry::note::Note;
@@ -83,6 +84,7 @@ impl Run for Ip {
                 out.both(&shown, &format!("reserved: {ip} of {network}"));
             }
             Self::Release(Address { network, ip }) => {
+                stray::refuse_engines(ctx, &network, ip)?;
                 if !network::release(ctx, &network, ip)? {
                     return Err(Error::not_found(format!(
                         "{ip} of network `{network}` is not reserved"

@@ -109,6 +109,10 @@ impl From<Taken> for Error {
                 format!("is reserved for the Compose service `{service}`"),
                 "give another address, or take the service down: docker compose down".to_owned(),
             ),
+            (_, None, Note::Other) if held.is_engines() => (
+                belongs,
+                "give another address, or remove the container".to_owned(),
+            ),
             (_, None, Note::Other) => (
                 "is reserved with `netpipe ip reserve`".to_owned(),
                 format!("give another address, or free it: netpipe ip release {network} {ip}"),

@@ -125,7 +125,11 @@ impl Registry<'_> {
         if !record.reserved.contains(&ip) {
             return Ok(None);
         }
-        Ok(self.seen(key)?.filter(|seen| seen.held.owner.is_none()))
+        // An engine's reservation is a container's address, whose link only an engine asks for.
+        let may_lend = |held: &AddressRecord| {
+            held.owner.is_none() && (!held.is_engines() || record.engine_network.is_some())
+        };
+        Ok(self.seen(key)?.filter(|seen| may_lend(&seen.held)))
     }
 
     /// Changes an address record to what `change` makes of it, if `mine` says so of the one that

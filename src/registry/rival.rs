@@ -85,6 +85,7 @@ impl AddressRecord {
                 shown(host)
             ),
             (None, _) => match note.strip_prefix(MARK) {
+                Some(holder) if self.is_engines() => format!("`{}` of CNI", shown(holder)),
                 Some(holder) => format!("`{}`", shown(holder)),
                 None => "a reservation of `netpipe ip reserve`".into(),
             },

@@ -153,7 +153,14 @@ fn connect(ctx: &mut Context, about: &About) -> Result<Value> {
     }
     let attached = attach::attach(ctx, &request, None);
     let forget = |_: &Error| ifname::forget(ctx, &about.endpoint);
-    let record = attached.inspect_err(forget)?.record;
+    let advise = |error: Error| match error.kind() {
+        // Docker's own allocator offers the same address again and again.
+        Kind::Conflict if !network.gives_addresses => {
+            error.hint("with `--ipam-driver netpipe`, Docker gets only addresses that are free")
+        }
+        _ => error,
+    };
+    let record = attached.inspect_err(forget).map_err(advise)?.record;
     // Docker refuses an answer with a field that it has set itself.
     Ok(match own.mac_address.is_empty() && !record.shares_mac() {
         true => json!({ "Interface": { "MacAddress": record.mac } }),

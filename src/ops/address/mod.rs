@@ -144,7 +144,9 @@ pub fn foresee(
         let held = &taken.held;
         let is_free = match &held.owner {
             Some(owner) => *owner == record.owner || rivals::is_gone(ctx, owner)?,
-            None => held.holder.is_none() && record.reserved.contains(&taken.ip),
+            None => {
+                held.holder.is_none() && !held.is_engines() && record.reserved.contains(&taken.ip)
+            }
         };
         if !is_free && !may_leave(held) {
             return Err(taken.into());

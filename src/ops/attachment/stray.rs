@@ -11,7 +11,7 @@ use crate::ops::context::links;
 use crate::registry::ends::WAS;
 use crate::registry::on_nic::{OnNic, auto_vlan};
 use crate::registry::record::{
-    AttachmentRecord, Owner, State, VERSION, decode, mark, may_be_shortened,
+    AddressRecord, AttachmentRecord, Owner, State, VERSION, decode, mark, may_be_shortened,
 };
 use crate::registry::{found, keys, tunnel};
 use crate::resolve::Inside;
@@ -50,6 +50,16 @@ pub fn is_in_use(ctx: &Context, ip: std::net::IpAddr) -> Result<bool> {
     let mut all = in_each(|netlink| addr::list(netlink).ok());
     all.push(links::addresses(&mut ctx.host_netlink()?)?);
     Ok(all.iter().flatten().any(|one| one.ip.ip() == ip))
+}
+
+/// Refuses an address that an engine has reserved for a container which has it at this moment.
+pub fn refuse_engines(ctx: &Context, network: &NetworkName, ip: std::net::IpAddr) -> Result<()> {
+    let registry = ctx.registry()?;
+    let is_own = |held: &AddressRecord| held.is_engines() && held.host() == Some(&ctx.host);
+    match registry.holder(network, ip)?.filter(is_own) {
+        Some(held) if is_in_use(ctx, ip)? => Err(registry.taken_by(held, network, ip).into()),
+        _ => Ok(()),
+    }
 }
 
 fn marked(ctx: &Context) -> Result<Vec<Stray>> {

@@ -220,6 +220,28 @@ fn the_plugin_for_addresses_asks_the_host_and_the_lan() {
     assert_eq!(result["ips"][0]["address"], "192.168.7.10/24");
 }
 
+#[test]
+fn the_address_of_a_runtimes_container_is_no_reservation_to_use_or_release() {
+    let host = Host::new();
+    let blue = host.container("blue");
+    host.container("red");
+    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24")
+        .status(0);
+    let ipam = json!({ "type": "netpipe", "network": "lab" });
+    let options = json!({ "cniVersion": "1.0.0", "type": "bridge", "bridge": "br0", "ipam": ipam });
+    let add = Runtime::new(&host, &options).call("bridge", "ADD", "web", &blue.path());
+    add.run().status(0).stdout_has("10.0.0.1/24");
+    for line in [
+        "attach netns:red br0 10.0.0.1/24 --reserved --no-probe",
+        "ip release lab 10.0.0.1",
+    ] {
+        host.netpipe(line).status(3).stderr_has("web/eth0` of CNI");
+    }
+    // A runtime may forget its DEL.
+    blue.sh("ip link del eth0");
+    host.netpipe("ip release lab 10.0.0.1").status(0);
+}
+
 /// An option beside those of a good call, the command, the container and its namespace; the code and a
 /// part of the message.
 const BAD: &str = r#"

@@ -252,7 +252,7 @@ fn make_way(ctx: &Context, request: &Attachment, taken: Taken) -> Result<()> {
     if !given || recover::free_abandoned(ctx, &taken)? {
         return Ok(());
     }
-    if taken.held.holder.is_some() {
+    if taken.held.holder.is_some() || (taken.held.is_engines() && ctx.called.is_none()) {
         return Err(taken.into());
     }
     match (&taken.held.owner, request.reserved) {
