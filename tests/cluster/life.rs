@@ -85,14 +85,37 @@ async fn a_leader_that_is_told_to_end_hands_over() {
     let leader = cluster.leader().await;
     let next = (leader + 1) % 3;
     cluster.members[next].put("k", "1").await.unwrap();
+    let lease = pb::LeaseGrantRequest { ttl: 1000, id: 7 };
+    let mut leases = cluster.members[next].leases();
+    leases.lease_grant(lease).await.unwrap();
     let since = Instant::now();
-    cluster.members[leader].signal(Signal::SIGTERM);
-    cluster.members[next].put("k", "2").await.unwrap();
+    // The signal meets writes, reads and questions for a lease at every step of their way.
+    let members = &cluster.members;
+    let clients = (0..8).map(|client| async move {
+        let member = &members[(leader + 1 + client % 2) % 3];
+        let key = format!("k{client}");
+        for round in 1..=10 {
+            if (client, round) == (0, 3) {
+                members[leader].signal(Signal::SIGTERM);
+            }
+            member.put(&key, "v").await.unwrap();
+            let read = pb::RangeRequest {
+                key: key.clone().into(),
+                ..Default::default()
+            };
+            let read = member.kv().range(read).await.unwrap().into_inner();
+            assert_eq!(read.kvs[0].version, round, "each write is made once");
+            let left = pb::LeaseTimeToLiveRequest { id: 7, keys: false };
+            let left = member.leases().lease_time_to_live(left).await.unwrap();
+            assert!(left.into_inner().ttl > 0);
+        }
+    });
+    futures_util::future::join_all(clients).await;
     assert!(cluster.members[leader].wait().success());
     cluster.members[next].put("k", "3").await.unwrap();
     // An election would begin after ten seconds at the least.
     assert!(
-        since.elapsed() < Duration::from_secs(5),
+        since.elapsed() < Duration::from_secs(9),
         "{:?}",
         since.elapsed()
     );

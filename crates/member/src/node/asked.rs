@@ -58,6 +58,7 @@ impl Handler for Node {
                 Ok(hash) => Answer::Hash(hash.hash, hash.compacted),
                 Err(error) => Answer::Refused(error),
             },
+            Question::Leaving => self.let_go(from).await,
             question if self.is_leader() => {
                 let asked = self.answer_as_leader(question);
                 let answer = tokio::time::timeout(self.patience(), asked).await;
@@ -108,7 +109,9 @@ impl Node {
             },
             Question::Change(change) => self.change(change).await,
             Question::MoveLeader(to) => self.hand_over_to(to).await,
-            Question::Who | Question::Removed | Question::Hash(_) => Answer::NotLeader,
+            Question::Who | Question::Removed | Question::Hash(_) | Question::Leaving => {
+                Answer::NotLeader
+            }
         }
     }
 

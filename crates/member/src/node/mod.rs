@@ -57,6 +57,8 @@ struct Inner {
     reads: Reads,
     /// Changes of members are made one after the other.
     changes: tokio::sync::Mutex<()>,
+    /// Shared by each request, from its choice of a leader to that one's answer.
+    asking: tokio::sync::RwLock<()>,
     /// When a leader was heard last.
     heard: Mutex<Option<Instant>>,
     leader: watch::Sender<Option<MemberId>>,
@@ -263,6 +265,7 @@ impl Node {
         let end = Instant::now() + self.patience();
         let mut changes = self.inner.leader.subscribe();
         loop {
+            let asking = self.inner.asking.read().await;
             let leader = *changes.borrow_and_update();
             let left = end.saturating_duration_since(Instant::now());
             let answer = match leader {
@@ -278,10 +281,16 @@ impl Node {
                         // The one that was asked may be silent for long: another one leads.
                         Ok(()) = changes.changed(), if question.is_harmless() => continue,
                     };
-                    answer.unwrap_or_else(|error| unanswered(&error, &question))
+                    match answer {
+                        Err(CallError::NotSent(_)) => Answer::NotLeader,
+                        // That the other one has stopped is not true of this one.
+                        Err(_) | Ok(Answer::Refused(EtcdError::Stopped)) => unanswered(&question),
+                        Ok(answer) => answer,
+                    }
                 }
                 None => Answer::NotLeader,
             };
+            drop(asking);
             match answer {
                 Answer::NotLeader => {}
                 Answer::Refused(error) => return Err(error),
@@ -340,12 +349,12 @@ fn unexpected() -> EtcdError {
     EtcdError::internal("a member sent an answer of the wrong kind")
 }
 
-/// The result of a question that another member did not answer: it is asked again if it was not
-/// heard, or may be heard twice.
-fn unanswered(error: &CallError, question: &Question) -> Answer {
-    match error {
-        CallError::NotSent(_) => Answer::NotLeader,
-        _ if question.is_harmless() => Answer::NotLeader,
-        _ => Answer::Refused(EtcdError::TimeoutConnectionLost),
+/// The result of a question that another member may have heard, and did not answer: it is asked
+/// again only if it may be heard twice.
+fn unanswered(question: &Question) -> Answer {
+    if question.is_harmless() {
+        Answer::NotLeader
+    } else {
+        Answer::Refused(EtcdError::TimeoutConnectionLost)
     }
 }

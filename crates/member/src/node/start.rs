@@ -82,6 +82,7 @@ impl Node {
                 links,
                 reads,
                 changes: tokio::sync::Mutex::default(),
+                asking: tokio::sync::RwLock::default(),
                 heard: Mutex::new(None),
                 leader: watch::Sender::new(None),
                 ending: watch::Sender::new(None),

@@ -88,6 +88,9 @@ pub(in super::super) enum Question {
     Removed,
     /// The hash of all changes up to that revision.
     Hash(Revision),
+    /// The one who asks has handed over, and ends once no answer of it is waited for. A member
+    /// that is too old to know this closes the connection.
+    Leaving,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
