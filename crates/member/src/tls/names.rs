@@ -70,6 +70,8 @@ pub(super) fn allowed(files: &TlsFiles, chain: Option<&[CertificateDer<'_>]>) ->
     };
     let name = common_name(certificate).unwrap_or_default();
     if !files.allowed_cn.is_empty() && !files.allowed_cn.contains(&name) {
+        // A stranger chose the name, and the text goes into a log.
+        let name = name.escape_debug();
         return refused(&format!(
             "has the common name `{name}`, which is not allowed"
         ));
