@@ -7,6 +7,7 @@ pub mod agent;
 pub mod cli;
 pub mod engines;
 pub mod exec;
+pub mod fabric;
 pub mod observe;
 pub mod ops;
 pub mod plan;

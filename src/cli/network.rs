@@ -124,6 +124,7 @@ impl Add {
             gateways: self.gateways,
             ranges: self.ranges,
             exclude: self.exclude,
+            ..NetworkSpec::default()
         };
         let made = network::add(ctx, &self.name, spec)?;
         let word = if made { "registered" } else { "there already" };

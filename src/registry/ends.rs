@@ -157,9 +157,10 @@ impl AttachmentRecord {
 
     /// Its link as users see it; for a veth pair between two targets, the far end.
     pub fn plug(&self) -> String {
-        match &self.peer {
-            Some(peer) => format!("{}:{}/{}", LinkKind::Veth, peer.target, peer.ifname),
-            None => self.link.to_string(),
+        match (&self.peer, self.kind, &self.network) {
+            (Some(peer), ..) => format!("{}:{}/{}", LinkKind::Veth, peer.target, peer.ifname),
+            (_, LinkKind::Routed, Some(network)) => format!("net:{network}"),
+            _ => self.link.to_string(),
         }
     }
 }

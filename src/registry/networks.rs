@@ -229,6 +229,7 @@ impl Registry<'_> {
         let record = NetworkRecord {
             version: VERSION,
             spec: spec.clone(),
+            router: None,
             users: users.iter().map(ToString::to_string).collect(),
             kept_off: Vec::new(),
             topology: topology.cloned(),

@@ -13,12 +13,13 @@ use super::host_address::HostLink;
 use super::lease::Leasing;
 pub use super::lifecycle::State;
 use super::lifecycle::{self, Phase};
+pub use super::network_record::{KeptOff, NetworkRecord};
 use super::on_nic::OnNic;
 use super::stored;
 use crate::error::{Error, Result};
 use crate::spec::{
-    BridgeFlag, IfName, Ipoib, LinkKind, MARK, Mac, NetworkName, NetworkSpec, OvsdbRemote,
-    PortVlan, RouteSpec, Shape, StoreId, Sysctl, Target, TopologyName, VlanId, shown,
+    Alias, BridgeFlag, IfName, Ipoib, LinkKind, MARK, Mac, NetworkName, OvsdbRemote, PortVlan,
+    Publish, RouteSpec, Shape, StoreId, Sysctl, Target, TenantName, TopologyName, VlanId, shown,
 };
 use crate::sys::firewall::BridgeRule;
 use crate::sys::route::DevRoute;
@@ -176,6 +177,16 @@ pub struct AttachmentRecord {
     /// The network its addresses belong to, unless they are not registered.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub network: Option<NetworkName>,
+    /// The tenant of that network.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub tenant: Option<TenantName>,
+    /// The other end of a routed link, in the tenant's router.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub router_port: Option<IfName>,
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub publish: Vec<Publish>,
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub aliases: Vec<Alias>,
     #[serde(default)]
     pub addresses: Vec<IpNetwork>,
     /// The addresses that may be reservations, which it borrows and returns when it is detached.
@@ -357,29 +368,6 @@ pub struct AddressRecord {
     /// The link that has it, if it is an address of a host.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub holder: Option<HostLink>,
-}
-
-/// An address that no container gets while an engine's network is there.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptOff {
-    pub ip: IpAddr,
-    /// That network.
-    pub user: String,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NetworkRecord {
-    pub version: u32,
-    #[serde(flatten)]
-    pub spec: NetworkSpec,
-    /// The networks of engines for which it was added; none if somebody registered it.
-    #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    pub users: Vec<String>,
-    /// Those of its gateways and excluded addresses that are there for networks of engines.
-    #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    pub kept_off: Vec<KeptOff>,
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub topology: Option<TopologyName>,
 }
 
 pub fn encode<T: Serialize>(record: &T) -> Result<Vec<u8>> {

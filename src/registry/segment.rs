@@ -41,7 +41,7 @@ impl Segment {
     pub fn of(record: &AttachmentRecord) -> Option<Self> {
         let svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
         match record.kind {
-            LinkKind::Dummy | LinkKind::Veth => None,
+            LinkKind::Dummy | LinkKind::Veth | LinkKind::Routed => None,
             _ if svlan.is_some() => None,
             _ => Some(Self::new(&record.link, record.access_vlan())),
         }
@@ -51,6 +51,7 @@ impl Segment {
     pub fn of_network(name: &NetworkName, spec: Option<&NetworkSpec>) -> Option<Self> {
         match spec.and_then(|spec| Some((spec.bridge.as_ref()?, spec.vlan))) {
             Some((bridge, vlan)) => Some(Self::new(bridge, vlan)),
+            None if spec.is_some_and(NetworkSpec::is_routed) => None,
             None => Some(Self::new(&name.as_str().parse().ok()?, None)),
         }
     }

@@ -9,8 +9,9 @@ use ipnetwork::IpNetwork;
 
 use super::options::options;
 use super::{
-    AddressSpec, DhcpClientId, DhcpHostname, DhcpTimeout, IfName, LinkArg, LinkMode, Mac, MacSpec,
-    Mtu, NetworkName, Pkey, RouteSpec, StaticAddress, Sysctl, Trunk, VlanId, ip, subnet,
+    AddressSpec, Alias, DhcpClientId, DhcpHostname, DhcpTimeout, IfName, LinkArg, LinkMode, Mac,
+    MacSpec, Mtu, NetworkName, Pkey, Publish, RouteSpec, StaticAddress, Sysctl, Trunk, VlanId, ip,
+    subnet,
 };
 
 // What follows TARGET in `netpipe attach`. The comments of the fields are its help.
@@ -20,7 +21,7 @@ pub struct AttachArgs {
     /// (veth:db), registered network (net:acme) or `dummy` to connect to
     pub link: LinkArg,
     /// 10.0.0.5/24, 10.0.0.5/24@10.0.0.1 with a default gateway, fd00::5/64, auto, dhcp, dhcp6,
-    /// slaac or none
+    /// slaac or none [default for net:NAME: auto]
     #[arg(value_name = "ADDRESS")]
     #[arg(num_args = 0.., allow_hyphen_values = false, value_delimiter = ',')]
     pub addresses: Vec<AddressSpec>,
@@ -114,6 +115,15 @@ options! {
         /// A kernel setting in the container, such as net.ipv4.ip_forward=1; repeatable
         #[arg(long = "sysctl", value_name = "KEY=VALUE")]
         sysctls: Vec<Sysctl>,
+        /// A port of the host that leads to the container, [ADDRESS:]HOST-PORT:PORT[/udp], on a network
+        /// with --tenant or --nat; repeatable
+        #[arg(short = 'p', long, value_name = "PORT")]
+        #[arg(value_delimiter = ',')]
+        publish: Vec<Publish>,
+        /// A further DNS name of the container; repeatable
+        #[arg(long = "alias", value_name = "NAME")]
+        #[arg(value_delimiter = ',')]
+        aliases: Vec<Alias>,
         /// The network that registers the addresses [default: the link's]
         #[arg(long, value_name = "NAME")]
         network: Option<NetworkName>,

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::{
-    AddressRange, AddressSpec, BridgeFlag, DhcpOptions, IfName, Ipoib, LEAST_MTU_OF_IPV6, LinkKind,
-    LinkSpec, MacSpec, Mtu, NetworkName, NicOptions, PeerSpec, PortVlan, RouteSpec, Shape,
-    StaticAddress, Sysctl, Target, VlanId, repeated,
+    AddressRange, AddressSpec, Alias, BridgeFlag, DhcpOptions, IfName, Ipoib, LEAST_MTU_OF_IPV6,
+    LinkKind, LinkSpec, MacSpec, Mtu, NetworkName, NicOptions, PeerSpec, PortVlan, Publish,
+    RouteSpec, Shape, StaticAddress, Sysctl, Target, VlanId, repeated,
 };
 use crate::error::{Error, Result};
 
@@ -64,6 +64,10 @@ pub struct Attachment {
     pub routes: Vec<RouteSpec>,
     /// Kernel settings inside the target.
     pub sysctls: Vec<Sysctl>,
+    /// The ports of the host that lead to it.
+    pub publish: Vec<Publish>,
+    /// Its further DNS names.
+    pub aliases: Vec<Alias>,
     /// The network whose addresses these are.
     pub network: Option<NetworkName>,
     /// The subnets that `auto` draws from when the network is not registered.
@@ -115,6 +119,8 @@ impl Attachment {
             metric: None,
             routes: Vec::new(),
             sysctls: Vec::new(),
+            publish: Vec::new(),
+            aliases: Vec::new(),
             network: None,
             subnets: Vec::new(),
             ranges: Vec::new(),
@@ -132,17 +138,19 @@ impl Attachment {
 
     /// Its link, as the user wrote it.
     pub fn plug(&self) -> String {
-        match &self.peer {
-            Some(peer) => format!("{}:{}", LinkKind::Veth, peer.target),
-            None => self.link.to_string(),
+        match (&self.peer, self.link.kind, &self.network) {
+            (Some(peer), ..) => format!("{}:{}", LinkKind::Veth, peer.target),
+            (_, Some(LinkKind::Routed), Some(network)) => format!("net:{network}"),
+            _ => self.link.to_string(),
         }
     }
 
     /// Whether it touches more than its target and the link: another target, a NIC of the
-    /// host, or a server.
+    /// host, a router, the host's ports, or a server.
     pub fn stands_alone(&self) -> bool {
         self.peer.is_some()
-            || self.link.kind == Some(LinkKind::Phys)
+            || matches!(self.link.kind, Some(LinkKind::Phys | LinkKind::Routed))
+            || !self.publish.is_empty()
             || self.asks_network(true)
             || self.asks_network(false)
     }
@@ -207,6 +215,7 @@ impl Attachment {
         self.check_sysctls()?;
         self.nic.check(self.vlan.is_some())?;
         self.check_peer()?;
+        Publish::check_all(&self.publish)?;
         self.route_to_gateways();
         Ok(self)
     }
@@ -350,8 +359,10 @@ impl Attachment {
                    same --ifname",
             ));
         }
-        if self.routes.len() > MOST || self.sysctls.len() > MOST {
-            return Err(Error::usage(format!("more than {MOST} routes or sysctls")));
+        if self.routes.len() > MOST || self.sysctls.len() > MOST || self.aliases.len() > MOST {
+            return Err(Error::usage(format!(
+                "more than {MOST} routes, sysctls or aliases"
+            )));
         }
         if self.addresses.contains(&AddressSpec::None) && self.addresses.len() > 1 {
             return Err(Error::usage("`none` excludes other addresses"));

@@ -21,6 +21,11 @@ impl IfName {
         &self.0
     }
 
+    /// A name of netpipe's own: up to five letters, and a number.
+    pub(crate) fn numbered(stem: &'static str, n: u32) -> Self {
+        Self(format!("{stem}{n}"))
+    }
+
     /// `eth<n>`, the pattern of default names inside a container.
     pub fn eth(n: u32) -> Self {
         Self(format!("eth{n}"))

@@ -13,7 +13,7 @@ words! {
     format!(
         "the kinds are: {}, `net:` for a registered network, and `mac:` for the network interface \
          with that MAC",
-        listed(Self::ALL)
+        listed(Self::ALL.iter().filter(|kind| **kind != Self::Routed))
     ),
     {
         /// A Linux bridge; the target gets one end of a veth pair.
@@ -32,6 +32,8 @@ words! {
         Dummy = "dummy",
         /// A child of an IP-over-InfiniBand NIC of the host.
         Ipoib = "ipoib",
+        /// A veth pair whose other end is in a tenant's router. Only `net:NAME` asks for one.
+        Routed = "routed",
     }
 }
 

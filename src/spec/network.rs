@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::address::{check_as_host, check_gateway};
 use super::ip::is_link_local;
-use super::{IfName, VlanId, name, refused, serde_as_text};
+use super::{IfName, TenantName, VlanId, name, refused, serde_as_text};
 use crate::error::{Error, Result};
 
 name! {
@@ -121,6 +121,15 @@ pub struct NetworkSpec {
     /// Addresses that `auto` never assigns.
     #[serde(default)]
     pub exclude: Vec<AddressRange>,
+    /// The tenant, whose router is its gateway.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub tenant: Option<TenantName>,
+    /// Whether the tenant's router keeps it from the outside.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub internal: bool,
+    /// Whether the host is its gateway, on the bridge, and translates its addresses.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub nat: bool,
 }
 
 impl NetworkSpec {
@@ -153,6 +162,7 @@ impl NetworkSpec {
                 )));
             }
         }
+        self.check_served()?;
         Ok(self)
     }
 
@@ -235,7 +245,8 @@ fn check_subnet(subnet: IpNetwork) -> Result<()> {
     Ok(())
 }
 
-fn overlap(one: IpNetwork, other: IpNetwork) -> bool {
+/// Whether two subnets share an address.
+pub fn overlap(one: IpNetwork, other: IpNetwork) -> bool {
     one.contains(other.network()) || other.contains(one.network())
 }
 
@@ -248,7 +259,7 @@ mod tests {
             subnets: subnets.iter().map(|text| text.parse().unwrap()).collect(),
             gateways: gateways.iter().map(|text| text.parse().unwrap()).collect(),
             ranges: ranges.iter().map(|text| text.parse().unwrap()).collect(),
-            ..NetworkSpec::default()
+            ..NetworkSpec::default()..NetworkSpec::default()
         }
     }
 

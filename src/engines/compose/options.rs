@@ -176,6 +176,7 @@ impl Options {
                 gateways: self.gateway,
                 ranges: self.range,
                 exclude: self.exclude,
+                ..NetworkSpec::default()
             };
             (name, spec)
         });

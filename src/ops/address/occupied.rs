@@ -21,7 +21,7 @@ use crate::sys::{route, way};
 pub fn near<'l>(request: &Attachment, on: &'l AttachPoint) -> Option<&'l Link> {
     match on.kind() {
         // A moved NIC takes its addresses along, so the host leaves the segment.
-        LinkKind::Phys | LinkKind::Dummy | LinkKind::Veth => None,
+        LinkKind::Phys | LinkKind::Dummy | LinkKind::Veth | LinkKind::Routed => None,
         LinkKind::Bridge => on
             .link()
             .filter(|link| is_host_there(request.vlan.as_ref(), link)),
@@ -134,7 +134,10 @@ fn taken(mac: Mac, holder: &str) -> Error {
 
 /// Whether two attachments share a segment. A veth pair or a dummy link is a segment of its own.
 fn is_beside(one: &AttachmentRecord, other: &AttachmentRecord) -> bool {
-    let shares = !matches!(one.kind, LinkKind::Veth | LinkKind::Dummy);
+    let shares = !matches!(
+        one.kind,
+        LinkKind::Veth | LinkKind::Dummy | LinkKind::Routed
+    );
     shares && one.link == other.link && one.access_vlan() == other.access_vlan()
 }
 

@@ -126,6 +126,7 @@ pub(super) fn networks(node: Option<&Node>, problems: &mut Problems) -> Vec<Netw
             gateways: found.several_parsed("gateway", problems, ip),
             ranges: found.several::<AddressRange>("range", problems),
             exclude: found.several::<AddressRange>("exclude", problems),
+            ..NetworkSpec::default()
         };
         let hint = "give one, such as subnet: 10.1.0.0/24, or a list for dual stack";
         found.need("subnet", hint, problems);

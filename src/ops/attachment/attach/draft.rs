@@ -7,6 +7,7 @@ pub use super::segment::{Common, Segment};
 
 use super::addresses::{Source, check_parts, outside, wanted_addresses};
 use super::compare::Difference;
+use super::kinds::{leasing, no_host_end, refuse_others_options};
 use super::router;
 use crate::error::{Error, Result};
 use crate::ops::Context;
@@ -18,12 +19,11 @@ use crate::ops::ipam::network;
 use crate::ops::targets::site::{Far, Site};
 use crate::plan::{Step, default_routes, kind, policy_step};
 use crate::registry::ends::{Home, PeerEnd};
-use crate::registry::lease::{LeaseKind, Leasing};
 use crate::registry::record::{AttachmentRecord, Owner, Saved, State, VERSION};
 use crate::registry::segment::Networks;
 use crate::resolve::host::{AttachPoint, Bridge};
 use crate::resolve::{Inside, Place};
-use crate::spec::{Attachment, IfName, LinkKind, Mac, NetworkName, NetworkSpec, NicMode};
+use crate::spec::{Attachment, IfName, LinkKind, Mac, NetworkName, NetworkSpec};
 use crate::sys::firewall::BridgeRule;
 
 /// A new attachment's interface name: the requested one, or the first free one.
@@ -123,6 +123,10 @@ impl Draft {
             asked_mtu: None,
             owner,
             network,
+            tenant: None,
+            router_port: None,
+            publish: request.publish.clone(),
+            aliases: request.aliases.clone(),
             addresses: Vec::new(),
             reserved: request.may_be_reserved(),
             adding: Vec::new(),
@@ -396,90 +400,6 @@ fn refuse_far_end(site: &Site<'_>, owner: &Owner) -> Result<()> {
         "give another name with --ifname, or detach that: netpipe detach {} {}",
         near.target, near.ifname
     )))
-}
-
-fn refuse_others_options(request: &Attachment, kind: LinkKind) -> Result<()> {
-    let Attachment {
-        ipoib,
-        take_default_route,
-        vlan,
-        mac,
-        ..
-    } = request;
-    let of_another = |option: &str, what: &str| {
-        Err(Error::usage(format!(
-            "{option} is for {what}, and `{}` is a {kind}",
-            request.plug()
-        )))
-    };
-    if let Some(flag) = request
-        .bridge_flags
-        .first()
-        .filter(|_| kind != LinkKind::Bridge)
-    {
-        return of_another(&format!("the flag `{flag}`"), "a Linux bridge");
-    }
-    match kind {
-        LinkKind::Ipoib if mac.is_some() => {
-            Err(Error::usage("--mac is not for an InfiniBand interface")
-                .hint("its address has 20 bytes and cannot be chosen"))
-        }
-        LinkKind::Phys if vlan.is_some() => Err(Error::usage(
-            "--vlan is not for a network interface that moves into the target",
-        )
-        .hint("move a VLAN of it: `ip link add link eth1 name eth1.10 type vlan id 10`, then `phys:eth1.10`")),
-        LinkKind::Ipoib if vlan.is_some() => Err(Error::usage(
-            "--vlan and --trunk are not for an InfiniBand interface",
-        )
-        .hint("InfiniBand has partitions instead: give --pkey")),
-        LinkKind::Ipoib => Ok(()),
-        _ if ipoib.pkey.is_some() => of_another("--pkey", "a child of an InfiniBand interface"),
-        _ if ipoib.mode.is_some() => of_another("--mode", "a child of an InfiniBand interface"),
-        LinkKind::Phys => Ok(()),
-        _ if *take_default_route => of_another("--take-default-route", "a network interface that \
-                                                                        moves"),
-        _ => Ok(()),
-    }
-}
-
-/// The kinds of lease that the request needs.
-fn leasing(request: &Attachment, kind: LinkKind) -> Result<Leasing> {
-    let asks: Vec<LeaseKind> = request.addresses.iter().filter_map(LeaseKind::of).collect();
-    let Some(first) = asks.first() else {
-        return Ok(Leasing {
-            unprobed: !request.probe,
-            ..Leasing::default()
-        });
-    };
-    if kind == LinkKind::Ipoib {
-        return Err(
-            Error::usage(format!("`{first}` is for Ethernet links")).hint("give a fixed address")
-        );
-    }
-    if request.nic.mode.is_some_and(NicMode::is_routed) {
-        return Err(Error::usage(format!(
-            "`{first}` needs broadcasts, which do not reach an ipvlan in mode l3 or l3s"
-        ))
-        .hint("give it a fixed address, or --mode l2"));
-    }
-    Ok(Leasing {
-        asks,
-        told: request.dhcp.clone(),
-        unprobed: !request.probe,
-        // At a container's start no foreground process could renew the leases.
-        held: request.at_start.is_some(),
-        ..Leasing::default()
-    })
-}
-
-/// Refuses `--host-ifname` for a link kind without a host end.
-fn no_host_end(request: &Attachment, kind: LinkKind) -> Result<Option<(IfName, Mac)>> {
-    match &request.host_ifname {
-        None => Ok(None),
-        Some(_) => Err(Error::usage(format!(
-            "--host-ifname is for a bridge: a {kind} has no end on the host"
-        ))),
-    }
 }
 
 /// Refuses a host end name that is taken.

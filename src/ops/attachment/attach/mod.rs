@@ -6,6 +6,7 @@ pub mod compare;
 pub mod draft;
 mod extend;
 pub mod group;
+mod kinds;
 pub mod open;
 pub mod pipework;
 mod preview;

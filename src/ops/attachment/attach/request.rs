@@ -55,6 +55,8 @@ pub fn request(ctx: &Context, target: Target, args: AttachArgs) -> Result<Attach
     request.metric = options.metric;
     request.routes = options.routes;
     request.sysctls = options.sysctls;
+    request.publish = options.publish;
+    request.aliases = options.aliases;
     request.network = options.network.or(meant.network);
     request.subnets = options.subnets;
     request.register = !options.no_register;

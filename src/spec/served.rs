@@ -1,0 +1,148 @@
+//! Served networks: those of tenants and those with NAT, whose gateway netpipe provides.
+
+use std::str::FromStr;
+
+use super::{NetworkSpec, VlanId};
+use crate::error::{Error, Result};
+
+/// The most subnets of a served network.
+const MOST_SUBNETS: usize = 8;
+
+/// A VLAN's number, or `auto` for a free one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VlanChoice {
+    Id(VlanId),
+    Auto,
+}
+
+impl VlanChoice {
+    pub fn id(self) -> Option<VlanId> {
+        match self {
+            Self::Id(id) => Some(id),
+            Self::Auto => None,
+        }
+    }
+}
+
+impl FromStr for VlanChoice {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        match text {
+            "auto" => Ok(Self::Auto),
+            _ => text.parse().map(Self::Id),
+        }
+    }
+}
+
+/// A network as it is asked for. A served one may leave its subnets and gateways to netpipe.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NetworkRequest {
+    pub spec: NetworkSpec,
+    pub auto_vlan: bool,
+    /// Whether it gets a subnet of IPv6 if it names none.
+    pub ipv6: bool,
+}
+
+impl From<NetworkSpec> for NetworkRequest {
+    fn from(spec: NetworkSpec) -> Self {
+        Self {
+            spec,
+            ..Self::default()
+        }
+    }
+}
+
+impl NetworkRequest {
+    /// Checks that the parts agree, as far as they are given.
+    pub fn validated(mut self) -> Result<Self> {
+        if self.ipv6 && !self.spec.is_served() {
+            return Err(
+                Error::usage("--ipv6 is for a network with --tenant or --nat")
+                    .hint("give the subnet with --subnet"),
+            );
+        }
+        let given = self.spec.vlan;
+        if self.auto_vlan {
+            // Any VLAN can stand in for the one that will be chosen.
+            self.spec.vlan = VlanId::new(2);
+        }
+        self.spec = self.spec.validated()?;
+        self.spec.vlan = given;
+        Ok(self)
+    }
+}
+
+impl NetworkSpec {
+    /// Whether netpipe provides its gateway.
+    pub fn is_served(&self) -> bool {
+        self.tenant.is_some() || self.nat
+    }
+
+    /// Whether each container has a link of its own to the tenant's router.
+    pub fn is_routed(&self) -> bool {
+        self.tenant.is_some() && self.bridge.is_none()
+    }
+
+    /// Whether netpipe translates its containers' addresses for the outside.
+    pub fn has_way_out(&self) -> bool {
+        self.is_served() && !self.internal
+    }
+
+    pub(super) fn check_served(&self) -> Result<()> {
+        let refuse = |why: &str, hint: &str| Err(Error::usage(why).hint(hint));
+        let (tenant, bridge, vlan) = (
+            self.tenant.is_some(),
+            self.bridge.is_some(),
+            self.vlan.is_some(),
+        );
+        if tenant && self.nat {
+            return refuse(
+                "--nat is for a network without a tenant",
+                "leave it out: a tenant's network has NAT unless it is --internal",
+            );
+        }
+        if self.internal && !tenant {
+            return refuse(
+                "--internal is for a tenant's network",
+                "give --tenant; any other network has no way out unless it has --nat",
+            );
+        }
+        if self.nat && (!bridge || vlan) {
+            return refuse(
+                "--nat needs a bridge without a VLAN, which gets the gateway",
+                "give only --bridge, or --tenant in the place of --nat",
+            );
+        }
+        if tenant && bridge && !vlan {
+            return refuse(
+                "a tenant's network on a bridge needs a VLAN, which keeps others out",
+                "give --vlan N or --vlan auto, or leave --bridge out",
+            );
+        }
+        if !self.is_served() {
+            return Ok(());
+        }
+        if self.subnets.len() > MOST_SUBNETS {
+            return Err(Error::usage(format!(
+                "a network with --tenant or --nat has at most {MOST_SUBNETS} subnets"
+            )));
+        }
+        for subnet in &self.subnets {
+            if subnet.prefix() > if subnet.is_ipv4() { 30 } else { 126 } {
+                return Err(Error::usage(format!(
+                    "subnet {subnet} has no room for a gateway and a container"
+                ))
+                .hint("give a larger one"));
+            }
+        }
+        let is_outside = |ip: &&_| !self.subnets.iter().any(|subnet| subnet.contains(**ip));
+        match self.gateways.iter().find(is_outside) {
+            Some(gateway) => Err(Error::usage(format!(
+                "gateway `{gateway}` is in no subnet of the network"
+            ))
+            .hint("leave --gateway out: netpipe takes the subnet's first address")),
+            None => Ok(()),
+        }
+    }
+}
