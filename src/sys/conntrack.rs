@@ -1,23 +1,100 @@
-//! What connection tracking knows of a ping.
+//! Connection tracking: what it knows of a ping, and connections that it must forget.
 //!
 //! Source: linux/netfilter/nfnetlink_conntrack.h, net/netfilter/nf_conntrack_netlink.c.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
-use netlink_packet_core::NLM_F_ACK;
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 
-use super::netlink::attribute::{Attributes, Writer, octets};
-use super::netlink::{KernelResult, NetlinkSocket, Request};
+use super::firewall::Transport;
+use super::netlink::attribute::{self, Attributes, Writer, octets};
+use super::netlink::{KernelResult, NetlinkSocket, Request, absent_is_false};
 
 /// `IPCTNL_MSG_CT_GET` of `NFNL_SUBSYS_CTNETLINK`.
 const GET: u16 = 0x0101;
+const DELETE: u16 = 0x0102;
 const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
+const CTA_ID: u16 = 12;
+const CTA_ZONE: u16 = 18;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
 const CTA_PROTO_NUM: u16 = 1;
+const CTA_PROTO_SRC_PORT: u16 = 2;
 const IPS_SRC_NAT: u32 = 1 << 4;
+
+/// A tracked connection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Flow {
+    pub transport: Transport,
+    /// The ends of its first packet, before any translation.
+    pub source: SocketAddr,
+    pub destination: SocketAddr,
+    /// The source of the answers.
+    pub answerer: SocketAddr,
+    pub is_source_translated: bool,
+    /// The body of a request that names this connection, and no later one between the same ends.
+    name: Vec<u8>,
+}
+
+impl Flow {
+    fn read(body: &[u8]) -> Option<Self> {
+        let all = Attributes(body.get(4..)?);
+        let (first, reply) = (all.inside(CTA_TUPLE_ORIG)?, all.inside(CTA_TUPLE_REPLY)?);
+        let protocol = first.inside(CTA_TUPLE_PROTO)?.find(CTA_PROTO_NUM)?;
+        let transport = Transport::from_number(*protocol.first()?)?;
+        let mut name = Writer::after(&[*body.first()?, 0, 0, 0]);
+        name.nest(CTA_TUPLE_ORIG, |tuple| tuple.0.extend(first.0));
+        for (kind, value) in all.filter(|(kind, _)| [CTA_ID, CTA_ZONE].contains(kind)) {
+            name.put(kind, value);
+        }
+        Some(Self {
+            transport,
+            source: end(first, 0)?,
+            destination: end(first, 1)?,
+            answerer: end(reply, 0)?,
+            is_source_translated: all.be32(CTA_STATUS)? & IPS_SRC_NAT != 0,
+            name: name.0,
+        })
+    }
+}
+
+/// The source (0) or the destination (1) of a tuple. IPv4's two attributes come before IPv6's.
+fn end(tuple: Attributes<'_>, nth: u16) -> Option<SocketAddr> {
+    let addresses = tuple.inside(CTA_TUPLE_IP)?;
+    let address = addresses
+        .find(1 + nth)
+        .or_else(|| addresses.find(3 + nth))?;
+    let port = tuple
+        .inside(CTA_TUPLE_PROTO)?
+        .find(CTA_PROTO_SRC_PORT + nth)?;
+    Some(SocketAddr::new(
+        attribute::ip(address)?,
+        u16::from_be_bytes(*port.first_chunk()?),
+    ))
+}
+
+/// Deletes the stale ones among this network namespace's connections of TCP and UDP, so that their next
+/// packets meet today's translations. Returns how many there were.
+pub fn forget(mut is_stale: impl FnMut(&Flow) -> bool) -> KernelResult<usize> {
+    let listed = NetlinkSocket::open_on(NETLINK_NETFILTER).and_then(|mut socket| {
+        let flows = socket.ask(Request::new(GET, NLM_F_DUMP, &[0; 4]), Flow::read)?;
+        Ok((socket, flows))
+    });
+    let (mut socket, flows) = match listed {
+        // The answers of a kernel without connection tracking.
+        Err(error) if matches!(error.errno, libc::EINVAL | libc::EPROTONOSUPPORT) => return Ok(0),
+        listed => listed?,
+    };
+    let mut count = 0;
+    for flow in flows.iter().filter(|flow| is_stale(flow)) {
+        let deleted = socket.ask(Request::new(DELETE, NLM_F_ACK, &flow.name), |_| None::<()>);
+        count += usize::from(absent_is_false(deleted.map(drop))?);
+    }
+    Ok(count)
+}
 
 /// Whether this host has given the echo requests with that id another source address. An address is
 /// only translated for a connection that is tracked.

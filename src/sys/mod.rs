@@ -29,6 +29,7 @@ pub mod host_note;
 pub mod inherited;
 pub mod link;
 mod linkmsg;
+pub mod listeners;
 pub mod lock;
 pub mod module;
 pub mod monitor;

@@ -4,14 +4,17 @@
 //!
 //! Source: linux/netfilter/nf_tables.h; iptables/nft-shared.c of iptables 1.8.9.
 
+use ipnetwork::IpNetwork;
+
 use super::bridge::{Bridge, IFNAMSIZ};
+use super::nat::NatFlow;
 use super::route::{Direction, Subnet};
 use super::rule::{Family, Subject};
-use crate::sys::netlink::attribute::{Attributes, Writer, c_string};
+use crate::sys::netlink::attribute::{Attributes, Writer, c_string, octets};
 
 const NFTA_RULE_HANDLE: u16 = 3;
 pub(super) const NFTA_RULE_EXPRESSIONS: u16 = 4;
-const NFTA_RULE_USERDATA: u16 = 7;
+pub(super) const NFTA_RULE_USERDATA: u16 = 7;
 pub(super) const NFTA_LIST_ELEM: u16 = 1;
 pub(super) const NFTA_EXPR_NAME: u16 = 1;
 pub(super) const NFTA_EXPR_DATA: u16 = 2;
@@ -38,7 +41,7 @@ pub(super) const NFTA_DATA_VERDICT: u16 = 2;
 pub(super) const NFTA_VERDICT_CODE: u16 = 1;
 const NFTA_IMMEDIATE_DREG: u16 = 1;
 pub(super) const NFTA_IMMEDIATE_DATA: u16 = 2;
-const NFT_REG_VERDICT: u32 = 0;
+pub(super) const NFT_REG_VERDICT: u32 = 0;
 const NFT_REG_1: u32 = 1;
 pub(super) const NF_DROP: u32 = 0;
 pub(super) const NF_ACCEPT: u32 = 1;
@@ -51,8 +54,15 @@ const UDATA_COMMENT: u8 = 0;
 pub(super) fn write(body: &mut Writer, subject: &Subject) {
     body.nest(NFTA_RULE_EXPRESSIONS, |list| {
         match subject {
-            Subject::Bridge(bridge) => write_bridge(list, bridge),
-            Subject::Route(subnet, direction) => write_subnet(list, *subnet, *direction),
+            Subject::Bridge(bridge) => {
+                write_link(list, Direction::From, bridge.as_str());
+                write_link(list, Direction::To, bridge.as_str());
+            }
+            Subject::Route(subnet, direction) => write_subnet(list, subnet.get(), *direction),
+            Subject::Nat(flow) => {
+                write_link(list, flow.direction, &flow.link);
+                write_subnet(list, flow.subnet, flow.direction);
+            }
         }
         expression(list, "counter", |_| {});
         write_verdict(list, NF_ACCEPT);
@@ -71,50 +81,59 @@ pub(super) fn write_verdict(list: &mut Writer, code: u32) {
     });
 }
 
-fn write_bridge(list: &mut Writer, bridge: &Bridge) {
-    for key in [NFT_META_IIFNAME, NFT_META_OIFNAME] {
-        expression(list, "meta", |data| {
-            data.be32(NFTA_META_DREG, NFT_REG_1);
-            data.be32(NFTA_META_KEY, key);
+fn write_link(list: &mut Writer, direction: Direction, name: &str) {
+    let key = match direction {
+        Direction::From => NFT_META_IIFNAME,
+        Direction::To => NFT_META_OIFNAME,
+    };
+    expression(list, "meta", |data| {
+        data.be32(NFTA_META_DREG, NFT_REG_1);
+        data.be32(NFTA_META_KEY, key);
+    });
+    expression(list, "cmp", |data| {
+        data.be32(NFTA_CMP_SREG, NFT_REG_1);
+        data.be32(NFTA_CMP_OP, NFT_CMP_EQ);
+        // With its NUL the name is compared as a whole; without, as a prefix.
+        data.nest(NFTA_CMP_DATA, |value| match name.strip_suffix('*') {
+            Some(start) => value.put(NFTA_DATA_VALUE, start.as_bytes()),
+            None => value.string(NFTA_DATA_VALUE, name),
         });
-        expression(list, "cmp", |data| {
-            data.be32(NFTA_CMP_SREG, NFT_REG_1);
-            data.be32(NFTA_CMP_OP, NFT_CMP_EQ);
-            // With its NUL the name is compared as a whole; without, as a prefix.
-            data.nest(NFTA_CMP_DATA, |value| {
-                value.string(NFTA_DATA_VALUE, bridge.as_str());
-            });
-        });
-    }
+    });
 }
 
-fn write_subnet(list: &mut Writer, subnet: Subnet, direction: Direction) {
-    let address = subnet.octets();
-    let prefix = usize::from(subnet.get().prefix());
+fn write_subnet(list: &mut Writer, subnet: IpNetwork, direction: Direction) {
+    let address = octets(subnet.ip());
+    let prefix = usize::from(subnet.prefix());
     let length = address.len() as u32;
     expression(list, "payload", |data| {
         data.be32(NFTA_PAYLOAD_DREG, NFT_REG_1);
         data.be32(NFTA_PAYLOAD_BASE, NFT_PAYLOAD_NETWORK_HEADER);
-        data.be32(NFTA_PAYLOAD_OFFSET, direction.offset(subnet.family()));
+        data.be32(
+            NFTA_PAYLOAD_OFFSET,
+            direction.offset(Family::of(subnet.ip())),
+        );
         data.be32(NFTA_PAYLOAD_LEN, length);
     });
     if prefix < address.len() * 8 {
-        expression(list, "bitwise", |data| {
-            data.be32(NFTA_BITWISE_SREG, NFT_REG_1);
-            data.be32(NFTA_BITWISE_DREG, NFT_REG_1);
-            data.be32(NFTA_BITWISE_LEN, length);
-            data.nest(NFTA_BITWISE_MASK, |value| {
-                value.put(NFTA_DATA_VALUE, &mask(prefix, address.len()));
-            });
-            data.nest(NFTA_BITWISE_XOR, |value| {
-                value.put(NFTA_DATA_VALUE, &vec![0; address.len()]);
-            });
-        });
+        keep_bits(list, &mask(prefix, address.len()));
     }
     expression(list, "cmp", |data| {
         data.be32(NFTA_CMP_SREG, NFT_REG_1);
         data.be32(NFTA_CMP_OP, NFT_CMP_EQ);
         data.nest(NFTA_CMP_DATA, |value| value.put(NFTA_DATA_VALUE, &address));
+    });
+}
+
+/// Clears the other bits of what was loaded into the first register.
+pub(super) fn keep_bits(list: &mut Writer, mask: &[u8]) {
+    expression(list, "bitwise", |data| {
+        data.be32(NFTA_BITWISE_SREG, NFT_REG_1);
+        data.be32(NFTA_BITWISE_DREG, NFT_REG_1);
+        data.be32(NFTA_BITWISE_LEN, mask.len() as u32);
+        data.nest(NFTA_BITWISE_MASK, |value| value.put(NFTA_DATA_VALUE, mask));
+        data.nest(NFTA_BITWISE_XOR, |value| {
+            value.put(NFTA_DATA_VALUE, &vec![0; mask.len()]);
+        });
     });
 }
 
@@ -135,7 +154,7 @@ pub(super) fn expression(list: &mut Writer, name: &str, data: impl FnOnce(&mut W
 }
 
 /// The comment as nft stores it: type, length with the NUL, text, NUL.
-fn comment(mark: &str) -> Vec<u8> {
+pub(super) fn comment(mark: &str) -> Vec<u8> {
     let len = u8::try_from(mark.len() + 1).unwrap_or(u8::MAX);
     let mut bytes = vec![UDATA_COMMENT, len];
     bytes.extend_from_slice(mark.as_bytes());
@@ -162,7 +181,7 @@ pub(super) fn read(rule: Attributes<'_>) -> Option<(u64, Subject)> {
     (shape.accepts && mark == subject.mark()).then_some((handle, subject))
 }
 
-fn stored_comment(mut data: &[u8]) -> Option<&str> {
+pub(super) fn stored_comment(mut data: &[u8]) -> Option<&str> {
     while let [kind, len, rest @ ..] = data {
         let (value, tail) = rest.split_at_checked(usize::from(*len))?;
         if *kind == UDATA_COMMENT {
@@ -187,8 +206,9 @@ enum Loaded {
 #[derive(Default)]
 struct Shape<'a> {
     loaded: Option<Loaded>,
-    input: Option<&'a str>,
-    output: Option<&'a str>,
+    /// Names of links, with a `*` behind a prefix.
+    input: Option<String>,
+    output: Option<String>,
     route: Option<(Subnet, Direction)>,
     comment: Option<&'a str>,
     accepts: bool,
@@ -197,11 +217,17 @@ struct Shape<'a> {
 impl<'a> Shape<'a> {
     /// The subject of the rule's conditions; none for conditions that no rule of netpipe's has.
     fn subject(&self) -> Option<Subject> {
-        match (self.input, self.output, self.route) {
+        match (&self.input, &self.output, self.route) {
             (Some(input), Some(output), None) if input == output => {
                 Bridge::new(input).ok().map(Subject::Bridge)
             }
             (None, None, Some((subnet, direction))) => Some(Subject::Route(subnet, direction)),
+            (Some(link), None, Some((subnet, direction @ Direction::From)))
+            | (None, Some(link), Some((subnet, direction @ Direction::To))) => {
+                NatFlow::checked(link, subnet.get(), direction)
+                    .ok()
+                    .map(Subject::Nat)
+            }
             _ => None,
         }
     }
@@ -284,15 +310,19 @@ impl<'a> Shape<'a> {
     }
 
     fn compare_name(&mut self, key: u32, value: &'a [u8]) -> Option<()> {
-        let whole = value.last() == Some(&0) && value.len() <= IFNAMSIZ;
+        let name =
+            c_string(value).filter(|name| !name.ends_with('*') && value.len() <= IFNAMSIZ)?;
+        let name = match value.last()? {
+            0 => name.to_owned(),
+            _ if name.len() == value.len() => format!("{name}*"),
+            _ => return None,
+        };
         let place = match key {
             NFT_META_IIFNAME => &mut self.input,
             NFT_META_OIFNAME => &mut self.output,
             _ => return None,
         };
-        (whole && place.is_none()).then_some(())?;
-        *place = c_string(value);
-        Some(())
+        place.replace(name).is_none().then_some(())
     }
 }
 
@@ -306,7 +336,7 @@ fn subnet(offset: u32, first: &[u8], bits: u32) -> Option<(Subnet, Direction)> {
         Family::V4 => filled::<4>(first)?.into(),
         Family::V6 => filled::<16>(first)?.into(),
     };
-    let network = ipnetwork::IpNetwork::new(ip, u8::try_from(bits).ok()?).ok()?;
+    let network = IpNetwork::new(ip, u8::try_from(bits).ok()?).ok()?;
     Some((Subnet::new(network).ok()?, direction))
 }
 

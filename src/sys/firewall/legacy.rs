@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::bridge::Bridge;
+use super::nat::NatFlow;
 use super::others::{Foreign, Listed, is_in_position};
 use super::route::{Direction, Subnet};
 use super::rule::{Backend, Chain, Family, Rule, Subject, Table};
@@ -199,7 +200,7 @@ fn parse_listed(family: Family, line: &str, rest: &str) -> Option<Listed> {
 }
 
 fn parse_rule(family: Family, line: &str) -> Option<Rule> {
-    let mut words = line.strip_prefix("-A ")?.splitn(4, ' ');
+    let mut words = line.strip_prefix("-A ")?.splitn(6, ' ');
     let chain = Chain::from_name(words.next()?)?;
     let (option, value) = (words.next()?, words.next()?);
     let subject = match option {
@@ -207,7 +208,15 @@ fn parse_rule(family: Family, line: &str) -> Option<Rule> {
         _ => {
             let known = Direction::BOTH.into_iter();
             let direction = known.into_iter().find(|known| known.option() == option)?;
-            Subject::Route(Subnet::new(value.parse().ok()?).ok()?, direction)
+            let subnet = Subnet::new(value.parse().ok()?).ok()?;
+            if words.next()? == direction.link_option() {
+                let link = words.next()?;
+                let prefix = link.strip_suffix('+').map(|start| format!("{start}*"));
+                let link = prefix.as_deref().unwrap_or(link);
+                Subject::Nat(NatFlow::checked(link, subnet.get(), direction).ok()?)
+            } else {
+                Subject::Route(subnet, direction)
+            }
         }
     };
     let rule = Rule {

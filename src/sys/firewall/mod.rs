@@ -8,7 +8,8 @@
 //! Packets that the administrator or Docker stops are stopped before. The rule carries the mark
 //! `netpipe:<bridge>` as its comment, and only rules that are exactly this and carry it are ever
 //! removed. The rules of a route accept what comes from its subnet or goes there, and carry
-//! `netpipe:route:<subnet>`.
+//! `netpipe:route:<subnet>`. Those of a subnet behind NAT name its link too, and carry
+//! `netpipe:nat:<subnet>`.
 //!
 //! Rules of others that are appended later come behind netpipe's, and earlier netpipes put
 //! theirs at the head of DOCKER-USER or FORWARD. If such a place keeps packets from a rule that
@@ -25,17 +26,21 @@
 mod bridge;
 mod counted;
 mod expr;
+pub mod lasting;
 mod legacy;
 mod legacy_watch;
+mod nat;
 mod nfchain;
 mod nfsock;
 mod nft;
 mod others;
 mod own_table;
+mod port_map;
 mod probe;
 mod route;
 mod rule;
 mod state;
+mod table;
 mod term;
 
 use std::collections::BTreeSet;
@@ -48,12 +53,16 @@ use others::{Listed, is_in_position};
 
 pub use bridge::Bridge;
 pub use counted::{Stopping, grown, stopping};
+pub use lasting::{Found, LastingChain, LastingRule, LastingTable};
 pub use legacy_watch::LegacyWatch;
-pub use own_table::{At, OwnChain, OwnTable};
+pub use nat::NatFlow;
+pub use own_table::{OwnChain, OwnTable};
+pub use port_map::{Forward, PortMap};
 pub use probe::{Cause, Flow, Hook, Obstacle, Probe, Scope, Service};
 pub use route::{Direction, RouteRule, Subnet};
 pub use rule::{Backend, BridgeRule, Chain, Family, Rule, Subject, Table};
 pub use state::{FamilyState, Filter, ForwardState, Policy, Warning};
+pub use table::At;
 pub use term::{End, Set, Term, Transport};
 
 /// The rules that the bridge needs and does not have where they must be. Changes nothing.
@@ -130,6 +139,35 @@ fn rules_for_route(
         }));
     }
     Ok(found)
+}
+
+/// The missing or misplaced rules for these flows.
+pub fn missing_for_nat(flows: &[NatFlow]) -> Result<Vec<Rule>> {
+    let mut missing = BTreeSet::new();
+    for family in Family::ALL {
+        let flows = flows
+            .iter()
+            .filter(|flow| Family::of(flow.subnet.ip()) == family);
+        if flows.clone().next().is_none() {
+            continue;
+        }
+        for (backend, rules) in dropping(family)? {
+            for flow in flows.clone() {
+                let subject =
+                    Subject::Nat(NatFlow::checked(&flow.link, flow.subnet, flow.direction)?);
+                if !is_in_position(&rules, &subject) {
+                    missing.insert(Rule {
+                        family,
+                        backend,
+                        table: Table::Filter,
+                        chain: Chain::Forward,
+                        subject,
+                    });
+                }
+            }
+        }
+    }
+    Ok(missing.into_iter().collect())
 }
 
 /// The filters of a family whose policy drops forwarded packets, each with its rules.
@@ -250,6 +288,14 @@ pub fn owned(bridge: Option<&str>) -> Result<Vec<BridgeRule>> {
     let rules = all_owned()?.into_iter().filter_map(Rule::of_bridge);
     let wanted = |rule: &BridgeRule| bridge.is_none_or(|name| rule.bridge.as_str() == name);
     Ok(rules.filter(wanted).collect())
+}
+
+/// Every rule of netpipe's for subnets behind NAT in this network namespace; each once.
+pub fn owned_for_nat() -> Result<Vec<Rule>> {
+    let rules = all_owned()?.into_iter();
+    Ok(rules
+        .filter(|rule| matches!(rule.subject, Subject::Nat(_)))
+        .collect())
 }
 
 /// Every rule of netpipe's for routes in this network namespace, or those of one subnet;

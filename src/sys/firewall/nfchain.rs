@@ -10,11 +10,11 @@ use super::state::{Filter, Policy};
 use crate::sys::netlink::KernelResult;
 use crate::sys::netlink::attribute::{Attributes, Writer};
 
-const NFT_MSG_GETTABLE: u16 = 1;
+pub(super) const NFT_MSG_GETTABLE: u16 = 1;
 const NFT_MSG_GETSET: u16 = 10;
-const NFT_MSG_GETSETELEM: u16 = 13;
+pub(super) const NFT_MSG_GETSETELEM: u16 = 13;
 const NFT_MSG_GETCHAIN: u16 = 4;
-const NFT_MSG_GETRULE: u16 = 7;
+pub(super) const NFT_MSG_GETRULE: u16 = 7;
 const NFTA_CHAIN_TABLE: u16 = 1;
 const NFTA_CHAIN_NAME: u16 = 3;
 const NFTA_CHAIN_HOOK: u16 = 4;
@@ -24,7 +24,7 @@ const NFTA_RULE_TABLE: u16 = 1;
 const NFTA_RULE_CHAIN: u16 = 2;
 const NFTA_TABLE_NAME: u16 = 1;
 const NFTA_TABLE_FLAGS: u16 = 2;
-const NFT_TABLE_F_DORMANT: u32 = 1;
+pub(super) const NFT_TABLE_F_DORMANT: u32 = 1;
 /// Requests for a set and for its elements name it by the same attributes.
 const NFTA_SET_TABLE: u16 = 1;
 const NFTA_SET_NAME: u16 = 2;

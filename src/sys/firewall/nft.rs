@@ -134,8 +134,12 @@ impl Nft {
         for _ in 0..ATTEMPTS {
             let generation = nf.generation()?;
             let mut batch = Vec::new();
-            for rule in rules {
-                batch.extend(edits(rule, &listed(nf, rule.family)?));
+            for family in Family::ALL {
+                let mut rules = rules.iter().filter(|rule| rule.family == family).peekable();
+                if rules.peek().is_some() {
+                    let all = listed(nf, family)?;
+                    batch.extend(rules.flat_map(|&rule| edits(rule, &all)));
+                }
             }
             if batch.is_empty() {
                 return Ok(());

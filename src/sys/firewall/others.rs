@@ -5,6 +5,7 @@ use super::expr::{
     NFTA_DATA_VERDICT, NFTA_EXPR_DATA, NFTA_EXPR_NAME, NFTA_IMMEDIATE_DATA, NFTA_LIST_ELEM,
     NFTA_META_KEY, NFTA_RULE_EXPRESSIONS, NFTA_VERDICT_CODE,
 };
+use super::route::Direction;
 use super::rule::{Chain, Subject};
 use crate::sys::netlink::attribute::{Attributes, c_string};
 
@@ -80,16 +81,33 @@ pub(super) struct Foreign {
 
 impl Foreign {
     fn concerns(&self, subject: &Subject) -> bool {
-        let Subject::Bridge(bridge) = subject else {
-            return true;
-        };
-        let name = bridge.as_str();
-        let mut patterns = [&self.input, &self.output].into_iter().flatten();
-        patterns.all(|pattern| match pattern.strip_suffix('+') {
-            Some(start) => name.starts_with(start),
-            None => name == pattern,
-        })
+        let (input, output) = (self.input.as_deref(), self.output.as_deref());
+        match subject {
+            Subject::Bridge(bridge) => {
+                covers(input, bridge.as_str()) && covers(output, bridge.as_str())
+            }
+            Subject::Route(..) => true,
+            Subject::Nat(flow) => {
+                let pattern = match flow.direction {
+                    Direction::From => input,
+                    Direction::To => output,
+                };
+                match flow.link.strip_suffix('*') {
+                    Some(start) => {
+                        covers(pattern, start) || pattern.is_some_and(|one| one.starts_with(start))
+                    }
+                    None => covers(pattern, &flow.link),
+                }
+            }
+        }
     }
+}
+
+fn covers(pattern: Option<&str>, name: &str) -> bool {
+    pattern.is_none_or(|pattern| match pattern.strip_suffix('+') {
+        Some(start) => name.starts_with(start),
+        None => name == pattern,
+    })
 }
 
 /// Whether there is a rule of netpipe's for this, and no rule of others that it keeps packets

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use super::rule::{Backend, Chain, Family, Rule, Table};
 use crate::error::{Error, Result};
-use crate::sys::netlink::attribute::octets;
 
 const MARK_PREFIX: &str = "netpipe:route:";
 
@@ -35,14 +34,7 @@ impl Subnet {
     }
 
     pub fn family(&self) -> Family {
-        match self.0 {
-            IpNetwork::V4(_) => Family::V4,
-            IpNetwork::V6(_) => Family::V6,
-        }
-    }
-
-    pub(super) fn octets(&self) -> Vec<u8> {
-        octets(self.0.ip())
+        Family::of(self.0.ip())
     }
 }
 
@@ -80,6 +72,13 @@ impl Direction {
         match self {
             Self::From => "-s",
             Self::To => "-d",
+        }
+    }
+
+    pub(super) fn link_option(self) -> &'static str {
+        match self {
+            Self::From => "-i",
+            Self::To => "-o",
         }
     }
 

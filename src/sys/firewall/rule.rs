@@ -1,10 +1,12 @@
 //! The rules netpipe adds, as values: where they sit, for whom, and their marks.
 
 use std::fmt;
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
 use super::bridge::Bridge;
+use super::nat::NatFlow;
 use super::route::{Direction, RouteRule, Subnet};
 use crate::sys::link::NfCall;
 
@@ -19,6 +21,13 @@ pub enum Family {
 
 impl Family {
     pub const ALL: [Self; 2] = [Self::V4, Self::V6];
+
+    pub fn of(address: IpAddr) -> Self {
+        match address {
+            IpAddr::V4(_) => Self::V4,
+            IpAddr::V6(_) => Self::V6,
+        }
+    }
 
     pub(super) fn is_called(self, own: NfCall) -> bool {
         match self {
@@ -127,6 +136,7 @@ impl fmt::Display for BridgeRule {
 pub enum Subject {
     Bridge(Bridge),
     Route(Subnet, Direction),
+    Nat(NatFlow),
 }
 
 impl Subject {
@@ -134,6 +144,7 @@ impl Subject {
         match self {
             Self::Bridge(bridge) => bridge.mark(),
             Self::Route(subnet, _) => subnet.mark(),
+            Self::Nat(flow) => flow.mark(),
         }
     }
 
@@ -147,6 +158,7 @@ impl Subject {
             Self::Route(subnet, direction) => {
                 vec![direction.option().to_owned(), subnet.to_string()]
             }
+            Self::Nat(flow) => flow.condition(),
         }
     }
 }
@@ -175,6 +187,12 @@ impl Rule {
         let mut words = self.subject.condition();
         words.extend(["-m", "comment", "--comment", mark, "-j", "ACCEPT"].map(str::to_owned));
         words
+    }
+}
+
+impl From<&Self> for Rule {
+    fn from(rule: &Self) -> Self {
+        rule.clone()
     }
 }
 

@@ -4,6 +4,7 @@
 //! an executor would add only wake-ups. Source: linux/netlink.h, net/netlink/af_netlink.c.
 
 pub(in crate::sys) mod attribute;
+mod error;
 
 use std::fmt;
 use std::io;
@@ -17,63 +18,12 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
+use nix::sys::socket::{setsockopt, sockopt};
 
 use self::attribute::Attributes;
 use super::netns;
 
-/// A refusal by the kernel: its errno and, where it gave one, its own words.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KernelError {
-    /// The positive errno.
-    pub errno: i32,
-    /// The extended-ack message (NLMSGERR_ATTR_MSG in linux/netlink.h).
-    pub text: Option<String>,
-}
-
-impl KernelError {
-    /// Whether the kernel said that the object does not exist.
-    pub fn is_absent(&self) -> bool {
-        [libc::ENODEV, libc::ENOENT, libc::ESRCH, libc::EADDRNOTAVAIL].contains(&self.errno)
-    }
-
-    pub fn is_exists(&self) -> bool {
-        self.errno == libc::EEXIST
-    }
-
-    /// Whether others changed the same table meanwhile: the same request can succeed now.
-    pub(super) fn is_race(&self) -> bool {
-        [libc::ERESTART, libc::EINTR, libc::EBUSY, libc::EAGAIN].contains(&self.errno)
-    }
-}
-
-impl fmt::Display for KernelError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", Errno::from_raw(self.errno).desc())?;
-        match &self.text {
-            Some(text) => write!(f, " (kernel: {text})"),
-            None => Ok(()),
-        }
-    }
-}
-
-impl std::error::Error for KernelError {}
-
-impl From<io::Error> for KernelError {
-    fn from(error: io::Error) -> Self {
-        Errno::from_raw(error.raw_os_error().unwrap_or(libc::EIO)).into()
-    }
-}
-
-impl From<Errno> for KernelError {
-    fn from(error: Errno) -> Self {
-        Self {
-            errno: error as i32,
-            text: None,
-        }
-    }
-}
-
-pub type KernelResult<T> = Result<T, KernelError>;
+pub use self::error::{KernelError, KernelResult};
 
 /// How often a request is tried again that others' changes spoiled.
 pub(super) const ATTEMPTS: usize = 50;
@@ -275,23 +225,37 @@ impl NetlinkSocket {
         }
     }
 
-    /// Sends requests in one datagram, and waits until all that ask for it are acknowledged.
-    /// nfnetlink does all of them or none.
+    /// Sends requests in one datagram, and waits until the last that asks for it is acknowledged.
+    /// nfnetlink does all of them or none, and reports refusals before that.
     pub(super) fn batch(&mut self, mut requests: Vec<Request>) -> KernelResult<()> {
+        // The socket has room for some two hundred answers. Of more refusals, the first ones do.
+        let _ = self.socket.set_no_enobufs(true);
+        let asking = requests.iter_mut().filter(|one| one.flags & NLM_F_ACK != 0);
+        asking.rev().skip(1).for_each(|one| one.flags &= !NLM_F_ACK);
         let first = self.sequence.wrapping_add(1);
         requests.iter_mut().for_each(|request| self.stamp(request));
         let bytes: Vec<_> = requests.iter().map(|one| one.bytes.as_slice()).collect();
-        self.socket.send(&bytes.concat(), 0)?;
+        let bytes = bytes.concat();
+        // In a user namespace only the second is allowed, up to `net.core.wmem_max`.
+        if bytes.len() > BUFFER
+            && setsockopt(&self.socket, sockopt::SndBufForce, &bytes.len()).is_err()
+        {
+            let _ = setsockopt(&self.socket, sockopt::SndBuf, &bytes.len());
+        }
+        self.socket.send(&bytes, 0)?;
         // A refusal of the whole batch comes under the number of its first message.
-        let acknowledged = requests.iter().filter(|one| one.flags & NLM_F_ACK != 0);
-        let mut open = acknowledged.count();
-        self.receive(first, |frame| {
-            if frame.kind == NLMSG_ERROR {
-                frame.status()?;
-                open = open.saturating_sub(1);
-            }
-            Ok(open == 0)
-        })
+        let outcome = self.receive(first, |frame| match frame.kind {
+            NLMSG_ERROR => frame.status().map(|()| true),
+            _ => Ok(false),
+        });
+        // Further refusals would leave no room for the next answer.
+        while outcome.is_err()
+            && self
+                .socket
+                .recv(&mut &mut [0u8; HEADER][..], libc::MSG_DONTWAIT)
+                .is_ok()
+        {}
+        outcome
     }
 
     /// Gives a request the next number, and writes its header; the kernel's port is 0.
