@@ -65,21 +65,65 @@ pub fn sh(line: &str) -> String {
     text.concat()
 }
 
+pub fn shell(script: &str) {
+    let output = Command::new("sh").args(["-ec", script]).output().unwrap();
+    assert!(output.status.success(), "{script}: {output:?}");
+}
+
+/// A new namespace whose `eth0` is the peer of `link`.
+fn behind(link: &str) -> File {
+    let namespace = thread::scope(|scope| {
+        let made = scope.spawn(|| {
+            unshare(CloneFlags::CLONE_NEWNET).unwrap();
+            this_namespace()
+        });
+        made.join().unwrap()
+    });
+    let path = format!("/proc/{}/fd/{}", std::process::id(), namespace.as_raw_fd());
+    sh(&format!("ip link add {link} type veth peer name eth0"));
+    sh(&format!("ip link set eth0 netns {path}"));
+    namespace
+}
+
+/// A namespace at 10.N.0.2 and fd0N::2, for which the host, at .1 and ::1 on `link`, is the router.
+pub fn routed(link: &str, n: u8) -> File {
+    let end = |link: &str, own: u8| {
+        format!(
+            "echo 0 >/proc/sys/net/ipv6/conf/{link}/accept_dad; ip link set {link} up; \
+             ip addr add 10.{n}.0.{own}/24 dev {link}; ip addr add fd0{n}::{own}/64 dev {link} nodad"
+        )
+    };
+    let namespace = behind(link);
+    shell(&end(link, 1));
+    inside(&namespace, || {
+        shell(&end("eth0", 2));
+        shell(&format!(
+            "ip route add default via 10.{n}.0.1; ip route add default via fd0{n}::1"
+        ));
+    });
+    for key in ["ipv4/ip_forward", "ipv6/conf/all/forwarding"] {
+        fs::write(format!("/proc/sys/net/{key}"), "1").unwrap();
+    }
+    namespace
+}
+
+/// Asserts whether a namespace's pings are answered: tried for 30 s if they should be, for 0.1 s if not.
+pub fn assert_pings(from: &File, peers: &[&str], expected: bool) {
+    let patience = if expected { "-i 0.05 -w 30" } else { "-W 0.1" };
+    for peer in peers {
+        let ping = inside(from, || {
+            try_sh(&format!("ping -n -q -c 1 {patience} {peer}"))
+        });
+        assert_eq!(ping.status.success(), expected, "{peer}: {ping:?}");
+    }
+}
+
 /// A netns that is a container: `eth0` wired to `bridge`, both families' addresses.
 pub struct Container(File);
 
 impl Container {
     pub fn new(bridge: &str, number: u8) -> Self {
-        let namespace = thread::scope(|scope| {
-            let made = scope.spawn(|| {
-                unshare(CloneFlags::CLONE_NEWNET).unwrap();
-                this_namespace()
-            });
-            made.join().unwrap()
-        });
-        let path = format!("/proc/{}/fd/{}", std::process::id(), namespace.as_raw_fd());
-        sh(&format!("ip link add v{number} type veth peer name eth0"));
-        sh(&format!("ip link set eth0 netns {path}"));
+        let namespace = behind(&format!("v{number}"));
         sh(&format!("ip link set v{number} master {bridge} up"));
         inside(&namespace, || {
             sh(&format!("ip addr add 10.9.0.{number}/24 dev eth0"));

@@ -7,7 +7,10 @@
 mod host;
 
 mod docker;
+mod lasting;
 mod legacy;
+mod listeners;
+mod nat;
 mod ownership;
 mod probe;
 mod state;

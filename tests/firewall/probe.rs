@@ -1,16 +1,9 @@
 //! The probe's verdicts equal what the kernel does to packets, and its advice works.
 
-use std::process::Command;
-
 use netpipe::sys::firewall::{Family, Flow, Obstacle, Probe, Service};
 use netpipe::sys::link::NfCall;
 
-use crate::host::{Container, on_a_new_host, set_bridge_netfilter, sh};
-
-fn shell(script: &str) {
-    let output = Command::new("sh").args(["-ec", script]).output().unwrap();
-    assert!(output.status.success(), "{script}: {output:?}");
-}
+use crate::host::{Container, on_a_new_host, set_bridge_netfilter, sh, shell};
 
 fn obstacles(flow: &Flow) -> Vec<Obstacle> {
     let mut probe = Probe::open().unwrap();

@@ -8,7 +8,9 @@ use super::nft_rule::{self, Element};
 use super::walk::{Met, Verdict};
 use crate::fuzz::{self, Draw};
 use crate::sys::firewall::others::{self, Listed};
-use crate::sys::firewall::{Bridge, Direction, Family, Subject, Subnet, counted, expr, legacy};
+use crate::sys::firewall::{
+    Bridge, Direction, Family, NatFlow, Subject, Subnet, counted, expr, legacy,
+};
 use crate::sys::netlink::attribute::{Attributes, Writer, octets};
 
 const HANDLE: u16 = 3;
@@ -154,7 +156,15 @@ fn own_rule(draw: &mut Draw<'_>) -> (Flow, Subject, Vec<u8>, String) {
             };
             let subnet = Subnet::new(draw.subnet_of(end)).unwrap();
             let condition = format!("{} {subnet}", way.option());
-            (Subject::Route(subnet, way), condition)
+            match draw.pick(&[None, Some(("", "")), Some(("*", "+"))]) {
+                None => (Subject::Route(subnet, way), condition),
+                Some((star, plus)) => {
+                    let link = if is_from { &flow.input } else { &flow.output };
+                    let nat = NatFlow::checked(&format!("{link}{star}"), subnet.get(), way);
+                    let condition = format!("{condition} {} {link}{plus}", way.link_option());
+                    (Subject::Nat(nat.unwrap()), condition)
+                }
+            }
         }
     };
     let mut rule = Writer::default();
