@@ -40,6 +40,8 @@ async fn the_leader_finds_it_and_nothing_more_is_written() {
     let odd = (cluster.leader().await + 1) % 3;
     let (id, here) = (cluster.members[odd].id().await, (odd + 1) % 3);
     cluster.members[here].put("a", "v").await.unwrap();
+    // If it were behind, the difference would be found before the next write.
+    assert!(cluster.members[odd].get("a").await.unwrap().is_some());
     let mut maintenance = cluster.members[odd].maintenance();
     let all_written = maintenance.defragment(pb::DefragmentRequest::default());
     all_written.await.unwrap();

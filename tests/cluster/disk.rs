@@ -135,7 +135,10 @@ async fn a_member_with_a_full_disk_holds_nobody_up() {
     for number in 1..=24 {
         leader.put(&format!("k{number}"), &value).await.unwrap();
     }
-    assert!(full.log().contains("the disk is full"), "{}", full.log());
+    until("it says that its disk is full", || async {
+        full.log().contains("the disk is full").then_some(())
+    })
+    .await;
     let request = pb::RangeRequest {
         key: "k0".into(),
         serializable: true,

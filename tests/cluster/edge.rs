@@ -25,7 +25,8 @@ use crate::support::{Cluster, PATIENCE, address, until};
 /// So many connections that say nothing; fewer if no more get in.
 fn silent(url: &str, count: usize) -> Vec<TcpStream> {
     let address = url.split_once("://").unwrap().1.parse().unwrap();
-    let connect = |_| TcpStream::connect_timeout(&address, Duration::from_secs(4)).ok();
+    // While the backlog is full, the kernel tries again after 1, 3, 7 and 15 seconds.
+    let connect = |_| TcpStream::connect_timeout(&address, Duration::from_secs(20)).ok();
     (0..count).map_while(connect).collect()
 }
 
@@ -136,7 +137,7 @@ async fn handshakes_that_never_end_hold_up_nobody() {
 
 #[tokio::test]
 async fn streams_that_need_a_leader_end_without_one() {
-    let cluster = Cluster::started(3).await;
+    let cluster = Cluster::impatient().await;
     let channel = connected(&cluster.members[0].client).await;
     let mut needs = watch(&channel, true).await;
     let mut other = watch(&channel, false).await;

@@ -29,7 +29,7 @@ async fn one_three_and_five_members_begin_a_cluster() {
 
 #[tokio::test]
 async fn no_acknowledged_write_is_lost_with_its_leader() {
-    let mut cluster = Cluster::started(3).await;
+    let mut cluster = Cluster::impatient().await;
     let leader = cluster.leader().await;
     let (next, after) = ((leader + 1) % 3, (leader + 2) % 3);
     let going = Arc::new(AtomicBool::new(true));
@@ -88,7 +88,8 @@ async fn a_leader_that_is_told_to_end_hands_over() {
     let lease = pb::LeaseGrantRequest { ttl: 1000, id: 7 };
     let mut leases = cluster.members[next].leases();
     leases.lease_grant(lease).await.unwrap();
-    let since = Instant::now();
+    // An election would hold a call up for ten seconds at the least.
+    let soon = Duration::from_secs(9);
     // The signal meets writes, reads and questions for a lease at every step of their way.
     let members = &cluster.members;
     let clients = (0..8).map(|client| async move {
@@ -98,6 +99,7 @@ async fn a_leader_that_is_told_to_end_hands_over() {
             if (client, round) == (0, 3) {
                 members[leader].signal(Signal::SIGTERM);
             }
+            let since = Instant::now();
             member.put(&key, "v").await.unwrap();
             let read = pb::RangeRequest {
                 key: key.clone().into(),
@@ -108,17 +110,14 @@ async fn a_leader_that_is_told_to_end_hands_over() {
             let left = pb::LeaseTimeToLiveRequest { id: 7, keys: false };
             let left = member.leases().lease_time_to_live(left).await.unwrap();
             assert!(left.into_inner().ttl > 0);
+            assert!(since.elapsed() < soon, "{:?}", since.elapsed());
         }
     });
     futures_util::future::join_all(clients).await;
     assert!(cluster.members[leader].wait().success());
-    cluster.members[next].put("k", "3").await.unwrap();
-    // An election would begin after ten seconds at the least.
-    assert!(
-        since.elapsed() < Duration::from_secs(9),
-        "{:?}",
-        since.elapsed()
-    );
+    let since = Instant::now();
+    cluster.members[next].put("k", "2").await.unwrap();
+    assert!(since.elapsed() < soon, "{:?}", since.elapsed());
 }
 
 #[tokio::test]

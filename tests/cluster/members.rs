@@ -89,6 +89,8 @@ async fn a_member_that_lost_its_data_comes_back_as_another_by_a_snapshot() {
         (!status.is_learner).then_some(())
     })
     .await;
+    // Until the change of voters is committed, it needs both earlier ones.
+    cluster.members[leader].put("before", "v").await.unwrap();
     let other = (leader + 2) % 3;
     cluster.members[other].kill();
     cluster.members[leader].put("after", "v").await.unwrap();
@@ -96,7 +98,7 @@ async fn a_member_that_lost_its_data_comes_back_as_another_by_a_snapshot() {
 
 #[tokio::test]
 async fn a_member_that_was_removed_ends() {
-    let mut cluster = Cluster::started(3).await;
+    let mut cluster = Cluster::impatient().await;
     let leader = cluster.leader().await;
     let gone = (leader + 1) % 3;
     let id = cluster.members[gone].id().await;

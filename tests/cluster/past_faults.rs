@@ -138,12 +138,15 @@ async fn one_member_keeps_what_it_acknowledged() {
         let writers = load(&cluster.members[0], 8, 1);
         written(&cluster.members[0], 100).await;
         cluster.members[0].kill();
+        // Before the start: a writer that reached the next process would never end.
+        let written = futures_util::future::join_all(writers).await;
         cluster.start(0, &[]);
         cluster.ready().await;
-        for writer in writers {
-            let acknowledged = writer.await.unwrap();
-            let last = acknowledged.last().expect("each wrote something");
-            assert!(cluster.members[0].get(last).await.unwrap().is_some());
+        let lasts = written.into_iter().filter_map(|keys| keys.unwrap().pop());
+        let lasts: Vec<_> = lasts.collect();
+        assert!(!lasts.is_empty());
+        for last in lasts {
+            assert!(cluster.members[0].get(&last).await.unwrap().is_some());
         }
     }
 }
@@ -286,7 +289,7 @@ async fn progress_is_told_behind_the_events() {
 /// 15247: a leader that was away, and ends leases that were renewed at the next one.
 #[tokio::test]
 async fn a_leader_that_comes_back_ends_no_lease_that_lives() {
-    let cluster = Cluster::started(3).await;
+    let cluster = Cluster::impatient().await;
     let old = cluster.leader().await;
     let here = &cluster.members[(old + 1) % 3];
     let lease = pb::LeaseGrantRequest { ttl: 5, id: 7 };

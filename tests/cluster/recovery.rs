@@ -17,6 +17,8 @@ async fn a_cluster_is_forced_out_of_one_member() {
             .await
             .unwrap();
     }
+    // The other two are a majority without it.
+    assert_eq!(cluster.members[1].count().await.unwrap(), 20);
     for member in &mut cluster.members {
         member.kill();
     }

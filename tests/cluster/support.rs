@@ -68,7 +68,8 @@ impl Cluster {
             directory,
             members: Vec::new(),
             token: format!("test-{}", std::process::id()),
-            flags: ["--heartbeat-interval=50", "--election-timeout=500"]
+            // A write fails if the lead changes under it, so a busy machine must cause no election.
+            flags: ["--heartbeat-interval=50", "--election-timeout=3000"]
                 .map(Into::into)
                 .into(),
         };
@@ -81,6 +82,15 @@ impl Cluster {
     /// So many members that serve.
     pub async fn started(count: usize) -> Self {
         let mut cluster = Self::new(count);
+        cluster.start_all();
+        cluster.ready().await;
+        cluster
+    }
+
+    /// Three members that serve, and soon notice a silence: for tests that wait for that.
+    pub async fn impatient() -> Self {
+        let mut cluster = Self::new(3);
+        cluster.flags = vec!["--election-timeout=1000".into()];
         cluster.start_all();
         cluster.ready().await;
         cluster

@@ -13,3 +13,13 @@ mod conformance;
 mod etcd;
 mod security;
 mod service;
+
+/// A port of 127.0.0.1 for a server to listen on. A closed connection keeps it in TIME-WAIT, so for
+/// a minute the kernel chooses it for nobody else; a server takes it by `SO_REUSEADDR`.
+fn free_port() -> u16 {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let _client = std::net::TcpStream::connect(address).unwrap();
+    drop(listener.accept().unwrap());
+    address.port()
+}

@@ -1,15 +1,7 @@
 //! A cluster's members: announced, promoted, changed, led and removed by netpipe.
 
-use std::net::TcpListener;
-
 use super::server::Etcd;
 use super::{kv, run, stdout};
-
-/// A port that nobody has now.
-fn port() -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap().port()
-}
 
 /// Runs a command until it succeeds.
 fn until_done(endpoint: &str, args: &[&str]) -> String {
@@ -24,7 +16,7 @@ fn until_done(endpoint: &str, args: &[&str]) -> String {
 
 #[test]
 fn a_member_joins_gets_its_vote_leads_and_goes() {
-    let [peer_a, peer_b, client_a, client_b] = [port(), port(), port(), port()];
+    let [peer_a, peer_b, client_a, client_b] = [(); 4].map(|()| crate::free_port());
     let peer = |port: u16| format!("http://127.0.0.1:{port}");
     let client = |port: u16| format!("127.0.0.1:{port}");
     let first = Etcd::member(

@@ -1,7 +1,5 @@
 //! Endpoints that are written as URLs. etcdctl 3.4 passes them on to the server as they are.
 
-use std::net::TcpListener;
-
 use super::run;
 use super::server::{Etcd, OWN};
 
@@ -10,9 +8,7 @@ type Outcome = (String, bool, String);
 
 /// Asks a server of a version by its URL, with etcdctl 3.4.
 fn outcomes(version: &'static str) -> Vec<Outcome> {
-    let free = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = free.local_addr().unwrap().to_string();
-    drop(free);
+    let address = format!("127.0.0.1:{}", crate::free_port());
     let peer = "http://127.0.0.1:1";
     let variables = [
         ("ETCD_NAME", "a"),

@@ -6,7 +6,8 @@ use std::process::Command;
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 
-use super::servers::{Etcd, etcdctl, free_port};
+use super::servers::{Etcd, etcdctl};
+use crate::free_port;
 
 fn make(directory: &Path, name: &str) -> [String; 2] {
     let key = KeyPair::generate().unwrap();

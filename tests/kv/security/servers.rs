@@ -1,13 +1,14 @@
 //! Servers for the tests: real etcd, and a member of netpipe's.
 
 use std::io::{BufRead as _, BufReader};
-use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
 use tempfile::TempDir;
+
+use crate::free_port;
 
 /// How long a server may take to start.
 const START: Duration = Duration::from_secs(60);
@@ -17,12 +18,6 @@ pub fn binaries() -> String {
     std::env::var("NETPIPE_TEST_ETCD35").unwrap_or_else(|_| {
         panic!("no NETPIPE_TEST_ETCD35: run scripts/test, or set it to what scripts/etcd prints")
     })
-}
-
-/// A port that nobody listens on.
-pub fn free_port() -> u16 {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    listener.local_addr().unwrap().port()
 }
 
 /// A member of real etcd, or one of netpipe's that is called as `etcd`; it ends with the value.

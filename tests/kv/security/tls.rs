@@ -8,7 +8,8 @@ use netpipe_member::tls::{Connector, Tls, TlsFiles};
 use netpipe_store::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 
-use super::servers::{Etcd, Netpipe, etcdctl, free_port};
+use super::servers::{Etcd, Netpipe, etcdctl};
+use crate::free_port;
 
 fn make(directory: &Path, users: &[&str]) {
     let request = CertRequest {
