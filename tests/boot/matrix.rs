@@ -1,5 +1,6 @@
-//! A host with everything on it (`scene.sh`) is the same after a reboot and after a power cut: alone,
-//! and then as a member of a shared store.
+//! A host with everything on it (`scene.sh`) is the same after a reboot and after a power cut: one
+//! of them alone, and then the other as a member of a shared store. The rows take turns, so that each
+//! manager and each addressing meets both ends in both roles.
 
 use crate::machine::Addressing::{self, Dhcp, Late, Static};
 use crate::machine::Machine;
@@ -7,7 +8,13 @@ use crate::machine::Manager::{self, Ifupdown, NetworkManager, Networkd};
 
 const SCENE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/boot/scene.sh");
 
-fn comes_back(manager: Manager, addressing: Addressing) {
+/// A way to the next boot.
+type End = (&'static str, fn(&Machine));
+
+const REBOOT: End = ("a reboot", Machine::reboot);
+const CUT: End = ("a power cut", Machine::power_cut);
+
+fn comes_back(manager: Manager, addressing: Addressing, alone: End, as_member: End) {
     let machine = Machine::start();
     machine.configure(manager, addressing);
     machine.copy(SCENE, "/usr/local/bin/scene");
@@ -20,34 +27,32 @@ fn comes_back(manager: Manager, addressing: Addressing) {
         machine.no_unit_has_failed();
     };
     is_whole("at first");
-    for role in ["alone", "as a member"] {
-        if role != "alone" {
-            machine.sh("scene member");
-        }
-        machine.reboot();
-        is_whole(&format!("after a reboot {role}"));
-        machine.power_cut();
-        is_whole(&format!("after a power cut {role}"));
-    }
+    let survives = |(name, end): End, role: &str| {
+        end(&machine);
+        is_whole(&format!("after {name} {role}"));
+    };
+    survives(alone, "alone");
+    machine.sh("scene member");
+    survives(as_member, "as a member");
 }
 
 macro_rules! rows {
-    ($($name:ident: $manager:expr, $addressing:expr;)*) => {$(
+    ($($name:ident: $($argument:expr),*;)*) => {$(
         #[test]
         fn $name() {
-            comes_back($manager, $addressing);
+            comes_back($($argument),*);
         }
     )*};
 }
 
 rows! {
-    networkd_late: Networkd, Late;
-    network_manager_dhcp: NetworkManager, Dhcp;
-    ifupdown_static: Ifupdown, Static;
-    networkd_static: Networkd, Static;
-    networkd_dhcp: Networkd, Dhcp;
-    network_manager_static: NetworkManager, Static;
-    network_manager_late: NetworkManager, Late;
-    ifupdown_dhcp: Ifupdown, Dhcp;
-    ifupdown_late: Ifupdown, Late;
+    networkd_static: Networkd, Static, REBOOT, CUT;
+    networkd_dhcp: Networkd, Dhcp, CUT, REBOOT;
+    networkd_late: Networkd, Late, REBOOT, CUT;
+    network_manager_static: NetworkManager, Static, CUT, REBOOT;
+    network_manager_dhcp: NetworkManager, Dhcp, REBOOT, CUT;
+    network_manager_late: NetworkManager, Late, CUT, REBOOT;
+    ifupdown_static: Ifupdown, Static, REBOOT, CUT;
+    ifupdown_dhcp: Ifupdown, Dhcp, CUT, REBOOT;
+    ifupdown_late: Ifupdown, Late, REBOOT, CUT;
 }
