@@ -66,7 +66,9 @@ impl Run for Check {
         let mut found = found?;
         // What was not asked about is shown only if it differs.
         found.retain(|one| match (one.kind, scope) {
-            (Kind::Devices, _) | (Kind::Bridge, Scope::Target(_)) => one.diff.remedy.is_some(),
+            (Kind::Devices, _) | (Kind::Bridge | Kind::Nat | Kind::Router, Scope::Target(_)) => {
+                one.diff.remedy.is_some()
+            }
             (Kind::Records, _) => one.diff.remedy.is_some(),
             _ => true,
         });
@@ -115,6 +117,7 @@ fn looked_at(found: &[Finding]) -> String {
         (has(&[Kind::Tunnel, Kind::SwitchTunnel]), "tunnels"),
         (has(&[Kind::Port, Kind::Route]), "ports"),
         (has(&[Kind::Port, Kind::Route]), "routes"),
+        (has(&[Kind::Nat, Kind::Router]), "gateways"),
         (has(&[Kind::Devices]), "files"),
     ];
     let kinds = kinds.into_iter().filter(|(is_there, _)| *is_there);

@@ -136,6 +136,7 @@ impl Run for DirectRoute {
                     return out.commands(direct_route::preview_del(ctx, subnet));
                 }
                 let removed = direct_route::del(ctx, subnet)?;
+                follow_nat(ctx);
                 let what = format!("direct route {subnet}");
                 out.done("removed", removed, json!({ "subnet": subnet }), &what);
             }
@@ -172,6 +173,7 @@ impl Add {
             return out.commands(direct_route::preview(ctx, &request));
         }
         let (made, record) = direct_route::add(ctx, &request)?;
+        follow_nat(ctx);
         let (subnet, via, dev) = (record.subnet, record.via, &record.dev);
         let what = format!("direct route {subnet} via {via} dev {dev}");
         out.done("made", made, json!(View::from(&record)), &what);
@@ -188,4 +190,11 @@ fn row(view: &View<'_>) -> Vec<String> {
         view.state.to_owned(),
         view.rules.to_string(),
     ]
+}
+
+/// NAT and direct routes share the host's forwarding.
+fn follow_nat(ctx: &Context) {
+    if let Err(error) = crate::ops::fabric::follow_forwarding(ctx) {
+        ctx.warn(format!("{error}; see `netpipe check`"));
+    }
 }

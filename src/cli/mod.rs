@@ -42,6 +42,7 @@ mod setup;
 mod shape;
 mod show;
 mod stats;
+mod tenant;
 mod top;
 mod topology;
 mod trace;
@@ -227,6 +228,8 @@ subcommands! {
     Vlan(vlan::Vlan),
     #[command(subcommand)]
     Network(network::Network),
+    #[command(subcommand)]
+    Tenant(tenant::Tenant),
     #[command(subcommand)]
     Host(host::Host),
     #[command(subcommand)]

@@ -12,12 +12,14 @@ use super::{Run, by, ip};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::ipam::network;
-use crate::spec::{self, AddressRange, IfName, NetworkName, NetworkSpec, VlanId};
+use crate::spec::{
+    self, AddressRange, IfName, NetworkName, NetworkRequest, NetworkSpec, TenantName, VlanChoice,
+};
 
-/// Register networks: named subnets from which `auto` takes addresses
+/// Add networks: named subnets, of a tenant, with NAT, or only for their addresses
 #[derive(Debug, Subcommand)]
 pub enum Network {
-    /// Register a network
+    /// Add a network, with its gateway if it has --tenant or --nat
     Add(Add),
     /// Remove a network without registered addresses
     Del(Name),
@@ -36,6 +38,10 @@ pub struct Name {
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
+  netpipe network add shop --tenant acme --subnet 10.1.0.0/24
+  netpipe network add db --tenant acme --internal
+  netpipe network add office --tenant acme --bridge br0 --vlan auto
+  netpipe network add lan --bridge br0 --subnet 10.0.0.0/24 --nat
   netpipe network add lab --subnet 10.1.0.0/24 --gateway 10.1.0.1
   netpipe network add lab --subnet 10.1.0.0/24 --range 10.1.0.10-10.1.0.99 \\
       --exclude 10.1.0.50
@@ -43,17 +49,30 @@ Examples:
 pub struct Add {
     /// The network; without one, attachments use a network with the name of their link
     name: NetworkName,
-    /// The bridge of the network
+    /// The tenant: its router is the gateway, and joins its networks to each other and to the outside
+    #[arg(long, value_name = "NAME")]
+    tenant: Option<TenantName>,
+    /// Keep a tenant's network from the outside
+    #[arg(long)]
+    internal: bool,
+    /// Put the gateway on the bridge, with a way out and published ports
+    #[arg(long)]
+    nat: bool,
+    /// The bridge of the network [default for a tenant: none, each container is routed]
     #[arg(long)]
     bridge: Option<IfName>,
-    /// The VLAN of attachments to `net:NAME`, untagged in the container
+    /// The VLAN of attachments to `net:NAME`, untagged in the container; `auto` for a free one
     #[arg(long, value_name = "N")]
-    vlan: Option<VlanId>,
-    /// A subnet; repeatable, such as one for IPv4 and one for IPv6
-    #[arg(long = "subnet", value_name = "SUBNET", required = true)]
+    vlan: Option<VlanChoice>,
+    /// A subnet; repeatable, such as one for IPv4 and one for IPv6 [default with --tenant or --nat: a free one]
+    #[arg(long = "subnet", value_name = "SUBNET", required_unless_present_any = ["tenant", "nat"])]
     #[arg(value_parser = by(spec::subnet), value_delimiter = ',')]
     subnets: Vec<IpNetwork>,
-    /// The router of a subnet, which --default-route uses and `auto` never assigns; repeatable
+    /// Add a free subnet of IPv6, with --tenant or --nat
+    #[arg(long)]
+    ipv6: bool,
+    /// The router of a subnet, which --default-route uses and `auto` never assigns [default with --tenant or --nat:
+    /// the first address]; repeatable
     #[arg(long = "gateway", value_name = "IP", value_parser = by(spec::ip), value_delimiter = ',')]
     gateways: Vec<IpAddr>,
     /// Addresses that `auto` assigns, FIRST-LAST [default: the whole subnet]; repeatable
@@ -67,10 +86,16 @@ pub struct Add {
 }
 
 view! {
-    View of network: (NetworkName, NetworkSpec) {
+    pub View of network: (NetworkName, NetworkSpec) {
         name: &'a NetworkName = &network.0,
         #[serde(flatten)]
         spec: &'a NetworkSpec = &network.1,
+    }
+}
+
+impl View<'_> {
+    pub(super) fn name(&self) -> &NetworkName {
+        self.name
     }
 }
 
@@ -90,7 +115,10 @@ impl Run for Network {
             }
             Self::List => {
                 let all = network::list(ctx)?;
-                out.list(HEAD, all.iter().map(View::from), row);
+                let is_wide = all.iter().any(|(_, spec)| spec.is_served());
+                out.list(&head(is_wide), all.iter().map(View::from), |view| {
+                    row(view, is_wide)
+                });
             }
             Self::Show(Name { name }) => {
                 let spec = network::find(ctx, &name)?.ok_or_else(|| {
@@ -104,7 +132,8 @@ impl Run for Network {
                 let mut all = json!(view);
                 all["addresses"] = json!(addresses);
                 out.json(&all);
-                out.table(&columns(HEAD), [row(&view)]);
+                let is_wide = view.spec.is_served();
+                out.table(&columns(&head(is_wide)), [row(&view, is_wide)]);
                 if !addresses.is_empty() {
                     out.line("");
                     out.table(&columns(ip::HEAD), addresses.iter().map(ip::row));
@@ -119,25 +148,58 @@ impl Add {
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let spec = NetworkSpec {
             bridge: self.bridge,
-            vlan: self.vlan,
+            vlan: self.vlan.and_then(VlanChoice::id),
             subnets: self.subnets,
             gateways: self.gateways,
             ranges: self.ranges,
             exclude: self.exclude,
-            ..NetworkSpec::default()
+            tenant: self.tenant,
+            internal: self.internal,
+            nat: self.nat,
         };
-        let made = network::add(ctx, &self.name, spec)?;
+        let auto_vlan = self.vlan == Some(VlanChoice::Auto);
+        let is_open = auto_vlan || spec.is_served();
+        let request = NetworkRequest {
+            spec,
+            auto_vlan,
+            ipv6: self.ipv6,
+        };
+        let made = network::add(ctx, &self.name, request)?;
         let word = if made { "registered" } else { "there already" };
-        let shown = json!({ "name": self.name, "made": made });
-        out.both(&shown, &format!("{word}: network {}", self.name));
+        let mut line = format!("{word}: network {}", self.name);
+        let mut shown = json!({ "name": self.name });
+        if is_open && let Some(spec) = network::find(ctx, &self.name)? {
+            line.extend(
+                spec.tenant
+                    .iter()
+                    .map(|tenant| format!(" of tenant {tenant}")),
+            );
+            line.extend(spec.vlan.map(|id| format!(" in VLAN {id}")));
+            line.extend(spec.subnets.iter().map(|subnet| format!(", {subnet}")));
+            shown = json!(View::from(&(self.name, spec)));
+        }
+        shown["made"] = made.into();
+        out.both(&shown, &line);
         Ok(())
     }
 }
 
-const HEAD: &str = "NETWORK BRIDGE VLAN SUBNETS GATEWAYS RANGES EXCLUDED";
+/// The last two columns are there only if a network has something to say in them.
+fn head(is_wide: bool) -> String {
+    let more = if is_wide { " TENANT OUTSIDE" } else { "" };
+    format!("NETWORK BRIDGE VLAN SUBNETS GATEWAYS RANGES EXCLUDED{more}")
+}
 
-fn row(view: &View<'_>) -> Vec<String> {
-    vec![
+pub(super) fn way_out(spec: &NetworkSpec) -> &'static str {
+    match (spec.has_way_out(), spec.internal) {
+        (true, _) => "NAT",
+        (_, true) => "internal",
+        _ => "-",
+    }
+}
+
+fn row(view: &View<'_>, is_wide: bool) -> Vec<String> {
+    let mut cells = vec![
         view.name.to_string(),
         listed(&view.spec.bridge),
         listed(view.spec.vlan),
@@ -145,5 +207,9 @@ fn row(view: &View<'_>) -> Vec<String> {
         listed(&view.spec.gateways),
         listed(&view.spec.ranges),
         listed(&view.spec.exclude),
-    ]
+    ];
+    if is_wide {
+        cells.extend([listed(&view.spec.tenant), way_out(view.spec).to_owned()]);
+    }
+    cells
 }

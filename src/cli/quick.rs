@@ -38,6 +38,7 @@ pub(crate) fn parse(words: &[OsString]) -> Option<Cli> {
         "tunnel" => group(words, Command::Tunnel),
         "vlan" => group(words, Command::Vlan),
         "network" => group(words, Command::Network),
+        "tenant" => group(words, Command::Tenant),
         "host" => group(words, Command::Host),
         "netns" => group(words, Command::Netns),
         "compose" => alone(words, Command::Compose),

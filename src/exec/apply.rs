@@ -8,6 +8,7 @@ use super::{fault, pretend};
 use crate::error::{Context, Error, Result};
 use crate::plan::nic_step::NicStep;
 use crate::plan::{LanStep, Side, Step};
+use crate::resolve::router::OpenRouter;
 use crate::spec::{IfName, Sysctl};
 use crate::sys::dhcp::Given;
 use crate::sys::firewall::Rule;
@@ -30,6 +31,8 @@ pub struct Executor<'a> {
     pub(super) spent: Vec<OwnedFd>,
     pub(super) indices: Vec<(Side, IfName, u32)>,
     pub(super) switch: Option<Client>,
+    /// The router of the last step that was in one, with its name.
+    pub(super) router: Option<(String, OpenRouter)>,
     pub(super) given: Vec<Given>,
     pub(super) unanswered: Vec<Unanswered>,
     /// Until when servers may take to answer, once one was asked.
@@ -51,6 +54,7 @@ impl<'a> Executor<'a> {
             spent: Vec::new(),
             indices: Vec::new(),
             switch: None,
+            router: None,
             given: Vec::new(),
             unanswered: Vec::new(),
             patient_until: None,
@@ -169,6 +173,7 @@ impl<'a> Executor<'a> {
                 mac,
                 addresses,
             } => self.announce((dev, port.as_ref()), *mac, addresses),
+            Step::Fabric(within, step) => self.fabric(within, step),
             Step::Lan(step) => self.lan(step),
             Step::Ovs(step) => self.ovs(step),
             Step::Tunnel(step) => self.tunnel(step),

@@ -4,6 +4,7 @@ mod announce;
 mod apply;
 pub mod dhcp;
 pub mod dns_port;
+mod fabric;
 pub mod fault;
 mod lan;
 mod new_link;

@@ -102,6 +102,7 @@ impl Executor<'_> {
     ) -> Result<KernelResult<Option<u32>>> {
         let veth = link::NewVeth {
             name: &pair.host_ifname,
+            index: None,
             master,
             up: true,
             mac: pair.host_mac,

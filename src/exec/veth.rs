@@ -26,6 +26,7 @@ impl Executor<'_> {
         };
         let veth = NewVeth {
             name: &pair.ifname,
+            index: None,
             master: None,
             up: false,
             mac: pair.mac,

@@ -1,12 +1,69 @@
 //! The wanted state of this host's routers and NAT, as a pure function of the records.
+//!
+//! `ops::fabric` reads the kernel, and applies the differences. docs/design/fabric.md has the reasons.
 
+pub mod choose;
+mod item;
 pub mod names;
+mod nat;
+mod ports;
+mod router;
+mod rules;
 
+pub use item::Item;
+pub use nat::Nat;
+pub use ports::{Forwards, transport};
+pub use router::{Leg, Pair, Router, port_items};
+pub use rules::{NAT_TABLE, ROUTER_TABLE};
+
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-use crate::spec::{NetworkSpec, RouteSpec};
+use crate::registry::record::NetworkRecord;
+use crate::spec::{NetworkName, NetworkSpec, RouteSpec, TenantName};
+
+/// The served networks of a store.
+#[derive(Debug, Default)]
+pub struct Fabric {
+    pub networks: BTreeMap<NetworkName, NetworkSpec>,
+    /// The tenants with their numbers.
+    pub tenants: BTreeMap<TenantName, u16>,
+}
+
+impl Fabric {
+    /// Leaves out a tenant's network without a valid number, which something else has written.
+    pub fn of(records: impl IntoIterator<Item = (NetworkName, NetworkRecord)>) -> Self {
+        let mut fabric = Self::default();
+        for (name, NetworkRecord { spec, router, .. }) in records {
+            match (&spec.tenant, router) {
+                (Some(tenant), Some(number @ 1..=names::MOST_TENANTS)) => {
+                    fabric.tenants.entry(tenant.clone()).or_insert(number);
+                }
+                (None, _) if spec.nat => {}
+                _ => continue,
+            }
+            fabric.networks.insert(name, spec);
+        }
+        fabric
+    }
+
+    pub fn networks_of<'f>(
+        &'f self,
+        tenant: &'f TenantName,
+    ) -> impl Iterator<Item = (&'f NetworkName, &'f NetworkSpec)> {
+        let all = self.networks.iter();
+        all.filter(move |(_, spec)| spec.tenant.as_ref() == Some(tenant))
+    }
+}
+
+/// The gateways of a network, each with the prefix length of its subnet.
+pub fn gateways(spec: &NetworkSpec) -> impl Iterator<Item = IpNetwork> {
+    let of =
+        |subnet: &IpNetwork| Some(names::prefixed(spec.gateway_for(*subnet)?, subnet.prefix()));
+    spec.subnets.iter().filter_map(of)
+}
 
 /// The routes by which a container of a routed network sends all IPv6 to its gateway.
 ///
@@ -28,3 +85,6 @@ pub fn routes_inside(spec: &NetworkSpec) -> Vec<RouteSpec> {
     }
     routes
 }
+
+#[cfg(test)]
+mod tests;

@@ -53,6 +53,14 @@ pub fn uplink(number: u16) -> IfName {
     IfName::numbered("npr", number.into())
 }
 
+pub fn uplink_inside() -> IfName {
+    IfName::known(UPLINK)
+}
+
+pub fn loopback() -> IfName {
+    IfName::known("lo")
+}
+
 /// Both ends of the router's veth pair into a network's VLAN.
 pub fn leg(network: &NetworkName) -> IfName {
     let [a, b, c, d, ..]: [u8; 16] = Md5::digest(network.as_str()).into();

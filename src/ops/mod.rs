@@ -6,6 +6,7 @@ pub mod compose;
 pub mod context;
 pub mod dns;
 pub mod docker;
+pub mod fabric;
 pub mod firewall;
 pub mod hints;
 pub mod host;

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::dhcp_step::DhcpStep;
+use super::fabric_step::{FabricStep, Within};
 use super::ipoib_step::IpoibStep;
 use super::lan_step::LanStep;
 use super::new_link::NewLink;
@@ -156,6 +157,7 @@ pub enum Step {
         mac: Mac,
         addresses: Vec<IpAddr>,
     },
+    Fabric(Within, Box<FabricStep>),
     Lan(LanStep),
     Ovs(OvsStep),
     Tunnel(TunnelStep),
@@ -252,6 +254,7 @@ impl Step {
             Self::AddRules(rules) => Self::DelRules(rules),
             Self::DelRules(rules) => Self::AddRules(rules),
             Self::AddNetns { name } => Self::DelNetns { name },
+            Self::Fabric(within, step) => within.step(step.inverse()?),
             Self::Lan(step) => Self::Lan(step.inverse()?),
             Self::Ovs(step) => Self::Ovs(step.inverse()?),
             Self::Tunnel(step) => Self::Tunnel(step.inverse()?),

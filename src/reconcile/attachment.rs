@@ -168,6 +168,13 @@ impl Object for Attachment {
             let database = record.ovs_db.clone();
             all.extend(Topic::switch(database.unwrap_or_else(|| ctx.ovs_db())));
         }
+        if let Some(tenant) = record
+            .tenant
+            .as_ref()
+            .filter(|_| record.kind == LinkKind::Routed)
+        {
+            all.extend(super::fabric::router_file(ctx, tenant));
+        }
         if !record.leasing.asks.is_empty() {
             all.push(Topic::File(hold::lock_file(ctx, &record.owner)));
         }

@@ -1,11 +1,12 @@
 //! The kinds of recorded things, in their order.
 
 use super::object::{Object, Objects, Pruned, objects};
-use super::{attachment, claim, devices, host, orphans, ovs_orphans, records};
+use super::{attachment, claim, devices, fabric, host, orphans, ovs_orphans, records};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::registry::keys;
 use crate::registry::port::{DirectRouteRecord, PortRecord};
+use crate::spec::TenantName;
 
 /// A kind is repaired after those before it, and pruned before them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,6 +22,10 @@ pub enum Kind {
     Tunnel,
     /// A tunnel of Open vSwitch, whose database is its only record.
     SwitchTunnel,
+    /// The host's NAT. Its rules keep routers from the host, so it comes before them.
+    Nat,
+    /// The router of a tenant, with the routes to its containers.
+    Router,
     /// With its leases.
     Attachment,
     /// The firewall rules that the attachments of one bridge share.
@@ -40,13 +45,15 @@ pub struct Id {
 }
 
 impl Kind {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 12] = [
         Self::Claim,
         Self::Devices,
         Self::Bridge,
         Self::Port,
         Self::Tunnel,
         Self::SwitchTunnel,
+        Self::Nat,
+        Self::Router,
         Self::Attachment,
         Self::Rules,
         Self::Route,
@@ -60,6 +67,8 @@ impl Kind {
             Self::Devices => "devices",
             Self::Bridge => "bridge",
             Self::Tunnel | Self::SwitchTunnel => "tunnel",
+            Self::Nat => "nat",
+            Self::Router => "router",
             Self::Attachment => "attachment",
             Self::Rules => "firewall",
             Self::Port => "port",
@@ -78,7 +87,9 @@ impl Kind {
             Self::Attachment => keys::attachments(host),
             Self::Port => keys::ports(host),
             Self::Route => keys::direct_routes(host),
-            Self::SwitchTunnel | Self::Rules | Self::Records => return None,
+            Self::SwitchTunnel | Self::Nat | Self::Router | Self::Rules | Self::Records => {
+                return None;
+            }
         })
     }
 
@@ -93,6 +104,8 @@ impl Kind {
             Self::Tunnel => host::tunnels(ctx)?,
             Self::SwitchTunnel => host::switch_tunnels(ctx)?,
             Self::Attachment => attachment::of(registry.attachments()?),
+            Self::Nat => fabric::nat(ctx)?,
+            Self::Router => fabric::routers(ctx)?,
             Self::Records => records::all(ctx)?,
             Self::Rules => attachment::rules(ctx)?,
             Self::Port => objects(registry.singles::<PortRecord>(&prefix)?),
@@ -115,6 +128,11 @@ impl Kind {
         pruned: &mut Pruned,
     ) -> Result<()> {
         match self {
+            Self::Router => fabric::remove_routers(ctx, force, pruned),
+            Self::Nat => {
+                fabric::remove_nat(ctx, pruned);
+                Ok(())
+            }
             Self::Tunnel => orphans::tunnels(ctx, force, pruned),
             // A bridge stays while it has ports, and its rules while it has attachments.
             Self::Bridge => {
@@ -129,6 +147,19 @@ impl Kind {
 }
 
 impl Id {
+    /// The host's NAT, and the tenant's router.
+    pub fn of_gateway(tenant: Option<TenantName>) -> Vec<Self> {
+        let of = |kind, object: &dyn Object| Self {
+            kind,
+            key: object.key(),
+        };
+        let router = tenant.map(|name| of(Kind::Router, &fabric::Router(name)));
+        [of(Kind::Nat, &fabric::Nat)]
+            .into_iter()
+            .chain(router)
+            .collect()
+    }
+
     /// The object as it is recorded now. Of attachments, only its own target's are read.
     pub fn find(&self, ctx: &Context) -> Result<Option<Box<dyn Object>>> {
         let all = match keys::parse_attachment(&self.key) {

@@ -9,6 +9,7 @@ use crate::ops::Context;
 use crate::ops::attachment::check::Checker;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, OvsdbRemote, Target};
+use crate::sys::netns::Netns;
 
 /// A recorded thing, as it was when its record was read.
 ///
@@ -58,6 +59,11 @@ pub trait Object {
     }
 
     fn attachment(&self) -> Option<&AttachmentRecord> {
+        None
+    }
+
+    /// The network namespace that it is, whose events have to be asked for.
+    fn namespace(&self, _ctx: &Context) -> Option<Netns> {
         None
     }
 }

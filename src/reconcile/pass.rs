@@ -17,7 +17,7 @@ pub enum Scope<'a> {
     All,
     /// All but the attachments, whose engines may not run yet.
     Host,
-    /// The attachments of a target, and their bridges.
+    /// The attachments of a target, their bridges, routers and NAT.
     Target(&'a Target),
 }
 
@@ -85,6 +85,22 @@ fn chosen(ctx: &Context, scope: Scope<'_>) -> Result<Vec<(Kind, Box<dyn Object>)
         let mut bridges = Kind::Bridge.objects(ctx)?;
         bridges.retain(|one| one.topics(ctx).first().is_some_and(|it| used.contains(it)));
         all.extend(bridges.into_iter().map(of_kind(Kind::Bridge)));
+        let served = crate::ops::fabric::read(ctx)?.networks;
+        let networks = found
+            .records
+            .iter()
+            .filter_map(|one| served.get(one.network.as_ref()?));
+        let networks: Vec<_> = networks.collect();
+        if networks.iter().any(|spec| spec.has_way_out()) {
+            all.extend(Kind::Nat.objects(ctx)?.into_iter().map(of_kind(Kind::Nat)));
+        }
+        let tenants: Vec<_> = networks
+            .iter()
+            .filter_map(|spec| Some(spec.tenant.as_ref()?.to_string()))
+            .collect();
+        let mut routers = Kind::Router.objects(ctx)?;
+        routers.retain(|one| one.name().is_some_and(|name| tenants.contains(&name)));
+        all.extend(routers.into_iter().map(of_kind(Kind::Router)));
         let attachments = attachment::of(found).into_iter();
         all.extend(attachments.map(of_kind(Kind::Attachment)));
         return Ok(all);

@@ -41,7 +41,6 @@ mod veths;
 
 use std::net::IpAddr;
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::{Error, Result};
@@ -243,12 +242,6 @@ impl<'a> Registry<'a> {
     }
 
     /// Writes a record if its key is free; whether it was.
-    fn insert(&self, key: Vec<u8>, record: &impl Serialize) -> Result<bool> {
-        let free = Txn::when([Compare::missing(key.clone())]);
-        let txn = free.then([Op::put(key, encode(record)?)]);
-        Ok(self.kv.txn(&txn)?.succeeded)
-    }
-
     pub fn taken_by(&self, mut held: AddressRecord, network: &NetworkName, ip: IpAddr) -> Taken {
         // The attachment may be in another network by now.
         if let (Some(of), Some(owner)) = (&mut held.of, &held.owner)

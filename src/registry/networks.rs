@@ -8,14 +8,14 @@ use ipnetwork::IpNetwork;
 
 use super::as_read::{AsRead, Disk};
 use super::note::Note;
-use super::record::{AddressRecord, NetworkRecord, Owner, VERSION, decode, encode};
+use super::record::{AddressRecord, NetworkRecord, Owner, decode, encode};
 use super::release::held;
 use super::reservation::Seen;
 use super::{Registry, Taken, keys, was_faster};
 use crate::error::{Error, Result};
-use crate::spec::{NetworkName, NetworkSpec, TopologyName};
+use crate::spec::{NetworkName, NetworkSpec};
 use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{Compare, KeyValue, Op, Revision, Txn};
+use netpipe_store::{Compare, CompareOp, CompareTarget, KeyValue, Op, RangeRequest, Revision, Txn};
 
 /// Records of networks as they were read last, by their key.
 #[derive(Debug, Default)]
@@ -47,12 +47,14 @@ impl Decoded {
     }
 }
 
-/// Removes a network that none of its addresses is taken in.
-fn removal(name: &NetworkName) -> Txn {
-    let addresses = keys::addresses(name);
-    let none_taken =
-        Compare::missing(addresses.clone()).over(netpipe_store::prefix_end(&addresses));
-    Txn::when([none_taken]).then([Op::delete(keys::network(name))])
+/// Removes networks if no address is taken in any of them.
+fn removal(names: &[&NetworkName]) -> Txn {
+    let none_taken = |name: &&NetworkName| {
+        let addresses = keys::addresses(name);
+        Compare::missing(addresses.clone()).over(netpipe_store::prefix_end(&addresses))
+    };
+    let gone = names.iter().map(|name| Op::delete(keys::network(name)));
+    Txn::when(names.iter().map(none_taken)).then(gone)
 }
 
 impl Registry<'_> {
@@ -193,15 +195,18 @@ impl Registry<'_> {
     /// The same with each record that cannot be read for itself: another host may have a newer
     /// netpipe.
     pub fn each_network(&self) -> Result<Vec<(NetworkName, Result<NetworkRecord>)>> {
+        Ok(self.named(&self.kv.prefix(&keys::networks())?))
+    }
+
+    fn named(&self, pairs: &[KeyValue]) -> Vec<(NetworkName, Result<NetworkRecord>)> {
         let prefix = keys::networks();
-        let pairs = self.kv.prefix(&prefix)?;
         let named = pairs.iter().filter_map(|pair| {
             let name = std::str::from_utf8(pair.key.get(prefix.len()..)?);
             Some((name.ok()?.parse().ok()?, pair))
         });
-        Ok(named
+        named
             .map(|(name, pair)| (name, self.network_in(pair)))
-            .collect())
+            .collect()
     }
 
     /// The record in a pair. An operation on many attachments reads the networks for each of them,
@@ -215,26 +220,35 @@ impl Registry<'_> {
     }
 
     pub fn network(&self, name: &NetworkName) -> Result<Option<NetworkSpec>> {
-        let record: Option<NetworkRecord> = self.get(&keys::network(name))?;
-        Ok(record.map(|record| record.spec))
+        Ok(self.network_record(name)?.map(|record| record.spec))
     }
 
-    pub fn add_network(
+    pub fn network_record(&self, name: &NetworkName) -> Result<Option<NetworkRecord>> {
+        self.get(&keys::network(name))
+    }
+
+    /// The readable networks, and the revision that they are of.
+    pub fn networks_now(&self) -> Result<(Revision, Vec<(NetworkName, NetworkRecord)>)> {
+        let read = self.kv.range(&RangeRequest::prefix(keys::networks()))?;
+        let all = self.named(&read.kvs).into_iter();
+        let all = all.filter_map(|(name, record)| Some((name, record.ok()?)));
+        Ok((read.revision, all.collect()))
+    }
+
+    /// Writes a network if none was added or changed after the revision; whether it did.
+    pub fn put_network(
         &self,
         name: &NetworkName,
-        spec: &NetworkSpec,
-        users: &[&str],
-        topology: Option<&TopologyName>,
+        record: &NetworkRecord,
+        since: Revision,
     ) -> Result<bool> {
-        let record = NetworkRecord {
-            version: VERSION,
-            spec: spec.clone(),
-            router: None,
-            users: users.iter().map(ToString::to_string).collect(),
-            kept_off: Vec::new(),
-            topology: topology.cloned(),
-        };
-        self.insert(keys::network(name), &record)
+        let all = keys::networks();
+        let same = Compare::new(all.clone(), CompareOp::Less, CompareTarget::Mod(since + 1));
+        let txn = Txn::when([same.over(netpipe_store::prefix_end(&all))]);
+        self.run(
+            &txn.then([Op::put(keys::network(name), encode(record)?)]),
+            Disk::Now,
+        )
     }
 
     /// The network that was the first to have a subnet.
@@ -253,6 +267,23 @@ impl Registry<'_> {
         Ok(name)
     }
 
+    /// Refuses a network whose subnets would lack an address that is taken in it.
+    pub fn refuse_outside(&self, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
+        let outside = self.taken(Some(name))?.into_iter().find(|(_, ip, _)| {
+            let mut subnets = spec.subnets.iter();
+            !subnets.any(|subnet| subnet.contains(*ip))
+        });
+        if let Some((_, ip, _)) = outside {
+            return Err(Error::conflict(format!(
+                "{ip} is taken, and would be in no subnet of network `{name}`"
+            ))
+            .hint(format!(
+                "see `netpipe ip list {name}`; detach the container that has it"
+            )));
+        }
+        Ok(())
+    }
+
     /// Registers a network anew, if it is still as the caller saw it and all its addresses
     /// that are taken are in the new subnets.
     ///
@@ -265,18 +296,7 @@ impl Registry<'_> {
         before: &NetworkRecord,
         after: &NetworkRecord,
     ) -> Result<()> {
-        let outside = self.taken(Some(name))?.into_iter().find(|(_, ip, _)| {
-            let mut subnets = after.spec.subnets.iter();
-            !subnets.any(|subnet| subnet.contains(*ip))
-        });
-        if let Some((_, ip, _)) = outside {
-            return Err(Error::conflict(format!(
-                "{ip} is taken, and would be in no subnet of network `{name}`"
-            ))
-            .hint(format!(
-                "see `netpipe ip list {name}`; detach the container that has it"
-            )));
-        }
+        self.refuse_outside(name, &after.spec)?;
         let key = keys::network(name);
         let read = AsRead::new(key.clone(), before)?;
         let txn = Txn::all([Op::put(key, encode(after)?)]);
@@ -287,22 +307,26 @@ impl Registry<'_> {
     /// Removes a network that is still as the caller saw it, and has no address; whether it was.
     pub fn drop_network(&self, name: &NetworkName, before: &NetworkRecord) -> Result<bool> {
         let read = AsRead::new(keys::network(name), before)?;
-        self.change(&[read], removal(name), Disk::Now)
+        self.change(&[read], removal(&[name]), Disk::Now)
     }
 
-    pub fn del_network(&self, name: &NetworkName) -> Result<bool> {
-        let txn = removal(name);
-        let known = self.network(name)?.is_some();
-        if self.kv.txn(&txn)?.succeeded {
-            return Ok(known);
+    /// Removes networks, or none if an address is taken in one.
+    pub fn del_networks(&self, names: &[&NetworkName]) -> Result<()> {
+        if self.kv.txn(&removal(names))?.succeeded {
+            return Ok(());
         }
-        let taken = self.taken(Some(name))?.len();
-        let error = Error::conflict(format!(
-            "network `{name}` still has {taken} registered addresses"
-        ))
-        .hint(format!(
-            "see `netpipe ip list {name}`; detach the containers that have them"
-        ));
-        Err(self.hint_at_absent(name, error))
+        for name in names {
+            let taken = self.taken(Some(name))?.len();
+            if taken > 0 {
+                let error = Error::conflict(format!(
+                    "network `{name}` still has {taken} registered addresses"
+                ))
+                .hint(format!(
+                    "see `netpipe ip list {name}`; detach the containers that have them"
+                ));
+                return Err(self.hint_at_absent(name, error));
+            }
+        }
+        Err(was_faster())
     }
 }

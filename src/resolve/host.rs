@@ -2,6 +2,7 @@
 
 use super::nic::Nic;
 use super::ovs::{self, OvsBridge};
+use super::router::Gateway;
 use crate::error::{Context, Error, Result};
 use crate::spec::{IfName, LinkKind, LinkSpec, Mac, OvsdbRemote};
 use crate::sys::link::{self, Link, NfCall};
@@ -37,6 +38,7 @@ pub enum AttachPoint {
     OnNic(Box<Nic>),
     Nic(LinkKind, Link),
     Ovs(Box<OvsBridge>),
+    Router(Gateway),
     Nothing,
     Veth,
 }
@@ -48,6 +50,7 @@ impl AttachPoint {
             Self::OnNic(nic) => nic.kind,
             Self::Nic(kind, _) => *kind,
             Self::Ovs(_) => LinkKind::Ovs,
+            Self::Router(_) => LinkKind::Routed,
             Self::Nothing => LinkKind::Dummy,
             Self::Veth => LinkKind::Veth,
         }
@@ -58,7 +61,7 @@ impl AttachPoint {
             Self::Bridge(Bridge::Existing(link)) | Self::Nic(_, link) => Some(link),
             Self::OnNic(nic) => Some(nic.top()),
             Self::Ovs(bridge) => bridge.link.as_ref(),
-            Self::Bridge(Bridge::Missing(_)) | Self::Nothing | Self::Veth => None,
+            Self::Bridge(Bridge::Missing(_)) | Self::Router(_) | Self::Nothing | Self::Veth => None,
         }
     }
 
@@ -95,6 +98,11 @@ pub fn attach_point(
     match spec.kind {
         Some(LinkKind::Dummy) => return Ok(AttachPoint::Nothing),
         Some(LinkKind::Veth) => return Ok(AttachPoint::Veth),
+        Some(LinkKind::Routed) => {
+            return Err(
+                Error::usage("a routed link needs its network").hint("name that: `net:NAME`")
+            );
+        }
         _ => {}
     }
     let found = match known {

@@ -16,6 +16,7 @@ mod inspect;
 pub mod nic;
 pub mod ovs;
 pub mod place;
+pub mod router;
 pub mod running;
 pub mod starting;
 mod transport;

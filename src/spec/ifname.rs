@@ -21,6 +21,11 @@ impl IfName {
         &self.0
     }
 
+    /// A name that is written in netpipe's code.
+    pub(crate) fn known(name: &'static str) -> Self {
+        Self(name.to_owned())
+    }
+
     /// A name of netpipe's own: up to five letters, and a number.
     pub(crate) fn numbered(stem: &'static str, n: u32) -> Self {
         Self(format!("{stem}{n}"))

@@ -176,6 +176,8 @@ pub fn add_bridge(netlink: &mut NetlinkSocket, bridge: &NewBridge<'_>) -> Kernel
 #[derive(Debug)]
 pub struct NewVeth<'a> {
     pub name: &'a IfName,
+    /// The near end's index, if the kernel is not to choose it.
+    pub index: Option<u32>,
     pub master: Option<u32>,
     pub up: bool,
     /// Its hardware address: set at creation, for udev rewrites one that is not.
@@ -211,6 +213,7 @@ pub fn add_veth(netlink: &mut NetlinkSocket, veth: &NewVeth<'_>) -> KernelResult
         near = near.up();
     }
     let mut message = near.build();
+    message.header.index = veth.index.unwrap_or_default();
     message.attributes.extend(one_queue());
     let mut peer = None;
     netlink.create_echoed(

@@ -144,6 +144,7 @@ const CHANGES: &[(&str, &[&str])] = &[
         &["add", "delete", "set_filtering", "set_protocol"],
     ),
     ("route", &["add", "delete"]),
+    ("static_route", &["replace", "delete"]),
     ("sysctl", &["set"]),
     ("firewall", &["add", "add_all", "remove", "remove_all"]),
     ("announce", &["send"]),

@@ -11,8 +11,9 @@ use crate::agent::status::Reporter;
 use crate::ops::context::agent::{Event, What};
 use crate::reconcile::{Id, Kind};
 use crate::registry::host::AgentRecord;
-use crate::registry::record::{AddressRecord, decode};
+use crate::registry::record::{AddressRecord, NetworkRecord, decode};
 use crate::registry::{found, keys, own};
+use crate::spec::NetworkSpec;
 use netpipe_store::{Cache, Change, Contents};
 
 /// A command writes its record before and after its work, and has mostly ended after this time.
@@ -55,8 +56,15 @@ pub fn start(
             }
         }
         // The devices and the copy have all networks.
-        Change::Key { key, .. } if key.starts_with(&keys::networks()) => {
+        Change::Key { key, before, now } if key.starts_with(&keys::networks()) => {
             source.inbox.add(Key::Store, Duration::ZERO);
+            let records = before.into_iter().chain(now);
+            let records = records.filter_map(|value| decode::<NetworkRecord>(key, value).ok());
+            for spec in records.map(|one| one.spec).filter(NetworkSpec::is_served) {
+                for id in Id::of_gateway(spec.tenant) {
+                    source.inbox.add(Key::Object(id), COMMAND);
+                }
+            }
         }
         Change::Key { key, before, now } => {
             source.queue(key, now.is_none());

@@ -99,6 +99,10 @@ pub(super) fn reconcile(work: &Work, id: &Id, subject: &mut Subject) -> Result<O
     };
     subject.label = object.label();
     work.subscribe(key, object.topics(&reader));
+    if let Some(netns) = object.namespace(&reader) {
+        work.watches
+            .add_namespace(&mut reader.host_netlink()?, &netns)?;
+    }
     leases::notice(work, id, object.attachment());
     let mut engines = Vec::new();
     if let Some(record) = object.attachment() {

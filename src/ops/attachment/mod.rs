@@ -16,5 +16,6 @@ pub mod engine_host;
 pub mod engine_network;
 pub mod inspect;
 pub mod link;
+pub mod publish;
 pub mod shape;
 pub mod stray;

@@ -3,6 +3,9 @@
 
 pub mod container;
 pub mod network;
+mod register;
+pub mod served;
+pub mod tenant;
 
 use std::net::IpAddr;
 

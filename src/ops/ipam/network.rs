@@ -4,59 +4,139 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
+use super::register::{self, Put};
 use crate::error::{Error, Result};
 use crate::ops::address::{self, Taker, Wanted};
 use crate::ops::context::links;
 use crate::ops::context::messages::listed;
 use crate::ops::host::bridge::ovs_bridge;
-use crate::ops::{Context, setup};
-use crate::registry::record::AddressRecord;
+use crate::ops::{Context, fabric, setup};
+use crate::registry::record::{AddressRecord, NetworkRecord, VERSION};
 use crate::registry::segment::Segment;
 use crate::resolve::host;
 use crate::spec::{
-    AddressSpec, Attachment, IfName, LinkArg, LinkKind, LinkSpec, NetworkName, NetworkSpec,
-    PeerSpec, PortVlan, VlanId,
+    AddressSpec, Attachment, IfName, LinkArg, LinkKind, LinkSpec, NetworkName, NetworkRequest,
+    NetworkSpec, PeerSpec, PortVlan, VlanId,
 };
 
-/// Registers a network, and returns whether it is new. Repeating the same definition succeeds.
-pub fn add(ctx: &Context, name: &NetworkName, spec: NetworkSpec) -> Result<bool> {
-    add_for(ctx, name, spec, &[])
+/// Registers a network, makes its gateway if it is served, and returns whether it is new. Repeating the same
+/// definition succeeds.
+pub fn add(ctx: &Context, name: &NetworkName, request: impl Into<NetworkRequest>) -> Result<bool> {
+    add_for(ctx, name, request, &[])
 }
 
 /// Like [`add`], on behalf of an engine's networks (`users`). The network is removed with the last.
 pub(crate) fn add_for(
     ctx: &Context,
     name: &NetworkName,
-    spec: NetworkSpec,
+    request: impl Into<NetworkRequest>,
     users: &[&str],
 ) -> Result<bool> {
-    let spec = with_link_name(ctx, spec.validated()?)?;
-    if let Some(bridge) = &spec.bridge {
-        refuse_other_link(ctx, name, bridge)?;
+    let request = request.into().validated()?;
+    if let Some(bridge) = &request.spec.bridge {
+        refuse_other_link(ctx, name, &ctx.link_name(bridge)?)?;
     }
-    let registry = ctx.registry()?;
-    if registry.network(name)?.is_none() {
-        admit_gateways(ctx, name, &spec, &spec.gateways)?;
-    }
-    if registry.add_network(name, &spec, users, ctx.topology())? {
-        setup::refresh(ctx);
-        if users.is_empty() {
-            setup::devices::warn_if_none(ctx, name);
+    let record = NetworkRecord {
+        version: VERSION,
+        spec: NetworkSpec::default(),
+        router: None,
+        users: users.iter().map(ToString::to_string).collect(),
+        kept_off: Vec::new(),
+        topology: ctx.topology().cloned(),
+    };
+    let admit = |spec: &NetworkSpec| {
+        refuse_members(ctx, name, spec.tenant.is_some())?;
+        admit_gateways(ctx, name, spec, &spec.gateways)
+    };
+    let (known, spec) = match register::put(ctx, (name, &request), (None, &record), admit)? {
+        Put::Found(both) => *both,
+        Put::Written(spec) => {
+            added(ctx, name, &spec, users.is_empty());
+            return Ok(true);
         }
-        if let Some(bridge) = &spec.bridge {
-            crate::ops::firewall::warn(ctx, |survey| survey.bridge(bridge.as_str(), &spec.subnets));
-        }
-        return Ok(true);
-    }
-    match registry.network(name)? {
-        Some(known) if with_link_name(ctx, known.clone())? == spec => Ok(false),
-        _ => Err(Error::conflict(format!(
+    };
+    if with_link_name(ctx, known)? != spec {
+        return Err(Error::conflict(format!(
             "network `{name}` is registered already, and differs"
         ))
         .hint(format!(
             "see `netpipe network show {name}`, or remove it with `netpipe network del {name}`"
-        ))),
+        )));
     }
+    if spec.is_served() {
+        fabric::follow(ctx, spec.tenant.as_ref(), std::slice::from_ref(name), &[])?;
+    }
+    Ok(false)
+}
+
+fn added(ctx: &Context, name: &NetworkName, spec: &NetworkSpec, by_user: bool) {
+    setup::refresh(ctx);
+    if by_user && !spec.is_served() {
+        setup::devices::warn_if_none(ctx, name);
+    }
+    if let Some(bridge) = &spec.bridge {
+        crate::ops::firewall::warn(ctx, |survey| survey.bridge(bridge.as_str(), &spec.subnets));
+    }
+    if spec.is_served() && ctx.knows_other_hosts() {
+        ctx.warn(format!(
+            "each host of the store has its own gateway of `{name}`, which does not lead to the containers of the others"
+        ));
+    }
+}
+
+/// Refuses to change who is on a network while containers are: they would be in another place than it.
+fn refuse_members(ctx: &Context, name: &NetworkName, moves: bool) -> Result<()> {
+    let taken = if moves {
+        ctx.registry()?.taken(Some(name))?
+    } else {
+        Vec::new()
+    };
+    let Some((_, ip, _)) = taken.iter().find(|(.., held)| held.owner.is_some()) else {
+        return Ok(());
+    };
+    Err(Error::conflict(format!(
+        "{ip} is in use in network `{name}`, which would get another gateway"
+    ))
+    .hint(format!(
+        "see `netpipe ip list {name}`; detach the containers first"
+    )))
+}
+
+/// Replaces a network that is still as the caller saw it, and has the host follow.
+pub fn change(
+    ctx: &Context,
+    name: &NetworkName,
+    before: &NetworkRecord,
+    after: &NetworkRecord,
+) -> Result<()> {
+    let (old, new) = (&before.spec, &after.spec);
+    let admit = |spec: &NetworkSpec| {
+        let place = |one: &NetworkSpec| {
+            (
+                one.tenant.clone(),
+                one.bridge.clone(),
+                one.vlan,
+                one.internal,
+            )
+        };
+        let is_kept = |subnet: &IpNetwork| {
+            spec.subnets.contains(subnet) && spec.gateway_for(*subnet) == old.gateway_for(*subnet)
+        };
+        let stays = place(old) == place(spec)
+            && (!old.is_served() || spec.is_served() && old.subnets.iter().all(is_kept));
+        refuse_members(ctx, name, (old.is_served() || new.is_served()) && !stays)?;
+        ctx.registry()?.refuse_outside(name, spec)?;
+        let mut gateways = spec.gateways.clone();
+        gateways.retain(|ip| !old.gateways.contains(ip));
+        admit_gateways(ctx, name, spec, &gateways)
+    };
+    register::put(
+        ctx,
+        (name, &new.clone().into()),
+        (Some(before), after),
+        admit,
+    )
+    .map(drop)
 }
 
 /// Refuses addresses that containers on a network's segment have, as its gateways.
@@ -114,11 +194,14 @@ pub fn with_link_name(ctx: &Context, mut spec: NetworkSpec) -> Result<NetworkSpe
 
 /// Unregisters a network, and returns whether it existed.
 pub fn del(ctx: &Context, name: &NetworkName) -> Result<bool> {
-    let was_there = ctx.registry()?.del_network(name)?;
-    if was_there {
-        setup::refresh(ctx);
-    }
-    Ok(was_there)
+    let registry = ctx.registry()?;
+    let Some(record) = registry.network_record(name)? else {
+        registry.del_networks(&[name])?;
+        return fabric::prune(ctx).map(|()| false);
+    };
+    register::delete(ctx, &[(name.clone(), record)])?;
+    setup::refresh(ctx);
+    Ok(true)
 }
 
 pub fn list(ctx: &Context) -> Result<Vec<(NetworkName, NetworkSpec)>> {
@@ -136,6 +219,8 @@ pub struct Meant {
     pub network: Option<NetworkName>,
     pub vlan: Option<VlanId>,
     pub peer: Option<PeerSpec>,
+    /// Whether the network gives its containers a default route.
+    pub is_served: bool,
 }
 
 /// Resolves a LINK argument on this host.
@@ -145,6 +230,7 @@ pub fn link(ctx: &Context, arg: LinkArg) -> Result<Meant> {
         peer: None,
         network: None,
         vlan: None,
+        is_served: false,
     };
     match arg {
         LinkArg::Link(mut link) => {
@@ -177,23 +263,29 @@ fn link_of(ctx: &Context, name: NetworkName) -> Result<Meant> {
     let spec = find(ctx, &name)?.ok_or_else(|| {
         Error::not_found(format!("there is no network `{name}`")).hint("see `netpipe network list`")
     })?;
-    let bridge = spec.bridge.ok_or_else(|| {
-        Error::usage(format!("network `{name}` names no bridge"))
-            .hint("name the link itself, with --network for the addresses")
-    })?;
-    let bridge = ctx.link_name(&bridge)?;
-    let kind = match ovs_bridge::is_meant(ctx, &bridge)? {
-        true => LinkKind::Ovs,
-        false => LinkKind::Bridge,
+    let (kind, link) = match &spec.bridge {
+        Some(bridge) => {
+            let bridge = ctx.link_name(bridge)?;
+            match ovs_bridge::is_meant(ctx, &bridge)? {
+                true => (LinkKind::Ovs, bridge),
+                false => (LinkKind::Bridge, bridge),
+            }
+        }
+        None if spec.is_routed() => (LinkKind::Routed, fabric::gateway(ctx, Some(&name))?.0),
+        None => {
+            return Err(Error::usage(format!("network `{name}` names no bridge"))
+                .hint("name the link itself, with --network for the addresses"));
+        }
     };
     Ok(Meant {
         link: LinkSpec {
             kind: Some(kind),
-            name: bridge,
+            name: link,
         },
         network: Some(name),
         vlan: spec.vlan,
         peer: None,
+        is_served: spec.is_served(),
     })
 }
 

@@ -6,6 +6,7 @@ pub mod ipoib;
 pub mod nic;
 pub mod ovs;
 pub mod phys;
+pub mod routed;
 pub mod veth;
 
 use super::nic_step::NicStep;
@@ -39,6 +40,7 @@ pub fn steps(wanted: &Wanted<'_>) -> Result<Vec<Step>> {
         AttachPoint::Ovs(bridge) => ovs::steps(wanted, bridge),
         AttachPoint::Nothing => Ok(dummy::steps(wanted)),
         AttachPoint::OnNic(nic) => nic::steps(wanted, nic),
+        AttachPoint::Router(router) => routed::steps(wanted, router),
         AttachPoint::Veth => veth::steps(wanted),
         AttachPoint::Nic(Phys, _) => phys::steps(wanted),
         AttachPoint::Nic(Ipoib, _) => Ok(ipoib::steps(wanted)),

@@ -165,11 +165,7 @@ fn act(ctx: &Context, task: &Task) -> Result<()> {
         Task::ChangeNetwork(name, records) => {
             let (before, after) = &**records;
             let doing = format!("cannot change network `{name}`");
-            let mut new = after.spec.gateways.clone();
-            new.retain(|ip| !before.spec.gateways.contains(ip));
-            network::admit_gateways(ctx, name, &after.spec, &new)
-                .and_then(|()| ctx.registry()?.change_network(name, before, after))
-                .map_err(|error| error.while_doing(&doing))
+            network::change(ctx, name, before, after).map_err(|error| error.while_doing(&doing))
         }
         Task::Bridge(wanted) => bridges::make(ctx, wanted),
         Task::Tunnel(wanted) => tunnels::make(ctx, wanted),

@@ -155,6 +155,7 @@ fn plugs(request: &Attachment, record: &AttachmentRecord) -> (String, String) {
             (plug, request.plug())
         }
         (None, Some(_)) => (record.plug(), request.plug()),
+        (_, None) if request.link.kind == Some(LinkKind::Routed) => (record.plug(), request.plug()),
         (_, None) => (record.plug(), request.link.name.to_string()),
     }
 }
@@ -184,6 +185,20 @@ fn missing_parts(request: &Attachment, record: &AttachmentRecord) -> Vec<String>
         if !nic.is_some_and(|nic| nic.sources.contains(mac)) {
             missing.push(format!("it does not accept frames from {mac}"));
         }
+    }
+    for port in request
+        .publish
+        .iter()
+        .filter(|port| !record.publish.contains(port))
+    {
+        missing.push(format!("it does not publish {port}"));
+    }
+    for alias in request
+        .aliases
+        .iter()
+        .filter(|alias| !record.aliases.contains(alias))
+    {
+        missing.push(format!("it has no alias `{alias}`"));
     }
     let routes = request.routes.iter();
     for route in routes.filter(|route| !record.routes.contains(route)) {

@@ -8,7 +8,7 @@ pub use super::segment::{Common, Segment};
 use super::addresses::{Source, check_parts, outside, wanted_addresses};
 use super::compare::Difference;
 use super::kinds::{leasing, no_host_end, refuse_others_options};
-use super::router;
+use super::{router, served};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
@@ -92,7 +92,7 @@ impl Draft {
         };
         let (host_ifname, host_mac) = host_end.unzip();
         let network = network_of(common, request, &link)?;
-        let record = AttachmentRecord {
+        let mut record = AttachmentRecord {
             version: VERSION,
             named: Some(request.ifname.is_some()),
             state: State::Pending,
@@ -151,8 +151,10 @@ impl Draft {
             at_start: request.at_start.clone(),
         };
         nic::prepare(ctx, &mut site.host, &mut attach_point, &record)?;
+        let network = common.network(record.network.as_ref())?;
+        served::join(&mut record, network.as_ref())?;
         Ok(Self {
-            network: common.network(record.network.as_ref())?,
+            network,
             networks: Rc::clone(&common.networks),
             record,
             attach_point,
@@ -242,6 +244,7 @@ impl Draft {
                 }
             }
         }
+        served::route(&mut self.record, self.network.as_ref())?;
         let found = router::find(&mut site.host, &self.record, &self.attach_point)?;
         self.record.gateways.extend(found);
         Ok(())

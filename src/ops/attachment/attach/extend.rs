@@ -4,11 +4,12 @@ use ipnetwork::IpNetwork;
 
 use super::addresses::{Source, check_parts, outside, wanted_addresses};
 use super::compare::Difference;
-use crate::error::Result;
+use super::served;
+use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::link::{displaced, nic, nic_side, steps};
 use crate::ops::targets::site::Site;
-use crate::plan::{Step, lease, policy_step};
+use crate::plan::{Step, kind, lease, policy_step};
 use crate::registry::record::{AttachmentRecord, State};
 use crate::resolve::host::AttachPoint;
 use crate::spec::{Attachment, LinkKind};
@@ -73,14 +74,26 @@ pub fn extension(
     let added = wanted_addresses(ctx, site, &named, difference, &source)?;
     let mut pending = extended(record, request, difference, &added);
     check_parts(&pending)?;
+    let network = record.network.as_ref().zip(spec.as_ref());
+    served::check_addresses(&pending, network)?;
     policy_step::refuse_clash(&pending, &site.inside)?;
     let mut steps = steps::addressing_steps(&pending, &[], &added, &site.inside)?;
     // The attachment's routes exist already.
     steps.retain(|step| !matches!(step, Step::AddRoute(_) | Step::DelRoute(_)));
     steps.extend(nic_side::routes_to(&mut site.host, &pending, &added)?);
+    if let AttachPoint::Router(router) = &on {
+        let is_new = |ip: &&IpNetwork| !record.addresses.iter().any(|own| own.contains(ip.ip()));
+        if let Some(ip) = added.iter().find(is_new) {
+            return Err(Error::conflict(format!(
+                "`{}` has no routes for the subnet of {ip}",
+                record.owner.ifname
+            ))
+            .hint("attach it anew with all its addresses, and --replace"));
+        }
+        steps.splice(..0, kind::routed::routes_to(&pending, router, &added)?);
+    }
     steps.extend(lease::questions(&pending, &difference.asks, &site.inside));
     pending.saved = displaced::both(&record.saved, displaced::by_steps(&pending, &steps));
-    let network = record.network.as_ref().zip(spec.as_ref());
     Ok(Extension {
         warnings: outside(network, &added),
         pending,

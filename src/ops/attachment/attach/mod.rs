@@ -13,6 +13,7 @@ mod preview;
 mod request;
 mod router;
 mod segment;
+mod served;
 
 pub use preview::{dry_run, preview};
 pub use request::request;
@@ -26,13 +27,13 @@ use super::change::{recover, remove, repair};
 use super::dhcp;
 use super::link::veth;
 use crate::error::{Error, Kind, Result};
-use crate::ops::Context;
 use crate::ops::address::neighbours;
 use crate::ops::context::engine_call;
 use crate::ops::context::messages::while_doing;
 use crate::ops::host::bridge::repair as bridge_upkeep;
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::Presence;
+use crate::ops::{Context, fabric};
 use crate::registry::Taken;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Place;
@@ -186,6 +187,8 @@ fn in_target(
             let records = recover::target(ctx, &place)?;
             let link = &request.link.name;
             let revived = bridge_upkeep::revive(ctx, link)?;
+            fabric::prepare(ctx, request)?;
+            recover::free_ports(ctx, &place.target, &request.publish)?;
             let site = open(ctx, (&place, far), &[request], &records);
             let done = site.and_then(|site| work(site, request, &records));
             done.map_err(|error| mended(error, revived, &format!("the bridge `{link}`")))

@@ -3,13 +3,18 @@
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::ipam::network;
-use crate::spec::{AttachArgs, Attachment, DhcpOptions, LinkMode, NicOptions, PortVlan, Target};
+use crate::spec::{
+    AddressSpec, AttachArgs, Attachment, DhcpOptions, LinkMode, NicOptions, PortVlan, Target,
+};
 
 /// Looks up the link, and checks that the options agree with it and with each other.
 pub fn request(ctx: &Context, target: Target, args: AttachArgs) -> Result<Attachment> {
     let options = args.options;
     let meant = network::link(ctx, args.link)?;
     let mut request = Attachment::new(target, meant.link, args.addresses);
+    if meant.network.is_some() && request.addresses.is_empty() {
+        request.addresses.push(AddressSpec::Auto);
+    }
     request.reserved = options.reserved;
     request.ifname = options.ifname;
     request.host_ifname = options.host_ifname;
@@ -51,7 +56,7 @@ pub fn request(ctx: &Context, target: Target, args: AttachArgs) -> Result<Attach
     request.mac = options.mac;
     request.mtu = options.mtu;
     request.gateways = options.gateways;
-    request.default_route = options.default_route;
+    request.default_route = options.default_route || meant.is_served && options.metric.is_some();
     request.metric = options.metric;
     request.routes = options.routes;
     request.sysctls = options.sysctls;

@@ -59,7 +59,7 @@ pub fn find(
 /// packets for any destination.
 fn needs_router(record: &AttachmentRecord, on: &AttachPoint) -> bool {
     match on {
-        AttachPoint::Bridge(_) | AttachPoint::Ovs(_) => true,
+        AttachPoint::Bridge(_) | AttachPoint::Ovs(_) | AttachPoint::Router(_) => true,
         AttachPoint::OnNic(_) => !record.mode().is_some_and(NicMode::is_routed),
         // A moved virtual link is a veth pair or a tunnel.
         AttachPoint::Nic(_, link) => link.kind.is_none(),

@@ -3,17 +3,18 @@
 use super::{remove, transaction};
 use crate::error::{Kind, Result};
 use crate::exec::Executor;
-use crate::ops::Context;
 use crate::ops::attachment::inspect::{self, drift, settings};
 use crate::ops::attachment::link::{displaced, phys};
+use crate::ops::attachment::publish;
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::{self, Presence, TargetState};
+use crate::ops::{Context, fabric};
 use crate::plan::{Step, teardown};
 use crate::registry::Taken;
 use crate::registry::lifecycle::Phase;
-use crate::registry::record::AttachmentRecord;
+use crate::registry::record::{AddressRecord, AttachmentRecord};
 use crate::resolve::Place;
-use crate::spec::NetworkName;
+use crate::spec::{NetworkName, Publish, Target};
 
 #[derive(Debug)]
 pub enum Recovered {
@@ -130,6 +131,7 @@ pub fn recover(
     let host = inspect::host_side(ctx, &mut site.host, record)?;
     let others = ctx.registry()?.all_of_target(&record.owner.target)?.records;
     if drift(ctx.boot_id()?, record, &others, &host, &site.inside).is_empty() {
+        fabric::follow_ports(ctx, [record])?;
         return transaction::finish(ctx, record).map(Recovered::Completed);
     }
     roll_back(ctx, Some(site), record)
@@ -294,6 +296,28 @@ fn free_held(ctx: &Context, taken: &Taken) -> Result<bool> {
         return Ok(false);
     }
     Ok(!registry.is_taken(&taken.network, taken.ip)?)
+}
+
+/// Frees those of these ports that attachments of other targets hold which are gone or were never finished.
+/// The caller holds no lock of a link.
+pub fn free_ports(ctx: &Context, target: &Target, ports: &[Publish]) -> Result<()> {
+    if ports.is_empty() {
+        return Ok(());
+    }
+    for record in fabric::published(ctx)? {
+        let is_in_the_way =
+            record.owner.target != *target && publish::holder(ports, [&record]).is_some();
+        let (Some(network), Some(ip)) = (
+            &record.network,
+            record.addresses.first().filter(|_| is_in_the_way),
+        ) else {
+            continue;
+        };
+        // The ports go with the attachment, as its addresses do.
+        let held = AddressRecord::owned_by(&record.owner);
+        free_abandoned(ctx, &ctx.registry()?.taken_by(held, network, ip.ip()))?;
+    }
+    Ok(())
 }
 
 /// Removes what is left of an attachment whose target is gone.

@@ -7,12 +7,12 @@ use ipnetwork::IpNetwork;
 
 use crate::error::{Error, Kind, Result};
 use crate::exec::{Executor, fault};
-use crate::ops::Context;
-use crate::ops::attachment::dhcp;
 use crate::ops::attachment::link::displaced;
+use crate::ops::attachment::{dhcp, publish};
 use crate::ops::context::undo::with_leftover;
 use crate::ops::host::bridge::filtering;
 use crate::ops::targets::site::Site;
+use crate::ops::{Context, fabric};
 use crate::plan::Step;
 use crate::registry::Taken;
 use crate::registry::record::AttachmentRecord;
@@ -116,6 +116,7 @@ fn reserve(ctx: &Context, works: &[Work<'_, '_>]) -> Result<Result<(), Taken>> {
     let registry = ctx.registry()?;
     let all: Vec<_> = works.iter().flat_map(|work| &work.reservations).collect();
     if let [one] = all.as_slice() {
+        let _ports = publish::admit(ctx, one.pending, one.known)?;
         return registry.reserve(one.pending, one.known, &one.fresh);
     }
     let records: Vec<_> = all.iter().map(|one| one.pending).collect();
@@ -198,6 +199,7 @@ impl<'a> Begun<'a> {
         };
         let done = fault::point("the reservation")
             .and_then(|()| begun.executor.run(made))
+            .and_then(|()| fabric::follow_ports(ctx, begun.pending()))
             .and_then(|()| begun.ask(asked, bridges))
             .and_then(|()| place.still_there())
             .and_then(|()| far_place.map_or(Ok(()), Place::still_there))
@@ -221,7 +223,12 @@ impl<'a> Begun<'a> {
         let leftover = self.executor.roll_back();
         let mut all = self.reservations.iter();
         let forgotten = all.try_for_each(|one| forget(ctx, one));
-        with_leftover(error, leftover, forgotten)
+        let error = with_leftover(error, leftover, forgotten);
+        publish::withdraw(ctx, self.pending(), error)
+    }
+
+    fn pending(&self) -> impl Iterator<Item = &'a AttachmentRecord> {
+        self.reservations.iter().map(|one| one.pending)
     }
 
     /// Frees unused addresses and runs the steps that follow the commit.

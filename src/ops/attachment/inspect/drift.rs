@@ -7,7 +7,7 @@ use crate::ops::attachment::link::ovs_side::SwitchDrift;
 use crate::plan::nic_step::Manner;
 use crate::registry::lease::LeaseKind;
 use crate::registry::record::AttachmentRecord;
-use crate::spec::{BridgeFlag, IfName, PortVlans, Sysctl, shown};
+use crate::spec::{BridgeFlag, IfName, PortVlans, Sysctl, TenantName, shown};
 use crate::sys::firewall::BridgeRule;
 use crate::sys::qdisc::{Root, Shaping};
 
@@ -27,6 +27,8 @@ pub enum Drift {
     /// The interface's parent is not this link.
     NotOn(IfName),
     NotInBridge(IfName),
+    /// The router of this tenant is missing, or lacks the other end.
+    NoRouterPort(TenantName),
     NoFiltering(IfName),
     /// A switch of the bridge or of the host end is off.
     NoFlag(IfName, BridgeFlag),
@@ -75,6 +77,7 @@ impl Drift {
                 | Self::NoLink(_)
                 | Self::NoParent(_)
                 | Self::NotOn(_)
+                | Self::NoRouterPort(_)
         ) || matches!(self, Self::Manner(_, is, wanted) if !is.can_become(wanted))
     }
 }
@@ -98,6 +101,7 @@ impl fmt::Display for Drift {
             Self::NoParent(name) => write!(f, "there is no `{name}` on the host"),
             Self::NotOn(name) => write!(f, "the interface is not on the host's `{name}`"),
             Self::NotInBridge(name) => write!(f, "the host's end is not in bridge `{name}`"),
+            Self::NoRouterPort(tenant) => write!(f, "the router of `{tenant}` has no port for it"),
             Self::NoFiltering(name) => write!(f, "bridge `{name}` has VLAN filtering off"),
             Self::NoFlag(name, flag) => write!(f, "`{name}` has `{flag}` off"),
             Self::Vlans(name, is, should) => {

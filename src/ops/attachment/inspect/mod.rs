@@ -17,6 +17,7 @@ use crate::plan::nic_step::Manner;
 use crate::plan::{Side, Step, default_routes, policy_step, shape};
 use crate::registry::record::{AttachmentRecord, EngineNetwork};
 use crate::resolve::Inside;
+use crate::resolve::router::OpenRouter;
 use crate::spec::{IfName, LinkKind, PortVlans, Sysctl, same_value};
 use crate::sys::bridge_vlan;
 use crate::sys::firewall::{self, BridgeRule};
@@ -35,10 +36,22 @@ pub fn host_side(
         LinkKind::Ovs => HostSide::Ovs(ovs_side::read(ctx, netlink, record)?),
         // A moved NIC has no part on the host.
         LinkKind::Dummy | LinkKind::Phys => HostSide::Nothing,
+        LinkKind::Routed => HostSide::Router(router_drift(ctx, record)?),
         LinkKind::Veth => HostSide::Far(far_drift(ctx, record)?),
         _ if record.nic.is_some() => HostSide::OnNic(Box::new(NicSide::find(netlink, record)?)),
         _ => HostSide::Nic(links::find(netlink, &record.link)?),
     })
+}
+
+/// All else in the router is compared with the router.
+fn router_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Drift>> {
+    let (Some(tenant), Some(port)) = (&record.tenant, &record.router_port) else {
+        return Ok(None);
+    };
+    let router = OpenRouter::open(&crate::fabric::names::netns(tenant, ctx.store_id()?))?;
+    let found = router.map(|mut router| links::find(&mut router.netlink, port));
+    let is_missing = found.transpose()?.flatten().is_none();
+    Ok(is_missing.then(|| Drift::NoRouterPort(tenant.clone())))
 }
 
 /// The drift of a veth pair's far end; empty for other attachments.
@@ -84,6 +97,7 @@ pub fn drift(
             found.extend(end_drift(record, side.link.as_ref()));
             found
         }
+        HostSide::Router(drift) => Vec::from_iter(drift.clone()),
         HostSide::Nothing => Vec::new(),
         HostSide::Far(drift) => drift.iter().map(far).collect(),
     };
@@ -365,6 +379,7 @@ pub enum HostSide {
     /// The parent NIC of a link in the target, if it exists.
     Nic(Option<Link>),
     Ovs(OvsSide),
+    Router(Option<Drift>),
     /// The whole attachment is in the target.
     Nothing,
     /// A veth pair between targets has no host side; this is the drift of its far end.
@@ -384,7 +399,7 @@ impl HostSide {
     pub fn elsewhere(&self) -> Option<&IfName> {
         match self {
             Self::Bridge(side) => side.elsewhere.as_ref(),
-            Self::OnNic(_) | Self::Nic(_) | Self::Ovs(_) | Self::Nothing | Self::Far(_) => None,
+            _ => None,
         }
     }
 }

@@ -24,6 +24,16 @@ pub fn attach_point_of(
     request: &Attachment,
     known: Option<Option<Link>>,
 ) -> Result<AttachPoint> {
+    if request.link.kind == Some(LinkKind::Routed) {
+        let (link, router) = crate::ops::fabric::gateway(ctx, request.network.as_ref())?;
+        if link != request.link.name || request.vlan.is_some() {
+            return Err(Error::usage(
+                "a routed link has no other network than its own, and no VLAN",
+            )
+            .hint("leave --network, --vlan and --trunk out"));
+        }
+        return Ok(AttachPoint::Router(router));
+    }
     let (name, vlans) = (
         &request.link.name,
         (request.vlan.as_ref(), request.nic.svlan),
@@ -38,6 +48,10 @@ pub fn attach_point_of_record(
     netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Result<AttachPoint> {
+    if record.kind == LinkKind::Routed {
+        let found = crate::ops::fabric::gateway(ctx, record.network.as_ref());
+        return found.map(|(_, router)| AttachPoint::Router(router));
+    }
     let spec = LinkSpec {
         kind: Some(record.kind),
         name: record.link.clone(),

@@ -314,6 +314,15 @@ pub fn del(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
                 Error::conflict("attachments use it").hint("see `netpipe list`; detach them first")
             );
         }
+        let mut networks = ctx.registry()?.readable_networks()?.into_iter();
+        if let Some((network, _)) =
+            networks.find(|(_, spec)| spec.is_served() && spec.bridge.as_ref() == Some(name))
+        {
+            return Err(
+                Error::conflict(format!("the gateway of network `{network}` is on it"))
+                    .hint(format!("remove that first: netpipe network del {network}")),
+            );
+        }
         match ovs {
             true => ovs_bridge::del(ctx, name),
             false => del_own(ctx, name),

@@ -2,7 +2,7 @@
 //! route to every other host's.
 
 mod facts;
-mod forwarding;
+pub(crate) mod forwarding;
 
 use std::net::IpAddr;
 

@@ -79,6 +79,7 @@ fn mend(record: &AttachmentRecord, host: &HostSide, inside: &Inside, drift: &Dri
         | Drift::NoLink(_)
         | Drift::NoParent(_)
         | Drift::NotOn(_)
+        | Drift::NoRouterPort(_)
         | Drift::Switch(_)
         | Drift::Far(_) => Vec::new(),
     }

@@ -1,0 +1,123 @@
+//! `netpipe tenant`
+
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use super::output::{Output, columns};
+use super::view::{AttachmentView, listed, view};
+use super::{Run, network};
+use crate::error::Result;
+use crate::ops::Context;
+use crate::ops::ipam::tenant;
+use crate::spec::{IfName, NetworkName, Publish, TenantName};
+
+/// List, show and remove tenants; `network add --tenant` makes one
+#[derive(Debug, Subcommand)]
+pub enum Tenant {
+    /// List the tenants
+    List,
+    /// Show a tenant's router, networks, containers and ports
+    Show(Name),
+    /// Remove a tenant with its networks and its router, if no container is on them
+    Del(Name),
+}
+
+#[derive(Debug, Args)]
+pub struct Name {
+    /// The tenant
+    tenant: TenantName,
+}
+
+view! {
+    View of tenant: tenant::Tenant {
+        name: &'a TenantName = &tenant.name,
+        /// The router's network namespace.
+        router: &'a str = &tenant.router,
+        state: &'static str = if tenant.is_up { "up" } else { "missing" },
+        uplink: Option<&'a IfName> = tenant.uplink.as_ref(),
+        networks: Vec<network::View<'a>> = tenant.networks.iter().map(network::View::from).collect(),
+        attachments: Vec<AttachmentView<'a>> = tenant.attachments.iter().map(AttachmentView::from).collect(),
+        ports: Vec<&'a Publish> = tenant.attachments.iter().flat_map(|one| &one.publish).collect(),
+    }
+}
+
+const HEAD: &str = "TENANT NETWORKS ATTACHMENTS PORTS UPLINK ROUTER STATE";
+
+fn row(view: &View<'_>) -> Vec<String> {
+    vec![
+        view.name.to_string(),
+        listed(view.networks.iter().map(network::View::name)),
+        view.attachments.len().to_string(),
+        view.ports
+            .iter()
+            .map(|one| usize::from(one.count))
+            .sum::<usize>()
+            .to_string(),
+        listed(view.uplink),
+        view.router.to_owned(),
+        view.state.to_owned(),
+    ]
+}
+
+impl Run for Tenant {
+    fn only_reads(&self) -> bool {
+        !matches!(self, Self::Del(_))
+    }
+
+    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+        match self {
+            Self::List => out.list(HEAD, tenant::list(ctx)?.iter().map(View::from), row),
+            Self::Show(Name { tenant }) => show(&tenant::find(ctx, &tenant)?, out),
+            Self::Del(Name { tenant }) => {
+                let networks: Vec<NetworkName> = tenant::del(ctx, &tenant)?;
+                let removed = !networks.is_empty();
+                let line = match removed {
+                    true => format!(
+                        "removed: tenant {tenant}, with {}",
+                        crate::spec::listed(&networks)
+                    ),
+                    false => format!("not there: tenant {tenant}"),
+                };
+                out.both(
+                    &json!({ "name": tenant, "removed": removed, "networks": networks }),
+                    &line,
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+fn show(tenant: &tenant::Tenant, out: &Output) {
+    let view = View::from(tenant);
+    out.json(&view);
+    out.table(&columns(HEAD), [row(&view)]);
+    out.line("");
+    let rows = tenant.networks.iter().map(|(name, spec)| {
+        vec![
+            name.to_string(),
+            spec.bridge
+                .as_ref()
+                .map_or_else(|| "routed".into(), ToString::to_string),
+            listed(spec.vlan),
+            listed(&spec.subnets),
+            listed(&spec.gateways),
+            network::way_out(spec).to_owned(),
+        ]
+    });
+    out.table(&columns("NETWORK LINK VLAN SUBNETS GATEWAYS OUTSIDE"), rows);
+    if tenant.attachments.is_empty() {
+        return;
+    }
+    out.line("");
+    let rows = tenant.attachments.iter().map(|one| {
+        vec![
+            one.owner.target.to_string(),
+            one.owner.ifname.to_string(),
+            listed(&one.network),
+            listed(one.own_addresses()),
+            listed(&one.publish),
+        ]
+    });
+    out.table(&columns("TARGET IFNAME NETWORK ADDRESSES PORTS"), rows);
+}

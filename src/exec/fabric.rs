@@ -1,0 +1,224 @@
+//! Runs the steps in a tenant's router, and those of the host's NAT.
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::os::fd::AsFd;
+
+use ipnetwork::IpNetwork;
+
+use super::Executor;
+use super::apply::add_rules;
+use super::refusal::{absent_is_done, refused};
+use crate::error::{Context as _, Error, Result};
+use crate::fabric::Item;
+use crate::plan::{FabricStep, Side, Within};
+use crate::resolve::router::OpenRouter;
+use crate::spec::{IfName, birth_group};
+use crate::sys::conntrack::{self, Flow};
+use crate::sys::firewall::{self, Forward, Transport, lasting};
+use crate::sys::link::{self, NewVeth};
+use crate::sys::netlink::{KernelError, KernelResult, NetlinkSocket};
+use crate::sys::netns::Netns;
+use crate::sys::{addr, ethtool, static_route, sysctl};
+
+impl Executor<'_> {
+    pub(super) fn fabric(&mut self, within: &Within, step: &FabricStep) -> Result<bool> {
+        let here;
+        let peer = match step {
+            FabricStep::AddPort {
+                side: Side::Target, ..
+            } => Some(self.netns()?),
+            FabricStep::AddPort { .. } => {
+                here = Netns::here()?;
+                Some(&here)
+            }
+            _ => None,
+        };
+        if matches!(step, FabricStep::AddPort { .. } | FabricStep::DelPort(_)) {
+            self.indices.clear();
+        }
+        let Within::Router(name) = within else {
+            return run(self.host, step, peer);
+        };
+        if self.router.as_ref().is_none_or(|(open, _)| open != name) {
+            self.router = OpenRouter::open(name)?.map(|router| (name.clone(), router));
+        }
+        let Some((_, OpenRouter { netns, netlink })) = &mut self.router else {
+            return Err(Error::failed(format!("the router `{name}` is gone"))
+                .hint("make it again: netpipe check --repair"));
+        };
+        let done = netns.run(|| run(netlink, step, peer))?;
+        done.map_err(|error| error.while_doing(&format!("in router `{name}`")))
+    }
+}
+
+/// Runs a step in the namespace of this thread, which `netlink` belongs to.
+fn run(netlink: &mut NetlinkSocket, step: &FabricStep, peer: Option<&Netns>) -> Result<bool> {
+    match step {
+        FabricStep::AddPort {
+            port,
+            port_mac,
+            name,
+            mac,
+            mtu,
+            ..
+        } => {
+            let peer = peer.ok_or_else(|| Error::failed("the other end has no namespace"))?;
+            let veth = NewVeth {
+                name: port,
+                index: Some(index_of(port)),
+                master: None,
+                up: true,
+                mac: *port_mac,
+                mtu: *mtu,
+                peer_name: name,
+                peer_mac: *mac,
+                peer_netns: peer.as_fd(),
+            };
+            let made = match link::add_veth(netlink, &veth) {
+                Err(error) if error.is_exists() => {
+                    link::delete(netlink, port).and_then(|_| link::add_veth(netlink, &veth))
+                }
+                made => made,
+            };
+            made.map_err(|error| {
+                refused(format!("cannot make `{port}` and its peer `{name}`"), error)
+            })?;
+        }
+        FabricStep::DelPort(port) => {
+            return link::delete(netlink, port)
+                .or_failed(|| format!("cannot delete link `{port}`"));
+        }
+        FabricStep::Add(item) => {
+            return add(netlink, item)
+                .map_err(|error| refused(format!("cannot set {item}"), error));
+        }
+        FabricStep::Del(item) => {
+            return absent_is_done(delete(netlink, item))
+                .or_failed(|| format!("cannot delete {item}"));
+        }
+        FabricStep::WholeChecksums(port) => ethtool::set_tx_checksum(port, false)
+            .or_failed(|| format!("cannot turn off the checksum offload of `{port}`"))?,
+        FabricStep::WriteTable {
+            table,
+            before,
+            forwards,
+            translated,
+        } => {
+            lasting::write(table, forwards).map_err(|error| no_table(table.name, error))?;
+            forget(netlink, before.difference(forwards), forwards, translated)?;
+        }
+        FabricStep::DelTable { name, before } => {
+            lasting::delete(name).map_err(|error| no_table(name, error))?;
+            forget(netlink, before, [], &[])?;
+        }
+        FabricStep::Forwards { table, gone, new } => {
+            lasting::edit(table, gone, new).map_err(|error| no_table(table, error))?;
+            forget(netlink, gone, new, &[])?;
+        }
+        FabricStep::AddRules(rules) => add_rules(rules)?,
+        FabricStep::DelRules(rules) => firewall::remove_all(rules)?,
+    }
+    Ok(true)
+}
+
+fn no_table(name: &str, error: KernelError) -> Error {
+    let errno = error.errno;
+    let failed = refused(format!("cannot write the nftables table `{name}`"), error);
+    match errno {
+        libc::EOPNOTSUPP
+        | libc::ENOENT
+        | libc::EINVAL
+        | libc::EPROTONOSUPPORT
+        | libc::EAFNOSUPPORT => failed.hint(
+            "the kernel needs nftables with NAT, connection tracking and fib: see `netpipe doctor`",
+        ),
+        _ => failed,
+    }
+}
+
+/// An index that the other end will not have. With equal ones the kernel takes up to a second to notice the
+/// carrier, and drops all packets meanwhile (`linkwatch_urgent_event` in net/core/link_watch.c).
+fn index_of(port: &IfName) -> u32 {
+    birth_group(port.as_str()) >> 1
+}
+
+/// Whether it changed anything.
+fn add(netlink: &mut NetlinkSocket, item: &Item) -> KernelResult<bool> {
+    let done = match item {
+        Item::Setting { key, value, .. } => match sysctl::set(key, value) {
+            // The kernel has no IPv6, or is older than the setting.
+            Err(error) if error.kind() == ErrorKind::NotFound && key.starts_with("net/ipv6/") => {
+                return Ok(false);
+            }
+            done => done.map_err(KernelError::from),
+        },
+        Item::Up(name) => link::set_up(netlink, name),
+        Item::Address(name, ip) => {
+            link::index(netlink, name.as_str()).and_then(|index| addr::add(netlink, index, *ip))
+        }
+        Item::Route(route) => {
+            let link = route
+                .link
+                .as_ref()
+                .map(|name| link::index(netlink, name.as_str()));
+            static_route::replace(netlink, &route.on(link.transpose()?))
+        }
+    };
+    match done {
+        Err(error) if error.is_exists() => Ok(false),
+        done => done.map(|()| true),
+    }
+}
+
+fn delete(netlink: &mut NetlinkSocket, item: &Item) -> KernelResult<bool> {
+    let link = item.link().map(|name| link::index(netlink, name.as_str()));
+    match (item, link.transpose()?) {
+        (Item::Address(_, ip), Some(index)) => addr::delete(netlink, index, *ip),
+        (Item::Route(route), index) => static_route::delete(netlink, &route.on(index)),
+        _ => Ok(false),
+    }
+}
+
+/// Deletes the connections that the kernel would go on treating by the earlier rules: those through a port
+/// that is gone, and of UDP, which has no end, those that a new port or `translated` should have had.
+fn forget<'f>(
+    netlink: &mut NetlinkSocket,
+    gone: impl IntoIterator<Item = &'f Forward>,
+    new: impl IntoIterator<Item = &'f Forward>,
+    translated: &[IpNetwork],
+) -> Result<()> {
+    let gone: BTreeSet<_> = gone
+        .into_iter()
+        .map(|one| (one.transport, one.port, one.to))
+        .collect();
+    let new: Vec<_> = new
+        .into_iter()
+        .filter(|one| one.transport == Transport::Udp)
+        .collect();
+    if gone.is_empty() && new.is_empty() && translated.is_empty() {
+        return Ok(());
+    }
+    let cannot = || "cannot delete stale entries of connection tracking".to_owned();
+    let own = addr::list(netlink).or_failed(cannot)?;
+    let is_own = |ip: IpAddr| ip.is_loopback() || own.iter().any(|held| held.ip.ip() == ip);
+    let is_inside = |ip: IpAddr| translated.iter().any(|subnet| subnet.contains(ip));
+    let is_stale = |flow: &Flow| {
+        let to = flow.destination;
+        let should_lead = |one: &&Forward| {
+            one.port == to.port()
+                && one.to.is_ipv6() == to.is_ipv6()
+                && one
+                    .address
+                    .map_or_else(|| is_own(to.ip()), |own| own == to.ip())
+                && flow.answerer != one.to
+        };
+        let leaves =
+            || is_inside(flow.source.ip()) && !is_inside(flow.answerer.ip()) && !is_own(to.ip());
+        gone.contains(&(flow.transport, to.port(), flow.answerer))
+            || flow.transport == Transport::Udp
+                && (new.iter().any(should_lead) || !flow.is_source_translated && leaves())
+    };
+    conntrack::forget(is_stale).map(drop).or_failed(cannot)
+}

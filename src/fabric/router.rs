@@ -1,0 +1,205 @@
+//! The router of a tenant: a network namespace with a port for each routed container, a leg in each VLAN,
+//! and an uplink to the host.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnetwork::IpNetwork;
+
+use super::{Fabric, Item, gateways, names, rules};
+use crate::spec::{IfName, Mac, NetworkName, StoreId, TenantName, VlanId};
+use crate::sys::firewall::LastingTable;
+use crate::sys::static_route::StaticRoute;
+
+/// A veth pair between a router and the host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Pair {
+    pub inside: IfName,
+    pub inside_mac: Mac,
+    pub outside: IfName,
+    /// It proves whose link this is until that has its mark.
+    pub outside_mac: Mac,
+}
+
+impl Pair {
+    fn new(mark: &str, inside: IfName, outside: IfName) -> Self {
+        let mac = |end| Mac::derived(format!("{end} {mark} {outside}").as_bytes());
+        Self {
+            inside_mac: mac("router"),
+            outside_mac: mac("host"),
+            inside,
+            outside,
+        }
+    }
+}
+
+/// The router's link into the VLAN of a network.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Leg {
+    pub network: NetworkName,
+    pub pair: Pair,
+    pub bridge: IfName,
+    pub vlan: VlanId,
+}
+
+/// A router without the ports of containers, which [`port_items`] adds.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Router {
+    pub netns: String,
+    /// The alias of its links on the host.
+    pub mark: String,
+    /// None if all its networks are internal.
+    pub uplink: Option<Pair>,
+    pub legs: Vec<Leg>,
+    pub inside: BTreeSet<Item>,
+    /// The state of the uplink's end on the host.
+    pub outside: BTreeSet<Item>,
+    /// The subnets that have a way out.
+    pub translated: Vec<IpNetwork>,
+    pub table: LastingTable,
+}
+
+impl Fabric {
+    /// None for a tenant without networks.
+    pub fn router(&self, tenant: &TenantName, store: StoreId) -> Option<Router> {
+        let number = *self.tenants.get(tenant)?;
+        let mark = names::mark(tenant, store);
+        let (mut inside, mut legs) = (BTreeSet::from([Item::Up(names::loopback())]), Vec::new());
+        let (mut translated, mut internal) = (Vec::new(), Vec::new());
+        for (network, spec) in self.networks_of(tenant) {
+            match spec.internal {
+                true => internal.extend(&spec.subnets),
+                false => translated.extend(&spec.subnets),
+            }
+            if let Some((bridge, vlan)) = spec.bridge.clone().zip(spec.vlan) {
+                let name = names::leg(network);
+                inside.extend(gateways(spec).map(|ip| Item::Address(name.clone(), ip)));
+                inside.insert(Item::Up(name.clone()));
+                legs.push(Leg {
+                    network: network.clone(),
+                    pair: Pair::new(&mark, name.clone(), name),
+                    bridge,
+                    vlan,
+                });
+                continue;
+            }
+            let own = spec.gateways.iter();
+            inside.extend(own.map(|ip| Item::Address(names::loopback(), (*ip).into())));
+            // Packets for free addresses end here, and nobody answers ARP for them.
+            inside.extend(spec.subnets.iter().map(|to| route(*to, None, None)));
+        }
+        let has_ipv6 = translated.iter().chain(&internal).any(IpNetwork::is_ipv6);
+        inside.extend(settings(has_ipv6));
+        let pair = || Pair::new(&mark, names::uplink_inside(), names::uplink(number));
+        let uplink = (!translated.is_empty()).then(pair);
+        let mut outside = BTreeSet::new();
+        if let Some(pair) = &uplink {
+            way_out(pair, number, &translated, (&mut inside, &mut outside));
+        }
+        Some(Router {
+            netns: names::netns(tenant, store),
+            table: rules::of_router(store, &internal),
+            mark,
+            uplink,
+            legs,
+            inside,
+            outside,
+            translated,
+        })
+    }
+}
+
+fn route(to: IpNetwork, link: Option<&IfName>, via: Option<IpAddr>) -> Item {
+    let link = link.cloned();
+    Item::Route(StaticRoute { to, link, via })
+}
+
+/// A new namespace copies IPv4's settings from the host, so each that matters is set.
+fn settings(has_ipv6: bool) -> Vec<Item> {
+    let mut all = vec![
+        Item::global("ipv4/ip_forward", "1"),
+        Item::global(
+            "ipv6/conf/all/disable_ipv6",
+            if has_ipv6 { "0" } else { "1" },
+        ),
+        Item::global("ipv6/conf/all/forwarding", "1"),
+    ];
+    for links in ["all", "default"] {
+        let off = [
+            "arp_filter",
+            "arp_ignore",
+            "proxy_arp",
+            "route_localnet",
+            "rp_filter",
+            "send_redirects",
+        ];
+        all.extend(off.map(|name| Item::global(&format!("ipv4/conf/{links}/{name}"), "0")));
+        // Neighbour discovery would wait a second for the link-local address.
+        all.push(Item::global(&format!("ipv6/conf/{links}/accept_dad"), "0"));
+    }
+    all
+}
+
+fn way_out(
+    pair: &Pair,
+    number: u16,
+    subnets: &[IpNetwork],
+    (inside, outside): (&mut BTreeSet<Item>, &mut BTreeSet<Item>),
+) {
+    let has = |ipv6| subnets.iter().any(|subnet| subnet.is_ipv6() == ipv6);
+    let on_host = |directory, name, value| Item::of_link(directory, &pair.outside, name, value);
+    inside.insert(Item::Up(pair.inside.clone()));
+    outside.extend([
+        Item::Up(pair.outside.clone()),
+        on_host("ipv4/conf", "forwarding", "1"),
+        // For ports at 127.0.0.1. A router forwards nothing to such addresses.
+        on_host("ipv4/conf", "route_localnet", "1"),
+        on_host("ipv6/conf", "accept_ra", "0"),
+        on_host(
+            "ipv6/conf",
+            "disable_ipv6",
+            if has(true) { "0" } else { "1" },
+        ),
+    ]);
+    if has(true) {
+        // The host asks for neighbours from a link-local address, and this one is usable at once.
+        let local = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
+        outside.insert(Item::Address(
+            pair.outside.clone(),
+            names::prefixed(local.into(), 64),
+        ));
+        outside.insert(on_host("ipv6/conf", "force_forwarding", "1"));
+    }
+    let everywhere: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+    for all in everywhere.into_iter().filter(|all| has(all.is_ipv6())) {
+        let [host, router] = names::uplink_ends(number, all.is_ipv6());
+        outside.insert(Item::Address(pair.outside.clone(), host));
+        inside.insert(Item::Address(pair.inside.clone(), router));
+        inside.insert(route(
+            names::prefixed(all, 0),
+            Some(&pair.inside),
+            Some(host.ip()),
+        ));
+    }
+}
+
+/// The router's port for a container with these addresses, in a network with these gateways.
+///
+/// The port has the gateways' addresses too: IPv6 answers only for those of the receiving link, and ARP and
+/// errors then come from the address that the container knows.
+pub fn port_items(port: &IfName, addresses: &[IpNetwork], gateways: &[IpAddr]) -> BTreeSet<Item> {
+    let mut items = BTreeSet::from([
+        Item::Up(port.clone()),
+        Item::of_link("ipv4/conf", port, "proxy_arp", "1"),
+        Item::of_link("ipv4/neigh", port, "proxy_delay", "0"),
+    ]);
+    let is_used = |ip: &&IpAddr| addresses.iter().any(|own| own.contains(**ip));
+    let used = gateways.iter().filter(is_used);
+    items.extend(used.map(|ip| Item::Address(port.clone(), (*ip).into())));
+    items.extend(
+        addresses
+            .iter()
+            .map(|own| route(own.ip().into(), Some(port), None)),
+    );
+    items
+}

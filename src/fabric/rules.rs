@@ -1,0 +1,287 @@
+//! The nftables tables of the host and of each router.
+//!
+//! An `accept` ends only its own chain, so the drops in other tables still hold.
+
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use ipnetwork::IpNetwork;
+
+use super::Nat;
+use super::names::{UPLINK, UPLINKS, prefixed};
+use crate::spec::{IfName, MARK, StoreId};
+use crate::sys::firewall::End::{self, Destination, Source};
+use crate::sys::firewall::Term::{self, Accept, Drop, Masquerade, Translated, Within};
+use crate::sys::firewall::{At, Family, LastingChain, LastingRule, LastingTable, PortMap};
+
+pub const NAT_TABLE: &str = "netpipe-nat";
+pub const ROUTER_TABLE: &str = "netpipe-router";
+
+/// The priorities that nft calls `raw`, `dstnat`, `filter` and `srcnat`.
+const RAW: i32 = -300;
+const DSTNAT: i32 = -100;
+const FILTER: i32 = 0;
+const SRCNAT: i32 = 100;
+
+/// ICMPv6's neighbour solicitation and advertisement, which connection tracking ignores.
+const NEIGHBOURS: [u8; 2] = [135, 136];
+
+/// The bridges of engines. Older releases of these protect their containers by FORWARD's policy alone.
+const ENGINES: [&str; 2] = ["docker*", "podman*"];
+
+fn link(end: End, name: &str) -> Term {
+    Term::Link(end, name.to_owned())
+}
+
+fn other(end: End, name: &str) -> Term {
+    Term::NotLink(end, name.to_owned())
+}
+
+fn rule<const N: usize>(why: &'static str, terms: [Term; N]) -> LastingRule {
+    let terms = terms.into();
+    LastingRule { why, terms }
+}
+
+fn chain(name: &'static str, at: At, priority: i32, rules: Vec<LastingRule>) -> LastingChain {
+    LastingChain {
+        name,
+        hook: Some((at, priority)),
+        is_nat: matches!(priority, DSTNAT | SRCNAT),
+        rules,
+    }
+}
+
+fn table(name: &'static str, store: StoreId, chains: Vec<LastingChain>) -> LastingTable {
+    let owner = format!("{MARK}{store}");
+    LastingTable {
+        name,
+        owner,
+        chains,
+    }
+}
+
+fn loopback() -> IpNetwork {
+    prefixed(Ipv4Addr::new(127, 0, 0, 0).into(), 8)
+}
+
+fn link_local() -> [IpNetwork; 2] {
+    [
+        prefixed(Ipv4Addr::new(169, 254, 0, 0).into(), 16),
+        prefixed(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).into(), 10),
+    ]
+}
+
+/// Nothing that arrives by these links may begin a connection to this namespace.
+fn closed(links: &str, why: &'static str) -> Vec<LastingRule> {
+    let from = || link(Source, links);
+    let discovery =
+        NEIGHBOURS.map(|kind| rule("neighbour discovery", [from(), Term::Icmp6(kind), Accept]));
+    let rest = [
+        rule("answers", [from(), Term::Established, Accept]),
+        rule(why, [from(), Drop]),
+    ];
+    discovery.into_iter().chain(rest).collect()
+}
+
+/// All packets between a tenant's routed containers, and between its networks, pass `forward` in both
+/// directions. So rules between containers need only be appended there.
+pub(super) fn of_router(store: StoreId, internal: &[IpNetwork]) -> LastingTable {
+    let (from, to) = (|| link(Source, UPLINK), || link(Destination, UPLINK));
+    let source = rule(
+        "nobody sends as another",
+        [other(Source, "lo"), Term::WrongWay, Drop],
+    );
+    let ports = Family::ALL.map(|family| {
+        let by_address = false;
+        rule(
+            "published ports",
+            [from(), Term::Publish(PortMap { family, by_address })],
+        )
+    });
+    let mut forward = vec![
+        rule("answers", [Term::Established, Accept]),
+        rule("no connection", [Term::Invalid, Drop]),
+        rule("published ports", [from(), Translated, Accept]),
+        rule("no way in", [from(), Drop]),
+    ];
+    // Amazon's metadata service has an address for IPv6 that is not link-local.
+    let metadata = IpNetwork::from(std::net::IpAddr::V6(Ipv6Addr::new(
+        0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254,
+    )));
+    for subnet in link_local().into_iter().chain([metadata]) {
+        forward.push(rule(
+            "link-local addresses",
+            [to(), Within(Destination, subnet), Drop],
+        ));
+    }
+    for subnet in internal {
+        forward.push(rule(
+            "internal network",
+            [to(), Within(Source, *subnet), Drop],
+        ));
+    }
+    let chains = vec![
+        chain("source", At::Prerouting, RAW, vec![source]),
+        chain("publish", At::Prerouting, DSTNAT, ports.into()),
+        chain("input", At::Input, FILTER, closed(UPLINK, "no way in")),
+        chain("forward", At::Forward, FILTER, forward),
+        chain(
+            "translate",
+            At::Postrouting,
+            SRCNAT,
+            vec![rule("way out", [to(), Masquerade])],
+        ),
+    ];
+    table(ROUTER_TABLE, store, chains)
+}
+
+impl Nat {
+    /// `opened` are the links that forward a family only because NAT needs it.
+    pub fn table(&self, store: StoreId, opened: &BTreeSet<(IfName, Family)>) -> LastingTable {
+        let [_, local] = link_local();
+        let chains = vec![
+            chain("source", At::Prerouting, RAW, self.raw()),
+            // Translated, a neighbour's packet for 127.0.0.1 would no longer be a martian.
+            chain(
+                "publish",
+                At::Prerouting,
+                DSTNAT,
+                published(&[loopback(), local]),
+            ),
+            // The kernel cannot send from ::1 to another link. Refused at once, a client tries 127.0.0.1.
+            chain(
+                "publish_own",
+                At::Output,
+                DSTNAT,
+                published(&[prefixed(Ipv6Addr::LOCALHOST.into(), 128), local]),
+            ),
+            chain(
+                "input",
+                At::Input,
+                FILTER,
+                closed(UPLINKS, "the host's own services"),
+            ),
+            chain("forward", At::Forward, FILTER, self.forward(opened)),
+            chain("translate", At::Postrouting, SRCNAT, self.translate()),
+        ];
+        table(NAT_TABLE, store, chains)
+    }
+
+    /// The uplinks, and the bridges with a gateway.
+    fn links(&self) -> BTreeSet<&str> {
+        let bridges = self.gateways.iter().map(|(_, bridge, _)| bridge.as_str());
+        bridges.chain([UPLINKS]).collect()
+    }
+
+    fn bridges(&self) -> impl Iterator<Item = (&str, IpNetwork)> {
+        let all = self
+            .sources
+            .iter()
+            .map(|(link, subnet)| (link.as_str(), *subnet));
+        all.filter(|(link, _)| *link != UPLINKS)
+    }
+
+    fn raw(&self) -> Vec<LastingRule> {
+        let mut rules = Vec::new();
+        for end in [Source, Destination] {
+            for name in self.links() {
+                rules.push(rule(
+                    "the host's loopback",
+                    [link(Source, name), Within(end, loopback()), Drop],
+                ));
+            }
+            // With br_netfilter, the host would track and translate the frames of all tenants as one.
+            for (bridge, subnet) in &self.bridged {
+                let from = link(Source, bridge.as_str());
+                rules.push(rule(
+                    "a tenant's VLAN",
+                    [from, Within(end, *subnet), Term::NoTrack],
+                ));
+            }
+        }
+        rules
+    }
+
+    fn forward(&self, opened: &BTreeSet<(IfName, Family)>) -> Vec<LastingRule> {
+        let mut rules = vec![
+            rule("answers", [Term::Established, Accept]),
+            rule("published ports", [Translated, Accept]),
+            rule("no way in", [link(Destination, UPLINKS), Drop]),
+        ];
+        for (bridge, subnet) in self.bridges() {
+            let to = link(Destination, bridge);
+            rules.push(rule(
+                "no way in",
+                [other(Source, bridge), to, Within(Destination, subnet), Drop],
+            ));
+        }
+        for name in self.links() {
+            let leaves = || [link(Source, name), other(Destination, name)];
+            let [from, away] = leaves();
+            // NAT skips these, so they would leave with their own address.
+            rules.push(rule("no connection", [from, away, Term::Invalid, Drop]));
+            for engine in ENGINES
+                .iter()
+                .filter(|it| !name.starts_with(it.trim_end_matches('*')))
+            {
+                rules.push(rule(
+                    "an engine's network",
+                    [link(Source, name), link(Destination, engine), Drop],
+                ));
+            }
+        }
+        for (name, family) in opened {
+            let (from, away) = (
+                link(Source, name.as_str()),
+                other(Destination, name.as_str()),
+            );
+            rules.push(rule(
+                "the host is no router",
+                [Term::IsFamily(*family), from, away, Drop],
+            ));
+        }
+        rules
+    }
+
+    fn translate(&self) -> Vec<LastingRule> {
+        let mut rules = vec![rule("way out", [link(Source, UPLINKS), Masquerade])];
+        for (bridge, subnet) in self.bridges() {
+            let own = || Within(Source, subnet);
+            rules.push(rule("way out", [link(Source, bridge), own(), Masquerade]));
+            // br_netfilter bridges these after their translation, so they come from no link.
+            let back = [
+                link(Destination, bridge),
+                own(),
+                Within(Destination, subnet),
+                Translated,
+                Masquerade,
+            ];
+            rules.push(rule("ports on the same bridge", back));
+        }
+        for name in self.links() {
+            rules.push(rule(
+                "ports at 127.0.0.1",
+                [
+                    link(Destination, name),
+                    Within(Source, loopback()),
+                    Masquerade,
+                ],
+            ));
+        }
+        rules
+    }
+}
+
+/// Translates the published ports at all addresses of the host but these.
+fn published(except: &[IpNetwork]) -> Vec<LastingRule> {
+    let skip =
+        |subnet: &IpNetwork| rule("no published ports", [Within(Destination, *subnet), Accept]);
+    let mut rules: Vec<_> = except.iter().map(skip).collect();
+    for by_address in [true, false] {
+        let map = |family| Term::Publish(PortMap { family, by_address });
+        rules.extend(
+            Family::ALL.map(|family| rule("published ports", [Term::ToLocal, map(family)])),
+        );
+    }
+    rules
+}

@@ -1,0 +1,150 @@
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::registry::record::AttachmentRecord;
+use crate::spec::StoreId;
+
+fn records(all: &[(&str, Value)]) -> Vec<(NetworkName, NetworkRecord)> {
+    let record = |(name, fields): &(&str, Value)| {
+        let mut fields = fields.clone();
+        fields["version"] = 1.into();
+        (
+            name.parse().unwrap(),
+            serde_json::from_value(fields).unwrap(),
+        )
+    };
+    all.iter().map(record).collect()
+}
+
+fn routed(tenant: &str, number: u16, third: u8) -> Value {
+    let (subnet, gateway) = (format!("10.1.{third}.0/24"), format!("10.1.{third}.1"));
+    json!({ "tenant": tenant, "router": number, "subnets": [subnet], "gateways": [gateway] })
+}
+
+fn attachment(network: &str, address: &str, ports: &[&str]) -> AttachmentRecord {
+    let fields = json!({
+        "version": 1, "host": "h", "target": "web", "ifname": "eth1", "state": "active", "boot_id": "b",
+        "netns_cookie": 1, "kind": "routed", "link": "npr1", "mac": "02:00:00:00:00:01", "mtu": 1500,
+        "network": network, "addresses": [address], "publish": ports,
+    });
+    serde_json::from_value(fields).unwrap()
+}
+
+fn store() -> StoreId {
+    "0123abcd".parse().unwrap()
+}
+
+#[test]
+fn a_further_routed_tenant_changes_nothing_on_the_host_but_its_uplink() {
+    let one = Fabric::of(records(&[("shop", routed("acme", 1, 0))]));
+    let two = Fabric::of(records(&[
+        ("shop", routed("acme", 1, 0)),
+        ("blog", routed("emca", 2, 0)),
+    ]));
+    assert_eq!(one.nat(), two.nat());
+    let [acme, emca] =
+        ["acme", "emca"].map(|name| two.router(&name.parse().unwrap(), store()).unwrap());
+    assert_eq!(
+        one.router(&"acme".parse().unwrap(), store()),
+        Some(acme.clone())
+    );
+    assert!(acme.outside.is_disjoint(&emca.outside));
+}
+
+#[test]
+fn a_tenant_with_only_internal_networks_has_no_uplink_and_needs_no_nat() {
+    let mut network = routed("acme", 1, 0);
+    network["internal"] = true.into();
+    let fabric = Fabric::of(records(&[("shop", network)]));
+    let router = fabric.router(&"acme".parse().unwrap(), store()).unwrap();
+    assert!(router.uplink.is_none() && router.outside.is_empty());
+    assert!(!fabric.nat().is_needed());
+    assert_eq!(
+        fabric.forwards(&[attachment("shop", "10.1.0.5/24", &["80:80"])]),
+        Forwards::default()
+    );
+}
+
+#[test]
+fn a_network_without_a_valid_number_has_no_router() {
+    let fabric = Fabric::of(records(&[
+        ("a", routed("a", 0, 0)),
+        ("b", routed("b", 9000, 0)),
+    ]));
+    assert!(fabric.tenants.is_empty() && fabric.networks.is_empty());
+}
+
+#[test]
+fn one_port_at_two_addresses_reaches_two_containers_of_a_tenant() {
+    let fabric = Fabric::of(records(&[("shop", routed("acme", 1, 0))]));
+    let forwards = fabric.forwards(&[
+        attachment("shop", "10.1.0.5/24", &["192.0.2.1:80:81", "65535:1"]),
+        attachment("shop", "10.1.0.6/24", &["192.0.2.2:80:82"]),
+    ]);
+    let inside = forwards.routers.values().next().unwrap();
+    let reached = |outer: &crate::sys::firewall::Forward| {
+        assert_eq!(outer.to.ip(), "169.254.64.3".parse::<IpAddr>().unwrap());
+        let inner = inside
+            .iter()
+            .find(|one| one.port == outer.to.port())
+            .unwrap();
+        (
+            outer.address.map(|ip| ip.to_string()),
+            outer.port,
+            inner.to.to_string(),
+        )
+    };
+    let mut all: Vec<_> = forwards.host.iter().map(reached).collect();
+    all.sort();
+    let wanted = [
+        (None, 65535, "10.1.0.5:1"),
+        (Some("192.0.2.1"), 80, "10.1.0.5:81"),
+        (Some("192.0.2.2"), 80, "10.1.0.6:82"),
+    ];
+    assert_eq!(
+        all,
+        wanted.map(|(at, port, to)| (at.map(String::from), port, to.to_owned()))
+    );
+}
+
+#[test]
+fn uplinks_stay_in_their_range() {
+    for (number, ipv6) in [
+        (1, false),
+        (names::MOST_TENANTS, false),
+        (names::MOST_TENANTS, true),
+    ] {
+        let [host, router] = names::uplink_ends(number, ipv6);
+        assert!(names::uplinks(ipv6).contains(router.ip()) && host.contains(router.ip()));
+    }
+}
+
+#[test]
+fn a_chosen_subnet_avoids_all_that_is_used() {
+    let chosen = |used: &[&str]| {
+        let used: Vec<IpNetwork> = used.iter().map(|one| one.parse().unwrap()).collect();
+        choose::subnet(false, &used, "").map(|one| one.to_string())
+    };
+    assert_eq!(
+        chosen(&["10.64.3.9/32", "10.64.4.0/22"]).unwrap(),
+        "10.64.8.0/22"
+    );
+    assert_eq!(chosen(&["10.0.0.0/8"]).unwrap(), "172.16.0.0/22");
+    assert_eq!(
+        chosen(&["10.0.0.0/8", "172.16.0.0/12", "198.18.0.0/15"]),
+        None
+    );
+    let first = choose::subnet(true, &[], "seed").unwrap();
+    assert!(first.to_string().starts_with("fd") && first.ip() == first.network());
+    assert_ne!(choose::subnet(true, &[first], "seed"), Some(first));
+}
+
+#[test]
+fn a_number_is_kept_by_a_tenant_and_given_again_after_it() {
+    let all = records(&[("a", routed("a", 1, 0)), ("c", routed("c", 3, 0))]);
+    let number = |name: &str| choose::number(&name.parse().unwrap(), &all).unwrap();
+    assert_eq!([number("c"), number("new")], [3, 2]);
+}

@@ -1,0 +1,239 @@
+//! Who may publish a port of the host. The records of this host's attachments say who has which, and are
+//! written under the lock of NAT.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use crate::error::{Error, Result};
+use crate::ops::context::undo::run_or_undo;
+use crate::ops::{Context, fabric};
+use crate::plan::Step;
+use crate::registry::record::{AttachmentRecord, Owner};
+use crate::spec::{BridgeFlag, LinkKind, NetworkSpec, Protocol, Publish};
+use crate::sys::lock::Lock;
+use crate::sys::{listeners, way};
+
+/// The ports that are chosen for whoever names none. They are above those that the kernel gives to clients by
+/// default, and above the agent's.
+const CHOSEN: std::ops::RangeInclusive<u16> = 61100..=65000;
+
+/// Checks that an attachment's network and addresses allow its ports, and lets it reach them itself.
+pub fn fit(record: &mut AttachmentRecord, network: Option<&NetworkSpec>) -> Result<()> {
+    if record.publish.is_empty() {
+        return Ok(());
+    }
+    Publish::check_all(&record.publish)?;
+    match network {
+        Some(spec) if spec.has_way_out() => {}
+        Some(spec) if spec.internal => {
+            return Err(
+                Error::usage("ports cannot be published: the network is internal")
+                    .hint("publish them on a network of the tenant that has a way out"),
+            );
+        }
+        _ => {
+            return Err(Error::usage(
+                "ports cannot be published: netpipe is not the gateway of this link",
+            )
+            .hint("attach to a network with --tenant or --nat: see `netpipe network add --help`"));
+        }
+    }
+    let is_lost = |port: &&Publish| {
+        !record
+            .addresses
+            .iter()
+            .any(|own| port.serves(own.is_ipv6()))
+    };
+    if let Some(port) = record.publish.iter().find(is_lost) {
+        return Err(Error::usage(format!(
+            "port {port} cannot be published: the interface has no fixed address of that family"
+        )));
+    }
+    // br_netfilter sends a container's packet for its own port back through the port that it came by.
+    let is_bridged = record.kind == LinkKind::Bridge && record.tenant.is_none();
+    if is_bridged && !record.bridge_flags.contains(&BridgeFlag::Hairpin) {
+        record.bridge_flags.push(BridgeFlag::Hairpin);
+    }
+    Ok(())
+}
+
+/// The first of `all` that has one of these ports, with that port.
+pub(super) fn holder<'r>(
+    ports: &[Publish],
+    all: impl IntoIterator<Item = &'r AttachmentRecord>,
+) -> Option<(&'r AttachmentRecord, u16, Protocol)> {
+    all.into_iter().find_map(|record| {
+        let mut pairs = ports
+            .iter()
+            .flat_map(|one| record.publish.iter().map(move |other| (one, other)));
+        pairs.find_map(|(one, other)| Some((record, one.clash(other)?, one.protocol)))
+    })
+}
+
+fn taken(port: u16, protocol: Protocol, holder: &str) -> Error {
+    Error::conflict(format!("port {port}/{protocol} is taken by {holder}"))
+        .hint("publish another port of the host")
+}
+
+/// Refuses ports that another attachment or a socket of the host has. The attachment may keep those that it
+/// `had`.
+pub fn refuse_taken(
+    ctx: &Context,
+    owner: &Owner,
+    ports: &[Publish],
+    had: &[Publish],
+) -> Result<()> {
+    let new: Vec<_> = ports
+        .iter()
+        .filter(|one| !had.contains(one))
+        .copied()
+        .collect();
+    if new.is_empty() {
+        return Ok(());
+    }
+    let all = fabric::published(ctx)?;
+    let others = all
+        .iter()
+        .filter(|one| one.owner != *owner && !one.detaching);
+    if let Some((record, port, protocol)) = holder(&new, others) {
+        let Owner { target, ifname, .. } = &record.owner;
+        let error = taken(
+            port,
+            protocol,
+            &format!("`{target}` on `{}`", record.plug()),
+        );
+        return Err(match record.engine_network {
+            Some(_) => error,
+            None => error.hint(format!("or free it: netpipe detach {target} {ifname}")),
+        });
+    }
+    let mut host = ctx.host_netlink()?;
+    for one in new {
+        if let Some(ip) = one
+            .address
+            .filter(|ip| !ip.is_unspecified() && !ip.is_loopback())
+            && !way::get(&mut host, ip, None).is_ok_and(|way| way.is_own)
+        {
+            return Err(Error::usage(format!(
+                "port {one} cannot be published: {ip} is not an address of this host"
+            ))
+            .hint("see `ip address`, or leave the address out"));
+        }
+        let transport = crate::fabric::transport(one.protocol);
+        if let Some((port, holder)) = listeners::holder(transport, one.address, one.host_ports()) {
+            return Err(taken(port, one.protocol, &holder));
+        }
+    }
+    Ok(())
+}
+
+/// Admits the ports of a record that is about to be written in the place of `known`. Nobody else gets them while
+/// the lock is held.
+pub(super) fn admit(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    known: Option<&AttachmentRecord>,
+) -> Result<Option<Lock>> {
+    if record.publish.is_empty() {
+        return Ok(None);
+    }
+    let lock = ctx.lock_routes()?;
+    let had = known.map_or(&[][..], |one| &one.publish);
+    refuse_taken(ctx, &record.owner, &record.publish, had).map(|()| Some(lock))
+}
+
+/// A port that nothing on the host has.
+pub fn free_port(ctx: &Context, protocol: Protocol, address: Option<IpAddr>) -> Result<u16> {
+    let all = fabric::published(ctx)?;
+    // A random start keeps callers apart that have not written their choices yet.
+    let random = crate::spec::birth_group(&crate::spec::StoreId::random().to_string());
+    let skipped = random as usize % CHOSEN.len();
+    let is_free = |host: &u16| {
+        let (host, port, count) = (*host, 1, 1);
+        let wanted = Publish {
+            address,
+            host,
+            port,
+            count,
+            protocol,
+        };
+        let transport = crate::fabric::transport(protocol);
+        holder(&[wanted], &all).is_none()
+            && listeners::holder(transport, address, host..=host).is_none()
+    };
+    let found = CHOSEN
+        .cycle()
+        .skip(skipped)
+        .take(CHOSEN.len())
+        .find(is_free);
+    let at = address.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+    found.ok_or_else(|| {
+        Error::conflict(format!("{at} has no free port")).hint("name the host's port")
+    })
+}
+
+/// Replaces the ports of an attachment, all or none. An engine may tell them after the link is made.
+pub fn set(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    ports: Vec<Publish>,
+) -> Result<AttachmentRecord> {
+    let _target = ctx.lock_target(&record.owner.target)?;
+    let registry = ctx.registry()?;
+    let before = registry.attachment(&record.owner)?;
+    let before = before
+        .ok_or_else(|| Error::not_found(format!("`{}` is not attached", record.owner.target)))?;
+    if before.publish == ports {
+        return Ok(before);
+    }
+    let mut after = AttachmentRecord {
+        publish: ports,
+        ..before.clone()
+    };
+    let network = before.network.as_ref().map(|name| registry.network(name));
+    fit(&mut after, network.transpose()?.flatten().as_ref())?;
+    let lock = admit(ctx, &after, Some(&before))?;
+    registry.update(&before, &after)?;
+    drop(lock);
+    let port = after
+        .host_ifname
+        .iter()
+        .filter(|_| after.bridge_flags != before.bridge_flags);
+    let steps: Vec<_> = port
+        .map(|port| Step::flag(port, BridgeFlag::Hairpin))
+        .collect();
+    let done = fabric::follow_ports(ctx, [&before, &after])
+        .and_then(|()| run_or_undo(ctx, &mut ctx.host_netlink()?, &steps));
+    let Err(error) = done else {
+        return Ok(after);
+    };
+    registry.update(&after, &before)?;
+    Err(withdraw(ctx, [&before, &after], error))
+}
+
+/// After a failure, has the ports follow the records that were put back.
+pub(super) fn withdraw<'r>(
+    ctx: &Context,
+    changed: impl IntoIterator<Item = &'r AttachmentRecord>,
+    error: Error,
+) -> Error {
+    let mut changed: Vec<_> = changed.into_iter().collect();
+    changed.retain(|one| {
+        !one.publish.is_empty()
+            || one
+                .replaces
+                .as_ref()
+                .is_some_and(|it| !it.publish.is_empty())
+    });
+    if changed.is_empty() {
+        return error;
+    }
+    match ctx
+        .uninterruptible()
+        .and_then(|ctx| fabric::follow_ports(&ctx, changed))
+    {
+        Ok(()) => error,
+        Err(why) => error.hint(format!(
+            "ports may still be published ({why}): netpipe check --repair"
+        )),
+    }
+}

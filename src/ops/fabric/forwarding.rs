@@ -1,0 +1,169 @@
+//! Has the host forward for NAT, and no longer afterwards.
+//!
+//! As for direct routes, the global switch is left to the engines: Docker makes FORWARD's policy DROP only if
+//! it finds that off. So single links are opened, and the host's table keeps them from routing for others.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::change::Change;
+use super::lent::Lent;
+use crate::error::{Context as _, Result};
+use crate::fabric::{Nat, names};
+use crate::ops::Context;
+use crate::ops::context::links;
+use crate::ops::host::direct_route::forwarding::Forwarding;
+use crate::plan::{Side, Step};
+use crate::registry::keys;
+use crate::registry::port::DirectRouteRecord;
+use crate::spec::{IfName, Sysctl};
+use crate::sys::firewall::Family;
+use crate::sys::forwarding::{DEFAULT, global_key, link_key};
+use crate::sys::netlink::NetlinkSocket;
+use crate::sys::{link, sysctl};
+
+fn is_off(key: &str) -> bool {
+    sysctl::get(key).is_some_and(|value| value == "0")
+}
+
+fn has_link_switches(ipv6: bool) -> bool {
+    sysctl::get(&link_key(ipv6, DEFAULT)).is_some()
+}
+
+/// The links by which answers and clients arrive: those with an address of the family.
+fn exits(host: &mut NetlinkSocket, ipv6: bool) -> Result<BTreeSet<IfName>> {
+    let mut held = links::addresses(host)?;
+    held.retain(|one| {
+        one.ip.is_ipv6() == ipv6 && !one.link_scope && !names::uplinks(ipv6).contains(one.ip.ip())
+    });
+    let mut found = BTreeSet::new();
+    for index in held.iter().map(|one| one.link).collect::<BTreeSet<_>>() {
+        let link = link::get_by_index(host, index)
+            .or_failed(|| "cannot look up the host's links".into())?;
+        found.extend(
+            link.filter(|link| !link.is_loopback())
+                .and_then(|link| link.name.parse().ok()),
+        );
+    }
+    Ok(found)
+}
+
+/// The switches that NAT needs to be on, each with its link.
+pub(super) fn needed(host: &mut NetlinkSocket, nat: &Nat) -> Result<BTreeMap<String, IfName>> {
+    let mut needed = BTreeMap::new();
+    for ipv6 in [false, true].into_iter().filter(|ipv6| nat.forwards(*ipv6)) {
+        let is_global = !is_off(global_key(ipv6));
+        if ipv6 && (is_global || !has_link_switches(true)) {
+            continue;
+        }
+        let own = nat.gateways.iter().filter(|(.., ip)| ip.is_ipv6() == ipv6);
+        let mut all: BTreeSet<_> = own.map(|(_, bridge, _)| bridge.clone()).collect();
+        // Whoever has set the global switch has decided about the other links.
+        if !is_global {
+            all.extend(exits(host, ipv6)?);
+        }
+        needed.extend(
+            all.into_iter()
+                .map(|link| (link_key(ipv6, link.as_str()), link)),
+        );
+    }
+    Ok(needed)
+}
+
+/// The families that direct routes have the host forward.
+fn of_routes(ctx: &Context) -> Result<BTreeSet<bool>> {
+    let all = ctx
+        .registry()?
+        .singles::<DirectRouteRecord>(&keys::direct_routes(&ctx.host))?;
+    Ok(all
+        .iter()
+        .flatten()
+        .map(|route| route.subnet.is_ipv6())
+        .collect())
+}
+
+fn set(key: &str, value: &str, before: &str) -> Vec<Step> {
+    vec![Step::set(Side::Host, Sysctl::new(key, value), before)]
+}
+
+/// Turns on the `needed` switches, and off those that were only lent. Of the latter, only the ones that
+/// `is_meant` picks are looked at.
+pub(super) fn switches(
+    ctx: &Context,
+    needed: &BTreeMap<String, IfName>,
+    lent: &mut Lent,
+    is_meant: impl Fn(&str) -> bool,
+) -> Result<Vec<Change>> {
+    let mut changes = Vec::new();
+    for (key, link) in needed {
+        // A bridge that is yet to be made will have the default.
+        let now = sysctl::get(key)
+            .or_else(|| sysctl::get(&key.replace(&format!("/{link}/"), "/default/")));
+        if now.is_some_and(|now| now == "0") {
+            lent.switches.insert(key.clone(), link.clone());
+            changes.push(Change::new(
+                format!("the sysctl `{key}` is not 1"),
+                set(key, "1", "0"),
+            ));
+        }
+    }
+    let is_over = |key: &String, _: &mut IfName| is_meant(key) && !needed.contains_key(key);
+    for (key, _) in lent.switches.extract_if(.., is_over) {
+        let ipv6 = key.starts_with("net/ipv6/");
+        let is_others = key.ends_with("forwarding")
+            && (!ipv6 && !is_off(global_key(false)) || of_routes(ctx)?.contains(&ipv6));
+        if !is_others && sysctl::get(&key).is_some_and(|now| now != "0") {
+            changes.push(Change::new(
+                format!("the sysctl `{key}` is 1 for nothing"),
+                set(&key, "0", "1"),
+            ));
+        }
+    }
+    Ok(changes)
+}
+
+/// The links that forward only for NAT.
+pub(super) fn opened(ctx: &Context, nat: &Nat, lent: &Lent) -> Result<BTreeSet<(IfName, Family)>> {
+    let mut opened = BTreeSet::new();
+    let is_own = |link: &IfName| nat.gateways.iter().any(|(_, bridge, _)| bridge == link);
+    for (key, link) in lent
+        .switches
+        .iter()
+        .filter(|(key, link)| key.ends_with("forwarding") && !is_own(link))
+    {
+        let ipv6 = key.starts_with("net/ipv6/");
+        if !of_routes(ctx)?.contains(&ipv6) {
+            opened.insert((link.clone(), if ipv6 { Family::V6 } else { Family::V4 }));
+        }
+    }
+    Ok(opened)
+}
+
+/// IPv6 on a kernel before 6.17, which has only the global switch.
+pub(super) fn global_ipv6(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    nat: &Nat,
+    lent: &mut Lent,
+) -> Result<Option<Change>> {
+    let turns_on = nat.forwards(true) && is_off(global_key(true)) && !has_link_switches(true);
+    if !turns_on && (nat.forwards(true) || lent.ipv6.is_empty()) {
+        return Ok(None);
+    }
+    let (links, addresses) = (links::list(host)?, links::addresses(host)?);
+    let forwarding = Forwarding {
+        ipv6: true,
+        links: &links,
+        addresses: &addresses,
+        bridges: &[],
+        get: &sysctl::get,
+    };
+    if turns_on {
+        lent.ipv6 = forwarding.saved();
+        let line = "the host does not forward IPv6".into();
+        return Ok(Some(Change::new(line, forwarding.turn_on((DEFAULT, &[])))));
+    }
+    let saved = std::mem::take(&mut lent.ipv6);
+    let steps = forwarding.turn_off((DEFAULT, &saved), &[]);
+    let is_due = !steps.is_empty() && !of_routes(ctx)?.contains(&true);
+    Ok(is_due.then(|| Change::new("the host forwards IPv6 for nothing".into(), steps)))
+}

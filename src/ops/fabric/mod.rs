@@ -1,0 +1,304 @@
+//! Brings the tenants' routers and the host's NAT to what [`crate::fabric`] wants.
+//!
+//! Nothing here has a record of its own. Each function compares sets, so it also finishes what a crash has
+//! left, and takes back what the records no longer ask for.
+
+mod change;
+mod forwarding;
+mod leg;
+mod lent;
+mod nat;
+mod pair;
+mod router;
+mod tables;
+
+pub use change::{Change, commands, lines};
+pub use tables::published;
+
+use std::collections::BTreeSet;
+
+use crate::error::{Error, Result};
+use crate::fabric::{Fabric, names};
+use crate::ops::Context;
+use crate::plan::Within;
+use crate::registry::record::AttachmentRecord;
+use crate::resolve::router::Gateway;
+use crate::spec::{Attachment, IfName, NetworkName, NetworkSpec, TenantName};
+use crate::sys::lock::Lock;
+use crate::sys::netns::Netns;
+use crate::sys::netns_file;
+
+/// The served networks. Those of a newer netpipe that cannot be read are left out.
+pub fn read(ctx: &Context) -> Result<Fabric> {
+    let all = ctx.registry()?.each_network()?.into_iter();
+    Ok(Fabric::of(
+        all.filter_map(|(name, record)| Some((name, record.ok()?))),
+    ))
+}
+
+/// A tenant's router, if this host has it.
+pub fn open_router(ctx: &Context, tenant: &TenantName) -> Result<Option<Netns>> {
+    crate::resolve::router::find(&names::netns(tenant, ctx.store_id()?))
+}
+
+/// The tenants that have a router on this host, with or without networks.
+pub fn routers(ctx: &Context) -> Result<BTreeSet<TenantName>> {
+    let all = netns_file::names()?;
+    if !all.iter().any(|name| name.starts_with("netpipe-")) {
+        return Ok(BTreeSet::new());
+    }
+    let store = ctx.store_id()?;
+    Ok(all
+        .iter()
+        .filter_map(|name| names::tenant_of(name, store))
+        .collect())
+}
+
+/// The router of a routed network, and the name by which its attachments are locked and found.
+pub fn gateway(ctx: &Context, network: Option<&NetworkName>) -> Result<(IfName, Gateway)> {
+    let record = network.map(|name| ctx.registry()?.network_record(name));
+    let found = record
+        .transpose()?
+        .flatten()
+        .filter(|record| record.spec.is_routed());
+    let found = found.and_then(|one| Some((one.router?, one.spec.tenant?, one.spec.gateways)));
+    let Some((number, tenant, addresses)) = found else {
+        return Err(
+            Error::usage("a routed link needs a routed network of a tenant")
+                .hint("name it as the link, `net:NAME`; see `netpipe network list`"),
+        );
+    };
+    let netns = names::netns(&tenant, ctx.store_id()?);
+    Ok((names::uplink(number), Gateway { netns, addresses }))
+}
+
+/// How the host differs from its wanted NAT. None if it needs none and has none.
+pub fn nat_changes(ctx: &Context) -> Result<Option<Vec<Change>>> {
+    let fabric = read(ctx)?;
+    let changes = nat::plan(ctx, &fabric, true, || routers(ctx))?.changes;
+    Ok((fabric.nat().is_needed() || !changes.is_empty()).then_some(changes))
+}
+
+pub fn router_changes(ctx: &Context, tenant: &TenantName) -> Result<Vec<Change>> {
+    router::plan(ctx, &read(ctx)?, tenant, &[], false)
+}
+
+/// Locks the links that these networks have on the host, and then all of NAT. Returns the networks as they
+/// are under the locks.
+fn lock(
+    ctx: &Context,
+    tenant: Option<&TenantName>,
+    gone: &[(NetworkName, NetworkSpec)],
+) -> Result<(Fabric, Vec<Lock>)> {
+    let fabric = read(ctx)?;
+    let specs = fabric
+        .networks
+        .values()
+        .chain(gone.iter().map(|(_, spec)| spec));
+    let specs = specs.filter(|spec| spec.nat || spec.tenant.as_ref() == tenant);
+    let uplink = tenant.and_then(|name| fabric.tenants.get(name));
+    let uplink = uplink.map(|number| names::uplink(*number));
+    let links = specs
+        .filter_map(|spec| spec.bridge.as_ref())
+        .chain(&uplink)
+        .collect();
+    let (mut locks, _) = ctx.lock_links(&mut ctx.host_netlink()?, &links)?;
+    locks.push(ctx.lock_routes()?);
+    Ok((read(ctx)?, locks))
+}
+
+/// Returns when no command changes a router or NAT.
+pub fn await_commands(ctx: &Context, tenant: Option<&TenantName>) -> Result<()> {
+    lock(ctx, tenant, &[]).map(drop)
+}
+
+pub fn repair_nat(ctx: &Context) -> Result<()> {
+    let (fabric, _locks) = lock(ctx, None, &[])?;
+    nat::plan(ctx, &fabric, true, || routers(ctx))?.run(ctx, None)
+}
+
+/// Repairs a router, or removes one without networks: if containers are on it, only with `force`.
+pub fn repair_router(ctx: &Context, tenant: &TenantName, force: bool) -> Result<()> {
+    let (fabric, _locks) = lock(ctx, Some(tenant), &[])?;
+    if fabric.tenants.contains_key(tenant) {
+        // No uplink may be there before the rules that keep it from the host.
+        quick_nat(ctx, &fabric, Some(&[]))?;
+    }
+    change::run(ctx, router::plan(ctx, &fabric, tenant, &[], force)?, None)?;
+    match fabric.nat().is_needed() {
+        true => Ok(()),
+        // It may have stayed for this router.
+        false => quick_nat(ctx, &fabric, Some(&[])),
+    }
+}
+
+/// The routers whose tenants have no network. There are none while a network's record cannot be read.
+pub fn orphans(ctx: &Context) -> Result<BTreeSet<TenantName>> {
+    let mut all = routers(ctx)?;
+    if all.is_empty() {
+        return Ok(all);
+    }
+    for (_, record) in ctx.registry()?.each_network()? {
+        match record {
+            Ok(record) => all.retain(|one| record.spec.tenant.as_ref() != Some(one)),
+            Err(_) => all.clear(),
+        }
+    }
+    Ok(all)
+}
+
+/// Removes what is left of NAT if no network needs it, and returns whether there was something.
+pub fn prune_nat(ctx: &Context) -> Result<bool> {
+    let is_left = |fabric: &Fabric| {
+        Ok::<_, Error>(
+            !fabric.nat().is_needed() && !nat::plan(ctx, fabric, false, || routers(ctx))?.is_done(),
+        )
+    };
+    if !is_left(&read(ctx)?)? {
+        return Ok(false);
+    }
+    let (fabric, _locks) = lock(ctx, None, &[])?;
+    let is_left = is_left(&fabric)?;
+    if is_left {
+        quick_nat(ctx, &fabric, Some(&[]))?;
+    }
+    Ok(is_left)
+}
+
+/// Finishes the removal of a network whose command was killed.
+pub fn prune(ctx: &Context) -> Result<()> {
+    for tenant in routers(ctx)? {
+        // Containers may still be on one.
+        if let Err(error) = repair_router(ctx, &tenant, false) {
+            ctx.warn(format!("router of {tenant}: {error}"));
+        }
+    }
+    follow_forwarding(ctx)
+}
+
+/// Applies the host's part. Its published ports are read only if something else differs.
+fn quick_nat(ctx: &Context, fabric: &Fabric, focus: Option<&[NetworkName]>) -> Result<()> {
+    match nat::plan(ctx, fabric, false, || routers(ctx))?.is_done() {
+        true => Ok(()),
+        false => nat::plan(ctx, fabric, true, || routers(ctx))?.run(ctx, focus),
+    }
+}
+
+/// Follows a change of the records: these networks of one tenant, or of none, are new or `gone`. The faults of
+/// other networks do not stop it.
+pub fn follow(
+    ctx: &Context,
+    tenant: Option<&TenantName>,
+    new: &[NetworkName],
+    gone: &[(NetworkName, NetworkSpec)],
+) -> Result<()> {
+    let (fabric, _locks) = lock(ctx, tenant, gone)?;
+    let stays = tenant.is_none_or(|name| fabric.tenants.contains_key(name));
+    if stays {
+        quick_nat(ctx, &fabric, Some(new))?;
+    }
+    if let Some(tenant) = tenant {
+        change::run(
+            ctx,
+            router::plan(ctx, &fabric, tenant, gone, true)?,
+            Some(new),
+        )?;
+    }
+    if !stays {
+        quick_nat(ctx, &fabric, Some(new))?;
+    }
+    leg::leave_bridges(ctx, gone)
+}
+
+/// Follows a change of the host's own forwarding, if it has NAT.
+pub fn follow_forwarding(ctx: &Context) -> Result<()> {
+    match lent::exists(ctx) {
+        true => follow(ctx, None, &[], &[]),
+        false => Ok(()),
+    }
+}
+
+/// Makes the gateway of a new attachment's network, if it is missing. Only a few questions to the kernel tell,
+/// however many containers and tenants there are.
+pub fn prepare(ctx: &Context, request: &Attachment) -> Result<()> {
+    let registry = ctx.registry()?;
+    let own = match &request.network {
+        Some(name) => Vec::from_iter(
+            registry
+                .network(name)
+                .ok()
+                .flatten()
+                .map(|spec| (name.clone(), spec)),
+        ),
+        None if lent::exists(ctx) => registry.readable_networks()?,
+        None => return Ok(()),
+    };
+    let is_meant = |spec: &NetworkSpec| {
+        let is_there =
+            spec.bridge.as_ref() == Some(&request.link.name) && spec.vlan == request.access_vlan();
+        spec.is_served() && (is_there || spec.is_routed() && request.network.is_some())
+    };
+    for (name, spec) in own.into_iter().filter(|(_, spec)| is_meant(spec)) {
+        let (fabric, tenant) = (read(ctx)?, spec.tenant.as_ref());
+        let has_router =
+            tenant.map_or(Ok(true), |tenant| router::seems_whole(ctx, &fabric, tenant))?;
+        if !has_router || !nat::plan(ctx, &fabric, false, || routers(ctx))?.is_done() {
+            follow(ctx, tenant, &[name], &[])?;
+        }
+    }
+    Ok(())
+}
+
+/// Repairs the gateway and the published ports of a recorded attachment.
+pub fn revive(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    let Some(name) = record
+        .network
+        .as_ref()
+        .filter(|_| record.tenant.is_some() || lent::exists(ctx))
+    else {
+        return Ok(());
+    };
+    if !ctx
+        .registry()?
+        .network(name)?
+        .is_some_and(|spec| spec.is_served())
+    {
+        return Ok(());
+    }
+    follow(ctx, record.tenant.as_ref(), std::slice::from_ref(name), &[])?;
+    follow_ports(ctx, [record])
+}
+
+/// Follows a change to the published ports of these attachments, if they have or had any. The caller may hold
+/// the locks of their links.
+pub fn follow_ports<'r>(
+    ctx: &Context,
+    changed: impl IntoIterator<Item = &'r AttachmentRecord>,
+) -> Result<()> {
+    let changed = changed
+        .into_iter()
+        .flat_map(|one| [Some(one), one.replaces.as_deref()]);
+    let changed = changed.flatten().filter(|one| !one.publish.is_empty());
+    let tenants: BTreeSet<_> = changed.map(|one| one.tenant.as_ref()).collect();
+    if tenants.is_empty() {
+        return Ok(());
+    }
+    let _lock = ctx.lock_routes()?;
+    let fabric = read(ctx)?;
+    let mut forwards = fabric.forwards(&published(ctx)?);
+    for tenant in tenants.into_iter().flatten() {
+        // A router that is missing gets its ports when it is made.
+        let (Some(wanted), Some(netns)) = (
+            fabric.router(tenant, ctx.store_id()?),
+            open_router(ctx, tenant)?,
+        ) else {
+            continue;
+        };
+        let own = forwards.routers.remove(tenant).unwrap_or_default();
+        let there = netns.run(|| tables::read(wanted.table.name, true))??;
+        let within = Within::Router(wanted.netns);
+        let changed = tables::change(&within, there, (wanted.table, Some(own)), wanted.translated);
+        change::run(ctx, Vec::from_iter(changed), None)?;
+    }
+    nat::of_ports(ctx, &fabric, forwards.host)?.run(ctx, None)
+}

@@ -1,0 +1,146 @@
+//! Writes and deletes the records of networks, and has the host follow those that it serves. If it cannot, the
+//! records are put back, and the host follows again.
+
+use super::served;
+use crate::error::{Error, Result};
+use crate::exec::fault;
+use crate::fabric::choose;
+use crate::ops::{Context, fabric};
+use crate::registry::record::NetworkRecord;
+use crate::spec::{NetworkName, NetworkRequest, NetworkSpec};
+
+/// The attempts while other processes change networks.
+const TRIES: usize = 64;
+
+type Named = (NetworkName, NetworkRecord);
+
+/// What [`put`] found.
+pub(super) enum Put {
+    Written(NetworkSpec),
+    /// Another record than the expected one is there. The request came to the second network.
+    Found(Box<(NetworkSpec, NetworkSpec)>),
+}
+
+/// Writes `record` with the network that a request comes to, in the place of `before`. The choices and checks
+/// hold, because the transaction requires that no network has changed since.
+pub(super) fn put(
+    ctx: &Context,
+    (name, request): (&NetworkName, &NetworkRequest),
+    (before, record): (Option<&NetworkRecord>, &NetworkRecord),
+    admit: impl Fn(&NetworkSpec) -> Result<()>,
+) -> Result<Put> {
+    let registry = ctx.registry()?;
+    for _ in 0..TRIES {
+        let (revision, all) = registry.networks_now()?;
+        let spec = served::complete_among(ctx, name, request.clone(), &all)?;
+        let known = registry.network_record(name)?;
+        match known {
+            _ if known.as_ref() == before => {}
+            Some(known) if before.is_none() => return Ok(Put::Found(Box::new((known.spec, spec)))),
+            _ => {
+                return Err(
+                    Error::failed(format!("another process has changed network `{name}`"))
+                        .hint("try again"),
+                );
+            }
+        }
+        admit(&spec)?;
+        let router = spec
+            .tenant
+            .as_ref()
+            .map(|tenant| choose::number(tenant, &all));
+        let record = NetworkRecord {
+            spec,
+            router: router.transpose()?,
+            ..record.clone()
+        };
+        ctx.interrupt.check()?;
+        if !registry.put_network(name, &record, revision)? {
+            continue;
+        }
+        let old = Vec::from_iter(before.map(|one| (name.clone(), one.clone())));
+        let new = [(name.clone(), record)];
+        follow_or_undo(ctx, &old, &new)?;
+        let [(_, record)] = new;
+        return Ok(Put::Written(record.spec));
+    }
+    Err(Error::failed("other processes keep changing the networks").hint("try again"))
+}
+
+/// Deletes networks in which no address is taken, all or none.
+pub(super) fn delete(ctx: &Context, all: &[Named]) -> Result<()> {
+    ctx.interrupt.check()?;
+    let names: Vec<_> = all.iter().map(|(name, _)| name).collect();
+    ctx.registry()?.del_networks(&names)?;
+    follow_or_undo(ctx, all, &[])
+}
+
+/// Has the host follow the step from the `old` records to the `new` ones, which are of one tenant or of none.
+fn follow(ctx: &Context, old: &[Named], new: &[Named]) -> Result<()> {
+    let served = |all: &[Named]| {
+        let all = all.iter().filter(|(_, one)| one.spec.is_served());
+        all.map(|(name, one)| (name.clone(), one.spec.clone()))
+            .collect::<Vec<_>>()
+    };
+    let (old, new) = (served(old), served(new));
+    let tenant =
+        |all: &[(NetworkName, NetworkSpec)]| all.first().map(|(_, spec)| spec.tenant.clone());
+    let names: Vec<_> = new.iter().map(|(name, _)| name.clone()).collect();
+    let (from, to) = (tenant(&old), tenant(&new));
+    if let Some(tenant) = from.as_ref().filter(|_| from != to) {
+        fabric::follow(ctx, tenant.as_ref(), &[], &old)?;
+    }
+    match &to {
+        Some(tenant) => fabric::follow(
+            ctx,
+            tenant.as_ref(),
+            &names,
+            if from == to { &old } else { &[] },
+        ),
+        None => Ok(()),
+    }
+}
+
+fn follow_or_undo(ctx: &Context, old: &[Named], new: &[Named]) -> Result<()> {
+    if !old.iter().chain(new).any(|(_, one)| one.spec.is_served()) {
+        return Ok(());
+    }
+    let Err(error) = fault::point("the record").and_then(|()| follow(ctx, old, new)) else {
+        return Ok(());
+    };
+    let undone = ctx.uninterruptible().and_then(|ctx| {
+        let registry = ctx.registry()?;
+        match old.is_empty() {
+            true => registry.del_networks(&new.iter().map(|(name, _)| name).collect::<Vec<_>>())?,
+            false => old.iter().try_for_each(|one| put_back(&ctx, one))?,
+        }
+        follow(&ctx, new, old)
+    });
+    Err(match undone {
+        Ok(()) => error.hint("nothing has changed"),
+        Err(why) => error.hint(format!(
+            "not all was taken back ({why}): netpipe check --repair"
+        )),
+    })
+}
+
+/// A new tenant may have taken the number meanwhile.
+fn put_back(ctx: &Context, (name, record): &Named) -> Result<()> {
+    let registry = ctx.registry()?;
+    for _ in 0..TRIES {
+        let (revision, all) = registry.networks_now()?;
+        let mut record = record.clone();
+        let mut rivals = all
+            .iter()
+            .filter(|(_, other)| other.spec.tenant != record.spec.tenant);
+        if let Some(tenant) = &record.spec.tenant
+            && rivals.any(|(_, other)| other.router == record.router)
+        {
+            record.router = Some(choose::number(tenant, &all)?);
+        }
+        if registry.put_network(name, &record, revision)? {
+            return Ok(());
+        }
+    }
+    Err(Error::failed("other processes keep changing the networks"))
+}

@@ -1,0 +1,81 @@
+//! Tenants: each is the networks that name it, and its router.
+
+use std::collections::BTreeMap;
+
+use super::register;
+use crate::error::{Error, Result};
+use crate::fabric::names;
+use crate::ops::context::messages::while_doing;
+use crate::ops::{Context, fabric, setup};
+use crate::registry::record::AttachmentRecord;
+use crate::spec::{IfName, NetworkName, NetworkSpec, TenantName, near_miss};
+
+#[derive(Debug)]
+pub struct Tenant {
+    pub name: TenantName,
+    pub networks: Vec<(NetworkName, NetworkSpec)>,
+    /// The router's name in /run/netns.
+    pub router: String,
+    /// Whether this host has the router.
+    pub is_up: bool,
+    /// The host's link to the router, if it has a way out.
+    pub uplink: Option<IfName>,
+    /// Those of this host.
+    pub attachments: Vec<AttachmentRecord>,
+}
+
+pub fn list(ctx: &Context) -> Result<Vec<Tenant>> {
+    let fabric = fabric::read(ctx)?;
+    let mut attachments: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for record in ctx.registry()?.attachments_naming(&["\"tenant\":"])? {
+        attachments
+            .entry(record.tenant.clone())
+            .or_default()
+            .push(record);
+    }
+    let tenant = |(name, number): (&TenantName, &u16)| {
+        let networks = fabric
+            .networks_of(name)
+            .map(|(name, spec)| (name.clone(), spec.clone()));
+        let networks: Vec<_> = networks.collect();
+        let has_way_out = networks.iter().any(|(_, spec)| spec.has_way_out());
+        Ok(Tenant {
+            name: name.clone(),
+            router: names::netns(name, ctx.store_id()?),
+            is_up: fabric::open_router(ctx, name)?.is_some(),
+            uplink: has_way_out.then(|| names::uplink(*number)),
+            attachments: attachments.remove(&Some(name.clone())).unwrap_or_default(),
+            networks,
+        })
+    };
+    fabric.tenants.iter().map(tenant).collect()
+}
+
+pub fn find(ctx: &Context, name: &TenantName) -> Result<Tenant> {
+    let mut all = list(ctx)?;
+    if let Some(at) = all.iter().position(|one| one.name == *name) {
+        return Ok(all.swap_remove(at));
+    }
+    let missing = Error::not_found(format!("there is no tenant `{name}`"));
+    Err(
+        match near_miss(name.as_str(), all.iter().map(|one| one.name.as_str())) {
+            Some(near) => missing.hint(format!("did you mean `{near}`?")),
+            None => missing.hint("see `netpipe tenant list`"),
+        },
+    )
+}
+
+/// Removes all networks of a tenant, or none if one is in use. Returns their names.
+pub fn del(ctx: &Context, name: &TenantName) -> Result<Vec<NetworkName>> {
+    while_doing(&format!("cannot remove tenant `{name}`"), || {
+        let (_, mut all) = ctx.registry()?.networks_now()?;
+        all.retain(|(_, record)| record.spec.tenant.as_ref() == Some(name));
+        if all.is_empty() {
+            // A command that was killed may have left the router.
+            return fabric::prune(ctx).map(|()| Vec::new());
+        }
+        register::delete(ctx, &all)?;
+        setup::refresh(ctx);
+        Ok(all.into_iter().map(|(name, _)| name).collect())
+    })
+}

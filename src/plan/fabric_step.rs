@@ -1,0 +1,134 @@
+//! Changes in a tenant's router, and to the host's NAT.
+
+use std::collections::BTreeSet;
+
+use ipnetwork::IpNetwork;
+
+use super::command::{del_rules_commands, family, lines, netns_of};
+use super::{Side, Step};
+use crate::fabric::Item;
+use crate::spec::{IfName, Mac};
+use crate::sys::firewall::{Forward, LastingTable, Rule};
+
+/// The namespace of a step.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Within {
+    Host,
+    /// By its name in /run/netns.
+    Router(String),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum FabricStep {
+    /// Makes a veth pair whose other end is on the host or in the target, and down. An earlier port of this
+    /// name goes: its container's namespace may take a while to end.
+    AddPort {
+        port: IfName,
+        port_mac: Mac,
+        side: Side,
+        name: IfName,
+        mac: Mac,
+        mtu: u32,
+    },
+    DelPort(IfName),
+    Add(Item),
+    Del(Item),
+    /// As [`super::OvsStep::WholeChecksums`].
+    WholeChecksums(IfName),
+    /// Replaces a table in one batch. Connections from `translated` that began without it are forgotten.
+    WriteTable {
+        table: LastingTable,
+        before: BTreeSet<Forward>,
+        forwards: BTreeSet<Forward>,
+        translated: Vec<IpNetwork>,
+    },
+    DelTable {
+        name: &'static str,
+        before: BTreeSet<Forward>,
+    },
+    /// Changes published ports in one batch, and forgets the connections that they would mislead.
+    Forwards {
+        table: &'static str,
+        gone: Vec<Forward>,
+        new: Vec<Forward>,
+    },
+    /// Lets NAT's packets pass the policy of iptables' FORWARD.
+    AddRules(Vec<Rule>),
+    DelRules(Vec<Rule>),
+}
+
+impl Within {
+    pub fn step(&self, step: FabricStep) -> Step {
+        Step::Fabric(self.clone(), Box::new(step))
+    }
+}
+
+impl FabricStep {
+    /// Only the steps of an attachment have one. A router or the host's NAT is taken back by applying the
+    /// earlier records again.
+    pub fn inverse(&self) -> Option<Self> {
+        match self {
+            Self::AddPort { port, .. } => Some(Self::DelPort(port.clone())),
+            Self::Add(item @ Item::Route(_)) => Some(Self::Del(item.clone())),
+            _ => None,
+        }
+    }
+
+    pub fn command(&self, within: &Within, enter: &str) -> String {
+        let text = self.bare(enter);
+        match within {
+            Within::Router(name) if !text.starts_with('#') => {
+                format!("ip netns exec {name} {text}")
+            }
+            _ => text,
+        }
+    }
+
+    fn bare(&self, enter: &str) -> String {
+        match self {
+            Self::AddPort {
+                port,
+                port_mac,
+                side,
+                name,
+                mac,
+                mtu,
+            } => {
+                let netns = if *side == Side::Host {
+                    "$$"
+                } else {
+                    netns_of(enter)
+                };
+                format!(
+                    "ip link add {port} address {port_mac} mtu {mtu} up type veth peer name {name} \
+                     address {mac} mtu {mtu} netns {netns}"
+                )
+            }
+            Self::DelPort(port) => format!("ip link del {port}"),
+            Self::Add(item) => item_command(item, true),
+            Self::Del(item) => item_command(item, false),
+            Self::WholeChecksums(port) => format!("ethtool -K {port} tx off"),
+            Self::WriteTable { table, .. } => {
+                format!("# write the nftables table inet {}", table.name)
+            }
+            Self::DelTable { name, .. } => format!("nft delete table inet {name}"),
+            Self::Forwards { table, gone, new } => format!(
+                "# publish {} ports, and withdraw {}, in the nftables table inet {table}",
+                new.len(),
+                gone.len()
+            ),
+            Self::AddRules(rules) => lines(rules),
+            Self::DelRules(rules) => del_rules_commands(rules),
+        }
+    }
+}
+
+fn item_command(item: &Item, adds: bool) -> String {
+    let verb = if adds { "replace" } else { "del" };
+    match item {
+        Item::Setting { key, value, .. } => format!("sysctl -w '{key}={value}'"),
+        Item::Up(link) => format!("ip link set {link} up"),
+        Item::Address(link, ip) => format!("ip address {verb} {ip} dev {link}"),
+        Item::Route(route) => format!("ip {}route {verb} {route} proto static", family(route.to)),
+    }
+}

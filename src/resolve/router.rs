@@ -1,0 +1,69 @@
+//! Finds a tenant's router, and reads what it has.
+
+use std::collections::{BTreeSet, HashMap};
+use std::path::Path;
+
+use crate::error::{Context as _, Kind, Result};
+use crate::spec::NETNS_DIR;
+use crate::sys::addr::{self, Address};
+use crate::sys::link::{self, Link};
+use crate::sys::netlink::NetlinkSocket;
+use crate::sys::netns::Netns;
+use crate::sys::static_route::{self, StaticRoute};
+
+/// The router of a routed network, as an attachment needs it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Gateway {
+    pub netns: String,
+    /// The network's gateways.
+    pub addresses: Vec<std::net::IpAddr>,
+}
+
+#[derive(Debug)]
+pub struct OpenRouter {
+    pub netns: Netns,
+    pub netlink: NetlinkSocket,
+}
+
+/// The links of a router, with their addresses and its static routes.
+#[derive(Debug, Default)]
+pub struct Contents {
+    pub links: HashMap<u32, Link>,
+    pub addresses: Vec<Address>,
+    pub routes: BTreeSet<StaticRoute<u32>>,
+}
+
+/// The namespace of this name; none if it is missing, or its file is left from a crash.
+///
+/// An engine may call netpipe in a mount namespace that later mounts do not reach, so the first process's
+/// is asked too.
+pub fn find(name: &str) -> Result<Option<Netns>> {
+    let path = Path::new(NETNS_DIR).join(name);
+    match Netns::open(&path) {
+        Err(error) if matches!(error.kind(), Kind::NotFound | Kind::Usage) => {
+            Ok(Netns::open(Path::new(&format!("/proc/1/root{}", path.display()))).ok())
+        }
+        found => found.map(Some),
+    }
+}
+
+impl OpenRouter {
+    pub fn open(name: &str) -> Result<Option<Self>> {
+        let Some(netns) = find(name)? else {
+            return Ok(None);
+        };
+        let netlink = netns.run(NetlinkSocket::open)?;
+        let netlink = netlink.or_failed(|| format!("cannot open netlink in `{name}`"))?;
+        Ok(Some(Self { netns, netlink }))
+    }
+
+    pub fn contents(&mut self) -> Result<Contents> {
+        let cannot = || "cannot read the router".to_owned();
+        let links = link::list(&mut self.netlink).or_failed(cannot)?.into_iter();
+        Ok(Contents {
+            links: links.map(|link| (link.index, link)).collect(),
+            addresses: addr::list(&mut self.netlink).or_failed(cannot)?,
+            routes: BTreeSet::from_iter(static_route::list(&mut self.netlink).or_failed(cannot)?),
+        })
+    }
+}

@@ -1,0 +1,88 @@
+//! The static routes of a namespace that is netpipe's own, unreachable ones included.
+
+use std::fmt;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::route::{
+    RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
+};
+
+use super::netlink::{KernelResult, NetlinkSocket};
+use super::route::{self, Route};
+
+/// A route of the main table. `L` names its link: an index, or a name.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StaticRoute<L> {
+    pub to: IpNetwork,
+    /// None if the destination is unreachable.
+    pub link: Option<L>,
+    pub via: Option<IpAddr>,
+}
+
+impl<L> StaticRoute<L> {
+    /// The same with its link named in another way.
+    pub fn on<M>(&self, link: Option<M>) -> StaticRoute<M> {
+        let (to, via) = (self.to, self.via);
+        StaticRoute { to, link, via }
+    }
+}
+
+impl<L: fmt::Display> fmt::Display for StaticRoute<L> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (&self.link, self.via) {
+            (None, _) => write!(f, "unreachable {}", self.to),
+            (Some(link), None) => write!(f, "{} dev {link}", self.to),
+            (Some(link), Some(via)) => write!(f, "{} via {via} dev {link}", self.to),
+        }
+    }
+}
+
+/// Those of the protocol `static`. The kernel's own have another, and so have those of `ip route add`.
+pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<StaticRoute<u32>>> {
+    let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
+    let read = |answer| {
+        let RouteNetlinkMessage::NewRoute(mut message) = answer else {
+            return None;
+        };
+        let is_static = message.header.protocol == RouteProtocol::Static;
+        let is_unreachable = message.header.kind == RouteType::Unreachable;
+        if is_unreachable {
+            message.header.kind = RouteType::Unicast;
+        }
+        let (table, found) = route::read(RouteNetlinkMessage::NewRoute(message))?;
+        (is_static && table == u32::from(RouteHeader::RT_TABLE_MAIN)).then(|| StaticRoute {
+            to: found.destination,
+            link: Some(found.link).filter(|_| !is_unreachable),
+            via: found.gateway,
+        })
+    };
+    Ok(answers.into_iter().filter_map(read).collect())
+}
+
+fn message(wanted: &StaticRoute<u32>) -> RouteMessage {
+    let link = wanted.link.unwrap_or_default();
+    let mut message = route::message(&Route::new(wanted.to, wanted.via, link, None));
+    if wanted.link.is_none() {
+        (message.header.kind, message.header.scope) =
+            (RouteType::Unreachable, RouteScope::Universe);
+        message
+            .attributes
+            .retain(|one| !matches!(one, RouteAttribute::Oif(_)));
+    }
+    message
+}
+
+/// Adds a route in the place of any other to its destination.
+pub fn replace(netlink: &mut NetlinkSocket, route: &StaticRoute<u32>) -> KernelResult<()> {
+    netlink.change(
+        &RouteNetlinkMessage::NewRoute(message(route)),
+        NLM_F_CREATE | NLM_F_REPLACE,
+    )
+}
+
+pub fn delete(netlink: &mut NetlinkSocket, route: &StaticRoute<u32>) -> KernelResult<bool> {
+    netlink.delete(&RouteNetlinkMessage::DelRoute(message(route)))
+}
