@@ -123,6 +123,9 @@ fn settings(has_ipv6: bool) -> Vec<Item> {
             if has_ipv6 { "0" } else { "1" },
         ),
         Item::global("ipv6/conf/all/forwarding", "1"),
+        // While no agent runs, a container asks its next DNS server as soon as it is told so.
+        Item::global("ipv4/icmp_ratelimit", "0"),
+        Item::global("ipv6/icmp/ratelimit", "0"),
     ];
     for links in ["all", "default"] {
         let off = [

@@ -147,6 +147,11 @@ pub fn network(name: &NetworkName) -> Vec<u8> {
     key(["networks", name.as_str()])
 }
 
+pub fn parse_network(key: &[u8]) -> Option<NetworkName> {
+    let name = key.strip_prefix(networks().as_slice())?;
+    std::str::from_utf8(name).ok()?.parse().ok()
+}
+
 pub fn all_addresses() -> Vec<u8> {
     key(["addresses", ""])
 }

@@ -137,6 +137,9 @@ pub struct AttachmentRecord {
     /// it is gone.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub described_in: Option<PathBuf>,
+    /// The resolv.conf of a container that was attached while it ran, if the agent is listed there.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub resolv_conf: Option<PathBuf>,
     pub netns_cookie: u64,
     /// The cookie of the host's own namespace, where its links are; zero if not known.
     #[serde(default)]

@@ -45,6 +45,8 @@ impl NetworkSettings {
 pub struct Endpoint {
     pub network: String,
     pub id: String,
+    /// The container's further names there, such as that of its Compose service.
+    pub aliases: Vec<String>,
 }
 
 /// A running container, with the links that its engine has given it.
@@ -72,8 +74,9 @@ pub struct Listed {
 #[derive(Debug)]
 pub struct Resolver {
     pub name: String,
-    /// The resolv.conf that Docker has made for it; none if a file of the user's is mounted there.
+    /// The resolv.conf that the engine has made for it; none if a file of the user's is mounted there.
     pub file: Option<PathBuf>,
+    pub pid: Option<u32>,
     /// Whether it was given servers (`--dns`).
     pub has_own_servers: bool,
     pub labels: BTreeMap<String, String>,
@@ -94,7 +97,12 @@ pub(super) fn given_gateways(subnets: &[IpamConfig]) -> Vec<IpAddr> {
 fn links(networks: Option<HashMap<String, EndpointSettings>>) -> (Vec<Endpoint>, Vec<IpAddr>) {
     let (mut endpoints, mut addresses) = (Vec::new(), Vec::new());
     for (network, link) in BTreeMap::from_iter(networks.unwrap_or_default()) {
-        endpoints.extend(link.endpoint_id.map(|id| Endpoint { network, id }));
+        let aliases = link.aliases.unwrap_or_default();
+        endpoints.extend(link.endpoint_id.map(|id| Endpoint {
+            network,
+            id,
+            aliases,
+        }));
         let texts = [link.ip_address, link.global_ipv6_address].into_iter();
         addresses.extend(texts.filter_map(|text| text?.parse::<IpAddr>().ok()));
     }
@@ -133,13 +141,16 @@ impl From<ContainerInspectResponse> for Endpoints {
 
 impl From<ContainerInspectResponse> for Resolver {
     fn from(found: ContainerInspectResponse) -> Self {
-        let own = format!("{}/resolv.conf", found.id.unwrap_or_default());
+        let id = found.id.unwrap_or_default();
+        // Docker's, and Podman's.
+        let own = ["", "/userdata"].map(|below| format!("{id}{below}/resolv.conf"));
         let file = found.resolv_conf_path.map(PathBuf::from);
         let servers = found.host_config.and_then(|config| config.dns);
         let labels = found.config.and_then(|config| config.labels);
         Self {
             name: bare(&found.name.unwrap_or_default()),
-            file: file.filter(|path| path.ends_with(own)),
+            file: file.filter(|path| own.iter().any(|own| path.ends_with(own))),
+            pid: found.state.and_then(|state| state.pid?.try_into().ok()),
             has_own_servers: servers.is_some_and(|all| !all.is_empty()),
             labels: labels.into_iter().flatten().collect(),
         }

@@ -32,8 +32,8 @@ const GLANCE: Duration = Duration::from_millis(200);
 /// A client whose question is passed on.
 pub struct Client {
     pub address: IpAddr,
-    /// The address that it has asked.
-    pub server: IpAddr,
+    /// The address of the host that it has asked; none if it has asked in a tenant's router.
+    pub server: Option<IpAddr>,
     pub account: Account,
     /// Where Docker's server answers for it.
     pub sandbox: Option<Sandbox>,
@@ -51,7 +51,9 @@ struct Route {
 /// A question that is with other servers. A client that asks it again waits for the same answer. So
 /// a forger has one id to hit (RFC 5452 section 5), and a loop through other servers ends here.
 struct Flight {
-    client: IpAddr,
+    /// Tenants have the same addresses, but not the same accounts.
+    client: (Account, IpAddr),
+    is_tenants: bool,
     route: Route,
     /// The id under which it was sent.
     id: u16,
@@ -121,7 +123,7 @@ impl Forwarder {
 
     async fn fly(&self, query: &Message<'_>, client: &Client, host: bool) -> Option<Told> {
         let docker = client.sandbox.is_some();
-        let waiting = self.join(query, client.address, Route { docker, host })?;
+        let waiting = self.join(query, client, Route { docker, host })?;
         let flight = &waiting.flight;
         let told = flight.told.get_or_init(|| async {
             let (sent, options) = (query.with_id(flight.id), Upstream::read());
@@ -139,16 +141,29 @@ impl Forwarder {
                 options,
             };
             let told = round.in_turn(&peers).await;
-            if flight.route.host && client.account != Account::Host {
-                return round.or_beside(told, client.server).await;
+            if flight.route.host
+                && client.account != Account::Host
+                && let Some(server) = client.server
+            {
+                return round.or_beside(told, server).await;
             }
             told
         });
         told.await.clone()
     }
 
+    /// Whether a question is one that the agent has passed on for a tenant.
+    pub fn is_tenants(&self, question: &[u8]) -> bool {
+        Message::parse(question).is_some_and(|query| {
+            let flights = locked(&self.flights);
+            let mut alike = flights.get(&query.key()).into_iter().flatten();
+            alike.any(|flight| flight.is_tenants && flight.id == query.id())
+        })
+    }
+
     /// The flight that answers a question; none if no server is left for it.
-    fn join(&self, query: &Message<'_>, client: IpAddr, mut route: Route) -> Option<Waiting<'_>> {
+    fn join(&self, query: &Message<'_>, client: &Client, mut route: Route) -> Option<Waiting<'_>> {
+        let (is_tenants, client) = (client.server.is_none(), (client.account, client.address));
         let (key, mut flights) = (query.key(), locked(&self.flights));
         let alike = flights.get(&key).map_or(&[][..], Vec::as_slice);
         // With the id of a flight it is the agent's own question. Docker passes that back if the agent
@@ -164,6 +179,7 @@ impl Forwarder {
         let flight = alike.iter().find(is_same).cloned().unwrap_or_else(|| {
             let flight = Arc::new(Flight {
                 client,
+                is_tenants,
                 route,
                 // Its keys are the kernel's random bytes.
                 id: RandomState::new().hash_one(()) as u16,

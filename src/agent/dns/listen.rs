@@ -1,4 +1,4 @@
-//! The sockets of the DNS server. It listens at a port of its own, to which the kernel brings the
+//! The sockets of the DNS server on the host. It listens at a port of its own, to which the kernel brings the
 //! questions for port 53; where that cannot be had, at port 53 itself.
 
 use std::collections::HashMap;
@@ -11,6 +11,7 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinHandle;
 
 use super::Server;
+use super::serve::At;
 use crate::exec::dns_port::{DNS, OWN, Redirect, Wanted};
 use crate::ops::dns;
 
@@ -93,13 +94,9 @@ impl Listeners {
             Some(both) => (OWN, both),
             None => (DNS, bind(address.ip(), DNS).await?),
         };
-        let server = Arc::clone(server);
-        let task = tokio::spawn(async move {
-            tokio::join!(
-                Arc::clone(&server).datagrams(Arc::new(datagrams), address),
-                server.streams(streams, address)
-            );
-        });
+        let tenant = None;
+        let task =
+            tokio::spawn(Arc::clone(server).serve(datagrams, streams, At { tenant, address }));
         Ok((port, task))
     }
 
@@ -111,7 +108,10 @@ impl Listeners {
         let mut wanted = Wanted::default();
         for (address, _) in self.served.iter().filter(|(_, (port, _))| *port == OWN) {
             let names = server.names.read();
-            let near = names.clients().filter(|client| address.contains(*client));
+            let near = names
+                .plain
+                .clients()
+                .filter(|client| address.contains(*client));
             wanted
                 .askers
                 .extend(near.map(|client| (client, address.ip())));

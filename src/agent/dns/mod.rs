@@ -1,10 +1,12 @@
-//! The agent's DNS server, on the addresses of the bridges that containers are attached to.
+//! The agent's DNS server, on the addresses of the bridges that containers are attached to, and in the
+//! routers of tenants.
 
 mod exchange;
 mod forward;
 mod limits;
 mod listen;
 mod names;
+mod routers;
 mod serve;
 
 use std::sync::Arc;
@@ -88,6 +90,7 @@ impl Server {
         tokio::select! {
             () = self.follow_bridges(&listeners, changes) => {}
             () = containers => {}
+            () = routers::follow(&self) => {}
         }
     }
 

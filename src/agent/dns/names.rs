@@ -1,7 +1,7 @@
 //! The names that the server answers with, kept current from the agent's cache of the records. While
 //! a shared store is away, those of this host come from the copy, where its containers come and go.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::Deref;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -10,11 +10,13 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 use tokio::sync::{Mutex, Notify, mpsc};
 
+use crate::fabric::names::UPLINKS;
 use crate::ops::context::Settings;
-use crate::ops::dns::{Account, Edit, Names};
+use crate::ops::dns::{Account, Directory, Edit, Names};
 use crate::registry::cache::RecordCache;
+use crate::registry::record::{NetworkRecord, decode};
 use crate::registry::{found, keys};
-use crate::spec::IfName;
+use crate::spec::{IfName, TenantName};
 use crate::sys::signal::Interrupt;
 use netpipe_store::{Change, Contents, Kv as _};
 
@@ -40,17 +42,21 @@ pub struct CurrentNames {
 /// The names, and the records behind those of this host, which have two sources.
 #[derive(Default)]
 pub struct Known {
-    names: Names,
+    names: Directory,
     host: String,
     own: BTreeMap<Vec<u8>, Vec<u8>>,
     /// Is told when these have changed.
     pub own_changed: Arc<Notify>,
+    /// The tenants whose networks have changed since [`CurrentNames::changed_tenants`].
+    tenants: BTreeSet<TenantName>,
+    /// Is told when there are such.
+    pub tenants_changed: Arc<Notify>,
 }
 
 impl Deref for Known {
-    type Target = Names;
+    type Target = Directory;
 
-    fn deref(&self) -> &Names {
+    fn deref(&self) -> &Directory {
         &self.names
     }
 }
@@ -76,6 +82,22 @@ impl Known {
         }
     }
 
+    /// Takes in a change of a network.
+    fn set_network(&mut self, key: &[u8], before: Option<&[u8]>, now: Option<&[u8]>) {
+        let Some(name) = keys::parse_network(key) else {
+            return;
+        };
+        for (edit, value) in [(Edit::Remove, before), (Edit::Add, now)] {
+            if let Some(Ok(NetworkRecord { spec, .. })) = value.map(|value| decode(key, value))
+                && let Some(tenant) = &spec.tenant
+            {
+                self.tenants.insert(tenant.clone());
+                self.tenants_changed.notify_one();
+                self.names.edit_network(edit, name.clone(), spec);
+            }
+        }
+    }
+
     /// Replaces the attachments of this host.
     fn set_own(&mut self, all: &BTreeMap<Vec<u8>, Vec<u8>>) {
         let gone = self.own.keys().filter(|key| !all.contains_key(*key));
@@ -92,6 +114,9 @@ impl Known {
             host: host.into(),
             ..Self::default()
         };
+        for (key, value) in contents.prefix(&keys::networks()) {
+            known.set_network(key, None, Some(&value));
+        }
         for (key, value) in contents.prefix(&keys::all_attachments()) {
             known.set(key, None, Some(&value));
         }
@@ -112,17 +137,28 @@ impl CurrentNames {
             ..Known::default()
         }));
         let (shared, attachments) = (Arc::clone(&names), keys::all_attachments());
-        let of_bridges = [keys::networks(), keys::users_of_host(&host)];
+        let (networks, users) = (keys::networks(), keys::users_of_host(&host));
+        let of_routers = [&users, UPLINKS.trim_end_matches('*').as_bytes()].concat();
         cache.subscribe(move |change, contents| {
             match change {
                 Change::Key { key, before, now } if key.starts_with(&attachments) => {
                     return write(&shared).set(key, before, now);
                 }
-                Change::Key { key, .. } if of_bridges.iter().any(|of| key.starts_with(of)) => {}
+                Change::Key { key, before, now } if key.starts_with(&networks) => {
+                    write(&shared).set_network(key, before, now);
+                }
+                Change::Key { key, .. }
+                    if key.starts_with(&users) && !key.starts_with(&of_routers) => {}
                 Change::Listed => {
                     let mut listed = Known::listed(contents, &host);
                     let mut known = write(&shared);
-                    listed.names.servers = std::mem::take(&mut known.names.servers);
+                    listed.names.plain.servers = std::mem::take(&mut known.names.plain.servers);
+                    listed.tenants.append(&mut known.tenants);
+                    listed
+                        .tenants
+                        .extend(known.all().filter_map(Names::tenant).cloned());
+                    listed.tenants_changed = Arc::clone(&known.tenants_changed);
+                    listed.tenants_changed.notify_one();
                     listed.own_changed = Arc::clone(&known.own_changed);
                     *known = listed;
                 }
@@ -145,7 +181,12 @@ impl CurrentNames {
     }
 
     pub fn set_servers(&self, servers: Vec<(IfName, IpNetwork)>) {
-        write(&self.names).names.servers = servers;
+        write(&self.names).names.plain.servers = servers;
+    }
+
+    /// The tenants whose networks have changed since the last call.
+    pub fn changed_tenants(&self) -> BTreeSet<TenantName> {
+        std::mem::take(&mut write(&self.names).tenants)
     }
 
     /// Takes this host's names from the copy while the store is away, and from the cache again after it.
@@ -182,17 +223,21 @@ impl CurrentNames {
         }
     }
 
-    /// Whether the host or an attachment has this address. A record may be newer than the cache, or about to
+    /// Whether the host, an attachment or the tenant has this address. A record may be newer than the cache, or about to
     /// get its sandbox.
-    pub async fn knows(&self, client: IpAddr) -> bool {
-        let is_known = || self.read().account(client) != Account::Stranger;
-        if !is_known() {
+    pub async fn knows(&self, tenant: Option<&TenantName>, client: IpAddr) -> bool {
+        let account = || self.read().of(tenant).map(|names| names.account(client));
+        if matches!(account(), Some(Account::Stranger | Account::Tenant(_))) {
             self.sync(STRANGERS).await;
         }
-        if self.read().awaits_docker(client) {
+        if self
+            .read()
+            .of(tenant)
+            .is_some_and(|names| names.awaits_docker(client))
+        {
             self.sync(Duration::ZERO).await;
         }
-        is_known()
+        account().is_some_and(|account| account != Account::Stranger)
     }
 
     /// Waits until the names are no older than `age`, if the store answers soon.

@@ -1,7 +1,7 @@
 //! The serving of a UDP socket and of a TCP listener.
 
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use ipnetwork::IpNetwork;
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{Semaphore, mpsc};
-use tokio::task::yield_now;
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::timeout;
 
 use super::Server;
@@ -18,6 +18,7 @@ use super::forward::Client;
 use super::limits::Backlog;
 use crate::agent::inbox::locked;
 use crate::ops::dns::{self, Account, Asker, DATAGRAM, Message, Reply};
+use crate::spec::TenantName;
 
 /// The pause after a connection that could not be accepted, for lack of descriptors.
 const NO_ROOM: Duration = Duration::from_secs(1);
@@ -37,25 +38,52 @@ const RECEIVED: usize = 4 << 20;
 /// The bytes that the kernel keeps of answers that a connection's client does not read.
 const UNREAD: usize = 32 << 10;
 
+/// Where a socket listens.
+pub(super) struct At {
+    /// The tenant in whose router it is; none on the host.
+    pub(super) tenant: Option<TenantName>,
+    pub(super) address: IpNetwork,
+}
+
 impl Server {
-    pub(super) async fn datagrams(self: Arc<Self>, socket: Arc<UdpSocket>, own: IpNetwork) {
+    /// Answers until it is dropped. Its open questions and connections end with it, since each socket
+    /// would keep a deleted router alive.
+    pub(super) async fn serve(self: Arc<Self>, socket: UdpSocket, listener: TcpListener, at: At) {
+        let at = Arc::new(at);
+        tokio::join!(
+            self.datagrams(Arc::new(socket), &at),
+            self.streams(listener, &at)
+        );
+    }
+
+    /// The account of a client. Others than the bridge's own segment, or the tenant's subnets, have none
+    /// and get no answer, so that nobody else is sent any.
+    fn account(&self, at: &At, client: IpAddr) -> Option<Account> {
+        let known = self.names.read();
+        let names = known.of(at.tenant.as_ref())?;
+        let is_near = at.address.contains(client) || names.network_at(client).is_some();
+        is_near.then(|| names.account(client))
+    }
+
+    async fn datagrams(self: &Arc<Self>, socket: Arc<UdpSocket>, at: &Arc<At>) {
         if setsockopt(&*socket, sockopt::RcvBufForce, &RECEIVED).is_err() {
             let _ = setsockopt(&*socket, sockopt::RcvBuf, &RECEIVED);
         }
-        let mut backlog = Backlog::new();
-        while !backlog.is_empty() || socket.readable().await.is_ok() {
-            self.read_datagrams(&socket, own, &mut backlog);
+        let (mut backlog, mut open) = (Backlog::new(), JoinSet::new());
+        while !backlog.is_empty() || reaping(&mut open, socket.readable()).await.is_ok() {
+            while open.try_join_next().is_some() {}
+            self.read_datagrams(&socket, at, &mut backlog);
             for (account, (from, question)) in backlog.turn() {
-                let (this, socket) = (Arc::clone(&self), Arc::clone(&socket));
+                let (this, socket, at) = (Arc::clone(self), Arc::clone(&socket), Arc::clone(at));
                 let asker = Asker {
                     address: from.ip(),
-                    server: own,
+                    server: at.address,
                     by_tcp: false,
                 };
-                tokio::spawn(async move {
+                open.spawn(async move {
                     let place = this.questions.take(account).await;
                     let answered = place.hold(async {
-                        let answer = this.answer(&question, asker).await?;
+                        let answer = this.answer(&question, asker, &at).await?;
                         socket.send_to(&answer, from).await.ok()
                     });
                     answered.await;
@@ -68,28 +96,28 @@ impl Server {
     fn read_datagrams(
         &self,
         socket: &UdpSocket,
-        own: IpNetwork,
+        at: &At,
         backlog: &mut Backlog<(SocketAddr, Vec<u8>)>,
     ) {
         let mut question = [0; DATAGRAM];
         for _ in 0..READS {
             match socket.try_recv_from(&mut question) {
-                Ok((length, from)) if own.contains(from.ip()) => {
-                    let account = self.names.read().account(from.ip());
-                    backlog.push(account, || (from, question[..length].to_vec()));
+                Ok((length, from)) => {
+                    if let Some(account) = self.account(at, from.ip()) {
+                        backlog.push(account, || (from, question[..length].to_vec()));
+                    }
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
-                // Others than the bridge's own segment get no answer, so that nobody else is sent any.
                 // Errors are of earlier answers that nobody waited for.
-                _ => {}
+                Err(_) => {}
             }
         }
     }
 
-    pub(super) async fn streams(self: Arc<Self>, listener: TcpListener, own: IpNetwork) {
+    async fn streams(self: &Arc<Self>, listener: TcpListener, at: &Arc<At>) {
+        let mut open = JoinSet::new();
         loop {
-            let (stream, from) = match listener.accept().await {
-                Ok((_, from)) if !own.contains(from.ip()) => continue,
+            let (stream, from) = match reaping(&mut open, listener.accept()).await {
                 Ok(accepted) => accepted,
                 Err(error) if error.kind() == ErrorKind::ConnectionAborted => continue,
                 Err(_) => {
@@ -99,12 +127,14 @@ impl Server {
             };
             let asker = Asker {
                 address: from.ip(),
-                server: own,
+                server: at.address,
                 by_tcp: true,
             };
-            let account = self.names.read().account(from.ip());
+            let Some(account) = self.account(at, from.ip()) else {
+                continue;
+            };
             let place = self.connections.take(account).await;
-            tokio::spawn(place.hold(Arc::clone(&self).stream(stream, asker, account)));
+            open.spawn(place.hold(Arc::clone(self).stream(stream, asker, account, Arc::clone(at))));
         }
     }
 
@@ -114,6 +144,7 @@ impl Server {
         mut stream: TcpStream,
         asker: Asker,
         account: Account,
+        at: Arc<At>,
     ) -> io::Result<()> {
         stream.set_nodelay(true)?;
         setsockopt(&stream, sockopt::SndBuf, &UNREAD)?;
@@ -125,11 +156,11 @@ impl Server {
             while let Ok(turn) = Arc::clone(&open).acquire_owned().await
                 && let Ok(Ok(question)) = timeout(IDLE, receive(&mut from, DATAGRAM)).await
             {
-                let (this, queue) = (Arc::clone(&self), queue.clone());
+                let (this, queue, at) = (Arc::clone(&self), queue.clone(), Arc::clone(&at));
                 tokio::spawn(async move {
                     let place = this.questions.take(account).await;
                     let answered = place.hold(async {
-                        let answer = this.answer(&question, asker).await?;
+                        let answer = this.answer(&question, asker, &at).await?;
                         queue.send(answer).await.ok()
                     });
                     answered.await;
@@ -150,17 +181,25 @@ impl Server {
         tokio::try_join!(read, write).map(drop)
     }
 
-    /// Answers containers and this host. Other machines on the segment have servers of their own.
-    async fn answer(&self, question: &[u8], asker: Asker) -> Option<Vec<u8>> {
-        let address = asker.address;
+    /// Answers containers and this host. Other machines on the segment have servers of their own, unless
+    /// it is a tenant's.
+    async fn answer(&self, question: &[u8], asker: Asker, at: &At) -> Option<Vec<u8>> {
+        let (address, tenant) = (asker.address, at.tenant.as_ref());
         self.names.follow_copy().await;
         // A container's start waits for the probe, and the names may not have that container yet.
-        if !dns::is_probe(question) && !self.names.knows(address).await {
+        if !dns::is_probe(question) && !self.names.knows(tenant, address).await {
             return None;
         }
         let (own, client) = {
-            let names = self.names.read();
-            let own = match dns::answer(&names, question, asker) {
+            let known = self.names.read();
+            let names = known.of(tenant)?;
+            let account = names.account(address);
+            // The host may name the agent as its server, which gives a tenant no names but its own.
+            let reply = match account == Account::Host && self.others.is_tenants(question) {
+                true => Reply::Forward,
+                false => dns::answer(names, question, asker),
+            };
+            let own = match reply {
                 Reply::Answer(answer) => return Some(answer),
                 Reply::Nothing => return None,
                 Reply::AfterDocker(answer) => Some(answer),
@@ -168,9 +207,9 @@ impl Server {
             };
             let client = Client {
                 address,
-                account: names.account(address),
+                account,
                 sandbox: names.sandbox_of(address),
-                server: asker.server.ip(),
+                server: tenant.is_none().then(|| asker.server.ip()),
                 is_internal: names.is_internal(address),
             };
             (own, client)
@@ -187,5 +226,17 @@ impl Server {
         };
         let told = told.and_then(|told| query.fitted(&told, asker.by_tcp));
         told.or(own).or_else(|| dns::failure(question))
+    }
+}
+
+/// Waits for `next`, and frees the tasks that end meanwhile.
+async fn reaping<T: 'static, N: Future>(tasks: &mut JoinSet<T>, next: N) -> N::Output {
+    let mut next = std::pin::pin!(next);
+    loop {
+        tokio::select! {
+            biased;
+            Some(_) = tasks.join_next() => {}
+            done = &mut next => return done,
+        }
     }
 }

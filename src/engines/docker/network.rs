@@ -76,10 +76,16 @@ fn work(settings: &Settings, method: &str, request: Value) -> Result<Option<Valu
             Ok(json!({}))
         },
         "CreateEndpoint" => |ctx, request| connect(ctx, &read(request)?),
-        "Join" => |ctx, request| join(ctx, &read(request)?),
+        "Join" => |ctx, request| {
+            let about: About = read(request)?;
+            crate::ops::dns::docker::joins(&about.endpoint, &about.sandbox_key);
+            join(ctx, &about)
+        },
         "EndpointOperInfo" => |ctx, request| {
+            let endpoint = read::<About>(request)?.endpoint;
+            let renamed = ifname::rename(ctx, &endpoint);
             // Docker would not show the error.
-            if let Err(error) = ifname::rename(ctx, &read::<About>(request)?.endpoint) {
+            if let Err(error) = renamed.and(crate::ops::dns::docker::has_joined(ctx, &endpoint)) {
                 ctx.warn(error.to_string());
             }
             Ok(json!({ "Value": {} }))
@@ -87,6 +93,7 @@ fn work(settings: &Settings, method: &str, request: Value) -> Result<Option<Valu
         "DeleteEndpoint" => |ctx, request| {
             let endpoint = read::<About>(request)?.endpoint;
             ifname::forget(ctx, &endpoint);
+            crate::ops::dns::docker::forget(&endpoint);
             networks::disconnect(ctx, &endpoint)?;
             Ok(json!({}))
         },

@@ -219,6 +219,13 @@ pub fn records(ctx: &Context, target: Option<&Target>) -> Result<Found> {
 /// that the link is recreated, which ends the old link's holder.
 pub fn repair(ctx: &Context, record: &AttachmentRecord, rebuild: bool) -> Result<()> {
     repair_one(ctx, record)?;
+    // An engine writes the resolv.conf anew for a container that starts again.
+    if rebuild
+        && record.container.is_some()
+        && let Some(mut now) = ctx.registry()?.attachment(&record.owner)?
+    {
+        super::change::resolver::offer(ctx, &mut now);
+    }
     hold::resume(ctx, &record.owner, rebuild)
 }
 

@@ -2,23 +2,26 @@
 //! server, and Docker embeds its own in each container. So once a container is connected, the agent
 //! lists itself before Docker's server, and forwards unknown names to it.
 //!
+//! On a network that netpipe serves, it does so in Docker's last call before the first instruction.
+//!
 //! For a container that connects at its start, Podman's server has the same place as Docker's.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{ErrorKind, Read as _};
 use std::net::{IpAddr, Ipv4Addr};
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::rationed::Rationed;
-use super::{ANSWERS, LABEL, server_for};
 use crate::error::{Context as _, Result};
 use crate::exec::resolver::{self, Listed, ResolvConf};
 use crate::ops::Context;
-use crate::ops::docker::network::is_dockers;
+use crate::ops::docker::network::{self, is_dockers};
+use crate::ops::host::name_server::{self, ANSWERS, is_refused, server_for};
 use crate::registry::record::AttachmentRecord;
-use crate::resolve::starting;
+use crate::resolve::{Starting, starting};
 use crate::spec::Target;
 use crate::sys::netns::Netns;
 use crate::sys::procfile;
@@ -59,15 +62,28 @@ fn is_near(record: &AttachmentRecord, server: IpAddr) -> bool {
     own.iter().any(|own| own.contains(server))
 }
 
-/// A container that was connected at its start, and may be on a network with its engine's server too,
-/// now or later.
+/// Whether an attachment is of a Docker network, and can ask the agent. In a VLAN without a router of
+/// netpipe's, another container may have the same address.
+fn can_ask(record: &AttachmentRecord) -> bool {
+    is_dockers(record) && (record.vlan.is_none() || record.tenant.is_some())
+}
+
+/// A container that netpipe has connected itself, and that may be on a network with its engine's server
+/// too, now or later.
 #[derive(Debug, Clone)]
 pub struct Started {
-    described_in: PathBuf,
+    file: ResolvFile,
     id: String,
     cookie: u64,
     /// The container decides how long its file and its list of sockets are.
     sandbox: Arc<Rationed<Option<Sandbox>>>,
+}
+
+#[derive(Debug, Clone)]
+enum ResolvFile {
+    /// The directory in which its engine describes its containers.
+    Described(PathBuf),
+    Recorded(PathBuf),
 }
 
 impl PartialEq for Started {
@@ -80,10 +96,13 @@ impl Eq for Started {}
 
 impl Started {
     pub(super) fn of(record: &AttachmentRecord) -> Option<Self> {
-        let (all, id) = (record.described_in.as_ref()?, record.container.as_ref()?);
-        record.at_start.is_some().then(|| Self {
-            described_in: all.into(),
-            id: id.into(),
+        let file = match (&record.at_start, &record.described_in) {
+            (Some(_), Some(all)) => ResolvFile::Described(all.clone()),
+            _ => ResolvFile::Recorded(record.resolv_conf.clone()?),
+        };
+        Some(Self {
+            file,
+            id: record.container.clone()?,
             cookie: record.netns_cookie,
             sandbox: Arc::new(Rationed::new()),
         })
@@ -92,7 +111,10 @@ impl Started {
     /// Its sandbox, if its engine's server answers there.
     pub(super) fn sandbox(&self) -> Option<Sandbox> {
         self.sandbox.get(|| {
-            let file = starting::resolv_conf(&self.described_in, &self.id)?;
+            let file = match &self.file {
+                ResolvFile::Described(all) => starting::resolv_conf(all, &self.id)?,
+                ResolvFile::Recorded(file) => file.clone(),
+            };
             let conf = ResolvConf::read(&file).ok()?;
             let pid = conf.listed?.process?;
             let dockers = || (is_alone(&conf) || listens(pid)).then_some(SERVER);
@@ -116,12 +138,11 @@ pub struct Sandbox {
 
 impl Sandbox {
     /// The sandbox of a container on a Docker network that can ask the agent; `Some(None)` until Docker
-    /// has told where it is. In a VLAN, another container may have the same address.
+    /// has told where it is.
     pub(super) fn of(record: &AttachmentRecord) -> Option<Option<Self>> {
         let path = record.sandbox.as_ref().and_then(Target::path);
         let (cookie, server) = (record.netns_cookie, SERVER);
-        let can_ask = is_dockers(record) && record.vlan.is_none();
-        can_ask.then(|| {
+        can_ask(record).then(|| {
             path.map(|path| Self {
                 path,
                 cookie,
@@ -137,6 +158,71 @@ impl Sandbox {
     }
 }
 
+/// A link that Docker has been told to move into a sandbox. Its record names the sandbox only once the
+/// container runs.
+struct Joined {
+    sandbox: Sandbox,
+    is_new: bool,
+}
+
+/// Those links by Docker's ids.
+fn all_joined() -> MutexGuard<'static, BTreeMap<String, Joined>> {
+    static ALL: Mutex<BTreeMap<String, Joined>> = Mutex::new(BTreeMap::new());
+    ALL.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(super) fn joined(endpoint: &str) -> Option<Sandbox> {
+    Some(all_joined().get(endpoint)?.sandbox.clone())
+}
+
+/// Notes the sandbox that Docker names for a link. Before version 28, that of a starting container is
+/// not there yet.
+pub fn joins(endpoint: &str, sandbox: &str) {
+    let (path, server) = (PathBuf::from(sandbox), SERVER);
+    if let Ok(cookie) = Netns::open(&path).and_then(|netns| netns.cookie()) {
+        let (sandbox, is_new) = (
+            Sandbox {
+                path,
+                cookie,
+                server,
+            },
+            true,
+        );
+        all_joined().insert(endpoint.into(), Joined { sandbox, is_new });
+    }
+}
+
+pub fn forget(endpoint: &str) {
+    all_joined().remove(endpoint);
+}
+
+/// Lists the agent for a container on a served network, once Docker has moved the link and named its own
+/// server. Docker keeps the container locked meanwhile, so it cannot be asked. If this finds no container,
+/// [`follow`] comes a moment later.
+pub fn has_joined(ctx: &Context, endpoint: &str) -> Result<()> {
+    let new = all_joined()
+        .get_mut(endpoint)
+        .and_then(|one| std::mem::take(&mut one.is_new).then(|| one.sandbox.path.clone()));
+    let Some(sandbox) = new.filter(|_| ANSWERS.load(Ordering::Relaxed)) else {
+        return Ok(());
+    };
+    let record = network::attachment(ctx, endpoint)?;
+    let Some(record) = record.filter(|it| name_server::served(ctx, it).is_some()) else {
+        return Ok(());
+    };
+    let netns = Netns::open(&sandbox)?;
+    let starting = Starting::in_namespace(&netns).filter(|it| !is_refused(&it.labels));
+    let Some(file) = starting.and_then(|it| it.resolv_conf) else {
+        return Ok(());
+    };
+    edit(&file, |conf| {
+        if is_alone(conf) && conf.listed.is_none() {
+            let (server, process) = (name_server::server_in(ctx, &record, &netns), None);
+            conf.listed = server.map(|server| Listed { server, process });
+        }
+    })
+}
+
 /// Keeps the agent first in a container's resolv.conf while one of its networks reaches the agent,
 /// unless it has its own DNS servers. Reachability is tested when the container gains a link or
 /// loses the one in use.
@@ -145,11 +231,8 @@ pub fn follow(ctx: &Context, container: &str, has_new_link: bool) -> Result<()> 
         return Ok(());
     }
     let found = ctx.engine()?.resolver(container, &ctx.interrupt)?;
-    let is_refused = found
-        .labels
-        .get(LABEL)
-        .is_some_and(|text| text.trim() == "false");
-    let Some(file) = found.file.filter(|_| !is_refused && !found.has_own_servers) else {
+    let is_wanted = !is_refused(&found.labels) && !found.has_own_servers;
+    let Some(file) = found.file.filter(|_| is_wanted) else {
         return Ok(());
     };
     let records = ctx.registry()?.of_target(&Target::Container(found.name))?;
@@ -157,15 +240,17 @@ pub fn follow(ctx: &Context, container: &str, has_new_link: bool) -> Result<()> 
     let choose = |conf: &mut ResolvConf| {
         let stays = conf.listed.as_ref().map_or(!has_new_link, is_reached);
         if is_alone(conf) && !stays {
-            let mut own = records
-                .iter()
-                .filter(|it| is_dockers(it) && it.vlan.is_none());
+            let mut own = records.iter().filter(|it| can_ask(it));
             let server = own.find_map(|record| server_for(ctx, record));
             let process = None;
             conf.listed = server.map(|server| Listed { server, process });
         }
     };
-    match ResolvConf::edit(&file, choose) {
+    edit(&file, choose)
+}
+
+fn edit(file: &Path, edit: impl FnOnce(&mut ResolvConf)) -> Result<()> {
+    match ResolvConf::edit(file, edit) {
         // The container has gone, or has made the file its own.
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => {
             Ok(())

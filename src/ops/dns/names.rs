@@ -1,18 +1,19 @@
 //! The names and addresses of attached containers, indexed both ways.
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 use serde::Serialize;
 
-use super::docker::{Sandbox, Started};
+use super::docker::{self, Sandbox, Started};
+use super::index::{Edit, Index};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
-use crate::spec::{IfName, Target};
+use crate::spec::{IfName, NetworkName, NetworkSpec, Target, TenantName};
 
 /// A container's address with its name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -21,11 +22,39 @@ pub struct Named {
     pub network: Option<String>,
     pub address: IpAddr,
     pub host: String,
+    pub tenant: Option<TenantName>,
+    /// The target of which it is a further name.
+    pub alias_of: Option<String>,
+    #[serde(skip)]
+    interface: Interface,
 }
 
-/// The names of all hosts that share a store. Records are added and removed one by one.
+/// The interface that has an address.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Interface {
+    /// The hash of its host and target.
+    container: u64,
+    /// The hash of its name.
+    name: u64,
+    /// That of its default routes; none if it has none.
+    metric: Option<u32>,
+}
+
+fn hash(value: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
+}
+
+/// The names of one tenant, or of all networks without one, on all hosts that share a store. Records are
+/// added and removed one by one.
 #[derive(Debug, Default)]
 pub struct Names {
+    tenant: Option<TenantName>,
+    /// The tenant's networks.
+    pub(super) networks: BTreeMap<NetworkName, NetworkSpec>,
+    /// The addresses of each container of the tenant.
+    by_container: Index<u64, Arc<Named>>,
+    /// The interfaces of each, whose default route a later attachment has taken.
+    displaced: Index<u64, u64>,
     by_name: Index<String, Arc<Named>>,
     by_address: Index<IpAddr, Arc<Named>>,
     /// netpipe's networks by the names that this host's engines have for them. Another host may mean
@@ -33,8 +62,8 @@ pub struct Names {
     of_engines: Index<String, String>,
     /// The attachments of this host.
     clients: Index<IpAddr, Client>,
-    /// The containers of this host, once for each network that is not internal.
-    outward: Index<Account, ()>,
+    /// The containers of this host, with each network that their engine does not keep internal.
+    outward: Index<Account, Option<NetworkName>>,
     /// The addresses at which the agent answers, each with its bridge.
     pub servers: Vec<(IfName, IpNetwork)>,
 }
@@ -43,8 +72,10 @@ pub struct Names {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Account {
     Host,
-    /// A container on one of this host's bridges, by the hash of its target.
+    /// A container on one of this host's bridges or routers, by the hash of its tenant and target.
     Container(u64),
+    /// All others in a tenant's subnets together, such as the machines of a VLAN, by the tenant's hash.
+    Tenant(u64),
     /// All other containers together.
     Elsewhere,
     /// All addresses that no attachment has.
@@ -59,40 +90,9 @@ struct Client {
     is_internal: bool,
     /// As [`Sandbox::of`].
     docker: Option<Option<Sandbox>>,
+    /// Docker's id of the link.
+    endpoint: Option<String>,
     started: Option<Started>,
-}
-
-/// A map with several values for a key; equal ones count each.
-#[derive(Debug)]
-struct Index<K, V>(BTreeMap<K, Vec<V>>);
-
-impl<K, V> Default for Index<K, V> {
-    fn default() -> Self {
-        Self(BTreeMap::new())
-    }
-}
-
-#[derive(Debug, Clone, Copy)]
-pub enum Edit {
-    Add,
-    Remove,
-}
-
-impl<K: Ord + Clone, V: PartialEq> Index<K, V> {
-    fn edit(&mut self, edit: Edit, key: &K, value: V) {
-        let values = self.0.entry(key.clone()).or_default();
-        match edit {
-            Edit::Add => values.push(value),
-            Edit::Remove => {
-                if let Some(at) = values.iter().position(|one| *one == value) {
-                    values.remove(at);
-                }
-            }
-        }
-        if values.is_empty() {
-            self.0.remove(key);
-        }
-    }
 }
 
 /// A target's DNS name; none for a process or a file.
@@ -112,58 +112,122 @@ fn names_of_network(record: &AttachmentRecord) -> Option<(String, String)> {
     Some((engines.to_ascii_lowercase(), own.to_ascii_lowercase()))
 }
 
+fn is_in(network: &NetworkSpec, address: IpAddr) -> bool {
+    network
+        .subnets
+        .iter()
+        .any(|subnet| subnet.contains(address))
+}
+
 impl Names {
-    /// Reads all attachments of the store.
+    /// Reads the names of the networks without a tenant.
     pub fn read(ctx: &Context) -> Result<Self> {
         let mut names = Self::default();
-        for record in ctx.registry()?.everything()?.attachments.records {
-            names.edit(Edit::Add, &record, &ctx.host);
+        let all = ctx.registry()?.everything()?.attachments.records;
+        for record in all.iter().filter(|record| record.tenant.is_none()) {
+            names.edit(Edit::Add, record, &ctx.host);
         }
         Ok(names)
     }
 
-    /// Adds or removes the names of an attachment; `host` is this host.
-    pub fn edit(&mut self, edit: Edit, record: &AttachmentRecord, host: &str) {
-        for end in record.far().iter().chain([record]) {
-            let Some(name) = name_of(&end.owner.target) else {
-                continue;
-            };
-            let network = end.network.as_ref();
-            let network = network.map(|network| network.as_str().to_ascii_lowercase());
-            for address in end.own_addresses() {
-                let named = Named {
-                    name: name.clone(),
-                    network: network.clone(),
-                    address: address.ip(),
-                    host: end.owner.host.clone(),
-                };
-                self.edit_one(edit, named);
-            }
+    pub(super) fn of_tenant(tenant: TenantName) -> Self {
+        Self {
+            tenant: Some(tenant),
+            ..Self::default()
         }
+    }
+
+    pub fn tenant(&self) -> Option<&TenantName> {
+        self.tenant.as_ref()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.networks.is_empty() && self.by_name.0.is_empty() && self.clients.0.is_empty()
+    }
+
+    /// The tenant's network that has an address.
+    pub fn network_at(&self, address: IpAddr) -> Option<&NetworkSpec> {
+        self.networks
+            .values()
+            .find(|network| is_in(network, address))
+    }
+
+    /// Adds or removes the names of an attachment; `host` is this host.
+    pub(super) fn edit(&mut self, edit: Edit, record: &AttachmentRecord, host: &str) {
+        if let Some(mut far) = record.far() {
+            far.aliases.clear();
+            self.edit_end(edit, &far);
+        }
+        self.edit_end(edit, record);
         if record.owner.host != host {
             return;
         }
         if let Some((engines, own)) = names_of_network(record) {
             self.of_engines.edit(edit, &engines, own);
         }
-        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        let of_engine = record.engine_network.as_ref();
         let client = Client {
             link: record.link.clone(),
-            account: Account::Container(hasher.hash_one(&record.owner.target)),
-            is_internal: record.engine_network.as_ref().is_some_and(|it| it.internal),
+            account: Account::Container(hash((&self.tenant, &record.owner.target))),
+            is_internal: of_engine.is_some_and(|it| it.internal),
             docker: Sandbox::of(record),
+            endpoint: of_engine.map(|it| it.container.clone()),
             started: Started::of(record),
         };
         if !client.is_internal {
-            self.outward.edit(edit, &client.account, ());
+            self.outward
+                .edit(edit, &client.account, record.network.clone());
         }
         for address in record.own_addresses() {
             self.clients.edit(edit, &address.ip(), client.clone());
         }
     }
 
+    fn edit_end(&mut self, edit: Edit, end: &AttachmentRecord) {
+        let own = name_of(&end.owner.target);
+        let aliases = end
+            .aliases
+            .iter()
+            .map(|it| it.as_str().to_ascii_lowercase());
+        let mut names: Vec<_> = own.iter().cloned().chain(aliases).collect();
+        names.sort_unstable();
+        names.dedup();
+        let has_default = end.default_route || !end.gateways.is_empty();
+        let interface = Interface {
+            container: hash((&end.owner.host, &end.owner.target)),
+            name: hash(&end.owner.ifname),
+            metric: has_default.then(|| end.metric.unwrap_or_default()),
+        };
+        let network = end.network.as_ref();
+        for address in end.own_addresses() {
+            for name in &names {
+                let is_alias = Some(name) != own.as_ref();
+                let named = Named {
+                    name: name.clone(),
+                    network: network.map(|network| network.as_str().to_ascii_lowercase()),
+                    address: address.ip(),
+                    host: end.owner.host.clone(),
+                    tenant: self.tenant.clone(),
+                    alias_of: is_alias.then(|| end.owner.target.to_string()),
+                    interface,
+                };
+                self.edit_one(edit, named);
+            }
+        }
+        if self.tenant.is_some() {
+            for taken in &end.saved.routes {
+                self.displaced
+                    .edit(edit, &interface.container, hash(&taken.dev));
+            }
+        }
+    }
+
     pub(super) fn edit_one(&mut self, edit: Edit, named: Named) {
         let named = Arc::new(named);
+        if self.tenant.is_some() {
+            let container = &named.interface.container;
+            self.by_container.edit(edit, container, Arc::clone(&named));
+        }
         self.by_name.edit(edit, &named.name, Arc::clone(&named));
         self.by_address
             .edit(edit, &named.address, Arc::clone(&named));
@@ -176,7 +240,7 @@ impl Names {
     /// Separate segments may have the same address: the first by host and name has it then.
     pub fn of_address(&self, address: IpAddr) -> Option<&Named> {
         let all = self.by_address.0.get(&address)?.iter().map(Arc::as_ref);
-        all.min_by_key(|named| (&named.host, &named.name))
+        all.min_by_key(|named| (named.alias_of.is_some(), &named.host, &named.name))
     }
 
     /// Only a container that reaches a server on its own bridge counts: on a bridge without an
@@ -184,7 +248,9 @@ impl Names {
     fn client_at(&self, address: IpAddr) -> Option<&Client> {
         let all = self.clients.0.get(&address)?.iter().filter(|client| {
             let mut servers = self.servers.iter();
-            servers.any(|(bridge, server)| *bridge == client.link && server.contains(address))
+            self.tenant.is_some()
+                || servers
+                    .any(|(bridge, server)| *bridge == client.link && server.contains(address))
         });
         all.max_by_key(|client| client.docker.is_some())
     }
@@ -193,6 +259,7 @@ impl Names {
         match self.client_at(address) {
             _ if self.servers.iter().any(|(_, own)| own.ip() == address) => Account::Host,
             Some(client) => client.account,
+            None if self.tenant.is_some() => Account::Tenant(hash(&self.tenant)),
             None if self.by_address.0.contains_key(&address) => Account::Elsewhere,
             None => Account::Stranger,
         }
@@ -200,8 +267,14 @@ impl Names {
 
     /// Whether the container with this address has only internal networks.
     pub fn is_internal(&self, address: IpAddr) -> bool {
-        let client = self.client_at(address);
-        client.is_some_and(|client| !self.outward.0.contains_key(&client.account))
+        let Some(client) = self.client_at(address) else {
+            return self.network_at(address).is_some_and(|it| it.internal);
+        };
+        let mut all = self.outward.0.get(&client.account).into_iter().flatten();
+        all.all(|name| {
+            let network = name.as_ref().and_then(|name| self.networks.get(name));
+            network.is_some_and(|it| it.internal)
+        })
     }
 
     pub(super) fn is_dockers(&self, address: IpAddr) -> bool {
@@ -212,8 +285,11 @@ impl Names {
     /// Where Docker's server answers for the container with this address.
     pub fn sandbox_of(&self, address: IpAddr) -> Option<Sandbox> {
         let client = self.client_at(address)?;
-        let of_start = || client.started.as_ref()?.sandbox();
-        client.docker.clone().unwrap_or_else(of_start)
+        match &client.docker {
+            Some(Some(recorded)) => Some(recorded.clone()),
+            Some(None) => docker::joined(client.endpoint.as_ref()?),
+            None => client.started.as_ref()?.sandbox(),
+        }
     }
 
     /// The addresses of this host's containers that reach the agent on their bridge.
@@ -233,6 +309,14 @@ impl Names {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let called = |name: &str| Some(self.by_name.0.get(name)?.iter().map(Arc::as_ref));
         if let Some(all) = called(&name) {
+            if let Some(near) = near.filter(|_| self.tenant.is_some()) {
+                let mut containers: Vec<_> = all.map(|one| one.interface.container).collect();
+                containers.sort_unstable();
+                containers.dedup();
+                let own = self.network_at(near.ip());
+                let each = containers.into_iter();
+                return Some(each.flat_map(|one| self.answering(one, own)).collect());
+            }
             let is_near = |one: &&Named| near.is_some_and(|near| near.contains(one.address));
             let networks: Vec<_> = all
                 .clone()
@@ -246,6 +330,26 @@ impl Names {
         // Names of containers and of networks may both have dots.
         let mut dots = name.match_indices('.');
         dots.find_map(|(at, _)| self.in_network(&name[..at], &name[at + 1..]))
+    }
+
+    /// The addresses at which a tenant's container answers clients of a network: its own there, or else those
+    /// of the interface with its default route. The router drops a reply that leaves by another interface.
+    fn answering(&self, container: u64, clients: Option<&NetworkSpec>) -> Vec<&Named> {
+        let all = self.by_container.0.get(&container).into_iter().flatten();
+        let mut all: Vec<_> = all.map(Arc::as_ref).collect();
+        let displaced = self.displaced.0.get(&container);
+        let best = all.iter().min_by_key(|one| {
+            let is_near = clients.is_some_and(|network| is_in(network, one.address));
+            let Interface { name, metric, .. } = one.interface;
+            let metric = metric.filter(|_| !displaced.is_some_and(|all| all.contains(&name)));
+            // Docker gives the default route to the first network by name.
+            (!is_near, metric.is_none(), metric, one.network.as_deref())
+        });
+        let best = best.map(|one| one.interface);
+        all.retain(|one| Some(one.interface) == best);
+        all.sort_by_key(|one| one.address);
+        all.dedup_by_key(|one| one.address);
+        all
     }
 
     fn in_network(&self, name: &str, network: &str) -> Option<Vec<&Named>> {
@@ -264,13 +368,22 @@ impl Names {
 mod tests {
     use super::{Edit, Named, Names};
 
-    fn named(name: &str, network: &str, address: &str) -> Named {
-        Named {
-            name: name.into(),
-            network: Some(network.into()),
-            address: address.parse().unwrap(),
-            host: "h1".into(),
+    impl Named {
+        pub fn sample(name: &str, network: &str, address: std::net::IpAddr) -> Self {
+            Self {
+                name: name.into(),
+                network: Some(network.into()),
+                address,
+                host: "h1".into(),
+                tenant: None,
+                alias_of: None,
+                interface: super::Interface::default(),
+            }
         }
+    }
+
+    fn named(name: &str, network: &str, address: &str) -> Named {
+        Named::sample(name, network, address.parse().unwrap())
     }
 
     fn names() -> Names {

@@ -14,12 +14,7 @@ fn names() -> Names {
     let mut names = Names::default();
     for (subnet, (name, count)) in (0..).zip(KNOWN) {
         for last in 1..=count {
-            let named = Named {
-                name: name.into(),
-                network: Some("lan".into()),
-                address: [10, 0, subnet, last].into(),
-                host: "h1".into(),
-            };
+            let named = Named::sample(name, "lan", [10, 0, subnet, last].into());
             names.edit_one(Edit::Add, named);
         }
     }

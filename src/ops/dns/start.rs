@@ -37,6 +37,14 @@ pub fn prefer(ctx: &Context, starting: &Starting, records: &[&AttachmentRecord])
     let Some(file) = starting.resolv_conf.clone() else {
         return;
     };
+    // A tenant's names are told nowhere else. An internal network has the highest metric.
+    let mut records = records.to_vec();
+    records.sort_by_key(|record| {
+        (
+            record.tenant.is_none(),
+            record.tenant.as_ref().and(record.metric),
+        )
+    });
     let Some(server) = records.iter().find_map(|record| server_for(ctx, record)) else {
         return;
     };

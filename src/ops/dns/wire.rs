@@ -1,20 +1,16 @@
 //! The server's own answers to DNS queries.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
-use std::time::Duration;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
-use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, RCODE, TYPE};
 
 use super::message::{self, Message, code, flag};
 use super::{Hosts, Named, Names};
 use crate::exec::resolver::DOMAIN;
+use crate::ops::host::name_server::{ITSELF, asks_itself};
 
 /// A short TTL in seconds, since a replaced container may get another address.
 const TTL: u32 = 5;
-
-/// The server's own name, by which a probe recognises netpipe.
-const ITSELF: &str = "netpipe";
 
 /// The most records of an answer, which fit into a message by TCP.
 const MOST: usize = 2000;
@@ -80,8 +76,13 @@ fn reply(names: &Names, query: &Message<'_>, asker: Asker) -> Reply {
     // The client goes on to the bare name, for which Docker's server comes first.
     let is_dockers = short.is_some_and(|short| is_far(names, short, asker));
     let Some(all) = find(names, short.unwrap_or(&name), asker).filter(|_| !is_dockers) else {
+        let is_internal = names.is_internal(asker.address);
+        if is_internal && names.tenant().is_some() && short.is_none() {
+            // The container may have a way out that its tenant knows nothing of, and a next server there.
+            return Reply::Answer(query.response((code::REFUSED, 0), &[], &[]));
+        }
         // Docker's server knows more names, also on an internal network.
-        let is_closed = names.is_internal(asker.address) && !names.is_dockers(asker.address);
+        let is_closed = is_internal && !names.is_dockers(asker.address);
         return match is_closed || short.is_some() {
             true => Reply::Answer(query.response((code::NXDOMAIN, 0), &[], &[soa(ROOT)])),
             false => Reply::Forward,
@@ -146,11 +147,13 @@ fn soa(zone: &[u8]) -> Vec<u8> {
 }
 
 /// Whether a Docker container asks for the bare name of a container outside its subnet.
+/// Within a tenant none is far, for its networks reach each other.
 fn is_far(names: &Names, name: &str, asker: Asker) -> bool {
     let is_far =
         |one: &Named| !asker.server.contains(one.address) && one.name.eq_ignore_ascii_case(name);
     let all = || names.find(name, Some(asker.server));
-    all().is_some_and(|all| all.into_iter().all(is_far))
+    names.tenant().is_none()
+        && all().is_some_and(|all| all.into_iter().all(is_far))
         && names.sandbox_of(asker.address).is_some()
 }
 
@@ -172,7 +175,11 @@ fn find(names: &Names, name: &str, asker: Asker) -> Option<Vec<Data>> {
     if name.eq_ignore_ascii_case(ITSELF) {
         return Some(vec![data(asker.server.ip())]);
     }
-    let all = names.find(name, Some(asker.server))?;
+    // A container may ask the gateway of any network of its tenant.
+    let near = names
+        .tenant()
+        .map_or(asker.server, |_| asker.address.into());
+    let all = names.find(name, Some(near))?;
     Some(all.iter().map(|named| data(named.address)).collect())
 }
 
@@ -217,48 +224,6 @@ fn reversed(name: &str) -> Option<IpAddr> {
     (count == 32).then(|| Ipv6Addr::from(value).into())
 }
 
-/// The probe: a query for the server's own name.
-pub fn asks_itself() -> Vec<u8> {
-    let mut packet = Packet::new_query(0x6e70);
-    let name = Name::new_unchecked(ITSELF);
-    let kind = QTYPE::TYPE(TYPE::A);
-    packet.questions.push(simple_dns::Question::new(
-        name,
-        kind,
-        CLASS::IN.into(),
-        false,
-    ));
-    packet.build_bytes_vec().unwrap_or_default()
-}
-
-/// The probe's timeout. A container's start waits for it, and a local answer is immediate.
-const SOON: Duration = Duration::from_millis(400);
-
-/// Whether netpipe's agent answers at an address.
-pub fn is_served(server: IpAddr) -> bool {
-    who_answers(server) == Some(true)
-}
-
-/// Whether the server at an address is netpipe's agent; none if nothing answers.
-pub fn who_answers(server: IpAddr) -> Option<bool> {
-    let ask = || {
-        let any: IpAddr = match server {
-            IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        };
-        let socket = UdpSocket::bind((any, 0))?;
-        socket.connect((server, 53))?;
-        socket.set_read_timeout(Some(SOON))?;
-        socket.send(&asks_itself())?;
-        let mut answer = [0; 512];
-        let length = socket.recv(&mut answer)?;
-        Ok::<_, std::io::Error>(answer[..length].to_vec())
-    };
-    let answer = ask().ok()?;
-    let packet = Packet::parse(&answer).ok()?;
-    Some(packet.has_flags(PacketFlag::AUTHORITATIVE_ANSWER) && packet.rcode() == RCODE::NoError)
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::message::tests::query;
@@ -301,12 +266,7 @@ mod tests {
     }
 
     fn add(names: &mut Names, name: &str, network: &str, last: u8) {
-        let named = Named {
-            name: name.into(),
-            network: Some(network.into()),
-            address: [10, 0, 0, last].into(),
-            host: "h1".into(),
-        };
+        let named = Named::sample(name, network, [10, 0, 0, last].into());
         names.edit_one(Edit::Add, named);
     }
 

@@ -4,6 +4,7 @@ pub mod bridge;
 pub mod direct_route;
 pub mod lifecycle;
 pub mod manager;
+pub mod name_server;
 pub mod netns;
 mod subnets;
 pub mod tunnel;

@@ -16,6 +16,8 @@ use super::docker::Container;
 use super::endpoint;
 use crate::error::{Context, Error, Result};
 use crate::spec::shown;
+use crate::sys::netns::Netns;
+use crate::sys::procfile;
 
 /// The most bytes of a file that describes a container, and of the state that a runtime tells.
 pub const LONGEST: u64 = 16 << 20;
@@ -127,9 +129,42 @@ impl Starting {
             );
         }
         let bundle: Bundle = read_json(&state.bundle.join("config.json"))?;
+        Self::of(&state, bundle)
+    }
+
+    /// The container of Docker's that has this network namespace. The parent of its process is
+    /// containerd's shim, which works in the bundle (containerd, core/runtime/v2/README.md).
+    pub fn in_namespace(netns: &Netns) -> Option<Self> {
+        let file = |pid: u32, name: &str| PathBuf::from(format!("/proc/{pid}/{name}"));
+        let names = std::fs::read_dir("/proc").ok()?.flatten();
+        let pids = names.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        let mut pids: Vec<u32> = pids.collect();
+        pids.sort_unstable();
+        // It is among the newest.
+        let pid = pids
+            .into_iter()
+            .rfind(|pid| netns.is_at(&file(*pid, "ns/net")))?;
+        let stat = procfile::read(file(pid, "stat")).ok()?;
+        let parent = stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()?;
+        // A process of the container would choose its directory itself.
+        let is_hosts = Netns::here().ok()?.is_at(&file(parent, "ns/net"));
+        let path = std::fs::read_link(file(parent, "cwd"))
+            .ok()
+            .filter(|_| is_hosts)?;
+        let bundle: Bundle = read_json(&path.join("config.json")).ok()?;
+        let state = State {
+            id: path.file_name()?.to_str().filter(|id| is_id(id))?.into(),
+            pid,
+            bundle: path,
+            annotations: bundle.annotations.clone(),
+        };
+        Self::of(&state, bundle).ok()
+    }
+
+    fn of(state: &State, bundle: Bundle) -> Result<Self> {
         let mut starting = match docker::directory(&state.id, &bundle) {
-            Some(directory) => docker::starting(&state, &bundle, &directory)?,
-            None => podman::starting(&state, &bundle)?,
+            Some(directory) => docker::starting(state, &bundle, &directory)?,
+            None => podman::starting(state, &bundle)?,
         };
         let hooks = bundle.hooks.create_runtime.into_iter();
         starting.devices = hooks.filter_map(|hook| device(&hook)).collect();

@@ -57,6 +57,14 @@ impl Namespaces {
         }
     }
 
+    /// The network and the mounts of a process.
+    pub fn of_process(pid: &str) -> Self {
+        Self {
+            mnt: Some(File::open(format!("/proc/{pid}/ns/mnt")).unwrap()),
+            ..Self::open(&format!("/proc/{pid}/ns/net"))
+        }
+    }
+
     /// A container's network in this host's view of the file system.
     pub fn seen_from(&self, host: &Self) -> Self {
         Self {

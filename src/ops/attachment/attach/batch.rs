@@ -8,6 +8,7 @@ use super::group::{self, Job, OPERATIONS};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::attachment::attach;
+use crate::ops::attachment::change::resolver;
 use crate::spec::{Attachment, Target};
 use crate::sys::lock;
 
@@ -33,7 +34,10 @@ pub fn attach_all(
         let mut done = done.map(Vec::into_iter);
         for (indices, job) in indices.into_iter().zip(&jobs) {
             match done.as_mut().and_then(Iterator::next) {
-                Some(Ok(done)) => {
+                Some(Ok(mut done)) => {
+                    for outcome in &mut done {
+                        resolver::offer(ctx, &mut outcome.record);
+                    }
                     outcomes.extend(indices.into_iter().zip(done.into_iter().map(Ok)));
                 }
                 Some(Err(error)) if indices.len() == 1 => {

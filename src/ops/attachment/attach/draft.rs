@@ -102,6 +102,7 @@ impl Draft {
             sandbox: site.place.sandbox.clone(),
             engine_network: ctx.called.as_ref().map(|called| called.network.clone()),
             described_in: site.place.described_in.clone(),
+            resolv_conf: None,
             netns_cookie: site.inside.cookie,
             host_cookie: ctx.host_cookie,
             store: Some(ctx.store_id()?),

@@ -114,6 +114,7 @@ fn with_holder(ctx: &Context, request: &Attachment, plugged: Result<Outcome>) ->
         dhcp::hold::resume_replaced(ctx, request);
     }
     let mut outcome = plugged?;
+    super::change::resolver::offer(ctx, &mut outcome.record);
     let is_new = matches!(outcome.change, Change::Repaired | Change::Replaced);
     if outcome.record.leasing.held
         && let Err(error) = dhcp::hold::resume(ctx, &outcome.record.owner, is_new)

@@ -1,48 +1,118 @@
-//! The agent's line in the resolv.conf of a container that loses a link.
+//! The agent's line in the resolv.conf of a running container that gains or loses a link.
 
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use crate::exec::resolver::ResolvConf;
+use crate::error::{Kind, Result};
+use crate::exec::resolver::{Listed, ResolvConf};
 use crate::ops::Context;
+use crate::ops::host::name_server::{self, is_refused, server_for};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::starting;
 use crate::spec::LinkKind;
 
+/// Lists the agent first for a running container on a served network, unless the container has servers of
+/// its own or asks the agent already. The record gets the file. The link stays if this fails.
+pub fn offer(ctx: &Context, record: &mut AttachmentRecord) {
+    // Engines and the hook name the servers of the containers that they connect.
+    let is_engines = record.engine_network.is_some() || record.at_start.is_some();
+    if is_engines
+        || is_locked_by_engine(ctx)
+        || record.container.is_none()
+        || name_server::served(ctx, record).is_none()
+        || !name_server::agent_answers(ctx)
+    {
+        return;
+    }
+    match list(ctx, record) {
+        Err(error) if error.kind() != Kind::NotFound => {
+            let target = &record.owner.target;
+            ctx.warn(format!(
+                "`{target}` does not ask the agent for names: {error}"
+            ));
+        }
+        _ => {}
+    }
+}
+
+fn list(ctx: &Context, record: &mut AttachmentRecord) -> Result<()> {
+    let id = record.container.as_deref().unwrap_or_default();
+    let found = ctx.engine_of(record)?.resolver(id, &ctx.interrupt)?;
+    let is_wanted = !is_refused(&found.labels) && !found.has_own_servers;
+    let Some(file) = found.file.filter(|_| is_wanted) else {
+        return Ok(());
+    };
+    let Some(server) = server_for(ctx, record) else {
+        return Ok(());
+    };
+    let _lock = ctx.lock_targets([&record.owner.target])?;
+    let registry = ctx.registry()?;
+    let Some(now) = registry.attachment(&record.owner)? else {
+        return Ok(());
+    };
+    // The agent finds the engine's own server by the file, so the record comes first.
+    let mut noted = now.clone();
+    noted.resolv_conf = Some(file.clone());
+    if noted != now {
+        registry.update(&now, &noted)?;
+    }
+    *record = noted;
+    let process = found.pid;
+    edit(ctx, &file, |conf| {
+        conf.listed.get_or_insert(Listed { server, process });
+    });
+    Ok(())
+}
+
 /// Takes the agent out of the resolv.conf of a container that has reached it only by an attachment
-/// that is removed or replaced. Each of its questions would wait for the agent first.
+/// that is removed or replaced. Each of its questions would wait for the agent first. The gateway of
+/// another served network takes its place.
 pub fn forget(ctx: &Context, former: &AttachmentRecord) {
     let is_listed = |file: &PathBuf| ResolvConf::read(file).is_ok_and(|conf| conf.listed.is_some());
     let Some(file) = file_of(ctx, former).filter(is_listed) else {
         return;
     };
-    let done = ResolvConf::edit(&file, |conf| {
-        conf.listed.take_if(|listed| {
-            let left = || ctx.registry()?.of_target(&former.owner.target);
-            let reaches = |record: &AttachmentRecord| {
-                let own = record.own_addresses();
-                own.iter().any(|own| own.contains(listed.server))
-            };
-            reaches(former) && left().is_ok_and(|left| !left.iter().any(reaches))
-        });
+    edit(ctx, &file, |conf| {
+        let Some(listed) = conf.listed else { return };
+        let reaches = |record: &AttachmentRecord| {
+            let own = record.own_addresses();
+            own.iter().any(|own| own.contains(listed.server))
+        };
+        let left = || ctx.registry()?.of_target(&former.owner.target);
+        if reaches(former)
+            && let Ok(left) = left()
+            && !left.iter().any(reaches)
+        {
+            let next = left.iter().find_map(|it| name_server::gateway_for(ctx, it));
+            conf.listed = next.map(|server| Listed { server, ..listed });
+        }
     });
-    if let Err(error) = done
+}
+
+fn edit(ctx: &Context, file: &Path, edit: impl FnOnce(&mut ResolvConf)) {
+    if let Err(error) = ResolvConf::edit(file, edit)
         && error.kind() != ErrorKind::NotFound
     {
         ctx.warn(format!("`{}` is as before: {error}", file.display()));
     }
 }
 
+/// The engine keeps a container locked while it calls netpipe.
+fn is_locked_by_engine(ctx: &Context) -> bool {
+    ctx.starting.is_some() || ctx.called.is_some()
+}
+
 fn file_of(ctx: &Context, record: &AttachmentRecord) -> Option<PathBuf> {
+    let leads_to_agent = record.kind == LinkKind::Bridge || record.tenant.is_some();
     // On an engine's network, the engine or the agent names the next server.
-    if record.kind != LinkKind::Bridge || record.engine_network.is_some() {
+    if !leads_to_agent || record.engine_network.is_some() {
         return None;
     }
     let id = record.container.as_ref()?;
     match &record.described_in {
         Some(all) => starting::resolv_conf(all, id),
-        // The engine keeps a container locked while it calls netpipe.
-        None if ctx.starting.is_some() || ctx.called.is_some() => None,
+        None if record.resolv_conf.is_some() => record.resolv_conf.clone(),
+        None if is_locked_by_engine(ctx) => None,
         // A link that was added later may be the last way to the agent.
         None => {
             let mut engine = ctx.engine_of(record).ok()?;

@@ -16,6 +16,7 @@ mod podman;
 mod random;
 mod states;
 mod table;
+mod tenant_names;
 
 use std::fs;
 use std::path::Path;

@@ -19,9 +19,14 @@ pub(super) struct Site {
 
 impl Site {
     pub(super) fn new(programs: Option<String>) -> Self {
+        Self::within(programs, |_, engine| engine.host())
+    }
+
+    /// The same with another view of the engine's host.
+    pub(super) fn within(programs: Option<String>, host: fn(&Private, &Engine) -> Host) -> Self {
         let private = Private::start(programs);
         let engine = Engine::in_directory(&private.directory());
-        let host = engine.host();
+        let host = host(&private, &engine);
         let site = Self {
             private,
             engine,

@@ -4,7 +4,7 @@ use super::{Scene, dnsmasq};
 use crate::support::Call;
 
 /// Prints how many addresses a name has.
-const PROGRAM: &str = r#"
+pub(super) const PROGRAM: &str = r#"
 #include <netdb.h>
 #include <stdio.h>
 int main(int argc, char **argv) {

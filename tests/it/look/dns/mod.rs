@@ -4,6 +4,7 @@ mod forward;
 mod hosts;
 mod libcs;
 mod limits;
+mod tenants;
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};

@@ -1,0 +1,77 @@
+//! The names of all tenants, each apart from the others and from those of networks without a tenant.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use super::index::Edit;
+use super::names::Names;
+use crate::error::Result;
+use crate::ops::Context;
+use crate::registry::record::AttachmentRecord;
+use crate::spec::{NetworkName, NetworkSpec, TenantName};
+
+#[derive(Debug, Default)]
+pub struct Directory {
+    /// The names of the networks without a tenant.
+    pub plain: Names,
+    tenants: BTreeMap<TenantName, Names>,
+}
+
+impl Directory {
+    /// Reads all networks and attachments of the store.
+    pub fn read(ctx: &Context) -> Result<Self> {
+        let (mut all, registry) = (Self::default(), ctx.registry()?);
+        for (name, network) in registry.networks()? {
+            all.edit_network(Edit::Add, name, network);
+        }
+        for record in registry.everything()?.attachments.records {
+            all.edit(Edit::Add, &record, &ctx.host);
+        }
+        Ok(all)
+    }
+
+    /// The names of a tenant, or those without one; none if there is no such tenant.
+    pub fn of(&self, tenant: Option<&TenantName>) -> Option<&Names> {
+        tenant.map_or(Some(&self.plain), |tenant| self.tenants.get(tenant))
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = &Names> {
+        [&self.plain].into_iter().chain(self.tenants.values())
+    }
+
+    /// The addresses at which a tenant's router is asked.
+    pub fn gateways(&self, tenant: &TenantName) -> Vec<IpAddr> {
+        let names = self.tenants.get(tenant).into_iter();
+        let networks = names.flat_map(|names| names.networks.values());
+        networks.flat_map(|it| &it.gateways).copied().collect()
+    }
+
+    /// Adds or removes the names of an attachment; `host` is this host.
+    pub fn edit(&mut self, edit: Edit, record: &AttachmentRecord, host: &str) {
+        match &record.tenant {
+            Some(tenant) => self.change(tenant, |names| names.edit(edit, record, host)),
+            None => self.plain.edit(edit, record, host),
+        }
+    }
+
+    /// Adds or removes a network. Only those of tenants matter.
+    pub fn edit_network(&mut self, edit: Edit, name: NetworkName, network: NetworkSpec) {
+        if let Some(tenant) = network.tenant.clone() {
+            self.change(&tenant, |names| {
+                match edit {
+                    Edit::Add => names.networks.insert(name, network),
+                    Edit::Remove => names.networks.remove(&name),
+                };
+            });
+        }
+    }
+
+    fn change(&mut self, tenant: &TenantName, change: impl FnOnce(&mut Names)) {
+        let entry = self.tenants.entry(tenant.clone());
+        let names = entry.or_insert_with(|| Names::of_tenant(tenant.clone()));
+        change(names);
+        if names.is_empty() {
+            self.tenants.remove(tenant);
+        }
+    }
+}
