@@ -1,5 +1,5 @@
-//! Says what the host's firewall has to allow for bridges, tunnels and routes. netpipe opens nothing
-//! there by itself: that is the administrator's decision.
+//! Says what the host's firewall has to allow for bridges, tunnels, routes and NAT. netpipe opens
+//! nothing there by itself: that is the administrator's decision.
 
 use std::io::BufReader;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -11,13 +11,18 @@ use ipnetwork::IpNetwork;
 use super::Context;
 use super::context::{agent, links};
 use crate::error::Result;
-use crate::spec::Encap;
+use crate::fabric::{Fabric, names};
+use crate::registry::record::AttachmentRecord;
+use crate::spec::{Encap, NetworkName};
 use crate::sys::addr::Address;
-use crate::sys::firewall::{Flow, Hook, Obstacle, Probe, Scope, Service};
+use crate::sys::firewall::{Family, Flow, Hook, Obstacle, Probe, Scope, Service, Transport};
 use crate::sys::link::Link;
 use crate::sys::{procfile, way};
 
 const DHCP_SERVER: u16 = 67;
+
+/// The published ports of an attachment that are looked at. A range may have thousands.
+const PORTS: usize = 16;
 
 /// Collects the obstacles to the traffic of several objects, each once.
 pub struct Survey<'a> {
@@ -25,6 +30,8 @@ pub struct Survey<'a> {
     probe: Probe,
     links: Vec<Link>,
     addresses: Vec<Address>,
+    /// The links of the default routes of IPv4 and IPv6, once they are known.
+    exits: [Option<String>; 2],
     pub found: Vec<Obstacle>,
 }
 
@@ -62,6 +69,7 @@ impl<'a> Survey<'a> {
             probe: Probe::open()?,
             links: Vec::new(),
             addresses: Vec::new(),
+            exits: [None, None],
             found: Vec::new(),
         })
     }
@@ -242,6 +250,99 @@ impl<'a> Survey<'a> {
         }
         Ok(())
     }
+
+    /// A served network's traffic to the outside as the host sees it, for each subnet.
+    fn outbound(&mut self, fabric: &Fabric, name: &NetworkName) -> Result<Vec<Flow>> {
+        let Some(spec) = fabric.networks.get(name).filter(|spec| spec.has_way_out()) else {
+            return Ok(Vec::new());
+        };
+        let number = spec.tenant.as_ref().and_then(|one| fabric.tenants.get(one));
+        let mut flows = Vec::new();
+        for &own in &spec.subnets {
+            let ipv6 = own.is_ipv6();
+            // One rule serves all tenants.
+            let (who, (link, sample), (links, subnet)) = match (number, &spec.bridge) {
+                (Some(&number), _) => (
+                    "tenants".to_owned(),
+                    (
+                        names::uplink(number),
+                        names::uplink_ends(number, ipv6)[1].ip(),
+                    ),
+                    (names::UPLINKS, names::uplinks(ipv6)),
+                ),
+                (None, Some(bridge)) => (
+                    format!("network `{name}`"),
+                    (bridge.clone(), host_of(own)),
+                    (bridge.as_str(), own),
+                ),
+                (None, None) => continue,
+            };
+            if self.exits[usize::from(ipv6)].is_none() {
+                self.exits[usize::from(ipv6)] = Some(self.way(anybody(ipv6))?.0);
+            }
+            let exit = self.exits[usize::from(ipv6)].as_deref().unwrap_or_default();
+            flows.push(Flow {
+                what: format!("{} from {who} to the outside", Family::of(sample)),
+                scope: Scope {
+                    input: Some(links.to_owned()),
+                    source: Some(subnet),
+                    ..Scope::default()
+                },
+                gets_rule: true,
+                ..Flow::routed((link.as_str(), sample), (exit, anybody(ipv6)))
+            });
+        }
+        Ok(flows)
+    }
+
+    /// The way out of a network, if netpipe gives it one.
+    pub fn way_out(&mut self, fabric: &Fabric, name: &NetworkName) -> Result<()> {
+        for flow in self.outbound(fabric, name)? {
+            self.check(&flow)?;
+            self.check(&flow.answers())?;
+        }
+        Ok(())
+    }
+
+    /// Connections from other hosts to the ports that an attachment publishes.
+    pub fn ports(&mut self, fabric: &Fabric, record: &AttachmentRecord) -> Result<()> {
+        let Some(name) = record.network.as_ref().filter(|_| record.firewall) else {
+            return Ok(());
+        };
+        let outbound = self.outbound(fabric, name)?;
+        let all = fabric
+            .forwards(std::slice::from_ref(record))
+            .host
+            .into_iter();
+        let open = all.filter(|one| !one.address.is_some_and(|own| own.is_loopback()));
+        for forward in open.take(PORTS) {
+            let (to, port) = (forward.to.ip(), forward.to.port());
+            let is_its = |flow: &&Flow| flow.scope.source.is_some_and(|subnet| subnet.contains(to));
+            let Some(flow) = outbound.iter().find(is_its) else {
+                continue;
+            };
+            let what = format!(
+                "{} to the published ports of network `{name}`",
+                Family::of(to)
+            );
+            self.check(&Flow {
+                destination: to,
+                service: match forward.transport {
+                    Transport::Tcp => Service::Tcp(port),
+                    Transport::Udp => Service::Udp(port),
+                },
+                is_translated: true,
+                ..reversed(flow.clone(), what, Hook::Forward)
+            })?;
+        }
+        Ok(())
+    }
+}
+
+/// One registered network, as far as it is served.
+pub fn served(ctx: &Context, name: &NetworkName) -> Result<Fabric> {
+    let record = ctx.registry()?.network_record(name)?;
+    Ok(Fabric::of(record.map(|record| (name.clone(), record))))
 }
 
 /// An agent that systemd has yet to start, perhaps after this very command, counts as serving.

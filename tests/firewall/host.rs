@@ -109,12 +109,14 @@ pub fn routed(link: &str, n: u8) -> File {
 
 /// Asserts whether a namespace's pings are answered: tried for 30 s if they should be, for 0.1 s if not.
 pub fn assert_pings(from: &File, peers: &[&str], expected: bool) {
-    let patience = if expected { "-i 0.05 -w 30" } else { "-W 0.1" };
+    let tries = if expected { 300 } else { 1 };
     for peer in peers {
-        let ping = inside(from, || {
-            try_sh(&format!("ping -n -q -c 1 {patience} {peer}"))
-        });
-        assert_eq!(ping.status.success(), expected, "{peer}: {ping:?}");
+        let ping = |_| {
+            try_sh(&format!("ping -n -q -c 1 -W 0.1 {peer}"))
+                .status
+                .success()
+        };
+        assert_eq!(inside(from, || (0..tries).any(ping)), expected, "{peer}");
     }
 }
 

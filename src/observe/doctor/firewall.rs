@@ -1,4 +1,4 @@
-//! Checks that the host's firewall lets the traffic of bridges, tunnels and routes pass.
+//! Checks that the host's firewall lets the traffic of bridges, tunnels, routes and NAT pass.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +6,10 @@ use ipnetwork::IpNetwork;
 
 use super::{Check, Status};
 use crate::error::Result;
-use crate::ops::Context;
 use crate::ops::firewall::Survey;
 use crate::ops::host::tunnel::ovs_tunnel;
 use crate::ops::host::{bridge, direct_route};
+use crate::ops::{Context, fabric};
 use crate::spec::LinkKind;
 
 /// The records are read only if the store `answers`.
@@ -41,7 +41,7 @@ pub fn examine(ctx: &Context, answers: bool) -> Vec<Check> {
         .collect()
 }
 
-/// Checks the recorded tunnels and routes, and adds the bridges that are in use, with their subnets.
+/// Checks the recorded ways out, ports, tunnels and routes, and adds the bridges that are in use, with their subnets.
 fn recorded(
     ctx: &Context,
     survey: &mut Survey<'_>,
@@ -61,6 +61,13 @@ fn recorded(
                 .or_default()
                 .extend(network.subnets);
         }
+    }
+    let served = fabric::read(ctx)?;
+    for name in served.networks.keys() {
+        survey.way_out(&served, name)?;
+    }
+    for record in fabric::published(ctx)? {
+        survey.ports(&served, &record)?;
     }
     for tunnel in registry.tunnels()? {
         let name = tunnel.name.as_str();

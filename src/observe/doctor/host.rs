@@ -140,7 +140,7 @@ pub fn settings() -> Vec<Check> {
         "ip_forward",
         Status::Info,
         format!(
-            "IPv4 {}, IPv6 {} for all interfaces: needed only to route between networks; `direct-route` turns on what it needs",
+            "IPv4 {}, IPv6 {} for all interfaces: needed only to route between networks; `direct-route`, tenants and NAT turn on what they need",
             value("net/ipv4/ip_forward"),
             value("net/ipv6/conf/all/forwarding")
         ),

@@ -9,6 +9,7 @@ mod managers;
 mod settings;
 mod setup;
 mod store;
+mod tenants;
 
 use std::path::Path;
 
@@ -73,6 +74,7 @@ pub fn examine(given: &HostOptions, root: &Path, interrupt: Interrupt) -> Result
     let ctx = &settings.context(interrupt)?.reading();
     let mut all = host::capabilities();
     all.extend(kinds::examine());
+    all.push(tenants::examine());
     all.extend(host::namespaces());
     all.extend(settings::examine(ctx, given, &file, &places));
     all.extend(store::examine(ctx));

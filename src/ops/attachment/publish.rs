@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use crate::error::{Error, Result};
 use crate::ops::context::undo::run_or_undo;
-use crate::ops::{Context, fabric};
+use crate::ops::{Context, fabric, firewall};
 use crate::plan::Step;
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::spec::{BridgeFlag, LinkKind, NetworkSpec, Protocol, Publish};
@@ -138,7 +138,13 @@ pub(super) fn admit(
     }
     let lock = ctx.lock_routes()?;
     let had = known.map_or(&[][..], |one| &one.publish);
-    refuse_taken(ctx, &record.owner, &record.publish, had).map(|()| Some(lock))
+    refuse_taken(ctx, &record.owner, &record.publish, had)?;
+    if let Some(name) = &record.network {
+        firewall::warn(ctx, |survey| {
+            survey.ports(&firewall::served(ctx, name)?, record)
+        });
+    }
+    Ok(Some(lock))
 }
 
 /// A port that nothing on the host has.

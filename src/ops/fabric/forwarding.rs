@@ -6,15 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::change::Change;
-use super::lent::Lent;
 use crate::error::{Context as _, Result};
 use crate::fabric::{Nat, names};
 use crate::ops::Context;
 use crate::ops::context::links;
-use crate::ops::host::direct_route::forwarding::Forwarding;
+use crate::ops::host::direct_route::{self, forwarding::Forwarding};
+use crate::ops::host::lent::Lent;
 use crate::plan::{Side, Step};
-use crate::registry::keys;
-use crate::registry::port::DirectRouteRecord;
 use crate::spec::{IfName, Sysctl};
 use crate::sys::firewall::Family;
 use crate::sys::forwarding::{DEFAULT, global_key, link_key};
@@ -69,18 +67,6 @@ pub(super) fn needed(host: &mut NetlinkSocket, nat: &Nat) -> Result<BTreeMap<Str
     Ok(needed)
 }
 
-/// The families that direct routes have the host forward.
-fn of_routes(ctx: &Context) -> Result<BTreeSet<bool>> {
-    let all = ctx
-        .registry()?
-        .singles::<DirectRouteRecord>(&keys::direct_routes(&ctx.host))?;
-    Ok(all
-        .iter()
-        .flatten()
-        .map(|route| route.subnet.is_ipv6())
-        .collect())
-}
-
 fn set(key: &str, value: &str, before: &str) -> Vec<Step> {
     vec![Step::set(Side::Host, Sysctl::new(key, value), before)]
 }
@@ -93,8 +79,11 @@ pub(super) fn switches(
     lent: &mut Lent,
     is_meant: impl Fn(&str) -> bool,
 ) -> Result<Vec<Change>> {
-    let mut changes = Vec::new();
+    let (mut changes, of_routes) = (Vec::new(), direct_route::switches(ctx)?);
     for (key, link) in needed {
+        if of_routes.get(key) == Some(&true) {
+            lent.switches.insert(key.clone(), link.clone());
+        }
         // A bridge that is yet to be made will have the default.
         let now = sysctl::get(key)
             .or_else(|| sysctl::get(&key.replace(&format!("/{link}/"), "/default/")));
@@ -106,11 +95,13 @@ pub(super) fn switches(
             ));
         }
     }
-    let is_over = |key: &String, _: &mut IfName| is_meant(key) && !needed.contains_key(key);
+    let is_over = |key: &String, _: &mut IfName| {
+        is_meant(key) && !needed.contains_key(key) && !of_routes.contains_key(key)
+    };
     for (key, _) in lent.switches.extract_if(.., is_over) {
-        let ipv6 = key.starts_with("net/ipv6/");
-        let is_others = key.ends_with("forwarding")
-            && (!ipv6 && !is_off(global_key(false)) || of_routes(ctx)?.contains(&ipv6));
+        let is_others = key.starts_with("net/ipv4/")
+            && key.ends_with("forwarding")
+            && !is_off(global_key(false));
         if !is_others && sysctl::get(&key).is_some_and(|now| now != "0") {
             changes.push(Change::new(
                 format!("the sysctl `{key}` is 1 for nothing"),
@@ -123,7 +114,7 @@ pub(super) fn switches(
 
 /// The links that forward only for NAT.
 pub(super) fn opened(ctx: &Context, nat: &Nat, lent: &Lent) -> Result<BTreeSet<(IfName, Family)>> {
-    let mut opened = BTreeSet::new();
+    let (mut opened, of_routes) = (BTreeSet::new(), direct_route::switches(ctx)?);
     let is_own = |link: &IfName| nat.gateways.iter().any(|(_, bridge, _)| bridge == link);
     for (key, link) in lent
         .switches
@@ -131,7 +122,7 @@ pub(super) fn opened(ctx: &Context, nat: &Nat, lent: &Lent) -> Result<BTreeSet<(
         .filter(|(key, link)| key.ends_with("forwarding") && !is_own(link))
     {
         let ipv6 = key.starts_with("net/ipv6/");
-        if !of_routes(ctx)?.contains(&ipv6) {
+        if !of_routes.contains_key(key) {
             opened.insert((link.clone(), if ipv6 { Family::V6 } else { Family::V4 }));
         }
     }
@@ -145,8 +136,17 @@ pub(super) fn global_ipv6(
     nat: &Nat,
     lent: &mut Lent,
 ) -> Result<Option<Change>> {
-    let turns_on = nat.forwards(true) && is_off(global_key(true)) && !has_link_switches(true);
-    if !turns_on && (nat.forwards(true) || lent.ipv6.is_empty()) {
+    if has_link_switches(true) || (!nat.forwards(true) && lent.ipv6.is_empty()) {
+        return Ok(None);
+    }
+    let mut routes = direct_route::readable(ctx)?.into_iter();
+    let route = routes.find(|route| route.subnet.is_ipv6());
+    let turns_on = nat.forwards(true) && is_off(global_key(true));
+    if !turns_on && (nat.forwards(true) || route.is_some()) {
+        // The route may have turned it on.
+        if let Some(route) = route.filter(|_| lent.ipv6.is_empty()) {
+            lent.ipv6 = route.saved;
+        }
         return Ok(None);
     }
     let (links, addresses) = (links::list(host)?, links::addresses(host)?);
@@ -164,6 +164,8 @@ pub(super) fn global_ipv6(
     }
     let saved = std::mem::take(&mut lent.ipv6);
     let steps = forwarding.turn_off((DEFAULT, &saved), &[]);
-    let is_due = !steps.is_empty() && !of_routes(ctx)?.contains(&true);
-    Ok(is_due.then(|| Change::new("the host forwards IPv6 for nothing".into(), steps)))
+    Ok(
+        (!steps.is_empty())
+            .then(|| Change::new("the host forwards IPv6 for nothing".into(), steps)),
+    )
 }

@@ -6,7 +6,6 @@
 mod change;
 mod forwarding;
 mod leg;
-mod lent;
 mod nat;
 mod pair;
 mod router;
@@ -20,6 +19,7 @@ use std::collections::BTreeSet;
 use crate::error::{Error, Result};
 use crate::fabric::{Fabric, names};
 use crate::ops::Context;
+use crate::ops::host::lent;
 use crate::plan::Within;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::router::Gateway;

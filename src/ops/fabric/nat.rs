@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnetwork::IpNetwork;
 
 use super::change::{self, Change};
-use super::lent::Lent;
 use super::{forwarding, leg, tables};
 use crate::error::{Context as _, Error, Result};
 use crate::fabric::{Fabric, Item, NAT_TABLE, Nat};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::host::bridge::addresses;
+use crate::ops::host::lent::Lent;
 use crate::plan::{FabricStep, Side, Step, Within};
 use crate::spec::{IfName, NetworkName, Sysctl, TenantName};
 use crate::sys::firewall::{self, Forward, Subject};
@@ -141,7 +141,8 @@ pub(super) fn plan(
         }));
         rest
     };
-    let lent = [before, is_needed.then_some(lent)];
+    let stays = is_needed || !lent.switches.is_empty() || !lent.ipv6.is_empty();
+    let lent = [before, stays.then_some(lent)];
     Ok(Plan { changes, lent })
 }
 

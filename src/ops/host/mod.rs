@@ -2,6 +2,7 @@
 
 pub mod bridge;
 pub mod direct_route;
+pub(super) mod lent;
 pub mod lifecycle;
 pub mod manager;
 pub mod name_server;

@@ -10,7 +10,7 @@ use crate::ops::address::{self, Taker, Wanted};
 use crate::ops::context::links;
 use crate::ops::context::messages::listed;
 use crate::ops::host::bridge::ovs_bridge;
-use crate::ops::{Context, fabric, setup};
+use crate::ops::{Context, fabric, firewall, setup};
 use crate::registry::record::{AddressRecord, NetworkRecord, VERSION};
 use crate::registry::segment::Segment;
 use crate::resolve::host;
@@ -65,6 +65,7 @@ pub(crate) fn add_for(
     }
     if spec.is_served() {
         fabric::follow(ctx, spec.tenant.as_ref(), std::slice::from_ref(name), &[])?;
+        warn_of_firewall(ctx, name, &spec);
     }
     Ok(false)
 }
@@ -74,13 +75,22 @@ fn added(ctx: &Context, name: &NetworkName, spec: &NetworkSpec, by_user: bool) {
     if by_user && !spec.is_served() {
         setup::devices::warn_if_none(ctx, name);
     }
-    if let Some(bridge) = &spec.bridge {
-        crate::ops::firewall::warn(ctx, |survey| survey.bridge(bridge.as_str(), &spec.subnets));
-    }
+    warn_of_firewall(ctx, name, spec);
     if spec.is_served() && ctx.knows_other_hosts() {
         ctx.warn(format!(
             "each host of the store has its own gateway of `{name}`, which does not lead to the containers of the others"
         ));
+    }
+}
+
+fn warn_of_firewall(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) {
+    if let Some(bridge) = &spec.bridge {
+        firewall::warn(ctx, |survey| survey.bridge(bridge.as_str(), &spec.subnets));
+    }
+    if spec.has_way_out() {
+        firewall::warn(ctx, |survey| {
+            survey.way_out(&firewall::served(ctx, name)?, name)
+        });
     }
 }
 

@@ -44,7 +44,7 @@ const NFTA_FIB_F_PRESENT: u32 = 1 << 5;
 const INVALID: u32 = 1;
 const ESTABLISHED: u32 = 1 << 1;
 const RELATED: u32 = 1 << 2;
-const IPS_DST_NAT: u32 = 1 << 5;
+pub(super) const IPS_DST_NAT: u32 = 1 << 5;
 
 const NFTA_META_DREG: u16 = 1;
 const NFTA_META_KEY: u16 = 2;

@@ -2,6 +2,7 @@
 
 mod confirm;
 mod direct_route;
+mod nat_firewall;
 mod port;
 mod port_addresses;
 mod port_firewall;

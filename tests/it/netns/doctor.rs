@@ -57,6 +57,7 @@ fn every_check_has_the_same_fields() {
         "CAP_NET_RAW",
         "shape tbf",
         "shape netem",
+        "tenants",
         "namespace identity",
         "named namespaces",
         "store",

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::fabric::names::of_mark;
 use crate::ops::context::links::is_marked;
 use crate::plan::{Side, Step};
 use crate::registry::record::is_auto_bridge;
@@ -84,8 +85,11 @@ impl Forwarding<'_> {
         saved.iter().find(|one| one.key == key)
     }
 
+    /// The links of tenants' routers forward whether there are routes or not.
     fn is_own(&self, link: &Link) -> bool {
-        is_marked(link) || self.bridges.iter().any(|name| name.as_str() == link.name)
+        let is_routers = link.alias.as_deref().and_then(of_mark).is_some();
+        (is_marked(link) && !is_routers)
+            || self.bridges.iter().any(|name| name.as_str() == link.name)
     }
 
     /// Whether containers can have their gateway on a link of netpipe's. A bridge that `attach` has
@@ -191,6 +195,20 @@ impl Forwarding<'_> {
         steps
     }
 
+    fn was_on(&self, saved: &[Sysctl], name: &str) -> bool {
+        let before = self.saved_of(saved, name).or(self.saved_of(saved, DEFAULT));
+        self.is_current(saved) && before.is_some_and(|one| one.value != "0")
+    }
+
+    /// The switches of single links that a route needs, each with whether it found it off.
+    pub fn switches(&self, route: Route<'_>) -> Vec<(String, bool)> {
+        let is_off = |name| !self.is_global() && !self.was_on(route.1, name);
+        let names = self.needed(route).into_iter();
+        names
+            .map(|name| (link_key(self.ipv6, name), is_off(name)))
+            .collect()
+    }
+
     /// The steps that follow the removal of a route. `others` are the routes that stay.
     pub fn turn_off(&self, route: Route<'_>, others: &[Route<'_>]) -> Vec<Step> {
         let (_, saved) = route;
@@ -200,8 +218,7 @@ impl Forwarding<'_> {
                 false => Vec::new(),
             };
         }
-        let is_current = self.is_current(saved);
-        if !is_current && self.is_global() {
+        if !self.is_current(saved) && self.is_global() {
             return Vec::new();
         }
         let mut names = self.needed(route);
@@ -214,11 +231,7 @@ impl Forwarding<'_> {
         for other in others {
             names = &names - &self.needed(*other);
         }
-        let was_on = |name: &str| {
-            let before = self.saved_of(saved, name).or(self.saved_of(saved, DEFAULT));
-            is_current && before.is_some_and(|one| one.value != "0")
-        };
-        let names = names.into_iter().filter(|name| !was_on(name));
+        let names = names.into_iter().filter(|name| !self.was_on(saved, name));
         let keys = names.map(|name| link_key(self.ipv6, name));
         keys.filter_map(|key| self.change(&key, "0")).collect()
     }

@@ -4,11 +4,13 @@
 mod facts;
 pub(crate) mod forwarding;
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use facts::Facts;
 use ipnetwork::IpNetwork;
 
+use super::lent::Lent;
 use super::lifecycle::{self, Resource, install};
 use crate::error::{Error, Result};
 use crate::exec::{Executor, Leftover};
@@ -188,7 +190,12 @@ fn unmake(ctx: &Context, record: &DirectRouteRecord, facts: &Facts) -> Result<Ve
     // The route may have moved since it was added.
     let first = forwarding.turn_off((record.dev.as_str(), &record.saved), &others);
     off.retain(|step| !first.contains(step));
-    steps.extend(first.into_iter().chain(off));
+    let lent = Lent::read(ctx)?.unwrap_or_default();
+    let is_nats = |step: &Step| {
+        matches!(step, Step::SetSysctl { setting, .. } if lent.switches.contains_key(&setting.key))
+            || (record.subnet.is_ipv6() && !lent.ipv6.is_empty())
+    };
+    steps.extend(first.into_iter().chain(off).filter(|step| !is_nats(step)));
     Ok(steps)
 }
 
@@ -277,6 +284,24 @@ impl Resource for DirectRouteRecord {
 
 fn all(ctx: &Context) -> Result<Vec<Result<DirectRouteRecord>>> {
     ctx.registry()?.singles(&keys::direct_routes(&ctx.host))
+}
+
+/// The forwarding switches of single links that the routes need, each with whether they found it off.
+pub fn switches(ctx: &Context) -> Result<BTreeMap<String, bool>> {
+    let (routes, mut all) = (readable(ctx)?, BTreeMap::new());
+    if routes.is_empty() {
+        return Ok(all);
+    }
+    let facts = Facts::read(ctx, &mut ctx.host_netlink()?)?;
+    for route in routes {
+        let dev = facts.dev_of(&route).unwrap_or_else(|_| route.dev.clone());
+        all.extend(
+            facts
+                .forwarding(route.subnet)
+                .switches((dev.as_str(), &route.saved)),
+        );
+    }
+    Ok(all)
 }
 
 pub fn readable(ctx: &Context) -> Result<Vec<DirectRouteRecord>> {

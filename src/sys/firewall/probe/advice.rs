@@ -41,9 +41,11 @@ impl Obstacle {
         (chain, cause): (String, Cause),
         entered: &[String],
     ) -> Self {
-        // Pings that are forwarded stand for all traffic, and a bridge is allowed as a whole.
-        let is_whole =
-            flow.is_bridged || (flow.hook, flow.service) == (Hook::Forward, Service::Ping);
+        // Pings that are forwarded stand for all traffic, and a bridge is allowed as a whole. So are
+        // published ports: netpipe's own table lets nothing else in.
+        let is_whole = flow.is_bridged
+            || flow.is_translated
+            || (flow.hook, flow.service) == (Hook::Forward, Service::Ping);
         let service = if is_whole { Service::Any } else { flow.service };
         let flow = &Flow {
             service,
@@ -108,6 +110,14 @@ fn word(text: &str) -> String {
     }
 }
 
+/// A link or a prefix of names, as iptables and ufw spell it.
+fn xt_link(name: &str) -> String {
+    match name.strip_suffix('*') {
+        Some(start) => format!("{}+", word(start)),
+        None => word(name),
+    }
+}
+
 fn address(subnet: IpNetwork) -> String {
     match subnet == IpNetwork::from(subnet.ip()) {
         true => subnet.ip().to_string(),
@@ -142,7 +152,7 @@ fn ufw(flow: &Flow, is_denied: bool) -> String {
     } else {
         ""
     };
-    let scope = conditions(&flow.scope, ["in on", "out on", "from", "to"], word);
+    let scope = conditions(&flow.scope, ["in on", "out on", "from", "to"], xt_link);
     let to = if flow.scope.destination.is_none() {
         " to any"
     } else {
@@ -159,8 +169,9 @@ fn ufw(flow: &Flow, is_denied: bool) -> String {
 }
 
 fn iptables(flow: &Flow, flavour: &str, chain: &str) -> String {
-    let scope = conditions(&flow.scope, ["-i", "-o", "-s", "-d"], word);
+    let scope = conditions(&flow.scope, ["-i", "-o", "-s", "-d"], xt_link);
     let services = match flow.service {
+        Service::Any if flow.is_translated => vec![" -m conntrack --ctstate DNAT".into()],
         Service::Any => vec![String::new()],
         Service::Pong => vec![" -m conntrack --ctstate RELATED,ESTABLISHED".into()],
         Service::Ping | Service::Gre => vec![format!(" -p {}", flow.protocol().0)],
@@ -216,6 +227,7 @@ fn nft(flow: &Flow, table: &str, chain: &str, file: Option<&str>) -> String {
     let keywords = ["iifname", "oifname", &source, &destination];
     let scope = conditions(&flow.scope, keywords, |name| format!("\"{name}\""));
     let service = match flow.service {
+        Service::Any if flow.is_translated => " ct status dnat".to_owned(),
         Service::Any => String::new(),
         Service::Pong => " ct state related,established".to_owned(),
         Service::Ping | Service::Gre => format!(" meta l4proto {}", flow.protocol().0),

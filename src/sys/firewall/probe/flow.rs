@@ -31,7 +31,7 @@ pub enum Service {
 /// The discard port.
 const UNUSED_PORT: u16 = 9;
 
-/// The conditions of a rule that allows a flow, beside its service.
+/// The conditions of a rule that allows a flow, beside its service. A `*` ends a prefix of names.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Scope {
     pub input: Option<String>,
@@ -57,6 +57,8 @@ pub struct Flow {
     pub is_bridged: bool,
     /// Whether netpipe adds a rule for it if the policy of iptables' FORWARD drops.
     pub gets_rule: bool,
+    /// Whether the host has translated its destination, as for a published port.
+    pub is_translated: bool,
 }
 
 impl Flow {
@@ -78,6 +80,7 @@ impl Flow {
             },
             is_bridged: true,
             gets_rule: true,
+            is_translated: false,
         }
     }
 
@@ -98,6 +101,7 @@ impl Flow {
             },
             is_bridged: false,
             gets_rule: false,
+            is_translated: false,
         }
     }
 

@@ -53,7 +53,7 @@ fn holds(option: &str, value: &str, flow: &Flow) -> Option<bool> {
         "-p" => has(flow.protocol().1) || has(&flow.protocol().0.to_string()),
         "--sport" | "--sports" => has_port(flow.source_port()),
         "--dport" | "--dports" => has_port(flow.port()?),
-        "--ctstate" | "--state" => has(flow.state().1),
+        "--ctstate" | "--state" => has(flow.state().1) || (flow.is_translated && has("DNAT")),
         "--dst-type" => has(flow.destination_kind().1),
         "--icmp-type" | "--icmpv6-type" => {
             has("any") || value.split('/').next()?.parse() == Ok(flow.echo())

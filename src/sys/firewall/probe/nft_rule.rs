@@ -13,6 +13,7 @@ use crate::sys::firewall::expr::{
     NFTA_VERDICT_CODE,
 };
 use crate::sys::firewall::nfchain::nfproto;
+use crate::sys::firewall::term::IPS_DST_NAT;
 use crate::sys::netlink::attribute::{Attributes, octets};
 
 const NFTA_VERDICT_CHAIN: u16 = 2;
@@ -262,6 +263,7 @@ fn payload(data: Attributes<'_>, flow: &Flow) -> Option<Bytes> {
 fn connection(data: Attributes<'_>, flow: &Flow) -> Option<Bytes> {
     match data.be32(2)?.cast_signed() {
         libc::NFT_CT_STATE => Some(known(&u32::from(flow.state().0).to_ne_bytes())),
+        libc::NFT_CT_STATUS if flow.is_translated => Some(known(&IPS_DST_NAT.to_ne_bytes())),
         libc::NFT_CT_DIRECTION | libc::NFT_CT_STATUS if flow.service != Service::Pong => {
             Some(known(&[0; 4]))
         }

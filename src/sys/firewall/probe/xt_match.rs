@@ -7,6 +7,7 @@ use crate::sys::firewall::expr::{NFTA_MATCH_INFO, NFTA_MATCH_NAME};
 use crate::sys::netlink::attribute::Attributes;
 
 const NFTA_MATCH_REV: u16 = 2;
+const XT_CONNTRACK_STATE_DNAT: u16 = 1 << 7;
 
 /// None if it cannot be decided.
 pub(super) fn holds(data: Attributes<'_>, flow: &Flow) -> Option<bool> {
@@ -22,7 +23,13 @@ pub(super) fn holds(data: Attributes<'_>, flow: &Flow) -> Option<bool> {
         ("conntrack", 2 | 3) => {
             // Beside the state, only the flag for its older spelling `--state`.
             let is_state = word(146)? & !(1 << 13) == 1;
-            is_state.then_some((word(150)? & flow.state().0 != 0) == (word(148)? & 1 == 0))
+            let states = flow.state().0
+                | if flow.is_translated {
+                    XT_CONNTRACK_STATE_DNAT
+                } else {
+                    0
+                };
+            is_state.then_some((word(150)? & states != 0) == (word(148)? & 1 == 0))
         }
         ("addrtype", 1) if word(0)? == 0 => {
             let is_kind = word(2)? & (1 << flow.destination_kind().0) != 0;

@@ -2,6 +2,9 @@
 //!
 //! No record could say that: it depends on how the host was found, and ends with the boot. The file stays
 //! while this host has NAT, so that other commands know without reading the networks.
+//!
+//! A switch that direct routes need too is noted here, whoever turned it on. Removing a route leaves it alone,
+//! and it stays noted until neither needs it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -16,7 +19,7 @@ use crate::ops::Context;
 use crate::spec::{IfName, Sysctl};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Lent {
+pub(in crate::ops) struct Lent {
     /// The boot, and the cookie of the host's network namespace.
     made_in: (String, u64),
     /// The gateways that bridges did not have.
@@ -31,13 +34,13 @@ fn file(ctx: &Context) -> PathBuf {
     ctx.state_dir.join("nat")
 }
 
-pub(super) fn exists(ctx: &Context) -> bool {
+pub(in crate::ops) fn exists(ctx: &Context) -> bool {
     file(ctx).exists()
 }
 
 impl Lent {
     /// A note that is of another boot, or that a power cut has torn, counts as empty.
-    pub(super) fn read(ctx: &Context) -> Result<Option<Self>> {
+    pub(in crate::ops) fn read(ctx: &Context) -> Result<Option<Self>> {
         let path = file(ctx);
         let text = match std::fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -52,7 +55,7 @@ impl Lent {
         ))
     }
 
-    pub(super) fn empty(ctx: &Context) -> Result<Self> {
+    pub(in crate::ops) fn empty(ctx: &Context) -> Result<Self> {
         let made_in = (ctx.boot_id()?.to_owned(), ctx.host_cookie);
         Ok(Self {
             made_in,
@@ -61,7 +64,7 @@ impl Lent {
     }
 
     /// Both notes together, for the time in which the host is between them.
-    pub(super) fn and(&self, other: &Self) -> Self {
+    pub(in crate::ops) fn and(&self, other: &Self) -> Self {
         let mut both = self.clone();
         both.addresses.extend(other.addresses.iter().cloned());
         both.switches.extend(other.switches.clone());
@@ -72,7 +75,7 @@ impl Lent {
     }
 
     /// Replaces the note, or removes it.
-    pub(super) fn write(ctx: &Context, note: Option<&Self>) -> Result<()> {
+    pub(in crate::ops) fn write(ctx: &Context, note: Option<&Self>) -> Result<()> {
         let path = file(ctx);
         let done = match note {
             _ if pretend::is_on() => Ok(()),
