@@ -97,7 +97,11 @@ impl Object for Router {
     fn topics(&self, ctx: &Context) -> Vec<Topic> {
         let mut all = router_file(ctx, &self.0);
         let cookie = self.namespace(ctx).and_then(|netns| netns.cookie().ok());
-        all.extend(cookie.map(Topic::Namespace));
+        all.extend(
+            cookie
+                .into_iter()
+                .flat_map(|it| [Topic::Namespace(it), Topic::FirewallOf(it)]),
+        );
         let wanted = ctx
             .store_id()
             .and_then(|store| Ok(fabric::read(ctx)?.router(&self.0, store)));

@@ -87,7 +87,9 @@ pub enum Topic {
     /// The host's addresses, routes, forwarding and tunnel peers.
     Routing,
     Firewall,
-    /// Everything in the network namespace with this cookie.
+    /// nftables in the network namespace with this cookie.
+    FirewallOf(u64),
+    /// Everything else in the network namespace with this cookie.
     Namespace(u64),
     /// The container with this id.
     Container(String),

@@ -1,7 +1,8 @@
 //! The kernel's notifications about networking, for the agent: rtnetlink's multicast groups
 //! (rtnetlink(7)) and the firewall's.
 
-use std::io::{self, ErrorKind, IoSliceMut};
+use std::collections::BTreeSet;
+use std::io::{self, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
@@ -101,13 +102,7 @@ impl RouteEvents {
     /// Adds the notifications of all namespaces that have a number here (NETLINK_LISTEN_ALL_NSID in
     /// netlink(7)). It needs CAP_NET_BROADCAST.
     pub fn include_other_namespaces(&self) -> io::Result<()> {
-        let on: libc::c_int = 1;
-        set_option(
-            &self.socket,
-            libc::SOL_NETLINK,
-            libc::NETLINK_LISTEN_ALL_NSID,
-            &on,
-        )
+        listen_to_all(&self.socket)
     }
 
     pub fn as_fd(&self) -> BorrowedFd<'_> {
@@ -117,11 +112,8 @@ impl RouteEvents {
     /// The notifications that have arrived; it does not wait.
     pub fn read(&mut self) -> io::Result<Vec<Event>> {
         let mut events = Vec::new();
-        let mut control = nix::cmsg_space!(i32);
         for _ in 0..BATCH {
-            let mut parts = [IoSliceMut::new(&mut self.datagram)];
-            let (fd, flags) = (self.socket.as_raw_fd(), MsgFlags::MSG_DONTWAIT);
-            let received = match recvmsg::<()>(fd, &mut parts, Some(&mut control), flags) {
+            let (length, other) = match receive(&self.socket, &mut self.datagram) {
                 Ok(received) => received,
                 Err(Errno::EAGAIN) => break,
                 Err(Errno::EINTR) => continue,
@@ -131,27 +123,45 @@ impl RouteEvents {
                 }
                 Err(errno) => return Err(errno.into()),
             };
-            let other = received.cmsgs()?.find_map(|message| match message {
-                ControlMessageOwned::Unknown(message) => number(&message.data_bytes),
-                _ => None,
-            });
-            let length = received.bytes;
             if self.own.is_none() && self.datagram[4..6] == libc::RTM_NEWNSID.to_ne_bytes() {
                 // A failure leaves the question to the next namespace that gets a number.
                 self.own = own_number().unwrap_or_default();
             }
-            events.extend(
-                match other
-                    .map(u32::cast_signed)
-                    .filter(|it| Some(*it) != self.own)
-                {
-                    Some(number) => Some(Event::Inside(number)),
-                    None => of_host(&self.datagram[..length]),
-                },
-            );
+            events.extend(match other.filter(|it| !self.is_own(*it)) {
+                Some(number) => Some(Event::Inside(number)),
+                None => of_host(&self.datagram[..length]),
+            });
         }
         Ok(events)
     }
+
+    /// Whether a namespace's number is that of the host itself.
+    pub fn is_own(&self, number: i32) -> bool {
+        Some(number) == self.own
+    }
+}
+
+/// Takes a waiting datagram. Returns its length, and the number of the namespace that it is from, if that is
+/// told.
+fn receive(socket: &Socket, datagram: &mut [u8]) -> nix::Result<(usize, Option<i32>)> {
+    let (mut parts, mut control) = ([IoSliceMut::new(datagram)], nix::cmsg_space!(i32));
+    let flags = MsgFlags::MSG_DONTWAIT;
+    let received = recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut control), flags)?;
+    let other = received.cmsgs()?.find_map(|message| match message {
+        ControlMessageOwned::Unknown(message) => number(&message.data_bytes),
+        _ => None,
+    });
+    Ok((received.bytes, other.map(u32::cast_signed)))
+}
+
+fn listen_to_all(socket: &Socket) -> io::Result<()> {
+    let on: libc::c_int = 1;
+    set_option(
+        socket,
+        libc::SOL_NETLINK,
+        libc::NETLINK_LISTEN_ALL_NSID,
+        &on,
+    )
 }
 
 /// A notification has one message, or several about the same thing.
@@ -214,7 +224,7 @@ fn set_option<T>(socket: &Socket, level: i32, name: i32, value: &T) -> io::Resul
     Ok(Errno::result(result).map(drop)?)
 }
 
-/// Changes of the host's firewall, in nf_tables and in the legacy tables.
+/// Changes of the host's firewall, in nf_tables and in the legacy tables, and of nf_tables in other namespaces.
 pub struct FirewallEvents {
     /// `None` on a kernel without nfnetlink.
     nftables: Option<Socket>,
@@ -224,8 +234,11 @@ pub struct FirewallEvents {
 impl FirewallEvents {
     pub fn subscribe() -> io::Result<Self> {
         let group = libc::NFNLGRP_NFTABLES.cast_unsigned();
+        let nftables = subscribed(NETLINK_NETFILTER, &[group]).ok();
+        // The same right is missing for the routes' socket, which says so.
+        let _ = nftables.as_ref().map(listen_to_all);
         Ok(Self {
-            nftables: subscribed(NETLINK_NETFILTER, &[group]).ok(),
+            nftables,
             legacy: LegacyWatch::start()?,
         })
     }
@@ -240,16 +253,18 @@ impl FirewallEvents {
         self.legacy.due()
     }
 
-    /// Whether the firewall has changed since the last call; it does not wait.
-    pub fn changed(&mut self) -> io::Result<bool> {
-        let mut changed = self.legacy.changed();
+    /// The namespaces whose firewall has changed since the last call, by their numbers; none stands for the
+    /// host. It does not wait.
+    pub fn changed(&mut self) -> io::Result<BTreeSet<Option<i32>>> {
+        let mut changed = BTreeSet::from_iter(self.legacy.changed().then_some(None));
         for socket in self.nftables.iter().cycle().take(BATCH) {
-            match socket.recv(&mut &mut [0u8; 0][..], libc::MSG_DONTWAIT) {
-                Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) if error.raw_os_error() != Some(libc::ENOBUFS) => return Err(error),
-                _ => changed = true,
-            }
+            changed.insert(match receive(socket, &mut []) {
+                Ok((_, number)) => number,
+                Err(Errno::EAGAIN) => break,
+                Err(Errno::EINTR) => continue,
+                Err(Errno::ENOBUFS) => None,
+                Err(errno) => return Err(errno.into()),
+            });
         }
         Ok(changed)
     }

@@ -138,8 +138,15 @@ impl Source {
         for event in self.routes.read()? {
             self.note(event);
         }
-        if self.firewall.changed()? {
-            self.changed.insert(Topic::Firewall);
+        for number in self.firewall.changed()? {
+            self.changed
+                .extend(match number.filter(|it| !self.routes.is_own(*it)) {
+                    Some(number) => locked(&self.watches.namespaces)
+                        .get(&number)
+                        .copied()
+                        .map(Topic::FirewallOf),
+                    None => Some(Topic::Firewall),
+                });
         }
         for event in self.watches.inotify.read_events().unwrap_or_default() {
             self.overflowed |= event.mask.contains(AddWatchFlags::IN_Q_OVERFLOW);

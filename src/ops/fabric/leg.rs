@@ -241,7 +241,7 @@ pub(super) fn of_gone(gone: &[(NetworkName, NetworkSpec)]) -> impl Iterator<Item
     bridged.map(|(name, _)| names::leg(name))
 }
 
-/// Removes the bridges and their firewall rules that were there only for networks that are gone.
+/// Removes the bridges that were there only for networks that are gone.
 pub(super) fn leave_bridges(ctx: &Context, gone: &[(NetworkName, NetworkSpec)]) -> Result<()> {
     let bridges: BTreeSet<_> = gone
         .iter()
@@ -249,29 +249,40 @@ pub(super) fn leave_bridges(ctx: &Context, gone: &[(NetworkName, NetworkSpec)]) 
         .collect();
     for name in bridges {
         let mut host = ctx.host_netlink()?;
-        let Some(link) = links::find(&mut host, name)? else {
-            continue;
-        };
-        if ctx.is_link_used(name)? || host_bridge::has_attachments(&mut host, name.as_str())? {
-            continue;
-        }
-        let (name, mark) = (name.clone(), auto_bridge(Some(ctx.store_id()?)));
-        let mut steps = Vec::new();
-        if link.is_bridge() {
-            let rules = firewall::owned(Some(name.as_str()))?;
-            steps.extend((!rules.is_empty()).then_some(Step::DelRules(rules)));
-            let mac = Some(bridge::pinned_mac(&ctx.host, &name));
-            steps.push(Step::DelUnusedBridge { name, mac, mark });
-        } else if ovs_bridge::is_meant(ctx, &name)? {
-            let (db, only_unused) = (ctx.ovs_db(), true);
-            steps.push(Step::Ovs(OvsStep::DelBridge {
-                db,
-                name,
-                mark,
-                only_unused,
-            }));
-        }
+        let steps = leave_bridge(ctx, &mut host, name)?;
         Executor::new(&mut host, None, &ctx.interrupt).run(&steps)?;
     }
     Ok(())
+}
+
+/// The steps that remove a bridge's firewall rules if nothing needs them, and the bridge if it was made for
+/// its users and is unused by then.
+pub(super) fn leave_bridge(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    name: &IfName,
+) -> Result<Vec<Step>> {
+    let mut steps = Vec::new();
+    let Some(link) = links::find(host, name)? else {
+        return Ok(steps);
+    };
+    if ctx.is_link_used(name)? || host_bridge::has_attachments(host, name.as_str())? {
+        return Ok(steps);
+    }
+    let (name, mark) = (name.clone(), auto_bridge(Some(ctx.store_id()?)));
+    if link.is_bridge() {
+        let rules = firewall::owned(Some(name.as_str()))?;
+        steps.extend((!rules.is_empty()).then_some(Step::DelRules(rules)));
+        let mac = Some(bridge::pinned_mac(&ctx.host, &name));
+        steps.push(Step::DelUnusedBridge { name, mac, mark });
+    } else if ovs_bridge::is_meant(ctx, &name)? {
+        let (db, only_unused) = (ctx.ovs_db(), true);
+        steps.push(Step::Ovs(OvsStep::DelBridge {
+            db,
+            name,
+            mark,
+            only_unused,
+        }));
+    }
+    Ok(steps)
 }

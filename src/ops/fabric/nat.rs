@@ -13,6 +13,7 @@ use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::host::bridge::addresses;
 use crate::ops::host::lent::Lent;
+use crate::plan::kind::bridge::is_ours;
 use crate::plan::{FabricStep, Side, Step, Within};
 use crate::spec::{IfName, NetworkName, Sysctl, TenantName};
 use crate::sys::firewall::{self, Forward, Subject};
@@ -119,6 +120,15 @@ pub(super) fn plan(
         ports || !is_localnet(key)
     })?);
     rest.extend(forwarding::global_ipv6(ctx, &mut host, &nat, &mut lent)?);
+    let mut left: BTreeSet<_> = before
+        .iter()
+        .flat_map(|it| &it.addresses)
+        .map(|(link, _)| link)
+        .collect();
+    left.retain(|link| !nat.gateways.iter().any(|(_, bridge, _)| bridge == *link));
+    for link in left {
+        rest.push(Change::new(String::new(), leg::leave_bridge(ctx, &mut host, link)?).silent());
+    }
     if !is_others {
         rest.extend(rules(&nat)?);
     }
@@ -225,14 +235,18 @@ fn gateways(
     }
     let mut prepared = leg::Prepared::new();
     for (network, link, ip) in &nat.gateways {
-        let mut steps = leg::bridge(ctx, host, link, &mut prepared).map(|(_, steps)| steps);
+        let found = leg::bridge(ctx, host, link, &mut prepared);
+        let is_own = found
+            .as_ref()
+            .is_ok_and(|(found, _)| found.link().is_none_or(is_ours));
+        let mut steps = found.map(|(_, steps)| steps);
         if let Ok(steps) = &mut steps
             && !held(host, link)?.contains(ip)
         {
             let off = format!("net/ipv6/conf/{link}/disable_ipv6");
             let now =
                 || sysctl::get(&off).or_else(|| sysctl::get("net/ipv6/conf/default/disable_ipv6"));
-            if ip.is_ipv6() && now().is_some_and(|now| now != "0") {
+            if is_own && ip.is_ipv6() && now().is_some_and(|now| now != "0") {
                 steps.push(Step::set(Side::Host, Sysctl::new(off, "0"), "1"));
             }
             steps.push(Within::Host.step(FabricStep::Add(Item::Address(link.clone(), *ip))));

@@ -16,6 +16,7 @@ mod pipework;
 mod shapes;
 mod store;
 mod targets;
+mod tenants;
 mod topology;
 mod tunnels;
 mod users;

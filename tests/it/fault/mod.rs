@@ -13,6 +13,7 @@ mod pipework;
 mod plans;
 mod replace;
 mod shape;
+mod tenants;
 mod tunnels;
 mod vlan;
 mod vlan_group;

@@ -35,6 +35,7 @@ features! {
     lan_bridge: "docs/lan.md" "bridge",
     lan_macvlan: "docs/lan.md" "macvlan",
     shape: "docs/shape.md" "netem",
+    tenants: "docs/tenants.md" "iptables",
     topology: "docs/topology.md" "vxlan",
     trace: "docs/trace.md" "bridge",
     tunnel_gre: "docs/tunnel.md" "gre",
