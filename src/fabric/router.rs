@@ -73,7 +73,7 @@ impl Fabric {
             }
             if let Some((bridge, vlan)) = spec.bridge.clone().zip(spec.vlan) {
                 let name = names::leg(network);
-                inside.extend(gateways(spec).map(|ip| Item::Address(name.clone(), ip)));
+                inside.extend(gateways(spec).flat_map(|ip| on_link(&name, ip)));
                 inside.insert(Item::Up(name.clone()));
                 legs.push(Leg {
                     network: network.clone(),
@@ -112,6 +112,15 @@ impl Fabric {
 fn route(to: IpNetwork, link: Option<&IfName>, via: Option<IpAddr>) -> Item {
     let link = link.cloned();
     Item::Route(StaticRoute { to, link, via })
+}
+
+/// An address with the route to its subnet. The kernel adds that only once, so nothing would miss it.
+fn on_link(link: &IfName, ip: IpNetwork) -> [Item; 2] {
+    let subnet = names::prefixed(ip.network(), ip.prefix());
+    [
+        Item::Address(link.clone(), ip),
+        route(subnet, Some(link), None),
+    ]
 }
 
 /// A new namespace copies IPv4's settings from the host, so each that matters is set.
@@ -177,7 +186,7 @@ fn way_out(
     for all in everywhere.into_iter().filter(|all| has(all.is_ipv6())) {
         let [host, router] = names::uplink_ends(number, all.is_ipv6());
         outside.insert(Item::Address(pair.outside.clone(), host));
-        inside.insert(Item::Address(pair.inside.clone(), router));
+        inside.extend(on_link(&pair.inside, router));
         inside.insert(route(
             names::prefixed(all, 0),
             Some(&pair.inside),

@@ -16,10 +16,11 @@ use super::route::{self, Route};
 /// A route of the main table. `L` names its link: an index, or a name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StaticRoute<L> {
+    /// First, so that the route to a gateway is ordered before those through it.
+    pub via: Option<IpAddr>,
     pub to: IpNetwork,
     /// None if the destination is unreachable.
     pub link: Option<L>,
-    pub via: Option<IpAddr>,
 }
 
 impl<L> StaticRoute<L> {
