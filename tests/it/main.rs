@@ -30,3 +30,4 @@ mod plugin;
 mod released;
 mod shared;
 mod support;
+mod tenants;

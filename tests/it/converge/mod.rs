@@ -3,7 +3,7 @@
 //! No test here claims a speed. That one thing does not wait for another is shown by the order of events, and
 //! that the agent leaves a thing alone by repairs of another thing that was broken later ([`agent::Agent::settle`]).
 
-mod agent;
+pub mod agent;
 mod apply;
 mod commands;
 mod engine;

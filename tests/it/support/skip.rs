@@ -5,10 +5,10 @@ use std::io::Write;
 
 use super::{Call, Host, Namespaces};
 
-/// Whether the kernel has a feature: `br_netfilter`, `iptables`, `vlan_filtering`, `spare_cards`, or a
-/// kind of link such as `macvlan`. The kernel itself is asked. A test that gets `false` returns at once;
-/// that it did is written to the file that NETPIPE_TEST_SKIPS names, for the test has
-/// to run elsewhere then.
+/// Whether the kernel has a feature: `br_netfilter`, `iptables`, `nftables`, `vlan_filtering`,
+/// `spare_cards`, or a kind of link such as `macvlan`. The kernel itself is asked.
+/// A test that gets `false` returns at once; that it did is written to the file that
+/// NETPIPE_TEST_SKIPS names, for the test has to run elsewhere then.
 pub fn needs(feature: &str) -> bool {
     let has = has(feature);
     if !has {
@@ -35,6 +35,7 @@ pub fn has(feature: &str) -> bool {
     let place = Namespaces::container();
     let question = match feature {
         "iptables" => RULES.into(),
+        "nftables" => "nft add table inet probe0".into(),
         // Without rules it has nothing to do.
         "br_netfilter" => {
             format!("test -e /proc/sys/net/bridge/bridge-nf-call-iptables && {RULES}")

@@ -1,0 +1,11 @@
+//! Tenants and NAT, shown with packets: who reaches whom, as whom, and who does not.
+//!
+//! Addresses are written in IPv4. Each has a twin in IPv6 ([`sockets::twins`]), and each claim is made for both.
+
+mod nat;
+mod ports;
+mod reach;
+mod recovery;
+mod site;
+mod sockets;
+mod vlan;

@@ -1,0 +1,97 @@
+//! A plain bridge with `--nat`.
+
+use super::site::{Site, published, sends_loopback_out};
+use crate::converge::agent::Agent;
+use crate::converge::until;
+use crate::support::{needs, scene};
+
+const TABLE: &str = "
+    n1 10.5.0.6:80        n2 10.5.0.5
+    n1 203.0.113.1:80     far 192.168.7.2
+    host 10.5.0.5:80      n1 10.5.0.1      # the host is the gateway
+    n1 10.5.0.1:81        host 10.5.0.5
+    n2 127.0.0.1:81       -
+    far 10.5.0.5:80       -                # the LAN routes into it
+    a1 10.5.0.5:80        -                # a tenant is no neighbour
+    n1 10.1.0.5:80        -
+    far 192.168.7.2:8080  n1 192.168.7.9
+    host 192.168.7.2:8080 n1
+    host 127.0.0.1:8080   n1
+    n1 192.168.7.2:8080   n1
+    n2 192.168.7.2:8080   n1
+    a1 192.168.7.2:8080   n1
+    n1 192.168.7.2:8081   a1
+    host 127.0.0.1:8082   n2
+    far 192.168.7.2:8082  -
+    far 127.0.0.1:8082    -
+    far 192.168.7.3:8083  n2 192.168.7.9
+    far 192.168.7.2:8083  -
+";
+
+fn populate(site: &mut Site) {
+    site.network("lan", "10.5.0.0", "--bridge br0 --nat");
+    site.network("shop", "10.1.0.0", "--tenant acme");
+    let ports = [
+        "127.0.0.1:8082:80",
+        "192.168.7.3:8083:80",
+        "[fd00:192:168:7::3]:8083:80",
+    ];
+    site.attach("n1", "lan", "10.5.0.5", &published("8080:80"));
+    site.attach("n2", "lan", "10.5.0.6", &ports.map(published).concat());
+    site.attach("a1", "shop", "10.1.0.5", &published("8081:80"));
+    sends_loopback_out(&site.host.known("n2"));
+}
+
+/// Claims the table, and that the host is as it was when the networks are gone.
+fn comes_and_goes(mut site: Site) {
+    let before = site.host.kernel();
+    populate(&mut site);
+    site.holds(TABLE);
+    let host = &site.host;
+    host.netpipe("check").status(0);
+    for name in ["n1", "n2", "a1"] {
+        host.netpipe(format!("detach netns:{name}")).status(0);
+        host.remove(host.known(name));
+    }
+    host.netpipe("network del shop").status(0);
+    host.netpipe("network del lan").status(0);
+    before.assert_same(&host.kernel());
+}
+
+#[test]
+fn it_is_a_way_out_and_in_and_leaves_nothing() {
+    let site = Site::new();
+    // The kernel may start with it on.
+    let off = "for one in /proc/sys/net/bridge/bridge-nf-call-*; do echo 0 >$one; done";
+    site.host.try_sh(off);
+    comes_and_goes(site);
+}
+
+#[test]
+fn it_is_the_same_under_dockers_firewall() {
+    if !needs("br_netfilter") {
+        return;
+    }
+    let site = Site::new();
+    scene::docker_firewall(&site.host);
+    comes_and_goes(site);
+}
+
+#[test]
+fn the_agent_repairs_it_and_its_death_stops_nothing() {
+    let mut site = Site::new();
+    populate(&mut site);
+    let host = &site.host;
+    let agent = Agent::settled(host);
+    for damage in [
+        "nft flush ruleset",
+        "ip address flush dev br0",
+        "ip link del br0",
+    ] {
+        host.sh(damage);
+        until(damage, || host.netpipe("check").succeeded());
+        site.holds(TABLE);
+    }
+    drop(agent);
+    site.holds(TABLE);
+}

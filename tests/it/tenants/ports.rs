@@ -1,0 +1,72 @@
+//! Published ports.
+
+use super::site::{Site, TRY, published};
+use super::sockets::{Client, Protocol, twins};
+use crate::converge::until;
+
+/// For [`Site::with_tenants`].
+pub const PORTS: &str = "
+    far 192.168.7.2:8080      a1 192.168.7.9  # all addresses, and the client's is seen
+    far 192.168.7.3:8080      a1 192.168.7.9
+    host 192.168.7.2:8080     a1
+    host 127.0.0.1:8080       a1
+    a1 192.168.7.2:8080       a1              # from the container itself
+    a2 192.168.7.2:8080       a1
+    b1 192.168.7.2:8080       a1              # another tenant is a client like any
+    a4 192.168.7.2:8080       -
+    a1 192.168.7.9:8080       -               # that port of other machines is theirs
+    host 192.168.7.9:8080     -
+    far 192.168.7.2:8081      b1 192.168.7.9  # one port on two addresses
+    far 192.168.7.3:8081      c1 192.168.7.9
+    host 192.168.7.3:8081     c1
+    b1 192.168.7.3:8081       c1
+    host 127.0.0.1:8081       -
+    host 127.0.0.1:8082       a2              # for the host alone
+    host 192.168.7.2:8082     -
+    far 192.168.7.2:8082      -
+    far 127.0.0.1:8082        -
+    far 127.0.0.1:81          -
+    b1 192.168.7.2:8082       -
+    far 192.168.7.2:8083/tcp  c2 192.168.7.9  # one protocol
+    far 192.168.7.2:8083/udp  -
+    far 4 192.168.7.2:8084    a3 192.168.7.9  # one family
+    far fd00:192:168:7::2:8084 -
+    far 192.168.7.2:8090      b2 192.168.7.9  # a range
+    far 192.168.7.2:8089      -
+";
+
+#[test]
+fn a_port_is_reached_where_it_is_published_and_nowhere_else() {
+    let site = Site::with_tenants();
+    site.holds(PORTS);
+    site.host.netpipe("detach netns:b1").status(0);
+    site.holds("far 192.168.7.2:8081 -\n far 192.168.7.3:8081 c1 192.168.7.9");
+}
+
+/// Each datagram renews the entry that the first one made, so a stale entry would last for ever.
+#[test]
+fn a_client_that_keeps_sending_follows_the_port() {
+    let mut site = Site::new();
+    site.network("shop", "10.1.0.0", "--tenant acme");
+    site.network("blog", "10.1.0.0", "--tenant emca");
+    site.network("lan", "10.5.0.0", "--bridge br0 --nat");
+    let far = site.host.known("far");
+    let open = |ip| Client::open(far.place(), Protocol::Udp, None, (ip, 9000).into(), TRY).unwrap();
+    let clients: Vec<_> = twins("192.168.7.2").into_iter().map(open).collect();
+    for (name, network, address) in [
+        ("a1", "shop", "10.1.0.5"),
+        ("a2", "shop", "10.1.0.6"),
+        ("b1", "blog", "10.1.0.6"),
+        ("n1", "lan", "10.5.0.5"),
+        ("n2", "lan", "10.5.0.6"),
+    ] {
+        for client in &clients {
+            assert!(client.ask("to nobody").is_err());
+        }
+        site.attach(name, network, address, &published("9000:80"));
+        for client in &clients {
+            assert_eq!(until(name, || client.ask(name)).0, name);
+        }
+        site.host.netpipe(format!("detach netns:{name}")).status(0);
+    }
+}

@@ -1,0 +1,60 @@
+//! Everything holds again after damage.
+
+use super::ports::PORTS;
+use super::reach::{OF_ACME, OF_OTHERS};
+use super::site::Site;
+use super::sockets::{Client, PATIENCE, Protocol};
+use crate::converge::agent::Agent;
+use crate::converge::until;
+
+#[track_caller]
+fn is_whole(site: &Site, port: u16) {
+    site.holds(&[OF_ACME, OF_OTHERS, PORTS].concat());
+    site.leave_from_one_port(&["a1", "b1", "c1"], port);
+}
+
+#[test]
+fn the_agent_repairs_and_its_death_stops_nothing() {
+    let site = Site::with_tenants();
+    let host = &site.host;
+    let agent = Agent::settled(host);
+    let far = "203.0.113.1:80".parse().unwrap();
+    let lasting = Client::open(host.known("b1").place(), Protocol::Tcp, None, far, PATIENCE);
+    let lasting = lasting.unwrap();
+    let router = site.router("acme");
+    for (damage, port) in [
+        ("nft flush ruleset".to_owned(), 20001),
+        (format!("ip netns del {router}"), 20002),
+    ] {
+        host.sh(&damage);
+        until(&damage, || host.netpipe("check").succeeded());
+        is_whole(&site, port);
+    }
+    agent.awaits_no_problem();
+    drop(agent);
+    is_whole(&site, 20003);
+    assert_eq!(lasting.ask("still there").unwrap().0, "far");
+}
+
+#[test]
+fn check_finds_and_repairs_without_an_agent() {
+    let site = Site::with_tenants();
+    let host = &site.host;
+    let [acme, emca, mace] = ["acme", "emca", "mace"].map(|tenant| site.router(tenant));
+    for damage in [
+        "nft flush ruleset".to_owned(),
+        format!("ip netns del {emca}"),
+        format!("ip netns exec {acme} nft flush ruleset"),
+        format!("ip -n {acme} route flush table main"),
+        format!("ip netns exec {acme} sysctl -w net.ipv4.ip_forward=0"),
+        format!("ip -n {mace} link del uplink"),
+        format!("ip -n {mace} address flush dev lo"),
+        "ip -n a1 link del eth1".to_owned(),
+    ] {
+        host.sh(&damage);
+        assert_ne!(host.netpipe("check").code(), Some(0), "{damage}");
+        host.netpipe("check --repair").status(0);
+        host.netpipe("check").status(0);
+    }
+    is_whole(&site, 20000);
+}
