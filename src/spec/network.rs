@@ -259,7 +259,7 @@ mod tests {
             subnets: subnets.iter().map(|text| text.parse().unwrap()).collect(),
             gateways: gateways.iter().map(|text| text.parse().unwrap()).collect(),
             ranges: ranges.iter().map(|text| text.parse().unwrap()).collect(),
-            ..NetworkSpec::default()..NetworkSpec::default()
+            ..NetworkSpec::default()
         }
     }
 
