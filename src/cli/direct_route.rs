@@ -192,8 +192,8 @@ fn row(view: &View<'_>) -> Vec<String> {
     ]
 }
 
-/// NAT and direct routes share the host's forwarding.
-fn follow_nat(ctx: &Context) {
+/// NAT shares the host's forwarding with direct routes, and needs it on each link that gets an address.
+pub(super) fn follow_nat(ctx: &Context) {
     if let Err(error) = crate::ops::fabric::follow_forwarding(ctx) {
         ctx.warn(format!("{error}; see `netpipe check`"));
     }

@@ -5,9 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ipnetwork::IpNetwork;
+
 use super::change::Change;
 use crate::error::{Context as _, Result};
-use crate::fabric::{Nat, names};
+use crate::fabric::{Fabric, Nat, names};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::host::direct_route::{self, forwarding::Forwarding};
@@ -17,7 +19,7 @@ use crate::spec::{IfName, Sysctl};
 use crate::sys::firewall::Family;
 use crate::sys::forwarding::{DEFAULT, global_key, link_key};
 use crate::sys::netlink::NetlinkSocket;
-use crate::sys::{link, sysctl};
+use crate::sys::{link, route, sysctl};
 
 fn is_off(key: &str) -> bool {
     sysctl::get(key).is_some_and(|value| value == "0")
@@ -27,14 +29,22 @@ fn has_link_switches(ipv6: bool) -> bool {
     sysctl::get(&link_key(ipv6, DEFAULT)).is_some()
 }
 
-/// The links by which answers and clients arrive: those with an address of the family.
-fn exits(host: &mut NetlinkSocket, ipv6: bool) -> Result<BTreeSet<IfName>> {
+/// The links by which answers and clients arrive: those with an address of the family, and those of default
+/// routes, whose address may be on `lo`. A gateway that is only lent does not count, for it may be about to go.
+fn exits(host: &mut NetlinkSocket, ipv6: bool, lent: Option<&Lent>) -> Result<BTreeSet<IfName>> {
+    let mut routes = route::list(host).or_failed(|| "cannot read the host's routes".into())?;
+    routes.retain(|one| one.is_default() && one.destination.is_ipv6() == ipv6 && one.link != 0);
     let mut held = links::addresses(host)?;
+    let gateways = lent.iter().flat_map(|lent| &lent.addresses);
+    let gateways: BTreeSet<_> = gateways.map(|(_, ip)| ip).collect();
+    held.retain(|one| !gateways.contains(&one.ip));
     held.retain(|one| {
         one.ip.is_ipv6() == ipv6 && !one.link_scope && !names::uplinks(ipv6).contains(one.ip.ip())
     });
     let mut found = BTreeSet::new();
-    for index in held.iter().map(|one| one.link).collect::<BTreeSet<_>>() {
+    let held = held.iter().map(|one| one.link);
+    let all: BTreeSet<_> = held.chain(routes.iter().map(|one| one.link)).collect();
+    for index in all {
         let link = link::get_by_index(host, index)
             .or_failed(|| "cannot look up the host's links".into())?;
         found.extend(
@@ -46,7 +56,11 @@ fn exits(host: &mut NetlinkSocket, ipv6: bool) -> Result<BTreeSet<IfName>> {
 }
 
 /// The switches that NAT needs to be on, each with its link.
-pub(super) fn needed(host: &mut NetlinkSocket, nat: &Nat) -> Result<BTreeMap<String, IfName>> {
+pub(super) fn needed(
+    host: &mut NetlinkSocket,
+    nat: &Nat,
+    lent: Option<&Lent>,
+) -> Result<BTreeMap<String, IfName>> {
     let mut needed = BTreeMap::new();
     for ipv6 in [false, true].into_iter().filter(|ipv6| nat.forwards(*ipv6)) {
         let is_global = !is_off(global_key(ipv6));
@@ -57,7 +71,7 @@ pub(super) fn needed(host: &mut NetlinkSocket, nat: &Nat) -> Result<BTreeMap<Str
         let mut all: BTreeSet<_> = own.map(|(_, bridge, _)| bridge.clone()).collect();
         // Whoever has set the global switch has decided about the other links.
         if !is_global {
-            all.extend(exits(host, ipv6)?);
+            all.extend(exits(host, ipv6, lent)?);
         }
         needed.extend(
             all.into_iter()
@@ -69,6 +83,10 @@ pub(super) fn needed(host: &mut NetlinkSocket, nat: &Nat) -> Result<BTreeMap<Str
 
 fn set(key: &str, value: &str, before: &str) -> Vec<Step> {
     vec![Step::set(Side::Host, Sysctl::new(key, value), before)]
+}
+
+fn turn_on(key: &str) -> Change {
+    Change::new(format!("the sysctl `{key}` is not 1"), set(key, "1", "0"))
 }
 
 /// Turns on the `needed` switches, and off those that were only lent. Of the latter, only the ones that
@@ -89,10 +107,7 @@ pub(super) fn switches(
             .or_else(|| sysctl::get(&key.replace(&format!("/{link}/"), "/default/")));
         if now.is_some_and(|now| now == "0") {
             lent.switches.insert(key.clone(), link.clone());
-            changes.push(Change::new(
-                format!("the sysctl `{key}` is not 1"),
-                set(key, "1", "0"),
-            ));
+            changes.push(turn_on(key));
         }
     }
     let is_over = |key: &String, _: &mut IfName| {
@@ -110,6 +125,22 @@ pub(super) fn switches(
         }
     }
     Ok(changes)
+}
+
+/// Turns the uplinks' switches on again. Whoever turns the global one off turns them off too, and routers do not
+/// follow the host's routing: each change of it would have all of them compared.
+pub(super) fn of_uplinks(fabric: &Fabric) -> Vec<Change> {
+    let mut keys = BTreeSet::new();
+    for spec in fabric.networks.values().filter(|spec| spec.has_way_out()) {
+        let tenant = spec.tenant.as_ref();
+        if let Some(number) = tenant.and_then(|name| fabric.tenants.get(name)) {
+            let uplink = names::uplink(*number);
+            let families = spec.subnets.iter().map(IpNetwork::is_ipv6);
+            keys.extend(families.map(|ipv6| link_key(ipv6, uplink.as_str())));
+        }
+    }
+    let off = keys.iter().filter(|key| is_off(key));
+    off.map(|key| turn_on(key)).collect()
 }
 
 /// The links that forward only for NAT.

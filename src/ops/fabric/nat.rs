@@ -113,12 +113,15 @@ pub(super) fn plan(
     let mut lent = before.clone().map_or_else(|| Lent::empty(ctx), Ok)?;
     let mut host = ctx.host_netlink()?;
     let (mut rest, failed) = gateways(ctx, &mut host, &nat, &mut lent)?;
-    let mut needed = forwarding::needed(&mut host, &nat)?;
+    let mut needed = forwarding::needed(&mut host, &nat, before.as_ref())?;
     needed.extend(forwards.iter().flat_map(|all| localnet(&nat, all)));
     needed.retain(|_, link| !failed.contains(link));
     rest.extend(forwarding::switches(ctx, &needed, &mut lent, |key| {
         ports || !is_localnet(key)
     })?);
+    if ports {
+        rest.extend(forwarding::of_uplinks(fabric));
+    }
     rest.extend(forwarding::global_ipv6(ctx, &mut host, &nat, &mut lent)?);
     let mut left: BTreeSet<_> = before
         .iter()
