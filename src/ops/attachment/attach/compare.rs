@@ -212,7 +212,7 @@ fn missing_parts(request: &Attachment, record: &AttachmentRecord) -> Vec<String>
 }
 
 /// The attachment that a request refers to: that of the named interface, or else one that satisfies
-/// it, if need be with other prefix lengths.
+/// it, if need be with other prefix lengths. Ports and aliases alone are no reason for a second one in a network.
 pub fn counterpart<'r>(
     request: &Attachment,
     records: &'r [AttachmentRecord],
@@ -230,7 +230,13 @@ pub fn counterpart<'r>(
         difference.is_none() && (!bare || record.own_addresses().is_empty())
     };
     let resized = || compared().find(|(_, difference)| difference.only_resizes());
-    compared().find(has_all).or_else(resized)
+    let is_same_place = |(record, difference): &(&AttachmentRecord, Difference)| {
+        let offers = !request.publish.is_empty() || !request.aliases.is_empty();
+        let is_in = request.network.is_some() && record.network == request.network;
+        offers && is_in && !request.same_subnet && difference.addresses.is_empty()
+    };
+    let offering = || compared().find(is_same_place);
+    compared().find(has_all).or_else(resized).or_else(offering)
 }
 
 pub fn conflict(record: &AttachmentRecord, difference: &Difference) -> Error {

@@ -8,10 +8,11 @@ pub use super::segment::{Common, Segment};
 use super::addresses::{Source, check_parts, outside, wanted_addresses};
 use super::compare::Difference;
 use super::kinds::{leasing, no_host_end, refuse_others_options};
-use super::{router, served};
+use super::{answers, router, served};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
+use crate::ops::context::engine_call;
 use crate::ops::context::links;
 use crate::ops::host::bridge::filtering;
 use crate::ops::host::manager;
@@ -49,6 +50,8 @@ pub struct Draft {
     rules: Vec<BridgeRule>,
     network: Option<NetworkSpec>,
     networks: Rc<Networks>,
+    /// Whether its network's default routes stand behind those of another interface.
+    yields: bool,
 }
 
 /// The owner of the new attachment, if its interface name is free.
@@ -155,6 +158,9 @@ impl Draft {
         let network = common.network(record.network.as_ref())?;
         served::join(&mut record, network.as_ref())?;
         Ok(Self {
+            yields: network.as_ref().is_some_and(NetworkSpec::is_served)
+                && !engine_call::is_left_outside(ctx)
+                && answers::yields(request, records),
             network,
             networks: Rc::clone(&common.networks),
             record,
@@ -248,6 +254,9 @@ impl Draft {
         served::route(&mut self.record, self.network.as_ref())?;
         let found = router::find(&mut site.host, &self.record, &self.attach_point)?;
         self.record.gateways.extend(found);
+        if self.yields && !self.record.gateways.is_empty() {
+            self.record.metric.get_or_insert(answers::BEHIND);
+        }
         Ok(())
     }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use super::compare::counterpart;
 use super::draft::{Common, Draft};
 use super::open::open;
-use super::{Change, Outcome};
+use super::{Change, Outcome, answers};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::address::{neighbours, occupied};
@@ -225,6 +225,7 @@ impl New<'_, '_> {
             }
             plan.records.push(planned.record);
             let mut warnings = planned.warnings;
+            warnings.extend(answers::cut(&planned.steps, self.records));
             warnings.extend(past_the_vlan(site, request, &known));
             plan.warnings.push(warnings);
             plan.steps.extend(planned.steps);

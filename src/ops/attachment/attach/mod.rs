@@ -1,6 +1,7 @@
 //! Attaches a target to a link: resolve → reserve → plan → exec → commit.
 
 pub mod addresses;
+mod answers;
 pub mod batch;
 pub mod compare;
 pub mod draft;
