@@ -16,14 +16,17 @@ pub use tables::published;
 
 use std::collections::BTreeSet;
 
+use ipnetwork::IpNetwork;
+
 use crate::error::{Error, Result};
 use crate::fabric::{Fabric, names};
 use crate::ops::Context;
 use crate::ops::host::lent;
 use crate::plan::Within;
-use crate::registry::record::AttachmentRecord;
+use crate::registry::record::{AttachmentRecord, NetworkRecord};
 use crate::resolve::router::Gateway;
 use crate::spec::{Attachment, IfName, NetworkName, NetworkSpec, TenantName};
+use crate::sys::capability::{self, Capability};
 use crate::sys::lock::Lock;
 use crate::sys::netns::Netns;
 use crate::sys::netns_file;
@@ -247,6 +250,44 @@ pub fn prepare(ctx: &Context, request: &Attachment) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Refuses an attachment whose network was removed after it was planned. From its reservation on, its addresses
+/// keep the network.
+pub fn confirm(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    let is_served = record.tenant.is_some() || !record.publish.is_empty();
+    let Some(name) = record.network.as_ref().filter(|_| is_served) else {
+        return Ok(());
+    };
+    let is_same = |NetworkRecord { spec, router, .. }: NetworkRecord| {
+        let is_in = |own: &IpNetwork| spec.subnets.iter().any(|one| one.contains(own.ip()));
+        let is_there = match &spec.bridge {
+            Some(bridge) => *bridge == record.link && spec.vlan == record.access_vlan(),
+            None => {
+                router.map(names::uplink).as_ref() == Some(&record.link)
+                    && record.addresses.iter().all(is_in)
+            }
+        };
+        spec.is_served() && spec.tenant == record.tenant && is_there
+    };
+    match ctx.registry()?.network_record(name)?.is_some_and(is_same) {
+        true => Ok(()),
+        false => Err(Error::conflict(format!(
+            "another process has removed or changed network `{name}`"
+        ))
+        .hint("see `netpipe network list`")),
+    }
+}
+
+/// Refuses a caller who could write a served network's record, but could neither apply it nor take it back.
+pub fn refuse_unprivileged() -> Result<()> {
+    match capability::effective()?.contains(&Capability::NetAdmin) {
+        true => Ok(()),
+        false => Err(Error::failed(
+            "a network with a tenant or NAT changes the host, which is not permitted",
+        )
+        .hint("run as root, or with CAP_SYS_ADMIN and CAP_NET_ADMIN")),
+    }
 }
 
 /// Repairs the gateway and the published ports of a recorded attachment.

@@ -44,6 +44,9 @@ pub(super) fn put(
                 );
             }
         }
+        if spec.is_served() || before.is_some_and(|one| one.spec.is_served()) {
+            fabric::refuse_unprivileged()?;
+        }
         admit(&spec)?;
         let router = spec
             .tenant
@@ -69,6 +72,9 @@ pub(super) fn put(
 
 /// Deletes networks in which no address is taken, all or none.
 pub(super) fn delete(ctx: &Context, all: &[Named]) -> Result<()> {
+    if all.iter().any(|(_, one)| one.spec.is_served()) {
+        fabric::refuse_unprivileged()?;
+    }
     ctx.interrupt.check()?;
     let names: Vec<_> = all.iter().map(|(name, _)| name).collect();
     ctx.registry()?.del_networks(&names)?;

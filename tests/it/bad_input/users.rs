@@ -60,3 +60,13 @@ fn a_state_directory_of_somebody_elses_is_refused() {
         .stderr_has("ermission denied");
     before.assert_same(&host.snapshot());
 }
+
+#[test]
+fn another_user_may_not_add_a_tenant() {
+    nobody(&host(), "network add shop --tenant acme")
+        .status(1)
+        .stderr(
+            "error: a network with a tenant or NAT changes the host, which is not permitted\n\
+             hint: run as root, or with CAP_SYS_ADMIN and CAP_NET_ADMIN\n",
+        );
+}

@@ -2,6 +2,7 @@
 //!
 //! Addresses are written in IPv4. Each has a twin in IPv6 ([`sockets::twins`]), and each claim is made for both.
 
+mod changes;
 mod nat;
 mod ports;
 mod reach;

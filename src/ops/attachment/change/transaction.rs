@@ -197,7 +197,9 @@ impl<'a> Begun<'a> {
             leased: Vec::new(),
             later,
         };
+        let confirm = |record| fabric::confirm(ctx, record);
         let done = fault::point("the reservation")
+            .and_then(|()| begun.pending().try_for_each(confirm))
             .and_then(|()| begun.executor.run(made))
             .and_then(|()| fabric::follow_ports(ctx, begun.pending()))
             .and_then(|()| begun.ask(asked, bridges))

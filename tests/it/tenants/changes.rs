@@ -1,0 +1,104 @@
+//! NAT and ports while the host, a container or the records change around them.
+
+use std::time::Duration;
+
+use netpipe::sys::lock;
+use netpipe::sys::signal::Interrupt;
+
+use super::site::{Site, published};
+use crate::converge::agent::Agent;
+use crate::converge::until;
+use crate::netns::gc_races::await_waiting;
+use crate::support::{Host, Run};
+
+/// A host that did not forward, with a container that has a port.
+fn site() -> Site {
+    let mut site = Site::new();
+    site.host.sh("echo 0 >/proc/sys/net/ipv4/ip_forward");
+    site.network("shop", "10.1.0.0", "--tenant acme");
+    site.attach("web", "shop", "10.1.0.5", &published("8080:80"));
+    site
+}
+
+#[test]
+fn the_host_forwards_where_its_packets_arrive() {
+    let site = site();
+    let host = &site.host;
+    let both_ways = "web 4 203.0.113.1:80 far 192.168.7.2
+        far 4 192.168.7.2:8080 web";
+    // A gateway that goes is no way out.
+    site.network("lan", "10.9.0.0", "--bridge br9 --nat");
+    host.netpipe("network del lan").status(0);
+    host.netpipe("check").status(0);
+
+    host.netpipe("bridge add br0").status(0);
+    for line in ["add br0 eth0 --take-address", "del br0 eth0"] {
+        host.netpipe(format!("bridge port {line}")).status(0);
+        host.netpipe("check").status(0);
+        site.holds(both_ways);
+    }
+
+    let agent = Agent::settled(host);
+    host.sh("for to in 1 0; do echo $to >/proc/sys/net/ipv4/ip_forward; done");
+    site.holds(both_ways);
+    // The way out has no address of its own.
+    host.sh(
+        "set -e; ip -4 address flush dev eth0; ip address add 192.168.7.2/32 dev lo
+        ip route add 192.168.7.9 dev eth0; ip route replace default via 192.168.7.9",
+    );
+    until("whole", || host.netpipe("check").succeeded());
+    site.holds(both_ways);
+    agent.awaits_no_problem();
+}
+
+#[test]
+fn ports_outlast_a_second_network() {
+    let site = site();
+    let host = &site.host;
+    site.network("back", "10.2.0.0", "--tenant acme");
+    host.netpipe("attach netns:web net:back")
+        .status(0)
+        .stderr("");
+    site.holds("far 192.168.7.2:8080 web");
+    host.netpipe("detach netns:web eth2").status(0);
+
+    // Other ports are meant for the attachment that is there.
+    let more = "attach netns:web net:shop -p 8081:80";
+    host.netpipe(more)
+        .stderr_has("`eth1` is attached already, and it does not publish 8081:80/tcp");
+    let route = "--route default,via=10.1.0.1,table=7";
+    let second = "attach netns:web net:back -p 8082:80";
+    host.netpipe(second)
+        .status(0)
+        .stderr_has("the published ports of `eth1` lose their default route");
+    host.netpipe("detach netns:web eth2").status(0);
+    host.netpipe(format!("{more} {route} --replace")).status(0);
+    host.netpipe(second).status(0).stderr("");
+    site.holds(
+        "far 4 192.168.7.2:8081/tcp web
+        far 4 192.168.7.2:8082/tcp web",
+    );
+}
+
+#[test]
+fn an_attach_fails_if_its_network_goes_meanwhile() {
+    let host = Host::new();
+    let web = host.container("web");
+    let add = "network add shop --tenant acme";
+    host.netpipe(add).status(0);
+    // The attach waits here before it reserves, and the removal after it has deleted the record.
+    let held = lock::take(&host.state_dir(), "routes", "all", &Interrupt::default()).unwrap();
+    let lines = ["attach netns:web net:shop -p 8080:80", "network del shop"];
+    let started = lines.map(|line| {
+        let mut child = host.call(line).spawn_piped();
+        await_waiting(&mut child, "routes", "all");
+        (child, line)
+    });
+    drop(held);
+    let [attach, del] =
+        started.map(|(child, line)| Run::wait(child, line, Duration::from_secs(60)));
+    attach.stderr_has("another process has removed or changed network `shop`");
+    del.status(0);
+    web.sh("! ip link show eth1");
+    host.netpipe(add).status(0);
+}
