@@ -36,7 +36,7 @@ const JOINING: &str = r#"_netpipe() {
 
 /// Print shell completions
 ///
-/// The script asks netpipe, so that containers, bridges and networks are completed too.
+/// The script asks netpipe, so that containers, bridges, networks and tenants are completed too.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -100,6 +100,7 @@ fn names(parent: &str, argument: &str) -> Option<Names> {
         (_, "link") => complete::plugs,
         (_, "bridge") | ("bridge", "name") => complete::bridges,
         (_, "network") | ("network", "name") => complete::networks,
+        (_, "tenant") => complete::tenants,
         _ => return None,
     })
 }

@@ -17,8 +17,8 @@ use crate::ops::context::Settings;
 
 /// Print metrics for Prometheus
 ///
-/// They tell about attachments, addresses left in each network, leases, tunnels, traffic, the agent and
-/// the store. A timer can write them to a file that node_exporter reads; `netpipe agent --metrics` serves
+/// They tell about attachments, addresses left in each network, tenants, ports, leases, tunnels, traffic,
+/// the agent and the store. A timer can write them to a file that node_exporter reads; `netpipe agent --metrics` serves
 /// them.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\

@@ -6,6 +6,7 @@ use super::Run;
 use super::output::{Output, Tone};
 use super::view::{AttachmentView, listed, shim_name};
 use crate::error::Result;
+use crate::observe::list::link_of;
 use crate::ops::Context;
 use crate::ops::attachment::check::{self, Checked};
 use crate::registry::lease::{FOREVER, now};
@@ -90,6 +91,7 @@ fn on_the_host(record: &AttachmentRecord, field: &dyn Fn(&str, String)) {
     if let Ok((name, mac)) = record.host_end() {
         field("host end", format!("{name} {mac}"));
     }
+    field("router port", listed(&record.router_port));
 }
 
 fn print(one: &Checked, out: &Output) {
@@ -101,15 +103,18 @@ fn print(one: &Checked, out: &Output) {
         }
     };
     field("state", record.state_word().to_owned());
-    field("link", format!("{} ({})", record.link, record.kind));
+    field("link", format!("{} ({})", link_of(record), record.kind));
     on_the_host(record, &field);
     field("mac", record.mac.to_string());
     field("mtu", record.mtu.to_string());
     field("network", listed(&record.network));
+    field("tenant", listed(&record.tenant));
     field("addresses", listed(&record.addresses));
     leases(record, &field);
     field("gateways", listed(&record.gateways));
     field("routes", listed(&record.routes));
+    field("ports", listed(&record.publish));
+    field("aliases", listed(&record.aliases));
     field("sysctls", listed(&record.sysctls));
     field("shape", listed(record.shape));
     field("rules", listed(&record.rules));

@@ -91,11 +91,12 @@ fn print(stats: &stats::Stats, is_single: bool, out: &Output) {
         true => out.table(&columns(head), rows),
         false => out.section(&columns(head), rows),
     }
+    let all = stats.containers.iter().flat_map(|one| &one.interfaces);
     let rows = stats.containers.iter().flat_map(|one| {
         let all = one.interfaces.iter();
         all.map(|interface| row(&one.target, interface, out))
     });
-    out.section(&columns(&format!("CONTAINER {TRAFFIC}")), rows);
+    out.section(&columns(&format!("CONTAINER {}", traffic(all))), rows);
 }
 
 fn print_host(host: &Host, out: &Output) {
@@ -121,11 +122,17 @@ fn print_host(host: &Host, out: &Output) {
         cells.remove(0);
         cells
     });
-    out.section(&columns(TRAFFIC), rows);
+    out.section(&columns(&traffic(host.interfaces.iter())), rows);
 }
 
-/// The columns of an interface.
-const TRAFFIC: &str = "INTERFACE LINK VLAN NETWORK RECEIVES SENDS DROPPED ERRORS";
+/// The columns of these interfaces.
+fn traffic<'a>(mut all: impl Iterator<Item = &'a Interface>) -> String {
+    let tenant = match all.any(|one| one.tenant.is_some()) {
+        true => " TENANT",
+        false => "",
+    };
+    format!("INTERFACE LINK VLAN NETWORK RECEIVES SENDS DROPPED ERRORS{tenant}")
+}
 
 fn container(one: &Container, out: &Output) -> Vec<String> {
     let tone = match one.state.as_str() {
@@ -166,7 +173,7 @@ fn row(target: &str, one: &Interface, out: &Output) -> Vec<String> {
         some => out.toned(Tone::Warn, &some.to_string()),
     };
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
-    vec![
+    let mut cells = vec![
         target.to_owned(),
         one.ifname.clone(),
         text(&one.link),
@@ -176,7 +183,9 @@ fn row(target: &str, one: &Interface, out: &Output) -> Vec<String> {
         flow(&one.sent),
         count(|traffic| traffic.dropped),
         count(|traffic| traffic.errors),
-    ]
+    ];
+    cells.extend(one.tenant.clone());
+    cells
 }
 
 fn size(bytes: u64) -> String {

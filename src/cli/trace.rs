@@ -13,8 +13,8 @@ use crate::ops::Context;
 
 /// Find out where the way from one container, host or address to another ends
 ///
-/// It follows the way over interfaces, bridges, VLANs, tunnels and routes, and sends a few packets. If
-/// they do not arrive, it says where the way ends and why, what proves it, and which command helps. The
+/// It follows the way over interfaces, bridges, VLANs, tunnels, routers and NAT, and sends a few
+/// packets. If they do not arrive, it says where the way ends and why, what proves it, and which command helps. The
 /// exit status is 1 then.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
@@ -22,12 +22,13 @@ Examples:
   netpipe trace web db
   netpipe trace web db 5432
   netpipe trace web 192.0.2.1
-  netpipe trace host web")]
+  netpipe trace host web
+  netpipe trace web host 8080")]
 pub struct Trace {
     /// A container, another target, `host`, or an address of one
     #[arg(value_parser = grammar::<Spot>)]
     from: Spot,
-    /// The same, or any other address
+    /// The same, or any other address; for a tenant's container, an address is that tenant's
     #[arg(value_parser = grammar::<Spot>)]
     to: Spot,
     /// Also see whether something listens on this TCP port

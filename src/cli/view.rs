@@ -4,10 +4,13 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
+use crate::observe::list::link_of;
 use crate::registry::ends::{Home, PeerEnd};
 use crate::registry::lease::{Lease, LeaseKind};
 use crate::registry::record::AttachmentRecord;
-use crate::spec::{LinkMode, Mac, Pkey, PortVlan, RouteSpec, Shape, VlanId};
+use crate::spec::{
+    Alias, IfName, LinkMode, Mac, Pkey, PortVlan, Publish, RouteSpec, Shape, TenantName, VlanId,
+};
 
 /// Defines the `--json` output of a value, one line a field: name, type and value. Expressions that
 /// several fields need follow `where`.
@@ -43,7 +46,7 @@ view! {
         target: String = record.owner.target.to_string(),
         ifname: &'a str = record.owner.ifname.as_str(),
         kind: &'static str = record.kind.word(),
-        link: &'a str = record.link.as_str(),
+        link: String = link_of(record),
         vlan: Option<&'a PortVlan> = record.vlan.as_ref(),
         /// The provider's VLAN that its VLAN is in.
         svlan: Option<VlanId> = nic.and_then(|nic| nic.svlan),
@@ -60,11 +63,20 @@ view! {
         #[serde(skip_serializing_if = "Option::is_none")]
         home: Option<&'a Home> = record.home.as_deref(),
         host_ifname: Option<&'a str> = record.host_ifname.as_ref().map(|name| name.as_str()),
+        /// The other end of a routed link, in its tenant's router.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        router_port: Option<&'a IfName> = record.router_port.as_ref(),
         mac: String = record.mac.to_string(),
         mtu: u32 = record.mtu,
         /// The network of its addresses, unless they are not registered.
         network: Option<&'a str> = record.network.as_ref().map(|name| name.as_str()),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        tenant: Option<&'a TenantName> = record.tenant.as_ref(),
         addresses: Vec<IpNetwork> = record.own_addresses(),
+        #[serde(skip_serializing_if = "<[_]>::is_empty")]
+        publish: &'a [Publish] = &record.publish,
+        #[serde(skip_serializing_if = "<[_]>::is_empty")]
+        aliases: &'a [Alias] = &record.aliases,
         asks: &'a [LeaseKind] = &record.leasing.asks,
         leases: &'a [Lease] = &record.leasing.leases,
         gateways: &'a [IpAddr] = &record.gateways,

@@ -1,19 +1,21 @@
 //! Compares records with the kernel cheaply: one dump of the host's links serves all records with a
-//! host end. `check` compares in detail.
+//! host end, and one of a router's links all its routed ones. `check` compares in detail.
 
 use std::collections::HashMap;
 
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
+use crate::ops::fabric::open_router;
 use crate::ops::hints::spelling;
 use crate::ops::targets::renamed;
 use crate::ops::targets::target_state::{self, TargetState};
 use crate::registry::record::AttachmentRecord;
-use crate::spec::{LinkKind, Target};
+use crate::spec::{LinkKind, Target, TenantName};
 use crate::sys::link::{self, Link};
+use crate::sys::netlink::NetlinkSocket;
 
-/// The kernel state of the host end, or of the link in the target if there is no host end.
+/// The kernel state of the end on the host or in the router, or else of the link in the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kernel {
     /// Up and with carrier.
@@ -88,11 +90,15 @@ pub(crate) fn compared(ctx: &Context, records: Vec<AttachmentRecord>) -> Result<
     }
     let host = links::list(&mut ctx.host_netlink()?)?;
     let links = by_name(&host);
+    let mut routers = Routers::default();
     let listed = records.into_iter().map(|record| {
         let kernel = match &record.host_ifname {
             Some(_) if is_unplugged(&record, &links) => Kernel::Unplugged,
             Some(name) => Kernel::of(links.get(name.as_str()).copied()),
-            None => inside(ctx, &record),
+            None => {
+                let port = routers.port(ctx, &record);
+                port.unwrap_or_else(|| inside(ctx, &record))
+            }
         };
         let far = record.far().map(|far| {
             let kernel = inside(ctx, &far);
@@ -105,6 +111,33 @@ pub(crate) fn compared(ctx: &Context, records: Vec<AttachmentRecord>) -> Result<
         }
     });
     Ok(listed.collect())
+}
+
+/// The links of each router that was looked into; none of one that cannot be entered.
+#[derive(Default)]
+struct Routers(HashMap<TenantName, Option<Vec<Link>>>);
+
+impl Routers {
+    /// The state of a routed attachment's other end, which spares a question to the engine.
+    fn port(&mut self, ctx: &Context, record: &AttachmentRecord) -> Option<Kernel> {
+        let (tenant, port) = (record.tenant.as_ref()?, record.router_port.as_ref()?);
+        let read = || {
+            let router = open_router(ctx, tenant).ok()??;
+            let links = router.run(|| link::list(&mut NetlinkSocket::open()?));
+            links.ok()?.ok()
+        };
+        let links = self.0.entry(tenant.clone()).or_insert_with(read).as_ref()?;
+        let found = links.iter().find(|link| link.name == port.as_str());
+        Some(Kernel::of(found))
+    }
+}
+
+/// The bridge or NIC of an attachment. A routed one has neither, and is known by its network.
+pub fn link_of(record: &AttachmentRecord) -> String {
+    match record.kind {
+        LinkKind::Routed => record.plug(),
+        _ => record.link.to_string(),
+    }
 }
 
 pub fn by_name(links: &[Link]) -> HashMap<&str, &Link> {

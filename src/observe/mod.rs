@@ -5,5 +5,6 @@ pub mod graph;
 pub mod host_list;
 pub mod list;
 pub mod metrics;
+mod served;
 pub mod stats;
 pub mod trace;

@@ -66,6 +66,12 @@ impl<'g> Card<'g> {
         if addresses.len() > SHOWN {
             texts.push((format!("and {} more", addresses.len() - SHOWN), true));
         }
+        let ports = if far { &[][..] } else { &edge.publish };
+        let shown = ports.iter().take(SHOWN);
+        texts.extend(shown.map(|port| (format!("port {port}"), true)));
+        if ports.len() > SHOWN {
+            texts.push((format!("and {} more", ports.len() - SHOWN), true));
+        }
         let notes = [
             edge.vlan
                 .as_deref()
@@ -165,6 +171,7 @@ pub(super) fn told(edge: &Edge, far: bool) -> String {
     words.extend(edge.vlan.as_ref().map(|vlan| format!("VLAN {vlan}")));
     let network = edge.network.as_ref();
     words.extend(network.map(|network| format!("network {network}")));
+    words.extend(edge.publish.iter().map(|port| format!("port {port}")));
     words.extend(edge.shape.clone().filter(|_| !far));
     words.push(edge.state.word().to_owned());
     words.join(" · ")

@@ -40,9 +40,10 @@ fn thing(node: &Node, palette: &Palette<'_>) -> String {
     let shape = match node.kind {
         NodeKind::Host | NodeKind::Container => "box",
         NodeKind::Bridge => "box3d",
-        NodeKind::Vlan => "hexagon",
+        NodeKind::Vlan | NodeKind::Network => "hexagon",
+        NodeKind::Router => "octagon",
         NodeKind::Nic => "component",
-        NodeKind::Tunnel => "tab",
+        NodeKind::Tunnel | NodeKind::Uplink => "tab",
         NodeKind::Peer => "ellipse",
     };
     let look = look(&palette.of(node.network.as_deref()), node.state);

@@ -59,6 +59,7 @@ pub fn draw<'g>(graph: &'g Graph, palette: &'g Palette<'g>, name: &'g str) -> Ho
     let edge = lane + across;
     let (ports_end, ports_bottom) = draft.ports(name, edge);
     draft.lines(&cards, left);
+    draft.legs();
     let titled = Face::Name.width(name) + 2 * PAD + 60;
     let height = bottom.max(ports_bottom).max(HEAD + 20) + PAD;
     draft.frame(name, (ports_end + PAD).max(titled).max(200), height);
@@ -217,6 +218,27 @@ impl<'g> Draft<'g> {
                 from,
                 to,
                 swing,
+                thick: false,
+                colour,
+                state: edge.state,
+                title: told(edge, false),
+            });
+        }
+    }
+
+    /// Arcs from the networks of routers to their VLANs, on the side without containers.
+    fn legs(&mut self) {
+        for edge in edges(self.graph, EdgeKind::Leg) {
+            let side = |id: &str| self.plugs.get(id).map(|it| (it.right(), it.middle()));
+            let (Some(from), Some(to)) = (side(&edge.from), edge.to.as_deref().and_then(side))
+            else {
+                continue;
+            };
+            let colour = self.colour(edge.network.as_deref());
+            self.picture.lines.push(Line {
+                from,
+                to,
+                swing: (28, 28),
                 thick: false,
                 colour,
                 state: edge.state,

@@ -80,9 +80,10 @@ fn thing(node: &Node, ids: &HashMap<&str, String>) -> String {
     let (open, close) = match node.kind {
         NodeKind::Host | NodeKind::Container => ("[", "]"),
         NodeKind::Bridge => ("[[", "]]"),
-        NodeKind::Vlan => ("{{", "}}"),
+        NodeKind::Vlan | NodeKind::Network => ("{{", "}}"),
+        NodeKind::Router => ("((", "))"),
         NodeKind::Nic => ("[/", "/]"),
-        NodeKind::Tunnel => (">", "]"),
+        NodeKind::Tunnel | NodeKind::Uplink => (">", "]"),
         NodeKind::Peer => ("([", "])"),
     };
     let (id, text) = (&ids[node.id.as_str()], quoted(&node_text(node)));

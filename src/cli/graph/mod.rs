@@ -27,7 +27,7 @@ use crate::observe::graph;
 use crate::observe::graph::model::{Edge, EdgeKind, Graph as Model, Node, NodeKind};
 use crate::ops::Context;
 
-/// Draw hosts, bridges, VLANs, tunnels and containers
+/// Draw hosts, bridges, VLANs, tunnels, routers and containers
 ///
 /// The drawing has all hosts with records in the store, and a colour for each network. On this
 /// host, missing links are red and dashed, and links that are down are dotted.
@@ -112,6 +112,7 @@ fn edge_text(edge: &Edge) -> String {
         lines.extend(edge.peer_ifname.as_deref());
         lines.extend(edge.peer_addresses.iter().map(String::as_str));
     }
+    lines.extend(edge.publish.iter().map(String::as_str));
     lines.extend(edge.shape.as_deref());
     lines.join("\n")
 }

@@ -1,4 +1,5 @@
-//! The parents of containers in a drawing: bridges and NICs, with their VLANs in them.
+//! The parents of containers in a drawing: bridges and NICs, with their VLANs in them, and routers
+//! with their networks.
 
 use super::edges;
 use super::host::{Draft, label, titles};
@@ -7,7 +8,7 @@ use super::text::{Face, natural};
 use crate::observe::graph::model::{EdgeKind, Graph, Node, NodeKind};
 
 /// A bridge or NIC that something is on, with its parts: itself first, if anything is on it
-/// without a VLAN, then its VLANs.
+/// without a VLAN, then its VLANs. The parts of a router are its networks.
 pub(super) struct Parent<'g> {
     pub(super) node: &'g Node,
     pub(super) parts: Vec<&'g Node>,
@@ -17,9 +18,13 @@ pub(super) fn parents<'g>(graph: &'g Graph, host: &'g str) -> Vec<Parent<'g>> {
     let used =
         |id: &str| edges(graph, EdgeKind::Attachment).any(|edge| edge.to.as_deref() == Some(id));
     let mut parents = Vec::new();
-    for kind in [NodeKind::Bridge, NodeKind::Nic] {
+    for kind in [NodeKind::Bridge, NodeKind::Router, NodeKind::Nic] {
+        let inner = match kind {
+            NodeKind::Router => NodeKind::Network,
+            _ => NodeKind::Vlan,
+        };
         for node in graph.of_host(host, kind) {
-            let vlans = graph.of_host(host, NodeKind::Vlan);
+            let vlans = graph.of_host(host, inner);
             let mut vlans: Vec<&Node> = vlans
                 .filter(|vlan| vlan.parent.as_ref() == Some(&node.id))
                 .collect();
@@ -38,6 +43,9 @@ pub(super) fn parents<'g>(graph: &'g Graph, host: &'g str) -> Vec<Parent<'g>> {
 
 /// The text in a part: the VLAN, and the network if its name adds information.
 fn part_texts(parent: &Parent<'_>, part: &Node) -> (String, String) {
+    if part.kind == NodeKind::Network {
+        return (part.name.clone(), part.about.clone().unwrap_or_default());
+    }
     let has_vlans = parent.parts.iter().any(|part| part.kind == NodeKind::Vlan);
     let first = match part.kind {
         NodeKind::Vlan => format!("VLAN {}", part.name),
@@ -78,6 +86,7 @@ impl<'g> Draft<'g> {
         self.plugs.insert(&part.id, place);
         let title = match part.kind {
             NodeKind::Vlan => format!("VLAN {} of {}\n{second}", part.name, parent.node.name),
+            NodeKind::Network => format!("network {first} of {}\n{second}", parent.node.name),
             _ => format!("{} of {}", first, parent.node.name),
         };
         self.picture.blocks.push(Block {

@@ -1,4 +1,4 @@
-//! The connections that leave a host, in a drawing: tunnels, and NICs that are bridge ports.
+//! The connections that leave a host, in a drawing: tunnels, ways out, and NICs that are bridge ports.
 
 use super::host::{BETWEEN, Draft, HEAD, PAD, titles};
 use super::picture::{Block, Line, Look, Rect};
@@ -16,6 +16,7 @@ impl<'g> Draft<'g> {
         let tunnels = self.graph.of_host(host, NodeKind::Tunnel);
         let nodes = tunnels
             .chain(self.graph.of_host(host, NodeKind::Nic))
+            .chain(self.graph.of_host(host, NodeKind::Uplink))
             .filter(is_port);
         let port_of =
             |node: &Node| edges(self.graph, EdgeKind::Port).find(|edge| edge.from == node.id);
@@ -47,13 +48,14 @@ impl<'g> Draft<'g> {
         (left + width, y - BETWEEN)
     }
 
-    /// Where the line to a port leaves: of a whole bridge at its head, else in the middle.
+    /// Where the line to a port leaves: of a whole bridge or a router at its head, else in the middle.
     fn level(&self, plug: &Rect, edge: Option<&Edge>) -> i32 {
         let to = edge
             .and_then(|edge| edge.to.as_deref())
             .and_then(|id| self.graph.node(id));
         match to {
             Some(node) if node.kind == NodeKind::Bridge && plug.h > 90 => plug.y + 20,
+            Some(node) if node.kind == NodeKind::Router => plug.y + 20,
             _ => plug.middle(),
         }
     }

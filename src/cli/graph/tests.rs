@@ -274,3 +274,32 @@ fn dot_names_everything() {
     }
     assert_eq!(text.matches(" -- ").count(), graph.edges.len() + 6);
 }
+
+#[test]
+fn a_router_has_its_networks_leg_and_way_out() {
+    let mut graph = sample();
+    let new = |kind, name| node(kind, "osaka", name, State::Up);
+    let (router, uplink) = (new(NodeKind::Router, "acme"), new(NodeKind::Uplink, "npr1"));
+    let network = |name| Node {
+        parent: Some(router.id.clone()),
+        about: Some("internal, 10.1.0.0/24, fd12:3456:789a:bcde::/64".into()),
+        ..new(NodeKind::Network, name)
+    };
+    let (shop, old) = (network("shop"), network("old"));
+    let web = new(NodeKind::Container, "www");
+    graph.edges.extend([
+        Edge {
+            publish: vec!["8080:80/tcp".into(); 6],
+            ..attachment(&web.id, Some(&shop.id), "eth0", &["10.1.0.2/24"])
+        },
+        Edge::plain(EdgeKind::Port, &uplink.id, &router.id, State::Up),
+        Edge::plain(EdgeKind::Leg, &old.id, "vlan:osaka/br0/10", State::Down),
+    ]);
+    graph.nodes.extend([router, uplink, shop, old, web]);
+    is_tidy(&graph);
+    assert_eq!(picture(&graph).lines.len(), graph.edges.len());
+    let texts = is_xml(&graph);
+    for wanted in ["shop", "npr1", "port 8080:80/tcp", "and 2 more"] {
+        assert!(texts.iter().any(|text| text == wanted), "{wanted}");
+    }
+}

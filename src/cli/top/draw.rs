@@ -10,12 +10,15 @@ use ratatui::widgets::{Block, Clear, Paragraph, Row, Table, TableState, Wrap};
 use super::screen::{HISTORY, Line, Screen, Sort, networks, traffic};
 use crate::observe::stats::{Container, Host};
 
+const TENANT: &str = "TENANT";
+
 /// The least width for a column, its head, and how wide it is.
-const COLUMNS: [(u16, &str, Constraint); 10] = [
+const COLUMNS: [(u16, &str, Constraint); 11] = [
     (0, "CONTAINER", Constraint::Fill(2)),
     (0, "CPU", Constraint::Length(7)),
     (0, "LAST MINUTE", Constraint::Length(12)),
     (0, "MEMORY", Constraint::Length(11)),
+    (90, TENANT, Constraint::Fill(1)),
     (60, "RECEIVES", Constraint::Length(13)),
     (60, "SENDS", Constraint::Length(13)),
     (110, "DISK", Constraint::Length(13)),
@@ -83,12 +86,16 @@ fn keys(screen: &Screen) -> String {
 
 fn table(screen: &Screen, frame: &mut Frame<'_>, area: Rect) {
     let (lines, chosen) = screen.window(usize::from(area.height.saturating_sub(1)));
-    let is_shown = |least: u16| area.width >= least;
+    let has_tenants = screen
+        .containers()
+        .iter()
+        .any(|one| !tenants(one).is_empty());
+    let is_shown = |least: u16, head: &str| area.width >= least && (has_tenants || head != TENANT);
     let columns = || {
         COLUMNS
             .iter()
             .enumerate()
-            .filter(|(_, column)| is_shown(column.0))
+            .filter(|(_, column)| is_shown(column.0, column.1))
     };
     let rows = lines.iter().map(|line| match line {
         Line::Group(name, count) => {
@@ -122,7 +129,7 @@ fn style(screen: &Screen, colour: Color) -> Style {
 }
 
 /// All cells of a container, also of columns that are not shown.
-fn cells(screen: &Screen, one: &Container) -> [String; 10] {
+fn cells(screen: &Screen, one: &Container) -> [String; 11] {
     let load = one.usage.as_ref();
     let of = |value: &dyn Fn(&crate::observe::stats::Load) -> String| {
         load.map(value).unwrap_or_default()
@@ -144,6 +151,7 @@ fn cells(screen: &Screen, one: &Container) -> [String; 10] {
         of(&|load| format!("{:.1}%", load.cpu_percent)),
         graph(screen.history(&one.target)),
         of(&|load| size(load.memory_bytes)),
+        tenants(one).join(" "),
         flow(sum(|one| one.received.bytes_per_second)),
         flow(sum(|one| one.sent.bytes_per_second)),
         of(&|load| match load.disk_bytes_per_second as u64 {
@@ -154,6 +162,14 @@ fn cells(screen: &Screen, one: &Container) -> [String; 10] {
         one.image.clone(),
         networks(one).join(" "),
     ]
+}
+
+fn tenants(one: &Container) -> Vec<&str> {
+    let all = one.interfaces.iter();
+    let mut names: Vec<_> = all.filter_map(|one| one.tenant.as_deref()).collect();
+    names.sort_unstable();
+    names.dedup();
+    names
 }
 
 /// The looks that a bar of the graph stands for.
@@ -235,6 +251,7 @@ mod tests {
                 link: Some("br0".into()),
                 vlan: Some(vlan.into()),
                 network: Some("lab".into()),
+                tenant: None,
                 received: traffic,
                 sent: traffic,
             }],

@@ -30,8 +30,8 @@ Keys:
   up, down   choose a container
   p, Enter   show the way from this host to it, and where it ends
   c m r n    sort by processor, memory, traffic, name
-  t          group by network and VLAN
-  /          show only names that contain a text; Esc shows all
+  t          group by tenant, network and VLAN
+  /          show only containers and tenants whose names contain a text; Esc shows all
   q          leave
 
 Examples:
@@ -133,6 +133,7 @@ fn path(ctx: &Context, screen: &Screen, target: &str) -> Vec<String> {
                 ("on ", &one.link),
                 ("in VLAN ", &one.vlan),
                 ("in network ", &one.network),
+                ("of tenant ", &one.tenant),
             ];
             let parts = parts
                 .iter()

@@ -119,7 +119,11 @@ impl Screen {
     /// The lines in their order, without those that the filter leaves out.
     pub fn lines(&self) -> Vec<Line> {
         let all = self.containers();
-        let is_shown = |nth: &usize| all[*nth].target.contains(&self.filter);
+        let is_shown = |nth: &usize| {
+            let one = &all[*nth];
+            let mut tenants = one.interfaces.iter().filter_map(|it| it.tenant.as_ref());
+            one.target.contains(&self.filter) || tenants.any(|name| name.contains(&self.filter))
+        };
         let mut shown: Vec<usize> = (0..all.len()).filter(is_shown).collect();
         let weight = |one: &Container| match self.sort {
             Sort::Processor => one.usage.map_or(-1.0, |load| load.cpu_percent),
@@ -231,13 +235,18 @@ impl Screen {
     }
 }
 
-/// The networks that a container is in, with their VLANs.
+/// The networks that a container is in, with their tenants and VLANs.
 pub(super) fn networks(one: &Container) -> Vec<String> {
     let all = one.interfaces.iter().filter_map(|interface| {
         let name = interface.network.as_ref().or(interface.link.as_ref())?;
+        // The tenant comes first, so that its networks stand together.
+        let name = match &interface.tenant {
+            Some(tenant) => format!("{tenant}/{name}"),
+            None => name.clone(),
+        };
         Some(match &interface.vlan {
             Some(vlan) => format!("{name} VLAN {vlan}"),
-            None => name.clone(),
+            None => name,
         })
     });
     let mut all: Vec<String> = all.chain(one.other_networks.clone()).collect();

@@ -1,13 +1,16 @@
-//! Builds the graph of hosts, bridges, VLANs, NICs, tunnels and containers. The records describe
-//! all hosts; the kernel adds the state of this one.
+//! Builds the graph of hosts, bridges, VLANs, NICs, tunnels, routers and containers. The records
+//! describe all hosts; the kernel adds the state of this one.
 
 pub mod model;
+mod routers;
 mod tunnels;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::list::{self, Kernel};
+use super::served::Served;
 use crate::error::Result;
+use crate::fabric::names;
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::host::bridge;
@@ -22,6 +25,9 @@ struct Draft<'a> {
     nodes: BTreeMap<(NodeKind, String), Node>,
     edges: Vec<Edge>,
     links: HashMap<String, State>,
+    /// The names of the kernel's bridges.
+    bridges: HashSet<String>,
+    served: &'a Served,
 }
 
 pub fn collect(ctx: &Context) -> Result<Graph> {
@@ -29,7 +35,8 @@ pub fn collect(ctx: &Context) -> Result<Graph> {
     for broken in &everything.broken {
         ctx.warn(broken.clone());
     }
-    let mut draft = Draft::new(ctx)?;
+    let served = Served::read(ctx)?;
+    let mut draft = Draft::new(ctx, &served)?;
     for bridge in bridge::list(ctx)?.iter().filter(|bridge| bridge.is_ours()) {
         draft.bridge(&ctx.host, &bridge.link.name, LinkKind::Bridge);
     }
@@ -51,6 +58,7 @@ pub fn collect(ctx: &Context) -> Result<Graph> {
             ctx.warn(broken.to_string());
         }
     }
+    routers::draw(ctx, &mut draft);
     everything.ports.iter().for_each(|port| draft.port(port));
     let ends = tunnels::ends(ctx, everything.tunnels)?;
     tunnels::draw(&mut draft, &ends);
@@ -67,15 +75,23 @@ fn state(kernel: Kernel) -> State {
 }
 
 impl<'a> Draft<'a> {
-    fn new(ctx: &'a Context) -> Result<Self> {
+    fn new(ctx: &'a Context, served: &'a Served) -> Result<Self> {
         let up = |up: bool| if up { State::Up } else { State::Down };
         let links = links::list(&mut ctx.host_netlink()?)?;
-        let links = links.into_iter().map(|link| (link.name, up(link.up)));
+        let bridges = links.iter().filter(|link| link.is_bridge());
+        let bridges = bridges.map(|link| link.name.clone()).collect();
+        let links = links.into_iter().map(|link| {
+            // The other end of a router's link is netpipe's too, so it must have carrier.
+            let of_router = link.alias.as_deref().and_then(names::of_mark).is_some();
+            (link.name, up(link.up && (link.running || !of_router)))
+        });
         Ok(Self {
             here: &ctx.host,
             nodes: BTreeMap::new(),
             edges: Vec::new(),
             links: links.collect(),
+            bridges,
+            served,
         })
     }
 
@@ -187,6 +203,11 @@ impl<'a> Draft<'a> {
         let parent = match record.kind {
             LinkKind::Dummy | LinkKind::Veth => None,
             LinkKind::Bridge | LinkKind::Ovs => Some(self.bridge(&host, link, record.kind)),
+            LinkKind::Routed => {
+                let served = self.served;
+                let network = record.network.as_ref().and_then(|name| served.named(name));
+                network.and_then(|network| self.network(&host, network, State::Recorded))
+            }
             LinkKind::Phys => Some(self.moved_nic(&host, link, state)),
             _ => Some(self.nic(&host, link)),
         };
@@ -200,6 +221,7 @@ impl<'a> Draft<'a> {
             vlan: record.vlan.as_ref().map(ToString::to_string),
             network: network.map(str::to_owned),
             shape: record.shape.as_ref().map(ToString::to_string),
+            publish: record.publish.iter().map(ToString::to_string).collect(),
             ..Edge::plain(EdgeKind::Attachment, &from, "", state)
         };
         edge.to = match (&parent, &record.vlan) {

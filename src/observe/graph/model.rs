@@ -20,6 +20,12 @@ pub enum NodeKind {
     /// A remote tunnel endpoint that is not a host of this store.
     Peer,
     Container,
+    /// A tenant's router, under the tenant's name.
+    Router,
+    /// A network of a router.
+    Network,
+    /// The way out of a router, or of a bridge with NAT.
+    Uplink,
 }
 
 impl NodeKind {
@@ -41,6 +47,9 @@ impl NodeKind {
             Self::Tunnel => "tunnel",
             Self::Peer => "peer",
             Self::Container => "container",
+            Self::Router => "router",
+            Self::Network => "network",
+            Self::Uplink => "uplink",
         }
     }
 }
@@ -74,7 +83,7 @@ pub struct Node {
     pub name: String,
     /// None for a peer.
     pub host: Option<String>,
-    /// For a VLAN, its bridge or NIC.
+    /// For a VLAN, its bridge or NIC; for a network, its router.
     pub parent: Option<String>,
     pub state: State,
     /// Further details, such as a tunnel's kind and ends.
@@ -101,11 +110,13 @@ impl Node {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EdgeKind {
-    /// From a container's interface to a bridge, a VLAN, a NIC, or nothing.
+    /// From a container's interface to a bridge, a VLAN, a NIC, a network, or nothing.
     Attachment,
     Wire,
     Port,
     Tunnel,
+    /// From a router's network to the VLAN that it is.
+    Leg,
 }
 
 impl EdgeKind {
@@ -114,6 +125,7 @@ impl EdgeKind {
             Self::Attachment => "attachment",
             Self::Wire => "wire",
             Self::Port => "port",
+            Self::Leg => "leg",
             Self::Tunnel => "tunnel",
         }
     }
@@ -137,6 +149,9 @@ pub struct Edge {
     pub vlan: Option<String>,
     pub network: Option<String>,
     pub shape: Option<String>,
+    /// The published ports of an attachment.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub publish: Vec<String>,
 }
 
 impl Edge {
@@ -155,6 +170,7 @@ impl Edge {
             vlan: None,
             network: None,
             shape: None,
+            publish: Vec::new(),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 mod cadvisor;
 mod own;
+mod tenants;
 
 use std::sync::Arc;
 

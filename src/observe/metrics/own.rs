@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::net::IpAddr;
 
+use super::tenants;
 use crate::error::Result;
 use crate::observe::list;
 use crate::observe::stats::{Interface, Stats, Traffic};
@@ -14,17 +15,20 @@ use crate::ops::context::links;
 use crate::ops::ipam::network;
 use crate::registry::lease::FOREVER;
 use crate::registry::record::AttachmentRecord;
-use crate::spec::{AddressRange, NetworkSpec};
+use crate::spec::{AddressRange, NetworkSpec, TenantName};
 use netpipe_store::local::FILE_NAME;
 use netpipe_store::prometheus::{Kind, Labels, Text};
 
 pub(super) fn write(ctx: &Context, stats: &Stats, text: &mut Text) {
     let version = Labels::of(&[("version", env!("CARGO_PKG_VERSION"))]);
     text.gauge("netpipe_build_info", "The version of netpipe.", &version, 1);
-    for part in [attachments, networks, tunnels] {
-        if let Err(error) = part(ctx, text) {
-            ctx.warn(error.to_string());
-        }
+    let parts = [
+        attachments(ctx, stats, text),
+        networks(ctx, text),
+        tunnels(ctx, text),
+    ];
+    for error in parts.into_iter().filter_map(Result::err) {
+        ctx.warn(error.to_string());
     }
     interfaces(stats, text);
     containers(stats, text);
@@ -32,7 +36,7 @@ pub(super) fn write(ctx: &Context, stats: &Stats, text: &mut Text) {
     store(ctx, text);
 }
 
-fn attachments(ctx: &Context, text: &mut Text) -> Result<()> {
+fn attachments(ctx: &Context, stats: &Stats, text: &mut Text) -> Result<()> {
     let all = list::compared(ctx, ctx.registry()?.attachments()?.records)?;
     let mut states: BTreeMap<&str, u32> = [("active", 0)].into();
     for one in &all {
@@ -57,18 +61,20 @@ fn attachments(ctx: &Context, text: &mut Text) -> Result<()> {
         Some(u8::from(one.kernel == list::Kernel::Up))
     });
     leases(&all, text);
-    Ok(())
+    tenants::write(ctx, stats, &all, text)
 }
 
 fn labels(record: &AttachmentRecord) -> Labels {
     let vlan = record.vlan.as_ref().map(ToString::to_string);
     let network = record.network.as_ref().map(ToString::to_string);
+    let tenant = record.tenant.as_ref().map(ToString::to_string);
     Labels::of(&[
         ("target", &record.owner.target.to_string()),
         ("ifname", record.owner.ifname.as_str()),
-        ("link", record.link.as_str()),
+        ("link", &list::link_of(record)),
         ("vlan", &vlan.unwrap_or_default()),
         ("network", &network.unwrap_or_default()),
+        ("tenant", &tenant.unwrap_or_default()),
     ])
 }
 
@@ -100,7 +106,12 @@ fn networks(ctx: &Context, text: &mut Text) -> Result<()> {
         taken.extend(occupied::of_host(ctx, &mut ctx.host_netlink()?)?);
         for (family, is_v4) in [("ipv4", true), ("ipv6", false)] {
             if spec.subnets.iter().any(|subnet| subnet.is_ipv4() == is_v4) {
-                let labels = Labels::of(&[("network", name.as_str()), ("family", family)]);
+                let tenant = spec.tenant.as_ref().map_or("", TenantName::as_str);
+                let labels = Labels::of(&[
+                    ("network", name.as_str()),
+                    ("family", family),
+                    ("tenant", tenant),
+                ]);
                 let room = (room(&spec, &[], is_v4), room(&spec, &taken, is_v4));
                 all.push((labels, room));
             }
@@ -238,6 +249,7 @@ fn interfaces(stats: &Stats, text: &mut Text) {
                 ("link", &part(&one.link)),
                 ("vlan", &part(&one.vlan)),
                 ("network", &part(&one.network)),
+                ("tenant", &part(&one.tenant)),
             ]);
             (labels, one)
         })

@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use super::{Interface, Purpose, Traffic, rounded};
 use crate::error::{Context as _, Result};
+use crate::fabric::names::of_mark;
 use crate::ops::Context;
 use crate::ops::attachment::link::names;
 use crate::sys::counters::{self, Counters};
@@ -142,6 +143,7 @@ fn counted(now: &HostLook) -> Vec<Interface> {
         link: None,
         vlan: None,
         network: None,
+        tenant: None,
         received: Traffic::of(one.received, None, 0.0),
         sent: Traffic::of(one.sent, None, 0.0),
     });
@@ -209,7 +211,7 @@ fn described(ctx: &Context, now: &HostLook) -> Result<Vec<Link>> {
         .or_failed(|| "cannot look up the host's links".into())
 }
 
-/// The host's own interfaces. Traffic of host ends is reported with their containers.
+/// The host's own interfaces, and those to routers. Traffic of host ends is reported with their containers.
 fn interfaces(
     ctx: &Context,
     now: &HostLook,
@@ -217,9 +219,11 @@ fn interfaces(
     seconds: f64,
 ) -> Result<Vec<Interface>> {
     let links = described(ctx, now)?;
+    let tenant = |link: &Link| Some(of_mark(link.alias.as_deref()?)?.1.to_string());
+    let is_end = |link: &Link| link.peer_elsewhere && link.kind.as_deref() == Some("veth");
     let own = links
         .iter()
-        .filter(|link| !link.peer_elsewhere || link.kind.as_deref() != Some("veth"));
+        .filter(|link| !is_end(link) || tenant(link).is_some());
     let all = own.filter_map(|link| {
         let of = |look: &HostLook| {
             look.counters
@@ -236,6 +240,7 @@ fn interfaces(
             link: master.map(|master| master.name.clone()),
             vlan: link.vlan.map(|(id, _)| id.to_string()),
             network: None,
+            tenant: tenant(link),
             received: Traffic::of(
                 now.received,
                 before.as_ref().map(|one| one.received),

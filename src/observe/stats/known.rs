@@ -92,6 +92,7 @@ impl Measured<'_> {
                 link: attached.map(|attached| attached.link.clone()),
                 vlan: attached.and_then(|attached| attached.vlan.clone()),
                 network: attached.and_then(|attached| attached.network.clone()),
+                tenant: attached.and_then(|attached| attached.tenant.clone()),
                 received: traffic(|one| one.received),
                 sent: traffic(|one| one.sent),
             }
@@ -107,6 +108,7 @@ impl Container {
         Self {
             other_networks,
             interfaces: used.interfaces(&shown.name, wiring),
+            ports: wiring.ports(&shown.name, shown.ports),
             target: shown.name,
             id: Some(shown.id),
             engine: Some(engine.to_owned()),
@@ -114,7 +116,6 @@ impl Container {
             image: shown.image,
             command: shown.command,
             created: shown.created,
-            ports: shown.ports,
             engine_networks: shown.networks,
             labels: shown.labels,
             usage: used.load(),
@@ -140,6 +141,7 @@ impl Container {
         let target = spot.target.clone()?;
         Some(Self {
             interfaces: used.interfaces(&target, wiring),
+            ports: wiring.ports(&target, Vec::new()),
             target,
             id: None,
             engine: None,
@@ -147,7 +149,6 @@ impl Container {
             image: String::new(),
             command: String::new(),
             created: 0,
-            ports: Vec::new(),
             engine_networks: Vec::new(),
             other_networks: Vec::new(),
             labels: BTreeMap::new(),

@@ -109,6 +109,9 @@ pub struct Interface {
     pub link: Option<String>,
     pub vlan: Option<String>,
     pub network: Option<String>,
+    /// The tenant of that network; on the host, the tenant whose router it leads to.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
     pub received: Traffic,
     pub sent: Traffic,
 }

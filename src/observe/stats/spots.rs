@@ -12,9 +12,10 @@ use nix::unistd::Pid;
 use super::host::HostLook;
 use super::{Purpose, SHORTEST};
 use crate::error::Result;
+use crate::observe::list::link_of;
 use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
-use crate::spec::Target;
+use crate::spec::{Publish, Target};
 use crate::sys::cgroup;
 use crate::sys::counters::{self, Counters};
 use crate::sys::netns::{self, Netns};
@@ -27,6 +28,8 @@ pub(super) struct AttachedTo {
     pub link: String,
     pub vlan: Option<String>,
     pub network: Option<String>,
+    pub tenant: Option<String>,
+    pub publish: Vec<Publish>,
     /// The engine's name for the network.
     pub engine_network: Option<String>,
 }
@@ -64,7 +67,9 @@ impl Wiring {
         let engines = engines.and_then(|own| own.engine_and_name());
         let attached = AttachedTo {
             engine_network: engines.map(|(_, name)| name.to_owned()),
-            link: record.link.to_string(),
+            link: link_of(record),
+            tenant: record.tenant.as_ref().map(ToString::to_string),
+            publish: record.publish.clone(),
             vlan: record.vlan.as_ref().map(ToString::to_string),
             network: record.network.as_ref().map(ToString::to_string),
         };
@@ -83,6 +88,23 @@ impl Wiring {
     pub fn serves(&self, target: &str, network: &str) -> bool {
         let mut all = self.all.get(target).into_iter().flatten();
         all.any(|(_, attached)| attached.engine_network.as_deref() == Some(network))
+    }
+
+    /// The ports that an engine lists for a target, and behind them the others that netpipe publishes.
+    pub fn ports(&self, target: &str, mut listed: Vec<String>) -> Vec<String> {
+        let all = self.all.get(target).into_iter().flatten();
+        let mut own: Vec<&Publish> = all.flat_map(|(_, one)| &one.publish).collect();
+        own.retain(|one| {
+            let end = format!(":{}->{}/{}", one.host, one.port, one.protocol);
+            !listed.iter().any(|text| text.ends_with(&end))
+        });
+        own.sort_by_key(|one| one.host);
+        listed.extend(own.iter().filter_map(|one| {
+            let text = one.to_string();
+            let (host, port) = text.rsplit_once(':')?;
+            Some(format!("{host}->{port}"))
+        }));
+        listed
     }
 
     pub fn of(&self, target: &str, ifname: &str) -> Option<&AttachedTo> {

@@ -29,21 +29,15 @@ impl Walk<'_> {
     /// Follows the path from the container's interface over its bridge to the owner of the next
     /// hop.
     pub(super) fn bridged(&mut self, leaving: &Leaving, next: IpAddr) -> Result<Option<Stop>> {
-        let near = match self.fabric.port(&leaving.link) {
-            Some(Ok(near)) => near,
-            Some(Err(stop)) => return Ok(Some(stop)),
-            None => {
+        let near = match self.onto_bridge(leaving) {
+            Ok(Some(near)) => near,
+            Err(stop) => return Ok(Some(stop)),
+            Ok(None) => {
                 self.on_nic(&leaving.link, next);
                 return Ok(None);
             }
         };
-        if let Some(stop) = self.port_stop(&near) {
-            return Ok(Some(stop));
-        }
-        let (bridge, vlans) = (&near.bridge, near.segment.vlans.as_ref());
-        let told = vlans.map(|vlans| format!(", VLAN {vlans}"));
-        let port = format!("port {}{}", near.end.name, told.unwrap_or_default());
-        self.passes(&self.ctx.host, &bridge.name, port);
+        let bridge = &near.bridge;
         if next != self.address {
             return Ok(None);
         }
@@ -66,6 +60,25 @@ impl Walk<'_> {
             None => self.filter(Flow::bridged(&bridge.name, source, next)),
             stop => Ok(stop),
         }
+    }
+
+    /// Follows the path from the container's interface into its bridge, if it has one.
+    pub(super) fn onto_bridge(
+        &mut self,
+        leaving: &Leaving,
+    ) -> std::result::Result<Option<Port>, Stop> {
+        let Some(near) = self.fabric.port(&leaving.link).transpose()? else {
+            return Ok(None);
+        };
+        self.port_stop(&near).map_or(Ok(()), Err)?;
+        let told = near
+            .segment
+            .vlans
+            .as_ref()
+            .map(|vlans| format!(", VLAN {vlans}"));
+        let port = format!("port {}{}", near.end.name, told.unwrap_or_default());
+        self.passes(&self.ctx.host, &near.bridge.name, port);
+        Ok(Some(near))
     }
 
     /// A macvlan or similar link has no host end: its next hop is the parent NIC.

@@ -4,7 +4,10 @@ use std::net::IpAddr;
 
 use super::Stop;
 use crate::error::Result;
+use crate::fabric::names;
 use crate::ops::Context;
+use crate::ops::fabric::open_router;
+use crate::registry::record::AttachmentRecord;
 use crate::resolve::Inside;
 use crate::spec::Target;
 use crate::sys::addr::Address;
@@ -16,6 +19,8 @@ pub(super) struct End {
     pub netns: Netns,
     pub inside: Inside,
     pub is_host: bool,
+    /// The words before a command that is to run in it.
+    enter: String,
 }
 
 /// The outgoing interface, source address and gateway.
@@ -36,9 +41,24 @@ impl End {
         Self::of(target.to_string(), place.netns, is_host)
     }
 
+    /// The router of an attachment's tenant, if it is there.
+    pub fn router(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Self>> {
+        let (Some(tenant), Some(store)) = (&record.tenant, record.store) else {
+            return Ok(None);
+        };
+        let Some(netns) = open_router(ctx, tenant)? else {
+            return Ok(None);
+        };
+        Ok(Some(Self {
+            enter: format!("ip netns exec {}", names::netns(tenant, store)),
+            ..Self::of(format!("router of {tenant}"), netns, false)?
+        }))
+    }
+
     fn of(name: String, netns: Netns, is_host: bool) -> Result<Self> {
         let (inside, _) = Inside::read(&netns, |_| Vec::new())?;
         Ok(Self {
+            enter: format!("netpipe exec {name} --"),
             name,
             netns,
             inside,
@@ -50,7 +70,7 @@ impl End {
     pub fn within(&self, command: &str) -> String {
         match self.is_host {
             true => command.to_owned(),
-            false => format!("netpipe exec {} -- {command}", self.name),
+            false => format!("{} {command}", self.enter),
         }
     }
 
@@ -76,6 +96,10 @@ impl End {
             .links
             .iter()
             .find(|link| link.index == held.link)
+    }
+
+    pub fn link_named(&self, name: &str) -> Option<&Link> {
+        self.inside.links.iter().find(|link| link.name == name)
     }
 
     pub fn own_links(&self) -> impl Iterator<Item = &Link> {

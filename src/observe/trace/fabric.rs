@@ -7,6 +7,8 @@ use std::net::IpAddr;
 use super::Stop;
 use super::end::End;
 use crate::error::Result;
+use crate::fabric::names::of_mark;
+use crate::observe::served::Served;
 use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{LinkKind, PortVlans, VlanId, shown};
@@ -19,7 +21,8 @@ pub(super) struct Fabric<'a> {
     pub ctx: &'a Context,
     pub host: End,
     /// The attachments of this host.
-    records: Vec<AttachmentRecord>,
+    pub records: Vec<AttachmentRecord>,
+    pub served: Served,
     /// The bridges of Open vSwitch. It may hang, so it is asked once, and only about its own ports.
     switch: OnceCell<Result<Vec<ovsdb::Bridge>>>,
 }
@@ -68,8 +71,9 @@ impl<'a> Fabric<'a> {
         Ok(Self {
             ctx,
             host: End::host(ctx)?,
-            // They only fill in hints, and the kernel can be asked without the store.
+            // The kernel can be asked without the store.
             records: found.map(|found| found.records).unwrap_or_default(),
+            served: Served::read(ctx).unwrap_or_default(),
             switch: OnceCell::new(),
         })
     }
@@ -79,13 +83,23 @@ impl<'a> Fabric<'a> {
     }
 
     pub fn records_of<'s>(&'s self, end: &'s End) -> impl Iterator<Item = &'s AttachmentRecord> {
+        // An end may be named by its id, or share the namespace of another container.
+        let is_in = |record: &AttachmentRecord| {
+            let (boot, cookie) = (self.ctx.boot_id(), end.inside.cookie);
+            !end.is_host && boot.is_ok_and(|boot| record.is_of(boot, cookie))
+        };
         let all = self.records.iter();
-        all.filter(|record| record.owner.target.to_string() == end.name)
+        all.filter(move |record| record.owner.target.to_string() == end.name || is_in(record))
     }
 
     pub fn host_end(&self, inner: &Link) -> Option<&Link> {
         let is_veth = |link: &Link| link.kind.as_deref() == Some("veth");
-        self.links().filter(|_| is_veth(inner)).find(|one| {
+        // An index says nothing of the namespace: a router's links have their own.
+        let is_routers = |link: &Link| link.alias.as_deref().and_then(of_mark).is_some();
+        let mut all = self
+            .links()
+            .filter(|one| is_veth(inner) && !is_routers(one));
+        all.find(|one| {
             is_veth(one) && Some(one.index) == inner.peer && one.peer == Some(inner.index)
         })
     }

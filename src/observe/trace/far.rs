@@ -6,7 +6,9 @@ use std::net::IpAddr;
 use super::Spot;
 use super::end::End;
 use super::fabric::Fabric;
+use super::walls::has;
 use crate::error::{Error, Kind, Result};
+use crate::fabric::names;
 use crate::ops::Context;
 use crate::ops::dns::Names;
 use crate::registry::record::AttachmentRecord;
@@ -51,10 +53,15 @@ pub(super) fn destination(fabric: &Fabric<'_>, to: &Spot, from: &End) -> Result<
     let ctx = fabric.ctx;
     match to {
         Spot::Address(ip) => {
-            let holder = nearest(fabric, from, holders(ctx, *ip)?);
+            let mut all = holders(ctx, *ip)?;
+            all.retain(|record| fabric.is_meant(from, record, *ip));
+            let holder = nearest(fabric, from, all);
+            let tenant = fabric.tenant_towards(from, *ip);
+            let is_tenants = tenant.is_some_and(|it| fabric.served.with(it, *ip).is_some());
             let is_far = |record: &AttachmentRecord| record.owner.host != ctx.host;
             let end = match holder.as_ref().filter(|record| !is_far(record)) {
                 Some(record) => End::of_target(ctx, &record.owner.target).ok(),
+                None if is_tenants => None,
                 None => Some(End::host(ctx)?).filter(|host| host.link_with(*ip).is_some()),
             };
             Ok(Destination {
@@ -69,6 +76,7 @@ pub(super) fn destination(fabric: &Fabric<'_>, to: &Spot, from: &End) -> Result<
         Spot::Host => of_end(fabric, End::host(ctx)?, from),
         Spot::Target(target) => match End::of_target(ctx, target) {
             Ok(end) => of_end(fabric, end, from),
+            Err(_) if let Some(end) = in_tenants(fabric, target, from) => of_end(fabric, end, from),
             Err(error) if error.kind() == Kind::NotFound => {
                 match elsewhere(fabric, target, from)? {
                     Some(found) => Ok(found),
@@ -84,6 +92,30 @@ pub(super) fn destination(fabric: &Fabric<'_>, to: &Spot, from: &End) -> Result<
     }
 }
 
+/// The container that has this name in one of the source's tenants: an alias, or `NAME.NETWORK`.
+fn in_tenants(fabric: &Fabric<'_>, target: &Target, from: &End) -> Option<End> {
+    let asked = target.to_string();
+    let is_near = |record: &&AttachmentRecord| {
+        let mut own = fabric.records_of(from);
+        record.tenant.is_some() && own.any(|own| own.tenant == record.tenant)
+    };
+    let is_named = |record: &&AttachmentRecord| {
+        let suffix = record.network.as_ref().map(|network| format!(".{network}"));
+        let name = suffix.and_then(|suffix| asked.strip_suffix(&suffix));
+        let name = name.unwrap_or(&asked);
+        let mut aliases = record.aliases.iter();
+        record.owner.target.to_string() == name
+            || aliases.any(|alias| alias.as_str().eq_ignore_ascii_case(name))
+    };
+    let all = || fabric.records.iter().filter(is_near);
+    // A container's own name is not another's alias, even while it is stopped.
+    if all().any(|record| record.owner.target == *target) {
+        return None;
+    }
+    let mut named = all().filter(is_named);
+    named.find_map(|record| End::of_target(fabric.ctx, &record.owner.target).ok())
+}
+
 fn address_of(ctx: &Context, target: &Target) -> Result<Option<IpAddr>> {
     let names = Names::read(ctx)?;
     let found = names.find(&target.to_string(), None).unwrap_or_default();
@@ -96,8 +128,7 @@ fn holders(ctx: &Context, ip: IpAddr) -> Result<Vec<AttachmentRecord>> {
     let both = all
         .into_iter()
         .flat_map(|record| [record.far(), Some(record)]);
-    let has_it = |one: &AttachmentRecord| one.own_addresses().iter().any(|held| held.ip() == ip);
-    Ok(both.flatten().filter(has_it).collect())
+    Ok(both.flatten().filter(|one| has(one, ip)).collect())
 }
 
 /// The attachment in one of the source's networks, or else one of this host.
@@ -139,7 +170,10 @@ fn of_end(fabric: &Fabric<'_>, end: End, from: &End) -> Result<Destination> {
         let is_apart = ours
             .zip(theirs)
             .is_some_and(|(ours, theirs)| !ours.reaches(&theirs));
-        (near.is_none(), is_apart)
+        let holder = fabric.records_of(&end).find(|record| has(record, *ip));
+        let is_walled = holder.is_some_and(|record| !fabric.is_meant(from, record, *ip));
+        let is_uplink = end.is_host && names::uplinks(ip.is_ipv6()).contains(*ip);
+        (is_walled, is_uplink, near.is_none(), is_apart)
     };
     let address = all.into_iter().min_by_key(distance).ok_or_else(|| {
         let hint = fabric.attach_command(&end.name, Some(from));

@@ -6,6 +6,7 @@ use std::path::Path;
 use super::end::{End, Leaving};
 use super::{Stop, Walk};
 use crate::error::Result;
+use crate::fabric::{NAT_TABLE, ROUTER_TABLE};
 use crate::sys::counters;
 use crate::sys::firewall::{self, Stopping};
 use crate::sys::netlink::{KernelResult, NetlinkSocket};
@@ -68,10 +69,15 @@ pub(super) fn judge(
 /// Explains lost packets for which the configuration gives no reason.
 fn lost(walk: &Walk<'_>, leaving: &Leaving) -> Result<Stop> {
     let (from, to) = (walk.from, walk.address);
-    if let Some(stop) = unanswered(walk, leaving)? {
-        return Ok(stop);
+    if !walk.is_proxied {
+        if let Some(stop) = unanswered(walk, leaving)? {
+            return Ok(stop);
+        }
+        if let Some(stop) = outdated(walk, leaving)? {
+            return Ok(stop);
+        }
     }
-    if let Some(stop) = outdated(walk, leaving)?.or_else(|| ignores_pings(walk)) {
+    if let Some(stop) = ignores_pings(walk) {
         return Ok(stop);
     }
     if let Some(exit) = &walk.exit
@@ -79,7 +85,13 @@ fn lost(walk: &Walk<'_>, leaving: &Leaving) -> Result<Stop> {
     {
         return Ok(stop);
     }
-    let is_foreign = |ip: &IpAddr| walk.fabric.host.link_with(*ip).is_none();
+    let own = walk.fabric.record_on(from, &leaving.link);
+    let is_routed = walk.router.is_some() || leaving.gateway.is_some();
+    if let Some(stop) = walk.fabric.drift(own.filter(|_| is_routed)) {
+        return Ok(stop);
+    }
+    let is_foreign =
+        |ip: &IpAddr| walk.router.is_none() && walk.fabric.host.link_with(*ip).is_none();
     if let Some(gateway) = leaving.gateway.filter(is_foreign) {
         let why = format!("packets to {to} are handed to {gateway}, and no answer comes back");
         let hint = format!("see whether {to} answers pings, and the routes of {gateway} both ways");
@@ -131,14 +143,14 @@ fn last(walk: &Walk<'_>) -> String {
     last.map_or_else(|| walk.from.name.clone(), |hop| hop.at.clone())
 }
 
-/// A sample of the drop counters of the host and of both ends.
-struct Counted(Vec<(String, Vec<Stopping>, u64)>);
+/// A sample of the drop counters of the host, of both ends and of a router between them.
+pub(super) struct Counted(Vec<(String, Vec<Stopping>, u64)>);
 
 impl Counted {
-    fn now(walk: &Walk<'_>) -> Result<Self> {
+    pub fn now(walk: &Walk<'_>) -> Result<Self> {
         let host = (walk.ctx.host.clone(), Netns::here()?);
         let mut all = vec![Self::of(host.0, &host.1)?];
-        for end in [Some(walk.from), walk.to].into_iter().flatten() {
+        for end in walk.ends() {
             if !end.is_host {
                 all.push(Self::of(end.name.clone(), &end.netns)?);
             }
@@ -172,7 +184,7 @@ impl Counted {
 
     /// Finds what dropped at least `least` packets since this sample. The probes are sent `again`
     /// to confirm it, because other traffic may have raised the counter.
-    fn explains(
+    pub fn explains(
         self,
         walk: &Walk<'_>,
         least: u64,
@@ -229,7 +241,12 @@ fn dropped(at: &str, rule: &Stopping, walk: &Walk<'_>) -> Stop {
     let is_guard =
         rule.table == "raw" && rule.chain == "PREROUTING" && walk.hops.iter().any(is_its);
     let is_isolation = is_guard || rule.chain.starts_with("DOCKER") && rule.chain != "DOCKER-USER";
+    let is_own = matches!(rule.table.as_str(), NAT_TABLE | ROUTER_TABLE);
     let (why, hint) = match is_isolation {
+        _ if is_own => (
+            format!("netpipe lets no such packets pass: a rule of {chain} drops them"),
+            "tenants and networks with NAT let others in only by published ports".to_owned(),
+        ),
         true => (
             format!("Docker keeps its networks apart: a rule of {chain} drops them"),
             format!(
@@ -239,8 +256,7 @@ fn dropped(at: &str, rule: &Stopping, walk: &Walk<'_>) -> Stop {
             ),
         ),
         false => {
-            let mut ends = [Some(walk.from), walk.to].into_iter().flatten();
-            let end = ends.find(|end| end.name == at);
+            let end = walk.ends().find(|end| end.name == at);
             let there =
                 |command: &str| end.map_or_else(|| command.to_owned(), |end| end.within(command));
             let [shows, removes] = rule.commands().map(|command| there(&command));
@@ -264,6 +280,9 @@ fn network_of(walk: &Walk<'_>) -> Option<String> {
 /// Detects that another machine answers for the address, as well or instead: another VLAN may use
 /// the same addresses.
 fn another(walk: &Walk<'_>, leaving: &Leaving, expected: Option<Stop>) -> Result<Option<Stop>> {
+    if walk.is_proxied {
+        return Ok(None);
+    }
     let macs = asked(walk, leaving, walk.address)?;
     // Linux answers for each of its addresses on all its interfaces in the segment.
     let links = walk.to.map_or(&[][..], |to| &to.inside.links);

@@ -1,7 +1,7 @@
 //! Traces the path from one container, host or address to another, and finds where it is blocked.
 //!
-//! The trace first follows the kernel's configuration: interfaces, ports, VLANs and routes. Then it
-//! sends probes, and counters show which rule dropped them.
+//! The trace first follows the kernel's configuration: interfaces, ports, VLANs, routes and routers.
+//! Then it sends probes, and counters show which rule dropped them.
 
 mod bridged;
 mod end;
@@ -10,11 +10,14 @@ mod far;
 mod filtered;
 mod measured;
 mod onward;
+mod published;
 mod routed;
 mod routes;
+mod tenant;
 mod tunnels;
+mod walls;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::Serialize;
 
@@ -90,6 +93,11 @@ impl Stop {
         }
     }
 
+    /// A part of a router or of NAT that differs from the records.
+    fn broken(at: impl Into<String>, why: impl Into<String>) -> Self {
+        Self::new(at, why, "netpipe check --repair").apart()
+    }
+
     /// Marks the cause as independent of how the ends are attached.
     fn apart(self) -> Self {
         Self {
@@ -125,9 +133,22 @@ struct Walk<'a> {
     exit: Option<Leaving>,
     /// The likely reason, should nobody answer for the next hop.
     if_unanswered: Option<Stop>,
+    /// The last router of a tenant on the path.
+    router: Option<End>,
+    /// Whether that router answers for all the source's neighbours, so that ARP tells nothing.
+    is_proxied: bool,
+    /// Whether the path is closed on purpose.
+    is_barred: bool,
 }
 
 impl Walk<'_> {
+    /// The namespaces on the path, without the host in between.
+    fn ends(&self) -> impl Iterator<Item = &End> {
+        [Some(self.from), self.to, self.router.as_ref()]
+            .into_iter()
+            .flatten()
+    }
+
     fn passes(&mut self, at: &str, link: &str, detail: impl Into<String>) {
         self.hops.push(Hop {
             at: at.to_owned(),
@@ -140,7 +161,18 @@ impl Walk<'_> {
 pub fn trace(ctx: &Context, from: &Spot, to: &Spot, port: Option<u16>) -> Result<Trace> {
     let fabric = Fabric::read(ctx)?;
     let from = far::source(&fabric, from)?;
-    let found = far::destination(&fabric, to, &from)?;
+    let mut found = far::destination(&fabric, to, &from)?;
+    if let (Spot::Host, Some(port)) = (to, port) {
+        found.address = fabric.host_at(&from, found.address, port);
+    }
+    let is_host = found.end.as_ref().is_some_and(|end| end.is_host);
+    let outer = port
+        .filter(|_| is_host)
+        .map(|port| SocketAddr::new(found.address, port));
+    let published = outer.and_then(|outer| fabric.published(&from, outer));
+    if let Some(published) = &published {
+        found.name = published.record.owner.target.to_string();
+    }
     let mut walk = Walk {
         ctx,
         fabric: &fabric,
@@ -153,22 +185,29 @@ pub fn trace(ctx: &Context, from: &Spot, to: &Spot, port: Option<u16>) -> Result
         flow: None,
         exit: None,
         if_unanswered: None,
+        router: None,
+        is_proxied: false,
+        is_barred: false,
     };
     let (source, stop) = match from.leave(found.address, walk.to, &fabric) {
+        _ if let Some(published) = &published => walk.published(published)?,
+        _ if let Some(stop) = walk.wall(&found.name, port) => (None, Some(stop)),
         _ if let Some(link) = from.link_with(found.address) => {
             (Some(found.address), walk.stays(link, port)?)
         }
-        Err(stop) => (None, Some(stop)),
+        Err(stop) => (None, Some(walk.unrouted(stop))),
         Ok(leaving) => {
-            let expected = walk.walk(&leaving)?;
-            let stop = measured::judge(&walk, &leaving, expected, port)?;
+            let stop = match walk.walk(&leaving)? {
+                Some(stop) if walk.is_barred => walk.barred(stop, port)?,
+                expected => measured::judge(&walk, &leaving, expected, port)?,
+            };
             if stop.is_none() && !walk.has_arrived() {
                 walk.arrive();
             }
             (leaving.source, stop)
         }
     };
-    let stop = stop.map(|stop| walk.with_repair(stop));
+    let stop = stop.map(|stop| walk.with_namesake(walk.with_repair(stop)));
     if let (Some(stop), Some(last)) = (&stop, walk.hops.last())
         && (last.at == found.name || walk.far.is_some_and(|far| last.at == far.owner.host))
         && stop.at != last.at
@@ -227,6 +266,23 @@ impl Walk<'_> {
         Ok(Some(Stop::new(name, why, hint).apart()))
     }
 
+    /// Explains a source without a route by its missing router, which has taken its link along.
+    fn unrouted(&self, stop: Stop) -> Stop {
+        let tenant = self.fabric.tenant_towards(self.from, self.address);
+        let missing = tenant.and_then(|tenant| self.fabric.lacks_router(tenant));
+        missing.unwrap_or(stop)
+    }
+
+    /// Adds that an address which nobody has here is in use in another tenant.
+    fn with_namesake(&self, mut stop: Stop) -> Stop {
+        if self.to.is_none() && self.far.is_none() {
+            let ours = self.fabric.tenant_towards(self.from, self.address);
+            stop.why
+                .extend(self.namesake(|tenant| Some(tenant) != ours));
+        }
+        stop
+    }
+
     /// Suggests a repair first if an end has drifted from its record.
     fn with_repair(&self, stop: Stop) -> Stop {
         let ends = [Some(self.from), self.to].into_iter().flatten();
@@ -253,6 +309,9 @@ impl Walk<'_> {
         self.passes(&from.name, &leaving.link.name, source);
         if let Some(stop) = from.link_stop(&leaving.link) {
             return Ok(Some(stop));
+        }
+        if let Some(own) = self.to_router(leaving) {
+            return self.in_tenant(leaving, own);
         }
         let stop = match leaving.gateway {
             _ if from.is_host => self.starts_here(leaving)?,

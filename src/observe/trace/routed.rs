@@ -19,7 +19,14 @@ impl Walk<'_> {
             return Ok(Some(stop));
         }
         let host = &self.fabric.host;
+        let record = self.fabric.record_on(self.from, &leaving.link);
+        let network = record.and_then(|record| self.fabric.network_of(record));
+        let has_nat = network.is_some_and(|it| it.spec.nat && it.spec.gateways.contains(&gateway));
         let Some(entry) = host.link_with(gateway).cloned() else {
+            if has_nat {
+                let why = format!("the gateway {gateway} is missing on its bridge");
+                return Ok(Some(Stop::broken(&self.ctx.host, why)));
+            }
             self.passes("gateway", "", gateway.to_string());
             return Ok(None);
         };
@@ -41,6 +48,9 @@ impl Walk<'_> {
             .clone();
         let detail = match *exit == entry.name {
             true => self.address.to_string(),
+            false if has_nat && self.to.is_none() => {
+                format!("routed from {} to {exit}{}", entry.name, on.nat())
+            }
             false => format!("routed from {} to {exit}", entry.name),
         };
         self.passes(&own, exit, detail);
@@ -123,7 +133,7 @@ impl Walk<'_> {
     }
 
     /// Follows the path from the host's interface into the container.
-    fn last_port(&mut self, leaving: &Leaving) -> Option<Stop> {
+    pub(super) fn last_port(&mut self, leaving: &Leaving) -> Option<Stop> {
         let (to, fabric) = (self.to.filter(|to| !to.is_host)?, self.fabric);
         let inner = match to.interface(self.address) {
             Ok(inner) => inner,

@@ -1,5 +1,6 @@
 //! Candidates for shell completion. An unreadable source yields none.
 
+use crate::fabric::names::tenant_of;
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::spec::IfName;
@@ -11,8 +12,7 @@ use crate::sys::ovsdb;
 pub fn targets(ctx: &Context) -> Vec<String> {
     let engine = ctx.engine();
     let mut all = engine.map_or_else(|_| Vec::new(), |mut engine| engine.names(&ctx.interrupt));
-    let namespaces = netns_file::names().unwrap_or_default();
-    all.extend(namespaces.iter().map(|name| format!("netns:{name}")));
+    all.extend(namespaces(ctx).iter().map(|name| format!("netns:{name}")));
     let found = ctx.registry().and_then(|registry| registry.attachments());
     let records = found.map_or_else(|_| Vec::new(), |found| found.records);
     all.extend(records.iter().map(|record| record.owner.target.to_string()));
@@ -26,8 +26,14 @@ pub fn ends(ctx: &Context) -> Vec<String> {
     all
 }
 
-pub fn namespaces(_ctx: &Context) -> Vec<String> {
-    netns_file::names().unwrap_or_default()
+/// The named network namespaces, without the tenants' routers.
+pub fn namespaces(ctx: &Context) -> Vec<String> {
+    let mut all = netns_file::names().unwrap_or_default();
+    let is_router = |name: &str| {
+        name.starts_with("netpipe-") && ctx.store_id().is_ok_and(|id| tenant_of(name, id).is_some())
+    };
+    all.retain(|name| !is_router(name));
+    all
 }
 
 /// What LINK can be: bridges, other interfaces, and networks.
@@ -66,6 +72,13 @@ pub fn networks(ctx: &Context) -> Vec<String> {
     let found = ctx.registry().and_then(|registry| registry.networks());
     let all = found.unwrap_or_default().into_iter();
     sorted(all.map(|(name, _)| name.to_string()).collect())
+}
+
+pub fn tenants(ctx: &Context) -> Vec<String> {
+    let found = ctx.registry().and_then(|registry| registry.networks());
+    let all = found.unwrap_or_default().into_iter();
+    let tenants = all.filter_map(|(_, spec)| spec.tenant);
+    sorted(tenants.map(|tenant| tenant.to_string()).collect())
 }
 
 fn links(ctx: &Context, wanted: impl Fn(&Link) -> bool) -> Vec<String> {

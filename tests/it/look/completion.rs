@@ -22,6 +22,7 @@ fn names_of_the_host_are_offered() {
     for line in [
         "network add lan --bridge br0 --subnet 10.0.0.0/24",
         "attach netns:web net:lan auto",
+        "network add shop --tenant acme --subnet 10.1.0.0/24",
     ] {
         host.netpipe(line).status(0);
     }
@@ -32,7 +33,9 @@ fn names_of_the_host_are_offered() {
         ("attach netns:web br", "br", "br0"),
         ("attach web np", "np", ""),
         ("attach web net:l", "l", "lan"),
-        ("attach web net:", "", "lan"),
+        ("attach web net:", "", "lan shop"),
+        ("list --tenant a", "a", "acme"),
+        ("tenant show a", "a", "acme"),
         ("attach web macvlan:u", "u", "up0"),
         ("attach web veth:netns:w", "w", "web"),
         ("attach web br0 auto --network=l", "l", "lan"),

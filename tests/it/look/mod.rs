@@ -7,5 +7,6 @@ mod metrics;
 mod names;
 mod port_53;
 mod stats;
+mod tenants;
 mod top;
 mod trace;
