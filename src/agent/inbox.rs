@@ -11,6 +11,7 @@ use super::queue::{GATHER, Priority, Ranked};
 use super::run::Message;
 use crate::error::Result;
 use crate::reconcile::{Id, Kind, Topic};
+use crate::spec::NetworkName;
 
 /// How long a removed container keeps its addresses, so that its replacement gets the same ones.
 pub const GRACE: Duration = Duration::from_secs(10);
@@ -38,6 +39,10 @@ pub enum Key {
     Endpoints(PathBuf, String),
     /// The addresses in Docker's networks of a container that was removed.
     Removed(PathBuf, String),
+    /// Adds the keys of the kept networks that differ.
+    KeptNetworks,
+    /// Docker's network of the same name as a served one.
+    KeptNetwork(NetworkName),
     /// The services of an engine's containers.
     Services(PathBuf),
     /// The lease under which other hosts see this one and its services.

@@ -5,6 +5,7 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,8 @@ use tokio::task::JoinSet;
 
 use crate::engines::docker::{self, refused};
 use crate::error::{Context as _, Error, Result};
-use crate::ops::context::Settings;
+use crate::ops::context::{HostOptions, Settings};
+use crate::ops::docker::kept;
 use crate::sys::inherited;
 
 /// The most bytes of a request.
@@ -58,20 +60,38 @@ impl Drop for Served {
     }
 }
 
+/// The socket at which Docker looks for the drivers.
+const USUAL: &str = "/run/docker/plugins/netpipe.sock";
+
+/// Listens at the usual socket, if this agent is the host's own and systemd does not keep that socket.
+fn usual(settings: &Settings) -> Option<(UnixListener, &'static Path)> {
+    let path = Path::new(USUAL);
+    // At its start, Docker would wait for a driver that is in one of its containers.
+    let is_inside =
+        Path::new("/.dockerenv").exists() && !Path::new("/proc/1/root/.dockerenv").exists();
+    let is_own = settings.state_dir == HostOptions::default().directory() && !is_inside;
+    let is_of_systemd = path.exists() && Path::new("/run/systemd/system").exists();
+    let listener = (is_own && !is_of_systemd).then(|| listen(path))?;
+    let listener = listener.inspect_err(|error| tracing::info!(%error, "Docker is not served"));
+    Some((listener.ok()?, path))
+}
+
 /// Serves Docker beside the agent's other work, if there is a socket for it.
 pub(crate) fn start(settings: &Settings, path: Option<&Path>) -> Result<Served> {
-    let listener = match path {
-        Some(path) => listen(path)?,
+    let found = match path {
+        Some(path) => Some((listen(path)?, Some(path))),
         None => match inherited::listener() {
-            Some(listener) => listener,
-            None => {
-                return Ok(Served {
-                    path: None,
-                    end: None,
-                });
-            }
+            Some(listener) => Some((listener, None)),
+            None => usual(settings).map(|(listener, path)| (listener, Some(path))),
         },
     };
+    let Some((listener, path)) = found else {
+        return Ok(Served {
+            path: None,
+            end: None,
+        });
+    };
+    kept::ANSWERS.store(true, Ordering::Relaxed);
     let cannot = || "cannot serve Docker".to_owned();
     listener.set_nonblocking(true).or_failed(cannot)?;
     let runtime = tokio::runtime::Builder::new_current_thread()

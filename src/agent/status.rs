@@ -18,6 +18,7 @@ use crate::ops::context::Settings;
 use crate::ops::context::agent::{self, Event, Problem, Status, What};
 use crate::ops::context::pause;
 use crate::ops::dns;
+use crate::ops::docker::kept;
 use crate::registry::lease::now;
 use crate::registry::record::Owner;
 use crate::resolve::awake;
@@ -121,6 +122,7 @@ impl Reporter {
             version: env!("CARGO_PKG_VERSION").into(),
             store: settings.store(),
             engines: engines.to_vec(),
+            docker_plugin: kept::ANSWERS.load(Ordering::Relaxed),
             ..Status::default()
         };
         thread::spawn(move || {

@@ -33,8 +33,9 @@ Examples:
   netpipe agent pause br0 --for 30m
   netpipe events --json")]
 pub struct Agent {
-    /// Also listen here for Docker, which asks for the links and addresses of networks with the
-    /// driver `netpipe` [default: the socket that systemd passes, if any]
+    /// Listen here for Docker, which asks for the links and addresses of networks with the
+    /// driver `netpipe` [default: the socket that systemd passes; else, with the default state
+    /// directory, /run/docker/plugins/netpipe.sock]
     #[arg(long, value_name = "PATH")]
     docker_plugin: Option<PathBuf>,
     /// Answer no DNS on the addresses of bridges

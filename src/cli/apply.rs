@@ -9,7 +9,8 @@ use super::{Run, attach, plan};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::dhcp::hold;
-use crate::topology::apply::{self, Action, Change, Fate, Report};
+use crate::ops::docker::kept;
+use crate::topology::apply::{self, Action, Change, Fate, Report, Sort};
 
 /// Create what a topology file describes
 ///
@@ -75,6 +76,11 @@ impl Run for Apply {
         });
         bar.finish_and_clear();
         let report = report?;
+        let networks = report.changes.iter().filter_map(|(change, fate)| {
+            let is_done = change.sort == Sort::Network && matches!(fate, Fate::Done);
+            change.name.parse().ok().filter(|_| is_done)
+        });
+        kept::follow(ctx, &networks.collect::<Vec<_>>());
         show(&report, out);
         let attached = report.changes.iter().filter_map(|(_, fate)| match fate {
             Fate::Attached(outcome) => Some(&outcome.record),

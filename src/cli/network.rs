@@ -11,6 +11,7 @@ use super::view::{listed, view};
 use super::{Run, by, ip};
 use crate::error::{Error, Result};
 use crate::ops::Context;
+use crate::ops::docker::kept;
 use crate::ops::ipam::network;
 use crate::spec::{
     self, AddressRange, IfName, NetworkName, NetworkRequest, NetworkSpec, TenantName, VlanChoice,
@@ -108,7 +109,12 @@ impl Run for Network {
         match self {
             Self::Add(add) => add.run(ctx, out)?,
             Self::Del(Name { name }) => {
+                let was_served = network::find(ctx, &name)
+                    .is_ok_and(|found| found.is_some_and(|it| it.is_served()));
                 let removed = network::del(ctx, &name)?;
+                if was_served {
+                    kept::follow(ctx, std::slice::from_ref(&name));
+                }
                 let word = if removed { "forgotten" } else { "not there" };
                 let shown = json!({ "name": name, "removed": removed });
                 out.both(&shown, &format!("{word}: network {name}"));
@@ -158,13 +164,17 @@ impl Add {
             nat: self.nat,
         };
         let auto_vlan = self.vlan == Some(VlanChoice::Auto);
-        let is_open = auto_vlan || spec.is_served();
+        let is_served = spec.is_served();
+        let is_open = auto_vlan || is_served;
         let request = NetworkRequest {
             spec,
             auto_vlan,
             ipv6: self.ipv6,
         };
         let made = network::add(ctx, &self.name, request)?;
+        if is_served {
+            kept::follow(ctx, std::slice::from_ref(&self.name));
+        }
         let word = if made { "registered" } else { "there already" };
         let mut line = format!("{word}: network {}", self.name);
         let mut shown = json!({ "name": self.name });

@@ -8,6 +8,7 @@ use super::view::{AttachmentView, listed, view};
 use super::{Run, network};
 use crate::error::Result;
 use crate::ops::Context;
+use crate::ops::docker::kept;
 use crate::ops::ipam::tenant;
 use crate::spec::{IfName, NetworkName, Publish, TenantName};
 
@@ -70,6 +71,7 @@ impl Run for Tenant {
             Self::Show(Name { tenant }) => show(&tenant::find(ctx, &tenant)?, out),
             Self::Del(Name { tenant }) => {
                 let networks: Vec<NetworkName> = tenant::del(ctx, &tenant)?;
+                kept::follow(ctx, &networks);
                 let removed = !networks.is_empty();
                 let line = match removed {
                     true => format!(

@@ -4,6 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::record::AttachmentRecord;
+
 /// A network that a container engine manages, with the engine's id of a container in it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineNetwork {
@@ -24,6 +26,16 @@ pub enum EngineNetworkName {
     Docker(Option<String>),
     /// Written by a later release.
     Other(String),
+}
+
+impl AttachmentRecord {
+    /// Whether its default routes are Docker's, which moves them between its networks as it sees fit.
+    /// Docker sets no metric, so those of an internal network are netpipe's.
+    pub fn is_routed_by_docker(&self) -> bool {
+        let network = self.engine_network.as_ref();
+        let is_internal = self.tenant.is_some() && self.metric.is_some();
+        network.is_some_and(EngineNetwork::is_dockers) && !is_internal
+    }
 }
 
 impl EngineNetwork {

@@ -1,6 +1,5 @@
 //! Containers, through the Docker Engine API (Podman's socket answers the same).
 
-use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -12,7 +11,7 @@ use tokio::runtime::Runtime;
 
 use super::abilities::Abilities;
 use super::api::{Answer, Api, DEADLINE, Fault, filters, within};
-use super::connected::{Endpoints, Listed, Resolver, given_gateways};
+use super::connected::{Endpoints, Listed, Resolver};
 use super::events::until_running;
 use super::starting::Starting;
 use super::{endpoint, inspect};
@@ -23,7 +22,7 @@ use crate::sys::connect::to_listener;
 use crate::sys::signal::Interrupt;
 
 /// The deadline of a request whose answer the caller can do without.
-const SOON: Duration = Duration::from_secs(1);
+pub(super) const SOON: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Container {
@@ -279,31 +278,6 @@ impl Engine {
         }
         let values: Vec<_> = values.iter().map(String::as_str).collect();
         self.client().ok()?.list(&[(key, &values)], SOON, interrupt)
-    }
-
-    /// The names of the networks that have their links or addresses from a plugin.
-    pub fn networks_of(&mut self, plugin: &str, interrupt: &Interrupt) -> Option<Vec<String>> {
-        let all = self.client().ok()?.answer(interrupt, async |api| {
-            api.get(async |client| client.list_networks(None).await)
-                .await
-        });
-        let mut all: Vec<bollard::models::Network> = all.ok()?;
-        all.retain(|one| {
-            let ipam = one.ipam.as_ref().and_then(|ipam| ipam.driver.as_deref());
-            [one.driver.as_deref(), ipam].contains(&Some(plugin))
-        });
-        Some(all.into_iter().filter_map(|one| one.name).collect())
-    }
-
-    /// The gateways that the user has named for the network of this id, if the engine says them soon.
-    pub fn gateways_of(&mut self, id: &str, interrupt: &Interrupt) -> Option<Vec<IpAddr>> {
-        let all = self.client().ok()?.answer(interrupt, async |api| {
-            let listed = api.get(async |client| client.list_networks(None).await);
-            within(3 * SOON, listed).await
-        });
-        let all: Vec<bollard::models::Network> = all.ok()?;
-        let found = all.into_iter().find(|one| one.id.as_deref() == Some(id))?;
-        Some(given_gateways(&found.ipam?.config?))
     }
 
     /// The names of all containers; none if the engine does not say.

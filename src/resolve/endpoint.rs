@@ -27,6 +27,11 @@ pub fn is_usual(url: &str) -> bool {
     USUAL.contains(&url.trim_start_matches("unix://"))
 }
 
+/// Whether this is Podman's usual socket.
+pub fn is_podmans(socket: &Path) -> bool {
+    socket == Path::new(PODMAN)
+}
+
 /// Whether Docker's variables name an engine.
 pub fn is_named_by_variable() -> bool {
     let mut values = ["DOCKER_HOST", "DOCKER_CONTEXT"]

@@ -54,6 +54,9 @@ pub enum Event {
     Joined {
         id: String,
     },
+    NetworkRemoved {
+        name: String,
+    },
 }
 
 /// Passes the events of the engine at a socket to `tell`, until that returns false. Waits for an engine
@@ -171,6 +174,10 @@ impl Event {
         let (action, actor) = (message.action?, message.actor?);
         let mut attributes = actor.attributes.unwrap_or_default();
         if message.typ == Some(EventMessageTypeEnum::NETWORK) {
+            if action == "destroy" {
+                let name = attributes.remove("name")?;
+                return Some(Self::NetworkRemoved { name });
+            }
             let id = attributes.remove("container")?;
             let driver = attributes.get("type")?;
             return match (action.as_str(), driver.as_str()) {

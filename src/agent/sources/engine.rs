@@ -62,6 +62,11 @@ fn queue(socket: &Path, event: Event, inbox: &Inbox) {
             inbox.publish(&topics);
             inbox.add(Key::Removed(socket.into(), id), GRACE);
         }
+        Event::NetworkRemoved { name } => {
+            if let Ok(name) = name.parse() {
+                inbox.add(Key::KeptNetwork(name), Duration::ZERO);
+            }
+        }
         // The kernel reports the end of a container's namespace.
         Event::Joined { .. } | Event::Stopped | Event::Gone => {}
     }

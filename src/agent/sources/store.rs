@@ -65,6 +65,10 @@ pub fn start(
                     source.inbox.add(Key::Object(id), COMMAND);
                 }
             }
+            let name = String::from_utf8_lossy(&key[keys::networks().len()..]);
+            if let Ok(name) = name.parse() {
+                source.inbox.add(Key::KeptNetwork(name), COMMAND);
+            }
         }
         Change::Key { key, before, now } => {
             source.queue(key, now.is_none());

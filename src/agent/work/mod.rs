@@ -2,6 +2,7 @@
 
 mod boot;
 mod docker;
+mod kept;
 mod leases;
 mod object;
 mod presence;
@@ -64,6 +65,7 @@ pub struct Memory {
     gone: Mutex<BTreeMap<Id, Instant>>,
     boot: boot::Memory,
     docker: docker::Memory,
+    kept: kept::Memory,
     leases: leases::Memory,
     services: services::Memory,
     presence: presence::Presence,
@@ -95,6 +97,8 @@ fn subject(key: &Key) -> Subject {
         Key::Engine(socket) | Key::Connected(socket) | Key::Services(socket) => {
             Subject::new("engine", format!("engine {}", socket.display()))
         }
+        Key::KeptNetworks => Subject::new("engine", "Docker's networks"),
+        Key::KeptNetwork(name) => Subject::new("engine", format!("network {name}")),
         Key::Endpoints(_, id) | Key::Removed(_, id) => {
             Subject::new("engine", format!("container {id:.12}"))
         }
@@ -119,6 +123,8 @@ impl Work {
             Key::Connected(socket) => docker::connected(self, socket),
             Key::Endpoints(socket, id) => docker::endpoints(self, socket, id),
             Key::Removed(socket, id) => docker::removed(self, socket, id),
+            Key::KeptNetworks => kept::all(self),
+            Key::KeptNetwork(name) => kept::one(self, name),
             Key::Services(socket) => services::list(self, socket),
             Key::Presence => self.renew_presence(),
         };
@@ -142,7 +148,7 @@ impl Work {
         let kinds = Kind::ALL.map(Key::Kind);
         let engines = self.engines.iter();
         let engines = engines.flat_map(|one| [Key::Engine(real(one)), Key::Services(one.clone())]);
-        let keys = [Key::Settings, Key::Store, Key::Presence]
+        let keys = [Key::Settings, Key::Store, Key::Presence, Key::KeptNetworks]
             .into_iter()
             .chain(kinds);
         for key in keys.chain(engines) {

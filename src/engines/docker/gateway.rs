@@ -13,6 +13,7 @@ use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 
 use super::options::Wanted;
+use super::served;
 use crate::engines::builtin::first_of;
 use crate::error::Result;
 use crate::ops::Context;
@@ -36,6 +37,12 @@ fn spared() -> MutexGuard<'static, Option<(Instant, Vec<IpAddr>)>> {
 
 /// Answers `GwAllocCheck`.
 pub(super) fn check(ctx: &Context, wanted: &Wanted) -> Result<Value> {
+    if let Some(link) = &wanted.link
+        && served::of(ctx, &link.parse()?)?.is_some()
+    {
+        // It has gateways. The agent creates such networks at any time, so nothing is noted for them.
+        return Ok(json!({ "SkipIPv4": false, "SkipIPv6": false }));
+    }
     let [v4, v6] = match (&wanted.on_host, &wanted.link) {
         (Some(_), _) => [true; 2],
         (None, None) => [false; 2],

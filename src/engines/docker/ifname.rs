@@ -48,7 +48,7 @@ pub(super) fn forget(ctx: &Context, endpoint: &str) {
     let _ = note(ctx, endpoint).map(fs::remove_file);
 }
 
-fn place(sandbox: &str) -> Result<Place> {
+pub(super) fn place(sandbox: &str) -> Result<Place> {
     let sandbox: Target = sandbox.parse()?;
     Place::in_sandbox(&sandbox, &sandbox, &Wait::default())
 }

@@ -6,6 +6,8 @@ mod ipam;
 mod network;
 mod new_network;
 mod options;
+mod ports;
+mod served;
 
 use std::time::Duration;
 

@@ -8,17 +8,14 @@ use serde_json::{Value, json};
 
 use super::ipam::ip;
 use super::options::ForEndpoint;
-use super::{again_later, gateway, ifname, new_network, on_records, on_store, read};
+use super::{again_later, gateway, ifname, new_network, on_records, on_store, ports, read, served};
 use crate::error::{Error, Kind, Result};
-use crate::ops::Context;
 use crate::ops::attachment::attach;
 use crate::ops::context::Settings;
-use crate::ops::docker::network as networks;
+use crate::ops::docker::{network as networks, way_out};
+use crate::ops::{Context, dns};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{AddressSpec, AttachArgs, RouteSpec};
-
-/// The ports to publish.
-const PORTS: &str = "com.docker.network.portmap";
 
 /// A call about a network or one of its endpoints.
 #[derive(Deserialize)]
@@ -54,8 +51,7 @@ pub(super) fn answer(settings: &Settings, method: &str, request: Value) -> Resul
         "GetCapabilities" => {
             json!({ "Scope": "local", "ConnectivityScope": "local", "GwAllocChecker": true })
         }
-        "ProgramExternalConnectivity" => publish(&read(request)?)?,
-        "Leave" | "RevokeExternalConnectivity" | "DiscoverNew" | "DiscoverDelete" => json!({}),
+        "Leave" | "DiscoverNew" | "DiscoverDelete" => json!({}),
         _ => return work(settings, method, request),
     };
     Ok(Some(told))
@@ -78,22 +74,35 @@ fn work(settings: &Settings, method: &str, request: Value) -> Result<Option<Valu
         "CreateEndpoint" => |ctx, request| connect(ctx, &read(request)?),
         "Join" => |ctx, request| {
             let about: About = read(request)?;
-            crate::ops::dns::docker::joins(&about.endpoint, &about.sandbox_key);
+            dns::docker::joins(&about.endpoint, &about.sandbox_key);
             join(ctx, &about)
         },
         "EndpointOperInfo" => |ctx, request| {
-            let endpoint = read::<About>(request)?.endpoint;
-            let renamed = ifname::rename(ctx, &endpoint);
             // Docker would not show the error.
-            if let Err(error) = renamed.and(crate::ops::dns::docker::has_joined(ctx, &endpoint)) {
+            if let Err(error) = moved(ctx, &read::<About>(request)?.endpoint) {
                 ctx.warn(error.to_string());
             }
+            // Ports here would not reach `docker port`: Docker takes only its own Go types for them
+            // (`getEndpointPortMapInfo` in moby's daemon/network.go).
             Ok(json!({ "Value": {} }))
+        },
+        "ProgramExternalConnectivity" => |ctx, request| {
+            let About {
+                endpoint, options, ..
+            } = read(request)?;
+            ports::program(ctx, &endpoint, &options.unwrap_or_default()).map(|()| json!({}))
+        },
+        "RevokeExternalConnectivity" => |ctx, request| {
+            let endpoint = read::<About>(request)?.endpoint;
+            if networks::served(ctx, &endpoint)?.is_some() {
+                way_out::close(ctx, &endpoint)?;
+            }
+            Ok(json!({}))
         },
         "DeleteEndpoint" => |ctx, request| {
             let endpoint = read::<About>(request)?.endpoint;
             ifname::forget(ctx, &endpoint);
-            crate::ops::dns::docker::forget(&endpoint);
+            dns::docker::forget(&endpoint);
             networks::disconnect(ctx, &endpoint)?;
             Ok(json!({}))
         },
@@ -142,8 +151,14 @@ fn connect(ctx: &mut Context, about: &About) -> Result<Value> {
         // The IPAM driver has reserved and probed them.
         (options.reserved, options.no_probe) = (true, true);
         if let Some(first) = ip(texts.first().unwrap_or(&""))? {
-            let space = networks::address_space_of(ctx, first, own.mac_address.parse().ok())?;
-            options.network = options.network.or(space);
+            match served::of(ctx, &link)? {
+                Some((name, _)) => networks::refuse_other_space(ctx, &name, first)?,
+                None if options.network.is_some() => {}
+                None => {
+                    let mac = own.mac_address.parse().ok();
+                    options.network = networks::address_space_of(ctx, first, mac)?;
+                }
+            }
         }
     }
     let mut called = networks::called(&about.endpoint)?;
@@ -180,7 +195,18 @@ fn join(ctx: &mut Context, about: &About) -> Result<Value> {
     let mut network = networks::find(ctx, &about.network)?;
     let record = networks::attachment(ctx, &about.endpoint)?
         .ok_or_else(|| Error::not_found("netpipe has made no link for this container"))?;
-    gateway::settle(ctx, &mut network, record.uplink())?;
+    let routers = match networks::served_by(ctx, &record)? {
+        Some(spec) if spec.internal => {
+            // Docker would prefer a gateway of both families to a way out of one: see `moved`.
+            network.internal = true;
+            Vec::new()
+        }
+        Some(spec) if !network.internal => way_out::gateways(&spec, &record),
+        _ => {
+            gateway::settle(ctx, &mut network, record.uplink())?;
+            networks::routers(ctx, &network, &record)?
+        }
+    };
     let prefix = ifname::prefix(ctx, &about.endpoint, &about.sandbox_key)?;
     let prefix = prefix.as_deref().or(network.prefix.as_deref());
     let prefix = prefix.unwrap_or("eth");
@@ -196,7 +222,7 @@ fn join(ctx: &mut Context, about: &About) -> Result<Value> {
         "StaticRoutes": routes,
         "DisableGatewayService": network.internal || network.on_link,
     });
-    for router in networks::routers(ctx, &network, &record)? {
+    for router in routers {
         let key = if router.is_ipv4() {
             "Gateway"
         } else {
@@ -205,6 +231,22 @@ fn join(ctx: &mut Context, about: &About) -> Result<Value> {
         answer[key] = json!(router);
     }
     Ok(answer)
+}
+
+/// Does what Docker cannot, after it has moved a link and before the container's first instruction.
+fn moved(ctx: &Context, endpoint: &str) -> Result<()> {
+    let renamed = ifname::rename(ctx, endpoint);
+    // Without it, as before Docker 28, the repair after the start does the rest.
+    let Some(sandbox) = dns::docker::newly_joined(endpoint) else {
+        return renamed;
+    };
+    let Some((record, spec)) = networks::served(ctx, endpoint)? else {
+        return renamed;
+    };
+    if spec.internal {
+        way_out::route_inside(ctx, &record, &ifname::place(&sandbox.to_string_lossy())?)?;
+    }
+    renamed.and(dns::docker::has_joined(ctx, &record, &sandbox))
 }
 
 /// The routes that Docker can add before the container's first instruction.
@@ -223,16 +265,4 @@ fn routes(record: &AttachmentRecord) -> Vec<Value> {
         },
     );
     told.collect()
-}
-
-/// Refuses to publish ports on a network by which containers reach a router themselves.
-fn publish(about: &About) -> Result<Value> {
-    let ports = about.options.as_ref().and_then(|all| all.get(PORTS));
-    match ports.and_then(Value::as_array).map(Vec::len) {
-        None | Some(0) => Ok(json!({})),
-        Some(_) => Err(Error::usage(
-            "ports cannot be published: the gateway of this network is not this host",
-        )
-        .hint("leave them out: the container has an address of its own in the network")),
-    }
 }

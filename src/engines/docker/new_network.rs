@@ -3,9 +3,9 @@
 use ipnetwork::IpNetwork;
 use serde::Deserialize;
 
-use super::gateway;
 use super::ipam::ip;
 use super::options::{self, Wanted};
+use super::{gateway, served};
 use crate::engines::builtin::{self, Map};
 use crate::error::{Error, Result};
 use crate::ops::Context;
@@ -68,7 +68,10 @@ pub(super) fn create(ctx: &mut Context, request: &NewNetwork) -> Result<()> {
     let _lock = networks::lock(ctx)?;
     let network = request.record(ctx, &args, wanted)?;
     refuse_macs(&network, &args)?;
-    check(ctx, &request.id, args.clone())?;
+    // A served network was checked when it was added.
+    if network.words.len() > 1 || served::of(ctx, &args.link)?.is_none() {
+        check(ctx, &request.id, args.clone())?;
+    }
     if let LinkArg::Link(LinkSpec {
         kind: Some(LinkKind::Bridge | LinkKind::Ovs),
         name,
@@ -185,20 +188,30 @@ impl Subnet {
 }
 
 impl NewNetwork {
-    fn record(&self, ctx: &Context, args: &AttachArgs, wanted: Wanted) -> Result<DockerNetwork> {
+    fn record(
+        &self,
+        ctx: &Context,
+        args: &AttachArgs,
+        mut wanted: Wanted,
+    ) -> Result<DockerNetwork> {
         let all = || self.v4.iter().chain(&self.v6).flatten();
         let given = all().filter_map(|one| one.gateway().transpose());
         let mut given: Vec<IpNetwork> = given.collect::<Result<_>>()?;
         let meant = network::link(ctx, args.link.clone())?;
-        if wanted.on_host.is_none() {
-            gateway::drop_spared(&mut given);
-        }
         let gives_addresses = all().any(|one| one.address_space == "netpipe");
-        let is_sure = gives_addresses || given.is_empty() || wanted.on_host.is_some();
         let subnets: Vec<_> = all().filter_map(Subnet::pool).collect();
         if let Some(name) = args.options.network.as_ref().or(meant.network.as_ref()) {
             builtin::keep_to(ctx, name, &subnets, "--ipam-driver netpipe ")?;
         }
+        if let Some(served) = served::of(ctx, &args.link)? {
+            // Docker's own allocator makes gateways up.
+            given.retain(|_| gives_addresses);
+            served::check(&served, &wanted, &given)?;
+            wanted.internal = served.1.internal;
+        } else if wanted.on_host.is_none() {
+            gateway::drop_spared(&mut given);
+        }
+        let is_sure = gives_addresses || given.is_empty() || wanted.on_host.is_some();
         let mut gateways: Vec<_> = given.iter().map(|gateway| gateway.ip()).collect();
         if let (true, Some(name)) = (gateways.is_empty(), &meant.network) {
             gateways = ipam::network(ctx, name)?.gateways;

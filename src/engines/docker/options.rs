@@ -60,14 +60,16 @@ const ONLY: [(&str, &str, &str); 6] = [
 ];
 
 /// Options of `netpipe attach` that Docker has for each network or container itself.
-const DOCKERS: [(&str, &str); 8] = [
+const DOCKERS: [(&str, &str); 10] = [
     ("address", "docker run --ip"),
+    ("alias", "docker run --network-alias"),
     ("default-route", "docker network create --gateway"),
     ("gateway", "docker network create --gateway"),
     ("host-ifname", ""),
     ("ifname", "`interface_name` of a service's network"),
     ("mac", "docker run --mac-address"),
     ("metric", "`gw_priority` of a service's network"),
+    ("publish", "docker run -p"),
     ("subnet", "docker network create --subnet"),
 ];
 

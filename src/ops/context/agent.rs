@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +30,8 @@ pub struct Status {
     /// The number of events of each name.
     pub events: BTreeMap<String, u64>,
     pub dns: bool,
+    /// Whether it answers Docker's calls to the drivers `netpipe`.
+    pub docker_plugin: bool,
     pub problems: Vec<Problem>,
     pub paused: Vec<Pause>,
 }
@@ -113,7 +116,13 @@ pub fn socket(state_dir: &Path) -> PathBuf {
     state_dir.join("agent.sock")
 }
 
-fn lines(state_dir: &Path) -> Result<impl Iterator<Item = std::io::Result<String>>> {
+/// The time in which an agent that is not stopped tells its status.
+const SOON: Duration = Duration::from_secs(20);
+
+fn lines(
+    state_dir: &Path,
+    patience: Option<Duration>,
+) -> Result<impl Iterator<Item = std::io::Result<String>>> {
     let stream = UnixStream::connect(socket(state_dir)).map_err(|error| {
         if error.kind() == std::io::ErrorKind::PermissionDenied {
             let refused = Error::unreachable("cannot ask the agent").because(error);
@@ -123,19 +132,21 @@ fn lines(state_dir: &Path) -> Result<impl Iterator<Item = std::io::Result<String
             .because(error)
             .hint("start it: systemctl start netpipe-agent, or `netpipe agent`")
     })?;
+    let limited = stream.set_read_timeout(patience);
+    limited.or_failed(|| "cannot ask the agent".into())?;
     Ok(BufReader::new(stream).lines())
 }
 
 pub fn status(state_dir: &Path) -> Result<Status> {
     let cannot = || "the agent did not answer".to_owned();
-    let line = lines(state_dir)?.next();
+    let line = lines(state_dir, Some(SOON))?.next();
     let line = line.ok_or_else(|| Error::unreachable(cannot()))?;
     serde_json::from_str(&line.or_failed(cannot)?).or_failed(cannot)
 }
 
 /// Passes on the events until the agent ends or `each` fails.
 pub fn follow(state_dir: &Path, each: &dyn Fn(&Event) -> Result<()>) -> Result<()> {
-    for line in lines(state_dir)?.skip(1) {
+    for line in lines(state_dir, None)?.skip(1) {
         let line = line.or_failed(|| "the connection to the agent broke".into())?;
         let event = serde_json::from_str(&line);
         each(&event.or_failed(|| "the agent sent something unknown".into())?)?;

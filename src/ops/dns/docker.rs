@@ -18,7 +18,7 @@ use super::rationed::Rationed;
 use crate::error::{Context as _, Result};
 use crate::exec::resolver::{self, Listed, ResolvConf};
 use crate::ops::Context;
-use crate::ops::docker::network::{self, is_dockers};
+use crate::ops::docker::network::is_dockers;
 use crate::ops::host::name_server::{self, ANSWERS, is_refused, server_for};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::{Starting, starting};
@@ -196,28 +196,28 @@ pub fn forget(endpoint: &str) {
     all_joined().remove(endpoint);
 }
 
+/// The sandbox of a link, at the first call after [`joins`].
+pub fn newly_joined(endpoint: &str) -> Option<PathBuf> {
+    let mut all = all_joined();
+    let one = all.get_mut(endpoint)?;
+    std::mem::take(&mut one.is_new).then(|| one.sandbox.path.clone())
+}
+
 /// Lists the agent for a container on a served network, once Docker has moved the link and named its own
 /// server. Docker keeps the container locked meanwhile, so it cannot be asked. If this finds no container,
 /// [`follow`] comes a moment later.
-pub fn has_joined(ctx: &Context, endpoint: &str) -> Result<()> {
-    let new = all_joined()
-        .get_mut(endpoint)
-        .and_then(|one| std::mem::take(&mut one.is_new).then(|| one.sandbox.path.clone()));
-    let Some(sandbox) = new.filter(|_| ANSWERS.load(Ordering::Relaxed)) else {
+pub fn has_joined(ctx: &Context, record: &AttachmentRecord, sandbox: &Path) -> Result<()> {
+    if !ANSWERS.load(Ordering::Relaxed) {
         return Ok(());
-    };
-    let record = network::attachment(ctx, endpoint)?;
-    let Some(record) = record.filter(|it| name_server::served(ctx, it).is_some()) else {
-        return Ok(());
-    };
-    let netns = Netns::open(&sandbox)?;
+    }
+    let netns = Netns::open(sandbox)?;
     let starting = Starting::in_namespace(&netns).filter(|it| !is_refused(&it.labels));
     let Some(file) = starting.and_then(|it| it.resolv_conf) else {
         return Ok(());
     };
     edit(&file, |conf| {
         if is_alone(conf) && conf.listed.is_none() {
-            let (server, process) = (name_server::server_in(ctx, &record, &netns), None);
+            let (server, process) = (name_server::server_in(ctx, record, &netns), None);
             conf.listed = server.map(|server| Listed { server, process });
         }
     })

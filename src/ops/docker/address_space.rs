@@ -14,10 +14,14 @@ use crate::spec::{AddressRange, IfName, NetworkName, NetworkSpec, VlanId};
 
 /// Finds or registers the network for a subnet.
 pub(crate) fn find_or_add(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
-    let known = network::list(ctx)?;
-    let mut same = known
+    let mut known = network::list(ctx)?;
+    // A tenant's subnets are its own, and count only if no other network has this one.
+    let has_it = |spec: &NetworkSpec| spec.subnets.contains(&subnet);
+    let is_plain = known
         .iter()
-        .filter(|(_, spec)| spec.subnets.contains(&subnet));
+        .any(|(_, spec)| spec.tenant.is_none() && has_it(spec));
+    known.retain(|(_, spec)| spec.tenant.is_none() || !is_plain && has_it(spec));
+    let mut same = known.iter().filter(|(_, spec)| has_it(spec));
     match (same.next(), same.next()) {
         (Some((name, _)), None) => return Ok(name.clone()),
         (Some((one, _)), Some((other, _))) => {
@@ -178,12 +182,7 @@ pub(crate) fn sweep(ctx: &Context) -> Result<()> {
 /// Changes a network's record, retrying if another host changes it concurrently.
 fn change(ctx: &Context, name: &NetworkName, work: impl Fn(&mut NetworkRecord)) -> Result<()> {
     let registry = ctx.registry()?;
-    let read = || -> Result<Option<NetworkRecord>> {
-        let mut all = registry.network_records()?.into_iter();
-        Ok(all
-            .find(|(known, _)| known == name)
-            .map(|(_, record)| record))
-    };
+    let read = || registry.network_record(name);
     let mut now = read()?;
     for left in (0..TRIES).rev() {
         let Some(before) = now else { return Ok(()) };

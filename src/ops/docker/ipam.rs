@@ -110,7 +110,9 @@ pub fn gateway(ctx: &Context, pool: &Pool, wanted: Option<IpAddr>) -> Result<IpN
         Some(ip) => ip,
         None => first_free(ctx, pool, &spec)?,
     };
-    keep_off(ctx, pool, ip, known.is_none())?;
+    if !(spec.is_served() && known == Some(ip)) {
+        keep_off(ctx, pool, ip, known.is_none())?;
+    }
     in_subnet(&spec, &pool.network, ip)
 }
 
@@ -134,8 +136,7 @@ pub fn auxiliary(ctx: &Context, pool: &Pool, ip: IpAddr) -> Result<IpNetwork> {
 
 /// Excludes an address in the network's record, unless it is in use.
 fn keep_off(ctx: &Context, pool: &Pool, ip: IpAddr, is_gateway: bool) -> Result<()> {
-    let records = ctx.registry()?.network_records()?;
-    let Some((_, before)) = records.into_iter().find(|(name, _)| *name == pool.network) else {
+    let Some(before) = ctx.registry()?.network_record(&pool.network)? else {
         return Ok(());
     };
     if address_space::is_kept_off(&before.spec, ip) {
@@ -336,7 +337,7 @@ fn address_for(ctx: &Context, pool: &Pool, asker: &Asker<'_>) -> Result<IpNetwor
         return choose(ctx, pool, spec, &held, &starting);
     };
     let note = starting.note(&ctx.host);
-    let link = link_towards(ctx, ip)?;
+    let link = link_towards(ctx, &spec, ip)?;
     Request::on(ctx, (&pool.network, &spec), &note, link.as_ref())?.take(&[ip])?;
     in_subnet(&spec, &pool.network, ip)
 }
@@ -356,15 +357,18 @@ fn choose(
     }
     let mut used = Vec::new();
     // Attachments to links without a registered network may be in the subnet too.
-    let networks = ctx.registry()?.networks()?;
-    let mut beside: Vec<_> = ctx.addresses(|all| all.spaces_in(pool.subnet).cloned().collect())?;
-    beside.retain(|space| !networks.iter().any(|(name, _)| name == space));
+    let mut beside = Vec::new();
+    if spec.tenant.is_none() {
+        let networks = ctx.registry()?.networks()?;
+        beside = ctx.addresses(|all| all.spaces_in(pool.subnet).cloned().collect())?;
+        beside.retain(|space| !networks.iter().any(|(name, _)| name == space));
+    }
     if !spec.gateways.iter().any(|ip| pool.subnet.contains(*ip)) {
         // Skip the first address, where most networks have their router.
         let first = pool.subnet.iter().nth(1);
         used.extend(first.filter(|_| pool.subnet.iter().nth(LEAST).is_some()));
     }
-    let link = link_towards(ctx, pool.subnet.network())?;
+    let link = link_towards(ctx, &spec, pool.subnet.network())?;
     let request = Request::on(ctx, (&pool.network, &spec), &note, link.as_ref())?;
     match request.choose(&used, &beside) {
         Err(full) if full.kind() == Kind::Conflict => {
@@ -407,7 +411,11 @@ pub fn release_pool(ctx: &Context, pool: &Pool) -> Result<()> {
 }
 
 /// The host's link to the machines with which a Docker network shares an address's subnet.
-fn link_towards(ctx: &Context, ip: IpAddr) -> Result<Option<IfName>> {
+fn link_towards(ctx: &Context, spec: &NetworkSpec, ip: IpAddr) -> Result<Option<IfName>> {
+    if spec.is_served() {
+        // It names its own bridge, and another tenant may have the same subnet.
+        return Ok(None);
+    }
     let is_near = |network: &DockerNetwork| {
         network.subnets.iter().any(|subnet| subnet.contains(ip))
             && network

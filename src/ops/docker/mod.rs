@@ -4,5 +4,7 @@ pub mod address_space;
 pub mod bridge;
 pub mod holder;
 pub mod ipam;
+pub mod kept;
 pub mod network;
 pub mod reboot;
+pub mod way_out;

@@ -30,7 +30,7 @@ use crate::registry::keys;
 use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName, Owner};
 use crate::resolve::connected::{Endpoint, Endpoints, Listed};
 use crate::resolve::{Inside, Place, Wait};
-use crate::spec::{IfName, LinkKind, Mac, NetworkName, Target, shown};
+use crate::spec::{IfName, LinkKind, Mac, NetworkName, NetworkSpec, Target, shown};
 use crate::sys::link::Link;
 use crate::sys::lock::{self, Lock};
 
@@ -151,6 +151,32 @@ pub fn address_space_of(
         }
     }
     Ok(found)
+}
+
+/// Refuses an address that Docker was given in another network than that of its link.
+pub fn refuse_other_space(ctx: &Context, name: &NetworkName, ip: IpAddr) -> Result<()> {
+    match ctx.registry()?.is_taken(name, ip)? {
+        true => Ok(()),
+        false => Err(
+            Error::usage(format!("{ip} is not from network `{name}`")).hint(format!(
+                "create Docker's network with --ipam-opt network={name}"
+            )),
+        ),
+    }
+}
+
+/// The network of an attachment, if it is served.
+pub fn served_by(ctx: &Context, record: &AttachmentRecord) -> Result<Option<NetworkSpec>> {
+    let spec = record.network.as_ref().map(|name| network::find(ctx, name));
+    Ok(spec.transpose()?.flatten().filter(NetworkSpec::is_served))
+}
+
+/// The attachment of an endpoint in a served network, and that network.
+pub fn served(ctx: &Context, endpoint: &str) -> Result<Option<(AttachmentRecord, NetworkSpec)>> {
+    let Some(record) = attachment(ctx, endpoint)? else {
+        return Ok(None);
+    };
+    Ok(served_by(ctx, &record)?.map(|spec| (record, spec)))
 }
 
 /// The attachment of an endpoint.
@@ -417,10 +443,13 @@ fn moved(
     after.sandbox.clone_from(&site.place.sandbox);
     after.netns_cookie = *cookie;
     after.boot_id = ctx.boot_id()?.to_owned();
-    let defaults = routes
-        .iter()
-        .filter(|route| route.link == link.index && route.is_default());
-    after.gateways = defaults.filter_map(|route| route.gateway).collect();
+    if record.is_routed_by_docker() {
+        let defaults = routes
+            .iter()
+            .filter(|route| route.link == link.index && route.is_default());
+        after.gateways = defaults.filter_map(|route| route.gateway).collect();
+        after.default_route &= !after.gateways.is_empty();
+    }
     if let Some(own) = &mut after.engine_network {
         own.name = EngineNetworkName::Docker(Some(endpoint.network.clone()));
     }

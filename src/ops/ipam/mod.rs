@@ -5,6 +5,7 @@ pub mod container;
 pub mod network;
 mod register;
 pub mod served;
+mod stopped;
 pub mod tenant;
 
 use std::net::IpAddr;

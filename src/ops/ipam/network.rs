@@ -135,6 +135,10 @@ pub fn change(
         let stays = place(old) == place(spec)
             && (!old.is_served() || spec.is_served() && old.subnets.iter().all(is_kept));
         refuse_members(ctx, name, (old.is_served() || new.is_served()) && !stays)?;
+        if old.is_served() {
+            let is_lost = |ip| !spec.subnets.iter().any(|subnet| subnet.contains(ip));
+            super::stopped::make_way(ctx, &[name], is_lost)?;
+        }
         ctx.registry()?.refuse_outside(name, spec)?;
         let mut gateways = spec.gateways.clone();
         gateways.retain(|ip| !old.gateways.contains(ip));

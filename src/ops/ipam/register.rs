@@ -1,7 +1,7 @@
 //! Writes and deletes the records of networks, and has the host follow those that it serves. If it cannot, the
 //! records are put back, and the host follows again.
 
-use super::served;
+use super::{served, stopped};
 use crate::error::{Error, Result};
 use crate::exec::fault;
 use crate::fabric::choose;
@@ -77,6 +77,9 @@ pub(super) fn delete(ctx: &Context, all: &[Named]) -> Result<()> {
     }
     ctx.interrupt.check()?;
     let names: Vec<_> = all.iter().map(|(name, _)| name).collect();
+    if all.iter().all(|(_, one)| one.spec.is_served()) {
+        stopped::make_way(ctx, &names, |_| true)?;
+    }
     ctx.registry()?.del_networks(&names)?;
     follow_or_undo(ctx, all, &[])
 }

@@ -23,4 +23,5 @@ mod networks;
 mod pipework;
 pub mod proxy;
 mod rename;
+mod tenants;
 mod wait;

@@ -15,7 +15,7 @@ use crate::ops::context::links;
 use crate::ops::targets::target_state;
 use crate::plan::nic_step::Manner;
 use crate::plan::{Side, Step, default_routes, policy_step, shape};
-use crate::registry::record::{AttachmentRecord, EngineNetwork};
+use crate::registry::record::AttachmentRecord;
 use crate::resolve::Inside;
 use crate::resolve::router::OpenRouter;
 use crate::spec::{IfName, LinkKind, PortVlans, Sysctl, same_value};
@@ -298,10 +298,7 @@ fn inside_drift(
     let lost = lost_subnets(record, inside).into_iter();
     found
         .extend(lost.map(|route| Drift::NoRoute(route.destination, route.destination.to_string())));
-    let network = record.engine_network.as_ref();
-    // Docker moves the default route between its networks as it sees fit.
-    let is_dockers = network.is_some_and(EngineNetwork::is_dockers);
-    let defaults = match is_dockers {
+    let defaults = match record.is_routed_by_docker() {
         true => Vec::new(),
         false => default_routes::in_effect(record, others),
     };

@@ -1,0 +1,160 @@
+//! The Docker network of the same name that each served network has, on a host whose agent answers Docker.
+//!
+//! The agent keeps them. A command that adds or removes a network does the same work before it ends, so
+//! that the next line of a script finds the result. Docker's list is the only record of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
+
+use crate::error::{Error, Kind, Result};
+use crate::ops::Context;
+use crate::ops::context::agent;
+use crate::ops::context::messages::listed;
+use crate::ops::ipam::network;
+use crate::resolve::networks::ListedNetwork;
+use crate::resolve::{Engine, awake, endpoint};
+use crate::spec::{NetworkName, NetworkSpec};
+use crate::sys::lock;
+
+/// Whether this process answers Docker's calls to its drivers.
+pub static ANSWERS: AtomicBool = AtomicBool::new(false);
+
+/// The label of a kept network. Its value is the [`definition`].
+const LABEL: &str = "netpipe.kept";
+
+/// Docker has no network of this name, and creates none.
+const RESERVED: &str = "default";
+
+/// The parts of a network that Docker is told, and cannot change later.
+fn definition(spec: &NetworkSpec) -> String {
+    let internal = if spec.internal { ", internal" } else { "" };
+    let (subnets, gateways) = (listed(&spec.subnets), listed(&spec.gateways));
+    format!("{subnets} via {gateways}{internal}")
+}
+
+/// The sockets among an agent's at which Docker may answer now.
+pub fn awake(engines: &[PathBuf]) -> impl Iterator<Item = &PathBuf> {
+    let all = engines.iter();
+    all.filter(|socket| !endpoint::is_podmans(socket) && awake::answers(socket))
+}
+
+fn engine_at(socket: &Path) -> Result<Engine> {
+    Engine::connect(Some(&socket.display().to_string()))
+}
+
+/// The names that are served or kept, but not both in the same way.
+pub fn differing(ctx: &Context, socket: &Path) -> Result<BTreeSet<NetworkName>> {
+    let Some(there) = engine_at(socket)?.docker_networks(None, &ctx.interrupt)? else {
+        return Ok(BTreeSet::new());
+    };
+    let registry = ctx.registry()?;
+    let mut wanted: BTreeMap<_, _> = registry.readable_networks()?.into_iter().collect();
+    wanted.retain(|_, spec| spec.is_served());
+    let mut names = BTreeSet::new();
+    for one in there.iter().filter(|one| one.labels.contains_key(LABEL)) {
+        let Ok(name) = one.name.parse() else { continue };
+        if !is_current(ctx, one, wanted.remove(&name).as_ref())? {
+            names.insert(name);
+        }
+    }
+    names.extend(wanted.into_keys());
+    Ok(names)
+}
+
+/// Whether a kept network is as wanted. One that was made with another store can start no container.
+fn is_current(ctx: &Context, kept: &ListedNetwork, wanted: Option<&NetworkSpec>) -> Result<bool> {
+    if kept.labels.get(LABEL) != wanted.map(definition).as_ref() {
+        return Ok(false);
+    }
+    match super::network::find(ctx, &kept.id) {
+        Err(error) if error.kind() == Kind::NotFound => Ok(false),
+        found => found.map(|_| true),
+    }
+}
+
+/// Creates, replaces or removes Docker's network of that name. Returns a warning if the name is another's.
+pub fn keep(ctx: &Context, socket: &Path, name: &NetworkName) -> Result<Option<String>> {
+    // Docker calls the drivers meanwhile, so this is no lock that they take.
+    let _lock = lock::take(&ctx.state_dir, "kept", name.as_str(), &ctx.interrupt)?;
+    let mut engine = engine_at(socket)?;
+    let Some(there) = engine.docker_networks(Some(name), &ctx.interrupt)? else {
+        return Ok(None);
+    };
+    let wanted = network::find(ctx, name)?.filter(NetworkSpec::is_served);
+    if ctx.silence().is_some() {
+        // The drivers need the store itself. Its return starts a full pass.
+        return Ok(None);
+    }
+    let (kept, others): (Vec<_>, Vec<_>) = there
+        .into_iter()
+        .partition(|one| one.labels.contains_key(LABEL));
+    for one in &kept {
+        if is_current(ctx, one, wanted.as_ref())? {
+            return Ok(None);
+        }
+        let removed = engine.remove_network(&one.id, &ctx.interrupt);
+        removed.map_err(|error| {
+            error.while_doing(&format!("Docker keeps its outdated network `{name}`"))
+        })?;
+    }
+    let Some(spec) = wanted else { return Ok(None) };
+    match others.first() {
+        Some(own) if own.leads_to.as_deref() == Some(name.as_str()) => Ok(None),
+        None if name.as_str() != RESERVED => {
+            let label = (LABEL, &*definition(&spec));
+            let made = engine.create_network((name, &spec), label, &ctx.interrupt);
+            let cannot =
+                |error: Error| error.while_doing(&format!("Docker gets no network `{name}`"));
+            made.map(|()| None).map_err(cannot)
+        }
+        _ => Ok(Some(format!(
+            "Docker has a network `{name}` of its own, which is left alone: `docker run --network {name}` \
+             does not lead to netpipe's. Remove it with `docker network rm {name}`, or choose another name"
+        ))),
+    }
+}
+
+/// Brings Docker up to date with networks that a command has added, changed or removed. A failure is only
+/// a warning, since the agent tries again.
+pub fn follow(ctx: &Context, names: &[NetworkName]) {
+    if names.is_empty() {
+        return;
+    }
+    let engines = match agent::status(&ctx.state_dir) {
+        Ok(status) if status.docker_plugin => status.engines,
+        Ok(_) => {
+            let why =
+                "the agent does not answer Docker: run `netpipe setup`, or give it --docker-plugin";
+            return warn_of_none(ctx, names, why);
+        }
+        Err(_) => return warn_of_none(ctx, names, "no agent runs: start `netpipe agent`"),
+    };
+    for socket in awake(&engines) {
+        for name in names {
+            match keep(ctx, socket, name) {
+                Ok(warning) => warning.into_iter().for_each(|text| ctx.warn(text)),
+                Err(error) => {
+                    ctx.warn(format!("{error}; the agent tries again"));
+                    if error.kind() != Kind::Failed {
+                        break;
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Says why Docker gets none of these networks, if one is served and the host has a socket of Docker's.
+fn warn_of_none(ctx: &Context, names: &[NetworkName], why: &str) {
+    let socket = endpoint::find(ctx.engine.as_deref());
+    let has_docker = socket.is_ok_and(|socket| socket.exists() && !endpoint::is_podmans(&socket));
+    let is_served = |name: &NetworkName| {
+        network::find(ctx, name).is_ok_and(|found| found.is_some_and(|spec| spec.is_served()))
+    };
+    if has_docker && names.iter().any(is_served) {
+        ctx.warn_once(format!(
+            "`docker run --network` does not work yet, because {why}"
+        ));
+    }
+}

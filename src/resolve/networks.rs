@@ -1,0 +1,157 @@
+//! The networks of an engine.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+
+use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest};
+use bollard::query_parameters::ListNetworksOptions;
+
+use super::Engine;
+use super::api::{Answer, Api, Fault, filters, within};
+use super::connected::given_gateways;
+use super::docker::SOON;
+use crate::error::{Error, Result};
+use crate::spec::{NetworkName, NetworkSpec};
+use crate::sys::signal::Interrupt;
+
+/// The name of netpipe's drivers for networks and addresses.
+pub const DRIVER: &str = "netpipe";
+
+/// The option of both drivers that names a registered network.
+const NETWORK: &str = "network";
+
+/// A network in an engine's list.
+#[derive(Debug)]
+pub struct ListedNetwork {
+    pub id: String,
+    pub name: String,
+    pub labels: HashMap<String, String>,
+    /// The registered network that it leads to, if its driver is netpipe.
+    pub leads_to: Option<String>,
+}
+
+impl ListedNetwork {
+    fn of(found: Network) -> Option<Self> {
+        let is_own = found.driver.as_deref() == Some(DRIVER);
+        let options = found.options.filter(|_| is_own);
+        Some(Self {
+            id: found.id?,
+            name: found.name?,
+            labels: found.labels.unwrap_or_default(),
+            leads_to: options.and_then(|mut all| all.remove(NETWORK)),
+        })
+    }
+}
+
+async fn list(api: &mut Api, only: &[(&str, &[&str])]) -> Answer<Vec<Network>> {
+    let options = ListNetworksOptions {
+        filters: filters(only),
+    };
+    api.get(async |client| client.list_networks(Some(options)).await)
+        .await
+}
+
+/// Separates the engine's refusal, which it words for people, from a failure to talk to it.
+fn verdict<T>(answer: Answer<T>) -> Answer<Result<()>> {
+    match answer {
+        Err(Fault::Refused { message, .. }) => {
+            let plain = message.chars().filter(|c| !c.is_control());
+            Ok(Err(Error::failed(plain.take(500).collect::<String>())))
+        }
+        answer => answer.map(|_| Ok(())),
+    }
+}
+
+fn request(name: &NetworkName, spec: &NetworkSpec, label: (&str, &str)) -> NetworkCreateRequest {
+    let only = |(key, value): (&str, &str)| Some(HashMap::from([(key.into(), value.into())]));
+    let subnets = spec.subnets.iter().map(|subnet| IpamConfig {
+        subnet: Some(subnet.to_string()),
+        gateway: spec.gateway_for(*subnet).map(|ip| ip.to_string()),
+        ..IpamConfig::default()
+    });
+    let has = |v4: bool| Some(spec.subnets.iter().any(|one| one.is_ipv4() == v4));
+    NetworkCreateRequest {
+        name: name.to_string(),
+        driver: Some(DRIVER.into()),
+        options: only((NETWORK, name.as_str())),
+        labels: only(label),
+        internal: Some(spec.internal),
+        enable_ipv4: has(true),
+        enable_ipv6: has(false),
+        ipam: Some(Ipam {
+            driver: Some(DRIVER.into()),
+            config: Some(subnets.collect()),
+            options: only((NETWORK, name.as_str())),
+        }),
+        ..NetworkCreateRequest::default()
+    }
+}
+
+impl Engine {
+    /// The names of the networks that have their links or addresses from a plugin.
+    pub fn networks_of(&mut self, plugin: &str, interrupt: &Interrupt) -> Option<Vec<String>> {
+        let all = self.ask("", interrupt, async |api| list(api, &[]).await);
+        let mut all = all.ok()?;
+        all.retain(|one| {
+            let ipam = one.ipam.as_ref().and_then(|ipam| ipam.driver.as_deref());
+            [one.driver.as_deref(), ipam].contains(&Some(plugin))
+        });
+        Some(all.into_iter().filter_map(|one| one.name).collect())
+    }
+
+    /// The gateways that the user has named for the network of this id, if the engine says them soon.
+    pub fn gateways_of(&mut self, id: &str, interrupt: &Interrupt) -> Option<Vec<IpAddr>> {
+        let all = self.ask("", interrupt, async |api| {
+            within(3 * SOON, list(api, &[])).await
+        });
+        let mut all = all.ok()?.into_iter();
+        let found = all.find(|one| one.id.as_deref() == Some(id))?;
+        Some(given_gateways(&found.ipam?.config?))
+    }
+
+    /// Docker's networks of that name, or all of them; none if the engine is Podman.
+    pub fn docker_networks(
+        &mut self,
+        name: Option<&NetworkName>,
+        interrupt: &Interrupt,
+    ) -> Result<Option<Vec<ListedNetwork>>> {
+        // The filter is a regular expression, and no name has a backslash.
+        let exactly = name.map_or_else(String::new, |name| format!("^\\Q{name}\\E$"));
+        self.ask("networks", interrupt, async |api| {
+            if api.is_podman().await? {
+                return Ok(None);
+            }
+            let all = list(api, &[("name", &[exactly.as_str()])]).await?;
+            Ok(Some(
+                all.into_iter().filter_map(ListedNetwork::of).collect(),
+            ))
+        })
+    }
+
+    /// Has Docker create a network that leads to the registered one of the same name.
+    pub fn create_network(
+        &mut self,
+        (name, spec): (&NetworkName, &NetworkSpec),
+        label: (&str, &str),
+        interrupt: &Interrupt,
+    ) -> Result<()> {
+        let request = request(name, spec, label);
+        self.ask("", interrupt, async |api| {
+            let made = api.get(async |client| client.create_network(request).await);
+            verdict(made.await)
+        })?
+    }
+
+    /// Has Docker remove a network, and succeeds if it has none of that id.
+    pub fn remove_network(&mut self, id: &str, interrupt: &Interrupt) -> Result<()> {
+        self.ask("", interrupt, async |api| {
+            match api
+                .get(async |client| client.remove_network(id).await)
+                .await
+            {
+                Err(fault) if fault.is_missing() => Ok(Ok(())),
+                answer => verdict(answer),
+            }
+        })?
+    }
+}

@@ -1,0 +1,260 @@
+//! Docker's containers in served networks: those of tenants, and those with NAT.
+
+use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+
+use super::compose::project::Project;
+use super::engine::Container;
+use super::network::Site;
+use crate::converge::until;
+use crate::support::{Call, Host, Namespaces, Run};
+
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// A host that shares the engine's mounts, among which are the namespaces of its containers.
+fn site() -> Site {
+    Site::within(None, |engine| {
+        let keeper = engine.url["unix://".len()..].replace("docker.sock", "keeper");
+        let keeper = std::fs::read_to_string(keeper).unwrap();
+        Host::within(Namespaces::of_process(keeper.trim()))
+    })
+}
+
+/// A machine beyond the host, with no route to the containers.
+fn world(site: &Site) -> Namespaces {
+    let world = Namespaces::container();
+    site.host.sh(&format!(
+        "ip link add out0 type veth peer name eth0 netns {} && ip link set out0 up && \
+         ip address add 192.0.2.1/24 dev out0 && ip address add 2001:db8::1/64 dev out0 nodad",
+        world.path()
+    ));
+    let up = "ip link set eth0 up && ip address add 192.0.2.2/24 dev eth0 && \
+              ip address add 2001:db8::2/64 dev eth0 nodad";
+    Call::new(&world, "sh", ["-c", up]).run().status(0);
+    world
+}
+
+fn add(site: &Site, words: &str) {
+    site.host.netpipe(format!("network add {words}")).status(0);
+}
+
+fn start<'a>(site: &'a Site, name: &str, options: &str) -> Container<'a> {
+    let made = site.engine.create_as(name, options);
+    made.client("start");
+    made
+}
+
+/// Runs a script as the first instruction of a new container.
+fn first(site: &Site, options: &str, script: &str) -> Run {
+    let mut words = vec!["-H", &site.engine.url, "run", "--rm"];
+    words.extend(options.split(' '));
+    words.extend(["local/busybox", "sh", "-ec", script]);
+    let words: Vec<std::ffi::OsString> = words.into_iter().map(Into::into).collect();
+    Call::new(site.host.place(), "docker", words.as_slice()).run()
+}
+
+/// The source with which a connection to an address arrives at a container's port.
+#[track_caller]
+fn source(from: &Namespaces, to: &str, at: &Container<'_>, port: u16) -> IpAddr {
+    let listener = at.place().run(|| TcpListener::bind(("::", port))).unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let connect = || TcpStream::connect_timeout(&to.parse().unwrap(), PATIENCE);
+    let _client = until(to, || from.run(connect));
+    until(to, || listener.accept()).1.ip().to_canonical()
+}
+
+#[track_caller]
+fn datagram_arrives(from: &Namespaces, to: &str, at: &Container<'_>, port: u16) {
+    let server = at.place().run(|| UdpSocket::bind(("::", port))).unwrap();
+    server.set_nonblocking(true).unwrap();
+    let client = from.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
+    until(to, || {
+        client.send_to(b"hello", to)?;
+        server.recv(&mut [0; 8])
+    });
+}
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+#[track_caller]
+fn comes_to_reach(from: &Container<'_>, address: &str) {
+    until(address, || from.reaches(address).then_some(()).ok_or(()));
+}
+
+fn networks(site: &Site) -> Vec<String> {
+    let line = "network ls --filter type=custom --format {{.Name}}";
+    let all = site.engine.client(line).status(0).out;
+    all.lines().map(Into::into).collect()
+}
+
+/// The ports of a container's interfaces, as netpipe has recorded them.
+fn ports(site: &Site, name: &str) -> Vec<String> {
+    let store = site.host.store().into_iter();
+    let records = store.filter_map(|(_, text)| serde_json::from_str(&text).ok());
+    let own = records.filter(|one: &serde_json::Value| one["target"] == name);
+    let all = own.flat_map(|one| one["publish"].as_array().cloned().unwrap_or_default());
+    all.map(|one| one.as_str().unwrap().to_owned()).collect()
+}
+
+#[test]
+fn tenants_share_a_subnet_and_publish_ports() {
+    let mut site = site();
+    let world = world(&site);
+    let subnets = "--subnet 10.1.0.0/24 --subnet fd01::/64";
+    add(&site, &format!("shop --tenant acme {subnets}"));
+    add(&site, &format!("blog --tenant emca {subnets}"));
+    let all = "-p 8080:80 -p 192.0.2.1:5300:53/udp -p 7000-7002:9000-9002 -p 8080-8081:81/udp \
+               -p 8080-8081:82 --expose 83 -P";
+    let web = start(&site, "web", &format!("--network shop --ip 10.1.0.9 {all}"));
+    let other = start(&site, "other", "--network blog --ip 10.1.0.9 -p 8090:80");
+    let script = "ping -c 1 -W 20 web; ping -c 1 -W 20 fd01::2; ping -c 1 -W 20 192.0.2.2; \
+                  ping -c 1 -W 20 2001:db8::2; ip link show eth1 && exit 1; ! ping -c 1 -W 1 other";
+    first(&site, "--network shop", script).status(0);
+    assert_eq!(networks(&site), ["blog", "shop"]);
+
+    assert_eq!(source(&world, "192.0.2.1:8080", &web, 80), ip("192.0.2.2"));
+    let by_ipv6 = source(&world, "[2001:db8::1]:8090", &other, 80);
+    assert_eq!(by_ipv6, ip("2001:db8::2"));
+    source(site.host.place(), "127.0.0.1:7002", &web, 9002);
+    source(&world, "192.0.2.1:8081", &web, 82);
+    datagram_arrives(&world, "192.0.2.1:5300", &web, 53);
+    let told = until("web is recorded", || {
+        Some(ports(&site, "web"))
+            .filter(|all| !all.is_empty())
+            .ok_or(())
+    });
+    assert!(told.contains(&"7000-7002:9000-9002/tcp".into()), "{told:?}");
+    let chosen = told.iter().find_map(|one| one.strip_suffix(":83/tcp"));
+    source(&world, &format!("192.0.2.1:{}", chosen.unwrap()), &web, 83);
+
+    for (port, why) in [("8080:80", "`web`"), ("9:9/sctp", "SCTP")] {
+        let refused = first(&site, &format!("--network blog -p {port}"), "true");
+        refused.status(125).stderr_has(why);
+    }
+    web.client("restart -t 0");
+    source(&world, "192.0.2.1:8080", &web, 80);
+    until("web is recorded again", || {
+        ports(&site, "web").pop().ok_or(())
+    });
+
+    // The router takes the containers' links along.
+    site.host
+        .sh("ip netns del $(basename /run/netns/netpipe-acme-*)");
+    until("the router is back", || {
+        site.host.netpipe("check").succeeded()
+    });
+    source(&world, "192.0.2.1:8080", &web, 80);
+    comes_to_reach(&web, "2001:db8::2");
+
+    site.agent.signal(Signal::SIGKILL);
+    source(&world, "192.0.2.1:8090", &other, 80);
+    // The containers borrow the engine, which the new agent needs.
+    std::mem::forget((web, other));
+    site.agent.gone();
+    let alone = site.host.call("network add late --tenant acme");
+    let alone = alone.env("NETPIPE_ENGINE", &site.engine.url).run();
+    alone.status(0).stderr_has("no agent runs");
+    site.renew_agent("");
+    until("the agent catches up", || {
+        networks(&site)
+            .contains(&"late".into())
+            .then_some(())
+            .ok_or(())
+    });
+
+    let refused = site.host.netpipe("network del shop");
+    refused.status(3).stderr_has("`web`");
+    site.engine.client("stop -t 0 web").status(0);
+    site.engine.client("rm -f other").status(0);
+    site.host.netpipe("tenant del acme").status(0).stderr("");
+    site.host.netpipe("network del blog").status(0).stderr("");
+    assert_eq!(networks(&site), [""; 0]);
+}
+
+#[test]
+fn the_way_out_follows_a_containers_networks() {
+    let site = site();
+    let world = world(&site);
+    add(&site, "shop --tenant mall --subnet 10.1.0.0/24");
+    add(
+        &site,
+        "back --tenant mall --internal --subnet 10.2.0.0/24 --subnet fd02::/64",
+    );
+    add(&site, "lan --nat --bridge br9 --subnet 10.3.0.0/24");
+    let web = start(&site, "web", "--network shop --ip 10.1.0.9 -p 8080:80");
+    let script = "ping -c 1 -W 20 10.1.0.9; ! ping -c 1 -W 1 192.0.2.2";
+    first(&site, "--network back", script).status(0);
+
+    // Docker would take the gateways of both families for the better way out.
+    site.engine.client("network connect back web").status(0);
+    assert!(web.sh("ip route get 192.0.2.2").contains("via 10.1.0.1"));
+    source(&world, "192.0.2.1:8080", &web, 80);
+    // Of equal networks, Docker takes the first by name.
+    site.engine.client("network connect lan web").status(0);
+    assert!(web.sh("ip route get 192.0.2.2").contains("via 10.3.0.1"));
+    assert_eq!(source(&world, "192.0.2.1:8080", &web, 80), ip("192.0.2.2"));
+    site.engine.client("network disconnect lan web").status(0);
+    source(&world, "192.0.2.1:8080", &web, 80);
+    until("all is in order", || site.host.netpipe("check").succeeded());
+
+    let text = "services:
+  app: {image: local/busybox, networks: [shop], ports: ['8081:80'], stop_grace_period: 0s}
+networks:
+  shop: {external: true}
+";
+    let project = Project::new(&site.engine, &site.host, text);
+    project.does("up -d");
+    project.reaches("app", "web");
+    project.reaches("app", "192.0.2.2");
+    drop((project, web));
+    assert_eq!(networks(&site), ["back", "lan", "shop"]);
+    site.host.netpipe("tenant del mall").status(0);
+}
+
+#[test]
+fn docker_has_a_network_for_each_served_one() {
+    let mut site = site();
+    site.host.start_ovs();
+    site.renew_agent("");
+    site.agent.awaits("connected: ");
+    site.engine.client("network create taken").status(0);
+    let added = site.host.netpipe("network add taken --tenant lab");
+    added.status(0).stderr_has("docker network rm taken");
+    site.agent.awaits("docker network rm taken");
+
+    site.host.netpipe("bridge add ovs0 --ovs").status(0);
+    add(
+        &site,
+        "red --tenant lab --bridge ovs0 --vlan 10 --subnet 10.4.0.0/24",
+    );
+    first(&site, "--network red", "ping -c 1 -W 20 10.4.0.1").status(0);
+
+    site.engine.client("network prune -f").status(0);
+    let line = "network ls --filter driver=netpipe --format {{.Name}}";
+    until("both are made", || {
+        let all = site.engine.client(line).out;
+        (all == "red\ntaken\n").then_some(()).ok_or(all)
+    });
+
+    let by_hand =
+        "network create -d netpipe -o network=red --ipam-driver netpipe --subnet 10.4.0.0/24";
+    for (option, why) in [
+        ("--internal", "has a way out"),
+        ("--gateway 10.4.0.7", "is not the gateway"),
+        ("-o publish=80:80", "docker run -p"),
+    ] {
+        let refused = site.engine.client(&format!("{by_hand} {option} mine"));
+        refused.status(1).stderr_has(why);
+    }
+    site.engine.client(&format!("{by_hand} mine")).status(0);
+    let routes = first(&site, "--network mine", "ip route").status(0);
+    routes.stdout_has("default via 10.4.0.1 dev eth0");
+    site.engine.client("network rm mine").status(0);
+
+    site.host.netpipe("tenant del lab").status(0);
+    assert_eq!(networks(&site), [""; 0]);
+}
