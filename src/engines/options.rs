@@ -5,9 +5,12 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use crate::error::{Error, Result};
+use crate::ops::Context;
 use crate::ops::context::HostOptions;
 use crate::spec::options::Given;
-use crate::spec::{AddressSpec, AttachArgs, AttachOptions, LinkArg, NicMode, TunnelOptions, shown};
+use crate::spec::{
+    AddressSpec, Alias, AttachArgs, AttachOptions, LinkArg, NicMode, TunnelOptions, shown,
+};
 
 /// The keys that name the link, each with the prefix that it stands for in a LINK.
 const LINKS: [(&str, &str); 4] = [
@@ -116,6 +119,18 @@ pub(super) fn set_once<T>(key: &str, option: &mut Option<T>, value: T) -> Result
             Error::usage(format!("the engine gives the container its `{key}`"))
                 .hint(format!("leave the option `{key}` out of the network")),
         ),
+    }
+}
+
+/// Adds an engine's further names for a container. Engines take names that DNS cannot have, so these
+/// must not stop its start.
+pub(super) fn add_aliases(ctx: &Context, aliases: &mut Vec<Alias>, names: &[String]) {
+    for name in names {
+        match name.parse() {
+            Ok(alias) if aliases.contains(&alias) => {}
+            Ok(alias) => aliases.push(alias),
+            Err(_) => ctx.warn(format!("the alias `{}` is no DNS name", shown(name))),
+        }
     }
 }
 

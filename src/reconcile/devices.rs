@@ -1,4 +1,4 @@
-//! The file of CDI devices, which has one device for each network.
+//! The file of CDI devices, which has one device for each network, and the files of Podman's networks.
 
 use std::path::PathBuf;
 
@@ -30,7 +30,13 @@ impl Object for Devices {
             true => "the file does not have the devices of this host's networks",
             false => "the file is missing",
         });
-        Ok(Diff::of(Vec::from_iter(line.map(Into::into))))
+        let of_podman = devices::outdated_for_podman(checker.ctx)?.into_iter();
+        let of_podman = of_podman.map(|path| match path.exists() {
+            true => format!("Podman's network `{}` is outdated", path.display()),
+            false => format!("Podman's network `{}` is missing", path.display()),
+        });
+        let lines = line.map(String::from).into_iter().chain(of_podman);
+        Ok(Diff::of(lines.collect()))
     }
 
     fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
@@ -41,8 +47,10 @@ impl Object for Devices {
         devices::lock(ctx).map(drop)
     }
 
-    fn topics(&self, _ctx: &Context) -> Vec<Topic> {
-        vec![Topic::File(self.0.clone())]
+    fn topics(&self, ctx: &Context) -> Vec<Topic> {
+        let of_podman = devices::podman_of(ctx).and_then(|podman| podman.wanted(ctx).ok());
+        let files = of_podman.unwrap_or_default().into_keys();
+        files.chain([self.0.clone()]).map(Topic::File).collect()
     }
 
     fn name(&self) -> Option<String> {

@@ -64,6 +64,8 @@ pub struct Attachment {
     pub routes: Vec<RouteSpec>,
     /// Kernel settings inside the target.
     pub sysctls: Vec<Sysctl>,
+    /// Whether its engine names all routes, so that a served network adds no default route.
+    pub own_routes: bool,
     /// The ports of the host that lead to it.
     pub publish: Vec<Publish>,
     /// Its further DNS names.
@@ -119,6 +121,7 @@ impl Attachment {
             metric: None,
             routes: Vec::new(),
             sysctls: Vec::new(),
+            own_routes: false,
             publish: Vec::new(),
             aliases: Vec::new(),
             network: None,

@@ -64,6 +64,8 @@ pub fn start(
                 for id in Id::of_gateway(spec.tenant) {
                     source.inbox.add(Key::Object(id), COMMAND);
                 }
+                // Podman has a file for each, which has to be watched.
+                source.inbox.add(Key::Kind(Kind::Devices), DOUBT);
             }
             let name = String::from_utf8_lossy(&key[keys::networks().len()..]);
             if let Ok(name) = name.parse() {

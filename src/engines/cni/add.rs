@@ -1,26 +1,28 @@
 //! ADD: connects a container, or leaves nothing behind, at the plugin for addresses neither.
 
-use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 
 use super::call::{Call, Refused};
 use super::config::Config;
 use super::delegate::Delegate;
 use super::keys::Gateway;
-use super::network::{Network, Offer, bare, fixed, no_masquerading};
+use super::network::{Network, Offer, bare, fixed};
 use super::ranges::first_host;
 use super::result::Answer;
-use super::routes;
+use super::{routes, served};
 use crate::error::{Error, Kind, Result};
 use crate::ops::address::neighbours::is_host_there;
-use crate::ops::attachment::engine_network;
+use crate::ops::attachment::{engine_nat, engine_network, multihomed};
 use crate::ops::context::links;
 use crate::ops::host::bridge::gateway;
 use crate::ops::{Context, dns};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Inside;
-use crate::spec::{AddressRange, AttachArgs, LinkArg, LinkKind, PortVlan};
+use crate::spec::{
+    AddressRange, AddressSpec, AttachArgs, LinkArg, LinkKind, NetworkName, NetworkSpec, PortVlan,
+};
 use crate::sys::link::Link;
+use crate::sys::lock::Lock;
 
 pub(crate) fn add(ctx: &Context, call: &Call, config: &Config) -> Result<Value, Refused> {
     let mut adding = Adding {
@@ -31,6 +33,7 @@ pub(crate) fn add(ctx: &Context, call: &Call, config: &Config) -> Result<Value, 
         delegate: Delegate::of(config),
         is_connected: false,
         has_asked: false,
+        is_served: false,
     };
     adding.run().map_err(|refused| adding.undo(refused))
 }
@@ -44,6 +47,8 @@ struct Adding<'a> {
     is_connected: bool,
     /// Whether the plugin for addresses may have reserved one.
     has_asked: bool,
+    /// Whether netpipe is the network's gateway.
+    is_served: bool,
 }
 
 impl Adding<'_> {
@@ -64,7 +69,7 @@ impl Adding<'_> {
             bridge.as_ref().and_then(|link| link.mac),
         );
         answer.add_gateways(&given);
-        if let Some(gateway) = self.network.keys.gateway {
+        if let Some(gateway) = self.network.keys.gateway.filter(|_| !self.is_served) {
             self.serve((&record, bridge.as_ref()), &answer, gateway)?;
         }
         let agent = std::iter::once_with(|| dns::server_for(ctx, &record)).flatten();
@@ -86,21 +91,39 @@ impl Adding<'_> {
             None => self.network.offer(ctx, &mut args)?,
         };
         let gateway = self.network.keys.gateway;
-        for ip in given.ips.iter_mut().filter(|_| gateway.is_some()) {
-            ip.gateway.get_or_insert(first_host(ip.address));
-        }
+        let (name, network, lock) = self.network_for(&args, &mut given)?;
+        self.is_served = network.is_served();
+        served::add_wishes(ctx, self.config, (&name, &network), &mut args.options)?;
+        // The reference plugin gives no route that its configuration does not name.
+        let has_own_routes = self.is_served
+            && (self.network.keys.masquerades || engine_nat::is_for_cni(ctx, &name)?);
         // A link that is there already does not look for a router by itself.
         let needs_router = self.is_connected && args.options.default_route;
         if needs_router || gateway.is_some_and(|gateway| gateway.is_default) {
             given.add_defaults();
         }
         let inside = match inside {
-            None if !given.routes.is_empty() => engine_network::inside(ctx, &target)?,
+            None if self.is_served || !given.routes.is_empty() => {
+                engine_network::inside(ctx, &target)?
+            }
             inside => inside.unwrap_or_default(),
         };
+        let behind = multihomed::behind(&inside);
+        if network.has_way_out()
+            && !has_own_routes
+            && !args.options.default_route
+            && behind.is_some()
+        {
+            args.options.metric = args.options.metric.or(behind);
+            args.options.default_route = true;
+        }
         let defaults = routes::add(&given, &inside, &mut args.options)?;
         let mut request = self.network.request(ctx, args)?;
         request.routes.extend(defaults);
+        request.own_routes = has_own_routes;
+        if behind.is_some() {
+            multihomed::answer_by_own_link(&mut request, &network);
+        }
         if let Some(pool) = pool {
             let gateways = pool.gateways.into_iter();
             request.exclude = pool.exclude;
@@ -115,7 +138,37 @@ impl Adding<'_> {
             false => engine_network::connect(ctx, &request)?.record,
         };
         self.is_connected = true;
+        drop(lock);
         Ok((record, given))
+    }
+
+    /// The network of the container's addresses, with the NAT that `ipMasq` asks for and the lock that
+    /// keeps it. Gives the addresses their gateways where netpipe or the host is that.
+    fn network_for(
+        &self,
+        args: &AttachArgs,
+        given: &mut Answer,
+    ) -> Result<(NetworkName, NetworkSpec, Option<Lock>), Refused> {
+        let (ctx, keys) = (self.ctx, &self.network.keys);
+        let is_bare = args.addresses.iter().all(|it| *it == AddressSpec::None);
+        let masquerades = keys.masquerades && !is_bare;
+        let lock = masquerades.then(|| engine_nat::lock(ctx)).transpose()?;
+        let (link, name, mut network) = self.network.registered(ctx, args)?;
+        for ip in &mut given.ips {
+            let served = network
+                .gateway_for(ip.address)
+                .filter(|_| network.is_served());
+            let first = (keys.gateway.is_some() || masquerades).then(|| first_host(ip.address));
+            ip.gateway = served.or(ip.gateway).or(first);
+        }
+        if masquerades {
+            served::check_link(&link, &network, false)?;
+            if network.tenant.is_none() {
+                served::masquerade(ctx, keys, (&name, &link.link.name), given)?;
+                network = self.network.registered(ctx, args)?.2;
+            }
+        }
+        Ok((name, network, lock))
     }
 
     /// Gets the addresses from another plugin.
@@ -123,15 +176,18 @@ impl Adding<'_> {
         let Some(delegate) = &self.delegate else {
             return Ok(Offer::default());
         };
-        if self.network.keys.masquerades {
-            return Err(no_masquerading());
+        let masquerades = self.network.keys.masquerades;
+        let (link, _, network) = self.network.registered(self.ctx, args)?;
+        if masquerades {
+            served::check_link(&link, &network, delegate.is_dhcp())?;
         }
         // After a refusal, DEL would free the addresses of the interface that is there.
         let (target, ifname) = (self.call.target()?, self.call.interface()?);
         if inside.link(&ifname).is_some() {
             return Err(Error::conflict(format!("`{target}` has `{ifname}` already")).into());
         }
-        if delegate.needs_link() {
+        // A link in a served network is made with its addresses, and has no server to ask for them.
+        if delegate.needs_link() && !masquerades && !network.is_served() {
             let request = self.network.request(self.ctx, bare(args))?;
             engine_network::connect(self.ctx, &request)?;
             self.is_connected = true;
@@ -154,10 +210,7 @@ impl Adding<'_> {
         answer: &Answer,
         asked: Gateway,
     ) -> Result<(), Refused> {
-        let ips = answer.ips.iter();
-        let gateways = ips.filter_map(|ip| IpNetwork::new(ip.gateway?, ip.address.prefix()).ok());
-        let mut gateways: Vec<_> = gateways.collect();
-        gateways.dedup();
+        let gateways = answer.gateways();
         let is_leased = !record.leasing.asks.is_empty()
             || self.delegate.as_ref().is_some_and(Delegate::is_dhcp);
         let untagged = match &record.vlan {
@@ -211,8 +264,12 @@ impl Adding<'_> {
                 &self.call.interface()?,
             )?)
         };
-        match self.is_connected.then(disconnect) {
-            Some(Err(why)) => refused.left("the interface stays", &why),
+        if let Some(Err(why)) = self.is_connected.then(disconnect) {
+            refused = refused.left("the interface stays", &why);
+        }
+        let sweep = || engine_nat::sweep(&self.ctx.uninterruptible()?);
+        match self.network.keys.masquerades.then(sweep) {
+            Some(Err(why)) => refused.left("the network stays", &why.into()),
             _ => refused,
         }
     }

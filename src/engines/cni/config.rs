@@ -16,8 +16,10 @@ const LONGEST: u64 = 4 << 20;
 
 /// The keys of the specification and of the reference plugins. Those are written in Go, which reads
 /// a key in any case, and an empty text as no value.
-const OF_GO: &str = "advmss args bcqueuelen bridge capabilities cniVersion dataDir device deviceID
-    disableContainerInterface dns dst enabledad forceAddress gateway gw hairpinMode hwaddr id ipam
+const OF_GO: &str =
+    "advmss aliases args bcqueuelen bridge capabilities cniVersion containerPort dataDir
+    device deviceID disableContainerInterface dns dst enabledad forceAddress gateway gw hairpinMode
+    hostIP hostPort hwaddr id ipam portMappings protocol
     ipMasq ipMasqBackend ipRanges ips isDefaultGateway isGateway kernelpath linkInContainer mac
     macspoofchk master maxID minID mode mtu name pciBusID portIsolation preserveDefaultVlan priority
     promiscMode rangeEnd ranges rangeStart resolvConf routes runtimeConfig scope subnet table type
@@ -65,6 +67,8 @@ pub(crate) struct ForContainer {
     ips: Vec<String>,
     mac: Option<String>,
     pub ip_ranges: Option<Value>,
+    pub port_mappings: Option<Value>,
+    pub aliases: Option<Value>,
     #[serde(rename = "deviceID")]
     pub device: Option<String>,
 }

@@ -12,6 +12,7 @@ mod network;
 mod ranges;
 mod result;
 mod routes;
+mod served;
 
 use std::ffi::OsString;
 
@@ -20,12 +21,12 @@ use serde_json::{Value, json};
 use super::Reply;
 use crate::error::Result;
 use crate::ops::Context;
-use crate::ops::attachment::{engine_host, engine_network};
+use crate::ops::attachment::{engine_host, engine_nat, engine_network};
 use crate::ops::context::engine_call::Called;
 use crate::ops::context::{HostOptions, Warn};
 use crate::registry::record::{EngineNetwork, EngineNetworkName};
 use crate::spec::options::Given;
-use crate::spec::{IfName, Target};
+use crate::spec::{AddressSpec, IfName, Target};
 use crate::sys::signal::Interrupt;
 use call::{Call, Refused, VERSIONS, finish};
 use config::Config;
@@ -138,11 +139,13 @@ impl Plugin<'_> {
             }
             false => Some(self.call.sandbox()?),
         };
-        if sandbox.is_some() {
-            let disconnect = |ctx: &Context| engine_network::disconnect(ctx, &target, &ifname);
-            self.context(sandbox)?.finish(self.warn, disconnect)?;
-        }
-        Ok(())
+        let is_known = sandbox.is_some();
+        Ok(self.context(sandbox)?.finish(self.warn, |ctx| {
+            if is_known {
+                engine_network::disconnect(ctx, &target, &ifname)?;
+            }
+            engine_nat::sweep(ctx)
+        })?)
     }
 
     fn check(&self) -> Result<(), Refused> {
@@ -161,6 +164,7 @@ impl Plugin<'_> {
             self.config.is_valid(&own.container, ifname.as_str())
         };
         let collected = engine_network::collect(&mut ctx, &self.network(), is_valid);
+        let collected = collected.and(engine_nat::sweep(&ctx));
         ctx.keep_copy(&collected);
         let told = self.delegate("GC");
         collected?;
@@ -174,14 +178,19 @@ impl Plugin<'_> {
             ctx.kv()?;
             ctx.silence().map_or(Ok(()), Err)?;
             let mut args = network.args(ctx)?;
-            engine_host::find_link(ctx, &network.request(ctx, network::bare(&args))?)?;
-            match Delegate::of(self.config) {
-                Some(_) if network.keys.masquerades => return Err(network::no_masquerading()),
-                Some(_) => return Ok(()),
-                None => {}
+            let (bare, _, spec) = network.registered(ctx, &args)?;
+            engine_host::find_link(ctx, &bare)?;
+            if let Some(delegate) = Delegate::of(self.config) {
+                return match network.keys.masquerades {
+                    true => served::check_link(&bare, &spec, delegate.is_dhcp()),
+                    false => Ok(()),
+                };
             }
             let pool = network.offer(ctx, &mut args)?.pool;
             let request = network.request(ctx, args)?;
+            if network.keys.masquerades && request.addresses != [AddressSpec::None] {
+                served::check_link(&request, &spec, false)?;
+            }
             if request.wants_auto() {
                 let (name, spec) = engine_host::network_of(ctx, &request)?;
                 let spec = spec.with_pool(&pool.unwrap_or_default());

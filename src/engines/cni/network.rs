@@ -16,8 +16,8 @@ use crate::error::{Error, Result};
 use crate::ops::attachment::{attach, engine_host};
 use crate::ops::{Context, ipam};
 use crate::spec::{
-    AddressSpec, AttachArgs, AttachOptions, Attachment, LEAST_MTU_OF_IPV6, LinkArg, NetworkSpec,
-    StaticAddress, Sysctl, shown,
+    AddressSpec, AttachArgs, AttachOptions, Attachment, LEAST_MTU_OF_IPV6, LinkArg, NetworkName,
+    NetworkSpec, StaticAddress, Sysctl, shown,
 };
 use crate::sys::sysctl;
 
@@ -63,6 +63,7 @@ pub(crate) fn bare(args: &AttachArgs) -> AttachArgs {
             metric: None,
             routes: Vec::new(),
             subnets: Vec::new(),
+            publish: Vec::new(),
             ..args.options.clone()
         },
     }
@@ -164,12 +165,21 @@ impl<'a> Network<'a> {
     }
 
     pub fn request(&self, ctx: &Context, args: AttachArgs) -> Result<Attachment, Refused> {
-        if self.keys.masquerades && args.addresses != [AddressSpec::None] {
-            return Err(no_masquerading());
-        }
         let mut request = attach::request(ctx, self.call.target()?, args)?;
         request.bridge_flags.clone_from(&self.keys.flags);
         Ok(request)
+    }
+
+    /// The request for the link alone, and the network that these addresses are in.
+    pub fn registered(
+        &self,
+        ctx: &Context,
+        args: &AttachArgs,
+    ) -> Result<(Attachment, NetworkName, NetworkSpec), Refused> {
+        let mut request = self.request(ctx, bare(args))?;
+        request.addresses.clone_from(&args.addresses);
+        let (name, spec) = engine_host::network_of(ctx, &request)?;
+        Ok((request, name, spec))
     }
 
     /// Puts netpipe's own addresses into the arguments: the container's, those of `address`, or `auto`.
@@ -267,12 +277,6 @@ impl<'a> Network<'a> {
             ..NetworkSpec::default()
         }
     }
-}
-
-pub(crate) fn no_masquerading() -> Refused {
-    let hint = "netpipe does no NAT: write false, and route the subnet or masquerade it in the \
-                host's firewall";
-    Refused::unsupported("ipMasq", true, hint)
 }
 
 fn static_ip(address: &AddressSpec) -> Option<IpNetwork> {

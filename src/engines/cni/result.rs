@@ -12,6 +12,9 @@ use crate::ops::attachment::engine_network::Listed;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{Mac, RouteSpec};
 
+/// The scope of a route without a next hop (linux/rtnetlink.h).
+pub(super) const LINK: u32 = 253;
+
 /// The parts of a result that netpipe reads and writes.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -60,6 +63,8 @@ impl Route {
 
     fn of(spec: &RouteSpec) -> Self {
         let numbers = [
+            // A route without `gw` would be taken for one by the gateway.
+            ("scope", spec.via.is_none().then_some(LINK)),
             ("priority", spec.metric),
             ("table", spec.table),
             ("mtu", spec.mtu.map(u32::from)),
@@ -117,6 +122,15 @@ impl Answer {
     pub fn gateway(&self, v4: bool) -> Option<IpAddr> {
         let mut all = self.ips.iter().filter_map(|ip| ip.gateway);
         all.find(|gateway| gateway.is_ipv4() == v4)
+    }
+
+    /// The gateways, each with the prefix length of its address.
+    pub fn gateways(&self) -> Vec<IpNetwork> {
+        let ips = self.ips.iter();
+        let all = ips.filter_map(|ip| IpNetwork::new(ip.gateway?, ip.address.prefix()).ok());
+        let mut all: Vec<_> = all.collect();
+        all.dedup();
+        all
     }
 
     /// Adds a default route for each family that has a gateway and no such route.

@@ -10,16 +10,15 @@ use serde_json::Value;
 
 use super::call::Refused;
 use super::config::typed;
-use super::result::{Answer, Route};
+use super::result::{Answer, LINK, Route};
 use crate::error::{Error, Result};
 use crate::resolve::Inside;
 use crate::spec::{AttachOptions, RouteSpec, shown};
 use crate::sys::route;
 
-/// The main table, and the scopes of a route (linux/rtnetlink.h).
+/// The main table, and the usual scope of a route (linux/rtnetlink.h).
 const MAIN: u32 = 254;
 const UNIVERSE: u32 = 0;
-const LINK: u32 = 253;
 
 /// What no two routes can share: table, destination and metric.
 type Place = (Option<u32>, IpNetwork, u32);

@@ -4,23 +4,25 @@ use std::collections::BTreeMap;
 
 use clap::{Args, FromArgMatches};
 
-use crate::engines::options::{OF_COMMANDS, only_for_commands};
+use crate::engines::options::{OF_COMMANDS, add_aliases, only_for_commands};
 use crate::error::{Error, Result};
-use crate::ops::attachment::attach;
+use crate::ops::attachment::{attach, engine_host, multihomed};
 use crate::ops::ipam::network;
 use crate::ops::{Context, dns};
+use crate::resolve::Starting;
 use crate::resolve::starting::is_own_label;
 use crate::spec::options::mistake;
 use crate::spec::{
-    AddressSpec, AttachArgs, AttachOptions, Attachment, LinkArg, NetworkName, Service,
+    AddressSpec, AttachArgs, AttachOptions, Attachment, LinkArg, NetworkName, Publish, Service,
     StaticAddress, Target, near_miss, shown,
 };
 
 const ATTACH: &str = "netpipe.attach";
 const ADDRESS: &str = "netpipe.address";
+const PUBLISH: &str = "netpipe.publish";
 pub(super) const OPTIONAL: &str = "netpipe.optional";
 pub(super) const DNS: &str = dns::LABEL;
-const LABELS: [&str; 5] = [ATTACH, ADDRESS, OPTIONAL, DNS, Service::LABEL];
+const LABELS: [&str; 6] = [ATTACH, ADDRESS, PUBLISH, OPTIONAL, DNS, Service::LABEL];
 
 /// The most lines of `netpipe.attach`, and the most bytes of a label.
 const MOST_LINES: usize = 64;
@@ -30,6 +32,7 @@ const LONGEST_LABEL: usize = 64 << 10;
 pub(super) struct Labels<'l> {
     lines: Vec<(usize, &'l str)>,
     addresses: Vec<StaticAddress>,
+    ports: Vec<Publish>,
 }
 
 impl<'l> Labels<'l> {
@@ -70,14 +73,18 @@ impl<'l> Labels<'l> {
             .filter(|word| !word.is_empty());
         let addresses = addresses.map(|word| word.parse::<StaticAddress>());
         let addresses: Result<_> = addresses.collect();
+        let ports = text(PUBLISH).split(',').flat_map(str::split_whitespace);
+        let ports: Result<Vec<Publish>> = ports.map(str::parse).collect();
+        let ports = ports.and_then(|all| Publish::check_all(&all).map(|()| all));
         Ok(Self {
             lines,
+            ports: ports.map_err(|error| in_label(PUBLISH, error))?,
             addresses: addresses.map_err(|error| in_label(ADDRESS, error))?,
         })
     }
 
     pub fn ask_for_links(&self) -> bool {
-        !self.lines.is_empty() || !self.addresses.is_empty()
+        !self.lines.is_empty() || !self.addresses.is_empty() || !self.ports.is_empty()
     }
 
     pub fn attachments(&self, ctx: &Context, target: &Target) -> Result<Vec<Attachment>> {
@@ -90,6 +97,39 @@ impl<'l> Labels<'l> {
             Ok(request)
         });
         requests.collect()
+    }
+
+    /// Gives the requests for served networks the container's ports and the name of its service.
+    pub fn serve(
+        &self,
+        ctx: &Context,
+        starting: &Starting,
+        requests: &mut [Attachment],
+    ) -> Result<()> {
+        let has_several = requests.len() > 1 || starting.container.networks > 0;
+        let mut ports = self.ports.clone();
+        // The last one has the default route.
+        for request in requests.iter_mut().rev() {
+            let (_, network) = engine_host::network_of(ctx, request)?;
+            if network.is_served() {
+                add_aliases(ctx, &mut request.aliases, starting.service.as_slice());
+            }
+            if network.has_way_out() && !ports.is_empty() {
+                request.publish.append(&mut ports);
+                Publish::check_all(&request.publish).map_err(|error| in_label(PUBLISH, error))?;
+                if has_several {
+                    multihomed::answer_by_own_link(request, &network);
+                }
+            }
+        }
+        if ports.is_empty() {
+            return Ok(());
+        }
+        let error = Error::usage("none of the container's links can publish ports").hint(
+            "give it `--device netpipe/net=NETWORK` for a network with --nat, or with --tenant and \
+             without --internal; with `--network NETWORK`, use -p",
+        );
+        Err(in_label(PUBLISH, error))
     }
 
     /// An address in each network that the container has a device of.

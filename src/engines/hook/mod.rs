@@ -102,6 +102,7 @@ fn connect(
     let target: Target = starting.container.name.parse()?;
     let mut requests = labels.attachments(ctx, &target)?;
     requests.extend(labels.in_networks(ctx, &target, &networks)?);
+    labels.serve(ctx, starting, &mut requests)?;
     if requests.is_empty() && starting.is_new && !ctx.registry()?.knows(&target)? {
         return Ok(Vec::new());
     }

@@ -267,8 +267,8 @@ fn assume_gateways(ctx: &Context, network: &mut Network) -> Result<Vec<IpAddr>> 
 fn warn_of_limits(ctx: &Context, network: &Network, link: Link) {
     if link == Link::Own && !network.internal {
         ctx.warn(
-            "netpipe does no NAT: containers of this network reach each other and the host, but not \
-             the outside; connect them to the network `podman` as well for that"
+            "this network has no NAT: its containers reach each other and the host, but not the \
+             outside; `netpipe network add` with --nat or --tenant makes one that has"
                 .into(),
         );
     }

@@ -3,6 +3,7 @@
 
 mod create;
 mod network;
+mod ports;
 
 use std::ffi::OsString;
 use std::io::Read;
@@ -13,20 +14,21 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::builtin::{Map, take};
-use super::options::set_once;
+use super::options::{add_aliases, set_once};
 use super::{Reply, one_line};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::attachment::attach;
-use crate::ops::attachment::engine_network;
+use crate::ops::attachment::{engine_host, engine_network, multihomed};
 use crate::ops::context::Warn;
 use crate::ops::context::engine_call::Called;
 use crate::ops::docker::bridge;
 use crate::ops::{Context, dns};
 use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
-use crate::spec::{AttachArgs, AttachOptions, IfName, Target, shown};
+use crate::spec::{AttachOptions, Attachment, IfName, NetworkSpec, Target, shown};
 use crate::sys::boot::{self, Phase};
 use crate::sys::signal::Interrupt;
 use network::{Network, SERVERS};
+use ports::PortMapping;
 
 /// The most bytes of a request.
 const LONGEST: u64 = 4 << 20;
@@ -61,7 +63,7 @@ fn answer(words: &[OsString], warn: Warn<'_>) -> Result<Option<Value>> {
             json!({ "version": env!("CARGO_PKG_VERSION"), "api_version": "1.0.0" }),
         )),
         ["create"] => create::run(read()?, warn).map(Some),
-        ["setup", netns] => setup(&read()?, netns, warn).map(Some),
+        ["setup", netns] => setup(read()?, netns, warn).map(Some),
         ["teardown", netns] => teardown(&read()?, netns, warn).map(|()| None),
         _ => Err(Error::usage("this is no call of netavark").hint("Podman calls this program")),
     }
@@ -87,7 +89,7 @@ struct Request {
     network: Network,
     network_options: ForContainer,
     #[serde(default)]
-    port_mappings: Option<Vec<Value>>,
+    port_mappings: Option<Vec<PortMapping>>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -97,6 +99,8 @@ struct ForContainer {
     static_ips: Option<Vec<IpAddr>>,
     #[serde(default)]
     static_mac: Option<String>,
+    #[serde(default)]
+    aliases: Option<Vec<String>>,
     #[serde(default)]
     options: Option<Map>,
 }
@@ -137,25 +141,19 @@ impl Request {
     }
 }
 
-fn setup(request: &Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
-    let (network, own) = (&request.network, &request.network_options);
-    let ips = own.static_ips.as_deref().unwrap_or_default();
-    let (host, mut args) = network.args(ips, &own.interface_name)?;
-    own.apply(&mut args.options, warn)?;
+fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
     let called = request.called(netns)?;
     let target = called.target.clone();
+    let host = request.network.options()?.host;
     let mut ctx = host.context(Interrupt::install()?)?;
     (ctx.called, ctx.works_alone) = (Some(called), true);
     ctx.finish(warn, |ctx| {
-        let record = connect(ctx, network, target, args);
-        let record = record.inspect_err(|_| remove_bridge(ctx, network))?;
-        // Not an error, for another network of the container may publish them.
-        if request.port_mappings.iter().flatten().next().is_some() {
-            ctx.warn(format!(
-                "network `{}` publishes no ports (-p): use the container's own address",
-                shown(&network.name)
-            ));
+        if request.network_options.static_ips.iter().flatten().count() > 0 {
+            request.network.learn_subnets(ctx)?;
         }
+        let network = &request.network;
+        let record = connect(ctx, &request, target, warn);
+        let record = record.inspect_err(|_| remove_bridge(ctx, network))?;
         let given = network.noted(SERVERS).filter(|all| !all.is_empty());
         let agent = given.is_none().then(|| dns::server_for(ctx, &record));
         Ok(status(&record, given, agent.flatten()))
@@ -164,16 +162,65 @@ fn setup(request: &Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
 
 fn connect(
     ctx: &Context,
-    network: &Network,
+    call: &Request,
     target: Target,
-    args: AttachArgs,
+    warn: Warn<'_>,
 ) -> Result<AttachmentRecord> {
+    let (network, own) = (&call.network, &call.network_options);
+    let ips = own.static_ips.as_deref().unwrap_or_default();
+    let (_, mut args) = network.args(ips, &own.interface_name)?;
+    own.apply(&mut args.options, warn)?;
     if let Some((name, addresses)) = network.own_bridge() {
         bridge::make(ctx, &name, &args.options, &addresses)?;
     }
     let mut request = attach::request(ctx, target, args)?;
     (request.ranges, request.exclude) = (network.ranges(), network.excluded());
-    Ok(engine_network::connect(ctx, &request)?.record)
+    let (_, spec) = engine_host::network_of(ctx, &request)?;
+    if spec.is_served() {
+        let aliases = own.aliases.as_deref().unwrap_or_default();
+        add_aliases(ctx, &mut request.aliases, aliases);
+        request.own_routes = network.refuses_default_route()? && !spec.internal;
+    }
+    let ports = call.port_mappings.as_deref().unwrap_or_default();
+    if spec.has_way_out() && !network.internal {
+        lead_outside(ctx, call, &spec, &mut request)?;
+    } else if !ports.is_empty() {
+        // Not an error, for another network of the container may publish them.
+        ctx.warn(format!(
+            "network `{}` publishes no ports (-p), because it has no NAT",
+            shown(&network.name)
+        ));
+    }
+    Ok(engine_network::connect(ctx, &request.validated()?)?.record)
+}
+
+/// The first of a container's networks with a way out gets its default route and its ports.
+fn lead_outside(
+    ctx: &Context,
+    call: &Request,
+    network: &NetworkSpec,
+    request: &mut Attachment,
+) -> Result<()> {
+    let publishes = |record: &AttachmentRecord| {
+        let own = record.engine_network.as_ref();
+        own.is_some_and(|own| own.container == call.container_id)
+            && record.owner.ifname != call.network_options.interface_name
+            && !record.publish.is_empty()
+    };
+    let others = ctx.registry()?.of_target(&request.target)?;
+    if !others.iter().any(publishes) {
+        let ports = ports::published(call.port_mappings.as_deref().unwrap_or_default());
+        let ports = ports.map_err(|error| error.while_doing("-p"))?;
+        request.publish.extend(ports);
+    }
+    if let Some(metric) = multihomed::behind(&engine_network::inside(ctx, &request.target)?) {
+        if !request.own_routes {
+            request.metric.get_or_insert(metric);
+            request.default_route = true;
+        }
+        multihomed::answer_by_own_link(request, network);
+    }
+    Ok(())
 }
 
 /// Removes a network's own bridge after its last container: no call tells of the network's end.

@@ -11,7 +11,10 @@ use crate::engines::builtin::{self, Map, only, take_switch, undone};
 use crate::engines::options::{NetworkOptions, names_link};
 use crate::error::{Error, Result};
 use crate::ops::context::HostOptions;
-use crate::spec::{AddressRange, AddressSpec, AttachArgs, AttachOptions, IfName, RouteSpec};
+use crate::ops::{Context, ipam};
+use crate::spec::{
+    AddressRange, AddressSpec, AttachArgs, AttachOptions, IfName, LinkArg, RouteSpec,
+};
 
 /// netpipe's notes among the `ipam_options`, which Podman stores and does not read. Each is a list of
 /// addresses: the gateways that the user named, those that netpipe took for granted, those that the
@@ -25,6 +28,8 @@ pub(super) const SERVERS: &str = "dns_servers";
 /// and 100, and so go first.
 const LAST_RESORT: u32 = 200;
 
+const SOURCE: &str = "leave it out: netpipe's NAT takes the address of the outgoing interface";
+
 /// Options of Podman's own drivers, each with the one value that netpipe does, and the hint for others.
 const ONLY: [(&str, &str, &str); 5] = [
     (
@@ -37,8 +42,8 @@ const ONLY: [(&str, &str, &str); 5] = [
         "false",
         "leave it out: netpipe adds no firewall rules between networks",
     ),
-    ("outbound_addr4", "", "leave it out: netpipe does no NAT"),
-    ("outbound_addr6", "", "leave it out: netpipe does no NAT"),
+    ("outbound_addr4", "", SOURCE),
+    ("outbound_addr6", "", SOURCE),
     (
         "vrf",
         "",
@@ -138,6 +143,30 @@ impl Network {
         self.subnets.iter().flatten()
     }
 
+    /// Gives a network without subnets those of the registered one that it names, which tell the prefix
+    /// length of a container's `--ip`.
+    pub fn learn_subnets(&mut self, ctx: &Context) -> Result<()> {
+        let options = self.options()?;
+        let name = match options.link {
+            Some(LinkArg::Network(name)) => Some(name),
+            _ => options.attach.network,
+        };
+        if let Some(name) = name.filter(|_| self.subnets().next().is_none()) {
+            let known = ipam::network(ctx, &name)?.subnets.into_iter();
+            let known = known.map(|subnet| Subnet {
+                subnet,
+                gateway: None,
+                lease_range: None,
+            });
+            self.subnets = Some(known.collect());
+        }
+        Ok(())
+    }
+
+    pub fn refuses_default_route(&self) -> Result<bool> {
+        Ok(self.internal || self.translated()?.no_default_route)
+    }
+
     /// The value of `--ipam-driver`, or `netpipe`.
     pub fn driver(&self) -> Option<&str> {
         Some(self.ipam_options.as_ref()?.get("driver")?.as_str()).filter(|it| !it.is_empty())
@@ -220,7 +249,7 @@ impl Network {
         ifname: &IfName,
     ) -> Result<()> {
         let is_leased = self.driver() == Some("dhcp");
-        if self.internal || self.translated()?.no_default_route {
+        if self.refuses_default_route()? {
             if is_leased {
                 let why = "`no_default_route` and --internal cannot refuse a DHCP server's router";
                 return Err(Error::usage(why).hint("give --subnet, or a high `metric`"));

@@ -39,11 +39,11 @@ pub fn network_of(ctx: &Context, request: &Attachment) -> Result<(NetworkName, N
         None => network::of_request(&networks, request, &request.link.name)?,
     };
     let known = networks.into_iter().find(|(known, _)| *known == name);
-    let spec = NetworkSpec {
-        bridge: Some(request.link.name.clone()),
-        vlan: request.access_vlan(),
-        ..known.map(|(_, spec)| spec).unwrap_or_default()
-    };
+    let mut spec = known.map(|(_, spec)| spec).unwrap_or_default();
+    if !spec.is_routed() {
+        spec.bridge = Some(request.link.name.clone());
+        spec.vlan = request.access_vlan();
+    }
     Ok((name, spec))
 }
 

@@ -1,6 +1,7 @@
 //! The links of containers and namespaces. Each layer uses only those below it:
 //!
-//! - for engines: `at_start` (the hook) and `engine_network` with `engine_host` (the plugins)
+//! - for engines: `at_start` (the hook), `engine_network` with `engine_host` and `engine_nat` (the
+//!   plugins), and `multihomed` for both
 //! - the commands: `attach`, `detach`, `check`, `shape`; `stray` finds links without a record
 //! - `change`: create, repair, remove or recover one attachment in a locked target
 //! - `inspect` compares a record with the kernel; `dhcp` gets and renews leases
@@ -13,9 +14,11 @@ pub mod check;
 pub mod detach;
 pub mod dhcp;
 pub mod engine_host;
+pub mod engine_nat;
 pub mod engine_network;
 pub mod inspect;
 pub mod link;
+pub mod multihomed;
 pub mod publish;
 pub mod shape;
 pub mod stray;

@@ -7,7 +7,7 @@ use crate::error::{Error, Result};
 use crate::ops::context::undo::run_or_undo;
 use crate::ops::{Context, fabric, firewall};
 use crate::plan::Step;
-use crate::registry::record::{AttachmentRecord, Owner};
+use crate::registry::record::{AttachmentRecord, EngineNetworkName, Owner};
 use crate::spec::{BridgeFlag, LinkKind, NetworkSpec, Protocol, Publish};
 use crate::sys::lock::Lock;
 use crate::sys::{listeners, way};
@@ -106,6 +106,9 @@ pub fn refuse_taken(
             None => error.hint(format!("or free it: netpipe detach {target} {ifname}")),
         });
     }
+    // Podman binds the ports itself before it calls, to keep them from others (libpod, `bindPorts`).
+    let caller = ctx.called.as_ref().map(|called| &called.network.name);
+    let is_bound = matches!(caller, Some(EngineNetworkName::Podman(_)));
     let mut host = ctx.host_netlink()?;
     for one in new {
         if let Some(ip) = one
@@ -119,7 +122,10 @@ pub fn refuse_taken(
             .hint("see `ip address`, or leave the address out"));
         }
         let transport = crate::fabric::transport(one.protocol);
-        if let Some((port, holder)) = listeners::holder(transport, one.address, one.host_ports()) {
+        if !is_bound
+            && let Some((port, holder)) =
+                listeners::holder(transport, one.address, one.host_ports())
+        {
             return Err(taken(port, one.protocol, &holder));
         }
     }

@@ -74,6 +74,8 @@ fn added(ctx: &Context, name: &NetworkName, spec: &NetworkSpec, by_user: bool) {
     setup::refresh(ctx);
     if by_user && !spec.is_served() {
         setup::devices::warn_if_none(ctx, name);
+    } else if by_user && let Some(podman) = setup::devices::podman_of(ctx) {
+        podman.warn_if_none(ctx, name);
     }
     warn_of_firewall(ctx, name, spec);
     if spec.is_served() && ctx.knows_other_hosts() {

@@ -1,5 +1,5 @@
 //! The CDI (Container Device Interface) devices by which containers request networks, and Podman's
-//! hook for annotations.
+//! hook for annotations. Podman's networks are kept current along with the devices.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::Places;
 use super::files::{read, remove, replace};
+use super::podman::Podman;
 use super::runtime::HOOK_TIMEOUT;
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
@@ -103,6 +104,11 @@ pub fn path(ctx: &Context) -> Option<PathBuf> {
     noted_root(&ctx.state_dir).map(|root| Places::below(&root).devices())
 }
 
+/// The Podman beside those devices.
+pub fn podman_of(ctx: &Context) -> Option<Podman> {
+    noted_root(&ctx.state_dir).map(|root| Podman::below(&root))
+}
+
 /// Keeps others from writing the file: two at once would each leave out the network of the other.
 pub fn lock(ctx: &Context) -> Result<Lock> {
     lock::take(&ctx.state_dir, "devices", "all", &ctx.interrupt)
@@ -155,13 +161,26 @@ pub(super) fn networks_in(path: &Path) -> Vec<NetworkName> {
 /// The text that the file should have, if it has another. The program and its options stay as they
 /// were set up; on a host that an earlier release has set up, only the file itself tells them.
 pub fn outdated(ctx: &Context, path: &Path) -> Result<Option<String>> {
-    let (copy, now) = (read(&ctx.state_dir.join(COPY))?, read(path)?);
-    let Some((program, options)) = copy.iter().chain(&now).find_map(|text| hook_in(text)) else {
+    let now = read(path)?;
+    let Some((program, options)) = command(ctx, now.as_deref())? else {
         return Ok(None);
     };
     let networks = ctx.registry()?.networks()?.into_iter();
     let wanted = cdi(&program, &options, networks.map(|(name, _)| name))?;
     Ok(Some(wanted).filter(|wanted| now.as_ref() != Some(wanted)))
+}
+
+/// The hook's program and options. `now` is the text of the file of devices.
+fn command(ctx: &Context, now: Option<&str>) -> Result<Option<(PathBuf, Vec<String>)>> {
+    let copy = read(&ctx.state_dir.join(COPY))?;
+    Ok(copy.as_deref().into_iter().chain(now).find_map(hook_in))
+}
+
+/// The files of Podman's networks that are not as they should be.
+pub fn outdated_for_podman(ctx: &Context) -> Result<Vec<PathBuf>> {
+    let changes = podman_of(ctx).map(|podman| podman.changes(ctx));
+    let changes = changes.transpose()?.into_iter().flatten();
+    Ok(changes.map(|(path, _)| path).collect())
 }
 
 pub fn renew(ctx: &Context) -> Result<()> {
@@ -171,7 +190,11 @@ pub fn renew(ctx: &Context) -> Result<()> {
     let _lock = lock(ctx)?;
     let Some(path) = path(ctx) else { return Ok(()) };
     let wanted = outdated(ctx, &path)?;
-    wanted.map_or(Ok(()), |wanted| replace(&path, &wanted))
+    wanted.map_or(Ok(()), |wanted| replace(&path, &wanted))?;
+    match podman_of(ctx).zip(command(ctx, read(&path)?.as_deref())?) {
+        Some((podman, (program, _))) => podman.renew(ctx, &program),
+        None => Ok(()),
+    }
 }
 
 /// Makes the copy on a host that an earlier release has set up.

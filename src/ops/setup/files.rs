@@ -21,12 +21,7 @@ pub(super) fn read(path: &Path) -> Result<Option<String>> {
 /// whatever the umask: these files name programs that root runs. A symbolic link is followed.
 pub(super) fn replace(path: &Path, text: impl AsRef<[u8]>) -> Result<()> {
     let cannot = || format!("cannot write `{}`", path.display());
-    for directory in missing_above(path).iter().rev() {
-        let mut builder = fs::DirBuilder::new();
-        let made = builder.recursive(true).mode(0o755).create(directory);
-        made.and_then(|()| fs::set_permissions(directory, Permissions::from_mode(0o755)))
-            .or_failed(cannot)?;
-    }
+    make_above(path).or_failed(cannot)?;
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let before = fs::metadata(&path).ok();
     if before.as_ref().is_some_and(|about| !about.is_file()) {
@@ -50,6 +45,22 @@ pub(super) fn replace(path: &Path, text: impl AsRef<[u8]>) -> Result<()> {
     written
         .inspect_err(|_| drop(fs::remove_file(&new)))
         .or_failed(cannot)
+}
+
+fn make_above(path: &Path) -> std::io::Result<()> {
+    for directory in missing_above(path).iter().rev() {
+        let mut builder = fs::DirBuilder::new();
+        builder.recursive(true).mode(0o755).create(directory)?;
+        fs::set_permissions(directory, Permissions::from_mode(0o755))?;
+    }
+    Ok(())
+}
+
+/// Makes a symbolic link, also in the place of one that leads nowhere.
+pub(super) fn link(path: &Path, to: &Path) -> std::io::Result<()> {
+    make_above(path)?;
+    let _ = fs::remove_file(path);
+    std::os::unix::fs::symlink(to, path)
 }
 
 /// Whether only a file's owner can write it.

@@ -6,6 +6,7 @@ pub mod exposure;
 pub mod files;
 mod places;
 mod plan;
+pub mod podman;
 pub mod runtime;
 mod settings;
 mod stand_in;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::files::{missing_above, read, remove, replace};
+use super::podman::Podman;
 use super::systemd::{self, Unit};
 use super::units::{self, AGENT, BOOT, MEMBER, UNITS};
 use super::{
@@ -26,6 +27,8 @@ pub struct Plan {
     places: Places,
     is_undo: bool,
     pub has_member: bool,
+    /// Whether there are networks, for which Podman may need files.
+    has_networks: bool,
     /// The units that must start again because their settings change.
     outdated: Vec<&'static str>,
 }
@@ -61,6 +64,7 @@ impl Plan {
         ctx.works_alone = true;
         let is_known = has_member || options.remote.is_same(&file.options.remote);
         let networks = networks(&ctx, &places, is_known)?;
+        let has_networks = !networks.is_empty() && ctx.silence().is_none();
         if !options.remote.is_same(&file.options.remote) && leaves_records(&ctx, &file.options) {
             ctx.warn(
                 "the new store lacks this host's attachments and networks: their addresses may be given \
@@ -110,6 +114,7 @@ impl Plan {
             places,
             is_undo: false,
             has_member,
+            has_networks,
             outdated,
         })
     }
@@ -131,6 +136,10 @@ impl Plan {
             Step::remove(places.devices()),
             Step::remove(places.hook()),
         ];
+        let podman = Podman::below(&places.root);
+        // Podman cannot stop a container without its network and that network's plugin.
+        let is_idle = |link: &PathBuf| link.is_symlink() && podman.kept().is_empty();
+        steps.extend(podman.plugin().filter(is_idle).map(Step::remove));
         steps.extend(units::undoing(&places)?);
         steps.extend(stand_in::writing(&ctx, &places)?);
         let daemon = places.daemon();
@@ -147,6 +156,7 @@ impl Plan {
             places,
             is_undo: true,
             has_member: true,
+            has_networks: false,
             outdated: Vec::new(),
         })
     }
@@ -182,6 +192,8 @@ impl Plan {
             if self.is_undo {
                 // It stays if it has keys or settings.
                 let _ = fs::remove_dir(self.places.root.join("etc/netpipe"));
+            } else if self.has_networks {
+                devices::refresh(&self.ctx);
             }
             return Ok(units.iter().map(|unit| unit.name).collect());
         };

@@ -133,9 +133,23 @@ fn hex(digest: &str) -> Result<&str> {
     hex.ok_or_else(|| Error::failed("its image has an unknown name"))
 }
 
+/// The service for which Compose has made a container. Images that Compose builds have the label of
+/// the service too, and give it to any container; the hash of the definition tells them apart.
+fn service(described: &Described, all: &Path, bundle: &Path) -> Option<String> {
+    const HASH: &str = "com.docker.compose.config-hash";
+    let labels = described.config.labels.as_ref()?;
+    let (name, hash) = (labels.get("com.docker.compose.service")?, labels.get(HASH)?);
+    // Those of `docker compose run` do not answer for the service.
+    let oneoff = labels.get("com.docker.compose.oneoff");
+    let is_own = oneoff.is_none_or(|oneoff| oneoff != "True")
+        && of_image(described, all, bundle).ok()?.get(HASH) != Some(hash);
+    is_own.then(|| name.clone())
+}
+
 pub(super) fn starting(state: &State, bundle: &Bundle, directory: &Path) -> Result<Starting> {
     let described: Described = read_json(&directory.join(FILE))?;
     let all = directory.parent().unwrap_or(directory);
+    let service = service(&described, all, &state.bundle);
     let mut labels = described.config.labels.clone().unwrap_or_default();
     if labels.keys().any(|name| is_own_label(name)) {
         // The builder of an image does not decide which links its containers get on this host.
@@ -157,6 +171,7 @@ pub(super) fn starting(state: &State, bundle: &Bundle, directory: &Path) -> Resu
         container: Container::new(described.id, &described.name, state.pid.into())
             .with_networks(described.network_settings.count()),
         labels,
+        service,
         devices: Vec::new(),
         is_new: !described.has_been_started_before,
         resolv_conf: is_in_use.then_some(own),

@@ -250,7 +250,6 @@ cniVersion=null ADD web blue => 1 version 0.1.0
 vlann=10 ADD web blue => 7 no option `vlann`
 address="10.0.0.5/99" ADD web blue => 7 10.0.0.5/99
 bridge=null ADD web blue => 7 names no link
-ipMasq=true ADD web blue => 2 `ipMasq`: true is not supported
 macspoofchk=true ADD web blue => 2 `macspoofchk`
 ipam={"subnet":"10.0.0.0/24"} ADD web blue => 7 no `type`
 ipam={"type":"netpipe","rangeEnds":1} ADD web blue => 7 no option `rangeEnds`

@@ -18,7 +18,7 @@ mkdir -p /run/netns root networks
 netpipe=$1/netavark/netpipe
 "#;
 
-const PODMAN: &str = r#"
+pub(super) const PODMAN: &str = r#"
 cat >containers.conf <<CONF
 [containers]
 default_ulimits = ["nofile=1024:1024", "nproc=4096:4096"]
@@ -121,7 +121,7 @@ trap 'kill $!; wait' EXIT
 
 /// Runs a script with an engine of its own; gives the names of the containers that netpipe listed.
 #[track_caller]
-fn run(host: &Host, script: &str, programs: &str) -> Vec<String> {
+pub(super) fn run(host: &Host, script: &str, programs: &str) -> Vec<String> {
     let directory = host.directory();
     fs::create_dir(directory.join("netavark")).unwrap();
     symlink(

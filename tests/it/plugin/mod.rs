@@ -2,7 +2,10 @@
 
 mod cni;
 mod cni_reference;
+mod cni_served;
 pub mod docker_calls;
 mod engines;
 mod netavark;
 mod netavark_options;
+mod packets;
+pub mod podman_served;

@@ -9,6 +9,7 @@ fn labels() {
         "netpipe.attach=br0 10.0.0.5/24,fd00::5/64 -i eth1 --route '10.1.0.0/16,metric=5'\n# a\n\
          net:lan auto --mac \"U:web\" --metric=5|netpipe.optional=true",
         "netpipe.address=10.0.0.5/24, fd00::5/64|netpipe.service=shop:80,db:5432|netpipe.dns=false",
+        "netpipe.publish=8080:80, 127.0.0.1:53-54:63-64/udp,[fd00::1]:1:1",
         "netpipe.attach=br0 auto --\x07",
     ];
     fuzz::texts(200, &samples, &|text| {

@@ -2,7 +2,9 @@
 
 mod inherit;
 
-use super::attach::compare::counterpart;
+use ipnetwork::IpNetwork;
+
+use super::attach::compare::{counterpart, keep_shape};
 use super::attach::{self, Change, Outcome};
 use super::change::remove;
 use super::check;
@@ -12,7 +14,7 @@ use crate::ops::context::messages::while_doing;
 use crate::ops::targets::target_state::Presence;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Place;
-use crate::spec::{Attachment, Target};
+use crate::spec::{AddressRange, Attachment, Target};
 
 /// Makes all attachments that the container requests, or none. Recorded attachments that were made
 /// by hand are restored if possible, but do not block the start.
@@ -72,7 +74,12 @@ fn without_former(
 ) -> Result<Vec<AttachmentRecord>> {
     let is_former = |record: &AttachmentRecord| {
         let mut asked = requests.iter().map(|request| &request.at_start);
-        record.at_start.is_some() && !asked.any(|words| *words == record.at_start)
+        // Its ports may have gone to another of the container's links.
+        let is_in_way = requests.iter().any(|request| {
+            let is_held = |port| record.publish.iter().any(|own| own.clash(port).is_some());
+            request.at_start != record.at_start && request.publish.iter().any(is_held)
+        });
+        record.at_start.is_some() && (is_in_way || !asked.any(|words| *words == record.at_start))
     };
     let (former, kept): (Vec<_>, Vec<_>) = records.into_iter().partition(is_former);
     for record in former {
@@ -89,8 +96,7 @@ fn all_or_none(
 ) -> Result<Vec<Outcome>> {
     let mut outcomes: Vec<Outcome> = Vec::with_capacity(requests.len());
     for request in requests {
-        let request = named(request, records);
-        match attach::attach(ctx, &request, None) {
+        match one(ctx, named(request, records), records) {
             Ok(outcome) => outcomes.push(outcome),
             Err(error) => {
                 ctx.interrupt.clear();
@@ -99,6 +105,25 @@ fn all_or_none(
         }
     }
     Ok(outcomes)
+}
+
+/// Ports and aliases come from other labels than the words of a link, and `attach` keeps those that a
+/// request omits. So a link is made anew if they have changed, with the addresses that it had.
+fn one(ctx: &Context, mut request: Attachment, records: &[AttachmentRecord]) -> Result<Outcome> {
+    let has_changed = |record: &&AttachmentRecord| {
+        record.at_start == request.at_start
+            && (record.publish != request.publish || record.aliases != request.aliases)
+    };
+    let Some(before) = records.iter().find(has_changed) else {
+        return attach::attach(ctx, &request, None);
+    };
+    request.ifname = Some(before.owner.ifname.clone());
+    request.replace = true;
+    let own = before.addresses.iter().map(IpNetwork::ip);
+    request.ranges = own
+        .map(|first| AddressRange { first, last: first })
+        .collect();
+    attach::anew(ctx, &keep_shape(&request, before), None)
 }
 
 /// Pins a request to the interface that an earlier start created from the same options, even if

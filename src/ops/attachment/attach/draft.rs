@@ -251,7 +251,7 @@ impl Draft {
                 }
             }
         }
-        served::route(&mut self.record, self.network.as_ref())?;
+        served::route(&mut self.record, self.network.as_ref(), request.own_routes)?;
         let found = router::find(&mut site.host, &self.record, &self.attach_point)?;
         self.record.gateways.extend(found);
         if self.yields && !self.record.gateways.is_empty() {

@@ -92,15 +92,20 @@ pub fn check_addresses(record: &AttachmentRecord, network: Network<'_>) -> Resul
     Err(Error::usage(why).hint("leave the address and the gateway out: netpipe chooses them"))
 }
 
-/// Adds the routes and checks the ports, once the addresses are chosen.
-pub fn route(record: &mut AttachmentRecord, spec: Option<&NetworkSpec>) -> Result<()> {
+/// Adds the routes and checks the ports, once the addresses are chosen. With `own_routes` it adds no
+/// default route.
+pub fn route(
+    record: &mut AttachmentRecord,
+    spec: Option<&NetworkSpec>,
+    own_routes: bool,
+) -> Result<()> {
     let name = record.network.clone();
     check_addresses(record, name.as_ref().zip(spec))?;
     publish::fit(record, spec)?;
     let Some(spec) = spec.filter(|spec| spec.is_served()) else {
         return Ok(());
     };
-    for own in &record.addresses {
+    for own in record.addresses.iter().filter(|_| !own_routes) {
         let is_known = record
             .gateways
             .iter()

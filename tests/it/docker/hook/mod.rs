@@ -14,6 +14,7 @@ mod names;
 mod others;
 mod podman;
 mod random;
+mod served;
 mod states;
 mod table;
 mod tenant_names;

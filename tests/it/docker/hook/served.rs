@@ -1,0 +1,84 @@
+//! Docker's containers ask for networks with a tenant or NAT. The engine is the test's own, because
+//! these networks change its host's firewall.
+
+use std::fs;
+
+use crate::docker::engine::{Engine, Private, variable};
+use crate::plugin::podman_served::LAN;
+
+const BEGIN: &str = r#"
+set -eu
+cd "$1"
+netpipe=$3
+compose=$4
+export NETPIPE_STATE_DIR=$1/state DOCKER_HOST=unix://$2/docker.sock HOME=$1
+export NETPIPE_ENGINE=$DOCKER_HOST
+mkdir -p setup/etc
+ln -s "$2/cdi" setup/etc/cdi
+$netpipe setup --root "$1/setup"
+"#;
+
+const SCENE: &str = r#"
+$netpipe network add shop --tenant acme --subnet 10.1.0.0/24
+$netpipe network add inner --tenant acme --internal --subnet 10.2.0.0/24
+$netpipe network add home --bridge br0 --nat --subnet 10.3.0.0/24
+start() {
+  docker run -d --name "$1" --hostname "$1" --device "netpipe/net=$2" "${@:3}" local/busybox \
+    sh -c 'ip route >/etc/first; exec httpd -f -h /etc'
+}
+$netpipe ip reserve shop 10.1.0.2
+start web shop --network none --label netpipe.publish=8080:80,5353:53/udp
+serves 8080 web
+docker exec web grep '^default via 10.1.0.1' /etc/first
+docker restart -t 0 web
+serves 8080 web
+refused '8080.*`web`' start twin home --label netpipe.publish=8080:80
+refused 'none of the container.s links can publish' start shut inner --label netpipe.publish=8081:80
+refused 'label netpipe.publish' start odd shop --label netpipe.publish=80
+
+# The next container of its name has its address, and only its own ports.
+$netpipe ip release shop 10.1.0.2
+docker rm -f web
+start web shop --network none --label netpipe.publish=8081:80
+serves 8081 web
+docker exec web grep 'src 10.1.0.3' /etc/first
+docker rm -f web
+start web shop --network none
+lacks ':80/tcp'
+
+# Docker's own network has the default route here.
+start both home --label netpipe.publish=8082:80
+serves 8082 both
+
+docker export web | docker import --change 'LABEL netpipe.publish=8083:80' \
+  --change 'LABEL com.docker.compose.service=built com.docker.compose.config-hash=1' - local/labelled
+docker run -d --network none --device netpipe/net=shop local/labelled sleep 1000
+lacks '8083\|built'
+
+cat >compose.yaml <<YAML
+services:
+  store: { image: local/busybox, network_mode: none, devices: [netpipe/net=shop] }
+YAML
+$compose -p it up -d
+$netpipe agent >agent.log 2>&1 &
+trap 'kill $!; wait' EXIT
+soon 'docker exec web nslookup -type=a store. 10.1.0.1 | grep "Address: 10.1.0.[2-9]"'
+$netpipe check
+"#;
+
+#[test]
+fn a_device_gives_the_way_out_and_a_label_the_ports() {
+    let private = Private::start(None);
+    let engine = private.directory();
+    let host = Engine::in_directory(&engine).host();
+    let script = host.directory().join("script");
+    fs::write(&script, [BEGIN, LAN, SCENE].concat()).unwrap();
+    host.sh(&format!(
+        "nsenter --mount=/proc/$(cat {engine}/keeper)/ns/mnt bash -x {} {} {engine} {} {}",
+        script.display(),
+        host.directory().display(),
+        env!("CARGO_BIN_EXE_netpipe"),
+        variable("NETPIPE_TEST_COMPOSE"),
+        engine = engine.display(),
+    ));
+}

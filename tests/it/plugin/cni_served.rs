@@ -1,0 +1,197 @@
+//! CNI's containers in networks whose gateway is netpipe's.
+
+use serde_json::{Value, json};
+
+use super::cni::Runtime;
+use super::packets::{tcp, udp};
+use crate::support::{Container, Host, needs, scene};
+
+/// A host on a LAN, and another machine there.
+fn on_lan() -> (Host, Container) {
+    let host = Host::new();
+    scene::lan(&host);
+    let other = host.known("other");
+    (host, other)
+}
+
+fn ports(host: u16) -> Value {
+    json!([
+        { "hostPort": host, "containerPort": 80, "protocol": "tcp", "hostIP": "" },
+        // containerd's spelling
+        { "HostPort": host, "ContainerPort": 53, "Protocol": "UDP", "HostIP": "192.168.7.3" },
+        { "hostPort": 0, "containerPort": 9 },
+    ])
+}
+
+/// The life of two containers in the network that these options register.
+fn serves(options: &str) {
+    let (host, other) = on_lan();
+    let (blue, red) = (host.container("blue"), host.container("red"));
+    let subnets = "--subnet 10.1.0.0/24 --subnet fd01::/64";
+    let add = format!("network add shop {subnets} {options}");
+    host.netpipe(&add).status(0);
+    let wishes = json!({ "portMappings": ports(8080), "aliases": ["www", "no name"] });
+    let options = json!({ "network": "shop", "isGateway": true, "runtimeConfig": wishes });
+    let mut shop = Runtime::new(&host, &options);
+    let result = shop.add("web", &blue);
+    let ips = result["ips"].as_array().unwrap().iter();
+    let ips: Vec<_> = ips.map(|ip| [&ip["address"], &ip["gateway"]]).collect();
+    assert_eq!(
+        ips,
+        [["10.1.0.2/24", "10.1.0.1"], ["fd01::2/64", "fd01::1"]]
+    );
+    let routes = result["routes"].as_array().unwrap();
+    for (dst, gw) in [("0.0.0.0/0", "10.1.0.1"), ("::/0", "fd01::1")] {
+        assert!(
+            routes.contains(&json!({ "dst": dst, "gw": gw })),
+            "{result}"
+        );
+    }
+    let (outside, web) = (other.place(), blue.place());
+    assert_eq!(tcp(web, "192.168.7.9:81", (outside, 81)), "192.168.7.2");
+    assert_eq!(tcp(outside, "192.168.7.2:8080", (web, 80)), "192.168.7.9");
+    assert_eq!(tcp(outside, "[fd07::2]:8080", (web, 80)), "fd07::9");
+    assert_eq!(udp(outside, "192.168.7.3:8080", (web, 53)), "192.168.7.9");
+    let has_alias = |(_, record): &(String, String)| record.contains(r#""aliases":["www"]"#);
+    assert!(host.store().iter().any(has_alias));
+
+    let refused = shop.run("ADD", "db", &red.path()).status(1);
+    refused.stdout_has("8080").stdout_has("`web`");
+    // As a second network it leaves the default route, and its ports answer all the same.
+    red.sh(
+        "ip link add first up type veth peer name far && ip link set far up && \
+            ip address add 10.244.0.5/24 dev first && ip route add default via 10.244.0.1",
+    );
+    shop.config["runtimeConfig"] = json!({ "portMappings": ports(8081) });
+    shop.config["prevResult"] = shop.add("db", &red);
+    assert!(red.sh("ip route get 203.0.113.1").contains("dev first"));
+    assert_eq!(
+        tcp(outside, "192.168.7.2:8081", (red.place(), 80)),
+        "192.168.7.9"
+    );
+    assert_eq!(tcp(web, "[fd01::3]:82", (red.place(), 82)), "fd01::2");
+    shop.run("CHECK", "db", &red.path()).status(0);
+    shop.run("STATUS", "", "").status(0);
+    host.netpipe("check").status(0);
+    red.sh("ip link set eth0 down");
+    shop.run("CHECK", "db", &red.path()).status(1);
+    shop.run("DEL", "db", "").status(0);
+    shop.run("GC", "", "").status(0);
+    assert_eq!(host.netpipe("list --json").json(), json!([]));
+    host.netpipe("network del shop").status(0);
+}
+
+#[test]
+fn a_routed_network_has_a_way_out_and_ports() {
+    serves("--tenant acme");
+}
+
+#[test]
+fn a_network_with_nat_has_a_way_out_and_ports() {
+    serves("--bridge br0 --nat");
+}
+
+#[test]
+fn a_tenants_vlan_has_a_way_out_and_ports() {
+    if needs("vlan_filtering") {
+        serves("--tenant acme --bridge br0 --vlan 10");
+    }
+}
+
+#[test]
+fn ip_masq_is_a_network_with_nat_while_it_has_containers() {
+    let (host, other) = on_lan();
+    let (blue, red) = (host.container("blue"), host.container("red"));
+    let networks = || host.netpipe("network list --json").status(0).json();
+    let ipam =
+        json!({ "type": "host-local", "dataDir": host.directory(), "subnet": "10.4.0.0/24" });
+    let options = json!({ "cniVersion": "1.0.0", "isGateway": true, "ipMasq": true, "ipam": ipam });
+    let mut lan = Runtime::new(&host, &options);
+    // As with the reference plugin, only the configuration gives routes.
+    let result = lan.add("web", &blue);
+    assert_eq!(result["routes"], json!([]));
+    assert_eq!(blue.sh("ip route show default"), "");
+    assert!(blue.reaches("10.4.0.1"));
+    lan.run("DEL", "web", &blue.path()).status(0);
+    assert_eq!(networks(), json!([]));
+
+    lan.config["isDefaultGateway"] = true.into();
+    let result = lan.add("web", &blue);
+    let (outside, web) = (other.place(), blue.place());
+    assert_eq!(tcp(web, "192.168.7.9:81", (outside, 81)), "192.168.7.2");
+    let port =
+        json!({ "portMappings": [{ "hostPort": 8080, "containerPort": 80, "protocol": "tcp" }] });
+    let chained = json!({
+        "cniVersion": "1.0.0", "type": "portmap", "runtimeConfig": port, "prevResult": result,
+    });
+    let portmap = Runtime::new(&host, &chained);
+    portmap
+        .call("portmap", "ADD", "web", &blue.path())
+        .run()
+        .status(0);
+    assert_eq!(tcp(outside, "192.168.7.2:8080", (web, 80)), "192.168.7.9");
+
+    // Another configuration has another subnet on the same bridge.
+    let ipam =
+        json!({ "type": "netpipe", "subnet": "10.5.0.0/24", "routes": [{ "dst": "0.0.0.0/0" }] });
+    let options = json!({
+        "name": "more", "bridge": "cni0", "ipMasq": true, "ipam": ipam,
+        "runtimeConfig": { "portMappings": ports(8081) },
+    });
+    let more = Runtime::new(&host, &options);
+    more.add("db", &red);
+    assert_eq!(
+        tcp(outside, "192.168.7.2:8081", (red.place(), 80)),
+        "192.168.7.9"
+    );
+    lan.run("DEL", "web", &blue.path()).status(0);
+    assert_eq!(
+        tcp(red.place(), "192.168.7.9:81", (outside, 81)),
+        "192.168.7.2"
+    );
+    host.netpipe("check").status(0);
+    more.run("GC", "", "").status(0);
+    assert_eq!(networks(), json!([]));
+}
+
+#[test]
+fn a_refused_call_leaves_no_network() {
+    let host = Host::new();
+    let blue = host.container("blue");
+    host.sh("ip link add own type bridge && ip link add eth0 up type veth peer name far");
+    host.netpipe("network add plain --bridge br1 --subnet 10.4.0.0/24")
+        .status(0);
+    host.netpipe("network add inner --tenant acme --internal --subnet 10.4.0.0/24")
+        .status(0);
+    let before = host.store();
+    let port = |protocol: &str| json!({ "portMappings": [{ "hostPort": 80, "containerPort": 80, "protocol": protocol }] });
+    for (options, why) in [
+        (json!({ "bridge": "br0", "vlan": 5 }), "--tenant"),
+        (json!({ "master": "eth0" }), "NAT needs a bridge"),
+        (json!({ "bridge": "own" }), "isGateway"),
+        (
+            json!({ "bridge": "br1" }),
+            "`plain` is registered without NAT",
+        ),
+        (json!({ "network": "inner" }), "internal"),
+        (
+            json!({ "network": "inner", "ipMasq": false, "runtimeConfig": port("tcp") }),
+            "internal",
+        ),
+        (
+            json!({ "bridge": "br0", "runtimeConfig": port("sctp") }),
+            "sctp",
+        ),
+    ] {
+        let mut lan = Runtime::new(&host, &options);
+        lan.config["ipam"] = json!({ "type": "netpipe", "subnet": "10.6.0.0/24" });
+        if options["network"].is_string() {
+            lan.config["ipam"] = Value::Null;
+        }
+        lan.config["ipMasq"] = (options["ipMasq"] != false).into();
+        lan.run("ADD", "web", &blue.path())
+            .status(1)
+            .stdout_has(why);
+        assert_eq!(host.store(), before, "{options}");
+    }
+}

@@ -1,0 +1,107 @@
+//! Podman 5 on a host whose networks have a tenant or NAT.
+
+use super::engines::{PODMAN, run};
+use crate::docker::engine::variable;
+use crate::support::Host;
+
+/// A machine `lan` beside the host, and the checks of a script.
+pub const LAN: &str = r#"
+ip netns add lan
+ip link add eth0 up type veth peer name eth0 netns lan
+ip address add 192.168.7.2/24 dev eth0
+ip -n lan address add 192.168.7.9/24 dev eth0
+ip -n lan link set eth0 up
+soon() { timeout 60 bash -c "until $1; do sleep 0.05; done"; }
+serves() { soon "ip netns exec lan busybox wget -qO- http://192.168.7.2:$1/hostname | grep -x $2"; }
+refused() { if "${@:2}" 2>said; then false; else grep -- "$1" said || { cat said; false; }; fi; }
+lacks() { $netpipe list --json >list; if grep -- "$1" list; then false; fi; }
+"#;
+
+/// A host that is set up and has Podman.
+const HOST: &str = r#"
+kept=$1/setup/etc/containers/networks
+sed -i "s|$1/networks|$kept|; s|$1/netavark|$1/setup/usr/local/lib/netavark|" containers.conf
+mkdir -p setup/usr/bin "$kept"
+touch setup/usr/bin/podman
+web='local/busybox httpd -f -h /etc'
+$netpipe network add shop --tenant acme --subnet 10.1.0.0/24 --subnet fd01::/64
+$netpipe setup --root "$1/setup"
+$netpipe --engine unix:///run/none.sock agent >agent.log 2>&1 &
+trap 'podman root rm -f -a -t 0; kill $!; wait' EXIT
+"#;
+
+const NETWORKS: &str = r#"
+podman root network create --subnet 10.14.0.0/24 own
+cp "$kept/own.json" foreign
+$netpipe network add own --tenant acme --subnet 10.2.0.0/24 2>&1 | grep 'another network of that name'
+$netpipe network del own
+cmp "$kept/own.json" foreign
+$netpipe network add home --bridge br0 --nat --subnet 10.3.0.0/24
+$netpipe network add blog --tenant emca --subnet 10.1.0.0/24
+podman root run -d --name blog --hostname blog --network blog:ip=10.1.0.5 --network home -p 8081:80 $web
+podman root run -d --name web --hostname web --network shop --ip 10.1.0.5 --network-alias www \
+  -p 8080:80 -p 192.168.7.2:7000-7001:79-80 -p 5353:53/udp $web
+serves 8081 blog
+serves 8080 web
+serves 7001 web
+soon "ip netns exec lan bash -c 'echo >/dev/udp/192.168.7.2/5353'
+  $netpipe exec web -- cat /proc/net/snmp | grep -E '^Udp: [0-9]+ [1-9]'"
+soon "$netpipe exec web -- busybox nslookup -type=a www. 10.1.0.1 | grep 10.1.0.5"
+podman root run --rm --network shop local/busybox sh -c 'ip address; ip route; wget -qO- www/hostname' >seen
+grep 'inet6 fd01::' seen
+grep '^default via 10.1.0.1' seen
+grep -x web seen
+podman root restart -t 0 web
+serves 8080 web
+$netpipe list --json >list
+
+$netpipe netns add box
+$netpipe attach netns:box net:shop -p 9090:80
+refused '9090.*box' podman root run --rm --network shop -p 9090:80 local/busybox true
+$netpipe detach netns:box --all
+
+podman root rm -f -t 0 blog
+podman root network rm blog
+soon "test -e $kept/blog.json"
+$netpipe network del blog
+test ! -e "$kept/blog.json"
+$netpipe check
+podman root rm -f -t 0 web
+$netpipe network del shop
+$netpipe network del home
+$netpipe setup --root "$1/setup" --undo
+test ! -L setup/usr/local/lib/netavark/netpipe -a -e "$kept/own.json"
+"#;
+
+const HOOK: &str = r#"
+hooked() {
+  podman root --hooks-dir "$PWD/setup/usr/share/containers/oci/hooks.d" "$@"
+}
+start() {
+  hooked run -d --replace --name web --hostname web --network none \
+    --annotation 'netpipe.attach=net:shop auto' "$@" $web
+}
+start --annotation netpipe.publish=8080:80
+serves 8080 web
+podman root exec web ip route | grep '^default via 10.1.0.1'
+hooked restart -t 0 web
+serves 8080 web
+podman root kill web
+start --annotation netpipe.publish=8081:80
+serves 8081 web
+lacks 8080:80
+"#;
+
+#[test]
+fn podman_has_each_served_network_with_ports_and_aliases() {
+    let script = [PODMAN, LAN, HOST, NETWORKS].concat();
+    let names = run(&Host::new(), &script, &variable("NETPIPE_TEST_PODMAN5"));
+    assert_eq!(names, ["blog", "blog", "web"]);
+}
+
+#[test]
+fn an_annotation_publishes_ports() {
+    let script = [PODMAN, LAN, HOST, HOOK].concat();
+    let names = run(&Host::new(), &script, &variable("NETPIPE_TEST_PODMAN5"));
+    assert_eq!(names, ["web"]);
+}
