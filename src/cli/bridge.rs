@@ -4,7 +4,6 @@ use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
 use serde_json::json;
 
-use super::direct_route::follow_nat;
 use super::output::Output;
 use super::port::Port;
 use super::view::{listed, view};
@@ -159,7 +158,6 @@ impl Run for Bridge {
             Self::Del(Name { name }) => {
                 let name = ctx.link_name(&name)?;
                 let removed = bridge::del(ctx, &name, ovs_bridge::has(ctx, &name)?)?;
-                follow_nat(ctx);
                 out.done(
                     "removed",
                     removed,
@@ -237,7 +235,6 @@ impl Add {
             return out.commands(bridge::dry_run(ctx, &wanted));
         }
         let Added { made, changes } = bridge::add(ctx, &wanted)?;
-        follow_nat(ctx);
         let name = &wanted.name;
         if changes.is_empty() {
             let what = format!("bridge {name}");

@@ -136,7 +136,6 @@ impl Run for DirectRoute {
                     return out.commands(direct_route::preview_del(ctx, subnet));
                 }
                 let removed = direct_route::del(ctx, subnet)?;
-                follow_nat(ctx);
                 let what = format!("direct route {subnet}");
                 out.done("removed", removed, json!({ "subnet": subnet }), &what);
             }
@@ -173,7 +172,6 @@ impl Add {
             return out.commands(direct_route::preview(ctx, &request));
         }
         let (made, record) = direct_route::add(ctx, &request)?;
-        follow_nat(ctx);
         let (subnet, via, dev) = (record.subnet, record.via, &record.dev);
         let what = format!("direct route {subnet} via {via} dev {dev}");
         out.done("made", made, json!(View::from(&record)), &what);
@@ -190,11 +188,4 @@ fn row(view: &View<'_>) -> Vec<String> {
         view.state.to_owned(),
         view.rules.to_string(),
     ]
-}
-
-/// NAT shares the host's forwarding with direct routes, and needs it on each link that gets an address.
-pub(super) fn follow_nat(ctx: &Context) {
-    if let Err(error) = crate::ops::fabric::follow_forwarding(ctx) {
-        ctx.warn(format!("{error}; see `netpipe check`"));
-    }
 }

@@ -282,7 +282,29 @@ impl Command {
         } else {
             ctx
         };
-        finish(ctx, out, |ctx| self.run(ctx, out))
+        // `apply` may have done a part before it fails.
+        let is_in_parts = matches!(self, Self::Apply(_));
+        let concerns_nat = self.concerns_nat();
+        finish(ctx, out, |ctx| {
+            let done = self.run(ctx, out);
+            if concerns_nat
+                && (done.is_ok() || is_in_parts)
+                && let Err(error) = crate::ops::fabric::follow_forwarding(ctx)
+            {
+                ctx.warn(format!("NAT did not follow: {error}; see `netpipe check`"));
+            }
+            done
+        })
+    }
+
+    /// NAT has the host's links with an address forward, and shares those switches with direct routes.
+    fn concerns_nat(&self) -> bool {
+        use Command::{Apply, Bridge, Compose, DirectRoute, Tunnel};
+        let changes_links = matches!(
+            self,
+            Apply(_) | Bridge(_) | Compose(_) | DirectRoute(_) | Tunnel(_)
+        );
+        changes_links && !self.only_reads()
     }
 }
 

@@ -4,7 +4,6 @@ use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
 use serde_json::json;
 
-use super::direct_route::follow_nat;
 use super::output::Output;
 use super::seconds;
 use super::view::{listed, view};
@@ -118,7 +117,6 @@ impl Port {
                     return out.commands(port::preview_del(ctx, &bridge, &nic));
                 }
                 let removed = port::del(ctx, &bridge, &nic)?;
-                follow_nat(ctx);
                 let what = format!("port {nic} of {bridge}");
                 out.done(
                     "removed",
@@ -150,7 +148,6 @@ impl Add {
             return out.commands(port::preview(ctx, &request));
         }
         let added = port::add(ctx, &request)?;
-        follow_nat(ctx);
         let Request { bridge, nic, .. } = &request;
         let taken = addresses(added.moved.as_ref());
         let routes = added.moved.iter().flat_map(|moved| &moved.routes);

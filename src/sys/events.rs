@@ -40,6 +40,8 @@ pub enum Event {
     Port(Box<Link>),
     /// An address, route, rule, forwarding setting or tunnel peer of the host has changed.
     Routing,
+    /// The host's link with this index has lost an address, which changes routing too.
+    AddressGone(u32),
     /// Something has changed in the namespace that has this number on the host.
     Inside(i32),
     NamespaceGone(i32),
@@ -181,6 +183,8 @@ fn of_host(datagram: &[u8]) -> Option<Event> {
             Some(Event::NamespaceGone(id.cast_signed()))
         }
         libc::RTM_NEWNSID => None,
+        // `ifa_index`.
+        libc::RTM_DELADDR => Some(Event::AddressGone(number(body.get(4..8)?)?)),
         // `rtm_protocol`: the routes of routing daemons are many, and change all the time.
         libc::RTM_NEWROUTE | libc::RTM_DELROUTE if DAEMONS.contains(body.get(5)?) => None,
         _ => Some(Event::Routing),

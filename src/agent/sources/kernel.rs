@@ -10,6 +10,7 @@ use std::thread;
 
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 
+use crate::fabric::names;
 use crate::agent::inbox::{Inbox, Key, locked};
 use crate::agent::queue::GATHER;
 use crate::error::{Context as _, Result};
@@ -171,6 +172,12 @@ impl Source {
             Event::LinkGone(link) => [self.links.remove(&link.index), Some(*link)],
             Event::Port(link) => [None, Some(*link).filter(|it| it.master != Some(it.index))],
             Event::Routing => return self.changed.extend([Topic::Routing]),
+            Event::AddressGone(index) => {
+                self.changed.extend([Topic::Routing]);
+                // Routers follow their own uplinks, and not all routing.
+                let link = self.links.get(&index).cloned();
+                [None, link.filter(|it| it.name.starts_with(names::UPLINKS.trim_end_matches('*')))]
+            }
             Event::Inside(number) => {
                 let cookie = namespaces.get(&number).copied();
                 return self.changed.extend(cookie.map(Topic::Namespace));

@@ -117,7 +117,7 @@ pub fn await_commands(ctx: &Context, tenant: Option<&TenantName>) -> Result<()> 
 
 pub fn repair_nat(ctx: &Context) -> Result<()> {
     let (fabric, _locks) = lock(ctx, None, &[])?;
-    nat::plan(ctx, &fabric, true, || routers(ctx))?.run(ctx, None)
+    whole_nat(ctx, &fabric, None)
 }
 
 /// Repairs a router, or removes one without networks: if containers are on it, only with `force`.
@@ -183,7 +183,17 @@ pub fn prune(ctx: &Context) -> Result<()> {
 fn quick_nat(ctx: &Context, fabric: &Fabric, focus: Option<&[NetworkName]>) -> Result<()> {
     match nat::plan(ctx, fabric, false, || routers(ctx))?.is_done() {
         true => Ok(()),
-        false => nat::plan(ctx, fabric, true, || routers(ctx))?.run(ctx, focus),
+        false => whole_nat(ctx, fabric, focus),
+    }
+}
+
+/// A bridge that has lost its gateway in the first round need not forward any longer.
+fn whole_nat(ctx: &Context, fabric: &Fabric, focus: Option<&[NetworkName]>) -> Result<()> {
+    let plan = |ports| nat::plan(ctx, fabric, ports, || routers(ctx));
+    plan(true)?.run(ctx, focus)?;
+    match plan(false)?.is_done() {
+        true => Ok(()),
+        false => plan(true)?.run(ctx, focus),
     }
 }
 
