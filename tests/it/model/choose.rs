@@ -90,18 +90,14 @@ impl Choice {
     }
 
     fn command(&self, random: &mut Rng) -> Step {
-        let mut step = match random.u8(..20) {
+        let step = match random.u8(..20) {
             0..=6 => self.attachment(random),
             7..=10 => self.of_host(random),
             11 | 12 => self.network(random),
             13 | 14 => self.apply(random),
             _ => self.plugin(random),
         };
-        if random.u8(..5) == 0 {
-            let kind = ["kill", "kill", "fail", "int"][random.usize(..4)];
-            step.fault = Some(format!("{kind}:{}", random.u8(1..=6)));
-        }
-        step
+        step.may_fail(random, 6)
     }
 
     fn attachment(&self, random: &mut Rng) -> Step {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 
-use super::kernel::Address;
+use super::kernel::{Address, NOBODY};
 use super::scene::{Outcome, Scene};
 use super::step::{Action, Step};
 use crate::converge::until;
@@ -29,7 +29,7 @@ impl Model {
         Self {
             promised: promised.cloned().collect(),
             addresses,
-            snapshot: scene.host().snapshot(),
+            snapshot: scene.snapshot(),
             is_in_order: true,
         }
     }
@@ -42,7 +42,7 @@ impl Model {
                 scene.netpipe("check --repair").succeeded()
             });
         }
-        let (now, snapshot) = (scene.addresses(), scene.host().snapshot());
+        let (now, snapshot) = (scene.addresses(), scene.snapshot());
         self.none_is_twice(&now)?;
         match outcome {
             Outcome::Done(_) => success_is_true(step, &now)?,
@@ -62,11 +62,14 @@ impl Model {
 
     fn none_is_twice(&self, now: &BTreeSet<Address>) -> Verdict {
         let is_twice = |one: &&Address| {
-            let is_same = |other: &Address| (other.ip, &other.segment) == (one.ip, &one.segment);
+            let is_same = |other: &Address| match one.port {
+                None => (other.ip, &other.segment, None) == (one.ip, &one.segment, other.port),
+                port => other.port == port,
+            };
             one.segment.is_some() && now.iter().any(|other| other != *one && is_same(other))
         };
         none(
-            "no address is twice on a segment",
+            "no address is twice on a segment, and no port on the host",
             now.iter().filter(is_twice),
         )
     }
@@ -121,14 +124,18 @@ impl Model {
             Err(_) => return Ok(()),
         }
         self.is_in_order |= scene.site().is_some() || is_done && step.is_command("gc");
-        Ok(())
+        let left = self.addresses.iter().filter(|one| one.place == NOBODY);
+        none(
+            "no port or router is left over",
+            left.filter(|_| self.is_in_order),
+        )
     }
 }
 
 fn success_is_true(step: &Step, now: &BTreeSet<Address>) -> Verdict {
     let wishes = step.gives.iter();
     let unmet = wishes.filter(|wish| !now.iter().any(|one| wish.is_met_by(one)));
-    let unmet = unmet.map(|wish| (wish.on.0, wish.on.1, wish.ip));
+    let unmet = unmet.map(|wish| (wish.on.0, wish.on.1, wish.ip, wish.port));
     none("the kernel has what a success gives", unmet)?;
     let is_left = |one: &&Address| step.takes.is_some_and(|links| links.have(one));
     none(

@@ -1,16 +1,22 @@
 //! Who has which address on which segment, as the kernel tells it. netpipe has no part in this.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::net::IpAddr;
+use std::os::fd::AsRawFd;
 
 use netlink_sys::protocols::NETLINK_ROUTE;
 
-use crate::support::Namespaces;
-use crate::support::netlink::{attribute, dump, number, text};
+use super::served::NETWORKS;
+use crate::support::netlink::{attribute, dump, get, number, text};
 use crate::support::tables::ip;
+use crate::support::{Call, Host, Namespaces, routers};
 
 /// The place of the host's own addresses.
 pub const HOST: &str = "host";
+
+/// The place of a port that leads to no container, and of a router without a gateway.
+pub const NOBODY: &str = "nobody";
 
 /// The host's NIC, and the name of the segment behind it.
 pub const NIC: &str = "eth0";
@@ -20,8 +26,11 @@ pub struct Address {
     pub place: String,
     pub ifname: String,
     pub ip: IpAddr,
-    /// A bridge, the NIC, or another interface of the host. None while a link on the way is down or in no bridge.
+    /// A bridge, the NIC, another interface of the host, or a tenant. None while a link on the way is down or
+    /// in no bridge.
     pub segment: Option<String>,
+    /// A port of the host that leads to the address. The address is also listed without it.
+    pub port: Option<u16>,
 }
 
 struct Link {
@@ -32,10 +41,43 @@ struct Link {
     master: Option<u32>,
     /// The other end of a veth pair, or the parent of a macvlan.
     lower: Option<u32>,
+    /// The namespace of that link, by the number that this link's namespace has for it.
+    lower_in: Option<u32>,
     addresses: Vec<IpAddr>,
 }
 
-pub fn read(host: &Namespaces, containers: &[(&str, &Namespaces)]) -> BTreeSet<Address> {
+/// Where published ports lead: an address, and a port there.
+type Ports = BTreeMap<u16, (IpAddr, u16)>;
+
+struct Router {
+    tenant: String,
+    links: Vec<Link>,
+    /// None without its table.
+    ports: Option<Ports>,
+    place: Namespaces,
+}
+
+pub fn read(host: &Host, containers: &[(&str, &Namespaces)]) -> BTreeSet<Address> {
+    let routers = routers::all(host).into_iter().map(|one| Router {
+        tenant: one.tenant,
+        links: one.place.run(links),
+        ports: ports(&one.place, "netpipe-router"),
+        place: one.place,
+    });
+    let routers: Vec<_> = routers.collect();
+    let mut all = of_links(host.place(), &routers, containers);
+    all.extend(routers.iter().flat_map(gateways));
+    for (port, to) in ports(host.place(), "netpipe-nat").unwrap_or_default() {
+        all.insert(follow(port, to, &routers, &all));
+    }
+    all
+}
+
+fn of_links(
+    host: &Namespaces,
+    routers: &[Router],
+    containers: &[(&str, &Namespaces)],
+) -> BTreeSet<Address> {
     let of_host = host.run(links);
     let find = |index: Option<u32>| of_host.iter().find(|link| Some(link.index) == index);
     let nic = of_host.iter().find(|link| link.name == NIC).unwrap();
@@ -53,19 +95,117 @@ pub fn read(host: &Namespaces, containers: &[(&str, &Namespaces)]) -> BTreeSet<A
             ifname: link.name.clone(),
             ip: *ip,
             segment: segment.clone(),
+            port: None,
         }));
     };
-    for link in &of_host {
+    for link in of_host.iter().filter(|link| !link.name.starts_with("npr")) {
         add(HOST, link, segment(link));
     }
     for (name, place) in containers {
         for link in place.run(links) {
+            let leads_to = |one: &&Router| link.lower_in == place.run(|| number_of(&one.place));
+            if let Some(router) = routers
+                .iter()
+                .filter(|_| link.lower_in.is_some())
+                .find(leads_to)
+            {
+                let is_open = |port: &Link| Some(port.index) == link.lower && port.is_up;
+                let is_open = link.is_up && router.links.iter().any(is_open);
+                add(name, &link, is_open.then(|| router.tenant.clone()));
+                continue;
+            }
             let lower = find(link.lower).filter(|_| link.is_up);
             let lower = lower.filter(|lower| !link.is_veth || lower.master.is_some());
             add(name, &link, lower.and_then(segment));
         }
     }
     all
+}
+
+/// A router's gateways, each under its network's name. Without its table the router is no gateway.
+fn gateways(router: &Router) -> Vec<Address> {
+    let own = router.links.iter().filter(|link| link.name == "lo");
+    let own = own
+        .flat_map(|link| &link.addresses)
+        .filter(|ip| ip.is_ipv4());
+    let gateway = |ip: &IpAddr| {
+        let mut all = NETWORKS.iter().filter(|one| one.segment == router.tenant);
+        let network = all.find(|one| ip.to_string().starts_with(one.prefix));
+        Address {
+            place: router.tenant.clone(),
+            ifname: network.unwrap().name.into(),
+            ip: *ip,
+            segment: router.ports.as_ref().map(|_| router.tenant.clone()),
+            port: None,
+        }
+    };
+    let mut all: Vec<_> = own.map(gateway).collect();
+    if all.is_empty() {
+        all.push(nobodys(&router.tenant, [0; 4].into(), None));
+    }
+    all
+}
+
+fn nobodys(behind: &str, ip: IpAddr, port: Option<u16>) -> Address {
+    Address {
+        place: NOBODY.into(),
+        ifname: behind.into(),
+        ip,
+        segment: None,
+        port,
+    }
+}
+
+/// The address that a port of the host leads to: on the bridge with NAT, or by way of a router's uplink.
+fn follow(
+    port: u16,
+    (ip, inside): (IpAddr, u16),
+    routers: &[Router],
+    all: &BTreeSet<Address>,
+) -> Address {
+    let has_it = |one: &&Router| one.links.iter().any(|link| link.addresses.contains(&ip));
+    let (segment, to) = match routers.iter().find(has_it) {
+        None => (NETWORKS[3].segment, Some(ip)),
+        Some(Router { tenant, ports, .. }) => {
+            let to = ports.as_ref().and_then(|ports| ports.get(&inside));
+            (tenant.as_str(), to.map(|(ip, _)| *ip))
+        }
+    };
+    let is_it = |one: &&Address| Some(one.ip) == to && one.segment.as_deref() == Some(segment);
+    let port = Some(port);
+    match all.iter().find(is_it) {
+        Some(found) => Address {
+            port,
+            ..found.clone()
+        },
+        None => nobodys(segment, to.unwrap_or(ip), port),
+    }
+}
+
+/// The elements for IPv4 in the maps of a table, which nft prints as `tcp . 8080 : 10.5.0.2 . 80`.
+fn ports(place: &Namespaces, table: &str) -> Option<Ports> {
+    let run = Call::new(place, "nft", format!("list table inet {table}")).run();
+    let element = |text: &str| {
+        let (key, value) = text.split_once(" : ")?;
+        let (ip, port) = value.trim().split_once(" . ")?;
+        let to = (IpAddr::V4(ip.parse().ok()?), port.parse().ok()?);
+        Some((key.rsplit(' ').next()?.parse().ok()?, to))
+    };
+    let elements = run.out.split([',', '{', '}']).filter_map(element);
+    (run.code() == Some(0)).then(|| elements.collect())
+}
+
+/// The number that the calling thread's namespace has for another, if a link leads there.
+fn number_of(other: &Namespaces) -> Option<u32> {
+    // linux/net_namespace.h
+    const NETNSA_NSID: u16 = 1;
+    const NETNSA_FD: u16 = 3;
+    let file = File::open(other.path()).unwrap();
+    let mut body = vec![0; 4];
+    body.extend([8, NETNSA_FD].map(u16::to_ne_bytes).concat());
+    body.extend(file.as_raw_fd().to_ne_bytes());
+    let answer = get(NETLINK_ROUTE, libc::RTM_GETNSID, &body).unwrap();
+    attribute(&answer[4..], NETNSA_NSID).map(number)
 }
 
 /// The links of the calling thread's namespace, with their global addresses.
@@ -87,6 +227,7 @@ fn links() -> Vec<Link> {
             is_veth: kind.map(text).as_deref() == Some("veth"),
             master: field(libc::IFLA_MASTER).map(number),
             lower: field(libc::IFLA_LINK).map(number),
+            lower_in: field(libc::IFLA_LINK_NETNSID).map(number),
             addresses: own.collect(),
         }
     };

@@ -7,6 +7,7 @@ mod choose;
 mod judge;
 mod kernel;
 mod scene;
+mod served;
 mod step;
 
 use judge::Model;
@@ -20,6 +21,11 @@ const STEPS: usize = 40;
 #[test]
 fn commands_and_plugins_keep_their_promises() {
     try_seeds(3, choose::without_engine, Scene::without_engine);
+}
+
+#[test]
+fn so_do_tenants_and_their_ports() {
+    try_seeds(2, served::choose, Scene::with_tenants);
 }
 
 #[test]

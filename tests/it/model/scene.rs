@@ -5,9 +5,10 @@ use std::os::unix::fs::symlink;
 use std::{fmt, fs};
 
 use super::kernel::{self, Address, NIC};
+use super::served::{NETWORKS, PORTS};
 use super::step::{Action, Links, Step};
 use crate::docker::network::Site;
-use crate::support::{Call, Host, Namespaces, Run, scene};
+use crate::support::{Call, Host, Namespaces, Run, Snapshot, routers, scene};
 
 /// Namespaces, which commands and plugins connect.
 pub const CONTAINERS: [&str; 3] = ["a", "b", "c"];
@@ -37,6 +38,18 @@ pub enum Outcome {
 impl Scene {
     pub fn without_engine() -> Self {
         Self::on(Ground::Alone(Box::new(Host::new())))
+    }
+
+    /// The bystander is in `shop` too, with a port.
+    pub fn with_tenants() -> Self {
+        let scene = Self::without_engine();
+        for network in [NETWORKS[0], NETWORKS[1], NETWORKS[3]] {
+            scene.netpipe(&network.add()).status(0);
+        }
+        let port = PORTS[3];
+        let line = format!("attach netns:still net:shop 10.5.0.3/24 --publish {port}:80");
+        scene.netpipe(&line).status(0);
+        scene
     }
 
     pub fn with_docker() -> Self {
@@ -107,18 +120,23 @@ impl Scene {
         self.finish(self.host().call(line), None)
     }
 
+    pub fn snapshot(&self) -> Snapshot {
+        routers::beside(self.host().snapshot(), self.host())
+    }
+
     pub fn addresses(&self) -> BTreeSet<Address> {
         let host = self.host();
         let names = CONTAINERS.into_iter().chain(["still"]);
         let own: Vec<_> = names.map(|name| (name, host.known(name))).collect();
         let own = own.iter().map(|(name, one)| (*name, one.place()));
         let of_docker = self.of_docker.iter().map(|(name, place)| (*name, place));
-        let mut all = kernel::read(host.place(), &own.chain(of_docker).collect::<Vec<_>>());
+        let mut all = kernel::read(host, &own.chain(of_docker).collect::<Vec<_>>());
         all.extend(["192.168.7.1", "fd07::1"].map(|ip| Address {
             place: "gateway".into(),
             ifname: NIC.into(),
             ip: ip.parse().unwrap(),
             segment: Some(NIC.into()),
+            port: None,
         }));
         all
     }
@@ -153,6 +171,9 @@ impl Scene {
             }
         };
         let outcome = Outcome::of(&self.finish(call, step.fault.as_deref()));
+        if step.fault.is_some() && outcome.is_unfinished() {
+            return Outcome::Killed;
+        }
         if let (Action::Cni("ADD", links, config), Outcome::Failed(why)) = (&step.action, &outcome)
             && config["type"] != "netpipe"
             && !why.contains("already exists")
@@ -214,6 +235,15 @@ impl Scene {
 }
 
 impl Outcome {
+    /// Whether a fault has hit a part that cannot be taken back, and the command says so.
+    fn is_unfinished(&self) -> bool {
+        let (Self::Done(text) | Self::Failed(text)) = self else {
+            return false;
+        };
+        let words = ["is not detached", "not be restored", "not all was taken", "did not follow"];
+        words.iter().any(|words| text.contains(words))
+    }
+
     fn of(run: &Run) -> Self {
         let text = format!("{}{}", run.out, run.err);
         match run.code() {

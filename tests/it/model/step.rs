@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
+use fastrand::Rng;
 use serde_json::Value;
 
 use super::kernel::{Address, HOST};
@@ -51,6 +52,8 @@ pub struct Wish {
     pub on: Links,
     pub segment: &'static str,
     pub ip: Option<IpAddr>,
+    /// The port of the host that leads to it.
+    pub port: Option<u16>,
 }
 
 impl Links {
@@ -68,6 +71,7 @@ impl Wish {
         self.on.have(address)
             && address.segment.as_deref() == Some(self.segment)
             && self.ip.is_none_or(|ip| address.ip == ip)
+            && address.port == self.port
     }
 }
 
@@ -90,7 +94,29 @@ impl Step {
     /// `address` is as on the command line.
     pub fn gives(mut self, on: Links, segment: &'static str, address: &str) -> Self {
         let ip = address.split('/').next().and_then(|ip| ip.parse().ok());
-        self.gives.push(Wish { on, segment, ip });
+        let port = None;
+        self.gives.push(Wish {
+            on,
+            segment,
+            ip,
+            port,
+        });
+        self
+    }
+
+    /// The port leads to the address that was given last.
+    pub fn publishes(mut self, port: Option<u16>) -> Self {
+        let last = self.gives.last().cloned().filter(|_| port.is_some());
+        self.gives.extend(last.map(|wish| Wish { port, ..wish }));
+        self
+    }
+
+    /// One of five gets a fault, at one of its steps up to the `latest`.
+    pub fn may_fail(mut self, random: &mut Rng, latest: u8) -> Self {
+        if random.u8(..5) == 0 {
+            let kind = ["kill", "kill", "fail", "int"][random.usize(..4)];
+            self.fault = Some(format!("{kind}:{}", random.u8(1..=latest)));
+        }
         self
     }
 

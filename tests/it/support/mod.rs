@@ -16,6 +16,7 @@ mod namespaces;
 pub mod netlink;
 pub mod ovs;
 pub mod root;
+pub mod routers;
 mod run;
 pub mod scene;
 mod settings;

@@ -12,24 +12,38 @@ const NLMSG_DONE: u16 = 3;
 const NLM_F_DUMP_INTR: u16 = 0x10;
 /// `NLM_F_REQUEST | NLM_F_DUMP`.
 const DUMP: u16 = 0x301;
+/// `NLM_F_REQUEST | NLM_F_ACK`.
+const GET: u16 = 0x5;
 
 /// The bodies of all messages that answer a question; asked again if the table changed meanwhile.
 pub fn dump(protocol: isize, question: u16, body: &[u8]) -> Result<Vec<Vec<u8>>> {
     let socket = Socket::new(protocol)?;
     socket.connect(&SocketAddr::new(0, 0))?;
     for _ in 0..100 {
-        if let Some(answers) = ask(&socket, question, body)? {
+        if let Some(answers) = ask(&socket, (question, DUMP), body)? {
             return Ok(answers);
         }
     }
     Err(Error::other("the table changes all the time"))
 }
 
-fn ask(socket: &Socket, question: u16, body: &[u8]) -> Result<Option<Vec<Vec<u8>>>> {
+/// The body of the answer to a question about one thing.
+pub fn get(protocol: isize, question: u16, body: &[u8]) -> Result<Vec<u8>> {
+    let socket = Socket::new(protocol)?;
+    socket.connect(&SocketAddr::new(0, 0))?;
+    let answers = ask(&socket, (question, GET), body)?;
+    Ok(answers.unwrap_or_default().concat())
+}
+
+fn ask(
+    socket: &Socket,
+    (question, flags): (u16, u16),
+    body: &[u8],
+) -> Result<Option<Vec<Vec<u8>>>> {
     let length = u32::try_from(HEADER + body.len()).unwrap();
     let mut request = length.to_ne_bytes().to_vec();
     request.extend(question.to_ne_bytes());
-    request.extend(DUMP.to_ne_bytes());
+    request.extend(flags.to_ne_bytes());
     request.extend([0; 8]);
     request.extend(body);
     socket.send(&request, 0)?;

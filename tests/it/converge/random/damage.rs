@@ -20,6 +20,20 @@ const INSIDE: &[(&str, &str)] = &[
     ("leased", "eth1"),
     ("byhand", "eth1"),
     ("bydevice", "eth1"),
+    ("front", "eth1"),
+];
+
+/// ROUTER is the name of its namespace.
+const TO_THE_ROUTER: &[&str] = &[
+    "ip netns del ROUTER",
+    "ip netns exec ROUTER nft flush ruleset",
+    "ip netns exec ROUTER nft flush chain inet netpipe-router forward",
+    "ip netns exec ROUTER sh -c 'echo 0 > /proc/sys/net/ipv4/ip_forward'",
+    "ip -n ROUTER link del uplink",
+    "ip -n ROUTER link set uplink down",
+    "ip -n ROUTER route del default",
+    "ip -n ROUTER route del 10.5.0.2",
+    "ip -n ROUTER address del 10.6.0.1/32 dev lo",
 ];
 
 const OTHERS: &[&str] = &[
@@ -50,6 +64,13 @@ const OTHERS: &[&str] = &[
     "ip netns exec red sh -c 'echo 1 > /proc/sys/net/ipv4/conf/eth1/rp_filter'",
     "ip -n leased route del default",
     "ip -n byhand route del default",
+    "ip -n front route del default",
+    "ip link set npr1 down",
+    "ip -4 address flush dev npr1",
+    "ip link del br-nat",
+    "ip address del 10.7.0.1/24 dev br-nat",
+    "nft delete table inet netpipe-nat",
+    "nft flush chain inet netpipe-nat translate",
 ];
 
 pub fn all(scene: &Scene<'_>) -> Vec<String> {
@@ -58,6 +79,9 @@ pub fn all(scene: &Scene<'_>) -> Vec<String> {
         let line = |how: &&str| format!("ip -n {name} {}", how.replace("DEV", link));
         all.extend(TO_A_LINK.iter().map(line));
     }
+    let router = scene.host.sh("basename /run/netns/netpipe-acme-*");
+    let line = |how: &&str| how.replace("ROUTER", router.trim());
+    all.extend(TO_THE_ROUTER.iter().map(line));
     for target in ["netns:blue", "netns:red", "byhand", "bydevice"] {
         let links = scene.netpipe(&format!("list {target} --json")).json();
         let mut links = links.as_array().unwrap().iter();

@@ -7,6 +7,8 @@
 //! | `br-auto` | `blue` and `red`; it was made for their links |
 //! | a veth pair | `blue` and `green` |
 //! | `eth0`, the LAN | macvlans of `green`, with a shim, and of `leased`, with an address from DHCP |
+//! | the router of `acme`, 10.5.0.0/24 | `front`, with port 8080, and `back` in an internal network |
+//! | `br-nat`, 10.7.0.0/24, with NAT | `hidden`, with port 8081 |
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -15,7 +17,7 @@ use std::path::{Path, PathBuf};
 use crate::converge::{holder, until};
 use crate::dhcp::server::{Talker, dnsmasq};
 use crate::docker::engine::{Container, Engine};
-use crate::support::{Host, Namespaces, Run, Snapshot, has, scene};
+use crate::support::{Host, Namespaces, Run, Snapshot, has, routers, scene};
 
 const HOST: &[&str] = &[
     "bridge add br0 --address 10.0.0.1/24 --address fd00::1/64 --port nic0",
@@ -24,6 +26,9 @@ const HOST: &[&str] = &[
     "tunnel add vxlan vx0 --vni 7 --remote 192.168.7.1 --bridge br0",
     "tunnel peer add vx0 192.168.7.9",
     "direct-route add 10.2.0.0/24 via 192.168.7.9",
+    "network add shop --tenant acme --subnet 10.5.0.0/24 --subnet fd05::/64",
+    "network add store --tenant acme --subnet 10.6.0.0/24 --internal",
+    "network add out --bridge br-nat --subnet 10.7.0.0/24 --nat",
 ];
 
 const ATTACHMENTS: &[&str] = &[
@@ -36,6 +41,9 @@ const ATTACHMENTS: &[&str] = &[
     "netns:red br-auto 10.3.0.6/24 -i auto0",
     "netns:green eth0 192.168.7.50/24 -i eth1 --host-shim",
     "netns:leased eth0 dhcp --hold=background",
+    "netns:front net:shop --publish 8080:80",
+    "netns:back net:store",
+    "netns:hidden net:out --publish 8081:80",
 ];
 
 /// Who must get an answer from which address.
@@ -46,6 +54,8 @@ const PATHS: &[(&str, &str)] = &[
     ("red", "10.2.0.1"),
     ("green", "192.168.7.1 192.168.7.2"),
     ("leased", "192.168.7.1"),
+    ("front", "10.6.0.2 fd05::1 192.168.7.1"),
+    ("hidden", "192.168.7.1"),
 ];
 
 pub struct Scene<'a> {
@@ -111,7 +121,8 @@ impl<'a> Scene<'a> {
     #[track_caller]
     pub fn snapshot(&self) -> Snapshot {
         // Its MAC depends on the attachment whose repair makes it, and two may be repaired at once.
-        let mut snapshot = self.host.kernel().without("ifname=\"br-auto\" ifalias");
+        let kernel = self.host.kernel().without("ifname=\"br-auto\" ifalias");
+        let mut snapshot = routers::beside(kernel, &self.host);
         for (container, place) in &self.containers {
             snapshot.add_namespace(&container.name, place);
         }
@@ -148,7 +159,9 @@ impl<'a> Scene<'a> {
 /// Makes all that is not netpipe's: the LAN, the far ends of port, tunnel and route, and a firewall that drops.
 fn surround(host: &Host) {
     scene::lan(host);
-    for name in ["blue", "red", "green", "leased", "printer"] {
+    for name in [
+        "blue", "red", "green", "leased", "printer", "front", "back", "hidden",
+    ] {
         host.container(name);
     }
     // Docker leaves the policy alone on a machine whose new namespaces forward already.

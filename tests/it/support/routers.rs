@@ -1,0 +1,39 @@
+//! The routers of tenants, on a host whose /run is its own.
+
+use std::fs::{self, File};
+
+use nix::sched::{CloneFlags, setns};
+
+use super::{Host, Namespaces, Snapshot};
+
+/// A router lives as long as this value, so none is kept beyond one look.
+pub struct Router {
+    pub tenant: String,
+    pub place: Namespaces,
+}
+
+/// One that is going, or is only a file yet, is left out.
+pub fn all(host: &Host) -> Vec<Router> {
+    host.place().run(|| {
+        let router = |entry: fs::DirEntry| {
+            let name = entry.file_name().into_string().ok()?;
+            let (tenant, _store) = name.strip_prefix("netpipe-")?.rsplit_once('-')?;
+            setns(File::open(entry.path()).ok()?, CloneFlags::CLONE_NEWNET).ok()?;
+            Some(Router {
+                tenant: tenant.to_owned(),
+                place: Namespaces::open("/proc/thread-self/ns/net"),
+            })
+        };
+        let entries = fs::read_dir("/run/netns").unwrap();
+        entries.flatten().filter_map(router).collect()
+    })
+}
+
+/// Adds the host's routers to its snapshot.
+#[track_caller]
+pub fn beside(mut snapshot: Snapshot, host: &Host) -> Snapshot {
+    for Router { tenant, place } in all(host) {
+        snapshot.add_namespace(&format!("router of {tenant}"), &place);
+    }
+    snapshot
+}
