@@ -64,12 +64,12 @@ impl Run for Apply {
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let topology = self.file.read(out)?;
+        let topology = self.file.read(ctx, out)?;
         let options = self.file.options();
         if self.dry_run {
             return plan::show(&apply::plan(ctx, &topology, &options)?, out).map(drop);
         }
-        let bar = out.progress(topology.attachments.len(), "attaching");
+        let bar = out.progress(topology.attachments(), "attaching");
         let report = apply::apply(ctx, &topology, &options, &|done, total| {
             bar.set_length(total as u64);
             bar.set_position(done as u64);

@@ -11,6 +11,7 @@ use super::view::{listed, view};
 use super::{Run, by, ip};
 use crate::error::{Error, Result};
 use crate::ops::Context;
+use crate::ops::attachment::stray;
 use crate::ops::docker::kept;
 use crate::ops::ipam::network;
 use crate::spec::{
@@ -109,6 +110,7 @@ impl Run for Network {
         match self {
             Self::Add(add) => add.run(ctx, out)?,
             Self::Del(Name { name }) => {
+                stray::refuse_in(ctx, |other, _| *other == name)?;
                 let was_served = network::find(ctx, &name)
                     .is_ok_and(|found| found.is_some_and(|it| it.is_served()));
                 let removed = network::del(ctx, &name)?;

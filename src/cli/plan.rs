@@ -36,7 +36,7 @@ impl Run for Plan {
     const ONLY_READS: bool = true;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let topology = self.file.read(out)?;
+        let topology = self.file.read(ctx, out)?;
         let plan = apply::plan(ctx, &topology, &self.file.options())?;
         let differs = show(&plan, out)?;
         if differs && self.exit_code {

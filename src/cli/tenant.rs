@@ -8,6 +8,7 @@ use super::view::{AttachmentView, listed, view};
 use super::{Run, network};
 use crate::error::Result;
 use crate::ops::Context;
+use crate::ops::attachment::stray;
 use crate::ops::docker::kept;
 use crate::ops::ipam::tenant;
 use crate::spec::{IfName, NetworkName, Publish, TenantName};
@@ -70,6 +71,7 @@ impl Run for Tenant {
             Self::List => out.list(HEAD, tenant::list(ctx)?.iter().map(View::from), row),
             Self::Show(Name { tenant }) => show(&tenant::find(ctx, &tenant)?, out),
             Self::Del(Name { tenant }) => {
+                stray::refuse_in(ctx, |_, spec| spec.tenant.as_ref() == Some(&tenant))?;
                 let networks: Vec<NetworkName> = tenant::del(ctx, &tenant)?;
                 kept::follow(ctx, &networks);
                 let removed = !networks.is_empty();

@@ -9,8 +9,10 @@ use clap::{Args, ValueEnum};
 use super::output::Output;
 use super::seconds;
 use crate::error::{Error, Result};
+use crate::ops::Context;
+use crate::spec::topology::Problems;
 use crate::spec::{Topology, TopologyName, shown};
-use crate::topology::apply::{Options, Prune};
+use crate::topology::apply::{self, Options, Prune, Settled};
 
 /// The most bytes a file may have.
 const LONGEST: u64 = 8 << 20;
@@ -63,32 +65,30 @@ impl FileOptions {
         }
     }
 
-    /// The contents of the file. The error lists all of its mistakes.
-    pub fn read(&self, out: &Output) -> Result<Topology> {
-        let text = self.text()?;
-        let shown = self.shown();
-        let mut topology = match Topology::parse(&text) {
-            Ok(topology) => topology,
-            Err(problems) => {
-                let count = problems.count();
-                let mut errors = problems.into_sorted().into_iter();
-                let (Some(first), one) = (errors.next(), count == 1) else {
-                    return Err(Error::usage(format!("`{shown}` is not a topology")));
-                };
-                if one {
-                    return Err(first.in_file(&shown));
-                }
-                out.error(&first.in_file(&shown));
-                errors.for_each(|problem| out.error(&problem.in_file(&shown)));
-                return Err(Error::usage(format!(
-                    "`{shown}` has {count} mistakes, and nothing was changed"
-                )));
-            }
-        };
+    /// The contents of the file, for this host. The error lists all of its mistakes.
+    pub fn read(&self, ctx: &Context, out: &Output) -> Result<Settled> {
+        let read = Topology::parse(&self.text()?);
+        let mut topology = read.map_err(|problems| self.tell(problems, out))?;
         if let Some(name) = &self.name {
             topology.name = Some(name.clone());
         }
-        Ok(topology)
+        apply::settle(ctx, topology, &self.options())?.map_err(|problems| self.tell(problems, out))
+    }
+
+    fn tell(&self, problems: Problems, out: &Output) -> Error {
+        let (shown, count) = (self.shown(), problems.count());
+        let mut errors = problems
+            .into_sorted()
+            .into_iter()
+            .map(|problem| problem.in_file(&shown));
+        if count <= 1 {
+            let none = || Error::usage(format!("`{shown}` is not a topology"));
+            return errors.next().unwrap_or_else(none);
+        }
+        errors.for_each(|error| out.error(&error));
+        Error::usage(format!(
+            "`{shown}` has {count} mistakes, and nothing was changed"
+        ))
     }
 
     fn shown(&self) -> String {

@@ -22,7 +22,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 
 use crate::registry::record::NetworkRecord;
-use crate::spec::{NetworkName, NetworkSpec, RouteSpec, TenantName};
+use crate::spec::{IfName, NetworkName, NetworkSpec, RouteSpec, TenantName};
 
 /// The served networks of a store.
 #[derive(Debug, Default)]
@@ -63,6 +63,15 @@ pub fn gateways(spec: &NetworkSpec) -> impl Iterator<Item = IpNetwork> {
     let of =
         |subnet: &IpNetwork| Some(names::prefixed(spec.gateway_for(*subnet)?, subnet.prefix()));
     spec.subnets.iter().filter_map(of)
+}
+
+/// The gateways that those of these networks with `nat` give a bridge.
+pub fn gateways_on<'s>(
+    all: impl Iterator<Item = &'s NetworkSpec>,
+    bridge: &IfName,
+) -> Vec<IpNetwork> {
+    let own = all.filter(|spec| spec.nat && spec.bridge.as_ref() == Some(bridge));
+    own.flat_map(gateways).collect()
 }
 
 /// The routes by which a container of a routed network sends all IPv6 to its gateway.

@@ -148,12 +148,16 @@ impl Attachment {
         }
     }
 
-    /// Whether it touches more than its target and the link: another target, a NIC of the
-    /// host, a router, the host's ports, or a server.
+    /// Whether it touches more than its target and the link: a router, the host's ports, or what
+    /// [`Self::reaches_out`] names.
     pub fn stands_alone(&self) -> bool {
+        self.link.kind == Some(LinkKind::Routed) || !self.publish.is_empty() || self.reaches_out()
+    }
+
+    /// Whether it needs another target, a NIC of the host, or a server.
+    pub fn reaches_out(&self) -> bool {
         self.peer.is_some()
-            || matches!(self.link.kind, Some(LinkKind::Phys | LinkKind::Routed))
-            || !self.publish.is_empty()
+            || self.link.kind == Some(LinkKind::Phys)
             || self.asks_network(true)
             || self.asks_network(false)
     }

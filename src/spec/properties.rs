@@ -27,6 +27,7 @@ const SAMPLES: &str = "
     1 68 1500 3600 4094 65535 16777215 0x8001 0x10 inherit 1m30s
     10,20-29,4094 10-12,native=11 trunk:10,20-29,native=5 802.1ad
     1.5mbit 1kibit/s 10mbps 1000gbit 32kb 1601b 1.5s 200µs 0.000001% 100%
+    8080:80 127.0.0.1:5353:53/udp [fd00::1]:1-3:65533-65535/tcp :::80:80 udp _ldap._tcp.acme
     hairpin l3s passthru connected netdev vxlan ip6gretap";
 
 /// A refusal is the user's mistake, and quotes no more than the start of the text.
@@ -89,6 +90,11 @@ fn names() {
         stored::<IfName>(text, |name| is_component(name.as_str(), 15));
         stored::<NetworkName>(text, |name| is_component(name.as_str(), 63));
         stored::<TopologyName>(text, |name| is_component(name.as_str(), 63));
+        stored::<TenantName>(text, |name| is_component(name.as_str(), 63));
+        stored::<Alias>(text, |name| {
+            let fits = |label: &str| (1..=63).contains(&label.len());
+            is_component(name.as_str(), 253) && name.as_str().split('.').all(fits)
+        });
         stored::<ComposeName>(text, |name| is_component(name.as_str(), 64));
         stored::<DhcpHostname>(text, |name| is_component(name.as_str(), 253));
         stored::<DhcpClientId>(text, |id| (1..128).contains(&id.value().len()));
@@ -136,6 +142,10 @@ fn addresses() {
                 && route.via.is_none_or(|via| via.is_ipv4() == to.is_ipv4())
                 && !matches!(route.table, Some(0 | 253..=255))
         });
+        stored::<Publish>(text, |ports| {
+            let fits = |first: u16| first > 0 && first.checked_add(ports.count - 1).is_some();
+            fits(ports.host) && fits(ports.port) && ports.clash(ports) == Some(ports.host)
+        });
         stored::<Mac>(text, |mac| mac.0[0] & 1 == 0 && mac.0 != [0; 6]);
         if let Some(MacSpec(mac)) = read(text, MacSpec::from_str) {
             takes_back(&mac);
@@ -164,6 +174,10 @@ fn numbers_and_words() {
         stored::<DhcpTimeout>(text, |time| (1..=3600).contains(&time.0));
         stored::<Pkey>(text, |key| key.number() > 0x8000);
         stored::<VlanId>(text, |id| (1..=4094).contains(&id.get()));
+        match read(text, VlanChoice::from_str) {
+            Some(VlanChoice::Auto) => assert_eq!(text, "auto"),
+            choice => assert_eq!(choice.and_then(VlanChoice::id), text.parse().ok()),
+        }
         stored::<VlanSet>(text, |set| !set.is_empty());
         stored::<Trunk>(text, |trunk| {
             let is_tagged = |id| trunk.tagged().contains(id);
@@ -181,6 +195,7 @@ fn numbers_and_words() {
         assert!(read(text, Ttl::from_str).is_none_or(|ttl| (ttl.0 == 0) == inherits));
         assert!(read(text, Tos::from_str).is_none_or(|tos| (tos.0 == 1) == inherits));
         stored::<VlanProtocol>(text, |_| true);
+        stored::<Protocol>(text, |_| true);
         stored::<LinkKind>(text, |_| true);
         stored::<LinkMode>(text, |_| true);
         stored::<NicMode>(text, |_| true);

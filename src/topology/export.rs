@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
 use crate::error::{Error, Result};
+use crate::fabric;
 use crate::ops::Context;
+use crate::ops::attachment::attach::served;
 use crate::ops::attachment::link::names;
 use crate::ops::context::links;
 use crate::ops::host::bridge::host_bridge::own_mac;
@@ -91,6 +93,9 @@ impl Export<'_> {
             }
             let spec = record.spec;
             let mut net = Fill::new();
+            net.some("tenant", spec.tenant);
+            net.flag("internal", spec.internal);
+            net.flag("nat", spec.nat);
             net.some("bridge", spec.bridge);
             net.some("vlan", spec.vlan);
             net.all("subnet", spec.subnets);
@@ -207,8 +212,21 @@ fn linux_bridge(ctx: &Context, name: &IfName, found: &Found) -> Result<Fill> {
         let mut addresses = moved.iter().flat_map(|moved| &moved.addresses);
         addresses.any(|address| address.ip == ip)
     };
+    // A network gives the bridge its gateway, unless the bridge has that as its own.
+    let registry = ctx.registry()?;
+    let record: Option<BridgeRecord> = registry.single(&keys::bridge(&ctx.host, name))?;
+    let recorded = record
+        .and_then(|it| it.made)
+        .map(|it| it.addresses)
+        .unwrap_or_default();
+    let networks = registry.networks()?;
+    let mut lent = fabric::gateways_on(networks.iter().map(|(_, spec)| spec), name);
+    lent.retain(|ip| !recorded.contains(ip));
     let own = found.addresses.iter().map(|address| address.ip);
-    out.all("address", own.filter(|ip| !taken(*ip)));
+    out.all(
+        "address",
+        own.filter(|ip| !taken(*ip) && !lent.contains(ip)),
+    );
     out.some("mtu", Some(found.link.mtu).filter(|mtu| *mtu != USUAL_MTU));
     let derived = own_mac(ctx, name);
     let mac = found.link.mac.filter(|mac| *mac != derived);
@@ -341,11 +359,21 @@ fn attachment(
     networks: &[(NetworkName, NetworkSpec)],
     mtus: &HashMap<String, u32>,
 ) -> Result<Fill> {
+    let own = networks
+        .iter()
+        .find(|(name, _)| record.network.as_ref() == Some(name));
+    let own = own.filter(|(_, spec)| served::is_member(record, spec));
+    let record = &served::as_asked(record, own.map(|(_, spec)| spec));
     let mut out = Fill::new();
-    out.value("link", link_of(record));
+    out.value(
+        "link",
+        own.map_or_else(|| link_of(record), |(name, _)| format!("net:{name}")),
+    );
     out.value("ifname", &record.owner.ifname);
     addresses(&mut out, record);
-    vlans(&mut out, record);
+    if own.is_none() || record.filters {
+        vlans(&mut out, record);
+    }
     if let Some(nic) = &record.nic {
         let mode = Some(nic.mode).filter(|mode| NicMode::default_of(record.kind) != Some(*mode));
         out.some("mode", mode);
@@ -360,10 +388,12 @@ fn attachment(
     out.some("metric", record.metric);
     out.all("route", &record.routes);
     out.all("sysctl", &record.sysctls);
+    out.all("publish", &record.publish);
+    out.all("alias", &record.aliases);
     out.flag("no-register", record.network.is_none());
     let usual = usual_network(record, networks).ok();
     let network = record.network.as_ref();
-    let network = network.filter(|name| usual.as_ref() != Some(name));
+    let network = network.filter(|name| own.is_none() && usual.as_ref() != Some(name));
     out.some("network", network);
     out.flag("same-subnet", record.same_subnet);
     let mute = !record.announce && record.kind != LinkKind::Ipoib;
@@ -419,6 +449,7 @@ fn own_names(out: &mut Fill, record: &AttachmentRecord, mtus: &HashMap<String, u
     out.some("mac", Some(record.mac).filter(|_| given));
     let usual = match &record.home {
         Some(home) => home.mtu,
+        None if record.kind == LinkKind::Routed => USUAL_MTU,
         None => *mtus.get(record.uplink().as_str()).unwrap_or(&USUAL_MTU),
     };
     out.some("mtu", Some(record.mtu).filter(|mtu| *mtu != usual));

@@ -12,6 +12,8 @@ pub mod of_link;
 mod rivals;
 pub mod twice;
 
+pub use rivals::is_gone;
+
 use std::net::IpAddr;
 
 use crate::error::{Error, Result};

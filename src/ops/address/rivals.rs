@@ -88,7 +88,7 @@ fn state(ctx: &Context, record: &AttachmentRecord) -> Result<Option<TargetState>
 }
 
 /// Whether an owner is known to be gone for good. Only its own host can tell.
-pub(super) fn is_gone(ctx: &Context, owner: &Owner) -> Result<bool> {
+pub fn is_gone(ctx: &Context, owner: &Owner) -> Result<bool> {
     if owner.host != ctx.host {
         return Ok(false);
     }

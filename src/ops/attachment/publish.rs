@@ -3,6 +3,8 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use ipnetwork::IpNetwork;
+
 use crate::error::{Error, Result};
 use crate::ops::context::undo::run_or_undo;
 use crate::ops::{Context, fabric, firewall};
@@ -16,12 +18,16 @@ use crate::sys::{listeners, way};
 /// default, and above the agent's.
 const CHOSEN: std::ops::RangeInclusive<u16> = 61100..=65000;
 
-/// Checks that an attachment's network and addresses allow its ports, and lets it reach them itself.
-pub fn fit(record: &mut AttachmentRecord, network: Option<&NetworkSpec>) -> Result<()> {
-    if record.publish.is_empty() {
+/// Checks that an attachment's network and addresses allow its ports.
+pub fn check(
+    ports: &[Publish],
+    addresses: &[IpNetwork],
+    network: Option<&NetworkSpec>,
+) -> Result<()> {
+    if ports.is_empty() {
         return Ok(());
     }
-    Publish::check_all(&record.publish)?;
+    Publish::check_all(ports)?;
     match network {
         Some(spec) if spec.has_way_out() => {}
         Some(spec) if spec.internal => {
@@ -37,17 +43,21 @@ pub fn fit(record: &mut AttachmentRecord, network: Option<&NetworkSpec>) -> Resu
             .hint("attach to a network with --tenant or --nat: see `netpipe network add --help`"));
         }
     }
-    let is_lost = |port: &&Publish| {
-        !record
-            .addresses
-            .iter()
-            .any(|own| port.serves(own.is_ipv6()))
-    };
-    if let Some(port) = record.publish.iter().find(is_lost) {
+    let is_lost = |port: &&Publish| !addresses.iter().any(|own| port.serves(own.is_ipv6()));
+    if let Some(port) = ports.iter().find(is_lost) {
         return Err(Error::usage(format!(
             "port {port} cannot be published: the interface has no fixed address of that family"
         )));
     }
+    Ok(())
+}
+
+/// Checks an attachment's ports, and lets it reach them itself.
+pub fn fit(record: &mut AttachmentRecord, network: Option<&NetworkSpec>) -> Result<()> {
+    if record.publish.is_empty() {
+        return Ok(());
+    }
+    check(&record.publish, &record.addresses, network)?;
     // br_netfilter sends a container's packet for its own port back through the port that it came by.
     let is_bridged = record.kind == LinkKind::Bridge && record.tenant.is_none();
     if is_bridged && !record.bridge_flags.contains(&BridgeFlag::Hairpin) {
@@ -94,7 +104,16 @@ pub fn refuse_taken(
     let others = all
         .iter()
         .filter(|one| one.owner != *owner && !one.detaching);
-    if let Some((record, port, protocol)) = holder(&new, others) {
+    refuse_held(&new, others)?;
+    refuse_hosts(ctx, &new)
+}
+
+/// Refuses ports that one of these attachments has.
+pub fn refuse_held<'r>(
+    ports: &[Publish],
+    others: impl IntoIterator<Item = &'r AttachmentRecord>,
+) -> Result<()> {
+    if let Some((record, port, protocol)) = holder(ports, others) {
         let Owner { target, ifname, .. } = &record.owner;
         let error = taken(
             port,
@@ -106,11 +125,16 @@ pub fn refuse_taken(
             None => error.hint(format!("or free it: netpipe detach {target} {ifname}")),
         });
     }
+    Ok(())
+}
+
+/// Refuses ports that a socket of the host has, and addresses that the host lacks.
+pub fn refuse_hosts(ctx: &Context, ports: &[Publish]) -> Result<()> {
     // Podman binds the ports itself before it calls, to keep them from others (libpod, `bindPorts`).
     let caller = ctx.called.as_ref().map(|called| &called.network.name);
     let is_bound = matches!(caller, Some(EngineNetworkName::Podman(_)));
     let mut host = ctx.host_netlink()?;
-    for one in new {
+    for one in ports {
         if let Some(ip) = one
             .address
             .filter(|ip| !ip.is_unspecified() && !ip.is_loopback())

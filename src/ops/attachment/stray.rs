@@ -6,8 +6,10 @@ use ipnetwork::IpNetwork;
 use serde_json::json;
 
 use crate::error::{Error, Result};
-use crate::ops::Context;
+use crate::ops::attachment::attach::served;
+use crate::ops::attachment::link::names;
 use crate::ops::context::links;
+use crate::ops::{Context, fabric};
 use crate::registry::ends::WAS;
 use crate::registry::on_nic::{OnNic, auto_vlan};
 use crate::registry::record::{
@@ -15,7 +17,10 @@ use crate::registry::record::{
 };
 use crate::registry::{found, keys, tunnel};
 use crate::resolve::Inside;
-use crate::spec::{IfName, LinkKind, NetworkName, PortVlan, VlanId, shown};
+use crate::resolve::router::OpenRouter;
+use crate::spec::{
+    IfName, LinkKind, NetworkName, NetworkSpec, PortVlan, TenantName, VlanId, shown,
+};
 use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::netns::Netns;
@@ -132,7 +137,53 @@ pub fn all(ctx: &Context) -> Result<Vec<Stray>> {
     Ok(found)
 }
 
+/// Refuses to remove routed networks in which such a link is, for it would be cut off.
+pub fn refuse_in(
+    ctx: &Context,
+    is_meant: impl Fn(&NetworkName, &NetworkSpec) -> bool,
+) -> Result<()> {
+    for (name, spec) in fabric::read(ctx)?.networks {
+        let Some(tenant) = spec.tenant.as_ref().filter(|_| is_meant(&name, &spec)) else {
+            continue;
+        };
+        let Some(mut router) = router(ctx, tenant)? else {
+            continue;
+        };
+        let there = router.contents()?;
+        let routes = there.routes.iter();
+        let inside =
+            routes.filter(|route| spec.subnets.iter().any(|it| it.contains(route.to.ip())));
+        let ports = inside.filter_map(|route| there.links.get(&route.link?));
+        let ports: HashSet<_> = ports.map(|port| port.name.as_str()).collect();
+        if ports.is_empty() {
+            continue;
+        }
+        let is_in = |one: &Stray| {
+            one.router_port()
+                .is_some_and(|port| ports.contains(port.as_str()))
+        };
+        if let Some(found) = all(ctx)?.into_iter().find(is_in) {
+            return Err(Error::conflict(format!(
+                "{} is in network `{name}`, and has no record",
+                found.label()
+            ))
+            .hint("`netpipe check --repair` records it"));
+        }
+    }
+    Ok(())
+}
+
+fn router(ctx: &Context, tenant: &TenantName) -> Result<Option<OpenRouter>> {
+    OpenRouter::open(&crate::fabric::names::netns(tenant, ctx.store_id()?))
+}
+
 impl Stray {
+    /// The name of its other end, if that is in a router.
+    fn router_port(&self) -> Option<IfName> {
+        let cookie = self.cookie.filter(|_| is_plugged(&self.link))?;
+        names::host_ifname(self.owner.as_ref()?, cookie).ok()
+    }
+
     /// Its name in reports.
     pub fn label(&self) -> String {
         match &self.owner {
@@ -155,6 +206,8 @@ impl Stray {
         let _locks = ctx.lock_ends(&record)?;
         if all(ctx)?.iter().any(|one| one.mark == self.mark) {
             ctx.registry()?.adopt(&record)?;
+            // A repair withdraws the ports that have no record.
+            fabric::follow_ports(ctx, [&record])?;
         }
         Ok(record)
     }
@@ -190,7 +243,14 @@ impl Stray {
             .filter(|it| it.is_default())
             .filter_map(|it| it.gateway);
         let gateways: Vec<_> = gateways.filter(is_static).collect();
-        let plug = self.plug(ctx, owner)?;
+        let (plug, network) = match self.routed(ctx, &addresses)? {
+            Some(both) => both,
+            None => {
+                let plug = self.plug(ctx, owner)?;
+                let network = network(ctx, owner, &plug, &addresses)?;
+                (plug, network)
+            }
+        };
         let vlan = plug.vlan.map(PortVlan::Access);
         let end = self.cookie.is_none().then_some(&self.link);
         // All other fields have their defaults, as in a record of an earlier release.
@@ -202,10 +262,50 @@ impl Stray {
             "kind": plug.kind, "link": plug.link, "vlan": vlan, "card": plug.nic,
             "host_ifname": end.map(|end| &end.name), "host_mac": end.and_then(|end| end.mac),
             "mac": link.mac, "mtu": link.mtu, "firewall": plug.kind == LinkKind::Bridge,
-            "network": network(ctx, owner, &plug, &addresses)?,
+            "network": network,
             "addresses": addresses, "gateways": gateways,
         });
-        decode(&keys::attachment(owner), fields.to_string().as_bytes())
+        let mut record = decode(&keys::attachment(owner), fields.to_string().as_bytes())?;
+        let spec = ctx.registry()?.network(&network)?;
+        if let Some(spec) = spec.filter(|it| it.tenant.is_some() && served::is_member(&record, it))
+        {
+            served::join(&mut record, Some(&spec))?;
+            served::route(&mut record, Some(&spec), false)?;
+        }
+        Ok(record)
+    }
+
+    /// The router and the network of a link whose other end is in a tenant's router.
+    fn routed(&self, ctx: &Context, all: &[IpNetwork]) -> Result<Option<(Plug, NetworkName)>> {
+        let Some(port) = self.router_port() else {
+            return Ok(None);
+        };
+        for tenant in fabric::routers(ctx)? {
+            let found =
+                router(ctx, &tenant)?.map(|mut router| links::find(&mut router.netlink, &port));
+            if found.transpose()?.flatten().is_none() {
+                continue;
+            }
+            let has = |subnet: &IpNetwork| all.iter().any(|own| subnet.contains(own.ip()));
+            let served = fabric::read(ctx)?;
+            let mut networks = served.networks_of(&tenant);
+            let Some((name, _)) =
+                networks.find(|(_, it)| it.is_routed() && it.subnets.iter().any(has))
+            else {
+                let why = format!(
+                    "no network of tenant `{tenant}` has its address, unless you add that again"
+                );
+                return Err(self.unknown(&why));
+            };
+            let plug = Plug {
+                kind: LinkKind::Routed,
+                link: fabric::gateway(ctx, Some(name))?.0,
+                vlan: None,
+                nic: None,
+            };
+            return Ok(Some((plug, name.clone())));
+        }
+        Ok(None)
     }
 
     fn plug(&self, ctx: &Context, owner: &Owner) -> Result<Plug> {

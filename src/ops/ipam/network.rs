@@ -44,10 +44,7 @@ pub(crate) fn add_for(
         kept_off: Vec::new(),
         topology: ctx.topology().cloned(),
     };
-    let admit = |spec: &NetworkSpec| {
-        refuse_members(ctx, name, spec.tenant.is_some())?;
-        admit_gateways(ctx, name, spec, &spec.gateways)
-    };
+    let admit = |spec: &NetworkSpec| admit_unused(ctx, name, spec);
     let (known, spec) = match register::put(ctx, (name, &request), (None, &record), admit)? {
         Put::Found(both) => *both,
         Put::Written(spec) => {
@@ -68,6 +65,19 @@ pub(crate) fn add_for(
         warn_of_firewall(ctx, name, &spec);
     }
     Ok(false)
+}
+
+/// The checks of [`add`] that follow those of [`super::served::complete`]. Changes nothing.
+pub fn admit_new(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
+    if let Some(bridge) = &spec.bridge {
+        refuse_other_link(ctx, name, bridge)?;
+    }
+    admit_unused(ctx, name, spec)
+}
+
+fn admit_unused(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
+    refuse_members(ctx, name, spec.tenant.is_some())?;
+    admit_gateways(ctx, name, spec, &spec.gateways)
 }
 
 fn added(ctx: &Context, name: &NetworkName, spec: &NetworkSpec, by_user: bool) {
@@ -114,6 +124,29 @@ fn refuse_members(ctx: &Context, name: &NetworkName, moves: bool) -> Result<()> 
     )))
 }
 
+/// Refuses a change that the network's containers would not survive.
+pub fn admit_change(
+    ctx: &Context,
+    name: &NetworkName,
+    old: &NetworkSpec,
+    spec: &NetworkSpec,
+) -> Result<()> {
+    let place = |one: &NetworkSpec| {
+        (
+            one.tenant.clone(),
+            one.bridge.clone(),
+            one.vlan,
+            one.internal,
+        )
+    };
+    let is_kept = |subnet: &IpNetwork| {
+        spec.subnets.contains(subnet) && spec.gateway_for(*subnet) == old.gateway_for(*subnet)
+    };
+    let stays = place(old) == place(spec)
+        && (!old.is_served() || spec.is_served() && old.subnets.iter().all(is_kept));
+    refuse_members(ctx, name, (old.is_served() || spec.is_served()) && !stays)
+}
+
 /// Replaces a network that is still as the caller saw it, and has the host follow.
 pub fn change(
     ctx: &Context,
@@ -121,22 +154,9 @@ pub fn change(
     before: &NetworkRecord,
     after: &NetworkRecord,
 ) -> Result<()> {
-    let (old, new) = (&before.spec, &after.spec);
+    let old = &before.spec;
     let admit = |spec: &NetworkSpec| {
-        let place = |one: &NetworkSpec| {
-            (
-                one.tenant.clone(),
-                one.bridge.clone(),
-                one.vlan,
-                one.internal,
-            )
-        };
-        let is_kept = |subnet: &IpNetwork| {
-            spec.subnets.contains(subnet) && spec.gateway_for(*subnet) == old.gateway_for(*subnet)
-        };
-        let stays = place(old) == place(spec)
-            && (!old.is_served() || spec.is_served() && old.subnets.iter().all(is_kept));
-        refuse_members(ctx, name, (old.is_served() || new.is_served()) && !stays)?;
+        admit_change(ctx, name, old, spec)?;
         if old.is_served() {
             let is_lost = |ip| !spec.subnets.iter().any(|subnet| subnet.contains(ip));
             super::stopped::make_way(ctx, &[name], is_lost)?;
@@ -148,7 +168,7 @@ pub fn change(
     };
     register::put(
         ctx,
-        (name, &new.clone().into()),
+        (name, &after.spec.clone().into()),
         (Some(before), after),
         admit,
     )

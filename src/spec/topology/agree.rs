@@ -80,8 +80,9 @@ impl<'t> Registered<'t> {
     fn of(topology: &'t Topology) -> Self {
         let mut on = HashMap::new();
         for net in &topology.networks {
-            if let Some(bridge) = &net.spec.bridge {
-                let place = on.entry((bridge, net.spec.vlan));
+            let spec = &net.request.spec;
+            if let Some(bridge) = spec.bridge.as_ref().filter(|_| !net.request.auto_vlan) {
+                let place = on.entry((bridge, spec.vlan));
                 place.or_insert((&net.name, 0)).1 += 1;
             }
         }
@@ -141,7 +142,8 @@ fn check_networks(topology: &Topology, problems: &mut Problems) {
     let mut held = HashMap::new();
     for net in &topology.networks {
         let path = || format!("networks.{}", net.name);
-        let Some(bridge) = &net.spec.bridge else {
+        let spec = &net.request.spec;
+        let Some(bridge) = &spec.bridge else {
             continue;
         };
         if tunnels.contains(bridge) {
@@ -149,9 +151,10 @@ fn check_networks(topology: &Topology, problems: &mut Problems) {
                 .hint("name the bridge that the tunnel is a port of");
             problems.add(net.spot, &path(), error);
         }
-        let subnets = net.spec.subnets.iter();
+        // A VLAN that netpipe chooses has no other network.
+        let subnets = spec.subnets.iter().filter(|_| !net.request.auto_vlan);
         let others = subnets.filter_map(|one| {
-            let first = held.entry((bridge, net.spec.vlan, *one));
+            let first = held.entry((bridge, spec.vlan, *one));
             let first = *first.or_insert(&net.name);
             (*first != net.name).then_some(first)
         });

@@ -22,7 +22,7 @@ pub(super) static KEYS: Keys = Keys::new(|| {
          source-mac/source-macs host-shim vlan-filtering
          peer-ifname peer-address/peer-addresses peer-mac take-default-route pkey
          dhcp-client-id dhcp-hostname dhcp-timeout mac mtu gateway/gateways default-route metric
-         route/routes sysctl/sysctls network subnet/subnets wait
+         route/routes sysctl/sysctls publish alias/aliases network subnet/subnets wait
          no-register no-probe same-subnet no-announce no-firewall replace shape peer-shape target",
     )
 });
@@ -93,9 +93,14 @@ fn read_one(
     let target = own_target(&found, target, problems);
     let link: Option<LinkArg> = found.one("link", problems);
     found.need("link", "give the link: link: br0", problems);
-    let addresses: Vec<AddressSpec> = found.several("address", problems);
-    let hint = "give one, a list, `auto`, or `none` for a bare link";
-    found.need("address", hint, problems);
+    let mut addresses: Vec<AddressSpec> = found.several("address", problems);
+    if found.node("address").is_none() {
+        let hint = "give one, a list, `auto`, or `none` for a bare link";
+        match link {
+            Some(LinkArg::Network(_)) => addresses.push(AddressSpec::Auto),
+            _ => found.missing("address", hint, problems),
+        }
+    }
     let mut request = rest(&found, problems);
     let wait = found.parsed("wait", problems, wait).flatten();
     let (target, link) = (target?, link?);
@@ -106,7 +111,11 @@ fn read_one(
     if problems.count() > before {
         return None;
     }
-    let request = problems.sift(found.spot, &found.path, request.validated())?;
+    // A served network gives the default route that a metric needs. Only the host knows whether it is one.
+    let asked = request.default_route;
+    request.default_route |= matches!(link, LinkArg::Network(_));
+    let mut request = problems.sift(found.spot, &found.path, request.validated())?;
+    request.default_route = asked;
     Some(AttachmentItem {
         spot: found.spot,
         path: found.path,
@@ -185,6 +194,8 @@ fn rest(found: &Fields<'_>, problems: &mut Problems) -> Attachment {
     request.metric = found.parsed("metric", problems, number);
     request.routes = found.all::<RouteSpec>("route", problems);
     request.sysctls = sysctls(found, problems);
+    request.publish = found.several("publish", problems);
+    request.aliases = found.several("alias", problems);
     request.network = found.one::<NetworkName>("network", problems);
     request.subnets = found.several_parsed("subnet", problems, subnet);
     request.register = !found.flag("no-register", problems);

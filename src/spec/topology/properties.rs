@@ -3,12 +3,15 @@
 use super::tree::{self, Node, Value};
 use super::{Fill, Part, Problems, Topology};
 use crate::fuzz::{self, Draw, assert_told};
-use crate::spec::{DhcpClientId, IfName, Sysctl, Target};
+use crate::spec::{DhcpClientId, IfName, LinkArg, Sysctl, Target};
 
 const EVERYTHING: &str = "\
 version: 1
 networks:
   lan: {bridge: br0, vlan: 10, subnets: [10.1.0.0/24, 'fd00::/64'], range: 10.1.0.9-10.1.0.99}
+  shop: {tenant: acme, ipv6: true}
+  back: {tenant: acme, internal: true, bridge: br0, vlan: auto, subnet: 10.1.0.0/24}
+  out: {nat: true, bridge: br1, subnet: 10.4.0.0/24}
 bridges:
   br0:
     vlan-filtering: true
@@ -24,6 +27,7 @@ attachments:
     sysctls: {net.ipv4.ip_forward: 1}
     shape: {rate: 1mbit, delay: 5ms, jitter: 1ms, loss: 1%}
   - {target: b, link: 'macvlan:eth2', mode: vepa, address: 10.2.0.5/24, route: \"10.3.0.0/16\"}
+  - {target: c, link: 'net:shop', publish: ['8080:80', '[::]:53-54:53-54/udp'], aliases: [www, db.x]}
 ";
 
 /// Signs of YAML, and characters that it does not take as they are (YAML 1.2.2, section 5.1).
@@ -39,9 +43,10 @@ fn files() {
     fuzz::texts(400, &samples, &|text| match Topology::parse(text) {
         Ok(topology) => {
             for network in topology.networks {
-                network.spec.validated().unwrap();
+                network.request.validated().unwrap();
             }
-            for attachment in topology.attachments {
+            for mut attachment in topology.attachments {
+                attachment.request.default_route |= matches!(attachment.link, LinkArg::Network(_));
                 attachment.request.validated().unwrap();
             }
         }

@@ -5,14 +5,17 @@ use super::reader::{Fields, Keys, each, fields, join, keys, seconds, value};
 use super::tree::{Entry, Node, Value};
 use crate::error::Error;
 use crate::spec::{
-    AddressRange, Datapath, IfName, LinkKind, LinkSpec, MacSpec, Mtu, NetworkName, NetworkSpec,
-    StaticAddress, Tos, Ttl, TunnelKind, TunnelSpec, VlanProtocol, destination, ip, is_ovs_name,
-    subnet,
+    AddressRange, Datapath, IfName, LinkKind, LinkSpec, MacSpec, Mtu, NetworkName, NetworkRequest,
+    NetworkSpec, StaticAddress, Tos, Ttl, TunnelKind, TunnelSpec, VlanChoice, VlanProtocol,
+    destination, ip, is_ovs_name, subnet,
 };
 
 /// The keys of a network.
-pub(super) static NETWORK: Keys =
-    Keys::new(|| keys("bridge vlan subnet/subnets gateway/gateways range/ranges exclude"));
+pub(super) static NETWORK: Keys = Keys::new(|| {
+    keys(
+        "bridge vlan subnet/subnets gateway/gateways range/ranges exclude tenant internal nat ipv6",
+    )
+});
 
 /// The keys of a bridge.
 pub(super) static BRIDGE: Keys = Keys::new(|| {
@@ -37,8 +40,8 @@ pub struct NetworkItem {
     pub spot: Spot,
     /// Its name.
     pub name: NetworkName,
-    /// Its properties.
-    pub spec: NetworkSpec,
+    /// Its properties, some of which a served network may leave open.
+    pub request: NetworkRequest,
 }
 
 /// A bridge of a file.
@@ -119,25 +122,35 @@ pub(super) fn networks(node: Option<&Node>, problems: &mut Problems) -> Vec<Netw
         let name: Option<NetworkName> = problems.sift(entry.spot, path, entry.key.parse());
         let found = fields(&entry.node, path, &NETWORK, problems)?;
         let before = problems.count();
+        let vlan: Option<VlanChoice> = found.one("vlan", problems);
         let spec = NetworkSpec {
             bridge: found.one("bridge", problems),
-            vlan: found.one("vlan", problems),
+            vlan: vlan.and_then(VlanChoice::id),
             subnets: found.several_parsed("subnet", problems, subnet),
             gateways: found.several_parsed("gateway", problems, ip),
             ranges: found.several::<AddressRange>("range", problems),
             exclude: found.several::<AddressRange>("exclude", problems),
-            ..NetworkSpec::default()
+            tenant: found.one("tenant", problems),
+            internal: found.flag("internal", problems),
+            nat: found.flag("nat", problems),
         };
-        let hint = "give one, such as subnet: 10.1.0.0/24, or a list for dual stack";
-        found.need("subnet", hint, problems);
+        if !spec.nat && found.node("tenant").is_none() {
+            let hint = "give one, such as subnet: 10.1.0.0/24, or a list for dual stack";
+            found.need("subnet", hint, problems);
+        }
+        let request = NetworkRequest {
+            spec,
+            auto_vlan: vlan == Some(VlanChoice::Auto),
+            ipv6: found.flag("ipv6", problems),
+        };
         if problems.count() > before {
             return None;
         }
-        let spec = problems.sift(found.spot, path, spec.validated());
+        let request = problems.sift(found.spot, path, request.validated());
         Some(NetworkItem {
             spot: entry.spot,
             name: name?,
-            spec: spec?,
+            request: request?,
         })
     })
 }

@@ -5,20 +5,21 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::extras::extras;
+use super::links::resolved;
 use super::survey::Survey;
 use super::{Action, Change, Options, Prune, Report, Sort};
 use crate::error::{Error, Result};
 use crate::ops::attachment::attach::compare::{self, Difference, difference};
+use crate::ops::attachment::attach::served;
 use crate::ops::attachment::check::Checker;
 use crate::ops::context::messages::listed;
-use crate::ops::host::bridge::ovs_bridge;
 use crate::ops::ipam::network;
 use crate::reconcile::{self, Remedy};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::place::canonical;
 use crate::resolve::{Inside, Place};
-use crate::spec::topology::{AttachmentItem, NetworkItem};
-use crate::spec::{Attachment, IfName, LinkArg, LinkKind, LinkSpec, Shape, Target, Topology};
+use crate::spec::topology::AttachmentItem;
+use crate::spec::{Attachment, IfName, Shape, Target, Topology};
 
 /// The work for one attachment.
 #[derive(Debug)]
@@ -260,6 +261,33 @@ fn lacks(found: &Difference) -> Vec<String> {
     lacks
 }
 
+/// If the record is pruned, whatever it has beyond the request and its network is a conflict too.
+fn differs(survey: &Survey<'_>, request: &Attachment, record: &AttachmentRecord) -> Difference {
+    let mut found = difference(request, record);
+    if survey.prunes(survey.is_own(record.topology.as_ref())) {
+        let network = record
+            .network
+            .as_ref()
+            .and_then(|name| survey.network(name));
+        let asked = served::as_asked(record, network.map(|known| &known.spec));
+        found.conflicts.extend(extras(request, &asked));
+    }
+    found
+}
+
+fn may_replace(survey: &Survey<'_>, request: &Attachment, record: &AttachmentRecord) -> bool {
+    survey.is_own(record.topology.as_ref()) || survey.options.replace || request.replace
+}
+
+/// Whether the attachment will be made anew, as far as its record tells.
+pub(super) fn is_remade(
+    survey: &Survey<'_>,
+    request: &Attachment,
+    record: &AttachmentRecord,
+) -> bool {
+    may_replace(survey, request, record) && !differs(survey, request, record).conflicts.is_empty()
+}
+
 /// Decides the work for a recorded attachment, and gives the reasons.
 fn judge(
     survey: &Survey<'_>,
@@ -276,13 +304,10 @@ fn judge(
         let reason = format!("it is {}", record.state_word());
         return Ok((Verdict::Mend, vec![reason]));
     }
-    let mut found = difference(request, record);
+    let found = differs(survey, request, record);
     let own = survey.is_own(record.topology.as_ref());
-    if survey.prunes(own) {
-        found.conflicts.extend(extras(request, record));
-    }
     if !found.conflicts.is_empty() {
-        if own || survey.options.replace || request.replace {
+        if may_replace(survey, request, record) {
             return Ok((Verdict::Anew, found.conflicts));
         }
         return Err(anothers(record, &found.conflicts));
@@ -329,10 +354,11 @@ fn name_them(survey: &Survey<'_>, place: &Place, records: &[AttachmentRecord], i
     if nameless == 0 || (nameless == 1 && records.is_empty()) {
         return;
     }
-    let Ok((inside, _)) = Inside::read(&place.netns, |_| Vec::new()) else {
+    let Ok((mut inside, _)) = Inside::read(&place.netns, |_| Vec::new()) else {
         // The attach will report the error.
         return;
     };
+    survey.forget_detached(&place.target, &mut inside);
     let mut taken: Vec<IfName> = records
         .iter()
         .map(|record| record.owner.ifname.clone())
@@ -361,65 +387,4 @@ fn leave_network(survey: &Survey<'_>, request: &mut Attachment) -> Result<()> {
         request.network = Some(then).filter(|then| *then != now);
     }
     Ok(())
-}
-
-/// The kind of a bridge defined in the file.
-fn bridge_kind(topology: &Topology, name: &IfName) -> Option<LinkKind> {
-    let mut bridges = topology.bridges.iter();
-    let found = bridges.find(|bridge| bridge.name == *name)?;
-    Some(match found.ovs {
-        true => LinkKind::Ovs,
-        false => LinkKind::Bridge,
-    })
-}
-
-/// The bridge of a network defined in the file.
-fn bridge_of(survey: &Survey<'_>, network: &NetworkItem) -> Result<LinkSpec> {
-    let bridge = network.spec.bridge.clone().ok_or_else(|| {
-        Error::usage(format!("network `{}` names no bridge", network.name))
-            .hint("name the link itself, with `network` for the addresses")
-    })?;
-    let kind = match bridge_kind(survey.topology, &bridge) {
-        Some(kind) => kind,
-        None if ovs_bridge::is_meant(survey.ctx, &bridge)? => LinkKind::Ovs,
-        None => LinkKind::Bridge,
-    };
-    Ok(LinkSpec {
-        kind: Some(kind),
-        name: bridge,
-    })
-}
-
-/// Resolves an item to a request for this host. The file's networks and bridges need not exist yet.
-pub(super) fn resolved(survey: &Survey<'_>, item: &AttachmentItem) -> Result<Attachment> {
-    let (ctx, topology) = (survey.ctx, survey.topology);
-    let mut request = item.request.clone();
-    let mut vlan = None;
-    match &item.link {
-        LinkArg::Network(name) => {
-            let mut networks = topology.networks.iter();
-            match networks.find(|net| net.name == *name) {
-                Some(net) => {
-                    request.link = bridge_of(survey, net)?;
-                    vlan = net.spec.vlan;
-                }
-                None => {
-                    let meant = network::link(ctx, item.link.clone())?;
-                    request.link = meant.link;
-                    vlan = meant.vlan;
-                }
-            }
-        }
-        LinkArg::Link(link) => {
-            if link.kind.is_none() {
-                request.link.kind = bridge_kind(topology, &link.name);
-            }
-        }
-        other => {
-            let meant = network::link(ctx, other.clone())?;
-            request.link = meant.link;
-        }
-    }
-    request.vlan = network::vlan_in(request.vlan, vlan)?;
-    request.validated()
 }

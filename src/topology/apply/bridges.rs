@@ -8,6 +8,7 @@ use super::repairs::Repairs;
 use super::survey::Survey;
 use super::{Action, Change, Sort};
 use crate::error::Result;
+use crate::fabric;
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::context::messages::{commands, listed};
@@ -207,7 +208,9 @@ fn leaving(
     if let Some(made) = record.and_then(|record| record.made.as_ref()) {
         all.extend(&made.addresses);
     }
-    all.retain(|ip| !item.addresses.contains(ip));
+    let specs = survey.networks.iter().map(|(_, record)| &record.spec);
+    let gateways = fabric::gateways_on(specs, &item.name);
+    all.retain(|ip| !item.addresses.contains(ip) && !gateways.contains(ip));
     all.sort();
     all.dedup();
     Ok(all)

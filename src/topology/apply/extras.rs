@@ -19,6 +19,16 @@ pub(super) fn extras(request: &Attachment, record: &AttachmentRecord) -> Vec<Str
     let routes = record.routes.iter();
     let more = routes.filter(|route| !request.routes.contains(route));
     found.extend(more.map(|route| format!("it has the route {route}")));
+    let more = record
+        .publish
+        .iter()
+        .filter(|port| !request.publish.contains(port));
+    found.extend(more.map(|port| format!("it publishes {port}")));
+    let more = record
+        .aliases
+        .iter()
+        .filter(|name| !request.aliases.contains(name));
+    found.extend(more.map(|name| format!("it has the alias `{name}`")));
     let settings = record.sysctls.iter();
     let more = settings.filter(|setting| !request.sysctls.contains(setting));
     found.extend(more.map(|setting| format!("it has the sysctl {setting}")));

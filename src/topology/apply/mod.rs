@@ -3,18 +3,22 @@
 //! order; how the host differs from a record, and its repair, are the reconciler's.
 //!
 //! Pruning comes first for objects whose names or addresses a new one may need (attachments,
-//! tunnels), and last for those that an old one may still use (bridges, networks).
+//! tunnels, served networks without members), and last for those that an old one may still use (bridges, networks).
 
 mod assess;
 mod bridges;
 mod extras;
 mod host;
 mod kept;
+mod links;
 mod names;
+mod networks;
+mod ports;
 mod preview;
 mod prune;
 mod repairs;
 mod run;
+mod settle;
 mod survey;
 mod tunnels;
 
@@ -23,7 +27,7 @@ use std::time::Duration;
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::attachment::attach::Outcome;
-use crate::spec::Topology;
+pub use settle::{Settled, settle};
 use survey::Survey;
 
 /// The treatment of objects that are not in the file.
@@ -180,15 +184,10 @@ impl Report {
 /// If store or kernel do not answer before anything has been changed.
 pub fn apply(
     ctx: &Context,
-    topology: &Topology,
+    Settled(topology): &Settled,
     options: &Options,
     progress: &dyn Fn(usize, usize),
 ) -> Result<Report> {
-    check(topology, options)?;
-    if let Some(name) = &topology.name {
-        ctx.work_for(name.clone());
-    }
-    let topology = &*names::with_link_names(ctx, topology)?;
     let mut report = Report::default();
     let mut survey = Survey::read(ctx, topology, options)?;
     let leaving = prune::leaving(&survey)?;
@@ -201,7 +200,9 @@ pub fn apply(
     if !report.changes.is_empty() {
         survey.networks = ctx.registry()?.network_records()?;
     }
-    let plans = assess::attachments(&survey, &mut report);
+    survey.are_networks_made = true;
+    let mut plans = assess::attachments(&survey, &mut report);
+    ports::hand_over(ctx, &mut plans);
     run::attachments(ctx, plans, options, &mut report, progress);
     later.make(ctx, &mut report);
     leaving.late(ctx, &mut report);
@@ -209,27 +210,8 @@ pub fn apply(
 }
 
 /// The changes that [`apply`] would make, as commands. Nothing is changed.
-pub fn plan(ctx: &Context, topology: &Topology, options: &Options) -> Result<Plan> {
-    check(topology, options)?;
-    if let Some(name) = &topology.name {
-        ctx.work_for(name.clone());
-    }
-    let topology = &*names::with_link_names(ctx, topology)?;
+pub fn plan(ctx: &Context, Settled(topology): &Settled, options: &Options) -> Result<Plan> {
     let mut plan = preview::plan(ctx, topology, options)?;
     plan.kept = kept::without_prune(ctx, topology, options, &plan);
     Ok(plan)
-}
-
-fn check(topology: &Topology, options: &Options) -> Result<()> {
-    if options.prune == Prune::Own && topology.name.is_none() {
-        return Err(
-            Error::usage("--prune needs the topology's name, and the file has none")
-                .hint("add one, such as `name: shop`, before you apply the file for the first time")
-                .hint(
-                    "--prune=all removes everything that is not in the file, also objects of \
-                     single commands",
-                ),
-        );
-    }
-    Ok(())
 }

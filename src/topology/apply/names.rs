@@ -1,34 +1,28 @@
 //! Replaces alternative link names in a file with the kernel's names, which records use.
 
-use std::borrow::Cow;
-
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::spec::{IfName, LinkArg, Topology};
 
-/// The topology with the kernel's names for existing links; borrowed if no link has another name.
-pub(super) fn with_link_names<'t>(
-    ctx: &Context,
-    topology: &'t Topology,
-) -> Result<Cow<'t, Topology>> {
+/// The topology with the kernel's names for existing links.
+pub(super) fn with_link_names(ctx: &Context, mut topology: Topology) -> Result<Topology> {
     let links = links::list(&mut ctx.host_netlink()?)?;
     links.iter().for_each(|link| ctx.names.learn(link));
     if links.iter().all(|link| link.other_names.is_empty()) {
-        return Ok(Cow::Borrowed(topology));
+        return Ok(topology);
     }
-    let mut topology = topology.clone();
     for name in names(&mut topology) {
         *name = ctx.link_name(name)?;
     }
-    Ok(Cow::Owned(topology))
+    Ok(topology)
 }
 
 /// All names of host links in a file.
 fn names(topology: &mut Topology) -> Vec<&mut IfName> {
     let mut all = Vec::new();
     let networks = topology.networks.iter_mut();
-    all.extend(networks.filter_map(|item| item.spec.bridge.as_mut()));
+    all.extend(networks.filter_map(|item| item.request.spec.bridge.as_mut()));
     for bridge in &mut topology.bridges {
         all.push(&mut bridge.name);
         all.extend(bridge.ports.iter_mut().map(|port| &mut port.name));

@@ -7,16 +7,20 @@ use super::assess::{self, Item, TargetPlan, Verdict};
 use super::survey::Survey;
 use super::{Change, Options, Plan, Report, host, prune};
 use crate::error::{Error, Result};
+use crate::fabric::names;
 use crate::ops::attachment::attach::draft::{Common, Draft, Segment};
 use crate::ops::attachment::attach::open::open_among;
 use crate::ops::attachment::attach::{self, group};
 use crate::ops::attachment::shape;
+use crate::ops::context::links;
+use crate::ops::host::bridge::ovs_bridge;
 use crate::ops::targets::site::Site;
 use crate::ops::{Context, address};
 use crate::plan::Step;
 use crate::registry::record::{AttachmentRecord, OWN_BRIDGE};
 use crate::resolve::Place;
 use crate::resolve::host::{AttachPoint, Bridge};
+use crate::resolve::router::Gateway;
 use crate::spec::{Attachment, IfName, LinkKind, Topology, VlanId};
 use crate::sys::link::Link;
 
@@ -38,7 +42,8 @@ pub(super) fn plan(ctx: &Context, topology: &Topology, options: &Options) -> Res
         }));
     }
     let mut report = Report::default();
-    let coming = coming(&survey);
+    let coming = coming(&survey)?;
+    survey.detach(|owner| leaving.detaches(owner));
     let plans = assess::attachments(&survey, &mut report);
     plan.unchanged += report.unchanged;
     ctx.interrupt.check()?;
@@ -50,29 +55,43 @@ pub(super) fn plan(ctx: &Context, topology: &Topology, options: &Options) -> Res
     Ok(plan)
 }
 
-/// The file's bridges that do not exist yet, as they will be.
-fn coming(survey: &Survey<'_>) -> HashMap<IfName, Link> {
-    let missing = survey
-        .topology
+/// The Linux bridges that the file's bridges and served networks will make, as they will be.
+fn coming(survey: &Survey<'_>) -> Result<HashMap<IfName, Link>> {
+    let (ctx, topology) = (survey.ctx, survey.topology);
+    let bridge = |name: &IfName| Link {
+        name: name.to_string(),
+        kind: Some("bridge".into()),
+        mtu: 1500,
+        up: true,
+        alias: Some(OWN_BRIDGE.into()),
+        knows_vlans: true,
+        default_pvid: VlanId::new(1),
+        ..Link::default()
+    };
+    let mut all = HashMap::new();
+    for item in topology
         .bridges
         .iter()
-        .filter(|item| !item.ovs && survey.is_coming(&item.name));
-    missing
-        .map(|item| {
-            let link = Link {
-                name: item.name.to_string(),
-                kind: Some("bridge".into()),
-                mtu: item.mtu.map_or(1500, |mtu| mtu.0),
-                up: true,
-                alias: Some(OWN_BRIDGE.into()),
-                knows_vlans: true,
-                vlan_filtering: item.vlans.is_some(),
-                default_pvid: VlanId::new(1),
-                ..Link::default()
-            };
-            (item.name.clone(), link)
-        })
-        .collect()
+        .filter(|item| !item.ovs && survey.is_coming(&item.name))
+    {
+        let mut link = bridge(&item.name);
+        link.mtu = item.mtu.map_or(link.mtu, |mtu| mtu.0);
+        link.vlan_filtering = item.vlans.is_some();
+        all.insert(item.name.clone(), link);
+    }
+    let specs = topology.networks.iter().map(|item| &item.request.spec);
+    for spec in specs.filter(|spec| spec.is_served()) {
+        let Some(name) = &spec.bridge else { continue };
+        let is_missing =
+            !survey.is_coming(name) && links::find(&mut ctx.host_netlink()?, name)?.is_none();
+        if is_missing && !ovs_bridge::is_meant(ctx, name)? {
+            all.entry(name.clone()).or_insert_with(|| bridge(name));
+        }
+        if let Some(link) = all.get_mut(name) {
+            link.vlan_filtering |= spec.vlan.is_some();
+        }
+    }
+    Ok(all)
 }
 
 fn of_target(
@@ -121,22 +140,14 @@ impl<'a> Scene<'a> {
     fn new(survey: &Survey<'_>, place: &'a Place, asked: &[&Attachment]) -> Result<Self> {
         let records = survey.attachments.get(&place.target).cloned();
         let records = records.unwrap_or_default();
-        let mut networks = survey.network_specs();
-        for item in &survey.topology.networks {
-            networks.retain(|(name, _)| *name != item.name);
-            networks.push((item.name.clone(), item.spec.clone()));
-        }
         let veths = survey.veths.get(&place.target).cloned();
+        let veths = veths.unwrap_or_default();
+        let mut site = open_among(survey.ctx, place, asked, &records, veths)?;
+        survey.forget_detached(&place.target, &mut site.inside);
         Ok(Self {
-            site: open_among(
-                survey.ctx,
-                place,
-                asked,
-                &records,
-                veths.unwrap_or_default(),
-            )?,
+            site,
             records,
-            common: Common::of(networks),
+            common: Common::of(survey.future_networks()),
         })
     }
 
@@ -152,11 +163,15 @@ impl<'a> Scene<'a> {
             request.ifname = Some(record.owner.ifname.clone());
         }
         match item.verdict {
-            Verdict::New if !request.stands_alone() => {}
+            Verdict::New if !request.reaches_out() => {}
             Verdict::New => return attach::dry_run(ctx, &request, None),
             Verdict::Anew => {
                 request.replace = true;
-                return attach::preview(ctx, &request, None, true);
+                let mut common = Common::of(survey.future_networks());
+                if let Some(segment) = foreseen(ctx, coming, &common, &request)? {
+                    common.assume(&request, segment);
+                }
+                return attach::preview(ctx, &request, None, (true, common));
             }
             Verdict::Repair => return Ok(Vec::new()),
             Verdict::Reshape => {
@@ -169,7 +184,10 @@ impl<'a> Scene<'a> {
             _ => return attach::dry_run(ctx, &request, None),
         }
         let place = self.site.place;
-        let segment = self.segment(ctx, coming, &request)?;
+        let segment = match foreseen(ctx, coming, &self.common, &request)? {
+            Some(segment) => segment,
+            None => self.common.segment(ctx, &mut self.site.host, &request)?,
+        };
         let site = &mut self.site;
         let draft = Draft::new(ctx, site, &request, &self.records, segment, &self.common)?;
         let planned = draft.finish(ctx, site, &request)?;
@@ -183,21 +201,32 @@ impl<'a> Scene<'a> {
         let shown = steps.filter(|step| !made_before(step, &request.link.name, self));
         Ok(shown.map(|step| step.command(&enter)).collect())
     }
+}
 
-    fn segment(
-        &mut self,
-        ctx: &Context,
-        coming: &HashMap<IfName, Link>,
-        request: &Attachment,
-    ) -> Result<Segment> {
-        let link = coming.get(&request.link.name);
-        let is_bridge = matches!(request.link.kind, None | Some(LinkKind::Bridge));
-        if let Some(link) = link.filter(|_| is_bridge) {
-            let attach_point = AttachPoint::Bridge(Bridge::Existing(link.clone()));
-            return Ok(Segment::bare(attach_point));
+/// The segment of a request whose bridge or router may not exist yet.
+fn foreseen(
+    ctx: &Context,
+    coming: &HashMap<IfName, Link>,
+    common: &Common,
+    request: &Attachment,
+) -> Result<Option<Segment>> {
+    let attach_point = match request.link.kind {
+        None | Some(LinkKind::Bridge) => {
+            let link = coming.get(&request.link.name).cloned();
+            link.map(|link| AttachPoint::Bridge(Bridge::Existing(link)))
         }
-        self.common.segment(ctx, &mut self.site.host, request)
-    }
+        Some(LinkKind::Routed) => {
+            let (spec, store) = (common.network(request.network.as_ref())?, ctx.store_id()?);
+            spec.and_then(|spec| {
+                Some(AttachPoint::Router(Gateway {
+                    netns: names::netns(&spec.tenant?, store),
+                    addresses: spec.gateways,
+                }))
+            })
+        }
+        Some(_) => None,
+    };
+    Ok(attach_point.map(Segment::bare))
 }
 
 /// Whether the step creates a bridge that an earlier attachment of the same target already creates.

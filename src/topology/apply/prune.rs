@@ -1,17 +1,19 @@
 //! Removes objects that are no longer in the file.
 
-use super::assess::{by_target, pair, resolved};
+use super::assess::{by_target, pair};
+use super::links::resolved;
 use super::survey::Survey;
 use super::{Action, Change, Prune, Report, Sort};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::attachment::detach::{self, Which, preview};
+use crate::ops::attachment::stray;
 use crate::ops::context::links;
 use crate::ops::host::bridge::{self, ovs_bridge, ovs_owner, port};
 use crate::ops::host::tunnel as tunnels;
 use crate::ops::host::tunnel::ovs_tunnel;
 use crate::ops::ipam::network;
-use crate::registry::record::{AttachmentRecord, OWN_BRIDGE};
+use crate::registry::record::{AttachmentRecord, OWN_BRIDGE, Owner};
 use crate::spec::{IfName, NetworkName, Target, TopologyName};
 
 #[derive(Debug, Default)]
@@ -20,6 +22,9 @@ pub(super) struct Leaving {
     tunnels: Vec<IfName>,
     bridges: Vec<IfName>,
     networks: Vec<NetworkName>,
+    /// Those of the networks that are served, each with whether nothing stays in it. They hold subnets and VLANs,
+    /// and have links in their bridges.
+    served: Vec<(NetworkName, bool)>,
 }
 
 impl Leaving {
@@ -93,7 +98,21 @@ pub(super) fn leaving(survey: &Survey<'_>) -> Result<Leaving> {
         is_meant(record.topology.as_ref()) && topology.networks.iter().all(|one| one.name != *name)
     });
     leaving.networks = networks.map(|(name, _)| name.clone()).collect();
+    let is_served =
+        |name: &&NetworkName| survey.network(name).is_some_and(|it| it.spec.is_served());
+    let served = leaving.networks.iter().filter(is_served);
+    leaving.served = served
+        .map(|name| (name.clone(), is_free(survey, &leaving, name)))
+        .collect();
     Ok(leaving)
+}
+
+/// Whether a network has no attachment that stays for now, and gets none.
+fn is_free(survey: &Survey<'_>, leaving: &Leaving, name: &NetworkName) -> bool {
+    let mut records = survey.attachments.values().flatten();
+    let mut items = survey.topology.attachments.iter();
+    !records.any(|one| one.network.as_ref() == Some(name) && !leaving.detaches(&one.owner))
+        && !items.any(|item| item.request.network.as_ref() == Some(name))
 }
 
 fn attachments(
@@ -148,12 +167,44 @@ impl Leaving {
         &self.networks
     }
 
-    /// Whether anything is removed before new objects are created.
-    pub fn has_early(&self) -> bool {
-        !self.attachments.is_empty() || !self.tunnels.is_empty()
+    fn records(&self) -> impl Iterator<Item = &AttachmentRecord> {
+        self.attachments.iter().flat_map(|(.., records)| records)
     }
 
-    /// Removes attachments and tunnels.
+    pub fn detaches(&self, owner: &Owner) -> bool {
+        self.records().any(|one| one.owner == *owner)
+    }
+
+    pub fn detaches_from(&self, network: &NetworkName) -> bool {
+        self.records()
+            .any(|one| one.network.as_ref() == Some(network))
+    }
+
+    pub fn goes_early(&self, network: &NetworkName) -> bool {
+        self.served(true).any(|name| name == network)
+    }
+
+    fn served(&self, early: bool) -> impl Iterator<Item = &NetworkName> {
+        let all = self
+            .served
+            .iter()
+            .filter(move |(_, is_free)| *is_free == early);
+        all.map(|(name, _)| name)
+    }
+
+    fn plain(&self) -> impl Iterator<Item = &NetworkName> {
+        let all = self.networks.iter();
+        all.filter(|name| self.served.iter().all(|(served, _)| served != *name))
+    }
+
+    /// Whether anything is removed before new objects are created.
+    pub fn has_early(&self) -> bool {
+        !self.attachments.is_empty()
+            || !self.tunnels.is_empty()
+            || self.served(true).next().is_some()
+    }
+
+    /// Removes attachments, tunnels, and the served networks that are free then.
     pub fn early(&self, ctx: &Context, report: &mut Report) {
         for (target, which, records) in &self.attachments {
             let done = ctx.unless_stopped(|| detach::detach(ctx, target, which).map(drop));
@@ -163,6 +214,7 @@ impl Leaving {
             let done = ctx.unless_stopped(|| tunnels::del(ctx, name));
             report.note(change(Sort::Tunnel, name, String::new()), done.map(drop));
         }
+        remove_networks(ctx, self.served(true), report);
     }
 
     /// Removes bridges and networks.
@@ -170,14 +222,12 @@ impl Leaving {
         if report.signal.is_some() {
             return;
         }
+        remove_networks(ctx, self.served(false), report);
         for name in &self.bridges {
             let done = ctx.unless_stopped(|| remove_bridge(ctx, name));
             report.note(change(Sort::Bridge, name, String::new()), done);
         }
-        for name in &self.networks {
-            let done = ctx.interrupt.check().and_then(|()| network::del(ctx, name));
-            report.note(change(Sort::Network, name, String::new()), done.map(drop));
-        }
+        remove_networks(ctx, self.plain(), report);
     }
 
     /// The removals as commands: those before new objects are created, and those after.
@@ -205,11 +255,27 @@ impl Leaving {
             let change = change(Sort::Bridge, name, String::new());
             (change, bridge_commands(ctx, name))
         });
-        let networks = self.networks.iter().map(|name| {
+        let network = |name: &NetworkName| {
             let change = change(Sort::Network, name, String::new());
             (change, Ok(vec![format!("netpipe network del {name}")]))
+        };
+        early.extend(self.served(true).map(network));
+        let late = self.served(false).map(network).chain(bridges);
+        (early, late.chain(self.plain().map(network)).collect())
+    }
+}
+
+fn remove_networks<'n>(
+    ctx: &Context,
+    names: impl Iterator<Item = &'n NetworkName>,
+    report: &mut Report,
+) {
+    for name in names {
+        let done = ctx.unless_stopped(|| {
+            stray::refuse_in(ctx, |other, _| other == name)?;
+            network::del(ctx, name)
         });
-        (early, bridges.chain(networks).collect())
+        report.note(change(Sort::Network, name, String::new()), done.map(drop));
     }
 }
 

@@ -8,8 +8,9 @@ use crate::ops::Context;
 use crate::ops::context::links;
 use crate::registry::bridge::BridgeRecord;
 use crate::registry::keys;
-use crate::registry::record::{AddressRecord, AttachmentRecord, NetworkRecord};
+use crate::registry::record::{AddressRecord, AttachmentRecord, NetworkRecord, Owner};
 use crate::registry::tunnel::TunnelRecord;
+use crate::resolve::Inside;
 use crate::spec::{IfName, NetworkName, NetworkSpec, Target, Topology, TopologyName};
 
 /// The state with which a topology is compared: the records of this host.
@@ -19,11 +20,15 @@ pub(super) struct Survey<'a> {
     pub options: &'a Options,
     pub attachments: BTreeMap<Target, Vec<AttachmentRecord>>,
     /// The far ends of veth pairs by target, each with the owner of the near end.
-    pub veths: BTreeMap<Target, Vec<(IfName, crate::registry::record::Owner)>>,
+    pub veths: BTreeMap<Target, Vec<(IfName, Owner)>>,
     pub networks: Vec<(NetworkName, NetworkRecord)>,
     pub tunnels: Vec<TunnelRecord>,
     pub bridges: Vec<BridgeRecord>,
     pub leaving: Vec<NetworkName>,
+    /// Whether the file's networks have been applied, so that one without a record has failed.
+    pub are_networks_made: bool,
+    /// For a plan, the attachments that pruning will have removed.
+    detached: Vec<Owner>,
     /// The file's bridges that do not exist.
     coming: Vec<&'a IfName>,
 }
@@ -68,6 +73,8 @@ impl<'a> Survey<'a> {
             tunnels: registry.tunnels()?,
             bridges: bridges.into_iter().flatten().collect(),
             leaving: Vec::new(),
+            are_networks_made: false,
+            detached: Vec::new(),
             coming,
         })
     }
@@ -75,6 +82,34 @@ impl<'a> Survey<'a> {
     /// Whether the file defines this bridge, and it does not exist yet.
     pub fn is_coming(&self, bridge: &IfName) -> bool {
         self.coming.contains(&bridge)
+    }
+
+    /// Plans as if these attachments were gone.
+    pub fn detach(&mut self, goes: impl Fn(&Owner) -> bool) {
+        for records in self.attachments.values_mut() {
+            let gone = records.extract_if(.., |record| goes(&record.owner));
+            self.detached.extend(gone.map(|record| record.owner));
+        }
+    }
+
+    /// Takes their links from what was read in a target.
+    pub fn forget_detached(&self, target: &Target, inside: &mut Inside) {
+        for owner in self.detached.iter().filter(|one| one.target == *target) {
+            inside.forget(&owner.ifname);
+        }
+    }
+
+    pub fn network(&self, name: &NetworkName) -> Option<&NetworkRecord> {
+        let found = self.networks.iter().find(|(known, _)| known == name);
+        found.map(|(_, record)| record)
+    }
+
+    /// The networks once the file's have been applied.
+    pub fn future_networks(&self) -> Vec<(NetworkName, NetworkSpec)> {
+        let mut all: BTreeMap<_, _> = self.network_specs().into_iter().collect();
+        let own = self.topology.networks.iter();
+        all.extend(own.map(|item| (item.name.clone(), item.request.spec.clone())));
+        all.into_iter().collect()
     }
 
     pub fn network_specs(&self) -> Vec<(NetworkName, NetworkSpec)> {
@@ -88,12 +123,11 @@ impl<'a> Survey<'a> {
         let Some(owner) = &held.owner else {
             return held.holder.is_some() && self.options.prune != Prune::No;
         };
+        if self.detached.contains(owner) {
+            return true;
+        }
         let mut named = self.topology.attachments.iter();
-        let mut records = self.attachments.get(&owner.target).into_iter().flatten();
-        let is_own = |one: &AttachmentRecord| self.is_own(one.topology.as_ref());
-        owner.host == self.ctx.host
-            && (named.any(|item| item.request.target == owner.target)
-                || records.any(|one| one.owner == *owner && self.prunes(is_own(one))))
+        owner.host == self.ctx.host && named.any(|item| item.request.target == owner.target)
     }
 
     /// Whether an object's extra properties are pruned. `own` means that it belongs to this

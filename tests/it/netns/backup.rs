@@ -7,7 +7,7 @@ use netpipe_store::{Kv, LocalKv, Op, Txn};
 use super::gc_races::take;
 use crate::dhcp::server::Talker;
 use crate::shared::until;
-use crate::support::{Host, scene};
+use crate::support::{Host, routers, scene};
 
 #[track_caller]
 fn all(host: &Host, lines: &[&str]) {
@@ -193,4 +193,57 @@ fn links_without_a_record_stay_and_are_adopted() {
         &["detach netns:web", "detach netns:db", "tunnel del vx10"],
     );
     assert!(host.store().iter().all(|(key, _)| !key.contains("netns:")));
+}
+
+#[test]
+fn so_are_the_links_of_tenants() {
+    let host = Host::new();
+    for name in ["web", "twin", "new"] {
+        host.container(name);
+    }
+    all(
+        &host,
+        &["network add blog --tenant emca --subnet 10.1.0.0/24"],
+    );
+    beside_state(&host, "cp -a state backup");
+    let lines = [
+        "network add shop --tenant acme --subnet 10.1.0.0/24 --ipv6",
+        "attach netns:web net:shop --publish 8080:80",
+        "attach netns:twin net:blog",
+    ];
+    all(&host, &lines);
+    let kernel = || routers::beside(host.kernel(), &host);
+    let (whole, store) = (kernel(), host.store());
+    beside_state(&host, "cp backup/kv.redb state/");
+    all(&host, &["gc", "check"]);
+    whole.assert_same(&kernel());
+    for is_remembered in [true, false] {
+        take(&host, &["/attachments/", "/users/", "10.1.0.2"]);
+        if !is_remembered {
+            host.sh("rm -r /run/netpipe/journal");
+        }
+        host.netpipe("gc")
+            .status(0)
+            .stderr_has("netns:web eth1 has no record, and stays");
+        host.netpipe("network del blog")
+            .status(3)
+            .stderr_has("has no record");
+        all(&host, &["check --repair", "check"]);
+        match is_remembered {
+            true => assert_eq!(host.store(), store),
+            // The kernel does not tell whose a port was, so it is closed.
+            false => drop(host.netpipe("export").status(0).stdout_lacks("8080")),
+        }
+        if is_remembered {
+            whole.assert_same(&kernel());
+        }
+        assert!(host.known("web").comes_to_reach("10.1.0.1"));
+        host.netpipe("attach netns:new net:blog 10.1.0.2/24")
+            .status(3)
+            .stderr_has("belongs to `eth1` on `netns:twin`");
+    }
+    all(
+        &host,
+        &["detach netns:web", "detach netns:twin", "tenant del acme"],
+    );
 }

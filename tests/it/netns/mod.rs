@@ -4,6 +4,7 @@ mod addresses;
 mod agent;
 mod announce;
 mod apply;
+mod apply_served;
 mod attach;
 mod backup;
 mod batch;

@@ -14,7 +14,7 @@ mod preview;
 mod request;
 mod router;
 mod segment;
-mod served;
+pub mod served;
 
 pub use preview::{dry_run, preview};
 pub use request::request;

@@ -22,21 +22,25 @@ use crate::spec::{Attachment, LinkKind};
 
 /// The steps an attach would run, as commands. Nothing is changed or reserved.
 pub fn dry_run(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> Result<Vec<String>> {
-    preview(ctx, request, wait, false)
+    preview(
+        ctx,
+        request,
+        wait,
+        (false, Common::read(ctx, Links::new())?),
+    )
 }
 
-/// Like [`dry_run`]; with `anew`, an existing attachment is recreated.
+/// Like [`dry_run`], among these networks and links; with `anew`, an existing attachment is recreated.
 pub fn preview(
     ctx: &Context,
     request: &Attachment,
     wait: Option<Duration>,
-    anew: bool,
+    (anew, mut common): (bool, Common),
 ) -> Result<Vec<String>> {
     let (place, far) = veth::places(ctx, request, wait)?;
     let request = &veth::canonical(request, far.as_ref());
     let records = ctx.registry()?.of_target(&place.target)?;
     let mut site = open(ctx, (&place, far), &[request], &records)?;
-    let mut common = Common::read(ctx, Links::new())?;
     let steps = match counterpart(request, &records) {
         Some((record, difference)) if difference.conflicts.is_empty() && !anew => {
             if difference.is_none() {

@@ -72,6 +72,15 @@ pub struct Common {
     segments: Vec<(LinkSpec, [bool; 3], Segment)>,
 }
 
+/// The options that a segment depends on.
+fn switches(request: &Attachment) -> [bool; 3] {
+    [
+        request.firewall,
+        request.vlan.is_some(),
+        request.vlan_filtering,
+    ]
+}
+
 impl Common {
     /// A snapshot with these networks and no links yet.
     pub fn of(networks: Vec<(NetworkName, NetworkSpec)>) -> Self {
@@ -104,6 +113,12 @@ impl Common {
         Ok(common)
     }
 
+    /// Takes this for the segment of a request, whose link does not exist yet.
+    pub fn assume(&mut self, request: &Attachment, segment: Segment) {
+        self.segments
+            .push((request.link.clone(), switches(request), segment));
+    }
+
     /// `Segment::of`, cached.
     pub fn segment(
         &mut self,
@@ -111,11 +126,7 @@ impl Common {
         host: &mut NetlinkSocket,
         request: &Attachment,
     ) -> Result<Segment> {
-        let switches = [
-            request.firewall,
-            request.vlan.is_some(),
-            request.vlan_filtering,
-        ];
+        let switches = switches(request);
         let mut known = self.segments.iter();
         let known = known.find(|(link, on, _)| *link == request.link && *on == switches);
         if let Some((.., segment)) = known {

@@ -1,14 +1,17 @@
 //! Gives an attachment what its network serves: a tenant, a default route, and ports. Every way in drafts its
 //! record here, so all give the same container.
 
+use std::net::IpAddr;
+
 use ipnetwork::IpNetwork;
 
 use crate::error::{Error, Result};
 use crate::fabric;
 use crate::ops::attachment::link::names;
 use crate::ops::attachment::publish;
+use crate::registry::lease::LeaseKind;
 use crate::registry::record::AttachmentRecord;
-use crate::spec::{LinkKind, NetworkName, NetworkSpec};
+use crate::spec::{Attachment, IfName, LinkKind, NetworkName, NetworkSpec, VlanId};
 
 /// The metric of the default routes of an internal network. They lead to the tenant's other networks, and
 /// stand behind those of a network with a way out.
@@ -16,30 +19,33 @@ const INTERNAL: u32 = 2048;
 
 type Network<'n> = Option<(&'n NetworkName, &'n NetworkSpec)>;
 
-/// Makes a record a member of its network, before it has addresses.
-pub fn join(record: &mut AttachmentRecord, spec: Option<&NetworkSpec>) -> Result<()> {
-    let Some((name, spec)) = record
-        .network
-        .as_ref()
-        .zip(spec)
-        .filter(|(_, spec)| spec.is_served())
-    else {
-        return match record.kind {
+/// Whether an attachment is on the link where a served network has its gateway.
+pub fn is_member(record: &AttachmentRecord, spec: &NetworkSpec) -> bool {
+    spec.is_served() && is_there((record.kind, &record.link, record.access_vlan()), spec)
+}
+
+fn is_there((kind, link, vlan): (LinkKind, &IfName, Option<VlanId>), spec: &NetworkSpec) -> bool {
+    match &spec.bridge {
+        None => kind == LinkKind::Routed,
+        Some(bridge) => kind.has_host_end() && link == bridge && vlan == spec.vlan,
+    }
+}
+
+/// Refuses a link that does not lead to the network's gateway, and a lease where no server can answer.
+fn check_link(
+    link: (LinkKind, &IfName, Option<VlanId>),
+    lease: Option<LeaseKind>,
+    network: Network<'_>,
+) -> Result<()> {
+    let Some((name, spec)) = network.filter(|(_, spec)| spec.is_served()) else {
+        return match link.0 {
             LinkKind::Routed => {
                 Err(Error::usage("a routed link needs its network").hint("leave --no-register out"))
             }
             _ => Ok(()),
         };
     };
-    let is_there = match &spec.bridge {
-        None => record.kind == LinkKind::Routed,
-        Some(bridge) => {
-            record.kind.has_host_end()
-                && record.link == *bridge
-                && record.access_vlan() == spec.vlan
-        }
-    };
-    if !is_there {
+    if !is_there(link, spec) {
         return Err(Error::conflict(format!(
             "the addresses would be of network `{name}`, whose gateway is not on this link"
         ))
@@ -47,21 +53,64 @@ pub fn join(record: &mut AttachmentRecord, spec: Option<&NetworkSpec>) -> Result
             "attach to `net:{name}`, or name another network with --network"
         )));
     }
-    if spec.is_routed() {
-        if let Some(kind) = record.leasing.asks.first() {
-            return Err(Error::usage(format!(
-                "`{kind}` needs broadcasts, and network `{name}` is routed"
-            ))
-            .hint("leave the address out, or give a fixed one"));
-        }
+    match lease.filter(|_| spec.is_routed()) {
+        Some(kind) => Err(Error::usage(format!(
+            "`{kind}` needs broadcasts, and network `{name}` is routed"
+        ))
+        .hint("leave the address out, or give a fixed one")),
+        None => Ok(()),
+    }
+}
+
+/// Makes a record a member of its network, before it has addresses.
+pub fn join(record: &mut AttachmentRecord, spec: Option<&NetworkSpec>) -> Result<()> {
+    let link = (record.kind, &record.link, record.access_vlan());
+    let network = record.network.as_ref().zip(spec);
+    check_link(link, record.leasing.asks.first().copied(), network)?;
+    if record.kind == LinkKind::Routed {
         record.router_port = Some(names::host_ifname(&record.owner, record.netns_cookie)?);
     }
-    record.tenant.clone_from(&spec.tenant);
+    record.tenant = network.and_then(|(_, spec)| spec.tenant.clone());
     Ok(())
+}
+
+/// The checks of [`join`] and [`route`], for a request whose target and link may not exist yet.
+pub fn foresee(request: &Attachment, network: Network<'_>) -> Result<()> {
+    let kind = request.link.kind.unwrap_or(LinkKind::Bridge);
+    let lease = request.addresses.iter().find_map(LeaseKind::of);
+    check_link(
+        (kind, &request.link.name, request.access_vlan()),
+        lease,
+        network,
+    )?;
+    // A subnet stands in for the address that `auto` will choose in it.
+    let chosen = network.filter(|_| request.wants_auto());
+    let chosen = chosen
+        .into_iter()
+        .flat_map(|(_, spec)| spec.subnets.iter().copied());
+    let addresses: Vec<_> = request
+        .static_addresses()
+        .map(|one| one.ip)
+        .chain(chosen)
+        .collect();
+    let behind = request.static_addresses().filter_map(|one| one.gateway);
+    let gateways: Vec<_> = behind.chain(request.gateways.iter().copied()).collect();
+    check_routed(&addresses, &gateways, lease.is_some(), network)?;
+    publish::check(&request.publish, &addresses, network.map(|(_, spec)| spec))
 }
 
 /// Refuses addresses that the router would not route, or that would take others' packets.
 pub fn check_addresses(record: &AttachmentRecord, network: Network<'_>) -> Result<()> {
+    let has_lease = !record.leasing.asks.is_empty();
+    check_routed(&record.addresses, &record.gateways, has_lease, network)
+}
+
+fn check_routed(
+    addresses: &[IpNetwork],
+    gateways: &[IpAddr],
+    has_lease: bool,
+    network: Network<'_>,
+) -> Result<()> {
     let Some((name, spec)) = network.filter(|(_, spec)| spec.is_routed()) else {
         return Ok(());
     };
@@ -70,21 +119,16 @@ pub fn check_addresses(record: &AttachmentRecord, network: Network<'_>) -> Resul
         subnets.any(|subnet| subnet.contains(own.ip()) && subnet.prefix() == own.prefix())
     };
     let subnets = crate::spec::listed(&spec.subnets);
-    let why = if let Some(own) = record.addresses.iter().find(|own| !is_in(own)) {
+    let why = if let Some(own) = addresses.iter().find(|own| !is_in(own)) {
         format!("{own} is not an address of network `{name}`, which has {subnets}")
-    } else if let Some(own) = record
-        .addresses
+    } else if let Some(own) = addresses
         .iter()
         .find(|own| spec.gateways.contains(&own.ip()))
     {
         format!("{} is the gateway of network `{name}`", own.ip())
-    } else if let Some(other) = record
-        .gateways
-        .iter()
-        .find(|one| !spec.gateways.contains(one))
-    {
+    } else if let Some(other) = gateways.iter().find(|one| !spec.gateways.contains(one)) {
         format!("{other} is not the gateway of network `{name}`, which is routed and has no other")
-    } else if record.addresses.is_empty() || !record.leasing.asks.is_empty() {
+    } else if addresses.is_empty() || has_lease {
         format!("network `{name}` is routed, so a container needs one of its addresses")
     } else {
         return Ok(());
@@ -122,4 +166,18 @@ pub fn route(
     routes.retain(|route| is_used(route.destination) && !record.routes.contains(route));
     record.routes.splice(..0, routes);
     Ok(())
+}
+
+/// A record without the routes that [`route`] has added.
+pub fn as_asked(record: &AttachmentRecord, spec: Option<&NetworkSpec>) -> AttachmentRecord {
+    let mut asked = record.clone();
+    if let Some(spec) = spec.filter(|spec| is_member(record, spec)) {
+        let implied = fabric::routes_inside(spec);
+        asked.routes.retain(|route| !implied.contains(route));
+        asked.gateways.retain(|ip| !spec.gateways.contains(ip));
+        asked
+            .metric
+            .take_if(|metric| spec.internal && *metric == INTERNAL);
+    }
+    asked
 }

@@ -185,6 +185,21 @@ pub const ROWS: &[Row] = &[
         "VLANs",
     ),
     (
+        "version: 1\nnetworks: {lab: {tenant: a/b}}\n",
+        ":2:26: networks.lab.tenant: `a/b` is not a tenant's name",
+        "letters",
+    ),
+    (
+        "version: 1\nnetworks: {lab: {tenant: a, bridge: br0}}\n",
+        "needs a VLAN",
+        "auto",
+    ),
+    (
+        "version: 1\nattachments: {netns:blue: {link: 'net:a', publish: 80}}\n",
+        "attachments.netns:blue.publish: `80` is not a published port",
+        "8080:80",
+    ),
+    (
         "version: 1\ntunnels: {t1: {remote: 192.0.2.2}}\n",
         "tunnels.t1: there is no `kind`",
         "vxlan",

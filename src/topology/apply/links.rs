@@ -1,0 +1,83 @@
+//! Resolves the links of a file's attachments, which may be among the things that the file is yet to make.
+
+use super::survey::Survey;
+use crate::error::{Error, Result};
+use crate::fabric::{choose, names};
+use crate::ops::host::bridge::ovs_bridge;
+use crate::ops::ipam::network;
+use crate::spec::topology::{AttachmentItem, NetworkItem};
+use crate::spec::{Attachment, IfName, LinkArg, LinkKind, LinkSpec, Topology};
+
+/// The kind of a bridge defined in the file.
+fn bridge_kind(topology: &Topology, name: &IfName) -> Option<LinkKind> {
+    let mut bridges = topology.bridges.iter();
+    let found = bridges.find(|bridge| bridge.name == *name)?;
+    Some(match found.ovs {
+        true => LinkKind::Ovs,
+        false => LinkKind::Bridge,
+    })
+}
+
+/// The bridge or the router of a network defined in the file.
+fn link_of(survey: &Survey<'_>, network: &NetworkItem) -> Result<LinkSpec> {
+    let (name, spec) = (&network.name, &network.request.spec);
+    if spec.is_served() && survey.are_networks_made && survey.network(name).is_none() {
+        return Err(Error::failed(format!("network `{name}` was not made")));
+    }
+    if let Some(tenant) = spec.tenant.as_ref().filter(|_| spec.is_routed()) {
+        return Ok(LinkSpec {
+            kind: Some(LinkKind::Routed),
+            name: names::uplink(choose::number(tenant, &survey.networks)?),
+        });
+    }
+    let bridge = spec.bridge.clone().ok_or_else(|| {
+        Error::usage(format!("network `{name}` names no bridge"))
+            .hint("name the link itself, with `network` for the addresses")
+    })?;
+    let kind = match bridge_kind(survey.topology, &bridge) {
+        Some(kind) => kind,
+        None if ovs_bridge::is_meant(survey.ctx, &bridge)? => LinkKind::Ovs,
+        None => LinkKind::Bridge,
+    };
+    Ok(LinkSpec {
+        kind: Some(kind),
+        name: bridge,
+    })
+}
+
+/// Resolves an item to a request for this host. The file's networks and bridges need not exist yet.
+pub(super) fn resolved(survey: &Survey<'_>, item: &AttachmentItem) -> Result<Attachment> {
+    let (ctx, topology) = (survey.ctx, survey.topology);
+    let mut request = item.request.clone();
+    let mut vlan = None;
+    match &item.link {
+        LinkArg::Network(name) => {
+            let mut networks = topology.networks.iter();
+            let is_served = match networks.find(|net| net.name == *name) {
+                Some(net) => {
+                    request.link = link_of(survey, net)?;
+                    vlan = net.request.spec.vlan;
+                    net.request.spec.is_served()
+                }
+                None => {
+                    let meant = network::link(ctx, item.link.clone())?;
+                    request.link = meant.link;
+                    vlan = meant.vlan;
+                    meant.is_served
+                }
+            };
+            request.default_route |= is_served && request.metric.is_some();
+        }
+        LinkArg::Link(link) => {
+            if link.kind.is_none() {
+                request.link.kind = bridge_kind(topology, &link.name);
+            }
+        }
+        other => {
+            let meant = network::link(ctx, other.clone())?;
+            request.link = meant.link;
+        }
+    }
+    request.vlan = network::vlan_in(request.vlan, vlan)?;
+    request.validated()
+}

@@ -1,0 +1,172 @@
+//! Compares and applies a file's networks, with the routers and the NAT of the served ones.
+
+use std::collections::BTreeSet;
+
+use super::repairs::Repairs;
+use super::survey::Survey;
+use super::{Action, Assessed, Change, Sort};
+use crate::error::{Error, Result};
+use crate::ops::Context;
+use crate::ops::context::messages::listed;
+use crate::ops::ipam::network;
+use crate::reconcile::{Id, Kind};
+use crate::registry::record::NetworkRecord;
+use crate::spec::topology::NetworkItem;
+use crate::spec::{NetworkName, NetworkSpec};
+
+/// The work for one network.
+#[derive(Debug)]
+pub(super) enum Wanted {
+    Add(NetworkName, NetworkSpec),
+    Change(NetworkName, Box<(NetworkRecord, NetworkRecord)>),
+    Repair(Repairs),
+}
+
+/// Whether a network is served or has been. It then needs its bridge as the file has it, and comes after that.
+pub(super) fn is_late(survey: &Survey<'_>, item: &NetworkItem) -> bool {
+    let known = survey.network(&item.name);
+    item.request.spec.is_served() || known.is_some_and(|known| known.spec.is_served())
+}
+
+/// Assesses the networks that are late, or the others.
+pub(super) fn assess(survey: &Survey<'_>, late: bool) -> Assessed<Wanted> {
+    let (mut tasks, mut same, mut compared) = (Vec::new(), 0, BTreeSet::new());
+    let items = survey.topology.networks.iter();
+    for item in items.filter(|item| is_late(survey, item) == late) {
+        let (name, spec) = (&item.name, &item.request.spec);
+        let mut change = Change::new(Action::Change, Sort::Network, name, listed(&spec.subnets));
+        let wanted = match survey.network(name) {
+            None => {
+                change.action = Action::Add;
+                Ok(Wanted::Add(name.clone(), spec.clone()))
+            }
+            Some(known) if is_same(survey.ctx, &known.spec, spec) => {
+                match gateway(survey.ctx, spec, &mut compared) {
+                    Ok(repairs) if repairs.is_empty() => {
+                        same += 1;
+                        continue;
+                    }
+                    found => found.map(|repairs| {
+                        change.reasons.clone_from(&repairs.reasons);
+                        Wanted::Repair(repairs)
+                    }),
+                }
+            }
+            Some(known) => {
+                change.reasons = differences(&known.spec, spec);
+                let after = NetworkRecord {
+                    spec: spec.clone(),
+                    topology: survey.ctx.topology().cloned(),
+                    ..known.clone()
+                };
+                let both = Box::new((known.clone(), after));
+                may_change(survey, name, known, spec).map(|()| Wanted::Change(name.clone(), both))
+            }
+        };
+        tasks.push((change, wanted));
+    }
+    (tasks, same)
+}
+
+/// Networks share NAT and routers, so each is compared for the first that has it.
+fn gateway(ctx: &Context, spec: &NetworkSpec, compared: &mut BTreeSet<Id>) -> Result<Repairs> {
+    let mut repairs = Repairs::default();
+    if !spec.is_served() {
+        return Ok(repairs);
+    }
+    for id in Id::of_gateway(spec.tenant.clone()) {
+        if compared.insert(id.clone())
+            && let Some(object) = id.find(ctx)?
+        {
+            repairs.compare(ctx, id.kind, &*object)?;
+        }
+    }
+    Ok(repairs)
+}
+
+/// Refuses to change a network that does not belong to this topology.
+pub(super) fn may_change(
+    survey: &Survey<'_>,
+    name: &NetworkName,
+    known: &NetworkRecord,
+    wanted: &NetworkSpec,
+) -> Result<()> {
+    if survey.is_own(known.topology.as_ref()) || survey.options.replace {
+        return Ok(());
+    }
+    Err(Error::conflict(format!(
+        "network `{name}` is registered already, and {}",
+        differences(&known.spec, wanted).join("; ")
+    ))
+    .hint("give --replace to change it"))
+}
+
+/// An earlier release may have recorded the bridge under an alternative name.
+pub(super) fn is_same(ctx: &Context, known: &NetworkSpec, wanted: &NetworkSpec) -> bool {
+    let named = || network::with_link_name(ctx, known.clone());
+    known == wanted || named().is_ok_and(|known| known == *wanted)
+}
+
+fn differences(is: &NetworkSpec, wanted: &NetworkSpec) -> Vec<String> {
+    let rows = |spec: &NetworkSpec| {
+        let way_out = match spec.has_way_out() {
+            true => "NAT",
+            false => "",
+        };
+        [
+            ("tenant", listed(&spec.tenant)),
+            ("way out", way_out.to_owned()),
+            ("bridge", listed(&spec.bridge)),
+            ("VLAN", listed(spec.vlan)),
+            ("subnets", listed(&spec.subnets)),
+            ("gateways", listed(&spec.gateways)),
+            ("ranges", listed(&spec.ranges)),
+            ("exclude", listed(&spec.exclude)),
+        ]
+    };
+    let or_none = |text: String| if text.is_empty() { "none".into() } else { text };
+    let both = rows(is).into_iter().zip(rows(wanted));
+    both.filter(|(is, wanted)| is != wanted)
+        .map(|((what, is), (_, wanted))| {
+            format!("its {what}: {}, not {}", or_none(is), or_none(wanted))
+        })
+        .collect()
+}
+
+pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
+    match wanted {
+        Wanted::Add(name, spec) => network::add(ctx, name, spec.clone()).map(drop),
+        Wanted::Change(name, records) => {
+            let (before, after) = &**records;
+            let doing = format!("cannot change network `{name}`");
+            network::change(ctx, name, before, after).map_err(|error| error.while_doing(&doing))
+        }
+        Wanted::Repair(repairs) => {
+            repairs.run(ctx, Kind::Nat)?;
+            repairs.run(ctx, Kind::Router)
+        }
+    }
+}
+
+pub(super) fn commands(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
+    match wanted {
+        Wanted::Add(name, spec) => Ok(vec![command(name, spec)]),
+        // No command but `apply` changes a network.
+        Wanted::Change(..) => Ok(Vec::new()),
+        Wanted::Repair(repairs) => repairs.commands(ctx),
+    }
+}
+
+fn command(name: &NetworkName, spec: &NetworkSpec) -> String {
+    let mut words = vec![format!("netpipe network add {name}")];
+    words.extend(spec.tenant.iter().map(|one| format!("--tenant {one}")));
+    words.extend(spec.internal.then(|| "--internal".into()));
+    words.extend(spec.nat.then(|| "--nat".into()));
+    words.extend(spec.bridge.iter().map(|one| format!("--bridge {one}")));
+    words.extend(spec.vlan.iter().map(|one| format!("--vlan {one}")));
+    words.extend(spec.subnets.iter().map(|one| format!("--subnet {one}")));
+    words.extend(spec.gateways.iter().map(|one| format!("--gateway {one}")));
+    words.extend(spec.ranges.iter().map(|one| format!("--range {one}")));
+    words.extend(spec.exclude.iter().map(|one| format!("--exclude {one}")));
+    words.join(" ")
+}

@@ -1,0 +1,84 @@
+//! Settles a file on this host before anything changes: makes the choices that it leaves to netpipe, and finds
+//! its conflicts over subnets, VLANs and ports. The checks are those of the commands, against the records as the
+//! file will have left them.
+
+mod attachments;
+mod networks;
+
+use super::survey::Survey;
+use super::{Options, Prune, names, prune};
+use crate::error::{Error, Result};
+use crate::ops::Context;
+use crate::spec::Topology;
+use crate::spec::topology::{AttachmentItem, NetworkItem, Problems};
+
+/// A topology with the kernel's names of links, whose networks leave nothing open.
+#[derive(Debug)]
+pub struct Settled(pub(super) Topology);
+
+impl Settled {
+    /// The number of its attachments.
+    pub fn attachments(&self) -> usize {
+        self.0.attachments.len()
+    }
+}
+
+/// Returns the settled topology, or its mistakes.
+///
+/// # Errors
+/// If store or kernel do not answer, or the options do not fit the file.
+pub fn settle(
+    ctx: &Context,
+    topology: Topology,
+    options: &Options,
+) -> Result<Result<Settled, Problems>> {
+    check(&topology, options)?;
+    if let Some(name) = &topology.name {
+        ctx.work_for(name.clone());
+    }
+    let mut topology = names::with_link_names(ctx, topology)?;
+    if is_plain(ctx, &topology)? {
+        return Ok(Ok(Settled(topology)));
+    }
+    // The survey of the plan or of the apply repeats this one's warnings.
+    let warnings = ctx.warnings();
+    let mut problems = Problems::default();
+    let survey = Survey::read(ctx, &topology, options)?;
+    let leaving = prune::leaving(&survey)?;
+    topology.networks = networks::complete(&survey, &leaving, &mut problems);
+    let survey = Survey::read(ctx, &topology, options)?;
+    attachments::check(&survey, &leaving, &mut problems)?;
+    let _ = ctx.warnings();
+    warnings.into_iter().for_each(|warning| ctx.warn(warning));
+    ctx.interrupt.check()?;
+    Ok(match problems.is_empty() {
+        true => Ok(Settled(topology)),
+        false => Err(problems),
+    })
+}
+
+/// Whether there is nothing to choose, and no served network to conflict with.
+fn is_plain(ctx: &Context, topology: &Topology) -> Result<bool> {
+    let is_open = |item: &NetworkItem| item.request.spec.is_served() || item.request.auto_vlan;
+    let needs_gateway =
+        |item: &AttachmentItem| !item.request.publish.is_empty() || item.request.metric.is_some();
+    if topology.networks.iter().any(is_open) || topology.attachments.iter().any(needs_gateway) {
+        return Ok(false);
+    }
+    let known = ctx.registry()?.networks()?;
+    Ok(!known.iter().any(|(_, spec)| spec.is_served()))
+}
+
+fn check(topology: &Topology, options: &Options) -> Result<()> {
+    if options.prune == Prune::Own && topology.name.is_none() {
+        return Err(
+            Error::usage("--prune needs the topology's name, and the file has none")
+                .hint("add one, such as `name: shop`, before you apply the file for the first time")
+                .hint(
+                    "--prune=all removes everything that is not in the file, also objects of \
+                     single commands",
+                ),
+        );
+    }
+    Ok(())
+}

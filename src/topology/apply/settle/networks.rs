@@ -1,0 +1,147 @@
+//! Completes a file's networks one after the other, each beside those before it.
+
+use std::collections::BTreeSet;
+
+use crate::error::{Error, Result};
+use crate::fabric::choose;
+use crate::ops::ipam::{network, served};
+use crate::registry::record::{NetworkRecord, VERSION};
+use crate::spec::topology::{NetworkItem, Problems};
+use crate::spec::{NetworkName, NetworkRequest, NetworkSpec, Topology};
+use crate::topology::apply::networks::{is_late, is_same, may_change};
+use crate::topology::apply::prune::Leaving;
+use crate::topology::apply::survey::Survey;
+
+type Named = (NetworkName, NetworkRecord);
+
+/// The complete networks in the order in which they are applied: registered ones first, since they may give up
+/// what a new one needs. One with a mistake stays as it is.
+pub(super) fn complete(
+    survey: &Survey<'_>,
+    leaving: &Leaving,
+    problems: &mut Problems,
+) -> Vec<NetworkItem> {
+    let mut items = survey.topology.networks.clone();
+    let is_new = |item: &NetworkItem| survey.network(&item.name).is_none();
+    items.sort_by_cached_key(|item| (is_late(survey, item), is_new(item)));
+    let mut all = survey.networks.clone();
+    all.retain(|(name, _)| !leaving.goes_early(name));
+    all.extend(items.iter().filter(|item| is_new(item)).map(claim));
+    for item in &mut items {
+        if is_new(item) {
+            all.retain(|(name, _)| *name != item.name);
+        }
+        let done = one(survey, leaving, item, &all);
+        if let Some(spec) = problems.sift(item.spot, &format!("networks.{}", item.name), done) {
+            all.retain(|(name, _)| *name != item.name);
+            all.push(named(item.name.clone(), spec.clone()));
+            item.request = spec.into();
+        }
+    }
+    items
+}
+
+fn named(name: NetworkName, spec: NetworkSpec) -> Named {
+    let record = NetworkRecord {
+        version: VERSION,
+        spec,
+        router: None,
+        users: Vec::new(),
+        kept_off: Vec::new(),
+        topology: None,
+    };
+    (name, record)
+}
+
+/// Stands in for a later network, so that its subnets and its VLAN are not chosen for another.
+fn claim(item: &NetworkItem) -> Named {
+    let asked = &item.request.spec;
+    let spec = NetworkSpec {
+        bridge: asked.bridge.clone(),
+        vlan: asked.vlan,
+        subnets: asked.subnets.clone(),
+        ..NetworkSpec::default()
+    };
+    named(item.name.clone(), spec)
+}
+
+/// The same for the addresses and VLANs that the file's links will have.
+fn claims_of_links(topology: &Topology, vlans: bool) -> Vec<Named> {
+    let bridges = topology.bridges.iter();
+    let bridges = bridges.map(|one| (&one.name, None, one.addresses.clone()));
+    let tunnels = topology.tunnels.iter().map(|one| {
+        let own = one.spec.addresses.iter().map(|address| address.ip);
+        let link = one.spec.bridge.as_ref().unwrap_or(&one.spec.name);
+        (link, one.spec.vlan.filter(|_| vlans), own.collect())
+    });
+    let requests = topology.attachments.iter().map(|item| &item.request);
+    let ports = requests
+        .filter_map(|one| Some((&one.link.name, Some(one.access_vlan().filter(|_| vlans)?))));
+    let ports = ports.collect::<BTreeSet<_>>().into_iter();
+    let ports = ports.map(|(link, vlan)| (link, vlan, Vec::new()));
+    let all = bridges.chain(tunnels).chain(ports);
+    all.map(|(link, vlan, subnets)| {
+        let spec = NetworkSpec {
+            bridge: Some(link.clone()),
+            vlan,
+            subnets,
+            ..NetworkSpec::default()
+        };
+        named(NetworkName::of_hosts(link), spec)
+    })
+    .collect()
+}
+
+fn one(
+    survey: &Survey<'_>,
+    leaving: &Leaving,
+    item: &NetworkItem,
+    all: &[Named],
+) -> Result<NetworkSpec> {
+    let (ctx, name, known) = (survey.ctx, &item.name, survey.network(&item.name));
+    let mut request = item.request.clone();
+    if known.is_none() && request.spec.is_served() {
+        beside_links(survey.topology, &mut request)?;
+    }
+    let is_open = request.auto_vlan || request.ipv6 || request.spec.subnets.is_empty();
+    let spec = if is_open {
+        let links = claims_of_links(survey.topology, request.auto_vlan);
+        served::complete_among(ctx, name, request, &[all, &links].concat())?
+    } else {
+        served::complete_among(ctx, name, request, all)?
+    };
+    // The addresses that pruning frees are still taken, so the operation itself has the last word.
+    let may_ask = is_late(survey, item) && !leaving.detaches_from(name);
+    match known {
+        Some(known) if is_same(ctx, &known.spec, &spec) => {}
+        Some(known) if may_ask => {
+            may_change(survey, name, known, &spec)?;
+            network::admit_change(ctx, name, &known.spec, &spec)?;
+        }
+        None if may_ask => network::admit_new(ctx, name, &spec)?,
+        _ => {}
+    }
+    Ok(spec)
+}
+
+/// Treats the addresses of the file's bridges and tunnels as `network add` will, when the host has them.
+fn beside_links(topology: &Topology, request: &mut NetworkRequest) -> Result<()> {
+    let spec = &mut request.spec;
+    for (_, NetworkRecord { spec: link, .. }) in claims_of_links(topology, false) {
+        for own in &link.subnets {
+            let Some((subnet, _)) = choose::meeting(&spec.subnets, &[*own]) else {
+                continue;
+            };
+            if !spec.nat || spec.bridge != link.bridge || own.prefix() != subnet.prefix() {
+                return Err(Error::conflict(format!(
+                    "subnet {subnet} overlaps a network of the host, which gets the address {own} in this file"
+                ))
+                .hint("give another subnet, or none"));
+            }
+            if spec.gateway_for(subnet).is_none() {
+                spec.gateways.push(own.ip());
+            }
+        }
+    }
+    Ok(())
+}
