@@ -10,10 +10,10 @@ use std::thread;
 
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 
-use crate::fabric::names;
 use crate::agent::inbox::{Inbox, Key, locked};
 use crate::agent::queue::GATHER;
 use crate::error::{Context as _, Result};
+use crate::fabric::names;
 use crate::reconcile::Topic;
 use crate::sys::events::{Event, FirewallEvents, RouteEvents};
 use crate::sys::link::Link;
@@ -176,7 +176,10 @@ impl Source {
                 self.changed.extend([Topic::Routing]);
                 // Routers follow their own uplinks, and not all routing.
                 let link = self.links.get(&index).cloned();
-                [None, link.filter(|it| it.name.starts_with(names::UPLINKS.trim_end_matches('*')))]
+                [
+                    None,
+                    link.filter(|it| it.name.starts_with(names::UPLINKS.trim_end_matches('*'))),
+                ]
             }
             Event::Inside(number) => {
                 let cookie = namespaces.get(&number).copied();

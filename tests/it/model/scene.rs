@@ -240,7 +240,12 @@ impl Outcome {
         let (Self::Done(text) | Self::Failed(text)) = self else {
             return false;
         };
-        let words = ["is not detached", "not be restored", "not all was taken", "did not follow"];
+        let words = [
+            "is not detached",
+            "not be restored",
+            "not all was taken",
+            "did not follow",
+        ];
         words.iter().any(|words| text.contains(words))
     }
 
