@@ -60,14 +60,14 @@ fn a_running_container_gets_the_gateway(site: &Site) {
     docker(site, "network create --subnet 10.8.0.0/24 own", None);
     let run = "run -d --name late --network own --network-alias mine local/busybox";
     docker(site, run, None);
-    site.netpipe("attach late net:shop").status(0);
+    site.netpipe("attach late net:shop -i first").status(0);
     let ask = |names: &str| docker(site, "exec late", Some(&look_up(names)));
     assert_eq!(ask("db mine"), found("10.1.0.1", "10.2.0.9 10.8.0.2"));
     docker(site, "restart -t 0 late", None);
     let listed = "until grep -q 10.1.0.1 /etc/resolv.conf; do usleep 20000; done";
     docker(site, "exec late", Some(listed));
     site.netpipe("attach late net:back -i second").status(0);
-    site.netpipe("detach late eth1").status(0);
+    site.netpipe("detach late first").status(0);
     assert_eq!(ask("db mine"), found("10.2.0.1", "10.2.0.9 10.8.0.2"));
     site.netpipe("detach late").status(0);
     assert_eq!(ask("mine"), found("127.0.0.11", "10.8.0.2"));
@@ -121,4 +121,6 @@ fn every_way_in_has_names_at_its_first_instruction() {
     let told = docker(&site, refused, Some("grep ^nameserver /etc/resolv.conf"));
     assert_eq!(told, "nameserver 127.0.0.11\n");
     a_running_container_gets_the_gateway(&site);
+    // Docker's end would wait for the agent, which ends first.
+    docker(&site, "rm -f pg late", None);
 }
