@@ -118,6 +118,7 @@ impl Run for Attach {
         }
         if dry_run {
             let commands = attach::dry_run(ctx, &request, wait)?;
+            crate::ops::attachment::publish::foresee(ctx, &request)?;
             warn_of_repair(ctx, &request);
             return out.commands(Ok(commands));
         }

@@ -177,6 +177,27 @@ pub(super) fn admit(
     Ok(Some(lock))
 }
 
+/// Refuses in a dry run the ports that [`admit`] would refuse. Those of the target itself, and of targets that are
+/// gone, will be free by then.
+pub fn foresee(ctx: &Context, request: &crate::spec::Attachment) -> Result<()> {
+    let mut ports = request.publish.clone();
+    if ports.is_empty() {
+        return Ok(());
+    }
+    let target = ctx.recorded(&request.target)?;
+    for record in fabric::published(ctx)? {
+        let is_its = |port: &Publish| holder(&[*port], [&record]).is_some();
+        if ports.iter().any(is_its)
+            && (record.owner.target == target || crate::ops::address::is_gone(ctx, &record.owner)?)
+        {
+            ports.retain(|port| !is_its(port));
+        }
+    }
+    // The interface may have no name yet, and no attachment has this one.
+    let nobody = ctx.owner(&target, &crate::fabric::names::loopback());
+    refuse_taken(ctx, &nobody, &ports, &[])
+}
+
 /// A port that nothing on the host has.
 pub fn free_port(ctx: &Context, protocol: Protocol, address: Option<IpAddr>) -> Result<u16> {
     let all = fabric::published(ctx)?;

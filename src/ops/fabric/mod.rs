@@ -112,6 +112,11 @@ fn lock(
 
 /// Returns when no command changes a router or NAT.
 pub fn await_commands(ctx: &Context, tenant: Option<&TenantName>) -> Result<()> {
+    // Between a record's change and that of its ports, an attach or a detach holds only its link's lock.
+    let all = published(ctx)?;
+    let busy = all.iter().filter(|one| one.is_unfinished());
+    let links = busy.map(|one| &one.link).collect();
+    drop(ctx.lock_links(&mut ctx.host_netlink()?, &links)?);
     lock(ctx, tenant, &[]).map(drop)
 }
 

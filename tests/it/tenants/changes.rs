@@ -62,6 +62,13 @@ fn ports_outlast_a_second_network() {
     site.holds("far 192.168.7.2:8080 web");
     host.netpipe("detach netns:web eth2").status(0);
 
+    host.container("db");
+    host.netpipe("attach netns:db net:shop -p 8080:80 --dry-run")
+        .stdout("")
+        .stderr_has("port 8080/tcp is taken by `netns:web`");
+    host.netpipe("attach netns:web net:shop -p 8080:81 --replace --dry-run")
+        .status(0);
+
     // Other ports are meant for the attachment that is there.
     let more = "attach netns:web net:shop -p 8081:80";
     host.netpipe(more)
@@ -101,4 +108,28 @@ fn an_attach_fails_if_its_network_goes_meanwhile() {
     del.status(0);
     web.sh("! ip link show eth1");
     host.netpipe(add).status(0);
+}
+
+#[test]
+fn the_agent_leaves_the_ports_of_a_running_detach_to_it() {
+    let host = Host::new();
+    host.container("web");
+    host.netpipe("network add shop --tenant acme").status(0);
+    host.netpipe("attach netns:web net:shop -p 8080:80")
+        .status(0);
+    // The test stands in for a detach that has marked its record, and has yet to withdraw the port.
+    let held = lock::take(&host.state_dir(), "bridge", "npr1", &Interrupt::default()).unwrap();
+    host.rewrite(|text| text.replace("\"publish\":", "\"detaching\":true,\"publish\":"));
+    let agent = Agent::start(&host);
+    let file = format!("locks/bridge-{:02x}", lock::bucket("npr1"));
+    until("the agent waits", || {
+        let open = format!("ls -l /proc/{}/fd | grep -q {file}", agent.pid());
+        host.try_sh(&open).succeeded()
+    });
+    host.sh("nft list table inet netpipe-nat | grep -q 8080");
+    drop(held);
+    until("the port goes", || {
+        host.try_sh("! nft list table inet netpipe-nat | grep -q 8080")
+            .succeeded()
+    });
 }
