@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
+use super::answers::BEHIND;
 use crate::error::{Error, Result};
 use crate::fabric;
 use crate::ops::attachment::link::names;
@@ -177,7 +178,7 @@ pub fn as_asked(record: &AttachmentRecord, spec: Option<&NetworkSpec>) -> Attach
         asked.gateways.retain(|ip| !spec.gateways.contains(ip));
         asked
             .metric
-            .take_if(|metric| spec.internal && *metric == INTERNAL);
+            .take_if(|metric| *metric == if spec.internal { INTERNAL } else { BEHIND });
     }
     asked
 }
