@@ -47,8 +47,9 @@ pub(super) fn write(
     let name = "netpipe_tenant_dropped_packets_total";
     let help = "Packets that the rules in a tenant's router have dropped.";
     text.each((Kind::Counter, name, help), &all, |one| one.dropped);
+    type Way = fn(&Interface) -> Traffic;
     // The host's end receives what the tenant sends.
-    let ways: [(_, _, fn(&Interface) -> Traffic); 2] = [
+    let ways: [(_, _, Way); 2] = [
         ("received", "from", |end| end.sent),
         ("sent", "to", |end| end.received),
     ];

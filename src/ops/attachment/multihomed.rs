@@ -1,13 +1,18 @@
-//! A served network as one of a container's several. Engines connect them one by one, and nobody is
-//! there to say which of them leads outside.
+//! A served network as one of a container's several.
+//!
+//! Published ports have to answer by their own link: a router drops what comes by another. Engines connect
+//! networks one by one, so their attachments get a routing table for that. For other attachments, later
+//! default routes stand behind that of the ports.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
 use crate::fabric;
+use crate::plan::Step;
+use crate::registry::record::AttachmentRecord;
 use crate::resolve::Inside;
-use crate::spec::{Attachment, NetworkSpec, RouteSpec};
+use crate::spec::{Attachment, IfName, NetworkSpec, RouteSpec};
 
 /// The routing table for answers from published ports: `np` as a number.
 const ANSWERS: u32 = 0x6e70;
@@ -46,4 +51,39 @@ pub fn answer_by_own_link(request: &mut Attachment, network: &NetworkSpec) {
     let table = Some(ANSWERS);
     let routes = routes.into_iter().map(|one| RouteSpec { table, ..one });
     request.routes.extend(routes);
+}
+
+/// The metric of default routes that leave the first place to those of published ports. It is above the kernel's
+/// for IPv6, and below that of internal networks.
+pub const BEHIND: u32 = 1536;
+
+/// The interfaces of a target whose ports depend on the main table's default route.
+fn dependent(records: &[AttachmentRecord]) -> impl Iterator<Item = &AttachmentRecord> {
+    let has_table = |one: &AttachmentRecord| one.routes.iter().any(|route| route.table.is_some());
+    let all = records.iter();
+    all.filter(move |one| !one.publish.is_empty() && !has_table(one))
+}
+
+/// Whether the default routes that a network gives to a request have to stand behind those of `records`.
+pub fn yields(request: &Attachment, records: &[AttachmentRecord]) -> bool {
+    let is_asked = request.default_route
+        || !request.gateways.is_empty()
+        || request.static_addresses().any(|one| one.gateway.is_some());
+    !is_asked && request.publish.is_empty() && dependent(records).next().is_some()
+}
+
+/// A warning if these steps take the default route from another interface's ports.
+pub fn cut(steps: &[Step], records: &[AttachmentRecord]) -> Option<String> {
+    let loses = |ifname: &IfName| {
+        steps.iter().any(
+            |step| matches!(step, Step::DelRoute(it) if it.route.is_default() && it.dev == *ifname),
+        )
+    };
+    let mut all = dependent(records).map(|one| &one.owner.ifname);
+    all.find(|ifname| loses(ifname)).map(|ifname| {
+        format!(
+            "the published ports of `{ifname}` lose their default route, and cannot answer: attach \
+             `{ifname}` with `--route default,via=GATEWAY,table=N`, or publish all on one network"
+        )
+    })
 }

@@ -150,7 +150,7 @@ impl Changes<'_> {
     pub(super) fn flush_set(self, set: &str) -> Request {
         // Without a list, it deletes all.
         self.change(NFT_MSG_DELSETELEM, 0, |body| {
-            body.string(NFTA_SET_NAME, set)
+            body.string(NFTA_SET_NAME, set);
         })
     }
 

@@ -8,10 +8,11 @@ pub use super::segment::{Common, Segment};
 use super::addresses::{Source, check_parts, outside, wanted_addresses};
 use super::compare::Difference;
 use super::kinds::{leasing, no_host_end, refuse_others_options};
-use super::{answers, router, served};
+use super::{router, served};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
+use crate::ops::attachment::multihomed;
 use crate::ops::context::engine_call;
 use crate::ops::context::links;
 use crate::ops::host::bridge::filtering;
@@ -79,21 +80,14 @@ impl Draft {
         segment: Segment,
         common: &Common,
     ) -> Result<Self> {
-        let Segment {
-            mut attach_point,
-            rules,
-        } = segment;
+        let (mut attach_point, rules) = (segment.attach_point, segment.rules);
         let owner = owner(ctx, site, request, records)?;
         let kind = attach_point.kind();
         let on_nic = nic::on_nic(request, &attach_point)?;
         refuse_others_options(request, kind)?;
         let home = home(ctx, site, request, (&attach_point, &owner))?;
         let (link, peer) = link(ctx, site, request, &owner)?;
-        let host_end = match kind.has_host_end() {
-            true => Some(host_end(site, request, &owner)?),
-            false => no_host_end(request, kind)?,
-        };
-        let (host_ifname, host_mac) = host_end.unzip();
+        let (host_ifname, host_mac) = host_end(site, request, (&owner, kind))?.unzip();
         let network = network_of(common, request, &link)?;
         let mut record = AttachmentRecord {
             version: VERSION,
@@ -157,10 +151,10 @@ impl Draft {
         nic::prepare(ctx, &mut site.host, &mut attach_point, &record)?;
         let network = common.network(record.network.as_ref())?;
         served::join(&mut record, network.as_ref())?;
+        let is_served = network.as_ref().is_some_and(NetworkSpec::is_served);
+        let is_inside = !engine_call::is_left_outside(ctx);
         Ok(Self {
-            yields: network.as_ref().is_some_and(NetworkSpec::is_served)
-                && !engine_call::is_left_outside(ctx)
-                && answers::yields(request, records),
+            yields: is_served && is_inside && multihomed::yields(request, records),
             network,
             networks: Rc::clone(&common.networks),
             record,
@@ -255,7 +249,7 @@ impl Draft {
         let found = router::find(&mut site.host, &self.record, &self.attach_point)?;
         self.record.gateways.extend(found);
         if self.yields && !self.record.gateways.is_empty() {
-            self.record.metric.get_or_insert(answers::BEHIND);
+            self.record.metric.get_or_insert(multihomed::BEHIND);
         }
         Ok(())
     }
@@ -337,7 +331,14 @@ fn link(
     Ok((veth::name(owner, &peer)?, Some(peer)))
 }
 
-fn host_end(site: &mut Site<'_>, request: &Attachment, owner: &Owner) -> Result<(IfName, Mac)> {
+fn host_end(
+    site: &mut Site<'_>,
+    request: &Attachment,
+    (owner, kind): (&Owner, LinkKind),
+) -> Result<Option<(IfName, Mac)>> {
+    if !kind.has_host_end() {
+        return no_host_end(request, kind);
+    }
     let cookie = site.inside.cookie;
     let name = match &request.host_ifname {
         Some(name) => free_host_ifname(site, name)?,
@@ -346,7 +347,7 @@ fn host_end(site: &mut Site<'_>, request: &Attachment, owner: &Owner) -> Result<
             None => names::host_ifname(owner, cookie)?,
         },
     };
-    Ok((name, names::host_mac(owner, cookie)))
+    Ok(Some((name, names::host_mac(owner, cookie))))
 }
 
 /// pipework's name for the host end, if it is requested, fits and is free. It is best effort: the

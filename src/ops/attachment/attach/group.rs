@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use super::compare::counterpart;
 use super::draft::{Common, Draft};
 use super::open::open;
-use super::{Change, Outcome, answers};
+use super::{Change, Outcome};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::address::{neighbours, occupied};
@@ -15,6 +15,7 @@ use crate::ops::attachment::change::transaction::{self, Reservation, Work};
 use crate::ops::attachment::change::{recover, remove};
 use crate::ops::attachment::dhcp::silence;
 use crate::ops::attachment::link::steps;
+use crate::ops::attachment::multihomed;
 use crate::ops::context::engine_call;
 use crate::ops::targets::site::Site;
 use crate::plan::{Side, Step, VlanStep};
@@ -225,7 +226,7 @@ impl New<'_, '_> {
             }
             plan.records.push(planned.record);
             let mut warnings = planned.warnings;
-            warnings.extend(answers::cut(&planned.steps, self.records));
+            warnings.extend(multihomed::cut(&planned.steps, self.records));
             warnings.extend(past_the_vlan(site, request, &known));
             plan.warnings.push(warnings);
             plan.steps.extend(planned.steps);

@@ -1,7 +1,6 @@
 //! Attaches a target to a link: resolve → reserve → plan → exec → commit.
 
 pub mod addresses;
-mod answers;
 pub mod batch;
 pub mod compare;
 pub mod draft;

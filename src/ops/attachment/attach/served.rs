@@ -5,10 +5,10 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::answers::BEHIND;
 use crate::error::{Error, Result};
 use crate::fabric;
 use crate::ops::attachment::link::names;
+use crate::ops::attachment::multihomed::BEHIND;
 use crate::ops::attachment::publish;
 use crate::registry::lease::LeaseKind;
 use crate::registry::record::AttachmentRecord;

@@ -58,7 +58,7 @@ fn asked<'s>(survey: &'s Survey<'_>, problems: &mut Problems) -> Vec<Asked<'s>> 
                     record,
                 }),
                 Err(error) if error.kind() == Kind::Usage => {
-                    problems.add(item.spot, &item.path, error)
+                    problems.add(item.spot, &item.path, error);
                 }
                 Err(_) => {}
             }
