@@ -32,3 +32,11 @@ pub struct NetworkRecord {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
 }
+
+impl NetworkRecord {
+    /// Whether Docker and Podman get a network of its name. One that was added for an engine goes with
+    /// that engine's last container, which another engine's network would prevent.
+    pub fn is_for_all_engines(&self) -> bool {
+        self.spec.is_served() && self.users.is_empty()
+    }
+}

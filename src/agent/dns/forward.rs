@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -138,6 +138,9 @@ impl Forwarder {
                 account: client.account,
                 query: Message::parse(&sent)?,
                 due: Instant::now() + options.timeout * 9 / 10,
+                is_docker_cut_off: flight.is_tenants
+                    && sandbox.is_some()
+                    && options.servers.first().is_some_and(is_closed_to_tenants),
                 options,
             };
             let told = round.in_turn(&peers).await;
@@ -225,6 +228,19 @@ struct Round<'r> {
     options: Upstream,
     /// Shortly before a client with the host's options gives up.
     due: Instant,
+    /// Whether Docker's server waits in vain for any name but its own.
+    is_docker_cut_off: bool,
+}
+
+/// Whether a server is link-local, as in some clouds, or the host itself. Docker asks it from the
+/// container's namespace, unless it is on the loopback, and a tenant's packets for it are dropped.
+fn is_closed_to_tenants(server: &SocketAddr) -> bool {
+    let ip = server.ip();
+    let is_link_local = match ip {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    };
+    is_link_local || !ip.is_loopback() && UdpSocket::bind((ip, 0)).is_ok()
 }
 
 type Answer<'a> = Pin<Box<dyn Future<Output = Option<Told>> + Send + 'a>>;
@@ -279,7 +295,8 @@ impl Round<'_> {
     fn in_turn<'a>(&'a self, peers: &'a [Peer<'a>]) -> Answer<'a> {
         Box::pin(async move {
             let (&first, others) = peers.split_first()?;
-            let (head_start, due) = match self.forwarder.is_silent(first) {
+            let is_cut_off = self.is_docker_cut_off && first.sandbox.is_some();
+            let (head_start, due) = match is_cut_off || self.forwarder.is_silent(first) {
                 true => (GLANCE, Instant::now()),
                 false => (HEAD_START.min(self.options.timeout / 5), self.due),
             };

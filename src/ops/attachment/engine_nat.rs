@@ -18,8 +18,9 @@ pub fn lock(ctx: &Context) -> Result<Lock> {
     lock::take(&ctx.state_dir, "cni", "ipMasq", &ctx.interrupt)
 }
 
+/// A network of Docker's that takes addresses from it is a user too.
 fn is_own(record: &NetworkRecord) -> bool {
-    record.users == [USER]
+    record.users.iter().any(|user| user == USER)
 }
 
 /// Whether a network was registered for `ipMasq`.
@@ -80,10 +81,10 @@ pub fn ensure(
     network::change(ctx, name, &before, &after)
 }
 
-/// Removes those without an address.
+/// Removes those without an address or another user.
 pub fn sweep(ctx: &Context) -> Result<()> {
     let mut own = ctx.registry()?.each_network()?;
-    own.retain(|(_, record)| record.as_ref().is_ok_and(is_own));
+    own.retain(|(_, record)| record.as_ref().is_ok_and(|it| it.users == [USER]));
     // The copy of a shared store does not show the addresses of other hosts.
     if own.is_empty() || ctx.silence().is_some() {
         return Ok(());

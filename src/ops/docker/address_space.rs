@@ -14,13 +14,9 @@ use crate::spec::{AddressRange, IfName, NetworkName, NetworkSpec, VlanId};
 
 /// Finds or registers the network for a subnet.
 pub(crate) fn find_or_add(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
-    let mut known = network::list(ctx)?;
-    // A tenant's subnets are its own, and count only if no other network has this one.
+    let all = network::list(ctx)?.into_iter();
+    let (known, of_tenants): (Vec<_>, Vec<_>) = all.partition(|(_, spec)| spec.tenant.is_none());
     let has_it = |spec: &NetworkSpec| spec.subnets.contains(&subnet);
-    let is_plain = known
-        .iter()
-        .any(|(_, spec)| spec.tenant.is_none() && has_it(spec));
-    known.retain(|(_, spec)| spec.tenant.is_none() || !is_plain && has_it(spec));
     let mut same = known.iter().filter(|(_, spec)| has_it(spec));
     match (same.next(), same.next()) {
         (Some((name, _)), None) => return Ok(name.clone()),
@@ -31,6 +27,14 @@ pub(crate) fn find_or_add(ctx: &Context, subnet: IpNetwork) -> Result<NetworkNam
             );
         }
         _ => {}
+    }
+    // Docker does not say which link the addresses are for, and a tenant's are for no other than its own.
+    if let Some((name, _)) = of_tenants.iter().find(|(_, spec)| has_it(spec)) {
+        let why = format!("{subnet} is in the network `{name}` of a tenant");
+        return Err(Error::usage(why).hint(format!(
+            "if that is meant, give --ipam-opt network={name}; else first: netpipe network add NAME \
+             --subnet {subnet}"
+        )));
     }
     refuse_overlap(&known, subnet)?;
     let name = name_for(ctx, subnet)?;

@@ -12,6 +12,7 @@ use crate::ops::Context;
 use crate::ops::context::agent;
 use crate::ops::context::messages::listed;
 use crate::ops::ipam::network;
+use crate::registry::record::NetworkRecord;
 use crate::resolve::networks::ListedNetwork;
 use crate::resolve::{Engine, awake, endpoint};
 use crate::spec::{NetworkName, NetworkSpec};
@@ -33,6 +34,15 @@ fn definition(spec: &NetworkSpec) -> String {
     format!("{subnets} via {gateways}{internal}")
 }
 
+fn to_keep(record: NetworkRecord) -> Option<NetworkSpec> {
+    record.is_for_all_engines().then_some(record.spec)
+}
+
+/// The label alone is no proof: a network that is made after the model of a kept one has it too.
+fn is_kept(one: &ListedNetwork) -> bool {
+    one.labels.contains_key(LABEL) && one.leads_to.as_ref() == Some(&one.name)
+}
+
 /// The sockets among an agent's at which Docker may answer now.
 pub fn awake(engines: &[PathBuf]) -> impl Iterator<Item = &PathBuf> {
     let all = engines.iter();
@@ -49,10 +59,11 @@ pub fn differing(ctx: &Context, socket: &Path) -> Result<BTreeSet<NetworkName>> 
         return Ok(BTreeSet::new());
     };
     let registry = ctx.registry()?;
-    let mut wanted: BTreeMap<_, _> = registry.readable_networks()?.into_iter().collect();
-    wanted.retain(|_, spec| spec.is_served());
+    let wanted = registry.each_network()?.into_iter();
+    let wanted = wanted.filter_map(|(name, record)| Some((name, to_keep(record.ok()?)?)));
+    let mut wanted: BTreeMap<_, _> = wanted.collect();
     let mut names = BTreeSet::new();
-    for one in there.iter().filter(|one| one.labels.contains_key(LABEL)) {
+    for one in there.iter().filter(|one| is_kept(one)) {
         let Ok(name) = one.name.parse() else { continue };
         if !is_current(ctx, one, wanted.remove(&name).as_ref())? {
             names.insert(name);
@@ -81,14 +92,12 @@ pub fn keep(ctx: &Context, socket: &Path, name: &NetworkName) -> Result<Option<S
     let Some(there) = engine.docker_networks(Some(name), &ctx.interrupt)? else {
         return Ok(None);
     };
-    let wanted = network::find(ctx, name)?.filter(NetworkSpec::is_served);
+    let wanted = ctx.registry()?.network_record(name)?.and_then(to_keep);
     if ctx.silence().is_some() {
         // The drivers need the store itself. Its return starts a full pass.
         return Ok(None);
     }
-    let (kept, others): (Vec<_>, Vec<_>) = there
-        .into_iter()
-        .partition(|one| one.labels.contains_key(LABEL));
+    let (kept, others): (Vec<_>, Vec<_>) = there.into_iter().partition(is_kept);
     for one in &kept {
         if is_current(ctx, one, wanted.as_ref())? {
             return Ok(None);

@@ -138,7 +138,7 @@ impl Plan {
         ];
         let podman = Podman::below(&places.root);
         // Podman cannot stop a container without its network and that network's plugin.
-        let is_idle = |link: &PathBuf| link.is_symlink() && podman.kept().is_empty();
+        let is_idle = |link: &PathBuf| link.is_symlink() && podman.driven().is_empty();
         steps.extend(podman.plugin().filter(is_idle).map(Step::remove));
         steps.extend(units::undoing(&places)?);
         steps.extend(stand_in::writing(&ctx, &places)?);

@@ -61,8 +61,14 @@ fn json_in(path: &Path) -> Value {
     serde_json::from_slice(&fs::read(path).unwrap_or_default()).unwrap_or_default()
 }
 
+fn id_of(name: &str) -> String {
+    format!("{:x}", Sha256::digest(format!("{LABEL}={name}")))
+}
+
+/// Anybody can give a network the label, but Podman chooses the ids of its own at random.
 fn is_kept(network: &Value) -> bool {
-    network["driver"] == DRIVER && network["labels"][LABEL].is_string()
+    let name = network["name"].as_str();
+    name.is_some_and(|name| network["id"] == id_of(name))
 }
 
 /// Whether Podman takes a name (`NameRegex` in libnetwork/types).
@@ -102,27 +108,24 @@ impl Podman {
         self.networks.join(format!("{name}.json"))
     }
 
-    /// The files that are kept now, with their contents.
-    pub(super) fn kept(&self) -> BTreeMap<PathBuf, Value> {
+    /// The files of the networks that have netpipe as their driver, with their contents.
+    pub(super) fn driven(&self) -> BTreeMap<PathBuf, Value> {
         let files = fs::read_dir(&self.networks).into_iter().flatten().flatten();
         let files = files.map(|file| file.path());
         let files = files.filter(|path| path.extension().is_some_and(|end| end == "json"));
         let read = files.map(|path| (json_in(&path), path));
-        read.filter(|(network, _)| is_kept(network))
+        read.filter(|(network, _)| network["driver"] == DRIVER)
             .map(|(network, path)| (path, network))
             .collect()
     }
 
-    /// The files that the served networks need, whoever has them now. A network that was registered for
-    /// an engine is that engine's.
+    /// The files that the served networks need, whoever has them now.
     pub fn wanted(&self, ctx: &Context) -> Result<BTreeMap<PathBuf, Value>> {
         if !self.is_installed {
             return Ok(BTreeMap::new());
         }
         let all = ctx.registry()?.network_records()?.into_iter();
-        let served = all.filter(|(name, record)| {
-            record.spec.is_served() && record.users.is_empty() && is_name(name)
-        });
+        let served = all.filter(|(name, record)| record.is_for_all_engines() && is_name(name));
         Ok(served
             .map(|(name, record)| (self.file(&name), self.network(ctx, &name, &record.spec)))
             .collect())
@@ -135,7 +138,7 @@ impl Podman {
         }
         json!({
             "name": name,
-            "id": format!("{:x}", Sha256::digest(format!("{LABEL}={name}"))),
+            "id": id_of(name.as_str()),
             "driver": DRIVER,
             "ipv6_enabled": spec.subnets.iter().any(ipnetwork::IpNetwork::is_ipv6),
             "internal": spec.internal,
@@ -148,7 +151,8 @@ impl Podman {
 
     /// The files to write, each with its contents, and those to remove.
     pub(super) fn changes(&self, ctx: &Context) -> Result<Vec<(PathBuf, Option<Value>)>> {
-        let mut kept = self.kept();
+        let mut kept = self.driven();
+        kept.retain(|_, network| is_kept(network));
         let mut changes = Vec::new();
         for (path, wanted) in self.wanted(ctx)? {
             let differs = match kept.remove(&path) {

@@ -9,6 +9,7 @@ use super::compose::project::Project;
 use super::engine::Container;
 use super::network::Site;
 use crate::converge::until;
+use crate::plugin::cni::Runtime;
 use crate::support::{Call, Host, Namespaces, Run};
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -221,7 +222,8 @@ fn docker_has_a_network_for_each_served_one() {
     site.host.start_ovs();
     site.renew_agent("");
     site.agent.awaits("connected: ");
-    site.engine.client("network create taken").status(0);
+    let taken = "network create --label netpipe.kept=copied taken";
+    site.engine.client(taken).status(0);
     let added = site.host.netpipe("network add taken --tenant lab");
     added.status(0).stderr_has("docker network rm taken");
     site.agent.awaits("docker network rm taken");
@@ -233,6 +235,13 @@ fn docker_has_a_network_for_each_served_one() {
     );
     first(&site, "--network red", "ping -c 1 -W 20 10.4.0.1").status(0);
 
+    // The network of `ipMasq` gets none, which would keep it after its last container.
+    let pod = site.host.container("pod");
+    let ipam = serde_json::json!({ "type": "netpipe", "subnet": "10.5.0.0/24" });
+    let options = serde_json::json!({ "bridge": "cni0", "ipMasq": true, "ipam": ipam });
+    let runtime = Runtime::new(&site.host, &options);
+    runtime.add("pod", &pod);
+
     site.engine.client("network prune -f").status(0);
     let line = "network ls --filter driver=netpipe --format {{.Name}}";
     until("both are made", || {
@@ -240,8 +249,12 @@ fn docker_has_a_network_for_each_served_one() {
         (all == "red\ntaken\n").then_some(()).ok_or(all)
     });
 
-    let by_hand =
-        "network create -d netpipe -o network=red --ipam-driver netpipe --subnet 10.4.0.0/24";
+    let foreign = "network create --ipam-driver netpipe --subnet 10.4.0.0/24 foreign";
+    let refused = site.engine.client(foreign);
+    refused.status(1).stderr_has("--ipam-opt network=red");
+
+    let by_hand = "network create -d netpipe -o network=red --ipam-driver netpipe \
+                   --ipam-opt network=red --subnet 10.4.0.0/24";
     for (option, why) in [
         ("--internal", "has a way out"),
         ("--gateway 10.4.0.7", "is not the gateway"),
@@ -257,4 +270,7 @@ fn docker_has_a_network_for_each_served_one() {
 
     site.host.netpipe("tenant del lab").status(0);
     assert_eq!(networks(&site), [""; 0]);
+    runtime.run("DEL", "pod", &pod.path()).status(0);
+    let left = site.host.netpipe("network list --json").status(0).json();
+    assert_eq!(left, serde_json::json!([]));
 }

@@ -10,7 +10,7 @@ use crate::support::{Call, Container, Host, Run};
 pub(super) const REFERENCE: &str = "/usr/lib/cni";
 
 /// A runtime with one network.
-pub(super) struct Runtime<'h> {
+pub struct Runtime<'h> {
     host: &'h Host,
     pub config: Value,
 }

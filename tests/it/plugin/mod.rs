@@ -1,6 +1,6 @@
 //! netpipe as the network plugin of container engines.
 
-mod cni;
+pub mod cni;
 mod cni_reference;
 mod cni_served;
 pub mod docker_calls;

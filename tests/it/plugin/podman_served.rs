@@ -36,7 +36,10 @@ cp "$kept/own.json" foreign
 $netpipe network add own --tenant acme --subnet 10.2.0.0/24 2>&1 | grep 'another network of that name'
 $netpipe network del own
 cmp "$kept/own.json" foreign
+podman root network create -d netpipe -o network=shop -o "state-dir=$NETPIPE_STATE_DIR" \
+  --label netpipe.network=shop second
 $netpipe network add home --bridge br0 --nat --subnet 10.3.0.0/24
+podman root network rm second
 $netpipe network add blog --tenant emca --subnet 10.1.0.0/24
 podman root run -d --name blog --hostname blog --network blog:ip=10.1.0.5 --network home -p 8081:80 $web
 podman root run -d --name web --hostname web --network shop --ip 10.1.0.5 --network-alias www \
