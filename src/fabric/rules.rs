@@ -17,11 +17,14 @@ use crate::sys::firewall::{At, Family, LastingChain, LastingRule, LastingTable, 
 pub const NAT_TABLE: &str = "netpipe-nat";
 pub const ROUTER_TABLE: &str = "netpipe-router";
 
-/// The priorities that nft calls `raw`, `dstnat`, `filter` and `srcnat`.
+/// The priorities that nft calls `raw`, `filter` and `srcnat`.
 const RAW: i32 = -300;
-const DSTNAT: i32 = -100;
 const FILTER: i32 = 0;
 const SRCNAT: i32 = 100;
+
+/// Behind the agent's port 53, and before the engines' translations at -100: an engine does not know
+/// netpipe's ports, so it may publish one of them again.
+const DSTNAT: i32 = -105;
 
 /// ICMPv6's neighbour solicitation and advertisement, which connection tracking ignores.
 const NEIGHBOURS: [u8; 2] = [135, 136];

@@ -38,6 +38,11 @@ pub const PORTS: &str = "
 #[test]
 fn a_port_is_reached_where_it_is_published_and_nowhere_else() {
     let site = Site::with_tenants();
+    // An engine that publishes one of the ports later does not get its clients.
+    site.host.sh("for hook in prerouting output; do
+        echo \"table inet engine { chain $hook { type nat hook $hook priority -100;
+            fib daddr type local meta l4proto { tcp, udp } th dport 8080 redirect to :9; }; }\" | nft -f -
+        done");
     site.holds(PORTS);
     site.host.netpipe("detach netns:b1").status(0);
     site.holds("far 192.168.7.2:8081 -\n far 192.168.7.3:8081 c1 192.168.7.9");
