@@ -322,7 +322,8 @@ impl Registry<'_> {
                     "network `{name}` still has {taken} registered addresses"
                 ))
                 .hint(format!(
-                    "see `netpipe ip list {name}`; detach the containers that have them"
+                    "see `netpipe ip list {name}`; detach the containers that have them, or run \
+                     `netpipe gc` if they are gone"
                 ));
                 return Err(self.hint_at_absent(name, error));
             }
