@@ -15,4 +15,5 @@ mod leases;
 mod managers;
 mod matrix;
 mod package;
+mod tenants;
 mod units;
