@@ -63,13 +63,20 @@ impl Drop for Served {
 /// The socket at which Docker looks for the drivers.
 const USUAL: &str = "/run/docker/plugins/netpipe.sock";
 
+/// Whether this process is in one of Docker's containers, where Docker would wait for it at its own start. The
+/// mark of a container is also on machines that were made from an image, but then the daemon sees it too.
+fn is_in_container() -> bool {
+    let is_marked = |root: &Path| root.join(".dockerenv").exists();
+    let daemon = fs::read_to_string("/run/docker.pid").ok();
+    let daemon = daemon.and_then(|pid| pid.trim().parse::<u32>().ok());
+    let root = daemon.map(|pid| PathBuf::from(format!("/proc/{pid}/root")));
+    is_marked(Path::new("/")) && root.is_some_and(|root| root.exists() && !is_marked(&root))
+}
+
 /// Listens at the usual socket, if this agent is the host's own and systemd does not keep that socket.
 fn usual(settings: &Settings) -> Option<(UnixListener, &'static Path)> {
     let path = Path::new(USUAL);
-    // At its start, Docker would wait for a driver that is in one of its containers.
-    let is_inside =
-        Path::new("/.dockerenv").exists() && !Path::new("/proc/1/root/.dockerenv").exists();
-    let is_own = settings.state_dir == HostOptions::default().directory() && !is_inside;
+    let is_own = settings.state_dir == HostOptions::default().directory() && !is_in_container();
     let is_of_systemd = path.exists() && Path::new("/run/systemd/system").exists();
     let listener = (is_own && !is_of_systemd).then(|| listen(path))?;
     let listener = listener.inspect_err(|error| tracing::info!(%error, "Docker is not served"));

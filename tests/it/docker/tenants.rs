@@ -229,10 +229,13 @@ fn docker_has_a_network_for_each_served_one() {
     site.agent.awaits("docker network rm taken");
 
     site.host.netpipe("bridge add ovs0 --ovs").status(0);
-    add(
-        &site,
-        "red --tenant lab --bridge ovs0 --vlan 10 --subnet 10.4.0.0/24",
-    );
+    let file = "version: 1
+name: lab
+networks:
+  red: {tenant: lab, bridge: ovs0, vlan: 10, subnet: 10.4.0.0/24}
+";
+    let apply = |file: &str| site.host.call("apply -f -").input(file).run().status(0);
+    apply(file);
     first(&site, "--network red", "ping -c 1 -W 20 10.4.0.1").status(0);
 
     // The network of `ipMasq` gets none, which would keep it after its last container.
@@ -268,6 +271,8 @@ fn docker_has_a_network_for_each_served_one() {
     routes.stdout_has("default via 10.4.0.1 dev eth0");
     site.engine.client("network rm mine").status(0);
 
+    apply(&file.replace("10.4.0.0/24", "10.5.0.0/24"));
+    first(&site, "--network red", "ping -c 1 -W 20 10.5.0.1").status(0);
     site.host.netpipe("tenant del lab").status(0);
     assert_eq!(networks(&site), [""; 0]);
     runtime.run("DEL", "pod", &pod.path()).status(0);
