@@ -154,6 +154,19 @@ fn make_way(ctx: &Context, former: &AttachmentRecord) -> Result<bool> {
     }
 }
 
+/// Records a running container under its id, because one of Docker's has the same name. DNS keeps the name.
+pub(crate) fn set_aside(ctx: &Context, former: &AttachmentRecord, place: &Place) -> Result<()> {
+    let target = by_id(former)?.filter(|id| *id != former.owner.target);
+    let target = target.ok_or_else(|| another_has(&former.owner))?;
+    let mut named = former.clone();
+    let name = former.owner.target.to_string().parse().ok();
+    named
+        .aliases
+        .extend(name.filter(|name| !former.aliases.contains(name)));
+    ctx.registry()?.update(former, &named)?;
+    rename_running(ctx, &named, place, target)
+}
+
 /// The record's container, named by its id.
 fn by_id(record: &AttachmentRecord) -> Result<Option<Target>> {
     let network = record.engine_network.as_ref();

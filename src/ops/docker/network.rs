@@ -15,7 +15,7 @@ use crate::ops::Context;
 use crate::ops::address::neighbours;
 use crate::ops::attachment::change::{remove, repair};
 use crate::ops::attachment::detach::{self, Which};
-use crate::ops::attachment::engine_network::{another_has, marked, rename_running};
+use crate::ops::attachment::engine_network::{self, another_has, marked, rename_running};
 use crate::ops::attachment::inspect;
 use crate::ops::context::engine_call::Called;
 use crate::ops::context::links;
@@ -471,6 +471,9 @@ fn drop_former(ctx: &Context, owner: &Owner) -> Result<()> {
     };
     let place = match target_state::of(ctx, &former)? {
         TargetState::Here(place) if is_dockers(&former) => place,
+        TargetState::Here(place) if former.engine_network.is_some() => {
+            return engine_network::set_aside(ctx, &former, &place);
+        }
         TargetState::Here(_) | TargetState::Stopped if !is_dockers(&former) => {
             return Err(another_has(owner));
         }

@@ -10,6 +10,7 @@ use super::engine::Container;
 use super::network::Site;
 use crate::converge::until;
 use crate::plugin::cni::Runtime;
+use crate::plugin::netavark;
 use crate::support::{Call, Host, Namespaces, Run};
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -278,4 +279,34 @@ networks:
     runtime.run("DEL", "pod", &pod.path()).status(0);
     let left = site.host.netpipe("network list --json").status(0).json();
     assert_eq!(left, serde_json::json!([]));
+}
+
+#[test]
+fn a_container_of_podmans_may_have_the_name_of_one_of_dockers() {
+    let site = site();
+    add(&site, "shop --tenant acme --subnet 10.1.0.0/24");
+    add(&site, "blog --tenant emca --subnet 10.1.0.0/24");
+    let podmans = site.host.container("podmans");
+    let network = serde_json::json!({ "name": "blog", "options": { "network": "blog" } });
+    let id = "1f".repeat(32);
+    let request = netavark::request(&network, (&id, "web"), &serde_json::Value::Null);
+    let call = |verb: &str| {
+        netavark::call(&site.host, &format!("{verb} {}", podmans.path()), &request).status(0)
+    };
+    call("setup");
+
+    let dockers = start(&site, "web", "--network shop");
+    until("both are recorded", || {
+        let all = site.host.netpipe("list").out;
+        let has = |name| all.lines().any(|line| line.starts_with(name));
+        (has("1f1f1f1f1f1f ") && has("web "))
+            .then_some(())
+            .ok_or(all)
+    });
+    assert!(podmans.reaches("10.1.0.1"));
+    site.host.netpipe("check").status(0);
+
+    call("teardown");
+    assert!(dockers.reaches("10.1.0.1"));
+    site.host.netpipe("check").status(0);
 }

@@ -5,7 +5,7 @@ mod cni_reference;
 mod cni_served;
 pub mod docker_calls;
 mod engines;
-mod netavark;
+pub mod netavark;
 mod netavark_options;
 mod packets;
 pub mod podman_served;
