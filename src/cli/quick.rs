@@ -114,6 +114,7 @@ mod tests {
         "netpipe tunnel list",
         "netpipe vlan list br0",
         "netpipe network list",
+        "netpipe tenant list",
         "netpipe host list",
         "netpipe netns list",
         "netpipe compose up --bridge br0 web",

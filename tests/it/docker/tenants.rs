@@ -241,7 +241,7 @@ networks:
 
     // The network of `ipMasq` gets none, which would keep it after its last container.
     let pod = site.host.container("pod");
-    let ipam = serde_json::json!({ "type": "netpipe", "subnet": "10.5.0.0/24" });
+    let ipam = serde_json::json!({ "type": "netpipe", "subnet": "10.6.0.0/24" });
     let options = serde_json::json!({ "bridge": "cni0", "ipMasq": true, "ipam": ipam });
     let runtime = Runtime::new(&site.host, &options);
     runtime.add("pod", &pod);
