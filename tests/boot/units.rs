@@ -55,7 +55,7 @@ fn setup_leaves_the_units_running_and_doctor_asks_systemd() {
     // The agent follows an edit, and keeps Docker's socket.
     machine.sh("echo \"ovs-db = 'unix:/run/none.sock'\" >>/etc/netpipe/netpipe.toml");
     machine.until("journalctl -u netpipe-agent | grep 'settings have changed'");
-    machine.sh("docker restart -t 0 web");
+    machine.sh("docker restart -t 2 web");
     assert_eq!(machine.sh(AGENT_PID), pid);
 
     // Quadlet's containers start after the agent.

@@ -34,7 +34,7 @@ fn a_container_is_looked_after_also_in_its_next_namespace() {
     };
     web.sh("ip -4 address flush dev eth1");
     is_whole();
-    web.client("restart -t 0");
+    web.client("restart -t 2");
     is_whole();
     agent.settle();
     web.sh("ip route del default");
@@ -51,7 +51,7 @@ fn a_container_that_restarts_again_and_again_is_in_no_fight() {
     let agent = Agent::start_with(&host, &of_engine);
     agent.awaits("connected", "");
     for before in 0..12 {
-        web.client("restart -t 0");
+        web.client("restart -t 2");
         agent.awaits_more(before, "repaired", &web.name);
     }
     assert!(agent.told("contested", &web.name).is_empty());
@@ -115,7 +115,7 @@ fn restarted_containers_do_not_queue_behind_a_silent_store() {
     };
     let times = thread::scope(|scope| {
         scope.spawn(|| {
-            let line = format!("restart -t 0 {}", names.join(" "));
+            let line = format!("restart -t 2 {}", names.join(" "));
             engine.client(&line).status(0);
         });
         [1, 2, 3].map(|wanted| {
@@ -170,7 +170,7 @@ fn a_stopped_far_end_is_no_problem() {
     let call = |line: &str| host.call(line).envs(of_engine).run();
     call(&format!("attach netns:near veth:{} 10.0.0.5/24", web.name)).status(0);
     let agent = Agent::settled_with(&host, &of_engine);
-    web.client("stop -t 0");
+    web.client("stop -t 2");
     call("check").status(1).stderr_has("docker start");
     agent.settle();
     assert!(agent.told("failed", "netns:near").is_empty());

@@ -116,7 +116,7 @@ impl Engine {
 }
 
 impl Container<'_> {
-    /// Runs the engine's client on this container: `stop -t 0`.
+    /// Runs the engine's client on this container: `stop -t 2`.
     #[track_caller]
     pub fn client(&self, verb: &str) {
         self.engine

@@ -81,7 +81,7 @@ fn a_container_keeps_its_address_and_nobody_else_gets_it() {
         .stdout_has("container web of Docker");
 
     // While it is down its address is not free, and the agent may restart.
-    web.client("stop -t 0");
+    web.client("stop -t 2");
     drop(agent);
     let _agent = site.agent();
     let other = site.engine.run("--network lan");

@@ -16,7 +16,7 @@ fn a_wire_of_two_containers_lives_on_over_a_restart_of_either() {
     .status(0);
     assert!(web.reaches("10.0.0.2") && db.reaches("10.0.0.1"));
     for one in [&web, &db] {
-        one.client("restart -t 0");
+        one.client("restart -t 2");
         netpipe("list").status(0).stdout_has("missing");
         netpipe("check").status(1);
         netpipe("check --repair").status(0).stdout_has("repaired");
@@ -80,7 +80,7 @@ fn a_port_of_a_vlan_is_one_after_a_restart_too() {
         assert!(!other.reaches("10.0.0.1") && !one.reaches("10.0.0.3"));
     };
     apart();
-    two.client("restart -t 0");
+    two.client("restart -t 2");
     netpipe("check --repair").status(0).stdout_has("repaired");
     apart();
 }

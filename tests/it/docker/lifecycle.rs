@@ -21,7 +21,7 @@ fn a_restart_is_drift_and_repair_wires_it_again() {
     let mac = |web: &Container<'_>| web.sh("ip -o link show eth1 | grep -o 'link/ether [^ ]*'");
     let first = mac(&web);
     netpipe(&host, &engine, "check").status(0);
-    web.client("restart -t 0");
+    web.client("restart -t 2");
     netpipe(&host, &engine, "check")
         .status(1)
         .stdout_has("the target has a new network namespace");
@@ -43,7 +43,7 @@ fn a_restart_is_drift_and_repair_wires_it_again() {
 fn the_same_attach_after_a_restart_wires_it_again() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = attached(&host, &engine);
-    web.client("restart -t 0");
+    web.client("restart -t 2");
     let line = format!("attach {} br0 10.0.0.5/24 fd00::5/64 --mac U:web", web.name);
     netpipe(&host, &engine, &line)
         .status(0)
@@ -55,7 +55,7 @@ fn the_same_attach_after_a_restart_wires_it_again() {
 fn a_stopped_one_keeps_what_it_has() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = attached(&host, &engine);
-    web.client("stop -t 0");
+    web.client("stop -t 2");
     let store = host.store();
     netpipe(&host, &engine, "gc").status(0);
     assert_eq!(host.store(), store);

@@ -55,7 +55,7 @@ fn no_command_asks_an_engine_about_a_target_that_it_has_locked() {
         netpipe("tunnel add vxlan vx0 --remote 192.0.2.2 --vni 7 --bridge br0");
     }
     netpipe("gc");
-    engine.client(&format!("restart -t 0 {db}")).status(0);
+    engine.client(&format!("restart -t 2 {db}")).status(0);
     netpipe("check --repair");
     netpipe("gc");
 }

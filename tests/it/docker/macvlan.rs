@@ -26,7 +26,7 @@ fn it_comes_back_after_a_restart_and_goes_with_its_container() {
     netpipe(&format!("attach {} nic0 10.0.0.5/24", web.name)).status(0);
     assert!(web.reaches("10.0.0.1"));
     netpipe("list").status(0).stdout_has("up");
-    web.client("restart -t 0");
+    web.client("restart -t 2");
     netpipe("list").status(0).stdout_has("missing");
     netpipe("check")
         .status(1)
@@ -34,7 +34,7 @@ fn it_comes_back_after_a_restart_and_goes_with_its_container() {
     netpipe("check --repair").status(0).stdout_has("repaired");
     assert!(web.reaches("10.0.0.1"));
     netpipe("check").status(0);
-    web.client("stop -t 0");
+    web.client("stop -t 2");
     netpipe("list").status(0).stdout_has("missing");
     netpipe("gc").status(0).stdout("nothing to collect\n");
     drop(web);

@@ -86,7 +86,7 @@ fn a_network_does_what_people_expect(programs: Option<String>) {
         .status(3)
         .stderr_has("docker network disconnect lan web");
 
-    web.client("restart -t 0");
+    web.client("restart -t 2");
     site.recorded(&web);
     assert!(db.reaches("10.92.0.9"));
     site.engine.client("network disconnect lan web").status(0);
@@ -261,7 +261,7 @@ networks:
     for name in ["web", "10.95.0.9"] {
         project.does(format!("exec -T db ping -c 1 -w 8 {name}"));
     }
-    project.does("restart -t 0 web");
+    project.does("restart -t 2 web");
     project.does("exec -T db ping -c 1 -w 8 10.95.0.9");
     project.does("down -t 0");
     assert_eq!(site.host.store(), []);

@@ -24,7 +24,6 @@ fn containers_keep_their_addresses_and_names_without_the_store() {
         agent
     };
     let docker = |line: &str| engine.client(line).status(0).out;
-    // `docker exec` may fail after the restart of a container that has a restart policy.
     let inside = |name: &str, line: &str| {
         let pid = engine
             .client(&format!("inspect -f {{{{.State.Pid}}}} {name}"))
@@ -56,7 +55,7 @@ fn containers_keep_their_addresses_and_names_without_the_store() {
     );
     for (name, policy) in [("web", "always"), ("db", "no")] {
         docker(&format!(
-            "run -d --stop-timeout 0 --restart {policy} --name {name} --network lan local/busybox"
+            "run -d --stop-timeout 2 --restart {policy} --name {name} --network lan local/busybox"
         ));
         agent.awaits(&format!("attached: {name} "));
     }

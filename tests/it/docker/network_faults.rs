@@ -20,7 +20,7 @@ fn chance(random: &mut fastrand::Rng, name: &str) -> String {
         3 => format!("network disconnect lan {name}"),
         4 => format!("network connect lan {name}"),
         5 => format!("kill {name}"),
-        6 => format!("restart -t 0 {name}"),
+        6 => format!("restart -t 2 {name}"),
         7 => format!("start {name}"),
         _ => format!("rm -f {name}"),
     }

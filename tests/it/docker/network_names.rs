@@ -62,7 +62,7 @@ fn both_are_asked(programs: Option<String>) {
     // Another host's Docker may have another network of that name.
     let elsewhere = site.host.call(&in_lan).env("NETPIPE_HOST", "h2");
     elsewhere.run().status(4);
-    web.client("restart -t 0");
+    web.client("restart -t 2");
     site.recorded(&web);
     assert_eq!(servers(&web), ["10.92.0.1", "127.0.0.11"]);
     assert_eq!(servers(&run("--label netpipe.dns=false")), ["127.0.0.11"]);

@@ -82,7 +82,7 @@ fn a_running_container_can_be_connected_to_more_networks_of_docker() {
     network.connect(&web);
     assert!(web.sh("ip -br address show eth1").contains("UP"));
     netpipe(&host, &engine, &format!("check {name}")).status(0);
-    web.client("restart -t 0");
+    web.client("restart -t 2");
     netpipe(&host, &engine, &format!("check {name} --repair")).status(0);
     assert!(web.sh("ip address show np1").contains("10.88.2.5/24"));
 }
@@ -118,7 +118,7 @@ fn an_interface_gives_way_to_one_of_a_network_that_was_connected_meanwhile() {
         shown.split_whitespace().nth(2).map(str::to_owned)
     };
     let before = mac("eth1");
-    web.client("stop -t 0");
+    web.client("stop -t 2");
     let leave = format!("network disconnect none {name}");
     engine.client(&leave).status(0);
     one.connect(&web);
@@ -151,7 +151,7 @@ fn a_name_that_was_asked_for_stays() {
         &format!("attach {name} br0 10.88.1.5/24 -i eth1"),
     )
     .status(0);
-    web.client("stop -t 0");
+    web.client("stop -t 2");
     network.connect(&web);
     web.client("start");
     netpipe(&host, &engine, "check --repair")

@@ -94,7 +94,7 @@ fn outbound_traffic_goes_by_the_gateway_and_comes_back_after_a_restart() {
         ))
         .status(0);
     assert!(web.sh("ip route").contains("10.0.5.0/24 via 192.168.4.7"));
-    web.client("restart -t 0");
+    web.client("restart -t 2");
     // The line of a boot script, again: what the record has is put back.
     scene.pipework(&line).status(0).stderr("");
     assert!(
@@ -158,7 +158,7 @@ fn a_dhcp_client_stays_for_as_long_as_its_container_runs() {
     assert!(given.ends_with(&format!(" {}", web.name)), "{given}");
     let first = holder().unwrap();
     engine
-        .client(&format!("restart -t 0 {}", web.name))
+        .client(&format!("restart -t 2 {}", web.name))
         .status(0);
     scene.pipework(&line).status(0).stderr("");
     let second = holder().unwrap();

@@ -137,7 +137,7 @@ fn tenants_share_a_subnet_and_publish_ports() {
         let refused = first(&site, &format!("--network blog -p {port}"), "true");
         refused.status(125).stderr_has(why);
     }
-    web.client("restart -t 0");
+    web.client("restart -t 2");
     source(&world, "192.0.2.1:8080", &web, 80);
     until("web is recorded again", || {
         ports(&site, "web").pop().ok_or(())
@@ -170,7 +170,7 @@ fn tenants_share_a_subnet_and_publish_ports() {
 
     let refused = site.host.netpipe("network del shop");
     refused.status(3).stderr_has("`web`");
-    site.engine.client("stop -t 0 web").status(0);
+    site.engine.client("stop -t 2 web").status(0);
     site.engine.client("rm -f other").status(0);
     site.host.netpipe("tenant del acme").status(0).stderr("");
     site.host.netpipe("network del blog").status(0).stderr("");

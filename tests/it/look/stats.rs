@@ -178,7 +178,7 @@ fn a_linked_container_has_its_name_and_its_last_start() {
         line.unwrap().rsplit(' ').next().unwrap().parse().unwrap()
     };
     let first = started();
-    app.client("restart -t 0");
+    app.client("restart -t 2");
     let (second, now) = (started(), netpipe::registry::lease::now() as f64);
     assert!(
         first < second && (second - now).abs() < 60.0,

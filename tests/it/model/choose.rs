@@ -282,7 +282,7 @@ impl Choice {
                 format!("--label netpipe.address={wish}/24"),
             ),
             2 | 3 => run("--network lab", format!("--ip {wish}")),
-            4 => docker(format!("restart -t 0 {name}"))
+            4 => docker(format!("restart -t 2 {name}"))
                 .gives(all, lab.link, "auto")
                 .may_take([all]),
             _ => docker(format!("rm -f {name}")).takes(all),

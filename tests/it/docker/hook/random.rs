@@ -40,7 +40,7 @@ fn chance(ready: &Ready, random: &mut fastrand::Rng, name: &str) -> Vec<String> 
         3 => run([device("label"), by_label]),
         4 => run([device("killed"), "--network=none".into()]),
         5 => plain(&format!("kill {name}")),
-        6 => plain(&format!("restart -t 0 {name}")),
+        6 => plain(&format!("restart -t 2 {name}")),
         7 => plain(&format!("start {name}")),
         _ => plain(&format!("rm -f {name}")),
     }

@@ -30,7 +30,7 @@ $netpipe ip reserve shop 10.1.0.2
 start web shop --network none --label netpipe.publish=8080:80,5353:53/udp
 serves 8080 web
 docker exec web grep '^default via 10.1.0.1' /etc/first
-docker restart -t 0 web
+docker restart -t 2 web
 serves 8080 web
 refused '8080.*`web`' start twin home --label netpipe.publish=8080:80
 refused 'none of the container.s links can publish' start shut inner --label netpipe.publish=8081:80

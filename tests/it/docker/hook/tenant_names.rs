@@ -63,7 +63,7 @@ fn a_running_container_gets_the_gateway(site: &Site) {
     site.netpipe("attach late net:shop -i first").status(0);
     let ask = |names: &str| docker(site, "exec late", Some(&look_up(names)));
     assert_eq!(ask("db mine"), found("10.1.0.1", "10.2.0.9 10.8.0.2"));
-    docker(site, "restart -t 0 late", None);
+    docker(site, "restart -t 2 late", None);
     let listed = "until grep -q 10.1.0.1 /etc/resolv.conf; do usleep 20000; done";
     docker(site, "exec late", Some(listed));
     site.netpipe("attach late net:back -i second").status(0);
