@@ -357,7 +357,8 @@ mod tests {
             --mtu=1400 --gateway=10.0.0.1,fd00::1 --default-route --metric=7
             --route=10.9.0.0/16,via=10.0.0.9 --route=10.8.0.0/16 --sysctl=net.ipv4.ip_forward=1
             --network=lan --subnet=10.0.0.0/24,fd00::/64 --no-register --no-probe --same-subnet
-            --no-announce --no-firewall --replace --publish=8080:80 --publish=53:53/udp";
+            --no-announce --no-firewall --replace --publish=8080:80 --publish=53:53/udp
+            --alias=www";
         read_alike::<AttachOptions>(line, "trunk");
         read_alike::<AttachOptions>(&line.replace("--vlan=10", "--trunk=10,20-29"), "vlan");
         let line = "--local=10.0.0.1 --remote=10.0.0.2 --group=239.1.1.1 --key=7 --vni=8 --dev=eth0

@@ -93,7 +93,7 @@ fn a_network_with_nat_has_a_way_out_and_ports() {
 
 #[test]
 fn a_tenants_vlan_has_a_way_out_and_ports() {
-    if needs("vlan_filtering") {
+    if needs("vlan_filtering") && needs("nftables") {
         serves("--tenant acme --bridge br0 --vlan 10");
     }
 }
