@@ -32,7 +32,7 @@ pub fn is_for_cni(ctx: &Context, name: &NetworkName) -> Result<bool> {
         .is_some_and(is_own))
 }
 
-/// Sees to it that a network translates the subnets of these gateways. The caller has the [`lock`].
+/// Sees to it that a network translates the subnets of these gateways. The caller has the [`lock()`].
 ///
 /// # Errors
 /// A conflict if someone has registered the network, and it does not.

@@ -177,7 +177,7 @@ pub(super) fn admit(
     Ok(Some(lock))
 }
 
-/// Refuses in a dry run the ports that [`admit`] would refuse. Those of the target itself, and of targets that are
+/// Refuses in a dry run the ports that `admit` would refuse. Those of the target itself, and of targets that are
 /// gone, will be free by then.
 pub fn foresee(ctx: &Context, request: &crate::spec::Attachment) -> Result<()> {
     let mut ports = request.publish.clone();
