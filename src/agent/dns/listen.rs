@@ -12,6 +12,7 @@ use tokio::task::JoinHandle;
 
 use super::Server;
 use super::serve::At;
+use super::sockets::Sockets;
 use crate::exec::dns_port::{DNS, OWN, Redirect, Wanted};
 use crate::ops::dns;
 
@@ -50,7 +51,7 @@ impl Listeners {
             if self.served.contains_key(&address) {
                 continue;
             }
-            match self.listen(server, address).await {
+            match self.listen(server, address) {
                 Ok(served) => {
                     self.served.insert(address, served);
                     new.push(address);
@@ -81,18 +82,18 @@ impl Listeners {
         }
     }
 
-    async fn listen(
+    fn listen(
         &self,
         server: &Arc<Server>,
         address: IpNetwork,
     ) -> io::Result<(u16, JoinHandle<()>)> {
         let own = match self.redirect {
-            Some(_) => bind(address.ip(), OWN).await.ok(),
+            Some(_) => bind(address.ip(), OWN).ok(),
             None => None,
         };
         let (port, (datagrams, streams)) = match own {
             Some(both) => (OWN, both),
-            None => (DNS, bind(address.ip(), DNS).await?),
+            None => (DNS, bind(address.ip(), DNS)?),
         };
         let tenant = None;
         let task =
@@ -128,7 +129,6 @@ fn at(address: IpNetwork) -> SocketAddr {
     SocketAddr::new(address.ip(), DNS)
 }
 
-async fn bind(address: IpAddr, port: u16) -> io::Result<(UdpSocket, TcpListener)> {
-    let at = SocketAddr::new(address, port);
-    Ok((UdpSocket::bind(at).await?, TcpListener::bind(at).await?))
+fn bind(address: IpAddr, port: u16) -> io::Result<(UdpSocket, TcpListener)> {
+    Sockets::bind(SocketAddr::new(address, port))?.register()
 }

@@ -8,6 +8,7 @@ mod listen;
 mod names;
 mod routers;
 mod serve;
+mod sockets;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -6,20 +6,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::inotify::{AddWatchFlags, Inotify};
-use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, SockaddrStorage, sockopt};
 use nix::sys::stat::fstat;
 use tokio::io::unix::AsyncFd;
-use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
 
 use super::Server;
 use super::serve::At;
+use super::sockets::Sockets;
 use crate::error::{Context as _, Kind, Result};
 use crate::exec::dns_port::DNS;
 use crate::fabric::names;
@@ -181,19 +180,9 @@ fn listen(
     gateway: IpAddr,
 ) -> Result<JoinSet<()>> {
     let own = SocketAddr::new(gateway, DNS);
-    let both = netns.run(|| {
-        let (datagrams, streams) = (bind(own, SockType::Datagram)?, bind(own, SockType::Stream)?);
-        socket::listen(&streams, socket::Backlog::MAXCONN)?;
-        nix::Result::Ok((datagrams, streams))
-    })?;
-    let both = both
-        .map_err(io::Error::from)
-        .and_then(|(datagrams, streams)| {
-            Ok((
-                UdpSocket::from_std(datagrams.into())?,
-                TcpListener::from_std(streams.into())?,
-            ))
-        });
+    let both = netns
+        .run(|| Sockets::bind(own))?
+        .and_then(Sockets::register);
     let (datagrams, streams) = both.or_failed(|| format!("cannot listen at {own}"))?;
     let at = At {
         tenant: Some(tenant.clone()),
@@ -203,19 +192,4 @@ fn listen(
     task.spawn(Arc::clone(server).serve(datagrams, streams, at));
     tracing::info!(at = %own, %tenant, "DNS is answered");
     Ok(task)
-}
-
-/// The router may get the address later, or lose it for a while.
-fn bind(at: SocketAddr, kind: SockType) -> nix::Result<OwnedFd> {
-    let family = match at {
-        SocketAddr::V4(_) => AddressFamily::Inet,
-        SocketAddr::V6(_) => AddressFamily::Inet6,
-    };
-    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-    let made = socket::socket(family, kind, flags, None)?;
-    socket::setsockopt(&made, sockopt::IpFreebind, &true)?;
-    // The connections of an earlier agent may be in TIME-WAIT.
-    socket::setsockopt(&made, sockopt::ReuseAddr, &(kind == SockType::Stream))?;
-    socket::bind(made.as_raw_fd(), &SockaddrStorage::from(at))?;
-    Ok(made)
 }
