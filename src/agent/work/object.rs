@@ -158,6 +158,18 @@ pub(super) fn reconcile(work: &Work, id: &Id, subject: &mut Subject) -> Result<O
     work.finish(&ctx, act(work, &ctx, id, action, subject))
 }
 
+/// Whether a difference outlasts the command that may have begun since the last wait. It cannot be compared
+/// under the locks: an engine that is asked may itself wait for them.
+fn lasts(ctx: &Context, id: &Id, object: &dyn Object, diff: &Diff) -> Result<bool> {
+    match object.await_commands(ctx) {
+        Err(error) if error.kind() == Kind::Unreachable => return Ok(false),
+        waited => waited?,
+    }
+    let now = id.find(ctx)?.map(|object| look(ctx, &*object));
+    let now = now.transpose()?.flatten();
+    Ok(now.is_some_and(|(_, now)| now.lines == diff.lines))
+}
+
 /// Looks again, now that no command is at work, and acts if the action is still the same.
 fn act(work: &Work, ctx: &Context, id: &Id, seen: Action, subject: &Subject) -> Result<Outcome> {
     let Some(object) = id.find(ctx)? else {
@@ -168,6 +180,9 @@ fn act(work: &Work, ctx: &Context, id: &Id, seen: Action, subject: &Subject) -> 
         Some(_) => return Ok(Outcome::Again(GATHER)),
         None => return Ok(Outcome::Done),
     };
+    if seen == Action::Repair && !lasts(ctx, id, &*object, &diff)? {
+        return Ok(Outcome::Again(GATHER));
+    }
     let differences = diff.lines.join("; ");
     let report = |what, detail: &str| work.reporter.report(&subject.event(what, detail));
     match seen {
