@@ -147,9 +147,15 @@ fn is_reached(ctx: &Context, record: &AttachmentRecord, server: IpAddr, netns: &
     if answers() {
         return true;
     }
+    if !is_served(server) {
+        return false;
+    }
+    // A lost ARP request is repeated after a second.
+    if (0..2).any(|_| answers()) {
+        return true;
+    }
     let own = record.own_addresses();
-    let client = own.iter().find(|own| own.is_ipv4() == server.is_ipv4());
-    if let Some(client) = client.filter(|_| is_served(server)) {
+    if let Some(client) = own.iter().find(|own| own.is_ipv4() == server.is_ipv4()) {
         firewall::warn(ctx, |survey| {
             survey.dns(record.link.as_str(), client.ip(), server)
         });
@@ -163,11 +169,11 @@ pub fn agent_answers(ctx: &Context) -> bool {
 }
 
 /// How long a starting container waits for the agent to listen on a newly used bridge or router.
-const BEGINS: Duration = Duration::from_secs(1);
+const BEGINS: Duration = Duration::from_secs(3);
 
 fn await_answer(ctx: &Context, server: IpAddr, answers: impl Fn() -> bool) {
     let end = Instant::now() + BEGINS;
-    while Instant::now() < end && ctx.interrupt.pause(BEGINS / 50).is_ok() {
+    while Instant::now() < end && ctx.interrupt.pause(BEGINS / 150).is_ok() {
         if answers() {
             return;
         }
