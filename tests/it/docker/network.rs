@@ -74,8 +74,8 @@ fn a_network_does_what_people_expect(programs: Option<String>) {
 
     let web = site.engine.create_as("web", "--network lan --ip 10.92.0.9");
     web.client("start");
-    let db = site.engine.run("--network lan");
     site.recorded(&web);
+    let db = site.engine.run("--network lan");
     site.recorded(&db);
     assert!(db.reaches("10.92.0.9"));
     let listed = site.host.netpipe("list").status(0).out;

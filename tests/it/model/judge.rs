@@ -39,7 +39,9 @@ impl Model {
             // Leaves the agent nothing to do during the next step.
             until("the host is not in order", || {
                 scene.netpipe("gc").succeeded()?;
-                scene.netpipe("check --repair").succeeded()
+                scene.netpipe("check --repair").succeeded()?;
+                // It waits for the locks of the agent, which may be about to finish a record.
+                scene.netpipe("gc").succeeded()
             });
         }
         let (now, snapshot) = (scene.addresses(), scene.snapshot());
