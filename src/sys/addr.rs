@@ -4,10 +4,10 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
-use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressMessage, AddressScope, CacheInfo,
 };
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::AddressMessageBuilder;
 
 use super::netlink::{KernelResult, NetlinkSocket};
@@ -41,6 +41,19 @@ impl Address {
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Address>> {
     let answers = netlink.dump(&RouteNetlinkMessage::GetAddress(AddressMessage::default()))?;
     Ok(answers.into_iter().filter_map(read).collect())
+}
+
+/// Those of one family.
+pub fn get_family(netlink: &mut NetlinkSocket, ipv6: bool) -> KernelResult<Vec<Address>> {
+    let mut message = AddressMessage::default();
+    message.header.family = match ipv6 {
+        true => AddressFamily::Inet6,
+        false => AddressFamily::Inet,
+    };
+    let answers = netlink.dump(&RouteNetlinkMessage::GetAddress(message))?;
+    // A kernel that lacks the family tells of all others.
+    let all = answers.into_iter().filter_map(read);
+    Ok(all.filter(|one| one.ip.is_ipv6() == ipv6).collect())
 }
 
 /// Those of one link.

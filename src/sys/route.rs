@@ -186,9 +186,35 @@ impl fmt::Display for Route {
 
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Route>> {
     let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
-    let routes = answers.into_iter().filter_map(read);
-    let main = |(table, route)| (table == u32::from(RouteHeader::RT_TABLE_MAIN)).then_some(route);
-    Ok(routes.filter_map(main).collect())
+    Ok(answers.into_iter().filter_map(read_main).collect())
+}
+
+/// Those of one family. The kernel leaves out the other tables, which have a route for each of the host's
+/// addresses.
+pub fn get_family(netlink: &mut NetlinkSocket, ipv6: bool) -> KernelResult<Vec<Route>> {
+    let mut message = RouteMessage::default();
+    message.header.table = RouteHeader::RT_TABLE_MAIN;
+    message.header.address_family = match ipv6 {
+        true => AddressFamily::Inet6,
+        false => AddressFamily::Inet,
+    };
+    netlink.ask_strictly(true);
+    let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(message));
+    netlink.ask_strictly(false);
+    let all = match answers {
+        // The table is made with its first route.
+        Err(error) if error.is_absent() => return Ok(Vec::new()),
+        answers => answers?.into_iter().filter_map(read_main),
+    };
+    // A kernel that lacks the family tells of all others.
+    Ok(all
+        .filter(|one| one.destination.is_ipv6() == ipv6)
+        .collect())
+}
+
+fn read_main(answer: RouteNetlinkMessage) -> Option<Route> {
+    let (table, route) = read(answer)?;
+    (table == u32::from(RouteHeader::RT_TABLE_MAIN)).then_some(route)
 }
 
 fn ip_of(address: &RouteAddress) -> Option<IpAddr> {

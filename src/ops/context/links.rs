@@ -6,6 +6,7 @@ use crate::spec::{IfName, MARK};
 use crate::sys::addr::{self, Address};
 use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
+use crate::sys::route::{self, Route};
 
 pub fn find(netlink: &mut NetlinkSocket, name: &IfName) -> Result<Option<Link>> {
     link::find(netlink, name.as_str()).or_failed(|| format!("cannot look up the link `{name}`"))
@@ -18,6 +19,14 @@ pub fn list(netlink: &mut NetlinkSocket) -> Result<Vec<Link>> {
 /// The addresses of all links.
 pub fn addresses(netlink: &mut NetlinkSocket) -> Result<Vec<Address>> {
     addr::list(netlink).or_failed(|| "cannot read the host's addresses".into())
+}
+
+/// The addresses and the main table's routes of one family.
+pub fn of_family(netlink: &mut NetlinkSocket, ipv6: bool) -> Result<(Vec<Address>, Vec<Route>)> {
+    Ok((
+        addr::get_family(netlink, ipv6).or_failed(|| "cannot read the host's addresses".into())?,
+        route::get_family(netlink, ipv6).or_failed(|| "cannot read the host's routes".into())?,
+    ))
 }
 
 /// Whether a link has netpipe's mark, of any store.

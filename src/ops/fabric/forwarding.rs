@@ -19,7 +19,7 @@ use crate::spec::{IfName, Sysctl};
 use crate::sys::firewall::Family;
 use crate::sys::forwarding::{DEFAULT, global_key, link_key};
 use crate::sys::netlink::NetlinkSocket;
-use crate::sys::{link, route, sysctl};
+use crate::sys::{link, sysctl};
 
 fn is_off(key: &str) -> bool {
     sysctl::get(key).is_some_and(|value| value == "0")
@@ -32,15 +32,13 @@ fn has_link_switches(ipv6: bool) -> bool {
 /// The links by which answers and clients arrive: those with an address of the family, and those of default
 /// routes, whose address may be on `lo`. A gateway that is only lent does not count, for it may be about to go.
 fn exits(host: &mut NetlinkSocket, ipv6: bool, lent: Option<&Lent>) -> Result<BTreeSet<IfName>> {
-    let mut routes = route::list(host).or_failed(|| "cannot read the host's routes".into())?;
-    routes.retain(|one| one.is_default() && one.destination.is_ipv6() == ipv6 && one.link != 0);
-    let mut held = links::addresses(host)?;
+    let (mut held, mut routes) = links::of_family(host, ipv6)?;
+    routes.retain(|one| one.is_default() && one.link != 0);
     let gateways = lent.iter().flat_map(|lent| &lent.addresses);
     let gateways: BTreeSet<_> = gateways.map(|(_, ip)| ip).collect();
     held.retain(|one| !gateways.contains(&one.ip));
-    held.retain(|one| {
-        one.ip.is_ipv6() == ipv6 && !one.link_scope && !names::uplinks(ipv6).contains(one.ip.ip())
-    });
+    let uplinks = names::uplinks(ipv6);
+    held.retain(|one| !one.link_scope && !uplinks.contains(one.ip.ip()));
     let mut found = BTreeSet::new();
     let held = held.iter().map(|one| one.link);
     let all: BTreeSet<_> = held.chain(routes.iter().map(|one| one.link)).collect();

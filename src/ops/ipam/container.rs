@@ -125,7 +125,10 @@ impl<'a> Request<'a> {
     /// A conflict if a subnet is full.
     pub fn choose(&self, used: &[IpAddr], beside: &[NetworkName]) -> Result<Vec<IpNetwork>> {
         let ctx = self.ctx;
-        let mut used = [used, occupied::of_host(ctx, &mut ctx.host_netlink()?)?].concat();
+        let mut used = used.to_vec();
+        if !self.spec.is_routed() {
+            used.extend(occupied::of_host(ctx, &mut ctx.host_netlink()?)?);
+        }
         used.extend(self.wanted(&[]).gateways().map(|(_, ip)| ip));
         let mut beside = [beside, &self.spaces].concat();
         beside.retain(|space| space != self.name);

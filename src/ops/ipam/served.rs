@@ -2,7 +2,7 @@
 
 use ipnetwork::IpNetwork;
 
-use crate::error::{Context as _, Error, Result};
+use crate::error::{Error, Result};
 use crate::fabric::choose;
 use crate::ops::Context;
 use crate::ops::context::links;
@@ -13,7 +13,7 @@ use crate::spec::{
 };
 use crate::sys::addr::Address;
 use crate::sys::netlink::NetlinkSocket;
-use crate::sys::route::{self, Route};
+use crate::sys::route::Route;
 use crate::sys::{link, ovsdb};
 
 /// Shorter prefixes stand for "everything else", as those of a VPN do.
@@ -62,11 +62,11 @@ pub fn complete_among(
         });
     }
     if spec.is_served() {
-        let used = Used::read(&mut host, &spec)?;
         let families = [
             spec.subnets.is_empty(),
             ipv6 && !spec.subnets.iter().any(IpNetwork::is_ipv6),
         ];
+        let used = Used::read(&mut host, &spec, families)?;
         for (ipv6, _) in [false, true]
             .into_iter()
             .zip(families)
@@ -116,14 +116,23 @@ struct Used {
 }
 
 impl Used {
-    fn read(host: &mut NetlinkSocket, spec: &NetworkSpec) -> Result<Self> {
+    /// Reads the families of the network's subnets, and those of which one is to be `chosen`.
+    fn read(host: &mut NetlinkSocket, spec: &NetworkSpec, chosen: [bool; 2]) -> Result<Self> {
         let bridge = spec.bridge.as_ref().filter(|_| spec.nat);
         let bridge = bridge.map(|name| links::find(host, name)).transpose()?;
-        Ok(Self {
-            addresses: links::addresses(host)?,
-            routes: route::list(host).or_failed(|| "cannot read the host's routes".into())?,
+        let mut used = Self {
+            addresses: Vec::new(),
+            routes: Vec::new(),
             bridge: bridge.flatten().map(|link| link.index),
-        })
+        };
+        for (ipv6, is_chosen) in [false, true].into_iter().zip(chosen) {
+            if is_chosen || spec.subnets.iter().any(|one| one.is_ipv6() == ipv6) {
+                let (addresses, routes) = links::of_family(host, ipv6)?;
+                used.addresses.extend(addresses);
+                used.routes.extend(routes);
+            }
+        }
+        Ok(used)
     }
 
     fn free(&self, ipv6: bool, taken: impl Iterator<Item = IpNetwork>) -> Result<IpNetwork> {

@@ -16,8 +16,8 @@ use crate::registry::record::{AttachmentRecord, Owner};
 use crate::registry::segment::{Networks, Segment};
 use crate::resolve::host::AttachPoint;
 use crate::spec::{
-    AddressRange, Attachment, IfName, LEAST_MTU_OF_IPV6, NetworkName, NetworkSpec, check_gateway,
-    check_host_address, is_on_link,
+    AddressRange, Attachment, IfName, LEAST_MTU_OF_IPV6, LinkKind, NetworkName, NetworkSpec,
+    check_gateway, check_host_address, is_on_link,
 };
 
 /// The checks that need the allocated addresses and the bridge's MTU: each gateway is in a subnet,
@@ -237,7 +237,10 @@ fn in_use(
     let far = request.peer.iter().flat_map(|peer| &peer.addresses);
     used.extend(far.map(|address| address.ip.ip()));
     used.extend(site.inside.addresses.iter().map(|held| held.ip.ip()));
-    used.extend(occupied::of_host(ctx, &mut site.host)?);
+    // The host is not on a routed network.
+    if request.link.kind != Some(LinkKind::Routed) {
+        used.extend(occupied::of_host(ctx, &mut site.host)?);
+    }
     used.extend(ctx.probes.taken());
     Ok(used)
 }
