@@ -285,6 +285,12 @@ impl<'a> Registry<'a> {
     /// Where else on their segments the new addresses could be. None if two of the records
     /// would have the same one.
     fn elsewhere<'r>(&self, fresh: &Fresh<'r>) -> Result<Option<Vec<Elsewhere<'r>>>> {
+        if fresh
+            .iter()
+            .all(|(record, _)| Segment::of(record).is_none())
+        {
+            return Ok(Some(Vec::new()));
+        }
         let networks = self.readable_networks()?;
         let mut seen = HashSet::new();
         let mut all = Vec::new();
