@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::register::{self, Put};
+use super::stopped;
 use crate::error::{Error, Result};
 use crate::ops::address::{self, Taker, Wanted};
 use crate::ops::context::links;
@@ -155,24 +156,21 @@ pub fn change(
     after: &NetworkRecord,
 ) -> Result<()> {
     let old = &before.spec;
-    let admit = |spec: &NetworkSpec| {
-        admit_change(ctx, name, old, spec)?;
-        if old.is_served() {
-            let is_lost = |ip| !spec.subnets.iter().any(|subnet| subnet.contains(ip));
-            super::stopped::make_way(ctx, &[name], is_lost)?;
-        }
-        ctx.registry()?.refuse_outside(name, spec)?;
-        let mut gateways = spec.gateways.clone();
-        gateways.retain(|ip| !old.gateways.contains(ip));
-        admit_gateways(ctx, name, spec, &gateways)
-    };
-    register::put(
-        ctx,
-        (name, &after.spec.clone().into()),
-        (Some(before), after),
-        admit,
-    )
-    .map(drop)
+    stopped::changing(ctx, |freed| {
+        let admit = |spec: &NetworkSpec| {
+            admit_change(ctx, name, old, spec)?;
+            if old.is_served() {
+                let is_lost = |ip| !spec.subnets.iter().any(|subnet| subnet.contains(ip));
+                freed.make_way(&[name], is_lost)?;
+            }
+            ctx.registry()?.refuse_outside(name, spec)?;
+            let mut gateways = spec.gateways.clone();
+            gateways.retain(|ip| !old.gateways.contains(ip));
+            admit_gateways(ctx, name, spec, &gateways)
+        };
+        let request = after.spec.clone().into();
+        register::put(ctx, (name, &request), (Some(before), after), admit).map(drop)
+    })
 }
 
 /// Refuses addresses that containers on a network's segment have, as its gateways.
@@ -196,8 +194,12 @@ pub fn admit(
     ips: &[IpAddr],
 ) -> Result<()> {
     learn(ctx, name, spec)?;
-    let networks = ctx.registry()?.readable_networks()?;
     let segment = Segment::of_network(name, spec);
+    // A routed network shares its addresses with no other.
+    let networks = match segment {
+        Some(_) => ctx.registry()?.readable_networks()?,
+        None => Vec::new(),
+    };
     let spaces = address::spaces(ctx, &networks, segment.as_ref(), Some(name))?;
     let wanted = Wanted::new(taker, ips, &spaces);
     address::admit(ctx, &mut ctx.host_netlink()?, &wanted)

@@ -77,11 +77,13 @@ pub(super) fn delete(ctx: &Context, all: &[Named]) -> Result<()> {
     }
     ctx.interrupt.check()?;
     let names: Vec<_> = all.iter().map(|(name, _)| name).collect();
-    if all.iter().all(|(_, one)| one.spec.is_served()) {
-        stopped::make_way(ctx, &names, |_| true)?;
-    }
-    ctx.registry()?.del_networks(&names)?;
-    follow_or_undo(ctx, all, &[])
+    stopped::changing(ctx, |freed| {
+        if all.iter().all(|(_, one)| one.spec.is_served()) {
+            freed.make_way(&names, |_| true)?;
+        }
+        ctx.registry()?.del_networks(&names)?;
+        follow_or_undo(ctx, all, &[])
+    })
 }
 
 /// Has the host follow the step from the `old` records to the `new` ones, which are of one tenant or of none.

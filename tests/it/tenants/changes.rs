@@ -133,3 +133,21 @@ fn the_agent_leaves_the_ports_of_a_running_detach_to_it() {
             .succeeded()
     });
 }
+
+#[test]
+fn a_removal_that_fails_leaves_stopped_containers_their_addresses() {
+    let host = Host::new();
+    host.netpipe("network add shop --tenant acme --subnet 10.1.0.0/24")
+        .status(0);
+    host.netpipe("ip reserve shop 10.1.0.9 --note STOPPED")
+        .status(0);
+    let note = "netpipe:h1/docker-stopped/web/0123456789ab/1";
+    host.rewrite(|text| text.replace("STOPPED", note));
+    let before = host.store();
+    for line in ["network del shop", "tenant del acme"] {
+        let failed = host.call(line).env("NETPIPE_FAULT", "fail:1").run();
+        failed.status(1).stderr_has("nothing has changed");
+        assert_eq!(host.store(), before, "{line}");
+    }
+    host.netpipe("network del shop").status(0);
+}
