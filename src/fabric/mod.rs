@@ -16,7 +16,7 @@ pub use ports::{Forwards, transport};
 pub use router::{Leg, Pair, Router, port_items};
 pub use rules::{NAT_TABLE, ROUTER_TABLE};
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
@@ -30,13 +30,19 @@ pub struct Fabric {
     pub networks: BTreeMap<NetworkName, NetworkSpec>,
     /// The tenants with their numbers.
     pub tenants: BTreeMap<TenantName, u16>,
+    /// The networks of CNI's `ipMasq`. Other machines may route to them, as the nodes of Kubernetes do; tenants may not.
+    pub open: BTreeSet<NetworkName>,
 }
 
 impl Fabric {
     /// Leaves out a tenant's network without a valid number, which something else has written.
     pub fn of(records: impl IntoIterator<Item = (NetworkName, NetworkRecord)>) -> Self {
         let mut fabric = Self::default();
-        for (name, NetworkRecord { spec, router, .. }) in records {
+        for (name, record) in records {
+            if record.is_for_cni() {
+                fabric.open.insert(name.clone());
+            }
+            let NetworkRecord { spec, router, .. } = record;
             match (&spec.tenant, router) {
                 (Some(tenant), Some(number @ 1..=names::MOST_TENANTS)) => {
                     fabric.tenants.entry(tenant.clone()).or_insert(number);

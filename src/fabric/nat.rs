@@ -15,6 +15,8 @@ pub struct Nat {
     pub gateways: Vec<(NetworkName, IfName, IpNetwork)>,
     /// The subnets whose addresses the host translates, each with the links that they are behind.
     pub sources: BTreeSet<(String, IpNetwork)>,
+    /// Those of them that take connections from elsewhere, and not only at published ports.
+    pub open: BTreeSet<IpNetwork>,
     /// The subnets of tenants that cross a bridge of the host.
     pub bridged: BTreeSet<(IfName, IpNetwork)>,
 }
@@ -28,6 +30,8 @@ impl Fabric {
                 Some(bridge) if spec.nat => {
                     let own = gateways(spec).map(|ip| (name.clone(), bridge.clone(), ip));
                     nat.gateways.extend(own);
+                    nat.open
+                        .extend(subnets.clone().filter(|_| self.open.contains(name)));
                     nat.sources
                         .extend(subnets.map(|one| (bridge.to_string(), one)));
                     continue;

@@ -212,11 +212,16 @@ impl Nat {
             rule("no way in", [link(Destination, UPLINKS), Drop]),
         ];
         for (bridge, subnet) in self.bridges() {
-            let to = link(Destination, bridge);
-            rules.push(rule(
-                "no way in",
-                [other(Source, bridge), to, Within(Destination, subnet), Drop],
-            ));
+            let way_in = |comment, from, verdict| {
+                let to = link(Destination, bridge);
+                rule(comment, [from, to, Within(Destination, subnet), verdict])
+            };
+            if self.open.contains(&subnet) {
+                rules.push(way_in("no way in", link(Source, UPLINKS), Drop));
+                rules.push(way_in("CNI's routes", other(Source, bridge), Accept));
+            } else {
+                rules.push(way_in("no way in", other(Source, bridge), Drop));
+            }
         }
         for name in self.links() {
             let leaves = || [link(Source, name), other(Destination, name)];

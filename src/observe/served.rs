@@ -20,7 +20,9 @@ pub(super) struct Served(pub Vec<Network>);
 
 impl Served {
     pub fn read(ctx: &Context) -> Result<Self> {
-        let Fabric { networks, tenants } = fabric::read(ctx)?;
+        let Fabric {
+            networks, tenants, ..
+        } = fabric::read(ctx)?;
         let served = networks.into_iter().map(|(name, spec)| Network {
             router: spec.tenant.as_ref().and_then(|it| tenants.get(it)).copied(),
             name,

@@ -34,6 +34,14 @@ pub struct NetworkRecord {
 }
 
 impl NetworkRecord {
+    /// The user of a network that CNI's `ipMasq` has asked for.
+    pub const CNI: &str = "cni";
+
+    /// A network of Docker's that takes addresses from it is a user too.
+    pub fn is_for_cni(&self) -> bool {
+        self.users.iter().any(|user| user == Self::CNI)
+    }
+
     /// Whether Docker and Podman get a network of its name. One that was added for an engine goes with
     /// that engine's last container, which another engine's network would prevent.
     pub fn is_for_all_engines(&self) -> bool {

@@ -93,7 +93,8 @@ impl Adding<'_> {
         let gateway = self.network.keys.gateway;
         let (name, network, lock) = self.network_for(&args, &mut given)?;
         self.is_served = network.is_served();
-        served::add_wishes(ctx, self.config, (&name, &network), &mut args.options)?;
+        let asked = (self.call, self.config);
+        let _ports = served::add_wishes(ctx, asked, (&name, &network), &mut args.options)?;
         // The reference plugin gives no route that its configuration does not name.
         let has_own_routes = self.is_served
             && (self.network.keys.masquerades || engine_nat::is_for_cni(ctx, &name)?);

@@ -7,17 +7,18 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde::Deserialize;
 
-use super::call::Refused;
+use super::call::{Call, Refused};
 use super::config::{Config, typed};
 use super::keys::Keys;
 use super::result::Answer;
 use crate::engines::options::add_aliases;
 use crate::error::Result;
 use crate::ops::Context;
-use crate::ops::attachment::engine_nat;
+use crate::ops::attachment::{engine_nat, publish};
 use crate::ops::context::links;
 use crate::plan::kind::bridge::is_ours;
 use crate::spec::{AttachOptions, Attachment, IfName, LinkKind, NetworkName, NetworkSpec, Publish};
+use crate::sys::lock::{self, Lock};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -63,16 +64,33 @@ fn ports(config: &Config) -> Result<Vec<Publish>> {
     Ok(ports)
 }
 
-/// Adds the runtime's ports and names for the container to the options.
+/// Adds the runtime's ports and names for the container to the options. The lock keeps its other networks,
+/// which a runtime may connect at the same time, from taking the same ports.
 pub(super) fn add_wishes(
     ctx: &Context,
-    config: &Config,
+    (call, config): (&Call, &Config),
     (name, network): (&NetworkName, &NetworkSpec),
     options: &mut AttachOptions,
-) -> Result<()> {
-    if network.is_served() {
-        options.publish.extend(ports(config)?);
-    } else if !ports(config).is_ok_and(|all| all.is_empty()) {
+) -> Result<Option<Lock>, Refused> {
+    let mut lock = None;
+    if ports(config).is_ok_and(|all| all.is_empty()) {
+        // There is nothing to publish.
+    } else if network.has_way_out() {
+        lock = Some(lock::take(
+            &ctx.state_dir,
+            "ports",
+            &call.container,
+            &ctx.interrupt,
+        )?);
+        let own = (&call.target()?, &call.interface()?);
+        let ports = publish::left_for(ctx, own, network, ports(config)?)?;
+        options.publish.extend(ports);
+    } else if network.internal {
+        // Not an error, for another network of the container may publish them.
+        ctx.warn(format!(
+            "`portMappings`: network `{name}` is internal, so it publishes no ports"
+        ));
+    } else {
         // Not an error, for `portmap` may follow.
         ctx.warn(format!(
             "`portMappings`: network `{name}` has no NAT, so netpipe publishes no ports: set \
@@ -87,7 +105,7 @@ pub(super) fn add_wishes(
         };
         add_aliases(ctx, &mut options.aliases, &names);
     }
-    Ok(())
+    Ok(lock)
 }
 
 fn no_masquerading(hint: &str) -> Refused {

@@ -18,7 +18,7 @@ use super::options::{add_aliases, set_once};
 use super::{Reply, one_line};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::attachment::attach;
-use crate::ops::attachment::{engine_host, engine_network, multihomed};
+use crate::ops::attachment::{engine_host, engine_network, multihomed, publish};
 use crate::ops::context::Warn;
 use crate::ops::context::engine_call::Called;
 use crate::ops::docker::bridge;
@@ -201,23 +201,18 @@ fn lead_outside(
     network: &NetworkSpec,
     request: &mut Attachment,
 ) -> Result<()> {
-    let publishes = |record: &AttachmentRecord| {
-        let own = record.engine_network.as_ref();
-        own.is_some_and(|own| own.container == call.container_id)
-            && record.owner.ifname != call.network_options.interface_name
-            && !record.publish.is_empty()
-    };
-    let others = ctx.registry()?.of_target(&request.target)?;
-    if !others.iter().any(publishes) {
-        let ports = ports::published(call.port_mappings.as_deref().unwrap_or_default());
-        let ports = ports.map_err(|error| error.while_doing("-p"))?;
-        request.publish.extend(ports);
+    let ports = ports::published(call.port_mappings.as_deref().unwrap_or_default());
+    let ports = ports.map_err(|error| error.while_doing("-p"))?;
+    let own = (&request.target, &call.network_options.interface_name);
+    let ports = publish::left_for(ctx, own, network, ports)?;
+    request.publish.extend(ports);
+    let behind = multihomed::behind(&engine_network::inside(ctx, &request.target)?);
+    if let Some(metric) = behind.filter(|_| !request.own_routes) {
+        request.metric.get_or_insert(metric);
+        request.default_route = true;
     }
-    if let Some(metric) = multihomed::behind(&engine_network::inside(ctx, &request.target)?) {
-        if !request.own_routes {
-            request.metric.get_or_insert(metric);
-            request.default_route = true;
-        }
+    // A later network of Podman's own takes the default route of IPv6: its metric is 100.
+    if behind.is_some() || network.subnets.iter().any(|subnet| subnet.is_ipv6()) {
         multihomed::answer_by_own_link(request, network);
     }
     Ok(())

@@ -10,17 +10,9 @@ use crate::registry::record::NetworkRecord;
 use crate::spec::{IfName, NetworkName, NetworkSpec};
 use crate::sys::lock::{self, Lock};
 
-/// The user of such a network in its record.
-const USER: &str = "cni";
-
 /// Keeps a network from being removed between its registration and its first address.
 pub fn lock(ctx: &Context) -> Result<Lock> {
     lock::take(&ctx.state_dir, "cni", "ipMasq", &ctx.interrupt)
-}
-
-/// A network of Docker's that takes addresses from it is a user too.
-fn is_own(record: &NetworkRecord) -> bool {
-    record.users.iter().any(|user| user == USER)
 }
 
 /// Whether a network was registered for `ipMasq`.
@@ -29,7 +21,7 @@ pub fn is_for_cni(ctx: &Context, name: &NetworkName) -> Result<bool> {
         .registry()?
         .network_record(name)?
         .as_ref()
-        .is_some_and(is_own))
+        .is_some_and(NetworkRecord::is_for_cni))
 }
 
 /// Sees to it that a network translates the subnets of these gateways. The caller has the [`lock()`].
@@ -63,12 +55,12 @@ pub fn ensure(
                 "if that is meant: netpipe network add {name} --bridge {bridge} --nat --subnet SUBNET"
             )));
         }
-        return network::add_for(ctx, name, spec, &[USER]).map(drop);
+        return network::add_for(ctx, name, spec, &[NetworkRecord::CNI]).map(drop);
     };
     if spec == before.spec && spec.has_way_out() {
         return Ok(());
     }
-    if !is_own(&before) {
+    if !before.is_for_cni() {
         let why = format!("network `{name}` is registered without NAT for these addresses");
         return Err(Error::conflict(why).hint(format!(
             "write false, or register it with --nat: see `netpipe network show {name}`"
@@ -84,7 +76,11 @@ pub fn ensure(
 /// Removes those without an address or another user.
 pub fn sweep(ctx: &Context) -> Result<()> {
     let mut own = ctx.registry()?.each_network()?;
-    own.retain(|(_, record)| record.as_ref().is_ok_and(|it| it.users == [USER]));
+    own.retain(|(_, record)| {
+        record
+            .as_ref()
+            .is_ok_and(|it| it.users == [NetworkRecord::CNI])
+    });
     // The copy of a shared store does not show the addresses of other hosts.
     if own.is_empty() || ctx.silence().is_some() {
         return Ok(());

@@ -17,10 +17,15 @@ use crate::spec::{Attachment, IfName, NetworkSpec, RouteSpec};
 /// The routing table for answers from published ports: `np` as a number.
 const ANSWERS: u32 = 0x6e70;
 
-/// The metric that leaves a container's default routes first; none if it has none.
+/// The metric of the default routes of an internal network. They lead to the tenant's other networks, and
+/// stand behind those of a network with a way out.
+pub const INTERNAL: u32 = 2048;
+
+/// The metric that leaves a container's default routes first; none if it has none that lead outside.
 pub fn behind(inside: &Inside) -> Option<u32> {
     let defaults = inside.routes.iter().filter(|route| route.is_default());
-    defaults.map(|route| route.metric.saturating_add(1)).max()
+    let defaults = defaults.filter(|route| route.metric < INTERNAL);
+    defaults.map(|route| route.metric + 1).max()
 }
 
 /// Has the answers from a request's published ports leave by its own link. By another they would miss

@@ -10,7 +10,7 @@ use crate::ops::context::undo::run_or_undo;
 use crate::ops::{Context, fabric, firewall};
 use crate::plan::Step;
 use crate::registry::record::{AttachmentRecord, EngineNetworkName, Owner};
-use crate::spec::{BridgeFlag, LinkKind, NetworkSpec, Protocol, Publish};
+use crate::spec::{BridgeFlag, IfName, LinkKind, NetworkSpec, Protocol, Publish, Target};
 use crate::sys::lock::Lock;
 use crate::sys::{listeners, way};
 
@@ -50,6 +50,39 @@ pub fn check(
         )));
     }
     Ok(())
+}
+
+/// Leaves out an engine's ports at host addresses of a family that the network lacks. One list of ports is
+/// for all of a container's networks.
+pub fn keep_families(ctx: &Context, ports: &mut Vec<Publish>, own: &[IpNetwork]) {
+    let is_lost = |port: &mut Publish| !own.iter().any(|own| port.serves(own.is_ipv6()));
+    for port in ports.extract_if(.., is_lost) {
+        ctx.warn(format!(
+            "port {port} is not published: the network has no subnet of that family"
+        ));
+    }
+}
+
+/// Those of a container's ports that a further network publishes. Engines tell each network of all, and the
+/// first that can gets them.
+pub fn left_for(
+    ctx: &Context,
+    (target, ifname): (&Target, &IfName),
+    network: &NetworkSpec,
+    mut ports: Vec<Publish>,
+) -> Result<Vec<Publish>> {
+    if ports.is_empty() {
+        return Ok(ports);
+    }
+    let container = ctx.called.as_ref().map(|called| &called.network.container);
+    for record in ctx.registry()?.of_target(target)? {
+        let own = record.engine_network.as_ref().map(|own| &own.container);
+        if own == container && record.owner.ifname != *ifname {
+            ports.retain(|port| holder(&[*port], [&record]).is_none());
+        }
+    }
+    keep_families(ctx, &mut ports, &network.subnets);
+    Ok(ports)
 }
 
 /// Checks an attachment's ports, and lets it reach them itself.
@@ -130,9 +163,12 @@ pub fn refuse_held<'r>(
 
 /// Refuses ports that a socket of the host has, and addresses that the host lacks.
 pub fn refuse_hosts(ctx: &Context, ports: &[Publish]) -> Result<()> {
-    // Podman binds the ports itself before it calls, to keep them from others (libpod, `bindPorts`).
+    // Podman, nerdctl and CRI-O bind the ports themselves before they call, to keep them from others.
     let caller = ctx.called.as_ref().map(|called| &called.network.name);
-    let is_bound = matches!(caller, Some(EngineNetworkName::Podman(_)));
+    let is_bound = matches!(
+        caller,
+        Some(EngineNetworkName::Podman(_) | EngineNetworkName::Cni(_))
+    );
     let mut host = ctx.host_netlink()?;
     for one in ports {
         if let Some(ip) = one

@@ -103,7 +103,8 @@ fn with_ports(
     if ports.is_empty() && record.publish.is_empty() {
         return Ok(record.clone());
     }
-    let fixed = joined(ports.iter().filter_map(Port::fixed).collect());
+    let mut fixed = joined(ports.iter().filter_map(Port::fixed).collect());
+    publish::keep_families(ctx, &mut fixed, &record.addresses);
     let mut left = TRIES;
     loop {
         let mut all = fixed.clone();

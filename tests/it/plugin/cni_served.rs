@@ -1,5 +1,7 @@
 //! CNI's containers in networks whose gateway is netpipe's.
 
+use std::net::TcpListener;
+
 use serde_json::{Value, json};
 
 use super::cni::Runtime;
@@ -131,6 +133,12 @@ fn ip_masq_is_a_network_with_nat_while_it_has_containers() {
         .status(0);
     assert_eq!(tcp(outside, "192.168.7.2:8080", (web, 80)), "192.168.7.9");
 
+    // The other nodes of a cluster route to it.
+    other.sh("ip route add 10.4.0.0/24 via 192.168.7.2");
+    let own = result["ips"][0]["address"].as_str().unwrap();
+    let own = own.replace("/24", ":82");
+    assert_eq!(tcp(outside, &own, (web, 82)), "192.168.7.9");
+
     // Another configuration has another subnet on the same bridge.
     let ipam =
         json!({ "type": "netpipe", "subnet": "10.5.0.0/24", "routes": [{ "dst": "0.0.0.0/0" }] });
@@ -154,6 +162,37 @@ fn ip_masq_is_a_network_with_nat_while_it_has_containers() {
     assert_eq!(networks(), json!([]));
 }
 
+/// nerdctl binds the ports, and tells each of a container's networks of all, in any order.
+#[test]
+fn one_of_a_containers_networks_gets_its_ports() {
+    let (host, other) = on_lan();
+    let blue = host.container("blue");
+    let _held = host
+        .place()
+        .run(|| TcpListener::bind("0.0.0.0:8080").unwrap());
+    let port = |ip: &str| json!({ "hostPort": 8080, "containerPort": 80, "hostIP": ip });
+    let wishes = json!({ "portMappings": [port("0.0.0.0"), port("::")] });
+    for (nth, (name, option, warning)) in [
+        ("vault", "--internal", "is internal"),
+        ("shop", "", "no subnet of that family"),
+        ("back", "", "no subnet of that family"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let add = format!("network add {name} --tenant acme --subnet 10.{nth}.0.0/24 {option}");
+        host.netpipe(&add).status(0);
+        let options = json!({ "name": name, "network": name, "runtimeConfig": wishes });
+        let call = Runtime::new(&host, &options).call("netpipe", "ADD", "web", &blue.path());
+        let added = call.env("CNI_IFNAME", format!("eth{nth}")).run();
+        added.status(0).stderr_has(warning);
+    }
+    let (outside, web) = (other.place(), blue.place());
+    assert_eq!(tcp(web, "192.168.7.9:81", (outside, 81)), "192.168.7.2");
+    assert_eq!(tcp(outside, "192.168.7.2:8080", (web, 80)), "192.168.7.9");
+    host.netpipe("check").status(0);
+}
+
 #[test]
 fn a_refused_call_leaves_no_network() {
     let host = Host::new();
@@ -175,10 +214,6 @@ fn a_refused_call_leaves_no_network() {
         ),
         (json!({ "network": "inner" }), "internal"),
         (
-            json!({ "network": "inner", "ipMasq": false, "runtimeConfig": port("tcp") }),
-            "internal",
-        ),
-        (
             json!({ "bridge": "br0", "runtimeConfig": port("sctp") }),
             "sctp",
         ),
@@ -188,7 +223,7 @@ fn a_refused_call_leaves_no_network() {
         if options["network"].is_string() {
             lan.config["ipam"] = Value::Null;
         }
-        lan.config["ipMasq"] = (options["ipMasq"] != false).into();
+        lan.config["ipMasq"] = true.into();
         lan.run("ADD", "web", &blue.path())
             .status(1)
             .stdout_has(why);

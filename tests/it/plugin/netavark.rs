@@ -5,7 +5,8 @@ use std::os::unix::fs::symlink;
 
 use serde_json::{Value, json};
 
-use crate::support::{Container, Host, Run};
+use super::packets::tcp;
+use crate::support::{Container, Host, Run, scene};
 
 #[track_caller]
 pub fn call(host: &Host, words: &str, input: &Value) -> Run {
@@ -70,6 +71,33 @@ pub fn request(network: &Value, (id, name): (&str, &str), ips: &Value) -> Value 
         "container_id": id, "container_name": name, "port_mappings": [], "network": network,
         "network_options": { "interface_name": "eth0", "static_ips": ips, "static_mac": null },
     })
+}
+
+#[test]
+fn ports_answer_when_a_later_network_takes_the_default_route() {
+    let host = Host::new();
+    scene::lan(&host);
+    let (blue, other) = (host.container("blue"), host.known("other"));
+    host.netpipe("network add shop --tenant acme --ipv6")
+        .status(0);
+    let network = json!({
+        "name": "shop", "id": "f00d", "driver": "netpipe", "ipv6_enabled": true,
+        "options": { "network": "shop" }, "ipam_options": { "driver": "netpipe" },
+    });
+    let mut web = request(&network, ("1f", "web"), &Value::Null);
+    web["port_mappings"] = json!([
+        { "container_port": 80, "host_port": 8080, "host_ip": "", "protocol": "tcp", "range": 1 },
+    ]);
+    call(&host, &format!("setup {}", blue.path()), &web).status(0);
+    // As netavark's own bridge has it.
+    blue.sh(
+        "set -e; ip link add eth1 up type veth peer name far; ip link set far up
+        ip route add default dev eth1 metric 100; ip -6 route add default dev eth1 metric 100",
+    );
+    for (at, client) in [("192.168.7.2", "192.168.7.9"), ("[fd07::2]", "fd07::9")] {
+        let at = format!("{at}:8080");
+        assert_eq!(tcp(other.place(), &at, (blue.place(), 80)), client);
+    }
 }
 
 #[test]

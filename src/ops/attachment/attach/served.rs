@@ -8,15 +8,11 @@ use ipnetwork::IpNetwork;
 use crate::error::{Error, Result};
 use crate::fabric;
 use crate::ops::attachment::link::names;
-use crate::ops::attachment::multihomed::BEHIND;
+use crate::ops::attachment::multihomed::{BEHIND, INTERNAL};
 use crate::ops::attachment::publish;
 use crate::registry::lease::LeaseKind;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{Attachment, IfName, LinkKind, NetworkName, NetworkSpec, VlanId};
-
-/// The metric of the default routes of an internal network. They lead to the tenant's other networks, and
-/// stand behind those of a network with a way out.
-const INTERNAL: u32 = 2048;
 
 type Network<'n> = Option<(&'n NetworkName, &'n NetworkSpec)>;
 
