@@ -165,7 +165,8 @@ pub(super) fn global_ipv6(
     nat: &Nat,
     lent: &mut Lent,
 ) -> Result<Option<Change>> {
-    if has_link_switches(true) || (!nat.forwards(true) && lent.ipv6.is_empty()) {
+    // A lookup in /proc/sys/net takes longer with each namespace of the machine, so it comes last.
+    if (!nat.forwards(true) && lent.ipv6.is_empty()) || has_link_switches(true) {
         return Ok(None);
     }
     let mut routes = direct_route::readable(ctx)?.into_iter();
