@@ -136,7 +136,8 @@ fn is_own_reservation(ctx: &Context, rival: &AddressRecord) -> bool {
 
 fn is_given_up(ctx: &Context, one: &Disputed) -> Result<bool> {
     let mut rivals = one.holders.iter().skip(1);
-    Ok(rivals.any(|it| is_own_reservation(ctx, it)) && !stray::is_in_use(ctx, one.ip)?)
+    Ok(rivals.any(|it| is_own_reservation(ctx, it))
+        && !stray::is_in_use(ctx, &one.network, one.ip)?)
 }
 
 /// The words for an address with several holders; none if it has only one.

@@ -71,14 +71,13 @@ pub fn links_on(index: u32) -> Result<Vec<Link>> {
 fn on_link_of(netns: BorrowedFd<'_>, index: u32) -> KernelResult<Vec<Link>> {
     let mut netlink = NetlinkSocket::open()?;
     let mut links = link::list(&mut netlink)?;
-    links.retain(|link| link.peer == Some(index) && link.peer_elsewhere);
-    if links.is_empty() {
-        return Ok(links);
-    }
-    // The kernel has a number for the other namespace of each, which holds in this one.
-    let number = number_of(&mut netlink, netns)?;
-    links.retain(|link| link.peer_netns == number);
+    links.retain(|link| link.peer == Some(index) && leads_to(&mut netlink, link, netns));
     Ok(links)
+}
+
+/// Whether the peer, the lower link or the tunnel socket of a link is in that other namespace.
+pub fn leads_to(netlink: &mut NetlinkSocket, link: &Link, netns: BorrowedFd<'_>) -> bool {
+    link.peer_netns.is_some() && number_of(netlink, netns).is_ok_and(|it| it == link.peer_netns)
 }
 
 /// The number by which this namespace knows another one. If it has none yet it gets one, as it does

@@ -1,6 +1,7 @@
 //! Links in live namespaces that have the mark of this host and store, and no record.
 
 use std::collections::{BTreeMap, HashSet};
+use std::os::fd::AsFd;
 
 use ipnetwork::IpNetwork;
 use serde_json::json;
@@ -50,11 +51,29 @@ fn in_each<T: Send>(read: impl Fn(&mut NetlinkSocket) -> Option<T> + Sync) -> Ve
         .collect()
 }
 
-/// Whether a namespace of this machine has the address.
-pub fn is_in_use(ctx: &Context, ip: std::net::IpAddr) -> Result<bool> {
-    let mut all = in_each(|netlink| addr::list(netlink).ok());
-    all.push(links::addresses(&mut ctx.host_netlink()?)?);
-    Ok(all.iter().flatten().any(|one| one.ip.ip() == ip))
+/// Whether the host or one of its containers has an address of a network. Other tenants, and namespaces
+/// without a link to the host, may have the same one.
+pub fn is_in_use(ctx: &Context, network: &NetworkName, ip: std::net::IpAddr) -> Result<bool> {
+    let spec = ctx.registry()?.network(network)?.unwrap_or_default();
+    let side = match spec.tenant.as_ref().filter(|_| spec.bridge.is_none()) {
+        Some(tenant) => router(ctx, tenant)?.map(|router| router.netns),
+        None => Some(Netns::here()?),
+    };
+    let Some(side) = side else {
+        return Ok(false);
+    };
+    let inside = in_each(|netlink| {
+        let all = addr::list(netlink).ok()?.into_iter();
+        all.filter(|one| one.ip.ip() == ip).find(|one| {
+            let link = link::get_by_index(netlink, one.link).ok().flatten();
+            link.is_some_and(|link| {
+                let is_nic = link.kind.is_none() && !link.is_loopback();
+                is_nic || elsewhere::leads_to(netlink, &link, side.as_fd())
+            })
+        })
+    });
+    let own = links::addresses(&mut ctx.host_netlink()?)?;
+    Ok(!inside.is_empty() || own.iter().any(|one| one.ip.ip() == ip))
 }
 
 /// Refuses an address that an engine has reserved for a container which has it at this moment.
@@ -62,7 +81,9 @@ pub fn refuse_engines(ctx: &Context, network: &NetworkName, ip: std::net::IpAddr
     let registry = ctx.registry()?;
     let is_own = |held: &AddressRecord| held.is_engines() && held.host() == Some(&ctx.host);
     match registry.holder(network, ip)?.filter(is_own) {
-        Some(held) if is_in_use(ctx, ip)? => Err(registry.taken_by(held, network, ip).into()),
+        Some(held) if is_in_use(ctx, network, ip)? => {
+            Err(registry.taken_by(held, network, ip).into())
+        }
         _ => Ok(()),
     }
 }

@@ -225,6 +225,9 @@ fn the_address_of_a_runtimes_container_is_no_reservation_to_use_or_release() {
     let host = Host::new();
     let blue = host.container("blue");
     host.container("red");
+    // The same address on another segment is not that container's.
+    let other = host.container("other");
+    other.sh("ip link add eth0 type veth peer name eth1; ip address add 10.0.0.1/24 dev eth0");
     host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24")
         .status(0);
     let ipam = json!({ "type": "netpipe", "network": "lab" });

@@ -1,5 +1,6 @@
 //! Finds the owner of a tunnel's key or VNI. The kernel rejects a duplicate with only "exists".
 
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 
 use crate::error::{Context as _, Error, Kind, Result};
@@ -105,19 +106,16 @@ pub fn name(ctx: &Context, record: &TunnelRecord, error: Error) -> Error {
 }
 
 fn moved_away(encap: &Encap) -> Option<(PathBuf, String)> {
-    for path in elsewhere::namespaces() {
-        let Ok(netns) = Netns::open(&path) else {
-            continue;
-        };
-        let found =
-            netns.run(|| NetlinkSocket::open().and_then(|mut netlink| tunnel::list(&mut netlink)));
-        let Ok(Ok(found)) = found else {
-            continue;
-        };
-        let same = |one: &&Found| one.link.peer_elsewhere && one.encap.clashes(encap);
-        if let Some(found) = found.iter().find(same) {
-            return Some((path, found.link.name.clone()));
-        }
-    }
-    None
+    let here = Netns::here().ok()?;
+    let find = || {
+        let mut netlink = NetlinkSocket::open().ok()?;
+        let mut all = tunnel::list(&mut netlink).ok()?.into_iter();
+        all.find(|one: &Found| {
+            one.encap.clashes(encap) && elsewhere::leads_to(&mut netlink, &one.link, here.as_fd())
+        })
+    };
+    elsewhere::namespaces().into_iter().find_map(|path| {
+        let found = Netns::open(&path).ok()?.run(find).ok()??;
+        Some((path, found.link.name))
+    })
 }
