@@ -151,7 +151,7 @@ networks:
     project.exec("a", "ip link").stdout_has("mtu 1400");
     // The agent has to know whose the addresses are.
     (0..4).for_each(|_| drop(site.agent.awaits("attached: ")));
-    project.does("up -d -t 0 --force-recreate");
+    project.does("up -d -t 2 --force-recreate");
     assert_eq!(addresses(), before);
     project.does("down -t 0");
     let links = site.host.try_sh("ip link");

@@ -36,6 +36,13 @@ impl<'a> Agent<'a> {
         agent
     }
 
+    /// Whether one of its descriptors has this name in /proc.
+    pub(super) fn has_open(&self, name: &str) -> bool {
+        let all = std::fs::read_dir(format!("/proc/{}/fd", self.process.id())).unwrap();
+        let mut names = all.filter_map(|entry| entry.ok()?.path().read_link().ok());
+        names.any(|one| one.as_os_str() == name)
+    }
+
     /// Reads on until an event of that kind about that target.
     pub(super) fn awaits(&mut self, event: &str, target: &str) {
         let mut line = String::new();
@@ -68,7 +75,7 @@ fn it_restores_links_and_frees_the_addresses_of_removed_containers() {
     ready.netpipe(&format!("attach {name} {} 10.7.0.5/24", ready.class));
     let mut agent = Agent::start(&ready);
     ready.netpipe("agent status").stdout_has("pid");
-    ready.docker(&["restart", "-t", "0", &name]).status(0);
+    ready.docker(&["restart", "-t", "2", &name]).status(0);
     agent.awaits("repaired", &name);
     ready.netpipe("check");
     // Somebody deletes the link.

@@ -25,7 +25,7 @@ fn a_container_gets_back_what_it_had_and_nothing_new() {
     let line = lines.find_map(|line| line.strip_prefix("ExecStart="));
     ready.host.sh(line.unwrap());
     for name in [&web, &db] {
-        ready.docker(&["restart", "-t", "0", name]).status(0);
+        ready.docker(&["restart", "-t", "2", name]).status(0);
     }
     assert_eq!(ready.address("web"), address);
     assert_eq!(ready.address("db"), "10.7.0.99/24");
@@ -69,7 +69,7 @@ fn the_agent_restores_a_link_and_tells_the_store_when_it_answers() {
     };
     let before = records(&store);
     store.stop();
-    ready.docker(&["restart", "-t", "0", &name]).status(0);
+    ready.docker(&["restart", "-t", "2", &name]).status(0);
     agent.awaits("repaired", &name);
     store.start_again();
     let end = Instant::now() + Duration::from_secs(30);

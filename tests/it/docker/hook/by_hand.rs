@@ -11,7 +11,7 @@ fn they_are_there_at_the_next_start_beside_new_networks_of_docker() {
         .netpipe(&format!("attach {name} {} 10.7.0.5/24", ready.class))
         .stdout_has("np0");
     ready.docker(&["network", "create", &network]).status(0);
-    ready.docker(&["stop", "-t", "0", &name]).status(0);
+    ready.docker(&["stop", "-t", "2", &name]).status(0);
     ready
         .docker(&["network", "connect", &network, &name])
         .status(0);
@@ -36,7 +36,7 @@ fn one_that_cannot_be_made_keeps_no_container_from_starting() {
     let name = ready.name("web");
     ready.netpipe(&format!("bridge add {}x", ready.class));
     ready.netpipe(&format!("attach {name} {}x 10.7.0.5/24", ready.class));
-    ready.docker(&["stop", "-t", "0", &name]).status(0);
+    ready.docker(&["stop", "-t", "2", &name]).status(0);
     // Something else has the name of its bridge by now.
     let bridge = format!("{}x", ready.class);
     ready.host.sh(&format!(

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::Ready;
 use super::agent::Agent;
+use crate::converge::until;
 use crate::docker::locks::watched;
 use crate::support::Call;
 
@@ -62,7 +63,7 @@ fn a_lease_is_there_at_the_start_and_kept_by_a_process_of_its_own() {
         }
         assert!(held(&leases), "nobody renews it: {leases}");
         ready
-            .docker(&["restart", "-t", "0", &ready.name("web")])
+            .docker(&["restart", "-t", "2", &ready.name("web")])
             .status(0);
         assert_eq!(ready.address("web"), address);
     }
@@ -78,7 +79,7 @@ fn a_lease_is_there_at_the_start_and_kept_by_a_process_of_its_own() {
 fn without_a_lease_or_a_server_it_starts_again_and_the_agent_adds_the_address() {
     let ready = Ready::new();
     let server = Server::start(&ready);
-    let _agent = Agent::start(&ready);
+    let agent = Agent::start(&ready);
     let label = format!("netpipe.attach={} dhcp --dhcp-timeout 10", ready.class);
     ready.run("web", "label", &["--label", &label]).status(0);
     let has_leases = |count: usize| {
@@ -89,9 +90,23 @@ fn without_a_lease_or_a_server_it_starts_again_and_the_agent_adds_the_address() 
             std::thread::sleep(Duration::from_millis(100));
         }
     };
-    drop(server);
     let name = ready.name("web");
-    ready.docker(&["stop", "-t", "0", &name]).status(0);
+    // Only a holder that was there before the container's end releases its lease.
+    until("the agent does not hold the lease", || {
+        let sockets = ready
+            .docker(&["exec", &name, "cat", "/proc/net/packet"])
+            .out;
+        let inodes = sockets
+            .lines()
+            .filter_map(|line| line.split_whitespace().last());
+        let mut sockets = inodes.map(|inode| format!("socket:[{inode}]"));
+        let is_held = sockets.any(|socket| agent.has_open(&socket));
+        is_held
+            .then_some(())
+            .ok_or("it has no socket in the container")
+    });
+    drop(server);
+    ready.docker(&["stop", "-t", "2", &name]).status(0);
     has_leases(0);
     ready.docker(&["start", &name]).status(0);
     assert!(!ready.first_words("web").contains("10.7.0."));

@@ -139,7 +139,7 @@ fn a_container_that_asks_for_nothing_starts_without_a_store() {
     ready.run("web", "label", &[]).status(0);
     let name = ready.name("web");
     ready.netpipe(&format!("attach {name} {} 10.7.0.5/24", ready.class));
-    ready.docker(&["stop", "-t", "0", &name]).status(0);
+    ready.docker(&["stop", "-t", "2", &name]).status(0);
     let store = ready.host.state_dir().join("kv.redb");
     let aside = ready.host.state_dir().join("aside");
     std::fs::rename(&store, &aside).unwrap();

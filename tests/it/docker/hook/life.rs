@@ -11,10 +11,10 @@ fn an_address_is_there_before_the_first_instruction_and_stays() {
     assert_ne!(web, ready.address("db"));
     let name = ready.name("web");
     for verb in [
-        &["restart", "-t", "0"][..],
+        &["restart", "-t", "2"][..],
         &["kill"],
         &["start"],
-        &["stop", "-t", "0"],
+        &["stop", "-t", "2"],
         &["start"],
     ] {
         ready.docker(&[verb, &[&name]].concat()).status(0);
@@ -71,7 +71,7 @@ fn a_container_that_was_put_aside_hands_over_what_it_had() {
         let (name, old) = (ready.name("web"), ready.name("web-old"));
         ready.docker(&["rename", &name, &old]).status(0);
         if stops {
-            ready.docker(&["stop", "-t", "0", &old]).status(0);
+            ready.docker(&["stop", "-t", "2", &old]).status(0);
         }
         ready.run("web", "lan", &address).status(0);
         assert_eq!(ready.address("web"), "10.7.0.9/24");
@@ -105,7 +105,7 @@ fn a_renamed_container_keeps_its_address_over_a_restart() {
     ready.run("web", "lan", &address).status(0);
     let (name, new) = (ready.name("web"), ready.name("shop"));
     ready.docker(&["rename", &name, &new]).status(0);
-    ready.docker(&["restart", "-t", "0", &new]).status(0);
+    ready.docker(&["restart", "-t", "2", &new]).status(0);
     assert_eq!(ready.address("shop"), "10.7.0.9/24");
     ready.netpipe("check");
     assert_eq!(ready.netpipe("list --json").json()[0]["target"], new);

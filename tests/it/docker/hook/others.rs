@@ -34,7 +34,7 @@ fn a_container_with_the_label_is_found_while_it_runs() {
     let refused = ready.run("wrong", "lan", &wrong).status(125);
     refused.stderr_has("NAME:PORT");
     let web = ready.name("web");
-    ready.docker(&["stop", "-t", "0", &web]).status(0);
+    ready.docker(&["stop", "-t", "2", &web]).status(0);
     await_services(&ready, "");
     ready.docker(&["start", &web]).status(0);
     await_services(&ready, &both);

@@ -124,7 +124,7 @@ fn survives_everything(site: &Site, ways: &[Way<'_>]) {
         site.docker(&all).status(0);
     };
     let events: [(&str, &dyn Fn()); 6] = [
-        ("docker restart", &|| each(&["restart", "-t", "0"])),
+        ("docker restart", &|| each(&["restart", "-t", "2"])),
         ("a process that is killed", &|| {
             for name in &names {
                 let pid = ["inspect", "--format", "{{.State.Pid}}", name];
