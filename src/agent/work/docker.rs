@@ -141,7 +141,7 @@ pub(super) fn endpoints(work: &Work, socket: &Path, container: &str) -> Result<O
     Ok(Outcome::Done)
 }
 
-fn sync(work: &Work, ctx: &Context, container: &str, hint: Hint) -> Result<()> {
+pub(super) fn sync(work: &Work, ctx: &Context, container: &str, hint: Hint) -> Result<()> {
     // The start of one that does not run yet is another event.
     if hint == Hint::Changed && !ctx.engine()?.runs(container, &ctx.interrupt)? {
         return Ok(());

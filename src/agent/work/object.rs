@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use super::{Work, docker, leases, real};
-use crate::agent::inbox::{GRACE, Key, locked};
+use crate::agent::inbox::{GRACE, Hint, Key, locked};
 use crate::agent::queue::{GATHER, Outcome};
 use crate::agent::status::Subject;
 use crate::error::{Kind, Result};
@@ -150,9 +150,11 @@ pub(super) fn reconcile(work: &Work, id: &Id, subject: &mut Subject) -> Result<O
         && action == Action::Repair
     {
         // Docker may be taking the link away. It answers when it has, and the record goes then.
-        match network::sync(&ctx, &record.owner.target.to_string()) {
+        match docker::sync(work, &ctx, &record.owner.target.to_string(), Hint::Started) {
             Err(error) if error.kind() == Kind::NotFound => return Ok(Outcome::Done),
-            synced => drop(work.finish(&ctx, synced)?),
+            Err(error) if error.kind() == Kind::Unreachable => return Err(error),
+            // One link's failure is reported by the container's own key.
+            synced => drop(work.finish(&ctx, synced)),
         }
     }
     work.finish(&ctx, act(work, &ctx, id, action, subject))

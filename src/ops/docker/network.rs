@@ -380,10 +380,13 @@ fn sync_one(
     if !record.awaits_engine() && record.owner.target == *target {
         return Ok(None);
     }
-    let _locks = ctx.lock_targets([&record.owner.target, target])?;
+    let locks = ctx.lock_targets([&record.owner.target, target])?;
     let registry = ctx.registry()?;
     if registry.attachment(&record.owner)?.as_ref() != Some(record) {
-        return Ok(None);
+        // The container that takes its former name may have set it aside.
+        drop(locks);
+        let now = attachment(ctx, &endpoint.id)?.filter(|now| now != record);
+        return now.map_or(Ok(None), |now| sync_one(ctx, &now, found, endpoint));
     }
     let place = Place::in_sandbox(target, &sandbox_of(found.pid)?, &Wait::default())?;
     let mut site = Site::open(ctx, &place, |_| inspect::settings(record))?;
