@@ -41,12 +41,19 @@ pub fn namespaces() -> Vec<PathBuf> {
         .collect()
 }
 
+/// Runs visits to other namespaces on another thread. /proc shows a process where its first thread is, so
+/// other programs would take a visitor for one of the container's processes.
+pub fn aside<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    let ended = std::thread::scope(|scope| scope.spawn(work).join());
+    ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
 /// The files of the other namespaces by their cookies.
 pub fn by_cookie() -> HashMap<u64, PathBuf> {
     let paths = namespaces().into_iter();
     // Some may be gone by now, or not be ours to enter.
     let known = paths.filter_map(|path| Some((Netns::open(&path).ok()?.cookie().ok()?, path)));
-    known.collect()
+    aside(|| known.collect())
 }
 
 /// The links of other namespaces that are on the link of this one with that index, such as
@@ -54,18 +61,16 @@ pub fn by_cookie() -> HashMap<u64, PathBuf> {
 pub fn links_on(index: u32) -> Result<Vec<Link>> {
     let here = netns::here()?;
     let here = here.as_fd();
-    let mut found = Vec::new();
-    for path in namespaces() {
-        // It may be gone by now, or not be ours to enter.
-        let Ok(netns) = Netns::open(&path) else {
-            continue;
-        };
-        let Ok(Ok(mut links)) = netns.run(|| on_link_of(here, index)) else {
-            continue;
-        };
-        found.append(&mut links);
-    }
-    Ok(found)
+    // One may be gone by now, or not be ours to enter.
+    let visit = |path: PathBuf| {
+        Netns::open(&path)
+            .ok()?
+            .run(|| on_link_of(here, index))
+            .ok()?
+            .ok()
+    };
+    let all = namespaces().into_iter();
+    Ok(aside(|| all.filter_map(visit).flatten().collect()))
 }
 
 fn on_link_of(netns: BorrowedFd<'_>, index: u32) -> KernelResult<Vec<Link>> {

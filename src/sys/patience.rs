@@ -25,7 +25,8 @@ pub fn tell(text: &str) {
 /// The process that has a lock of flock(2) on the file with that inode, if the kernel tells (/proc/locks).
 pub fn holder(inode: u64) -> Option<u32> {
     let inode = inode.to_string();
-    let all = std::fs::read_to_string("/proc/locks").ok()?;
+    // Between small reads, a lock that ends makes the kernel skip another.
+    let all = super::procfile::read("/proc/locks").ok()?;
     // `1: FLOCK  ADVISORY  WRITE 1234 08:02:5678 0 EOF`; who waits has `->` after the number.
     all.lines().find_map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();

@@ -47,8 +47,8 @@ pub fn is_plugged(link: &Link) -> bool {
 fn in_each<T: Send>(read: impl Fn(&mut NetlinkSocket) -> Option<T> + Sync) -> Vec<T> {
     let visit = || read(&mut NetlinkSocket::open().ok()?);
     let all = elsewhere::namespaces().into_iter();
-    all.filter_map(|path| Netns::open(&path).ok()?.run(visit).ok()?)
-        .collect()
+    let found = all.filter_map(|path| Netns::open(&path).ok()?.run(visit).ok()?);
+    elsewhere::aside(|| found.collect())
 }
 
 /// Whether the host or one of its containers has an address of a network. Other tenants, and namespaces

@@ -1,6 +1,6 @@
 //! Where the kernel differs from the records, and putting it back.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use netpipe::sys::lock;
 use netpipe::sys::signal::Interrupt;
@@ -402,14 +402,8 @@ fn a_link_that_goes_while_the_repair_waits_is_made_anew() {
     let none = Interrupt::default();
     let lock = lock::take(&host.state_dir(), "bridge", "br0", &none).unwrap();
     let call = host.call("check --repair");
-    let waiting = call.spawn_piped();
-    // The second thread is the one that waits for the lock, after the first look.
-    let threads = format!("/proc/{}/task", waiting.id());
-    let start = Instant::now();
-    while std::fs::read_dir(&threads).map_or(0, Iterator::count) < 2 {
-        assert!(start.elapsed() < Duration::from_secs(30), "it never waits");
-        std::thread::yield_now();
-    }
+    let mut waiting = call.spawn_piped();
+    super::gc_races::await_waiting(&mut waiting, "bridge", "br0");
     host.sh(&format!("ip link del {end}"));
     drop(lock);
     Run::wait(waiting, "check --repair", Duration::from_secs(30))

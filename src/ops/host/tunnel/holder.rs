@@ -114,8 +114,9 @@ fn moved_away(encap: &Encap) -> Option<(PathBuf, String)> {
             one.encap.clashes(encap) && elsewhere::leads_to(&mut netlink, &one.link, here.as_fd())
         })
     };
-    elsewhere::namespaces().into_iter().find_map(|path| {
+    let visit = |path: PathBuf| {
         let found = Netns::open(&path).ok()?.run(find).ok()??;
         Some((path, found.link.name))
-    })
+    };
+    elsewhere::aside(|| elsewhere::namespaces().into_iter().find_map(visit))
 }
