@@ -266,7 +266,8 @@ fn older(stream: UnixStream) {
 
 const ELSEWHERE: &str = "give the socket of ovsdb-server with --ovs-db unix:/PATH";
 const HANGS: &str = "see if ovsdb-server hangs";
-const SOON: Duration = Duration::from_secs(3);
+/// What netpipe waits for a database that is silent.
+const SOON: Duration = Duration::from_secs(5);
 const LATE: Duration = Duration::from_secs(9);
 
 /// Name, what it does, a piece of the message, one of the hint, and how long it may take.

@@ -3,7 +3,7 @@
 use nix::sys::signal::Signal;
 
 use super::agent::Agent;
-use super::{Leased, holder, until};
+use super::{Leased, holder, until, until_sh};
 use crate::dhcp::server::{Lan, NAK, RELEASE, REQUEST, Script, UNRENEWED, gives, good, option};
 use crate::support::Host;
 
@@ -90,6 +90,11 @@ fn the_agent_takes_the_place_of_a_holder_and_gives_it_up_for_one() {
     until_lease(host, "10.9.0.70/24", 602);
     // Its thread gives a held lease back when the target ends.
     agent.settle();
+    // Only a holder that was there before the namespace's end releases its lease.
+    until_sh(
+        host,
+        "ip netns exec blue grep -q '^[0-9a-f]' /proc/net/packet",
+    );
     host.sh("rm /run/netns/blue");
     server.awaits(RELEASE);
 }

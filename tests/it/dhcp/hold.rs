@@ -1,7 +1,5 @@
 //! Keeping a lease.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
@@ -195,7 +193,7 @@ fn options_that_change_are_followed() {
     let lan = Lan::new();
     let with = |router: u8, mtu: u16| {
         [
-            good(6),
+            good(if router == 1 { 6 } else { 600 }),
             option(3, &[10, 9, 0, router]),
             option(26, &mtu.to_be_bytes()),
             option(121, &[24, 10, 66, router, 10, 9, 0, router]),
@@ -215,7 +213,7 @@ fn options_that_change_are_followed() {
     held.awaits("holding");
     server.now(gives([10, 9, 0, 70], with_default(2, 1300)));
     server.awaits(REQUEST);
-    held.awaits("renewed");
+    held.awaits("renewed: eth1: 10.9.0.70 for 600 s");
     let shown = lan.blue.sh("ip route && ip link show eth1");
     assert!(shown.contains("default via 10.9.0.2 dev eth1"), "{shown}");
     assert!(shown.contains("10.66.2.0/24 via 10.9.0.2"), "{shown}");
@@ -345,19 +343,15 @@ fn a_server_that_refuses_everything_is_not_asked_without_end() {
     let server = Script::start(&lan.srv, gives([10, 9, 0, 70], good(6)));
     let held = lan.start("attach netns:blue br0 dhcp --hold");
     held.awaits("holding");
-    let count = Arc::new(AtomicU32::new(0));
-    let counted = count.clone();
+    let (note, times) = std::sync::mpsc::channel();
     server.now(move |asked| {
-        counted.fetch_add(1, Ordering::SeqCst);
+        let _ = note.send(Instant::now());
         vec![asked.reply(NAK, [0; 4].into(), &option(54, &[10, 9, 0, 1]))]
     });
     held.awaits("the lease ended, requesting another one");
-    let start = Instant::now();
-    while count.load(Ordering::SeqCst) < 4 {
-        std::thread::yield_now();
-    }
+    let times: Vec<_> = times.iter().take(4).collect();
     // Refused twice at once, and then with pauses.
-    assert!(start.elapsed() > Duration::from_secs(4));
+    assert!(times[3] - times[0] > Duration::from_secs(4));
     server.now(gives([10, 9, 0, 70], good(600)));
     held.awaits("changed: eth1: 10.9.0.70 for 600 s");
 }

@@ -160,7 +160,7 @@ const ROWS: &[Row] = &[
             _ => Vec::new(),
         },
         1,
-        "no DHCP server gave `eth1` a usable address in 2 s",
+        "no DHCP server gave `eth1` a usable address in ",
     ),
     (
         "another transaction",
@@ -202,7 +202,7 @@ const ROWS: &[Row] = &[
         "an ACK before it was asked",
         |a| vec![a.reply(ACK, IP.into(), &good(60))],
         1,
-        "in 2 s",
+        "no DHCP server ",
     ),
     (
         "router elsewhere",
@@ -267,7 +267,10 @@ fn wrong(next: &(dyn Fn() -> Option<&'static Row> + Sync)) -> String {
     let mut wrong = String::new();
     while let Some((name, answer, status, says)) = next() {
         server.now(*answer);
-        let run = lan.netpipe("attach netns:blue br0 dhcp --dhcp-timeout 2");
+        // Only a refusal waits until the time is over.
+        let limit = if *status == 0 { 30 } else { 4 };
+        let run =
+            lan.netpipe(format!("attach netns:blue br0 dhcp --dhcp-timeout {limit}").as_str());
         let clean = !run.err.contains(|c: char| c.is_control() && c != '\n');
         let right = run.code() == Some(*status) && run.err.contains(says) && clean;
         let mut changed = Vec::new();

@@ -286,7 +286,10 @@ fn a_renamed_container_keeps_its_link() {
         let names = all.map(|one| one["target"].as_str().unwrap().to_owned());
         names.collect::<Vec<_>>()
     };
-    assert_eq!(targets(&site.host), ["old", "web"]);
+    crate::converge::until("the old one is not renamed", || {
+        let all = targets(&site.host);
+        (all == ["old", "web"]).then_some(()).ok_or(all)
+    });
 
     // What Docker does while no agent listens holds all the same.
     site.agent.kill();

@@ -74,7 +74,11 @@ fn at_the_end_engine_kernel_and_records_agree() {
     site.agent.awaits("attached: last eth0");
     let there = addresses(&site);
     assert!(there.len() > 1, "{there:?}");
-    site.host.netpipe("gc").status(0);
+    // A link that Docker never took stays for a while.
+    crate::converge::until("the agent has not caught up", || {
+        site.host.netpipe("gc").succeeded()?;
+        site.host.netpipe("check").succeeded()
+    });
     let ports = site.host.sh("ip -o link show master br96 | wc -l");
     assert_eq!(ports.trim(), there.len().to_string());
     let records = site.host.netpipe("list --json").json();

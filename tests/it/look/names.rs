@@ -68,9 +68,10 @@ fn the_agent_answers_on_the_bridge() {
     }
     // Names of its own are nobody else's business.
     assert!(!asked(&host, "db", "db 10.0.0.1").contains("NXDOMAIN"));
-    host.netpipe("dns")
-        .status(0)
-        .stdout_has("answered at 10.0.0.1");
+    crate::shared::until("`dns` finds the agent", || {
+        let listed = host.netpipe("dns").status(0);
+        listed.out.contains("answered at 10.0.0.1")
+    });
     host.netpipe("dns web.lab").status(0).stdout_has("10.0.0.5");
     host.netpipe("dns nosuch")
         .status(4)

@@ -99,8 +99,10 @@ fn containers_ask_the_agent_and_all_others_the_other_server() {
     is_told(db.place(), "printer", OTHERS);
     is_told(lan.place(), "db", OTHERS);
     is_told(host.place(), "db", OTHERS);
-    let listed = host.netpipe("dns").status(0);
-    listed.stdout_has("answered at 10.0.0.1");
+    crate::shared::until("`dns` finds the agent", || {
+        let listed = host.netpipe("dns").status(0);
+        listed.out.contains("answered at 10.0.0.1")
+    });
     drop(first);
     is_told(host.place(), "db", DB);
 

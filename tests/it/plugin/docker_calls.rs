@@ -80,7 +80,7 @@ fn two_networks_on_one_bridge_never_meet() {
     let ends = ends.map(|(nth, end)| connect(&host, &socket, &networks[nth / 2], end));
     let ends: Vec<Value> = ends.collect();
     let [red, _, blue, _] = &all;
-    assert!(red.reaches("10.7.0.2") && blue.reaches("10.7.0.3"));
+    assert!(red.comes_to_reach("10.7.0.2") && blue.comes_to_reach("10.7.0.3"));
     assert!(!red.reaches("10.7.0.3") && !blue.reaches("10.7.0.2"));
     for end in &ends {
         call(&socket, "DeleteEndpoint", end);

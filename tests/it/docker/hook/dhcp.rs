@@ -52,16 +52,14 @@ fn a_lease_is_there_at_the_start_and_kept_by_a_process_of_its_own() {
     let address = ready.address("web");
     assert!(address.starts_with("10.7.0.10"), "{address}");
     for _ in 0..2 {
-        let held = |leases: &serde_json::Value| leases[0]["holder"].is_u64();
-        let mut leases = ready.netpipe("dhcp list --json").json();
-        for _ in 0..100 {
-            if held(&leases) {
-                break;
-            }
-            std::thread::sleep(Duration::from_millis(50));
-            leases = ready.netpipe("dhcp list --json").json();
-        }
-        assert!(held(&leases), "nobody renews it: {leases}");
+        // A holder has its lock before it has found the container.
+        until("nobody renews it", || {
+            let leases = ready.netpipe("dhcp list --json").json();
+            let words = ["exec", &ready.name("web"), "cat", "/proc/net/packet"];
+            let listens = ready.docker(&words).out.lines().count() > 1;
+            let is_held = leases[0]["holder"].is_u64() && listens;
+            is_held.then_some(()).ok_or(leases)
+        });
         ready
             .docker(&["restart", "-t", "2", &ready.name("web")])
             .status(0);
@@ -112,6 +110,12 @@ fn without_a_lease_or_a_server_it_starts_again_and_the_agent_adds_the_address() 
     assert!(!ready.first_words("web").contains("10.7.0."));
     let _server = Server::again(&ready);
     has_leases(1);
-    let shown = ready.docker(&["exec", &name, "ip", "address"]);
-    shown.status(0).stdout_has("10.7.0.10");
+    // The record comes first.
+    until("it lacks the address", || {
+        let shown = ready
+            .docker(&["exec", &name, "ip", "address"])
+            .status(0)
+            .out;
+        shown.contains("10.7.0.10").then_some(()).ok_or(shown)
+    });
 }

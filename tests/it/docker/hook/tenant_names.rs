@@ -62,7 +62,11 @@ fn a_running_container_gets_the_gateway(site: &Site) {
     docker(site, run, None);
     site.netpipe("attach late net:shop -i first").status(0);
     let ask = |names: &str| docker(site, "exec late", Some(&look_up(names)));
-    assert_eq!(ask("db mine"), found("10.1.0.1", "10.2.0.9 10.8.0.2"));
+    crate::converge::until("the agent does not ask Docker's server", || {
+        let told = ask("db mine");
+        let is_found = told == found("10.1.0.1", "10.2.0.9 10.8.0.2");
+        is_found.then_some(()).ok_or(told)
+    });
     docker(site, "restart -t 2 late", None);
     let listed = "until grep -q 10.1.0.1 /etc/resolv.conf; do usleep 20000; done";
     docker(site, "exec late", Some(listed));
