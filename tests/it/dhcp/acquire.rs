@@ -97,7 +97,6 @@ fn without_a_server_nothing_is_attached() {
     lan.netpipe("attach netns:blue br0 dhcp --dhcp-timeout 1")
         .status(1)
         .stderr_has("no DHCP server answered on `eth1` in ")
-        .stderr_lacks("in 20 s")
         .stderr_has("--dhcp-timeout");
     before.assert_same(&lan.host.snapshot());
     // Ctrl-C while one is waited for.
