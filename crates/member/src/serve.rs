@@ -186,6 +186,10 @@ async fn bind(
     let monitors = listen("--listen-metrics", urls, client_tls, insecure).await?;
     let urls = &mut config.listen_peer;
     let peers = listen("--listen-peer", urls, peer_tls, insecure).await?;
+    for listener in clients.iter().chain(&peers) {
+        let limited = listener.limit_segments(config.max_segment);
+        limited.or_failed(|| "cannot apply --max-segment-size".into())?;
+    }
     Ok([
         within(clients, descriptors::for_clients()?),
         within(monitors, MONITORS),

@@ -169,6 +169,8 @@ pub const FLAGS: &[Flag] = &[
         "Refuse membership changes that would lose the majority [default: true]"),
     switch("pre-vote", "true",
         "Ask the other members before an election, so that a reconnected member does not depose the leader [default: true]"),
+    value("max-segment-size", "BYTES", "0",
+        "The most data in a TCP segment, for paths that drop large packets in silence [default: 0, as the path allows]"),
     value("max-learners", "COUNT", "1", "The maximum number of learners [default: 1]"),
     value("listen-metrics-urls", "URLS", "",
         "Further URLs for /metrics and /health").or("listen-metrics"),

@@ -126,6 +126,8 @@ pub struct Config {
     /// Refuse changes of members that would lose the majority.
     pub strict_reconfig: bool,
     pub max_learners: usize,
+    /// The most data in a TCP segment; 0 for no limit.
+    pub max_segment: u32,
     /// The log level, in the words of tracing; none if it is not set.
     pub log_level: Option<&'static str>,
     pub as_etcd: bool,
@@ -213,6 +215,7 @@ impl Config {
             bcrypt_cost: of.number("bcrypt-cost")?,
             strict_reconfig: of.switch("strict-reconfig-check")?,
             max_learners: of.number("max-learners")?,
+            max_segment: of.number("max-segment-size")?,
             log_level: of.log_level()?,
             as_etcd: *style == Style::Etcd,
             local: match style {

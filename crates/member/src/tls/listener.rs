@@ -136,6 +136,14 @@ impl Listener {
         Self { places, ..self }
     }
 
+    /// Limits the segments of both sides, unless `bytes` is 0.
+    pub fn limit_segments(&self, bytes: u32) -> io::Result<()> {
+        match &self.socket {
+            Socket::Tcp(tcp) if bytes > 0 => Ok(setsockopt(tcp, sockopt::TcpMaxSeg, &bytes)?),
+            _ => Ok(()),
+        }
+    }
+
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match &self.socket {
             Socket::Tcp(tcp) => tcp.local_addr(),
