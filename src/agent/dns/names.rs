@@ -45,6 +45,8 @@ pub struct Known {
     names: Directory,
     host: String,
     own: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// Whether it has the networks, from the store or else from the copy.
+    has_networks: bool,
     /// Is told when these have changed.
     pub own_changed: Arc<Notify>,
     /// The tenants whose networks have changed since [`CurrentNames::changed_tenants`].
@@ -112,6 +114,7 @@ impl Known {
     fn listed(contents: &Contents, host: &str) -> Self {
         let mut known = Self {
             host: host.into(),
+            has_networks: true,
             ..Self::default()
         };
         for (key, value) in contents.prefix(&keys::networks()) {
@@ -214,11 +217,19 @@ impl CurrentNames {
             let settings = self.settings.clone();
             let read = tokio::task::spawn_blocking(move || {
                 let ctx = settings.context(Interrupt::default()).ok()?;
-                ctx.copy()?.prefix(&keys::attachments(&ctx.host)).ok()
+                let copy = ctx.copy()?;
+                let own = copy.prefix(&keys::attachments(&ctx.host)).ok();
+                own.zip(copy.prefix(&keys::networks()).ok())
             });
-            if let Ok(Some(own)) = read.await {
+            if let Ok(Some((own, networks))) = read.await {
+                let mut known = write(&self.names);
+                if !std::mem::replace(&mut known.has_networks, true) {
+                    for pair in networks {
+                        known.set_network(&pair.key, None, Some(&pair.value));
+                    }
+                }
                 let own = own.into_iter().map(|pair| (pair.key, pair.value));
-                write(&self.names).set_own(&own.collect());
+                known.set_own(&own.collect());
             }
         }
     }
