@@ -11,10 +11,13 @@ use super::queue::{GATHER, Priority, Ranked};
 use super::run::Message;
 use crate::error::Result;
 use crate::reconcile::{Id, Kind, Topic};
-use crate::spec::NetworkName;
+use crate::spec::{NetworkName, TenantName};
 
 /// How long a removed container keeps its addresses, so that its replacement gets the same ones.
 pub const GRACE: Duration = Duration::from_secs(10);
+
+/// How long a router stays after its last container, which may be restarting.
+pub const IDLE: Duration = Duration::from_secs(5);
 
 /// Something to look at. A key never says what has happened.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,6 +46,8 @@ pub enum Key {
     KeptNetworks,
     /// Docker's network of the same name as a served one.
     KeptNetwork(NetworkName),
+    /// Whether a tenant's router has nothing left to do on this host of a fabric.
+    Idle(TenantName),
     /// The services of an engine's containers.
     Services(PathBuf),
     /// The lease under which other hosts see this one and its services.

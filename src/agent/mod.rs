@@ -5,6 +5,7 @@
 
 pub mod dns;
 mod inbox;
+mod mesh;
 pub mod metrics;
 pub mod plugin;
 #[cfg(feature = "cluster")]
@@ -47,8 +48,12 @@ pub fn run(
         Error::conflict("another agent runs on this host").hint("netpipe agent status")
     })?;
     process::stay();
+    #[cfg(feature = "cluster")]
+    crate::control::process::supervise(settings.state_dir.clone(), interrupt.clone());
     let cache = settings.start_cache()?;
-    let host = settings.context(Interrupt::default())?.host;
+    let ctx = settings.context(Interrupt::default())?;
+    mesh::start(&ctx, &cache)?;
+    let host = ctx.host;
     // A usual socket in the settings is the commands' choice: the other engine's containers count too.
     let engine = settings.engine.as_deref();
     let engine = engine.filter(|url| options.engine.is_some() || !endpoint::is_usual(url));

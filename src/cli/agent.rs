@@ -112,11 +112,16 @@ impl Agent {
                 let settings = self.prepare(global, out).inspect_err(plugin::refuse)?;
                 let served = plugin::start(&settings, self.docker_plugin.as_deref())?;
                 let interrupt = Interrupt::install()?;
+                #[cfg(feature = "cluster")]
+                let state_dir = settings.state_dir.clone();
                 serve(global, settings, &interrupt, out, !self.no_dns)?;
                 drop(served);
                 // It ends without a signal when the settings have changed.
                 match interrupt.release() {
                     Ok(()) => Err(inherited::begin_again()),
+                    #[cfg(feature = "cluster")]
+                    Err(_) => crate::control::process::stop(&state_dir),
+                    #[cfg(not(feature = "cluster"))]
                     Err(_) => Ok(()),
                 }
             }

@@ -31,7 +31,8 @@ Examples:
     /// and so is one whose agent runs; make sure yourself that one without an agent is off.
     ///
     /// If the host returns after all, it records its links again, and `netpipe check` reports the addresses
-    /// that others have got meanwhile.
+    /// that others have got meanwhile. In a fabric, run this on a manager: it also revokes the host, which then
+    /// has to leave and join again.
     #[command(after_long_help = "\
 Examples:
   netpipe host del node3 --dry-run
@@ -61,9 +62,26 @@ impl Run for Host {
 fn del(ctx: &Context, out: &Output, host: &str, dry_run: bool) -> Result<()> {
     let registry = ctx.registry()?;
     let estate = registry.estate(host)?;
-    let is_there = !estate.is_empty();
+    let mut is_there = !estate.is_empty();
+    if ctx.membership.is_some() {
+        is_there |= crate::registry::fabric::Hosts::read(ctx.kv()?)?
+            .0
+            .contains_key(host);
+    }
     if is_there && !dry_run {
-        registry.retire(host, &estate)?;
+        match &ctx.membership {
+            #[cfg(feature = "cluster")]
+            Some(_) => {
+                let admin = crate::control::Admin::of(ctx, "remove a host")?;
+                let hosts = crate::registry::fabric::Hosts::read(ctx.kv()?)?;
+                let was_manager = hosts.managers().any(|it| it == host);
+                admin.expel(host, |registry| registry.retire(host, &estate))?;
+                if was_manager {
+                    out.warn("it was a manager, and its disk has the key of the fabric's CA; if strangers have that, begin a new fabric");
+                }
+            }
+            _ => registry.retire(host, &estate)?,
+        }
     }
     let (removed, freed) = match dry_run {
         true => ("would be removed", "would be freed"),

@@ -16,6 +16,8 @@ mod dns;
 mod doctor;
 mod exec;
 mod export;
+#[cfg(feature = "cluster")]
+mod fabric;
 mod gc;
 mod graph;
 mod help;
@@ -239,6 +241,9 @@ subcommands! {
     #[command(subcommand)]
     Ip(ip::Ip),
     ;
+    #[cfg(feature = "cluster")]
+    #[command(subcommand)]
+    Fabric(fabric::Fabric),
     Doctor(doctor::Doctor),
     Setup(setup::Setup),
     Wait(wait::Wait),
@@ -258,6 +263,8 @@ impl Command {
             Self::Man(command) => return command.run(out),
             // Inside a container there is no state to have a context of.
             Self::Wait(command) => return command.run(out),
+            #[cfg(feature = "cluster")]
+            Self::Fabric(command) => return command.run(global, out),
             Self::Doctor(command) => return command.run(global, out),
             Self::Setup(command) => return command.run(global, out),
             Self::Hook(command) => return command.run(global, out),

@@ -57,6 +57,9 @@ pub struct Add {
     /// Keep a tenant's network from the outside
     #[arg(long)]
     internal: bool,
+    /// Give a tenant's network broadcasts and multicast, on all hosts of a fabric
+    #[arg(long)]
+    layer2: bool,
     /// Put the gateway on the bridge, with a way out and published ports
     #[arg(long)]
     nat: bool,
@@ -163,6 +166,7 @@ impl Add {
             exclude: self.exclude,
             tenant: self.tenant,
             internal: self.internal,
+            layer2: self.layer2,
             nat: self.nat,
         };
         let auto_vlan = self.vlan == Some(VlanChoice::Auto);

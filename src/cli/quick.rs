@@ -142,10 +142,16 @@ mod tests {
         &[]
     };
 
+    const OF_THE_FABRIC: &[&str] = if cfg!(feature = "cluster") {
+        &["netpipe fabric init --transport gre --advertise 192.0.2.1 --json"]
+    } else {
+        &[]
+    };
+
     #[test]
     fn quick_parsing_reads_what_whole_parsing_reads() {
         let mut lines = Vec::new();
-        for line in LINES.iter().chain(OF_THE_STORE) {
+        for line in LINES.iter().chain(OF_THE_STORE).chain(OF_THE_FABRIC) {
             let words: Vec<_> = line.split(' ').map(Into::into).collect();
             let whole = Cli::try_parse_from(&words).unwrap();
             let quick = parse(&words).unwrap_or_else(|| panic!("{line}"));

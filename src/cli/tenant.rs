@@ -35,7 +35,7 @@ view! {
         name: &'a TenantName = &tenant.name,
         /// The router's network namespace.
         router: &'a str = &tenant.router,
-        state: &'static str = if tenant.is_up { "up" } else { "missing" },
+        state: &'static str = if tenant.is_up { "up" } else if tenant.is_needed { "missing" } else { "idle" },
         uplink: Option<&'a IfName> = tenant.uplink.as_ref(),
         networks: Vec<network::View<'a>> = tenant.networks.iter().map(network::View::from).collect(),
         attachments: Vec<AttachmentView<'a>> = tenant.attachments.iter().map(AttachmentView::from).collect(),

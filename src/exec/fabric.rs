@@ -7,11 +7,11 @@ use std::os::fd::AsFd;
 
 use ipnetwork::IpNetwork;
 
-use super::Executor;
 use super::apply::add_rules;
 use super::refusal::{absent_is_done, refused};
+use super::{Executor, overlay};
 use crate::error::{Context as _, Error, Result};
-use crate::fabric::Item;
+use crate::fabric::{Item, names};
 use crate::plan::{FabricStep, Side, Within};
 use crate::resolve::router::OpenRouter;
 use crate::spec::{IfName, birth_group};
@@ -20,7 +20,7 @@ use crate::sys::firewall::{self, Forward, Transport, lasting};
 use crate::sys::link::{self, NewVeth};
 use crate::sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use crate::sys::netns::Netns;
-use crate::sys::{addr, ethtool, static_route, sysctl};
+use crate::sys::{addr, ethtool, fdb, neigh, static_route, sysctl};
 
 impl Executor<'_> {
     pub(super) fn fabric(&mut self, within: &Within, step: &FabricStep) -> Result<bool> {
@@ -48,7 +48,10 @@ impl Executor<'_> {
             return Err(Error::failed(format!("the router `{name}` is gone"))
                 .hint("make it again: netpipe check --repair"));
         };
-        let done = netns.run(|| run(netlink, step, peer))?;
+        let done = match step {
+            FabricStep::AddTunnel(tunnel) => overlay::add(self.host, tunnel, netns).map(|()| true),
+            _ => netns.run(|| run(netlink, step, peer))?,
+        };
         done.map_err(|error| error.while_doing(&format!("in router `{name}`")))
     }
 }
@@ -90,6 +93,13 @@ fn run(netlink: &mut NetlinkSocket, step: &FabricStep, peer: Option<&Netns>) -> 
             return link::delete(netlink, port)
                 .or_failed(|| format!("cannot delete link `{port}`"));
         }
+        FabricStep::AddTunnel(_) => return Err(Error::failed("the tunnel has no namespace")),
+        FabricStep::SetWireguard {
+            key_file,
+            port,
+            gone,
+            new,
+        } => overlay::set_wireguard(key_file, *port, gone, new)?,
         FabricStep::Add(item) => {
             return add(netlink, item)
                 .map_err(|error| refused(format!("cannot set {item}"), error));
@@ -148,13 +158,28 @@ fn index_of(port: &IfName) -> u32 {
 fn add(netlink: &mut NetlinkSocket, item: &Item) -> KernelResult<bool> {
     let done = match item {
         Item::Setting { key, value, .. } => match sysctl::set(key, value) {
-            // The kernel has no IPv6, or is older than the setting.
-            Err(error) if error.kind() == ErrorKind::NotFound && key.starts_with("net/ipv6/") => {
+            Err(error) if error.kind() == ErrorKind::NotFound && Item::is_optional(key) => {
                 return Ok(false);
             }
             done => done.map_err(KernelError::from),
         },
+        Item::Bridge(name) => {
+            let bridge = link::NewBridge {
+                name,
+                mac: names::PORT_MAC,
+                mtu: None,
+                stp: false,
+                birth: None,
+            };
+            link::add_bridge(netlink, &bridge)
+        }
+        Item::Master(name, bridge) => link::index(netlink, bridge.as_str())
+            .and_then(|index| link::set_master(netlink, name, index)),
         Item::Up(name) => link::set_up(netlink, name),
+        Item::Fdb(name, mac, to) => link::index(netlink, name.as_str())
+            .and_then(|index| fdb::set(netlink, index, *mac, *to)),
+        Item::Neighbour(name, ip, mac) => link::index(netlink, name.as_str())
+            .and_then(|index| neigh::set(netlink, index, *ip, *mac)),
         Item::Address(name, ip) => {
             link::index(netlink, name.as_str()).and_then(|index| addr::add(netlink, index, *ip))
         }
@@ -176,6 +201,9 @@ fn delete(netlink: &mut NetlinkSocket, item: &Item) -> KernelResult<bool> {
     let link = item.link().map(|name| link::index(netlink, name.as_str()));
     match (item, link.transpose()?) {
         (Item::Address(_, ip), Some(index)) => addr::delete(netlink, index, *ip),
+        (Item::Master(name, _), _) => link::set_master(netlink, name, 0).map(|()| true),
+        (Item::Fdb(_, mac, to), Some(index)) => fdb::unset(netlink, index, *mac, *to),
+        (Item::Neighbour(_, ip, _), Some(index)) => neigh::delete(netlink, index, *ip),
         (Item::Route(route), index) => static_route::delete(netlink, &route.on(index)),
         _ => Ok(false),
     }

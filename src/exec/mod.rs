@@ -9,6 +9,7 @@ pub mod fault;
 mod lan;
 mod new_link;
 mod nic;
+pub mod overlay;
 mod ovs;
 mod phys;
 mod policy;

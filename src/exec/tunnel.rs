@@ -44,6 +44,7 @@ impl Executor<'_> {
             ),
         };
         let wanted = tunnel::NewTunnel {
+            netns: None,
             name: &new.name,
             encap: &new.encap,
             dev,

@@ -72,6 +72,29 @@ pub fn number(tenant: &TenantName, all: &[(NetworkName, NetworkRecord)]) -> Resu
     })
 }
 
+/// The number of a tenant's network of layer 2: the one that it has, or else the lowest free one.
+pub fn segment(
+    name: &NetworkName,
+    spec: &NetworkSpec,
+    all: &[(NetworkName, NetworkRecord)],
+) -> Option<u8> {
+    let tenant = spec
+        .tenant
+        .as_ref()
+        .filter(|_| spec.layer2 || spec.vlan.is_some())?;
+    let siblings = all
+        .iter()
+        .filter(|(_, one)| one.spec.tenant.as_ref() == Some(tenant));
+    let own = siblings.clone().find(|(other, _)| other == name);
+    let is_free = |number: &u8| {
+        siblings
+            .clone()
+            .all(|(_, one)| one.segment != Some(*number))
+    };
+    own.and_then(|(_, one)| one.segment)
+        .or_else(|| (1..=names::MOST_SEGMENTS).find(is_free))
+}
+
 /// Refuses a network that would disturb one of the `others`, or the links between routers and host.
 pub fn refuse_clash<'n>(
     spec: &NetworkSpec,

@@ -1,10 +1,11 @@
 //! The elements of the sets whose differences are applied.
 
 use std::fmt;
+use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::spec::IfName;
+use crate::spec::{IfName, Mac};
 use crate::sys::static_route::StaticRoute;
 
 /// One fact about a network namespace. In this order, each can be made after those before it.
@@ -16,12 +17,49 @@ pub enum Item {
         key: String,
         value: &'static str,
     },
+    /// A bridge in a router, with the MAC that gateways have on all hosts.
+    Bridge(IfName),
+    /// A link is a port of that bridge.
+    Master(IfName, IfName),
     Up(IfName),
     Address(IfName, IpNetwork),
+    /// A VXLAN link sends the frames for a MAC to that address.
+    Fdb(IfName, Mac, IpAddr),
+    Neighbour(IfName, IpAddr, Mac),
     Route(StaticRoute<IfName>),
 }
 
+/// The place of which the kernel has only one item, so that a new one replaces the old.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Slot {
+    Fdb(IfName, Mac),
+    Neighbour(IfName, IpAddr),
+    Route(IpNetwork),
+}
+
 impl Item {
+    /// The MAC of the entries for frames that go to all hosts.
+    pub const FLOOD: Mac = Mac([0; 6]);
+
+    pub fn slot(&self) -> Option<Slot> {
+        match self {
+            Self::Fdb(link, mac, _) if *mac != Self::FLOOD => Some(Slot::Fdb(link.clone(), *mac)),
+            Self::Neighbour(link, ip, _) => Some(Slot::Neighbour(link.clone(), *ip)),
+            Self::Route(route) => Some(Slot::Route(route.to)),
+            _ => None,
+        }
+    }
+
+    /// Whether it is a setting of the whole namespace.
+    pub fn is_global(&self) -> bool {
+        matches!(self, Self::Setting { link: None, .. })
+    }
+
+    /// Whether a kernel may lack this setting: it has no IPv6 or no br_netfilter, or is older.
+    pub fn is_optional(key: &str) -> bool {
+        key.starts_with("net/ipv6/") || key.starts_with("net/bridge/")
+    }
+
     pub(super) fn global(key: &str, value: &'static str) -> Self {
         let (link, key) = (None, format!("net/{key}"));
         Self::Setting { link, key, value }
@@ -37,7 +75,12 @@ impl Item {
     pub fn link(&self) -> Option<&IfName> {
         match self {
             Self::Setting { link, .. } => link.as_ref(),
-            Self::Up(link) | Self::Address(link, _) => Some(link),
+            Self::Bridge(link)
+            | Self::Master(link, _)
+            | Self::Up(link)
+            | Self::Address(link, _)
+            | Self::Fdb(link, ..)
+            | Self::Neighbour(link, ..) => Some(link),
             Self::Route(route) => route.link.as_ref(),
         }
     }
@@ -58,6 +101,10 @@ impl fmt::Display for Item {
             Self::Setting { key, value, .. } => write!(f, "the sysctl `{key}={value}`"),
             Self::Up(link) => write!(f, "the state of `{link}`"),
             Self::Address(link, ip) => write!(f, "address {ip} of `{link}`"),
+            Self::Bridge(link) => write!(f, "bridge `{link}`"),
+            Self::Master(link, bridge) => write!(f, "port `{link}` of `{bridge}`"),
+            Self::Fdb(link, mac, to) => write!(f, "the entry of `{link}` for {mac} at {to}"),
+            Self::Neighbour(link, ip, _) => write!(f, "neighbour {ip} of `{link}`"),
             Self::Route(route) => write!(f, "route `{route}`"),
         }
     }

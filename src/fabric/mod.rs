@@ -1,20 +1,24 @@
-//! The wanted state of this host's routers and NAT, as a pure function of the records.
+//! The wanted state of this host's routers, NAT and tunnels to other hosts, as a pure function of the records.
 //!
 //! `ops::fabric` reads the kernel, and applies the differences. docs/design/fabric.md has the reasons.
 
 pub mod choose;
+mod hub;
 mod item;
 pub mod names;
 mod nat;
+mod overlay;
 mod ports;
 mod router;
 mod rules;
 
+pub use hub::Hub;
 pub use item::Item;
 pub use nat::Nat;
+pub use overlay::{Mesh, Overlay, Tunnel, place};
 pub use ports::{Forwards, transport};
 pub use router::{Leg, Pair, Router, port_items};
-pub use rules::{NAT_TABLE, ROUTER_TABLE};
+pub use rules::{NAT_TABLE, ROUTER_TABLE, TRANSPORT_TABLE};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -32,6 +36,10 @@ pub struct Fabric {
     pub tenants: BTreeMap<TenantName, u16>,
     /// The networks of CNI's `ipMasq`. Other machines may route to them, as the nodes of Kubernetes do; tenants may not.
     pub open: BTreeSet<NetworkName>,
+    /// The numbers of the networks of layer 2 in their tenants.
+    pub segments: BTreeMap<NetworkName, u8>,
+    /// None if the host is joined to no others.
+    pub overlay: Option<Overlay>,
 }
 
 impl Fabric {
@@ -42,6 +50,10 @@ impl Fabric {
             if record.is_for_cni() {
                 fabric.open.insert(name.clone());
             }
+            let segment = record
+                .segment
+                .filter(|it| (1..=names::MOST_SEGMENTS).contains(it));
+            fabric.segments.extend(segment.map(|it| (name.clone(), it)));
             let NetworkRecord { spec, router, .. } = record;
             match (&spec.tenant, router) {
                 (Some(tenant), Some(number @ 1..=names::MOST_TENANTS)) => {
@@ -87,7 +99,11 @@ pub fn gateways_on<'s>(
 /// the kernel's route to the whole.
 pub fn routes_inside(spec: &NetworkSpec) -> Vec<RouteSpec> {
     let mut routes = Vec::new();
-    for subnet in spec.subnets.iter().filter(|_| spec.is_routed()) {
+    for subnet in spec
+        .subnets
+        .iter()
+        .filter(|_| spec.is_routed() && !spec.layer2)
+    {
         let (IpNetwork::V6(v6), Some(gateway)) = (subnet, spec.gateway_for(*subnet)) else {
             continue;
         };

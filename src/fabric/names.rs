@@ -17,6 +17,21 @@ pub const UPLINKS: &str = "npr*";
 pub const UPLINK: &str = "uplink";
 
 const LEG: &str = "npv";
+const BRIDGE: &str = "npl";
+
+/// The highest number of a host: each has an address among the next hops.
+pub const MOST_HOSTS: u16 = 32766;
+
+/// The prefix length of the next hops of IPv4.
+pub const NEXT_HOPS: u8 = 17;
+
+/// The highest number of a network of layer 2 in its tenant.
+pub const MOST_SEGMENTS: u8 = 127;
+
+/// The first byte of a fabric's VNIs, of which the upper four bits count. Other tunnels may share the port.
+pub const VNI_START: u8 = 0xe0;
+
+pub const GRE_KEY: u32 = 0x6e70_6661;
 
 /// The MAC of all ports of routed networks. A container knows its gateway by it, so a router that is
 /// made again needs no announcement.
@@ -61,10 +76,91 @@ pub fn loopback() -> IfName {
     IfName::known("lo")
 }
 
+fn of_network(stem: &'static str, network: &NetworkName) -> IfName {
+    let [a, b, c, d, ..]: [u8; 16] = Md5::digest(network.as_str()).into();
+    IfName::numbered(stem, u32::from_be_bytes([a, b, c, d]))
+}
+
 /// Both ends of the router's veth pair into a network's VLAN.
 pub fn leg(network: &NetworkName) -> IfName {
-    let [a, b, c, d, ..]: [u8; 16] = Md5::digest(network.as_str()).into();
-    IfName::numbered(LEG, u32::from_be_bytes([a, b, c, d]))
+    of_network(LEG, network)
+}
+
+/// The router's bridge of a network of layer 2.
+pub fn bridge(network: &NetworkName) -> IfName {
+    of_network(BRIDGE, network)
+}
+
+/// That bridge's port to the other hosts.
+pub fn stretch(network: &NetworkName) -> IfName {
+    of_network("npx", network)
+}
+
+/// The link for the routes to other hosts.
+pub fn overlay() -> IfName {
+    IfName::known("npx")
+}
+
+pub fn wireguard() -> IfName {
+    IfName::known("npw")
+}
+
+/// The hub's GRE tunnel to a host.
+pub fn gre(host: u16) -> IfName {
+    IfName::numbered("npg", host.into())
+}
+
+fn is_numbered(name: &str, stem: &str) -> bool {
+    let number = name.strip_prefix(stem);
+    number.is_some_and(|it| it.bytes().all(|byte| byte.is_ascii_digit()))
+}
+
+/// Whether a link of a router or of the hub leads to other hosts.
+pub fn is_tunnel(name: &str) -> bool {
+    ["npx", "npw", "npg"]
+        .iter()
+        .any(|stem| is_numbered(name, stem))
+}
+
+pub fn is_bridge(name: &str) -> bool {
+    is_numbered(name, BRIDGE)
+}
+
+/// The hub's name in /run/netns.
+pub fn hub(store: StoreId) -> String {
+    format!("netpipe.fabric-{store}")
+}
+
+/// The VNI of a tenant's routes, with segment 0, or of one of its networks of layer 2.
+pub fn vni(tenant: u16, segment: u8) -> u32 {
+    u32::from(VNI_START) << 16 | u32::from(tenant) << 7 | u32::from(segment)
+}
+
+/// The MAC of a host in all routers.
+pub fn host_mac(host: u16) -> Mac {
+    let [high, low] = host.to_be_bytes();
+    Mac([0x02, 0x6e, 0x70, 0, high, low])
+}
+
+/// The hub's link for probes. Routers' links are made from there, and older kernels refuse a name that is
+/// taken where the request comes from (`__rtnl_newlink`).
+pub fn probes() -> IfName {
+    IfName::known("npx0")
+}
+
+/// The address by which routers route to a host.
+pub fn next_hop(host: u16, ipv6: bool) -> IpAddr {
+    let [high, low] = host.to_be_bytes();
+    match ipv6 {
+        false => Ipv4Addr::new(169, 254, 128 | high, low).into(),
+        true => Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 1, host).into(),
+    }
+}
+
+/// A host's address inside GRE or WireGuard. Only hubs see it.
+pub fn carried(host: u16) -> IpAddr {
+    let [high, low] = host.to_be_bytes();
+    Ipv4Addr::new(100, 64, high, low).into()
 }
 
 pub fn is_leg(name: &str) -> bool {

@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-use super::{Fabric, Item, gateways, names, rules};
-use crate::spec::{IfName, Mac, NetworkName, StoreId, TenantName, VlanId};
+use super::{Fabric, Item, Mesh, Tunnel, gateways, names, rules};
+use crate::spec::{IfName, Mac, NetworkName, NetworkSpec, StoreId, TenantName, VlanId};
 use crate::sys::firewall::LastingTable;
 use crate::sys::static_route::StaticRoute;
 
@@ -51,6 +51,8 @@ pub struct Router {
     /// None if all its networks are internal.
     pub uplink: Option<Pair>,
     pub legs: Vec<Leg>,
+    /// Its links to the other hosts of a fabric. [`Fabric::far_items`] has what leads through them.
+    pub tunnels: Vec<Tunnel>,
     pub inside: BTreeSet<Item>,
     /// The state of the uplink's end on the host.
     pub outside: BTreeSet<Item>,
@@ -66,14 +68,34 @@ impl Fabric {
         let mark = names::mark(tenant, store);
         let (mut inside, mut legs) = (BTreeSet::from([Item::Up(names::loopback())]), Vec::new());
         let (mut translated, mut internal) = (Vec::new(), Vec::new());
+        let mut tunnels = Vec::new();
+        if let Some(overlay) = &self.overlay {
+            let (tunnel, state) = overlay.routed(number, store);
+            tunnels.push(tunnel);
+            inside.extend(state);
+        }
         for (network, spec) in self.networks_of(tenant) {
             match spec.internal {
                 true => internal.extend(&spec.subnets),
                 false => translated.extend(&spec.subnets),
             }
+            let stretched = self.overlay.as_ref().zip(self.segments.get(network));
+            let own_bridge = (spec.layer2 || stretched.is_some()).then(|| names::bridge(network));
+            if let Some(bridge) = &own_bridge {
+                inside.extend(bridge_items(bridge, spec));
+                if let Some((overlay, segment)) = stretched {
+                    // VXLAN drops frames from its own MAC, so each host has only its own gateway.
+                    let (name, vni) = (names::stretch(network), names::vni(number, *segment));
+                    inside.extend(port_of(&name, bridge));
+                    tunnels.push(overlay.vxlan(name, vni, names::PORT_MAC, store));
+                }
+            }
             if let Some((bridge, vlan)) = spec.bridge.clone().zip(spec.vlan) {
                 let name = names::leg(network);
-                inside.extend(gateways(spec).flat_map(|ip| on_link(&name, ip)));
+                match &own_bridge {
+                    Some(own) => inside.extend(port_of(&name, own)),
+                    None => inside.extend(gateways(spec).flat_map(|ip| on_link(&name, ip))),
+                }
                 inside.insert(Item::Up(name.clone()));
                 legs.push(Leg {
                     network: network.clone(),
@@ -81,6 +103,8 @@ impl Fabric {
                     bridge,
                     vlan,
                 });
+            }
+            if !spec.is_routed() || spec.layer2 {
                 continue;
             }
             let own = spec.gateways.iter();
@@ -102,16 +126,58 @@ impl Fabric {
             mark,
             uplink,
             legs,
+            tunnels,
             inside,
             outside,
             translated,
         })
     }
+
+    /// What leads from a tenant's router to the other hosts and their containers.
+    pub fn far_items(&self, tenant: &TenantName, mesh: &Mesh) -> Vec<Item> {
+        let Some(overlay) = &self.overlay else {
+            return Vec::new();
+        };
+        let mut subnets = self.networks_of(tenant).flat_map(|(_, spec)| &spec.subnets);
+        let mut items = overlay.next_hops(
+            &names::overlay(),
+            &mesh.hosts,
+            subnets.any(IpNetwork::is_ipv6),
+        );
+        for (network, _) in self.networks_of(tenant) {
+            // Routed also to layer 2, so that both directions of a connection pass both routers.
+            items.extend(overlay.routes(mesh, network).map(Item::Route));
+            if self.segments.contains_key(network) {
+                items.extend(overlay.floods(&names::stretch(network), &mesh.hosts));
+            }
+        }
+        items
+    }
 }
 
-fn route(to: IpNetwork, link: Option<&IfName>, via: Option<IpAddr>) -> Item {
-    let link = link.cloned();
-    Item::Route(StaticRoute { to, link, via })
+/// A network's bridge in the router, which has the gateway.
+fn bridge_items(bridge: &IfName, spec: &NetworkSpec) -> Vec<Item> {
+    let mut items = vec![Item::Bridge(bridge.clone()), Item::Up(bridge.clone())];
+    items.extend(gateways(spec).flat_map(|ip| on_link(bridge, ip)));
+    // The router's rules are for routed packets.
+    let filters = [
+        "bridge/bridge-nf-call-iptables",
+        "bridge/bridge-nf-call-ip6tables",
+    ];
+    items.extend(filters.map(|key| Item::global(key, "0")));
+    items
+}
+
+fn port_of(port: &IfName, bridge: &IfName) -> [Item; 2] {
+    [
+        Item::Master(port.clone(), bridge.clone()),
+        Item::Up(port.clone()),
+    ]
+}
+
+pub(super) fn route(to: IpNetwork, link: Option<&IfName>, via: Option<IpAddr>) -> Item {
+    let (link, mtu) = (link.cloned(), None);
+    Item::Route(StaticRoute { via, to, link, mtu })
 }
 
 /// An address with the route to its subnet. The kernel adds that only once, so nothing would miss it.
@@ -199,7 +265,17 @@ fn way_out(
 ///
 /// The port has the gateways' addresses too: IPv6 answers only for those of the receiving link, and ARP and
 /// errors then come from the address that the container knows.
-pub fn port_items(port: &IfName, addresses: &[IpNetwork], gateways: &[IpAddr]) -> BTreeSet<Item> {
+///
+/// In a network of layer 2, it is only a port of the network's bridge.
+pub fn port_items(
+    port: &IfName,
+    addresses: &[IpNetwork],
+    gateways: &[IpAddr],
+    bridge: Option<&IfName>,
+) -> BTreeSet<Item> {
+    if let Some(bridge) = bridge {
+        return port_of(port, bridge).into();
+    }
     let mut items = BTreeSet::from([
         Item::Up(port.clone()),
         Item::of_link("ipv4/conf", port, "proxy_arp", "1"),

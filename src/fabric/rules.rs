@@ -7,15 +7,19 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-use super::Nat;
-use super::names::{UPLINK, UPLINKS, prefixed};
-use crate::spec::{IfName, MARK, StoreId};
+use super::names::{self, UPLINK, UPLINKS, prefixed};
+use super::{Nat, Overlay};
+use crate::registry::fabric::Hosts;
+use crate::spec::{IfName, MARK, StoreId, Transport};
 use crate::sys::firewall::End::{self, Destination, Source};
 use crate::sys::firewall::Term::{self, Accept, Drop, Masquerade, Translated, Within};
-use crate::sys::firewall::{At, Family, LastingChain, LastingRule, LastingTable, PortMap};
+use crate::sys::firewall::{
+    self, At, Family, LastingChain, LastingRule, LastingTable, PortMap, Set, lasting,
+};
 
 pub const NAT_TABLE: &str = "netpipe-nat";
 pub const ROUTER_TABLE: &str = "netpipe-router";
+pub const TRANSPORT_TABLE: &str = "netpipe-fabric";
 
 /// The priorities that nft calls `raw`, `filter` and `srcnat`.
 const RAW: i32 = -300;
@@ -60,6 +64,7 @@ fn table(name: &'static str, store: StoreId, chains: Vec<LastingChain>) -> Lasti
         name,
         owner,
         chains,
+        set: None,
     }
 }
 
@@ -136,6 +141,53 @@ pub(super) fn of_router(store: StoreId, internal: &[IpNetwork]) -> LastingTable 
         ),
     ];
     table(ROUTER_TABLE, store, chains)
+}
+
+/// Lets only the hosts of a fabric send its packets. The rules know them by their VNI or key, so other
+/// tunnels on the same port are left alone.
+pub(super) fn of_transport(own: &Overlay, hosts: &Hosts, store: StoreId) -> Option<LastingTable> {
+    let packets = match own.transport {
+        Transport::Wireguard => return None,
+        Transport::Vxlan => [
+            Term::Port(firewall::Transport::Udp, Destination, own.port?),
+            Term::Bits(12, vec![0xf0], vec![names::VNI_START]),
+        ],
+        Transport::Gre => [
+            Term::Protocol(libc::IPPROTO_GRE as u8),
+            Term::Bits(4, vec![0xff; 4], names::GRE_KEY.to_be_bytes().into()),
+        ],
+    };
+    let of_fabric = |why, more: &[Term]| LastingRule {
+        why,
+        terms: [&packets, more].concat(),
+    };
+    let set = Set {
+        stem: lasting::ADDRESSES,
+        family: Family::of(own.local),
+        ends: &[Source],
+    };
+    let untracked = || of_fabric("each direction has other ports", &[Term::NoTrack]);
+    let forged = of_fabric("no container sends as a host", &[Term::WrongWay, Drop]);
+    let input = vec![
+        // A term of connection tracking has the kernel join fragments before any rule, so that none hides the VNI.
+        of_fabric("needs whole packets", &[Term::Invalid, Drop]),
+        of_fabric("hosts of the fabric", &[Term::In(set), Accept]),
+        of_fabric("strangers", &[Drop]),
+    ];
+    // NAT would give them this host's address.
+    let forward = vec![of_fabric("no container sends as a host", &[Drop])];
+    let chains = vec![
+        chain("source", At::Prerouting, RAW, vec![forged, untracked()]),
+        chain("own", At::Output, RAW, vec![untracked()]),
+        chain("input", At::Input, FILTER, input),
+        chain("forward", At::Forward, FILTER, forward),
+    ];
+    let addresses = own.peers(hosts).map(|(_, vtep)| vtep.address);
+    let addresses = addresses.filter(|ip| ip.is_ipv6() == own.local.is_ipv6());
+    Some(LastingTable {
+        set: Some((set, addresses.collect())),
+        ..table(TRANSPORT_TABLE, store, chains)
+    })
 }
 
 impl Nat {

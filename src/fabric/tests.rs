@@ -38,6 +38,48 @@ fn store() -> StoreId {
 }
 
 #[test]
+fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_host() {
+    let host = |number: u16| {
+        let [high, low] = number.to_be_bytes();
+        let node =
+            json!({ "version": 1, "number": number, "key": "00".repeat(32), "manager": false });
+        let vtep = json!({
+            "version": 1, "address": format!("172.16.{high}.{low}"), "mtu": 1500,
+            "behind_nat": false, "leaving": false, "member_fails": false, "subnets": [],
+        });
+        (
+            format!("h{number}"),
+            serde_json::from_value(json!([node, vtep])).unwrap(),
+        )
+    };
+    let place = |nth: u32| {
+        let ip = std::net::Ipv4Addr::from_bits(0x0a01_0002 + nth);
+        (IpAddr::from(ip), format!("h{}", 2 + nth % 4999))
+    };
+    let mesh = Mesh {
+        hosts: crate::registry::fabric::Hosts((1..=5000).map(host).collect()),
+        places: [("shop".parse().unwrap(), (0..50_000).map(place).collect())].into(),
+    };
+    let overlay = Overlay {
+        transport: crate::spec::Transport::Vxlan,
+        port: Some(4789),
+        number: 1,
+        local: [172, 16, 0, 1].into(),
+        behind_nat: false,
+        mtu: 1500,
+    };
+    let fabric = Fabric {
+        overlay: Some(overlay),
+        ..Fabric::of(records(&[("shop", routed("acme", 1, 0))]))
+    };
+    let items = BTreeSet::from_iter(fabric.far_items(&"acme".parse().unwrap(), &mesh));
+    assert_eq!(items.len(), 50_000 + 2 * 4999);
+    // One container's route needs only its own host, and is the same.
+    let (ip, name) = place(49_999);
+    assert!(items.contains(&Item::Route(overlay.route(ip, &mesh.hosts.0[&name]))));
+}
+
+#[test]
 fn a_further_routed_tenant_changes_nothing_on_the_host_but_its_uplink() {
     let one = Fabric::of(records(&[("shop", routed("acme", 1, 0))]));
     let two = Fabric::of(records(&[

@@ -1,6 +1,7 @@
 //! Read-only views of the host: lists, statistics, metrics, traces, graphs and diagnoses.
 
 pub mod doctor;
+pub mod fabric;
 pub mod graph;
 pub mod host_list;
 pub mod list;

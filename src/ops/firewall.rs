@@ -13,7 +13,7 @@ use super::context::{agent, links};
 use crate::error::Result;
 use crate::fabric::{Fabric, names};
 use crate::registry::record::AttachmentRecord;
-use crate::spec::{Encap, NetworkName};
+use crate::spec::{Encap, NetworkName, NetworkSpec};
 use crate::sys::addr::Address;
 use crate::sys::firewall::{Family, Flow, Hook, Obstacle, Probe, Scope, Service, Transport};
 use crate::sys::link::Link;
@@ -41,6 +41,16 @@ pub fn warn(ctx: &Context, look: impl FnOnce(&mut Survey<'_>) -> Result<()>) {
         let _ = look(&mut survey);
         let found = survey.found.iter();
         found.for_each(|obstacle| ctx.warn_once(obstacle.to_string()));
+    }
+}
+
+/// Warns of what stops a network's bridge or its way out.
+pub fn warn_of_network(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) {
+    if let Some(bridge) = &spec.bridge {
+        warn(ctx, |survey| survey.bridge(bridge.as_str(), &spec.subnets));
+    }
+    if spec.has_way_out() {
+        warn(ctx, |survey| survey.way_out(&served(ctx, name)?, name));
     }
 }
 
@@ -217,6 +227,37 @@ impl<'a> Survey<'a> {
             };
             self.check(&flow)?;
             self.check(&reversed(flow, what("to"), Hook::Output))?;
+        }
+        Ok(())
+    }
+
+    /// The ports of a fabric. Any host may become a manager, unless it is behind NAT.
+    pub fn fabric(&mut self) -> Result<()> {
+        let Some(own) = self.ctx.membership.as_ref().filter(|it| !it.behind_nat) else {
+            return Ok(());
+        };
+        let fabric = &own.fabric;
+        let other = fabric
+            .managers
+            .iter()
+            .copied()
+            .find(|ip| *ip != own.address);
+        let other = other.unwrap_or_else(|| anybody(own.local.is_ipv6()));
+        let last = own
+            .etcd
+            .as_ref()
+            .map_or(fabric.peer_port(), |_| fabric.control_port);
+        let control = (fabric.control_port..=last)
+            .map(|port| (Service::Tcp(port), format!("TCP port {port}")));
+        let transport = fabric.port.map_or(Service::Gre, Service::Udp);
+        let (link, _) = self.way(other)?;
+        for (service, name) in control.chain([(transport, fabric.transport.to_string())]) {
+            let what = format!("the fabric's {name} from other hosts");
+            let mut flow = Flow::to_host(what, &link, (other, own.local), service);
+            // The host's address may change.
+            flow.scope.destination = None;
+            flow.scope.input.take_if(|link| link.is_empty());
+            self.check(&flow)?;
         }
         Ok(())
     }

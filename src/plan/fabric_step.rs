@@ -1,14 +1,17 @@
 //! Changes in a tenant's router, and to the host's NAT.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 
 use ipnetwork::IpNetwork;
 
 use super::command::{del_rules_commands, family, lines, netns_of};
 use super::{Side, Step};
-use crate::fabric::Item;
-use crate::spec::{IfName, Mac};
+use crate::fabric::names::PORT_MAC;
+use crate::fabric::{Item, Tunnel};
+use crate::spec::{Hex32, IfName, Mac};
 use crate::sys::firewall::{Forward, LastingTable, Rule};
+use crate::sys::wireguard::Peer;
 
 /// The namespace of a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,6 +34,14 @@ pub enum FabricStep {
         mtu: u32,
     },
     DelPort(IfName),
+    AddTunnel(Tunnel),
+    /// Gives the WireGuard link the key in that file, and changes these peers.
+    SetWireguard {
+        key_file: PathBuf,
+        port: u16,
+        gone: Vec<Hex32>,
+        new: Vec<Peer>,
+    },
     Add(Item),
     Del(Item),
     /// As [`super::OvsStep::WholeChecksums`].
@@ -105,6 +116,21 @@ impl FabricStep {
                 )
             }
             Self::DelPort(port) => format!("ip link del {port}"),
+            Self::AddTunnel(Tunnel { name, encap, .. }) => match encap {
+                Some(encap) => format!(
+                    "# make the {} tunnel {name}, {}",
+                    encap.kind,
+                    encap.identity()
+                ),
+                None => format!("# make the WireGuard link {name}"),
+            },
+            Self::SetWireguard { gone, new, .. } => {
+                format!(
+                    "# set {} peers of WireGuard, and remove {}",
+                    new.len(),
+                    gone.len()
+                )
+            }
             Self::Add(item) => item_command(item, true),
             Self::Del(item) => item_command(item, false),
             Self::WholeChecksums(port) => format!("ethtool -K {port} tx off"),
@@ -127,6 +153,21 @@ fn item_command(item: &Item, adds: bool) -> String {
     let verb = if adds { "replace" } else { "del" };
     match item {
         Item::Setting { key, value, .. } => format!("sysctl -w '{key}={value}'"),
+        Item::Bridge(link) if adds => format!("ip link add {link} address {PORT_MAC} type bridge"),
+        Item::Bridge(link) => format!("ip link del {link}"),
+        Item::Master(link, bridge) if adds => format!("ip link set {link} master {bridge}"),
+        Item::Master(link, _) => format!("ip link set {link} nomaster"),
+        Item::Fdb(link, mac, to) => {
+            let verb = if adds && *mac == Item::FLOOD {
+                "append"
+            } else {
+                verb
+            };
+            format!("bridge fdb {verb} {mac} dev {link} dst {to} self permanent")
+        }
+        Item::Neighbour(link, ip, mac) => {
+            format!("ip neigh {verb} {ip} lladdr {mac} dev {link} nud permanent")
+        }
         Item::Up(link) => format!("ip link set {link} up"),
         Item::Address(link, ip) => format!("ip address {verb} {ip} dev {link}"),
         Item::Route(route) => format!("ip {}route {verb} {route} proto static", family(route.to)),

@@ -1,4 +1,6 @@
-//! The host's NAT and the tenants' routers. They have no records, and follow from those of the networks.
+//! The host's NAT, the hub of a fabric and the tenants' routers. They follow from the records of networks and hosts.
+
+use std::path::Path;
 
 use serde_json::{Value, json};
 
@@ -54,6 +56,58 @@ impl Object for Nat {
 
     fn name(&self) -> Option<String> {
         Some("nat".into())
+    }
+}
+
+pub(super) struct Hub;
+
+pub(super) fn hub(ctx: &Context) -> Result<Objects> {
+    Ok(objects(fabric::has_hub(ctx)?.then_some(Ok(Hub))))
+}
+
+impl Object for Hub {
+    fn label(&self) -> String {
+        "fabric".into()
+    }
+
+    fn fields(&self) -> Value {
+        json!({ "fabric": true })
+    }
+
+    fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
+        Ok(Diff::of(fabric::lines(&fabric::hub_changes(checker.ctx)?)))
+    }
+
+    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
+        fabric::repair_hub(ctx)
+    }
+
+    fn preview(&self, ctx: &Context) -> Result<Vec<String>> {
+        Ok(fabric::commands(&fabric::hub_changes(ctx)?))
+    }
+
+    fn await_commands(&self, ctx: &Context) -> Result<()> {
+        ctx.lock_routes().map(drop)
+    }
+
+    fn topics(&self, ctx: &Context) -> Vec<Topic> {
+        let file = ctx
+            .store_id()
+            .map(|store| Path::new(NETNS_DIR).join(names::hub(store)));
+        let cookie = self.namespace(ctx).and_then(|netns| netns.cookie().ok());
+        let own = file
+            .map(Topic::File)
+            .into_iter()
+            .chain(cookie.map(Topic::Namespace));
+        own.chain([Topic::Firewall]).collect()
+    }
+
+    fn name(&self) -> Option<String> {
+        Some("fabric".into())
+    }
+
+    fn namespace(&self, ctx: &Context) -> Option<Netns> {
+        fabric::open_hub(ctx).ok().flatten()
     }
 }
 
@@ -131,7 +185,7 @@ impl Object for Router {
 /// The topic of a router that comes or goes.
 pub(super) fn router_file(ctx: &Context, tenant: &TenantName) -> Vec<Topic> {
     let name = ctx.store_id().map(|store| names::netns(tenant, store));
-    Vec::from_iter(name.map(|name| Topic::File(std::path::Path::new(NETNS_DIR).join(name))))
+    Vec::from_iter(name.map(|name| Topic::File(Path::new(NETNS_DIR).join(name))))
 }
 
 /// Removes the routers of tenants without networks.
@@ -143,6 +197,10 @@ pub(super) fn remove_routers(ctx: &Context, force: bool, pruned: &mut Pruned) ->
             format!("router of {tenant}: removed, it has no network"),
             done.map(|()| true),
         );
+    }
+    for tenant in fabric::routers(ctx)? {
+        let what = format!("router of {tenant}: removed, it has no container here");
+        pruned.note(what, fabric::remove_idle(ctx, &tenant));
     }
     Ok(())
 }

@@ -22,6 +22,8 @@ pub enum Kind {
     Tunnel,
     /// A tunnel of Open vSwitch, whose database is its only record.
     SwitchTunnel,
+    /// The transport of a fabric. Its rules keep containers from sending as the host, so it comes before NAT.
+    Hub,
     /// The host's NAT. Its rules keep routers from the host, so it comes before them.
     Nat,
     /// The router of a tenant, with the routes to its containers.
@@ -45,13 +47,14 @@ pub struct Id {
 }
 
 impl Kind {
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Claim,
         Self::Devices,
         Self::Bridge,
         Self::Port,
         Self::Tunnel,
         Self::SwitchTunnel,
+        Self::Hub,
         Self::Nat,
         Self::Router,
         Self::Attachment,
@@ -68,6 +71,7 @@ impl Kind {
             Self::Bridge => "bridge",
             Self::Tunnel | Self::SwitchTunnel => "tunnel",
             Self::Nat => "nat",
+            Self::Hub => "fabric",
             Self::Router => "router",
             Self::Attachment => "attachment",
             Self::Rules => "firewall",
@@ -87,7 +91,12 @@ impl Kind {
             Self::Attachment => keys::attachments(host),
             Self::Port => keys::ports(host),
             Self::Route => keys::direct_routes(host),
-            Self::SwitchTunnel | Self::Nat | Self::Router | Self::Rules | Self::Records => {
+            Self::SwitchTunnel
+            | Self::Nat
+            | Self::Hub
+            | Self::Router
+            | Self::Rules
+            | Self::Records => {
                 return None;
             }
         })
@@ -105,6 +114,7 @@ impl Kind {
             Self::SwitchTunnel => host::switch_tunnels(ctx)?,
             Self::Attachment => attachment::of(registry.attachments()?),
             Self::Nat => fabric::nat(ctx)?,
+            Self::Hub => fabric::hub(ctx)?,
             Self::Router => fabric::routers(ctx)?,
             Self::Records => records::all(ctx)?,
             Self::Rules => attachment::rules(ctx)?,

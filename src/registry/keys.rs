@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::spec::{ComposeName, IfName, NetworkName, Target};
+use crate::spec::{ComposeName, Hex32, IfName, NetworkName, Target};
 
 use super::record::Owner;
 
@@ -97,7 +97,7 @@ pub fn of_host(host: &str) -> [Vec<u8>; 9] {
 
 /// The prefixes that the agent of a host keeps in memory.
 pub fn cached(host: &str) -> impl Iterator<Item = Vec<u8>> {
-    let shared = [all_addresses(), agents(), networks()];
+    let shared = [all_addresses(), agents(), networks(), of_fabric()];
     let indices = ["peers", "users"].map(|kind| key([kind, host, ""]));
     shared.into_iter().chain(of_hosts()).chain(indices)
 }
@@ -137,6 +137,57 @@ pub fn agent(host: &str) -> Vec<u8> {
 pub fn parse_agent(key: &[u8]) -> Option<String> {
     let [host] = parts(key, "agents")?;
     Some(host)
+}
+
+/// The prefix of all keys.
+pub fn all() -> Vec<u8> {
+    key([""])
+}
+
+pub const NODES: &str = "nodes";
+pub const VTEPS: &str = "vteps";
+
+/// The prefix of [`fabric`], and of each [`node`] and [`vtep`].
+pub fn of_fabric() -> Vec<u8> {
+    key(["fabric", ""])
+}
+
+/// The kind and the host of a [`node`] or a [`vtep`].
+pub fn parse_of_fabric(key: &[u8]) -> Option<(String, String)> {
+    parts::<2>(key, "fabric").map(Into::into)
+}
+
+pub fn fabric() -> Vec<u8> {
+    key(["fabric", "settings"])
+}
+
+pub fn nodes() -> Vec<u8> {
+    key(["fabric", NODES, ""])
+}
+
+pub fn node(host: &str) -> Vec<u8> {
+    key(["fabric", NODES, host])
+}
+
+pub fn vtep(host: &str) -> Vec<u8> {
+    key(["fabric", VTEPS, host])
+}
+
+pub fn tokens() -> Vec<u8> {
+    key(["tokens", ""])
+}
+
+pub fn token(digest: Hex32) -> Vec<u8> {
+    key(["tokens", &digest.to_string()])
+}
+
+/// The single keys, and the prefixes, that only this host of a fabric may write.
+pub fn written_by(name: &str) -> ([Vec<u8>; 4], Vec<Vec<u8>>) {
+    let prefixes = of_host(name).into_iter().chain([key(["marks", name, ""])]);
+    (
+        [host, agent, mark, vtep].map(|key| key(name)),
+        prefixes.collect(),
+    )
 }
 
 pub fn networks() -> Vec<u8> {

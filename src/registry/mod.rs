@@ -9,6 +9,7 @@ pub mod docker;
 pub mod ends;
 mod engine_network;
 pub mod entry;
+pub mod fabric;
 pub mod found;
 pub mod host;
 pub mod host_address;

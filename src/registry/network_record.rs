@@ -23,6 +23,9 @@ pub struct NetworkRecord {
     /// of a tenant have the same, so the tenant needs no record.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub router: Option<u16>,
+    /// Its number among the tenant's networks of layer 2, which gives it its VNI in a fabric.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub segment: Option<u8>,
     /// The networks of engines for which it was added; none if somebody registered it.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub users: Vec<String>,

@@ -50,7 +50,7 @@ pub(super) fn read_all(
 }
 
 /// Those of the keys that exist.
-pub(super) fn get_all(kv: &dyn Kv, keys: &[Vec<u8>]) -> Result<Vec<KeyValue>> {
+pub fn get_all(kv: &dyn Kv, keys: &[Vec<u8>]) -> Result<Vec<KeyValue>> {
     let mut pairs = Vec::new();
     for keys in keys.chunks(MAX_TXN_OPS) {
         let (_, found) = read_all(kv, keys.iter().cloned().map(RangeRequest::key))?;

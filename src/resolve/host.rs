@@ -69,6 +69,7 @@ impl AttachPoint {
     pub fn mtu(&self) -> Option<u32> {
         match self {
             Self::Ovs(bridge) => bridge.mtu,
+            Self::Router(gateway) => gateway.mtu,
             _ => self.link().map(|link| link.mtu),
         }
     }

@@ -1,22 +1,28 @@
 //! Finds a tenant's router, and reads what it has.
 
 use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::path::Path;
 
 use crate::error::{Context as _, Kind, Result};
-use crate::spec::NETNS_DIR;
+use crate::spec::{Encap, IfName, Mac, NETNS_DIR};
 use crate::sys::addr::{self, Address};
 use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::netns::Netns;
 use crate::sys::static_route::{self, StaticRoute};
+use crate::sys::{fdb, neigh, tunnel};
 
 /// The router of a routed network, as an attachment needs it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gateway {
     pub netns: String,
     /// The network's gateways.
-    pub addresses: Vec<std::net::IpAddr>,
+    pub addresses: Vec<IpAddr>,
+    /// The router's bridge, if the network is of layer 2.
+    pub bridge: Option<IfName>,
+    /// The MTU of the fabric.
+    pub mtu: Option<u32>,
 }
 
 #[derive(Debug)]
@@ -31,6 +37,16 @@ pub struct Contents {
     pub links: HashMap<u32, Link>,
     pub addresses: Vec<Address>,
     pub routes: BTreeSet<StaticRoute<u32>>,
+    /// The settings of its tunnels, by their indices.
+    pub encaps: HashMap<u32, Encap>,
+    pub fdb: Vec<(u32, Mac, IpAddr)>,
+    pub neighbours: Vec<(u32, IpAddr, Mac)>,
+}
+
+impl Contents {
+    pub fn named(&self, name: &IfName) -> Option<&Link> {
+        self.links.values().find(|link| link.name == name.as_str())
+    }
 }
 
 /// The namespace of this name; none if it is missing, or its file is left from a crash.
@@ -60,10 +76,22 @@ impl OpenRouter {
     pub fn contents(&mut self) -> Result<Contents> {
         let cannot = || "cannot read the router".to_owned();
         let links = link::list(&mut self.netlink).or_failed(cannot)?.into_iter();
-        Ok(Contents {
+        let mut all = Contents {
             links: links.map(|link| (link.index, link)).collect(),
             addresses: addr::list(&mut self.netlink).or_failed(cannot)?,
             routes: BTreeSet::from_iter(static_route::list(&mut self.netlink).or_failed(cannot)?),
-        })
+            ..Contents::default()
+        };
+        let is_tunnel =
+            |link: &Link| !matches!(link.kind.as_deref(), None | Some("veth" | "bridge"));
+        if all.links.values().any(is_tunnel) {
+            let tunnels = tunnel::list(&mut self.netlink)
+                .or_failed(cannot)?
+                .into_iter();
+            all.encaps = tunnels.map(|one| (one.link.index, one.encap)).collect();
+            all.fdb = fdb::get_permanent(&mut self.netlink).or_failed(cannot)?;
+            all.neighbours = neigh::get_permanent(&mut self.netlink).or_failed(cannot)?;
+        }
+        Ok(all)
     }
 }

@@ -127,6 +127,9 @@ pub struct NetworkSpec {
     /// Whether the tenant's router keeps it from the outside.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub internal: bool,
+    /// Whether it is one Ethernet on all hosts of a fabric, by a bridge in the tenant's router.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub layer2: bool,
     /// Whether the host is its gateway, on the bridge, and translates its addresses.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub nat: bool,

@@ -108,6 +108,12 @@ impl NetworkSpec {
                 "give --tenant; any other network has no way out unless it has --nat",
             );
         }
+        if self.layer2 && !tenant {
+            return refuse(
+                "--layer2 is for a tenant's network",
+                "give --tenant; a network on a bridge has broadcasts anyway",
+            );
+        }
         if self.nat && (!bridge || vlan) {
             return refuse(
                 "--nat needs a bridge without a VLAN, which gets the gateway",

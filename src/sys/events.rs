@@ -31,6 +31,10 @@ const BATCH: usize = 256;
 /// Zebra, BIRD, Babel, BGP, IS-IS, OSPF, RIP and EIGRP (RTPROT_* in linux/rtnetlink.h).
 const DAEMONS: [u8; 8] = [11, 12, 42, 186, 187, 188, 189, 192];
 
+/// The port id of the socket by which the agent follows other hosts' containers. It is above all process
+/// ids, and its changes are no news.
+pub const FOLLOWER: u32 = 0x6e70_6661;
+
 #[derive(Debug)]
 pub enum Event {
     /// A link of the host is new or may have changed.
@@ -130,6 +134,8 @@ impl RouteEvents {
                 self.own = own_number().unwrap_or_default();
             }
             events.extend(match other.filter(|it| !self.is_own(*it)) {
+                // `nlmsg_pid`.
+                Some(_) if self.datagram[12..HEADER] == FOLLOWER.to_ne_bytes() => None,
                 Some(number) => Some(Event::Inside(number)),
                 None => of_host(&self.datagram[..length]),
             });
@@ -192,9 +198,12 @@ fn of_host(datagram: &[u8]) -> Option<Event> {
 }
 
 /// Drops the notifications of ARP, neighbour discovery and MAC learning in the kernel, because traffic
-/// causes them. The deletion of a permanent FDB entry passes: that may be a tunnel's peer.
+/// causes them. The deletion of a permanent FDB entry passes: that may be a tunnel's peer. So does that of
+/// a fabric's next hop, which only its address tells, for it has lost its state by then (`neigh_delete`).
 fn ignore_neighbours(socket: &Socket) -> io::Result<()> {
-    use libc::{BPF_ABS, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET};
+    use libc::{BPF_ABS, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, BPF_W};
+    /// The first attribute's value, which is NDA_DST (`neigh_fill_info`).
+    const ADDRESS: u32 = HEADER as u32 + 16;
     let op = |code: u32, k: u32, jt, jf| libc::sock_filter {
         code: code as u16,
         jt,
@@ -205,11 +214,17 @@ fn ignore_neighbours(socket: &Socket) -> io::Result<()> {
     let loaded = |value: u16| u32::from(value.to_be());
     let mut program = [
         op(BPF_LD | BPF_H | BPF_ABS, 4, 0, 0), // nlmsg_type
-        op(BPF_JMP | BPF_JEQ, loaded(libc::RTM_NEWNEIGH), 5, 0),
-        op(BPF_JMP | BPF_JEQ, loaded(libc::RTM_GETNEIGH), 4, 0),
-        op(BPF_JMP | BPF_JEQ, loaded(libc::RTM_DELNEIGH), 0, 2),
+        op(BPF_JMP | BPF_JEQ, loaded(libc::RTM_NEWNEIGH), 11, 0),
+        op(BPF_JMP | BPF_JEQ, loaded(libc::RTM_GETNEIGH), 10, 0),
+        op(BPF_JMP | BPF_JEQ, loaded(libc::RTM_DELNEIGH), 0, 8),
         op(BPF_LD | BPF_H | BPF_ABS, HEADER as u32 + 8, 0, 0), // ndm_state
-        op(BPF_JMP | BPF_JSET, loaded(libc::NUD_PERMANENT), 0, 1),
+        op(BPF_JMP | BPF_JSET, loaded(libc::NUD_PERMANENT), 6, 0),
+        op(BPF_LD | BPF_W | BPF_ABS, ADDRESS, 0, 0),
+        op(BPF_JMP | BPF_JEQ, 0xfe80_0000, 0, 2),
+        op(BPF_LD | BPF_W | BPF_ABS, ADDRESS + 8, 0, 0),
+        op(BPF_JMP | BPF_JEQ, 0, 2, 3), // fe80::/96
+        op(libc::BPF_ALU | libc::BPF_AND, 0xffff_8000, 0, 0),
+        op(BPF_JMP | BPF_JEQ, 0xa9fe_8000, 0, 1), // 169.254.128.0/17
         op(BPF_RET, u32::MAX, 0, 0),
         op(BPF_RET, 0, 0, 0),
     ];

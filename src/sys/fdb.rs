@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use netlink_packet_core::{DefaultNla, NLM_F_APPEND, NLM_F_CREATE};
+use netlink_packet_core::{DefaultNla, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::neighbour::{
     NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
@@ -28,15 +28,15 @@ const TICKS: u32 = 100;
 /// `NUD_PERMANENT` and `NUD_NOARP`: nothing was learnt.
 const SET: u16 = 0x80 | 0x40;
 
-fn message(link: u32, host: Option<IpAddr>) -> NeighbourMessage {
+fn message(link: u32, entry: Option<(Mac, IpAddr)>) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
     message.header.ifindex = link;
     message.header.state = NeighbourState::Permanent;
     message.header.flags = NeighbourFlags::Own;
-    if let Some(host) = host {
+    if let Some((mac, host)) = entry {
         message.attributes = vec![
-            NeighbourAttribute::LinkLayerAddress(EVERYBODY.to_vec()),
+            NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()),
             NeighbourAttribute::Other(DefaultNla::new(NDA_DST, octets(host))),
         ];
     }
@@ -44,15 +44,43 @@ fn message(link: u32, host: Option<IpAddr>) -> NeighbourMessage {
 }
 
 pub fn add(netlink: &mut NetlinkSocket, link: u32, host: IpAddr) -> KernelResult<()> {
-    netlink.change(
-        &RouteNetlinkMessage::NewNeighbour(message(link, Some(host))),
-        NLM_F_CREATE | NLM_F_APPEND,
-    )
+    set(netlink, link, Mac(EVERYBODY), host)
 }
 
 pub fn delete(netlink: &mut NetlinkSocket, link: u32, host: IpAddr) -> KernelResult<bool> {
-    let message = message(link, Some(host));
+    unset(netlink, link, Mac(EVERYBODY), host)
+}
+
+/// Has a VXLAN link send the frames for a MAC to that host, and those for everybody to it too.
+pub fn set(netlink: &mut NetlinkSocket, link: u32, mac: Mac, host: IpAddr) -> KernelResult<()> {
+    let how = if mac.0 == EVERYBODY {
+        NLM_F_APPEND
+    } else {
+        NLM_F_REPLACE
+    };
+    let message = RouteNetlinkMessage::NewNeighbour(message(link, Some((mac, host))));
+    netlink.change(&message, NLM_F_CREATE | how)
+}
+
+pub fn unset(netlink: &mut NetlinkSocket, link: u32, mac: Mac, host: IpAddr) -> KernelResult<bool> {
+    let message = message(link, Some((mac, host)));
     netlink.delete(&RouteNetlinkMessage::DelNeighbour(message))
+}
+
+/// The entries of all VXLAN links that were not learnt: link, MAC and host.
+pub fn get_permanent(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, Mac, IpAddr)>> {
+    let request = RouteNetlinkMessage::GetNeighbour(message(0, None));
+    netlink.dump_with(&request, permanent)
+}
+
+/// The link, the MAC and the address of a permanent entry or neighbour.
+pub(super) fn permanent(body: &[u8]) -> Option<(u32, Mac, IpAddr)> {
+    let state = u16::from_ne_bytes(body.get(8..10)?.try_into().ok()?);
+    let all = body
+        .get(NDMSG..)
+        .filter(|_| state & libc::NUD_PERMANENT != 0)?;
+    let mac = Mac(attribute(all, NDA_LLADDR)?.try_into().ok()?);
+    Some((number(body.get(4..8)?)?, mac, ip(attribute(all, NDA_DST)?)?))
 }
 
 /// Where a bridge has seen a MAC.

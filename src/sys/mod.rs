@@ -64,3 +64,4 @@ pub mod verbatim;
 pub mod watch;
 pub mod way;
 pub mod wiphy;
+pub mod wireguard;

@@ -49,6 +49,13 @@ pub fn get(netlink: &mut NetlinkSocket, link: u32, ip: IpAddr) -> Option<Mac> {
     mac.map(Mac)
 }
 
+/// The permanent neighbours of all links: link, address and MAC.
+pub fn get_permanent(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, IpAddr, Mac)>> {
+    let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
+    let read = |body: &[u8]| super::fdb::permanent(body).map(|(link, mac, ip)| (link, ip, mac));
+    netlink.dump_with(&request, read)
+}
+
 /// Takes away what the kernel was told of a neighbour; whether it knew.
 pub fn delete(netlink: &mut NetlinkSocket, link: u32, ip: IpAddr) -> KernelResult<bool> {
     netlink.delete(&RouteNetlinkMessage::DelNeighbour(message(link, ip)))

@@ -26,24 +26,46 @@ pub fn start_again(
     arguments: &[OsString],
     variable: Option<(&str, &str)>,
 ) -> std::io::Result<Child> {
+    let mut command = again(Tie::None)?;
+    command.args(arguments).envs(variable);
+    command
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Tie {
+    None,
+    /// The child gets SIGTERM when the thread that starts it ends.
+    Parent,
+}
+
+/// A command for this very program in a session of its own, with nothing of the caller's: no directory, no
+/// descriptor, and no word to systemd.
+pub fn again(tie: Tie) -> std::io::Result<Command> {
     keep_descriptors()?;
     // By its name, as `ps` and `pgrep` show it, unless another program has that place by now.
     let path = std::env::current_exe().ok().filter(|path| is_own(path));
     let mut command = Command::new(path.unwrap_or_else(|| "/proc/self/exe".into()));
     command
         .arg0("netpipe")
-        .args(arguments)
-        .envs(variable)
         .current_dir("/")
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    // SAFETY: between fork and exec it makes one system call, which allocates nothing.
+        .stdin(Stdio::null());
+    for name in ["NOTIFY_SOCKET", "WATCHDOG_USEC", "LISTEN_FDS"] {
+        command.env_remove(name);
+    }
+    let apart = move || {
+        nix::unistd::setsid()?;
+        let signal = (tie == Tie::Parent).then_some(nix::sys::signal::Signal::SIGTERM);
+        Ok(nix::sys::prctl::set_pdeathsig(signal)?)
+    };
+    // SAFETY: between fork and exec it makes two system calls, which allocate nothing.
     #[allow(unsafe_code)]
     unsafe {
-        command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(Into::into));
+        command.pre_exec(apart);
     }
-    command.spawn()
+    Ok(command)
 }
 
 /// Whether a process listens at a Unix socket whose path ends so, which others may have open too; none

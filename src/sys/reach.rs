@@ -2,11 +2,12 @@
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::os::fd::AsRawFd;
+use std::ops::Range;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
-use nix::sys::socket::sockopt::ReceiveTimeout;
+use nix::sys::socket::sockopt::{Ipv6DontFrag, ReceiveTimeout};
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrStorage, connect as to_peer,
     recv, send, setsockopt, socket,
@@ -27,7 +28,39 @@ pub const SENT: u64 = 3;
 /// Whether one of a few ICMP echo requests with so many bytes is answered by that address itself. Each
 /// goes as one packet, if it fits the interface.
 pub fn echoes(to: IpAddr, size: usize) -> bool {
-    (1..=SENT as u16).any(|nth| echo(to, size, (echo_id(), nth)).is_ok())
+    (1..=SENT as u16).any(|nth| echo(to, size, (echo_id(), nth), false).is_ok())
+}
+
+/// The round trip of a packet of just this size, which nobody may split, whatever the kernel has learnt of
+/// the path. None if a few are not answered.
+pub fn whole_echo(to: IpAddr, mtu: u32) -> Option<Duration> {
+    let size = mtu.saturating_sub(overhead(to)) as usize;
+    (1..=SENT as u16).find_map(|nth| {
+        // A late answer to another size must not count.
+        let (began, id) = (Instant::now(), (echo_id() ^ mtu as u16, nth));
+        echo(to, size, id, true).ok().map(|()| began.elapsed())
+    })
+}
+
+/// The largest size that passes, given that the start of the range does and its end does not. Several sizes
+/// are tried at once, because each that is lost takes long.
+pub fn widest(mut sizes: Range<u32>, passes: impl Fn(u32) -> bool + Sync) -> u32 {
+    while sizes.len() > 1 {
+        let step = (sizes.end - sizes.start).div_ceil(24);
+        let tried = sizes.clone().step_by(step as usize).skip(1);
+        let passed = std::thread::scope(|scope| {
+            let passes = &passes;
+            let all: Vec<_> = tried
+                .map(|size| scope.spawn(move || passes(size).then_some(size)))
+                .collect();
+            all.into_iter()
+                .filter_map(|thread| thread.join().ok()?)
+                .max()
+        });
+        let start = passed.unwrap_or(sizes.start);
+        sizes = start..sizes.end.min(start + step);
+    }
+    sizes.start
 }
 
 /// The identifier in this process's echo requests.
@@ -35,12 +68,15 @@ pub fn echo_id() -> u16 {
     std::process::id() as u16
 }
 
-fn echo(to: IpAddr, size: usize, id: (u16, u16)) -> nix::Result<()> {
+fn echo(to: IpAddr, size: usize, id: (u16, u16), whole: bool) -> nix::Result<()> {
     let (family, protocol) = match to {
         IpAddr::V4(_) => (AddressFamily::Inet, SockProtocol::Icmp),
         IpAddr::V6(_) => (AddressFamily::Inet6, SockProtocol::IcmpV6),
     };
     let socket = socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
+    if whole {
+        forbid_fragments(&socket, to)?;
+    }
     // Then nobody else's packets are heard.
     to_peer(
         socket.as_raw_fd(),
@@ -65,6 +101,33 @@ fn echo(to: IpAddr, size: usize, id: (u16, u16)) -> nix::Result<()> {
             return Ok(());
         }
     }
+}
+
+/// `IP_PMTUDISC_PROBE` of ip(7) and ipv6(7).
+fn forbid_fragments(socket: &OwnedFd, to: IpAddr) -> nix::Result<()> {
+    let (level, name) = match to {
+        IpAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER),
+        IpAddr::V6(_) => {
+            setsockopt(socket, Ipv6DontFrag, &true)?;
+            (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER)
+        }
+    };
+    let (value, size) = (
+        libc::IP_PMTUDISC_PROBE,
+        size_of::<libc::c_int>() as libc::socklen_t,
+    );
+    // SAFETY: the kernel reads `size` bytes of `value` during the call.
+    #[allow(unsafe_code)]
+    let result = unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            level,
+            name,
+            (&raw const value).cast(),
+            size,
+        )
+    };
+    Errno::result(result).map(drop)
 }
 
 /// An echo request (RFC 792, RFC 4443). Of IPv6, the kernel writes the checksum.
@@ -115,6 +178,13 @@ pub fn connect(to: SocketAddr) -> Connection {
 mod tests {
     use super::{Connection, connect, is_reply, request};
     use std::net::{Ipv4Addr, TcpListener};
+
+    #[test]
+    fn the_widest_size_is_found_to_the_byte() {
+        for fits in [1000, 1001, 1399, 1400, 8998, 8999] {
+            assert_eq!(super::widest(1000..9000, |size| size <= fits), fits);
+        }
+    }
 
     #[test]
     fn a_request_has_a_good_checksum() {

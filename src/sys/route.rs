@@ -122,15 +122,18 @@ impl Route {
         self.destination.prefix() == 0
     }
 
+    fn size(&self, kind: u16) -> Option<u32> {
+        let (_, metrics) = self.kept.iter().find(|(kind, _)| *kind == METRICS)?;
+        number(Attributes(&from_hex(metrics)?).find(kind)?)
+    }
+
+    pub(super) fn mtu(&self) -> Option<u32> {
+        self.size(MTU)
+    }
+
     /// Its MTU and segment size as `ip route` takes them, each after a space.
     pub fn sizes(&self) -> String {
-        let metrics = self.kept.iter().find(|(kind, _)| *kind == METRICS);
-        let metrics = metrics.and_then(|(_, value)| from_hex(value));
-        let metrics = metrics.unwrap_or_default();
-        let word = |(kind, word): (u16, &str)| {
-            let bytes = number(Attributes(&metrics).find(kind)?)?;
-            Some(format!(" {word} {bytes}"))
-        };
+        let word = |(kind, word): (u16, &str)| Some(format!(" {word} {}", self.size(kind)?));
         let words = [(MTU, "mtu"), (ADVMSS, "advmss")].into_iter();
         words.filter_map(word).collect()
     }

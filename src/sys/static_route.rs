@@ -4,10 +4,10 @@ use std::fmt;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{
-    RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
+    RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
 };
 
 use super::netlink::{KernelResult, NetlinkSocket};
@@ -21,13 +21,15 @@ pub struct StaticRoute<L> {
     pub to: IpNetwork,
     /// None if the destination is unreachable.
     pub link: Option<L>,
+    /// If it is lower than that of the link.
+    pub mtu: Option<u32>,
 }
 
 impl<L> StaticRoute<L> {
     /// The same with its link named in another way.
     pub fn on<M>(&self, link: Option<M>) -> StaticRoute<M> {
-        let (to, via) = (self.to, self.via);
-        StaticRoute { to, link, via }
+        let (to, via, mtu) = (self.to, self.via, self.mtu);
+        StaticRoute { via, to, link, mtu }
     }
 }
 
@@ -37,7 +39,8 @@ impl<L: fmt::Display> fmt::Display for StaticRoute<L> {
             (None, _) => write!(f, "unreachable {}", self.to),
             (Some(link), None) => write!(f, "{} dev {link}", self.to),
             (Some(link), Some(via)) => write!(f, "{} via {via} dev {link}", self.to),
-        }
+        }?;
+        self.mtu.map_or(Ok(()), |mtu| write!(f, " mtu {mtu}"))
     }
 }
 
@@ -58,6 +61,7 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<StaticRoute<u32>>> 
             to: found.destination,
             link: Some(found.link).filter(|_| !is_unreachable),
             via: found.gateway,
+            mtu: found.mtu(),
         })
     };
     Ok(answers.into_iter().filter_map(read).collect())
@@ -73,6 +77,10 @@ fn message(wanted: &StaticRoute<u32>) -> RouteMessage {
             .attributes
             .retain(|one| !matches!(one, RouteAttribute::Oif(_)));
     }
+    let metrics = wanted.mtu.map(|mtu| vec![RouteMetric::Mtu(mtu)]);
+    message
+        .attributes
+        .extend(metrics.map(RouteAttribute::Metrics));
     message
 }
 
@@ -84,6 +92,28 @@ pub fn replace(netlink: &mut NetlinkSocket, route: &StaticRoute<u32>) -> KernelR
     )
 }
 
+/// Adds a route, unless its destination has one.
+pub fn add(netlink: &mut NetlinkSocket, route: &StaticRoute<u32>) -> KernelResult<()> {
+    let new = RouteNetlinkMessage::NewRoute(message(route));
+    match netlink.change(&new, NLM_F_CREATE | NLM_F_EXCL) {
+        Err(error) if error.errno == libc::EEXIST => Ok(()),
+        done => done,
+    }
+}
+
 pub fn delete(netlink: &mut NetlinkSocket, route: &StaticRoute<u32>) -> KernelResult<bool> {
     netlink.delete(&RouteNetlinkMessage::DelRoute(message(route)))
+}
+
+/// Deletes the route to a destination if it leaves by that link, whatever its next hop.
+pub fn delete_by(
+    netlink: &mut NetlinkSocket,
+    to: IpNetwork,
+    link: Option<u32>,
+) -> KernelResult<bool> {
+    let (via, mtu) = (None, None);
+    let mut message = message(&StaticRoute { via, to, link, mtu });
+    // It stands for any scope (`fib_table_delete` in net/ipv4/fib_trie.c).
+    message.header.scope = RouteScope::NoWhere;
+    netlink.delete(&RouteNetlinkMessage::DelRoute(message))
 }

@@ -3,6 +3,7 @@
 //! the attributes are written here, for the builders lack some and set others unasked.
 
 use std::net::IpAddr;
+use std::os::fd::{AsRawFd, BorrowedFd};
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{InfoData, InfoKind, LinkAttribute, LinkInfo, LinkMessage};
@@ -73,6 +74,8 @@ pub struct NewTunnel<'a> {
     pub mtu: u32,
     /// The group it is in until it is marked.
     pub group: u32,
+    /// The namespace of the link, if that is not the one of its packets.
+    pub netns: Option<BorrowedFd<'a>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,6 +97,9 @@ pub fn add(netlink: &mut NetlinkSocket, tunnel: &NewTunnel<'_>) -> KernelResult<
         .link_group(tunnel.group);
     if let Some(mac) = tunnel.mac {
         builder = builder.address(mac.0.to_vec());
+    }
+    if let Some(netns) = tunnel.netns {
+        builder = builder.setns_by_fd(netns.as_raw_fd());
     }
     let mut message: LinkMessage = builder.build();
     message.attributes.push(LinkAttribute::LinkInfo(vec![

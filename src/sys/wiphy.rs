@@ -5,18 +5,10 @@
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
-use netlink_sys::protocols::NETLINK_GENERIC;
 
 use super::netlink::attribute::{Writer, attribute, number};
-use super::netlink::{KernelError, KernelResult, NetlinkSocket, Request};
-
-// From linux/genetlink.h.
-const GENL_ID_CTRL: u16 = 16;
-const CTRL_CMD_GETFAMILY: u8 = 3;
-const CTRL_ATTR_FAMILY_ID: u16 = 1;
-const CTRL_ATTR_FAMILY_NAME: u16 = 2;
-/// `struct genlmsghdr`: command, version, two bytes reserved.
-const GENLMSGHDR: usize = 4;
+use super::netlink::generic::{GENLMSGHDR, open};
+use super::netlink::{KernelResult, NetlinkSocket, Request};
 
 // From linux/nl80211.h.
 const NL80211_CMD_GET_INTERFACE: u8 = 5;
@@ -40,21 +32,7 @@ pub struct Radios {
 impl Radios {
     /// Opens it; none if the kernel has nothing wireless.
     pub fn open() -> KernelResult<Option<Self>> {
-        let mut netlink = NetlinkSocket::open_on(NETLINK_GENERIC)?;
-        let mut body = Writer::after(&[CTRL_CMD_GETFAMILY, 1, 0, 0]);
-        body.string(CTRL_ATTR_FAMILY_NAME, "nl80211");
-        let found = netlink.ask(Request::new(GENL_ID_CTRL, 0, &body.0), |answer| {
-            let family = attribute(answer.get(GENLMSGHDR..)?, CTRL_ATTR_FAMILY_ID)?;
-            Some(u16::from_ne_bytes(family.try_into().ok()?))
-        });
-        let family = match found {
-            Err(error) if error.is_absent() => return Ok(None),
-            found => found?.pop().ok_or(KernelError {
-                errno: libc::EBADMSG,
-                text: Some("no number for nl80211".into()),
-            })?,
-        };
-        Ok(Some(Self { netlink, family }))
+        Ok(open("nl80211")?.map(|(netlink, family)| Self { netlink, family }))
     }
 
     pub fn interfaces(&mut self) -> KernelResult<Vec<Interface>> {

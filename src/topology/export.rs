@@ -95,6 +95,7 @@ impl Export<'_> {
             let mut net = Fill::new();
             net.some("tenant", spec.tenant);
             net.flag("internal", spec.internal);
+            net.flag("layer2", spec.layer2);
             net.flag("nat", spec.nat);
             net.some("bridge", spec.bridge);
             net.some("vlan", spec.vlan);

@@ -9,6 +9,7 @@ mod machine;
 mod run;
 
 mod addresses;
+mod fabric;
 mod firewalls;
 mod harness;
 mod leases;

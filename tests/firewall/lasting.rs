@@ -61,6 +61,7 @@ fn table() -> LastingTable {
     ];
     let to_ports = vec![vec![Term::ToLocal, Jump("published")]];
     LastingTable {
+        set: None,
         name: NAME,
         owner: "netpipe:store".into(),
         chains: vec![

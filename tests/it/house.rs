@@ -144,7 +144,7 @@ const CHANGES: &[(&str, &[&str])] = &[
         &["add", "delete", "set_filtering", "set_protocol"],
     ),
     ("route", &["add", "delete"]),
-    ("static_route", &["replace", "delete"]),
+    ("static_route", &["add", "replace", "delete", "delete_by"]),
     ("sysctl", &["set"]),
     ("firewall", &["add", "add_all", "remove", "remove_all"]),
     ("announce", &["send"]),
@@ -164,7 +164,8 @@ const CHANGES: &[(&str, &[&str])] = &[
         &["set_netem", "set_tbf", "delete_root", "delete_child"],
     ),
     ("tunnel", &["add", "mark"]),
-    ("fdb", &["add", "delete"]),
+    ("fdb", &["add", "delete", "set", "unset"]),
+    ("wireguard", &["add", "set"]),
     ("ethtool", &["set_tx_checksum"]),
     (
         "ovsdb",

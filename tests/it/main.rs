@@ -17,6 +17,7 @@ mod converge;
 mod dhcp;
 mod docker;
 mod docs;
+mod fabric;
 mod fault;
 mod house;
 mod imports;

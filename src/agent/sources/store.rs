@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::engine::SERVICES;
-use crate::agent::inbox::{Inbox, Key};
+use crate::agent::inbox::{IDLE, Inbox, Key};
 use crate::agent::status::Reporter;
 use crate::ops::context::agent::{Event, What};
 use crate::reconcile::{Id, Kind};
@@ -55,6 +55,11 @@ pub fn start(
                 source.inbox.add(Key::Store, Duration::ZERO);
             }
         }
+        Change::Key { key, .. } if key.starts_with(&keys::of_fabric()) => {
+            for kind in [Kind::Hub, Kind::Router] {
+                source.inbox.add(Key::Kind(kind), Duration::ZERO);
+            }
+        }
         // The devices and the copy have all networks.
         Change::Key { key, before, now } if key.starts_with(&keys::networks()) => {
             source.inbox.add(Key::Store, Duration::ZERO);
@@ -75,6 +80,12 @@ pub fn start(
         Change::Key { key, before, now } => {
             source.queue(key, now.is_none());
             source.doubt(key, before, now);
+            if now.is_none()
+                && key.starts_with(&keys::attachments(&source.host))
+                && let Some(tenant) = before.and_then(|it| found::read(key, it).ok()?.tenant)
+            {
+                source.inbox.add(Key::Idle(tenant), IDLE);
+            }
             // If another host has freed it, the copy would still give it out.
             let is_own = |value: &[u8]| own::is_reserved_by(&source.host, key, value);
             if before.is_some_and(is_own) && !now.is_some_and(is_own) {

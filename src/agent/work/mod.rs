@@ -97,6 +97,7 @@ fn subject(key: &Key) -> Subject {
         Key::Engine(socket) | Key::Connected(socket) | Key::Services(socket) => {
             Subject::new("engine", format!("engine {}", socket.display()))
         }
+        Key::Idle(tenant) => Subject::new("router", format!("idle router of {tenant}")),
         Key::KeptNetworks => Subject::new("engine", "Docker's networks"),
         Key::KeptNetwork(name) => Subject::new("engine", format!("network {name}")),
         Key::Endpoints(_, id) | Key::Removed(_, id) => {
@@ -123,6 +124,7 @@ impl Work {
             Key::Connected(socket) => docker::connected(self, socket),
             Key::Endpoints(socket, id) => docker::endpoints(self, socket, id),
             Key::Removed(socket, id) => docker::removed(self, socket, id),
+            Key::Idle(tenant) => object::remove_idle(self, tenant),
             Key::KeptNetworks => kept::all(self),
             Key::KeptNetwork(name) => kept::one(self, name),
             Key::Services(socket) => services::list(self, socket),

@@ -4,18 +4,18 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use super::{Work, docker, leases, real};
-use crate::agent::inbox::{GRACE, Hint, Key, locked};
+use crate::agent::inbox::{GRACE, Hint, IDLE, Key, locked};
 use crate::agent::queue::{GATHER, Outcome};
 use crate::agent::status::Subject;
 use crate::error::{Kind, Result};
-use crate::ops::Context;
 use crate::ops::attachment::check::Checker;
 use crate::ops::context::agent::What;
 use crate::ops::docker::network;
 use crate::ops::targets::target_state;
+use crate::ops::{Context, fabric};
 use crate::reconcile::{self, Diff, Id, Object, Remedy, Removal};
 use crate::registry::record::AttachmentRecord;
-use crate::spec::{LinkKind, Target};
+use crate::spec::{LinkKind, Target, TenantName};
 
 /// The pause before an object is looked at again whose lock a command has held for very long.
 const LOCKED: Duration = Duration::from_secs(5);
@@ -104,6 +104,12 @@ pub(super) fn reconcile(work: &Work, id: &Id, subject: &mut Subject) -> Result<O
             .add_namespace(&mut reader.host_netlink()?, &netns)?;
     }
     leases::notice(work, id, object.attachment());
+    if id.kind == reconcile::Kind::Router
+        && reader.overlay().is_some()
+        && let Some(Ok(tenant)) = object.name().map(|name| name.parse())
+    {
+        work.inbox.add(Key::Idle(tenant), IDLE);
+    }
     let mut engines = Vec::new();
     if let Some(record) = object.attachment() {
         subject.owner = Some(record.owner.clone());
@@ -222,4 +228,16 @@ fn act(work: &Work, ctx: &Context, id: &Id, seen: Action, subject: &Subject) -> 
             }
         },
     }
+}
+
+/// Removes a router that has had no container for a while. That is no repair, so it is not reported.
+pub(super) fn remove_idle(work: &Work, tenant: &TenantName) -> Result<Outcome> {
+    if let Some(paused) = work.paused(&[tenant.to_string()])? {
+        return Ok(paused);
+    }
+    if !fabric::needs_router(&work.reader(None)?, tenant)? {
+        let ctx = work.context(None)?;
+        work.finish(&ctx, fabric::remove_idle(&ctx, tenant))?;
+    }
+    Ok(Outcome::Done)
 }

@@ -11,6 +11,7 @@ use crate::agent::inbox::Key;
 use crate::agent::queue::Outcome;
 use crate::error::{Kind, Result};
 use crate::ops::context::agent::{Event, What};
+use crate::ops::context::membership::File;
 use crate::ops::context::silence::SOON;
 use crate::ops::context::{HostOptions, Settings, settings_file};
 use crate::ops::setup;
@@ -54,6 +55,8 @@ pub(super) fn follow(work: &Work) -> Result<Outcome> {
     let options = &work.origin.options;
     let root = settings_file::root(options.own_directory());
     let mut files = vec![root.join(settings_file::PATH)];
+    let of_fabric = [File::Membership, File::Certificate];
+    files.extend(of_fabric.map(|file| file.path(&work.settings.state_dir)));
     if let Ok(HostOptions { remote, .. }) = options.completed() {
         let named = [
             remote.kv_cacert,

@@ -62,6 +62,7 @@ fn recorded(
                 .extend(network.subnets);
         }
     }
+    survey.fabric()?;
     let served = fabric::read(ctx)?;
     for name in served.networks.keys() {
         survey.way_out(&served, name)?;

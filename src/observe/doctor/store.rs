@@ -32,9 +32,14 @@ pub fn examine(ctx: &Context) -> Vec<Check> {
 fn shared(ctx: &Context) -> Option<Check> {
     let remote = ctx.remote.as_ref()?;
     let urls = listed(&remote.access.endpoints);
+    // A host of a fabric may read only netpipe's keys.
+    let readable = ctx
+        .membership
+        .as_ref()
+        .map_or("/".into(), |_| crate::registry::keys::all());
     let all = RangeRequest {
         count_only: true,
-        ..RangeRequest::prefix("/")
+        ..RangeRequest::prefix(readable)
     };
     let answer = ctx
         .reach(remote)

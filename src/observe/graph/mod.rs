@@ -1,6 +1,7 @@
 //! Builds the graph of hosts, bridges, VLANs, NICs, tunnels, routers and containers. The records
 //! describe all hosts; the kernel adds the state of this one.
 
+mod fabric;
 pub mod model;
 mod routers;
 mod tunnels;
@@ -62,6 +63,7 @@ pub fn collect(ctx: &Context) -> Result<Graph> {
     everything.ports.iter().for_each(|port| draft.port(port));
     let ends = tunnels::ends(ctx, everything.tunnels)?;
     tunnels::draw(&mut draft, &ends);
+    fabric::draw(ctx, &mut draft)?;
     Ok(draft.done())
 }
 

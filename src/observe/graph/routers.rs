@@ -5,7 +5,7 @@ use super::model::{Edge, EdgeKind, NodeKind, State};
 use crate::fabric::names;
 use crate::observe::served::Network;
 use crate::ops::Context;
-use crate::ops::fabric::open_router;
+use crate::ops::fabric::{needs_router, open_router};
 use crate::ops::hints::complete;
 use crate::spec::LinkKind;
 
@@ -15,6 +15,7 @@ pub(super) fn draw(ctx: &Context, draft: &mut Draft<'_>) {
     for tenant in served.tenants() {
         let state = match open_router(ctx, tenant) {
             Ok(Some(_)) => State::Up,
+            Ok(None) if matches!(needs_router(ctx, tenant), Ok(false)) => continue,
             Ok(None) => State::Missing,
             Err(_) => State::Recorded,
         };

@@ -1,6 +1,7 @@
 //! Prometheus metrics: netpipe's own, and cAdvisor's for existing dashboards.
 
 mod cadvisor;
+mod fabric;
 mod own;
 mod tenants;
 

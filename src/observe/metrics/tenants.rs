@@ -7,7 +7,7 @@ use crate::observe::list::Listed;
 use crate::observe::served::Served;
 use crate::observe::stats::{Interface, Stats, Traffic};
 use crate::ops::Context;
-use crate::ops::fabric::open_router;
+use crate::ops::fabric::{needs_router, open_router};
 use crate::spec::{Target, TenantName};
 use crate::sys::firewall;
 use netpipe_store::prometheus::{Kind, Labels, Text};
@@ -15,7 +15,8 @@ use netpipe_store::prometheus::{Kind, Labels, Text};
 struct Tenant<'a> {
     networks: usize,
     containers: usize,
-    has_router: bool,
+    /// None if the host needs none.
+    has_router: Option<bool>,
     /// The host's end of the way out.
     uplink: Option<&'a Interface>,
     dropped: Option<u64>,
@@ -41,9 +42,11 @@ pub(super) fn write(
     let help = "Containers of this host in a tenant's networks.";
     gauge("netpipe_tenant_containers", help, |one| one.containers);
     let help = "Whether a tenant's router is on this host.";
-    gauge("netpipe_tenant_router_up", help, |one| {
-        one.has_router.into()
-    });
+    text.each(
+        (Kind::Gauge, "netpipe_tenant_router_up", help),
+        &all,
+        |one| one.has_router.map(u8::from),
+    );
     let name = "netpipe_tenant_dropped_packets_total";
     let help = "Packets that the rules in a tenant's router have dropped.";
     text.each((Kind::Counter, name, help), &all, |one| one.dropped);
@@ -83,7 +86,8 @@ fn read<'a>(
     }
     let all = served.tenants().into_iter().map(|name| {
         let router = open_router(ctx, name).ok().flatten();
-        let has_router = router.is_some();
+        let is_due = router.is_some() || needs_router(ctx, name).unwrap_or(true);
+        let has_router = is_due.then_some(router.is_some());
         let rules = router.and_then(|router| router.run(firewall::stopping).ok()?.ok());
         let uplink = served.uplink(name).and_then(|uplink| {
             let mut all = stats.host.as_ref()?.interfaces.iter();

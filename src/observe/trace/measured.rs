@@ -69,6 +69,9 @@ pub(super) fn judge(
 /// Explains lost packets for which the configuration gives no reason.
 fn lost(walk: &Walk<'_>, leaving: &Leaving) -> Result<Stop> {
     let (from, to) = (walk.from, walk.address);
+    if let Some(stop) = walk.between_hosts()? {
+        return Ok(stop);
+    }
     if !walk.is_proxied {
         if let Some(stop) = unanswered(walk, leaving)? {
             return Ok(stop);
@@ -134,7 +137,10 @@ fn whole(walk: &Walk<'_>, leaving: &Leaving, port: Option<u16>) -> Result<Option
         .saturating_sub(reach::overhead(walk.address));
     match answers(walk, size as usize)? {
         true => port.map_or(Ok(None), |port| listens(walk, Some(leaving), port)),
-        false => too_large(walk, leaving).map(Some),
+        false => walk
+            .between_hosts()?
+            .map_or_else(|| too_large(walk, leaving), Ok)
+            .map(Some),
     }
 }
 

@@ -7,6 +7,7 @@ use super::walls::has;
 use super::{Stop, Walk};
 use crate::error::Result;
 use crate::fabric::names;
+use crate::observe::fabric as hosts;
 use crate::observe::served::Network;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, TenantName};
@@ -109,6 +110,33 @@ impl<'a> Walk<'a> {
         Err(Stop::broken(&router.name, why))
     }
 
+    /// The router's bridge for a network, if it has one.
+    fn bridge_or(&self, network: &Network, link: IfName) -> IfName {
+        let is_there = |name: &IfName| {
+            self.router
+                .as_ref()
+                .is_some_and(|it| it.link_named(name.as_str()).is_some())
+        };
+        Some(names::bridge(&network.name))
+            .filter(is_there)
+            .unwrap_or(link)
+    }
+
+    /// The fault of the fabric's tunnel to the destination's host, if packets have to pass that.
+    pub(super) fn between_hosts(&self) -> Result<Option<Stop>> {
+        let far = self.far.filter(|far| far.tenant.is_some());
+        let Some((far, overlay)) = far.zip(self.ctx.overlay()) else {
+            return Ok(None);
+        };
+        let is_its = |host: &hosts::Host| host.name == far.owner.host;
+        let all = hosts::probed(self.ctx, true, is_its)?;
+        let fault = all
+            .into_iter()
+            .find(is_its)
+            .and_then(|host| hosts::fault(&overlay, &host));
+        Ok(fault.map(|it| Stop::new(format!("fabric to {}", it.host), it.what, it.hint).apart()))
+    }
+
     /// Follows the path from the router into one of its networks.
     fn inside(&mut self, own: Member<'a>, network: &'a Network) -> Passed {
         let (ip, fabric, name) = (self.address, self.fabric, &network.name);
@@ -120,9 +148,21 @@ impl<'a> Walk<'a> {
             .to
             .and_then(|to| fabric.records_of(to).find(|it| has(it, ip)));
         let Some((to, holder)) = self.to.zip(holder.and_then(|it| self.member(it))) else {
-            if !network.spec.is_routed() {
+            if let Some((far, overlay)) = self.far.zip(self.ctx.overlay()) {
+                let link = names::overlay();
+                self.in_router(own, link.as_str())?;
+                self.routes(ip, link.as_str())?;
+                let detail = format!("{detail}, over {} to {}", overlay.transport, far.owner.host);
+                self.passes(&own.router(), link.as_str(), detail);
+                return Ok(());
+            }
+            if !network.spec.is_routed() || network.spec.layer2 {
                 // Machines behind the trunk have no record.
-                self.passes(&own.router(), names::leg(name).as_str(), detail);
+                self.passes(
+                    &own.router(),
+                    self.bridge_or(network, names::leg(name)).as_str(),
+                    detail,
+                );
                 return Ok(());
             }
             let why = match self.far {
@@ -138,7 +178,7 @@ impl<'a> Walk<'a> {
         let inner = to.interface(ip)?;
         to.link_stop(inner).map_or(Ok(()), Err)?;
         let door = self.door(holder)?;
-        self.routes(ip, door.as_str())?;
+        self.routes(ip, self.bridge_or(network, door.clone()).as_str())?;
         self.passes(&own.router(), door.as_str(), detail);
         match fabric.port(inner).filter(|_| !network.spec.is_routed()) {
             Some(port) => self.port_stop(&port?).map_or(Ok(()), Err),

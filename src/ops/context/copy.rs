@@ -262,6 +262,18 @@ impl HostCopy {
     }
 }
 
+impl Context {
+    /// Removes the copy, once the host has left its shared store for good.
+    pub fn drop_copy(&self) -> Result<()> {
+        let directory = self.state_dir.join(DIRECTORY);
+        let _lock = locked(&self.state_dir)?;
+        match fs::remove_dir_all(&directory) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+            removed => removed.or_failed(|| format!("cannot remove `{}`", directory.display())),
+        }
+    }
+}
+
 /// The copy in a state directory, with the members of its store and the host's name there.
 pub(super) fn of(state_dir: &std::path::Path) -> Option<(LocalKv, Vec<String>, String)> {
     let directory = state_dir.join(DIRECTORY);

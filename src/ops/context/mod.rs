@@ -7,11 +7,13 @@ mod host_name;
 mod journal;
 pub mod links;
 pub mod locks;
+pub mod membership;
 pub mod messages;
 mod options;
 mod own_store;
 pub mod pause;
 pub mod probes;
+mod recorded;
 pub mod remote;
 mod settings;
 pub mod settings_file;
@@ -32,24 +34,26 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::Remote;
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::exec::pretend;
+use crate::fabric::Overlay;
 use crate::registry::Registry;
 use crate::registry::cache::RecordCache;
-use crate::registry::record::{AttachmentRecord, Owner};
+use crate::registry::record::AttachmentRecord;
 use crate::registry::segment::Names;
-use crate::resolve::place::canonical;
 use crate::resolve::{Container, Engine, Place, Starting, Wait, ovs};
-use crate::spec::{IfName, OvsdbRemote, StoreId, Target, TopologyName};
+use crate::spec::{OvsdbRemote, StoreId, Target, TopologyName};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::ovsdb::Client;
 use crate::sys::signal::Interrupt;
 use crate::sys::{boot, elsewhere, host_note, netns, store_id};
 use engine_call::Called;
 use locks::Held;
+use membership::Membership;
 use netpipe_store::Kv;
 use netpipe_store::local::{FILE_NAME, LOCK_WAIT, LocalKv, make_directory};
 use probes::Probes;
@@ -73,6 +77,8 @@ pub struct Context {
     pub ovs_db: Option<OvsdbRemote>,
     /// The shared store, if one is configured. It replaces the embedded one.
     pub remote: Option<Remote>,
+    /// The fabric that this host is in.
+    pub membership: Option<Arc<Membership>>,
     /// Whether the embedded store was asked for by name.
     pub is_embedded: bool,
     /// The process's cache of the records: see [`Settings::start_cache`].
@@ -96,7 +102,7 @@ pub struct Context {
     /// The unreachable shared store's members, while the copy stands in for it.
     pub(super) silent: OnceCell<String>,
     touched: store::Touched,
-    told: std::sync::Arc<witness::Told>,
+    told: Arc<witness::Told>,
     store_id: OnceCell<StoreId>,
     topology: OnceCell<TopologyName>,
     namespaces: OnceCell<HashMap<u64, PathBuf>>,
@@ -131,6 +137,7 @@ impl Context {
             called: None,
             ovs_db: None,
             remote: None,
+            membership: None,
             is_embedded: false,
             cache: None,
             works_alone: false,
@@ -186,6 +193,7 @@ impl Context {
         new.starting.clone_from(&self.starting);
         new.ovs_db.clone_from(&self.ovs_db);
         new.remote.clone_from(&self.remote);
+        new.membership.clone_from(&self.membership);
         new.is_embedded = self.is_embedded;
         new.cache.clone_from(&self.cache);
         new.works_alone = self.works_alone;
@@ -285,6 +293,11 @@ impl Context {
         {
             tracing::info!(%error, "the host's name cannot be saved");
         }
+    }
+
+    /// This host's end of its fabric.
+    pub fn overlay(&self) -> Option<Overlay> {
+        self.membership.as_deref().map(Membership::overlay)
     }
 
     /// Whether the store is shared.
@@ -427,69 +440,5 @@ impl Context {
 
     pub fn host_netlink(&self) -> Result<NetlinkSocket> {
         NetlinkSocket::open().or_failed(|| "cannot open netlink".into())
-    }
-}
-
-impl Context {
-    /// The name under which a target is recorded: its own, or that of the container with this id,
-    /// id prefix or new name. The target need not exist any more.
-    pub fn recorded(&self, target: &Target) -> Result<Target> {
-        let Target::Container(text) = target else {
-            return Ok(canonical(target));
-        };
-        if self.registry()?.knows(target)? {
-            return Ok(target.clone());
-        }
-        if text.len() >= 4
-            && let Some(found) = self.recorded_id(text)?
-        {
-            return Ok(found);
-        }
-        let known = self
-            .engine()
-            .and_then(|mut engine| engine.container(text, &self.interrupt));
-        Ok(match known {
-            Ok(container) => self.recorded_id(&container.id)?,
-            Err(_) => None,
-        }
-        .unwrap_or_else(|| target.clone()))
-    }
-
-    pub fn recorded_place(&self, place: &Place) -> Result<Target> {
-        let unnamed = || Ok::<_, Error>(!self.registry()?.knows(&place.target)?);
-        Ok(match &place.container {
-            Some(id) if unnamed()? => self.recorded_id(id)?,
-            _ => None,
-        }
-        .unwrap_or_else(|| place.target.clone()))
-    }
-
-    /// The name under which the container of that id or id prefix is recorded.
-    fn recorded_id(&self, prefix: &str) -> Result<Option<Target>> {
-        let mut found: Option<AttachmentRecord> = None;
-        for record in self.registry()?.attachments_naming(&[prefix])? {
-            let id = record.container.as_ref();
-            if !id.is_some_and(|id| id.starts_with(prefix)) {
-                continue;
-            }
-            let other = found.as_ref();
-            if other.is_some_and(|other| other.container != record.container) {
-                return Err(Error::usage(format!(
-                    "`{prefix}` matches the ids of several containers"
-                ))
-                .hint("give a longer prefix, or a name"));
-            }
-            found = Some(record);
-        }
-        Ok(found.map(|record| record.owner.target))
-    }
-
-    /// The record owner for a target's interface on this host.
-    pub fn owner(&self, target: &Target, ifname: &IfName) -> Owner {
-        Owner {
-            host: self.host.clone(),
-            target: target.clone(),
-            ifname: ifname.clone(),
-        }
     }
 }

@@ -32,6 +32,12 @@ impl Remote {
         Some(Self { access, prefix })
     }
 
+    /// Whether both are the same keys, as far as the members' addresses tell.
+    pub fn is_same(&self, other: &Self) -> bool {
+        let mut own = self.access.endpoints.iter();
+        self.prefix == other.prefix && own.any(|url| other.access.endpoints.contains(url))
+    }
+
     /// The members' URLs, for a message.
     pub fn members(&self) -> String {
         let urls: Vec<_> = self

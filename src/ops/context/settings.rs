@@ -1,7 +1,9 @@
 //! The settings from which contexts are made.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use super::membership::{File, Membership};
 use super::remote::Remote;
 use super::settings_file::{self, SettingsFile};
 use super::{Context, HostOptions, host_name};
@@ -21,6 +23,8 @@ pub struct Settings {
     pub host_name: Option<String>,
     /// The shared store, if one was given.
     pub remote: Option<Remote>,
+    /// The fabric that the host is in.
+    pub membership: Option<Arc<Membership>>,
     /// Whether the embedded store was asked for by name.
     pub is_embedded: bool,
     pub cache: Option<RecordCache>,
@@ -59,14 +63,39 @@ impl HostOptions {
         self.settings()?.context(interrupt)
     }
 
-    /// The settings of these options alone.
+    /// The settings of these options alone, and of the fabric that their state directory is in.
     pub fn checked(&self) -> Result<Settings> {
+        let mut settings = self.without_fabric()?;
+        let Some(membership) = Membership::read(&settings.state_dir)? else {
+            return Ok(settings);
+        };
+        let its = membership.remote(&settings.state_dir, File::Certificate)?;
+        match &settings.remote {
+            // The settings may have newer credentials for the fabric's etcd.
+            Some(given) if given.is_same(&its) => {}
+            Some(given) => {
+                return Err(crate::error::Error::conflict(format!(
+                    "this host is in a fabric, whose store is not the one at {}",
+                    given.members()
+                ))
+                .hint("leave --kv and NETPIPE_KV out, or name the fabric's own URLs too"));
+            }
+            None => settings.remote = Some(its),
+        }
+        settings.host_name = Some(membership.name.clone());
+        settings.membership = Some(Arc::new(membership));
+        Ok(settings)
+    }
+
+    /// The settings as they are before a host joins a fabric, and after it has left.
+    pub fn without_fabric(&self) -> Result<Settings> {
         Ok(Settings {
             state_dir: self.directory(),
             engine: self.engine.clone(),
             ovs_db: self.ovs_db.clone(),
             host_name: self.host_name.clone(),
             remote: self.remote.remote()?,
+            membership: None,
             is_embedded: self.remote.is_embedded(),
             cache: None,
         })
@@ -118,6 +147,7 @@ impl Settings {
         };
         let mut ctx = Context::new(state_dir, host, self.engine.clone(), interrupt)?;
         ctx.notes_host = is_certain;
+        ctx.membership.clone_from(&self.membership);
         ctx.is_embedded = self.is_embedded;
         ctx.ovs_db.clone_from(&self.ovs_db);
         let of_host = || Remote::of_host(&self.state_dir);

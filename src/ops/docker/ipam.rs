@@ -14,6 +14,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use ipnetwork::IpNetwork;
 
 use super::holder::{Held, Holder, free, held_in, identify, newcomer, pass_on, release};
+use super::moved;
 use super::{address_space, reboot};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
@@ -333,10 +334,16 @@ fn address_for(ctx: &Context, pool: &Pool, asker: &Asker<'_>) -> Result<IpNetwor
         ControlFlow::Break(ip) => return in_subnet(&spec, &pool.network, ip),
         ControlFlow::Continue(others) => others,
     };
+    let note = starting.note(&ctx.host);
+    if ctx.overlay().is_some()
+        && spec.tenant.is_some()
+        && let Some(ip) = moved::take(ctx, (&pool.network, pool.subnet), (asker.ip, &starting))?
+    {
+        return in_subnet(&spec, &pool.network, ip);
+    }
     let Some(ip) = asker.ip else {
         return choose(ctx, pool, spec, &held, &starting);
     };
-    let note = starting.note(&ctx.host);
     let link = link_towards(ctx, &spec, ip)?;
     Request::on(ctx, (&pool.network, &spec), &note, link.as_ref())?.take(&[ip])?;
     in_subnet(&spec, &pool.network, ip)

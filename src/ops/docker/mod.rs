@@ -5,6 +5,7 @@ pub mod bridge;
 pub mod holder;
 pub mod ipam;
 pub mod kept;
+mod moved;
 pub mod network;
 pub mod reboot;
 pub mod way_out;

@@ -50,11 +50,11 @@ pub fn commands(changes: &[Change]) -> Vec<String> {
     steps.map(|step| step.command("")).collect()
 }
 
-/// Those of the wanted settings that this thread's namespace has. One of IPv6 that the kernel lacks counts.
+/// Those of the wanted settings that this thread's namespace has. An optional one that the kernel lacks counts.
 pub(super) fn settings(wanted: &BTreeSet<Item>) -> BTreeSet<Item> {
     let is_set = |item: &&Item| match item {
         Item::Setting { key, value, .. } => {
-            sysctl::get(key).map_or_else(|| key.starts_with("net/ipv6/"), |now| now == *value)
+            sysctl::get(key).map_or_else(|| Item::is_optional(key), |now| now == *value)
         }
         _ => false,
     };

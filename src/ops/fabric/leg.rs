@@ -12,7 +12,7 @@ use crate::ops::context::links;
 use crate::ops::host::bridge::{filtering, host_bridge, ovs_bridge};
 use crate::plan::kind::{self, bridge, ovs};
 use crate::plan::{FabricStep, OvsStep, Side, Step, VlanStep, Within};
-use crate::registry::record::auto_bridge;
+use crate::registry::record::{auto_bridge, is_auto_bridge};
 use crate::resolve::host::{self, AttachPoint, Bridge};
 use crate::resolve::ovs::OvsBridge;
 use crate::resolve::router::Contents;
@@ -26,6 +26,12 @@ use crate::sys::{bridge_vlan, firewall};
 
 /// The bridges that earlier changes of a plan will have made or prepared.
 pub(super) type Prepared = BTreeSet<IfName>;
+
+/// Whether a bridge is there by somebody's choice, and not only for its users. It may have a trunk.
+pub(super) fn is_chosen(ctx: &Context, name: &IfName) -> Result<bool> {
+    let found = links::find(&mut ctx.host_netlink()?, name)?;
+    Ok(found.is_some_and(|link| !link.alias.as_deref().is_some_and(is_auto_bridge)))
+}
 
 /// A network's bridge, and the steps that make it or set it up. A missing one is made as for an attachment,
 /// so it goes when it has no port and no address.

@@ -5,7 +5,10 @@
 
 mod change;
 mod forwarding;
+mod hub;
+mod inside;
 mod leg;
+pub mod mesh;
 mod nat;
 mod pair;
 mod router;
@@ -25,18 +28,31 @@ use crate::ops::host::lent;
 use crate::plan::Within;
 use crate::registry::record::{AttachmentRecord, NetworkRecord};
 use crate::resolve::router::Gateway;
-use crate::spec::{Attachment, IfName, NetworkName, NetworkSpec, TenantName};
+use crate::spec::{Attachment, IfName, NetworkName, NetworkSpec, StoreId, TenantName};
 use crate::sys::capability::{self, Capability};
 use crate::sys::lock::Lock;
 use crate::sys::netns::Netns;
 use crate::sys::netns_file;
+use router::Leeway;
 
 /// The served networks. Those of a newer netpipe that cannot be read are left out.
 pub fn read(ctx: &Context) -> Result<Fabric> {
     let all = ctx.registry()?.each_network()?.into_iter();
-    Ok(Fabric::of(
-        all.filter_map(|(name, record)| Some((name, record.ok()?))),
-    ))
+    let all = all.filter_map(|(name, record)| Some((name, record.ok()?)));
+    let mut fabric = Fabric {
+        overlay: ctx.overlay(),
+        ..Fabric::of(all)
+    };
+    let unasked = fabric.networks.iter().filter(|(_, spec)| !spec.layer2);
+    for (name, spec) in unasked.filter(|(_, spec)| spec.vlan.is_some() && ctx.overlay().is_some()) {
+        // Trunks may join such bridges already, and a second way between them would be a loop.
+        if let Some(bridge) = &spec.bridge
+            && leg::is_chosen(ctx, bridge)?
+        {
+            fabric.segments.remove(name);
+        }
+    }
+    Ok(fabric)
 }
 
 /// A tenant's router, if this host has it.
@@ -64,15 +80,35 @@ pub fn gateway(ctx: &Context, network: Option<&NetworkName>) -> Result<(IfName, 
         .transpose()?
         .flatten()
         .filter(|record| record.spec.is_routed());
-    let found = found.and_then(|one| Some((one.router?, one.spec.tenant?, one.spec.gateways)));
-    let Some((number, tenant, addresses)) = found else {
+    let store = ctx.store_id()?;
+    let both = |(name, one): (_, NetworkRecord)| {
+        Some((
+            names::uplink(one.router?),
+            gateway_of(ctx, store, name, one.spec)?,
+        ))
+    };
+    let Some(both) = network.zip(found).and_then(both) else {
         return Err(
             Error::usage("a routed link needs a routed network of a tenant")
                 .hint("name it as the link, `net:NAME`; see `netpipe network list`"),
         );
     };
-    let netns = names::netns(&tenant, ctx.store_id()?);
-    Ok((names::uplink(number), Gateway { netns, addresses }))
+    Ok(both)
+}
+
+/// None for a network without a tenant.
+pub fn gateway_of(
+    ctx: &Context,
+    store: StoreId,
+    name: &NetworkName,
+    spec: NetworkSpec,
+) -> Option<Gateway> {
+    Some(Gateway {
+        netns: names::netns(&spec.tenant?, store),
+        addresses: spec.gateways,
+        bridge: spec.layer2.then(|| names::bridge(name)),
+        mtu: ctx.overlay().map(|overlay| overlay.inner_mtu()),
+    })
 }
 
 /// How the host differs from its wanted NAT. None if it needs none and has none.
@@ -83,7 +119,75 @@ pub fn nat_changes(ctx: &Context) -> Result<Option<Vec<Change>>> {
 }
 
 pub fn router_changes(ctx: &Context, tenant: &TenantName) -> Result<Vec<Change>> {
-    router::plan(ctx, &read(ctx)?, tenant, &[], false)
+    router::plan(ctx, &read(ctx)?, tenant, &[], Leeway::None)
+}
+
+/// Whether the host is to have a tenant's router now.
+pub fn needs_router(ctx: &Context, tenant: &TenantName) -> Result<bool> {
+    Ok(ctx.overlay().is_none() || router::is_needed(ctx, &read(ctx)?, tenant)?)
+}
+
+/// Whether the host is in a fabric, or has something left of one.
+pub fn has_hub(ctx: &Context) -> Result<bool> {
+    let all = netns_file::names()?;
+    let is_left = || Ok::<_, Error>(all.contains(&names::hub(ctx.store_id()?)));
+    Ok(ctx.overlay().is_some() || all.iter().any(|it| it.starts_with("netpipe.")) && is_left()?)
+}
+
+pub fn open_hub(ctx: &Context) -> Result<Option<Netns>> {
+    crate::resolve::router::find(&names::hub(ctx.store_id()?))
+}
+
+pub fn hub_changes(ctx: &Context) -> Result<Vec<Change>> {
+    hub::plan(ctx)
+}
+
+pub fn repair_hub(ctx: &Context) -> Result<()> {
+    let _lock = ctx.lock_routes()?;
+    change::run(ctx, hub::plan(ctx)?, None)
+}
+
+/// Brings a router to its records, under the lock of the routes. No tunnel may be there before the hub and
+/// the rules for the transport.
+fn apply_router(
+    ctx: &Context,
+    (fabric, tenant): (&Fabric, &TenantName),
+    (new, gone): (Option<&[NetworkName]>, &[(NetworkName, NetworkSpec)]),
+    leeway: Leeway,
+) -> Result<()> {
+    let changes = router::plan(ctx, fabric, tenant, gone, leeway)?;
+    if fabric.overlay.is_some() && !changes.is_empty() {
+        change::run(ctx, hub::plan(ctx)?, None)?;
+    }
+    change::run(ctx, changes, new)
+}
+
+/// Removes the router of a tenant that has nothing on this host of a fabric, and returns whether it did.
+pub fn remove_idle(ctx: &Context, tenant: &TenantName) -> Result<bool> {
+    let is_idle = |fabric: &Fabric| {
+        Ok::<_, Error>(
+            open_router(ctx, tenant)?.is_some() && !router::is_needed(ctx, fabric, tenant)?,
+        )
+    };
+    if ctx.overlay().is_none() || !is_idle(&read(ctx)?)? {
+        return Ok(false);
+    }
+    let (mut fabric, _locks) = lock(ctx, Some(tenant), &[])?;
+    if !is_idle(&fabric)? {
+        return Ok(false);
+    }
+    let own = fabric.networks_of(tenant);
+    let gone: Vec<_> = own
+        .map(|(name, spec)| (name.clone(), spec.clone()))
+        .collect();
+    fabric.tenants.remove(tenant);
+    let changes = router::plan(ctx, &fabric, tenant, &gone, Leeway::None)?;
+    // A container without a record is on it, or one whose namespace is about to end.
+    if changes.iter().any(|one| one.steps.is_err()) {
+        return Ok(false);
+    }
+    change::run(ctx, changes, None)?;
+    leg::leave_bridges(ctx, &gone).map(|()| true)
 }
 
 /// Locks the links that these networks have on the host, and then all of NAT. Returns the networks as they
@@ -132,7 +236,8 @@ pub fn repair_router(ctx: &Context, tenant: &TenantName, force: bool) -> Result<
         // No uplink may be there before the rules that keep it from the host.
         quick_nat(ctx, &fabric, Some(&[]))?;
     }
-    change::run(ctx, router::plan(ctx, &fabric, tenant, &[], force)?, None)?;
+    let leeway = if force { Leeway::Force } else { Leeway::None };
+    apply_router(ctx, (&fabric, tenant), (None, &[]), leeway)?;
     match fabric.nat().is_needed() {
         true => Ok(()),
         // It may have stayed for this router.
@@ -194,6 +299,10 @@ fn quick_nat(ctx: &Context, fabric: &Fabric, focus: Option<&[NetworkName]>) -> R
 
 /// A bridge that has lost its gateway in the first round need not forward any longer.
 fn whole_nat(ctx: &Context, fabric: &Fabric, focus: Option<&[NetworkName]>) -> Result<()> {
+    if fabric.overlay.is_some() {
+        // Without the transport's rules, NAT would let a container send as this host.
+        change::run(ctx, hub::plan(ctx)?, None)?;
+    }
     let plan = |ports| nat::plan(ctx, fabric, ports, || routers(ctx));
     plan(true)?.run(ctx, focus)?;
     match plan(false)?.is_done() {
@@ -210,17 +319,34 @@ pub fn follow(
     new: &[NetworkName],
     gone: &[(NetworkName, NetworkSpec)],
 ) -> Result<()> {
+    follow_with(ctx, tenant, (new, gone), Leeway::Force)
+}
+
+fn follow_with(
+    ctx: &Context,
+    tenant: Option<&TenantName>,
+    (new, gone): (&[NetworkName], &[(NetworkName, NetworkSpec)]),
+    leeway: Leeway,
+) -> Result<()> {
     let (fabric, _locks) = lock(ctx, tenant, gone)?;
+    let is_apart = |name: &&NetworkName| {
+        let is_vlan = fabric
+            .networks
+            .get(*name)
+            .is_some_and(|it| it.vlan.is_some());
+        is_vlan && fabric.overlay.is_some() && !fabric.segments.contains_key(*name)
+    };
+    for name in new.iter().filter(is_apart) {
+        ctx.warn(format!(
+            "the fabric does not carry the VLAN of `{name}`, for trunks may join its bridges; if none do, add it with --layer2"
+        ));
+    }
     let stays = tenant.is_none_or(|name| fabric.tenants.contains_key(name));
     if stays {
         quick_nat(ctx, &fabric, Some(new))?;
     }
     if let Some(tenant) = tenant {
-        change::run(
-            ctx,
-            router::plan(ctx, &fabric, tenant, gone, true)?,
-            Some(new),
-        )?;
+        apply_router(ctx, (&fabric, tenant), (Some(new), gone), leeway)?;
     }
     if !stays {
         quick_nat(ctx, &fabric, Some(new))?;
@@ -261,7 +387,7 @@ pub fn prepare(ctx: &Context, request: &Attachment) -> Result<()> {
         let has_router =
             tenant.map_or(Ok(true), |tenant| router::seems_whole(ctx, &fabric, tenant))?;
         if !has_router || !nat::plan(ctx, &fabric, false, || routers(ctx))?.is_done() {
-            follow(ctx, tenant, &[name], &[])?;
+            follow_with(ctx, tenant, (&[name], &[]), Leeway::Make)?;
         }
     }
     Ok(())
@@ -286,12 +412,24 @@ pub fn confirm(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
         spec.is_served() && spec.tenant == record.tenant && is_there
     };
     match ctx.registry()?.network_record(name)?.is_some_and(is_same) {
-        true => Ok(()),
+        true => keep_router(ctx, record),
         false => Err(Error::conflict(format!(
             "another process has removed or changed network `{name}`"
         ))
         .hint("see `netpipe network list`")),
     }
+}
+
+/// Makes the router again if it was removed as idle between [`prepare`] and the attachment's record.
+fn keep_router(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    let Some(tenant) = record.tenant.as_ref().filter(|_| ctx.overlay().is_some()) else {
+        return Ok(());
+    };
+    if open_router(ctx, tenant)?.is_some() {
+        return Ok(());
+    }
+    let _lock = ctx.lock_routes()?;
+    apply_router(ctx, (&read(ctx)?, tenant), (Some(&[]), &[]), Leeway::Make)
 }
 
 /// Refuses a caller who could write a served network's record, but could neither apply it nor take it back.

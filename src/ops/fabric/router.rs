@@ -3,15 +3,17 @@
 use std::collections::BTreeSet;
 
 use super::change::{self, Change};
-use super::{leg, pair, tables};
+use super::inside::{self, Comparison, is_given};
+use super::{leg, mesh, pair, tables};
 use crate::error::{Context as _, Error, Result};
 use crate::fabric::{Fabric, Item, ROUTER_TABLE, Router, names, port_items};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::plan::{FabricStep, Step, Within};
+use crate::registry::record::AttachmentRecord;
 use crate::resolve::router::{self, Contents, OpenRouter};
 use crate::spec::{IfName, NetworkName, NetworkSpec, TenantName};
-use crate::sys::addr::{self, Address};
+use crate::sys::addr;
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::netns_file;
 
@@ -40,18 +42,50 @@ pub(super) fn seems_whole(ctx: &Context, fabric: &Fabric, tenant: &TenantName) -
     Ok(table.is_some_and(|(found, _)| found.is(&wanted.table)))
 }
 
-/// The changes that a router needs, in order. One without networks goes: if containers are on it, only with
-/// `force`, for the store may be the wrong one.
+/// Whether this host needs a tenant's router. In a fabric that is so only with the tenant's containers, or
+/// with a bridge of somebody's choice that may have its machines behind it.
+pub(super) fn is_needed(ctx: &Context, fabric: &Fabric, tenant: &TenantName) -> Result<bool> {
+    let (Some(_), Some(number)) = (&fabric.overlay, fabric.tenants.get(tenant)) else {
+        return Ok(true);
+    };
+    let registry = ctx.registry()?;
+    for bridge in fabric
+        .networks_of(tenant)
+        .filter_map(|(_, spec)| spec.bridge.as_ref())
+    {
+        let is_its = |one: &AttachmentRecord| one.tenant.as_ref() == Some(tenant);
+        if leg::is_chosen(ctx, bridge)? || !registry.users_where(bridge, is_its)?.is_empty() {
+            return Ok(true);
+        }
+    }
+    registry.link_is_used(&names::uplink(*number))
+}
+
+/// What a plan may do beyond keeping a router as it should be.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Leeway {
+    /// A router without networks stays while containers are on it, for the store may be the wrong one.
+    None,
+    /// It goes.
+    Force,
+    /// A router is made although nothing needs it yet.
+    Make,
+}
+
+/// The changes that a router needs, in order.
 pub(super) fn plan(
     ctx: &Context,
     fabric: &Fabric,
     tenant: &TenantName,
     gone: &[(NetworkName, NetworkSpec)],
-    force: bool,
+    leeway: Leeway,
 ) -> Result<Vec<Change>> {
     let store = ctx.store_id()?;
     let (name, mark) = (names::netns(tenant, store), names::mark(tenant, store));
     let mut open = OpenRouter::open(&name)?;
+    if open.is_none() && leeway != Leeway::Make && !is_needed(ctx, fabric, tenant)? {
+        return Ok(Vec::new());
+    }
     // The kernel is read before the records, so what a command has made meanwhile has its record.
     let there = open
         .as_mut()
@@ -61,18 +95,9 @@ pub(super) fn plan(
     let wanted = fabric.router(tenant, store);
     let mut changes = surplus(ctx, (&name, &mark), &there, wanted.as_ref(), gone);
     let Some(wanted) = wanted else {
-        return Ok(removal(name, &there, changes, force));
+        return Ok(removal(name, &there, changes, leeway == Leeway::Force));
     };
-    if open.is_none() {
-        let mut steps = Vec::from_iter(
-            netns_file::exists(&name).then(|| Step::DelNetns { name: name.clone() }),
-        );
-        steps.push(Step::AddNetns { name: name.clone() });
-        changes.push(Change::new(
-            format!("its network namespace `{name}` is missing"),
-            steps,
-        ));
-    }
+    changes.extend(open.is_none().then(|| inside::namespace(&name)));
     let rest = furnish(ctx, (fabric, tenant), wanted, (open.as_ref(), &there))?;
     changes.extend(
         rest.into_iter()
@@ -84,11 +109,12 @@ pub(super) fn plan(
     Ok(changes)
 }
 
-fn is_pair(name: &str) -> bool {
-    name == names::UPLINK || names::is_leg(name)
+/// Whether a link is the router's own, and no container's port.
+fn is_own(name: &str) -> bool {
+    name == names::UPLINK || names::is_leg(name) || names::is_tunnel(name) || names::is_bridge(name)
 }
 
-/// Removes the uplink and the legs that no network needs.
+/// Removes those of its own links that no network needs.
 fn surplus(
     ctx: &Context,
     (netns, mark): (&str, &str),
@@ -96,14 +122,11 @@ fn surplus(
     wanted: Option<&Router>,
     gone: &[(NetworkName, NetworkSpec)],
 ) -> Vec<Change> {
-    let present = there.links.values().filter(|link| is_pair(&link.name));
+    let present = there.links.values().filter(|link| is_own(&link.name));
     let present: BTreeSet<IfName> = present.filter_map(|link| link.name.parse().ok()).collect();
     let mut all = &present | &leg::of_gone(gone).collect();
     if let Some(router) = wanted {
-        let legs = router.legs.iter().map(|leg| &leg.pair);
-        for pair in router.uplink.iter().chain(legs) {
-            all.remove(&pair.inside);
-        }
+        all.retain(|name| !router.inside.contains(&Item::Up(name.clone())));
     }
     let removal = |name: IfName| {
         let is_leg = names::is_leg(name.as_str());
@@ -133,7 +156,7 @@ fn removal(name: String, there: &Contents, pairs: Vec<Change>, force: bool) -> V
         vec![Step::DelNetns { name }],
     );
     let mut links = there.links.values();
-    if !force && links.any(|link| link.peer_elsewhere && !is_pair(&link.name)) {
+    if !force && links.any(|link| link.peer_elsewhere && !is_own(&link.name)) {
         change.steps = Err(
             Error::conflict("its tenant has no network, and containers are on it")
                 .hint("add its networks again, or cut them off: netpipe gc --force"),
@@ -174,85 +197,61 @@ fn ports(
         let spec = record
             .network
             .as_ref()
-            .and_then(|name| fabric.networks.get(name));
-        if let (Some(port), Some(spec)) = (port, spec) {
-            items.extend(port_items(port, &record.addresses, &spec.gateways));
+            .and_then(|name| fabric.networks.get_key_value(name));
+        if let (Some(port), Some((name, spec))) = (port, spec) {
+            let bridge = spec.layer2.then(|| names::bridge(name));
+            items.extend(port_items(
+                port,
+                &record.addresses,
+                &spec.gateways,
+                bridge.as_ref(),
+            ));
         }
     }
     Ok(items)
 }
 
-fn is_given(address: &Address) -> bool {
-    !address.is_automatic() && !address.ip.ip().is_loopback()
-}
-
-/// The links, addresses and routes of a router as items.
-fn items(there: &Contents) -> BTreeSet<Item> {
-    let name = |index: u32| there.links.get(&index)?.name.parse::<IfName>().ok();
-    let up = there.links.values().filter(|link| link.up);
-    let up = up.filter_map(|link| name(link.index).map(Item::Up));
-    let addresses = there.addresses.iter().filter(|one| is_given(one));
-    let addresses = addresses.filter_map(|one| Some(Item::Address(name(one.link)?, one.ip)));
-    let routes = there.routes.iter().filter_map(|route| {
-        let link = route
-            .link
-            .map_or(Some(None), |index| name(index).map(Some))?;
-        Some(Item::Route(route.on(link)))
-    });
-    up.chain(addresses).chain(routes).collect()
-}
-
 fn furnish(
     ctx: &Context,
-    of: (&Fabric, &TenantName),
+    of @ (fabric, tenant): (&Fabric, &TenantName),
     router: Router,
     (open, there): (Option<&OpenRouter>, &Contents),
 ) -> Result<Vec<Change>> {
-    let (within, mut host) = (Within::Router(router.netns.clone()), ctx.host_netlink()?);
-    let mut wanted = &router.inside | &ports(ctx, of, there)?;
-    let mut has = items(there);
-    if let Some(open) = open {
-        has.extend(open.netns.run(|| change::settings(&wanted))?);
+    let mut host = ctx.host_netlink()?;
+    let (mut wanted, mut is_current) = (&router.inside | &ports(ctx, of, there)?, true);
+    if fabric.overlay.is_some() {
+        let networks: Vec<_> = fabric.networks_of(tenant).map(|(name, _)| name).collect();
+        let known = mesh::read(ctx, &networks)?;
+        // An address that a container has here stays here, whatever the store says.
+        let own: BTreeSet<_> = wanted.iter().filter_map(Item::slot).collect();
+        let far = fabric.far_items(tenant, &known.mesh).into_iter();
+        wanted.extend(far.filter(|item| item.slot().is_none_or(|slot| !own.contains(&slot))));
+        is_current = known.is_current;
     }
-    // New links copy the namespace's settings.
-    let is_global = |item: &&Item| matches!(item, Item::Setting { link: None, .. });
-    let global = wanted.difference(&has).filter(is_global);
-    let mut changes: Vec<_> = global.map(|item| Change::add(&within, item)).collect();
-    let mut new = BTreeSet::new();
+    let mut comparison = Comparison::new(&router.netns, wanted, (open, there))?;
+    let mut changes = comparison.settings();
     if let Some(pair) = &router.uplink {
         let end = pair::plan(&mut host, (&router, there), pair, UPLINK_MTU)?;
-        new.extend(end.link.is_none().then_some(&pair.inside));
+        comparison
+            .new
+            .extend(end.link.is_none().then(|| pair.inside.clone()));
         changes.extend(uplink(&mut host, &router, end)?);
     }
     let mut prepared = leg::Prepared::new();
     for leg in &router.legs {
         let (change, is_new) = leg::plan(ctx, &mut host, (&router, there), (leg, &mut prepared));
-        new.extend(is_new.then_some(&leg.pair.inside));
+        comparison
+            .new
+            .extend(is_new.then(|| leg.pair.inside.clone()));
         if change.as_ref().is_some_and(|one| one.steps.is_err()) {
-            wanted.retain(|item| item.link() != Some(&leg.pair.inside));
+            comparison
+                .wanted
+                .retain(|item| item.link() != Some(&leg.pair.inside));
         }
         changes.extend(change);
     }
-    let is_on_new = |item: &Item| item.link().is_some_and(|link| new.contains(link));
-    has.retain(|item| !is_on_new(item));
-    for item in wanted.difference(&has).filter(|item| !is_global(item)) {
-        let change = Change::add(&within, item);
-        changes.push(if is_on_new(item) {
-            change.silent()
-        } else {
-            change
-        });
-    }
-    // The items of a port without a record stay, like the port itself.
-    let known: BTreeSet<_> = wanted.iter().filter_map(Item::link).collect();
-    let is_known = |item: &&Item| item.link().is_none_or(|link| known.contains(link));
-    for item in has.difference(&wanted).filter(is_known) {
-        let step = within.step(FabricStep::Del(item.clone()));
-        changes.push(Change::new(
-            format!("no record asks for {item}"),
-            vec![step],
-        ));
-    }
+    changes.extend(comparison.tunnels(&router.tunnels, there));
+    changes.extend(comparison.rest(is_current));
     changes.extend(table(ctx, of, router, open)?);
     Ok(changes)
 }

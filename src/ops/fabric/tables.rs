@@ -6,6 +6,7 @@ use ipnetwork::IpNetwork;
 
 use super::change::Change;
 use crate::error::{Context as _, Result};
+use crate::fabric::TRANSPORT_TABLE;
 use crate::ops::Context;
 use crate::plan::{FabricStep, Within};
 use crate::registry::record::AttachmentRecord;
@@ -24,7 +25,11 @@ pub fn published(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
 /// Reads a table in the namespace of this thread.
 pub(super) fn read(name: &str, with_ports: bool) -> Result<There> {
     let cannot = || format!("cannot read the nftables table `{name}`");
-    let Some(found) = lasting::read(name).or_failed(cannot)? else {
+    let found = match name {
+        TRANSPORT_TABLE => lasting::read_with_set(name),
+        _ => lasting::read(name),
+    };
+    let Some(found) = found.or_failed(cannot)? else {
         return Ok(None);
     };
     let forwards = with_ports.then(|| lasting::forwards(name)).transpose();

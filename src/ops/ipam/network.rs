@@ -41,6 +41,7 @@ pub(crate) fn add_for(
         version: VERSION,
         spec: NetworkSpec::default(),
         router: None,
+        segment: None,
         users: users.iter().map(ToString::to_string).collect(),
         kept_off: Vec::new(),
         topology: ctx.topology().cloned(),
@@ -63,7 +64,7 @@ pub(crate) fn add_for(
     }
     if spec.is_served() {
         fabric::follow(ctx, spec.tenant.as_ref(), std::slice::from_ref(name), &[])?;
-        warn_of_firewall(ctx, name, &spec);
+        firewall::warn_of_network(ctx, name, &spec);
     }
     Ok(false)
 }
@@ -88,22 +89,12 @@ fn added(ctx: &Context, name: &NetworkName, spec: &NetworkSpec, by_user: bool) {
     } else if by_user && let Some(podman) = setup::devices::podman_of(ctx) {
         podman.warn_if_none(ctx, name);
     }
-    warn_of_firewall(ctx, name, spec);
-    if spec.is_served() && ctx.knows_other_hosts() {
+    firewall::warn_of_network(ctx, name, spec);
+    let is_joined = spec.tenant.is_some() && ctx.overlay().is_some();
+    if spec.is_served() && !is_joined && ctx.knows_other_hosts() {
         ctx.warn(format!(
             "each host of the store has its own gateway of `{name}`, which does not lead to the containers of the others"
         ));
-    }
-}
-
-fn warn_of_firewall(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) {
-    if let Some(bridge) = &spec.bridge {
-        firewall::warn(ctx, |survey| survey.bridge(bridge.as_str(), &spec.subnets));
-    }
-    if spec.has_way_out() {
-        firewall::warn(ctx, |survey| {
-            survey.way_out(&firewall::served(ctx, name)?, name)
-        });
     }
 }
 
@@ -138,6 +129,7 @@ pub fn admit_change(
             one.bridge.clone(),
             one.vlan,
             one.internal,
+            one.layer2,
         )
     };
     let is_kept = |subnet: &IpNetwork| {

@@ -53,6 +53,7 @@ pub(super) fn put(
             .as_ref()
             .map(|tenant| choose::number(tenant, &all));
         let record = NetworkRecord {
+            segment: choose::segment(name, &spec, &all),
             spec,
             router: router.transpose()?,
             ..record.clone()
@@ -149,6 +150,7 @@ fn put_back(ctx: &Context, (name, record): &Named) -> Result<()> {
         {
             record.router = Some(choose::number(tenant, &all)?);
         }
+        record.segment = choose::segment(name, &record.spec, &all);
         if registry.put_network(name, &record, revision)? {
             return Ok(());
         }

@@ -7,6 +7,7 @@ use crate::fabric::choose;
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::host::bridge::{filtering, ovs_bridge};
+use crate::registry::fabric::Hosts;
 use crate::registry::record::{AttachmentRecord, NetworkRecord};
 use crate::spec::{
     IfName, NetworkName, NetworkRequest, NetworkSpec, PortVlan, PortVlans, StoreId, VlanId, VlanSet,
@@ -75,8 +76,8 @@ pub fn complete_among(
             let mut had = known.iter().flat_map(|one| &one.subnets);
             let had = had.find(|one| one.is_ipv6() == ipv6).copied();
             let taken = others().flat_map(|(_, spec)| spec.subnets.iter().copied());
-            spec.subnets
-                .push(had.map_or_else(|| used.free(ipv6, taken), Ok)?);
+            let free = || used.free(ipv6, taken.chain(of_other_hosts(ctx)?));
+            spec.subnets.push(had.map_or_else(free, Ok)?);
         }
         for subnet in spec.subnets.clone() {
             let had = known.filter(|one| one.subnets.contains(&subnet));
@@ -105,6 +106,13 @@ pub fn complete_among(
         choose::refuse_clash(&spec, others())?;
     }
     Ok(spec)
+}
+
+/// The subnets that the other hosts of a fabric are in.
+fn of_other_hosts(ctx: &Context) -> Result<Vec<IpNetwork>> {
+    let hosts = ctx.overlay().map(|_| Hosts::read(ctx.kv()?)).transpose()?;
+    let all = hosts.unwrap_or_default().0.into_values();
+    Ok(all.flat_map(|(_, vtep)| vtep.subnets).collect())
 }
 
 /// The addresses and routes of the host.

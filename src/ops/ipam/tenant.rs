@@ -18,6 +18,8 @@ pub struct Tenant {
     pub router: String,
     /// Whether this host has the router.
     pub is_up: bool,
+    /// Whether it has to: in a fabric, only with containers.
+    pub is_needed: bool,
     /// The host's link to the router, if it has a way out.
     pub uplink: Option<IfName>,
     /// Those of this host.
@@ -43,6 +45,7 @@ pub fn list(ctx: &Context) -> Result<Vec<Tenant>> {
             name: name.clone(),
             router: names::netns(name, ctx.store_id()?),
             is_up: fabric::open_router(ctx, name)?.is_some(),
+            is_needed: fabric.overlay.is_none() || fabric::needs_router(ctx, name)?,
             uplink: has_way_out.then(|| names::uplink(*number)),
             attachments: attachments.remove(&Some(name.clone())).unwrap_or_default(),
             networks,

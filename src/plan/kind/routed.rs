@@ -41,7 +41,13 @@ pub fn routes_to(
     addresses: &[IpNetwork],
 ) -> Result<Vec<Step>> {
     let within = Within::Router(router.netns.clone());
-    let items = port_items(port(record)?, addresses, &router.addresses).into_iter();
+    let items = port_items(
+        port(record)?,
+        addresses,
+        &router.addresses,
+        router.bridge.as_ref(),
+    )
+    .into_iter();
     // The port is made up.
     let items = items.filter(|item| !matches!(item, Item::Up(_)));
     Ok(items

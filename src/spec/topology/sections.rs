@@ -13,7 +13,7 @@ use crate::spec::{
 /// The keys of a network.
 pub(super) static NETWORK: Keys = Keys::new(|| {
     keys(
-        "bridge vlan subnet/subnets gateway/gateways range/ranges exclude tenant internal nat ipv6",
+        "bridge vlan subnet/subnets gateway/gateways range/ranges exclude tenant internal layer2 nat ipv6",
     )
 });
 
@@ -132,6 +132,7 @@ pub(super) fn networks(node: Option<&Node>, problems: &mut Problems) -> Vec<Netw
             exclude: found.several::<AddressRange>("exclude", problems),
             tenant: found.one("tenant", problems),
             internal: found.flag("internal", problems),
+            layer2: found.flag("layer2", problems),
             nat: found.flag("nat", problems),
         };
         if !spec.nat && found.node("tenant").is_none() {

@@ -5,6 +5,7 @@
 //! same rule. So a rule is known by its comment, which ends with a digest of what netpipe wrote.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use sha2::{Digest, Sha256};
 
@@ -14,12 +15,13 @@ use super::nfchain::{
 };
 use super::nfsock::{Nfnetlink, is_unsupported};
 use super::port_map::{Forward, PortMap};
+use super::rule::Family;
 use super::table::{
     At, Changes, Element, NFTA_RULE_CHAIN, NFTA_SET_ELEM_DATA, NFTA_SET_ELEM_KEY,
     NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_SET_NAME, NFTA_TABLE, NFTA_TABLE_FLAGS, NFTA_TABLE_USERDATA,
 };
-use super::term::Term;
-use crate::sys::netlink::attribute::{Attributes, Writer};
+use super::term::{Set, Term};
+use crate::sys::netlink::attribute::{Attributes, Writer, ip, octets};
 use crate::sys::netlink::{KernelResult, Request};
 
 /// With the digest, a comment stays below the 128 bytes that nft reads back.
@@ -62,14 +64,19 @@ impl LastingChain {
     }
 }
 
-/// A table of the family `inet`, with every [`PortMap`].
+/// A table of the family `inet`. Without a set, it has every [`PortMap`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LastingTable {
     pub name: &'static str,
     /// The table's comment.
     pub owner: String,
     pub chains: Vec<LastingChain>,
+    /// A set of single addresses, with its elements. Its stem is [`ADDRESSES`].
+    pub set: Option<(Set, BTreeSet<IpAddr>)>,
 }
+
+/// The stem of a table's set of addresses.
+pub const ADDRESSES: &str = "hosts";
 
 /// A table as the kernel has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,11 +85,18 @@ pub struct Found {
     is_dormant: bool,
     /// Those of the rules of each chain that has any.
     comments: BTreeMap<String, Vec<String>>,
+    /// The elements of its set, if they were read.
+    addresses: BTreeSet<IpAddr>,
 }
 
 impl Found {
-    /// Whether it is in force and has these rules and no others, whoever owns it.
+    /// Whether it is in force and has these rules and addresses and no others, whoever owns it.
     pub fn is(&self, wanted: &LastingTable) -> bool {
+        let mut addresses = wanted.set.iter().map(|(_, all)| all);
+        self.has_rules_of(wanted) && addresses.all(|all| *all == self.addresses)
+    }
+
+    pub fn has_rules_of(&self, wanted: &LastingTable) -> bool {
         let chains = wanted.chains.iter().filter(|chain| !chain.rules.is_empty());
         let comments: BTreeMap<String, Vec<String>> = chains
             .map(|chain| (chain.name.to_owned(), chain.comments().collect()))
@@ -108,6 +122,23 @@ pub fn read(name: &str) -> KernelResult<Option<Found>> {
     Ok(Some(found))
 }
 
+/// The same with the elements of its set.
+pub fn read_with_set(name: &str) -> KernelResult<Option<Found>> {
+    let Some(mut found) = read(name)? else {
+        return Ok(None);
+    };
+    let mut nf = Nfnetlink::open()?;
+    for family in Family::ALL {
+        let (stem, ends) = (ADDRESSES, &[]);
+        let set = Set { stem, family, ends }.name();
+        let address = |element: Attributes<'_>| ip(part(element, NFTA_SET_ELEM_KEY)?);
+        found
+            .addresses
+            .extend(elements(&mut nf, name, &set, address)?);
+    }
+    Ok(Some(found))
+}
+
 /// The elements of the table's maps; none if it is not there.
 pub fn forwards(name: &str) -> KernelResult<BTreeSet<Forward>> {
     let mut all = BTreeSet::new();
@@ -115,21 +146,32 @@ pub fn forwards(name: &str) -> KernelResult<BTreeSet<Forward>> {
         return Ok(all);
     };
     for map in PortMap::all() {
-        let set = |body: &mut Writer| {
-            body.string(NFTA_TABLE, name);
-            body.string(NFTA_SET_NAME, map.name());
-        };
-        let parts = nf.dump(NFT_MSG_GETSETELEM, NFPROTO_INET, set, |_, part| {
-            let list = part.inside(NFTA_SET_ELEM_LIST_ELEMENTS)?;
-            let elements = list.filter_map(|(_, element)| read_element(Attributes(element)));
-            Some(elements.collect::<Vec<_>>())
-        });
-        match parts {
-            Err(error) if error.errno == libc::ENOENT => {}
-            parts => all.extend(parts?.into_iter().flatten()),
-        }
+        all.extend(elements(&mut nf, name, map.name(), read_element)?);
     }
     Ok(all)
+}
+
+/// A set that is missing has none.
+fn elements<T>(
+    nf: &mut Nfnetlink,
+    table: &str,
+    set: &str,
+    read: impl Fn(Attributes<'_>) -> Option<T>,
+) -> KernelResult<Vec<T>> {
+    let named = |body: &mut Writer| {
+        body.string(NFTA_TABLE, table);
+        body.string(NFTA_SET_NAME, set);
+    };
+    let parts = nf.dump(NFT_MSG_GETSETELEM, NFPROTO_INET, named, |_, part| {
+        let list = part.inside(NFTA_SET_ELEM_LIST_ELEMENTS)?;
+        Some(Vec::from_iter(
+            list.filter_map(|(_, element)| read(Attributes(element))),
+        ))
+    });
+    match parts {
+        Err(error) if error.errno == libc::ENOENT => Ok(Vec::new()),
+        parts => Ok(parts?.into_iter().flatten().collect()),
+    }
 }
 
 /// Replaces the whole table at once: no packet finds it missing or half made.
@@ -142,8 +184,14 @@ pub fn write(table: &LastingTable, forwards: &BTreeSet<Forward>) -> KernelResult
         batch.extend(changes.delete_table());
     }
     batch.push(changes.new_table(&table.owner));
-    for (id, map) in (1..).zip(PortMap::all()) {
-        batch.push(changes.new_set(id, map.name(), map.key(), Some(map.value())));
+    if let Some((set, all)) = &table.set {
+        batch.push(changes.new_set(1, &set.name(), set.key(), None));
+        let elements: Vec<Element> = all.iter().map(|one| (octets(*one), None)).collect();
+        batch.extend(changes.new_elements(&set.name(), &elements));
+    } else {
+        for (id, map) in (1..).zip(PortMap::all()) {
+            batch.push(changes.new_set(id, map.name(), map.key(), Some(map.value())));
+        }
     }
     let chains = table.chains.iter();
     batch.extend(chains.map(|chain| changes.new_chain(chain.name, chain.hook, chain.is_nat)));
@@ -211,11 +259,18 @@ fn head(nf: &mut Nfnetlink, name: &str) -> KernelResult<Option<Found>> {
             owner: owner.map(str::to_owned),
             is_dormant: table.be32(NFTA_TABLE_FLAGS)? & NFT_TABLE_F_DORMANT != 0,
             comments: BTreeMap::new(),
+            addresses: BTreeSet::new(),
         })
     })
 }
 
+fn part(element: Attributes<'_>, kind: u16) -> Option<&[u8]> {
+    element.inside(kind)?.find(NFTA_DATA_VALUE)
+}
+
 fn read_element(element: Attributes<'_>) -> Option<Forward> {
-    let part = |kind| element.inside(kind)?.find(NFTA_DATA_VALUE);
-    Forward::read(part(NFTA_SET_ELEM_KEY)?, part(NFTA_SET_ELEM_DATA)?)
+    Forward::read(
+        part(element, NFTA_SET_ELEM_KEY)?,
+        part(element, NFTA_SET_ELEM_DATA)?,
+    )
 }

@@ -68,6 +68,7 @@ impl Part {
             name,
             owner: String::new(),
             chains: vec![chain],
+            set: None,
         };
         lasting::write(&table, &BTreeSet::new())
     }

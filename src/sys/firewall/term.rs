@@ -140,6 +140,10 @@ pub enum Term {
     Icmp6(u8),
     Port(Transport, End, u16),
     In(Set),
+    /// It is of this IP protocol.
+    Protocol(u8),
+    /// From this offset behind the IP header on, its bits in the first bytes are those of the second.
+    Bits(u32, Vec<u8>, Vec<u8>),
     /// The data of a UDP datagram begin with these bytes.
     Datagram(Vec<u8>),
     /// A socket of this host would take the packet.
@@ -186,6 +190,12 @@ impl Term {
                 transport_is(list, 2 * end as u32, &port.to_be_bytes());
             }
             Self::In(set) => look_up(list, set),
+            Self::Protocol(number) => meta_is(list, NFT_META_L4PROTO, number),
+            Self::Bits(offset, ref mask, ref value) => {
+                load_transport(list, offset, mask.len() as u32, 0);
+                keep_bits(list, mask);
+                compare(list, NFT_CMP_EQ, value);
+            }
             Self::Datagram(ref bytes) => {
                 for (at, part) in (UDP_HEADER..).step_by(COMPARED).zip(bytes.chunks(COMPARED)) {
                     transport_is(list, at, part);

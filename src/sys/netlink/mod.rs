@@ -5,6 +5,7 @@
 
 pub(in crate::sys) mod attribute;
 mod error;
+pub(super) mod generic;
 
 use std::fmt;
 use std::io;
@@ -82,8 +83,18 @@ impl NetlinkSocket {
         Self::open_on(NETLINK_ROUTE)
     }
 
+    /// The same with this port id, which the notifications of its changes carry, if that is free.
+    pub fn open_as(port: u32) -> KernelResult<Self> {
+        let mut socket = Socket::new(NETLINK_ROUTE)?;
+        let _ = socket.bind(&SocketAddr::new(port, 0));
+        Self::connected(socket)
+    }
+
     pub(super) fn open_on(protocol: isize) -> KernelResult<Self> {
-        let socket = Socket::new(protocol)?;
+        Self::connected(Socket::new(protocol)?)
+    }
+
+    fn connected(socket: Socket) -> KernelResult<Self> {
         // Any process may write to a socket that is not connected to the kernel.
         socket.connect(&SocketAddr::new(0, 0))?;
         // Kernels before 4.12 lack these; the errno alone must do there. Without cap_ack a

@@ -161,6 +161,7 @@ fn command(name: &NetworkName, spec: &NetworkSpec) -> String {
     let mut words = vec![format!("netpipe network add {name}")];
     words.extend(spec.tenant.iter().map(|one| format!("--tenant {one}")));
     words.extend(spec.internal.then(|| "--internal".into()));
+    words.extend(spec.layer2.then(|| "--layer2".into()));
     words.extend(spec.nat.then(|| "--nat".into()));
     words.extend(spec.bridge.iter().map(|one| format!("--bridge {one}")));
     words.extend(spec.vlan.iter().map(|one| format!("--vlan {one}")));

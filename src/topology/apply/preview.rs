@@ -7,12 +7,12 @@ use super::assess::{self, Item, TargetPlan, Verdict};
 use super::survey::Survey;
 use super::{Change, Options, Plan, Report, host, prune};
 use crate::error::{Error, Result};
-use crate::fabric::names;
 use crate::ops::attachment::attach::draft::{Common, Draft, Segment};
 use crate::ops::attachment::attach::open::open_among;
 use crate::ops::attachment::attach::{self, group};
 use crate::ops::attachment::shape;
 use crate::ops::context::links;
+use crate::ops::fabric::gateway_of;
 use crate::ops::host::bridge::ovs_bridge;
 use crate::ops::targets::site::Site;
 use crate::ops::{Context, address};
@@ -20,7 +20,6 @@ use crate::plan::Step;
 use crate::registry::record::{AttachmentRecord, OWN_BRIDGE};
 use crate::resolve::Place;
 use crate::resolve::host::{AttachPoint, Bridge};
-use crate::resolve::router::Gateway;
 use crate::spec::{Attachment, IfName, LinkKind, Topology, VlanId};
 use crate::sys::link::Link;
 
@@ -217,12 +216,9 @@ fn foreseen(
         }
         Some(LinkKind::Routed) => {
             let (spec, store) = (common.network(request.network.as_ref())?, ctx.store_id()?);
-            spec.and_then(|spec| {
-                Some(AttachPoint::Router(Gateway {
-                    netns: names::netns(&spec.tenant?, store),
-                    addresses: spec.gateways,
-                }))
-            })
+            let gateway = request.network.as_ref().zip(spec);
+            let gateway = gateway.and_then(|(name, spec)| gateway_of(ctx, store, name, spec));
+            gateway.map(AttachPoint::Router)
         }
         Some(_) => None,
     };

@@ -28,6 +28,7 @@ features! {
     cni: "docs/cni.md" "bridge",
     compose: "docs/compose.md" "bridge",
     dhcp: "docs/dhcp.md" "bridge",
+    fabric: "docs/fabric.md" "iptables",
     firewall: "docs/firewall.md" "vxlan",
     graph: "docs/graph.md" "bridge",
     monitoring: "docs/monitoring.md" "bridge",

@@ -8,5 +8,5 @@ mod ports;
 mod reach;
 mod recovery;
 mod site;
-mod sockets;
+pub mod sockets;
 mod vlan;

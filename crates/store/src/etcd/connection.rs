@@ -27,6 +27,9 @@ use v3lockpb::lock_client::LockClient;
 /// more than the largest database that it suggests could fill with one range of interest.
 const LONGEST_ANSWER: usize = 512 << 20;
 
+/// How many changes of users and roles in a row may overtake a call.
+const OVERTAKEN: u32 = 64;
+
 /// The pause before a question is repeated that no member answered.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -166,9 +169,17 @@ impl Connection {
         F: Fn(Self) -> R,
         R: Future<Output = std::result::Result<T, Status>>,
     {
-        let status = match call(self.clone()).await {
-            Err(status) => status,
-            done => return done,
+        let mut tries = 0..OVERTAKEN;
+        let status = loop {
+            match call(self.clone()).await {
+                // A certificate's user has no token to renew, and is looked up anew for each call.
+                Err(status)
+                    if self.user.is_none()
+                        && fault::is_overtaken(&status)
+                        && tries.next().is_some() => {}
+                Err(status) => break status,
+                done => return done,
+            }
         };
         match self.renew(&status).await {
             Ok(true) => call(self.clone()).await,

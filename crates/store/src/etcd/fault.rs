@@ -27,6 +27,11 @@ pub fn is_about_token(text: &str) -> bool {
     [INVALID_TOKEN, OLD_REVISION, NO_USER].into_iter().any(same)
 }
 
+/// Whether users or roles changed between the call's arrival and its turn.
+pub(super) fn is_overtaken(status: &Status) -> bool {
+    status.message() == OLD_REVISION
+}
+
 pub(super) fn has_no_auth(status: &Status) -> bool {
     status.message() == NO_AUTH
 }

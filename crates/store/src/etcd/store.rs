@@ -104,6 +104,15 @@ impl EtcdKv {
         done?
     }
 
+    /// Makes a call of another service than the keys', again and again until a member answers.
+    pub fn call<T: Send, F, R>(&self, call: F) -> Result<T>
+    where
+        F: Fn(Connection) -> R + Send + Sync,
+        R: Future<Output = std::result::Result<Response<T>, Status>> + Send,
+    {
+        self.wait(self.read(call))
+    }
+
     fn see(&self, revision: Revision) {
         self.seen.fetch_max(revision, Ordering::Relaxed);
     }

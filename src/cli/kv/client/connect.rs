@@ -11,6 +11,7 @@ use super::value::duration;
 use crate::cli::Global;
 use crate::error::Result;
 use crate::ops::context::Settings;
+use crate::ops::context::membership::File;
 use netpipe_store::etcd::{Access, User};
 use netpipe_store::local::FILE_NAME;
 
@@ -81,6 +82,14 @@ impl Connect {
         let mut access = match self.named()? {
             Some(access) => access,
             None => match global.settings()? {
+                // A manager may do everything in its fabric's own store.
+                Settings {
+                    membership: Some(own),
+                    state_dir,
+                    ..
+                } if own.etcd.is_none() && File::ManagerCertificate.path(&state_dir).exists() => {
+                    own.remote(&state_dir, File::ManagerCertificate)?.access
+                }
                 Settings {
                     remote: Some(shared),
                     ..

@@ -193,7 +193,8 @@ fn words(ctx: &Context, owner: &Owner) -> Result<Vec<OsString>> {
     if let Some(ovs_db) = &ctx.ovs_db {
         words.extend(["--ovs-db".into(), ovs_db.to_string().into()]);
     }
-    if let Some(remote) = &ctx.remote {
+    // It finds the store of a fabric itself.
+    if let Some(remote) = ctx.remote.as_ref().filter(|_| ctx.membership.is_none()) {
         words.extend(remote.words()?);
     } else if ctx.is_embedded {
         words.extend(["--kv".into(), crate::ops::context::EMBEDDED.into()]);

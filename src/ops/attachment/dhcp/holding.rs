@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use super::{drop_leases, release_at, set_held, take};
 use crate::error::{Context as _, Kind, Result};
 use crate::exec::dhcp::{asking, asking6, held4, held6};
+use crate::ops::context::membership::{File, Membership};
 use crate::ops::targets::site::Site;
 use crate::ops::{Context, Remote};
 use crate::plan::lease::client;
@@ -311,6 +312,13 @@ fn with_store<T>(ctx: &Context, work: impl FnOnce(&Context) -> Result<T>) -> Res
     let mut ctx = ctx.anew(ctx.interrupt.clone())?;
     // A member on this host may have taken the embedded store over.
     ctx.remote = ctx.remote.or_else(|| Remote::of_host(&ctx.state_dir));
+    // The host may have joined or left a fabric, and its voters change.
+    let now = Membership::read(&ctx.state_dir)?;
+    if ctx.membership.is_some() != now.is_some() || now.as_ref().is_some_and(|it| it.etcd.is_none())
+    {
+        let remote = now.map(|it| it.remote(&ctx.state_dir, File::Certificate));
+        ctx.remote = remote.transpose()?;
+    }
     let done = work(&ctx);
     ctx.keep_copy(&done);
     done

@@ -43,6 +43,7 @@ pub(super) fn complete(
 
 fn named(name: NetworkName, spec: NetworkSpec) -> Named {
     let record = NetworkRecord {
+        segment: None,
         version: VERSION,
         spec,
         router: None,

@@ -1,0 +1,96 @@
+//! Follows the containers of a fabric's other hosts: one route for each change of an address, before
+//! anything else is looked at. The reconciler compares all of them now and then.
+
+use std::net::IpAddr;
+use std::sync::mpsc::{self, Receiver};
+use std::time::Duration;
+
+use crate::error::Result;
+use crate::exec::overlay;
+use crate::fabric::{Overlay, names, place};
+use crate::ops::Context;
+use crate::ops::fabric::mesh;
+use crate::registry::cache::RecordCache;
+use crate::registry::keys;
+use crate::registry::record::{AddressRecord, NetworkRecord, decode};
+use crate::spec::{IfName, StoreId, TenantName};
+use crate::sys::static_route::StaticRoute;
+use netpipe_store::{Change, Contents};
+
+/// The least time between two saves of the mesh.
+const SAVE: Duration = Duration::from_secs(2);
+
+/// An address of a tenant, and the route to it if it is on another host.
+type Moved = (TenantName, IpAddr, Option<StaticRoute<IfName>>);
+
+pub fn start(ctx: &Context, cache: &RecordCache) -> Result<()> {
+    let Some(overlay) = ctx.overlay() else {
+        return Ok(());
+    };
+    let (tell, told) = mpsc::channel();
+    let (host, hosts) = (ctx.host.clone(), keys::of_fabric());
+    cache.subscribe(move |change, all| match change {
+        Change::Key { key, .. } if key.starts_with(&hosts) => drop(tell.send(None)),
+        Change::Key { key, before, now } => {
+            if let Some(moved) = moved((&overlay, &host), all, key, [before, now]) {
+                let _ = tell.send(Some(moved));
+            }
+        }
+        Change::Listed => drop(tell.send(None)),
+        Change::Lost | Change::Resumed => {}
+    });
+    let (store, cache) = (ctx.store_id()?, cache.clone());
+    let (state_dir, host) = (ctx.state_dir.clone(), ctx.host.clone());
+    let (changed, changes) = mpsc::sync_channel(1);
+    std::thread::spawn(move || route(&told, store, &changed));
+    // The disk must not hold up a route.
+    std::thread::spawn(move || {
+        for () in changes {
+            let mesh = cache.read(|all| mesh::of_contents(all, &host));
+            if mesh.hosts.0.contains_key(&host)
+                && let Err(error) = mesh::save(&state_dir, &mesh)
+            {
+                tracing::warn!(%error, "a boot without the store would not find the other hosts");
+            }
+            std::thread::sleep(SAVE);
+        }
+    });
+    Ok(())
+}
+
+fn route(told: &Receiver<Option<Moved>>, store: StoreId, changed: &mpsc::SyncSender<()>) {
+    for moved in told {
+        if let Some((tenant, ip, route)) = moved
+            && let Err(error) = overlay::follow(&names::netns(&tenant, store), ip, route.as_ref())
+        {
+            // Whatever keeps the router from it has an event of its own.
+            tracing::debug!(%error, "the reconciler is to add this route");
+        }
+        let _ = changed.try_send(());
+    }
+}
+
+/// What a change of a key means for the routes, if anything. It looks up three keys.
+fn moved(
+    (overlay, own): (&Overlay, &str),
+    all: &Contents,
+    key: &[u8],
+    values: [Option<&[u8]>; 2],
+) -> Option<Moved> {
+    fn get<T: serde::de::DeserializeOwned>(all: &Contents, key: &[u8]) -> Option<T> {
+        decode(key, &all.get(key)?).ok()
+    }
+    let (network, ip) = keys::parse_address(key)?;
+    let [before, now] = values.map(|value| {
+        let held: AddressRecord = decode(key, value?).ok()?;
+        place(&held, own).map(str::to_owned)
+    });
+    if before == now {
+        return None;
+    }
+    let tenant = get::<NetworkRecord>(all, &keys::network(&network))?
+        .spec
+        .tenant?;
+    let peer = now.and_then(|host| get(all, &keys::node(&host)).zip(get(all, &keys::vtep(&host))));
+    Some((tenant, ip, peer.map(|peer| overlay.route(ip, &peer))))
+}

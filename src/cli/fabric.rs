@@ -1,0 +1,297 @@
+//! `netpipe fabric`
+
+use std::io::Read as _;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use super::Global;
+use super::output::{Output, Tone, columns};
+use crate::control::{self, Admin, Asked, Entered, Founding, Token};
+use crate::error::{Context as _, Error, Result};
+use crate::observe::fabric::{self, Fault, Host, Status};
+use crate::ops::context::agent;
+use crate::spec::{Transport, shown};
+use crate::sys::signal::Interrupt;
+use crate::telemetry;
+
+const DAY: u64 = 24 * 60 * 60;
+
+/// The hosts that a new one probes, and the time that they have to hear of it.
+const PROBED: (usize, Duration) = (16, Duration::from_secs(3));
+
+/// Join hosts, so that every tenant's network is on all of them
+#[derive(Debug, Subcommand)]
+#[command(after_long_help = "\
+Example:
+  h1# netpipe fabric init
+  h2# netpipe fabric join TOKEN
+  h1# netpipe network add shop --tenant acme
+  h2# docker run -d --name db --network shop postgres")]
+pub enum Fabric {
+    /// Make this host the first of a fabric, and print the command that joins others
+    ///
+    /// Makes certificates and a store that has this host's records, and does what `netpipe setup` does.
+    /// With --kv, the fabric lives in that etcd instead. Without systemd, keep `netpipe agent` running.
+    /// On a host that is in a fabric, it only applies --advertise, --mtu and --recover.
+    #[command(after_long_help = "\
+Examples:
+  netpipe fabric init
+  netpipe fabric init --advertise 192.0.2.1 --transport wireguard
+  netpipe fabric init --kv https://10.0.0.9:2379 --kv-cacert ca.crt")]
+    Init {
+        #[command(flatten)]
+        own: Own,
+        /// How packets get from host to host: vxlan, gre, or wireguard, which encrypts [default: vxlan]
+        #[arg(long, value_name = "TRANSPORT")]
+        transport: Option<Transport>,
+        /// The transport's UDP port [default: 4789, or 51820 for WireGuard]
+        #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+        port: Option<u16>,
+        /// The TCP port that takes joins; the store has the next two [default: 7471]
+        #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=65533))]
+        control_port: Option<u16>,
+        /// On a voter, after the others are gone for good: go on with this host's copy of the store alone
+        #[arg(long)]
+        recover: bool,
+    },
+    /// Print a token by which hosts join; on a manager
+    #[command(after_long_help = "\
+Examples:
+  netpipe fabric token
+  netpipe fabric token --uses 1 --ttl 10m | ssh h4 netpipe fabric join -")]
+    Token {
+        /// For how long it is good, such as 90s, 30m or 2h; at most 8760h
+        #[arg(long, value_name = "TIME", default_value = "24h")]
+        #[arg(value_parser = super::seconds::<u64>(1..=31_536_000))]
+        ttl: u64,
+        /// How many hosts it admits [default: any number]
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+        uses: Option<u32>,
+    },
+    /// Make this host one of a fabric, with its networks and containers
+    ///
+    /// Checks the fabric's CA before it sends the token's secret, and names all conflicts before anything
+    /// changes. It then does what `netpipe setup` does. Without systemd, keep `netpipe agent` running.
+    #[command(after_long_help = "\
+Examples:
+  netpipe fabric join npf1-…
+  netpipe fabric join - --advertise 198.51.100.7 < token")]
+    Join {
+        /// As `fabric init` or `fabric token` has printed it; with -, it is read from stdin
+        token: String,
+        #[command(flatten)]
+        own: Own,
+    },
+    /// Take this host out, revoke its certificate and free its addresses
+    ///
+    /// A manager hands over first. The host's containers go on among themselves, by its own store.
+    #[command(after_long_help = "\
+Example:
+  netpipe fabric leave")]
+    Leave {
+        /// Ask no other host; then run `netpipe host del` on a manager
+        #[arg(long)]
+        force: bool,
+    },
+    /// Show the hosts, whether packets pass to each, and what helps if not
+    ///
+    /// Sends a small ping, a full one and a TCP segment through the tunnel to each host. The exit status is 1
+    /// if there is a fault.
+    #[command(after_long_help = "\
+Examples:
+  netpipe fabric status
+  netpipe fabric status --json | jq '.faults'")]
+    Status,
+    /// Keep this host in its fabric; the agent runs this
+    #[command(hide = true)]
+    Controller,
+}
+
+#[derive(Debug, Args)]
+pub struct Own {
+    /// The address at which other hosts reach this one [default: that of the route to them]
+    #[arg(long, value_name = "ADDRESS")]
+    advertise: Option<IpAddr>,
+    /// The MTU of the paths between the hosts [default: as measured]
+    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(700..=65000))]
+    mtu: Option<u32>,
+}
+
+impl From<Own> for Asked {
+    fn from(Own { advertise, mtu }: Own) -> Self {
+        Self { advertise, mtu }
+    }
+}
+
+impl Fabric {
+    pub fn run(self, global: &Global, out: &Output) -> Result<()> {
+        match self {
+            Self::Init {
+                own,
+                transport,
+                port,
+                control_port,
+                recover,
+            } => {
+                let founding = Founding {
+                    transport,
+                    port,
+                    control_port,
+                    recover,
+                };
+                let entered = control::init(global, founding, own.into(), &Interrupt::install()?)?;
+                let admin = Admin::of(&entered.ctx, "make a token").ok();
+                let token = admin.map(|admin| admin.token(DAY, None)).transpose()?;
+                tell(out, &entered, "begun", token.as_ref())
+            }
+            Self::Token { ttl, uses } => {
+                let ctx = global.context(Interrupt::default())?.reading();
+                let token = Admin::of(&ctx, "make a token")?.token(ttl, uses)?;
+                let shown =
+                    json!({ "token": token.to_string(), "expires": token.expires, "uses": uses });
+                out.both(&shown, &token.to_string());
+                Ok(())
+            }
+            Self::Join { token, own } => {
+                let token = read_token(&token)?;
+                let entered = control::join(global, &token, own.into(), &Interrupt::install()?)?;
+                tell(out, &entered, "joined", None)
+            }
+            Self::Leave { force } => {
+                let (was_in, warnings) = control::leave(global, force, &Interrupt::install()?)?;
+                warnings.iter().for_each(|text| out.warn(text));
+                let line = if was_in {
+                    "left: the fabric"
+                } else {
+                    "unchanged: this host is in no fabric"
+                };
+                out.both(&json!({ "left": was_in }), line);
+                Ok(())
+            }
+            Self::Status => status(global, out),
+            Self::Controller => {
+                crate::sys::heap::keep_small();
+                telemetry::collected("warn", Output::log_line);
+                control::controller::run(global, &Interrupt::install()?)
+            }
+        }
+    }
+}
+
+fn read_token(word: &str) -> Result<Token> {
+    let mut text = String::new();
+    if word == "-" {
+        let read = std::io::stdin().take(4096).read_to_string(&mut text);
+        read.or_failed(|| "cannot read the token".into())?;
+    }
+    if word == "-" { &text } else { word }.parse()
+}
+
+fn tell(out: &Output, entered: &Entered, verb: &str, token: Option<&Token>) -> Result<()> {
+    let Entered {
+        ctx,
+        is_new,
+        brought,
+        has_units,
+    } = entered;
+    let own = ctx.membership.as_ref().ok_or_else(control::no_fabric)?;
+    // It has joined, whatever the probes find.
+    let probed = fabric::status(ctx, own, Some(PROBED.0), PROBED.1);
+    let faults = probed.map(|it| it.faults).unwrap_or_default();
+    let faults: Vec<_> = faults
+        .into_iter()
+        .filter(|it| it.host != own.name)
+        .collect();
+    ctx.warnings().iter().for_each(|text| out.warn(text));
+    for Fault { host, what, hint } in &faults {
+        out.warn(&format!("host `{}`: {what}; {hint}", shown(host)));
+    }
+    let (transport, mtu) = (own.fabric.transport, own.overlay().inner_mtu());
+    out.json(&json!({
+        "host": own.name, "address": own.address, "transport": transport, "port": own.fabric.port, "mtu": mtu,
+        "changed": is_new, "brought": brought, "token": token.map(Token::to_string), "faults": faults,
+    }));
+    let verb = if *is_new { verb } else { "there already" };
+    out.line(&format!(
+        "{verb}: fabric over {transport}, with {} at {} and MTU {mtu}",
+        own.name, own.address
+    ));
+    if *brought > 0 {
+        out.line(&format!(
+            "brought along: {brought} networks and attachments"
+        ));
+    }
+    if !has_units && agent::process(&ctx.state_dir).is_none() {
+        out.line("next: keep `netpipe agent` running on this host");
+    }
+    if let Some(token) = token {
+        out.line(&format!(
+            "on each other host, within 24 hours:\nnetpipe fabric join {token}"
+        ));
+    }
+    Ok(())
+}
+
+fn status(global: &Global, out: &Output) -> Result<()> {
+    let mut ctx = global.context(Interrupt::default())?.reading();
+    ctx.works_alone = true;
+    let own = ctx.membership.as_ref().ok_or_else(control::no_fabric)?;
+    let status = fabric::status(&ctx, own, None, Duration::ZERO);
+    let status = status.map_err(|error| control::removal(&ctx.state_dir, own).unwrap_or(error))?;
+    out.json(&status);
+    let Status {
+        transport,
+        port,
+        mtu,
+        store,
+        hosts,
+        faults,
+        ..
+    } = &status;
+    let port = port
+        .map(|port| format!(" at UDP port {port}"))
+        .unwrap_or_default();
+    out.line(&format!(
+        "fabric over {transport}{port}, MTU {mtu}; store: {store}"
+    ));
+    let head = columns("HOST ADDRESS ROLE AGENT SMALL FULL TCP RTT MTU");
+    out.table(&head, hosts.iter().map(|host| row(out, host)));
+    for Fault { host, what, hint } in faults {
+        out.line(&format!("{}: {what}\n  hint: {hint}", shown(host)));
+    }
+    match faults.len() {
+        0 => Ok(()),
+        1 => Err(Error::failed("the fabric has a fault")),
+        count => Err(Error::failed(format!("the fabric has {count} faults"))),
+    }
+}
+
+fn row(out: &Output, host: &Host) -> Vec<String> {
+    let told = |is: Option<bool>, yes, no| match is {
+        Some(true) => out.toned(Tone::Good, yes),
+        Some(false) => out.toned(Tone::Bad, no),
+        None => "-".into(),
+    };
+    let passed = |part: fn(fabric::Probe) -> bool| told(host.probe.map(part), "ok", "lost");
+    let time = host.probe.and_then(|it| it.round_trip_ms);
+    vec![
+        shown(&host.name),
+        format!(
+            "{}{}",
+            host.address,
+            if host.behind_nat { " (NAT)" } else { "" }
+        ),
+        host.role.word().into(),
+        told(host.agent, "running", "none"),
+        passed(|it| it.small),
+        passed(|it| it.full),
+        passed(|it| it.tcp),
+        time.map_or(if host.this_host { "here" } else { "-" }.into(), |ms| {
+            format!("{ms:.2} ms")
+        }),
+        host.mtu.to_string(),
+    ]
+}

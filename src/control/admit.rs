@@ -1,0 +1,333 @@
+//! Takes a host into the fabric with its records: all of it, or nothing.
+
+use std::sync::Mutex;
+
+use super::admin::{Admin, TRIES, overtaken};
+use super::merge::merge;
+use super::tls::wrong_clock;
+use super::wire::{Application, Hello};
+use crate::error::{Error, Result};
+use crate::fabric::names::MOST_HOSTS;
+use crate::registry::fabric::{self, Hosts, NodeRecord, TokenRecord, VtepRecord};
+use crate::registry::keys;
+use crate::registry::own::{self, Pairs};
+use crate::registry::record::{VERSION, decode, encode};
+use crate::spec::{Hex32, is_name, shown};
+use netpipe_store::state::MAX_TXN_OPS;
+use netpipe_store::{
+    Compare, CompareOp, CompareTarget, Kv as _, Op, RangeRequest, Revision, Txn, prefix_end,
+};
+
+/// The seconds by which the clocks of two hosts may differ.
+const SKEW: u64 = 5 * 60;
+
+/// A host that asks to be let in.
+pub struct Applicant<'a> {
+    pub name: &'a str,
+    pub key: Hex32,
+    /// The key of its token; none for the first host.
+    pub token: Option<Vec<u8>>,
+}
+
+/// What an admission has changed.
+pub struct Admitted {
+    pub number: u16,
+    is_new: bool,
+    /// The keys that it has written, with their earlier values.
+    before: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+}
+
+fn check_token(token: Option<&TokenRecord>, claimed_end: u64, now: u64) -> Result<()> {
+    let why = match token {
+        _ if token.map_or(claimed_end, |it| it.expires) < now => "the token has expired",
+        None => "the token is not one of this fabric",
+        Some(token) if token.uses == Some(0) => "the token is used up",
+        Some(_) => return Ok(()),
+    };
+    Err(Error::failed(why).hint("get a new one on a manager: netpipe fabric token"))
+}
+
+fn check_clock(theirs: u64, now: u64) -> Result<()> {
+    let how = if theirs < now { "behind" } else { "ahead of" };
+    match theirs.abs_diff(now) {
+        ..=SKEW => Ok(()),
+        seconds => Err(wrong_clock(&format!("{} minutes {how}", seconds / 60))),
+    }
+}
+
+/// The number of a host that is in already, or none if name and key are free.
+fn known(hosts: &Hosts, name: &str, key: Hex32) -> Result<Option<u16>> {
+    if !is_name(name, 253, "._-", "._-") {
+        return Err(
+            Error::usage(format!("`{}` is no name for a host", shown(name)))
+                .hint("give --host-name, with letters, digits, '.', '-' and '_'"),
+        );
+    }
+    match (hosts.0.get(name), hosts.with_key(key)) {
+        (Some((node, _)), _) if node.key == key => Ok(Some(node.number)),
+        (Some((_, vtep)), _) => Err(Error::conflict(format!(
+            "the fabric has another host with the name `{name}`, at {}",
+            vtep.address
+        ))
+        .hint("give this one another: --host-name NAME")
+        .hint(format!(
+            "or, if that one is gone for good, on a manager: netpipe host del {name}"
+        ))),
+        (None, Some((other, _))) => Err(Error::conflict(format!(
+            "this host has the key of `{other}`, and may be a clone of it"
+        ))
+        .hint("give it an empty state directory")),
+        (None, None) => Ok(None),
+    }
+}
+
+fn refuse_address(hosts: &Hosts, name: &str, own: &VtepRecord) -> Result<()> {
+    let mut others = hosts.0.iter().filter(|(other, _)| *other != name);
+    let clashes = |theirs: &VtepRecord| {
+        theirs.address == own.address && !own.behind_nat && !theirs.behind_nat
+    };
+    match others.find(|(_, (_, theirs))| clashes(theirs)) {
+        Some((other, _)) => Err(Error::conflict(format!(
+            "host `{other}` has the address {} too",
+            own.address
+        ))
+        .hint(format!(
+            "give another --advertise; if that host is gone, on a manager: netpipe host del {other}"
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn unchanged(prefix: Vec<u8>, since: Revision) -> Compare {
+    let end = prefix_end(&prefix);
+    Compare::new(prefix, CompareOp::Less, CompareTarget::Mod(since + 1)).over(end)
+}
+
+impl Admin {
+    /// Checks what a host says first. One whose join was cut off needs no token again.
+    pub(super) fn greet(&self, hello: &Hello, key: Hex32, now: u64) -> Result<Hosts> {
+        let token = fabric::one(&self.kv, &keys::token(Hex32::digest(&hello.secret)))?;
+        let node: Option<NodeRecord> = fabric::one(&self.kv, &keys::node(&hello.name))?;
+        if node.is_none_or(|node| node.key != key) {
+            check_token(token.as_ref(), hello.expires, now)?;
+        }
+        check_clock(hello.clock, now)?;
+        let hosts = self.hosts()?;
+        known(&hosts, &hello.name, key).map(|_| hosts)
+    }
+
+    pub(super) fn admit(&self, who: &Applicant<'_>, application: &Application) -> Result<Admitted> {
+        let own = application.records.iter();
+        let own: Pairs = own
+            .map(|(key, value)| (key.clone().into(), value.clone().into()))
+            .collect();
+        // Conflicts are named before anything changes.
+        merge(
+            who.name,
+            &own,
+            &self
+                .stored(&own)?
+                .1
+                .into_iter()
+                .map(|(key, it)| (key, it.1))
+                .collect(),
+        )?;
+        let mut admitted = self.enrol(who, &application.vtep)?;
+        let done = self
+            .grant(who.name, who.key)
+            .and_then(|()| self.bring(who.name, &own, &mut admitted));
+        match done {
+            Ok(()) => Ok(admitted),
+            Err(error) => {
+                if let Err(why) = self.take_back(who, &admitted) {
+                    return Err(error.hint(format!(
+                        "not all was taken back ({why}); on a manager: netpipe host del {}",
+                        who.name
+                    )));
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// Gives the host a number, and counts the use of its token, in one transaction.
+    fn enrol(&self, who: &Applicant<'_>, vtep: &VtepRecord) -> Result<Admitted> {
+        // Of those that try at once only one wins, so this manager's take turns.
+        static TURN: Mutex<()> = Mutex::new(());
+        let _turn = TURN.lock();
+        for _ in 0..TRIES {
+            let read = self.kv.range(&RangeRequest::prefix(keys::of_fabric()))?;
+            let hosts = Hosts::of(read.kvs.iter().map(|it| (&it.key[..], &it.value)));
+            let known = known(&hosts, who.name, who.key)?;
+            refuse_address(&hosts, who.name, vtep)?;
+            let used: std::collections::BTreeSet<_> =
+                hosts.0.values().map(|(node, _)| node.number).collect();
+            let number = known.or_else(|| (1..=MOST_HOSTS).find(|it| !used.contains(it)));
+            let full = || {
+                Error::conflict(format!(
+                    "the fabric has {MOST_HOSTS} hosts, which is the most"
+                ))
+            };
+            let number = number.ok_or_else(full)?;
+            let mut txn = Txn::when([unchanged(keys::nodes(), read.revision)]);
+            txn.success
+                .push(Op::put(keys::vtep(who.name), encode(vtep)?));
+            if known.is_none() {
+                let node = NodeRecord {
+                    version: VERSION,
+                    number,
+                    key: who.key,
+                    manager: who.token.is_none(),
+                    member: None,
+                };
+                txn.success
+                    .push(Op::put(keys::node(who.name), encode(&node)?));
+                who.token
+                    .iter()
+                    .try_for_each(|key| self.use_token(key, &mut txn))?;
+            }
+            if self.kv.txn(&txn)?.succeeded {
+                let (is_new, before) = (known.is_none(), Vec::new());
+                return Ok(Admitted {
+                    number,
+                    is_new,
+                    before,
+                });
+            }
+        }
+        Err(overtaken())
+    }
+
+    fn use_token(&self, key: &[u8], txn: &mut Txn) -> Result<()> {
+        let pair = self.kv.get(key)?;
+        let token = pair
+            .as_ref()
+            .map(|it| decode::<TokenRecord>(key, &it.value))
+            .transpose()?;
+        check_token(token.as_ref(), u64::MAX, crate::registry::lease::now())?;
+        if let Some((pair, mut token)) = pair.zip(token) {
+            token.uses = token.uses.map(|left| left - 1);
+            txn.compares
+                .push(Compare::mod_revision(key, pair.mod_revision));
+            txn.success.push(Op::put(key, encode(&token)?));
+        }
+        Ok(())
+    }
+
+    /// The revision of the networks; and they and the host's keys, each with its revision and value.
+    fn stored(&self, own: &Pairs) -> Result<(Revision, Stored)> {
+        let networks = self.kv.range(&RangeRequest::prefix(keys::networks()))?;
+        let own = own::get_all(&self.kv, &Vec::from_iter(own.keys().cloned()))?;
+        let all = own.into_iter().chain(networks.kvs);
+        Ok((
+            networks.revision,
+            all.map(|it| (it.key, (it.mod_revision, it.value)))
+                .collect(),
+        ))
+    }
+
+    /// Writes the records in parts, each on the condition that the merge still holds. Networks come first.
+    fn bring(&self, host: &str, own: &Pairs, admitted: &mut Admitted) -> Result<()> {
+        'again: for _ in 0..TRIES {
+            let (mut revision, stored) = self.stored(own)?;
+            let values = stored
+                .iter()
+                .map(|(key, (_, value))| (key.clone(), value.clone()));
+            let mut all = Vec::from_iter(merge(host, own, &values.collect())?);
+            all.sort_by_key(|(key, _)| !key.starts_with(&keys::networks()));
+            for part in all.chunks(MAX_TXN_OPS / 2) {
+                // An entry of an index may have a new key, which was not read.
+                let shared = part.iter().filter(|(key, _)| !keys::is_index(key));
+                let as_read = shared.map(|(key, _)| {
+                    Compare::mod_revision(key.clone(), stored.get(key).map_or(0, |it| it.0))
+                });
+                let txn = Txn::when(as_read.chain([unchanged(keys::networks(), revision)]));
+                let done = self.kv.txn(
+                    &txn.then(
+                        part.iter()
+                            .map(|(key, value)| Op::put(key.clone(), value.clone())),
+                    ),
+                )?;
+                if !done.succeeded {
+                    continue 'again;
+                }
+                revision = done.revision;
+                let before = part
+                    .iter()
+                    .map(|(key, _)| (key.clone(), stored.get(key).map(|it| it.1.clone())));
+                admitted.before.extend(before);
+            }
+            return Ok(());
+        }
+        Err(overtaken())
+    }
+
+    /// Takes an admission back. Records that the host had in an etcd before stay.
+    pub(super) fn take_back(&self, who: &Applicant<'_>, admitted: &Admitted) -> Result<()> {
+        self.expel(who.name, |registry| {
+            if self.has_members
+                || !admitted.before.is_empty() && admitted.before.iter().all(|it| it.1.is_none())
+            {
+                self.retire(registry, who.name)?;
+            }
+            for (key, value) in admitted.before.iter().rev() {
+                let op = value.as_ref().map_or_else(
+                    || Op::delete(key.clone()),
+                    |it| Op::put(key.clone(), it.clone()),
+                );
+                // Another host may have an address in a new network by now.
+                let network = keys::parse_network(key).filter(|_| value.is_none());
+                let unused = network.map(|name| keys::addresses(&name));
+                let unused =
+                    unused.map(|prefix| Compare::missing(prefix.clone()).over(prefix_end(&prefix)));
+                self.kv.txn(&Txn::when(unused).then([op]))?;
+            }
+            Ok(())
+        })?;
+        let token = who.token.as_ref().filter(|_| admitted.is_new);
+        token.map_or(Ok(()), |key| {
+            self.change(key, |it: &mut TokenRecord| {
+                it.uses = it.uses.map(|left| left + 1);
+            })
+        })
+    }
+}
+
+type Stored = std::collections::BTreeMap<Vec<u8>, (Revision, Vec<u8>)>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_refusal_of_a_token_or_a_clock_names_its_cause() {
+        let token = |expires, uses| {
+            Some(TokenRecord {
+                version: VERSION,
+                expires,
+                uses,
+            })
+        };
+        let told = |token: Option<TokenRecord>, claimed| {
+            check_token(token.as_ref(), claimed, 1000).map_err(|it| it.to_string())
+        };
+        assert_eq!(told(token(1000, None), 0), Ok(()));
+        assert_eq!(told(token(2000, Some(1)), 0), Ok(()));
+        assert_eq!(
+            told(token(999, None), 2000),
+            Err("the token has expired".into())
+        );
+        assert_eq!(told(None, 999), Err("the token has expired".into()));
+        assert_eq!(
+            told(None, 2000),
+            Err("the token is not one of this fabric".into())
+        );
+        assert_eq!(
+            told(token(2000, Some(0)), 2000),
+            Err("the token is used up".into())
+        );
+        assert!(check_clock(700, 1000).is_ok() && check_clock(1300, 1000).is_ok());
+        let late = check_clock(100, 1000).unwrap_err().to_string();
+        assert_eq!(late, "this host's clock is 15 minutes behind the manager's");
+    }
+}

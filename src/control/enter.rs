@@ -1,0 +1,402 @@
+//! What `init` and `join` have in common: a host's records, its VTEP, and its change to the fabric's store.
+
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use super::merge::is_brought;
+use super::{door, pki, process, underlay};
+use crate::error::{Context as _, Error, Kind, Result};
+use crate::exec::{fault, overlay};
+use crate::ops::context::membership::{self, File, Membership};
+use crate::ops::context::{HostOptions, agent, settings_file};
+use crate::ops::setup::{self, Places, Plan, systemd};
+use crate::ops::{Context, fabric, firewall};
+use crate::registry::fabric::{FabricRecord, Hosts, NodeRecord, VtepRecord};
+use crate::registry::record::VERSION;
+use crate::registry::{host, keys};
+use crate::spec::{Hex32, Transport, shown};
+use crate::sys::capability::{self, Capability};
+use crate::sys::lock::{self, Lock};
+use crate::sys::signal::Interrupt;
+use netpipe_store::local::taken::was_taken;
+use netpipe_store::{Kv as _, LocalKv};
+
+/// The time in which a store that was just started has to answer.
+const START: Duration = Duration::from_secs(30);
+
+/// What the administrator says of this host.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Asked {
+    pub advertise: Option<IpAddr>,
+    pub mtu: Option<u32>,
+}
+
+pub struct Entered {
+    /// The host in its fabric.
+    pub ctx: Context,
+    /// Whether it was in none before.
+    pub is_new: bool,
+    /// The attachments and networks that it has brought along.
+    pub brought: usize,
+    /// Whether systemd keeps its agent running.
+    pub has_units: bool,
+}
+
+/// A host that is about to change its fabric. No other `init`, `join` or `leave` runs meanwhile.
+pub(super) struct Host<'o> {
+    pub options: &'o HostOptions,
+    /// The host without a fabric.
+    pub alone: Context,
+    pub membership: Option<Membership>,
+    _lock: Lock,
+}
+
+impl<'o> Host<'o> {
+    pub fn open(options: &'o HostOptions, interrupt: &Interrupt) -> Result<Self> {
+        if !capability::effective()?.contains(&Capability::NetAdmin) {
+            return Err(
+                Error::failed("a fabric changes the host, which is not permitted")
+                    .hint("run as root"),
+            );
+        }
+        let mut settings = options.completed()?.without_fabric()?;
+        settings.state_dir = std::path::absolute(&settings.state_dir)
+            .or_failed(|| "cannot find the state directory".into())?;
+        let _lock = lock::take(&settings.state_dir, "fabric", "", interrupt)?;
+        let membership = Membership::read(&settings.state_dir)?;
+        if let Some(own) = &membership {
+            settings.host_name = Some(own.name.clone());
+        } else if settings.remote.is_none() && was_taken(&settings.state_dir) {
+            return Err(
+                Error::conflict("a member of `netpipe kv serve` has this host's records").hint(
+                    "name that store with --kv, or stop the member and run: netpipe kv take-back",
+                ),
+            );
+        }
+        let alone = settings.context(interrupt.clone())?;
+        Ok(Self {
+            options,
+            alone,
+            membership,
+            _lock,
+        })
+    }
+
+    pub fn state_dir(&self) -> &Path {
+        &self.alone.state_dir
+    }
+
+    /// The records of the host's own store, unless it has left that for a shared one.
+    pub fn records(&self) -> Result<Vec<(String, String)>> {
+        self.alone.refuse_second_registry()?;
+        if was_taken(self.state_dir()) || self.alone.copy().is_some() {
+            return Ok(Vec::new());
+        }
+        let (kv, name) = (LocalKv::open_read_only(self.state_dir()), &self.alone.host);
+        if let Some(other) = host::names(&kv)?.into_iter().find(|other| other != name) {
+            let other = shown(&other);
+            return Err(Error::conflict(format!(
+                "this host's records have the name `{other}`, and it would join as `{name}`"
+            ))
+            .hint(format!(
+                "give --host-name {other}, or remove those: netpipe host del {other}"
+            )));
+        }
+        let all = kv
+            .prefix(&keys::all())?
+            .into_iter()
+            .filter(|pair| is_brought(name, &pair.key));
+        let text = |bytes| {
+            String::from_utf8(bytes).or_failed(|| "a record is no text: see `netpipe check`".into())
+        };
+        all.map(|pair| Ok((text(pair.key)?, text(pair.value)?)))
+            .collect()
+    }
+
+    /// The host's key: that of a join that was cut off, or a new one.
+    pub fn key(&self) -> Result<rcgen::KeyPair> {
+        pki::read_key(File::Key, self.state_dir()).or_else(|_| pki::new_key())
+    }
+
+    /// Checks that this host can do what the fabric needs, and returns its VTEP and its key for WireGuard.
+    pub fn vtep(&self, own: &Membership) -> Result<(VtepRecord, Option<Hex32>)> {
+        let FabricRecord {
+            transport,
+            port,
+            control_port,
+            ..
+        } = own.fabric;
+        let ports = control_port..=if own.etcd.is_none() {
+            own.fabric.peer_port()
+        } else {
+            control_port
+        };
+        ports
+            .into_iter()
+            .try_for_each(|port| door::bind(own.local, port).map(drop))?;
+        // VXLAN shares its port with the kernel's other tunnels, and says so later if it cannot.
+        if let Some(port) = port.filter(|_| transport == Transport::Wireguard) {
+            let bound = UdpSocket::bind(SocketAddr::new(door::everywhere(own.local), port));
+            bound
+                .or_failed(|| format!("cannot take UDP port {port}"))
+                .map_err(|it| it.hint("see `ss -lunp`"))?;
+        }
+        let private = Hex32(pki::random()?);
+        let mut vtep = VtepRecord {
+            version: VERSION,
+            address: own.address,
+            mtu: own.mtu,
+            wireguard: None,
+            behind_nat: own.behind_nat,
+            leaving: false,
+            member_fails: false,
+            subnets: underlay::subnets()?,
+        };
+        let (version, number, key, manager, member) =
+            (VERSION, own.number + 1, private, false, None);
+        let anybody = (
+            NodeRecord {
+                version,
+                number,
+                key,
+                manager,
+                member,
+            },
+            vtep.clone(),
+        );
+        let hub = own.overlay().hub(
+            &Hosts([(String::new(), anybody)].into()),
+            crate::spec::StoreId::random(),
+        );
+        for tunnel in &hub.tunnels {
+            vtep.wireguard = overlay::attempt(tunnel, private)?.or(vtep.wireguard);
+        }
+        let private = vtep.wireguard.map(|_| private);
+        Ok((vtep, private))
+    }
+
+    /// What `netpipe setup` does, unless this state directory is not the one that the host's settings are about.
+    pub fn setup(&self) -> Result<Option<(Plan, bool)>> {
+        let root = settings_file::root(self.options.own_directory());
+        let places = Places::below(&root);
+        let its = settings_file::SettingsFile::below(&root)?
+            .options
+            .directory();
+        if places.is_host
+            && self
+                .options
+                .state_dir
+                .as_ref()
+                .is_some_and(|given| *given != its)
+        {
+            return Ok(None);
+        }
+        // The fabric's own files name its store.
+        let options = HostOptions {
+            remote: Default::default(),
+            ..self.options.clone()
+        };
+        let starts = places.is_host && systemd::runs();
+        let plan = Plan::new(&options, None, false, places, self.alone.interrupt.clone())?;
+        Ok(Some((plan, starts)))
+    }
+
+    /// Has all of netpipe on this host use the fabric from now on. After a failure, [`Host::forget`] takes that back.
+    pub fn switch(&self, own: &Membership, setup: Option<(Plan, bool)>) -> Result<(Context, bool)> {
+        let state_dir = self.state_dir();
+        self.alone.interrupt.check()?;
+        if self.membership.is_none() {
+            own.write(state_dir)?;
+        }
+        fault::point("the membership")?;
+        let ctx = self.options.context(self.alone.interrupt.clone())?;
+        let has_units = setup.as_ref().is_some_and(|(_, starts)| *starts);
+        if agent::process(state_dir).is_none() || !has_units {
+            process::start(state_dir)?;
+        }
+        let ctx = await_store(&ctx)?;
+        fabric::repair_hub(&ctx)?;
+        if let Some((plan, starts)) = setup {
+            let was_running = agent::process(state_dir).is_some();
+            plan.run(starts)?;
+            plan.ctx
+                .warnings()
+                .into_iter()
+                .for_each(|text| ctx.warn(text));
+            if starts && !was_running {
+                // The agent starts it again in its own unit, where no end of a login reaches it.
+                process::stop(state_dir)?;
+                await_store(&ctx)?;
+            }
+        }
+        follow(&ctx);
+        firewall::warn(&ctx, |survey| {
+            survey.fabric()?;
+            let served = fabric::read(&ctx)?;
+            let mut names = served.networks.keys();
+            names.try_for_each(|name| survey.way_out(&served, name))
+        });
+        Ok((ctx, has_units))
+    }
+
+    /// Has all of netpipe on this host use its own store from now on, or that of its settings.
+    pub fn end_membership(&self) -> Result<()> {
+        if self.alone.remote.is_none() {
+            self.alone.drop_copy()?;
+        }
+        Membership::remove(self.state_dir())
+    }
+
+    /// Ends the host's membership here, and has it follow its own store again.
+    pub fn forget(&self) -> Result<()> {
+        let state_dir = self.state_dir();
+        let had_membership = self.membership.is_some() || File::Membership.path(state_dir).exists();
+        if had_membership {
+            self.end_membership()?;
+        }
+        process::stop(state_dir)?;
+        let directory = membership::directory(state_dir);
+        match std::fs::remove_dir_all(&directory) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            removed => removed.or_failed(|| format!("cannot remove `{}`", directory.display()))?,
+        }
+        if had_membership {
+            // An agent may have refreshed the copy once more.
+            self.end_membership()?;
+            let ctx = self.alone.uninterruptible()?;
+            follow(&ctx);
+            ctx.warnings()
+                .into_iter()
+                .for_each(|text| self.alone.warn(text));
+        }
+        Ok(())
+    }
+
+    /// A failure after which everything was taken back, or not.
+    pub fn undone(&self, error: Error, elsewhere: Result<()>) -> Error {
+        match elsewhere.and(self.forget()) {
+            Ok(()) if error.hints().iter().any(|it| it.starts_with("nothing")) => error,
+            Ok(()) => error.hint("nothing has changed"),
+            Err(why) => error.hint(format!("not all was taken back: {why}")),
+        }
+    }
+}
+
+/// A context whose store has answered.
+pub(super) fn await_store(like: &Context) -> Result<Context> {
+    let end = Instant::now() + START;
+    loop {
+        let ctx = like.anew(like.interrupt.clone())?;
+        // A member that is starting refuses connections, which takes no time to find out.
+        let asked = ctx
+            .remote
+            .iter()
+            .try_for_each(|it| it.open(&ctx.host, Some(START / 10)).map(drop));
+        match asked.and_then(|()| Hosts::read(ctx.kv()?)) {
+            Ok(_) => return Ok(ctx),
+            Err(error)
+                if error.kind() == Kind::Unreachable
+                    && Instant::now() < end
+                    && is_starting(&ctx) =>
+            {
+                ctx.interrupt.pause(Duration::from_millis(20))?;
+            }
+            Err(error) => return Err(with_ports(&ctx, error)),
+        }
+    }
+}
+
+fn is_starting(ctx: &Context) -> bool {
+    ctx.membership.as_ref().is_some_and(|own| own.votes)
+}
+
+fn with_ports(ctx: &Context, error: Error) -> Error {
+    let own = ctx.membership.as_ref().filter(|own| own.etcd.is_none());
+    match own.filter(|_| error.kind() == Kind::Unreachable) {
+        Some(own) if !own.votes => error.hint_instead(format!(
+            "let TCP ports {} and {} through to the managers",
+            own.fabric.client_port(),
+            own.fabric.peer_port()
+        )),
+        _ => error,
+    }
+}
+
+/// Brings the host's routers and devices to the store that it has now. The agent or `check --repair` does
+/// what fails here.
+pub(super) fn follow(ctx: &Context) {
+    let routers = fabric::read(ctx).map(|all| all.tenants.into_keys());
+    let routers = routers.and_then(|all| Ok(&fabric::routers(ctx)? | &all.collect()));
+    let done = routers.and_then(|all| {
+        fabric::repair_nat(ctx)?;
+        all.iter()
+            .try_for_each(|tenant| fabric::repair_router(ctx, tenant, false))?;
+        fabric::repair_hub(ctx)
+    });
+    if let Err(error) = done {
+        ctx.warn(format!(
+            "the host did not follow: {error}; see `netpipe check`"
+        ));
+    }
+    setup::refresh(ctx);
+    ctx.keep_copy(&Ok(()));
+}
+
+/// The number of attachments and networks among records.
+pub(super) fn count(records: &[(String, String)]) -> usize {
+    let keys = records.iter().map(|(key, _)| key.as_bytes());
+    keys.filter(|key| keys::parse_attachment(key).is_some() || keys::parse_network(key).is_some())
+        .count()
+}
+
+impl Asked {
+    /// The address that packets leave with, and that which others see. `source` is the kernel's choice.
+    pub(super) fn addresses(
+        &self,
+        source: impl FnOnce() -> Result<IpAddr>,
+    ) -> Result<(IpAddr, IpAddr)> {
+        let Some(address) = self.advertise else {
+            return source().map(|local| (local, local));
+        };
+        if !underlay::is_usable(address) {
+            return Err(Error::usage(format!("other hosts cannot reach {address}"))
+                .hint("give --advertise an address that they can"));
+        }
+        let local = if underlay::is_own(address)? {
+            address
+        } else {
+            source()?
+        };
+        match local.is_ipv6() == address.is_ipv6() {
+            true => Ok((local, address)),
+            false => Err(Error::usage(format!(
+                "{address} is no address of this host, nor of the family of {local}"
+            ))),
+        }
+    }
+
+    /// A repeated `init` or `join` changes what is given.
+    pub(super) fn apply(&self, state_dir: &Path, own: &Membership) -> Result<()> {
+        let given = self
+            .advertise
+            .map(|_| self.addresses(|| Ok(own.local)))
+            .transpose()?;
+        if given.is_some_and(|(local, _)| local.is_ipv6() != own.local.is_ipv6()) {
+            return Err(Error::usage(format!(
+                "the fabric has addresses of the family of {}",
+                own.address
+            )));
+        }
+        let changed = Membership::change(state_dir, |own| {
+            if let Some((local, address)) = given {
+                (own.local, own.chosen.0, own.address) = (local, local, address);
+                own.behind_nat = false;
+            }
+            if let Some(mtu) = self.mtu {
+                (own.mtu, own.chosen.1) = (mtu, mtu);
+            }
+        });
+        changed.map(drop)
+    }
+}

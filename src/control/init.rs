@@ -1,0 +1,236 @@
+//! `netpipe fabric init`: makes a host the first of a fabric.
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use super::admin::{self, Admin};
+use super::admit::{Admitted, Applicant};
+use super::credentials::Credentials;
+use super::enter::{self, Asked, Entered, Host};
+use super::member::{self, Member};
+use super::pki::{Authority, PublicKey};
+use super::wire::Application;
+use super::{process, underlay};
+use crate::error::{Error, Kind, Result};
+use crate::ops::context::HostOptions;
+use crate::ops::context::membership::{File, Membership};
+use crate::registry::fabric::{FabricRecord, NodeRecord};
+use crate::registry::keys;
+use crate::registry::record::{VERSION, encode};
+use crate::spec::{Hex32, Transport};
+use crate::sys::signal::Interrupt;
+use netpipe_store::{Compare, Kv as _, Op, Txn};
+
+const CONTROL_PORT: u16 = 7471;
+
+/// The time in which a new member has to answer.
+const START: Duration = Duration::from_secs(30);
+
+/// What is chosen once for a fabric.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Founding {
+    pub transport: Option<Transport>,
+    pub port: Option<u16>,
+    pub control_port: Option<u16>,
+    /// Whether this host's member is to go on alone, because the other voters are gone for good.
+    pub recover: bool,
+}
+
+impl Founding {
+    fn record(&self, id: Hex32, first: IpAddr) -> Result<FabricRecord> {
+        let transport = self.transport.unwrap_or(Transport::Vxlan);
+        if self.port.is_some() && transport.usual_port().is_none() {
+            return Err(Error::usage("GRE has no port").hint("leave --port out"));
+        }
+        Ok(FabricRecord {
+            version: VERSION,
+            id,
+            transport,
+            port: self.port.or(transport.usual_port()),
+            control_port: self.control_port.unwrap_or(CONTROL_PORT),
+            managers: vec![first],
+            generation: 1,
+        })
+    }
+
+    fn refuse_other(&self, fabric: &FabricRecord) -> Result<()> {
+        let is_same = self.transport.is_none_or(|it| it == fabric.transport)
+            && self.port.is_none_or(|it| Some(it) == fabric.port)
+            && self.control_port.is_none_or(|it| it == fabric.control_port);
+        match is_same {
+            true => Ok(()),
+            false => Err(Error::conflict("this host is in a fabric with another transport or other ports")
+                .hint("see `netpipe fabric status`; to begin anew, run `netpipe fabric leave` on each host")),
+        }
+    }
+}
+
+pub fn init(
+    options: &HostOptions,
+    founding: Founding,
+    asked: Asked,
+    interrupt: &Interrupt,
+) -> Result<Entered> {
+    let host = Host::open(options, interrupt)?;
+    if let Some(own) = &host.membership {
+        founding.refuse_other(&own.fabric)?;
+        if founding.recover {
+            recover(&host, own)?;
+        }
+        return super::join::again(&host, own, asked);
+    }
+    if founding.recover {
+        return Err(super::no_fabric());
+    }
+    let (authority, records) = (Authority::make()?, host.records()?);
+    let (local, address) = asked.addresses(underlay::first_address)?;
+    let etcd = host
+        .alone
+        .remote
+        .as_ref()
+        .map(Credentials::of)
+        .transpose()?;
+    let mtu = asked.mtu.map_or_else(|| underlay::link_mtu(local), Ok)?;
+    let own = Membership {
+        version: VERSION,
+        fabric: founding.record(authority.id()?, address)?,
+        etcd: etcd.as_ref().map(|it| it.etcd.clone()),
+        name: host.alone.host.clone(),
+        number: 1,
+        local,
+        address,
+        behind_nat: false,
+        mtu,
+        chosen: (local, mtu),
+        votes: etcd.is_none(),
+    };
+    let ((vtep, wireguard), setup) = (host.vtep(&own)?, host.setup()?);
+    let (brought, key) = (enter::count(&records), host.key()?);
+    let public = PublicKey::of(&key);
+    let who = Applicant {
+        name: &own.name,
+        key: public.digest(),
+        token: None,
+    };
+    let mut founded = None;
+    let work = || {
+        let state_dir = host.state_dir();
+        // An earlier attempt that was killed may have left a member's data.
+        File::Member.remove(state_dir)?;
+        File::Key.write(state_dir, key.serialize_pem())?;
+        File::Ca.write(state_dir, &authority.certificate)?;
+        File::CaKey.write(state_dir, authority.key())?;
+        File::Certificate.write(state_dir, authority.for_host(&public)?)?;
+        File::ManagerCertificate.write(state_dir, authority.for_manager(&public, address)?)?;
+        wireguard
+            .iter()
+            .try_for_each(|key| File::WireguardKey.write(state_dir, key.to_string()))?;
+        etcd.map(|it| it.save(state_dir)).transpose()?;
+        found(
+            &host,
+            &own,
+            (&who, &Application { vtep, records }),
+            &mut founded,
+        )?;
+        host.switch(&own, setup)
+    };
+    match work() {
+        Ok((ctx, has_units)) => Ok(Entered {
+            ctx,
+            is_new: true,
+            brought,
+            has_units,
+        }),
+        Err(error) => {
+            // Members of its own go with their files.
+            let in_etcd = founded.filter(|_| own.etcd.is_some());
+            let undone = in_etcd.map_or(Ok(()), |(admin, admitted): (Admin, Option<Admitted>)| {
+                admitted
+                    .iter()
+                    .try_for_each(|it| admin.take_back(&who, it))?;
+                Ok(admin.kv.delete(&keys::fabric()).map(drop)?)
+            });
+            Err(host.undone(error, undone))
+        }
+    }
+}
+
+/// Has the controller start the member as the only one.
+fn recover(host: &Host<'_>, own: &Membership) -> Result<()> {
+    let state_dir = host.state_dir();
+    if !own.votes || !member::has_data(state_dir) {
+        return Err(
+            Error::failed("this host is no voter, so it has no copy of the store")
+                .hint("run this on a voter: see `netpipe fabric status`"),
+        );
+    }
+    process::start(state_dir)?;
+    let ctx = host.options.context(host.alone.interrupt.clone())?;
+    match enter::await_store(&ctx) {
+        Ok(_) => Err(
+            Error::conflict("the store has its majority, so there is nothing to recover")
+                .hint("remove a host that is gone: netpipe host del HOST"),
+        ),
+        Err(error) if error.kind() == Kind::Unreachable => File::Recover.write(state_dir, ""),
+        Err(error) => Err(error),
+    }
+}
+
+/// Writes the fabric's records. A member of its own runs only meanwhile: the controller starts it again.
+fn found(
+    host: &Host<'_>,
+    own: &Membership,
+    (who, application): (&Applicant<'_>, &Application),
+    founded: &mut Option<(Admin, Option<Admitted>)>,
+) -> Result<()> {
+    let state_dir = host.state_dir();
+    let remote = admin::remote(state_dir, own, host.alone.remote.as_ref())?;
+    let start = || Member::start(state_dir, own, &[], process::log(state_dir)?);
+    let mut member = own.etcd.is_none().then(start).transpose()?;
+    let end = Instant::now() + START;
+    let admin = loop {
+        let asked = remote.open(&own.name, member.as_ref().map(|_| START / 30));
+        let is_starting = member
+            .as_mut()
+            .is_some_and(|it| it.0.try_wait().is_ok_and(|ended| ended.is_none()));
+        match asked {
+            Ok(_) => break Admin::open(&remote, member.is_some())?,
+            Err(error)
+                if error.kind() == Kind::Unreachable && is_starting && Instant::now() < end =>
+            {
+                host.alone.interrupt.pause(Duration::from_millis(10))?;
+            }
+            Err(error) if member.is_none() => return Err(error),
+            Err(error) => {
+                let log = File::Log.find(state_dir)?.unwrap_or_default();
+                let why = log.lines().find_map(|line| line.strip_prefix("error: "));
+                return Err(Error::failed(format!(
+                    "the member of the store does not start: {}",
+                    why.unwrap_or(&error.to_string())
+                )));
+            }
+        }
+    };
+    let first = Txn::when([Compare::missing(keys::fabric())]);
+    if !admin
+        .kv
+        .txn(&first.then([Op::put(keys::fabric(), encode(&own.fabric)?)]))?
+        .succeeded
+    {
+        return Err(Error::conflict("this store has a fabric already")
+            .hint("join it with a token from one of its managers, or give another --kv-prefix")
+            .hint("if all its hosts are gone: netpipe kv del --prefix /netpipe/v1/fabric/"));
+    }
+    let (admin, admitted) = founded.insert((admin, None));
+    if admin.has_members {
+        admin.require_users()?;
+    }
+    *admitted = Some(admin.admit(who, application)?);
+    if admin.has_members {
+        let id = admin.members()?.first().map(|member| member.id);
+        admin.change(&keys::node(&own.name), |node: &mut NodeRecord| {
+            node.member = id;
+        })?;
+    }
+    Ok(())
+}

@@ -1,0 +1,191 @@
+//! `netpipe fabric join`: makes a host one of a fabric.
+
+use std::net::IpAddr;
+
+use super::enter::{self, Asked, Entered, Host};
+use super::tls::Identity;
+use super::token::Token;
+use super::wire::{self, Application, Hello, Offer, Renewal, Request, Verdict, Welcome};
+use super::{pki, underlay};
+use crate::error::{Error, Result};
+use crate::ops::context::HostOptions;
+use crate::ops::context::membership::{File, Membership};
+use crate::registry::fabric;
+use crate::registry::lease::now;
+use crate::registry::record::VERSION;
+use crate::spec::{Hex32, Transport};
+use crate::sys::signal::Interrupt;
+
+pub fn join(
+    options: &HostOptions,
+    token: &Token,
+    asked: Asked,
+    interrupt: &Interrupt,
+) -> Result<Entered> {
+    let host = Host::open(options, interrupt)?;
+    let state_dir = host.state_dir();
+    if let Some(own) = &host.membership {
+        if own.fabric.id != token.fabric {
+            return Err(Error::conflict("this host is in another fabric")
+                .hint("take it out first: netpipe fabric leave"));
+        }
+        // The token may know of managers that this host has lost sight of.
+        let known = own.managers().into_iter().map(|ip| (ip, token.port).into());
+        let managers: Vec<_> = token.addresses().into_iter().chain(known).collect();
+        let (_, renewal): (_, Renewal) = wire::ask_any(
+            &managers,
+            (&wire::identity(state_dir)?, token.fabric),
+            &Request::Renew,
+        )?;
+        if pki::is_due(File::Certificate, state_dir, None) {
+            File::Certificate.write(state_dir, &renewal.certificate)?;
+        }
+        Membership::change(state_dir, |own| own.follow(renewal.fabric))?;
+        return again(&host, own, asked);
+    }
+    let (key, records) = (host.key()?, host.records()?);
+    let identity = Identity {
+        chain: vec![pki::self_signed(&key)?],
+        key,
+    };
+    let hello = Request::Join(Hello {
+        secret: token.secret,
+        expires: token.expires,
+        name: host.alone.host.clone(),
+        clock: now(),
+    });
+    let (mut channel, offer): (_, Offer) =
+        wire::ask_any(&token.addresses(), (&identity, token.fabric), &hello)?;
+    let mut own = membership(&host, (&offer, channel.local), asked)?;
+    let ((vtep, wireguard), setup) = (host.vtep(&own)?, host.setup()?);
+    let (brought, mut is_admitted) = (enter::count(&records), false);
+    let work = || {
+        interrupt.check()?;
+        File::Key.write(state_dir, identity.key.serialize_pem())?;
+        let welcome: Welcome = channel.ask(&Application { vtep, records })?;
+        is_admitted = true;
+        File::Ca.write(state_dir, &offer.ca)?;
+        File::Certificate.write(state_dir, &welcome.certificate)?;
+        wireguard
+            .iter()
+            .try_for_each(|key| File::WireguardKey.write(state_dir, key.to_string()))?;
+        own.etcd = welcome.etcd.map(|it| it.save(state_dir)).transpose()?;
+        own.number = welcome.number;
+        refuse_other_store(&host, &own)?;
+        host.switch(&own, setup)
+    };
+    match work() {
+        Ok((ctx, has_units)) => {
+            // The manager keeps a host that says nothing too.
+            let _ = channel.send(&Verdict::Done);
+            Ok(Entered {
+                ctx,
+                is_new: true,
+                brought,
+                has_units,
+            })
+        }
+        // The manager may have admitted this key, so it stays for the next attempt.
+        Err(error) if !is_admitted && error.kind() == crate::error::Kind::Unreachable => {
+            Err(error.hint("run the same command again"))
+        }
+        Err(error) => {
+            let undone = if is_admitted {
+                channel.ask(&Verdict::Undo)
+            } else {
+                Ok(())
+            };
+            Err(host.undone(error, undone))
+        }
+    }
+}
+
+/// The membership that an offer comes to, without the host's number.
+fn membership(
+    host: &Host<'_>,
+    (offer, source): (&Offer, IpAddr),
+    asked: Asked,
+) -> Result<Membership> {
+    if Hex32::digest(&pki::der(&offer.ca)?) != offer.fabric.id {
+        return Err(Error::failed(
+            "the manager has sent another CA than its own",
+        ));
+    }
+    let (local, mut address) = asked.addresses(|| Ok(source))?;
+    if local.is_ipv6() != source.is_ipv6() {
+        return Err(Error::usage(format!(
+            "the fabric has addresses of the family of {source}"
+        ))
+        .hint("give --advertise such a one, or none"));
+    }
+    let behind_nat = asked.advertise.is_none() && offer.seen != source;
+    if behind_nat && offer.fabric.transport != Transport::Wireguard {
+        let seen = offer.seen;
+        return Err(Error::failed(format!("this host is behind NAT: it has {source}, and the manager sees {seen}"))
+            .hint(format!("if {seen} leads to this host alone: --advertise {seen}"))
+            .hint("otherwise the fabric needs encryption, which passes NAT: fabric init --transport wireguard"));
+    }
+    if behind_nat {
+        address = offer.seen;
+    }
+    let shared = host
+        .alone
+        .remote
+        .as_ref()
+        .map(|remote| fabric::record(&*remote.open(&host.alone.host, None)?));
+    if shared
+        .transpose()?
+        .is_some_and(|there| there.is_none_or(|it| it.id != offer.fabric.id))
+    {
+        return Err(other_store());
+    }
+    let mtu = asked
+        .mtu
+        .map_or_else(|| underlay::mtu(local, &offer.peers), Ok)?;
+    Ok(Membership {
+        version: VERSION,
+        fabric: offer.fabric.clone(),
+        etcd: None,
+        name: host.alone.host.clone(),
+        number: 1,
+        local,
+        address,
+        behind_nat,
+        mtu,
+        chosen: (local, mtu),
+        votes: false,
+    })
+}
+
+fn other_store() -> Error {
+    Error::conflict("this host is set to another shared store than the fabric's")
+        .hint("give --kv the fabric's own URLs, or leave that store: netpipe setup --kv embedded")
+}
+
+/// The host's settings go before the fabric's files, so they must name the same store.
+fn refuse_other_store(host: &Host<'_>, own: &Membership) -> Result<()> {
+    let its = own.remote(host.state_dir(), File::Certificate)?;
+    match host
+        .alone
+        .remote
+        .as_ref()
+        .is_none_or(|given| given.is_same(&its))
+    {
+        true => Ok(()),
+        false => Err(other_store()),
+    }
+}
+
+/// A repeated `init` or `join`: it applies what is given, and finishes what was cut off.
+pub(super) fn again(host: &Host<'_>, own: &Membership, asked: Asked) -> Result<Entered> {
+    refuse_other_store(host, own)?;
+    asked.apply(host.state_dir(), own)?;
+    let own = Membership::read(host.state_dir())?.ok_or_else(super::no_fabric)?;
+    let (ctx, has_units) = host.switch(&own, host.setup()?)?;
+    Ok(Entered {
+        ctx,
+        is_new: false,
+        brought: 0,
+        has_units,
+    })
+}

@@ -1,0 +1,116 @@
+//! A voter's member of the store: `netpipe kv serve`, as a child that ends with its parent.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::process::{Child, Stdio};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::door::{SEGMENT, everywhere};
+use super::pki::ROOT;
+use crate::error::{Context as _, Result};
+use crate::ops::context::membership::{File, Membership};
+use crate::registry::fabric::FabricRecord;
+use crate::sys::process;
+
+fn url(ip: IpAddr, port: u16) -> String {
+    format!("https://{}", SocketAddr::new(ip, port))
+}
+
+pub fn peer_url(fabric: &FabricRecord, address: IpAddr) -> String {
+    url(address, fabric.peer_port())
+}
+
+/// Whether this host has been a member, and so has to run it until it is removed.
+pub fn has_data(state_dir: &Path) -> bool {
+    File::Member.path(state_dir).join("member.json").exists()
+}
+
+/// The id that its data have.
+pub fn id(state_dir: &Path) -> Option<u64> {
+    let text = std::fs::read(File::Member.path(state_dir).join("member.json")).ok()?;
+    serde_json::from_slice::<serde_json::Value>(&text).ok()?["member"].as_u64()
+}
+
+/// It is stopped when this is dropped.
+pub struct Member(pub Child);
+
+impl Member {
+    /// Starts it. At its first start it joins the members at `others`, or without any begins the store.
+    pub fn start(
+        state_dir: &Path,
+        own: &Membership,
+        others: &[String],
+        log: Stdio,
+    ) -> Result<Self> {
+        let path = |file: File| file.path(state_dir).display().to_string();
+        let (fabric, any) = (&own.fabric, everywhere(own.local));
+        let own_url = peer_url(fabric, own.address);
+        let others = others
+            .iter()
+            .enumerate()
+            .map(|(nth, url)| format!("@{nth}={url}"));
+        let cluster: Vec<_> = others.chain([format!("{}={own_url}", own.name)]).collect();
+        let mut flags = vec![
+            ("state-dir".to_owned(), state_dir.display().to_string()),
+            (
+                "initial-cluster-state".into(),
+                if cluster.len() > 1 { "existing" } else { "new" }.into(),
+            ),
+        ];
+        let more = [
+            ("name", own.name.clone()),
+            ("data-dir", path(File::Member)),
+            ("listen-client", url(any, fabric.client_port())),
+            ("advertise-client", url(own.address, fabric.client_port())),
+            ("listen-peer", url(any, fabric.peer_port())),
+            ("advertise-peer", own_url),
+            ("initial-cluster", cluster.join(",")),
+            ("initial-cluster-token", fabric.id.to_string()),
+            ("peer-cert-allowed-cn", ROOT.into()),
+            ("max-learners", "2".into()),
+            ("max-segment-size", SEGMENT.to_string()),
+            (
+                "force-new-cluster",
+                File::Recover.path(state_dir).exists().to_string(),
+            ),
+            ("auto-compaction-retention", "1h".into()),
+        ];
+        flags.extend(more.map(|(name, value)| (name.to_owned(), value)));
+        for side in ["", "peer-"] {
+            flags.extend([
+                (format!("{side}cert-file"), path(File::ManagerCertificate)),
+                (format!("{side}key-file"), path(File::Key)),
+                (format!("{side}trusted-ca-file"), path(File::Ca)),
+                (format!("{side}client-cert-auth"), "true".into()),
+            ]);
+        }
+        let cannot = || "cannot start the member of the store".to_owned();
+        let mut command = process::again(process::Tie::Parent).or_failed(cannot)?;
+        command
+            .args(["kv", "serve"])
+            .stdout(Stdio::null())
+            .stderr(log);
+        command.args(
+            flags
+                .iter()
+                .map(|(name, value)| format!("--{name}={value}")),
+        );
+        for (name, _) in std::env::vars_os() {
+            if name.as_encoded_bytes().starts_with(b"ETCD_") {
+                command.env_remove(name);
+            }
+        }
+        command.spawn().map(Self).or_failed(cannot)
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        if let Ok(None) = self.0.try_wait() {
+            let _ = kill(Pid::from_raw(self.0.id().cast_signed()), Signal::SIGTERM);
+            let _ = self.0.wait();
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! Fits the records that a host brings along into those of a fabric. No I/O.
+
+use std::collections::BTreeMap;
+
+use crate::error::{Error, Result};
+use crate::fabric::{choose, names};
+use crate::registry::keys;
+use crate::registry::own::Pairs;
+use crate::registry::record::{AddressRecord, AttachmentRecord, NetworkRecord, decode, encode};
+use crate::spec::{IfName, LinkKind, NetworkName, shown};
+
+/// The conflicts that are named one by one.
+const NAMED: usize = 20;
+
+type Networks = Vec<(NetworkName, NetworkRecord)>;
+
+/// Whether a key of a host's own store goes along: all but the index of agents, and such.
+pub fn is_brought(host: &str, key: &[u8]) -> bool {
+    let shared = [keys::networks(), keys::all_addresses()];
+    shared
+        .into_iter()
+        .chain(keys::of_host(host))
+        .any(|prefix| key.starts_with(&prefix))
+}
+
+fn networks(pairs: &Pairs) -> Networks {
+    let read =
+        |(key, value): (&Vec<u8>, &Vec<u8>)| keys::parse_network(key).zip(decode(key, value).ok());
+    pairs.iter().filter_map(read).collect()
+}
+
+/// The pairs to write so that a store has the host's `own` records. `stored` has its networks, and its
+/// values of the host's keys. Tenants of one name become one, and others may get another number.
+///
+/// # Errors
+/// A conflict that names each network and address which both have in different ways.
+pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
+    let (mut all, mut conflicts) = (networks(stored), Vec::new());
+    let mut uplinks = BTreeMap::new();
+    for (name, record) in networks(own) {
+        let before = record.router;
+        match fit(&mut all, &name, record) {
+            Ok(after) => uplinks.extend(before.map(names::uplink).zip(after.map(names::uplink))),
+            Err(error) => conflicts.push(format!("network `{name}`: {error}")),
+        }
+    }
+    let mut written = Pairs::new();
+    for nth in 0..all.len() {
+        // A network of an earlier release has no number yet.
+        all[nth].1.segment = choose::segment(&all[nth].0, &all[nth].1.spec, &all);
+        let (key, record) = (keys::network(&all[nth].0), &all[nth].1);
+        if stored
+            .get(&key)
+            .is_none_or(|there| !decode(&key, there).is_ok_and(|it: NetworkRecord| it == *record))
+        {
+            written.insert(key, encode(record)?);
+        }
+    }
+    for (key, value) in own
+        .iter()
+        .filter(|(key, _)| !key.starts_with(&keys::networks()))
+    {
+        if !is_brought(host, key) {
+            return Err(Error::usage(format!(
+                "`{}` is no key of this host",
+                shown(&String::from_utf8_lossy(key))
+            )));
+        }
+        conflicts.extend(
+            stored
+                .get(key)
+                .and_then(|there| taken(host, key, value, there)),
+        );
+        let (key, value) = renumbered(key, value, &uplinks)?;
+        if stored.get(&key) != Some(&value) {
+            written.insert(key, value);
+        }
+    }
+    match conflicts.len() {
+        0 => Ok(written),
+        count => {
+            conflicts.truncate(NAMED);
+            conflicts.extend((count > NAMED).then(|| format!("and {} more", count - NAMED)));
+            Err(Error::conflict(format!("this host's records conflict with the fabric's:\n  {}", conflicts.join("\n  ")))
+                .hint("remove or change these here (`netpipe network list`, `netpipe ip list`), and join again"))
+        }
+    }
+}
+
+/// Adds a network to all, or finds it there. Returns the number of its tenant.
+fn fit(all: &mut Networks, name: &NetworkName, mut record: NetworkRecord) -> Result<Option<u16>> {
+    if let Some((_, there)) = all.iter_mut().find(|(other, _)| other == name) {
+        if there.spec != record.spec {
+            return Err(Error::conflict("the fabric has another one of this name"));
+        }
+        // One without users was registered, and stays when its users go.
+        record
+            .users
+            .retain(|user| !there.users.is_empty() && !there.users.contains(user));
+        there.users.extend(record.users);
+        record.kept_off.retain(|one| !there.kept_off.contains(one));
+        there.kept_off.extend(record.kept_off);
+        return Ok(there.router);
+    }
+    choose::refuse_clash(
+        &record.spec,
+        all.iter().map(|(name, one)| (name, &one.spec)),
+    )?;
+    if let Some(tenant) = &record.spec.tenant {
+        let is_known = all
+            .iter()
+            .any(|(_, one)| one.spec.tenant.as_ref() == Some(tenant));
+        if is_known || all.iter().any(|(_, one)| one.router == record.router) {
+            record.router = Some(choose::number(tenant, all)?);
+        }
+    }
+    record.segment = None;
+    record.segment = choose::segment(name, &record.spec, all);
+    all.push((name.clone(), record));
+    Ok(all.last().and_then(|(_, one)| one.router))
+}
+
+/// The conflict, if a key is an address that the fabric has given to somebody else.
+fn taken(host: &str, key: &[u8], own: &[u8], there: &[u8]) -> Option<String> {
+    let (network, ip) = keys::parse_address(key).filter(|_| own != there)?;
+    let described = |value| {
+        decode(key, value).map_or(
+            "a record that cannot be read".into(),
+            |it: AddressRecord| it.described(),
+        )
+    };
+    let is_own = decode(key, there)
+        .is_ok_and(|it: AddressRecord| it.host() == Some(host) && it.rival.is_none());
+    (!is_own).then(|| {
+        format!(
+            "{ip} of `{network}`: {} has it here, and {} in the fabric",
+            described(own),
+            described(there)
+        )
+    })
+}
+
+/// A routed attachment, and its entry in the index, name the uplink of their tenant.
+fn renumbered(
+    key: &[u8],
+    value: &[u8],
+    uplinks: &BTreeMap<IfName, IfName>,
+) -> Result<(Vec<u8>, Vec<u8>)> {
+    let changed = || uplinks.iter().filter(|(before, after)| before != after);
+    if let Some(owner) = keys::parse_user(key)
+        && let Some((_, after)) = changed().find(|(before, _)| keys::is_user(key, before))
+    {
+        return Ok((keys::user(&owner, after), value.into()));
+    }
+    if keys::parse_attachment(key).is_some()
+        && let Ok(mut record) = decode::<AttachmentRecord>(key, value)
+        && record.kind == LinkKind::Routed
+        && let Some((_, after)) = changed().find(|(before, _)| **before == record.link)
+    {
+        record.link = after.clone();
+        return Ok((key.into(), encode(&record)?));
+    }
+    Ok((key.into(), value.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn pairs(all: &[(&str, serde_json::Value)]) -> Pairs {
+        let pair = |(key, value): &(&str, serde_json::Value)| {
+            (
+                format!("/netpipe/v1/{key}").into(),
+                value.to_string().into(),
+            )
+        };
+        all.iter().map(pair).collect()
+    }
+
+    fn network(tenant: &str, number: u16, subnet: &str) -> serde_json::Value {
+        json!({ "version": 1, "subnets": [subnet], "tenant": tenant, "router": number })
+    }
+
+    fn held(host: &str) -> serde_json::Value {
+        json!({ "version": 1, "owner": { "host": host, "target": "web", "ifname": "eth1" } })
+    }
+
+    #[test]
+    fn tenants_of_one_name_become_one_and_others_keep_apart() {
+        let stored = pairs(&[("networks/shop", network("acme", 1, "10.1.0.0/24"))]);
+        let own = pairs(&[
+            ("networks/blog", network("emca", 1, "10.1.0.0/24")),
+            ("networks/more", network("acme", 7, "10.2.0.0/24")),
+            ("networks/shop", network("acme", 7, "10.1.0.0/24")),
+            ("users/h2/npr1/web/eth1", json!(null)),
+        ]);
+        let written = merge("h2", &own, &stored).unwrap();
+        let numbers = networks(&written)
+            .into_iter()
+            .map(|(name, it)| (name.to_string(), it.router));
+        assert_eq!(
+            Vec::from_iter(numbers),
+            [("blog".into(), Some(2)), ("more".into(), Some(1))]
+        );
+        assert!(written.contains_key(&b"/netpipe/v1/users/h2/npr2/web/eth1"[..]));
+        let both = stored.into_iter().chain(written).collect();
+        assert_eq!(
+            merge("h2", &own, &both).unwrap(),
+            Pairs::new(),
+            "a repetition"
+        );
+    }
+
+    #[test]
+    fn all_conflicts_are_named_at_once() {
+        let stored = pairs(&[
+            ("networks/shop", network("acme", 1, "10.1.0.0/24")),
+            ("addresses/br0/10.0.0.5", held("h1")),
+        ]);
+        let own = pairs(&[
+            ("networks/more", network("acme", 1, "10.1.0.0/16")),
+            ("networks/shop", network("emca", 2, "10.1.0.0/24")),
+            ("addresses/br0/10.0.0.5", held("h2")),
+        ]);
+        let told = merge("h2", &own, &stored).unwrap_err().to_string();
+        for piece in [
+            "`more`: subnet 10.1.0.0/16 overlaps",
+            "`shop`: the fabric has another",
+            "10.0.0.5 of `br0`",
+            "`h1`",
+        ] {
+            assert!(told.contains(piece), "{told}");
+        }
+    }
+
+    #[test]
+    fn a_host_brings_no_key_of_another() {
+        for key in ["attachments/h1/web/eth1", "fabric/nodes/h2", "tokens/x"] {
+            assert!(
+                merge("h2", &pairs(&[(key, json!({}))]), &Pairs::new()).is_err(),
+                "{key}"
+            );
+        }
+    }
+}

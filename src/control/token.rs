@@ -1,0 +1,149 @@
+//! The token by which a host joins: where the managers are, how to know them, and a secret.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
+use crate::error::{Error, Result};
+use crate::spec::Hex32;
+
+const START: &str = "npf1-";
+
+/// The bytes of the checksum at its end.
+const SUM: usize = 4;
+
+const LONGEST: usize = 512;
+
+#[derive(Clone, PartialEq, Eq)]
+pub struct Token {
+    /// The digest of the CA's certificate.
+    pub fabric: Hex32,
+    pub secret: [u8; 16],
+    /// Seconds since 1970. It only lets a manager name the cause after it has forgotten the token.
+    pub expires: u64,
+    pub port: u16,
+    pub managers: Vec<IpAddr>,
+}
+
+impl Token {
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        let all = self.managers.iter();
+        all.map(|ip| SocketAddr::new(*ip, self.port)).collect()
+    }
+
+    fn read(bytes: &[u8]) -> Option<Self> {
+        let (body, sum) = bytes.split_last_chunk::<SUM>()?;
+        let body = Some(body).filter(|body| Hex32::digest(body).0.starts_with(sum))?;
+        let (fabric, rest) = body.split_first_chunk()?;
+        let (secret, rest) = rest.split_first_chunk()?;
+        let (expires, rest) = rest.split_first_chunk()?;
+        let (port, mut rest) = rest.split_first_chunk()?;
+        let mut managers = Vec::new();
+        while let Some((length, after)) = rest.split_first() {
+            let (address, after) = after.split_at_checked(usize::from(*length))?;
+            let v4 = <[u8; 4]>::try_from(address).map(IpAddr::from);
+            managers.push(
+                v4.or(<[u8; 16]>::try_from(address).map(IpAddr::from))
+                    .ok()?,
+            );
+            rest = after;
+        }
+        (!managers.is_empty()).then_some(Self {
+            fabric: Hex32(*fabric),
+            secret: *secret,
+            expires: u64::from_be_bytes(*expires),
+            port: u16::from_be_bytes(*port),
+            managers,
+        })
+    }
+}
+
+impl fmt::Display for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (expires, port) = (self.expires.to_be_bytes(), self.port.to_be_bytes());
+        let mut bytes = [&self.fabric.0[..], &self.secret, &expires, &port].concat();
+        for ip in &self.managers {
+            let address = match ip {
+                IpAddr::V4(v4) => v4.octets().to_vec(),
+                IpAddr::V6(v6) => v6.octets().to_vec(),
+            };
+            bytes.push(address.len() as u8);
+            bytes.extend(address);
+        }
+        let sum = Hex32::digest(&bytes);
+        bytes.extend(&sum.0[..SUM]);
+        write!(f, "{START}{}", URL_SAFE_NO_PAD.encode(bytes))
+    }
+}
+
+impl fmt::Debug for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Token").finish_non_exhaustive()
+    }
+}
+
+impl FromStr for Token {
+    type Err = Error;
+
+    /// No error repeats the text, which may be a secret.
+    fn from_str(text: &str) -> Result<Self> {
+        let text = text.trim_start_matches('\u{feff}').trim();
+        let hint = "`netpipe fabric token` on a manager prints one, in a single line";
+        let Some(rest) = text.strip_prefix(START).filter(|_| text.len() <= LONGEST) else {
+            let why =
+                format!("this is no token of a fabric: one begins with `{START}`, and is short");
+            return Err(Error::usage(why).hint(hint));
+        };
+        let bytes = URL_SAFE_NO_PAD.decode(rest).unwrap_or_default();
+        let torn =
+            || Error::usage("the token is torn or mistyped: its checksum is wrong").hint(hint);
+        Self::read(&bytes).ok_or_else(torn)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn token() -> Token {
+        Token {
+            fabric: Hex32([7; 32]),
+            secret: [9; 16],
+            expires: 1_800_000_000,
+            port: 7471,
+            managers: ["192.0.2.1", "2001:db8::2"]
+                .map(|it| it.parse().unwrap())
+                .into(),
+        }
+    }
+
+    #[test]
+    fn it_takes_back_what_it_prints_also_from_a_file() {
+        for text in [token().to_string(), format!("\u{feff}{}\r\n", token())] {
+            assert_eq!(text.parse::<Token>().unwrap(), token());
+        }
+    }
+
+    #[test]
+    fn each_cut_and_each_wrong_letter_is_noticed_and_not_repeated() {
+        let text = token().to_string();
+        for at in START.len()..text.len() {
+            let other = if &text[at..=at] == "A" { "w" } else { "A" };
+            let mistyped = format!("{}{other}{}", &text[..at], &text[at + 1..]);
+            for wrong in [&text[..at], &mistyped] {
+                let refusal = wrong.parse::<Token>().unwrap_err().to_string();
+                assert_eq!(
+                    refusal,
+                    "the token is torn or mistyped: its checksum is wrong"
+                );
+            }
+        }
+        for wrong in ["", "SWMTKN-1-abc", &text.repeat(9)] {
+            let refusal = wrong.parse::<Token>().unwrap_err().to_string();
+            assert!(refusal.starts_with("this is no token"), "{refusal}");
+        }
+    }
+}

@@ -1,0 +1,366 @@
+//! The messages between controllers, each a length and JSON, and the connection that bounds them.
+
+use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+use std::io::{self, Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use rustls::{Connection, Stream};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::credentials::Credentials;
+use super::pki;
+use super::tls::{self, Chain, Identity};
+use crate::error::{Context as _, Error, Kind, Result};
+use crate::ops::context::membership::{File, Membership};
+use crate::registry::fabric::{FabricRecord, VtepRecord};
+use crate::registry::lease::now;
+use crate::registry::record::encode;
+use crate::spec::Hex32;
+
+/// The time for which a controller that has too many callers is tried again.
+const BUSY: Duration = Duration::from_secs(15);
+
+/// What a stranger may send, the handshake included, and the time for it.
+const STRANGER: (usize, Duration) = (16 << 10, Duration::from_secs(5));
+
+/// The same once the other side is known.
+const KNOWN: (usize, Duration) = (64 << 20, Duration::from_mins(3));
+
+const CONNECT: Duration = Duration::from_secs(3);
+
+#[derive(Serialize, Deserialize)]
+pub enum Request {
+    /// [`Offer`], [`Application`], [`Welcome`] and [`Verdict`] follow in turn.
+    Join(Hello),
+    /// The answer is a [`Renewal`].
+    Renew,
+    /// A new manager asks for the CA's key.
+    AuthorityKey,
+    /// With `keeps_records`, the host goes on using the fabric's etcd by itself.
+    Leave { keeps_records: bool },
+    /// A manager tells a host that is silent where the managers are.
+    Managers(FabricRecord),
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Hello {
+    pub secret: [u8; 16],
+    pub expires: u64,
+    pub name: String,
+    /// Seconds since 1970.
+    pub clock: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Offer {
+    pub fabric: FabricRecord,
+    pub ca: String,
+    /// The address that the connection came from.
+    pub seen: IpAddr,
+    /// The address and the MTU of some hosts, to measure the paths to.
+    pub peers: Vec<(IpAddr, u32)>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Application {
+    pub vtep: VtepRecord,
+    /// The keys and values of the host's own store.
+    pub records: Vec<(String, String)>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Welcome {
+    pub number: u16,
+    pub certificate: String,
+    pub etcd: Option<Credentials>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub enum Verdict {
+    Done,
+    /// The host has failed, and the manager takes everything back.
+    Undo,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Renewal {
+    pub certificate: String,
+    pub fabric: FabricRecord,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Refusal {
+    status: i32,
+    /// Whether another manager may answer.
+    is_passing: bool,
+    text: String,
+    hints: Vec<String>,
+}
+
+impl From<&Error> for Refusal {
+    fn from(error: &Error) -> Self {
+        Self {
+            status: error.exit_code(),
+            is_passing: error.kind() == Kind::Unreachable,
+            text: error.to_string(),
+            hints: error.hints().into(),
+        }
+    }
+}
+
+impl From<Refusal> for Error {
+    fn from(refusal: Refusal) -> Self {
+        let plain = |text: &str| {
+            text.chars()
+                .filter(|c| !c.is_control() || *c == '\n')
+                .take(8192)
+                .collect::<String>()
+        };
+        let error = match refusal.status {
+            _ if refusal.is_passing => Self::unreachable,
+            2 => Self::usage,
+            3 => Self::conflict,
+            4 => Self::not_found,
+            _ => Self::failed,
+        }(plain(&refusal.text));
+        let hints = refusal.hints.iter().take(8);
+        hints.fold(error, |error, hint| error.hint(plain(hint)))
+    }
+}
+
+/// A connection that ends after so many bytes, or at that time.
+struct Bounded {
+    tcp: TcpStream,
+    left: usize,
+    end: Instant,
+}
+
+impl Bounded {
+    fn limit(&mut self, (bytes, time): (usize, Duration)) {
+        (self.left, self.end) = (bytes, Instant::now() + time);
+    }
+
+    fn time(&self) -> io::Result<Option<Duration>> {
+        let left = self.end.checked_duration_since(Instant::now());
+        left.map(Some).ok_or_else(|| io::ErrorKind::TimedOut.into())
+    }
+}
+
+impl Read for Bounded {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.left == 0 {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        self.tcp.set_read_timeout(self.time()?)?;
+        let most = buffer.len().min(self.left);
+        let length = self
+            .tcp
+            .read(&mut buffer[..most])
+            .map_err(|error| match error.kind() {
+                io::ErrorKind::WouldBlock => io::ErrorKind::TimedOut.into(),
+                _ => error,
+            })?;
+        self.left -= length;
+        Ok(length)
+    }
+}
+
+impl Write for Bounded {
+    fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
+        self.tcp.set_write_timeout(self.time()?)?;
+        self.tcp.write(buffer)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+trait Duplex: Read + Write {}
+
+impl<T: Read + Write> Duplex for T {}
+
+pub struct Channel {
+    tls: Connection,
+    socket: Bounded,
+    pub local: IpAddr,
+    pub remote: SocketAddr,
+}
+
+impl Channel {
+    /// Shakes hands.
+    pub fn new(tcp: TcpStream, tls: impl Into<Connection>) -> io::Result<Self> {
+        tcp.set_nodelay(true)?;
+        let (local, remote) = (tcp.local_addr()?.ip().to_canonical(), tcp.peer_addr()?);
+        let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
+        let (left, end) = (STRANGER.0, Instant::now() + STRANGER.1);
+        let (mut tls, mut socket) = (tls.into(), Bounded { tcp, left, end });
+        while tls.is_handshaking() {
+            tls.complete_io(&mut socket)?;
+        }
+        Ok(Self {
+            tls,
+            socket,
+            local,
+            remote,
+        })
+    }
+
+    /// Connects to whatever is there.
+    pub fn open(to: SocketAddr, own: &Identity) -> Result<Self> {
+        let end = Instant::now() + BUSY;
+        loop {
+            let tls = own.client()?;
+            let opened =
+                TcpStream::connect_timeout(&to, CONNECT).and_then(|tcp| Self::new(tcp, tls));
+            match opened {
+                // That is how its port turns away more callers than it takes at once.
+                Err(error)
+                    if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
+                        && Instant::now() < end =>
+                {
+                    let [jitter] = pki::random()?;
+                    std::thread::sleep(Duration::from_millis(200 + 3 * u64::from(jitter)));
+                }
+                opened => {
+                    return opened.map_err(|error| {
+                        Error::unreachable(format!("no controller answers: {error}"))
+                    });
+                }
+            }
+        }
+    }
+
+    /// The certificates that the other side has shown.
+    pub fn chain(&self) -> Chain {
+        self.tls.peer_certificates().unwrap_or_default().into()
+    }
+
+    /// Lifts the limit of time alone, for an answer that takes long.
+    pub fn wait_longer(&mut self) {
+        self.socket.limit((self.socket.left, KNOWN.1));
+    }
+
+    /// Lifts the limits for strangers.
+    pub fn trust(&mut self) {
+        self.socket.limit(KNOWN);
+    }
+
+    fn with<T>(&mut self, work: impl FnOnce(&mut dyn Duplex) -> io::Result<T>) -> Result<T> {
+        let done = match &mut self.tls {
+            Connection::Client(tls) => work(&mut Stream::new(tls, &mut self.socket)),
+            Connection::Server(tls) => work(&mut Stream::new(tls, &mut self.socket)),
+        };
+        let broken = |error| format!("the connection to {} is broken: {error}", self.remote);
+        done.map_err(|error| Error::unreachable(broken(error)))
+    }
+
+    pub fn send(&mut self, message: &impl Serialize) -> Result<()> {
+        let body = encode(message)?;
+        if body.len() > KNOWN.0 / 2 {
+            return Err(Error::failed(format!(
+                "a message has at most {} MiB",
+                KNOWN.0 >> 21
+            )));
+        }
+        let frame = [&(body.len() as u32).to_be_bytes(), &body[..]].concat();
+        self.with(|stream| stream.write_all(&frame).and_then(|()| stream.flush()))
+    }
+
+    pub fn receive<T: DeserializeOwned>(&mut self) -> Result<T> {
+        let most = self.socket.left + STRANGER.0;
+        let body = self.with(|stream| {
+            let mut length = [0; 4];
+            stream.read_exact(&mut length)?;
+            let length = u32::from_be_bytes(length) as usize;
+            if length > most {
+                return Err(io::ErrorKind::FileTooLarge.into());
+            }
+            let mut body = vec![0; length];
+            stream.read_exact(&mut body).map(|()| body)
+        })?;
+        let strange = || "a message cannot be read: the other host may have another release".into();
+        serde_json::from_slice(&body).or_failed(strange)
+    }
+
+    /// Sends an outcome, and passes it on.
+    pub fn reply<T: Serialize>(&mut self, outcome: Result<T>) -> Result<T> {
+        self.send(&outcome.as_ref().map_err(Refusal::from))?;
+        outcome
+    }
+
+    pub fn ask<T: DeserializeOwned>(&mut self, message: &impl Serialize) -> Result<T> {
+        self.send(message)?;
+        Ok(self.receive::<Result<T, Refusal>>()??)
+    }
+}
+
+/// A host's key with a manager's certificate if it has one, and otherwise with its own.
+pub fn identity(state_dir: &Path) -> Result<Identity> {
+    let own = match File::ManagerCertificate.find(state_dir)? {
+        Some(manager) => manager,
+        None => File::Certificate.read(state_dir)?,
+    };
+    Ok(Identity {
+        chain: vec![pki::der(&own)?, pki::der(&File::Ca.read(state_dir)?)?],
+        key: pki::read_key(File::Key, state_dir)?,
+    })
+}
+
+/// Asks the first of these managers that answers. Nothing is sent before it has proved to be one.
+pub fn ask_any<T: DeserializeOwned>(
+    managers: &[SocketAddr],
+    (own, fabric): (&Identity, Hex32),
+    request: &Request,
+) -> Result<(Channel, T)> {
+    let (mut silences, mut refusal) = (Vec::new(), None);
+    for to in managers {
+        let proved = Channel::open(*to, own).and_then(|channel| {
+            tls::require_manager(&channel.chain(), fabric, now()).map(|()| channel)
+        });
+        let mut channel = match proved {
+            Ok(channel) => channel,
+            Err(error) if error.kind() == Kind::Unreachable => {
+                silences.push(format!("{to}: {error}"));
+                continue;
+            }
+            // Another host may have got the address of one manager.
+            Err(error) => {
+                refusal.get_or_insert(error.while_doing(&to.to_string()));
+                continue;
+            }
+        };
+        channel.trust();
+        match channel.ask(request) {
+            Err(error) if error.kind() == Kind::Unreachable => {
+                silences.push(format!("{to}: {error}"));
+            }
+            answer => return answer.map(|answer| (channel, answer)),
+        }
+    }
+    let port = managers.first().map_or(0, SocketAddr::port);
+    Err(refusal.unwrap_or_else(|| {
+        Error::unreachable(format!(
+            "no manager of the fabric answers ({})",
+            silences.join("; ")
+        ))
+        .hint(format!(
+            "let TCP port {port} through to the managers, and see that `netpipe agent` runs there"
+        ))
+    }))
+}
+
+/// The same for a host of the fabric, which asks the managers that it knows.
+pub fn ask_managers<T: DeserializeOwned>(
+    state_dir: &Path,
+    own: &Membership,
+    request: &Request,
+) -> Result<T> {
+    let at = |ip| SocketAddr::new(ip, own.fabric.control_port);
+    let managers: Vec<_> = own.managers().into_iter().map(at).collect();
+    let asked = ask_any(&managers, (&identity(state_dir)?, own.fabric.id), request);
+    asked.map(|(_, answer)| answer)
+}

@@ -1,0 +1,339 @@
+//! The state of a fabric as this host sees it: what the records say of each host, and what packets show.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use serde::Serialize;
+
+use crate::error::Result;
+use crate::fabric::{Overlay, names};
+use crate::ops::Context;
+use crate::ops::context::agent;
+use crate::ops::context::membership::Membership;
+use crate::ops::fabric::{self, mesh};
+use crate::registry::fabric::{NodeRecord, VtepRecord};
+use crate::registry::host;
+use crate::spec::Transport;
+use crate::sys::reach::{self, Connection};
+
+/// The hosts that are probed at once.
+const AT_ONCE: usize = 64;
+
+/// The size of a small probe.
+const SMALL: u32 = 84;
+
+/// A port that is closed in every hub. The kernel's refusal is the answer, so no process has to run there.
+const CLOSED: u16 = 9;
+
+#[derive(Debug, Clone, Serialize)]
+pub struct Status {
+    pub transport: Transport,
+    pub port: Option<u16>,
+    /// That of containers on this host.
+    pub mtu: u32,
+    /// `members`, or the URLs of an etcd.
+    pub store: String,
+    pub store_answers: bool,
+    pub hosts: Vec<Host>,
+    pub faults: Vec<Fault>,
+}
+
+#[derive(Debug, Clone, Serialize)]
+pub struct Host {
+    pub name: String,
+    pub address: IpAddr,
+    pub role: Role,
+    pub this_host: bool,
+    pub behind_nat: bool,
+    /// Whether its member of the store ends again and again.
+    pub member_fails: bool,
+    /// Whether its agent runs; none while the store does not answer.
+    pub agent: Option<bool>,
+    /// The MTU of containers' packets to it.
+    pub mtu: u32,
+    /// None for this host, and if none was sent.
+    pub probe: Option<Probe>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// A manager whose member votes in the store.
+    Voter,
+    /// A manager without one.
+    Manager,
+    Host,
+}
+
+impl Role {
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Voter => "voter",
+            Self::Manager => "manager",
+            Self::Host => "host",
+        }
+    }
+}
+
+/// What passed through the tunnel to a host, and back.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
+pub struct Probe {
+    pub small: bool,
+    pub full: bool,
+    pub tcp: bool,
+    pub round_trip_ms: Option<f64>,
+    /// The largest packet that passes, if a full one does not.
+    pub largest: Option<u32>,
+}
+
+impl Probe {
+    pub fn is_whole(&self) -> bool {
+        self.small && self.full && self.tcp
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Fault {
+    pub host: String,
+    pub what: String,
+    pub hint: String,
+}
+
+/// Probes one host from the hub, which the calling thread is in.
+fn probe(number: u16, mtu: u32, measures: bool) -> Probe {
+    let to = names::next_hop(number, false);
+    let Some(time) = reach::whole_echo(to, SMALL) else {
+        return Probe::default();
+    };
+    let passes = |size| reach::whole_echo(to, size).is_some();
+    let full = passes(mtu);
+    Probe {
+        small: true,
+        full,
+        tcp: reach::connect(SocketAddr::new(to, CLOSED)) != Connection::Silence,
+        round_trip_ms: Some((time.as_secs_f64() * 1e6).round() / 1e3),
+        largest: (!full && measures).then(|| reach::widest(SMALL..mtu, passes)),
+    }
+}
+
+/// Probes hosts, given by number and MTU. None without a hub.
+fn probe_all(ctx: &Context, hosts: &[(u16, u32)], measures: bool) -> Result<Option<Vec<Probe>>> {
+    let Some(hub) = fabric::open_hub(ctx)? else {
+        return Ok(None);
+    };
+    // A thread is in the namespace of the one that starts it.
+    let some = |some: &[(u16, u32)]| {
+        std::thread::scope(|scope| {
+            let all = some
+                .iter()
+                .map(|&(number, mtu)| scope.spawn(move || probe(number, mtu, measures)));
+            let all: Vec<_> = all.collect();
+            Vec::from_iter(
+                all.into_iter()
+                    .map(|thread| thread.join().unwrap_or_default()),
+            )
+        })
+    };
+    hub.run(|| Some(hosts.chunks(AT_ONCE).flat_map(some).collect()))
+}
+
+fn role(own: &Membership, node: &NodeRecord, vtep: &VtepRecord) -> Role {
+    match node.manager {
+        true if node.member.is_some() && own.fabric.managers.contains(&vtep.address) => Role::Voter,
+        true => Role::Manager,
+        false => Role::Host,
+    }
+}
+
+/// The hosts by their records alone, each with its number.
+fn hosts(ctx: &Context, own: &Membership) -> Result<Vec<(u16, Host)>> {
+    let (all, overlay) = (mesh::read(ctx, &[])?.mesh.hosts, own.overlay());
+    let agents = ctx
+        .silence()
+        .is_none()
+        .then(|| host::agents(ctx.kv()?))
+        .transpose()?;
+    let host = |(name, (node, vtep)): (String, (NodeRecord, VtepRecord))| {
+        let host = Host {
+            address: vtep.address,
+            role: role(own, &node, &vtep),
+            this_host: name == own.name,
+            behind_nat: vtep.behind_nat,
+            member_fails: vtep.member_fails,
+            agent: agents.as_ref().map(|all| all.contains_key(&name)),
+            mtu: overlay.mtu_to(vtep.mtu),
+            probe: None,
+            name,
+        };
+        (node.number, host)
+    };
+    Ok(all.0.into_iter().map(host).collect())
+}
+
+/// All hosts, of which the `chosen` others are probed once. Empty without a fabric.
+pub fn probed(ctx: &Context, measures: bool, chosen: impl Fn(&Host) -> bool) -> Result<Vec<Host>> {
+    let Some(own) = &ctx.membership else {
+        return Ok(Vec::new());
+    };
+    let mut all = hosts(ctx, own)?;
+    let due = all.iter_mut().filter(|(_, it)| !it.this_host && chosen(it));
+    let due: Vec<_> = due.collect();
+    let asked: Vec<_> = due
+        .iter()
+        .map(|(number, host)| (*number, host.mtu))
+        .collect();
+    for ((_, host), probe) in due
+        .into_iter()
+        .zip(probe_all(ctx, &asked, measures)?.unwrap_or_default())
+    {
+        host.probe = Some(probe);
+    }
+    Ok(all.into_iter().map(|(_, host)| host).collect())
+}
+
+/// Probes the other hosts, or the first `most` whose agents run. A host that does not answer gets `patience`,
+/// for it may just be hearing of this one.
+pub fn status(
+    ctx: &Context,
+    own: &Membership,
+    most: Option<usize>,
+    patience: Duration,
+) -> Result<Status> {
+    let mut all = hosts(ctx, own)?;
+    let end = std::time::Instant::now() + patience;
+    let due = all
+        .iter_mut()
+        .filter(|(_, host)| !host.this_host && (most.is_none() || host.agent == Some(true)));
+    let mut due: Vec<_> = due.take(most.unwrap_or(usize::MAX)).collect();
+    while !due.is_empty() {
+        let asked: Vec<_> = due
+            .iter()
+            .map(|(number, host)| (*number, host.mtu))
+            .collect();
+        let probes = probe_all(ctx, &asked, true)?.unwrap_or_default();
+        due.iter_mut()
+            .zip(probes)
+            .for_each(|((_, host), probe)| host.probe = Some(probe));
+        due.retain(|(_, host)| {
+            host.probe.is_some_and(|it| !it.small) && std::time::Instant::now() < end
+        });
+    }
+    let hosts: Vec<_> = all.into_iter().map(|(_, host)| host).collect();
+    let mut faults = own_faults(ctx, own, &hosts)?;
+    faults.extend(hosts.iter().filter_map(|host| fault(&own.overlay(), host)));
+    let waiting = hosts
+        .iter()
+        .filter(|it| it.role == Role::Manager && own.etcd.is_none());
+    faults.extend(waiting.map(|host| Fault {
+        host: host.name.clone(),
+        what: "it is a manager, and its member does not vote yet".into(),
+        hint: format!(
+            "if this lasts, let TCP ports {} to {} through between the managers; `netpipe doctor` there says how",
+            own.fabric.control_port,
+            own.fabric.peer_port()
+        ),
+    }));
+    Ok(Status {
+        transport: own.fabric.transport,
+        port: own.fabric.port,
+        mtu: own.overlay().inner_mtu(),
+        store: own
+            .etcd
+            .as_ref()
+            .map_or("members".into(), |etcd| etcd.urls.clone()),
+        store_answers: ctx.silence().is_none(),
+        hosts,
+        faults,
+    })
+}
+
+fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Result<Vec<Fault>> {
+    let mut faults = Vec::new();
+    let mut add = |what: String, hint: String| {
+        faults.push(Fault {
+            host: own.name.clone(),
+            what,
+            hint,
+        });
+    };
+    if ctx.silence().is_some() {
+        let (clients, peers) = (own.fabric.client_port(), own.fabric.peer_port());
+        add(
+            "the store does not answer; traffic goes on, and nothing new gets an address".into(),
+            match own.etcd {
+                Some(_) => "see `netpipe kv status`".into(),
+                None => format!(
+                    "start the agents of the voters, and let TCP ports {clients} and {peers} through to them; \
+                     if most are gone for good, on one that is left: netpipe fabric init --recover"
+                ),
+            },
+        );
+    } else if !hosts.iter().any(|host| host.this_host) {
+        add(REMOVED.into(), REJOIN.into());
+    }
+    if agent::process(&ctx.state_dir).is_none() {
+        add(
+            "no agent runs here, so this host does not follow the others".into(),
+            START.into(),
+        );
+    }
+    if let Some(line) = fabric::lines(&fabric::hub_changes(ctx)?)
+        .first()
+        .filter(|_| agent::process(&ctx.state_dir).is_none())
+    {
+        add(
+            format!("the hub is not as it should be: {line}"),
+            "netpipe check --repair".into(),
+        );
+    }
+    Ok(faults)
+}
+
+pub const REMOVED: &str = "this host was removed from the fabric";
+pub const REJOIN: &str = "run `netpipe fabric leave` here, and then join again";
+const START: &str = "start it: `systemctl start netpipe-agent`, or `netpipe agent`";
+
+/// What is wrong with another host, and what helps.
+pub fn fault(own: &Overlay, host: &Host) -> Option<Fault> {
+    let (name, address) = (&host.name, host.address);
+    let packets = own.port.map_or("IP protocol 47 (GRE)".into(), |port| {
+        format!("UDP port {port}")
+    });
+    let (what, hint) = match host.probe.filter(|it| !it.is_whole()) {
+        None if host.member_fails => (
+            "its member of the store ends again and again".into(),
+            "see why there: `journalctl -u netpipe-agent`, or the agent's output".into(),
+        ),
+        _ if host.this_host => return None,
+        None if host.agent == Some(false) => ("its agent does not run, so it does not follow the others".into(), START.into()),
+        None => return None,
+        Some(Probe { small: false, .. }) if host.behind_nat && own.behind_nat => (
+            "no packet passes, because both hosts are behind NAT".into(),
+            format!("have {packets} lead to one of them, and join it again with --advertise"),
+        ),
+        Some(Probe { small: false, .. }) if host.agent == Some(false) => (
+            "no packet passes, and its agent does not run: it may be off".into(),
+            format!("{START}; if it is gone for good, on a manager: netpipe host del {name}"),
+        ),
+        Some(Probe { small: false, .. }) => (
+            format!("no packet passes the tunnel to {address}"),
+            format!("let {packets} through between the two hosts, in both directions and in their own firewalls"),
+        ),
+        Some(Probe { full: false, largest, .. }) => {
+            let fits = largest.map(|size| size + own.transport.overhead(address.is_ipv6()));
+            (
+                format!("packets of {} bytes are lost{}", host.mtu, largest.map(|it| format!(", and {it} pass")).unwrap_or_default()),
+                format!("give this host the path's MTU: netpipe fabric init --mtu {}", fits.map_or("BYTES".into(), |it| it.to_string())),
+            )
+        }
+        Some(_) => (
+            "pings pass, and TCP does not".into(),
+            "a card may spoil the checksums in tunnels; on both hosts: ethtool -K CARD tx-checksum-ip-generic off".into(),
+        ),
+    };
+    Some(Fault {
+        host: name.clone(),
+        what,
+        hint,
+    })
+}

@@ -1,0 +1,38 @@
+//! The hosts of a fabric, and this host's tunnel to each.
+
+use super::Draft;
+use super::model::{Edge, EdgeKind, NodeKind, State};
+use crate::error::Result;
+use crate::observe::fabric;
+use crate::ops::Context;
+use crate::ops::fabric::open_hub;
+
+pub(super) fn draw(ctx: &Context, draft: &mut Draft<'_>) -> Result<()> {
+    let Some(overlay) = ctx.overlay() else {
+        return Ok(());
+    };
+    let own = match open_hub(ctx) {
+        Ok(Some(_)) => State::Up,
+        Ok(None) => State::Missing,
+        Err(_) => State::Recorded,
+    };
+    let here = draft.thing(NodeKind::Tunnel, &ctx.host, "fabric", own);
+    for host in fabric::probed(ctx, false, |_| own == State::Up)? {
+        let state = match host.probe {
+            Some(probe) if probe.is_whole() => State::Up,
+            Some(_) => State::Down,
+            None => State::Recorded,
+        };
+        let id = draft.thing(NodeKind::Tunnel, &host.name, "fabric", state);
+        if let Some(node) = draft.node(NodeKind::Tunnel, &id) {
+            let (transport, role) = (overlay.transport, host.role.word());
+            node.about = Some(format!("{transport} at {}, {role}", host.address));
+        }
+        if !host.this_host {
+            draft
+                .edges
+                .push(Edge::plain(EdgeKind::Tunnel, &here, &id, state));
+        }
+    }
+    Ok(())
+}

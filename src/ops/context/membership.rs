@@ -1,0 +1,263 @@
+//! What a host knows of its fabric without the store: the directory `fabric` in its state directory.
+
+use std::fs;
+use std::io::{ErrorKind, Write as _};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::remote::Remote;
+use crate::error::{Context as _, Result};
+use crate::fabric::Overlay;
+use crate::registry::fabric::FabricRecord;
+use crate::registry::record::{decode, encode};
+use crate::sys::lock;
+use crate::sys::signal::Interrupt;
+use netpipe_store::Access;
+use netpipe_store::access::{Tls, User};
+
+/// The name in the certificates of managers. Their addresses may change.
+pub const MANAGER: &str = "manager.netpipe.internal";
+
+/// The files of the directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum File {
+    /// A host is in a fabric while it has this one.
+    Membership,
+    Ca,
+    /// Only managers have it.
+    CaKey,
+    Key,
+    Certificate,
+    /// A manager's certificate for the same key, with all rights in the store.
+    ManagerCertificate,
+    WireguardKey,
+    /// The other hosts and their containers, as the agent last knew them.
+    Mesh,
+    /// The data directory of its member of the store.
+    Member,
+    /// It asks the controller to make that member the only one.
+    Recover,
+    Log,
+    EtcdCa,
+    EtcdCertificate,
+    EtcdKey,
+    EtcdPassword,
+}
+
+pub fn directory(state_dir: &Path) -> PathBuf {
+    state_dir.join("fabric")
+}
+
+impl File {
+    pub fn path(self, state_dir: &Path) -> PathBuf {
+        directory(state_dir).join(match self {
+            Self::Membership => "membership.json",
+            Self::Ca => "ca.crt",
+            Self::CaKey => "ca.key",
+            Self::Key => "host.key",
+            Self::Certificate => "host.crt",
+            Self::ManagerCertificate => "manager.crt",
+            Self::WireguardKey => "wireguard.key",
+            Self::Mesh => "mesh.json",
+            Self::Member => "member",
+            Self::Recover => "recover",
+            Self::Log => "controller.log",
+            Self::EtcdCa => "etcd-ca.crt",
+            Self::EtcdCertificate => "etcd.crt",
+            Self::EtcdKey => "etcd.key",
+            Self::EtcdPassword => "etcd.password",
+        })
+    }
+
+    /// None if it is missing.
+    pub fn find(self, state_dir: &Path) -> Result<Option<String>> {
+        let path = self.path(state_dir);
+        match fs::read_to_string(&path) {
+            Err(error)
+                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
+            {
+                Ok(None)
+            }
+            text => text.map(Some).or_failed(|| cannot("read", &path)),
+        }
+    }
+
+    pub fn read(self, state_dir: &Path) -> Result<String> {
+        let path = self.path(state_dir);
+        fs::read_to_string(&path).or_failed(|| cannot("read", &path))
+    }
+
+    /// Replaces it at once and durably. Only its owner can read it.
+    pub fn write(self, state_dir: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
+        let (path, above) = (self.path(state_dir), directory(state_dir));
+        let new = path.with_added_extension("new");
+        let write = || {
+            // No parents: a state directory that was removed stays away.
+            match fs::DirBuilder::new().mode(0o700).create(&above) {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+                made => made?,
+            }
+            let mut options = fs::File::options();
+            let options = options.write(true).create(true).truncate(true).mode(0o600);
+            let mut file = options.open(&new)?;
+            file.write_all(bytes.as_ref())?;
+            file.sync_data()?;
+            fs::rename(&new, &path)?;
+            fs::File::open(&above)?.sync_all()
+        };
+        write().or_failed(|| cannot("write", &path))
+    }
+
+    pub fn remove(self, state_dir: &Path) -> Result<()> {
+        let path = self.path(state_dir);
+        let removed = match self {
+            Self::Member => fs::remove_dir_all(&path),
+            _ => fs::remove_file(&path),
+        };
+        match removed {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed.or_failed(|| cannot("remove", &path)),
+        }
+    }
+}
+
+fn cannot(verb: &str, path: &Path) -> String {
+    format!("cannot {verb} `{}`", path.display())
+}
+
+/// The etcd that a fabric lives in, without its files.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Etcd {
+    pub urls: String,
+    pub prefix: String,
+    pub server_name: Option<String>,
+    pub user: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Membership {
+    pub version: u32,
+    pub fabric: FabricRecord,
+    /// None if the fabric has members of its own.
+    pub etcd: Option<Etcd>,
+    pub name: String,
+    pub number: u16,
+    /// The address that its packets leave with, and that which the others see.
+    pub local: IpAddr,
+    pub address: IpAddr,
+    pub behind_nat: bool,
+    pub mtu: u32,
+    /// `local` and `mtu` as they were given or found at first. The host returns to them whenever it can.
+    pub chosen: (IpAddr, u32),
+    /// Whether its own member votes, and so answers.
+    pub votes: bool,
+}
+
+impl Membership {
+    pub fn read(state_dir: &Path) -> Result<Option<Self>> {
+        let path = File::Membership.path(state_dir);
+        // Other users have no store here either, and are told so.
+        if !path.exists() {
+            return Ok(None);
+        }
+        let text = File::Membership.find(state_dir)?;
+        let read = |text: String| decode(path.as_os_str().as_encoded_bytes(), text.as_bytes());
+        text.map(read).transpose()
+    }
+
+    pub fn write(&self, state_dir: &Path) -> Result<()> {
+        File::Membership.write(state_dir, encode(self)?)
+    }
+
+    /// Changes the file, if the host is in a fabric. Returns it as it is afterwards.
+    pub fn change(state_dir: &Path, change: impl FnOnce(&mut Self)) -> Result<Option<Self>> {
+        let _lock = Self::lock(state_dir)?;
+        let Some(before) = Self::read(state_dir)? else {
+            return Ok(None);
+        };
+        let mut after = before.clone();
+        change(&mut after);
+        if after != before {
+            after.write(state_dir)?;
+        }
+        Ok(Some(after))
+    }
+
+    /// Removes the file, so that no change brings it back.
+    pub fn remove(state_dir: &Path) -> Result<()> {
+        let _lock = Self::lock(state_dir)?;
+        File::Membership.remove(state_dir)
+    }
+
+    fn lock(state_dir: &Path) -> Result<lock::Lock> {
+        lock::take(state_dir, "membership", "", &Interrupt::default())
+    }
+
+    /// Takes in what the store or a manager says of the fabric, unless that is older.
+    pub fn follow(&mut self, fabric: FabricRecord) {
+        if fabric.id == self.fabric.id && fabric.generation > self.fabric.generation {
+            self.fabric = fabric;
+        }
+    }
+
+    pub fn overlay(&self) -> Overlay {
+        Overlay {
+            transport: self.fabric.transport,
+            port: self.fabric.port,
+            number: self.number,
+            local: self.local,
+            behind_nat: self.behind_nat,
+            mtu: self.mtu,
+        }
+    }
+
+    pub fn loopback(&self) -> IpAddr {
+        match self.local {
+            IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+            IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+        }
+    }
+
+    /// The managers, as this host reaches them. A voter's own comes first, and works at any address.
+    pub fn managers(&self) -> Vec<IpAddr> {
+        let others = self.fabric.managers.iter().copied();
+        let others = others.filter(|ip| !self.votes || *ip != self.address);
+        let own = self.votes.then(|| self.loopback());
+        own.into_iter().chain(others).collect()
+    }
+
+    /// The way to the store with one of the host's certificates.
+    pub fn remote(&self, state_dir: &Path, certificate: File) -> Result<Remote> {
+        let state_dir = &std::path::absolute(state_dir).or_failed(|| cannot("find", state_dir))?;
+        let there = |file: File| Some(file.path(state_dir)).filter(|path| path.exists());
+        let Some(etcd) = &self.etcd else {
+            let url = |ip| format!("https://{}", SocketAddr::new(ip, self.fabric.client_port()));
+            let urls: Vec<_> = self.managers().into_iter().map(url).collect();
+            let mut access = Access::parse(&urls.join(","))?;
+            access.tls = Tls {
+                ca: Some(File::Ca.path(state_dir)),
+                cert: Some(certificate.path(state_dir)),
+                key: Some(File::Key.path(state_dir)),
+                server_name: Some(MANAGER.into()),
+            };
+            let prefix = String::new();
+            return Ok(Remote { access, prefix });
+        };
+        let mut access = Access::parse(&etcd.urls)?;
+        access.tls = Tls {
+            ca: there(File::EtcdCa),
+            cert: there(File::EtcdCertificate),
+            key: there(File::EtcdKey),
+            server_name: etcd.server_name.clone(),
+        };
+        if let Some(name) = etcd.user.clone() {
+            let password = File::EtcdPassword.read(state_dir)?;
+            access.user = Some(User { name, password });
+        }
+        let prefix = etcd.prefix.clone();
+        Ok(Remote { access, prefix })
+    }
+}

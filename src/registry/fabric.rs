@@ -1,0 +1,134 @@
+//! The records of a fabric. Managers write all but the VTEPs, which each host writes for itself.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::keys;
+use super::record::decode;
+use crate::error::Result;
+use crate::spec::{Hex32, Transport};
+use netpipe_store::Kv;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FabricRecord {
+    pub version: u32,
+    /// The digest of its CA's certificate, which tells it from all other fabrics.
+    pub id: Hex32,
+    pub transport: Transport,
+    /// The transport's UDP port; none for GRE.
+    pub port: Option<u16>,
+    /// The TCP port of the controllers. Members take the next two, for clients and for each other.
+    pub control_port: u16,
+    /// The addresses of the managers; where the fabric has members, of those that vote.
+    pub managers: Vec<IpAddr>,
+    /// It rises with each change of `managers`, which hosts may also hear of outside the store.
+    pub generation: u64,
+}
+
+impl FabricRecord {
+    pub fn client_port(&self) -> u16 {
+        self.control_port.saturating_add(1)
+    }
+
+    pub fn peer_port(&self) -> u16 {
+        self.control_port.saturating_add(2)
+    }
+}
+
+/// A host's place in the fabric.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeRecord {
+    pub version: u32,
+    /// Its MAC and its next hops in all routers follow from this.
+    pub number: u16,
+    /// The digest of its public key, by which it is known.
+    pub key: Hex32,
+    /// Whether it has the CA's key, and takes joins.
+    pub manager: bool,
+    /// The id of its member of the store.
+    pub member: Option<u64>,
+}
+
+/// Where a host's tunnels end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VtepRecord {
+    pub version: u32,
+    /// The address at which the others reach it.
+    pub address: IpAddr,
+    /// The MTU of its paths. Between two hosts the lower one counts.
+    pub mtu: u32,
+    /// Its public key, if the transport is WireGuard.
+    pub wireguard: Option<Hex32>,
+    /// Whether it shares its address, so that only it can begin a connection.
+    pub behind_nat: bool,
+    /// Whether it asks to be no manager, because it is about to leave.
+    pub leaving: bool,
+    /// Whether its member of the store ends again and again.
+    pub member_fails: bool,
+    /// The subnets of its interfaces, which no network is given unasked.
+    pub subnets: Vec<IpNetwork>,
+}
+
+/// A token. Its key has the digest of the secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenRecord {
+    pub version: u32,
+    /// Seconds since 1970.
+    pub expires: u64,
+    /// How many more hosts it admits; none for any number.
+    pub uses: Option<u32>,
+}
+
+pub fn record(kv: &dyn Kv) -> Result<Option<FabricRecord>> {
+    one(kv, &keys::fabric())
+}
+
+pub fn one<T: DeserializeOwned>(kv: &dyn Kv, key: &[u8]) -> Result<Option<T>> {
+    kv.get(key)?
+        .map(|pair| decode(key, &pair.value))
+        .transpose()
+}
+
+/// The hosts of a fabric by their names. A record that cannot be read is left out.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hosts(pub BTreeMap<String, (NodeRecord, VtepRecord)>);
+
+impl Hosts {
+    pub fn read(kv: &dyn Kv) -> Result<Self> {
+        let all = kv.prefix(&keys::of_fabric())?;
+        Ok(Self::of(all.iter().map(|it| (&it.key[..], &it.value))))
+    }
+
+    /// From the keys behind [`keys::of_fabric`], in their order.
+    pub fn of<'k>(pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>) -> Self {
+        let (mut nodes, mut all) = (BTreeMap::new(), BTreeMap::new());
+        for (key, value) in pairs {
+            match keys::parse_of_fabric(key) {
+                Some((kind, host)) if kind == keys::NODES => {
+                    nodes.extend(decode(key, value.as_ref()).map(|node| (host, node)));
+                }
+                Some((kind, host)) if kind == keys::VTEPS => {
+                    let both = nodes.remove(&host).zip(decode(key, value.as_ref()).ok());
+                    all.extend(both.map(|both| (host, both)));
+                }
+                _ => {}
+            }
+        }
+        Self(all)
+    }
+
+    /// The host that has this key.
+    pub fn with_key(&self, key: Hex32) -> Option<(&str, &NodeRecord)> {
+        let mut all = self.0.iter().map(|(name, (node, _))| (name.as_str(), node));
+        all.find(|(_, node)| node.key == key)
+    }
+
+    pub fn managers(&self) -> impl Iterator<Item = &str> {
+        let all = self.0.iter().filter(|(_, (node, _))| node.manager);
+        all.map(|(name, _)| name.as_str())
+    }
+}

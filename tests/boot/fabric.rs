@@ -1,0 +1,116 @@
+//! Three hosts that boot, behind a router, joined by the commands of docs/fabric.md.
+
+use std::process::{Child, Command, Stdio};
+use std::thread;
+
+use crate::machine::Machine;
+
+const PAGE: &str = include_str!("../../docs/fabric.md");
+
+/// A network namespace, which ends with this or with the test.
+struct Router(Child);
+
+impl Drop for Router {
+    fn drop(&mut self) {
+        // This closes its standard input first.
+        let _ = self.0.wait();
+    }
+}
+
+/// Host N is at 198.18.N.10. The third has Podman too.
+fn host(number: usize, router: u32) -> Machine {
+    let machine = Machine::start();
+    machine
+        .lan(&format!(
+            "until [ $(cat /proc/{router}/comm) = cat ]; do sleep 0.02; done
+            ip link add uplink master lan up type veth peer h{number} netns {router}
+            nsenter -t {router} -n sh -ec 'ip address add 198.18.{number}.1/24 dev h{number}
+              ip link set h{number} up; sysctl -qw net.ipv4.ip_forward=1'"
+        ))
+        .status(0);
+    let eth0 = format!("address 198.18.{number}.10/24\n gateway 198.18.{number}.1");
+    machine.write(
+        "/etc/network/interfaces",
+        &format!("auto eth0\niface eth0 inet static\n {eth0}\n"),
+    );
+    let engines = if number == 3 {
+        "docker podman"
+    } else {
+        "docker"
+    };
+    machine.sh(&format!(
+        "systemctl -q enable --now networking; images {engines}"
+    ));
+    machine
+}
+
+/// Runs the page's lines that begin with `hN# `.
+fn follow_the_page(hosts: &[Machine]) {
+    let (mut token, mut count) = (String::new(), 0);
+    for line in PAGE.lines().take_while(|line| !line.starts_with("## ")) {
+        let Some((number, line)) = line.strip_prefix('h').and_then(|it| it.split_once("# ")) else {
+            continue;
+        };
+        let host = &hosts[number.parse::<usize>().unwrap() - 1];
+        if line.starts_with("docker") {
+            host.until("docker network inspect shop");
+        }
+        let line = line.replace("TOKEN", &token);
+        // A third host makes the others voters, which takes a moment.
+        let said = host.until(&line);
+        if line.contains("fabric init") {
+            said.split_whitespace()
+                .last()
+                .unwrap()
+                .clone_into(&mut token);
+        }
+        count += 1;
+    }
+    assert_eq!(count, 6);
+}
+
+#[test]
+fn two_commands_join_hosts_and_containers_move_between_them() {
+    let mut unshare = Command::new("unshare");
+    let router = Router(
+        unshare
+            .args(["--net", "cat"])
+            .stdin(Stdio::piped())
+            .spawn()
+            .unwrap(),
+    );
+    let pid = router.0.id();
+    let hosts = thread::scope(|scope| {
+        let all = [1, 2, 3].map(|number| scope.spawn(move || host(number, pid)));
+        all.map(|thread| thread.join().unwrap())
+    });
+    follow_the_page(&hosts);
+    let [h1, h2, h3] = &hosts;
+    h1.until("netpipe fabric status | grep -c ' voter ' | grep -x 3 && netpipe fabric status");
+    h3.until("podman run --rm --cap-add NET_RAW --network shop busybox ping -c 1 -W 2 db");
+    let serve = |host: &Machine, options: &str, page: &str| {
+        host.until(&format!(
+            "docker rm -f web; docker run -d --name web --network shop {options} --restart unless-stopped \
+               --stop-signal KILL busybox sh -c 'echo {page} >index.html; exec httpd -f'"
+        ));
+        h2.until(&format!(
+            "docker exec db wget -T 2 -qO- web | grep -x {page}"
+        ));
+        host.sh("docker inspect -f '{{.NetworkSettings.Networks.shop.IPAddress}}' web")
+    };
+    let address = serve(h1, "", "first");
+    h1.sh("docker stop web");
+    assert_eq!(serve(h3, "", "by-name"), address);
+    h3.sh("docker stop web");
+    assert_eq!(
+        serve(h1, &format!("--ip {address} -p 8080:80"), "by-address"),
+        address
+    );
+    h1.reboot();
+    h2.until("docker exec db wget -T 2 -qO- web | grep -x by-address");
+    h3.until("curl -fsS --noproxy '*' -m 2 198.18.1.10:8080");
+    for host in &hosts {
+        host.until("netpipe fabric status && netpipe check && netpipe doctor");
+        host.no_unit_has_failed();
+    }
+}

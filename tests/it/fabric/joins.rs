@@ -1,0 +1,294 @@
+//! `init`, `join` and `leave`: what they refuse, what they bring along, and that they are all or nothing.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use super::scene::{Scene, matrix, until};
+use crate::support::Run;
+
+/// Claims that a command fails, and leaves nothing on its host.
+#[track_caller]
+fn refused(scene: &Scene, number: usize, line: &str, status: i32) -> Run {
+    let before = scene.host(number).kernel();
+    let run = scene.netpipe(number, line).status(status);
+    before.assert_same(&scene.host(number).kernel());
+    assert!(!scene.file(number, "").exists(), "{run:?}");
+    assert_eq!(scene.processes(number), []);
+    run
+}
+
+#[test]
+fn each_refusal_names_its_cause_and_leaves_nothing() {
+    let scene = Scene::joined(4, 1, "");
+    let brief = scene.token("--ttl 1");
+    let (once, good) = (scene.token("--uses 1"), scene.token(""));
+    scene.join(2, &once);
+    let keys = scene.keys(1, "fabric/");
+    scene.netpipe(4, "fabric init").status(0);
+    let parsed = |text: &str| text.parse::<netpipe::control::Token>().unwrap();
+    let changed = |change: &dyn Fn(&mut netpipe::control::Token)| {
+        let mut token = parsed(&good);
+        change(&mut token);
+        token.to_string()
+    };
+    until("the token does not expire", || {
+        (netpipe::registry::lease::now() > parsed(&brief).expires)
+            .then_some(())
+            .ok_or("not yet")
+    });
+    for (words, status, cause) in [
+        (good[..good.len() - 9].to_owned(), 2, "torn or mistyped"),
+        (brief, 1, "the token has expired"),
+        (once, 1, "the token is used up"),
+        (
+            changed(&|it| it.secret[0] ^= 1),
+            1,
+            "not one of this fabric",
+        ),
+        (
+            changed(&|it| it.managers = vec![[192, 0, 4, 2].into()]),
+            3,
+            "another fabric",
+        ),
+        (
+            changed(&|it| it.managers = vec![[192, 0, 2, 2].into()]),
+            1,
+            "no manager of the fabric",
+        ),
+        (changed(&|it| it.port = 9), 1, "let TCP port 9 through"),
+        (
+            format!("{good} --host-name h2"),
+            3,
+            "another host with the name `h2`",
+        ),
+        (
+            format!("{good} --advertise 192.0.2.2"),
+            3,
+            "`h2` has the address 192.0.2.2 too",
+        ),
+        (
+            format!("{good} --advertise 127.0.0.1"),
+            2,
+            "cannot reach 127.0.0.1",
+        ),
+    ] {
+        refused(&scene, 3, &format!("fabric join {words}"), status).stderr_has(cause);
+    }
+    // NAT between the two, which VXLAN cannot pass.
+    scene.wan.router(
+        "nft 'add table nat; add chain nat out { type nat hook postrouting priority 100; }; \
+         add rule nat out ip saddr 192.0.3.2 masquerade'",
+    );
+    refused(&scene, 3, &format!("fabric join {good}"), 1)
+        .stderr_has("behind NAT")
+        .stderr_has("--transport wireguard");
+    assert_eq!(scene.keys(1, "fabric/"), keys);
+}
+
+#[test]
+fn a_host_is_in_one_fabric_and_both_commands_may_be_repeated() {
+    let scene = Scene::joined(4, 1, "");
+    let (once, good) = (scene.token("--uses 1"), scene.token(""));
+    scene.join(2, &once);
+    let other = scene.netpipe(4, "fabric init --json").status(0).json();
+    scene
+        .netpipe(4, format!("fabric join {good}"))
+        .status(3)
+        .stderr_has("in another fabric");
+    scene
+        .netpipe(
+            2,
+            format!("fabric join {}", other["token"].as_str().unwrap()),
+        )
+        .status(3);
+    scene
+        .netpipe(2, "fabric token")
+        .status(1)
+        .stderr_has("run this on: h1");
+    // Both may be repeated, also with a token that is used up.
+    scene
+        .netpipe(2, format!("fabric join {once}"))
+        .status(0)
+        .stdout_has("there already");
+    scene
+        .netpipe(1, "fabric init")
+        .status(0)
+        .stdout_has("there already")
+        .stdout_has("netpipe fabric join npf1-");
+    scene.netpipe(1, "fabric init --transport gre").status(3);
+    scene
+        .netpipe(3, "fabric status")
+        .status(4)
+        .stderr_has("fabric init");
+}
+
+#[test]
+fn hosts_join_at_once_also_while_the_port_is_full() {
+    let scene = Scene::joined(6, 1, "");
+    let token = scene.token("");
+    let connect = || {
+        scene
+            .host(2)
+            .place()
+            .run(|| TcpStream::connect("192.0.1.2:7471"))
+            .unwrap()
+    };
+    let _silent: Vec<_> = (0..8).map(|_| connect()).collect();
+    let all = (2..=6).map(|number| scene.call(number, format!("fabric join {token}")).spawn());
+    for mut join in all.collect::<Vec<_>>() {
+        assert!(join.wait().unwrap().success());
+    }
+    assert_eq!(scene.keys(1, "fabric/nodes").len(), 6);
+}
+
+#[test]
+fn the_port_for_joins_takes_little_from_strangers() {
+    let scene = Scene::joined(3, 1, "");
+    let token = scene.token("");
+    let connect = || {
+        let stream = scene
+            .host(3)
+            .place()
+            .run(|| TcpStream::connect("192.0.1.2:7471"))
+            .unwrap();
+        stream
+            .set_read_timeout(Some(Duration::from_mins(1)))
+            .unwrap();
+        stream
+    };
+    // Records of TLS that begin a handshake message and never end it.
+    let (mut endless, mut sent) = (connect(), 0);
+    let first = [&[22, 3, 1, 16, 0, 1, 0, 0xff, 0][..], &[0; 4092]].concat();
+    let more = [&[22, 3, 1, 16, 0][..], &[0; 4096]].concat();
+    while endless
+        .write_all(if sent == 0 { &first } else { &more })
+        .is_ok()
+    {
+        sent += more.len();
+        assert!(sent < 64 << 20, "it reads on");
+    }
+    let silent: Vec<_> = (0..100).map(|_| connect()).collect();
+    scene.netpipe(2, format!("fabric join {token}")).status(0);
+    for mut stream in silent {
+        let end = stream.read(&mut [0]).map_err(|error| error.kind());
+        assert!(
+            matches!(end, Ok(0) | Err(std::io::ErrorKind::ConnectionReset)),
+            "{end:?}"
+        );
+    }
+}
+
+#[test]
+fn hosts_bring_their_containers_along_and_take_them_away() {
+    let scene = Scene::new(2);
+    // Each has a first tenant of its own, and both have `acme`.
+    scene.tenant(1, "acme", "");
+    ["emca", "acme"]
+        .into_iter()
+        .for_each(|tenant| scene.tenant(2, tenant, ""));
+    let mut all = vec![
+        scene.guest(1, "acme", 5),
+        scene.guest(2, "emca", 5),
+        scene.guest(2, "emca", 6),
+    ];
+    let clash = scene.guest(2, "acme", 5);
+    scene.does(1, "network add lab --bridge br0 --subnet 10.7.0.0/24");
+    scene.does(2, "network add lab --bridge br0 --subnet 10.8.0.0/24");
+    let token = scene.init("");
+    scene.start_agent(1);
+    let keys = scene.keys(1, "networks");
+    let told = refused(&scene, 2, &format!("fabric join {token}"), 3);
+    told.stderr_has("network `lab`: the fabric has another")
+        .stderr_has("10.1.0.5 of `acme`");
+    assert_eq!(
+        (
+            scene.keys(1, "networks"),
+            scene.keys(1, "fabric/nodes").len()
+        ),
+        (keys, 1)
+    );
+    scene.does(2, "network del lab");
+    scene.does(2, &format!("detach netns:{}", clash.name));
+    all.push(scene.guest(2, "acme", 7));
+    scene
+        .netpipe(2, format!("fabric join {token}"))
+        .status(0)
+        .stderr("")
+        .stdout_has("brought along: 5");
+    scene.start_agent(2);
+    all.push(scene.guest(1, "emca", 8));
+    matrix(&all);
+    all[1].container.sh("ping -n -c 1 -w 20 192.0.1.1");
+    [1, 2]
+        .into_iter()
+        .for_each(|number| scene.does(number, "check"));
+    scene.netpipe(2, "fabric leave").status(0).stderr("");
+    assert!(
+        scene.keys(1, "").iter().all(|key| !key.contains("/h2")),
+        "{:?}",
+        scene.keys(1, "")
+    );
+    scene.netpipe(1, "ip list").status(0).stdout_lacks("h2/");
+    scene.does(2, "check");
+    all[1].reaches(&all[2]);
+    assert_eq!(all[0].asks(all[3].ips[0]), None);
+    scene
+        .netpipe(2, "fabric leave")
+        .status(0)
+        .stdout_has("unchanged");
+    // The last one ends the fabric.
+    scene.netpipe(1, "fabric leave").status(0).stderr("");
+    for number in [1, 2] {
+        until("something of the fabric is left", || {
+            let left = scene
+                .host(number)
+                .sh("ls /run/netns; nft list tables; ss -ltun");
+            let is_gone = ["netpipe.fabric", "netpipe-fabric", ":747", ":4789"]
+                .iter()
+                .all(|it| !left.contains(it));
+            (is_gone && !scene.file(number, "").exists())
+                .then_some(())
+                .ok_or(left)
+        });
+    }
+    scene
+        .netpipe(1, "network list")
+        .status(0)
+        .stdout_has("lab")
+        .stdout_has("emca");
+    scene.does(1, "check");
+}
+
+#[test]
+fn a_command_that_fails_changes_nothing_and_one_that_is_killed_is_repeated() {
+    let scene = Scene::new(2);
+    let twice = |number: usize, line: &str| {
+        for fault in ["fail:1", "int:2", "fail:4"] {
+            let before = scene.host(number).kernel();
+            let run = scene.call(number, line).fault(fault).run();
+            assert_ne!(run.code(), Some(0), "{fault}");
+            run.stderr_has("nothing has changed");
+            before.assert_same(&scene.host(number).kernel());
+            assert!(!scene.file(number, "").exists() && scene.processes(number).is_empty());
+            scene
+                .netpipe(number, "network list")
+                .status(0)
+                .stdout_has(&format!("own{number}"));
+        }
+        scene.call(number, line).fault("kill:1").run().killed();
+        scene.netpipe(number, line).status(0);
+        scene.start_agent(number);
+    };
+    for number in [1, 2] {
+        scene.does(
+            number,
+            &format!("network add own{number} --bridge br{number} --subnet 10.{number}.0.0/24"),
+        );
+    }
+    twice(1, "fabric init");
+    // Its one use is given back each time.
+    twice(2, &format!("fabric join {}", scene.token("--uses 1")));
+    scene.settles(1, "h1");
+    assert_eq!(scene.keys(1, "networks").len(), 2);
+}

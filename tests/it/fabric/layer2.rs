@@ -1,0 +1,135 @@
+//! Networks with broadcasts and multicast on all hosts.
+
+use std::net::{Ipv4Addr, UdpSocket};
+use std::time::Duration;
+
+use super::scene::{Guest, Scene, matrix, until};
+use crate::support::needs;
+use crate::support::wan::transfers;
+
+/// Claims that broadcasts and multicast reach those of the same tenant, and only these.
+#[track_caller]
+fn floods(from: &Guest, to: &[&Guest]) {
+    let (group, any) = (Ipv4Addr::new(239, 1, 1, 1), Ipv4Addr::UNSPECIFIED);
+    let bind = |guest: &Guest| {
+        guest
+            .container
+            .place()
+            .run(|| UdpSocket::bind((any, 5000)))
+            .unwrap()
+    };
+    let (sender, sockets) = (bind(from), Vec::from_iter(to.iter().map(|it| bind(it))));
+    sender.set_broadcast(true).unwrap();
+    for socket in &sockets {
+        socket.join_multicast_v4(&group, &any).unwrap();
+        socket
+            .set_read_timeout(Some(Duration::from_millis(200)))
+            .unwrap();
+    }
+    for address in [Ipv4Addr::new(10, 1, 0, 255), group] {
+        for (guest, socket) in to.iter().zip(&sockets) {
+            let hears = || {
+                sender.send_to(&address.octets(), (address, 5000)).unwrap();
+                let mut heard = [0; 4];
+                std::iter::from_fn(|| socket.recv(&mut heard).ok().map(|_| heard))
+                    .any(|it| it == address.octets())
+            };
+            match guest.tenant == from.tenant {
+                true => until(&format!("{} hears no {address}", guest.name), || {
+                    hears().then_some(()).ok_or("silence")
+                }),
+                false => assert!(!hears(), "{} hears {address}", guest.name),
+            }
+        }
+    }
+}
+
+#[test]
+fn a_network_of_layer_2_is_one_ethernet_with_a_gateway_on_each_host() {
+    let scene = Scene::joined(2, 2, "");
+    ["acme", "emca"]
+        .into_iter()
+        .for_each(|tenant| scene.tenant(1, tenant, "--layer2"));
+    let all = [
+        (1, "acme", 5),
+        (1, "acme", 7),
+        (2, "acme", 6),
+        (2, "emca", 6),
+        (1, "emca", 8),
+    ];
+    let all = all.map(|(number, tenant, last)| scene.guest(number, tenant, last));
+    matrix(&all);
+    floods(&all[0], &[&all[1], &all[2], &all[3], &all[4]]);
+    // Containers from before a join are wider than the fabric.
+    for guest in [&all[0], &all[2]] {
+        guest.container.sh("ip link set eth1 mtu 1500");
+    }
+    for number in [1, 2] {
+        let router = scene.router(number, "acme").unwrap();
+        scene.host(number).sh(&format!(
+            "for port in $(ip -n {router} -br link show type veth | cut -d@ -f1); do ip -n {router} link set $port mtu 1500; done"
+        ));
+    }
+    transfers(&all[0].container, &all[2].container, "10.1.0.6");
+    // An address that nobody has registered, as one of VRRP.
+    all[2].container.sh("ip address add 10.1.0.200/24 dev eth1");
+    assert!(all[0].container.comes_to_reach("10.1.0.200"));
+    for guest in &all[1..3] {
+        assert!(guest.container.comes_to_reach("192.0.1.1"), "no way out");
+    }
+    // A routed network of the same tenant, on either host.
+    scene.does(1, "network add back --tenant acme --subnet 10.2.0.0/24");
+    for number in [1, 2] {
+        let routed = scene.host(number).container("routed");
+        scene.does(number, "attach netns:routed net:back");
+        for to in ["10.1.0.5", "10.1.0.6"] {
+            until("it is not routed", || {
+                routed
+                    .try_sh(&format!("echo who | busybox nc -w 1 {to} 7 | grep acme"))
+                    .succeeded()
+            });
+        }
+        scene.does(number, "check");
+    }
+    // It moves, and has another MAC there.
+    scene.does(1, "detach netns:acme-7");
+    all[0].reaches(&scene.guest(2, "acme", 7));
+    scene
+        .netpipe(1, "export")
+        .status(0)
+        .stdout_has("layer2: true");
+}
+
+#[test]
+fn a_tenants_vlan_is_on_the_bridges_of_all_hosts() {
+    if !needs("vlan_filtering") || !needs("nftables") {
+        return;
+    }
+    let scene = Scene::joined(2, 2, "");
+    scene.tenant(1, "acme", "--bridge br0 --vlan 10");
+    // A bridge of somebody's choice may have a trunk, so its VLAN has to ask.
+    scene.does(2, "bridge add br1 --vlan-filtering");
+    let unasked = "network add plain --tenant mace --bridge br1 --vlan 12";
+    scene
+        .netpipe(2, unasked)
+        .status(0)
+        .stderr_has("add it with --layer2");
+    scene.tenant(1, "emca", "--bridge br1 --vlan 11 --layer2");
+    let all = [
+        (1, "acme", 5),
+        (2, "acme", 6),
+        (2, "emca", 7),
+        (1, "emca", 8),
+    ];
+    let all = all.map(|(number, tenant, last)| scene.guest(number, tenant, last));
+    matrix(&all);
+    floods(&all[0], &[&all[1], &all[2]]);
+    transfers(&all[0].container, &all[1].container, "10.1.0.6");
+    let links = format!(
+        "ip -n {} -br link show type vxlan",
+        scene.router(2, "mace").unwrap()
+    );
+    assert_eq!(scene.host(2).sh(&links).lines().count(), 1);
+    assert!(all[1].container.comes_to_reach("192.0.1.1"), "no way out");
+    scene.does(2, "check");
+}

@@ -1,0 +1,212 @@
+//! The store looks after itself: voters, rights and certificates.
+
+use std::fs;
+
+use super::scene::{Scene, matrix, of_role, until};
+use crate::support::Run;
+
+#[test]
+fn a_lost_voter_is_replaced_and_one_that_leaves_hands_over() {
+    let scene = Scene::joined(4, 2, "");
+    scene.settles(2, "h1");
+    let token = scene.token("");
+    [3, 4]
+        .into_iter()
+        .for_each(|number| scene.join(number, &token));
+    scene.settles(4, "h1 h2 h3");
+    scene.tenant(4, "acme", "");
+    let all: Vec<_> = (1..=4)
+        .map(|number| scene.guest(number, "acme", 10 + number as u8))
+        .collect();
+    matrix(&all);
+    scene.kill(1);
+    until("the voter is not replaced", || {
+        let voters = of_role(&scene.status(4), "voter");
+        (voters == "h2 h3 h4").then_some(()).ok_or(voters)
+    });
+    // It is merely silent, so it keeps its addresses and its traffic.
+    matrix(&all);
+    scene
+        .netpipe(2, "ip list")
+        .status(0)
+        .stdout_has("h1/netns:acme-11");
+    scene.start_agent(1);
+    scene.settles(1, "h2 h3 h4");
+    until("it keeps what a manager has", || {
+        let left = ["ca.key", "manager.crt", "member"].map(|name| scene.file(1, name).exists());
+        (left == [false; 3]).then_some(()).ok_or(left)
+    });
+    scene.does(2, "fabric leave");
+    scene.settles(1, "h1 h3 h4");
+    scene.does(3, "fabric leave");
+    scene.settles(4, "h1");
+    scene.does(1, "fabric leave");
+    scene.settles(4, "h4");
+    scene
+        .netpipe(4, "ip list")
+        .status(0)
+        .stdout_has("h4/")
+        .stdout_lacks("h1/");
+}
+
+#[test]
+fn one_voter_recovers_the_store_and_a_removed_one_gives_up_the_key() {
+    let scene = Scene::joined(3, 3, "");
+    (1..=3).for_each(|number| scene.settles(number, "h1 h2 h3"));
+    scene.tenant(1, "acme", "");
+    let all = [scene.guest(3, "acme", 5), scene.guest(2, "acme", 6)];
+    matrix(&all);
+    scene
+        .netpipe(2, "fabric init --recover")
+        .status(3)
+        .stderr_has("has its majority");
+    [1, 3].into_iter().for_each(|number| scene.kill(number));
+    scene
+        .netpipe(2, "fabric status")
+        .status(1)
+        .stdout_has("fabric init --recover");
+    scene.netpipe(2, "fabric init --recover").status(0);
+    matrix(&all);
+    scene.guest(2, "acme", 7).reaches(&all[1]);
+    scene.does(2, "host del h1");
+    scene.start_agent(1);
+    until("it keeps the key", || {
+        (!scene.file(1, "ca.key").exists())
+            .then_some(())
+            .ok_or("still there")
+    });
+    scene.netpipe(1, "fabric token").status(1);
+}
+
+#[test]
+fn a_voter_hands_over_only_to_a_host_that_it_reaches() {
+    let scene = Scene::joined(2, 2, "");
+    scene.host(2).sh(
+        "nft 'add table inet t; add chain inet t i { type filter hook input priority 0; }; \
+         add rule inet t i iifname up0 tcp dport 7472 drop'",
+    );
+    scene
+        .netpipe(2, "fabric init")
+        .status(0)
+        .stderr_has("TCP port 7472");
+    scene
+        .netpipe(1, "fabric leave")
+        .status(1)
+        .stderr_has("no other host takes");
+    scene.settles(1, "h1");
+    scene
+        .netpipe(2, "doctor")
+        .stdout_has("revision")
+        .stdout_lacks("permission denied");
+}
+
+#[test]
+fn a_voter_whose_member_keeps_failing_is_replaced() {
+    let scene = Scene::joined(4, 4, "");
+    scene.settles(1, "h1 h2 h3");
+    scene.stop_agent(3, nix::sys::signal::Signal::SIGTERM);
+    let taken = scene
+        .host(3)
+        .place()
+        .run(|| std::net::TcpListener::bind("0.0.0.0:7473"));
+    scene.start_agent(3);
+    until("the voter is not replaced", || {
+        let voters = of_role(&scene.status(1), "voter");
+        (voters == "h1 h2 h4").then_some(()).ok_or(voters)
+    });
+    scene
+        .netpipe(1, "fabric status")
+        .status(1)
+        .stdout_has("h3: its member of the store ends");
+    taken.unwrap();
+}
+
+/// A client with a host's own certificate.
+fn as_host(scene: &Scene, number: usize, line: &str) -> Run {
+    let [ca, cert, key] = ["ca.crt", "host.crt", "host.key"]
+        .map(|name| scene.file(number, name).display().to_string());
+    let access =
+        format!("--endpoints https://192.0.1.2:7472 --cacert {ca} --cert {cert} --key {key}");
+    scene.netpipe(number, format!("kv {line} {access}"))
+}
+
+#[test]
+fn a_host_writes_only_its_own_and_nothing_once_it_is_removed() {
+    let scene = Scene::joined(2, 2, "");
+    scene.tenant(2, "acme", "");
+    let all = [scene.guest(1, "acme", 5), scene.guest(2, "acme", 6)];
+    matrix(&all);
+    as_host(&scene, 2, "put /netpipe/v1/marks/h2/any 1").status(0);
+    for key in [
+        "attachments/h1/web/eth0",
+        "fabric/nodes/h2",
+        "fabric/vteps/h1",
+        "fabric/settings",
+        "tokens/x",
+        "agents/h1",
+        "marks/h22",
+    ] {
+        as_host(&scene, 2, &format!("put /netpipe/v1/{key} 1"))
+            .status(1)
+            .stderr_has("permission denied");
+    }
+    for line in [
+        "user list",
+        "member add x --peer-urls https://192.0.2.2:9",
+        "auth disable",
+    ] {
+        as_host(&scene, 2, line)
+            .status(1)
+            .stderr_has("permission denied");
+    }
+    until("its agent is not seen", || {
+        let run = scene.netpipe(1, "host del h2 --dry-run");
+        run.err.contains("is running").then_some(()).ok_or(run)
+    });
+    scene.stop_agent(2, nix::sys::signal::Signal::SIGTERM);
+    assert_eq!(scene.processes(2), [], "the agent ends the controller");
+    scene.does(1, "host del h2");
+    as_host(&scene, 2, "put /netpipe/v1/marks/h2/any 1").status(1);
+    scene
+        .netpipe(1, "ip list")
+        .status(0)
+        .stdout_lacks("10.1.0.6");
+    until("it still gets in", || {
+        all[1].asks(all[0].ips[0]).map_or(Ok(()), Err)
+    });
+    scene
+        .netpipe(2, "fabric status")
+        .status(4)
+        .stderr_has("was removed from the fabric");
+    // It comes back with its containers, as a new host.
+    scene.netpipe(2, "fabric leave").status(0);
+    scene.join(2, &scene.token(""));
+    matrix(&all);
+}
+
+#[test]
+fn certificates_that_have_expired_are_renewed_by_the_known_key() {
+    let scene = Scene::joined(2, 2, "");
+    scene.settles(2, "h1");
+    let read = |number, name| fs::read_to_string(scene.file(number, name)).unwrap();
+    let mut before = Vec::new();
+    for (number, name) in [(1, "manager.crt"), (1, "host.crt"), (2, "host.crt")] {
+        scene.kill(number);
+        let mut params = rcgen::CertificateParams::default();
+        params.not_after = rcgen::date_time_ymd(2001, 1, 1);
+        let key = rcgen::KeyPair::from_pem(&read(number, "host.key")).unwrap();
+        let expired = params.self_signed(&key).unwrap().pem();
+        fs::write(scene.file(number, name), &expired).unwrap();
+        before.push((number, name, expired));
+    }
+    [2, 1]
+        .into_iter()
+        .for_each(|number| scene.start_agent(number));
+    scene.settles(2, "h1");
+    scene.tenant(2, "acme", "");
+    assert!(
+        before
+            .iter()
+            .all(|(number, name, text)| read(*number, name) != *text)
+    );
+}

@@ -1,0 +1,11 @@
+//! Fabrics of hosts that are namespaces behind a router, each with its agent, controller and member.
+
+mod faults;
+mod joins;
+mod layer2;
+mod managers;
+mod paths;
+mod reach;
+mod recovery;
+pub mod scene;
+mod transports;

@@ -1,0 +1,136 @@
+//! The paths between hosts: their MTU, and what `status` says when one is blocked.
+
+use super::scene::{Scene, matrix, until};
+use crate::support::wan::{fits, transfers};
+
+fn drop_at_router(scene: &Scene, matches: &str) {
+    scene.wan.router(&format!(
+        "nft 'flush ruleset; add table inet t; add chain inet t f {{ type filter hook forward priority 0; }}; \
+         add rule inet t f {matches} drop'"
+    ));
+}
+
+#[track_caller]
+fn tells(scene: &Scene, number: usize, pieces: &[&str]) {
+    until("status does not tell it", || {
+        let run = scene.netpipe(number, "fabric status");
+        let is_told = run.code() == Some(1) && pieces.iter().all(|it| run.out.contains(it));
+        is_told.then_some(()).ok_or(run)
+    });
+}
+
+#[test]
+fn the_mtu_is_that_of_the_path_although_nobody_says_that_a_packet_is_too_big() {
+    let scene = Scene::joined(3, 2, "");
+    // A veth takes 4 bytes more than its MTU.
+    scene.wan.router(
+        "ip link set to3 mtu 1396; nft 'add table inet t; add chain inet t o { type filter hook output priority 0; }; \
+         add rule inet t o icmp type destination-unreachable drop'",
+    );
+    let token = scene.token("");
+    scene
+        .netpipe(3, format!("fabric join {token}"))
+        .status(0)
+        .stdout_has("MTU 1350");
+    scene.start_agent(3);
+    scene.tenant(1, "acme", "");
+    let all = [1, 2, 3].map(|number| scene.guest(number, "acme", 10 + number as u8));
+    matrix(&all);
+    fits(&all[0].container, "10.1.0.12", 1450);
+    fits(&all[2].container, "10.1.0.11", 1350);
+    // The router tells the wide host's container.
+    for ip in &all[2].ips {
+        transfers(&all[0].container, &all[2].container, &ip.to_string());
+    }
+}
+
+#[test]
+fn trace_graph_and_metrics_show_the_other_host_and_its_fault() {
+    let scene = Scene::joined(2, 2, "");
+    ["acme", "idle"]
+        .into_iter()
+        .for_each(|tenant| scene.tenant(1, tenant, ""));
+    let all = [scene.guest(1, "acme", 5), scene.guest(2, "acme", 6)];
+    matrix(&all);
+    let trace = || scene.netpipe(1, "trace netns:acme-5 netns:acme-6 7");
+    let shows = |state: &str, is_up: u8| {
+        until("the graph has another state", || {
+            let graph = scene.netpipe(2, "graph --json").status(0).json();
+            let mut nodes = graph["nodes"].as_array().unwrap().iter();
+            assert!(nodes.clone().all(|it| it["state"] != "missing"), "{graph}");
+            let is_so = nodes.any(|it| it["id"] == "tunnel:h1/fabric" && it["state"] == state);
+            is_so.then_some(()).ok_or(graph.clone())
+        });
+        until("the metrics have another state", || {
+            let run = scene
+                .netpipe(2, "metrics")
+                .status(0)
+                .stdout_lacks("router_up{tenant=\"idle");
+            let line = format!("netpipe_fabric_path_up{{peer=\"h1\",probe=\"full\"}} {is_up}");
+            run.out.contains(&line).then_some(()).ok_or(run)
+        });
+    };
+    until("it is not reached", || trace().succeeded());
+    trace().stdout_has("over vxlan to h2");
+    scene
+        .netpipe(1, "graph")
+        .status(0)
+        .stdout_has("vxlan at 192.0.2.2, host");
+    shows("up", 1);
+    drop_at_router(&scene, "udp dport 4789");
+    let stopped = trace().status(1);
+    assert!((stopped.out + &stopped.err).contains("let UDP port 4789 through"));
+    shows("down", 0);
+}
+
+#[test]
+fn status_names_what_is_blocked_and_what_helps() {
+    let scene = Scene::joined(2, 1, "");
+    let token = scene.token("");
+    until("the agent is not seen", || {
+        scene.netpipe(1, "fabric status").succeeded()
+    });
+    drop_at_router(&scene, "udp dport 4789");
+    let joined = scene.netpipe(2, format!("fabric join {token}")).status(0);
+    joined
+        .stderr_has("host `h1`: no packet passes")
+        .stderr_has("let UDP port 4789 through");
+    scene.start_agent(2);
+    tells(&scene, 2, &["lost", "UDP port 4789"]);
+    // The protocol in the inner IP header.
+    drop_at_router(&scene, "udp dport 4789 @th,312,8 6");
+    tells(
+        &scene,
+        2,
+        &["pings pass, and TCP does not", "tx-checksum-ip-generic"],
+    );
+    drop_at_router(&scene, "udp dport 4789 meta length > 1300");
+    tells(
+        &scene,
+        2,
+        &[
+            "packets of 1450 bytes are lost, and 1250 pass",
+            "--mtu 1300",
+        ],
+    );
+    scene.does(2, "fabric init --mtu 1300");
+    [1, 2]
+        .into_iter()
+        .for_each(|number| scene.settles(number, "h1"));
+    assert_eq!(scene.status(1)["hosts"][1]["mtu"], 1250);
+    // Chosen subnets keep out of the networks that other hosts are in.
+    scene.host(2).sh("ip address add 10.64.0.9/22 dev up0");
+    until("its subnet is not published", || {
+        let run = scene.netpipe(1, "kv get /netpipe/v1/fabric/vteps/h2");
+        run.out.contains("10.64.0.0/22").then_some(()).ok_or(run)
+    });
+    scene
+        .netpipe(1, "network add shop --tenant acme")
+        .status(0)
+        .stdout_has("10.64.4.0/22");
+    // That is too narrow for IPv6, and a router with both families is whole all the same.
+    scene.tenant(1, "emca", "");
+    let _web = scene.host(2).container("web");
+    scene.does(2, "attach netns:web net:emca 10.1.0.9/24");
+    scene.does(2, "check --host");
+}

@@ -1,0 +1,244 @@
+//! Who reaches whom over hosts, by which names, and who gets no packet in.
+
+use std::net::{SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use super::scene::{Guest, Scene, matrix, until};
+use crate::support::wan::{fits, transfers};
+use crate::support::{Call, Namespaces};
+use crate::tenants::sockets::{Capture, Client, PATIENCE, Protocol};
+
+/// Three tenants with one subnet on three hosts. Each address is on another host in each tenant.
+pub fn tenants(scene: &Scene) -> Vec<Guest> {
+    let mut all = Vec::new();
+    for (nth, tenant) in ["acme", "emca", "mace"].into_iter().enumerate() {
+        scene.tenant(nth + 1, tenant, "");
+        let lasts = [5, 6, 10 + nth as u8].into_iter().enumerate();
+        all.extend(lasts.map(|(at, last)| scene.guest((nth + at) % 3 + 1, tenant, last)));
+    }
+    all
+}
+
+/// The reach matrix, full packets, and 20 MB of TCP.
+#[track_caller]
+pub fn proves(all: &[Guest], mtu: u32) {
+    matrix(all);
+    for ip in &all[1].ips {
+        fits(&all[0].container, &ip.to_string(), mtu);
+        transfers(&all[0].container, &all[1].container, &ip.to_string());
+    }
+}
+
+fn address_of(from: &Guest, name: &str) -> String {
+    let asked = format!("busybox nslookup -type=a {name} 10.1.0.1 | sed -n 's/^Address: //p'");
+    from.container.try_sh(&asked).out.trim().to_owned()
+}
+
+#[test]
+fn three_tenants_with_one_subnet_on_three_hosts() {
+    let scene = Scene::new(3);
+    // The agents may be started before the commands, or after all of them.
+    scene.start_agent(2);
+    let begun = scene.netpipe(1, "fabric init").status(0);
+    let line = begun
+        .out
+        .lines()
+        .last()
+        .unwrap()
+        .strip_prefix("netpipe ")
+        .unwrap();
+    for number in [2, 3] {
+        let joined = scene.netpipe(number, line).status(0);
+        joined.stdout_has(&format!(
+            "joined: fabric over vxlan, with h{number} at 192.0.{number}.2 and MTU 1450"
+        ));
+    }
+    [1, 3]
+        .into_iter()
+        .for_each(|number| scene.start_agent(number));
+    (1..=3).for_each(|number| scene.settles(number, "h1 h2 h3"));
+    let all = tenants(&scene);
+    proves(&all, 1450);
+    until("names are not found", || {
+        let found = ["acme-6", "emca-6"].map(|name| address_of(&all[0], name));
+        (found == ["10.1.0.6", ""]).then_some(()).ok_or(found)
+    });
+    // A port is published on its container's host, and is the way in for other tenants too.
+    let (name, container) = (&all[1].name, all[3].container.place());
+    scene.does(
+        2,
+        &format!(
+            "attach netns:{name} net:acme 10.1.0.6/24,fd00:10:1::6/64 --publish 8007:7 --replace"
+        ),
+    );
+    let port = Client::open(
+        container,
+        Protocol::Tcp,
+        None,
+        "192.0.2.2:8007".parse().unwrap(),
+        PATIENCE,
+    );
+    assert_eq!(port.unwrap().ask("who").unwrap().0, *name);
+    (1..=3).for_each(|number| scene.does(number, "check"));
+    let table = scene
+        .netpipe(2, "fabric status")
+        .status(0)
+        .stdout_has("store: members");
+    table.stdout_has("h1    192.0.1.2  voter  running  ok     ok    ok");
+}
+
+#[test]
+fn the_same_in_etcd_over_ipv6_at_another_port() {
+    let scene = Scene::new(4);
+    let etcd = format!("{}/etcd", std::env::var("NETPIPE_TEST_ETCD35").unwrap());
+    let (url, data) = (
+        "http://[fd00:4::2]:2379",
+        scene.host(4).directory().join("etcd"),
+    );
+    let line = format!(
+        "--data-dir {} --listen-client-urls {url} --advertise-client-urls {url} --log-level fatal",
+        data.display()
+    );
+    // With this variable it ends with the scene.
+    let etcd = Call::new(scene.host(4).place(), etcd, line);
+    let mut etcd = etcd
+        .env("NETPIPE_STATE_DIR", scene.host(4).state_dir())
+        .spawn();
+    scene.does(4, &format!("kv get any --endpoints {url}"));
+    let store = format!("--kv {url} --kv-prefix /lab");
+    let token = scene.init(&format!("{store} --advertise fd00:1::2 --port 4790"));
+    scene
+        .netpipe(4, format!("fabric init {store}"))
+        .status(3)
+        .stderr_has("has a fabric already");
+    scene.start_agent(1);
+    [2, 3]
+        .into_iter()
+        .for_each(|number| scene.join(number, &token));
+    scene.settles(3, "");
+    let all = tenants(&scene);
+    proves(&all, 1430);
+    assert!(scene.host(2).sh("ss -lun").contains(":4790"));
+    // The first host is no more needed for joins than any other.
+    scene.does(1, "fabric leave");
+    scene.join(1, &scene.token(""));
+    all[1].reaches(&all[0]);
+    scene.kill(4);
+    etcd.wait().unwrap();
+    matrix(&all);
+}
+
+#[test]
+fn a_router_is_only_where_containers_are_and_peers_follow_a_move() {
+    let scene = Scene::joined(3, 3, "");
+    scene.tenant(1, "acme", "");
+    let (stays, moves) = (scene.guest(1, "acme", 5), scene.guest(2, "acme", 6));
+    stays.reaches(&moves);
+    assert_eq!(scene.router(3, "acme"), None);
+    scene.netpipe(3, "tenant list").status(0).stdout_has("idle");
+    scene.does(2, "detach netns:acme-6");
+    drop(moves);
+    let moved = scene.guest(3, "acme", 6);
+    stays.reaches(&moved);
+    until("the idle router stays", || {
+        scene.router(2, "acme").map_or(Ok(()), Err)
+    });
+    scene.does(2, "check");
+    scene.does(3, "detach netns:acme-6");
+    let routes = format!(
+        "ip -n {} route show dev npx",
+        scene.router(1, "acme").unwrap()
+    );
+    until("the route stays", || {
+        let all = scene.host(1).sh(&routes);
+        (!all.contains("10.1.0.6")).then_some(()).ok_or(all)
+    });
+}
+
+/// A datagram of the first tenant's from 10.1.0.6 to 10.1.0.5 on h1, in VXLAN.
+fn forged(text: &str) -> Vec<u8> {
+    let macs = ([2, 0x6e, 0x70, 0, 0, 2], [2, 0x6e, 0x70, 0, 0, 1]);
+    let inner = etherparse::PacketBuilder::ethernet2(macs.0, macs.1);
+    let inner = inner.ipv4([10, 1, 0, 6], [10, 1, 0, 5], 9).udp(9, 9);
+    let mut packet = vec![8, 0, 0, 0, 0xe0, 0, 0x80, 0];
+    inner.write(&mut packet, text.as_bytes()).unwrap();
+    packet
+}
+
+fn send(from: &Namespaces, source: &str, to: &str, text: &str) {
+    let (source, to): (SocketAddr, SocketAddr) = (source.parse().unwrap(), to.parse().unwrap());
+    let socket = from.run(|| UdpSocket::bind(source)).unwrap();
+    socket.send_to(&forged(text), to).unwrap();
+}
+
+#[test]
+fn only_hosts_of_the_fabric_get_packets_in() {
+    let scene = Scene::joined(3, 2, "");
+    ["acme", "emca"]
+        .into_iter()
+        .for_each(|tenant| scene.tenant(1, tenant, ""));
+    let (victim, peer) = (scene.guest(1, "acme", 5), scene.guest(2, "acme", 6));
+    let other = scene.guest(2, "emca", 6);
+    victim.reaches(&peer);
+    // A container on a bridge of h1's that writes h2's address as its own.
+    let local = scene.host(1).container("local");
+    scene.does(1, "network add lan --bridge br0 --subnet 10.9.0.0/24 --nat");
+    scene.does(1, "attach netns:local net:lan");
+    local.sh("ip address add 192.0.2.2/32 dev eth1");
+    scene.host(1).sh("ip address add 192.0.1.3/24 dev up0");
+    for _ in 0..2 {
+        let capture = Capture::start(victim.container.place());
+        send(
+            scene.host(3).place(),
+            "0.0.0.0:0",
+            "192.0.1.2:4789",
+            "stranger",
+        );
+        send(
+            other.container.place(),
+            "0.0.0.0:0",
+            "192.0.1.2:4789",
+            "other tenant",
+        );
+        send(
+            other.container.place(),
+            "0.0.0.0:0",
+            "192.0.1.3:4789",
+            "second address",
+        );
+        send(
+            local.place(),
+            "192.0.2.2:0",
+            "192.0.1.2:4789",
+            "forged source",
+        );
+        let mut heard = Vec::new();
+        // The hosts themselves are trusted, so this shows that the others were well-formed.
+        until("not even a host gets in", || {
+            send(scene.host(2).place(), "0.0.0.0:0", "192.0.1.2:4789", "host");
+            std::thread::sleep(Duration::from_millis(50));
+            let frames = capture.frames().into_iter();
+            let datagrams = frames
+                .filter(|frame| frame.len() > 42 && frame[23] == 17 && frame[36..38] == [0, 9]);
+            heard.extend(datagrams.map(|frame| String::from_utf8_lossy(&frame[42..]).into_owned()));
+            heard
+                .contains(&"host".into())
+                .then_some(())
+                .ok_or("nothing")
+        });
+        assert!(heard.iter().all(|text| text == "host"), "{heard:?}");
+        for number in [1, 2] {
+            scene.host(number).sh("nft flush ruleset");
+            scene.does(number, "check --host");
+        }
+    }
+    // A tunnel by hand on the same port, from a host that is in no fabric.
+    for (number, other) in [(1, 3), (3, 1)] {
+        let ends = format!("--local 192.0.{number}.2 --remote 192.0.{other}.2");
+        scene.does(
+            number,
+            &format!("tunnel add vxlan vx0 {ends} --vni 10 --address 10.8.0.{number}/24"),
+        );
+    }
+    scene.host(3).sh("ping -n -c 1 -w 20 10.8.0.1");
+}

@@ -1,0 +1,341 @@
+//! Hosts h1, h2… behind a router, and the containers on them.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::process::Child;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::Value;
+
+use crate::support::wan::Wan;
+use crate::support::{Args, Call, Container, Host, Run};
+use crate::tenants::sockets::{Client, Protocol, Servers, twins};
+
+/// Long enough for a voter to be found lost and replaced, on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(150);
+
+/// The port at which each container tells its name.
+const PORT: u16 = 7;
+
+/// Waits until `look` succeeds; fails with its last error.
+#[track_caller]
+pub fn until<T, E: Debug>(what: &str, mut look: impl FnMut() -> Result<T, E>) -> T {
+    let end = Instant::now() + PATIENCE;
+    loop {
+        match look() {
+            Ok(value) => return value,
+            Err(why) => assert!(Instant::now() < end, "{what}: {why:#?}"),
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+/// A container of a tenant, which tells its name at [`PORT`].
+pub struct Guest {
+    pub name: String,
+    pub tenant: String,
+    pub ips: Vec<IpAddr>,
+    pub container: Container,
+    _servers: Servers,
+}
+
+pub struct Scene {
+    agents: RefCell<BTreeMap<usize, Child>>,
+    pub wan: Wan,
+}
+
+impl Scene {
+    /// Hosts that are in no fabric, and run nothing.
+    pub fn new(hosts: usize) -> Self {
+        let (agents, wan) = (RefCell::default(), Wan::new(hosts, 1500));
+        Self { agents, wan }
+    }
+
+    /// The first `joined` of so many hosts in a fabric that was begun with these options, with their agents.
+    #[track_caller]
+    pub fn joined(hosts: usize, joined: usize, options: &str) -> Self {
+        let scene = Self::new(hosts);
+        let token = scene.init(options);
+        scene.start_agent(1);
+        (2..=joined).for_each(|number| scene.join(number, &token));
+        scene
+    }
+
+    pub fn host(&self, number: usize) -> &Host {
+        &self.wan.hosts[number - 1].host
+    }
+
+    pub fn call(&self, number: usize, args: impl Args) -> Call<'_> {
+        let call = self.host(number).call(args);
+        call.env("NETPIPE_HOST", format!("h{number}"))
+    }
+
+    #[track_caller]
+    pub fn netpipe(&self, number: usize, args: impl Args) -> Run {
+        self.call(number, args).run()
+    }
+
+    /// Repeats a command while the store elects or changes its voters.
+    #[track_caller]
+    pub fn does(&self, number: usize, line: &str) {
+        until(line, || self.netpipe(number, line).succeeded());
+    }
+
+    /// Begins a fabric on h1, and returns its token.
+    #[track_caller]
+    pub fn init(&self, options: &str) -> String {
+        let begun = self.netpipe(1, format!("fabric init --json {options}"));
+        begun.status(0).json()["token"].as_str().unwrap().to_owned()
+    }
+
+    /// A token of the first host that may make one.
+    #[track_caller]
+    pub fn token(&self, options: &str) -> String {
+        until("no host makes a token", || {
+            let all = (1..=self.wan.hosts.len()).filter(|it| self.agents.borrow().contains_key(it));
+            let mut all = all.map(|number| self.netpipe(number, format!("fabric token {options}")));
+            all.find(|run| run.code() == Some(0))
+                .map(|run| run.out.trim().to_owned())
+                .ok_or("refused")
+        })
+    }
+
+    #[track_caller]
+    pub fn join(&self, number: usize, token: &str) {
+        self.does(number, &format!("fabric join {token}"));
+        self.start_agent(number);
+    }
+
+    pub fn file(&self, number: usize, name: &str) -> PathBuf {
+        self.host(number).state_dir().join("fabric").join(name)
+    }
+
+    fn agents_log(&self, number: usize) -> PathBuf {
+        self.host(number).directory().join("agent.log")
+    }
+
+    /// Starts a host's agent, unless it runs.
+    #[track_caller]
+    pub fn start_agent(&self, number: usize) {
+        let (program, log) = (env!("CARGO_BIN_EXE_netpipe"), self.agents_log(number));
+        let line = format!("exec {program} agent >> {} 2>&1", log.display());
+        let start = || {
+            let call = self.host(number).call_as("sh", ["-c", &line]);
+            call.env("NETPIPE_HOST", format!("h{number}")).spawn()
+        };
+        self.agents.borrow_mut().entry(number).or_insert_with(start);
+        until("the agent does not answer", || {
+            self.netpipe(number, "agent status").succeeded()
+        });
+    }
+
+    /// Ends a host's agent as `systemctl stop` does, or as a crash.
+    pub fn stop_agent(&self, number: usize, signal: Signal) {
+        if let Some(mut agent) = self.agents.borrow_mut().remove(&number) {
+            let _ = kill(Pid::from_raw(agent.id().cast_signed()), signal);
+            let _ = agent.wait();
+        }
+    }
+
+    /// The processes that were started with a host's state directory, in its namespace or in any other.
+    pub fn processes(&self, number: usize) -> Vec<Pid> {
+        let own = format!(
+            "NETPIPE_STATE_DIR={}",
+            self.host(number).state_dir().display()
+        );
+        let all = fs::read_dir("/proc")
+            .unwrap()
+            .flatten()
+            .filter_map(|entry| {
+                let pid = entry.file_name().to_str()?.parse().ok()?;
+                let variables = fs::read(entry.path().join("environ")).ok()?;
+                let mut variables = variables.split(|byte| *byte == 0);
+                variables
+                    .any(|one| one == own.as_bytes())
+                    .then(|| Pid::from_raw(pid))
+            });
+        all.collect()
+    }
+
+    /// Kills all of netpipe on a host. Its kernel goes on.
+    pub fn kill(&self, number: usize) {
+        self.stop_agent(number, Signal::SIGKILL);
+        until("processes are left", || {
+            let all = self.processes(number);
+            all.iter().for_each(|pid| _ = kill(*pid, Signal::SIGKILL));
+            all.is_empty().then_some(()).ok_or(all)
+        });
+    }
+
+    /// The same, and the kernel forgets what netpipe has made. The containers' namespaces stay.
+    pub fn cut_power(&self, number: usize) {
+        self.kill(number);
+        self.host(number).sh(
+            "for one in /run/netns/netpipe*; do [ ! -e $one ] || ip netns del ${one##*/}; done; \
+             nft flush ruleset; rm -rf /run/netpipe",
+        );
+    }
+
+    /// A tenant's router on a host, if it has one.
+    pub fn router(&self, number: usize, tenant: &str) -> Option<String> {
+        let all = self.host(number).sh("ls /run/netns");
+        let own = format!("netpipe-{tenant}-");
+        all.lines()
+            .find(|name| name.starts_with(&own))
+            .map(Into::into)
+    }
+
+    /// Adds a tenant's network of its name, with 10.1.0.0/24 and its twin.
+    #[track_caller]
+    pub fn tenant(&self, number: usize, tenant: &str, options: &str) {
+        let subnets = "--subnet 10.1.0.0/24 --subnet fd00:10:1:0::/64";
+        self.does(
+            number,
+            &format!("network add {tenant} --tenant {tenant} {subnets} {options}"),
+        );
+    }
+
+    /// Starts a container `TENANT-LAST` at 10.1.0.LAST and its twin, in the network of that name.
+    #[track_caller]
+    pub fn guest(&self, number: usize, tenant: &str, last: u8) -> Guest {
+        let (name, ips) = (format!("{tenant}-{last}"), twins(&format!("10.1.0.{last}")));
+        let container = self.host(number).container(&name);
+        self.does(
+            number,
+            &format!(
+                "attach netns:{name} net:{tenant} {}/24,{}/64",
+                ips[0], ips[1]
+            ),
+        );
+        let mut servers = Servers::default();
+        servers.add(
+            &name,
+            container.place(),
+            format!("[::]:{PORT}").parse().unwrap(),
+        );
+        Guest {
+            name,
+            tenant: tenant.into(),
+            ips,
+            container,
+            _servers: servers,
+        }
+    }
+
+    #[track_caller]
+    pub fn status(&self, number: usize) -> Value {
+        let run = self.netpipe(number, "fabric status --json");
+        serde_json::from_str(&run.out).unwrap_or_default()
+    }
+
+    /// Waits until a host sees no fault, and the voters are these.
+    #[track_caller]
+    pub fn settles(&self, number: usize, voters: &str) {
+        until("the fabric does not settle", || {
+            let status = self.status(number);
+            let is_whole = status["faults"].as_array().is_some_and(Vec::is_empty);
+            (is_whole && of_role(&status, "voter") == voters)
+                .then_some(())
+                .ok_or(status)
+        });
+    }
+
+    /// The keys of the store, as a manager reads them.
+    #[track_caller]
+    pub fn keys(&self, number: usize, prefix: &str) -> Vec<String> {
+        let all = self.netpipe(
+            number,
+            format!("kv get --prefix --keys-only /netpipe/v1/{prefix}"),
+        );
+        all.status(0)
+            .out
+            .split_whitespace()
+            .map(Into::into)
+            .collect()
+    }
+}
+
+/// The names of the hosts with a role.
+pub fn of_role(status: &Value, role: &str) -> String {
+    let all = status["hosts"].as_array().into_iter().flatten();
+    let names = all
+        .filter(|host| host["role"] == role)
+        .filter_map(|host| host["name"].as_str());
+    names.collect::<Vec<_>>().join(" ")
+}
+
+impl Guest {
+    /// The name of whoever answers at an address within a moment.
+    pub fn asks(&self, ip: IpAddr) -> Option<String> {
+        let (to, wait) = (SocketAddr::new(ip, PORT), Duration::from_secs(1));
+        let client = Client::open(self.container.place(), Protocol::Tcp, None, to, wait).ok()?;
+        let (name, saw) = client.ask("who").ok()?;
+        assert!(
+            self.ips.contains(&saw),
+            "{} appears at {ip} as {saw}",
+            self.name
+        );
+        Some(name)
+    }
+
+    /// Waits until that container, and never another, answers at each of its addresses.
+    #[track_caller]
+    pub fn reaches(&self, other: &Self) {
+        for ip in &other.ips {
+            let what = format!("{} does not reach {} at {ip}", self.name, other.name);
+            assert_eq!(until(&what, || self.asks(*ip).ok_or("silence")), other.name);
+        }
+    }
+}
+
+/// Claims that each reaches all of its tenant, and that an address which only other tenants have is silent.
+#[track_caller]
+pub fn matrix(all: &[Guest]) {
+    for from in all {
+        let (own, others): (Vec<_>, Vec<_>) = all.iter().partition(|it| it.tenant == from.tenant);
+        let peers = own.iter().filter(|to| to.name != from.name);
+        peers.for_each(|to| from.reaches(to));
+        let is_own = |ip: &&IpAddr| own.iter().any(|it| it.ips.contains(ip));
+        let foreign: Vec<_> = others
+            .iter()
+            .flat_map(|it| &it.ips)
+            .filter(|ip| !is_own(ip))
+            .collect();
+        std::thread::scope(|scope| {
+            for ip in foreign {
+                let (place, name) = (from.container.place(), &from.name);
+                scope.spawn(move || {
+                    let (to, wait) = (SocketAddr::new(*ip, PORT), Duration::from_millis(200));
+                    assert!(
+                        Client::open(place, Protocol::Tcp, None, to, wait).is_err(),
+                        "{name} reaches {ip}"
+                    );
+                });
+            }
+        });
+    }
+}
+
+impl Drop for Scene {
+    fn drop(&mut self) {
+        for number in 1..=self.wan.hosts.len() {
+            self.kill(number);
+            let logs = [self.agents_log(number), self.file(number, "controller.log")];
+            for log in logs.iter().filter(|log| {
+                std::thread::panicking() && log.metadata().is_ok_and(|it| it.size() > 0)
+            }) {
+                let text = fs::read_to_string(log).unwrap_or_default();
+                let lines: Vec<_> = text.lines().collect();
+                let last = lines[lines.len().saturating_sub(40)..].join("\n");
+                eprintln!("--- h{number}: {}\n{last}", log.display());
+            }
+        }
+    }
+}

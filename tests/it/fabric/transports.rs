@@ -1,0 +1,93 @@
+//! GRE and WireGuard, and what is seen on the wire.
+
+use super::scene::{Scene, matrix, until};
+use crate::support::needs;
+use crate::support::wan::{fits, transfers};
+use crate::tenants::sockets::Capture;
+
+fn has(frames: &[Vec<u8>], bytes: &[u8]) -> bool {
+    frames
+        .iter()
+        .any(|frame| frame.windows(bytes.len()).any(|it| it == bytes))
+}
+
+#[test]
+fn gre_needs_no_udp() {
+    if !needs("gre") || !needs("nftables") {
+        return;
+    }
+    let scene = Scene::new(2);
+    scene.wan.router(
+        "nft 'add table inet t; add chain inet t f { type filter hook forward priority 0; }; \
+         add rule inet t f meta l4proto udp drop'",
+    );
+    let token = scene.init("--transport gre");
+    scene.start_agent(1);
+    scene.join(2, &token);
+    scene.tenant(1, "acme", "");
+    let all = [scene.guest(1, "acme", 5), scene.guest(2, "acme", 6)];
+    matrix(&all);
+    fits(&all[0].container, "10.1.0.6", 1422);
+    transfers(&all[0].container, &all[1].container, "10.1.0.6");
+    scene.settles(2, "h1");
+    scene.does(2, "check");
+}
+
+#[test]
+fn wireguard_passes_nat_and_never_falls_back_to_clear_text() {
+    if !needs("wireguard") || !needs("nftables") {
+        return;
+    }
+    let scene = Scene::new(2);
+    scene.wan.router("nft 'add table nat; add chain nat out { type nat hook postrouting priority 100; }; \
+         add rule nat out ip saddr 192.0.2.2 masquerade; \
+         add chain nat in { type filter hook forward priority 0; }; add rule nat in oifname to2 ct state new drop'");
+    let token = scene.init("--transport wireguard");
+    scene.start_agent(1);
+    scene.join(2, &token);
+    scene.tenant(1, "acme", "");
+    let all = [scene.guest(1, "acme", 5), scene.guest(2, "acme", 6)];
+    matrix(&all);
+    fits(&all[0].container, "10.1.0.6", 1390);
+    transfers(&all[0].container, &all[1].container, "10.1.0.6");
+    scene.settles(1, "h1");
+    assert_eq!(scene.status(1)["hosts"][1]["behind_nat"], true);
+    scene.does(2, "check");
+    scene.does(2, "agent pause");
+    let capture = Capture::start(scene.host(1).place());
+    let hub = "$(cd /run/netns; echo netpipe.fabric-*)";
+    for damage in [
+        "true".into(),
+        format!("ip -n {hub} link set npw down"),
+        format!("ip -n {hub} link del npw; nft flush ruleset"),
+    ] {
+        scene.host(2).sh(&damage);
+        all[1]
+            .container
+            .try_sh("ping -n -c 1 -W 1 -p 5ec2e75ec2e7 10.1.0.5");
+    }
+    let frames = capture.frames();
+    assert!(
+        has(&frames, &51820_u16.to_be_bytes())
+            && !has(&frames, &[0x5e, 0xc2, 0xe7, 0x5e, 0xc2, 0xe7])
+    );
+    scene.does(2, "agent resume");
+    until("it is not repaired", || {
+        all[1].asks(all[0].ips[0]).ok_or("silence")
+    });
+}
+
+#[test]
+fn a_transport_that_the_kernel_lacks_is_refused() {
+    for (transport, module) in [("wireguard", "wireguard"), ("gre", "ip_gre")] {
+        let scene = Scene::new(1);
+        let run = scene.netpipe(1, format!("fabric init --transport {transport}"));
+        if crate::support::has(transport) {
+            run.status(0);
+        } else {
+            run.status(1)
+                .stderr_has(&format!("needs the module `{module}`"));
+            assert!(!scene.file(1, "").exists());
+        }
+    }
+}
