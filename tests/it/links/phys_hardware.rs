@@ -1,17 +1,14 @@
 //! Real NICs: those of the emulated machine, in its own first namespace, where the kernel
 //! brings them back to when a namespace dies.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::fs::File;
 
 use crate::support::{Container, Host, Namespaces, needs, stream};
 
-/// The tests in the machine's own namespace, one at a time.
-static MACHINE: Mutex<()> = Mutex::new(());
-
-/// The machine itself as a host, for one test.
-pub fn machine() -> (Host, MutexGuard<'static, ()>) {
-    let alone = MACHINE.lock().unwrap_or_else(PoisonError::into_inner);
+/// The machine itself as a host, for one test at a time.
+pub fn machine() -> (Host, File) {
     std::fs::create_dir_all("/run/netns").unwrap();
+    let alone = crate::support::locked("/run");
     (Host::within(Namespaces::open("/proc/1/ns/net")), alone)
 }
 
@@ -21,7 +18,7 @@ struct Scene {
     nic: String,
     lan: Container,
     other: String,
-    _alone: MutexGuard<'static, ()>,
+    _alone: File,
 }
 
 impl Scene {
