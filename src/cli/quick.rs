@@ -42,6 +42,8 @@ pub(crate) fn parse(words: &[OsString]) -> Option<Cli> {
         "host" => group(words, Command::Host),
         "netns" => group(words, Command::Netns),
         "compose" => alone(words, Command::Compose),
+        #[cfg(feature = "cluster")]
+        "fabric" => group(words, Command::Fabric),
         "doctor" => alone(words, Command::Doctor),
         "ip" => group(words, Command::Ip),
         "wait" => alone(words, Command::Wait),
