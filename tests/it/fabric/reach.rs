@@ -104,7 +104,7 @@ fn the_same_in_etcd_over_ipv6_at_another_port() {
     let mut etcd = etcd
         .env("NETPIPE_STATE_DIR", scene.host(4).state_dir())
         .spawn();
-    scene.does(4, &format!("kv get any --endpoints {url}"));
+    (1..=4).for_each(|number| scene.does(number, &format!("kv get any --endpoints {url}")));
     let store = format!("--kv {url} --kv-prefix /lab");
     let token = scene.init(&format!("{store} --advertise fd00:1::2 --port 4790"));
     scene

@@ -45,6 +45,10 @@ impl Wan {
 
 fn join(router: &Host, number: usize, mtu: u32) -> Site {
     let host = Host::new();
+    // Neighbour discovery waits for the link-local addresses.
+    for one in [router, &host] {
+        one.sh("echo 0 > /proc/sys/net/ipv6/conf/default/accept_dad");
+    }
     router.sh(&format!(
         "ip link add to{number} mtu {mtu} type veth peer name up0 mtu {mtu} netns {} && \
          ip address add 192.0.{number}.1/24 dev to{number} && \
