@@ -6,6 +6,7 @@ mod firewall;
 mod host;
 mod kinds;
 mod managers;
+mod neighbours;
 mod settings;
 mod setup;
 mod store;
@@ -89,6 +90,7 @@ pub fn examine(given: &HostOptions, root: &Path, interrupt: Interrupt) -> Result
     let has_store = all.iter().any(is_store);
     all.extend(firewall::examine(ctx, has_store));
     all.extend(host::settings());
+    all.extend(neighbours::examine());
     Ok(all)
 }
 
