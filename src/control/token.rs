@@ -147,3 +147,41 @@ mod tests {
         }
     }
 }
+
+#[cfg(test)]
+mod properties {
+    use super::*;
+    use crate::fuzz::{self, assert_told};
+
+    #[test]
+    fn a_token_takes_back_what_it_prints() {
+        fuzz::choices(200, &|draw| {
+            let manager = |draw: &mut fuzz::Draw<'_>| {
+                let is_v4 = draw.flag();
+                draw.ip(is_v4)
+            };
+            let token = Token {
+                fabric: Hex32(draw.array()),
+                secret: draw.array(),
+                expires: u64::from_be_bytes(draw.array()),
+                port: u16::from_be_bytes(draw.array()),
+                managers: [vec![manager(draw)], draw.up_to(6, manager)].concat(),
+            };
+            assert_eq!(token.to_string().parse::<Token>().unwrap(), token);
+        });
+    }
+
+    /// With a right checksum, or the bytes behind it would never be read.
+    #[test]
+    fn any_bytes_are_a_token_that_prints_as_them_or_are_refused() {
+        let sample = [&[0; 58][..], &[4, 192, 0, 2, 1]].concat();
+        fuzz::bytes(300, &[sample], &|body| {
+            let bytes = [body, &Hex32::digest(body).0[..SUM]].concat();
+            let text = format!("{START}{}", URL_SAFE_NO_PAD.encode(bytes));
+            match text.parse::<Token>() {
+                Ok(token) => assert_eq!(token.to_string(), text),
+                Err(error) => assert_told(&error),
+            }
+        });
+    }
+}
