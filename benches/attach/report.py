@@ -2,6 +2,7 @@
 
 import json
 import statistics
+import sys
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,8 @@ NO_SLOWER = 1.05  # the bound of a ratio of two medians that should be equal: th
 
 Summary = dict[str, float]
 Goal = dict[str, Any]
+# Lines for people, and the goals that decide the exit status.
+Result = tuple[list[str], list[Goal]]
 
 
 def asked(row: str, only: Sequence[str]) -> bool:
@@ -39,3 +42,11 @@ def publish(text: str, out: str, path: str | Path, told: object) -> None:
     Path(path).write_text(json.dumps(told, indent=1, ensure_ascii=False), encoding="utf-8")
     Path(out).write_text(text, encoding="utf-8")
     print(text, end="")
+
+
+def conclude(results: Sequence[Result], out: str, path: str) -> None:
+    """Publishes the results, and ends the program with status 1 if a goal is missed."""
+    text = "".join(f"{line}\n" for lines, _ in results for line in lines)
+    reached = [one for _, goals in results for one in goals]
+    publish(text, out, path, reached)
+    sys.exit(not all(one["pass"] for one in reached))

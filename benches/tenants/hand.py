@@ -28,6 +28,14 @@ table ip hand {
     oifname "np*" ct state established,related accept; oifname "np*" ct status dnat accept
     oifname "np*" drop; }
 }"""
+MEMBERS = """
+table ip members {
+  set members { type ipv4_addr; elements = { OTHER }; }
+  chain pre { type filter hook prerouting priority raw; udp dport 4789 notrack; }
+  chain out { type filter hook output priority raw; udp dport 4789 notrack; }
+  chain own { type filter hook input priority 0; udp dport 4789 ip saddr != @members drop; }
+  chain pass { type filter hook forward priority 0; udp dport 4789 ip daddr @members drop; }
+}"""
 
 
 def sh(script: str) -> str:
@@ -60,3 +68,18 @@ def by_hand(host: str, containers: dict[str, str]) -> None:
             ip -n {router} route add {address} dev c{nth} src 10.1.0.1
             ip -n {name} address add {address}/24 dev eth1; ip -n {name} link set eth1 up
             ip -n {name} route add default via 10.1.0.1""")
+
+
+def joined_by_hand(host: str, own: tuple[int, str], other: tuple[int, str], far: str) -> None:
+    """Leads the router of `by_hand` by VXLAN to the container `far` on another host. Each host is
+    a number and an address."""
+    router, macs = f"{host}-router", [f"02:6e:70:00:00:{one[0]:02x}" for one in (own, other)]
+    sh(f"""
+        ip -n {host} link add vx netns {router} address {macs[0]} mtu 1450 type vxlan id 101 \
+          dstport 4789 local {own[1]} nolearning
+        ip netns exec {router} sysctl -qw net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.vx.rp_filter=0
+        ip -n {router} link set vx up
+        ip -n {router} neigh replace 169.254.128.{other[0]} lladdr {macs[1]} dev vx nud permanent
+        bridge -n {router} fdb replace {macs[1]} dev vx dst {other[1]} self permanent
+        ip -n {router} route replace {far} via 169.254.128.{other[0]} dev vx onlink
+        echo '{MEMBERS.replace("OTHER", other[1])}' | ip netns exec {host} nft -f -""")

@@ -1,25 +1,22 @@
 """The cost of tenants: a container's start, throughput, and many of them. See scripts/bench."""
 
 import argparse
-import contextlib
 import dataclasses
 import functools
 import json
 import os
-import resource
 import shutil
 import statistics
-import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
 from pathlib import Path
 
 sys.path.insert(1, f"{sys.path[0]}/../attach")
 from agent import Agent, field
 from hand import by_hand, sh
-from report import Goal, asked, goal, publish
-from run import CLONE_NEWNET, LIBC, Engine, fail, in_turn, named_netns, timed
+from report import Result, asked, conclude, goal
+from run import Engine, named_netns, timed
+from traffic import carried, medians, within
 
 SLOWEST_START = 1.25  # times that on Docker's bridge
 LEAST_THROUGHPUT = 0.95  # of the same design by hand
@@ -27,9 +24,6 @@ MOST_MEMORY = 1  # MB of the kernel's for a tenant
 SLOWEST_LAST = 1.25  # times the second tenant's: single commands scatter by so much
 EACH = 5  # containers of a tenant
 SUBNET = "10.1.0.0/24"
-
-# Lines for people, and the goals that decide the exit status.
-Result = tuple[list[str], list[Goal]]
 
 
 @dataclasses.dataclass
@@ -48,26 +42,6 @@ class Setting:
     def run(self, *argv: str) -> float:
         """The milliseconds of a command that has to succeed."""
         return timed(list(argv), dict(os.environ), log=f"{self.directory}/tenants.log")
-
-
-@contextlib.contextmanager
-def within(name: str) -> Iterator[None]:
-    """This process, and those that it starts, are in a named network namespace meanwhile."""
-    with open("/proc/thread-self/ns/net") as home, open(f"/run/netns/{name}") as there:
-        enter(there.fileno())
-        try:
-            yield
-        finally:
-            enter(home.fileno())
-
-
-def enter(netns: int) -> None:
-    if LIBC.setns(netns, CLONE_NEWNET):
-        fail("cannot enter a network namespace")
-
-
-def medians(rounds: int, rows: dict[str, Callable[[int], float]]) -> list[float]:
-    return [statistics.median(values) for values in in_turn(rounds, rows).values()]
 
 
 def started(engine: Engine, network: str, _: int) -> float:
@@ -99,29 +73,6 @@ def start(setting: Setting) -> Result:
     line = f"a start on Docker's bridge {plain:.1f} ms, on a tenant's network {own:.1f} ms"
     reached = goal("a start ÷ that on Docker's bridge", own / plain, "≤", SLOWEST_START)
     return [f"{line}: {own / plain:.2f} (goal {SLOWEST_START})"], [reached]
-
-
-def carried(client: str, server: str, address: str, _: int) -> float:
-    """Gbit of TCP for a second of processor time. Packets are forwarded in the time of the ends,
-    which share a processor so that the kernel's choice of one does not count."""
-
-    def spent() -> float:
-        used = resource.getrusage(resource.RUSAGE_CHILDREN)
-        return used.ru_utime + used.ru_stime
-
-    iperf = ["taskset", "-c", str(max(os.sched_getaffinity(0))), "iperf3"]
-    before = spent()
-    with within(server):
-        serving = subprocess.Popen([*iperf, "-s", "-1", "--forceflush"], stdout=subprocess.PIPE)
-    with serving, within(client):
-        next(line for line in serving.stdout or () if b"listening" in line)
-        done = subprocess.run([*iperf, "-J", "-t", "1", "-c", address], capture_output=True)
-        if done.returncode:
-            serving.kill()
-            fail(f"iperf3: {done.stdout!r}")
-        serving.communicate()
-    size: int = json.loads(done.stdout)["end"]["sum_received"]["bytes"]
-    return size * 8 / 1e9 / (spent() - before)
 
 
 def throughput(setting: Setting) -> Result:
@@ -213,10 +164,7 @@ def main() -> None:
     setting = Setting(args.bin, args.dir, int(args.rounds), int(args.tenants))
     rows = {"start": start, "throughput": throughput, "many": many}
     results = [row(setting) for name, row in rows.items() if asked(name, args.only)]
-    text = "".join(f"{line}\n" for lines, _ in results for line in lines)
-    reached = [one for _, goals in results for one in goals]
-    publish(text, args.out, f"{args.dir}/tenants.json", reached)
-    sys.exit(not all(one["pass"] for one in reached))
+    conclude(results, args.out, f"{args.dir}/tenants.json")
 
 
 if __name__ == "__main__":
