@@ -242,8 +242,15 @@ fn the_status_tells_what_is_to_be_done() {
     on_three(|mut cluster| {
         let status = |url: &str| run(super::kv(url).args(["status", "--json"]), "");
         let json = |output: &[u8]| serde_json::from_slice::<serde_json::Value>(output).unwrap();
-        let all = status(&cluster.urls());
-        assert!(all.status.success(), "{all:?}");
+        // A member answers before the others have learnt its address.
+        let end = std::time::Instant::now() + std::time::Duration::from_secs(60);
+        let all = loop {
+            let all = status(&cluster.urls());
+            if all.status.success() {
+                break all;
+            }
+            assert!(std::time::Instant::now() < end, "{all:?}");
+        };
         let told = json(&all.stdout);
         let members = told["members"].as_array().unwrap();
         let leaders = members.iter().filter(|member| member["role"] == "leader");
