@@ -221,9 +221,10 @@ pub fn status(
     let hosts: Vec<_> = all.into_iter().map(|(_, host)| host).collect();
     let mut faults = own_faults(ctx, own, &hosts)?;
     faults.extend(hosts.iter().filter_map(|host| fault(&own.overlay(), host)));
+    // Right after a join, which asks only some hosts, new managers have had no time to vote.
     let waiting = hosts
         .iter()
-        .filter(|it| it.role == Role::Manager && own.etcd.is_none());
+        .filter(|it| it.role == Role::Manager && own.etcd.is_none() && most.is_none());
     faults.extend(waiting.map(|host| Fault {
         host: host.name.clone(),
         what: "it is a manager, and its member does not vote yet".into(),

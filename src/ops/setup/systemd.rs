@@ -89,9 +89,14 @@ fn names(units: &[Unit], which: impl Fn(&Unit) -> bool) -> Vec<&'static str> {
 /// Enables and starts units, given in their order and as they were. Those that have `changed` start
 /// again.
 pub(super) fn start(units: &[Unit], changed: impl Fn(&str) -> bool) -> Result<()> {
-    systemctl(&["daemon-reload"], &[])?;
-    // The links may still lead to a copy of the packaged unit.
-    systemctl(&["enable", "--force"], &names(units, |_| true))?;
+    // A reload takes longer than all the rest.
+    let is_new = |it: &Unit| !it.is_enabled() || it.needs_reload || changed(it.name);
+    if units.iter().any(is_new) {
+        // The links may still lead to a copy of the packaged unit.
+        let all = names(units, |_| true);
+        systemctl(&["enable", "--force", "--no-reload"], &all)?;
+        reload()?;
+    }
     // It fails for a unit that is not loaded, which has no failures to forget.
     let _ = systemctl(&["reset-failed"], &names(units, |it| !it.is_active()));
     for unit in units {
