@@ -15,8 +15,8 @@ use crate::ops::context::pause::{self, Pause};
 use crate::reconcile::{self, Kind};
 use crate::registry::lease::now;
 use crate::spec::{near_miss, shown};
-use crate::sys::inherited;
 use crate::sys::signal::Interrupt;
+use crate::sys::{clock, inherited};
 use crate::telemetry;
 
 /// Hold this host to its records
@@ -272,7 +272,7 @@ fn serve(
     with_dns: bool,
 ) -> Result<()> {
     let is_json = out.is_json();
-    let log = move |event: &Event| say(event, &Output::new(is_json));
+    let log = move |event: &Event| say(event, "", &Output::new(is_json));
     agent::run(global, settings.clone(), interrupt, log, || {
         if with_dns && let Err(error) = dns::start(settings) {
             out.warn(&error.to_string());
@@ -280,7 +280,7 @@ fn serve(
     })
 }
 
-fn say(event: &Event, out: &Output) {
+fn say(event: &Event, before: &str, out: &Output) {
     let parts = [
         &event.host,
         &event.engine,
@@ -290,10 +290,10 @@ fn say(event: &Event, out: &Output) {
     ];
     let parts: Vec<&str> = parts.into_iter().flatten().map(String::as_str).collect();
     out.json_line(event);
-    out.line(&format!("{}: {}", event.event, parts.join(" ")));
+    out.line(&format!("{before}{}: {}", event.event, parts.join(" ")));
 }
 
-/// Print what the agent does, as it happens
+/// Print what happens: containers that connect and disconnect, repairs, hosts that come and go
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -306,7 +306,8 @@ impl Run for Events {
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         follow(&ctx.state_dir, &|event| {
-            say(event, out);
+            let time = clock::local(event.time).unwrap_or_default();
+            say(event, &format!("{time}  "), out);
             out.check()
         })
     }

@@ -54,7 +54,7 @@ LINK:
                     on top, and the one of the host's default route are refused
   veth:TARGET2      a veth pair to another container; `detach` of either end removes it
   ipoib:ib0         a child of an InfiniBand interface; tested without such hardware
-  net:acme          the bridge and the VLAN of a registered network
+  net:acme          a registered network: its tenant's router, or its bridge and VLAN
   dummy             an interface without a link
 
 ADDRESS:
@@ -62,8 +62,9 @@ ADDRESS:
   dhcp, dhcp6       from a DHCP server, which gets the container's name as host name
   slaac             from router advertisements
   none              no address
-  The kernel removes a dynamic address when its lease ends, unless --hold or
-  `netpipe dhcp hold` renews it. netpipe applies the routes and the MTU of a lease and
+  The kernel removes a dynamic address when its lease ends, unless the agent,
+  --hold or `netpipe dhcp hold` renews it.
+  netpipe applies the routes and the MTU of a lease and
   records its name servers. It adds the default route if the container has none of that
   family, or with --default-route or --metric.
 

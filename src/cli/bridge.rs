@@ -21,12 +21,16 @@ use crate::spec::{
 #[derive(Debug, Subcommand)]
 pub enum Bridge {
     /// Create a bridge that stays until you remove it
+    #[command(visible_alias = "create")]
     Add(Add),
     /// Remove a bridge that netpipe created; its other ports stay on the host
+    #[command(visible_alias = "rm")]
     Del(Name),
     /// List the bridges of this host
+    #[command(visible_alias = "ls")]
     List,
     /// Show a bridge and its ports
+    #[command(visible_alias = "inspect")]
     Show(Name),
     #[command(subcommand)]
     Port(Port),

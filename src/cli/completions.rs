@@ -1,5 +1,6 @@
 //! `netpipe completions`, and the answers to the shells that have its script.
 
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 
 use clap::Args;
@@ -8,14 +9,12 @@ use clap_complete::engine::{ArgValueCandidates, ArgValueCompleter, CompletionCan
 use clap_complete::env::{CompleteEnv, Shells};
 
 use super::output::Output;
-use super::quick;
+use super::{overview, quick};
 use crate::error::{Error, Result};
-use crate::ops::Context;
 use crate::ops::hints::complete;
+use crate::ops::setup::manual::ASKED;
+use crate::ops::{Context, dns};
 use crate::sys::signal::Interrupt;
-
-/// By this variable the script asks: it names the shell.
-const ASKED: &str = "NETPIPE_COMPLETE";
 
 /// Bash cuts words at `:`, `=` and `@`, and replaces only the last piece. This joins the pieces for
 /// clap's function, and takes what stays from its answers.
@@ -51,29 +50,44 @@ pub struct Completions {
 
 impl Completions {
     pub fn run(self, out: &Output) -> Result<()> {
-        let shells = Shells::builtins();
-        let shell = shells.completer(&self.shell);
-        let shell = shell.ok_or_else(|| Error::usage("no such shell"))?;
-        let mut script = Vec::new();
-        shell
-            .write_registration(ASKED, "netpipe", "netpipe", "netpipe", &mut script)
-            .map_err(|error| Error::failed("cannot write the script").because(error))?;
-        if self.shell == "bash" {
-            let own = String::from_utf8_lossy(&script);
-            let own = own.replace("-F _clap_complete_netpipe", "-F _netpipe");
-            script = format!("{JOINING}{own}").into_bytes();
-        }
-        out.raw(&script);
+        out.raw(script(&self.shell)?.as_bytes());
         Ok(())
     }
+}
+
+pub(super) fn script(name: &str) -> Result<String> {
+    let shells = Shells::builtins();
+    let shell = shells.completer(name);
+    let shell = shell.ok_or_else(|| Error::usage("no such shell"))?;
+    let mut script = Vec::new();
+    shell
+        .write_registration(ASKED, "netpipe", "netpipe", "netpipe", &mut script)
+        .map_err(|error| Error::failed("cannot write the script").because(error))?;
+    let own = String::from_utf8_lossy(&script);
+    Ok(match name {
+        "bash" => JOINING.to_owned() + &own.replace("-F _clap_complete_netpipe", "-F _netpipe"),
+        _ => own.into(),
+    })
 }
 
 /// Answers a shell, if one asks; whether it did.
 pub fn answer(words: &[OsString]) -> bool {
     let asked = std::env::var_os(ASKED).is_some();
     let here = std::env::current_dir().ok();
-    let all = CompleteEnv::with_factory(|| named(super::command(), "")).var(ASKED);
+    let all = CompleteEnv::with_factory(offered).var(ASKED);
     asked && all.try_complete(words, here.as_deref()).unwrap_or(true)
+}
+
+/// All commands, also those that clap does not parse.
+fn offered() -> clap::Command {
+    let root = named(super::command(), "").disable_help_subcommand(true);
+    let commands = root.get_subcommands().map(clap::Command::get_name);
+    let all = commands.chain(overview::TOPICS.map(|(topic, _)| topic));
+    let all: Vec<_> = all.map(str::to_owned).collect();
+    let topics =
+        ArgValueCandidates::new(move || all.iter().map(CompletionCandidate::new).collect());
+    let help = clap::Command::new("help").arg(clap::Arg::new("topic").add(topics));
+    root.subcommands([help, clap::Command::new("version")])
 }
 
 /// Reads names from this host.
@@ -83,6 +97,8 @@ type Names = fn(&Context) -> Vec<String>;
 fn named(command: clap::Command, parent: &str) -> clap::Command {
     let name = command.get_name().to_owned();
     let command = command.mut_args(|arg| match names(parent, arg.get_id().as_str()) {
+        // A new interface has no name yet.
+        Some(_) if name == "attach" && arg.get_id() == "ifname" => arg,
         Some(_) if arg.get_id() == "link" => arg.add(ArgValueCompleter::new(links)),
         Some(names) => arg.add(ArgValueCandidates::new(move || candidates(names))),
         None => arg,
@@ -100,9 +116,20 @@ fn names(parent: &str, argument: &str) -> Option<Names> {
         (_, "link") => complete::plugs,
         (_, "bridge") | ("bridge", "name") => complete::bridges,
         (_, "network") | ("network", "name") => complete::networks,
+        (_, "ifname") => complete::attached,
+        ("host", "name") => complete::hosts,
+        ("netpipe", "name") => dns_names,
+        (_, "thing") => complete::things,
         (_, "tenant") => complete::tenants,
         _ => return None,
     })
+}
+
+fn dns_names(ctx: &Context) -> Vec<String> {
+    let found = dns::Directory::read(ctx);
+    let all = found.iter().flat_map(dns::Directory::all);
+    let names = all.flat_map(dns::Names::all).map(|one| one.name.clone());
+    BTreeSet::from_iter(names).into_iter().collect()
 }
 
 /// Completes LINK, also behind a kind such as `macvlan:`.

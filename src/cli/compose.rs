@@ -61,6 +61,7 @@ enum Command {
     /// Change nothing: networks cannot stop
     Stop(Service),
     /// List the services of projects on this host
+    #[command(visible_alias = "ls")]
     List,
 }
 

@@ -33,6 +33,7 @@ Examples:
   netpipe dhcp release web")]
 pub enum Dhcp {
     /// List the leases, their remaining time, and the process that renews them
+    #[command(visible_alias = "ls")]
     List {
         /// Only leases of this target
         target: Option<Target>,

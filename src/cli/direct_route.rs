@@ -22,8 +22,10 @@ use crate::spec::{IfName, RouteSpec, shown};
 #[derive(Debug, Subcommand)]
 pub enum DirectRoute {
     /// Add a route to the container subnet of another host
+    #[command(visible_alias = "create")]
     Add(Add),
     /// Remove a route, and after the last one the forwarding and firewall settings
+    #[command(visible_alias = "rm")]
     Del {
         /// The container subnet of the other host
         #[arg(value_parser = subnet)]
@@ -33,6 +35,7 @@ pub enum DirectRoute {
         dry_run: bool,
     },
     /// List the routes
+    #[command(visible_alias = "ls")]
     List,
 }
 

@@ -13,6 +13,7 @@ use crate::control::{self, Admin, Asked, Entered, Founding, Token};
 use crate::error::{Context as _, Error, Result};
 use crate::observe::fabric::{self, Fault, Host, Status};
 use crate::ops::context::agent;
+use crate::ops::setup::Places;
 use crate::spec::{Transport, shown};
 use crate::sys::signal::Interrupt;
 use crate::telemetry;
@@ -198,6 +199,9 @@ fn tell(out: &Output, entered: &Entered, verb: &str, token: Option<&Token>) -> R
         has_units,
     } = entered;
     let own = ctx.membership.as_ref().ok_or_else(control::no_fabric)?;
+    if *has_units {
+        super::setup::bring_manual(&Places::below("/".as_ref()), false, false, out);
+    }
     // It has joined, whatever the probes find.
     let probed = fabric::status(ctx, own, Some(PROBED.0), PROBED.1);
     let faults = probed.map(|it| it.faults).unwrap_or_default();

@@ -28,7 +28,7 @@ tunnel-add: Encapsulation: key vni ttl tos port no-learning
 tunnel-add: Bridge: bridge vlan
 tunnel-add: Addresses and routes: address route
 network-add: Bridge: bridge vlan
-network-add: Addresses: subnet gateway range exclude
+network-add: Addresses: subnet gateway default-route range exclude
 shape: Bandwidth: rate burst latency
 shape: Delay and loss: delay jitter loss duplicate corrupt reorder
 compose-up: Bridge: bridge bridge-address bridge-mtu bridge-port stp vlan-filtering datapath vlan
@@ -61,7 +61,7 @@ fn subcommand(command: Command) -> Command {
         }
         match arg.get_id().as_str() {
             "kv" => arg
-                .help("Keep records in a shared store: see the --kv options in `netpipe --help`")
+                .help("Keep records in a shared store: see `netpipe help store`")
                 .long_help(None::<&str>)
                 .help_heading("Global options")
                 .hide_env(true),
@@ -94,7 +94,7 @@ fn examples_first(command: Command) -> Command {
 pub fn told(words: &[OsString], error: clap::Error) -> clap::Error {
     let command = match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            arranged(super::command())
+            arranged(super::command()).override_help(super::overview::MAP)
         }
         // clap takes a global option that a variable sets for one that was given, and puts it
         // into the usage line, unless it is hidden.

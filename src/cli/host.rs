@@ -23,6 +23,7 @@ pub enum Host {
 Examples:
   netpipe host list
   netpipe host list --json | jq -r '.[] | select(.agent | not).host'")]
+    #[command(visible_alias = "ls")]
     List,
     /// Free all that a host had which will not return
     ///
@@ -37,6 +38,7 @@ Examples:
 Examples:
   netpipe host del node3 --dry-run
   netpipe host del node3")]
+    #[command(visible_alias = "rm")]
     Del {
         /// Its name, as `netpipe host list` shows it
         name: String,

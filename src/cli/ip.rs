@@ -31,6 +31,7 @@ pub enum Ip {
     /// Release a reserved address; `detach` releases addresses in use
     Release(Address),
     /// List the registered addresses
+    #[command(visible_alias = "ls")]
     List {
         /// Only addresses of this network
         network: Option<NetworkName>,

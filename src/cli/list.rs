@@ -47,7 +47,9 @@ type Column = (&'static str, fn(&AttachmentRecord) -> String);
 const OPTIONAL: [Column; 3] = [
     ("TENANT", |record| listed(&record.tenant)),
     ("PORTS", |record| listed(&record.publish)),
-    ("ALIASES", |record| listed(&record.aliases)),
+    ("ALIASES", |record| {
+        listed(record.aliases.iter().chain(&record.service))
+    }),
 ];
 
 impl Run for List {

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::{fs, process};
 
 use clap::{Args, Command};
@@ -11,6 +11,7 @@ use clap_mangen::Man as Page;
 use super::help;
 use super::output::Output;
 use crate::error::{Context as _, Error, Result};
+use crate::ops::setup::manual::TITLE;
 
 /// The reference on a page without a parent.
 const RELATED: [&str; 4] = ["docker (1)", "bridge (8)", "ip-link (8)", "ip-netns (8)"];
@@ -35,11 +36,14 @@ pub struct Man {
 
 impl Man {
     pub fn run(self, out: &Output) -> Result<()> {
-        let root = help::arranged(super::command().disable_help_subcommand(true));
         if let Some(dir) = &self.dir {
             fs::create_dir_all(dir).or_failed(|| format!("cannot make `{}`", dir.display()))?;
-            return write_all(&root, &[], dir);
+            return pages()?.into_iter().try_for_each(|(name, text)| {
+                let path = dir.join(name);
+                fs::write(&path, text).or_failed(|| format!("cannot write `{}`", path.display()))
+            });
         }
+        let root = root();
         let mut parents = Vec::new();
         let mut command = &root;
         for name in &self.subcommand {
@@ -80,14 +84,23 @@ fn page_name(command: &Command) -> &str {
     command.get_display_name().unwrap_or(command.get_name())
 }
 
-fn write_all(command: &Command, parents: &[&str], dir: &Path) -> Result<()> {
-    let path = dir.join(format!("{}.1", page_name(command)));
-    fs::write(&path, render(command, parents)?)
-        .or_failed(|| format!("cannot write `{}`", path.display()))?;
-    let parents = [parents, &[page_name(command)]].concat();
+fn root() -> Command {
+    help::arranged(super::command().disable_help_subcommand(true))
+}
+
+/// The file name and the text of each page.
+pub(super) fn pages() -> Result<Vec<(String, String)>> {
+    let mut all = Vec::new();
+    add_pages(&root(), &[], &mut all).map(|()| all)
+}
+
+fn add_pages(command: &Command, parents: &[&str], all: &mut Vec<(String, String)>) -> Result<()> {
+    let name = page_name(command);
+    all.push((format!("{name}.1"), render(command, parents)?));
+    let parents = [parents, &[name]].concat();
     command
         .get_subcommands()
-        .try_for_each(|sub| write_all(sub, &parents, dir))
+        .try_for_each(|sub| add_pages(sub, &parents, all))
 }
 
 /// One page. It carries no date, so that the same source gives the same page.
@@ -95,7 +108,7 @@ fn render(command: &Command, parents: &[&str]) -> Result<String> {
     let usage = command.clone().render_usage().to_string();
     let mut page = format!(
         ".ie \\n(.g .ds Aq \\(aq\n.el .ds Aq '\n\
-         .TH {} 1 \"\" \"netpipe {}\" \"netpipe manual\"\n",
+         .TH {} 1 \"\" \"netpipe {}\" {TITLE}\n",
         page_name(command).to_uppercase(),
         env!("CARGO_PKG_VERSION")
     );

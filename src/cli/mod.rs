@@ -34,6 +34,7 @@ mod metrics;
 mod netns;
 mod network;
 pub mod output;
+mod overview;
 mod pipework;
 mod plan;
 mod plugin;
@@ -67,8 +68,8 @@ use crate::ops::Context;
 use crate::ops::context::HostOptions;
 use crate::spec::options::{by, grammar};
 use crate::spec::shown;
-use crate::sys::patience;
 use crate::sys::signal::Interrupt;
+use crate::sys::{nss, patience};
 use crate::telemetry;
 
 macro_rules! after_help {
@@ -89,7 +90,7 @@ Exit status:
     };
 }
 
-/// Plug running containers into networks: bridges, VLANs, macvlan, ipvlan, veth pairs and tunnels
+/// Connect containers to networks: tenants, bridges, VLANs, the LAN, other hosts
 ///
 /// netpipe registers every address, so no two containers get the same one. It records every link,
 /// restores it after the container restarts, and removes it without a trace. Each command does
@@ -113,6 +114,9 @@ Environment:
   OVS_RUNDIR                the directory of Open vSwitch's sockets
   DOCKER_HOST, DOCKER_CONTEXT, DOCKER_CONFIG
                             the container engine, as for docker
+  NETPIPE_KV, NETPIPE_KV_…  defaults of --kv and the other options of a shared store
+  NETPIPE_LOG_FORMAT        the default of the agent's --log-format
+  COLUMNS                   the width of the tables of `stats`
   NETPIPE_LOG               the messages to log, such as netpipe=debug
   NO_COLOR                  no colours"))]
 pub struct Cli {
@@ -202,10 +206,13 @@ subcommands! {
     Apply(apply::Apply),
     Plan(plan::Plan),
     Export(export::Export),
+    #[command(visible_alias = "rm")]
     Detach(detach::Detach),
     #[command(subcommand)]
     Dhcp(dhcp::Dhcp),
+    #[command(visible_aliases = ["ls", "ps"])]
     List(list::List),
+    #[command(visible_alias = "inspect")]
     Show(show::Show),
     Stats(stats::Stats),
     Top(top::Top),
@@ -372,6 +379,7 @@ fn arguments() -> impl Iterator<Item = OsString> {
 }
 
 pub fn main() -> ExitCode {
+    nss::use_built_in();
     let words: Vec<OsString> = arguments().collect();
     if completions::answer(&words) {
         return ExitCode::SUCCESS;
@@ -386,6 +394,7 @@ pub fn main() -> ExitCode {
 /// The same for the program that members run in, which is built without the networking code.
 #[cfg(feature = "cluster")]
 pub fn member() -> ExitCode {
+    nss::use_built_in();
     run(arguments().collect(), |cli, out| match cli.command {
         Command::Kv(kv) => kv.run_as_member(&cli.global, out),
         _ => Err(crate::Error::usage(
@@ -398,10 +407,8 @@ fn run(words: Vec<OsString>, command: impl FnOnce(Cli, &Output) -> Result<()>) -
     #[cfg(feature = "cluster")]
     let words = kv::member::heard(words);
     let (words, for_compose) = compose::heard(words);
-    if let [_, word] = &words[..]
-        && (word == "--version" || word == "-V")
-    {
-        Output::new(false).raw(concat!("netpipe ", env!("CARGO_PKG_VERSION"), "\n").as_bytes());
+    if let Some(text) = overview::asked(&words) {
+        Output::new(false).raw(text.as_bytes());
         return ExitCode::SUCCESS;
     }
     let cli = match quick::parse(&words).map_or_else(|| Cli::try_parse_from(&words), Ok) {

@@ -17,10 +17,13 @@ use crate::spec::Target;
 #[derive(Debug, Subcommand)]
 pub enum Netns {
     /// Create a network namespace, the target netns:NAME
+    #[command(visible_alias = "create")]
     Add(Name),
     /// Remove a network namespace without attachments
+    #[command(visible_alias = "rm")]
     Del(Name),
     /// List the network namespaces of this host and their attachments
+    #[command(visible_alias = "ls")]
     List,
 }
 

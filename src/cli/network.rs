@@ -22,12 +22,19 @@ use crate::spec::{
 #[derive(Debug, Subcommand)]
 pub enum Network {
     /// Add a network, with its gateway if it has --tenant or --nat
+    ///
+    /// Without --tenant, --bridge and --subnet, it is a tenant of its own name: isolated, with a way out, ports
+    /// and names, for `docker run --network NAME`.
+    #[command(visible_alias = "create")]
     Add(Add),
     /// Remove a network without registered addresses
+    #[command(visible_alias = "rm")]
     Del(Name),
     /// List the networks
+    #[command(visible_alias = "ls")]
     List,
     /// Show a network, and the owners of its addresses
+    #[command(visible_alias = "inspect")]
     Show(Name),
 }
 
@@ -40,6 +47,7 @@ pub struct Name {
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
+  netpipe network add shop
   netpipe network add shop --tenant acme --subnet 10.1.0.0/24
   netpipe network add db --tenant acme --internal
   netpipe network add office --tenant acme --bridge br0 --vlan auto
@@ -70,7 +78,7 @@ pub struct Add {
     #[arg(long, value_name = "N")]
     vlan: Option<VlanChoice>,
     /// A subnet; repeatable, such as one for IPv4 and one for IPv6 [default with --tenant or --nat: a free one]
-    #[arg(long = "subnet", value_name = "SUBNET", required_unless_present_any = ["tenant", "nat"])]
+    #[arg(long = "subnet", value_name = "SUBNET")]
     #[arg(value_parser = by(spec::subnet), value_delimiter = ',')]
     subnets: Vec<IpNetwork>,
     /// Add a free subnet of IPv6, with --tenant or --nat
@@ -80,6 +88,9 @@ pub struct Add {
     /// the first address]; repeatable
     #[arg(long = "gateway", value_name = "IP", value_parser = by(spec::ip), value_delimiter = ',')]
     gateways: Vec<IpAddr>,
+    /// Give every container a default route by the gateway [default with --tenant or --nat]
+    #[arg(long)]
+    default_route: bool,
     /// Addresses that `auto` assigns, FIRST-LAST [default: the whole subnet]; repeatable
     #[arg(long = "range", value_name = "RANGE")]
     #[arg(value_delimiter = ',')]
@@ -156,15 +167,29 @@ impl Run for Network {
 }
 
 impl Add {
+    fn tenant(&self) -> Result<Option<TenantName>> {
+        if self.tenant.is_some() || self.nat || !self.subnets.is_empty() {
+            return Ok(self.tenant.clone());
+        }
+        if self.bridge.is_some() {
+            let error = Error::usage("a network on a bridge needs --subnet");
+            return Err(error.hint("give one, or have it chosen with --nat or --tenant"));
+        }
+        let own = self.name.as_str().parse::<TenantName>();
+        own.map(Some)
+            .map_err(|error| error.hint("or name the network's tenant: --tenant NAME"))
+    }
+
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let spec = NetworkSpec {
+            tenant: self.tenant()?,
+            default_route: self.default_route,
             bridge: self.bridge,
             vlan: self.vlan.and_then(VlanChoice::id),
             subnets: self.subnets,
             gateways: self.gateways,
             ranges: self.ranges,
             exclude: self.exclude,
-            tenant: self.tenant,
             internal: self.internal,
             layer2: self.layer2,
             nat: self.nat,

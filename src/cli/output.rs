@@ -10,11 +10,13 @@ use std::os::fd::AsFd;
 use indicatif::{ProgressBar, ProgressStyle};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use ratatui::crossterm::terminal::window_size;
 use serde::Serialize;
 use tabled::Table;
 use tabled::builder::Builder;
 use tabled::settings::object::Rows;
-use tabled::settings::{Alignment, Padding, Style};
+use tabled::settings::peaker::Priority;
+use tabled::settings::{Alignment, Padding, Style, Width};
 
 use crate::error::{Error, Kind, Result};
 
@@ -254,20 +256,59 @@ impl Output {
         if self.json {
             return;
         }
+        self.print(&self.plain(head, rows));
+    }
+
+    fn plain(&self, head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> Table {
         let mut table = built(head, rows, self.colour);
         table.with(Style::empty()).with(Padding::new(0, 2, 0, 0));
+        table
+    }
+
+    /// A table that fits COLUMNS, the terminal, or else 80 columns. While it is too wide, it loses empty
+    /// columns, then the `spare` ones in their order, and then the ends of its longest cells.
+    pub fn fitted(&self, head: &str, spare: &str, mut rows: Vec<Vec<String>>) {
+        let set = std::env::var("COLUMNS").ok().and_then(|it| it.parse().ok());
+        let own = || {
+            Self::is_terminal()
+                .then(window_size)?
+                .ok()
+                .map(|it| it.columns.into())
+        };
+        // The last column's padding is not printed.
+        let most = set
+            .or_else(own)
+            .filter(|it| *it > 0)
+            .unwrap_or(80_usize)
+            .saturating_add(2);
+        let mut head = columns(head);
+        let is_empty = |nth: &usize| {
+            rows.iter()
+                .all(|row| row.get(*nth).is_none_or(String::is_empty))
+        };
+        let empty: Vec<_> = (0..head.len())
+            .filter(is_empty)
+            .map(|nth| head[nth])
+            .collect();
+        rows.iter_mut()
+            .for_each(|row| row.resize(head.len(), String::new()));
+        let mut table = self.plain(&head, rows.clone());
+        for name in empty.into_iter().chain(columns(spare)) {
+            let nth = head.iter().position(|one| *one == name);
+            if let Some(nth) = nth.filter(|_| table.total_width() > most) {
+                head.remove(nth);
+                rows.iter_mut().for_each(|row| drop(row.remove(nth)));
+                table = self.plain(&head, rows.clone());
+            }
+        }
+        let cut = Width::truncate(most).suffix("…");
+        self.print(table.with(cut.priority(Priority::max(true))));
+    }
+
+    fn print(&self, table: &Table) {
         let text = table.to_string();
         let lines: Vec<_> = text.lines().map(str::trim_end).collect();
         self.line(&lines.join("\n"));
-    }
-
-    /// A table with an empty line before it; nothing if it has no rows.
-    pub fn section(&self, head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
-        let mut rows = rows.into_iter().peekable();
-        if rows.peek().is_some() {
-            self.line("");
-            self.table(head, rows);
-        }
     }
 
     /// Begins at the top again, on a terminal.

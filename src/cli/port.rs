@@ -18,8 +18,10 @@ use crate::sys::link::FORWARDING;
 #[derive(Debug, Subcommand)]
 pub enum Port {
     /// Add an interface of the host to a bridge
+    #[command(visible_alias = "create")]
     Add(Add),
     /// Remove an interface from a bridge, and restore its addresses and routes
+    #[command(visible_alias = "rm")]
     Del {
         #[command(flatten)]
         place: Place,
@@ -28,6 +30,7 @@ pub enum Port {
         dry_run: bool,
     },
     /// List the ports of a bridge
+    #[command(visible_alias = "ls")]
     List {
         /// The bridge
         bridge: IfName,

@@ -9,6 +9,7 @@ use super::output::Output;
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::context::settings_file::Member;
+use crate::ops::setup::manual::{self, Manual, SHELLS};
 use crate::ops::setup::{self, Change, Places, Plan, Runtime, Step, runtime, systemd};
 use crate::sys::signal::Interrupt;
 
@@ -18,12 +19,13 @@ use crate::sys::signal::Interrupt;
 /// reads. Writes the file of devices for Docker and Podman (CDI) and Podman's hook for annotations, so
 /// that containers are connected before their first instruction. Enables and starts the systemd
 /// services: netpipe-boot restores bridges, tunnels and routes before the engines start, and
-/// netpipe-agent holds the host to its records. It may be repeated: settings that are not given stay.
+/// netpipe-agent holds the host to its records. Puts manual pages and completions into /usr/local/share,
+/// unless a package has them. It may be repeated: settings that are not given stay.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
-Docker before 28.2 has devices only with `\"features\": {\"cdi\": true}` in daemon.json (from 25), and
-before 25 none: there, --docker-runtime adds an OCI runtime, and `docker run --runtime netpipe` obeys
-the labels.
+Older engines:
+  Docker 25 to 28.1 has devices only with `\"features\": {\"cdi\": true}` in daemon.json.
+  Before 25, use --docker-runtime: `docker run --runtime netpipe` then obeys the labels.
 
 Settings:
   The file is TOML. Its keys are the global options without the dashes, such as
@@ -70,7 +72,7 @@ impl Setup {
         let (places, interrupt) = (Places::below(&self.root), Interrupt::install()?);
         let manages = places.is_host && !self.no_start && !self.dry_run;
         let plan = if self.undo {
-            Plan::undo(global, places, interrupt)?
+            Plan::undo(global, places.clone(), interrupt)?
         } else {
             if self.docker_runtime {
                 has_runtime()?;
@@ -80,7 +82,7 @@ impl Setup {
                 global,
                 member.as_ref(),
                 self.docker_runtime,
-                places,
+                places.clone(),
                 interrupt,
             )?
         };
@@ -90,8 +92,10 @@ impl Setup {
         };
         plan.ctx.warnings().iter().for_each(|text| out.warn(text));
         let units = units?;
-        out.json(&plan.steps);
-        plan.steps.iter().for_each(|step| self.tell(out, step));
+        let manual = bring_manual(&places, self.undo, self.dry_run, out);
+        let steps = || plan.steps.iter().chain(&manual);
+        out.json(&steps().collect::<Vec<_>>());
+        steps().for_each(|step| self.tell(out, step));
         if !units.is_empty() {
             let state = if self.undo { "stopped" } else { "running" };
             out.line(&format!("{state}: {}", units.join(" ")));
@@ -129,13 +133,40 @@ impl Setup {
         };
         let path = step.path.display();
         out.line(&format!("{word}: {path}"));
-        if step.change == Change::Kept && !self.undo && !step.path.is_symlink() {
+        let is_unit = step.path.iter().any(|part| part == "systemd");
+        if step.change == Change::Kept && is_unit && !self.undo && !step.path.is_symlink() {
             out.warn(&format!(
                 "`{path}` was edited, and so is not brought up to date: move the changes into \
                  `systemctl edit`, delete the file, and run `netpipe setup` again"
             ));
         }
     }
+}
+
+/// Installs or removes the manual pages and completions. The host works without them, so a failure is a
+/// warning.
+pub(super) fn bring_manual(
+    places: &Places,
+    removes: bool,
+    dry_run: bool,
+    out: &Output,
+) -> Vec<Step> {
+    let made = || {
+        let script = |(shell, path)| Ok((path, super::completions::script(shell)?));
+        Ok(Manual {
+            pages: super::man::pages()?,
+            scripts: SHELLS.into_iter().map(script).collect::<Result<_>>()?,
+        })
+    };
+    let wanted: Result<_> = match removes || manual::is_packaged(places) {
+        true => Ok(Manual::default()),
+        false => made(),
+    };
+    let done = wanted.and_then(|wanted| wanted.install(places, dry_run));
+    done.unwrap_or_else(|error| {
+        out.warn(&format!("{error}; `netpipe man` shows the manual pages"));
+        Vec::new()
+    })
 }
 
 /// The settings for a member with these options of `netpipe kv serve`.

@@ -37,7 +37,7 @@ Queueing disciplines:
   changes the queueing disciplines of others.
 
 Examples:
-  netpipe shape web eth1 --rate 10mbit
+  netpipe shape web --rate 10mbit
   netpipe shape web eth1 --delay 100ms --jitter 10ms --loss 0.1%
   netpipe shape web eth1
   netpipe shape web eth1 --clear
@@ -45,7 +45,7 @@ Examples:
 pub struct Shape {
     /// The container or other target, as for attach
     target: Option<Target>,
-    /// The interface in the container
+    /// The interface in the container [default for a change: the only one that netpipe has made]
     #[arg(value_name = "IFNAME")]
     ifname: Option<IfName>,
     /// The bandwidth limit
@@ -101,12 +101,18 @@ impl Run for Shape {
         let wanted = self.wanted();
         let changes = self.clear || !wanted.is_empty();
         match (&self.target, &self.ifname) {
-            (Some(target), Some(ifname)) if changes => {
+            (Some(target), ifname) if changes => {
                 let shape = (!self.clear).then(|| wanted.validated()).transpose()?;
-                self.set(ctx, out, (target, ifname), shape)
+                let only = || shape::only_interface(ctx, target);
+                self.set(
+                    ctx,
+                    out,
+                    (target, &ifname.clone().map_or_else(only, Ok)?),
+                    shape,
+                )
             }
-            _ if changes => Err(Error::usage("no interface is named")
-                .hint("name both: netpipe shape TARGET IFNAME …; `netpipe list` shows them")),
+            _ if changes => Err(Error::usage("no target is named")
+                .hint("name one: netpipe shape TARGET …; `netpipe list` shows them")),
             _ if self.dry_run => Err(Error::usage("--dry-run needs a change to show")
                 .hint("add an option such as --rate 10mbit, or --clear")),
             (Some(target), Some(ifname)) => show(ctx, out, target, ifname),

@@ -114,7 +114,10 @@ fn print(one: &Checked, out: &Output) {
     field("gateways", listed(&record.gateways));
     field("routes", listed(&record.routes));
     field("ports", listed(&record.publish));
-    field("aliases", listed(&record.aliases));
+    field(
+        "aliases",
+        listed(record.aliases.iter().chain(&record.service)),
+    );
     field("sysctls", listed(&record.sysctls));
     field("shape", listed(record.shape));
     field("rules", listed(&record.rules));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::HumanBytes;
 
-use super::output::{Output, Tone, columns};
+use super::output::{Output, Tone};
 use super::{Run, seconds};
 use crate::error::{Error, Result};
 use crate::observe::stats::{self, Container, Host, Interface, Sampler, Traffic};
@@ -18,7 +18,7 @@ use crate::spec::Target;
 /// It lists the containers of Docker, Podman and LXC, the images, and the namespaces that netpipe has
 /// connected. CPU is in percent of one processor, and memory is without the cache that the kernel can
 /// drop. CPU and rates are those since the last time, if that was within 10 seconds, or else of a tenth of a
-/// second.
+/// second. Narrow terminals get fewer columns; COLUMNS sets the width, and --json has everything.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -83,20 +83,33 @@ fn print(stats: &stats::Stats, is_single: bool, out: &Output) {
             let name = image.names.first().unwrap_or(&image.id);
             vec![name.clone(), size(image.bytes), image.containers.join(", ")]
         });
-        out.section(&columns("IMAGE SIZE CONTAINERS"), rows);
+        section(out, "IMAGE SIZE CONTAINERS", "", rows);
     }
     let rows = stats.containers.iter().map(|one| container(one, out));
     let head = "CONTAINER STATE CPU MEMORY DISK TASKS IMAGE PORTS COMMAND";
+    let spare = "COMMAND TASKS DISK";
     match is_single {
-        true => out.table(&columns(head), rows),
-        false => out.section(&columns(head), rows),
+        true => out.fitted(head, spare, rows.collect()),
+        false => section(out, head, spare, rows),
     }
     let all = stats.containers.iter().flat_map(|one| &one.interfaces);
     let rows = stats.containers.iter().flat_map(|one| {
         let all = one.interfaces.iter();
         all.map(|interface| row(&one.target, interface, out))
     });
-    out.section(&columns(&format!("CONTAINER {}", traffic(all))), rows);
+    section(out, &format!("CONTAINER {}", traffic(all)), SPARE, rows);
+}
+
+/// The columns of interfaces that a narrow terminal does without.
+const SPARE: &str = "ERRORS LINK VLAN DROPPED";
+
+/// A table with an empty line before it; nothing if it has no rows.
+fn section(out: &Output, head: &str, spare: &str, rows: impl Iterator<Item = Vec<String>>) {
+    let rows: Vec<_> = rows.collect();
+    if !rows.is_empty() {
+        out.line("");
+        out.fitted(head, spare, rows);
+    }
 }
 
 fn print_host(host: &Host, out: &Output) {
@@ -122,7 +135,7 @@ fn print_host(host: &Host, out: &Output) {
         cells.remove(0);
         cells
     });
-    out.section(&columns(&traffic(host.interfaces.iter())), rows);
+    section(out, &traffic(host.interfaces.iter()), SPARE, rows);
 }
 
 /// The columns of these interfaces.

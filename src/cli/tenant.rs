@@ -17,10 +17,13 @@ use crate::spec::{IfName, NetworkName, Publish, TenantName};
 #[derive(Debug, Subcommand)]
 pub enum Tenant {
     /// List the tenants
+    #[command(visible_alias = "ls")]
     List,
     /// Show a tenant's router, networks, containers and ports
+    #[command(visible_alias = "inspect")]
     Show(Name),
     /// Remove a tenant with its networks and its router, if no container is on them
+    #[command(visible_alias = "rm")]
     Del(Name),
 }
 

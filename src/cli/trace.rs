@@ -20,17 +20,19 @@ use crate::ops::Context;
 #[command(after_long_help = "\
 Examples:
   netpipe trace web db
-  netpipe trace web db 5432
+  netpipe trace web db:5432
   netpipe trace web 192.0.2.1
   netpipe trace host web
-  netpipe trace web host 8080")]
+  netpipe trace web host:8080
+  netpipe trace web example.org:443")]
 pub struct Trace {
     /// A container, another target, `host`, or an address of one
     #[arg(value_parser = grammar::<Spot>)]
     from: Spot,
-    /// The same, or any other address; for a tenant's container, an address is that tenant's
-    #[arg(value_parser = grammar::<Spot>)]
-    to: Spot,
+    /// The same, a DNS name or any other address, with `:PORT` if wanted; for a tenant's container, an address
+    /// is that tenant's
+    #[arg(value_parser = grammar::<Destination>)]
+    to: Destination,
     /// Also see whether something listens on this TCP port
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
@@ -54,12 +56,41 @@ impl FromStr for Spot {
     }
 }
 
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Destination(Spot, Option<u16>);
+
+impl FromStr for Destination {
+    type Err = Error;
+
+    /// An address of IPv6 needs brackets before a port. `pid:80` is a target, and `pid:80:80` has a port.
+    fn from_str(text: &str) -> Result<Self> {
+        let whole = text.parse::<Spot>();
+        let split = text.rsplit_once(':').filter(|(before, port)| {
+            let is_number = !port.is_empty() && port.bytes().all(|it| it.is_ascii_digit());
+            let has_kind = before.contains(':') && !before.contains('/');
+            is_number && (whole.is_err() || has_kind && text.parse::<IpAddr>().is_err())
+        });
+        let Some((before, port)) = split else {
+            return Ok(Self(whole?, None));
+        };
+        let bare = before.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+        match port.parse() {
+            Ok(port @ 1..) => Ok(Self(bare.unwrap_or(before).parse()?, Some(port))),
+            _ => Err(Error::usage("a port is a number from 1 to 65535")),
+        }
+    }
+}
+
 impl Run for Trace {
     const ONLY_READS: bool = true;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let port = self.port.or(self.named_port);
-        let found = trace::trace(ctx, &self.from, &self.to, port)?;
+        let (Destination(to, own), apart) = (self.to, self.port.or(self.named_port));
+        if own.zip(apart).is_some_and(|(own, apart)| own != apart) {
+            return Err(Error::usage("two ports are given").hint("leave one out"));
+        }
+        let port = own.or(apart);
+        let found = trace::trace(ctx, &self.from, &to, port)?;
         out.json(&found);
         let hops = found.way.iter();
         let rows = hops.map(|hop| vec![hop.at.clone(), hop.link.clone(), hop.detail.clone()]);
@@ -81,5 +112,30 @@ impl Run for Trace {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Destination;
+
+    #[test]
+    fn a_port_is_told_from_the_colons_of_targets_and_addresses() {
+        for (text, spot, port) in [
+            ("db:5432", "db", Some(5432)),
+            ("host:80", "host", Some(80)),
+            ("10.0.0.5:80", "10.0.0.5", Some(80)),
+            ("[fd00::5]:80", "fd00::5", Some(80)),
+            ("fd00::5:80", "fd00::5:80", None),
+            ("pid:80", "pid:80", None),
+            ("pid:80:81", "pid:80", Some(81)),
+            ("netns:blue:80", "netns:blue", Some(80)),
+        ] {
+            let wanted = Destination(spot.parse().unwrap(), port);
+            assert_eq!(text.parse::<Destination>().unwrap(), wanted, "{text}");
+        }
+        for text in ["db:0", "db:65536", "db:", ":80"] {
+            assert!(text.parse::<Destination>().is_err(), "{text}");
+        }
     }
 }

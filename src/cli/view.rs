@@ -76,7 +76,7 @@ view! {
         #[serde(skip_serializing_if = "<[_]>::is_empty")]
         publish: &'a [Publish] = &record.publish,
         #[serde(skip_serializing_if = "<[_]>::is_empty")]
-        aliases: &'a [Alias] = &record.aliases,
+        aliases: Vec<&'a Alias> = record.aliases.iter().chain(&record.service).collect(),
         asks: &'a [LeaseKind] = &record.leasing.asks,
         leases: &'a [Lease] = &record.leasing.leases,
         gateways: &'a [IpAddr] = &record.gateways,

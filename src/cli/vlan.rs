@@ -20,10 +20,13 @@ use crate::spec::{IfName, VlanId, VlanSet};
 #[derive(Debug, Subcommand)]
 pub enum Vlan {
     /// Add VLANs to a port
+    #[command(visible_alias = "create")]
     Add(Add),
     /// Remove VLANs from a port
+    #[command(visible_alias = "rm")]
     Del(Del),
     /// List the VLANs of bridge ports
+    #[command(visible_alias = "ls")]
     List {
         /// Only ports of this bridge [default: of all bridges with VLAN filtering]
         bridge: Option<IfName>,

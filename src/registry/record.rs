@@ -190,6 +190,9 @@ pub struct AttachmentRecord {
     pub publish: Vec<Publish>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub aliases: Vec<Alias>,
+    /// The container's service of Compose, which is a name of it that nobody has to ask for.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub service: Option<Alias>,
     #[serde(default)]
     pub addresses: Vec<IpNetwork>,
     /// The addresses that may be reservations, which it borrows and returns when it is detached.

@@ -116,8 +116,10 @@ impl From<ContainerInspectResponse> for Container {
         let pid = state.pid.filter(|_| runs).unwrap_or_default();
         let networks = found.network_settings.and_then(|all| all.networks);
         let name = found.name.unwrap_or_default();
+        let labels = found.config.and_then(|config| config.labels);
         Self::new(found.id.unwrap_or_default(), &name, pid)
             .with_networks(count(networks.iter().flat_map(HashMap::keys)))
+            .with_labels(|name| labels.as_ref()?.get(name))
     }
 }
 

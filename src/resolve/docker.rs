@@ -16,7 +16,7 @@ use super::events::until_running;
 use super::starting::Starting;
 use super::{endpoint, inspect};
 use crate::error::{Context, Error, Result};
-use crate::spec::{near_miss, shown};
+use crate::spec::{Alias, near_miss, shown};
 use crate::sys::boot;
 use crate::sys::connect::to_listener;
 use crate::sys::signal::Interrupt;
@@ -31,7 +31,12 @@ pub struct Container {
     pub pid: Option<u32>,
     /// How many networks the engine itself connects it to, as `eth0`, `eth1` and so on.
     pub networks: u32,
+    /// The service of Compose that it runs.
+    pub service: Option<Alias>,
 }
+
+/// The label with the hash of a service's definition.
+pub(super) const COMPOSE_HASH: &str = "com.docker.compose.config-hash";
 
 /// A container's name without the slash that Docker puts before it.
 pub(super) fn bare(name: &str) -> String {
@@ -52,11 +57,23 @@ impl Container {
             name: bare(name),
             pid: u32::try_from(pid).ok().filter(|pid| *pid > 0),
             networks: 0,
+            service: None,
         }
     }
 
     pub(super) fn with_networks(self, networks: u32) -> Self {
         Self { networks, ..self }
+    }
+
+    /// With the service that its labels name. Images that Compose builds have the label of the service too,
+    /// and give it to any container, but not the hash. Containers of `docker compose run` do not answer for
+    /// their service.
+    pub(super) fn with_labels<'l>(self, label: impl Fn(&str) -> Option<&'l String>) -> Self {
+        let is_own = label(COMPOSE_HASH).is_some()
+            && label("com.docker.compose.oneoff").is_none_or(|oneoff| oneoff != "True");
+        let name = label("com.docker.compose.service").filter(|_| is_own);
+        let service = name.and_then(|name| name.parse().ok());
+        Self { service, ..self }
     }
 }
 

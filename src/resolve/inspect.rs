@@ -1,6 +1,7 @@
 //! The one question that every command on a container asks the engine, without a runtime:
 //! a client that can do more takes longer to start than the engine to answer.
 
+use std::collections::HashMap;
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -24,6 +25,14 @@ struct Answer {
     state: State,
     #[serde(default)]
     network_settings: NetworkSettings,
+    #[serde(default)]
+    config: Config,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Config {
+    labels: Option<HashMap<String, String>>,
 }
 
 #[derive(Deserialize)]
@@ -41,6 +50,7 @@ impl Answer {
         let runs = state.running && !state.restarting;
         Container::new(self.id, &self.name, if runs { state.pid } else { 0 })
             .with_networks(self.network_settings.count())
+            .with_labels(|name| self.config.labels.as_ref()?.get(name))
     }
 }
 

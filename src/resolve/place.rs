@@ -9,7 +9,7 @@ use nix::sys::inotify::Inotify;
 use super::cgroup;
 use super::docker::{Container, Engine};
 use crate::error::{Context, Error, Kind, Result};
-use crate::spec::{NETNS_DIR, Target};
+use crate::spec::{Alias, NETNS_DIR, Target};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::netns::{Netns, PinnedProcess};
 use crate::sys::signal::Interrupt;
@@ -58,6 +58,8 @@ pub struct Place {
     pub netns: Netns,
     /// Whether its engine connects it to networks of its own.
     pub has_networks: bool,
+    /// The service of Compose that it runs.
+    pub service: Option<Alias>,
     process: Option<PinnedProcess>,
 }
 
@@ -131,6 +133,7 @@ impl Place {
             sandbox: None,
             described_in: None,
             has_networks: false,
+            service: None,
             netns,
             process: None,
         }
@@ -206,6 +209,7 @@ impl Place {
             sandbox: None,
             described_in: engine.directory(),
             has_networks: container.networks > 0,
+            service: container.service,
             netns,
             process: Some(process),
         };

@@ -133,6 +133,9 @@ pub struct NetworkSpec {
     /// Whether the host is its gateway, on the bridge, and translates its addresses.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub nat: bool,
+    /// Whether each container gets a default route by the gateway, as in a network that is served.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub default_route: bool,
 }
 
 impl NetworkSpec {
@@ -164,6 +167,10 @@ impl NetworkSpec {
                     "range `{range}` leaves subnet {subnet}"
                 )));
             }
+        }
+        if self.default_route && self.gateways.is_empty() && !self.is_served() {
+            let error = Error::usage("--default-route needs the network's router");
+            return Err(error.hint("name it with --gateway, or make the host one with --nat"));
         }
         self.check_served()?;
         Ok(self)

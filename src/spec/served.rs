@@ -89,6 +89,10 @@ impl NetworkSpec {
         self.is_served() && !self.internal
     }
 
+    pub fn gives_default_route(&self) -> bool {
+        self.is_served() || self.default_route
+    }
+
     pub(super) fn check_served(&self) -> Result<()> {
         let refuse = |why: &str, hint: &str| Err(Error::usage(why).hint(hint));
         let (tenant, bridge, vlan) = (

@@ -101,6 +101,7 @@ impl Export<'_> {
             net.some("vlan", spec.vlan);
             net.all("subnet", spec.subnets);
             net.all("gateway", spec.gateways);
+            net.flag("default-route", spec.default_route);
             net.all("range", spec.ranges);
             net.all("exclude", spec.exclude);
             section.part(name, net.into());
@@ -363,8 +364,9 @@ fn attachment(
     let own = networks
         .iter()
         .find(|(name, _)| record.network.as_ref() == Some(name));
+    let asked = served::as_asked(record, own.map(|(_, spec)| spec));
     let own = own.filter(|(_, spec)| served::is_member(record, spec));
-    let record = &served::as_asked(record, own.map(|(_, spec)| spec));
+    let record = &asked;
     let mut out = Fill::new();
     out.value(
         "link",

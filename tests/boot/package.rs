@@ -209,3 +209,16 @@ fn a_host_of_a_shared_store_keeps_that_store() {
     assert_eq!(machine.sh(left), "/etc/netpipe\n/etc/netpipe/host.key");
     machine.no_unit_has_failed();
 }
+
+/// The machine has another C library than the one in the program, and modules for it.
+#[test]
+fn the_static_program_finds_a_stores_name_whatever_nsswitch_says() {
+    let program = Path::new(env!("CARGO_BIN_EXE_netpipe")).with_file_name("examples/static");
+    let machine = Machine::start();
+    machine.copy(&program, "/static");
+    machine.sh("ls /usr/lib/*/libnss_compat.so.2
+        echo 127.0.0.9 store.example.test >>/etc/hosts
+        echo 'hosts: compat mdns4_minimal [NOTFOUND=return] resolve [!UNAVAIL=return] dns' >/etc/nsswitch.conf
+        systemd-run netpipe kv serve --data-dir /tmp/member --listen-client http://127.0.0.9:2379");
+    machine.until("/static kv put any thing --endpoints http://store.example.test:2379");
+}

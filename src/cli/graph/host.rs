@@ -249,11 +249,13 @@ impl<'g> Draft<'g> {
 
     fn frame(&mut self, name: &str, width: i32, height: i32) {
         let mut host = self.graph.of_host(name, NodeKind::Host);
-        let state = host.next().map(|node| node.state).unwrap_or_default();
+        let node = host.next();
+        let state = node.map(|node| node.state).unwrap_or_default();
         let text = Face::Name.cut(name, width - 2 * PAD - 50);
         let note = match state {
             State::Up => "this host",
-            _ => "host",
+            State::Down => "down",
+            _ => node.and_then(|it| it.about.as_deref()).unwrap_or("host"),
         };
         let x = PAD + Face::Name.width(&text) + 8;
         let block = Block {

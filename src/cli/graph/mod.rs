@@ -34,7 +34,7 @@ use crate::ops::Context;
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 JSON:
-  nodes  id, kind, name, host, parent, state, about, network
+  nodes  id, kind, name, host, parent, state, about, network, addresses
   edges  kind, from and to (ids of nodes), state, link, ifname, addresses, …
 
 Examples:
@@ -100,7 +100,12 @@ fn node_text(node: &Node) -> String {
     };
     let network = node.network.clone().filter(|_| is_vlan);
     let lines = [Some(name), node.about.clone(), network];
-    lines.into_iter().flatten().collect::<Vec<_>>().join("\n")
+    lines
+        .into_iter()
+        .flatten()
+        .chain(node.addresses.clone())
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 /// The text at an edge of Graphviz or Mermaid.

@@ -58,7 +58,7 @@ fn part_texts(parent: &Parent<'_>, part: &Node) -> (String, String) {
 }
 
 pub(super) fn parent_width(parent: &Parent<'_>) -> i32 {
-    let about = Face::Small.width(kind_of(parent.node));
+    let about = Face::Small.width(&about(parent.node));
     let own = Face::Name.width(&parent.node.name).max(about) + 24;
     let parts = parent.parts.iter().map(|part| {
         let (first, second) = part_texts(parent, part);
@@ -69,6 +69,14 @@ pub(super) fn parent_width(parent: &Parent<'_>) -> i32 {
 
 fn kind_of(node: &Node) -> &str {
     node.about.as_deref().unwrap_or_else(|| node.kind.label())
+}
+
+/// The line below a parent's name.
+fn about(node: &Node) -> String {
+    match node.addresses.first() {
+        Some(first) => format!("{} {first}", kind_of(node)),
+        None => kind_of(node).into(),
+    }
 }
 
 impl<'g> Draft<'g> {
@@ -101,13 +109,20 @@ impl<'g> Draft<'g> {
 
     pub(super) fn parent(&mut self, node: &'g Node, place: Rect) -> Block {
         self.plugs.entry(&node.id).or_insert(place);
+        let addresses: String = node.addresses.iter().map(|ip| ip.clone() + "\n").collect();
         Block {
             look: Look::Parent,
             place,
             colour: self.colour(None),
             state: node.state,
-            title: format!("{} {}\n{}", kind_of(node), node.name, node.state.word()),
-            labels: titles(place, 10, place.w - 20, &node.name, kind_of(node)),
+            title: format!(
+                "{} {}\n{}{}",
+                kind_of(node),
+                node.name,
+                addresses,
+                node.state.word()
+            ),
+            labels: titles(place, 10, place.w - 20, &node.name, &about(node)),
         }
     }
 }

@@ -16,6 +16,7 @@ pub fn node(kind: NodeKind, host: &str, name: &str, state: State) -> Node {
         parent: None,
         state,
         about: None,
+        addresses: Vec::new(),
         network: None,
     }
 }

@@ -13,32 +13,33 @@ use crate::observe::stats::{Container, Host};
 const TENANT: &str = "TENANT";
 
 /// The least width for a column, its head, and how wide it is.
-const COLUMNS: [(u16, &str, Constraint); 11] = [
+const COLUMNS: [(u16, &str, Constraint); 12] = [
     (0, "CONTAINER", Constraint::Fill(2)),
-    (0, "CPU", Constraint::Length(7)),
-    (0, "LAST MINUTE", Constraint::Length(12)),
-    (0, "MEMORY", Constraint::Length(11)),
-    (90, TENANT, Constraint::Fill(1)),
-    (60, "RECEIVES", Constraint::Length(13)),
-    (60, "SENDS", Constraint::Length(13)),
-    (110, "DISK", Constraint::Length(13)),
-    (110, "STATE", Constraint::Length(9)),
-    (130, "IMAGE", Constraint::Fill(2)),
+    (50, "ADDRESS", Constraint::Length(15)),
+    (80, TENANT, Constraint::Fill(1)),
+    (0, "CPU", Constraint::Length(6)),
+    (100, "LAST MINUTE", Constraint::Length(12)),
+    (0, "MEMORY", Constraint::Length(8)),
+    (70, "RECEIVES", Constraint::Length(10)),
+    (70, "SENDS", Constraint::Length(10)),
+    (120, "DISK", Constraint::Length(10)),
+    (120, "STATE", Constraint::Length(9)),
+    (140, "IMAGE", Constraint::Fill(2)),
     (160, "NETWORKS", Constraint::Fill(1)),
 ];
 
 pub(super) fn draw(screen: &mut Screen, frame: &mut Frame<'_>) {
+    let hosts = hosts(screen);
     let areas = Layout::vertical([
-        Constraint::Length(2),
+        Constraint::Length(2 + u16::from(hosts.is_some())),
         Constraint::Min(3),
         Constraint::Length(1),
     ]);
     let [head, body, foot] = areas.areas(frame.area());
     if let Some(host) = screen.stats.as_ref().and_then(|stats| stats.host.as_ref()) {
-        frame.render_widget(
-            Paragraph::new(summary(host, screen.warning.as_deref())),
-            head,
-        );
+        let mut lines = summary(host, screen.warning.as_deref());
+        lines.extend(hosts);
+        frame.render_widget(Paragraph::new(lines), head);
     }
     table(screen, frame, body);
     frame.render_widget(Paragraph::new(keys(screen)), foot);
@@ -65,6 +66,23 @@ fn summary(host: &Host, warning: Option<&str>) -> Vec<Text<'static>> {
             warning.unwrap_or_default()
         )),
     ]
+}
+
+/// The hosts that share the store, if there are several. Silent ones come first, since the line may be cut.
+fn hosts(screen: &Screen) -> Option<Text<'static>> {
+    let names = |runs: bool| {
+        let all = screen.hosts.iter().filter(|(_, own)| **own == runs);
+        all.map(|(name, _)| name.as_str())
+            .collect::<Vec<_>>()
+            .join(" ")
+    };
+    let count = Some(screen.hosts.len()).filter(|count| *count > 1)?;
+    let parts = [("no agent on", names(false)), ("running", names(true))];
+    let parts = parts.iter().filter(|(_, names)| !names.is_empty());
+    let parts: Vec<_> = parts
+        .map(|(word, names)| format!("{word} {names}"))
+        .collect();
+    Some(Text::raw(format!("{count} hosts: {}", parts.join("; "))))
 }
 
 fn keys(screen: &Screen) -> String {
@@ -98,10 +116,7 @@ fn table(screen: &Screen, frame: &mut Frame<'_>, area: Rect) {
             .filter(|(_, column)| is_shown(column.0, column.1))
     };
     let rows = lines.iter().map(|line| match line {
-        Line::Group(name, count) => {
-            let bold = style(screen, Color::Cyan).add_modifier(Modifier::BOLD);
-            Row::new([format!("{name} ({count})")]).style(bold)
-        }
+        Line::Group(..) => Row::default().height(1),
         Line::Container(nth) => {
             let one = &screen.containers()[*nth];
             let cells = cells(screen, one);
@@ -119,6 +134,13 @@ fn table(screen: &Screen, frame: &mut Frame<'_>, area: Rect) {
         .row_highlight_style(Style::new().add_modifier(Modifier::REVERSED));
     let mut state = TableState::new().with_selected(chosen);
     frame.render_stateful_widget(table, area, &mut state);
+    // The name of a group has the whole line.
+    for (line, row) in lines.iter().zip(area.rows().skip(1)) {
+        if let Line::Group(name, count) = line {
+            let bold = style(screen, Color::Cyan).add_modifier(Modifier::BOLD);
+            frame.render_widget(Paragraph::new(format!("{name} ({count})")).style(bold), row);
+        }
+    }
 }
 
 fn style(screen: &Screen, colour: Color) -> Style {
@@ -129,7 +151,7 @@ fn style(screen: &Screen, colour: Color) -> Style {
 }
 
 /// All cells of a container, also of columns that are not shown.
-fn cells(screen: &Screen, one: &Container) -> [String; 11] {
+fn cells(screen: &Screen, one: &Container) -> [String; 12] {
     let load = one.usage.as_ref();
     let of = |value: &dyn Fn(&crate::observe::stats::Load) -> String| {
         load.map(value).unwrap_or_default()
@@ -148,10 +170,11 @@ fn cells(screen: &Screen, one: &Container) -> [String; 11] {
     };
     [
         name,
+        address(one),
+        tenants(one).join(" "),
         of(&|load| format!("{:.1}%", load.cpu_percent)),
         graph(screen.history(&one.target)),
         of(&|load| size(load.memory_bytes)),
-        tenants(one).join(" "),
         flow(sum(|one| one.received.bytes_per_second)),
         flow(sum(|one| one.sent.bytes_per_second)),
         of(&|load| match load.disk_bytes_per_second as u64 {
@@ -162,6 +185,13 @@ fn cells(screen: &Screen, one: &Container) -> [String; 11] {
         one.image.clone(),
         networks(one).join(" "),
     ]
+}
+
+/// One of IPv4, if it has any.
+fn address(one: &Container) -> String {
+    let all = one.interfaces.iter().flat_map(|one| &one.addresses);
+    let first = all.min_by_key(|ip| ip.is_ipv6());
+    first.map(ToString::to_string).unwrap_or_default()
 }
 
 fn tenants(one: &Container) -> Vec<&str> {
@@ -203,8 +233,13 @@ fn over(note: &[String], frame: &mut Frame<'_>, area: Rect) {
     );
 }
 
+/// In at most eight characters.
 fn size(bytes: u64) -> String {
-    HumanBytes(bytes).to_string()
+    let text = HumanBytes(bytes).to_string();
+    match text.split_once('.').zip(text.split_once(' ')) {
+        Some(((whole, _), (_, unit))) if whole.len() > 1 => format!("{whole} {unit}"),
+        _ => text,
+    }
 }
 
 #[cfg(test)]
@@ -251,7 +286,8 @@ mod tests {
                 link: Some("br0".into()),
                 vlan: Some(vlan.into()),
                 network: Some("lab".into()),
-                tenant: None,
+                tenant: Some("acme".into()),
+                addresses: vec![[192, 168, 100, 200].into()],
                 received: traffic,
                 sent: traffic,
             }],
@@ -264,9 +300,9 @@ mod tests {
     fn a_network_has_one_name() {
         let mut one = container("web", 0.0, "10");
         one.engine_networks = vec!["lan".into()];
-        assert_eq!(super::networks(&one), ["lab VLAN 10"]);
+        assert_eq!(super::networks(&one), ["acme/lab VLAN 10"]);
         one.other_networks = vec!["bridge".into()];
-        assert_eq!(super::networks(&one), ["bridge", "lab VLAN 10"]);
+        assert_eq!(super::networks(&one), ["acme/lab VLAN 10", "bridge"]);
     }
 
     fn screen() -> Screen {
@@ -316,6 +352,10 @@ mod tests {
             !narrow.contains("IMAGE") && !narrow.contains('\u{1b}'),
             "{narrow}"
         );
+        assert!(narrow.contains("192.168.100.200 acme"), "{narrow}");
+        screen.hosts = [("h1".into(), true), ("h2".into(), false)].into();
+        let hosts = super::hosts(&screen).unwrap().to_string();
+        assert_eq!(hosts, "2 hosts: no agent on h2; running h1");
         assert!(drawn(&mut screen, 200).contains("local/busybox"));
         for width in [1, 10, 40] {
             drawn(&mut screen, width);

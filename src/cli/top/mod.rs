@@ -13,6 +13,7 @@ use ratatui::crossterm::event::{self, Event, KeyEventKind};
 use super::output::Output;
 use super::{Run, seconds};
 use crate::error::{Context as _, Error, Result};
+use crate::observe::host_list;
 use crate::observe::stats::Sampler;
 use crate::observe::trace::{self, Spot, Trace};
 use crate::ops::Context;
@@ -22,8 +23,9 @@ const HUNG_UP: i32 = 128 + libc::SIGHUP;
 
 /// Watch what runs on this host, how much it uses, and who talks
 ///
-/// A screen of the same facts as `netpipe stats`, with the last minute of each container. It works in any
-/// terminal, over ssh and without colours (NO_COLOR).
+/// A screen of this host's containers with their addresses, tenants and use, and of the hosts that share
+/// its store. From 100 columns on it has the last minute of each container. It works in any terminal,
+/// over ssh and without colours (NO_COLOR).
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Keys:
@@ -89,6 +91,11 @@ impl Top {
             let height = terminal.size().map_or(0, |size| usize::from(size.height));
             sampler.look_closely(screen.seen(height));
             screen.update(sampler.take()?);
+            if sampler.has_asked() && ctx.is_remote() {
+                // The sampler has warned of a store that does not answer.
+                let all = host_list::list(ctx).unwrap_or_default().into_iter();
+                screen.hosts = all.map(|(name, agent)| (name, agent.is_some())).collect();
+            }
             let warnings = ctx.warnings();
             if sampler.has_asked() || !warnings.is_empty() {
                 screen.warning = warnings.first().cloned();

@@ -32,6 +32,8 @@ pub(super) enum Act {
 pub(super) struct Screen {
     pub colours: bool,
     pub stats: Option<Stats>,
+    /// The hosts that share the store, and whether the agent of each runs.
+    pub hosts: BTreeMap<String, bool>,
     pub sort: Sort,
     pub grouped: bool,
     pub filter: String,
@@ -67,6 +69,7 @@ impl Screen {
         Self {
             colours,
             stats: None,
+            hosts: BTreeMap::new(),
             sort: Sort::Processor,
             grouped: false,
             filter: String::new(),

@@ -23,8 +23,10 @@ use view::{View, row};
 /// that bridge.
 #[derive(Debug, Subcommand)]
 pub enum Tunnel {
+    #[command(visible_alias = "create")]
     Add(Box<add::Add>),
     /// Remove a tunnel that netpipe created
+    #[command(visible_alias = "rm")]
     Del {
         /// The tunnel
         name: IfName,
@@ -33,8 +35,10 @@ pub enum Tunnel {
         dry_run: bool,
     },
     /// List the tunnels of this host
+    #[command(visible_alias = "ls")]
     List,
     /// Show a tunnel
+    #[command(visible_alias = "inspect")]
     Show(Name),
     #[command(subcommand)]
     Peer(peer::Peer),

@@ -25,10 +25,13 @@ Example:
   netpipe tunnel add vxlan vx10 --local 192.0.2.1 --vni 10 --bridge br0
   netpipe tunnel peer add vx10 192.0.2.2
   netpipe tunnel peer add vx10 192.0.2.3")]
+    #[command(visible_alias = "create")]
     Add(Host),
     /// Remove a host
+    #[command(visible_alias = "rm")]
     Del(Host),
     /// List the hosts of a tunnel
+    #[command(visible_alias = "ls")]
     List(Name),
 }
 

@@ -97,8 +97,7 @@ pub(super) fn add_wishes(
              `ipMasq`, or let the plugin `portmap` follow"
         ));
     }
-    let aliases = config.runtime_config.aliases.clone();
-    if let Some(aliases) = aliases.filter(|_| network.is_served()) {
+    if let Some(aliases) = config.runtime_config.aliases.clone() {
         let names = match typed("aliases", aliases)? {
             Aliases::All(names) => names,
             Aliases::ByNetwork(mut all) => all.remove(&config.name).unwrap_or_default(),

@@ -10,6 +10,7 @@ use ipnetwork::IpNetwork;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::options::{FOR_DHCP, no_dhcp};
 use super::{again_later, gateway, on_records, on_store, read};
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::ops::Context;
@@ -136,6 +137,7 @@ fn request_pool(ctx: &Context, wanted: &NewPool) -> Result<Value> {
     for (key, value) in options {
         match key.as_str() {
             "network" => named = Some(value.parse::<NetworkName>()?),
+            dhcp if dhcp.starts_with("dhcp") => return Err(no_dhcp(dhcp)),
             _ => {
                 return Err(Error::usage(format!("there is no option `{}`", shown(key)))
                     .hint("the one that there is: --ipam-opt network=NAME"));
@@ -149,7 +151,9 @@ fn request_pool(ctx: &Context, wanted: &NewPool) -> Result<Value> {
         return Err(Error::usage(why).hint("name one, such as --subnet 10.0.0.0/24 or fd00::/64"));
     }
     if own.is_none() && !wanted.v6 {
-        return Err(Error::usage("no subnet is given for IPv4").hint("give --subnet 10.0.0.0/24"));
+        return Err(Error::usage("no subnet is given for IPv4")
+            .hint("give --subnet 10.0.0.0/24")
+            .hint(FOR_DHCP));
     }
     let pool = ipam::request_pool(ctx, named.as_ref(), own, range)?;
     Ok(json!({ "PoolID": pool.to_string(), "Pool": pool.subnet, "Data": {} }))

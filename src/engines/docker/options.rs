@@ -59,6 +59,10 @@ const ONLY: [(&str, &str, &str); 6] = [
     ("com.docker.network.host_ipv6", "", BY_GWBRIDGE),
 ];
 
+/// Docker asks for an address before the link exists, and never for another.
+pub(super) const FOR_DHCP: &str = "for an address by DHCP, use no network of Docker's, but `docker run \
+    --network none --device netpipe/net=label --label netpipe.attach='macvlan:eth0 dhcp'`";
+
 /// Options of `netpipe attach` that Docker has for each network or container itself.
 const DOCKERS: [(&str, &str); 10] = [
     ("address", "docker run --ip"),
@@ -105,6 +109,7 @@ pub(super) fn is_internal(options: &Map) -> bool {
 
 impl Wanted {
     pub fn of(mut all: Map, mut internal: bool) -> Result<Self> {
+        refuse_dhcp(&all)?;
         let bridge = builtin::translate(&mut all)?;
         let has_tunnel = TUNNELS.iter().any(|key| all.contains_key(*key));
         let mut is_plain = !names_link(&all) && !has_tunnel;
@@ -146,6 +151,19 @@ impl Wanted {
             on_link: has_parent && mode.is_some_and(NicMode::is_routed),
         })
     }
+}
+
+fn refuse_dhcp(all: &Map) -> Result<()> {
+    let asks = |(key, value): &(&String, &Value)| {
+        key.starts_with("dhcp") || ["address", "ipam"].contains(&key.as_str()) && *value == "dhcp"
+    };
+    let found = all.iter().find(asks);
+    found.map_or(Ok(()), |(key, _)| Err(no_dhcp(key)))
+}
+
+pub(super) fn no_dhcp(key: &str) -> Error {
+    let why = format!("`{}`: a network of Docker's has no DHCP", shown(key));
+    Error::usage(why).hint(FOR_DHCP)
 }
 
 /// The options of which a tunnel has at least one.

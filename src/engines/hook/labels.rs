@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use clap::{Args, FromArgMatches};
 
-use crate::engines::options::{OF_COMMANDS, add_aliases, only_for_commands};
+use crate::engines::options::{OF_COMMANDS, only_for_commands};
 use crate::error::{Error, Result};
 use crate::ops::attachment::{attach, engine_host, multihomed};
 use crate::ops::ipam::network;
@@ -99,7 +99,7 @@ impl<'l> Labels<'l> {
         requests.collect()
     }
 
-    /// Gives the requests for served networks the container's ports and the name of its service.
+    /// Gives the requests for served networks the container's ports.
     pub fn serve(
         &self,
         ctx: &Context,
@@ -111,9 +111,6 @@ impl<'l> Labels<'l> {
         // The last one has the default route.
         for request in requests.iter_mut().rev() {
             let (_, network) = engine_host::network_of(ctx, request)?;
-            if network.is_served() {
-                add_aliases(ctx, &mut request.aliases, starting.service.as_slice());
-            }
             if network.has_way_out() && !ports.is_empty() {
                 request.publish.append(&mut ports);
                 Publish::check_all(&request.publish).map_err(|error| in_label(PUBLISH, error))?;

@@ -274,9 +274,7 @@ fn warn_of_limits(ctx: &Context, network: &Network, link: Link) {
     }
     if link == Link::Own && network.dns_enabled {
         ctx.warn(
-            "names of containers resolve in this network only while `netpipe agent` runs, and their \
-             aliases do not"
-                .into(),
+            "names of containers resolve in this network only while `netpipe agent` runs".into(),
         );
     }
     let subnets = subnets(network);

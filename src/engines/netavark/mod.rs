@@ -176,9 +176,9 @@ fn connect(
     let mut request = attach::request(ctx, target, args)?;
     (request.ranges, request.exclude) = (network.ranges(), network.excluded());
     let (_, spec) = engine_host::network_of(ctx, &request)?;
-    if spec.is_served() {
-        let aliases = own.aliases.as_deref().unwrap_or_default();
-        add_aliases(ctx, &mut request.aliases, aliases);
+    let aliases = own.aliases.as_deref().unwrap_or_default();
+    add_aliases(ctx, &mut request.aliases, aliases);
+    if spec.gives_default_route() {
         request.own_routes = network.refuses_default_route()? && !spec.internal;
     }
     let ports = call.port_mappings.as_deref().unwrap_or_default();

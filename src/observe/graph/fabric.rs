@@ -28,6 +28,11 @@ pub(super) fn draw(ctx: &Context, draft: &mut Draft<'_>) -> Result<()> {
             let (transport, role) = (overlay.transport, host.role.word());
             node.about = Some(format!("{transport} at {}, {role}", host.address));
         }
+        let is_silent = host.agent == Some(false) && host.probe.is_some_and(|it| !it.small);
+        let own = draft.node(NodeKind::Host, &format!("host:{}", host.name));
+        if let Some(node) = own.filter(|_| is_silent) {
+            node.state = State::Down;
+        }
         if !host.this_host {
             draft
                 .edges

@@ -8,6 +8,7 @@ mod tunnels;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use super::host_list;
 use super::list::{self, Kernel};
 use super::served::Served;
 use crate::error::Result;
@@ -38,7 +39,8 @@ pub fn collect(ctx: &Context) -> Result<Graph> {
     }
     let served = Served::read(ctx)?;
     let mut draft = Draft::new(ctx, &served)?;
-    for bridge in bridge::list(ctx)?.iter().filter(|bridge| bridge.is_ours()) {
+    let bridges = bridge::list(ctx)?;
+    for bridge in bridges.iter().filter(|bridge| bridge.is_ours()) {
         draft.bridge(&ctx.host, &bridge.link.name, LinkKind::Bridge);
     }
     for listed in list::list(ctx, None)? {
@@ -64,6 +66,19 @@ pub fn collect(ctx: &Context) -> Result<Graph> {
     let ends = tunnels::ends(ctx, everything.tunnels)?;
     tunnels::draw(&mut draft, &ends);
     fabric::draw(ctx, &mut draft)?;
+    for bridge in &bridges {
+        let id = format!("bridge:{}/{}", ctx.host, bridge.link.name);
+        if let Some(node) = draft.node(NodeKind::Bridge, &id) {
+            let given = bridge.addresses.iter().filter(|held| !held.link_scope);
+            node.addresses = given.map(|held| held.ip.to_string()).collect();
+        }
+    }
+    let hosts = ctx.is_remote().then(|| host_list::list(ctx)).transpose()?;
+    for (name, _) in hosts.iter().flatten().filter(|(_, agent)| agent.is_none()) {
+        if let Some(node) = draft.node(NodeKind::Host, &format!("host:{name}")) {
+            node.about = Some("no agent".into());
+        }
+    }
     Ok(draft.done())
 }
 

@@ -89,6 +89,9 @@ pub struct Node {
     /// Further details, such as a tunnel's kind and ends.
     pub about: Option<String>,
     pub network: Option<String>,
+    /// Those of a bridge of this host.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<String>,
 }
 
 impl Node {
@@ -103,6 +106,7 @@ impl Node {
             state,
             about: None,
             network: None,
+            addresses: Vec::new(),
         }
     }
 }

@@ -144,6 +144,7 @@ fn counted(now: &HostLook) -> Vec<Interface> {
         vlan: None,
         network: None,
         tenant: None,
+        addresses: Vec::new(),
         received: Traffic::of(one.received, None, 0.0),
         sent: Traffic::of(one.sent, None, 0.0),
     });
@@ -241,6 +242,7 @@ fn interfaces(
             vlan: link.vlan.map(|(id, _)| id.to_string()),
             network: None,
             tenant: tenant(link),
+            addresses: Vec::new(),
             received: Traffic::of(
                 now.received,
                 before.as_ref().map(|one| one.received),

@@ -93,6 +93,7 @@ impl Measured<'_> {
                 vlan: attached.and_then(|attached| attached.vlan.clone()),
                 network: attached.and_then(|attached| attached.network.clone()),
                 tenant: attached.and_then(|attached| attached.tenant.clone()),
+                addresses: attached.map_or_else(Vec::new, |it| it.addresses.clone()),
                 received: traffic(|one| one.received),
                 sent: traffic(|one| one.sent),
             }

@@ -13,6 +13,7 @@ mod spots;
 pub use host::{Disk, Host, Memory};
 
 use std::collections::{BTreeMap, HashSet};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -112,6 +113,9 @@ pub struct Interface {
     /// The tenant of that network; on the host, the tenant whose router it leads to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
+    /// Those that netpipe has given it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<IpAddr>,
     pub received: Traffic,
     pub sent: Traffic,
 }

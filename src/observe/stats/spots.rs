@@ -29,6 +29,7 @@ pub(super) struct AttachedTo {
     pub vlan: Option<String>,
     pub network: Option<String>,
     pub tenant: Option<String>,
+    pub addresses: Vec<std::net::IpAddr>,
     pub publish: Vec<Publish>,
     /// The engine's name for the network.
     pub engine_network: Option<String>,
@@ -69,6 +70,7 @@ impl Wiring {
             engine_network: engines.map(|(_, name)| name.to_owned()),
             link: link_of(record),
             tenant: record.tenant.as_ref().map(ToString::to_string),
+            addresses: record.own_addresses().iter().map(|it| it.ip()).collect(),
             publish: record.publish.clone(),
             vlan: record.vlan.as_ref().map(ToString::to_string),
             network: record.network.as_ref().map(ToString::to_string),

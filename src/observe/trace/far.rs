@@ -1,7 +1,7 @@
 //! Resolves the ends of a trace. Tenants may have the same addresses, so the source's networks decide
 //! whose address is meant.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, ToSocketAddrs as _};
 
 use super::Spot;
 use super::end::End;
@@ -10,7 +10,7 @@ use super::walls::has;
 use crate::error::{Error, Kind, Result};
 use crate::fabric::names;
 use crate::ops::Context;
-use crate::ops::dns::Names;
+use crate::ops::dns::{Directory, Names};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{Target, listed};
 
@@ -77,11 +77,11 @@ pub(super) fn destination(fabric: &Fabric<'_>, to: &Spot, from: &End) -> Result<
         Spot::Target(target) => match End::of_target(ctx, target) {
             Ok(end) => of_end(fabric, end, from),
             Err(_) if let Some(end) = in_tenants(fabric, target, from) => of_end(fabric, end, from),
-            Err(error) if error.kind() == Kind::NotFound => {
+            Err(error) if error.kind() == Kind::NotFound || ctx.engine().is_err() => {
                 match elsewhere(fabric, target, from)? {
                     Some(found) => Ok(found),
                     // Try it as a DNS name, such as `db.lab`.
-                    None => match address_of(ctx, target)? {
+                    None => match address_of(fabric, target, from)? {
                         Some(ip) => destination(fabric, &Spot::Address(ip), from),
                         None => Err(error),
                     },
@@ -103,7 +103,7 @@ fn in_tenants(fabric: &Fabric<'_>, target: &Target, from: &End) -> Option<End> {
         let suffix = record.network.as_ref().map(|network| format!(".{network}"));
         let name = suffix.and_then(|suffix| asked.strip_suffix(&suffix));
         let name = name.unwrap_or(&asked);
-        let mut aliases = record.aliases.iter();
+        let mut aliases = record.aliases.iter().chain(&record.service);
         record.owner.target.to_string() == name
             || aliases.any(|alias| alias.as_str().eq_ignore_ascii_case(name))
     };
@@ -116,10 +116,22 @@ fn in_tenants(fabric: &Fabric<'_>, target: &Target, from: &End) -> Option<End> {
     named.find_map(|record| End::of_target(fabric.ctx, &record.owner.target).ok())
 }
 
-fn address_of(ctx: &Context, target: &Target) -> Result<Option<IpAddr>> {
-    let names = Names::read(ctx)?;
-    let found = names.find(&target.to_string(), None).unwrap_or_default();
-    Ok(found.first().map(|named| named.address))
+/// A name as the source's DNS would answer it: of its tenants, of no tenant, or else of the outside.
+fn address_of(fabric: &Fabric<'_>, target: &Target, from: &End) -> Result<Option<IpAddr>> {
+    let (all, name) = (Directory::read(fabric.ctx)?, target.to_string());
+    let is_near = |names: &&Names| {
+        let mut own = fabric.records_of(from);
+        names.tenant().is_none() || own.any(|own| own.tenant.as_ref() == names.tenant())
+    };
+    let found = all.all().filter(is_near);
+    let found = found.flat_map(|names| names.find(&name, None).unwrap_or_default());
+    if let Some(named) = found.min_by_key(|named| named.tenant.is_none()) {
+        return Ok(Some(named.address));
+    }
+    let outside = name.contains('.').then(|| (&*name, 0).to_socket_addrs());
+    let outside = outside.and_then(std::io::Result::ok).into_iter().flatten();
+    let lacks_family = |ip: &IpAddr| from.addresses().all(|own| own.ip.is_ipv4() != ip.is_ipv4());
+    Ok(outside.map(|one| one.ip()).min_by_key(lacks_family))
 }
 
 /// The attachments that have an address, on any host.

@@ -210,6 +210,28 @@ fn run(ctx: &Context, site: &mut Site<'_>, change: Change) -> Result<Outcome> {
     Ok(Outcome { record, changed })
 }
 
+/// The interface of a target that has one attachment.
+pub fn only_interface(ctx: &Context, target: &Target) -> Result<IfName> {
+    let (found, name) = (check::records(ctx, Some(target))?, ctx.recorded(target)?);
+    let ends = found.records.into_iter();
+    let ends = ends
+        .flat_map(|record| [record.far(), Some(record)])
+        .flatten();
+    let own = ends.map(|end| end.owner).filter(|end| end.target == name);
+    match &own.map(|end| end.ifname).collect::<Vec<_>>()[..] {
+        [only] => Ok(only.clone()),
+        [] => Err(Error::not_found(format!("`{target}` has no attachment"))
+            .hint("`netpipe list` shows those that can be shaped")),
+        all @ [first, ..] => {
+            let why = format!(
+                "`{target}` has several interfaces: {}",
+                crate::spec::listed(all)
+            );
+            Err(Error::usage(why).hint(format!("name one: netpipe shape {target} {first} …")))
+        }
+    }
+}
+
 /// The shaped ends of this host's attachments, or of one target's, each as seen from that end.
 /// Warns about unreadable records.
 pub fn list(ctx: &Context, target: Option<&Target>) -> Result<Vec<AttachmentRecord>> {

@@ -51,6 +51,7 @@ pub struct Problem {
 pub enum What {
     Connected,
     Attached,
+    Detached,
     Repaired,
     Released,
     HostJoined,

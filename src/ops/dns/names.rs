@@ -156,6 +156,7 @@ impl Names {
     pub(super) fn edit(&mut self, edit: Edit, record: &AttachmentRecord, host: &str) {
         if let Some(mut far) = record.far() {
             far.aliases.clear();
+            far.service = None;
             self.edit_end(edit, &far);
         }
         self.edit_end(edit, record);
@@ -188,6 +189,7 @@ impl Names {
         let aliases = end
             .aliases
             .iter()
+            .chain(&end.service)
             .map(|it| it.as_str().to_ascii_lowercase());
         let mut names: Vec<_> = own.iter().cloned().chain(aliases).collect();
         names.sort_unstable();

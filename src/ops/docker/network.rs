@@ -20,7 +20,7 @@ use crate::ops::attachment::inspect;
 use crate::ops::context::engine_call::Called;
 use crate::ops::context::links;
 use crate::ops::context::undo::done;
-use crate::ops::host::{name_server, tunnel};
+use crate::ops::host::tunnel;
 use crate::ops::ipam::network;
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::{self, Presence, TargetState};
@@ -456,12 +456,10 @@ fn moved(
     if let Some(own) = &mut after.engine_network {
         own.name = EngineNetworkName::Docker(Some(endpoint.network.clone()));
     }
-    if name_server::served(ctx, record).is_some() {
-        let told = endpoint.aliases.iter().filter_map(|text| text.parse().ok());
-        after
-            .aliases
-            .extend(told.filter(|alias| !record.aliases.contains(alias)));
-    }
+    let told = endpoint.aliases.iter().filter_map(|text| text.parse().ok());
+    after
+        .aliases
+        .extend(told.filter(|alias| !record.aliases.contains(alias)));
     Ok(Some(after))
 }
 

@@ -3,6 +3,7 @@
 use crate::fabric::names::tenant_of;
 use crate::ops::Context;
 use crate::ops::context::links;
+use crate::registry::host;
 use crate::spec::IfName;
 use crate::sys::link::Link;
 use crate::sys::netns_file;
@@ -79,6 +80,23 @@ pub fn tenants(ctx: &Context) -> Vec<String> {
     let all = found.unwrap_or_default().into_iter();
     let tenants = all.filter_map(|(_, spec)| spec.tenant);
     sorted(tenants.map(|tenant| tenant.to_string()).collect())
+}
+
+/// The interfaces that netpipe has made in containers.
+pub fn attached(ctx: &Context) -> Vec<String> {
+    let found = ctx.registry().and_then(|registry| registry.attachments());
+    let records = found.into_iter().flat_map(|found| found.records);
+    sorted(records.map(|one| one.owner.ifname.to_string()).collect())
+}
+
+pub fn hosts(ctx: &Context) -> Vec<String> {
+    let found = ctx.kv().and_then(host::names);
+    sorted(found.into_iter().flatten().collect())
+}
+
+/// What the agent can be told to leave alone.
+pub fn things(ctx: &Context) -> Vec<String> {
+    sorted([targets(ctx), bridges(ctx), tunnels(ctx), tenants(ctx)].concat())
 }
 
 fn links(ctx: &Context, wanted: impl Fn(&Link) -> bool) -> Vec<String> {

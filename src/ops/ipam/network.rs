@@ -250,7 +250,7 @@ pub struct Meant {
     pub vlan: Option<VlanId>,
     pub peer: Option<PeerSpec>,
     /// Whether the network gives its containers a default route.
-    pub is_served: bool,
+    pub gives_default_route: bool,
 }
 
 /// Resolves a LINK argument on this host.
@@ -260,7 +260,7 @@ pub fn link(ctx: &Context, arg: LinkArg) -> Result<Meant> {
         peer: None,
         network: None,
         vlan: None,
-        is_served: false,
+        gives_default_route: false,
     };
     match arg {
         LinkArg::Link(mut link) => {
@@ -315,7 +315,7 @@ fn link_of(ctx: &Context, name: NetworkName) -> Result<Meant> {
         network: Some(name),
         vlan: spec.vlan,
         peer: None,
-        is_served: spec.is_served(),
+        gives_default_route: spec.gives_default_route(),
     })
 }
 

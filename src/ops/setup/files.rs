@@ -47,7 +47,7 @@ pub(super) fn replace(path: &Path, text: impl AsRef<[u8]>) -> Result<()> {
         .or_failed(cannot)
 }
 
-fn make_above(path: &Path) -> std::io::Result<()> {
+pub(super) fn make_above(path: &Path) -> std::io::Result<()> {
     for directory in missing_above(path).iter().rev() {
         let mut builder = fs::DirBuilder::new();
         builder.recursive(true).mode(0o755).create(directory)?;

@@ -4,6 +4,7 @@ mod daemon;
 pub mod devices;
 pub mod exposure;
 pub mod files;
+pub mod manual;
 mod places;
 mod plan;
 pub mod podman;

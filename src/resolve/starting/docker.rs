@@ -12,7 +12,7 @@ use super::{
 };
 use crate::error::{Context, Error, Result};
 use crate::resolve::connected::NetworkSettings;
-use crate::resolve::docker::Container;
+use crate::resolve::docker::{COMPOSE_HASH, Container};
 
 const FILE: &str = "config.v2.json";
 
@@ -133,24 +133,18 @@ fn hex(digest: &str) -> Result<&str> {
     hex.ok_or_else(|| Error::failed("its image has an unknown name"))
 }
 
-/// The service for which Compose has made a container. Images that Compose builds have the label of
-/// the service too, and give it to any container; the hash of the definition tells them apart.
-fn service(described: &Described, all: &Path, bundle: &Path) -> Option<String> {
-    const HASH: &str = "com.docker.compose.config-hash";
-    let labels = described.config.labels.as_ref()?;
-    let (name, hash) = (labels.get("com.docker.compose.service")?, labels.get(HASH)?);
-    // Those of `docker compose run` do not answer for the service.
-    let oneoff = labels.get("com.docker.compose.oneoff");
-    let is_own = oneoff.is_none_or(|oneoff| oneoff != "True")
-        && of_image(described, all, bundle).ok()?.get(HASH) != Some(hash);
-    is_own.then(|| name.clone())
-}
-
 pub(super) fn starting(state: &State, bundle: &Bundle, directory: &Path) -> Result<Starting> {
     let described: Described = read_json(&directory.join(FILE))?;
     let all = directory.parent().unwrap_or(directory);
-    let service = service(&described, all, &state.bundle);
     let mut labels = described.config.labels.clone().unwrap_or_default();
+    let mut container = Container::new(described.id.clone(), &described.name, state.pid.into())
+        .with_networks(described.network_settings.count())
+        .with_labels(|name| labels.get(name));
+    // An image that `docker commit` has made of a service's container has all of its labels.
+    container.service.take_if(|_| {
+        let image = of_image(&described, all, &state.bundle);
+        !image.is_ok_and(|image| image.get(COMPOSE_HASH) != labels.get(COMPOSE_HASH))
+    });
     if labels.keys().any(|name| is_own_label(name)) {
         // The builder of an image does not decide which links its containers get on this host.
         let of_image = of_image(&described, all, &state.bundle).map_err(|error| {
@@ -168,10 +162,8 @@ pub(super) fn starting(state: &State, bundle: &Bundle, directory: &Path) -> Resu
     };
     let is_in_use = bundle.resolv_conf() == Some(own.as_path()) && !has_servers();
     Ok(Starting {
-        container: Container::new(described.id, &described.name, state.pid.into())
-            .with_networks(described.network_settings.count()),
+        container,
         labels,
-        service,
         devices: Vec::new(),
         is_new: !described.has_been_started_before,
         resolv_conf: is_in_use.then_some(own),

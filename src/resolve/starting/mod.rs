@@ -28,8 +28,6 @@ pub struct Starting {
     pub container: Container,
     /// Its labels (Docker) or annotations (Podman).
     pub labels: BTreeMap<String, String>,
-    /// The service of Compose that it runs.
-    pub service: Option<String>,
     /// The networks whose devices it has.
     pub devices: Vec<String>,
     /// Whether it has never run, so that nobody can have attached it, under whatever name.

@@ -63,7 +63,6 @@ pub(super) fn starting(state: &State, bundle: &Bundle) -> Result<Starting> {
         container: Container::new(listed.id.clone(), name(&listed), state.pid.into())
             .with_networks(connected(state.pid)),
         labels,
-        service: None,
         devices: Vec::new(),
         is_new: false,
         resolv_conf: resolv_conf(&listed.id, bundle),

@@ -13,7 +13,8 @@ use crate::spec::{
 /// The keys of a network.
 pub(super) static NETWORK: Keys = Keys::new(|| {
     keys(
-        "bridge vlan subnet/subnets gateway/gateways range/ranges exclude tenant internal layer2 nat ipv6",
+        "bridge vlan subnet/subnets gateway/gateways range/ranges exclude tenant internal layer2 nat ipv6 \
+         default-route",
     )
 });
 
@@ -134,6 +135,7 @@ pub(super) fn networks(node: Option<&Node>, problems: &mut Problems) -> Vec<Netw
             internal: found.flag("internal", problems),
             layer2: found.flag("layer2", problems),
             nat: found.flag("nat", problems),
+            default_route: found.flag("default-route", problems),
         };
         if !spec.nat && found.node("tenant").is_none() {
             let hint = "give one, such as subnet: 10.1.0.0/24, or a list for dual stack";

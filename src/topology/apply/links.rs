@@ -53,20 +53,20 @@ pub(super) fn resolved(survey: &Survey<'_>, item: &AttachmentItem) -> Result<Att
     match &item.link {
         LinkArg::Network(name) => {
             let mut networks = topology.networks.iter();
-            let is_served = match networks.find(|net| net.name == *name) {
+            let is_routed = match networks.find(|net| net.name == *name) {
                 Some(net) => {
                     request.link = link_of(survey, net)?;
                     vlan = net.request.spec.vlan;
-                    net.request.spec.is_served()
+                    net.request.spec.gives_default_route()
                 }
                 None => {
                     let meant = network::link(ctx, item.link.clone())?;
                     request.link = meant.link;
                     vlan = meant.vlan;
-                    meant.is_served
+                    meant.gives_default_route
                 }
             };
-            request.default_route |= is_served && request.metric.is_some();
+            request.default_route |= is_routed && request.metric.is_some();
         }
         LinkArg::Link(link) => {
             if link.kind.is_none() {

@@ -167,6 +167,7 @@ fn command(name: &NetworkName, spec: &NetworkSpec) -> String {
     words.extend(spec.vlan.iter().map(|one| format!("--vlan {one}")));
     words.extend(spec.subnets.iter().map(|one| format!("--subnet {one}")));
     words.extend(spec.gateways.iter().map(|one| format!("--gateway {one}")));
+    words.extend(spec.default_route.then(|| "--default-route".into()));
     words.extend(spec.ranges.iter().map(|one| format!("--range {one}")));
     words.extend(spec.exclude.iter().map(|one| format!("--exclude {one}")));
     words.join(" ")

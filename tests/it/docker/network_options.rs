@@ -106,6 +106,8 @@ fn a_macvlan_network_keeps_its_options() {
             "--ipam-driver netpipe --subnet 10.121.0.0/24",
         ),
         ("--subnet 10.120.0.0/24", "give `-o parent=lan0`"),
+        ("-o parent=lan0 -o dhcp=true", "macvlan:eth0 dhcp"),
+        ("-o parent=lan0 --ipam-driver netpipe", "macvlan:eth0 dhcp"),
         (
             "-o com.docker.network.bridge.enable_icc=false",
             "enable_icc=false",

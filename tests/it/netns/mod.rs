@@ -20,6 +20,7 @@ mod firewall;
 mod forms;
 mod gc;
 pub mod gc_races;
+mod habits;
 mod host_name;
 mod idempotent;
 mod iproute;

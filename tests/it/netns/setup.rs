@@ -19,6 +19,13 @@ const FILES: [&str; 7] = [
     "etc/containers/systemd/container.d/netpipe.conf",
 ];
 
+const MANUAL: [&str; 4] = [
+    "usr/local/share/man/man1",
+    "usr/local/share/bash-completion/completions/netpipe",
+    "usr/local/share/zsh/site-functions/_netpipe",
+    "usr/local/share/fish/vendor_completions.d/netpipe.fish",
+];
+
 const SETTINGS: &str = "etc/netpipe/netpipe.toml";
 
 const DAEMON: &str = "etc/docker/daemon.json";
@@ -85,8 +92,12 @@ impl Site {
 
 /// What `setup` prints about its files, but for the settings.
 fn told(word: &str, root: &Path) -> String {
-    let lines = FILES.map(|name| format!("{word}: {}\n", root.join(name).display()));
-    lines.concat()
+    lines(word, root, &FILES)
+}
+
+fn lines(word: &str, root: &Path, names: &[&str]) -> String {
+    let line = |name| format!("{word}: {}\n", root.join(name).display());
+    names.iter().map(line).collect()
 }
 
 #[test]
@@ -94,7 +105,8 @@ fn what_is_written_stays_unchanged_the_second_time() {
     let site = Site::new();
     let all = |word: &str| {
         let settings = site.root.join(SETTINGS);
-        format!("{word}: {}\n{}", settings.display(), told(word, &site.root))
+        let (files, manual) = (told(word, &site.root), lines(word, &site.root, &MANUAL));
+        format!("{word}: {}\n{files}{manual}", settings.display())
     };
     site.setup("").status(0).stdout(&all("written"));
     for name in FILES
@@ -109,6 +121,25 @@ fn what_is_written_stays_unchanged_the_second_time() {
     assert_eq!(site.tree(), before);
     // It reads the networks, and makes no store for that.
     assert!(!site.host.state_dir().join("kv.redb").exists());
+}
+
+#[test]
+fn the_manual_comes_along_and_goes_without_the_files_of_others() {
+    let site = Site::new();
+    let page = |name: &str| format!("{}/netpipe-{name}.1", MANUAL[0]);
+    let stale = site.write(&page("former"), ".TH FORMER 1 \"netpipe manual\"\n");
+    let others = [&page("own"), MANUAL[2]].map(|name| site.write(name, "mine\n"));
+    site.setup("").status(0).stderr("");
+    let attach = site.root.join(page("attach"));
+    site.host
+        .netpipe("man attach")
+        .stdout(&fs::read_to_string(&attach).unwrap());
+    assert!(!stale.exists() && site.root.join(MANUAL[1]).exists());
+    site.setup("--undo").status(0);
+    assert!(!attach.exists() && !site.root.join(MANUAL[1]).exists());
+    for file in others {
+        assert_eq!(fs::read_to_string(file).unwrap(), "mine\n");
+    }
 }
 
 #[test]

@@ -125,6 +125,7 @@ impl Draft {
             router_port: None,
             publish: request.publish.clone(),
             aliases: request.aliases.clone(),
+            service: site.place.service.clone(),
             addresses: Vec::new(),
             reserved: request.may_be_reserved(),
             adding: Vec::new(),
@@ -151,10 +152,8 @@ impl Draft {
         nic::prepare(ctx, &mut site.host, &mut attach_point, &record)?;
         let network = common.network(record.network.as_ref())?;
         served::join(&mut record, network.as_ref())?;
-        let is_served = network.as_ref().is_some_and(NetworkSpec::is_served);
-        let is_inside = !engine_call::is_left_outside(ctx);
         Ok(Self {
-            yields: is_served && is_inside && multihomed::yields(request, records),
+            yields: yields(ctx, request, records, network.as_ref()),
             network,
             networks: Rc::clone(&common.networks),
             record,
@@ -268,6 +267,18 @@ impl Draft {
         }
         Ok(steps)
     }
+}
+
+/// Whether the default route that a network gives stands behind one that another attachment needs.
+fn yields(
+    ctx: &Context,
+    request: &Attachment,
+    records: &[AttachmentRecord],
+    network: Option<&NetworkSpec>,
+) -> bool {
+    network.is_some_and(NetworkSpec::gives_default_route)
+        && !engine_call::is_left_outside(ctx)
+        && multihomed::yields(request, records)
 }
 
 /// A warning if a default route with an explicit metric replaces another instead of joining it.

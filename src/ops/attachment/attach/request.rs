@@ -56,7 +56,8 @@ pub fn request(ctx: &Context, target: Target, args: AttachArgs) -> Result<Attach
     request.mac = options.mac;
     request.mtu = options.mtu;
     request.gateways = options.gateways;
-    request.default_route = options.default_route || meant.is_served && options.metric.is_some();
+    request.default_route =
+        options.default_route || meant.gives_default_route && options.metric.is_some();
     request.metric = options.metric;
     request.routes = options.routes;
     request.sysctls = options.sysctls;

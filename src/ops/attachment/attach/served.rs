@@ -143,7 +143,9 @@ pub fn route(
     let name = record.network.clone();
     check_addresses(record, name.as_ref().zip(spec))?;
     publish::fit(record, spec)?;
-    let Some(spec) = spec.filter(|spec| spec.is_served()) else {
+    // In other networks, Docker's own gateway counts.
+    let is_dockers = record.is_routed_by_docker();
+    let Some(spec) = spec.filter(|it| it.is_served() || it.default_route && !is_dockers) else {
         return Ok(());
     };
     for own in record.addresses.iter().filter(|_| !own_routes) {
@@ -168,7 +170,7 @@ pub fn route(
 /// A record without the routes that [`route`] has added.
 pub fn as_asked(record: &AttachmentRecord, spec: Option<&NetworkSpec>) -> AttachmentRecord {
     let mut asked = record.clone();
-    if let Some(spec) = spec.filter(|spec| is_member(record, spec)) {
+    if let Some(spec) = spec.filter(|spec| is_member(record, spec) || spec.default_route) {
         let implied = fabric::routes_inside(spec);
         asked.routes.retain(|route| !implied.contains(route));
         asked.gateways.retain(|ip| !spec.gateways.contains(ip));

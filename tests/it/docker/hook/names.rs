@@ -68,6 +68,23 @@ fn dockers_names_are_found_too(site: &Site) {
     assert_eq!(servers, "nameserver 127.0.0.11\n");
 }
 
+/// By a device and by `attach`, in a network that has neither a tenant nor NAT.
+fn services_of_compose_are_found(site: &Site, agent: &Talker) {
+    let of = |service: &str| {
+        let label = "--label com.docker.compose";
+        format!("--network none {label}.service={service} {label}.config-hash=1")
+    };
+    run(site, "shop-cache-1", &of("cache"));
+    agent.awaits("attached: shop-cache-1 eth1 lan");
+    let line = format!("run -d --name shop-queue-1 {} local/busybox", of("queue"));
+    site.docker(&line.split(' ').collect::<Vec<_>>()).status(0);
+    site.netpipe("attach shop-queue-1 net:lan").status(0);
+    let both = "until ping -c 1 cache && ping -c 1 queue; do usleep 50000; done";
+    sh(site, "web", both);
+    site.netpipe("detach shop-cache-1").status(0);
+    agent.awaits("detached: shop-cache-1 eth1 lan");
+}
+
 fn the_agents_line_goes_with_the_last_link_to_it(site: &Site, mut agent: Talker) {
     let is_listed = |name: &str| sh(site, name, "cat /etc/resolv.conf").contains("server 10.7.0.1");
     let file = site.host.directory().join("topology.yaml");
@@ -139,6 +156,7 @@ fn a_container_asks_the_agent_first() {
         "{told}"
     );
     assert!(told.contains("no.netpipe.internal: NXDOMAIN"), "{told}");
+    services_of_compose_are_found(&site, &agent);
     the_files_of_others_stay(&site);
     dockers_names_are_found_too(&site);
     let published = [

@@ -340,6 +340,7 @@ fn renewed(ctx: &Context, site: &Site<'_>, record: &AttachmentRecord) -> Result<
     }
     pending.container.clone_from(&site.place.container);
     pending.engine.clone_from(&site.place.engine);
+    pending.service.clone_from(&site.place.service);
     pending.netns_cookie = cookie;
     if let (Some(peer), Some(far)) = (&mut pending.peer, &site.far) {
         peer.netns_cookie = far.inside.cookie;

@@ -1,0 +1,199 @@
+//! What somebody types who knows Docker, and what netpipe does not ask because it knows.
+
+use serde_json::json;
+
+use crate::dhcp::server::Talker;
+use crate::support::{Host, needs};
+
+#[test]
+fn dockers_words_are_commands() {
+    let host = Host::new();
+    host.container("blue");
+    host.netpipe("network create lan --bridge br0 --subnet 10.0.0.0/24")
+        .status(0);
+    host.netpipe("attach netns:blue net:lan")
+        .stdout_has("with 10.0.0.1/24");
+    for (dockers, own) in [
+        ("ls", "list"),
+        ("ps --json", "list --json"),
+        ("inspect netns:blue", "show netns:blue"),
+        ("version", "--version"),
+        ("network ls", "network list"),
+        ("network inspect lan", "network show lan"),
+        ("bridge ls", "bridge list"),
+        ("help", "--help"),
+    ] {
+        let wanted = host.netpipe(own).status(0).out;
+        host.netpipe(dockers).status(0).stdout(&wanted);
+    }
+    host.netpipe("rm netns:blue").stdout_has("detached");
+    host.netpipe("network rm lan").stdout_has("forgotten");
+}
+
+#[test]
+fn the_help_is_a_map_with_topics() {
+    let host = Host::new();
+    let map = host.netpipe("--help").status(0).stdout_lacks("--kv").out;
+    assert!(map.lines().count() <= 60, "{map}");
+    host.netpipe("help store").status(0).stdout_has("--kv-cert");
+    host.netpipe("help attach").status(0).stdout_has("--vlan");
+    host.netpipe("help nothing").status(2);
+}
+
+#[test]
+fn a_network_with_nothing_but_a_name_is_a_tenant() {
+    if !needs("nftables") {
+        return;
+    }
+    let host = Host::new();
+    let before = host.snapshot();
+    host.netpipe("network add lan --bridge br0")
+        .status(2)
+        .stderr_has("needs --subnet");
+    assert_eq!(host.snapshot(), before);
+    for word in ["registered", "there already"] {
+        host.netpipe("network create shop")
+            .status(0)
+            .stdout_has(&format!("{word}: network shop of tenant shop, 10."));
+    }
+}
+
+#[test]
+fn a_network_gives_all_its_containers_a_default_route() {
+    let host = Host::new();
+    let [blue, red, green] = ["blue", "red", "green"].map(|name| host.container(name));
+    let add = "network add lan --bridge br0 --subnet 10.0.0.0/24 --default-route";
+    host.netpipe(add).status(2).stderr_has("--gateway");
+    host.netpipe(format!("{add} --gateway 10.0.0.1")).status(0);
+    host.netpipe("attach netns:blue net:lan").status(0);
+    host.netpipe("attach netns:red net:lan --metric 7")
+        .status(0);
+    host.netpipe("attach netns:green br0 10.0.0.9/24@10.0.0.254")
+        .status(0);
+    for (container, route) in [
+        (&blue, "via 10.0.0.1 dev eth1"),
+        (&red, "via 10.0.0.1 dev eth1 proto static metric 7"),
+        (&green, "via 10.0.0.254 dev eth1"),
+    ] {
+        let routes = container.sh("ip route show default");
+        assert!(
+            routes.contains(route) && routes.lines().count() == 1,
+            "{routes}"
+        );
+    }
+    let file = host.directory().join("lan.yaml");
+    let exported = host.netpipe("export").stdout_has("default-route: true").out;
+    std::fs::write(&file, exported).unwrap();
+    host.netpipe("detach --all netns:blue").status(0);
+    for verb in ["apply", "plan --exit-code"] {
+        host.netpipe(format!("{verb} -f {}", file.display()))
+            .status(0);
+    }
+    blue.sh("ip route del default");
+    host.netpipe("check").status(1);
+    host.netpipe("check --repair").status(0);
+    assert!(blue.sh("ip route show default").contains("via 10.0.0.1"));
+}
+
+#[test]
+fn shape_takes_the_only_interface() {
+    if !needs("tbf") {
+        return;
+    }
+    let host = Host::new();
+    host.container("blue");
+    let shape = "shape netns:blue --rate 1mbit";
+    host.netpipe(shape).status(4);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
+    host.netpipe(shape).stdout_has("shaped: netns:blue eth1");
+    host.netpipe("attach netns:blue br1 10.1.0.5/24").status(0);
+    host.netpipe(shape).status(2).stderr_has("eth1, eth2");
+}
+
+#[test]
+fn trace_takes_a_name_of_the_dns_with_a_port() {
+    let host = Host::new();
+    let [_, red] = ["blue", "red"].map(|name| host.container(name));
+    host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
+    host.netpipe("attach netns:red br0 10.0.0.6/24 --alias db")
+        .status(0);
+    let listen = || std::net::TcpListener::bind("0.0.0.0:5432").unwrap();
+    let _server = red.place().run(listen);
+    let hosts = host.directory().join("hosts");
+    std::fs::write(&hosts, "10.0.0.6 db.example.test\n").unwrap();
+    host.sh(&format!("mount --bind {} /etc/hosts", hosts.display()));
+    for to in ["netns:red", "10.0.0.6", "db", "db.br0", "db.example.test"] {
+        host.netpipe(format!("trace netns:blue {to}:5432"))
+            .status(0)
+            .stdout_has("(10.0.0.6 port 5432)");
+    }
+    host.netpipe("trace netns:blue db:5433").status(1);
+    host.netpipe("trace netns:blue db:5432 80").status(2);
+}
+
+#[test]
+fn a_shell_is_offered_commands_topics_and_all_names() {
+    let host = Host::new();
+    host.container("blue");
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 --alias www")
+        .status(0);
+    for (line, wanted) in [
+        ("ins", "inspect"),
+        ("vers", "version"),
+        ("help sto", "store"),
+        ("network cre", "create"),
+        ("rm netns:b", "netns:blue"),
+        ("shape netns:blue et", "eth1"),
+        ("dns ww", "www"),
+        ("host del h", "h1"),
+        ("agent pause br", "br0"),
+    ] {
+        let last = line.split(' ').count().to_string();
+        let call = host.call(format!("-- netpipe {line}"));
+        let call = call.env("NETPIPE_COMPLETE", "bash");
+        let offered = call.env("_CLAP_COMPLETE_INDEX", last).run().out;
+        assert!(
+            offered.lines().any(|one| one == wanted),
+            "{line}: {offered}"
+        );
+    }
+}
+
+#[test]
+fn the_screens_fit_and_have_addresses_and_times() {
+    let host = Host::new();
+    let name = "a-rather-long-name-of-a-project-and-of-its-service-1";
+    host.container(name);
+    host.netpipe("bridge add bridge-of-15chr --address 10.0.0.1/24")
+        .status(0);
+    host.netpipe(format!("attach netns:{name} bridge-of-15chr 10.0.0.5/24"))
+        .status(0);
+    let stats = host.netpipe("stats").status(0).stdout_has("RECEIVES").out;
+    assert!(
+        stats.lines().all(|line| line.chars().count() <= 80),
+        "{stats}"
+    );
+    let wide = host.call("stats").env("COLUMNS", "200").run();
+    wide.stdout_has(name).stdout_has("ERRORS");
+    for format in ["svg", "dot", "mermaid"] {
+        host.netpipe(format!("graph --format {format}"))
+            .stdout_has("10.0.0.1/24");
+    }
+    let nodes = host.netpipe("graph --json").json();
+    assert_eq!(nodes["nodes"][1]["addresses"], json!(["10.0.0.1/24"]));
+
+    let agent = Talker::start(host.call("agent").env("NETPIPE_LOG", "netpipe=info"));
+    // It has read the store by then.
+    agent.awaits("DNS is answered");
+    let events = Talker::start(host.call("events").env("TZ", "UTC"));
+    // It hears only of what happens after the agent has taken its connection, which is before a later one.
+    host.sh(&format!(
+        "until ss -xp | grep -q pid={},; do sleep 0.02; done",
+        events.id()
+    ));
+    host.netpipe("agent status").status(0);
+    let day = host.sh("date -u +%Y-");
+    host.netpipe(format!("detach netns:{name}")).status(0);
+    let line = events.awaits(&format!("  detached: netns:{name} eth1 bridge-of-15chr"));
+    assert!(line.starts_with(day.trim()), "{line}");
+}
