@@ -4,6 +4,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 
 use crate::machine::Machine;
+use crate::readme::{README, example};
 
 const PAGE: &str = include_str!("../../docs/fabric.md");
 
@@ -48,10 +49,10 @@ fn host(number: usize, router: u32) -> Machine {
 fn follow_the_page(hosts: &[Machine]) {
     let (mut token, mut count) = (String::new(), 0);
     for line in PAGE.lines().take_while(|line| !line.starts_with("## ")) {
-        let Some((number, line)) = line.strip_prefix('h').and_then(|it| it.split_once("# ")) else {
+        let Some((number, line)) = on_host(line) else {
             continue;
         };
-        let host = &hosts[number.parse::<usize>().unwrap() - 1];
+        let host = &hosts[number];
         if line.starts_with("docker") {
             host.until("docker network inspect shop");
         }
@@ -67,6 +68,30 @@ fn follow_the_page(hosts: &[Machine]) {
         count += 1;
     }
     assert_eq!(count, 6);
+    let shown: Vec<_> = README
+        .lines()
+        .filter(|line| on_host(line).is_some())
+        .collect();
+    assert!(shown.len() > 3 && shown.iter().all(|line| PAGE.contains(line)));
+}
+
+/// The place of a line's host among all, and its command.
+fn on_host(line: &str) -> Option<(usize, &str)> {
+    let (number, command) = line.strip_prefix('h')?.split_once("# ")?;
+    Some((number.parse::<usize>().ok()? - 1, command))
+}
+
+fn a_stack_of_compose_spans_two_hosts(hosts: &[Machine]) {
+    example(&hosts[1], "two-hosts");
+    let run = |line: String| {
+        let (nth, line) = on_host(&line).unwrap();
+        hosts[nth].until(&format!("cd /two-hosts; {line} </dev/null"))
+    };
+    let said: Vec<_> = example(&hosts[0], "two-hosts")
+        .into_iter()
+        .map(run)
+        .collect();
+    assert_eq!(said.last().unwrap().trim(), "row 1 of the table");
 }
 
 #[test]
@@ -88,6 +113,7 @@ fn two_commands_join_hosts_and_containers_move_between_them() {
     let [h1, h2, h3] = &hosts;
     h1.until("netpipe fabric status | grep -c ' voter ' | grep -x 3 && netpipe fabric status");
     h3.until("podman run --rm --cap-add NET_RAW --network shop busybox ping -c 1 -W 2 db");
+    a_stack_of_compose_spans_two_hosts(&hosts);
     let serve = |host: &Machine, options: &str, page: &str| {
         host.until(&format!(
             "docker rm -f web; docker run -d --name web --network shop {options} --restart unless-stopped \

@@ -16,5 +16,6 @@ mod leases;
 mod managers;
 mod matrix;
 mod package;
+mod readme;
 mod tenants;
 mod units;

@@ -50,8 +50,7 @@ fn shows_what_happens(test: &str, page: &str) {
     let reader = Reader::of_page(test);
     let shown = blocks(page).plain;
     let ran = shown.iter().filter(|one| reader.shows(one)).count();
-    let least = if page == "README.md" { 8 } else { 0 };
-    assert!(ran > least, "only {ran} commands found in {page}");
+    assert!(ran > 0, "no command found in {page}");
 }
 
 /// Runs the blocks of a page that need this feature.

@@ -4,8 +4,7 @@ use std::path::Path;
 
 use super::console::{Shown, fits, joined, renamed};
 use super::{is_executable, root};
-use crate::docker::engine::variable;
-use crate::support::{Args, Call, Host, Namespaces, Run};
+use crate::support::{Args, Call, Host, Run};
 
 /// Programs whose lines are run, and those whose lines are left to other tests.
 const RUN: [&str; 4] = ["netpipe", "docker", "ip", "printf"];
@@ -41,22 +40,8 @@ impl Reader {
         let own = ["web", "db"].map(|name| (name, format!("docs-{test}-{name}")));
         let mut reader = Self::beside_engine(own.iter().map(|(_, name)| name.clone()).collect());
         reader.names.extend(own);
-        if test == "readme" {
-            reader.set_up_engine();
-        }
         reader.names.push(("busybox", "local/busybox".into()));
         reader
-    }
-
-    /// Works on the engine's own host, whose containers have netpipe's devices. Other tests have
-    /// bridges there too.
-    fn set_up_engine(&mut self) {
-        self.host = Host::within(Namespaces::open(&variable("NETPIPE_TEST_NETNS")));
-        let etc = self.host.directory().join("etc");
-        std::fs::create_dir(&etc).unwrap();
-        std::os::unix::fs::symlink(variable("NETPIPE_TEST_CDI"), etc.join("cdi")).unwrap();
-        let own = ["br0", "br1"].map(|name| (name, format!("{name}-docs")));
-        self.names.extend(own);
     }
 
     /// One with the interface `eth0` and without an engine.

@@ -1,4 +1,4 @@
-//! examples/compose/macvlan-dhcp: services that are in the LAN, with a real DHCP server there.
+//! examples/compose/provider/macvlan-dhcp: services that are in the LAN, with a real DHCP server there.
 
 use std::fs;
 use std::process::Child;

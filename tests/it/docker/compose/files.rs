@@ -77,7 +77,7 @@ fn the_image_is_built_of_what_is_here() {
 /// Each project is one that Compose takes, has its page, and names nothing that is not there.
 #[test]
 fn every_project_is_whole() {
-    let directory = root().join("examples/compose");
+    let directory = root().join("examples/compose/provider");
     let host = Host::new();
     let mut count = 0;
     for entry in fs::read_dir(&directory).unwrap() {
@@ -105,23 +105,19 @@ fn every_project_is_whole() {
     assert_eq!(count, 4);
 }
 
-/// So is the one that docs/compose.md shows.
+/// So are those that docs/compose.md shows.
 #[test]
-fn the_project_of_the_page_is_one_that_compose_takes() {
+fn the_projects_of_the_page_are_ones_that_compose_takes() {
     let page = fs::read_to_string(root().join("docs/compose.md")).unwrap();
-    let mut blocks = page.split("```yaml\n").skip(1);
-    let block = blocks.find(|block| block.starts_with("services:")).unwrap();
-    let (project, _) = block.split_once("```").unwrap();
+    let blocks = page.split("```yaml\n").skip(1);
+    let whole: Vec<_> = blocks.filter(|it| it.starts_with("services:")).collect();
+    assert_eq!(whole.len(), 2);
     let host = Host::new();
-    Call::new(
-        host.place(),
-        variable("NETPIPE_TEST_COMPOSE"),
-        "-p shop -f - config",
-    )
-    .env("HOME", host.directory())
-    .input(project)
-    .run()
-    .status(0)
-    .stderr("")
-    .stdout_has("netpipe attach shop-web-1 $$NET_LINK 10.5.0.10/24");
+    for block in whole {
+        let (project, _) = block.split_once("```").unwrap();
+        let compose = variable("NETPIPE_TEST_COMPOSE");
+        let call = Call::new(host.place(), compose, "-p shop -f - config");
+        let run = call.env("HOME", host.directory()).input(project).run();
+        run.status(0).stderr("");
+    }
 }

@@ -1,4 +1,4 @@
-//! examples/compose/gre: one subnet on two hosts, each with an engine of its own.
+//! examples/compose/provider/gre: one subnet on two hosts, each with an engine of its own.
 
 use std::path::Path;
 
@@ -50,7 +50,7 @@ fn start_switch(host: &Host, nth: u32) {
 }
 
 fn settings(file: &str) -> String {
-    let directory = root().join("examples/compose/gre");
+    let directory = root().join("examples/compose/provider/gre");
     directory.join(file).display().to_string()
 }
 

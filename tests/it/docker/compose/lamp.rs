@@ -1,4 +1,4 @@
-//! examples/compose/lamp: a private network with fixed addresses.
+//! examples/compose/provider/lamp: a private network with fixed addresses.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -23,9 +23,9 @@ pub struct Project<'a> {
 }
 
 impl<'a> Project<'a> {
-    /// A project of examples/compose: the directory, and further files there.
+    /// A project of examples/compose/provider: the directory, and further files there.
     pub fn example(engine: &'a Engine, host: &'a Host, name: &str, more: &[&str]) -> Self {
-        let directory = root().join("examples/compose");
+        let directory = root().join("examples/compose/provider");
         let mut files = vec![directory.join(name).join("compose.yaml")];
         files.extend(more.iter().map(|file| directory.join(file)));
         Self::of_files(engine, host, files)

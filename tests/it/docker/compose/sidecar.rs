@@ -9,7 +9,7 @@ fn text(bridge: &str, hook: &str) -> String {
 services:
   web: {{ image: local/busybox, network_mode: none, init: true }}
   netpipe:
-    extends: {{ file: {}/examples/compose/netpipe.yaml, service: netpipe }}
+    extends: {{ file: {}/examples/compose/provider/netpipe.yaml, service: netpipe }}
     depends_on:
       web: {{ condition: service_started, restart: true }}
     post_start:

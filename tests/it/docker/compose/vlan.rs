@@ -1,4 +1,4 @@
-//! examples/compose/vlan: tenants of one bridge. It is run on an Open vSwitch, whose daemon can
+//! examples/compose/provider/vlan: tenants of one bridge. It is run on an Open vSwitch, whose daemon can
 //! do what the running kernel may lack; with VLANs of a Linux bridge the same is done in
 //! tests/it/links/vlan_isolation.rs, and all of the project here where the kernel has them.
 

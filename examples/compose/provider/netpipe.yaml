@@ -9,7 +9,7 @@
 services:
   netpipe:
     image: ${NETPIPE_IMAGE:-netpipe}
-    build: ../..
+    build: ../../..
     network_mode: host
     pid: host
     init: true
