@@ -33,14 +33,14 @@ def all_reach_all(hosts: list[Host]) -> None:
 
 
 def start_costs(starter: Host, other: Host, trace: Path) -> tuple[float, float]:
-    """All bytes that another host receives, headers included, and the calls by which its agent
-    sends and receives netlink messages. Medians, for it also renews its lease now and then."""
+    """All bytes that another host receives, headers included, and the netlink messages that its
+    agent sends and receives. Medians, for it also renews its lease now and then."""
 
     def counts() -> tuple[int, int]:
         link = json.loads(sh(f"ip -j -s link show to{other.number}"))[0]
         return link["stats64"]["tx"]["bytes"], trace.read_text().count("<NETLINK")
 
-    calls = ["-f", "-yy", "-e", "trace=sendto,sendmsg,recvfrom,recvmsg", "-e", "verbose=none"]
+    calls = ["-f", "-z", "-yy", "-e", "trace=sendto,sendmsg,recvfrom,recvmsg", "-e", "verbose=none"]
     command = ["strace", *calls, "-o", str(trace), "-p", str(other.agent.pid)]
     samples = []
     with subprocess.Popen(command, stderr=subprocess.PIPE) as strace:
@@ -97,12 +97,12 @@ def many(program: str, directory: Path, count: int) -> Result:
         memory = field(Path(f"/proc/{other.agent.pid}/status"), "VmRSS") / 1024
     lines = [
         f"{count} hosts: all reach all",
-        f"a start costs another host {few[0]:.0f} bytes and {few[1]:.0f} netlink calls; with "
+        f"a start costs another host {few[0]:.0f} bytes and {few[1]:.0f} netlink messages; with "
         f"{CONTAINERS} containers {full[0]:.0f} (goal {MOST_BYTES}) and {full[1]:.0f}",
         f"the agent with {CONTAINERS} containers: {memory:.1f} MB (goal {MOST_MEMORY})",
     ]
     return lines, [
         goal("bytes for a start on another host", max(few[0], full[0]), "≤", MOST_BYTES),
-        goal("netlink calls for it, full ÷ few", full[1] / few[1], "≤", 1),
+        goal("netlink messages for it, full ÷ few", full[1] / few[1], "≤", 1),
         goal("MB of the agent", memory, "≤", MOST_MEMORY),
     ]

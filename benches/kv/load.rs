@@ -146,7 +146,9 @@ pub async fn first(url: &str) -> Result<Value> {
         if let Ok(channel) = endpoint.connect().await {
             let mut client = KvClient::new(channel);
             let request = client.put(put(b"first".to_vec()));
-            if let Ok(Ok(_)) = tokio::time::timeout(Duration::from_secs(10), request).await {
+            // etcd lets a request to a dead leader wait for 7 s, although it has a new one long before.
+            let patience = Duration::from_millis(200);
+            if let Ok(Ok(_)) = tokio::time::timeout(patience, request).await {
                 return Ok(json!({}));
             }
         }
