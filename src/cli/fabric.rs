@@ -2,18 +2,19 @@
 
 use std::io::Read as _;
 use std::net::IpAddr;
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::Global;
 use super::output::{Output, Tone, columns};
+use super::{Global, setup};
 use crate::control::{self, Admin, Asked, Entered, Founding, Token};
 use crate::error::{Context as _, Error, Result};
 use crate::observe::fabric::{self, Fault, Host, Status};
 use crate::ops::context::agent;
-use crate::ops::setup::Places;
+use crate::ops::setup::{Places, systemd};
 use crate::spec::{Transport, shown};
 use crate::sys::signal::Interrupt;
 use crate::telemetry;
@@ -143,7 +144,7 @@ impl Fabric {
                     control_port,
                     recover,
                 };
-                let entered = control::init(global, founding, own.into(), &Interrupt::install()?)?;
+                let entered = enter(out, |it| control::init(global, founding, own.into(), it))?;
                 let admin = Admin::of(&entered.ctx, "make a token").ok();
                 let token = admin.map(|admin| admin.token(DAY, None)).transpose()?;
                 tell(out, &entered, "begun", token.as_ref())
@@ -158,7 +159,7 @@ impl Fabric {
             }
             Self::Join { token, own } => {
                 let token = read_token(&token)?;
-                let entered = control::join(global, &token, own.into(), &Interrupt::install()?)?;
+                let entered = enter(out, |it| control::join(global, &token, own.into(), it))?;
                 tell(out, &entered, "joined", None)
             }
             Self::Leave { force } => {
@@ -182,6 +183,17 @@ impl Fabric {
     }
 }
 
+/// Enters a fabric. The manual that `setup` brings is made meanwhile.
+fn enter(out: &Output, work: impl FnOnce(&Interrupt) -> Result<Entered>) -> Result<Entered> {
+    let (interrupt, host) = (Interrupt::install()?, || Places::below("/".as_ref()));
+    let manual = systemd::runs().then(|| std::thread::spawn(move || setup::manual(&host())));
+    let entered = work(&interrupt)?;
+    if let Some(Ok(manual)) = manual.filter(|_| entered.has_units).map(JoinHandle::join) {
+        setup::bring(manual, &host(), false, out);
+    }
+    Ok(entered)
+}
+
 fn read_token(word: &str) -> Result<Token> {
     let mut text = String::new();
     if word == "-" {
@@ -199,9 +211,6 @@ fn tell(out: &Output, entered: &Entered, verb: &str, token: Option<&Token>) -> R
         has_units,
     } = entered;
     let own = ctx.membership.as_ref().ok_or_else(control::no_fabric)?;
-    if *has_units {
-        super::setup::bring_manual(&Places::below("/".as_ref()), false, false, out);
-    }
     // It has joined, whatever the probes find.
     let probed = fabric::status(ctx, own, Some(PROBED.0), PROBED.1);
     let faults = probed.map(|it| it.faults).unwrap_or_default();

@@ -370,10 +370,12 @@ fn arguments() -> impl Iterator<Item = OsString> {
     let subcommand = by_name.then(|| pipework::NAME.into());
     // It has the options of `netpipe kv`, with which it is defined.
     let mut words = words.peekable();
+    let help = words.next_if(|word| word == "help" && !by_name);
     let is_service = words.peek().is_some_and(|word| word == "service");
     let within = (cfg!(feature = "etcd") && is_service && !by_name).then(|| "kv".into());
     std::iter::once(name)
         .chain(subcommand)
+        .chain(help)
         .chain(within)
         .chain(words)
 }

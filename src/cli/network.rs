@@ -245,7 +245,12 @@ fn row(view: &View<'_>, is_wide: bool) -> Vec<String> {
         listed(&view.spec.bridge),
         listed(view.spec.vlan),
         listed(&view.spec.subnets),
-        listed(&view.spec.gateways),
+        listed(&view.spec.gateways)
+            + if view.spec.default_route {
+                " (default route)"
+            } else {
+                ""
+            },
         listed(&view.spec.ranges),
         listed(&view.spec.exclude),
     ];

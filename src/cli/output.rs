@@ -15,7 +15,7 @@ use serde::Serialize;
 use tabled::Table;
 use tabled::builder::Builder;
 use tabled::settings::object::Rows;
-use tabled::settings::peaker::Priority;
+use tabled::settings::peaker::Peaker;
 use tabled::settings::{Alignment, Padding, Style, Width};
 
 use crate::error::{Error, Kind, Result};
@@ -89,6 +89,18 @@ fn toned_word(text: &str) -> Option<usize> {
         let closed = word.get(end..)?.starts_with(&off);
         closed.then_some(on.len() + end + off.len())
     })
+}
+
+/// Chooses the column to cut: the widest from `first` on, but none that is as narrow as a number.
+struct Longest {
+    first: usize,
+}
+
+impl Peaker for Longest {
+    fn peak(&mut self, _: &[usize], widths: &[usize]) -> Option<usize> {
+        let long = (self.first..widths.len()).filter(|nth| widths[*nth] > 15);
+        long.max_by_key(|nth| widths[*nth])
+    }
 }
 
 /// The heads of a table's columns, from one text.
@@ -266,7 +278,8 @@ impl Output {
     }
 
     /// A table that fits COLUMNS, the terminal, or else 80 columns. While it is too wide, it loses empty
-    /// columns, then the `spare` ones in their order, and then the ends of its longest cells.
+    /// columns, then the `spare` ones in their order, and then the ends of its longest cells. A pipe gets
+    /// the first column whole, for `grep`.
     pub fn fitted(&self, head: &str, spare: &str, mut rows: Vec<Vec<String>>) {
         let set = std::env::var("COLUMNS").ok().and_then(|it| it.parse().ok());
         let own = || {
@@ -302,7 +315,8 @@ impl Output {
             }
         }
         let cut = Width::truncate(most).suffix("…");
-        self.print(table.with(cut.priority(Priority::max(true))));
+        let first = usize::from(set.is_none() && !Self::is_terminal());
+        self.print(table.with(cut.priority(Longest { first })));
     }
 
     fn print(&self, table: &Table) {

@@ -77,6 +77,10 @@ pub(super) fn asked(words: &[OsString]) -> Option<String> {
         [_, word] if word == "version" || word == "--version" || word == "-V" => {
             Some(concat!("netpipe ", env!("CARGO_PKG_VERSION"), "\n").into())
         }
+        [_, word, json] if word == "version" && json == "--json" => {
+            let all = serde_json::json!({ "version": env!("CARGO_PKG_VERSION") });
+            Some(format!("{all:#}\n"))
+        }
         [_, help, name] if help == "help" => {
             let (_, heading) = TOPICS.into_iter().find(|(topic, _)| name == topic)?;
             section(super::command(), heading)

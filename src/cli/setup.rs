@@ -92,7 +92,11 @@ impl Setup {
         };
         plan.ctx.warnings().iter().for_each(|text| out.warn(text));
         let units = units?;
-        let manual = bring_manual(&places, self.undo, self.dry_run, out);
+        let wanted = match self.undo {
+            true => Ok(Manual::default()),
+            false => manual(&places),
+        };
+        let manual = bring(wanted, &places, self.dry_run, out);
         let steps = || plan.steps.iter().chain(&manual);
         out.json(&steps().collect::<Vec<_>>());
         steps().for_each(|step| self.tell(out, step));
@@ -143,25 +147,25 @@ impl Setup {
     }
 }
 
-/// Installs or removes the manual pages and completions. The host works without them, so a failure is a
-/// warning.
-pub(super) fn bring_manual(
+/// The manual pages and completions that a host is to have.
+pub(super) fn manual(places: &Places) -> Result<Manual> {
+    if manual::is_packaged(places) {
+        return Ok(Manual::default());
+    }
+    let script = |(shell, path)| Ok((path, super::completions::script(shell)?));
+    Ok(Manual {
+        pages: super::man::pages()?,
+        scripts: SHELLS.into_iter().map(script).collect::<Result<_>>()?,
+    })
+}
+
+/// Installs them. The host works without them, so a failure is a warning.
+pub(super) fn bring(
+    wanted: Result<Manual>,
     places: &Places,
-    removes: bool,
     dry_run: bool,
     out: &Output,
 ) -> Vec<Step> {
-    let made = || {
-        let script = |(shell, path)| Ok((path, super::completions::script(shell)?));
-        Ok(Manual {
-            pages: super::man::pages()?,
-            scripts: SHELLS.into_iter().map(script).collect::<Result<_>>()?,
-        })
-    };
-    let wanted: Result<_> = match removes || manual::is_packaged(places) {
-        true => Ok(Manual::default()),
-        false => made(),
-    };
     let done = wanted.and_then(|wanted| wanted.install(places, dry_run));
     done.unwrap_or_else(|error| {
         out.warn(&format!("{error}; `netpipe man` shows the manual pages"));

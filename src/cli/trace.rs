@@ -56,28 +56,39 @@ impl FromStr for Spot {
     }
 }
 
+/// The readings of a word that may end with a port. It has at least one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Destination(Spot, Option<u16>);
+struct Destination {
+    whole: Option<Spot>,
+    split: Option<(Spot, u16)>,
+}
 
 impl FromStr for Destination {
     type Err = Error;
 
-    /// An address of IPv6 needs brackets before a port. `pid:80` is a target, and `pid:80:80` has a port.
+    /// An address of IPv6 needs brackets before a port. `pid:80` is a target, and `netns:vrf:80` may be one.
     fn from_str(text: &str) -> Result<Self> {
         let whole = text.parse::<Spot>();
-        let split = text.rsplit_once(':').filter(|(before, port)| {
-            let is_number = !port.is_empty() && port.bytes().all(|it| it.is_ascii_digit());
-            let has_kind = before.contains(':') && !before.contains('/');
-            is_number && (whole.is_err() || has_kind && text.parse::<IpAddr>().is_err())
+        let split = text.rsplit_once(':').and_then(|(before, port)| {
+            let has_kind = before.contains(':') && text.parse::<IpAddr>().is_err();
+            let port = port.parse().ok().filter(|port| *port > 0);
+            let bare = before.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+            let spot = bare.unwrap_or(before).parse().ok();
+            spot.zip(port).filter(|_| whole.is_err() || has_kind)
         });
-        let Some((before, port)) = split else {
-            return Ok(Self(whole?, None));
+        let whole = match split {
+            Some(_) => whole.ok(),
+            None => Some(whole?),
         };
-        let bare = before.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
-        match port.parse() {
-            Ok(port @ 1..) => Ok(Self(bare.unwrap_or(before).parse()?, Some(port))),
-            _ => Err(Error::usage("a port is a number from 1 to 65535")),
-        }
+        Ok(Self { whole, split })
+    }
+}
+
+impl Destination {
+    fn chosen(self, exists: impl Fn(&Spot) -> bool) -> Option<(Spot, Option<u16>)> {
+        let whole = self.whole.filter(|it| self.split.is_none() || exists(it));
+        let split = self.split.map(|(spot, port)| (spot, Some(port)));
+        whole.map(|spot| (spot, None)).or(split)
     }
 }
 
@@ -85,7 +96,10 @@ impl Run for Trace {
     const ONLY_READS: bool = true;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let (Destination(to, own), apart) = (self.to, self.port.or(self.named_port));
+        let exists = |spot: &Spot| matches!(spot, Spot::Target(it) if ctx.place(it, None).is_ok());
+        let chosen = self.to.chosen(exists);
+        let (to, own) = chosen.ok_or_else(|| Error::usage("no destination is given"))?;
+        let apart = self.port.or(self.named_port);
         if own.zip(apart).is_some_and(|(own, apart)| own != apart) {
             return Err(Error::usage("two ports are given").hint("leave one out"));
         }
@@ -127,12 +141,13 @@ mod tests {
             ("10.0.0.5:80", "10.0.0.5", Some(80)),
             ("[fd00::5]:80", "fd00::5", Some(80)),
             ("fd00::5:80", "fd00::5:80", None),
+            ("cgroup:lxc/web:80", "cgroup:lxc/web", Some(80)),
             ("pid:80", "pid:80", None),
             ("pid:80:81", "pid:80", Some(81)),
             ("netns:blue:80", "netns:blue", Some(80)),
         ] {
-            let wanted = Destination(spot.parse().unwrap(), port);
-            assert_eq!(text.parse::<Destination>().unwrap(), wanted, "{text}");
+            let found = text.parse::<Destination>().unwrap().chosen(|_| false);
+            assert_eq!(found, Some((spot.parse().unwrap(), port)), "{text}");
         }
         for text in ["db:0", "db:65536", "db:", ":80"] {
             assert!(text.parse::<Destination>().is_err(), "{text}");

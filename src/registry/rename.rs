@@ -13,9 +13,10 @@ impl Registry<'_> {
     pub fn rename(&self, before: &AttachmentRecord, after: &AttachmentRecord) -> Result<()> {
         let (old, new) = (&before.owner, &after.owner);
         let mut txn = Txn::when([Compare::missing(keys::attachment(new))]).then([
+            // First, so that watchers do not take the deletion for a disconnection.
+            Op::put(keys::attachment(new), encode(after)?),
             Op::delete(keys::attachment(old)),
             Op::delete(keys::user(old, before.uplink())),
-            Op::put(keys::attachment(new), encode(after)?),
             Op::put(keys::user(new, after.uplink()), Vec::new()),
         ]);
         for seen in self.owned(&held(before), old)? {

@@ -1,6 +1,5 @@
 //! The changes of the records, as the cache of the store reports them.
 
-use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -46,6 +45,7 @@ pub fn start(
         reporter,
         agents: None,
     };
+    let mut attachments = super::attachments::Attachments::default();
     cache.subscribe(move |change, contents| match change {
         Change::Key { key, now, .. } if key.starts_with(&keys::agents()) => {
             source.report_agents(contents);
@@ -81,8 +81,10 @@ pub fn start(
         Change::Key { key, before, now } => {
             source.queue(key, now.is_none());
             source.doubt(key, before, now);
-            if key.starts_with(&keys::attachments(&source.host)) {
-                source.report_attachment(contents, key, [before, now]);
+            if key.starts_with(&keys::attachments(&source.host))
+                && let Some(event) = attachments.event(key, [before, now])
+            {
+                source.reporter.report(&event);
             }
             if now.is_none()
                 && key.starts_with(&keys::attachments(&source.host))
@@ -146,45 +148,6 @@ impl Source {
         if is_due {
             self.inbox.add(Key::Kind(Kind::Records), DOUBT);
         }
-    }
-
-    /// Tells of what other processes do: a container's start, and each disconnection. The agent connects
-    /// those of Docker's networks itself, and tells of that when it has.
-    fn report_attachment(&self, contents: &Contents, key: &[u8], values: [Option<&[u8]>; 2]) {
-        let [before, now] = values.map(|value| found::read(key, value?).ok());
-        let (what, record) = match (before, now) {
-            (before, Some(now)) if !now.is_unfinished() => {
-                let is_new = before
-                    .is_none_or(|it| it.is_unfinished() || it.netns_cookie != now.netns_cookie);
-                let of_engine = now
-                    .engine_network
-                    .as_ref()
-                    .is_some_and(|it| !it.is_dockers());
-                if !is_new || now.at_start.is_none() && !of_engine {
-                    return;
-                }
-                (What::Attached, now)
-            }
-            (Some(before), None) if values[1].is_none() => {
-                // An attach that failed has connected nothing, and a new name disconnects nothing.
-                let mac = format!("\"mac\":\"{}\"", before.mac);
-                let own = keys::attachments(&self.host);
-                let is_it = |(key, value): (&[u8], Cow<'_, [u8]>)| {
-                    str::from_utf8(&value).is_ok_and(|text| text.contains(&mac))
-                        && found::read(key, &value)
-                            .is_ok_and(|it| it.netns_cookie == before.netns_cookie)
-                };
-                if before.is_unfinished() && !before.detaching || contents.prefix(&own).any(is_it) {
-                    return;
-                }
-                (What::Detached, before)
-            }
-            _ => return,
-        };
-        let network = record.network.as_ref().map(ToString::to_string);
-        let detail = network.unwrap_or_else(|| record.link.to_string());
-        self.reporter
-            .report(&Event::of_attachment(what, &record.owner, &detail));
     }
 
     fn report_agents(&mut self, contents: &Contents) {

@@ -49,6 +49,7 @@ pub fn complete(ctx: &Context, request: &Attachment) -> Result<AttachmentRecord>
         default_route: false,
         metric: None,
         routes: Vec::new(),
+        aliases: Vec::new(),
         ..request.clone()
     };
     let record = attach::attach(ctx, &addressed, None)?.record;
@@ -57,6 +58,7 @@ pub fn complete(ctx: &Context, request: &Attachment) -> Result<AttachmentRecord>
         default_route: request.default_route,
         metric: request.metric,
         routes: request.routes.clone(),
+        aliases: request.aliases.clone(),
         ..record.clone()
     };
     if routed != record {

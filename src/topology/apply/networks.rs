@@ -109,17 +109,16 @@ pub(super) fn is_same(ctx: &Context, known: &NetworkSpec, wanted: &NetworkSpec) 
 
 fn differences(is: &NetworkSpec, wanted: &NetworkSpec) -> Vec<String> {
     let rows = |spec: &NetworkSpec| {
-        let way_out = match spec.has_way_out() {
-            true => "NAT",
-            false => "",
-        };
+        let word = |is_so: bool, word: &str| if is_so { word } else { "" }.to_owned();
         [
             ("tenant", listed(&spec.tenant)),
-            ("way out", way_out.to_owned()),
+            ("way out", word(spec.has_way_out(), "NAT")),
             ("bridge", listed(&spec.bridge)),
             ("VLAN", listed(spec.vlan)),
             ("subnets", listed(&spec.subnets)),
             ("gateways", listed(&spec.gateways)),
+            ("default route", word(spec.default_route, "yes")),
+            ("layer 2", word(spec.layer2, "yes")),
             ("ranges", listed(&spec.ranges)),
             ("exclude", listed(&spec.exclude)),
         ]

@@ -37,6 +37,8 @@ fn the_help_is_a_map_with_topics() {
     assert!(map.lines().count() <= 60, "{map}");
     host.netpipe("help store").status(0).stdout_has("--kv-cert");
     host.netpipe("help attach").status(0).stdout_has("--vlan");
+    host.netpipe("help service").status(0);
+    host.netpipe("version --json").stdout_has("\"version\"");
     host.netpipe("help nothing").status(2);
 }
 
@@ -66,6 +68,8 @@ fn a_network_gives_all_its_containers_a_default_route() {
     host.netpipe(add).status(2).stderr_has("--gateway");
     host.netpipe(format!("{add} --gateway 10.0.0.1")).status(0);
     host.netpipe("attach netns:blue net:lan").status(0);
+    host.netpipe("network show lan")
+        .stdout_has("10.0.0.1 (default route)");
     host.netpipe("attach netns:red net:lan --metric 7")
         .status(0);
     host.netpipe("attach netns:green br0 10.0.0.9/24@10.0.0.254")
@@ -127,6 +131,9 @@ fn trace_takes_a_name_of_the_dns_with_a_port() {
             .status(0)
             .stdout_has("(10.0.0.6 port 5432)");
     }
+    host.container("red:5432");
+    host.netpipe("trace netns:blue netns:red:5432")
+        .stderr_has("has no address");
     host.netpipe("trace netns:blue db:5433").status(1);
     host.netpipe("trace netns:blue db:5432 80").status(2);
 }
@@ -168,7 +175,9 @@ fn the_screens_fit_and_have_addresses_and_times() {
         .status(0);
     host.netpipe(format!("attach netns:{name} bridge-of-15chr 10.0.0.5/24"))
         .status(0);
-    let stats = host.netpipe("stats").status(0).stdout_has("RECEIVES").out;
+    host.netpipe("stats").stdout_has(name);
+    let narrow = host.call("stats").env("COLUMNS", "80").run();
+    let stats = narrow.status(0).stdout_has("RECEIVES").out;
     assert!(
         stats.lines().all(|line| line.chars().count() <= 80),
         "{stats}"

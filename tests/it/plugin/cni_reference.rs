@@ -277,9 +277,10 @@ fn the_dhcp_plugin_asks_on_the_link() {
     let ipam = json!({ "type": "dhcp", "daemonSocketPath": socket });
     let runtime = Runtime::new(
         host,
-        &json!({ "cniVersion": "1.0.0", "bridge": "br0", "ipam": ipam }),
+        &json!({ "cniVersion": "1.0.0", "bridge": "br0", "ipam": ipam, "runtimeConfig": { "aliases": ["www"] } }),
     );
     assert_eq!(addresses(&runtime.add("web", &lan.blue)), ["10.9.0.50/24"]);
+    host.netpipe("dns www").stdout_has("10.9.0.50");
     assert!(lan.blue.sh("ip route").contains("default via 10.9.0.1"));
     host.netpipe("ip list").stdout_has("10.9.0.50");
     runtime.run("DEL", "web", &lan.blue.path()).status(0);

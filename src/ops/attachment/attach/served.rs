@@ -170,7 +170,10 @@ pub fn route(
 /// A record without the routes that [`route`] has added.
 pub fn as_asked(record: &AttachmentRecord, spec: Option<&NetworkSpec>) -> AttachmentRecord {
     let mut asked = record.clone();
-    if let Some(spec) = spec.filter(|spec| is_member(record, spec) || spec.default_route) {
+    // A metric needs its gateway beside it, unless the link is named by its network.
+    let is_given =
+        |spec: &NetworkSpec| spec.default_route && record.metric.is_none_or(|it| it == BEHIND);
+    if let Some(spec) = spec.filter(|spec| is_member(record, spec) || is_given(spec)) {
         let implied = fabric::routes_inside(spec);
         asked.routes.retain(|route| !implied.contains(route));
         asked.gateways.retain(|ip| !spec.gateways.contains(ip));
