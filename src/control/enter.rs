@@ -240,20 +240,12 @@ impl<'o> Host<'o> {
         Ok((ctx, has_units))
     }
 
-    /// Has all of netpipe on this host use its own store from now on, or that of its settings.
-    pub fn end_membership(&self) -> Result<()> {
-        if self.alone.remote.is_none() {
-            self.alone.drop_copy()?;
-        }
-        Membership::remove(self.state_dir())
-    }
-
     /// Ends the host's membership here, and has it follow its own store again.
     pub fn forget(&self) -> Result<()> {
         let state_dir = self.state_dir();
         let had_membership = self.membership.is_some() || File::Membership.path(state_dir).exists();
         if had_membership {
-            self.end_membership()?;
+            self.alone.end_membership()?;
         }
         process::stop(state_dir)?;
         let directory = membership::directory(state_dir);
@@ -262,8 +254,6 @@ impl<'o> Host<'o> {
             removed => removed.or_failed(|| format!("cannot remove `{}`", directory.display()))?,
         }
         if had_membership {
-            // An agent may have refreshed the copy once more.
-            self.end_membership()?;
             let ctx = self.alone.uninterruptible()?;
             follow(&ctx);
             ctx.warnings()

@@ -104,7 +104,7 @@ fn sign_off(host: &Host<'_>, own: &Membership, ctx: &Context) -> Result<bool> {
         // The tunnels end with the membership, so a manager has to be there first.
         wire::ask_managers::<wire::Renewal>(state_dir, &own, &Request::Renew)?;
         // From here on the agent follows the host's own store, and does not see its records go.
-        host.end_membership()?;
+        host.alone.end_membership()?;
         let asked = wire::ask_managers::<()>(state_dir, &own, &Request::Leave { keeps_records });
         asked.inspect_err(|_| drop(own.write(state_dir)))
     });

@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::membership::{File, Membership};
 use super::stand_in::{NOTES, locked, note};
 use crate::error::{Context as _, Result};
 use crate::ops::{Context, Remote};
@@ -81,6 +82,8 @@ pub(super) struct HostCopy {
     state_dir: PathBuf,
     directory: PathBuf,
     source: Source,
+    /// Whether the store is that of a fabric, which the host may leave while this process runs.
+    of_fabric: bool,
 }
 
 impl HostCopy {
@@ -89,6 +92,7 @@ impl HostCopy {
         Self {
             state_dir: ctx.state_dir.clone(),
             directory: ctx.state_dir.join(DIRECTORY),
+            of_fabric: ctx.membership.is_some(),
             source: Source {
                 members: members.collect(),
                 prefix: remote.prefix.clone(),
@@ -248,6 +252,10 @@ impl HostCopy {
     }
 
     fn write(&self, kv: &LocalKv, mut ops: Vec<Op>, revision: Revision) -> Result<()> {
+        // A copy without a setting that names its store would have all commands refuse to work.
+        if self.of_fabric && !File::Membership.path(&self.state_dir).exists() {
+            return Ok(());
+        }
         let source = Source {
             revision,
             ..self.source.clone()
@@ -263,14 +271,16 @@ impl HostCopy {
 }
 
 impl Context {
-    /// Removes the copy, once the host has left its shared store for good.
-    pub fn drop_copy(&self) -> Result<()> {
+    /// Ends the host's membership of a fabric, and removes the copy unless the settings name its store too.
+    /// Writers of the copy take the same lock, so none makes it again.
+    pub fn end_membership(&self) -> Result<()> {
         let directory = self.state_dir.join(DIRECTORY);
         let _lock = locked(&self.state_dir)?;
-        match fs::remove_dir_all(&directory) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-            removed => removed.or_failed(|| format!("cannot remove `{}`", directory.display())),
+        if self.remote.is_none() && directory.exists() {
+            let removed = fs::remove_dir_all(&directory);
+            removed.or_failed(|| format!("cannot remove `{}`", directory.display()))?;
         }
+        Membership::remove(&self.state_dir)
     }
 }
 
@@ -409,7 +419,31 @@ fn difference(there: Vec<KeyValue>, mut wanted: Pairs) -> Vec<Op> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Changed, merged};
+    use super::*;
+
+    #[test]
+    fn a_process_of_a_fabric_that_the_host_has_left_makes_no_copy() {
+        let directory = tempfile::tempdir().unwrap();
+        let (state_dir, shared) = (directory.path(), directory.path().join("shared"));
+        let shared = LocalKv::open(&shared).unwrap();
+        for of_fabric in [true, false] {
+            let source = Source {
+                members: vec!["http://a:1".into()],
+                prefix: String::new(),
+                host: "h".into(),
+                revision: 0,
+                position: 0,
+            };
+            let copy = HostCopy {
+                state_dir: state_dir.into(),
+                directory: state_dir.join(DIRECTORY),
+                source,
+                of_fabric,
+            };
+            copy.renew(&shared, &BTreeSet::new()).unwrap();
+            assert_eq!(of(state_dir).is_none(), of_fabric);
+        }
+    }
 
     fn both(before: &str, now: &str, theirs: &str) -> Option<String> {
         let changed = Changed {
