@@ -234,7 +234,7 @@ fn tell(out: &Output, entered: &Entered, verb: &str, token: Option<&Token>) -> R
     ));
     if *brought > 0 {
         out.line(&format!(
-            "brought along: {brought} networks and attachments"
+            "brought along: {brought} of this host's networks and attachments"
         ));
     }
     if !has_units && agent::process(&ctx.state_dir).is_none() {

@@ -105,12 +105,16 @@ fn value_apart(typed: &Typed) -> Option<(String, String)> {
 }
 
 fn lines(words: &[OsString]) -> Vec<String> {
-    let parsed = pipework::parse(words.to_vec());
-    if !parsed.is_ok_and(|parsed| matches!(parsed.line, Line::Plug(_))) {
-        return Vec::new();
-    }
     let texts: Option<Vec<&str>> = words.iter().map(|word| word.to_str()).collect();
     let texts = texts.unwrap_or_default();
+    let parsed = pipework::parse(words.to_vec());
+    let dockers = "write `netpipe attach CONTAINER net:NETWORK`, or `netpipe detach CONTAINER`";
+    match texts.as_slice() {
+        ["network", "connect" | "disconnect", ..] => return vec![dockers.into()],
+        ["help", _] => return vec!["`netpipe --help` lists the commands and the topics".into()],
+        _ if !parsed.is_ok_and(|parsed| matches!(parsed.line, Line::Plug(_))) => return Vec::new(),
+        _ => {}
+    }
     let is_bridge = |name: &str| name.starts_with("br") || name.starts_with("ovs");
     match texts.as_slice() {
         // Only `attach` was left out.

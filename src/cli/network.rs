@@ -196,6 +196,13 @@ impl Add {
         };
         let auto_vlan = self.vlan == Some(VlanChoice::Auto);
         let is_served = spec.is_served();
+        // That is Docker's word, for a network that containers can use.
+        if !is_served && spec.bridge.is_none() && std::env::args_os().any(|word| word == "create") {
+            let why = "with only --subnet, a network has only addresses";
+            out.warn(&format!(
+                "{why}; for `docker run --network`, make it with --tenant NAME"
+            ));
+        }
         let is_open = auto_vlan || is_served;
         let request = NetworkRequest {
             spec,

@@ -15,7 +15,8 @@ use crate::spec::{IfName, Percent, Rate, Shape as Wanted, Size, Target, Time};
 ///
 /// The options describe the whole shape: each call replaces the previous one. netpipe records it,
 /// so `check` notices a change and `check --repair` restores it, also after a restart of the
-/// container. `detach` removes it, and `attach --replace` keeps it.
+/// container. `detach` removes it, and `attach --replace` keeps it. On a network of Docker, Podman or
+/// CNI, it lasts until the container stops.
 ///
 /// Without options, netpipe shows the shape of the interface, of all interfaces of the target, or
 /// of all interfaces of this host.

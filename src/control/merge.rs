@@ -82,7 +82,8 @@ pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
             conflicts.truncate(NAMED);
             conflicts.extend((count > NAMED).then(|| format!("and {} more", count - NAMED)));
             Err(Error::conflict(format!("this host's records conflict with the fabric's:\n  {}", conflicts.join("\n  ")))
-                .hint("remove or change these here (`netpipe network list`, `netpipe ip list`), and join again"))
+                .hint("remove or change these here (`netpipe network list`, `netpipe ip list`), and join again")
+.hint("the address of a container is free some 10 seconds after `docker rm -f NAME`"))
         }
     }
 }

@@ -40,6 +40,9 @@ fn the_quick_start_and_the_projects_for_one_host_work() {
     let lines: Vec<_> = block.filter(|line| !line.starts_with("cargo")).collect();
     assert!(lines.len() > 3, "{lines:?}");
     lines.iter().for_each(|line| drop(machine.sh(line)));
+    machine.until("netpipe shape db --rate 10mbit");
+    machine.sh("netpipe tc db qdisc | grep 10Mbit; netpipe check
+        docker restart -t 0 db; docker exec db ping -c 1 example.org");
     machine.sh("test -s /usr/local/share/man/man1/netpipe-attach.1
         test -s /usr/local/share/bash-completion/completions/netpipe");
 

@@ -20,29 +20,29 @@ impl<'g> Draft<'g> {
             .filter(is_port);
         let port_of =
             |node: &Node| edges(self.graph, EdgeKind::Port).find(|edge| edge.from == node.id);
-        let mut ports: Vec<(i32, &'g Node, Option<&'g Edge>)> = nodes
+        let mut ports: Vec<(i32, &'g Node)> = nodes
             .map(|node| {
                 let edge = port_of(node);
                 let plug = edge.and_then(|edge| self.plugs.get(edge.to.as_deref()?));
                 let y = plug.map_or(i32::MAX / 2, |plug| self.level(plug, edge));
-                (y, node, edge)
+                (y, node)
             })
             .collect();
         if ports.is_empty() {
             return (edge, 0);
         }
         ports.sort_by(|one, other| wished((one.0, one.1), (other.0, other.1)));
-        let width = ports.iter().map(|(_, node, _)| {
+        let width = ports.iter().map(|(_, node)| {
             let about = Face::Small.width(&brief(node));
             about.max(Face::Name.width(&node.name)) + 22
         });
-        let width = width.max().unwrap_or(0).clamp(84, 170);
+        let width = width.max().unwrap_or(0).clamp(84, 200);
         let left = edge + if edge > PAD { 44 } else { 0 };
         let mut y = HEAD;
-        for (wish, node, edge) in ports {
+        for (wish, node) in ports {
             let wish = if wish > i32::MAX / 4 { y } else { wish - 20 };
             let place = Rect::new(left, y.max(wish), width, 40);
-            self.port(node, edge, place);
+            self.port(node, place);
             y = place.bottom() + BETWEEN;
         }
         (left + width, y - BETWEEN)
@@ -60,10 +60,12 @@ impl<'g> Draft<'g> {
         }
     }
 
-    fn port(&mut self, node: &'g Node, edge: Option<&'g Edge>, place: Rect) {
+    fn port(&mut self, node: &'g Node, place: Rect) {
         let colour = self.colour(node.network.as_deref());
-        let plug = edge.and_then(|edge| Some((edge, *self.plugs.get(edge.to.as_deref()?)?)));
-        if let Some((edge, plug)) = plug {
+        for edge in edges(self.graph, EdgeKind::Port).filter(|edge| edge.from == node.id) {
+            let Some(&plug) = edge.to.as_deref().and_then(|to| self.plugs.get(to)) else {
+                continue;
+            };
             let from = (plug.right(), self.level(&plug, Some(edge)));
             self.picture.lines.push(Line {
                 from,

@@ -33,6 +33,14 @@ pub(super) fn draw(ctx: &Context, draft: &mut Draft<'_>) -> Result<()> {
         if let Some(node) = own.filter(|_| is_silent) {
             node.state = State::Down;
         }
+        let routers = draft
+            .nodes
+            .values()
+            .filter(|it| it.kind == NodeKind::Router);
+        let own = routers.filter(|it| it.host.as_ref() == Some(&host.name));
+        draft
+            .edges
+            .extend(own.map(|it| Edge::plain(EdgeKind::Port, &id, &it.id, it.state)));
         if !host.this_host {
             draft
                 .edges

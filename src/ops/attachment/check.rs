@@ -180,7 +180,14 @@ pub fn show(ctx: &Context, target: &Target, ifname: Option<&IfName>) -> Result<V
         let what = ifname.map(|name| format!(" `{name}`")).unwrap_or_default();
         let nothing = Error::not_found(format!("nothing is attached to `{target}`{what}"));
         let there = ctx.place(target, None).is_ok();
+        let network = target.to_string().parse().ok().filter(|_| !there);
+        let is_network = network.is_some_and(|name| {
+            matches!(ctx.registry().and_then(|it| it.network(&name)), Ok(Some(_)))
+        });
         return Err(match spelling::target(ctx, target).filter(|_| !there) {
+            _ if is_network => {
+                nothing.hint(format!("for the network: netpipe network show {target}"))
+            }
             Some(near) => nothing.hint(format!("did you mean `{}`?", shown(&near))),
             None => nothing.hint("`netpipe list` shows what is"),
         });

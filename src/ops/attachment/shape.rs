@@ -7,7 +7,6 @@ use crate::error::{Error, Kind, Result};
 use crate::exec::fault;
 use crate::exec::shape::foreign;
 use crate::ops::Context;
-use crate::ops::context::engine_call;
 use crate::ops::context::messages::{commands, while_doing};
 use crate::ops::context::undo::commit_or_undo;
 use crate::ops::targets::site::{Far, Site};
@@ -99,7 +98,6 @@ pub fn set(
         else {
             return Err(Error::not_found("it was detached meanwhile"));
         };
-        engine_call::refuse_engines(ctx, &record)?;
         let place = target_state.or_refuse(&record.owner.target)?;
         let end = End { record, ..seen };
         let end = recovered(ctx, &place, end)?;

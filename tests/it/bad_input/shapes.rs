@@ -111,14 +111,14 @@ const ROWS: &[Bad<'_>] = &[
     bad(
         &["shape", "--rate", "10mbit"],
         2,
-        "no interface is named",
-        "netpipe shape TARGET IFNAME",
+        "no target is named",
+        "netpipe shape TARGET",
     ),
     bad(
         &["shape", "netns:blue", "--clear"],
-        2,
-        "no interface is named",
-        "name both",
+        4,
+        "has no attachment",
+        "netpipe list",
     ),
     bad(
         &["shape", "netns:blue", "../eth1", "--rate", "1mbit"],

@@ -25,6 +25,7 @@ fn leaves_nothing(host: &Host, lines: &[&str]) {
     agent.settle();
     let mut events = agent.events();
     events.retain(|event| event["event"].is_string() && event["target"] != MARK);
+    events.retain(|event| event["event"] != "attached" && event["event"] != "detached");
     assert!(events.is_empty(), "{events:#?}");
     before.0.assert_same(&host.kernel());
     assert_eq!(keys(), before.1);

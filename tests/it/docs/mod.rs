@@ -90,7 +90,8 @@ fn every_page_is_run(tested: &[&str]) {
         "pages with commands, and pages with a test in {}",
         file!()
     );
-    for page in others {
+    // The commands of that one are benchmarks.
+    for page in others.into_iter().filter(|page| page != "docs/figures.md") {
         let features = blocks(&page).of_features;
         assert!(!features.is_empty(), "{page} has no example that is run");
     }

@@ -75,7 +75,8 @@ fn trace_graph_and_metrics_show_the_other_host_and_its_fault() {
     scene
         .netpipe(1, "graph")
         .status(0)
-        .stdout_has("vxlan at 192.0.2.2, host");
+        .stdout_has("vxlan at 192.0.2.2, host")
+        .stdout_has("fabric is a port");
     shows("up", 1);
     drop_at_router(&scene, "udp dport 4789");
     let stopped = trace().status(1);

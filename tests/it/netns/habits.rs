@@ -26,6 +26,14 @@ fn dockers_words_are_commands() {
         let wanted = host.netpipe(own).status(0).out;
         host.netpipe(dockers).status(0).stdout(&wanted);
     }
+    for (line, hint) in [
+        ("inspect lan", "netpipe network show lan"),
+        ("network connect lan web", "netpipe attach"),
+        ("network create pool --subnet 10.1.0.0/24", "--tenant"),
+        ("help lan", "the topics"),
+    ] {
+        host.netpipe(line).stderr_has(hint);
+    }
     host.netpipe("rm netns:blue").stdout_has("detached");
     host.netpipe("network rm lan").stdout_has("forgotten");
 }
