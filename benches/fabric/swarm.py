@@ -89,7 +89,7 @@ def beside_swarm(program: str, rounds: int) -> Result:
                    " | grep -c running | tr 2 1)")  # fmt: skip
 
         def joined(network: str, _: int) -> float:
-            spent, _lost = h3.first_answer(f"{joins[network]} >/dev/null 2>&1", network)
+            spent, _lost = h3.first_answer(f"{joins[network]} >/dev/null", network)
             settle()
             h3.run(leaves[network])
             settle()
