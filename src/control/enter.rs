@@ -248,11 +248,7 @@ impl<'o> Host<'o> {
             self.alone.end_membership()?;
         }
         process::stop(state_dir)?;
-        let directory = membership::directory(state_dir);
-        match std::fs::remove_dir_all(&directory) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            removed => removed.or_failed(|| format!("cannot remove `{}`", directory.display()))?,
-        }
+        membership::remove_all(&membership::directory(state_dir))?;
         if had_membership {
             let ctx = self.alone.uninterruptible()?;
             follow(&ctx);

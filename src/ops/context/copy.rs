@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::membership::{File, Membership};
+use super::membership::{File, Membership, remove_all};
 use super::stand_in::{NOTES, locked, note};
 use crate::error::{Context as _, Result};
 use crate::ops::{Context, Remote};
@@ -276,9 +276,8 @@ impl Context {
     pub fn end_membership(&self) -> Result<()> {
         let directory = self.state_dir.join(DIRECTORY);
         let _lock = locked(&self.state_dir)?;
-        if self.remote.is_none() && directory.exists() {
-            let removed = fs::remove_dir_all(&directory);
-            removed.or_failed(|| format!("cannot remove `{}`", directory.display()))?;
+        if self.remote.is_none() {
+            remove_all(&directory)?;
         }
         Membership::remove(&self.state_dir)
     }

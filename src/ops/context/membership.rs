@@ -51,6 +51,18 @@ pub fn directory(state_dir: &Path) -> PathBuf {
     state_dir.join("fabric")
 }
 
+/// Removes a directory, in which an agent that has not noticed the end of the membership may still make a file.
+pub fn remove_all(directory: &Path) -> Result<()> {
+    use std::io::ErrorKind::{DirectoryNotEmpty, NotFound};
+    loop {
+        match std::fs::remove_dir_all(directory) {
+            Err(error) if error.kind() == DirectoryNotEmpty => {}
+            Err(error) if error.kind() == NotFound => return Ok(()),
+            done => return done.or_failed(|| format!("cannot remove `{}`", directory.display())),
+        }
+    }
+}
+
 impl File {
     pub fn path(self, state_dir: &Path) -> PathBuf {
         directory(state_dir).join(match self {
@@ -259,5 +271,24 @@ impl Membership {
         }
         let prefix = etcd.prefix.clone();
         Ok(Remote { access, prefix })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_directory_goes_while_files_are_made_in_it() {
+        let above = tempfile::tempdir().unwrap();
+        let directory = above.path().join("copy");
+        for _ in 0..50 {
+            std::fs::create_dir(&directory).unwrap();
+            let write = |nth: u8| std::fs::write(directory.join(nth.to_string()), "");
+            std::thread::scope(|scope| {
+                write(0).unwrap();
+                scope.spawn(|| (1..50).try_for_each(write));
+                super::remove_all(&directory).unwrap();
+            });
+            assert!(!directory.exists());
+        }
     }
 }
