@@ -71,7 +71,7 @@ pub fn addresses(count: usize) -> Vec<SocketAddr> {
 }
 
 impl Cluster {
-    /// Starts a cluster and waits until it has a leader.
+    /// Starts a cluster and waits until each member answers.
     pub fn start(release: Release, count: usize) -> Self {
         Self::start_with(release, count, "http", &[])
     }
@@ -138,8 +138,9 @@ impl Cluster {
             _directory: directory,
             scheme,
         };
-        if scheme == "http" {
-            cluster.await_leader(&Access::parse(&cluster.urls()).unwrap());
+        // A member of etcd's that loses its majority before it has announced itself never answers.
+        for member in (0..count).filter(|_| scheme == "http") {
+            cluster.await_leader(&Access::parse(&cluster.url(member)).unwrap());
         }
         cluster
     }

@@ -16,6 +16,8 @@ pub struct Answer {
 /// Asks over a connection of its own.
 pub fn ask(address: &str, method: &str, path: &str, body: &str) -> Answer {
     let mut stream = TcpStream::connect(address).unwrap();
+    let longest = std::time::Duration::from_mins(2);
+    stream.set_read_timeout(Some(longest)).unwrap();
     let length = body.len();
     let request = format!(
         "{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
