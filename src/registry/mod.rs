@@ -98,9 +98,9 @@ impl From<Taken> for Error {
         let belongs = format!("belongs to {}", held.described());
         let (holder, hint) = match (&held.holder, &held.owner, note) {
             (Some(link), ..) => (belongs, free(&link.host, link.removal())),
-            (.., Note::Docker(_, Holder { name, .. })) => (
+            (.., Note::Docker(of, Holder { name, .. })) => (
                 format!("is of the container `{name}` of Docker on that network"),
-                "give another address, or remove the container".to_owned(),
+                free(of, "remove the container, then run `netpipe gc`".to_owned()),
             ),
             (_, Some(owner), _) => {
                 let command = format!("netpipe detach {} {}", owner.target, owner.ifname);

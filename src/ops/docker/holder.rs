@@ -1,6 +1,8 @@
 //! The containers that hold Docker's addresses, as recorded in the reservations' notes.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::path::Path;
 
 use super::address_space;
 use crate::error::{Error, Result};
@@ -9,7 +11,9 @@ use crate::ops::ipam::network;
 use crate::registry::cache::Addresses;
 pub(crate) use crate::registry::note::Holder;
 use crate::resolve::connected::Listed;
-use crate::resolve::created;
+use crate::resolve::docker::Engine;
+use crate::resolve::networks::DRIVER;
+use crate::resolve::{awake, created};
 use crate::spec::NetworkName;
 
 pub(crate) type Held = (IpAddr, Holder);
@@ -71,9 +75,42 @@ pub fn holds_any(ctx: &Context, id: &str) -> Result<bool> {
     Ok(held_by(ctx, id)?.iter().any(|(_, held)| !held.is_empty()))
 }
 
-/// Frees a removed container's addresses in all networks. A new container of its name that has not
-/// started yet gets them instead: Compose may wait long for what that one depends on.
-pub fn forget(ctx: &Context, id: &str) -> Result<()> {
+/// Whether an engine can tell which of Docker's containers exist. One that has started with an empty
+/// data directory knows none of them.
+fn knows_containers(ctx: &Context, engine: &mut Engine) -> Result<bool> {
+    let abilities = engine.abilities(&ctx.interrupt)?;
+    Ok(!abilities.is_podman() && !abilities.is_blank())
+}
+
+/// The short ids of the removed containers that still keep addresses. Only a running Docker that has
+/// networks of netpipe's is asked: a command may be given any engine.
+pub fn removed(ctx: &Context) -> Result<BTreeSet<String>> {
+    let all = all_held(ctx)?.into_iter().flat_map(|(_, held)| held);
+    let kept = all.filter(|(_, one)| !one.uses && !one.id.is_empty());
+    let mut ids: BTreeSet<_> = kept.map(|(_, one)| one.id).collect();
+    let engine = ctx.engine().ok().filter(|_| !ids.is_empty());
+    let Some(mut engine) = engine.filter(|one| awake::answers(Path::new(&one.address()))) else {
+        return Ok(BTreeSet::new());
+    };
+    if !knows_containers(ctx, &mut engine)? {
+        return Ok(BTreeSet::new());
+    }
+    let networks = engine.networks_of(DRIVER, &ctx.interrupt);
+    if networks.ok_or_else(silent)?.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let there = engine.shown(&ctx.interrupt)?;
+    ids.retain(|id| !there.iter().any(|one| one.id.starts_with(id)));
+    Ok(ids)
+}
+
+fn silent() -> Error {
+    Error::unreachable("Docker does not answer")
+}
+
+/// Frees a removed container's addresses in all networks, and returns them. A new container of its name
+/// that has not started yet gets them instead: Compose may wait long for what that one depends on.
+pub fn forget(ctx: &Context, id: &str) -> Result<Vec<(NetworkName, Held)>> {
     let all = held_by(ctx, id)?;
     let holders = || all.iter().flat_map(|(_, held)| held).map(|(_, one)| one);
     let mut names: Vec<_> = holders().map(|one| one.name.clone()).collect();
@@ -91,19 +128,22 @@ pub fn forget(ctx: &Context, id: &str) -> Result<()> {
             ..one.clone()
         })
     };
+    let mut freed = Vec::new();
     for (name, held) in all {
         for (ip, one) in held {
             match heir(&one).filter(|_| !one.uses && !one.fixed) {
                 Some(heir) => pass_on(ctx, (&name, ip), &one, &heir).map(drop)?,
                 // Docker released the unused ones itself. Any other may belong to a new container by now.
                 None if !one.uses || is_free(there.as_deref(), ip) => {
-                    free_one(ctx, &name, &(ip, one))?;
+                    let held = (ip, one);
+                    free_one(ctx, &name, &held)?;
+                    freed.push((name.clone(), held));
                 }
                 None => {}
             }
         }
     }
-    Ok(())
+    Ok(freed)
 }
 
 /// The addresses of this host's containers in all address spaces.
@@ -135,15 +175,12 @@ pub fn collect(ctx: &Context, before: &[Unused], at_once: bool) -> Result<Vec<Un
     }
     // Ask Docker after reading the addresses: a container exists before it has one.
     let mut engine = ctx.engine()?;
-    // One that has started with an empty data directory knows none of its containers.
-    let abilities = engine.abilities(&ctx.interrupt)?;
-    if abilities.is_podman() || abilities.is_blank() {
+    if !knows_containers(ctx, &mut engine)? {
         return Ok(Vec::new());
     }
     // Read the starting containers before and after, since one may start meanwhile.
     let mut starting = created::ids();
-    let there = engine.listed(&ctx.interrupt);
-    let there = there.ok_or_else(|| Error::unreachable("Docker does not answer"))?;
+    let there = engine.listed(&ctx.interrupt).ok_or_else(silent)?;
     starting.extend(created::ids());
     let mut still = Vec::new();
     for (name, held) in all {

@@ -1,6 +1,7 @@
 //! Docker's own networks with addresses of netpipe's (`--ipam-driver netpipe`).
 
 use super::engine::{Container, Engine, Private};
+use crate::converge::until;
 use crate::dhcp::server::Talker;
 use crate::support::Host;
 
@@ -103,6 +104,41 @@ fn a_container_keeps_its_address_and_nobody_else_gets_it() {
     let left = site.host.netpipe("ip list lab").status(0).out;
     assert_eq!(left.lines().count(), 2, "{left}");
     assert_eq!(network(), registered);
+}
+
+#[test]
+fn gc_frees_the_address_of_a_removed_container_at_once() {
+    let site = Site::new();
+    let _agent = site.agent();
+    for line in ["network add lab --subnet 10.91.0.0/24", "agent pause"] {
+        site.host.netpipe(line).status(0);
+    }
+    site.network("--subnet 10.91.0.0/24 --gateway 10.91.0.1 lan");
+    let taken = || site.host.netpipe("ip list lab").status(0);
+    let [web, db] = ["web", "db"].map(|name| {
+        let container = site.engine.create_as(name, "--network lan");
+        container.client("start");
+        let named = format!("container {name} of Docker");
+        until(&named, || taken().out.find(&named).ok_or(taken().out));
+        container.client("stop -t 2");
+        container
+    });
+    drop(web);
+    let gc = |options: &str, engine: &Engine| {
+        let call = site.host.call(format!("gc {options}").trim());
+        call.env("NETPIPE_ENGINE", &engine.url).run().status(0)
+    };
+    let freed = "address 10.91.0.2 of lab: freed, its container web is gone";
+    // Another Docker knows neither of the two.
+    gc("", &Engine::docker()).stdout_has("nothing to collect");
+    gc("--dry-run", &site.engine).stdout_has(freed);
+    taken().stdout_has("10.91.0.2");
+
+    assert_eq!(gc("", &site.engine).out.trim(), freed);
+    let left = taken().stdout_has("10.91.0.3").out;
+    assert!(!left.contains("10.91.0.2"), "{left}");
+    db.client("start");
+    assert_eq!(site.address(&db), "10.91.0.3/24");
 }
 
 #[test]
