@@ -7,7 +7,7 @@ use super::kernel::{Address, NOBODY};
 use super::scene::{Outcome, Scene};
 use super::step::{Action, Step};
 use crate::converge::until;
-use crate::support::Snapshot;
+use crate::support::{Snapshot, store};
 
 /// The rule that is broken, and how.
 type Verdict = Result<(), (&'static str, String)>;
@@ -41,7 +41,14 @@ impl Model {
                 scene.netpipe("gc").succeeded()?;
                 scene.netpipe("check --repair").succeeded()?;
                 // It waits for the locks of the agent, which may be about to finish a record.
-                scene.netpipe("gc").succeeded()
+                scene.netpipe("gc").succeeded()?;
+                // Only the agent learns whose an address of Docker's is.
+                let mut records = store(&scene.host().state_dir())?.into_iter();
+                let nameless = ["/docker///", "/docker-ip///"];
+                match records.find(|(_, value)| nameless.iter().any(|it| value.contains(it))) {
+                    Some((key, value)) => Err(format!("{key} {value}")),
+                    None => Ok(()),
+                }
             });
         }
         let (now, snapshot) = (scene.addresses(), scene.snapshot());

@@ -10,6 +10,8 @@ mod scene;
 mod served;
 mod step;
 
+use std::time::{Duration, Instant};
+
 use judge::Model;
 use scene::Scene;
 use step::Step;
@@ -17,6 +19,9 @@ use step::Step;
 use crate::support::{needs, setting};
 
 const STEPS: usize = 40;
+
+/// Shrinking ends after this time, so that the test reports before the runner's limit ends it.
+const SHRINKING: Duration = Duration::from_mins(3);
 
 #[test]
 fn commands_and_plugins_keep_their_promises() {
@@ -44,12 +49,16 @@ fn try_seeds(runs: u64, choose: fn(&mut fastrand::Rng) -> Step, scene: fn() -> S
         let Err(fault) = play(scene(), &steps, |told| eprintln!("{told}")) else {
             continue;
         };
-        eprintln!("NETPIPE_TEST_SEED={seed}: {}; shrinking", fault.rule);
-        let rule = fault.rule;
+        let (rule, end) = (fault.rule, Instant::now() + SHRINKING);
+        eprintln!(
+            "NETPIPE_TEST_SEED={seed}: {rule}\n{}\nshrinking",
+            fault.detail
+        );
         let mut last = fault;
         let length = last.story.len();
         shrink(steps[..length].to_vec(), |fewer| {
-            let again = play(scene(), fewer, |_| {}).err();
+            let again = (Instant::now() < end).then(|| play(scene(), fewer, |_| {}));
+            let again = again.and_then(Result::err);
             let same = again.filter(|fault| fault.rule == rule);
             same.map(|fault| last = fault).is_some()
         });

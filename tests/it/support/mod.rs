@@ -33,7 +33,7 @@ pub use namespaces::Namespaces;
 pub use ovs::Ovs;
 pub use run::Run;
 pub use skip::{has, needs};
-pub use snapshot::Snapshot;
+pub use snapshot::{Snapshot, store};
 
 /// Waits until no other test has that file, and has it as long as the value lives.
 pub fn locked(path: impl AsRef<std::path::Path>) -> std::fs::File {
