@@ -38,7 +38,7 @@ pub fn start(socket: PathBuf, inbox: Arc<Inbox>, reporter: Arc<Reporter>) {
 
 /// A container waits for its links, so its keys run at once.
 fn queue(socket: &Path, event: Event, inbox: &Inbox) {
-    ipam::docker_answers();
+    ipam::docker_answers(event != Event::Gone);
     inbox.add(Key::Services(socket.into()), SERVICES);
     let endpoints = |id: String, hint| {
         inbox.hint(&id, hint);

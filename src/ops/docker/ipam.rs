@@ -191,9 +191,12 @@ fn starting(ctx: &Context, pool: &Pool, held: &[Held], asker: &Asker<'_>) -> Hol
 /// containers have restarted, and those need their addresses first.
 static ANSWERS: AtomicBool = AtomicBool::new(false);
 
-/// Notes that Docker's API has begun to respond.
-pub fn docker_answers() {
-    ANSWERS.store(true, Ordering::Relaxed);
+/// How often a busy Docker is asked: without its answer, a replaced container loses its address.
+const QUESTIONS: u32 = 4;
+
+/// Notes that Docker's API has begun to respond, or has ended.
+pub fn docker_answers(answers: bool) {
+    ANSWERS.store(answers, Ordering::Relaxed);
 }
 
 /// The containers with one of these ids or names, by Docker's list.
@@ -201,7 +204,13 @@ fn listed(ctx: &Context, key: &str, values: &[String]) -> Option<Vec<Listed>> {
     if values.is_empty() || !ANSWERS.load(Ordering::Relaxed) {
         return None;
     }
-    let found = ctx.engine().ok()?.listed_with(key, values, &ctx.interrupt);
+    let found = (0..QUESTIONS).find_map(|_| {
+        let mut engine = ctx
+            .engine()
+            .ok()
+            .filter(|_| ANSWERS.load(Ordering::Relaxed))?;
+        engine.listed_with(key, values, &ctx.interrupt)
+    });
     ANSWERS.store(found.is_some(), Ordering::Relaxed);
     found
 }
