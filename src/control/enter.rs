@@ -271,7 +271,9 @@ impl<'o> Host<'o> {
 
 /// A context whose store has answered.
 pub(super) fn await_store(like: &Context) -> Result<Context> {
-    let end = Instant::now() + START;
+    // A voter's own member may still be starting. Any other host waits out an election, or a busy manager.
+    let votes = like.membership.as_ref().is_some_and(|own| own.votes);
+    let end = Instant::now() + if votes { START } else { START / 4 };
     loop {
         let ctx = like.anew(like.interrupt.clone())?;
         // A member that is starting refuses connections, which takes no time to find out.
@@ -281,20 +283,12 @@ pub(super) fn await_store(like: &Context) -> Result<Context> {
             .try_for_each(|it| it.open(&ctx.host, Some(START / 10)).map(drop));
         match asked.and_then(|()| Hosts::read(ctx.kv()?)) {
             Ok(_) => return Ok(ctx),
-            Err(error)
-                if error.kind() == Kind::Unreachable
-                    && Instant::now() < end
-                    && is_starting(&ctx) =>
-            {
+            Err(error) if error.kind() == Kind::Unreachable && Instant::now() < end => {
                 ctx.interrupt.pause(Duration::from_millis(20))?;
             }
             Err(error) => return Err(with_ports(&ctx, error)),
         }
     }
-}
-
-fn is_starting(ctx: &Context) -> bool {
-    ctx.membership.as_ref().is_some_and(|own| own.votes)
 }
 
 fn with_ports(ctx: &Context, error: Error) -> Error {
