@@ -93,7 +93,10 @@ pub fn is_gone(ctx: &Context, owner: &Owner) -> Result<bool> {
         return Ok(false);
     }
     Ok(match ctx.registry()?.attachment(owner)? {
-        Some(record) => matches!(state(ctx, &record)?, Some(TargetState::Gone(_))),
+        Some(record) => match state(ctx, &record)? {
+            Some(state) => target_state::is_abandoned(ctx, &record, &state)?,
+            None => false,
+        },
         None => true,
     })
 }

@@ -7,7 +7,7 @@ use crate::ops::context::links;
 use crate::ops::context::locks::TargetLock;
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::resolve::{Container, Engine, Place, Wait, starting};
-use crate::spec::Target;
+use crate::spec::{LinkKind, Target};
 use crate::sys::netns::Netns;
 
 /// The current state of a record's target.
@@ -356,6 +356,23 @@ fn has_link(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     };
     let found = links::find(&mut ctx.host_netlink()?, name)?;
     Ok(found.is_some_and(|link| link.is_proven(Some(mac), Some(&record.mark()))))
+}
+
+/// Whether others may take a record's addresses and ports. A namespace that is not found by its name may
+/// live on: a process holds it, or an engine calls netpipe among other mounts. Then only the loss of the
+/// link's end on the host proves the opposite.
+pub fn is_abandoned(ctx: &Context, record: &AttachmentRecord, state: &TargetState) -> Result<bool> {
+    let TargetState::Gone(_) = state else {
+        return Ok(false);
+    };
+    if matches!(record.owner.target, Target::Container(_)) || record.boot_id != ctx.boot_id()? {
+        return Ok(true);
+    }
+    if ctx.starting.is_some() || ctx.called.is_some() {
+        let ends_on_host = matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs);
+        return Ok(ends_on_host && !has_link(ctx, record)?);
+    }
+    Ok(!ctx.namespaces().contains_key(&record.netns_cookie))
 }
 
 fn namespace(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {

@@ -62,7 +62,9 @@ impl Model {
             _ => {}
         }
         if !matches!(outcome, Outcome::Outside) {
-            self.bystanders_keep_theirs(step, &now)?;
+            let changes = || self.snapshot.difference(&snapshot).join("\n");
+            let kept = self.bystanders_keep_theirs(step, &now);
+            kept.map_err(|(rule, lost)| (rule, format!("{lost}\n{}", changes())))?;
         }
         self.note(step, outcome, &now);
         (self.addresses, self.snapshot) = (now, snapshot);

@@ -1,6 +1,6 @@
 //! Which addresses are given, and which are refused because of what is there.
 
-use crate::support::{Host, needs, scene};
+use crate::support::{Call, Host, needs, scene};
 
 #[test]
 fn several_of_both_families_at_once() {
@@ -52,6 +52,28 @@ fn an_address_belongs_to_one_container_of_a_network() {
     before.assert_same(&host.snapshot());
     // Another network has addresses of its own.
     host.netpipe("attach netns:red br1 10.0.0.5/24").status(0);
+}
+
+#[test]
+fn a_namespace_that_lives_on_without_its_name_keeps_its_address() {
+    let host = Host::new();
+    let (blue, _red) = (host.container("blue"), host.container("red"));
+    host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
+    let mut process = Call::new(blue.place(), "sleep", "600").spawn();
+    host.remove(blue.clone());
+    let before = host.snapshot();
+    let attach = "attach netns:red br0 10.0.0.5/24 --no-probe";
+    host.netpipe(attach)
+        .status(3)
+        .stderr_has("free it: netpipe detach netns:blue eth1");
+    host.netpipe("bridge add br0 --address 10.0.0.5/24")
+        .status(3);
+    before.assert_same(&host.snapshot());
+    assert!(blue.sh("ip address show dev eth1").contains("10.0.0.5/24"));
+
+    process.kill().unwrap();
+    process.wait().unwrap();
+    host.netpipe(attach).status(0);
 }
 
 #[test]

@@ -288,9 +288,10 @@ fn free_held(ctx: &Context, taken: &Taken) -> Result<bool> {
         },
         None => None,
     };
-    if let TargetState::Gone(_) = target_state {
+    if target_state::is_abandoned(ctx, &record, &target_state)? {
         release_gone(ctx, &record)?;
-    } else if record.is_unfinished() && !is_at_work {
+    } else if record.is_unfinished() && !is_at_work && !matches!(target_state, TargetState::Gone(_))
+    {
         recover(ctx, target_state.place().as_deref(), &record)?;
     } else {
         return Ok(false);

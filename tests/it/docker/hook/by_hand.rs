@@ -47,3 +47,25 @@ fn one_that_cannot_be_made_keeps_no_container_from_starting() {
     ready.try_netpipe("check").status(1);
     ready.host.sh(&format!("ip link del {bridge}"));
 }
+
+#[test]
+fn a_start_takes_no_address_from_a_namespace_that_the_engine_does_not_see() {
+    let ready = Ready::new();
+    let name = ready.name("lab");
+    let lab = ready.host.container(&name);
+    ready.netpipe(&format!("attach netns:{name} net:lan 10.7.0.5/24"));
+    ready.host.remove(lab.clone());
+    let options = [
+        "--network",
+        "none",
+        "--label",
+        "netpipe.address=10.7.0.5/24",
+    ];
+    let refused = ready.run("early", "lan", &options).status(125);
+    refused.stderr_has(&format!("netpipe detach netns:{name} eth1"));
+    assert!(lab.sh("ip address show dev eth1").contains("10.7.0.5/24"));
+
+    lab.sh("ip link del eth1");
+    ready.run("late", "lan", &options).status(0);
+    assert_eq!(ready.address("late"), "10.7.0.5/24");
+}
