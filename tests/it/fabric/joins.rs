@@ -102,14 +102,13 @@ fn a_host_is_in_one_fabric_and_both_commands_may_be_repeated() {
             format!("fabric join {}", other["token"].as_str().unwrap()),
         )
         .status(3);
-    scene
-        .netpipe(2, "fabric token")
-        .status(1)
-        .stderr_has("run this on: h1");
+    until("it does not name the manager", || {
+        let run = scene.netpipe(2, "fabric token").status(1);
+        run.err.contains("run this on: h1").then_some(()).ok_or(run)
+    });
     // Both may be repeated, also with a token that is used up.
     scene
-        .netpipe(2, format!("fabric join {once}"))
-        .status(0)
+        .does(2, &format!("fabric join {once}"))
         .stdout_has("there already");
     scene
         .netpipe(1, "fabric init")
@@ -222,7 +221,7 @@ fn hosts_bring_their_containers_along_and_take_them_away() {
     all[1].container.sh("ping -n -c 1 -w 20 192.0.1.1");
     [1, 2]
         .into_iter()
-        .for_each(|number| scene.does(number, "check"));
+        .for_each(|number| drop(scene.does(number, "check")));
     scene.netpipe(2, "fabric leave").status(0).stderr("");
     assert!(
         scene.keys(1, "").iter().all(|key| !key.contains("/h2")),
@@ -270,7 +269,12 @@ fn a_command_that_fails_changes_nothing_and_one_that_is_killed_is_repeated() {
             assert_ne!(run.code(), Some(0), "{fault}");
             run.stderr_has("nothing has changed");
             before.assert_same(&scene.host(number).kernel());
-            assert!(!scene.file(number, "").exists() && scene.processes(number).is_empty());
+            // A controller that was still starting finds no membership, and ends.
+            until("a process is left", || {
+                let all = scene.processes(number);
+                all.is_empty().then_some(()).ok_or(all)
+            });
+            assert!(!scene.file(number, "").exists());
             scene
                 .netpipe(number, "network list")
                 .status(0)

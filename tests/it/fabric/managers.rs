@@ -10,9 +10,10 @@ fn a_lost_voter_is_replaced_and_one_that_leaves_hands_over() {
     let scene = Scene::joined(4, 2, "");
     scene.settles(2, "h1");
     let token = scene.token("");
-    [3, 4]
-        .into_iter()
-        .for_each(|number| scene.join(number, &token));
+    // Of two spare hosts, the one whose agent is seen first would vote.
+    scene.join(3, &token);
+    scene.settles(3, "h1 h2 h3");
+    scene.join(4, &token);
     scene.settles(4, "h1 h2 h3");
     scene.tenant(4, "acme", "");
     let all: Vec<_> = (1..=4)
@@ -26,10 +27,7 @@ fn a_lost_voter_is_replaced_and_one_that_leaves_hands_over() {
     });
     // It is merely silent, so it keeps its addresses and its traffic.
     matrix(&all);
-    scene
-        .netpipe(2, "ip list")
-        .status(0)
-        .stdout_has("h1/netns:acme-11");
+    scene.does(2, "ip list").stdout_has("h1/netns:acme-11");
     scene.start_agent(1);
     scene.settles(1, "h2 h3 h4");
     until("it keeps what a manager has", || {
@@ -43,8 +41,7 @@ fn a_lost_voter_is_replaced_and_one_that_leaves_hands_over() {
     scene.does(1, "fabric leave");
     scene.settles(4, "h4");
     scene
-        .netpipe(4, "ip list")
-        .status(0)
+        .does(4, "ip list")
         .stdout_has("h4/")
         .stdout_lacks("h1/");
 }
@@ -85,10 +82,7 @@ fn a_voter_hands_over_only_to_a_host_that_it_reaches() {
         "nft 'add table inet t; add chain inet t i { type filter hook input priority 0; }; \
          add rule inet t i iifname up0 tcp dport 7472 drop'",
     );
-    scene
-        .netpipe(2, "fabric init")
-        .status(0)
-        .stderr_has("TCP port 7472");
+    scene.does(2, "fabric init").stderr_has("TCP port 7472");
     scene
         .netpipe(1, "fabric leave")
         .status(1)
@@ -102,13 +96,14 @@ fn a_voter_hands_over_only_to_a_host_that_it_reaches() {
 
 #[test]
 fn a_voter_whose_member_keeps_failing_is_replaced() {
-    let scene = Scene::joined(4, 4, "");
+    let scene = Scene::joined(4, 3, "");
     scene.settles(1, "h1 h2 h3");
-    scene.stop_agent(3, nix::sys::signal::Signal::SIGTERM);
-    let taken = scene
-        .host(3)
-        .place()
-        .run(|| std::net::TcpListener::bind("0.0.0.0:7473"));
+    scene.join(4, &scene.token(""));
+    scene.kill(3);
+    let _taken = until("the member's port stays taken", || {
+        let place = scene.host(3).place();
+        place.run(|| std::net::TcpListener::bind("0.0.0.0:7473"))
+    });
     scene.start_agent(3);
     until("the voter is not replaced", || {
         let voters = of_role(&scene.status(1), "voter");
@@ -118,7 +113,6 @@ fn a_voter_whose_member_keeps_failing_is_replaced() {
         .netpipe(1, "fabric status")
         .status(1)
         .stdout_has("h3: its member of the store ends");
-    taken.unwrap();
 }
 
 /// A client with a host's own certificate.

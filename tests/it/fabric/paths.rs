@@ -89,7 +89,9 @@ fn status_names_what_is_blocked_and_what_helps() {
     let scene = Scene::joined(2, 1, "");
     let token = scene.token("");
     until("the agent is not seen", || {
-        scene.netpipe(1, "fabric status").succeeded()
+        let status = scene.status(1);
+        let is_seen = status["hosts"][0]["agent"] == true;
+        is_seen.then_some(()).ok_or(status)
     });
     drop_at_router(&scene, "udp dport 4789");
     let joined = scene.netpipe(2, format!("fabric join {token}")).status(0);

@@ -79,7 +79,7 @@ fn three_tenants_with_one_subnet_on_three_hosts() {
         PATIENCE,
     );
     assert_eq!(port.unwrap().ask("who").unwrap().0, *name);
-    (1..=3).for_each(|number| scene.does(number, "check"));
+    (1..=3).for_each(|number| drop(scene.does(number, "check")));
     let table = scene
         .netpipe(2, "fabric status")
         .status(0)
@@ -104,7 +104,7 @@ fn the_same_in_etcd_over_ipv6_at_another_port() {
     let mut etcd = etcd
         .env("NETPIPE_STATE_DIR", scene.host(4).state_dir())
         .spawn();
-    (1..=4).for_each(|number| scene.does(number, &format!("kv get any --endpoints {url}")));
+    (1..=4).for_each(|number| drop(scene.does(number, &format!("kv get any --endpoints {url}"))));
     let store = format!("--kv {url} --kv-prefix /lab");
     let token = scene.init(&format!("{store} --advertise fd00:1::2 --port 4790"));
     scene
@@ -135,7 +135,7 @@ fn a_router_is_only_where_containers_are_and_peers_follow_a_move() {
     let (stays, moves) = (scene.guest(1, "acme", 5), scene.guest(2, "acme", 6));
     stays.reaches(&moves);
     assert_eq!(scene.router(3, "acme"), None);
-    scene.netpipe(3, "tenant list").status(0).stdout_has("idle");
+    scene.does(3, "tenant list").stdout_has("idle");
     scene.does(2, "detach netns:acme-6");
     drop(moves);
     let moved = scene.guest(3, "acme", 6);

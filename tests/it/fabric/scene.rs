@@ -84,8 +84,14 @@ impl Scene {
 
     /// Repeats a command while the store elects or changes its voters.
     #[track_caller]
-    pub fn does(&self, number: usize, line: &str) {
-        until(line, || self.netpipe(number, line).succeeded());
+    pub fn does(&self, number: usize, line: &str) -> Run {
+        until(line, || {
+            let run = self.netpipe(number, line);
+            match run.code() {
+                Some(0) => Ok(run),
+                _ => Err(run),
+            }
+        })
     }
 
     /// Begins a fabric on h1, and returns its token.
