@@ -133,7 +133,8 @@ fn it_is_upgraded_removed_and_purged_beside_running_containers() {
         machine.run("dpkg -i /new.deb").status(0).stderr("");
         machine.sh(&format!("{}; netpipe check", all_are("active")));
     });
-    machine.sh("[[ ! -e /etc/docker/plugins ]]; docker restart -t 2 driven hooked; netpipe check");
+    machine.sh("[[ ! -e /etc/docker/plugins ]]; docker restart -t 2 driven hooked");
+    machine.until("netpipe check");
 
     // What the administrator has decided stays so.
     let agent = machine.sh(AGENT);
@@ -186,7 +187,8 @@ fn a_host_of_a_shared_store_keeps_that_store() {
             "dpkg --remove netpipe; dpkg -i /new.deb; {settings}"
         ));
     });
-    machine.sh("docker restart -t 2 driven hooked leased; netpipe check");
+    machine.sh("docker restart -t 2 driven hooked leased");
+    machine.until("netpipe check");
 
     // The host becomes the only member of a store of its own.
     machine.sh(&format!(

@@ -297,7 +297,7 @@ fn what_happened_while_the_agent_was_away_is_repaired_at_its_start() {
     host.sh(&damage);
     let _agent = Agent::start(&host);
     until_same(&damage, &whole, || host.kernel());
-    host.netpipe("check").status(0);
+    super::until_checked(&host);
     assert!(host.known("web").comes_to_reach("10.0.0.6"));
 }
 

@@ -64,7 +64,15 @@ fn undoes(host: &Host, damages: &[&str]) {
         host.sh(damage);
         until_same(damage, &whole, || host.kernel());
     }
-    host.netpipe("check").status(0);
+    until_checked(host);
+}
+
+/// Waits until `check` passes. A repair ends with its record, a moment after the kernel is whole.
+#[track_caller]
+fn until_checked(host: &Host) {
+    until("a repair does not end", || {
+        host.netpipe("check").succeeded()
+    });
 }
 
 /// Runs lines of netpipe that must succeed.

@@ -143,17 +143,30 @@ networks:
             let seen = seen.status(0).out;
             seen.split_whitespace().nth(3).unwrap().to_owned()
         };
-        let mut all = ["a", "b", "c"].map(own);
-        all.sort();
-        all
+        ["a", "b", "c"].map(own)
     };
     project.does("up -d");
     let before = addresses();
     project.reaches("a", "10.122.0.1");
     project.exec("a", "ip link").stdout_has("mtu 1400");
     // The agent has to know whose the addresses are.
-    (0..4).for_each(|_| drop(site.agent.awaits("attached: ")));
-    project.does("up -d -t 2 --force-recreate");
+    crate::converge::until("an address has another's name", || {
+        let all = site.host.store();
+        let is_named = |(service, address): (&str, &String)| {
+            let (ip, name) = (address.replace("/24", ""), format!("-{service}-1/"));
+            let mut own = all
+                .iter()
+                .filter(|(key, _)| key.ends_with(&format!("/{ip}")));
+            own.any(|(_, value)| value.contains(&name))
+        };
+        let are_named = ["a", "b", "c"].into_iter().zip(&before).all(is_named);
+        are_named.then_some(()).ok_or(all)
+    });
+    // Before version 29, Docker does not say which of several starting containers asks.
+    project.does("up --no-start -t 2 --force-recreate");
+    for service in ["a", "b", "c"] {
+        project.does(format!("start {service}"));
+    }
     assert_eq!(addresses(), before);
     project.does("down -t 0");
     let links = site.host.try_sh("ip link");

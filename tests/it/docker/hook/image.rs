@@ -113,6 +113,12 @@ fn the_agent_restores_links_from_a_container() {
 
     let mut events = ready.host.call("events --json").spawn_piped();
     let mut lines = BufReader::new(events.stdout.take().unwrap()).lines();
+    let connected = format!("ss -xpH state established | grep -q pid={},", events.id());
+    crate::converge::until("`events` does not connect", || {
+        ready.host.try_sh(&connected).succeeded()
+    });
+    // The agent repeats no event. It takes its clients in turn, so after this one the first follows.
+    ready.netpipe("agent status");
     let shown = ready.netpipe(&format!("show {web} --json")).json();
     let end = shown[0]["host_ifname"].as_str().unwrap();
     ready.host.sh(&format!("ip link del {end}"));

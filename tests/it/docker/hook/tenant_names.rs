@@ -62,17 +62,21 @@ fn a_running_container_gets_the_gateway(site: &Site) {
     docker(site, run, None);
     site.netpipe("attach late net:shop -i first").status(0);
     let ask = |names: &str| docker(site, "exec late", Some(&look_up(names)));
-    crate::converge::until("the agent does not ask Docker's server", || {
-        let told = ask("db mine");
-        let is_found = told == found("10.1.0.1", "10.2.0.9 10.8.0.2");
-        is_found.then_some(()).ok_or(told)
-    });
+    let finds_both_by = |gateway: &str| {
+        crate::converge::until("the agent does not ask Docker's server", || {
+            let told = ask("db mine");
+            let is_found = told == found(gateway, "10.2.0.9 10.8.0.2");
+            is_found.then_some(()).ok_or(told)
+        });
+    };
+    finds_both_by("10.1.0.1");
     docker(site, "restart -t 2 late", None);
     let listed = "until grep -q 10.1.0.1 /etc/resolv.conf; do usleep 20000; done";
     docker(site, "exec late", Some(listed));
     site.netpipe("attach late net:back -i second").status(0);
     site.netpipe("detach late first").status(0);
-    assert_eq!(ask("db mine"), found("10.2.0.1", "10.2.0.9 10.8.0.2"));
+    assert!(ask("db").starts_with("nameserver 10.2.0.1\n"));
+    finds_both_by("10.2.0.1");
     site.netpipe("detach late").status(0);
     assert_eq!(ask("mine"), found("127.0.0.11", "10.8.0.2"));
 }
