@@ -11,8 +11,8 @@ use crate::agent::status::Reporter;
 use crate::ops::context::agent::{self, What};
 use crate::ops::docker::ipam;
 use crate::reconcile::Topic;
-use crate::resolve::awake;
 use crate::resolve::events::{self, Event};
+use crate::resolve::{awake, endpoint};
 use crate::spec::Target;
 
 /// Services are listed after this time, because containers come several at once.
@@ -38,7 +38,9 @@ pub fn start(socket: PathBuf, inbox: Arc<Inbox>, reporter: Arc<Reporter>) {
 
 /// A container waits for its links, so its keys run at once.
 fn queue(socket: &Path, event: Event, inbox: &Inbox) {
-    ipam::docker_answers(event != Event::Gone);
+    if !endpoint::is_podmans(socket) {
+        ipam::docker_answers(event != Event::Gone);
+    }
     inbox.add(Key::Services(socket.into()), SERVICES);
     let endpoints = |id: String, hint| {
         inbox.hint(&id, hint);

@@ -18,6 +18,9 @@ use crate::spec::NetworkName;
 
 pub(crate) type Held = (IpAddr, Holder);
 
+/// How often a busy Docker is asked for its containers: without the answer, a replaced one loses its address.
+pub(super) const QUESTIONS: u32 = 4;
+
 /// The addresses of this host's containers in an address space.
 pub(crate) fn held_in(ctx: &Context, network: &NetworkName) -> Result<Vec<Held>> {
     ctx.addresses(|all| held_among(all, &ctx.host, network))
@@ -118,7 +121,11 @@ pub fn forget(ctx: &Context, id: &str) -> Result<Vec<(NetworkName, Held)>> {
     let there = match holders().any(|one| one.uses) {
         true => ctx.engine()?.listed(&ctx.interrupt),
         false if names.is_empty() => None,
-        false => ctx.engine()?.listed_with("name", &names, &ctx.interrupt),
+        false => {
+            let mut engine = ctx.engine()?;
+            let ask = |_| engine.listed_with("name", &names, &ctx.interrupt);
+            Some((0..QUESTIONS).find_map(ask).ok_or_else(silent)?)
+        }
     };
     let heir = |one: &Holder| {
         let mut waiting = there.iter().flatten().filter(|it| it.addresses.is_empty());

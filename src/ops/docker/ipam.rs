@@ -13,7 +13,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use ipnetwork::IpNetwork;
 
-use super::holder::{Held, Holder, free, held_in, identify, newcomer, pass_on, release};
+use super::holder::{Held, Holder, QUESTIONS, free, held_in, identify, newcomer, pass_on, release};
 use super::moved;
 use super::{address_space, reboot};
 use crate::error::{Error, Kind, Result};
@@ -190,9 +190,6 @@ fn starting(ctx: &Context, pool: &Pool, held: &[Held], asker: &Asker<'_>) -> Hol
 /// Whether Docker's API responds. A starting daemon accepts requests but answers none until its
 /// containers have restarted, and those need their addresses first.
 static ANSWERS: AtomicBool = AtomicBool::new(false);
-
-/// How often a busy Docker is asked: without its answer, a replaced container loses its address.
-const QUESTIONS: u32 = 4;
 
 /// Notes that Docker's API has begun to respond, or has ended.
 pub fn docker_answers(answers: bool) {
