@@ -11,7 +11,7 @@ use crate::error::{Kind, Result};
 use crate::ops::attachment::check::Checker;
 use crate::ops::context::agent::What;
 use crate::ops::docker::network;
-use crate::ops::targets::target_state;
+use crate::ops::targets::target_state::{self, TargetState};
 use crate::ops::{Context, fabric};
 use crate::reconcile::{self, Diff, Id, Object, Remedy, Removal};
 use crate::registry::record::AttachmentRecord;
@@ -178,6 +178,17 @@ fn lasts(ctx: &Context, id: &Id, object: &dyn Object, diff: &Diff) -> Result<boo
     Ok(now.is_some_and(|(_, now)| now.lines == diff.lines))
 }
 
+/// Whether a running container has a veth pair to a namespace that has only lost its name.
+fn is_pair_alive(ctx: &Context, object: &dyn Object) -> Result<bool> {
+    let Some((near, far)) = object.attachment().and_then(|one| Some((one, one.far()?))) else {
+        return Ok(false);
+    };
+    let state = target_state::of(ctx, &far)?;
+    Ok(matches!(state, TargetState::Gone(_))
+        && !target_state::is_abandoned(ctx, &far, &state)?
+        && matches!(target_state::of(ctx, near)?, TargetState::Here(_)))
+}
+
 /// Looks again, now that no command is at work, and acts if the action is still the same.
 fn act(work: &Work, ctx: &Context, id: &Id, seen: Action, subject: &Subject) -> Result<Outcome> {
     let Some(object) = id.find(ctx)? else {
@@ -195,6 +206,9 @@ fn act(work: &Work, ctx: &Context, id: &Id, seen: Action, subject: &Subject) -> 
     let report = |what, detail: &str| work.reporter.report(&subject.event(what, detail));
     match seen {
         Action::Report => Ok(Outcome::Failed(differences)),
+        Action::PruneAfterGrace if is_pair_alive(ctx, &*object)? => {
+            Ok(Outcome::Failed(differences))
+        }
         Action::Prune | Action::PruneAfterGrace => {
             let of_docker = object.attachment().filter(|one| network::is_dockers(one));
             let engines = of_docker.map(|record| engines(ctx, record));

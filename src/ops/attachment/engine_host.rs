@@ -6,7 +6,7 @@ use crate::error::{Context as _, Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::address::occupied;
 use crate::ops::ipam::network;
-use crate::ops::targets::target_state::{self, TargetState};
+use crate::ops::targets::target_state;
 use crate::registry::pool::Pool;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{Attachment, IfName, NetworkName, NetworkSpec};
@@ -71,7 +71,7 @@ pub fn find_room_to_attach(ctx: &Context, name: &NetworkName, spec: &NetworkSpec
     }
     let is_gone = |record: &AttachmentRecord| {
         record.network.as_ref() == Some(name)
-            && matches!(target_state::of(ctx, record), Ok(TargetState::Gone(_)))
+            && target_state::is_abandoned_to_engines(ctx, record).unwrap_or(false)
     };
     match ctx.registry()?.attachments()?.records.iter().any(is_gone) {
         true => Ok(()),

@@ -362,17 +362,38 @@ fn has_link(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
 /// live on: a process holds it, or an engine calls netpipe among other mounts. Then only the loss of the
 /// link's end on the host proves the opposite.
 pub fn is_abandoned(ctx: &Context, record: &AttachmentRecord, state: &TargetState) -> Result<bool> {
+    let is_engines_call = ctx.starting.is_some() || ctx.called.is_some();
+    is_abandoned_to(ctx, record, state, is_engines_call)
+}
+
+fn is_abandoned_to(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    state: &TargetState,
+    is_engines_call: bool,
+) -> Result<bool> {
     let TargetState::Gone(_) = state else {
         return Ok(false);
     };
-    if matches!(record.owner.target, Target::Container(_)) || record.boot_id != ctx.boot_id()? {
+    if record.boot_id != ctx.boot_id()? {
         return Ok(true);
     }
-    if ctx.starting.is_some() || ctx.called.is_some() {
-        let ends_on_host = matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs);
-        return Ok(ends_on_host && !has_link(ctx, record)?);
-    }
-    Ok(!ctx.namespaces().contains_key(&record.netns_cookie))
+    Ok(match &record.owner.target {
+        // The sandbox of another engine is found by its path too.
+        Target::Container(_) if record.sandbox.is_some() && ctx.starting.is_some() => {
+            !has_link(ctx, record)?
+        }
+        Target::Container(_) => true,
+        target if is_engines_call && !target.is_of_process() => {
+            matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs) && !has_link(ctx, record)?
+        }
+        _ => !ctx.namespaces().contains_key(&record.netns_cookie),
+    })
+}
+
+/// Whether an engine's call could take a record's addresses now.
+pub fn is_abandoned_to_engines(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    is_abandoned_to(ctx, record, &of(ctx, record)?, true)
 }
 
 fn namespace(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {

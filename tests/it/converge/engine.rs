@@ -15,7 +15,7 @@ use crate::docker::compose::project::Project;
 use crate::docker::engine::Engine;
 use crate::docker::hook::Ready;
 use crate::docker::proxy;
-use crate::support::{Etcd, Host};
+use crate::support::{Call, Etcd, Host};
 
 #[test]
 fn a_container_is_looked_after_also_in_its_next_namespace() {
@@ -176,4 +176,23 @@ fn a_stopped_far_end_is_no_problem() {
     assert!(agent.told("failed", "netns:near").is_empty());
     web.client("start");
     agent.awaits("repaired", "netns:near");
+}
+
+#[test]
+fn a_pair_stays_while_its_far_namespace_lives_on_without_a_name() {
+    let (engine, host) = (Engine::docker(), Host::new());
+    let (web, far) = (engine.run("--network none"), host.container("far"));
+    let of_engine = [("NETPIPE_ENGINE", engine.url.as_str())];
+    let line = format!(
+        "attach {} veth:netns:far 10.0.0.1/30 --peer-address 10.0.0.2/30",
+        web.name
+    );
+    host.call(line).envs(of_engine).run().status(0);
+    let mut process = Call::new(far.place(), "sleep", "600").spawn();
+    host.remove(far);
+    let agent = Agent::start_with(&host, &of_engine);
+    agent.awaits("failed", &web.name);
+    assert!(web.reaches("10.0.0.2"));
+    process.kill().unwrap();
+    process.wait().unwrap();
 }

@@ -1,7 +1,7 @@
 //! NICs of the host that move into a target, and come home. A veth stands in for the NIC:
 //! hardware is in `phys_hardware`.
 
-use crate::support::{Container, Host, stream};
+use crate::support::{Call, Container, Host, stream};
 
 const MOVE: &str = "attach netns:blue phys:nic0 10.0.0.5/24 fd00::5/64";
 
@@ -203,6 +203,21 @@ fn a_virtual_nic_goes_with_its_namespace() {
         .status(4)
         .stderr_has("there is no link `nic0` on this host");
     assert!(host.store().is_empty());
+}
+
+#[test]
+fn one_in_a_namespace_that_lives_on_without_its_name_keeps_its_record() {
+    let (host, blue, _lan) = scene();
+    host.netpipe(MOVE).status(0);
+    let mut process = Call::new(blue.place(), "sleep", "600").spawn();
+    host.remove(blue);
+    let before = host.store();
+    host.netpipe("attach netns:lan phys:nic0 none")
+        .status(3)
+        .stderr_has("`nic0` is in `netns:blue`, as `eth1`");
+    assert_eq!(host.store(), before);
+    process.kill().unwrap();
+    process.wait().unwrap();
 }
 
 #[test]

@@ -369,11 +369,12 @@ pub fn recall(ctx: &Context, request: &Attachment, target: &Target) -> Result<()
         let Some(_lock) = ctx.try_lock_target(&owner.target)? else {
             continue;
         };
+        // A real NIC proves the end of its namespace by coming home; a virtual one ends with it.
+        let is_virtual = found.home.as_ref().is_some_and(|home| home.kind.is_some());
         match target_state {
-            Ok(TargetState::Renewed(_) | TargetState::Recreated(_) | TargetState::Gone(_)) => {
-                phys::await_home(ctx, &found)?;
-                record(ctx, Presence::Gone, &found)?;
-            }
+            Ok(TargetState::Renewed(_) | TargetState::Recreated(_)) => {}
+            Ok(ref gone @ TargetState::Gone(_))
+                if !is_virtual || target_state::is_abandoned(ctx, &found, gone)? => {}
             Err(error) if error.kind() == Kind::Unreachable => return Err(error),
             _ => {
                 let Owner { target, ifname, .. } = &owner;
@@ -383,6 +384,8 @@ pub fn recall(ctx: &Context, request: &Attachment, target: &Target) -> Result<()
                 );
             }
         }
+        phys::await_home(ctx, &found)?;
+        record(ctx, Presence::Gone, &found)?;
     }
     Ok(())
 }
