@@ -311,6 +311,10 @@ fn recreated(
         false => Err(Error::not_found("it is not running")),
     };
     match place {
+        // Had it asked for the link, its hook would have made the record its own.
+        Ok(_) if record.at_start.is_some() && ctx.starting.is_none() => Ok(TargetState::Gone(
+            "another container has its name now, and has not asked for it".into(),
+        )),
         Ok(mut place) => {
             place.described_in.clone_from(&record.described_in);
             Ok(TargetState::Recreated(Box::new(place)))

@@ -60,6 +60,30 @@ fn what_it_no_longer_asks_for_goes() {
     assert_eq!(left.as_array().unwrap().len(), 1, "{left}");
 }
 
+#[test]
+fn the_next_of_its_name_gets_no_link_that_it_does_not_ask_for() {
+    let ready = Ready::new();
+    ready.run("web", "lan", &["--network", "none"]).status(0);
+    let name = ready.name("web");
+    ready.docker(&["rm", "-f", &name]).status(0);
+    let plain = [
+        "run",
+        "-d",
+        "--name",
+        &name,
+        "--network",
+        "none",
+        "local/busybox",
+    ];
+    ready.docker(&plain).status(0);
+    let repair = ready.try_netpipe("check --repair").status(1);
+    repair.stdout_has("has not asked for it");
+    let inside = ready.docker(&["exec", &name, "ip", "address"]).status(0);
+    inside.stdout_lacks("10.7.0.");
+    ready.netpipe("gc").stdout_has("released");
+    ready.netpipe("list --json").stdout("[]\n");
+}
+
 /// Some tools put the old container aside under another name, start the new one, and remove the old
 /// one only then; others stop it before.
 #[test]
