@@ -339,14 +339,22 @@ impl Work<'_> {
             let registry = ctx.registry()?;
             let mut leaving = self.outcome.record.clone();
             if let Some(before) = before {
-                return registry.restore(before, Some(before));
+                return registry.restore(before, Some(before)).map(|()| Vec::new());
+            }
+            if let Some(claim) = leaving.bridge.as_mut().filter(|claim| claim.index != 0) {
+                // A bridge that was there and is still automatic belongs to its attachments.
+                claim.made &= super::bridge(&ctx, claim)?.is_none_or(|found| found.stays);
             }
             leaving.leaving = true;
             registry.restore(&leaving, Some(&leaving))?;
-            down::down(&ctx, &leaving).map(drop)
+            down::down(&ctx, &leaving).map(|outcome| outcome.stays)
         };
         match undo() {
-            Ok(()) => error,
+            Ok(stays) => stays.iter().fold(error, |error, stays| {
+                error.hint(format!(
+                    "not all was taken back: {stays}; `netpipe gc` removes it once it is unused"
+                ))
+            }),
             Err(second) => error.hint(format!(
                 "not everything could be removed again ({second}): run `netpipe gc`"
             )),

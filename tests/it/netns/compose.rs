@@ -360,3 +360,26 @@ fn a_repaired_bridge_still_goes_with_its_service() {
     host.try_sh("ip link show br-lamp").status(1);
     assert_eq!(host.store(), []);
 }
+
+#[test]
+fn a_failure_leaves_an_automatic_bridge_to_its_attachments() {
+    let host = Host::new();
+    host.container("blue");
+    host.netpipe("attach netns:blue br0 10.0.0.3/24").status(0);
+    host.netpipe("network add lab --subnet 10.9.0.0/24")
+        .status(0);
+    let before = host.snapshot();
+    let up = "compose --project-name=p up --bridge=br0";
+    host.netpipe(format!("{up} --bridge-address=10.0.0.3/24 net"))
+        .status(3)
+        .stderr_has("has the address 10.0.0.3");
+    before.assert_same(&host.snapshot());
+
+    // One that it has made permanent before it failed stays while it is in use.
+    host.netpipe(format!("{up} --network=lab --subnet=10.8.0.0/24 net"))
+        .status(3)
+        .stderr_has("not all was taken back");
+    host.netpipe("detach netns:blue").status(0);
+    host.netpipe("gc").status(0);
+    host.try_sh("ip link").stdout_lacks("br0");
+}
