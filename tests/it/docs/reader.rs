@@ -70,6 +70,8 @@ impl Reader {
         Call::new(self.host.place(), program, args)
             .env("PATH", path)
             .env("DOCKER_HOST", self.engine.as_deref().unwrap_or_default())
+            // As wide as a page. In less, the size of a measured value decides which columns a table has.
+            .env("COLUMNS", "120")
             .env("HOME", self.host.directory())
             .env("NETPIPE_STATE_DIR", self.host.state_dir())
             .env("NETPIPE_SETUP_ROOT", self.host.directory())
