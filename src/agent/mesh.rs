@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use crate::error::Result;
 use crate::exec::overlay;
-use crate::fabric::{Overlay, names, place};
 use crate::ops::Context;
-use crate::ops::fabric::mesh;
+use crate::ops::router::mesh;
 use crate::registry::cache::RecordCache;
 use crate::registry::keys;
 use crate::registry::record::{AddressRecord, NetworkRecord, decode};
+use crate::router::{Overlay, names, place};
 use crate::spec::{IfName, StoreId, TenantName};
 use crate::sys::static_route::StaticRoute;
 use netpipe_store::{Change, Contents};

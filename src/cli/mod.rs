@@ -303,7 +303,7 @@ impl Command {
             let done = self.run(ctx, out);
             if concerns_nat
                 && (done.is_ok() || is_in_parts)
-                && let Err(error) = crate::ops::fabric::follow_forwarding(ctx)
+                && let Err(error) = crate::ops::router::follow_forwarding(ctx)
             {
                 ctx.warn(format!("NAT did not follow: {error}; see `netpipe check`"));
             }

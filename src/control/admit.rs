@@ -7,11 +7,11 @@ use super::merge::merge;
 use super::tls::wrong_clock;
 use super::wire::{Application, Hello};
 use crate::error::{Error, Result};
-use crate::fabric::names::MOST_HOSTS;
 use crate::registry::fabric::{self, Hosts, NodeRecord, TokenRecord, VtepRecord};
 use crate::registry::keys;
 use crate::registry::own::{self, Pairs};
 use crate::registry::record::{VERSION, decode, encode};
+use crate::router::names::MOST_HOSTS;
 use crate::spec::{Hex32, is_name, shown};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{

@@ -11,7 +11,7 @@ use crate::exec::{fault, overlay};
 use crate::ops::context::membership::{self, File, Membership};
 use crate::ops::context::{HostOptions, agent, settings_file};
 use crate::ops::setup::{self, Places, Plan, systemd};
-use crate::ops::{Context, fabric, firewall};
+use crate::ops::{Context, firewall, router};
 use crate::registry::fabric::{FabricRecord, Hosts, NodeRecord, VtepRecord};
 use crate::registry::record::VERSION;
 use crate::registry::{host, keys};
@@ -216,7 +216,7 @@ impl<'o> Host<'o> {
             process::start(state_dir)?;
         }
         let ctx = await_store(&ctx)?;
-        fabric::repair_hub(&ctx)?;
+        router::repair_hub(&ctx)?;
         if let Some((plan, starts)) = setup {
             let was_running = agent::process(state_dir).is_some();
             plan.run(starts)?;
@@ -233,7 +233,7 @@ impl<'o> Host<'o> {
         follow(&ctx);
         firewall::warn(&ctx, |survey| {
             survey.fabric()?;
-            let served = fabric::read(&ctx)?;
+            let served = router::read(&ctx)?;
             let mut names = served.networks.keys();
             names.try_for_each(|name| survey.way_out(&served, name))
         });
@@ -306,13 +306,13 @@ fn with_ports(ctx: &Context, error: Error) -> Error {
 /// Brings the host's routers and devices to the store that it has now. The agent or `check --repair` does
 /// what fails here.
 pub(super) fn follow(ctx: &Context) {
-    let routers = fabric::read(ctx).map(|all| all.tenants.into_keys());
-    let routers = routers.and_then(|all| Ok(&fabric::routers(ctx)? | &all.collect()));
+    let routers = router::read(ctx).map(|all| all.tenants.into_keys());
+    let routers = routers.and_then(|all| Ok(&router::routers(ctx)? | &all.collect()));
     let done = routers.and_then(|all| {
-        fabric::repair_nat(ctx)?;
+        router::repair_nat(ctx)?;
         all.iter()
-            .try_for_each(|tenant| fabric::repair_router(ctx, tenant, false))?;
-        fabric::repair_hub(ctx)
+            .try_for_each(|tenant| router::repair_router(ctx, tenant, false))?;
+        router::repair_hub(ctx)
     });
     if let Err(error) = done {
         ctx.warn(format!(

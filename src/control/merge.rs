@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use crate::error::{Error, Result};
-use crate::fabric::{choose, names};
 use crate::registry::keys;
 use crate::registry::own::Pairs;
 use crate::registry::record::{AddressRecord, AttachmentRecord, NetworkRecord, decode, encode};
+use crate::router::{choose, names};
 use crate::spec::{IfName, LinkKind, NetworkName, shown};
 
 /// The conflicts that are named one by one.

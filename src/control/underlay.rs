@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 
 use crate::error::{Context as _, Error, Result};
-use crate::fabric::names;
 use crate::ops::context::links;
+use crate::router::names;
 use crate::spec::listed;
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::{link, reach, way};

@@ -173,7 +173,7 @@ impl<'a> Executor<'a> {
                 mac,
                 addresses,
             } => self.announce((dev, port.as_ref()), *mac, addresses),
-            Step::Fabric(within, step) => self.fabric(within, step),
+            Step::Router(within, step) => self.router(within, step),
             Step::Lan(step) => self.lan(step),
             Step::Ovs(step) => self.ovs(step),
             Step::Tunnel(step) => self.tunnel(step),

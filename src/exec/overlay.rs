@@ -6,8 +6,8 @@ use std::path::Path;
 
 use super::refusal::{absent_is_done, refused};
 use crate::error::{Context as _, Error, Result};
-use crate::fabric::{Tunnel, names};
 use crate::resolve::router::{self, OpenRouter};
+use crate::router::{Tunnel, names};
 use crate::spec::{Hex32, IfName};
 use crate::sys::events::FOLLOWER;
 use crate::sys::netlink::{KernelError, KernelResult, NetlinkSocket};

@@ -6,13 +6,13 @@ use std::time::Duration;
 use serde::Serialize;
 
 use crate::error::Result;
-use crate::fabric::{Overlay, names};
 use crate::ops::Context;
 use crate::ops::context::agent;
 use crate::ops::context::membership::Membership;
-use crate::ops::fabric::{self, mesh};
+use crate::ops::router::{self, mesh};
 use crate::registry::fabric::{NodeRecord, VtepRecord};
 use crate::registry::host;
+use crate::router::{Overlay, names};
 use crate::spec::Transport;
 use crate::sys::reach::{self, Connection};
 
@@ -118,7 +118,7 @@ fn probe(number: u16, mtu: u32, measures: bool) -> Probe {
 
 /// Probes hosts, given by number and MTU. None without a hub.
 fn probe_all(ctx: &Context, hosts: &[(u16, u32)], measures: bool) -> Result<Option<Vec<Probe>>> {
-    let Some(hub) = fabric::open_hub(ctx)? else {
+    let Some(hub) = router::open_hub(ctx)? else {
         return Ok(None);
     };
     // A thread is in the namespace of the one that starts it.
@@ -278,7 +278,7 @@ fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Result<Vec<Fau
             START.into(),
         );
     }
-    if let Some(line) = fabric::lines(&fabric::hub_changes(ctx)?)
+    if let Some(line) = router::lines(&router::hub_changes(ctx)?)
         .first()
         .filter(|_| agent::process(&ctx.state_dir).is_none())
     {

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crate::error::Result;
-use crate::fabric::{Fabric, names};
-use crate::ops::{Context, fabric};
+use crate::ops::{Context, router};
+use crate::router::{Networks, names};
 use crate::spec::{IfName, NetworkName, NetworkSpec, TenantName};
 
 pub(super) struct Network {
@@ -20,9 +20,9 @@ pub(super) struct Served(pub Vec<Network>);
 
 impl Served {
     pub fn read(ctx: &Context) -> Result<Self> {
-        let Fabric {
+        let Networks {
             networks, tenants, ..
-        } = fabric::read(ctx)?;
+        } = router::read(ctx)?;
         let served = networks.into_iter().map(|(name, spec)| Network {
             router: spec.tenant.as_ref().and_then(|it| tenants.get(it)).copied(),
             name,

@@ -11,8 +11,8 @@ use ipnetwork::IpNetwork;
 use super::Context;
 use super::context::{agent, links};
 use crate::error::Result;
-use crate::fabric::{Fabric, names};
 use crate::registry::record::AttachmentRecord;
+use crate::router::{Networks, names};
 use crate::spec::{Encap, NetworkName, NetworkSpec};
 use crate::sys::addr::Address;
 use crate::sys::firewall::{Family, Flow, Hook, Obstacle, Probe, Scope, Service, Transport};
@@ -293,11 +293,11 @@ impl<'a> Survey<'a> {
     }
 
     /// A served network's traffic to the outside as the host sees it, for each subnet.
-    fn outbound(&mut self, fabric: &Fabric, name: &NetworkName) -> Result<Vec<Flow>> {
-        let Some(spec) = fabric.networks.get(name).filter(|spec| spec.has_way_out()) else {
+    fn outbound(&mut self, served: &Networks, name: &NetworkName) -> Result<Vec<Flow>> {
+        let Some(spec) = served.networks.get(name).filter(|spec| spec.has_way_out()) else {
             return Ok(Vec::new());
         };
-        let number = spec.tenant.as_ref().and_then(|one| fabric.tenants.get(one));
+        let number = spec.tenant.as_ref().and_then(|one| served.tenants.get(one));
         let mut flows = Vec::new();
         for &own in &spec.subnets {
             let ipv6 = own.is_ipv6();
@@ -337,8 +337,8 @@ impl<'a> Survey<'a> {
     }
 
     /// The way out of a network, if netpipe gives it one.
-    pub fn way_out(&mut self, fabric: &Fabric, name: &NetworkName) -> Result<()> {
-        for flow in self.outbound(fabric, name)? {
+    pub fn way_out(&mut self, served: &Networks, name: &NetworkName) -> Result<()> {
+        for flow in self.outbound(served, name)? {
             self.check(&flow)?;
             self.check(&flow.answers())?;
         }
@@ -346,12 +346,12 @@ impl<'a> Survey<'a> {
     }
 
     /// Connections from other hosts to the ports that an attachment publishes.
-    pub fn ports(&mut self, fabric: &Fabric, record: &AttachmentRecord) -> Result<()> {
+    pub fn ports(&mut self, served: &Networks, record: &AttachmentRecord) -> Result<()> {
         let Some(name) = record.network.as_ref().filter(|_| record.firewall) else {
             return Ok(());
         };
-        let outbound = self.outbound(fabric, name)?;
-        let all = fabric
+        let outbound = self.outbound(served, name)?;
+        let all = served
             .forwards(std::slice::from_ref(record))
             .host
             .into_iter();
@@ -381,9 +381,9 @@ impl<'a> Survey<'a> {
 }
 
 /// One registered network, as far as it is served.
-pub fn served(ctx: &Context, name: &NetworkName) -> Result<Fabric> {
+pub fn served(ctx: &Context, name: &NetworkName) -> Result<Networks> {
     let record = ctx.registry()?.network_record(name)?;
-    Ok(Fabric::of(record.map(|record| (name.clone(), record))))
+    Ok(Networks::of(record.map(|record| (name.clone(), record))))
 }
 
 /// An agent that systemd has yet to start, perhaps after this very command, counts as serving.

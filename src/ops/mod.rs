@@ -6,11 +6,11 @@ pub mod compose;
 pub mod context;
 pub mod dns;
 pub mod docker;
-pub mod fabric;
 pub mod firewall;
 pub mod hints;
 pub mod host;
 pub mod ipam;
+pub mod router;
 pub mod setup;
 pub mod targets;
 

@@ -74,7 +74,7 @@ impl Step {
             }
             Self::AddNetns { name } => format!("ip netns add {name}"),
             Self::DelNetns { name } => format!("ip netns del {name}"),
-            Self::Fabric(within, step) => step.command(within, enter),
+            Self::Router(within, step) => step.command(within, enter),
             Self::Lan(step) => step.command(),
             Self::Announce { dev, addresses, .. } => {
                 announce_commands(&format!("{enter} "), dev, addresses)

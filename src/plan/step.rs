@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::dhcp_step::DhcpStep;
-use super::fabric_step::{FabricStep, Within};
 use super::ipoib_step::IpoibStep;
 use super::lan_step::LanStep;
 use super::new_link::NewLink;
@@ -14,6 +13,7 @@ use super::nic_step::NicStep;
 use super::ovs_step::OvsStep;
 use super::phys_step::PhysStep;
 use super::policy_step::PolicyStep;
+use super::router_step::{RouterStep, Within};
 use super::shape_step::ShapeStep;
 use super::tunnel_step::TunnelStep;
 use super::veth_step::VethStep;
@@ -157,7 +157,7 @@ pub enum Step {
         mac: Mac,
         addresses: Vec<IpAddr>,
     },
-    Fabric(Within, Box<FabricStep>),
+    Router(Within, Box<RouterStep>),
     Lan(LanStep),
     Ovs(OvsStep),
     Tunnel(TunnelStep),
@@ -254,7 +254,7 @@ impl Step {
             Self::AddRules(rules) => Self::DelRules(rules),
             Self::DelRules(rules) => Self::AddRules(rules),
             Self::AddNetns { name } => Self::DelNetns { name },
-            Self::Fabric(within, step) => within.step(step.inverse()?),
+            Self::Router(within, step) => within.step(step.inverse()?),
             Self::Lan(step) => Self::Lan(step.inverse()?),
             Self::Ovs(step) => Self::Ovs(step.inverse()?),
             Self::Tunnel(step) => Self::Tunnel(step.inverse()?),

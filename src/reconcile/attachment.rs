@@ -173,7 +173,7 @@ impl Object for Attachment {
             .as_ref()
             .filter(|_| record.kind == LinkKind::Routed)
         {
-            all.extend(super::fabric::router_file(ctx, tenant));
+            all.extend(super::router::router_file(ctx, tenant));
         }
         if !record.leasing.asks.is_empty() {
             all.push(Topic::File(hold::lock_file(ctx, &record.owner)));

@@ -1,7 +1,7 @@
 //! The kinds of recorded things, in their order.
 
 use super::object::{Object, Objects, Pruned, objects};
-use super::{attachment, claim, devices, fabric, host, orphans, ovs_orphans, records};
+use super::{attachment, claim, devices, host, orphans, ovs_orphans, records, router};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::registry::keys;
@@ -113,9 +113,9 @@ impl Kind {
             Self::Tunnel => host::tunnels(ctx)?,
             Self::SwitchTunnel => host::switch_tunnels(ctx)?,
             Self::Attachment => attachment::of(registry.attachments()?),
-            Self::Nat => fabric::nat(ctx)?,
-            Self::Hub => fabric::hub(ctx)?,
-            Self::Router => fabric::routers(ctx)?,
+            Self::Nat => router::nat(ctx)?,
+            Self::Hub => router::hub(ctx)?,
+            Self::Router => router::routers(ctx)?,
             Self::Records => records::all(ctx)?,
             Self::Rules => attachment::rules(ctx)?,
             Self::Port => objects(registry.singles::<PortRecord>(&prefix)?),
@@ -138,9 +138,9 @@ impl Kind {
         pruned: &mut Pruned,
     ) -> Result<()> {
         match self {
-            Self::Router => fabric::remove_routers(ctx, force, pruned),
+            Self::Router => router::remove_routers(ctx, force, pruned),
             Self::Nat => {
-                fabric::remove_nat(ctx, pruned);
+                router::remove_nat(ctx, pruned);
                 Ok(())
             }
             Self::Tunnel => orphans::tunnels(ctx, force, pruned),
@@ -164,8 +164,8 @@ impl Id {
             kind,
             key: object.key(),
         };
-        let router = tenant.map(|name| of(Kind::Router, &fabric::Router(name)));
-        [of(Kind::Nat, &fabric::Nat)]
+        let router = tenant.map(|name| of(Kind::Router, &router::Router(name)));
+        [of(Kind::Nat, &router::Nat)]
             .into_iter()
             .chain(router)
             .collect()

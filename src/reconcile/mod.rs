@@ -6,7 +6,6 @@
 mod attachment;
 mod claim;
 mod devices;
-mod fabric;
 mod host;
 mod kind;
 mod object;
@@ -14,6 +13,7 @@ mod orphans;
 mod ovs_orphans;
 mod pass;
 mod records;
+mod router;
 mod twice;
 
 pub use attachment::Attachment;

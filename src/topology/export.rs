@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
 use crate::error::{Error, Result};
-use crate::fabric;
 use crate::ops::Context;
 use crate::ops::attachment::attach::served;
 use crate::ops::attachment::link::names;
@@ -21,6 +20,7 @@ use crate::registry::keys;
 use crate::registry::port::PortRecord;
 use crate::registry::record::{AttachmentRecord, OWN_BRIDGE, is_auto_bridge};
 use crate::registry::tunnel::TunnelRecord;
+use crate::router;
 use crate::spec::topology::{Fill, Part};
 use crate::spec::{
     Attachment, Encap, IfName, LinkKind, LinkSpec, NetworkName, NetworkSpec, NicMode, NicOptions,
@@ -222,7 +222,7 @@ fn linux_bridge(ctx: &Context, name: &IfName, found: &Found) -> Result<Fill> {
         .map(|it| it.addresses)
         .unwrap_or_default();
     let networks = registry.networks()?;
-    let mut lent = fabric::gateways_on(networks.iter().map(|(_, spec)| spec), name);
+    let mut lent = router::gateways_on(networks.iter().map(|(_, spec)| spec), name);
     lent.retain(|ip| !recorded.contains(ip));
     let own = found.addresses.iter().map(|address| address.ip);
     out.all(

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 use tokio::sync::{Mutex, Notify, mpsc};
 
-use crate::fabric::names::UPLINKS;
 use crate::ops::context::Settings;
 use crate::ops::dns::{Account, Directory, Edit, Names};
 use crate::registry::cache::RecordCache;
 use crate::registry::record::{NetworkRecord, decode};
 use crate::registry::{found, keys};
+use crate::router::names::UPLINKS;
 use crate::spec::{IfName, TenantName};
 use crate::sys::signal::Interrupt;
 use netpipe_store::{Change, Contents, Kv as _};

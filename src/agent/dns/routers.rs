@@ -21,7 +21,7 @@ use super::serve::At;
 use super::sockets::Sockets;
 use crate::error::{Context as _, Kind, Result};
 use crate::exec::dns_port::DNS;
-use crate::fabric::names;
+use crate::router::names;
 use crate::spec::{NETNS_DIR, StoreId, TenantName};
 use crate::sys::netns::Netns;
 use crate::sys::signal::Interrupt;

@@ -12,7 +12,7 @@ use crate::ops::attachment::check::Checker;
 use crate::ops::context::agent::What;
 use crate::ops::docker::network;
 use crate::ops::targets::target_state::{self, TargetState};
-use crate::ops::{Context, fabric};
+use crate::ops::{Context, router};
 use crate::reconcile::{self, Diff, Id, Object, Remedy, Removal};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{LinkKind, Target, TenantName};
@@ -249,9 +249,9 @@ pub(super) fn remove_idle(work: &Work, tenant: &TenantName) -> Result<Outcome> {
     if let Some(paused) = work.paused(&[tenant.to_string()])? {
         return Ok(paused);
     }
-    if !fabric::needs_router(&work.reader(None)?, tenant)? {
+    if !router::needs_router(&work.reader(None)?, tenant)? {
         let ctx = work.context(None)?;
-        work.finish(&ctx, fabric::remove_idle(&ctx, tenant))?;
+        work.finish(&ctx, router::remove_idle(&ctx, tenant))?;
     }
     Ok(Outcome::Done)
 }

@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::ops::firewall::Survey;
 use crate::ops::host::tunnel::ovs_tunnel;
 use crate::ops::host::{bridge, direct_route};
-use crate::ops::{Context, fabric};
+use crate::ops::{Context, router};
 use crate::spec::LinkKind;
 
 /// The records are read only if the store `answers`.
@@ -63,11 +63,11 @@ fn recorded(
         }
     }
     survey.fabric()?;
-    let served = fabric::read(ctx)?;
+    let served = router::read(ctx)?;
     for name in served.networks.keys() {
         survey.way_out(&served, name)?;
     }
-    for record in fabric::published(ctx)? {
+    for record in router::published(ctx)? {
         survey.ports(&served, &record)?;
     }
     for tunnel in registry.tunnels()? {

@@ -12,12 +12,12 @@ use super::host_list;
 use super::list::{self, Kernel};
 use super::served::Served;
 use crate::error::Result;
-use crate::fabric::names;
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::host::bridge;
 use crate::registry::port::PortRecord;
 use crate::registry::record::AttachmentRecord;
+use crate::router::names;
 use crate::spec::{LinkKind, PortVlan};
 use model::{Edge, EdgeKind, Graph, Node, NodeKind, State};
 

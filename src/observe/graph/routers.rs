@@ -2,11 +2,11 @@
 
 use super::Draft;
 use super::model::{Edge, EdgeKind, NodeKind, State};
-use crate::fabric::names;
 use crate::observe::served::Network;
 use crate::ops::Context;
-use crate::ops::fabric::{needs_router, open_router};
 use crate::ops::hints::complete;
+use crate::ops::router::{needs_router, open_router};
+use crate::router::names;
 use crate::spec::LinkKind;
 
 /// Adds the served networks of this host, also those without containers.

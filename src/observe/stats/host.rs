@@ -10,9 +10,9 @@ use serde::Serialize;
 
 use super::{Interface, Purpose, Traffic, rounded};
 use crate::error::{Context as _, Result};
-use crate::fabric::names::of_mark;
 use crate::ops::Context;
 use crate::ops::attachment::link::names;
+use crate::router::names::of_mark;
 use crate::sys::counters::{self, Counters};
 use crate::sys::link::{self, Link};
 use crate::sys::mounts;

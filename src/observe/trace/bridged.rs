@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::end::{End, Leaving};
-use super::fabric::{Port, Segment};
+use super::wiring::{Port, Segment};
 use super::{Stop, Walk};
 use crate::error::Result;
 use crate::spec::BridgeFlag;
@@ -67,7 +67,7 @@ impl Walk<'_> {
         &mut self,
         leaving: &Leaving,
     ) -> std::result::Result<Option<Port>, Stop> {
-        let Some(near) = self.fabric.port(&leaving.link).transpose()? else {
+        let Some(near) = self.wiring.port(&leaving.link).transpose()? else {
             return Ok(None);
         };
         self.port_stop(&near).map_or(Ok(()), Err)?;
@@ -83,13 +83,13 @@ impl Walk<'_> {
 
     /// A macvlan or similar link has no host end: its next hop is the parent NIC.
     fn on_nic(&mut self, inner: &Link, next: IpAddr) {
-        let fabric = self.fabric;
-        let Some(parent) = fabric.parent(inner) else {
+        let wiring = self.wiring;
+        let Some(parent) = wiring.parent(inner) else {
             return;
         };
         let kind = inner.kind.as_deref().unwrap_or_default();
         self.passes(&self.ctx.host, &parent.name, format!("{kind} on it"));
-        if fabric.host.link_with(next) == Some(parent) {
+        if wiring.host.link_with(next) == Some(parent) {
             self.if_unanswered = Some(self.without_shim(self.from, inner, parent));
         }
     }
@@ -134,7 +134,7 @@ impl Walk<'_> {
         if let Some(stop) = to.link_stop(inner) {
             return Some(stop);
         }
-        let far = match self.fabric.port(inner).filter(|_| !to.is_host)? {
+        let far = match self.wiring.port(inner).filter(|_| !to.is_host)? {
             Ok(far) => far,
             Err(stop) => return Some(stop),
         };

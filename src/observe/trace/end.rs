@@ -4,11 +4,11 @@ use std::net::IpAddr;
 
 use super::Stop;
 use crate::error::Result;
-use crate::fabric::names;
 use crate::ops::Context;
-use crate::ops::fabric::open_router;
+use crate::ops::router::open_router;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Inside;
+use crate::router::names;
 use crate::spec::Target;
 use crate::sys::addr::Address;
 use crate::sys::link::Link;

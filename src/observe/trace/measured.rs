@@ -6,7 +6,7 @@ use std::path::Path;
 use super::end::{End, Leaving};
 use super::{Stop, Walk};
 use crate::error::Result;
-use crate::fabric::{NAT_TABLE, ROUTER_TABLE};
+use crate::router::{NAT_TABLE, ROUTER_TABLE};
 use crate::sys::counters;
 use crate::sys::firewall::{self, Stopping};
 use crate::sys::netlink::{KernelResult, NetlinkSocket};
@@ -88,13 +88,13 @@ fn lost(walk: &Walk<'_>, leaving: &Leaving) -> Result<Stop> {
     {
         return Ok(stop);
     }
-    let own = walk.fabric.record_on(from, &leaving.link);
+    let own = walk.wiring.record_on(from, &leaving.link);
     let is_routed = walk.router.is_some() || leaving.gateway.is_some();
-    if let Some(stop) = walk.fabric.drift(own.filter(|_| is_routed)) {
+    if let Some(stop) = walk.wiring.drift(own.filter(|_| is_routed)) {
         return Ok(stop);
     }
     let is_foreign =
-        |ip: &IpAddr| walk.router.is_none() && walk.fabric.host.link_with(*ip).is_none();
+        |ip: &IpAddr| walk.router.is_none() && walk.wiring.host.link_with(*ip).is_none();
     if let Some(gateway) = leaving.gateway.filter(is_foreign) {
         let why = format!("packets to {to} are handed to {gateway}, and no answer comes back");
         let hint = format!("see whether {to} answers pings, and the routes of {gateway} both ways");
@@ -369,7 +369,7 @@ fn outdated(walk: &Walk<'_>, leaving: &Leaving) -> Result<Option<Stop>> {
 /// Explains why small packets pass and those of the interface's MTU do not.
 fn too_large(walk: &Walk<'_>, leaving: &Leaving) -> Result<Stop> {
     let here = walk.hops.iter().filter(|hop| hop.at == walk.ctx.host);
-    let passed = here.filter_map(|hop| walk.fabric.links().find(|link| link.name == hop.link));
+    let passed = here.filter_map(|hop| walk.wiring.links().find(|link| link.name == hop.link));
     let inner = walk.to.and_then(|to: &End| to.link_with(walk.address));
     let least = passed.chain(inner).min_by_key(|link| link.mtu);
     let mtu = leaving.link.mtu;

@@ -5,7 +5,6 @@
 
 mod bridged;
 mod end;
-mod fabric;
 mod far;
 mod filtered;
 mod measured;
@@ -16,6 +15,7 @@ mod routes;
 mod tenant;
 mod tunnels;
 mod walls;
+mod wiring;
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -30,7 +30,7 @@ use crate::spec::Target;
 use crate::sys::firewall::{Flow, Service};
 use crate::sys::link::Link;
 use end::{End, Leaving};
-use fabric::Fabric;
+use wiring::Wiring;
 
 /// The source or destination of a trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -117,7 +117,7 @@ impl Stop {
 /// The path found so far.
 struct Walk<'a> {
     ctx: &'a Context,
-    fabric: &'a Fabric<'a>,
+    wiring: &'a Wiring<'a>,
     from: &'a End,
     /// The destination, if it is on this host.
     to: Option<&'a End>,
@@ -159,23 +159,23 @@ impl Walk<'_> {
 }
 
 pub fn trace(ctx: &Context, from: &Spot, to: &Spot, port: Option<u16>) -> Result<Trace> {
-    let fabric = Fabric::read(ctx)?;
-    let from = far::source(&fabric, from)?;
-    let mut found = far::destination(&fabric, to, &from)?;
+    let wiring = Wiring::read(ctx)?;
+    let from = far::source(&wiring, from)?;
+    let mut found = far::destination(&wiring, to, &from)?;
     if let (Spot::Host, Some(port)) = (to, port) {
-        found.address = fabric.host_at(&from, found.address, port);
+        found.address = wiring.host_at(&from, found.address, port);
     }
     let is_host = found.end.as_ref().is_some_and(|end| end.is_host);
     let outer = port
         .filter(|_| is_host)
         .map(|port| SocketAddr::new(found.address, port));
-    let published = outer.and_then(|outer| fabric.published(&from, outer));
+    let published = outer.and_then(|outer| wiring.published(&from, outer));
     if let Some(published) = &published {
         found.name = published.record.owner.target.to_string();
     }
     let mut walk = Walk {
         ctx,
-        fabric: &fabric,
+        wiring: &wiring,
         from: &from,
         to: found.end.as_ref(),
         far: found.far.as_ref(),
@@ -189,7 +189,7 @@ pub fn trace(ctx: &Context, from: &Spot, to: &Spot, port: Option<u16>) -> Result
         is_proxied: false,
         is_barred: false,
     };
-    let (source, stop) = match from.leave(found.address, walk.to, &fabric) {
+    let (source, stop) = match from.leave(found.address, walk.to, &wiring) {
         _ if let Some(published) = &published => walk.published(published)?,
         _ if let Some(stop) = walk.wall(&found.name, port) => (None, Some(stop)),
         _ if let Some(link) = from.link_with(found.address) => {
@@ -233,16 +233,16 @@ impl Walk<'_> {
         self.passes(name, &link.name, address.to_string());
         // Containers may share a namespace, with each other or with the host.
         let is_elsewhere = |to: &&End| !self.is_any && !to.netns.is_same(&self.from.netns);
-        let ours = self.fabric.segment(link);
+        let ours = self.wiring.segment(link);
         let (other, theirs) = match (self.to.filter(is_elsewhere), self.far) {
             (Some(to), _) => {
-                let theirs = to.link_with(address).and_then(|it| self.fabric.segment(it));
+                let theirs = to.link_with(address).and_then(|it| self.wiring.segment(it));
                 let theirs =
                     theirs.filter(|it| ours.as_ref().is_some_and(|ours| !ours.reaches(it)));
                 (to.name.clone(), theirs.map(|theirs| theirs.to_string()))
             }
             (None, Some(far)) if !self.is_any => {
-                let mut own = self.fabric.records_of(self.from);
+                let mut own = self.wiring.records_of(self.from);
                 let is_apart = own.all(|own| own.network != far.network);
                 let theirs = format!("`{}` of host `{}`", far.link, far.owner.host);
                 (far.owner.target.to_string(), is_apart.then_some(theirs))
@@ -268,15 +268,15 @@ impl Walk<'_> {
 
     /// Explains a source without a route by its missing router, which has taken its link along.
     fn unrouted(&self, stop: Stop) -> Stop {
-        let tenant = self.fabric.tenant_towards(self.from, self.address);
-        let missing = tenant.and_then(|tenant| self.fabric.lacks_router(tenant));
+        let tenant = self.wiring.tenant_towards(self.from, self.address);
+        let missing = tenant.and_then(|tenant| self.wiring.lacks_router(tenant));
         missing.unwrap_or(stop)
     }
 
     /// Adds that an address which nobody has here is in use in another tenant.
     fn with_namesake(&self, mut stop: Stop) -> Stop {
         if self.to.is_none() && self.far.is_none() {
-            let ours = self.fabric.tenant_towards(self.from, self.address);
+            let ours = self.wiring.tenant_towards(self.from, self.address);
             stop.why
                 .extend(self.namesake(|tenant| Some(tenant) != ours));
         }
@@ -346,7 +346,7 @@ impl Walk<'_> {
     /// Checks that the destination has a route back to the source.
     fn way_back(&self, leaving: &Leaving) -> Option<Stop> {
         let (to, source) = (self.to?, leaving.source?);
-        let stop = to.leave(source, Some(self.from), self.fabric).err()?;
+        let stop = to.leave(source, Some(self.from), self.wiring).err()?;
         let why = format!("answers do not come back: {}", stop.why);
         Some(Stop { why, ..stop })
     }

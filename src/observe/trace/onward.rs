@@ -33,8 +33,8 @@ impl Walk<'_> {
         if conntrack::is_translated(source, to, reach::echo_id()).ok()? {
             return None;
         }
-        let record = self.fabric.record_on(self.from, &leaving.link);
-        if record.is_some_and(|record| self.fabric.network_of(record).is_some()) {
+        let record = self.wiring.record_on(self.from, &leaving.link);
+        if record.is_some_and(|record| self.wiring.network_of(record).is_some()) {
             // netpipe has its own rules for these, which the caller compares with the records.
             return None;
         }

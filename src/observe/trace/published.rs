@@ -3,9 +3,9 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use super::end::End;
-use super::fabric::Fabric;
 use super::measured::Counted;
 use super::tenant::Passed;
+use super::wiring::Wiring;
 use super::{Stop, Walk};
 use crate::error::Result;
 use crate::registry::record::AttachmentRecord;
@@ -19,7 +19,7 @@ pub(super) struct Published<'a> {
     inner: SocketAddr,
 }
 
-impl Fabric<'_> {
+impl Wiring<'_> {
     fn publishing(&self, port: u16) -> impl Iterator<Item = (&AttachmentRecord, &Publish)> {
         let all = self.records.iter();
         let all = all.flat_map(|record| record.publish.iter().map(move |one| (record, one)));
@@ -66,7 +66,7 @@ impl<'a> Walk<'a> {
         port: &Published<'a>,
     ) -> Result<(Option<IpAddr>, Option<Stop>)> {
         let from = self.from;
-        let leaving = match from.leave(self.address, None, self.fabric) {
+        let leaving = match from.leave(self.address, None, self.wiring) {
             Ok(leaving) => leaving,
             Err(stop) => return Ok((None, Some(self.unrouted(stop)))),
         };
@@ -99,7 +99,7 @@ impl<'a> Walk<'a> {
         match self.member(record) {
             None => self.passes(here, record.link.as_str(), nat),
             Some(member) => {
-                self.fabric
+                self.wiring
                     .lacks_router(member.tenant)
                     .map_or(Ok(()), Err)?;
                 if let Some(uplink) = member.network.uplink() {
@@ -147,7 +147,7 @@ impl<'a> Walk<'a> {
         let (None, Some(to)) = (&expected, to) else {
             return Ok(expected.map(|stop| stop.proven(proof)));
         };
-        let gateway = self.router.as_ref().unwrap_or(&self.fabric.host);
+        let gateway = self.router.as_ref().unwrap_or(&self.wiring.host);
         let (name, number) = (&to.name, inner.port());
         let why = match gateway.netns.run(|| reach::connect(inner))? {
             Connection::Refused => format!("nothing listens on port {number} of {}", inner.ip()),
@@ -159,11 +159,11 @@ impl<'a> Walk<'a> {
                 let why = format!(
                     "`{name}` listens on port {number}, but connections to {outer} do not get there"
                 );
-                let own = self.fabric.records_of(from).chain([port.record]);
+                let own = self.wiring.records_of(from).chain([port.record]);
                 let lost = || {
                     let hint = "look for a rule that drops them: nft list ruleset; netpipe doctor";
                     let lost = || Stop::new(&self.ctx.host, why, hint).apart();
-                    self.fabric.drift(own).unwrap_or_else(lost).proven(proof)
+                    self.wiring.drift(own).unwrap_or_else(lost).proven(proof)
                 };
                 return Ok(Some(counted.unwrap_or_else(lost)));
             }

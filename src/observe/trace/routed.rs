@@ -18,9 +18,9 @@ impl Walk<'_> {
         if let Some(stop) = self.bridged(leaving, gateway)? {
             return Ok(Some(stop));
         }
-        let host = &self.fabric.host;
-        let record = self.fabric.record_on(self.from, &leaving.link);
-        let network = record.and_then(|record| self.fabric.network_of(record));
+        let host = &self.wiring.host;
+        let record = self.wiring.record_on(self.from, &leaving.link);
+        let network = record.and_then(|record| self.wiring.network_of(record));
         let has_nat = network.is_some_and(|it| it.spec.nat && it.spec.gateways.contains(&gateway));
         let Some(entry) = host.link_with(gateway).cloned() else {
             if has_nat {
@@ -36,7 +36,7 @@ impl Walk<'_> {
             let why = "this host does not forward packets";
             return Ok(Some(Stop::new(own, why, format!("sysctl -w {key}=1"))));
         }
-        let on = match host.leave(self.address, self.to, self.fabric) {
+        let on = match host.leave(self.address, self.to, self.wiring) {
             Ok(on) => on,
             Err(stop) => return Ok(Some(self.in_other_subnet().unwrap_or(stop))),
         };
@@ -82,7 +82,7 @@ impl Walk<'_> {
 
     /// Detects two containers that share a bridge but are in different subnets.
     fn in_other_subnet(&self) -> Option<Stop> {
-        let bridge = |link: &Link| Some(self.fabric.segment(link)?.link);
+        let bridge = |link: &Link| Some(self.wiring.segment(link)?.link);
         let to = self.to?;
         let theirs = to.addresses().find(|held| held.ip.ip() == self.address)?;
         let there = bridge(to.link_with(self.address)?)?;
@@ -91,7 +91,7 @@ impl Walk<'_> {
         let is_alike = |ip: IpAddr| ip.is_ipv4() == self.address.is_ipv4();
         let mut ours = self.from.addresses();
         let ours = ours.find(|held| held.link == own.index && is_alike(held.ip.ip()))?;
-        Some(self.from.other_subnet(ours, theirs, self.fabric))
+        Some(self.from.other_subnet(ours, theirs, self.wiring))
     }
 
     /// Strict `rp_filter` drops packets that arrive on another interface than the replies would
@@ -134,7 +134,7 @@ impl Walk<'_> {
 
     /// Follows the path from the host's interface into the container.
     pub(super) fn last_port(&mut self, leaving: &Leaving) -> Option<Stop> {
-        let (to, fabric) = (self.to.filter(|to| !to.is_host)?, self.fabric);
+        let (to, wiring) = (self.to.filter(|to| !to.is_host)?, self.wiring);
         let inner = match to.interface(self.address) {
             Ok(inner) => inner,
             Err(stop) => return Some(stop),
@@ -144,16 +144,16 @@ impl Walk<'_> {
         }
         let exit = &leaving.link;
         if leaving.gateway.is_none()
-            && fabric
+            && wiring
                 .parent(inner)
                 .is_some_and(|it| it.index == exit.index)
         {
             self.if_unanswered = Some(self.without_shim(to, inner, exit));
         }
-        if fabric.host_end(inner)?.index == exit.index {
+        if wiring.host_end(inner)?.index == exit.index {
             return None;
         }
-        let port = match fabric.port(inner)? {
+        let port = match wiring.port(inner)? {
             Ok(port) => port,
             Err(stop) => return Some(stop),
         };
@@ -165,7 +165,7 @@ impl Walk<'_> {
             "packets to {} leave by `{}`, and `{}` is on `{}`",
             self.address, exit.name, to.name, port.bridge.name
         );
-        let hint = to.host_joins(self.address, fabric).unwrap_or_else(|| {
+        let hint = to.host_joins(self.address, wiring).unwrap_or_else(|| {
             "ip route show: two interfaces have the same subnet, or a route is wrong".to_owned()
         });
         Some(Stop::new(&self.ctx.host, why, hint))

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use super::Stop;
 use super::end::{End, Leaving};
-use super::fabric::{Fabric, free_one};
+use super::wiring::{Wiring, free_one};
 use crate::sys::addr::Address;
 use crate::sys::link::Link;
 use crate::sys::netlink::NetlinkSocket;
@@ -18,14 +18,14 @@ impl End {
         &self,
         to: IpAddr,
         other: Option<&Self>,
-        fabric: &Fabric<'_>,
+        wiring: &Wiring<'_>,
     ) -> Result<Leaving, Stop> {
         let ask = || way::get(&mut NetlinkSocket::open()?, to, None);
         let way = self.netns.run(ask).ok().and_then(Result::ok);
-        let way = way.ok_or_else(|| self.no_route(to, other, fabric))?;
+        let way = way.ok_or_else(|| self.no_route(to, other, wiring))?;
         let mut links = self.inside.links.iter();
         let link = links.find(|link| link.index == way.link);
-        let link = link.ok_or_else(|| self.no_route(to, other, fabric))?;
+        let link = link.ok_or_else(|| self.no_route(to, other, wiring))?;
         let own = self.inside.addresses_of(link.index);
         let mut own = own.filter(|held| held.ip.is_ipv4() == to.is_ipv4() && !held.link_scope);
         Ok(Leaving {
@@ -36,24 +36,24 @@ impl End {
     }
 
     /// The hint for a host that is not in the subnet of this container's address.
-    pub fn host_joins(&self, ip: IpAddr, fabric: &Fabric<'_>) -> Option<String> {
+    pub fn host_joins(&self, ip: IpAddr, wiring: &Wiring<'_>) -> Option<String> {
         let held = self.addresses().find(|held| held.ip.ip() == ip)?;
-        let port = fabric.port(self.link_with(ip)?)?.ok()?;
-        let mut own = fabric.host.inside.addresses_of(port.bridge.index);
+        let port = wiring.port(self.link_with(ip)?)?.ok()?;
+        let mut own = wiring.host.inside.addresses_of(port.bridge.index);
         let (bridge, free) = (&port.bridge.name, free_one(&held.ip));
         let is_missing = !own.any(|own| own.ip.contains(ip));
         is_missing.then(|| format!("netpipe bridge add {bridge} --address {free}"))
     }
 
-    fn no_route(&self, to: IpAddr, other: Option<&Self>, fabric: &Fabric<'_>) -> Stop {
+    fn no_route(&self, to: IpAddr, other: Option<&Self>, wiring: &Wiring<'_>) -> Stop {
         let name = &self.name;
         if self.is_host {
-            let hint = other.and_then(|other| other.host_joins(to, fabric));
+            let hint = other.and_then(|other| other.host_joins(to, wiring));
             let hint = hint.unwrap_or_else(|| format!("ip route add {to} via ROUTER"));
             return Stop::new(name, format!("this host has no route to {to}"), hint);
         }
         let Some(link) = self.own_links().next() else {
-            let hint = fabric.attach_command(name, other);
+            let hint = wiring.attach_command(name, other);
             return Stop::new(name, "it has no network interface", hint);
         };
         if let Some(link) = self.down_towards(to).or(Some(link).filter(|link| !link.up)) {
@@ -62,7 +62,7 @@ impl End {
         let mut own = self.addresses();
         let Some(held) = own.find(|held| held.ip.is_ipv4() == to.is_ipv4()) else {
             let why = format!("`{}` has no address of the family of {to}", link.name);
-            let mut records = fabric.records_of(self);
+            let mut records = wiring.records_of(self);
             let record = records.find(|record| record.owner.ifname.as_str() == link.name);
             let hint = match record {
                 Some(record) => format!(
@@ -70,7 +70,7 @@ impl End {
                     record.plug(),
                     link.name
                 ),
-                None => fabric.attach_command(name, other),
+                None => wiring.attach_command(name, other),
             };
             return Stop::new(name, why, hint);
         };
@@ -85,9 +85,9 @@ impl End {
             return Stop::new(name, why, hint).apart();
         }
         if let Some(theirs) = meets {
-            return self.other_subnet(held, theirs, fabric);
+            return self.other_subnet(held, theirs, wiring);
         }
-        let hint = self.route_command("default", held, fabric);
+        let hint = self.route_command("default", held, wiring);
         Stop::new(name, format!("it has no route to {to}"), hint)
     }
 
@@ -98,17 +98,17 @@ impl End {
         links.find(|link| link.index == held.link && !link.up)
     }
 
-    pub fn other_subnet(&self, ours: &Address, theirs: &Address, fabric: &Fabric<'_>) -> Stop {
+    pub fn other_subnet(&self, ours: &Address, theirs: &Address, wiring: &Wiring<'_>) -> Stop {
         let (own, far, name) = (ours.ip, theirs.ip, &self.name);
         let why = format!("{own} and {far} are in different subnets, and no route leads over");
         let subnet = format!("{}/{}", far.network(), far.prefix());
-        let route = self.route_command(&subnet, ours, fabric);
+        let route = self.route_command(&subnet, ours, wiring);
         let hint = format!("give both addresses of one subnet, or add a route: {route}");
         Stop::new(name, why, hint)
     }
 
-    fn route_command(&self, destination: &str, held: &Address, fabric: &Fabric<'_>) -> String {
-        let router = fabric.router(self, held);
+    fn route_command(&self, destination: &str, held: &Address, wiring: &Wiring<'_>) -> String {
+        let router = wiring.router(self, held);
         let router = router.map_or_else(|| "ROUTER".to_owned(), |ip| ip.to_string());
         format!("netpipe route {} add {destination} via {router}", self.name)
     }

@@ -6,10 +6,10 @@ use super::end::{End, Leaving};
 use super::walls::has;
 use super::{Stop, Walk};
 use crate::error::Result;
-use crate::fabric::names;
 use crate::observe::fabric as hosts;
 use crate::observe::served::Network;
 use crate::registry::record::AttachmentRecord;
+use crate::router::names;
 use crate::spec::{IfName, TenantName};
 use crate::sys::firewall::{Flow, Service};
 use crate::sys::forwarding;
@@ -30,14 +30,14 @@ impl<'a> Walk<'a> {
     pub(super) fn member(&self, record: &'a AttachmentRecord) -> Option<Member<'a>> {
         Some(Member {
             record,
-            network: self.fabric.network_of(record)?,
+            network: self.wiring.network_of(record)?,
             tenant: record.tenant.as_ref()?,
         })
     }
 
     /// The source's attachment, if its packets go to a tenant's router.
     pub(super) fn to_router(&self, leaving: &Leaving) -> Option<Member<'a>> {
-        let own = self.member(self.fabric.record_on(self.from, &leaving.link)?)?;
+        let own = self.member(self.wiring.record_on(self.from, &leaving.link)?)?;
         let (spec, next) = (&own.network.spec, leaving.gateway.unwrap_or(self.address));
         (spec.is_routed() || spec.gateways.contains(&next)).then_some(own)
     }
@@ -59,8 +59,8 @@ impl<'a> Walk<'a> {
         if let Some(stop) = self.enters(leaving, own)? {
             return Ok(Some(stop));
         }
-        let (fabric, ip) = (self.fabric, self.address);
-        let Some(network) = fabric.served.with(own.tenant, ip) else {
+        let (wiring, ip) = (self.wiring, self.address);
+        let Some(network) = wiring.served.with(own.tenant, ip) else {
             return self.outside(own);
         };
         if network.spec.gateways.contains(&ip) {
@@ -102,7 +102,7 @@ impl<'a> Walk<'a> {
         let Some(router) = &self.router else {
             return Ok(());
         };
-        let way = router.leave(ip, None, self.fabric);
+        let way = router.leave(ip, None, self.wiring);
         if way.is_ok_and(|way| way.link.name == link) {
             return Ok(());
         }
@@ -139,14 +139,14 @@ impl<'a> Walk<'a> {
 
     /// Follows the path from the router into one of its networks.
     fn inside(&mut self, own: Member<'a>, network: &'a Network) -> Passed {
-        let (ip, fabric, name) = (self.address, self.fabric, &network.name);
+        let (ip, wiring, name) = (self.address, self.wiring, &network.name);
         let detail = match own.network.name == *name {
             true => format!("routed within {name}"),
             false => format!("routed from {} to {name}", own.network.name),
         };
         let holder = self
             .to
-            .and_then(|to| fabric.records_of(to).find(|it| has(it, ip)));
+            .and_then(|to| wiring.records_of(to).find(|it| has(it, ip)));
         let Some((to, holder)) = self.to.zip(holder.and_then(|it| self.member(it))) else {
             if let Some((far, overlay)) = self.far.zip(self.ctx.overlay()) {
                 let link = names::overlay();
@@ -180,7 +180,7 @@ impl<'a> Walk<'a> {
         let door = self.door(holder)?;
         self.routes(ip, self.bridge_or(network, door.clone()).as_str())?;
         self.passes(&own.router(), door.as_str(), detail);
-        match fabric.port(inner).filter(|_| !network.spec.is_routed()) {
+        match wiring.port(inner).filter(|_| !network.spec.is_routed()) {
             Some(port) => self.port_stop(&port?).map_or(Ok(()), Err),
             None => Ok(()),
         }
@@ -207,7 +207,7 @@ impl<'a> Walk<'a> {
 
     /// Checks both ends of the router's uplink.
     pub(super) fn uplink(&self, member: Member<'_>, name: &IfName) -> Passed {
-        let state = match self.fabric.host.link_named(name.as_str()) {
+        let state = match self.wiring.host.link_named(name.as_str()) {
             None => "missing",
             Some(link) if !link.up => "down",
             Some(_) => return self.in_router(member, names::UPLINK),
@@ -221,12 +221,12 @@ impl<'a> Walk<'a> {
 
     /// Follows the path to an address that is not the tenant's.
     fn outside(&mut self, own: Member<'a>) -> Result<Option<Stop>> {
-        let (ip, fabric, here) = (self.address, self.fabric, self.ctx.host.as_str());
+        let (ip, wiring, here) = (self.address, self.wiring, self.ctx.host.as_str());
         let is_link_local = match ip {
             IpAddr::V4(v4) => v4.is_link_local(),
             IpAddr::V6(v6) => v6.is_unicast_link_local(),
         };
-        let is_hosts = fabric.host.link_with(ip).is_some();
+        let is_hosts = wiring.host.link_with(ip).is_some();
         if is_link_local && !is_hosts {
             let why = format!("{ip} is link-local, and tenants are kept from such addresses");
             let hint =
@@ -248,7 +248,7 @@ impl<'a> Walk<'a> {
                 "this host does not forward packets",
             )));
         }
-        let on = match fabric.host.leave(ip, self.to, fabric) {
+        let on = match wiring.host.leave(ip, self.to, wiring) {
             Ok(on) => on,
             Err(stop) => return Ok(Some(stop.apart())),
         };

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use super::fabric::Port;
 use super::filtered::stop_at;
+use super::wiring::Port;
 use super::{Stop, Walk};
 use crate::error::Result;
 use crate::ops::firewall::Survey;
@@ -75,7 +75,7 @@ impl Walk<'_> {
         let mut all = all.unwrap_or_default();
         all.retain_mut(|one| {
             let link = self
-                .fabric
+                .wiring
                 .links()
                 .find(|link| link.name == one.name.as_str());
             if let Some(link) = link.filter(|_| one.encap.kind == TunnelKind::Vxlan)
@@ -164,7 +164,7 @@ impl Walk<'_> {
         far: &AttachmentRecord,
         theirs: Option<&TunnelRecord>,
     ) -> Option<Stop> {
-        let mut ports = self.fabric.links();
+        let mut ports = self.wiring.links();
         if ports.any(|link| link.master == Some(near.bridge.index) && !link.peer_elsewhere) {
             return None;
         }

@@ -5,10 +5,10 @@
 use std::net::IpAddr;
 
 use super::end::End;
-use super::fabric::Fabric;
+use super::wiring::Wiring;
 use super::{Stop, Walk};
 use crate::observe::served::Network;
-use crate::ops::fabric::{Change, lines, nat_changes, open_router, router_changes};
+use crate::ops::router::{Change, lines, nat_changes, open_router, router_changes};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{LinkKind, Protocol, TenantName};
 use crate::sys::link::Link;
@@ -17,7 +17,7 @@ pub(super) fn has(record: &AttachmentRecord, ip: IpAddr) -> bool {
     record.own_addresses().iter().any(|held| held.ip() == ip)
 }
 
-impl Fabric<'_> {
+impl Wiring<'_> {
     /// The attachment that an end's interface is.
     pub fn record_on<'s>(&'s self, end: &'s End, link: &Link) -> Option<&'s AttachmentRecord> {
         let mut all = self.records_of(end);
@@ -92,15 +92,15 @@ impl Fabric<'_> {
 impl Walk<'_> {
     /// Detects a destination that is not in the tenant in which the packets travel.
     pub(super) fn wall(&self, name: &str, port: Option<u16>) -> Option<Stop> {
-        let (fabric, from, ip) = (self.fabric, self.from, self.address);
+        let (wiring, from, ip) = (self.wiring, self.from, self.address);
         let holder = match self.to {
             Some(to) if to.netns.is_same(&from.netns) => return None,
-            Some(to) => fabric.records_of(to).find(|record| has(record, ip)),
+            Some(to) => wiring.records_of(to).find(|record| has(record, ip)),
             None => Some(self.far?),
         };
-        let ours = fabric.tenant_towards(from, ip);
+        let ours = wiring.tenant_towards(from, ip);
         let Some((holder, theirs)) = holder.and_then(|it| Some((it, it.tenant.as_ref()?))) else {
-            let (ours, network) = (ours?, &fabric.served.with(ours?, ip)?.name);
+            let (ours, network) = (ours?, &wiring.served.with(ours?, ip)?.name);
             let why = format!(
                 "`{name}` is in no tenant, and for tenant `{ours}`, {ip} is in its own network \
                  `{network}`"
@@ -108,12 +108,12 @@ impl Walk<'_> {
             let hint = format!("if they are meant to meet: netpipe attach {name} net:{network}");
             return Some(Stop::new(&from.name, why, hint).apart());
         };
-        if fabric.is_meant(from, holder, ip) {
+        if wiring.is_meant(from, holder, ip) {
             return None;
         }
-        let mut own = fabric.records_of(from);
+        let mut own = wiring.records_of(from);
         if let Some(own) = own.find(|own| own.tenant == holder.tenant) {
-            return fabric
+            return wiring
                 .lacks_router(theirs)
                 .or_else(|| Some(self.astray(own, theirs)));
         }
@@ -139,7 +139,7 @@ impl Walk<'_> {
                 let why = format!(
                     "packets to {ip} do not leave by `{ifname}`, its link into tenant `{tenant}`"
                 );
-                let gateways = self.fabric.network_of(own).map(|it| &it.spec.gateways);
+                let gateways = self.wiring.network_of(own).map(|it| &it.spec.gateways);
                 let mut gateways = gateways.into_iter().flatten();
                 let via = gateways.find(|gateway| gateway.is_ipv4() == ip.is_ipv4());
                 let via = via.map_or_else(|| "GATEWAY".to_owned(), ToString::to_string);
@@ -154,7 +154,7 @@ impl Walk<'_> {
     /// The end of a sentence that names the holder of the address in one of these tenants.
     pub(super) fn namesake(&self, among: impl Fn(&TenantName) -> bool) -> Option<String> {
         let ip = self.address;
-        self.fabric.records.iter().find_map(|record| {
+        self.wiring.records.iter().find_map(|record| {
             let tenant = record.tenant.as_ref().filter(|tenant| among(tenant))?;
             let target = &record.owner.target;
             has(record, ip)

@@ -8,10 +8,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-use crate::fabric;
 use crate::plan::Step;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Inside;
+use crate::router;
 use crate::spec::{Attachment, IfName, NetworkSpec, RouteSpec};
 
 /// The routing table for answers from published ports: `np` as a number.
@@ -51,7 +51,7 @@ pub fn answer_by_own_link(request: &mut Attachment, network: &NetworkSpec) {
         }
     }
     if routes.iter().any(|route| route.destination.is_ipv6()) {
-        routes.extend(fabric::routes_inside(network));
+        routes.extend(router::routes_inside(network));
     }
     let table = Some(ANSWERS);
     let routes = routes.into_iter().map(|one| RouteSpec { table, ..one });

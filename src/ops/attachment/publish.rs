@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 
 use crate::error::{Error, Result};
 use crate::ops::context::undo::run_or_undo;
-use crate::ops::{Context, fabric, firewall};
+use crate::ops::{Context, firewall, router};
 use crate::plan::Step;
 use crate::registry::record::{AttachmentRecord, EngineNetworkName, Owner};
 use crate::spec::{BridgeFlag, IfName, LinkKind, NetworkSpec, Protocol, Publish, Target};
@@ -133,7 +133,7 @@ pub fn refuse_taken(
     if new.is_empty() {
         return Ok(());
     }
-    let all = fabric::published(ctx)?;
+    let all = router::published(ctx)?;
     let others = all
         .iter()
         .filter(|one| one.owner != *owner && !one.detaching);
@@ -181,7 +181,7 @@ pub fn refuse_hosts(ctx: &Context, ports: &[Publish]) -> Result<()> {
             ))
             .hint("see `ip address`, or leave the address out"));
         }
-        let transport = crate::fabric::transport(one.protocol);
+        let transport = crate::router::transport(one.protocol);
         if !is_bound
             && let Some((port, holder)) =
                 listeners::holder(transport, one.address, one.host_ports())
@@ -221,7 +221,7 @@ pub fn foresee(ctx: &Context, request: &crate::spec::Attachment) -> Result<()> {
         return Ok(());
     }
     let target = ctx.recorded(&request.target)?;
-    for record in fabric::published(ctx)? {
+    for record in router::published(ctx)? {
         let is_its = |port: &Publish| holder(&[*port], [&record]).is_some();
         if ports.iter().any(is_its)
             && (record.owner.target == target || crate::ops::address::is_gone(ctx, &record.owner)?)
@@ -230,13 +230,13 @@ pub fn foresee(ctx: &Context, request: &crate::spec::Attachment) -> Result<()> {
         }
     }
     // The interface may have no name yet, and no attachment has this one.
-    let nobody = ctx.owner(&target, &crate::fabric::names::loopback());
+    let nobody = ctx.owner(&target, &crate::router::names::loopback());
     refuse_taken(ctx, &nobody, &ports, &[])
 }
 
 /// A port that nothing on the host has.
 pub fn free_port(ctx: &Context, protocol: Protocol, address: Option<IpAddr>) -> Result<u16> {
-    let all = fabric::published(ctx)?;
+    let all = router::published(ctx)?;
     // A random start keeps callers apart that have not written their choices yet.
     let random = crate::spec::birth_group(&crate::spec::StoreId::random().to_string());
     let skipped = random as usize % CHOSEN.len();
@@ -249,7 +249,7 @@ pub fn free_port(ctx: &Context, protocol: Protocol, address: Option<IpAddr>) -> 
             count,
             protocol,
         };
-        let transport = crate::fabric::transport(protocol);
+        let transport = crate::router::transport(protocol);
         holder(&[wanted], &all).is_none()
             && listeners::holder(transport, address, host..=host).is_none()
     };
@@ -294,7 +294,7 @@ pub fn set(
     let steps: Vec<_> = port
         .map(|port| Step::flag(port, BridgeFlag::Hairpin))
         .collect();
-    let done = fabric::follow_ports(ctx, [&before, &after])
+    let done = router::follow_ports(ctx, [&before, &after])
         .and_then(|()| run_or_undo(ctx, &mut ctx.host_netlink()?, &steps));
     let Err(error) = done else {
         return Ok(after);
@@ -322,7 +322,7 @@ pub(super) fn withdraw<'r>(
     }
     match ctx
         .uninterruptible()
-        .and_then(|ctx| fabric::follow_ports(&ctx, changed))
+        .and_then(|ctx| router::follow_ports(&ctx, changed))
     {
         Ok(()) => error,
         Err(why) => error.hint(format!(

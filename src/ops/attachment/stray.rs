@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 use crate::ops::attachment::attach::served;
 use crate::ops::attachment::link::names;
 use crate::ops::context::links;
-use crate::ops::{Context, fabric};
+use crate::ops::{Context, router};
 use crate::registry::ends::WAS;
 use crate::registry::on_nic::{OnNic, auto_vlan};
 use crate::registry::record::{
@@ -163,7 +163,7 @@ pub fn refuse_in(
     ctx: &Context,
     is_meant: impl Fn(&NetworkName, &NetworkSpec) -> bool,
 ) -> Result<()> {
-    for (name, spec) in fabric::read(ctx)?.networks {
+    for (name, spec) in router::read(ctx)?.networks {
         let Some(tenant) = spec.tenant.as_ref().filter(|_| is_meant(&name, &spec)) else {
             continue;
         };
@@ -195,7 +195,7 @@ pub fn refuse_in(
 }
 
 fn router(ctx: &Context, tenant: &TenantName) -> Result<Option<OpenRouter>> {
-    OpenRouter::open(&crate::fabric::names::netns(tenant, ctx.store_id()?))
+    OpenRouter::open(&crate::router::names::netns(tenant, ctx.store_id()?))
 }
 
 impl Stray {
@@ -228,7 +228,7 @@ impl Stray {
         if all(ctx)?.iter().any(|one| one.mark == self.mark) {
             ctx.registry()?.adopt(&record)?;
             // A repair withdraws the ports that have no record.
-            fabric::follow_ports(ctx, [&record])?;
+            router::follow_ports(ctx, [&record])?;
         }
         Ok(record)
     }
@@ -301,14 +301,14 @@ impl Stray {
         let Some(port) = self.router_port() else {
             return Ok(None);
         };
-        for tenant in fabric::routers(ctx)? {
+        for tenant in router::routers(ctx)? {
             let found =
                 router(ctx, &tenant)?.map(|mut router| links::find(&mut router.netlink, &port));
             if found.transpose()?.flatten().is_none() {
                 continue;
             }
             let has = |subnet: &IpNetwork| all.iter().any(|own| subnet.contains(own.ip()));
-            let served = fabric::read(ctx)?;
+            let served = router::read(ctx)?;
             let mut networks = served.networks_of(&tenant);
             let Some((name, _)) =
                 networks.find(|(_, it)| it.is_routed() && it.subnets.iter().any(has))
@@ -320,7 +320,7 @@ impl Stray {
             };
             let plug = Plug {
                 kind: LinkKind::Routed,
-                link: fabric::gateway(ctx, Some(name))?.0,
+                link: router::gateway(ctx, Some(name))?.0,
                 vlan: None,
                 nic: None,
             };

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use super::remote::Remote;
 use crate::error::{Context as _, Result};
-use crate::fabric::Overlay;
 use crate::registry::fabric::FabricRecord;
 use crate::registry::record::{decode, encode};
+use crate::router::Overlay;
 use crate::sys::lock;
 use crate::sys::signal::Interrupt;
 use netpipe_store::Access;

@@ -1,9 +1,9 @@
 //! Candidates for shell completion. An unreadable source yields none.
 
-use crate::fabric::names::tenant_of;
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::registry::host;
+use crate::router::names::tenant_of;
 use crate::spec::IfName;
 use crate::sys::link::Link;
 use crate::sys::netns_file;

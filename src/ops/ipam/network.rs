@@ -11,7 +11,7 @@ use crate::ops::address::{self, Taker, Wanted};
 use crate::ops::context::links;
 use crate::ops::context::messages::listed;
 use crate::ops::host::bridge::ovs_bridge;
-use crate::ops::{Context, fabric, firewall, setup};
+use crate::ops::{Context, firewall, router, setup};
 use crate::registry::record::{AddressRecord, NetworkRecord, VERSION};
 use crate::registry::segment::Segment;
 use crate::resolve::host;
@@ -63,7 +63,7 @@ pub(crate) fn add_for(
         )));
     }
     if spec.is_served() {
-        fabric::follow(ctx, spec.tenant.as_ref(), std::slice::from_ref(name), &[])?;
+        router::follow(ctx, spec.tenant.as_ref(), std::slice::from_ref(name), &[])?;
         firewall::warn_of_network(ctx, name, &spec);
     }
     Ok(false)
@@ -227,7 +227,7 @@ pub fn del(ctx: &Context, name: &NetworkName) -> Result<bool> {
     let registry = ctx.registry()?;
     let Some(record) = registry.network_record(name)? else {
         registry.del_networks(&[name])?;
-        return fabric::prune(ctx).map(|()| false);
+        return router::prune(ctx).map(|()| false);
     };
     register::delete(ctx, &[(name.clone(), record)])?;
     setup::refresh(ctx);
@@ -301,7 +301,7 @@ fn link_of(ctx: &Context, name: NetworkName) -> Result<Meant> {
                 false => (LinkKind::Bridge, bridge),
             }
         }
-        None if spec.is_routed() => (LinkKind::Routed, fabric::gateway(ctx, Some(&name))?.0),
+        None if spec.is_routed() => (LinkKind::Routed, router::gateway(ctx, Some(&name))?.0),
         None => {
             return Err(Error::usage(format!("network `{name}` names no bridge"))
                 .hint("name the link itself, with --network for the addresses"));

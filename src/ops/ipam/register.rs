@@ -4,9 +4,9 @@
 use super::{served, stopped};
 use crate::error::{Error, Result};
 use crate::exec::fault;
-use crate::fabric::choose;
-use crate::ops::{Context, fabric};
+use crate::ops::{Context, router};
 use crate::registry::record::NetworkRecord;
+use crate::router::choose;
 use crate::spec::{NetworkName, NetworkRequest, NetworkSpec};
 
 /// The attempts while other processes change networks.
@@ -45,7 +45,7 @@ pub(super) fn put(
             }
         }
         if spec.is_served() || before.is_some_and(|one| one.spec.is_served()) {
-            fabric::refuse_unprivileged()?;
+            router::refuse_unprivileged()?;
         }
         admit(&spec)?;
         let router = spec
@@ -74,7 +74,7 @@ pub(super) fn put(
 /// Deletes networks in which no address is taken, all or none.
 pub(super) fn delete(ctx: &Context, all: &[Named]) -> Result<()> {
     if all.iter().any(|(_, one)| one.spec.is_served()) {
-        fabric::refuse_unprivileged()?;
+        router::refuse_unprivileged()?;
     }
     ctx.interrupt.check()?;
     let names: Vec<_> = all.iter().map(|(name, _)| name).collect();
@@ -100,10 +100,10 @@ fn follow(ctx: &Context, old: &[Named], new: &[Named]) -> Result<()> {
     let names: Vec<_> = new.iter().map(|(name, _)| name.clone()).collect();
     let (from, to) = (tenant(&old), tenant(&new));
     if let Some(tenant) = from.as_ref().filter(|_| from != to) {
-        fabric::follow(ctx, tenant.as_ref(), &[], &old)?;
+        router::follow(ctx, tenant.as_ref(), &[], &old)?;
     }
     match &to {
-        Some(tenant) => fabric::follow(
+        Some(tenant) => router::follow(
             ctx,
             tenant.as_ref(),
             &names,

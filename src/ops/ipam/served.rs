@@ -3,12 +3,12 @@
 use ipnetwork::IpNetwork;
 
 use crate::error::{Error, Result};
-use crate::fabric::choose;
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::host::bridge::{filtering, ovs_bridge};
 use crate::registry::fabric::Hosts;
 use crate::registry::record::{AttachmentRecord, NetworkRecord};
+use crate::router::choose;
 use crate::spec::{
     IfName, NetworkName, NetworkRequest, NetworkSpec, PortVlan, PortVlans, StoreId, VlanId, VlanSet,
 };

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use super::register;
 use crate::error::{Error, Result};
-use crate::fabric::names;
 use crate::ops::context::messages::while_doing;
-use crate::ops::{Context, fabric, setup};
+use crate::ops::{Context, router, setup};
 use crate::registry::record::AttachmentRecord;
+use crate::router::names;
 use crate::spec::{IfName, NetworkName, NetworkSpec, TenantName, near_miss};
 
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub struct Tenant {
 }
 
 pub fn list(ctx: &Context) -> Result<Vec<Tenant>> {
-    let fabric = fabric::read(ctx)?;
+    let fabric = router::read(ctx)?;
     let mut attachments: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for record in ctx.registry()?.attachments_naming(&["\"tenant\":"])? {
         attachments
@@ -44,8 +44,8 @@ pub fn list(ctx: &Context) -> Result<Vec<Tenant>> {
         Ok(Tenant {
             name: name.clone(),
             router: names::netns(name, ctx.store_id()?),
-            is_up: fabric::open_router(ctx, name)?.is_some(),
-            is_needed: fabric.overlay.is_none() || fabric::needs_router(ctx, name)?,
+            is_up: router::open_router(ctx, name)?.is_some(),
+            is_needed: fabric.overlay.is_none() || router::needs_router(ctx, name)?,
             uplink: has_way_out.then(|| names::uplink(*number)),
             attachments: attachments.remove(&Some(name.clone())).unwrap_or_default(),
             networks,
@@ -75,7 +75,7 @@ pub fn del(ctx: &Context, name: &TenantName) -> Result<Vec<NetworkName>> {
         all.retain(|(_, record)| record.spec.tenant.as_ref() == Some(name));
         if all.is_empty() {
             // A command that was killed may have left the router.
-            return fabric::prune(ctx).map(|()| Vec::new());
+            return router::prune(ctx).map(|()| Vec::new());
         }
         register::delete(ctx, &all)?;
         setup::refresh(ctx);

@@ -4,10 +4,10 @@ use ipnetwork::IpNetwork;
 
 use super::{Wanted, mark};
 use crate::error::{Error, Result};
-use crate::fabric::{Item, names, port_items};
-use crate::plan::{FabricStep, Side, Step, Within};
+use crate::plan::{RouterStep, Side, Step, Within};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::router::Gateway;
+use crate::router::{Item, names, port_items};
 use crate::spec::IfName;
 
 fn port(record: &AttachmentRecord) -> Result<&IfName> {
@@ -18,7 +18,7 @@ fn port(record: &AttachmentRecord) -> Result<&IfName> {
 /// The router has its routes to the target before the target's end is up.
 pub fn steps(wanted: &Wanted<'_>, router: &Gateway) -> Result<Vec<Step>> {
     let record = wanted.record;
-    let pair = FabricStep::AddPort {
+    let pair = RouterStep::AddPort {
         port: port(record)?.clone(),
         port_mac: names::PORT_MAC,
         side: Side::Target,
@@ -51,6 +51,6 @@ pub fn routes_to(
     // The port is made up.
     let items = items.filter(|item| !matches!(item, Item::Up(_)));
     Ok(items
-        .map(|item| within.step(FabricStep::Add(item)))
+        .map(|item| within.step(RouterStep::Add(item)))
         .collect())
 }

@@ -8,7 +8,6 @@ use super::repairs::Repairs;
 use super::survey::Survey;
 use super::{Action, Change, Sort};
 use crate::error::Result;
-use crate::fabric;
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::context::messages::{commands, listed};
@@ -18,6 +17,7 @@ use crate::reconcile::Kind;
 use crate::registry::bridge::{BridgeRecord, MadeBridge};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::place::canonical;
+use crate::router;
 use crate::spec::topology::BridgeItem;
 use crate::spec::{Attachment, IfName};
 
@@ -209,7 +209,7 @@ fn leaving(
         all.extend(&made.addresses);
     }
     let specs = survey.networks.iter().map(|(_, record)| &record.spec);
-    let gateways = fabric::gateways_on(specs, &item.name);
+    let gateways = router::gateways_on(specs, &item.name);
     all.retain(|ip| !item.addresses.contains(ip) && !gateways.contains(ip));
     all.sort();
     all.dedup();

@@ -2,9 +2,9 @@
 
 use super::survey::Survey;
 use crate::error::{Error, Result};
-use crate::fabric::{choose, names};
 use crate::ops::host::bridge::ovs_bridge;
 use crate::ops::ipam::network;
+use crate::router::{choose, names};
 use crate::spec::topology::{AttachmentItem, NetworkItem};
 use crate::spec::{Attachment, IfName, LinkArg, LinkKind, LinkSpec, Topology};
 

@@ -8,7 +8,7 @@ pub use super::segment::{Common, Segment};
 use super::addresses::{Source, check_parts, outside, wanted_addresses};
 use super::compare::Difference;
 use super::kinds::{leasing, no_host_end, refuse_others_options};
-use super::{router, served};
+use super::{gateway, served};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
@@ -245,7 +245,7 @@ impl Draft {
             }
         }
         served::route(&mut self.record, self.network.as_ref(), request.own_routes)?;
-        let found = router::find(&mut site.host, &self.record, &self.attach_point)?;
+        let found = gateway::find(&mut site.host, &self.record, &self.attach_point)?;
         self.record.gateways.extend(found);
         if self.yields && !self.record.gateways.is_empty() {
             self.record.metric.get_or_insert(multihomed::BEHIND);

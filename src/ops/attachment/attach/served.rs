@@ -6,12 +6,12 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::error::{Error, Result};
-use crate::fabric;
 use crate::ops::attachment::link::names;
 use crate::ops::attachment::multihomed::{BEHIND, INTERNAL};
 use crate::ops::attachment::publish;
 use crate::registry::lease::LeaseKind;
 use crate::registry::record::AttachmentRecord;
+use crate::router;
 use crate::spec::{Attachment, IfName, LinkKind, NetworkName, NetworkSpec, VlanId};
 
 type Network<'n> = Option<(&'n NetworkName, &'n NetworkSpec)>;
@@ -161,7 +161,7 @@ pub fn route(
         record.metric.get_or_insert(INTERNAL);
     }
     let is_used = |to: IpNetwork| record.addresses.iter().any(|own| own.contains(to.ip()));
-    let mut routes = fabric::routes_inside(spec);
+    let mut routes = router::routes_inside(spec);
     routes.retain(|route| is_used(route.destination) && !record.routes.contains(route));
     record.routes.splice(..0, routes);
     Ok(())
@@ -174,7 +174,7 @@ pub fn as_asked(record: &AttachmentRecord, spec: Option<&NetworkSpec>) -> Attach
     let is_given =
         |spec: &NetworkSpec| spec.default_route && record.metric.is_none_or(|it| it == BEHIND);
     if let Some(spec) = spec.filter(|spec| is_member(record, spec) || is_given(spec)) {
-        let implied = fabric::routes_inside(spec);
+        let implied = router::routes_inside(spec);
         asked.routes.retain(|route| !implied.contains(route));
         asked.gateways.retain(|ip| !spec.gateways.contains(ip));
         asked

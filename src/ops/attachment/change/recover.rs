@@ -8,7 +8,7 @@ use crate::ops::attachment::link::{displaced, phys};
 use crate::ops::attachment::publish;
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::{self, Presence, TargetState};
-use crate::ops::{Context, fabric};
+use crate::ops::{Context, router};
 use crate::plan::{Step, teardown};
 use crate::registry::Taken;
 use crate::registry::lifecycle::Phase;
@@ -131,7 +131,7 @@ pub fn recover(
     let host = inspect::host_side(ctx, &mut site.host, record)?;
     let others = ctx.registry()?.all_of_target(&record.owner.target)?.records;
     if drift(ctx.boot_id()?, record, &others, &host, &site.inside).is_empty() {
-        fabric::follow_ports(ctx, [record])?;
+        router::follow_ports(ctx, [record])?;
         return transaction::finish(ctx, record).map(Recovered::Completed);
     }
     roll_back(ctx, Some(site), record)
@@ -305,7 +305,7 @@ pub fn free_ports(ctx: &Context, target: &Target, ports: &[Publish]) -> Result<(
     if ports.is_empty() {
         return Ok(());
     }
-    for record in fabric::published(ctx)? {
+    for record in router::published(ctx)? {
         let is_in_the_way =
             record.owner.target != *target && publish::holder(ports, [&record]).is_some();
         let (Some(network), Some(ip)) = (

@@ -10,7 +10,7 @@ use crate::ops::host::bridge::{filtering, host_bridge};
 use crate::ops::targets::old_netns::{self, OldNetns};
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::{self, Presence, TargetState};
-use crate::ops::{Context, fabric};
+use crate::ops::{Context, router};
 use crate::plan::kind::ovs as plan;
 use crate::plan::{Step, lease, teardown};
 use crate::registry::ends::moved_from;
@@ -291,7 +291,7 @@ pub fn record(ctx: &Context, presence: Presence<'_>, record: &AttachmentRecord) 
     unplug(ctx, presence, &record)?;
     if !record.publish.is_empty() {
         // The detach has begun, so a signal does not stop it.
-        fabric::follow_ports(&ctx.uninterruptible()?, [&record])?;
+        router::follow_ports(&ctx.uninterruptible()?, [&record])?;
     }
     displaced::bequeath(ctx, &record)?;
     registry.release(&record)?;
@@ -331,7 +331,7 @@ pub fn take_back(
     unplug(ctx, presence, record)?;
     let registry = ctx.registry()?;
     registry.update(record, before)?;
-    fabric::follow_ports(ctx, [record])?;
+    router::follow_ports(ctx, [record])?;
     let mut gone: Vec<_> = record.all_addresses().copied().collect();
     gone.retain(|ip| !before.holds(record.network.as_ref(), ip.ip()));
     registry.free(record, &gone)

@@ -12,7 +12,7 @@ use crate::ops::attachment::{dhcp, publish};
 use crate::ops::context::undo::with_leftover;
 use crate::ops::host::bridge::filtering;
 use crate::ops::targets::site::Site;
-use crate::ops::{Context, fabric};
+use crate::ops::{Context, router};
 use crate::plan::Step;
 use crate::registry::Taken;
 use crate::registry::record::AttachmentRecord;
@@ -197,11 +197,11 @@ impl<'a> Begun<'a> {
             leased: Vec::new(),
             later,
         };
-        let confirm = |record| fabric::confirm(ctx, record);
+        let confirm = |record| router::confirm(ctx, record);
         let done = fault::point("the reservation")
             .and_then(|()| begun.pending().try_for_each(confirm))
             .and_then(|()| begun.executor.run(made))
-            .and_then(|()| fabric::follow_ports(ctx, begun.pending()))
+            .and_then(|()| router::follow_ports(ctx, begun.pending()))
             .and_then(|()| begun.ask(asked, bridges))
             .and_then(|()| place.still_there())
             .and_then(|()| far_place.map_or(Ok(()), Place::still_there))

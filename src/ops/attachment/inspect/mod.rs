@@ -48,7 +48,7 @@ fn router_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Drift
     let (Some(tenant), Some(port)) = (&record.tenant, &record.router_port) else {
         return Ok(None);
     };
-    let router = OpenRouter::open(&crate::fabric::names::netns(tenant, ctx.store_id()?))?;
+    let router = OpenRouter::open(&crate::router::names::netns(tenant, ctx.store_id()?))?;
     let found = router.map(|mut router| links::find(&mut router.netlink, port));
     let is_missing = found.transpose()?.flatten().is_none();
     Ok(is_missing.then(|| Drift::NoRouterPort(tenant.clone())))

@@ -8,10 +8,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::fabric::names::of_mark;
 use crate::ops::context::links::is_marked;
 use crate::plan::{Side, Step};
 use crate::registry::record::is_auto_bridge;
+use crate::router::names::of_mark;
 use crate::spec::{IfName, Sysctl};
 use crate::sys::addr::Address;
 use crate::sys::forwarding::{DEFAULT, global_key, link_key};

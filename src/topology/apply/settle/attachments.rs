@@ -7,7 +7,7 @@ use crate::error::{Error, Kind, Result};
 use crate::ops::attachment::attach::served;
 use crate::ops::attachment::publish;
 use crate::ops::ipam::network;
-use crate::ops::{address, fabric};
+use crate::ops::{address, router};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::topology::{AttachmentItem, Problems};
 use crate::spec::{Attachment, NetworkName, NetworkSpec, Publish, Topology};
@@ -84,7 +84,7 @@ fn holders(
         .filter_map(|one| one.record)
         .collect();
     let mut holders = Vec::new();
-    for record in fabric::published(survey.ctx)? {
+    for record in router::published(survey.ctx)? {
         let goes =
             leaving.detaches(&record.owner) || remade.iter().any(|one| one.owner == record.owner);
         // An attach frees what a crash or a removed container has left.

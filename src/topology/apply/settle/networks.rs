@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use crate::error::{Error, Result};
-use crate::fabric::choose;
 use crate::ops::ipam::{network, served};
 use crate::registry::record::{NetworkRecord, VERSION};
+use crate::router::choose;
 use crate::spec::topology::{NetworkItem, Problems};
 use crate::spec::{NetworkName, NetworkRequest, NetworkSpec, Topology};
 use crate::topology::apply::networks::{is_late, is_same, may_change};

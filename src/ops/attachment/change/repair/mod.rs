@@ -14,7 +14,7 @@ use crate::ops::context::undo::commit_or_undo;
 use crate::ops::host::bridge::filtering;
 use crate::ops::targets::old_netns;
 use crate::ops::targets::site::{Far, Site};
-use crate::ops::{Context, fabric, firewall};
+use crate::ops::{Context, firewall, router};
 use crate::plan::kind::ovs;
 use crate::plan::{Step, default_routes, lease, policy_step, teardown};
 use crate::registry::record::{AttachmentRecord, State};
@@ -44,7 +44,7 @@ pub fn record(
     record: &AttachmentRecord,
     all: &[AttachmentRecord],
 ) -> Result<Option<AttachmentRecord>> {
-    fabric::revive(ctx, record)?;
+    router::revive(ctx, record)?;
     let repaired = loop {
         match attempt(ctx, site, record, all) {
             Err(_) if neighbours::ask(ctx)? => {}

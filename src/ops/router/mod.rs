@@ -1,4 +1,4 @@
-//! Brings the tenants' routers and the host's NAT to what [`crate::fabric`] wants.
+//! Brings the tenants' routers and the host's NAT to what [`crate::router`] wants.
 //!
 //! Nothing here has a record of its own. Each function compares sets, so it also finishes what a crash has
 //! left, and takes back what the records no longer ask for.
@@ -11,8 +11,8 @@ mod leg;
 pub mod mesh;
 mod nat;
 mod pair;
-mod router;
 mod tables;
+mod tenant;
 
 pub use change::{Change, commands, lines};
 pub use tables::published;
@@ -22,26 +22,26 @@ use std::collections::BTreeSet;
 use ipnetwork::IpNetwork;
 
 use crate::error::{Error, Result};
-use crate::fabric::{Fabric, names};
 use crate::ops::Context;
 use crate::ops::host::lent;
 use crate::plan::Within;
 use crate::registry::record::{AttachmentRecord, NetworkRecord};
 use crate::resolve::router::Gateway;
+use crate::router::{Networks, names};
 use crate::spec::{Attachment, IfName, NetworkName, NetworkSpec, StoreId, TenantName};
 use crate::sys::capability::{self, Capability};
 use crate::sys::lock::Lock;
 use crate::sys::netns::Netns;
 use crate::sys::netns_file;
-use router::Leeway;
+use tenant::Leeway;
 
 /// The served networks. Those of a newer netpipe that cannot be read are left out.
-pub fn read(ctx: &Context) -> Result<Fabric> {
+pub fn read(ctx: &Context) -> Result<Networks> {
     let all = ctx.registry()?.each_network()?.into_iter();
     let all = all.filter_map(|(name, record)| Some((name, record.ok()?)));
-    let mut fabric = Fabric {
+    let mut fabric = Networks {
         overlay: ctx.overlay(),
-        ..Fabric::of(all)
+        ..Networks::of(all)
     };
     let unasked = fabric.networks.iter().filter(|(_, spec)| !spec.layer2);
     for (name, spec) in unasked.filter(|(_, spec)| spec.vlan.is_some() && ctx.overlay().is_some()) {
@@ -119,12 +119,12 @@ pub fn nat_changes(ctx: &Context) -> Result<Option<Vec<Change>>> {
 }
 
 pub fn router_changes(ctx: &Context, tenant: &TenantName) -> Result<Vec<Change>> {
-    router::plan(ctx, &read(ctx)?, tenant, &[], Leeway::None)
+    tenant::plan(ctx, &read(ctx)?, tenant, &[], Leeway::None)
 }
 
 /// Whether the host is to have a tenant's router now.
 pub fn needs_router(ctx: &Context, tenant: &TenantName) -> Result<bool> {
-    Ok(ctx.overlay().is_none() || router::is_needed(ctx, &read(ctx)?, tenant)?)
+    Ok(ctx.overlay().is_none() || tenant::is_needed(ctx, &read(ctx)?, tenant)?)
 }
 
 /// Whether the host is in a fabric, or has something left of one.
@@ -151,11 +151,11 @@ pub fn repair_hub(ctx: &Context) -> Result<()> {
 /// the rules for the transport.
 fn apply_router(
     ctx: &Context,
-    (fabric, tenant): (&Fabric, &TenantName),
+    (fabric, tenant): (&Networks, &TenantName),
     (new, gone): (Option<&[NetworkName]>, &[(NetworkName, NetworkSpec)]),
     leeway: Leeway,
 ) -> Result<()> {
-    let changes = router::plan(ctx, fabric, tenant, gone, leeway)?;
+    let changes = tenant::plan(ctx, fabric, tenant, gone, leeway)?;
     if fabric.overlay.is_some() && !changes.is_empty() {
         change::run(ctx, hub::plan(ctx)?, None)?;
     }
@@ -164,9 +164,9 @@ fn apply_router(
 
 /// Removes the router of a tenant that has nothing on this host of a fabric, and returns whether it did.
 pub fn remove_idle(ctx: &Context, tenant: &TenantName) -> Result<bool> {
-    let is_idle = |fabric: &Fabric| {
+    let is_idle = |fabric: &Networks| {
         Ok::<_, Error>(
-            open_router(ctx, tenant)?.is_some() && !router::is_needed(ctx, fabric, tenant)?,
+            open_router(ctx, tenant)?.is_some() && !tenant::is_needed(ctx, fabric, tenant)?,
         )
     };
     if ctx.overlay().is_none() || !is_idle(&read(ctx)?)? {
@@ -181,7 +181,7 @@ pub fn remove_idle(ctx: &Context, tenant: &TenantName) -> Result<bool> {
         .map(|(name, spec)| (name.clone(), spec.clone()))
         .collect();
     fabric.tenants.remove(tenant);
-    let changes = router::plan(ctx, &fabric, tenant, &gone, Leeway::None)?;
+    let changes = tenant::plan(ctx, &fabric, tenant, &gone, Leeway::None)?;
     // A container without a record is on it, or one whose namespace is about to end.
     if changes.iter().any(|one| one.steps.is_err()) {
         return Ok(false);
@@ -196,7 +196,7 @@ fn lock(
     ctx: &Context,
     tenant: Option<&TenantName>,
     gone: &[(NetworkName, NetworkSpec)],
-) -> Result<(Fabric, Vec<Lock>)> {
+) -> Result<(Networks, Vec<Lock>)> {
     let fabric = read(ctx)?;
     let specs = fabric
         .networks
@@ -262,7 +262,7 @@ pub fn orphans(ctx: &Context) -> Result<BTreeSet<TenantName>> {
 
 /// Removes what is left of NAT if no network needs it, and returns whether there was something.
 pub fn prune_nat(ctx: &Context) -> Result<bool> {
-    let is_left = |fabric: &Fabric| {
+    let is_left = |fabric: &Networks| {
         Ok::<_, Error>(
             !fabric.nat().is_needed() && !nat::plan(ctx, fabric, false, || routers(ctx))?.is_done(),
         )
@@ -290,7 +290,7 @@ pub fn prune(ctx: &Context) -> Result<()> {
 }
 
 /// Applies the host's part. Its published ports are read only if something else differs.
-fn quick_nat(ctx: &Context, fabric: &Fabric, focus: Option<&[NetworkName]>) -> Result<()> {
+fn quick_nat(ctx: &Context, fabric: &Networks, focus: Option<&[NetworkName]>) -> Result<()> {
     match nat::plan(ctx, fabric, false, || routers(ctx))?.is_done() {
         true => Ok(()),
         false => whole_nat(ctx, fabric, focus),
@@ -298,7 +298,7 @@ fn quick_nat(ctx: &Context, fabric: &Fabric, focus: Option<&[NetworkName]>) -> R
 }
 
 /// A bridge that has lost its gateway in the first round need not forward any longer.
-fn whole_nat(ctx: &Context, fabric: &Fabric, focus: Option<&[NetworkName]>) -> Result<()> {
+fn whole_nat(ctx: &Context, fabric: &Networks, focus: Option<&[NetworkName]>) -> Result<()> {
     if fabric.overlay.is_some() {
         // Without the transport's rules, NAT would let a container send as this host.
         change::run(ctx, hub::plan(ctx)?, None)?;
@@ -385,7 +385,7 @@ pub fn prepare(ctx: &Context, request: &Attachment) -> Result<()> {
     for (name, spec) in own.into_iter().filter(|(_, spec)| is_meant(spec)) {
         let (fabric, tenant) = (read(ctx)?, spec.tenant.as_ref());
         let has_router =
-            tenant.map_or(Ok(true), |tenant| router::seems_whole(ctx, &fabric, tenant))?;
+            tenant.map_or(Ok(true), |tenant| tenant::seems_whole(ctx, &fabric, tenant))?;
         if !has_router || !nat::plan(ctx, &fabric, false, || routers(ctx))?.is_done() {
             follow_with(ctx, tenant, (&[name], &[]), Leeway::Make)?;
         }

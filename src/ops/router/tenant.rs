@@ -6,12 +6,12 @@ use super::change::{self, Change};
 use super::inside::{self, Comparison, is_given};
 use super::{leg, mesh, pair, tables};
 use crate::error::{Context as _, Error, Result};
-use crate::fabric::{Fabric, Item, ROUTER_TABLE, Router, names, port_items};
 use crate::ops::Context;
 use crate::ops::context::links;
-use crate::plan::{FabricStep, Step, Within};
+use crate::plan::{RouterStep, Step, Within};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::router::{self, Contents, OpenRouter};
+use crate::router::{Item, Networks, ROUTER_TABLE, Router, names, port_items};
 use crate::spec::{IfName, NetworkName, NetworkSpec, TenantName};
 use crate::sys::addr;
 use crate::sys::netlink::NetlinkSocket;
@@ -21,7 +21,7 @@ use crate::sys::netns_file;
 const UPLINK_MTU: u32 = 1500;
 
 /// Whether a router has its links to the host, and its table, which is made last.
-pub(super) fn seems_whole(ctx: &Context, fabric: &Fabric, tenant: &TenantName) -> Result<bool> {
+pub(super) fn seems_whole(ctx: &Context, fabric: &Networks, tenant: &TenantName) -> Result<bool> {
     let Some(wanted) = fabric.router(tenant, ctx.store_id()?) else {
         return Ok(false);
     };
@@ -44,7 +44,7 @@ pub(super) fn seems_whole(ctx: &Context, fabric: &Fabric, tenant: &TenantName) -
 
 /// Whether this host needs a tenant's router. In a fabric that is so only with the tenant's containers, or
 /// with a bridge of somebody's choice that may have its machines behind it.
-pub(super) fn is_needed(ctx: &Context, fabric: &Fabric, tenant: &TenantName) -> Result<bool> {
+pub(super) fn is_needed(ctx: &Context, fabric: &Networks, tenant: &TenantName) -> Result<bool> {
     let (Some(_), Some(number)) = (&fabric.overlay, fabric.tenants.get(tenant)) else {
         return Ok(true);
     };
@@ -75,7 +75,7 @@ pub(super) enum Leeway {
 /// The changes that a router needs, in order.
 pub(super) fn plan(
     ctx: &Context,
-    fabric: &Fabric,
+    fabric: &Networks,
     tenant: &TenantName,
     gone: &[(NetworkName, NetworkSpec)],
     leeway: Leeway,
@@ -139,7 +139,7 @@ fn surplus(
         steps.extend(
             present
                 .contains(&name)
-                .then(|| within.step(FabricStep::DelPort(name.clone()))),
+                .then(|| within.step(RouterStep::DelPort(name.clone()))),
         );
         Change::new(format!("no network needs its link `{name}`"), steps)
     };
@@ -174,7 +174,7 @@ fn removal(name: String, there: &Contents, pairs: Vec<Change>, force: bool) -> V
 /// make.
 fn ports(
     ctx: &Context,
-    (fabric, tenant): (&Fabric, &TenantName),
+    (fabric, tenant): (&Networks, &TenantName),
     there: &Contents,
 ) -> Result<BTreeSet<Item>> {
     let present: BTreeSet<&str> = there
@@ -213,7 +213,7 @@ fn ports(
 
 fn furnish(
     ctx: &Context,
-    of @ (fabric, tenant): (&Fabric, &TenantName),
+    of @ (fabric, tenant): (&Networks, &TenantName),
     router: Router,
     (open, there): (Option<&OpenRouter>, &Contents),
 ) -> Result<Vec<Change>> {
@@ -287,7 +287,7 @@ fn uplink(host: &mut NetlinkSocket, router: &Router, end: pair::End) -> Result<V
         let line = format!("no record asks for {item}");
         changes.push(Change::new(
             line,
-            vec![Within::Host.step(FabricStep::Del(item))],
+            vec![Within::Host.step(RouterStep::Del(item))],
         ));
     }
     Ok(changes)
@@ -295,7 +295,7 @@ fn uplink(host: &mut NetlinkSocket, router: &Router, end: pair::End) -> Result<V
 
 fn table(
     ctx: &Context,
-    (fabric, tenant): (&Fabric, &TenantName),
+    (fabric, tenant): (&Networks, &TenantName),
     router: Router,
     open: Option<&OpenRouter>,
 ) -> Result<Option<Change>> {

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use super::change::{self, Change};
 use crate::error::Result;
-use crate::fabric::{Item, Tunnel, names};
-use crate::plan::{FabricStep, Step, Within};
+use crate::plan::{RouterStep, Step, Within};
 use crate::resolve::router::{Contents, OpenRouter};
+use crate::router::{Item, Tunnel, names};
 use crate::spec::IfName;
 use crate::sys::addr::Address;
 use crate::sys::netns_file;
@@ -102,10 +102,10 @@ impl Comparison {
             if is_same {
                 continue;
             }
-            let old = found.map(|_| FabricStep::DelPort(name.clone()));
+            let old = found.map(|_| RouterStep::DelPort(name.clone()));
             let steps = old
                 .into_iter()
-                .chain([FabricStep::AddTunnel(tunnel.clone())]);
+                .chain([RouterStep::AddTunnel(tunnel.clone())]);
             let how = found.map_or("is missing", |_| "has other settings");
             let steps = steps.map(|step| self.within.step(step)).collect();
             changes.push(Change::new(format!("its tunnel `{name}` {how}"), steps));
@@ -148,7 +148,7 @@ impl Comparison {
                 && (is_current || !is_far(item))
         };
         for item in self.has.difference(&self.wanted).filter(is_surplus) {
-            let step = self.within.step(FabricStep::Del(item.clone()));
+            let step = self.within.step(RouterStep::Del(item.clone()));
             changes.push(Change::new(
                 format!("no record asks for {item}"),
                 vec![step],

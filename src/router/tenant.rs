@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-use super::{Fabric, Item, Mesh, Tunnel, gateways, names, rules};
+use super::{Item, Mesh, Networks, Tunnel, gateways, names, rules};
 use crate::spec::{IfName, Mac, NetworkName, NetworkSpec, StoreId, TenantName, VlanId};
 use crate::sys::firewall::LastingTable;
 use crate::sys::static_route::StaticRoute;
@@ -51,7 +51,7 @@ pub struct Router {
     /// None if all its networks are internal.
     pub uplink: Option<Pair>,
     pub legs: Vec<Leg>,
-    /// Its links to the other hosts of a fabric. [`Fabric::far_items`] has what leads through them.
+    /// Its links to the other hosts of a fabric. [`Networks::far_items`] has what leads through them.
     pub tunnels: Vec<Tunnel>,
     pub inside: BTreeSet<Item>,
     /// The state of the uplink's end on the host.
@@ -61,7 +61,7 @@ pub struct Router {
     pub table: LastingTable,
 }
 
-impl Fabric {
+impl Networks {
     /// None for a tenant without networks.
     pub fn router(&self, tenant: &TenantName, store: StoreId) -> Option<Router> {
         let number = *self.tenants.get(tenant)?;

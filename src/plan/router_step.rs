@@ -7,8 +7,8 @@ use ipnetwork::IpNetwork;
 
 use super::command::{del_rules_commands, family, lines, netns_of};
 use super::{Side, Step};
-use crate::fabric::names::PORT_MAC;
-use crate::fabric::{Item, Tunnel};
+use crate::router::names::PORT_MAC;
+use crate::router::{Item, Tunnel};
 use crate::spec::{Hex32, IfName, Mac};
 use crate::sys::firewall::{Forward, LastingTable, Rule};
 use crate::sys::wireguard::Peer;
@@ -22,7 +22,7 @@ pub enum Within {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum FabricStep {
+pub enum RouterStep {
     /// Makes a veth pair whose other end is on the host or in the target, and down. An earlier port of this
     /// name goes: its container's namespace may take a while to end.
     AddPort {
@@ -69,12 +69,12 @@ pub enum FabricStep {
 }
 
 impl Within {
-    pub fn step(&self, step: FabricStep) -> Step {
-        Step::Fabric(self.clone(), Box::new(step))
+    pub fn step(&self, step: RouterStep) -> Step {
+        Step::Router(self.clone(), Box::new(step))
     }
 }
 
-impl FabricStep {
+impl RouterStep {
     /// Only the steps of an attachment have one. A router or the host's NAT is taken back by applying the
     /// earlier records again.
     pub fn inverse(&self) -> Option<Self> {

@@ -68,9 +68,9 @@ fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_h
         behind_nat: false,
         mtu: 1500,
     };
-    let fabric = Fabric {
+    let fabric = Networks {
         overlay: Some(overlay),
-        ..Fabric::of(records(&[("shop", routed("acme", 1, 0))]))
+        ..Networks::of(records(&[("shop", routed("acme", 1, 0))]))
     };
     let items = BTreeSet::from_iter(fabric.far_items(&"acme".parse().unwrap(), &mesh));
     assert_eq!(items.len(), 50_000 + 2 * 4999);
@@ -81,8 +81,8 @@ fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_h
 
 #[test]
 fn a_further_routed_tenant_changes_nothing_on_the_host_but_its_uplink() {
-    let one = Fabric::of(records(&[("shop", routed("acme", 1, 0))]));
-    let two = Fabric::of(records(&[
+    let one = Networks::of(records(&[("shop", routed("acme", 1, 0))]));
+    let two = Networks::of(records(&[
         ("shop", routed("acme", 1, 0)),
         ("blog", routed("emca", 2, 0)),
     ]));
@@ -100,7 +100,7 @@ fn a_further_routed_tenant_changes_nothing_on_the_host_but_its_uplink() {
 fn a_tenant_with_only_internal_networks_has_no_uplink_and_needs_no_nat() {
     let mut network = routed("acme", 1, 0);
     network["internal"] = true.into();
-    let fabric = Fabric::of(records(&[("shop", network)]));
+    let fabric = Networks::of(records(&[("shop", network)]));
     let router = fabric.router(&"acme".parse().unwrap(), store()).unwrap();
     assert!(router.uplink.is_none() && router.outside.is_empty());
     assert!(!fabric.nat().is_needed());
@@ -112,7 +112,7 @@ fn a_tenant_with_only_internal_networks_has_no_uplink_and_needs_no_nat() {
 
 #[test]
 fn a_network_without_a_valid_number_has_no_router() {
-    let fabric = Fabric::of(records(&[
+    let fabric = Networks::of(records(&[
         ("a", routed("a", 0, 0)),
         ("b", routed("b", 9000, 0)),
     ]));
@@ -121,7 +121,7 @@ fn a_network_without_a_valid_number_has_no_router() {
 
 #[test]
 fn one_port_at_two_addresses_reaches_two_containers_of_a_tenant() {
-    let fabric = Fabric::of(records(&[("shop", routed("acme", 1, 0))]));
+    let fabric = Networks::of(records(&[("shop", routed("acme", 1, 0))]));
     let forwards = fabric.forwards(&[
         attachment("shop", "10.1.0.5/24", &["192.0.2.1:80:81", "65535:1"]),
         attachment("shop", "10.1.0.6/24", &["192.0.2.2:80:82"]),

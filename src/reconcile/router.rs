@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 
 use super::object::{Diff, Object, Objects, Pruned, Topic, objects};
 use crate::error::Result;
-use crate::fabric::names;
 use crate::ops::attachment::check::Checker;
-use crate::ops::{Context, fabric};
+use crate::ops::{Context, router};
+use crate::router::names;
 use crate::spec::{NETNS_DIR, TenantName};
 use crate::sys::netns::Netns;
 
@@ -16,7 +16,7 @@ pub(super) struct Nat;
 
 /// It is there while a network needs it, or something is left of it.
 pub(super) fn nat(ctx: &Context) -> Result<Objects> {
-    let is_there = fabric::read(ctx)?.nat().is_needed() || fabric::nat_changes(ctx)?.is_some();
+    let is_there = router::read(ctx)?.nat().is_needed() || router::nat_changes(ctx)?.is_some();
     Ok(objects(is_there.then_some(Ok(Nat))))
 }
 
@@ -30,26 +30,26 @@ impl Object for Nat {
     }
 
     fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
-        let changes = fabric::nat_changes(checker.ctx)?.unwrap_or_default();
-        Ok(Diff::of(fabric::lines(&changes)))
+        let changes = router::nat_changes(checker.ctx)?.unwrap_or_default();
+        Ok(Diff::of(router::lines(&changes)))
     }
 
     fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
-        fabric::repair_nat(ctx)
+        router::repair_nat(ctx)
     }
 
     fn preview(&self, ctx: &Context) -> Result<Vec<String>> {
-        Ok(fabric::commands(
-            &fabric::nat_changes(ctx)?.unwrap_or_default(),
+        Ok(router::commands(
+            &router::nat_changes(ctx)?.unwrap_or_default(),
         ))
     }
 
     fn await_commands(&self, ctx: &Context) -> Result<()> {
-        fabric::await_commands(ctx, None)
+        router::await_commands(ctx, None)
     }
 
     fn topics(&self, ctx: &Context) -> Vec<Topic> {
-        let nat = fabric::read(ctx).unwrap_or_default().nat();
+        let nat = router::read(ctx).unwrap_or_default().nat();
         let bridges = Topic::links(nat.gateways.iter().map(|(_, bridge, _)| bridge));
         [bridges, vec![Topic::Firewall, Topic::Routing]].concat()
     }
@@ -62,7 +62,7 @@ impl Object for Nat {
 pub(super) struct Hub;
 
 pub(super) fn hub(ctx: &Context) -> Result<Objects> {
-    Ok(objects(fabric::has_hub(ctx)?.then_some(Ok(Hub))))
+    Ok(objects(router::has_hub(ctx)?.then_some(Ok(Hub))))
 }
 
 impl Object for Hub {
@@ -75,15 +75,15 @@ impl Object for Hub {
     }
 
     fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
-        Ok(Diff::of(fabric::lines(&fabric::hub_changes(checker.ctx)?)))
+        Ok(Diff::of(router::lines(&router::hub_changes(checker.ctx)?)))
     }
 
     fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
-        fabric::repair_hub(ctx)
+        router::repair_hub(ctx)
     }
 
     fn preview(&self, ctx: &Context) -> Result<Vec<String>> {
-        Ok(fabric::commands(&fabric::hub_changes(ctx)?))
+        Ok(router::commands(&router::hub_changes(ctx)?))
     }
 
     fn await_commands(&self, ctx: &Context) -> Result<()> {
@@ -107,7 +107,7 @@ impl Object for Hub {
     }
 
     fn namespace(&self, ctx: &Context) -> Option<Netns> {
-        fabric::open_hub(ctx).ok().flatten()
+        router::open_hub(ctx).ok().flatten()
     }
 }
 
@@ -115,8 +115,8 @@ pub(super) struct Router(pub TenantName);
 
 /// Those that networks need, and those that are left without one.
 pub(super) fn routers(ctx: &Context) -> Result<Objects> {
-    let mut all = fabric::routers(ctx)?;
-    all.extend(fabric::read(ctx)?.tenants.into_keys());
+    let mut all = router::routers(ctx)?;
+    all.extend(router::read(ctx)?.tenants.into_keys());
     Ok(objects(all.into_iter().map(Router).map(Ok)))
 }
 
@@ -130,22 +130,22 @@ impl Object for Router {
     }
 
     fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
-        Ok(Diff::of(fabric::lines(&fabric::router_changes(
+        Ok(Diff::of(router::lines(&router::router_changes(
             checker.ctx,
             &self.0,
         )?)))
     }
 
     fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
-        fabric::repair_router(ctx, &self.0, false)
+        router::repair_router(ctx, &self.0, false)
     }
 
     fn preview(&self, ctx: &Context) -> Result<Vec<String>> {
-        Ok(fabric::commands(&fabric::router_changes(ctx, &self.0)?))
+        Ok(router::commands(&router::router_changes(ctx, &self.0)?))
     }
 
     fn await_commands(&self, ctx: &Context) -> Result<()> {
-        fabric::await_commands(ctx, Some(&self.0))
+        router::await_commands(ctx, Some(&self.0))
     }
 
     fn topics(&self, ctx: &Context) -> Vec<Topic> {
@@ -158,7 +158,7 @@ impl Object for Router {
         );
         let wanted = ctx
             .store_id()
-            .and_then(|store| Ok(fabric::read(ctx)?.router(&self.0, store)));
+            .and_then(|store| Ok(router::read(ctx)?.router(&self.0, store)));
         let Ok(Some(router)) = wanted else {
             return all;
         };
@@ -178,7 +178,7 @@ impl Object for Router {
     }
 
     fn namespace(&self, ctx: &Context) -> Option<Netns> {
-        fabric::open_router(ctx, &self.0).ok().flatten()
+        router::open_router(ctx, &self.0).ok().flatten()
     }
 }
 
@@ -190,17 +190,17 @@ pub(super) fn router_file(ctx: &Context, tenant: &TenantName) -> Vec<Topic> {
 
 /// Removes the routers of tenants without networks.
 pub(super) fn remove_routers(ctx: &Context, force: bool, pruned: &mut Pruned) -> Result<()> {
-    for tenant in fabric::orphans(ctx)? {
-        let done = fabric::repair_router(ctx, &tenant, force);
+    for tenant in router::orphans(ctx)? {
+        let done = router::repair_router(ctx, &tenant, force);
         let done = done.map_err(|error| error.while_doing(&format!("router of {tenant}")));
         pruned.note(
             format!("router of {tenant}: removed, it has no network"),
             done.map(|()| true),
         );
     }
-    for tenant in fabric::routers(ctx)? {
+    for tenant in router::routers(ctx)? {
         let what = format!("router of {tenant}: removed, it has no container here");
-        pruned.note(what, fabric::remove_idle(ctx, &tenant));
+        pruned.note(what, router::remove_idle(ctx, &tenant));
     }
     Ok(())
 }
@@ -208,6 +208,6 @@ pub(super) fn remove_routers(ctx: &Context, force: bool, pruned: &mut Pruned) ->
 pub(super) fn remove_nat(ctx: &Context, pruned: &mut Pruned) {
     pruned.note(
         "NAT: removed, no network needs it".into(),
-        fabric::prune_nat(ctx),
+        router::prune_nat(ctx),
     );
 }

@@ -8,13 +8,13 @@ use ipnetwork::IpNetwork;
 use super::change::{self, Change};
 use super::{forwarding, leg, tables};
 use crate::error::{Context as _, Error, Result};
-use crate::fabric::{Fabric, Item, NAT_TABLE, Nat};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::host::bridge::addresses;
 use crate::ops::host::lent::Lent;
 use crate::plan::kind::bridge::is_ours;
-use crate::plan::{FabricStep, Side, Step, Within};
+use crate::plan::{RouterStep, Side, Step, Within};
+use crate::router::{Item, NAT_TABLE, Nat, Networks};
 use crate::spec::{IfName, NetworkName, Sysctl, TenantName};
 use crate::sys::firewall::{self, Forward, Subject};
 use crate::sys::netlink::NetlinkSocket;
@@ -75,7 +75,7 @@ fn localnet(nat: &Nat, forwards: &BTreeSet<Forward>) -> BTreeMap<String, IfName>
 /// needed. NAT stays while there are `routers`, even without records.
 pub(super) fn plan(
     ctx: &Context,
-    fabric: &Fabric,
+    fabric: &Networks,
     ports: bool,
     routers: impl Fn() -> Result<BTreeSet<TenantName>>,
 ) -> Result<Plan> {
@@ -143,7 +143,7 @@ pub(super) fn plan(
         first.into_iter().chain(rest).collect()
     } else {
         rest.extend(there.map(|(_, before)| {
-            let step = Within::Host.step(FabricStep::DelTable {
+            let step = Within::Host.step(RouterStep::DelTable {
                 name: NAT_TABLE,
                 before,
             });
@@ -162,7 +162,7 @@ pub(super) fn plan(
 /// Only the changes that published ports need. They touch no bridge, so they need no lock of one.
 pub(super) fn of_ports(
     ctx: &Context,
-    fabric: &Fabric,
+    fabric: &Networks,
     forwards: BTreeSet<Forward>,
 ) -> Result<Plan> {
     let (nat, before) = (fabric.nat(), Lent::read(ctx)?);
@@ -191,7 +191,7 @@ fn rules(nat: &Nat) -> Result<Vec<Change>> {
         let line = format!("a firewall rule is missing: {first}");
         changes.push(Change::new(
             line,
-            vec![Within::Host.step(FabricStep::AddRules(missing))],
+            vec![Within::Host.step(RouterStep::AddRules(missing))],
         ));
     }
     let mut surplus = firewall::owned_for_nat()?;
@@ -200,7 +200,7 @@ fn rules(nat: &Nat) -> Result<Vec<Change>> {
         let line = format!("no network needs a firewall rule: {first}");
         changes.push(Change::new(
             line,
-            vec![Within::Host.step(FabricStep::DelRules(surplus))],
+            vec![Within::Host.step(RouterStep::DelRules(surplus))],
         ));
     }
     Ok(changes)
@@ -252,7 +252,7 @@ fn gateways(
             if is_own && ip.is_ipv6() && now().is_some_and(|now| now != "0") {
                 steps.push(Step::set(Side::Host, Sysctl::new(off, "0"), "1"));
             }
-            steps.push(Within::Host.step(FabricStep::Add(Item::Address(link.clone(), *ip))));
+            steps.push(Within::Host.step(RouterStep::Add(Item::Address(link.clone(), *ip))));
             lent.addresses.insert((link.clone(), *ip));
         }
         let line = match &steps {

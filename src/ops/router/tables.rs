@@ -6,10 +6,10 @@ use ipnetwork::IpNetwork;
 
 use super::change::Change;
 use crate::error::{Context as _, Result};
-use crate::fabric::TRANSPORT_TABLE;
 use crate::ops::Context;
-use crate::plan::{FabricStep, Within};
+use crate::plan::{RouterStep, Within};
 use crate::registry::record::AttachmentRecord;
+use crate::router::TRANSPORT_TABLE;
 use crate::sys::firewall::lasting::{self, Found};
 use crate::sys::firewall::{Forward, LastingTable, Transport};
 
@@ -52,7 +52,7 @@ pub(super) fn change(
         Some((found, before)) if !found.is(&table) => ("has other rules", before),
         Some((_, before)) => return ports(within, name, &before, &forwards?),
     };
-    let step = FabricStep::WriteTable {
+    let step = RouterStep::WriteTable {
         table,
         before,
         forwards: forwards.unwrap_or_default(),
@@ -90,6 +90,6 @@ fn ports(
     let line = format!("port {}/{protocol} {how}{more}", first.port);
     Some(Change::new(
         line,
-        vec![within.step(FabricStep::Forwards { table, gone, new })],
+        vec![within.step(RouterStep::Forwards { table, gone, new })],
     ))
 }

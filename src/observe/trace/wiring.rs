@@ -7,17 +7,17 @@ use std::net::IpAddr;
 use super::Stop;
 use super::end::End;
 use crate::error::Result;
-use crate::fabric::names::of_mark;
 use crate::observe::served::Served;
 use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
+use crate::router::names::of_mark;
 use crate::spec::{LinkKind, PortVlans, VlanId, shown};
 use crate::sys::addr::Address;
 use crate::sys::bridge_vlan;
 use crate::sys::link::Link;
 use crate::sys::ovsdb::{self, Client};
 
-pub(super) struct Fabric<'a> {
+pub(super) struct Wiring<'a> {
     pub ctx: &'a Context,
     pub host: End,
     /// The attachments of this host.
@@ -65,7 +65,7 @@ impl fmt::Display for Segment {
     }
 }
 
-impl<'a> Fabric<'a> {
+impl<'a> Wiring<'a> {
     pub fn read(ctx: &'a Context) -> Result<Self> {
         let found = ctx.registry().and_then(|registry| registry.attachments());
         Ok(Self {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use super::overlay::TTL;
-use super::router::route;
+use super::tenant::route;
 use super::{Item, Overlay, Tunnel, names, rules};
 use crate::registry::fabric::Hosts;
 use crate::spec::{Encap, IfName, StoreId, Transport, TunnelKind};

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use super::{Fabric, names};
+use super::{Networks, names};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{Protocol, TenantName};
 use crate::sys::firewall::{Forward, Transport};
@@ -54,7 +54,7 @@ fn key(forward: &Forward) -> (bool, Transport, u16, Option<IpAddr>) {
     )
 }
 
-impl Fabric {
+impl Networks {
     /// The maps for these attachments of one host. If a store that was wrong has given a port twice, the
     /// first keeps it.
     pub fn forwards(&self, attachments: &[AttachmentRecord]) -> Forwards {

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use crate::error::Result;
-use crate::fabric::{Mesh, place};
 use crate::ops::Context;
 use crate::ops::context::membership::File;
 use crate::registry::fabric::Hosts;
 use crate::registry::keys;
 use crate::registry::record::{AddressRecord, NetworkRecord, decode, encode};
+use crate::router::{Mesh, place};
 use crate::spec::NetworkName;
 use netpipe_store::Contents;
 

@@ -1,6 +1,6 @@
 //! The wanted state of this host's routers, NAT and tunnels to other hosts, as a pure function of the records.
 //!
-//! `ops::fabric` reads the kernel, and applies the differences. docs/design/fabric.md has the reasons.
+//! `ops::router` reads the kernel, and applies the differences. docs/design/routers.md has the reasons.
 
 pub mod choose;
 mod hub;
@@ -9,16 +9,16 @@ pub mod names;
 mod nat;
 mod overlay;
 mod ports;
-mod router;
 mod rules;
+mod tenant;
 
 pub use hub::Hub;
 pub use item::Item;
 pub use nat::Nat;
 pub use overlay::{Mesh, Overlay, Tunnel, place};
 pub use ports::{Forwards, transport};
-pub use router::{Leg, Pair, Router, port_items};
 pub use rules::{NAT_TABLE, ROUTER_TABLE, TRANSPORT_TABLE};
+pub use tenant::{Leg, Pair, Router, port_items};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -30,7 +30,7 @@ use crate::spec::{IfName, NetworkName, NetworkSpec, RouteSpec, TenantName};
 
 /// The served networks of a store.
 #[derive(Debug, Default)]
-pub struct Fabric {
+pub struct Networks {
     pub networks: BTreeMap<NetworkName, NetworkSpec>,
     /// The tenants with their numbers.
     pub tenants: BTreeMap<TenantName, u16>,
@@ -42,7 +42,7 @@ pub struct Fabric {
     pub overlay: Option<Overlay>,
 }
 
-impl Fabric {
+impl Networks {
     /// Leaves out a tenant's network without a valid number, which something else has written.
     pub fn of(records: impl IntoIterator<Item = (NetworkName, NetworkRecord)>) -> Self {
         let mut fabric = Self::default();

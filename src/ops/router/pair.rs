@@ -1,10 +1,10 @@
 //! The veth pairs between a router and the host.
 
 use crate::error::{Error, Result};
-use crate::fabric::{Pair, Router, names};
 use crate::ops::context::links;
-use crate::plan::{FabricStep, Side, Step, Within};
+use crate::plan::{RouterStep, Side, Step, Within};
 use crate::resolve::router::Contents;
+use crate::router::{Pair, Router, names};
 use crate::sys::link::Link;
 use crate::sys::netlink::NetlinkSocket;
 
@@ -55,7 +55,7 @@ pub(super) fn plan(
             mark: link.alias,
         });
     }
-    let made = FabricStep::AddPort {
+    let made = RouterStep::AddPort {
         port: pair.inside.clone(),
         port_mac: pair.inside_mac,
         side: Side::Host,

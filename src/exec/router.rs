@@ -11,9 +11,9 @@ use super::apply::add_rules;
 use super::refusal::{absent_is_done, refused};
 use super::{Executor, overlay};
 use crate::error::{Context as _, Error, Result};
-use crate::fabric::{Item, names};
-use crate::plan::{FabricStep, Side, Within};
+use crate::plan::{RouterStep, Side, Within};
 use crate::resolve::router::OpenRouter;
+use crate::router::{Item, names};
 use crate::spec::{IfName, birth_group};
 use crate::sys::conntrack::{self, Flow};
 use crate::sys::firewall::{self, Forward, Transport, lasting};
@@ -23,19 +23,19 @@ use crate::sys::netns::Netns;
 use crate::sys::{addr, ethtool, fdb, neigh, static_route, sysctl};
 
 impl Executor<'_> {
-    pub(super) fn fabric(&mut self, within: &Within, step: &FabricStep) -> Result<bool> {
+    pub(super) fn router(&mut self, within: &Within, step: &RouterStep) -> Result<bool> {
         let here;
         let peer = match step {
-            FabricStep::AddPort {
+            RouterStep::AddPort {
                 side: Side::Target, ..
             } => Some(self.netns()?),
-            FabricStep::AddPort { .. } => {
+            RouterStep::AddPort { .. } => {
                 here = Netns::here()?;
                 Some(&here)
             }
             _ => None,
         };
-        if matches!(step, FabricStep::AddPort { .. } | FabricStep::DelPort(_)) {
+        if matches!(step, RouterStep::AddPort { .. } | RouterStep::DelPort(_)) {
             self.indices.clear();
         }
         let Within::Router(name) = within else {
@@ -49,7 +49,7 @@ impl Executor<'_> {
                 .hint("make it again: netpipe check --repair"));
         };
         let done = match step {
-            FabricStep::AddTunnel(tunnel) => overlay::add(self.host, tunnel, netns).map(|()| true),
+            RouterStep::AddTunnel(tunnel) => overlay::add(self.host, tunnel, netns).map(|()| true),
             _ => netns.run(|| run(netlink, step, peer))?,
         };
         done.map_err(|error| error.while_doing(&format!("in router `{name}`")))
@@ -57,9 +57,9 @@ impl Executor<'_> {
 }
 
 /// Runs a step in the namespace of this thread, which `netlink` belongs to.
-fn run(netlink: &mut NetlinkSocket, step: &FabricStep, peer: Option<&Netns>) -> Result<bool> {
+fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> Result<bool> {
     match step {
-        FabricStep::AddPort {
+        RouterStep::AddPort {
             port,
             port_mac,
             name,
@@ -89,28 +89,28 @@ fn run(netlink: &mut NetlinkSocket, step: &FabricStep, peer: Option<&Netns>) -> 
                 refused(format!("cannot make `{port}` and its peer `{name}`"), error)
             })?;
         }
-        FabricStep::DelPort(port) => {
+        RouterStep::DelPort(port) => {
             return link::delete(netlink, port)
                 .or_failed(|| format!("cannot delete link `{port}`"));
         }
-        FabricStep::AddTunnel(_) => return Err(Error::failed("the tunnel has no namespace")),
-        FabricStep::SetWireguard {
+        RouterStep::AddTunnel(_) => return Err(Error::failed("the tunnel has no namespace")),
+        RouterStep::SetWireguard {
             key_file,
             port,
             gone,
             new,
         } => overlay::set_wireguard(key_file, *port, gone, new)?,
-        FabricStep::Add(item) => {
+        RouterStep::Add(item) => {
             return add(netlink, item)
                 .map_err(|error| refused(format!("cannot set {item}"), error));
         }
-        FabricStep::Del(item) => {
+        RouterStep::Del(item) => {
             return absent_is_done(delete(netlink, item))
                 .or_failed(|| format!("cannot delete {item}"));
         }
-        FabricStep::WholeChecksums(port) => ethtool::set_tx_checksum(port, false)
+        RouterStep::WholeChecksums(port) => ethtool::set_tx_checksum(port, false)
             .or_failed(|| format!("cannot turn off the checksum offload of `{port}`"))?,
-        FabricStep::WriteTable {
+        RouterStep::WriteTable {
             table,
             before,
             forwards,
@@ -119,16 +119,16 @@ fn run(netlink: &mut NetlinkSocket, step: &FabricStep, peer: Option<&Netns>) -> 
             lasting::write(table, forwards).map_err(|error| no_table(table.name, error))?;
             forget(netlink, before.difference(forwards), forwards, translated)?;
         }
-        FabricStep::DelTable { name, before } => {
+        RouterStep::DelTable { name, before } => {
             lasting::delete(name).map_err(|error| no_table(name, error))?;
             forget(netlink, before, [], &[])?;
         }
-        FabricStep::Forwards { table, gone, new } => {
+        RouterStep::Forwards { table, gone, new } => {
             lasting::edit(table, gone, new).map_err(|error| no_table(table, error))?;
             forget(netlink, gone, new, &[])?;
         }
-        FabricStep::AddRules(rules) => add_rules(rules)?,
-        FabricStep::DelRules(rules) => firewall::remove_all(rules)?,
+        RouterStep::AddRules(rules) => add_rules(rules)?,
+        RouterStep::DelRules(rules) => firewall::remove_all(rules)?,
     }
     Ok(true)
 }

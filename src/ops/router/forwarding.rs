@@ -9,12 +9,12 @@ use ipnetwork::IpNetwork;
 
 use super::change::Change;
 use crate::error::{Context as _, Result};
-use crate::fabric::{Fabric, Nat, names};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::host::direct_route::{self, forwarding::Forwarding};
 use crate::ops::host::lent::Lent;
 use crate::plan::{Side, Step};
+use crate::router::{Nat, Networks, names};
 use crate::spec::{IfName, Sysctl};
 use crate::sys::firewall::Family;
 use crate::sys::forwarding::{DEFAULT, global_key, link_key};
@@ -127,7 +127,7 @@ pub(super) fn switches(
 
 /// Turns the uplinks' switches on again. Whoever turns the global one off turns them off too, and routers do not
 /// follow the host's routing: each change of it would have all of them compared.
-pub(super) fn of_uplinks(fabric: &Fabric) -> Vec<Change> {
+pub(super) fn of_uplinks(fabric: &Networks) -> Vec<Change> {
     let mut keys = BTreeSet::new();
     for spec in fabric.networks.values().filter(|spec| spec.has_way_out()) {
         let tenant = spec.tenant.as_ref();

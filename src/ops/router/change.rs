@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use crate::error::Result;
 use crate::exec::Executor;
-use crate::fabric::Item;
 use crate::ops::Context;
-use crate::plan::{FabricStep, Step, Within};
+use crate::plan::{RouterStep, Step, Within};
+use crate::router::Item;
 use crate::spec::NetworkName;
 use crate::sys::sysctl;
 
@@ -35,7 +35,7 @@ impl Change {
     pub(super) fn add(within: &Within, item: &Item) -> Self {
         Self::new(
             item.missing(),
-            vec![within.step(FabricStep::Add(item.clone()))],
+            vec![within.step(RouterStep::Add(item.clone()))],
         )
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use ipnetwork::IpNetwork;
 
-use super::{Fabric, gateways, names};
+use super::{Networks, gateways, names};
 use crate::spec::{IfName, NetworkName};
 use crate::sys::firewall::{Direction, NatFlow};
 
@@ -21,7 +21,7 @@ pub struct Nat {
     pub bridged: BTreeSet<(IfName, IpNetwork)>,
 }
 
-impl Fabric {
+impl Networks {
     pub fn nat(&self) -> Nat {
         let mut nat = Nat::default();
         for (name, spec) in &self.networks {

@@ -4,11 +4,11 @@ use super::change::Change;
 use super::inside::{self, Comparison};
 use super::{mesh, tables};
 use crate::error::{Context as _, Error, Result};
-use crate::fabric::{Hub, Overlay, TRANSPORT_TABLE, names};
 use crate::ops::Context;
 use crate::ops::context::membership::File;
-use crate::plan::{FabricStep, Step, Within};
+use crate::plan::{RouterStep, Step, Within};
 use crate::resolve::router::{Contents, OpenRouter};
+use crate::router::{Hub, Overlay, TRANSPORT_TABLE, names};
 use crate::spec::{IfName, MARK, Transport};
 use crate::sys::firewall::LastingTable;
 use crate::sys::netns_file;
@@ -48,7 +48,7 @@ pub(super) fn plan(ctx: &Context) -> Result<Vec<Change>> {
     Ok(changes)
 }
 
-fn surplus(netns: &str, there: &Contents, wanted: &[crate::fabric::Tunnel]) -> Vec<Change> {
+fn surplus(netns: &str, there: &Contents, wanted: &[crate::router::Tunnel]) -> Vec<Change> {
     let present = there
         .links
         .values()
@@ -56,7 +56,7 @@ fn surplus(netns: &str, there: &Contents, wanted: &[crate::fabric::Tunnel]) -> V
     let present = present.filter_map(|link| link.name.parse::<IfName>().ok());
     let removal = |name: IfName| {
         let line = format!("no host needs its link `{name}`");
-        let step = Within::Router(netns.into()).step(FabricStep::DelPort(name));
+        let step = Within::Router(netns.into()).step(RouterStep::DelPort(name));
         Change::new(line, vec![step])
     };
     let wanted: std::collections::BTreeSet<_> = wanted.iter().map(|one| &one.name).collect();
@@ -96,7 +96,7 @@ fn table(ctx: &Context, wanted: Option<LastingTable>, is_current: bool) -> Resul
         Some(table) => Ok(tables::change(&Within::Host, there, (table, None), Vec::new())),
         None => Ok(there.filter(|_| !is_others).map(|(_, before)| {
             let name = TRANSPORT_TABLE;
-            let step = Within::Host.step(FabricStep::DelTable { name, before });
+            let step = Within::Host.step(RouterStep::DelTable { name, before });
             Change::new(format!("nothing needs the nftables table `{name}`"), vec![step])
         })),
     }
@@ -136,7 +136,7 @@ fn keys(
     if there.public_key.is_some() && there.port == port && new.is_empty() && gone.is_empty() {
         return Ok(None);
     }
-    let step = FabricStep::SetWireguard {
+    let step = RouterStep::SetWireguard {
         key_file: File::WireguardKey.path(&ctx.state_dir),
         port,
         gone,

@@ -6,16 +6,16 @@ use super::change::Change;
 use super::pair;
 use crate::error::{Error, Result};
 use crate::exec::Executor;
-use crate::fabric::{Leg, Router, names};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::host::bridge::{filtering, host_bridge, ovs_bridge};
 use crate::plan::kind::{self, bridge, ovs};
-use crate::plan::{FabricStep, OvsStep, Side, Step, VlanStep, Within};
+use crate::plan::{OvsStep, RouterStep, Side, Step, VlanStep, Within};
 use crate::registry::record::{auto_bridge, is_auto_bridge};
 use crate::resolve::host::{self, AttachPoint, Bridge};
 use crate::resolve::ovs::OvsBridge;
 use crate::resolve::router::Contents;
+use crate::router::{Leg, Router, names};
 use crate::spec::{
     IfName, LinkKind, LinkSpec, NetworkName, NetworkSpec, PortVlan, PortVlans, VlanId,
 };
@@ -207,7 +207,7 @@ fn in_switch(
     }
     let mut steps = Vec::new();
     if switch.is_userspace() {
-        let step = FabricStep::WholeChecksums(leg.pair.inside.clone());
+        let step = RouterStep::WholeChecksums(leg.pair.inside.clone());
         steps.push(Within::Router(router.netns.clone()).step(step));
     }
     steps.extend(there.map(|_| unplug(ctx, name, &router.mark)));
