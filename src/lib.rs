@@ -5,10 +5,10 @@
 
 pub mod agent;
 pub mod cli;
-#[cfg(feature = "cluster")]
-pub mod control;
 pub mod engines;
 pub mod exec;
+#[cfg(feature = "cluster")]
+pub mod fabric;
 pub mod observe;
 pub mod ops;
 pub mod plan;

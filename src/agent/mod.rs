@@ -49,7 +49,7 @@ pub fn run(
     })?;
     process::stay();
     #[cfg(feature = "cluster")]
-    crate::control::process::supervise(settings.state_dir.clone(), interrupt.clone());
+    crate::fabric::process::supervise(settings.state_dir.clone(), interrupt.clone());
     let cache = settings.start_cache()?;
     let ctx = settings.context(Interrupt::default())?;
     mesh::start(&ctx, &cache)?;

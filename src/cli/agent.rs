@@ -120,7 +120,7 @@ impl Agent {
                 match interrupt.release() {
                     Ok(()) => Err(inherited::begin_again()),
                     #[cfg(feature = "cluster")]
-                    Err(_) => crate::control::process::stop(&state_dir),
+                    Err(_) => crate::fabric::process::stop(&state_dir),
                     #[cfg(not(feature = "cluster"))]
                     Err(_) => Ok(()),
                 }

@@ -10,9 +10,9 @@ use serde_json::json;
 
 use super::output::{Output, Tone, columns};
 use super::{Global, setup};
-use crate::control::{self, Admin, Asked, Entered, Founding, Token};
 use crate::error::{Context as _, Error, Result};
-use crate::observe::fabric::{self, Fault, Host, Status};
+use crate::fabric::{self, Admin, Asked, Entered, Founding, Token};
+use crate::observe::fabric::{self as observed, Fault, Host, Status};
 use crate::ops::context::agent;
 use crate::ops::setup::{Places, systemd};
 use crate::spec::{Transport, shown};
@@ -144,7 +144,7 @@ impl Fabric {
                     control_port,
                     recover,
                 };
-                let entered = enter(out, |it| control::init(global, founding, own.into(), it))?;
+                let entered = enter(out, |it| fabric::init(global, founding, own.into(), it))?;
                 let admin = Admin::of(&entered.ctx, "make a token").ok();
                 let token = admin.map(|admin| admin.token(DAY, None)).transpose()?;
                 tell(out, &entered, "begun", token.as_ref())
@@ -159,11 +159,11 @@ impl Fabric {
             }
             Self::Join { token, own } => {
                 let token = read_token(&token)?;
-                let entered = enter(out, |it| control::join(global, &token, own.into(), it))?;
+                let entered = enter(out, |it| fabric::join(global, &token, own.into(), it))?;
                 tell(out, &entered, "joined", None)
             }
             Self::Leave { force } => {
-                let (was_in, warnings) = control::leave(global, force, &Interrupt::install()?)?;
+                let (was_in, warnings) = fabric::leave(global, force, &Interrupt::install()?)?;
                 warnings.iter().for_each(|text| out.warn(text));
                 let line = if was_in {
                     "left: the fabric"
@@ -177,7 +177,7 @@ impl Fabric {
             Self::Controller => {
                 crate::sys::heap::keep_small();
                 telemetry::collected("warn", Output::log_line);
-                control::controller::run(global, &Interrupt::install()?)
+                fabric::controller::run(global, &Interrupt::install()?)
             }
         }
     }
@@ -210,9 +210,9 @@ fn tell(out: &Output, entered: &Entered, verb: &str, token: Option<&Token>) -> R
         brought,
         has_units,
     } = entered;
-    let own = ctx.membership.as_ref().ok_or_else(control::no_fabric)?;
+    let own = ctx.membership.as_ref().ok_or_else(fabric::no_fabric)?;
     // It has joined, whatever the probes find.
-    let probed = fabric::status(ctx, own, Some(PROBED.0), PROBED.1);
+    let probed = observed::status(ctx, own, Some(PROBED.0), PROBED.1);
     let faults = probed.map(|it| it.faults).unwrap_or_default();
     let faults: Vec<_> = faults
         .into_iter()
@@ -251,9 +251,9 @@ fn tell(out: &Output, entered: &Entered, verb: &str, token: Option<&Token>) -> R
 fn status(global: &Global, out: &Output) -> Result<()> {
     let mut ctx = global.context(Interrupt::default())?.reading();
     ctx.works_alone = true;
-    let own = ctx.membership.as_ref().ok_or_else(control::no_fabric)?;
-    let status = fabric::status(&ctx, own, None, Duration::ZERO);
-    let status = status.map_err(|error| control::removal(&ctx.state_dir, own).unwrap_or(error))?;
+    let own = ctx.membership.as_ref().ok_or_else(fabric::no_fabric)?;
+    let status = observed::status(&ctx, own, None, Duration::ZERO);
+    let status = status.map_err(|error| fabric::removal(&ctx.state_dir, own).unwrap_or(error))?;
     out.json(&status);
     let Status {
         transport,
@@ -288,7 +288,7 @@ fn row(out: &Output, host: &Host) -> Vec<String> {
         Some(false) => out.toned(Tone::Bad, no),
         None => "-".into(),
     };
-    let passed = |part: fn(fabric::Probe) -> bool| told(host.probe.map(part), "ok", "lost");
+    let passed = |part: fn(observed::Probe) -> bool| told(host.probe.map(part), "ok", "lost");
     let time = host.probe.and_then(|it| it.round_trip_ms);
     vec![
         shown(&host.name),

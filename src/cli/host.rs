@@ -74,7 +74,7 @@ fn del(ctx: &Context, out: &Output, host: &str, dry_run: bool) -> Result<()> {
         match &ctx.membership {
             #[cfg(feature = "cluster")]
             Some(_) => {
-                let admin = crate::control::Admin::of(ctx, "remove a host")?;
+                let admin = crate::fabric::Admin::of(ctx, "remove a host")?;
                 let hosts = crate::registry::fabric::Hosts::read(ctx.kv()?)?;
                 let was_manager = hosts.managers().any(|it| it == host);
                 admin.expel(host, |registry| registry.retire(host, &estate))?;

@@ -26,8 +26,8 @@ fn each_refusal_names_its_cause_and_leaves_nothing() {
     scene.join(2, &once);
     let keys = scene.keys(1, "fabric/");
     scene.netpipe(4, "fabric init").status(0);
-    let parsed = |text: &str| text.parse::<netpipe::control::Token>().unwrap();
-    let changed = |change: &dyn Fn(&mut netpipe::control::Token)| {
+    let parsed = |text: &str| text.parse::<netpipe::fabric::Token>().unwrap();
+    let changed = |change: &dyn Fn(&mut netpipe::fabric::Token)| {
         let mut token = parsed(&good);
         change(&mut token);
         token.to_string()

@@ -152,7 +152,7 @@ pub fn wrong_clock(how: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::pki::{Authority, PublicKey, der, new_key};
+    use crate::fabric::pki::{Authority, PublicKey, der, new_key};
     use crate::registry::lease::now;
 
     #[test]

@@ -1,7 +1,7 @@
 //! The control plane of a fabric: who is in it, its certificates, and the members of its store.
 //!
 //! Each host runs one `controller`. Those of the managers take joins, and one of them keeps the store's
-//! voters right. No packet of a container depends on any of it. docs/design/control.md has the reasons.
+//! voters right. No packet of a container depends on any of it. docs/design/fabric.md has the reasons.
 
 mod address;
 mod admin;
