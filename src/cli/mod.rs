@@ -66,6 +66,7 @@ use crate::cli::output::Output;
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::context::HostOptions;
+use crate::ops::router;
 use crate::spec::options::{by, grammar};
 use crate::spec::shown;
 use crate::sys::signal::Interrupt;
@@ -303,7 +304,7 @@ impl Command {
             let done = self.run(ctx, out);
             if concerns_nat
                 && (done.is_ok() || is_in_parts)
-                && let Err(error) = crate::ops::router::follow_forwarding(ctx)
+                && let Err(error) = router::converge(ctx, router::Scope::HostRouting)
             {
                 ctx.warn(format!("NAT did not follow: {error}; see `netpipe check`"));
             }

@@ -12,7 +12,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crate::error::{Context as _, Result};
-use crate::sys::firewall::{At, End, Family, OwnChain, OwnTable, Set, Term, Transport};
+use crate::sys::firewall::{
+    At, Element, End, Family, Field, OwnChain, OwnTable, Set, Term, Transport, Type, Value,
+};
 
 pub const DNS: u16 = 53;
 
@@ -24,6 +26,9 @@ const BEFORE_ENGINES: i32 = -110;
 /// Before connection tracking and the table `raw`.
 const FIRST: i32 = -450;
 const LAST: i32 = 1 << 30;
+
+const SERVERS: &str = "servers";
+const ASKERS: &str = "askers";
 
 /// The addresses at which the agent listens, and each container with the one that it asks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -40,8 +45,7 @@ pub struct Redirect {
 impl Redirect {
     /// Makes the table, without addresses yet. `probe` is the question by which netpipe finds the agent.
     pub fn create(probe: &[u8]) -> Result<Self> {
-        let sets = Family::ALL.map(|family| [servers(family, &[End::Destination]), askers(family)]);
-        let table = OwnTable::create("dns", sets.as_flattened(), &chains(probe));
+        let table = OwnTable::create("dns", &sets(), &chains(probe));
         Ok(Self {
             table: table.or_failed(|| "cannot make the nftables table `netpipe-dns`".into())?,
             now: Wanted::default(),
@@ -52,33 +56,33 @@ impl Redirect {
         if wanted == self.now {
             return Ok(());
         }
-        let sets = Family::ALL.map(|family| {
-            let is_own = |element: &Vec<IpAddr>| element[0].is_ipv4() == (family == Family::V4);
-            let single = wanted.servers.iter().map(|server| vec![*server]);
-            let pairs = wanted.askers.iter().map(|(from, to)| vec![*from, *to]);
-            [
-                (
-                    servers(family, &[End::Destination]),
-                    single.filter(is_own).collect(),
-                ),
-                (askers(family), pairs.filter(is_own).collect()),
-            ]
-        });
-        let filled = self.table.fill(sets.as_flattened());
+        let element = |stem, addresses: &[IpAddr]| {
+            let key = Vec::from_iter(addresses.iter().copied().map(Value::Address));
+            Element::new(Set::name_for(stem, Family::of(addresses[0])), &key, &[])
+        };
+        let mut all = Vec::from_iter(wanted.servers.iter().map(|ip| element(SERVERS, &[*ip])));
+        for (from, to) in &wanted.askers {
+            all.push(element(ASKERS, &[*from, *to]));
+        }
+        let filled = self.table.fill(&sets(), &all);
         filled.or_failed(|| "cannot change the nftables table `netpipe-dns`".into())?;
         self.now = wanted;
         Ok(())
     }
 }
 
-fn servers(family: Family, ends: &'static [End]) -> Set {
-    let stem = "servers";
-    Set { stem, family, ends }
+fn sets() -> Vec<Set> {
+    let both = |family| {
+        let set = |stem, key: &[Type]| Set::new(Set::name_for(stem, family), key, &[]);
+        let address = Type::Address(family);
+        [set(SERVERS, &[address]), set(ASKERS, &[address, address])]
+    };
+    Family::ALL.into_iter().flat_map(both).collect()
 }
 
-fn askers(family: Family) -> Set {
-    let (stem, ends) = ("askers", &[End::Source, End::Destination]);
-    Set { stem, family, ends }
+fn is_in(stem: &str, family: Family, ends: &[End]) -> Term {
+    let key = ends.iter().map(|end| Field::Address(family, *end));
+    Term::In(Set::name_for(stem, family), key.collect())
 }
 
 fn chains(probe: &[u8]) -> [OwnChain; 4] {
@@ -88,8 +92,9 @@ fn chains(probe: &[u8]) -> [OwnChain; 4] {
         let to_agent = Term::SetPort(transport, End::Destination, OWN);
         rest.push(vec![asks.clone(), Term::HasSocket, Term::Accept]);
         for family in Family::ALL {
-            let to_server = vec![asks.clone(), Term::In(servers(family, &[End::Destination]))];
-            let mut own = vec![vec![asks.clone(), Term::In(askers(family))]];
+            let to_server = vec![asks.clone(), is_in(SERVERS, family, &[End::Destination])];
+            let is_asker = is_in(ASKERS, family, &[End::Source, End::Destination]);
+            let mut own = vec![vec![asks.clone(), is_asker]];
             if transport == Transport::Udp {
                 own.push(then(&to_server, Term::Datagram(probe.to_vec())));
             }
@@ -102,7 +107,7 @@ fn chains(probe: &[u8]) -> [OwnChain; 4] {
             rest.push(then(&to_server, to_agent.clone()));
             back.push(vec![
                 Term::Port(transport, End::Source, OWN),
-                Term::In(servers(family, &[End::Source])),
+                is_in(SERVERS, family, &[End::Source]),
                 Term::SetPort(transport, End::Source, DNS),
             ]);
         }

@@ -13,10 +13,10 @@ use super::{Executor, overlay};
 use crate::error::{Context as _, Error, Result};
 use crate::plan::{RouterStep, Side, Within};
 use crate::resolve::router::OpenRouter;
-use crate::router::{Item, names};
+use crate::router::{Forward, Item, names};
 use crate::spec::{IfName, birth_group};
 use crate::sys::conntrack::{self, Flow};
-use crate::sys::firewall::{self, Forward, Transport, lasting};
+use crate::sys::firewall::{self, Element, Transport, lasting};
 use crate::sys::link::{self, NewVeth};
 use crate::sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use crate::sys::netns::Netns;
@@ -113,19 +113,19 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
         RouterStep::WriteTable {
             table,
             before,
-            forwards,
             translated,
         } => {
-            lasting::write(table, forwards).map_err(|error| no_table(table.name, error))?;
-            forget(netlink, before.difference(forwards), forwards, translated)?;
+            lasting::write(table).map_err(|error| no_table(table.name, error))?;
+            let gone = before.difference(&table.elements);
+            forget(netlink, gone, &table.elements, translated)?;
         }
-        RouterStep::DelTable { name, before } => {
+        RouterStep::DelTable(name, before) => {
             lasting::delete(name).map_err(|error| no_table(name, error))?;
             forget(netlink, before, [], &[])?;
         }
-        RouterStep::Forwards { table, gone, new } => {
-            lasting::edit(table, gone, new).map_err(|error| no_table(table, error))?;
-            forget(netlink, gone, new, &[])?;
+        RouterStep::EditTable(name, edit) => {
+            lasting::edit(name, edit).map_err(|error| no_table(name, error))?;
+            forget(netlink, &edit.gone, &edit.new, &[])?;
         }
         RouterStep::AddRules(rules) => add_rules(rules)?,
         RouterStep::DelRules(rules) => firewall::remove_all(rules)?,
@@ -213,18 +213,14 @@ fn delete(netlink: &mut NetlinkSocket, item: &Item) -> KernelResult<bool> {
 /// that is gone, and of UDP, which has no end, those that a new port or `translated` should have had.
 fn forget<'f>(
     netlink: &mut NetlinkSocket,
-    gone: impl IntoIterator<Item = &'f Forward>,
-    new: impl IntoIterator<Item = &'f Forward>,
+    gone: impl IntoIterator<Item = &'f Element>,
+    new: impl IntoIterator<Item = &'f Element>,
     translated: &[IpNetwork],
 ) -> Result<()> {
-    let gone: BTreeSet<_> = gone
-        .into_iter()
-        .map(|one| (one.transport, one.port, one.to))
-        .collect();
-    let new: Vec<_> = new
-        .into_iter()
-        .filter(|one| one.transport == Transport::Udp)
-        .collect();
+    let gone = gone.into_iter().filter_map(Forward::from_element);
+    let gone = BTreeSet::from_iter(gone.map(|port| (port.transport, port.port, port.to)));
+    let mut new = Vec::from_iter(new.into_iter().filter_map(Forward::from_element));
+    new.retain(|port| port.transport == Transport::Udp);
     if gone.is_empty() && new.is_empty() && translated.is_empty() {
         return Ok(());
     }
@@ -234,13 +230,13 @@ fn forget<'f>(
     let is_inside = |ip: IpAddr| translated.iter().any(|subnet| subnet.contains(ip));
     let is_stale = |flow: &Flow| {
         let to = flow.destination;
-        let should_lead = |one: &&Forward| {
-            one.port == to.port()
-                && one.to.is_ipv6() == to.is_ipv6()
-                && one
+        let should_lead = |forward: &Forward| {
+            forward.port == to.port()
+                && forward.to.is_ipv6() == to.is_ipv6()
+                && forward
                     .address
                     .map_or_else(|| is_own(to.ip()), |own| own == to.ip())
-                && flow.answerer != one.to
+                && flow.answerer != forward.to
         };
         let leaves =
             || is_inside(flow.source.ip()) && !is_inside(flow.answerer.ip()) && !is_own(to.ip());

@@ -216,7 +216,7 @@ impl<'o> Host<'o> {
             process::start(state_dir)?;
         }
         let ctx = await_store(&ctx)?;
-        router::repair_hub(&ctx)?;
+        router::converge(&ctx, router::Scope::Part(&router::Part::Hub))?;
         if let Some((plan, starts)) = setup {
             let was_running = agent::process(state_dir).is_some();
             plan.run(starts)?;
@@ -233,7 +233,7 @@ impl<'o> Host<'o> {
         follow(&ctx);
         firewall::warn(&ctx, |survey| {
             survey.fabric()?;
-            let served = router::read(&ctx)?;
+            let served = router::lookup::networks(&ctx)?;
             let mut names = served.networks.keys();
             names.try_for_each(|name| survey.way_out(&served, name))
         });
@@ -306,15 +306,7 @@ fn with_ports(ctx: &Context, error: Error) -> Error {
 /// Brings the host's routers and devices to the store that it has now. The agent or `check --repair` does
 /// what fails here.
 pub(super) fn follow(ctx: &Context) {
-    let routers = router::read(ctx).map(|all| all.tenants.into_keys());
-    let routers = routers.and_then(|all| Ok(&router::routers(ctx)? | &all.collect()));
-    let done = routers.and_then(|all| {
-        router::repair_nat(ctx)?;
-        all.iter()
-            .try_for_each(|tenant| router::repair_router(ctx, tenant, false))?;
-        router::repair_hub(ctx)
-    });
-    if let Err(error) = done {
+    if let Err(error) = router::converge(ctx, router::Scope::Host) {
         ctx.warn(format!(
             "the host did not follow: {error}; see `netpipe check`"
         ));

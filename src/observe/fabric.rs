@@ -118,7 +118,7 @@ fn probe(number: u16, mtu: u32, measures: bool) -> Probe {
 
 /// Probes hosts, given by number and MTU. None without a hub.
 fn probe_all(ctx: &Context, hosts: &[(u16, u32)], measures: bool) -> Result<Option<Vec<Probe>>> {
-    let Some(hub) = router::open_hub(ctx)? else {
+    let Some(hub) = router::lookup::open_hub(ctx)? else {
         return Ok(None);
     };
     // A thread is in the namespace of the one that starts it.
@@ -278,7 +278,8 @@ fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Result<Vec<Fau
             START.into(),
         );
     }
-    if let Some(line) = router::lines(&router::hub_changes(ctx)?)
+    if let Some(line) = router::plan(ctx, &router::Part::Hub)?
+        .lines()
         .first()
         .filter(|_| agent::process(&ctx.state_dir).is_none())
     {

@@ -7,7 +7,7 @@ use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::hints::spelling;
-use crate::ops::router::open_router;
+use crate::ops::router::lookup::open_router;
 use crate::ops::targets::renamed;
 use crate::ops::targets::target_state::{self, TargetState};
 use crate::registry::record::AttachmentRecord;

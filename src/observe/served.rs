@@ -22,7 +22,7 @@ impl Served {
     pub fn read(ctx: &Context) -> Result<Self> {
         let Networks {
             networks, tenants, ..
-        } = router::read(ctx)?;
+        } = router::lookup::networks(ctx)?;
         let served = networks.into_iter().map(|(name, spec)| Network {
             router: spec.tenant.as_ref().and_then(|it| tenants.get(it)).copied(),
             name,

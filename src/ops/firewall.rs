@@ -383,7 +383,8 @@ impl<'a> Survey<'a> {
 /// One registered network, as far as it is served.
 pub fn served(ctx: &Context, name: &NetworkName) -> Result<Networks> {
     let record = ctx.registry()?.network_record(name)?;
-    Ok(Networks::of(record.map(|record| (name.clone(), record))))
+    let named = record.map(|record| (name.clone(), record));
+    Ok(Networks::from_records(named))
 }
 
 /// An agent that systemd has yet to start, perhaps after this very command, counts as serving.

@@ -10,7 +10,7 @@ use super::{Side, Step};
 use crate::router::names::PORT_MAC;
 use crate::router::{Item, Tunnel};
 use crate::spec::{Hex32, IfName, Mac};
-use crate::sys::firewall::{Forward, LastingTable, Rule};
+use crate::sys::firewall::{Edit, Element, LastingTable, Rule};
 use crate::sys::wireguard::Peer;
 
 /// The namespace of a step.
@@ -49,20 +49,13 @@ pub enum RouterStep {
     /// Replaces a table in one batch. Connections from `translated` that began without it are forgotten.
     WriteTable {
         table: LastingTable,
-        before: BTreeSet<Forward>,
-        forwards: BTreeSet<Forward>,
+        before: BTreeSet<Element>,
         translated: Vec<IpNetwork>,
     },
-    DelTable {
-        name: &'static str,
-        before: BTreeSet<Forward>,
-    },
-    /// Changes published ports in one batch, and forgets the connections that they would mislead.
-    Forwards {
-        table: &'static str,
-        gone: Vec<Forward>,
-        new: Vec<Forward>,
-    },
+    /// Deletes a table that has these elements.
+    DelTable(&'static str, BTreeSet<Element>),
+    /// Changes elements of a table's sets in one batch, and deletes the conntrack entries that become stale.
+    EditTable(&'static str, Edit),
     /// Lets NAT's packets pass the policy of iptables' FORWARD.
     AddRules(Vec<Rule>),
     DelRules(Vec<Rule>),
@@ -137,11 +130,11 @@ impl RouterStep {
             Self::WriteTable { table, .. } => {
                 format!("# write the nftables table inet {}", table.name)
             }
-            Self::DelTable { name, .. } => format!("nft delete table inet {name}"),
-            Self::Forwards { table, gone, new } => format!(
-                "# publish {} ports, and withdraw {}, in the nftables table inet {table}",
-                new.len(),
-                gone.len()
+            Self::DelTable(name, _) => format!("nft delete table inet {name}"),
+            Self::EditTable(name, edit) => format!(
+                "# add {} elements, and delete {}, in the nftables table inet {name}",
+                edit.new.len(),
+                edit.gone.len()
             ),
             Self::AddRules(rules) => lines(rules),
             Self::DelRules(rules) => del_rules_commands(rules),

@@ -4,6 +4,7 @@ use super::object::{Object, Objects, Pruned, objects};
 use super::{attachment, claim, devices, host, orphans, ovs_orphans, records, router};
 use crate::error::Result;
 use crate::ops::Context;
+use crate::ops::router::Part;
 use crate::registry::keys;
 use crate::registry::port::{DirectRouteRecord, PortRecord};
 use crate::spec::TenantName;
@@ -164,8 +165,8 @@ impl Id {
             kind,
             key: object.key(),
         };
-        let router = tenant.map(|name| of(Kind::Router, &router::Router(name)));
-        [of(Kind::Nat, &router::Nat)]
+        let router = tenant.map(|name| of(Kind::Router, &Part::Router(name)));
+        [of(Kind::Nat, &Part::Nat)]
             .into_iter()
             .chain(router)
             .collect()

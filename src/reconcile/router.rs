@@ -1,185 +1,124 @@
 //! The host's NAT, the hub of a fabric and the tenants' routers. They follow from the records of networks and hosts.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use serde_json::{Value, json};
 
 use super::object::{Diff, Object, Objects, Pruned, Topic, objects};
 use crate::error::Result;
+use crate::ops::Context;
 use crate::ops::attachment::check::Checker;
-use crate::ops::{Context, router};
+use crate::ops::router::{self, Part, Scope, lookup};
 use crate::router::names;
 use crate::spec::{NETNS_DIR, TenantName};
 use crate::sys::netns::Netns;
 
-pub(super) struct Nat;
-
-/// It is there while a network needs it, or something is left of it.
+/// NAT is an object while a network needs it, or something is left of it.
 pub(super) fn nat(ctx: &Context) -> Result<Objects> {
-    let is_there = router::read(ctx)?.nat().is_needed() || router::nat_changes(ctx)?.is_some();
-    Ok(objects(is_there.then_some(Ok(Nat))))
+    let is_needed = lookup::networks(ctx)?.nat().is_needed();
+    let is_there = is_needed || !router::plan(ctx, &Part::Nat)?.is_empty();
+    Ok(objects(is_there.then_some(Ok(Part::Nat))))
 }
-
-impl Object for Nat {
-    fn label(&self) -> String {
-        "NAT".into()
-    }
-
-    fn fields(&self) -> Value {
-        json!({ "nat": true })
-    }
-
-    fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
-        let changes = router::nat_changes(checker.ctx)?.unwrap_or_default();
-        Ok(Diff::of(router::lines(&changes)))
-    }
-
-    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
-        router::repair_nat(ctx)
-    }
-
-    fn preview(&self, ctx: &Context) -> Result<Vec<String>> {
-        Ok(router::commands(
-            &router::nat_changes(ctx)?.unwrap_or_default(),
-        ))
-    }
-
-    fn await_commands(&self, ctx: &Context) -> Result<()> {
-        router::await_commands(ctx, None)
-    }
-
-    fn topics(&self, ctx: &Context) -> Vec<Topic> {
-        let nat = router::read(ctx).unwrap_or_default().nat();
-        let bridges = Topic::links(nat.gateways.iter().map(|(_, bridge, _)| bridge));
-        [bridges, vec![Topic::Firewall, Topic::Routing]].concat()
-    }
-
-    fn name(&self) -> Option<String> {
-        Some("nat".into())
-    }
-}
-
-pub(super) struct Hub;
 
 pub(super) fn hub(ctx: &Context) -> Result<Objects> {
-    Ok(objects(router::has_hub(ctx)?.then_some(Ok(Hub))))
+    Ok(objects(lookup::has_hub(ctx)?.then_some(Ok(Part::Hub))))
 }
 
-impl Object for Hub {
-    fn label(&self) -> String {
-        "fabric".into()
-    }
-
-    fn fields(&self) -> Value {
-        json!({ "fabric": true })
-    }
-
-    fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
-        Ok(Diff::of(router::lines(&router::hub_changes(checker.ctx)?)))
-    }
-
-    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
-        router::repair_hub(ctx)
-    }
-
-    fn preview(&self, ctx: &Context) -> Result<Vec<String>> {
-        Ok(router::commands(&router::hub_changes(ctx)?))
-    }
-
-    fn await_commands(&self, ctx: &Context) -> Result<()> {
-        ctx.lock_routes().map(drop)
-    }
-
-    fn topics(&self, ctx: &Context) -> Vec<Topic> {
-        let file = ctx
-            .store_id()
-            .map(|store| Path::new(NETNS_DIR).join(names::hub(store)));
-        let cookie = self.namespace(ctx).and_then(|netns| netns.cookie().ok());
-        let own = file
-            .map(Topic::File)
-            .into_iter()
-            .chain(cookie.map(Topic::Namespace));
-        own.chain([Topic::Firewall]).collect()
-    }
-
-    fn name(&self) -> Option<String> {
-        Some("fabric".into())
-    }
-
-    fn namespace(&self, ctx: &Context) -> Option<Netns> {
-        router::open_hub(ctx).ok().flatten()
-    }
-}
-
-pub(super) struct Router(pub TenantName);
-
-/// Those that networks need, and those that are left without one.
+/// The routers that networks need, and those that are left without a network.
 pub(super) fn routers(ctx: &Context) -> Result<Objects> {
-    let mut all = router::routers(ctx)?;
-    all.extend(router::read(ctx)?.tenants.into_keys());
-    Ok(objects(all.into_iter().map(Router).map(Ok)))
+    let tenants = lookup::tenants(ctx)?.into_iter();
+    Ok(objects(tenants.map(Part::Router).map(Ok)))
 }
 
-impl Object for Router {
+impl Object for Part {
     fn label(&self) -> String {
-        format!("router of {}", self.0)
+        match self {
+            Self::Hub => "fabric".into(),
+            Self::Nat => "NAT".into(),
+            Self::Router(tenant) => format!("router of {tenant}"),
+        }
     }
 
     fn fields(&self) -> Value {
-        json!({ "tenant": self.0 })
+        match self {
+            Self::Hub => json!({ "fabric": true }),
+            Self::Nat => json!({ "nat": true }),
+            Self::Router(tenant) => json!({ "tenant": tenant }),
+        }
     }
 
     fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
-        Ok(Diff::of(router::lines(&router::router_changes(
-            checker.ctx,
-            &self.0,
-        )?)))
+        Ok(Diff::of(router::plan(checker.ctx, self)?.lines()))
     }
 
     fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
-        router::repair_router(ctx, &self.0, false)
+        router::converge(ctx, Scope::Part(self)).map(drop)
     }
 
     fn preview(&self, ctx: &Context) -> Result<Vec<String>> {
-        Ok(router::commands(&router::router_changes(ctx, &self.0)?))
+        Ok(router::plan(ctx, self)?.commands())
     }
 
     fn await_commands(&self, ctx: &Context) -> Result<()> {
-        router::await_commands(ctx, Some(&self.0))
+        router::await_commands(ctx, self)
     }
 
     fn topics(&self, ctx: &Context) -> Vec<Topic> {
-        let mut all = router_file(ctx, &self.0);
         let cookie = self.namespace(ctx).and_then(|netns| netns.cookie().ok());
-        all.extend(
-            cookie
-                .into_iter()
-                .flat_map(|it| [Topic::Namespace(it), Topic::FirewallOf(it)]),
-        );
-        let wanted = ctx
-            .store_id()
-            .and_then(|store| Ok(router::read(ctx)?.router(&self.0, store)));
-        let Ok(Some(router)) = wanted else {
-            return all;
-        };
-        all.extend(Topic::links(router.uplink.iter().map(|pair| &pair.outside)));
-        for leg in &router.legs {
-            all.extend(Topic::links([&leg.bridge, &leg.pair.outside]));
-            all.push(Topic::Firewall);
-            if ctx.has_switch() {
-                all.extend(Topic::switch(ctx.ovs_db()));
+        match self {
+            Self::Hub => {
+                let name = ctx.store_id().map(names::hub).into_iter();
+                let file = name.map(|name| Topic::File(Path::new(NETNS_DIR).join(name)));
+                file.chain(cookie.map(Topic::Namespace))
+                    .chain([Topic::Firewall])
+                    .collect()
             }
+            Self::Nat => {
+                let nat = lookup::networks(ctx).unwrap_or_default().nat();
+                let bridges = Topic::links(nat.gateways.iter().map(|(_, bridge, _)| bridge));
+                [bridges, vec![Topic::Firewall, Topic::Routing]].concat()
+            }
+            Self::Router(tenant) => router_topics(ctx, tenant, cookie),
         }
-        all
     }
 
     fn name(&self) -> Option<String> {
-        Some(self.0.to_string())
+        Some(match self {
+            Self::Hub => "fabric".into(),
+            Self::Nat => "nat".into(),
+            Self::Router(tenant) => tenant.to_string(),
+        })
     }
 
     fn namespace(&self, ctx: &Context) -> Option<Netns> {
-        router::open_router(ctx, &self.0).ok().flatten()
+        match self {
+            Self::Hub => lookup::open_hub(ctx).ok()?,
+            Self::Nat => None,
+            Self::Router(tenant) => lookup::open_router(ctx, tenant).ok()?,
+        }
     }
+}
+
+fn router_topics(ctx: &Context, tenant: &TenantName, cookie: Option<u64>) -> Vec<Topic> {
+    let mut all = router_file(ctx, tenant);
+    all.extend(cookie.map(Topic::Namespace));
+    all.extend(cookie.map(Topic::FirewallOf));
+    let wanted = ctx
+        .store_id()
+        .and_then(|store| Ok(lookup::networks(ctx)?.router(tenant, store)));
+    let Ok(Some(router)) = wanted else {
+        return all;
+    };
+    all.extend(Topic::links(router.uplink.iter().map(|pair| &pair.outside)));
+    for leg in &router.legs {
+        all.extend(Topic::links([&leg.bridge, &leg.pair.outside]));
+        all.push(Topic::Firewall);
+        if ctx.has_switch() {
+            all.extend(Topic::switch(ctx.ovs_db()));
+        }
+    }
+    all
 }
 
 /// The topic of a router that comes or goes.
@@ -188,26 +127,35 @@ pub(super) fn router_file(ctx: &Context, tenant: &TenantName) -> Vec<Topic> {
     Vec::from_iter(name.map(|name| Topic::File(Path::new(NETNS_DIR).join(name))))
 }
 
-/// Removes the routers of tenants without networks.
+/// Removes the routers of tenants without networks, and in a fabric those without containers on this host.
 pub(super) fn remove_routers(ctx: &Context, force: bool, pruned: &mut Pruned) -> Result<()> {
-    for tenant in router::orphans(ctx)? {
-        let done = router::repair_router(ctx, &tenant, force);
-        let done = done.map_err(|error| error.while_doing(&format!("router of {tenant}")));
-        pruned.note(
-            format!("router of {tenant}: removed, it has no network"),
-            done.map(|()| true),
-        );
+    let routers = lookup::routers(ctx)?;
+    if routers.is_empty() {
+        return Ok(());
     }
-    for tenant in router::routers(ctx)? {
-        let what = format!("router of {tenant}: removed, it has no container here");
-        pruned.note(what, router::remove_idle(ctx, &tenant));
+    let (mut with_network, mut is_certain) = (BTreeSet::new(), true);
+    for (_, record) in ctx.registry()?.each_network()? {
+        is_certain &= record.is_ok();
+        with_network.extend(record.ok().and_then(|record| record.spec.tenant));
+    }
+    let served = lookup::networks(ctx)?;
+    for tenant in &routers {
+        let reason = if served.tenants.contains_key(tenant) {
+            "it has no container here"
+        } else if is_certain && !with_network.contains(tenant) {
+            "it has no network"
+        } else {
+            // A record that cannot be read may be this tenant's network.
+            continue;
+        };
+        let done = router::converge(ctx, Scope::UnusedRouter { tenant, force });
+        let done = done.map_err(|error| error.while_doing(&format!("router of {tenant}")));
+        pruned.note(format!("router of {tenant}: removed, {reason}"), done);
     }
     Ok(())
 }
 
 pub(super) fn remove_nat(ctx: &Context, pruned: &mut Pruned) {
-    pruned.note(
-        "NAT: removed, no network needs it".into(),
-        router::prune_nat(ctx),
-    );
+    let done = router::converge(ctx, Scope::UnusedNat);
+    pruned.note("NAT: removed, no network needs it".into(), done);
 }

@@ -81,6 +81,13 @@ impl Registry<'_> {
         Ok(Found::of(&self.search(is_meant, usize::MAX)?).records)
     }
 
+    /// This host's attachments that publish ports.
+    pub fn published(&self) -> Result<Vec<AttachmentRecord>> {
+        let mut all = self.attachments_naming(&["\"publish\":"])?;
+        all.retain(|record| !record.publish.is_empty());
+        Ok(all)
+    }
+
     pub fn is_named(&self, word: &str) -> Result<bool> {
         Ok(!self.search(|pair| names(pair, word), 1)?.is_empty())
     }

@@ -14,7 +14,7 @@ use crate::spec::{Encap, IfName, StoreId, Transport, TunnelKind};
 use crate::sys::firewall::LastingTable;
 use crate::sys::wireguard::Peer;
 
-/// The seconds between the packets by which a host behind NAT keeps its way in open.
+/// The seconds between the packets by which a host behind NAT keeps its NAT mapping open.
 const KEEPALIVE: u16 = 25;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl Overlay {
                 Item::global("ipv6/conf/default/disable_ipv6", "1"),
             ]),
             peers: BTreeSet::new(),
-            table: rules::of_transport(self, hosts, store),
+            table: rules::transport_table(self, hosts, store),
         };
         if self.transport != Transport::Vxlan {
             let own = names::carried(self.number).into();
@@ -83,7 +83,10 @@ impl Overlay {
             };
             hub.items.insert(route(inner.into(), Some(&link), None));
         }
-        let carriers = hub.tunnels.iter().map(|one| Item::Up(one.name.clone()));
+        let carriers = hub
+            .tunnels
+            .iter()
+            .map(|tunnel| Item::Up(tunnel.name.clone()));
         hub.items.extend(carriers);
         let (probes, state) = self.routed(0, store);
         hub.tunnels.push(probes);

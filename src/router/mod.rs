@@ -16,8 +16,8 @@ pub use hub::Hub;
 pub use item::Item;
 pub use nat::Nat;
 pub use overlay::{Mesh, Overlay, Tunnel, place};
-pub use ports::{Forwards, transport};
-pub use rules::{NAT_TABLE, ROUTER_TABLE, TRANSPORT_TABLE};
+pub use ports::{Forward, Forwards, PortMap, has_elements, transport};
+pub use rules::{NAT_TABLE, ROUTER_TABLE, TRANSPORT_TABLE, table_owner};
 pub use tenant::{Leg, Pair, Router, port_items};
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,8 @@ use std::net::{IpAddr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 
 use crate::registry::record::NetworkRecord;
-use crate::spec::{IfName, NetworkName, NetworkSpec, RouteSpec, TenantName};
+use crate::resolve::router::Gateway;
+use crate::spec::{IfName, NetworkName, NetworkSpec, RouteSpec, StoreId, TenantName};
 
 /// The served networks of a store.
 #[derive(Debug, Default)]
@@ -44,27 +45,35 @@ pub struct Networks {
 
 impl Networks {
     /// Leaves out a tenant's network without a valid number, which something else has written.
-    pub fn of(records: impl IntoIterator<Item = (NetworkName, NetworkRecord)>) -> Self {
-        let mut fabric = Self::default();
+    pub fn from_records(records: impl IntoIterator<Item = (NetworkName, NetworkRecord)>) -> Self {
+        let mut served = Self::default();
         for (name, record) in records {
             if record.is_for_cni() {
-                fabric.open.insert(name.clone());
+                served.open.insert(name.clone());
             }
             let segment = record
                 .segment
-                .filter(|it| (1..=names::MOST_SEGMENTS).contains(it));
-            fabric.segments.extend(segment.map(|it| (name.clone(), it)));
+                .filter(|number| (1..=names::MOST_SEGMENTS).contains(number));
+            served
+                .segments
+                .extend(segment.map(|number| (name.clone(), number)));
             let NetworkRecord { spec, router, .. } = record;
             match (&spec.tenant, router) {
                 (Some(tenant), Some(number @ 1..=names::MOST_TENANTS)) => {
-                    fabric.tenants.entry(tenant.clone()).or_insert(number);
+                    served.tenants.entry(tenant.clone()).or_insert(number);
                 }
                 (None, _) if spec.nat => {}
                 _ => continue,
             }
-            fabric.networks.insert(name, spec);
+            served.networks.insert(name, spec);
         }
-        fabric
+        served
+    }
+
+    /// Whether a network is in a VLAN that this host's fabric does not carry.
+    pub fn is_local_vlan(&self, name: &NetworkName) -> bool {
+        let vlan = self.networks.get(name).and_then(|spec| spec.vlan);
+        vlan.is_some() && self.overlay.is_some() && !self.segments.contains_key(name)
     }
 
     pub fn networks_of<'f>(
@@ -76,11 +85,26 @@ impl Networks {
     }
 }
 
+/// A network's router, as an attachment needs it. None for a network without a tenant.
+pub fn gateway(
+    name: &NetworkName,
+    spec: NetworkSpec,
+    store: StoreId,
+    overlay: Option<Overlay>,
+) -> Option<Gateway> {
+    Some(Gateway {
+        netns: names::netns(&spec.tenant?, store),
+        addresses: spec.gateways,
+        bridge: spec.layer2.then(|| names::bridge(name)),
+        mtu: overlay.map(|overlay| overlay.inner_mtu()),
+    })
+}
+
 /// The gateways of a network, each with the prefix length of its subnet.
 pub fn gateways(spec: &NetworkSpec) -> impl Iterator<Item = IpNetwork> {
-    let of =
+    let gateway =
         |subnet: &IpNetwork| Some(names::prefixed(spec.gateway_for(*subnet)?, subnet.prefix()));
-    spec.subnets.iter().filter_map(of)
+    spec.subnets.iter().filter_map(gateway)
 }
 
 /// The gateways that those of these networks with `nat` give a bridge.

@@ -63,7 +63,7 @@ pub fn of_mark(alias: &str) -> Option<(StoreId, TenantName)> {
     Some((store.parse().ok()?, tenant.parse().ok()?))
 }
 
-/// The host's end of the router's way out.
+/// The host's end of the router's uplink.
 pub fn uplink(number: u16) -> IfName {
     IfName::numbered("npr", number.into())
 }

@@ -55,6 +55,10 @@ impl Nat {
         !self.sources.is_empty() || !self.bridged.is_empty()
     }
 
+    pub fn has_gateway_on(&self, link: &IfName) -> bool {
+        self.gateways.iter().any(|(_, bridge, _)| bridge == link)
+    }
+
     /// Whether the host forwards packets of that family.
     pub fn forwards(&self, ipv6: bool) -> bool {
         self.sources

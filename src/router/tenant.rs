@@ -56,7 +56,7 @@ pub struct Router {
     pub inside: BTreeSet<Item>,
     /// The state of the uplink's end on the host.
     pub outside: BTreeSet<Item>,
-    /// The subnets that have a way out.
+    /// The subnets with outbound access.
     pub translated: Vec<IpNetwork>,
     pub table: LastingTable,
 }
@@ -75,9 +75,10 @@ impl Networks {
             inside.extend(state);
         }
         for (network, spec) in self.networks_of(tenant) {
-            match spec.internal {
-                true => internal.extend(&spec.subnets),
-                false => translated.extend(&spec.subnets),
+            if spec.internal {
+                internal.extend(&spec.subnets);
+            } else {
+                translated.extend(&spec.subnets);
             }
             let stretched = self.overlay.as_ref().zip(self.segments.get(network));
             let own_bridge = (spec.layer2 || stretched.is_some()).then(|| names::bridge(network));
@@ -118,11 +119,11 @@ impl Networks {
         let uplink = (!translated.is_empty()).then(pair);
         let mut outside = BTreeSet::new();
         if let Some(pair) = &uplink {
-            way_out(pair, number, &translated, (&mut inside, &mut outside));
+            outbound_access(pair, number, &translated, (&mut inside, &mut outside));
         }
         Some(Router {
             netns: names::netns(tenant, store),
-            table: rules::of_router(store, &internal),
+            table: rules::router_table(store, &internal),
             mark,
             uplink,
             legs,
@@ -218,7 +219,7 @@ fn settings(has_ipv6: bool) -> Vec<Item> {
     all
 }
 
-fn way_out(
+fn outbound_access(
     pair: &Pair,
     number: u16,
     subnets: &[IpNetwork],

@@ -68,11 +68,11 @@ fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_h
         behind_nat: false,
         mtu: 1500,
     };
-    let fabric = Networks {
+    let served = Networks {
         overlay: Some(overlay),
-        ..Networks::of(records(&[("shop", routed("acme", 1, 0))]))
+        ..Networks::from_records(records(&[("shop", routed("acme", 1, 0))]))
     };
-    let items = BTreeSet::from_iter(fabric.far_items(&"acme".parse().unwrap(), &mesh));
+    let items = BTreeSet::from_iter(served.far_items(&"acme".parse().unwrap(), &mesh));
     assert_eq!(items.len(), 50_000 + 2 * 4999);
     // One container's route needs only its own host, and is the same.
     let (ip, name) = place(49_999);
@@ -81,8 +81,8 @@ fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_h
 
 #[test]
 fn a_further_routed_tenant_changes_nothing_on_the_host_but_its_uplink() {
-    let one = Networks::of(records(&[("shop", routed("acme", 1, 0))]));
-    let two = Networks::of(records(&[
+    let one = Networks::from_records(records(&[("shop", routed("acme", 1, 0))]));
+    let two = Networks::from_records(records(&[
         ("shop", routed("acme", 1, 0)),
         ("blog", routed("emca", 2, 0)),
     ]));
@@ -100,34 +100,37 @@ fn a_further_routed_tenant_changes_nothing_on_the_host_but_its_uplink() {
 fn a_tenant_with_only_internal_networks_has_no_uplink_and_needs_no_nat() {
     let mut network = routed("acme", 1, 0);
     network["internal"] = true.into();
-    let fabric = Networks::of(records(&[("shop", network)]));
-    let router = fabric.router(&"acme".parse().unwrap(), store()).unwrap();
+    let served = Networks::from_records(records(&[("shop", network)]));
+    let router = served.router(&"acme".parse().unwrap(), store()).unwrap();
     assert!(router.uplink.is_none() && router.outside.is_empty());
-    assert!(!fabric.nat().is_needed());
+    assert!(!served.nat().is_needed());
     assert_eq!(
-        fabric.forwards(&[attachment("shop", "10.1.0.5/24", &["80:80"])]),
+        served.forwards(&[attachment("shop", "10.1.0.5/24", &["80:80"])]),
         Forwards::default()
     );
 }
 
 #[test]
 fn a_network_without_a_valid_number_has_no_router() {
-    let fabric = Networks::of(records(&[
+    let served = Networks::from_records(records(&[
         ("a", routed("a", 0, 0)),
         ("b", routed("b", 9000, 0)),
     ]));
-    assert!(fabric.tenants.is_empty() && fabric.networks.is_empty());
+    assert!(served.tenants.is_empty() && served.networks.is_empty());
 }
 
 #[test]
 fn one_port_at_two_addresses_reaches_two_containers_of_a_tenant() {
-    let fabric = Networks::of(records(&[("shop", routed("acme", 1, 0))]));
-    let forwards = fabric.forwards(&[
+    let served = Networks::from_records(records(&[("shop", routed("acme", 1, 0))]));
+    let forwards = served.forwards(&[
         attachment("shop", "10.1.0.5/24", &["192.0.2.1:80:81", "65535:1"]),
         attachment("shop", "10.1.0.6/24", &["192.0.2.2:80:82"]),
     ]);
     let inside = forwards.routers.values().next().unwrap();
-    let reached = |outer: &crate::sys::firewall::Forward| {
+    for forward in forwards.host.iter().chain(inside) {
+        assert_eq!(Forward::from_element(&forward.element()), Some(*forward));
+    }
+    let reached = |outer: &Forward| {
         assert_eq!(outer.to.ip(), "169.254.64.3".parse::<IpAddr>().unwrap());
         let inner = inside
             .iter()

@@ -5,10 +5,11 @@ use std::fs::File;
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
+use netpipe::router::{Forward, PortMap};
 use netpipe::sys::conntrack::{self, Flow};
 use netpipe::sys::firewall::{
-    At, End, Family, Forward, LastingChain, LastingRule, LastingTable, PortMap, Term, Transport,
-    has_other_tables, lasting,
+    At, Difference, Edit, Element, End, Family, Field, LastingChain, LastingRule, LastingTable,
+    Set, Term, Transport, Type, Value, Verdict, has_other_tables, lasting,
 };
 
 use crate::host::{assert_pings, inside, on_a_new_host, routed, sh, shell};
@@ -33,7 +34,7 @@ fn chain(name: &'static str, hook: Option<(At, i32)>, rules: Vec<Vec<Term>>) -> 
 fn table() -> LastingTable {
     use End::{Destination, Source};
     use Term::{Accept, Drop, Jump, Link, NotLink, Within};
-    let publish = |family, by_address| vec![Term::Publish(PortMap { family, by_address })];
+    let publish = |family, by_address| vec![PortMap { family, by_address }.dnat()];
     let ports = Family::ALL.map(|family| [publish(family, true), publish(family, false)]);
     let within = |end, subnet: &str| Within(end, subnet.parse().unwrap());
     let hide = |subnet| {
@@ -61,7 +62,8 @@ fn table() -> LastingTable {
     ];
     let to_ports = vec![vec![Term::ToLocal, Jump("published")]];
     LastingTable {
-        set: None,
+        sets: PortMap::sets(),
+        elements: some_forwards().iter().map(Forward::element).collect(),
         name: NAME,
         owner: "netpipe:store".into(),
         chains: vec![
@@ -100,9 +102,25 @@ fn some_forwards() -> BTreeSet<Forward> {
 }
 
 fn is_there(table: &LastingTable) -> bool {
-    lasting::read(NAME)
+    lasting::read(NAME, true)
         .unwrap()
-        .is_some_and(|found| found.is(table))
+        .is_some_and(|found| found.difference(table).is_none())
+}
+
+fn published() -> BTreeSet<Forward> {
+    let elements = lasting::read(NAME, true)
+        .unwrap()
+        .unwrap_or_default()
+        .elements;
+    elements
+        .iter()
+        .map(|element| Forward::from_element(element).unwrap())
+        .collect()
+}
+
+fn edit(gone: &[Forward], new: &[Forward]) -> Edit {
+    let [gone, new] = [gone, new].map(|all| all.iter().map(Forward::element).collect());
+    Edit { gone, new }
 }
 
 const RELOAD: &str = r#"saved=$(nft list ruleset); nft flush ruleset; echo "$saved" | nft -f -"#;
@@ -111,10 +129,10 @@ const RELOAD: &str = r#"saved=$(nft list ruleset); nft flush ruleset; echo "$sav
 fn nft_saves_and_restores_a_table_and_every_other_change_is_seen() {
     on_a_new_host(|| {
         let (table, forwards) = (table(), some_forwards());
-        assert_eq!(lasting::read(NAME), Ok(None));
-        assert_eq!(lasting::forwards(NAME), Ok(BTreeSet::new()));
+        assert_eq!(lasting::read(NAME, false), Ok(None));
+        assert_eq!(published(), BTreeSet::new());
         assert_eq!(lasting::delete(NAME), Ok(false));
-        lasting::write(&table, &forwards).unwrap();
+        lasting::write(&table).unwrap();
         assert!(is_there(&table) && !has_other_tables().unwrap());
         let listed = sh("nft list ruleset");
         for line in [
@@ -130,10 +148,10 @@ fn nft_saves_and_restores_a_table_and_every_other_change_is_seen() {
         assert_eq!(sh("nft list ruleset"), listed);
         assert!(is_there(&table));
         assert_eq!(
-            lasting::read(NAME).unwrap().unwrap().owner,
+            lasting::read(NAME, false).unwrap().unwrap().owner,
             Some(table.owner.clone())
         );
-        assert_eq!(lasting::forwards(NAME).unwrap(), forwards);
+        assert_eq!(published(), forwards);
 
         for change in [
             "flush chain inet netpipe-test published",
@@ -143,7 +161,7 @@ fn nft_saves_and_restores_a_table_and_every_other_change_is_seen() {
         ] {
             sh(&format!("nft {change}"));
             assert!(!is_there(&table), "{change}");
-            lasting::write(&table, &forwards).unwrap();
+            lasting::write(&table).unwrap();
             assert!(is_there(&table), "{change}");
         }
         let (mut later, mut wider) = (table.clone(), table);
@@ -164,27 +182,144 @@ fn large_changes_apply_as_a_whole_or_not_at_all() {
         let first = forward(Some("fd02::1"), Transport::Udp, 1, "[fd01::2]:1");
         let many: Vec<_> = (1..=20_000).map(|port| Forward { port, ..first }).collect();
         let all: BTreeSet<_> = many.iter().copied().collect();
-        lasting::write(&table, &all).unwrap();
+        table.elements = all.iter().map(Forward::element).collect();
+        lasting::write(&table).unwrap();
         assert!(is_there(&table));
 
         let mut broken = table.clone();
         let rules = vec![vec![Term::Jump("nowhere")]; 600];
         broken.chains.push(chain("broken", None, rules));
-        let refused = lasting::write(&broken, &BTreeSet::new()).unwrap_err();
+        broken.elements.clear();
+        let refused = lasting::write(&broken).unwrap_err();
         assert_eq!(refused.errno, libc::ENOENT);
         let absent = Forward { port: 0, ..first };
         assert!(
-            lasting::edit(NAME, &[first, absent], &[])
+            lasting::edit(NAME, &edit(&[first, absent], &[]))
                 .unwrap_err()
                 .is_absent()
         );
         assert!(is_there(&table));
-        assert!(lasting::forwards(NAME).unwrap() == all);
+        assert!(published() == all);
 
         let moved = forward(Some("fd02::1"), Transport::Udp, 1, "[fd01::3]:7");
-        lasting::edit(NAME, &many, &[moved]).unwrap();
-        lasting::edit(NAME, &[], &[]).unwrap();
-        assert_eq!(lasting::forwards(NAME).unwrap(), BTreeSet::from([moved]));
+        lasting::edit(NAME, &edit(&many, &[moved])).unwrap();
+        lasting::edit(NAME, &Edit::default()).unwrap();
+        assert_eq!(published(), BTreeSet::from([moved]));
+    });
+}
+
+/// Sets and maps of every type. The rules stop `blocked`, and drop what `by_link` sends to `stop`.
+fn table_of_sets() -> LastingTable {
+    use End::{Destination, Source};
+    let (v4, v6) = (Type::Address(Family::V4), Type::Address(Family::V6));
+    let (ip, link) = (
+        |text: &str| Value::Address(text.parse().unwrap()),
+        |name: &str| Value::Link(name.into()),
+    );
+    let pair = vec![Field::Address(Family::V4, Source), Field::Link(Destination)];
+    let forward = vec![
+        vec![Term::In("blocked".into(), pair), Term::Drop],
+        vec![Term::VerdictMap(
+            "by_link".into(),
+            vec![Field::Link(Source)],
+        )],
+    ];
+    LastingTable {
+        name: NAME,
+        owner: "netpipe:store".into(),
+        chains: vec![
+            chain("forward", Some((At::Forward, 0)), forward),
+            chain("stop", None, vec![vec![Term::Drop]]),
+        ],
+        sets: vec![
+            Set::new("blocked", &[v4, Type::Link], &[]),
+            Set::new("by_link", &[Type::Link], &[Type::Verdict]),
+            Set::new("flows", &[v6, v6, Type::Protocol, Type::Port], &[]),
+            Set::new("by_port", &[Type::Port], &[v6]),
+            Set::new("by_protocol", &[Type::Protocol], &[Type::Link]),
+        ],
+        elements: BTreeSet::from([
+            Element::new("blocked", &[ip("10.1.0.2"), link("out0")], &[]),
+            Element::new("blocked", &[ip("10.1.0.3"), link("out0")], &[]),
+            Element::new(
+                "by_link",
+                &[link("in0")],
+                &[Value::Verdict(Verdict::Accept)],
+            ),
+            Element::new(
+                "by_link",
+                &[link("in1")],
+                &[Value::Verdict(Verdict::Goto("stop".into()))],
+            ),
+            Element::new(
+                "flows",
+                &[
+                    ip("fd01::2"),
+                    ip("fd02::2"),
+                    Value::Protocol(6),
+                    Value::Port(443),
+                ],
+                &[],
+            ),
+            Element::new("by_port", &[Value::Port(8080)], &[ip("fd01::2")]),
+            Element::new("by_protocol", &[Value::Protocol(17)], &[link("out0")]),
+        ]),
+    }
+}
+
+#[test]
+fn an_edit_of_one_element_leaves_rules_counters_and_other_elements_alone() {
+    on_a_new_host(|| {
+        let (near, _far) = (routed("in0", 1), routed("out0", 2));
+        let before = table_of_sets();
+        lasting::write(&before).unwrap();
+        assert!(is_there(&before));
+        let listed = sh("nft list ruleset");
+        for line in [
+            "10.1.0.2 . \"out0\"",
+            "\"in1\" : goto stop",
+            "fd01::2 . fd02::2 . tcp . 443",
+            "8080 : fd01::2",
+            "udp : \"out0\"",
+        ] {
+            assert!(listed.contains(line), "{line}: {listed}");
+        }
+        shell(RELOAD);
+        assert!(is_there(&before));
+        assert_pings(&near, &["10.2.0.2"], false);
+        assert_pings(&near, &["fd02::2"], true);
+
+        // With `-a`, a table or rule that was replaced would show another handle.
+        let rules = || sh("nft -a list chain inet netpipe-test forward");
+        let counted = rules();
+        assert!(!counted.contains("packets 0 "), "{counted}");
+        let verdict = |verdict| {
+            Element::new(
+                "by_link",
+                &[Value::Link("in0".into())],
+                &[Value::Verdict(verdict)],
+            )
+        };
+        let mut after = before.clone();
+        after.elements.remove(&verdict(Verdict::Accept));
+        after.elements.insert(verdict(Verdict::Jump("stop".into())));
+        let found = lasting::read(NAME, true).unwrap().unwrap();
+        let Some(Difference::Elements(edit)) = found.difference(&after) else {
+            panic!("more than elements differs");
+        };
+        assert_eq!((edit.gone.len(), edit.new.len()), (1, 1));
+        lasting::edit(NAME, &edit).unwrap();
+        assert!(is_there(&after));
+        assert_pings(&near, &["fd02::2"], false);
+        let (gone, new) = (edit.new, edit.gone);
+        lasting::edit(NAME, &Edit { gone, new }).unwrap();
+        assert!(is_there(&before));
+        assert_pings(&near, &["fd02::2"], true);
+        assert_eq!(rules(), counted);
+
+        sh("nft delete set inet netpipe-test flows");
+        let found = lasting::read(NAME, true).unwrap().unwrap();
+        assert_eq!(found.difference(&before), Some(Difference::Definition));
     });
 }
 
@@ -200,7 +335,7 @@ fn packets_are_translated_and_stopped_and_follow_a_change() {
     on_a_new_host(|| {
         let (near, far) = (routed("in0", 1), routed("out0", 2));
         assert_pings(&far, &["10.1.0.2", "fd01::2"], true);
-        lasting::write(&table(), &some_forwards()).unwrap();
+        lasting::write(&table()).unwrap();
         let listen = |namespace| inside(namespace, || TcpListener::bind("[::]:80").unwrap());
         let (inner, outer) = (listen(&near), listen(&far));
         assert_eq!(seen(&near, "10.2.0.2:80", &outer), "10.2.0.1");
@@ -233,7 +368,7 @@ fn packets_are_translated_and_stopped_and_follow_a_change() {
                 &server.local_addr().unwrap().to_string(),
             )
         });
-        lasting::edit(NAME, &[gone], &[next]).unwrap();
+        lasting::edit(NAME, &edit(&[gone], &[next])).unwrap();
         let at = |text: &str| text.parse::<SocketAddr>().unwrap();
         let is_stale = |flow: &Flow| {
             (flow.transport, flow.source, flow.destination, flow.answerer)

@@ -249,9 +249,11 @@ pub(super) fn remove_idle(work: &Work, tenant: &TenantName) -> Result<Outcome> {
     if let Some(paused) = work.paused(&[tenant.to_string()])? {
         return Ok(paused);
     }
-    if !router::needs_router(&work.reader(None)?, tenant)? {
+    if !router::lookup::needs_router(&work.reader(None)?, tenant)? {
         let ctx = work.context(None)?;
-        work.finish(&ctx, router::remove_idle(&ctx, tenant))?;
+        let force = false;
+        let scope = router::Scope::UnusedRouter { tenant, force };
+        work.finish(&ctx, router::converge(&ctx, scope))?;
     }
     Ok(Outcome::Done)
 }

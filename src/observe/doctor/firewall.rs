@@ -63,11 +63,11 @@ fn recorded(
         }
     }
     survey.fabric()?;
-    let served = router::read(ctx)?;
+    let served = router::lookup::networks(ctx)?;
     for name in served.networks.keys() {
         survey.way_out(&served, name)?;
     }
-    for record in router::published(ctx)? {
+    for record in ctx.registry()?.published()? {
         survey.ports(&served, &record)?;
     }
     for tunnel in registry.tunnels()? {

@@ -5,7 +5,7 @@ use super::model::{Edge, EdgeKind, NodeKind, State};
 use crate::error::Result;
 use crate::observe::fabric;
 use crate::ops::Context;
-use crate::ops::router::open_hub;
+use crate::ops::router::lookup::open_hub;
 
 pub(super) fn draw(ctx: &Context, draft: &mut Draft<'_>) -> Result<()> {
     let Some(overlay) = ctx.overlay() else {

@@ -5,7 +5,7 @@ use super::model::{Edge, EdgeKind, NodeKind, State};
 use crate::observe::served::Network;
 use crate::ops::Context;
 use crate::ops::hints::complete;
-use crate::ops::router::{needs_router, open_router};
+use crate::ops::router::lookup::{needs_router, open_router};
 use crate::router::names;
 use crate::spec::LinkKind;
 

@@ -7,7 +7,7 @@ use crate::observe::list::Listed;
 use crate::observe::served::Served;
 use crate::observe::stats::{Interface, Stats, Traffic};
 use crate::ops::Context;
-use crate::ops::router::{needs_router, open_router};
+use crate::ops::router::lookup::{needs_router, open_router};
 use crate::spec::{Target, TenantName};
 use crate::sys::firewall;
 use netpipe_store::prometheus::{Kind, Labels, Text};

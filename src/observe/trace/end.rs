@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use super::Stop;
 use crate::error::Result;
 use crate::ops::Context;
-use crate::ops::router::open_router;
+use crate::ops::router::lookup::open_router;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Inside;
 use crate::router::names;

@@ -8,7 +8,7 @@ use super::end::End;
 use super::wiring::Wiring;
 use super::{Stop, Walk};
 use crate::observe::served::Network;
-use crate::ops::router::{Change, lines, nat_changes, open_router, router_changes};
+use crate::ops::router::{self, Part, lookup::open_router};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{LinkKind, Protocol, TenantName};
 use crate::sys::link::Link;
@@ -65,17 +65,18 @@ impl Wiring<'_> {
             .into_iter()
             .filter(|it| self.network_of(it).is_some())
             .collect();
-        let first = |changes: Vec<Change>| lines(&changes).into_iter().next();
+        let lines = |part| Some(router::plan(self.ctx, &part).ok()?.lines());
+        let first = |part| lines(part)?.into_iter().next();
         let mut tenants = served.iter().filter_map(|record| record.tenant.as_ref());
         let of_router = tenants.find_map(|tenant| {
-            let line = first(router_changes(self.ctx, tenant).ok()?)?;
+            let line = first(Part::Router(tenant.clone()))?;
             Some(format!(
                 "the router of tenant `{tenant}` is not as recorded: {line}"
             ))
         });
         let why = of_router.or_else(|| {
             served.first()?;
-            let line = first(nat_changes(self.ctx).ok()??)?;
+            let line = first(Part::Nat)?;
             Some(format!("the host's NAT is not as recorded: {line}"))
         });
         Some(Stop::broken(&self.ctx.host, why?))

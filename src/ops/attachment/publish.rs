@@ -133,7 +133,7 @@ pub fn refuse_taken(
     if new.is_empty() {
         return Ok(());
     }
-    let all = router::published(ctx)?;
+    let all = ctx.registry()?.published()?;
     let others = all
         .iter()
         .filter(|one| one.owner != *owner && !one.detaching);
@@ -221,7 +221,7 @@ pub fn foresee(ctx: &Context, request: &crate::spec::Attachment) -> Result<()> {
         return Ok(());
     }
     let target = ctx.recorded(&request.target)?;
-    for record in router::published(ctx)? {
+    for record in ctx.registry()?.published()? {
         let is_its = |port: &Publish| holder(&[*port], [&record]).is_some();
         if ports.iter().any(is_its)
             && (record.owner.target == target || crate::ops::address::is_gone(ctx, &record.owner)?)
@@ -236,7 +236,7 @@ pub fn foresee(ctx: &Context, request: &crate::spec::Attachment) -> Result<()> {
 
 /// A port that nothing on the host has.
 pub fn free_port(ctx: &Context, protocol: Protocol, address: Option<IpAddr>) -> Result<u16> {
-    let all = router::published(ctx)?;
+    let all = ctx.registry()?.published()?;
     // A random start keeps callers apart that have not written their choices yet.
     let random = crate::spec::birth_group(&crate::spec::StoreId::random().to_string());
     let skipped = random as usize % CHOSEN.len();
@@ -294,36 +294,26 @@ pub fn set(
     let steps: Vec<_> = port
         .map(|port| Step::flag(port, BridgeFlag::Hairpin))
         .collect();
-    let done = router::follow_ports(ctx, [&before, &after])
-        .and_then(|()| run_or_undo(ctx, &mut ctx.host_netlink()?, &steps));
+    let done = router::converge(ctx, router::Scope::Attachments(&[&before, &after]))
+        .and_then(|_| run_or_undo(ctx, &mut ctx.host_netlink()?, &steps));
     let Err(error) = done else {
         return Ok(after);
     };
     registry.update(&after, &before)?;
-    Err(withdraw(ctx, [&before, &after], error))
+    Err(undo(ctx, &[&before, &after], error))
 }
 
-/// After a failure, has the ports follow the records that were put back.
-pub(super) fn withdraw<'r>(
-    ctx: &Context,
-    changed: impl IntoIterator<Item = &'r AttachmentRecord>,
-    error: Error,
-) -> Error {
-    let mut changed: Vec<_> = changed.into_iter().collect();
-    changed.retain(|one| {
-        !one.publish.is_empty()
-            || one
-                .replaces
-                .as_ref()
-                .is_some_and(|it| !it.publish.is_empty())
-    });
-    if changed.is_empty() {
-        return error;
+/// Withdraws the ports of attachments whose records were removed or put back. A signal does not stop it.
+pub(super) fn withdraw(ctx: &Context, records: &[&AttachmentRecord]) -> Result<()> {
+    if records.iter().copied().any(crate::router::has_elements) {
+        router::converge(&ctx.uninterruptible()?, router::Scope::Attachments(records))?;
     }
-    match ctx
-        .uninterruptible()
-        .and_then(|ctx| router::follow_ports(&ctx, changed))
-    {
+    Ok(())
+}
+
+/// [`withdraw`] after a failure, which stays the error.
+pub(super) fn undo(ctx: &Context, records: &[&AttachmentRecord], error: Error) -> Error {
+    match withdraw(ctx, records) {
         Ok(()) => error,
         Err(why) => error.hint(format!(
             "ports may still be published ({why}): netpipe check --repair"

@@ -163,7 +163,7 @@ pub fn refuse_in(
     ctx: &Context,
     is_meant: impl Fn(&NetworkName, &NetworkSpec) -> bool,
 ) -> Result<()> {
-    for (name, spec) in router::read(ctx)?.networks {
+    for (name, spec) in router::lookup::networks(ctx)?.networks {
         let Some(tenant) = spec.tenant.as_ref().filter(|_| is_meant(&name, &spec)) else {
             continue;
         };
@@ -228,7 +228,7 @@ impl Stray {
         if all(ctx)?.iter().any(|one| one.mark == self.mark) {
             ctx.registry()?.adopt(&record)?;
             // A repair withdraws the ports that have no record.
-            router::follow_ports(ctx, [&record])?;
+            router::converge(ctx, router::Scope::Attachments(&[&record]))?;
         }
         Ok(record)
     }
@@ -301,14 +301,14 @@ impl Stray {
         let Some(port) = self.router_port() else {
             return Ok(None);
         };
-        for tenant in router::routers(ctx)? {
+        for tenant in router::lookup::routers(ctx)? {
             let found =
                 router(ctx, &tenant)?.map(|mut router| links::find(&mut router.netlink, &port));
             if found.transpose()?.flatten().is_none() {
                 continue;
             }
             let has = |subnet: &IpNetwork| all.iter().any(|own| subnet.contains(own.ip()));
-            let served = router::read(ctx)?;
+            let served = router::lookup::networks(ctx)?;
             let mut networks = served.networks_of(&tenant);
             let Some((name, _)) =
                 networks.find(|(_, it)| it.is_routed() && it.subnets.iter().any(has))
@@ -320,7 +320,7 @@ impl Stray {
             };
             let plug = Plug {
                 kind: LinkKind::Routed,
-                link: router::gateway(ctx, Some(name))?.0,
+                link: router::lookup::gateway(ctx, Some(name))?.0,
                 vlan: None,
                 nic: None,
             };

@@ -63,7 +63,8 @@ pub(crate) fn add_for(
         )));
     }
     if spec.is_served() {
-        router::follow(ctx, spec.tenant.as_ref(), std::slice::from_ref(name), &[])?;
+        let new = [(name.clone(), spec.clone())];
+        router::converge(ctx, router::Scope::Networks(&[], &new))?;
         firewall::warn_of_network(ctx, name, &spec);
     }
     Ok(false)
@@ -227,7 +228,7 @@ pub fn del(ctx: &Context, name: &NetworkName) -> Result<bool> {
     let registry = ctx.registry()?;
     let Some(record) = registry.network_record(name)? else {
         registry.del_networks(&[name])?;
-        return router::prune(ctx).map(|()| false);
+        return router::converge(ctx, router::Scope::Leftovers).map(|_| false);
     };
     register::delete(ctx, &[(name.clone(), record)])?;
     setup::refresh(ctx);
@@ -301,7 +302,10 @@ fn link_of(ctx: &Context, name: NetworkName) -> Result<Meant> {
                 false => (LinkKind::Bridge, bridge),
             }
         }
-        None if spec.is_routed() => (LinkKind::Routed, router::gateway(ctx, Some(&name))?.0),
+        None if spec.is_routed() => (
+            LinkKind::Routed,
+            router::lookup::gateway(ctx, Some(&name))?.0,
+        ),
         None => {
             return Err(Error::usage(format!("network `{name}` names no bridge"))
                 .hint("name the link itself, with --network for the addresses"));

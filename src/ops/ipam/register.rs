@@ -8,6 +8,7 @@ use crate::ops::{Context, router};
 use crate::registry::record::NetworkRecord;
 use crate::router::choose;
 use crate::spec::{NetworkName, NetworkRequest, NetworkSpec};
+use crate::sys::capability::{self, Capability};
 
 /// The attempts while other processes change networks.
 const TRIES: usize = 64;
@@ -45,7 +46,7 @@ pub(super) fn put(
             }
         }
         if spec.is_served() || before.is_some_and(|one| one.spec.is_served()) {
-            router::refuse_unprivileged()?;
+            refuse_unprivileged()?;
         }
         admit(&spec)?;
         let router = spec
@@ -74,7 +75,7 @@ pub(super) fn put(
 /// Deletes networks in which no address is taken, all or none.
 pub(super) fn delete(ctx: &Context, all: &[Named]) -> Result<()> {
     if all.iter().any(|(_, one)| one.spec.is_served()) {
-        router::refuse_unprivileged()?;
+        refuse_unprivileged()?;
     }
     ctx.interrupt.check()?;
     let names: Vec<_> = all.iter().map(|(name, _)| name).collect();
@@ -87,30 +88,22 @@ pub(super) fn delete(ctx: &Context, all: &[Named]) -> Result<()> {
     })
 }
 
+/// Refuses a caller who could write a served network's record, but could neither apply it nor take it back.
+fn refuse_unprivileged() -> Result<()> {
+    if capability::effective()?.contains(&Capability::NetAdmin) {
+        return Ok(());
+    }
+    Err(
+        Error::failed("a network with a tenant or NAT changes the host, which is not permitted")
+            .hint("run as root, or with CAP_SYS_ADMIN and CAP_NET_ADMIN"),
+    )
+}
+
 /// Has the host follow the step from the `old` records to the `new` ones, which are of one tenant or of none.
 fn follow(ctx: &Context, old: &[Named], new: &[Named]) -> Result<()> {
-    let served = |all: &[Named]| {
-        let all = all.iter().filter(|(_, one)| one.spec.is_served());
-        all.map(|(name, one)| (name.clone(), one.spec.clone()))
-            .collect::<Vec<_>>()
-    };
-    let (old, new) = (served(old), served(new));
-    let tenant =
-        |all: &[(NetworkName, NetworkSpec)]| all.first().map(|(_, spec)| spec.tenant.clone());
-    let names: Vec<_> = new.iter().map(|(name, _)| name.clone()).collect();
-    let (from, to) = (tenant(&old), tenant(&new));
-    if let Some(tenant) = from.as_ref().filter(|_| from != to) {
-        router::follow(ctx, tenant.as_ref(), &[], &old)?;
-    }
-    match &to {
-        Some(tenant) => router::follow(
-            ctx,
-            tenant.as_ref(),
-            &names,
-            if from == to { &old } else { &[] },
-        ),
-        None => Ok(()),
-    }
+    let spec = |(name, record): &Named| (name.clone(), record.spec.clone());
+    let [before, after] = &[old, new].map(|records| Vec::from_iter(records.iter().map(spec)));
+    router::converge(ctx, router::Scope::Networks(before, after)).map(drop)
 }
 
 fn follow_or_undo(ctx: &Context, old: &[Named], new: &[Named]) -> Result<()> {

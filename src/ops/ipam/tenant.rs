@@ -20,14 +20,14 @@ pub struct Tenant {
     pub is_up: bool,
     /// Whether it has to: in a fabric, only with containers.
     pub is_needed: bool,
-    /// The host's link to the router, if it has a way out.
+    /// The host's link to the router, if it has outbound access.
     pub uplink: Option<IfName>,
     /// Those of this host.
     pub attachments: Vec<AttachmentRecord>,
 }
 
 pub fn list(ctx: &Context) -> Result<Vec<Tenant>> {
-    let fabric = router::read(ctx)?;
+    let served = router::lookup::networks(ctx)?;
     let mut attachments: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for record in ctx.registry()?.attachments_naming(&["\"tenant\":"])? {
         attachments
@@ -36,7 +36,7 @@ pub fn list(ctx: &Context) -> Result<Vec<Tenant>> {
             .push(record);
     }
     let tenant = |(name, number): (&TenantName, &u16)| {
-        let networks = fabric
+        let networks = served
             .networks_of(name)
             .map(|(name, spec)| (name.clone(), spec.clone()));
         let networks: Vec<_> = networks.collect();
@@ -44,14 +44,14 @@ pub fn list(ctx: &Context) -> Result<Vec<Tenant>> {
         Ok(Tenant {
             name: name.clone(),
             router: names::netns(name, ctx.store_id()?),
-            is_up: router::open_router(ctx, name)?.is_some(),
-            is_needed: fabric.overlay.is_none() || router::needs_router(ctx, name)?,
+            is_up: router::lookup::open_router(ctx, name)?.is_some(),
+            is_needed: router::lookup::needs_router(ctx, name)?,
             uplink: has_way_out.then(|| names::uplink(*number)),
             attachments: attachments.remove(&Some(name.clone())).unwrap_or_default(),
             networks,
         })
     };
-    fabric.tenants.iter().map(tenant).collect()
+    served.tenants.iter().map(tenant).collect()
 }
 
 pub fn find(ctx: &Context, name: &TenantName) -> Result<Tenant> {
@@ -75,7 +75,7 @@ pub fn del(ctx: &Context, name: &TenantName) -> Result<Vec<NetworkName>> {
         all.retain(|(_, record)| record.spec.tenant.as_ref() == Some(name));
         if all.is_empty() {
             // A command that was killed may have left the router.
-            return router::prune(ctx).map(|()| Vec::new());
+            return router::converge(ctx, router::Scope::Leftovers).map(|_| Vec::new());
         }
         register::delete(ctx, &all)?;
         setup::refresh(ctx);

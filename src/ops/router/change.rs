@@ -1,17 +1,21 @@
-//! One difference between the kernel and the wanted state, with the steps that end it.
+//! The differences between the kernel and the wanted state, with the steps that remove them.
 
 use std::collections::BTreeSet;
 
 use crate::error::Result;
 use crate::exec::Executor;
 use crate::ops::Context;
+use crate::ops::host::lent::Lent;
 use crate::plan::{RouterStep, Step, Within};
 use crate::router::Item;
 use crate::spec::NetworkName;
 use crate::sys::sysctl;
 
+/// The networks whose faults are errors; those of other networks are warnings. None stands for all.
+pub(super) type Focus<'a> = Option<&'a [NetworkName]>;
+
 #[derive(Debug)]
-pub struct Change {
+pub(super) struct Change {
     /// The difference in words; none if an earlier one explains it.
     pub(super) line: Option<String>,
     /// The network whose bridge it is about.
@@ -28,26 +32,41 @@ impl Change {
         }
     }
 
-    pub(super) fn silent(self) -> Self {
-        Self { line: None, ..self }
+    /// A change of a single step in a router, or in the host's NAT.
+    pub(super) fn step(line: String, within: &Within, step: RouterStep) -> Self {
+        Self::new(line, vec![within.step(step)])
     }
 
     pub(super) fn add(within: &Within, item: &Item) -> Self {
-        Self::new(
-            item.missing(),
-            vec![within.step(RouterStep::Add(item.clone()))],
-        )
+        Self::step(item.missing(), within, RouterStep::Add(item.clone()))
     }
-}
 
-pub fn lines(changes: &[Change]) -> Vec<String> {
-    changes.iter().filter_map(|one| one.line.clone()).collect()
-}
+    pub(super) fn delete(within: &Within, item: &Item) -> Self {
+        let line = format!("no record asks for {item}");
+        Self::step(line, within, RouterStep::Del(item.clone()))
+    }
 
-/// The commands that equal the steps.
-pub fn commands(changes: &[Change]) -> Vec<String> {
-    let steps = changes.iter().flat_map(|one| one.steps.iter().flatten());
-    steps.map(|step| step.command("")).collect()
+    /// A change of a network's bridge, which may have failed to be planned. None without steps.
+    pub(super) fn for_network(
+        name: &NetworkName,
+        line: String,
+        steps: Result<Vec<Step>>,
+    ) -> Option<Self> {
+        let line = match &steps {
+            Ok(steps) if steps.is_empty() => return None,
+            Ok(_) => line,
+            Err(error) => format!("network `{name}`: {error}"),
+        };
+        Some(Self {
+            line: Some(line),
+            network: Some(name.clone()),
+            steps,
+        })
+    }
+
+    pub(super) fn silent(self) -> Self {
+        Self { line: None, ..self }
+    }
 }
 
 /// Those of the wanted settings that this thread's namespace has. An optional one that the kernel lacks counts.
@@ -61,13 +80,66 @@ pub(super) fn settings(wanted: &BTreeSet<Item>) -> BTreeSet<Item> {
     wanted.iter().filter(is_set).cloned().collect()
 }
 
-/// Runs the changes in order. One that could not be planned fails after the others have run, unless there is
-/// a `focus` and its network is not in it.
-pub(super) fn run(
-    ctx: &Context,
-    changes: Vec<Change>,
-    focus: Option<&[NetworkName]>,
-) -> Result<()> {
+/// The differences of a scope, in the order in which they are applied.
+#[derive(Debug, Default)]
+pub struct Plan {
+    pub(super) changes: Vec<Change>,
+    /// NAT's note of what it has changed on other links, before the changes and after them.
+    pub(super) lent: [Option<Lent>; 2],
+}
+
+impl From<Vec<Change>> for Plan {
+    fn from(changes: Vec<Change>) -> Self {
+        let lent = [None, None];
+        Self { changes, lent }
+    }
+}
+
+impl Plan {
+    /// Whether the kernel is as wanted.
+    pub fn is_empty(&self) -> bool {
+        self.changes.is_empty()
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.is_empty() && self.lent[0] == self.lent[1]
+    }
+
+    /// The differences in words.
+    pub fn lines(self) -> Vec<String> {
+        Vec::from_iter(self.changes.into_iter().filter_map(|change| change.line))
+    }
+
+    /// The commands that equal the steps.
+    pub fn commands(self) -> Vec<String> {
+        let steps = self.changes.into_iter().flat_map(|change| change.steps);
+        steps.flatten().map(|step| step.command("")).collect()
+    }
+
+    /// Runs the changes, and returns whether there was anything to do. The note lists a thing from before it is
+    /// made until after it is gone.
+    pub(super) fn run(self, ctx: &Context, focus: Focus<'_>) -> Result<bool> {
+        if self.is_done() {
+            return Ok(false);
+        }
+        let [before, after] = self.lent;
+        let both = match (&before, &after) {
+            (Some(before), Some(after)) => Some(before.and(after)),
+            _ => before.clone().or_else(|| after.clone()),
+        };
+        if both != before {
+            Lent::write(ctx, both.as_ref())?;
+        }
+        run(ctx, self.changes, focus)?;
+        if after != both {
+            Lent::write(ctx, after.as_ref())?;
+        }
+        Ok(true)
+    }
+}
+
+/// Runs the changes in order. One that could not be planned fails after the others have run.
+fn run(ctx: &Context, changes: Vec<Change>, focus: Focus<'_>) -> Result<()> {
     if changes.is_empty() {
         return Ok(());
     }
@@ -75,9 +147,7 @@ pub(super) fn run(
     let mut executor = Executor::new(&mut host, None, &ctx.interrupt);
     let mut outcome = Ok(());
     for Change { network, steps, .. } in changes {
-        let is_aside = focus
-            .zip(network)
-            .is_some_and(|(all, own)| !all.contains(&own));
+        let is_aside = matches!((focus, network), (Some(all), Some(own)) if !all.contains(&own));
         match steps {
             Ok(steps) => executor.run(&steps)?,
             Err(error) if is_aside => ctx.warn_once(format!("{error}; see `netpipe check`")),

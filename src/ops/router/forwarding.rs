@@ -33,16 +33,15 @@ fn has_link_switches(ipv6: bool) -> bool {
 /// routes, whose address may be on `lo`. A gateway that is only lent does not count, for it may be about to go.
 fn exits(host: &mut NetlinkSocket, ipv6: bool, lent: Option<&Lent>) -> Result<BTreeSet<IfName>> {
     let (mut held, mut routes) = links::of_family(host, ipv6)?;
-    routes.retain(|one| one.is_default() && one.link != 0);
+    routes.retain(|route| route.is_default() && route.link != 0);
     let gateways = lent.iter().flat_map(|lent| &lent.addresses);
     let gateways: BTreeSet<_> = gateways.map(|(_, ip)| ip).collect();
-    held.retain(|one| !gateways.contains(&one.ip));
+    held.retain(|address| !gateways.contains(&address.ip));
     let uplinks = names::uplinks(ipv6);
-    held.retain(|one| !one.link_scope && !uplinks.contains(one.ip.ip()));
+    held.retain(|address| !address.link_scope && !uplinks.contains(address.ip.ip()));
     let mut found = BTreeSet::new();
-    let held = held.iter().map(|one| one.link);
-    let all: BTreeSet<_> = held.chain(routes.iter().map(|one| one.link)).collect();
-    for index in all {
+    let held = held.iter().map(|address| address.link);
+    for index in BTreeSet::from_iter(held.chain(routes.iter().map(|route| route.link))) {
         let link = link::get_by_index(host, index)
             .or_failed(|| "cannot look up the host's links".into())?;
         found.extend(
@@ -127,11 +126,11 @@ pub(super) fn switches(
 
 /// Turns the uplinks' switches on again. Whoever turns the global one off turns them off too, and routers do not
 /// follow the host's routing: each change of it would have all of them compared.
-pub(super) fn of_uplinks(fabric: &Networks) -> Vec<Change> {
+pub(super) fn uplink_switches(served: &Networks) -> Vec<Change> {
     let mut keys = BTreeSet::new();
-    for spec in fabric.networks.values().filter(|spec| spec.has_way_out()) {
+    for spec in served.networks.values().filter(|spec| spec.has_way_out()) {
         let tenant = spec.tenant.as_ref();
-        if let Some(number) = tenant.and_then(|name| fabric.tenants.get(name)) {
+        if let Some(number) = tenant.and_then(|name| served.tenants.get(name)) {
             let uplink = names::uplink(*number);
             let families = spec.subnets.iter().map(IpNetwork::is_ipv6);
             keys.extend(families.map(|ipv6| link_key(ipv6, uplink.as_str())));
@@ -144,14 +143,10 @@ pub(super) fn of_uplinks(fabric: &Networks) -> Vec<Change> {
 /// The links that forward only for NAT.
 pub(super) fn opened(ctx: &Context, nat: &Nat, lent: &Lent) -> Result<BTreeSet<(IfName, Family)>> {
     let (mut opened, of_routes) = (BTreeSet::new(), direct_route::switches(ctx)?);
-    let is_own = |link: &IfName| nat.gateways.iter().any(|(_, bridge, _)| bridge == link);
-    for (key, link) in lent
-        .switches
-        .iter()
-        .filter(|(key, link)| key.ends_with("forwarding") && !is_own(link))
-    {
-        let ipv6 = key.starts_with("net/ipv6/");
-        if !of_routes.contains_key(key) {
+    for (key, link) in &lent.switches {
+        if key.ends_with("forwarding") && !nat.has_gateway_on(link) && !of_routes.contains_key(key)
+        {
+            let ipv6 = key.starts_with("net/ipv6/");
             opened.insert((link.clone(), if ipv6 { Family::V6 } else { Family::V4 }));
         }
     }

@@ -3,16 +3,16 @@
 use super::change::Change;
 use super::inside::{self, Comparison};
 use super::{mesh, tables};
-use crate::error::{Context as _, Error, Result};
+use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::ops::context::membership::File;
 use crate::plan::{RouterStep, Step, Within};
 use crate::resolve::router::{Contents, OpenRouter};
-use crate::router::{Hub, Overlay, TRANSPORT_TABLE, names};
-use crate::spec::{IfName, MARK, Transport};
+use crate::router::{Hub, Overlay, TRANSPORT_TABLE, Tunnel, names, table_owner};
+use crate::spec::{IfName, Transport};
 use crate::sys::firewall::LastingTable;
 use crate::sys::netns_file;
-use crate::sys::wireguard::{self, Peer};
+use crate::sys::wireguard;
 
 /// The changes that the hub needs, in order. Without a fabric, what is left of it goes.
 pub(super) fn plan(ctx: &Context) -> Result<Vec<Change>> {
@@ -41,29 +41,24 @@ pub(super) fn plan(ctx: &Context) -> Result<Vec<Change>> {
         rest.extend(keys(ctx, (&overlay, &hub), kept, is_current)?);
     }
     rest.extend(comparison.rest(is_current));
-    changes.extend(rest.into_iter().map(|one| match open {
-        Some(_) => one,
-        None => one.silent(),
+    changes.extend(rest.into_iter().map(|change| match open {
+        Some(_) => change,
+        None => change.silent(),
     }));
     Ok(changes)
 }
 
-fn surplus(netns: &str, there: &Contents, wanted: &[crate::router::Tunnel]) -> Vec<Change> {
-    let present = there
-        .links
-        .values()
-        .filter(|link| names::is_tunnel(&link.name));
-    let present = present.filter_map(|link| link.name.parse::<IfName>().ok());
+fn surplus(netns: &str, there: &Contents, wanted: &[Tunnel]) -> Vec<Change> {
+    let mut surplus = inside::links(there, names::is_tunnel);
+    for tunnel in wanted {
+        surplus.remove(&tunnel.name);
+    }
+    let within = Within::Router(netns.into());
     let removal = |name: IfName| {
         let line = format!("no host needs its link `{name}`");
-        let step = Within::Router(netns.into()).step(RouterStep::DelPort(name));
-        Change::new(line, vec![step])
+        Change::step(line, &within, RouterStep::DelPort(name))
     };
-    let wanted: std::collections::BTreeSet<_> = wanted.iter().map(|one| &one.name).collect();
-    present
-        .filter(|name| !wanted.contains(name))
-        .map(removal)
-        .collect()
+    surplus.into_iter().map(removal).collect()
 }
 
 /// The tunnels go first: a namespace takes a while to end, and they would keep their ports meanwhile.
@@ -80,25 +75,19 @@ fn removal(ctx: &Context, name: String, there: &Contents) -> Result<Vec<Change>>
     Ok(all.into_iter().map(Change::silent).chain([last]).collect())
 }
 
+/// Unless the hosts are known for certain, only the rules are compared, and the set of hosts stays as it is.
 fn table(ctx: &Context, wanted: Option<LastingTable>, is_current: bool) -> Result<Option<Change>> {
-    let there = tables::read(TRANSPORT_TABLE, false)?;
-    let own = format!("{MARK}{}", ctx.store_id()?);
-    let owner = there.as_ref().and_then(|(found, _)| found.owner.as_ref());
-    let is_others = owner.is_some_and(|owner| *owner != own);
+    let there = tables::read(TRANSPORT_TABLE, is_current)?;
+    let owner = table_owner(ctx.store_id()?);
+    let is_others = there.as_ref().is_some_and(|found| found.is_foreign(&owner));
     match wanted {
-        Some(_) if is_others => Err(Error::conflict(format!(
-            "another state directory of this host is in a fabric, and has the nftables table `{TRANSPORT_TABLE}`"
-        ))
-        .hint(format!("use that one; if it is gone: nft delete table inet {TRANSPORT_TABLE}"))),
-        Some(table) if !is_current && there.as_ref().is_some_and(|it| it.0.has_rules_of(&table)) => {
-            Ok(None)
-        }
-        Some(table) => Ok(tables::change(&Within::Host, there, (table, None), Vec::new())),
-        None => Ok(there.filter(|_| !is_others).map(|(_, before)| {
-            let name = TRANSPORT_TABLE;
-            let step = Within::Host.step(RouterStep::DelTable { name, before });
-            Change::new(format!("nothing needs the nftables table `{name}`"), vec![step])
-        })),
+        Some(_) if is_others => Err(tables::taken(
+            TRANSPORT_TABLE,
+            "of this host is in a fabric, and has",
+        )),
+        Some(table) => Ok(tables::change(&Within::Host, there, table, Vec::new())),
+        None if is_others => Ok(None),
+        None => Ok(there.map(|found| tables::removal(TRANSPORT_TABLE, found, "nothing"))),
     }
 }
 
@@ -114,23 +103,15 @@ fn keys(
     let mut there = there
         .or_failed(|| "cannot read the WireGuard link".into())?
         .unwrap_or_default();
-    let mut differs = |wanted: &Peer| {
-        there.peers.remove(&wanted.key).is_none_or(|found| {
-            let endpoint = wanted.endpoint.or(found.endpoint);
-            is_current
-                && found
-                    != Peer {
-                        endpoint,
-                        ..*wanted
-                    }
-        })
-    };
-    let new: Vec<_> = hub
-        .peers
-        .iter()
-        .copied()
-        .filter(|one| differs(one))
-        .collect();
+    let mut new = Vec::from_iter(hub.peers.iter().copied());
+    new.retain(|wanted| {
+        let Some(mut found) = there.peers.remove(&wanted.key) else {
+            return true;
+        };
+        // The endpoint of a peer behind NAT is learnt.
+        found.endpoint = wanted.endpoint.and(found.endpoint);
+        is_current && found != *wanted
+    });
     let gone: Vec<_> = there.peers.into_keys().filter(|_| is_current).collect();
     let port = overlay.port.unwrap_or_default();
     if there.public_key.is_some() && there.port == port && new.is_empty() && gone.is_empty() {
@@ -144,5 +125,5 @@ fn keys(
     };
     let line = "its WireGuard link has other keys or peers".into();
     let within = Within::Router(hub.netns.clone());
-    Ok(Some(Change::new(line, vec![within.step(step)])))
+    Ok(Some(Change::step(line, &within, step)))
 }

@@ -25,6 +25,12 @@ pub(super) fn namespace(name: &str) -> Change {
     Change::new(line, steps.collect())
 }
 
+/// The names of the links that `is_meant` picks.
+pub(super) fn links(there: &Contents, is_meant: fn(&str) -> bool) -> BTreeSet<IfName> {
+    let links = there.links.values().filter(|link| is_meant(&link.name));
+    links.filter_map(|link| link.name.parse().ok()).collect()
+}
+
 fn items(there: &Contents) -> BTreeSet<Item> {
     let name = |index: u32| there.links.get(&index)?.name.parse::<IfName>().ok();
     let mut all = BTreeSet::new();
@@ -81,11 +87,9 @@ impl Comparison {
 
     /// The settings of the namespace. They come first, because new links copy them.
     pub fn settings(&self) -> Vec<Change> {
-        let missing = self
-            .wanted
-            .difference(&self.has)
-            .filter(|it| it.is_global());
-        missing.map(|it| Change::add(&self.within, it)).collect()
+        let missing = self.wanted.difference(&self.has);
+        let global = missing.filter(|item| item.is_global());
+        Vec::from_iter(global.map(|item| Change::add(&self.within, item)))
     }
 
     /// Makes the tunnels that are missing or differ.
@@ -147,13 +151,8 @@ impl Comparison {
                 && item.slot().is_none_or(|slot| !replaced.contains(&slot))
                 && (is_current || !is_far(item))
         };
-        for item in self.has.difference(&self.wanted).filter(is_surplus) {
-            let step = self.within.step(RouterStep::Del(item.clone()));
-            changes.push(Change::new(
-                format!("no record asks for {item}"),
-                vec![step],
-            ));
-        }
+        let surplus = self.has.difference(&self.wanted).filter(is_surplus);
+        changes.extend(surplus.map(|item| Change::delete(&self.within, item)));
         changes
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::change::Change;
-use super::pair;
+use super::{Named, pair};
 use crate::error::{Error, Result};
 use crate::exec::Executor;
 use crate::ops::Context;
@@ -16,9 +16,7 @@ use crate::resolve::host::{self, AttachPoint, Bridge};
 use crate::resolve::ovs::OvsBridge;
 use crate::resolve::router::Contents;
 use crate::router::{Leg, Router, names};
-use crate::spec::{
-    IfName, LinkKind, LinkSpec, NetworkName, NetworkSpec, PortVlan, PortVlans, VlanId,
-};
+use crate::spec::{IfName, LinkKind, LinkSpec, PortVlan, PortVlans, VlanId};
 use crate::sys::link::Link;
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::ovsdb::{self, NewPort};
@@ -98,29 +96,16 @@ pub(super) fn plan(
         Ok(steps)
     };
     let steps: Result<Vec<Step>> = work();
-    let Leg {
-        network,
-        bridge,
-        vlan,
-        ..
-    } = leg;
+    let (network, bridge, vlan) = (&leg.network, &leg.bridge, leg.vlan);
     let line = match &steps {
-        Ok(steps) if steps.is_empty() => return (None, false),
         Ok(steps) if steps.iter().all(|step| matches!(step, Step::AddRules(_))) => {
             format!("a firewall rule of bridge `{bridge}` is missing")
         }
-        Ok(_) => format!("the gateway of network `{network}` is not in VLAN {vlan} of `{bridge}`"),
-        Err(error) => format!("network `{network}`: {error}"),
+        _ => format!("the gateway of network `{network}` is not in VLAN {vlan} of `{bridge}`"),
     };
-    let (line, network) = (Some(line), Some(network.clone()));
-    (
-        Some(Change {
-            line,
-            network,
-            steps,
-        }),
-        is_new,
-    )
+    let change = Change::for_network(network, line, steps);
+    let is_new = is_new && change.is_some();
+    (change, is_new)
 }
 
 /// The steps before the pair is made, and those after it.
@@ -134,12 +119,11 @@ fn in_bridge(
     let (mut before, mut after) = (Vec::new(), Vec::new());
     if !link.is_some_and(|link| link.vlan_filtering) {
         filtering::check(host, found, false).map_err(|error| {
-            match link.is_some_and(bridge::is_ours) {
-                true => error,
-                false => error.hint_instead(format!(
-                    "turn it on: ip link set {name} type bridge vlan_filtering 1"
-                )),
+            if link.is_some_and(bridge::is_ours) {
+                return error;
             }
+            let command = format!("ip link set {name} type bridge vlan_filtering 1");
+            error.hint_instead(format!("turn it on: {command}"))
         })?;
         before.push(Step::Vlan(VlanStep::filter(name)));
     }
@@ -242,13 +226,13 @@ pub(super) fn leave_switch(ctx: &Context, name: &IfName, mark: &str) -> Option<S
 }
 
 /// The legs of networks that are gone.
-pub(super) fn of_gone(gone: &[(NetworkName, NetworkSpec)]) -> impl Iterator<Item = IfName> {
+pub(super) fn legs_of(gone: &[Named]) -> impl Iterator<Item = IfName> {
     let bridged = gone.iter().filter(|(_, spec)| spec.vlan.is_some());
     bridged.map(|(name, _)| names::leg(name))
 }
 
 /// Removes the bridges that were there only for networks that are gone.
-pub(super) fn leave_bridges(ctx: &Context, gone: &[(NetworkName, NetworkSpec)]) -> Result<()> {
+pub(super) fn leave_bridges(ctx: &Context, gone: &[Named]) -> Result<()> {
     let bridges: BTreeSet<_> = gone
         .iter()
         .filter_map(|(_, spec)| spec.bridge.as_ref())

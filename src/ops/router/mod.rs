@@ -1,498 +1,346 @@
-//! Brings the tenants' routers and the host's NAT to what [`crate::router`] wants.
+//! Brings the hub, the host's NAT and the tenants' routers to the state that [`crate::router`] computes.
 //!
-//! Nothing here has a record of its own. Each function compares sets, so it also finishes what a crash has
-//! left, and takes back what the records no longer ask for.
+//! Callers use [`plan`] and [`converge`]; this file has all locks, and the order of all changes. The hub's rules
+//! come before any tunnel, and before NAT, which would let a container send as this host. NAT's rules come before
+//! an uplink, which they keep from the host's services, and are removed after the last one.
+//!
+//! Nothing here has a record of its own, so each comparison also finishes what a crash has left.
 
 mod change;
 mod forwarding;
 mod hub;
 mod inside;
 mod leg;
+pub mod lookup;
 pub mod mesh;
 mod nat;
 mod pair;
 mod tables;
 mod tenant;
 
-pub use change::{Change, commands, lines};
-pub use tables::published;
+pub use change::Plan;
 
 use std::collections::BTreeSet;
+use std::slice::from_ref;
 
-use ipnetwork::IpNetwork;
-
-use crate::error::{Error, Result};
+use crate::error::{Kind, Result};
 use crate::ops::Context;
 use crate::ops::host::lent;
-use crate::plan::Within;
-use crate::registry::record::{AttachmentRecord, NetworkRecord};
-use crate::resolve::router::Gateway;
-use crate::router::{Networks, names};
-use crate::spec::{Attachment, IfName, NetworkName, NetworkSpec, StoreId, TenantName};
-use crate::sys::capability::{self, Capability};
+use crate::registry::record::AttachmentRecord;
+use crate::router::{Networks, has_elements, names};
+use crate::spec::{Attachment, NetworkName, NetworkSpec, TenantName};
 use crate::sys::lock::Lock;
-use crate::sys::netns::Netns;
-use crate::sys::netns_file;
+use change::{Change, Focus};
 use tenant::Leeway;
 
-/// The served networks. Those of a newer netpipe that cannot be read are left out.
-pub fn read(ctx: &Context) -> Result<Networks> {
-    let all = ctx.registry()?.each_network()?.into_iter();
-    let all = all.filter_map(|(name, record)| Some((name, record.ok()?)));
-    let mut fabric = Networks {
-        overlay: ctx.overlay(),
-        ..Networks::of(all)
-    };
-    let unasked = fabric.networks.iter().filter(|(_, spec)| !spec.layer2);
-    for (name, spec) in unasked.filter(|(_, spec)| spec.vlan.is_some() && ctx.overlay().is_some()) {
-        // Trunks may join such bridges already, and a second way between them would be a loop.
-        if let Some(bridge) = &spec.bridge
-            && leg::is_chosen(ctx, bridge)?
-        {
-            fabric.segments.remove(name);
-        }
-    }
-    Ok(fabric)
+type Named = (NetworkName, NetworkSpec);
+
+/// A scope that `check` reports on its own.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Part {
+    /// The hub of a fabric, with the host's rules for the transport.
+    Hub,
+    /// The host's NAT table, forwarding switches, and gateways on bridges.
+    Nat,
+    Router(TenantName),
 }
 
-/// A tenant's router, if this host has it.
-pub fn open_router(ctx: &Context, tenant: &TenantName) -> Result<Option<Netns>> {
-    crate::resolve::router::find(&names::netns(tenant, ctx.store_id()?))
+/// What to converge. A scope that concerns no router and no NAT takes no lock.
+#[derive(Debug, Clone, Copy)]
+pub enum Scope<'a> {
+    /// All parts. The fault of one tenant or network is only a warning.
+    Host,
+    Part(&'a Part),
+    /// What a killed removal of networks may have left: the existing routers, and NAT.
+    Leftovers,
+    /// A router, if nothing needs it. With `force`, containers on a router without networks do not count.
+    UnusedRouter {
+        tenant: &'a TenantName,
+        force: bool,
+    },
+    /// The host's NAT, if no network needs it.
+    UnusedNat,
+    /// The gateway that an attachment needs before it can be made.
+    ForRequest(&'a Attachment),
+    /// The gateway and the published ports of a recorded attachment.
+    ForRecord(&'a AttachmentRecord),
+    /// The host's own addresses, routes or forwarding have changed.
+    HostRouting,
+    /// The records of networks have changed from the first list to the second. Each is of one tenant, or of none.
+    Networks(&'a [Named], &'a [Named]),
+    /// The records of these attachments have been written or deleted.
+    Attachments(&'a [&'a AttachmentRecord]),
 }
 
-/// The tenants that have a router on this host, with or without networks.
-pub fn routers(ctx: &Context) -> Result<BTreeSet<TenantName>> {
-    let all = netns_file::names()?;
-    if !all.iter().any(|name| name.starts_with("netpipe-")) {
-        return Ok(BTreeSet::new());
-    }
-    let store = ctx.store_id()?;
-    Ok(all
-        .iter()
-        .filter_map(|name| names::tenant_of(name, store))
-        .collect())
-}
-
-/// The router of a routed network, and the name by which its attachments are locked and found.
-pub fn gateway(ctx: &Context, network: Option<&NetworkName>) -> Result<(IfName, Gateway)> {
-    let record = network.map(|name| ctx.registry()?.network_record(name));
-    let found = record
-        .transpose()?
-        .flatten()
-        .filter(|record| record.spec.is_routed());
-    let store = ctx.store_id()?;
-    let both = |(name, one): (_, NetworkRecord)| {
-        Some((
-            names::uplink(one.router?),
-            gateway_of(ctx, store, name, one.spec)?,
-        ))
-    };
-    let Some(both) = network.zip(found).and_then(both) else {
-        return Err(
-            Error::usage("a routed link needs a routed network of a tenant")
-                .hint("name it as the link, `net:NAME`; see `netpipe network list`"),
-        );
-    };
-    Ok(both)
-}
-
-/// None for a network without a tenant.
-pub fn gateway_of(
-    ctx: &Context,
-    store: StoreId,
-    name: &NetworkName,
-    spec: NetworkSpec,
-) -> Option<Gateway> {
-    Some(Gateway {
-        netns: names::netns(&spec.tenant?, store),
-        addresses: spec.gateways,
-        bridge: spec.layer2.then(|| names::bridge(name)),
-        mtu: ctx.overlay().map(|overlay| overlay.inner_mtu()),
+/// Compares a part with the records. It changes nothing and takes no lock.
+pub fn plan(ctx: &Context, part: &Part) -> Result<Plan> {
+    let served = || lookup::networks(ctx);
+    Ok(match part {
+        Part::Hub => hub::plan(ctx)?.into(),
+        Part::Nat => nat::plan(ctx, &served()?, true)?,
+        Part::Router(name) => tenant::plan(ctx, &served()?, name, &[], Leeway::None)?.into(),
     })
 }
 
-/// How the host differs from its wanted NAT. None if it needs none and has none.
-pub fn nat_changes(ctx: &Context) -> Result<Option<Vec<Change>>> {
-    let fabric = read(ctx)?;
-    let changes = nat::plan(ctx, &fabric, true, || routers(ctx))?.changes;
-    Ok((fabric.nat().is_needed() || !changes.is_empty()).then_some(changes))
-}
-
-pub fn router_changes(ctx: &Context, tenant: &TenantName) -> Result<Vec<Change>> {
-    tenant::plan(ctx, &read(ctx)?, tenant, &[], Leeway::None)
-}
-
-/// Whether the host is to have a tenant's router now.
-pub fn needs_router(ctx: &Context, tenant: &TenantName) -> Result<bool> {
-    Ok(ctx.overlay().is_none() || tenant::is_needed(ctx, &read(ctx)?, tenant)?)
-}
-
-/// Whether the host is in a fabric, or has something left of one.
-pub fn has_hub(ctx: &Context) -> Result<bool> {
-    let all = netns_file::names()?;
-    let is_left = || Ok::<_, Error>(all.contains(&names::hub(ctx.store_id()?)));
-    Ok(ctx.overlay().is_some() || all.iter().any(|it| it.starts_with("netpipe.")) && is_left()?)
-}
-
-pub fn open_hub(ctx: &Context) -> Result<Option<Netns>> {
-    crate::resolve::router::find(&names::hub(ctx.store_id()?))
-}
-
-pub fn hub_changes(ctx: &Context) -> Result<Vec<Change>> {
-    hub::plan(ctx)
-}
-
-pub fn repair_hub(ctx: &Context) -> Result<()> {
-    let _lock = ctx.lock_routes()?;
-    change::run(ctx, hub::plan(ctx)?, None)
-}
-
-/// Brings a router to its records, under the lock of the routes. No tunnel may be there before the hub and
-/// the rules for the transport.
-fn apply_router(
-    ctx: &Context,
-    (fabric, tenant): (&Networks, &TenantName),
-    (new, gone): (Option<&[NetworkName]>, &[(NetworkName, NetworkSpec)]),
-    leeway: Leeway,
-) -> Result<()> {
-    let changes = tenant::plan(ctx, fabric, tenant, gone, leeway)?;
-    if fabric.overlay.is_some() && !changes.is_empty() {
-        change::run(ctx, hub::plan(ctx)?, None)?;
+/// Makes a scope match the records, after whatever has to be there first. Returns whether anything changed.
+///
+/// To undo it, put the earlier records back and converge again. The caller may hold the locks of targets, but
+/// those of links only with [`Scope::Attachments`].
+pub fn converge(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
+    match scope {
+        Scope::Host => host(ctx),
+        Scope::Part(Part::Hub) => ctx.lock_routes().and_then(|_lock| run_hub(ctx)),
+        Scope::Part(Part::Nat) => whole_nat(ctx, None),
+        Scope::Part(Part::Router(name)) => gateways(ctx, Some(name), None, &[], Leeway::None),
+        Scope::Leftovers => {
+            Ok(routers(ctx, lookup::routers(ctx)?)? | converge(ctx, Scope::HostRouting)?)
+        }
+        Scope::UnusedRouter { tenant, force } => unused_router(ctx, tenant, force),
+        Scope::UnusedNat => {
+            let served = lookup::networks(ctx)?;
+            let is_left = !served.nat().is_needed() && nat_differs(ctx, &served)?;
+            Ok(is_left && gateways(ctx, None, None, &[], Leeway::None)?)
+        }
+        Scope::ForRequest(request) => for_request(ctx, request),
+        Scope::ForRecord(record) => for_record(ctx, record),
+        Scope::HostRouting => {
+            Ok(lent::exists(ctx) && gateways(ctx, None, None, &[], Leeway::None)?)
+        }
+        Scope::Networks(before, after) => networks(ctx, before, after),
+        Scope::Attachments(all) => Ok(missing_routers(ctx, all)? | elements(ctx, all)?),
     }
-    change::run(ctx, changes, new)
 }
 
-/// Removes the router of a tenant that has nothing on this host of a fabric, and returns whether it did.
-pub fn remove_idle(ctx: &Context, tenant: &TenantName) -> Result<bool> {
-    let is_idle = |fabric: &Networks| {
-        Ok::<_, Error>(
-            open_router(ctx, tenant)?.is_some() && !tenant::is_needed(ctx, fabric, tenant)?,
-        )
+/// Returns when no command is changing this part, so that a difference that remains is drift.
+pub fn await_commands(ctx: &Context, part: &Part) -> Result<()> {
+    let tenant = match part {
+        Part::Hub => return ctx.lock_routes().map(drop),
+        Part::Nat => None,
+        Part::Router(tenant) => Some(tenant),
     };
-    if ctx.overlay().is_none() || !is_idle(&read(ctx)?)? {
-        return Ok(false);
-    }
-    let (mut fabric, _locks) = lock(ctx, Some(tenant), &[])?;
-    if !is_idle(&fabric)? {
-        return Ok(false);
-    }
-    let own = fabric.networks_of(tenant);
-    let gone: Vec<_> = own
-        .map(|(name, spec)| (name.clone(), spec.clone()))
-        .collect();
-    fabric.tenants.remove(tenant);
-    let changes = tenant::plan(ctx, &fabric, tenant, &gone, Leeway::None)?;
-    // A container without a record is on it, or one whose namespace is about to end.
-    if changes.iter().any(|one| one.steps.is_err()) {
-        return Ok(false);
-    }
-    change::run(ctx, changes, None)?;
-    leg::leave_bridges(ctx, &gone).map(|()| true)
-}
-
-/// Locks the links that these networks have on the host, and then all of NAT. Returns the networks as they
-/// are under the locks.
-fn lock(
-    ctx: &Context,
-    tenant: Option<&TenantName>,
-    gone: &[(NetworkName, NetworkSpec)],
-) -> Result<(Networks, Vec<Lock>)> {
-    let fabric = read(ctx)?;
-    let specs = fabric
-        .networks
-        .values()
-        .chain(gone.iter().map(|(_, spec)| spec));
-    let specs = specs.filter(|spec| spec.nat || spec.tenant.as_ref() == tenant);
-    let uplink = tenant.and_then(|name| fabric.tenants.get(name));
-    let uplink = uplink.map(|number| names::uplink(*number));
-    let links = specs
-        .filter_map(|spec| spec.bridge.as_ref())
-        .chain(&uplink)
-        .collect();
-    let (mut locks, _) = ctx.lock_links(&mut ctx.host_netlink()?, &links)?;
-    locks.push(ctx.lock_routes()?);
-    Ok((read(ctx)?, locks))
-}
-
-/// Returns when no command changes a router or NAT.
-pub fn await_commands(ctx: &Context, tenant: Option<&TenantName>) -> Result<()> {
     // Between a record's change and that of its ports, an attach or a detach holds only its link's lock.
-    let all = published(ctx)?;
-    let busy = all.iter().filter(|one| one.is_unfinished());
-    let links = busy.map(|one| &one.link).collect();
+    let published = ctx.registry()?.published()?;
+    let busy = published.iter().filter(|record| record.is_unfinished());
+    let links = busy.map(|record| &record.link).collect();
     drop(ctx.lock_links(&mut ctx.host_netlink()?, &links)?);
     lock(ctx, tenant, &[]).map(drop)
 }
 
-pub fn repair_nat(ctx: &Context) -> Result<()> {
-    let (fabric, _locks) = lock(ctx, None, &[])?;
-    whole_nat(ctx, &fabric, None)
+/// The hub comes last, because it can be removed only after the routers' tunnels.
+fn host(ctx: &Context) -> Result<bool> {
+    let changed = whole_nat(ctx, Some(&[]))? | routers(ctx, lookup::tenants(ctx)?)?;
+    Ok(changed | converge(ctx, Scope::Part(&Part::Hub))?)
 }
 
-/// Repairs a router, or removes one without networks: if containers are on it, only with `force`.
-pub fn repair_router(ctx: &Context, tenant: &TenantName, force: bool) -> Result<()> {
-    let (fabric, _locks) = lock(ctx, Some(tenant), &[])?;
-    if fabric.tenants.contains_key(tenant) {
-        // No uplink may be there before the rules that keep it from the host.
-        quick_nat(ctx, &fabric, Some(&[]))?;
-    }
-    let leeway = if force { Leeway::Force } else { Leeway::None };
-    apply_router(ctx, (&fabric, tenant), (None, &[]), leeway)?;
-    match fabric.nat().is_needed() {
-        true => Ok(()),
-        // It may have stayed for this router.
-        false => quick_nat(ctx, &fabric, Some(&[])),
-    }
-}
-
-/// The routers whose tenants have no network. There are none while a network's record cannot be read.
-pub fn orphans(ctx: &Context) -> Result<BTreeSet<TenantName>> {
-    let mut all = routers(ctx)?;
-    if all.is_empty() {
-        return Ok(all);
-    }
-    for (_, record) in ctx.registry()?.each_network()? {
-        match record {
-            Ok(record) => all.retain(|one| record.spec.tenant.as_ref() != Some(one)),
-            Err(_) => all.clear(),
+fn routers(ctx: &Context, tenants: BTreeSet<TenantName>) -> Result<bool> {
+    let mut changed = false;
+    for tenant in tenants {
+        match gateways(ctx, Some(&tenant), None, &[], Leeway::None) {
+            Err(error) if !matches!(error.kind(), Kind::Interrupted(_)) => {
+                ctx.warn(format!("router of {tenant}: {error}"));
+            }
+            done => changed |= done?,
         }
     }
-    Ok(all)
+    Ok(changed)
 }
 
-/// Removes what is left of NAT if no network needs it, and returns whether there was something.
-pub fn prune_nat(ctx: &Context) -> Result<bool> {
-    let is_left = |fabric: &Networks| {
-        Ok::<_, Error>(
-            !fabric.nat().is_needed() && !nat::plan(ctx, fabric, false, || routers(ctx))?.is_done(),
-        )
-    };
-    if !is_left(&read(ctx)?)? {
+/// Removes the router of a tenant without networks, or in a fabric without containers on this host.
+fn unused_router(ctx: &Context, tenant: &TenantName, force: bool) -> Result<bool> {
+    let served = lookup::networks(ctx)?;
+    if !served.tenants.contains_key(tenant) {
+        let leeway = if force { Leeway::Force } else { Leeway::None };
+        return gateways(ctx, Some(tenant), None, &[], leeway);
+    }
+    if !tenant::is_idle(ctx, &served, tenant)? {
         return Ok(false);
     }
-    let (fabric, _locks) = lock(ctx, None, &[])?;
-    let is_left = is_left(&fabric)?;
-    if is_left {
-        quick_nat(ctx, &fabric, Some(&[]))?;
+    let (mut served, _locks) = lock(ctx, Some(tenant), &[])?;
+    if !tenant::is_idle(ctx, &served, tenant)? {
+        return Ok(false);
     }
-    Ok(is_left)
+    let networks = served.networks_of(tenant);
+    let gone = Vec::from_iter(networks.map(|(name, spec)| (name.clone(), spec.clone())));
+    served.tenants.remove(tenant);
+    let changes = tenant::plan(ctx, &served, tenant, &gone, Leeway::None)?;
+    // A container without a record is on the router, or one whose namespace is about to end.
+    if changes.iter().any(|change| change.steps.is_err()) {
+        return Ok(false);
+    }
+    Plan::from(changes).run(ctx, None)?;
+    leg::leave_bridges(ctx, &gone).map(|()| true)
 }
 
-/// Finishes the removal of a network whose command was killed.
-pub fn prune(ctx: &Context) -> Result<()> {
-    for tenant in routers(ctx)? {
-        // Containers may still be on one.
-        if let Err(error) = repair_router(ctx, &tenant, false) {
-            ctx.warn(format!("router of {tenant}: {error}"));
-        }
-    }
-    follow_forwarding(ctx)
-}
-
-/// Applies the host's part. Its published ports are read only if something else differs.
-fn quick_nat(ctx: &Context, fabric: &Networks, focus: Option<&[NetworkName]>) -> Result<()> {
-    match nat::plan(ctx, fabric, false, || routers(ctx))?.is_done() {
-        true => Ok(()),
-        false => whole_nat(ctx, fabric, focus),
-    }
-}
-
-/// A bridge that has lost its gateway in the first round need not forward any longer.
-fn whole_nat(ctx: &Context, fabric: &Networks, focus: Option<&[NetworkName]>) -> Result<()> {
-    if fabric.overlay.is_some() {
-        // Without the transport's rules, NAT would let a container send as this host.
-        change::run(ctx, hub::plan(ctx)?, None)?;
-    }
-    let plan = |ports| nat::plan(ctx, fabric, ports, || routers(ctx));
-    plan(true)?.run(ctx, focus)?;
-    match plan(false)?.is_done() {
-        true => Ok(()),
-        false => plan(true)?.run(ctx, focus),
-    }
-}
-
-/// Follows a change of the records: these networks of one tenant, or of none, are new or `gone`. The faults of
-/// other networks do not stop it.
-pub fn follow(
-    ctx: &Context,
-    tenant: Option<&TenantName>,
-    new: &[NetworkName],
-    gone: &[(NetworkName, NetworkSpec)],
-) -> Result<()> {
-    follow_with(ctx, tenant, (new, gone), Leeway::Force)
-}
-
-fn follow_with(
-    ctx: &Context,
-    tenant: Option<&TenantName>,
-    (new, gone): (&[NetworkName], &[(NetworkName, NetworkSpec)]),
-    leeway: Leeway,
-) -> Result<()> {
-    let (fabric, _locks) = lock(ctx, tenant, gone)?;
-    let is_apart = |name: &&NetworkName| {
-        let is_vlan = fabric
-            .networks
-            .get(*name)
-            .is_some_and(|it| it.vlan.is_some());
-        is_vlan && fabric.overlay.is_some() && !fabric.segments.contains_key(*name)
-    };
-    for name in new.iter().filter(is_apart) {
-        ctx.warn(format!(
-            "the fabric does not carry the VLAN of `{name}`, for trunks may join its bridges; if none do, add it with --layer2"
-        ));
-    }
-    let stays = tenant.is_none_or(|name| fabric.tenants.contains_key(name));
-    if stays {
-        quick_nat(ctx, &fabric, Some(new))?;
-    }
-    if let Some(tenant) = tenant {
-        apply_router(ctx, (&fabric, tenant), (Some(new), gone), leeway)?;
-    }
-    if !stays {
-        quick_nat(ctx, &fabric, Some(new))?;
-    }
-    leg::leave_bridges(ctx, gone)
-}
-
-/// Follows a change of the host's own forwarding, if it has NAT.
-pub fn follow_forwarding(ctx: &Context) -> Result<()> {
-    match lent::exists(ctx) {
-        true => follow(ctx, None, &[], &[]),
-        false => Ok(()),
-    }
-}
-
-/// Makes the gateway of a new attachment's network, if it is missing. Only a few questions to the kernel tell,
-/// however many containers and tenants there are.
-pub fn prepare(ctx: &Context, request: &Attachment) -> Result<()> {
+/// If the gateway is there, a few requests to the kernel tell so, however many containers and tenants there are.
+fn for_request(ctx: &Context, request: &Attachment) -> Result<bool> {
     let registry = ctx.registry()?;
-    let own = match &request.network {
-        Some(name) => Vec::from_iter(
-            registry
-                .network(name)
-                .ok()
-                .flatten()
-                .map(|spec| (name.clone(), spec)),
-        ),
+    let named = |name: &NetworkName| Some((name.clone(), registry.network(name).ok()??));
+    let candidates = match &request.network {
+        Some(name) => Vec::from_iter(named(name)),
         None if lent::exists(ctx) => registry.readable_networks()?,
-        None => return Ok(()),
+        None => Vec::new(),
     };
     let is_meant = |spec: &NetworkSpec| {
         let is_there =
             spec.bridge.as_ref() == Some(&request.link.name) && spec.vlan == request.access_vlan();
         spec.is_served() && (is_there || spec.is_routed() && request.network.is_some())
     };
-    for (name, spec) in own.into_iter().filter(|(_, spec)| is_meant(spec)) {
-        let (fabric, tenant) = (read(ctx)?, spec.tenant.as_ref());
-        let has_router =
-            tenant.map_or(Ok(true), |tenant| tenant::seems_whole(ctx, &fabric, tenant))?;
-        if !has_router || !nat::plan(ctx, &fabric, false, || routers(ctx))?.is_done() {
-            follow_with(ctx, tenant, (&[name], &[]), Leeway::Make)?;
+    let mut changed = false;
+    for (name, spec) in candidates.into_iter().filter(|(_, spec)| is_meant(spec)) {
+        let (served, tenant) = (lookup::networks(ctx)?, spec.tenant.as_ref());
+        let has_router = tenant.map_or(Ok(true), |name| tenant::seems_whole(ctx, &served, name))?;
+        if !has_router || nat_differs(ctx, &served)? {
+            changed |= gateways(ctx, tenant, Some(&[name]), &[], Leeway::Make)?;
         }
     }
-    Ok(())
+    Ok(changed)
 }
 
-/// Refuses an attachment whose network was removed after it was planned. From its reservation on, its addresses
-/// keep the network.
-pub fn confirm(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    let is_served = record.tenant.is_some() || !record.publish.is_empty();
-    let Some(name) = record.network.as_ref().filter(|_| is_served) else {
-        return Ok(());
+fn for_record(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    let (tenant, network) = (record.tenant.as_ref(), record.network.as_ref());
+    let Some(name) = network.filter(|_| tenant.is_some() || lent::exists(ctx)) else {
+        return Ok(false);
     };
-    let is_same = |NetworkRecord { spec, router, .. }: NetworkRecord| {
-        let is_in = |own: &IpNetwork| spec.subnets.iter().any(|one| one.contains(own.ip()));
-        let is_there = match &spec.bridge {
-            Some(bridge) => *bridge == record.link && spec.vlan == record.access_vlan(),
-            None => {
-                router.map(names::uplink).as_ref() == Some(&record.link)
-                    && record.addresses.iter().all(is_in)
-            }
-        };
-        spec.is_served() && spec.tenant == record.tenant && is_there
-    };
-    match ctx.registry()?.network_record(name)?.is_some_and(is_same) {
-        true => keep_router(ctx, record),
-        false => Err(Error::conflict(format!(
-            "another process has removed or changed network `{name}`"
-        ))
-        .hint("see `netpipe network list`")),
+    let spec = ctx.registry()?.network(name)?;
+    if !spec.is_some_and(|spec| spec.is_served()) {
+        return Ok(false);
     }
+    let changed = gateways(ctx, tenant, Some(from_ref(name)), &[], Leeway::Force)?;
+    Ok(changed | elements(ctx, &[record])?)
 }
 
-/// Makes the router again if it was removed as idle between [`prepare`] and the attachment's record.
-fn keep_router(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    let Some(tenant) = record.tenant.as_ref().filter(|_| ctx.overlay().is_some()) else {
-        return Ok(());
-    };
-    if open_router(ctx, tenant)?.is_some() {
-        return Ok(());
+/// A network that moves to another tenant leaves its old router first.
+fn networks(ctx: &Context, before: &[Named], after: &[Named]) -> Result<bool> {
+    let is_served = |(_, spec): &&Named| spec.is_served();
+    let [mut gone, new] =
+        [before, after].map(|all| Vec::from_iter(all.iter().filter(is_served).cloned()));
+    let mut changed = false;
+    let to = new.first().map(|(_, spec)| &spec.tenant);
+    if let Some((_, old)) = gone.first().filter(|(_, old)| Some(&old.tenant) != to) {
+        changed = gateways(ctx, old.tenant.as_ref(), Some(&[]), &gone, Leeway::Force)?;
+        gone.clear();
     }
-    let _lock = ctx.lock_routes()?;
-    apply_router(ctx, (&read(ctx)?, tenant), (Some(&[]), &[]), Leeway::Make)
+    if let Some(tenant) = to {
+        let names = Vec::from_iter(new.iter().map(|(name, _)| name.clone()));
+        changed |= gateways(ctx, tenant.as_ref(), Some(&names), &gone, Leeway::Force)?;
+    }
+    Ok(changed)
 }
 
-/// Refuses a caller who could write a served network's record, but could neither apply it nor take it back.
-pub fn refuse_unprivileged() -> Result<()> {
-    match capability::effective()?.contains(&Capability::NetAdmin) {
-        true => Ok(()),
-        false => Err(Error::failed(
-            "a network with a tenant or NAT changes the host, which is not permitted",
-        )
-        .hint("run as root, or with CAP_SYS_ADMIN and CAP_NET_ADMIN")),
+/// In a fabric, a router may have been removed as idle just before an attachment's record was written.
+fn missing_routers(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
+    let mut changed = false;
+    for record in records.iter().filter(|record| !record.detaching) {
+        if let (Some(tenant), Some(_)) = (&record.tenant, ctx.overlay())
+            && lookup::open_router(ctx, tenant)?.is_none()
+        {
+            let _lock = ctx.lock_routes()?;
+            let changes = tenant::plan(ctx, &lookup::networks(ctx)?, tenant, &[], Leeway::Make)?;
+            changed |= run_router(ctx, changes, Some(&[]))?;
+        }
     }
+    Ok(changed)
 }
 
-/// Repairs the gateway and the published ports of a recorded attachment.
-pub fn revive(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    let Some(name) = record
-        .network
-        .as_ref()
-        .filter(|_| record.tenant.is_some() || lent::exists(ctx))
-    else {
-        return Ok(());
-    };
-    if !ctx
-        .registry()?
-        .network(name)?
-        .is_some_and(|spec| spec.is_served())
-    {
-        return Ok(());
-    }
-    follow(ctx, record.tenant.as_ref(), std::slice::from_ref(name), &[])?;
-    follow_ports(ctx, [record])
-}
-
-/// Follows a change to the published ports of these attachments, if they have or had any. The caller may hold
-/// the locks of their links.
-pub fn follow_ports<'r>(
-    ctx: &Context,
-    changed: impl IntoIterator<Item = &'r AttachmentRecord>,
-) -> Result<()> {
-    let changed = changed
-        .into_iter()
-        .flat_map(|one| [Some(one), one.replaces.as_deref()]);
-    let changed = changed.flatten().filter(|one| !one.publish.is_empty());
-    let tenants: BTreeSet<_> = changed.map(|one| one.tenant.as_ref()).collect();
+/// Converges the tables in which these attachments, or those that they replace, have elements. The routers come
+/// first, so that the host sends nothing to a port that a router does not know yet.
+fn elements(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
+    let records = records.iter().filter(|record| has_elements(record));
+    let records = records.flat_map(|record| [Some(*record), record.replaces.as_deref()]);
+    let tenants = BTreeSet::from_iter(records.flatten().map(|record| &record.tenant));
     if tenants.is_empty() {
-        return Ok(());
+        return Ok(false);
     }
     let _lock = ctx.lock_routes()?;
-    let fabric = read(ctx)?;
-    let mut forwards = fabric.forwards(&published(ctx)?);
+    let served = lookup::networks(ctx)?;
+    let forwards = served.forwards(&ctx.registry()?.published()?);
+    let mut changes = Vec::new();
     for tenant in tenants.into_iter().flatten() {
-        // A router that is missing gets its ports when it is made.
-        let (Some(wanted), Some(netns)) = (
-            fabric.router(tenant, ctx.store_id()?),
-            open_router(ctx, tenant)?,
-        ) else {
-            continue;
-        };
-        let own = forwards.routers.remove(tenant).unwrap_or_default();
-        let there = netns.run(|| tables::read(wanted.table.name, true))??;
-        let within = Within::Router(wanted.netns);
-        let changed = tables::change(&within, there, (wanted.table, Some(own)), wanted.translated);
-        change::run(ctx, Vec::from_iter(changed), None)?;
+        // A missing router gets its elements when it is created.
+        if let Some(router) = served.router(tenant, ctx.store_id()?)
+            && let Some(netns) = lookup::open_router(ctx, tenant)?
+        {
+            changes.extend(tenant::table(tenant, router, Some(&netns), &forwards)?);
+        }
     }
-    nat::of_ports(ctx, &fabric, forwards.host)?.run(ctx, None)
+    let changed = Plan::from(changes).run(ctx, None)?;
+    Ok(changed | nat::plan_ports(ctx, &served, &forwards.host)?.run(ctx, None)?)
+}
+
+/// Converges the host's NAT and a tenant's router. `gone` are networks whose links and bridges may be left.
+fn gateways(
+    ctx: &Context,
+    tenant: Option<&TenantName>,
+    focus: Focus<'_>,
+    gone: &[Named],
+    leeway: Leeway,
+) -> Result<bool> {
+    let (served, _locks) = lock(ctx, tenant, gone)?;
+    let new = focus.unwrap_or_default();
+    for name in new.iter().filter(|name| served.is_local_vlan(name)) {
+        ctx.warn(format!(
+            "the fabric does not carry the VLAN of `{name}`, for trunks may join its bridges; if none do, add it with --layer2"
+        ));
+    }
+    let nat =
+        || -> Result<bool> { Ok(nat_differs(ctx, &served)? && run_nat(ctx, &served, Some(new))?) };
+    let router = |name| run_router(ctx, tenant::plan(ctx, &served, name, gone, leeway)?, focus);
+    let changed = match tenant {
+        None => nat()?,
+        Some(name) if served.tenants.contains_key(name) => nat()? | router(name)?,
+        Some(name) => router(name)? | nat()?,
+    };
+    leg::leave_bridges(ctx, gone).map(|()| changed)
+}
+
+/// Converges the host's NAT with all published ports.
+fn whole_nat(ctx: &Context, focus: Focus<'_>) -> Result<bool> {
+    let (served, _locks) = lock(ctx, None, &[])?;
+    run_nat(ctx, &served, focus)
+}
+
+/// Locks the host's links of the NAT networks and of a tenant, and then the routes. Returns the networks as they
+/// are under the locks.
+fn lock(
+    ctx: &Context,
+    tenant: Option<&TenantName>,
+    gone: &[Named],
+) -> Result<(Networks, Vec<Lock>)> {
+    let served = lookup::networks(ctx)?;
+    let specs = gone.iter().map(|(_, spec)| spec);
+    let specs = specs.chain(served.networks.values());
+    let specs = specs.filter(|spec| spec.nat || spec.tenant.as_ref() == tenant);
+    let number = tenant.and_then(|name| served.tenants.get(name));
+    let uplink = number.copied().map(names::uplink);
+    let bridges = specs.filter_map(|spec| spec.bridge.as_ref());
+    let links = bridges.chain(&uplink).collect();
+    let (mut locks, _) = ctx.lock_links(&mut ctx.host_netlink()?, &links)?;
+    locks.push(ctx.lock_routes()?);
+    Ok((lookup::networks(ctx)?, locks))
+}
+
+/// Whether NAT differs in more than its published ports. It reads no attachment.
+fn nat_differs(ctx: &Context, served: &Networks) -> Result<bool> {
+    Ok(!nat::plan(ctx, served, false)?.is_done())
+}
+
+fn run_hub(ctx: &Context) -> Result<bool> {
+    Plan::from(hub::plan(ctx)?).run(ctx, None)
+}
+
+fn run_router(ctx: &Context, changes: Vec<Change>, focus: Focus<'_>) -> Result<bool> {
+    if ctx.overlay().is_some() && !changes.is_empty() {
+        run_hub(ctx)?;
+    }
+    Plan::from(changes).run(ctx, focus)
+}
+
+fn run_nat(ctx: &Context, served: &Networks, focus: Focus<'_>) -> Result<bool> {
+    let mut changed = ctx.overlay().is_some() && run_hub(ctx)?;
+    changed |= nat::plan(ctx, served, true)?.run(ctx, focus)?;
+    // A bridge that has lost its gateway in the first round need not forward any longer.
+    if nat_differs(ctx, served)? {
+        changed |= nat::plan(ctx, served, true)?.run(ctx, focus)?;
+    }
+    Ok(changed)
 }

@@ -5,50 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnetwork::IpNetwork;
 
-use super::change::{self, Change};
-use super::{forwarding, leg, tables};
-use crate::error::{Context as _, Error, Result};
+use super::change::{Change, Plan};
+use super::{forwarding, leg, lookup, tables};
+use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::host::bridge::addresses;
 use crate::ops::host::lent::Lent;
 use crate::plan::kind::bridge::is_ours;
 use crate::plan::{RouterStep, Side, Step, Within};
-use crate::router::{Item, NAT_TABLE, Nat, Networks};
-use crate::spec::{IfName, NetworkName, Sysctl, TenantName};
-use crate::sys::firewall::{self, Forward, Subject};
+use crate::router::{Forward, Item, NAT_TABLE, Nat, Networks, table_owner};
+use crate::spec::{IfName, Sysctl};
+use crate::sys::firewall::{self, Found, Subject};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::{addr, sysctl};
-
-#[derive(Default)]
-pub(super) struct Plan {
-    pub changes: Vec<Change>,
-    /// The note before the changes, and after them.
-    lent: [Option<Lent>; 2],
-}
-
-impl Plan {
-    pub(super) fn is_done(&self) -> bool {
-        self.changes.is_empty() && self.lent[0] == self.lent[1]
-    }
-
-    /// The note lists a thing from before it is made until after it is gone.
-    pub(super) fn run(self, ctx: &Context, focus: Option<&[NetworkName]>) -> Result<()> {
-        let [before, after] = self.lent;
-        let both = match (&before, &after) {
-            (Some(before), Some(after)) => Some(before.and(after)),
-            _ => before.clone().or_else(|| after.clone()),
-        };
-        if both != before {
-            Lent::write(ctx, both.as_ref())?;
-        }
-        change::run(ctx, self.changes, focus)?;
-        match after == both {
-            true => Ok(()),
-            false => Lent::write(ctx, after.as_ref()),
-        }
-    }
-}
 
 fn is_localnet(key: &str) -> bool {
     key.ends_with("/route_localnet")
@@ -57,14 +27,10 @@ fn is_localnet(key: &str) -> bool {
 /// The bridges that need to take answers for 127.0.0.1. That opens the host's loopback to them but for a rule,
 /// so it lasts only while they have such a port.
 fn localnet(nat: &Nat, forwards: &BTreeSet<Forward>) -> BTreeMap<String, IfName> {
-    let is_local =
-        |one: &&Forward| one.to.is_ipv4() && one.address.is_none_or(|own| own.is_loopback());
-    let leads_to = |subnet: &IpNetwork| {
-        forwards
-            .iter()
-            .filter(is_local)
-            .any(|one| subnet.contains(one.to.ip()))
-    };
+    let local = forwards.iter().filter(|forward| {
+        forward.to.is_ipv4() && forward.address.is_none_or(|own| own.is_loopback())
+    });
+    let leads_to = |subnet: &IpNetwork| local.clone().any(|port| subnet.contains(port.to.ip()));
     let bridges = nat.gateways.iter().filter(|(.., subnet)| leads_to(subnet));
     bridges
         .map(|(_, link, _)| (format!("net/ipv4/conf/{link}/route_localnet"), link.clone()))
@@ -72,14 +38,9 @@ fn localnet(nat: &Nat, forwards: &BTreeSet<Forward>) -> BTreeMap<String, IfName>
 }
 
 /// The changes that the host needs. Without `ports` it reads no attachment, and only tells whether any are
-/// needed. NAT stays while there are `routers`, even without records.
-pub(super) fn plan(
-    ctx: &Context,
-    fabric: &Networks,
-    ports: bool,
-    routers: impl Fn() -> Result<BTreeSet<TenantName>>,
-) -> Result<Plan> {
-    let (nat, before) = (fabric.nat(), Lent::read(ctx)?);
+/// needed. NAT stays while there are routers, even without records.
+pub(super) fn plan(ctx: &Context, served: &Networks, ports: bool) -> Result<Plan> {
+    let (nat, before) = (served.nat(), Lent::read(ctx)?);
     let is_needed = nat.is_needed();
     // A host without NAT may lack the right to read tables.
     let mut there = match tables::read(NAT_TABLE, ports) {
@@ -89,27 +50,20 @@ pub(super) fn plan(
     if !is_needed && there.is_none() && before.is_none() {
         return Ok(Plan::default());
     }
-    let store = ctx.store_id()?;
-    let owner = nat.table(store, &BTreeSet::new()).owner;
-    let is_others = there
-        .as_ref()
-        .is_some_and(|(found, _)| found.owner.as_ref().is_some_and(|it| *it != owner));
+    let owner = table_owner(ctx.store_id()?);
+    let is_others = there.take_if(|found| found.is_foreign(&owner)).is_some();
     if is_others && is_needed {
-        return Err(Error::conflict(format!(
-            "another state directory has tenants or NAT on this host, in the nftables table `{NAT_TABLE}`"
-        ))
-        .hint(format!("use that one; if it is gone: nft delete table inet {NAT_TABLE}")));
+        return Err(tables::taken(
+            NAT_TABLE,
+            "has tenants or NAT on this host, in",
+        ));
     }
-    there = there.filter(|_| !is_others);
-    if !is_needed
-        && routers()?
-            .iter()
-            .any(|one| !fabric.tenants.contains_key(one))
-    {
+    let is_orphan = |tenant| !served.tenants.contains_key(&tenant);
+    if !is_needed && lookup::routers(ctx)?.into_iter().any(is_orphan) {
         return Ok(Plan::default());
     }
-    let forwards = ports.then(|| tables::published(ctx)).transpose()?;
-    let forwards = forwards.map(|all| fabric.forwards(&all).host);
+    let forwards = ports.then(|| ctx.registry()?.published()).transpose()?;
+    let forwards = forwards.map(|all| served.forwards(&all).host);
     let mut lent = before.clone().map_or_else(|| Lent::empty(ctx), Ok)?;
     let mut host = ctx.host_netlink()?;
     let (mut rest, failed) = gateways(ctx, &mut host, &nat, &mut lent)?;
@@ -120,15 +74,12 @@ pub(super) fn plan(
         ports || !is_localnet(key)
     })?);
     if ports {
-        rest.extend(forwarding::of_uplinks(fabric));
+        rest.extend(forwarding::uplink_switches(served));
     }
     rest.extend(forwarding::global_ipv6(ctx, &mut host, &nat, &mut lent)?);
-    let mut left: BTreeSet<_> = before
-        .iter()
-        .flat_map(|it| &it.addresses)
-        .map(|(link, _)| link)
-        .collect();
-    left.retain(|link| !nat.gateways.iter().any(|(_, bridge, _)| bridge == *link));
+    let lent_before = before.iter().flat_map(|note| &note.addresses);
+    let mut left = BTreeSet::from_iter(lent_before.map(|(link, _)| link));
+    left.retain(|link| !nat.has_gateway_on(link));
     for link in left {
         rest.push(Change::new(String::new(), leg::leave_bridge(ctx, &mut host, link)?).silent());
     }
@@ -137,21 +88,10 @@ pub(super) fn plan(
     }
     // The table guards what the rest opens.
     let changes = if is_needed {
-        let table = nat.table(store, &forwarding::opened(ctx, &nat, &lent)?);
-        let translated = nat.sources.iter().map(|(_, subnet)| *subnet).collect();
-        let first = tables::change(&Within::Host, there, (table, forwards), translated);
+        let first = table(ctx, &nat, &lent, there, &forwards.unwrap_or_default())?;
         first.into_iter().chain(rest).collect()
     } else {
-        rest.extend(there.map(|(_, before)| {
-            let step = Within::Host.step(RouterStep::DelTable {
-                name: NAT_TABLE,
-                before,
-            });
-            Change::new(
-                format!("no network needs the nftables table `{NAT_TABLE}`"),
-                vec![step],
-            )
-        }));
+        rest.extend(there.map(|found| tables::removal(NAT_TABLE, found, "no network")));
         rest
     };
     let stays = is_needed || !lent.switches.is_empty() || !lent.ipv6.is_empty();
@@ -160,26 +100,36 @@ pub(super) fn plan(
 }
 
 /// Only the changes that published ports need. They touch no bridge, so they need no lock of one.
-pub(super) fn of_ports(
+pub(super) fn plan_ports(
     ctx: &Context,
-    fabric: &Networks,
-    forwards: BTreeSet<Forward>,
+    served: &Networks,
+    forwards: &BTreeSet<Forward>,
 ) -> Result<Plan> {
-    let (nat, before) = (fabric.nat(), Lent::read(ctx)?);
+    let (nat, before) = (served.nat(), Lent::read(ctx)?);
     let Some(mut lent) = before.clone().filter(|_| nat.is_needed()) else {
         return Ok(Plan::default());
     };
-    let mut needed = localnet(&nat, &forwards);
+    let mut needed = localnet(&nat, forwards);
     needed.retain(|key, _| sysctl::get(key).is_some());
     let switches = forwarding::switches(ctx, &needed, &mut lent, is_localnet)?;
-    let table = nat.table(ctx.store_id()?, &forwarding::opened(ctx, &nat, &lent)?);
-    let translated = nat.sources.iter().map(|(_, subnet)| *subnet).collect();
-    let there = tables::read(NAT_TABLE, true)?;
-    let first = tables::change(&Within::Host, there, (table, Some(forwards)), translated);
+    let first = table(ctx, &nat, &lent, tables::read(NAT_TABLE, true)?, forwards)?;
     Ok(Plan {
         changes: first.into_iter().chain(switches).collect(),
         lent: [before, Some(lent)],
     })
+}
+
+fn table(
+    ctx: &Context,
+    nat: &Nat,
+    lent: &Lent,
+    found: Option<Found>,
+    forwards: &BTreeSet<Forward>,
+) -> Result<Option<Change>> {
+    let mut table = nat.table(ctx.store_id()?, &forwarding::opened(ctx, nat, lent)?);
+    table.elements.extend(forwards.iter().map(Forward::element));
+    let translated = nat.sources.iter().map(|(_, subnet)| *subnet).collect();
+    Ok(tables::change(&Within::Host, found, table, translated))
 }
 
 /// The rules by which NAT's packets pass the policy of iptables' FORWARD.
@@ -189,19 +139,15 @@ fn rules(nat: &Nat) -> Result<Vec<Change>> {
     let missing = firewall::missing_for_nat(&flows)?;
     if let Some(first) = missing.first() {
         let line = format!("a firewall rule is missing: {first}");
-        changes.push(Change::new(
-            line,
-            vec![Within::Host.step(RouterStep::AddRules(missing))],
-        ));
+        let step = RouterStep::AddRules(missing);
+        changes.push(Change::step(line, &Within::Host, step));
     }
     let mut surplus = firewall::owned_for_nat()?;
     surplus.retain(|rule| !matches!(&rule.subject, Subject::Nat(flow) if flows.contains(flow)));
     if let Some(first) = surplus.first() {
         let line = format!("no network needs a firewall rule: {first}");
-        changes.push(Change::new(
-            line,
-            vec![Within::Host.step(RouterStep::DelRules(surplus))],
-        ));
+        let step = RouterStep::DelRules(surplus);
+        changes.push(Change::step(line, &Within::Host, step));
     }
     Ok(changes)
 }
@@ -212,7 +158,7 @@ fn held(host: &mut NetlinkSocket, name: &IfName) -> Result<Vec<IpNetwork>> {
     };
     let held = addr::get(host, link.index)
         .or_failed(|| format!("cannot read the addresses of `{name}`"))?;
-    Ok(held.iter().map(|one| one.ip).collect())
+    Ok(held.iter().map(|address| address.ip).collect())
 }
 
 /// Gives bridges their gateways, and takes back those that were lent. Also returns the bridges that cannot be
@@ -224,11 +170,8 @@ fn gateways(
     lent: &mut Lent,
 ) -> Result<(Vec<Change>, BTreeSet<IfName>)> {
     let (mut changes, mut failed) = (Vec::new(), BTreeSet::new());
-    let is_over = |(link, ip): &(IfName, IpNetwork)| {
-        !nat.gateways
-            .iter()
-            .any(|one| (&one.1, &one.2) == (link, ip))
-    };
+    let wanted = BTreeSet::from_iter(nat.gateways.iter().map(|(_, link, ip)| (link, ip)));
+    let is_over = |(link, ip): &(IfName, IpNetwork)| !wanted.contains(&(link, ip));
     for (link, ip) in lent.addresses.extract_if(.., is_over) {
         let held = held(host, &link)?;
         if held.contains(&ip) {
@@ -255,18 +198,9 @@ fn gateways(
             steps.push(Within::Host.step(RouterStep::Add(Item::Address(link.clone(), *ip))));
             lent.addresses.insert((link.clone(), *ip));
         }
-        let line = match &steps {
-            Ok(steps) if steps.is_empty() => continue,
-            Ok(_) => format!("the gateway {ip} of network `{network}` is not up on `{link}`"),
-            Err(error) => format!("network `{network}`: {error}"),
-        };
         failed.extend(steps.is_err().then(|| link.clone()));
-        let (line, network) = (Some(line), Some(network.clone()));
-        changes.push(Change {
-            line,
-            network,
-            steps,
-        });
+        let line = format!("the gateway {ip} of network `{network}` is not up on `{link}`");
+        changes.extend(Change::for_network(network, line, steps));
     }
     Ok((changes, failed))
 }

@@ -1,95 +1,81 @@
-//! Compares a table of nftables and its published ports.
-
-use std::collections::BTreeSet;
+//! Compares a table of nftables with the wanted one.
 
 use ipnetwork::IpNetwork;
 
 use super::change::Change;
-use crate::error::{Context as _, Result};
-use crate::ops::Context;
+use crate::error::{Context as _, Error, Result};
 use crate::plan::{RouterStep, Within};
-use crate::registry::record::AttachmentRecord;
-use crate::router::TRANSPORT_TABLE;
-use crate::sys::firewall::lasting::{self, Found};
-use crate::sys::firewall::{Forward, LastingTable, Transport};
-
-pub(super) type There = Option<(Found, BTreeSet<Forward>)>;
-
-/// This host's attachments that publish ports.
-pub fn published(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
-    let mut all = ctx.registry()?.attachments_naming(&["\"publish\":"])?;
-    all.retain(|one| !one.publish.is_empty());
-    Ok(all)
-}
+use crate::router::Forward;
+use crate::sys::firewall::{Difference, Edit, Found, LastingTable, lasting};
 
 /// Reads a table in the namespace of this thread.
-pub(super) fn read(name: &str, with_ports: bool) -> Result<There> {
-    let cannot = || format!("cannot read the nftables table `{name}`");
-    let found = match name {
-        TRANSPORT_TABLE => lasting::read_with_set(name),
-        _ => lasting::read(name),
-    };
-    let Some(found) = found.or_failed(cannot)? else {
-        return Ok(None);
-    };
-    let forwards = with_ports.then(|| lasting::forwards(name)).transpose();
-    Ok(Some((
-        found,
-        forwards.or_failed(cannot)?.unwrap_or_default(),
-    )))
+pub(super) fn read(name: &str, with_elements: bool) -> Result<Option<Found>> {
+    lasting::read(name, with_elements)
+        .or_failed(|| format!("cannot read the nftables table `{name}`"))
 }
 
-/// Without wanted ports, only the rules are compared.
+/// Replaces the table, or edits its elements if only they differ. `translated` are the subnets behind its NAT.
 pub(super) fn change(
     within: &Within,
-    there: There,
-    (table, forwards): (LastingTable, Option<BTreeSet<Forward>>),
+    found: Option<Found>,
+    table: LastingTable,
     translated: Vec<IpNetwork>,
 ) -> Option<Change> {
     let name = table.name;
-    let (how, before) = match there {
-        None => ("is missing", BTreeSet::new()),
-        Some((found, before)) if !found.is(&table) => ("has other rules", before),
-        Some((_, before)) => return ports(within, name, &before, &forwards?),
+    let (how, before) = match found {
+        None => ("is missing", [].into()),
+        Some(found) => match found.difference(&table)? {
+            Difference::Definition => ("has other rules", found.elements),
+            Difference::Elements(edit) => {
+                let line = describe(name, &edit)?;
+                return Some(Change::step(
+                    line,
+                    within,
+                    RouterStep::EditTable(name, edit),
+                ));
+            }
+        },
     };
+    let line = format!("the nftables table `{name}` {how}");
     let step = RouterStep::WriteTable {
         table,
         before,
-        forwards: forwards.unwrap_or_default(),
         translated,
     };
-    Some(Change::new(
-        format!("the nftables table `{name}` {how}"),
-        vec![within.step(step)],
-    ))
+    Some(Change::step(line, within, step))
 }
 
-fn ports(
-    within: &Within,
-    table: &'static str,
-    before: &BTreeSet<Forward>,
-    wanted: &BTreeSet<Forward>,
-) -> Option<Change> {
-    let gone: Vec<_> = before.difference(wanted).copied().collect();
-    let new: Vec<_> = wanted.difference(before).copied().collect();
-    let first = new.first().or(gone.first())?;
-    let protocol = if first.transport == Transport::Tcp {
-        "tcp"
-    } else {
-        "udp"
-    };
-    let how = if new.is_empty() {
-        "is published without a record"
-    } else {
-        "is not published"
-    };
-    let more = match gone.len() + new.len() {
-        1 => String::new(),
-        all => format!(", and {} more entries differ", all - 1),
-    };
-    let line = format!("port {}/{protocol} {how}{more}", first.port);
-    Some(Change::new(
+/// Deletes a table of the host that `nobody` needs.
+pub(super) fn removal(name: &'static str, found: Found, nobody: &str) -> Change {
+    let line = format!("{nobody} needs the nftables table `{name}`");
+    Change::step(
         line,
-        vec![within.step(RouterStep::Forwards { table, gone, new })],
+        &Within::Host,
+        RouterStep::DelTable(name, found.elements),
+    )
+}
+
+/// The error for a table of the host that belongs to another store.
+pub(super) fn taken(name: &str, how: &str) -> Error {
+    let hint = format!("use that one; if it is gone: nft delete table inet {name}");
+    Error::conflict(format!(
+        "another state directory {how} the nftables table `{name}`"
     ))
+    .hint(hint)
+}
+
+fn describe(table: &str, edit: &Edit) -> Option<String> {
+    let first = edit.new.first().or(edit.gone.first())?;
+    let line = match Forward::from_element(first) {
+        Some(port) if edit.new.is_empty() => format!("{port} is published without a record"),
+        Some(port) => format!("{port} is not published"),
+        None => format!(
+            "an entry of `{}` in the nftables table `{table}` differs",
+            first.set
+        ),
+    };
+    Some(match edit.gone.len() + edit.new.len() {
+        1 => line,
+        all => format!("{line}, and {} more entries differ", all - 1),
+    })
 }

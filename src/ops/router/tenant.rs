@@ -4,56 +4,52 @@ use std::collections::BTreeSet;
 
 use super::change::{self, Change};
 use super::inside::{self, Comparison, is_given};
-use super::{leg, mesh, pair, tables};
+use super::{Named, leg, lookup, mesh, pair, tables};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::plan::{RouterStep, Step, Within};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::router::{self, Contents, OpenRouter};
-use crate::router::{Item, Networks, ROUTER_TABLE, Router, names, port_items};
-use crate::spec::{IfName, NetworkName, NetworkSpec, TenantName};
+use crate::router::{Forward, Forwards, Item, Networks, ROUTER_TABLE, Router, names, port_items};
+use crate::spec::{IfName, TenantName};
 use crate::sys::addr;
 use crate::sys::netlink::NetlinkSocket;
+use crate::sys::netns::Netns;
 use crate::sys::netns_file;
 
-/// That of containers, unless they ask for another. The host tells them if its own way out is narrower.
+/// That of containers, unless they ask for another. The host tells them if its own outbound path is narrower.
 const UPLINK_MTU: u32 = 1500;
 
 /// Whether a router has its links to the host, and its table, which is made last.
-pub(super) fn seems_whole(ctx: &Context, fabric: &Networks, tenant: &TenantName) -> Result<bool> {
-    let Some(wanted) = fabric.router(tenant, ctx.store_id()?) else {
+pub(super) fn seems_whole(ctx: &Context, served: &Networks, tenant: &TenantName) -> Result<bool> {
+    let Some(wanted) = served.router(tenant, ctx.store_id()?) else {
         return Ok(false);
     };
     let Some(netns) = router::find(&wanted.netns)? else {
         return Ok(false);
     };
     let mut host = ctx.host_netlink()?;
-    for pair in wanted
-        .uplink
-        .iter()
-        .chain(wanted.legs.iter().map(|leg| &leg.pair))
-    {
+    let legs = wanted.legs.iter().map(|leg| &leg.pair);
+    for pair in wanted.uplink.iter().chain(legs) {
         if !links::find(&mut host, &pair.outside)?.is_some_and(|link| link.carrier) {
             return Ok(false);
         }
     }
     let table = netns.run(|| tables::read(ROUTER_TABLE, false))??;
-    Ok(table.is_some_and(|(found, _)| found.is(&wanted.table)))
+    Ok(table.is_some_and(|found| found.difference(&wanted.table).is_none()))
 }
 
 /// Whether this host needs a tenant's router. In a fabric that is so only with the tenant's containers, or
 /// with a bridge of somebody's choice that may have its machines behind it.
-pub(super) fn is_needed(ctx: &Context, fabric: &Networks, tenant: &TenantName) -> Result<bool> {
-    let (Some(_), Some(number)) = (&fabric.overlay, fabric.tenants.get(tenant)) else {
+pub(super) fn is_needed(ctx: &Context, served: &Networks, tenant: &TenantName) -> Result<bool> {
+    let (Some(_), Some(number)) = (&served.overlay, served.tenants.get(tenant)) else {
         return Ok(true);
     };
     let registry = ctx.registry()?;
-    for bridge in fabric
-        .networks_of(tenant)
-        .filter_map(|(_, spec)| spec.bridge.as_ref())
-    {
-        let is_its = |one: &AttachmentRecord| one.tenant.as_ref() == Some(tenant);
+    let specs = served.networks_of(tenant);
+    for bridge in specs.filter_map(|(_, spec)| spec.bridge.as_ref()) {
+        let is_its = |record: &AttachmentRecord| record.tenant.as_ref() == Some(tenant);
         if leg::is_chosen(ctx, bridge)? || !registry.users_where(bridge, is_its)?.is_empty() {
             return Ok(true);
         }
@@ -61,12 +57,19 @@ pub(super) fn is_needed(ctx: &Context, fabric: &Networks, tenant: &TenantName) -
     registry.link_is_used(&names::uplink(*number))
 }
 
+/// Whether this host of a fabric has a tenant's router without needing it.
+pub(super) fn is_idle(ctx: &Context, served: &Networks, tenant: &TenantName) -> Result<bool> {
+    Ok(served.overlay.is_some()
+        && lookup::open_router(ctx, tenant)?.is_some()
+        && !is_needed(ctx, served, tenant)?)
+}
+
 /// What a plan may do beyond keeping a router as it should be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Leeway {
     /// A router without networks stays while containers are on it, for the store may be the wrong one.
     None,
-    /// It goes.
+    /// Such a router is removed.
     Force,
     /// A router is made although nothing needs it yet.
     Make,
@@ -75,37 +78,35 @@ pub(super) enum Leeway {
 /// The changes that a router needs, in order.
 pub(super) fn plan(
     ctx: &Context,
-    fabric: &Networks,
+    served: &Networks,
     tenant: &TenantName,
-    gone: &[(NetworkName, NetworkSpec)],
+    gone: &[Named],
     leeway: Leeway,
 ) -> Result<Vec<Change>> {
     let store = ctx.store_id()?;
     let (name, mark) = (names::netns(tenant, store), names::mark(tenant, store));
     let mut open = OpenRouter::open(&name)?;
-    if open.is_none() && leeway != Leeway::Make && !is_needed(ctx, fabric, tenant)? {
+    if open.is_none() && leeway != Leeway::Make && !is_needed(ctx, served, tenant)? {
         return Ok(Vec::new());
     }
     // The kernel is read before the records, so what a command has made meanwhile has its record.
-    let there = open
-        .as_mut()
-        .map(OpenRouter::contents)
-        .transpose()?
-        .unwrap_or_default();
-    let wanted = fabric.router(tenant, store);
+    let there = open.as_mut().map(OpenRouter::contents).transpose()?;
+    let there = there.unwrap_or_default();
+    let wanted = served.router(tenant, store);
     let mut changes = surplus(ctx, (&name, &mark), &there, wanted.as_ref(), gone);
     let Some(wanted) = wanted else {
         return Ok(removal(name, &there, changes, leeway == Leeway::Force));
     };
     changes.extend(open.is_none().then(|| inside::namespace(&name)));
-    let rest = furnish(ctx, (fabric, tenant), wanted, (open.as_ref(), &there))?;
-    changes.extend(
-        rest.into_iter()
-            .map(|one| match open.is_none() && one.steps.is_ok() {
-                true => one.silent(),
-                false => one,
-            }),
-    );
+    let rest = furnish(ctx, (served, tenant), wanted, (open.as_ref(), &there))?;
+    // A missing namespace explains all other differences.
+    changes.extend(rest.into_iter().map(|change| {
+        if open.is_none() && change.steps.is_ok() {
+            change.silent()
+        } else {
+            change
+        }
+    }));
     Ok(changes)
 }
 
@@ -120,27 +121,21 @@ fn surplus(
     (netns, mark): (&str, &str),
     there: &Contents,
     wanted: Option<&Router>,
-    gone: &[(NetworkName, NetworkSpec)],
+    gone: &[Named],
 ) -> Vec<Change> {
-    let present = there.links.values().filter(|link| is_own(&link.name));
-    let present: BTreeSet<IfName> = present.filter_map(|link| link.name.parse().ok()).collect();
-    let mut all = &present | &leg::of_gone(gone).collect();
+    let present = inside::links(there, is_own);
+    let mut all = &present | &leg::legs_of(gone).collect();
     if let Some(router) = wanted {
         all.retain(|name| !router.inside.contains(&Item::Up(name.clone())));
     }
     let removal = |name: IfName| {
-        let is_leg = names::is_leg(name.as_str());
-        let mut steps = Vec::from_iter(
-            is_leg
-                .then(|| leg::leave_switch(ctx, &name, mark))
-                .flatten(),
-        );
-        let within = Within::Router(netns.to_owned());
-        steps.extend(
-            present
-                .contains(&name)
-                .then(|| within.step(RouterStep::DelPort(name.clone()))),
-        );
+        let mut steps = Vec::new();
+        if names::is_leg(name.as_str()) {
+            steps.extend(leg::leave_switch(ctx, &name, mark));
+        }
+        if present.contains(&name) {
+            steps.push(Within::Router(netns.to_owned()).step(RouterStep::DelPort(name.clone())));
+        }
         Change::new(format!("no network needs its link `{name}`"), steps)
     };
     all.into_iter().map(removal).collect()
@@ -174,38 +169,21 @@ fn removal(name: String, there: &Contents, pairs: Vec<Change>, force: bool) -> V
 /// make.
 fn ports(
     ctx: &Context,
-    (fabric, tenant): (&Networks, &TenantName),
+    (served, tenant): (&Networks, &TenantName),
     there: &Contents,
 ) -> Result<BTreeSet<Item>> {
-    let present: BTreeSet<&str> = there
-        .links
-        .values()
-        .map(|link| link.name.as_str())
-        .collect();
+    let present = inside::links(there, |_| true);
     let mut items = BTreeSet::new();
-    let Some(number) = fabric.tenants.get(tenant).filter(|_| !present.is_empty()) else {
+    let Some(number) = served.tenants.get(tenant).filter(|_| !present.is_empty()) else {
         return Ok(items);
     };
-    for record in ctx
-        .registry()?
-        .users_where(&names::uplink(*number), |one| !one.detaching)?
-    {
-        let port = record
-            .router_port
-            .as_ref()
-            .filter(|port| present.contains(port.as_str()));
-        let spec = record
-            .network
-            .as_ref()
-            .and_then(|name| fabric.networks.get_key_value(name));
-        if let (Some(port), Some((name, spec))) = (port, spec) {
-            let bridge = spec.layer2.then(|| names::bridge(name));
-            items.extend(port_items(
-                port,
-                &record.addresses,
-                &spec.gateways,
-                bridge.as_ref(),
-            ));
+    let (registry, uplink) = (ctx.registry()?, names::uplink(*number));
+    for record in registry.users_where(&uplink, |record| !record.detaching)? {
+        if let (Some(port), Some(name)) = (&record.router_port, &record.network)
+            && let Some(spec) = served.networks.get(name).filter(|_| present.contains(port))
+        {
+            let (addresses, bridge) = (&record.addresses, spec.layer2.then(|| names::bridge(name)));
+            items.extend(port_items(port, addresses, &spec.gateways, bridge.as_ref()));
         }
     }
     Ok(items)
@@ -213,18 +191,19 @@ fn ports(
 
 fn furnish(
     ctx: &Context,
-    of @ (fabric, tenant): (&Networks, &TenantName),
+    (served, tenant): (&Networks, &TenantName),
     router: Router,
     (open, there): (Option<&OpenRouter>, &Contents),
 ) -> Result<Vec<Change>> {
     let mut host = ctx.host_netlink()?;
-    let (mut wanted, mut is_current) = (&router.inside | &ports(ctx, of, there)?, true);
-    if fabric.overlay.is_some() {
-        let networks: Vec<_> = fabric.networks_of(tenant).map(|(name, _)| name).collect();
+    let (mut wanted, mut is_current) =
+        (&router.inside | &ports(ctx, (served, tenant), there)?, true);
+    if served.overlay.is_some() {
+        let networks: Vec<_> = served.networks_of(tenant).map(|(name, _)| name).collect();
         let known = mesh::read(ctx, &networks)?;
         // An address that a container has here stays here, whatever the store says.
         let own: BTreeSet<_> = wanted.iter().filter_map(Item::slot).collect();
-        let far = fabric.far_items(tenant, &known.mesh).into_iter();
+        let far = served.far_items(tenant, &known.mesh).into_iter();
         wanted.extend(far.filter(|item| item.slot().is_none_or(|slot| !own.contains(&slot))));
         is_current = known.is_current;
     }
@@ -232,27 +211,26 @@ fn furnish(
     let mut changes = comparison.settings();
     if let Some(pair) = &router.uplink {
         let end = pair::plan(&mut host, (&router, there), pair, UPLINK_MTU)?;
-        comparison
-            .new
-            .extend(end.link.is_none().then(|| pair.inside.clone()));
+        if end.link.is_none() {
+            comparison.new.insert(pair.inside.clone());
+        }
         changes.extend(uplink(&mut host, &router, end)?);
     }
     let mut prepared = leg::Prepared::new();
     for leg in &router.legs {
         let (change, is_new) = leg::plan(ctx, &mut host, (&router, there), (leg, &mut prepared));
-        comparison
-            .new
-            .extend(is_new.then(|| leg.pair.inside.clone()));
-        if change.as_ref().is_some_and(|one| one.steps.is_err()) {
-            comparison
-                .wanted
-                .retain(|item| item.link() != Some(&leg.pair.inside));
+        let link = &leg.pair.inside;
+        comparison.new.extend(is_new.then(|| link.clone()));
+        if change.as_ref().is_some_and(|change| change.steps.is_err()) {
+            comparison.wanted.retain(|item| item.link() != Some(link));
         }
         changes.extend(change);
     }
     changes.extend(comparison.tunnels(&router.tunnels, there));
     changes.extend(comparison.rest(is_current));
-    changes.extend(table(ctx, of, router, open)?);
+    let forwards = served.forwards(&published(ctx, served.tenants.get(tenant), &router)?);
+    let netns = open.map(|open| &open.netns);
+    changes.extend(table(tenant, router, netns, &forwards)?);
     Ok(changes)
 }
 
@@ -274,63 +252,45 @@ fn uplink(host: &mut NetlinkSocket, router: &Router, end: pair::End) -> Result<V
         .or_failed(|| format!("cannot read the addresses of `{name}`"))?;
     let mut has = change::settings(&router.outside);
     has.extend(link.up.then(|| Item::Up(name.clone())));
-    has.extend(held.iter().map(|one| Item::Address(name.clone(), one.ip)));
-    changes.extend(
-        router
-            .outside
-            .difference(&has)
-            .map(|item| Change::add(&Within::Host, item)),
-    );
-    let given = held.iter().filter(|one| is_given(one));
-    let given = given.map(|one| Item::Address(name.clone(), one.ip));
-    for item in given.filter(|item| !router.outside.contains(item)) {
-        let line = format!("no record asks for {item}");
-        changes.push(Change::new(
-            line,
-            vec![Within::Host.step(RouterStep::Del(item))],
-        ));
-    }
+    let item = |address: &addr::Address| Item::Address(name.clone(), address.ip);
+    has.extend(held.iter().map(item));
+    let missing = router.outside.difference(&has);
+    changes.extend(missing.map(|item| Change::add(&Within::Host, item)));
+    let given = BTreeSet::from_iter(held.iter().filter(|address| is_given(address)).map(item));
+    let surplus = given.difference(&router.outside);
+    changes.extend(surplus.map(|item| Change::delete(&Within::Host, item)));
     Ok(changes)
 }
 
-fn table(
+/// The host's attachments with published ports. A new tenant has none, and does not pay for reading those of the
+/// others.
+fn published(
     ctx: &Context,
-    (fabric, tenant): (&Networks, &TenantName),
-    router: Router,
-    open: Option<&OpenRouter>,
-) -> Result<Option<Change>> {
-    let there = open.map(|open| open.netns.run(|| tables::read(ROUTER_TABLE, true)));
-    let there = there.transpose()?.transpose()?.flatten();
-    // A new tenant has no attachment, and does not pay for reading those of the others.
-    let registry = ctx.registry()?;
-    let uplink = fabric
-        .tenants
-        .get(tenant)
-        .map(|number| names::uplink(*number));
-    let mut is_used = false;
+    number: Option<&u16>,
+    router: &Router,
+) -> Result<Vec<AttachmentRecord>> {
+    let (registry, uplink) = (ctx.registry()?, number.copied().map(names::uplink));
     for link in router.legs.iter().map(|leg| &leg.bridge).chain(&uplink) {
-        is_used |= registry.link_is_used(link)?;
+        if registry.link_is_used(link)? {
+            return registry.published();
+        }
     }
-    let published = if is_used {
-        tables::published(ctx)?
-    } else {
-        Vec::new()
-    };
-    let forwards = fabric
-        .forwards(&published)
-        .routers
-        .remove(tenant)
-        .unwrap_or_default();
-    let translated = if open.is_some() {
-        router.translated
-    } else {
-        Vec::new()
-    };
-    let within = Within::Router(router.netns);
-    Ok(tables::change(
-        &within,
-        there,
-        (router.table, Some(forwards)),
-        translated,
-    ))
+    Ok(Vec::new())
+}
+
+/// Compares a router's table, with the elements that attachments put into it. `netns` is none for a router
+/// that is yet to be created.
+pub(super) fn table(
+    tenant: &TenantName,
+    mut router: Router,
+    netns: Option<&Netns>,
+    forwards: &Forwards,
+) -> Result<Option<Change>> {
+    let ports = forwards.routers.get(tenant).into_iter().flatten();
+    router.table.elements.extend(ports.map(Forward::element));
+    let read = netns.map(|netns| netns.run(|| tables::read(ROUTER_TABLE, true))?);
+    // A new router has no connections that began without NAT.
+    let translated = netns.map_or(Vec::new(), |_| router.translated);
+    let (within, found) = (Within::Router(router.netns), read.transpose()?.flatten());
+    Ok(tables::change(&within, found, router.table, translated))
 }

@@ -1,19 +1,9 @@
 //! Rules that stop packets, with their counters: what grows while packets are sent has stopped them.
 
-use super::expr::{
-    NF_DROP, NFTA_DATA_VERDICT, NFTA_EXPR_DATA, NFTA_EXPR_NAME, NFTA_IMMEDIATE_DATA,
-    NFTA_LIST_ELEM, NFTA_RULE_EXPRESSIONS, NFTA_VERDICT_CODE,
-};
 use super::nfsock::{Nfnetlink, is_unsupported};
+use super::uapi::*;
 use crate::error::{Context as _, Result};
 use crate::sys::netlink::attribute::Attributes;
-
-const NFT_MSG_GETRULE: u16 = 7;
-const NFTA_RULE_TABLE: u16 = 1;
-const NFTA_RULE_CHAIN: u16 = 2;
-const NFTA_RULE_HANDLE: u16 = 3;
-const NFTA_COUNTER_PACKETS: u16 = 2;
-const NFTA_TARGET_NAME: u16 = 1;
 
 /// A rule that drops or rejects what it matches.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,7 +84,7 @@ pub(super) fn read(family: u8, rule: Attributes<'_>) -> Option<Stopping> {
     }
     Some(Stopping {
         family,
-        table: rule.string(NFTA_RULE_TABLE)?.to_owned(),
+        table: rule.string(NFTA_TABLE)?.to_owned(),
         chain: rule.string(NFTA_RULE_CHAIN)?.to_owned(),
         handle: rule.be64(NFTA_RULE_HANDLE)?,
         packets: packets.filter(|_| stops)?,

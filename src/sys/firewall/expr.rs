@@ -10,43 +10,10 @@ use super::bridge::{Bridge, IFNAMSIZ};
 use super::nat::NatFlow;
 use super::route::{Direction, Subnet};
 use super::rule::{Family, Subject};
-use crate::sys::netlink::attribute::{Attributes, Writer, c_string, octets};
+use super::term::{self, Term};
+use super::uapi::*;
+use crate::sys::netlink::attribute::{Attributes, Writer, c_string};
 
-const NFTA_RULE_HANDLE: u16 = 3;
-pub(super) const NFTA_RULE_EXPRESSIONS: u16 = 4;
-pub(super) const NFTA_RULE_USERDATA: u16 = 7;
-pub(super) const NFTA_LIST_ELEM: u16 = 1;
-pub(super) const NFTA_EXPR_NAME: u16 = 1;
-pub(super) const NFTA_EXPR_DATA: u16 = 2;
-const NFTA_META_DREG: u16 = 1;
-pub(super) const NFTA_META_KEY: u16 = 2;
-pub(super) const NFT_META_IIFNAME: u32 = 6;
-pub(super) const NFT_META_OIFNAME: u32 = 7;
-const NFTA_CMP_SREG: u16 = 1;
-pub(super) const NFTA_CMP_OP: u16 = 2;
-pub(super) const NFTA_CMP_DATA: u16 = 3;
-const NFT_CMP_EQ: u32 = 0;
-const NFTA_PAYLOAD_DREG: u16 = 1;
-const NFTA_PAYLOAD_BASE: u16 = 2;
-const NFTA_PAYLOAD_OFFSET: u16 = 3;
-const NFTA_PAYLOAD_LEN: u16 = 4;
-const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
-const NFTA_BITWISE_SREG: u16 = 1;
-const NFTA_BITWISE_DREG: u16 = 2;
-const NFTA_BITWISE_LEN: u16 = 3;
-const NFTA_BITWISE_MASK: u16 = 4;
-const NFTA_BITWISE_XOR: u16 = 5;
-pub(super) const NFTA_DATA_VALUE: u16 = 1;
-pub(super) const NFTA_DATA_VERDICT: u16 = 2;
-pub(super) const NFTA_VERDICT_CODE: u16 = 1;
-const NFTA_IMMEDIATE_DREG: u16 = 1;
-pub(super) const NFTA_IMMEDIATE_DATA: u16 = 2;
-pub(super) const NFT_REG_VERDICT: u32 = 0;
-const NFT_REG_1: u32 = 1;
-pub(super) const NF_DROP: u32 = 0;
-pub(super) const NF_ACCEPT: u32 = 1;
-pub(super) const NFTA_MATCH_NAME: u16 = 1;
-pub(super) const NFTA_MATCH_INFO: u16 = 3;
 /// `NFTNL_UDATA_RULE_COMMENT` (libnftnl/udata.h): a byte of type, one of length, text.
 const UDATA_COMMENT: u8 = 0;
 
@@ -58,83 +25,24 @@ pub(super) fn write(body: &mut Writer, subject: &Subject) {
                 write_link(list, Direction::From, bridge.as_str());
                 write_link(list, Direction::To, bridge.as_str());
             }
-            Subject::Route(subnet, direction) => write_subnet(list, subnet.get(), *direction),
+            Subject::Route(subnet, direction) => term::within(list, direction.end(), subnet.get()),
             Subject::Nat(flow) => {
                 write_link(list, flow.direction, &flow.link);
-                write_subnet(list, flow.subnet, flow.direction);
+                term::within(list, flow.direction.end(), flow.subnet);
             }
         }
-        expression(list, "counter", |_| {});
-        write_verdict(list, NF_ACCEPT);
+        term::expression(list, "counter", |_| {});
+        Term::Accept.write(list);
     });
     body.put(NFTA_RULE_USERDATA, &comment(&subject.mark()));
 }
 
-pub(super) fn write_verdict(list: &mut Writer, code: u32) {
-    expression(list, "immediate", |data| {
-        data.be32(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT);
-        data.nest(NFTA_IMMEDIATE_DATA, |value| {
-            value.nest(NFTA_DATA_VERDICT, |verdict| {
-                verdict.be32(NFTA_VERDICT_CODE, code);
-            });
-        });
-    });
-}
-
 fn write_link(list: &mut Writer, direction: Direction, name: &str) {
-    let key = match direction {
-        Direction::From => NFT_META_IIFNAME,
-        Direction::To => NFT_META_OIFNAME,
-    };
-    expression(list, "meta", |data| {
-        data.be32(NFTA_META_DREG, NFT_REG_1);
-        data.be32(NFTA_META_KEY, key);
-    });
-    expression(list, "cmp", |data| {
-        data.be32(NFTA_CMP_SREG, NFT_REG_1);
-        data.be32(NFTA_CMP_OP, NFT_CMP_EQ);
-        // With its NUL the name is compared as a whole; without, as a prefix.
-        data.nest(NFTA_CMP_DATA, |value| match name.strip_suffix('*') {
-            Some(start) => value.put(NFTA_DATA_VALUE, start.as_bytes()),
-            None => value.string(NFTA_DATA_VALUE, name),
-        });
-    });
-}
-
-fn write_subnet(list: &mut Writer, subnet: IpNetwork, direction: Direction) {
-    let address = octets(subnet.ip());
-    let prefix = usize::from(subnet.prefix());
-    let length = address.len() as u32;
-    expression(list, "payload", |data| {
-        data.be32(NFTA_PAYLOAD_DREG, NFT_REG_1);
-        data.be32(NFTA_PAYLOAD_BASE, NFT_PAYLOAD_NETWORK_HEADER);
-        data.be32(
-            NFTA_PAYLOAD_OFFSET,
-            direction.offset(Family::of(subnet.ip())),
-        );
-        data.be32(NFTA_PAYLOAD_LEN, length);
-    });
-    if prefix < address.len() * 8 {
-        keep_bits(list, &mask(prefix, address.len()));
-    }
-    expression(list, "cmp", |data| {
-        data.be32(NFTA_CMP_SREG, NFT_REG_1);
-        data.be32(NFTA_CMP_OP, NFT_CMP_EQ);
-        data.nest(NFTA_CMP_DATA, |value| value.put(NFTA_DATA_VALUE, &address));
-    });
-}
-
-/// Clears the other bits of what was loaded into the first register.
-pub(super) fn keep_bits(list: &mut Writer, mask: &[u8]) {
-    expression(list, "bitwise", |data| {
-        data.be32(NFTA_BITWISE_SREG, NFT_REG_1);
-        data.be32(NFTA_BITWISE_DREG, NFT_REG_1);
-        data.be32(NFTA_BITWISE_LEN, mask.len() as u32);
-        data.nest(NFTA_BITWISE_MASK, |value| value.put(NFTA_DATA_VALUE, mask));
-        data.nest(NFTA_BITWISE_XOR, |value| {
-            value.put(NFTA_DATA_VALUE, &vec![0; mask.len()]);
-        });
-    });
+    term::load_link(list, direction.end(), 0);
+    // With its NUL the name is compared as a whole; without, as a prefix.
+    let whole = format!("{name}\0");
+    let bytes = name.strip_suffix('*').unwrap_or(&whole).as_bytes();
+    term::compare(list, NFT_CMP_EQ, bytes);
 }
 
 /// The bytes of an IPv6 address. No rule of netpipe's loads more.
@@ -144,13 +52,6 @@ fn mask(prefix: usize, length: usize) -> Vec<u8> {
     let bits = |byte: usize| prefix.saturating_sub(byte * 8).min(8);
     let byte = |byte| !(0xffu16 >> bits(byte)) as u8;
     (0..length).map(byte).collect()
-}
-
-pub(super) fn expression(list: &mut Writer, name: &str, data: impl FnOnce(&mut Writer)) {
-    list.nest(NFTA_LIST_ELEM, |element| {
-        element.string(NFTA_EXPR_NAME, name);
-        element.nest(NFTA_EXPR_DATA, data);
-    });
 }
 
 /// The comment as nft stores it: type, length with the NUL, text, NUL.
@@ -331,7 +232,7 @@ impl<'a> Shape<'a> {
 fn subnet(offset: u32, first: &[u8], bits: u32) -> Option<(Subnet, Direction)> {
     let all = Family::ALL.into_iter();
     let mut places = all.flat_map(|family| Direction::BOTH.map(|direction| (family, direction)));
-    let (family, direction) = places.find(|(family, way)| way.offset(*family) == offset)?;
+    let (family, direction) = places.find(|(family, way)| way.end().offset(*family) == offset)?;
     let ip: std::net::IpAddr = match family {
         Family::V4 => filled::<4>(first)?.into(),
         Family::V6 => filled::<16>(first)?.into(),

@@ -5,24 +5,17 @@
 //! same rule. So a rule is known by its comment, which ends with a digest of what netpipe wrote.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use sha2::{Digest, Sha256};
 
-use super::expr::{NFTA_DATA_VALUE, NFTA_RULE_USERDATA, stored_comment};
-use super::nfchain::{
-    NFPROTO_INET, NFT_MSG_GETRULE, NFT_MSG_GETSETELEM, NFT_MSG_GETTABLE, NFT_TABLE_F_DORMANT,
-};
+use super::expr::stored_comment;
 use super::nfsock::{Nfnetlink, is_unsupported};
-use super::port_map::{Forward, PortMap};
-use super::rule::Family;
-use super::table::{
-    At, Changes, Element, NFTA_RULE_CHAIN, NFTA_SET_ELEM_DATA, NFTA_SET_ELEM_KEY,
-    NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_SET_NAME, NFTA_TABLE, NFTA_TABLE_FLAGS, NFTA_TABLE_USERDATA,
-};
-use super::term::{Set, Term};
-use crate::sys::netlink::attribute::{Attributes, Writer, ip, octets};
-use crate::sys::netlink::{KernelResult, Request};
+use super::set::{Edit, Element, Set};
+use super::table::{At, Changes};
+use super::term::Term;
+use super::uapi::*;
+use crate::sys::netlink::KernelResult;
+use crate::sys::netlink::attribute::{Attributes, Writer};
 
 /// With the digest, a comment stays below the 128 bytes that nft reads back.
 const LONGEST_REASON: usize = 110;
@@ -64,49 +57,73 @@ impl LastingChain {
     }
 }
 
-/// A table of the family `inet`. Without a set, it has every [`PortMap`].
+/// A table of the family `inet`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LastingTable {
     pub name: &'static str,
     /// The table's comment.
     pub owner: String,
     pub chains: Vec<LastingChain>,
-    /// A set of single addresses, with its elements. Its stem is [`ADDRESSES`].
-    pub set: Option<(Set, BTreeSet<IpAddr>)>,
+    pub sets: Vec<Set>,
+    /// The elements of all its sets.
+    pub elements: BTreeSet<Element>,
 }
 
-/// The stem of a table's set of addresses.
-pub const ADDRESSES: &str = "hosts";
+impl LastingTable {
+    /// The comments of the rules of each chain that has any.
+    fn comments(&self) -> BTreeMap<String, Vec<String>> {
+        let chains = self.chains.iter().filter(|chain| !chain.rules.is_empty());
+        chains
+            .map(|chain| (chain.name.to_owned(), chain.comments().collect()))
+            .collect()
+    }
+}
 
 /// A table as the kernel has it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Found {
     pub owner: Option<String>,
     is_dormant: bool,
-    /// Those of the rules of each chain that has any.
     comments: BTreeMap<String, Vec<String>>,
-    /// The elements of its set, if they were read.
-    addresses: BTreeSet<IpAddr>,
+    /// None if only the rules were read. Sets of types that netpipe does not know are left out.
+    sets: Option<BTreeSet<Set>>,
+    pub elements: BTreeSet<Element>,
+}
+
+/// How a table in the kernel differs from the wanted one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Difference {
+    /// It is dormant, or has other rules or sets, so it has to be replaced.
+    Definition,
+    Elements(Edit),
 }
 
 impl Found {
-    /// Whether it is in force and has these rules and addresses and no others, whoever owns it.
-    pub fn is(&self, wanted: &LastingTable) -> bool {
-        let mut addresses = wanted.set.iter().map(|(_, all)| all);
-        self.has_rules_of(wanted) && addresses.all(|all| *all == self.addresses)
+    /// Whether the table's comment names another owner.
+    pub fn is_foreign(&self, owner: &str) -> bool {
+        self.owner.as_ref().is_some_and(|found| found != owner)
     }
 
-    pub fn has_rules_of(&self, wanted: &LastingTable) -> bool {
-        let chains = wanted.chains.iter().filter(|chain| !chain.rules.is_empty());
-        let comments: BTreeMap<String, Vec<String>> = chains
-            .map(|chain| (chain.name.to_owned(), chain.comments().collect()))
-            .collect();
-        !self.is_dormant && self.comments == comments
+    /// Compares as much as was read. The owner does not count.
+    pub fn difference(&self, wanted: &LastingTable) -> Option<Difference> {
+        if self.is_dormant || self.comments != wanted.comments() {
+            return Some(Difference::Definition);
+        }
+        if *self.sets.as_ref()? != wanted.sets.iter().cloned().collect() {
+            return Some(Difference::Definition);
+        }
+        let (found, wanted) = (&self.elements, &wanted.elements);
+        let edit = Edit {
+            gone: found.difference(wanted).cloned().collect(),
+            new: wanted.difference(found).cloned().collect(),
+        };
+        (edit != Edit::default()).then_some(Difference::Elements(edit))
     }
 }
 
-/// None also on a kernel without nf_tables.
-pub fn read(name: &str) -> KernelResult<Option<Found>> {
+/// Reads a table's rules, and on request its sets and their elements. None also on a kernel without
+/// nf_tables.
+pub fn read(name: &str, with_elements: bool) -> KernelResult<Option<Found>> {
     let Some((mut nf, mut found)) = open(name)? else {
         return Ok(None);
     };
@@ -119,63 +136,31 @@ pub fn read(name: &str) -> KernelResult<Option<Found>> {
     for (chain, comment) in rules {
         found.comments.entry(chain).or_default().push(comment);
     }
-    Ok(Some(found))
-}
-
-/// The same with the elements of its set.
-pub fn read_with_set(name: &str) -> KernelResult<Option<Found>> {
-    let Some(mut found) = read(name)? else {
-        return Ok(None);
-    };
-    let mut nf = Nfnetlink::open()?;
-    for family in Family::ALL {
-        let (stem, ends) = (ADDRESSES, &[]);
-        let set = Set { stem, family, ends }.name();
-        let address = |element: Attributes<'_>| ip(part(element, NFTA_SET_ELEM_KEY)?);
-        found
-            .addresses
-            .extend(elements(&mut nf, name, &set, address)?);
+    if with_elements {
+        let sets = nf.dump(NFT_MSG_GETSET, NFPROTO_INET, table, |_, set| Set::read(set))?;
+        for set in &sets {
+            found.elements.extend(elements(&mut nf, name, set)?);
+        }
+        found.sets = Some(sets.into_iter().collect());
     }
     Ok(Some(found))
 }
 
-/// The elements of the table's maps; none if it is not there.
-pub fn forwards(name: &str) -> KernelResult<BTreeSet<Forward>> {
-    let mut all = BTreeSet::new();
-    let Some((mut nf, _)) = open(name)? else {
-        return Ok(all);
-    };
-    for map in PortMap::all() {
-        all.extend(elements(&mut nf, name, map.name(), read_element)?);
-    }
-    Ok(all)
-}
-
-/// A set that is missing has none.
-fn elements<T>(
-    nf: &mut Nfnetlink,
-    table: &str,
-    set: &str,
-    read: impl Fn(Attributes<'_>) -> Option<T>,
-) -> KernelResult<Vec<T>> {
+fn elements(nf: &mut Nfnetlink, table: &str, set: &Set) -> KernelResult<Vec<Element>> {
     let named = |body: &mut Writer| {
         body.string(NFTA_TABLE, table);
-        body.string(NFTA_SET_NAME, set);
+        body.string(NFTA_SET_NAME, &set.name);
     };
     let parts = nf.dump(NFT_MSG_GETSETELEM, NFPROTO_INET, named, |_, part| {
         let list = part.inside(NFTA_SET_ELEM_LIST_ELEMENTS)?;
-        Some(Vec::from_iter(
-            list.filter_map(|(_, element)| read(Attributes(element))),
-        ))
+        let read = |(_, element)| set.read_element(Attributes(element));
+        Some(Vec::from_iter(list.filter_map(read)))
     });
-    match parts {
-        Err(error) if error.errno == libc::ENOENT => Ok(Vec::new()),
-        parts => Ok(parts?.into_iter().flatten().collect()),
-    }
+    Ok(parts?.into_iter().flatten().collect())
 }
 
 /// Replaces the whole table at once: no packet finds it missing or half made.
-pub fn write(table: &LastingTable, forwards: &BTreeSet<Forward>) -> KernelResult<()> {
+pub fn write(table: &LastingTable) -> KernelResult<()> {
     let changes = Changes(table.name);
     let mut nf = Nfnetlink::open()?;
     let mut batch = Vec::new();
@@ -184,15 +169,7 @@ pub fn write(table: &LastingTable, forwards: &BTreeSet<Forward>) -> KernelResult
         batch.extend(changes.delete_table());
     }
     batch.push(changes.new_table(&table.owner));
-    if let Some((set, all)) = &table.set {
-        batch.push(changes.new_set(1, &set.name(), set.key(), None));
-        let elements: Vec<Element> = all.iter().map(|one| (octets(*one), None)).collect();
-        batch.extend(changes.new_elements(&set.name(), &elements));
-    } else {
-        for (id, map) in (1..).zip(PortMap::all()) {
-            batch.push(changes.new_set(id, map.name(), map.key(), Some(map.value())));
-        }
-    }
+    batch.extend(changes.new_sets(&table.sets));
     let chains = table.chains.iter();
     batch.extend(chains.map(|chain| changes.new_chain(chain.name, chain.hook, chain.is_nat)));
     for chain in &table.chains {
@@ -200,23 +177,20 @@ pub fn write(table: &LastingTable, forwards: &BTreeSet<Forward>) -> KernelResult
             batch.push(changes.new_rule(chain.name, &rule.terms, Some(&comment)));
         }
     }
-    batch.extend(additions(changes, &forwards.iter()));
+    // Last, because a verdict may name a chain.
+    batch.extend(changes.new_elements(&table.elements));
     nf.batch(0, batch.into_iter())
 }
 
-/// Deletes and adds elements at once. One of `gone` that is not there is ENOENT, and nothing changes.
-pub fn edit(name: &str, gone: &[Forward], new: &[Forward]) -> KernelResult<()> {
-    let changes = Changes(name);
-    let mut batch = Vec::new();
-    for map in PortMap::all() {
-        let gone = gone.iter().filter(|one| one.map() == map);
-        let keys: Vec<Element> = gone.map(|one| (one.key(), None)).collect();
-        batch.extend(changes.delete_elements(map.name(), &keys));
-    }
-    batch.extend(additions(changes, &new.iter()));
-    if batch.is_empty() {
+/// Deletes and adds elements in one batch. If one to delete is missing, the error is ENOENT and nothing
+/// changes.
+pub fn edit(name: &str, edit: &Edit) -> KernelResult<()> {
+    if *edit == Edit::default() {
         return Ok(());
     }
+    let changes = Changes(name);
+    let mut batch = changes.delete_elements(&edit.gone);
+    batch.extend(changes.new_elements(&edit.new));
     Nfnetlink::open()?.batch(0, batch.into_iter())
 }
 
@@ -227,18 +201,6 @@ pub fn delete(name: &str) -> KernelResult<bool> {
     };
     nf.batch(0, Changes(name).delete_table().into_iter())?;
     Ok(true)
-}
-
-fn additions<'f>(
-    changes: Changes<'_>,
-    forwards: &(impl Iterator<Item = &'f Forward> + Clone),
-) -> Vec<Request> {
-    let of_map = |map: PortMap| {
-        let own = forwards.clone().filter(|one| one.map() == map);
-        let elements: Vec<Element> = own.map(|one| (one.key(), Some(one.value()))).collect();
-        changes.new_elements(map.name(), &elements)
-    };
-    PortMap::all().flat_map(of_map).collect()
 }
 
 /// A socket, and the table without its rules, if it is there.
@@ -258,19 +220,72 @@ fn head(nf: &mut Nfnetlink, name: &str) -> KernelResult<Option<Found>> {
         Some(Found {
             owner: owner.map(str::to_owned),
             is_dormant: table.be32(NFTA_TABLE_FLAGS)? & NFT_TABLE_F_DORMANT != 0,
-            comments: BTreeMap::new(),
-            addresses: BTreeSet::new(),
+            ..Found::default()
         })
     })
 }
 
-fn part(element: Attributes<'_>, kind: u16) -> Option<&[u8]> {
-    element.inside(kind)?.find(NFTA_DATA_VALUE)
-}
+#[cfg(test)]
+mod tests {
+    use super::super::{Type, Value};
+    use super::*;
 
-fn read_element(element: Attributes<'_>) -> Option<Forward> {
-    Forward::read(
-        part(element, NFTA_SET_ELEM_KEY)?,
-        part(element, NFTA_SET_ELEM_DATA)?,
-    )
+    fn links(pairs: &[(u16, &str)]) -> Vec<Element> {
+        let element = |&(port, link): &(u16, &str)| {
+            Element::new("links", &[Value::Port(port)], &[Value::Link(link.into())])
+        };
+        pairs.iter().map(element).collect()
+    }
+
+    fn table(term: Term, elements: &[(u16, &str)]) -> LastingTable {
+        let (why, terms) = ("a reason", vec![term]);
+        LastingTable {
+            name: "test",
+            owner: String::new(),
+            chains: vec![LastingChain {
+                name: "only",
+                hook: None,
+                is_nat: false,
+                rules: vec![LastingRule { why, terms }],
+            }],
+            sets: vec![Set::new("links", &[Type::Port], &[Type::Link])],
+            elements: links(elements).into_iter().collect(),
+        }
+    }
+
+    fn found(table: &LastingTable) -> Found {
+        Found {
+            comments: table.comments(),
+            sets: Some(table.sets.iter().cloned().collect()),
+            elements: table.elements.clone(),
+            ..Found::default()
+        }
+    }
+
+    #[test]
+    fn only_the_elements_that_were_read_and_differ_are_edited() {
+        let before = table(Term::Accept, &[(1, "a"), (2, "b"), (3, "c")]);
+        let after = table(Term::Accept, &[(1, "a"), (2, "x"), (4, "d")]);
+        let (gone, new) = (links(&[(2, "b"), (3, "c")]), links(&[(2, "x"), (4, "d")]));
+        let edit = Difference::Elements(Edit { gone, new });
+        let mut found = found(&before);
+        assert_eq!(found.difference(&before), None);
+        assert_eq!(found.difference(&after), Some(edit));
+        found.sets = None;
+        assert_eq!(found.difference(&after), None);
+    }
+
+    #[test]
+    fn other_rules_or_sets_need_a_new_table() {
+        let wanted = table(Term::Accept, &[]);
+        let mut others = [&wanted; 5].map(found);
+        others[0] = found(&table(Term::Drop, &[]));
+        others[1].is_dormant = true;
+        others[2].sets = Some([].into());
+        others[3].sets = Some([Set::new("links", &[Type::Port], &[])].into());
+        (others[4].sets, others[4].comments) = Default::default();
+        for other in others {
+            assert_eq!(other.difference(&wanted), Some(Difference::Definition));
+        }
+    }
 }

@@ -15,7 +15,7 @@ use std::process::{Command, Stdio};
 
 use super::bridge::Bridge;
 use super::nat::NatFlow;
-use super::others::{Foreign, Listed, is_in_position};
+use super::others::{self, Foreign, Listed, is_in_position};
 use super::route::{Direction, Subnet};
 use super::rule::{Backend, Chain, Family, Rule, Subject, Table};
 use super::state::{Filter, Policy};
@@ -33,23 +33,6 @@ pub(super) struct Snapshot {
     pub(super) filter: Filter,
     /// The rules of both chains, in the order in which a packet meets them.
     pub(super) listed: Vec<Listed>,
-}
-
-impl Snapshot {
-    /// netpipe's own rules, one entry for each copy.
-    fn owned(self, family: Family) -> Vec<Rule> {
-        let own = self.listed.into_iter().filter_map(|rule| match rule {
-            Listed::Own { chain, subject, .. } => Some(Rule {
-                family,
-                backend: Backend::Legacy,
-                table: Table::Filter,
-                chain,
-                subject,
-            }),
-            Listed::ToDockerUser | Listed::Other(_) => None,
-        });
-        own.collect()
-    }
 }
 
 /// Whether the filter table exists in this network namespace. Asked first, because the
@@ -95,8 +78,8 @@ pub(super) fn owned(family: Family) -> Result<Vec<Rule>> {
     if !in_use(family)? || find_program(family).is_none() {
         return Ok(Vec::new());
     }
-    let found = snapshot(family)?;
-    Ok(found.map(|found| found.owned(family)).unwrap_or_default())
+    let listed = snapshot(family)?.map_or(Vec::new(), |found| found.listed);
+    Ok(others::owned(listed, family, Backend::Legacy))
 }
 
 /// Appends a rule to its chain and removes earlier ones for the same packets, unless one is already
@@ -110,7 +93,7 @@ pub(super) fn add(rule: &Rule) -> Result<()> {
     }
     edit("-A", rule)?;
     // `-D` takes the first of several equal rules, so the new one is left.
-    let earlier = found.owned(rule.family).into_iter();
+    let earlier = others::owned(found.listed, rule.family, Backend::Legacy).into_iter();
     let mut earlier = earlier.filter(|own| own.subject == rule.subject);
     earlier.try_for_each(|own| edit("-D", &own))
 }
@@ -219,13 +202,7 @@ fn parse_rule(family: Family, line: &str) -> Option<Rule> {
             }
         }
     };
-    let rule = Rule {
-        family,
-        backend: Backend::Legacy,
-        table: Table::Filter,
-        chain,
-        subject,
-    };
+    let rule = Rule::new(family, Backend::Legacy, chain, subject);
     (listed(&rule) == line).then_some(rule)
 }
 
@@ -380,7 +357,7 @@ mod tests {
         );
         assert_eq!(snapshot.filter.forward_policy, Some(Policy::Drop));
         assert!(snapshot.filter.docker_user);
-        let owned = snapshot.owned(Family::V4);
+        let owned = others::owned(snapshot.listed, Family::V4, Backend::Legacy);
         let found: Vec<_> = owned
             .iter()
             .map(|rule| (rule.chain, rule.subject.mark()))

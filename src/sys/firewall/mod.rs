@@ -36,13 +36,14 @@ mod nft;
 mod others;
 mod own_table;
 mod part;
-mod port_map;
 mod probe;
 mod route;
 mod rule;
+mod set;
 mod state;
 mod table;
 mod term;
+mod uapi;
 
 use std::collections::BTreeSet;
 use std::slice::from_ref;
@@ -50,22 +51,22 @@ use std::slice::from_ref;
 use crate::error::Result;
 use crate::sys::link::NfCall;
 use nft::Nft;
-use others::{Listed, is_in_position};
+use others::is_in_position;
 
 pub use bridge::Bridge;
 pub use counted::{Stopping, grown, stopping};
-pub use lasting::{Found, LastingChain, LastingRule, LastingTable};
+pub use lasting::{Difference, Found, LastingChain, LastingRule, LastingTable};
 pub use legacy_watch::LegacyWatch;
 pub use nat::NatFlow;
 pub use own_table::{OwnChain, OwnTable};
 pub use part::Part;
-pub use port_map::{Forward, PortMap};
 pub use probe::{Cause, Flow, Hook, Obstacle, Probe, Scope, Service};
 pub use route::{Direction, RouteRule, Subnet};
 pub use rule::{Backend, BridgeRule, Chain, Family, Rule, Subject, Table};
+pub use set::{Edit, Element, Set, Type, Value, Verdict};
 pub use state::{FamilyState, Filter, ForwardState, Policy, Warning};
 pub use table::At;
-pub use term::{End, Set, Term, Transport};
+pub use term::{End, Field, Term, Transport};
 
 /// The rules that the bridge needs and does not have where they must be. Changes nothing.
 ///
@@ -77,18 +78,9 @@ pub fn needed(bridge: &str, own: NfCall) -> Result<Vec<BridgeRule>> {
         if !state::bridge_netfilter(family)?.is_some_and(|all| all || family.is_called(own)) {
             continue;
         }
-        for (backend, rules) in dropping(family)? {
-            let bridge = Bridge::new(bridge)?;
-            if !is_in_position(&rules, &Subject::Bridge(bridge.clone())) {
-                missing.push(BridgeRule {
-                    family,
-                    backend,
-                    table: Table::Filter,
-                    chain: Chain::Forward,
-                    bridge,
-                });
-            }
-        }
+        let subjects = || Ok(vec![Subject::Bridge(Bridge::new(bridge)?)]);
+        let rules = forward_rules(family, subjects, true)?.into_iter();
+        missing.extend(rules.filter_map(Rule::into_bridge_rule));
     }
     Ok(missing)
 }
@@ -114,74 +106,56 @@ pub fn has_other_tables() -> Result<bool> {
 
 /// The rules that a route's subnet needs, whether it has them or not.
 pub fn needed_for_route(subnet: Subnet) -> Result<Vec<RouteRule>> {
-    rules_for_route(subnet, |_, _| true)
+    rules_for_route(subnet, false)
 }
 
 /// The route's missing or misplaced rules.
 pub fn missing_for_route(subnet: Subnet) -> Result<Vec<RouteRule>> {
-    rules_for_route(subnet, |rules, subject| !is_in_position(rules, subject))
+    rules_for_route(subnet, true)
 }
 
-fn rules_for_route(
-    subnet: Subnet,
-    wanted: impl Fn(&[Listed], &Subject) -> bool,
-) -> Result<Vec<RouteRule>> {
-    let family = subnet.family();
-    let mut found = Vec::new();
-    for (backend, rules) in dropping(family)? {
-        let directions = Direction::BOTH.into_iter();
-        let directions = directions.filter(|way| wanted(&rules, &Subject::Route(subnet, *way)));
-        found.extend(directions.map(|direction| RouteRule {
-            family,
-            backend,
-            table: Table::Filter,
-            chain: Chain::Forward,
-            subnet,
-            direction,
-        }));
-    }
-    Ok(found)
+fn rules_for_route(subnet: Subnet, only_missing: bool) -> Result<Vec<RouteRule>> {
+    let both = Direction::BOTH.map(|direction| Subject::Route(subnet, direction));
+    let rules = forward_rules(subnet.family(), || Ok(both.to_vec()), only_missing)?.into_iter();
+    Ok(rules.filter_map(Rule::into_route_rule).collect())
 }
 
 /// The missing or misplaced rules for these flows.
 pub fn missing_for_nat(flows: &[NatFlow]) -> Result<Vec<Rule>> {
+    let family = |flow: &NatFlow| Family::of(flow.subnet.ip());
+    let subject = |flow: &NatFlow| {
+        NatFlow::checked(&flow.link, flow.subnet, flow.direction).map(Subject::Nat)
+    };
     let mut missing = BTreeSet::new();
-    for family in Family::ALL {
-        let flows = flows
-            .iter()
-            .filter(|flow| Family::of(flow.subnet.ip()) == family);
-        if flows.clone().next().is_none() {
-            continue;
-        }
-        for (backend, rules) in dropping(family)? {
-            for flow in flows.clone() {
-                let subject =
-                    Subject::Nat(NatFlow::checked(&flow.link, flow.subnet, flow.direction)?);
-                if !is_in_position(&rules, &subject) {
-                    missing.insert(Rule {
-                        family,
-                        backend,
-                        table: Table::Filter,
-                        chain: Chain::Forward,
-                        subject,
-                    });
-                }
-            }
-        }
+    for used in BTreeSet::from_iter(flows.iter().map(family)) {
+        let own = || flows.iter().filter(|flow| family(flow) == used);
+        missing.extend(forward_rules(used, || own().map(subject).collect(), true)?);
     }
     Ok(missing.into_iter().collect())
 }
 
-/// The filters of a family whose policy drops forwarded packets, each with its rules.
-fn dropping(family: Family) -> Result<Vec<(Backend, Vec<Listed>)>> {
-    let mut found = Vec::new();
-    let mut nft = Nft::open()?;
+/// A rule for each subject, in each filter of the family whose policy drops forwarded packets. Without such a
+/// filter the subjects are not built, so a name that no rule could have is no error.
+fn forward_rules(
+    family: Family,
+    subjects: impl Fn() -> Result<Vec<Subject>>,
+    only_missing: bool,
+) -> Result<Vec<Rule>> {
+    let (mut nft, mut dropping) = (Nft::open()?, Vec::new());
     if nft.drops(family)? {
-        found.push((Backend::Nft, nft.listed(family)?));
+        dropping.push((Backend::Nft, nft.listed(family)?));
     }
     let legacy = legacy::snapshot(family)?.filter(|legacy| legacy.filter.drops());
-    found.extend(legacy.map(|legacy| (Backend::Legacy, legacy.listed)));
-    Ok(found)
+    dropping.extend(legacy.map(|legacy| (Backend::Legacy, legacy.listed)));
+    let mut rules = Vec::new();
+    for (backend, listed) in dropping {
+        for subject in subjects()? {
+            if !(only_missing && is_in_position(&listed, &subject)) {
+                rules.push(Rule::new(family, backend, Chain::Forward, subject));
+            }
+        }
+    }
+    Ok(rules)
 }
 
 /// Those of these rules for whose packets there is none of netpipe's yet, wherever it is: what
@@ -287,7 +261,7 @@ fn all_owned() -> Result<BTreeSet<Rule>> {
 /// Every rule of netpipe's for bridges in this network namespace, or those of one bridge;
 /// each once.
 pub fn owned(bridge: Option<&str>) -> Result<Vec<BridgeRule>> {
-    let rules = all_owned()?.into_iter().filter_map(Rule::of_bridge);
+    let rules = all_owned()?.into_iter().filter_map(Rule::into_bridge_rule);
     let wanted = |rule: &BridgeRule| bridge.is_none_or(|name| rule.bridge.as_str() == name);
     Ok(rules.filter(wanted).collect())
 }
@@ -303,7 +277,7 @@ pub fn owned_for_nat() -> Result<Vec<Rule>> {
 /// Every rule of netpipe's for routes in this network namespace, or those of one subnet;
 /// each once.
 pub fn owned_for_routes(subnet: Option<Subnet>) -> Result<Vec<RouteRule>> {
-    let rules = all_owned()?.into_iter().filter_map(Rule::of_route);
+    let rules = all_owned()?.into_iter().filter_map(Rule::into_route_rule);
     let wanted = |rule: &RouteRule| subnet.is_none_or(|wanted| rule.subnet == wanted);
     Ok(rules.filter(wanted).collect())
 }

@@ -2,44 +2,16 @@
 //!
 //! Source: linux/netfilter/nf_tables.h; net/netfilter/nf_tables_api.c.
 
-use super::expr::NFTA_LIST_ELEM;
 use super::nfsock::Nfnetlink;
 use super::own_table;
 use super::rule::{Backend, Chain, Family, Table};
 use super::state::{Filter, Policy};
+use super::uapi::*;
 use crate::sys::netlink::KernelResult;
 use crate::sys::netlink::attribute::{Attributes, Writer};
 
-pub(super) const NFT_MSG_GETTABLE: u16 = 1;
-const NFT_MSG_GETSET: u16 = 10;
-pub(super) const NFT_MSG_GETSETELEM: u16 = 13;
-const NFT_MSG_GETCHAIN: u16 = 4;
-pub(super) const NFT_MSG_GETRULE: u16 = 7;
-const NFTA_CHAIN_TABLE: u16 = 1;
-const NFTA_CHAIN_NAME: u16 = 3;
-const NFTA_CHAIN_HOOK: u16 = 4;
-const NFTA_CHAIN_POLICY: u16 = 5;
-const NFTA_HOOK_HOOKNUM: u16 = 1;
-const NFTA_RULE_TABLE: u16 = 1;
-const NFTA_RULE_CHAIN: u16 = 2;
-const NFTA_TABLE_NAME: u16 = 1;
-const NFTA_TABLE_FLAGS: u16 = 2;
-pub(super) const NFT_TABLE_F_DORMANT: u32 = 1;
-/// Requests for a set and for its elements name it by the same attributes.
-const NFTA_SET_TABLE: u16 = 1;
-const NFTA_SET_NAME: u16 = 2;
-const NFTA_SET_KEY_LEN: u16 = 5;
-const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
-
 /// `NF_INET_FORWARD` and `NF_BR_FORWARD` are the same number.
 const HOOK_FORWARD: u32 = 2;
-const NF_DROP: u32 = 0;
-
-/// `NFPROTO_*` of linux/netfilter.h.
-pub(super) const NFPROTO_INET: u8 = 1;
-const NFPROTO_IPV4: u8 = 2;
-const NFPROTO_BRIDGE: u8 = 7;
-const NFPROTO_IPV6: u8 = 10;
 
 pub(super) fn nfproto(family: Family) -> u8 {
     match family {
@@ -72,7 +44,7 @@ pub(super) fn drops(nf: &mut Nfnetlink, family: Family) -> KernelResult<bool> {
 
 fn ask(nf: &mut Nfnetlink, family: Family, chain: Chain) -> KernelResult<Option<Option<Policy>>> {
     let name = |body: &mut Writer| {
-        body.string(NFTA_CHAIN_TABLE, Table::Filter.as_str());
+        body.string(NFTA_TABLE, Table::Filter.as_str());
         body.string(NFTA_CHAIN_NAME, chain.as_str());
     };
     nf.get(NFT_MSG_GETCHAIN, nfproto(family), name, |attrs| {
@@ -123,42 +95,29 @@ fn family_name(nfproto: u8) -> Option<&'static str> {
 
 /// The family and name of each table that is in force, but netpipe's own.
 pub(super) fn tables(nf: &mut Nfnetlink) -> KernelResult<Vec<(&'static str, String)>> {
-    nf.dump(
-        NFT_MSG_GETTABLE,
-        0,
-        |_| {},
-        |family, table| {
-            let is_awake = table.be32(NFTA_TABLE_FLAGS)? & NFT_TABLE_F_DORMANT == 0;
-            let name = table.string(NFTA_TABLE_NAME)?;
-            let name = (is_awake && !name.starts_with(own_table::PREFIX)).then_some(name)?;
-            Some((family_name(family)?, name.to_owned()))
-        },
-    )
+    let read = |family, table: Attributes<'_>| {
+        let is_awake = table.be32(NFTA_TABLE_FLAGS)? & NFT_TABLE_F_DORMANT == 0;
+        let name = table.string(NFTA_TABLE)?;
+        let name = (is_awake && !name.starts_with(own_table::PREFIX)).then_some(name)?;
+        Some((family_name(family)?, name.to_owned()))
+    };
+    nf.dump(NFT_MSG_GETTABLE, 0, |_| {}, read)
 }
 
 /// The base chains of those tables.
 pub(super) fn bases(nf: &mut Nfnetlink) -> KernelResult<Vec<BaseChain>> {
     let tables = tables(nf)?;
-    nf.dump(
-        NFT_MSG_GETCHAIN,
-        0,
-        |_| {},
-        |family, chain| {
-            let hook = chain.inside(NFTA_CHAIN_HOOK)?.be32(NFTA_HOOK_HOOKNUM)?;
-            let table = (
-                family_name(family)?,
-                chain.string(NFTA_CHAIN_TABLE)?.to_owned(),
-            );
-            let name = chain.string(NFTA_CHAIN_NAME)?.to_owned();
-            tables.contains(&table).then(|| BaseChain {
-                family,
-                table: table.1,
-                name,
-                hook,
-                drops: chain.be32(NFTA_CHAIN_POLICY) == Some(NF_DROP),
-            })
-        },
-    )
+    let read = |family, chain: Attributes<'_>| {
+        let table = (family_name(family)?, chain.string(NFTA_TABLE)?.to_owned());
+        tables.contains(&table).then_some(BaseChain {
+            family,
+            table: table.1,
+            name: chain.string(NFTA_CHAIN_NAME)?.to_owned(),
+            hook: chain.inside(NFTA_CHAIN_HOOK)?.be32(NFTA_HOOK_HOOKNUM)?,
+            drops: chain.be32(NFTA_CHAIN_POLICY) == Some(NF_DROP),
+        })
+    };
+    nf.dump(NFT_MSG_GETCHAIN, 0, |_| {}, read)
 }
 
 /// The attributes of each rule of a chain in the table of `base`; none if it has gone meanwhile.
@@ -168,19 +127,15 @@ pub(super) fn rules(
     chain: &str,
 ) -> KernelResult<Vec<Vec<u8>>> {
     let place = |body: &mut Writer| {
-        body.string(NFTA_RULE_TABLE, &base.table);
+        body.string(NFTA_TABLE, &base.table);
         body.string(NFTA_RULE_CHAIN, chain);
     };
-    match nf.dump(NFT_MSG_GETRULE, base.family, place, |_, rule| {
-        Some(rule.0.to_vec())
-    }) {
-        Err(error) if error.errno == libc::ENOENT => Ok(Vec::new()),
-        rules => rules,
-    }
+    let bytes = |_, rule: Attributes<'_>| Some(rule.0.to_vec());
+    nf.dump(NFT_MSG_GETRULE, base.family, place, bytes)
 }
 
 fn write_set(body: &mut Writer, base: &BaseChain, set: &str) {
-    body.string(NFTA_SET_TABLE, &base.table);
+    body.string(NFTA_TABLE, &base.table);
     body.string(NFTA_SET_NAME, set);
 }
 

@@ -6,6 +6,7 @@ use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::errno::Errno;
 
+use super::uapi::*;
 use crate::sys::netlink::attribute::{Attributes, Writer};
 use crate::sys::netlink::{KernelError, KernelResult, NetlinkSocket, Request};
 
@@ -15,8 +16,6 @@ const BATCH_BEGIN: u16 = 0x10;
 const BATCH_END: u16 = 0x11;
 /// `NFNL_BATCH_GENID`: the batch is refused unless the rules still are of that generation.
 const NFNL_BATCH_GENID: u16 = 1;
-const NFT_MSG_GETGEN: u16 = 16;
-const NFTA_GEN_ID: u16 = 1;
 /// Bytes of `struct nfgenmsg`: family, version, and a number in the network's order.
 const NFGENMSG: usize = 4;
 
@@ -47,7 +46,8 @@ impl Nfnetlink {
         NetlinkSocket::open_on(NETLINK_NETFILTER).map(Self)
     }
 
-    /// Dumps objects; `parse` takes those that are wanted, by family and attributes.
+    /// Dumps objects; `parse` takes those that are wanted, by family and attributes. A table, chain or set that is
+    /// missing has none: another process may delete it at any time.
     pub(super) fn dump<T>(
         &mut self,
         kind: u16,
@@ -55,9 +55,13 @@ impl Nfnetlink {
         body: impl FnOnce(&mut Writer),
         parse: impl Fn(u8, Attributes<'_>) -> Option<T>,
     ) -> KernelResult<Vec<T>> {
-        self.0.ask(request(kind, NLM_F_DUMP, family, body), |body| {
+        let found = self.0.ask(request(kind, NLM_F_DUMP, family, body), |body| {
             parse(*body.first()?, Attributes(body.get(NFGENMSG..)?))
-        })
+        });
+        match found {
+            Err(error) if error.errno == libc::ENOENT => Ok(Vec::new()),
+            found => found,
+        }
     }
 
     pub(super) fn get<T>(

@@ -9,17 +9,10 @@ use super::nfsock::{self, Nfnetlink, is_unsupported};
 use super::others::{self, Listed, is_in_position};
 use super::rule::{Backend, Chain, Family, Rule, Table};
 use super::state::Filter;
+use super::uapi::*;
 use crate::error::{Error, Result};
-use crate::sys::netlink::attribute::Writer;
+use crate::sys::netlink::attribute::{Attributes, Writer};
 use crate::sys::netlink::{ATTEMPTS, KernelError, KernelResult, Request};
-
-const NFT_MSG_NEWRULE: u16 = 6;
-const NFT_MSG_GETRULE: u16 = 7;
-const NFT_MSG_DELRULE: u16 = 8;
-
-const NFTA_RULE_TABLE: u16 = 1;
-const NFTA_RULE_CHAIN: u16 = 2;
-const NFTA_RULE_HANDLE: u16 = 3;
 
 /// nf_tables in the network namespace of the thread that opened it. On a kernel without
 /// nf_tables it is open all the same, and empty.
@@ -54,18 +47,7 @@ impl Nft {
     }
 
     pub(super) fn owned(&mut self, family: Family) -> Result<Vec<Rule>> {
-        let rules = self.listed(family)?.into_iter();
-        let own = rules.filter_map(|rule| match rule {
-            Listed::Own { chain, subject, .. } => Some(Rule {
-                family,
-                backend: Backend::Nft,
-                table: Table::Filter,
-                chain,
-                subject,
-            }),
-            Listed::ToDockerUser | Listed::Other(_) => None,
-        });
-        Ok(own.collect())
+        Ok(others::owned(self.listed(family)?, family, Backend::Nft))
     }
 
     /// Appends each rule to its chain and removes earlier ones for the same packets, unless one is
@@ -76,7 +58,7 @@ impl Nft {
                 return Vec::new();
             }
             let mut edits = deletions(rule, all, &Chain::ALL);
-            edits.push(Edit::Append(rule));
+            edits.push(append(rule));
             edits
         });
         outcome.map_err(|error| {
@@ -93,14 +75,10 @@ impl Nft {
     /// Deletes each rule, every copy of it, all at once; success if there is none.
     pub(super) fn remove(&mut self, rules: &[&Rule]) -> Result<()> {
         let outcome = self.transact(rules, |rule, all| deletions(rule, all, &[rule.chain]));
+        let what = || format!("cannot remove what was added by {}", shown(rules));
         match outcome {
             Err(error) if is_unsupported(&error) => Ok(()),
-            other => other.map_err(|error| {
-                failed(
-                    &format!("cannot remove what was added by {}", shown(rules)),
-                    error,
-                )
-            }),
+            other => other.map_err(|error| failed(&what(), error)),
         }
     }
 
@@ -122,10 +100,10 @@ impl Nft {
     /// changes all of it in the generation that was looked at: when somebody else's change comes
     /// between, looks and chooses again. So two netpipes that add one rule at one time add
     /// it once.
-    fn transact<'r>(
+    fn transact(
         &mut self,
-        rules: &[&'r Rule],
-        edits: impl Fn(&'r Rule, &[Listed]) -> Vec<Edit<'r>>,
+        rules: &[&Rule],
+        edits: impl Fn(&Rule, &[Listed]) -> Vec<Request>,
     ) -> KernelResult<()> {
         let Some(nf) = &mut self.nf else {
             return Err(Errno::EOPNOTSUPP.into());
@@ -144,7 +122,7 @@ impl Nft {
             if batch.is_empty() {
                 return Ok(());
             }
-            match nf.batch(generation, batch.iter().map(Edit::request)) {
+            match nf.batch(generation, batch.into_iter()) {
                 Err(error) if error.is_race() => last = error,
                 outcome => return outcome,
             }
@@ -159,69 +137,48 @@ fn listed(nf: &mut Nfnetlink, family: Family) -> KernelResult<Vec<Listed>> {
     let mut all = Vec::new();
     for chain in Chain::ALL {
         let place = |body: &mut Writer| write_place(body, Table::Filter, chain);
-        match nf.dump(NFT_MSG_GETRULE, nfproto(family), place, |_, rule| {
+        let read = |_, rule: Attributes<'_>| {
             let own = expr::read(rule).map(|(handle, subject)| Listed::Own {
                 chain,
                 handle,
                 subject,
             });
             own.or_else(|| others::read(rule))
-        }) {
-            Err(error) if error.errno == libc::ENOENT => {}
-            found => all.extend(found?),
-        }
+        };
+        all.extend(nf.dump(NFT_MSG_GETRULE, nfproto(family), place, read)?);
     }
     Ok(all)
 }
 
-enum Edit<'r> {
-    Append(&'r Rule),
-    Delete {
-        rule: &'r Rule,
-        chain: Chain,
-        handle: u64,
-    },
-}
-
-/// Those that delete netpipe's rules for the same packets from these chains.
-fn deletions<'r>(rule: &'r Rule, all: &[Listed], from: &[Chain]) -> Vec<Edit<'r>> {
-    let own = all.iter().filter_map(|one| match one {
+/// The requests that delete netpipe's rules for the same packets from these chains.
+fn deletions(rule: &Rule, all: &[Listed], from: &[Chain]) -> Vec<Request> {
+    let deletion = |listed: &Listed| match listed {
         Listed::Own {
             chain,
             handle,
             subject,
-        } if *subject == rule.subject && from.contains(chain) => Some((*chain, *handle)),
+        } if *subject == rule.subject && from.contains(chain) => {
+            let family = nfproto(rule.family);
+            Some(nfsock::change(NFT_MSG_DELRULE, 0, family, |body| {
+                write_place(body, rule.table, *chain);
+                body.put(NFTA_RULE_HANDLE, &handle.to_be_bytes());
+            }))
+        }
         _ => None,
-    });
-    own.map(|(chain, handle)| Edit::Delete {
-        rule,
-        chain,
-        handle,
-    })
-    .collect()
+    };
+    all.iter().filter_map(deletion).collect()
 }
 
-impl Edit<'_> {
-    fn request(&self) -> Request {
-        let (kind, flags, rule, chain) = match self {
-            Self::Append(rule) => {
-                let flags = NLM_F_CREATE | NLM_F_APPEND;
-                (NFT_MSG_NEWRULE, flags, rule, rule.chain)
-            }
-            Self::Delete { rule, chain, .. } => (NFT_MSG_DELRULE, 0, rule, *chain),
-        };
-        nfsock::change(kind, flags, nfproto(rule.family), |body| {
-            write_place(body, rule.table, chain);
-            match self {
-                Self::Append(rule) => expr::write(body, &rule.subject),
-                Self::Delete { handle, .. } => body.put(NFTA_RULE_HANDLE, &handle.to_be_bytes()),
-            }
-        })
-    }
+fn append(rule: &Rule) -> Request {
+    let flags = NLM_F_CREATE | NLM_F_APPEND;
+    nfsock::change(NFT_MSG_NEWRULE, flags, nfproto(rule.family), |body| {
+        write_place(body, rule.table, rule.chain);
+        expr::write(body, &rule.subject);
+    })
 }
 
 fn write_place(body: &mut Writer, table: Table, chain: Chain) {
-    body.string(NFTA_RULE_TABLE, table.as_str());
+    body.string(NFTA_TABLE, table.as_str());
     body.string(NFTA_RULE_CHAIN, chain.as_str());
 }
 

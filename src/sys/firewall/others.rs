@@ -1,20 +1,9 @@
 //! Rules of others: whether they may stop packets that a rule of netpipe's accepts.
 
-use super::expr::{
-    NF_ACCEPT, NFT_META_IIFNAME, NFT_META_OIFNAME, NFTA_CMP_DATA, NFTA_CMP_OP, NFTA_DATA_VALUE,
-    NFTA_DATA_VERDICT, NFTA_EXPR_DATA, NFTA_EXPR_NAME, NFTA_IMMEDIATE_DATA, NFTA_LIST_ELEM,
-    NFTA_META_KEY, NFTA_RULE_EXPRESSIONS, NFTA_VERDICT_CODE,
-};
 use super::route::Direction;
-use super::rule::{Chain, Subject};
+use super::rule::{Backend, Chain, Family, Rule, Subject};
+use super::uapi::*;
 use crate::sys::netlink::attribute::{Attributes, c_string};
-
-const NFTA_TARGET_NAME: u16 = 1;
-const NFTA_VERDICT_CHAIN: u16 = 2;
-const NFT_CMP_EQ: u32 = 0;
-/// `NFT_RETURN` and `NFT_CONTINUE` of linux/netfilter/nf_tables.h, as they are sent.
-const NFT_RETURN: u32 = -5_i32 as u32;
-const NFT_CONTINUE: u32 = -1_i32 as u32;
 
 /// How the own chains of Docker and Podman start. They stop packets of the engines' networks, and
 /// leave all others to the policy.
@@ -69,6 +58,15 @@ impl Listed {
             _ => Some(Self::Other(obstacle)),
         }
     }
+}
+
+/// netpipe's own rules, one entry for each copy.
+pub(super) fn owned(rules: Vec<Listed>, family: Family, backend: Backend) -> Vec<Rule> {
+    let own = rules.into_iter().filter_map(|rule| match rule {
+        Listed::Own { chain, subject, .. } => Some(Rule::new(family, backend, chain, subject)),
+        Listed::ToDockerUser | Listed::Other(_) => None,
+    });
+    own.collect()
 }
 
 /// A rule of somebody else's that may stop packets, and the interfaces that it is limited to:

@@ -9,12 +9,10 @@
 //!
 //! Source: linux/netfilter/nf_tables.h; net/netfilter/nf_tables_api.c.
 
-use std::net::IpAddr;
-
 use super::nfsock::Nfnetlink;
+use super::set::{Element, Set};
 use super::table::{At, Changes};
-use super::term::{Set, Term};
-use crate::sys::netlink::attribute::octets;
+use super::term::Term;
 use crate::sys::netlink::{KernelResult, Request};
 
 /// The start of the names of netpipe's tables. They stop only what netpipe wants stopped, so nobody has
@@ -45,9 +43,7 @@ impl OwnTable {
         };
         let changes = Changes(&table.name);
         let mut batch = vec![changes.new_owned_table()];
-        for (id, set) in (1..).zip(sets) {
-            batch.push(changes.new_set(id, &set.name(), set.key(), None));
-        }
+        batch.extend(changes.new_sets(sets));
         for chain in chains {
             let hook = Some((chain.hook, chain.priority));
             batch.push(changes.new_chain(chain.name, hook, chain.is_nat));
@@ -58,16 +54,11 @@ impl OwnTable {
         Ok(table)
     }
 
-    /// Replaces the elements of these sets at once. An element has an address for each end of its set.
-    pub fn fill(&mut self, sets: &[(Set, Vec<Vec<IpAddr>>)]) -> KernelResult<()> {
+    /// Replaces the elements of these sets in one batch.
+    pub fn fill(&mut self, sets: &[Set], elements: &[Element]) -> KernelResult<()> {
         let changes = Changes(&self.name);
-        let mut batch = Vec::new();
-        for (set, elements) in sets {
-            let key = |one: &Vec<IpAddr>| one.iter().copied().flat_map(octets).collect();
-            let elements: Vec<_> = elements.iter().map(|one| (key(one), None)).collect();
-            batch.push(changes.flush_set(&set.name()));
-            batch.extend(changes.new_elements(&set.name(), &elements));
-        }
+        let mut batch = Vec::from_iter(sets.iter().map(|set| changes.flush_set(&set.name)));
+        batch.extend(changes.new_elements(elements));
         self.commit(batch)
     }
 

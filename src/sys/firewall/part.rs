@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::lasting::{self, LastingChain, LastingRule, LastingTable};
-use super::port_map::PortMap;
 use super::rule::Family;
+use super::set::{Set, Type};
 use super::table::At;
-use super::term::Term;
+use super::term::{End, Field, Term};
 use crate::sys::netlink::KernelResult;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,16 +42,15 @@ impl Part {
     /// Writes a table that uses it and leaves that there, so the calling thread has to be in a scratch
     /// namespace.
     pub fn attempt(self) -> KernelResult<()> {
-        let (family, by_address) = (Family::V4, false);
+        let value = [Type::Address(Family::V4), Type::Port];
+        let map = Set::new("ports", &[Type::Port], &value);
+        let key = vec![Field::Port(End::Destination)];
+        let dnat = Term::DnatMap(Family::V4, map.name.clone(), key);
         let (at, is_nat, term) = match self {
             Self::Tables => (At::Input, false, Term::Accept),
             Self::Tracking => (At::Input, false, Term::Established),
             Self::Routes => (At::Prerouting, false, Term::WrongWay),
-            Self::Ports => (
-                At::Prerouting,
-                true,
-                Term::Publish(PortMap { family, by_address }),
-            ),
+            Self::Ports => (At::Prerouting, true, dnat),
             Self::Masquerade => (At::Postrouting, true, Term::Masquerade),
         };
         let (name, _) = self.module();
@@ -68,8 +67,9 @@ impl Part {
             name,
             owner: String::new(),
             chains: vec![chain],
-            set: None,
+            sets: vec![map],
+            elements: BTreeSet::new(),
         };
-        lasting::write(&table, &BTreeSet::new())
+        lasting::write(&table)
     }
 }

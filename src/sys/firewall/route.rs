@@ -6,6 +6,7 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use super::rule::{Backend, Chain, Family, Rule, Table};
+use super::term::End;
 use crate::error::{Error, Result};
 
 const MARK_PREFIX: &str = "netpipe:route:";
@@ -82,14 +83,10 @@ impl Direction {
         }
     }
 
-    /// Where the address is in a packet of that family, in bytes from the header's start
-    /// (RFC 791 section 3.1, RFC 8200 section 3).
-    pub(super) fn offset(self, family: Family) -> u32 {
-        match (family, self) {
-            (Family::V4, Self::From) => 12,
-            (Family::V4, Self::To) => 16,
-            (Family::V6, Self::From) => 8,
-            (Family::V6, Self::To) => 24,
+    pub(super) fn end(self) -> End {
+        match self {
+            Self::From => End::Source,
+            Self::To => End::Destination,
         }
     }
 }

@@ -176,6 +176,16 @@ pub struct Rule {
 }
 
 impl Rule {
+    pub(super) fn new(family: Family, backend: Backend, chain: Chain, subject: Subject) -> Self {
+        Self {
+            family,
+            backend,
+            table: Table::Filter,
+            chain,
+            subject,
+        }
+    }
+
     pub(super) fn is_for_the_same(&self, other: &Self) -> bool {
         let key = |rule: &Self| (rule.family, rule.backend);
         key(self) == key(other) && self.subject == other.subject
@@ -198,30 +208,20 @@ impl From<&Self> for Rule {
 
 impl From<&BridgeRule> for Rule {
     fn from(rule: &BridgeRule) -> Self {
-        Self {
-            family: rule.family,
-            backend: rule.backend,
-            table: rule.table,
-            chain: rule.chain,
-            subject: Subject::Bridge(rule.bridge.clone()),
-        }
+        let subject = Subject::Bridge(rule.bridge.clone());
+        Self::new(rule.family, rule.backend, rule.chain, subject)
     }
 }
 
 impl From<&RouteRule> for Rule {
     fn from(rule: &RouteRule) -> Self {
-        Self {
-            family: rule.family,
-            backend: rule.backend,
-            table: rule.table,
-            chain: rule.chain,
-            subject: Subject::Route(rule.subnet, rule.direction),
-        }
+        let subject = Subject::Route(rule.subnet, rule.direction);
+        Self::new(rule.family, rule.backend, rule.chain, subject)
     }
 }
 
 impl Rule {
-    pub(super) fn of_bridge(self) -> Option<BridgeRule> {
+    pub(super) fn into_bridge_rule(self) -> Option<BridgeRule> {
         let Subject::Bridge(bridge) = self.subject else {
             return None;
         };
@@ -234,7 +234,7 @@ impl Rule {
         })
     }
 
-    pub(super) fn of_route(self) -> Option<RouteRule> {
+    pub(super) fn into_route_rule(self) -> Option<RouteRule> {
         let Subject::Route(subnet, direction) = self.subject else {
             return None;
         };

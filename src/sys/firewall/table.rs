@@ -4,49 +4,17 @@
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 
-use super::expr::{
-    NFTA_DATA_VALUE, NFTA_LIST_ELEM, NFTA_RULE_EXPRESSIONS, NFTA_RULE_USERDATA, comment,
-};
-use super::nfchain::NFPROTO_INET;
+use super::expr::comment;
 use super::nfsock;
-use super::rule::Family;
+use super::set::{Element, Set};
 use super::term::Term;
+use super::uapi::*;
 use crate::sys::netlink::Request;
 use crate::sys::netlink::attribute::Writer;
 
-const NFT_MSG_NEWTABLE: u16 = 0;
-const NFT_MSG_DELTABLE: u16 = 2;
-const NFT_MSG_NEWCHAIN: u16 = 3;
-const NFT_MSG_NEWRULE: u16 = 6;
-const NFT_MSG_NEWSET: u16 = 9;
-const NFT_MSG_NEWSETELEM: u16 = 12;
-const NFT_MSG_DELSETELEM: u16 = 14;
-
-/// Every message names its table by this attribute.
-pub(super) const NFTA_TABLE: u16 = 1;
-pub(super) const NFTA_TABLE_FLAGS: u16 = 2;
-pub(super) const NFTA_TABLE_USERDATA: u16 = 6;
-const NFT_TABLE_F_OWNER: u32 = 2;
-const NFTA_CHAIN_NAME: u16 = 3;
-const NFTA_CHAIN_HOOK: u16 = 4;
-const NFTA_CHAIN_TYPE: u16 = 7;
-const NFTA_HOOK_HOOKNUM: u16 = 1;
-const NFTA_HOOK_PRIORITY: u16 = 2;
-pub(super) const NFTA_RULE_CHAIN: u16 = 2;
-pub(super) const NFTA_SET_NAME: u16 = 2;
-const NFTA_SET_FLAGS: u16 = 3;
-const NFTA_SET_KEY_TYPE: u16 = 4;
-const NFTA_SET_KEY_LEN: u16 = 5;
-const NFTA_SET_DATA_TYPE: u16 = 6;
-const NFTA_SET_DATA_LEN: u16 = 7;
-const NFTA_SET_ID: u16 = 10;
-const NFT_SET_MAP: u32 = 8;
-pub(super) const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
-pub(super) const NFTA_SET_ELEM_KEY: u16 = 1;
-pub(super) const NFTA_SET_ELEM_DATA: u16 = 2;
-
-/// The elements of one message, whose list must stay below 64 KiB. The longest has 64 bytes.
-const ELEMENTS: usize = 1000;
+/// The elements of one message, whose list must stay below 64 KiB. The longest possible element, a key of
+/// 64 bytes with a jump to a chain of the longest name, has 356 bytes.
+const ELEMENTS: usize = 180;
 
 /// `NF_INET_*` of linux/netfilter.h.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,48 +25,6 @@ pub enum At {
     Output = 3,
     Postrouting = 4,
 }
-
-/// The type of a set's keys or a map's values.
-#[derive(Clone, Copy)]
-pub(super) struct Layout {
-    /// nft's number, by which it shows the elements.
-    kind: u32,
-    /// In bytes. Each part fills whole registers of four.
-    length: u32,
-}
-
-impl Layout {
-    pub(super) const PROTOCOL: Self = Self {
-        kind: 12,
-        length: 4,
-    };
-    pub(super) const PORT: Self = Self {
-        kind: 13,
-        length: 4,
-    };
-
-    pub(super) fn address(family: Family) -> Self {
-        match family {
-            Family::V4 => Self { kind: 7, length: 4 },
-            Family::V6 => Self {
-                kind: 8,
-                length: 16,
-            },
-        }
-    }
-
-    /// A tuple. Each part has six bits of its number.
-    pub(super) fn of(parts: impl IntoIterator<Item = Self>) -> Self {
-        let empty = Self { kind: 0, length: 0 };
-        parts.into_iter().fold(empty, |all, part| Self {
-            kind: all.kind << 6 | part.kind,
-            length: all.length + part.length,
-        })
-    }
-}
-
-/// A key, and in a map its value.
-pub(super) type Element = (Vec<u8>, Option<Vec<u8>>);
 
 /// Writes the changes to the table of that name.
 #[derive(Clone, Copy)]
@@ -126,25 +52,11 @@ impl Changes<'_> {
         ]
     }
 
-    /// `id` tells the new sets of a batch apart. With `value`, it is a map.
-    pub(super) fn new_set(
-        self,
-        id: u32,
-        name: &str,
-        key: Layout,
-        value: Option<Layout>,
-    ) -> Request {
-        self.change(NFT_MSG_NEWSET, NLM_F_CREATE, |body| {
-            body.string(NFTA_SET_NAME, name);
-            body.be32(NFTA_SET_KEY_TYPE, key.kind);
-            body.be32(NFTA_SET_KEY_LEN, key.length);
-            body.be32(NFTA_SET_ID, id);
-            if let Some(value) = value {
-                body.be32(NFTA_SET_FLAGS, NFT_SET_MAP);
-                body.be32(NFTA_SET_DATA_TYPE, value.kind);
-                body.be32(NFTA_SET_DATA_LEN, value.length);
-            }
-        })
+    pub(super) fn new_sets(self, sets: &[Set]) -> Vec<Request> {
+        let new = |(id, set): (u32, &Set)| {
+            self.change(NFT_MSG_NEWSET, NLM_F_CREATE, |body| set.write(id, body))
+        };
+        (1..).zip(sets).map(new).collect()
     }
 
     pub(super) fn flush_set(self, set: &str) -> Request {
@@ -154,24 +66,32 @@ impl Changes<'_> {
         })
     }
 
-    pub(super) fn new_elements(self, set: &str, elements: &[Element]) -> Vec<Request> {
-        self.elements(NFT_MSG_NEWSETELEM, NLM_F_CREATE, set, elements)
+    pub(super) fn new_elements<'e>(
+        self,
+        elements: impl IntoIterator<Item = &'e Element>,
+    ) -> Vec<Request> {
+        self.elements(NFT_MSG_NEWSETELEM, NLM_F_CREATE, &Vec::from_iter(elements))
     }
 
-    pub(super) fn delete_elements(self, set: &str, elements: &[Element]) -> Vec<Request> {
-        self.elements(NFT_MSG_DELSETELEM, 0, set, elements)
+    pub(super) fn delete_elements(self, elements: &[Element]) -> Vec<Request> {
+        self.elements(NFT_MSG_DELSETELEM, 0, &Vec::from_iter(elements))
     }
 
-    fn elements(self, kind: u16, flags: u16, set: &str, elements: &[Element]) -> Vec<Request> {
-        let message = |part: &[Element]| {
+    fn elements(self, kind: u16, flags: u16, elements: &[&Element]) -> Vec<Request> {
+        let message = |part: &[&Element]| {
             self.change(kind, flags, |body| {
-                body.string(NFTA_SET_NAME, set);
+                body.string(NFTA_SET_NAME, &part[0].set);
                 body.nest(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
-                    part.iter().for_each(|one| write_element(list, one));
+                    for element in part {
+                        element.write(list, kind == NFT_MSG_NEWSETELEM);
+                    }
                 });
             })
         };
-        elements.chunks(ELEMENTS).map(message).collect()
+        let sets = elements.chunk_by(|left, right| left.set == right.set);
+        sets.flat_map(|set| set.chunks(ELEMENTS))
+            .map(message)
+            .collect()
     }
 
     /// With a hook and a priority, a base chain that accepts what its rules leave.
@@ -206,13 +126,4 @@ impl Changes<'_> {
             rest(body);
         })
     }
-}
-
-fn write_element(list: &mut Writer, (key, value): &Element) {
-    list.nest(NFTA_LIST_ELEM, |element| {
-        element.nest(NFTA_SET_ELEM_KEY, |data| data.put(NFTA_DATA_VALUE, key));
-        if let Some(value) = value {
-            element.nest(NFTA_SET_ELEM_DATA, |data| data.put(NFTA_DATA_VALUE, value));
-        }
-    });
 }

@@ -5,76 +5,20 @@
 use ipnetwork::IpNetwork;
 
 use super::bridge::IFNAMSIZ;
-use super::expr::{
-    NF_ACCEPT, NF_DROP, NFT_META_IIFNAME, NFT_META_OIFNAME, NFT_REG_VERDICT, NFTA_DATA_VALUE,
-    NFTA_DATA_VERDICT, NFTA_VERDICT_CODE, expression, keep_bits, write_verdict,
-};
 use super::nfchain::nfproto;
-use super::port_map::PortMap;
 use super::rule::Family;
-use super::table::Layout;
+use super::set::{Type, Verdict};
+use super::uapi::*;
 use crate::sys::netlink::attribute::{Writer, octets};
 
-/// The first register of four bytes. A longer value goes on in the next ones.
-const NFT_REG32_00: u32 = 8;
 /// The most bytes that nft compares at once.
 const COMPARED: usize = 16;
-
-const NFT_META_NFPROTO: u32 = 15;
-const NFT_META_L4PROTO: u32 = 16;
-const NFT_CMP_EQ: u32 = 0;
-const NFT_CMP_NEQ: u32 = 1;
-const NFT_CMP_LTE: u32 = 3;
-const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
-const NFT_PAYLOAD_TRANSPORT_HEADER: u32 = 2;
-const NFT_PAYLOAD_CSUM_INET: u32 = 1;
-const NFT_SOCKET_TRANSPARENT: u32 = 0;
-const NFT_NAT_DNAT: u32 = 1;
-const NFT_JUMP: i32 = -3;
-const NFT_CT_STATE: u32 = 0;
-const NFT_CT_STATUS: u32 = 2;
-const NFT_FIB_RESULT_OIF: u32 = 1;
-const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
-const NFTA_FIB_F_SADDR: u32 = 1;
-const NFTA_FIB_F_DADDR: u32 = 1 << 1;
-const NFTA_FIB_F_IIF: u32 = 1 << 3;
-const NFTA_FIB_F_PRESENT: u32 = 1 << 5;
 
 /// Bits of a connection's state and status (linux/netfilter/nf_conntrack_common.h).
 const INVALID: u32 = 1;
 const ESTABLISHED: u32 = 1 << 1;
 const RELATED: u32 = 1 << 2;
 pub(super) const IPS_DST_NAT: u32 = 1 << 5;
-
-const NFTA_META_DREG: u16 = 1;
-const NFTA_META_KEY: u16 = 2;
-const NFTA_CMP_SREG: u16 = 1;
-const NFTA_CMP_OP: u16 = 2;
-const NFTA_CMP_DATA: u16 = 3;
-const NFTA_PAYLOAD_DREG: u16 = 1;
-const NFTA_PAYLOAD_BASE: u16 = 2;
-const NFTA_PAYLOAD_OFFSET: u16 = 3;
-const NFTA_PAYLOAD_LEN: u16 = 4;
-const NFTA_PAYLOAD_SREG: u16 = 5;
-const NFTA_PAYLOAD_CSUM_TYPE: u16 = 6;
-const NFTA_PAYLOAD_CSUM_OFFSET: u16 = 7;
-const NFTA_IMMEDIATE_DREG: u16 = 1;
-const NFTA_IMMEDIATE_DATA: u16 = 2;
-const NFTA_LOOKUP_SET: u16 = 1;
-const NFTA_LOOKUP_SREG: u16 = 2;
-const NFTA_LOOKUP_DREG: u16 = 3;
-const NFTA_SOCKET_KEY: u16 = 1;
-const NFTA_SOCKET_DREG: u16 = 2;
-const NFTA_NAT_TYPE: u16 = 1;
-const NFTA_NAT_FAMILY: u16 = 2;
-const NFTA_NAT_REG_ADDR_MIN: u16 = 3;
-const NFTA_NAT_REG_PROTO_MIN: u16 = 5;
-const NFTA_CT_DREG: u16 = 1;
-const NFTA_CT_KEY: u16 = 2;
-const NFTA_FIB_DREG: u16 = 1;
-const NFTA_FIB_RESULT: u16 = 2;
-const NFTA_FIB_FLAGS: u16 = 3;
-const NFTA_VERDICT_CHAIN: u16 = 2;
 
 const UDP_HEADER: u32 = 8;
 
@@ -84,6 +28,16 @@ pub enum End {
     Destination = 1,
 }
 
+impl End {
+    /// The offset of its address in the IP header (RFC 791 section 3.1, RFC 8200 section 3).
+    pub(super) fn offset(self, family: Family) -> u32 {
+        match family {
+            Family::V4 => 12 + 4 * self as u32,
+            Family::V6 => 8 + 16 * self as u32,
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Transport {
     Tcp = 6,
@@ -91,30 +45,38 @@ pub enum Transport {
 }
 
 impl Transport {
-    pub(in crate::sys) fn from_number(protocol: u8) -> Option<Self> {
+    pub fn from_number(protocol: u8) -> Option<Self> {
         [Self::Tcp, Self::Udp]
             .into_iter()
-            .find(|one| *one as u8 == protocol)
+            .find(|transport| *transport as u8 == protocol)
     }
 }
 
-/// A set of addresses of one family, or of tuples of them.
+/// The part of a packet that a rule looks up in a set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Set {
-    pub stem: &'static str,
-    pub family: Family,
-    /// The addresses of a packet that are looked up in it.
-    pub ends: &'static [End],
+pub enum Field {
+    /// The rule then matches only packets of that family.
+    Address(Family, End),
+    Protocol,
+    Port(End),
+    Link(End),
 }
 
-impl Set {
-    pub(super) fn name(self) -> String {
-        let version = if self.family == Family::V4 { 4 } else { 6 };
-        format!("{}{version}", self.stem)
+impl Field {
+    fn family(self) -> Option<Family> {
+        match self {
+            Self::Address(family, _) => Some(family),
+            _ => None,
+        }
     }
 
-    pub(super) fn key(self) -> Layout {
-        Layout::of(self.ends.iter().map(|_| Layout::address(self.family)))
+    pub fn key_type(self) -> Type {
+        match self {
+            Self::Address(family, _) => Type::Address(family),
+            Self::Protocol => Type::Protocol,
+            Self::Port(_) => Type::Port,
+            Self::Link(_) => Type::Link,
+        }
     }
 }
 
@@ -139,7 +101,10 @@ pub enum Term {
     /// An ICMPv6 message of that type.
     Icmp6(u8),
     Port(Transport, End, u16),
-    In(Set),
+    /// The named set has these fields as a key.
+    In(String, Vec<Field>),
+    /// Applies the verdict that the named map has for these fields, if any.
+    VerdictMap(String, Vec<Field>),
     /// It is of this IP protocol.
     Protocol(u8),
     /// From this offset behind the IP header on, its bits in the first bytes are those of the second.
@@ -152,8 +117,9 @@ pub enum Term {
     SetPort(Transport, End, u16),
     /// Translates the destination of the connection to itself, so that no later chain translates it.
     KeepDestination(Family),
-    /// Translates the destination of the connection to what the map has for it, if it has anything.
-    Publish(PortMap),
+    /// Translates the destination of the connection to the address and port that the named map has for
+    /// these fields, if any.
+    DnatMap(Family, String, Vec<Field>),
     Masquerade,
     NoTrack,
     Accept,
@@ -167,7 +133,10 @@ impl Term {
         match *self {
             Self::Link(end, ref name) => link(list, end, NFT_CMP_EQ, name),
             Self::NotLink(end, ref name) => link(list, end, NFT_CMP_NEQ, name),
-            Self::Within(end, subnet) => within(list, end, subnet),
+            Self::Within(end, subnet) => {
+                Self::IsFamily(Family::of(subnet.ip())).write(list);
+                within(list, end, subnet);
+            }
             Self::IsFamily(family) => meta_is(list, NFT_META_NFPROTO, nfproto(family)),
             Self::Established => tracked(list, NFT_CT_STATE, ESTABLISHED | RELATED),
             Self::Invalid => tracked(list, NFT_CT_STATE, INVALID),
@@ -189,7 +158,13 @@ impl Term {
                 meta_is(list, NFT_META_L4PROTO, transport as u8);
                 transport_is(list, 2 * end as u32, &port.to_be_bytes());
             }
-            Self::In(set) => look_up(list, set),
+            Self::In(ref set, ref key) | Self::VerdictMap(ref set, ref key) => {
+                if let Some(family) = key.iter().find_map(|field| field.family()) {
+                    Self::IsFamily(family).write(list);
+                }
+                let is_map = matches!(self, Self::VerdictMap(..));
+                look_up(list, set, key, is_map.then_some(NFT_REG_VERDICT));
+            }
             Self::Protocol(number) => meta_is(list, NFT_META_L4PROTO, number),
             Self::Bits(offset, ref mask, ref value) => {
                 load_transport(list, offset, mask.len() as u32, 0);
@@ -209,76 +184,74 @@ impl Term {
                 });
                 compare(list, NFT_CMP_LTE, &[1]);
             }
-            Self::SetPort(transport, end, port) => {
-                immediate(list, &port.to_be_bytes());
-                let checksum = if transport == Transport::Tcp { 16 } else { 6 };
-                expression(list, "payload", |data| {
-                    data.be32(NFTA_PAYLOAD_SREG, NFT_REG32_00);
-                    place(data, NFT_PAYLOAD_TRANSPORT_HEADER, 2 * end as u32, 2);
-                    data.be32(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
-                    data.be32(NFTA_PAYLOAD_CSUM_OFFSET, checksum);
-                });
-            }
+            Self::SetPort(transport, end, port) => set_port(list, transport, end, port),
             Self::KeepDestination(family) => {
                 load_address(list, family, End::Destination, 0);
-                expression(list, "nat", |data| {
-                    data.be32(NFTA_NAT_TYPE, NFT_NAT_DNAT);
-                    data.be32(NFTA_NAT_FAMILY, nfproto(family).into());
-                    data.be32(NFTA_NAT_REG_ADDR_MIN, NFT_REG32_00);
-                });
+                dnat(list, family, false);
             }
-            Self::Publish(map) => publish(list, map),
+            Self::DnatMap(family, ref map, ref key) => {
+                Self::IsFamily(family).write(list);
+                look_up(list, map, key, Some(NFT_REG32_00));
+                dnat(list, family, true);
+            }
             Self::Masquerade => expression(list, "masq", |_| {}),
             Self::NoTrack => expression(list, "notrack", |_| {}),
-            Self::Accept => write_verdict(list, NF_ACCEPT),
+            Self::Accept => verdict(list, &Verdict::Accept),
             Self::Drop => {
                 expression(list, "counter", |_| {});
-                write_verdict(list, NF_DROP);
+                verdict(list, &Verdict::Drop);
             }
-            Self::Jump(chain) => jump(list, chain),
+            Self::Jump(chain) => verdict(list, &Verdict::Jump(chain.into())),
         }
     }
 }
 
-/// The offset of the source address in the header, and an address's length.
-fn address(family: Family) -> (u32, u32) {
-    match family {
-        Family::V4 => (12, 4),
-        Family::V6 => (8, 16),
-    }
-}
-
-/// Loads an address of the packet behind `nth` others.
-fn load_address(list: &mut Writer, family: Family, end: End, nth: u32) {
-    let (source, length) = address(family);
-    expression(list, "payload", |data| {
-        data.be32(NFTA_PAYLOAD_DREG, NFT_REG32_00 + nth * length / 4);
-        place(
-            data,
-            NFT_PAYLOAD_NETWORK_HEADER,
-            source + length * end as u32,
-            length,
-        );
+pub(super) fn expression(list: &mut Writer, name: &str, data: impl FnOnce(&mut Writer)) {
+    list.nest(NFTA_LIST_ELEM, |element| {
+        element.string(NFTA_EXPR_NAME, name);
+        element.nest(NFTA_EXPR_DATA, data);
     });
 }
 
-fn look_up(list: &mut Writer, set: Set) {
-    meta_is(list, NFT_META_NFPROTO, nfproto(set.family));
-    for (nth, end) in (0..).zip(set.ends) {
-        load_address(list, set.family, *end, nth);
+fn load_address(list: &mut Writer, family: Family, end: End, register: u32) {
+    let length = 4 * Type::Address(family).registers();
+    expression(list, "payload", |data| {
+        data.be32(NFTA_PAYLOAD_DREG, NFT_REG32_00 + register);
+        place(data, NFT_PAYLOAD_NETWORK_HEADER, end.offset(family), length);
+    });
+}
+
+/// A map's value goes to the register `result`.
+fn look_up(list: &mut Writer, set: &str, key: &[Field], result: Option<u32>) {
+    let mut register = 0;
+    for field in key {
+        match *field {
+            Field::Address(family, end) => load_address(list, family, end, register),
+            Field::Protocol => load_meta(list, NFT_META_L4PROTO, register),
+            Field::Port(end) => load_transport(list, 2 * end as u32, 2, register),
+            Field::Link(end) => load_link(list, end, register),
+        }
+        register += field.key_type().registers();
     }
     expression(list, "lookup", |data| {
-        data.string(NFTA_LOOKUP_SET, &set.name());
+        data.string(NFTA_LOOKUP_SET, set);
         data.be32(NFTA_LOOKUP_SREG, NFT_REG32_00);
+        if let Some(result) = result {
+            data.be32(NFTA_LOOKUP_DREG, result);
+        }
     });
 }
 
-fn link(list: &mut Writer, end: End, operation: u32, name: &str) {
+pub(super) fn load_link(list: &mut Writer, end: End, register: u32) {
     let key = match end {
         End::Source => NFT_META_IIFNAME,
         End::Destination => NFT_META_OIFNAME,
     };
-    load_meta(list, key, 0);
+    load_meta(list, key, register);
+}
+
+fn link(list: &mut Writer, end: End, operation: u32, name: &str) {
+    load_link(list, end, 0);
     let mut bytes = name.as_bytes().to_vec();
     if bytes.pop_if(|last| *last == b'*').is_none() {
         bytes.resize(IFNAMSIZ, 0);
@@ -286,10 +259,9 @@ fn link(list: &mut Writer, end: End, operation: u32, name: &str) {
     compare(list, operation, &bytes);
 }
 
-fn within(list: &mut Writer, end: End, subnet: IpNetwork) {
-    let family = Family::of(subnet.ip());
-    meta_is(list, NFT_META_NFPROTO, nfproto(family));
-    load_address(list, family, end, 0);
+/// The packet has to be of the subnet's family.
+pub(super) fn within(list: &mut Writer, end: End, subnet: IpNetwork) {
+    load_address(list, Family::of(subnet.ip()), end, 0);
     let mask = octets(subnet.mask());
     if mask.last() != Some(&u8::MAX) {
         keep_bits(list, &mask);
@@ -316,36 +288,46 @@ fn route_is(list: &mut Writer, result: u32, flags: u32, value: u32) {
     compare(list, NFT_CMP_EQ, &value.to_ne_bytes());
 }
 
-fn publish(list: &mut Writer, map: PortMap) {
-    let words = address(map.family).1 / 4;
-    meta_is(list, NFT_META_NFPROTO, nfproto(map.family));
-    if map.by_address {
-        load_address(list, map.family, End::Destination, 0);
-    }
-    let behind = if map.by_address { words } else { 0 };
-    load_meta(list, NFT_META_L4PROTO, behind);
-    load_transport(list, 2, 2, behind + 1);
-    expression(list, "lookup", |data| {
-        data.string(NFTA_LOOKUP_SET, map.name());
-        data.be32(NFTA_LOOKUP_SREG, NFT_REG32_00);
-        data.be32(NFTA_LOOKUP_DREG, NFT_REG32_00);
-    });
-    expression(list, "nat", |data| {
-        data.be32(NFTA_NAT_TYPE, NFT_NAT_DNAT);
-        data.be32(NFTA_NAT_FAMILY, nfproto(map.family).into());
-        data.be32(NFTA_NAT_REG_ADDR_MIN, NFT_REG32_00);
-        data.be32(NFTA_NAT_REG_PROTO_MIN, NFT_REG32_00 + words);
+fn set_port(list: &mut Writer, transport: Transport, end: End, port: u16) {
+    immediate(list, &port.to_be_bytes());
+    let checksum = if transport == Transport::Tcp { 16 } else { 6 };
+    expression(list, "payload", |data| {
+        data.be32(NFTA_PAYLOAD_SREG, NFT_REG32_00);
+        place(data, NFT_PAYLOAD_TRANSPORT_HEADER, 2 * end as u32, 2);
+        data.be32(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
+        data.be32(NFTA_PAYLOAD_CSUM_OFFSET, checksum);
     });
 }
 
-fn jump(list: &mut Writer, chain: &str) {
+/// Translates to the address in the first registers, and to the port behind it.
+fn dnat(list: &mut Writer, family: Family, with_port: bool) {
+    expression(list, "nat", |data| {
+        data.be32(NFTA_NAT_TYPE, NFT_NAT_DNAT);
+        data.be32(NFTA_NAT_FAMILY, nfproto(family).into());
+        data.be32(NFTA_NAT_REG_ADDR_MIN, NFT_REG32_00);
+        if with_port {
+            let port = NFT_REG32_00 + Type::Address(family).registers();
+            data.be32(NFTA_NAT_REG_PROTO_MIN, port);
+        }
+    });
+}
+
+fn verdict(list: &mut Writer, verdict: &Verdict) {
     expression(list, "immediate", |data| {
         data.be32(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT);
-        data.nest(NFTA_IMMEDIATE_DATA, |value| {
-            value.nest(NFTA_DATA_VERDICT, |verdict| {
-                verdict.be32(NFTA_VERDICT_CODE, NFT_JUMP.cast_unsigned());
-                verdict.string(NFTA_VERDICT_CHAIN, chain);
-            });
+        data.nest(NFTA_IMMEDIATE_DATA, |value| verdict.write(value));
+    });
+}
+
+/// Clears the other bits of what was loaded into the first register.
+fn keep_bits(list: &mut Writer, mask: &[u8]) {
+    expression(list, "bitwise", |data| {
+        data.be32(NFTA_BITWISE_SREG, NFT_REG_1);
+        data.be32(NFTA_BITWISE_DREG, NFT_REG_1);
+        data.be32(NFTA_BITWISE_LEN, mask.len() as u32);
+        data.nest(NFTA_BITWISE_MASK, |value| value.put(NFTA_DATA_VALUE, mask));
+        data.nest(NFTA_BITWISE_XOR, |value| {
+            value.put(NFTA_DATA_VALUE, &vec![0; mask.len()]);
         });
     });
 }
@@ -380,7 +362,7 @@ fn place(data: &mut Writer, base: u32, offset: u32, length: u32) {
     data.be32(NFTA_PAYLOAD_LEN, length);
 }
 
-fn compare(list: &mut Writer, operation: u32, bytes: &[u8]) {
+pub(super) fn compare(list: &mut Writer, operation: u32, bytes: &[u8]) {
     expression(list, "cmp", |data| {
         data.be32(NFTA_CMP_SREG, NFT_REG32_00);
         data.be32(NFTA_CMP_OP, operation);

@@ -13,7 +13,6 @@ use crate::ops::attachment::attach::{self, group};
 use crate::ops::attachment::shape;
 use crate::ops::context::links;
 use crate::ops::host::bridge::ovs_bridge;
-use crate::ops::router::gateway_of;
 use crate::ops::targets::site::Site;
 use crate::ops::{Context, address};
 use crate::plan::Step;
@@ -217,7 +216,8 @@ fn foreseen(
         Some(LinkKind::Routed) => {
             let (spec, store) = (common.network(request.network.as_ref())?, ctx.store_id()?);
             let gateway = request.network.as_ref().zip(spec);
-            let gateway = gateway.and_then(|(name, spec)| gateway_of(ctx, store, name, spec));
+            let gateway = gateway
+                .and_then(|(name, spec)| crate::router::gateway(name, spec, store, ctx.overlay()));
             gateway.map(AttachPoint::Router)
         }
         Some(_) => None,

@@ -188,7 +188,7 @@ fn in_target(
             let records = recover::target(ctx, &place)?;
             let link = &request.link.name;
             let revived = bridge_upkeep::revive(ctx, link)?;
-            router::prepare(ctx, request)?;
+            router::converge(ctx, router::Scope::ForRequest(request))?;
             recover::free_ports(ctx, &place.target, &request.publish)?;
             let site = open(ctx, (&place, far), &[request], &records);
             let done = site.and_then(|site| work(site, request, &records));

@@ -131,7 +131,7 @@ pub fn recover(
     let host = inspect::host_side(ctx, &mut site.host, record)?;
     let others = ctx.registry()?.all_of_target(&record.owner.target)?.records;
     if drift(ctx.boot_id()?, record, &others, &host, &site.inside).is_empty() {
-        router::follow_ports(ctx, [record])?;
+        router::converge(ctx, router::Scope::Attachments(&[record]))?;
         return transaction::finish(ctx, record).map(Recovered::Completed);
     }
     roll_back(ctx, Some(site), record)
@@ -305,7 +305,7 @@ pub fn free_ports(ctx: &Context, target: &Target, ports: &[Publish]) -> Result<(
     if ports.is_empty() {
         return Ok(());
     }
-    for record in router::published(ctx)? {
+    for record in ctx.registry()?.published()? {
         let is_in_the_way =
             record.owner.target != *target && publish::holder(ports, [&record]).is_some();
         let (Some(network), Some(ip)) = (

@@ -3,14 +3,15 @@
 
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::exec::{Executor, Leftover, fault};
+use crate::ops::Context;
 use crate::ops::attachment::link::{displaced, nic_side, phys, veth};
+use crate::ops::attachment::publish;
 use crate::ops::context::links;
 use crate::ops::context::undo::collected;
 use crate::ops::host::bridge::{filtering, host_bridge};
 use crate::ops::targets::old_netns::{self, OldNetns};
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::{self, Presence, TargetState};
-use crate::ops::{Context, router};
 use crate::plan::kind::ovs as plan;
 use crate::plan::{Step, lease, teardown};
 use crate::registry::ends::moved_from;
@@ -289,10 +290,7 @@ pub fn record(ctx: &Context, presence: Presence<'_>, record: &AttachmentRecord) 
         return Ok(());
     };
     unplug(ctx, presence, &record)?;
-    if !record.publish.is_empty() {
-        // The detach has begun, so a signal does not stop it.
-        router::follow_ports(&ctx.uninterruptible()?, [&record])?;
-    }
+    publish::withdraw(ctx, &[&record])?;
     displaced::bequeath(ctx, &record)?;
     registry.release(&record)?;
     // An engine writes the file anew for a container that starts again.
@@ -331,7 +329,7 @@ pub fn take_back(
     unplug(ctx, presence, record)?;
     let registry = ctx.registry()?;
     registry.update(record, before)?;
-    router::follow_ports(ctx, [record])?;
+    publish::withdraw(ctx, &[record])?;
     let mut gone: Vec<_> = record.all_addresses().copied().collect();
     gone.retain(|ip| !before.holds(record.network.as_ref(), ip.ip()));
     registry.free(record, &gone)

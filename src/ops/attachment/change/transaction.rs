@@ -15,8 +15,9 @@ use crate::ops::targets::site::Site;
 use crate::ops::{Context, router};
 use crate::plan::Step;
 use crate::registry::Taken;
-use crate::registry::record::AttachmentRecord;
+use crate::registry::record::{AttachmentRecord, NetworkRecord};
 use crate::resolve::{Inside, Place};
+use crate::router::names;
 use crate::sys::lock::Lock;
 
 /// A pending record to be written.
@@ -197,11 +198,13 @@ impl<'a> Begun<'a> {
             leased: Vec::new(),
             later,
         };
-        let confirm = |record| router::confirm(ctx, record);
+        let pending = Vec::from_iter(begun.pending());
+        let confirm = |record: &&AttachmentRecord| confirm_network(ctx, record);
         let done = fault::point("the reservation")
-            .and_then(|()| begun.pending().try_for_each(confirm))
-            .and_then(|()| begun.executor.run(made))
-            .and_then(|()| router::follow_ports(ctx, begun.pending()))
+            .and_then(|()| pending.iter().try_for_each(confirm))
+            // Before the links, so that the tables are ready for the first packet.
+            .and_then(|()| router::converge(ctx, router::Scope::Attachments(&pending)))
+            .and_then(|_| begun.executor.run(made))
             .and_then(|()| begun.ask(asked, bridges))
             .and_then(|()| place.still_there())
             .and_then(|()| far_place.map_or(Ok(()), Place::still_there))
@@ -226,7 +229,7 @@ impl<'a> Begun<'a> {
         let mut all = self.reservations.iter();
         let forgotten = all.try_for_each(|one| forget(ctx, one));
         let error = with_leftover(error, leftover, forgotten);
-        publish::withdraw(ctx, self.pending(), error)
+        publish::undo(ctx, &Vec::from_iter(self.pending()), error)
     }
 
     fn pending(&self) -> impl Iterator<Item = &'a AttachmentRecord> {
@@ -248,6 +251,33 @@ impl<'a> Begun<'a> {
         }
         Ok(self.leased.into_iter().map(|(record, _)| record).collect())
     }
+}
+
+/// Refuses an attachment whose served network was removed after it was planned. From its reservation on, its
+/// addresses keep the network.
+fn confirm_network(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    let is_served = record.tenant.is_some() || !record.publish.is_empty();
+    let Some(name) = record.network.as_ref().filter(|_| is_served) else {
+        return Ok(());
+    };
+    let is_same = |NetworkRecord { spec, router, .. }: NetworkRecord| {
+        let is_in = |own: &IpNetwork| spec.subnets.iter().any(|subnet| subnet.contains(own.ip()));
+        let is_there = match &spec.bridge {
+            Some(bridge) => *bridge == record.link && spec.vlan == record.access_vlan(),
+            None => {
+                router.map(names::uplink).as_ref() == Some(&record.link)
+                    && record.addresses.iter().all(is_in)
+            }
+        };
+        spec.is_served() && spec.tenant == record.tenant && is_there
+    };
+    if ctx.registry()?.network_record(name)?.is_some_and(is_same) {
+        return Ok(());
+    }
+    Err(Error::conflict(format!(
+        "another process has removed or changed network `{name}`"
+    ))
+    .hint("see `netpipe network list`"))
 }
 
 /// Splits the steps before the first one that matches.

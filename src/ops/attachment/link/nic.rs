@@ -25,7 +25,7 @@ pub fn attach_point_of(
     known: Option<Option<Link>>,
 ) -> Result<AttachPoint> {
     if request.link.kind == Some(LinkKind::Routed) {
-        let (link, router) = crate::ops::router::gateway(ctx, request.network.as_ref())?;
+        let (link, router) = crate::ops::router::lookup::gateway(ctx, request.network.as_ref())?;
         if link != request.link.name || request.vlan.is_some() {
             return Err(Error::usage(
                 "a routed link has no other network than its own, and no VLAN",
@@ -49,7 +49,7 @@ pub fn attach_point_of_record(
     record: &AttachmentRecord,
 ) -> Result<AttachPoint> {
     if record.kind == LinkKind::Routed {
-        let found = crate::ops::router::gateway(ctx, record.network.as_ref());
+        let found = crate::ops::router::lookup::gateway(ctx, record.network.as_ref());
         return found.map(|(_, router)| AttachPoint::Router(router));
     }
     let spec = LinkSpec {

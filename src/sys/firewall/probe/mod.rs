@@ -15,9 +15,9 @@ mod xt_match;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use super::expr::NFTA_DATA_VALUE;
 use super::nfchain::{self, BaseChain};
 use super::nft::Nft;
+use super::uapi::*;
 use super::{Backend, Family, legacy, state};
 use crate::error::Result;
 use crate::sys::link::NfCall;

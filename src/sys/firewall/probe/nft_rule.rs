@@ -8,15 +8,10 @@ use std::cmp::Ordering;
 use super::flow::{Flow, Service};
 use super::walk::{Met, Verdict};
 use super::xt_match;
-use crate::sys::firewall::expr::{
-    NFTA_DATA_VALUE, NFTA_DATA_VERDICT, NFTA_EXPR_DATA, NFTA_EXPR_NAME, NFTA_RULE_EXPRESSIONS,
-    NFTA_VERDICT_CODE,
-};
 use crate::sys::firewall::nfchain::nfproto;
 use crate::sys::firewall::term::IPS_DST_NAT;
+use crate::sys::firewall::uapi::*;
 use crate::sys::netlink::attribute::{Attributes, octets};
-
-const NFTA_VERDICT_CHAIN: u16 = 2;
 
 /// The bytes of the data registers (`NFT_REG32_COUNT`).
 const REGISTERS: usize = 64;

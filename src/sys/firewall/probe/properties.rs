@@ -8,6 +8,7 @@ use super::nft_rule::{self, Element};
 use super::walk::{Met, Verdict};
 use crate::fuzz::{self, Draw};
 use crate::sys::firewall::others::{self, Listed};
+use crate::sys::firewall::uapi::*;
 use crate::sys::firewall::{
     Bridge, Direction, Family, NatFlow, Subject, Subnet, counted, expr, legacy,
 };
@@ -61,7 +62,7 @@ fn condition(list: &mut Writer, flow: &Flow, draw: &mut Draw<'_>) -> String {
             let (way, near) = (draw.pick(&Direction::BOTH), draw.flag());
             let subnet = draw.subnet_of(if near { flow.source } else { flow.destination });
             let mask = octets(subnet.mask());
-            payload(list, 1, way.offset(flow.family()), mask.len() as u32);
+            payload(list, 1, way.end().offset(flow.family()), mask.len() as u32);
             let values = [(4, &mask[..]), (5, &[0; 16][..mask.len()])];
             expression(list, "bitwise", &[(1, 1), (2, 1)], &values);
             (format!("{} {subnet}", way.option()), octets(subnet.ip()))
@@ -88,7 +89,7 @@ fn rule(flow: &Flow, draw: &mut Draw<'_>) -> (Vec<u8>, String) {
     rule.string(1, "filter");
     rule.string(2, "FORWARD");
     rule.put(HANDLE, &7u64.to_be_bytes());
-    rule.nest(expr::NFTA_RULE_EXPRESSIONS, |list| {
+    rule.nest(NFTA_RULE_EXPRESSIONS, |list| {
         words = draw.up_to(3, |draw| condition(list, flow, draw)).concat();
         let (target, code) = draw.pick(&[
             ("-j ACCEPT", libc::NF_ACCEPT),
@@ -194,7 +195,7 @@ fn rarer_rules() -> Vec<Vec<u8>> {
     let mut all = Vec::new();
     let mut add = |write: &dyn Fn(&mut Writer)| {
         let mut rule = Writer::default();
-        rule.nest(expr::NFTA_RULE_EXPRESSIONS, write);
+        rule.nest(NFTA_RULE_EXPRESSIONS, write);
         all.push(rule.0);
     };
     for name in ["ct", "fib", "lookup", "target", "queue", "reject"] {

@@ -3,10 +3,9 @@
 //! Source: the structures in linux/netfilter/xt_{addrtype,conntrack,multiport,tcpudp}.h.
 
 use super::flow::Flow;
-use crate::sys::firewall::expr::{NFTA_MATCH_INFO, NFTA_MATCH_NAME};
+use crate::sys::firewall::uapi::*;
 use crate::sys::netlink::attribute::Attributes;
 
-const NFTA_MATCH_REV: u16 = 2;
 const XT_CONNTRACK_STATE_DNAT: u16 = 1 << 7;
 
 /// None if it cannot be decided.

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crate::error::{Error, Kind, Result};
+use crate::ops::address;
 use crate::ops::attachment::attach::served;
 use crate::ops::attachment::publish;
 use crate::ops::ipam::network;
-use crate::ops::{address, router};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::topology::{AttachmentItem, Problems};
 use crate::spec::{Attachment, NetworkName, NetworkSpec, Publish, Topology};
@@ -84,7 +84,7 @@ fn holders(
         .filter_map(|one| one.record)
         .collect();
     let mut holders = Vec::new();
-    for record in router::published(survey.ctx)? {
+    for record in survey.ctx.registry()?.published()? {
         let goes =
             leaving.detaches(&record.owner) || remade.iter().any(|one| one.owner == record.owner);
         // An attach frees what a crash or a removed container has left.

@@ -44,7 +44,7 @@ pub fn record(
     record: &AttachmentRecord,
     all: &[AttachmentRecord],
 ) -> Result<Option<AttachmentRecord>> {
-    router::revive(ctx, record)?;
+    router::converge(ctx, router::Scope::ForRecord(record))?;
     let repaired = loop {
         match attempt(ctx, site, record, all) {
             Err(_) if neighbours::ask(ctx)? => {}

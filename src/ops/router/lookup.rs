@@ -1,0 +1,87 @@
+//! Finds this host's served networks, routers and hub. Changes nothing, and takes no lock.
+
+use std::collections::BTreeSet;
+
+use super::{leg, tenant};
+use crate::error::{Error, Result};
+use crate::ops::Context;
+use crate::resolve::router::{Gateway, find};
+use crate::router::{self, Networks, names};
+use crate::spec::{IfName, NetworkName, TenantName};
+use crate::sys::netns::Netns;
+use crate::sys::netns_file;
+
+/// The served networks. Those of a newer netpipe that cannot be read are left out.
+pub fn networks(ctx: &Context) -> Result<Networks> {
+    let records = ctx.registry()?.each_network()?.into_iter();
+    let records = records.filter_map(|(name, record)| Some((name, record.ok()?)));
+    let mut served = Networks {
+        overlay: ctx.overlay(),
+        ..Networks::from_records(records)
+    };
+    for (name, spec) in &served.networks {
+        // Trunks may join such bridges already, and a second path between them would be a loop.
+        if served.overlay.is_some()
+            && spec.vlan.is_some()
+            && !spec.layer2
+            && let Some(bridge) = &spec.bridge
+            && leg::is_chosen(ctx, bridge)?
+        {
+            served.segments.remove(name);
+        }
+    }
+    Ok(served)
+}
+
+/// The tenants that have a router on this host, with or without networks.
+pub fn routers(ctx: &Context) -> Result<BTreeSet<TenantName>> {
+    let all = netns_file::names()?;
+    if !all.iter().any(|name| name.starts_with("netpipe-")) {
+        return Ok(BTreeSet::new());
+    }
+    let store = ctx.store_id()?;
+    let tenants = all.iter().filter_map(|name| names::tenant_of(name, store));
+    Ok(tenants.collect())
+}
+
+/// The tenants that have a network or a router.
+pub fn tenants(ctx: &Context) -> Result<BTreeSet<TenantName>> {
+    let mut all = routers(ctx)?;
+    all.extend(networks(ctx)?.tenants.into_keys());
+    Ok(all)
+}
+
+pub fn open_router(ctx: &Context, tenant: &TenantName) -> Result<Option<Netns>> {
+    find(&names::netns(tenant, ctx.store_id()?))
+}
+
+/// Whether the host should have a tenant's router now.
+pub fn needs_router(ctx: &Context, tenant: &TenantName) -> Result<bool> {
+    Ok(ctx.overlay().is_none() || tenant::is_needed(ctx, &networks(ctx)?, tenant)?)
+}
+
+pub fn open_hub(ctx: &Context) -> Result<Option<Netns>> {
+    find(&names::hub(ctx.store_id()?))
+}
+
+/// Whether the host is in a fabric, or has something left of one.
+pub fn has_hub(ctx: &Context) -> Result<bool> {
+    let all = netns_file::names()?;
+    let has_any = all.iter().any(|name| name.starts_with("netpipe."));
+    Ok(ctx.overlay().is_some() || has_any && all.contains(&names::hub(ctx.store_id()?)))
+}
+
+/// The router of a routed network, and the name by which its attachments are locked and found.
+pub fn gateway(ctx: &Context, network: Option<&NetworkName>) -> Result<(IfName, Gateway)> {
+    if let Some(name) = network
+        && let Some(record) = ctx.registry()?.network_record(name)?
+        && let Some(number) = record.router.filter(|_| record.spec.is_routed())
+        && let Some(gateway) = router::gateway(name, record.spec, ctx.store_id()?, ctx.overlay())
+    {
+        return Ok((names::uplink(number), gateway));
+    }
+    Err(
+        Error::usage("a routed link needs a routed network of a tenant")
+            .hint("name it as the link, `net:NAME`; see `netpipe network list`"),
+    )
+}

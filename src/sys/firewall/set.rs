@@ -1,0 +1,273 @@
+//! Named sets and maps of nftables: their types, their elements, and the encoding of both.
+//!
+//! Source: linux/netfilter/nf_tables.h; nft's include/datatype.h for the numbers of the types.
+
+use std::net::IpAddr;
+
+use super::bridge::IFNAMSIZ;
+use super::rule::Family;
+use super::uapi::*;
+use crate::sys::netlink::attribute::{Attributes, Writer, ip, octets};
+
+/// The number of a concatenation has this many bits for each of its types.
+const TYPE_BITS: u32 = 6;
+
+/// The type of one part of a key or of a value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Type {
+    Address(Family),
+    Protocol,
+    Port,
+    /// The name of an interface.
+    Link,
+    /// Only as the whole value of a map.
+    Verdict,
+}
+
+impl Type {
+    const CONCATENABLE: [Self; 5] = [
+        Self::Address(Family::V4),
+        Self::Address(Family::V6),
+        Self::Protocol,
+        Self::Port,
+        Self::Link,
+    ];
+
+    /// nft's number, and the length in bytes.
+    fn layout(self) -> (u32, usize) {
+        match self {
+            Self::Address(Family::V4) => (7, 4),
+            Self::Address(Family::V6) => (8, 16),
+            Self::Protocol => (12, 1),
+            Self::Port => (13, 2),
+            Self::Link => (41, IFNAMSIZ),
+            Self::Verdict => (NFT_DATA_VERDICT, 0),
+        }
+    }
+
+    /// The registers of four bytes that it fills in a concatenation.
+    pub(super) fn registers(self) -> u32 {
+        self.layout().1.div_ceil(4) as u32
+    }
+}
+
+/// nft's number and the length of a key or value with these parts.
+fn layout(parts: &[Type]) -> (u32, u32) {
+    if let [single] = parts {
+        return (single.layout().0, single.layout().1 as u32);
+    }
+    parts.iter().fold((0, 0), |(number, length), part| {
+        (
+            number << TYPE_BITS | part.layout().0,
+            length + 4 * part.registers(),
+        )
+    })
+}
+
+/// The parts that nft's number stands for. None if netpipe does not know one of them.
+fn types(mut number: u32) -> Option<Vec<Type>> {
+    if number == NFT_DATA_VERDICT {
+        return Some(vec![Type::Verdict]);
+    }
+    let mut parts = Vec::new();
+    while number != 0 {
+        let last = number % (1 << TYPE_BITS);
+        let mut known = Type::CONCATENABLE.into_iter();
+        parts.insert(0, known.find(|part| part.layout().0 == last)?);
+        number >>= TYPE_BITS;
+    }
+    Some(parts)
+}
+
+/// A set or a map. A key or value of several parts is their concatenation, of five at most.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Set {
+    pub name: String,
+    pub key: Vec<Type>,
+    /// Empty unless it is a map.
+    pub value: Vec<Type>,
+}
+
+impl Set {
+    pub fn new(name: impl Into<String>, key: &[Type], value: &[Type]) -> Self {
+        Self {
+            name: name.into(),
+            key: key.to_vec(),
+            value: value.to_vec(),
+        }
+    }
+
+    /// The name of the set for one address family, such as `hosts4`.
+    pub fn name_for(stem: &str, family: Family) -> String {
+        format!("{stem}{}", if family == Family::V4 { 4 } else { 6 })
+    }
+
+    /// `id` tells the new sets of a batch apart.
+    pub(super) fn write(&self, id: u32, body: &mut Writer) {
+        let (number, length) = layout(&self.key);
+        body.string(NFTA_SET_NAME, &self.name);
+        body.be32(NFTA_SET_KEY_TYPE, number);
+        body.be32(NFTA_SET_KEY_LEN, length);
+        body.be32(NFTA_SET_ID, id);
+        if !self.value.is_empty() {
+            let (number, length) = layout(&self.value);
+            body.be32(NFTA_SET_FLAGS, NFT_SET_MAP);
+            body.be32(NFTA_SET_DATA_TYPE, number);
+            body.be32(NFTA_SET_DATA_LEN, length);
+        }
+        // nft lists a single name only if a note says that it is in the host's byte order
+        // (`NFTNL_UDATA_SET_KEYBYTEORDER` is 0, `NFTNL_UDATA_SET_DATABYTEORDER` is 1).
+        let mut notes = Vec::new();
+        for (note, parts) in [(0, &self.key), (1, &self.value)] {
+            if *parts == [Type::Link] {
+                notes.extend([note, 4]);
+                notes.extend(1_u32.to_ne_bytes());
+            }
+        }
+        if !notes.is_empty() {
+            body.put(NFTA_SET_USERDATA, &notes);
+        }
+    }
+
+    pub(super) fn read(set: Attributes<'_>) -> Option<Self> {
+        Some(Self {
+            name: set.string(NFTA_SET_NAME)?.to_owned(),
+            key: types(set.be32(NFTA_SET_KEY_TYPE)?)?,
+            value: types(set.be32(NFTA_SET_DATA_TYPE).unwrap_or(0))?,
+        })
+    }
+
+    pub(super) fn read_element(&self, element: Attributes<'_>) -> Option<Element> {
+        let value = match element.inside(NFTA_SET_ELEM_DATA) {
+            Some(data) => read_values(&self.value, data)?,
+            None => Vec::new(),
+        };
+        Some(Element {
+            set: self.name.clone(),
+            key: read_values(&self.key, element.inside(NFTA_SET_ELEM_KEY)?)?,
+            value,
+        })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Verdict {
+    Accept,
+    Drop,
+    Jump(String),
+    Goto(String),
+}
+
+impl Verdict {
+    pub(super) fn write(&self, data: &mut Writer) {
+        let (code, chain) = match self {
+            Self::Accept => (NF_ACCEPT, None),
+            Self::Drop => (NF_DROP, None),
+            Self::Jump(chain) => (libc::NFT_JUMP.cast_unsigned(), Some(chain)),
+            Self::Goto(chain) => (libc::NFT_GOTO.cast_unsigned(), Some(chain)),
+        };
+        data.nest(NFTA_DATA_VERDICT, |verdict| {
+            verdict.be32(NFTA_VERDICT_CODE, code);
+            if let Some(chain) = chain {
+                verdict.string(NFTA_VERDICT_CHAIN, chain);
+            }
+        });
+    }
+
+    fn read(data: Attributes<'_>) -> Option<Self> {
+        let verdict = data.inside(NFTA_DATA_VERDICT)?;
+        let chain = || verdict.string(NFTA_VERDICT_CHAIN).map(str::to_owned);
+        match verdict.be32(NFTA_VERDICT_CODE)?.cast_signed() {
+            libc::NF_ACCEPT => Some(Self::Accept),
+            libc::NF_DROP => Some(Self::Drop),
+            libc::NFT_JUMP => chain().map(Self::Jump),
+            libc::NFT_GOTO => chain().map(Self::Goto),
+            _ => None,
+        }
+    }
+}
+
+/// One part of a key or of a value.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Value {
+    Address(IpAddr),
+    Protocol(u8),
+    Port(u16),
+    Link(String),
+    Verdict(Verdict),
+}
+
+fn write_values(values: &[Value], data: &mut Writer) {
+    let mut bytes = Vec::new();
+    for value in values {
+        match value {
+            Value::Address(address) => bytes.extend(octets(*address)),
+            Value::Protocol(number) => bytes.push(*number),
+            Value::Port(port) => bytes.extend(port.to_be_bytes()),
+            Value::Link(name) => bytes.extend(name.bytes().chain([0; IFNAMSIZ]).take(IFNAMSIZ)),
+            Value::Verdict(verdict) => return verdict.write(data),
+        }
+        if values.len() > 1 {
+            bytes.resize(bytes.len().next_multiple_of(4), 0);
+        }
+    }
+    data.put(NFTA_DATA_VALUE, &bytes);
+}
+
+fn read_values(parts: &[Type], data: Attributes<'_>) -> Option<Vec<Value>> {
+    let mut offset = 0;
+    let read = |part: &Type| {
+        let start = offset;
+        offset += 4 * part.registers() as usize;
+        let bytes = || {
+            data.find(NFTA_DATA_VALUE)?
+                .get(start..start + part.layout().1)
+        };
+        Some(match part {
+            Type::Address(_) => Value::Address(ip(bytes()?)?),
+            Type::Protocol => Value::Protocol(*bytes()?.first()?),
+            Type::Port => Value::Port(u16::from_be_bytes(bytes()?.try_into().ok()?)),
+            Type::Link => {
+                let name = bytes()?.split(|byte| *byte == 0).next()?;
+                Value::Link(String::from_utf8(name.to_vec()).ok()?)
+            }
+            Type::Verdict => Value::Verdict(Verdict::read(data)?),
+        })
+    };
+    parts.iter().map(read).collect()
+}
+
+/// An element of the named set or map.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Element {
+    pub set: String,
+    pub key: Vec<Value>,
+    /// Empty unless it is in a map.
+    pub value: Vec<Value>,
+}
+
+impl Element {
+    pub fn new(set: impl Into<String>, key: &[Value], value: &[Value]) -> Self {
+        Self {
+            set: set.into(),
+            key: key.to_vec(),
+            value: value.to_vec(),
+        }
+    }
+
+    pub(super) fn write(&self, list: &mut Writer, with_value: bool) {
+        list.nest(NFTA_LIST_ELEM, |element| {
+            element.nest(NFTA_SET_ELEM_KEY, |data| write_values(&self.key, data));
+            if with_value && !self.value.is_empty() {
+                element.nest(NFTA_SET_ELEM_DATA, |data| write_values(&self.value, data));
+            }
+        });
+    }
+}
+
+/// A change to the elements of one table. A key whose value changes is in both lists.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Edit {
+    pub gone: Vec<Element>,
+    pub new: Vec<Element>,
+}
