@@ -44,7 +44,7 @@ pub fn warn(ctx: &Context, look: impl FnOnce(&mut Survey<'_>) -> Result<()>) {
     }
 }
 
-/// Warns of what stops a network's bridge or its way out.
+/// Warns of what stops a network's bridge or its outbound access.
 pub fn warn_of_network(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) {
     if let Some(bridge) = &spec.bridge {
         warn(ctx, |survey| survey.bridge(bridge.as_str(), &spec.subnets));
@@ -66,9 +66,10 @@ fn host_of(subnet: IpNetwork) -> IpAddr {
 
 /// An address that no rule names, from the ranges for benchmarks (RFC 2544, RFC 5180).
 pub fn anybody(ipv6: bool) -> IpAddr {
-    match ipv6 {
-        false => Ipv4Addr::new(198, 18, 0, 2).into(),
-        true => Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, 2).into(),
+    if ipv6 {
+        Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, 2).into()
+    } else {
+        Ipv4Addr::new(198, 18, 0, 2).into()
     }
 }
 
@@ -233,7 +234,7 @@ impl<'a> Survey<'a> {
 
     /// The ports of a fabric. Any host may become a manager, unless it is behind NAT.
     pub fn fabric(&mut self) -> Result<()> {
-        let Some(own) = self.ctx.membership.as_ref().filter(|it| !it.behind_nat) else {
+        let Some(own) = self.ctx.membership.as_ref().filter(|own| !own.behind_nat) else {
             return Ok(());
         };
         let fabric = &own.fabric;
@@ -297,7 +298,10 @@ impl<'a> Survey<'a> {
         let Some(spec) = served.networks.get(name).filter(|spec| spec.has_way_out()) else {
             return Ok(Vec::new());
         };
-        let number = spec.tenant.as_ref().and_then(|one| served.tenants.get(one));
+        let number = spec
+            .tenant
+            .as_ref()
+            .and_then(|name| served.tenants.get(name));
         let mut flows = Vec::new();
         for &own in &spec.subnets {
             let ipv6 = own.is_ipv6();
@@ -336,7 +340,7 @@ impl<'a> Survey<'a> {
         Ok(flows)
     }
 
-    /// The way out of a network, if netpipe gives it one.
+    /// A network's outbound access, if netpipe provides it.
     pub fn way_out(&mut self, served: &Networks, name: &NetworkName) -> Result<()> {
         for flow in self.outbound(served, name)? {
             self.check(&flow)?;
@@ -355,7 +359,7 @@ impl<'a> Survey<'a> {
             .forwards(std::slice::from_ref(record))
             .host
             .into_iter();
-        let open = all.filter(|one| !one.address.is_some_and(|own| own.is_loopback()));
+        let open = all.filter(|port| !port.address.is_some_and(|own| own.is_loopback()));
         for forward in open.take(PORTS) {
             let (to, port) = (forward.to.ip(), forward.to.port());
             let is_its = |flow: &&Flow| flow.scope.source.is_some_and(|subnet| subnet.contains(to));

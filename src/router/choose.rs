@@ -28,7 +28,7 @@ const POOLS: [(Ipv4Addr, u8); 3] = [
 /// The first subnet that overlaps none of `used`. One of IPv6 is a unique local prefix (RFC 4193), drawn from
 /// `seed`.
 pub fn subnet(ipv6: bool, used: &[IpNetwork], seed: &str) -> Option<IpNetwork> {
-    let is_free = |one: &IpNetwork| !used.iter().any(|used| overlap(*used, *one));
+    let is_free = |subnet: &IpNetwork| !used.iter().any(|used| overlap(*used, *subnet));
     if ipv6 {
         let drawn = |nth: u8| {
             let random = u128::from_be_bytes(Md5::digest(format!("{seed} {nth}")).into());
@@ -44,7 +44,7 @@ pub fn subnet(ipv6: bool, used: &[IpNetwork], seed: &str) -> Option<IpNetwork> {
         (0..1 << (LENGTH - length)).map(move |at| prefixed(nth(at).into(), LENGTH))
     };
     let mut all = POOLS.into_iter().flat_map(of_pool);
-    all.find(|one| !same.contains(one) && is_free(one))
+    all.find(|subnet| !same.contains(subnet) && is_free(subnet))
 }
 
 /// The usual gateway of a subnet.
@@ -58,11 +58,11 @@ pub fn gateway(subnet: IpNetwork) -> IpAddr {
 /// The number of a tenant: the one that its networks have, or else the lowest free one.
 pub fn number(tenant: &TenantName, all: &[(NetworkName, NetworkRecord)]) -> Result<u16> {
     let records = || all.iter().map(|(_, record)| record);
-    let mut own = records().filter(|one| one.spec.tenant.as_ref() == Some(tenant));
-    if let Some(number) = own.find_map(|one| one.router) {
+    let mut own = records().filter(|record| record.spec.tenant.as_ref() == Some(tenant));
+    if let Some(number) = own.find_map(|record| record.router) {
         return Ok(number);
     }
-    let used: BTreeSet<u16> = records().filter_map(|one| one.router).collect();
+    let used: BTreeSet<u16> = records().filter_map(|record| record.router).collect();
     let free = (1..=MOST_TENANTS).find(|number| !used.contains(number));
     free.ok_or_else(|| {
         Error::conflict(format!(
@@ -78,21 +78,17 @@ pub fn segment(
     spec: &NetworkSpec,
     all: &[(NetworkName, NetworkRecord)],
 ) -> Option<u8> {
-    let tenant = spec
-        .tenant
-        .as_ref()
-        .filter(|_| spec.layer2 || spec.vlan.is_some())?;
-    let siblings = all
-        .iter()
-        .filter(|(_, one)| one.spec.tenant.as_ref() == Some(tenant));
-    let own = siblings.clone().find(|(other, _)| other == name);
-    let is_free = |number: &u8| {
-        siblings
-            .clone()
-            .all(|(_, one)| one.segment != Some(*number))
-    };
-    own.and_then(|(_, one)| one.segment)
-        .or_else(|| (1..=names::MOST_SEGMENTS).find(is_free))
+    if spec.tenant.is_none() || !spec.layer2 && spec.vlan.is_none() {
+        return None;
+    }
+    let mut used = BTreeSet::new();
+    for (other, record) in all {
+        match record.segment.filter(|_| record.spec.tenant == spec.tenant) {
+            Some(own) if other == name => return Some(own),
+            number => used.extend(number),
+        }
+    }
+    (1..=names::MOST_SEGMENTS).find(|number| !used.contains(number))
 }
 
 /// Refuses a network that would disturb one of the `others`, or the links between routers and host.
@@ -139,18 +135,17 @@ pub fn refuse_clash<'n>(
             .hint("give another --subnet, or none"));
         }
     }
-    match siblings < MOST_NETWORKS {
-        true => Ok(()),
-        false => Err(Error::conflict(format!(
-            "a tenant has at most {MOST_NETWORKS} networks"
-        ))),
+    if siblings >= MOST_NETWORKS {
+        let why = format!("a tenant has at most {MOST_NETWORKS} networks");
+        return Err(Error::conflict(why));
     }
+    Ok(())
 }
 
 /// The first two subnets that overlap.
 pub fn meeting(some: &[IpNetwork], others: &[IpNetwork]) -> Option<(IpNetwork, IpNetwork)> {
     let mut pairs = some
         .iter()
-        .flat_map(|one| others.iter().map(move |other| (*one, *other)));
-    pairs.find(|(one, other)| overlap(*one, *other))
+        .flat_map(|own| others.iter().map(move |other| (*own, *other)));
+    pairs.find(|(own, other)| overlap(*own, *other))
 }

@@ -112,7 +112,7 @@ pub fn gre(host: u16) -> IfName {
 
 fn is_numbered(name: &str, stem: &str) -> bool {
     let number = name.strip_prefix(stem);
-    number.is_some_and(|it| it.bytes().all(|byte| byte.is_ascii_digit()))
+    number.is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
 /// Whether a link of a router or of the hub leads to other hosts.
@@ -151,9 +151,10 @@ pub fn probes() -> IfName {
 /// The address by which routers route to a host.
 pub fn next_hop(host: u16, ipv6: bool) -> IpAddr {
     let [high, low] = host.to_be_bytes();
-    match ipv6 {
-        false => Ipv4Addr::new(169, 254, 128 | high, low).into(),
-        true => Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 1, host).into(),
+    if ipv6 {
+        Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 1, host).into()
+    } else {
+        Ipv4Addr::new(169, 254, 128 | high, low).into()
     }
 }
 
@@ -169,9 +170,10 @@ pub fn is_leg(name: &str) -> bool {
 
 /// The addresses of all uplinks of a family.
 pub fn uplinks(ipv6: bool) -> IpNetwork {
-    match ipv6 {
-        false => prefixed(V4.into(), 18),
-        true => prefixed(V6.into(), 64),
+    if ipv6 {
+        prefixed(V6.into(), 64)
+    } else {
+        prefixed(V4.into(), 18)
     }
 }
 
@@ -179,12 +181,13 @@ pub fn uplinks(ipv6: bool) -> IpNetwork {
 pub fn uplink_ends(number: u16, ipv6: bool) -> [IpNetwork; 2] {
     [0, 1].map(|end| {
         let nth = 2 * u32::from(number) + end;
-        match ipv6 {
-            false => prefixed(Ipv4Addr::from_bits(V4.to_bits() + nth).into(), 31),
-            true => prefixed(
+        if ipv6 {
+            prefixed(
                 Ipv6Addr::from_bits(V6.to_bits() + u128::from(nth)).into(),
                 127,
-            ),
+            )
+        } else {
+            prefixed(Ipv4Addr::from_bits(V4.to_bits() + nth).into(), 31)
         }
     })
 }

@@ -33,16 +33,16 @@ impl Networks {
                     nat.open
                         .extend(subnets.clone().filter(|_| self.open.contains(name)));
                     nat.sources
-                        .extend(subnets.map(|one| (bridge.to_string(), one)));
+                        .extend(subnets.map(|subnet| (bridge.to_string(), subnet)));
                     continue;
                 }
                 Some(bridge) => nat
                     .bridged
-                    .extend(subnets.clone().map(|one| (bridge.clone(), one))),
+                    .extend(subnets.clone().map(|subnet| (bridge.clone(), subnet))),
                 None => {}
             }
             let uplinks = subnets.filter(|_| spec.has_way_out());
-            let uplinks = uplinks.map(|one| names::uplinks(one.is_ipv6()));
+            let uplinks = uplinks.map(|subnet| names::uplinks(subnet.is_ipv6()));
             nat.sources
                 .extend(uplinks.map(|all| (names::UPLINKS.to_owned(), all)));
         }

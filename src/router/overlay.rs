@@ -101,9 +101,10 @@ impl Overlay {
                 port: port.or(TunnelKind::Vxlan.usual_port()),
                 learning: !is_routed,
             }),
-            mtu: match is_routed {
-                true => self.inner_mtu().max(LEAST_MTU_OF_IPV6),
-                false => BRIDGED_MTU,
+            mtu: if is_routed {
+                self.inner_mtu().max(LEAST_MTU_OF_IPV6)
+            } else {
+                BRIDGED_MTU
             },
             name,
             mac: Some(mac),
@@ -139,7 +140,7 @@ impl Overlay {
         items
     }
 
-    /// The entries by which a link of layer 2 sends to all other hosts what it has learnt no way for.
+    /// The entries by which a link of layer 2 sends to all other hosts the frames for unknown MACs.
     pub fn floods(&self, link: &IfName, hosts: &Hosts) -> Vec<Item> {
         let ends = self.peers(hosts);
         let ends = ends.map(|(node, vtep)| self.vtep(node.number, vtep.address));

@@ -134,7 +134,7 @@ fn one_port_at_two_addresses_reaches_two_containers_of_a_tenant() {
         assert_eq!(outer.to.ip(), "169.254.64.3".parse::<IpAddr>().unwrap());
         let inner = inside
             .iter()
-            .find(|one| one.port == outer.to.port())
+            .find(|inner| inner.port == outer.to.port())
             .unwrap();
         (
             outer.address.map(|ip| ip.to_string()),
@@ -170,8 +170,8 @@ fn uplinks_stay_in_their_range() {
 #[test]
 fn a_chosen_subnet_avoids_all_that_is_used() {
     let chosen = |used: &[&str]| {
-        let used: Vec<IpNetwork> = used.iter().map(|one| one.parse().unwrap()).collect();
-        choose::subnet(false, &used, "").map(|one| one.to_string())
+        let used: Vec<IpNetwork> = used.iter().map(|text| text.parse().unwrap()).collect();
+        choose::subnet(false, &used, "").map(|subnet| subnet.to_string())
     };
     assert_eq!(
         chosen(&["10.64.3.9/32", "10.64.4.0/22"]).unwrap(),

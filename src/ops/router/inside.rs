@@ -43,8 +43,8 @@ fn items(there: &Contents) -> BTreeSet<Item> {
         all.extend(link.is_bridge().then(|| Item::Bridge(own.clone())));
         all.extend(link.up.then_some(Item::Up(own)));
     }
-    let addresses = there.addresses.iter().filter(|one| is_given(one));
-    all.extend(addresses.filter_map(|one| Some(Item::Address(name(one.link)?, one.ip))));
+    let addresses = there.addresses.iter().filter(|address| is_given(address));
+    all.extend(addresses.filter_map(|held| Some(Item::Address(name(held.link)?, held.ip))));
     all.extend(there.routes.iter().filter_map(|route| {
         let link = route
             .link
@@ -122,7 +122,10 @@ impl Comparison {
     pub fn rest(mut self, is_current: bool) -> Vec<Change> {
         let is_on_new = |item: &Item| item.link().is_some_and(|link| self.new.contains(link));
         self.has.retain(|item| !is_on_new(item));
-        let is_far = |item: &Item| item.link().is_some_and(|it| names::is_tunnel(it.as_str()));
+        let is_far = |item: &Item| {
+            item.link()
+                .is_some_and(|link| names::is_tunnel(link.as_str()))
+        };
         let slots =
             |all: &BTreeSet<Item>| all.iter().filter_map(Item::slot).collect::<BTreeSet<_>>();
         let mut changes = Vec::new();
@@ -132,7 +135,8 @@ impl Comparison {
             slots(&self.has)
         };
         for item in self.wanted.difference(&self.has) {
-            if item.is_global() || is_far(item) && item.slot().is_some_and(|it| taken.contains(&it))
+            if item.is_global()
+                || is_far(item) && item.slot().is_some_and(|slot| taken.contains(&slot))
             {
                 continue;
             }

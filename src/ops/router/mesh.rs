@@ -15,7 +15,7 @@ use netpipe_store::Contents;
 
 pub struct Known {
     pub mesh: Mesh,
-    /// Whether it is the store's word. Otherwise the kernel may know better, and only gets what it lacks.
+    /// Whether it was just read from the store. Otherwise the kernel may know better, and only gets what it lacks.
     pub is_current: bool,
 }
 
@@ -65,7 +65,7 @@ pub fn of_contents(all: &Contents, own: &str) -> Mesh {
     for (key, value) in all.prefix(&keys::networks()) {
         let record = decode::<NetworkRecord>(key, &value);
         if let Some(name) = keys::parse_network(key)
-            && record.is_ok_and(|it| it.spec.tenant.is_some())
+            && record.is_ok_and(|record| record.spec.tenant.is_some())
         {
             let found = places(own, all.prefix(&keys::addresses(&name)));
             mesh.places.insert(name, found);
@@ -76,8 +76,9 @@ pub fn of_contents(all: &Contents, own: &str) -> Mesh {
 
 /// Keeps it for a boot without the store.
 pub fn save(state_dir: &Path, mesh: &Mesh) -> Result<()> {
-    match File::Membership.path(state_dir).exists() {
-        true => File::Mesh.write(state_dir, encode(mesh)?),
-        false => Ok(()),
+    if File::Membership.path(state_dir).exists() {
+        File::Mesh.write(state_dir, encode(mesh)?)
+    } else {
+        Ok(())
     }
 }

@@ -54,9 +54,9 @@ pub fn stopping() -> Result<Vec<Stopping>> {
 
 /// The rules that have stopped at least so many packets since `before`.
 pub fn grown(before: &[Stopping], mut now: Vec<Stopping>, least: u64) -> Vec<Stopping> {
-    now.retain(|one| {
-        let then = before.iter().find(|then| then.is(one));
-        one.packets >= then.map_or(0, |then| then.packets) + least
+    now.retain(|rule| {
+        let then = before.iter().find(|then| then.is(rule));
+        rule.packets >= then.map_or(0, |then| then.packets) + least
     });
     now
 }

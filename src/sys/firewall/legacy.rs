@@ -66,9 +66,10 @@ pub(super) fn listing(family: Family) -> Result<Option<String>> {
     }
     let program = program(family)?;
     let save = PathBuf::from(format!("{}-save", program.display()));
-    let listing = match save.exists() {
-        true => execute(&save, None, &[]),
-        false => execute(&program, Some("/proc/self/comm".into()), &["-S".to_owned()]),
+    let listing = if save.exists() {
+        execute(&save, None, &[])
+    } else {
+        execute(&program, Some("/proc/self/comm".into()), &["-S".to_owned()])
     };
     listing.map(Some)
 }

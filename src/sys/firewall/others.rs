@@ -92,7 +92,8 @@ impl Foreign {
                 };
                 match flow.link.strip_suffix('*') {
                     Some(start) => {
-                        covers(pattern, start) || pattern.is_some_and(|one| one.starts_with(start))
+                        covers(pattern, start)
+                            || pattern.is_some_and(|name| name.starts_with(start))
                     }
                     None => covers(pattern, &flow.link),
                 }
