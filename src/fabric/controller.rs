@@ -14,7 +14,7 @@ use super::answer::Desk;
 use super::member::{self, Member};
 use super::pki::{self, Authority, PublicKey};
 use super::wire::{self, Renewal, Request};
-use super::{door, manage, process};
+use super::{listener, manage, process};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Remote;
 use crate::ops::context::HostOptions;
@@ -75,14 +75,14 @@ pub fn run(options: &HostOptions, interrupt: &Interrupt) -> Result<()> {
         .remote
         .filter(|_| own.etcd.is_some() && settings.membership.is_some());
     let (wake, woken) = mpsc::sync_channel(1);
-    let listener = door::bind(own.local, own.fabric.control_port)?;
+    let listener = listener::bind(own.local, own.fabric.control_port)?;
     let waker = wake.clone();
     let desk = Desk {
         state_dir: state_dir.clone(),
         etcd: etcd.clone(),
         wake: Box::new(move || _ = waker.try_send(())),
     };
-    door::serve(listener, move |tcp| desk.answer(tcp));
+    listener::serve(listener, move |tcp| desk.answer(tcp));
     wake_at_events(&state_dir, interrupt.clone(), wake.clone())?;
     let mut controller = Controller {
         state_dir,

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::merge::is_brought;
-use super::{door, pki, process, underlay};
+use super::{listener, pki, process, underlay};
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::exec::{fault, overlay};
 use crate::ops::context::membership::{self, File, Membership};
@@ -134,10 +134,10 @@ impl<'o> Host<'o> {
         };
         ports
             .into_iter()
-            .try_for_each(|port| door::bind(own.local, port).map(drop))?;
+            .try_for_each(|port| listener::bind(own.local, port).map(drop))?;
         // VXLAN shares its port with the kernel's other tunnels, and says so later if it cannot.
         if let Some(port) = port.filter(|_| transport == Transport::Wireguard) {
-            let bound = UdpSocket::bind(SocketAddr::new(door::everywhere(own.local), port));
+            let bound = UdpSocket::bind(SocketAddr::new(listener::everywhere(own.local), port));
             bound
                 .or_failed(|| format!("cannot take UDP port {port}"))
                 .map_err(|it| it.hint("see `ss -lunp`"))?;

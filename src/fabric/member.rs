@@ -7,7 +7,7 @@ use std::process::{Child, Stdio};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::door::{SEGMENT, everywhere};
+use super::listener::{SEGMENT, everywhere};
 use super::pki::ROOT;
 use crate::error::{Context as _, Result};
 use crate::ops::context::membership::{File, Membership};

@@ -9,7 +9,7 @@ mod admit;
 mod answer;
 pub mod controller;
 mod credentials;
-mod door;
+mod listener;
 mod enter;
 mod init;
 mod join;
