@@ -11,7 +11,7 @@ use serde_json::json;
 use super::output::{Output, Tone, columns};
 use super::{Global, setup};
 use crate::error::{Context as _, Error, Result};
-use crate::fabric::{self, Admin, Asked, Entered, Founding, Token};
+use crate::fabric::{self, Admin, Entered, FabricOptions, Token, UnderlayOptions};
 use crate::observe::fabric::{self as observed, Fault, Host, Status};
 use crate::ops::context::agent;
 use crate::ops::setup::{Places, systemd};
@@ -122,7 +122,7 @@ pub struct Own {
     mtu: Option<u32>,
 }
 
-impl From<Own> for Asked {
+impl From<Own> for UnderlayOptions {
     fn from(Own { advertise, mtu }: Own) -> Self {
         Self { advertise, mtu }
     }
@@ -138,20 +138,20 @@ impl Fabric {
                 control_port,
                 recover,
             } => {
-                let founding = Founding {
+                let fixed = FabricOptions {
                     transport,
                     port,
                     control_port,
                     recover,
                 };
-                let entered = enter(out, |it| fabric::init(global, founding, own.into(), it))?;
-                let admin = Admin::of(&entered.ctx, "make a token").ok();
+                let entered = enter(out, |it| fabric::init(global, fixed, own.into(), it))?;
+                let admin = Admin::for_command(&entered.ctx, "make a token").ok();
                 let token = admin.map(|admin| admin.token(DAY, None)).transpose()?;
                 tell(out, &entered, "begun", token.as_ref())
             }
             Self::Token { ttl, uses } => {
                 let ctx = global.context(Interrupt::default())?.reading();
-                let token = Admin::of(&ctx, "make a token")?.token(ttl, uses)?;
+                let token = Admin::for_command(&ctx, "make a token")?.token(ttl, uses)?;
                 let shown =
                     json!({ "token": token.to_string(), "expires": token.expires, "uses": uses });
                 out.both(&shown, &token.to_string());

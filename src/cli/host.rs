@@ -74,10 +74,10 @@ fn del(ctx: &Context, out: &Output, host: &str, dry_run: bool) -> Result<()> {
         match &ctx.membership {
             #[cfg(feature = "cluster")]
             Some(_) => {
-                let admin = crate::fabric::Admin::of(ctx, "remove a host")?;
+                let admin = crate::fabric::Admin::for_command(ctx, "remove a host")?;
                 let hosts = crate::registry::fabric::Hosts::read(ctx.kv()?)?;
                 let was_manager = hosts.managers().any(|it| it == host);
-                admin.expel(host, |registry| registry.retire(host, &estate))?;
+                admin.remove_host(host, |registry| registry.retire(host, &estate))?;
                 if was_manager {
                     out.warn("it was a manager, and its disk has the key of the fabric's CA; if strangers have that, begin a new fabric");
                 }

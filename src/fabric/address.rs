@@ -1,4 +1,4 @@
-//! Keeps a host's address and MTU right, and publishes them.
+//! Chooses a host's address and MTU, and publishes them in the store.
 
 use std::net::IpAddr;
 
@@ -10,11 +10,11 @@ use crate::registry::fabric::{Hosts, VtepRecord};
 use crate::registry::keys;
 use netpipe_store::Cache;
 
-/// How often a host puts its address back before it takes the other writer for its original.
-const OVERWRITES: usize = 5;
+/// After restoring its address this many times, a host assumes that it is a clone of the other writer.
+const MAX_OVERWRITES: usize = 5;
 
-/// The address and MTU that the host is to use: the chosen ones if it can, and else those of the way to the
-/// others. None while there is no such way.
+/// The address and MTU to use: the configured ones if the host has that address, and otherwise those of the route
+/// to the other hosts. `None` if there is no such route.
 pub fn wanted(own: &Membership, hosts: &Hosts) -> Result<Option<(IpAddr, u32)>> {
     for (local, mtu) in [own.chosen, (own.local, own.mtu)] {
         if underlay::is_own(local)? {
@@ -22,51 +22,54 @@ pub fn wanted(own: &Membership, hosts: &Hosts) -> Result<Option<(IpAddr, u32)>> 
             return Ok(Some((local, mtu.min(limit.unwrap_or(mtu)))));
         }
     }
-    let peers = own.overlay().peers(hosts).filter(|(_, it)| !it.behind_nat);
-    let peers: Vec<_> = peers.map(|(_, it)| (it.address, it.mtu)).collect();
+    let peers = own
+        .overlay()
+        .peers(hosts)
+        .filter(|(_, vtep)| !vtep.behind_nat);
+    let peers: Vec<_> = peers.map(|(_, vtep)| (vtep.address, vtep.mtu)).collect();
     let is_free = |ip: &IpAddr| peers.iter().all(|(theirs, _)| theirs != ip);
-    let some = &peers[..peers.len().min(8)];
-    let others = some.iter().map(|(ip, _)| ip).chain(&own.fabric.managers);
+    let sample = &peers[..peers.len().min(8)];
+    let others = sample.iter().map(|(ip, _)| ip).chain(&own.fabric.managers);
     let others: Vec<_> = others.copied().filter(|ip| *ip != own.address).collect();
     let local = underlay::source_towards(&others, own.local.is_ipv6())?.filter(is_free);
-    let with_mtu = |local| Ok((local, underlay::mtu(local, some)?.min(own.chosen.1)));
+    let with_mtu = |local| Ok((local, underlay::mtu(local, sample)?.min(own.chosen.1)));
     local.map(with_mtu).transpose()
 }
 
-/// The address that this host has written last, and how many times.
+/// The address that this host published last, and how often it had to overwrite another.
 #[derive(Default)]
 pub struct Publisher(Option<(IpAddr, usize)>);
 
 impl Publisher {
-    /// Brings the host's record to what it knows of itself.
+    /// Updates the host's VTEP record if it is out of date.
     pub fn publish(
         &mut self,
         cache: &Cache,
         (own, member_fails): (&Membership, bool),
-        there: &VtepRecord,
+        stored: &VtepRecord,
     ) -> Result<()> {
         let subnets = underlay::subnets()?;
-        let change = |it: &mut VtepRecord| {
-            (it.address, it.mtu, it.subnets) = (own.address, own.mtu, subnets.clone());
-            (it.behind_nat, it.member_fails) = (own.behind_nat, member_fails);
+        let change = |vtep: &mut VtepRecord| {
+            (vtep.address, vtep.mtu, vtep.subnets) = (own.address, own.mtu, subnets.clone());
+            (vtep.behind_nat, vtep.member_fails) = (own.behind_nat, member_fails);
         };
-        let mut wanted = there.clone();
+        let mut wanted = stored.clone();
         change(&mut wanted);
-        if wanted == *there {
+        if wanted == *stored {
             return Ok(());
         }
         let same = self.0.filter(|(ip, _)| *ip == own.address);
         let times = same.map_or(0, |(_, times)| times);
-        if times >= OVERWRITES && there.address != own.address && own.local != own.chosen.0 {
+        if times >= MAX_OVERWRITES && stored.address != own.address && own.local != own.chosen.0 {
             return Err(Error::conflict(format!(
                 "the machine at {} has this host's key: if this one is its clone, run `netpipe fabric leave --force` here",
-                there.address
+                stored.address
             )));
         }
         change_in(cache, &keys::vtep(&own.name), change)?;
         self.0 = Some((
             own.address,
-            times + usize::from(there.address != own.address),
+            times + usize::from(stored.address != own.address),
         ));
         Ok(())
     }

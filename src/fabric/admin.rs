@@ -1,4 +1,4 @@
-//! The store as a manager sees it: tokens, the users of hosts, and members.
+//! A manager's operations on the store: tokens, the hosts' users, and members.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,22 +18,22 @@ use netpipe_store::proto::authpb::{Permission, UserAddOptions, permission::Type}
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::{Compare, Kv as _, Op, Txn, prefix_end};
 
-/// The role with what all hosts may do.
+/// The role with the permissions that every host has.
 const HOSTS: &str = "hosts";
 
-/// The time for one member. A refused change of members is repeated for three times as long.
-const ANSWER: Duration = Duration::from_secs(3);
+/// The request timeout for one member. A refused membership change is retried for three times as long.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The attempts at a change that others may come between.
+/// The number of attempts at a compare-and-swap.
 pub(super) const TRIES: usize = 16;
 
 pub struct Admin {
     pub(super) kv: EtcdKv,
-    /// Whether the store is the fabric's own. An etcd's users and members are its administrator's.
+    /// Whether the fabric runs the store. In an external etcd, netpipe manages no users or members.
     pub(super) has_members: bool,
 }
 
-/// Makes a call of a service with a request.
+/// Calls a gRPC method of the store.
 macro_rules! call {
     ($admin:expr, $service:ident.$method:ident($request:expr)) => {{
         let request = $request;
@@ -45,20 +45,20 @@ macro_rules! call {
     }};
 }
 
-/// etcd refuses what is so already.
-fn or_so<T>(done: Result<T>) -> Result<()> {
-    let is_so = |error: &Error| {
+/// Ignores etcd's errors for creating what exists and deleting what does not.
+fn idempotent<T>(done: Result<T>) -> Result<()> {
+    let is_harmless = |error: &Error| {
         ["already exists", "name not found"]
             .iter()
-            .any(|it| error.to_string().contains(it))
+            .any(|text| error.to_string().contains(text))
     };
     match done {
-        Err(error) if !is_so(&error) => Err(error),
+        Err(error) if !is_harmless(&error) => Err(error),
         _ => Ok(()),
     }
 }
 
-/// The way to the store with a manager's rights. `etcd` is that of the host's settings.
+/// The connection settings for the store, with a manager's permissions. `etcd` comes from the host's settings.
 pub(super) fn remote(state_dir: &Path, own: &Membership, etcd: Option<&Remote>) -> Result<Remote> {
     match etcd.filter(|_| own.etcd.is_some()) {
         Some(remote) => Ok(remote.clone()),
@@ -69,15 +69,15 @@ pub(super) fn remote(state_dir: &Path, own: &Membership, etcd: Option<&Remote>) 
 impl Admin {
     pub(super) fn open(remote: &Remote, has_members: bool) -> Result<Self> {
         let mut access = remote.access.clone();
-        access.request_timeout = access.request_timeout.min(ANSWER);
+        access.request_timeout = access.request_timeout.min(REQUEST_TIMEOUT);
         let kv = EtcdKv::open(&access)?.within(remote.prefix.as_str());
-        // No host has this name, so no host's position moves.
+        // No host has this name, so these writes move no host's mark.
         let kv = kv.marked(keys::mark("@managers"));
         Ok(Self { kv, has_members })
     }
 
-    /// For a command on a manager. `what` it is to do is for the refusal elsewhere.
-    pub fn of(ctx: &Context, what: &str) -> Result<Self> {
+    /// Opens the store for a command. `what` names the action in the error on a host that is no manager.
+    pub fn for_command(ctx: &Context, what: &str) -> Result<Self> {
         let own = ctx.membership.as_ref().ok_or_else(super::no_fabric)?;
         if !File::ManagerCertificate.path(&ctx.state_dir).exists() {
             let managers: Vec<_> = Hosts::read(ctx.kv()?)?
@@ -112,10 +112,12 @@ impl Admin {
         change_in(&self.kv, key, change)
     }
 
-    /// Makes a token, and forgets those that have expired.
+    /// Creates a token, and deletes the expired ones.
     pub fn token(&self, seconds: u64, uses: Option<u32>) -> Result<Token> {
         for pair in self.kv.prefix(&keys::tokens())? {
-            if decode::<TokenRecord>(&pair.key, &pair.value).is_ok_and(|it| it.expires < now()) {
+            if decode::<TokenRecord>(&pair.key, &pair.value)
+                .is_ok_and(|token| token.expires < now())
+            {
                 self.kv.delete(&pair.key)?;
             }
         }
@@ -140,13 +142,13 @@ impl Admin {
         Ok(token)
     }
 
-    /// Adds a role with these rights, each to a single key or to a prefix.
-    fn add_role(&self, name: &str, rights: Vec<(Type, Vec<u8>, bool)>) -> Result<()> {
-        or_so(call!(
+    /// Adds a role with these permissions, each for a single key or a prefix.
+    fn add_role(&self, name: &str, permissions: Vec<(Type, Vec<u8>, bool)>) -> Result<()> {
+        idempotent(call!(
             self,
             auth.role_add(pb::AuthRoleAddRequest { name: name.into() })
         ))?;
-        for (kind, key, is_prefix) in rights {
+        for (kind, key, is_prefix) in permissions {
             let range_end = if is_prefix {
                 prefix_end(&key)
             } else {
@@ -174,7 +176,7 @@ impl Admin {
             options: Some(UserAddOptions { no_password: true }),
             ..Default::default()
         };
-        or_so(call!(self, auth.user_add(user)))?;
+        idempotent(call!(self, auth.user_add(user)))?;
         for role in roles {
             let (user, role) = (name.into(), (*role).into());
             call!(
@@ -185,8 +187,8 @@ impl Admin {
         Ok(())
     }
 
-    /// Has a new store ask who calls.
-    pub(super) fn require_users(&self) -> Result<()> {
+    /// Enables authentication in a new store.
+    pub(super) fn enable_auth(&self) -> Result<()> {
         let shared = [
             keys::all_addresses(),
             keys::networks(),
@@ -217,9 +219,9 @@ impl Admin {
         self.add_user(&user, &[HOSTS, &user])
     }
 
-    /// Takes a host out of the fabric, after `free` has dealt with its records. Its certificate is worthless
-    /// from the first step on, and a repetition finishes what was begun. Returns whether it was in.
-    pub fn expel(
+    /// Removes a host from the fabric; `free` handles its records. The first step revokes its certificate, and a
+    /// repeated call finishes an interrupted one. Returns whether the host was in the fabric.
+    pub fn remove_host(
         &self,
         host: &str,
         free: impl FnOnce(&Registry<'_>) -> Result<()>,
@@ -227,11 +229,11 @@ impl Admin {
         let node: Option<NodeRecord> = fabric::one(&self.kv, &keys::node(host))?;
         if let Some(node) = node.as_ref().filter(|_| self.has_members) {
             let (name, role) = (pki::user(node.key), pki::user(node.key));
-            or_so(call!(
+            idempotent(call!(
                 self,
                 auth.user_delete(pb::AuthUserDeleteRequest { name })
             ))?;
-            or_so(call!(
+            idempotent(call!(
                 self,
                 auth.role_delete(pb::AuthRoleDeleteRequest { role })
             ))?;
@@ -243,15 +245,18 @@ impl Admin {
         Ok(node.is_some())
     }
 
-    /// Frees all that a host has, whose agent may just be ending.
+    /// Frees all records of a host. Retries on conflicts, because its agent may still be shutting down.
     pub(super) fn retire(&self, registry: &Registry<'_>, host: &str) -> Result<()> {
         let retire = || {
             self.kv.delete(&keys::agent(host))?;
             registry.retire(host, &registry.estate(host)?)
         };
         let mut outcomes = std::iter::repeat_with(retire).take(TRIES);
-        let is_final =
-            |done: &Result<()>| !done.as_ref().is_err_and(|it| it.kind() == Kind::Conflict);
+        let is_final = |done: &Result<()>| {
+            !done
+                .as_ref()
+                .is_err_and(|error| error.kind() == Kind::Conflict)
+        };
         outcomes.find(is_final).unwrap_or_else(retire)
     }
 
@@ -319,9 +324,9 @@ where
             return Ok(());
         }
     }
-    Err(overtaken())
+    Err(too_many_conflicts())
 }
 
-pub(super) fn overtaken() -> Error {
+pub(super) fn too_many_conflicts() -> Error {
     Error::failed("other hosts keep changing the fabric's records").hint("try again")
 }

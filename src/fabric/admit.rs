@@ -1,8 +1,8 @@
-//! Takes a host into the fabric with its records: all of it, or nothing.
+//! Adds a host and its records to the fabric, and rolls both back after a failure.
 
 use std::sync::Mutex;
 
-use super::admin::{Admin, TRIES, overtaken};
+use super::admin::{Admin, TRIES, too_many_conflicts};
 use super::merge::merge;
 use super::tls::wrong_clock;
 use super::wire::{Application, Hello};
@@ -18,10 +18,10 @@ use netpipe_store::{
     Compare, CompareOp, CompareTarget, Kv as _, Op, RangeRequest, Revision, Txn, prefix_end,
 };
 
-/// The seconds by which the clocks of two hosts may differ.
-const SKEW: u64 = 5 * 60;
+/// The allowed clock skew between two hosts, in seconds.
+const MAX_SKEW: u64 = 5 * 60;
 
-/// A host that asks to be let in.
+/// A host that asks to join.
 pub struct Applicant<'a> {
     pub name: &'a str,
     pub key: Hex32,
@@ -33,13 +33,13 @@ pub struct Applicant<'a> {
 pub struct Admitted {
     pub number: u16,
     is_new: bool,
-    /// The keys that it has written, with their earlier values.
+    /// The keys that were written, with their previous values.
     before: Vec<(Vec<u8>, Option<Vec<u8>>)>,
 }
 
 fn check_token(token: Option<&TokenRecord>, claimed_end: u64, now: u64) -> Result<()> {
     let why = match token {
-        _ if token.map_or(claimed_end, |it| it.expires) < now => "the token has expired",
+        _ if token.map_or(claimed_end, |token| token.expires) < now => "the token has expired",
         None => "the token is not one of this fabric",
         Some(token) if token.uses == Some(0) => "the token is used up",
         Some(_) => return Ok(()),
@@ -50,12 +50,12 @@ fn check_token(token: Option<&TokenRecord>, claimed_end: u64, now: u64) -> Resul
 fn check_clock(theirs: u64, now: u64) -> Result<()> {
     let how = if theirs < now { "behind" } else { "ahead of" };
     match theirs.abs_diff(now) {
-        ..=SKEW => Ok(()),
+        ..=MAX_SKEW => Ok(()),
         seconds => Err(wrong_clock(&format!("{} minutes {how}", seconds / 60))),
     }
 }
 
-/// The number of a host that is in already, or none if name and key are free.
+/// The host's number if it has joined before, or `None` if its name and key are both unused.
 fn known(hosts: &Hosts, name: &str, key: Hex32) -> Result<Option<u16>> {
     if !is_name(name, 253, "._-", "._-") {
         return Err(
@@ -104,8 +104,8 @@ fn unchanged(prefix: Vec<u8>, since: Revision) -> Compare {
 }
 
 impl Admin {
-    /// Checks what a host says first. One whose join was cut off needs no token again.
-    pub(super) fn greet(&self, hello: &Hello, key: Hex32, now: u64) -> Result<Hosts> {
+    /// Checks the first message of a join. A host that resumes an interrupted join needs no valid token.
+    pub(super) fn check_hello(&self, hello: &Hello, key: Hex32, now: u64) -> Result<Hosts> {
         let token = fabric::one(&self.kv, &keys::token(Hex32::digest(&hello.secret)))?;
         let node: Option<NodeRecord> = fabric::one(&self.kv, &keys::node(&hello.name))?;
         if node.is_none_or(|node| node.key != key) {
@@ -116,33 +116,37 @@ impl Admin {
         known(&hosts, &hello.name, key).map(|_| hosts)
     }
 
-    pub(super) fn admit(&self, who: &Applicant<'_>, application: &Application) -> Result<Admitted> {
+    pub(super) fn admit(
+        &self,
+        applicant: &Applicant<'_>,
+        application: &Application,
+    ) -> Result<Admitted> {
         let own = application.records.iter();
         let own: Pairs = own
             .map(|(key, value)| (key.clone().into(), value.clone().into()))
             .collect();
-        // Conflicts are named before anything changes.
+        // Report conflicts before anything changes.
         merge(
-            who.name,
+            applicant.name,
             &own,
             &self
                 .stored(&own)?
                 .1
                 .into_iter()
-                .map(|(key, it)| (key, it.1))
+                .map(|(key, entry)| (key, entry.1))
                 .collect(),
         )?;
-        let mut admitted = self.enrol(who, &application.vtep)?;
+        let mut admitted = self.register(applicant, &application.vtep)?;
         let done = self
-            .grant(who.name, who.key)
-            .and_then(|()| self.bring(who.name, &own, &mut admitted));
+            .grant(applicant.name, applicant.key)
+            .and_then(|()| self.import_records(applicant.name, &own, &mut admitted));
         match done {
             Ok(()) => Ok(admitted),
             Err(error) => {
-                if let Err(why) = self.take_back(who, &admitted) {
+                if let Err(why) = self.roll_back(applicant, &admitted) {
                     return Err(error.hint(format!(
                         "not all was taken back ({why}); on a manager: netpipe host del {}",
-                        who.name
+                        applicant.name
                     )));
                 }
                 Err(error)
@@ -151,18 +155,18 @@ impl Admin {
     }
 
     /// Gives the host a number, and counts the use of its token, in one transaction.
-    fn enrol(&self, who: &Applicant<'_>, vtep: &VtepRecord) -> Result<Admitted> {
-        // Of those that try at once only one wins, so this manager's take turns.
-        static TURN: Mutex<()> = Mutex::new(());
-        let _turn = TURN.lock();
+    fn register(&self, applicant: &Applicant<'_>, vtep: &VtepRecord) -> Result<Admitted> {
+        // Only one of several concurrent transactions would succeed, so serialize this manager's.
+        static LOCK: Mutex<()> = Mutex::new(());
+        let _guard = LOCK.lock();
         for _ in 0..TRIES {
             let read = self.kv.range(&RangeRequest::prefix(keys::of_fabric()))?;
-            let hosts = Hosts::of(read.kvs.iter().map(|it| (&it.key[..], &it.value)));
-            let known = known(&hosts, who.name, who.key)?;
-            refuse_address(&hosts, who.name, vtep)?;
+            let hosts = Hosts::of(read.kvs.iter().map(|pair| (&pair.key[..], &pair.value)));
+            let known = known(&hosts, applicant.name, applicant.key)?;
+            refuse_address(&hosts, applicant.name, vtep)?;
             let used: std::collections::BTreeSet<_> =
                 hosts.0.values().map(|(node, _)| node.number).collect();
-            let number = known.or_else(|| (1..=MOST_HOSTS).find(|it| !used.contains(it)));
+            let number = known.or_else(|| (1..=MOST_HOSTS).find(|number| !used.contains(number)));
             let full = || {
                 Error::conflict(format!(
                     "the fabric has {MOST_HOSTS} hosts, which is the most"
@@ -171,18 +175,19 @@ impl Admin {
             let number = number.ok_or_else(full)?;
             let mut txn = Txn::when([unchanged(keys::nodes(), read.revision)]);
             txn.success
-                .push(Op::put(keys::vtep(who.name), encode(vtep)?));
+                .push(Op::put(keys::vtep(applicant.name), encode(vtep)?));
             if known.is_none() {
                 let node = NodeRecord {
                     version: VERSION,
                     number,
-                    key: who.key,
-                    manager: who.token.is_none(),
+                    key: applicant.key,
+                    manager: applicant.token.is_none(),
                     member: None,
                 };
                 txn.success
-                    .push(Op::put(keys::node(who.name), encode(&node)?));
-                who.token
+                    .push(Op::put(keys::node(applicant.name), encode(&node)?));
+                applicant
+                    .token
                     .iter()
                     .try_for_each(|key| self.use_token(key, &mut txn))?;
             }
@@ -195,14 +200,14 @@ impl Admin {
                 });
             }
         }
-        Err(overtaken())
+        Err(too_many_conflicts())
     }
 
     fn use_token(&self, key: &[u8], txn: &mut Txn) -> Result<()> {
         let pair = self.kv.get(key)?;
         let token = pair
             .as_ref()
-            .map(|it| decode::<TokenRecord>(key, &it.value))
+            .map(|pair| decode::<TokenRecord>(key, &pair.value))
             .transpose()?;
         check_token(token.as_ref(), u64::MAX, crate::registry::lease::now())?;
         if let Some((pair, mut token)) = pair.zip(token) {
@@ -214,20 +219,21 @@ impl Admin {
         Ok(())
     }
 
-    /// The revision of the networks; and they and the host's keys, each with its revision and value.
+    /// Reads all networks and the keys in `own`. Also returns the revision at which the networks were read.
     fn stored(&self, own: &Pairs) -> Result<(Revision, Stored)> {
         let networks = self.kv.range(&RangeRequest::prefix(keys::networks()))?;
         let own = own::get_all(&self.kv, &Vec::from_iter(own.keys().cloned()))?;
         let all = own.into_iter().chain(networks.kvs);
         Ok((
             networks.revision,
-            all.map(|it| (it.key, (it.mod_revision, it.value)))
+            all.map(|pair| (pair.key, (pair.mod_revision, pair.value)))
                 .collect(),
         ))
     }
 
-    /// Writes the records in parts, each on the condition that the merge still holds. Networks come first.
-    fn bring(&self, host: &str, own: &Pairs, admitted: &mut Admitted) -> Result<()> {
+    /// Writes the host's records in batches, networks first. A batch succeeds only if the inputs of the merge have
+    /// not changed.
+    fn import_records(&self, host: &str, own: &Pairs, admitted: &mut Admitted) -> Result<()> {
         'again: for _ in 0..TRIES {
             let (mut revision, stored) = self.stored(own)?;
             let values = stored
@@ -236,10 +242,10 @@ impl Admin {
             let mut all = Vec::from_iter(merge(host, own, &values.collect())?);
             all.sort_by_key(|(key, _)| !key.starts_with(&keys::networks()));
             for part in all.chunks(MAX_TXN_OPS / 2) {
-                // An entry of an index may have a new key, which was not read.
+                // Renumbering may give an index entry a new key, which was not read.
                 let shared = part.iter().filter(|(key, _)| !keys::is_index(key));
                 let as_read = shared.map(|(key, _)| {
-                    Compare::mod_revision(key.clone(), stored.get(key).map_or(0, |it| it.0))
+                    Compare::mod_revision(key.clone(), stored.get(key).map_or(0, |entry| entry.0))
                 });
                 let txn = Txn::when(as_read.chain([unchanged(keys::networks(), revision)]));
                 let done = self.kv.txn(
@@ -254,26 +260,27 @@ impl Admin {
                 revision = done.revision;
                 let before = part
                     .iter()
-                    .map(|(key, _)| (key.clone(), stored.get(key).map(|it| it.1.clone())));
+                    .map(|(key, _)| (key.clone(), stored.get(key).map(|entry| entry.1.clone())));
                 admitted.before.extend(before);
             }
             return Ok(());
         }
-        Err(overtaken())
+        Err(too_many_conflicts())
     }
 
-    /// Takes an admission back. Records that the host had in an etcd before stay.
-    pub(super) fn take_back(&self, who: &Applicant<'_>, admitted: &Admitted) -> Result<()> {
-        self.expel(who.name, |registry| {
+    /// Rolls an admission back. Records that the host already had in an external etcd stay.
+    pub(super) fn roll_back(&self, applicant: &Applicant<'_>, admitted: &Admitted) -> Result<()> {
+        self.remove_host(applicant.name, |registry| {
             if self.has_members
-                || !admitted.before.is_empty() && admitted.before.iter().all(|it| it.1.is_none())
+                || !admitted.before.is_empty()
+                    && admitted.before.iter().all(|entry| entry.1.is_none())
             {
-                self.retire(registry, who.name)?;
+                self.retire(registry, applicant.name)?;
             }
             for (key, value) in admitted.before.iter().rev() {
                 let op = value.as_ref().map_or_else(
                     || Op::delete(key.clone()),
-                    |it| Op::put(key.clone(), it.clone()),
+                    |value| Op::put(key.clone(), value.clone()),
                 );
                 // Another host may have an address in a new network by now.
                 let network = keys::parse_network(key).filter(|_| value.is_none());
@@ -284,10 +291,10 @@ impl Admin {
             }
             Ok(())
         })?;
-        let token = who.token.as_ref().filter(|_| admitted.is_new);
+        let token = applicant.token.as_ref().filter(|_| admitted.is_new);
         token.map_or(Ok(()), |key| {
-            self.change(key, |it: &mut TokenRecord| {
-                it.uses = it.uses.map(|left| left + 1);
+            self.change(key, |token: &mut TokenRecord| {
+                token.uses = token.uses.map(|left| left + 1);
             })
         })
     }
@@ -308,22 +315,22 @@ mod tests {
                 uses,
             })
         };
-        let told = |token: Option<TokenRecord>, claimed| {
-            check_token(token.as_ref(), claimed, 1000).map_err(|it| it.to_string())
+        let check = |token: Option<TokenRecord>, claimed| {
+            check_token(token.as_ref(), claimed, 1000).map_err(|error| error.to_string())
         };
-        assert_eq!(told(token(1000, None), 0), Ok(()));
-        assert_eq!(told(token(2000, Some(1)), 0), Ok(()));
+        assert_eq!(check(token(1000, None), 0), Ok(()));
+        assert_eq!(check(token(2000, Some(1)), 0), Ok(()));
         assert_eq!(
-            told(token(999, None), 2000),
+            check(token(999, None), 2000),
             Err("the token has expired".into())
         );
-        assert_eq!(told(None, 999), Err("the token has expired".into()));
+        assert_eq!(check(None, 999), Err("the token has expired".into()));
         assert_eq!(
-            told(None, 2000),
+            check(None, 2000),
             Err("the token is not one of this fabric".into())
         );
         assert_eq!(
-            told(token(2000, Some(0)), 2000),
+            check(token(2000, Some(0)), 2000),
             Err("the token is used up".into())
         );
         assert!(check_clock(700, 1000).is_ok() && check_clock(1300, 1000).is_ok());

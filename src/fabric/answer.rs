@@ -1,4 +1,4 @@
-//! A controller's answers to other hosts.
+//! The controller's handlers for requests from other hosts.
 
 use std::net::TcpStream;
 use std::path::PathBuf;
@@ -18,18 +18,18 @@ use crate::registry::lease::now;
 use crate::registry::{Registry, keys};
 use crate::spec::Hex32;
 
-/// The hosts to which a new one measures its paths.
-const MEASURED: usize = 32;
+/// The maximum number of hosts to which a new host measures the path MTU.
+const MAX_PROBED_PEERS: usize = 32;
 
-pub struct Desk {
+pub struct Handler {
     pub state_dir: PathBuf,
-    /// The fabric's etcd, as the host's settings have it.
+    /// The external etcd from the host's settings, if the fabric uses one.
     pub etcd: Option<Remote>,
-    /// Is called when the host's membership has changed.
+    /// Called when the host's membership has changed.
     pub wake: Box<dyn Fn() + Send + Sync>,
 }
 
-/// A manager, and the key of the one who calls it.
+/// This host's credentials as a manager, and the client's public key.
 struct Manager {
     authority: Authority,
     remote: Remote,
@@ -37,25 +37,25 @@ struct Manager {
     caller: PublicKey,
 }
 
-impl Desk {
+impl Handler {
     pub fn answer(&self, tcp: TcpStream) {
-        // Strangers must not fill the log.
-        if let Err(error) = self.converse(tcp) {
+        // Unauthenticated clients must not be able to fill the log.
+        if let Err(error) = self.handle(tcp) {
             tracing::debug!(%error, "a caller was refused");
         }
     }
 
-    fn converse(&self, tcp: TcpStream) -> Result<()> {
+    fn handle(&self, tcp: TcpStream) -> Result<()> {
         let own = Membership::read(&self.state_dir)?.ok_or_else(super::no_fabric)?;
         let channel = Channel::new(tcp, wire::identity(&self.state_dir)?.server()?);
         let mut channel = channel.or_failed(|| "no handshake".into())?;
         let request: Request = channel.receive()?;
         if let Request::Managers(fabric) = request {
-            let proved = tls::require_manager(&channel.chain(), own.fabric.id, now());
-            return channel.reply(proved.and_then(|()| self.hear(fabric)));
+            let verified = tls::require_manager(&channel.chain(), own.fabric.id, now());
+            return channel.reply(verified.and_then(|()| self.update_managers(fabric)));
         }
-        // The time that the store takes is not the caller's.
-        channel.wait_longer();
+        // Waiting for the store must not count against the client's deadline.
+        channel.extend_deadline();
         let manager = match self.manager(&own, &channel) {
             Ok(manager) => manager,
             Err(error) => return channel.reply(Err(error)),
@@ -69,7 +69,7 @@ impl Desk {
         }
     }
 
-    fn hear(&self, fabric: FabricRecord) -> Result<()> {
+    fn update_managers(&self, fabric: FabricRecord) -> Result<()> {
         Membership::change(&self.state_dir, |own| own.follow(fabric))?;
         (self.wake)();
         Ok(())
@@ -93,7 +93,7 @@ impl Desk {
 }
 
 impl Manager {
-    /// The host that calls. Its certificate may have expired: the key counts.
+    /// The calling host, identified by its key. Its certificate may have expired.
     fn node(&self) -> Result<(String, NodeRecord)> {
         let hosts = self.admin.hosts()?;
         let found = hosts.with_key(self.caller.digest());
@@ -110,24 +110,28 @@ impl Manager {
     }
 
     fn authority_key(&self) -> Result<String> {
-        match self.node()?.1.manager {
-            true => Ok(self.authority.key()),
-            false => Err(Error::failed("only a manager gets the CA's key")),
+        if self.node()?.1.manager {
+            Ok(self.authority.key())
+        } else {
+            Err(Error::failed("only a manager gets the CA's key"))
         }
     }
 
     fn leave(&self, keeps_records: bool) -> Result<()> {
         let (name, _) = self.node()?;
-        let free = |registry: &Registry<'_>| match keeps_records && !self.admin.has_members {
-            true => Ok(()),
-            false => self.admin.retire(registry, &name),
+        let free = |registry: &Registry<'_>| {
+            if keeps_records && !self.admin.has_members {
+                Ok(())
+            } else {
+                self.admin.retire(registry, &name)
+            }
         };
-        self.admin.expel(&name, free).map(drop)
+        self.admin.remove_host(&name, free).map(drop)
     }
 
     fn join(&self, channel: &mut Channel, hello: &Hello) -> Result<()> {
         let (key, seen) = (self.caller.digest(), channel.remote.ip());
-        let offer = self.admin.greet(hello, key, now()).and_then(|hosts| {
+        let offer = self.admin.check_hello(hello, key, now()).and_then(|hosts| {
             let peers = hosts
                 .0
                 .into_values()
@@ -137,25 +141,25 @@ impl Manager {
                 ca: self.authority.certificate.clone(),
                 seen,
                 peers: peers
-                    .map(|(_, it)| (it.address, it.mtu))
-                    .take(MEASURED)
+                    .map(|(_, vtep)| (vtep.address, vtep.mtu))
+                    .take(MAX_PROBED_PEERS)
                     .collect(),
             })
         });
         channel.reply(offer)?;
         channel.trust();
         let application = channel.receive()?;
-        let who = Applicant {
+        let applicant = Applicant {
             name: &hello.name,
             key,
             token: Some(keys::token(Hex32::digest(&hello.secret))),
         };
         let mut admitted = None;
         let mut welcome = || {
-            let etcd = (!self.admin.has_members).then(|| Credentials::of(&self.remote));
+            let etcd = (!self.admin.has_members).then(|| Credentials::from_remote(&self.remote));
             let (etcd, certificate) = (etcd.transpose()?, self.authority.for_host(&self.caller)?);
             let number = admitted
-                .insert(self.admin.admit(&who, &application)?)
+                .insert(self.admin.admit(&applicant, &application)?)
                 .number;
             Ok(Welcome {
                 number,
@@ -164,9 +168,12 @@ impl Manager {
             })
         };
         channel.reply(welcome())?;
-        // A host that says nothing may have joined. If not, it can repeat the join with its key.
+        // Without a verdict the host may have joined, so it stays. If it has not, it can repeat the join with the
+        // same key.
         match (channel.receive()?, admitted) {
-            (Verdict::Undo, Some(admitted)) => channel.reply(self.admin.take_back(&who, &admitted)),
+            (Verdict::Undo, Some(admitted)) => {
+                channel.reply(self.admin.roll_back(&applicant, &admitted))
+            }
             _ => Ok(()),
         }
     }

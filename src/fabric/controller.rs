@@ -1,6 +1,6 @@
 //! The process that keeps a host in its fabric: its address, its certificates, its role and its member.
 //!
-//! It is level-triggered. The store's changes, the kernel's and its member's end only wake it.
+//! It is level-triggered: changes in the store or the kernel, and the exit of the member, only wake it.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::address::{self, Publisher};
 use super::admin::{self, Admin};
-use super::answer::Desk;
+use super::answer::Handler;
 use super::member::{self, Member};
 use super::pki::{self, Authority, PublicKey};
 use super::wire::{self, Renewal, Request};
@@ -27,40 +27,41 @@ use crate::sys::signal::Interrupt;
 use crate::sys::watch;
 use netpipe_store::{Cache, KeyRange, Location};
 
-/// The pause while a change of the managers is under way, that after a failure, that of a manager, who counts
-/// the time of silent hosts, and that of any other host.
+/// The interval between rounds: while the managers change, after a failure, on a manager (which times unreachable
+/// hosts), and on any other host.
 const BUSY: Duration = Duration::from_millis(100);
 const FAILED: Duration = Duration::from_secs(1);
 const MANAGING: Duration = Duration::from_secs(5);
 const IDLE: Duration = Duration::from_mins(10);
 
-/// A member that has run for so long has started well.
+/// A member that has run for this long has started successfully.
 const STEADY: Duration = Duration::from_secs(15);
 
-/// The fabric's records and, on a manager, the agents. One watch of both would hear all between them.
+/// Caches of the fabric's records and, on a manager, of the agents. A single watch would also receive all keys
+/// between the two prefixes.
 struct View {
     remote: Remote,
-    /// The host's, which its connections go on showing after a renewal.
+    /// The certificate with which the watches connected. They must reconnect after a renewal.
     certificate: String,
-    began: Instant,
+    started: Instant,
     hosts: Cache,
     agents: Option<Cache>,
 }
 
 struct Controller {
     state_dir: PathBuf,
-    /// The fabric's etcd, as the host's settings have it.
+    /// The external etcd from the host's settings, if the fabric uses one.
     etcd: Option<Remote>,
     wake: SyncSender<()>,
     view: Option<View>,
-    /// The hosts as they were last known.
+    /// The last known hosts.
     hosts: Hosts,
     member: Option<(Member, Instant)>,
-    /// How many times in a row the member has failed soon after its start, and when it did last.
+    /// The number of consecutive early failures of the member, and the time of the last one.
     failures: (usize, Instant),
     admin: Option<Admin>,
     publisher: Publisher,
-    memory: manage::Memory,
+    timers: manage::Timers,
 }
 
 /// Runs until a signal arrives, or the host is in no fabric any more.
@@ -77,12 +78,12 @@ pub fn run(options: &HostOptions, interrupt: &Interrupt) -> Result<()> {
     let (wake, woken) = mpsc::sync_channel(1);
     let listener = listener::bind(own.local, own.fabric.control_port)?;
     let waker = wake.clone();
-    let desk = Desk {
+    let handler = Handler {
         state_dir: state_dir.clone(),
         etcd: etcd.clone(),
         wake: Box::new(move || _ = waker.try_send(())),
     };
-    listener::serve(listener, move |tcp| desk.answer(tcp));
+    listener::serve(listener, move |tcp| handler.answer(tcp));
     wake_at_events(&state_dir, interrupt.clone(), wake.clone())?;
     let mut controller = Controller {
         state_dir,
@@ -94,26 +95,26 @@ pub fn run(options: &HostOptions, interrupt: &Interrupt) -> Result<()> {
         failures: (0, Instant::now()),
         admin: None,
         publisher: Publisher::default(),
-        memory: manage::Memory::default(),
+        timers: manage::Timers::default(),
     };
-    let mut told = Vec::new();
+    let mut logged = Vec::new();
     while interrupt.check().is_ok()
         && let Some(own) = Membership::read(&controller.state_dir)?
     {
         let (pause, errors) = controller.round(own);
         let errors: Vec<_> = errors.iter().map(ToString::to_string).collect();
-        for error in errors.iter().filter(|error| !told.contains(*error)) {
+        for error in errors.iter().filter(|error| !logged.contains(*error)) {
             tracing::warn!("{error}");
         }
-        told = errors;
-        // Events come several at once, and a failure may cause its own.
-        std::thread::sleep(if told.is_empty() { BUSY / 5 } else { BUSY });
+        logged = errors;
+        // Let a burst of events gather. A failure may itself cause events.
+        std::thread::sleep(if logged.is_empty() { BUSY / 5 } else { BUSY });
         let _ = woken.recv_timeout(pause);
     }
     Ok(())
 }
 
-/// At a signal, a change of the host's addresses or routes, and one of the fabric's files.
+/// Wakes the controller on a signal, and when the host's addresses, its routes or the fabric's files change.
 fn wake_at_events(
     state_dir: &std::path::Path,
     interrupt: Interrupt,
@@ -134,7 +135,7 @@ fn wake_at_events(
                 .read_events()
                 .unwrap_or_default()
                 .into_iter()
-                .filter_map(|it| it.name);
+                .filter_map(|event| event.name);
             let is_own = names
                 .filter(|name| !name.as_encoded_bytes().starts_with(b"mesh"))
                 .count()
@@ -149,14 +150,14 @@ fn wake_at_events(
 }
 
 impl Controller {
-    /// Looks at everything once. One part's failure does not stop the others.
+    /// Reconciles everything once. A failure in one part does not stop the others.
     fn round(&mut self, mut own: Membership) -> (Duration, Vec<Error>) {
         let mut errors = Vec::new();
         errors.extend(self.follow_address(&mut own).err());
         errors.extend(self.renew(&own).err());
         errors.extend(self.keep_member(&own).err());
         let pause = self.follow_store(&mut own).unwrap_or_else(|error| {
-            // The members may be others by now.
+            // The members may have changed.
             self.admin = None;
             errors.push(error);
             FAILED
@@ -179,7 +180,7 @@ impl Controller {
 
     fn follow_address(&mut self, own: &mut Membership) -> Result<()> {
         let wanted = address::wanted(own, &self.hosts)?;
-        let Some((local, mtu)) = wanted.filter(|it| *it != (own.local, own.mtu)) else {
+        let Some((local, mtu)) = wanted.filter(|pair| *pair != (own.local, own.mtu)) else {
             return Ok(());
         };
         if local != own.local {
@@ -187,15 +188,15 @@ impl Controller {
                 "this host uses the address {local} instead of {}",
                 own.local
             );
-            // The connections of its watches left from the old one.
+            // The watches' connections use the old source address.
             (self.view, self.admin) = (None, None);
         }
-        self.change(own, |it| {
-            // An address that NAT gives it stays.
-            if it.address == it.local {
-                it.address = local;
+        self.change(own, |own| {
+            // Keep an advertised address that belongs to a NAT.
+            if own.address == own.local {
+                own.address = local;
             }
-            (it.local, it.mtu) = (local, mtu);
+            (own.local, own.mtu) = (local, mtu);
         })
     }
 
@@ -208,10 +209,12 @@ impl Controller {
             let renewed = renewed
                 .transpose()
                 .map_err(|error| error.while_doing("cannot renew the certificate"))?;
-            // With a clock that is wrong, the new one is due too.
-            return renewed.map_or(Ok(()), |it| self.save_certificate(&it.certificate));
+            // If the clock is wrong, the new certificate is due for renewal too.
+            return renewed.map_or(Ok(()), |renewal| {
+                self.save_certificate(&renewal.certificate)
+            });
         };
-        let key = || pki::read_key(File::Key, state_dir).map(|key| PublicKey::of(&key));
+        let key = || pki::read_key(File::Key, state_dir).map(|key| PublicKey::from_pair(&key));
         if pki::is_due(
             File::ManagerCertificate,
             state_dir,
@@ -228,39 +231,40 @@ impl Controller {
 
     fn save_certificate(&self, pem: &str) -> Result<()> {
         let ca = pki::der(&File::Ca.read(&self.state_dir)?)?;
-        match pki::is_fresh(&pki::der(pem)?, &ca, None) {
-            true => File::Certificate.write(&self.state_dir, pem),
-            false => Err(Error::failed(
+        if pki::is_fresh(&pki::der(pem)?, &ca, None) {
+            File::Certificate.write(&self.state_dir, pem)
+        } else {
+            Err(Error::failed(
                 "a new certificate is not valid by this host's clock",
-            )),
+            ))
         }
     }
 
-    /// Runs the member for as long as it has data: it is needed until the others have removed it.
+    /// Keeps the member running while it has data, because the quorum needs it until it is removed.
     fn keep_member(&mut self, own: &Membership) -> Result<()> {
         if File::Recover.path(&self.state_dir).exists() {
             self.member = None;
             self.start_member(own, &[])?;
             return File::Recover.remove(&self.state_dir);
         }
-        if let Some((member, began)) = &mut self.member {
+        if let Some((member, started)) = &mut self.member {
             let ended = member
                 .0
                 .try_wait()
                 .or_failed(|| "cannot watch the member".into())?;
             match ended {
-                None if began.elapsed() < STEADY => return Ok(()),
+                None if started.elapsed() < STEADY => return Ok(()),
                 None => {
                     self.failures.0 = 0;
                     return Ok(());
                 }
-                Some(status) if !status.success() && began.elapsed() < FAILED => {
+                Some(status) if !status.success() && started.elapsed() < FAILED => {
                     return Err(Error::failed(format!(
                         "the member of the store has ended: {status}"
                     )));
                 }
-                // It ends without a failure when it is removed, and at a signal. The store tells which.
-                Some(status) if status.success() && began.elapsed() < FAILED => return Ok(()),
+                // The member exits with 0 both when it is removed and on a signal. The store shows which.
+                Some(status) if status.success() && started.elapsed() < FAILED => return Ok(()),
                 Some(status) => {
                     self.failures = (
                         self.failures.0 + usize::from(!status.success()),
@@ -270,9 +274,10 @@ impl Controller {
                 }
             }
         }
-        match member::has_data(&self.state_dir) {
-            true => self.start_member(own, &[]),
-            false => Ok(()),
+        if member::has_data(&self.state_dir) {
+            self.start_member(own, &[])
+        } else {
+            Ok(())
         }
     }
 
@@ -303,7 +308,8 @@ impl Controller {
         Ok(cache)
     }
 
-    /// Brings the host to its records, and acts for the fabric if it is the one. Returns the pause.
+    /// Reconciles the host with its records and, on the acting manager, the fabric too. Returns the time until the
+    /// next round.
     fn follow_store(&mut self, own: &mut Membership) -> Result<Duration> {
         let remote = self
             .etcd
@@ -321,7 +327,7 @@ impl Controller {
                 Ok::<_, Error>(View {
                     remote,
                     certificate,
-                    began: Instant::now(),
+                    started: Instant::now(),
                     hosts,
                     agents: None,
                 })
@@ -342,28 +348,29 @@ impl Controller {
         };
         let votes =
             own.etcd.is_none() && node.member.is_some() && fabric.managers.contains(&vtep.address);
-        self.change(own, |it| {
-            it.follow(fabric);
-            // Between the change of its address and that of the managers, it still votes.
-            it.votes = votes || it.votes && node.manager && node.member.is_some();
+        self.change(own, |own| {
+            own.follow(fabric);
+            // A voter whose address has changed still votes until the list of managers is updated.
+            own.votes = votes || own.votes && node.manager && node.member.is_some();
         })?;
         let member_fails = self.failures.0 >= 3 && self.failures.1.elapsed() < IDLE;
         self.publisher.publish(&cache, (own, member_fails), &vtep)?;
         self.follow_role(own, &node, &cache)
     }
 
-    /// The store refuses a host that was removed, so only a manager can tell it.
+    /// Gives up the manager role if this host was removed. The store rejects a removed host, so another manager has
+    /// to be asked.
     fn resign_if_removed(&mut self, own: &mut Membership) -> Result<()> {
         let state_dir = self.state_dir.clone();
         let is_manager = own.etcd.is_none() && File::CaKey.path(&state_dir).exists();
-        // One that is alone has nobody who could have removed it, and may be waiting for its own member.
+        // Nobody can have removed the only manager, which may just be waiting for its own member.
         let has_others = own.fabric.managers.iter().any(|ip| *ip != own.address);
         if !is_manager
             || !has_others
             || self
                 .view
                 .as_ref()
-                .is_none_or(|it| it.began.elapsed() < MANAGING)
+                .is_none_or(|view| view.started.elapsed() < MANAGING)
         {
             return Ok(());
         }
@@ -374,7 +381,7 @@ impl Controller {
         for file in [File::Member, File::ManagerCertificate, File::CaKey] {
             file.remove(&state_dir)?;
         }
-        self.change(own, |it| it.votes = false)?;
+        self.change(own, |own| own.votes = false)?;
         Err(removal)
     }
 
@@ -391,7 +398,7 @@ impl Controller {
             Some(id) => member::id(&state_dir).is_some_and(|old| old != id),
         };
         if is_obsolete {
-            // Nothing is thrown away on the word of a cache that lags.
+            // The cache may be stale, so confirm before deleting anything.
             cache.sync()?;
             let key = keys::node(&own.name);
             if cache
@@ -436,28 +443,30 @@ impl Controller {
             .live(&own.name)?
             .filter(|live| manage::acts(&own.name, &self.hosts, live));
         let is_busy = match live {
-            Some(live) => self.memory.act(&admin, (&state_dir, &own.name), &live)?,
+            Some(live) => self.timers.act(&admin, (&state_dir, &own.name), &live)?,
             None => false,
         };
         self.admin = Some(admin);
         Ok(if is_busy { BUSY } else { MANAGING })
     }
 
-    /// Starts a new member. One that has lost its data is removed instead, and then added anew.
+    /// Starts a new member. A member that has lost its data is removed instead, and added again later.
     fn join_members(&mut self, admin: &Admin, own: &Membership, id: u64) -> Result<()> {
-        let (its, others): (Vec<_>, Vec<_>) =
-            admin.members()?.into_iter().partition(|it| it.id == id);
-        match its.first() {
+        let (own_member, others): (Vec<_>, Vec<_>) = admin
+            .members()?
+            .into_iter()
+            .partition(|member| member.id == id);
+        match own_member.first() {
             Some(member) if !member.name.is_empty() => admin.remove_member(id),
             Some(_) => self.start_member(
                 own,
-                &Vec::from_iter(others.into_iter().flat_map(|it| it.peer_ur_ls)),
+                &Vec::from_iter(others.into_iter().flat_map(|member| member.peer_ur_ls)),
             ),
             None => Ok(()),
         }
     }
 
-    /// The hosts whose agents run; none while that is not known.
+    /// The hosts whose agents are running, or `None` while that is unknown.
     fn live(&mut self, name: &str) -> Result<Option<BTreeSet<String>>> {
         let Some(mut view) = self.view.take() else {
             return Ok(None);

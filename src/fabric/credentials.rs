@@ -1,4 +1,4 @@
-//! The way into the etcd that a fabric lives in, as the first host had it and each later one gets it.
+//! The credentials for an external etcd. The first host has them, and each joining host gets a copy.
 
 use std::path::{Path, PathBuf};
 
@@ -18,15 +18,15 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    pub fn of(remote: &Remote) -> Result<Self> {
+    pub fn from_remote(remote: &Remote) -> Result<Self> {
         let (access, tls) = (&remote.access, &remote.access.tls);
         let urls: Vec<_> = access.endpoints.iter().map(ToString::to_string).collect();
-        let is_here = |url: &&String| {
+        let is_local = |url: &&String| {
             ["unix:", "//localhost", "//127.", "//[::1]"]
                 .iter()
-                .any(|it| url.contains(it))
+                .any(|host| url.contains(host))
         };
-        if let Some(url) = urls.iter().find(is_here) {
+        if let Some(url) = urls.iter().find(is_local) {
             return Err(
                 Error::usage(format!("other hosts cannot reach the store at {url}"))
                     .hint("give --kv the addresses that all hosts reach it at"),

@@ -1,10 +1,11 @@
-//! What `init` and `join` have in common: a host's records, its VTEP, and its change to the fabric's store.
+//! The steps that `init` and `join` share: reading the host's records, preparing its VTEP, and switching to the
+//! fabric's store.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::merge::is_brought;
+use super::merge::is_imported;
 use super::{listener, pki, process, underlay};
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::exec::{fault, overlay};
@@ -22,31 +23,31 @@ use crate::sys::signal::Interrupt;
 use netpipe_store::local::taken::was_taken;
 use netpipe_store::{Kv as _, LocalKv};
 
-/// The time in which a store that was just started has to answer.
-const START: Duration = Duration::from_secs(30);
+/// How long to wait for a store that was just started.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What the administrator says of this host.
+/// The options `--advertise` and `--mtu`.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Asked {
+pub struct UnderlayOptions {
     pub advertise: Option<IpAddr>,
     pub mtu: Option<u32>,
 }
 
 pub struct Entered {
-    /// The host in its fabric.
+    /// A context on the fabric's store.
     pub ctx: Context,
-    /// Whether it was in none before.
+    /// Whether the host was in no fabric before.
     pub is_new: bool,
-    /// The attachments and networks that it has brought along.
+    /// The number of attachments and networks that were imported from the host.
     pub brought: usize,
     /// Whether systemd keeps its agent running.
     pub has_units: bool,
 }
 
-/// A host that is about to change its fabric. No other `init`, `join` or `leave` runs meanwhile.
+/// A host that is entering or leaving a fabric. Its lock excludes any other `init`, `join` or `leave`.
 pub(super) struct Host<'o> {
     pub options: &'o HostOptions,
-    /// The host without a fabric.
+    /// A context that ignores the fabric.
     pub alone: Context,
     pub membership: Option<Membership>,
     _lock: Lock,
@@ -87,7 +88,7 @@ impl<'o> Host<'o> {
         &self.alone.state_dir
     }
 
-    /// The records of the host's own store, unless it has left that for a shared one.
+    /// The records in the host's local store; none if the host has moved to a shared store.
     pub fn records(&self) -> Result<Vec<(String, String)>> {
         self.alone.refuse_second_registry()?;
         if was_taken(self.state_dir()) || self.alone.copy().is_some() {
@@ -106,7 +107,7 @@ impl<'o> Host<'o> {
         let all = kv
             .prefix(&keys::all())?
             .into_iter()
-            .filter(|pair| is_brought(name, &pair.key));
+            .filter(|pair| is_imported(name, &pair.key));
         let text = |bytes| {
             String::from_utf8(bytes).or_failed(|| "a record is no text: see `netpipe check`".into())
         };
@@ -114,12 +115,13 @@ impl<'o> Host<'o> {
             .collect()
     }
 
-    /// The host's key: that of a join that was cut off, or a new one.
+    /// The host's key from an interrupted join, or a new one.
     pub fn key(&self) -> Result<rcgen::KeyPair> {
         pki::read_key(File::Key, self.state_dir()).or_else(|_| pki::new_key())
     }
 
-    /// Checks that this host can do what the fabric needs, and returns its VTEP and its key for WireGuard.
+    /// Checks that the ports are free and the kernel has the transport. Returns the host's VTEP and its private
+    /// WireGuard key.
     pub fn vtep(&self, own: &Membership) -> Result<(VtepRecord, Option<Hex32>)> {
         let FabricRecord {
             transport,
@@ -135,12 +137,12 @@ impl<'o> Host<'o> {
         ports
             .into_iter()
             .try_for_each(|port| listener::bind(own.local, port).map(drop))?;
-        // VXLAN shares its port with the kernel's other tunnels, and says so later if it cannot.
+        // VXLAN can share its port with the kernel's other tunnels; a conflict is reported later.
         if let Some(port) = port.filter(|_| transport == Transport::Wireguard) {
-            let bound = UdpSocket::bind(SocketAddr::new(listener::everywhere(own.local), port));
+            let bound = UdpSocket::bind(SocketAddr::new(listener::wildcard(own.local), port));
             bound
                 .or_failed(|| format!("cannot take UDP port {port}"))
-                .map_err(|it| it.hint("see `ss -lunp`"))?;
+                .map_err(|error| error.hint("see `ss -lunp`"))?;
         }
         let private = Hex32(pki::random()?);
         let mut vtep = VtepRecord {
@@ -155,7 +157,7 @@ impl<'o> Host<'o> {
         };
         let (version, number, key, manager, member) =
             (VERSION, own.number + 1, private, false, None);
-        let anybody = (
+        let dummy_peer = (
             NodeRecord {
                 version,
                 number,
@@ -166,7 +168,7 @@ impl<'o> Host<'o> {
             vtep.clone(),
         );
         let hub = own.overlay().hub(
-            &Hosts([(String::new(), anybody)].into()),
+            &Hosts([(String::new(), dummy_peer)].into()),
             crate::spec::StoreId::random(),
         );
         for tunnel in &hub.tunnels {
@@ -176,11 +178,12 @@ impl<'o> Host<'o> {
         Ok((vtep, private))
     }
 
-    /// What `netpipe setup` does, unless this state directory is not the one that the host's settings are about.
+    /// The plan of `netpipe setup`, and whether it starts the units. `None` if the host's settings name another
+    /// state directory.
     pub fn setup(&self) -> Result<Option<(Plan, bool)>> {
         let root = settings_file::root(self.options.own_directory());
         let places = Places::below(&root);
-        let its = settings_file::SettingsFile::below(&root)?
+        let configured = settings_file::SettingsFile::below(&root)?
             .options
             .directory();
         if places.is_host
@@ -188,11 +191,11 @@ impl<'o> Host<'o> {
                 .options
                 .state_dir
                 .as_ref()
-                .is_some_and(|given| *given != its)
+                .is_some_and(|given| *given != configured)
         {
             return Ok(None);
         }
-        // The fabric's own files name its store.
+        // The store's address comes from the fabric's files, not from the settings.
         let options = HostOptions {
             remote: Default::default(),
             ..self.options.clone()
@@ -202,7 +205,7 @@ impl<'o> Host<'o> {
         Ok(Some((plan, starts)))
     }
 
-    /// Has all of netpipe on this host use the fabric from now on. After a failure, [`Host::forget`] takes that back.
+    /// Switches this host to the fabric's store. After a failure, [`Host::forget`] undoes that.
     pub fn switch(&self, own: &Membership, setup: Option<(Plan, bool)>) -> Result<(Context, bool)> {
         let state_dir = self.state_dir();
         self.alone.interrupt.check()?;
@@ -225,7 +228,7 @@ impl<'o> Host<'o> {
                 .into_iter()
                 .for_each(|text| ctx.warn(text));
             if starts && !was_running {
-                // The agent starts it again in its own unit, where no end of a login reaches it.
+                // The agent restarts the controller in its own unit, where a logout does not kill it.
                 process::stop(state_dir)?;
                 await_store(&ctx)?;
             }
@@ -240,7 +243,7 @@ impl<'o> Host<'o> {
         Ok((ctx, has_units))
     }
 
-    /// Ends the host's membership here, and has it follow its own store again.
+    /// Removes the membership from this host, and switches back to the local store.
     pub fn forget(&self) -> Result<()> {
         let state_dir = self.state_dir();
         let had_membership = self.membership.is_some() || File::Membership.path(state_dir).exists();
@@ -259,39 +262,44 @@ impl<'o> Host<'o> {
         Ok(())
     }
 
-    /// A failure after which everything was taken back, or not.
-    pub fn undone(&self, error: Error, elsewhere: Result<()>) -> Error {
-        match elsewhere.and(self.forget()) {
-            Ok(()) if error.hints().iter().any(|it| it.starts_with("nothing")) => error,
+    /// Undoes the local changes, and adds a hint on whether that and the remote rollback succeeded.
+    pub fn undone(&self, error: Error, remote_rollback: Result<()>) -> Error {
+        match remote_rollback.and(self.forget()) {
+            Ok(()) if error.hints().iter().any(|hint| hint.starts_with("nothing")) => error,
             Ok(()) => error.hint("nothing has changed"),
             Err(why) => error.hint(format!("not all was taken back: {why}")),
         }
     }
 }
 
-/// A context whose store has answered.
+/// Waits until the store responds, and returns a context for it.
 pub(super) fn await_store(like: &Context) -> Result<Context> {
-    // A voter's own member may still be starting. Any other host waits out an election, or a busy manager.
+    // A voter's own member may still be starting. Other hosts only wait for an election or a busy manager.
     let votes = like.membership.as_ref().is_some_and(|own| own.votes);
-    let end = Instant::now() + if votes { START } else { START / 4 };
+    let end = Instant::now()
+        + if votes {
+            START_TIMEOUT
+        } else {
+            START_TIMEOUT / 4
+        };
     loop {
         let ctx = like.anew(like.interrupt.clone())?;
-        // A member that is starting refuses connections, which takes no time to find out.
+        // A starting member refuses connections at once, so a short timeout is enough.
         let asked = ctx
             .remote
             .iter()
-            .try_for_each(|it| it.open(&ctx.host, Some(START / 10)).map(drop));
+            .try_for_each(|remote| remote.open(&ctx.host, Some(START_TIMEOUT / 10)).map(drop));
         match asked.and_then(|()| Hosts::read(ctx.kv()?)) {
             Ok(_) => return Ok(ctx),
             Err(error) if error.kind() == Kind::Unreachable && Instant::now() < end => {
                 ctx.interrupt.pause(Duration::from_millis(20))?;
             }
-            Err(error) => return Err(with_ports(&ctx, error)),
+            Err(error) => return Err(with_port_hint(&ctx, error)),
         }
     }
 }
 
-fn with_ports(ctx: &Context, error: Error) -> Error {
+fn with_port_hint(ctx: &Context, error: Error) -> Error {
     let own = ctx.membership.as_ref().filter(|own| own.etcd.is_none());
     match own.filter(|_| error.kind() == Kind::Unreachable) {
         Some(own) if !own.votes => error.hint_instead(format!(
@@ -322,8 +330,8 @@ pub(super) fn count(records: &[(String, String)]) -> usize {
         .count()
 }
 
-impl Asked {
-    /// The address that packets leave with, and that which others see. `source` is the kernel's choice.
+impl UnderlayOptions {
+    /// Returns the local source address and the advertised address. `source` gives the kernel's choice.
     pub(super) fn addresses(
         &self,
         source: impl FnOnce() -> Result<IpAddr>,
@@ -340,15 +348,16 @@ impl Asked {
         } else {
             source()?
         };
-        match local.is_ipv6() == address.is_ipv6() {
-            true => Ok((local, address)),
-            false => Err(Error::usage(format!(
+        if local.is_ipv6() == address.is_ipv6() {
+            Ok((local, address))
+        } else {
+            Err(Error::usage(format!(
                 "{address} is no address of this host, nor of the family of {local}"
-            ))),
+            )))
         }
     }
 
-    /// A repeated `init` or `join` changes what is given.
+    /// Applies the options of a repeated `init` or `join`.
     pub(super) fn apply(&self, state_dir: &Path, own: &Membership) -> Result<()> {
         let given = self
             .advertise

@@ -1,4 +1,4 @@
-//! `netpipe fabric init`: makes a host the first of a fabric.
+//! `netpipe fabric init`: creates a fabric with this host as its first manager.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::admin::{self, Admin};
 use super::admit::{Admitted, Applicant};
 use super::credentials::Credentials;
-use super::enter::{self, Asked, Entered, Host};
+use super::enter::{self, Entered, Host, UnderlayOptions};
 use super::member::{self, Member};
 use super::pki::{Authority, PublicKey};
 use super::wire::Application;
@@ -23,20 +23,20 @@ use netpipe_store::{Compare, Kv as _, Op, Txn};
 
 const CONTROL_PORT: u16 = 7471;
 
-/// The time in which a new member has to answer.
-const START: Duration = Duration::from_secs(30);
+/// How long to wait for a new member to respond.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What is chosen once for a fabric.
+/// The options that are fixed when a fabric is created.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Founding {
+pub struct FabricOptions {
     pub transport: Option<Transport>,
     pub port: Option<u16>,
     pub control_port: Option<u16>,
-    /// Whether this host's member is to go on alone, because the other voters are gone for good.
+    /// Whether this host's member continues alone, because the other voters are permanently lost.
     pub recover: bool,
 }
 
-impl Founding {
+impl FabricOptions {
     fn record(&self, id: Hex32, first: IpAddr) -> Result<FabricRecord> {
         let transport = self.transport.unwrap_or(Transport::Vxlan);
         if self.port.is_some() && transport.usual_port().is_none() {
@@ -54,47 +54,52 @@ impl Founding {
     }
 
     fn refuse_other(&self, fabric: &FabricRecord) -> Result<()> {
-        let is_same = self.transport.is_none_or(|it| it == fabric.transport)
-            && self.port.is_none_or(|it| Some(it) == fabric.port)
-            && self.control_port.is_none_or(|it| it == fabric.control_port);
-        match is_same {
-            true => Ok(()),
-            false => Err(Error::conflict("this host is in a fabric with another transport or other ports")
-                .hint("see `netpipe fabric status`; to begin anew, run `netpipe fabric leave` on each host")),
+        let is_same = self
+            .transport
+            .is_none_or(|transport| transport == fabric.transport)
+            && self.port.is_none_or(|port| Some(port) == fabric.port)
+            && self
+                .control_port
+                .is_none_or(|port| port == fabric.control_port);
+        if is_same {
+            Ok(())
+        } else {
+            Err(Error::conflict("this host is in a fabric with another transport or other ports")
+                .hint("see `netpipe fabric status`; to begin anew, run `netpipe fabric leave` on each host"))
         }
     }
 }
 
 pub fn init(
     options: &HostOptions,
-    founding: Founding,
-    asked: Asked,
+    fixed: FabricOptions,
+    asked: UnderlayOptions,
     interrupt: &Interrupt,
 ) -> Result<Entered> {
     let host = Host::open(options, interrupt)?;
     if let Some(own) = &host.membership {
-        founding.refuse_other(&own.fabric)?;
-        if founding.recover {
+        fixed.refuse_other(&own.fabric)?;
+        if fixed.recover {
             recover(&host, own)?;
         }
-        return super::join::again(&host, own, asked);
+        return super::join::resume(&host, own, asked);
     }
-    if founding.recover {
+    if fixed.recover {
         return Err(super::no_fabric());
     }
-    let (authority, records) = (Authority::make()?, host.records()?);
+    let (authority, records) = (Authority::generate()?, host.records()?);
     let (local, address) = asked.addresses(underlay::first_address)?;
     let etcd = host
         .alone
         .remote
         .as_ref()
-        .map(Credentials::of)
+        .map(Credentials::from_remote)
         .transpose()?;
     let mtu = asked.mtu.map_or_else(|| underlay::link_mtu(local), Ok)?;
     let own = Membership {
         version: VERSION,
-        fabric: founding.record(authority.id()?, address)?,
-        etcd: etcd.as_ref().map(|it| it.etcd.clone()),
+        fabric: fixed.record(authority.id()?, address)?,
+        etcd: etcd.as_ref().map(|credentials| credentials.etcd.clone()),
         name: host.alone.host.clone(),
         number: 1,
         local,
@@ -106,13 +111,13 @@ pub fn init(
     };
     let ((vtep, wireguard), setup) = (host.vtep(&own)?, host.setup()?);
     let (brought, key) = (enter::count(&records), host.key()?);
-    let public = PublicKey::of(&key);
-    let who = Applicant {
+    let public = PublicKey::from_pair(&key);
+    let applicant = Applicant {
         name: &own.name,
         key: public.digest(),
         token: None,
     };
-    let mut founded = None;
+    let mut created = None;
     let work = || {
         let state_dir = host.state_dir();
         // An earlier attempt that was killed may have left a member's data.
@@ -125,12 +130,13 @@ pub fn init(
         wireguard
             .iter()
             .try_for_each(|key| File::WireguardKey.write(state_dir, key.to_string()))?;
-        etcd.map(|it| it.save(state_dir)).transpose()?;
-        found(
+        etcd.map(|credentials| credentials.save(state_dir))
+            .transpose()?;
+        create_records(
             &host,
             &own,
-            (&who, &Application { vtep, records }),
-            &mut founded,
+            (&applicant, &Application { vtep, records }),
+            &mut created,
         )?;
         host.switch(&own, setup)
     };
@@ -142,12 +148,12 @@ pub fn init(
             has_units,
         }),
         Err(error) => {
-            // Members of its own go with their files.
-            let in_etcd = founded.filter(|_| own.etcd.is_some());
+            // The fabric's own store is deleted with the member's files; only an external etcd needs a rollback.
+            let in_etcd = created.filter(|_| own.etcd.is_some());
             let undone = in_etcd.map_or(Ok(()), |(admin, admitted): (Admin, Option<Admitted>)| {
                 admitted
                     .iter()
-                    .try_for_each(|it| admin.take_back(&who, it))?;
+                    .try_for_each(|admitted| admin.roll_back(&applicant, admitted))?;
                 Ok(admin.kv.delete(&keys::fabric()).map(drop)?)
             });
             Err(host.undone(error, undone))
@@ -155,7 +161,7 @@ pub fn init(
     }
 }
 
-/// Has the controller start the member as the only one.
+/// Tells the controller to restart the member as a cluster of one.
 fn recover(host: &Host<'_>, own: &Membership) -> Result<()> {
     let state_dir = host.state_dir();
     if !own.votes || !member::has_data(state_dir) {
@@ -176,23 +182,23 @@ fn recover(host: &Host<'_>, own: &Membership) -> Result<()> {
     }
 }
 
-/// Writes the fabric's records. A member of its own runs only meanwhile: the controller starts it again.
-fn found(
+/// Writes the fabric's first records. The member runs only during this call; the controller starts it again.
+fn create_records(
     host: &Host<'_>,
     own: &Membership,
-    (who, application): (&Applicant<'_>, &Application),
-    founded: &mut Option<(Admin, Option<Admitted>)>,
+    (applicant, application): (&Applicant<'_>, &Application),
+    created: &mut Option<(Admin, Option<Admitted>)>,
 ) -> Result<()> {
     let state_dir = host.state_dir();
     let remote = admin::remote(state_dir, own, host.alone.remote.as_ref())?;
     let start = || Member::start(state_dir, own, &[], process::log(state_dir)?);
     let mut member = own.etcd.is_none().then(start).transpose()?;
-    let end = Instant::now() + START;
+    let end = Instant::now() + START_TIMEOUT;
     let admin = loop {
-        let asked = remote.open(&own.name, member.as_ref().map(|_| START / 30));
+        let asked = remote.open(&own.name, member.as_ref().map(|_| START_TIMEOUT / 30));
         let is_starting = member
             .as_mut()
-            .is_some_and(|it| it.0.try_wait().is_ok_and(|ended| ended.is_none()));
+            .is_some_and(|member| member.0.try_wait().is_ok_and(|ended| ended.is_none()));
         match asked {
             Ok(_) => break Admin::open(&remote, member.is_some())?,
             Err(error)
@@ -221,11 +227,11 @@ fn found(
             .hint("join it with a token from one of its managers, or give another --kv-prefix")
             .hint("if all its hosts are gone: netpipe kv del --prefix /netpipe/v1/fabric/"));
     }
-    let (admin, admitted) = founded.insert((admin, None));
+    let (admin, admitted) = created.insert((admin, None));
     if admin.has_members {
-        admin.require_users()?;
+        admin.enable_auth()?;
     }
-    *admitted = Some(admin.admit(who, application)?);
+    *admitted = Some(admin.admit(applicant, application)?);
     if admin.has_members {
         let id = admin.members()?.first().map(|member| member.id);
         admin.change(&keys::node(&own.name), |node: &mut NodeRecord| {

@@ -1,8 +1,8 @@
-//! `netpipe fabric join`: makes a host one of a fabric.
+//! `netpipe fabric join`: adds this host to a fabric.
 
 use std::net::IpAddr;
 
-use super::enter::{self, Asked, Entered, Host};
+use super::enter::{self, Entered, Host, UnderlayOptions};
 use super::tls::Identity;
 use super::token::Token;
 use super::wire::{self, Application, Hello, Offer, Renewal, Request, Verdict, Welcome};
@@ -19,7 +19,7 @@ use crate::sys::signal::Interrupt;
 pub fn join(
     options: &HostOptions,
     token: &Token,
-    asked: Asked,
+    asked: UnderlayOptions,
     interrupt: &Interrupt,
 ) -> Result<Entered> {
     let host = Host::open(options, interrupt)?;
@@ -29,7 +29,7 @@ pub fn join(
             return Err(Error::conflict("this host is in another fabric")
                 .hint("take it out first: netpipe fabric leave"));
         }
-        // The token may know of managers that this host has lost sight of.
+        // The token may list managers that this host does not know.
         let known = own.managers().into_iter().map(|ip| (ip, token.port).into());
         let managers: Vec<_> = token.addresses().into_iter().chain(known).collect();
         let (_, renewal): (_, Renewal) = wire::ask_any(
@@ -41,7 +41,7 @@ pub fn join(
             File::Certificate.write(state_dir, &renewal.certificate)?;
         }
         Membership::change(state_dir, |own| own.follow(renewal.fabric))?;
-        return again(&host, own, asked);
+        return resume(&host, own, asked);
     }
     let (key, records) = (host.key()?, host.records()?);
     let identity = Identity {
@@ -69,14 +69,17 @@ pub fn join(
         wireguard
             .iter()
             .try_for_each(|key| File::WireguardKey.write(state_dir, key.to_string()))?;
-        own.etcd = welcome.etcd.map(|it| it.save(state_dir)).transpose()?;
+        own.etcd = welcome
+            .etcd
+            .map(|credentials| credentials.save(state_dir))
+            .transpose()?;
         own.number = welcome.number;
         refuse_other_store(&host, &own)?;
         host.switch(&own, setup)
     };
     match work() {
         Ok((ctx, has_units)) => {
-            // The manager keeps a host that says nothing too.
+            // The manager also keeps the host if this message is lost.
             let _ = channel.send(&Verdict::Done);
             Ok(Entered {
                 ctx,
@@ -85,7 +88,7 @@ pub fn join(
                 has_units,
             })
         }
-        // The manager may have admitted this key, so it stays for the next attempt.
+        // The manager may have admitted this key, so keep it for the next attempt.
         Err(error) if !is_admitted && error.kind() == crate::error::Kind::Unreachable => {
             Err(error.hint("run the same command again"))
         }
@@ -100,11 +103,11 @@ pub fn join(
     }
 }
 
-/// The membership that an offer comes to, without the host's number.
+/// Builds the membership from a manager's offer. The host's number is assigned later.
 fn membership(
     host: &Host<'_>,
     (offer, source): (&Offer, IpAddr),
-    asked: Asked,
+    asked: UnderlayOptions,
 ) -> Result<Membership> {
     if Hex32::digest(&pki::der(&offer.ca)?) != offer.fabric.id {
         return Err(Error::failed(
@@ -135,7 +138,7 @@ fn membership(
         .map(|remote| fabric::record(&*remote.open(&host.alone.host, None)?));
     if shared
         .transpose()?
-        .is_some_and(|there| there.is_none_or(|it| it.id != offer.fabric.id))
+        .is_some_and(|stored| stored.is_none_or(|fabric| fabric.id != offer.fabric.id))
     {
         return Err(other_store());
     }
@@ -162,22 +165,23 @@ fn other_store() -> Error {
         .hint("give --kv the fabric's own URLs, or leave that store: netpipe setup --kv embedded")
 }
 
-/// The host's settings go before the fabric's files, so they must name the same store.
+/// The host's settings override the fabric's files, so both must name the same store.
 fn refuse_other_store(host: &Host<'_>, own: &Membership) -> Result<()> {
-    let its = own.remote(host.state_dir(), File::Certificate)?;
-    match host
+    let fabric_store = own.remote(host.state_dir(), File::Certificate)?;
+    if host
         .alone
         .remote
         .as_ref()
-        .is_none_or(|given| given.is_same(&its))
+        .is_none_or(|given| given.is_same(&fabric_store))
     {
-        true => Ok(()),
-        false => Err(other_store()),
+        Ok(())
+    } else {
+        Err(other_store())
     }
 }
 
-/// A repeated `init` or `join`: it applies what is given, and finishes what was cut off.
-pub(super) fn again(host: &Host<'_>, own: &Membership, asked: Asked) -> Result<Entered> {
+/// A repeated `init` or `join` applies the given options, and finishes an interrupted run.
+pub(super) fn resume(host: &Host<'_>, own: &Membership, asked: UnderlayOptions) -> Result<Entered> {
     refuse_other_store(host, own)?;
     asked.apply(host.state_dir(), own)?;
     let own = Membership::read(host.state_dir())?.ok_or_else(super::no_fabric)?;

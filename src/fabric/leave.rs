@@ -1,11 +1,12 @@
-//! `netpipe fabric leave`: takes a host out. Its containers go on, by its own store.
+//! `netpipe fabric leave`: removes this host from its fabric. Its containers keep running, and their records move
+//! to the local store.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::admin::{Admin, change_in};
 use super::enter::{Host, await_store};
-use super::merge::is_brought;
+use super::merge::is_imported;
 use super::process;
 use super::wire::{self, Request};
 use crate::error::{Error, Kind, Result};
@@ -20,10 +21,10 @@ use crate::sys::signal::Interrupt;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Kv as _, LocalKv, Op, Txn};
 
-/// The time in which another host has to take a manager's place.
-const HAND_OVER: Duration = Duration::from_secs(40);
+/// How long to wait for another host to replace a leaving manager.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Returns whether the host was in a fabric, and the warnings. With `force` it asks nobody.
+/// Returns whether the host was in a fabric, and the warnings. With `force`, no manager is contacted.
 pub fn leave(
     options: &HostOptions,
     force: bool,
@@ -31,7 +32,7 @@ pub fn leave(
 ) -> Result<(bool, Vec<String>)> {
     let host = Host::open(options, interrupt)?;
     let Some(own) = &host.membership else {
-        // A join that was cut off has left a key.
+        // An interrupted join may have left a key.
         return host.forget().map(|()| (false, Vec::new()));
     };
     let ctx = options.context(interrupt.clone())?;
@@ -46,13 +47,13 @@ pub fn leave(
         _ => error,
     }
     };
-    if force || !sign_off(&host, own, &ctx).map_err(or_force)? {
+    if force || !deregister(&host, own, &ctx).map_err(or_force)? {
         let copy = ctx
             .copy()
             .map(|kv| kv.prefix(&keys::all()))
             .transpose()?
             .unwrap_or_default();
-        keep(
+        save_locally(
             &host,
             copy.into_iter()
                 .map(|pair| (pair.key, pair.value))
@@ -70,8 +71,8 @@ pub fn leave(
     Ok((true, host.alone.warnings()))
 }
 
-/// Leaves with the fabric's word. False if it has removed this host already.
-fn sign_off(host: &Host<'_>, own: &Membership, ctx: &Context) -> Result<bool> {
+/// Leaves with the managers' consent. Returns false if they have already removed this host.
+fn deregister(host: &Host<'_>, own: &Membership, ctx: &Context) -> Result<bool> {
     let state_dir = host.state_dir();
     process::start(state_dir)?;
     let known = await_store(ctx).and_then(|ctx| Ok((Hosts::read(ctx.kv()?)?, ctx)));
@@ -82,11 +83,11 @@ fn sign_off(host: &Host<'_>, own: &Membership, ctx: &Context) -> Result<bool> {
     };
     let keeps_records = host.alone.remote.is_some();
     if hosts.0.len() == 1 {
-        keep(host, restore::read(ctx.kv()?, &own.name, None)?, true)?;
+        save_locally(host, restore::read(ctx.kv()?, &own.name, None)?, true)?;
         if own.etcd.is_some() {
-            let admin = Admin::of(&ctx, "end a fabric")?;
+            let admin = Admin::for_command(&ctx, "end a fabric")?;
             Membership::remove(state_dir)?;
-            let ended = admin.expel(&own.name, |all| {
+            let ended = admin.remove_host(&own.name, |all| {
                 if keeps_records {
                     Ok(())
                 } else {
@@ -100,10 +101,10 @@ fn sign_off(host: &Host<'_>, own: &Membership, ctx: &Context) -> Result<bool> {
         return Ok(true);
     }
     let left = hand_over(host, &ctx).and_then(|(ctx, own)| {
-        keep(host, restore::read(ctx.kv()?, &own.name, None)?, false)?;
-        // The tunnels end with the membership, so a manager has to be there first.
+        save_locally(host, restore::read(ctx.kv()?, &own.name, None)?, false)?;
+        // Ending the membership removes the tunnels, so first check that a manager is reachable.
         wire::ask_managers::<wire::Renewal>(state_dir, &own, &Request::Renew)?;
-        // From here on the agent follows the host's own store, and does not see its records go.
+        // Switch the agent to the local store first, so that it does not see its records deleted.
         host.alone.end_membership()?;
         let asked = wire::ask_managers::<()>(state_dir, &own, &Request::Leave { keeps_records });
         asked.inspect_err(|_| drop(own.write(state_dir)))
@@ -118,15 +119,19 @@ fn sign_off(host: &Host<'_>, own: &Membership, ctx: &Context) -> Result<bool> {
 }
 
 fn set_leaving(ctx: &Context, is: bool) -> Result<()> {
-    change_in(ctx.kv()?, &keys::vtep(&ctx.host), |it: &mut VtepRecord| {
-        it.leaving = is;
-    })
+    change_in(
+        ctx.kv()?,
+        &keys::vtep(&ctx.host),
+        |vtep: &mut VtepRecord| {
+            vtep.leaving = is;
+        },
+    )
 }
 
-/// Waits until this host is no manager and has no member. Returns it as it is then.
+/// Waits until this host is no manager and has no member. Returns its context and membership after that.
 fn hand_over(host: &Host<'_>, ctx: &Context) -> Result<(Context, Membership)> {
     set_leaving(ctx, true)?;
-    let end = Instant::now() + HAND_OVER;
+    let end = Instant::now() + HAND_OVER_TIMEOUT;
     loop {
         let ctx = host.options.context(ctx.interrupt.clone())?;
         let own = Membership::read(host.state_dir())?.ok_or_else(super::no_fabric)?;
@@ -147,9 +152,10 @@ fn hand_over(host: &Host<'_>, ctx: &Context) -> Result<(Context, Membership)> {
     }
 }
 
-/// Makes the host's own store its part of `pairs`: its records, and the networks that it uses or had before.
-fn keep(host: &Host<'_>, mut pairs: Pairs, all_networks: bool) -> Result<()> {
-    // Its settings name the fabric's etcd, which it goes on using.
+/// Replaces the local store's contents with this host's part of `pairs`: its records, and the networks that it uses
+/// or had before it joined.
+fn save_locally(host: &Host<'_>, mut pairs: Pairs, all_networks: bool) -> Result<()> {
+    // The host's settings name the external etcd, so its records stay there.
     if host.alone.remote.is_some() {
         return Ok(());
     }
@@ -166,7 +172,7 @@ fn keep(host: &Host<'_>, mut pairs: Pairs, all_networks: bool) -> Result<()> {
     };
     let own = pairs
         .iter()
-        .filter(|(key, value)| holder(key, value).is_some_and(|it| it.involves(name)));
+        .filter(|(key, value)| holder(key, value).is_some_and(|address| address.involves(name)));
     let used: BTreeSet<_> = own
         .filter_map(|(key, _)| Some(keys::network(&keys::parse_address(key)?.0)))
         .collect();
@@ -177,9 +183,9 @@ fn keep(host: &Host<'_>, mut pairs: Pairs, all_networks: bool) -> Result<()> {
             (Some((network, _)), Some(held)) if held.host().is_none() => {
                 stays(&keys::network(&network)) || before.contains(key)
             }
-            (Some(_), held) => held.is_some_and(|it| it.involves(name)),
+            (Some(_), held) => held.is_some_and(|address| address.involves(name)),
             _ if keys::parse_network(key).is_some() => stays(key),
-            _ => is_brought(name, key),
+            _ => is_imported(name, key),
         },
     );
     let gone = before

@@ -1,4 +1,4 @@
-//! The controller's port. Anybody can reach it, so callers are counted before they cost anything.
+//! The controller's TCP listener. Anybody can reach it, so connections are rate-limited before the handshake.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
@@ -9,16 +9,16 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use crate::error::{Context as _, Result};
 
-/// The connections that may be open, and those that may begin in a second: from one address, and in all.
-const OF_ONE: Limit = Limit { open: 8, rate: 10 };
-const OF_ALL: Limit = Limit {
+/// The limits on open connections and on new connections per second: per client address, and in total.
+const PER_CLIENT: Limit = Limit { open: 8, rate: 10 };
+const TOTAL: Limit = Limit {
     open: 128,
     rate: 200,
 };
 
-/// The most data in a TCP segment of controllers and members. It fits IPv6's least MTU, so they work on a
-/// path that drops larger packets in silence.
-pub const SEGMENT: u32 = 1200;
+/// The maximum TCP segment size of controllers and members. It fits IPv6's minimum MTU, so they work on paths that
+/// silently drop larger packets.
+pub const MAX_SEGMENT: u32 = 1200;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -28,41 +28,41 @@ struct Limit {
     rate: usize,
 }
 
-/// Counts callers. It holds no more addresses than its limits let in.
+/// Counts connections by client address. The limits also bound the size of its maps.
 #[derive(Default)]
-struct Gate {
+struct Limiter {
     open: HashMap<IpAddr, usize>,
-    begun: HashMap<IpAddr, usize>,
-    /// The start of the second in which those have begun.
+    recent: HashMap<IpAddr, usize>,
+    /// The start of the second that `recent` counts.
     since: Option<Instant>,
 }
 
-/// Whoever has an address of IPv6 has its whole /64.
-fn caller(ip: IpAddr) -> IpAddr {
+/// The address by which a client is counted. An IPv6 client controls its whole /64.
+fn client(ip: IpAddr) -> IpAddr {
     match ip.to_canonical() {
         IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() >> 64 << 64).into(),
         v4 => v4,
     }
 }
 
-impl Gate {
+impl Limiter {
     fn enter(&mut self, from: IpAddr, now: Instant) -> bool {
         if self.since.is_none_or(|since| now - since >= SECOND) {
-            self.begun.clear();
+            self.recent.clear();
             self.since = Some(now);
         }
-        let has_room = |all: &HashMap<IpAddr, usize>, one, total| {
-            all.get(&from).is_none_or(|own| *own < one) && all.values().sum::<usize>() < total
+        let has_room = |all: &HashMap<IpAddr, usize>, limit, total| {
+            all.get(&from).is_none_or(|own| *own < limit) && all.values().sum::<usize>() < total
         };
-        let is_let_in = has_room(&self.open, OF_ONE.open, OF_ALL.open)
-            && has_room(&self.begun, OF_ONE.rate, OF_ALL.rate);
-        for all in [&mut self.open, &mut self.begun]
+        let is_allowed = has_room(&self.open, PER_CLIENT.open, TOTAL.open)
+            && has_room(&self.recent, PER_CLIENT.rate, TOTAL.rate);
+        for all in [&mut self.open, &mut self.recent]
             .into_iter()
-            .filter(|_| is_let_in)
+            .filter(|_| is_allowed)
         {
             *all.entry(from).or_default() += 1;
         }
-        is_let_in
+        is_allowed
     }
 
     fn leave(&mut self, from: IpAddr) {
@@ -71,8 +71,8 @@ impl Gate {
     }
 }
 
-/// All addresses of that family, for the host's own may change.
-pub fn everywhere(like: IpAddr) -> IpAddr {
+/// The wildcard address of the same family, because the host's address may change.
+pub fn wildcard(like: IpAddr) -> IpAddr {
     match like {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -80,30 +80,30 @@ pub fn everywhere(like: IpAddr) -> IpAddr {
 }
 
 pub fn bind(like: IpAddr, port: u16) -> Result<TcpListener> {
-    let bound = TcpListener::bind(SocketAddr::new(everywhere(like), port));
-    let bound = bound.inspect(|tcp| _ = setsockopt(tcp, sockopt::TcpMaxSeg, &SEGMENT));
+    let bound = TcpListener::bind(SocketAddr::new(wildcard(like), port));
+    let bound = bound.inspect(|tcp| _ = setsockopt(tcp, sockopt::TcpMaxSeg, &MAX_SEGMENT));
     bound.or_failed(|| format!("cannot listen on TCP port {port}")).map_err(|error| {
         error.hint("end the program that has it (`ss -ltnp`), or give `fabric init` another --control-port")
     })
 }
 
-/// Has each caller that is let in answered on a thread of its own, for as long as the process runs.
+/// Accepts connections within the limits, one thread each, until the process exits.
 pub fn serve(listener: TcpListener, answer: impl Fn(TcpStream) + Send + Sync + 'static) {
-    let (gate, answer) = (Arc::new(Mutex::new(Gate::default())), Arc::new(answer));
+    let (limiter, answer) = (Arc::new(Mutex::new(Limiter::default())), Arc::new(answer));
     let accept = move || loop {
         let Ok((stream, from)) = listener.accept() else {
-            // There may be no descriptors.
+            // The process may be out of file descriptors.
             std::thread::sleep(SECOND / 10);
             continue;
         };
-        let (from, counted, answer) = (caller(from.ip()), gate.clone(), answer.clone());
+        let (from, counted, answer) = (client(from.ip()), limiter.clone(), answer.clone());
         let leave = move || {
             counted
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .leave(from);
         };
-        if !gate
+        if !limiter
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .enter(from, Instant::now())
@@ -128,37 +128,42 @@ mod tests {
 
     #[test]
     fn one_caller_takes_nothing_from_another() {
-        let (mut gate, now) = (Gate::default(), Instant::now());
-        let [flood, other] = ["2001:db8::1", "192.0.2.1"].map(|it| caller(it.parse().unwrap()));
-        assert_eq!(caller("2001:db8::2:3".parse().unwrap()), flood);
+        let (mut limiter, now) = (Limiter::default(), Instant::now());
+        let [flood, other] = ["2001:db8::1", "192.0.2.1"].map(|ip| client(ip.parse().unwrap()));
+        assert_eq!(client("2001:db8::2:3".parse().unwrap()), flood);
         assert_eq!(
-            (0..999).filter(|_| gate.enter(flood, now)).count(),
-            OF_ONE.open
+            (0..999).filter(|_| limiter.enter(flood, now)).count(),
+            PER_CLIENT.open
         );
-        assert!(gate.enter(other, now));
-        (0..OF_ONE.open).for_each(|_| gate.leave(flood));
-        let mut quick = |at| gate.enter(flood, at).then(|| gate.leave(flood)).is_some();
+        assert!(limiter.enter(other, now));
+        (0..PER_CLIENT.open).for_each(|_| limiter.leave(flood));
+        let mut quick = |at| {
+            limiter
+                .enter(flood, at)
+                .then(|| limiter.leave(flood))
+                .is_some()
+        };
         assert_eq!(
             (0..999).filter(|_| quick(now)).count(),
-            OF_ONE.rate - OF_ONE.open
+            PER_CLIENT.rate - PER_CLIENT.open
         );
         assert_eq!(
             (0..999).filter(|_| quick(now + SECOND)).count(),
-            OF_ONE.rate
+            PER_CLIENT.rate
         );
     }
 
     #[test]
     fn many_callers_are_bounded_together() {
-        let (mut gate, now) = (Gate::default(), Instant::now());
+        let (mut limiter, now) = (Limiter::default(), Instant::now());
         let all = (0..100_000).map(|nth| IpAddr::from(Ipv4Addr::from_bits(nth)));
         assert_eq!(
-            all.filter(|from| gate.enter(*from, now)).count(),
-            OF_ALL.open
+            all.filter(|from| limiter.enter(*from, now)).count(),
+            TOTAL.open
         );
         assert_eq!(
-            (gate.open.len(), gate.begun.len()),
-            (OF_ALL.open, OF_ALL.open)
+            (limiter.open.len(), limiter.recent.len()),
+            (TOTAL.open, TOTAL.open)
         );
     }
 }

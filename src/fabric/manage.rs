@@ -1,4 +1,4 @@
-//! The work of the one manager that acts: it takes the steps of `roles`, and tells where the managers are.
+//! The work of the acting manager: it runs the steps from `roles`, and announces the managers' addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -14,32 +14,32 @@ use crate::registry::fabric::{FabricRecord, Hosts, NodeRecord};
 use crate::registry::keys;
 use crate::sys::reach::{self, Connection};
 
-/// How long after its agent's lease a manager counts as lost. A reboot may be quicker.
+/// A manager counts as lost this long after its agent's lease has ended. This leaves time for a reboot.
 const LOST: Duration = Duration::from_secs(20);
 
-/// The time in which a new member has to start, and that for which a host whose member did not is passed over.
+/// How long a new member may take to start, and how long its host is skipped if it does not.
 const START: (Duration, Duration) = (Duration::from_mins(1), Duration::from_mins(10));
 
-/// The time between two words to a silent host, and how many hosts get one at a time.
-const TELL: (Duration, usize) = (Duration::from_secs(5), 16);
+/// The interval of notices to an unreachable host, and the most hosts that are notified in one round.
+const NOTIFY: (Duration, usize) = (Duration::from_secs(5), 16);
 
-/// What the acting manager remembers. Another one that takes over begins to count anew.
+/// The acting manager's timers. They start from zero when another manager takes over.
 #[derive(Default)]
-pub struct Memory {
-    silent_since: BTreeMap<String, Instant>,
-    told: BTreeMap<String, Instant>,
-    /// The hosts whose members were added, and have not started.
+pub struct Timers {
+    unreachable_since: BTreeMap<String, Instant>,
+    notified: BTreeMap<String, Instant>,
+    /// The hosts whose members were added but have not started.
     unstarted_since: BTreeMap<String, Instant>,
 }
 
-/// Whether this manager is the one to act: the first whose agent runs, or the first of all if none does.
+/// Whether this is the acting manager: the first one whose agent runs, or the first of all if no agent does.
 pub fn acts(own: &str, hosts: &Hosts, live: &BTreeSet<String>) -> bool {
     let managers = hosts.0.iter().filter(|(_, (node, _))| node.manager);
     let first = managers.min_by_key(|(name, (node, _))| (!live.contains(*name), node.number));
     first.is_some_and(|(name, _)| name == own)
 }
 
-impl Memory {
+impl Timers {
     /// Takes one step, and returns whether more may follow soon.
     pub fn act(
         &mut self,
@@ -48,40 +48,40 @@ impl Memory {
         live: &BTreeSet<String>,
     ) -> Result<bool> {
         let (fabric, records) = (admin.fabric()?, admin.hosts()?);
-        self.silent_since
+        self.unreachable_since
             .retain(|name, _| records.0.contains_key(name) && !live.contains(name));
         let members = admin.has_members.then(|| admin.members()).transpose()?;
         let members: Option<Vec<_>> = members.map(|all| {
-            let member = |one: netpipe_store::proto::etcdserverpb::Member| Member {
-                id: one.id,
-                url: one.peer_ur_ls.join(","),
-                votes: !one.is_learner,
-                has_started: !one.name.is_empty()
-                    && (!one.is_learner || is_open(&fabric, &records, one.id)),
+            let member = |member: netpipe_store::proto::etcdserverpb::Member| Member {
+                id: member.id,
+                url: member.peer_ur_ls.join(","),
+                votes: !member.is_learner,
+                has_started: !member.name.is_empty()
+                    && (!member.is_learner || is_open(&fabric, &records, member.id)),
             };
             all.into_iter().map(member).collect()
         });
-        let hosts = self.judge((&fabric, &records), members.as_deref(), (own, live));
-        let managers = answering(&records, members.as_deref());
+        let hosts = self.assess((&fabric, &records), members.as_deref(), (own, live));
+        let managers = manager_addresses(&records, members.as_deref());
         if managers != fabric.managers && !managers.is_empty() {
-            admin.change(&keys::fabric(), |it: &mut FabricRecord| {
-                it.managers.clone_from(&managers);
-                it.generation += 1;
+            admin.change(&keys::fabric(), |fabric: &mut FabricRecord| {
+                fabric.managers.clone_from(&managers);
+                fabric.generation += 1;
             })?;
-            self.told.clear();
+            self.notified.clear();
             return Ok(true);
         }
-        self.tell(state_dir, &fabric, &records);
+        self.notify(state_dir, &fabric, &records);
         let Some(step) = roles::next(&hosts, members.as_deref()) else {
             let has_learner = members.iter().flatten().any(|member| !member.votes);
-            return Ok(has_learner && hosts.iter().all(|it| it.is_live || !it.is_manager));
+            return Ok(has_learner && hosts.iter().all(|host| host.is_live || !host.is_manager));
         };
         tracing::info!(?step, "the managers change");
         take(admin, step).map(|()| true)
     }
 
-    /// The hosts in the order of their numbers. One whose member does not work counts as lost.
-    fn judge(
+    /// The state of each host, sorted by number. A host whose member does not work counts as lost.
+    fn assess(
         &mut self,
         (fabric, records): (&FabricRecord, &Hosts),
         members: Option<&[Member]>,
@@ -90,18 +90,19 @@ impl Memory {
         let mut hosts = Vec::new();
         for (name, (node, vtep)) in &records.0 {
             let is_live = name == own || live.contains(name);
-            let is_lost = !is_live && since(&mut self.silent_since, name) >= LOST;
+            let is_lost = !is_live && since(&mut self.unreachable_since, name) >= LOST;
             let mut all = members.into_iter().flatten();
-            let is_stuck = if all.any(|it| Some(it.id) == node.member && !it.has_started) {
-                since(&mut self.unstarted_since, name) >= START.0
-            } else {
-                let counts =
-                    |at: &Instant| !node.manager && (START.0..START.1).contains(&at.elapsed());
-                let before = self.unstarted_since.remove(name).filter(counts);
-                self.unstarted_since
-                    .extend(before.map(|at| (name.clone(), at)));
-                before.is_some()
-            };
+            let is_stuck =
+                if all.any(|member| Some(member.id) == node.member && !member.has_started) {
+                    since(&mut self.unstarted_since, name) >= START.0
+                } else {
+                    let counts =
+                        |at: &Instant| !node.manager && (START.0..START.1).contains(&at.elapsed());
+                    let before = self.unstarted_since.remove(name).filter(counts);
+                    self.unstarted_since
+                        .extend(before.map(|at| (name.clone(), at)));
+                    before.is_some()
+                };
             let is_broken = is_stuck || vtep.member_fails;
             hosts.push(Host {
                 name: name.clone(),
@@ -118,19 +119,20 @@ impl Memory {
         hosts
     }
 
-    /// Tells silent hosts where the managers are: all that they knew may have moved or been replaced.
-    fn tell(&mut self, state_dir: &Path, fabric: &FabricRecord, hosts: &Hosts) {
-        self.told
-            .retain(|name, _| self.silent_since.contains_key(name));
+    /// Sends the managers' addresses to unreachable hosts, because every manager they knew may have moved or been
+    /// replaced.
+    fn notify(&mut self, state_dir: &Path, fabric: &FabricRecord, hosts: &Hosts) {
+        self.notified
+            .retain(|name, _| self.unreachable_since.contains_key(name));
         let mut due: Vec<_> = self
-            .silent_since
+            .unreachable_since
             .keys()
-            .map(|name| (self.told.get(name).copied(), name))
+            .map(|name| (self.notified.get(name).copied(), name))
             .collect();
-        due.retain(|(at, _)| at.is_none_or(|at| at.elapsed() >= TELL.0));
+        due.retain(|(at, _)| at.is_none_or(|at| at.elapsed() >= NOTIFY.0));
         due.sort_unstable();
-        for (_, name) in due.into_iter().take(TELL.1) {
-            self.told.insert(name.clone(), Instant::now());
+        for (_, name) in due.into_iter().take(NOTIFY.1) {
+            self.notified.insert(name.clone(), Instant::now());
             let Some((_, vtep)) = hosts.0.get(name).filter(|(_, vtep)| !vtep.behind_nat) else {
                 continue;
             };
@@ -139,35 +141,39 @@ impl Memory {
                 state_dir.to_owned(),
             );
             let request = Request::Managers(fabric.clone());
-            // It is no secret, so whoever is there may hear it.
-            let tell = move || Channel::open(to, &wire::identity(&state_dir)?)?.ask::<()>(&request);
-            let _ = std::thread::Builder::new().spawn(tell);
+            // The addresses are not secret, so the receiver is not authenticated.
+            let notify =
+                move || Channel::open(to, &wire::identity(&state_dir)?)?.ask::<()>(&request);
+            let _ = std::thread::Builder::new().spawn(notify);
         }
     }
 }
 
-/// Whether a member's host takes connections at the ports that a voter needs besides that for its peers.
+/// Whether a member's host accepts connections on the control port and the client port.
 fn is_open(fabric: &FabricRecord, hosts: &Hosts, id: u64) -> bool {
     let mut all = hosts.0.values();
     all.find(|(node, _)| node.member == Some(id))
         .is_some_and(|(_, vtep)| {
-            let takes =
+            let accepts =
                 |port| reach::connect(SocketAddr::new(vtep.address, port)) == Connection::Accepted;
-            takes(fabric.control_port) && takes(fabric.client_port())
+            accepts(fabric.control_port) && accepts(fabric.client_port())
         })
 }
 
-/// The time since a host was first noted.
+/// The time since a host was first entered in `all`.
 fn since(all: &mut BTreeMap<String, Instant>, name: &str) -> Duration {
     all.entry(name.into())
         .or_insert_with(Instant::now)
         .elapsed()
 }
 
-/// The addresses of the managers, and with members only of those that vote.
-fn answering(hosts: &Hosts, members: Option<&[Member]>) -> Vec<IpAddr> {
+/// The managers' addresses. In the fabric's own store, only voters count.
+fn manager_addresses(hosts: &Hosts, members: Option<&[Member]>) -> Vec<IpAddr> {
     let votes = |node: &NodeRecord| {
-        members.is_none_or(|all| all.iter().any(|it| Some(it.id) == node.member && it.votes))
+        members.is_none_or(|all| {
+            all.iter()
+                .any(|member| Some(member.id) == node.member && member.votes)
+        })
     };
     let all = hosts
         .0

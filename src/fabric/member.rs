@@ -1,4 +1,4 @@
-//! A voter's member of the store: `netpipe kv serve`, as a child that ends with its parent.
+//! A voter's member of the store: `netpipe kv serve` as a child process that exits with its parent.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::process::{Child, Stdio};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::listener::{SEGMENT, everywhere};
+use super::listener::{MAX_SEGMENT, wildcard};
 use super::pki::ROOT;
 use crate::error::{Context as _, Result};
 use crate::ops::context::membership::{File, Membership};
@@ -22,22 +22,23 @@ pub fn peer_url(fabric: &FabricRecord, address: IpAddr) -> String {
     url(address, fabric.peer_port())
 }
 
-/// Whether this host has been a member, and so has to run it until it is removed.
+/// Whether this host has a member's data, and so must run the member until it is removed.
 pub fn has_data(state_dir: &Path) -> bool {
     File::Member.path(state_dir).join("member.json").exists()
 }
 
-/// The id that its data have.
+/// The member id in the data directory.
 pub fn id(state_dir: &Path) -> Option<u64> {
     let text = std::fs::read(File::Member.path(state_dir).join("member.json")).ok()?;
     serde_json::from_slice::<serde_json::Value>(&text).ok()?["member"].as_u64()
 }
 
-/// It is stopped when this is dropped.
+/// The member's process. Dropping it stops the process.
 pub struct Member(pub Child);
 
 impl Member {
-    /// Starts it. At its first start it joins the members at `others`, or without any begins the store.
+    /// Starts the member. On its first start it joins the members at `others`, or creates a new store if there are
+    /// none.
     pub fn start(
         state_dir: &Path,
         own: &Membership,
@@ -45,7 +46,7 @@ impl Member {
         log: Stdio,
     ) -> Result<Self> {
         let path = |file: File| file.path(state_dir).display().to_string();
-        let (fabric, any) = (&own.fabric, everywhere(own.local));
+        let (fabric, any) = (&own.fabric, wildcard(own.local));
         let own_url = peer_url(fabric, own.address);
         let others = others
             .iter()
@@ -70,7 +71,7 @@ impl Member {
             ("initial-cluster-token", fabric.id.to_string()),
             ("peer-cert-allowed-cn", ROOT.into()),
             ("max-learners", "2".into()),
-            ("max-segment-size", SEGMENT.to_string()),
+            ("max-segment-size", MAX_SEGMENT.to_string()),
             (
                 "force-new-cluster",
                 File::Recover.path(state_dir).exists().to_string(),

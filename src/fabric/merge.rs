@@ -1,4 +1,4 @@
-//! Fits the records that a host brings along into those of a fabric. No I/O.
+//! Merges a joining host's records into those of a fabric. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,13 @@ use crate::registry::record::{AddressRecord, AttachmentRecord, NetworkRecord, de
 use crate::router::{choose, names};
 use crate::spec::{IfName, LinkKind, NetworkName, shown};
 
-/// The conflicts that are named one by one.
-const NAMED: usize = 20;
+/// The maximum number of conflicts that an error lists.
+const MAX_LISTED: usize = 20;
 
 type Networks = Vec<(NetworkName, NetworkRecord)>;
 
-/// Whether a key of a host's own store goes along: all but the index of agents, and such.
-pub fn is_brought(host: &str, key: &[u8]) -> bool {
+/// Whether a key of the host's local store is imported into the fabric. The index of agents, for example, is not.
+pub fn is_imported(host: &str, key: &[u8]) -> bool {
     let shared = [keys::networks(), keys::all_addresses()];
     shared
         .into_iter()
@@ -29,17 +29,17 @@ fn networks(pairs: &Pairs) -> Networks {
     pairs.iter().filter_map(read).collect()
 }
 
-/// The pairs to write so that a store has the host's `own` records. `stored` has its networks, and its
-/// values of the host's keys. Tenants of one name become one, and others may get another number.
+/// The pairs to write to import the host's `own` records. `stored` has the fabric's networks and its values for the
+/// host's keys. Tenants with the same name are merged; other tenants may be renumbered.
 ///
 /// # Errors
-/// A conflict that names each network and address which both have in different ways.
+/// A conflict that lists each network and address on which the host and the fabric differ.
 pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
     let (mut all, mut conflicts) = (networks(stored), Vec::new());
     let mut uplinks = BTreeMap::new();
     for (name, record) in networks(own) {
         let before = record.router;
-        match fit(&mut all, &name, record) {
+        match add_network(&mut all, &name, record) {
             Ok(after) => uplinks.extend(before.map(names::uplink).zip(after.map(names::uplink))),
             Err(error) => conflicts.push(format!("network `{name}`: {error}")),
         }
@@ -49,10 +49,9 @@ pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
         // A network of an earlier release has no number yet.
         all[nth].1.segment = choose::segment(&all[nth].0, &all[nth].1.spec, &all);
         let (key, record) = (keys::network(&all[nth].0), &all[nth].1);
-        if stored
-            .get(&key)
-            .is_none_or(|there| !decode(&key, there).is_ok_and(|it: NetworkRecord| it == *record))
-        {
+        if stored.get(&key).is_none_or(|existing| {
+            !decode(&key, existing).is_ok_and(|network: NetworkRecord| network == *record)
+        }) {
             written.insert(key, encode(record)?);
         }
     }
@@ -60,7 +59,7 @@ pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
         .iter()
         .filter(|(key, _)| !key.starts_with(&keys::networks()))
     {
-        if !is_brought(host, key) {
+        if !is_imported(host, key) {
             return Err(Error::usage(format!(
                 "`{}` is no key of this host",
                 shown(&String::from_utf8_lossy(key))
@@ -69,7 +68,7 @@ pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
         conflicts.extend(
             stored
                 .get(key)
-                .and_then(|there| taken(host, key, value, there)),
+                .and_then(|existing| address_conflict(host, key, value, existing)),
         );
         let (key, value) = renumbered(key, value, &uplinks)?;
         if stored.get(&key) != Some(&value) {
@@ -79,8 +78,9 @@ pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
     match conflicts.len() {
         0 => Ok(written),
         count => {
-            conflicts.truncate(NAMED);
-            conflicts.extend((count > NAMED).then(|| format!("and {} more", count - NAMED)));
+            conflicts.truncate(MAX_LISTED);
+            conflicts
+                .extend((count > MAX_LISTED).then(|| format!("and {} more", count - MAX_LISTED)));
             Err(Error::conflict(format!("this host's records conflict with the fabric's:\n  {}", conflicts.join("\n  ")))
                 .hint("remove or change these here (`netpipe network list`, `netpipe ip list`), and join again")
 .hint("the address of a container is free some 10 seconds after `docker rm -f NAME`"))
@@ -88,60 +88,71 @@ pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
     }
 }
 
-/// Adds a network to all, or finds it there. Returns the number of its tenant.
-fn fit(all: &mut Networks, name: &NetworkName, mut record: NetworkRecord) -> Result<Option<u16>> {
-    if let Some((_, there)) = all.iter_mut().find(|(other, _)| other == name) {
-        if there.spec != record.spec {
+/// Adds a network to `all`, or merges it with the one of the same name. Returns its tenant's number.
+fn add_network(
+    all: &mut Networks,
+    name: &NetworkName,
+    mut record: NetworkRecord,
+) -> Result<Option<u16>> {
+    if let Some((_, existing)) = all.iter_mut().find(|(other, _)| other == name) {
+        if existing.spec != record.spec {
             return Err(Error::conflict("the fabric has another one of this name"));
         }
-        // One without users was registered, and stays when its users go.
+        // A network without users was added explicitly, and must not be removed with its last user.
         record
             .users
-            .retain(|user| !there.users.is_empty() && !there.users.contains(user));
-        there.users.extend(record.users);
-        record.kept_off.retain(|one| !there.kept_off.contains(one));
-        there.kept_off.extend(record.kept_off);
-        return Ok(there.router);
+            .retain(|user| !existing.users.is_empty() && !existing.users.contains(user));
+        existing.users.extend(record.users);
+        record
+            .kept_off
+            .retain(|entry| !existing.kept_off.contains(entry));
+        existing.kept_off.extend(record.kept_off);
+        return Ok(existing.router);
     }
     choose::refuse_clash(
         &record.spec,
-        all.iter().map(|(name, one)| (name, &one.spec)),
+        all.iter().map(|(name, network)| (name, &network.spec)),
     )?;
     if let Some(tenant) = &record.spec.tenant {
         let is_known = all
             .iter()
-            .any(|(_, one)| one.spec.tenant.as_ref() == Some(tenant));
-        if is_known || all.iter().any(|(_, one)| one.router == record.router) {
+            .any(|(_, network)| network.spec.tenant.as_ref() == Some(tenant));
+        if is_known
+            || all
+                .iter()
+                .any(|(_, network)| network.router == record.router)
+        {
             record.router = Some(choose::number(tenant, all)?);
         }
     }
     record.segment = None;
     record.segment = choose::segment(name, &record.spec, all);
     all.push((name.clone(), record));
-    Ok(all.last().and_then(|(_, one)| one.router))
+    Ok(all.last().and_then(|(_, network)| network.router))
 }
 
-/// The conflict, if a key is an address that the fabric has given to somebody else.
-fn taken(host: &str, key: &[u8], own: &[u8], there: &[u8]) -> Option<String> {
-    let (network, ip) = keys::parse_address(key).filter(|_| own != there)?;
+/// Describes the conflict if `key` is an address that has another holder in the fabric.
+fn address_conflict(host: &str, key: &[u8], own: &[u8], existing: &[u8]) -> Option<String> {
+    let (network, ip) = keys::parse_address(key).filter(|_| own != existing)?;
     let described = |value| {
         decode(key, value).map_or(
             "a record that cannot be read".into(),
-            |it: AddressRecord| it.described(),
+            |address: AddressRecord| address.described(),
         )
     };
-    let is_own = decode(key, there)
-        .is_ok_and(|it: AddressRecord| it.host() == Some(host) && it.rival.is_none());
+    let is_own = decode(key, existing).is_ok_and(|address: AddressRecord| {
+        address.host() == Some(host) && address.rival.is_none()
+    });
     (!is_own).then(|| {
         format!(
             "{ip} of `{network}`: {} has it here, and {} in the fabric",
             described(own),
-            described(there)
+            described(existing)
         )
     })
 }
 
-/// A routed attachment, and its entry in the index, name the uplink of their tenant.
+/// Updates the tenant's uplink name in a routed attachment or in its index entry.
 fn renumbered(
     key: &[u8],
     value: &[u8],
@@ -200,7 +211,7 @@ mod tests {
         let written = merge("h2", &own, &stored).unwrap();
         let numbers = networks(&written)
             .into_iter()
-            .map(|(name, it)| (name.to_string(), it.router));
+            .map(|(name, network)| (name.to_string(), network.router));
         assert_eq!(
             Vec::from_iter(numbers),
             [("blog".into(), Some(2)), ("more".into(), Some(1))]
@@ -225,14 +236,14 @@ mod tests {
             ("networks/shop", network("emca", 2, "10.1.0.0/24")),
             ("addresses/br0/10.0.0.5", held("h2")),
         ]);
-        let told = merge("h2", &own, &stored).unwrap_err().to_string();
+        let message = merge("h2", &own, &stored).unwrap_err().to_string();
         for piece in [
             "`more`: subnet 10.1.0.0/16 overlaps",
             "`shop`: the fabric has another",
             "10.0.0.5 of `br0`",
             "`h1`",
         ] {
-            assert!(told.contains(piece), "{told}");
+            assert!(message.contains(piece), "{message}");
         }
     }
 

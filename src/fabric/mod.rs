@@ -1,7 +1,7 @@
-//! The control plane of a fabric: who is in it, its certificates, and the members of its store.
+//! The control plane of a fabric: its hosts, its certificates, and the members of its store.
 //!
-//! Each host runs one `controller`. Those of the managers take joins, and one of them keeps the store's
-//! voters right. No packet of a container depends on any of it. docs/design/fabric.md has the reasons.
+//! Each host runs one `controller`. The managers' controllers accept joins, and one of them adds and removes the
+//! store's voters. Container traffic does not depend on the control plane. See docs/design/fabric.md.
 
 mod address;
 mod admin;
@@ -9,11 +9,11 @@ mod admit;
 mod answer;
 pub mod controller;
 mod credentials;
-mod listener;
 mod enter;
 mod init;
 mod join;
 mod leave;
+mod listener;
 mod manage;
 mod member;
 mod merge;
@@ -26,8 +26,8 @@ mod underlay;
 mod wire;
 
 pub use admin::Admin;
-pub use enter::{Asked, Entered};
-pub use init::{Founding, init};
+pub use enter::{Entered, UnderlayOptions};
+pub use init::{FabricOptions, init};
 pub use join::join;
 pub use leave::leave;
 pub use token::Token;
@@ -37,13 +37,13 @@ use std::path::Path;
 use crate::error::{Error, Kind};
 use crate::ops::context::membership::Membership;
 
-/// The managers' word that they have removed this host, if they have.
+/// Asks the managers whether this host was removed, and returns their error if it was.
 pub fn removal(state_dir: &Path, own: &Membership) -> Option<Error> {
     let asked = wire::ask_managers::<wire::Renewal>(state_dir, own, &wire::Request::Renew);
     asked.err().filter(|error| error.kind() == Kind::NotFound)
 }
 
-/// The refusal of a command that needs a fabric.
+/// The error of a command that needs a fabric.
 pub fn no_fabric() -> Error {
     Error::not_found("this host is in no fabric")
         .hint("begin one with `netpipe fabric init`, or join one with `netpipe fabric join TOKEN`")

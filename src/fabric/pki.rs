@@ -1,4 +1,4 @@
-//! The keys and certificates of a fabric. A host is known by its key, which never leaves it.
+//! The keys and certificates of a fabric. A host is identified by its key; the private part never leaves the host.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -20,29 +20,29 @@ use crate::spec::Hex32;
 
 const DAY: u64 = 24 * 60 * 60;
 
-/// The seconds for which a certificate is good. It is renewed after half of them.
-const LIFE: u64 = 90 * DAY;
-const LIFE_OF_CA: u64 = 20 * 365 * DAY;
+/// A certificate's lifetime in seconds. It is renewed after half of that.
+const LIFETIME: u64 = 90 * DAY;
+const CA_LIFETIME: u64 = 20 * 365 * DAY;
 
-/// How far before now a certificate begins, as the clocks of hosts differ.
-const EARLIER: u64 = 60 * 60;
+/// Certificates are backdated by this many seconds, to allow for clock skew.
+const BACKDATE: u64 = 60 * 60;
 
-/// The user of managers in the store. Members take only this name from each other.
+/// The managers' user in the store. Members accept only peers with this common name.
 pub const ROOT: &str = "root";
 
-/// The bytes of an uncompressed point of P-256, with which a public key's encoding ends.
-const POINT: usize = 65;
+/// The length of an uncompressed P-256 point, which ends the encoding of a public key.
+const POINT_LENGTH: usize = 65;
 
 fn failed(cause: rcgen::Error) -> Error {
     Error::failed("cannot make a certificate").because(cause)
 }
 
 pub fn random<const N: usize>() -> Result<[u8; N]> {
-    let drawn = ring::rand::generate::<[u8; 32]>(&ring::rand::SystemRandom::new());
-    let drawn = drawn
+    let bytes = ring::rand::generate::<[u8; 32]>(&ring::rand::SystemRandom::new());
+    let bytes = bytes
         .map_err(|_| Error::failed("the kernel gives no random bytes"))?
         .expose();
-    Ok(std::array::from_fn(|nth| drawn[nth]))
+    Ok(std::array::from_fn(|nth| bytes[nth]))
 }
 
 pub fn new_key() -> Result<KeyPair> {
@@ -63,16 +63,16 @@ pub fn der(pem: &str) -> Result<CertificateDer<'static>> {
 pub struct PublicKey(Vec<u8>);
 
 impl PublicKey {
-    pub fn of(key: &KeyPair) -> Self {
+    pub fn from_pair(key: &KeyPair) -> Self {
         Self(key.der_bytes().into())
     }
 
-    /// None unless it is one of P-256.
+    /// The certificate's key, or `None` if it is not a P-256 key.
     pub fn in_certificate(certificate: &CertificateDer<'_>) -> Option<Self> {
         let info = EndEntityCert::try_from(certificate)
             .ok()?
             .subject_public_key_info();
-        let key = Self(info.last_chunk::<POINT>()?.into());
+        let key = Self(info.last_chunk::<POINT_LENGTH>()?.into());
         (key.subject_public_key_info() == *info).then_some(key)
     }
 
@@ -91,7 +91,7 @@ impl PublicKeyData for PublicKey {
     }
 }
 
-/// The user in the store of the host with this key. No later host gets it, so a deleted user stays revoked.
+/// The store user of the host with this key. The name is never reused, so a deleted user stays revoked.
 pub fn user(key: Hex32) -> String {
     format!("host-{:.32}", key.to_string())
 }
@@ -101,14 +101,14 @@ fn params(name: &str, life: u64) -> CertificateParams {
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     let at = |seconds| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
-    (params.not_before, params.not_after) = (at(now().saturating_sub(EARLIER)), at(now() + life));
+    (params.not_before, params.not_after) = (at(now().saturating_sub(BACKDATE)), at(now() + life));
     params
 }
 
-/// A certificate that only carries a key, for a host that has no other yet.
+/// A self-signed certificate, with which a joining host presents its key.
 pub fn self_signed(key: &KeyPair) -> Result<CertificateDer<'static>> {
-    let made = params("netpipe", DAY).self_signed(key).map_err(failed)?;
-    Ok(made.der().clone())
+    let certificate = params("netpipe", DAY).self_signed(key).map_err(failed)?;
+    Ok(certificate.der().clone())
 }
 
 pub struct Authority {
@@ -120,15 +120,15 @@ impl Authority {
     fn params(key: &KeyPair) -> CertificateParams {
         let name = format!(
             "netpipe fabric {:.16}",
-            PublicKey::of(key).digest().to_string()
+            PublicKey::from_pair(key).digest().to_string()
         );
-        let mut params = params(&name, LIFE_OF_CA);
+        let mut params = params(&name, CA_LIFETIME);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         params
     }
 
-    fn of(certificate: String, key: KeyPair) -> Self {
+    fn new(certificate: String, key: KeyPair) -> Self {
         let issuer = Issuer::new(Self::params(&key), key);
         Self {
             certificate,
@@ -136,19 +136,19 @@ impl Authority {
         }
     }
 
-    pub fn make() -> Result<Self> {
+    pub fn generate() -> Result<Self> {
         let key = new_key()?;
-        let made = Self::params(&key).self_signed(&key).map_err(failed)?;
-        Ok(Self::of(made.pem(), key))
+        let certificate = Self::params(&key).self_signed(&key).map_err(failed)?;
+        Ok(Self::new(certificate.pem(), key))
     }
 
-    /// None on a host that is no manager.
+    /// Reads the CA. Returns `None` on a host that is no manager.
     pub fn read(state_dir: &Path) -> Result<Option<Self>> {
         if !File::CaKey.path(state_dir).exists() {
             return Ok(None);
         }
         let key = read_key(File::CaKey, state_dir)?;
-        Ok(Some(Self::of(File::Ca.read(state_dir)?, key)))
+        Ok(Some(Self::new(File::Ca.read(state_dir)?, key)))
     }
 
     pub fn key(&self) -> String {
@@ -161,7 +161,7 @@ impl Authority {
 
     fn sign(&self, key: &PublicKey, user: &str, names: Vec<SanType>) -> Result<String> {
         use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
-        let mut params = params(user, LIFE);
+        let mut params = params(user, LIFETIME);
         params.serial_number = Some(random::<16>()?.to_vec().into());
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -174,14 +174,14 @@ impl Authority {
         self.sign(key, &user(key.digest()), Vec::new())
     }
 
-    /// Members know each other by their addresses.
+    /// The certificate includes the IP address, because members verify each other by address.
     pub fn for_manager(&self, key: &PublicKey, address: IpAddr) -> Result<String> {
         let name = SanType::DnsName(MANAGER.try_into().map_err(failed)?);
         self.sign(key, ROOT, vec![name, SanType::IpAddress(address)])
     }
 }
 
-/// Checks that the CA has signed a certificate which is good at that time, and for that name.
+/// Checks that a certificate is signed by the CA, and valid at the time `at` and for `name`.
 pub fn verify(
     certificate: &CertificateDer<'_>,
     ca: &CertificateDer<'_>,
@@ -209,9 +209,9 @@ pub fn verify(
     })
 }
 
-/// Whether a certificate is good now, for that name, and for half of its life more.
+/// Whether a certificate is valid now and for `name`, with at least half of its lifetime left.
 pub fn is_fresh(own: &CertificateDer<'_>, ca: &CertificateDer<'_>, name: Option<&str>) -> bool {
-    [now(), now() + LIFE / 2]
+    [now(), now() + LIFETIME / 2]
         .iter()
         .all(|at| verify(own, ca, *at, name).is_ok())
 }
@@ -230,33 +230,38 @@ mod tests {
 
     #[test]
     fn only_a_managers_certificate_has_the_managers_name() {
-        let (ca, other) = (Authority::make().unwrap(), Authority::make().unwrap());
-        let key = PublicKey::of(&new_key().unwrap());
+        let (ca, other) = (
+            Authority::generate().unwrap(),
+            Authority::generate().unwrap(),
+        );
+        let key = PublicKey::from_pair(&new_key().unwrap());
         let manager = der(&ca.for_manager(&key, [192, 0, 2, 1].into()).unwrap()).unwrap();
         let host = der(&ca.for_host(&key).unwrap()).unwrap();
-        let [ca, other] = [ca, other].map(|one| der(&one.certificate).unwrap());
+        let [ca, other] = [ca, other].map(|authority| der(&authority.certificate).unwrap());
         assert_eq!(verify(&manager, &ca, now(), Some(MANAGER)), Ok(()));
         assert_eq!(verify(&manager, &ca, now(), Some("192.0.2.1")), Ok(()));
         assert_eq!(verify(&host, &ca, now(), None), Ok(()));
         assert!(verify(&host, &ca, now(), Some(MANAGER)).is_err());
         assert!(verify(&manager, &other, now(), Some(MANAGER)).is_err());
-        assert!(verify(&host, &ca, now() + LIFE + DAY, None).is_err());
+        assert!(verify(&host, &ca, now() + LIFETIME + DAY, None).is_err());
         assert_eq!(PublicKey::in_certificate(&host), Some(key));
     }
 
     #[test]
     fn a_certificate_is_due_after_half_of_its_life() {
-        let (ca, directory) = (Authority::make().unwrap(), tempfile::tempdir().unwrap());
-        let (state_dir, key) = (directory.path(), PublicKey::of(&new_key().unwrap()));
+        let (ca, directory) = (Authority::generate().unwrap(), tempfile::tempdir().unwrap());
+        let (state_dir, key) = (directory.path(), PublicKey::from_pair(&new_key().unwrap()));
         File::Ca.write(state_dir, &ca.certificate).unwrap();
         assert!(is_due(File::Certificate, state_dir, None));
         for (left, due) in [
-            (LIFE, false),
-            (LIFE / 2 + DAY, false),
-            (LIFE / 2 - DAY, true),
+            (LIFETIME, false),
+            (LIFETIME / 2 + DAY, false),
+            (LIFETIME / 2 - DAY, true),
         ] {
-            let made = params("host", left).signed_by(&key, &ca.issuer).unwrap();
-            File::Certificate.write(state_dir, made.pem()).unwrap();
+            let certificate = params("host", left).signed_by(&key, &ca.issuer).unwrap();
+            File::Certificate
+                .write(state_dir, certificate.pem())
+                .unwrap();
             assert_eq!(is_due(File::Certificate, state_dir, None), due, "{left}");
         }
     }

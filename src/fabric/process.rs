@@ -1,4 +1,4 @@
-//! Starts, watches and stops a host's controller. It outlasts the command or the agent that starts it.
+//! Starts, supervises and stops a host's controller, which outlives the command or agent that starts it.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -18,31 +18,34 @@ use crate::sys::{process, watch};
 
 const CLASS: &str = "controller";
 
-/// The time that it has to end: a leader hands over first.
-const END: Duration = Duration::from_secs(15);
+/// How long the controller may take to exit. A Raft leader first transfers its leadership.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The pause before one that has ended is started again.
-const AGAIN: Duration = Duration::from_secs(1);
+/// The delay before a controller that has exited is restarted.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// A longer log is begun anew at a start.
-const LONGEST_LOG: u64 = 1 << 20;
+/// A larger log file is deleted when the controller starts.
+const MAX_LOG_SIZE: u64 = 1 << 20;
 
 pub(super) fn claim(state_dir: &Path) -> Result<Option<OwnLock>> {
     lock::try_take_own(state_dir, CLASS, "")
 }
 
-/// The id of the one that runs.
+/// The process id of the running controller.
 pub fn running(state_dir: &Path) -> Option<u32> {
     lock::holder(state_dir, CLASS, "")?.trim().parse().ok()
 }
 
-/// Where it and the member write: to the journal if this process does, and otherwise to a file.
+/// The log of the controller and the member: the journal if this process logs there, and otherwise a file.
 pub(super) fn log(state_dir: &Path) -> Result<Stdio> {
     if std::env::var_os("JOURNAL_STREAM").is_some() {
         return Ok(Stdio::inherit());
     }
     let path = File::Log.path(state_dir);
-    if path.metadata().is_ok_and(|about| about.len() > LONGEST_LOG) {
+    if path
+        .metadata()
+        .is_ok_and(|about| about.len() > MAX_LOG_SIZE)
+    {
         File::Log.remove(state_dir)?;
     }
     let file = std::fs::File::options()
@@ -54,7 +57,7 @@ pub(super) fn log(state_dir: &Path) -> Result<Stdio> {
         .or_failed(|| format!("cannot write `{}`", path.display()))
 }
 
-/// Starts one unless one runs, and returns its id. Of two that start at once, one ends again.
+/// Starts the controller unless it is running, and returns its process id. If two start at once, one exits.
 pub fn start(state_dir: &Path) -> Result<u32> {
     if let Some(pid) = running(state_dir) {
         return Ok(pid);
@@ -69,16 +72,16 @@ pub fn start(state_dir: &Path) -> Result<u32> {
     Ok(command.spawn().or_failed(cannot)?.id())
 }
 
-/// Waits for its end, and collects it if it is this process's child.
-fn await_end(pid: u32, ended: &OwnedFd, patience: Duration) -> bool {
+/// Waits for the process to exit, and reaps it if it is a child of this one.
+fn await_exit(pid: u32, ended: &OwnedFd, timeout: Duration) -> bool {
     let has_ended = Interrupt::default()
-        .wait_for(ended, patience)
+        .wait_for(ended, timeout)
         .unwrap_or(false);
     let _ = waitpid(Pid::from_raw(pid.cast_signed()), Some(WaitPidFlag::WNOHANG));
     has_ended
 }
 
-/// Stops it, and with it the member.
+/// Stops the controller, and with it the member.
 pub fn stop(state_dir: &Path) -> Result<()> {
     let Some((pid, ended)) =
         running(state_dir).and_then(|pid| Some((pid, watch::process(pid).ok()?)))
@@ -86,11 +89,11 @@ pub fn stop(state_dir: &Path) -> Result<()> {
         return Ok(());
     };
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
-        // The id is still its own while it has the lock.
+        // While the controller holds the lock, its process id has not been reused.
         if running(state_dir) == Some(pid) {
             let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
         }
-        if await_end(pid, &ended, END) {
+        if await_exit(pid, &ended, STOP_TIMEOUT) {
             return Ok(());
         }
     }
@@ -99,17 +102,21 @@ pub fn stop(state_dir: &Path) -> Result<()> {
     )))
 }
 
-/// Keeps it running while the host is in a fabric, until a signal stops this process.
+/// Keeps the controller running while the host is in a fabric, until this process gets a signal.
 pub fn supervise(state_dir: PathBuf, interrupt: Interrupt) {
     std::thread::spawn(move || {
         while interrupt.check().is_ok() && File::Membership.path(&state_dir).exists() {
-            let began = Instant::now();
+            let started = Instant::now();
             match start(&state_dir).map(|pid| (pid, watch::process(pid))) {
-                Ok((pid, Ok(ended))) => while !await_end(pid, &ended, Duration::from_hours(1)) {},
+                Ok((pid, Ok(ended))) => while !await_exit(pid, &ended, Duration::from_hours(1)) {},
                 Ok(_) => {}
                 Err(error) => tracing::warn!("{error}"),
             }
-            std::thread::sleep(AGAIN.saturating_sub(began.elapsed()).max(AGAIN / 10));
+            std::thread::sleep(
+                RESTART_DELAY
+                    .saturating_sub(started.elapsed())
+                    .max(RESTART_DELAY / 10),
+            );
         }
     });
 }

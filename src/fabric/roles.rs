@@ -1,7 +1,7 @@
 //! Decides who manages a fabric and votes in its store, one step at a time. No I/O.
 
-/// The managers of a fabric with so many hosts or more; a smaller one has one. Two voters would both be
-/// needed for every change.
+/// The number of managers in a fabric with at least that many hosts. A smaller fabric has one, because two voters
+/// would both be needed for every write.
 const MANAGERS: usize = 3;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -9,14 +9,14 @@ pub struct Host {
     pub name: String,
     pub number: u16,
     pub is_manager: bool,
-    /// Whether others can reach it, and it is not leaving.
+    /// Whether the host is not behind NAT and not leaving.
     pub is_eligible: bool,
     /// Whether its agent runs.
     pub is_live: bool,
-    /// Whether that has not been so for long.
+    /// Whether its agent has been down for long, or its member is broken.
     pub is_lost: bool,
     pub member: Option<u64>,
-    /// The URL that its member has to have.
+    /// The peer URL that its member must have.
     pub url: String,
 }
 
@@ -32,7 +32,7 @@ pub struct Member {
 pub enum Step {
     Appoint(Vec<String>),
     Dismiss(String),
-    /// The member that this host has in its record is gone.
+    /// Clears a member id that no longer exists from this host's record.
     Forget(String),
     AddMember(String, String),
     MoveMember(u64, String),
@@ -40,13 +40,14 @@ pub enum Step {
     RemoveMember(u64),
 }
 
-/// The next step, or none if all is as it should be, or has to be waited for. `members` is none in an etcd.
+/// The next step, or `None` if there is nothing to do for now. `members` is `None` in an external etcd.
 pub fn next(hosts: &[Host], members: Option<&[Member]>) -> Option<Step> {
     let all = members.unwrap_or_default();
-    let member_of = |host: &Host| all.iter().find(|one| Some(one.id) == host.member);
-    let votes = |host: &Host| members.is_none() || member_of(host).is_some_and(|it| it.votes);
+    let member_of = |host: &Host| all.iter().find(|member| Some(member.id) == host.member);
+    let votes =
+        |host: &Host| members.is_none() || member_of(host).is_some_and(|member| member.votes);
     let managers: Vec<_> = hosts.iter().filter(|host| host.is_manager).collect();
-    if let Some(step) = tidy(hosts, all) {
+    if let Some(step) = sync_members(hosts, all) {
         return Some(step);
     }
     let eligible = hosts.iter().filter(|host| host.is_eligible);
@@ -55,15 +56,17 @@ pub fn next(hosts: &[Host], members: Option<&[Member]>) -> Option<Step> {
     } else {
         1
     };
-    let spare: Vec<_> = eligible.filter(|it| !it.is_manager && it.is_live).collect();
+    let spare: Vec<_> = eligible
+        .filter(|host| !host.is_manager && host.is_live)
+        .collect();
     let mut kept: Vec<_> = managers
         .iter()
         .copied()
-        .filter(|it| it.is_eligible)
+        .filter(|host| host.is_eligible)
         .collect();
     kept.sort_by_key(|host| (host.is_lost, !votes(host), host.number));
     kept.truncate(wanted);
-    // A lost one makes way only for a host that is there, and is not needed to fill up.
+    // Replace a lost manager only with a live host that is not needed to reach `wanted`.
     let replacements = spare.len().saturating_sub(wanted - kept.len());
     for _ in 0..replacements {
         kept.pop_if(|host| host.is_lost);
@@ -71,14 +74,16 @@ pub fn next(hosts: &[Host], members: Option<&[Member]>) -> Option<Step> {
     let missing = wanted - kept.len();
     if missing > 0 && spare.len() >= missing || kept.is_empty() && !spare.is_empty() {
         let chosen = spare.iter().take(missing);
-        return Some(Step::Appoint(chosen.map(|it| it.name.clone()).collect()));
+        return Some(Step::Appoint(
+            chosen.map(|host| host.name.clone()).collect(),
+        ));
     }
     let mut surplus: Vec<_> = managers
         .iter()
         .filter(|host| !kept.contains(host))
         .collect();
     surplus.sort_by_key(|host| (host.is_live, host.is_eligible));
-    let may_go = |host: &Host| {
+    let can_dismiss = |host: &Host| {
         let rest = managers
             .iter()
             .filter(|other| other.name != host.name && votes(other));
@@ -91,7 +96,7 @@ pub fn next(hosts: &[Host], members: Option<&[Member]>) -> Option<Step> {
                     0
                 }
     };
-    if let Some(host) = surplus.into_iter().find(|host| may_go(host)) {
+    if let Some(host) = surplus.into_iter().find(|host| can_dismiss(host)) {
         return Some(Step::Dismiss(host.name.clone()));
     }
     members?;
@@ -101,17 +106,20 @@ pub fn next(hosts: &[Host], members: Option<&[Member]>) -> Option<Step> {
     {
         return Some(Step::AddMember(host.name.clone(), host.url.clone()));
     }
-    // Both new ones are there before the first votes, so that two voters last for a moment only.
-    let is_there = |host: &&Host| {
-        votes(host) || host.is_live && member_of(host).is_some_and(|it| it.has_started)
+    // Start both learners before promoting either, so that there are two voters only briefly.
+    let is_ready = |host: &&Host| {
+        votes(host) || host.is_live && member_of(host).is_some_and(|member| member.has_started)
     };
-    let is_whole = kept.len() == wanted && kept.iter().all(is_there);
-    let learner = kept.iter().find(|host| !votes(host)).filter(|_| is_whole);
+    let is_complete = kept.len() == wanted && kept.iter().all(is_ready);
+    let learner = kept
+        .iter()
+        .find(|host| !votes(host))
+        .filter(|_| is_complete);
     learner.and_then(|host| host.member).map(Step::Promote)
 }
 
-/// Makes the members those of the managers.
-fn tidy(hosts: &[Host], members: &[Member]) -> Option<Step> {
+/// The next step that makes the members match the managers' records.
+fn sync_members(hosts: &[Host], members: &[Member]) -> Option<Step> {
     let host_of = |member: &Member| {
         hosts
             .iter()
@@ -188,18 +196,19 @@ mod tests {
         /// Runs all steps, and returns the voters.
         fn settle(&mut self) -> String {
             for _ in 0..50 {
-                let voters: Vec<_> = self.members.iter().filter(|it| it.votes).collect();
+                let voters: Vec<_> = self.members.iter().filter(|member| member.votes).collect();
                 let is_live = |member: &Member| {
                     self.hosts
                         .iter()
-                        .any(|it| it.member == Some(member.id) && it.is_live)
+                        .any(|host| host.member == Some(member.id) && host.is_live)
                 };
                 assert!(
-                    voters.iter().filter(|it| is_live(it)).count() > voters.len() / 2,
+                    voters.iter().filter(|member| is_live(member)).count() > voters.len() / 2,
                     "no majority"
                 );
                 let Some(step) = next(&self.hosts, Some(&self.members)) else {
-                    let mut urls: Vec<_> = voters.iter().map(|it| it.url.as_str()).collect();
+                    let mut urls: Vec<_> =
+                        voters.iter().map(|member| member.url.as_str()).collect();
                     urls.sort_unstable();
                     return urls.join(" ");
                 };
@@ -209,7 +218,8 @@ mod tests {
         }
 
         fn run(&mut self, step: Step) {
-            let at = |members: &[Member], id| members.iter().position(|it| it.id == id).unwrap();
+            let at =
+                |members: &[Member], id| members.iter().position(|member| member.id == id).unwrap();
             match step {
                 Step::Appoint(all) => all
                     .iter()
@@ -235,7 +245,7 @@ mod tests {
                     let at = at(&self.members, id);
                     self.members[at].votes = true;
                 }
-                Step::RemoveMember(id) => self.members.retain(|it| it.id != id),
+                Step::RemoveMember(id) => self.members.retain(|member| member.id != id),
             }
         }
     }

@@ -1,5 +1,5 @@
-//! TLS between controllers. The handshake only proves that each side has the key of its certificate. Who
-//! that is, is decided right after it and before anything is sent, so that a refusal can name its cause.
+//! TLS between controllers. The handshake only proves that each side has the key of its certificate. The peer is
+//! authenticated right after it, before any message is sent, so that a refusal can name its cause.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use crate::spec::Hex32;
 
 pub type Chain = Vec<CertificateDer<'static>>;
 
-/// What one side shows.
+/// A certificate chain with its private key.
 pub struct Identity {
     pub chain: Chain,
     pub key: KeyPair,
@@ -124,12 +124,12 @@ impl Identity {
     }
 }
 
-/// Refuses the other side unless it is a manager of that fabric at this time.
+/// Fails unless `chain` belongs to a manager of this fabric and is valid at the time `now`.
 pub fn require_manager(chain: &[CertificateDer<'_>], fabric: Hex32, now: u64) -> Result<()> {
     let ca = chain
         .iter()
         .skip(1)
-        .find(|one| Hex32::digest(one) == fabric);
+        .find(|certificate| Hex32::digest(certificate) == fabric);
     let Some((own, ca)) = chain.first().zip(ca) else {
         return Err(Error::conflict(
             "it is a host of another fabric: its CA is not the expected one",
@@ -157,14 +157,17 @@ mod tests {
 
     #[test]
     fn each_refusal_of_a_manager_names_its_cause() {
-        let (ca, other) = (Authority::make().unwrap(), Authority::make().unwrap());
-        let key = PublicKey::of(&new_key().unwrap());
+        let (ca, other) = (
+            Authority::generate().unwrap(),
+            Authority::generate().unwrap(),
+        );
+        let key = PublicKey::from_pair(&new_key().unwrap());
         let manager = |ca: &Authority| ca.for_manager(&key, [192, 0, 2, 1].into()).unwrap();
-        let told = |own: String, shown: &Authority, at| {
+        let check = |own: String, shown: &Authority, at| {
             let chain = [der(&own).unwrap(), der(&shown.certificate).unwrap()];
             require_manager(&chain, ca.id().unwrap(), at).map_err(|error| error.to_string())
         };
-        assert_eq!(told(manager(&ca), &ca, now()), Ok(()));
+        assert_eq!(check(manager(&ca), &ca, now()), Ok(()));
         for (own, shown, at, cause) in [
             (manager(&other), &other, now(), "another fabric"),
             (manager(&other), &ca, now(), "no manager"),
@@ -172,7 +175,10 @@ mod tests {
             (manager(&ca), &ca, now() - 7200, "clock is far behind"),
             (manager(&ca), &ca, now() + 10_000_000, "clock is far ahead"),
         ] {
-            assert!(told(own, shown, at).unwrap_err().contains(cause), "{cause}");
+            assert!(
+                check(own, shown, at).unwrap_err().contains(cause),
+                "{cause}"
+            );
         }
     }
 }

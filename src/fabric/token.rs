@@ -1,4 +1,4 @@
-//! The token by which a host joins: where the managers are, how to know them, and a secret.
+//! The join token: the managers' addresses, the digest of their CA, and a secret.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -10,19 +10,19 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use crate::error::{Error, Result};
 use crate::spec::Hex32;
 
-const START: &str = "npf1-";
+const PREFIX: &str = "npf1-";
 
-/// The bytes of the checksum at its end.
-const SUM: usize = 4;
+/// The length of the checksum that ends a token.
+const CHECKSUM: usize = 4;
 
-const LONGEST: usize = 512;
+const MAX_LENGTH: usize = 512;
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
     /// The digest of the CA's certificate.
     pub fabric: Hex32,
     pub secret: [u8; 16],
-    /// Seconds since 1970. It only lets a manager name the cause after it has forgotten the token.
+    /// Seconds since 1970. Only used to report "expired" after the manager has deleted the token.
     pub expires: u64,
     pub port: u16,
     pub managers: Vec<IpAddr>,
@@ -35,7 +35,7 @@ impl Token {
     }
 
     fn read(bytes: &[u8]) -> Option<Self> {
-        let (body, sum) = bytes.split_last_chunk::<SUM>()?;
+        let (body, sum) = bytes.split_last_chunk::<CHECKSUM>()?;
         let body = Some(body).filter(|body| Hex32::digest(body).0.starts_with(sum))?;
         let (fabric, rest) = body.split_first_chunk()?;
         let (secret, rest) = rest.split_first_chunk()?;
@@ -74,8 +74,8 @@ impl fmt::Display for Token {
             bytes.extend(address);
         }
         let sum = Hex32::digest(&bytes);
-        bytes.extend(&sum.0[..SUM]);
-        write!(f, "{START}{}", URL_SAFE_NO_PAD.encode(bytes))
+        bytes.extend(&sum.0[..CHECKSUM]);
+        write!(f, "{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }
 }
 
@@ -88,19 +88,22 @@ impl fmt::Debug for Token {
 impl FromStr for Token {
     type Err = Error;
 
-    /// No error repeats the text, which may be a secret.
+    /// Errors never quote the text, which may be a secret.
     fn from_str(text: &str) -> Result<Self> {
         let text = text.trim_start_matches('\u{feff}').trim();
         let hint = "`netpipe fabric token` on a manager prints one, in a single line";
-        let Some(rest) = text.strip_prefix(START).filter(|_| text.len() <= LONGEST) else {
+        let Some(rest) = text
+            .strip_prefix(PREFIX)
+            .filter(|_| text.len() <= MAX_LENGTH)
+        else {
             let why =
-                format!("this is no token of a fabric: one begins with `{START}`, and is short");
+                format!("this is no token of a fabric: one begins with `{PREFIX}`, and is short");
             return Err(Error::usage(why).hint(hint));
         };
         let bytes = URL_SAFE_NO_PAD.decode(rest).unwrap_or_default();
-        let torn =
+        let corrupt =
             || Error::usage("the token is torn or mistyped: its checksum is wrong").hint(hint);
-        Self::read(&bytes).ok_or_else(torn)
+        Self::read(&bytes).ok_or_else(corrupt)
     }
 }
 
@@ -115,7 +118,7 @@ mod tests {
             expires: 1_800_000_000,
             port: 7471,
             managers: ["192.0.2.1", "2001:db8::2"]
-                .map(|it| it.parse().unwrap())
+                .map(|ip| ip.parse().unwrap())
                 .into(),
         }
     }
@@ -130,7 +133,7 @@ mod tests {
     #[test]
     fn each_cut_and_each_wrong_letter_is_noticed_and_not_repeated() {
         let text = token().to_string();
-        for at in START.len()..text.len() {
+        for at in PREFIX.len()..text.len() {
             let other = if &text[at..=at] == "A" { "w" } else { "A" };
             let mistyped = format!("{}{other}{}", &text[..at], &text[at + 1..]);
             for wrong in [&text[..at], &mistyped] {
@@ -171,13 +174,13 @@ mod properties {
         });
     }
 
-    /// With a right checksum, or the bytes behind it would never be read.
+    /// The checksum is made valid, or the parser would never reach the other bytes.
     #[test]
     fn any_bytes_are_a_token_that_prints_as_them_or_are_refused() {
         let sample = [&[0; 58][..], &[4, 192, 0, 2, 1]].concat();
         fuzz::bytes(300, &[sample], &|body| {
-            let bytes = [body, &Hex32::digest(body).0[..SUM]].concat();
-            let text = format!("{START}{}", URL_SAFE_NO_PAD.encode(bytes));
+            let bytes = [body, &Hex32::digest(body).0[..CHECKSUM]].concat();
+            let text = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes));
             match text.parse::<Token>() {
                 Ok(token) => assert_eq!(token.to_string(), text),
                 Err(error) => assert_told(&error),

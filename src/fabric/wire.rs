@@ -1,4 +1,4 @@
-//! The messages between controllers, each a length and JSON, and the connection that bounds them.
+//! The messages between controllers (length-prefixed JSON), and a connection with limits on size and time.
 
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::io::{self, Read, Write};
@@ -20,16 +20,16 @@ use crate::registry::lease::now;
 use crate::registry::record::encode;
 use crate::spec::Hex32;
 
-/// The time for which a controller that has too many callers is tried again.
-const BUSY: Duration = Duration::from_secs(15);
+/// How long to retry a controller that is at its connection limit.
+const RETRY_BUSY: Duration = Duration::from_secs(15);
 
-/// What a stranger may send, the handshake included, and the time for it.
-const STRANGER: (usize, Duration) = (16 << 10, Duration::from_secs(5));
+/// The limits on bytes and time for an unauthenticated peer, including the handshake.
+const UNAUTHENTICATED: (usize, Duration) = (16 << 10, Duration::from_secs(5));
 
-/// The same once the other side is known.
-const KNOWN: (usize, Duration) = (64 << 20, Duration::from_mins(3));
+/// The limits for an authenticated peer.
+const AUTHENTICATED: (usize, Duration) = (64 << 20, Duration::from_mins(3));
 
-const CONNECT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Serialize, Deserialize)]
 pub enum Request {
@@ -39,9 +39,9 @@ pub enum Request {
     Renew,
     /// A new manager asks for the CA's key.
     AuthorityKey,
-    /// With `keeps_records`, the host goes on using the fabric's etcd by itself.
+    /// With `keeps_records`, the host keeps using the external etcd after it has left.
     Leave { keeps_records: bool },
-    /// A manager tells a host that is silent where the managers are.
+    /// A manager sends the managers' addresses to an unreachable host.
     Managers(FabricRecord),
 }
 
@@ -60,14 +60,14 @@ pub struct Offer {
     pub ca: String,
     /// The address that the connection came from.
     pub seen: IpAddr,
-    /// The address and the MTU of some hosts, to measure the paths to.
+    /// The addresses and MTUs of some hosts, for measuring the path MTU.
     pub peers: Vec<(IpAddr, u32)>,
 }
 
 #[derive(Serialize, Deserialize)]
 pub struct Application {
     pub vtep: VtepRecord,
-    /// The keys and values of the host's own store.
+    /// The keys and values of the host's local store.
     pub records: Vec<(String, String)>,
 }
 
@@ -81,7 +81,7 @@ pub struct Welcome {
 #[derive(Serialize, Deserialize)]
 pub enum Verdict {
     Done,
-    /// The host has failed, and the manager takes everything back.
+    /// The join has failed on the host, and the manager rolls it back.
     Undo,
 }
 
@@ -94,7 +94,7 @@ pub struct Renewal {
 #[derive(Serialize, Deserialize)]
 struct Refusal {
     status: i32,
-    /// Whether another manager may answer.
+    /// Whether the error is temporary, so that another manager should be tried.
     is_passing: bool,
     text: String,
     hints: Vec<String>,
@@ -131,7 +131,7 @@ impl From<Refusal> for Error {
     }
 }
 
-/// A connection that ends after so many bytes, or at that time.
+/// A TCP stream with a limit on the bytes read, and a deadline.
 struct Bounded {
     tcp: TcpStream,
     left: usize,
@@ -191,12 +191,12 @@ pub struct Channel {
 }
 
 impl Channel {
-    /// Shakes hands.
+    /// Performs the TLS handshake.
     pub fn new(tcp: TcpStream, tls: impl Into<Connection>) -> io::Result<Self> {
         tcp.set_nodelay(true)?;
         let (local, remote) = (tcp.local_addr()?.ip().to_canonical(), tcp.peer_addr()?);
         let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
-        let (left, end) = (STRANGER.0, Instant::now() + STRANGER.1);
+        let (left, end) = (UNAUTHENTICATED.0, Instant::now() + UNAUTHENTICATED.1);
         let (mut tls, mut socket) = (tls.into(), Bounded { tcp, left, end });
         while tls.is_handshaking() {
             tls.complete_io(&mut socket)?;
@@ -209,15 +209,15 @@ impl Channel {
         })
     }
 
-    /// Connects to whatever is there.
+    /// Connects without authenticating the server.
     pub fn open(to: SocketAddr, own: &Identity) -> Result<Self> {
-        let end = Instant::now() + BUSY;
+        let end = Instant::now() + RETRY_BUSY;
         loop {
             let tls = own.client()?;
-            let opened =
-                TcpStream::connect_timeout(&to, CONNECT).and_then(|tcp| Self::new(tcp, tls));
+            let opened = TcpStream::connect_timeout(&to, CONNECT_TIMEOUT)
+                .and_then(|tcp| Self::new(tcp, tls));
             match opened {
-                // That is how its port turns away more callers than it takes at once.
+                // The listener closes connections that exceed its limits.
                 Err(error)
                     if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
                         && Instant::now() < end =>
@@ -234,19 +234,19 @@ impl Channel {
         }
     }
 
-    /// The certificates that the other side has shown.
+    /// The peer's certificate chain.
     pub fn chain(&self) -> Chain {
         self.tls.peer_certificates().unwrap_or_default().into()
     }
 
-    /// Lifts the limit of time alone, for an answer that takes long.
-    pub fn wait_longer(&mut self) {
-        self.socket.limit((self.socket.left, KNOWN.1));
+    /// Extends the deadline for a slow answer, but keeps the limit on bytes.
+    pub fn extend_deadline(&mut self) {
+        self.socket.limit((self.socket.left, AUTHENTICATED.1));
     }
 
-    /// Lifts the limits for strangers.
+    /// Switches to the limits for an authenticated peer.
     pub fn trust(&mut self) {
-        self.socket.limit(KNOWN);
+        self.socket.limit(AUTHENTICATED);
     }
 
     fn with<T>(&mut self, work: impl FnOnce(&mut dyn Duplex) -> io::Result<T>) -> Result<T> {
@@ -260,10 +260,10 @@ impl Channel {
 
     pub fn send(&mut self, message: &impl Serialize) -> Result<()> {
         let body = encode(message)?;
-        if body.len() > KNOWN.0 / 2 {
+        if body.len() > AUTHENTICATED.0 / 2 {
             return Err(Error::failed(format!(
                 "a message has at most {} MiB",
-                KNOWN.0 >> 21
+                AUTHENTICATED.0 >> 21
             )));
         }
         let frame = [&(body.len() as u32).to_be_bytes(), &body[..]].concat();
@@ -271,7 +271,7 @@ impl Channel {
     }
 
     pub fn receive<T: DeserializeOwned>(&mut self) -> Result<T> {
-        let most = self.socket.left + STRANGER.0;
+        let most = self.socket.left + UNAUTHENTICATED.0;
         let body = self.with(|stream| {
             let mut length = [0; 4];
             stream.read_exact(&mut length)?;
@@ -282,11 +282,12 @@ impl Channel {
             let mut body = vec![0; length];
             stream.read_exact(&mut body).map(|()| body)
         })?;
-        let strange = || "a message cannot be read: the other host may have another release".into();
-        serde_json::from_slice(&body).or_failed(strange)
+        let unreadable =
+            || "a message cannot be read: the other host may have another release".into();
+        serde_json::from_slice(&body).or_failed(unreadable)
     }
 
-    /// Sends an outcome, and passes it on.
+    /// Sends a result to the peer, and returns it.
     pub fn reply<T: Serialize>(&mut self, outcome: Result<T>) -> Result<T> {
         self.send(&outcome.as_ref().map_err(Refusal::from))?;
         outcome
@@ -298,7 +299,7 @@ impl Channel {
     }
 }
 
-/// A host's key with a manager's certificate if it has one, and otherwise with its own.
+/// The host's key, with its manager certificate if it has one, and otherwise its host certificate.
 pub fn identity(state_dir: &Path) -> Result<Identity> {
     let own = match File::ManagerCertificate.find(state_dir)? {
         Some(manager) => manager,
@@ -310,24 +311,24 @@ pub fn identity(state_dir: &Path) -> Result<Identity> {
     })
 }
 
-/// Asks the first of these managers that answers. Nothing is sent before it has proved to be one.
+/// Sends a request to the first manager that responds. Nothing is sent before the manager is authenticated.
 pub fn ask_any<T: DeserializeOwned>(
     managers: &[SocketAddr],
     (own, fabric): (&Identity, Hex32),
     request: &Request,
 ) -> Result<(Channel, T)> {
-    let (mut silences, mut refusal) = (Vec::new(), None);
+    let (mut failures, mut refusal) = (Vec::new(), None);
     for to in managers {
-        let proved = Channel::open(*to, own).and_then(|channel| {
+        let verified = Channel::open(*to, own).and_then(|channel| {
             tls::require_manager(&channel.chain(), fabric, now()).map(|()| channel)
         });
-        let mut channel = match proved {
+        let mut channel = match verified {
             Ok(channel) => channel,
             Err(error) if error.kind() == Kind::Unreachable => {
-                silences.push(format!("{to}: {error}"));
+                failures.push(format!("{to}: {error}"));
                 continue;
             }
-            // Another host may have got the address of one manager.
+            // Another host may have taken over this manager's address, so try the others.
             Err(error) => {
                 refusal.get_or_insert(error.while_doing(&to.to_string()));
                 continue;
@@ -336,7 +337,7 @@ pub fn ask_any<T: DeserializeOwned>(
         channel.trust();
         match channel.ask(request) {
             Err(error) if error.kind() == Kind::Unreachable => {
-                silences.push(format!("{to}: {error}"));
+                failures.push(format!("{to}: {error}"));
             }
             answer => return answer.map(|answer| (channel, answer)),
         }
@@ -345,7 +346,7 @@ pub fn ask_any<T: DeserializeOwned>(
     Err(refusal.unwrap_or_else(|| {
         Error::unreachable(format!(
             "no manager of the fabric answers ({})",
-            silences.join("; ")
+            failures.join("; ")
         ))
         .hint(format!(
             "let TCP port {port} through to the managers, and see that `netpipe agent` runs there"
@@ -353,7 +354,7 @@ pub fn ask_any<T: DeserializeOwned>(
     }))
 }
 
-/// The same for a host of the fabric, which asks the managers that it knows.
+/// Like [`ask_any`], for a host of the fabric and the managers that it knows.
 pub fn ask_managers<T: DeserializeOwned>(
     state_dir: &Path,
     own: &Membership,
