@@ -36,7 +36,7 @@ const CALM: Duration = Duration::from_mins(2);
 const HOLD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_mins(10));
 
 /// After so many runs in a row that found nothing to do, a key runs once in this time: routes may
-/// change all the time, in a container too.
+/// change all the time, in a container too. An engine's event ends that, because a container is waiting.
 const CHURN: (u32, Duration) = (5, Duration::from_secs(1));
 
 pub trait Ranked: Ord + Clone {
@@ -91,7 +91,7 @@ struct Repairs {
 struct Entry {
     due: Option<(Instant, Priority)>,
     started: Option<Instant>,
-    /// No event makes it run earlier.
+    /// The end of its backoff after a failure or in a fight. No event makes it run earlier.
     floor: Option<Instant>,
     echo_until: Option<Instant>,
     /// Failures since the last event.
@@ -108,7 +108,9 @@ fn doubled((first, last): (Duration, Duration), count: u32) -> Duration {
 
 impl Entry {
     fn schedule(&mut self, at: Instant, priority: Priority) {
-        let at = self.floor.map_or(at, |floor| floor.max(at));
+        let churn = self.idle.filter(|(count, _)| *count >= CHURN.0);
+        let floor = self.floor.max(churn.map(|(_, last)| last + CHURN.1));
+        let at = floor.map_or(at, |floor| floor.max(at));
         let (before, had) = self.due.unwrap_or((at, priority));
         self.due = Some((at.min(before), priority.min(had)));
     }
@@ -135,12 +137,9 @@ impl Entry {
     }
 
     fn count_idle_run(&mut self, now: Instant) {
-        let count = self.recent_idle_runs(now) + 1;
-        self.idle = Some((count, now));
-        if count >= CHURN.0 {
-            self.floor = self.floor.max(Some(now + CHURN.1));
-            let due = self.due.take();
-            due.inspect(|(at, priority)| self.schedule(*at, *priority));
+        self.idle = Some((self.recent_idle_runs(now) + 1, now));
+        if let Some((at, priority)) = self.due.take() {
+            self.schedule(at, priority);
         }
     }
 
@@ -203,7 +202,9 @@ impl<K: Ranked> Queue<K> {
     /// Has a key run after `delay`, or earlier if it was to. One that is running runs again.
     pub fn add(&mut self, key: K, delay: Duration, priority: Priority, now: Instant) {
         let entry = self.entries.entry(key).or_default();
-        if priority != Priority::Engine && entry.echo_until.is_some_and(|end| now < end) {
+        if priority == Priority::Engine {
+            entry.idle = None;
+        } else if entry.echo_until.is_some_and(|end| now < end) {
             return;
         }
         if priority != Priority::Background && entry.started.is_none() {

@@ -240,6 +240,18 @@ async fn events_without_end_cost_one_run_a_second() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_start_of_a_container_overtakes_keys_that_are_slowed_down() {
+    // Both keys run five times in vain. The next event for each waits, until the engine names one.
+    let churn = (0..6).flat_map(|nth| [WEB, DB].map(|key| event(nth * 100, key)));
+    let start = [(600, WEB, Priority::Engine), event(700, (1, 2))];
+    let events: Vec<_> = churn.chain(start).collect();
+    let scene = Scene::play(|_, _| (0, Outcome::Done), None, &events, 5000).await;
+    let starts = scene.starts.borrow();
+    let order: Vec<_> = starts[10..].iter().map(|(key, _)| *key).collect();
+    assert_eq!(order, [WEB, (1, 2), DB]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn repairs_after_failures_are_no_fight() {
     let events: Vec<_> = (0..30).map(|nth| event(nth * 5000, WEB)).collect();
     let work = |_, now| match now % 5000 {
