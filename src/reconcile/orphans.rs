@@ -1,6 +1,6 @@
-//! Objects with netpipe's mark and without a record: links, bridges, firewall rules and addresses.
-//! Each is looked at twice, the second time under the lock that an attach holds while it reserves
-//! and makes such a thing, so that none of its is taken.
+//! Orphans: links, bridges, firewall rules and addresses that have netpipe's mark but no record. Each is checked
+//! twice, the second time under the lock that `attach` holds, so that nothing is removed that an `attach` is just
+//! creating.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashSet};
@@ -28,7 +28,7 @@ use crate::sys::lock::Lock;
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::{elsewhere, firewall};
 
-/// The links that are somebody's by the records of this moment.
+/// The links that the current records claim.
 pub(crate) struct Known {
     names: HashSet<IfName>,
     /// The marks of attachments whose record cannot be read.
@@ -38,8 +38,8 @@ pub(crate) struct Known {
 impl Known {
     pub(crate) fn read(ctx: &Context, store: StoreId) -> Result<Self> {
         let found = ctx.registry()?.attachments()?;
-        // A NIC is known by its mark alone, for its name is the host's, and so is a link that an
-        // engine is about to move.
+        // A NIC is identified by its mark alone, because the host chose its name. So is a link that an engine is
+        // about to move.
         let nics = found.records.iter();
         let nics = nics.filter(|one| one.kind == LinkKind::Phys || one.awaits_engine());
         let nics: Vec<String> = nics.map(AttachmentRecord::mark).collect();
@@ -56,14 +56,14 @@ impl Known {
     }
 
     pub(crate) fn has(&self, name: &IfName, alias: &str) -> bool {
-        // A NIC whose record cannot be read has more in its mark than is known of it.
+        // If a NIC's record cannot be read, only the beginning of its mark is known.
         let (mark, _) = alias.rsplit_once(WAS).unwrap_or((alias, ""));
         self.names.contains(name) || self.marks.contains(alias) || self.marks.contains(mark)
     }
 }
 
-/// Ports before bridges, for a bridge with ports stays. What is on a VLAN before that, and so what
-/// is younger, for a VLAN in use stays.
+/// Sorts children before their parents, because a bridge or VLAN that is in use is not deleted. Bridges come last,
+/// and newer links first, because a link on a VLAN is newer than the VLAN.
 fn in_order(mut links: Vec<Link>) -> Vec<Link> {
     links.sort_by_key(|link| (link.is_bridge(), Reverse(link.index)));
     links
@@ -75,13 +75,12 @@ pub fn links(ctx: &Context, force: bool, pruned: &mut Pruned) -> Result<()> {
     let links = in_order(links::list(&mut netlink)?);
     let store = ctx.store_id()?;
     let known = Known::read(ctx, store)?;
-    // Another host of the same namespace has links here too, which its own gc judges, and
-    // so has another store of the same host.
+    // Leave the links of other hosts in this namespace, and of other stores on this host, to their own `gc`.
     let own = mark(Some(store), &format!("{}/", ctx.host));
     let auto = auto_bridge(Some(store));
     for found in &links {
         ctx.interrupt.check()?;
-        // A command that was killed may have made one of these, and not marked it yet.
+        // A killed command may have created one of these without marking it.
         let newborn = found.is_bridge() && found.is_newborn_of(Some(&auto));
         let alias = found.alias.as_ref().or(newborn.then_some(&auto));
         let (Some(alias), Ok(name)) = (alias, found.name.parse::<IfName>()) else {
@@ -129,7 +128,7 @@ pub(crate) fn target_of(name: &IfName, alias: &str, owner: &str) -> Result<Targe
     })
 }
 
-/// Deletes the host's end of an attachment that has no record, unless it `stays`; whether it did.
+/// Deletes the host's end of an attachment that has no record, unless it `stays`. Returns whether it did.
 fn port(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -190,7 +189,7 @@ fn nic(
     Ok(true)
 }
 
-/// The lock of a link that is unused, both before the lock is held and afterwards.
+/// Locks a link if it is unused, checking both before and after taking the lock.
 pub(crate) fn lock_unused(
     ctx: &Context,
     name: &IfName,
@@ -203,7 +202,7 @@ pub(crate) fn lock_unused(
     Ok((!is_used()?).then_some(lock))
 }
 
-/// Removes what attachments share, if none uses it any more; `None` if this is nothing of the sort.
+/// Removes a link that attachments share, if none uses it. `None` if the link is of another kind.
 fn unused(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -222,7 +221,7 @@ fn unused(
     }
 }
 
-/// Deletes a bridge that an attachment had made and none uses; whether it did.
+/// Deletes an unused bridge that an attachment created. Returns whether it did.
 fn unused_bridge(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -241,7 +240,7 @@ fn unused_bridge(
     delete(ctx, netlink, name, &step)
 }
 
-/// Deletes a VLAN of a NIC that an attachment had made and none uses; whether it did.
+/// Deletes an unused VLAN interface that an attachment created. Returns whether it did.
 fn unused_vlan(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -265,8 +264,8 @@ fn unused_vlan(
     delete(ctx, netlink, name, &step)
 }
 
-/// Whether an attachment's NIC or VLAN is not to be found by its name: a VLAN that nobody
-/// uses by name may be that one, under a name that somebody gave it.
+/// Whether an attachment's NIC or VLAN is missing under its recorded name. A VLAN that looks unused may then be
+/// that link, renamed.
 fn may_be_renamed(ctx: &Context, netlink: &mut NetlinkSocket) -> Result<bool> {
     let found = ctx.registry()?.attachments()?;
     let links = links::list(netlink)?;
@@ -278,8 +277,7 @@ fn may_be_renamed(ctx: &Context, netlink: &mut NetlinkSocket) -> Result<bool> {
     Ok(missing || !found.broken.is_empty())
 }
 
-/// Deletes the host's link that reaches containers on a NIC if no attachment needs it;
-/// whether it did.
+/// Deletes the host's shim to the containers on a NIC if no attachment needs it. Returns whether it did.
 fn unused_shim(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -321,10 +319,10 @@ fn marked(name: &IfName, mark: &str) -> Step {
     }
 }
 
-/// Runs a step that deletes a link if it is the one meant; whether it is gone.
+/// Runs a step that deletes a link if it has the expected mark. Returns whether the link is gone.
 fn delete(ctx: &Context, netlink: &mut NetlinkSocket, name: &IfName, step: &Step) -> Result<bool> {
     let deletes = Executor::new(netlink, None, &ctx.interrupt).run_one(step)?;
-    // Somebody else may have been faster.
+    // Another process may have deleted it first.
     Ok(deletes || links::find(netlink, name)?.is_none())
 }
 
@@ -381,7 +379,7 @@ pub fn rules(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
     Ok(())
 }
 
-/// Removes the rules of a bridge that no attachment uses; how many there were.
+/// Removes the rules of a bridge that no attachment uses, and returns their number.
 fn rules_of(ctx: &Context, netlink: &mut NetlinkSocket, bridge: &str) -> Result<usize> {
     let name: IfName = bridge.parse()?;
     let Some(_lock) = lock_unused(ctx, &name, || has_users(ctx, netlink, &name))? else {
@@ -392,8 +390,8 @@ fn rules_of(ctx: &Context, netlink: &mut NetlinkSocket, bridge: &str) -> Result<
     run(ctx, netlink, Step::DelRules(rules)).map(|()| count)
 }
 
-/// Whether an attachment needs the bridge's rules. Their mark names no store: ports tell
-/// whether another one has use of them.
+/// Whether an attachment needs the bridge's rules. Their mark names no store, so the bridge's ports show whether
+/// another store needs them.
 fn has_users(ctx: &Context, netlink: &mut NetlinkSocket, name: &IfName) -> Result<bool> {
     Ok(ctx.registry()?.link_is_used_on_machine(name)?
         || host_bridge::has_attachments(netlink, name.as_str())?)

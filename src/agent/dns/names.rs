@@ -1,5 +1,5 @@
-//! The names that the server answers with, kept current from the agent's cache of the records. While
-//! a shared store is away, those of this host come from the copy, where its containers come and go.
+//! The names that the DNS server resolves, kept up to date from the agent's cache of the records. While a shared
+//! store is unreachable, this host's names come from the local copy, where its containers are recorded meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,38 +20,38 @@ use crate::spec::{IfName, TenantName};
 use crate::sys::signal::Interrupt;
 use netpipe_store::{Change, Contents, Kv as _};
 
-/// How long a question waits for the store, before it is answered with what is known.
+/// How long a query waits for the store before it is answered from the cache.
 const SOON: Duration = Duration::from_millis(300);
 
-/// The store is asked at most once in this time for clients that have no record.
+/// The minimum interval of store reads for unknown clients.
 const STRANGERS: Duration = Duration::from_millis(50);
 
-/// The copy is read at most once in this time for clients that have a record.
+/// The minimum interval of reads of the local copy for known clients.
 const COPY: Duration = Duration::from_millis(200);
 
 pub struct CurrentNames {
     names: Arc<RwLock<Known>>,
     cache: RecordCache,
     settings: Settings,
-    /// When the last wait for the cache began; locked while one lasts.
+    /// When the last wait for the cache began. Locked during a wait.
     synced: Arc<Mutex<Option<Instant>>>,
-    /// When the copy was read last; none while all names are the cache's.
+    /// When the local copy was last read; `None` while all names come from the cache.
     copied: Mutex<Option<Instant>>,
 }
 
-/// The names, and the records behind those of this host, which have two sources.
+/// The names, and this host's records, which come from the cache or from the local copy.
 #[derive(Default)]
 pub struct Known {
     names: Directory,
     host: String,
     own: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// Whether it has the networks, from the store or else from the copy.
+    /// Whether the networks have been loaded, from the store or from the local copy.
     has_networks: bool,
-    /// Is told when these have changed.
+    /// Notified when the bridges in use may have changed.
     pub own_changed: Arc<Notify>,
     /// The tenants whose networks have changed since [`CurrentNames::changed_tenants`].
     tenants: BTreeSet<TenantName>,
-    /// Is told when there are such.
+    /// Notified when `tenants` gets an entry.
     pub tenants_changed: Arc<Notify>,
 }
 
@@ -64,7 +64,7 @@ impl Deref for Known {
 }
 
 impl Known {
-    /// Takes in a change of an attachment.
+    /// Applies a change of an attachment.
     fn set(&mut self, key: &[u8], before: Option<&[u8]>, now: Option<&[u8]>) {
         let before = match (key.starts_with(&keys::attachments(&self.host)), now) {
             (true, Some(now)) => self.own.insert(key.to_vec(), now.to_vec()),
@@ -84,7 +84,7 @@ impl Known {
         }
     }
 
-    /// Takes in a change of a network.
+    /// Applies a change of a network.
     fn set_network(&mut self, key: &[u8], before: Option<&[u8]>, now: Option<&[u8]>) {
         let Some(name) = keys::parse_network(key) else {
             return;
@@ -128,7 +128,7 @@ impl Known {
 }
 
 impl CurrentNames {
-    /// Follows the cache. `bridges_changed` is told when other bridges may be in use.
+    /// Follows the cache. `bridges_changed` is notified when the bridges in use may have changed.
     pub fn follow(
         cache: RecordCache,
         settings: Settings,
@@ -167,7 +167,7 @@ impl CurrentNames {
                 }
                 _ => return,
             }
-            // One that waits already stands for this one too.
+            // A pending notification covers this change too.
             let _ = bridges_changed.try_send(());
         });
         Self {
@@ -192,7 +192,7 @@ impl CurrentNames {
         std::mem::take(&mut write(&self.names).tenants)
     }
 
-    /// Takes this host's names from the copy while the store is away, and from the cache again after it.
+    /// Reads this host's names from the local copy while the store is unreachable, and from the cache otherwise.
     pub async fn follow_copy(&self) {
         self.read_copy(COPY).await;
     }
@@ -258,7 +258,7 @@ impl CurrentNames {
         }
         let (asked, cache) = (Instant::now(), self.cache.clone());
         let synced = async {
-            // One question to the store serves all who wait; it goes on if nobody waits any more.
+            // One store request serves all waiting queries, and continues after they have timed out.
             let mut last = Arc::clone(&self.synced).lock_owned().await;
             if last.is_none_or(|last| last + age < asked) {
                 *last = Some(Instant::now());

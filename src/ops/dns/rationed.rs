@@ -1,14 +1,15 @@
-//! A value that questions need, and whose price a client can raise.
+//! A cached value for DNS queries. It is recomputed in at most 2 % of the time, because a client can make it
+//! expensive.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use nix::time::{ClockId, clock_gettime};
 
-/// A value serves so many times as long as it took to make.
+/// A value is cached for this many times as long as it took to compute.
 const SHARE: u32 = 50;
 
-/// A cheap value is at most some milliseconds old, and no value takes more than a fiftieth of the time.
+/// The value and its expiry. A cheap value is at most a few milliseconds old.
 #[derive(Debug)]
 pub(super) struct Rationed<T>(Mutex<Option<(Instant, T)>>);
 
@@ -17,22 +18,22 @@ impl<T: Clone> Rationed<T> {
         Self(Mutex::new(None))
     }
 
-    pub(super) fn get(&self, make: impl FnOnce() -> T) -> T {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((until, value)) = &*kept
+    pub(super) fn get(&self, compute: impl FnOnce() -> T) -> T {
+        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((until, value)) = &*cached
             && Instant::now() < *until
         {
             return value.clone();
         }
-        let before = worked();
-        let value = make();
-        let until = Instant::now() + worked().saturating_sub(before) * SHARE;
-        *kept = Some((until, value.clone()));
+        let before = cpu_time();
+        let value = compute();
+        let until = Instant::now() + cpu_time().saturating_sub(before) * SHARE;
+        *cached = Some((until, value.clone()));
         value
     }
 }
 
-/// The processor time of this thread, which other processes do not stretch.
-fn worked() -> Duration {
+/// This thread's processor time, which does not depend on the machine's load.
+fn cpu_time() -> Duration {
     clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Into::into)
 }

@@ -1,12 +1,10 @@
-//! An interface that becomes a bridge's port, and whose addresses and routes the bridge
-//! takes: the steps from what there is to what is recorded, and back.
+//! Plans making a NIC a port of a bridge, which takes over its addresses and routes, and plans the reverse.
 //!
-//! The order keeps the host reachable all the while. The bridge has the addresses before it
-//! gets the interface's frames, so that ARP and neighbour solicitations are always answered;
-//! packets leave by the interface, a port too, until the bridge's routes come before its
-//! own. The addresses leave the interface last: until then the way back is short, and at no
-//! moment is one of them nobody's, which would take the routes that prefer it along
-//! (`fib_sync_down_addr` in net/ipv4/fib_semantics.c).
+//! The order of the steps keeps the host reachable. The bridge gets the addresses before it gets the NIC's frames,
+//! so ARP and neighbour solicitations are always answered. Packets leave by the NIC, even as a port, until the
+//! bridge's routes take precedence. The addresses are removed from the NIC last. This keeps the rollback short, and
+//! each address is always on some interface; otherwise the kernel would delete the routes that have it as their
+//! preferred source (`fib_sync_down_addr` in net/ipv4/fib_semantics.c).
 
 mod upkeep;
 
@@ -21,16 +19,15 @@ use crate::sys::verbatim::{VerbatimAddress, VerbatimRoute};
 
 #[derive(Debug, Default)]
 pub struct Facts {
-    /// The bridge, if it is there.
+    /// The bridge, if it exists.
     pub bridge: Option<Link>,
-    /// The interface, if it is there.
+    /// The NIC, if it exists.
     pub nic: Option<Link>,
     pub addresses: Vec<(u32, VerbatimAddress)>,
     /// The routes of all links.
     pub routes: Vec<(u32, VerbatimRoute)>,
     pub settings: Vec<Sysctl>,
-    /// Routes with a record of their own, which leave by whichever of the two has the
-    /// addresses.
+    /// Routes that have their own record. They use whichever of the two links has the addresses.
     pub follow: Vec<VerbatimRoute>,
     /// Whether a network manager gives the bridge addresses.
     pub is_bridge_managed: bool,
@@ -41,7 +38,7 @@ impl Facts {
         of(link, &self.addresses)
     }
 
-    /// The NIC's addresses but for the link-local ones.
+    /// The NIC's addresses, except link-local ones.
     pub fn addresses_to_take(&self) -> Vec<&VerbatimAddress> {
         let mut all = self.addresses_of(self.nic.as_ref());
         all.retain(|address| !address.is_of_the_link());
@@ -62,12 +59,12 @@ impl Facts {
         own.iter().any(|route| route.is_same(wanted))
     }
 
-    /// Whether a route has a record of its own, and goes along.
+    /// Whether a route has its own record, and so moves with the addresses.
     pub fn follows(&self, route: &VerbatimRoute) -> bool {
         self.follow.iter().any(|own| own.is_same(route))
     }
 
-    /// Those by a link that go along.
+    /// The routes through a link that move with the addresses.
     fn following(&self, link: Option<&Link>) -> impl Iterator<Item = &VerbatimRoute> {
         let own = self.routes_of(link).into_iter();
         own.filter(|route| self.follows(route))
@@ -87,8 +84,8 @@ fn of<'a, T>(link: Option<&Link>, all: &'a [(u32, T)]) -> Vec<&'a T> {
     own.map(|(_, thing)| thing).collect()
 }
 
-/// The steps that make what is recorded; none where all of it is there. After the routes
-/// have moved, `confirm` asks the gateways whether they can be reached.
+/// The steps from the current state to the recorded one. After the routes have moved, `confirm` checks that the
+/// gateways are reachable.
 pub fn join(
     record: &PortRecord,
     facts: &Facts,
@@ -120,7 +117,7 @@ pub fn join(
     steps
 }
 
-/// The steps by which the bridge takes over what the NIC has, which is a port of it by now.
+/// The steps that move the NIC's addresses and routes to the bridge. The NIC is already a port.
 fn take_over(
     record: &PortRecord,
     moved: &Moved,
@@ -152,7 +149,7 @@ fn take_over(
             seconds,
         }));
     }
-    // Secondary addresses before the primary one, with which they would go.
+    // Delete secondary addresses first: deleting the primary one would remove them too.
     for address in moved.addresses.iter().rev() {
         let own = facts.address(found, address);
         if own.is_some_and(|own| !upkeep::is_held_by_client(record, facts, own)) {
@@ -163,8 +160,8 @@ fn take_over(
     steps
 }
 
-/// Whether an address was given for a time, and neither link has it any more. Only its DHCP client
-/// or router can tell whether it is still this host's. Some clients set no lifetime.
+/// Whether an address was leased, and neither link has it any more. Only its DHCP client or router knows whether it
+/// still belongs to this host. Some clients set no lifetime.
 fn is_lapsed(record: &PortRecord, moved: &Moved, facts: &Facts, address: &VerbatimAddress) -> bool {
     let sends = |route: &VerbatimRoute| route.is_leased() && route.source == Some(address.ip.ip());
     let is_leased = address.lifetime.is_some() || moved.routes.iter().any(sends);
@@ -174,8 +171,7 @@ fn is_lapsed(record: &PortRecord, moved: &Moved, facts: &Facts, address: &Verbat
         && links.all(|link| facts.address(link.as_ref(), address).is_none())
 }
 
-/// Whether a recorded route must not come back: it went with a lease, or another route has taken its
-/// place.
+/// Whether a recorded route must not be restored, because it expired with a lease or another route has replaced it.
 fn is_outdated(record: &PortRecord, moved: &Moved, facts: &Facts, route: &VerbatimRoute) -> bool {
     let all = moved.addresses.iter();
     let (lapsed, kept): (Vec<_>, Vec<_>) = all.partition(|it| is_lapsed(record, moved, facts, it));
@@ -188,7 +184,7 @@ fn is_outdated(record: &PortRecord, moved: &Moved, facts: &Facts, route: &Verbat
     let is_cut_off = lapsed.iter().any(reaches) && !kept.iter().any(reaches);
     let is = |link: &Option<Link>, index| link.as_ref().is_some_and(|link| link.index == index);
     let replaces = |(link, other): &(u32, VerbatimRoute)| {
-        // A backup has another metric, and an advertised route stands beside any other.
+        // A backup route has another metric, and a route from a router advertisement coexists with any other.
         let is_in_place = other.metric == route.metric && !other.is_advertised();
         let is_next_lease = is(&facts.bridge, *link) && (route.is_leased() || other.is_leased());
         (other.destination, other.table) == (route.destination, route.table)
@@ -200,7 +196,7 @@ fn is_outdated(record: &PortRecord, moved: &Moved, facts: &Facts, route: &Verbat
     lapsed.iter().any(is_its) || is_cut_off || is_replaced
 }
 
-/// The step after which nothing leaves by the bridge that does not fit through the NIC.
+/// The step that limits the bridge's MTU to the NIC's.
 fn limit_mtu(bridge: &IfName, facts: &Facts) -> Option<Step> {
     let (held, port) = (facts.bridge.as_ref()?, facts.nic.as_ref()?);
     (held.mtu > port.mtu).then(|| {
@@ -212,7 +208,7 @@ fn limit_mtu(bridge: &IfName, facts: &Facts) -> Option<Step> {
     })
 }
 
-/// The steps that make the bridge fit to take over, while it does not yet.
+/// The steps that prepare the bridge before it takes over.
 fn prepare(record: &PortRecord, moved: &Moved, facts: &Facts) -> Vec<Step> {
     let mut steps = Vec::new();
     let (name, held) = (&record.bridge, facts.bridge.as_ref());
@@ -232,7 +228,7 @@ fn prepare(record: &PortRecord, moved: &Moved, facts: &Facts) -> Vec<Step> {
     }
     for address in moved.addresses.iter().chain(&moved.copied) {
         if facts.address(held, address).is_none() && !is_lapsed(record, moved, facts, address) {
-            // A DHCP client on the NIC may have renewed it there, for another time.
+            // A DHCP client on the NIC may have renewed the address with another lifetime.
             let renewed = facts.address(facts.nic.as_ref(), address);
             let address = renewed
                 .filter(|_| record.lifecycle.is_active())
@@ -249,14 +245,13 @@ fn prepare(record: &PortRecord, moved: &Moved, facts: &Facts) -> Vec<Step> {
     steps
 }
 
-/// The step that gives a setting its value, unless it has it or the kernel has no such
-/// setting.
+/// The step that sets a sysctl, unless it has that value or does not exist.
 fn set(facts: &Facts, wanted: &Sysctl) -> Option<Step> {
     let now = facts.settings.iter().find(|now| now.key == wanted.key)?;
     (now != wanted).then(|| Step::set(Side::Host, wanted.clone(), &now.value))
 }
 
-/// A route leaves by one interface and then not any more by the other: there is no gap.
+/// Adds the new route before it deletes the old one.
 fn move_route(
     steps: &mut Vec<Step>,
     (facts, route): (&Facts, &VerbatimRoute),
@@ -274,8 +269,7 @@ fn move_route(
     }
 }
 
-/// The steps that give everything back; none where it has been. With `leave` the interface
-/// leaves the bridge.
+/// The steps that move the addresses and routes back to the NIC. With `leave`, the NIC also leaves the bridge.
 pub fn give_back(record: &PortRecord, facts: &Facts, leave: bool) -> Vec<Step> {
     let (bridge, nic) = (&record.bridge, &record.nic);
     let mut steps = Vec::new();
@@ -303,8 +297,7 @@ pub fn give_back(record: &PortRecord, facts: &Facts, leave: bool) -> Vec<Step> {
     steps
 }
 
-/// The addresses that the interface lacks. Those that end by themselves are given back as
-/// they are on the bridge now, if they still are.
+/// The addresses that the NIC lacks. An address with a lifetime is copied from the bridge, if it has not expired.
 fn return_of(moved: &Moved, facts: &Facts) -> Vec<VerbatimAddress> {
     let lacking = moved
         .addresses
@@ -325,14 +318,14 @@ fn return_of(moved: &Moved, facts: &Facts) -> Vec<VerbatimAddress> {
     returned.collect()
 }
 
-/// The steps that give the interface its routes back, and those that go along.
+/// The steps that restore the NIC's routes, and move those that have their own record.
 fn return_routes(record: &PortRecord, moved: &Moved, facts: &Facts) -> Vec<Step> {
     let mut steps = Vec::new();
     let (bridge, nic) = (&record.bridge, &record.nic);
     let (held, found) = (facts.bridge.as_ref(), facts.nic.as_ref());
     if found.is_some() {
         for route in &moved.connected {
-            // With an address that comes back, the kernel makes it.
+            // The kernel creates this route when the address is restored.
             let mut own = facts.addresses_of(found).into_iter();
             let there = own.any(|address| address.makes_route(route.destination));
             if there && !facts.has_route(found, route) {
@@ -365,8 +358,7 @@ fn return_routes(record: &PortRecord, moved: &Moved, facts: &Facts) -> Vec<Step>
     steps
 }
 
-/// The routes of the bridge that go along with the addresses: not those by next hops of its
-/// own subnets.
+/// The bridge's routes that move with the addresses. Routes through next hops in the bridge's own subnets stay.
 fn going<'a>(moved: &Moved, facts: &'a Facts) -> Vec<&'a VerbatimRoute> {
     let held = facts.bridge.as_ref();
     let near = |route: &VerbatimRoute, address: &VerbatimAddress| {
@@ -382,7 +374,7 @@ fn going<'a>(moved: &Moved, facts: &'a Facts) -> Vec<&'a VerbatimRoute> {
     facts.following(held).filter(goes).collect()
 }
 
-/// The steps that take from the bridge what was the interface's.
+/// The steps that remove the NIC's addresses and routes from the bridge.
 fn retreat(record: &PortRecord, moved: &Moved, facts: &Facts) -> Vec<Step> {
     let mut steps = return_routes(record, moved, facts);
     let bridge = &record.bridge;
