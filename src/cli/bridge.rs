@@ -2,20 +2,22 @@
 
 use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
+use serde::Serialize;
 use serde_json::json;
 
+use super::Run;
 use super::output::Output;
 use super::port::Port;
 use super::view::{listed, view};
-use super::{Run, bridge_ovs};
 use crate::error::{Error, Result};
 use crate::ops::Context;
-use crate::ops::host::bridge::ovs_owner::is_ours;
+use crate::ops::host::bridge::ovs_owner::{PortOwner, is_ours};
 use crate::ops::host::bridge::{self, Added, Found, NewBridge, ovs_bridge};
 use crate::spec::{
     Datapath, IfName, LinkKind, LinkSpec, Mac, MacSpec, Mtu, StaticAddress, VlanId, VlanProtocol,
-    is_ovs_name,
+    is_ovs_name, shown,
 };
+use crate::sys::ovsdb;
 
 /// Create, remove and show Linux and Open vSwitch bridges
 #[derive(Debug, Subcommand)]
@@ -89,7 +91,7 @@ pub struct Add {
 }
 
 view! {
-    pub(super) View of found: Found {
+    View of found: Found {
         name: &'a str = &found.link.name,
         kind: LinkKind = LinkKind::Bridge,
         mac: Option<Mac> = found.link.mac,
@@ -103,7 +105,7 @@ view! {
         addresses: Vec<IpNetwork> = found.addresses.iter().map(|address| address.ip).collect(),
         ports: Vec<&'a str> = found.ports.iter().map(|port| port.name.as_str()).collect(),
         #[serde(flatten)]
-        switch: Option<bridge_ovs::Details<'a>> = None,
+        switch: Option<OvsDetails<'a>> = None,
     }
 }
 
@@ -177,7 +179,7 @@ impl Run for Bridge {
                 out.list(HEAD, views.into_iter(), row);
             }
             Self::Show(Name { name }) => match ovs_bridge::has(ctx, &name)? {
-                true => bridge_ovs::show(ctx, &name, out)?,
+                true => show_ovs(ctx, &name, out)?,
                 false => show(ctx, &name, out)?,
             },
             Self::Port(port) => port.run(ctx, out)?,
@@ -272,7 +274,7 @@ fn vlans(view: &View<'_>) -> String {
     listed(view.vlan_filtering.then_some(view.vlan_protocol))
 }
 
-pub(super) fn missing(name: &IfName) -> Error {
+fn missing(name: &IfName) -> Error {
     Error::not_found(format!("there is no bridge `{name}`")).hint("see `netpipe bridge list`")
 }
 
@@ -295,4 +297,88 @@ fn show(ctx: &Context, name: &IfName, out: &Output) -> Result<()> {
         out.field("port", format!("{}{alias}", port.name));
     }
     Ok(())
+}
+
+view! {
+    OvsDetails of found: ovs_bridge::Found {
+        datapath: &'a str = if found.bridge.is_userspace() { "netdev" } else { "system" },
+        port_details: Vec<OvsPort<'a>> =
+            found.bridge.others().zip(&found.owners).map(|(port, owner)| ovs_port(port, owner)).collect(),
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct OvsPort<'a> {
+    name: &'a str,
+    #[serde(rename = "type")]
+    kind: &'a str,
+    tag: Option<u16>,
+    trunks: &'a [u16],
+    owner: String,
+    /// The tool that made it, if that is known and not netpipe.
+    tool: Option<&'static str>,
+    /// Whether its link is no longer on the host: its container has ended.
+    gone: bool,
+    error: Option<&'a str>,
+}
+
+fn ovs_port<'a>(port: &'a ovsdb::Port, (owner, gone): &(PortOwner, bool)) -> OvsPort<'a> {
+    let interface = port.interface();
+    OvsPort {
+        name: &port.name,
+        kind: interface.map_or("", |interface| interface.kind.as_str()),
+        tag: port.tag,
+        trunks: &port.trunks,
+        owner: owner.to_string(),
+        tool: owner.tool(),
+        gone: *gone,
+        error: interface.and_then(|interface| interface.error.as_deref()),
+    }
+}
+
+fn show_ovs(ctx: &Context, name: &IfName, out: &Output) -> Result<()> {
+    let found = ovs_bridge::find(ctx, name)?.ok_or_else(|| missing(name))?;
+    out.json(&View::from(&found));
+    let details = OvsDetails::from(&found);
+    let link = found.link.as_ref();
+    let state = match link {
+        None => "not on the host",
+        Some(link) if link.up => "up",
+        Some(_) => "down",
+    };
+    let addresses: Vec<_> = found.addresses.iter().map(|address| address.ip).collect();
+    out.line(&found.bridge.name);
+    let kind = format!("Open vSwitch, datapath {}", details.datapath);
+    out.field("kind", kind);
+    out.field("state", state);
+    out.field("mac", listed(link.and_then(|link| link.mac)));
+    out.field("mtu", listed(link.map(|link| link.mtu)));
+    let ours = is_ours(&found.bridge);
+    out.field("owner", if ours { "netpipe" } else { "-" });
+    out.field("addresses", listed(&addresses));
+    let ports = details.port_details.iter();
+    ports.for_each(|port| out.field("port", ovs_port_line(port)));
+    Ok(())
+}
+
+fn ovs_port_line(port: &OvsPort<'_>) -> String {
+    let mut parts = Vec::new();
+    if !port.kind.is_empty() {
+        parts.push(shown(port.kind));
+    }
+    parts.extend(port.tag.map(|tag| format!("VLAN {tag}")));
+    if !port.trunks.is_empty() {
+        parts.push(format!("trunk {}", listed(port.trunks)));
+    }
+    if port.owner != "-" {
+        parts.push(port.owner.clone());
+    }
+    if port.gone {
+        parts.push("its link is gone".into());
+    }
+    parts.extend(port.error.map(|error| format!("error: {}", shown(error))));
+    match parts.is_empty() {
+        true => shown(port.name),
+        false => format!("{} ({})", shown(port.name), parts.join("; ")),
+    }
 }

@@ -5,7 +5,6 @@ mod apply;
 mod attach;
 mod batch;
 mod bridge;
-mod bridge_ovs;
 mod check;
 mod completions;
 mod compose;

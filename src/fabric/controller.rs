@@ -8,11 +8,11 @@ use std::process::Stdio;
 use std::sync::mpsc::{self, SyncSender};
 use std::time::{Duration, Instant};
 
-use super::address::{self, Publisher};
 use super::admin::{self, Admin};
 use super::answer::Handler;
 use super::member::{self, Member};
 use super::pki::{self, Authority, PublicKey};
+use super::underlay::{self, Publisher};
 use super::wire::{self, Renewal, Request};
 use super::{listener, manage, process};
 use crate::error::{Context as _, Error, Result};
@@ -179,7 +179,7 @@ impl Controller {
     }
 
     fn follow_address(&mut self, own: &mut Membership) -> Result<()> {
-        let wanted = address::wanted(own, &self.hosts)?;
+        let wanted = underlay::wanted_vtep(own, &self.hosts)?;
         let Some((local, mtu)) = wanted.filter(|pair| *pair != (own.local, own.mtu)) else {
             return Ok(());
         };

@@ -3,7 +3,6 @@
 //! Each host runs one `controller`. The managers' controllers accept joins, and one of them adds and removes the
 //! store's voters. Container traffic does not depend on the control plane. See docs/design/fabric.md.
 
-mod address;
 mod admin;
 mod admit;
 mod answer;

@@ -14,7 +14,7 @@ use super::ovs_step::OvsStep;
 use super::phys_step::PhysStep;
 use super::policy_step::PolicyStep;
 use super::router_step::{RouterStep, Within};
-use super::shape_step::ShapeStep;
+use super::shape::ShapeStep;
 use super::tunnel_step::TunnelStep;
 use super::veth_step::VethStep;
 use super::vlan_step::VlanStep;

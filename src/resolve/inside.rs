@@ -9,7 +9,6 @@ use crate::error::{Context, Error, Result};
 use crate::spec::IfName;
 use crate::sys::addr::{self, Address};
 use crate::sys::link::{self, Link};
-use crate::sys::netconf;
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::netns::Netns;
 use crate::sys::policy::{self, Policy, TableRoute};
@@ -58,7 +57,7 @@ impl Inside {
                 inside.qdiscs = qdisc::list(&mut netlink).or_failed(cannot)?;
             }
             for key in settings(&inside) {
-                let told = netconf::get(&mut netlink, &key);
+                let told = sysctl::get_by_netlink(&mut netlink, &key);
                 if let Some(value) = told.or_else(|| sysctl::get(&key)) {
                     inside.sysctls.insert(key, value);
                 }

@@ -20,7 +20,6 @@ pub mod place;
 pub mod router;
 pub mod running;
 pub mod starting;
-mod transport;
 pub mod underlay;
 
 pub use abilities::Abilities;

@@ -2,6 +2,9 @@
 //! (`netns_switch` in iproute2's lib/namespace.c). Nothing of the host changes: every
 //! mount made here is in a mount namespace of the process's own.
 
+use std::ffi::CString;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use nix::errno::Errno;
@@ -9,8 +12,8 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statvfs::{FsFlags, statvfs};
 
-use super::netns::Netns;
-use super::{mounts, tree};
+use super::mounts;
+use super::netns::{Netns, own};
 use crate::error::{Context, Error, Result};
 
 const SYS: &str = "/sys";
@@ -40,7 +43,7 @@ fn mount_sys() -> Result<Vec<String>> {
         if !matches!(mounts::at(&all, point), Ok(Some(_))) {
             continue;
         }
-        match tree::copy(point) {
+        match copy_tree(point) {
             Ok(tree) => kept.push((point, tree)),
             Err(errno) => lost.push(not_kept(point, errno)),
         }
@@ -57,7 +60,7 @@ fn mount_sys() -> Result<Vec<String>> {
     mount(Some("netpipe"), SYS, Some("sysfs"), flags, None::<&str>)
         .map_err(|errno| refused("cannot mount the namespace's /sys", errno))?;
     for (point, tree) in kept {
-        if let Err(errno) = tree::attach(&tree, point) {
+        if let Err(errno) = attach_tree(&tree, point) {
             lost.push(not_kept(point, errno));
         }
     }
@@ -93,4 +96,41 @@ fn refused(what: &str, errno: Errno) -> Error {
         Errno::EPERM => error.hint("run as root, or with CAP_SYS_ADMIN"),
         _ => error,
     }
+}
+
+const AT_RECURSIVE: libc::c_int = 0x8000;
+
+/// Copies what is mounted at `point`, with all that is mounted below. The copy is
+/// nowhere to be seen, and is gone with its descriptor unless it is attached.
+fn copy_tree(point: &Path) -> nix::Result<OwnedFd> {
+    let flags = libc::OPEN_TREE_CLONE as libc::c_int | libc::O_CLOEXEC | AT_RECURSIVE;
+    let point = c_string(point)?;
+    // SAFETY: the path is a live, NUL-terminated string, which the kernel only reads.
+    #[allow(unsafe_code)]
+    let fd = unsafe { libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, point.as_ptr(), flags) };
+    let fd = libc::c_int::try_from(Errno::result(fd)?).map_err(|_| Errno::EBADF)?;
+    Ok(own(fd))
+}
+
+/// Mounts a copy at `point`, which must be there.
+fn attach_tree(tree: &OwnedFd, point: &Path) -> nix::Result<()> {
+    let point = c_string(point)?;
+    // SAFETY: both paths are live, NUL-terminated strings, which the kernel only reads;
+    // the descriptor is borrowed, so it is open.
+    #[allow(unsafe_code)]
+    let status = unsafe {
+        libc::syscall(
+            libc::SYS_move_mount,
+            tree.as_raw_fd(),
+            c"".as_ptr(),
+            libc::AT_FDCWD,
+            point.as_ptr(),
+            libc::MOVE_MOUNT_F_EMPTY_PATH,
+        )
+    };
+    Errno::result(status).map(drop)
+}
+
+fn c_string(path: &Path) -> nix::Result<CString> {
+    CString::new(path.as_os_str().as_bytes()).map_err(|_| Errno::EINVAL)
 }

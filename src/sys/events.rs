@@ -11,10 +11,10 @@ use nix::errno::Errno;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg, setsockopt, sockopt};
 
 use super::firewall::LegacyWatch;
-use super::link::Link;
+use super::link::{self, Link};
 use super::netlink::NetlinkSocket;
 use super::netlink::attribute::{attribute, number};
-use super::{elsewhere, linkmsg, netns};
+use super::{elsewhere, netns};
 
 /// The length of `struct nlmsghdr`.
 const HEADER: usize = 16;
@@ -176,7 +176,7 @@ fn listen_to_all(socket: &Socket) -> io::Result<()> {
 fn of_host(datagram: &[u8]) -> Option<Event> {
     let length = number(datagram.get(..4)?)? as usize;
     let body = datagram.get(HEADER..length)?;
-    let link = || linkmsg::link(body).map(Box::new);
+    let link = || link::read(body).map(Box::new);
     match u16::from_ne_bytes([datagram[4], datagram[5]]) {
         libc::RTM_NEWLINK | libc::RTM_DELLINK if i32::from(*body.first()?) == libc::AF_BRIDGE => {
             link().map(Event::Port)

@@ -1,5 +1,7 @@
 //! Network interfaces: read, create, change, delete (rtnetlink(7), ip-link(8)).
 
+use std::os::fd::{AsRawFd, BorrowedFd};
+
 use netlink_packet_core::DefaultNla;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{
@@ -7,10 +9,10 @@ use netlink_packet_route::link::{
 };
 use nix::errno::Errno;
 use rtnetlink::{LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth};
-use std::os::fd::{AsRawFd, BorrowedFd};
 
-use super::linkmsg;
+use super::netlink::attribute::{Attributes, attribute, number, text, without_end};
 use super::netlink::{KernelResult, NetlinkSocket, absent_is_false};
+use super::procfile::escaped;
 use crate::spec::{BridgeFlag, IfName, Mac, NicMode, StoreId, VlanId, VlanProtocol, birth_group};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -136,7 +138,7 @@ fn one(
     wanted: LinkMessageBuilder<LinkUnspec>,
 ) -> KernelResult<Option<Link>> {
     let message = without_statistics(wanted).build();
-    netlink.find(&RouteNetlinkMessage::GetLink(message), linkmsg::link)
+    netlink.find(&RouteNetlinkMessage::GetLink(message), read)
 }
 
 pub fn get_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<Option<Link>> {
@@ -145,7 +147,7 @@ pub fn get_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<Opt
 
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Link>> {
     let message = without_statistics(LinkMessageBuilder::<LinkUnspec>::new()).build();
-    netlink.dump_with(&RouteNetlinkMessage::GetLink(message), linkmsg::link)
+    netlink.dump_with(&RouteNetlinkMessage::GetLink(message), read)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -220,7 +222,7 @@ pub fn add_veth(netlink: &mut NetlinkSocket, veth: &NewVeth<'_>) -> KernelResult
         &RouteNetlinkMessage::NewLink(message),
         // An unreadable answer is not an error, because the pair exists. The link of a veth is the
         // other end (`veth_get_iflink` in drivers/net/veth.c).
-        |echo| peer = linkmsg::link(echo).and_then(|link| link.peer.filter(|index| *index != 0)),
+        |echo| peer = read(echo).and_then(|link| link.peer.filter(|index| *index != 0)),
     )?;
     Ok(peer)
 }
@@ -377,7 +379,7 @@ pub fn ports(netlink: &mut NetlinkSocket, bridge: u32) -> KernelResult<Vec<Link>
     let message = without_statistics(LinkMessageBuilder::<LinkUnspec>::new())
         .controller(bridge)
         .build();
-    let mut links = netlink.dump_with(&RouteNetlinkMessage::GetLink(message), linkmsg::link)?;
+    let mut links = netlink.dump_with(&RouteNetlinkMessage::GetLink(message), read)?;
     links.retain(|link| link.master == Some(bridge));
     Ok(links)
 }
@@ -387,4 +389,278 @@ pub fn index(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<u32> {
     find(netlink, name)?
         .map(|link| link.index)
         .ok_or_else(|| Errno::ENODEV.into())
+}
+
+// netpipe needs a fifth of the attributes of a link, and parsing all of them takes longer than the kernel takes to
+// write them. So they are read here. The numbers are those of linux/if_link.h.
+
+/// The length of `struct ifinfomsg` (linux/rtnetlink.h), which the attributes follow.
+const IFINFOMSG: usize = 16;
+
+const IFF_UP: u32 = 1;
+const IFF_RUNNING: u32 = 1 << 6;
+const IFF_PROMISC: u32 = 1 << 8;
+const IFF_LOWER_UP: u32 = 1 << 16;
+/// The state of an interface that has not reported one yet (linux/if.h).
+const IF_OPER_UNKNOWN: u8 = 0;
+const AF_INET6: u16 = libc::AF_INET6 as u16;
+const IFLA_BR_STP_STATE: u16 = 5;
+const IFLA_BR_VLAN_FILTERING: u16 = 7;
+const IFLA_BR_VLAN_PROTOCOL: u16 = 8;
+const IFLA_BR_NF_CALL_IPTABLES: u16 = 36;
+const IFLA_BR_NF_CALL_IP6TABLES: u16 = 37;
+const IFLA_BR_VLAN_DEFAULT_PVID: u16 = 39;
+const IFLA_MACVLAN_MODE: u16 = 1;
+const IFLA_MACVLAN_MACADDR: u16 = 4;
+const IFLA_MACVLAN_MACADDR_DATA: u16 = 5;
+const IFLA_IPVLAN_MODE: u16 = 1;
+const IFLA_VLAN_ID: u16 = 1;
+const IFLA_VLAN_PROTOCOL: u16 = 5;
+const IFLA_BRPORT_STATE: u16 = 1;
+const IFLA_BRPORT_MODE: u16 = 4;
+const IFLA_BRPORT_ISOLATED: u16 = 33;
+const BRIDGE: &[u8] = b"bridge";
+
+pub(super) fn read(body: &[u8]) -> Option<Link> {
+    let flags = number(body.get(8..12)?)?;
+    let mut link = Link {
+        index: number(body.get(4..8)?)?,
+        hardware: u16::from_ne_bytes([*body.get(2)?, *body.get(3)?]),
+        up: flags & IFF_UP != 0,
+        carrier: flags & IFF_LOWER_UP != 0,
+        flags: Vec::from_iter((flags & IFF_PROMISC != 0).then_some(BridgeFlag::Promiscuous)),
+        ..Link::default()
+    };
+    let mut state = IF_OPER_UNKNOWN;
+    for (kind, value) in Attributes(body.get(IFINFOMSG..)?) {
+        match kind {
+            libc::IFLA_IFNAME => link.name = escaped(without_end(value)),
+            libc::IFLA_PROP_LIST => link.other_names = other_names(value),
+            libc::IFLA_ADDRESS => link.mac = value.try_into().ok().map(Mac),
+            libc::IFLA_MTU => link.mtu = number(value)?,
+            libc::IFLA_MASTER => link.master = number(value),
+            libc::IFLA_IFALIAS => link.alias = Some(text(value)),
+            // Tunnels that are on no link say 0.
+            libc::IFLA_LINK => link.peer = number(value).filter(|index| *index != 0),
+            libc::IFLA_LINK_NETNSID => {
+                link.peer_elsewhere = true;
+                link.peer_netns = value.try_into().ok().map(i32::from_ne_bytes);
+            }
+            libc::IFLA_OPERSTATE => state = value.first().copied().unwrap_or_default(),
+            libc::IFLA_QDISC => link.queues = !matches!(without_end(value), b"noqueue" | b"noop"),
+            libc::IFLA_GROUP => link.group = number(value)?,
+            libc::IFLA_LINKINFO => read_info(&mut link, value),
+            libc::IFLA_AF_SPEC => link.ipv6 = attribute(value, AF_INET6).is_some(),
+            _ => {}
+        }
+    }
+    // Some kinds never say; an end of a veth pair does, a moment after it was made
+    // (`rfc2863_policy` in net/core/link_watch.c).
+    let says = state != IF_OPER_UNKNOWN || link.kind.as_deref() != Some("veth");
+    link.running = flags & IFF_RUNNING != 0 && says;
+    Some(link)
+}
+
+fn other_names(properties: &[u8]) -> Vec<String> {
+    let names = Attributes(properties).filter(|(kind, _)| *kind == libc::IFLA_ALT_IFNAME);
+    names.map(|(_, name)| escaped(without_end(name))).collect()
+}
+
+/// Reads the kind of a link, and the properties that only that kind has.
+fn read_info(link: &mut Link, info: &[u8]) {
+    let kind = attribute(info, libc::IFLA_INFO_KIND).map(without_end);
+    let data = Attributes(attribute(info, libc::IFLA_INFO_DATA).unwrap_or_default());
+    link.kind = kind.map(text);
+    match kind {
+        Some(BRIDGE) => read_bridge(link, data),
+        Some(b"macvlan" | b"macvtap") => read_macvlan(link, data),
+        Some(b"ipvlan" | b"ipvtap") => {
+            link.nic_mode = match two(data, IFLA_IPVLAN_MODE).map(u16::from_ne_bytes) {
+                Some(0) => Some(NicMode::L2),
+                Some(1) => Some(NicMode::L3),
+                Some(2) => Some(NicMode::L3s),
+                _ => None,
+            };
+        }
+        Some(b"vlan") => {
+            let id = two(data, IFLA_VLAN_ID).map(u16::from_ne_bytes);
+            let protocol = protocol(two(data, IFLA_VLAN_PROTOCOL));
+            link.vlan = id.and_then(VlanId::new).zip(Some(protocol));
+        }
+        _ => {}
+    }
+    if attribute(info, libc::IFLA_INFO_SLAVE_KIND).map(without_end) == Some(BRIDGE) {
+        let port = attribute(info, libc::IFLA_INFO_SLAVE_DATA);
+        let state = port.and_then(|port| attribute(port, IFLA_BRPORT_STATE));
+        link.port_state = state.and_then(|state| state.first().copied());
+        for (kind, value) in Attributes(port.unwrap_or_default()) {
+            match (kind, value) {
+                (IFLA_BRPORT_MODE, [1]) => link.flags.push(BridgeFlag::Hairpin),
+                (IFLA_BRPORT_ISOLATED, [1]) => link.flags.push(BridgeFlag::Isolated),
+                _ => {}
+            }
+        }
+    }
+}
+
+fn two(data: Attributes<'_>, kind: u16) -> Option<[u8; 2]> {
+    data.find(kind)?.try_into().ok()
+}
+
+fn protocol(value: Option<[u8; 2]>) -> VlanProtocol {
+    let known = value.map(u16::from_be_bytes);
+    known
+        .and_then(VlanProtocol::of_ethertype)
+        .unwrap_or_default()
+}
+
+fn read_bridge(link: &mut Link, data: Attributes<'_>) {
+    let state = data.find(IFLA_BR_STP_STATE).and_then(number);
+    link.stp = state.is_some_and(|state| state != 0);
+    let is_set = |kind| data.find(kind) == Some(&[1]);
+    link.nf_call = NfCall {
+        v4: is_set(IFLA_BR_NF_CALL_IPTABLES),
+        v6: is_set(IFLA_BR_NF_CALL_IP6TABLES),
+    };
+    link.vlan_filtering = is_set(IFLA_BR_VLAN_FILTERING);
+    // A kernel without VLAN filtering leaves the next two out (`br_fill_info` in
+    // net/bridge/br_netlink.c).
+    let told = two(data, IFLA_BR_VLAN_PROTOCOL);
+    link.knows_vlans = told.is_some();
+    link.vlan_protocol = protocol(told);
+    let pvid = two(data, IFLA_BR_VLAN_DEFAULT_PVID).map(u16::from_ne_bytes);
+    link.default_pvid = pvid.and_then(VlanId::new);
+}
+
+fn read_macvlan(link: &mut Link, data: Attributes<'_>) {
+    link.nic_mode = match data.find(IFLA_MACVLAN_MODE).and_then(number) {
+        Some(1) => Some(NicMode::Private),
+        Some(2) => Some(NicMode::Vepa),
+        Some(4) => Some(NicMode::Bridge),
+        Some(8) => Some(NicMode::Passthru),
+        Some(16) => Some(NicMode::Source),
+        _ => None,
+    };
+    let listed = data.inside(IFLA_MACVLAN_MACADDR_DATA).into_iter().flatten();
+    let macs = listed.filter(|(kind, _)| *kind == IFLA_MACVLAN_MACADDR);
+    let macs = macs.filter_map(|(_, mac)| mac.try_into().ok().map(Mac));
+    link.sources = macs.collect();
+    link.sources.sort_unstable();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Link, read};
+    use crate::sys::netlink::attribute::written as attribute;
+
+    fn body(parts: &[Vec<u8>]) -> Vec<u8> {
+        let mut body = vec![0, 0, 1, 0];
+        body.extend(7u32.to_ne_bytes());
+        body.extend(0x1_0001u32.to_ne_bytes());
+        body.extend([0; 4]);
+        body.extend(parts.concat());
+        body
+    }
+
+    #[test]
+    fn a_bridge_is_read() {
+        let stp = attribute(5, &1u32.to_ne_bytes());
+        let info = [attribute(1, b"bridge\0"), attribute(2 | 1 << 15, &stp)].concat();
+        let read = read(&body(&[
+            attribute(3, b"br0\0"),
+            attribute(99, b"what is not known"),
+            attribute(4, &1400u32.to_ne_bytes()),
+            attribute(1, &[2, 0, 0, 0, 0, 1]),
+            attribute(20, b"a\xffb\0"),
+            attribute(18 | 1 << 15, &info),
+            attribute(26 | 1 << 15, &attribute(10, &[])),
+        ]));
+        let wanted = Link {
+            index: 7,
+            hardware: 1,
+            name: "br0".into(),
+            kind: Some("bridge".into()),
+            mac: Some("02:00:00:00:00:01".parse().unwrap()),
+            mtu: 1400,
+            up: true,
+            carrier: true,
+            alias: Some("a\u{fffd}b".into()),
+            stp: true,
+            ipv6: true,
+            ..Link::default()
+        };
+        assert_eq!(read, Some(wanted));
+    }
+
+    #[test]
+    fn a_bridge_that_tells_vlans_apart_is_read() {
+        let data = [
+            attribute(7, &[1]),
+            attribute(8, &[0x88, 0xa8]),
+            attribute(39, &7u16.to_ne_bytes()),
+        ];
+        let info = [attribute(1, b"bridge\0"), attribute(2, &data.concat())];
+        let read = read(&body(&[attribute(18, &info.concat())])).unwrap();
+        assert!(read.vlan_filtering && read.knows_vlans);
+        assert_eq!(read.vlan_protocol, crate::spec::VlanProtocol::Dot1ad);
+        assert_eq!(read.default_pvid, crate::spec::VlanId::new(7));
+    }
+
+    #[test]
+    fn alternative_names_are_read() {
+        let names = [attribute(53, b"brlan\0"), attribute(53, b"uplink\0")];
+        let read = read(&body(&[
+            attribute(3, b"br0\0"),
+            attribute(52 | 1 << 15, &names.concat()),
+        ]));
+        let read = read.unwrap();
+        assert_eq!(read.name, "br0");
+        assert_eq!(read.other_names, ["brlan", "uplink"]);
+    }
+
+    #[test]
+    fn what_is_on_no_link_has_none_below() {
+        let on = |index: u32| read(&body(&[attribute(5, &index.to_ne_bytes())])).unwrap();
+        assert_eq!((on(0).peer, on(3).peer), (None, Some(3)));
+    }
+
+    #[test]
+    fn an_end_of_a_pair_runs_when_it_says_so() {
+        let info = |kind: &[u8]| attribute(18, &attribute(1, kind));
+        let read = |kind: &[u8], state: u8| {
+            let mut body = body(&[info(kind), attribute(16, &[state])]);
+            // IFF_UP, IFF_RUNNING and IFF_LOWER_UP
+            body[8..12].copy_from_slice(&0x1_0041u32.to_ne_bytes());
+            read(&body).unwrap().running
+        };
+        assert!(!read(b"veth\0", 0) && read(b"veth\0", 6) && read(b"dummy\0", 0));
+    }
+
+    #[test]
+    fn a_port_is_read() {
+        let port = attribute(1, &[3]);
+        let info = [
+            attribute(1, b"veth\0"),
+            attribute(4, b"bridge\0"),
+            attribute(5, &port),
+        ];
+        let read = read(&body(&[
+            attribute(10, &9u32.to_ne_bytes()),
+            attribute(5, &2u32.to_ne_bytes()),
+            attribute(37, &0u32.to_ne_bytes()),
+            attribute(18, &info.concat()),
+        ]))
+        .unwrap();
+        assert_eq!((read.master, read.peer), (Some(9), Some(2)));
+        assert!(read.peer_elsewhere && !read.stp && !read.ipv6);
+        assert_eq!(read.port_state, Some(crate::sys::link::FORWARDING));
+    }
+
+    #[test]
+    fn what_is_cut_off_never_panics() {
+        let whole = body(&[attribute(18, &attribute(1, b"bridge\0"))]);
+        for end in 0..whole.len() {
+            let _ = read(&whole[..end]);
+        }
+    }
 }

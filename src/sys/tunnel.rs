@@ -9,8 +9,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{InfoData, InfoKind, LinkAttribute, LinkInfo, LinkMessage};
 use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 
-use super::link::Link;
-use super::linkmsg;
+use super::link::{self, Link};
 use super::netlink::attribute::{self, Attributes, Writer, attribute, number, octets, without_end};
 use super::netlink::{KernelResult, NetlinkSocket};
 use crate::spec::{Encap, IfName, Mac, TunnelKind};
@@ -194,7 +193,7 @@ fn put_geneve(data: &mut Writer, encap: &Encap) {
 }
 
 pub(super) fn read(body: &[u8]) -> Option<Found> {
-    let link = linkmsg::link(body)?;
+    let link = link::read(body)?;
     let info = attribute(body.get(IFINFOMSG..)?, libc::IFLA_LINKINFO)?;
     let kind = attribute(info, libc::IFLA_INFO_KIND)?;
     let data = attribute(info, libc::IFLA_INFO_DATA).unwrap_or_default();

@@ -1,20 +1,18 @@
-//! The drawing of one host: containers in a column, bridges and NICs with their VLANs beside
-//! them, and tunnels and ports at the inner edge. It is drawn with that edge on the right, and
-//! turned round if it is on the left.
+//! The drawing of one host: containers in a column, beside them their parents (bridges and NICs with their VLANs,
+//! routers with their networks), and at the inner edge tunnels, outbound access and NICs that are bridge ports. It
+//! is drawn with that edge on the right, and mirrored if the edge is on the left.
 
 use std::collections::HashMap;
 
-use super::card::{Card, cards, told};
 use super::colour::Palette;
-use super::edges;
-use super::parent::{Parent, parent_width, parents};
 use super::picture::{Block, Label, Line, Look, Picture, Rect};
-use super::text::Face;
-use crate::observe::graph::model::{EdgeKind, Graph, NodeKind, State};
+use super::text::{Face, natural};
+use super::{edges, wished};
+use crate::observe::graph::model::{Edge, EdgeKind, Graph, Node, NodeKind, State};
 
-pub(super) const PAD: i32 = 16;
-pub(super) const HEAD: i32 = 38;
-pub(super) const BETWEEN: i32 = 9;
+const PAD: i32 = 16;
+const HEAD: i32 = 38;
+const BETWEEN: i32 = 9;
 const APART: i32 = 20;
 const LANE: i32 = 72;
 const SEGMENT: i32 = 46;
@@ -24,15 +22,15 @@ pub struct Host {
     pub doors: HashMap<String, (i32, i32)>,
 }
 
-pub(super) struct Draft<'g> {
-    pub(super) graph: &'g Graph,
-    pub(super) palette: &'g Palette<'g>,
-    pub(super) picture: Picture,
+struct Draft<'g> {
+    graph: &'g Graph,
+    palette: &'g Palette<'g>,
+    picture: Picture,
     /// The inner edge of a container's row, by container and interface.
-    pub(super) sockets: HashMap<(&'g str, String), (i32, i32)>,
+    sockets: HashMap<(&'g str, String), (i32, i32)>,
     /// The outer edge of what interfaces lead to: left, right and middle.
-    pub(super) plugs: HashMap<&'g str, Rect>,
-    pub(super) doors: HashMap<String, (i32, i32)>,
+    plugs: HashMap<&'g str, Rect>,
+    doors: HashMap<String, (i32, i32)>,
 }
 
 pub fn draw<'g>(graph: &'g Graph, palette: &'g Palette<'g>, name: &'g str) -> Host {
@@ -100,7 +98,7 @@ fn beside(plug: &Rect, y: i32) -> (i32, i32) {
     (plug.x, y.clamp(low, high.max(low)))
 }
 
-pub(super) fn label(x: i32, y: i32, face: Face, text: String, faint: bool) -> Label {
+pub fn label(x: i32, y: i32, face: Face, text: String, faint: bool) -> Label {
     Label {
         x,
         y,
@@ -111,7 +109,7 @@ pub(super) fn label(x: i32, y: i32, face: Face, text: String, faint: bool) -> La
 }
 
 /// The labels of a box with a name and, below it, what has that name.
-pub(super) fn titles(place: Rect, indent: i32, most: i32, name: &str, about: &str) -> Vec<Label> {
+fn titles(place: Rect, indent: i32, most: i32, name: &str, about: &str) -> Vec<Label> {
     let x = place.x + indent;
     let text = |y: i32, face: Face, text: &str, faint| {
         label(x, place.y + y, face, face.cut(text, most), faint)
@@ -123,7 +121,7 @@ pub(super) fn titles(place: Rect, indent: i32, most: i32, name: &str, about: &st
 }
 
 impl<'g> Draft<'g> {
-    pub(super) fn colour(&self, network: Option<&str>) -> String {
+    fn colour(&self, network: Option<&str>) -> String {
         self.palette.of(network)
     }
 
@@ -272,4 +270,389 @@ impl<'g> Draft<'g> {
         (self.picture.width, self.picture.height) = (width, height);
         self.picture.blocks.insert(0, block);
     }
+}
+
+/// A bridge or NIC that something is on, with its parts: itself first, if anything is on it
+/// without a VLAN, then its VLANs. The parts of a router are its networks.
+struct Parent<'g> {
+    node: &'g Node,
+    parts: Vec<&'g Node>,
+}
+
+fn parents<'g>(graph: &'g Graph, host: &'g str) -> Vec<Parent<'g>> {
+    let used =
+        |id: &str| edges(graph, EdgeKind::Attachment).any(|edge| edge.to.as_deref() == Some(id));
+    let mut parents = Vec::new();
+    for kind in [NodeKind::Bridge, NodeKind::Router, NodeKind::Nic] {
+        let inner = match kind {
+            NodeKind::Router => NodeKind::Network,
+            _ => NodeKind::Vlan,
+        };
+        for node in graph.of_host(host, kind) {
+            let vlans = graph.of_host(host, inner);
+            let mut vlans: Vec<&Node> = vlans
+                .filter(|vlan| vlan.parent.as_ref() == Some(&node.id))
+                .collect();
+            vlans.sort_by(|one, other| natural(&one.name, &other.name));
+            let mut parts: Vec<&Node> = Vec::new();
+            parts.extend(used(&node.id).then_some(node));
+            parts.extend(vlans);
+            // A NIC that is only a port has its place among those.
+            if kind == NodeKind::Bridge || !parts.is_empty() {
+                parents.push(Parent { node, parts });
+            }
+        }
+    }
+    parents
+}
+
+/// The text in a part: the VLAN, and the network if its name adds information.
+fn part_texts(parent: &Parent<'_>, part: &Node) -> (String, String) {
+    if part.kind == NodeKind::Network {
+        return (part.name.clone(), part.about.clone().unwrap_or_default());
+    }
+    let has_vlans = parent.parts.iter().any(|part| part.kind == NodeKind::Vlan);
+    let first = match part.kind {
+        NodeKind::Vlan => format!("VLAN {}", part.name),
+        _ if has_vlans => "untagged".into(),
+        _ => "no VLANs".into(),
+    };
+    let network = part.network.clone();
+    let network = network.filter(|network| *network != parent.node.name);
+    (first, network.unwrap_or_default())
+}
+
+fn parent_width(parent: &Parent<'_>) -> i32 {
+    let about = Face::Small.width(&about(parent.node));
+    let own = Face::Name.width(&parent.node.name).max(about) + 24;
+    let parts = parent.parts.iter().map(|part| {
+        let (first, second) = part_texts(parent, part);
+        Face::Plain.width(&first).max(Face::Small.width(&second)) + 34
+    });
+    parts.chain([own]).max().unwrap_or(0).clamp(112, 200)
+}
+
+fn kind_of(node: &Node) -> &str {
+    node.about.as_deref().unwrap_or_else(|| node.kind.label())
+}
+
+/// The line below a parent's name.
+fn about(node: &Node) -> String {
+    match node.addresses.first() {
+        Some(first) => format!("{} {first}", kind_of(node)),
+        None => kind_of(node).into(),
+    }
+}
+
+impl<'g> Draft<'g> {
+    fn segment(&mut self, parent: &Parent<'g>, part: &'g Node, place: Rect) {
+        let (first, second) = part_texts(parent, part);
+        let two = i32::from(!second.is_empty());
+        let x = place.x + 10;
+        let y = place.middle() + 4 - 7 * two;
+        let text = Face::Plain.cut(&first, place.w - 16);
+        let mut labels = vec![label(x, y, Face::Plain, text, false)];
+        if !second.is_empty() {
+            let second = Face::Small.cut(&second, place.w - 16);
+            labels.push(label(x, y + 14, Face::Small, second, false));
+        }
+        self.plugs.insert(&part.id, place);
+        let title = match part.kind {
+            NodeKind::Vlan => format!("VLAN {} of {}\n{second}", part.name, parent.node.name),
+            NodeKind::Network => format!("network {first} of {}\n{second}", parent.node.name),
+            _ => format!("{} of {}", first, parent.node.name),
+        };
+        self.picture.blocks.push(Block {
+            look: Look::Segment,
+            place,
+            colour: self.colour(part.network.as_deref()),
+            state: part.state,
+            title,
+            labels,
+        });
+    }
+
+    fn parent(&mut self, node: &'g Node, place: Rect) -> Block {
+        self.plugs.entry(&node.id).or_insert(place);
+        let addresses: String = node.addresses.iter().map(|ip| ip.clone() + "\n").collect();
+        Block {
+            look: Look::Parent,
+            place,
+            colour: self.colour(None),
+            state: node.state,
+            title: format!(
+                "{} {}\n{}{}",
+                kind_of(node),
+                node.name,
+                addresses,
+                node.state.word()
+            ),
+            labels: titles(place, 10, place.w - 20, &node.name, &about(node)),
+        }
+    }
+}
+
+impl<'g> Draft<'g> {
+    /// Tunnels and NICs that are ports, each near what it is a port of; gives where they end
+    /// on the right and below.
+    fn ports(&mut self, host: &'g str, edge: i32) -> (i32, i32) {
+        let is_port = |node: &&Node| {
+            node.kind == NodeKind::Tunnel || !self.plugs.contains_key(node.id.as_str())
+        };
+        let tunnels = self.graph.of_host(host, NodeKind::Tunnel);
+        let nodes = tunnels
+            .chain(self.graph.of_host(host, NodeKind::Nic))
+            .chain(self.graph.of_host(host, NodeKind::Uplink))
+            .filter(is_port);
+        let port_of =
+            |node: &Node| edges(self.graph, EdgeKind::Port).find(|edge| edge.from == node.id);
+        let mut ports: Vec<(i32, &'g Node)> = nodes
+            .map(|node| {
+                let edge = port_of(node);
+                let plug = edge.and_then(|edge| self.plugs.get(edge.to.as_deref()?));
+                let y = plug.map_or(i32::MAX / 2, |plug| self.level(plug, edge));
+                (y, node)
+            })
+            .collect();
+        if ports.is_empty() {
+            return (edge, 0);
+        }
+        ports.sort_by(|one, other| wished((one.0, one.1), (other.0, other.1)));
+        let width = ports.iter().map(|(_, node)| {
+            let about = Face::Small.width(&brief(node));
+            about.max(Face::Name.width(&node.name)) + 22
+        });
+        let width = width.max().unwrap_or(0).clamp(84, 200);
+        let left = edge + if edge > PAD { 44 } else { 0 };
+        let mut y = HEAD;
+        for (wish, node) in ports {
+            let wish = if wish > i32::MAX / 4 { y } else { wish - 20 };
+            let place = Rect::new(left, y.max(wish), width, 40);
+            self.port(node, place);
+            y = place.bottom() + BETWEEN;
+        }
+        (left + width, y - BETWEEN)
+    }
+
+    /// Where the line to a port leaves: of a whole bridge or a router at its head, else in the middle.
+    fn level(&self, plug: &Rect, edge: Option<&Edge>) -> i32 {
+        let to = edge
+            .and_then(|edge| edge.to.as_deref())
+            .and_then(|id| self.graph.node(id));
+        match to {
+            Some(node) if node.kind == NodeKind::Bridge && plug.h > 90 => plug.y + 20,
+            Some(node) if node.kind == NodeKind::Router => plug.y + 20,
+            _ => plug.middle(),
+        }
+    }
+
+    fn port(&mut self, node: &'g Node, place: Rect) {
+        let colour = self.colour(node.network.as_deref());
+        for edge in edges(self.graph, EdgeKind::Port).filter(|edge| edge.from == node.id) {
+            let Some(&plug) = edge.to.as_deref().and_then(|to| self.plugs.get(to)) else {
+                continue;
+            };
+            let from = (plug.right(), self.level(&plug, Some(edge)));
+            self.picture.lines.push(Line {
+                from,
+                to: (place.x, place.middle()),
+                swing: (18, -18),
+                thick: false,
+                colour: colour.clone(),
+                state: edge.state,
+                title: format!("{} is a port", node.name),
+            });
+        }
+        self.doors
+            .insert(node.id.clone(), (place.right(), place.middle()));
+        let kind = node.kind.label();
+        let about = node.about.as_deref().unwrap_or(kind);
+        self.picture.blocks.push(Block {
+            look: Look::Port,
+            place,
+            colour,
+            state: node.state,
+            title: format!("{kind} {}\n{about}\n{}", node.name, node.state.word()),
+            labels: titles(place, 9, place.w - 16, &node.name, &brief(node)),
+        });
+    }
+}
+
+fn brief(node: &Node) -> String {
+    let about = node.about.as_deref().unwrap_or_else(|| node.kind.label());
+    let end = [" from ", " to "]
+        .iter()
+        .filter_map(|word| about.find(word))
+        .min();
+    about[..end.unwrap_or(about.len())].to_owned()
+}
+
+const ROW: i32 = 15;
+const SHOWN: usize = 4;
+const WIDEST: i32 = 120;
+
+struct Row {
+    ifname: String,
+    text: String,
+    faint: bool,
+}
+
+struct Card<'g> {
+    node: &'g Node,
+    rows: Vec<Row>,
+    /// For each edge, the row at which it starts, and whether that is the far end.
+    starts: Vec<(usize, &'g Edge, bool)>,
+    /// The first parent.
+    on: Option<&'g str>,
+}
+
+fn cards<'g>(graph: &'g Graph, host: &'g str) -> Vec<Card<'g>> {
+    let mut cards: Vec<Card<'g>> = graph
+        .of_host(host, NodeKind::Container)
+        .map(|node| Card {
+            node,
+            rows: Vec::new(),
+            starts: Vec::new(),
+            on: None,
+        })
+        .collect();
+    let ids = cards.iter().map(|card| card.node.id.as_str());
+    let at: HashMap<&str, usize> = ids.zip(0..).collect();
+    for edge in &graph.edges {
+        if !matches!(edge.kind, EdgeKind::Attachment | EdgeKind::Wire) {
+            continue;
+        }
+        if let Some(at) = at.get(edge.from.as_str()) {
+            cards[*at].interface(edge, edge.ifname.as_deref(), &edge.addresses, false);
+        }
+        let far = edge.to.as_deref().filter(|_| edge.kind == EdgeKind::Wire);
+        if let Some(at) = far.and_then(|far| at.get(far)) {
+            let ifname = edge.peer_ifname.as_deref();
+            cards[*at].interface(edge, ifname, &edge.peer_addresses, true);
+        }
+    }
+    cards.sort_by(|one, other| natural(&one.node.name, &other.node.name));
+    cards
+}
+
+impl<'g> Card<'g> {
+    fn interface(&mut self, edge: &'g Edge, ifname: Option<&str>, addresses: &[String], far: bool) {
+        self.starts.push((self.rows.len(), edge, far));
+        if edge.kind == EdgeKind::Attachment && self.on.is_none() {
+            self.on = edge.to.as_deref();
+        }
+        let shown = addresses.iter().take(SHOWN);
+        let mut texts: Vec<(String, bool)> = shown.map(|ip| (ip.clone(), false)).collect();
+        if addresses.len() > SHOWN {
+            texts.push((format!("and {} more", addresses.len() - SHOWN), true));
+        }
+        let ports = if far { &[][..] } else { &edge.publish };
+        let shown = ports.iter().take(SHOWN);
+        texts.extend(shown.map(|port| (format!("port {port}"), true)));
+        if ports.len() > SHOWN {
+            texts.push((format!("and {} more", ports.len() - SHOWN), true));
+        }
+        let notes = [
+            edge.vlan
+                .as_deref()
+                .filter(|vlan| vlan.starts_with("trunk:"))
+                .map(str::to_owned),
+            (edge.to.is_none()).then(|| "leads nowhere".to_owned()),
+            edge.shape.clone().filter(|_| !far),
+        ];
+        texts.extend(notes.into_iter().flatten().map(|note| (note, true)));
+        if texts.is_empty() {
+            texts.push(("no address".into(), true));
+        }
+        for (nth, (text, faint)) in texts.into_iter().enumerate() {
+            let ifname = ifname.filter(|_| nth == 0).unwrap_or_default().to_owned();
+            self.rows.push(Row {
+                ifname,
+                text,
+                faint,
+            });
+        }
+    }
+
+    fn height(&self) -> i32 {
+        28 + ROW * i32::try_from(self.rows.len()).unwrap_or(0)
+    }
+
+    fn indent(&self) -> i32 {
+        let rows = self.rows.iter();
+        let widths = rows.map(|row| Face::Code.width(&row.ifname).min(WIDEST));
+        10 + widths.max().unwrap_or(0) + 8
+    }
+
+    fn width(&self) -> i32 {
+        let rows = self.rows.iter();
+        let texts = rows.map(|row| self.indent() + Face::Code.width(&row.text));
+        let widest = texts.chain([10 + Face::Name.width(&self.node.name)]).max();
+        (widest.unwrap_or(0) + 12).clamp(150, 330)
+    }
+}
+
+fn labels(card: &Card<'_>, place: Rect) -> Vec<Label> {
+    let name = Face::Name.cut(&card.node.name, place.w - 18);
+    let mut labels = vec![label(place.x + 10, place.y + 17, Face::Name, name, false)];
+    let indent = card.indent();
+    for (nth, row) in card.rows.iter().enumerate() {
+        let y = place.y + 33 + ROW * i32::try_from(nth).unwrap_or(0);
+        if !row.ifname.is_empty() {
+            let ifname = Face::Code.cut(&row.ifname, WIDEST);
+            labels.push(label(place.x + 10, y, Face::Code, ifname, false));
+        }
+        let text = Face::Code.cut(&row.text, place.w - indent - 10);
+        labels.push(label(place.x + indent, y, Face::Code, text, row.faint));
+    }
+    labels
+}
+
+impl<'g> Draft<'g> {
+    fn card(&mut self, card: &Card<'g>, place: Rect) {
+        let mut title = vec![card.node.name.clone()];
+        let mut networks = Vec::new();
+        for (row, edge, far) in &card.starts {
+            let y = place.y + 29 + ROW * i32::try_from(*row).unwrap_or(0);
+            let name = if *far {
+                &edge.peer_ifname
+            } else {
+                &edge.ifname
+            };
+            let socket = (card.node.id.as_str(), name.clone().unwrap_or_default());
+            self.sockets.insert(socket, (place.x, y));
+            title.push(told(edge, *far));
+            networks.push(edge.network.as_deref());
+        }
+        networks.dedup();
+        let network = match networks[..] {
+            [network] => network,
+            _ => None,
+        };
+        self.plugs.insert(&card.node.id, place);
+        self.picture.blocks.push(Block {
+            look: Look::Container,
+            place,
+            colour: self.colour(network),
+            state: card.node.state,
+            title: title.join("\n"),
+            labels: labels(card, place),
+        });
+    }
+}
+
+fn told(edge: &Edge, far: bool) -> String {
+    let (name, addresses) = match far {
+        true => (&edge.peer_ifname, &edge.peer_addresses),
+        false => (&edge.ifname, &edge.addresses),
+    };
+    let mut words = vec![name.clone().unwrap_or_default()];
+    words.extend(addresses.iter().cloned());
+    words.extend(edge.vlan.as_ref().map(|vlan| format!("VLAN {vlan}")));
+    let network = edge.network.as_ref();
+    words.extend(network.map(|network| format!("network {network}")));
+    words.extend(edge.publish.iter().map(|port| format!("port {port}")));
+    words.extend(edge.shape.clone().filter(|_| !far));
+    words.push(edge.state.word().to_owned());
+    words.join(" · ")
 }

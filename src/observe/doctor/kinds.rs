@@ -1,9 +1,12 @@
-//! Probes the kernel for link kinds and for the queueing disciplines of traffic shaping.
+//! Probes the kernel for link kinds, for the queueing disciplines of traffic shaping, and for what tenants and NAT
+//! need. Each probe runs in a temporary network namespace.
 
 use super::{Check, Status};
+use crate::sys::firewall::Part;
+use crate::sys::module;
 use crate::sys::netlink::KernelError;
+use crate::sys::netns::{self, Netns};
 use crate::sys::probe::{Discipline, Feature, Scratch};
-use crate::sys::{module, netns};
 
 /// Returns one check for each kind, probed in a temporary network namespace.
 pub fn examine() -> Vec<Check> {
@@ -94,6 +97,50 @@ fn refused(feature: Feature, error: &KernelError) -> Check {
         _ => format!("modprobe {module}, or use a kernel built with {option}"),
     };
     Check::new(label(feature), status, detail).fix(fix)
+}
+
+const TENANTS: &str = "tenants";
+
+pub fn tenants() -> Check {
+    // A probe would load them.
+    let is_loadable = |part: &Part| module::loadable_by_name(part.module().0);
+    let (later, now): (Vec<_>, Vec<_>) = Part::ALL.into_iter().partition(is_loadable);
+    let first_refused = || {
+        let mut parts = now.iter().filter(|_| !later.contains(&Part::Tables));
+        parts.find_map(|part| Some((*part, part.attempt().err()?)))
+    };
+    let scratch = netns::create().and_then(|fd| Netns::from_fd(fd, "the scratch namespace"));
+    match scratch.and_then(|scratch| scratch.run(first_refused)) {
+        // The check of the scratch namespace says why.
+        Err(_) => Check::new(TENANTS, Status::Info, "not tried"),
+        Ok(Some((part, error))) => refused_part(part, &error),
+        Ok(None) if later.is_empty() => Check::new(
+            TENANTS,
+            Status::Ok,
+            "the kernel has nftables with connection tracking and NAT",
+        ),
+        Ok(None) => {
+            let modules: Vec<_> = later.iter().map(|part| part.module().0).collect();
+            let detail = format!(
+                "the kernel loads these modules when they are needed: {}",
+                modules.join(", ")
+            );
+            Check::new(TENANTS, Status::Info, detail)
+        }
+    }
+}
+
+fn refused_part(part: Part, error: &KernelError) -> Check {
+    let (module, option) = part.module();
+    let detail =
+        format!("no networks with --tenant or --nat: the kernel refuses {module}: {error}");
+    let check = Check::new(TENANTS, Status::Warn, detail);
+    match error.errno {
+        libc::EPERM => check,
+        _ => check.fix(format!(
+            "modprobe {module}, or use a kernel built with {option}"
+        )),
+    }
 }
 
 #[cfg(test)]

@@ -1,16 +1,13 @@
 //! Checks everything on which netpipe depends, and suggests fixes. It tests the kernel instead of
 //! guessing, and changes nothing on the host.
 
-mod devices;
 mod firewall;
 mod host;
 mod kinds;
 mod managers;
-mod neighbours;
 mod settings;
 mod setup;
 mod store;
-mod tenants;
 
 use std::path::Path;
 
@@ -75,7 +72,7 @@ pub fn examine(given: &HostOptions, root: &Path, interrupt: Interrupt) -> Result
     let ctx = &settings.context(interrupt)?.reading();
     let mut all = host::capabilities();
     all.extend(kinds::examine());
-    all.push(tenants::examine());
+    all.push(kinds::tenants());
     all.extend(host::namespaces());
     all.extend(settings::examine(ctx, given, &file, &places));
     all.extend(store::examine(ctx));
@@ -90,7 +87,7 @@ pub fn examine(given: &HostOptions, root: &Path, interrupt: Interrupt) -> Result
     let has_store = all.iter().any(is_store);
     all.extend(firewall::examine(ctx, has_store));
     all.extend(host::settings());
-    all.extend(neighbours::examine());
+    all.extend(host::neighbours());
     Ok(all)
 }
 

@@ -10,7 +10,7 @@ use crate::ops::context::settings_file::SettingsFile;
 use crate::ops::context::{Settings, agent};
 use crate::ops::setup::systemd::{self, Unit};
 use crate::ops::setup::units::{AGENT, BOOT, MEMBER, SOCKET};
-use crate::ops::setup::{self, Places, files};
+use crate::ops::setup::{self, Places, devices, files};
 use crate::resolve::Abilities;
 use crate::resolve::abilities::Devices;
 
@@ -26,7 +26,7 @@ pub fn examine(
     answers: bool,
 ) -> Vec<Check> {
     let mut all = vec![
-        super::devices::if_current(ctx, &places.devices(), file("devices", &places.devices())),
+        if_current(ctx, &places.devices(), file("devices", &places.devices())),
         file("Podman hook", &places.hook()),
     ];
     all.extend(services(places, of_host.member.is_some()));
@@ -195,4 +195,16 @@ fn runtime(engine: &Abilities) -> Option<Check> {
         Err(error) => Check::new(name, Status::Warn, format!("cannot run {shown}: {error}"))
             .fix("netpipe setup --docker-runtime && systemctl reload docker"),
     })
+}
+
+/// The check of the file at `path`, changed to a warning if it is ok but out of date.
+fn if_current(ctx: &Context, path: &Path, check: Check) -> Check {
+    // Without the store there is nothing to compare with, and another check says so.
+    let is_outdated = || devices::outdated(ctx, path).is_ok_and(|wanted| wanted.is_some());
+    if check.status != Status::Ok || !is_outdated() {
+        return check;
+    }
+    let detail = format!("{} does not have the current networks", path.display());
+    Check::new(check.check, Status::Warn, detail)
+        .fix("run `netpipe check --host --repair`; a running agent keeps it current")
 }

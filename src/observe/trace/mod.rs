@@ -8,7 +8,6 @@ mod end;
 mod far;
 mod filtered;
 mod measured;
-mod onward;
 mod published;
 mod routed;
 mod routes;

@@ -1,7 +1,6 @@
 //! One file a kind of link: the steps that give a target its link, before it has addresses.
 
 pub mod bridge;
-mod dummy;
 pub mod ipoib;
 pub mod nic;
 pub mod ovs;
@@ -9,10 +8,11 @@ pub mod phys;
 pub mod routed;
 pub mod veth;
 
+use super::new_link::{NewLink, Virtual};
 use super::nic_step::NicStep;
+use super::step::VethPair;
+use super::{Side, Step};
 use crate::error::{Error, Result};
-use crate::plan::step::VethPair;
-use crate::plan::{Side, Step};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::host::AttachPoint;
 use crate::spec::IfName;
@@ -38,7 +38,7 @@ pub fn steps(wanted: &Wanted<'_>) -> Result<Vec<Step>> {
     match wanted.attach_point {
         AttachPoint::Bridge(bridge) => bridge::steps(wanted, bridge),
         AttachPoint::Ovs(bridge) => ovs::steps(wanted, bridge),
-        AttachPoint::Nothing => Ok(dummy::steps(wanted)),
+        AttachPoint::Nothing => Ok(dummy(wanted)),
         AttachPoint::OnNic(nic) => nic::steps(wanted, nic),
         AttachPoint::Router(router) => routed::steps(wanted, router),
         AttachPoint::Veth => veth::steps(wanted),
@@ -81,4 +81,17 @@ fn mark(record: &AttachmentRecord) -> Step {
         });
     }
     Step::mark(Side::Target, &record.owner.ifname, record.mark())
+}
+
+/// The steps that make it in the target.
+fn dummy(wanted: &Wanted<'_>) -> Vec<Step> {
+    let record = wanted.record;
+    let link = NewLink {
+        ifname: record.owner.ifname.clone(),
+        mac: Some(record.mac),
+        birth: None,
+        mtu: record.mtu,
+        what: Virtual::Dummy,
+    };
+    vec![Step::AddLink(link), mark(record)]
 }

@@ -6,10 +6,6 @@
 //! each address is always on some interface; otherwise the kernel would delete the routes that have it as their
 //! preferred source (`fib_sync_down_addr` in net/ipv4/fib_semantics.c).
 
-mod upkeep;
-
-pub use upkeep::{extended, has_lost_its_lease, routes_to_take};
-
 use super::{LanStep, Side, Step};
 use crate::registry::port::{Moved, PortRecord};
 use crate::spec::{IfName, Sysctl};
@@ -94,7 +90,7 @@ pub fn join(
     let (bridge, nic) = (&record.bridge, &record.nic);
     let mut steps = Vec::new();
     let left = record.moved.as_ref().filter(|_| facts.is_bridge_managed);
-    let left = left.map(|moved| upkeep::left_to_move(moved, facts));
+    let left = left.map(|moved| left_to_move(moved, facts));
     let moved = left.as_ref().or(record.moved.as_ref());
     if let Some(moved) = moved {
         steps.extend(prepare(record, moved, facts));
@@ -152,7 +148,7 @@ fn take_over(
     // Delete secondary addresses first: deleting the primary one would remove them too.
     for address in moved.addresses.iter().rev() {
         let own = facts.address(found, address);
-        if own.is_some_and(|own| !upkeep::is_held_by_client(record, facts, own)) {
+        if own.is_some_and(|own| !is_held_by_client(record, facts, own)) {
             let (dev, address) = (nic.clone(), address.clone());
             steps.push(Step::Lan(LanStep::DelAddress { dev, address }));
         }
@@ -236,7 +232,7 @@ fn prepare(record: &PortRecord, moved: &Moved, facts: &Facts) -> Vec<Step> {
             let address = address.relabelled(record.nic.as_str(), name.as_str());
             let dev = name.clone();
             steps.push(Step::Lan(LanStep::AddAddress { dev, address }));
-        } else if let Some(renewed) = upkeep::renewed(facts, address) {
+        } else if let Some(renewed) = renewed(facts, address) {
             let address = renewed.relabelled(record.nic.as_str(), name.as_str());
             let dev = name.clone();
             steps.push(Step::Lan(LanStep::RenewAddress { dev, address }));
@@ -409,4 +405,85 @@ fn retreat(record: &PortRecord, moved: &Moved, facts: &Facts) -> Vec<Step> {
         steps.push(Step::Lan(LanStep::SetAdmin { name, up: false }));
     }
     steps
+}
+
+/// The NIC's connected routes, and its other routes in the order in which to add them to the bridge.
+pub fn routes_to_take(facts: &Facts) -> (Vec<VerbatimRoute>, Vec<VerbatimRoute>) {
+    let addresses = facts.addresses_to_take();
+    let makes = |subnet| addresses.iter().any(|address| address.makes_route(subnet));
+    let all = facts.routes_of(facts.nic.as_ref()).into_iter().cloned();
+    let (connected, mut routes): (Vec<_>, Vec<_>) =
+        all.partition(|route| route.is_kernels() && makes(route.destination));
+    routes.retain(|route| !facts.follows(route));
+    routes.reverse();
+    routes.sort_by_key(|route| route.gateway.is_some());
+    (connected, routes)
+}
+
+/// The record with the addresses and routes that the NIC has got since; none if there are none.
+/// Ended leases leave the record then, so that it does not grow.
+pub fn extended(record: &PortRecord, facts: &Facts) -> Option<PortRecord> {
+    let moved = record.moved.as_ref()?;
+    let mut addresses = facts.addresses_to_take();
+    addresses.retain(|new| !moved.addresses.iter().any(|own| own.is_same(new)));
+    let (mut connected, mut routes) = routes_to_take(facts);
+    routes.retain(|new| !new.shared && !moved.routes.iter().any(|own| own.is_same(new)));
+    connected.retain(|new| !moved.connected.iter().any(|own| own.is_same(new)));
+    if addresses.is_empty() && routes.is_empty() {
+        return None;
+    }
+    let mut next = moved.clone();
+    let is_there = |route: &_| {
+        let mut links = [&facts.nic, &facts.bridge].into_iter();
+        links.any(|link| facts.has_route(link.as_ref(), route))
+    };
+    next.routes
+        .retain(|it| is_there(it) || !is_outdated(record, moved, facts, it));
+    next.addresses
+        .retain(|it| !is_lapsed(record, moved, facts, it));
+    next.addresses.extend(addresses.into_iter().cloned());
+    next.routes.extend(routes);
+    next.routes.sort_by_key(|route| route.gateway.is_some());
+    next.connected.extend(connected);
+    Some(PortRecord {
+        moved: Some(next),
+        // It may have been down at the boot, but must stay up when it gets these back.
+        nic_up: true,
+        ..record.clone()
+    })
+}
+
+/// Whether the IPv4 lease that the bridge took has ended, and neither link has another.
+pub fn has_lost_its_lease(record: &PortRecord, facts: &Facts) -> bool {
+    let is_lease = |it: &VerbatimAddress| it.ip.is_ipv4() && it.lifetime.is_some();
+    record.moved.as_ref().is_some_and(|moved| {
+        moved.addresses.iter().any(is_lease) && !facts.addresses.iter().any(|(_, it)| is_lease(it))
+    })
+}
+
+/// The part of `moved` that is netpipe's to keep on a bridge that a manager configures: only what
+/// is still on the NIC. Restoring the rest would undo the manager's changes.
+fn left_to_move(moved: &Moved, facts: &Facts) -> Moved {
+    let (mut left, nic) = (moved.clone(), facts.nic.as_ref());
+    left.addresses.retain(|it| facts.address(nic, it).is_some());
+    left.routes.retain(|it| facts.has_route(nic, it));
+    left.copied.clear();
+    left.settings.clear();
+    left
+}
+
+/// The address as the NIC has it, if its DHCP client has renewed it there.
+fn renewed<'a>(facts: &'a Facts, address: &VerbatimAddress) -> Option<&'a VerbatimAddress> {
+    /// The kernel rounds the two lifetimes separately.
+    const SLACK: u32 = 2;
+    let on_nic = facts.address(facts.nic.as_ref(), address)?;
+    let (_, valid) = facts.address(facts.bridge.as_ref(), address)?.lifetime?;
+    (on_nic.lifetime?.1 > valid.saturating_add(SLACK)).then_some(on_nic)
+}
+
+/// Whether a DHCP client has put a lease back on the port. dhcpcd does so whenever it is deleted,
+/// and without a route it does no harm there.
+fn is_held_by_client(record: &PortRecord, facts: &Facts, own: &VerbatimAddress) -> bool {
+    let is_taken = facts.is_port() && facts.address(facts.bridge.as_ref(), own).is_some();
+    record.lifecycle.is_active() && is_taken && own.lifetime.is_some() && !own.makes_route(own.ip)
 }

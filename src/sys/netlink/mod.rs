@@ -4,27 +4,24 @@
 //! an executor would add only wake-ups. Source: linux/netlink.h, net/netlink/af_netlink.c.
 
 pub(in crate::sys) mod attribute;
-mod error;
 pub(super) mod generic;
 
-use std::fmt;
-use std::io;
 use std::os::fd::AsFd;
+use std::{fmt, io};
 
 use netlink_packet_core::{
     NLM_F_ACK, NLM_F_ACK_TLVS, NLM_F_CAPPED, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_ECHO,
     NLM_F_EXCL, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader, NetlinkSerializable,
 };
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
+use netlink_sys::protocols::NETLINK_ROUTE;
+use netlink_sys::{Socket, SocketAddr};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::socket::{setsockopt, sockopt};
 
-use self::attribute::Attributes;
 use super::netns;
-
-pub use self::error::{KernelError, KernelResult};
+use attribute::Attributes;
 
 /// How often a request is tried again that others' changes spoiled.
 pub(super) const ATTEMPTS: usize = 50;
@@ -402,6 +399,60 @@ impl<'a> Iterator for Frames<'a> {
         Some(frame)
     }
 }
+
+/// A refusal by the kernel: its errno and, where it gave one, its own words.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KernelError {
+    /// The positive errno.
+    pub errno: i32,
+    /// The extended-ack message (NLMSGERR_ATTR_MSG in linux/netlink.h).
+    pub text: Option<String>,
+}
+
+impl KernelError {
+    /// Whether the kernel said that the object does not exist.
+    pub fn is_absent(&self) -> bool {
+        [libc::ENODEV, libc::ENOENT, libc::ESRCH, libc::EADDRNOTAVAIL].contains(&self.errno)
+    }
+
+    pub fn is_exists(&self) -> bool {
+        self.errno == libc::EEXIST
+    }
+
+    /// Whether others changed the same table meanwhile: the same request can succeed now.
+    pub(in crate::sys) fn is_race(&self) -> bool {
+        [libc::ERESTART, libc::EINTR, libc::EBUSY, libc::EAGAIN].contains(&self.errno)
+    }
+}
+
+impl fmt::Display for KernelError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", Errno::from_raw(self.errno).desc())?;
+        match &self.text {
+            Some(text) => write!(f, " (kernel: {text})"),
+            None => Ok(()),
+        }
+    }
+}
+
+impl std::error::Error for KernelError {}
+
+impl From<io::Error> for KernelError {
+    fn from(error: io::Error) -> Self {
+        Errno::from_raw(error.raw_os_error().unwrap_or(libc::EIO)).into()
+    }
+}
+
+impl From<Errno> for KernelError {
+    fn from(error: Errno) -> Self {
+        Self {
+            errno: error as i32,
+            text: None,
+        }
+    }
+}
+
+pub type KernelResult<T> = Result<T, KernelError>;
 
 #[cfg(test)]
 mod properties;

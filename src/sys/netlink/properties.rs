@@ -13,7 +13,7 @@ use super::{Frames, HEADER, NLMSG_DONE, NLMSG_ERROR, Request};
 use crate::fuzz::{self, Draw};
 use crate::spec::{Encap, Mac, PortVlans, TunnelKind, VlanId, VlanSet};
 use crate::sys::qdisc::{self, Netem, Root, Shaping, Tbf};
-use crate::sys::{bridge_vlan, linkmsg, tunnel};
+use crate::sys::{bridge_vlan, link, tunnel};
 
 fn body(link: LinkMessage) -> Vec<u8> {
     let mut request = Request::route(&RouteNetlinkMessage::NewLink(link), 0);
@@ -99,7 +99,7 @@ fn a_link(draw: &mut Draw<'_>) -> Vec<u8> {
     message.attributes.rotate_left(draw.below(6));
     let is_up = message.header.flags.contains(LinkFlags::Up);
     let body = body(message);
-    let link = linkmsg::link(&body).unwrap();
+    let link = link::read(&body).unwrap();
     assert_eq!((link.index, link.up, link.mtu), (index, is_up, mtu));
     assert_eq!((link.name, link.alias), (name, Some(alias)));
     assert_eq!((link.mac, link.master), (Some(mac), Some(master)));
@@ -219,7 +219,7 @@ fn damaged_messages() {
         samples.push(body.0);
     }
     fuzz::bytes(1500, &samples, &|body| {
-        let link = linkmsg::link(body);
+        let link = link::read(body);
         assert!(link.iter().all(|link| link.sources.is_sorted()));
         if let Some(found) = tunnel::read(body) {
             assert_eq!(Some(found.link), link);

@@ -5,7 +5,6 @@
 mod change;
 mod client;
 mod read;
-mod split;
 mod transport;
 mod value;
 mod vlan;

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::split::Splitter;
+use super::transport::Splitter;
 use super::{read, vlan};
 use crate::fuzz;
 use crate::spec::PortVlan;

@@ -1,19 +1,22 @@
 //! The subcommands that run and set up members.
 
 mod certs;
-mod program;
 mod proxy;
 mod restore;
 mod serve;
 mod take_back;
+
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
 
 use clap::Subcommand;
 
 use super::client::Connect;
 use crate::cli::Global;
 use crate::cli::output::Output;
-use crate::error::Result;
-pub use program::start;
+use crate::error::{Context as _, Error, Result};
+
 pub use restore::Restore;
 pub use serve::{flags, heard};
 
@@ -36,6 +39,29 @@ impl Own {
             Self::TakeBack(command) => command.run(global, out),
         }
     }
+}
+
+const NAME: &str = "netpipe-member";
+
+/// Members run in a program of their own, `netpipe-member`: its allocator, its tables and its size
+/// would more than double the time that every short command takes to start.
+///
+/// Becomes that program, with the same command line; returns only if it cannot.
+pub fn start() -> Result<()> {
+    let own = std::env::current_exe().or_failed(|| "cannot find this program's file".into())?;
+    let beside = own.parent().unwrap_or(Path::new("/"));
+    // Debian keeps programs that users do not call by name in a directory of the package.
+    let places = [beside.join(NAME), beside.join("../lib/netpipe").join(NAME)];
+    let Some(program) = places.iter().find(|place| place.exists()) else {
+        let missing = format!("`{NAME}` is missing in {}", beside.display());
+        return Err(Error::not_found(missing).hint(
+            "members run in that program: install it beside netpipe, with which it is built",
+        ));
+    };
+    let mut words = std::env::args_os();
+    let mut command = Command::new(program);
+    command.arg0(words.next().unwrap_or_default()).args(words);
+    Err(Error::failed(format!("cannot run {}", program.display())).because(command.exec()))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use procfs::DiskStat;
 
 use super::{Count, Group};
 use crate::observe::stats::{Disk, Host};
-use crate::sys::usage_detail::Device;
+use crate::sys::usage::Device;
 use netpipe_store::prometheus::{Kind, Labels, Text};
 
 /// The size of a container's own files is not reported: that would need a walk over all of them.

@@ -1,0 +1,379 @@
+//! `netpipe tunnel`
+
+use std::net::IpAddr;
+
+use clap::{Args, Subcommand};
+use ipnetwork::IpNetwork;
+use serde_json::json;
+
+use super::output::Output;
+use super::view::{listed, view};
+use super::{Run, by};
+use crate::error::Result;
+use crate::ops::Context;
+use crate::ops::host::tunnel::{self, Listed, choice, ovs_tunnel};
+use crate::spec::{
+    self, Encap, IfName, Mac, StaticAddress, TunnelKind, TunnelOptions, TunnelSpec, VlanId,
+};
+
+/// Connect hosts with GRE, VXLAN and Geneve tunnels
+///
+/// A tunnel for Ethernet frames becomes a bridge port, so containers on several hosts share a
+/// subnet. A gre tunnel carries IP packets and routes between the hosts' subnets. The MTU fits the
+/// path to the other host. A bridge that netpipe created takes it over, and so do containers on
+/// that bridge.
+#[derive(Debug, Subcommand)]
+pub enum Tunnel {
+    #[command(visible_alias = "create")]
+    Add(Box<Add>),
+    /// Remove a tunnel that netpipe created
+    #[command(visible_alias = "rm")]
+    Del {
+        /// The tunnel
+        name: IfName,
+        /// Print the equivalent iproute2 commands and change nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// List the tunnels of this host
+    #[command(visible_alias = "ls")]
+    List,
+    /// Show a tunnel
+    #[command(visible_alias = "inspect")]
+    Show(Name),
+    #[command(subcommand)]
+    Peer(Peer),
+}
+
+#[derive(Debug, Args)]
+pub struct Name {
+    /// The tunnel
+    name: IfName,
+}
+
+const HEAD: &str = "TUNNEL KIND LOCAL REMOTE ID MTU BRIDGE STATE OWNER";
+
+impl Run for Tunnel {
+    fn only_reads(&self) -> bool {
+        match self {
+            Self::List | Self::Show(_) => true,
+            Self::Add(add) => add.dry_run,
+            Self::Del { dry_run, .. } => *dry_run,
+            Self::Peer(peer) => peer.only_reads(),
+        }
+    }
+
+    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+        match self {
+            Self::Add(add) => add.run(ctx, out)?,
+            Self::Del { name, dry_run } => {
+                if dry_run {
+                    return out.commands(tunnel::dry_run_del(ctx, &name));
+                }
+                let removed = tunnel::del(ctx, &name)?;
+                out.done(
+                    "removed",
+                    removed,
+                    json!({ "name": name }),
+                    &format!("tunnel {name}"),
+                );
+            }
+            Self::List => {
+                let all = tunnel::list(ctx)?;
+                out.list(HEAD, all.iter().map(View::from), row);
+            }
+            Self::Show(Name { name }) => {
+                let listed = tunnel::show(ctx, &name)?;
+                let view = View::from(&listed);
+                out.json(&view);
+                view.show(out);
+            }
+            Self::Peer(peer) => peer.run(ctx, out)?,
+        }
+        Ok(())
+    }
+}
+
+/// Create a tunnel to one or several other hosts
+///
+/// The other host creates the same tunnel, with --local and --remote exchanged. The tunnel stays
+/// until you remove it; `netpipe check --repair` restores it after a reboot.
+#[derive(Debug, Args)]
+#[command(after_long_help = "\
+Kinds:
+  gre        IP packets in GRE: routes join the hosts' subnets
+  gretap     Ethernet frames in GRE: the hosts share a subnet
+  ip6gretap  Ethernet frames in GRE, over IPv6 only
+  vxlan      Ethernet frames in UDP, to one host, several, or a multicast group
+  geneve     Ethernet frames in UDP, to one host
+
+Examples:
+  netpipe tunnel add gretap gre1 --local 192.0.2.1 --remote 192.0.2.2 --key 7 --bridge br0
+  netpipe tunnel add vxlan vx10 --remote fd00::2 --vni 10 --bridge br0
+  netpipe tunnel add vxlan vx11 --group 239.1.1.1 --dev eth0 --vni 11 --bridge br0
+  netpipe tunnel add vxlan vx12 --remote 192.0.2.2 --vni 12 --bridge ovs0
+  netpipe tunnel add gre gre2 --remote 192.0.2.2 --address 10.255.0.1/30 \\
+      --route 10.2.0.0/24
+  # two tenants, each with a key and a VLAN
+  netpipe tunnel add gretap acme --remote 192.0.2.2 --key 7001 --bridge br0 --vlan 10
+  netpipe tunnel add gretap emca --remote 192.0.2.2 --key 7002 --bridge br0 --vlan 20")]
+pub struct Add {
+    /// gre, gretap, ip6gretap, vxlan or geneve
+    kind: TunnelKind,
+    /// The tunnel's interface on this host
+    name: IfName,
+    #[command(flatten)]
+    ends: TunnelOptions,
+    /// The bridge that gets the tunnel as a port; a missing one named br* or ovs* is created
+    #[arg(long, value_name = "BRIDGE")]
+    bridge: Option<IfName>,
+    /// The VLAN of that port, untagged in the tunnel
+    #[arg(long, value_name = "N")]
+    vlan: Option<VlanId>,
+    /// vxlan: do not learn MACs from received frames
+    #[arg(long)]
+    no_learning: bool,
+    /// An address of this host on the tunnel; not with --bridge; repeatable
+    #[arg(long = "address", value_name = "ADDRESS")]
+    #[arg(value_delimiter = ',')]
+    addresses: Vec<StaticAddress>,
+    /// gre: a subnet behind the other host; repeatable
+    #[arg(long = "route", value_name = "SUBNET", value_parser = by(spec::destination))]
+    #[arg(value_delimiter = ',')]
+    routes: Vec<IpNetwork>,
+    /// Print the equivalent iproute2 commands and change nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+impl Add {
+    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+        let dry_run = self.dry_run;
+        let spec = TunnelSpec {
+            learning: !self.no_learning,
+            bridge: self.bridge,
+            vlan: self.vlan,
+            addresses: self.addresses,
+            routes: self.routes,
+            ..self.ends.spec(self.kind, self.name)
+        };
+        let (spec, switched) = choice::resolve(ctx, spec)?;
+        if switched {
+            return run_switched(ctx, out, &spec, dry_run);
+        }
+        if dry_run {
+            return out.commands(tunnel::dry_run(ctx, &spec));
+        }
+        let added = tunnel::add(ctx, &spec)?;
+        let listed = Listed {
+            record: Some(added.record),
+            found: None,
+            port: None,
+        };
+        let mut view = json!(View::from(&listed));
+        view["state"] = "active".into();
+        let what = format!("tunnel {}, MTU {}", spec.name, view["mtu"]);
+        out.done("made", added.made, view, &what);
+        Ok(())
+    }
+}
+
+fn run_switched(ctx: &Context, out: &Output, spec: &TunnelSpec, dry_run: bool) -> Result<()> {
+    if dry_run {
+        return out.commands(ovs_tunnel::dry_run(ctx, spec));
+    }
+    let ovs_tunnel::Added { mtu, made } = ovs_tunnel::add(ctx, spec)?;
+    let (name, bridge) = (&spec.name, &spec.bridge);
+    let thing = json!({ "name": name, "bridge": bridge, "mtu": mtu, "switch": true });
+    out.done("made", made, thing, &format!("tunnel {name}, MTU {mtu}"));
+    Ok(())
+}
+
+/// Set the VTEPs to which a VXLAN tunnel sends broadcasts
+///
+/// Without multicast between the hosts, each host's tunnel lists the others. It sends broadcasts,
+/// and frames to unknown MACs, once to each.
+#[derive(Debug, Subcommand)]
+pub enum Peer {
+    /// Add a host
+    #[command(after_long_help = "\
+Example:
+  netpipe tunnel add vxlan vx10 --local 192.0.2.1 --vni 10 --bridge br0
+  netpipe tunnel peer add vx10 192.0.2.2
+  netpipe tunnel peer add vx10 192.0.2.3")]
+    #[command(visible_alias = "create")]
+    Add(Host),
+    /// Remove a host
+    #[command(visible_alias = "rm")]
+    Del(Host),
+    /// List the hosts of a tunnel
+    #[command(visible_alias = "ls")]
+    List(Name),
+}
+
+#[derive(Debug, Args)]
+pub struct Host {
+    /// The tunnel
+    name: IfName,
+    /// The host's address outside the tunnel
+    #[arg(value_name = "IP", value_parser = by(spec::ip))]
+    host: IpAddr,
+}
+
+impl Peer {
+    fn only_reads(&self) -> bool {
+        matches!(self, Self::List(_))
+    }
+
+    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+        match self {
+            Self::Add(Host { name, host }) => {
+                let added = tunnel::add_peer(ctx, &name, host)?;
+                let peer = json!({ "name": name, "peer": host });
+                out.done("added", added, peer, &format!("peer {host} of {name}"));
+            }
+            Self::Del(Host { name, host }) => {
+                let removed = tunnel::del_peer(ctx, &name, host)?;
+                let peer = json!({ "name": name, "peer": host });
+                out.done("removed", removed, peer, &format!("peer {host} of {name}"));
+            }
+            Self::List(Name { name }) => {
+                let peers = tunnel::peers(ctx, &name)?;
+                let views = peers.iter().map(|peer| {
+                    json!({
+                        "peer": peer.host, "remote": peer.is_default, "there": peer.is_there
+                    })
+                });
+                out.json(&views.collect::<Vec<_>>());
+                let rows = peers.iter().map(|peer| {
+                    vec![
+                        peer.host.to_string(),
+                        if peer.is_default { "remote" } else { "peer" }.to_owned(),
+                        if peer.is_there { "active" } else { "missing" }.to_owned(),
+                    ]
+                });
+                out.table(&["PEER", "KIND", "STATE"], rows);
+            }
+        }
+        Ok(())
+    }
+}
+
+view! {
+    View of listed: Listed where
+        port = listed.port.as_ref(),
+        record = listed.record.as_ref(),
+        link = listed.found.as_ref().map(|found| &found.link),
+        encap = encap(listed),
+        gre = encap.kind.is_gre();
+    {
+        name: &'a str = listed.name(),
+        kind: TunnelKind = encap.kind,
+        local: Option<IpAddr> = encap.local,
+        remote: Option<IpAddr> = encap.remote,
+        key: Option<u32> = encap.id.filter(|_| gre),
+        vni: Option<u32> = encap.id.filter(|_| !gre),
+        port: Option<u16> = encap.port,
+        dev: Option<&'a str> = record.and_then(|record| record.dev.as_ref().map(|dev| dev.as_str())),
+        ttl: u8 = encap.ttl,
+        tos: u8 = encap.tos,
+        learning: bool = encap.learning,
+        mtu: u32 = record
+            .map(|record| record.mtu)
+            .or(link.map(|link| link.mtu))
+            .or(port.and_then(|port| port.mtu))
+            .unwrap_or_default(),
+        mac: Option<Mac> = match record {
+            Some(record) => record.mac,
+            None => link.and_then(|link| link.mac),
+        },
+        bridge: Option<&'a str> = record
+            .and_then(|record| record.bridge.as_ref().map(|name| name.as_str()))
+            .or(port.map(|port| port.bridge.as_str())),
+        vlan: Option<VlanId> =
+            record.and_then(|record| record.vlan).or(port.and_then(|port| port.vlan)),
+        addresses: &'a [IpNetwork] = record.map(|record| &*record.addresses).unwrap_or_default(),
+        routes: &'a [IpNetwork] = record.map(|record| &*record.routes).unwrap_or_default(),
+        peers: &'a [IpAddr] = record.map(|record| &*record.peers).unwrap_or_default(),
+        /// `active`, `pending`, `removing`, or `missing` if it is recorded and not there; of
+        /// others' `up` or `down`.
+        state: &'static str = match (record, link) {
+            (Some(record), None) if !record.is_unfinished() => "missing",
+            (Some(record), _) => record.state_word(),
+            (None, Some(link)) if link.up => "up",
+            (None, None) if port.is_some_and(|port| port.error.is_none()) => "up",
+            (None, _) => "down",
+        },
+        owned: bool = record.is_some() || port.is_some_and(|port| port.owned),
+        switch: bool = port.is_some(),
+    }
+}
+
+fn encap(listed: &Listed) -> &Encap {
+    match (&listed.record, &listed.found, &listed.port) {
+        (Some(record), ..) => &record.encap,
+        (None, Some(found), _) => &found.encap,
+        (None, None, Some(port)) => &port.encap,
+        (None, None, None) => &UNKNOWN,
+    }
+}
+
+const UNKNOWN: Encap = Encap {
+    kind: TunnelKind::Gre,
+    local: None,
+    remote: None,
+    id: None,
+    ttl: 0,
+    tos: 0,
+    port: None,
+    learning: false,
+};
+
+impl View<'_> {
+    fn show(&self, out: &Output) {
+        let inherited = |number: u8, inherit: u8| match number == inherit {
+            true => "inherit".to_owned(),
+            false => number.to_string(),
+        };
+        out.line(self.name);
+        out.field("kind", self.kind);
+        out.field("state", self.state);
+        out.field("local", listed(self.local));
+        out.field("remote", listed(self.remote));
+        match self.kind.is_gre() {
+            true => out.field("key", listed(self.key)),
+            false => {
+                out.field("vni", listed(self.vni));
+                out.field("port", listed(self.port));
+            }
+        }
+        out.field("dev", listed(self.dev));
+        out.field("ttl", inherited(self.ttl, 0));
+        out.field("tos", inherited(self.tos, 1));
+        if self.kind == TunnelKind::Vxlan {
+            out.field("learning", if self.learning { "on" } else { "off" });
+            out.field("peers", listed(self.peers));
+        }
+        out.field("mtu", self.mtu);
+        out.field("mac", listed(self.mac));
+        out.field("bridge", listed(self.bridge));
+        out.field("vlan", listed(self.vlan));
+        out.field("addresses", listed(self.addresses));
+        out.field("routes", listed(self.routes));
+        out.field("owner", if self.owned { "netpipe" } else { "-" });
+    }
+}
+
+fn row(view: &View<'_>) -> Vec<String> {
+    vec![
+        view.name.to_owned(),
+        view.kind.to_string(),
+        listed(view.local),
+        listed(view.remote),
+        listed(view.key.or(view.vni)),
+        view.mtu.to_string(),
+        listed(view.bridge),
+        view.state.to_owned(),
+        if view.owned { "netpipe" } else { "-" }.to_owned(),
+    ]
+}
