@@ -164,12 +164,7 @@ impl Run for Bridge {
             Self::Del(Name { name }) => {
                 let name = ctx.link_name(&name)?;
                 let removed = bridge::del(ctx, &name, ovs_bridge::has(ctx, &name)?)?;
-                out.done(
-                    "removed",
-                    removed,
-                    json!({ "name": name }),
-                    &format!("bridge {name}"),
-                );
+                out.done_named("removed", removed, "bridge", name.as_str());
             }
             Self::List => {
                 let all = bridge::list(ctx)?;
@@ -243,8 +238,7 @@ impl Add {
         let Added { made, changes } = bridge::add(ctx, &wanted)?;
         let name = &wanted.name;
         if changes.is_empty() {
-            let what = format!("bridge {name}");
-            out.done("made", made, json!({ "name": name }), &what);
+            out.done_named("made", made, "bridge", name.as_str());
             return Ok(());
         }
         out.both(

@@ -1,7 +1,6 @@
 //! `netpipe netns`
 
 use clap::{Args, Subcommand};
-use serde_json::json;
 
 use super::output::Output;
 use super::view::{listed, view};
@@ -56,21 +55,11 @@ impl Run for Netns {
         match self {
             Self::Add(Name { name }) => {
                 netns::add(ctx, &name)?;
-                out.done(
-                    "made",
-                    true,
-                    json!({ "name": name }),
-                    &format!("netns {name}"),
-                );
+                out.done_named("made", true, "netns", &name);
             }
             Self::Del(Name { name }) => {
                 netns::del(ctx, &name)?;
-                out.done(
-                    "removed",
-                    true,
-                    json!({ "name": name }),
-                    &format!("netns {name}"),
-                );
+                out.done_named("removed", true, "netns", &name);
             }
             Self::List => {
                 let all = netns::list(ctx)?;

@@ -247,6 +247,12 @@ impl Output {
         self.both(&thing, &format!("{word}: {what}"));
     }
 
+    /// [`Self::done`] for a thing that has only a kind and a name, such as `bridge br0`.
+    pub fn done_named(&self, verb: &str, done: bool, kind: &str, name: &str) {
+        let thing = serde_json::json!({ "name": name });
+        self.done(verb, done, thing, &format!("{kind} {name}"));
+    }
+
     /// Values for programs, and the same in a table for people.
     pub fn list<T: Serialize>(
         &self,
@@ -377,19 +383,14 @@ impl Output {
     }
 
     pub fn warn(&self, text: &str) {
-        self.stderr(&format!("warning: {text}"));
+        Self::notice(&format!("warning: {text}"));
     }
 
     pub fn error(&self, error: &Error) {
-        self.stderr(&format!("error: {error}"));
+        Self::notice(&format!("error: {error}"));
         for hint in error.hints() {
-            self.stderr(&format!("hint: {hint}"));
+            Self::notice(&format!("hint: {hint}"));
         }
-    }
-
-    fn stderr(&self, line: &str) {
-        // The exit status tells of it too.
-        Self::notice(line);
     }
 
     /// Has the program exit with that status although nothing failed.

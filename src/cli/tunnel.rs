@@ -71,12 +71,7 @@ impl Run for Tunnel {
                     return out.commands(tunnel::dry_run_del(ctx, &name));
                 }
                 let removed = tunnel::del(ctx, &name)?;
-                out.done(
-                    "removed",
-                    removed,
-                    json!({ "name": name }),
-                    &format!("tunnel {name}"),
-                );
+                out.done_named("removed", removed, "tunnel", name.as_str());
             }
             Self::List => {
                 let all = tunnel::list(ctx)?;
@@ -318,16 +313,7 @@ fn encap(listed: &Listed) -> &Encap {
     }
 }
 
-const UNKNOWN: Encap = Encap {
-    kind: TunnelKind::Gre,
-    local: None,
-    remote: None,
-    id: None,
-    ttl: 0,
-    tos: 0,
-    port: None,
-    learning: false,
-};
+const UNKNOWN: Encap = crate::sys::tunnel::empty(TunnelKind::Gre);
 
 impl View<'_> {
     fn show(&self, out: &Output) {

@@ -8,9 +8,10 @@ use crate::error::{Context, Error, Result};
 use crate::plan::{Nic, PhysStep, Side};
 use crate::sys::link::{self, Link};
 use crate::sys::netlink::{KernelError, NetlinkSocket};
+use crate::sys::netns::Netns;
+use crate::sys::sysctl;
 use crate::sys::verbatim::{self, VerbatimRoute};
 use crate::sys::wiphy::Radios;
-use crate::sys::{netns, sysctl};
 
 impl Executor<'_> {
     pub(super) fn phys(&mut self, step: &PhysStep) -> Result<bool> {
@@ -102,7 +103,7 @@ impl Executor<'_> {
 
     fn leave(&mut self, nic: &Nic, found: &Link) -> Result<()> {
         let cannot = || format!("cannot return `{}` to the host", nic.name);
-        let home = netns::here()?;
+        let home = Netns::here()?;
         if let Some(radio) = nic.home.radio {
             let netns = self.netns()?;
             let radios = netns.run(Radios::open)?.or_failed(cannot)?;

@@ -70,7 +70,7 @@ impl DefaultRoute {
 }
 
 /// The families of addresses that a plan is about: each has settings of its own.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Families {
     pub v4: bool,
     pub v6: bool,
@@ -89,16 +89,10 @@ impl Families {
     }
 
     pub fn of(addresses: impl Iterator<Item = IpNetwork>) -> Self {
-        addresses.fold(
-            Self {
-                v4: false,
-                v6: false,
-            },
-            |seen, address| Self {
-                v4: seen.v4 || address.is_ipv4(),
-                v6: seen.v6 || address.is_ipv6(),
-            },
-        )
+        addresses.fold(Self::default(), |seen, address| Self {
+            v4: seen.v4 || address.is_ipv4(),
+            v6: seen.v6 || address.is_ipv6(),
+        })
     }
 }
 

@@ -268,7 +268,7 @@ fn routing(
         mac: record.mac,
         mtu: record.mtu,
         addresses: &[],
-        families: addressing::Families::of(std::iter::empty()),
+        families: addressing::Families::default(),
         defaults,
         metric: default_routes::metric(record),
         beside: record.metric.is_some(),

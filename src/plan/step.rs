@@ -200,6 +200,12 @@ impl Step {
     }
 
     /// Turns a switch on.
+    /// Marks a link that was created in the group of that mark.
+    pub fn mark_newborn(side: Side, name: &IfName, mark: String) -> Self {
+        let name = name.clone();
+        Self::Nic(NicStep::Mark { side, name, mark })
+    }
+
     pub fn flag(name: &IfName, flag: BridgeFlag) -> Self {
         let (name, on) = (name.clone(), true);
         Self::SetFlag { name, flag, on }

@@ -15,11 +15,11 @@ use super::connected::{Endpoints, Listed, Resolver};
 use super::events::until_running;
 use super::starting::Starting;
 use super::{endpoint, inspect};
-use crate::error::{Context, Error, Result};
+use crate::error::{Error, Result};
 use crate::spec::{Alias, near_miss, shown};
-use crate::sys::boot;
 use crate::sys::connect::to_listener;
 use crate::sys::signal::Interrupt;
+use crate::sys::{boot, watch};
 
 /// The deadline of a request whose answer the caller can do without.
 pub(super) const SOON: Duration = Duration::from_secs(1);
@@ -93,11 +93,7 @@ struct Client {
 
 impl Client {
     fn new(socket: &Path) -> Result<Self> {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .or_failed(|| "cannot start the runtime".into())?;
-        let api = Api::new(socket);
+        let (runtime, api) = (watch::runtime()?, Api::new(socket));
         Ok(Self { runtime, api })
     }
 

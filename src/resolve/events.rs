@@ -76,11 +76,7 @@ pub fn follow(socket: &Path, tell: &mut dyn FnMut(Event) -> bool) -> Result<()> 
                 tell(event)
             };
             // The connection is a task, which ends only with its runtime.
-            let streamed = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .or_failed(|| "cannot start the runtime".into())?
-                .block_on(stream(socket, &mut forward));
+            let streamed = watch::runtime()?.block_on(stream(socket, &mut forward));
             match streamed {
                 Ok(()) => return Ok(()),
                 Err(fault) => tracing::debug!(?fault, "no events"),

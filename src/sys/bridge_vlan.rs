@@ -2,12 +2,11 @@
 
 use netlink_packet_route::link::{
     BridgeVlanInfoFlags as Flags, LinkAttribute, LinkExtentMask, LinkMessage,
-    VlanProtocol as LinkProtocol,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::{LinkBridge, LinkBridgeVlan, LinkMessageBuilder, LinkUnspec};
 
-use super::link;
+use super::link::{self, IFINFOMSG};
 use super::netlink::attribute::{Attributes, number, text};
 use super::netlink::{KernelError, KernelResult, NetlinkSocket};
 use crate::spec::{IfName, PortVlans, VlanId, VlanProtocol, VlanSet};
@@ -61,11 +60,7 @@ pub fn set_protocol(
     bridge: &IfName,
     to: VlanProtocol,
 ) -> KernelResult<()> {
-    let protocol = match to {
-        VlanProtocol::Dot1q => LinkProtocol::Ieee8021Q,
-        VlanProtocol::Dot1ad => LinkProtocol::Ieee8021Ad,
-    };
-    let builder = LinkBridge::new(bridge.as_str()).vlan_protocol(protocol);
+    let builder = LinkBridge::new(bridge.as_str()).vlan_protocol(to.ethertype().into());
     change(netlink, builder.build())?;
     expect(netlink, bridge, |link| link.vlan_protocol == to)
 }
@@ -158,9 +153,6 @@ fn builder(
     }
     builder
 }
-
-/// The length of `struct ifinfomsg` (linux/rtnetlink.h), which the attributes follow.
-const IFINFOMSG: usize = 16;
 
 /// Reads a message of the dump. A NIC that switches by itself has a second one, with the
 /// NIC's own flags, which is ignored.

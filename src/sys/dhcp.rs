@@ -9,7 +9,6 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 
 use mozim::{DhcpError, DhcpV4Client, DhcpV4Config, DhcpV4Lease, DhcpV4State};
-use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep_until};
 
 use super::dhcp_message::{DECLINE, RELEASE, REQUESTED, SERVER, build, frame};
@@ -18,7 +17,7 @@ use super::dhcp6::Given6;
 use super::neighbour::{self, packet_socket, transmit};
 use super::process::close_in_background;
 use super::signal::Interrupt;
-use super::watch::readable;
+use super::watch::{readable, runtime};
 use crate::error::{Context, Error, Result};
 use crate::spec::{DhcpClientId, IfName, Mac};
 
@@ -139,12 +138,6 @@ pub(super) fn failed(error: DhcpError) -> Error {
     Error::failed("the DHCP client failed").because(error)
 }
 
-pub(super) fn runtime() -> Result<Runtime> {
-    let mut builder = tokio::runtime::Builder::new_current_thread();
-    let runtime = builder.enable_io().enable_time().build();
-    runtime.or_failed(|| "cannot start the DHCP client".into())
-}
-
 pub(super) async fn stopped(interrupt: &Interrupt) -> Error {
     let Some(stream) = interrupt.stream() else {
         return pending().await;
@@ -208,7 +201,7 @@ pub(super) async fn asked(
                 Some(_) => None,
             },
             () = sleep_until(end) => return Err(silence(asking, &tap, patience)),
-            _ = tap.refusal() => {
+            () = tap.refusal() => {
                 refusals += 1;
                 None
             }

@@ -8,9 +8,10 @@ use mozim::{
 };
 use tokio::time::{Instant, sleep_until};
 
-use super::dhcp::{BRIEF, PAUSE, failed, runtime, stopped};
+use super::dhcp::{BRIEF, PAUSE, failed, stopped};
 use super::dhcp_keep::Event;
 use super::signal::Interrupt;
+use super::watch::runtime;
 use crate::error::{Error, Result};
 use crate::spec::IfName;
 

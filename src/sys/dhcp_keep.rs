@@ -16,12 +16,12 @@ use nix::time::{ClockId, clock_gettime};
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep_until};
 
-use super::dhcp::{Asking, Given4, Held4, PAUSE, asked, number, runtime, stopped};
+use super::dhcp::{Asking, Given4, Held4, PAUSE, asked, number, stopped};
 use super::dhcp_message::{REQUEST, build};
 use super::dhcp_tap::Tap;
 use super::dhcp6::{Asking6, Given6, Held6, Keep6};
 use super::signal::Interrupt;
-use super::watch::readable;
+use super::watch::{readable, runtime};
 use crate::error::{Context, Error, Result};
 
 /// The least time between two requests to renew a lease (RFC 2131 section 4.4.5).

@@ -12,6 +12,7 @@ use super::dhcp::Given4;
 use super::dhcp_message::{ACK, NAK, given, joined};
 use super::neighbour::packet_socket;
 use super::netlink::KernelResult;
+use super::socket::op;
 
 /// The parts of a message that matter here (RFC 2131 section 2).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,7 +25,6 @@ struct Message {
     server: Option<Ipv4Addr>,
     lease: Option<u32>,
     times: (Option<u32>, Option<u32>),
-    text: Option<String>,
 }
 
 const OFFER: u8 = 2;
@@ -46,14 +46,13 @@ impl Tap {
         })
     }
 
-    /// Waits until a server refuses what this client asked for; gives its words, if it had
-    /// any. The client is whoever sends by this link.
-    pub async fn refusal(&mut self) -> Option<String> {
+    /// Waits until a server refuses what this client asked for. The client is whoever sends by this link.
+    pub async fn refusal(&mut self) {
         loop {
             let frame = self.frame().await;
             let message = body(&frame).and_then(parse);
-            if let Some(words) = message.and_then(|message| self.judge(message)) {
-                return words;
+            if message.is_some_and(|message| self.is_refusal(&message)) {
+                return;
             }
         }
     }
@@ -101,8 +100,8 @@ impl Tap {
         }
     }
 
-    #[allow(clippy::option_option)]
-    fn judge(&mut self, message: Message) -> Option<Option<String>> {
+    /// Also notes the ids of this client's requests, and the flaw of each answer to them.
+    fn is_refusal(&mut self, message: &Message) -> bool {
         /// A client has two or three of these at a time; others' are bounded.
         const MOST: usize = 16;
         if !message.is_reply {
@@ -111,17 +110,17 @@ impl Tap {
                 let surplus = self.own.len().saturating_sub(MOST);
                 self.own.drain(..surplus);
             }
-            return None;
+            return false;
         }
         if !self.own.contains(&message.xid) {
-            return None;
+            return false;
         }
         if message.kind == NAK {
             self.flaw = Some("it refused the address".into());
-            return Some(message.text);
+            return true;
         }
         self.flaw = Some(message.flaw());
-        None
+        false
     }
 }
 
@@ -172,7 +171,6 @@ fn parse(body: &[u8]) -> Option<Message> {
         server: None,
         lease: None,
         times: (None, None),
-        text: None,
     };
     for (code, value) in options {
         let number = || value[..].try_into().ok().map(u32::from_be_bytes);
@@ -180,7 +178,6 @@ fn parse(body: &[u8]) -> Option<Message> {
             51 => message.lease = number(),
             53 => message.kind = value.first().copied().unwrap_or(0),
             54 => message.server = value.first_chunk::<4>().copied().map(Ipv4Addr::from),
-            56 => message.text = Some(String::from_utf8_lossy(&value).into_owned()),
             58 => message.times.0 = number(),
             59 => message.times.1 = number(),
             _ => {}
@@ -191,27 +188,23 @@ fn parse(body: &[u8]) -> Option<Message> {
 
 /// A filter of the kernel's (linux/filter.h): IPv4, UDP, whole, to port 67 or 68.
 fn filter() -> [libc::sock_filter; 12] {
-    const LOAD_HALF: u16 = 0x28;
-    const LOAD_BYTE: u16 = 0x30;
-    const LOAD_HALF_BEHIND: u16 = 0x48;
-    const LENGTH_OF_HEADER: u16 = 0xb1;
-    const JUMP_IF_EQUAL: u16 = 0x15;
-    const JUMP_IF_SET: u16 = 0x45;
-    const RETURN: u16 = 0x06;
-    let step = |code, jt, jf, k| libc::sock_filter { code, jt, jf, k };
+    use libc::{
+        BPF_ABS, BPF_B, BPF_H, BPF_IND, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_LDX, BPF_MSH,
+        BPF_RET,
+    };
     [
-        step(LOAD_HALF, 0, 0, 12),
-        step(JUMP_IF_EQUAL, 0, 8, 0x0800),
-        step(LOAD_BYTE, 0, 0, 23),
-        step(JUMP_IF_EQUAL, 0, 6, 17),
-        step(LOAD_HALF, 0, 0, 20),
-        step(JUMP_IF_SET, 4, 0, 0x3fff),
-        step(LENGTH_OF_HEADER, 0, 0, 14),
-        step(LOAD_HALF_BEHIND, 0, 0, 16),
-        step(JUMP_IF_EQUAL, 2, 0, 68),
-        step(JUMP_IF_EQUAL, 1, 0, 67),
-        step(RETURN, 0, 0, 0),
-        step(RETURN, 0, 0, u32::MAX),
+        op(BPF_LD | BPF_H | BPF_ABS, 12, 0, 0),
+        op(BPF_JMP | BPF_JEQ, 0x0800, 0, 8),
+        op(BPF_LD | BPF_B | BPF_ABS, 23, 0, 0),
+        op(BPF_JMP | BPF_JEQ, 17, 0, 6),
+        op(BPF_LD | BPF_H | BPF_ABS, 20, 0, 0),
+        op(BPF_JMP | BPF_JSET, 0x3fff, 4, 0),
+        op(BPF_LDX | BPF_B | BPF_MSH, 14, 0, 0),
+        op(BPF_LD | BPF_H | BPF_IND, 16, 0, 0),
+        op(BPF_JMP | BPF_JEQ, 68, 2, 0),
+        op(BPF_JMP | BPF_JEQ, 67, 1, 0),
+        op(BPF_RET, 0, 0, 0),
+        op(BPF_RET, u32::MAX, 0, 0),
     ]
 }
 

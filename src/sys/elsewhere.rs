@@ -59,7 +59,7 @@ pub fn by_cookie() -> HashMap<u64, PathBuf> {
 /// The links of other namespaces that are on the link of this one with that index, such as
 /// the macvlans of containers. A namespace that has neither name nor process is not seen.
 pub fn links_on(index: u32) -> Result<Vec<Link>> {
-    let here = netns::here()?;
+    let here = Netns::here()?;
     let here = here.as_fd();
     // One may be gone by now, or not be ours to enter.
     let visit = |path: PathBuf| {

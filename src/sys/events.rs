@@ -10,11 +10,13 @@ use netlink_sys::{Socket, SocketAddr};
 use nix::errno::Errno;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg, setsockopt, sockopt};
 
+use super::elsewhere;
 use super::firewall::LegacyWatch;
 use super::link::{self, Link};
 use super::netlink::NetlinkSocket;
 use super::netlink::attribute::{attribute, number};
-use super::{elsewhere, netns};
+use super::netns::Netns;
+use super::socket::{self, op};
 
 /// The length of `struct nlmsghdr`.
 const HEADER: usize = 16;
@@ -53,7 +55,7 @@ pub enum Event {
     Overflow,
 }
 
-fn subscribed(protocol: isize, groups: &[u32]) -> io::Result<Socket> {
+pub(super) fn subscribed(protocol: isize, groups: &[u32]) -> io::Result<Socket> {
     let mut socket = Socket::new(protocol)?;
     socket.bind(&SocketAddr::new(0, 0))?;
     let mut groups = groups.iter();
@@ -70,7 +72,7 @@ pub struct RouteEvents {
 }
 
 fn own_number() -> io::Result<Option<i32>> {
-    let here = netns::here().map_err(io::Error::other)?;
+    let here = Netns::here().map_err(io::Error::other)?;
     let number =
         NetlinkSocket::open().and_then(|mut it| elsewhere::number_of(&mut it, here.as_fd()));
     number.map_err(io::Error::other)
@@ -163,13 +165,8 @@ fn receive(socket: &Socket, datagram: &mut [u8]) -> nix::Result<(usize, Option<i
 }
 
 fn listen_to_all(socket: &Socket) -> io::Result<()> {
-    let on: libc::c_int = 1;
-    set_option(
-        socket,
-        libc::SOL_NETLINK,
-        libc::NETLINK_LISTEN_ALL_NSID,
-        &on,
-    )
+    let option = libc::NETLINK_LISTEN_ALL_NSID;
+    Ok(socket::set(socket, libc::SOL_NETLINK, option, &1_i32)?)
 }
 
 /// A notification has one message, or several about the same thing.
@@ -204,12 +201,6 @@ fn ignore_neighbours(socket: &Socket) -> io::Result<()> {
     use libc::{BPF_ABS, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, BPF_W};
     /// The first attribute's value, which is NDA_DST (`neigh_fill_info`).
     const ADDRESS: u32 = HEADER as u32 + 16;
-    let op = |code: u32, k: u32, jt, jf| libc::sock_filter {
-        code: code as u16,
-        jt,
-        jf,
-        k,
-    };
     // A filter loads big-endian numbers, and netlink has the host's order.
     let loaded = |value: u16| u32::from(value.to_be());
     let mut program = [
@@ -228,19 +219,7 @@ fn ignore_neighbours(socket: &Socket) -> io::Result<()> {
         op(BPF_RET, u32::MAX, 0, 0),
         op(BPF_RET, 0, 0, 0),
     ];
-    let program = libc::sock_fprog {
-        len: program.len() as u16,
-        filter: program.as_mut_ptr(),
-    };
-    set_option(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)
-}
-
-fn set_option<T>(socket: &Socket, level: i32, name: i32, value: &T) -> io::Result<()> {
-    let (fd, size) = (socket.as_raw_fd(), size_of::<T>() as libc::socklen_t);
-    // SAFETY: the kernel reads `size` bytes of `value`, and what they point to, during the call.
-    #[allow(unsafe_code)]
-    let result = unsafe { libc::setsockopt(fd, level, name, (&raw const *value).cast(), size) };
-    Ok(Errno::result(result).map(drop)?)
+    Ok(socket::set_filter(socket, &mut program)?)
 }
 
 /// Changes of the host's firewall, in nf_tables and in the legacy tables, and of nf_tables in other namespaces.

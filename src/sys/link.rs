@@ -395,12 +395,8 @@ pub fn index(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<u32> {
 // write them. So they are read here. The numbers are those of linux/if_link.h.
 
 /// The length of `struct ifinfomsg` (linux/rtnetlink.h), which the attributes follow.
-const IFINFOMSG: usize = 16;
+pub(super) const IFINFOMSG: usize = 16;
 
-const IFF_UP: u32 = 1;
-const IFF_RUNNING: u32 = 1 << 6;
-const IFF_PROMISC: u32 = 1 << 8;
-const IFF_LOWER_UP: u32 = 1 << 16;
 /// The state of an interface that has not reported one yet (linux/if.h).
 const IF_OPER_UNKNOWN: u8 = 0;
 const AF_INET6: u16 = libc::AF_INET6 as u16;
@@ -426,9 +422,11 @@ pub(super) fn read(body: &[u8]) -> Option<Link> {
     let mut link = Link {
         index: number(body.get(4..8)?)?,
         hardware: u16::from_ne_bytes([*body.get(2)?, *body.get(3)?]),
-        up: flags & IFF_UP != 0,
-        carrier: flags & IFF_LOWER_UP != 0,
-        flags: Vec::from_iter((flags & IFF_PROMISC != 0).then_some(BridgeFlag::Promiscuous)),
+        up: flags & libc::IFF_UP as u32 != 0,
+        carrier: flags & libc::IFF_LOWER_UP as u32 != 0,
+        flags: Vec::from_iter(
+            (flags & libc::IFF_PROMISC as u32 != 0).then_some(BridgeFlag::Promiscuous),
+        ),
         ..Link::default()
     };
     let mut state = IF_OPER_UNKNOWN;
@@ -457,7 +455,7 @@ pub(super) fn read(body: &[u8]) -> Option<Link> {
     // Some kinds never say; an end of a veth pair does, a moment after it was made
     // (`rfc2863_policy` in net/core/link_watch.c).
     let says = state != IF_OPER_UNKNOWN || link.kind.as_deref() != Some("veth");
-    link.running = flags & IFF_RUNNING != 0 && says;
+    link.running = flags & libc::IFF_RUNNING as u32 != 0 && says;
     Some(link)
 }
 

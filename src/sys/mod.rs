@@ -52,6 +52,7 @@ pub mod reach;
 pub mod route;
 pub mod router;
 pub mod signal;
+mod socket;
 pub mod static_route;
 pub mod store_id;
 pub mod sysctl;

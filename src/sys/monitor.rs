@@ -5,10 +5,11 @@ use std::io::{self, ErrorKind};
 use std::os::fd::AsFd;
 use std::time::Instant;
 
-use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
+use libc::{RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR, RTNLGRP_LINK};
+use netlink_sys::{Socket, protocols::NETLINK_ROUTE};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use rtnetlink::MulticastGroup;
 
+use super::events::subscribed;
 use super::signal::Interrupt;
 
 const BATCH: u32 = 256;
@@ -20,26 +21,20 @@ pub struct LinkEvents {
 impl LinkEvents {
     /// Subscribes: from here on, nothing that happens is missed. Look after this.
     pub fn subscribe() -> io::Result<Self> {
-        Self::subscribe_to(&[MulticastGroup::Link])
+        Self::subscribe_to(&[RTNLGRP_LINK])
     }
 
     pub fn subscribe_to_addresses() -> io::Result<Self> {
-        Self::subscribe_to(&[MulticastGroup::Link, MulticastGroup::Ipv6Ifaddr])
+        Self::subscribe_to(&[RTNLGRP_LINK, RTNLGRP_IPV6_IFADDR])
     }
 
     /// The same for addresses of both families.
     pub fn subscribe_to_all_addresses() -> io::Result<Self> {
-        use MulticastGroup::{Ipv4Ifaddr, Ipv6Ifaddr, Link};
-        Self::subscribe_to(&[Link, Ipv4Ifaddr, Ipv6Ifaddr])
+        Self::subscribe_to(&[RTNLGRP_LINK, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR])
     }
 
-    fn subscribe_to(groups: &[MulticastGroup]) -> io::Result<Self> {
-        let mut socket = Socket::new(NETLINK_ROUTE)?;
-        socket.bind(&SocketAddr::new(0, 0))?;
-        for group in groups {
-            socket.add_membership(*group as u32)?;
-        }
-        Ok(Self { socket })
+    fn subscribe_to(groups: &[u32]) -> io::Result<Self> {
+        subscribed(NETLINK_ROUTE, groups).map(|socket| Self { socket })
     }
 
     /// Sleeps until something happened, a signal arrived or the time has come; without an end, as

@@ -12,6 +12,7 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 
 use super::netlink::KernelResult;
 use super::signal::Interrupt;
+use super::socket::{op, set_filter};
 use crate::error::{Context, Result};
 use crate::spec::Mac;
 
@@ -110,9 +111,8 @@ fn ask_each(
 ) -> Result<Answers> {
     let cannot = || "cannot ask the neighbours".to_owned();
     let mut answers = Answers {
-        from: Vec::new(),
-        macs: Vec::new(),
         spent: sockets(link, questions).or_failed(cannot)?,
+        ..Answers::default()
     };
     let mut again = Instant::now();
     while let Some(left) = unanswered(questions, &answers.from) {
@@ -188,7 +188,7 @@ pub(super) fn packet_socket(
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = socket(AddressFamily::Packet, SockType::Raw, flags, None)?;
     if let Some(steps) = filter {
-        attach(&socket, steps)?;
+        set_filter(&socket, steps)?;
     }
     let address = address(link, protocol);
     // SAFETY: the address is live for the call, with its true length.
@@ -215,38 +215,15 @@ fn address(link: u32, protocol: i32) -> libc::sockaddr_ll {
 
 /// A filter of the kernel's (linux/filter.h): next header ICMPv6, type 136.
 fn only_advertisements() -> [libc::sock_filter; 6] {
-    const LOAD_BYTE: u16 = 0x30;
-    const JUMP_IF_EQUAL: u16 = 0x15;
-    const RETURN: u16 = 0x06;
-    let step = |code, jt, jf, k| libc::sock_filter { code, jt, jf, k };
+    use libc::{BPF_ABS, BPF_B, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET};
     [
-        step(LOAD_BYTE, 0, 0, NEXT_HEADER as u32),
-        step(JUMP_IF_EQUAL, 0, 3, ICMPV6.into()),
-        step(LOAD_BYTE, 0, 0, ICMPV6_TYPE as u32),
-        step(JUMP_IF_EQUAL, 0, 1, ADVERTISEMENT.into()),
-        step(RETURN, 0, 0, u32::MAX),
-        step(RETURN, 0, 0, 0),
+        op(BPF_LD | BPF_B | BPF_ABS, NEXT_HEADER as u32, 0, 0),
+        op(BPF_JMP | BPF_JEQ, ICMPV6.into(), 0, 3),
+        op(BPF_LD | BPF_B | BPF_ABS, ICMPV6_TYPE as u32, 0, 0),
+        op(BPF_JMP | BPF_JEQ, ADVERTISEMENT.into(), 0, 1),
+        op(BPF_RET, u32::MAX, 0, 0),
+        op(BPF_RET, 0, 0, 0),
     ]
-}
-
-fn attach(socket: &OwnedFd, steps: &mut [libc::sock_filter]) -> KernelResult<()> {
-    let program = libc::sock_fprog {
-        len: steps.len() as u16,
-        filter: steps.as_mut_ptr(),
-    };
-    // SAFETY: the kernel copies the program, which is live for the call.
-    #[allow(unsafe_code)]
-    let status = unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            libc::SOL_SOCKET,
-            libc::SO_ATTACH_FILTER,
-            (&raw const program).cast(),
-            size_of::<libc::sock_fprog>() as libc::socklen_t,
-        )
-    };
-    Errno::result(status)?;
-    Ok(())
 }
 
 fn send(socket: &OwnedFd, link: u32, frame: &[u8]) -> KernelResult<()> {

@@ -46,7 +46,8 @@ impl Netns {
 
     /// The namespace of this thread.
     pub fn here() -> Result<Self> {
-        Self::open(Path::new(HERE))
+        let here = open_here().and_then(Self::of_proc);
+        here.map_err(|errno| cannot_open(Path::new(HERE), errno))
     }
 
     /// The namespace behind an open descriptor; `name` is for messages.
@@ -164,10 +165,8 @@ impl Home {
         if let Some(home) = HOME.take() {
             return Ok(home);
         }
-        let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC;
-        let netns = Netns::of_proc(open(HERE, flags, Mode::empty())?)?;
         Ok(Self {
-            netns,
+            netns: Netns::of_proc(open_here()?)?,
             entered: false,
         })
     }
@@ -245,9 +244,8 @@ fn namespace_type(fd: BorrowedFd<'_>) -> Option<i32> {
     (kind >= 0).then_some(kind)
 }
 
-pub fn here() -> Result<OwnedFd> {
-    let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC;
-    open(HERE, flags, Mode::empty()).map_err(|errno| cannot_open(Path::new(HERE), errno))
+fn open_here() -> nix::Result<OwnedFd> {
+    open(HERE, OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())
 }
 
 pub fn cookie_here() -> u64 {
@@ -328,7 +326,7 @@ impl PinnedProcess {
 pub fn create() -> Result<OwnedFd> {
     let thread = std::thread::Builder::new().name("netns".into()).spawn(|| {
         nix::sched::unshare(CloneFlags::CLONE_NEWNET)?;
-        open(HERE, OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())
+        open_here()
     });
     let thread = thread.map_err(|error| Error::failed("cannot start a thread").because(error))?;
     match thread.join() {

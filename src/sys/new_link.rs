@@ -11,7 +11,6 @@ use netlink_packet_core::DefaultNla;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{
     InfoMacVlan, IpVlanMode, LinkAttribute, LinkMessage, MacVlanMacAddressMode, MacVlanMode,
-    VlanProtocol as LinkProtocol,
 };
 use rtnetlink::{LinkDummy, LinkIpVlan, LinkMacVlan, LinkMessageBuilder, LinkUnspec, LinkVlan};
 
@@ -141,12 +140,8 @@ pub fn add_vlan(
     parent: u32,
     (id, protocol): (VlanId, VlanProtocol),
 ) -> KernelResult<()> {
-    let protocol = match protocol {
-        VlanProtocol::Dot1q => LinkProtocol::Ieee8021Q,
-        VlanProtocol::Dot1ad => LinkProtocol::Ieee8021Ad,
-    };
     let builder = LinkVlan::new(link.name.as_str(), parent, id.get());
-    link.add(netlink, builder.protocol(protocol))
+    link.add(netlink, builder.protocol(protocol.ethertype().into()))
 }
 
 /// Makes a link that leads nowhere (drivers/net/dummy.c).

@@ -112,22 +112,7 @@ fn forbid_fragments(socket: &OwnedFd, to: IpAddr) -> nix::Result<()> {
             (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER)
         }
     };
-    let (value, size) = (
-        libc::IP_PMTUDISC_PROBE,
-        size_of::<libc::c_int>() as libc::socklen_t,
-    );
-    // SAFETY: the kernel reads `size` bytes of `value` during the call.
-    #[allow(unsafe_code)]
-    let result = unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            level,
-            name,
-            (&raw const value).cast(),
-            size,
-        )
-    };
-    Errno::result(result).map(drop)
+    super::socket::set(socket, level, name, &libc::IP_PMTUDISC_PROBE)
 }
 
 /// An echo request (RFC 792, RFC 4443). Of IPv6, the kernel writes the checksum.

@@ -9,12 +9,10 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{InfoData, InfoKind, LinkAttribute, LinkInfo, LinkMessage};
 use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 
-use super::link::{self, Link};
+use super::link::{self, IFINFOMSG, Link};
 use super::netlink::attribute::{self, Attributes, Writer, attribute, number, octets, without_end};
 use super::netlink::{KernelResult, NetlinkSocket};
 use crate::spec::{Encap, IfName, Mac, TunnelKind};
-
-const IFINFOMSG: usize = 16;
 
 /// IFLA_GRE_* (linux/if_tunnel.h).
 mod gre {
@@ -209,7 +207,8 @@ pub(super) fn read(body: &[u8]) -> Option<Found> {
     Some(Found { link, encap, dev })
 }
 
-fn empty(kind: TunnelKind) -> Encap {
+/// The encapsulation of a tunnel of which only the kind is known.
+pub const fn empty(kind: TunnelKind) -> Encap {
     Encap {
         kind,
         local: None,

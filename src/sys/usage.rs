@@ -114,9 +114,9 @@ impl Controllers {
         match self {
             Self::V1 { disk, .. } => {
                 let name = "blkio.throttle.io_service_bytes_recursive";
-                disk_v1(&text(files, &disk.join(group), name))
+                disk_v1(&files.read(&disk.join(group), name))
             }
-            Self::V2(root) => disk_v2(&text(files, &root.join(group), "io.stat")),
+            Self::V2(root) => disk_v2(&files.read(&root.join(group), "io.stat")),
         }
     }
 
@@ -128,15 +128,11 @@ impl Controllers {
                 Duration::from_nanos(used.unwrap_or(0))
             }
             Self::V2(root) => {
-                let told = text(files, &root.join(group), "cpu.stat");
+                let told = files.read(&root.join(group), "cpu.stat");
                 Duration::from_micros(field(&told, "usage_usec"))
             }
         }
     }
-}
-
-fn text(files: &Files, group: &Path, name: &'static str) -> String {
-    files.read(group, name)
 }
 
 fn parsed(text: &str) -> Option<u64> {
@@ -177,7 +173,7 @@ fn memory_v1(files: &Files, group: &Path) -> Memory {
         usage: number(files, group, "memory.usage_in_bytes").unwrap_or(0),
         ..Memory::default()
     };
-    for (name, value) in fields(&text(files, group, "memory.stat")) {
+    for (name, value) in fields(&files.read(group, "memory.stat")) {
         // Most of the many lines are nothing that is told here.
         let place = match name {
             "hierarchical_memory_limit" => {
@@ -205,7 +201,7 @@ fn memory_v2(files: &Files, group: &Path) -> Memory {
         swap: number(files, group, "memory.swap.current").unwrap_or(0),
         ..Memory::default()
     };
-    for (name, value) in fields(&text(files, group, "memory.stat")) {
+    for (name, value) in fields(&files.read(group, "memory.stat")) {
         let place = match name {
             "inactive_file" => &mut memory.inactive,
             "anon" => &mut memory.anonymous,
@@ -376,8 +372,8 @@ impl Controllers {
 }
 
 fn detail_v1(files: &Files, cpu: &Path, limits: &Path, memory: &Path) -> Detail {
-    let times = text(files, cpu, "cpuacct.stat");
-    let by_processor = text(files, cpu, "cpuacct.usage_percpu");
+    let times = files.read(cpu, "cpuacct.stat");
+    let by_processor = files.read(cpu, "cpuacct.usage_percpu");
     let by_processor = by_processor.split_ascii_whitespace();
     let by_processor = by_processor.filter_map(|one| one.parse().ok());
     let limit = |name| setting(files, limits, name).map(|one| one as f64);
@@ -388,19 +384,19 @@ fn detail_v1(files: &Files, cpu: &Path, limits: &Path, memory: &Path) -> Detail 
         cpu_system: field(&times, "system") as f64 / TICKS,
         cpu_period: limit("cpu.cfs_period_us"),
         cpu_quota,
-        throttling: cpu_quota.map(|_| Throttling::read(&text(files, limits, "cpu.stat"))),
+        throttling: cpu_quota.map(|_| Throttling::read(&files.read(limits, "cpu.stat"))),
         cpu_shares: limit("cpu.shares"),
         limit_hits: number(files, memory, "memory.failcnt").unwrap_or(0),
         most_memory: number(files, memory, "memory.max_usage_in_bytes").unwrap_or(0),
         reservation: limited(files, memory, "memory.soft_limit_in_bytes").unwrap_or(0),
         swap_limit: limited(files, memory, "memory.memsw.limit_in_bytes").unwrap_or(0),
-        processes: text(files, memory, "cgroup.procs").lines().count(),
+        processes: files.read(memory, "cgroup.procs").lines().count(),
         devices: Vec::new(),
     }
 }
 
 fn detail_v2(files: &Files, group: &Path) -> Detail {
-    let times = text(files, group, "cpu.stat");
+    let times = files.read(group, "cpu.stat");
     let seconds = |key| field(&times, key) as f64 / 1e6;
     let limit = files.read_setting(group, "cpu.max");
     let mut limit = limit.split_ascii_whitespace().map(|one| one.parse().ok());
@@ -415,12 +411,12 @@ fn detail_v2(files: &Files, group: &Path) -> Detail {
         throttling: cpu_quota.map(|_| Throttling::read(&times)),
         cpu_period: limit.next().flatten(),
         cpu_shares: setting(files, group, "cpu.weight").map(shares),
-        limit_hits: field(&text(files, group, "memory.events"), "max"),
+        limit_hits: field(&files.read(group, "memory.events"), "max"),
         most_memory: number(files, group, "memory.peak").unwrap_or(0),
         reservation: setting(files, group, "memory.low").unwrap_or(0),
         swap_limit: setting(files, group, "memory.swap.max").unwrap_or(0),
-        processes: text(files, group, "cgroup.procs").lines().count(),
-        devices: devices_v2(&text(files, group, "io.stat")),
+        processes: files.read(group, "cgroup.procs").lines().count(),
+        devices: devices_v2(&files.read(group, "io.stat")),
     }
 }
 
@@ -432,7 +428,7 @@ fn device(text: &str) -> Option<(i32, i32)> {
 fn devices_v1(files: &Files, group: &Path) -> Vec<Device> {
     let mut all: Vec<Device> = Vec::new();
     let mut add = |name: &'static str, of: fn(&mut Device, &str, u64)| {
-        for line in text(files, group, name).lines() {
+        for line in files.read(group, name).lines() {
             let words: Vec<&str> = line.split(' ').collect();
             let [number, way, value] = words[..] else {
                 continue;

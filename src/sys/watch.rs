@@ -1,5 +1,5 @@
 //! Descriptors that become readable when a process ends (pidfd_open(2)), a directory changes
-//! (inotify(7)) or the clock is set (timerfd_create(2)).
+//! (inotify(7)) or the clock is set (timerfd_create(2)), and the runtime that waits for them.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -10,6 +10,9 @@ use nix::sys::time::TimeSpec;
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+use tokio::runtime::{Builder, Runtime};
+
+use crate::error::{Context as _, Result};
 
 /// A descriptor that is readable once the process has ended. The caller makes sure that it is the
 /// right process.
@@ -45,6 +48,12 @@ pub fn clock() -> io::Result<TimerFd> {
     let flags = TimerSetTimeFlags::TFD_TIMER_ABSTIME | TimerSetTimeFlags::TFD_TIMER_CANCEL_ON_SET;
     timer.set(never, flags)?;
     Ok(timer)
+}
+
+/// A runtime with I/O and timers that runs on the calling thread.
+pub fn runtime() -> Result<Runtime> {
+    let runtime = Builder::new_current_thread().enable_all().build();
+    runtime.or_failed(|| "cannot start the runtime".into())
 }
 
 /// Registers a descriptor with the current runtime.

@@ -81,12 +81,9 @@ pub fn firewall() -> Vec<Check> {
         Err(error) => return vec![Check::of_error("firewall", Status::Warn, &error)],
     };
     let warnings = state.families.iter().filter_map(|one| one.unread.clone());
-    let warnings = warnings.map(|warning| {
-        let check = Check::new("firewall", Status::Warn, warning.detail);
-        match warning.fix {
-            Some(fix) => check.fix(fix),
-            None => check,
-        }
+    let warnings = warnings.map(|warning| Check {
+        fix: warning.fix,
+        ..Check::new("firewall", Status::Warn, warning.detail)
     });
     state.families.iter().map(family).chain(warnings).collect()
 }

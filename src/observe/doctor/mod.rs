@@ -56,11 +56,10 @@ impl Check {
 
     /// A check that failed, with the hints of its error as the fix.
     fn of_error(check: impl Into<String>, status: Status, error: &Error) -> Self {
-        let mut made = Self::new(check, status, error.to_string());
-        if !error.hints().is_empty() {
-            made.fix = Some(error.hints().join("; "));
+        Self {
+            fix: (!error.hints().is_empty()).then(|| error.hints().join("; ")),
+            ..Self::new(check, status, error.to_string())
         }
-        made
     }
 }
 

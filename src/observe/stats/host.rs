@@ -8,7 +8,7 @@ use nix::sys::statvfs::statvfs;
 use procfs::{Current, CurrentSI, KernelStats, LoadAverage, Meminfo, Uptime};
 use serde::Serialize;
 
-use super::{Interface, Purpose, Traffic, rounded};
+use super::{Interface, Purpose, rounded};
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::ops::attachment::link::names;
@@ -138,17 +138,7 @@ impl Host {
 /// Interfaces with counters only, which needs no link dump.
 fn counted(now: &HostLook) -> Vec<Interface> {
     let own = now.counters.iter().filter(|one| !names::is_end(&one.name));
-    let all = own.map(|one| Interface {
-        ifname: one.name.clone(),
-        link: None,
-        vlan: None,
-        network: None,
-        tenant: None,
-        addresses: Vec::new(),
-        received: Traffic::of(one.received, None, 0.0),
-        sent: Traffic::of(one.sent, None, 0.0),
-    });
-    all.collect()
+    own.map(|now| Interface::new(now, None, 0.0)).collect()
 }
 
 /// Disk file systems that have an anonymous device number (major 0).
@@ -226,29 +216,16 @@ fn interfaces(
         .iter()
         .filter(|link| !is_end(link) || tenant(link).is_some());
     let all = own.filter_map(|link| {
-        let of = |look: &HostLook| {
-            look.counters
-                .iter()
-                .find(|one| one.name == link.name)
-                .cloned()
-        };
-        let (now, before) = (of(now)?, of(before));
+        let is_own = |counters: &&Counters| counters.name == link.name;
+        let now = now.counters.iter().find(is_own)?;
         let master = link
             .master
             .and_then(|index| links.iter().find(|one| one.index == index));
         Some(Interface {
-            ifname: link.name.clone(),
             link: master.map(|master| master.name.clone()),
             vlan: link.vlan.map(|(id, _)| id.to_string()),
-            network: None,
             tenant: tenant(link),
-            addresses: Vec::new(),
-            received: Traffic::of(
-                now.received,
-                before.as_ref().map(|one| one.received),
-                seconds,
-            ),
-            sent: Traffic::of(now.sent, before.as_ref().map(|one| one.sent), seconds),
+            ..Interface::new(now, before.counters.iter().find(is_own), seconds)
         })
     });
     Ok(all.collect())

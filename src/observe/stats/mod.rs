@@ -57,7 +57,7 @@ pub struct ImageUse {
 }
 
 /// A container, or a namespace that netpipe has connected.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub struct Container {
     /// The name in the syntax of TARGET.
     pub target: String,
@@ -102,7 +102,7 @@ pub struct Load {
     pub tasks: u64,
 }
 
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 pub struct Interface {
     pub ifname: String,
     /// The link that netpipe attached it to.
@@ -117,6 +117,17 @@ pub struct Interface {
     pub addresses: Vec<IpAddr>,
     pub received: Traffic,
     pub sent: Traffic,
+}
+
+impl Interface {
+    fn new(now: &Counters, before: Option<&Counters>, seconds: f64) -> Self {
+        Self {
+            ifname: now.name.clone(),
+            received: Traffic::of(now.received, before.map(|before| before.received), seconds),
+            sent: Traffic::of(now.sent, before.map(|before| before.sent), seconds),
+            ..Self::default()
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default, Serialize)]
@@ -457,17 +468,13 @@ impl Measured<'_> {
         let all = now.iter().map(|one| {
             let before = before.iter().find(|before| before.name == one.name);
             let attached = wiring.of(target, &one.name);
-            let traffic =
-                |of: fn(&Counters) -> Flow| Traffic::of(of(one), before.map(of), self.seconds);
             Interface {
-                ifname: one.name.clone(),
                 link: attached.map(|attached| attached.link.clone()),
                 vlan: attached.and_then(|attached| attached.vlan.clone()),
                 network: attached.and_then(|attached| attached.network.clone()),
                 tenant: attached.and_then(|attached| attached.tenant.clone()),
                 addresses: attached.map_or_else(Vec::new, |it| it.addresses.clone()),
-                received: traffic(|one| one.received),
-                sent: traffic(|one| one.sent),
+                ..Interface::new(one, before, self.seconds)
             }
         });
         all.collect()
@@ -516,18 +523,11 @@ impl Container {
             interfaces: used.interfaces(&target, wiring),
             ports: wiring.ports(&target, Vec::new()),
             target,
-            id: None,
-            engine: None,
             state: "running".into(),
-            image: String::new(),
-            command: String::new(),
-            created: 0,
-            engine_networks: Vec::new(),
-            other_networks: Vec::new(),
-            labels: BTreeMap::new(),
             usage: used.load(),
             used: used.now.and_then(|now| now.usage),
             group: spot.group.clone(),
+            ..Self::default()
         })
     }
 

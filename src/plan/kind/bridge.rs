@@ -2,7 +2,6 @@
 
 use super::{USUAL_MTU, Wanted, pair};
 use crate::error::Result;
-use crate::plan::nic_step::NicStep;
 use crate::plan::vlan_step::VlanStep;
 use crate::plan::{Side, Step};
 use crate::registry::record::{OWN_BRIDGE, auto_bridge, is_auto_bridge};
@@ -45,14 +44,11 @@ pub fn make(
     }];
     let accept_ra = accept_ra.filter(|_| mtu.is_none_or(|mtu| mtu >= LEAST_MTU_OF_IPV6));
     steps.extend(ignore_ra(name, accept_ra));
-    steps.extend([marked(name, mark), Step::up(Side::Host, name)]);
+    steps.extend([
+        Step::mark_newborn(Side::Host, name, mark),
+        Step::up(Side::Host, name),
+    ]);
     steps
-}
-
-/// The step that marks a bridge which was made to be marked so.
-fn marked(name: &IfName, mark: String) -> Step {
-    let (side, name) = (Side::Host, name.clone());
-    Step::Nic(NicStep::Mark { side, name, mark })
 }
 
 /// Whether a command that was killed had made this bridge for an attachment, and did not come to
@@ -68,7 +64,7 @@ pub fn finish(bridge: &Link, store: Option<StoreId>, accept_ra: Option<&str>) ->
     }
     let name: IfName = bridge.name.parse()?;
     let mut steps: Vec<_> = ignore_ra(&name, accept_ra).into_iter().collect();
-    steps.push(marked(&name, auto_bridge(store)));
+    steps.push(Step::mark_newborn(Side::Host, &name, auto_bridge(store)));
     steps.extend((!bridge.up).then(|| Step::up(Side::Host, &name)));
     Ok(steps)
 }

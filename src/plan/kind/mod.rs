@@ -9,7 +9,6 @@ pub mod routed;
 pub mod veth;
 
 use super::new_link::{NewLink, Virtual};
-use super::nic_step::NicStep;
 use super::step::VethPair;
 use super::{Side, Step};
 use crate::error::{Error, Result};
@@ -74,11 +73,7 @@ fn pair(record: &AttachmentRecord, bridge: Option<IfName>, master: Option<u32>) 
 /// The step that marks a link which is found and deleted in the target.
 fn mark(record: &AttachmentRecord) -> Step {
     if record.shares_mac() {
-        return Step::Nic(NicStep::Mark {
-            side: Side::Target,
-            name: record.owner.ifname.clone(),
-            mark: record.mark(),
-        });
+        return Step::mark_newborn(Side::Target, &record.owner.ifname, record.mark());
     }
     Step::mark(Side::Target, &record.owner.ifname, record.mark())
 }

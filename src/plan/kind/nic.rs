@@ -69,11 +69,7 @@ fn vlans(record: &AttachmentRecord, nic: &Nic) -> Result<Vec<Step>> {
         }
         // One that a crash left unfinished is marked as well.
         if vlan.found.as_ref().is_none_or(is_newborn) {
-            steps.push(Step::Nic(NicStep::Mark {
-                side: Side::Host,
-                name: name.clone(),
-                mark,
-            }));
+            steps.push(Step::mark_newborn(Side::Host, &name, mark));
         }
         if !vlan.found.as_ref().is_some_and(|link| link.up) {
             steps.push(Step::up(Side::Host, &name));
@@ -105,11 +101,7 @@ pub fn shim(site: &ShimState) -> Vec<Step> {
             })),
             IpAddr::V4(_) => None,
         }));
-        steps.push(Step::Nic(NicStep::Mark {
-            side: Side::Host,
-            name: name.clone(),
-            mark: site.shim.mark.clone(),
-        }));
+        steps.push(Step::mark_newborn(Side::Host, name, site.shim.mark.clone()));
     } else if !site.found.as_ref().is_some_and(|link| link.up) {
         steps.push(Step::up(Side::Host, name));
     }

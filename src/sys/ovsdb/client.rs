@@ -87,8 +87,7 @@ impl Client {
         self.next_id += 1;
         let id = json!(self.next_id);
         let request = json!({ "method": "transact", "params": params, "id": id });
-        self.transport
-            .send(request.to_string().as_bytes(), deadline)?;
+        self.transport.send(&request, deadline)?;
         let answer = loop {
             if let Some((_, answer)) = self.receive(deadline)?.filter(|(of, _)| *of == id) {
                 break answer;
@@ -118,8 +117,7 @@ impl Client {
             "method": "monitor", "params": [DATABASE, MONITOR, tables], "id": MONITOR
         });
         let deadline = Instant::now() + PATIENCE;
-        self.transport
-            .send(request.to_string().as_bytes(), deadline)
+        self.transport.send(&request, deadline)
     }
 
     /// Calls `changed` with the name of each bridge, port and interface: first of all, then of each that
@@ -133,15 +131,14 @@ impl Client {
         });
         let request = json!({ "method": "monitor", "params": [DATABASE, 0, tables], "id": 0 });
         let soon = || Instant::now() + PATIENCE;
-        self.transport
-            .send(request.to_string().as_bytes(), soon())?;
+        self.transport.send(&request, soon())?;
         loop {
             let message = self.transport.receive(Instant::now() + YEAR)?;
             let tables = match message["method"].as_str() {
                 Some("echo") => {
                     let (params, id) = (&message["params"], &message["id"]);
                     let answer = json!({ "result": params, "error": null, "id": id });
-                    self.transport.send(answer.to_string().as_bytes(), soon())?;
+                    self.transport.send(&answer, soon())?;
                     continue;
                 }
                 Some(_) => &message["params"][1],
@@ -180,8 +177,7 @@ impl Client {
         match message.get("method").and_then(Value::as_str) {
             Some("echo") => {
                 let answer = json!({ "result": params, "error": null, "id": id });
-                self.transport
-                    .send(answer.to_string().as_bytes(), deadline)?;
+                self.transport.send(&answer, deadline)?;
                 return Ok(None);
             }
             Some("update") if params.get(0) == Some(&json!(MONITOR)) => {

@@ -44,8 +44,9 @@ impl Transport {
         })
     }
 
-    pub fn send(&mut self, bytes: &[u8], deadline: Instant) -> Result<()> {
-        let mut rest = bytes;
+    pub fn send(&mut self, message: &serde_json::Value, deadline: Instant) -> Result<()> {
+        let text = message.to_string();
+        let mut rest = text.as_bytes();
         while !rest.is_empty() {
             match self.socket.write(rest) {
                 Ok(0) => return Err(self.closed()),
@@ -72,7 +73,10 @@ impl Transport {
                 }
                 Ok(None) => {}
                 Err(Broken::NotJson) => return Err(self.garbage()),
-                Err(Broken::TooLong) => return Err(self.too_long()),
+                Err(Broken::TooLong) => {
+                    let why = format!("sends a message of more than {} MiB", LONGEST >> 20);
+                    return Err(self.wrong_server(&why));
+                }
             }
             // A peer that never stops sending does not stop the clock either.
             self.interrupt.check()?;
@@ -106,20 +110,15 @@ impl Transport {
             .hint("see if ovsdb-server hangs")
     }
 
-    pub(super) fn garbage(&self) -> Error {
-        self.lost("does not speak OVSDB").hint(
+    fn wrong_server(&self, why: &str) -> Error {
+        self.lost(why).hint(
             "the program there is not ovsdb-server: give the socket of ovsdb-server with --ovs-db \
              unix:/PATH",
         )
     }
 
-    fn too_long(&self) -> Error {
-        let bound = LONGEST >> 20;
-        self.lost(&format!("sends a message of more than {bound} MiB"))
-            .hint(
-                "the program there is not ovsdb-server: give the socket of ovsdb-server with \
-                 --ovs-db unix:/PATH",
-            )
+    pub(super) fn garbage(&self) -> Error {
+        self.wrong_server("does not speak OVSDB")
     }
 }
 

@@ -12,7 +12,7 @@ use super::store::Store;
 use super::value::bytes;
 use crate::error::Kind;
 use netpipe_store::types::prefix_end;
-use netpipe_store::{Compare, Op, RangeRequest, Txn};
+use netpipe_store::{Compare, Op, Txn};
 
 /// Have programs on many hosts wait for each other
 #[derive(Debug, Subcommand)]

@@ -9,7 +9,7 @@ use super::prelude::*;
 use super::store::{Store, needs_a_server};
 use netpipe_store::etcd::EtcdKv;
 use netpipe_store::watch::{Waker, Watchable as _};
-use netpipe_store::{Cache, Change, KeyRange, Kv, Location, RangeRequest};
+use netpipe_store::{Cache, Change, KeyRange, Kv, Location};
 
 /// The keys of a range, each time that they may have changed.
 pub struct Changes<'a> {

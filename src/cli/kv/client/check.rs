@@ -115,12 +115,8 @@ impl Perf {
     }
 
     async fn nothing_is_there(&self, remote: &Remote) -> Result<()> {
-        let request = pb::RangeRequest {
-            key: self.prefix.clone().into(),
-            range_end: prefix_end(self.prefix.as_bytes()),
-            limit: 1,
-            ..pb::RangeRequest::default()
-        };
+        let keys = RangeRequest::range(self.prefix.clone(), prefix_end(self.prefix.as_bytes()));
+        let request = pb::RangeRequest::from(keys.limit(1));
         match rpc!(remote.call(kv.range(request)))?.kvs.is_empty() {
             true => Ok(()),
             false => {

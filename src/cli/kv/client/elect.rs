@@ -66,10 +66,7 @@ async fn hold(
     leader: LeaderKey,
     printer: Printer<'_>,
 ) -> Result<()> {
-    let request = pb::RangeRequest {
-        key: leader.key.clone(),
-        ..pb::RangeRequest::default()
-    };
+    let request = pb::RangeRequest::from(RangeRequest::key(leader.key.clone()));
     printer.print_next(&rpc!(remote.call(kv.range(request)))?)?;
     if let Stop::Lost(error) = session.stop().await {
         return Err(error);

@@ -125,10 +125,7 @@ async fn health(one: One) -> Health {
 /// is an answer too.
 async fn illness(one: Result<Remote>) -> Result<()> {
     let one = one?;
-    let request = pb::RangeRequest {
-        key: b"health".to_vec(),
-        ..pb::RangeRequest::default()
-    };
+    let request = pb::RangeRequest::from(RangeRequest::key(b"health".to_vec()));
     if let Err(error) = rpc!(one.ask(kv.range(request)))
         && !error.to_string().contains("permission denied")
     {

@@ -1,14 +1,12 @@
 //! `netpipe kv lock`
 
 use std::ffi::OsString;
-use std::io::IsTerminal as _;
 use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
-use nix::sys::signal::{Signal, kill};
 
 use super::prelude::*;
-use super::run::{Running, shell_status};
+use super::run::Program;
 use super::session::{Session, Stop};
 use super::value::bytes;
 use netpipe_store::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
@@ -87,10 +85,7 @@ async fn wait(
     session: &mut Session<'_>,
     printer: Printer<'_>,
 ) -> Result<()> {
-    let request = pb::RangeRequest {
-        key: held.key.clone(),
-        ..pb::RangeRequest::default()
-    };
+    let request = pb::RangeRequest::from(RangeRequest::key(held.key.clone()));
     let found = rpc!(remote.call(kv.range(request)))?;
     if found.kvs.is_empty() {
         return Err(Error::failed(
@@ -117,21 +112,13 @@ async fn work(
         ("ETCD_LOCK_KEY", key),
         ("ETCD_LOCK_REV", revision.to_string().into()),
     ];
-    let running = Running::start(program, &variables)?;
-    let id = running.id();
-    let end = running.end();
-    tokio::pin!(end);
-    let (mut lost, mut heard) = (false, false);
+    let mut program = Program::start(program, &variables)?;
+    let mut lost = false;
     let status = loop {
         tokio::select! {
-            status = &mut end => break status?,
+            status = program.end() => break status?,
             stop = session.stop() => match stop {
-                // A terminal sends the first one to the command, too.
-                Stop::Signal(Signal::SIGINT) if !heard && std::io::stdin().is_terminal() => {
-                    heard = true;
-                }
-                // The command may have ended already.
-                Stop::Signal(signal) => _ = kill(id, signal),
+                Stop::Signal(signal) => program.signal(signal),
                 Stop::Lost(error) => {
                     lost = true;
                     printer.out.warn(&format!("lost the lock while the command runs: {error}"));
@@ -140,7 +127,6 @@ async fn work(
         }
     };
     // Another client may have acquired the lock before the command ended.
-    let status = shell_status(status).max(lost.into());
-    printer.out.exit_with(status);
+    printer.out.exit_with(status.max(lost.into()));
     Ok(())
 }

@@ -56,6 +56,7 @@ mod prelude {
     pub(super) use super::print::{Answer, Done, Page, Printer, Table};
     pub(super) use super::remote::{Remote, Server, rpc};
     pub(super) use crate::error::{Context as _, Error, Result};
+    pub(super) use netpipe_store::RangeRequest;
     pub(super) use netpipe_store::proto::etcdserverpb as pb;
 }
 

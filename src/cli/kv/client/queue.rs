@@ -11,7 +11,7 @@ use super::prelude::*;
 use super::put::from_stdin;
 use super::store::Store;
 use super::value::bytes;
-use netpipe_store::{Compare, KeyValue, Op, RangeRequest, SortOrder, SortTarget, Txn};
+use netpipe_store::{Compare, KeyValue, Op, SortOrder, SortTarget, Txn};
 
 /// How many entries can be taken at once: a transaction has room for so many.
 const MOST: i64 = 100;

@@ -4,14 +4,15 @@ use std::future::Future;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Runtime;
 use tonic::{Code, Response, Status};
 
 use super::connect::Connect;
 use super::store::needs_a_server;
 use crate::cli::Global;
-use crate::error::{Context as _, Error, Result};
+use crate::error::{Error, Result};
 use crate::spec::shown;
+use crate::sys::watch;
 use netpipe_store::etcd::{Access, Connection, was_not_sent};
 use netpipe_store::proto::etcdserverpb::MemberListRequest;
 
@@ -61,11 +62,10 @@ impl Server {
 
     /// A server, and how long the options say that an answer may take.
     pub fn new(access: Access, patience: Option<Duration>) -> Result<Self> {
-        let runtime = Builder::new_current_thread().enable_all().build();
         Ok(Self {
             access,
             patience,
-            runtime: Rc::new(runtime.or_failed(|| "cannot start the runtime".into())?),
+            runtime: Rc::new(watch::runtime()?),
         })
     }
 

@@ -43,10 +43,6 @@ impl Running {
         Ok(Self { name, id, child })
     }
 
-    pub fn id(&self) -> Pid {
-        self.id
-    }
-
     /// Waits for its end, without keeping other tasks from their work.
     pub async fn end(self) -> Result<ExitStatus> {
         let Self {
@@ -88,7 +84,7 @@ impl Program {
     ) -> Result<Self> {
         let running = Running::start(command, variables)?;
         Ok(Self {
-            id: running.id(),
+            id: running.id,
             heard: Cell::new(false),
             end: Box::pin(running.end()),
         })
@@ -122,17 +118,22 @@ impl Program {
         caught.is_none_or(|mask| mask >> (signal as i32 - 1) & 1 == 1)
     }
 
-    /// Waits for its end, for ever if there is none; returns its status as a shell has it.
+    /// Waits for the program to exit, and returns its status as a shell reports it.
+    pub async fn end(&mut self) -> Result<u8> {
+        self.end.as_mut().await.map(shell_status)
+    }
+
+    /// The same, but waits forever if there is no program.
     pub async fn end_of(program: &mut Option<Self>) -> Result<u8> {
         match program {
-            Some(program) => program.end.as_mut().await.map(shell_status),
+            Some(program) => program.end().await,
             None => std::future::pending().await,
         }
     }
 }
 
 /// The status that a shell would have of a program: its own, or 128 and the signal's number.
-pub fn shell_status(status: ExitStatus) -> u8 {
+fn shell_status(status: ExitStatus) -> u8 {
     let code = status
         .code()
         .unwrap_or_else(|| 128 + status.signal().unwrap_or(0));

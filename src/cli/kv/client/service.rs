@@ -311,11 +311,7 @@ async fn least_used(remote: &Remote, name: &str, found: &[Place], lease: i64) ->
     let turn = format!("{USES}{name}");
     loop {
         let (key, range_end) = (turn.clone().into_bytes(), range(format!("{turn}/")).1);
-        let request = pb::RangeRequest {
-            key,
-            range_end,
-            ..pb::RangeRequest::default()
-        };
+        let request = pb::RangeRequest::from(RangeRequest::range(key, range_end));
         let uses = rpc!(remote.ask(kv.range(request)))?.kvs;
         let used = |place: &&Place| {
             let prefix = format!("{turn}/{}/", place.address);

@@ -18,6 +18,8 @@ Example:
   netpipe kv status")]
 pub struct Status {}
 
+const HEAD: &str = "NAME|ID|ROLE|BEHIND|SIZE|IN USE|VERSION|URL";
+
 /// How many entries a member may be behind before that is told.
 const BEHIND: u64 = 5_000;
 
@@ -251,11 +253,8 @@ impl Report {
             return printer.print(self);
         }
         let newest = self.newest();
-        let head = [
-            "NAME", "ID", "ROLE", "BEHIND", "SIZE", "IN USE", "VERSION", "URL",
-        ];
         let rows = self.rows.iter().map(|row| row.cells(newest));
-        printer.out.table(&head, rows);
+        printer.out.table(&Vec::from_iter(HEAD.split('|')), rows);
         for text in &self.wrong {
             printer.out.line(&format!("wrong: {text}"));
         }
@@ -272,10 +271,7 @@ impl Answer for Report {
     fn table(&self) -> Option<Table> {
         let newest = self.newest();
         let rows = self.rows.iter().map(|row| row.cells(newest));
-        Some((
-            "NAME|ID|ROLE|BEHIND|SIZE|IN USE|VERSION|URL",
-            rows.collect(),
-        ))
+        Some((HEAD, rows.collect()))
     }
 
     fn json(&self) -> Json {

@@ -181,11 +181,7 @@ impl Proxy {
         self.ignored.warn(out);
         telemetry::start_server(if self.debug { "debug" } else { "warn" }, Output::log_line);
         let config = self.config(connect, global)?;
-        tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .or_failed(|| "cannot start the proxy".into())?
-            .block_on(proxy::run(config))
+        crate::sys::watch::runtime()?.block_on(proxy::run(config))
     }
 
     fn config(self, connect: &Connect, global: &Global) -> Result<Config> {

@@ -8,7 +8,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches};
 
 use crate::cli::Global;
 use crate::cli::output::Output;
-use crate::error::{Context as _, Error, Result};
+use crate::error::{Error, Result};
 use crate::ops::context::settings_file::Member;
 use crate::sys::boot;
 use crate::telemetry;
@@ -68,11 +68,7 @@ impl Serve {
             telemetry::start_server(level, Output::log_line);
         }
         config.notes.iter().for_each(|note| out.warn(note));
-        tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .or_failed(|| "cannot start the server".into())?
-            .block_on(serve::run(config))
+        crate::sys::watch::runtime()?.block_on(serve::run(config))
     }
 }
 

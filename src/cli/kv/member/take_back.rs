@@ -6,7 +6,7 @@ use clap::Args;
 
 use crate::cli::Global;
 use crate::cli::output::Output;
-use crate::error::{Context as _, Result};
+use crate::error::Result;
 use netpipe_member::node::local;
 
 /// Copy a stopped member's data back into this host's store, which needs no server
@@ -29,11 +29,7 @@ impl TakeBack {
         let file = global.file()?;
         let state_dir = &global.over(&file.options).directory();
         let data_dir = self.data_dir.unwrap_or_else(|| state_dir.join("cluster"));
-        tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .or_failed(|| "cannot start the runtime".into())?
-            .block_on(local::give_back(state_dir, &data_dir))?;
+        crate::sys::watch::runtime()?.block_on(local::give_back(state_dir, &data_dir))?;
         let done = format!("the store of this host is in {} again", state_dir.display());
         out.outcome("taken_back", &done);
         if file.member.is_some() || file.options.remote.remote()?.is_some() {
