@@ -89,12 +89,8 @@ pub fn init(
     }
     let (authority, records) = (Authority::generate()?, host.records()?);
     let (local, address) = asked.addresses(underlay::first_address)?;
-    let etcd = host
-        .alone
-        .remote
-        .as_ref()
-        .map(Credentials::from_remote)
-        .transpose()?;
+    let remote = host.alone.remote.as_ref();
+    let etcd = remote.map(Credentials::from_remote).transpose()?;
     let mtu = asked.mtu.map_or_else(|| underlay::link_mtu(local), Ok)?;
     let own = Membership {
         version: VERSION,
