@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::checkout;
 use crate::run::Run;
 
 /// The machine's address on the LAN, static or leased.
@@ -13,7 +14,7 @@ pub const ADDRESS: &str = "192.0.2.10";
 /// The LAN's router, DHCP server and name server.
 pub const ROUTER: &str = "192.0.2.1";
 
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/boot");
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/boot");
 /// Longer than the script's own limit, which comes with a reason.
 const LONGEST_COMMAND: Duration = Duration::from_secs(330);
 const LONGEST_WAIT: Duration = Duration::from_secs(120);
@@ -49,8 +50,8 @@ impl Machine {
     #[track_caller]
     pub fn start() -> Self {
         Self::with(&[
-            env!("CARGO_BIN_EXE_netpipe"),
-            env!("CARGO_BIN_EXE_netpipe-member"),
+            checkout::program(),
+            &format!("{}-member", checkout::program()),
         ])
     }
 

@@ -3,6 +3,9 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
+#[path = "../checkout.rs"]
+mod checkout;
+
 mod machine;
 #[allow(dead_code, reason = "tests/it uses the rest")]
 #[path = "../it/support/run.rs"]

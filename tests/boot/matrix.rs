@@ -6,7 +6,7 @@ use crate::machine::Addressing::{self, Dhcp, Late, Static};
 use crate::machine::Machine;
 use crate::machine::Manager::{self, Ifupdown, NetworkManager, Networkd};
 
-const SCENE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/boot/scene.sh");
+const SCENE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/boot/scene.sh");
 
 /// A way to the next boot.
 type End = (&'static str, fn(&Machine));

@@ -6,6 +6,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use crate::checkout;
 use crate::machine::{Addressing, Machine, Manager};
 
 const UNITS: &str = "netpipe-boot.service netpipe-agent.socket netpipe-agent.service";
@@ -14,7 +15,7 @@ const AGENT: &str = "systemctl show -P MainPID netpipe-agent";
 
 /// A machine with today's package in /new.deb, on which the old one is installed.
 fn with_old_package() -> Machine {
-    let program = Path::new(env!("CARGO_BIN_EXE_netpipe")).with_file_name("examples/static");
+    let program = Path::new(checkout::program()).with_file_name("examples/static");
     assert!(program.exists(), "build it: scripts/cargo test --no-run");
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let lines = r#"strip -o netpipe "$0"; strip -o netpipe-member "$1"
@@ -23,10 +24,7 @@ fn with_old_package() -> Machine {
         mv netpipe_*.deb new.deb"#;
     let mut pack = Command::new("sh");
     pack.args(["-ec", lines]).arg(program);
-    pack.args([
-        env!("CARGO_BIN_EXE_netpipe-member"),
-        env!("CARGO_MANIFEST_DIR"),
-    ]);
+    pack.args([&format!("{}-member", checkout::program()), checkout::ROOT]);
     let packed = pack.current_dir(&directory).output().unwrap();
     assert!(packed.status.success(), "{packed:?}");
     let new = directory.path().join("new.deb");
@@ -215,7 +213,7 @@ fn a_host_of_a_shared_store_keeps_that_store() {
 /// The machine has another C library than the one in the program, and modules for it.
 #[test]
 fn the_static_program_finds_a_stores_name_whatever_nsswitch_says() {
-    let program = Path::new(env!("CARGO_BIN_EXE_netpipe")).with_file_name("examples/static");
+    let program = Path::new(checkout::program()).with_file_name("examples/static");
     let machine = Machine::start();
     machine.copy(&program, "/static");
     machine.sh("ls /usr/lib/*/libnss_compat.so.2

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use crate::checkout;
 use crate::machine::{Addressing, Machine, Manager};
 
 pub const README: &str = include_str!("../../README.md");
@@ -9,7 +10,7 @@ pub const README: &str = include_str!("../../README.md");
 /// Brings Compose and a project to a machine. Returns the commands at the top of its file, each for the
 /// project's directory and with the image that the machine has.
 pub fn example(machine: &Machine, name: &str) -> Vec<String> {
-    let root = env!("CARGO_MANIFEST_DIR");
+    let root = checkout::ROOT;
     let text = fs::read_to_string(format!("{root}/examples/compose/{name}/compose.yaml")).unwrap();
     let plugins = "/usr/local/lib/docker/cli-plugins";
     let compose = std::env::var("NETPIPE_TEST_COMPOSE").unwrap();

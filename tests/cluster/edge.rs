@@ -20,6 +20,7 @@ use tonic::codegen::{Service as _, tokio_stream};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use tonic::{Code, Request, Status, Streaming};
 
+use crate::checkout;
 use crate::support::{Cluster, PATIENCE, address, until};
 
 /// So many connections that say nothing; fewer if no more get in.
@@ -110,7 +111,7 @@ async fn handshakes_that_never_end_hold_up_nobody() {
     let certs = cluster.path("certs");
     let url = cluster.members[0].client.replace("http:", "https:");
     let host = url["https://".len()..].split(':').next().unwrap();
-    let made = Command::new(env!("CARGO_BIN_EXE_netpipe"))
+    let made = Command::new(checkout::program())
         .args(["kv", "certs", certs.to_str().unwrap(), "--host", host])
         .output()
         .unwrap();

@@ -10,6 +10,7 @@ use netpipe_store::proto::etcdserverpb as pb;
 use nix::sys::signal::Signal;
 use tempfile::tempdir;
 
+use crate::checkout;
 use crate::support::{Cluster, until};
 
 #[tokio::test]
@@ -246,7 +247,7 @@ async fn a_store_of_one_host_becomes_a_member_and_a_store_again() {
     member.put("shared", "2").await.unwrap();
     // Commands of this host ask the member now, without a flag; a second store is not made.
     assert!(LocalKv::open(state.path()).map_or(true, |kv| kv.get(b"local").is_err()));
-    let asked = std::process::Command::new(env!("CARGO_BIN_EXE_netpipe"))
+    let asked = std::process::Command::new(checkout::program())
         .args(["kv", "get", "--print-value-only", "shared", "--state-dir"])
         .arg(state.path())
         .output()
@@ -257,7 +258,7 @@ async fn a_store_of_one_host_becomes_a_member_and_a_store_again() {
         "{asked:?}"
     );
     // A server that is named is the one that is asked.
-    let elsewhere = std::process::Command::new(env!("CARGO_BIN_EXE_netpipe"))
+    let elsewhere = std::process::Command::new(checkout::program())
         .args([
             "kv",
             "get",
@@ -275,7 +276,7 @@ async fn a_store_of_one_host_becomes_a_member_and_a_store_again() {
     member.ready().await;
     assert_eq!(member.get("shared").await.unwrap().as_deref(), Some("2"));
     member.stop();
-    let back = std::process::Command::new(env!("CARGO_BIN_EXE_netpipe"))
+    let back = std::process::Command::new(checkout::program())
         .args(["kv", "take-back", "--state-dir"])
         .arg(state.path())
         .output()
@@ -358,7 +359,7 @@ fn a_server_that_is_refused_leaves_the_store_of_its_host() {
     drop(store);
     let taken = state.path().join("disk");
     std::fs::create_dir_all(taken.join("log/1")).unwrap();
-    let refused = std::process::Command::new(env!("CARGO_BIN_EXE_netpipe"))
+    let refused = std::process::Command::new(checkout::program())
         .args(["kv", "serve", "--listen-client", "http://127.0.0.1:0"])
         .args(["--listen-peer", "http://127.0.0.1:0", "--state-dir"])
         .arg(state.path())

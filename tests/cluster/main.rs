@@ -1,6 +1,9 @@
 //! The store as a cluster: members as processes, on addresses of the loopback interface.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
+#[path = "../checkout.rs"]
+mod checkout;
+
 mod differ;
 mod disk;
 mod edge;

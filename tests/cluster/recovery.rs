@@ -6,6 +6,7 @@ use std::process::Command;
 
 use netpipe_store::proto::etcdserverpb as pb;
 
+use crate::checkout;
 use crate::support::Cluster;
 
 #[tokio::test]
@@ -59,7 +60,7 @@ async fn a_snapshot_makes_a_cluster() {
     let mut made = Cluster::new(3);
     let restore_from = |file: &Path, made: &Cluster, number: usize| {
         let member = &made.members[number];
-        Command::new(env!("CARGO_BIN_EXE_netpipe"))
+        Command::new(checkout::program())
             .args(["kv", "snapshot", "restore", "--skip-hash-check"])
             .arg(file)
             .args(["--name", &member.name, "--initial-cluster", &made.initial()])

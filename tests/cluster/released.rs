@@ -6,9 +6,10 @@ use std::process::Command;
 
 use serde_json::Value;
 
+use crate::checkout;
 use crate::support::Cluster;
 
-const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released");
+const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/released");
 
 fn said(commit: &str, file: &str) -> String {
     std::fs::read_to_string(Path::new(FOLDER).join(commit).join(file)).unwrap()
@@ -23,7 +24,7 @@ fn sh(line: &str) {
 fn assert_whole(cluster: &Cluster, commit: &str) {
     let ask = |words: &[&str]| {
         let url = &cluster.members[0].client;
-        let mut netpipe = Command::new(env!("CARGO_BIN_EXE_netpipe"));
+        let mut netpipe = Command::new(checkout::program());
         let run = netpipe.args(["kv", "--endpoints", url]).args(words);
         let run = run.output().unwrap();
         assert!(run.status.success(), "{words:?}: {run:?}");
@@ -59,7 +60,7 @@ async fn snapshot_is_restored(commit: &str) {
         file.display()
     ));
     let member = &cluster.members[0];
-    let run = Command::new(env!("CARGO_BIN_EXE_netpipe"))
+    let run = Command::new(checkout::program())
         .args(["kv", "snapshot", "restore"])
         .arg(&file)
         .args([

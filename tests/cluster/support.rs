@@ -16,6 +16,8 @@ use tempfile::TempDir;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::checkout;
+
 /// How long anything may take, on a machine that has much else to do.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -104,7 +106,7 @@ impl Cluster {
             data: directory.join(format!("{name}-{}", self.members.len())),
             peer: format!("http://{}", address()),
             client: format!("http://{}", address()),
-            program: vec![env!("CARGO_BIN_EXE_netpipe").into()],
+            program: vec![checkout::program().into()],
             log: directory.join(format!("{name}-{}.log", self.members.len())),
             child: None,
         });
@@ -204,7 +206,7 @@ impl Member {
     /// Starts it as the server of a host with that state directory, as a cluster of one.
     pub fn start_on_host(&mut self, state: &std::path::Path) {
         let log = fs::File::create(&self.log).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_netpipe"));
+        let mut command = Command::new(checkout::program());
         command
             .args(["kv", "serve", "--name", &self.name, "--state-dir"])
             .arg(state)

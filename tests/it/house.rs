@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::checkout::root;
 use crate::docker::engine::{Engine, Private};
 use crate::support::Host;
 
@@ -20,10 +21,6 @@ fn an_engine_that_is_stopped_kills_nobody_in_a_namespace_of_the_same_number() {
     let script = root().join("scripts/engine");
     host.sh(&format!("{} stop {}", script.display(), ended.display()));
     Engine::in_directory(&theirs).client("ps").status(0);
-}
-
-pub fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
 /// The Rust files below a directory.
@@ -75,20 +72,6 @@ fn uses(pieces: &[&str], allowed: impl Fn(&str) -> bool) -> Vec<String> {
         }
     }
     found
-}
-
-#[test]
-fn no_file_is_too_long_to_read() {
-    let mut long = Vec::new();
-    for directory in ["src", "tests", "benches"] {
-        for path in rust_files(&root().join(directory)) {
-            let lines = fs::read_to_string(&path).unwrap().lines().count();
-            if lines > 500 {
-                long.push(format!("{}: {lines} lines", path.display()));
-            }
-        }
-    }
-    assert!(long.is_empty(), "split by what they do: {long:#?}");
 }
 
 #[test]

@@ -12,6 +12,9 @@
     clippy::print_stderr
 )]
 
+#[path = "../checkout.rs"]
+mod checkout;
+
 mod bad_input;
 mod converge;
 mod dhcp;
@@ -25,6 +28,7 @@ mod lan;
 mod links;
 mod look;
 mod model;
+mod modules;
 mod netns;
 mod package;
 mod plugin;

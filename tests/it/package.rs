@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use crate::checkout;
 use crate::support::{Host, Run, root};
 
 const DEVICES: &str = "etc/cdi/netpipe.json";
@@ -37,7 +38,7 @@ impl System {
         host.sh(&format!(
             "NETPIPE_PACKAGE_BIN={}/programs/netpipe DPKG_DEB_COMPRESSOR_TYPE=none {}/scripts/package {}",
             root.display(),
-            env!("CARGO_MANIFEST_DIR"),
+            checkout::ROOT,
             packages.display()
         ));
         let mut made = fs::read_dir(&packages).unwrap();

@@ -1,11 +1,11 @@
 //! What released builds stored opens whole: each folder of `tests/released` has the state
 //! directory of a host, and what the build of that commit said of it.
 
-use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde_json::Value;
 
+use crate::checkout;
 use crate::support::Host;
 
 /// Takes out what the kernel says of links, which are gone by now.
@@ -21,7 +21,7 @@ fn without_kernel(value: &mut Value) {
 }
 
 fn folder(commit: &str) -> PathBuf {
-    let all = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
+    let all = checkout::root().join("tests/released");
     all.join(commit)
 }
 
@@ -86,28 +86,4 @@ fn the_bridges_of_47bf2135_get_their_entries_and_nothing_else_changes() {
     new.retain(|pair| !before.contains(pair));
     let keys: Vec<_> = new.iter().map(|(key, _)| key.as_str()).collect();
     assert_eq!(keys, ["/netpipe/v1/addresses/br0@/10.0.0.1/h1/br0"]);
-}
-
-/// The options of a subcommand, and of those below it, each as `SUBCOMMAND --OPTION`.
-fn options(command: &clap::Command, words: &str, all: &mut BTreeSet<String>) {
-    let named = command.get_arguments().filter_map(clap::Arg::get_long);
-    all.extend(named.map(|long| format!("{words} --{long}")));
-    for below in command.get_subcommands() {
-        let words = format!("{words} {}", below.get_name());
-        options(below, words.trim_start(), all);
-    }
-}
-
-#[test]
-fn every_released_option_is_still_taken() {
-    let mut command = netpipe::cli::command();
-    command.build();
-    let mut now = BTreeSet::new();
-    options(&command, "", &mut now);
-    for commit in ["3004e55", "47bf2135"] {
-        let then = std::fs::read_to_string(folder(commit).join("options.txt")).unwrap();
-        let then = then.lines().skip(1);
-        let gone: Vec<_> = then.filter(|line| !now.contains(*line)).collect();
-        assert!(gone.is_empty(), "of {commit}: {gone:#?}");
-    }
 }

@@ -2,7 +2,9 @@
 //! the lines of its answer below. With NETPIPE_TEST_RENEW=1, or if a file is missing, etcd is asked and
 //! the file is written.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+
+use crate::checkout;
 
 /// A question and its answer.
 pub type Answer = (String, String);
@@ -21,7 +23,7 @@ pub struct Answers {
 impl Answers {
     /// The conversation of that name.
     pub fn of(name: &str) -> Self {
-        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/kv/answers");
+        let directory = checkout::root().join("tests/kv/answers");
         let path = directory.join(format!("{name}.txt"));
         let renew = std::env::var_os("NETPIPE_TEST_RENEW").is_some_and(|value| value == "1");
         let text = std::fs::read_to_string(&path).ok().filter(|_| !renew);

@@ -6,6 +6,9 @@
     clippy::print_stderr
 )]
 
+#[path = "../checkout.rs"]
+mod checkout;
+
 mod answers;
 mod cli;
 #[path = "../../crates/store/tests/store/conformance/mod.rs"]

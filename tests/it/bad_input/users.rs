@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use super::host;
+use crate::checkout;
 use crate::support::{Call, Host};
 
 /// netpipe as the user `nobody`, with a state directory of its own. The program is
@@ -12,7 +13,7 @@ fn nobody(host: &Host, args: &str) -> crate::support::Run {
     let open = fs::Permissions::from_mode(0o777);
     fs::set_permissions(host.directory(), open.clone()).unwrap();
     let program = host.directory().join("netpipe");
-    fs::copy(env!("CARGO_BIN_EXE_netpipe"), &program).unwrap();
+    fs::copy(checkout::program(), &program).unwrap();
     fs::set_permissions(&program, open).unwrap();
     Call::new(host.place(), program, args)
         .env("NETPIPE_STATE_DIR", host.directory().join("own"))

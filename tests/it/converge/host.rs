@@ -4,6 +4,7 @@ use std::fs;
 
 use super::agent::Agent;
 use super::{host_end, make, plug, undoes, until, until_same, until_sh, wired};
+use crate::checkout;
 use crate::support::{Host, needs, scene};
 
 const TUNNEL: &str = "tunnel add vxlan vx0 --vni 7 --remote 192.168.7.9 --bridge br0";
@@ -351,7 +352,7 @@ fn a_reload_of_the_legacy_tables_never_meets_the_agent() {
     two_on_a_bridge(&host);
     let agent = Agent::settled(&host);
     // With the lock taken for all that time, a program that needs it would fail after 10 seconds.
-    let program = env!("CARGO_BIN_EXE_netpipe");
+    let program = checkout::program();
     let line = ["/run/xtables.lock", program, "check"];
     let check = host.call_as("flock", line);
     check.env("XTABLES_LOCKFILE", line[0]).run().status(0);

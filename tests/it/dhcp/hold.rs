@@ -8,6 +8,7 @@ use nix::unistd::Pid;
 use super::server::{
     ACK, DISCOVER, Lan, NAK, OFFER, RELEASE, REQUEST, Script, Talker, gives, good, option,
 };
+use crate::checkout;
 
 fn addresses(lan: &Lan) -> String {
     lan.blue.sh("ip -4 -o address show eth1")
@@ -290,13 +291,13 @@ fn a_holder_in_the_background_holds_nothing_of_its_caller() {
         "exec 7>&1 8>&2 && cd {} && {} --state-dir state --host-name h --ovs-db unix:/none/db.sock \
          attach netns:blue br0 dhcp --hold=background",
         lan.host.directory().display(),
-        env!("CARGO_BIN_EXE_netpipe"),
+        checkout::program(),
     );
     lan.host.sh(&line);
     let list = format!(
         "cd {} && {} --state-dir state --host-name h dhcp list --json",
         lan.host.directory().display(),
-        env!("CARGO_BIN_EXE_netpipe"),
+        checkout::program(),
     );
     let list: serde_json::Value = serde_json::from_str(&lan.host.sh(&list)).unwrap();
     let holder = list[0]["holder"].as_u64().unwrap();
@@ -369,7 +370,7 @@ fn a_holder_needs_no_more_than_the_agent_may() {
     let _server = Script::start(&lan.srv, gives([10, 9, 0, 70], good(8)));
     lan.netpipe("attach netns:blue br0 dhcp").status(0);
     let start = |set: &str| {
-        let words = ["--bounding-set", set, env!("CARGO_BIN_EXE_netpipe")];
+        let words = ["--bounding-set", set, checkout::program()];
         let words = [&words[..], &["dhcp", "hold", "netns:blue"]].concat();
         Talker::start(lan.host.call_as("setpriv", words.as_slice()))
     };

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use tempfile::TempDir;
 
+use crate::checkout;
 use crate::support::{Call, Host, Namespaces, Run};
 
 /// An engine's socket.
@@ -185,7 +186,7 @@ impl Private {
 
     /// Calls `scripts/engine VERB DIRECTORY OPTION…`.
     pub fn script(&self, words: &[&str]) {
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/engine");
+        let script = checkout::root().join("scripts/engine");
         let mut command = std::process::Command::new(script);
         command.env("NETPIPE_ENGINE_PODMAN", "no");
         if let Some(programs) = &self.programs {

@@ -2,6 +2,7 @@
 
 use super::engine::{Container, variable};
 use super::network::Site;
+use crate::checkout;
 use crate::dhcp::server::Talker;
 use crate::look::dns::dnsmasq;
 use crate::support::Call;
@@ -114,7 +115,7 @@ fn agent_with_local_server(site: &Site) -> Talker {
          echo 192.0.2.8 nas >hosts && mount --bind hosts /etc/hosts && \
          exec {} agent --docker-plugin {}/plugins/netpipe.sock",
         host.directory().display(),
-        env!("CARGO_BIN_EXE_netpipe"),
+        checkout::program(),
         site.private.directory().display()
     );
     let words = ["--mount", "--propagation", "private", "sh", "-c", &line];

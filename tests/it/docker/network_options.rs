@@ -2,6 +2,7 @@
 
 use super::compose::project::Project;
 use super::network::Site;
+use crate::checkout;
 use crate::dhcp::server::Talker;
 use crate::support::{Container, Host};
 
@@ -26,7 +27,7 @@ fn share_mounts(site: &mut Site) {
     let line = format!(
         "--mount=/proc/{}/ns/mnt {} agent --docker-plugin {}/plugins/netpipe.sock",
         pid.trim(),
-        env!("CARGO_BIN_EXE_netpipe"),
+        checkout::program(),
         directory.display()
     );
     site.agent.kill();

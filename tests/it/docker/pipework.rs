@@ -4,6 +4,7 @@ use std::os::unix::fs::symlink;
 use std::time::{Duration, Instant};
 
 use super::engine::{Container, Engine};
+use crate::checkout;
 use crate::dhcp::server::dnsmasq;
 use crate::support::{Host, Run};
 
@@ -16,11 +17,7 @@ struct Scene<'a> {
 impl<'a> Scene<'a> {
     fn new(engine: &'a Engine) -> Self {
         let host = Host::new();
-        symlink(
-            env!("CARGO_BIN_EXE_netpipe"),
-            host.directory().join("pipework"),
-        )
-        .unwrap();
+        symlink(checkout::program(), host.directory().join("pipework")).unwrap();
         Self { engine, host }
     }
 

@@ -21,9 +21,7 @@ use std::path::{Path, PathBuf};
 use console::Blocks;
 use reader::Reader;
 
-fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-}
+use crate::checkout::root;
 
 fn is_executable(path: &Path) -> bool {
     path.metadata()

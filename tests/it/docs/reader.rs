@@ -4,6 +4,7 @@ use std::path::Path;
 
 use super::console::{Shown, fits, joined, renamed};
 use super::{is_executable, root};
+use crate::checkout;
 use crate::support::{Args, Call, Host, Run};
 
 /// Programs whose lines are run, and those whose lines are left to other tests.
@@ -62,7 +63,7 @@ impl Reader {
 
     /// A program that finds netpipe, the engine and this host's store.
     pub fn call(&self, program: impl AsRef<std::ffi::OsStr>, args: impl Args) -> Call<'_> {
-        let netpipe = Path::new(env!("CARGO_BIN_EXE_netpipe")).parent().unwrap();
+        let netpipe = Path::new(checkout::program()).parent().unwrap();
         let path = format!(
             "{}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
             netpipe.display()

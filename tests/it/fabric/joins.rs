@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use super::scene::{Scene, matrix, until};
+use super::token::Token;
 use crate::support::Run;
 
 /// Claims that a command fails, and leaves nothing on its host.
@@ -26,14 +27,13 @@ fn each_refusal_names_its_cause_and_leaves_nothing() {
     scene.join(2, &once);
     let keys = scene.keys(1, "fabric/");
     scene.netpipe(4, "fabric init").status(0);
-    let parsed = |text: &str| text.parse::<netpipe::fabric::Token>().unwrap();
-    let changed = |change: &dyn Fn(&mut netpipe::fabric::Token)| {
-        let mut token = parsed(&good);
+    let changed = |change: &dyn Fn(&mut Token)| {
+        let mut token = Token::parse(&good);
         change(&mut token);
-        token.to_string()
+        token.text()
     };
     until("the token does not expire", || {
-        (netpipe::registry::lease::now() > parsed(&brief).expires)
+        (crate::support::now() > Token::parse(&brief).expires)
             .then_some(())
             .ok_or("not yet")
     });
@@ -42,21 +42,25 @@ fn each_refusal_names_its_cause_and_leaves_nothing() {
         (brief, 1, "the token has expired"),
         (once, 1, "the token is used up"),
         (
-            changed(&|it| it.secret[0] ^= 1),
+            changed(&|token| token.secret[0] ^= 1),
             1,
             "not one of this fabric",
         ),
         (
-            changed(&|it| it.managers = vec![[192, 0, 4, 2].into()]),
+            changed(&|token| token.managers = vec![4, 192, 0, 4, 2]),
             3,
             "another fabric",
         ),
         (
-            changed(&|it| it.managers = vec![[192, 0, 2, 2].into()]),
+            changed(&|token| token.managers = vec![4, 192, 0, 2, 2]),
             1,
             "no manager of the fabric",
         ),
-        (changed(&|it| it.port = 9), 1, "let TCP port 9 through"),
+        (
+            changed(&|token| token.port = 9),
+            1,
+            "let TCP port 9 through",
+        ),
         (
             format!("{good} --host-name h2"),
             3,

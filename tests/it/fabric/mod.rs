@@ -8,4 +8,5 @@ mod paths;
 mod reach;
 mod recovery;
 pub mod scene;
+mod token;
 mod transports;

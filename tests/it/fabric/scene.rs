@@ -14,6 +14,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
+use crate::checkout;
 use crate::support::wan::Wan;
 use crate::support::{Args, Call, Container, Host, Run};
 use crate::tenants::sockets::{Client, Protocol, Servers, twins};
@@ -130,7 +131,7 @@ impl Scene {
     /// Starts a host's agent, unless it runs.
     #[track_caller]
     pub fn start_agent(&self, number: usize) {
-        let (program, log) = (env!("CARGO_BIN_EXE_netpipe"), self.agents_log(number));
+        let (program, log) = (checkout::program(), self.agents_log(number));
         let line = format!("exec {program} agent >> {} 2>&1", log.display());
         let start = || {
             let call = self.host(number).call_as("sh", ["-c", &line]);

@@ -1,10 +1,8 @@
 //! What must hold of a command that was killed half way, beyond all or nothing.
 
-use netpipe::sys::lock;
-use netpipe::sys::signal::Interrupt;
 use netpipe_store::{Kv, LocalKv};
 
-use crate::support::{Host, scene};
+use crate::support::{Host, lock, scene};
 
 /// Removes the keys of the store that have this piece.
 fn forget(host: &Host, piece: &str) {
@@ -187,8 +185,7 @@ fn a_target_that_changes_while_its_lock_is_waited_for_is_looked_up_again() {
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
         .status(0);
     host.netpipe("detach netns:blue").status(0);
-    let none = Interrupt::default();
-    let lock = lock::take(&host.state_dir(), "target", "netns:blue", &none).unwrap();
+    let lock = lock::take(&host, "target", "netns:blue");
     let call = host.call("attach netns:blue br0 10.0.0.5/24 -i eth1");
     let mut waiting = call.spawn();
     // proc_locks(5): who waits for a lock is listed behind an arrow.

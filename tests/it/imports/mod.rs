@@ -4,7 +4,8 @@ mod graph;
 
 use std::fs;
 
-use crate::house::{root, rust_files};
+use crate::checkout::root;
+use crate::house::rust_files;
 use graph::{Crate, Import, circles};
 
 /// The modules inside which no children import each other in a circle, at any depth.

@@ -2,12 +2,9 @@
 
 use std::time::Duration;
 
-use netpipe::sys::lock;
-use netpipe::sys::signal::Interrupt;
-
 use super::port::{joined_scene, mac_and_mtu};
 use crate::netns::gc_races::await_waiting;
-use crate::support::{Host, Run, scene};
+use crate::support::{Host, Run, lock, scene};
 
 const ADD: &str = "bridge port add br0 eth0 --take-address";
 
@@ -266,7 +263,7 @@ fn a_port_takes_no_route_that_another_command_is_about_to_delete() {
         "bridge port add lan9 nic0 --take-address",
         "bridge port del lan9 nic0",
     ] {
-        let held = lock::take(&host.state_dir(), "routes", "all", &Interrupt::default()).unwrap();
+        let held = lock::take(&host, "routes", "all");
         let mut child = host.call(words).spawn_piped();
         await_waiting(&mut child, "routes", "all");
         drop(held);

@@ -2,17 +2,14 @@
 
 use std::time::Duration;
 
-use netpipe::sys::lock;
-use netpipe::sys::signal::Interrupt;
-
 use super::nic_scene::scene;
 use crate::netns::gc_races::{await_waiting, gc_beside, take};
-use crate::support::{Host, Run, needs};
+use crate::support::{Host, Run, lock, needs};
 
 /// Runs a command while the lock of a NIC is held, until it waits for that; its outcome.
 #[track_caller]
 fn waits(host: &Host, words: &str, nic: &str) -> Run {
-    let held = lock::take(&host.state_dir(), "bridge", nic, &Interrupt::default()).unwrap();
+    let held = lock::take(host, "bridge", nic);
     let mut child = host.call(words).spawn_piped();
     await_waiting(&mut child, "bridge", nic);
     drop(held);

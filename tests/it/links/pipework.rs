@@ -4,6 +4,7 @@
 use std::os::unix::fs::symlink;
 
 use super::nic_scene::scene;
+use crate::checkout;
 use crate::support::{Call, Container, Host, Run, needs, stream};
 
 /// Runs a line of pipework by that name: the program is a link's then.
@@ -11,7 +12,7 @@ use crate::support::{Call, Container, Host, Run, needs, stream};
 fn by_name(host: &Host, line: &str) -> Run {
     let link = host.directory().join("pipework");
     if !link.exists() {
-        symlink(env!("CARGO_BIN_EXE_netpipe"), &link).unwrap();
+        symlink(checkout::program(), &link).unwrap();
     }
     host.call_as(&link, line).run()
 }
@@ -424,7 +425,7 @@ fn an_interface_is_waited_for() {
     let host = Host::new();
     let blue = host.container("blue");
     // Wait for the network to be ready
-    let netpipe = env!("CARGO_BIN_EXE_netpipe");
+    let netpipe = checkout::program();
     let mut waiting = Call::new(blue.place(), netpipe, "pipework --wait -i eth5").spawn_piped();
     pipework(&host, "br1 netns:blue 10.0.0.5/24");
     Call::new(blue.place(), netpipe, "pipework --wait")

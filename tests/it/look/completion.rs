@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use crate::checkout;
 use crate::support::Host;
 
 /// Calls the function as bash does. `words` is the line as bash cuts it, and `last` what it replaces.
@@ -48,7 +49,7 @@ fn names_of_the_host_are_offered() {
         let line = format!("netpipe {line}");
         let words = line.replace(':', " : ").replace('=', " = ");
         let call = host.call_as("bash", [script.to_str().unwrap(), &line, &words, last]);
-        let run = call.env("NETPIPE", env!("CARGO_BIN_EXE_netpipe")).run();
+        let run = call.env("NETPIPE", checkout::program()).run();
         assert_eq!(run.status(0).out.trim(), offered, "{line}");
     }
 }

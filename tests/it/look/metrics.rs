@@ -162,7 +162,7 @@ fn of_the_dashboard() {
     let _web = engine.run("--network none");
     let lan = Lan::new();
     let _server = lan.dnsmasq("--dhcp-range=10.9.0.50,10.9.0.50,120");
-    let before = netpipe::registry::lease::now();
+    let before = crate::support::now();
     lan.host.sh(
         "ip link add up0 type veth peer name up1 && ip link set up0 up && ip link set up1 up && \
          ip address add 192.0.2.1/24 dev up0",

@@ -3,6 +3,7 @@
 use std::net::UdpSocket;
 use std::time::Duration;
 
+use crate::checkout;
 use crate::dhcp::server::{Lan, Talker};
 use crate::support::{Call, Host};
 
@@ -45,7 +46,7 @@ fn the_agent_answers_on_the_bridge() {
     let bind = format!(
         "mount --bind {} /etc/resolv.conf && exec {} agent",
         servers.display(),
-        env!("CARGO_BIN_EXE_netpipe")
+        checkout::program()
     );
     let words = ["--mount", "--propagation", "private", "sh", "-c", &bind];
     let call = host

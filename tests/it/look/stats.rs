@@ -179,7 +179,7 @@ fn a_linked_container_has_its_name_and_its_last_start() {
     };
     let first = started();
     app.client("restart -t 2");
-    let (second, now) = (started(), netpipe::registry::lease::now() as f64);
+    let (second, now) = (started(), crate::support::now() as f64);
     assert!(
         first < second && (second - now).abs() < 60.0,
         "{first} {second} {now}"

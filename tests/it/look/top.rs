@@ -2,6 +2,7 @@
 
 use std::io::{Read as _, Write as _};
 
+use crate::checkout;
 use crate::docker::engine::Engine;
 use crate::support::{Call, Host};
 
@@ -17,7 +18,7 @@ fn it_draws_and_leaves() {
         "cd {}; {{ until grep -qs CONTAINER screen; do sleep 0.05; done; printf '/blue\\rpxq'; }} | \
          script -qefc 'stty cols 100 rows 30; {} top' screen",
         host.directory().display(),
-        env!("CARGO_BIN_EXE_netpipe")
+        checkout::program()
     );
     let call = host.call_as("sh", ["-c", &script]);
     let run = call.env("TERM", "xterm").env("NO_COLOR", "1").run();
@@ -25,7 +26,7 @@ fn it_draws_and_leaves() {
     for piece in ["netns:blue", "CONTAINER", "reaches"] {
         assert!(run.out.contains(piece), "{piece}: {}", run.out);
     }
-    let plain = Call::new(host.place(), env!("CARGO_BIN_EXE_netpipe"), "top").run();
+    let plain = Call::new(host.place(), checkout::program(), "top").run();
     plain.status(2).stderr_has("netpipe stats --watch --json");
 }
 
@@ -33,7 +34,7 @@ fn it_draws_and_leaves() {
 #[test]
 fn a_new_container_appears_without_any_change_of_links() {
     let (host, engine, name) = (Host::new(), Engine::docker(), Engine::new_name());
-    let program = env!("CARGO_BIN_EXE_netpipe");
+    let program = checkout::program();
     let top = format!("stty cols 200 rows 30; timeout --foreground 90 {program} top");
     let (input, mut keys) = std::io::pipe().unwrap();
     let call = host.call_as("script", ["-qec", &top, "/dev/null"]);
@@ -68,7 +69,7 @@ fn it_ends_with_its_terminal() {
          kill -9 $!; top=$(cat pid)
          timeout 30 sh -c \"while test -e /proc/$top/exe; do sleep 0.05; done\" || {{ kill -9 $top; false; }}",
         host.directory().display(),
-        env!("CARGO_BIN_EXE_netpipe")
+        checkout::program()
     );
     let call = host.call_as("sh", ["-c", &script]);
     call.run().status(0).stdout("");

@@ -7,6 +7,7 @@ use std::{fmt, fs};
 use super::kernel::{self, Address, NIC};
 use super::served::{NETWORKS, PORTS};
 use super::step::{Action, Links, Step};
+use crate::checkout;
 use crate::docker::network::Site;
 use crate::support::{Call, Host, Namespaces, Run, Snapshot, routers, scene};
 
@@ -85,7 +86,7 @@ impl Scene {
         }
         for directory in ["cni", "netavark"].map(|name| host.directory().join(name)) {
             fs::create_dir(&directory).unwrap();
-            symlink(env!("CARGO_BIN_EXE_netpipe"), directory.join("netpipe")).unwrap();
+            symlink(checkout::program(), directory.join("netpipe")).unwrap();
         }
         for line in [
             "bridge add br2",

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::checkout;
 use crate::dhcp::server::Talker;
 use crate::support::Host;
 
@@ -66,7 +67,7 @@ fn it_is_seen_once_the_hosts_store_is_a_member() {
 fn a_collector_of_logs_gets_json() {
     let host = Host::new();
     host.netpipe("bridge add br0").status(0);
-    let program = env!("CARGO_BIN_EXE_netpipe");
+    let program = checkout::program();
     let words = ["-u", "NETPIPE_LOG_FORMAT", program, "agent"];
     let agent = Talker::start(host.call_as("env", words));
     while host.netpipe("agent status").code() != Some(0) {}

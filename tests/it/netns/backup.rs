@@ -5,6 +5,7 @@ use std::os::unix::fs::symlink;
 use netpipe_store::{Kv, LocalKv, Op, Txn};
 
 use super::gc_races::take;
+use crate::checkout;
 use crate::dhcp::server::Talker;
 use crate::shared::until;
 use crate::support::{Host, routers, scene};
@@ -93,7 +94,7 @@ fn an_address_plugin_gives_nothing_out_twice() {
     all(&host, &["network add lab --subnet 10.0.0.0/24"]);
     beside_state(&host, "cp -a state backup");
     let plugin = host.directory().join("netpipe");
-    symlink(env!("CARGO_BIN_EXE_netpipe"), &plugin).unwrap();
+    symlink(checkout::program(), &plugin).unwrap();
     let config = r#"{"cniVersion":"1.0.0","name":"lab","type":"bridge",
         "ipam":{"type":"netpipe","network":"lab"}}"#;
     let add = |id: &str| {

@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use netpipe::sys::lock;
-use netpipe::sys::signal::Interrupt;
-
-use crate::support::{Container, Host, Run, scene};
+use crate::support::{Container, Host, Run, lock, scene};
 
 const ATTACH: &str = "attach netns:blue br0 10.0.0.5/24@10.0.0.1 fd00::5/64 \
     --route 10.9.0.0/16,via=10.0.0.2";
@@ -399,8 +396,7 @@ fn a_link_that_goes_while_the_repair_waits_is_made_anew() {
     let end = host.netpipe("list --json").json()[0]["host_ifname"].clone();
     let end = end.as_str().unwrap();
     host.sh(&format!("ip link set {end} mtu 1400"));
-    let none = Interrupt::default();
-    let lock = lock::take(&host.state_dir(), "bridge", "br0", &none).unwrap();
+    let lock = lock::take(&host, "bridge", "br0");
     let call = host.call("check --repair");
     let mut waiting = call.spawn_piped();
     super::gc_races::await_waiting(&mut waiting, "bridge", "br0");

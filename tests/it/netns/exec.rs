@@ -1,5 +1,6 @@
 //! `netpipe exec`: a program of the host in a container's network.
 
+use crate::checkout;
 use crate::support::{Call, Host, Run};
 
 fn exec(host: &Host, args: &[&str]) -> Run {
@@ -17,7 +18,7 @@ fn the_exit_status_is_the_programs() {
     assert_eq!(killed.signal(), Some(15), "{killed:?}");
     let line = format!(
         "{} exec netns:blue sh -c 'kill -TERM $$'; echo $?",
-        env!("CARGO_BIN_EXE_netpipe")
+        checkout::program()
     );
     assert!(host.sh(&line).ends_with("143\n"));
 }
@@ -123,13 +124,9 @@ fn without_privilege_it_says_what_is_needed() {
     let blue = host.container("blue");
     host.sh("rm /run/netns/blue && touch /run/netns/blue");
     host.sh(&format!("mount --bind {} /run/netns/blue", blue.path()));
-    Call::new(
-        host.place(),
-        env!("CARGO_BIN_EXE_netpipe"),
-        "exec netns:blue true",
-    )
-    .user(65534)
-    .run()
-    .status(1)
-    .stderr_has("hint: run as root, or with CAP_SYS_ADMIN");
+    Call::new(host.place(), checkout::program(), "exec netns:blue true")
+        .user(65534)
+        .run()
+        .status(1)
+        .stderr_has("hint: run as root, or with CAP_SYS_ADMIN");
 }

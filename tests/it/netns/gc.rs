@@ -2,6 +2,7 @@
 
 use netpipe_store::{Kv, LocalKv};
 
+use crate::checkout;
 use crate::support::{Host, scene};
 
 #[test]
@@ -253,7 +254,7 @@ fn what_was_attached_from_another_namespace_is_not_judged() {
     // Netpipe runs inside the target, and elsewhere.
     for place in ["blue", "red"] {
         let within = |line: &str| {
-            let program = env!("CARGO_BIN_EXE_netpipe");
+            let program = checkout::program();
             let state = host.state_dir();
             let enter = format!("nsenter --net=/run/netns/{place}");
             let state = state.display();

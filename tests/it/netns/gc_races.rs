@@ -4,11 +4,9 @@
 use std::process::Child;
 use std::time::{Duration, Instant};
 
-use netpipe::sys::lock;
-use netpipe::sys::signal::Interrupt;
 use netpipe_store::{Kv, LocalKv};
 
-use crate::support::{Host, Run, scene};
+use crate::support::{Host, Run, lock, scene};
 
 /// Takes the keys with one of these pieces out of the store; gives them.
 pub fn take(host: &Host, pieces: &[&str]) -> Vec<(String, String)> {
@@ -32,7 +30,7 @@ fn put_back(host: &Host, pairs: &[(String, String)]) {
 /// lock, it gets no further.
 #[track_caller]
 pub fn await_waiting(child: &mut Child, class: &str, name: &str) {
-    let file = format!("locks/{class}-{:02x}", lock::bucket(name));
+    let file = lock::file(class, name);
     let opened = format!("/proc/{}/fd", child.id());
     let end = Instant::now() + Duration::from_secs(30);
     loop {
@@ -51,7 +49,7 @@ pub fn await_waiting(child: &mut Child, class: &str, name: &str) {
 /// Runs a gc that finds the store without `pairs`, and with them once it has the lock.
 #[track_caller]
 pub fn gc_beside(host: &Host, pairs: &[(String, String)], class: &str, name: &str) -> Run {
-    let held = lock::take(&host.state_dir(), class, name, &Interrupt::default()).unwrap();
+    let held = lock::take(host, class, name);
     let mut gc = host.call("gc").spawn_piped();
     await_waiting(&mut gc, class, name);
     put_back(host, pairs);

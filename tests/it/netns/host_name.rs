@@ -1,12 +1,13 @@
 //! A host that gets another name still knows what it has.
 
+use crate::checkout;
 use crate::support::Host;
 
 /// Runs netpipe on a host whose kernel has this name.
 fn named(host: &Host, name: &str, line: &str) -> (Option<i32>, String) {
     let run = host.try_sh(&format!(
         "unshare --uts sh -c 'hostname {name} && exec {} --state-dir {} {line}'",
-        env!("CARGO_BIN_EXE_netpipe"),
+        checkout::program(),
         host.state_dir().display()
     ));
     (run.code(), run.out)

@@ -39,6 +39,4 @@ mod setup;
 mod slow;
 mod source_routes;
 mod stores;
-mod vanishing;
-mod visits;
 mod wait;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
+use crate::checkout;
 use crate::support::{Host, Run};
 
 const FILES: [&str; 7] = [
@@ -44,7 +45,7 @@ impl Site {
         fs::create_dir(&root).unwrap();
         // With the link of a whole installation beside it.
         let program = host.directory().join("netpipe");
-        let built = env!("CARGO_BIN_EXE_netpipe");
+        let built = checkout::program();
         if fs::hard_link(built, &program).is_err() {
             fs::copy(built, &program).unwrap();
         }

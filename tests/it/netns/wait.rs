@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use crate::checkout;
 use crate::support::{Call, Container, Host, Run};
 
 const SOON: Duration = Duration::from_secs(5);
 
 /// A call in the container as its entry point would make it: no privilege, no store.
 fn wait<'a>(container: &'a Container, args: &str) -> Call<'a> {
-    let program = env!("CARGO_BIN_EXE_netpipe");
+    let program = checkout::program();
     Call::new(container.place(), program, format!("wait {args}"))
         .user(65534)
         .env("NETPIPE_STATE_DIR", "/nonexistent")

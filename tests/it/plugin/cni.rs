@@ -4,6 +4,7 @@ use std::os::unix::fs::symlink;
 
 use serde_json::{Value, json};
 
+use crate::checkout;
 use crate::dhcp::server::{Lan, Talker};
 use crate::support::{Call, Container, Host, Run};
 
@@ -22,7 +23,7 @@ impl<'h> Runtime<'h> {
         all.extend(options.as_object().unwrap().clone());
         let own = host.directory().join("netpipe");
         if !own.exists() {
-            symlink(env!("CARGO_BIN_EXE_netpipe"), own).unwrap();
+            symlink(checkout::program(), own).unwrap();
         }
         Self { host, config }
     }

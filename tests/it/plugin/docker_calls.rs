@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+use crate::checkout;
 use crate::dhcp::server::Talker;
 use crate::support::wan::Wan;
 use crate::support::{Container, Host, needs};
@@ -133,7 +134,7 @@ s = socket.socket(socket.AF_UNIX); s.bind(sys.argv[1]); s.listen()
 os.dup2(s.fileno(), 3); os.set_inheritable(3, True)
 os.environ.update(LISTEN_FDS='1', LISTEN_PID=str(os.getpid()))
 print('listens', flush=True); os.execv(sys.argv[2], ['netpipe', 'agent'])";
-    let program = env!("CARGO_BIN_EXE_netpipe");
+    let program = checkout::program();
     let words = ["-c", activate, socket.to_str().unwrap(), program];
     let agent = Talker::start(host.call_as("/usr/bin/python3", words));
     agent.awaits("listens");

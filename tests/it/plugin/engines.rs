@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 
+use crate::checkout;
 use crate::docker::engine::variable;
 use crate::support::Host;
 
@@ -124,14 +125,10 @@ trap 'kill $!; wait' EXIT
 pub(super) fn run(host: &Host, script: &str, programs: &str) -> Vec<String> {
     let directory = host.directory();
     fs::create_dir(directory.join("netavark")).unwrap();
-    symlink(
-        env!("CARGO_BIN_EXE_netpipe"),
-        directory.join("netavark/netpipe"),
-    )
-    .unwrap();
+    symlink(checkout::program(), directory.join("netavark/netpipe")).unwrap();
     let file = directory.join("script");
     fs::write(&file, [BEGIN, script].concat()).unwrap();
-    let engine = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/engine");
+    let engine = format!("{}/scripts/engine", checkout::ROOT);
     host.sh(&format!(
         "unshare --mount --propagation private bash {} {} {engine} {programs}",
         file.display(),

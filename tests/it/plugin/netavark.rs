@@ -6,6 +6,7 @@ use std::os::unix::fs::symlink;
 use serde_json::{Value, json};
 
 use super::packets::tcp;
+use crate::checkout;
 use crate::support::{Container, Host, Run, scene};
 
 #[track_caller]
@@ -13,7 +14,7 @@ pub fn call(host: &Host, words: &str, input: &Value) -> Run {
     let directory = host.directory().join("netavark");
     if !directory.exists() {
         fs::create_dir(&directory).unwrap();
-        symlink(env!("CARGO_BIN_EXE_netpipe"), directory.join("netpipe")).unwrap();
+        symlink(checkout::program(), directory.join("netpipe")).unwrap();
     }
     let call = host.call_as(directory.join("netpipe"), words);
     call.input(&input.to_string()).run()

@@ -10,6 +10,7 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use super::until;
+use crate::checkout;
 use crate::dhcp::server::Talker;
 use crate::support::{Call, Container, Etcd, Host, Run};
 
@@ -26,11 +27,7 @@ impl Site {
     fn new() -> Self {
         let host = Host::new();
         host.sh("ip link set lo up");
-        symlink(
-            env!("CARGO_BIN_EXE_netpipe"),
-            host.directory().join("netpipe"),
-        )
-        .unwrap();
+        symlink(checkout::program(), host.directory().join("netpipe")).unwrap();
         let etcd = Etcd::start(host.place());
         let site = Self { etcd, host };
         site.elsewhere("network add lab --bridge br0 --subnet 10.0.0.0/24");

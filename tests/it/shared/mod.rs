@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use std::process::Child;
 use std::time::{Duration, Instant};
 
+use crate::checkout;
 use crate::support::wan::{Site, Wan};
 use crate::support::{Args, Call, Run};
 
@@ -49,7 +50,7 @@ impl Scene {
         };
         let (program, binaries, first) = match release {
             OWN => {
-                let program = PathBuf::from(env!("CARGO_BIN_EXE_netpipe"));
+                let program = PathBuf::from(checkout::program());
                 (program, find("NETPIPE_TEST_ETCD35"), "kv serve --insecure")
             }
             release => (find(release).join("etcd"), find(release), ""),

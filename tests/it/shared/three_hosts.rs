@@ -4,13 +4,14 @@ use std::path::Path;
 use std::process::Child;
 use std::time::{Duration, Instant};
 
+use crate::checkout;
 use crate::dhcp::server::Talker;
 use crate::support::Call;
 use crate::support::wan::Wan;
 
 /// What the page has typed on host `number`, block by block.
 fn blocks(number: usize) -> Vec<String> {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/cluster.md");
+    let page = checkout::root().join("docs/cluster.md");
     let page = std::fs::read_to_string(page).unwrap();
     let chapter = page
         .split("\n## ")
@@ -52,7 +53,7 @@ impl Drop for Members {
 fn three_hosts_share_a_registry_as_shown() {
     let wan = Wan::new(3, 1500);
     let shared = tempfile::tempdir().unwrap();
-    let program = Path::new(env!("CARGO_BIN_EXE_netpipe")).parent().unwrap();
+    let program = Path::new(checkout::program()).parent().unwrap();
     let call = |number: usize, text: &str| {
         let host = &wan.hosts[number - 1].host;
         Call::new(host.place(), "sh", ["-ec", text])

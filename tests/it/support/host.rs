@@ -10,6 +10,7 @@ use netpipe_store::{Kv, LocalKv};
 use tempfile::TempDir;
 
 use super::{Args, Call, Namespaces, Ovs, Run, Snapshot};
+use crate::checkout;
 
 /// The name every host has in its records, unless a test gives it another.
 pub const NAME: &str = "h1";
@@ -146,7 +147,7 @@ impl Host {
 
     /// A command line of netpipe on this host, to be changed before it runs.
     pub fn call(&self, args: impl Args) -> Call<'_> {
-        self.call_as(env!("CARGO_BIN_EXE_netpipe"), args)
+        self.call_as(checkout::program(), args)
     }
 
     /// The same by another name of the program.

@@ -9,9 +9,10 @@
 //! ```
 
 mod call;
+pub mod canned_engine;
 mod etcd;
 mod host;
-mod modules;
+pub mod lock;
 mod namespaces;
 pub mod netlink;
 pub mod ovs;
@@ -40,6 +41,11 @@ pub fn locked(path: impl AsRef<std::path::Path>) -> std::fs::File {
     let file = std::fs::File::open(path).unwrap();
     file.lock().unwrap();
     file
+}
+
+/// Seconds since 1970.
+pub fn now() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().unwrap().as_secs()
 }
 
 /// The number in a variable that changes a seeded test.

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::Host;
+use crate::checkout;
 
 /// Makes one in a directory: a shell, and the libraries that the debug program is linked to. The program
 /// itself is in `/programs`, without its symbols. The one for members is a word in its place: it is as
@@ -19,8 +20,8 @@ pub fn make(host: &Host, directory: &Path) -> PathBuf {
            mkdir -p .${{lib%/*}}; cp -L $lib .$lib; \
          done",
         directory = directory.display(),
-        scripts = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts"),
-        netpipe = env!("CARGO_BIN_EXE_netpipe"),
+        scripts = format_args!("{}/scripts", checkout::ROOT),
+        netpipe = checkout::program(),
     ));
     directory.join("root")
 }

@@ -2,14 +2,11 @@
 
 use std::time::Duration;
 
-use netpipe::sys::lock;
-use netpipe::sys::signal::Interrupt;
-
 use super::site::{Site, published};
 use crate::converge::agent::Agent;
 use crate::converge::until;
 use crate::netns::gc_races::await_waiting;
-use crate::support::{Host, Run};
+use crate::support::{Host, Run, lock};
 
 /// A host that did not forward, with a container that has a port.
 fn site() -> Site {
@@ -94,7 +91,7 @@ fn an_attach_fails_if_its_network_goes_meanwhile() {
     let add = "network add shop --tenant acme";
     host.netpipe(add).status(0);
     // The attach waits here before it reserves, and the removal after it has deleted the record.
-    let held = lock::take(&host.state_dir(), "routes", "all", &Interrupt::default()).unwrap();
+    let held = lock::take(&host, "routes", "all");
     let lines = ["attach netns:web net:shop -p 8080:80", "network del shop"];
     let started = lines.map(|line| {
         let mut child = host.call(line).spawn_piped();
@@ -118,10 +115,10 @@ fn the_agent_leaves_the_ports_of_a_running_detach_to_it() {
     host.netpipe("attach netns:web net:shop -p 8080:80")
         .status(0);
     // The test stands in for a detach that has marked its record, and has yet to withdraw the port.
-    let held = lock::take(&host.state_dir(), "bridge", "npr1", &Interrupt::default()).unwrap();
+    let held = lock::take(&host, "bridge", "npr1");
     host.rewrite(|text| text.replace("\"publish\":", "\"detaching\":true,\"publish\":"));
     let agent = Agent::start(&host);
-    let file = format!("locks/bridge-{:02x}", lock::bucket("npr1"));
+    let file = lock::file("bridge", "npr1");
     until("the agent waits", || {
         let open = format!("ls -l /proc/{}/fd | grep -q {file}", agent.pid());
         host.try_sh(&open).succeeded()

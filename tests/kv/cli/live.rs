@@ -4,6 +4,7 @@ use std::io::Read;
 
 use super::server::{Etcd, servers};
 use super::{Running, kv, run, stdout};
+use crate::checkout;
 
 /// What a watch of each program prints.
 fn watched(etcd: &Etcd, args: &[&str], lines: usize) {
@@ -66,7 +67,7 @@ fn a_watch_ends_when_nobody_reads_it() {
     stdout(kv(etcd.endpoint()).args(["put", "a", "1"]));
     let script = "set -o pipefail; \"$0\" kv watch a --rev 1 | head -n 3";
     let mut bash = std::process::Command::new("bash");
-    bash.args(["-c", script, env!("CARGO_BIN_EXE_netpipe")]);
+    bash.args(["-c", script, checkout::program()]);
     bash.env("ETCDCTL_ENDPOINTS", etcd.endpoint());
     let mut watch = Running::start(&mut bash);
     assert_eq!(watch.lines(3), ["PUT", "a", "1"]);

@@ -6,6 +6,7 @@ use tempfile::TempDir;
 
 use super::server::Etcd;
 use super::{fails, kv, on, run, words};
+use crate::checkout;
 
 /// What a command printed, and whether it succeeded.
 fn outcome(command: &mut Command, stdin: &str) -> (bool, String) {
@@ -21,7 +22,7 @@ fn a_hosts_own_store_answers_as_a_server_does() {
     let etcd = Etcd::start("35");
     let host = TempDir::new().unwrap();
     // The store is there once something is in it, by `netpipe ip reserve` say.
-    let mut made = Command::new(env!("CARGO_BIN_EXE_netpipe"));
+    let mut made = Command::new(checkout::program());
     made.args(["ip", "reserve", "n", "10.0.0.1", "--state-dir"])
         .arg(host.path());
     assert!(run(&mut made, "").status.success());
@@ -95,7 +96,7 @@ fn what_needs_a_server_says_so_and_reading_makes_no_store() {
 fn script(state: &std::path::Path, script: &str) -> String {
     let mut command = Command::new("unshare");
     command.args(["--map-root-user", "--mount", "sh", "-ec", script]);
-    command.arg(env!("CARGO_BIN_EXE_netpipe")).arg(state);
+    command.arg(checkout::program()).arg(state);
     super::stdout(command.env("NETPIPE_STATE_DIR", state))
 }
 

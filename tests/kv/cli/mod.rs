@@ -16,9 +16,11 @@ use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::thread;
 
+use crate::checkout;
+
 /// The program, without the variables that the machine may have set.
 fn netpipe() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_netpipe"));
+    let mut command = Command::new(checkout::program());
     for (name, _) in std::env::vars_os() {
         let name_text = name.to_string_lossy();
         if name_text.starts_with("ETCDCTL_") || name_text.starts_with("NETPIPE_") {

@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
 use super::drain;
+use crate::checkout;
 
 /// The versions that tests run.
 pub const VERSIONS: [&str; 2] = ["34", "35"];
@@ -24,7 +25,7 @@ pub fn servers() -> Vec<&'static str> {
 /// The server of a version.
 pub fn server(version: &str) -> Command {
     if version == OWN {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_netpipe"));
+        let mut command = Command::new(checkout::program());
         std::os::unix::process::CommandExt::arg0(&mut command, "etcd");
         return command;
     }

@@ -5,6 +5,7 @@ use std::process::Command;
 use std::thread;
 
 use super::{Running, run, stdout};
+use crate::checkout;
 use crate::etcd::cluster::{Cluster, Release};
 
 /// The program on a cluster that may just be looking for another leader, on a busy machine.
@@ -142,7 +143,7 @@ fn a_barrier_holds_until_it_is_opened_or_all_have_come() {
 
 /// `netpipe service`, which is called without `kv`.
 fn service(urls: &str, args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_netpipe"));
+    let mut command = Command::new(checkout::program());
     command.env("ETCDCTL_ENDPOINTS", urls);
     command.env("ETCDCTL_COMMAND_TIMEOUT", "60s");
     command.arg("service").args(args);

@@ -13,6 +13,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
+use crate::checkout;
+
 /// Which etcd.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Release {
@@ -31,7 +33,7 @@ impl Release {
             Self::V34 => ("NETPIPE_TEST_ETCD34", "3.4"),
             Self::V35 => ("NETPIPE_TEST_ETCD35", "3.5"),
             Self::Own => {
-                let mut command = Command::new(env!("CARGO_BIN_EXE_netpipe"));
+                let mut command = Command::new(checkout::program());
                 command.arg0("etcd");
                 return command;
             }

@@ -3,8 +3,10 @@
 use std::path::Path;
 use std::process::{Command, Output};
 
+use crate::checkout;
+
 fn certs(directory: &Path, more: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_netpipe"))
+    Command::new(checkout::program())
         .args(["kv", "certs"])
         .arg(directory)
         .args(more)

@@ -7,6 +7,7 @@ use std::process::Command;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 
 use super::servers::{Etcd, etcdctl};
+use crate::checkout;
 use crate::free_port;
 
 fn make(directory: &Path, name: &str) -> [String; 2] {
@@ -57,7 +58,7 @@ fn cluster(start: Start, [cert, key]: &[String; 2]) -> [(Etcd, u16); 2] {
 
 /// Runs netpipe's own client.
 fn netpipe(args: &[&str]) -> std::process::Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_netpipe"));
+    let mut command = Command::new(checkout::program());
     command.arg("kv").args(args).output().unwrap()
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
+use crate::checkout;
 use crate::free_port;
 
 /// How long a server may take to start.
@@ -35,7 +36,7 @@ impl Etcd {
 
     /// Starts netpipe with these flags of etcd's.
     pub fn netpipe(flags: &[String]) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_netpipe"));
+        let mut command = Command::new(checkout::program());
         command.arg0("etcd");
         Self::run(command, flags)
     }
@@ -119,7 +120,7 @@ impl Netpipe {
     /// Starts the only member of a cluster, which listens for clients with this scheme.
     pub fn alone(scheme: &str, flags: &[String]) -> Self {
         let data = tempfile::tempdir().unwrap();
-        let mut child = Command::new(env!("CARGO_BIN_EXE_netpipe"))
+        let mut child = Command::new(checkout::program())
             .args(["kv", "serve", "--name", "one", "--data-dir"])
             .arg(data.path().join("one"))
             .args(["--listen-client", &format!("{scheme}://127.0.0.1:0")])

@@ -11,6 +11,7 @@ use tonic::Request;
 use tonic::transport::Channel;
 
 use super::servers::{Etcd, Netpipe};
+use crate::checkout;
 
 /// Makes a key with openssl, and its public half.
 fn make(directory: &Path, name: &str, words: &str) {
@@ -166,7 +167,7 @@ fn what_makes_no_signer_is_refused() {
         ("jwt,ttl=1m,ttl=2m", "twice"),
         ("jwt,ttl", "unknown option `ttl`"),
     ] {
-        let output = Command::new(env!("CARGO_BIN_EXE_netpipe"))
+        let output = Command::new(checkout::program())
             .args(["kv", "serve", "--data-dir", "data", "--auth-token", options])
             .current_dir(directory)
             .output()

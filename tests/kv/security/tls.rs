@@ -9,6 +9,7 @@ use netpipe_store::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 
 use super::servers::{Etcd, Netpipe, etcdctl};
+use crate::checkout;
 use crate::free_port;
 
 fn make(directory: &Path, users: &[&str]) {
@@ -215,7 +216,7 @@ fn a_running_member_takes_new_certificates() {
 fn a_member_is_not_reached_from_elsewhere_without_tls() {
     let data = tempfile::tempdir().unwrap();
     let serve = |flags: &[&str]| {
-        let output = std::process::Command::new(env!("CARGO_BIN_EXE_netpipe"))
+        let output = std::process::Command::new(checkout::program())
             .args(["kv", "serve", "--data-dir"])
             .arg(data.path().join("member"))
             .args(flags)

@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::servers::{Maker, Server, binaries};
+use crate::checkout;
 use crate::etcd::cluster::addresses;
 
 /// A program that ends with the value.
@@ -33,7 +34,7 @@ fn with_resolver(file: Option<&Path>, program: &Path) -> Command {
 }
 
 fn netpipe() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_netpipe"))
+    Path::new(checkout::program())
 }
 
 /// Starts a member that listens here, and is called by `host`.

@@ -9,6 +9,7 @@ use netpipe_store::etcd::{Access, EtcdKv};
 
 use super::plain::ask;
 use super::servers::{Maker, Server, binaries};
+use crate::checkout;
 use crate::etcd::cluster::{Cluster, Release};
 
 #[test]
@@ -63,7 +64,7 @@ fn a_socket_is_one_of_the_places_to_listen_at() {
             .args(["--endpoints", &url, "put", "a", "1"])
             .status()
     };
-    let mut ours = Command::new(env!("CARGO_BIN_EXE_netpipe"));
+    let mut ours = Command::new(checkout::program());
     assert!(put(ours.arg("kv")).unwrap().success());
     let mut theirs = Command::new(binaries(Maker::Etcd35).join("etcdctl"));
     assert!(put(&mut theirs).unwrap().success());
@@ -89,7 +90,7 @@ fn a_key_that_cannot_be_used_is_refused_with_what_can() {
             .output()
             .unwrap();
         assert!(made.status.success(), "{made:?}");
-        let refused = Command::new(env!("CARGO_BIN_EXE_netpipe"))
+        let refused = Command::new(checkout::program())
             .args(["kv", "serve", "--listen-client", "https://127.0.0.1:0"])
             .args(["--listen-peer", "http://127.0.0.1:0", "--data-dir"])
             .arg(directory.path().join("data"))

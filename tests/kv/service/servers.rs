@@ -6,6 +6,8 @@ use std::process::{Child, Command, Stdio};
 
 use tempfile::TempDir;
 
+use crate::checkout;
+
 /// Whose server it is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Maker {
@@ -42,7 +44,7 @@ impl Server {
     fn begin(maker: Maker, data: TempDir, flags: &[&str]) -> Self {
         let mut command = match maker {
             Maker::Netpipe => {
-                let mut command = Command::new(env!("CARGO_BIN_EXE_netpipe"));
+                let mut command = Command::new(checkout::program());
                 command.args(["kv", "serve", "--listen-client", "http://127.0.0.1:0"]);
                 command.args(["--listen-peer", "http://127.0.0.1:0"]);
                 command.args(["--advertise-peer", "http://127.0.0.1:1"]);

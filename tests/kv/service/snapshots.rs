@@ -9,6 +9,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::servers::{Maker, Server, binaries};
+use crate::checkout;
 
 const PEER: &str = "http://127.0.0.1:1";
 const CLUSTER: &str = "a=http://127.0.0.1:1";
@@ -159,7 +160,7 @@ fn words<'a>(file: &'a Path, data: &'a Path) -> [&'a str; 11] {
 }
 
 fn netpipe(file: &Path, data: &Path, more: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_netpipe"));
+    let mut command = Command::new(checkout::program());
     command.arg("kv").args(words(file, data)).args(more);
     command.output().unwrap()
 }

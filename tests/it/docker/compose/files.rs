@@ -5,7 +5,7 @@ use std::fs;
 
 use tempfile::TempDir;
 
-use super::project::root;
+use crate::checkout::root;
 use crate::docker::engine::variable;
 use crate::support::{Call, Host};
 

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use super::project::{Project, import_image, root};
+use super::project::{Project, import_image};
+use crate::checkout::root;
 use crate::docker::engine::{Engine, Private};
 use crate::support::{Host, Namespaces, has, ovs, stream};
 

@@ -3,13 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use crate::checkout;
+use crate::checkout::root;
 use crate::docker::engine::{Engine, variable};
 use crate::support::{Args, Call, Host, Run, locked};
-
-/// The repository.
-pub fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-}
 
 /// A project: Compose beside an engine, with netpipe on its PATH.
 pub struct Project<'a> {
@@ -66,7 +63,7 @@ impl<'a> Project<'a> {
     }
 
     fn call(&self, line: impl Args) -> Call<'_> {
-        let netpipe = Path::new(env!("CARGO_BIN_EXE_netpipe")).parent().unwrap();
+        let netpipe = Path::new(checkout::program()).parent().unwrap();
         let socket = self.engine.url.strip_prefix("unix://").unwrap();
         let mut words: Vec<std::ffi::OsString> = vec!["-p".into(), (&self.name).into()];
         for file in &self.files {
@@ -184,7 +181,7 @@ impl Drop for Project<'_> {
 /// The image of the program under test, under a name of its own: what `Dockerfile` makes, of
 /// the debug build with the libraries it is linked to.
 pub fn image() -> String {
-    let built = fs::metadata(env!("CARGO_BIN_EXE_netpipe")).unwrap();
+    let built = fs::metadata(checkout::program()).unwrap();
     let built = built.modified().unwrap();
     let seconds = built.duration_since(std::time::UNIX_EPOCH).unwrap();
     format!("local/netpipe:{}", seconds.as_millis())
@@ -200,7 +197,7 @@ pub fn import_image(engine: &Engine, host: &Host) {
     if engine.client(&line).code() == Some(0) {
         return;
     }
-    let (program, root, url) = (env!("CARGO_BIN_EXE_netpipe"), root().display(), &engine.url);
+    let (program, root, url) = (checkout::program(), root().display(), &engine.url);
     host.sh(&format!(
         "set -e; mkdir {0}; {root}/scripts/engine image {0} >{0}/tar; cd {0}/root; \
          strip -o bin/netpipe {program}; chmod 755 bin/netpipe; \

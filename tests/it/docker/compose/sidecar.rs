@@ -1,6 +1,7 @@
 //! The sidecar alone: hooks that attach containers to what they name.
 
-use super::project::{Project, import_image, root};
+use super::project::{Project, import_image};
+use crate::checkout::root;
 use crate::docker::engine::Engine;
 
 fn text(bridge: &str, hook: &str) -> String {

@@ -2,6 +2,7 @@
 
 use super::podman::Podman;
 use super::{Ready, TELL};
+use crate::checkout;
 use crate::support::Run;
 
 /// Starts a container of Podman's with one of the devices that were set up for Docker.
@@ -42,7 +43,7 @@ fn a_container_that_the_other_one_does_not_know_keeps_its_link() {
             ready.host.rewrite(|value| value.replace(socket, docker));
         }
         let state = ready.host.state_dir().display().to_string();
-        let program = env!("CARGO_BIN_EXE_netpipe");
+        let program = checkout::program();
         let start = [program, "--state-dir", &state, "--host-name", "h1"];
         let end = ["--engine", &ready.engine.url, "check", name, "--repair"];
         podman.beside(&[&start[..], &end].concat()).status(0);

@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 
 use super::Ready;
-use crate::docker::compose::project::root;
+use crate::checkout::root;
 use crate::support::Host;
 use crate::support::root::make;
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::docker::compose::project::root;
+use crate::checkout::root;
 use crate::docker::engine::{Engine, variable};
 use crate::support::{Call, Host, Run};
 

@@ -3,6 +3,7 @@
 
 use std::fs;
 
+use crate::checkout;
 use crate::docker::engine::{Engine, Private, variable};
 use crate::plugin::podman_served::LAN;
 
@@ -77,7 +78,7 @@ fn a_device_gives_the_way_out_and_a_label_the_ports() {
         "nsenter --mount=/proc/$(cat {engine}/keeper)/ns/mnt bash -x {} {} {engine} {} {}",
         script.display(),
         host.directory().display(),
-        env!("CARGO_BIN_EXE_netpipe"),
+        checkout::program(),
         variable("NETPIPE_TEST_COMPOSE"),
         engine = engine.display(),
     ));

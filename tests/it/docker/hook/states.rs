@@ -4,6 +4,7 @@ use std::os::unix::net::UnixDatagram;
 
 use serde_json::Value;
 
+use crate::checkout;
 use crate::support::Host;
 
 #[test]
@@ -98,7 +99,7 @@ fn what_asks_for_nothing_starts_whatever_is_wrong() {
     let host = Host::new();
     let (id, top) = ("a".repeat(64), host.directory().display().to_string());
     let runtime = host.directory().join("netpipe-runc");
-    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_netpipe"), &runtime).unwrap();
+    std::os::unix::fs::symlink(checkout::program(), &runtime).unwrap();
     let described = format!("{top}/containers/{id}");
     std::fs::create_dir_all(&described).unwrap();
     let of = |labels: &str| {

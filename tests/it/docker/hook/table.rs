@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
+use crate::checkout;
 use crate::docker::engine::{Engine, Private, variable};
 use crate::support::{Call, Host, Run};
 
@@ -59,7 +60,7 @@ impl Site {
         let options = options
             .map(|word| format!("--netpipe-hook={word}"))
             .join(" ");
-        let program = env!("CARGO_BIN_EXE_netpipe");
+        let program = checkout::program();
         let text = format!("#!/bin/bash\nexec -a netpipe-runc {program} {options} \"$@\"\n");
         fs::write(&path, text).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();

@@ -10,6 +10,7 @@ use super::{
     Client, FORMERR, NOERROR, NOTIMP, NXDOMAIN, PATIENT, REFUSED, SERVFAIL, Scene, connect, gist,
     query, receive, response, send,
 };
+use crate::checkout;
 
 #[test]
 fn the_servers_are_asked_in_turn() {
@@ -131,7 +132,7 @@ fn an_internal_network_of_podmans_has_no_outside_names() {
     let inside = host.container("inside");
     let plugin = host.directory().join("netavark/netpipe");
     std::fs::create_dir(plugin.parent().unwrap()).unwrap();
-    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_netpipe"), &plugin).unwrap();
+    std::os::unix::fs::symlink(checkout::program(), &plugin).unwrap();
     let request = json!({
         "container_id": "1f", "container_name": "inside", "port_mappings": [],
         "network": {

@@ -10,6 +10,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
+use crate::checkout;
 use crate::dhcp::server::Talker;
 use crate::support::{Call, Container, Host};
 
@@ -52,7 +53,7 @@ impl Scene {
         host.sh(&format!("mount --bind {} /etc/resolv.conf", file.display()));
         let line = format!(
             "ulimit -n 1024 && exec {} agent --metrics 127.0.0.1:9273 --docker-plugin {}/plugin",
-            env!("CARGO_BIN_EXE_netpipe"),
+            checkout::program(),
             host.directory().display()
         );
         let call = host.call_as("sh", ["-c", &line]);

@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use crate::checkout;
+
 fn rust_files(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).unwrap() {
@@ -35,7 +37,7 @@ fn parent(file: &Path) -> (PathBuf, String) {
 
 #[test]
 fn every_file_is_a_module() {
-    let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let package = checkout::root();
     let manifest = fs::read_to_string(package.join("Cargo.toml")).unwrap();
     let is_target = |file: &Path| {
         let path = file.strip_prefix(package).unwrap().display();
@@ -44,8 +46,11 @@ fn every_file_is_a_module() {
     let tests = package.join("tests");
     for suite in fs::read_dir(&tests).unwrap() {
         let root = suite.unwrap().path();
+        if root.is_file() {
+            continue;
+        }
         for file in rust_files(&root) {
-            if file.ends_with("main.rs") || root.is_file() || is_target(&file) {
+            if file.ends_with("main.rs") || is_target(&file) {
                 continue;
             }
             let (owner, name) = parent(&file);

@@ -1,0 +1,72 @@
+//! The client of an engine's API, against prepared answers.
+
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::net::UnixListener;
+use std::thread;
+
+use netpipe::resolve::Engine;
+use netpipe::resolve::events::{Event, follow};
+use netpipe::sys::signal::Interrupt;
+use serde_json::json;
+
+use crate::support::Host;
+use crate::support::canned_engine::engine;
+
+#[test]
+fn a_list_keeps_the_states_that_only_podman_has() {
+    let host = Host::new();
+    let version = json!({ "Version": "5.5.0", "ApiVersion": "1.41" });
+    let web = json!({
+        "Id": "5e".repeat(32), "Names": ["/web"], "State": "stopped",
+        "Health": { "Status": "reset" }, "Labels": { "tier": "front" },
+    });
+    let (url, _told) = engine(&host, version, web);
+    let mut engine = Engine::connect(Some(&url)).unwrap();
+    let all = engine.shown(&Interrupt::default()).unwrap();
+    let [web] = all.as_slice() else {
+        panic!("{all:?}")
+    };
+    assert_eq!((web.name.as_str(), web.state.as_str()), ("web", "stopped"));
+    assert_eq!(web.labels["tier"], "front");
+}
+
+/// An engine that answers a request for events with these bytes, and keeps the connection open.
+fn events_of(host: &Host, body: String) -> Vec<Event> {
+    let path = host.directory().join("events.sock");
+    let listener = UnixListener::bind(&path).unwrap();
+    thread::spawn(move || {
+        let mut open = Vec::new();
+        for mut client in listener.incoming().map(Result::unwrap) {
+            let lines = BufReader::new(&client).lines().map_while(Result::ok);
+            let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+            let _ = match head[0].starts_with("GET /v1.41/events?since=") {
+                true => write!(client, "HTTP/1.1 200 OK\r\n\r\n{body}"),
+                false => write!(client, "HTTP/1.1 204 OK\r\nApi-Version: 1.41\r\n\r\n"),
+            };
+            open.push(client);
+        }
+    });
+    let mut all = Vec::new();
+    let mut keep = |event| {
+        all.push(event);
+        all.last() != Some(&Event::Gone)
+    };
+    follow(&path, &mut keep).unwrap();
+    all
+}
+
+#[test]
+fn the_size_of_each_event_is_bounded_and_not_that_of_the_stream() {
+    let label = "x".repeat(100_000);
+    let event = json!({
+        "Type": "container", "Action": "die", "Actor": { "Attributes": { "label": label } },
+    });
+    let endless = format!("{{\"Action\":\"{}", label.repeat(30));
+    let body = format!("{event}\n").repeat(30) + &endless;
+    let expected = [
+        vec![Event::Connected],
+        vec![Event::Stopped; 30],
+        vec![Event::Gone],
+    ];
+    assert_eq!(events_of(&Host::new(), body), expected.concat());
+}

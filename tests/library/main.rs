@@ -1,0 +1,22 @@
+//! Functions of the library that no command line reaches as these tests need, against the real kernel.
+//! This suite is compiled again after each edit of the library, so a test that can run the program belongs in `tests/it`.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::print_stderr
+)]
+
+#[path = "../checkout.rs"]
+mod checkout;
+#[allow(dead_code, unused_imports, reason = "tests/it uses the rest")]
+#[path = "../it/support/mod.rs"]
+mod support;
+
+mod engine;
+mod executor;
+mod inside;
+mod ipoib;
+mod netns;
+mod options;

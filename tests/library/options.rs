@@ -1,0 +1,30 @@
+//! The command line takes every option that a release took.
+
+use std::collections::BTreeSet;
+
+use crate::checkout;
+
+/// The options of a subcommand, and of those below it, each as `SUBCOMMAND --OPTION`.
+fn options(command: &clap::Command, words: &str, all: &mut BTreeSet<String>) {
+    let named = command.get_arguments().filter_map(clap::Arg::get_long);
+    all.extend(named.map(|long| format!("{words} --{long}")));
+    for below in command.get_subcommands() {
+        let words = format!("{words} {}", below.get_name());
+        options(below, words.trim_start(), all);
+    }
+}
+
+#[test]
+fn every_released_option_is_still_taken() {
+    let mut command = netpipe::cli::command();
+    command.build();
+    let mut now = BTreeSet::new();
+    options(&command, "", &mut now);
+    for commit in ["3004e55", "47bf2135"] {
+        let file = format!("{}/tests/released/{commit}/options.txt", checkout::ROOT);
+        let then = std::fs::read_to_string(file).unwrap();
+        let then = then.lines().skip(1);
+        let gone: Vec<_> = then.filter(|line| !now.contains(*line)).collect();
+        assert!(gone.is_empty(), "of {commit}: {gone:#?}");
+    }
+}
