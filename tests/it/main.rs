@@ -2,7 +2,7 @@
 //! that are namespaces of the test's own. `support` has the builder that tests are
 //! written with.
 //!
-//! `netns` and `links` run wherever there are namespaces, in the virtual machine too. A kernel that
+//! `commands` and `links` run wherever there are namespaces, in the virtual machine too. A kernel that
 //! lacks a feature is reported by `support::needs`, never passed over in silence.
 
 #![allow(
@@ -16,23 +16,22 @@
 mod checkout;
 
 mod bad_input;
+mod commands;
 mod converge;
 mod dhcp;
+mod dns;
 mod docker;
 mod docs;
 mod fabric;
 mod fault;
-mod house;
-mod imports;
 mod lan;
 mod links;
-mod look;
 mod model;
-mod modules;
-mod netns;
+mod observe;
 mod package;
 mod plugin;
 mod released;
-mod shared;
+mod rules;
+mod shared_store;
 mod support;
 mod tenants;

@@ -1,12 +1,12 @@
 //! Addresses that servers and routers give: real servers, and one that says anything.
 
 mod acquire;
-mod away;
+mod bad_replies;
+mod conflicts;
 mod hold;
-mod hostile;
 mod ipv6;
 mod port;
 mod relay;
 mod routes;
 pub mod server;
-mod taken;
+mod server_down;

@@ -2,8 +2,8 @@
 //! environment; without it these tests fail.
 
 mod agent;
-mod answers;
 mod attach;
+mod canned_engines;
 pub mod compose;
 mod discovery;
 pub mod engine;
@@ -14,10 +14,10 @@ mod lifecycle;
 mod locks;
 mod macvlan;
 pub mod network;
-mod network_away;
 mod network_faults;
 mod network_names;
 mod network_options;
+mod network_store_down;
 mod network_tunnel;
 mod networks;
 mod pipework;

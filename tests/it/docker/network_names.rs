@@ -4,7 +4,7 @@ use super::engine::{Container, variable};
 use super::network::Site;
 use crate::checkout;
 use crate::dhcp::server::Talker;
-use crate::look::dns::dnsmasq;
+use crate::dns::dnsmasq;
 use crate::support::Call;
 
 /// The answer of the server that a container asks first.

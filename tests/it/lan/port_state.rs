@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::port::{joined_scene, mac_and_mtu};
-use crate::netns::gc_races::await_waiting;
+use crate::commands::gc_races::await_waiting;
 use crate::support::{Host, Run, lock, scene};
 
 const ADD: &str = "bridge port add br0 eth0 --take-address";

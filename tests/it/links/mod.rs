@@ -1,12 +1,11 @@
 //! The kinds of link: each carries packets, and goes as it came.
 
 mod apply;
-mod broken;
 mod cgroup;
 mod dhcp;
-mod disturb;
 mod docker_parent;
 mod dummy;
+mod faults;
 mod graph;
 mod gre;
 mod ipoib;
@@ -14,6 +13,7 @@ mod ipvlan;
 mod macvlan;
 mod mixed;
 mod modes;
+mod netem;
 mod nic_locks;
 mod nic_scene;
 mod ovs;
@@ -30,7 +30,7 @@ mod shape;
 mod shim;
 pub mod traffic;
 mod tunnel;
-mod tunnel_seeds;
+mod tunnel_traffic;
 mod tunnel_upkeep;
 mod veth_pair;
 mod vlan;

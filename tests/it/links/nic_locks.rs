@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::nic_scene::scene;
-use crate::netns::gc_races::{await_waiting, gc_beside, take};
+use crate::commands::gc_races::{await_waiting, gc_beside, take};
 use crate::support::{Host, Run, lock, needs};
 
 /// Runs a command while the lock of a NIC is held, until it waits for that; its outcome.

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::site::{Site, published};
+use crate::commands::gc_races::await_waiting;
 use crate::converge::agent::Agent;
 use crate::converge::until;
-use crate::netns::gc_races::await_waiting;
 use crate::support::{Host, Run, lock};
 
 /// A host that did not forward, with a container that has a port.

@@ -1,21 +1,21 @@
 //! Containers that ask for their links, which are there before their first instruction.
 
-mod able;
 mod agent;
-mod away;
 mod by_hand;
 mod compose;
 mod dhcp;
 mod engines;
 mod image;
 mod labels;
-mod life;
+mod lifecycle;
 mod names;
-mod others;
+mod other_hosts;
 mod podman;
 mod random;
 mod served;
+mod setup;
 mod states;
+mod store_down;
 mod table;
 mod tenant_names;
 

@@ -2,7 +2,7 @@
 
 use super::table::Site;
 use crate::dhcp::server::Talker;
-use crate::look::dns::dnsmasq;
+use crate::dns::dnsmasq;
 use crate::support::{Host, Namespaces};
 
 /// A host that shares the engine's mounts, and whose server is on the loopback interface, as

@@ -7,7 +7,7 @@ use netpipe_store::{Kv, LocalKv, Op, Txn};
 use super::gc_races::take;
 use crate::checkout;
 use crate::dhcp::server::Talker;
-use crate::shared::until;
+use crate::shared_store::until;
 use crate::support::{Host, routers, scene};
 
 #[track_caller]

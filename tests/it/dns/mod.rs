@@ -1,9 +1,11 @@
 //! The agent's DNS server between containers and the host's servers.
 
+mod containers;
 mod forward;
 mod hosts;
 mod libcs;
 mod limits;
+mod port_53;
 mod tenants;
 
 use std::io::{Read as _, Write as _};

@@ -69,7 +69,7 @@ fn the_agent_answers_on_the_bridge() {
     }
     // Names of its own are nobody else's business.
     assert!(!asked(&host, "db", "db 10.0.0.1").contains("NXDOMAIN"));
-    crate::shared::until("`dns` finds the agent", || {
+    crate::shared_store::until("`dns` finds the agent", || {
         let listed = host.netpipe("dns").status(0);
         listed.out.contains("answered at 10.0.0.1")
     });

@@ -5,7 +5,7 @@ mod graph;
 use std::fs;
 
 use crate::checkout::root;
-use crate::house::rust_files;
+use crate::rules::rust_files;
 use graph::{Crate, Import, circles};
 
 /// The modules inside which no children import each other in a circle, at any depth.

@@ -4,7 +4,7 @@ use nix::sys::signal::Signal;
 
 use super::engine::{Engine, Private};
 use crate::dhcp::server::Talker;
-use crate::shared::until;
+use crate::shared_store::until;
 use crate::support::Etcd;
 
 #[test]

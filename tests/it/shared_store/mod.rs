@@ -1,13 +1,13 @@
 //! Hosts that share a store: real etcd, or netpipe's own, on a host of its own.
 
-mod alone;
-mod away;
 mod backup;
+mod commands;
 mod hosts;
+mod local_copy;
 mod own_member;
 mod owners;
-mod program;
 mod three_hosts;
+mod unreachable;
 
 use std::cell::RefCell;
 use std::path::PathBuf;

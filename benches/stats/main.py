@@ -70,15 +70,15 @@ def main() -> None:
     count = int(args.containers)
     started = []
     for nth in range(count):
-        command = ["docker", "-H", engine, "run", "-d", "--name", f"look{nth}", "local/busybox"]
+        command = ["docker", "-H", engine, "run", "-d", "--name", f"stats{nth}", "local/busybox"]
         started.append(subprocess.Popen(command, stdout=subprocess.DEVNULL))
         if len(started) >= 8:
             started.pop(0).wait()
     for process in started:
         process.wait()
-    options = ["--engine", engine, "--state-dir", f"{args.dir}/look-state"]
+    options = ["--engine", engine, "--state-dir", f"{args.dir}/stats-state"]
 
-    state = pathlib.Path(f"{args.dir}/look-state")
+    state = pathlib.Path(f"{args.dir}/stats-state")
 
     def once(first: bool) -> float:
         """A first one has neither counters nor lists of the one before."""
@@ -135,7 +135,7 @@ def main() -> None:
     ]
     lines = [f"{one['goal']:45} {one['reached']:8.2f}  {one['bound']}" for one in goals]
     lines.append(f"{'Docker lists its containers, ms':45} {docker:8.2f}")
-    publish("\n".join(lines) + "\n", args.out, f"{args.dir}/look.json", goals)
+    publish("\n".join(lines) + "\n", args.out, f"{args.dir}/stats.json", goals)
     sys.exit(not all(one["pass"] for one in goals))
 
 

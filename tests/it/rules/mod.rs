@@ -1,5 +1,8 @@
 //! Rules of the house that the compiler does not know.
 
+mod imports;
+mod modules;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -99,7 +99,7 @@ fn containers_ask_the_agent_and_all_others_the_other_server() {
     is_told(db.place(), "printer", OTHERS);
     is_told(lan.place(), "db", OTHERS);
     is_told(host.place(), "db", OTHERS);
-    crate::shared::until("`dns` finds the agent", || {
+    crate::shared_store::until("`dns` finds the agent", || {
         let listed = host.netpipe("dns").status(0);
         listed.out.contains("answered at 10.0.0.1")
     });

@@ -1,0 +1,8 @@
+//! The commands that observe a host: `stats`, `top`, `metrics` and `trace`.
+
+mod foreign_names;
+mod metrics;
+mod stats;
+mod tenants;
+mod top;
+mod trace;
