@@ -4,9 +4,10 @@ use std::os::unix::process::CommandExt;
 use std::process::{self, Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::checkout;
+use crate::poll::until_within;
 use crate::run::Run;
 
 /// The machine's address on the LAN, static or leased.
@@ -128,13 +129,13 @@ impl Machine {
     /// Repeats lines in the machine until they succeed, and returns their output.
     #[track_caller]
     pub fn until(&self, lines: &str) -> String {
-        until(|| self.run(lines))
+        first_success(lines, || self.run(lines))
     }
 
     /// Repeats lines on the router until they succeed, and returns their output.
     #[track_caller]
     pub fn until_on_lan(&self, lines: &str) -> String {
-        until(|| self.lan(lines))
+        first_success(lines, || self.lan(lines))
     }
 
     /// Shuts down in order, and waits for the end of the next boot.
@@ -206,16 +207,14 @@ impl Machine {
     }
 }
 
+/// The output of the first successful run of `lines`.
 #[track_caller]
-fn until(attempt: impl Fn() -> Run) -> String {
-    let end = Instant::now() + LONGEST_WAIT;
-    loop {
-        let run = attempt();
-        if run.code() == Some(0) || Instant::now() > end {
-            return run.status(0).out.trim_end().to_owned();
-        }
-        thread::sleep(Duration::from_millis(250));
-    }
+fn first_success(lines: &str, run: impl Fn() -> Run) -> String {
+    until_within(LONGEST_WAIT, lines, || {
+        let run = run();
+        let output = run.out.trim_end().to_owned();
+        run.succeeded().map(|()| output)
+    })
 }
 
 impl Drop for Machine {

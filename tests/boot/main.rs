@@ -8,6 +8,9 @@ mod checkout;
 
 mod machine;
 #[allow(dead_code, reason = "tests/it uses the rest")]
+#[path = "../it/support/poll.rs"]
+mod poll;
+#[allow(dead_code, reason = "tests/it uses the rest")]
 #[path = "../it/support/run.rs"]
 mod run;
 

@@ -8,6 +8,9 @@
 
 #[path = "../checkout.rs"]
 mod checkout;
+#[allow(dead_code, reason = "tests/it uses the rest")]
+#[path = "../it/support/poll.rs"]
+mod poll;
 
 mod answers;
 mod cli;

@@ -7,7 +7,7 @@ use netpipe_store::{Kv, LocalKv, Op, Txn};
 use super::gc_races::take;
 use crate::checkout;
 use crate::dhcp::server::Talker;
-use crate::shared_store::until;
+use crate::support::poll::{RECONNECT, until_within};
 use crate::support::{Host, routers, scene};
 
 #[track_caller]
@@ -114,17 +114,19 @@ fn the_agent_needs_no_command() {
     let host = backed_up();
     let before = host.snapshot();
     let _agent = Talker::start(host.call("agent --no-dns"));
-    until("it runs", || host.netpipe("agent status").code() == Some(0));
+    until_within(RECONNECT, "it runs", || {
+        host.netpipe("agent status").code() == Some(0)
+    });
     let is_whole = || before.difference(&host.snapshot()).is_empty();
     for damage in [
         "cp backup/kv.redb new && mv new state/kv.redb",
         "cp backup/kv.redb state/",
     ] {
         beside_state(&host, damage);
-        until(damage, is_whole);
+        until_within(RECONNECT, damage, is_whole);
     }
     take(&host, &["netns:web", "10.0.0.1"]);
-    until("the link is adopted", is_whole);
+    until_within(RECONNECT, "the link is adopted", is_whole);
 }
 
 #[test]

@@ -7,8 +7,8 @@ use std::thread;
 
 use serde_json::Value;
 
-use super::until;
 use crate::support::Host;
+use crate::support::poll::until;
 
 /// The target of the attachment that [`Agent::settle`] needs.
 pub const MARK: &str = "netns:mark";

@@ -10,11 +10,12 @@ use nix::sys::signal::Signal;
 
 use super::agent::Agent;
 use super::slow::STORE_TIMEOUT;
-use super::{PATIENCE, host_end, until, until_sh};
+use super::{host_end, until_sh};
 use crate::docker::compose::project::Project;
 use crate::docker::engine::Engine;
 use crate::docker::hook::Ready;
 use crate::docker::proxy;
+use crate::support::poll::{REPAIR, until};
 use crate::support::{Call, Etcd, Host};
 
 #[test]
@@ -81,7 +82,7 @@ fn others_are_repaired_while_an_engine_hangs() {
 
     let closed = gate.write().unwrap();
     host.sh(&format!("ip link del {end}"));
-    let mut question = held.recv_timeout(PATIENCE).unwrap();
+    let mut question = held.recv_timeout(REPAIR).unwrap();
     agent.restores_mark();
     // This fails once the other end has closed the connection.
     let is_waited_for = question.write(&[]).is_ok();

@@ -3,8 +3,9 @@
 use std::fs;
 
 use super::agent::Agent;
-use super::{host_end, make, plug, undoes, until, until_same, until_sh, wired};
+use super::{host_end, make, plug, undoes, until_same, until_sh, wired};
 use crate::checkout;
+use crate::support::poll::until;
 use crate::support::{Host, needs, scene};
 
 const TUNNEL: &str = "tunnel add vxlan vx0 --vni 7 --remote 192.168.7.9 --bridge br0";

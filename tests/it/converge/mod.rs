@@ -18,27 +18,8 @@ mod renewal;
 mod settings;
 mod slow;
 
-use std::fmt::Debug;
-use std::time::{Duration, Instant};
-
+use crate::support::poll::until;
 use crate::support::{Host, Snapshot};
-
-/// How long a repair is waited for: long for a busy machine, and shorter than the time between two full passes,
-/// so that only an event can have caused it.
-const PATIENCE: Duration = Duration::from_secs(30);
-
-/// Waits until `look` succeeds; fails with its last error.
-#[track_caller]
-pub fn until<T, E: Debug>(what: &str, mut look: impl FnMut() -> Result<T, E>) -> T {
-    let end = Instant::now() + PATIENCE;
-    loop {
-        match look() {
-            Ok(value) => return value,
-            Err(why) => assert!(Instant::now() < end, "{what}: {why:#?}"),
-        }
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
 
 /// Waits until a shell command succeeds on the host.
 #[track_caller]

@@ -5,7 +5,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use serde_json::Value;
 
 use super::agent::Agent;
-use super::{make, undoes, until, until_same, wired};
+use super::{make, undoes, until_same, wired};
+use crate::support::poll::until;
 use crate::support::{Host, needs};
 
 fn now() -> u64 {

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use super::agent::Agent;
-use super::{plug, until, wired};
+use super::{plug, wired};
+use crate::support::poll::until;
 use crate::support::{Host, needs};
 
 /// The sum of the metric's samples.

@@ -4,9 +4,9 @@
 use std::net::Ipv4Addr;
 
 use super::agent::Agent;
-use super::until;
 use crate::docker::engine::Engine;
 use crate::docker::hook::Ready;
+use crate::support::poll::until;
 use crate::support::{Container, Etcd, Host, Meter};
 
 /// So many attachments have other hosts, and this one.

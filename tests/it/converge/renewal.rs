@@ -3,9 +3,10 @@
 use nix::sys::signal::Signal;
 
 use super::agent::Agent;
-use super::{Leased, holder, until, until_sh};
+use super::{Leased, holder, until_sh};
 use crate::dhcp::server::{Lan, NAK, RELEASE, REQUEST, Script, UNRENEWED, gives, good, option};
 use crate::support::Host;
+use crate::support::poll::until;
 
 const FIRST: [u8; 4] = [10, 9, 0, 70];
 

@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use serde_json::{Value, json};
 
 use super::agent::Agent;
-use super::{make, until};
+use super::make;
+use crate::support::poll::until;
 use crate::support::{Etcd, Host, Run};
 
 const LAN: &str = "network add lan --bridge br0 --subnet 10.0.0.0/24";

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 
 use super::agent::Agent;
-use super::{PATIENCE, make, until_sh};
+use super::{make, until_sh};
 use crate::dhcp::server::{Lan, NAK, Script, gives, good, option};
+use crate::support::poll::REPAIR;
 use crate::support::{Etcd, Host};
 
 /// How long netpipe waits for a shared store before it works from its copy.
@@ -35,7 +36,7 @@ fn others_are_repaired_while_a_dhcp_server_is_waited_for() {
         vec![asked.reply(NAK, [0; 4].into(), &option(54, &[10, 9, 0, 1]))]
     });
     host.sh("ip -n blue link del eth1");
-    asked.recv_timeout(PATIENCE).unwrap();
+    asked.recv_timeout(REPAIR).unwrap();
     for name in ["apart", "near"] {
         host.sh(&format!("ip -n {name} link del eth1"));
         agent.awaits("repaired", &format!("netns:{name}"));

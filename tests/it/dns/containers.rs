@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::checkout;
 use crate::dhcp::server::{Lan, Talker};
+use crate::support::poll::{RECONNECT, until_within};
 use crate::support::{Call, Host};
 
 /// The question by which a start finds out whether a container reaches the agent.
@@ -69,7 +70,7 @@ fn the_agent_answers_on_the_bridge() {
     }
     // Names of its own are nobody else's business.
     assert!(!asked(&host, "db", "db 10.0.0.1").contains("NXDOMAIN"));
-    crate::shared_store::until("`dns` finds the agent", || {
+    until_within(RECONNECT, "`dns` finds the agent", || {
         let listed = host.netpipe("dns").status(0);
         listed.out.contains("answered at 10.0.0.1")
     });

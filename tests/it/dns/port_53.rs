@@ -5,6 +5,7 @@ use std::net::{IpAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use crate::dhcp::server::Talker;
+use crate::support::poll::{RECONNECT, until_within};
 use crate::support::{Call, Host, Namespaces};
 
 const DB: [u8; 4] = [10, 0, 0, 6];
@@ -99,7 +100,7 @@ fn containers_ask_the_agent_and_all_others_the_other_server() {
     is_told(db.place(), "printer", OTHERS);
     is_told(lan.place(), "db", OTHERS);
     is_told(host.place(), "db", OTHERS);
-    crate::shared_store::until("`dns` finds the agent", || {
+    until_within(RECONNECT, "`dns` finds the agent", || {
         let listed = host.netpipe("dns").status(0);
         listed.out.contains("answered at 10.0.0.1")
     });

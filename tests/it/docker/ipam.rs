@@ -1,9 +1,9 @@
 //! Docker's own networks with addresses of netpipe's (`--ipam-driver netpipe`).
 
 use super::engine::{Container, Engine, Private};
-use crate::converge::until;
 use crate::dhcp::server::Talker;
 use crate::support::Host;
+use crate::support::poll::until;
 
 /// An engine of its own, which asks the agent for addresses.
 struct Site {

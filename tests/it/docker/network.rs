@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use super::compose::project::Project;
 use super::engine::{Container, Engine, Private, variable};
 use crate::dhcp::server::Talker;
+use crate::support::poll::until;
 use crate::support::{Call, Host, Namespaces};
 
 /// An engine of its own, with an agent that serves it.
@@ -286,7 +287,7 @@ fn a_renamed_container_keeps_its_link() {
         let names = all.map(|one| one["target"].as_str().unwrap().to_owned());
         names.collect::<Vec<_>>()
     };
-    crate::converge::until("the old one is not renamed", || {
+    until("the old one is not renamed", || {
         let all = targets(&site.host);
         (all == ["old", "web"]).then_some(()).ok_or(all)
     });

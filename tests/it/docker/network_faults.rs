@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 
 use super::network::Site;
+use crate::support::poll::until;
 use crate::support::{Call, scene};
 
 /// So many containers of so many groups: to one of each group something happens at once.
@@ -75,7 +76,7 @@ fn at_the_end_engine_kernel_and_records_agree() {
     let there = addresses(&site);
     assert!(there.len() > 1, "{there:?}");
     // A link that Docker never took stays for a while.
-    crate::converge::until("the agent has not caught up", || {
+    until("the agent has not caught up", || {
         site.host.netpipe("gc").succeeded()?;
         site.host.netpipe("check").succeeded()
     });

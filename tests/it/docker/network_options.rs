@@ -4,6 +4,7 @@ use super::compose::project::Project;
 use super::network::Site;
 use crate::checkout;
 use crate::dhcp::server::Talker;
+use crate::support::poll::until;
 use crate::support::{Container, Host};
 
 /// A LAN on `lan0` with a router at its first address.
@@ -151,7 +152,7 @@ networks:
     project.reaches("a", "10.122.0.1");
     project.exec("a", "ip link").stdout_has("mtu 1400");
     // The agent has to know whose the addresses are.
-    crate::converge::until("an address has another's name", || {
+    until("an address has another's name", || {
         let all = site.host.store();
         let is_named = |(service, address): (&str, &String)| {
             let (ip, name) = (address.replace("/24", ""), format!("-{service}-1/"));

@@ -4,8 +4,8 @@ use nix::sys::signal::Signal;
 
 use super::engine::{Engine, Private};
 use crate::dhcp::server::Talker;
-use crate::shared_store::until;
 use crate::support::Etcd;
+use crate::support::poll::{RECONNECT, until_within};
 
 #[test]
 fn containers_keep_their_addresses_and_names_without_the_store() {
@@ -41,7 +41,7 @@ fn containers_keep_their_addresses_and_names_without_the_store() {
     let both = || ["web", "db"].map(addresses);
     let theirs = ["10.3.0.1/24", "10.3.0.2/24"];
     let finds = |name: &str, other: &str, address: &str| {
-        until(&format!("{name} finds {other}"), || {
+        until_within(RECONNECT, &format!("{name} finds {other}"), || {
             let line = format!("busybox nslookup -type=a {other} 10.3.0.254");
             inside(name, &line).contains(&format!("{address}\n"))
         });
@@ -76,13 +76,13 @@ fn containers_keep_their_addresses_and_names_without_the_store() {
     agent.kill();
     let agent = start();
     private.script(&["restart"]);
-    until("web runs", || addresses("web") == theirs[0]);
+    until_within(RECONNECT, "web runs", || addresses("web") == theirs[0]);
     docker("start db");
     assert_eq!(both(), theirs);
     finds("web", "db", "10.3.0.2");
 
     etcd.start_again();
-    until("the store has the records", || {
+    until_within(RECONNECT, "the store has the records", || {
         let listed = call("list").run().out;
         listed.contains("web") && listed.contains("db") && call("check").run().code() == Some(0)
     });

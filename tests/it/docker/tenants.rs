@@ -8,9 +8,9 @@ use nix::sys::signal::Signal;
 use super::compose::project::Project;
 use super::engine::Container;
 use super::network::Site;
-use crate::converge::until;
 use crate::plugin::cni::Runtime;
 use crate::plugin::netavark;
+use crate::support::poll::until;
 use crate::support::{Call, Host, Namespaces, Run};
 
 const PATIENCE: Duration = Duration::from_secs(30);

@@ -26,7 +26,7 @@ fn waiting(host: &Host, engine: &Engine, web: &Container<'_>) -> (Child, Receive
 }
 
 /// Waits for a request for this path.
-fn until(told: &Receiver<String>, path: &str) {
+fn await_request(told: &Receiver<String>, path: &str) {
     let end = Instant::now() + LIMIT;
     loop {
         let left = end.saturating_duration_since(Instant::now());
@@ -42,7 +42,7 @@ fn it_returns_when_the_container_starts() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.create("--network none");
     let (child, told) = waiting(&host, &engine, &web);
-    until(&told, "/events");
+    await_request(&told, "/events");
     web.client("start");
     Run::wait(child, "attach", LIMIT)
         .status(0)
@@ -63,7 +63,7 @@ fn it_waits_for_a_container_that_is_yet_to_be_made() {
     });
     let line = format!("attach {name} br0 10.0.0.5/24 --wait=30");
     let child = host.call(&line).env("NETPIPE_ENGINE", &url).spawn_piped();
-    until(&told, "/events");
+    await_request(&told, "/events");
     let web = engine.create_as(&name, "--network none");
     web.client("start");
     Run::wait(child, "attach", LIMIT).status(0);
@@ -123,7 +123,7 @@ fn a_signal_ends_it() {
         let web = engine.create("--network none");
         let before = host.snapshot();
         let (child, told) = waiting(&host, &engine, &web);
-        until(&told, "/events");
+        await_request(&told, "/events");
         kill(Pid::from_raw(child.id().cast_signed()), signal).unwrap();
         Run::wait(child, "attach", LIMIT).status(status);
         before.assert_same(&host.snapshot());

@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use super::recovery::readdress;
-use super::scene::{Guest, Scene, matrix, of_role, until};
+use super::scene::{FAILOVER, Guest, Scene, matrix, of_role};
+use crate::support::poll::until_within;
 use crate::support::setting;
 
 const HOSTS: usize = 4;
@@ -46,7 +47,7 @@ impl Run {
             return;
         };
         let (from, old) = (self.places.remove(nth), self.guests.remove(nth));
-        until("it is not detached", || {
+        until_within(FAILOVER, "it is not detached", || {
             let run = self
                 .scene
                 .netpipe(from, format!("detach netns:{}", old.name));
@@ -58,7 +59,7 @@ impl Run {
     }
 
     fn leader(&self) -> usize {
-        until("there is no leader", || {
+        until_within(FAILOVER, "there is no leader", || {
             let all = (1..=HOSTS).filter(|it| self.scene.file(*it, "member").exists());
             let mut all = all.map(|it| (it, self.scene.netpipe(it, "kv endpoint status")));
             let is_leader =
@@ -106,7 +107,7 @@ impl Run {
     fn is_whole(&self) {
         matrix(&self.guests);
         for host in 1..=HOSTS {
-            until("the fabric does not settle", || {
+            until_within(FAILOVER, "the fabric does not settle", || {
                 let status = self.scene.status(host);
                 let is_whole = status["faults"].as_array().is_some_and(Vec::is_empty);
                 (is_whole && of_role(&status, "voter").split(' ').count() == 3)
@@ -115,7 +116,7 @@ impl Run {
             });
             self.scene.does(host, "check");
         }
-        let listed = until("no list", || {
+        let listed = until_within(FAILOVER, "no list", || {
             let run = self.scene.netpipe(1, "ip list --json");
             serde_json::from_str::<Vec<serde_json::Value>>(&run.out).map_err(|_| run)
         });

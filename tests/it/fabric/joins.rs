@@ -4,9 +4,10 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use super::scene::{Scene, matrix, until};
+use super::scene::{FAILOVER, Scene, matrix};
 use super::token::Token;
 use crate::support::Run;
+use crate::support::poll::until_within;
 
 /// Claims that a command fails, and leaves nothing on its host.
 #[track_caller]
@@ -32,7 +33,7 @@ fn each_refusal_names_its_cause_and_leaves_nothing() {
         change(&mut token);
         token.text()
     };
-    until("the token does not expire", || {
+    until_within(FAILOVER, "the token does not expire", || {
         (crate::support::now() > Token::parse(&brief).expires)
             .then_some(())
             .ok_or("not yet")
@@ -106,7 +107,7 @@ fn a_host_is_in_one_fabric_and_both_commands_may_be_repeated() {
             format!("fabric join {}", other["token"].as_str().unwrap()),
         )
         .status(3);
-    until("it does not name the manager", || {
+    until_within(FAILOVER, "it does not name the manager", || {
         let run = scene.netpipe(2, "fabric token").status(1);
         run.err.contains("run this on: h1").then_some(()).ok_or(run)
     });
@@ -243,7 +244,7 @@ fn hosts_bring_their_containers_along_and_take_them_away() {
     // The last one ends the fabric.
     scene.netpipe(1, "fabric leave").status(0).stderr("");
     for number in [1, 2] {
-        until("something of the fabric is left", || {
+        until_within(FAILOVER, "something of the fabric is left", || {
             let left = scene
                 .host(number)
                 .sh("ls /run/netns; nft list tables; ss -ltun");
@@ -274,7 +275,7 @@ fn a_command_that_fails_changes_nothing_and_one_that_is_killed_is_repeated() {
             run.stderr_has("nothing has changed");
             before.assert_same(&scene.host(number).kernel());
             // A controller that was still starting finds no membership, and ends.
-            until("a process is left", || {
+            until_within(FAILOVER, "a process is left", || {
                 let all = scene.processes(number);
                 all.is_empty().then_some(()).ok_or(all)
             });

@@ -3,8 +3,9 @@
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
-use super::scene::{Guest, Scene, matrix, until};
+use super::scene::{FAILOVER, Guest, Scene, matrix};
 use crate::support::needs;
+use crate::support::poll::until_within;
 use crate::support::wan::transfers;
 
 /// Claims that broadcasts and multicast reach those of the same tenant, and only these.
@@ -35,9 +36,11 @@ fn floods(from: &Guest, to: &[&Guest]) {
                     .any(|it| it == address.octets())
             };
             match guest.tenant == from.tenant {
-                true => until(&format!("{} hears no {address}", guest.name), || {
-                    hears().then_some(()).ok_or("silence")
-                }),
+                true => until_within(
+                    FAILOVER,
+                    &format!("{} hears no {address}", guest.name),
+                    || hears().then_some(()).ok_or("silence"),
+                ),
                 false => assert!(!hears(), "{} hears {address}", guest.name),
             }
         }
@@ -83,7 +86,7 @@ fn a_network_of_layer_2_is_one_ethernet_with_a_gateway_on_each_host() {
         let routed = scene.host(number).container("routed");
         scene.does(number, "attach netns:routed net:back");
         for to in ["10.1.0.5", "10.1.0.6"] {
-            until("it is not routed", || {
+            until_within(FAILOVER, "it is not routed", || {
                 routed
                     .try_sh(&format!("echo who | busybox nc -w 1 {to} 7 | grep acme"))
                     .succeeded()

@@ -2,8 +2,9 @@
 
 use std::fs;
 
-use super::scene::{Scene, matrix, of_role, until};
+use super::scene::{FAILOVER, Scene, matrix, of_role};
 use crate::support::Run;
+use crate::support::poll::until_within;
 
 #[test]
 fn a_lost_voter_is_replaced_and_one_that_leaves_hands_over() {
@@ -21,7 +22,7 @@ fn a_lost_voter_is_replaced_and_one_that_leaves_hands_over() {
         .collect();
     matrix(&all);
     scene.kill(1);
-    until("the voter is not replaced", || {
+    until_within(FAILOVER, "the voter is not replaced", || {
         let voters = of_role(&scene.status(4), "voter");
         (voters == "h2 h3 h4").then_some(()).ok_or(voters)
     });
@@ -30,7 +31,7 @@ fn a_lost_voter_is_replaced_and_one_that_leaves_hands_over() {
     scene.does(2, "ip list").stdout_has("h1/netns:acme-11");
     scene.start_agent(1);
     scene.settles(1, "h2 h3 h4");
-    until("it keeps what a manager has", || {
+    until_within(FAILOVER, "it keeps what a manager has", || {
         let left = ["ca.key", "manager.crt", "member"].map(|name| scene.file(1, name).exists());
         (left == [false; 3]).then_some(()).ok_or(left)
     });
@@ -67,7 +68,7 @@ fn one_voter_recovers_the_store_and_a_removed_one_gives_up_the_key() {
     scene.guest(2, "acme", 7).reaches(&all[1]);
     scene.does(2, "host del h1");
     scene.start_agent(1);
-    until("it keeps the key", || {
+    until_within(FAILOVER, "it keeps the key", || {
         (!scene.file(1, "ca.key").exists())
             .then_some(())
             .ok_or("still there")
@@ -100,12 +101,12 @@ fn a_voter_whose_member_keeps_failing_is_replaced() {
     scene.settles(1, "h1 h2 h3");
     scene.join(4, &scene.token(""));
     scene.kill(3);
-    let _taken = until("the member's port stays taken", || {
+    let _taken = until_within(FAILOVER, "the member's port stays taken", || {
         let place = scene.host(3).place();
         place.run(|| std::net::TcpListener::bind("0.0.0.0:7473"))
     });
     scene.start_agent(3);
-    until("the voter is not replaced", || {
+    until_within(FAILOVER, "the voter is not replaced", || {
         let voters = of_role(&scene.status(1), "voter");
         (voters == "h1 h2 h4").then_some(()).ok_or(voters)
     });
@@ -153,7 +154,7 @@ fn a_host_writes_only_its_own_and_nothing_once_it_is_removed() {
             .status(1)
             .stderr_has("permission denied");
     }
-    until("its agent is not seen", || {
+    until_within(FAILOVER, "its agent is not seen", || {
         let run = scene.netpipe(1, "host del h2 --dry-run");
         run.err.contains("is running").then_some(()).ok_or(run)
     });
@@ -165,7 +166,7 @@ fn a_host_writes_only_its_own_and_nothing_once_it_is_removed() {
         .netpipe(1, "ip list")
         .status(0)
         .stdout_lacks("10.1.0.6");
-    until("it still gets in", || {
+    until_within(FAILOVER, "it still gets in", || {
         all[1].asks(all[0].ips[0]).map_or(Ok(()), Err)
     });
     scene

@@ -1,6 +1,7 @@
 //! The paths between hosts: their MTU, and what `status` says when one is blocked.
 
-use super::scene::{Scene, matrix, until};
+use super::scene::{FAILOVER, Scene, matrix};
+use crate::support::poll::until_within;
 use crate::support::wan::{fits, transfers};
 
 fn drop_at_router(scene: &Scene, matches: &str) {
@@ -12,7 +13,7 @@ fn drop_at_router(scene: &Scene, matches: &str) {
 
 #[track_caller]
 fn tells(scene: &Scene, number: usize, pieces: &[&str]) {
-    until("status does not tell it", || {
+    until_within(FAILOVER, "status does not tell it", || {
         let run = scene.netpipe(number, "fabric status");
         let is_told = run.code() == Some(1) && pieces.iter().all(|it| run.out.contains(it));
         is_told.then_some(()).ok_or(run)
@@ -54,14 +55,14 @@ fn trace_graph_and_metrics_show_the_other_host_and_its_fault() {
     matrix(&all);
     let trace = || scene.netpipe(1, "trace netns:acme-5 netns:acme-6 7");
     let shows = |state: &str, is_up: u8| {
-        until("the graph has another state", || {
+        until_within(FAILOVER, "the graph has another state", || {
             let graph = scene.netpipe(2, "graph --json").status(0).json();
             let mut nodes = graph["nodes"].as_array().unwrap().iter();
             assert!(nodes.clone().all(|it| it["state"] != "missing"), "{graph}");
             let is_so = nodes.any(|it| it["id"] == "tunnel:h1/fabric" && it["state"] == state);
             is_so.then_some(()).ok_or(graph.clone())
         });
-        until("the metrics have another state", || {
+        until_within(FAILOVER, "the metrics have another state", || {
             let run = scene
                 .netpipe(2, "metrics")
                 .status(0)
@@ -70,7 +71,7 @@ fn trace_graph_and_metrics_show_the_other_host_and_its_fault() {
             run.out.contains(&line).then_some(()).ok_or(run)
         });
     };
-    until("it is not reached", || trace().succeeded());
+    until_within(FAILOVER, "it is not reached", || trace().succeeded());
     trace().stdout_has("over vxlan to h2");
     scene
         .netpipe(1, "graph")
@@ -88,7 +89,7 @@ fn trace_graph_and_metrics_show_the_other_host_and_its_fault() {
 fn status_names_what_is_blocked_and_what_helps() {
     let scene = Scene::joined(2, 1, "");
     let token = scene.token("");
-    until("the agent is not seen", || {
+    until_within(FAILOVER, "the agent is not seen", || {
         let status = scene.status(1);
         let is_seen = status["hosts"][0]["agent"] == true;
         is_seen.then_some(()).ok_or(status)
@@ -123,7 +124,7 @@ fn status_names_what_is_blocked_and_what_helps() {
     assert_eq!(scene.status(1)["hosts"][1]["mtu"], 1250);
     // Chosen subnets keep out of the networks that other hosts are in.
     scene.host(2).sh("ip address add 10.64.0.9/22 dev up0");
-    until("its subnet is not published", || {
+    until_within(FAILOVER, "its subnet is not published", || {
         let run = scene.netpipe(1, "kv get /netpipe/v1/fabric/vteps/h2");
         run.out.contains("10.64.0.0/22").then_some(()).ok_or(run)
     });

@@ -3,7 +3,8 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use super::scene::{Guest, Scene, matrix, until};
+use super::scene::{FAILOVER, Guest, Scene, matrix};
+use crate::support::poll::until_within;
 use crate::support::wan::{fits, transfers};
 use crate::support::{Call, Namespaces};
 use crate::tenants::sockets::{Capture, Client, PATIENCE, Protocol};
@@ -59,7 +60,7 @@ fn three_tenants_with_one_subnet_on_three_hosts() {
     (1..=3).for_each(|number| scene.settles(number, "h1 h2 h3"));
     let all = tenants(&scene);
     proves(&all, 1450);
-    until("names are not found", || {
+    until_within(FAILOVER, "names are not found", || {
         let found = ["acme-6", "emca-6"].map(|name| address_of(&all[0], name));
         (found == ["10.1.0.6", ""]).then_some(()).ok_or(found)
     });
@@ -140,7 +141,7 @@ fn a_router_is_only_where_containers_are_and_peers_follow_a_move() {
     drop(moves);
     let moved = scene.guest(3, "acme", 6);
     stays.reaches(&moved);
-    until("the idle router stays", || {
+    until_within(FAILOVER, "the idle router stays", || {
         scene.router(2, "acme").map_or(Ok(()), Err)
     });
     scene.does(2, "check");
@@ -149,7 +150,7 @@ fn a_router_is_only_where_containers_are_and_peers_follow_a_move() {
         "ip -n {} route show dev npx",
         scene.router(1, "acme").unwrap()
     );
-    until("the route stays", || {
+    until_within(FAILOVER, "the route stays", || {
         let all = scene.host(1).sh(&routes);
         (!all.contains("10.1.0.6")).then_some(()).ok_or(all)
     });
@@ -214,7 +215,7 @@ fn only_hosts_of_the_fabric_get_packets_in() {
         );
         let mut heard = Vec::new();
         // The hosts themselves are trusted, so this shows that the others were well-formed.
-        until("not even a host gets in", || {
+        until_within(FAILOVER, "not even a host gets in", || {
             send(scene.host(2).place(), "0.0.0.0:0", "192.0.1.2:4789", "host");
             std::thread::sleep(Duration::from_millis(50));
             let frames = capture.frames().into_iter();

@@ -1,6 +1,7 @@
 //! No fault of store or agent stops traffic, and a host is whole again by itself.
 
-use super::scene::{Guest, Scene, matrix, until};
+use super::scene::{FAILOVER, Guest, Scene, matrix};
+use crate::support::poll::until_within;
 
 fn two_hosts() -> (Scene, [Guest; 2]) {
     let scene = Scene::joined(2, 2, "");
@@ -13,7 +14,7 @@ fn two_hosts() -> (Scene, [Guest; 2]) {
 #[test]
 fn a_host_boots_without_the_store_and_finds_the_others() {
     let (scene, all) = two_hosts();
-    until("the agent saves no mesh", || {
+    until_within(FAILOVER, "the agent saves no mesh", || {
         let saved = std::fs::read_to_string(scene.file(2, "mesh.json")).unwrap_or_default();
         saved.contains("10.1.0.5").then_some(()).ok_or(saved)
     });
@@ -29,7 +30,7 @@ fn a_host_boots_without_the_store_and_finds_the_others() {
     scene.cut_power(2);
     scene.start_agent(2);
     matrix(&all);
-    until("its own names are not answered", || {
+    until_within(FAILOVER, "its own names are not answered", || {
         let asked = "busybox nslookup -type=a acme-6 10.1.0.1 | grep 10.1.0.6";
         all[1].container.try_sh(asked).succeeded()
     });
@@ -65,7 +66,7 @@ fn each_damage_to_the_tunnels_is_repaired() {
     scene.host(2).sh(&format!(
         "ip -n {router} route add 10.1.0.99 via 169.254.128.1 dev npx proto static"
     ));
-    until("the route stays", || {
+    until_within(FAILOVER, "the route stays", || {
         scene
             .host(2)
             .try_sh(&format!("! ip -n {router} route | grep 10.1.0.99"))
@@ -95,7 +96,7 @@ fn a_new_address_is_followed_also_that_of_the_only_voter() {
     all[0].reaches(&scene.guest(2, "acme", 7));
     // It returns to the address that it was given, which may just have been late.
     scene.host(2).sh("ip address add 192.0.2.2/24 dev up0");
-    until("it does not return", || {
+    until_within(FAILOVER, "it does not return", || {
         let address = scene.status(1)["hosts"][1]["address"].clone();
         (address == "192.0.2.2").then_some(()).ok_or(address)
     });

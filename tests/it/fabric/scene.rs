@@ -2,41 +2,28 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::process::Child;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
 use crate::checkout;
+use crate::support::poll::until_within;
 use crate::support::wan::Wan;
 use crate::support::{Args, Call, Container, Host, Run};
 use crate::tenants::sockets::{Client, Protocol, Servers, twins};
 
 /// Long enough for a voter to be found lost and replaced, on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(150);
+pub const FAILOVER: Duration = Duration::from_secs(150);
 
 /// The port at which each container tells its name.
 const PORT: u16 = 7;
-
-/// Waits until `look` succeeds; fails with its last error.
-#[track_caller]
-pub fn until<T, E: Debug>(what: &str, mut look: impl FnMut() -> Result<T, E>) -> T {
-    let end = Instant::now() + PATIENCE;
-    loop {
-        match look() {
-            Ok(value) => return value,
-            Err(why) => assert!(Instant::now() < end, "{what}: {why:#?}"),
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
-}
 
 /// A container of a tenant, which tells its name at [`PORT`].
 pub struct Guest {
@@ -86,7 +73,7 @@ impl Scene {
     /// Repeats a command while the store elects or changes its voters.
     #[track_caller]
     pub fn does(&self, number: usize, line: &str) -> Run {
-        until(line, || {
+        until_within(FAILOVER, line, || {
             let run = self.netpipe(number, line);
             match run.code() {
                 Some(0) => Ok(run),
@@ -105,7 +92,7 @@ impl Scene {
     /// A token of the first host that may make one.
     #[track_caller]
     pub fn token(&self, options: &str) -> String {
-        until("no host makes a token", || {
+        until_within(FAILOVER, "no host makes a token", || {
             let all = (1..=self.wan.hosts.len()).filter(|it| self.agents.borrow().contains_key(it));
             let mut all = all.map(|number| self.netpipe(number, format!("fabric token {options}")));
             all.find(|run| run.code() == Some(0))
@@ -138,7 +125,7 @@ impl Scene {
             call.env("NETPIPE_HOST", format!("h{number}")).spawn()
         };
         self.agents.borrow_mut().entry(number).or_insert_with(start);
-        until("the agent does not answer", || {
+        until_within(FAILOVER, "the agent does not answer", || {
             self.netpipe(number, "agent status").succeeded()
         });
     }
@@ -174,7 +161,7 @@ impl Scene {
     /// Kills all of netpipe on a host. Its kernel goes on.
     pub fn kill(&self, number: usize) {
         self.stop_agent(number, Signal::SIGKILL);
-        until("processes are left", || {
+        until_within(FAILOVER, "processes are left", || {
             let all = self.processes(number);
             all.iter().for_each(|pid| _ = kill(*pid, Signal::SIGKILL));
             all.is_empty().then_some(()).ok_or(all)
@@ -245,7 +232,7 @@ impl Scene {
     /// Waits until a host sees no fault, and the voters are these.
     #[track_caller]
     pub fn settles(&self, number: usize, voters: &str) {
-        until("the fabric does not settle", || {
+        until_within(FAILOVER, "the fabric does not settle", || {
             let status = self.status(number);
             let is_whole = status["faults"].as_array().is_some_and(Vec::is_empty);
             (is_whole && of_role(&status, "voter") == voters)
@@ -297,7 +284,10 @@ impl Guest {
     pub fn reaches(&self, other: &Self) {
         for ip in &other.ips {
             let what = format!("{} does not reach {} at {ip}", self.name, other.name);
-            assert_eq!(until(&what, || self.asks(*ip).ok_or("silence")), other.name);
+            assert_eq!(
+                until_within(FAILOVER, &what, || self.asks(*ip).ok_or("silence")),
+                other.name
+            );
         }
     }
 }

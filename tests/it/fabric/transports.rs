@@ -1,7 +1,8 @@
 //! GRE and WireGuard, and what is seen on the wire.
 
-use super::scene::{Scene, matrix, until};
+use super::scene::{FAILOVER, Scene, matrix};
 use crate::support::needs;
+use crate::support::poll::until_within;
 use crate::support::wan::{fits, transfers};
 use crate::tenants::sockets::Capture;
 
@@ -72,7 +73,7 @@ fn wireguard_passes_nat_and_never_falls_back_to_clear_text() {
             && !has(&frames, &[0x5e, 0xc2, 0xe7, 0x5e, 0xc2, 0xe7])
     );
     scene.does(2, "agent resume");
-    until("it is not repaired", || {
+    until_within(FAILOVER, "it is not repaired", || {
         all[1].asks(all[0].ips[0]).ok_or("silence")
     });
 }

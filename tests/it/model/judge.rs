@@ -6,7 +6,7 @@ use std::fmt::Debug;
 use super::kernel::{Address, NOBODY};
 use super::scene::{Outcome, Scene};
 use super::step::{Action, Step};
-use crate::converge::until;
+use crate::support::poll::until;
 use crate::support::{Snapshot, store};
 
 /// The rule that is broken, and how.

@@ -2,8 +2,9 @@
 
 use std::fs;
 
-use super::{OWN, RELEASES, Scene, until};
+use super::{OWN, RELEASES, Scene};
 use crate::dhcp::server::Talker;
+use crate::support::poll::{RECONNECT, until_within};
 
 const LAB: &str = "network add lab --bridge br0 --subnet 10.0.0.0/29";
 
@@ -83,7 +84,7 @@ fn each_host_gives_a_restored_store_its_records_back() {
         scene.site(1).host.sh("rm -r /run/netpipe/journal");
         let _agent = Talker::start(scene.call(2, "agent --no-dns"));
         scene.netpipe(1, "gc").status(0);
-        until("all is back", || {
+        until_within(RECONNECT, "all is back", || {
             let mut now = scene.keys();
             now.retain(|key| !key.contains("/agents/"));
             now == keys
@@ -91,7 +92,7 @@ fn each_host_gives_a_restored_store_its_records_back() {
         kernel.assert_same(&scene.site(1).host.kernel());
 
         scene.replace(release, true);
-        until("the agent has acted", || {
+        until_within(RECONNECT, "the agent has acted", || {
             scene.holder(1).contains("netns:db")
         });
     }
@@ -201,7 +202,7 @@ fn a_clone_is_refused_and_a_reboot_is_not() {
     scene.netpipe(1, LAB).status(0);
     scene.attach(1, "web", 1);
     let mut agent = Talker::start(scene.call(1, "agent --no-dns"));
-    until("it has a lease", || {
+    until_within(RECONNECT, "it has a lease", || {
         scene.keys().join("").contains("/agents/h1")
     });
     scene

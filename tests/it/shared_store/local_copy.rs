@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use super::until;
 use crate::checkout;
 use crate::dhcp::server::Talker;
+use crate::support::poll::{RECONNECT, until_within};
 use crate::support::{Call, Container, Etcd, Host, Run};
 
 /// What work that can do without the store waits for it, unless it knows better.
@@ -68,7 +68,7 @@ impl Site {
 
     #[track_caller]
     fn awaits_name(&self, asker: &Container, name: &str, address: Option<&str>) {
-        until(&format!("{name} is {address:?}"), || {
+        until_within(RECONNECT, &format!("{name} is {address:?}"), || {
             let told = asker.try_sh(&format!("busybox nslookup -type=a {name} 10.0.0.254"));
             told.out.contains(address.unwrap_or("can't find"))
         });
@@ -207,7 +207,7 @@ fn an_agent_that_starts_in_the_silence_serves_from_the_copy() {
     site.awaits_name(&web, "db", Some("10.0.0.2"));
 
     site.etcd.signal(Signal::SIGCONT);
-    until("the store is up", || {
+    until_within(RECONNECT, "the store is up", || {
         site.scrape().contains("netpipe_store_up 1")
     });
     site.cni(&link(), "DEL", "db", &db).status(0);
@@ -218,7 +218,7 @@ fn an_agent_that_starts_in_the_silence_serves_from_the_copy() {
 fn an_idle_agent_notices_a_silence_and_takes_its_knowledge_along() {
     let site = Site::new();
     let mut agent = Talker::start(site.call("agent --metrics 127.0.0.1:9273"));
-    until("the store is up", || {
+    until_within(RECONNECT, "the store is up", || {
         site.scrape().contains("netpipe_store_up 1")
     });
     site.etcd.signal(Signal::SIGSTOP);
@@ -245,12 +245,12 @@ fn an_address_that_another_host_has_freed_leaves_the_copy() {
             .any(|pair| pair.value.windows(6).any(|it| it == b"\"note\""))
     };
     let _agent = Talker::start(site.call("agent"));
-    until("the agent has begun", || {
+    until_within(RECONNECT, "the agent has begun", || {
         site.call("host list --json").run().out.contains("true")
     });
     assert!(has());
     site.elsewhere("ip release lab 10.0.0.2");
-    until("the copy lacks the address", || !has());
+    until_within(RECONNECT, "the copy lacks the address", || !has());
 }
 
 #[test]
@@ -275,9 +275,11 @@ fn the_devices_follow_the_networks_of_other_hosts() {
     site.elsewhere("network add one --subnet 10.1.0.0/24");
     assert_eq!(devices(), "warn");
     let _agent = Talker::start(call("agent"));
-    until("the agent has caught up", || has("one"));
+    until_within(RECONNECT, "the agent has caught up", || has("one"));
     site.elsewhere("network add two --subnet 10.2.0.0/24");
     site.elsewhere("network del one");
-    until("the devices are current", || has("two") && !has("one"));
+    until_within(RECONNECT, "the devices are current", || {
+        has("two") && !has("one")
+    });
     assert_eq!(devices(), "ok");
 }

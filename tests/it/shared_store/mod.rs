@@ -12,25 +12,15 @@ mod unreachable;
 use std::cell::RefCell;
 use std::path::PathBuf;
 use std::process::Child;
-use std::time::{Duration, Instant};
 
 use crate::checkout;
+use crate::support::poll::until;
 use crate::support::wan::{Site, Wan};
 use crate::support::{Args, Call, Run};
 
 /// The least and the newest etcd that a store may be, and `netpipe kv serve`.
 const RELEASES: &[&str] = &["NETPIPE_TEST_ETCD34", "NETPIPE_TEST_ETCD35", OWN];
 const OWN: &str = "netpipe";
-
-/// Waits until something is so.
-#[track_caller]
-pub fn until(what: &str, is_so: impl Fn() -> bool) {
-    let end = Instant::now() + Duration::from_mins(1);
-    while !is_so() {
-        assert!(Instant::now() < end, "it is never so: {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
 
 /// Hosts h1, h2… and one more, on which etcd runs.
 struct Scene {
@@ -81,10 +71,9 @@ impl Scene {
         let place = self.wan.hosts.last().unwrap().host.place();
         let etcd = Call::new(place, &self.program, &self.line).spawn();
         *self.etcd.borrow_mut() = Some(etcd);
-        let end = Instant::now() + Duration::from_secs(30);
-        while self.try_etcdctl("get any").code() != Some(0) {
-            assert!(Instant::now() < end, "etcd does not answer");
-        }
+        until("etcd does not answer", || {
+            self.try_etcdctl("get any").succeeded()
+        });
     }
 
     fn stop(&self) {

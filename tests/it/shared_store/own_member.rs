@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
-use super::until;
 use crate::dhcp::server::Talker;
+use crate::support::poll::{RECONNECT, until_within};
 use crate::support::{Call, Host};
 
 const TLS: &str = "--cert-file tls/server.crt --key-file tls/server.key --trusted-ca-file tls/ca.crt \
@@ -45,14 +45,14 @@ fn the_host_uses_the_other_members_while_its_own_is_away() {
     for member in &members {
         member.awaits("serves clients");
     }
-    let works = |line: &str| until(line, || host.netpipe(line).code() == Some(0));
+    let works = |line: &str| until_within(RECONNECT, line, || host.netpipe(line).code() == Some(0));
     works("kv status");
     host.netpipe("kv status").stdout_lacks("advice");
     works("network add lab --bridge br0 --subnet 10.0.0.0/24");
     host.container("web");
 
     members[0].signal(Signal::SIGSTOP);
-    until("the repair reaches the store", || {
+    until_within(RECONNECT, "the repair reaches the store", || {
         let repair = host
             .call("check --repair")
             .env("NETPIPE_LOG", "netpipe=info");
@@ -132,5 +132,5 @@ fn a_member_holds_up_no_boot_for_its_address_or_a_majority() {
     let _other = Talker::start(other);
     second.awaits("serves clients");
     let put = "kv put key value --endpoints http://192.0.2.1:2379";
-    until(put, || host.netpipe(put).code() == Some(0));
+    until_within(RECONNECT, put, || host.netpipe(put).code() == Some(0));
 }

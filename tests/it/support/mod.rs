@@ -16,6 +16,7 @@ pub mod lock;
 mod namespaces;
 pub mod netlink;
 pub mod ovs;
+pub mod poll;
 pub mod root;
 pub mod routers;
 mod run;

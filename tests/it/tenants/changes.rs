@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::site::{Site, published};
 use crate::commands::gc_races::await_waiting;
 use crate::converge::agent::Agent;
-use crate::converge::until;
+use crate::support::poll::until;
 use crate::support::{Host, Run, lock};
 
 /// A host that did not forward, with a container that has a port.

@@ -2,7 +2,7 @@
 
 use super::site::{Site, published, sends_loopback_out};
 use crate::converge::agent::Agent;
-use crate::converge::until;
+use crate::support::poll::until;
 use crate::support::{needs, scene};
 
 const TABLE: &str = "

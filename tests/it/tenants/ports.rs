@@ -2,7 +2,7 @@
 
 use super::site::{Site, TRY, published};
 use super::sockets::{Client, Protocol, twins};
-use crate::converge::until;
+use crate::support::poll::until;
 
 /// For [`Site::with_tenants`].
 pub const PORTS: &str = "

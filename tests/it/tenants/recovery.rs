@@ -5,7 +5,7 @@ use super::reach::{OF_ACME, OF_OTHERS};
 use super::site::Site;
 use super::sockets::{Client, PATIENCE, Protocol};
 use crate::converge::agent::Agent;
-use crate::converge::until;
+use crate::support::poll::until;
 
 #[track_caller]
 fn is_whole(site: &Site, port: u16) {

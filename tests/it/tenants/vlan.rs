@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 
 use super::site::{Site, TRY, published};
-use crate::converge::until;
+use crate::support::poll::until;
 use crate::support::{needs, scene};
 
 /// `box` is the machine behind the trunk.

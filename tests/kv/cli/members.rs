@@ -2,16 +2,18 @@
 
 use super::server::Etcd;
 use super::{kv, run, stdout};
+use crate::poll::{RECONNECT, until_within};
 
 /// Runs a command until it succeeds.
 fn until_done(endpoint: &str, args: &[&str]) -> String {
-    for _ in 0..1000 {
+    until_within(RECONNECT, &args.join(" "), || {
         let output = run(kv(endpoint).args(args), "");
-        if output.status.success() {
-            return String::from_utf8(output.stdout).unwrap();
-        }
-    }
-    panic!("{args:?} never succeeded");
+        output
+            .status
+            .success()
+            .then(|| String::from_utf8(output.stdout.clone()).unwrap())
+            .ok_or(output)
+    })
 }
 
 #[test]

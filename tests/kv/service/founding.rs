@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use super::servers::{Maker, Server, binaries};
 use crate::checkout;
 use crate::etcd::cluster::addresses;
+use crate::poll::{RECONNECT, until_within};
 
 /// A program that ends with the value.
 struct Running(Child);
@@ -71,14 +71,14 @@ fn member(
 
 /// Waits until a command succeeds; returns what it printed.
 fn until_done(command: impl Fn() -> Command) -> String {
-    let end = Instant::now() + Duration::from_secs(60);
-    loop {
+    until_within(RECONNECT, "the command fails", || {
         let output = command().output().unwrap();
-        if output.status.success() {
-            return String::from_utf8(output.stdout).unwrap();
-        }
-        assert!(Instant::now() < end, "{output:?}");
-    }
+        output
+            .status
+            .success()
+            .then(|| String::from_utf8(output.stdout.clone()).unwrap())
+            .ok_or(output)
+    })
 }
 
 fn names(listed: &str) -> usize {

@@ -7,8 +7,9 @@ mod damage;
 mod scene;
 
 use super::agent::Agent;
-use super::{Leased, until, until_same};
+use super::{Leased, until_same};
 use crate::docker::engine::{Engine, Private};
+use crate::support::poll::until;
 use crate::support::{needs, setting};
 use scene::Scene;
 

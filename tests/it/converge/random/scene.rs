@@ -14,9 +14,10 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use crate::converge::{holder, until};
+use crate::converge::holder;
 use crate::dhcp::server::{Talker, dnsmasq};
 use crate::docker::engine::{Container, Engine};
+use crate::support::poll::until;
 use crate::support::{Host, Namespaces, Run, Snapshot, has, routers, scene};
 
 const HOST: &[&str] = &[

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use super::Ready;
 use super::agent::Agent;
-use crate::converge::until;
 use crate::docker::locks::watched;
 use crate::support::Call;
+use crate::support::poll::until;
 
 /// A server on the host's bridge.
 struct Server(Child);

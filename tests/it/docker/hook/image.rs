@@ -7,6 +7,7 @@ use std::path::Path;
 use super::Ready;
 use crate::checkout::root;
 use crate::support::Host;
+use crate::support::poll::until;
 use crate::support::root::make;
 
 /// Makes a root file system for both stages of the build: a shell, and programs in place of those that
@@ -114,7 +115,7 @@ fn the_agent_restores_links_from_a_container() {
     let mut events = ready.host.call("events --json").spawn_piped();
     let mut lines = BufReader::new(events.stdout.take().unwrap()).lines();
     let connected = format!("ss -xpH state established | grep -q pid={},", events.id());
-    crate::converge::until("`events` does not connect", || {
+    until("`events` does not connect", || {
         ready.host.try_sh(&connected).succeeded()
     });
     // The agent repeats no event. It takes its clients in turn, so after this one the first follows.

@@ -3,6 +3,7 @@
 use super::table::Site;
 use crate::dhcp::server::Talker;
 use crate::dns::dnsmasq;
+use crate::support::poll::until;
 use crate::support::{Host, Namespaces};
 
 /// A host that shares the engine's mounts, and whose server is on the loopback interface, as
@@ -63,7 +64,7 @@ fn a_running_container_gets_the_gateway(site: &Site) {
     site.netpipe("attach late net:shop -i first").status(0);
     let ask = |names: &str| docker(site, "exec late", Some(&look_up(names)));
     let finds_both_by = |gateway: &str| {
-        crate::converge::until("the agent does not ask Docker's server", || {
+        until("the agent does not ask Docker's server", || {
             let told = ask("db mine");
             let is_found = told == found(gateway, "10.2.0.9 10.8.0.2");
             is_found.then_some(()).ok_or(told)
