@@ -36,7 +36,7 @@ impl Scene {
     fn new(release: &str, hosts: usize) -> Self {
         let find = |release: &str| {
             let binaries = std::env::var_os(release);
-            PathBuf::from(binaries.unwrap_or_else(|| panic!("set {release}: scripts/etcd")))
+            PathBuf::from(binaries.unwrap_or_else(|| panic!("set {release}: scripts/fetch etcd")))
         };
         let (program, binaries, first) = match release {
             OWN => {

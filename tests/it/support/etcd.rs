@@ -46,7 +46,7 @@ impl Etcd {
 
     fn call(&self, program: &str, line: &str) -> Call<'_> {
         let binaries = std::env::var("NETPIPE_TEST_ETCD35");
-        let binaries = binaries.expect("set NETPIPE_TEST_ETCD35: scripts/etcd");
+        let binaries = binaries.expect("set NETPIPE_TEST_ETCD35: scripts/fetch etcd");
         let line = line.replace("URL", &self.url);
         Call::new(&self.place, format!("{binaries}/{program}"), line)
     }

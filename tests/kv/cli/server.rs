@@ -1,4 +1,4 @@
-//! Real etcd (`scripts/etcd` names where its binaries are), and netpipe's own server.
+//! Real etcd (`scripts/fetch etcd` names where its binaries are), and netpipe's own server.
 
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
@@ -37,7 +37,7 @@ fn binaries(version: &str) -> PathBuf {
     let name = format!("NETPIPE_TEST_ETCD{version}");
     std::env::var_os(&name)
         .unwrap_or_else(|| {
-            panic!("no {name}: run scripts/test, or set it to what scripts/etcd prints")
+            panic!("no {name}: run scripts/test, or set it to what scripts/fetch etcd prints")
         })
         .into()
 }

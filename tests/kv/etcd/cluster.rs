@@ -39,7 +39,8 @@ impl Release {
             }
         };
         let directory = std::env::var_os(name);
-        let directory = directory.unwrap_or_else(|| panic!("set {name}: scripts/etcd {version}"));
+        let directory =
+            directory.unwrap_or_else(|| panic!("set {name}: scripts/fetch etcd {version}"));
         Command::new(Path::new(&directory).join("etcd"))
     }
 }

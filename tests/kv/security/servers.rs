@@ -17,7 +17,9 @@ const START: Duration = Duration::from_secs(60);
 /// Where etcd and etcdctl 3.5 are.
 pub fn binaries() -> String {
     std::env::var("NETPIPE_TEST_ETCD35").unwrap_or_else(|_| {
-        panic!("no NETPIPE_TEST_ETCD35: run scripts/test, or set it to what scripts/etcd prints")
+        panic!(
+            "no NETPIPE_TEST_ETCD35: run scripts/test, or set it to what scripts/fetch etcd prints"
+        )
     })
 }
 

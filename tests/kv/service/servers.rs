@@ -112,7 +112,7 @@ pub fn binaries(maker: Maker) -> PathBuf {
     };
     let set = std::env::var_os(name);
     set.unwrap_or_else(|| {
-        panic!("no {name}: run scripts/test, or set it to what scripts/etcd prints")
+        panic!("no {name}: run scripts/test, or set it to what scripts/fetch etcd prints")
     })
     .into()
 }
