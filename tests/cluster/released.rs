@@ -98,3 +98,13 @@ async fn data_of_47bf2135() {
 async fn a_snapshot_of_47bf2135() {
     snapshot_is_restored("47bf2135").await;
 }
+
+#[tokio::test]
+async fn data_of_da17702c() {
+    data_opens("da17702c").await;
+}
+
+#[tokio::test]
+async fn a_snapshot_of_da17702c() {
+    snapshot_is_restored("da17702c").await;
+}

@@ -13,9 +13,14 @@ fn without_kernel(value: &mut Value) {
     for row in value.as_array_mut().unwrap() {
         let row = row.as_object_mut().unwrap();
         row.retain(|name, _| name != "kernel" && name != "peer_kernel");
-        // A tunnel has it in its state.
+        // So does the state of a tunnel, and of a tenant's router.
         if row.get("state").is_some_and(|state| state == "missing") {
-            row.insert("state".into(), "active".into());
+            let whole = if row.contains_key("router") {
+                "up"
+            } else {
+                "active"
+            };
+            row.insert("state".into(), whole.into());
         }
     }
 }
@@ -66,6 +71,19 @@ fn state_of_47bf2135() {
     let bridges = ["br0 --address 10.0.0.1/24 --mtu 1400", "br-port", "br9"];
     let lists = ["list", "ip list", "network list", "tunnel list"];
     assert_whole("47bf2135", &bridges, &lists);
+}
+
+#[test]
+fn state_of_da17702c() {
+    let bridges = ["br0 --address 10.0.0.1/24 --mtu 1400", "br-port", "br9"];
+    let lists = [
+        "list",
+        "ip list",
+        "network list",
+        "tunnel list",
+        "tenant list",
+    ];
+    assert_whole("da17702c", &bridges, &lists);
 }
 
 #[test]

@@ -20,7 +20,7 @@ fn every_released_option_is_still_taken() {
     command.build();
     let mut now = BTreeSet::new();
     options(&command, "", &mut now);
-    for commit in ["3004e55", "47bf2135"] {
+    for commit in ["3004e55", "47bf2135", "da17702c"] {
         let file = format!("{}/tests/released/{commit}/options.txt", checkout::ROOT);
         let then = std::fs::read_to_string(file).unwrap();
         let then = then.lines().skip(1);
