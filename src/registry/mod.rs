@@ -2,6 +2,7 @@
 //! compare-and-swap.
 
 mod as_read;
+mod attachment;
 pub mod bridge;
 pub mod cache;
 pub mod compose;

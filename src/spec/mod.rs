@@ -2,9 +2,8 @@
 //! these types is well-formed, and everything that changes the system takes these.
 
 mod address;
-mod attach_args;
+
 mod attachment;
-mod attachment_routes;
 mod bridge_flag;
 mod compose;
 mod datapath;
@@ -15,6 +14,7 @@ mod ifname;
 pub mod ip;
 mod ipoib;
 mod link;
+mod link_config;
 mod link_mode;
 mod mac;
 mod network;
@@ -42,9 +42,7 @@ mod vlan;
 mod vlan_set;
 
 pub use address::{AddressSpec, Gateway, StaticAddress, check_gateway, check_host_address};
-pub use attach_args::{AttachArgs, AttachOptions};
-pub use attachment::Attachment;
-pub use attachment_routes::is_on_link;
+pub use attachment::{Attachment, is_on_link};
 pub use bridge_flag::BridgeFlag;
 pub use compose::{ComposeName, Reservation, Segment, SegmentBridge, variable_of};
 pub use datapath::Datapath;
@@ -54,6 +52,7 @@ pub use ifname::IfName;
 pub use ip::{destination, ip, subnet};
 pub use ipoib::{Ipoib, IpoibMode, Pkey};
 pub use link::{LinkArg, LinkKind, LinkSpec, is_ovs_name};
+pub use link_config::{AttachArgs, AttachOptions};
 pub use link_mode::LinkMode;
 pub use mac::{Mac, MacSpec};
 pub use netpipe_store::{KvUrl, shown};

@@ -1,0 +1,273 @@
+//! The record of an attachment.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use ipnetwork::IpNetwork;
+use serde::{Deserialize, Serialize};
+
+use super::ends::{Home, PeerEnd, moved_mark};
+use super::lease::Leasing;
+use super::lifecycle::{self, Phase};
+use super::on_nic::OnNic;
+use super::record::{EngineNetwork, Owner, Side, State, mark};
+use super::stored;
+use crate::error::{Error, Result};
+use crate::spec::{
+    Alias, BridgeFlag, IfName, Ipoib, LinkKind, Mac, NetworkName, OvsdbRemote, PortVlan, Publish,
+    RouteSpec, Shape, StoreId, Sysctl, Target, TenantName, TopologyName, VlanId,
+};
+use crate::sys::firewall::BridgeRule;
+use crate::sys::route::DevRoute;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Saved {
+    /// Default routes of other links in the target.
+    #[serde(default, with = "stored")]
+    pub routes: Vec<DevRoute>,
+    /// Settings of the whole namespace with their values before.
+    #[serde(default, deserialize_with = "stored::found")]
+    pub sysctls: Vec<Sysctl>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttachmentRecord {
+    pub version: u32,
+    #[serde(flatten)]
+    pub owner: Owner,
+    /// Whether the user chose the interface's name; earlier releases did not say.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub named: Option<bool>,
+    pub state: State,
+    pub boot_id: String,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub container: Option<String>,
+    /// The network namespace of a container whose engine had netpipe connect it, and is not asked.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub sandbox: Option<Target>,
+    /// The engine's network that it is of: the engine has it taken away.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub engine_network: Option<EngineNetwork>,
+    /// The socket of the engine that knows the container: no other can say that it is gone.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub engine: Option<String>,
+    /// Where that engine describes its containers: while it describes this one, nobody can say that
+    /// it is gone.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub described_in: Option<PathBuf>,
+    /// The resolv.conf of a container that was attached while it ran, if the agent is listed there.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub resolv_conf: Option<PathBuf>,
+    pub netns_cookie: u64,
+    /// The cookie of the host's own namespace, where its links are; zero if not known.
+    #[serde(default)]
+    pub host_cookie: u64,
+    /// The store that its link's mark names; none of before stores had ids.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub store: Option<StoreId>,
+    pub kind: LinkKind,
+    pub link: IfName,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub ovs_db: Option<OvsdbRemote>,
+    /// The VLANs of its port, or of the NIC that it is on.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub vlan: Option<PortVlan>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    #[serde(rename = "card")]
+    pub nic: Option<OnNic>,
+    /// Whether the bridge is foreign and has VLAN filtering only for netpipe's attachments.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub filters: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub bridge_flags: Vec<BridgeFlag>,
+    #[serde(skip_serializing_if = "Ipoib::is_plain", default)]
+    pub ipoib: Ipoib,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub peer: Option<PeerEnd>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub home: Option<Box<Home>>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub host_ifname: Option<IfName>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub host_mac: Option<Mac>,
+    pub mac: Mac,
+    pub mtu: u32,
+    /// The MTU that it was made with, if a tunnel on its bridge needs a smaller one.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub asked_mtu: Option<u32>,
+    /// The network its addresses belong to, unless they are not registered.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub network: Option<NetworkName>,
+    /// The tenant of that network.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub tenant: Option<TenantName>,
+    /// The other end of a routed link, in the tenant's router.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub router_port: Option<IfName>,
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub publish: Vec<Publish>,
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub aliases: Vec<Alias>,
+    /// The container's service of Compose, which is a name of it that nobody has to ask for.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub service: Option<Alias>,
+    #[serde(default)]
+    pub addresses: Vec<IpNetwork>,
+    /// The addresses that may be reservations, which it borrows and returns when it is detached.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub reserved: Vec<IpAddr>,
+    /// Those of them that are only being added: a crash takes them back.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub adding: Vec<IpNetwork>,
+    #[serde(skip_serializing_if = "Leasing::is_none", default)]
+    pub leasing: Leasing,
+    #[serde(default)]
+    pub auto: bool,
+    /// Whether another interface of the target may be in the same subnet.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub same_subnet: bool,
+    /// The default routes it carries, by their gateway.
+    #[serde(default)]
+    pub gateways: Vec<IpAddr>,
+    /// Whether it carries default routes to the link itself, where no gateway says so.
+    #[serde(default)]
+    pub default_route: bool,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub metric: Option<u32>,
+    #[serde(default)]
+    pub routes: Vec<RouteSpec>,
+    #[serde(default)]
+    pub sysctls: Vec<Sysctl>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub shape: Option<Shape>,
+    #[serde(default)]
+    pub firewall: bool,
+    #[serde(default, with = "stored")]
+    pub rules: Vec<BridgeRule>,
+    #[serde(default)]
+    pub announce: bool,
+    /// Whether the link is being made anew: a crash then leaves the intent standing.
+    #[serde(default)]
+    pub restoring: bool,
+    /// Whether it is being taken down: a crash then leaves it to be finished.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub detaching: bool,
+    /// The previous attachment: it returns unless this one is completed, and holds its addresses
+    /// until then.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub replaces: Option<Box<AttachmentRecord>>,
+    #[serde(default)]
+    pub saved: Saved,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub topology: Option<TopologyName>,
+    /// The words by which the container asks for it at each start: it goes when they do.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub at_start: Option<String>,
+}
+
+/// Without it the kernel gives no link of the namespace an IPv6 address that works.
+pub const IPV6_OF_LOOPBACK: &str = "net/ipv6/conf/lo/disable_ipv6";
+
+impl AttachmentRecord {
+    /// Whether it was made in the namespace that has this cookie under this boot. A kernel
+    /// that gives no cookie cannot tell, and another boot gives the same ones again.
+    pub fn is_of(&self, boot_id: &str, cookie: u64) -> bool {
+        cookie != 0 && self.netns_cookie == cookie && self.boot_id == boot_id
+    }
+
+    /// Whether its link is left on the host, for an engine that moves it into the container.
+    pub fn awaits_engine(&self) -> bool {
+        self.engine_network.is_some() && self.sandbox.is_none()
+    }
+
+    pub fn host_end(&self) -> Result<(&IfName, Mac)> {
+        match (&self.host_ifname, self.host_mac) {
+            (Some(name), Some(mac)) => Ok((name, mac)),
+            _ => Err(Error::failed(format!(
+                "the record of `{}` names no end on the host",
+                self.owner
+            ))),
+        }
+    }
+
+    /// The one VLAN that it is in without a tag, if it has one of its own.
+    pub fn access_vlan(&self) -> Option<VlanId> {
+        self.vlan.as_ref()?.access()
+    }
+
+    /// The end by which its link is found and deleted: the name, the MAC it was made with
+    /// if that is its own, and the side it is on. That is the host's end of a pair, and else
+    /// the link inside the target.
+    pub fn handle(&self) -> (Side, &IfName, Option<Mac>) {
+        match self.host_end() {
+            Ok((name, mac)) => (Side::Host, name, Some(mac)),
+            Err(_) => {
+                let own = Some(self.mac).filter(|_| !self.shares_mac());
+                (Side::Target, &self.owner.ifname, own)
+            }
+        }
+    }
+
+    /// The alias that the end which [`AttachmentRecord::handle`] names was given.
+    pub fn mark(&self) -> String {
+        let mark = mark(self.store, &self.owner.to_string());
+        match self.kind {
+            LinkKind::Phys => moved_mark(&mark, &self.link),
+            _ => mark,
+        }
+    }
+
+    /// How far it has come: its fields tell that together.
+    pub fn phase(&self) -> Phase {
+        match self.state {
+            _ if self.detaching => Phase::Leaving,
+            State::Active => Phase::Active,
+            State::Pending if self.replaces.is_some() => Phase::Replacing,
+            State::Pending if self.restoring => Phase::Restoring,
+            State::Pending if self.is_being_extended() => Phase::Extending,
+            State::Pending => Phase::Pending,
+        }
+    }
+
+    /// Marks it as done: what it adds is its own then, and what it replaces is gone.
+    #[must_use]
+    pub fn activated(&self) -> Self {
+        let mut active = self.clone();
+        active.state = State::Active;
+        active.adding.clear();
+        active.leasing.adding.clear();
+        active.restoring = false;
+        active.detaching = false;
+        active.replaces = None;
+        active
+    }
+
+    pub fn state_word(&self) -> &'static str {
+        self.phase().word("detaching")
+    }
+
+    pub fn is_unfinished(&self) -> bool {
+        self.phase() != Phase::Active
+    }
+
+    pub fn holds(&self, network: Option<&NetworkName>, ip: IpAddr) -> bool {
+        self.network.as_ref() == network && self.all_addresses().any(|own| own.ip() == ip)
+    }
+
+    /// Whether it is plugged in elsewhere: in another namespace than that host's one, of this
+    /// very boot. Its links cannot be seen from here.
+    pub fn is_elsewhere(&self, boot_id: &str, host_cookie: u64) -> bool {
+        lifecycle::is_elsewhere((&self.boot_id, self.host_cookie), (boot_id, host_cookie))
+    }
+
+    /// The value this attachment needs a setting of the whole namespace to have: what the
+    /// user asked for, or what its own addresses need.
+    pub fn needs(&self, key: &str) -> Option<&str> {
+        let asked = self.sysctls.iter().find(|setting| setting.key == key);
+        let has_ipv6 = self.addresses.iter().any(IpNetwork::is_ipv6) || self.leasing.asks_v6();
+        let own = key == IPV6_OF_LOOPBACK && has_ipv6;
+        asked
+            .map(|setting| setting.value.as_str())
+            .or(own.then_some("0"))
+    }
+}
