@@ -71,7 +71,7 @@ fn request(namespace: &OwnedFd, bridge: &str, i: usize) -> Result<Attachment> {
     let ifname: IfName = format!("eth{}", 1 + i % EACH).parse()?;
     request.ifname = Some(ifname);
     // The floor announces nothing either: each frame would be flooded to every port.
-    request.announce = false;
+    request.no_announce = true;
     request.validated()
 }
 

@@ -113,7 +113,7 @@ impl Run for Attach {
         let hold = self.hold;
         let request = self.request(ctx)?;
         ctx.typed.set(Some(typed::of_process));
-        if hold.is_some() && !request.asks_network(true) && !request.asks_network(false) {
+        if hold.is_some() && !request.wants_lease() {
             return Err(Error::usage("--hold needs an address with a lease")
                 .hint("give `dhcp`, `dhcp6` or `slaac` as ADDRESS"));
         }

@@ -1,4 +1,4 @@
-//! The record of an attachment.
+//! The record of an attachment, and its conversion from and to the options of a request.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -10,15 +10,17 @@ use super::ends::{Home, PeerEnd, moved_mark};
 use super::lease::Leasing;
 use super::lifecycle::{self, Phase};
 use super::on_nic::OnNic;
-use super::record::{EngineNetwork, Owner, Side, State, mark};
+use super::record::{EngineNetwork, Owner, Side, State, VERSION, mark};
 use super::stored;
 use crate::error::{Error, Result};
 use crate::spec::{
-    Alias, BridgeFlag, IfName, Ipoib, LinkKind, Mac, NetworkName, OvsdbRemote, PortVlan, Publish,
-    RouteSpec, Shape, StoreId, Sysctl, Target, TenantName, TopologyName, VlanId,
+    Alias, Attachment, BridgeFlag, IfName, Ipoib, LinkConfig, LinkKind, LinkMode, Mac, MacSpec,
+    Mtu, NetworkName, OvsdbRemote, PortVlan, Publish, RouteSpec, Shape, StaticAddress, StoreId,
+    Sysctl, Target, TenantName, TopologyName, VlanId,
 };
 use crate::sys::firewall::BridgeRule;
 use crate::sys::route::DevRoute;
+use crate::sys::verbatim::VerbatimRoute;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Saved {
@@ -169,6 +171,125 @@ pub struct AttachmentRecord {
 pub const IPV6_OF_LOOPBACK: &str = "net/ipv6/conf/lo/disable_ipv6";
 
 impl AttachmentRecord {
+    /// A pending record with everything that is stored as requested. The caller fills in what
+    /// depends on the host and the target.
+    pub fn new(request: &Attachment, owner: Owner, kind: LinkKind, mac: Mac, mtu: u32) -> Self {
+        Self {
+            named: Some(request.ifname.is_some()),
+            link: request.link.name.clone(),
+            vlan: request.port_vlan(),
+            bridge_flags: request.bridge_flags.clone(),
+            ipoib: request.ipoib(),
+            publish: request.publish.clone(),
+            aliases: request.aliases.clone(),
+            reserved: request.may_be_reserved(),
+            auto: request.wants_auto(),
+            same_subnet: request.same_subnet,
+            gateways: request.all_gateways(),
+            default_route: request.default_route,
+            metric: request.metric,
+            routes: request.routes.clone(),
+            sysctls: request.sysctls.clone(),
+            shape: request.shape,
+            firewall: !request.no_firewall,
+            // netpipe can only send Ethernet frames.
+            announce: !request.no_announce && kind != LinkKind::Ipoib,
+            at_start: request.at_start.clone(),
+
+            // Chosen or found for this request.
+            owner,
+            kind,
+            mac,
+            mtu,
+            boot_id: String::new(),
+            container: None,
+            sandbox: None,
+            engine_network: None,
+            engine: None,
+            described_in: None,
+            resolv_conf: None,
+            netns_cookie: 0,
+            host_cookie: 0,
+            store: None,
+            ovs_db: None,
+            nic: None,
+            filters: false,
+            peer: None,
+            home: None,
+            host_ifname: None,
+            host_mac: None,
+            asked_mtu: None,
+            network: None,
+            tenant: None,
+            router_port: None,
+            service: None,
+            addresses: Vec::new(),
+            leasing: Leasing::default(),
+            rules: Vec::new(),
+            topology: None,
+
+            // The progress of the change.
+            version: VERSION,
+            state: State::Pending,
+            adding: Vec::new(),
+            restoring: false,
+            detaching: false,
+            replaces: None,
+            saved: Saved::default(),
+        }
+    }
+
+    /// The options that describe the attachment, with the values that netpipe chose for it.
+    pub fn config(&self) -> LinkConfig {
+        let (nic, peer, dhcp) = (self.nic.as_ref(), self.peer.as_ref(), &self.leasing.told);
+        let far = peer.iter().flat_map(|peer| &peer.addresses);
+        let far = far.map(|&ip| StaticAddress { ip, gateway: None });
+        let home = self.home.iter();
+        let mut moved = home.flat_map(|home| home.routes.iter().chain(&home.beside));
+        let ipoib_mode = self.ipoib.mode.map(LinkMode::Ipoib);
+        LinkConfig {
+            reserved: !self.reserved.is_empty(),
+            ifname: Some(self.owner.ifname.clone()),
+            host_ifname: self.host_ifname.clone(),
+            vlan: self.access_vlan(),
+            trunk: match &self.vlan {
+                Some(PortVlan::Trunk(trunk)) => Some(trunk.clone()),
+                _ => None,
+            },
+            svlan: nic.and_then(|nic| nic.svlan),
+            mode: self.mode().map(LinkMode::Nic).or(ipoib_mode),
+            source_macs: nic.map(|nic| nic.sources.clone()).unwrap_or_default(),
+            host_shim: nic.is_some_and(|nic| nic.host_shim),
+            vlan_filtering: self.filters,
+            peer_ifname: peer.map(|peer| peer.ifname.clone()),
+            peer_addresses: far.collect(),
+            peer_mac: peer.map(|peer| MacSpec(peer.mac)),
+            take_default_route: moved.any(VerbatimRoute::is_default),
+            pkey: self.ipoib.pkey,
+            dhcp_client_id: dhcp.client_id.clone(),
+            dhcp_hostname: dhcp.hostname.clone(),
+            dhcp_timeout: dhcp.timeout,
+            mac: Some(MacSpec(self.mac)),
+            mtu: Some(Mtu(self.mtu)),
+            gateways: self.gateways.clone(),
+            default_route: self.default_route,
+            metric: self.metric,
+            routes: self.routes.clone(),
+            sysctls: self.sysctls.clone(),
+            publish: self.publish.clone(),
+            aliases: self.aliases.clone(),
+            network: self.network.clone(),
+            no_register: self.network.is_none(),
+            same_subnet: self.same_subnet,
+            no_announce: !self.announce && self.kind != LinkKind::Ipoib,
+            no_firewall: !self.firewall,
+            // These only steer the command.
+            subnets: Vec::new(),
+            no_probe: false,
+            replace: false,
+        }
+    }
+
     /// Whether it was made in the namespace that has this cookie under this boot. A kernel
     /// that gives no cookie cannot tell, and another boot gives the same ones again.
     pub fn is_of(&self, boot_id: &str, cookie: u64) -> bool {

@@ -1,14 +1,14 @@
 //! One request to plug a target into a link.
 
 use std::net::IpAddr;
+use std::ops::{Deref, DerefMut};
 
 use ipnetwork::IpNetwork;
 
 use super::address::{check_router, is_gateway_apart};
 use super::{
-    AddressRange, AddressSpec, Alias, BridgeFlag, DhcpOptions, IfName, Ipoib, LEAST_MTU_OF_IPV6,
-    LinkKind, LinkSpec, MacSpec, Mtu, NetworkName, NicOptions, PeerSpec, PortVlan, Publish,
-    RouteSpec, Shape, StaticAddress, Sysctl, Target, VlanId, repeated,
+    AddressRange, AddressSpec, BridgeFlag, LEAST_MTU_OF_IPV6, LinkConfig, LinkKind, LinkSpec, Mtu,
+    Publish, RouteSpec, Shape, StaticAddress, Sysctl, Target, repeated,
 };
 use crate::error::{Error, Result};
 
@@ -26,115 +26,69 @@ pub struct Attachment {
     pub link: LinkSpec,
     /// The addresses in the order given.
     pub addresses: Vec<AddressSpec>,
-    /// Whether the static addresses may be reserved ones.
-    pub reserved: bool,
-    /// The options for its DHCP clients.
-    pub dhcp: DhcpOptions,
-    /// The name inside the target; the first free `ethN`, N ≥ 1, if none is given.
-    pub ifname: Option<IfName>,
-    /// The name of the host's end.
-    pub host_ifname: Option<IfName>,
+    /// The options. They can be used as fields of the request itself.
+    pub config: LinkConfig,
     /// Whether the host's end is named as pipework does, if no name is given and that one is
     /// free: `veth1pl4242` for `eth1` of process 4242.
     pub pid_names: bool,
-    /// The VLANs of the port, or of the NIC that the link is on.
-    pub vlan: Option<PortVlan>,
-    /// The options of a link on a NIC.
-    pub nic: NicOptions,
-    /// Whether VLAN filtering may be turned on for a bridge that is not netpipe's.
-    pub vlan_filtering: bool,
     /// The switches that it needs on its Linux bridge.
     pub bridge_flags: Vec<BridgeFlag>,
-    /// The options of a child of an InfiniBand NIC.
-    pub ipoib: Ipoib,
     /// The far end, if the link is a veth pair to another target.
     pub peer: Option<PeerSpec>,
-    /// Whether a NIC may be moved although the host's default route leaves by it.
-    pub take_default_route: bool,
-    /// The MAC address inside the target.
-    pub mac: Option<MacSpec>,
-    /// The MTU of both ends; the bridge's if none is given.
-    pub mtu: Option<Mtu>,
-    /// Default gateways beside those written with `@`; at most one a family.
-    pub gateways: Vec<IpAddr>,
-    /// Whether this link is to be the target's default route.
-    pub default_route: bool,
-    /// The metric of the default routes.
-    pub metric: Option<u32>,
-    /// Further routes.
-    pub routes: Vec<RouteSpec>,
-    /// Kernel settings inside the target.
-    pub sysctls: Vec<Sysctl>,
     /// Whether its engine names all routes, so that a served network adds no default route.
     pub own_routes: bool,
-    /// The ports of the host that lead to it.
-    pub publish: Vec<Publish>,
-    /// Its further DNS names.
-    pub aliases: Vec<Alias>,
-    /// The network whose addresses these are.
-    pub network: Option<NetworkName>,
-    /// The subnets that `auto` draws from when the network is not registered.
-    pub subnets: Vec<IpNetwork>,
     /// The ranges that `auto` draws from instead of the network's, and addresses that it leaves out.
     pub ranges: Vec<AddressRange>,
     pub exclude: Vec<AddressRange>,
-    /// Whether the addresses are reserved in the store.
-    pub register: bool,
-    /// Whether the segment is asked who has the addresses before they are used.
-    pub probe: bool,
-    /// Whether another interface of the target may be in the same subnet.
-    pub same_subnet: bool,
-    /// Whether neighbours are told.
-    pub announce: bool,
-    /// Whether a firewall rule may be added.
-    pub firewall: bool,
-    /// Whether a different attachment in the same place is replaced.
-    pub replace: bool,
     /// How what a new link sends is shaped.
     pub shape: Option<Shape>,
     /// The words by which the container itself asks for this at each start.
     pub at_start: Option<String>,
 }
 
+/// The far end of a veth pair between two targets. The `peer` options describe it further.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeerSpec {
+    pub target: Target,
+    /// The shaping of what it sends.
+    pub shape: Option<Shape>,
+}
+
+impl PeerSpec {
+    pub fn new(target: Target) -> Self {
+        let shape = None;
+        Self { target, shape }
+    }
+}
+
+impl Deref for Attachment {
+    type Target = LinkConfig;
+
+    fn deref(&self) -> &LinkConfig {
+        &self.config
+    }
+}
+
+impl DerefMut for Attachment {
+    fn deref_mut(&mut self) -> &mut LinkConfig {
+        &mut self.config
+    }
+}
+
 impl Attachment {
-    /// A plain request: no options given, everything on.
+    /// A request without options.
     pub fn new(target: Target, link: LinkSpec, addresses: Vec<AddressSpec>) -> Self {
         Self {
             target,
             link,
             addresses,
-            reserved: false,
-            dhcp: DhcpOptions::default(),
-            ifname: None,
-            host_ifname: None,
+            config: LinkConfig::default(),
             pid_names: false,
-            vlan: None,
-            nic: NicOptions::default(),
-            vlan_filtering: false,
             bridge_flags: Vec::new(),
-            ipoib: Ipoib::default(),
             peer: None,
-            take_default_route: false,
-            mac: None,
-            mtu: None,
-            gateways: Vec::new(),
-            default_route: false,
-            metric: None,
-            routes: Vec::new(),
-            sysctls: Vec::new(),
             own_routes: false,
-            publish: Vec::new(),
-            aliases: Vec::new(),
-            network: None,
-            subnets: Vec::new(),
             ranges: Vec::new(),
             exclude: Vec::new(),
-            register: true,
-            probe: true,
-            same_subnet: false,
-            announce: true,
-            firewall: true,
-            replace: false,
             shape: None,
             at_start: None,
         }
@@ -157,10 +111,7 @@ impl Attachment {
 
     /// Whether it needs another target, a NIC of the host, or a server.
     pub fn reaches_out(&self) -> bool {
-        self.peer.is_some()
-            || self.link.kind == Some(LinkKind::Phys)
-            || self.asks_network(true)
-            || self.asks_network(false)
+        self.peer.is_some() || self.link.kind == Some(LinkKind::Phys) || self.wants_lease()
     }
 
     /// The addresses given as literals.
@@ -171,17 +122,20 @@ impl Attachment {
         })
     }
 
-    /// The addresses that may be reserved ones: the static addresses of both ends.
-    pub fn may_be_reserved(&self) -> Vec<IpAddr> {
-        let far = self.peer.iter().flat_map(|peer| &peer.addresses);
-        let given = self.static_addresses().chain(far);
-        let given = given.filter(|_| self.reserved);
-        given.map(|address| address.ip.ip()).collect()
+    /// The static addresses of both ends.
+    pub fn given_ips(&self) -> impl Iterator<Item = IpAddr> {
+        let given = self.static_addresses().chain(&self.peer_addresses);
+        given.map(|address| address.ip.ip())
     }
 
-    /// The one VLAN that it is in without a tag, if it names one.
-    pub fn access_vlan(&self) -> Option<VlanId> {
-        self.vlan.as_ref()?.access()
+    /// The addresses that may be reserved ones.
+    pub fn may_be_reserved(&self) -> Vec<IpAddr> {
+        self.given_ips().filter(|_| self.reserved).collect()
+    }
+
+    /// Whether a server or router is asked for any address.
+    pub fn wants_lease(&self) -> bool {
+        self.asks_network(true) || self.asks_network(false)
     }
 
     /// Whether a server or router is asked for addresses of that family.
@@ -206,7 +160,7 @@ impl Attachment {
         self.check_addresses()?;
         self.check_gateways()?;
         self.check_routes()?;
-        if self.wants_auto() && !self.register {
+        if self.wants_auto() && self.no_register {
             return Err(
                 Error::usage("`auto` needs the registry, which --no-register turns off")
                     .hint("give the address itself, or leave --no-register out"),
@@ -215,13 +169,13 @@ impl Attachment {
         self.check_reserved()?;
         let has_ipv6 = self.static_addresses().any(|address| address.ip.is_ipv6());
         self.check_mtu(has_ipv6 || self.asks_network(false))?;
-        if self.vlan_filtering && self.vlan.is_none() {
+        if self.vlan_filtering && self.port_vlan().is_none() {
             return Err(Error::usage("--vlan-filtering needs a port with VLANs")
                 .hint("give --vlan or --trunk as well"));
         }
         self.check_dhcp()?;
         self.check_sysctls()?;
-        self.nic.check(self.vlan.is_some())?;
+        self.check_nic()?;
         self.check_peer()?;
         Publish::check_all(&self.publish)?;
         self.route_to_gateways();
@@ -232,7 +186,7 @@ impl Attachment {
         if !self.reserved {
             return Ok(());
         }
-        if !self.register {
+        if self.no_register {
             return Err(
                 Error::usage("--reserved and --no-register exclude each other")
                     .hint("leave one of them out"),
@@ -257,13 +211,17 @@ impl Attachment {
             ))
             .hint("name another target behind `veth:`"));
         }
-        if self.vlan.is_some() {
+        if self.port_vlan().is_some() {
             return Err(Error::usage("a veth pair between two targets has no VLANs")
                 .hint("leave out --vlan and --trunk, or plug both targets into a bridge"));
         }
-        self.check_far_addresses(peer)?;
-        self.check_mtu(peer.addresses.iter().any(|address| address.ip.is_ipv6()))?;
-        match (&self.mac, &peer.mac) {
+        self.check_far_addresses()?;
+        self.check_mtu(
+            self.peer_addresses
+                .iter()
+                .any(|address| address.ip.is_ipv6()),
+        )?;
+        match (&self.mac, &self.peer_mac) {
             (Some(near), Some(far)) if near == far => {
                 Err(Error::usage(format!("both ends have the MAC {}", near.0)))
             }
@@ -271,11 +229,11 @@ impl Attachment {
         }
     }
 
-    fn check_far_addresses(&self, peer: &PeerSpec) -> Result<()> {
+    fn check_far_addresses(&self) -> Result<()> {
         let own = self.static_addresses().map(|address| address.ip.ip());
         let mut seen: Vec<IpAddr> = own.collect();
         let near = seen.len();
-        for address in &peer.addresses {
+        for address in &self.peer_addresses {
             if let Some(gateway) = address.gateway {
                 return Err(Error::usage(format!(
                     "gateway `{gateway}` is on an address of the other end, which gets no default \
@@ -319,7 +277,7 @@ impl Attachment {
     /// Checks what servers and routers are asked for.
     fn check_dhcp(&self) -> Result<()> {
         let wants = |kind| self.addresses.contains(&kind);
-        if !self.dhcp.is_plain() && !self.asks_network(true) && !self.asks_network(false) {
+        if !self.dhcp().is_plain() && !self.wants_lease() {
             return Err(Error::usage(
                 "the --dhcp options need the address `dhcp`, `dhcp6` or `slaac`",
             )
@@ -393,8 +351,10 @@ impl Attachment {
     }
 
     /// The default gateways, those behind `@` first.
-    fn all_gateways(&self) -> Vec<IpAddr> {
-        let behind = self.static_addresses().filter_map(|one| one.gateway);
+    pub fn all_gateways(&self) -> Vec<IpAddr> {
+        let behind = self
+            .static_addresses()
+            .filter_map(|address| address.gateway);
         behind.chain(self.gateways.iter().copied()).collect()
     }
 
@@ -425,8 +385,7 @@ impl Attachment {
         for gateway in &self.gateways {
             self.check_reachable(*gateway)?;
         }
-        let may_be_told = self.asks_network(true) || self.asks_network(false);
-        if self.metric.is_some() && given.is_empty() && !self.default_route && !may_be_told {
+        if self.metric.is_some() && given.is_empty() && !self.default_route && !self.wants_lease() {
             return Err(Error::usage("--metric needs a default route")
                 .hint("give --gateway or --default-route, or `--route DST,metric=N`"));
         }
@@ -529,7 +488,7 @@ mod tests {
     #[test]
     fn what_a_client_is_told_needs_a_client() {
         let mut told = request("10.0.0.5/24");
-        told.dhcp.hostname = Some("web".parse().unwrap());
+        told.dhcp_hostname = Some("web".parse().unwrap());
         assert!(told.clone().validated().is_err());
         told.addresses.push("dhcp".parse().unwrap());
         assert!(told.validated().is_ok());
@@ -545,14 +504,14 @@ mod tests {
 
     #[test]
     fn a_gateway_apart_is_reached_by_a_route() {
-        let routes = |addresses: &str| request(addresses).validated().unwrap().routes;
+        let routes = |addresses: &str| request(addresses).validated().unwrap().config.routes;
         let to_gateway = ["203.0.113.1/32".parse().unwrap()];
         assert_eq!(routes("198.51.100.9/32@203.0.113.1"), to_gateway);
         assert_eq!(routes("203.0.113.7/24 198.51.100.9/32@203.0.113.1"), []);
         assert_eq!(routes("fd00::5/128@fe80::1"), []);
         let mut given = request("198.51.100.9/32");
         given.gateways = vec!["203.0.113.1".parse().unwrap()];
-        assert_eq!(given.validated().unwrap().routes, to_gateway);
+        assert_eq!(given.validated().unwrap().config.routes, to_gateway);
     }
 
     #[test]

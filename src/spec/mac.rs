@@ -110,6 +110,14 @@ impl FromStr for MacSpec {
     }
 }
 
+impl fmt::Display for MacSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+serde_as_text!(MacSpec);
+
 #[cfg(test)]
 mod tests {
     use super::{Mac, MacSpec};

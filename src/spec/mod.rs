@@ -2,7 +2,6 @@
 //! these types is well-formed, and everything that changes the system takes these.
 
 mod address;
-
 mod attachment;
 mod bridge_flag;
 mod compose;
@@ -37,12 +36,11 @@ pub mod topology;
 mod tunnel;
 mod tunnel_options;
 mod tunnel_request;
-mod veth;
 mod vlan;
 mod vlan_set;
 
 pub use address::{AddressSpec, Gateway, StaticAddress, check_gateway, check_host_address};
-pub use attachment::{Attachment, is_on_link};
+pub use attachment::{Attachment, PeerSpec, is_on_link};
 pub use bridge_flag::BridgeFlag;
 pub use compose::{ComposeName, Reservation, Segment, SegmentBridge, variable_of};
 pub use datapath::Datapath;
@@ -52,12 +50,14 @@ pub use ifname::IfName;
 pub use ip::{destination, ip, subnet};
 pub use ipoib::{Ipoib, IpoibMode, Pkey};
 pub use link::{LinkArg, LinkKind, LinkSpec, is_ovs_name};
-pub use link_config::{AttachArgs, AttachOptions};
+#[cfg(test)]
+pub(crate) use link_config::samples;
+pub use link_config::{AttachArgs, Diff, LinkConfig, LinkConfig as AttachOptions};
 pub use link_mode::LinkMode;
 pub use mac::{Mac, MacSpec};
 pub use netpipe_store::{KvUrl, shown};
 pub use network::{AddressRange, NetworkName, NetworkSpec, overlap};
-pub use nic::{NicMode, NicOptions};
+pub use nic::NicMode;
 pub use number::{LEAST_MTU_OF_IPV6, Mtu, Tos, Ttl, TunnelKey, UdpPort, Vni};
 pub use ovsdb::OvsdbRemote;
 pub use publish::{Protocol, Publish};
@@ -74,7 +74,6 @@ pub use topology::{Topology, TopologyName};
 pub use tunnel::{Encap, TunnelKind};
 pub use tunnel_options::TunnelOptions;
 pub use tunnel_request::{TunnelSpec, check_end};
-pub use veth::PeerSpec;
 pub use vlan::{PortVlan, PortVlans, Trunk, VlanId, VlanProtocol};
 pub use vlan_set::VlanSet;
 

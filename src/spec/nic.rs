@@ -1,6 +1,6 @@
 //! The options of a link on a NIC: its mode, and more.
 
-use super::{LinkKind, Mac, VlanId, listed, repeated, words};
+use super::{LinkConfig, LinkKind, listed, repeated, words};
 use crate::error::{Error, Result};
 
 words! {
@@ -71,43 +71,27 @@ fn modes_of(kind: LinkKind) -> String {
     listed(own)
 }
 
-/// The options in a request for a link on a NIC, each well-formed by itself.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct NicOptions {
-    /// The mode; that of the kind if none is given.
-    pub mode: Option<NicMode>,
-    /// The MACs that a macvlan in mode `source` accepts.
-    pub sources: Vec<Mac>,
-    /// The provider's VLAN that the VLAN is in.
-    pub svlan: Option<VlanId>,
-    /// Whether the host gets a link that reaches it.
-    pub host_shim: bool,
-}
-
 /// The most MACs that a macvlan accepts: each is one more comparison a frame.
 const MOST_SOURCES: usize = 64;
 
-impl NicOptions {
-    /// Checks that the parts agree with each other.
-    ///
-    /// # Errors
-    /// A usage error that names the parts at odds.
-    pub fn check(&self, has_vlan: bool) -> Result<()> {
-        if let Some(mac) = repeated(&self.sources) {
+impl LinkConfig {
+    /// Checks that the options of a link on a NIC agree with each other.
+    pub(super) fn check_nic(&self) -> Result<()> {
+        if let Some(mac) = repeated(&self.source_macs) {
             return Err(Error::usage(format!("--source-mac {mac} is given twice")));
         }
-        if self.sources.len() > MOST_SOURCES {
+        if self.source_macs.len() > MOST_SOURCES {
             return Err(Error::usage(format!(
                 "{} MACs are more than the {MOST_SOURCES} that a link accepts",
-                self.sources.len()
+                self.source_macs.len()
             )));
         }
-        if self.svlan.is_some() && !has_vlan {
+        if self.svlan.is_some() && self.port_vlan().is_none() {
             return Err(
                 Error::usage("--svlan needs --vlan").hint("give both: --svlan 100 --vlan 10")
             );
         }
-        match (self.mode, self.sources.is_empty()) {
+        match (self.nic_mode(), self.source_macs.is_empty()) {
             (Some(NicMode::Source), true) => Err(Error::usage(
                 "mode `source` needs the MACs whose frames it accepts",
             )
@@ -120,15 +104,14 @@ impl NicOptions {
         }
     }
 
-    /// Checks them for the kind of link that LINK turned out to be. Gives its mode, if it
-    /// has one.
+    /// Checks those options against the kind of link, and gives the link's mode if it has one.
     ///
     /// # Errors
     /// A usage error that names the option that is not for this kind.
     pub fn mode_for(&self, kind: LinkKind) -> Result<Option<NicMode>> {
         let Some(usual) = NicMode::default_of(kind) else {
             let given = [
-                (self.mode.is_some(), "--mode"),
+                (self.nic_mode().is_some(), "--mode"),
                 (self.svlan.is_some(), "--svlan"),
                 (self.host_shim, "--host-shim"),
             ];
@@ -140,7 +123,7 @@ impl NicOptions {
                 ))),
             };
         };
-        let mode = self.mode.unwrap_or(usual);
+        let mode = self.nic_mode().unwrap_or(usual);
         if mode.kind() != kind {
             return Err(Error::usage(format!(
                 "`{mode}` is a mode of {}, and this is a {kind}",
@@ -164,20 +147,20 @@ impl NicOptions {
 
 #[cfg(test)]
 mod tests {
-    use super::{NicMode, NicOptions};
+    use super::{LinkConfig, NicMode};
     use crate::spec::LinkKind;
 
     #[test]
     fn a_mode_is_of_one_kind() {
-        let options = |mode: &str| NicOptions {
+        let options = |mode: &str| LinkConfig {
             mode: Some(mode.parse().unwrap()),
-            ..NicOptions::default()
+            ..LinkConfig::default()
         };
         assert!(options("l2").mode_for(LinkKind::Macvlan).is_err());
         assert!(options("vepa").mode_for(LinkKind::Ipvlan).is_err());
         assert!(options("vepa").mode_for(LinkKind::Bridge).is_err());
-        assert!(options("source").check(false).is_err());
-        let usual = NicOptions::default().mode_for(LinkKind::Ipvlan).unwrap();
+        assert!(options("source").check_nic().is_err());
+        let usual = LinkConfig::default().mode_for(LinkKind::Ipvlan).unwrap();
         assert_eq!(usual, Some(NicMode::L2));
     }
 }

@@ -1,5 +1,5 @@
-//! Options that the command line and engines share. [`options!`] defines each one once: clap reads it
-//! from words, and [`Given`] from an engine's map of names and values, by the same grammar.
+//! Options that the command line, engines and topology files share. [`options!`] defines each one
+//! once: clap reads it from words, and [`Options::set`] from any other [`Source`], by the same grammar.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -87,11 +87,15 @@ macro_rules! options {
         }
 
         impl $crate::spec::options::Options for $name {
-            fn set(&mut self, given: &$crate::spec::options::Entry<'_>) -> $crate::Result<()> {
-                $(if given.arg.get_id() == stringify!($field) {
-                    self.$field = options!(@read given, $type $(<$inner>)? $(, $by)?);
+            fn set<S: $crate::spec::options::Source>(
+                &mut self,
+                arg: &clap::Arg,
+                source: &mut S,
+            ) -> ::std::result::Result<(), S::Error> {
+                $(if arg.get_id() == stringify!($field) {
+                    self.$field = options!(@read source, $type $(<$inner>)? $(, $by)?);
                 })*
-                $(self.$more.set(given)?;)?
+                $(self.$more.set(arg, source)?;)?
                 Ok(())
             }
         }
@@ -107,7 +111,17 @@ macro_rules! options {
 pub(crate) use options;
 
 pub(crate) trait Options: Args {
-    fn set(&mut self, given: &Entry<'_>) -> Result<()>;
+    /// Sets the field of `arg` to the value that `source` has for it.
+    fn set<S: Source>(&mut self, arg: &Arg, source: &mut S) -> Result<(), S::Error>;
+}
+
+/// The value of one option, which is read as a switch, a list or a single value.
+pub(crate) trait Source {
+    type Error;
+
+    fn switch(&mut self) -> Result<bool, Self::Error>;
+    fn all<T>(&mut self, grammar: fn(&str) -> Result<T>) -> Result<Vec<T>, Self::Error>;
+    fn one<T>(&mut self, grammar: fn(&str) -> Result<T>) -> Result<T, Self::Error>;
 }
 
 /// The error of a `FromStr`.
@@ -129,19 +143,21 @@ pub(crate) fn parse<T: FromStr<Err: Refusal>>(text: &str) -> Result<T> {
     text.parse().map_err(Refusal::into_error)
 }
 
-/// One option with its value: a text, a number, a list of these, or a switch.
+/// An engine's option with its value: a text, a number, a list of these, or a switch.
 pub(crate) struct Entry<'a> {
     pub arg: &'a Arg,
     pub key: &'a str,
     pub value: &'a Value,
 }
 
-impl Entry<'_> {
-    pub fn switch(&self) -> Result<bool> {
+impl Source for Entry<'_> {
+    type Error = Error;
+
+    fn switch(&mut self) -> Result<bool> {
         switch(self.key, self.value)
     }
 
-    pub fn all<T>(&self, grammar: fn(&str) -> Result<T>) -> Result<Vec<T>> {
+    fn all<T>(&mut self, grammar: fn(&str) -> Result<T>) -> Result<Vec<T>> {
         let texts = texts(self.key, self.value)?;
         let delimiter = self.arg.get_value_delimiter();
         let parts = texts
@@ -151,9 +167,9 @@ impl Entry<'_> {
         all.map_err(|error| error.while_doing(&format!("option `{}`", self.key)))
     }
 
-    pub fn one<T>(&self, grammar: fn(&str) -> Result<T>) -> Result<T> {
+    fn one<T>(&mut self, grammar: fn(&str) -> Result<T>) -> Result<T> {
         match <[T; 1]>::try_from(self.all(grammar)?) {
-            Ok([one]) => Ok(one),
+            Ok([value]) => Ok(value),
             Err(_) => Err(Error::usage(format!(
                 "the option `{}` takes one value",
                 self.key
@@ -257,7 +273,7 @@ impl Given {
                 .remove(key)
                 .filter(|value| *value != Value::Array(Vec::new()));
             if let Some(value) = &value {
-                options.set(&Entry { arg, key, value })?;
+                options.set(arg, &mut Entry { arg, key, value })?;
             }
         }
         Ok(options)
@@ -328,16 +344,13 @@ mod tests {
     use clap::{Args, Command, FromArgMatches};
 
     use super::{Given, Options};
-    use crate::spec::{AttachOptions, TunnelOptions};
+    use crate::spec::{LinkConfig, TunnelOptions, samples};
 
-    /// Checks that both ways read the same, and that the line has every option.
-    fn read_alike<T: Options + std::fmt::Debug>(line: &str, except: &str) {
+    /// Checks that both ways read the same.
+    fn read_alike<T: Options + std::fmt::Debug>(line: &str) {
         let words: Vec<String> = line.split_whitespace().map(Into::into).collect();
         let command = <T as Args>::augment_args(Command::new("netpipe")).no_binary_name(true);
         let mut given = Given::of_words(&words);
-        for key in command.get_arguments().filter_map(|arg| arg.get_long()) {
-            assert!(given.has(key) || key == except, "no --{key} in the line");
-        }
         let found = command.try_get_matches_from(&words).unwrap();
         let typed = <T as FromArgMatches>::from_arg_matches(&found).unwrap();
         let mut sorted = words;
@@ -350,19 +363,19 @@ mod tests {
 
     #[test]
     fn engines_and_the_command_line_read_every_option_alike() {
-        let line = "--reserved --ifname=a --host-ifname=b --vlan=10 --svlan=100 --mode=vepa
-            --source-mac=02:00:00:00:00:01,02:00:00:00:00:02 --host-shim --vlan-filtering
-            --peer-ifname=c --peer-address=10.0.0.2/30,fd00::2/64 --peer-mac=U:a --take-default-route
-            --pkey=0x8001 --dhcp-client-id=id --dhcp-hostname=true --dhcp-timeout=5 --mac=U:b
-            --mtu=1400 --gateway=10.0.0.1,fd00::1 --default-route --metric=7
-            --route=10.9.0.0/16,via=10.0.0.9 --route=10.8.0.0/16 --sysctl=net.ipv4.ip_forward=1
-            --network=lan --subnet=10.0.0.0/24,fd00::/64 --no-register --no-probe --same-subnet
-            --no-announce --no-firewall --replace --publish=8080:80 --publish=53:53/udp
-            --alias=www";
-        read_alike::<AttachOptions>(line, "trunk");
-        read_alike::<AttachOptions>(&line.replace("--vlan=10", "--trunk=10,20-29"), "vlan");
+        for [needed, option, ..] in samples::all() {
+            let options = needed.find("--").map_or("", |at| &needed[at..]);
+            read_alike::<LinkConfig>(&format!("{options} {option}"));
+        }
         let line = "--local=10.0.0.1 --remote=10.0.0.2 --group=239.1.1.1 --key=7 --vni=8 --dev=eth0
             --ttl=inherit --port=4790 --mtu=1400";
-        read_alike::<TunnelOptions>(line, "tos");
+        let command = TunnelOptions::augment_args(Command::new("netpipe"));
+        for key in command.get_arguments().filter_map(|arg| arg.get_long()) {
+            assert!(
+                line.contains(&format!("--{key}=")) || key == "tos",
+                "no --{key}"
+            );
+        }
+        read_alike::<TunnelOptions>(line);
     }
 }

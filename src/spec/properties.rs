@@ -238,8 +238,8 @@ fn pipework_lines() {
                 takes_back(&request.link);
                 request.addresses.iter().for_each(takes_back);
                 request.routes.iter().for_each(takes_back);
-                request.dhcp.timeout.iter().for_each(takes_back);
-                request.dhcp.client_id.iter().for_each(takes_back);
+                request.dhcp_timeout.iter().for_each(takes_back);
+                request.dhcp_client_id.iter().for_each(takes_back);
                 request.validated().unwrap();
             }
         }

@@ -15,19 +15,17 @@ use crate::ops::host::bridge::{self, Found, ovs_bridge, port};
 use crate::ops::host::tunnel::ovs_tunnel;
 use crate::ops::ipam::network;
 use crate::registry::bridge::BridgeRecord;
-use crate::registry::ends::Home;
 use crate::registry::keys;
 use crate::registry::port::PortRecord;
 use crate::registry::record::{AttachmentRecord, OWN_BRIDGE, is_auto_bridge};
 use crate::registry::tunnel::TunnelRecord;
 use crate::router;
-use crate::spec::topology::{Fill, Part};
+use crate::spec::topology::{Fill, Part, write_config};
 use crate::spec::{
-    Attachment, Encap, IfName, LinkKind, LinkSpec, NetworkName, NetworkSpec, NicMode, NicOptions,
-    PortVlan, Shape, TopologyName, TunnelKind, is_ovs_name,
+    Attachment, Encap, IfName, LinkConfig, LinkKind, LinkMode, LinkSpec, NetworkName, NetworkSpec,
+    NicMode, Shape, TopologyName, TunnelKind, is_ovs_name,
 };
 use crate::sys::link::Link;
-use crate::sys::verbatim::VerbatimRoute;
 
 /// The default MTU of a link.
 const USUAL_MTU: u32 = 1500;
@@ -324,88 +322,41 @@ fn tunnel(record: &TunnelRecord) -> Fill {
     out
 }
 
-fn addresses(out: &mut Fill, record: &AttachmentRecord) {
-    let own = record.addresses.iter().map(ToString::to_string);
-    let asks = record.leasing.asks.iter();
-    let asks = asks.map(|kind| kind.word().to_owned());
-    let addresses: Vec<String> = own.chain(asks).collect();
-    match addresses.is_empty() {
-        true => out.value("address", "none"),
-        false => out.all("address", addresses),
-    }
-    out.flag("reserved", !record.reserved.is_empty());
-    let told = &record.leasing.told;
-    out.some("dhcp-client-id", told.client_id.as_ref());
-    out.some("dhcp-hostname", told.hostname.as_ref());
-    out.some("dhcp-timeout", told.timeout);
-}
-
-fn far_end(out: &mut Fill, record: &AttachmentRecord) {
-    if let Some(peer) = &record.peer {
-        out.value("peer-ifname", &peer.ifname);
-        out.all("peer-address", &peer.addresses);
-        let derived = names::mac(&peer.owner(&record.owner.host));
-        out.some("peer-mac", Some(peer.mac).filter(|mac| *mac != derived));
-        out.section("peer-shape", shape(peer.shape.as_ref()));
-    }
-}
-
-/// Whether the NIC carried the host's default route.
-fn had_default(home: &Home) -> bool {
-    let mut routes = home.routes.iter().chain(&home.beside);
-    routes.any(VerbatimRoute::is_default)
-}
-
 fn attachment(
     record: &AttachmentRecord,
     networks: &[(NetworkName, NetworkSpec)],
     mtus: &HashMap<String, u32>,
 ) -> Result<Fill> {
-    let own = networks
-        .iter()
-        .find(|(name, _)| record.network.as_ref() == Some(name));
+    let mut all = networks.iter();
+    let own = all.find(|(name, _)| record.network.as_ref() == Some(name));
     let asked = served::as_asked(record, own.map(|(_, spec)| spec));
     let own = own.filter(|(_, spec)| served::is_member(record, spec));
-    let record = &asked;
-    let mut out = Fill::new();
-    out.value(
-        "link",
-        own.map_or_else(|| link_of(record), |(name, _)| format!("net:{name}")),
-    );
-    out.value("ifname", &record.owner.ifname);
-    addresses(&mut out, record);
-    if own.is_none() || record.filters {
-        vlans(&mut out, record);
-    }
-    if let Some(nic) = &record.nic {
-        let mode = Some(nic.mode).filter(|mode| NicMode::default_of(record.kind) != Some(*mode));
-        out.some("mode", mode);
-        out.all("source-mac", &nic.sources);
-        out.flag("host-shim", nic.host_shim);
-    }
-    out.some("mode", record.ipoib.mode);
-    out.some("pkey", record.ipoib.pkey);
-    own_names(&mut out, record, mtus)?;
-    out.all("gateway", &record.gateways);
-    out.flag("default-route", record.default_route);
-    out.some("metric", record.metric);
-    out.all("route", &record.routes);
-    out.all("sysctl", &record.sysctls);
-    out.all("publish", &record.publish);
-    out.all("alias", &record.aliases);
-    out.flag("no-register", record.network.is_none());
+    let mut config = asked.config();
     let usual = usual_network(record, networks).ok();
-    let network = record.network.as_ref();
-    let network = network.filter(|name| own.is_none() && usual.as_ref() != Some(name));
-    out.some("network", network);
-    out.flag("same-subnet", record.same_subnet);
-    let mute = !record.announce && record.kind != LinkKind::Ipoib;
-    out.flag("no-announce", mute);
-    out.flag("no-firewall", !record.firewall);
-    far_end(&mut out, record);
-    let home = record.home.as_deref();
-    out.flag("take-default-route", home.is_some_and(had_default));
-    out.section("shape", shape(record.shape.as_ref()));
+    config
+        .network
+        .take_if(|name| own.is_some() || usual.as_ref() == Some(name));
+    if own.is_some() && !config.vlan_filtering {
+        (config.vlan, config.trunk, config.svlan) = (None, None, None);
+    }
+    omit_defaults(&mut config, record, mtus)?;
+
+    let mut out = Fill::new();
+    let link = own.map_or_else(|| link_of(record), |(name, _)| format!("net:{name}"));
+    out.value("link", link);
+    let leases = record.leasing.asks.iter().map(ToString::to_string);
+    let addresses = record.addresses.iter().map(ToString::to_string);
+    let mut addresses: Vec<String> = addresses.chain(leases).collect();
+    if addresses.is_empty() {
+        addresses.push("none".into());
+    }
+    out.all("address", addresses);
+    out.section("shape", shape(record.shape));
+    out.section(
+        "peer-shape",
+        shape(record.peer.as_ref().and_then(|peer| peer.shape)),
+    );
+    write_config(&mut out, &config)?;
     Ok(out)
 }
 
@@ -427,35 +378,31 @@ fn link_of(record: &AttachmentRecord) -> String {
     }
 }
 
-fn vlans(out: &mut Fill, record: &AttachmentRecord) {
-    match &record.vlan {
-        None => {}
-        Some(PortVlan::Access(id)) => out.value("vlan", id),
-        Some(PortVlan::Trunk(trunk)) => out.value("trunk", trunk),
+/// Leaves out the names, MACs, mode and MTU that netpipe would choose again.
+fn omit_defaults(
+    config: &mut LinkConfig,
+    record: &AttachmentRecord,
+    mtus: &HashMap<String, u32>,
+) -> Result<()> {
+    let host_ifname = names::host_ifname(&record.owner, record.netns_cookie)?;
+    config.host_ifname.take_if(|name| *name == host_ifname);
+    let mode = NicMode::default_of(record.kind).map(LinkMode::Nic);
+    config.mode.take_if(|own| Some(*own) == mode);
+    config.mac.take_if(|mac| match record.kind {
+        LinkKind::Ipoib => true,
+        LinkKind::Phys => record.home.as_ref().is_none_or(|home| home.mac == mac.0),
+        _ => record.shares_mac() || mac.0 == names::mac(&record.owner),
+    });
+    if let Some(peer) = &record.peer {
+        let derived = names::mac(&peer.owner(&record.owner.host));
+        config.peer_mac.take_if(|mac| mac.0 == derived);
     }
-    let nic = record.nic.as_ref();
-    out.some("svlan", nic.and_then(|nic| nic.svlan));
-    out.flag("vlan-filtering", record.filters);
-}
-
-/// Exports names, MAC and MTU where they differ from netpipe's defaults.
-fn own_names(out: &mut Fill, record: &AttachmentRecord, mtus: &HashMap<String, u32>) -> Result<()> {
-    if let Some(name) = &record.host_ifname {
-        let usual = names::host_ifname(&record.owner, record.netns_cookie)?;
-        out.some("host-ifname", Some(name).filter(|name| **name != usual));
-    }
-    let given = match record.kind {
-        LinkKind::Ipoib => false,
-        LinkKind::Phys => matches!(&record.home, Some(home) if home.mac != record.mac),
-        _ => !record.shares_mac() && record.mac != names::mac(&record.owner),
-    };
-    out.some("mac", Some(record.mac).filter(|_| given));
     let usual = match &record.home {
         Some(home) => home.mtu,
         None if record.kind == LinkKind::Routed => USUAL_MTU,
         None => *mtus.get(record.uplink().as_str()).unwrap_or(&USUAL_MTU),
     };
-    out.some("mtu", Some(record.mtu).filter(|mtu| *mtu != usual));
+    config.mtu.take_if(|mtu| mtu.0 == usual);
     Ok(())
 }
 
@@ -469,15 +416,12 @@ fn usual_network(
         name: record.link.clone(),
     };
     let mut request = Attachment::new(record.owner.target.clone(), link, Vec::new());
-    request.vlan.clone_from(&record.vlan);
-    request.nic = NicOptions {
-        svlan: record.nic.as_ref().and_then(|nic| nic.svlan),
-        ..NicOptions::default()
-    };
+    request.vlan = record.access_vlan();
+    request.svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
     network::of_request(networks, &request, &record.link)
 }
 
-fn shape(shape: Option<&Shape>) -> Fill {
+fn shape(shape: Option<Shape>) -> Fill {
     let mut out = Fill::new();
     if let Some(shape) = shape {
         out.some("rate", shape.rate);

@@ -118,7 +118,7 @@ pub(super) fn check_link(
     delegates_dhcp: bool,
 ) -> Result<(), Refused> {
     let kind = request.link.kind;
-    let hint = if delegates_dhcp || request.asks_network(true) || request.asks_network(false) {
+    let hint = if delegates_dhcp || request.wants_lease() {
         "the network's own server names the router: write false"
     } else if network.has_way_out() {
         return Ok(());
@@ -126,9 +126,9 @@ pub(super) fn check_link(
         "the network is internal: write false"
     } else if !matches!(kind, None | Some(LinkKind::Bridge | LinkKind::Ovs)) {
         "NAT needs a bridge: write false"
-    } else if request.vlan.is_some() {
+    } else if request.port_vlan().is_some() {
         "a VLAN has NAT as a tenant's network: register it with --tenant, and name it in `network`"
-    } else if !request.register {
+    } else if request.no_register {
         "NAT needs the addresses in the registry: leave `no-register` out"
     } else {
         return Ok(());

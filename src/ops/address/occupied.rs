@@ -24,7 +24,7 @@ pub fn near<'l>(request: &Attachment, on: &'l AttachPoint) -> Option<&'l Link> {
         LinkKind::Phys | LinkKind::Dummy | LinkKind::Veth | LinkKind::Routed => None,
         LinkKind::Bridge => on
             .link()
-            .filter(|link| is_host_there(request.vlan.as_ref(), link)),
+            .filter(|link| is_host_there(request.port_vlan().as_ref(), link)),
         _ => on.link(),
     }
 }
@@ -94,7 +94,7 @@ pub fn refuse_macs(
     host: &mut NetlinkSocket,
     new: &[(&Attachment, &AttachmentRecord)],
 ) -> Result<()> {
-    let is_typed = |request: &Attachment| request.probe && request.mac.is_some();
+    let is_typed = |request: &Attachment| !request.no_probe && request.mac.is_some();
     let typed = new.iter().filter(|(request, _)| is_typed(request));
     let typed: Vec<_> = typed.map(|(_, record)| *record).collect();
     if typed.is_empty() {

@@ -42,7 +42,7 @@ pub fn network_of(ctx: &Context, request: &Attachment) -> Result<(NetworkName, N
     let mut spec = known.map(|(_, spec)| spec).unwrap_or_default();
     if !spec.is_routed() {
         spec.bridge = Some(request.link.name.clone());
-        spec.vlan = request.access_vlan();
+        spec.vlan = request.vlan;
     }
     Ok((name, spec))
 }

@@ -44,14 +44,12 @@ pub fn inside(ctx: &Context, target: &Target) -> Result<Inside> {
 /// stays, because a DHCP client may be listening on it.
 pub fn complete(ctx: &Context, request: &Attachment) -> Result<AttachmentRecord> {
     let _lock = ctx.lock_target(&request.target)?;
-    let addressed = Attachment {
-        gateways: Vec::new(),
-        default_route: false,
-        metric: None,
-        routes: Vec::new(),
-        aliases: Vec::new(),
-        ..request.clone()
-    };
+    let mut addressed = request.clone();
+    addressed.gateways.clear();
+    addressed.default_route = false;
+    addressed.metric = None;
+    addressed.routes.clear();
+    addressed.aliases.clear();
     let record = attach::attach(ctx, &addressed, None)?.record;
     let routed = AttachmentRecord {
         gateways: request.gateways.clone(),
@@ -246,7 +244,8 @@ fn with_addresses_of(
     if keeps {
         request.addresses = before.addresses.iter().copied().map(fixed).collect();
     }
-    let earlier = Some(before).filter(|_| has_leases && is_same && before.vlan == request.vlan);
+    let earlier =
+        Some(before).filter(|_| has_leases && is_same && before.vlan == request.port_vlan());
     match attach::after(ctx, &request, earlier) {
         // Another container that starts concurrently has taken the address.
         Err(error) if keeps && error.kind() == Kind::Conflict => {

@@ -178,7 +178,7 @@ impl SettingsFile {
             let known = command.get_arguments().filter_map(|arg| arg.get_long());
             return Err(unknown(key, known));
         };
-        self.options.set(&Entry { arg, key, value })?;
+        self.options.set(arg, &mut Entry { arg, key, value })?;
         match (key, value.as_str()) {
             ("engine", Some(url)) => endpoint::find(Some(url)).map(drop),
             ("kv", _) => self.options.remote.members().map(drop),

@@ -17,7 +17,7 @@ use crate::registry::segment::Segment;
 use crate::resolve::host;
 use crate::spec::{
     AddressSpec, Attachment, IfName, LinkArg, LinkKind, LinkSpec, NetworkName, NetworkRequest,
-    NetworkSpec, PeerSpec, PortVlan, VlanId,
+    NetworkSpec, PeerSpec, VlanId,
 };
 
 /// Registers a network, makes its gateway if it is served, and returns whether it is new. Repeating the same
@@ -323,20 +323,6 @@ fn link_of(ctx: &Context, name: NetworkName) -> Result<Meant> {
     })
 }
 
-/// The network's VLAN, or the given VLANs if it has none. A contradiction is an error.
-pub fn vlan_in(given: Option<PortVlan>, network: Option<VlanId>) -> Result<Option<PortVlan>> {
-    let Some(own) = network.map(PortVlan::Access) else {
-        return Ok(given);
-    };
-    match given {
-        Some(given) if given != own => Err(Error::usage(format!(
-            "the network is in VLAN {own}, not in `{given}`"
-        ))
-        .hint("leave --vlan and --trunk out, or name the bridge itself")),
-        _ => Ok(Some(own)),
-    }
-}
-
 /// The default network of an attachment: the one named after its link and VLAN, or the one
 /// registered for them.
 pub fn of_request(
@@ -344,8 +330,8 @@ pub fn of_request(
     request: &Attachment,
     link: &IfName,
 ) -> Result<NetworkName> {
-    let vlan = request.access_vlan();
-    if let (Some(svlan), Some(vlan)) = (request.nic.svlan, vlan) {
+    let vlan = request.vlan;
+    if let (Some(svlan), Some(vlan)) = (request.svlan, vlan) {
         return format!("{link}.{svlan}.{vlan}").parse();
     }
     let own = NetworkName::of_link(link, vlan);

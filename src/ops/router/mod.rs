@@ -182,7 +182,7 @@ fn for_request(ctx: &Context, request: &Attachment) -> Result<bool> {
     };
     let is_meant = |spec: &NetworkSpec| {
         let is_there =
-            spec.bridge.as_ref() == Some(&request.link.name) && spec.vlan == request.access_vlan();
+            spec.bridge.as_ref() == Some(&request.link.name) && spec.vlan == request.vlan;
         spec.is_served() && (is_there || spec.is_routed() && request.network.is_some())
     };
     let mut changed = false;

@@ -10,7 +10,7 @@ use crate::plan::addressing::{self, Families};
 use crate::plan::kind::veth::FarEnd;
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::resolve::{Inside, Place};
-use crate::spec::{IfName, NetworkName, PeerSpec};
+use crate::spec::{IfName, NetworkName, StaticAddress};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::sysctl;
 
@@ -95,8 +95,8 @@ impl Far {
     }
 
     /// Opens the far target of a requested veth pair.
-    pub fn requested(place: Place, peer: &PeerSpec) -> Result<Self> {
-        let families = Families::of(peer.addresses.iter().map(|address| address.ip));
+    pub fn requested(place: Place, addresses: &[StaticAddress]) -> Result<Self> {
+        let families = Families::of(addresses.iter().map(|address| address.ip));
         let any = IfName::eth(0);
         Self::open(place, |inside| {
             addressing::settings(&any, families, &[], inside, false)

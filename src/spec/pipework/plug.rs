@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::super::{
-    AddressSpec, Attachment, IfName, LinkKind, LinkSpec, Mac, MacSpec, NicMode, PortVlan,
+    AddressSpec, Attachment, IfName, LinkKind, LinkMode, LinkSpec, Mac, MacSpec, NicMode,
     StaticAddress, Target, shown,
 };
 use super::address::{Address, to_gateway};
@@ -218,7 +218,7 @@ impl Plug {
             (LinkKind::Dummy, _) => {}
             (LinkKind::Ipoib, _) => {
                 let key = format!("0x{text}").parse();
-                request.ipoib.pkey = Some(key.map_err(|_| {
+                request.pkey = Some(key.map_err(|_| {
                     Error::usage(format!("`@{}` is not a partition", shown(text)))
                         .hint("on an InfiniBand interface it is a key in hex, as in @8001")
                 })?);
@@ -228,10 +228,10 @@ impl Plug {
                 // The script makes that link and moves it. A passthru macvlan on it is as
                 // exclusive, has its MAC, and the link goes with it.
                 request.link = self::link(LinkKind::Macvlan, &request.link.name);
-                request.nic.mode = Some(NicMode::Passthru);
-                request.vlan = Some(PortVlan::Access(text.parse()?));
+                request.mode = Some(LinkMode::Nic(NicMode::Passthru));
+                request.vlan = Some(text.parse()?);
             }
-            _ => request.vlan = Some(PortVlan::Access(text.parse()?)),
+            _ => request.vlan = Some(text.parse()?),
         }
         Ok(())
     }
@@ -256,7 +256,9 @@ impl Plug {
                     true => AddressSpec::Dhcp6,
                     false => AddressSpec::Dhcp,
                 }];
-                request.dhcp = words.options.clone();
+                request.dhcp_client_id.clone_from(&words.options.client_id);
+                request.dhcp_hostname.clone_from(&words.options.hostname);
+                request.dhcp_timeout = words.options.timeout;
                 words.stays
             }
         }

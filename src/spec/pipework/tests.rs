@@ -49,7 +49,7 @@ fn shown(meaning: &Meaning) -> String {
         all(&request.gateways),
         all(request.routes.iter().map(|route| route.destination)),
         some(request.mac.as_ref().map(|mac| mac.0)),
-        some(request.vlan.as_ref()),
+        some(request.port_vlan()),
     ]
     .join(" ")
 }
@@ -114,7 +114,7 @@ fn every_form_has_its_meaning() {
         }
     }
     let partition = meant("ib0 web 0/0 @8001", Infiniband).unwrap();
-    assert_eq!(partition.request.ipoib.pkey.unwrap().number(), 0x8001);
+    assert_eq!(partition.request.pkey.unwrap().number(), 0x8001);
     assert!(meant("br1 web 0/0", Bridge).unwrap().request.pid_names);
     assert!(!meant("br1 -l x web 0/0", Bridge).unwrap().request.pid_names);
 }
@@ -186,7 +186,7 @@ fn dhcp(word: &str) -> String {
     };
     let br1 = "br1".parse().unwrap();
     let meaning = plug.meaning(&br1, |_| Ok(Bridge)).unwrap();
-    let told = meaning.request.dhcp;
+    let told = meaning.request.dhcp();
     let (hostname, id, seconds) = (
         some(told.hostname),
         some(told.client_id),

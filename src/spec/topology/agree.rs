@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use super::problem::{Problems, Spot};
 use super::{AttachmentItem, Topology};
 use crate::error::Error;
-use crate::spec::{IfName, LinkArg, NetworkName, PortVlan, Target, VlanId};
+use crate::spec::{IfName, LinkArg, NetworkName, Target, VlanId};
 
 /// Notes whatever two parts of the file contradict each other in.
 pub(super) fn check(topology: &Topology, problems: &mut Problems) {
@@ -25,7 +25,9 @@ fn check_interfaces(topology: &Topology, problems: &mut Problems) {
         let request = &item.request;
         let near = request.ifname.as_ref().map(|name| (&request.target, name));
         let far = request.peer.as_ref();
-        let far = far.and_then(|peer| Some((&peer.target, peer.ifname.as_ref()?)));
+        let far = far
+            .map(|peer| &peer.target)
+            .zip(request.peer_ifname.as_ref());
         for (target, ifname) in near.into_iter().chain(far) {
             if let Some(first) = ends.insert((target, ifname), &item.path) {
                 let error = Error::usage(format!(
@@ -52,12 +54,11 @@ fn check_veths(topology: &Topology, problems: &mut Problems) {
         let Some(peer) = &item.request.peer else {
             continue;
         };
-        let told = |one: &AttachmentItem| {
-            let far = one.request.peer.as_ref();
-            one.request.ifname.is_some() && far.is_some_and(|far| far.ifname.is_some())
+        let is_named = |item: &AttachmentItem| {
+            item.request.ifname.is_some() && item.request.peer_ifname.is_some()
         };
         if let Some(other) = veths.get(&(&peer.target, &item.request.target))
-            && !(told(item) && told(other))
+            && !(is_named(item) && is_named(other))
         {
             let error = Error::usage(format!(
                 "this is the veth pair of {} again, from its other end",
@@ -92,7 +93,7 @@ impl<'t> Registered<'t> {
 
     /// The network whose addresses an attachment has, as far as the file tells.
     fn segment(&self, item: &AttachmentItem) -> Option<String> {
-        if !item.request.register {
+        if item.request.no_register {
             return None;
         }
         if let Some(name) = &item.request.network {
@@ -101,11 +102,10 @@ impl<'t> Registered<'t> {
         let LinkArg::Link(link) = &item.link else {
             return None;
         };
-        let vlan = match (&item.request.vlan, item.request.nic.svlan) {
-            (_, Some(_)) => return None,
-            (Some(PortVlan::Access(id)), None) => Some(*id),
-            _ => None,
-        };
+        if item.request.svlan.is_some() {
+            return None;
+        }
+        let vlan = item.request.vlan;
         let own = NetworkName::of_link(&link.name, vlan);
         Some(match self.on.get(&(&link.name, vlan)) {
             Some((only, 1)) if !self.names.contains(&own) => only.to_string(),

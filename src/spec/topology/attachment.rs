@@ -1,12 +1,19 @@
 //! The attachments of a topology file: each key is an option of `netpipe attach`.
 
+use std::sync::LazyLock;
+
+use clap::{Arg, Args, Command};
+use serde_json::Value as Json;
+
 use super::problem::{Problems, Spot};
 use super::reader::{Fields, Key, Keys, boolean, each, fields, join, keys, number, seconds, value};
 use super::tree::{Entry, Node, Value};
+use super::write::Fill;
 use crate::error::{Error, Result};
+use crate::spec::options::{Options, Source};
 use crate::spec::{
-    AddressSpec, Attachment, DhcpOptions, LinkArg, LinkKind, LinkMode, LinkSpec, NetworkName,
-    NicOptions, PeerSpec, PortVlan, RouteSpec, Shape, StaticAddress, Sysctl, Target, ip, subnet,
+    AddressSpec, Attachment, IfName, LinkArg, LinkConfig, LinkKind, LinkSpec, PeerSpec, Shape,
+    Sysctl, Target,
 };
 
 /// How long `wait: true` waits, in seconds.
@@ -15,17 +22,35 @@ const USUAL_WAIT: u32 = 60;
 /// The longest wait, a day.
 const LONGEST_WAIT: u32 = 86_400;
 
-/// The keys of an attachment.
-pub(super) static KEYS: Keys = Keys::new(|| {
-    keys(
-        "link address/addresses reserved ifname host-ifname vlan trunk svlan mode
-         source-mac/source-macs host-shim vlan-filtering
-         peer-ifname peer-address/peer-addresses peer-mac take-default-route pkey
-         dhcp-client-id dhcp-hostname dhcp-timeout mac mtu gateway/gateways default-route metric
-         route/routes sysctl/sysctls publish alias/aliases network subnet/subnets wait
-         no-register no-probe same-subnet no-announce no-firewall replace shape peer-shape target",
-    )
+/// The options of [`LinkConfig`], each with its key and the name of its field, written with dashes.
+static OPTIONS: LazyLock<Vec<(Arg, String, String)>> = LazyLock::new(|| {
+    let command = LinkConfig::augment_args(Command::new("attach"));
+    let options = command.get_arguments().map(|arg| {
+        let key = arg.get_long().unwrap_or_default().to_owned();
+        (arg.clone(), key, arg.get_id().as_str().replace('_', "-"))
+    });
+    options.collect()
 });
+
+/// The keys of an attachment. A list's field has the plural of its option, which is a key too.
+pub(super) static KEYS: Keys = Keys::new(|| {
+    let mut all = keys("link address/addresses");
+    for (_, name, field) in OPTIONS.iter() {
+        if name == "no-register" {
+            all.extend(keys("wait"));
+        }
+        let plural = (field != name).then_some(field.as_str());
+        all.push(Key { name, plural });
+    }
+    all.extend(keys("shape peer-shape target"));
+    all
+});
+
+/// The order in which `export` writes keys. Those that are not listed follow.
+const ORDER: &str = "link ifname address reserved dhcp-client-id dhcp-hostname dhcp-timeout vlan
+    trunk svlan vlan-filtering mode source-mac host-shim pkey host-ifname mac mtu gateway
+    default-route metric route sysctl publish alias no-register network same-subnet no-announce
+    no-firewall peer-ifname peer-address peer-mac peer-shape take-default-route shape";
 
 /// One attachment of a file.
 #[derive(Debug, Clone)]
@@ -101,11 +126,18 @@ fn read_one(
             _ => found.missing("address", hint, problems),
         }
     }
-    let mut request = rest(&found, problems);
+    let config = config(&found, problems);
+    let shapes = ["shape", "peer-shape"].map(|key| shape(&found, key, problems));
     let wait = found.parsed("wait", problems, wait).flatten();
     let (target, link) = (target?, link?);
-    complete(&mut request, target, &link, addresses);
-    if let Err(error) = add_peer(&found, &mut request, problems) {
+    let mut request = request(target, &link, addresses, config);
+    request.shape = shapes[0];
+    let mut keys = ["peer-ifname", "peer-address", "peer-mac", "peer-shape"].into_iter();
+    if let Some(peer) = &mut request.peer {
+        peer.shape = shapes[1];
+    } else if let Some(key) = keys.find(|key| found.node(key).is_some()) {
+        let error = Error::usage(format!("`{key}` needs the link `veth:TARGET`"))
+            .hint("name the other target as the link: link: veth:TARGET");
         found.refuse("link", problems, error);
     }
     if problems.count() > before {
@@ -147,10 +179,16 @@ fn own_target(
     }
 }
 
-/// Gives a request what it was read without.
-fn complete(request: &mut Attachment, target: Target, link: &LinkArg, addresses: Vec<AddressSpec>) {
-    request.target = target;
-    request.addresses = addresses;
+/// The request, with as much of its link as is known without the host.
+fn request(
+    target: Target,
+    link: &LinkArg,
+    addresses: Vec<AddressSpec>,
+    config: LinkConfig,
+) -> Attachment {
+    let (kind, name) = (None, IfName::eth(0));
+    let mut request = Attachment::new(target, LinkSpec { kind, name }, addresses);
+    request.config = config;
     match link {
         LinkArg::Link(link) => request.link = link.clone(),
         LinkArg::Network(name) => {
@@ -162,72 +200,82 @@ fn complete(request: &mut Attachment, target: Target, link: &LinkArg, addresses:
         }
         LinkArg::Nic(kind, _) => request.link.kind = *kind,
     }
-}
-
-/// A request but for its target, link and addresses.
-fn rest(found: &Fields<'_>, problems: &mut Problems) -> Attachment {
-    let link = LinkSpec {
-        kind: None,
-        name: crate::spec::IfName::eth(0),
-    };
-    let mut request = Attachment::new(Target::Pid(1), link, Vec::new());
-    request.reserved = found.flag("reserved", problems);
-    request.ifname = found.one("ifname", problems);
-    request.host_ifname = found.one("host-ifname", problems);
-    request.vlan = vlan(found, problems);
-    let mode: Option<LinkMode> = found.one("mode", problems);
-    request.nic = NicOptions {
-        mode: mode.and_then(LinkMode::of_nic),
-        sources: found.several("source-mac", problems),
-        svlan: found.one("svlan", problems),
-        host_shim: found.flag("host-shim", problems),
-    };
-    request.vlan_filtering = found.flag("vlan-filtering", problems);
-    request.ipoib.mode = mode.and_then(LinkMode::of_ipoib);
-    request.ipoib.pkey = found.one("pkey", problems);
-    request.take_default_route = found.flag("take-default-route", problems);
-    request.dhcp = dhcp(found, problems);
-    request.mac = found.one("mac", problems);
-    request.mtu = found.one("mtu", problems);
-    request.gateways = found.several_parsed("gateway", problems, ip);
-    request.default_route = found.flag("default-route", problems);
-    request.metric = found.parsed("metric", problems, number);
-    request.routes = found.all::<RouteSpec>("route", problems);
-    request.sysctls = sysctls(found, problems);
-    request.publish = found.several("publish", problems);
-    request.aliases = found.several("alias", problems);
-    request.network = found.one::<NetworkName>("network", problems);
-    request.subnets = found.several_parsed("subnet", problems, subnet);
-    request.register = !found.flag("no-register", problems);
-    request.probe = !found.flag("no-probe", problems);
-    request.same_subnet = found.flag("same-subnet", problems);
-    request.announce = !found.flag("no-announce", problems);
-    request.firewall = !found.flag("no-firewall", problems);
-    request.replace = found.flag("replace", problems);
-    request.shape = shape(found, "shape", problems);
     request
 }
 
-/// Settings as a list of `KEY=VALUE`, or as a mapping.
-fn dhcp(found: &Fields<'_>, problems: &mut Problems) -> DhcpOptions {
-    DhcpOptions {
-        client_id: found.one("dhcp-client-id", problems),
-        hostname: found.one("dhcp-hostname", problems),
-        timeout: found.one("dhcp-timeout", problems),
+/// One key of an attachment. Its mistakes are added to `problems`.
+struct Field<'a> {
+    found: &'a Fields<'a>,
+    arg: &'a Arg,
+    key: &'a str,
+    problems: &'a mut Problems,
+}
+
+impl Source for Field<'_> {
+    type Error = ();
+
+    fn switch(&mut self) -> Result<bool, ()> {
+        Ok(self.found.flag(self.key, self.problems))
+    }
+
+    fn all<T>(&mut self, grammar: fn(&str) -> Result<T>) -> Result<Vec<T>, ()> {
+        Ok(match self.arg.get_value_delimiter() {
+            Some(_) => self.found.several_parsed(self.key, self.problems, grammar),
+            None => self.found.all_parsed(self.key, self.problems, grammar),
+        })
+    }
+
+    fn one<T>(&mut self, grammar: fn(&str) -> Result<T>) -> Result<T, ()> {
+        self.found
+            .parsed(self.key, self.problems, grammar)
+            .ok_or(())
     }
 }
 
-fn vlan(found: &Fields<'_>, problems: &mut Problems) -> Option<PortVlan> {
-    let access = found.one("vlan", problems).map(PortVlan::Access);
-    let trunk = found.one("trunk", problems).map(PortVlan::Trunk);
-    if access.is_some() && trunk.is_some() {
+/// Reads the keys that are options of `attach`. One with a mistake keeps its default.
+fn config(found: &Fields<'_>, problems: &mut Problems) -> LinkConfig {
+    let mut config = LinkConfig::default();
+    for (arg, key, _) in OPTIONS.iter() {
+        match key.as_str() {
+            _ if found.node(key).is_none() => {}
+            "metric" => config.metric = found.parsed(key, problems, number),
+            "sysctl" => config.sysctls = sysctls(found, problems),
+            _ => {
+                let mut field = Field {
+                    found,
+                    arg,
+                    key,
+                    problems,
+                };
+                let _ = config.set(arg, &mut field);
+            }
+        }
+    }
+    if config.vlan.is_some() && config.trunk.is_some() {
         let error = Error::usage("`vlan` and `trunk` exclude each other")
             .hint("a trunk can have an untagged VLAN: trunk: 10,20,native=5");
         found.refuse("trunk", problems, error);
     }
-    access.or(trunk)
+    config
 }
 
+/// Adds the options that are set to an attachment's other keys, and sorts all keys.
+pub fn write_config(out: &mut Fill, config: &LinkConfig) -> Result<()> {
+    let fields = serde_json::to_value(config)
+        .map_err(|error| Error::failed("cannot write an attachment").because(error))?;
+    let text = |value: &Json| value.as_str().map_or_else(|| value.to_string(), Into::into);
+    for (arg, key, _) in OPTIONS.iter() {
+        match &fields[arg.get_id().as_str()] {
+            Json::Null | Json::Bool(false) => {}
+            Json::Array(values) => out.all(key, values.iter().map(text)),
+            value => out.value(key, text(value)),
+        }
+    }
+    out.sort(ORDER);
+    Ok(())
+}
+
+/// Settings as a list of `KEY=VALUE`, or as a mapping.
 fn sysctls(found: &Fields<'_>, problems: &mut Problems) -> Vec<Sysctl> {
     let Some(Node {
         value: Value::Map(entries),
@@ -254,29 +302,6 @@ fn wait(text: &str) -> Result<Option<u32>> {
     }
 }
 
-/// The options of a veth pair's far end.
-fn add_peer(found: &Fields<'_>, request: &mut Attachment, problems: &mut Problems) -> Result<()> {
-    const OPTIONS: [&str; 4] = ["peer-ifname", "peer-address", "peer-mac", "peer-shape"];
-    let (ifname, mac) = (
-        found.one("peer-ifname", problems),
-        found.one("peer-mac", problems),
-    );
-    let addresses: Vec<StaticAddress> = found.several("peer-address", problems);
-    let shape = shape(found, "peer-shape", problems);
-    if let Some(peer) = &mut request.peer {
-        (peer.ifname, peer.mac) = (ifname, mac);
-        (peer.addresses, peer.shape) = (addresses, shape);
-        return Ok(());
-    }
-    match OPTIONS.into_iter().find(|key| found.node(key).is_some()) {
-        Some(key) => Err(
-            Error::usage(format!("`{key}` needs the link `veth:TARGET`"))
-                .hint("name the other target as the link: link: veth:TARGET"),
-        ),
-        None => Ok(()),
-    }
-}
-
 fn shape(found: &Fields<'_>, key: &str, problems: &mut Problems) -> Option<Shape> {
     let node = found.node(key)?;
     let path = found.path_of(key);
@@ -298,4 +323,26 @@ fn shape(found: &Fields<'_>, key: &str, problems: &mut Problems) -> Option<Shape
         return None;
     }
     problems.sift(node.spot, &path, shape.validated())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Fill, write_config};
+    use crate::spec::topology::Part;
+    use crate::spec::{Topology, listed, samples};
+
+    #[test]
+    fn every_option_is_written_and_read_back() {
+        for [needed, option, ..] in samples::all() {
+            let args = samples::parse(&format!("{needed} {option}"));
+            let mut out = Fill::new();
+            out.value("link", needed.split(' ').next().unwrap());
+            out.value("address", listed(&args.addresses));
+            write_config(&mut out, &args.options).unwrap();
+            let item = serde_json::to_string(&Part::from(out)).unwrap();
+            let file = format!("version: 1\nattachments: {{web: {item}}}");
+            let read = Topology::parse(&file).unwrap();
+            assert_eq!(read.attachments[0].request.config, args.options, "{item}");
+        }
+    }
 }

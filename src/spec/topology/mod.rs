@@ -9,7 +9,7 @@ mod sections;
 mod tree;
 mod write;
 
-pub use attachment::AttachmentItem;
+pub use attachment::{AttachmentItem, write_config};
 pub use name::TopologyName;
 pub use problem::{Problem, Problems, Spot};
 pub use sections::{BridgeItem, NetworkItem, PortItem, TunnelItem};

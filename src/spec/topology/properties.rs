@@ -140,7 +140,7 @@ fn written_values() {
         let request = &read.attachments[0].request;
         assert_eq!((&request.target, &request.link.name), (&target, &name));
         assert_eq!(request.ifname, Some(name));
-        assert_eq!(request.dhcp.client_id, id);
+        assert_eq!(request.dhcp_client_id, id);
         assert_eq!(request.sysctls, Vec::from_iter(setting));
     });
 }

@@ -73,6 +73,17 @@ impl Fill {
         }
     }
 
+    /// Sorts the keys as the words of `order`. Other keys follow.
+    pub(super) fn sort(&mut self, order: &str) {
+        let rank = |key: &str| {
+            order
+                .split_whitespace()
+                .take_while(|word| *word != key)
+                .count()
+        };
+        self.0.sort_by_cached_key(|(key, _)| rank(key));
+    }
+
     /// Whether nothing is in it.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

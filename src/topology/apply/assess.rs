@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::extras::extras;
 use super::links::resolved;
 use super::survey::Survey;
 use super::{Action, Change, Options, Prune, Report, Sort};
@@ -215,12 +214,7 @@ pub(super) fn pair(
             let fits = |record: &AttachmentRecord| match &request.ifname {
                 Some(ifname) => record.owner.ifname == *ifname,
                 None if resized => difference(request, record).only_resizes(),
-                None => {
-                    let bare = request.static_addresses().next().is_none() && !request.wants_auto();
-                    let asks = request.asks_network(true) || request.asks_network(false);
-                    difference(request, record).is_none()
-                        && (!bare || asks || record.own_addresses().is_empty())
-                }
+                None => compare::satisfies(request, record),
             };
             let mut all = records.iter().enumerate();
             let found = all.position(|(at, record)| !taken[at] && fits(record));
@@ -270,7 +264,7 @@ fn differs(survey: &Survey<'_>, request: &Attachment, record: &AttachmentRecord)
             .as_ref()
             .and_then(|name| survey.network(name));
         let asked = served::as_asked(record, network.map(|known| &known.spec));
-        found.conflicts.extend(extras(request, &asked));
+        found.conflicts.extend(difference(request, &asked).extras);
     }
     found
 }
@@ -317,7 +311,7 @@ fn judge(
     // The file may pin the name or turn probes off, which a repair does not know. And only an attach
     // waits for the target at the other end.
     let pins = diff.restarted && request.ifname.is_some() && record.named != Some(true);
-    let tells_more = pins || !request.probe && !record.leasing.unprobed;
+    let tells_more = pins || request.no_probe && !record.leasing.unprobed;
     let verdict = match diff.remedy {
         Some(Remedy::Repair) if reasons.is_empty() && !tells_more => Verdict::Repair,
         _ => Verdict::Mend,
@@ -376,7 +370,7 @@ fn name_them(survey: &Survey<'_>, place: &Place, records: &[AttachmentRecord], i
 
 /// Sets the network of a request whose link's current network is about to be pruned.
 fn leave_network(survey: &Survey<'_>, request: &mut Attachment) -> Result<()> {
-    if survey.leaving.is_empty() || !request.register || request.network.is_some() {
+    if survey.leaving.is_empty() || request.no_register || request.network.is_some() {
         return Ok(());
     }
     let mut networks = survey.network_specs();

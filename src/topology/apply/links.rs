@@ -78,6 +78,6 @@ pub(super) fn resolved(survey: &Survey<'_>, item: &AttachmentItem) -> Result<Att
             request.link = meant.link;
         }
     }
-    request.vlan = network::vlan_in(request.vlan, vlan)?;
+    request.join_vlan(vlan)?;
     request.validated()
 }

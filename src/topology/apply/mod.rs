@@ -7,7 +7,6 @@
 
 mod assess;
 mod bridges;
-mod extras;
 mod host;
 mod kept;
 mod links;

@@ -27,11 +27,9 @@ pub fn check_parts(record: &AttachmentRecord) -> Result<()> {
         let all = record.addresses.iter();
         let of_family = all.filter(|ip| ip.is_ipv4() == gateway.is_ipv4());
         let reasons: Vec<_> = of_family.map(|ip| check_gateway(*ip, *gateway)).collect();
-        let may_be = match gateway.is_ipv4() {
-            true => record.leasing.asks_v4(),
-            false => record.leasing.asks_v6(),
-        };
-        if may_be || is_on_link(&record.routes, *gateway) || reasons.iter().any(Result::is_ok) {
+        let mut leases = record.leasing.asks.iter();
+        let is_leased = leases.any(|kind| kind.is_v4() == gateway.is_ipv4());
+        if is_leased || is_on_link(&record.routes, *gateway) || reasons.iter().any(Result::is_ok) {
             continue;
         }
         let outside = || {
@@ -78,7 +76,7 @@ pub fn wanted_addresses(
     let reserved = request.may_be_reserved();
     let wanted = Wanted {
         // Without a record, no network has a say.
-        networks: if request.register { networks } else { &[] },
+        networks: if request.no_register { &[] } else { networks },
         ..Wanted::new(Taker::Attachment(&reserved), &[], &spaces)
     };
     let mut addresses = missing.addresses.clone();
@@ -94,16 +92,15 @@ pub fn wanted_addresses(
     let had: Vec<IpAddr> = replaced.map(|ip| ip.ip()).collect();
     let ips = addresses.iter().map(|address| address.ip());
     let ips: Vec<IpAddr> = ips.filter(|ip| !had.contains(ip)).collect();
-    let asked_by = match request.probe && !ips.is_empty() {
-        true => {
-            let how = (request.nic.mode, request.vlan.as_ref());
-            neighbours::asked_by(ctx, &mut site.host, how, on)?
-        }
-        false => None,
+    let asked_by = if request.no_probe || ips.is_empty() {
+        None
+    } else {
+        let vlan = request.port_vlan();
+        neighbours::asked_by(ctx, &mut site.host, (request.nic_mode(), vlan.as_ref()), on)?
     };
     let wanted = Wanted {
         ips: &ips,
-        near: occupied::near(request, on).filter(|_| request.probe),
+        near: occupied::near(request, on).filter(|_| !request.no_probe),
         asked_by: asked_by.map_or(&[], |(link, _)| std::slice::from_ref(link)),
         ..wanted
     };
@@ -126,21 +123,7 @@ fn choose(
 ) -> Result<Vec<IpNetwork>> {
     let registry = ctx.registry()?;
     let spec = wanted.networks.iter().find(|(known, _)| known == name);
-    let mut network = spec.map(|(_, spec)| spec.clone()).unwrap_or_default();
-    if !request.subnets.is_empty() {
-        let given = NetworkSpec {
-            subnets: request.subnets.clone(),
-            ..NetworkSpec::default()
-        };
-        network.subnets = given.validated()?.subnets;
-        let subnets = &network.subnets;
-        let fits = |range: &AddressRange| subnets.iter().any(|one| one.contains(range.first));
-        network.ranges.retain(fits);
-    }
-    if !request.ranges.is_empty() {
-        network.ranges.clone_from(&request.ranges);
-    }
-    network.exclude.extend(&request.exclude);
+    let network = narrowed(spec.map(|(_, spec)| spec), request)?;
     let mut beside = wanted.spaces.to_vec();
     beside.retain(|space| space != name);
     let mut used = in_use(ctx, site, request, own)?;
@@ -159,9 +142,29 @@ fn choose(
             site.full.push(name.clone());
             registry.hint_at_absent(name, shown_by_lists(ctx, &site.full, error))
         }
-        Kind::Usage if network.subnets.is_empty() => of_link(site, request, name, error),
+        Kind::Usage if network.subnets.is_empty() => suggest_subnet(site, request, name, error),
         _ => error,
     })
+}
+
+/// The network that `auto` chooses from: the registered one, with the request's subnets and ranges.
+fn narrowed(registered: Option<&NetworkSpec>, request: &Attachment) -> Result<NetworkSpec> {
+    let mut network = registered.cloned().unwrap_or_default();
+    if !request.subnets.is_empty() {
+        let given = NetworkSpec {
+            subnets: request.subnets.clone(),
+            ..NetworkSpec::default()
+        };
+        network.subnets = given.validated()?.subnets;
+        let subnets = &network.subnets;
+        let fits = |range: &AddressRange| subnets.iter().any(|net| net.contains(range.first));
+        network.ranges.retain(fits);
+    }
+    if !request.ranges.is_empty() {
+        network.ranges.clone_from(&request.ranges);
+    }
+    network.exclude.extend(&request.exclude);
+    Ok(network)
 }
 
 /// Adds a hint to list the address spaces that fill the pool, since those of one segment share it.
@@ -181,7 +184,12 @@ fn shown_by_lists(ctx: &Context, spaces: &[NetworkName], error: Error) -> Error 
 }
 
 /// For a network without subnets, suggests the subnet of its link.
-fn of_link(site: &mut Site<'_>, request: &Attachment, name: &NetworkName, error: Error) -> Error {
+fn suggest_subnet(
+    site: &mut Site<'_>,
+    request: &Attachment,
+    name: &NetworkName,
+    error: Error,
+) -> Error {
     let Ok(Some(link)) = links::find(&mut site.host, &request.link.name) else {
         return error;
     };
@@ -208,11 +216,11 @@ pub fn outside(
     let is_in = |ip: &IpNetwork| spec.subnets.iter().any(|subnet| subnet.contains(ip.ip()));
     let subnets: Vec<_> = spec.subnets.iter().map(ToString::to_string).collect();
     let outside = addresses.iter().filter(|ip| !is_in(ip));
-    let told = outside.map(|ip| {
+    let warnings = outside.map(|ip| {
         let subnets = subnets.join(", ");
         format!("{ip} is in no subnet of network `{name}`, which has {subnets}")
     });
-    told.collect()
+    warnings.collect()
 }
 
 /// The addresses that are in use although no address space records them.
@@ -222,11 +230,8 @@ fn in_use(
     request: &Attachment,
     own: Option<&Owner>,
 ) -> Result<Vec<IpAddr>> {
-    let mut used: Vec<IpAddr> = request.gateways.clone();
-    for address in request.static_addresses() {
-        used.push(address.ip.ip());
-        used.extend(address.gateway);
-    }
+    let mut used = request.all_gateways();
+    used.extend(request.given_ips());
     if let (None, Some(ifname)) = (own, &request.ifname) {
         // An attachment that gains addresses keeps its gateways.
         let known = ctx
@@ -234,8 +239,6 @@ fn in_use(
             .attachment(&ctx.owner(&site.place.target, ifname))?;
         used.extend(known.into_iter().flat_map(|record| record.gateways));
     }
-    let far = request.peer.iter().flat_map(|peer| &peer.addresses);
-    used.extend(far.map(|address| address.ip.ip()));
     used.extend(site.inside.addresses.iter().map(|held| held.ip.ip()));
     // The host is not on a routed network.
     if request.link.kind != Some(LinkKind::Routed) {
@@ -243,4 +246,46 @@ fn in_use(
     }
     used.extend(ctx.probes.taken());
     Ok(used)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::draft::tests::{drafted, network, request};
+    use super::{check_parts, narrowed, outside};
+
+    #[test]
+    fn a_request_narrows_the_network_that_auto_chooses_from() {
+        let mut lan = network("10.0.0.0/24 10.0.1.0/24");
+        lan.ranges = ["10.0.0.8-10.0.0.9", "10.0.1.8-10.0.1.9"]
+            .map(|range| range.parse().unwrap())
+            .into();
+        assert_eq!(narrowed(Some(&lan), &request("br0 auto")).unwrap(), lan);
+        let mut asked = request("br0 auto --subnet=10.0.1.0/24");
+        let second = narrowed(Some(&lan), &asked).unwrap();
+        assert_eq!(second.subnets, lan.subnets[1..]);
+        assert_eq!(second.ranges, lan.ranges[1..]);
+        asked.ranges = vec!["10.0.1.20-10.0.1.29".parse().unwrap()];
+        asked.exclude = vec!["10.0.1.21-10.0.1.22".parse().unwrap()];
+        let own = narrowed(Some(&lan), &asked).unwrap();
+        assert_eq!((own.ranges, own.exclude), (asked.ranges, asked.exclude));
+    }
+
+    #[test]
+    fn chosen_addresses_must_fit_gateway_mtu_and_network() {
+        let check = |options: &str, chosen: &str| {
+            let mut record = drafted(&format!("br0 auto {options}")).unwrap();
+            record.addresses.push(chosen.parse().unwrap());
+            check_parts(&record).is_ok()
+        };
+        assert!(check("--gateway=10.0.0.1", "10.0.0.5/24"));
+        assert!(!check("--gateway=10.0.0.1", "10.0.1.5/24"));
+        assert!(check("dhcp --gateway=10.0.0.1", "10.0.1.5/24"));
+        assert!(!check("slaac --gateway=10.0.0.1", "10.0.1.5/24"));
+        assert!(check("--mtu=1280", "fd00::5/64") && !check("--mtu=1279", "fd00::5/64"));
+
+        let (name, lan) = ("lan".parse().unwrap(), network("10.0.0.0/24"));
+        let ips = ["10.0.0.5/24", "10.0.1.5/24"].map(|ip| ip.parse().unwrap());
+        let warning = "10.0.1.5/24 is in no subnet of network `lan`, which has 10.0.0.0/24";
+        assert_eq!(outside(Some((&name, &lan)), &ips), [warning]);
+    }
 }

@@ -6,13 +6,15 @@ use crate::error::Error;
 use crate::registry::lease::LeaseKind;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::place::canonical;
-use crate::spec::{Attachment, LinkKind};
+use crate::spec::{Attachment, Diff, LinkKind};
 
 /// The differences between a request and a record.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Difference {
-    /// The contradictions, each as `MTU is 1500, not 9000`.
+    /// What only a new attachment can change: see [`Diff`].
     pub conflicts: Vec<String>,
+    /// What the attachment has beyond the request. It satisfies the request all the same.
+    pub extras: Vec<String>,
     /// The number of conflicts that are only a different prefix length.
     pub resized: usize,
     /// Static addresses that the attachment lacks.
@@ -24,7 +26,7 @@ pub struct Difference {
 impl Difference {
     /// Whether the attachment already satisfies the request.
     pub fn is_none(&self) -> bool {
-        *self == Self::default()
+        self.conflicts.is_empty() && !self.adds_addresses() && self.asks.is_empty()
     }
 
     /// Whether the request adds static or `auto` addresses.
@@ -37,114 +39,61 @@ impl Difference {
         self.resized > 0 && self.resized == self.conflicts.len()
     }
 
-    /// Collects the requested addresses that are missing or have another prefix length.
-    fn check_addresses(&mut self, request: &Attachment, record: &AttachmentRecord) {
-        for ip in request.static_addresses().map(|address| address.ip) {
-            if record.addresses.contains(&ip) {
-                continue;
+    /// Notes a requested address if it is missing or has another prefix length.
+    fn check_address(&mut self, ip: IpNetwork, record: &AttachmentRecord) {
+        match record.addresses.iter().find(|held| held.ip() == ip.ip()) {
+            None => self.addresses.push(ip),
+            Some(held) if *held == ip => {}
+            Some(held) => {
+                let (is, asked) = (held.prefix(), ip.prefix());
+                let what = format!("it has {} as /{is}, not /{asked}", ip.ip());
+                self.conflicts.push(what);
+                self.resized += 1;
             }
-            let mut held = record.addresses.iter();
-            match held.find(|held| held.ip() == ip.ip()) {
-                None => self.addresses.push(ip),
-                Some(held) => {
-                    let (is, asked) = (held.prefix(), ip.prefix());
-                    let what = format!("it has {} as /{is}, not /{asked}", ip.ip());
-                    self.conflicts.push(what);
-                    self.resized += 1;
-                }
-            }
-        }
-    }
-
-    /// Adds a conflict if a requested value differs.
-    fn check(&mut self, what: &str, is: &impl ToString, asked: Option<impl ToString>) {
-        let is = is.to_string();
-        let asked = asked.map(|asked| asked.to_string());
-        if let Some(asked) = asked.filter(|asked| *asked != is) {
-            self.conflicts
-                .push(format!("its {what} is {is}, not {asked}"));
         }
     }
 }
 
-/// The value as text, or `nothing`.
-fn or<T: ToString>(value: Option<T>, nothing: &str) -> String {
-    value.map_or_else(|| nothing.to_owned(), |value| value.to_string())
-}
-
-/// Compares a request with a record. Options that the request omits are ignored.
+/// Compares a request with a record, for `attach`, `apply` and a container's start.
 pub fn difference(request: &Attachment, record: &AttachmentRecord) -> Difference {
-    let mut found = Difference::default();
-    let (plug, wanted_plug) = plugs(request, record);
-    found.check("link", &plug, Some(wanted_plug));
-    found.check("kind", &record.kind, request.link.kind);
-    found.check("MAC", &record.mac, request.mac.as_ref().map(|mac| mac.0));
+    let mut has = record.config();
     // A tunnel on the bridge may have lowered the MTU since.
-    let mtu = request
+    if request
         .mtu
-        .filter(|asked| record.asked_mtu != Some(asked.0));
-    found.check("MTU", &record.mtu, mtu);
-    of_kind(request, record, &mut found);
-    if !record.leasing.asks.is_empty() {
-        told(request, record, &mut found);
+        .is_some_and(|mtu| record.asked_mtu == Some(mtu.0))
+    {
+        has.mtu = request.mtu;
     }
-    let host_ifname = or(record.host_ifname.as_ref(), "none");
-    found.check("host interface", &host_ifname, request.host_ifname.as_ref());
-    let network = or(record.network.as_ref(), "none");
-    found.check("network", &network, request.network.as_ref());
-    found.check("metric", &or(record.metric, "the default"), request.metric);
-    let vlan = or(record.vlan.as_ref(), "none");
-    found.check("VLAN", &vlan, request.vlan.as_ref());
-    of_nic(request, record, &mut found);
-    let conflict = match (record.network.is_some(), request.register) {
-        (true, false) => Some("its addresses are registered"),
-        (false, true) => Some("its addresses are not registered"),
-        _ => None,
+    // The request for the first lease brings the client's options.
+    if record.leasing.asks.is_empty() {
+        has.dhcp_client_id.clone_from(&request.dhcp_client_id);
+        has.dhcp_hostname.clone_from(&request.dhcp_hostname);
+    }
+    let given: Vec<_> = request.static_addresses().map(|given| given.ip).collect();
+    let mut asks: Vec<_> = request.addresses.iter().filter_map(LeaseKind::of).collect();
+
+    let mut diff = Diff::default();
+    let (has_link, link) = plugs(request, record);
+    diff.value("link", &Some(link), &Some(has_link), "none");
+    diff.value("kind", &request.link.kind, &Some(record.kind), "none");
+    if !request.wants_auto() {
+        diff.surplus(&given, &record.addresses, "it has the address {}");
+    }
+    diff.surplus(&asks, &record.leasing.asks, "it requests {}");
+    diff.options(request, &has);
+
+    asks.retain(|kind| !record.leasing.asks.contains(kind));
+    let mut found = Difference {
+        conflicts: diff.conflicts,
+        extras: diff.extras,
+        auto: request.wants_auto() && !record.auto,
+        asks,
+        ..Difference::default()
     };
-    found.conflicts.extend(conflict.map(str::to_owned));
-    found.conflicts.extend(missing_parts(request, record));
-    found.check_addresses(request, record);
-    let asks = request.addresses.iter().filter_map(LeaseKind::of);
-    let more = asks.filter(|kind| !record.leasing.asks.contains(kind));
-    found.asks = more.collect();
-    found.auto = request.wants_auto() && !record.auto;
-    found
-}
-
-/// Compares the options of a macvlan or ipvlan.
-fn of_nic(request: &Attachment, record: &AttachmentRecord, found: &mut Difference) {
-    let nic = record.nic.as_ref();
-    let mode = or(nic.map(|nic| nic.mode), "none");
-    found.check("mode", &mode, request.nic.mode);
-    let svlan = or(nic.and_then(|nic| nic.svlan), "none");
-    let asked = request.nic.svlan;
-    // A request that names a NIC's VLAN also fixes the outer VLAN, even by omitting it.
-    let says = asked.is_some() || nic.is_some() && request.vlan.is_some();
-    found.check("provider's VLAN", &svlan, says.then(|| or(asked, "none")));
-}
-
-/// Compares the options of IPoIB links and veth pairs.
-fn of_kind(request: &Attachment, record: &AttachmentRecord, found: &mut Difference) {
-    let (was, asked) = (&record.ipoib, &request.ipoib);
-    found.check("partition", &or(was.pkey, "the parent's"), asked.pkey);
-    found.check("mode", &or(was.mode, "the parent's"), asked.mode);
-    if let (Some(is), Some(asked)) = (&record.peer, &request.peer) {
-        found.check("other end", &is.ifname, asked.ifname.as_ref());
-        found.check(
-            "other end's MAC",
-            &is.mac,
-            asked.mac.as_ref().map(|mac| mac.0),
-        );
+    for ip in given {
+        found.check_address(ip, record);
     }
-}
-
-/// Compares the DHCP client options. The timeout is not part of an attachment's identity.
-fn told(request: &Attachment, record: &AttachmentRecord, found: &mut Difference) {
-    let (is, asked) = (&record.leasing.told, &request.dhcp);
-    let client_id = or(is.client_id.as_ref(), "the owner's");
-    found.check("DHCP client id", &client_id, asked.client_id.as_ref());
-    let hostname = or(is.hostname.as_ref(), "the owner's");
-    found.check("DHCP host name", &hostname, asked.hostname.as_ref());
+    found
 }
 
 /// The recorded link and the requested one.
@@ -160,55 +109,12 @@ fn plugs(request: &Attachment, record: &AttachmentRecord) -> (String, String) {
     }
 }
 
-/// Requested properties that the attachment lacks.
-fn missing_parts(request: &Attachment, record: &AttachmentRecord) -> Vec<String> {
-    let mut missing = Vec::new();
-    if let (Some(is), Some(asked)) = (&record.peer, &request.peer) {
-        let lacks = asked.addresses.iter().map(|address| address.ip);
-        for ip in lacks.filter(|ip| !is.addresses.contains(ip)) {
-            missing.push(format!("its other end has no address {ip}"));
-        }
-    }
-    let given = request.static_addresses().filter_map(|a| a.gateway);
-    let gateways = given.chain(request.gateways.iter().copied());
-    for gateway in gateways.filter(|gateway| !record.gateways.contains(gateway)) {
-        missing.push(format!("it has no default route via {gateway}"));
-    }
-    if request.default_route && record.gateways.is_empty() && !record.default_route {
-        missing.push("it has no default route".into());
-    }
-    let nic = record.nic.as_ref();
-    if request.nic.host_shim && !nic.is_some_and(|nic| nic.host_shim) {
-        missing.push("it has no host shim".into());
-    }
-    for mac in &request.nic.sources {
-        if !nic.is_some_and(|nic| nic.sources.contains(mac)) {
-            missing.push(format!("it does not accept frames from {mac}"));
-        }
-    }
-    for port in request
-        .publish
-        .iter()
-        .filter(|port| !record.publish.contains(port))
-    {
-        missing.push(format!("it does not publish {port}"));
-    }
-    for alias in request
-        .aliases
-        .iter()
-        .filter(|alias| !record.aliases.contains(alias))
-    {
-        missing.push(format!("it has no alias `{alias}`"));
-    }
-    let routes = request.routes.iter();
-    for route in routes.filter(|route| !record.routes.contains(route)) {
-        missing.push(format!("it has no route {route}"));
-    }
-    let settings = request.sysctls.iter();
-    for setting in settings.filter(|setting| !record.sysctls.contains(setting)) {
-        missing.push(format!("it lacks the sysctl {setting}"));
-    }
-    missing
+/// Whether a request without an interface name means this attachment. A request for a link without
+/// addresses does not mean one that has some.
+pub fn satisfies(request: &Attachment, record: &AttachmentRecord) -> bool {
+    let has_static = request.static_addresses().next().is_some();
+    let wants_address = has_static || request.wants_auto() || request.wants_lease();
+    difference(request, record).is_none() && (wants_address || record.own_addresses().is_empty())
 }
 
 /// The attachment that a request refers to: that of the named interface, or else one that satisfies
@@ -224,11 +130,6 @@ pub fn counterpart<'r>(
     if let Some(ifname) = &request.ifname {
         return compared().find(|(record, _)| record.owner.ifname == *ifname);
     }
-    let has_all = |(record, difference): &(&AttachmentRecord, Difference)| {
-        let asks = request.asks_network(true) || request.asks_network(false);
-        let bare = request.static_addresses().next().is_none() && !request.wants_auto() && !asks;
-        difference.is_none() && (!bare || record.own_addresses().is_empty())
-    };
     let resized = || compared().find(|(_, difference)| difference.only_resizes());
     let is_same_place = |(record, difference): &(&AttachmentRecord, Difference)| {
         let offers = !request.publish.is_empty() || !request.aliases.is_empty();
@@ -236,7 +137,9 @@ pub fn counterpart<'r>(
         offers && is_in && !request.same_subnet && difference.addresses.is_empty()
     };
     let offering = || compared().find(is_same_place);
-    compared().find(has_all).or_else(resized).or_else(offering)
+    let satisfying = records.iter().find(|record| satisfies(request, record));
+    let satisfying = satisfying.map(|record| (record, Difference::default()));
+    satisfying.or_else(resized).or_else(offering)
 }
 
 pub fn conflict(record: &AttachmentRecord, difference: &Difference) -> Error {
@@ -245,10 +148,11 @@ pub fn conflict(record: &AttachmentRecord, difference: &Difference) -> Error {
         "`{}` is attached already, and {what}",
         record.owner.ifname
     ));
-    error.hint(match difference.only_resizes() {
-        true => "give --replace to attach it again",
-        false => "give --replace to attach it again, or another --ifname",
-    })
+    if difference.only_resizes() {
+        error.hint("give --replace to attach it again")
+    } else {
+        error.hint("give --replace to attach it again, or another --ifname")
+    }
 }
 
 /// Copies the replaced attachment's shape into the request. Shaping is set by its own command, and
@@ -257,10 +161,76 @@ pub fn keep_shape(request: &Attachment, before: &AttachmentRecord) -> Attachment
     let mut request = request.clone();
     request.shape = request.shape.or(before.shape);
     if let (Some(wanted), Some(end)) = (&mut request.peer, &before.peer) {
-        let named = wanted.ifname.as_ref();
+        let named = request.config.peer_ifname.as_ref();
         if canonical(&wanted.target) == end.target && named.is_none_or(|name| *name == end.ifname) {
             wanted.shape = wanted.shape.or(end.shape);
         }
     }
     request
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::draft::tests::{drafted, request};
+    use super::{Difference, counterpart, difference};
+    use crate::spec::samples;
+
+    fn compared(asked: &str, made: &str) -> Difference {
+        difference(&request(asked), &drafted(made).unwrap())
+    }
+
+    #[test]
+    fn every_option_is_recorded_and_compared() {
+        for [without, option, conflict, extra] in samples::all() {
+            let with = format!("{without} {option}");
+            assert_eq!(compared(&with, &with), Difference::default(), "{with}");
+            let (more, less) = (compared(&with, without), compared(without, &with));
+            for (found, start) in [(more.conflicts, conflict), (less.extras, extra)] {
+                let is_expected = found.is_empty() == start.is_empty();
+                assert!(
+                    is_expected && found.concat().starts_with(start),
+                    "{with}: {found:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn further_addresses_are_no_conflict() {
+        let found = compared(
+            "br0 10.0.0.6/24 auto dhcp --dhcp-hostname=web",
+            "br0 10.0.0.5/24",
+        );
+        assert!(found.conflicts.is_empty() && found.auto && found.asks.len() == 1);
+        assert_eq!(found.addresses, ["10.0.0.6/24".parse().unwrap()]);
+        let extras = compared("br0 none", "br0 10.0.0.5/24 dhcp").extras;
+        assert_eq!(
+            extras,
+            ["it has the address 10.0.0.5/24", "it requests dhcp"]
+        );
+    }
+
+    #[test]
+    fn a_request_means_the_named_attachment_or_one_that_satisfies_it() {
+        let records = ["br0 10.0.0.5/24 -i a", "br1 none -i b"].map(|line| drafted(line).unwrap());
+        let meant = |line| {
+            let (record, found) = counterpart(&request(line), &records)?;
+            Some(format!(
+                "{}: {}",
+                record.owner.ifname,
+                found.conflicts.concat()
+            ))
+        };
+        assert_eq!(meant("br0 10.0.0.5/24").unwrap(), "a: ");
+        assert_eq!(meant("br1 none").unwrap(), "b: ");
+        assert_eq!(
+            meant("br0 none -i b").unwrap(),
+            "b: its link is br1, not br0"
+        );
+        assert_eq!(
+            meant("br0 10.0.0.5/16").unwrap(),
+            "a: it has 10.0.0.5 as /24, not /16"
+        );
+        assert_eq!((meant("br0 none"), meant("br0 10.0.0.6/24")), (None, None));
+    }
 }

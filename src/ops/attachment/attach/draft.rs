@@ -1,13 +1,11 @@
 //! Builds the record and the plan of a new attachment, before anything is reserved.
 
-use std::net::IpAddr;
 use std::rc::Rc;
 
 pub use super::segment::{Common, Segment};
 
 use super::addresses::{Source, check_parts, outside, wanted_addresses};
 use super::compare::Difference;
-use super::kinds::{leasing, no_host_end, refuse_others_options};
 use super::{gateway, served};
 use crate::error::{Error, Result};
 use crate::ops::Context;
@@ -21,11 +19,12 @@ use crate::ops::ipam::network;
 use crate::ops::targets::site::{Far, Site};
 use crate::plan::{Step, default_routes, kind, policy_step};
 use crate::registry::ends::{Home, PeerEnd};
-use crate::registry::record::{AttachmentRecord, Owner, Saved, State, VERSION};
+use crate::registry::lease::{LeaseKind, Leasing};
+use crate::registry::record::{AttachmentRecord, Owner};
 use crate::registry::segment::Networks;
 use crate::resolve::host::{AttachPoint, Bridge};
 use crate::resolve::{Inside, Place};
-use crate::spec::{Attachment, IfName, LinkKind, Mac, NetworkName, NetworkSpec};
+use crate::spec::{Attachment, IfName, LinkKind, Mac, NetworkSpec, NicMode};
 use crate::sys::firewall::BridgeRule;
 
 /// A new attachment's interface name: the requested one, or the first free one.
@@ -82,73 +81,39 @@ impl Draft {
     ) -> Result<Self> {
         let (mut attach_point, rules) = (segment.attach_point, segment.rules);
         let owner = owner(ctx, site, request, records)?;
-        let kind = attach_point.kind();
-        let on_nic = nic::on_nic(request, &attach_point)?;
-        refuse_others_options(request, kind)?;
-        let home = home(ctx, site, request, (&attach_point, &owner))?;
-        let (link, peer) = link(ctx, site, request, &owner)?;
-        let (host_ifname, host_mac) = host_end(site, request, (&owner, kind))?.unzip();
-        let network = network_of(common, request, &link)?;
+        let peer = request
+            .peer
+            .as_ref()
+            .map(|_| veth::end(ctx, site, &owner, request));
+        let (cookie, peer) = (site.inside.cookie, peer.transpose()?);
+        let record = record(
+            request,
+            (owner, cookie),
+            &attach_point,
+            peer,
+            &common.networks,
+        )?;
+        let home = home(ctx, site, request, (&attach_point, &record.owner))?;
         let mut record = AttachmentRecord {
-            version: VERSION,
-            named: Some(request.ifname.is_some()),
-            state: State::Pending,
             boot_id: ctx.boot_id()?.to_owned(),
             container: site.place.container.clone(),
             engine: site.place.engine.clone(),
             sandbox: site.place.sandbox.clone(),
             engine_network: ctx.called.as_ref().map(|called| called.network.clone()),
             described_in: site.place.described_in.clone(),
-            resolv_conf: None,
-            netns_cookie: site.inside.cookie,
+            service: site.place.service.clone(),
             host_cookie: ctx.host_cookie,
             store: Some(ctx.store_id()?),
-            kind,
-            link,
-            ovs_db: attach_point.ovs_db().cloned(),
+            host_ifname: free_host_ifname(site, request, &record)?,
             filters: filtering::is_for_attachments(ctx, request, &attach_point)?,
-            vlan: request.vlan.clone(),
-            bridge_flags: request.bridge_flags.clone(),
-            ipoib: request.ipoib,
-            peer,
-            host_ifname,
-            host_mac,
-            mac: nic::mac(request, &attach_point, on_nic.as_ref())?
-                .map_or_else(|| mac_of(ctx, request, home.as_ref(), &owner), Ok)?,
-            nic: on_nic,
             home: home.map(Box::new),
-            mtu: kind::mtu(&attach_point, request.mtu.map(|mtu| mtu.0)),
-            asked_mtu: None,
-            owner,
-            network,
-            tenant: None,
-            router_port: None,
-            publish: request.publish.clone(),
-            aliases: request.aliases.clone(),
-            service: site.place.service.clone(),
-            addresses: Vec::new(),
-            reserved: request.may_be_reserved(),
-            adding: Vec::new(),
-            leasing: leasing(request, kind)?,
-            auto: request.wants_auto(),
-            same_subnet: request.same_subnet,
-            gateways: gateways(request),
-            default_route: request.default_route,
-            metric: request.metric,
-            routes: request.routes.clone(),
-            sysctls: request.sysctls.clone(),
-            shape: request.shape,
-            firewall: request.firewall,
             rules: rules.clone(),
-            // netpipe can only send Ethernet frames.
-            announce: request.announce && kind != LinkKind::Ipoib,
-            restoring: false,
-            detaching: false,
-            replaces: None,
-            saved: Saved::default(),
             topology: ctx.topology().cloned(),
-            at_start: request.at_start.clone(),
+            ..record
         };
+        if request.mac.is_none() && !record.shares_mac() {
+            record.mac = default_mac(ctx, record.home.as_deref(), &record.owner)?;
+        }
         nic::prepare(ctx, &mut site.host, &mut attach_point, &record)?;
         let network = common.network(record.network.as_ref())?;
         served::join(&mut record, network.as_ref())?;
@@ -235,15 +200,6 @@ impl Draft {
             ..Difference::default()
         };
         self.record.addresses = wanted_addresses(ctx, site, request, &all, &source)?;
-        if let Some(spec) = self.network.as_ref().filter(|_| request.default_route) {
-            for ip in &self.record.addresses {
-                let mut known = self.record.gateways.iter();
-                let known = known.any(|gateway| gateway.is_ipv4() == ip.is_ipv4());
-                if let Some(gateway) = spec.gateway_for(*ip).filter(|_| !known) {
-                    self.record.gateways.push(gateway);
-                }
-            }
-        }
         served::route(&mut self.record, self.network.as_ref(), request.own_routes)?;
         let found = gateway::find(&mut site.host, &self.record, &self.attach_point)?;
         self.record.gateways.extend(found);
@@ -301,21 +257,110 @@ pub struct Planned {
     pub warnings: Vec<String>,
 }
 
-/// The network in which the addresses are recorded; none with `--no-register`.
-fn network_of(common: &Common, request: &Attachment, link: &IfName) -> Result<Option<NetworkName>> {
-    Ok(match &request.network {
-        _ if !request.register => None,
+/// The part of a record that needs no further look at the host, the target or the store.
+fn record(
+    request: &Attachment,
+    (owner, netns_cookie): (Owner, u64),
+    attach_point: &AttachPoint,
+    peer: Option<PeerEnd>,
+    networks: &Networks,
+) -> Result<AttachmentRecord> {
+    let kind = attach_point.kind();
+    let on_nic = nic::on_nic(request, attach_point)?;
+    check_options(request, kind)?;
+    let link = match &peer {
+        Some(peer) => veth::name(&owner, peer)?,
+        None => request.link.name.clone(),
+    };
+    let network = match &request.network {
+        _ if request.no_register => None,
         Some(name) => Some(name.clone()),
-        None => Some(network::of_request(&common.networks, request, link)?),
-    })
+        None => Some(network::of_request(networks, request, &link)?),
+    };
+    let mac = nic::mac(request, attach_point, on_nic.as_ref())?;
+    let mac = mac.unwrap_or_else(|| names::mac(&owner));
+    let mtu = kind::mtu(attach_point, request.mtu.map(|mtu| mtu.0));
+    let mut record = AttachmentRecord {
+        netns_cookie,
+        link,
+        ovs_db: attach_point.ovs_db().cloned(),
+        nic: on_nic,
+        peer,
+        network,
+        leasing: leasing(request, kind)?,
+        ..AttachmentRecord::new(request, owner, kind, mac, mtu)
+    };
+    if kind.has_host_end() {
+        let derived = names::host_ifname(&record.owner, netns_cookie)?;
+        record.host_ifname = request.host_ifname.clone().or(Some(derived));
+        record.host_mac = Some(names::host_mac(&record.owner, netns_cookie));
+    } else if request.host_ifname.is_some() {
+        let why = format!("--host-ifname is for a bridge: a {kind} has no end on the host");
+        return Err(Error::usage(why));
+    }
+    Ok(record)
 }
 
-fn gateways(request: &Attachment) -> Vec<IpAddr> {
-    let given = request.static_addresses();
-    given
-        .filter_map(|address| address.gateway)
-        .chain(request.gateways.iter().copied())
-        .collect()
+/// Refuses options that are for another kind of link.
+fn check_options(request: &Attachment, kind: LinkKind) -> Result<()> {
+    const IPOIB: &str = "a child of an InfiniBand interface";
+    let is_for = |option: &str, what: &str| {
+        let link = request.plug();
+        Err(Error::usage(format!(
+            "{option} is for {what}, and `{link}` is a {kind}"
+        )))
+    };
+    if let Some(flag) = request.bridge_flags.first()
+        && kind != LinkKind::Bridge
+    {
+        return is_for(&format!("the flag `{flag}`"), "a Linux bridge");
+    }
+    let has_vlan = request.port_vlan().is_some();
+    match kind {
+        LinkKind::Ipoib if request.mac.is_some() => {
+            Err(Error::usage("--mac is not for an InfiniBand interface")
+                .hint("its address has 20 bytes and cannot be chosen"))
+        }
+        LinkKind::Phys if has_vlan => Err(Error::usage(
+            "--vlan is not for a network interface that moves into the target",
+        )
+        .hint("move a VLAN of it: `ip link add link eth1 name eth1.10 type vlan id 10`, then `phys:eth1.10`")),
+        LinkKind::Ipoib if has_vlan => Err(Error::usage(
+            "--vlan and --trunk are not for an InfiniBand interface",
+        )
+        .hint("InfiniBand has partitions instead: give --pkey")),
+        LinkKind::Ipoib => Ok(()),
+        _ if request.pkey.is_some() => is_for("--pkey", IPOIB),
+        _ if request.ipoib().mode.is_some() => is_for("--mode", IPOIB),
+        LinkKind::Phys => Ok(()),
+        _ if request.take_default_route => is_for("--take-default-route", "a network interface that moves"),
+        _ => Ok(()),
+    }
+}
+
+/// The leases that the request needs, if this kind of link can get them.
+fn leasing(request: &Attachment, kind: LinkKind) -> Result<Leasing> {
+    let asks: Vec<LeaseKind> = request.addresses.iter().filter_map(LeaseKind::of).collect();
+    match asks.first() {
+        Some(first) if kind == LinkKind::Ipoib => {
+            Err(Error::usage(format!("`{first}` is for Ethernet links"))
+                .hint("give a fixed address"))
+        }
+        Some(first) if request.nic_mode().is_some_and(NicMode::is_routed) => {
+            let why = format!(
+                "`{first}` needs broadcasts, which do not reach an ipvlan in mode l3 or l3s"
+            );
+            Err(Error::usage(why).hint("give it a fixed address, or --mode l2"))
+        }
+        _ => Ok(Leasing {
+            told: request.dhcp(),
+            unprobed: request.no_probe,
+            // At a container's start no foreground process could renew the leases.
+            held: request.at_start.is_some() && !asks.is_empty(),
+            asks,
+            ..Leasing::default()
+        }),
+    }
 }
 
 fn refuse_taken(site: &Site<'_>, ifname: &IfName) -> Result<()> {
@@ -328,45 +373,27 @@ fn refuse_taken(site: &Site<'_>, ifname: &IfName) -> Result<()> {
     .hint("give another name with --ifname"))
 }
 
-/// The link's name, and the far end if it is a veth pair between two targets.
-fn link(
-    ctx: &Context,
-    site: &Site<'_>,
-    request: &Attachment,
-    owner: &Owner,
-) -> Result<(IfName, Option<PeerEnd>)> {
-    let Some(spec) = &request.peer else {
-        return Ok((request.link.name.clone(), None));
-    };
-    let peer = veth::end(ctx, site, owner, spec)?;
-    Ok((veth::name(owner, &peer)?, Some(peer)))
-}
-
-fn host_end(
+/// The name of the host's end, if there is one. A requested name must be free. pipework's name is
+/// used only if it fits and is free, and stays when the container's process id changes.
+fn free_host_ifname(
     site: &mut Site<'_>,
     request: &Attachment,
-    (owner, kind): (&Owner, LinkKind),
-) -> Result<Option<(IfName, Mac)>> {
-    if !kind.has_host_end() {
-        return no_host_end(request, kind);
+    record: &AttachmentRecord,
+) -> Result<Option<IfName>> {
+    let mut is_free = |name: &IfName| links::find(&mut site.host, name).map(|link| link.is_none());
+    if let Some(name) = &request.host_ifname {
+        if !is_free(name)? {
+            return Err(Error::conflict(format!("`{name}` is on the host already"))
+                .hint("give another name with --host-ifname, or leave it out"));
+        }
+    } else if record.kind.has_host_end()
+        && let Some(pid) = site.place.pid().filter(|_| request.pid_names)
+        && let Ok(name) = format!("v{}pl{pid}", record.owner.ifname).parse()
+        && is_free(&name).unwrap_or(false)
+    {
+        return Ok(Some(name));
     }
-    let cookie = site.inside.cookie;
-    let name = match &request.host_ifname {
-        Some(name) => free_host_ifname(site, name)?,
-        None => match pid_name(site, request, owner) {
-            Some(name) => name,
-            None => names::host_ifname(owner, cookie)?,
-        },
-    };
-    Ok(Some((name, names::host_mac(owner, cookie))))
-}
-
-/// pipework's name for the host end, if it is requested, fits and is free. It is best effort: the
-/// record keeps the name when the container's process id changes.
-fn pid_name(site: &mut Site<'_>, request: &Attachment, owner: &Owner) -> Option<IfName> {
-    let pid = site.place.pid().filter(|_| request.pid_names)?;
-    let name: IfName = format!("v{}pl{pid}", owner.ifname).parse().ok()?;
-    free_host_ifname(site, &name).ok()
+    Ok(record.host_ifname.clone())
 }
 
 fn home(
@@ -385,12 +412,10 @@ fn home(
     phys::home(ctx, &mut site.host, link, &asked).map(Some)
 }
 
-/// The MAC in the target: the requested one, else a moved NIC's own, else one derived from the
-/// owner.
-fn mac_of(ctx: &Context, request: &Attachment, home: Option<&Home>, owner: &Owner) -> Result<Mac> {
-    let given = request.mac.as_ref().map(|mac| mac.0);
-    if let Some(mac) = given.or(home.map(|home| home.mac)) {
-        return Ok(mac);
+/// The MAC if none is requested: a moved NIC's own, or else one derived from the owner.
+fn default_mac(ctx: &Context, home: Option<&Home>, owner: &Owner) -> Result<Mac> {
+    if let Some(home) = home {
+        return Ok(home.mac);
     }
     let mac = names::mac(owner);
     let Some(called) = ctx
@@ -427,12 +452,117 @@ fn refuse_far_end(site: &Site<'_>, owner: &Owner) -> Result<()> {
     )))
 }
 
-/// Refuses a host end name that is taken.
-fn free_host_ifname(site: &mut Site<'_>, name: &IfName) -> Result<IfName> {
-    let taken = links::find(&mut site.host, name)?;
-    match taken {
-        None => Ok(name.clone()),
-        Some(_) => Err(Error::conflict(format!("`{name}` is on the host already"))
-            .hint("give another name with --host-ifname, or leave it out")),
+#[cfg(test)]
+pub(super) mod tests {
+    use serde_json::json;
+
+    use super::super::request::on_link;
+    use super::*;
+    use crate::resolve::nic::Nic;
+    use crate::spec::{LinkArg, PeerSpec, samples};
+    use crate::sys::link::Link;
+
+    /// The request for what follows `netpipe attach web`.
+    pub fn request(line: &str) -> Attachment {
+        let args = samples::parse(line);
+        let (link, peer) = match args.link.clone() {
+            LinkArg::Link(link) => (link, None),
+            LinkArg::Veth(target) => ("veth:wire".parse().unwrap(), Some(PeerSpec::new(target))),
+            other => panic!("{other:?} needs a host"),
+        };
+        let meant = network::Meant {
+            link,
+            network: None,
+            vlan: None,
+            peer,
+            gives_default_route: false,
+        };
+        on_link("web".parse().unwrap(), meant, args).unwrap()
+    }
+
+    /// Its record with the static addresses, on a host whose NICs have an MTU of 9000.
+    pub fn drafted(line: &str) -> Result<AttachmentRecord> {
+        let request = request(line);
+        let (name, mac) = (request.link.name.to_string(), Some(Mac::derived(b"NIC")));
+        let nic = Link {
+            name,
+            mac,
+            mtu: 9000,
+            ..Link::default()
+        };
+        let on = match request.link.kind {
+            None => AttachPoint::Bridge(Bridge::Missing(request.link.name.clone())),
+            Some(LinkKind::Dummy) => AttachPoint::Nothing,
+            Some(LinkKind::Veth) => AttachPoint::Veth,
+            Some(kind @ (LinkKind::Phys | LinkKind::Ipoib)) => AttachPoint::Nic(kind, nic),
+            Some(kind) => AttachPoint::OnNic(Box::new(Nic::new(kind, nic))),
+        };
+        let name = |given: &Option<IfName>| given.clone().unwrap_or(IfName::eth(1));
+        let (host, target) = ("h".into(), request.target.clone());
+        let owner = Owner {
+            host,
+            target,
+            ifname: name(&request.ifname),
+        };
+        let peer = request.peer.as_ref().map(|peer| {
+            let mac = request.peer_mac.as_ref().map_or(Mac::derived(b"far"), |mac| mac.0);
+            let end = json!({"target": peer.target, "ifname": name(&request.peer_ifname), "mac": mac,
+                "addresses": request.peer_addresses, "netns_cookie": 2});
+            serde_json::from_value(end).unwrap()
+        });
+        let mut record = record(&request, (owner, 1), &on, peer, &[])?;
+        record.addresses = request.static_addresses().map(|given| given.ip).collect();
+        Ok(record)
+    }
+
+    pub fn network(subnets: &str) -> NetworkSpec {
+        let subnets = subnets.split(' ').map(|net| net.parse().unwrap()).collect();
+        NetworkSpec {
+            subnets,
+            ..NetworkSpec::default()
+        }
+    }
+
+    #[test]
+    fn what_is_not_requested_comes_from_the_owner_and_the_link() {
+        let port = drafted("br0 none --vlan=10").unwrap();
+        assert_eq!((port.mac, port.mtu), (names::mac(&port.owner), 1500));
+        assert_eq!(port.host_ifname, names::host_ifname(&port.owner, 1).ok());
+        assert_eq!(port.network, "br0.10".parse().ok());
+        let ipvlan = drafted("ipvlan:eth0 none --no-register").unwrap();
+        assert_eq!((ipvlan.mac, ipvlan.mtu), (Mac::derived(b"NIC"), 9000));
+        assert_eq!(ipvlan.mode(), Some(NicMode::L2));
+        assert_eq!((ipvlan.host_ifname, ipvlan.network), (None, None));
+        assert!(port.announce && !drafted("ipoib:ib0 none").unwrap().announce);
+    }
+
+    #[test]
+    fn options_for_another_kind_of_link_are_refused() {
+        for (line, why) in [
+            ("br0 none --pkey=0x8001", "--pkey is for a child"),
+            ("br0 none --take-default-route", "interface that moves"),
+            ("dummy none --host-ifname=end", "has no end on the host"),
+            ("phys:eth0 none --trunk=10,20", "--vlan is not for"),
+            ("ipoib:ib0 dhcp", "`dhcp` is for Ethernet links"),
+            ("ipvlan:eth0 none --mac=U:web", "it has the MAC of `eth0`"),
+            ("ipvlan:eth0 slaac --mode=l3", "`slaac` needs broadcasts"),
+        ] {
+            let error = drafted(line).unwrap_err().to_string();
+            assert!(error.contains(why), "{line}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_default_route_takes_the_networks_gateway_where_none_is_given() {
+        let mut lan = network("10.0.0.0/24 fd00::/64");
+        lan.gateways = ["10.0.0.1", "fd00::1"].map(|ip| ip.parse().unwrap()).into();
+        let gateways = |line| {
+            let mut record = drafted(line).unwrap();
+            served::route(&mut record, Some(&lan), false).unwrap();
+            crate::spec::listed(record.gateways)
+        };
+        assert_eq!(gateways("br0 10.0.0.5/24"), "");
+        let both = gateways("br0 10.0.0.5/24@10.0.0.9 fd00::5/64 --default-route");
+        assert_eq!(both, "10.0.0.9, fd00::1");
     }
 }

@@ -38,9 +38,9 @@ fn extended(
         .retain(|ip| record.holds(record.network.as_ref(), *ip));
     pending.reserved.extend(request.may_be_reserved());
     if pending.leasing.asks.is_empty() {
-        pending.leasing.told.clone_from(&request.dhcp);
+        pending.leasing.told = request.dhcp();
     }
-    pending.leasing.unprobed |= !request.probe;
+    pending.leasing.unprobed |= request.no_probe;
     pending.leasing.asks.extend(&difference.asks);
     pending.leasing.adding.clone_from(&difference.asks);
     pending

@@ -244,7 +244,7 @@ fn past_the_vlan(
     let Target::Container(name) = &request.target else {
         return None;
     };
-    request.vlan.as_ref()?;
+    request.port_vlan()?;
     let inside = &site.inside;
     let own = |link: &Link| {
         known

@@ -7,7 +7,6 @@ pub mod draft;
 mod extend;
 mod gateway;
 pub mod group;
-mod kinds;
 pub mod open;
 pub mod pipework;
 mod preview;
@@ -251,9 +250,7 @@ fn fresh(
 /// Succeeds if a taken address is worth a retry: `auto` chose it, or a crashed netpipe on this host
 /// had left it behind.
 fn make_way(ctx: &Context, request: &Attachment, taken: Taken) -> Result<()> {
-    let far = request.peer.iter().flat_map(|peer| &peer.addresses);
-    let mut given = request.static_addresses().chain(far);
-    let given = given.any(|address| address.ip.ip() == taken.ip);
+    let given = request.given_ips().any(|ip| ip == taken.ip);
     if !given || recover::free_abandoned(ctx, &taken)? {
         return Ok(());
     }
@@ -281,7 +278,7 @@ fn told(
     if request.ifname.is_some() && !record.is_of(ctx.boot_id()?, site.inside.cookie) {
         told.named = Some(true);
     }
-    told.leasing.unprobed |= !request.probe;
+    told.leasing.unprobed |= request.no_probe;
     if told == *record {
         return Ok(None);
     }

@@ -23,9 +23,9 @@ pub fn open<'a>(
 ) -> Result<Site<'a>> {
     let veths = ctx.registry()?.veths_to(&place.target)?;
     let mut site = open_among(ctx, place, requests, records, veths)?;
-    let peer = requests.iter().find_map(|request| request.peer.as_ref());
-    if let (Some(peer), Some(far)) = (peer, far) {
-        site.far = Some(Far::requested(far, peer)?);
+    let pair = requests.iter().find(|request| request.peer.is_some());
+    if let (Some(pair), Some(far)) = (pair, far) {
+        site.far = Some(Far::requested(far, &pair.peer_addresses)?);
     }
     Ok(site)
 }

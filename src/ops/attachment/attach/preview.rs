@@ -110,7 +110,7 @@ fn replacement(
     // The old host end's name will be free by then.
     let same = wanted.host_ifname == record.host_ifname;
     let mut anew = wanted.clone();
-    anew.host_ifname = anew.host_ifname.filter(|_| !same);
+    anew.host_ifname.take_if(|_| same);
     let keep = record.host_ifname.clone().filter(|_| same);
     // The same NIC will be back on the host by then.
     let own = anew.link.kind == Some(LinkKind::Phys) && anew.link.name == record.link;

@@ -32,12 +32,12 @@ impl Segment {
         known: Option<Option<Link>>,
     ) -> Result<Self> {
         let attach_point = nic::attach_point_of(ctx, host, request, known)?;
-        request.nic.mode_for(attach_point.kind())?;
-        if request.vlan.is_some() {
+        request.mode_for(attach_point.kind())?;
+        if request.port_vlan().is_some() {
             filtering::check(host, &attach_point, request.vlan_filtering)?;
         }
         let rules = match &attach_point {
-            AttachPoint::Bridge(bridge) if request.firewall => {
+            AttachPoint::Bridge(bridge) if !request.no_firewall => {
                 firewall::needed(bridge.name(), bridge.nf_call())?
             }
             _ => Vec::new(),
@@ -75,8 +75,8 @@ pub struct Common {
 /// The options that a segment depends on.
 fn switches(request: &Attachment) -> [bool; 3] {
     [
-        request.firewall,
-        request.vlan.is_some(),
+        request.no_firewall,
+        request.port_vlan().is_some(),
         request.vlan_filtering,
     ]
 }
@@ -152,7 +152,7 @@ impl Common {
             let is_settled = is_used && segment.rules.is_empty() && !leases;
             !is_settled || firewall::has_other_tables().unwrap_or(false)
         };
-        if !request.firewall || !is_likely() {
+        if request.no_firewall || !is_likely() {
             return;
         }
         let networks = self.networks.iter().map(|(_, spec)| spec);

@@ -75,11 +75,7 @@ pub fn join(record: &mut AttachmentRecord, spec: Option<&NetworkSpec>) -> Result
 pub fn foresee(request: &Attachment, network: Network<'_>) -> Result<()> {
     let kind = request.link.kind.unwrap_or(LinkKind::Bridge);
     let lease = request.addresses.iter().find_map(LeaseKind::of);
-    check_link(
-        (kind, &request.link.name, request.access_vlan()),
-        lease,
-        network,
-    )?;
+    check_link((kind, &request.link.name, request.vlan), lease, network)?;
     // A subnet stands in for the address that `auto` will choose in it.
     let chosen = network.filter(|_| request.wants_auto());
     let chosen = chosen
@@ -90,9 +86,12 @@ pub fn foresee(request: &Attachment, network: Network<'_>) -> Result<()> {
         .map(|one| one.ip)
         .chain(chosen)
         .collect();
-    let behind = request.static_addresses().filter_map(|one| one.gateway);
-    let gateways: Vec<_> = behind.chain(request.gateways.iter().copied()).collect();
-    check_routed(&addresses, &gateways, lease.is_some(), network)?;
+    check_routed(
+        &addresses,
+        &request.all_gateways(),
+        lease.is_some(),
+        network,
+    )?;
     publish::check(&request.publish, &addresses, network.map(|(_, spec)| spec))
 }
 
@@ -140,6 +139,9 @@ pub fn route(
     spec: Option<&NetworkSpec>,
     own_routes: bool,
 ) -> Result<()> {
+    if let Some(spec) = spec.filter(|_| record.default_route) {
+        add_gateways(record, spec);
+    }
     let name = record.network.clone();
     check_addresses(record, name.as_ref().zip(spec))?;
     publish::fit(record, spec)?;
@@ -148,14 +150,8 @@ pub fn route(
     let Some(spec) = spec.filter(|it| it.is_served() || it.default_route && !is_dockers) else {
         return Ok(());
     };
-    for own in record.addresses.iter().filter(|_| !own_routes) {
-        let is_known = record
-            .gateways
-            .iter()
-            .any(|one| one.is_ipv4() == own.is_ipv4());
-        record
-            .gateways
-            .extend(spec.gateway_for(*own).filter(|_| !is_known));
+    if !own_routes {
+        add_gateways(record, spec);
     }
     if spec.internal && !record.gateways.is_empty() {
         record.metric.get_or_insert(INTERNAL);
@@ -165,6 +161,16 @@ pub fn route(
     routes.retain(|route| is_used(route.destination) && !record.routes.contains(route));
     record.routes.splice(..0, routes);
     Ok(())
+}
+
+/// Adds the network's gateway for each address family that has none.
+fn add_gateways(record: &mut AttachmentRecord, spec: &NetworkSpec) {
+    for own in &record.addresses {
+        let mut known = record.gateways.iter();
+        if !known.any(|gateway| gateway.is_ipv4() == own.is_ipv4()) {
+            record.gateways.extend(spec.gateway_for(*own));
+        }
+    }
 }
 
 /// A record without the routes that [`route`] has added.

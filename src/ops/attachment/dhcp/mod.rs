@@ -300,8 +300,8 @@ fn drop_leases(
 /// server, and another client id gets another lease.
 pub fn given_up(record: &AttachmentRecord, request: &Attachment) -> Vec<LeaseKind> {
     let same = record.link == request.link.name
-        && record.vlan == request.vlan
-        && record.leasing.told.client_id == request.dhcp.client_id;
+        && record.vlan == request.port_vlan()
+        && record.leasing.told.client_id == request.dhcp_client_id;
     let asked: Vec<_> = request.addresses.iter().filter_map(LeaseKind::of).collect();
     let mut kinds = record.leasing.asks.clone();
     kinds.retain(|kind| !same || !asked.contains(kind));

@@ -26,7 +26,7 @@ pub fn attach_point_of(
 ) -> Result<AttachPoint> {
     if request.link.kind == Some(LinkKind::Routed) {
         let (link, router) = crate::ops::router::lookup::gateway(ctx, request.network.as_ref())?;
-        if link != request.link.name || request.vlan.is_some() {
+        if link != request.link.name || request.port_vlan().is_some() {
             return Err(Error::usage(
                 "a routed link has no other network than its own, and no VLAN",
             )
@@ -34,10 +34,8 @@ pub fn attach_point_of(
         }
         return Ok(AttachPoint::Router(router));
     }
-    let (name, vlans) = (
-        &request.link.name,
-        (request.vlan.as_ref(), request.nic.svlan),
-    );
+    let (name, vlan) = (&request.link.name, request.port_vlan());
+    let vlans = (vlan.as_ref(), request.svlan);
     host::attach_point(netlink, &request.link, known, &ctx.ovs())
         .and_then(|attach_point| with_vlans(netlink, attach_point, vlans, name))
         .map_err(|error| missing::link(ctx, netlink, request, error))
@@ -125,18 +123,18 @@ fn by_index(netlink: &mut NetlinkSocket, index: u32) -> Result<Option<Link>> {
 
 /// The record's NIC part; none for other links.
 pub fn on_nic(request: &Attachment, attach_point: &AttachPoint) -> Result<Option<OnNic>> {
-    let mode = request.nic.mode_for(attach_point.kind())?;
+    let mode = request.mode_for(attach_point.kind())?;
     let (Some(mode), AttachPoint::OnNic(nic)) = (mode, attach_point) else {
         return Ok(None);
     };
-    let mut sources = request.nic.sources.clone();
+    let mut sources = request.source_macs.clone();
     sources.sort_unstable();
     Ok(Some(OnNic {
         mode,
         sources,
-        svlan: request.nic.svlan,
+        svlan: request.svlan,
         parent: nic.parent_name()?,
-        host_shim: request.nic.host_shim,
+        host_shim: request.host_shim,
     }))
 }
 

@@ -15,7 +15,7 @@ use crate::plan::{Side, Step, teardown, veth_step};
 use crate::registry::ends::PeerEnd;
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::resolve::Place;
-use crate::spec::{Attachment, IfName, PeerSpec};
+use crate::spec::{Attachment, IfName};
 use crate::sys::netlink::NetlinkSocket;
 
 /// Resolves and locks a request's target, and the far target of a veth pair. If one gets a new
@@ -78,13 +78,13 @@ pub fn canonical(request: &Attachment, far: Option<&Place>) -> Attachment {
 
 /// Drafts the far end of the veth pair of `near`. Chooses names and addresses, and reserves
 /// nothing.
-pub fn end(ctx: &Context, site: &Site<'_>, near: &Owner, spec: &PeerSpec) -> Result<PeerEnd> {
-    let Some(far) = &site.far else {
+pub fn end(ctx: &Context, site: &Site<'_>, near: &Owner, request: &Attachment) -> Result<PeerEnd> {
+    let (Some(far), Some(spec)) = (&site.far, &request.peer) else {
         return Err(Error::failed("the other end is not known"));
     };
     let target = &far.place.target;
     let reserved = reserved(ctx, far, near)?;
-    let ifname = match &spec.ifname {
+    let ifname = match &request.peer_ifname {
         None => far.inside.free_ifname(&far.place, &reserved),
         Some(name) if far.inside.link(name).is_some() || reserved.contains(name) => {
             return Err(
@@ -95,7 +95,11 @@ pub fn end(ctx: &Context, site: &Site<'_>, near: &Owner, spec: &PeerSpec) -> Res
         Some(name) => name.clone(),
     };
     let owner = ctx.owner(target, &ifname);
-    let addresses: Vec<_> = spec.addresses.iter().map(|address| address.ip).collect();
+    let addresses: Vec<_> = request
+        .peer_addresses
+        .iter()
+        .map(|address| address.ip)
+        .collect();
     for address in &addresses {
         far.inside
             .check_free(*address, &ifname, false)
@@ -103,7 +107,7 @@ pub fn end(ctx: &Context, site: &Site<'_>, near: &Owner, spec: &PeerSpec) -> Res
     }
     Ok(PeerEnd {
         target: target.clone(),
-        mac: match &spec.mac {
+        mac: match &request.peer_mac {
             Some(mac) => mac.0,
             None => names::mac(&owner),
         },

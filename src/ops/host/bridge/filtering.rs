@@ -124,7 +124,7 @@ pub fn is_for_attachments(
     let AttachPoint::Bridge(Bridge::Existing(link)) = attach_point else {
         return Ok(false);
     };
-    if request.vlan.is_none() || host_bridge::is_ours(link) {
+    if request.port_vlan().is_none() || host_bridge::is_ours(link) {
         return Ok(false);
     }
     if !link.vlan_filtering {

@@ -109,7 +109,7 @@ fn coming(topology: &Topology) -> BTreeSet<IpAddr> {
 
 fn in_network(request: &Attachment, networks: &[(NetworkName, NetworkSpec)]) -> Result<()> {
     let name = match &request.network {
-        _ if !request.register => None,
+        _ if request.no_register => None,
         Some(name) => Some(name.clone()),
         None => network::of_request(networks, request, &request.link.name).ok(),
     };

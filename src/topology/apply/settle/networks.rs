@@ -76,8 +76,8 @@ fn claims_of_links(topology: &Topology, vlans: bool) -> Vec<Named> {
         (link, one.spec.vlan.filter(|_| vlans), own.collect())
     });
     let requests = topology.attachments.iter().map(|item| &item.request);
-    let ports = requests
-        .filter_map(|one| Some((&one.link.name, Some(one.access_vlan().filter(|_| vlans)?))));
+    let ports = requests.filter(|request| vlans && request.vlan.is_some());
+    let ports = ports.map(|request| (&request.link.name, request.vlan));
     let ports = ports.collect::<BTreeSet<_>>().into_iter();
     let ports = ports.map(|(link, vlan)| (link, vlan, Vec::new()));
     let all = bridges.chain(tunnels).chain(ports);
