@@ -77,7 +77,7 @@ pub struct Shape {
     #[arg(long, value_name = "PERCENT")]
     reorder: Option<Percent>,
     /// Remove the shape
-    #[arg(long, conflicts_with_all = Wanted::FIELDS)]
+    #[arg(long, conflicts_with_all = Wanted::names())]
     clear: bool,
     /// Print the equivalent iproute2 commands and change nothing
     #[arg(long)]

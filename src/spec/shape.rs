@@ -48,18 +48,24 @@ pub struct Shape {
 const LONGEST_JITTER: Time = Time(2_000_000_000);
 
 impl Shape {
-    /// The names of all fields, in order: for whoever reads them from a file.
-    pub const FIELDS: [&'static str; 9] = [
-        "rate",
-        "burst",
-        "latency",
-        "delay",
-        "jitter",
-        "loss",
-        "duplicate",
-        "corrupt",
-        "reorder",
-    ];
+    /// Each option's name, with its value if that is set.
+    pub fn entries(&self) -> [(&'static str, Option<String>); 9] {
+        [
+            ("rate", self.rate.map(|rate| rate.to_string())),
+            ("burst", self.burst.map(|size| size.to_string())),
+            ("latency", self.latency.map(|time| time.to_string())),
+            ("delay", self.delay.map(|time| time.to_string())),
+            ("jitter", self.jitter.map(|time| time.to_string())),
+            ("loss", self.loss.map(|part| part.to_string())),
+            ("duplicate", self.duplicate.map(|part| part.to_string())),
+            ("corrupt", self.corrupt.map(|part| part.to_string())),
+            ("reorder", self.reorder.map(|part| part.to_string())),
+        ]
+    }
+
+    pub fn names() -> [&'static str; 9] {
+        Self::default().entries().map(|(name, _)| name)
+    }
 
     /// Whether nothing is done.
     pub fn is_empty(&self) -> bool {
@@ -79,7 +85,7 @@ impl Shape {
     pub fn validated(self) -> Result<Self> {
         if self.is_empty() {
             return Err(Error::usage("a shape needs at least one option")
-                .hint(format!("they are: {}", Self::FIELDS.join(", "))));
+                .hint(format!("they are: {}", listed(Self::names()))));
         }
         let needs = |(part, is_given), (other, is_there): (&str, bool), hint: &str| match is_given
             && !is_there
@@ -112,18 +118,9 @@ impl Shape {
 /// As `rate 10mbit, delay 100ms`.
 impl fmt::Display for Shape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let texts = [
-            self.rate.map(|value| format!("rate {value}")),
-            self.burst.map(|value| format!("burst {value}")),
-            self.latency.map(|value| format!("latency {value}")),
-            self.delay.map(|value| format!("delay {value}")),
-            self.jitter.map(|value| format!("jitter {value}")),
-            self.loss.map(|value| format!("loss {value}")),
-            self.duplicate.map(|value| format!("duplicate {value}")),
-            self.corrupt.map(|value| format!("corrupt {value}")),
-            self.reorder.map(|value| format!("reorder {value}")),
-        ];
-        f.write_str(&listed(texts.into_iter().flatten()))
+        let entries = self.entries().into_iter();
+        let texts = entries.filter_map(|(name, value)| Some(format!("{name} {}", value?)));
+        f.write_str(&listed(texts))
     }
 }
 
@@ -157,7 +154,7 @@ mod tests {
         let shape = read(text).unwrap();
         assert_eq!(serde_json::to_string(&shape).unwrap(), text);
         let fields: serde_json::Value = serde_json::from_str(text).unwrap();
-        let names: Vec<&str> = Shape::FIELDS.to_vec();
+        let names = Shape::names();
         assert!(names.iter().all(|name| fields.get(name).is_some()));
         assert_eq!(fields.as_object().unwrap().len(), names.len());
         assert_eq!(

@@ -331,8 +331,12 @@ fn attachment(
     let own = all.find(|(name, _)| record.network.as_ref() == Some(name));
     let asked = served::as_asked(record, own.map(|(_, spec)| spec));
     let own = own.filter(|(_, spec)| served::is_member(record, spec));
-    let mut config = asked.config();
-    let usual = usual_network(record, networks).ok();
+    let (kind, name) = (None, record.link.clone());
+    let link = LinkSpec { kind, name };
+    let mut request = Attachment::new(record.owner.target.clone(), link, Vec::new());
+    request.config = asked.config();
+    let usual = network::of_request(networks, &request, &record.link).ok();
+    let mut config = request.config;
     config
         .network
         .take_if(|name| own.is_some() || usual.as_ref() == Some(name));
@@ -352,10 +356,8 @@ fn attachment(
     }
     out.all("address", addresses);
     out.section("shape", shape(record.shape));
-    out.section(
-        "peer-shape",
-        shape(record.peer.as_ref().and_then(|peer| peer.shape)),
-    );
+    let far = record.peer.as_ref();
+    out.section("peer-shape", shape(far.and_then(|peer| peer.shape)));
     write_config(&mut out, &config)?;
     Ok(out)
 }
@@ -406,33 +408,10 @@ fn omit_defaults(
     Ok(())
 }
 
-/// The network that its addresses would belong to by default.
-fn usual_network(
-    record: &AttachmentRecord,
-    networks: &[(NetworkName, NetworkSpec)],
-) -> Result<NetworkName> {
-    let link = LinkSpec {
-        kind: None,
-        name: record.link.clone(),
-    };
-    let mut request = Attachment::new(record.owner.target.clone(), link, Vec::new());
-    request.vlan = record.access_vlan();
-    request.svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
-    network::of_request(networks, &request, &record.link)
-}
-
 fn shape(shape: Option<Shape>) -> Fill {
     let mut out = Fill::new();
-    if let Some(shape) = shape {
-        out.some("rate", shape.rate);
-        out.some("burst", shape.burst);
-        out.some("latency", shape.latency);
-        out.some("delay", shape.delay);
-        out.some("jitter", shape.jitter);
-        out.some("loss", shape.loss);
-        out.some("duplicate", shape.duplicate);
-        out.some("corrupt", shape.corrupt);
-        out.some("reorder", shape.reorder);
+    for (name, value) in shape.unwrap_or_default().entries() {
+        out.some(name, value);
     }
     out
 }

@@ -306,7 +306,7 @@ fn shape(found: &Fields<'_>, key: &str, problems: &mut Problems) -> Option<Shape
     let node = found.node(key)?;
     let path = found.path_of(key);
     let before = problems.count();
-    let keys = Shape::FIELDS.map(|name| Key { name, plural: None });
+    let keys = Shape::names().map(|name| Key { name, plural: None });
     let found = fields(node, &path, &keys, problems)?;
     let shape = Shape {
         rate: found.one("rate", problems),

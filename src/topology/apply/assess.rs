@@ -78,25 +78,19 @@ pub(super) fn attachments(survey: &Survey<'_>, report: &mut Report) -> Vec<Targe
 }
 
 pub(super) fn by_target(topology: &Topology) -> Vec<(Target, Vec<&AttachmentItem>)> {
-    let mut order: Vec<Target> = Vec::new();
-    let mut all: BTreeMap<Target, Vec<&AttachmentItem>> = BTreeMap::new();
+    let mut groups: Vec<(Target, Vec<&AttachmentItem>)> = Vec::new();
+    let mut index: BTreeMap<Target, usize> = BTreeMap::new();
     let mut seen: BTreeMap<&Target, Target> = BTreeMap::new();
     for item in &topology.attachments {
         let asked = &item.request.target;
         let target = seen.entry(asked).or_insert_with(|| canonical(asked));
-        let items = all.entry(target.clone()).or_default();
-        if items.is_empty() {
-            order.push(target.clone());
+        let at = *index.entry(target.clone()).or_insert(groups.len());
+        match groups.get_mut(at) {
+            Some((_, items)) => items.push(item),
+            None => groups.push((target.clone(), vec![item])),
         }
-        items.push(item);
     }
-    order
-        .into_iter()
-        .filter_map(|target| {
-            let items = all.remove(&target)?;
-            Some((target, items))
-        })
-        .collect()
+    groups
 }
 
 /// The work for a request; none if it is unchanged. A request that cannot be compared is refused.

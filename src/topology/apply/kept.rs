@@ -1,12 +1,9 @@
 //! Lists, for a plan, the objects that stay although the file no longer names them.
 
-use super::{Action, Change, Options, Plan, Prune, Sort, preview};
+use super::{Action, Change, Options, Plan, Planned, Prune, Sort, preview};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::spec::Topology;
-
-/// A change with its commands.
-type Planned = (Change, Result<Vec<String>>);
 
 /// The further objects that `--prune` would remove. The list is empty if the plan has an error, or
 /// if the file has no name and so owns no objects.

@@ -49,35 +49,21 @@ fn link_of(survey: &Survey<'_>, network: &NetworkItem) -> Result<LinkSpec> {
 pub(super) fn resolved(survey: &Survey<'_>, item: &AttachmentItem) -> Result<Attachment> {
     let (ctx, topology) = (survey.ctx, survey.topology);
     let mut request = item.request.clone();
-    let mut vlan = None;
-    match &item.link {
-        LinkArg::Network(name) => {
-            let mut networks = topology.networks.iter();
-            let is_routed = match networks.find(|net| net.name == *name) {
-                Some(net) => {
-                    request.link = link_of(survey, net)?;
-                    vlan = net.request.spec.vlan;
-                    net.request.spec.gives_default_route()
-                }
-                None => {
-                    let meant = network::link(ctx, item.link.clone())?;
-                    request.link = meant.link;
-                    vlan = meant.vlan;
-                    meant.gives_default_route
-                }
-            };
-            request.default_route |= is_routed && request.metric.is_some();
-        }
-        LinkArg::Link(link) => {
-            if link.kind.is_none() {
-                request.link.kind = bridge_kind(topology, &link.name);
-            }
-        }
-        other => {
-            let meant = network::link(ctx, other.clone())?;
-            request.link = meant.link;
-        }
-    }
+    let named =
+        |net: &&NetworkItem| matches!(&item.link, LinkArg::Network(name) if net.name == *name);
+    let (vlan, gives_default_route) = if let Some(net) = topology.networks.iter().find(named) {
+        request.link = link_of(survey, net)?;
+        let spec = &net.request.spec;
+        (spec.vlan, spec.gives_default_route())
+    } else if let LinkArg::Link(link) = &item.link {
+        request.link.kind = link.kind.or_else(|| bridge_kind(topology, &link.name));
+        (None, false)
+    } else {
+        let meant = network::link(ctx, item.link.clone())?;
+        request.link = meant.link;
+        (meant.vlan, meant.gives_default_route)
+    };
+    request.default_route |= gives_default_route && request.metric.is_some();
     request.join_vlan(vlan)?;
     request.validated()
 }

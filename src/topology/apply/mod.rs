@@ -114,11 +114,14 @@ impl Change {
 /// The work to do, and the number of unchanged objects.
 type Assessed<T> = (Vec<(Change, Result<T>)>, usize);
 
+/// A change with its equivalent commands.
+type Planned = (Change, Result<Vec<String>>);
+
 /// The planned changes.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// The changes in order, each with its equivalent commands.
-    pub changes: Vec<(Change, Result<Vec<String>>)>,
+    /// The changes in order.
+    pub changes: Vec<Planned>,
     pub unchanged: usize,
     /// The further objects that `--prune` would remove.
     pub kept: Vec<String>,
@@ -158,21 +161,22 @@ pub struct Report {
 
 impl Report {
     fn note(&mut self, change: Change, done: Result<()>) {
-        let fate = match done {
-            Ok(()) => Fate::Done,
-            Err(error) => {
-                if let Kind::Interrupted(signal) = error.kind() {
-                    self.signal = Some(signal);
-                }
-                Fate::Failed(error)
-            }
-        };
+        self.signal = done.as_ref().err().and_then(signal).or(self.signal);
+        let fate = done.map_or_else(Fate::Failed, |()| Fate::Done);
         self.changes.push((change, fate));
     }
 
     /// The number of changes with a matching result.
     pub fn count(&self, is: impl Fn(&Fate) -> bool) -> usize {
         self.changes.iter().filter(|(_, fate)| is(fate)).count()
+    }
+}
+
+/// The signal that caused an error, if one did.
+fn signal(error: &Error) -> Option<i32> {
+    match error.kind() {
+        Kind::Interrupted(signal) => Some(signal),
+        _ => None,
     }
 }
 

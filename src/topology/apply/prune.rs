@@ -3,7 +3,7 @@
 use super::assess::{by_target, pair};
 use super::links::resolved;
 use super::survey::Survey;
-use super::{Action, Change, Prune, Report, Sort};
+use super::{Action, Change, Planned, Prune, Report, Sort};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::attachment::detach::{self, Which, preview};
@@ -231,14 +231,7 @@ impl Leaving {
     }
 
     /// The removals as commands: those before new objects are created, and those after.
-    #[allow(clippy::type_complexity)]
-    pub fn commands(
-        &self,
-        ctx: &Context,
-    ) -> (
-        Vec<(Change, Result<Vec<String>>)>,
-        Vec<(Change, Result<Vec<String>>)>,
-    ) {
+    pub fn commands(&self, ctx: &Context) -> (Vec<Planned>, Vec<Planned>) {
         let mut early = Vec::new();
         for (target, which, records) in &self.attachments {
             let mut commands = Some(preview::commands(ctx, target, which));

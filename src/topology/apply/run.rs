@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::assess::{Item, TargetPlan, Verdict};
-use super::{Fate, Options, Report, repairs};
+use super::{Fate, Options, Report, repairs, signal};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::attachment::attach::group::{self, Job, OPERATIONS};
@@ -59,12 +59,12 @@ pub(super) fn attachments(
 }
 
 fn stopped(ctx: &Context, report: &mut Report) -> bool {
-    if let Err(error) = ctx.interrupt.check()
-        && let Kind::Interrupted(signal) = error.kind()
-    {
-        report.signal = Some(signal);
-    }
+    report.signal = pending_signal(ctx).or(report.signal);
     report.signal.is_some()
+}
+
+fn pending_signal(ctx: &Context) -> Option<i32> {
+    signal(&ctx.interrupt.check().err()?)
 }
 
 /// Whether the plan has only plain new attachments, and fits into one transaction.
@@ -176,9 +176,7 @@ fn note_all(
 
 /// Reports that a target's changes failed together; only the first carries the error.
 fn failed(changes: impl Iterator<Item = super::Change>, error: Error, report: &mut Report) {
-    if let Kind::Interrupted(signal) = error.kind() {
-        report.signal = Some(signal);
-    }
+    report.signal = signal(&error).or(report.signal);
     let mut error = Some(error);
     let noted = changes.map(|change| {
         let fate = error.take().map_or(Fate::TakenBack, Fate::Failed);
@@ -205,11 +203,8 @@ fn one_target(ctx: &Context, plan: TargetPlan, options: &Options, report: &mut R
         let target = plan.items.first().map(|item| item.request.target.clone());
         let target = target.map(|target| target.to_string()).unwrap_or_default();
         let error = error.while_doing(&format!("cannot attach `{target}`"));
-        return failed(
-            plan.items.into_iter().map(|item| item.change),
-            error,
-            report,
-        );
+        let changes = plan.items.into_iter().map(|item| item.change);
+        return failed(changes, error, report);
     }
     let mut undos: Vec<Undo> = Vec::new();
     let mut fates: Vec<(super::Change, Fate)> = Vec::new();
@@ -241,14 +236,7 @@ fn one_target(ctx: &Context, plan: TargetPlan, options: &Options, report: &mut R
 
 /// Rolls back a target's changes despite a pending signal, and returns that signal.
 fn take_back(ctx: &Context, undos: Vec<Undo>, error: Error) -> (Error, Option<i32>) {
-    let heard = |error: Error| match error.kind() {
-        Kind::Interrupted(signal) => Some(signal),
-        _ => None,
-    };
-    let mut signal = ctx.interrupt.check().err().and_then(heard);
-    if let Kind::Interrupted(told) = error.kind() {
-        signal = signal.or(Some(told));
-    }
+    let signal = pending_signal(ctx).or(signal(&error));
     if undos.is_empty() {
         return (error, signal);
     }
@@ -263,8 +251,7 @@ fn take_back(ctx: &Context, undos: Vec<Undo>, error: Error) -> (Error, Option<i3
             }
         }
     });
-    let late = ctx.interrupt.check().err().and_then(heard);
-    (error, signal.or(late))
+    (error, signal.or(pending_signal(ctx)))
 }
 
 /// Applies one item, and records its undo.
