@@ -18,7 +18,6 @@ pub mod keys;
 pub mod lease;
 pub mod lifecycle;
 mod names;
-mod network_record;
 mod networks;
 pub mod note;
 pub mod on_nic;

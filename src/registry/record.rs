@@ -1,5 +1,7 @@
 //! The records of netpipe: JSON values with a version.
 
+use std::net::IpAddr;
+
 use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize};
 
@@ -7,9 +9,8 @@ pub use super::attachment::{AttachmentRecord, IPV6_OF_LOOPBACK, Saved};
 pub use super::engine_network::{EngineNetwork, EngineNetworkName};
 use super::host_address::HostLink;
 pub use super::lifecycle::State;
-pub use super::network_record::{KeptOff, NetworkRecord};
 use crate::error::{Error, Result};
-use crate::spec::{IfName, MARK, NetworkName, StoreId, Target, shown};
+use crate::spec::{IfName, MARK, NetworkName, NetworkSpec, StoreId, Target, TopologyName, shown};
 
 /// In which network namespace a link is, or a step happens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -145,6 +146,52 @@ pub fn decode<T: for<'de> Deserialize<'de>>(key: &[u8], value: &[u8]) -> Result<
         );
     }
     serde_json::from_slice(value).map_err(unreadable)
+}
+
+/// An address that no container gets while an engine's network is there.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptOff {
+    pub ip: IpAddr,
+    /// That network.
+    pub user: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkRecord {
+    pub version: u32,
+    #[serde(flatten)]
+    pub spec: NetworkSpec,
+    /// The number of its tenant, which names the router's uplink and gives it its addresses. All networks
+    /// of a tenant have the same, so the tenant needs no record.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub router: Option<u16>,
+    /// Its number among the tenant's networks of layer 2, which gives it its VNI in a fabric.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub segment: Option<u8>,
+    /// The networks of engines for which it was added; none if somebody registered it.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub users: Vec<String>,
+    /// Those of its gateways and excluded addresses that are there for networks of engines.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub kept_off: Vec<KeptOff>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub topology: Option<TopologyName>,
+}
+
+impl NetworkRecord {
+    /// The user of a network that CNI's `ipMasq` has asked for.
+    pub const CNI: &str = "cni";
+
+    /// A network of Docker's that takes addresses from it is a user too.
+    pub fn is_for_cni(&self) -> bool {
+        self.users.iter().any(|user| user == Self::CNI)
+    }
+
+    /// Whether Docker and Podman get a network of its name. One that was added for an engine goes with
+    /// that engine's last container, which another engine's network would prevent.
+    pub fn is_for_all_engines(&self) -> bool {
+        self.spec.is_served() && self.users.is_empty()
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The LINK argument of a command: the link for a target.
+//! The LINK argument of a command, and the flags that an attachment needs on a bridge.
 
 use std::fmt;
 use std::str::FromStr;
@@ -136,6 +136,26 @@ impl fmt::Display for LinkSpec {
 }
 
 serde_as_text!(LinkSpec);
+
+words! {
+    /// A switch of a bridge's port, or of the bridge itself, in the words of iproute2.
+    BridgeFlag, "a flag of a bridge", format!("the flags are: {}", listed(Self::ALL)),
+    {
+        /// The port sends frames back out that came in by it.
+        Hairpin = "hairpin",
+        /// The port exchanges no frames with other isolated ports.
+        Isolated = "isolated",
+        /// The bridge hands all frames to the host too.
+        Promiscuous = "promisc",
+    }
+}
+
+impl BridgeFlag {
+    /// Whether the port has it, and not the bridge.
+    pub fn is_of_port(self) -> bool {
+        self != Self::Promiscuous
+    }
+}
 
 #[cfg(test)]
 mod tests {

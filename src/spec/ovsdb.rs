@@ -1,11 +1,11 @@
-//! Where the database of an Open vSwitch is.
+//! Open vSwitch: the address of its database, and its types of datapath.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use super::{refused, serde_as_text};
+use super::{refused, serde_as_text, words};
 use crate::error::{Error, Result};
 
 /// The port of OVSDB (IANA; ovs-vsctl(8)).
@@ -82,3 +82,15 @@ impl fmt::Display for OvsdbRemote {
 }
 
 serde_as_text!(OvsdbRemote);
+
+words! {
+    /// The type of an Open vSwitch's datapath (ovs-vswitchd.conf.db(5), `datapath_type`).
+    Datapath, "a type of datapath",
+    "write `system` for the kernel's, or `netdev` for the daemon's own",
+    {
+        /// The kernel's, of its module openvswitch.
+        System = "system",
+        /// The daemon's own.
+        Netdev = "netdev",
+    }
+}

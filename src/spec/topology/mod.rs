@@ -2,7 +2,6 @@
 
 mod agree;
 mod attachment;
-mod name;
 mod problem;
 mod reader;
 mod sections;
@@ -10,12 +9,12 @@ mod tree;
 mod write;
 
 pub use attachment::{AttachmentItem, write_config};
-pub use name::TopologyName;
 pub use problem::{Problem, Problems, Spot};
 pub use sections::{BridgeItem, NetworkItem, PortItem, TunnelItem};
 pub use write::{Fill, Part};
 
 use crate::error::Error;
+use crate::spec::{is_name, name};
 use reader::{Keys, fields};
 
 /// The version of the format.
@@ -27,6 +26,12 @@ static KEYS: Keys = Keys::new(|| {
         "version name network/networks bridge/bridges tunnel/tunnels attachment/attachments",
     )
 });
+
+name! {
+    /// The name of a topology, by which `apply` tells one file's objects from another's.
+    TopologyName, |text| is_name(text, 63, "", "._-"), "the name of a topology",
+    "use 1 to 63 letters, digits, '.', '_' or '-', starting with a letter or digit"
+}
 
 /// The contents of a file, each part well-formed and consistent with the others.
 #[derive(Debug, Clone, Default)]

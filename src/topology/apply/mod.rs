@@ -8,11 +8,8 @@
 mod assess;
 mod bridges;
 mod host;
-mod kept;
 mod links;
-mod names;
 mod networks;
-mod ports;
 mod preview;
 mod prune;
 mod repairs;
@@ -205,7 +202,7 @@ pub fn apply(
     }
     survey.are_networks_made = true;
     let mut plans = assess::attachments(&survey, &mut report);
-    ports::hand_over(ctx, &mut plans);
+    run::hand_over(ctx, &mut plans);
     run::attachments(ctx, plans, options, &mut report, progress);
     later.make(ctx, &mut report);
     leaving.late(ctx, &mut report);
@@ -215,6 +212,6 @@ pub fn apply(
 /// The changes that [`apply`] would make, as commands. Nothing is changed.
 pub fn plan(ctx: &Context, Settled(topology): &Settled, options: &Options) -> Result<Plan> {
     let mut plan = preview::plan(ctx, topology, options)?;
-    plan.kept = kept::without_prune(ctx, topology, options, &plan);
+    plan.kept = preview::without_prune(ctx, topology, options, &plan);
     Ok(plan)
 }

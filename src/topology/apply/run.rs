@@ -12,14 +12,14 @@ use crate::ops::attachment::attach::group::{self, Job, OPERATIONS};
 use crate::ops::attachment::attach::{self, Change, Outcome};
 use crate::ops::attachment::change::{recover, remove};
 use crate::ops::attachment::detach::{self, Which};
-use crate::ops::attachment::shape;
+use crate::ops::attachment::{publish, shape};
 use crate::ops::context::locks::TargetLock;
 use crate::ops::targets::target_state::{self, Presence};
 use crate::reconcile::{self, Id};
 use crate::registry::keys;
 use crate::registry::record::{AttachmentRecord, State};
 use crate::resolve::Place;
-use crate::spec::{IfName, Shape, Target};
+use crate::spec::{IfName, Publish, Shape, Target};
 use crate::sys::lock;
 
 /// Runs the plans, and reports each item.
@@ -419,4 +419,39 @@ fn put_back(ctx: &Context, before: &AttachmentRecord) -> Result<()> {
     };
     remove::take_back(ctx, Presence::Here(&place), &now, before)?;
     attach::put_back(ctx, &place, before)
+}
+
+/// Withdraws published ports from attachments that will be recreated, if others are to get them.
+/// So ports can move between attachments in any order.
+pub(super) fn hand_over(ctx: &Context, plans: &mut [TargetPlan]) {
+    let can_run = |plan: &TargetPlan| {
+        let is_refused = |verdict: &Verdict| matches!(verdict, Verdict::Refused(_));
+        plan.place.is_ok() && !plan.items.iter().any(|item| is_refused(&item.verdict))
+    };
+    let items = plans
+        .iter()
+        .filter(|plan| can_run(plan))
+        .flat_map(|plan| &plan.items);
+    let wanted: Vec<Publish> = items
+        .flat_map(|item| item.request.publish.iter().copied())
+        .collect();
+    let plans = plans.iter_mut().filter(|plan| can_run(plan));
+    for item in plans.flat_map(|plan| &mut plan.items) {
+        let (Verdict::Anew, Some(record)) = (&item.verdict, &item.record) else {
+            continue;
+        };
+        let own = &item.request.publish;
+        let mut kept = record.publish.clone();
+        kept.retain(|port| {
+            !wanted
+                .iter()
+                .any(|it| !own.contains(it) && it.clash(port).is_some())
+        });
+        if kept.len() < record.publish.len() {
+            match ctx.unless_stopped(|| publish::set(ctx, record, kept)) {
+                Ok(now) => item.record = Some(now),
+                Err(error) => ctx.warn(format!("{} keeps its ports: {error}", item.change.name)),
+            }
+        }
+    }
 }

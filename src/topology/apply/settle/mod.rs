@@ -6,11 +6,12 @@ mod attachments;
 mod networks;
 
 use super::survey::Survey;
-use super::{Options, Prune, names, prune};
+use super::{Options, Prune, prune};
 use crate::error::{Error, Result};
 use crate::ops::Context;
-use crate::spec::Topology;
+use crate::ops::context::links;
 use crate::spec::topology::{AttachmentItem, NetworkItem, Problems};
+use crate::spec::{IfName, LinkArg, Topology};
 
 /// A topology with the kernel's names of links, whose networks leave nothing open.
 #[derive(Debug)]
@@ -36,7 +37,7 @@ pub fn settle(
     if let Some(name) = &topology.name {
         ctx.work_for(name.clone());
     }
-    let mut topology = names::with_link_names(ctx, topology)?;
+    let mut topology = with_link_names(ctx, topology)?;
     if is_plain(ctx, &topology)? {
         return Ok(Ok(Settled(topology)));
     }
@@ -81,4 +82,36 @@ fn check(topology: &Topology, options: &Options) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// Replaces alternative link names with the kernel's names, which records use.
+fn with_link_names(ctx: &Context, mut topology: Topology) -> Result<Topology> {
+    let links = links::list(&mut ctx.host_netlink()?)?;
+    links.iter().for_each(|link| ctx.names.learn(link));
+    if links.iter().all(|link| link.other_names.is_empty()) {
+        return Ok(topology);
+    }
+    for name in names(&mut topology) {
+        *name = ctx.link_name(name)?;
+    }
+    Ok(topology)
+}
+
+/// All names of host links in a file.
+fn names(topology: &mut Topology) -> Vec<&mut IfName> {
+    let mut all = Vec::new();
+    let networks = topology.networks.iter_mut();
+    all.extend(networks.filter_map(|item| item.request.spec.bridge.as_mut()));
+    for bridge in &mut topology.bridges {
+        all.push(&mut bridge.name);
+        all.extend(bridge.ports.iter_mut().map(|port| &mut port.name));
+    }
+    let tunnels = topology.tunnels.iter_mut();
+    all.extend(tunnels.filter_map(|item| item.spec.bridge.as_mut()));
+    for item in &mut topology.attachments {
+        if let LinkArg::Link(link) = &mut item.link {
+            all.extend([&mut link.name, &mut item.request.link.name]);
+        }
+    }
+    all
 }
