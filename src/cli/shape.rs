@@ -9,7 +9,7 @@ use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::shape;
 use crate::registry::record::AttachmentRecord;
-use crate::spec::{IfName, Percent, Rate, Shape as Wanted, Size, Target, Time};
+use crate::spec::{IfName, Shape as Wanted, Target};
 
 /// Limit bandwidth, and add delay or packet loss, on a container's interface
 ///
@@ -49,33 +49,8 @@ pub struct Shape {
     /// The interface in the container [default for a change: the only one that netpipe has made]
     #[arg(value_name = "IFNAME")]
     ifname: Option<IfName>,
-    /// The bandwidth limit
-    #[arg(long, value_name = "RATE")]
-    rate: Option<Rate>,
-    /// The number of bytes sent at full speed after a pause [default: 1/100 second at --rate]
-    #[arg(long, value_name = "SIZE")]
-    burst: Option<Size>,
-    /// The longest time in the queue; later packets are dropped [default: 50ms]
-    #[arg(long, value_name = "TIME")]
-    latency: Option<Time>,
-    /// A delay for every packet
-    #[arg(long, value_name = "TIME")]
-    delay: Option<Time>,
-    /// The variation of the delay, in both directions
-    #[arg(long, value_name = "TIME")]
-    jitter: Option<Time>,
-    /// The share of packets to drop
-    #[arg(long, value_name = "PERCENT")]
-    loss: Option<Percent>,
-    /// The share of packets to send twice
-    #[arg(long, value_name = "PERCENT")]
-    duplicate: Option<Percent>,
-    /// The share of packets with a flipped bit
-    #[arg(long, value_name = "PERCENT")]
-    corrupt: Option<Percent>,
-    /// The share of packets to send at once, ahead of delayed ones
-    #[arg(long, value_name = "PERCENT")]
-    reorder: Option<Percent>,
+    #[command(flatten)]
+    shape: Wanted,
     /// Remove the shape
     #[arg(long, conflicts_with_all = Wanted::names())]
     clear: bool,
@@ -95,11 +70,11 @@ view! {
 
 impl Run for Shape {
     fn only_reads(&self) -> bool {
-        self.dry_run || !self.clear && self.wanted().is_empty()
+        self.dry_run || !self.clear && self.shape.is_empty()
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let wanted = self.wanted();
+        let wanted = self.shape;
         let changes = self.clear || !wanted.is_empty();
         match (&self.target, &self.ifname) {
             (Some(target), ifname) if changes => {
@@ -123,20 +98,6 @@ impl Run for Shape {
 }
 
 impl Shape {
-    fn wanted(&self) -> Wanted {
-        Wanted {
-            rate: self.rate,
-            burst: self.burst,
-            latency: self.latency,
-            delay: self.delay,
-            jitter: self.jitter,
-            loss: self.loss,
-            duplicate: self.duplicate,
-            corrupt: self.corrupt,
-            reorder: self.reorder,
-        }
-    }
-
     fn set(
         &self,
         ctx: &Context,

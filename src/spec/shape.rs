@@ -7,40 +7,53 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::listed;
+use super::options::options;
 use super::shape_value::{Percent, Rate, Size, Time};
 use crate::error::{Error, Result};
 
-/// The traffic control of a link. The fields have the names of the options.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(remote = "Self", default)]
-pub struct Shape {
-    /// The most that is sent in a second.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub rate: Option<Rate>,
-    /// How much may be sent at once after a pause, at full speed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub burst: Option<Size>,
-    /// How long a packet may wait for its turn before it is dropped.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub latency: Option<Time>,
-    /// How much later everything is sent.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub delay: Option<Time>,
-    /// By how much that varies, either way.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub jitter: Option<Time>,
-    /// How many packets are lost.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub loss: Option<Percent>,
-    /// How many are sent twice.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub duplicate: Option<Percent>,
-    /// How many get a bit changed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub corrupt: Option<Percent>,
-    /// How many are sent at once, before those that are delayed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub reorder: Option<Percent>,
+// The traffic control of a link. The comments of the fields are the help of `netpipe shape`.
+options! {
+    #[derive(Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(remote = "Self", default)]
+    #[group(skip)]
+    pub struct Shape {
+        /// The bandwidth limit
+        #[arg(long, value_name = "RATE")]
+        #[serde(skip_serializing_if = "Option::is_none")]
+        rate: Option<Rate>,
+        /// The number of bytes sent at full speed after a pause [default: 1/100 second at --rate]
+        #[arg(long, value_name = "SIZE")]
+        #[serde(skip_serializing_if = "Option::is_none")]
+        burst: Option<Size>,
+        /// The longest time in the queue; later packets are dropped [default: 50ms]
+        #[arg(long, value_name = "TIME")]
+        #[serde(skip_serializing_if = "Option::is_none")]
+        latency: Option<Time>,
+        /// A delay for every packet
+        #[arg(long, value_name = "TIME")]
+        #[serde(skip_serializing_if = "Option::is_none")]
+        delay: Option<Time>,
+        /// The variation of the delay, in both directions
+        #[arg(long, value_name = "TIME")]
+        #[serde(skip_serializing_if = "Option::is_none")]
+        jitter: Option<Time>,
+        /// The share of packets to drop
+        #[arg(long, value_name = "PERCENT")]
+        #[serde(skip_serializing_if = "Option::is_none")]
+        loss: Option<Percent>,
+        /// The share of packets to send twice
+        #[arg(long, value_name = "PERCENT")]
+        #[serde(skip_serializing_if = "Option::is_none")]
+        duplicate: Option<Percent>,
+        /// The share of packets with a flipped bit
+        #[arg(long, value_name = "PERCENT")]
+        #[serde(skip_serializing_if = "Option::is_none")]
+        corrupt: Option<Percent>,
+        /// The share of packets to send at once, ahead of delayed ones
+        #[arg(long, value_name = "PERCENT")]
+        #[serde(skip_serializing_if = "Option::is_none")]
+        reorder: Option<Percent>,
+    }
 }
 
 /// The longest jitter: the kernel takes no more nanoseconds than a signed 32-bit number holds

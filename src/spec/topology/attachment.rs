@@ -232,23 +232,30 @@ impl Source for Field<'_> {
     }
 }
 
-/// Reads the keys that are options of `attach`. One with a mistake keeps its default.
+/// Sets an option from its key. After a mistake the option keeps its default.
+fn read_option(options: &mut impl Options, arg: &Arg, found: &Fields<'_>, problems: &mut Problems) {
+    let key = arg.get_long().unwrap_or_default();
+    if found.node(key).is_some() {
+        let _ = options.set(
+            arg,
+            &mut Field {
+                found,
+                arg,
+                key,
+                problems,
+            },
+        );
+    }
+}
+
 fn config(found: &Fields<'_>, problems: &mut Problems) -> LinkConfig {
     let mut config = LinkConfig::default();
     for (arg, key, _) in OPTIONS.iter() {
         match key.as_str() {
-            _ if found.node(key).is_none() => {}
+            // Files have their own message for a bad number, and may give sysctls as a mapping.
             "metric" => config.metric = found.parsed(key, problems, number),
             "sysctl" => config.sysctls = sysctls(found, problems),
-            _ => {
-                let mut field = Field {
-                    found,
-                    arg,
-                    key,
-                    problems,
-                };
-                let _ = config.set(arg, &mut field);
-            }
+            _ => read_option(&mut config, arg, found, problems),
         }
     }
     if config.vlan.is_some() && config.trunk.is_some() {
@@ -308,17 +315,10 @@ fn shape(found: &Fields<'_>, key: &str, problems: &mut Problems) -> Option<Shape
     let before = problems.count();
     let keys = Shape::names().map(|name| Key { name, plural: None });
     let found = fields(node, &path, &keys, problems)?;
-    let shape = Shape {
-        rate: found.one("rate", problems),
-        burst: found.one("burst", problems),
-        latency: found.one("latency", problems),
-        delay: found.one("delay", problems),
-        jitter: found.one("jitter", problems),
-        loss: found.one("loss", problems),
-        duplicate: found.one("duplicate", problems),
-        corrupt: found.one("corrupt", problems),
-        reorder: found.one("reorder", problems),
-    };
+    let mut shape = Shape::default();
+    for arg in Shape::augment_args(Command::new("shape")).get_arguments() {
+        read_option(&mut shape, arg, &found, problems);
+    }
     if problems.count() > before {
         return None;
     }
