@@ -22,7 +22,6 @@ const MOST_ADDRESSES: usize = 124;
 pub struct Attachment {
     /// The network namespace.
     pub target: Target,
-    /// The link to connect to.
     pub link: LinkSpec,
     /// The addresses in the order given.
     pub addresses: Vec<AddressSpec>,

@@ -85,11 +85,9 @@ pub struct SegmentBridge {
     pub link: LinkSpec,
     /// Addresses of the host on it.
     pub addresses: Vec<StaticAddress>,
-    /// Its MTU.
     pub mtu: Option<Mtu>,
     /// Links of the host that become its ports.
     pub ports: Vec<IfName>,
-    /// Whether the spanning tree runs.
     pub stp: bool,
     /// Whether it has VLAN filtering from the start.
     pub vlan_filtering: bool,
@@ -98,7 +96,6 @@ pub struct SegmentBridge {
 }
 
 impl SegmentBridge {
-    /// Whether it is one of Open vSwitch.
     pub fn is_ovs(&self) -> bool {
         match self.link.kind {
             None => is_ovs_name(&self.link.name),
@@ -131,13 +128,10 @@ impl SegmentBridge {
 /// Everything that one service of a project asks for, each part well-formed by itself.
 #[derive(Debug, Clone)]
 pub struct Segment {
-    /// The bridge.
     pub bridge: Option<SegmentBridge>,
-    /// The network.
     pub network: Option<(NetworkName, NetworkSpec)>,
     /// The VLAN of the bridge that the network and the tunnel are in.
     pub vlan: Option<VlanId>,
-    /// The tunnel.
     pub tunnel: Option<TunnelSpec>,
     /// The addresses to reserve.
     pub addresses: Vec<Reservation>,
@@ -222,12 +216,10 @@ impl Segment {
         Ok(())
     }
 
-    /// The name of its bridge.
     pub fn bridge_name(&self) -> Option<&IfName> {
         self.bridge.as_ref().map(|bridge| &bridge.link.name)
     }
 
-    /// The subnets of its network.
     pub fn subnets(&self) -> &[IpNetwork] {
         self.network
             .as_ref()

@@ -142,7 +142,6 @@ macro_rules! name {
         pub struct $name(String);
 
         impl $name {
-            /// The name as text.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -187,7 +186,6 @@ macro_rules! words {
             /// All of them, in the order that help lists them.
             pub const ALL: [Self; [$($word),+].len()] = [$(Self::$variant),+];
 
-            /// The word for it.
             pub fn word(self) -> &'static str {
                 match self {
                     $(Self::$variant => $word,)+

@@ -16,7 +16,6 @@ impl IfName {
     /// IFNAMSIZ less the terminating NUL, in bytes.
     pub const LONGEST: usize = 15;
 
-    /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -77,10 +77,8 @@ impl IpoibMode {
 /// The options of a child of an InfiniBand NIC; the parent's are the defaults.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ipoib {
-    /// Its partition.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub pkey: Option<Pkey>,
-    /// How it sends.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub mode: Option<IpoibMode>,
 }

@@ -62,7 +62,6 @@ pub struct AddressRange {
 }
 
 impl AddressRange {
-    /// Whether the range holds `ip`.
     pub fn contains(&self, ip: IpAddr) -> bool {
         self.first.is_ipv4() == ip.is_ipv4() && self.first <= ip && ip <= self.last
     }

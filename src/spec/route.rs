@@ -48,7 +48,6 @@ impl RouteSpec {
         *self == Self::new(self.destination, self.via)
     }
 
-    /// Whether this is a default route.
     pub fn is_default(&self) -> bool {
         self.destination.prefix() == 0
     }

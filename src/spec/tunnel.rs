@@ -79,7 +79,6 @@ impl TunnelKind {
 /// The parameters of a tunnel in the kernel, without the device below it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Encap {
-    /// How packets get over.
     pub kind: TunnelKind,
     /// This host's end.
     pub local: Option<IpAddr>,
@@ -92,7 +91,6 @@ pub struct Encap {
     pub ttl: u8,
     /// The outer packets' type of service; 1 for that of the inner one.
     pub tos: u8,
-    /// The UDP port.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub port: Option<u16>,
     /// Whether it learns from frames which host has a MAC.

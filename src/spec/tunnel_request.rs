@@ -15,9 +15,7 @@ use crate::error::{Error, Result};
 /// Everything `netpipe tunnel add` was asked for, each part well-formed by itself.
 #[derive(Debug, Clone)]
 pub struct TunnelSpec {
-    /// How packets get over.
     pub kind: TunnelKind,
-    /// The link's name.
     pub name: IfName,
     /// This host's end; the address that the route to the other one prefers if none.
     pub local: Option<IpAddr>,
@@ -35,7 +33,6 @@ pub struct TunnelSpec {
     pub ttl: u8,
     /// The outer packets' type of service; 1 for that of the inner one.
     pub tos: u8,
-    /// The UDP port.
     pub port: Option<UdpPort>,
     /// The MTU; what the underlay leaves if none.
     pub mtu: Option<Mtu>,

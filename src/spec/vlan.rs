@@ -17,7 +17,6 @@ impl VlanId {
     /// The largest number that a VLAN can have.
     pub const LAST: u16 = 4094;
 
-    /// The number.
     pub fn get(self) -> u16 {
         self.0
     }
@@ -133,7 +132,6 @@ pub struct Trunk {
 }
 
 impl Trunk {
-    /// The VLANs that are tagged.
     pub fn tagged(&self) -> &VlanSet {
         &self.tagged
     }
@@ -257,12 +255,10 @@ impl PortVlans {
         default_pvid.map(Self::access).unwrap_or_default()
     }
 
-    /// Whether it is in a VLAN.
     pub fn contains(&self, id: VlanId) -> bool {
         self.tagged.contains(id) || self.untagged.contains(id)
     }
 
-    /// Whether it is in none.
     pub fn is_empty(&self) -> bool {
         self.tagged.is_empty() && self.untagged.is_empty()
     }
@@ -328,7 +324,6 @@ impl VlanSet {
         (usize::from(number / 64), 1 << (number % 64))
     }
 
-    /// Whether a VLAN is in it.
     pub fn contains(&self, id: VlanId) -> bool {
         let (word, bit) = Self::place(id);
         self.0[word] & bit != 0
@@ -342,7 +337,6 @@ impl VlanSet {
         new
     }
 
-    /// Takes a VLAN out.
     pub fn remove(&mut self, id: VlanId) {
         let (word, bit) = Self::place(id);
         self.0[word] &= !bit;
@@ -381,7 +375,6 @@ impl VlanSet {
         self.without(other).is_empty()
     }
 
-    /// Whether it has no VLAN.
     pub fn is_empty(&self) -> bool {
         self.0.iter().all(|word| *word == 0)
     }

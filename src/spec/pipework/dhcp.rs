@@ -7,7 +7,6 @@ use crate::error::{Error, Result};
 /// A DHCP client as the command line describes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DhcpWords {
-    /// The options for the client.
     pub options: DhcpOptions,
     /// Whether it stays and renews the lease: `-f`.
     pub stays: bool,
@@ -39,7 +38,6 @@ enum Means {
     V6,
     /// The host name that it sends.
     Hostname,
-    /// The client id.
     ClientId,
     /// How many seconds it waits.
     Timeout,

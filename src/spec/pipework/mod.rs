@@ -37,7 +37,6 @@ pub enum Line {
 /// A program to be run in a container's network.
 #[derive(Debug, Clone)]
 pub struct Run {
-    /// The container.
     pub guest: Target,
     /// The program and its arguments.
     pub command: Vec<OsString>,
@@ -46,7 +45,6 @@ pub struct Run {
 /// A command line that was read, and what of it was left out.
 #[derive(Debug, Clone)]
 pub struct Parsed {
-    /// The request.
     pub line: Line,
     /// Warnings about words without an equivalent.
     pub warnings: Vec<String>,
@@ -219,7 +217,6 @@ impl Family {
         }
     }
 
-    /// Whether it is IPv4.
     fn is_v4(self) -> bool {
         self == Self::V4
     }

@@ -41,7 +41,6 @@ pub enum Found {
 /// The parts of the request, each well-formed by itself.
 #[derive(Debug, Clone)]
 pub struct Plug {
-    /// The link.
     pub link: HostLink,
     direct: bool,
     options: Options,
@@ -54,7 +53,6 @@ pub struct Plug {
 /// Resolves pipework's link argument on this host.
 #[derive(Debug, Clone)]
 pub struct Meaning {
-    /// The request.
     pub request: Attachment,
     /// Whether its DHCP client is to stay and renew the lease.
     pub stays: bool,

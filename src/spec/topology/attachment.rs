@@ -55,11 +55,9 @@ const ORDER: &str = "link ifname address reserved dhcp-client-id dhcp-hostname d
 /// One attachment of a file.
 #[derive(Debug, Clone)]
 pub struct AttachmentItem {
-    /// Where it is in the file.
     pub spot: Spot,
     /// Its name in messages, such as `attachments.web[0]`.
     pub path: String,
-    /// Its link.
     pub link: LinkArg,
     /// The rest of the request. Its link is the one of `link` only where that says all.
     pub request: Attachment,

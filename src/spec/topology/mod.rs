@@ -38,18 +38,14 @@ name! {
 pub struct Topology {
     /// The topology's name: the records of its objects have it.
     pub name: Option<TopologyName>,
-    /// Registered networks.
     pub networks: Vec<NetworkItem>,
-    /// Bridges.
     pub bridges: Vec<BridgeItem>,
-    /// Tunnels to other hosts.
     pub tunnels: Vec<TunnelItem>,
     /// Attachments, those of one target in the order of the file.
     pub attachments: Vec<AttachmentItem>,
 }
 
 impl Topology {
-    /// Reads a file.
     pub fn parse(text: &str) -> Result<Self, Problems> {
         let mut problems = Problems::default();
         let root = tree::parse(text, &mut problems);

@@ -7,7 +7,6 @@ use crate::error::{Error, Result};
 /// A place in a file, both counted from one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Spot {
-    /// The line.
     pub line: usize,
     /// The character in it.
     pub column: usize,
@@ -22,7 +21,6 @@ impl fmt::Display for Spot {
 /// One thing that is wrong.
 #[derive(Debug)]
 pub struct Problem {
-    /// Where it is.
     pub spot: Spot,
     /// Which part of the topology that is, such as `attachments.web[0].mtu`; empty for the
     /// file as a whole.
@@ -53,7 +51,6 @@ pub struct Problems {
 }
 
 impl Problems {
-    /// Adds one.
     pub fn add(&mut self, spot: Spot, path: &str, error: Error) {
         self.add_with(spot, path, || error);
     }
@@ -76,12 +73,10 @@ impl Problems {
         read.map_err(|error| self.add(spot, path, error)).ok()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.all.is_empty()
     }
 
-    /// How many there are.
     pub fn count(&self) -> usize {
         self.all.len() + self.left_out
     }

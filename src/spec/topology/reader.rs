@@ -52,7 +52,6 @@ pub(super) fn nearest<'w>(word: &str, known: impl Iterator<Item = &'w str>) -> O
 
 /// A mapping with the keys it may have.
 pub(super) struct Fields<'n> {
-    /// Where it is.
     pub spot: Spot,
     /// Its name in messages.
     pub path: String,

@@ -37,9 +37,7 @@ pub(super) static TUNNEL: Keys = Keys::new(|| {
 /// A network of a file.
 #[derive(Debug, Clone)]
 pub struct NetworkItem {
-    /// Where it is.
     pub spot: Spot,
-    /// Its name.
     pub name: NetworkName,
     /// Its properties, some of which a served network may leave open.
     pub request: NetworkRequest,
@@ -48,21 +46,14 @@ pub struct NetworkItem {
 /// A bridge of a file.
 #[derive(Debug, Clone)]
 pub struct BridgeItem {
-    /// Where it is.
     pub spot: Spot,
-    /// Its name.
     pub name: IfName,
-    /// Whether it is one of Open vSwitch.
     pub ovs: bool,
-    /// Where that switches.
     pub datapath: Option<Datapath>,
     /// Addresses of the host on it.
     pub addresses: Vec<ipnetwork::IpNetwork>,
-    /// Its MTU.
     pub mtu: Option<Mtu>,
-    /// Its MAC.
     pub mac: Option<MacSpec>,
-    /// Whether the spanning tree runs.
     pub stp: bool,
     /// The VLAN protocol, if VLAN filtering is to be on.
     pub vlans: Option<VlanProtocol>,
@@ -73,7 +64,6 @@ pub struct BridgeItem {
 /// A port of a bridge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PortItem {
-    /// The link.
     pub name: IfName,
     /// Whether the bridge takes its addresses and routes; none if it is to be a port and no
     /// more, as with `bridge add --port`.
@@ -85,9 +75,7 @@ pub struct PortItem {
 /// A tunnel of a file.
 #[derive(Debug, Clone)]
 pub struct TunnelItem {
-    /// Where it is.
     pub spot: Spot,
-    /// Its properties.
     pub spec: TunnelSpec,
     /// Further hosts that get what is for everybody.
     pub peers: Vec<std::net::IpAddr>,

@@ -25,7 +25,6 @@ const MOST_NODES: usize = 1 << 19;
 pub(super) struct Node {
     /// Where it begins.
     pub spot: Spot,
-    /// Its value.
     pub value: Value,
     /// Whether it is a bare `<<`. In quotes that is a text like any other, such as a link's name.
     merges: bool,
@@ -38,7 +37,6 @@ pub(super) enum Value {
     Empty,
     /// A text, a number or a word.
     Text(String),
-    /// A list.
     List(Vec<Rc<Node>>),
     /// A mapping, in the order of the file; no key is there twice.
     Map(Vec<Entry>),
@@ -59,9 +57,7 @@ impl Value {
 pub(super) struct Entry {
     /// Where the key is.
     pub spot: Spot,
-    /// The key.
     pub key: String,
-    /// The value.
     pub node: Rc<Node>,
 }
 

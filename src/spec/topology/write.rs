@@ -9,9 +9,7 @@ use crate::spec::listed;
 /// A part of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Part {
-    /// A value.
     Text(String),
-    /// A list.
     List(Vec<Part>),
     /// A mapping, in order.
     Map(Vec<(String, Part)>),
@@ -22,18 +20,15 @@ pub enum Part {
 pub struct Fill(Vec<(String, Part)>);
 
 impl Fill {
-    /// An empty one.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a part.
     #[allow(clippy::needless_pass_by_value)] // Whatever can be written, owned or not.
     pub fn part(&mut self, key: impl ToString, part: Part) {
         self.0.push((key.to_string(), part));
     }
 
-    /// Adds a value.
     #[allow(clippy::needless_pass_by_value)] // As above.
     pub fn value(&mut self, key: &str, value: impl ToString) {
         self.part(key, Part::Text(value.to_string()));
@@ -84,7 +79,6 @@ impl Fill {
         self.0.sort_by_cached_key(|(key, _)| rank(key));
     }
 
-    /// Whether nothing is in it.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -97,7 +91,6 @@ impl From<Fill> for Part {
 }
 
 impl Part {
-    /// The file.
     pub fn to_yaml(&self) -> String {
         let mut out = String::new();
         self.write(&mut out, 0, false);
