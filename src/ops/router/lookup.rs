@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::{leg, tenant};
+use super::leg;
 use crate::error::{Error, Result};
 use crate::ops::Context;
+use crate::registry::record::AttachmentRecord;
 use crate::resolve::router::{Gateway, find};
 use crate::router::{self, Networks, names};
 use crate::spec::{IfName, NetworkName, TenantName};
@@ -57,7 +58,31 @@ pub fn open_router(ctx: &Context, tenant: &TenantName) -> Result<Option<Netns>> 
 
 /// Whether the host should have a tenant's router now.
 pub fn needs_router(ctx: &Context, tenant: &TenantName) -> Result<bool> {
-    Ok(ctx.overlay().is_none() || tenant::is_needed(ctx, &networks(ctx)?, tenant)?)
+    Ok(ctx.overlay().is_none() || is_needed(ctx, &networks(ctx)?, tenant)?)
+}
+
+/// Whether this host needs a tenant's router. In a fabric that is so only with the tenant's containers, or
+/// with a bridge of somebody's choice that may have its machines behind it.
+pub(super) fn is_needed(ctx: &Context, served: &Networks, tenant: &TenantName) -> Result<bool> {
+    let (Some(_), Some(number)) = (&served.overlay, served.tenants.get(tenant)) else {
+        return Ok(true);
+    };
+    let registry = ctx.registry()?;
+    let specs = served.networks_of(tenant);
+    for bridge in specs.filter_map(|(_, spec)| spec.bridge.as_ref()) {
+        let is_its = |record: &AttachmentRecord| record.tenant.as_ref() == Some(tenant);
+        if leg::is_chosen(ctx, bridge)? || !registry.users_where(bridge, is_its)?.is_empty() {
+            return Ok(true);
+        }
+    }
+    registry.link_is_used(&names::uplink(*number))
+}
+
+/// Whether this host of a fabric has a tenant's router without needing it.
+pub(super) fn is_idle(ctx: &Context, served: &Networks, tenant: &TenantName) -> Result<bool> {
+    Ok(served.overlay.is_some()
+        && open_router(ctx, tenant)?.is_some()
+        && !is_needed(ctx, served, tenant)?)
 }
 
 pub fn open_hub(ctx: &Context) -> Result<Option<Netns>> {

@@ -152,11 +152,11 @@ fn unused_router(ctx: &Context, tenant: &TenantName, force: bool) -> Result<bool
         let leeway = if force { Leeway::Force } else { Leeway::None };
         return gateways(ctx, Some(tenant), None, &[], leeway);
     }
-    if !tenant::is_idle(ctx, &served, tenant)? {
+    if !lookup::is_idle(ctx, &served, tenant)? {
         return Ok(false);
     }
     let (mut served, _locks) = lock(ctx, Some(tenant), &[])?;
-    if !tenant::is_idle(ctx, &served, tenant)? {
+    if !lookup::is_idle(ctx, &served, tenant)? {
         return Ok(false);
     }
     let networks = served.networks_of(tenant);

@@ -40,30 +40,6 @@ pub(super) fn seems_whole(ctx: &Context, served: &Networks, tenant: &TenantName)
     Ok(table.is_some_and(|found| found.difference(&wanted.table).is_none()))
 }
 
-/// Whether this host needs a tenant's router. In a fabric that is so only with the tenant's containers, or
-/// with a bridge of somebody's choice that may have its machines behind it.
-pub(super) fn is_needed(ctx: &Context, served: &Networks, tenant: &TenantName) -> Result<bool> {
-    let (Some(_), Some(number)) = (&served.overlay, served.tenants.get(tenant)) else {
-        return Ok(true);
-    };
-    let registry = ctx.registry()?;
-    let specs = served.networks_of(tenant);
-    for bridge in specs.filter_map(|(_, spec)| spec.bridge.as_ref()) {
-        let is_its = |record: &AttachmentRecord| record.tenant.as_ref() == Some(tenant);
-        if leg::is_chosen(ctx, bridge)? || !registry.users_where(bridge, is_its)?.is_empty() {
-            return Ok(true);
-        }
-    }
-    registry.link_is_used(&names::uplink(*number))
-}
-
-/// Whether this host of a fabric has a tenant's router without needing it.
-pub(super) fn is_idle(ctx: &Context, served: &Networks, tenant: &TenantName) -> Result<bool> {
-    Ok(served.overlay.is_some()
-        && lookup::open_router(ctx, tenant)?.is_some()
-        && !is_needed(ctx, served, tenant)?)
-}
-
 /// What a plan may do beyond keeping a router as it should be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Leeway {
@@ -86,7 +62,7 @@ pub(super) fn plan(
     let store = ctx.store_id()?;
     let (name, mark) = (names::netns(tenant, store), names::mark(tenant, store));
     let mut open = OpenRouter::open(&name)?;
-    if open.is_none() && leeway != Leeway::Make && !is_needed(ctx, served, tenant)? {
+    if open.is_none() && leeway != Leeway::Make && !lookup::is_needed(ctx, served, tenant)? {
         return Ok(Vec::new());
     }
     // The kernel is read before the records, so what a command has made meanwhile has its record.

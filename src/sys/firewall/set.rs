@@ -271,3 +271,28 @@ pub struct Edit {
     pub gone: Vec<Element>,
     pub new: Vec<Element>,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Hosts upgrade in place, so the maps of published ports keep the encoding of the released versions.
+    #[test]
+    fn each_part_of_a_concatenation_fills_whole_registers() {
+        let parts = [Type::Address(Family::V4), Type::Protocol, Type::Port];
+        let number = 7 << 12 | 12 << 6 | 13;
+        assert_eq!(layout(&parts), (number, 12));
+        assert_eq!(layout(&[Type::Port]), (13, 2));
+        assert_eq!(types(number), Some(parts.into()));
+        assert_eq!(types(number << TYPE_BITS | 9), None);
+
+        let address = Value::Address([10, 0, 0, 2].into());
+        let values = [address, Value::Protocol(17), Value::Port(0x1f90)];
+        let mut data = Writer::default();
+        write_values(&values, &mut data);
+        let bytes = [10, 0, 0, 2, 17, 0, 0, 0, 0x1f, 0x90, 0, 0];
+        assert_eq!(Attributes(&data.0).find(NFTA_DATA_VALUE), Some(&bytes[..]));
+        let read = read_values(&parts, Attributes(&data.0));
+        assert_eq!(read, Some(values.into()));
+    }
+}
