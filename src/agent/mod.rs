@@ -7,7 +7,6 @@ pub mod dns;
 mod inbox;
 mod mesh;
 pub mod metrics;
-pub mod plugin;
 #[cfg(feature = "cluster")]
 pub mod proxy;
 mod queue;

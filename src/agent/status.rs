@@ -13,12 +13,12 @@ use std::time::Duration;
 
 use super::inbox::{Key, locked};
 use super::queue::Notice;
+use crate::engines::docker::kept;
 use crate::error::{Context, Result};
 use crate::ops::context::Settings;
 use crate::ops::context::agent::{self, Event, Problem, Status, What};
 use crate::ops::context::pause;
 use crate::ops::dns;
-use crate::ops::docker::kept;
 use crate::registry::lease::now;
 use crate::registry::record::Owner;
 use crate::resolve::awake;

@@ -6,7 +6,8 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use super::output::Output;
 use super::{Global, Run, metrics};
-use crate::agent::{self, dns, plugin};
+use crate::agent::{self, dns};
+use crate::engines::docker::server;
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::context::Settings;
@@ -109,8 +110,8 @@ impl Agent {
                 if out.is_json() {
                     telemetry::collected("warn", Output::log_line);
                 }
-                let settings = self.prepare(global, out).inspect_err(plugin::refuse)?;
-                let served = plugin::start(&settings, self.docker_plugin.as_deref())?;
+                let settings = self.prepare(global, out).inspect_err(server::refuse)?;
+                let served = server::start(&settings, self.docker_plugin.as_deref())?;
                 let interrupt = Interrupt::install()?;
                 #[cfg(feature = "cluster")]
                 let state_dir = settings.state_dir.clone();

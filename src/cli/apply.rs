@@ -6,10 +6,10 @@ use serde_json::{Value, json};
 use super::output::{Output, Tone};
 use super::topology::FileOptions;
 use super::{Run, attach, plan};
+use crate::engines::docker::kept;
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::dhcp::hold;
-use crate::ops::docker::kept;
 use crate::topology::apply::{self, Action, Change, Fate, Report, Sort};
 
 /// Create what a topology file describes

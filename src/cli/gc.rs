@@ -4,6 +4,7 @@ use clap::Args;
 
 use super::Run;
 use super::output::Output;
+use crate::engines::docker::holder;
 use crate::error::Result;
 use crate::exec::pretend;
 use crate::ops::Context;
@@ -35,10 +36,11 @@ impl Run for Gc {
             pretend::start();
         }
         let bar = out.progress(usize::MAX, "collecting");
-        let outcome = reconcile::gc(ctx, self.force, |nth, total| {
+        let mut outcome = reconcile::gc(ctx, self.force, |nth, total| {
             bar.set_length(total as u64);
             bar.set_position(nth as u64);
         })?;
+        holder::gc(ctx, &mut outcome)?;
         bar.finish_and_clear();
         let errors: Vec<_> = outcome.errors.iter().map(ToString::to_string).collect();
         let (done, would) = match self.dry_run {

@@ -9,10 +9,10 @@ use serde_json::json;
 use super::output::{Output, columns};
 use super::view::{listed, view};
 use super::{Run, by, ip};
+use crate::engines::docker::kept;
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::stray;
-use crate::ops::docker::kept;
 use crate::ops::ipam::network;
 use crate::spec::{
     self, AddressRange, IfName, NetworkName, NetworkRequest, NetworkSpec, TenantName, VlanChoice,

@@ -6,10 +6,10 @@ use serde_json::json;
 use super::output::{Output, columns};
 use super::view::{AttachmentView, listed, view};
 use super::{Run, network};
+use crate::engines::docker::kept;
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::attachment::stray;
-use crate::ops::docker::kept;
 use crate::ops::ipam::tenant;
 use crate::spec::{IfName, NetworkName, Publish, TenantName};
 

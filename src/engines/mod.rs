@@ -1,5 +1,6 @@
 //! The protocols of container engines: each turns a call into a typed request, and returns the answer.
 
+mod bridge;
 mod builtin;
 mod cni;
 pub mod compose;

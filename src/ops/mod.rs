@@ -5,7 +5,6 @@ pub mod attachment;
 pub mod compose;
 pub mod context;
 pub mod dns;
-pub mod docker;
 pub mod firewall;
 pub mod hints;
 pub mod host;

@@ -150,8 +150,7 @@ impl Kind {
                 orphans::links(ctx, force, pruned)?;
                 ovs_orphans::collect(ctx, force, pruned)?;
                 orphans::rules(ctx, pruned)?;
-                orphans::addresses(ctx, pruned)?;
-                orphans::kept_addresses(ctx, pruned)
+                orphans::addresses(ctx, pruned)
             }
             _ => Ok(()),
         }

@@ -12,7 +12,6 @@ use crate::ops::Context;
 use crate::ops::attachment::stray;
 use crate::ops::context::links;
 use crate::ops::context::undo::done;
-use crate::ops::docker::holder;
 use crate::ops::host::bridge::host_bridge;
 use crate::ops::host::tunnel;
 use crate::plan::nic_step::NicStep;
@@ -436,24 +435,6 @@ pub fn addresses(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
         );
     }
     Ok(())
-}
-
-/// Frees the addresses that removed containers keep in Docker's networks, without the agent's grace.
-pub fn kept_addresses(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
-    let mut free = || {
-        for id in holder::removed(ctx)? {
-            for (network, (ip, one)) in holder::forget(ctx, &id)? {
-                let name = shown(&one.name);
-                let what =
-                    format!("address {ip} of {network}: freed, its container {name} is gone");
-                pruned.done.push(what);
-            }
-        }
-        Ok(())
-    };
-    let outcome = free();
-    pruned.errors.extend(outcome.err());
-    ctx.interrupt.check()
 }
 
 #[cfg(test)]

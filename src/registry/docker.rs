@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
+use super::record::{AttachmentRecord, EngineNetwork};
 use super::single::Single;
 use super::{Registry, keys};
 use crate::error::Result;
@@ -70,6 +71,14 @@ impl DockerNetwork {
 impl Single for DockerNetwork {
     fn key(&self) -> Vec<u8> {
         keys::docker_network(&self.host, &self.id)
+    }
+}
+
+impl AttachmentRecord {
+    /// Whether the attachment is an endpoint of a Docker network.
+    pub fn is_dockers(&self) -> bool {
+        let network = self.engine_network.as_ref();
+        network.is_some_and(EngineNetwork::is_dockers)
     }
 }
 

@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::timeout;
 
-use crate::ops::dns::docker::Sandbox;
+use crate::ops::dns::sandbox::Sandbox;
 use crate::ops::dns::{DATAGRAM, Message, SMALLEST, Upstream, Verdict};
 
 /// The least time for which a server is heard. A libc with a shorter one takes a late answer during

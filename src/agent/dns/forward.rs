@@ -14,7 +14,7 @@ use super::exchange::{Peer, Told};
 use super::limits;
 use crate::agent::inbox::locked;
 use crate::agent::quota::Quota;
-use crate::ops::dns::docker::Sandbox;
+use crate::ops::dns::sandbox::Sandbox;
 use crate::ops::dns::{self, Account, Message, Upstream, Verdict};
 
 const PORT: u16 = 53;

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 
 use crate::ops::context::agent::{Event, What};
-use crate::ops::docker::network::is_dockers;
 use crate::registry::found;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::Mac;
@@ -34,7 +33,7 @@ impl Attachments {
                     .extend(connected.map(|it| (key.to_vec(), it)));
                 return None;
             }
-            (_, Some(now)) if connected != Some(place(&now)) && !is_dockers(&now) => {
+            (_, Some(now)) if connected != Some(place(&now)) && !now.is_dockers() => {
                 (What::Attached, now)
             }
             (before, None) if connected.is_some() && renamed != Some(before.mac) => {

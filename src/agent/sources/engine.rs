@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use crate::agent::inbox::{GRACE, Hint, Inbox, Key};
 use crate::agent::status::Reporter;
+use crate::engines::docker::addresses;
 use crate::ops::context::agent::{self, What};
-use crate::ops::docker::ipam;
 use crate::reconcile::Topic;
 use crate::resolve::events::{self, Event};
 use crate::resolve::{awake, endpoint};
@@ -39,7 +39,7 @@ pub fn start(socket: PathBuf, inbox: Arc<Inbox>, reporter: Arc<Reporter>) {
 /// A container waits for its links, so its keys run at once.
 fn queue(socket: &Path, event: Event, inbox: &Inbox) {
     if !endpoint::is_podmans(socket) {
-        ipam::docker_answers(event != Event::Gone);
+        addresses::docker_answers(event != Event::Gone);
     }
     inbox.add(Key::Services(socket.into()), SERVICES);
     let endpoints = |id: String, hint| {
@@ -58,7 +58,7 @@ fn queue(socket: &Path, event: Event, inbox: &Inbox) {
             endpoints(id, Hint::Started);
         }
         Event::Changed { id } => endpoints(id, Hint::Changed),
-        Event::Joined { id } if ipam::has_given() => endpoints(id, Hint::Changed),
+        Event::Joined { id } if addresses::has_given() => endpoints(id, Hint::Changed),
         Event::Removed { id } => {
             let topics = BTreeSet::from([Topic::Container(id.clone())]);
             inbox.publish(&topics);

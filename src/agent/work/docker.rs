@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use super::Work;
 use crate::agent::inbox::{Hint, Key, locked};
 use crate::agent::queue::Outcome;
+use crate::engines::docker::holder::{self, Unused};
+use crate::engines::docker::{addresses, dns, links, reboot};
 use crate::error::{Error, Kind, Result};
+use crate::ops::Context;
 use crate::ops::context::agent::{Event, What};
-use crate::ops::docker::holder::{self, Unused};
-use crate::ops::docker::{ipam, network, reboot};
-use crate::ops::{Context, dns};
 use crate::resolve::awake;
 
 /// The time in which Docker takes a link or address that it asked for, unless it was killed.
@@ -68,13 +68,13 @@ pub(super) fn engine(work: &Work, socket: &Path) -> Result<Outcome> {
 
 fn catch_up(work: &Work, ctx: &Context, socket: &Path) -> Result<Outcome> {
     let mut now = Unclaimed::default();
-    if network::is_any(ctx)? {
+    if links::is_any(ctx)? {
         let listed = ctx.engine()?.listed(&ctx.interrupt).ok_or_else(silent)?;
-        for container in network::out_of_sync(ctx, &listed)? {
+        for container in links::out_of_sync(ctx, &listed)? {
             let key = Key::Endpoints(socket.into(), container);
             work.inbox.add(key, Duration::ZERO);
         }
-        now.endpoints = network::unclaimed(ctx, &listed)?;
+        now.endpoints = links::unclaimed(ctx, &listed)?;
     }
     if let Some(paused) = work.paused(&[])? {
         return Ok(paused);
@@ -88,7 +88,7 @@ fn catch_up(work: &Work, ctx: &Context, socket: &Path) -> Result<Outcome> {
     let is_overdue = |endpoint: &mut String| overdue.endpoints.contains(endpoint);
     for endpoint in now.endpoints.extract_if(.., is_overdue) {
         let mut own = ctx.anew(ctx.interrupt.clone())?;
-        let removed = network::disconnect(&mut own, &endpoint);
+        let removed = links::disconnect(&mut own, &endpoint);
         work.finish(&own, removed)?;
     }
     let mut unused = overdue.addresses;
@@ -146,10 +146,10 @@ pub(super) fn sync(work: &Work, ctx: &Context, container: &str, hint: Hint) -> R
     if hint == Hint::Changed && !ctx.engine()?.runs(container, &ctx.interrupt)? {
         return Ok(());
     }
-    let all = network::sync(ctx, container)?;
+    let all = links::sync(ctx, container)?;
     let has_new_link = hint == Hint::Nothing || all.iter().any(Result::is_ok);
     let mut outcome = match has_new_link || hint == Hint::Changed {
-        true => dns::docker::follow(ctx, container, has_new_link),
+        true => dns::follow(ctx, container, has_new_link),
         false => Ok(()),
     };
     for synced in all {
@@ -165,7 +165,7 @@ pub(super) fn sync(work: &Work, ctx: &Context, container: &str, hint: Hint) -> R
             Err(error) => outcome = Err(error),
         }
     }
-    outcome.and(ipam::name_addresses(ctx, container))
+    outcome.and(addresses::name_addresses(ctx, container))
 }
 
 /// Frees the addresses that a removed container has kept in Docker's networks.

@@ -9,8 +9,8 @@ use std::time::Duration;
 use super::Work;
 use crate::agent::inbox::{Key, locked};
 use crate::agent::queue::Outcome;
+use crate::engines::docker::kept;
 use crate::error::{Kind, Result};
-use crate::ops::docker::kept;
 use crate::spec::NetworkName;
 
 #[derive(Default)]

@@ -10,7 +10,6 @@ use crate::agent::status::Subject;
 use crate::error::{Kind, Result};
 use crate::ops::attachment::check::Checker;
 use crate::ops::context::agent::What;
-use crate::ops::docker::network;
 use crate::ops::targets::target_state::{self, TargetState};
 use crate::ops::{Context, router};
 use crate::reconcile::{self, Diff, Id, Object, Remedy, Removal};
@@ -47,7 +46,7 @@ fn action(diff: &Diff, record: Option<&AttachmentRecord>, boot_id: &str) -> Opti
         (Remedy::Prune, None) => Action::Prune,
         // An engine that connects its containers itself asks for the same addresses after a boot.
         (Remedy::Prune, Some(one))
-            if one.sandbox.is_some() && one.boot_id != boot_id && !network::is_dockers(one) =>
+            if one.sandbox.is_some() && one.boot_id != boot_id && !one.is_dockers() =>
         {
             return None;
         }
@@ -60,7 +59,7 @@ fn action(diff: &Diff, record: Option<&AttachmentRecord>, boot_id: &str) -> Opti
 /// The engines that have to be asked about an attachment.
 fn engines(ctx: &Context, record: &AttachmentRecord) -> Vec<PathBuf> {
     let mut ends: Vec<_> = record.far().into_iter().chain([record.clone()]).collect();
-    ends.retain(|end| is_container(end) && (end.sandbox.is_none() || network::is_dockers(end)));
+    ends.retain(|end| is_container(end) && (end.sandbox.is_none() || end.is_dockers()));
     let default = || ctx.engine().map(|one| one.address()).unwrap_or_default();
     let sockets = ends
         .into_iter()
@@ -152,7 +151,7 @@ pub(super) fn reconcile(work: &Work, id: &Id, subject: &mut Subject) -> Result<O
     if let Some(paused) = work.paused(&reconcile::names(&ctx, &*object))? {
         return Ok(paused);
     }
-    if let Some(record) = object.attachment().filter(|one| network::is_dockers(one))
+    if let Some(record) = object.attachment().filter(|one| one.is_dockers())
         && action == Action::Repair
     {
         // Docker may be taking the link away. It answers when it has, and the record goes then.
@@ -210,7 +209,7 @@ fn act(work: &Work, ctx: &Context, id: &Id, seen: Action, subject: &Subject) -> 
             Ok(Outcome::Failed(differences))
         }
         Action::Prune | Action::PruneAfterGrace => {
-            let of_docker = object.attachment().filter(|one| network::is_dockers(one));
+            let of_docker = object.attachment().filter(|one| one.is_dockers());
             let engines = of_docker.map(|record| engines(ctx, record));
             match object.prune(ctx)? {
                 Some(Removal::Released(why)) => report(What::Released, why),

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 
+use super::links as networks;
 use super::options::Wanted;
 use super::served;
 use crate::engines::builtin::first_of;
@@ -19,7 +20,6 @@ use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::address::{neighbours, occupied};
 use crate::ops::context::links;
-use crate::ops::docker::network as networks;
 use crate::ops::ipam::network::{self, Meant};
 use crate::registry::docker::DockerNetwork;
 use crate::spec::{IfName, LinkArg, LinkKind};

@@ -9,11 +9,11 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
+use super::links as networks;
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::context::undo::done;
-use crate::ops::docker::network as networks;
 use crate::ops::targets::site::Site;
 use crate::plan::Step;
 use crate::resolve::{Place, Wait};

@@ -10,13 +10,13 @@ use ipnetwork::IpNetwork;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::addresses::{self as ipam, Asker, Pool};
+use super::holder;
 use super::options::{FOR_DHCP, no_dhcp};
 use super::{again_later, gateway, on_records, on_store, read};
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::context::Settings;
-use crate::ops::docker::holder;
-use crate::ops::docker::ipam::{self, Asker, Pool};
 use crate::spec::{NetworkName, shown};
 
 /// Docker's options of a request for an address.

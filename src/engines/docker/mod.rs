@@ -1,13 +1,23 @@
 //! Docker's plugin protocols: the network driver and the IPAM driver.
 
+mod address_space;
+pub mod addresses;
+pub mod dns;
 mod gateway;
+pub mod holder;
 mod ifname;
 mod ipam;
+pub mod kept;
+pub mod links;
+mod moved;
 mod network;
 mod new_network;
 mod options;
 mod ports;
+pub mod reboot;
 mod served;
+pub mod server;
+mod way_out;
 
 use std::time::Duration;
 
@@ -19,7 +29,6 @@ use super::one_line;
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::ops::context::{Settings, silence};
-use crate::ops::docker::{network as networks, reboot};
 use crate::sys::signal::Interrupt;
 
 /// The pause between tries of failed work, and the number of tries: one day in all.
@@ -78,7 +87,7 @@ pub fn recover(settings: &Settings) {
     let settings = settings.clone();
     let work = move || {
         let tidy = |ctx: &mut Context| {
-            networks::lock(ctx).map(drop)?;
+            links::lock(ctx).map(drop)?;
             reboot::keep_addresses(ctx)
         };
         if on_store(&settings, tidy).is_err() {

@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 use super::ipam::ip;
 use super::options::ForEndpoint;
 use super::{again_later, gateway, ifname, new_network, on_records, on_store, ports, read, served};
+use super::{dns, links as networks, way_out};
 use crate::error::{Error, Kind, Result};
+use crate::ops::Context;
 use crate::ops::attachment::attach;
 use crate::ops::context::Settings;
-use crate::ops::docker::{network as networks, way_out};
-use crate::ops::{Context, dns};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{AddressSpec, AttachArgs, RouteSpec};
 
@@ -74,7 +74,7 @@ fn work(settings: &Settings, method: &str, request: Value) -> Result<Option<Valu
         "CreateEndpoint" => |ctx, request| connect(ctx, &read(request)?),
         "Join" => |ctx, request| {
             let about: About = read(request)?;
-            dns::docker::joins(&about.endpoint, &about.sandbox_key);
+            dns::joins(&about.endpoint, &about.sandbox_key);
             join(ctx, &about)
         },
         "EndpointOperInfo" => |ctx, request| {
@@ -102,7 +102,7 @@ fn work(settings: &Settings, method: &str, request: Value) -> Result<Option<Valu
         "DeleteEndpoint" => |ctx, request| {
             let endpoint = read::<About>(request)?.endpoint;
             ifname::forget(ctx, &endpoint);
-            dns::docker::forget(&endpoint);
+            dns::forget(&endpoint);
             networks::disconnect(ctx, &endpoint)?;
             Ok(json!({}))
         },
@@ -237,7 +237,7 @@ fn join(ctx: &mut Context, about: &About) -> Result<Value> {
 fn moved(ctx: &Context, endpoint: &str) -> Result<()> {
     let renamed = ifname::rename(ctx, endpoint);
     // Without it, as before Docker 28, the repair after the start does the rest.
-    let Some(sandbox) = dns::docker::newly_joined(endpoint) else {
+    let Some(sandbox) = dns::newly_joined(endpoint) else {
         return renamed;
     };
     let Some((record, spec)) = networks::served(ctx, endpoint)? else {
@@ -246,7 +246,7 @@ fn moved(ctx: &Context, endpoint: &str) -> Result<()> {
     if spec.internal {
         way_out::route_inside(ctx, &record, &ifname::place(&sandbox.to_string_lossy())?)?;
     }
-    renamed.and(dns::docker::has_joined(ctx, &record, &sandbox))
+    renamed.and(dns::has_joined(ctx, &record, &sandbox))
 }
 
 /// The routes that Docker can add before the container's first instruction.

@@ -5,13 +5,14 @@ use serde::Deserialize;
 
 use super::ipam::ip;
 use super::options::{self, Wanted};
+use super::{address_space, links as networks};
 use super::{gateway, served};
+use crate::engines::bridge;
 use crate::engines::builtin::{self, Map};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::attach;
 use crate::ops::context::links;
-use crate::ops::docker::{address_space, bridge, network as networks};
 use crate::ops::host::tunnel::choice;
 use crate::ops::ipam::{self, network};
 use crate::registry::docker::DockerNetwork;

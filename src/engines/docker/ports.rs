@@ -6,12 +6,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::links as networks;
 use super::read;
+use super::way_out::{self, Port};
 use crate::engines::builtin::Map;
 use crate::error::{Error, Result};
 use crate::ops::Context;
-use crate::ops::docker::network as networks;
-use crate::ops::docker::way_out::{self, Port};
 use crate::spec::{self, Protocol};
 
 const PORTS: &str = "com.docker.network.portmap";

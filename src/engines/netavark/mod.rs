@@ -13,6 +13,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use super::bridge;
 use super::builtin::{Map, take};
 use super::options::{add_aliases, set_once};
 use super::{Reply, one_line};
@@ -21,7 +22,6 @@ use crate::ops::attachment::attach;
 use crate::ops::attachment::{engine_host, engine_network, multihomed, publish};
 use crate::ops::context::Warn;
 use crate::ops::context::engine_call::Called;
-use crate::ops::docker::bridge;
 use crate::ops::{Context, dns};
 use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
 use crate::spec::{AttachOptions, Attachment, IfName, NetworkSpec, Target, shown};

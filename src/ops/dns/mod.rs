@@ -4,12 +4,12 @@
 //! Each tenant has names of its own, and all networks without a tenant have theirs together.
 
 mod directory;
-pub mod docker;
 mod hosts;
 mod index;
 mod message;
 mod names;
 mod rationed;
+pub mod sandbox;
 pub mod start;
 mod upstream;
 mod wire;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use ipnetwork::IpNetwork;
 use serde::Serialize;
 
-use super::docker::{self, Sandbox, Started};
 use super::index::{Edit, Index};
+use super::sandbox::{self, Sandbox, Started};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
@@ -289,7 +289,7 @@ impl Names {
         let client = self.client_at(address)?;
         match &client.docker {
             Some(Some(recorded)) => Some(recorded.clone()),
-            Some(None) => docker::joined(client.endpoint.as_ref()?),
+            Some(None) => sandbox::joined(client.endpoint.as_ref()?),
             None => client.started.as_ref()?.sandbox(),
         }
     }

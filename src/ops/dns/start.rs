@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::{docker, server_for};
+use super::{sandbox, server_for};
 use crate::exec::resolver::{self, Listed, ResolvConf};
 use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
@@ -126,7 +126,7 @@ impl Listing {
         // Closing a file that is open for writing is a change to inotify.
         let conf = ResolvConf::read(&self.file)?;
         let is_written = match self.engines {
-            Engines::DockersServer => docker::is_alone(&conf),
+            Engines::DockersServer => sandbox::is_alone(&conf),
             Engines::DockersCopy => true,
             Engines::Podmans => !conf.engines.is_empty(),
         };
@@ -140,9 +140,9 @@ impl Listing {
         let hosts = || HOSTS.map(|path| fs::read_to_string(path).unwrap_or_default());
         let is_hosts = || conf.listed.is_none() && is_inherited(&conf.engines, &hosts());
         let is_nobodys_choice = match self.engines {
-            Engines::DockersServer => docker::is_alone(conf),
+            Engines::DockersServer => sandbox::is_alone(conf),
             Engines::DockersCopy => is_hosts(),
-            Engines::Podmans => docker::podmans_server(conf).is_some() || is_hosts(),
+            Engines::Podmans => sandbox::podmans_server(conf).is_some() || is_hosts(),
         };
         if is_nobodys_choice {
             conf.listed = Some(self.listed);

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use super::network as networks;
+use super::links as networks;
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::attachment::publish;

@@ -8,13 +8,14 @@ use super::address_space;
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::ipam::network;
+use crate::reconcile::Pruned;
 use crate::registry::cache::Addresses;
 pub(crate) use crate::registry::note::Holder;
 use crate::resolve::connected::Listed;
 use crate::resolve::docker::Engine;
 use crate::resolve::networks::DRIVER;
 use crate::resolve::{awake, created};
-use crate::spec::NetworkName;
+use crate::spec::{NetworkName, shown};
 
 pub(crate) type Held = (IpAddr, Holder);
 
@@ -240,4 +241,22 @@ pub(crate) fn pass_on(
 pub(crate) fn free_one(ctx: &Context, network: &NetworkName, (ip, holder): &Held) -> Result<()> {
     let note = holder.note(&ctx.host);
     ctx.registry()?.free_noted(network, *ip, &note).map(drop)
+}
+
+/// Frees the addresses that removed containers keep in Docker's networks, without the agent's grace.
+pub fn gc(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
+    let mut free = || {
+        for id in removed(ctx)? {
+            for (network, (ip, one)) in forget(ctx, &id)? {
+                let name = shown(&one.name);
+                let what =
+                    format!("address {ip} of {network}: freed, its container {name} is gone");
+                pruned.done.push(what);
+            }
+        }
+        Ok(())
+    };
+    let outcome = free();
+    pruned.errors.extend(outcome.err());
+    ctx.interrupt.check()
 }

@@ -1,27 +1,16 @@
-//! DNS for containers on Docker networks that netpipe drives. A network driver cannot set a DNS
-//! server, and Docker embeds its own in each container. So once a container is connected, the agent
-//! lists itself before Docker's server, and forwards unknown names to it.
-//!
-//! On a network that netpipe serves, it does so in Docker's last call before the first instruction.
-//!
-//! For a container that connects at its start, Podman's server has the same place as Docker's.
+//! The DNS server that an engine runs in a container's namespace. The agent forwards unknown names to it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{ErrorKind, Read as _};
+use std::io::Read as _;
 use std::net::{IpAddr, Ipv4Addr};
-use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::rationed::Rationed;
-use crate::error::{Context as _, Result};
-use crate::exec::resolver::{self, Listed, ResolvConf};
-use crate::ops::Context;
-use crate::ops::docker::network::is_dockers;
-use crate::ops::host::name_server::{self, ANSWERS, is_refused, server_for};
+use crate::exec::resolver::{self, ResolvConf};
 use crate::registry::record::AttachmentRecord;
-use crate::resolve::{Starting, starting};
+use crate::resolve::starting;
 use crate::spec::Target;
 use crate::sys::netns::Netns;
 use crate::sys::procfile;
@@ -37,7 +26,7 @@ const SOCKETS: u64 = 1 << 20;
 
 /// Whether Docker's server is the only one that the engine has named. A file with others is
 /// somebody's own.
-pub(super) fn is_alone(conf: &ResolvConf) -> bool {
+pub fn is_alone(conf: &ResolvConf) -> bool {
     resolver::servers(&conf.engines) == [SERVER]
 }
 
@@ -56,16 +45,10 @@ fn listens(pid: u32) -> bool {
     sockets.is_ok_and(|sockets| sockets.contains(&own))
 }
 
-/// Whether a server is in a subnet of an attachment.
-fn is_near(record: &AttachmentRecord, server: IpAddr) -> bool {
-    let own = record.own_addresses();
-    own.iter().any(|own| own.contains(server))
-}
-
 /// Whether an attachment is of a Docker network, and can ask the agent. In a VLAN without a router of
 /// netpipe's, another container may have the same address.
-fn can_ask(record: &AttachmentRecord) -> bool {
-    is_dockers(record) && (record.vlan.is_none() || record.tenant.is_some())
+pub fn can_ask(record: &AttachmentRecord) -> bool {
+    record.is_dockers() && (record.vlan.is_none() || record.tenant.is_some())
 }
 
 /// A container that netpipe has connected itself, and that may be on a network with its engine's server
@@ -201,60 +184,4 @@ pub fn newly_joined(endpoint: &str) -> Option<PathBuf> {
     let mut all = all_joined();
     let one = all.get_mut(endpoint)?;
     std::mem::take(&mut one.is_new).then(|| one.sandbox.path.clone())
-}
-
-/// Lists the agent for a container on a served network, once Docker has moved the link and named its own
-/// server. Docker keeps the container locked meanwhile, so it cannot be asked. If this finds no container,
-/// [`follow`] comes a moment later.
-pub fn has_joined(ctx: &Context, record: &AttachmentRecord, sandbox: &Path) -> Result<()> {
-    if !ANSWERS.load(Ordering::Relaxed) {
-        return Ok(());
-    }
-    let netns = Netns::open(sandbox)?;
-    let starting = Starting::in_namespace(&netns).filter(|it| !is_refused(&it.labels));
-    let Some(file) = starting.and_then(|it| it.resolv_conf) else {
-        return Ok(());
-    };
-    edit(&file, |conf| {
-        if is_alone(conf) && conf.listed.is_none() {
-            let (server, process) = (name_server::server_in(ctx, record, &netns), None);
-            conf.listed = server.map(|server| Listed { server, process });
-        }
-    })
-}
-
-/// Keeps the agent first in a container's resolv.conf while one of its networks reaches the agent,
-/// unless it has its own DNS servers. Reachability is tested when the container gains a link or
-/// loses the one in use.
-pub fn follow(ctx: &Context, container: &str, has_new_link: bool) -> Result<()> {
-    if !ANSWERS.load(Ordering::Relaxed) {
-        return Ok(());
-    }
-    let found = ctx.engine()?.resolver(container, &ctx.interrupt)?;
-    let is_wanted = !is_refused(&found.labels) && !found.has_own_servers;
-    let Some(file) = found.file.filter(|_| is_wanted) else {
-        return Ok(());
-    };
-    let records = ctx.registry()?.of_target(&Target::Container(found.name))?;
-    let is_reached = |now: &Listed| records.iter().any(|record| is_near(record, now.server));
-    let choose = |conf: &mut ResolvConf| {
-        let stays = conf.listed.as_ref().map_or(!has_new_link, is_reached);
-        if is_alone(conf) && !stays {
-            let mut own = records.iter().filter(|it| can_ask(it));
-            let server = own.find_map(|record| server_for(ctx, record));
-            let process = None;
-            conf.listed = server.map(|server| Listed { server, process });
-        }
-    };
-    edit(&file, choose)
-}
-
-fn edit(file: &Path, edit: impl FnOnce(&mut ResolvConf)) -> Result<()> {
-    match ResolvConf::edit(file, edit) {
-        // The container has gone, or has made the file its own.
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => {
-            Ok(())
-        }
-        done => done.or_failed(|| format!("cannot change `{}`", file.display())),
-    }
 }

@@ -78,7 +78,7 @@ fn is_current(ctx: &Context, kept: &ListedNetwork, wanted: Option<&NetworkSpec>)
     if kept.labels.get(LABEL) != wanted.map(definition).as_ref() {
         return Ok(false);
     }
-    match super::network::find(ctx, &kept.id) {
+    match super::links::find(ctx, &kept.id) {
         Err(error) if error.kind() == Kind::NotFound => Ok(false),
         found => found.map(|_| true),
     }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use super::{holder, network};
+use super::{holder, links};
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::ops::attachment::change::recover;
@@ -47,7 +47,7 @@ pub fn keep_addresses(ctx: &Context) -> Result<()> {
 
 /// Does what Docker's calls would have done at the shutdown.
 fn release_all(ctx: &Context, boot_id: &str) -> Result<()> {
-    let records = network::all(ctx)?;
+    let records = links::all(ctx)?;
     for record in records.iter().filter(|one| one.boot_id != boot_id) {
         // One record must not keep all containers from starting.
         if let Err(error) = recover::release_gone(ctx, record) {

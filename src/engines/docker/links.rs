@@ -8,7 +8,8 @@
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
-use super::{bridge, holder};
+use super::holder;
+use crate::engines::bridge;
 use crate::error::{Error, Kind, Result};
 use crate::exec::Executor;
 use crate::ops::Context;
@@ -278,16 +279,10 @@ fn remove_returned(ctx: &Context, record: &AttachmentRecord, name: &IfName) -> R
     done(Executor::new(&mut host, None, &ctx.interrupt).run_all(&steps))
 }
 
-/// Whether an attachment belongs to a Docker network.
-pub fn is_dockers(record: &AttachmentRecord) -> bool {
-    let own = record.engine_network.as_ref();
-    own.is_some_and(EngineNetwork::is_dockers)
-}
-
 pub(super) fn all(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
     let words = [EngineNetwork::DOCKER];
     let mut all = ctx.registry()?.attachments_naming(&words)?;
-    all.retain(is_dockers);
+    all.retain(AttachmentRecord::is_dockers);
     Ok(all)
 }
 
@@ -350,7 +345,7 @@ pub fn sync(ctx: &Context, container: &str) -> Result<Vec<Result<AttachmentRecor
     let mut words: Vec<&str> = found.endpoints.iter().map(|one| one.id.as_str()).collect();
     words.push(&place);
     let mut records = ctx.registry()?.attachments_naming(&words)?;
-    records.retain(is_dockers);
+    records.retain(AttachmentRecord::is_dockers);
     let synced = records.into_iter().filter_map(|record| {
         let is_its = |one: &&Endpoint| one.id == endpoint_of(&record);
         match found.endpoints.iter().find(is_its) {
@@ -471,11 +466,11 @@ fn drop_former(ctx: &Context, owner: &Owner) -> Result<()> {
         return Ok(());
     };
     let place = match target_state::of(ctx, &former)? {
-        TargetState::Here(place) if is_dockers(&former) => place,
+        TargetState::Here(place) if former.is_dockers() => place,
         TargetState::Here(place) if former.engine_network.is_some() => {
             return engine_network::set_aside(ctx, &former, &place);
         }
-        TargetState::Here(_) | TargetState::Stopped if !is_dockers(&former) => {
+        TargetState::Here(_) | TargetState::Stopped if !former.is_dockers() => {
             return Err(another_has(owner));
         }
         _ => return remove::record(ctx, Presence::Gone, &former),

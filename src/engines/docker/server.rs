@@ -18,10 +18,9 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use crate::engines::docker::{self, refused};
+use super::{kept, refused};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::context::{HostOptions, Settings};
-use crate::ops::docker::kept;
 use crate::sys::inherited;
 
 /// The most bytes of a request.
@@ -109,7 +108,7 @@ pub(crate) fn start(settings: &Settings, path: Option<&Path>) -> Result<Served> 
     let (end, is_over) = oneshot::channel();
     let (tell, ended) = mpsc::channel();
     std::thread::spawn(move || {
-        docker::recover(&settings);
+        super::recover(&settings);
         if let Err(error) = runtime.block_on(serve(listener, settings, is_over)) {
             tracing::error!(%error, "Docker is not served any more");
         }
@@ -218,7 +217,7 @@ async fn answer(
             // The work blocks on locks and on the network.
             let work = tokio::task::spawn_blocking(move || {
                 let begin = Instant::now();
-                let answer = docker::answer(&settings, &method, &body);
+                let answer = super::answer(&settings, &method, &body);
                 tracing::debug!(method, spent = ?begin.elapsed(), "for Docker");
                 answer
             });
