@@ -2,16 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::queue::{GATHER, Priority, Ranked};
 use super::run::Message;
+use crate::engines::docker::Cleanup;
 use crate::error::Result;
 use crate::reconcile::{Id, Kind, Topic};
 use crate::spec::{NetworkName, TenantName};
+pub use crate::sys::lock::locked;
 
 /// How long a removed container keeps its addresses, so that its replacement gets the same ones.
 pub const GRACE: Duration = Duration::from_secs(10);
@@ -42,6 +44,8 @@ pub enum Key {
     Endpoints(PathBuf, String),
     /// The addresses in Docker's networks of a container that was removed.
     Removed(PathBuf, String),
+    /// A removal that failed when Docker asked for it.
+    Cleanup(Cleanup),
     /// Adds the keys of the kept networks that differ.
     KeptNetworks,
     /// Docker's network of the same name as a served one.
@@ -71,11 +75,6 @@ pub enum Hint {
     /// It has no new link unless the records say so, and may not run yet.
     Changed,
     Nothing,
-}
-
-/// Locks a mutex, also if a thread has panicked with it.
-pub fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub struct Inbox {

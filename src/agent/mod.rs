@@ -16,6 +16,7 @@ mod sources;
 mod status;
 mod work;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
@@ -23,13 +24,14 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use tokio::sync::oneshot;
 
+use crate::engines::docker::{Cleanup, Driver, server};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::context::agent::{self, Event};
 use crate::ops::context::{HostOptions, Settings, silence};
 use crate::resolve::endpoint;
 use crate::sys::process;
 use crate::sys::signal::Interrupt;
-use inbox::{Inbox, Key};
+use inbox::{GRACE, Inbox, Key};
 use status::Reporter;
 use work::Work;
 
@@ -39,10 +41,20 @@ use work::Work;
 pub fn run(
     options: &HostOptions,
     mut settings: Settings,
+    docker_plugin: Option<&Path>,
     interrupt: &Interrupt,
     log: impl Fn(&Event) + Send + Sync + 'static,
-    ready: impl FnOnce(),
+    ready: impl FnOnce(&Driver),
 ) -> Result<()> {
+    let (queue, messages) = tokio::sync::mpsc::unbounded_channel();
+    let (inbox, reporter) = (Arc::new(Inbox::new(queue)), Arc::new(Reporter::new(log)));
+    let retries = inbox.clone();
+    let plugin = server::start(&settings, docker_plugin, move |cleanup| match cleanup {
+        // Docker's list still shows the address while Docker releases it.
+        Cleanup::Addresses => retries.add(Key::Cleanup(cleanup), GRACE),
+        _ => retries.add(Key::Cleanup(cleanup), Duration::ZERO),
+    })?;
+    let docker = &plugin.driver;
     let _only = agent::claim(&settings.state_dir)?.ok_or_else(|| {
         Error::conflict("another agent runs on this host").hint("netpipe agent status")
     })?;
@@ -57,10 +69,8 @@ pub fn run(
     let engine = settings.engine.as_deref();
     let engine = engine.filter(|url| options.engine.is_some() || !endpoint::is_usual(url));
     let engines = endpoint::all(engine)?;
-    let (queue, messages) = tokio::sync::mpsc::unbounded_channel();
-    let (inbox, reporter) = (Arc::new(Inbox::new(queue)), Arc::new(Reporter::new(log)));
     let watches = sources::kernel::start(inbox.clone())?;
-    let _socket = reporter.listen(&settings, &engines)?;
+    let _socket = reporter.listen(&settings, &engines, docker.is_serving)?;
     let (to_inbox, to_reporter) = (inbox.clone(), reporter.clone());
     sources::store::start(&cache, host, engines.clone(), to_inbox, to_reporter);
     let stopped = stop_at_signal(interrupt.clone(), inbox.clone());
@@ -73,14 +83,15 @@ pub fn run(
         inbox: inbox.clone(),
         reporter: reporter.clone(),
         watches,
+        docker: docker.clone(),
         switches: Default::default(),
         memory: work::Memory::default(),
     });
     // A failure is reported by the full pass, which tries again.
     let _ = work.catch_up(silence::AT_BOOT);
-    ready();
+    ready(docker);
     for socket in engines {
-        sources::engine::start(socket, inbox.clone(), reporter.clone());
+        sources::engine::start(socket, docker.clone(), inbox.clone(), reporter.clone());
     }
     inbox.add(Key::All, Duration::ZERO);
     let mut runtime = tokio::runtime::Builder::new_current_thread();

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use super::inbox::{Key, locked};
 use super::queue::Notice;
-use crate::engines::docker::kept;
 use crate::error::{Context, Result};
 use crate::ops::context::Settings;
 use crate::ops::context::agent::{self, Event, Problem, Status, What};
@@ -107,7 +106,12 @@ impl Reporter {
     }
 
     /// Serves status and events until the value is dropped. The caller holds the agent's lock.
-    pub fn listen(self: &Arc<Self>, settings: &Settings, engines: &[PathBuf]) -> Result<Socket> {
+    pub fn listen(
+        self: &Arc<Self>,
+        settings: &Settings,
+        engines: &[PathBuf],
+        docker_plugin: bool,
+    ) -> Result<Socket> {
         let state_dir = &settings.state_dir;
         let path = agent::socket(state_dir);
         let cannot = || format!("cannot listen at `{}`", path.display());
@@ -122,7 +126,7 @@ impl Reporter {
             version: env!("CARGO_PKG_VERSION").into(),
             store: settings.store(),
             engines: engines.to_vec(),
-            docker_plugin: kept::ANSWERS.load(Ordering::Relaxed),
+            docker_plugin,
             ..Status::default()
         };
         thread::spawn(move || {

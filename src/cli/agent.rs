@@ -111,12 +111,26 @@ impl Agent {
                     telemetry::collected("warn", Output::log_line);
                 }
                 let settings = self.prepare(global, out).inspect_err(server::refuse)?;
-                let served = server::start(&settings, self.docker_plugin.as_deref())?;
                 let interrupt = Interrupt::install()?;
                 #[cfg(feature = "cluster")]
                 let state_dir = settings.state_dir.clone();
-                serve(global, settings, &interrupt, out, !self.no_dns)?;
-                drop(served);
+                let (is_json, plugin) = (out.is_json(), self.docker_plugin.as_deref());
+                let log = move |event: &Event| say(event, "", &Output::new(is_json));
+                agent::run(
+                    global,
+                    settings.clone(),
+                    plugin,
+                    &interrupt,
+                    log,
+                    |docker| {
+                        let joined = docker.sandboxes.clone();
+                        if !self.no_dns
+                            && let Err(error) = dns::start(settings, joined)
+                        {
+                            out.warn(&error.to_string());
+                        }
+                    },
+                )?;
                 // It ends without a signal when the settings have changed.
                 match interrupt.release() {
                     Ok(()) => Err(inherited::begin_again()),
@@ -263,22 +277,6 @@ fn span(seconds: u64) -> String {
         (0, hours, minutes) => format!("{hours} h {minutes} min"),
         (days, hours, _) => format!("{days} d {hours} h"),
     }
-}
-
-fn serve(
-    global: &Global,
-    settings: Settings,
-    interrupt: &Interrupt,
-    out: &Output,
-    with_dns: bool,
-) -> Result<()> {
-    let is_json = out.is_json();
-    let log = move |event: &Event| say(event, "", &Output::new(is_json));
-    agent::run(global, settings.clone(), interrupt, log, || {
-        if with_dns && let Err(error) = dns::start(settings) {
-            out.warn(&error.to_string());
-        }
-    })
 }
 
 fn say(event: &Event, before: &str, out: &Output) {

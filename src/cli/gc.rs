@@ -40,7 +40,9 @@ impl Run for Gc {
             bar.set_length(total as u64);
             bar.set_position(nth as u64);
         })?;
-        holder::gc(ctx, &mut outcome)?;
+        let freed = holder::gc(ctx, &mut outcome.done);
+        ctx.interrupt.check()?;
+        outcome.errors.extend(freed.err());
         bar.finish_and_clear();
         let errors: Vec<_> = outcome.errors.iter().map(ToString::to_string).collect();
         let (done, would) = match self.dry_run {

@@ -7,27 +7,11 @@ use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::host::bridge::{self, NewBridge};
-use crate::spec::{AttachOptions, IfName, LinkArg, LinkKind, LinkSpec, VlanProtocol};
+use crate::spec::{AttachOptions, IfName, VlanProtocol};
 
 /// The name for the bridge of a network that names no link, made of the engine's id of the network.
 pub fn name_for(id: &str) -> Option<IfName> {
     format!("npb{}", id.get(..12)?).parse().ok()
-}
-
-/// The network's bridge if it is to be removed with the network: if it is missing, or was made for
-/// another network of Docker's.
-pub fn claimed(ctx: &Context, link: &LinkArg) -> Result<Option<IfName>> {
-    let LinkArg::Link(LinkSpec {
-        kind: Some(LinkKind::Bridge),
-        name,
-    }) = link
-    else {
-        return Ok(None);
-    };
-    let mut others = ctx.registry()?.docker_networks()?.into_iter();
-    let is_own = others.any(|other| other.bridge.as_ref() == Some(name))
-        || links::find(&mut ctx.host_netlink()?, name)?.is_none();
-    Ok(is_own.then(|| name.clone()))
 }
 
 /// Creates the bridge from a network's options, unless it exists.

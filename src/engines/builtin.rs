@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::ipam::network;
-use crate::spec::{IfName, LinkKind, NetworkName, NicMode, VlanId, shown};
+use crate::spec::{IfName, LinkKind, NetworkName, NicMode, VlanId, overlap, shown};
 use crate::sys::link::Link;
 
 pub(super) type Map = BTreeMap<String, Value>;
@@ -157,10 +157,6 @@ pub(super) fn split_parent(ctx: &Context, all: &mut Map) -> Result<()> {
 /// The address that the engines make the gateway of a subnet without one.
 pub(super) fn first_of(subnet: IpNetwork) -> Option<IpAddr> {
     subnet.iter().nth(1)
-}
-
-pub(super) fn overlap(one: IpNetwork, other: IpNetwork) -> bool {
-    one.contains(other.network()) || other.contains(one.network())
 }
 
 /// One of these subnets that the host is in already, and its link there.

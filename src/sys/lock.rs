@@ -6,7 +6,7 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use md5::{Digest, Md5};
@@ -18,6 +18,11 @@ use super::signal::Interrupt;
 use crate::error::{Context, Error, Result};
 
 pub const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Locks a mutex within this process, also if a thread has panicked with it.
+pub fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 #[derive(Debug)]
 pub struct Lock {
@@ -184,7 +189,7 @@ fn await_holder(done: &UnixStream, inode: u64, name: &str, interrupt: &Interrupt
     let holder = patience::holder(inode);
     let shown = holder.map_or_else(|| "another netpipe".into(), patience::described);
     // Not kept while it waits: others of this process may have to wait for less.
-    let stuck = || STUCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let stuck = || locked(&STUCK);
     let is_stuck = holder.is_some_and(|pid| stuck().contains(&pid));
     if !is_stuck {
         patience::tell(&format!("waiting for {shown}, which works on `{name}`"));

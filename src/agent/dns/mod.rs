@@ -42,7 +42,7 @@ struct Server {
 }
 
 /// Begins to answer beside the agent's other work.
-pub fn start(mut settings: Settings) -> Result<()> {
+pub fn start(mut settings: Settings, joined: dns::sandbox::Sandboxes) -> Result<()> {
     let cannot = || "cannot answer by DNS".to_owned();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -53,7 +53,7 @@ pub fn start(mut settings: Settings) -> Result<()> {
     let (changed, changes) = mpsc::channel(1);
     let host = settings.context(Interrupt::default())?.host;
     let cache = settings.start_cache()?;
-    let names = CurrentNames::follow(cache, settings.clone(), host, changed.clone());
+    let names = CurrentNames::follow(cache, settings.clone(), host, joined, changed.clone());
     std::thread::spawn(move || {
         let nobody = Interrupt::default();
         while events.sleep(&nobody, None).is_ok() {

@@ -11,6 +11,7 @@ use ipnetwork::IpNetwork;
 use tokio::sync::{Mutex, Notify, mpsc};
 
 use crate::ops::context::Settings;
+use crate::ops::dns::sandbox::Sandboxes;
 use crate::ops::dns::{Account, Directory, Edit, Names};
 use crate::registry::cache::RecordCache;
 use crate::registry::record::{NetworkRecord, decode};
@@ -30,6 +31,7 @@ const STRANGERS: Duration = Duration::from_millis(50);
 const COPY: Duration = Duration::from_millis(200);
 
 pub struct CurrentNames {
+    pub joined: Sandboxes,
     names: Arc<RwLock<Known>>,
     cache: RecordCache,
     settings: Settings,
@@ -133,6 +135,7 @@ impl CurrentNames {
         cache: RecordCache,
         settings: Settings,
         host: String,
+        joined: Sandboxes,
         bridges_changed: mpsc::Sender<()>,
     ) -> Self {
         let names = Arc::new(RwLock::new(Known {
@@ -171,6 +174,7 @@ impl CurrentNames {
             let _ = bridges_changed.try_send(());
         });
         Self {
+            joined,
             names,
             cache,
             settings,
@@ -241,11 +245,8 @@ impl CurrentNames {
         if matches!(account(), Some(Account::Stranger | Account::Tenant(_))) {
             self.sync(STRANGERS).await;
         }
-        if self
-            .read()
-            .of(tenant)
-            .is_some_and(|names| names.awaits_docker(client))
-        {
+        let awaits_docker = |names: &Names| names.awaits_docker(client, &self.joined);
+        if self.read().of(tenant).is_some_and(awaits_docker) {
             self.sync(Duration::ZERO).await;
         }
         account().is_some_and(|account| account != Account::Stranger)

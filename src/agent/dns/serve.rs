@@ -197,7 +197,7 @@ impl Server {
             // The host may name the agent as its server, which gives a tenant no names but its own.
             let reply = match account == Account::Host && self.others.is_tenants(question) {
                 true => Reply::Forward,
-                false => dns::answer(names, question, asker),
+                false => dns::answer(names, question, asker, &self.names.joined),
             };
             let own = match reply {
                 Reply::Answer(answer) => return Some(answer),
@@ -208,7 +208,7 @@ impl Server {
             let client = Client {
                 address,
                 account,
-                sandbox: names.sandbox_of(address),
+                sandbox: names.sandbox_of(address, &self.names.joined),
                 server: tenant.is_none().then(|| asker.server.ip()),
                 is_internal: names.is_internal(address),
             };

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
 use crate::agent::inbox::{GRACE, Hint, Inbox, Key};
 use crate::agent::status::Reporter;
-use crate::engines::docker::addresses;
+use crate::engines::docker::Driver;
 use crate::ops::context::agent::{self, What};
 use crate::reconcile::Topic;
 use crate::resolve::events::{self, Event};
@@ -18,7 +19,7 @@ use crate::spec::Target;
 /// Services are listed after this time, because containers come several at once.
 pub const SERVICES: Duration = Duration::from_millis(300);
 
-pub fn start(socket: PathBuf, inbox: Arc<Inbox>, reporter: Arc<Reporter>) {
+pub fn start(socket: PathBuf, docker: Arc<Driver>, inbox: Arc<Inbox>, reporter: Arc<Reporter>) {
     thread::spawn(move || {
         let mut each = |event| {
             if event == Event::Connected {
@@ -27,7 +28,7 @@ pub fn start(socket: PathBuf, inbox: Arc<Inbox>, reporter: Arc<Reporter>) {
                     ..agent::Event::new(What::Connected, "")
                 });
             }
-            queue(&socket, event, &inbox);
+            queue(&socket, event, &docker, &inbox);
             true
         };
         if let Err(error) = events::follow(&awake::behind(&socket), &mut each) {
@@ -37,9 +38,10 @@ pub fn start(socket: PathBuf, inbox: Arc<Inbox>, reporter: Arc<Reporter>) {
 }
 
 /// A container waits for its links, so its keys run at once.
-fn queue(socket: &Path, event: Event, inbox: &Inbox) {
+fn queue(socket: &Path, event: Event, docker: &Driver, inbox: &Inbox) {
     if !endpoint::is_podmans(socket) {
-        addresses::docker_answers(event != Event::Gone);
+        let responds = event != Event::Gone;
+        docker.api_responds.store(responds, Ordering::Relaxed);
     }
     inbox.add(Key::Services(socket.into()), SERVICES);
     let endpoints = |id: String, hint| {
@@ -58,7 +60,7 @@ fn queue(socket: &Path, event: Event, inbox: &Inbox) {
             endpoints(id, Hint::Started);
         }
         Event::Changed { id } => endpoints(id, Hint::Changed),
-        Event::Joined { id } if addresses::has_given() => endpoints(id, Hint::Changed),
+        Event::Joined { id } if docker.has_unnamed_addresses() => endpoints(id, Hint::Changed),
         Event::Removed { id } => {
             let topics = BTreeSet::from([Topic::Container(id.clone())]);
             inbox.publish(&topics);

@@ -1,41 +1,38 @@
-//! The agent's part in Docker's networks: Docker moves the links that netpipe makes, and only its API
-//! tells where they are and whose an address is.
+//! When the agent runs the work of Docker's driver, and when that work waits.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use super::Work;
 use crate::agent::inbox::{Hint, Key, locked};
 use crate::agent::queue::Outcome;
-use crate::engines::docker::holder::{self, Unused};
-use crate::engines::docker::{addresses, dns, links, reboot};
-use crate::error::{Error, Kind, Result};
+use crate::engines::docker::{Cleanup, dns, holder, kept, sync};
+use crate::error::{Kind, Result};
 use crate::ops::Context;
 use crate::ops::context::agent::{Event, What};
 use crate::resolve::awake;
-
-/// The time in which Docker takes a link or address that it asked for, unless it was killed.
-const UNCLAIMED: Duration = Duration::from_secs(20);
-
-/// The links and addresses that Docker did not know of at some time.
-#[derive(Default)]
-struct Unclaimed {
-    endpoints: Vec<String>,
-    addresses: Vec<Unused>,
-}
+use crate::spec::NetworkName;
 
 #[derive(Default)]
-pub(super) struct Memory {
-    /// For each engine, what was unclaimed and when.
-    unclaimed: Mutex<BTreeMap<PathBuf, (Instant, Unclaimed)>>,
+pub(super) struct State {
     /// The keys whose engine had ended. No record leads to a container that has left its last network.
     postponed: Mutex<BTreeSet<Key>>,
+    /// The names of served networks that another network of Docker's has. Each is reported once.
+    taken: Mutex<BTreeSet<NetworkName>>,
 }
 
-fn silent() -> Error {
-    Error::unreachable("it does not answer")
+/// The pause after an engine or the store has not answered.
+const AWAY: Duration = Duration::from_secs(10);
+
+/// Retries a failed call of Docker's. An unreachable store is reported by its own key.
+pub(super) fn clean_up(work: &Work, cleanup: &Cleanup) -> Result<Outcome> {
+    if work.cache.is_away() {
+        return Ok(Outcome::Again(AWAY));
+    }
+    work.docker.clean_up(cleanup).map(|()| Outcome::Done)
 }
 
 /// Asks an engine a question that locks no container, and remembers if it does not answer.
@@ -60,54 +57,33 @@ pub(super) fn engine(work: &Work, socket: &Path) -> Result<Outcome> {
         work.inbox.add(Key::All, Duration::ZERO);
     }
     let ctx = work.context(Some(socket))?;
-    match is_there {
-        true => work.finish(&ctx, catch_up(work, &ctx, socket)),
-        false => Ok(Outcome::Done),
+    if is_there {
+        work.finish(&ctx, catch_up(work, &ctx, socket))
+    } else {
+        Ok(Outcome::Done)
     }
 }
 
 fn catch_up(work: &Work, ctx: &Context, socket: &Path) -> Result<Outcome> {
-    let mut now = Unclaimed::default();
-    if links::is_any(ctx)? {
-        let listed = ctx.engine()?.listed(&ctx.interrupt).ok_or_else(silent)?;
-        for container in links::out_of_sync(ctx, &listed)? {
-            let key = Key::Endpoints(socket.into(), container);
-            work.inbox.add(key, Duration::ZERO);
-        }
-        now.endpoints = links::unclaimed(ctx, &listed)?;
+    let differences = sync::compare(ctx)?;
+    for container in differences.containers {
+        let key = Key::Endpoints(socket.into(), container);
+        work.inbox.add(key, Duration::ZERO);
     }
     if let Some(paused) = work.paused(&[])? {
         return Ok(paused);
     }
-    let memory = &work.memory.docker.unclaimed;
-    let before = locked(memory).remove(socket);
-    let (overdue, waiting) = match before {
-        Some((since, before)) if since.elapsed() >= UNCLAIMED => (before, None),
-        waiting => (Unclaimed::default(), waiting),
-    };
-    let is_overdue = |endpoint: &mut String| overdue.endpoints.contains(endpoint);
-    for endpoint in now.endpoints.extract_if(.., is_overdue) {
-        let mut own = ctx.anew(ctx.interrupt.clone())?;
-        let removed = links::disconnect(&mut own, &endpoint);
-        work.finish(&own, removed)?;
-    }
-    let mut unused = overdue.addresses;
-    if !unused.is_empty() && delay(work).is_some() {
-        unused.clear();
-    }
-    now.addresses = holder::collect(ctx, &unused, false)?;
-    if now.endpoints.is_empty() && now.addresses.is_empty() {
-        return Ok(Outcome::Done);
-    }
-    let waiting = waiting.unwrap_or((Instant::now(), now));
-    let left = UNCLAIMED.saturating_sub(waiting.0.elapsed());
-    locked(memory).insert(socket.into(), waiting);
-    Ok(Outcome::Again(left))
+    let keeps_addresses = || delay(work).is_some();
+    let again = work
+        .docker
+        .free_unclaimed(ctx, socket, differences.unclaimed, keeps_addresses)?;
+    Ok(again.map_or(Outcome::Done, Outcome::Again))
 }
 
 /// The time for which removed containers still keep their addresses because of a reboot.
 fn delay(work: &Work) -> Option<Duration> {
-    work.memory.boot.delay(reboot::is_new_boot())
+    let is_new_boot = work.docker.boot.is_new.load(Ordering::Relaxed);
+    work.memory.boot.delay(is_new_boot)
 }
 
 /// Frees what containers have kept that went while nobody listened, before others start.
@@ -146,26 +122,25 @@ pub(super) fn sync(work: &Work, ctx: &Context, container: &str, hint: Hint) -> R
     if hint == Hint::Changed && !ctx.engine()?.runs(container, &ctx.interrupt)? {
         return Ok(());
     }
-    let all = links::sync(ctx, container)?;
+    let all = work.docker.sync(ctx, container)?;
     let has_new_link = hint == Hint::Nothing || all.iter().any(Result::is_ok);
-    let mut outcome = match has_new_link || hint == Hint::Changed {
-        true => dns::follow(ctx, container, has_new_link),
-        false => Ok(()),
+    let mut outcome = if has_new_link || hint == Hint::Changed {
+        dns::follow(ctx, container, has_new_link)
+    } else {
+        Ok(())
     };
     for synced in all {
         match synced {
             Ok(record) => {
-                let network = record
-                    .engine_network
-                    .map(|network| network.name.to_string());
-                let network = network.unwrap_or_default();
+                let network = record.engine_network.as_ref();
+                let network = network.map_or_else(String::new, |network| network.name.to_string());
                 let event = Event::of_attachment(What::Attached, &record.owner, &network);
                 work.reporter.report(&event);
             }
             Err(error) => outcome = Err(error),
         }
     }
-    outcome.and(addresses::name_addresses(ctx, container))
+    outcome.and(work.docker.name_addresses(ctx, container))
 }
 
 /// Frees the addresses that a removed container has kept in Docker's networks.
@@ -175,12 +150,57 @@ pub(super) fn removed(work: &Work, socket: &Path, container: &str) -> Result<Out
     }
     if work.answers(socket) {
         let ctx = work.context(Some(socket))?;
-        if holder::holds_any(&ctx, container)?
-            && let Some(left) = delay(work)
-        {
+        let held = holder::of_container(&ctx, container)?;
+        if let Some(left) = (!held.is_empty()).then(|| delay(work)).flatten() {
             return Ok(Outcome::Again(left));
         }
-        work.finish(&ctx, holder::forget(&ctx, container))?;
+        work.finish(&ctx, holder::forget(&ctx, held))?;
+    }
+    Ok(Outcome::Done)
+}
+
+/// The engines to keep networks in. One that is away starts a full pass when it returns.
+fn kept_engines(work: &Work) -> Vec<&PathBuf> {
+    if !work.docker.is_serving {
+        return Vec::new();
+    }
+    let awake = kept::awake(&work.engines);
+    awake.filter(|socket| work.answers(socket)).collect()
+}
+
+/// Adds the keys of the networks that differ.
+pub(super) fn kept_networks(work: &Work) -> Result<Outcome> {
+    for socket in kept_engines(work) {
+        let names = match kept::differing(&work.reader(None)?, socket) {
+            // An unreachable engine or store is reported by its own key.
+            Err(error) if error.kind() == Kind::Unreachable => return Ok(Outcome::Again(AWAY)),
+            names => names?,
+        };
+        for name in names {
+            work.inbox.add_in_background(Key::KeptNetwork(name));
+        }
+    }
+    Ok(Outcome::Done)
+}
+
+pub(super) fn kept_network(work: &Work, name: &NetworkName) -> Result<Outcome> {
+    for socket in kept_engines(work) {
+        if let Some(paused) = work.paused(&[name.to_string()])? {
+            return Ok(paused);
+        }
+        let ctx = work.context(None)?;
+        let done = kept::keep(&ctx, socket, name).map(|warning| {
+            let mut taken = locked(&work.memory.docker.taken);
+            match warning {
+                Some(warning) if taken.insert(name.clone()) => ctx.warn(warning),
+                Some(_) => {}
+                None => _ = taken.remove(name),
+            }
+        });
+        match work.finish(&ctx, done) {
+            Err(error) if error.kind() == Kind::Unreachable => return Ok(Outcome::Again(AWAY)),
+            done => done?,
+        }
     }
     Ok(Outcome::Done)
 }

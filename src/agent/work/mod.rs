@@ -2,7 +2,6 @@
 
 mod boot;
 mod docker;
-mod kept;
 mod leases;
 mod object;
 mod presence;
@@ -25,6 +24,7 @@ use super::run::Runner;
 use super::sources::kernel::Watches;
 use super::sources::switch::Switches;
 use super::status::{Reporter, Subject};
+use crate::engines::docker::Driver;
 use crate::error::{self, Result};
 use crate::ops::Context;
 use crate::ops::context::agent::{Event, What};
@@ -50,6 +50,7 @@ pub struct Work {
     pub inbox: Arc<Inbox>,
     pub reporter: Arc<Reporter>,
     pub watches: Arc<Watches>,
+    pub docker: Arc<Driver>,
     pub switches: Switches,
     pub memory: Memory,
 }
@@ -64,8 +65,7 @@ pub struct Memory {
     /// Since when the containers of these attachments are gone.
     gone: Mutex<BTreeMap<Id, Instant>>,
     boot: boot::Memory,
-    docker: docker::Memory,
-    kept: kept::Memory,
+    docker: docker::State,
     leases: leases::Memory,
     services: services::Memory,
     presence: presence::Presence,
@@ -98,6 +98,7 @@ fn subject(key: &Key) -> Subject {
             Subject::new("engine", format!("engine {}", socket.display()))
         }
         Key::Idle(tenant) => Subject::new("router", format!("idle router of {tenant}")),
+        Key::Cleanup(cleanup) => Subject::new("engine", cleanup.to_string()),
         Key::KeptNetworks => Subject::new("engine", "Docker's networks"),
         Key::KeptNetwork(name) => Subject::new("engine", format!("network {name}")),
         Key::Endpoints(_, id) | Key::Removed(_, id) => {
@@ -124,9 +125,10 @@ impl Work {
             Key::Connected(socket) => docker::connected(self, socket),
             Key::Endpoints(socket, id) => docker::endpoints(self, socket, id),
             Key::Removed(socket, id) => docker::removed(self, socket, id),
+            Key::Cleanup(cleanup) => docker::clean_up(self, cleanup),
             Key::Idle(tenant) => object::remove_idle(self, tenant),
-            Key::KeptNetworks => kept::all(self),
-            Key::KeptNetwork(name) => kept::one(self, name),
+            Key::KeptNetworks => docker::kept_networks(self),
+            Key::KeptNetwork(name) => docker::kept_network(self, name),
             Key::Services(socket) => services::list(self, socket),
             Key::Presence => self.renew_presence(),
         };

@@ -13,7 +13,6 @@ use crate::error::{Context as _, Result};
 use crate::exec::resolver::{Listed, ResolvConf};
 use crate::ops::Context;
 use crate::ops::dns::sandbox::{can_ask, is_alone};
-pub(super) use crate::ops::dns::sandbox::{forget, joins, newly_joined};
 use crate::ops::host::name_server::{self, ANSWERS, is_refused, server_for};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Starting;
@@ -34,8 +33,8 @@ pub fn has_joined(ctx: &Context, record: &AttachmentRecord, sandbox: &Path) -> R
         return Ok(());
     }
     let netns = Netns::open(sandbox)?;
-    let starting = Starting::in_namespace(&netns).filter(|it| !is_refused(&it.labels));
-    let Some(file) = starting.and_then(|it| it.resolv_conf) else {
+    let starting = Starting::in_namespace(&netns).filter(|found| !is_refused(&found.labels));
+    let Some(file) = starting.and_then(|found| found.resolv_conf) else {
         return Ok(());
     };
     edit(&file, |conf| {
@@ -63,7 +62,7 @@ pub fn follow(ctx: &Context, container: &str, has_new_link: bool) -> Result<()> 
     let choose = |conf: &mut ResolvConf| {
         let stays = conf.listed.as_ref().map_or(!has_new_link, is_reached);
         if is_alone(conf) && !stays {
-            let mut own = records.iter().filter(|it| can_ask(it));
+            let mut own = records.iter().filter(|record| can_ask(record));
             let server = own.find_map(|record| server_for(ctx, record));
             let process = None;
             conf.listed = server.map(|server| Listed { server, process });

@@ -6,15 +6,14 @@
 //! once the network exists.
 
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 
-use super::links as networks;
-use super::options::Wanted;
-use super::served;
+use super::options::NetworkOptions;
+use super::records;
 use crate::engines::builtin::first_of;
 use crate::error::Result;
 use crate::ops::Context;
@@ -23,22 +22,49 @@ use crate::ops::context::links;
 use crate::ops::ipam::network::{self, Meant};
 use crate::registry::docker::DockerNetwork;
 use crate::spec::{IfName, LinkArg, LinkKind};
+use crate::sys::lock::locked;
 
 /// The time in which Docker goes on from its question to the creation of that network.
-const SOON: Duration = Duration::from_secs(5);
+const WINDOW: Duration = Duration::from_secs(5);
 
-/// When Docker was last told to make a gateway up only to spare that address, and what netpipe's own
-/// allocator has answered since. That one needs no such help.
-static SPARED: Mutex<Option<(Instant, Vec<IpAddr>)>> = Mutex::new(None);
+/// Set while Docker creates a network whose gateway only keeps the first address free: when that began,
+/// and the gateways that netpipe's allocator has answered since. They are neither reserved nor recorded.
+#[derive(Default)]
+pub(super) struct Spared(Mutex<Option<(Instant, Vec<IpAddr>)>>);
 
-fn spared() -> MutexGuard<'static, Option<(Instant, Vec<IpAddr>)>> {
-    SPARED.lock().unwrap_or_else(PoisonError::into_inner)
+impl Spared {
+    /// Begins a new network at this time, or ends the current one.
+    pub fn reset(&self, began: Option<Instant>) {
+        *locked(&self.0) = began.map(|began| (began, Vec::new()));
+    }
+
+    /// The gateway to answer with, if Docker asks for one only to keep the first address free.
+    pub fn gateway(&self, subnet: IpNetwork, now: Instant) -> Option<IpNetwork> {
+        let mut state = locked(&self.0);
+        let (_, answered) = state.as_mut().filter(|(began, _)| now < *began + WINDOW)?;
+        let first = first_of(subnet)?;
+        answered.push(first);
+        IpNetwork::new(first, subnet.prefix()).ok()
+    }
+
+    /// Docker releases the pools of a network that it fails to create. The next network, which may be
+    /// another driver's, needs a real gateway.
+    pub fn release(&self, subnet: IpNetwork) {
+        locked(&self.0).take_if(|(_, answered)| answered.iter().any(|ip| subnet.contains(*ip)));
+    }
+
+    /// Removes the answered gateways from those of the new network.
+    pub fn remove_from(&self, gateways: &mut Vec<IpNetwork>) {
+        if let Some((_, answered)) = locked(&self.0).take() {
+            gateways.retain(|gateway| !answered.contains(&gateway.ip()));
+        }
+    }
 }
 
-/// Answers `GwAllocCheck`.
-pub(super) fn check(ctx: &Context, wanted: &Wanted) -> Result<Value> {
+/// `GwAllocCheck`: tells Docker for which families to allocate a gateway.
+pub(super) fn check(spared: &Spared, ctx: &Context, wanted: &NetworkOptions) -> Result<Value> {
     if let Some(link) = &wanted.link
-        && served::of(ctx, &link.parse()?)?.is_some()
+        && records::served_network(ctx, &link.parse()?)?.is_some()
     {
         // It has gateways. The agent creates such networks at any time, so nothing is noted for them.
         return Ok(json!({ "SkipIPv4": false, "SkipIPv6": false }));
@@ -49,14 +75,11 @@ pub(super) fn check(ctx: &Context, wanted: &Wanted) -> Result<Value> {
         (None, Some(link)) => {
             let mut meant = network::link(ctx, link.parse()?)?;
             meant.vlan = wanted.options.vlan.or(meant.vlan);
-            [
-                has_first(ctx, &meant, true)?,
-                has_first(ctx, &meant, false)?,
-            ]
+            let has_first = |v4| has_first(ctx, &meant, v4);
+            [has_first(true)?, has_first(false)?]
         }
     };
-    let spares = wanted.on_host.is_none() && (v4 || v6);
-    *spared() = spares.then(|| (Instant::now(), Vec::new()));
+    spared.reset((wanted.on_host.is_none() && (v4 || v6)).then(Instant::now));
     Ok(json!({ "SkipIPv4": !v4, "SkipIPv6": !v6 }))
 }
 
@@ -91,31 +114,8 @@ fn has_first(ctx: &Context, meant: &Meant, v4: bool) -> Result<bool> {
 }
 
 fn is_there(ctx: &Context, link: &IfName, ip: IpAddr) -> Result<bool> {
-    Ok(
-        occupied::of_host(ctx, &mut ctx.host_netlink()?)?.contains(&ip)
-            || neighbours::is_used(ctx, ip, link)?,
-    )
-}
-
-/// The answer of netpipe's allocator if Docker asks for a gateway only to spare the first address.
-pub(super) fn spare(subnet: IpNetwork) -> Option<IpNetwork> {
-    let mut spared = spared();
-    let (_, told) = spared.as_mut().filter(|(at, _)| at.elapsed() < SOON)?;
-    let first = first_of(subnet)?;
-    told.push(first);
-    IpNetwork::new(first, subnet.prefix()).ok()
-}
-
-/// Ends what [`check`] began, for a network that is not created after all.
-pub(super) fn forget() {
-    *spared() = None;
-}
-
-/// Removes from a new network's gateways those that [`spare`] has made up.
-pub(super) fn drop_spared(all: &mut Vec<IpNetwork>) {
-    if let Some((_, told)) = spared().take() {
-        all.retain(|gateway| !told.contains(&gateway.ip()));
-    }
+    let own = occupied::of_host(ctx, &mut ctx.host_netlink()?)?;
+    Ok(own.contains(&ip) || neighbours::is_used(ctx, ip, link)?)
 }
 
 /// Removes from a network the gateways that Docker has made up and that no machine on `link` has. While
@@ -127,7 +127,8 @@ pub(super) fn settle(ctx: &Context, network: &mut DockerNetwork, link: &IfName) 
     let found = links::find(&mut ctx.host_netlink()?, link)?;
     let engine = ctx.engine().ok();
     let engine = engine.filter(|_| found.is_some_and(|link| link.carrier));
-    let Some(given) = engine.and_then(|mut it| it.gateways_of(&network.id, &ctx.interrupt)) else {
+    let Some(given) = engine.and_then(|mut engine| engine.gateways_of(&network.id, &ctx.interrupt))
+    else {
         return Ok(());
     };
     for ip in std::mem::take(&mut network.gateways) {
@@ -139,9 +140,34 @@ pub(super) fn settle(ctx: &Context, network: &mut DockerNetwork, link: &IfName) 
         network.gateways = network::find(ctx, &name)?.unwrap_or_default().gateways;
     }
     network.unsure = false;
-    // The container starts also while a shared store is silent.
-    if let Err(error) = networks::write(ctx, network) {
+    // The container starts also while a shared store is unreachable.
+    if let Err(error) = records::write_network(ctx, network) {
         ctx.warn(error.to_string());
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Instant, Spared, WINDOW};
+
+    #[test]
+    fn a_gateway_is_spared_for_one_network_only() {
+        let [subnet, other, first] =
+            ["10.0.0.0/24", "10.1.0.0/24", "10.0.0.1/24"].map(|text| text.parse().unwrap());
+        let (spared, now) = (Spared::default(), Instant::now());
+        spared.reset(Some(now));
+        assert_eq!(spared.gateway(subnet, now + WINDOW), None);
+        assert_eq!(spared.gateway(subnet, now), Some(first));
+        spared.release(other);
+        let mut gateways = vec![first, other];
+        spared.remove_from(&mut gateways);
+        assert_eq!(gateways, [other]);
+        assert_eq!(spared.gateway(subnet, now), None);
+
+        spared.reset(Some(now));
+        assert_eq!(spared.gateway(subnet, now), Some(first));
+        spared.release(subnet);
+        assert_eq!(spared.gateway(other, now), None);
+    }
 }

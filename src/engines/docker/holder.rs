@@ -4,259 +4,250 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
 
-use super::address_space;
+use super::pool::{self, Pool};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::ipam::network;
-use crate::reconcile::Pruned;
-use crate::registry::cache::Addresses;
-pub(crate) use crate::registry::note::Holder;
-use crate::resolve::connected::Listed;
-use crate::resolve::docker::Engine;
+use crate::registry::note::Holder;
+use crate::resolve::connected::{Endpoints, Listed};
 use crate::resolve::networks::DRIVER;
 use crate::resolve::{awake, created};
 use crate::spec::{NetworkName, shown};
 
-pub(crate) type Held = (IpAddr, Holder);
-
-/// How often a busy Docker is asked for its containers: without the answer, a replaced one loses its address.
-pub(super) const QUESTIONS: u32 = 4;
-
-/// The addresses of this host's containers in an address space.
-pub(crate) fn held_in(ctx: &Context, network: &NetworkName) -> Result<Vec<Held>> {
-    ctx.addresses(|all| held_among(all, &ctx.host, network))
+/// An address of one of this host's containers. Its methods change nothing if a link has the
+/// address, or if it has another holder by now.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Held {
+    pub network: NetworkName,
+    pub ip: IpAddr,
+    pub holder: Holder,
 }
 
-fn held_among(all: &Addresses, host: &str, network: &NetworkName) -> Vec<Held> {
-    let noted = all.noted(network);
-    let own = noted.filter_map(|(ip, note)| Some((ip, Holder::of(host, note)?)));
-    own.collect()
+impl Held {
+    /// Gives the address to another holder, and returns whether that worked.
+    pub fn transfer(&self, ctx: &Context, to: &Holder) -> Result<bool> {
+        let (before, after) = (self.holder.note(&ctx.host), to.note(&ctx.host));
+        let registry = ctx.registry()?;
+        registry.change_note(&self.network, self.ip, (&before, &after))
+    }
+
+    /// Keeps the address for its container's next start, or frees it if the container is unknown.
+    pub fn release(&self, ctx: &Context) -> Result<()> {
+        if self.holder.is_known() {
+            self.transfer(ctx, &self.holder.with_use(false)).map(drop)
+        } else {
+            self.free(ctx)
+        }
+    }
+
+    fn free(&self, ctx: &Context) -> Result<()> {
+        let (registry, note) = (ctx.registry()?, self.holder.note(&ctx.host));
+        registry.free_noted(&self.network, self.ip, &note).map(drop)
+    }
+
+    /// Whether a container in Docker's list has the address now.
+    fn is_used(&self, containers: &[Listed]) -> bool {
+        let has_address = |container: &Listed| container.addresses.contains(&self.ip);
+        containers.iter().any(has_address)
+    }
+
+    fn belongs_to(&self, id: &str) -> bool {
+        !self.holder.id.is_empty() && id.starts_with(&self.holder.id)
+    }
+}
+
+fn in_networks(ctx: &Context, networks: &[NetworkName]) -> Result<Vec<Held>> {
+    ctx.addresses(|addresses| {
+        let mut held = Vec::new();
+        for name in networks {
+            held.extend(addresses.noted(name).filter_map(|(ip, note)| {
+                let (holder, network) = (Holder::of(&ctx.host, note)?, name.clone());
+                Some(Held {
+                    network,
+                    ip,
+                    holder,
+                })
+            }));
+        }
+        held
+    })
+}
+
+pub(super) fn all(ctx: &Context) -> Result<Vec<Held>> {
+    let names = network::list(ctx)?.into_iter().map(|(name, _)| name);
+    in_networks(ctx, &names.collect::<Vec<_>>())
+}
+
+pub(super) fn in_pool(ctx: &Context, pool: &Pool) -> Result<Vec<Held>> {
+    let mut held = in_networks(ctx, std::slice::from_ref(&pool.network))?;
+    held.retain(|held| held.holder.token == pool.token && pool.subnet.contains(held.ip));
+    Ok(held)
+}
+
+pub fn of_container(ctx: &Context, id: &str) -> Result<Vec<Held>> {
+    let mut held = all(ctx)?;
+    held.retain(|held| held.belongs_to(id));
+    Ok(held)
+}
+
+/// `ReleasePool`: frees the addresses kept for a removed network's containers.
+pub(super) fn release_pool(ctx: &Context, pool: &Pool) -> Result<()> {
+    for held in in_pool(ctx, pool)? {
+        held.free(ctx)?;
+    }
+    pool.unregister(ctx)
 }
 
 /// Records an address's container, once Docker has reported it.
-pub(crate) fn identify(
+pub(super) fn identify(
     ctx: &Context,
-    (network, ip): (&NetworkName, IpAddr),
-    (id, name): (&str, &str),
+    space: &NetworkName,
+    ip: IpAddr,
+    found: &Endpoints,
 ) -> Result<()> {
-    ctx.registry()?.change_notes(network, ip, |note| {
+    ctx.registry()?.change_notes(space, ip, |note| {
         let holder = Holder {
             uses: true,
-            id: id.get(..created::SHORT)?.into(),
-            name: name.into(),
+            id: found.id.get(..created::SHORT)?.into(),
+            name: found.name.clone(),
             ..Holder::of(&ctx.host, note)?
         };
         Some(holder.note(&ctx.host))
     })?;
     // Free its previous address: before Docker 28, that is unknown when the container starts.
-    let now = ctx.registry()?.holder(network, ip)?;
+    let now = ctx.registry()?.holder(space, ip)?;
     let now = now.and_then(|held| Holder::of(&ctx.host, &held.note?));
     let Some(now) = now else { return Ok(()) };
-    let is_old = |one: &Holder| !one.uses && one.id == now.id && one.token == now.token;
-    let mut old = held_in(ctx, network)?;
-    old.retain(|(other, one)| other.is_ipv4() == ip.is_ipv4() && *other != ip && is_old(one));
-    free(ctx, network, &old)
+    let is_old = |holder: &Holder| !holder.uses && holder.id == now.id && holder.token == now.token;
+    let mut old = in_networks(ctx, std::slice::from_ref(space))?;
+    old.retain(|old| old.ip.is_ipv4() == ip.is_ipv4() && old.ip != ip && is_old(&old.holder));
+    old.iter().try_for_each(|old| old.free(ctx))
 }
 
 /// The holder of an address that Docker has just been given; none if a link has it already.
-pub(crate) fn newcomer(ctx: &Context, network: &NetworkName, ip: IpAddr) -> Result<Option<Holder>> {
+pub(super) fn newcomer(ctx: &Context, network: &NetworkName, ip: IpAddr) -> Result<Option<Holder>> {
     let held = ctx.registry()?.holder(network, ip)?;
     let unused = held.filter(|held| held.owner.is_none());
     let holder = unused.and_then(|held| Holder::of(&ctx.host, &held.note?));
-    Ok(holder.filter(|one| one.uses))
+    Ok(holder.filter(|holder| holder.uses))
 }
 
-/// A container's addresses in all address spaces.
-fn held_by(ctx: &Context, id: &str) -> Result<Vec<(NetworkName, Vec<Held>)>> {
-    let mut all = all_held(ctx)?;
-    for (_, held) in &mut all {
-        held.retain(|(_, one)| !one.id.is_empty() && id.starts_with(&one.id));
-    }
-    Ok(all)
+/// Docker's containers, or those with one of these ids or names. A busy Docker is asked up to four
+/// times while it `is_running`: without the answer, a replaced container loses its address.
+pub(super) fn containers(
+    ctx: &Context,
+    filter: Option<(&str, &[String])>,
+    is_running: impl Fn() -> bool,
+) -> Result<Vec<Listed>> {
+    let mut engine = ctx.engine()?;
+    let mut attempts = (0..4).take_while(|_| is_running() && ctx.interrupt.check().is_ok());
+    let found = attempts.find_map(|_| match filter {
+        Some((key, values)) => engine.listed_with(key, values, &ctx.interrupt),
+        None => engine.listed(&ctx.interrupt),
+    });
+    ctx.interrupt.check()?;
+    found.ok_or_else(not_responding)
 }
 
-pub fn holds_any(ctx: &Context, id: &str) -> Result<bool> {
-    Ok(held_by(ctx, id)?.iter().any(|(_, held)| !held.is_empty()))
-}
-
-/// Whether an engine can tell which of Docker's containers exist. One that has started with an empty
-/// data directory knows none of them.
-fn knows_containers(ctx: &Context, engine: &mut Engine) -> Result<bool> {
-    let abilities = engine.abilities(&ctx.interrupt)?;
-    Ok(!abilities.is_podman() && !abilities.is_blank())
-}
-
-/// The short ids of the removed containers that still keep addresses. Only a running Docker that has
-/// networks of netpipe's is asked: a command may be given any engine.
-pub fn removed(ctx: &Context) -> Result<BTreeSet<String>> {
-    let all = all_held(ctx)?.into_iter().flat_map(|(_, held)| held);
-    let kept = all.filter(|(_, one)| !one.uses && !one.id.is_empty());
-    let mut ids: BTreeSet<_> = kept.map(|(_, one)| one.id).collect();
-    let engine = ctx.engine().ok().filter(|_| !ids.is_empty());
-    let Some(mut engine) = engine.filter(|one| awake::answers(Path::new(&one.address()))) else {
-        return Ok(BTreeSet::new());
-    };
-    if !knows_containers(ctx, &mut engine)? {
-        return Ok(BTreeSet::new());
-    }
-    let networks = engine.networks_of(DRIVER, &ctx.interrupt);
-    if networks.ok_or_else(silent)?.is_empty() {
-        return Ok(BTreeSet::new());
-    }
-    let there = engine.shown(&ctx.interrupt)?;
-    ids.retain(|id| !there.iter().any(|one| one.id.starts_with(id)));
-    Ok(ids)
-}
-
-fn silent() -> Error {
+fn not_responding() -> Error {
     Error::unreachable("Docker does not answer")
 }
 
-/// Frees a removed container's addresses in all networks, and returns them. A new container of its name
-/// that has not started yet gets them instead: Compose may wait long for what that one depends on.
-pub fn forget(ctx: &Context, id: &str) -> Result<Vec<(NetworkName, Held)>> {
-    let all = held_by(ctx, id)?;
-    let holders = || all.iter().flat_map(|(_, held)| held).map(|(_, one)| one);
-    let mut names: Vec<_> = holders().map(|one| one.name.clone()).collect();
+/// Whether the engine can tell which of Docker's containers exist. One that has started with an empty
+/// data directory knows none of them.
+fn knows_containers(ctx: &Context) -> Result<bool> {
+    let abilities = ctx.engine()?.abilities(&ctx.interrupt)?;
+    Ok(!abilities.is_podman() && !abilities.is_blank())
+}
+
+/// Frees a removed container's addresses, and returns them. A new container of its name that has not
+/// started yet gets them instead: Compose may wait long for what that one depends on.
+pub fn forget(ctx: &Context, addresses: Vec<Held>) -> Result<Vec<Held>> {
+    let mut names = Vec::from_iter(addresses.iter().map(|held| held.holder.name.clone()));
     names.retain(|name| !name.is_empty());
-    let there = match holders().any(|one| one.uses) {
-        true => ctx.engine()?.listed(&ctx.interrupt),
-        false if names.is_empty() => None,
-        false => {
-            let mut engine = ctx.engine()?;
-            let ask = |_| engine.listed_with("name", &names, &ctx.interrupt);
-            Some((0..QUESTIONS).find_map(ask).ok_or_else(silent)?)
-        }
-    };
-    let heir = |one: &Holder| {
-        let mut waiting = there.iter().flatten().filter(|it| it.addresses.is_empty());
-        let found = waiting.find(|it| it.name == one.name && !it.id.starts_with(&one.id))?;
-        Some(Holder {
-            id: found.id.get(..created::SHORT)?.into(),
-            ..one.clone()
-        })
+    let listed = if addresses.iter().any(|held| held.holder.uses) {
+        containers(ctx, None, || true)?
+    } else if names.is_empty() {
+        Vec::new()
+    } else {
+        containers(ctx, Some(("name", &names)), || true)?
     };
     let mut freed = Vec::new();
-    for (name, held) in all {
-        for (ip, one) in held {
-            match heir(&one).filter(|_| !one.uses && !one.fixed) {
-                Some(heir) => pass_on(ctx, (&name, ip), &one, &heir).map(drop)?,
-                // Docker released the unused ones itself. Any other may belong to a new container by now.
-                None if !one.uses || is_free(there.as_deref(), ip) => {
-                    let held = (ip, one);
-                    free_one(ctx, &name, &held)?;
-                    freed.push((name.clone(), held));
-                }
-                None => {}
-            }
+    for held in addresses {
+        let mut holder = held.holder.clone();
+        let mut waiting = listed.iter().filter(|new| new.addresses.is_empty());
+        let heir = waiting.find(|new| new.name == holder.name && !held.belongs_to(&new.id));
+        let heir = heir.and_then(|heir| heir.id.get(..created::SHORT));
+        if let Some(id) = heir.filter(|_| !holder.uses && !holder.fixed) {
+            holder.id = id.into();
+            held.transfer(ctx, &holder)?;
+        } else if !(holder.uses && held.is_used(&listed)) {
+            // An address that Docker has not released may belong to a new container by now.
+            held.free(ctx)?;
+            freed.push(held);
         }
     }
     Ok(freed)
 }
 
-/// The addresses of this host's containers in all address spaces.
-pub(super) fn all_held(ctx: &Context) -> Result<Vec<(NetworkName, Vec<Held>)>> {
-    let networks = network::list(ctx)?;
-    ctx.addresses(|all| {
-        let held = |(name, _): &(NetworkName, _)| (name.clone(), held_among(all, &ctx.host, name));
-        networks.iter().map(held).collect()
-    })
-}
-
-/// Whether Docker's list shows that no container has the address.
-fn is_free(there: Option<&[Listed]>, ip: IpAddr) -> bool {
-    there.is_some_and(|there| !there.iter().any(|one| one.addresses.contains(&ip)))
-}
-
-/// An address that no container has in Docker's list, with its note.
-pub type Unused = (NetworkName, IpAddr, String);
-
 /// Frees the addresses that no container has, and marks those of stopped containers as kept.
 ///
 /// Docker may be about to use an address, or to replace a container. So only those change that were
 /// unused `before`, and with `at_once` all whose holder is known. Returns the other unused ones.
-pub fn collect(ctx: &Context, before: &[Unused], at_once: bool) -> Result<Vec<Unused>> {
-    let mut all = all_held(ctx)?;
-    all.retain(|(_, held)| !held.is_empty());
-    if all.is_empty() {
-        return Ok(Vec::new());
-    }
+pub fn collect(ctx: &Context, before: &[Held], at_once: bool) -> Result<Vec<Held>> {
     // Ask Docker after reading the addresses: a container exists before it has one.
-    let mut engine = ctx.engine()?;
-    if !knows_containers(ctx, &mut engine)? {
-        return Ok(Vec::new());
+    let (addresses, mut unused) = (all(ctx)?, Vec::new());
+    if addresses.is_empty() || !knows_containers(ctx)? {
+        return Ok(unused);
     }
     // Read the starting containers before and after, since one may start meanwhile.
     let mut starting = created::ids();
-    let there = engine.listed(&ctx.interrupt).ok_or_else(silent)?;
+    let listed = containers(ctx, None, || true)?;
     starting.extend(created::ids());
-    let mut still = Vec::new();
-    for (name, held) in all {
-        for (ip, one) in held {
-            let by_id = |found: &Listed| !one.id.is_empty() && found.id.starts_with(&one.id);
-            let is_it = |found: &Listed| by_id(found) || found.name == one.name;
-            let is_gone = !one.is_known() || !there.iter().any(is_it);
-            let is_stopped = one.uses && !starting.contains(&one.id) && there.iter().any(by_id);
-            if !is_free(Some(&there), ip) || !(is_gone || is_stopped) {
-                continue;
-            }
-            let unused = (name.clone(), ip, one.note(&ctx.host));
-            match before.contains(&unused) || at_once && one.is_known() {
-                false => still.push(unused),
-                true if is_gone => free_one(ctx, &name, &(ip, one))?,
-                true => pass_on(ctx, (&name, ip), &one, &one.with_use(false)).map(drop)?,
-            }
+    for held in addresses.into_iter().filter(|held| !held.is_used(&listed)) {
+        let holder = &held.holder;
+        let exists = listed.iter().any(|found| held.belongs_to(&found.id));
+        let is_gone = !exists && !listed.iter().any(|found| found.name == holder.name);
+        let is_stopped = exists && holder.uses && !starting.contains(&holder.id);
+        let is_due = before.contains(&held) || at_once && holder.is_known();
+        if is_due && is_gone {
+            held.free(ctx)?;
+        } else if is_due && is_stopped {
+            held.release(ctx)?;
+        } else if is_gone || is_stopped {
+            unused.push(held);
         }
     }
-    address_space::sweep(ctx)?;
-    Ok(still)
+    pool::remove_unused(ctx)?;
+    Ok(unused)
 }
 
-/// Keeps an address for its container's next start, or frees it if the container is unknown.
-pub(super) fn release(ctx: &Context, network: &NetworkName, held: &Held) -> Result<()> {
-    let (ip, holder) = held;
-    match holder.is_known() {
-        true => pass_on(ctx, (network, *ip), holder, &holder.with_use(false)).map(drop),
-        false => free_one(ctx, network, held),
-    }
-}
-
-pub(crate) fn free(ctx: &Context, network: &NetworkName, held: &[Held]) -> Result<()> {
-    held.iter().try_for_each(|one| free_one(ctx, network, one))
-}
-
-/// Transfers an address that no link has to another holder, if `before` still has it. Returns
-/// whether it did.
-pub(crate) fn pass_on(
-    ctx: &Context,
-    (network, ip): (&NetworkName, IpAddr),
-    before: &Holder,
-    after: &Holder,
-) -> Result<bool> {
-    let (before, after) = (before.note(&ctx.host), after.note(&ctx.host));
-    ctx.registry()?.change_note(network, ip, (&before, &after))
-}
-
-/// Frees an address unless it has another holder by now.
-pub(crate) fn free_one(ctx: &Context, network: &NetworkName, (ip, holder): &Held) -> Result<()> {
-    let note = holder.note(&ctx.host);
-    ctx.registry()?.free_noted(network, *ip, &note).map(drop)
-}
-
-/// Frees the addresses that removed containers keep in Docker's networks, without the agent's grace.
-pub fn gc(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
-    let mut free = || {
-        for id in removed(ctx)? {
-            for (network, (ip, one)) in forget(ctx, &id)? {
-                let name = shown(&one.name);
-                let what =
-                    format!("address {ip} of {network}: freed, its container {name} is gone");
-                pruned.done.push(what);
-            }
-        }
-        Ok(())
+/// Frees the addresses that removed containers keep, without the agent's grace, and adds a line for
+/// each to `done`. Only a running Docker that has networks of netpipe's is asked: a command may be
+/// given any engine.
+pub fn gc(ctx: &Context, done: &mut Vec<String>) -> Result<()> {
+    let holders = all(ctx)?.into_iter().map(|held| held.holder);
+    let kept = holders.filter(|holder| !holder.uses && !holder.id.is_empty());
+    let mut ids: BTreeSet<_> = kept.map(|holder| holder.id).collect();
+    let Some(mut engine) = ctx.engine().ok().filter(|_| !ids.is_empty()) else {
+        return Ok(());
     };
-    let outcome = free();
-    pruned.errors.extend(outcome.err());
-    ctx.interrupt.check()
+    if !awake::answers(Path::new(&engine.address())) || !knows_containers(ctx)? {
+        return Ok(());
+    }
+    let networks = engine.networks_of(DRIVER, &ctx.interrupt);
+    if networks.ok_or_else(not_responding)?.is_empty() {
+        return Ok(());
+    }
+    let listed = containers(ctx, None, || true)?;
+    ids.retain(|id| !listed.iter().any(|container| container.id.starts_with(id)));
+    for id in ids {
+        for held in forget(ctx, of_container(ctx, &id)?)? {
+            let (ip, network, name) = (held.ip, held.network, shown(&held.holder.name));
+            done.push(format!(
+                "address {ip} of {network}: freed, its container {name} is gone"
+            ));
+        }
+    }
+    Ok(())
 }

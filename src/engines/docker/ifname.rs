@@ -9,7 +9,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use super::links as networks;
+use super::records;
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
@@ -27,7 +27,7 @@ const RENAMED: &str = "npr";
 /// A symbolic link in the state directory, since another run of the agent may get Docker's next call.
 /// Its text is the name, behind the container's namespace once that is known.
 fn note(ctx: &Context, endpoint: &str) -> Result<PathBuf> {
-    let link = networks::link_of(endpoint)?;
+    let link = records::link_name(endpoint)?;
     Ok(ctx.state_dir.join(format!("docker-{link}")))
 }
 
@@ -87,10 +87,16 @@ pub(super) fn prefix(ctx: &Context, endpoint: &str, sandbox: &str) -> Result<Opt
 /// The prefix from which Docker itself makes this name, beside these links.
 fn counted<'n>(name: &'n str, there: &[Link]) -> Option<&'n str> {
     let (prefix, last) = name.split_at_checked(name.len().checked_sub(1)?)?;
-    let is_renamed = |link: &Link| link.other_names.iter().any(|it| it.starts_with(RENAMED));
+    let is_renamed = |link: &Link| {
+        link.other_names
+            .iter()
+            .any(|other| other.starts_with(RENAMED))
+    };
     let is_dockers = |nth: u8| {
         let name = format!("{prefix}{nth}");
-        there.iter().any(|it| it.name == name && !is_renamed(it))
+        there
+            .iter()
+            .any(|link| link.name == name && !is_renamed(link))
     };
     (0..last.parse::<u8>().ok()?)
         .all(is_dockers)
@@ -128,7 +134,7 @@ mod tests {
     fn docker_counts_only_the_links_that_it_has_named() {
         let link = |name: &str, other: &[&str]| Link {
             name: name.into(),
-            other_names: other.iter().map(|it| (*it).to_owned()).collect(),
+            other_names: other.iter().map(|name| (*name).to_owned()).collect(),
             ..Link::default()
         };
         let there = [link("eth0", &[]), link("eth1", &["npr1f1f1f1f1f10"])];

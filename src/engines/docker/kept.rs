@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicBool;
 
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
@@ -17,9 +16,6 @@ use crate::resolve::networks::ListedNetwork;
 use crate::resolve::{Engine, awake, endpoint};
 use crate::spec::{NetworkName, NetworkSpec};
 use crate::sys::lock;
-
-/// Whether this process answers Docker's calls to its drivers.
-pub static ANSWERS: AtomicBool = AtomicBool::new(false);
 
 /// The label of a kept network. Its value is the [`definition`].
 const LABEL: &str = "netpipe.kept";
@@ -39,8 +35,8 @@ fn to_keep(record: NetworkRecord) -> Option<NetworkSpec> {
 }
 
 /// The label alone is no proof: a network that is made after the model of a kept one has it too.
-fn is_kept(one: &ListedNetwork) -> bool {
-    one.labels.contains_key(LABEL) && one.leads_to.as_ref() == Some(&one.name)
+fn is_kept(found: &ListedNetwork) -> bool {
+    found.labels.contains_key(LABEL) && found.leads_to.as_ref() == Some(&found.name)
 }
 
 /// The sockets among an agent's at which Docker may answer now.
@@ -63,9 +59,11 @@ pub fn differing(ctx: &Context, socket: &Path) -> Result<BTreeSet<NetworkName>> 
     let wanted = wanted.filter_map(|(name, record)| Some((name, to_keep(record.ok()?)?)));
     let mut wanted: BTreeMap<_, _> = wanted.collect();
     let mut names = BTreeSet::new();
-    for one in there.iter().filter(|one| is_kept(one)) {
-        let Ok(name) = one.name.parse() else { continue };
-        if !is_current(ctx, one, wanted.remove(&name).as_ref())? {
+    for found in there.iter().filter(|found| is_kept(found)) {
+        let Ok(name) = found.name.parse() else {
+            continue;
+        };
+        if !is_current(ctx, found, wanted.remove(&name).as_ref())? {
             names.insert(name);
         }
     }
@@ -78,7 +76,7 @@ fn is_current(ctx: &Context, kept: &ListedNetwork, wanted: Option<&NetworkSpec>)
     if kept.labels.get(LABEL) != wanted.map(definition).as_ref() {
         return Ok(false);
     }
-    match super::links::find(ctx, &kept.id) {
+    match super::records::network(ctx, &kept.id) {
         Err(error) if error.kind() == Kind::NotFound => Ok(false),
         found => found.map(|_| true),
     }
@@ -98,11 +96,11 @@ pub fn keep(ctx: &Context, socket: &Path, name: &NetworkName) -> Result<Option<S
         return Ok(None);
     }
     let (kept, others): (Vec<_>, Vec<_>) = there.into_iter().partition(is_kept);
-    for one in &kept {
-        if is_current(ctx, one, wanted.as_ref())? {
+    for found in &kept {
+        if is_current(ctx, found, wanted.as_ref())? {
             return Ok(None);
         }
-        let removed = engine.remove_network(&one.id, &ctx.interrupt);
+        let removed = engine.remove_network(&found.id, &ctx.interrupt);
         removed.map_err(|error| {
             error.while_doing(&format!("Docker keeps its outdated network `{name}`"))
         })?;

@@ -1,136 +1,232 @@
-//! Docker's plugin protocols: the network driver and the IPAM driver.
+//! Docker's network driver and IPAM driver. This file leads from each call to its function.
 
-mod address_space;
-pub mod addresses;
+mod address;
 pub mod dns;
+mod endpoint;
 mod gateway;
 pub mod holder;
 mod ifname;
-mod ipam;
 pub mod kept;
-pub mod links;
-mod moved;
 mod network;
-mod new_network;
 mod options;
+mod pool;
 mod ports;
-pub mod reboot;
-mod served;
+mod reboot;
+mod records;
 pub mod server;
-mod way_out;
+pub mod sync;
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
+use std::time::Instant;
 
 use hyper::StatusCode;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::one_line;
-use crate::error::{Context as _, Result};
+use crate::error::{Context as _, Kind, Result};
 use crate::ops::Context;
 use crate::ops::context::{Settings, silence};
+use crate::ops::dns::sandbox::Sandboxes;
+use crate::spec::{NetworkName, shown};
 use crate::sys::signal::Interrupt;
 
-/// The pause between tries of failed work, and the number of tries: one day in all.
-const AGAIN: Duration = Duration::from_secs(10);
-const TRIES: u32 = 8640;
+const NETWORK: &str = "NetworkDriver";
+const IPAM: &str = "IpamDriver";
 
-/// Answers a call. Docker expects a driver's errors with status 200.
-pub fn answer(settings: &Settings, method: &str, body: &[u8]) -> (StatusCode, Value) {
-    if method == "Plugin.Activate" {
-        let all = ["NetworkDriver", "IpamDriver"];
-        return (StatusCode::OK, json!({ "Implements": all }));
-    }
-    let (driver, name) = method.split_once('.').unwrap_or_default();
-    let request = match body {
-        [] if ["GetCapabilities", "GetDefaultAddressSpaces"].contains(&name) => json!({}),
-        [] => {
-            let why = "netpipe: Docker repeated a call without its text: try again";
-            return (StatusCode::OK, refused(why));
+/// A removal. Docker only logs a failed one and never repeats it, so the agent's queue does.
+/// Docker never uses an id again, so no later call can make a retry harmful.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Cleanup {
+    /// What a reboot or a killed agent has left.
+    Recovery,
+    Endpoint(String),
+    Network(String),
+    Pool(pool::Pool),
+    /// Replaces a failed `ReleaseAddress`, whose address may be in use again by the time of a retry.
+    Addresses,
+}
+
+impl fmt::Display for Cleanup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Recovery => f.write_str("recovery of Docker's networks"),
+            Self::Endpoint(id) => write!(f, "removal of endpoint {:.12}", shown(id)),
+            Self::Network(id) => write!(f, "removal of network {:.12}", shown(id)),
+            Self::Pool(pool) => write!(f, "release of pool {}", pool.subnet),
+            Self::Addresses => f.write_str("release of Docker's addresses"),
         }
-        _ => match serde_json::from_slice(body) {
+    }
+}
+
+/// What the driver remembers between Docker's calls. The server, the agent's queue and DNS share it.
+pub struct Driver {
+    settings: Settings,
+    /// Adds a cleanup to the agent's queue.
+    queue: Box<dyn Fn(Cleanup) + Send + Sync>,
+    /// Whether this process has the plugin's socket. An agent without it still follows Docker's events.
+    pub is_serving: bool,
+    pub sandboxes: Sandboxes,
+    /// Whether Docker's API responds. A starting daemon accepts requests but answers none until its
+    /// containers have restarted, and those need their addresses first.
+    pub api_responds: AtomicBool,
+    /// Recently allocated addresses, whose container may be unknown.
+    allocated: Mutex<Vec<(NetworkName, IpAddr)>>,
+    /// For each engine's socket, what was unclaimed and when.
+    unclaimed: Mutex<BTreeMap<PathBuf, (Instant, sync::Unclaimed)>>,
+    spared: gateway::Spared,
+    pub boot: reboot::Boot,
+}
+
+impl Driver {
+    /// Answers a call. Docker expects a driver's errors with status 200.
+    fn answer(&self, method: &str, body: &[u8]) -> (StatusCode, Value) {
+        let request = match serde_json::from_slice(body) {
             Ok(request) => request,
+            Err(_) if method == "Plugin.Activate" || method.contains("Driver.Get") => Value::Null,
+            Err(_) if body.is_empty() => {
+                let why = "netpipe: Docker repeated a call without its text: try again";
+                return (StatusCode::OK, refused(why));
+            }
             Err(_) => return (StatusCode::BAD_REQUEST, refused("this is no JSON")),
-        },
-    };
-    let answer = match driver {
-        "IpamDriver" => ipam::answer(settings, name, request),
-        "NetworkDriver" => network::answer(settings, name, request),
-        _ => Ok(None),
-    };
-    match answer {
-        Ok(Some(answer)) => (StatusCode::OK, answer),
-        Ok(None) => (StatusCode::NOT_FOUND, refused("netpipe has no such method")),
-        Err(error) => (
-            StatusCode::OK,
-            refused(&format!("netpipe: {}", one_line(&error))),
-        ),
+        };
+        let failed = |error| refused(&format!("netpipe: {}", one_line(&error)));
+        match self.call(method, request).transpose() {
+            Some(answer) => (StatusCode::OK, answer.unwrap_or_else(failed)),
+            None => (StatusCode::NOT_FOUND, refused("netpipe has no such method")),
+        }
+    }
+
+    /// Runs a call; none if there is no such method.
+    fn call(&self, method: &str, body: Value) -> Result<Option<Value>> {
+        let empty = |()| json!({});
+        let (ipam, ids) = (read::<address::Request>, read::<endpoint::Request>);
+        Ok(Some(match method.split_once('.').unwrap_or_default() {
+            ("Plugin", "Activate") => json!({ "Implements": [NETWORK, IPAM] }),
+            (NETWORK, "GetCapabilities") => {
+                json!({ "Scope": "local", "ConnectivityScope": "local", "GwAllocChecker": true })
+            }
+            (NETWORK, "GwAllocCheck") => self.on_records(|ctx| {
+                let options = network::parse_options(ctx, &read(body)?)?;
+                gateway::check(&self.spared, ctx, &options)
+            })?,
+            (NETWORK, "CreateNetwork") => {
+                empty(self.on_store(|ctx| network::create(self, ctx, &read(body)?))?)
+            }
+            (NETWORK, "CreateEndpoint") => {
+                self.on_records(|ctx| endpoint::create(ctx, &ids(body)?))?
+            }
+            (NETWORK, "Join") => self.on_records(|ctx| endpoint::join(self, ctx, &ids(body)?))?,
+            (NETWORK, "EndpointOperInfo") => {
+                self.on_records(|ctx| Ok(endpoint::info(self, ctx, &ids(body)?.endpoint)))?
+            }
+            (NETWORK, "ProgramExternalConnectivity") => {
+                empty(self.on_records(|ctx| ports::program(ctx, ids(body)?))?)
+            }
+            (NETWORK, "RevokeExternalConnectivity") => {
+                empty(self.on_records(|ctx| ports::revoke(ctx, &ids(body)?.endpoint))?)
+            }
+            (NETWORK, "Leave" | "DiscoverNew" | "DiscoverDelete") => json!({}),
+            (NETWORK, "DeleteEndpoint") => self.remove(Cleanup::Endpoint(ids(body)?.endpoint))?,
+            (NETWORK, "DeleteNetwork") => self.remove(Cleanup::Network(ids(body)?.network))?,
+            (IPAM, "GetCapabilities") => {
+                json!({ "RequiresMACAddress": true, "RequiresRequestReplay": false })
+            }
+            (IPAM, "GetDefaultAddressSpaces") => {
+                json!({ "LocalDefaultAddressSpace": "netpipe", "GlobalDefaultAddressSpace": "netpipe" })
+            }
+            (IPAM, "RequestPool") => self
+                .on_store(|ctx| pool::request(ctx, &read(body)?))
+                .inspect_err(|_| self.spared.reset(None))?,
+            (IPAM, "RequestAddress") => {
+                self.on_records(|ctx| address::request(self, ctx, &ipam(body)?))?
+            }
+            (IPAM, "ReleaseAddress") => empty(address::release(self, &ipam(body)?)?),
+            (IPAM, "ReleasePool") => {
+                let pool: pool::Pool = ipam(body)?.pool.parse()?;
+                self.spared.release(pool.subnet);
+                self.remove(Cleanup::Pool(pool))?
+            }
+            _ => return Ok(None),
+        }))
+    }
+
+    /// Runs before the first call is answered.
+    fn recover(&self) {
+        // A failure is retried below, and by Docker's first request for an address.
+        let _ = self.on_records(|ctx| {
+            ctx.patience = Some(silence::AT_BOOT);
+            self.boot.keep_addresses(ctx)
+        });
+        let ctx = self.settings.context(Interrupt::default());
+        // A shared store may be unreachable, and Docker's calls must not wait for it.
+        if ctx.is_ok_and(|ctx| ctx.is_remote()) || self.clean_up(&Cleanup::Recovery).is_err() {
+            (self.queue)(Cleanup::Recovery);
+        }
+    }
+
+    /// Answers a call that removes something, and queues the cleanup if it fails.
+    fn remove(&self, cleanup: Cleanup) -> Result<Value> {
+        let result = self.clean_up(&cleanup).map(|()| json!({}));
+        if matches!(&result, Err(error) if error.kind() != Kind::Usage) {
+            (self.queue)(cleanup);
+        }
+        result
+    }
+
+    pub fn clean_up(&self, cleanup: &Cleanup) -> Result<()> {
+        match cleanup {
+            Cleanup::Recovery => self.on_store(|ctx| {
+                // Taking the lock removes unfinished networks.
+                drop(network::lock(ctx)?);
+                self.boot.keep_addresses(ctx)
+            }),
+            Cleanup::Endpoint(id) => self.on_records(|ctx| endpoint::delete(self, ctx, id)),
+            Cleanup::Network(id) => self.on_store(|ctx| {
+                let _lock = network::lock(ctx)?;
+                network::delete(ctx, id)
+            }),
+            Cleanup::Pool(pool) => self.on_store(|ctx| holder::release_pool(ctx, pool)),
+            Cleanup::Addresses => self.on_store(|ctx| holder::collect(ctx, &[], true).map(drop)),
+        }
+    }
+
+    /// Does work that needs the store itself, and keeps the copy current.
+    fn on_store<T>(&self, work: impl FnOnce(&mut Context) -> Result<T>) -> Result<T> {
+        let mut ctx = self.settings.context(Interrupt::default())?;
+        let answer = work(&mut ctx);
+        ctx.keep_copy(&answer);
+        for warning in ctx.warnings() {
+            tracing::warn!(%warning, "for Docker");
+        }
+        answer
+    }
+
+    /// Does work for a container, which the copy is enough for while a shared store is unreachable.
+    fn on_records<T>(&self, work: impl FnOnce(&mut Context) -> Result<T>) -> Result<T> {
+        self.on_store(|ctx| {
+            ctx.works_alone = true;
+            work(ctx)
+        })
     }
 }
 
 /// An error for both drivers, which differ in the name of the field.
-pub fn refused(why: &str) -> Value {
+fn refused(why: &str) -> Value {
     json!({ "Err": why, "Error": why })
 }
 
-/// Keeps the addresses of the last boot, and removes networks that an earlier agent was making or
-/// removing when it was killed.
-pub fn recover(settings: &Settings) {
-    // A failure is tried again below, and by Docker's first request for an address.
-    let _ = on_records(settings, |ctx| {
-        ctx.patience = Some(silence::AT_BOOT);
-        reboot::keep_addresses(ctx)
-    });
-    let is_shared = settings
-        .context(Interrupt::default())
-        .is_ok_and(|ctx| ctx.is_remote());
-    let settings = settings.clone();
-    let work = move || {
-        let tidy = |ctx: &mut Context| {
-            links::lock(ctx).map(drop)?;
-            reboot::keep_addresses(ctx)
-        };
-        if on_store(&settings, tidy).is_err() {
-            again_later(&settings, tidy);
-        }
-    };
-    // A shared store may be silent, and Docker's calls must not wait for it.
-    match is_shared {
-        true => drop(std::thread::spawn(work)),
-        false => work(),
+/// An address, which Docker writes with or without its prefix length.
+fn parse_ip(text: &str) -> Result<Option<IpAddr>> {
+    match text.split('/').next() {
+        None | Some("") => Ok(None),
+        Some(ip) => crate::spec::ip(ip).map(Some),
     }
-}
-
-/// Does work that needs the store itself, and keeps the copy current.
-fn on_store<T>(settings: &Settings, work: impl FnOnce(&mut Context) -> Result<T>) -> Result<T> {
-    let mut ctx = settings.context(Interrupt::default())?;
-    let answer = work(&mut ctx);
-    ctx.keep_copy(&answer);
-    for warning in ctx.warnings() {
-        tracing::warn!(%warning, "for Docker");
-    }
-    answer
-}
-
-/// Does work for a container, which the copy is enough for while a shared store is away.
-fn on_records<T>(settings: &Settings, work: impl FnOnce(&mut Context) -> Result<T>) -> Result<T> {
-    on_store(settings, |ctx| {
-        ctx.works_alone = true;
-        work(ctx)
-    })
-}
-
-/// Retries in the background. Docker only logs that a removal failed, and never asks again.
-fn again_later(settings: &Settings, work: impl Fn(&mut Context) -> Result<()> + Send + 'static) {
-    let settings = settings.clone();
-    std::thread::spawn(move || {
-        for _ in 0..TRIES {
-            std::thread::sleep(AGAIN);
-            if on_store(&settings, &work).is_ok() {
-                return;
-            }
-        }
-    });
 }
 
 fn read<T: DeserializeOwned>(request: Value) -> Result<T> {

@@ -1,268 +1,308 @@
-//! The calls of Docker's driver for networks (`docker network create -d netpipe`).
-
-use std::collections::BTreeMap;
+//! The calls that create and delete a network, with its bridge and its tunnel.
 
 use ipnetwork::IpNetwork;
 use serde::Deserialize;
-use serde_json::{Value, json};
 
-use super::ipam::ip;
-use super::options::ForEndpoint;
-use super::{again_later, gateway, ifname, new_network, on_records, on_store, ports, read, served};
-use super::{dns, links as networks, way_out};
+use super::options::{self, NetworkOptions};
+use super::{Driver, parse_ip, pool, records};
+use crate::engines::bridge;
+use crate::engines::builtin::{self, Map};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::attachment::attach;
-use crate::ops::context::Settings;
-use crate::registry::record::AttachmentRecord;
-use crate::spec::{AddressSpec, AttachArgs, RouteSpec};
+use crate::ops::context::links;
+use crate::ops::host::tunnel::{self, choice};
+use crate::ops::ipam::{self, network};
+use crate::registry::docker::DockerNetwork;
+use crate::registry::record::VERSION;
+use crate::spec::{
+    AddressSpec, AttachArgs, LinkArg, LinkKind, LinkMode, LinkSpec, NetworkName, NetworkSpec,
+    NicMode, TunnelKind, TunnelOptions, TunnelSpec,
+};
+use crate::sys::lock::{self, Lock};
 
-/// A call about a network or one of its endpoints.
+/// A new network. Docker's first question about it has the options alone.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct About {
-    #[serde(rename = "NetworkID")]
-    network: String,
-    #[serde(rename = "EndpointID", default)]
-    endpoint: String,
-    #[serde(default)]
-    interface: Option<Interface>,
-    /// The file of the container's network namespace.
-    #[serde(default)]
-    sandbox_key: String,
-    #[serde(default)]
-    options: Option<BTreeMap<String, Value>>,
+pub(super) struct NewNetwork {
+    #[serde(rename = "NetworkID", default)]
+    id: String,
+    options: Option<Map>,
+    #[serde(rename = "IPv4Data")]
+    v4: Option<Vec<Subnet>>,
+    #[serde(rename = "IPv6Data")]
+    v6: Option<Vec<Subnet>>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
-#[derive(Default)]
-struct Interface {
-    address: String,
-    #[serde(rename = "AddressIPv6")]
-    address_v6: String,
-    mac_address: String,
+struct Subnet {
+    address_space: String,
+    pool: String,
+    gateway: String,
 }
 
-/// The answer to a call; none if the driver has no such method.
-pub(super) fn answer(settings: &Settings, method: &str, request: Value) -> Result<Option<Value>> {
-    // These need no store.
-    let told = match method {
-        "GetCapabilities" => {
-            json!({ "Scope": "local", "ConnectivityScope": "local", "GwAllocChecker": true })
-        }
-        "Leave" | "DiscoverNew" | "DiscoverDelete" => json!({}),
-        _ => return work(settings, method, request),
-    };
-    Ok(Some(told))
+pub(super) fn parse_options(ctx: &Context, request: &NewNetwork) -> Result<NetworkOptions> {
+    let options = request.options.clone().unwrap_or_default();
+    let mut all = options::of_user(&options)?;
+    builtin::split_parent(ctx, &mut all)?;
+    NetworkOptions::parse(all, options::is_internal(&options))
 }
 
-fn work(settings: &Settings, method: &str, request: Value) -> Result<Option<Value>> {
-    let work: fn(&mut Context, Value) -> Result<Value> = match method {
-        "GwAllocCheck" => |ctx, request| {
-            let wanted = new_network::wanted(ctx, &read(request)?)?;
-            gateway::check(ctx, &wanted)
-        },
-        "CreateNetwork" => {
-            |ctx, request| new_network::create(ctx, &read(request)?).map(|()| json!({}))
-        }
-        "DeleteNetwork" => |ctx, request| {
-            let _lock = networks::lock(ctx)?;
-            networks::delete(ctx, &read::<About>(request)?.network)?;
-            Ok(json!({}))
-        },
-        "CreateEndpoint" => |ctx, request| connect(ctx, &read(request)?),
-        "Join" => |ctx, request| {
-            let about: About = read(request)?;
-            dns::joins(&about.endpoint, &about.sandbox_key);
-            join(ctx, &about)
-        },
-        "EndpointOperInfo" => |ctx, request| {
-            // Docker would not show the error.
-            if let Err(error) = moved(ctx, &read::<About>(request)?.endpoint) {
-                ctx.warn(error.to_string());
-            }
-            // Ports here would not reach `docker port`: Docker takes only its own Go types for them
-            // (`getEndpointPortMapInfo` in moby's daemon/network.go).
-            Ok(json!({ "Value": {} }))
-        },
-        "ProgramExternalConnectivity" => |ctx, request| {
-            let About {
-                endpoint, options, ..
-            } = read(request)?;
-            ports::program(ctx, &endpoint, &options.unwrap_or_default()).map(|()| json!({}))
-        },
-        "RevokeExternalConnectivity" => |ctx, request| {
-            let endpoint = read::<About>(request)?.endpoint;
-            if networks::served(ctx, &endpoint)?.is_some() {
-                way_out::close(ctx, &endpoint)?;
-            }
-            Ok(json!({}))
-        },
-        "DeleteEndpoint" => |ctx, request| {
-            let endpoint = read::<About>(request)?.endpoint;
-            ifname::forget(ctx, &endpoint);
-            dns::forget(&endpoint);
-            networks::disconnect(ctx, &endpoint)?;
-            Ok(json!({}))
-        },
-        _ => return Ok(None),
-    };
-    let again = method.starts_with("Delete").then(|| request.clone());
-    let answer = match method.ends_with("Network") {
-        true => on_store(settings, |ctx| work(ctx, request)),
-        false => on_records(settings, |ctx| work(ctx, request)),
-    };
-    if let (Some(request), Err(error)) = (again, &answer)
-        && error.kind() != Kind::Usage
-    {
-        again_later(settings, move |ctx| work(ctx, request.clone()).map(drop));
-    }
-    answer.map(Some)
-}
-
-/// Makes the link of a container.
-fn connect(ctx: &mut Context, about: &About) -> Result<Value> {
-    let network = networks::find(ctx, &about.network)?;
-    let none = Interface::default();
-    let own = about.interface.as_ref().unwrap_or(&none);
-    let all = about.options.clone().unwrap_or_default();
-    match ForEndpoint::refuse_unknown(&all) {
-        Err(error) if !network.strict => ctx.warn(error.to_string()),
-        known => known?,
-    }
-    let asked = ForEndpoint::of(&all)?;
-    let mut texts = vec![own.address.as_str()];
-    texts.extend((!asked.lacks_ipv6).then_some(own.address_v6.as_str()));
-    texts.retain(|text| !text.is_empty());
-    let mut addresses: Vec<_> = texts
-        .iter()
-        .map(|text| text.parse())
-        .collect::<Result<_>>()?;
-    if addresses.is_empty() {
-        addresses.push(AddressSpec::None);
-    }
-    let (link, mut options) = (network.link()?, network.options()?);
-    options.ifname = Some(networks::link_of(&about.endpoint)?);
-    if !own.mac_address.is_empty() {
-        options.mac = Some(own.mac_address.parse()?);
-    }
-    if network.gives_addresses {
-        // The IPAM driver has reserved and probed them.
-        (options.reserved, options.no_probe) = (true, true);
-        if let Some(first) = ip(texts.first().unwrap_or(&""))? {
-            match served::of(ctx, &link)? {
-                Some((name, _)) => networks::refuse_other_space(ctx, &name, first)?,
-                None if options.network.is_some() => {}
-                None => {
-                    let mac = own.mac_address.parse().ok();
-                    options.network = networks::address_space_of(ctx, first, mac)?;
-                }
-            }
-        }
-    }
-    let mut called = networks::called(&about.endpoint)?;
-    called.network.internal = network.internal;
+/// `CreateNetwork`: checks the options, and creates the bridge and the tunnel.
+pub(super) fn create(driver: &Driver, ctx: &mut Context, request: &NewNetwork) -> Result<()> {
+    let mut wanted = parse_options(ctx, request)?;
+    let of_tunnel = || Some(format!("bridge:br{}", identity(wanted.ends.as_ref()?).2));
+    let of_network = || Some(format!("bridge:{}", bridge::name_for(&request.id)?));
+    let link = wanted.link.clone().or_else(of_tunnel).or_else(of_network);
+    let link = link.ok_or_else(|| Error::usage("the network has no id"))?;
     let args = AttachArgs {
-        link,
-        addresses,
-        options,
+        link: link.parse()?,
+        addresses: vec![AddressSpec::None],
+        options: wanted.options.clone(),
     };
-    let request = attach::request(ctx, called.target.clone(), args)?;
-    ctx.called = Some(called);
-    if let Some(name) = &asked.ifname {
-        ifname::keep(ctx, &about.endpoint, "", name)?;
+    let kind = kind_of(&args.link);
+    if let Some(kind @ (LinkKind::Phys | LinkKind::Veth | LinkKind::Ipoib)) = kind {
+        let why = format!("a network of Docker's cannot be a link `{kind}:…`");
+        return Err(Error::usage(why).hint("attach each container to it: netpipe attach"));
     }
-    let attached = attach::attach(ctx, &request, None);
-    let forget = |_: &Error| ifname::forget(ctx, &about.endpoint);
-    let advise = |error: Error| match error.kind() {
-        // Docker's own allocator offers the same address again and again.
-        Kind::Conflict if !network.gives_addresses => {
-            error.hint("with `--ipam-driver netpipe`, Docker gets only addresses that are free")
+    wanted.words.insert(0, link);
+    let ends = wanted.ends.take();
+    let tunnel = ends.map(|ends| tunnel(ctx, ends, &args)).transpose()?;
+    let _lock = lock(ctx)?;
+    let network = request.record(driver, ctx, &args, wanted)?;
+    let mode = args.options.mode.and_then(LinkMode::of_nic);
+    let mode = mode.or_else(|| NicMode::default_of(kind?));
+    // Docker gives each container a MAC if netpipe gives the addresses.
+    if let Some(mode) = mode.filter(|mode| mode.shares_mac() && network.gives_addresses) {
+        return Err(Error::usage(format!(
+            "--ipam-driver netpipe needs a MAC for each container, which mode `{mode}` does not have"
+        ))
+        .hint("leave --ipam-driver out"));
+    }
+    // A served network was checked when it was added.
+    if network.words.len() > 1 || records::served_network(ctx, &args.link)?.is_none() {
+        check(ctx, &request.id, args.clone())?;
+    }
+    if let (LinkArg::Link(link), Some(LinkKind::Bridge | LinkKind::Ovs)) = (&args.link, kind) {
+        for subnet in &network.subnets {
+            pool::set_bridge(ctx, *subnet, &link.name, args.options.vlan)?;
         }
-        _ => error,
-    };
-    let record = attached.inspect_err(forget).map_err(advise)?.record;
-    // Docker refuses an answer with a field that it has set itself.
-    Ok(match own.mac_address.is_empty() && !record.shares_mac() {
-        true => json!({ "Interface": { "MacAddress": record.mac } }),
-        false => json!({}),
+    }
+    let made = make(ctx, network, &args, tunnel);
+    // Docker forgets a network that it cannot create.
+    if made.is_err()
+        && let Err(error) = delete(ctx, &request.id)
+    {
+        ctx.warn(error.to_string());
+    }
+    made
+}
+
+fn kind_of(link: &LinkArg) -> Option<LinkKind> {
+    match link {
+        LinkArg::Veth(_) => Some(LinkKind::Veth),
+        LinkArg::Link(LinkSpec { kind, .. }) | LinkArg::Nic(kind, _) => *kind,
+        LinkArg::Network(_) => None,
+    }
+}
+
+/// The kind of a network's tunnel, the prefix of its name, and its number.
+fn identity(ends: &TunnelOptions) -> (TunnelKind, &'static str, u32) {
+    match ends.vni {
+        Some(vni) => (TunnelKind::Vxlan, "vx", vni.0),
+        None => (TunnelKind::Gretap, "gr", ends.key.map_or(0, |key| key.0)),
+    }
+}
+
+/// The tunnel from the network's bridge to other hosts, in the network's VLAN.
+fn tunnel(ctx: &Context, ends: TunnelOptions, args: &AttachArgs) -> Result<TunnelSpec> {
+    let (kind, prefix, number) = identity(&ends);
+    let meant = network::link(ctx, args.link.clone())?;
+    Ok(TunnelSpec {
+        bridge: Some(meant.link.name),
+        vlan: args.options.vlan.or(meant.vlan),
+        ..ends.spec(kind, format!("{prefix}{number}").parse()?)
     })
 }
 
-/// Tells Docker which link to move into the container, and the routes there.
-fn join(ctx: &mut Context, about: &About) -> Result<Value> {
-    let mut network = networks::find(ctx, &about.network)?;
-    let record = networks::attachment(ctx, &about.endpoint)?
-        .ok_or_else(|| Error::not_found("netpipe has made no link for this container"))?;
-    let routers = match networks::served_by(ctx, &record)? {
-        Some(spec) if spec.internal => {
-            // Docker would prefer a gateway of both families to a way out of one: see `moved`.
-            network.internal = true;
-            Vec::new()
-        }
-        Some(spec) if !network.internal => way_out::gateways(&spec, &record),
-        _ => {
-            gateway::settle(ctx, &mut network, record.uplink())?;
-            networks::routers(ctx, &network, &record)?
-        }
-    };
-    let prefix = ifname::prefix(ctx, &about.endpoint, &about.sandbox_key)?;
-    let prefix = prefix.as_deref().or(network.prefix.as_deref());
-    let prefix = prefix.unwrap_or("eth");
-    let mut routes = routes(&record);
-    if network.on_link && !network.internal {
-        routes.extend(record.addresses.iter().map(|own| {
-            let everywhere = if own.is_ipv4() { "0.0.0.0/0" } else { "::/0" };
-            json!({ "Destination": everywhere, "RouteType": 1 })
-        }));
-    }
-    let mut answer = json!({
-        "InterfaceName": { "SrcName": networks::link_of(&about.endpoint)?, "DstPrefix": prefix },
-        "StaticRoutes": routes,
-        "DisableGatewayService": network.internal || network.on_link,
-    });
-    for router in routers {
-        let key = if router.is_ipv4() {
-            "Gateway"
-        } else {
-            "GatewayIPv6"
-        };
-        answer[key] = json!(router);
-    }
-    Ok(answer)
+/// Plans a container's link, so that wrong options fail now and not at the first start.
+fn check(ctx: &mut Context, id: &str, args: AttachArgs) -> Result<()> {
+    let called = records::called(id)?;
+    let request = attach::request(ctx, called.target.clone(), args)?;
+    ctx.called = Some(called);
+    let planned = attach::dry_run(ctx, &request, None).map(drop);
+    ctx.called = None;
+    planned
 }
 
-/// Does what Docker cannot, after it has moved a link and before the container's first instruction.
-fn moved(ctx: &Context, endpoint: &str) -> Result<()> {
-    let renamed = ifname::rename(ctx, endpoint);
-    // Without it, as before Docker 28, the repair after the start does the rest.
-    let Some(sandbox) = dns::newly_joined(endpoint) else {
-        return renamed;
-    };
-    let Some((record, spec)) = networks::served(ctx, endpoint)? else {
-        return renamed;
-    };
-    if spec.internal {
-        way_out::route_inside(ctx, &record, &ifname::place(&sandbox.to_string_lossy())?)?;
+/// Makes the bridge and the tunnel. The record names them first, so that a crash leaves no orphan.
+fn make(
+    ctx: &Context,
+    mut network: DockerNetwork,
+    args: &AttachArgs,
+    tunnel: Option<TunnelSpec>,
+) -> Result<()> {
+    // A network owns, and later removes, what is missing now or was created for another Docker network.
+    let others = ctx.registry()?.docker_networks()?;
+    if let LinkArg::Link(LinkSpec { kind, name }) = &args.link
+        && *kind == Some(LinkKind::Bridge)
+    {
+        let is_shared = |other: &DockerNetwork| other.bridge.as_ref() == Some(name);
+        let is_missing = links::find(&mut ctx.host_netlink()?, name)?.is_none();
+        network.bridge = (is_missing || others.iter().any(is_shared)).then(|| name.clone());
     }
-    renamed.and(dns::has_joined(ctx, &record, &sandbox))
+    if let Some(TunnelSpec { name, .. }) = &tunnel {
+        let is_shared = |other: &DockerNetwork| other.tunnel.as_ref() == Some(name);
+        let existing = tunnel::list(ctx)?;
+        let is_missing = existing.iter().all(|other| other.name() != name.as_str());
+        network.tunnel = (is_missing || others.iter().any(is_shared)).then(|| name.clone());
+    }
+    records::write_network(ctx, &network)?;
+    if let Some(name) = &network.bridge {
+        bridge::make(ctx, name, &args.options, &network.bridge_addresses)?;
+    }
+    if let Some(tunnel) = tunnel {
+        choice::add(ctx, tunnel)?;
+    }
+    network.unfinished = false;
+    records::write_network(ctx, &network)
 }
 
-/// The routes that Docker can add before the container's first instruction.
-fn routes(record: &AttachmentRecord) -> Vec<Value> {
-    let is_plain = |route: &&RouteSpec| route.is_plain();
-    let plain = record.routes.iter().filter(is_plain);
-    let told = plain.map(
-        |RouteSpec {
-             destination, via, ..
-         }| {
-            let destination: &IpNetwork = destination;
-            match via {
-                Some(via) => json!({ "Destination": destination, "RouteType": 0, "NextHop": via }),
-                None => json!({ "Destination": destination, "RouteType": 1 }),
-            }
-        },
-    );
-    told.collect()
+impl Subnet {
+    /// None for that of `--ipam-driver null`, which has no addresses.
+    fn pool(&self) -> Option<IpNetwork> {
+        let pool = self.pool.parse::<IpNetwork>().ok();
+        pool.filter(|pool| pool.prefix() > 0)
+    }
+
+    fn gateway(&self) -> Result<Option<IpNetwork>> {
+        let both = parse_ip(&self.gateway)?.zip(self.pool());
+        Ok(both.and_then(|(ip, pool)| IpNetwork::new(ip, pool.prefix()).ok()))
+    }
+}
+
+impl NewNetwork {
+    fn record(
+        &self,
+        driver: &Driver,
+        ctx: &Context,
+        args: &AttachArgs,
+        mut wanted: NetworkOptions,
+    ) -> Result<DockerNetwork> {
+        let all = || self.v4.iter().chain(&self.v6).flatten();
+        let given = all().filter_map(|subnet| subnet.gateway().transpose());
+        let mut given: Vec<IpNetwork> = given.collect::<Result<_>>()?;
+        let meant = network::link(ctx, args.link.clone())?;
+        let gives_addresses = all().any(|subnet| subnet.address_space == "netpipe");
+        let subnets: Vec<_> = all().filter_map(Subnet::pool).collect();
+        if let Some(name) = args.options.network.as_ref().or(meant.network.as_ref()) {
+            builtin::keep_to(ctx, name, &subnets, "--ipam-driver netpipe ")?;
+        }
+        if let Some(served) = records::served_network(ctx, &args.link)? {
+            // Docker's own allocator makes gateways up.
+            given.retain(|_| gives_addresses);
+            check_served(&served, &wanted, &given)?;
+            wanted.internal = served.1.internal;
+        } else if wanted.on_host.is_none() {
+            driver.spared.remove_from(&mut given);
+        }
+        let is_sure = gives_addresses || given.is_empty() || wanted.on_host.is_some();
+        let mut gateways: Vec<_> = given.iter().map(|gateway| gateway.ip()).collect();
+        if let (true, Some(name)) = (gateways.is_empty(), &meant.network) {
+            gateways = ipam::network(ctx, name)?.gateways;
+        }
+        if wanted.on_link {
+            gateways.clear();
+        }
+        // A bridge that is there keeps the addresses that it has.
+        let is_new = links::find(&mut ctx.host_netlink()?, &meant.link.name)?.is_none();
+        let on_host = wanted.on_host.filter(|_| is_new).unwrap_or_default();
+        given.retain(|gateway| on_host[usize::from(gateway.is_ipv6())]);
+        if let Some((subnet, link)) = builtin::of_host(ctx, &given)? {
+            let subnet = IpNetwork::new(subnet.network(), subnet.prefix()).unwrap_or(subnet);
+            return Err(builtin::taken_subnet(subnet, &link));
+        }
+        Ok(DockerNetwork {
+            version: VERSION,
+            host: ctx.host.clone(),
+            id: self.id.clone(),
+            words: wanted.words,
+            internal: wanted.internal,
+            subnets,
+            gateways,
+            unsure: !(is_sure || wanted.on_link || wanted.internal),
+            strict: true,
+            gives_addresses,
+            bridge: None,
+            bridge_addresses: given,
+            prefix: wanted.prefix,
+            on_link: wanted.on_link,
+            tunnel: None,
+            unfinished: true,
+        })
+    }
+}
+
+/// Refuses a new network of Docker's that contradicts the served one. `gateways` are the user's.
+fn check_served(
+    (name, spec): &(NetworkName, NetworkSpec),
+    wanted: &NetworkOptions,
+    gateways: &[IpNetwork],
+) -> Result<()> {
+    if wanted.internal && spec.has_way_out() {
+        return Err(Error::usage(format!("network `{name}` has a way out"))
+            .hint("leave --internal out, or use a network that was added with it"));
+    }
+    let mut gateways = gateways.iter().map(IpNetwork::ip);
+    if let Some(other) = gateways.find(|ip| !spec.gateways.contains(ip)) {
+        let why = format!("{other} is not the gateway of network `{name}`");
+        return Err(Error::usage(why).hint("leave --gateway out"));
+    }
+    Ok(())
+}
+
+/// `DeleteNetwork`: removes the bridge and the tunnel unless another network uses them, and then the
+/// record. The caller holds the [`lock()`].
+pub fn delete(ctx: &Context, id: &str) -> Result<()> {
+    let mut network = match records::network(ctx, id) {
+        Err(error) if error.kind() == Kind::NotFound => return Ok(()),
+        found => found?,
+    };
+    network.unfinished = true;
+    records::write_network(ctx, &network)?;
+    let mut others = ctx.registry()?.docker_networks()?;
+    others.retain(|other| !other.unfinished);
+    // An object that someone else has replaced or uses stays.
+    let unless_taken = |removed: Result<()>| match removed {
+        Err(error) if error.kind() == Kind::Conflict => {
+            ctx.warn(error.to_string());
+            Ok(())
+        }
+        removed => removed,
+    };
+    if let Some(name) = &network.tunnel
+        && !others.iter().any(|other| other.tunnel == network.tunnel)
+    {
+        unless_taken(tunnel::del(ctx, name).map(drop))?;
+    }
+    if let Some(name) = &network.bridge
+        && !others.iter().any(|other| other.bridge == network.bridge)
+    {
+        unless_taken(bridge::remove(ctx, name, &network.bridge_addresses))?;
+    }
+    ctx.registry()?.forget(&network)
+}
+
+/// Locks the creation and removal of networks. Any unfinished network is then left from a crash,
+/// and is removed.
+pub fn lock(ctx: &Context) -> Result<Lock> {
+    let lock = lock::take(&ctx.state_dir, "docker", "networks", &ctx.interrupt)?;
+    let all = ctx.registry()?.docker_networks()?.into_iter();
+    for network in all.filter(|network| network.unfinished) {
+        if let Err(error) = delete(ctx, &network.id) {
+            ctx.warn(format!("a half-made network of Docker's stays: {error}"));
+        }
+    }
+    Ok(lock)
 }

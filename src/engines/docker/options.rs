@@ -79,7 +79,7 @@ const DOCKERS: [(&str, &str); 10] = [
 
 /// What the options of a new network ask for.
 #[derive(Debug)]
-pub(super) struct Wanted {
+pub(super) struct NetworkOptions {
     /// The LINK; none for a bridge that is named after the network or its tunnel.
     pub link: Option<String>,
     /// The `options` as records store them.
@@ -107,8 +107,8 @@ pub(super) fn is_internal(options: &Map) -> bool {
     options.get(INTERNAL) == Some(&Value::Bool(true))
 }
 
-impl Wanted {
-    pub fn of(mut all: Map, mut internal: bool) -> Result<Self> {
+impl NetworkOptions {
+    pub fn parse(mut all: Map, mut internal: bool) -> Result<Self> {
         refuse_dhcp(&all)?;
         let bridge = builtin::translate(&mut all)?;
         let has_tunnel = TUNNELS.iter().any(|key| all.contains_key(*key));
@@ -121,7 +121,10 @@ impl Wanted {
         let has_parent = all.contains_key("parent");
         let on_host = take_bridges(&mut all, internal, has_parent)?;
         let prefix = take(&mut all, PREFIX).filter(|prefix| !prefix.is_empty());
-        if let Some(Err(error)) = prefix.as_ref().map(|it| format!("{it}0").parse::<IfName>()) {
+        if let Some(Err(error)) = prefix
+            .as_ref()
+            .map(|prefix| format!("{prefix}0").parse::<IfName>())
+        {
             return Err(error.while_doing(&format!("option `{PREFIX}`")));
         }
         if let Some(name) = bridge {
@@ -222,13 +225,13 @@ fn refuse_others(given: &Given) -> Result<()> {
 
 /// What the options of a container's endpoint ask of the driver. Docker carries out the rest of its own.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct ForEndpoint {
+pub(super) struct EndpointOptions {
     pub ifname: Option<IfName>,
     /// Whether Docker is about to turn IPv6 off on the interface, and to take its address back.
     pub lacks_ipv6: bool,
 }
 
-impl ForEndpoint {
+impl EndpointOptions {
     pub fn refuse_unknown(all: &Map) -> Result<()> {
         if let Some(key) = all.keys().find(|key| !key.starts_with("com.docker.")) {
             let why = format!("`{}` is no option of a container's connection", shown(key));
@@ -237,9 +240,10 @@ impl ForEndpoint {
         Ok(())
     }
 
-    pub fn of(all: &Map) -> Result<Self> {
+    pub fn parse(all: &Map) -> Result<Self> {
         let text = |key: &str| all.get(key).and_then(Value::as_str).unwrap_or_default();
-        let is_off = |one: &str| one.eq_ignore_ascii_case("net.ipv6.conf.IFNAME.disable_ipv6=1");
+        let is_off =
+            |sysctl: &str| sysctl.eq_ignore_ascii_case("net.ipv6.conf.IFNAME.disable_ipv6=1");
         let name = Some(text(IFNAME)).filter(|name| !name.is_empty());
         let ifname = name.map(str::parse::<IfName>).transpose();
         Ok(Self {
@@ -251,18 +255,21 @@ impl ForEndpoint {
 
 #[cfg(test)]
 mod tests {
-    use super::{ForEndpoint, Map, Wanted};
+    use super::{EndpointOptions, Map, NetworkOptions};
     use crate::engines::one_line;
 
     /// Options as `KEY=VALUE` words, in which `~` stands for Docker's prefix.
     fn map(line: &str) -> Map {
         let line = line.replace('~', "com.docker.network.");
-        let pairs = line.split_whitespace().filter_map(|it| it.split_once('='));
+        let pairs = line
+            .split_whitespace()
+            .filter_map(|word| word.split_once('='));
         pairs.map(|(key, text)| (key.into(), text.into())).collect()
     }
 
-    fn wanted(line: &str) -> Result<Wanted, String> {
-        Wanted::of(map(line), line.contains("--internal")).map_err(|error| one_line(&error))
+    fn wanted(line: &str) -> Result<NetworkOptions, String> {
+        NetworkOptions::parse(map(line), line.contains("--internal"))
+            .map_err(|error| one_line(&error))
     }
 
     #[test]
@@ -336,14 +343,17 @@ mod tests {
             "macvlan_mode=brigde",
         ] {
             let why = wanted(option).unwrap_err();
-            let key = option.split(['=', '~']).find(|it| !it.is_empty()).unwrap();
+            let key = option
+                .split(['=', '~'])
+                .find(|word| !word.is_empty())
+                .unwrap();
             assert!(why.contains(key), "{option}: {why}");
         }
     }
 
     #[test]
     fn an_endpoint_has_dockers_options_alone() {
-        let of = |line: &str| ForEndpoint::of(&map(line)).map_err(|error| one_line(&error));
+        let of = |line: &str| EndpointOptions::parse(&map(line)).map_err(|error| one_line(&error));
         let off = "~endpoint.sysctls=net.ipv6.conf.IFNAME.disable_ipv6=1";
         let found = of(&format!("~endpoint.ifname=wan {off}")).unwrap();
         assert_eq!((found.ifname, found.lacks_ipv6), ("wan".parse().ok(), true));

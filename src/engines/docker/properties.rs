@@ -1,6 +1,6 @@
 //! The options of a network of Docker's are refused in plain words, or kept as words that mean the same.
 
-use super::options::Wanted;
+use super::options::NetworkOptions;
 use crate::fuzz::{self, assert_told};
 use crate::spec::AttachOptions;
 use crate::spec::options::Given;
@@ -16,7 +16,7 @@ fn options() {
     let read = |text: &str| {
         let all = text.split('|').filter_map(|option| option.split_once('='));
         let all = all.map(|(key, value)| (key.into(), value.into()));
-        Wanted::of(all.collect(), false)
+        NetworkOptions::parse(all.collect(), false)
     };
     assert!(samples.iter().all(|sample| read(sample).is_ok()));
     let samples = [&samples[..], &["bridge=\x1b[2J|parent=eth0"][..]].concat();

@@ -4,62 +4,62 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
-use super::{holder, links};
+use super::{holder, records};
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::ops::attachment::change::recover;
+use crate::sys::lock::locked;
 
 /// A symbolic link in the state directory. Its text is the last boot in which Docker was served.
 const LAST_BOOT: &str = "docker-boot";
 
-static IS_NEW_BOOT: AtomicBool = AtomicBool::new(false);
-
-/// Whether this process is the first to serve Docker after a reboot.
-pub fn is_new_boot() -> bool {
-    IS_NEW_BOOT.load(Ordering::Relaxed)
+#[derive(Default)]
+pub struct Boot {
+    /// Whether this process is the first to serve Docker after a reboot.
+    pub is_new: AtomicBool,
+    /// Locked while the addresses are being kept, so that requests wait for that.
+    is_done: Mutex<bool>,
 }
 
-/// Keeps the addresses of an earlier boot for their containers. It works once in a boot, and must have
-/// succeeded before Docker gets an address: a note does not say of which boot it is.
-pub fn keep_addresses(ctx: &Context) -> Result<()> {
-    static IS_DONE: Mutex<bool> = Mutex::new(false);
-    let mut is_done = IS_DONE.lock().unwrap_or_else(PoisonError::into_inner);
-    if *is_done {
-        return Ok(());
-    }
-    let (file, now) = (ctx.state_dir.join(LAST_BOOT), ctx.boot_id()?);
-    match fs::read_link(&file) {
-        Ok(last) if last == Path::new(now) => {}
-        Ok(_) => {
-            IS_NEW_BOOT.store(true, Ordering::Relaxed);
-            release_all(ctx, now)?;
+impl Boot {
+    /// Keeps the addresses of an earlier boot for their containers. It works once in a boot, and must have
+    /// succeeded before Docker gets an address: a note does not say of which boot it is.
+    pub fn keep_addresses(&self, ctx: &Context) -> Result<()> {
+        let mut is_done = locked(&self.is_done);
+        if *is_done {
+            return Ok(());
+        }
+        let (file, now) = (ctx.state_dir.join(LAST_BOOT), ctx.boot_id()?);
+        // Without the file, an earlier release has served Docker, perhaps in this boot.
+        let last = fs::read_link(&file).ok();
+        if last.as_deref() != Some(Path::new(now)) {
+            if last.is_some() {
+                self.is_new.store(true, Ordering::Relaxed);
+                release_all(ctx, now)?;
+            }
             note(&file, now)?;
         }
-        // An earlier release has served Docker, perhaps in this boot.
-        Err(_) => note(&file, now)?,
+        *is_done = true;
+        Ok(())
     }
-    *is_done = true;
-    Ok(())
 }
 
 /// Does what Docker's calls would have done at the shutdown.
 fn release_all(ctx: &Context, boot_id: &str) -> Result<()> {
-    let records = links::all(ctx)?;
-    for record in records.iter().filter(|one| one.boot_id != boot_id) {
+    let records = records::attachments(ctx)?;
+    for record in records.iter().filter(|record| record.boot_id != boot_id) {
         // One record must not keep all containers from starting.
         if let Err(error) = recover::release_gone(ctx, record) {
             tracing::warn!(%error, owner = %record.owner, "its container gets another address");
         }
     }
-    for (network, held) in holder::all_held(ctx)? {
-        for one in held.iter().filter(|(_, holder)| holder.uses) {
-            holder::release(ctx, &network, one)?;
-        }
-    }
-    Ok(())
+    let mut used = holder::all(ctx)?
+        .into_iter()
+        .filter(|held| held.holder.uses);
+    used.try_for_each(|held| held.release(ctx))
 }
 
 fn note(file: &Path, boot_id: &str) -> Result<()> {

@@ -5,7 +5,7 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
@@ -18,35 +18,35 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::{kept, refused};
+use super::{Cleanup, Driver, refused};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::context::{HostOptions, Settings};
-use crate::sys::inherited;
+use crate::sys::{inherited, watch};
 
-/// The most bytes of a request.
-const LONGEST: usize = 1 << 20;
+const MAX_BODY: usize = 1 << 20;
 
 /// The most connections at once. Others wait in the socket's backlog, where they take no file.
 const CONNECTIONS: usize = 128;
 
 /// The time in which the head of a request must have come, and then its body.
-const SOON: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// How long running calls may take at shutdown. Docker repeats a call that was cut off without its
 /// body, which fails the start of a container.
-const LAST: Duration = Duration::from_secs(20);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The service for Docker, until it is dropped.
-pub(crate) struct Served {
+/// Serves Docker's calls until it is dropped.
+pub(crate) struct Server {
+    pub driver: Arc<Driver>,
     /// The agent's own socket. Docker would try for 15 seconds to reach one that nobody serves.
     path: Option<PathBuf>,
     /// Stops the server, and signals that it has stopped.
     end: Option<(oneshot::Sender<()>, Receiver<()>)>,
 }
 
-impl Drop for Served {
+impl Drop for Server {
     fn drop(&mut self) {
         if let Some(path) = &self.path {
             let _ = fs::remove_file(path);
@@ -54,13 +54,13 @@ impl Drop for Served {
         if let Some((end, ended)) = self.end.take()
             && end.send(()).is_ok()
         {
-            let _ = ended.recv_timeout(LAST);
+            let _ = ended.recv_timeout(SHUTDOWN_TIMEOUT);
         }
     }
 }
 
 /// The socket at which Docker looks for the drivers.
-const USUAL: &str = "/run/docker/plugins/netpipe.sock";
+const DEFAULT_SOCKET: &str = "/run/docker/plugins/netpipe.sock";
 
 /// Whether this process is in one of Docker's containers, where Docker would wait for it at its own start. The
 /// mark of a container is also on machines that were made from an image, but then the daemon sees it too.
@@ -72,9 +72,9 @@ fn is_in_container() -> bool {
     is_marked(Path::new("/")) && root.is_some_and(|root| root.exists() && !is_marked(&root))
 }
 
-/// Listens at the usual socket, if this agent is the host's own and systemd does not keep that socket.
-fn usual(settings: &Settings) -> Option<(UnixListener, &'static Path)> {
-    let path = Path::new(USUAL);
+/// Listens at the default socket, if this agent is the host's own and systemd does not keep that socket.
+fn listen_default(settings: &Settings) -> Option<(UnixListener, &'static Path)> {
+    let path = Path::new(DEFAULT_SOCKET);
     let is_own = settings.state_dir == HostOptions::default().directory() && !is_in_container();
     let is_of_systemd = path.exists() && Path::new("/run/systemd/system").exists();
     let listener = (is_own && !is_of_systemd).then(|| listen(path))?;
@@ -83,58 +83,66 @@ fn usual(settings: &Settings) -> Option<(UnixListener, &'static Path)> {
 }
 
 /// Serves Docker beside the agent's other work, if there is a socket for it.
-pub(crate) fn start(settings: &Settings, path: Option<&Path>) -> Result<Served> {
+pub(crate) fn start(
+    settings: &Settings,
+    path: Option<&Path>,
+    queue: impl Fn(Cleanup) + Send + Sync + 'static,
+) -> Result<Server> {
     let found = match path {
         Some(path) => Some((listen(path)?, Some(path))),
         None => match inherited::listener() {
             Some(listener) => Some((listener, None)),
-            None => usual(settings).map(|(listener, path)| (listener, Some(path))),
+            None => listen_default(settings).map(|(listener, path)| (listener, Some(path))),
         },
     };
+    let driver = Arc::new(Driver {
+        settings: settings.clone(),
+        queue: Box::new(queue),
+        is_serving: found.is_some(),
+        sandboxes: Default::default(),
+        api_responds: false.into(),
+        allocated: Default::default(),
+        unclaimed: Default::default(),
+        spared: Default::default(),
+        boot: Default::default(),
+    });
     let Some((listener, path)) = found else {
-        return Ok(Served {
-            path: None,
-            end: None,
-        });
+        let (path, end) = (None, None);
+        return Ok(Server { driver, path, end });
     };
-    kept::ANSWERS.store(true, Ordering::Relaxed);
+    let path = path.map(Into::into);
     let cannot = || "cannot serve Docker".to_owned();
     listener.set_nonblocking(true).or_failed(cannot)?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .or_failed(cannot)?;
-    let settings = settings.clone();
+    let runtime = watch::runtime()?;
+    let serving = Arc::clone(&driver);
     let (end, is_over) = oneshot::channel();
     let (tell, ended) = mpsc::channel();
     std::thread::spawn(move || {
-        super::recover(&settings);
-        if let Err(error) = runtime.block_on(serve(listener, settings, is_over)) {
+        serving.recover();
+        if let Err(error) = runtime.block_on(serve(listener, serving, is_over)) {
             tracing::error!(%error, "Docker is not served any more");
         }
         let _ = tell.send(());
     });
-    Ok(Served {
-        path: path.map(Into::into),
-        end: Some((end, ended)),
-    })
+    let end = Some((end, ended));
+    Ok(Server { driver, path, end })
 }
 
 /// Tells the calls that wait in systemd's socket why the agent does not start. Unanswered, each would
 /// hold Docker's own start for 15 seconds.
 pub(crate) fn refuse(error: &Error) {
-    let listener = inherited::listener().filter(|it| it.set_nonblocking(true).is_ok());
+    let listener = inherited::listener().filter(|socket| socket.set_nonblocking(true).is_ok());
     let body = refused(&error.to_string()).to_string();
     let head = "HTTP/1.1 500 Internal Server Error\r\nConnection: close\r\nContent-Length";
     for mut call in listener
         .iter()
-        .flat_map(|it| it.incoming().map_while(|it| it.ok()))
+        .flat_map(|socket| socket.incoming().map_while(io::Result::ok))
     {
         let _ = call.set_read_timeout(Some(PAUSE));
         // Go's client takes an answer before its request for a broken connection.
         let _ = call.read(&mut [0; 4096]);
         let _ = write!(call, "{head}: {}\r\n\r\n{body}", body.len());
-        let _ = io::copy(&mut call.take(LONGEST as u64), &mut io::sink());
+        let _ = io::copy(&mut call.take(MAX_BODY as u64), &mut io::sink());
     }
 }
 
@@ -156,7 +164,7 @@ fn listen(path: &Path) -> Result<UnixListener> {
 
 async fn serve(
     listener: UnixListener,
-    settings: Settings,
+    driver: Arc<Driver>,
     mut is_over: oneshot::Receiver<()>,
 ) -> std::io::Result<()> {
     let listener = tokio::net::UnixListener::from_std(listener)?;
@@ -168,7 +176,7 @@ async fn serve(
             Some(_) = connections.join_next() => continue,
         };
         match accepted {
-            Ok((stream, _)) => drop(connections.spawn(call(stream, settings.clone()))),
+            Ok((stream, _)) => drop(connections.spawn(call(stream, Arc::clone(&driver)))),
             // Out of descriptors: trying again at once would spin.
             Err(error) => {
                 tracing::warn!(%error, "Docker has to wait");
@@ -177,10 +185,10 @@ async fn serve(
         }
     }
     // The backlog may have connections of which the runtime has not heard yet.
-    for stream in listener.into_std()?.incoming().map_while(|it| it.ok()) {
+    for stream in listener.into_std()?.incoming().map_while(io::Result::ok) {
         stream.set_nonblocking(true)?;
         let stream = tokio::net::UnixStream::from_std(stream)?;
-        connections.spawn(call(stream, settings.clone()));
+        connections.spawn(call(stream, Arc::clone(&driver)));
     }
     while connections.join_next().await.is_some() {}
     Ok(())
@@ -188,13 +196,13 @@ async fn serve(
 
 /// Serves one call. An idle connection would have to be closed at shutdown, perhaps just as Docker
 /// writes to it.
-async fn call(stream: tokio::net::UnixStream, settings: Settings) {
-    let service = service_fn(move |request| answer(request, settings.clone()));
+async fn call(stream: tokio::net::UnixStream, driver: Arc<Driver>) {
+    let service = service_fn(move |request| answer(request, Arc::clone(&driver)));
     let mut http = http1::Builder::new();
     let connection = http
         .keep_alive(false)
         .timer(TokioTimer::new())
-        .header_read_timeout(SOON)
+        .header_read_timeout(READ_TIMEOUT)
         .serve_connection(TokioIo::new(stream), service);
     if let Err(error) = connection.await {
         tracing::debug!(%error, "a connection of Docker's");
@@ -203,11 +211,11 @@ async fn call(stream: tokio::net::UnixStream, settings: Settings) {
 
 async fn answer(
     request: Request<Incoming>,
-    settings: Settings,
+    driver: Arc<Driver>,
 ) -> hyper::Result<Response<Full<Bytes>>> {
     let method = request.uri().path().trim_start_matches('/').to_owned();
-    let body = Limited::new(request.into_body(), LONGEST).collect();
-    let (status, answer) = match tokio::time::timeout(SOON, body).await {
+    let body = Limited::new(request.into_body(), MAX_BODY).collect();
+    let (status, answer) = match tokio::time::timeout(READ_TIMEOUT, body).await {
         Err(_) | Ok(Err(_)) => (
             StatusCode::PAYLOAD_TOO_LARGE,
             refused("the request cannot be read"),
@@ -217,7 +225,7 @@ async fn answer(
             // The work blocks on locks and on the network.
             let work = tokio::task::spawn_blocking(move || {
                 let begin = Instant::now();
-                let answer = super::answer(&settings, &method, &body);
+                let answer = driver.answer(&method, &body);
                 tracing::debug!(method, spent = ?begin.elapsed(), "for Docker");
                 answer
             });

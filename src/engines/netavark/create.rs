@@ -10,14 +10,14 @@ use serde_json::Value;
 
 use super::network::{ASSUMED, GIVEN, Network, ON_HOST, SERVERS, Subnet, Translated};
 use crate::engines::bridge;
-use crate::engines::builtin::{self, Map, first_of, overlap};
+use crate::engines::builtin::{self, Map, first_of};
 use crate::engines::options::names_link;
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::engine_host;
 use crate::ops::context::{Warn, links};
 use crate::ops::ipam::network as networks;
-use crate::spec::{AttachArgs, IfName, LinkArg, NetworkName, shown};
+use crate::spec::{AttachArgs, IfName, LinkArg, NetworkName, overlap, shown};
 use crate::sys::route::{self, Route};
 use crate::sys::signal::Interrupt;
 

@@ -9,7 +9,7 @@ use ipnetwork::IpNetwork;
 use serde::Serialize;
 
 use super::index::{Edit, Index};
-use super::sandbox::{self, Sandbox, Started};
+use super::sandbox::{Sandbox, Sandboxes, Started};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
@@ -285,11 +285,11 @@ impl Names {
     }
 
     /// Where Docker's server answers for the container with this address.
-    pub fn sandbox_of(&self, address: IpAddr) -> Option<Sandbox> {
+    pub fn sandbox_of(&self, address: IpAddr, joined: &Sandboxes) -> Option<Sandbox> {
         let client = self.client_at(address)?;
         match &client.docker {
             Some(Some(recorded)) => Some(recorded.clone()),
-            Some(None) => sandbox::joined(client.endpoint.as_ref()?),
+            Some(None) => joined.get(client.endpoint.as_ref()?),
             None => client.started.as_ref()?.sandbox(),
         }
     }
@@ -301,8 +301,8 @@ impl Names {
     }
 
     /// Whether Docker has yet to report the sandbox of the container with this address.
-    pub fn awaits_docker(&self, address: IpAddr) -> bool {
-        self.is_dockers(address) && self.sandbox_of(address).is_none()
+    pub fn awaits_docker(&self, address: IpAddr, joined: &Sandboxes) -> bool {
+        self.is_dockers(address) && self.sandbox_of(address, joined).is_none()
     }
 
     /// The addresses of a name; `None` if it is unknown. If the name has an address in the client's

@@ -27,7 +27,7 @@ fn asked(names: &Names, query: &[u8], by_tcp: bool) -> Reply {
         server: "10.0.9.1/16".parse().unwrap(),
         by_tcp,
     };
-    answer(names, query, asker)
+    answer(names, query, asker, &super::sandbox::Sandboxes::default())
 }
 
 fn query<'n>(name: &'n str, kind: TYPE, draw: &mut Draw<'_>) -> Packet<'n> {

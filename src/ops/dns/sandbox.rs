@@ -5,13 +5,14 @@ use std::fs::File;
 use std::io::Read as _;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use super::rationed::Rationed;
 use crate::exec::resolver::{self, ResolvConf};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::starting;
 use crate::spec::Target;
+use crate::sys::lock::locked;
 use crate::sys::netns::Netns;
 use crate::sys::procfile;
 
@@ -124,14 +125,15 @@ impl Sandbox {
     /// has told where it is.
     pub(super) fn of(record: &AttachmentRecord) -> Option<Option<Self>> {
         let path = record.sandbox.as_ref().and_then(Target::path);
-        let (cookie, server) = (record.netns_cookie, SERVER);
-        can_ask(record).then(|| {
-            path.map(|path| Self {
-                path,
-                cookie,
-                server,
-            })
-        })
+        can_ask(record).then(|| path.map(|path| Self::dockers(path, record.netns_cookie)))
+    }
+
+    fn dockers(path: PathBuf, cookie: u64) -> Self {
+        Self {
+            path,
+            cookie,
+            server: SERVER,
+        }
     }
 
     /// Runs `work` in the namespace; none if the path now refers to another one.
@@ -141,47 +143,32 @@ impl Sandbox {
     }
 }
 
-/// A link that Docker has been told to move into a sandbox. Its record names the sandbox only once the
-/// container runs.
-struct Joined {
-    sandbox: Sandbox,
-    is_new: bool,
-}
+/// The sandbox that Docker has named for each endpoint, and whether it is new. A record names the
+/// sandbox only once the container runs. Clones share the entries.
+#[derive(Default, Clone)]
+pub struct Sandboxes(Arc<Mutex<BTreeMap<String, (Sandbox, bool)>>>);
 
-/// Those links by Docker's ids.
-fn all_joined() -> MutexGuard<'static, BTreeMap<String, Joined>> {
-    static ALL: Mutex<BTreeMap<String, Joined>> = Mutex::new(BTreeMap::new());
-    ALL.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-pub(super) fn joined(endpoint: &str) -> Option<Sandbox> {
-    Some(all_joined().get(endpoint)?.sandbox.clone())
-}
-
-/// Notes the sandbox that Docker names for a link. Before version 28, that of a starting container is
-/// not there yet.
-pub fn joins(endpoint: &str, sandbox: &str) {
-    let (path, server) = (PathBuf::from(sandbox), SERVER);
-    if let Ok(cookie) = Netns::open(&path).and_then(|netns| netns.cookie()) {
-        let (sandbox, is_new) = (
-            Sandbox {
-                path,
-                cookie,
-                server,
-            },
-            true,
-        );
-        all_joined().insert(endpoint.into(), Joined { sandbox, is_new });
+impl Sandboxes {
+    pub(super) fn get(&self, endpoint: &str) -> Option<Sandbox> {
+        Some(locked(&self.0).get(endpoint)?.0.clone())
     }
-}
 
-pub fn forget(endpoint: &str) {
-    all_joined().remove(endpoint);
-}
+    /// Adds an endpoint's sandbox. Before Docker 28, that of a starting container does not exist yet.
+    pub fn join(&self, endpoint: &str, path: &str) {
+        if let Ok(cookie) = Netns::open(path.as_ref()).and_then(|netns| netns.cookie()) {
+            let sandbox = Sandbox::dockers(path.into(), cookie);
+            locked(&self.0).insert(endpoint.into(), (sandbox, true));
+        }
+    }
 
-/// The sandbox of a link, at the first call after [`joins`].
-pub fn newly_joined(endpoint: &str) -> Option<PathBuf> {
-    let mut all = all_joined();
-    let one = all.get_mut(endpoint)?;
-    std::mem::take(&mut one.is_new).then(|| one.sandbox.path.clone())
+    pub fn remove(&self, endpoint: &str) {
+        locked(&self.0).remove(endpoint);
+    }
+
+    /// An endpoint's sandbox, at the first call after [`Self::join`].
+    pub fn take_new(&self, endpoint: &str) -> Option<PathBuf> {
+        let mut sandboxes = locked(&self.0);
+        let (sandbox, is_new) = sandboxes.get_mut(endpoint)?;
+        std::mem::take(is_new).then(|| sandbox.path.clone())
+    }
 }

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 
 use super::message::{self, Message, code, flag};
+use super::sandbox::Sandboxes;
 use super::{Hosts, Named, Names};
 use crate::exec::resolver::DOMAIN;
 use crate::ops::host::name_server::{ITSELF, asks_itself};
@@ -51,7 +52,7 @@ pub struct Asker {
     pub by_tcp: bool,
 }
 
-pub fn answer(names: &Names, question: &[u8], asker: Asker) -> Reply {
+pub fn answer(names: &Names, question: &[u8], asker: Asker, joined: &Sandboxes) -> Reply {
     // An answer to a response could be answered in turn, for ever.
     let Some(flags) = message::flags(question).filter(|flags| flags & flag::RESPONSE == 0) else {
         return Reply::Nothing;
@@ -66,15 +67,15 @@ pub fn answer(names: &Names, question: &[u8], asker: Asker) -> Reply {
     let unserved = (!is_served).then_some(code::REFUSED);
     match other_opcode.or(query.flaw()).or(unserved) {
         Some(code) => Reply::Answer(query.response((code, 0), &[], &[])),
-        None => reply(names, &query, asker),
+        None => reply(names, &query, asker, joined),
     }
 }
 
-fn reply(names: &Names, query: &Message<'_>, asker: Asker) -> Reply {
+fn reply(names: &Names, query: &Message<'_>, asker: Asker, joined: &Sandboxes) -> Reply {
     let name = query.name().unwrap_or_default();
     let short = below_domain(&name);
     // The client goes on to the bare name, for which Docker's server comes first.
-    let is_dockers = short.is_some_and(|short| is_far(names, short, asker));
+    let is_dockers = short.is_some_and(|short| is_far(names, short, asker, joined));
     let Some(all) = find(names, short.unwrap_or(&name), asker).filter(|_| !is_dockers) else {
         let is_internal = names.is_internal(asker.address);
         if is_internal && names.tenant().is_some() && short.is_none() {
@@ -89,7 +90,7 @@ fn reply(names: &Names, query: &Message<'_>, asker: Asker) -> Reply {
         };
     };
     match told(query, &all, asker) {
-        Some(answer) if is_far(names, &name, asker) => Reply::AfterDocker(answer),
+        Some(answer) if is_far(names, &name, asker, joined) => Reply::AfterDocker(answer),
         fitted => fitted.map_or(Reply::Nothing, Reply::Answer),
     }
 }
@@ -148,13 +149,13 @@ fn soa(zone: &[u8]) -> Vec<u8> {
 
 /// Whether a Docker container asks for the bare name of a container outside its subnet.
 /// Within a tenant none is far, for its networks reach each other.
-fn is_far(names: &Names, name: &str, asker: Asker) -> bool {
+fn is_far(names: &Names, name: &str, asker: Asker, joined: &Sandboxes) -> bool {
     let is_far =
         |one: &Named| !asker.server.contains(one.address) && one.name.eq_ignore_ascii_case(name);
     let all = || names.find(name, Some(asker.server));
     names.tenant().is_none()
         && all().is_some_and(|all| all.into_iter().all(is_far))
-        && names.sandbox_of(asker.address).is_some()
+        && names.sandbox_of(asker.address, joined).is_some()
 }
 
 /// The same query with type A; none if it has that type.
@@ -229,9 +230,13 @@ mod tests {
     use super::super::message::tests::query;
     use super::super::message::{HEAD, code};
     use super::super::{Edit, Named};
-    use super::{A, AAAA, AXFR, Names, PTR, Reply, SOA, answer, asks_itself, reversed};
+    use super::{A, AAAA, AXFR, Names, PTR, Reply, SOA, asks_itself, reversed};
     use simple_dns::rdata::RData;
     use simple_dns::{Packet, PacketFlag};
+
+    fn answer(names: &Names, question: &[u8], asker: super::Asker) -> Reply {
+        super::answer(names, question, asker, &Default::default())
+    }
 
     fn asker(by_tcp: bool) -> super::Asker {
         super::Asker {

@@ -159,6 +159,38 @@ fn a_network_that_a_killed_agent_left_half_done_goes() {
     before.assert_same(&site.host.snapshot());
 }
 
+/// Docker forgets a network even if the driver fails to remove it, and never calls again.
+#[test]
+fn a_failed_removal_is_retried_by_the_agents_queue() {
+    let site = Site::new(None);
+    let before = site.host.snapshot();
+    site.network("--internal --ipam-driver netpipe --subnet 10.107.0.0/24 -o bridge=br107 lan");
+    let id = site.engine.client("network ls -q --no-trunc -f name=lan");
+    let mut records = site.host.store().into_iter();
+    let (key, record) = records
+        .find(|(key, _)| key.ends_with(id.out.trim()))
+        .unwrap();
+    let status = || site.host.netpipe("agent status").out;
+
+    site.host.netpipe(["kv", "put", &key, "damaged"]).status(0);
+    site.engine.client("network rm lan").status(0);
+    site.agent.awaits("removal of network");
+    assert!(status().contains("removal of network"), "{}", status());
+    site.host.sh("ip link show br107");
+
+    site.host.netpipe(["kv", "put", &key, &record]).status(0);
+    until("the removal is still pending", || {
+        let status = status();
+        if status.contains("removal of network") {
+            Err(status)
+        } else {
+            Ok(())
+        }
+    });
+    assert_eq!(site.host.store(), []);
+    before.assert_same(&site.host.snapshot());
+}
+
 /// With `live-restore`, Docker ends and its containers run on: it asks for none of their links again.
 #[test]
 fn containers_outlive_docker() {

@@ -1,0 +1,324 @@
+//! The calls about an endpoint, which is one link of a container, in the order in which Docker makes them.
+//!
+//! Docker takes a new link from the host, moves it into the container, and renames it. Before
+//! version 28, the container's namespace does not exist yet when Docker requests the link. So
+//! netpipe leaves the link on the host, recorded under a placeholder name, and learns from Docker's
+//! events where it went (`sync`).
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::options::EndpointOptions;
+use super::{Driver, dns, gateway, holder, ifname, parse_ip, records};
+use crate::error::{Error, Kind, Result};
+use crate::exec::Executor;
+use crate::ops::Context;
+use crate::ops::address::neighbours;
+use crate::ops::attachment::attach;
+use crate::ops::attachment::detach::{self, Which};
+use crate::ops::context::engine_call::Called;
+use crate::ops::context::links;
+use crate::ops::context::undo::done;
+use crate::ops::ipam::network;
+use crate::ops::targets::site::Site;
+use crate::ops::targets::target_state::{self, TargetState};
+use crate::plan::{DevRoute, Side, Step, default_routes};
+use crate::registry::docker::DockerNetwork;
+use crate::registry::record::{AttachmentRecord, Owner};
+use crate::resolve::Place;
+use crate::spec::{AddressSpec, AttachArgs, IfName, LinkKind, Mac, NetworkName, RouteSpec};
+
+/// A call about a network or one of its endpoints.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Request {
+    #[serde(rename = "NetworkID")]
+    pub network: String,
+    #[serde(rename = "EndpointID", default)]
+    pub endpoint: String,
+    interface: Option<Interface>,
+    /// The file of the container's network namespace.
+    #[serde(default)]
+    sandbox_key: String,
+    pub options: Option<BTreeMap<String, Value>>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct Interface {
+    address: String,
+    #[serde(rename = "AddressIPv6")]
+    address_v6: String,
+    mac_address: String,
+}
+
+/// `CreateEndpoint`: creates the link, and leaves it on the host.
+pub fn create(ctx: &mut Context, call: &Request) -> Result<Value> {
+    let network = records::network(ctx, &call.network)?;
+    let none = Interface::default();
+    let own = call.interface.as_ref().unwrap_or(&none);
+    let all = call.options.clone().unwrap_or_default();
+    match EndpointOptions::refuse_unknown(&all) {
+        Err(error) if !network.strict => ctx.warn(error.to_string()),
+        known => known?,
+    }
+    let asked = EndpointOptions::parse(&all)?;
+    let mut texts = vec![own.address.as_str()];
+    texts.extend((!asked.lacks_ipv6).then_some(own.address_v6.as_str()));
+    texts.retain(|text| !text.is_empty());
+    let mut addresses = Result::<Vec<_>>::from_iter(texts.iter().map(|text| text.parse()))?;
+    if addresses.is_empty() {
+        addresses.push(AddressSpec::None);
+    }
+    let (link, mut options) = (network.link()?, network.options()?);
+    options.ifname = Some(records::link_name(&call.endpoint)?);
+    if !own.mac_address.is_empty() {
+        options.mac = Some(own.mac_address.parse()?);
+    }
+    if network.gives_addresses {
+        // The IPAM driver has reserved and probed them.
+        (options.reserved, options.no_probe) = (true, true);
+        if let Some(first) = parse_ip(texts.first().unwrap_or(&""))? {
+            match records::served_network(ctx, &link)? {
+                Some((name, _)) if !ctx.registry()?.is_taken(&name, first)? => {
+                    let why = format!("{first} is not from network `{name}`");
+                    let hint = format!("create Docker's network with --ipam-opt network={name}");
+                    return Err(Error::usage(why).hint(hint));
+                }
+                None if options.network.is_none() => {
+                    options.network = address_space_of(ctx, first, own.mac_address.parse().ok())?;
+                }
+                _ => {}
+            }
+        }
+    }
+    let mut called = records::called(&call.endpoint)?;
+    called.network.internal = network.internal;
+    let args = AttachArgs {
+        link,
+        addresses,
+        options,
+    };
+    let request = attach::request(ctx, called.target.clone(), args)?;
+    ctx.called = Some(called);
+    if let Some(name) = &asked.ifname {
+        ifname::keep(ctx, &call.endpoint, "", name)?;
+    }
+    let attached = attach::attach(ctx, &request, None);
+    let forget = |_: &Error| ifname::forget(ctx, &call.endpoint);
+    let advise = |error: Error| match error.kind() {
+        // Docker's own allocator offers the same address again and again.
+        Kind::Conflict if !network.gives_addresses => {
+            error.hint("with `--ipam-driver netpipe`, Docker gets only addresses that are free")
+        }
+        _ => error,
+    };
+    let record = attached.inspect_err(forget).map_err(advise)?.record;
+    // Docker refuses an answer with a field that it has set itself.
+    Ok(if own.mac_address.is_empty() && !record.shares_mac() {
+        json!({ "Interface": { "MacAddress": record.mac } })
+    } else {
+        json!({})
+    })
+}
+
+/// The address space in which netpipe reserved an address for a Docker link. Several may have the
+/// same subnet, in different VLANs.
+fn address_space_of(ctx: &Context, ip: IpAddr, mac: Option<Mac>) -> Result<Option<NetworkName>> {
+    let mut found = None;
+    for (name, spec) in network::list(ctx)? {
+        if !spec.subnets.iter().any(|subnet| subnet.contains(ip)) {
+            continue;
+        }
+        match holder::newcomer(ctx, &name, ip)? {
+            Some(holder) if holder.mac.is_some() && holder.mac == mac => return Ok(Some(name)),
+            // Notes of earlier releases have no MAC.
+            Some(holder) if holder.mac.is_none() => found = found.or(Some(name)),
+            _ => {}
+        }
+    }
+    Ok(found)
+}
+
+/// `Join`: tells Docker which link to move into the container, and the routes there.
+pub fn join(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
+    driver.sandboxes.join(&call.endpoint, &call.sandbox_key);
+    let mut network = records::network(ctx, &call.network)?;
+    let record = records::attachment(ctx, &call.endpoint)?
+        .ok_or_else(|| Error::not_found("netpipe has made no link for this container"))?;
+    let routers = match records::served_by(ctx, &record)? {
+        Some(spec) if spec.internal => {
+            // Docker would prefer a gateway of both families to an outbound gateway of one family: see `finish_join`.
+            network.internal = true;
+            Vec::new()
+        }
+        Some(spec) if !network.internal => records::gateways(&spec, &record),
+        _ => {
+            gateway::settle(ctx, &mut network, record.uplink())?;
+            routers(ctx, &network, &record)?
+        }
+    };
+    let prefix = ifname::prefix(ctx, &call.endpoint, &call.sandbox_key)?;
+    let prefix = prefix.as_deref().or(network.prefix.as_deref());
+    let prefix = prefix.unwrap_or("eth");
+    let mut routes = routes(&record);
+    if network.on_link && !network.internal {
+        routes.extend(record.addresses.iter().map(|own| {
+            let everywhere = if own.is_ipv4() { "0.0.0.0/0" } else { "::/0" };
+            json!({ "Destination": everywhere, "RouteType": 1 })
+        }));
+    }
+    let mut answer = json!({
+        "InterfaceName": { "SrcName": records::link_name(&call.endpoint)?, "DstPrefix": prefix },
+        "StaticRoutes": routes,
+        "DisableGatewayService": network.internal || network.on_link,
+    });
+    for router in routers {
+        let family = if router.is_ipv4() { "" } else { "IPv6" };
+        answer[format!("Gateway{family}")] = json!(router);
+    }
+    Ok(answer)
+}
+
+/// The gateways that a network's containers reach over it. There are none if the gateway is the
+/// host or unreachable; Docker then connects the container to its own gateway network, which also
+/// publishes ports.
+fn routers(
+    ctx: &Context,
+    network: &DockerNetwork,
+    record: &AttachmentRecord,
+) -> Result<Vec<IpAddr>> {
+    if network.internal || network.gateways.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut host = ctx.host_netlink()?;
+    let held = links::addresses(&mut host)?;
+    let is_gateway = |ip: IpNetwork| network.gateways.contains(&ip.ip());
+    let is_here = held.iter().any(|held| is_gateway(held.ip));
+    let leads_out = match record.kind {
+        LinkKind::Bridge => {
+            let bridge = links::there(&mut host, &record.link)?;
+            neighbours::leads_out(ctx, &mut host, &bridge)?
+        }
+        _ => true,
+    };
+    if !leads_out || is_here {
+        return Ok(Vec::new());
+    }
+    let is_near = |router: &&IpAddr| record.addresses.iter().any(|own| own.contains(**router));
+    Ok(network.gateways.iter().filter(is_near).copied().collect())
+}
+
+/// The routes that Docker can add before the container's first instruction.
+fn routes(record: &AttachmentRecord) -> Vec<Value> {
+    let static_route = |route: &RouteSpec| match route.via {
+        Some(via) => json!({ "Destination": route.destination, "RouteType": 0, "NextHop": via }),
+        None => json!({ "Destination": route.destination, "RouteType": 1 }),
+    };
+    let plain = record.routes.iter().filter(|route| route.is_plain());
+    plain.map(static_route).collect()
+}
+
+/// `EndpointOperInfo`. Ports in the answer would not reach `docker port`: Docker takes only its own
+/// Go types for them (`getEndpointPortMapInfo` in moby's daemon/network.go).
+pub fn info(driver: &Driver, ctx: &Context, endpoint: &str) -> Value {
+    // Docker would not show the error.
+    if let Err(error) = finish_join(driver, ctx, endpoint) {
+        ctx.warn(error.to_string());
+    }
+    json!({ "Value": {} })
+}
+
+/// Does what Docker cannot, after it has moved a link and before the container's first instruction.
+fn finish_join(driver: &Driver, ctx: &Context, endpoint: &str) -> Result<()> {
+    let renamed = ifname::rename(ctx, endpoint);
+    // Without it, as before Docker 28, the repair after the start does the rest.
+    let Some(sandbox) = driver.sandboxes.take_new(endpoint) else {
+        return renamed;
+    };
+    let Some((record, spec)) = records::served(ctx, endpoint)? else {
+        return renamed;
+    };
+    if spec.internal {
+        route_inside(ctx, &record, &ifname::place(&sandbox.to_string_lossy())?)?;
+    }
+    renamed.and(dns::has_joined(ctx, &record, &sandbox))
+}
+
+/// Gives the link of an internal network its default routes, if Docker has moved it to this place. They
+/// stand behind any others by their metric, which Docker cannot set.
+fn route_inside(ctx: &Context, record: &AttachmentRecord, place: &Place) -> Result<()> {
+    let mut site = Site::open(ctx, place, |_| Vec::new())?;
+    let mut links = site.inside.links.iter();
+    let Some(link) = links.find(|link| link.mac == Some(record.mac)) else {
+        return Ok(());
+    };
+    let mut steps = Vec::new();
+    for default in default_routes::recorded(record) {
+        let route = default.route(default_routes::metric(record))?;
+        let key = (route.destination, route.metric);
+        let mut routes = site.inside.routes.iter();
+        if !routes.any(|other| (other.destination, other.metric) == key) {
+            let dev = link.name.parse()?;
+            steps.push(Step::AddRoute(DevRoute { dev, route }));
+        }
+    }
+    done(site.executor(ctx).run_all(&steps))
+}
+
+/// `DeleteEndpoint`: removes the link, and succeeds if there is none.
+pub fn delete(driver: &Driver, ctx: &mut Context, endpoint: &str) -> Result<()> {
+    ifname::forget(ctx, endpoint);
+    driver.sandboxes.remove(endpoint);
+    // The agent may rename its record meanwhile.
+    while let Some(record) = records::attachment(ctx, endpoint)? {
+        if record.host_ifname.is_none() {
+            remove_returned(ctx, &record, &records::link_name(endpoint)?)?;
+        }
+        let is_here = matches!(target_state::of(ctx, &record), Ok(TargetState::Here(_)));
+        let sandbox = match &record.sandbox {
+            // The process id may have been reused, so name one that cannot exist.
+            Some(_) if !is_here => Some("/proc/0/ns/net".parse()?),
+            sandbox => sandbox.clone(),
+        };
+        let Owner { target, ifname, .. } = record.owner;
+        ctx.called = Some(Called {
+            target: target.clone(),
+            sandbox,
+            ..records::called(endpoint)?
+        });
+        detach::detach(ctx, &target, &Which::Named(ifname))?;
+    }
+    Ok(())
+}
+
+/// Removes a link that Docker has returned to the host. Its mark is cleared first, so that the
+/// deletion is not taken for a lost link.
+fn remove_returned(ctx: &Context, record: &AttachmentRecord, name: &IfName) -> Result<()> {
+    let mut host = ctx.host_netlink()?;
+    let mark = record.mark();
+    let own_mac = (!record.shares_mac()).then_some(record.mac);
+    let found = links::find(&mut host, name)?;
+    let Some(found) = found.filter(|link| link.is_proven(own_mac, Some(&mark))) else {
+        return Ok(());
+    };
+    let unmark = found.alias.filter(|_| own_mac.is_some());
+    let unmark = unmark.map(|before| Step::SetAlias {
+        side: Side::Host,
+        name: name.clone(),
+        alias: String::new(),
+        before,
+    });
+    let delete = Step::DelLink {
+        side: Side::Host,
+        name: name.clone(),
+        mac: own_mac,
+        mark: Some(mark),
+    };
+    let steps: Vec<Step> = unmark.into_iter().chain([delete]).collect();
+    done(Executor::new(&mut host, None, &ctx.interrupt).run_all(&steps))
+}
