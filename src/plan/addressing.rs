@@ -77,9 +77,6 @@ pub struct Families {
 }
 
 impl Families {
-    /// When any address may turn up, as with `auto`.
-    pub const BOTH: Self = Self { v4: true, v6: true };
-
     /// Those of the addresses that servers or routers give an attachment.
     pub fn leased(record: &AttachmentRecord) -> Self {
         Self {

@@ -28,7 +28,6 @@ pub mod vlan_step;
 pub use crate::registry::record::Side;
 pub use crate::sys::route::DevRoute;
 pub use dhcp_step::DhcpStep;
-pub use ipoib_step::IpoibStep;
 pub use lan_step::LanStep;
 pub use ovs_step::OvsStep;
 pub use phys_step::{Nic, PhysStep};

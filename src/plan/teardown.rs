@@ -33,7 +33,7 @@ pub fn link(record: &AttachmentRecord) -> Step {
 pub fn leave(record: &AttachmentRecord) -> Result<Vec<Step>> {
     Ok(match record.kind {
         LinkKind::Phys => kind::phys::leave(record)?,
-        LinkKind::Ipoib => vec![Step::Ipoib(IpoibStep::Del(kind::ipoib::child(record)))],
+        LinkKind::Ipoib => vec![Step::Ipoib(IpoibStep::Del(kind::ipoib_child(record)))],
         _ => {
             let mut steps: Vec<_> = ovs::plug_out(record).into_iter().collect();
             steps.push(link(record));

@@ -133,6 +133,33 @@ impl Controllers {
             }
         }
     }
+
+    /// When a container last started, in seconds since the boot.
+    pub fn started(&self, files: &Files, group: &Path) -> Option<f64> {
+        let (Self::V1 { memory: root, .. } | Self::V2(root)) = self;
+        super::cgroup::started(files, &root.join(group)).map(|ticks| ticks as f64 / TICKS)
+    }
+
+    pub fn detail(&self, files: &Files, group: &Path) -> Detail {
+        match self {
+            Self::V1 {
+                cpu,
+                shares,
+                memory,
+                disk,
+                ..
+            } => Detail {
+                devices: devices_v1(files, &disk.join(group)),
+                ..detail_v1(
+                    files,
+                    &cpu.join(group),
+                    &shares.join(group),
+                    &memory.join(group),
+                )
+            },
+            Self::V2(root) => detail_v2(files, &root.join(group)),
+        }
+    }
 }
 
 fn parsed(text: &str) -> Option<u64> {
@@ -341,35 +368,6 @@ pub struct Device {
 
 /// The ticks of a second in which the kernel tells times (USER_HZ).
 const TICKS: f64 = 100.0;
-
-impl Controllers {
-    /// When a container last started, in seconds since the boot.
-    pub fn started(&self, files: &Files, group: &Path) -> Option<f64> {
-        let (Self::V1 { memory: root, .. } | Self::V2(root)) = self;
-        super::cgroup::started(files, &root.join(group)).map(|ticks| ticks as f64 / TICKS)
-    }
-
-    pub fn detail(&self, files: &Files, group: &Path) -> Detail {
-        match self {
-            Self::V1 {
-                cpu,
-                shares,
-                memory,
-                disk,
-                ..
-            } => Detail {
-                devices: devices_v1(files, &disk.join(group)),
-                ..detail_v1(
-                    files,
-                    &cpu.join(group),
-                    &shares.join(group),
-                    &memory.join(group),
-                )
-            },
-            Self::V2(root) => detail_v2(files, &root.join(group)),
-        }
-    }
-}
 
 fn detail_v1(files: &Files, cpu: &Path, limits: &Path, memory: &Path) -> Detail {
     let times = files.read(cpu, "cpuacct.stat");

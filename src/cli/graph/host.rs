@@ -270,81 +270,7 @@ impl<'g> Draft<'g> {
         (self.picture.width, self.picture.height) = (width, height);
         self.picture.blocks.insert(0, block);
     }
-}
 
-/// A bridge or NIC that something is on, with its parts: itself first, if anything is on it
-/// without a VLAN, then its VLANs. The parts of a router are its networks.
-struct Parent<'g> {
-    node: &'g Node,
-    parts: Vec<&'g Node>,
-}
-
-fn parents<'g>(graph: &'g Graph, host: &'g str) -> Vec<Parent<'g>> {
-    let used =
-        |id: &str| edges(graph, EdgeKind::Attachment).any(|edge| edge.to.as_deref() == Some(id));
-    let mut parents = Vec::new();
-    for kind in [NodeKind::Bridge, NodeKind::Router, NodeKind::Nic] {
-        let inner = match kind {
-            NodeKind::Router => NodeKind::Network,
-            _ => NodeKind::Vlan,
-        };
-        for node in graph.of_host(host, kind) {
-            let vlans = graph.of_host(host, inner);
-            let mut vlans: Vec<&Node> = vlans
-                .filter(|vlan| vlan.parent.as_ref() == Some(&node.id))
-                .collect();
-            vlans.sort_by(|one, other| natural(&one.name, &other.name));
-            let mut parts: Vec<&Node> = Vec::new();
-            parts.extend(used(&node.id).then_some(node));
-            parts.extend(vlans);
-            // A NIC that is only a port has its place among those.
-            if kind == NodeKind::Bridge || !parts.is_empty() {
-                parents.push(Parent { node, parts });
-            }
-        }
-    }
-    parents
-}
-
-/// The text in a part: the VLAN, and the network if its name adds information.
-fn part_texts(parent: &Parent<'_>, part: &Node) -> (String, String) {
-    if part.kind == NodeKind::Network {
-        return (part.name.clone(), part.about.clone().unwrap_or_default());
-    }
-    let has_vlans = parent.parts.iter().any(|part| part.kind == NodeKind::Vlan);
-    let first = match part.kind {
-        NodeKind::Vlan => format!("VLAN {}", part.name),
-        _ if has_vlans => "untagged".into(),
-        _ => "no VLANs".into(),
-    };
-    let network = part.network.clone();
-    let network = network.filter(|network| *network != parent.node.name);
-    (first, network.unwrap_or_default())
-}
-
-fn parent_width(parent: &Parent<'_>) -> i32 {
-    let about = Face::Small.width(&about(parent.node));
-    let own = Face::Name.width(&parent.node.name).max(about) + 24;
-    let parts = parent.parts.iter().map(|part| {
-        let (first, second) = part_texts(parent, part);
-        Face::Plain.width(&first).max(Face::Small.width(&second)) + 34
-    });
-    parts.chain([own]).max().unwrap_or(0).clamp(112, 200)
-}
-
-fn kind_of(node: &Node) -> &str {
-    node.about.as_deref().unwrap_or_else(|| node.kind.label())
-}
-
-/// The line below a parent's name.
-fn about(node: &Node) -> String {
-    match node.addresses.first() {
-        Some(first) => format!("{} {first}", kind_of(node)),
-        None => kind_of(node).into(),
-    }
-}
-
-impl<'g> Draft<'g> {
     fn segment(&mut self, parent: &Parent<'g>, part: &'g Node, place: Rect) {
         let (first, second) = part_texts(parent, part);
         let two = i32::from(!second.is_empty());
@@ -390,9 +316,7 @@ impl<'g> Draft<'g> {
             labels: titles(place, 10, place.w - 20, &node.name, &about(node)),
         }
     }
-}
 
-impl<'g> Draft<'g> {
     /// Tunnels and NICs that are ports, each near what it is a port of; gives where they end
     /// on the right and below.
     fn ports(&mut self, host: &'g str, edge: i32) -> (i32, i32) {
@@ -475,6 +399,109 @@ impl<'g> Draft<'g> {
             title: format!("{kind} {}\n{about}\n{}", node.name, node.state.word()),
             labels: titles(place, 9, place.w - 16, &node.name, &brief(node)),
         });
+    }
+
+    fn card(&mut self, card: &Card<'g>, place: Rect) {
+        let mut title = vec![card.node.name.clone()];
+        let mut networks = Vec::new();
+        for (row, edge, far) in &card.starts {
+            let y = place.y + 29 + ROW * i32::try_from(*row).unwrap_or(0);
+            let name = if *far {
+                &edge.peer_ifname
+            } else {
+                &edge.ifname
+            };
+            let socket = (card.node.id.as_str(), name.clone().unwrap_or_default());
+            self.sockets.insert(socket, (place.x, y));
+            title.push(told(edge, *far));
+            networks.push(edge.network.as_deref());
+        }
+        networks.dedup();
+        let network = match networks[..] {
+            [network] => network,
+            _ => None,
+        };
+        self.plugs.insert(&card.node.id, place);
+        self.picture.blocks.push(Block {
+            look: Look::Container,
+            place,
+            colour: self.colour(network),
+            state: card.node.state,
+            title: title.join("\n"),
+            labels: labels(card, place),
+        });
+    }
+}
+
+/// A bridge or NIC that something is on, with its parts: itself first, if anything is on it
+/// without a VLAN, then its VLANs. The parts of a router are its networks.
+struct Parent<'g> {
+    node: &'g Node,
+    parts: Vec<&'g Node>,
+}
+
+fn parents<'g>(graph: &'g Graph, host: &'g str) -> Vec<Parent<'g>> {
+    let used =
+        |id: &str| edges(graph, EdgeKind::Attachment).any(|edge| edge.to.as_deref() == Some(id));
+    let mut parents = Vec::new();
+    for kind in [NodeKind::Bridge, NodeKind::Router, NodeKind::Nic] {
+        let inner = match kind {
+            NodeKind::Router => NodeKind::Network,
+            _ => NodeKind::Vlan,
+        };
+        for node in graph.of_host(host, kind) {
+            let vlans = graph.of_host(host, inner);
+            let mut vlans: Vec<&Node> = vlans
+                .filter(|vlan| vlan.parent.as_ref() == Some(&node.id))
+                .collect();
+            vlans.sort_by(|one, other| natural(&one.name, &other.name));
+            let mut parts: Vec<&Node> = Vec::new();
+            parts.extend(used(&node.id).then_some(node));
+            parts.extend(vlans);
+            // A NIC that is only a port has its place among those.
+            if kind == NodeKind::Bridge || !parts.is_empty() {
+                parents.push(Parent { node, parts });
+            }
+        }
+    }
+    parents
+}
+
+/// The text in a part: the VLAN, and the network if its name adds information.
+fn part_texts(parent: &Parent<'_>, part: &Node) -> (String, String) {
+    if part.kind == NodeKind::Network {
+        return (part.name.clone(), part.about.clone().unwrap_or_default());
+    }
+    let has_vlans = parent.parts.iter().any(|part| part.kind == NodeKind::Vlan);
+    let first = match part.kind {
+        NodeKind::Vlan => format!("VLAN {}", part.name),
+        _ if has_vlans => "untagged".into(),
+        _ => "no VLANs".into(),
+    };
+    let network = part.network.clone();
+    let network = network.filter(|network| *network != parent.node.name);
+    (first, network.unwrap_or_default())
+}
+
+fn parent_width(parent: &Parent<'_>) -> i32 {
+    let about = Face::Small.width(&about(parent.node));
+    let own = Face::Name.width(&parent.node.name).max(about) + 24;
+    let parts = parent.parts.iter().map(|part| {
+        let (first, second) = part_texts(parent, part);
+        Face::Plain.width(&first).max(Face::Small.width(&second)) + 34
+    });
+    parts.chain([own]).max().unwrap_or(0).clamp(112, 200)
+}
+
+fn kind_of(node: &Node) -> &str {
+    node.about.as_deref().unwrap_or_else(|| node.kind.label())
+}
+
+/// The line below a parent's name.
+fn about(node: &Node) -> String {
+    match node.addresses.first() {
+        Some(first) => format!("{} {first}", kind_of(node)),
+        None => kind_of(node).into(),
     }
 }
 
@@ -606,39 +633,6 @@ fn labels(card: &Card<'_>, place: Rect) -> Vec<Label> {
         labels.push(label(place.x + indent, y, Face::Code, text, row.faint));
     }
     labels
-}
-
-impl<'g> Draft<'g> {
-    fn card(&mut self, card: &Card<'g>, place: Rect) {
-        let mut title = vec![card.node.name.clone()];
-        let mut networks = Vec::new();
-        for (row, edge, far) in &card.starts {
-            let y = place.y + 29 + ROW * i32::try_from(*row).unwrap_or(0);
-            let name = if *far {
-                &edge.peer_ifname
-            } else {
-                &edge.ifname
-            };
-            let socket = (card.node.id.as_str(), name.clone().unwrap_or_default());
-            self.sockets.insert(socket, (place.x, y));
-            title.push(told(edge, *far));
-            networks.push(edge.network.as_deref());
-        }
-        networks.dedup();
-        let network = match networks[..] {
-            [network] => network,
-            _ => None,
-        };
-        self.plugs.insert(&card.node.id, place);
-        self.picture.blocks.push(Block {
-            look: Look::Container,
-            place,
-            colour: self.colour(network),
-            state: card.node.state,
-            title: title.join("\n"),
-            labels: labels(card, place),
-        });
-    }
 }
 
 fn told(edge: &Edge, far: bool) -> String {

@@ -123,18 +123,6 @@ pub enum EdgeKind {
     Leg,
 }
 
-impl EdgeKind {
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Attachment => "attachment",
-            Self::Wire => "wire",
-            Self::Port => "port",
-            Self::Leg => "leg",
-            Self::Tunnel => "tunnel",
-        }
-    }
-}
-
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Edge {
     pub kind: EdgeKind,

@@ -10,7 +10,6 @@ mod filtered;
 mod measured;
 mod published;
 mod routed;
-mod routes;
 mod tenant;
 mod tunnels;
 mod walls;

@@ -1,13 +1,13 @@
-//! One file a kind of link: the steps that give a target its link, before it has addresses.
+//! The steps that give a target its link, before it has addresses. Most kinds of link have a file of their own.
 
 pub mod bridge;
-pub mod ipoib;
 pub mod nic;
 pub mod ovs;
 pub mod phys;
 pub mod routed;
 pub mod veth;
 
+use super::ipoib_step::{IpoibChild, IpoibStep};
 use super::new_link::{NewLink, Virtual};
 use super::step::VethPair;
 use super::{Side, Step};
@@ -42,7 +42,7 @@ pub fn steps(wanted: &Wanted<'_>) -> Result<Vec<Step>> {
         AttachPoint::Router(router) => routed::steps(wanted, router),
         AttachPoint::Veth => veth::steps(wanted),
         AttachPoint::Nic(Phys, _) => phys::steps(wanted),
-        AttachPoint::Nic(Ipoib, _) => Ok(ipoib::steps(wanted)),
+        AttachPoint::Nic(Ipoib, _) => Ok(ipoib(wanted)),
         AttachPoint::Nic(kind, _) => Err(Error::usage(format!(
             "`{kind}` is not a kind of link on a network interface"
         ))),
@@ -78,7 +78,7 @@ fn mark(record: &AttachmentRecord) -> Step {
     Step::mark(Side::Target, &record.owner.ifname, record.mark())
 }
 
-/// The steps that make it in the target.
+/// The steps that create a dummy link in the target, for addresses that need no network.
 fn dummy(wanted: &Wanted<'_>) -> Vec<Step> {
     let record = wanted.record;
     let link = NewLink {
@@ -89,4 +89,23 @@ fn dummy(wanted: &Wanted<'_>) -> Vec<Step> {
         what: Virtual::Dummy,
     };
     vec![Step::AddLink(link), mark(record)]
+}
+
+pub fn ipoib_child(record: &AttachmentRecord) -> IpoibChild {
+    IpoibChild {
+        ifname: record.owner.ifname.clone(),
+        parent: record.link.clone(),
+        mtu: record.mtu,
+        ipoib: record.ipoib,
+        mark: record.mark(),
+    }
+}
+
+/// The steps that create a child of an InfiniBand NIC in the target.
+fn ipoib(wanted: &Wanted<'_>) -> Vec<Step> {
+    let record = wanted.record;
+    vec![
+        Step::Ipoib(IpoibStep::Add(ipoib_child(record))),
+        mark(record),
+    ]
 }

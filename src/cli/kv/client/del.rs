@@ -4,8 +4,8 @@ use clap::Args;
 
 use super::json::{etcd_key_value, key_value};
 use super::prelude::*;
-use super::span::Keys;
 use super::store::Store;
+use super::value::Keys;
 
 /// Delete a key, or the keys of a range
 ///

@@ -4,8 +4,8 @@ use clap::{Args, ValueEnum};
 
 use super::json::{etcd_key_value, key_value};
 use super::prelude::*;
-use super::span::Keys;
 use super::store::Store;
+use super::value::Keys;
 use netpipe_store::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
 /// Print a key, or the keys of a range

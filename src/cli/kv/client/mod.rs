@@ -28,7 +28,6 @@ mod run;
 mod service;
 mod session;
 mod snapshot;
-mod span;
 mod status;
 mod store;
 mod txn;

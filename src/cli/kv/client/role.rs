@@ -4,8 +4,7 @@ use clap::{Arg, Args, Subcommand, ValueEnum};
 
 use super::json::base64;
 use super::prelude::*;
-use super::span::Keys;
-use super::value::quoted;
+use super::value::{Keys, quoted};
 use netpipe_store::proto::authpb::Permission;
 use netpipe_store::proto::authpb::permission::Type;
 use netpipe_store::types::prefix_end;

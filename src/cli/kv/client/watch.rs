@@ -19,9 +19,8 @@ use super::lease::AGAIN;
 use super::prelude::*;
 use super::run::{Program, Running};
 use super::session::Signals;
-use super::span;
 use super::txn::words;
-use super::value::{bytes, quoted};
+use super::value::{bytes, quoted, span};
 use crate::spec::options::mistake;
 use crate::spec::shown;
 use netpipe_store::etcd::{is_about_token, open_stream, with_leader};
@@ -102,7 +101,7 @@ impl What {
     fn request(&self) -> pb::WatchCreateRequest {
         let key = self.key.clone().map(bytes).unwrap_or_default();
         let end = self.range_end.clone().map(bytes);
-        let (key, range_end) = span::span(key, end, self.prefix, false);
+        let (key, range_end) = span(key, end, self.prefix, false);
         pb::WatchCreateRequest {
             key,
             range_end,
