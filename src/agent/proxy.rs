@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use crate::error::{Context as _, Error, Result};
-use crate::ops::context::remote::Remote;
+use crate::ops::records::remote::Remote;
 use netpipe_store::KvUrl;
 
 /// The pause before a proxy that has ended is started again.

@@ -38,7 +38,7 @@ pub struct Check {
 impl Check {
     /// A boot waits for the repair of the host, when the network or the members may not be there yet.
     pub(super) fn patience(&self) -> Option<std::time::Duration> {
-        (self.host && self.repair).then_some(crate::ops::context::silence::AT_BOOT)
+        (self.host && self.repair).then_some(crate::ops::records::silence::AT_BOOT)
     }
 }
 

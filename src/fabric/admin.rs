@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::pki::{self, ROOT};
 use super::token::Token;
 use crate::error::{Error, Kind, Result};
-use crate::ops::context::membership::{File, Membership};
+use crate::ops::records::membership::{File, Membership};
 use crate::ops::{Context, Remote};
 use crate::registry::fabric::{self, FabricRecord, Hosts, NodeRecord, TokenRecord};
 use crate::registry::lease::now;

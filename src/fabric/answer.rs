@@ -12,7 +12,7 @@ use super::wire::{self, Channel, Hello, Offer, Renewal, Request, Verdict, Welcom
 use crate::error::{Context as _, Error, Result};
 use crate::observe::fabric::{REJOIN, REMOVED};
 use crate::ops::Remote;
-use crate::ops::context::membership::Membership;
+use crate::ops::records::membership::Membership;
 use crate::registry::fabric::{FabricRecord, NodeRecord};
 use crate::registry::lease::now;
 use crate::registry::{Registry, keys};

@@ -18,7 +18,7 @@ use super::{listener, manage, process};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Remote;
 use crate::ops::context::HostOptions;
-use crate::ops::context::membership::{File, Membership};
+use crate::ops::records::membership::{File, Membership};
 use crate::registry::fabric::{FabricRecord, Hosts, NodeRecord};
 use crate::registry::keys;
 use crate::registry::record::decode;
@@ -123,7 +123,7 @@ fn wake_at_events(
     use std::os::fd::AsFd as _;
     let cannot = || "cannot subscribe to the kernel's events".to_owned();
     let mut routes = RouteEvents::subscribe().or_failed(cannot)?;
-    let files = watch::directory(&crate::ops::context::membership::directory(state_dir))
+    let files = watch::directory(&crate::ops::records::membership::directory(state_dir))
         .or_failed(cannot)?;
     std::thread::spawn(move || {
         while interrupt.check().is_ok()

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Remote;
-use crate::ops::context::membership::{Etcd, File};
+use crate::ops::records::membership::{Etcd, File};
 
 #[derive(Serialize, Deserialize)]
 pub struct Credentials {

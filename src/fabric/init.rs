@@ -13,7 +13,7 @@ use super::wire::Application;
 use super::{process, underlay};
 use crate::error::{Error, Kind, Result};
 use crate::ops::context::HostOptions;
-use crate::ops::context::membership::{File, Membership};
+use crate::ops::records::membership::{File, Membership};
 use crate::registry::fabric::{FabricRecord, NodeRecord};
 use crate::registry::keys;
 use crate::registry::record::{VERSION, encode};

@@ -9,7 +9,7 @@ use super::wire::{self, Application, Hello, Offer, Renewal, Request, Verdict, We
 use super::{pki, underlay};
 use crate::error::{Error, Result};
 use crate::ops::context::HostOptions;
-use crate::ops::context::membership::{File, Membership};
+use crate::ops::records::membership::{File, Membership};
 use crate::registry::fabric;
 use crate::registry::lease::now;
 use crate::registry::record::VERSION;

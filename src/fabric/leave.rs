@@ -12,7 +12,7 @@ use super::wire::{self, Request};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::context::HostOptions;
-use crate::ops::context::membership::{File, Membership};
+use crate::ops::records::membership::{File, Membership};
 use crate::registry::fabric::{Hosts, VtepRecord};
 use crate::registry::own::Pairs;
 use crate::registry::record::{AddressRecord, decode};

@@ -10,7 +10,7 @@ use nix::unistd::Pid;
 use super::listener::{MAX_SEGMENT, wildcard};
 use super::pki::ROOT;
 use crate::error::{Context as _, Result};
-use crate::ops::context::membership::{File, Membership};
+use crate::ops::records::membership::{File, Membership};
 use crate::registry::fabric::FabricRecord;
 use crate::sys::process;
 

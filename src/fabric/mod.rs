@@ -34,7 +34,7 @@ pub use token::Token;
 use std::path::Path;
 
 use crate::error::{Error, Kind};
-use crate::ops::context::membership::Membership;
+use crate::ops::records::membership::Membership;
 
 /// Asks the managers whether this host was removed, and returns their error if it was.
 pub fn removal(state_dir: &Path, own: &Membership) -> Option<Error> {

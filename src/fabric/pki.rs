@@ -14,7 +14,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
 
 use crate::error::{Context as _, Error, Result};
-use crate::ops::context::membership::{File, MANAGER};
+use crate::ops::records::membership::{File, MANAGER};
 use crate::registry::lease::now;
 use crate::spec::Hex32;
 

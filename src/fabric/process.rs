@@ -11,7 +11,7 @@ use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 
 use crate::error::{Context as _, Error, Result};
-use crate::ops::context::membership::File;
+use crate::ops::records::membership::File;
 use crate::sys::lock::{self, OwnLock};
 use crate::sys::signal::Interrupt;
 use crate::sys::{process, watch};

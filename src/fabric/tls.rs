@@ -17,7 +17,7 @@ use rustls::{
 
 use super::pki;
 use crate::error::{Context as _, Error, Result};
-use crate::ops::context::membership::MANAGER;
+use crate::ops::records::membership::MANAGER;
 use crate::spec::Hex32;
 
 pub type Chain = Vec<CertificateDer<'static>>;

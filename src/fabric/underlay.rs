@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 use super::admin::change_in;
 use crate::error::{Context as _, Error, Result};
 use crate::ops::context::links;
-use crate::ops::context::membership::Membership;
+use crate::ops::records::membership::Membership;
 use crate::registry::fabric::{Hosts, VtepRecord};
 use crate::registry::keys;
 use crate::router::names;

@@ -14,7 +14,7 @@ use super::credentials::Credentials;
 use super::pki;
 use super::tls::{self, Chain, Identity};
 use crate::error::{Context as _, Error, Kind, Result};
-use crate::ops::context::membership::{File, Membership};
+use crate::ops::records::membership::{File, Membership};
 use crate::registry::fabric::{FabricRecord, VtepRecord};
 use crate::registry::lease::now;
 use crate::registry::record::encode;

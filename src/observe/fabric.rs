@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::context::agent;
-use crate::ops::context::membership::Membership;
+use crate::ops::records::membership::Membership;
 use crate::ops::router::{self, mesh};
 use crate::registry::fabric::{NodeRecord, VtepRecord};
 use crate::registry::host;

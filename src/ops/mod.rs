@@ -9,10 +9,11 @@ pub mod firewall;
 pub mod hints;
 pub mod host;
 pub mod ipam;
+pub mod records;
 pub mod router;
 pub mod setup;
 pub mod targets;
 
 pub use context::Context;
-pub use context::remote::{PASSWORD, Remote};
 pub use context::typed::Typed;
+pub use records::remote::{PASSWORD, Remote};

@@ -22,7 +22,7 @@ use super::Reply;
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::attachment::{engine_host, engine_nat, engine_network};
-use crate::ops::context::engine_call::Called;
+use crate::ops::context::origin::Called;
 use crate::ops::context::{HostOptions, Warn};
 use crate::registry::record::{EngineNetwork, EngineNetworkName};
 use crate::spec::options::Given;

@@ -31,8 +31,9 @@ use serde_json::{Value, json};
 use super::one_line;
 use crate::error::{Context as _, Kind, Result};
 use crate::ops::Context;
-use crate::ops::context::{Settings, silence};
+use crate::ops::context::Settings;
 use crate::ops::dns::sandbox::Sandboxes;
+use crate::ops::records::silence;
 use crate::spec::{NetworkName, shown};
 use crate::sys::signal::Interrupt;
 

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use crate::error::{Error, Result};
 use crate::ops::Context;
-use crate::ops::context::engine_call::Called;
+use crate::ops::context::origin::Called;
 use crate::ops::ipam::network::find;
 use crate::registry::docker::DockerNetwork;
 use crate::registry::keys;

@@ -21,7 +21,7 @@ use crate::error::{Context as _, Error, Result};
 use crate::ops::attachment::attach;
 use crate::ops::attachment::{engine_host, engine_network, multihomed, publish};
 use crate::ops::context::Warn;
-use crate::ops::context::engine_call::Called;
+use crate::ops::context::origin::Called;
 use crate::ops::{Context, dns};
 use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
 use crate::spec::{AttachOptions, Attachment, IfName, NetworkSpec, Target, shown};

@@ -10,7 +10,7 @@ use super::inspect::drift::Drift;
 use super::{check, inspect};
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
-use crate::ops::context::engine_call::Called;
+use crate::ops::context::origin::Called;
 use crate::ops::context::undo::collected;
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::{self, TargetState};

@@ -1,34 +1,21 @@
 //! The context of every operation: settings, store, locks and names.
 
 pub mod agent;
-mod copy;
-pub mod engine_call;
-mod host_name;
-mod journal;
 pub mod links;
 pub mod locks;
-pub mod membership;
 pub mod messages;
 mod options;
-mod own_store;
+pub mod origin;
 pub mod pause;
 pub mod probes;
 mod recorded;
-pub mod remote;
 mod settings;
 pub mod settings_file;
-mod shared;
-pub mod silence;
-mod stand_in;
-mod store;
 pub mod typed;
-mod unchanged;
 pub mod undo;
-mod witness;
 
 pub use options::{EMBEDDED, HostOptions};
 pub use settings::Settings;
-pub use witness::BEHIND;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashMap;
@@ -38,6 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Remote;
+use super::records::{dry_run::Unchanged, loss, membership::Membership, store};
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::exec::pretend;
 use crate::registry::Registry;
@@ -51,13 +39,11 @@ use crate::sys::netlink::NetlinkSocket;
 use crate::sys::ovsdb::Client;
 use crate::sys::signal::Interrupt;
 use crate::sys::{boot, elsewhere, host_note, netns, store_id};
-use engine_call::Called;
 use locks::Held;
-use membership::Membership;
 use netpipe_store::Kv;
 use netpipe_store::local::{FILE_NAME, LOCK_WAIT, LocalKv, make_directory};
+use origin::Called;
 use probes::Probes;
-use unchanged::Unchanged;
 
 /// Shows a warning.
 pub type Warn<'a> = &'a dyn Fn(&str);
@@ -101,8 +87,8 @@ pub struct Context {
     pub(super) kv: OnceCell<Box<dyn Kv>>,
     /// The unreachable shared store's members, while the copy stands in for it.
     pub(super) silent: OnceCell<String>,
-    touched: store::Touched,
-    told: Arc<witness::Told>,
+    pub(super) touched: store::Touched,
+    pub(super) told: Arc<loss::Told>,
     store_id: OnceCell<StoreId>,
     topology: OnceCell<TopologyName>,
     namespaces: OnceCell<HashMap<u64, PathBuf>>,

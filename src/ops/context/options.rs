@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::remote::{PASSWORD, Remote};
 use crate::error::{Context as _, Error, Result};
+use crate::ops::records::remote::{PASSWORD, Remote};
 use crate::resolve::endpoint;
 use crate::spec::options::{options, parse};
 use crate::spec::{OvsdbRemote, is_name};

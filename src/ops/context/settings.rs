@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::membership::{File, Membership};
-use super::remote::Remote;
 use super::settings_file::{self, SettingsFile};
-use super::{Context, HostOptions, host_name};
+use super::{Context, HostOptions};
 use crate::error::Result;
+use crate::ops::records::host_name;
+use crate::ops::records::membership::{File, Membership};
+use crate::ops::records::remote::Remote;
 use crate::registry::cache::RecordCache;
 use crate::registry::keys;
 use crate::spec::OvsdbRemote;

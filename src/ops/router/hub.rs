@@ -5,7 +5,7 @@ use super::inside::{self, Comparison};
 use super::{mesh, tables};
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
-use crate::ops::context::membership::File;
+use crate::ops::records::membership::File;
 use crate::plan::{RouterStep, Step, Within};
 use crate::resolve::router::{Contents, OpenRouter};
 use crate::router::{Hub, Overlay, TRANSPORT_TABLE, Tunnel, names, table_owner};

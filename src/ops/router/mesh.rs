@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::error::Result;
 use crate::ops::Context;
-use crate::ops::context::membership::File;
+use crate::ops::records::membership::File;
 use crate::registry::fabric::Hosts;
 use crate::registry::keys;
 use crate::registry::record::{AddressRecord, NetworkRecord, decode, encode};

@@ -11,7 +11,7 @@ use super::value::duration;
 use crate::cli::Global;
 use crate::error::Result;
 use crate::ops::context::Settings;
-use crate::ops::context::membership::File;
+use crate::ops::records::membership::File;
 use netpipe_store::etcd::{Access, User};
 use netpipe_store::local::FILE_NAME;
 

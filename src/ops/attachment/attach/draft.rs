@@ -11,8 +11,8 @@ use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
 use crate::ops::attachment::multihomed;
-use crate::ops::context::engine_call;
 use crate::ops::context::links;
+use crate::ops::context::origin;
 use crate::ops::host::bridge::filtering;
 use crate::ops::host::manager;
 use crate::ops::ipam::network;
@@ -233,7 +233,7 @@ fn yields(
     network: Option<&NetworkSpec>,
 ) -> bool {
     network.is_some_and(NetworkSpec::gives_default_route)
-        && !engine_call::is_left_outside(ctx)
+        && !origin::is_left_outside(ctx)
         && multihomed::yields(request, records)
 }
 

@@ -16,7 +16,7 @@ use crate::ops::attachment::change::{recover, remove};
 use crate::ops::attachment::dhcp::silence;
 use crate::ops::attachment::link::steps;
 use crate::ops::attachment::multihomed;
-use crate::ops::context::engine_call;
+use crate::ops::context::origin;
 use crate::ops::targets::site::Site;
 use crate::plan::{Side, Step, VlanStep};
 use crate::registry::record::{AttachmentRecord, Saved};
@@ -213,7 +213,7 @@ impl New<'_, '_> {
             if let Some(earlier) = &site.earlier {
                 silence::allow(ctx, earlier, &mut planned.steps);
             }
-            if engine_call::is_left_outside(ctx) {
+            if origin::is_left_outside(ctx) {
                 planned.steps.retain(is_for_host);
                 planned.record.saved = Saved::default();
             }

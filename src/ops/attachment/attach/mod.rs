@@ -27,8 +27,8 @@ use super::dhcp;
 use super::link::veth;
 use crate::error::{Error, Kind, Result};
 use crate::ops::address::neighbours;
-use crate::ops::context::engine_call;
 use crate::ops::context::messages::while_doing;
+use crate::ops::context::origin;
 use crate::ops::host::bridge::repair as bridge_upkeep;
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::Presence;
@@ -136,7 +136,7 @@ fn plug(
             return fresh(ctx, &mut site, request, records, None);
         };
         if !difference.is_none() {
-            engine_call::refuse_engines(ctx, record)?;
+            origin::refuse_engines(ctx, record)?;
         }
         if difference.conflicts.is_empty() {
             return extend_or_keep(ctx, &mut site, request, (record, records), &difference);
@@ -175,7 +175,7 @@ fn in_target(
     wait: Option<Duration>,
     work: impl FnOnce(Site<'_>, &Attachment, &[AttachmentRecord]) -> Result<Outcome>,
 ) -> Result<Outcome> {
-    let target = match engine_call::is_left_outside(ctx) {
+    let target = match origin::is_left_outside(ctx) {
         true => "the container".to_owned(),
         false => format!("`{}`", request.target),
     };

@@ -8,9 +8,9 @@ use super::change::remove;
 use super::link::displaced::shared_settings;
 use crate::error::{Error, Kind, Result};
 use crate::exec::Executor;
-use crate::ops::context::engine_call;
 use crate::ops::context::locks::TargetLock;
 use crate::ops::context::messages::{listed, while_doing};
+use crate::ops::context::origin;
 use crate::ops::context::undo::done;
 use crate::ops::hints::spelling;
 use crate::ops::targets::target_state::{self, Presence, TargetState};
@@ -186,7 +186,7 @@ pub(crate) fn judged(
     let records = chosen(ctx, name, which)?;
     for record in &records {
         target_state::refuse_elsewhere(ctx, record)?;
-        engine_call::refuse_engines(ctx, record)?;
+        origin::refuse_engines(ctx, record)?;
     }
     Ok((by_id(ctx, found, &records)?, records))
 }

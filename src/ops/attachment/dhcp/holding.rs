@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::{drop_leases, release_at, set_held, take};
 use crate::error::{Context as _, Kind, Result};
 use crate::exec::dhcp::{asking, asking6, held4, held6};
-use crate::ops::context::membership::{File, Membership};
+use crate::ops::records::membership::{File, Membership};
 use crate::ops::targets::site::Site;
 use crate::ops::{Context, Remote};
 use crate::plan::lease::client;

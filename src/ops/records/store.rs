@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 
+use super::loss::Witness;
 use super::silence::SOON;
-use super::witness::Witness;
 use super::{Context, Remote};
 use crate::registry::cache::{Addresses, RecordCache};
 use crate::registry::keys;
@@ -16,7 +16,7 @@ use netpipe_store::{
 /// The keys that a context has deleted, and the addresses that it has written. The copy of a shared
 /// store cannot find these changes by their revisions.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Touched(Arc<Mutex<BTreeSet<Vec<u8>>>>);
+pub(in crate::ops) struct Touched(Arc<Mutex<BTreeSet<Vec<u8>>>>);
 
 impl Touched {
     fn note(&self, txn: &Txn) {
@@ -29,19 +29,19 @@ impl Touched {
         self.add(keys);
     }
 
-    pub(super) fn add(&self, keys: impl IntoIterator<Item = Vec<u8>>) {
+    pub(in crate::ops) fn add(&self, keys: impl IntoIterator<Item = Vec<u8>>) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.extend(keys);
     }
 
-    pub(super) fn take(&self) -> BTreeSet<Vec<u8>> {
+    pub(in crate::ops) fn take(&self) -> BTreeSet<Vec<u8>> {
         std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 /// An open store. Every read is as current as the store's own answer: the work may have waited for
 /// the lock of a command that has just changed the records.
-pub(super) struct Store {
+pub(in crate::ops) struct Store {
     pub kv: Box<dyn Kv>,
     pub cache: Option<RecordCache>,
     pub touched: Touched,
@@ -108,7 +108,7 @@ impl Kv for Store {
 
 impl Context {
     /// A store that was just opened, once it has all changes of this host.
-    pub(super) fn entered(
+    pub(in crate::ops) fn entered(
         &self,
         kv: Box<dyn Kv>,
         writes: bool,

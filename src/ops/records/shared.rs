@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::copy::{HostCopy, has_notes};
-use super::stand_in::{StandIn, before, refusal};
+use super::offline::{StandIn, before, refusal};
 use super::{Context, Remote};
 use crate::error::{Error, Kind, Result};
 use crate::exec::pretend;
@@ -49,7 +49,7 @@ impl Context {
 
     /// Opens the cache for reading. While the store is away, the copy takes its place if the cache was
     /// never filled, or lacks changes that were made meanwhile.
-    pub(super) fn open_cached(&self, cache: &RecordCache) -> Result<Box<dyn Kv>> {
+    pub(in crate::ops) fn open_cached(&self, cache: &RecordCache) -> Result<Box<dyn Kv>> {
         let is_away = cache.is_away() || self.silent.get().is_some();
         let is_behind = || !cache.is_listed() || self.copy().is_some_and(|kv| has_notes(&kv));
         match self.remote.as_ref().filter(|_| is_away && is_behind()) {

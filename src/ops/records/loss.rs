@@ -41,7 +41,7 @@ pub const BEHIND: &str = "the store lacks changes of this host, as after a resto
 
 /// What the witness has to tell its context.
 #[derive(Debug, Default)]
-pub(super) struct Told {
+pub(in crate::ops) struct Told {
     warnings: Mutex<Vec<String>>,
     /// The revisions of the copy mean nothing any more.
     pub has_restored: AtomicBool,
@@ -59,7 +59,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-pub(super) struct Witness {
+pub(in crate::ops) struct Witness {
     journal: Journal,
     header: Header,
     host: String,
@@ -259,7 +259,7 @@ impl Context {
 
     /// Makes sure that this host may use a store that was just opened, and that the store has all its
     /// changes. Returns the witness of further ones; none without a /run to write to.
-    pub(super) fn enter(&self, kv: &dyn Kv, writes: bool) -> Result<Option<Witness>> {
+    pub(in crate::ops) fn enter(&self, kv: &dyn Kv, writes: bool) -> Result<Option<Witness>> {
         if !writes || pretend::is_on() {
             self.note_loss(kv);
         }
@@ -352,7 +352,7 @@ impl Context {
     }
 
     /// The position that a copy has which is refreshed now.
-    pub(super) fn position(&self) -> Revision {
+    pub(in crate::ops) fn position(&self) -> Revision {
         let noted = self
             .reading_witness()
             .and_then(|it| Some(it.head()?.position));
@@ -360,7 +360,7 @@ impl Context {
     }
 
     /// The id that the marks of this boot's links have, for a state directory that has lost it.
-    pub(super) fn remembered_id(&self) -> Option<StoreId> {
+    pub(in crate::ops) fn remembered_id(&self) -> Option<StoreId> {
         let header = Journal::open(&self.journal_path()).ok()?.head()?.header;
         (header.boot == self.boot_id().ok()?).then_some(header.id)
     }

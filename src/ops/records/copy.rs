@@ -1,7 +1,7 @@
 //! A local copy of this host's records in a shared store, for when that is unreachable: at boot,
 //! before the network or the members are up.
 //!
-//! The copy is an embedded store in the state directory. [`StandIn`](super::stand_in::StandIn) works on it, and saves the
+//! The copy is an embedded store in the state directory. [`StandIn`](super::offline::StandIn) works on it, and saves the
 //! previous value of each record that it changes. Once the shared store answers, these changes are
 //! replayed there, each only if the record still has that previous value.
 
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::membership::{File, Membership, remove_all};
-use super::stand_in::{NOTES, locked, note};
+use super::offline::{NOTES, locked, note};
 use crate::error::{Context as _, Result};
 use crate::ops::{Context, Remote};
 use crate::registry::keys;
