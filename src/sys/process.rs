@@ -1,7 +1,8 @@
 //! Processes that netpipe leaves behind or becomes.
 
-use std::ffi::{OsStr, OsString, c_int};
+use std::ffi::{OsStr, OsString, c_int, c_void};
 use std::io::ErrorKind;
+use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
@@ -9,11 +10,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
 
 use nix::sys::signal::{SigSet, SigmaskHow};
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-use nix::unistd::{ForkResult, Pid, fork};
 
 /// Becomes another program (execvp(3)), with the signals as a program expects them: the
 /// runtime ignores SIGPIPE, and what is ignored would stay so. Returns only if it fails.
@@ -118,18 +116,36 @@ fn keep_descriptors() -> std::io::Result<()> {
     Ok(())
 }
 
-/// Closes spent sockets in a child process, so that the command does not wait for the kernel to release them.
-/// The child holds nothing else: no lock, no pipe of the caller's, no namespace.
+/// Closes spent sockets in a child process, so that the command does not wait for
+/// the kernel to let go of them. The child holds nothing else: no lock, no pipe of
+/// the caller's, no namespace.
+///
+/// The child shares this process's memory: a fork would copy the page tables and make
+/// every later write a page fault, 0.5 ms in all. It shares this thread's errno with the
+/// rest: a call of its that failed would put its error in the place of ours. So nothing it
+/// calls can fail: close_range(2) is tried here first, with what it is given nothing but its
+/// absence is an error, and with every signal blocked nothing interrupts the sleep, nor does
+/// a handler of ours run in the child.
 pub fn close_in_background(sockets: Vec<OwnedFd>) {
     if STAYS.load(Ordering::Relaxed) {
         return drop(std::thread::Builder::new().spawn(move || drop(sockets)));
     }
     let numbers = || sockets.iter().map(AsRawFd::as_raw_fd);
-    if let (Some(lowest), Some(highest)) = (numbers().min(), numbers().max()) {
-        let mut children = CHILDREN.lock().unwrap_or_else(PoisonError::into_inner);
-        children.retain(|child| !has_ended(*child));
-        children.extend(fork_holder(lowest, highest));
+    let (Some(lowest), Some(highest)) = (numbers().min(), numbers().max()) else {
+        return;
+    };
+    let mut helpers = HELPERS.lock().unwrap_or_else(PoisonError::into_inner);
+    let free = helpers.iter().position(|helper| helper.has_ended());
+    let mut helper = match free {
+        Some(index) => helpers.swap_remove(index),
+        None => Helper::new(),
+    };
+    helper.keep = [lowest, highest];
+    if helper.start() {
+        helpers.push(helper);
     }
+    // The child has its own table of descriptors; these are the parent's.
+    drop(sockets);
 }
 
 static STAYS: AtomicBool = AtomicBool::new(false);
@@ -140,48 +156,95 @@ pub fn stay() {
     STAYS.store(true, Ordering::Relaxed);
 }
 
-/// The children that have not been reaped yet.
-static CHILDREN: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
+/// The children at work or done, with the stacks they run on. Each stays in its place, where
+/// the child reads what to keep.
+#[allow(clippy::vec_box)]
+static HELPERS: Mutex<Vec<Box<Helper>>> = Mutex::new(Vec::new());
 
-/// How long a child waits, so that the parent closes its own descriptors first: the last one to close them waits for
-/// the kernel.
-const HEAD_START: Duration = Duration::from_millis(1);
+/// The size of a child's stack: 32 KiB. Nobody writes to it but the child, which touches one page
+/// of it or two; to fill it first would touch them all.
+const STACK_WORDS: usize = 2048;
 
-fn has_ended(child: Pid) -> bool {
-    waitpid(child, Some(WaitPidFlag::WNOHANG)) != Ok(WaitStatus::StillAlive)
+/// How long a child waits, so that the parent closes its own descriptors first: the
+/// last one to close is who waits for the kernel.
+static HEAD_START: libc::timespec = libc::timespec {
+    tv_sec: 0,
+    tv_nsec: 1_000_000,
+};
+
+struct Helper {
+    pid: libc::pid_t,
+    /// The lowest and the highest descriptor that live on until it ends.
+    keep: [c_int; 2],
+    stack: Box<[MaybeUninit<u128>]>,
 }
 
-/// Forks a child that closes all descriptors outside this range, and exits after [`HEAD_START`]. It blocks all
-/// signals, so none of this program's handlers runs in it.
-fn fork_holder(lowest: c_int, highest: c_int) -> Option<Pid> {
-    // Without close_range(2), the child would keep the caller's pipes open.
-    close_range(c_int::MAX, c_int::MAX).then_some(())?;
-    let all = SigSet::all();
-    let mask = all.thread_swap_mask(SigmaskHow::SIG_SETMASK).ok()?;
-    // SAFETY: the child makes only system calls, which take no lock and allocate nothing, and never returns.
-    #[allow(unsafe_code)]
-    let child = match unsafe { fork() } {
-        Ok(ForkResult::Child) => {
-            if lowest > 0 {
-                close_range(0, lowest - 1);
-            }
-            close_range(highest + 1, c_int::MAX);
-            std::thread::sleep(HEAD_START);
-            // SAFETY: _exit(2) runs no code of this program.
-            unsafe { libc::_exit(0) }
+impl Helper {
+    fn new() -> Box<Self> {
+        Box::new(Self {
+            pid: 0,
+            keep: [0; 2],
+            stack: Box::new_uninit_slice(STACK_WORDS),
+        })
+    }
+
+    fn has_ended(&self) -> bool {
+        let flags = libc::WNOHANG | libc::__WALL;
+        // SAFETY: no status is asked for, so nothing is written.
+        #[allow(unsafe_code)]
+        let ended = unsafe { libc::waitpid(self.pid, std::ptr::null_mut(), flags) };
+        ended != 0
+    }
+
+    fn start(&mut self) -> bool {
+        if !can_close_range() {
+            return false;
         }
-        Ok(ForkResult::Parent { child }) => Some(child),
-        Err(_) => None,
-    };
-    let _ = mask.thread_set_mask();
-    child
+        let Ok(mask) = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK) else {
+            return false;
+        };
+        let top = self.stack.as_mut_ptr_range().end;
+        // SAFETY: the child makes a few system calls, on a stack that is its own until
+        // `has_ended` has reaped it: HELPERS holds it as long. It reads `keep`, which
+        // nobody writes meanwhile.
+        #[allow(unsafe_code)]
+        unsafe {
+            self.pid = libc::clone(
+                close_others,
+                top.cast(),
+                libc::CLONE_VM,
+                self.keep.as_mut_ptr().cast(),
+            );
+        }
+        let _ = mask.thread_set_mask();
+        self.pid > 0
+    }
 }
 
-/// Returns false if the kernel lacks close_range(2), or a filter forbids it.
-#[allow(unsafe_code)]
-fn close_range(first: c_int, last: c_int) -> bool {
-    // SAFETY: it takes no pointers. Only a child that never uses them again closes descriptors that exist.
-    unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) == 0 }
+/// Whether the kernel has close_range(2), and no filter forbids it: asked with a range in
+/// which no descriptor is.
+fn can_close_range() -> bool {
+    // SAFETY: close_range(2) takes no pointers, and no descriptor has that number.
+    #[allow(unsafe_code)]
+    let status = unsafe { libc::syscall(libc::SYS_close_range, c_int::MAX, c_int::MAX, 0) };
+    status == 0
+}
+
+/// Closes all descriptors but those from `keep[0]` to `keep[1]`; the pipes of whoever
+/// reads our output must close with the parent. The child's end closes the rest.
+extern "C" fn close_others(keep: *mut c_void) -> c_int {
+    // SAFETY: `keep` is the field of a Helper that is kept until this child has ended;
+    // the time is a static, and close_range(2) takes no pointers.
+    #[allow(unsafe_code)]
+    unsafe {
+        let [lowest, highest] = *keep.cast::<[c_int; 2]>();
+        if lowest > 0 {
+            libc::syscall(libc::SYS_close_range, 0, lowest - 1, 0);
+        }
+        libc::syscall(libc::SYS_close_range, highest + 1, libc::c_uint::MAX, 0);
+        libc::syscall(libc::SYS_nanosleep, &raw const HEAD_START, 0);
+    }
+    0
 }
 
 #[cfg(test)]
@@ -193,20 +256,22 @@ mod tests {
     #[test]
     fn a_child_blocks_every_signal_and_this_thread_none() {
         let before = SigSet::thread_get_mask().unwrap();
-        let child = super::fork_holder(1_000_000, 1_000_000).unwrap();
+        let mut helper = super::Helper::new();
+        helper.keep = [1_000_000, 1_000_000];
+        assert!(helper.start());
         assert_eq!(SigSet::thread_get_mask().unwrap(), before);
-        let status = std::fs::read_to_string(format!("/proc/{child}/status")).unwrap();
+        let status = std::fs::read_to_string(format!("/proc/{}/status", helper.pid)).unwrap();
         let blocked = status.lines().find(|line| line.starts_with("SigBlk:"));
         let blocked = blocked.unwrap().trim_start_matches("SigBlk:").trim();
         let blocked = u64::from_str_radix(blocked, 16).unwrap();
         for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
             assert_ne!(blocked & (1 << (signal - 1)), 0, "signal {signal}");
         }
-        while !super::has_ended(child) {}
+        while !helper.has_ended() {}
     }
 
     #[test]
-    fn the_children_are_reaped_and_close_what_they_are_given() {
+    fn the_helpers_are_used_again_and_close_what_they_are_given() {
         use std::io::Read;
         for _ in 0..200 {
             let (mut ours, theirs) = UnixStream::pair().unwrap();
@@ -214,6 +279,6 @@ mod tests {
             // The end of the stream comes once both the child and this process have closed it.
             assert_eq!(ours.read(&mut [0]).unwrap(), 0);
         }
-        assert!(super::CHILDREN.lock().unwrap().len() < 100);
+        assert!(super::HELPERS.lock().unwrap().len() < 100);
     }
 }
