@@ -10,6 +10,7 @@ mod filtered;
 mod measured;
 mod published;
 mod routed;
+mod routes;
 mod tenant;
 mod tunnels;
 mod walls;

@@ -170,7 +170,9 @@ impl Walk<'_> {
         });
         Some(Stop::new(&self.ctx.host, why, hint))
     }
+}
 
+impl Walk<'_> {
     /// `leaving` is the container's way, and `exit` the host's.
     pub(super) fn onward(&self, leaving: &Leaving, exit: &Leaving) -> Result<Option<Stop>> {
         let (own, to, link) = (&self.ctx.host, self.address, &exit.link);
