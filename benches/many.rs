@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use netpipe::error::{Error, Result};
-use netpipe::ops::Context;
 use netpipe::ops::attachment::attach::batch::attach_all;
 use netpipe::ops::attachment::detach::{Which, detach};
 use netpipe::spec::{AddressSpec, Attachment, IfName, LinkSpec, Target};
@@ -26,7 +25,11 @@ fn main() -> Result<()> {
     let count: usize = count.parse().map_err(|_| Error::usage("N is a number"))?;
     let state_dir =
         std::env::var_os("NETPIPE_STATE_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
-    let ctx = Context::new(state_dir, None, None, Interrupt::default())?;
+    let settings = netpipe::ops::context::Settings {
+        state_dir,
+        ..Default::default()
+    };
+    let ctx = settings.context(netpipe::ops::Purpose::Claim, Interrupt::default())?;
     let namespaces = (0..count.div_ceil(EACH))
         .map(|_| without_ipv6())
         .collect::<Result<Vec<_>>>()?;

@@ -16,6 +16,7 @@ use tokio::sync::Semaphore;
 use super::quota::Quota;
 use crate::error::{Context as _, Result};
 use crate::observe::metrics;
+use crate::ops::Purpose;
 use crate::ops::context::Settings;
 use crate::sys::procfile::Files;
 use crate::sys::signal::Interrupt;
@@ -92,8 +93,8 @@ async fn answer(
             let turn = turns.acquire_owned().await;
             let work = tokio::task::spawn_blocking(move || {
                 let _turn = turn;
-                let ctx = settings.context(Interrupt::default())?.reading();
-                ctx.await_cache();
+                let ctx = settings.context(Purpose::Read, Interrupt::default())?;
+                ctx.records.await_cache();
                 let text = metrics::write(&ctx, &files, cadvisor);
                 for warning in ctx.warnings() {
                     tracing::warn!(%warning, "for Prometheus");

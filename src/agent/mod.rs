@@ -26,9 +26,10 @@ use tokio::sync::oneshot;
 
 use crate::engines::docker::{Cleanup, Driver, server};
 use crate::error::{Context as _, Error, Result};
+use crate::ops::Purpose;
 use crate::ops::context::agent::{self, Event};
 use crate::ops::context::{HostOptions, Settings};
-use crate::ops::records::silence;
+use crate::ops::records::BOOT_TIMEOUT;
 use crate::resolve::endpoint;
 use crate::sys::process;
 use crate::sys::signal::Interrupt;
@@ -63,7 +64,7 @@ pub fn run(
     #[cfg(feature = "cluster")]
     crate::fabric::process::supervise(settings.state_dir.clone(), interrupt.clone());
     let cache = settings.start_cache()?;
-    let ctx = settings.context(Interrupt::default())?;
+    let ctx = settings.context(Purpose::Claim, Interrupt::default())?;
     mesh::start(&ctx, &cache)?;
     let host = ctx.host;
     // A usual socket in the settings is the commands' choice: the other engine's containers count too.
@@ -89,7 +90,7 @@ pub fn run(
         memory: work::Memory::default(),
     });
     // A failure is reported by the full pass, which tries again.
-    let _ = work.catch_up(silence::AT_BOOT);
+    let _ = work.catch_up(BOOT_TIMEOUT);
     ready(docker);
     for socket in engines {
         sources::engine::start(socket, docker.clone(), inbox.clone(), reporter.clone());

@@ -9,10 +9,10 @@ use super::{Global, Run, metrics};
 use crate::agent::{self, dns};
 use crate::engines::docker::server;
 use crate::error::{Error, Result};
-use crate::ops::Context;
 use crate::ops::context::Settings;
 use crate::ops::context::agent::{Event, follow};
 use crate::ops::context::pause::{self, Pause};
+use crate::ops::{Context, Purpose};
 use crate::reconcile::{self, Kind};
 use crate::registry::lease::now;
 use crate::spec::{near_miss, shown};
@@ -214,9 +214,7 @@ fn recorded(ctx: &Context, thing: &str) -> Result<String> {
 }
 
 fn reader(global: &Global) -> Result<Context> {
-    let mut ctx = global.context(Interrupt::default())?.reading();
-    ctx.works_alone = true;
-    Ok(ctx)
+    global.context(Purpose::Report, Interrupt::default())
 }
 
 fn pause(global: &Global, out: &Output, thing: Option<&str>, seconds: u64) -> Result<()> {
@@ -301,7 +299,7 @@ Examples:
 pub struct Events {}
 
 impl Run for Events {
-    const ONLY_READS: bool = true;
+    const PURPOSE: Purpose = Purpose::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         follow(&ctx.state_dir, &|event| {

@@ -8,8 +8,8 @@ use super::topology::FileOptions;
 use super::{Run, attach, plan};
 use crate::engines::docker::kept;
 use crate::error::{Error, Result};
-use crate::ops::Context;
 use crate::ops::attachment::dhcp::hold;
+use crate::ops::{Context, Purpose};
 use crate::topology::apply::{self, Action, Change, Fate, Report, Sort};
 
 /// Create what a topology file describes
@@ -59,8 +59,8 @@ pub struct Apply {
 }
 
 impl Run for Apply {
-    fn only_reads(&self) -> bool {
-        self.dry_run
+    fn purpose(&self) -> Purpose {
+        Purpose::read_if(self.dry_run)
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {

@@ -8,10 +8,10 @@ use super::output::Output;
 use super::view::{AttachmentView, listed, view};
 use super::{Run, dhcp, seconds, typed};
 use crate::error::{Error, Result};
-use crate::ops::Context;
 use crate::ops::attachment::attach::{self, Change, Outcome};
 use crate::ops::attachment::check;
 use crate::ops::attachment::dhcp::hold as holding;
+use crate::ops::{Context, Origin, Purpose};
 use crate::spec::{AttachArgs, Attachment, Target};
 
 /// How long `--wait` waits without a number, in seconds.
@@ -103,8 +103,8 @@ view! {
 }
 
 impl Run for Attach {
-    fn only_reads(&self) -> bool {
-        self.dry_run
+    fn purpose(&self) -> Purpose {
+        Purpose::read_if(self.dry_run)
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
@@ -112,7 +112,7 @@ impl Run for Attach {
         let dry_run = self.dry_run;
         let hold = self.hold;
         let request = self.request(ctx)?;
-        ctx.typed.set(Some(typed::of_process));
+        let ctx = &ctx.for_origin(Origin::Typed(typed::of_process));
         if hold.is_some() && !request.wants_lease() {
             return Err(Error::usage("--hold needs an address with a lease")
                 .hint("give `dhcp`, `dhcp6` or `slaac` as ADDRESS"));

@@ -10,9 +10,9 @@ use super::output::Output;
 use super::port::Port;
 use super::view::{listed, view};
 use crate::error::{Error, Result};
-use crate::ops::Context;
 use crate::ops::host::bridge::ovs_owner::{PortOwner, is_ours};
 use crate::ops::host::bridge::{self, Added, Found, NewBridge, ovs_bridge};
+use crate::ops::{Context, Purpose};
 use crate::spec::{
     Datapath, IfName, LinkKind, LinkSpec, Mac, MacSpec, Mtu, StaticAddress, VlanId, VlanProtocol,
     is_ovs_name, shown,
@@ -149,13 +149,13 @@ fn switched(ctx: &Context) -> Vec<ovs_bridge::Found> {
 const HEAD: &str = "BRIDGE KIND MAC MTU STATE OWNER VLANS ADDRESSES PORTS";
 
 impl Run for Bridge {
-    fn only_reads(&self) -> bool {
-        match self {
+    fn purpose(&self) -> Purpose {
+        Purpose::read_if(match self {
             Self::List | Self::Show(_) => true,
             Self::Add(add) => add.dry_run,
             Self::Del(_) => false,
             Self::Port(port) => port.only_reads(),
-        }
+        })
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {

@@ -9,7 +9,7 @@ use super::Run;
 use super::output::{Output, Tone};
 use super::view::AttachmentView;
 use crate::error::{Error, Result};
-use crate::ops::Context;
+use crate::ops::{Context, Purpose};
 use crate::reconcile::{self, Finding, Kind, Remedy, Scope};
 use crate::spec::Target;
 
@@ -35,20 +35,14 @@ pub struct Check {
     repair: bool,
 }
 
-impl Check {
-    /// A boot waits for the repair of the host, when the network or the members may not be there yet.
-    pub(super) fn patience(&self) -> Option<std::time::Duration> {
-        (self.host && self.repair).then_some(crate::ops::records::silence::AT_BOOT)
-    }
-}
-
 impl Run for Check {
-    fn only_reads(&self) -> bool {
-        !self.repair
-    }
-
-    fn works_alone(&self) -> bool {
-        self.repair
+    fn purpose(&self) -> Purpose {
+        match (self.repair, self.host) {
+            (false, _) => Purpose::Read,
+            (true, false) => Purpose::RESTORE,
+            // A boot waits for the host's repair, when the network or the members may not be up yet.
+            (true, true) => Purpose::restore_within(crate::ops::records::BOOT_TIMEOUT),
+        }
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {

@@ -13,7 +13,7 @@ use super::{overview, quick};
 use crate::error::{Error, Result};
 use crate::ops::hints::complete;
 use crate::ops::setup::manual::ASKED;
-use crate::ops::{Context, dns};
+use crate::ops::{Context, Purpose, dns};
 use crate::sys::signal::Interrupt;
 
 /// Bash cuts words at `:`, `=` and `@`, and replaces only the last piece. This joins the pieces for
@@ -161,6 +161,6 @@ fn candidates(names: Names) -> Vec<CompletionCandidate> {
 fn read(names: Names) -> Vec<String> {
     // With the variables that give options their defaults.
     let cli = quick::parse(&["netpipe", "list"].map(OsString::from));
-    let ctx = cli.and_then(|cli| cli.global.context(Interrupt::default()).ok());
-    ctx.map(|ctx| names(&ctx.reading())).unwrap_or_default()
+    let ctx = cli.and_then(|cli| cli.global.context(Purpose::Read, Interrupt::default()).ok());
+    ctx.map(|ctx| names(&ctx)).unwrap_or_default()
 }

@@ -10,7 +10,7 @@ use super::view::{listed, view};
 use crate::engines::compose::options::{self, Options};
 use crate::engines::compose::{self as provider, Message, metadata};
 use crate::error::{Error, Result};
-use crate::ops::{Context, compose};
+use crate::ops::{Context, Purpose, compose};
 use crate::registry::compose::ComposeRecord;
 use crate::spec::ComposeName;
 
@@ -139,12 +139,12 @@ fn print(out: &Output, message: &Message) {
 }
 
 impl Run for Compose {
-    fn only_reads(&self) -> bool {
-        match &self.command {
+    fn purpose(&self) -> Purpose {
+        Purpose::read_if(match &self.command {
             Command::Metadata | Command::List => true,
             Command::Up(wanted) => wanted.service.dry_run,
             Command::Down(service) | Command::Stop(service) => service.dry_run,
-        }
+        })
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {

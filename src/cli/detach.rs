@@ -6,8 +6,8 @@ use super::Run;
 use super::output::Output;
 use super::view::{AttachmentView, listed};
 use crate::error::Result;
-use crate::ops::Context;
 use crate::ops::attachment::detach::{self, Which, preview};
+use crate::ops::{Context, Purpose};
 use crate::spec::{IfName, Target};
 
 /// Disconnect a container
@@ -36,8 +36,8 @@ pub struct Detach {
 }
 
 impl Run for Detach {
-    fn only_reads(&self) -> bool {
-        self.dry_run
+    fn purpose(&self) -> Purpose {
+        Purpose::read_if(self.dry_run)
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {

@@ -8,9 +8,9 @@ use super::Run;
 use super::output::{Output, Tone, columns};
 use super::view::{AttachmentView, listed};
 use crate::error::Result;
-use crate::ops::Context;
 use crate::ops::attachment::dhcp::holding::End;
 use crate::ops::attachment::dhcp::{self, hold};
+use crate::ops::{Context, Purpose};
 use crate::registry::lease::{FOREVER, Lease, LeaseKind, now};
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::spec::{IfName, Target};
@@ -81,13 +81,13 @@ struct Row<'a> {
 }
 
 impl Run for Dhcp {
-    fn only_reads(&self) -> bool {
-        matches!(self, Self::List { .. })
-    }
-
-    /// A repaired link needs somebody who renews its leases.
-    fn works_alone(&self) -> bool {
-        matches!(self, Self::Hold { .. })
+    fn purpose(&self) -> Purpose {
+        match self {
+            Self::List { .. } => Purpose::Read,
+            // A link that was repaired during an outage needs a process that renews its leases.
+            Self::Hold { .. } => Purpose::RESTORE,
+            _ => Purpose::Claim,
+        }
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {

@@ -10,8 +10,8 @@ use super::output::Output;
 use super::view::{listed, view};
 use super::{Run, grammar};
 use crate::error::{Error, Result};
-use crate::ops::Context;
 use crate::ops::host::direct_route::{self, Request};
+use crate::ops::{Context, Purpose};
 use crate::registry::port::DirectRouteRecord;
 use crate::spec::{IfName, RouteSpec, shown};
 
@@ -123,12 +123,12 @@ view! {
 const HEAD: &str = "SUBNET VIA DEV METRIC STATE RULES";
 
 impl Run for DirectRoute {
-    fn only_reads(&self) -> bool {
-        match self {
+    fn purpose(&self) -> Purpose {
+        Purpose::read_if(match self {
             Self::Add(add) => add.dry_run,
             Self::Del { dry_run, .. } => *dry_run,
             Self::List => true,
-        }
+        })
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {

@@ -5,10 +5,10 @@ use clap::Args;
 use super::Run;
 use super::output::Output;
 use crate::error::{Error, Result};
-use crate::ops::Context;
 use crate::ops::context::agent;
 use crate::ops::dns::{self, Directory, Named, Names};
 use crate::ops::host::name_server;
+use crate::ops::{Context, Purpose};
 use crate::spec::{TenantName, listed};
 
 /// Show the names by which containers find each other
@@ -37,7 +37,7 @@ pub struct Dns {
 }
 
 impl Run for Dns {
-    const ONLY_READS: bool = true;
+    const PURPOSE: Purpose = Purpose::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let all = Directory::read(ctx)?;

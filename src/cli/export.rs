@@ -5,7 +5,7 @@ use clap::Args;
 use super::Run;
 use super::output::Output;
 use crate::error::Result;
-use crate::ops::Context;
+use crate::ops::{Context, Purpose};
 use crate::spec::TopologyName;
 use crate::topology::export;
 
@@ -26,7 +26,7 @@ pub struct Export {
 }
 
 impl Run for Export {
-    const ONLY_READS: bool = true;
+    const PURPOSE: Purpose = Purpose::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let file = export::export(ctx, self.name.as_ref())?;

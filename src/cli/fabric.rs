@@ -13,6 +13,7 @@ use super::{Global, setup};
 use crate::error::{Context as _, Error, Result};
 use crate::fabric::{self, Admin, Entered, FabricOptions, Token, UnderlayOptions};
 use crate::observe::fabric::{self as observed, Fault, Host, Status};
+use crate::ops::Purpose;
 use crate::ops::context::agent;
 use crate::ops::setup::{Places, systemd};
 use crate::spec::{Transport, shown};
@@ -150,7 +151,7 @@ impl Fabric {
                 tell(out, &entered, "begun", token.as_ref())
             }
             Self::Token { ttl, uses } => {
-                let ctx = global.context(Interrupt::default())?.reading();
+                let ctx = global.context(Purpose::Read, Interrupt::default())?;
                 let token = Admin::for_command(&ctx, "make a token")?.token(ttl, uses)?;
                 let shown =
                     json!({ "token": token.to_string(), "expires": token.expires, "uses": uses });
@@ -249,8 +250,7 @@ fn tell(out: &Output, entered: &Entered, verb: &str, token: Option<&Token>) -> R
 }
 
 fn status(global: &Global, out: &Output) -> Result<()> {
-    let mut ctx = global.context(Interrupt::default())?.reading();
-    ctx.works_alone = true;
+    let ctx = global.context(Purpose::Report, Interrupt::default())?;
     let own = ctx.membership.as_ref().ok_or_else(fabric::no_fabric)?;
     let status = observed::status(&ctx, own, None, Duration::ZERO);
     let status = status.map_err(|error| fabric::removal(&ctx.state_dir, own).unwrap_or(error))?;

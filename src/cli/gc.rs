@@ -7,8 +7,8 @@ use super::output::Output;
 use crate::engines::docker::holder;
 use crate::error::Result;
 use crate::exec::pretend;
-use crate::ops::Context;
 use crate::ops::attachment::detach;
+use crate::ops::{Context, Purpose};
 use crate::reconcile;
 
 /// Remove leftovers of crashed commands and of containers that are gone
@@ -27,8 +27,8 @@ pub struct Gc {
 }
 
 impl Run for Gc {
-    fn only_reads(&self) -> bool {
-        self.dry_run
+    fn purpose(&self) -> Purpose {
+        Purpose::read_if(self.dry_run)
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {

@@ -8,7 +8,7 @@ use super::agent::ago;
 use super::output::{Output, Tone, columns};
 use crate::error::Result;
 use crate::observe::host_list;
-use crate::ops::Context;
+use crate::ops::{Context, Purpose};
 use crate::registry::lease::now;
 use crate::spec::shown;
 
@@ -49,8 +49,8 @@ Examples:
 }
 
 impl Run for Host {
-    fn only_reads(&self) -> bool {
-        !matches!(self, Self::Del { dry_run: false, .. })
+    fn purpose(&self) -> Purpose {
+        Purpose::read_if(!matches!(self, Self::Del { dry_run: false, .. }))
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
@@ -66,7 +66,7 @@ fn del(ctx: &Context, out: &Output, host: &str, dry_run: bool) -> Result<()> {
     let estate = registry.estate(host)?;
     let mut is_there = !estate.is_empty();
     if ctx.membership.is_some() {
-        is_there |= crate::registry::fabric::Hosts::read(ctx.kv()?)?
+        is_there |= crate::registry::fabric::Hosts::read(ctx.records.kv()?)?
             .0
             .contains_key(host);
     }
@@ -75,7 +75,7 @@ fn del(ctx: &Context, out: &Output, host: &str, dry_run: bool) -> Result<()> {
             #[cfg(feature = "cluster")]
             Some(_) => {
                 let admin = crate::fabric::Admin::for_command(ctx, "remove a host")?;
-                let hosts = crate::registry::fabric::Hosts::read(ctx.kv()?)?;
+                let hosts = crate::registry::fabric::Hosts::read(ctx.records.kv()?)?;
                 let was_manager = hosts.managers().any(|it| it == host);
                 admin.remove_host(host, |registry| registry.retire(host, &estate))?;
                 if was_manager {

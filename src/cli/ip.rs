@@ -9,9 +9,9 @@ use super::output::Output;
 use super::view::{listed, view};
 use super::{Run, by};
 use crate::error::{Error, Result};
-use crate::ops::Context;
 use crate::ops::attachment::stray;
 use crate::ops::ipam::network;
+use crate::ops::{Context, Purpose};
 use crate::registry::host_address::HostLink;
 use crate::registry::note::Note;
 use crate::registry::record::{AddressRecord, Owner};
@@ -70,8 +70,8 @@ view! {
 }
 
 impl Run for Ip {
-    fn only_reads(&self) -> bool {
-        matches!(self, Self::List { .. })
+    fn purpose(&self) -> Purpose {
+        Purpose::read_if(matches!(self, Self::List { .. }))
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {

@@ -8,8 +8,8 @@ use super::output::{Output, Tone, columns};
 use super::view::{AttachmentView, listed};
 use crate::error::Result;
 use crate::observe::list::{self, Kernel, Listed};
-use crate::ops::Context;
 use crate::ops::ipam::tenant;
+use crate::ops::{Context, Purpose};
 use crate::registry::lease::now;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{Target, TenantName};
@@ -53,7 +53,7 @@ const OPTIONAL: [Column; 3] = [
 ];
 
 impl Run for List {
-    const ONLY_READS: bool = true;
+    const PURPOSE: Purpose = Purpose::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let mut all = list::list(ctx, self.target.as_ref())?;

@@ -12,8 +12,8 @@ use super::output::Output;
 use crate::agent;
 use crate::error::{Context as _, Error, Result};
 use crate::observe::metrics;
-use crate::ops::Context;
 use crate::ops::context::Settings;
+use crate::ops::{Context, Purpose};
 
 /// Print metrics for Prometheus
 ///
@@ -35,11 +35,7 @@ pub struct Metrics {
 }
 
 impl Run for Metrics {
-    const ONLY_READS: bool = true;
-
-    fn works_alone(&self) -> bool {
-        true
-    }
+    const PURPOSE: Purpose = Purpose::Report;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let text = metrics::write(ctx, &Arc::default(), self.cadvisor)?;

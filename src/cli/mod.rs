@@ -63,9 +63,9 @@ use clap::{ArgAction, Args, CommandFactory, Parser, Subcommand};
 
 use crate::cli::output::Output;
 use crate::error::Result;
-use crate::ops::Context;
 use crate::ops::context::HostOptions;
 use crate::ops::router;
+use crate::ops::{Context, Purpose};
 use crate::spec::options::{by, grammar};
 use crate::spec::shown;
 use crate::sys::signal::Interrupt;
@@ -150,17 +150,11 @@ impl Deref for Global {
 
 /// A subcommand that works with the records of this host.
 trait Run: Sized {
-    const ONLY_READS: bool = false;
+    const PURPOSE: Purpose = Purpose::Claim;
 
-    /// Whether it changes nothing, so that it creates no store either.
-    fn only_reads(&self) -> bool {
-        Self::ONLY_READS
-    }
-
-    /// Whether it only restores what is recorded, so that it can do so while a shared store does not
-    /// answer.
-    fn works_alone(&self) -> bool {
-        false
+    /// What it opens the records for.
+    fn purpose(&self) -> Purpose {
+        Self::PURPOSE
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()>;
@@ -176,17 +170,10 @@ macro_rules! subcommands {
         }
 
         impl Run for Command {
-            fn only_reads(&self) -> bool {
+            fn purpose(&self) -> Purpose {
                 match self {
-                    $(Self::$name(command) => command.only_reads(),)*
-                    _ => false,
-                }
-            }
-
-            fn works_alone(&self) -> bool {
-                match self {
-                    $(Self::$name(command) => command.works_alone(),)*
-                    _ => false,
+                    $(Self::$name(command) => command.purpose(),)*
+                    _ => Self::PURPOSE,
                 }
             }
 
@@ -286,16 +273,7 @@ impl Command {
             }
             _ => Interrupt::install()?,
         };
-        let mut ctx = global.context(interrupt)?;
-        ctx.works_alone = self.works_alone();
-        if let Self::Check(check) = &self {
-            ctx.patience = check.patience();
-        }
-        let ctx = if self.only_reads() {
-            ctx.reading()
-        } else {
-            ctx
-        };
+        let ctx = global.context(self.purpose(), interrupt)?;
         // `apply` may have done a part before it fails.
         let is_in_parts = matches!(self, Self::Apply(_));
         let concerns_nat = self.concerns_nat();
@@ -318,7 +296,7 @@ impl Command {
             self,
             Apply(_) | Bridge(_) | Compose(_) | DirectRoute(_) | Tunnel(_)
         );
-        changes_links && !self.only_reads()
+        changes_links && !self.purpose().is_read_only()
     }
 }
 

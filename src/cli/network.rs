@@ -11,9 +11,9 @@ use super::view::{listed, view};
 use super::{Run, by, ip};
 use crate::engines::docker::kept;
 use crate::error::{Error, Result};
-use crate::ops::Context;
 use crate::ops::attachment::stray;
 use crate::ops::ipam::network;
+use crate::ops::{Context, Purpose};
 use crate::spec::{
     self, AddressRange, IfName, NetworkName, NetworkRequest, NetworkSpec, TenantName, VlanChoice,
 };
@@ -116,8 +116,8 @@ impl View<'_> {
 }
 
 impl Run for Network {
-    fn only_reads(&self) -> bool {
-        matches!(self, Self::List | Self::Show(_))
+    fn purpose(&self) -> Purpose {
+        Purpose::read_if(matches!(self, Self::List | Self::Show(_)))
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {

@@ -8,10 +8,10 @@ use super::attach::Report;
 use super::output::Output;
 use super::{Global, finish};
 use crate::error::{Error, Kind, Result};
-use crate::ops::Context;
 use crate::ops::attachment::attach::{self, Outcome, pipework};
 use crate::ops::attachment::dhcp::hold;
 use crate::ops::targets::{enter, wait};
+use crate::ops::{Context, Purpose};
 use crate::spec::pipework::{Line, Plug, Run, parse};
 use crate::sys::signal::Interrupt;
 
@@ -81,12 +81,18 @@ impl Pipework {
             // Inside a container there is no state to have a context of.
             Line::Wait(ifname) => wait::wait(&[ifname], None, &Interrupt::install()?).map(|_| ()),
             // Nothing to undo: signals do what they do to any program.
-            Line::Run(run) => become_program(&global.context(Interrupt::default())?, out, &run),
+            Line::Run(run) => become_program(
+                &global.context(Purpose::Claim, Interrupt::default())?,
+                out,
+                &run,
+            ),
             Line::Plug(plug) => {
-                let mut ctx = global.context(Interrupt::install()?)?;
-                if self.dry_run {
-                    ctx = ctx.reading();
-                }
+                let purpose = if self.dry_run {
+                    Purpose::Read
+                } else {
+                    Purpose::Claim
+                };
+                let ctx = global.context(purpose, Interrupt::install()?)?;
                 finish(ctx, out, |ctx| plug_in(ctx, out, *plug, self.dry_run))
             }
         }

@@ -7,7 +7,7 @@ use super::Run;
 use super::output::{Output, Tone};
 use super::topology::FileOptions;
 use crate::error::{Error, Result};
-use crate::ops::Context;
+use crate::ops::{Context, Purpose};
 use crate::topology::apply::{self, Action, Change};
 
 /// The exit status with --exit-code if there are changes.
@@ -33,7 +33,7 @@ pub struct Plan {
 }
 
 impl Run for Plan {
-    const ONLY_READS: bool = true;
+    const PURPOSE: Purpose = Purpose::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let topology = self.file.read(ctx, out)?;

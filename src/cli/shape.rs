@@ -6,8 +6,8 @@ use super::Run;
 use super::output::{Output, Tone};
 use super::view::{listed, view};
 use crate::error::{Error, Result};
-use crate::ops::Context;
 use crate::ops::attachment::shape;
+use crate::ops::{Context, Purpose};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, Shape as Wanted, Target};
 
@@ -69,8 +69,8 @@ view! {
 }
 
 impl Run for Shape {
-    fn only_reads(&self) -> bool {
-        self.dry_run || !self.clear && self.shape.is_empty()
+    fn purpose(&self) -> Purpose {
+        Purpose::read_if(self.dry_run || !self.clear && self.shape.is_empty())
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {

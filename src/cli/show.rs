@@ -7,8 +7,8 @@ use super::output::{Output, Tone};
 use super::view::{AttachmentView, listed, shim_name};
 use crate::error::Result;
 use crate::observe::list::link_of;
-use crate::ops::Context;
 use crate::ops::attachment::check::{self, Checked};
+use crate::ops::{Context, Purpose};
 use crate::registry::lease::{FOREVER, now};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, Target};
@@ -33,7 +33,7 @@ fn view(one: &Checked) -> serde_json::Value {
 }
 
 impl Run for Show {
-    const ONLY_READS: bool = true;
+    const PURPOSE: Purpose = Purpose::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let all = check::show(ctx, &self.target, self.ifname.as_ref())?;

@@ -10,7 +10,7 @@ use super::output::{Output, Tone};
 use super::{Run, seconds};
 use crate::error::{Error, Result};
 use crate::observe::stats::{self, Container, Host, Interface, Sampler, Traffic};
-use crate::ops::Context;
+use crate::ops::{Context, Purpose};
 use crate::spec::Target;
 
 /// Show what runs on this host, how much it uses, and the traffic of each interface
@@ -37,7 +37,7 @@ pub struct Stats {
 }
 
 impl Run for Stats {
-    const ONLY_READS: bool = true;
+    const PURPOSE: Purpose = Purpose::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         // clap does not tell which word stood behind the option.

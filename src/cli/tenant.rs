@@ -8,9 +8,9 @@ use super::view::{AttachmentView, listed, view};
 use super::{Run, network};
 use crate::engines::docker::kept;
 use crate::error::Result;
-use crate::ops::Context;
 use crate::ops::attachment::stray;
 use crate::ops::ipam::tenant;
+use crate::ops::{Context, Purpose};
 use crate::spec::{IfName, NetworkName, Publish, TenantName};
 
 /// List, show and remove tenants; `network add --tenant` makes one
@@ -65,8 +65,8 @@ fn row(view: &View<'_>) -> Vec<String> {
 }
 
 impl Run for Tenant {
-    fn only_reads(&self) -> bool {
-        !matches!(self, Self::Del(_))
+    fn purpose(&self) -> Purpose {
+        Purpose::read_if(!matches!(self, Self::Del(_)))
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {

@@ -9,7 +9,7 @@ use super::output::{Output, Tone, columns};
 use super::{Run, grammar};
 use crate::error::{Error, Result};
 use crate::observe::trace::{self, Spot};
-use crate::ops::Context;
+use crate::ops::{Context, Purpose};
 
 /// Find out where the way from one container, host or address to another ends
 ///
@@ -93,7 +93,7 @@ impl Destination {
 }
 
 impl Run for Trace {
-    const ONLY_READS: bool = true;
+    const PURPOSE: Purpose = Purpose::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let exists = |spot: &Spot| matches!(spot, Spot::Target(it) if ctx.place(it, None).is_ok());

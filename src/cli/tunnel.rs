@@ -10,8 +10,8 @@ use super::output::Output;
 use super::view::{listed, view};
 use super::{Run, by};
 use crate::error::Result;
-use crate::ops::Context;
 use crate::ops::host::tunnel::{self, Listed, choice, ovs_tunnel};
+use crate::ops::{Context, Purpose};
 use crate::spec::{
     self, Encap, IfName, Mac, StaticAddress, TunnelKind, TunnelOptions, TunnelSpec, VlanId,
 };
@@ -54,13 +54,13 @@ pub struct Name {
 const HEAD: &str = "TUNNEL KIND LOCAL REMOTE ID MTU BRIDGE STATE OWNER";
 
 impl Run for Tunnel {
-    fn only_reads(&self) -> bool {
-        match self {
+    fn purpose(&self) -> Purpose {
+        Purpose::read_if(match self {
             Self::List | Self::Show(_) => true,
             Self::Add(add) => add.dry_run,
             Self::Del { dry_run, .. } => *dry_run,
             Self::Peer(peer) => peer.only_reads(),
-        }
+        })
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {

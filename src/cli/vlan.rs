@@ -7,8 +7,8 @@ use super::Run;
 use super::output::Output;
 use super::view::{listed, view};
 use crate::error::{Error, Result};
-use crate::ops::Context;
 use crate::ops::host::bridge::vlan::{self, Change, Listed, Way};
+use crate::ops::{Context, Purpose};
 use crate::spec::{IfName, VlanId, VlanSet};
 
 /// Set the VLANs of bridge ports
@@ -95,12 +95,12 @@ view! {
 const HEAD: &str = "BRIDGE PORT VLANS PVID UNTAGGED TARGET IFNAME";
 
 impl Run for Vlan {
-    fn only_reads(&self) -> bool {
-        match self {
+    fn purpose(&self) -> Purpose {
+        Purpose::read_if(match self {
             Self::Add(add) => add.port.dry_run,
             Self::Del(del) => del.port.dry_run,
             Self::List { .. } => true,
-        }
+        })
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {

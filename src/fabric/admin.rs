@@ -80,7 +80,7 @@ impl Admin {
     pub fn for_command(ctx: &Context, what: &str) -> Result<Self> {
         let own = ctx.membership.as_ref().ok_or_else(super::no_fabric)?;
         if !File::ManagerCertificate.path(&ctx.state_dir).exists() {
-            let managers: Vec<_> = Hosts::read(ctx.kv()?)?
+            let managers: Vec<_> = Hosts::read(ctx.records.kv()?)?
                 .managers()
                 .map(String::from)
                 .collect();
@@ -90,7 +90,7 @@ impl Admin {
             );
         }
         Self::open(
-            &remote(&ctx.state_dir, own, ctx.remote.as_ref())?,
+            &remote(&ctx.state_dir, own, ctx.records.remote())?,
             own.etcd.is_none(),
         )
     }

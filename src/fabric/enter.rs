@@ -12,7 +12,7 @@ use crate::exec::{fault, overlay};
 use crate::ops::context::{HostOptions, agent, settings_file};
 use crate::ops::records::membership::{self, File, Membership};
 use crate::ops::setup::{self, Places, Plan, systemd};
-use crate::ops::{Context, firewall, router};
+use crate::ops::{Context, Purpose, firewall, router};
 use crate::registry::fabric::{FabricRecord, Hosts, NodeRecord, VtepRecord};
 use crate::registry::record::VERSION;
 use crate::registry::{host, keys};
@@ -75,7 +75,7 @@ impl<'o> Host<'o> {
                 ),
             );
         }
-        let alone = settings.context(interrupt.clone())?;
+        let alone = settings.context(Purpose::Claim, interrupt.clone())?;
         Ok(Self {
             options,
             alone,
@@ -90,8 +90,8 @@ impl<'o> Host<'o> {
 
     /// The records in the host's local store; none if the host has moved to a shared store.
     pub fn records(&self) -> Result<Vec<(String, String)>> {
-        self.alone.refuse_second_registry()?;
-        if was_taken(self.state_dir()) || self.alone.copy().is_some() {
+        self.alone.records.refuse_second_registry()?;
+        if was_taken(self.state_dir()) || self.alone.records.copy().is_some() {
             return Ok(Vec::new());
         }
         let (kv, name) = (LocalKv::open_read_only(self.state_dir()), &self.alone.host);
@@ -213,7 +213,9 @@ impl<'o> Host<'o> {
             own.write(state_dir)?;
         }
         fault::point("the membership")?;
-        let ctx = self.options.context(self.alone.interrupt.clone())?;
+        let ctx = self
+            .options
+            .context(Purpose::Claim, self.alone.interrupt.clone())?;
         let has_units = setup.as_ref().is_some_and(|(_, starts)| *starts);
         if agent::process(state_dir).is_none() || !has_units {
             process::start(state_dir)?;
@@ -248,12 +250,12 @@ impl<'o> Host<'o> {
         let state_dir = self.state_dir();
         let had_membership = self.membership.is_some() || File::Membership.path(state_dir).exists();
         if had_membership {
-            self.alone.end_membership()?;
+            self.alone.records.end_membership()?;
         }
         process::stop(state_dir)?;
         membership::remove_all(&membership::directory(state_dir))?;
         if had_membership {
-            let ctx = self.alone.uninterruptible()?;
+            let ctx = self.alone.uninterruptible();
             follow(&ctx);
             ctx.warnings()
                 .into_iter()
@@ -283,13 +285,15 @@ pub(super) fn await_store(like: &Context) -> Result<Context> {
             START_TIMEOUT / 4
         };
     loop {
-        let ctx = like.anew(like.interrupt.clone())?;
+        let ctx = like.reopen(like.interrupt.clone());
         // A starting member refuses connections at once, so a short timeout is enough.
         let asked = ctx
+            .records
+            .config()
             .remote
             .iter()
             .try_for_each(|remote| remote.open(&ctx.host, Some(START_TIMEOUT / 10)).map(drop));
-        match asked.and_then(|()| Hosts::read(ctx.kv()?)) {
+        match asked.and_then(|()| Hosts::read(ctx.records.kv()?)) {
             Ok(_) => return Ok(ctx),
             Err(error) if error.kind() == Kind::Unreachable && Instant::now() < end => {
                 ctx.interrupt.pause(Duration::from_millis(20))?;
@@ -320,7 +324,7 @@ pub(super) fn follow(ctx: &Context) {
         ));
     }
     setup::refresh(ctx);
-    ctx.keep_copy(&Ok(()));
+    ctx.records.refresh_copy(&Ok(()));
 }
 
 /// The number of attachments and networks among records.

@@ -12,6 +12,7 @@ use super::pki::{Authority, PublicKey};
 use super::wire::Application;
 use super::{process, underlay};
 use crate::error::{Error, Kind, Result};
+use crate::ops::Purpose;
 use crate::ops::context::HostOptions;
 use crate::ops::records::membership::{File, Membership};
 use crate::registry::fabric::{FabricRecord, NodeRecord};
@@ -89,7 +90,7 @@ pub fn init(
     }
     let (authority, records) = (Authority::generate()?, host.records()?);
     let (local, address) = asked.addresses(underlay::first_address)?;
-    let remote = host.alone.remote.as_ref();
+    let remote = host.alone.records.remote();
     let etcd = remote.map(Credentials::from_remote).transpose()?;
     let mtu = asked.mtu.map_or_else(|| underlay::link_mtu(local), Ok)?;
     let own = Membership {
@@ -167,7 +168,9 @@ fn recover(host: &Host<'_>, own: &Membership) -> Result<()> {
         );
     }
     process::start(state_dir)?;
-    let ctx = host.options.context(host.alone.interrupt.clone())?;
+    let ctx = host
+        .options
+        .context(Purpose::Claim, host.alone.interrupt.clone())?;
     match enter::await_store(&ctx) {
         Ok(_) => Err(
             Error::conflict("the store has its majority, so there is nothing to recover")
@@ -186,7 +189,7 @@ fn create_records(
     created: &mut Option<(Admin, Option<Admitted>)>,
 ) -> Result<()> {
     let state_dir = host.state_dir();
-    let remote = admin::remote(state_dir, own, host.alone.remote.as_ref())?;
+    let remote = admin::remote(state_dir, own, host.alone.records.remote())?;
     let start = || Member::start(state_dir, own, &[], process::log(state_dir)?);
     let mut member = own.etcd.is_none().then(start).transpose()?;
     let end = Instant::now() + START_TIMEOUT;

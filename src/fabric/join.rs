@@ -133,8 +133,8 @@ fn membership(
     }
     let shared = host
         .alone
-        .remote
-        .as_ref()
+        .records
+        .remote()
         .map(|remote| fabric::record(&*remote.open(&host.alone.host, None)?));
     if shared
         .transpose()?
@@ -170,8 +170,8 @@ fn refuse_other_store(host: &Host<'_>, own: &Membership) -> Result<()> {
     let fabric_store = own.remote(host.state_dir(), File::Certificate)?;
     if host
         .alone
-        .remote
-        .as_ref()
+        .records
+        .remote()
         .is_none_or(|given| given.is_same(&fabric_store))
     {
         Ok(())

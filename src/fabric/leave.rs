@@ -10,9 +10,9 @@ use super::merge::is_imported;
 use super::process;
 use super::wire::{self, Request};
 use crate::error::{Error, Kind, Result};
-use crate::ops::Context;
 use crate::ops::context::HostOptions;
 use crate::ops::records::membership::{File, Membership};
+use crate::ops::{Context, Purpose};
 use crate::registry::fabric::{Hosts, VtepRecord};
 use crate::registry::own::Pairs;
 use crate::registry::record::{AddressRecord, decode};
@@ -35,7 +35,7 @@ pub fn leave(
         // An interrupted join may have left a key.
         return host.forget().map(|()| (false, Vec::new()));
     };
-    let ctx = options.context(interrupt.clone())?;
+    let ctx = options.context(Purpose::Claim, interrupt.clone())?;
     let or_force = |error: Error| {
         match error.kind() {
         Kind::Unreachable if own.votes => error
@@ -49,6 +49,7 @@ pub fn leave(
     };
     if force || !deregister(&host, own, &ctx).map_err(or_force)? {
         let copy = ctx
+            .records
             .copy()
             .map(|kv| kv.prefix(&keys::all()))
             .transpose()?
@@ -75,15 +76,19 @@ pub fn leave(
 fn deregister(host: &Host<'_>, own: &Membership, ctx: &Context) -> Result<bool> {
     let state_dir = host.state_dir();
     process::start(state_dir)?;
-    let known = await_store(ctx).and_then(|ctx| Ok((Hosts::read(ctx.kv()?)?, ctx)));
+    let known = await_store(ctx).and_then(|ctx| Ok((Hosts::read(ctx.records.kv()?)?, ctx)));
     let (hosts, ctx) = match known {
         Ok((hosts, _)) if !hosts.0.contains_key(&own.name) => return Ok(false),
         Ok(both) => both,
         Err(error) => return super::removal(state_dir, own).map_or(Err(error), |_| Ok(false)),
     };
-    let keeps_records = host.alone.remote.is_some();
+    let keeps_records = host.alone.records.is_shared();
     if hosts.0.len() == 1 {
-        save_locally(host, restore::read(ctx.kv()?, &own.name, None)?, true)?;
+        save_locally(
+            host,
+            restore::read(ctx.records.kv()?, &own.name, None)?,
+            true,
+        )?;
         if own.etcd.is_some() {
             let admin = Admin::for_command(&ctx, "end a fabric")?;
             Membership::remove(state_dir)?;
@@ -101,18 +106,22 @@ fn deregister(host: &Host<'_>, own: &Membership, ctx: &Context) -> Result<bool> 
         return Ok(true);
     }
     let left = hand_over(host, &ctx).and_then(|(ctx, own)| {
-        save_locally(host, restore::read(ctx.kv()?, &own.name, None)?, false)?;
+        save_locally(
+            host,
+            restore::read(ctx.records.kv()?, &own.name, None)?,
+            false,
+        )?;
         // Ending the membership removes the tunnels, so first check that a manager is reachable.
         wire::ask_managers::<wire::Renewal>(state_dir, &own, &Request::Renew)?;
         // Switch the agent to the local store first, so that it does not see its records deleted.
-        host.alone.end_membership()?;
+        host.alone.records.end_membership()?;
         let asked = wire::ask_managers::<()>(state_dir, &own, &Request::Leave { keeps_records });
         asked.inspect_err(|_| drop(own.write(state_dir)))
     });
     if left.is_err() {
         let _ = host
             .options
-            .context(Interrupt::default())
+            .context(Purpose::Claim, Interrupt::default())
             .and_then(|ctx| set_leaving(&ctx, false));
     }
     left.map(|()| true)
@@ -120,7 +129,7 @@ fn deregister(host: &Host<'_>, own: &Membership, ctx: &Context) -> Result<bool> 
 
 fn set_leaving(ctx: &Context, is: bool) -> Result<()> {
     change_in(
-        ctx.kv()?,
+        ctx.records.kv()?,
         &keys::vtep(&ctx.host),
         |vtep: &mut VtepRecord| {
             vtep.leaving = is;
@@ -133,14 +142,19 @@ fn hand_over(host: &Host<'_>, ctx: &Context) -> Result<(Context, Membership)> {
     set_leaving(ctx, true)?;
     let end = Instant::now() + HAND_OVER_TIMEOUT;
     loop {
-        let ctx = host.options.context(ctx.interrupt.clone())?;
+        let ctx = host
+            .options
+            .context(Purpose::Claim, ctx.interrupt.clone())?;
         let own = Membership::read(host.state_dir())?.ok_or_else(super::no_fabric)?;
         let is_free = |(node, _): &(crate::registry::fabric::NodeRecord, _)| {
             !node.manager && node.member.is_none()
         };
         if !File::CaKey.path(host.state_dir()).exists()
             && !own.fabric.managers.contains(&own.address)
-            && Hosts::read(ctx.kv()?)?.0.get(&own.name).is_none_or(is_free)
+            && Hosts::read(ctx.records.kv()?)?
+                .0
+                .get(&own.name)
+                .is_none_or(is_free)
         {
             return Ok((ctx, own));
         }
@@ -156,7 +170,7 @@ fn hand_over(host: &Host<'_>, ctx: &Context) -> Result<(Context, Membership)> {
 /// or had before it joined.
 fn save_locally(host: &Host<'_>, mut pairs: Pairs, all_networks: bool) -> Result<()> {
     // The host's settings name the external etcd, so its records stay there.
-    if host.alone.remote.is_some() {
+    if host.alone.records.is_shared() {
         return Ok(());
     }
     let (kv, name) = (LocalKv::open(host.state_dir())?, &host.alone.host);

@@ -148,10 +148,8 @@ fn role(own: &Membership, node: &NodeRecord, vtep: &VtepRecord) -> Role {
 /// The hosts by their records alone, each with its number.
 fn hosts(ctx: &Context, own: &Membership) -> Result<Vec<(u16, Host)>> {
     let (all, overlay) = (mesh::read(ctx, &[])?.mesh.hosts, own.overlay());
-    let agents = ctx
-        .silence()
-        .is_none()
-        .then(|| host::agents(ctx.kv()?))
+    let agents = (!ctx.records.is_offline())
+        .then(|| host::agents(ctx.records.kv()?))
         .transpose()?;
     let host = |(name, (node, vtep)): (String, (NodeRecord, VtepRecord))| {
         let host = Host {
@@ -242,7 +240,7 @@ pub fn status(
             .etcd
             .as_ref()
             .map_or("members".into(), |etcd| etcd.urls.clone()),
-        store_answers: ctx.silence().is_none(),
+        store_answers: !ctx.records.is_offline(),
         hosts,
         faults,
     })
@@ -257,7 +255,7 @@ fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Result<Vec<Fau
             hint,
         });
     };
-    if ctx.silence().is_some() {
+    if ctx.records.is_offline() {
         let (clients, peers) = (own.fabric.client_port(), own.fabric.peer_port());
         add(
             "the store does not answer; traffic goes on, and nothing new gets an address".into(),

@@ -9,7 +9,7 @@ use crate::registry::host::{self, AgentRecord};
 
 /// The store's hosts, each with its agent if one is running.
 pub fn list(ctx: &Context) -> Result<BTreeMap<String, Option<AgentRecord>>> {
-    let kv = ctx.kv()?;
+    let kv = ctx.records.kv()?;
     let mut all: BTreeMap<_, _> = host::names(kv)?
         .into_iter()
         .map(|name| (name, None))
@@ -19,7 +19,7 @@ pub fn list(ctx: &Context) -> Result<BTreeMap<String, Option<AgentRecord>>> {
     // With an embedded store the agent holds no lease, so ask it directly.
     let own = all.entry(ctx.host.clone()).or_default();
     if own.is_none()
-        && !ctx.is_remote()
+        && !ctx.records.is_shared()
         && let Ok(status) = agent::status(&ctx.state_dir)
     {
         *own = Some(AgentRecord::new(status.since, status.version));

@@ -15,5 +15,7 @@ pub mod setup;
 pub mod targets;
 
 pub use context::Context;
+pub use context::origin::{DriverCall, Origin};
 pub use context::typed::Typed;
+pub use records::Purpose;
 pub use records::remote::{PASSWORD, Remote};

@@ -74,7 +74,9 @@ fn chosen(ctx: &Context, scope: Scope<'_>) -> Result<Vec<(Kind, Box<dyn Object>)
         Scope::Host => Vec::new(),
         _ => Kind::Records.objects(ctx)?,
     };
-    if let (Scope::Target(target), false) = (scope, wrong.is_empty() || ctx.is_store_behind()?) {
+    if let (Scope::Target(target), false) =
+        (scope, wrong.is_empty() || ctx.records.is_store_behind()?)
+    {
         let own = Topic::Target(ctx.recorded(target)?);
         wrong.retain(|one| one.topics(ctx).contains(&own));
     }

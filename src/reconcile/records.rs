@@ -16,14 +16,14 @@ use crate::registry::rival::Disputed;
 use crate::spec::IfName;
 
 pub(super) fn all(ctx: &Context) -> Result<Objects> {
-    if ctx.is_store_behind()? {
+    if ctx.records.is_store_behind()? {
         return Ok(objects([Ok(Behind)]));
     }
     let tunnels = tunnel::unrecorded(ctx)?.into_iter();
     let mut all = objects(tunnels.map(|name| name.parse().map(StrayTunnel)));
     all.extend(objects(stray::all(ctx)?.into_iter().map(Ok)));
     // The copy has no addresses of other hosts.
-    if ctx.silence().is_none() {
+    if !ctx.records.is_offline() {
         all.extend(objects(disputed(ctx)?.into_iter().map(Ok)));
     }
     Ok(all)
@@ -31,7 +31,7 @@ pub(super) fn all(ctx: &Context) -> Result<Objects> {
 
 fn disputed(ctx: &Context) -> Result<Vec<Disputed>> {
     let registry = ctx.registry()?;
-    let written = ctx.remembered().into_keys();
+    let written = ctx.records.journal_records().into_keys();
     let written = written.filter(|key| keys::parse_address(key).is_some());
     let mut all = Vec::new();
     for one in registry.disputed(&registry.attachments()?.records, written.collect())? {

@@ -18,6 +18,7 @@ use tokio::sync::{Mutex, mpsc};
 
 use super::quota::Quota;
 use crate::error::{Context as _, Error, Result};
+use crate::ops::Purpose;
 use crate::ops::context::Settings;
 use crate::ops::dns;
 use crate::sys::monitor::LinkEvents;
@@ -51,7 +52,7 @@ pub fn start(mut settings: Settings, joined: dns::sandbox::Sandboxes) -> Result<
         .or_failed(cannot)?;
     let events = LinkEvents::subscribe_to_all_addresses().or_failed(cannot)?;
     let (changed, changes) = mpsc::channel(1);
-    let host = settings.context(Interrupt::default())?.host;
+    let host = settings.context(Purpose::Claim, Interrupt::default())?.host;
     let cache = settings.start_cache()?;
     let names = CurrentNames::follow(cache, settings.clone(), host, joined, changed.clone());
     std::thread::spawn(move || {
@@ -104,7 +105,7 @@ impl Server {
         loop {
             let settings = self.settings.clone();
             let work = tokio::task::spawn_blocking(move || {
-                dns::servers(&settings.context(Interrupt::default())?.reading())
+                dns::servers(&settings.context(Purpose::Read, Interrupt::default())?)
             });
             let wanted = work.await.map_err(|error| Error::failed(error.to_string()));
             let tries_again = match wanted.flatten() {

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 use tokio::sync::{Mutex, Notify, mpsc};
 
+use crate::ops::Purpose;
 use crate::ops::context::Settings;
 use crate::ops::dns::sandbox::Sandboxes;
 use crate::ops::dns::{Account, Directory, Edit, Names};
@@ -220,8 +221,10 @@ impl CurrentNames {
             *copied = Some(Instant::now());
             let settings = self.settings.clone();
             let read = tokio::task::spawn_blocking(move || {
-                let ctx = settings.context(Interrupt::default()).ok()?;
-                let copy = ctx.copy()?;
+                let ctx = settings
+                    .context(Purpose::Claim, Interrupt::default())
+                    .ok()?;
+                let copy = ctx.records.copy()?;
                 let own = copy.prefix(&keys::attachments(&ctx.host)).ok();
                 own.zip(copy.prefix(&keys::networks()).ok())
             });

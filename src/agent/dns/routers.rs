@@ -21,6 +21,7 @@ use super::serve::At;
 use super::sockets::Sockets;
 use crate::error::{Context as _, Kind, Result};
 use crate::exec::dns_port::DNS;
+use crate::ops::Purpose;
 use crate::router::names;
 use crate::spec::{NETNS_DIR, StoreId, TenantName};
 use crate::sys::netns::Netns;
@@ -48,7 +49,10 @@ struct Watch {
 
 impl Watch {
     fn start(server: &Server) -> Result<Self> {
-        let store = server.settings.context(Interrupt::default())?.store_id()?;
+        let store = server
+            .settings
+            .context(Purpose::Claim, Interrupt::default())?
+            .store_id()?;
         let start = || {
             let inotify = watch::directory(Path::new(NETNS_DIR))?;
             let readable = watch::readable(inotify.as_fd().try_clone_to_owned()?)?;

@@ -12,11 +12,11 @@ use crate::agent::inbox::{Key, locked};
 use crate::agent::queue::{GATHER, Outcome};
 use crate::agent::status::Subject;
 use crate::error::{Context as _, Error, Kind, Result};
-use crate::ops::Context;
 use crate::ops::attachment::dhcp::hold;
 use crate::ops::attachment::dhcp::holding::{Holder, Holding, needs_engine, without_engine};
 use crate::ops::context::agent::{Event, What};
 use crate::ops::targets::target_state::{self, TargetState};
+use crate::ops::{Context, Purpose};
 use crate::reconcile::Id;
 use crate::registry::lease::Lease;
 use crate::registry::record::AttachmentRecord;
@@ -114,11 +114,12 @@ fn start(work: &Work, id: &Id, place: Place, record: &AttachmentRecord) -> Resul
     let (key, own) = (Key::Leases(id.clone()), record.clone());
     let renew = move || {
         let owner = own.owner.clone();
-        let opened = settings.context(interrupt).and_then(|mut ctx| {
-            ctx.works_alone = true;
-            let holding = Holding::start(&ctx, Holder::Agent(stopped), place, own)?;
-            Ok((ctx, holding))
-        });
+        let opened = settings
+            .context(Purpose::RESTORE, interrupt)
+            .and_then(|ctx| {
+                let holding = Holding::start(&ctx, Holder::Agent(stopped), place, own)?;
+                Ok((ctx, holding))
+            });
         let (ctx, holding) = match opened {
             Ok(opened) => opened,
             Err(error) => return drop(started.send(Err(error))),

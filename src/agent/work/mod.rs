@@ -26,11 +26,11 @@ use super::sources::switch::Switches;
 use super::status::{Reporter, Subject};
 use crate::engines::docker::Driver;
 use crate::error::{self, Result};
-use crate::ops::Context;
 use crate::ops::context::agent::{Event, What};
 use crate::ops::context::{Settings, pause};
-use crate::ops::records::silence;
+use crate::ops::records::ELECTION_TIMEOUT;
 use crate::ops::setup::devices;
+use crate::ops::{Context, Purpose};
 use crate::reconcile::{Id, Kind, Topic};
 use crate::registry::cache::RecordCache;
 use crate::registry::lease::now;
@@ -121,7 +121,7 @@ impl Work {
             Key::Object(id) => object::reconcile(self, id, &mut subject),
             Key::Settings => settings::follow(self),
             Key::Leases(id) => leases::assign(self, id, &mut subject),
-            Key::Store => self.catch_up(silence::SOON),
+            Key::Store => self.catch_up(ELECTION_TIMEOUT),
             Key::Engine(socket) => docker::engine(self, socket),
             Key::Connected(socket) => docker::connected(self, socket),
             Key::Endpoints(socket, id) => docker::endpoints(self, socket, id),
@@ -199,31 +199,35 @@ impl Work {
 
     /// A context whose reads are current. While a shared store is silent, it works on the local copy.
     fn context(&self, engine: Option<&Path>) -> Result<Context> {
-        let mut ctx = self.settings.context(self.interrupt.clone())?;
-        ctx.works_alone = true;
-        ctx.patience = self.cache.is_away().then_some(Duration::ZERO);
-        if let Some(socket) = engine {
-            ctx.engine = Some(format!("unix://{}", socket.display()));
+        if self.cache.is_away() {
+            return self.open(Purpose::restore_within(Duration::ZERO), engine);
         }
-        Ok(ctx)
+        self.open(Purpose::RESTORE, engine)
     }
 
     /// A context for a first look: it reads from memory, and may lag behind the store.
     fn reader(&self, engine: Option<&Path>) -> Result<Context> {
-        let ctx = self.context(engine)?;
-        Ok(match self.cache.is_current() && ctx.patience.is_none() {
-            true => ctx.reading(),
-            false => ctx,
-        })
+        if self.cache.is_current() && !self.cache.is_away() {
+            return self.open(Purpose::Report, engine);
+        }
+        self.context(engine)
+    }
+
+    fn open(&self, purpose: Purpose, engine: Option<&Path>) -> Result<Context> {
+        let mut settings = self.settings.clone();
+        if let Some(socket) = engine {
+            settings.engine = Some(format!("unix://{}", socket.display()));
+        }
+        settings.context(purpose, self.interrupt.clone())
     }
 
     /// Ends the work of a context that may have changed records, and passes its result on.
     fn finish<T>(&self, ctx: &Context, result: Result<T>) -> Result<T> {
-        ctx.keep_copy(&result);
+        ctx.records.refresh_copy(&result);
         for warning in ctx.warnings() {
             self.reporter.report(&Event::new(What::Warning, &warning));
         }
-        if ctx.silence().is_some() {
+        if ctx.records.is_offline() {
             self.note_silence(ctx);
         }
         result

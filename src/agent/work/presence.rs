@@ -50,11 +50,15 @@ impl Presence {
         if self.is_waiting() {
             return None;
         }
-        let Some(remote) = ctx.remote.clone() else {
+        let Some(remote) = ctx.records.remote().cloned() else {
             *locked(&self.0) = Session::default();
             return Some(Outcome::Done);
         };
-        let (session, host, cache) = (Arc::clone(&self.0), ctx.host.clone(), ctx.cache.clone());
+        let (session, host, cache) = (
+            Arc::clone(&self.0),
+            ctx.host.clone(),
+            ctx.records.config().cache.clone(),
+        );
         let boot = ctx.boot_id().ok()?.to_owned();
         let (done, renewed) = mpsc::channel();
         std::thread::spawn(move || {

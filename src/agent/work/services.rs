@@ -66,7 +66,7 @@ impl Memory {
 /// Lists the services of an engine's containers, and has them published if they have changed.
 pub(super) fn list(work: &Work, socket: &Path) -> Result<Outcome> {
     let ctx = work.reader(Some(socket))?;
-    if !ctx.is_remote() {
+    if !ctx.records.is_shared() {
         return Ok(Outcome::Done);
     }
     let memory = &work.memory.services;

@@ -10,10 +10,11 @@ use super::Work;
 use crate::agent::inbox::Key;
 use crate::agent::queue::Outcome;
 use crate::error::{Kind, Result};
+use crate::ops::Purpose;
 use crate::ops::context::agent::{Event, What};
 use crate::ops::context::{HostOptions, Settings, settings_file};
+use crate::ops::records::ELECTION_TIMEOUT;
 use crate::ops::records::membership::File;
-use crate::ops::records::silence::SOON;
 use crate::ops::setup;
 use crate::reconcile::Topic;
 use crate::sys::signal::Interrupt;
@@ -73,14 +74,14 @@ pub(super) fn follow(work: &Work) -> Result<Outcome> {
     let topics = files.into_iter().chain(targets).map(Topic::File);
     work.subscribe(Key::Settings, topics.collect());
     let settings = options.settings()?;
-    let ctx = settings.context(Interrupt::default())?.reading();
+    let ctx = settings.context(Purpose::Read, Interrupt::default())?;
     if digest(&settings) == work.origin.digest {
         return setup::adopt(&ctx, options).map(|()| Outcome::Done);
     }
-    ctx.refuse_second_registry()?;
+    ctx.records.refuse_second_registry()?;
     // A new certificate may still lack its key. A store that is away is no mistake of the settings.
     if let Some(remote) = &settings.remote
-        && let Err(error) = remote.open(&ctx.host, Some(SOON))
+        && let Err(error) = remote.open(&ctx.host, Some(ELECTION_TIMEOUT))
         && error.kind() != Kind::Unreachable
     {
         return Err(error);

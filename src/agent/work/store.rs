@@ -6,9 +6,9 @@ use super::Work;
 use crate::agent::inbox::{Key, locked};
 use crate::agent::queue::Outcome;
 use crate::error::{self, Result};
-use crate::ops::Context;
 use crate::ops::address::migration;
 use crate::ops::setup::devices;
+use crate::ops::{Context, Purpose};
 use crate::reconcile::Kind;
 
 /// The pause after the lease could not be renewed in time.
@@ -16,9 +16,8 @@ const AGAIN: Duration = Duration::from_secs(1);
 
 impl Work {
     /// Opens the store, which gives a shared one the changes that were made while it was silent.
-    pub fn catch_up(&self, patience: Duration) -> Result<Outcome> {
-        let mut ctx = self.context(None)?;
-        ctx.patience = Some(patience);
+    pub fn catch_up(&self, timeout: Duration) -> Result<Outcome> {
+        let ctx = self.open(Purpose::restore_within(timeout), None)?;
         if let Err(error) = devices::keep_copy(&ctx) {
             tracing::warn!(%error, "the file of devices cannot be restored if it is deleted");
         }
@@ -26,12 +25,12 @@ impl Work {
         let is_silent = |error: &error::Error| error.kind() == error::Kind::Unreachable;
         if read.as_ref().is_err_and(is_silent) {
             self.note_silence(&ctx);
-        } else if read.is_ok() && ctx.is_remote() && ctx.silence().is_none() {
+        } else if read.is_ok() && ctx.records.is_shared() && !ctx.records.is_offline() {
             self.follow_networks(&ctx);
-            ctx.compare_copy();
+            ctx.records.compare_copy();
         }
         self.finish(&ctx, read)?;
-        if let Some(silence) = ctx.silence() {
+        if let Some(silence) = ctx.records.outage() {
             return Err(silence);
         }
         *locked(&self.memory.silence) = None;
@@ -52,9 +51,9 @@ impl Work {
     /// Remembers that a context has found the store silent.
     pub(super) fn note_silence(&self, ctx: &Context) {
         // Work that has not waited may only have met the election of a leader.
-        if ctx.patience != Some(Duration::ZERO) {
+        if !ctx.records.purpose().skips_store() {
             let mut announced = locked(&self.memory.silence);
-            *announced = announced.take().or_else(|| ctx.announce_silence());
+            *announced = announced.take().or_else(|| ctx.records.announce_outage());
         }
         if !self.cache.set_silent(true) {
             self.inbox.add(Key::Store, Duration::ZERO);
@@ -66,7 +65,7 @@ impl Work {
     pub(super) fn renew_presence(&self) -> Result<Outcome> {
         let (ctx, services) = (self.context(None)?, self.memory.services.all());
         let outcome = self.memory.presence.renew(&ctx, services);
-        if outcome.is_some() == self.cache.is_silent() && ctx.is_remote() {
+        if outcome.is_some() == self.cache.is_silent() && ctx.records.is_shared() {
             self.inbox.add(Key::Store, Duration::ZERO);
         }
         Ok(outcome.unwrap_or(Outcome::Again(AGAIN)))

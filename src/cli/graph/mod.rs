@@ -22,7 +22,7 @@ use super::output::Output;
 use crate::error::Result;
 use crate::observe::graph;
 use crate::observe::graph::model::{Edge, EdgeKind, Graph as Model, Node, NodeKind};
-use crate::ops::Context;
+use crate::ops::{Context, Purpose};
 
 /// Draw hosts, bridges, VLANs, tunnels, routers and containers
 ///
@@ -55,7 +55,7 @@ enum Format {
 }
 
 impl Run for Graph {
-    const ONLY_READS: bool = true;
+    const PURPOSE: Purpose = Purpose::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let model = graph::collect(ctx)?;

@@ -16,7 +16,7 @@ use crate::error::{Context as _, Error, Result};
 use crate::observe::host_list;
 use crate::observe::stats::Sampler;
 use crate::observe::trace::{self, Spot, Trace};
-use crate::ops::Context;
+use crate::ops::{Context, Purpose};
 use screen::{Act, Screen};
 
 const HUNG_UP: i32 = 128 + libc::SIGHUP;
@@ -46,7 +46,7 @@ pub struct Top {
 }
 
 impl Run for Top {
-    const ONLY_READS: bool = true;
+    const PURPOSE: Purpose = Purpose::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         if out.is_json() || !Output::is_terminal() {
@@ -91,7 +91,7 @@ impl Top {
             let height = terminal.size().map_or(0, |size| usize::from(size.height));
             sampler.look_closely(screen.seen(height));
             screen.update(sampler.take()?);
-            if sampler.has_asked() && ctx.is_remote() {
+            if sampler.has_asked() && ctx.records.is_shared() {
                 // The sampler has warned of a store that does not answer.
                 let all = host_list::list(ctx).unwrap_or_default().into_iter();
                 screen.hosts = all.map(|(name, agent)| (name, agent.is_some())).collect();

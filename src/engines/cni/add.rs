@@ -257,10 +257,8 @@ impl Adding<'_> {
             refused = refused.left("the plugin for addresses may keep one", &why);
         }
         let disconnect = || -> Result<(), Refused> {
-            let mut ctx = self.ctx.uninterruptible()?;
-            ctx.called.clone_from(&self.ctx.called);
             Ok(engine_network::disconnect(
-                &ctx,
+                &self.ctx.uninterruptible(),
                 &self.call.target()?,
                 &self.call.interface()?,
             )?)
@@ -268,7 +266,7 @@ impl Adding<'_> {
         if let Some(Err(why)) = self.is_connected.then(disconnect) {
             refused = refused.left("the interface stays", &why);
         }
-        let sweep = || engine_nat::sweep(&self.ctx.uninterruptible()?);
+        let sweep = || engine_nat::sweep(&self.ctx.uninterruptible());
         match self.network.keys.masquerades.then(sweep) {
             Some(Err(why)) => refused.left("the network stays", &why.into()),
             _ => refused,

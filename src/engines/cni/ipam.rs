@@ -13,7 +13,7 @@ use super::result::Ip;
 use crate::error::{Error, Result};
 use crate::ops::attachment::engine_host;
 use crate::ops::context::{HostOptions, Warn};
-use crate::ops::{Context, ipam};
+use crate::ops::{Context, Purpose, ipam};
 use crate::spec::options::Given;
 use crate::spec::{self, AddressRange, IfName, NetworkName, NetworkSpec, VlanId};
 use crate::sys::signal::Interrupt;
@@ -117,10 +117,14 @@ pub(crate) fn answer(
     let named: Option<NetworkName> = take(&mut keys, "network")?;
     let ranges = Ranges::take(&mut keys, config);
     let mut given = Given::new(keys);
-    let mut ctx = given
+    let purpose = match call.command.as_str() {
+        // STATUS must fail while no new address can be given out.
+        "STATUS" => Purpose::Claim,
+        _ => Purpose::RESTORE,
+    };
+    let ctx = given
         .take::<HostOptions>()?
-        .context(Interrupt::install()?)?;
-    ctx.works_alone = call.command != "STATUS";
+        .context(purpose, Interrupt::install()?)?;
     // A mistake in the other keys must not keep DEL and GC from cleaning up.
     let ranges = ranges.and_then(|ranges| {
         given.take_switch("json")?;

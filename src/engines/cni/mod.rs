@@ -20,10 +20,9 @@ use serde_json::{Value, json};
 
 use super::Reply;
 use crate::error::Result;
-use crate::ops::Context;
 use crate::ops::attachment::{engine_host, engine_nat, engine_network};
-use crate::ops::context::origin::Called;
 use crate::ops::context::{HostOptions, Warn};
+use crate::ops::{Context, DriverCall, Origin, Purpose};
 use crate::registry::record::{EngineNetwork, EngineNetworkName};
 use crate::spec::options::Given;
 use crate::spec::{AddressSpec, IfName, Target};
@@ -92,11 +91,10 @@ impl Plugin<'_> {
         EngineNetworkName::Cni(self.config.name.clone())
     }
 
-    fn context(&self, sandbox: Option<Target>) -> Result<Context, Refused> {
-        let mut ctx = self.host.context(Interrupt::install()?)?;
-        ctx.works_alone = true;
+    fn context(&self, purpose: Purpose, sandbox: Option<Target>) -> Result<Context, Refused> {
+        let ctx = self.host.context(purpose, Interrupt::install()?)?;
         let target = self.call.target()?;
-        ctx.called = sandbox.map(|sandbox| Called {
+        let call = sandbox.map(|sandbox| DriverCall {
             target,
             sandbox: Some(sandbox),
             network: EngineNetwork {
@@ -104,13 +102,15 @@ impl Plugin<'_> {
                 container: self.call.container.clone(),
                 internal: false,
             },
+            // As Podman, nerdctl and CRI-O do.
+            binds_ports: true,
         });
-        Ok(ctx)
+        Ok(ctx.for_origin(call.map(Origin::Driver).unwrap_or_default()))
     }
 
     fn add(&self) -> Result<Value, Refused> {
         self.call.interface()?;
-        let ctx = self.context(Some(self.call.sandbox()?))?;
+        let ctx = self.context(Purpose::RESTORE, Some(self.call.sandbox()?))?;
         finish(ctx, self.warn, |ctx| add::add(ctx, self.call, self.config))
     }
 
@@ -134,22 +134,26 @@ impl Plugin<'_> {
         let (target, ifname) = (self.call.target()?, self.call.interface()?);
         // The runtime may leave out the namespace; the record has it.
         let sandbox = match self.call.netns.is_empty() {
-            true => {
-                engine_network::sandbox_of(&self.context(None)?, &self.call.container, &ifname)?
-            }
+            true => engine_network::sandbox_of(
+                &self.context(Purpose::RESTORE, None)?,
+                &self.call.container,
+                &ifname,
+            )?,
             false => Some(self.call.sandbox()?),
         };
         let is_known = sandbox.is_some();
-        Ok(self.context(sandbox)?.finish(self.warn, |ctx| {
-            if is_known {
-                engine_network::disconnect(ctx, &target, &ifname)?;
-            }
-            engine_nat::sweep(ctx)
-        })?)
+        Ok(self
+            .context(Purpose::RESTORE, sandbox)?
+            .finish(self.warn, |ctx| {
+                if is_known {
+                    engine_network::disconnect(ctx, &target, &ifname)?;
+                }
+                engine_nat::sweep(ctx)
+            })?)
     }
 
     fn check(&self) -> Result<(), Refused> {
-        let ctx = self.context(Some(self.call.sandbox()?))?.reading();
+        let ctx = self.context(Purpose::Report, Some(self.call.sandbox()?))?;
         let (target, ifname) = (self.call.target()?, self.call.interface()?);
         let listed = Answer::before(self.config)?.map(|all| all.listed(ifname.as_str()));
         ctx.finish(self.warn, |ctx| {
@@ -159,13 +163,13 @@ impl Plugin<'_> {
     }
 
     fn gc(&self) -> Result<(), Refused> {
-        let mut ctx = self.context(None)?;
+        let ctx = self.context(Purpose::RESTORE, None)?;
         let is_valid = |own: &EngineNetwork, ifname: &IfName| {
             self.config.is_valid(&own.container, ifname.as_str())
         };
-        let collected = engine_network::collect(&mut ctx, &self.network(), is_valid);
+        let collected = engine_network::collect(&ctx, &self.network(), is_valid);
         let collected = collected.and(engine_nat::sweep(&ctx));
-        ctx.keep_copy(&collected);
+        ctx.records.refresh_copy(&collected);
         let told = self.delegate("GC");
         collected?;
         told
@@ -174,9 +178,9 @@ impl Plugin<'_> {
     /// Fails unless a new container could be connected.
     fn status(&self) -> Result<(), Refused> {
         let network = Network::of(self.call, self.config)?;
-        finish(self.context(None)?.reading(), self.warn, |ctx| {
-            ctx.kv()?;
-            ctx.silence().map_or(Ok(()), Err)?;
+        finish(self.context(Purpose::Report, None)?, self.warn, |ctx| {
+            ctx.records.kv()?;
+            ctx.records.outage().map_or(Ok(()), Err)?;
             let mut args = network.args(ctx)?;
             let (bare, _, spec) = network.registered(ctx, &args)?;
             engine_host::find_link(ctx, &bare)?;

@@ -220,7 +220,7 @@ fn take_from_other_host(
     asked: Option<IpAddr>,
     starting: &Holder,
 ) -> Result<Option<IpAddr>> {
-    let (kv, network, name) = (ctx.kv()?, &pool.network, starting.name.as_str());
+    let (kv, network, name) = (ctx.records.kv()?, &pool.network, starting.name.as_str());
     let all = match asked {
         Some(ip) => Vec::from_iter(kv.get(&keys::address(network, ip))?),
         None if name.is_empty() => return Ok(None),
@@ -264,7 +264,9 @@ fn choose(
     let mut beside = Vec::new();
     if spec.tenant.is_none() {
         let networks = ctx.registry()?.networks()?;
-        beside = ctx.addresses(|all| all.spaces_in(pool.subnet).cloned().collect())?;
+        beside = ctx
+            .records
+            .addresses(|all| all.spaces_in(pool.subnet).cloned().collect())?;
         beside.retain(|space| !networks.iter().any(|(name, _)| name == space));
     }
     if !spec.gateways.iter().any(|ip| pool.subnet.contains(*ip)) {

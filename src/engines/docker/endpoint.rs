@@ -16,16 +16,15 @@ use super::options::EndpointOptions;
 use super::{Driver, dns, gateway, holder, ifname, parse_ip, records};
 use crate::error::{Error, Kind, Result};
 use crate::exec::Executor;
-use crate::ops::Context;
 use crate::ops::address::neighbours;
 use crate::ops::attachment::attach;
 use crate::ops::attachment::detach::{self, Which};
 use crate::ops::context::links;
-use crate::ops::context::origin::Called;
 use crate::ops::context::undo::done;
 use crate::ops::ipam::network;
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::{self, TargetState};
+use crate::ops::{Context, DriverCall, Origin};
 use crate::plan::{DevRoute, Side, Step, default_routes};
 use crate::registry::docker::DockerNetwork;
 use crate::registry::record::{AttachmentRecord, Owner};
@@ -57,7 +56,7 @@ struct Interface {
 }
 
 /// `CreateEndpoint`: creates the link, and leaves it on the host.
-pub fn create(ctx: &mut Context, call: &Request) -> Result<Value> {
+pub fn create(ctx: &Context, call: &Request) -> Result<Value> {
     let network = records::network(ctx, &call.network)?;
     let none = Interface::default();
     let own = call.interface.as_ref().unwrap_or(&none);
@@ -104,7 +103,7 @@ pub fn create(ctx: &mut Context, call: &Request) -> Result<Value> {
         options,
     };
     let request = attach::request(ctx, called.target.clone(), args)?;
-    ctx.called = Some(called);
+    let ctx = &ctx.for_origin(Origin::Driver(called));
     if let Some(name) = &asked.ifname {
         ifname::keep(ctx, &call.endpoint, "", name)?;
     }
@@ -271,7 +270,7 @@ fn route_inside(ctx: &Context, record: &AttachmentRecord, place: &Place) -> Resu
 }
 
 /// `DeleteEndpoint`: removes the link, and succeeds if there is none.
-pub fn delete(driver: &Driver, ctx: &mut Context, endpoint: &str) -> Result<()> {
+pub fn delete(driver: &Driver, ctx: &Context, endpoint: &str) -> Result<()> {
     ifname::forget(ctx, endpoint);
     driver.sandboxes.remove(endpoint);
     // The agent may rename its record meanwhile.
@@ -286,11 +285,11 @@ pub fn delete(driver: &Driver, ctx: &mut Context, endpoint: &str) -> Result<()> 
             sandbox => sandbox.clone(),
         };
         let Owner { target, ifname, .. } = record.owner;
-        ctx.called = Some(Called {
+        let ctx = &ctx.for_origin(Origin::Driver(DriverCall {
             target: target.clone(),
             sandbox,
             ..records::called(endpoint)?
-        });
+        }));
         detach::detach(ctx, &target, &Which::Named(ifname))?;
     }
     Ok(())

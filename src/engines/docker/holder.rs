@@ -57,7 +57,7 @@ impl Held {
 }
 
 fn in_networks(ctx: &Context, networks: &[NetworkName]) -> Result<Vec<Held>> {
-    ctx.addresses(|addresses| {
+    ctx.records.addresses(|addresses| {
         let mut held = Vec::new();
         for name in networks {
             held.extend(addresses.noted(name).filter_map(|(ip, note)| {

@@ -90,11 +90,11 @@ pub fn keep(ctx: &Context, socket: &Path, name: &NetworkName) -> Result<Option<S
     let Some(there) = engine.docker_networks(Some(name), &ctx.interrupt)? else {
         return Ok(None);
     };
-    let wanted = ctx.registry()?.network_record(name)?.and_then(to_keep);
-    if ctx.silence().is_some() {
+    let Some(registry) = ctx.records.current()? else {
         // The drivers need the store itself. Its return starts a full pass.
         return Ok(None);
-    }
+    };
+    let wanted = registry.network_record(name)?.and_then(to_keep);
     let (kept, others): (Vec<_>, Vec<_>) = there.into_iter().partition(is_kept);
     for found in &kept {
         if is_current(ctx, found, wanted.as_ref())? {

@@ -30,10 +30,10 @@ use serde_json::{Value, json};
 
 use super::one_line;
 use crate::error::{Context as _, Kind, Result};
-use crate::ops::Context;
 use crate::ops::context::Settings;
 use crate::ops::dns::sandbox::Sandboxes;
-use crate::ops::records::silence;
+use crate::ops::records::BOOT_TIMEOUT;
+use crate::ops::{Context, Purpose};
 use crate::spec::{NetworkName, shown};
 use crate::sys::signal::Interrupt;
 
@@ -160,13 +160,13 @@ impl Driver {
     /// Runs before the first call is answered.
     fn recover(&self) {
         // A failure is retried below, and by Docker's first request for an address.
-        let _ = self.on_records(|ctx| {
-            ctx.patience = Some(silence::AT_BOOT);
-            self.boot.keep_addresses(ctx)
-        });
-        let ctx = self.settings.context(Interrupt::default());
+        let at_boot = Purpose::restore_within(BOOT_TIMEOUT);
+        let _ = self.open(at_boot, |ctx| self.boot.keep_addresses(ctx));
+        let ctx = self.settings.context(Purpose::Claim, Interrupt::default());
         // A shared store may be unreachable, and Docker's calls must not wait for it.
-        if ctx.is_ok_and(|ctx| ctx.is_remote()) || self.clean_up(&Cleanup::Recovery).is_err() {
+        if ctx.is_ok_and(|ctx| ctx.records.is_shared())
+            || self.clean_up(&Cleanup::Recovery).is_err()
+        {
             (self.queue)(Cleanup::Recovery);
         }
     }
@@ -197,11 +197,11 @@ impl Driver {
         }
     }
 
-    /// Does work that needs the store itself, and keeps the copy current.
-    fn on_store<T>(&self, work: impl FnOnce(&mut Context) -> Result<T>) -> Result<T> {
-        let mut ctx = self.settings.context(Interrupt::default())?;
-        let answer = work(&mut ctx);
-        ctx.keep_copy(&answer);
+    /// Does the work of one call, and keeps the local copy current.
+    fn open<T>(&self, purpose: Purpose, work: impl FnOnce(&Context) -> Result<T>) -> Result<T> {
+        let ctx = self.settings.context(purpose, Interrupt::default())?;
+        let answer = work(&ctx);
+        ctx.records.refresh_copy(&answer);
         for warning in ctx.warnings() {
             tracing::warn!(%warning, "for Docker");
         }
@@ -209,11 +209,13 @@ impl Driver {
     }
 
     /// Does work for a container, which the copy is enough for while a shared store is unreachable.
-    fn on_records<T>(&self, work: impl FnOnce(&mut Context) -> Result<T>) -> Result<T> {
-        self.on_store(|ctx| {
-            ctx.works_alone = true;
-            work(ctx)
-        })
+    fn on_records<T>(&self, work: impl FnOnce(&Context) -> Result<T>) -> Result<T> {
+        self.open(Purpose::RESTORE, work)
+    }
+
+    /// Does work that needs the store itself.
+    fn on_store<T>(&self, work: impl FnOnce(&Context) -> Result<T>) -> Result<T> {
+        self.open(Purpose::Claim, work)
     }
 }
 

@@ -8,11 +8,11 @@ use super::{Driver, parse_ip, pool, records};
 use crate::engines::bridge;
 use crate::engines::builtin::{self, Map};
 use crate::error::{Error, Kind, Result};
-use crate::ops::Context;
 use crate::ops::attachment::attach;
 use crate::ops::context::links;
 use crate::ops::host::tunnel::{self, choice};
 use crate::ops::ipam::{self, network};
+use crate::ops::{Context, Origin};
 use crate::registry::docker::DockerNetwork;
 use crate::registry::record::VERSION;
 use crate::spec::{
@@ -50,7 +50,7 @@ pub(super) fn parse_options(ctx: &Context, request: &NewNetwork) -> Result<Netwo
 }
 
 /// `CreateNetwork`: checks the options, and creates the bridge and the tunnel.
-pub(super) fn create(driver: &Driver, ctx: &mut Context, request: &NewNetwork) -> Result<()> {
+pub(super) fn create(driver: &Driver, ctx: &Context, request: &NewNetwork) -> Result<()> {
     let mut wanted = parse_options(ctx, request)?;
     let of_tunnel = || Some(format!("bridge:br{}", identity(wanted.ends.as_ref()?).2));
     let of_network = || Some(format!("bridge:{}", bridge::name_for(&request.id)?));
@@ -127,13 +127,10 @@ fn tunnel(ctx: &Context, ends: TunnelOptions, args: &AttachArgs) -> Result<Tunne
 }
 
 /// Plans a container's link, so that wrong options fail now and not at the first start.
-fn check(ctx: &mut Context, id: &str, args: AttachArgs) -> Result<()> {
+fn check(ctx: &Context, id: &str, args: AttachArgs) -> Result<()> {
     let called = records::called(id)?;
     let request = attach::request(ctx, called.target.clone(), args)?;
-    ctx.called = Some(called);
-    let planned = attach::dry_run(ctx, &request, None).map(drop);
-    ctx.called = None;
-    planned
+    attach::dry_run(&ctx.for_origin(Origin::Driver(called)), &request, None).map(drop)
 }
 
 /// Makes the bridge and the tunnel. The record names them first, so that a crash leaves no orphan.

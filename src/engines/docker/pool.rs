@@ -202,7 +202,9 @@ impl Pool {
     }
 
     fn first_free(&self, ctx: &Context, spec: &NetworkSpec) -> Result<IpAddr> {
-        let taken = ctx.addresses(|all| all.taken(&self.network).collect::<HashSet<_>>())?;
+        let taken = ctx
+            .records
+            .addresses(|all| all.taken(&self.network).collect::<HashSet<_>>())?;
         let is_free = |ip: &IpAddr| {
             let address = IpNetwork::new(*ip, self.subnet.prefix());
             address.is_ok_and(|address| check_host_address(address).is_ok())
@@ -291,10 +293,12 @@ pub fn set_bridge(
 
 /// Removes the networks that were registered for Docker and have no users or addresses left.
 pub fn remove_unused(ctx: &Context) -> Result<()> {
-    for (name, record) in ctx.registry()?.network_records()? {
-        // The copy does not show the addresses of other hosts.
-        let is_left = record.users == [LEFT] && ctx.silence().is_none();
-        if is_left && ctx.registry()?.drop_network(&name, &record)? {
+    // The copy does not show the addresses of other hosts.
+    let Some(registry) = ctx.records.current()? else {
+        return Ok(());
+    };
+    for (name, record) in registry.network_records()? {
+        if record.users == [LEFT] && registry.drop_network(&name, &record)? {
             setup::refresh(ctx);
         }
     }

@@ -3,9 +3,8 @@
 use std::net::IpAddr;
 
 use crate::error::{Error, Result};
-use crate::ops::Context;
-use crate::ops::context::origin::Called;
 use crate::ops::ipam::network::find;
+use crate::ops::{Context, DriverCall};
 use crate::registry::docker::DockerNetwork;
 use crate::registry::keys;
 use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
@@ -26,8 +25,8 @@ pub fn link_name(endpoint: &str) -> Result<IfName> {
 }
 
 /// Docker's call for an endpoint whose container is not known yet.
-pub fn called(endpoint: &str) -> Result<Called> {
-    Ok(Called {
+pub fn called(endpoint: &str) -> Result<DriverCall> {
+    Ok(DriverCall {
         target: Target::Container(format!("docker-{}", short(endpoint)?)),
         sandbox: None,
         network: EngineNetwork {
@@ -35,6 +34,7 @@ pub fn called(endpoint: &str) -> Result<Called> {
             container: endpoint.to_owned(),
             internal: false,
         },
+        binds_ports: false,
     })
 }
 

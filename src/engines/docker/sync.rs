@@ -110,9 +110,9 @@ impl Driver {
 
     /// Deletes an endpoint whose `DeleteEndpoint` never arrived.
     fn delete_missed(&self, ctx: &Context, id: &str) -> Result<()> {
-        let mut own = ctx.anew(ctx.interrupt.clone())?;
-        let deleted = endpoint::delete(self, &mut own, id);
-        own.keep_copy(&deleted);
+        let own = ctx.reopen(ctx.interrupt.clone());
+        let deleted = endpoint::delete(self, &own, id);
+        own.records.refresh_copy(&deleted);
         own.warnings().into_iter().for_each(|text| ctx.warn(text));
         deleted
     }

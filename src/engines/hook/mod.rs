@@ -12,7 +12,7 @@ use crate::ops::attachment::attach::Outcome;
 use crate::ops::context::{HostOptions, Warn};
 use crate::ops::dns::start::Listing;
 use crate::ops::setup::runtime::{HOOK_TIMEOUT, UNASKED};
-use crate::ops::{Context, dns};
+use crate::ops::{Context, Origin, Purpose, dns};
 use crate::resolve::Starting;
 use crate::resolve::starting::{CALLED_BY_ENGINES, LONGEST};
 use crate::spec::{NetworkName, Target, shown};
@@ -47,10 +47,10 @@ pub fn run(
         || !starting.devices.is_empty()
         || labels.as_ref().ok().is_none_or(Labels::ask_for_links);
     let done = labels.and_then(|labels| {
-        let mut ctx = host.context(interrupt)?;
-        ctx.engine = Some(starting.engine(ctx.engine.take()));
-        ctx.starting = Some(Rc::clone(&starting));
-        ctx.works_alone = true;
+        let mut settings = host.settings()?;
+        settings.engine = Some(starting.engine(settings.engine.take()));
+        let ctx = settings.context(Purpose::RESTORE, interrupt)?;
+        let ctx = ctx.for_origin(Origin::Hook(Rc::clone(&starting)));
         ctx.finish(&warn, |ctx| connect(ctx, &starting, &labels, network))
     });
     let Err(error) = done else { return done };

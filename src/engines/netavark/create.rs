@@ -13,10 +13,10 @@ use crate::engines::bridge;
 use crate::engines::builtin::{self, Map, first_of};
 use crate::engines::options::names_link;
 use crate::error::{Context as _, Error, Result};
-use crate::ops::Context;
 use crate::ops::attachment::engine_host;
 use crate::ops::context::{Warn, links};
 use crate::ops::ipam::network as networks;
+use crate::ops::{Context, Purpose};
 use crate::spec::{AttachArgs, IfName, LinkArg, NetworkName, overlap, shown};
 use crate::sys::route::{self, Route};
 use crate::sys::signal::Interrupt;
@@ -33,8 +33,8 @@ enum Link {
 }
 
 pub(super) fn run(mut network: Network, warn: Warn<'_>) -> Result<Value> {
-    let mut ctx = network.options()?.host.context(Interrupt::install()?)?;
-    ctx.works_alone = true;
+    let host = network.options()?.host;
+    let ctx = host.context(Purpose::RESTORE, Interrupt::install()?)?;
     ctx.finish(warn, |ctx| complete(ctx, &mut network))?;
     serde_json::to_value(&network).or_failed(|| "cannot write the network".into())
 }

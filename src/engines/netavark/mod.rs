@@ -21,8 +21,7 @@ use crate::error::{Context as _, Error, Result};
 use crate::ops::attachment::attach;
 use crate::ops::attachment::{engine_host, engine_network, multihomed, publish};
 use crate::ops::context::Warn;
-use crate::ops::context::origin::Called;
-use crate::ops::{Context, dns};
+use crate::ops::{Context, DriverCall, Origin, Purpose, dns};
 use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
 use crate::spec::{AttachOptions, Attachment, IfName, NetworkSpec, Target, shown};
 use crate::sys::boot::{self, Phase};
@@ -128,8 +127,8 @@ impl ForContainer {
 }
 
 impl Request {
-    fn called(&self, netns: &str) -> Result<Called> {
-        Ok(Called {
+    fn call(&self, netns: &str) -> Result<DriverCall> {
+        Ok(DriverCall {
             target: self.container_name.parse()?,
             sandbox: Some(netns.parse::<Target>()?),
             network: EngineNetwork {
@@ -137,17 +136,17 @@ impl Request {
                 container: self.container_id.clone(),
                 internal: self.network.internal,
             },
+            binds_ports: true,
         })
     }
 }
 
 fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
-    let called = request.called(netns)?;
-    let target = called.target.clone();
+    let call = request.call(netns)?;
+    let target = call.target.clone();
     let host = request.network.options()?.host;
-    let mut ctx = host.context(Interrupt::install()?)?;
-    (ctx.called, ctx.works_alone) = (Some(called), true);
-    ctx.finish(warn, |ctx| {
+    let ctx = host.context(Purpose::RESTORE, Interrupt::install()?)?;
+    ctx.for_origin(Origin::Driver(call)).finish(warn, |ctx| {
         if request.network_options.static_ips.iter().flatten().count() > 0 {
             request.network.learn_subnets(ctx)?;
         }
@@ -261,12 +260,13 @@ fn teardown(request: &Request, netns: &str, warn: Warn<'_>) -> Result<()> {
     if boot::phase() == Some(Phase::Stopping) {
         return Ok(());
     }
-    let called = request.called(netns)?;
+    let call = request.call(netns)?;
     let network = request.network.options()?;
-    let mut ctx = network.host.context(Interrupt::install()?)?;
-    let target = called.target.clone();
-    (ctx.called, ctx.works_alone) = (Some(called), true);
-    ctx.finish(warn, |ctx| {
+    let ctx = network
+        .host
+        .context(Purpose::RESTORE, Interrupt::install()?)?;
+    let target = call.target.clone();
+    ctx.for_origin(Origin::Driver(call)).finish(warn, |ctx| {
         engine_network::disconnect(ctx, &target, &request.network_options.interface_name)?;
         remove_bridge(ctx, &request.network);
         Ok(())

@@ -14,9 +14,9 @@ use std::path::Path;
 use serde::Serialize;
 
 use crate::error::{Error, Result};
-use crate::ops::Context;
 use crate::ops::context::HostOptions;
 use crate::ops::setup::Places;
+use crate::ops::{Context, Purpose};
 use crate::sys::ovsdb;
 use crate::sys::signal::Interrupt;
 
@@ -68,7 +68,7 @@ impl Check {
 pub fn examine(given: &HostOptions, root: &Path, interrupt: Interrupt) -> Result<Vec<Check>> {
     let (file, places) = (given.file()?, Places::below(root));
     let settings = given.over(&file.options).checked()?;
-    let ctx = &settings.context(interrupt)?.reading();
+    let ctx = &settings.context(Purpose::Read, interrupt)?;
     let mut all = host::capabilities();
     all.extend(kinds::examine());
     all.push(kinds::tenants());

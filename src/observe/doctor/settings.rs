@@ -57,7 +57,7 @@ fn default(ctx: &Context, key: &str) -> Option<String> {
     match key {
         "state-dir" => Some(ctx.state_dir.display().to_string()),
         "host-name" => Some(ctx.host.clone()),
-        "kv" if ctx.is_remote() => Some("this host's member".into()),
+        "kv" if ctx.records.is_shared() => Some("this host's member".into()),
         "kv" => Some(EMBEDDED.into()),
         _ => None,
     }

@@ -19,7 +19,7 @@ const NONE: u64 = 1 << 20;
 /// Checks that the store opens, is writable and has space to grow. Creates nothing.
 pub fn examine(ctx: &Context) -> Vec<Check> {
     let state_dir = &ctx.state_dir;
-    if let Err(error) = ctx.refuse_second_registry() {
+    if let Err(error) = ctx.records.refuse_second_registry() {
         return vec![Check::of_error("store", Status::Bad, &error)];
     }
     match shared(ctx) {
@@ -30,7 +30,7 @@ pub fn examine(ctx: &Context) -> Vec<Check> {
 
 /// Checks the shared store, if one is configured.
 fn shared(ctx: &Context) -> Option<Check> {
-    let remote = ctx.remote.as_ref()?;
+    let remote = ctx.records.remote()?;
     let urls = listed(&remote.access.endpoints);
     // A host of a fabric may read only netpipe's keys.
     let readable = ctx
@@ -42,7 +42,8 @@ fn shared(ctx: &Context) -> Option<Check> {
         ..RangeRequest::prefix(readable)
     };
     let answer = ctx
-        .reach(remote)
+        .records
+        .connect(remote)
         .and_then(|kv| kv.range(&all).map_err(Into::into));
     Some(match answer {
         Ok(found) => Check::new(

@@ -73,7 +73,11 @@ pub fn collect(ctx: &Context) -> Result<Graph> {
             node.addresses = given.map(|held| held.ip.to_string()).collect();
         }
     }
-    let hosts = ctx.is_remote().then(|| host_list::list(ctx)).transpose()?;
+    let hosts = ctx
+        .records
+        .is_shared()
+        .then(|| host_list::list(ctx))
+        .transpose()?;
     for (name, _) in hosts.iter().flatten().filter(|(_, agent)| agent.is_none()) {
         if let Some(node) = draft.node(NodeKind::Host, &format!("host:{name}")) {
             node.about = Some("no agent".into());

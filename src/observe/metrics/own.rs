@@ -96,10 +96,17 @@ fn networks(ctx: &Context, text: &mut Text) -> Result<()> {
     let mut all = Vec::new();
     let networks = network::list(ctx)?;
     // The copy has only this host's addresses.
-    if ctx.silence().is_some() && !ctx.cache.as_ref().is_some_and(|cache| cache.is_listed()) {
+    if ctx.records.is_offline()
+        && !ctx
+            .records
+            .config()
+            .cache
+            .as_ref()
+            .is_some_and(|cache| cache.is_listed())
+    {
         return Ok(());
     }
-    let taken: Vec<Vec<IpAddr>> = ctx.addresses(|all| {
+    let taken: Vec<Vec<IpAddr>> = ctx.records.addresses(|all| {
         let taken = networks.iter().map(|(name, _)| all.taken(name).collect());
         taken.collect()
     })?;
@@ -318,7 +325,7 @@ fn events(ctx: &Context, text: &mut Text) {
 }
 
 fn store(ctx: &Context, text: &mut Text) {
-    let is_up = ctx.registry().is_ok() && ctx.silence().is_none();
+    let is_up = ctx.registry().is_ok() && !ctx.records.is_offline();
     let name = "netpipe_store_up";
     text.gauge(
         name,

@@ -15,7 +15,7 @@ use crate::ops::Context;
 const NOTE: &str = "owners";
 
 fn store(ctx: &Context) -> String {
-    match &ctx.remote {
+    match ctx.records.remote() {
         Some(remote) => format!("{} {} {}", ctx.host, remote.members(), remote.prefix),
         None => ctx.host.clone(),
     }
@@ -33,10 +33,10 @@ pub(super) fn once(ctx: &Context) -> Result<()> {
 /// Adds the entries that this host's records lack. Repairs do so each time, since an earlier release
 /// may have been at work in between.
 pub fn run(ctx: &Context) -> Result<()> {
-    let registry = ctx.registry()?;
-    if ctx.reads_only || pretend::is_on() || ctx.silence().is_some() {
+    let writes = !ctx.records.purpose().is_read_only() && !pretend::is_on();
+    let Some(registry) = ctx.records.current()?.filter(|_| writes) else {
         return Ok(());
-    }
+    };
     let (note, store) = (ctx.state_dir.join(NOTE), store(ctx));
     let is_first = !fs::read_link(&note).is_ok_and(|noted| noted == Path::new(&store));
     registry.add_missing_entries(is_first)?;

@@ -250,7 +250,7 @@ pub(crate) fn leads_out(ctx: &Context, host: &mut NetlinkSocket, bridge: &Link) 
         };
         // Marks of older releases have no store id.
         let ours = StoreId::of_mark(alias).is_none_or(|store| store == own);
-        ours && (!tunnel::is_tunnels(alias) || ctx.knows_other_hosts())
+        ours && (!tunnel::is_tunnels(alias) || ctx.records.knows_other_hosts())
     };
     let leads_out = !ports.iter().all(is_known);
     let mut bridges = ctx.probes.bridges.borrow_mut();

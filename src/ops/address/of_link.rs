@@ -24,7 +24,9 @@ pub fn admit(
     }
     let mut host = ctx.host_netlink()?;
     let found = links::find(&mut host, &link.link)?;
-    found.iter().for_each(|found| ctx.names.learn(found));
+    found
+        .iter()
+        .for_each(|found| ctx.records.link_names.learn(found));
     let networks = ctx.registry()?.readable_networks()?;
     let spaces = spaces(ctx, &networks, Some(&link.segment()), None)?;
     let wanted = Wanted {

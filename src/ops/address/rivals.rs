@@ -19,7 +19,8 @@ pub(super) fn recorded(ctx: &Context, wanted: &Wanted<'_>) -> Result<Vec<Taken>>
     let mut all = Vec::new();
     for taken in registry.holders(places)? {
         match taken.of_host() {
-            Some(entry) if registry.is_left_over(&entry, !ctx.reads_only)? => {}
+            Some(entry)
+                if registry.is_left_over(&entry, !ctx.records.purpose().is_read_only())? => {}
             _ => all.push(taken),
         }
     }

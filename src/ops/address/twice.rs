@@ -71,7 +71,9 @@ fn of_host(ctx: &Context, records: &[&AttachmentRecord]) -> Result<Segments> {
     for name in names {
         found.extend(links::find(&mut netlink, name)?);
     }
-    found.iter().for_each(|link| ctx.names.learn(link));
+    found
+        .iter()
+        .for_each(|link| ctx.records.link_names.learn(link));
     let mut all = Segments::new();
     // `--no-probe` takes an address of the host on purpose, and `--no-register` any.
     let mut probed = BTreeSet::new();

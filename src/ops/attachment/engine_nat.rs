@@ -49,7 +49,7 @@ pub fn ensure(
         }
     }
     let Some(before) = before else {
-        if ctx.knows_other_hosts() {
+        if ctx.records.knows_other_hosts() {
             let why = format!("network `{name}` would get its gateway on every host of the store");
             return Err(Error::conflict(why).hint(format!(
                 "if that is meant: netpipe network add {name} --bridge {bridge} --nat --subnet SUBNET"
@@ -75,19 +75,22 @@ pub fn ensure(
 
 /// Removes those without an address or another user.
 pub fn sweep(ctx: &Context) -> Result<()> {
-    let mut own = ctx.registry()?.each_network()?;
+    // The copy of a shared store does not show the addresses of other hosts.
+    let Some(registry) = ctx.records.current()? else {
+        return Ok(());
+    };
+    let mut own = registry.each_network()?;
     own.retain(|(_, record)| {
         record
             .as_ref()
             .is_ok_and(|it| it.users == [NetworkRecord::CNI])
     });
-    // The copy of a shared store does not show the addresses of other hosts.
-    if own.is_empty() || ctx.silence().is_some() {
+    if own.is_empty() {
         return Ok(());
     }
     let _lock = lock(ctx)?;
     for (name, _) in own {
-        if ctx.registry()?.taken(Some(&name))?.is_empty() {
+        if registry.taken(Some(&name))?.is_empty() {
             network::del(ctx, &name)?;
         }
     }

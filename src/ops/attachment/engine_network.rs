@@ -1,7 +1,5 @@
 //! Connects containers to an engine's networks and disconnects them, on the engine's call.
 
-use std::time::Duration;
-
 use ipnetwork::IpNetwork;
 
 use super::attach::{self, Outcome};
@@ -9,11 +7,10 @@ use super::detach::{self, Which};
 use super::inspect::drift::Drift;
 use super::{check, inspect};
 use crate::error::{Error, Kind, Result};
-use crate::ops::Context;
-use crate::ops::context::origin::Called;
 use crate::ops::context::undo::collected;
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::{self, TargetState};
+use crate::ops::{Context, DriverCall, Origin};
 use crate::plan::{Side, Step};
 use crate::registry::keys;
 use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName, Owner, decode};
@@ -118,25 +115,23 @@ pub fn connect(ctx: &Context, request: &Attachment) -> Result<Outcome> {
 /// the only ones that it can get until the store answers.
 fn disconnected(ctx: &Context, owner: &Owner) -> Result<Option<AttachmentRecord>> {
     let key = keys::attachment(owner);
-    let value = ctx.before_silence(&key)?.remove(&key);
+    let value = ctx.records.before_outage(&key)?.remove(&key);
     value.map(|value| decode(&key, &value)).transpose()
 }
 
 /// Whether a record belongs to the call's container.
 fn is_called(ctx: &Context, record: &AttachmentRecord) -> bool {
-    let called = ctx.called.as_ref().map(|called| &called.network);
+    let called = ctx.origin.network();
     let own = record.engine_network.as_ref();
     called.is_some_and(|called| own.is_some_and(|own| own.container == called.container))
 }
 
 /// The record of the call's container under its previous name.
 fn renamed(ctx: &Context, ifname: &IfName) -> Result<Option<AttachmentRecord>> {
-    let Some(called) = &ctx.called else {
+    let Some(network) = ctx.origin.network() else {
         return Ok(None);
     };
-    let naming = ctx
-        .registry()?
-        .attachments_naming(&[&called.network.container])?;
+    let naming = ctx.registry()?.attachments_naming(&[&network.container])?;
     let is_it =
         |record: &AttachmentRecord| record.owner.ifname == *ifname && is_called(ctx, record);
     Ok(naming.into_iter().find(is_it))
@@ -234,7 +229,7 @@ fn with_addresses_of(
 ) -> Result<Outcome> {
     let mut request = request.clone();
     let network = |own: &EngineNetwork| own.name.clone();
-    let called = ctx.called.as_ref().map(|called| network(&called.network));
+    let called = ctx.origin.network().map(network);
     let is_same =
         before.link == request.link.name && before.engine_network.as_ref().map(network) == called;
     let had = |address: &StaticAddress| before.addresses.contains(&address.ip);
@@ -273,30 +268,17 @@ pub fn disconnect(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()>
 /// Detaches a container under the name in its record.
 fn remove(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let Owner { target, ifname, .. } = &record.owner;
-    let which = Which::Named(ifname.clone());
-    let Some(called) = ctx
-        .called
-        .as_ref()
-        .filter(|called| called.target != *target)
-    else {
-        let _lock = ctx.lock_target(target)?;
-        return unchanged(ctx, record).and_then(|()| detach::detach(ctx, target, &which).map(drop));
+    let ctx = &match ctx.origin.call().filter(|call| call.target != *target) {
+        Some(call) => ctx.for_origin(Origin::Driver(DriverCall {
+            target: target.clone(),
+            sandbox: record.sandbox.clone(),
+            ..call.clone()
+        })),
+        None => ctx.clone(),
     };
-    let mut there = ctx.anew(ctx.interrupt.clone())?;
-    if ctx.silence().is_some() {
-        there.patience = Some(Duration::ZERO);
-    }
-    there.called = Some(Called {
-        target: target.clone(),
-        sandbox: record.sandbox.clone(),
-        network: called.network.clone(),
-    });
-    let _lock = there.lock_target(target)?;
-    unchanged(&there, record)?;
-    let done = detach::detach(&there, target, &which);
-    there.keep_copy(&done);
-    there.warnings().into_iter().for_each(|text| ctx.warn(text));
-    done.map(drop)
+    let _lock = ctx.lock_target(target)?;
+    unchanged(ctx, record)?;
+    detach::detach(ctx, target, &Which::Named(ifname.clone())).map(drop)
 }
 
 /// Fails if another process has given the name to another container meanwhile.
@@ -342,7 +324,7 @@ pub fn verify(
 /// Disconnects a network's containers that its engine no longer has. One failure does not stop the
 /// others.
 pub fn collect(
-    ctx: &mut Context,
+    ctx: &Context,
     network: &EngineNetworkName,
     is_valid: impl Fn(&EngineNetwork, &IfName) -> bool,
 ) -> Result<()> {
@@ -356,11 +338,12 @@ pub fn collect(
         if own.name != *network || is_valid(own, ifname) {
             continue;
         }
-        ctx.called = Some(Called {
+        let ctx = &ctx.for_origin(Origin::Driver(DriverCall {
             target: target.clone(),
             sandbox: Some(sandbox.clone()),
             network: own.clone(),
-        });
+            binds_ports: false,
+        }));
         errors.extend(disconnect(ctx, target, ifname).err());
     }
     match errors.is_empty() {

@@ -9,7 +9,7 @@ use crate::error::{Error, Result};
 use crate::ops::context::undo::run_or_undo;
 use crate::ops::{Context, firewall, router};
 use crate::plan::Step;
-use crate::registry::record::{AttachmentRecord, EngineNetworkName, Owner};
+use crate::registry::record::{AttachmentRecord, Owner};
 use crate::spec::{BridgeFlag, IfName, LinkKind, NetworkSpec, Protocol, Publish, Target};
 use crate::sys::lock::Lock;
 use crate::sys::{listeners, way};
@@ -74,7 +74,7 @@ pub fn left_for(
     if ports.is_empty() {
         return Ok(ports);
     }
-    let container = ctx.called.as_ref().map(|called| &called.network.container);
+    let container = ctx.origin.network().map(|network| &network.container);
     for record in ctx.registry()?.of_target(target)? {
         let own = record.engine_network.as_ref().map(|own| &own.container);
         if own == container && record.owner.ifname != *ifname {
@@ -163,12 +163,7 @@ pub fn refuse_held<'r>(
 
 /// Refuses ports that a socket of the host has, and addresses that the host lacks.
 pub fn refuse_hosts(ctx: &Context, ports: &[Publish]) -> Result<()> {
-    // Podman, nerdctl and CRI-O bind the ports themselves before they call, to keep them from others.
-    let caller = ctx.called.as_ref().map(|called| &called.network.name);
-    let is_bound = matches!(
-        caller,
-        Some(EngineNetworkName::Podman(_) | EngineNetworkName::Cni(_))
-    );
+    let is_bound = ctx.origin.call().is_some_and(|call| call.binds_ports);
     let mut host = ctx.host_netlink()?;
     for one in ports {
         if let Some(ip) = one
@@ -306,7 +301,7 @@ pub fn set(
 /// Withdraws the ports of attachments whose records were removed or put back. A signal does not stop it.
 pub(super) fn withdraw(ctx: &Context, records: &[&AttachmentRecord]) -> Result<()> {
     if records.iter().copied().any(crate::router::has_elements) {
-        router::converge(&ctx.uninterruptible()?, router::Scope::Attachments(records))?;
+        router::converge(&ctx.uninterruptible(), router::Scope::Attachments(records))?;
     }
     Ok(())
 }

@@ -217,7 +217,7 @@ impl Stray {
     /// is not touched. Returns the record.
     pub fn adopt(&self, ctx: &Context) -> Result<AttachmentRecord> {
         let boot = ctx.boot_id()?;
-        let remembered = ctx.remembered().into_iter();
+        let remembered = ctx.records.journal_records().into_iter();
         let remembered = remembered.filter(|(key, _)| keys::parse_attachment(key).is_some());
         let mut remembered = remembered.filter_map(|(key, value)| found::read(&key, &value).ok());
         let record = match remembered.find(|one| one.mark() == self.mark && one.boot_id == boot) {

@@ -77,7 +77,7 @@ pub fn down(ctx: &Context, project: &ComposeName, service: &ComposeName) -> Resu
         // The last point at which a signal cancels the command.
         ctx.interrupt.check()?;
         let leaving = down::leaving(ctx, &record)?;
-        down::down(&ctx.uninterruptible()?, &leaving)
+        down::down(&ctx.uninterruptible(), &leaving)
     })
 }
 
@@ -116,7 +116,7 @@ pub fn list(ctx: &Context) -> Result<Vec<ComposeRecord>> {
 pub(super) fn remove_unused(ctx: &Context) -> Result<()> {
     for record in ctx.registry()?.each_compose()?.into_iter().flatten() {
         if record.leaving {
-            prune(&ctx.uninterruptible()?, &record)?;
+            prune(&ctx.uninterruptible(), &record)?;
         }
     }
     Ok(())
@@ -133,7 +133,7 @@ pub fn prune(ctx: &Context, seen: &ComposeRecord) -> Result<bool> {
         return Ok(false);
     }
     let left = down::leaving(ctx, &record)?;
-    Ok(down::down(&ctx.uninterruptible()?, &left)?.stays.is_empty())
+    Ok(down::down(&ctx.uninterruptible(), &left)?.stays.is_empty())
 }
 
 fn take_lock(ctx: &Context) -> Result<Lock> {

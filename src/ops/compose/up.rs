@@ -80,7 +80,7 @@ pub(super) fn up(
 /// Removes the leftovers of a service that had other options.
 fn remove_rest(ctx: &Context, old: &ComposeRecord) -> Result<()> {
     let leaving = down::leaving(ctx, old)?;
-    let outcome = down::down(&ctx.uninterruptible()?, &leaving)?;
+    let outcome = down::down(&ctx.uninterruptible(), &leaving)?;
     match outcome.stays.first() {
         None => Ok(()),
         Some(stays) => Err(Error::conflict(format!(
@@ -335,7 +335,7 @@ impl Work<'_> {
     /// keeps its objects, since it still requests them.
     fn roll_back(&self, before: Option<&ComposeRecord>, error: Error) -> Error {
         let undo = || {
-            let ctx = self.ctx.uninterruptible()?;
+            let ctx = self.ctx.uninterruptible();
             let registry = ctx.registry()?;
             let mut leaving = self.outcome.record.clone();
             if let Some(before) = before {

@@ -47,13 +47,13 @@ impl Context {
     /// given. An alternative name is kept if an earlier release recorded attachments under it. An
     /// unknown name is returned unchanged.
     pub fn link_name(&self, name: &IfName) -> Result<IfName> {
-        if self.names.is_kernels(name) {
+        if self.records.link_names.is_kernels(name) {
             return Ok(name.clone());
         }
         let Some(link) = find(&mut self.host_netlink()?, name)? else {
             return Ok(name.clone());
         };
-        self.names.learn(&link);
+        self.records.link_names.learn(&link);
         match link.name.parse() {
             Ok(own) if own != *name && !self.registry()?.link_is_used(name)? => Ok(own),
             _ => Ok(name.clone()),
@@ -63,7 +63,7 @@ impl Context {
     /// Whether attachments use a link under any of its names.
     pub(crate) fn is_link_used(&self, name: &IfName) -> Result<bool> {
         self.link_name(name)?;
-        for name in self.names.all_of(name) {
+        for name in self.records.link_names.all_of(name) {
             if self.registry()?.link_is_used(&name)? {
                 return Ok(true);
             }

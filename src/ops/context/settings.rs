@@ -6,17 +6,18 @@ use std::sync::Arc;
 use super::settings_file::{self, SettingsFile};
 use super::{Context, HostOptions};
 use crate::error::Result;
-use crate::ops::records::host_name;
 use crate::ops::records::membership::{File, Membership};
 use crate::ops::records::remote::Remote;
+use crate::ops::records::{self, Purpose, Records, StoreConfig};
 use crate::registry::cache::RecordCache;
 use crate::registry::keys;
 use crate::spec::OvsdbRemote;
 use crate::sys::signal::Interrupt;
+use crate::sys::{boot, netns};
 use netpipe_store::Location;
 
 /// The global options, checked. Servers keep them, and make a context for each piece of work.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Settings {
     pub state_dir: PathBuf,
     pub engine: Option<String>,
@@ -60,8 +61,8 @@ impl HostOptions {
         self.completed()?.checked()
     }
 
-    pub fn context(&self, interrupt: Interrupt) -> Result<Context> {
-        self.settings()?.context(interrupt)
+    pub fn context(&self, purpose: Purpose, interrupt: Interrupt) -> Result<Context> {
+        self.settings()?.context(purpose, interrupt)
     }
 
     /// The settings of these options alone, and of the fabric that their state directory is in.
@@ -121,8 +122,8 @@ impl Settings {
         if let Some(cache) = &self.cache {
             return Ok(cache.clone());
         }
-        let ctx = self.context(Interrupt::default())?;
-        ctx.refuse_second_registry()?;
+        let ctx = self.context(Purpose::Read, Interrupt::default())?;
+        ctx.records.refuse_second_registry()?;
         let host = ctx.host;
         let (state_dir, mark) = (self.state_dir.clone(), keys::mark(&host));
         let location = match self.remote.clone() {
@@ -137,23 +138,28 @@ impl Settings {
         Ok(self.cache.insert(cache).clone())
     }
 
-    /// A context with nothing opened yet.
-    pub fn context(&self, interrupt: Interrupt) -> Result<Context> {
-        let state_dir = self.state_dir.clone();
-        // In a shared store, a host always uses its current name.
-        let is_own = self.remote.is_none() && self.host_name.is_none();
-        let (host, is_certain) = match is_own {
-            true => host_name::of_own_store(&state_dir).map(|(name, is)| (Some(name), is))?,
-            false => (self.host_name.clone(), false),
+    /// The context for one request. It connects to the store on first use.
+    pub fn context(&self, purpose: Purpose, interrupt: Interrupt) -> Result<Context> {
+        let (host, saves_host_name) = match (&self.host_name, &self.remote) {
+            (Some(given), _) => (given.clone(), false),
+            // In a shared store, a host always uses its current name.
+            (None, Some(_)) => (boot::host()?, false),
+            (None, None) => records::host_name(&self.state_dir)?,
         };
-        let mut ctx = Context::new(state_dir, host, self.engine.clone(), interrupt)?;
-        ctx.notes_host = is_certain;
-        ctx.membership.clone_from(&self.membership);
-        ctx.is_embedded = self.is_embedded;
-        ctx.ovs_db.clone_from(&self.ovs_db);
-        let of_host = || Remote::of_host(&self.state_dir);
-        ctx.remote = self.remote.clone().or_else(of_host);
-        ctx.cache.clone_from(&self.cache);
-        Ok(ctx)
+        let own_member = || Remote::of_host(&self.state_dir);
+        let config = StoreConfig {
+            state_dir: self.state_dir.clone(),
+            host,
+            host_cookie: interrupt
+                .stream()
+                .map_or_else(netns::cookie_here, netns::cookie_of),
+            remote: self.remote.clone().or_else(own_member),
+            in_fabric: self.membership.is_some(),
+            is_embedded: self.is_embedded,
+            saves_host_name,
+            cache: self.cache.clone(),
+        };
+        let records = Records::open(config, purpose);
+        Ok(Context::new(self, records, interrupt))
     }
 }

@@ -10,8 +10,6 @@ use serde::Serialize;
 
 use super::index::{Edit, Index};
 use super::sandbox::{Sandbox, Sandboxes, Started};
-use crate::error::Result;
-use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, NetworkName, NetworkSpec, Target, TenantName};
 
@@ -120,16 +118,6 @@ fn is_in(network: &NetworkSpec, address: IpAddr) -> bool {
 }
 
 impl Names {
-    /// Reads the names of the networks without a tenant.
-    pub fn read(ctx: &Context) -> Result<Self> {
-        let mut names = Self::default();
-        let all = ctx.registry()?.everything()?.attachments.records;
-        for record in all.iter().filter(|record| record.tenant.is_none()) {
-            names.edit(Edit::Add, record, &ctx.host);
-        }
-        Ok(names)
-    }
-
     pub(super) fn of_tenant(tenant: TenantName) -> Self {
         Self {
             tenant: Some(tenant),

@@ -90,7 +90,7 @@ pub fn attached(ctx: &Context) -> Vec<String> {
 }
 
 pub fn hosts(ctx: &Context) -> Vec<String> {
-    let found = ctx.kv().and_then(host::names);
+    let found = ctx.records.kv().and_then(host::names);
     sorted(found.into_iter().flatten().collect())
 }
 

@@ -2,15 +2,17 @@
 
 use super::spelling;
 use crate::error::{Error, Kind};
-use crate::ops::Context;
 use crate::ops::context::links;
+use crate::ops::{Context, Origin};
 use crate::resolve::{Engine, endpoint};
 use crate::spec::{Attachment, IfName, LinkSpec, Target, VlanId, is_ovs_name};
 use crate::sys::netlink::NetlinkSocket;
 
 /// The typed command line with another target and link.
 fn line(ctx: &Context, request: &Attachment, target: &str, link: &str) -> String {
-    if let Some(typed) = ctx.typed.get().and_then(|typed| typed()) {
+    if let Origin::Typed(find) = ctx.origin
+        && let Some(typed) = find()
+    {
         return typed.with(&[(0, target), (1, link)]);
     }
     let addresses = request.addresses.iter();

@@ -54,7 +54,7 @@ impl<'a> Request<'a> {
         let own = Segment::of_network(name, Some(spec));
         let mut spaces = address::spaces(ctx, &networks, own.as_ref(), Some(name))?;
         if let Some(link) = &near {
-            ctx.names.learn(link);
+            ctx.records.link_names.learn(link);
             let segment = link.name.parse().ok().map(|name| Segment::new(&name, None));
             spaces.extend(address::spaces(ctx, &networks, segment.as_ref(), None)?);
             spaces.sort_unstable();

@@ -63,7 +63,10 @@ pub fn take(
 
 /// The addresses that a holder gave back while the shared store is silent, which still has them as its.
 fn given_back(ctx: &Context, name: &NetworkName, note: &str) -> Result<Vec<IpAddr>> {
-    let before = ctx.before_silence(&keys::addresses(name))?.into_iter();
+    let before = ctx
+        .records
+        .before_outage(&keys::addresses(name))?
+        .into_iter();
     let own = before.filter_map(|(key, value)| {
         let held: AddressRecord = decode(&key, &value).ok()?;
         let (_, ip) = keys::parse_address(&key)?;

@@ -44,7 +44,7 @@ pub(crate) fn add_for(
         segment: None,
         users: users.iter().map(ToString::to_string).collect(),
         kept_off: Vec::new(),
-        topology: ctx.topology().cloned(),
+        topology: ctx.origin.topology().cloned(),
     };
     let admit = |spec: &NetworkSpec| admit_unused(ctx, name, spec);
     let (known, spec) = match register::put(ctx, (name, &request), (None, &record), admit)? {
@@ -92,7 +92,7 @@ fn added(ctx: &Context, name: &NetworkName, spec: &NetworkSpec, by_user: bool) {
     }
     firewall::warn_of_network(ctx, name, spec);
     let is_joined = spec.tenant.is_some() && ctx.overlay().is_some();
-    if spec.is_served() && !is_joined && ctx.knows_other_hosts() {
+    if spec.is_served() && !is_joined && ctx.records.knows_other_hosts() {
         ctx.warn(format!(
             "each host of the store has its own gateway of `{name}`, which does not lead to the containers of the others"
         ));

@@ -33,7 +33,7 @@ pub(super) fn put(
     let registry = ctx.registry()?;
     for _ in 0..TRIES {
         let (revision, all) = registry.networks_now()?;
-        let spec = served::complete_among(ctx, name, request.clone(), &all)?;
+        let spec = served::complete(ctx, name, request.clone(), &all)?;
         let known = registry.network_record(name)?;
         match known {
             _ if known.as_ref() == before => {}
@@ -113,8 +113,8 @@ fn follow_or_undo(ctx: &Context, old: &[Named], new: &[Named]) -> Result<()> {
     let Err(error) = fault::point("the record").and_then(|()| follow(ctx, old, new)) else {
         return Ok(());
     };
-    let undone = ctx.uninterruptible().and_then(|ctx| {
-        let registry = ctx.registry()?;
+    let ctx = ctx.uninterruptible();
+    let undone = ctx.registry().and_then(|registry| {
         match old.is_empty() {
             true => registry.del_networks(&new.iter().map(|(name, _)| name).collect::<Vec<_>>())?,
             false => old.iter().try_for_each(|one| put_back(&ctx, one))?,

@@ -20,18 +20,9 @@ use crate::sys::{link, ovsdb};
 /// Shorter prefixes stand for "everything else", as those of a VPN do.
 const LEAST_PREFIX: u8 = 8;
 
-/// The network that a request comes to. One that is registered supplies what the request leaves open, so the
-/// same request gives the same network. Changes nothing.
-pub fn complete(ctx: &Context, name: &NetworkName, request: NetworkRequest) -> Result<NetworkSpec> {
-    let all = ctx.registry()?.each_network()?.into_iter();
-    let all: Vec<_> = all
-        .filter_map(|(name, record)| Some((name, record.ok()?)))
-        .collect();
-    complete_among(ctx, name, request, &all)
-}
-
-/// The same beside these networks.
-pub fn complete_among(
+/// Resolves a request to a network, given all registered networks. A registered network of that name
+/// supplies what the request leaves open, so the same request gives the same network. Changes nothing.
+pub fn complete(
     ctx: &Context,
     name: &NetworkName,
     request: NetworkRequest,
@@ -110,7 +101,10 @@ pub fn complete_among(
 
 /// The subnets that the other hosts of a fabric are in.
 fn of_other_hosts(ctx: &Context) -> Result<Vec<IpNetwork>> {
-    let hosts = ctx.overlay().map(|_| Hosts::read(ctx.kv()?)).transpose()?;
+    let hosts = ctx
+        .overlay()
+        .map(|_| Hosts::read(ctx.records.kv()?))
+        .transpose()?;
     let all = hosts.unwrap_or_default().0.into_values();
     Ok(all.flat_map(|(_, vtep)| vtep.subnets).collect())
 }

@@ -67,7 +67,7 @@ impl Freed<'_> {
         if all.is_empty() {
             return Ok(());
         }
-        let ctx = self.ctx.uninterruptible()?;
+        let ctx = self.ctx.uninterruptible();
         let registry = ctx.registry()?;
         for (name, ip, note) in all {
             // The network may not have come back.

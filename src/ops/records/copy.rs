@@ -1,9 +1,9 @@
 //! A local copy of this host's records in a shared store, for when that is unreachable: at boot,
 //! before the network or the members are up.
 //!
-//! The copy is an embedded store in the state directory. [`StandIn`](super::offline::StandIn) works on it, and saves the
-//! previous value of each record that it changes. Once the shared store answers, these changes are
-//! replayed there, each only if the record still has that previous value.
+//! The copy is an embedded store in the state directory. During an outage [`super::offline`] works on
+//! it, and saves the previous value of each record that it changes. Once the shared store answers,
+//! these changes are replayed there, each only if the record still has that previous value.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::membership::{File, Membership, remove_all};
-use super::offline::{NOTES, locked, note};
+use super::offline::{PREVIOUS, lock_copy, previous_entry};
+use super::{Records, Remote, StoreConfig};
 use crate::error::{Context as _, Result};
-use crate::ops::{Context, Remote};
 use crate::registry::keys;
 use crate::registry::own::{self, Pairs, Update};
 use crate::registry::record::encode;
@@ -30,7 +30,7 @@ const DIRECTORY: &str = "copy";
 const SOURCE: &[u8] = b"source";
 
 /// The maximum number of changes per transaction, leaving room for the client's own operations.
-const MOST: usize = MAX_TXN_OPS - 2;
+const MAX_CHANGES: usize = MAX_TXN_OPS - 2;
 
 /// The store that the copy mirrors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,7 +62,7 @@ struct Changed {
 }
 
 impl Changed {
-    fn as_noted(&self) -> Compare {
+    fn is_unchanged_in_store(&self) -> Compare {
         match &self.before {
             Some(value) => Compare::value(self.key.clone(), value.clone()),
             None => Compare::missing(self.key.clone()),
@@ -83,33 +83,33 @@ pub(super) struct HostCopy {
     directory: PathBuf,
     source: Source,
     /// Whether the store is that of a fabric, which the host may leave while this process runs.
-    of_fabric: bool,
+    in_fabric: bool,
 }
 
 impl HostCopy {
-    pub(super) fn new(ctx: &Context, remote: &Remote) -> Self {
+    pub(super) fn new(config: &StoreConfig, remote: &Remote) -> Self {
         let members = remote.access.endpoints.iter().map(ToString::to_string);
         Self {
-            state_dir: ctx.state_dir.clone(),
-            directory: ctx.state_dir.join(DIRECTORY),
-            of_fabric: ctx.membership.is_some(),
+            state_dir: config.state_dir.clone(),
+            directory: config.state_dir.join(DIRECTORY),
+            in_fabric: config.in_fabric,
             source: Source {
                 members: members.collect(),
                 prefix: remote.prefix.clone(),
-                host: ctx.host.clone(),
+                host: config.host.clone(),
                 revision: 0,
                 position: 0,
             },
         }
     }
 
-    /// The same for a refresh after the host's change of that revision.
+    /// Sets the position that a refresh records: the revision of the host's last change.
     pub(super) fn at(mut self, position: Revision) -> Self {
         self.source.position = position;
         self
     }
 
-    /// The copy as it is, if it is one of this store, and the revision that it is of.
+    /// Opens the copy if it belongs to this store, with the revision of its last refresh.
     pub(super) fn open(&self) -> Result<Option<(LocalKv, Revision)>> {
         if !self.directory.join(FILE_NAME).exists() {
             return Ok(None);
@@ -119,7 +119,7 @@ impl HostCopy {
         Ok(own.map(|source| (kv, source.revision)))
     }
 
-    pub(super) fn whole(&self) -> Option<Copied> {
+    pub(super) fn read_all(&self) -> Option<Copied> {
         let (kv, revision) = self.open().ok()??;
         let position = source(&kv).ok()??.position;
         let all = kv.prefix(b"/").ok()?.into_iter();
@@ -127,23 +127,28 @@ impl HostCopy {
             pairs: all.map(|pair| (pair.key, pair.value)).collect(),
             revision,
             position,
-            has_notes: has_notes(&kv),
+            has_offline_changes: has_offline_changes(&kv),
         })
     }
 
     /// Replays the offline changes to the shared store. Returns the number of conflicts, or none if
     /// there was nothing to replay.
-    pub(super) fn bring(&self, shared: &dyn Kv) -> Result<Option<usize>> {
-        let Some((kv, _)) = self.open()?.filter(|(kv, _)| has_notes(kv)) else {
+    pub(super) fn replay(&self, shared: &dyn Kv) -> Result<Option<usize>> {
+        let Some((kv, _)) = self.open()?.filter(|(kv, _)| has_offline_changes(kv)) else {
             return Ok(None);
         };
-        let _lock = locked(&self.state_dir)?;
+        let _lock = lock_copy(&self.state_dir)?;
         let mut refused = 0;
-        for changes in changes(&kv)?.values().flat_map(|all| all.chunks(MOST)) {
-            if !bring_together(shared, changes)? {
+        for changes in changes(&kv)?
+            .values()
+            .flat_map(|all| all.chunks(MAX_CHANGES))
+        {
+            if !replay_together(shared, changes)? {
                 refused += 1;
             }
-            let notes = changes.iter().map(|one| Op::delete(note(&one.key, None).0));
+            let notes = changes
+                .iter()
+                .map(|change| Op::delete(previous_entry(&change.key, None).0));
             kv.txn_later(&Txn::all(notes))?;
         }
         Ok(Some(refused))
@@ -152,7 +157,7 @@ impl HostCopy {
     /// The records in the copy. The copy is deleted if it is unreadable, such as one of another
     /// release, or if it belongs to another host or store, where its changes could never be
     /// replayed.
-    fn all_or_none(&self, kv: &LocalKv) -> Result<Vec<KeyValue>> {
+    fn read_or_discard(&self, kv: &LocalKv) -> Result<Vec<KeyValue>> {
         let is_own =
             source(kv).is_ok_and(|source| source.is_none_or(|source| source.is_same(&self.source)));
         if is_own && let Ok(all) = kv.prefix(b"/") {
@@ -166,10 +171,10 @@ impl HostCopy {
 
     /// Updates the copy from the shared store, incrementally if possible.
     pub(super) fn refresh(&self, shared: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> Result<()> {
-        match self.update(shared, touched)? {
-            true => Ok(()),
-            false => self.renew(shared, touched),
+        if self.update(shared, touched)? {
+            return Ok(());
         }
+        self.renew(shared, touched)
     }
 
     /// Applies the changes since the last refresh; returns whether these were enough.
@@ -180,13 +185,13 @@ impl HostCopy {
         let Some(update) = Update::read(shared, &kv, &self.source.host, since, touched)? else {
             return Ok(false);
         };
-        let _lock = locked(&self.state_dir)?;
+        let _lock = lock_copy(&self.state_dir)?;
         let now = source(&kv).unwrap_or_default();
         let Some(now) = now.filter(|now| now.is_same(&self.source) && now.revision >= since) else {
             return Ok(false);
         };
         let is_late = now.revision != since && now.revision >= update.revision;
-        if has_notes(&kv) {
+        if has_offline_changes(&kv) {
             return Ok(true);
         }
         if is_late {
@@ -213,8 +218,8 @@ impl HostCopy {
         let mut addresses = touched.clone();
         addresses.extend(known.into_iter().map(|pair| pair.key));
         let (revision, wanted) = own::read(shared, &self.source.host, &addresses)?;
-        let _lock = locked(&self.state_dir)?;
-        let mut there = self.all_or_none(&kv)?;
+        let _lock = lock_copy(&self.state_dir)?;
+        let mut there = self.read_or_discard(&kv)?;
         // Another process may have copied a reservation since.
         there.retain(|KeyValue { key, .. }| {
             keys::parse_address(key).is_none()
@@ -223,7 +228,7 @@ impl HostCopy {
         });
         let now = source(&kv)?;
         let is_late = now != before && now.is_some_and(|now| now.revision >= revision);
-        match (has_notes(&kv), is_late) {
+        match (has_offline_changes(&kv), is_late) {
             (true, _) => Ok(()),
             (false, true) => self.write_addresses(&kv, shared, touched),
             (false, false) => self.write(&kv, difference(there, wanted), revision),
@@ -253,7 +258,7 @@ impl HostCopy {
 
     fn write(&self, kv: &LocalKv, mut ops: Vec<Op>, revision: Revision) -> Result<()> {
         // A copy without a setting that names its store would have all commands refuse to work.
-        if self.of_fabric && !File::Membership.path(&self.state_dir).exists() {
+        if self.in_fabric && !File::Membership.path(&self.state_dir).exists() {
             return Ok(());
         }
         let source = Source {
@@ -270,21 +275,21 @@ impl HostCopy {
     }
 }
 
-impl Context {
+impl Records {
     /// Ends the host's membership of a fabric, and removes the copy unless the settings name its store too.
     /// Writers of the copy take the same lock, so none makes it again.
     pub fn end_membership(&self) -> Result<()> {
-        let directory = self.state_dir.join(DIRECTORY);
-        let _lock = locked(&self.state_dir)?;
-        if self.remote.is_none() {
+        let directory = self.config.state_dir.join(DIRECTORY);
+        let _lock = lock_copy(&self.config.state_dir)?;
+        if self.config.remote.is_none() {
             remove_all(&directory)?;
         }
-        Membership::remove(&self.state_dir)
+        Membership::remove(&self.config.state_dir)
     }
 }
 
 /// The copy in a state directory, with the members of its store and the host's name there.
-pub(super) fn of(state_dir: &std::path::Path) -> Option<(LocalKv, Vec<String>, String)> {
+pub(super) fn find(state_dir: &std::path::Path) -> Option<(LocalKv, Vec<String>, String)> {
     let directory = state_dir.join(DIRECTORY);
     let kv = directory
         .exists()
@@ -293,12 +298,12 @@ pub(super) fn of(state_dir: &std::path::Path) -> Option<(LocalKv, Vec<String>, S
     Some((kv, source.members, source.host))
 }
 
-/// All of a copy.
+/// The complete contents of a copy.
 pub(super) struct Copied {
     pub pairs: Pairs,
     revision: Revision,
     pub position: Revision,
-    has_notes: bool,
+    has_offline_changes: bool,
 }
 
 impl Copied {
@@ -307,7 +312,7 @@ impl Copied {
     pub(super) fn over(mut self, mut journal: Pairs, position: Revision) -> Pairs {
         let networks = keys::networks();
         // Changes that were made without the store are replayed afterwards.
-        if self.revision < position || self.has_notes {
+        if self.revision < position || self.has_offline_changes {
             self.pairs.retain(|key, _| key.starts_with(&networks));
         }
         if self.position >= position {
@@ -331,15 +336,15 @@ fn source(kv: &LocalKv) -> Result<Option<Source>> {
 }
 
 /// Whether the copy has changes to replay. An unreadable copy has none.
-pub(super) fn has_notes(kv: &LocalKv) -> bool {
-    kv.prefix(NOTES).is_ok_and(|notes| !notes.is_empty())
+pub(super) fn has_offline_changes(kv: &LocalKv) -> bool {
+    kv.prefix(PREVIOUS).is_ok_and(|notes| !notes.is_empty())
 }
 
 /// The changes, grouped by the record that they belong to.
 fn changes(kv: &LocalKv) -> Result<BTreeMap<Vec<u8>, Vec<Changed>>> {
     let mut all: BTreeMap<_, Vec<Changed>> = BTreeMap::new();
-    for pair in kv.prefix(NOTES)? {
-        let key = pair.key[NOTES.len()..].to_vec();
+    for pair in kv.prefix(PREVIOUS)? {
+        let key = pair.key[PREVIOUS.len()..].to_vec();
         let before = pair.value.strip_prefix(b"=").map(<[u8]>::to_vec);
         let now = kv.get(&key)?.map(|pair| pair.value);
         let known = before.as_ref().or(now.as_ref());
@@ -351,33 +356,33 @@ fn changes(kv: &LocalKv) -> Result<BTreeMap<Vec<u8>, Vec<Changed>>> {
 }
 
 /// Applies changes to the shared store atomically. Returns whether it has them now.
-fn bring_together(shared: &dyn Kv, changes: &[Changed]) -> Result<bool> {
-    let real = || changes.iter().filter(|one| one.before != one.now);
+fn replay_together(shared: &dyn Kv, changes: &[Changed]) -> Result<bool> {
+    let real = || changes.iter().filter(|change| change.before != change.now);
     if real().next().is_none() {
         return Ok(true);
     }
-    let txn = Txn::when(real().map(Changed::as_noted));
+    let txn = Txn::when(real().map(Changed::is_unchanged_in_store));
     if shared.txn(&txn.then(real().map(Changed::op)))?.succeeded {
         return Ok(true);
     }
-    let mut are_there = true;
-    for one in real() {
-        are_there &= is_there(shared, one)?;
+    let mut are_replayed = true;
+    for change in real() {
+        are_replayed &= is_replayed(shared, change)?;
     }
-    Ok(are_there)
+    Ok(are_replayed)
 }
 
 /// Whether the shared store already has a change, because a process died after replaying it. If
 /// someone else changed the record, their change wins and only the other fields are merged: only
 /// this host knows the link's namespace and boot.
-fn is_there(shared: &dyn Kv, one: &Changed) -> Result<bool> {
-    let theirs = shared.get(&one.key)?;
-    if theirs.as_ref().map(|pair| &pair.value) == one.now.as_ref() {
+fn is_replayed(shared: &dyn Kv, change: &Changed) -> Result<bool> {
+    let theirs = shared.get(&change.key)?;
+    if theirs.as_ref().map(|pair| &pair.value) == change.now.as_ref() {
         return Ok(true);
     }
     // An address has one holder: two records of it cannot be merged.
-    if let Some(theirs) = theirs.filter(|_| keys::parse_address(&one.key).is_none())
-        && let Some(both) = merged(one, &theirs.value)
+    if let Some(theirs) = theirs.filter(|_| keys::parse_address(&change.key).is_none())
+        && let Some(both) = merged(change, &theirs.value)
     {
         let same = Compare::mod_revision(theirs.key.clone(), theirs.mod_revision);
         shared.txn(&Txn::when([same]).then([Op::put(theirs.key, both)]))?;
@@ -386,9 +391,9 @@ fn is_there(shared: &dyn Kv, one: &Changed) -> Result<bool> {
 }
 
 /// Their record with the fields that only this host changed; none if it was created or deleted.
-fn merged(one: &Changed, theirs: &[u8]) -> Option<Vec<u8>> {
+fn merged(change: &Changed, theirs: &[u8]) -> Option<Vec<u8>> {
     let read = |text: &[u8]| serde_json::from_slice::<Map<String, Value>>(text).ok();
-    let (before, now) = (read(one.before.as_ref()?)?, read(one.now.as_ref()?)?);
+    let (before, now) = (read(change.before.as_ref()?)?, read(change.now.as_ref()?)?);
     let mut both = read(theirs)?;
     for name in before.keys().chain(now.keys()) {
         let (old, new) = (before.get(name), now.get(name));
@@ -425,7 +430,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (state_dir, shared) = (directory.path(), directory.path().join("shared"));
         let shared = LocalKv::open(&shared).unwrap();
-        for of_fabric in [true, false] {
+        for in_fabric in [true, false] {
             let source = Source {
                 members: vec!["http://a:1".into()],
                 prefix: String::new(),
@@ -437,10 +442,10 @@ mod tests {
                 state_dir: state_dir.into(),
                 directory: state_dir.join(DIRECTORY),
                 source,
-                of_fabric,
+                in_fabric,
             };
             copy.renew(&shared, &BTreeSet::new()).unwrap();
-            assert_eq!(of(state_dir).is_none(), of_fabric);
+            assert_eq!(find(state_dir).is_none(), in_fabric);
         }
     }
 

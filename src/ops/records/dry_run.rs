@@ -6,9 +6,9 @@ use netpipe_store::{
 
 type Result<T> = std::result::Result<T, netpipe_store::KvError>;
 
-pub struct Unchanged(pub Box<dyn Kv>);
+pub struct DryRunStore(pub Box<dyn Kv>);
 
-impl Kv for Unchanged {
+impl Kv for DryRunStore {
     fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
         self.0.range(request)
     }

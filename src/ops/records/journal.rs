@@ -1,7 +1,7 @@
 //! The journal: this host's records as it has written them since its boot.
 //!
-//! It lies in /run, so no backup of the store or of the state directory takes it back in time, and it ends
-//! with the links that it describes. It is never synced.
+//! The file is in /run. So restoring a backup of the store or of the state directory does not roll it
+//! back, and a reboot removes it together with the links that it describes. It is never synced.
 //!
 //! The first line is the position: the revision of the host's last change. The second one is the
 //! [`Header`], and each further one a change.
@@ -29,13 +29,13 @@ pub const LOST: Revision = Revision::MAX;
 
 const DIGITS: usize = 20;
 
-/// The most bytes of the first two lines.
+/// The maximum size of the first two lines, in bytes.
 const HEAD: usize = 4096;
 
 /// The journal is rewritten when it has doubled, and grown by this many bytes.
 const SLACK: u64 = 256 << 10;
 
-/// The store that a journal is about.
+/// The store that a journal belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     pub boot: String,
@@ -65,14 +65,14 @@ pub struct Head {
 }
 
 impl Head {
-    /// Whether a store at this position lacks changes. One that is ahead has mostly got a change that is not
-    /// noted yet. But where revisions are given for the second time, it may be another backup.
+    /// Whether a store at this position lacks changes. A store that is ahead usually has a change that
+    /// is not in the journal yet. But while revisions are being reused, it may be another backup.
     pub fn is_lost_by(&self, position: Revision) -> bool {
         position < self.position || position > self.position && position <= self.header.lost_at
     }
 
-    /// Whether revisions are given for the second time.
-    pub fn repeats(&self) -> bool {
+    /// Whether the store is reusing revisions that it had reached before a restore.
+    pub fn reuses_revisions(&self) -> bool {
         self.position < self.header.lost_at
     }
 }
@@ -172,7 +172,7 @@ impl Journal {
         let lines = text.split(|byte| *byte == b'\n').skip(2);
         let changes = lines.filter_map(|line| serde_json::from_slice(line).ok());
         let mut changes: Vec<Change<String>> = changes.collect();
-        changes.sort_by(|one, other| (&one.1, other.0).cmp(&(&other.1, one.0)));
+        changes.sort_by(|a, b| (&a.1, b.0).cmp(&(&b.1, a.0)));
         changes.dedup_by(|older, newer| older.1 == newer.1);
         let there = |(revision, key, value): Change<String>| {
             Some((revision, key.into_bytes(), value?.into_bytes()))
@@ -186,12 +186,7 @@ impl Journal {
         self.rewrite(header, position, all.collect())
     }
 
-    fn rewrite(
-        &self,
-        header: &Header,
-        position: Revision,
-        all: Vec<(Revision, Vec<u8>, Vec<u8>)>,
-    ) -> Result<()> {
+    fn rewrite(&self, header: &Header, position: Revision, all: Vec<Written>) -> Result<()> {
         let mut changes = Vec::new();
         for (revision, key, value) in all {
             line(&mut changes, revision, &key, Some(&value))?;
@@ -205,7 +200,7 @@ impl Journal {
         written.inspect_err(|_| self.discard())
     }
 
-    /// A journal that lacks a change would undo it, so the next command begins another.
+    /// A journal that lacks a change would undo it, so the next command starts a new journal.
     pub fn discard(&self) {
         let _ = self.0.set_len(0);
     }
@@ -231,10 +226,10 @@ impl Journal {
         };
         let (end, position) = (self.0.metadata()?.len(), position.max(head.position));
         self.0.write_all_at(&text, end)?;
-        match end > 2 * head.base + SLACK {
-            true => self.rewrite(&head.header, position, self.latest()?),
-            false => self.set_position(position),
+        if end > 2 * head.base + SLACK {
+            return self.rewrite(&head.header, position, self.latest()?);
         }
+        self.set_position(position)
     }
 }
 

@@ -24,7 +24,7 @@ pub const MANAGER: &str = "manager.netpipe.internal";
 /// The files of the directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum File {
-    /// A host is in a fabric while it has this one.
+    /// A host is in a fabric while this file exists.
     Membership,
     Ca,
     /// Only managers have it.
@@ -38,7 +38,7 @@ pub enum File {
     Mesh,
     /// The data directory of its member of the store.
     Member,
-    /// It asks the controller to make that member the only one.
+    /// A request to the controller to make this host's member the only one.
     Recover,
     Log,
     EtcdCa,
@@ -102,7 +102,7 @@ impl File {
         fs::read_to_string(&path).or_failed(|| cannot("read", &path))
     }
 
-    /// Replaces it at once and durably. Only its owner can read it.
+    /// Replaces the file atomically and durably. Only its owner can read it.
     pub fn write(self, state_dir: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
         let (path, above) = (self.path(state_dir), directory(state_dir));
         let new = path.with_added_extension("new");
@@ -208,7 +208,7 @@ impl Membership {
         lock::take(state_dir, "membership", "", &Interrupt::default())
     }
 
-    /// Takes in what the store or a manager says of the fabric, unless that is older.
+    /// Adopts the fabric's record from the store or a manager, unless that record is older.
     pub fn follow(&mut self, fabric: FabricRecord) {
         if fabric.id == self.fabric.id && fabric.generation > self.fabric.generation {
             self.fabric = fabric;
@@ -241,7 +241,7 @@ impl Membership {
         own.into_iter().chain(others).collect()
     }
 
-    /// The way to the store with one of the host's certificates.
+    /// The store's endpoints, with one of the host's certificates.
     pub fn remote(&self, state_dir: &Path, certificate: File) -> Result<Remote> {
         let state_dir = &std::path::absolute(state_dir).or_failed(|| cannot("find", state_dir))?;
         let there = |file: File| Some(file.path(state_dir)).filter(|path| path.exists());

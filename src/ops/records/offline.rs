@@ -1,5 +1,5 @@
-//! The local copy as a stand-in for an unreachable shared store. What the store has as this host's can
-//! be changed, but nothing new can be claimed.
+//! The local copy in place of an unreachable shared store. This host's existing records can be
+//! changed, but nothing new can be claimed.
 
 use std::path::{Path, PathBuf};
 
@@ -16,30 +16,30 @@ use netpipe_store::{
 type Result<T> = std::result::Result<T, KvError>;
 
 /// The key prefix of the saved previous values.
-pub const NOTES: &[u8] = b"before";
+pub const PREVIOUS: &[u8] = b"before";
 
 /// The error for work that needs the shared store at `members`.
-pub fn refusal(members: &str) -> Error {
+pub fn outage_error(members: &str) -> Error {
     Error::unreachable(format!(
         "the shared store at {members} does not answer; nothing new can be recorded until it does"
     ))
     .hint("start it, or restore the way to it; recorded links work without it")
 }
 
-pub struct StandIn {
+pub struct OfflineStore {
     pub copy: LocalKv,
     pub state_dir: PathBuf,
     pub members: String,
 }
 
-impl StandIn {
+impl OfflineStore {
     fn refused(&self) -> KvError {
-        KvError::storage(refusal(&self.members))
+        KvError::storage(outage_error(&self.members))
     }
 
     /// The operations that save each key's previous value, once per key. None if the transaction
     /// needs the shared store.
-    fn notes(&self, txn: &Txn) -> Result<Option<Vec<Op>>> {
+    fn save_previous(&self, txn: &Txn) -> Result<Option<Vec<Op>>> {
         let mut notes = Vec::new();
         for op in &txn.success {
             let (key, is_put) = match op {
@@ -49,7 +49,7 @@ impl StandIn {
                 _ => return Ok(None),
             };
             let before = self.copy.get(key)?.map(|pair| pair.value);
-            let (place, text) = note(key, before.as_deref());
+            let (place, text) = previous_entry(key, before.as_deref());
             let noted = self.copy.get(&place)?;
             let in_store = noted.as_ref().map_or(&text, |noted| &noted.value);
             if !may_change(key, is_put && in_store.is_empty()) {
@@ -78,25 +78,25 @@ fn may_change(key: &[u8], is_new: bool) -> bool {
     }
 }
 
-/// The values that the changed keys behind a prefix have in the shared store.
-pub fn before(copy: &dyn Kv, prefix: &[u8]) -> Result<Pairs> {
-    let notes = copy.prefix(&[NOTES, prefix].concat())?.into_iter();
+/// The values that the changed keys with a prefix have in the shared store.
+pub fn previous_values(copy: &dyn Kv, prefix: &[u8]) -> Result<Pairs> {
+    let notes = copy.prefix(&[PREVIOUS, prefix].concat())?.into_iter();
     let pairs = notes.filter_map(|note| {
         let value = note.value.strip_prefix(b"=")?.to_vec();
-        Some((note.key[NOTES.len()..].to_vec(), value))
+        Some((note.key[PREVIOUS.len()..].to_vec(), value))
     });
     Ok(pairs.collect())
 }
 
-impl Kv for StandIn {
+impl Kv for OfflineStore {
     fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
         self.copy.range(request)
     }
 
     fn txn(&self, txn: &Txn) -> Result<TxnResponse> {
         // Other containers may start concurrently and save their changes too.
-        let _lock = locked(&self.state_dir).map_err(KvError::storage)?;
-        let Some(notes) = self.notes(txn)? else {
+        let _lock = lock_copy(&self.state_dir).map_err(KvError::storage)?;
+        let Some(notes) = self.save_previous(txn)? else {
             // If the comparisons fail locally, the caller can name the holder on this host.
             let tried = Txn::when(txn.compares.clone());
             let answer = self.copy.txn(&tried)?;
@@ -142,7 +142,7 @@ impl Kv for StandIn {
 }
 
 /// Locks the copy against other processes.
-pub fn locked(state_dir: &Path) -> crate::Result<Lock> {
+pub fn lock_copy(state_dir: &Path) -> crate::Result<Lock> {
     lock::take(
         state_dir,
         "copy",
@@ -152,7 +152,7 @@ pub fn locked(state_dir: &Path) -> crate::Result<Lock> {
 }
 
 /// The key and value that save a record's previous value.
-pub fn note(key: &[u8], before: Option<&[u8]>) -> (Vec<u8>, Vec<u8>) {
+pub fn previous_entry(key: &[u8], before: Option<&[u8]>) -> (Vec<u8>, Vec<u8>) {
     let text = before.map_or_else(Vec::new, |value| [b"=", value].concat());
-    ([NOTES, key].concat(), text)
+    ([PREVIOUS, key].concat(), text)
 }

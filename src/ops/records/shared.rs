@@ -1,86 +1,155 @@
-//! How a context opens a shared store, falls back to the copy, and keeps the copy current.
+//! Opens a shared store, falls back to the local copy during an outage, and keeps the copy current.
+//!
+//! The agent holds a lock for as long as the store is unreachable, so that other processes need not
+//! wait for a timeout of their own. Without an outage, checking that lock costs one failed `open`.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
+use std::sync::mpsc;
 use std::time::Duration;
 
-use super::copy::{HostCopy, has_notes};
-use super::offline::{StandIn, before, refusal};
-use super::{Context, Remote};
+use super::copy::{HostCopy, has_offline_changes};
+use super::offline::{OfflineStore, outage_error, previous_values};
+use super::{ELECTION_TIMEOUT, Purpose, Records, Remote};
 use crate::error::{Error, Kind, Result};
 use crate::exec::pretend;
 use crate::registry::cache::{Addresses, RecordCache};
 use crate::registry::own::{self, LocalCopy};
 use crate::registry::{Registry, keys};
 use crate::sys::boot;
+use crate::sys::lock::{self, OwnLock};
 use netpipe_store::{KeyValue, Kv, LocalKv, Revision};
 
-impl LocalCopy for Context {
-    fn attachments(&self) -> Option<(Revision, Vec<KeyValue>)> {
-        let copy = HostCopy::new(self, self.remote.as_ref()?).open().ok()?;
-        let (kv, revision) = copy.filter(|(kv, _)| !has_notes(kv))?;
-        Some((revision, kv.prefix(&keys::attachments(&self.host)).ok()?))
+/// The timeout for a store that the agent has found unreachable. It may have just come back.
+const OUTAGE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The same for work that fails without the store.
+const OUTAGE_TIMEOUT_WITHOUT_COPY: Duration = Duration::from_millis(500);
+
+/// The class of the agent's lock. Released builds use this name too.
+const OUTAGE_LOCK: &str = "silence";
+
+/// The name of the agent's lock. A command with other options may use another store.
+fn lock_name(remote: &Remote) -> String {
+    format!("{}{}", remote.members(), remote.prefix)
+}
+
+/// How long to wait for the store's first answer; none for the store's own request timeout.
+fn timeout(purpose: Purpose, is_known_outage: impl FnOnce() -> bool) -> Option<Duration> {
+    if let Purpose::Restore {
+        timeout: Some(given),
+    } = purpose
+    {
+        return Some(given.max(OUTAGE_TIMEOUT));
+    }
+    match (purpose.allows_copy(), is_known_outage()) {
+        (true, true) => Some(OUTAGE_TIMEOUT),
+        (true, false) => Some(ELECTION_TIMEOUT),
+        (false, true) => Some(OUTAGE_TIMEOUT_WITHOUT_COPY),
+        (false, false) => None,
     }
 }
 
-impl Context {
-    /// Opens the shared store, or its copy if the store is unreachable and the copy is enough.
-    pub(crate) fn open_shared(&self, remote: &Remote) -> Result<Box<dyn Kv>> {
-        if self.works_alone
-            && self.patience == Some(Duration::ZERO)
-            && let Ok(stand_in) = self.stand_in(remote, refusal(&remote.members()))
-        {
-            return Ok(stand_in);
+impl LocalCopy for Records {
+    fn attachments(&self) -> Option<(Revision, Vec<KeyValue>)> {
+        let copy = HostCopy::new(&self.config, self.remote()?).open().ok()?;
+        let (kv, revision) = copy.filter(|(kv, _)| !has_offline_changes(kv))?;
+        Some((
+            revision,
+            kv.prefix(&keys::attachments(&self.config.host)).ok()?,
+        ))
+    }
+}
+
+impl Records {
+    /// Connects to the shared store itself, waiting no longer than the purpose allows.
+    pub fn connect(&self, remote: &Remote) -> Result<Box<dyn Kv>> {
+        let holder = || lock::holder(&self.config.state_dir, OUTAGE_LOCK, &lock_name(remote));
+        remote.open(
+            &self.config.host,
+            timeout(self.purpose, || holder().is_some()),
+        )
+    }
+
+    /// Tells other processes that the shared store is unreachable, until the lock is dropped.
+    pub fn announce_outage(&self) -> Option<OwnLock> {
+        let name = lock_name(self.remote()?);
+        lock::try_take_own(&self.config.state_dir, OUTAGE_LOCK, &name).ok()?
+    }
+
+    /// Lets the cache catch up before a read-only request. If the store does not answer in time, the
+    /// request reads the cache's last contents, and [`Records::outage`] says so.
+    pub fn await_cache(&self) {
+        let Some(cache) = self.config.cache.clone() else {
+            return;
+        };
+        let (sender, synced) = mpsc::channel();
+        let sync = move || sender.send(!cache.is_away() && cache.sync().is_ok());
+        let _ = std::thread::Builder::new().spawn(sync);
+        if synced.recv_timeout(ELECTION_TIMEOUT) != Ok(true) {
+            let members = self.remote().map(Remote::members);
+            let _ = self.unreachable.set(members.unwrap_or_default());
         }
-        let shared = match self.reach(remote) {
-            Err(error) if self.works_alone && error.kind() == Kind::Unreachable => {
-                return self.stand_in(remote, error);
+    }
+
+    /// Opens the shared store, or its copy if the store is unreachable and the copy is enough.
+    pub(super) fn open_shared(&self, remote: &Remote) -> Result<Box<dyn Kv>> {
+        if self.purpose.skips_store()
+            && let Ok(offline) = self.open_offline(remote, outage_error(&remote.members()))
+        {
+            return Ok(offline);
+        }
+        let shared = match self.connect(remote) {
+            Err(error) if self.purpose.allows_copy() && error.kind() == Kind::Unreachable => {
+                return self.open_offline(remote, error);
             }
             opened => opened?,
         };
-        // Whoever opens the store first brings it the changes of the copy.
-        let writes = !self.reads_only || self.copy().is_some_and(|kv| has_notes(&kv));
-        let shared = self.entered(shared, writes)?;
+        // The first process that reaches the store replays the offline changes.
+        let writes =
+            !self.purpose.is_read_only() || self.copy().is_some_and(|kv| has_offline_changes(&kv));
+        let shared = self.verified(shared, writes)?;
         if writes && !pretend::is_on() {
-            self.catch_up(HostCopy::new(self, remote), &*shared);
+            self.replay(HostCopy::new(&self.config, remote), &*shared);
         }
         Ok(shared)
     }
 
-    /// Opens the cache for reading. While the store is away, the copy takes its place if the cache was
+    /// Opens the cache for reading. During an outage the copy is used instead if the cache was
     /// never filled, or lacks changes that were made meanwhile.
-    pub(in crate::ops) fn open_cached(&self, cache: &RecordCache) -> Result<Box<dyn Kv>> {
-        let is_away = cache.is_away() || self.silent.get().is_some();
-        let is_behind = || !cache.is_listed() || self.copy().is_some_and(|kv| has_notes(&kv));
-        match self.remote.as_ref().filter(|_| is_away && is_behind()) {
-            Some(remote) => self.stand_in(remote, refusal(&remote.members())),
+    pub(super) fn open_cached(&self, cache: &RecordCache) -> Result<Box<dyn Kv>> {
+        let is_away = cache.is_away() || self.is_offline();
+        let is_behind =
+            || !cache.is_listed() || self.copy().is_some_and(|kv| has_offline_changes(&kv));
+        match self.remote().filter(|_| is_away && is_behind()) {
+            Some(remote) => self.open_offline(remote, outage_error(&remote.members())),
             None => Ok(Box::new((**cache).clone())),
         }
     }
 
     /// The copy of this host's records, if it has one of its shared store. Only for reading.
     pub fn copy(&self) -> Option<LocalKv> {
-        let copy = HostCopy::new(self, self.remote.as_ref()?).open().ok()?;
+        let copy = HostCopy::new(&self.config, self.remote()?).open().ok()?;
         copy.map(|(kv, _)| kv)
     }
 
-    /// The keys behind a prefix that were changed or deleted while the store is silent, with the values
-    /// that it still has. Empty while it answers.
-    pub fn before_silence(&self, prefix: &[u8]) -> Result<own::Pairs> {
+    /// The keys with a prefix that were changed or deleted during the outage, with the values that the
+    /// store still has. Empty if there is no outage.
+    pub fn before_outage(&self, prefix: &[u8]) -> Result<own::Pairs> {
         let kv = self.kv()?;
-        match self.silent.get() {
-            Some(_) => Ok(before(kv, prefix)?),
-            None => Ok(own::Pairs::new()),
+        if self.is_offline() {
+            return Ok(previous_values(kv, prefix)?);
         }
+        Ok(own::Pairs::new())
     }
 
-    /// Has [`Context::keep_copy`] read the addresses in which the copy differs from the cache: those
+    /// Has [`Records::refresh_copy`] read the addresses in which the copy differs from the cache: those
     /// that other hosts changed, or that an earlier release did not copy.
     pub fn compare_copy(&self) {
-        let (Some(cache), Some(copy)) = (&self.cache, self.copy()) else {
+        let (Some(cache), Some(copy)) = (&self.config.cache, self.copy()) else {
             return;
         };
-        let Some(noted) = cache.addresses(&self.host, Addresses::noted_keys) else {
+        let Some(noted) = cache.addresses(&self.config.host, Addresses::noted_keys) else {
             return;
         };
         let there = copy.prefix(&keys::all_addresses()).unwrap_or_default();
@@ -95,42 +164,37 @@ impl Context {
         self.touched.add(all);
     }
 
-    fn stand_in(&self, remote: &Remote, silent: Error) -> Result<Box<dyn Kv>> {
-        let kv = match HostCopy::new(self, remote).open() {
+    fn open_offline(&self, remote: &Remote, outage: Error) -> Result<Box<dyn Kv>> {
+        let kv = match HostCopy::new(&self.config, remote).open() {
             Ok(Some((kv, _))) => kv,
-            Ok(None) => return Err(silent),
-            Err(error) => return Err(silent.hint(format!("nor can its copy be read: {error}"))),
+            Ok(None) => return Err(outage),
+            Err(error) => return Err(outage.hint(format!("nor can its copy be read: {error}"))),
         };
-        let recorded = Registry::new(&kv, &self.host).machine(&self.host)?;
+        let recorded = Registry::new(&kv, &self.config.host).machine(&self.config.host)?;
         if recorded.is_some_and(|other| boot::machine().is_some_and(|own| own != other)) {
-            return Err(silent.hint("the local copy of its records is another machine's"));
+            return Err(outage.hint("the local copy of its records is another machine's"));
         }
-        tracing::info!(%silent, "working on the local copy");
+        tracing::info!(%outage, "working on the local copy");
         let members = remote.members();
-        let _ = self.silent.set(members.clone());
-        Ok(Box::new(StandIn {
+        let _ = self.unreachable.set(members.clone());
+        Ok(Box::new(OfflineStore {
             copy: kv,
-            state_dir: self.state_dir.clone(),
+            state_dir: self.config.state_dir.clone(),
             members,
         }))
     }
 
-    /// The error for new records, if the shared store was unreachable when it was opened.
-    pub fn silence(&self) -> Option<Error> {
-        self.silent.get().map(|members| refusal(members))
-    }
-
     /// Replays the copy's changes. A failure does not stop the command; they stay for the next one.
-    fn catch_up(&self, copy: HostCopy, shared: &dyn Kv) {
-        let brought = copy.bring(shared).and_then(|refused| {
+    fn replay(&self, copy: HostCopy, shared: &dyn Kv) {
+        let replayed = copy.replay(shared).and_then(|refused| {
             if refused.is_some() {
                 copy.at(self.position()).renew(shared, &BTreeSet::new())?;
             }
             Ok(refused.unwrap_or(0))
         });
-        match brought {
+        match replayed {
             Ok(0) => {}
-            Ok(_) => self.warn(
+            Ok(_) => self.findings.warn(
                 "records of this host were changed in the shared store while it did not answer \
                  here: `netpipe check --repair` applies them, and `netpipe gc` removes those of \
                  targets that are gone"
@@ -142,26 +206,45 @@ impl Context {
 
     /// Refreshes the copy after an operation with this outcome. A failure is only logged, since an
     /// older copy works too.
-    pub fn keep_copy<T>(&self, outcome: &Result<T>) {
-        let is_silent = |error: &Error| error.kind() == Kind::Unreachable;
-        if self.reads_only || pretend::is_on() || outcome.as_ref().is_err_and(is_silent) {
+    pub fn refresh_copy<T>(&self, outcome: &Result<T>) {
+        let is_outage = |error: &Error| error.kind() == Kind::Unreachable;
+        if self.purpose.is_read_only() || pretend::is_on() || outcome.as_ref().is_err_and(is_outage)
+        {
             return;
         }
-        let (Some(remote), Some(shared), None) = (&self.remote, self.kv.get(), self.silent.get())
+        let (Some(remote), Some(shared), None) =
+            (&self.config.remote, self.kv.get(), self.unreachable.get())
         else {
             return;
         };
-        let copy = HostCopy::new(self, remote).at(self.position());
+        let copy = HostCopy::new(&self.config, remote).at(self.position());
         let mut touched = self.touched.take();
-        let kept = match self.told.has_restored.swap(false, Ordering::SeqCst) {
-            true => {
-                touched.extend(self.remembered().into_keys());
-                copy.renew(&**shared, &touched)
-            }
-            false => copy.refresh(&**shared, &touched),
+        let kept = if self.findings.has_restored.swap(false, Ordering::SeqCst) {
+            touched.extend(self.journal_records().into_keys());
+            copy.renew(&**shared, &touched)
+        } else {
+            copy.refresh(&**shared, &touched)
         };
         if let Err(error) = kept {
             tracing::info!(%error, "the copy of the shared store is as before");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_known_outage_shortens_the_wait_unless_a_timeout_is_given() {
+        let millis = |purpose| {
+            [false, true].map(|is_known| timeout(purpose, || is_known).map(|wait| wait.as_millis()))
+        };
+        assert_eq!(millis(Purpose::Claim), [None, Some(500)]);
+        assert_eq!(millis(Purpose::Read), [None, Some(500)]);
+        assert_eq!(millis(Purpose::Report), [Some(3000), Some(100)]);
+        assert_eq!(millis(Purpose::RESTORE), [Some(3000), Some(100)]);
+        let within = |wait| millis(Purpose::restore_within(Duration::from_millis(wait)));
+        assert_eq!([within(300), within(0)], [[Some(300); 2], [Some(100); 2]]);
     }
 }

@@ -1,22 +1,21 @@
-//! The store as a context uses it: long reads come from the process's cache, if it has one.
+//! An open store. Reads of ranges come from the process's cache, if it has one.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, PoisonError};
 
-use super::loss::Witness;
-use super::silence::SOON;
-use super::{Context, Remote};
-use crate::registry::cache::{Addresses, RecordCache};
+use super::Records;
+use super::loss::LossDetector;
+use crate::registry::cache::RecordCache;
 use crate::registry::keys;
 use netpipe_store::{
     Kv, LeaseGrant, LeaseId, LeaseTtl, Op, RangeRequest, RangeResponse, Result, Revision, Txn,
     TxnResponse,
 };
 
-/// The keys that a context has deleted, and the addresses that it has written. The copy of a shared
+/// The keys that a request has deleted, and the addresses that it has written. The copy of a shared
 /// store cannot find these changes by their revisions.
 #[derive(Debug, Clone, Default)]
-pub(in crate::ops) struct Touched(Arc<Mutex<BTreeSet<Vec<u8>>>>);
+pub(super) struct Touched(Arc<Mutex<BTreeSet<Vec<u8>>>>);
 
 impl Touched {
     fn note(&self, txn: &Txn) {
@@ -29,30 +28,30 @@ impl Touched {
         self.add(keys);
     }
 
-    pub(in crate::ops) fn add(&self, keys: impl IntoIterator<Item = Vec<u8>>) {
+    pub(super) fn add(&self, keys: impl IntoIterator<Item = Vec<u8>>) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.extend(keys);
     }
 
-    pub(in crate::ops) fn take(&self) -> BTreeSet<Vec<u8>> {
+    pub(super) fn take(&self) -> BTreeSet<Vec<u8>> {
         std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-/// An open store. Every read is as current as the store's own answer: the work may have waited for
+/// Every read is as current as the store's own answer: the work may have waited for
 /// the lock of a command that has just changed the records.
-pub(in crate::ops) struct Store {
-    pub kv: Box<dyn Kv>,
-    pub cache: Option<RecordCache>,
-    pub touched: Touched,
-    witness: Option<Witness>,
+struct Store {
+    kv: Box<dyn Kv>,
+    cache: Option<RecordCache>,
+    touched: Touched,
+    detector: Option<LossDetector>,
 }
 
 impl Store {
     fn change(&self, txn: &Txn, run: impl FnOnce() -> Result<TxnResponse>) -> Result<TxnResponse> {
         self.touched.note(txn);
-        match &self.witness {
-            Some(witness) => witness.watch(&*self.kv, txn, run),
+        match &self.detector {
+            Some(detector) => detector.watch(&*self.kv, txn, run),
             None => run(),
         }
     }
@@ -106,50 +105,18 @@ impl Kv for Store {
     }
 }
 
-impl Context {
-    /// A store that was just opened, once it has all changes of this host.
-    pub(in crate::ops) fn entered(
+impl Records {
+    /// Wraps a store that was just opened, after checking that it has all changes of this host.
+    pub(super) fn verified(
         &self,
         kv: Box<dyn Kv>,
         writes: bool,
     ) -> crate::error::Result<Box<dyn Kv>> {
         Ok(Box::new(Store {
-            witness: self.enter(&*kv, writes)?,
+            detector: self.check_store(&*kv, writes)?,
             kv,
-            cache: self.cache.clone(),
+            cache: self.config.cache.clone(),
             touched: self.touched.clone(),
         }))
-    }
-
-    /// Lets the cache catch up, for a context that only reads. If the store does not answer soon, the
-    /// context reads the last contents, and [`Context::silence`] says so.
-    pub fn await_cache(&self) {
-        let Some(cache) = self.cache.clone() else {
-            return;
-        };
-        let (tell, told) = mpsc::channel();
-        let sync = move || tell.send(!cache.is_away() && cache.sync().is_ok());
-        let _ = std::thread::Builder::new().spawn(sync);
-        if told.recv_timeout(SOON) != Ok(true) {
-            let members = self.remote.as_ref().map(Remote::members);
-            let _ = self.silent.set(members.unwrap_or_default());
-        }
-    }
-
-    /// Reads the taken addresses of all address spaces: from the cache's index, or else from the store.
-    pub fn addresses<T>(&self, read: impl Fn(&Addresses) -> T) -> crate::error::Result<T> {
-        let kv = self.kv()?;
-        let is_usable = |cache: &&RecordCache| {
-            self.reads_only || cache.is_current() && self.silent.get().is_none()
-        };
-        if let Some(cache) = self.cache.as_ref().filter(is_usable) {
-            if !self.reads_only {
-                cache.sync_with(kv)?;
-            }
-            if let Some(found) = cache.addresses(&self.host, &read) {
-                return Ok(found);
-            }
-        }
-        Ok(read(&self.registry()?.addresses()?))
     }
 }

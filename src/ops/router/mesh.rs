@@ -32,9 +32,14 @@ fn places<'k>(
 
 /// All hosts, and the containers of these networks: from the store, or as the agent last knew them.
 pub fn read(ctx: &Context, networks: &[&NetworkName]) -> Result<Known> {
-    let kv = ctx.kv()?;
-    if ctx.silence().is_some() {
-        let cache = ctx.cache.as_ref().filter(|cache| cache.is_listed());
+    let kv = ctx.records.kv()?;
+    if ctx.records.is_offline() {
+        let cache = ctx
+            .records
+            .config()
+            .cache
+            .as_ref()
+            .filter(|cache| cache.is_listed());
         let saved = || serde_json::from_str(&File::Mesh.find(&ctx.state_dir).ok()??).ok();
         let mesh = cache.map(|cache| cache.read(|all| of_contents(all, &ctx.host)));
         return Ok(Known {

@@ -12,9 +12,10 @@ use super::{
     Change, Places, Runtime, Step, daemon, devices, exposure, runtime, settings, stand_in,
 };
 use crate::error::{Error, Kind, Result};
-use crate::ops::Context;
 use crate::ops::context::HostOptions;
+use crate::ops::context::Settings;
 use crate::ops::context::settings_file::{self, Member, SettingsFile};
+use crate::ops::{Context, Purpose};
 use crate::resolve::endpoint;
 use crate::spec::{NetworkName, shown};
 use crate::sys::signal::Interrupt;
@@ -48,7 +49,7 @@ impl Plan {
         options.engine = (given.engine.clone().or(chosen)).or(file.options.engine.clone());
         options.remote.refuse_password()?;
         let dropped = dropped(given, &options, &file.options)?;
-        let mut ctx = options.checked()?.context(interrupt)?.reading();
+        let ctx = options.checked()?.context(Purpose::Report, interrupt)?;
         if !dropped.is_empty() {
             ctx.warn(format!(
                 "settings of the former store are dropped: {}",
@@ -57,14 +58,14 @@ impl Plan {
         }
         // A shared store knows the host by this name, whatever the kernel calls it later. An image is
         // for many hosts.
-        if !ctx.notes_host && (places.is_host || options.state_dir.is_some()) {
+        if !ctx.records.config().saves_host_name && (places.is_host || options.state_dir.is_some())
+        {
             options.host_name = Some(ctx.host.clone());
         }
         let has_member = member.is_some() || file.member.is_some();
-        ctx.works_alone = true;
         let is_known = has_member || options.remote.is_same(&file.options.remote);
         let networks = networks(&ctx, &places, is_known)?;
-        let has_networks = !networks.is_empty() && ctx.silence().is_none();
+        let has_networks = !networks.is_empty() && !ctx.records.is_offline();
         if !options.remote.is_same(&file.options.remote) && leaves_records(&ctx, &file.options) {
             ctx.warn(
                 "the new store lacks this host's attachments and networks: their addresses may be given \
@@ -125,7 +126,13 @@ impl Plan {
         let file = SettingsFile::below(&places.root);
         let known = file.as_ref().map(|file| given.over(&file.options));
         let options = known.as_ref().unwrap_or(given);
-        let ctx = Context::new(options.directory(), None, options.engine.clone(), interrupt)?;
+        let settings = Settings {
+            state_dir: options.directory(),
+            engine: options.engine.clone(),
+            host_name: Some(crate::sys::boot::host()?),
+            ..Settings::default()
+        };
+        let ctx = settings.context(Purpose::Claim, interrupt)?;
         let path = places.root.join(settings_file::PATH);
         let is_blank = |text: Option<String>| text.is_none_or(|text| settings::is_blank(&text));
         let mut steps = vec![
@@ -296,9 +303,11 @@ fn leaves_records(ctx: &Context, before: &HostOptions) -> bool {
     let has_any =
         |ctx: &Context| Ok::<_, Error>(!ctx.registry()?.attachments()?.records.is_empty());
     let former = || {
-        let mut former = before.checked()?.context(ctx.interrupt.clone())?.reading();
-        former.works_alone = true;
-        has_any(&former)
+        has_any(
+            &before
+                .checked()?
+                .context(Purpose::Report, ctx.interrupt.clone())?,
+        )
     };
     has_any(ctx).is_ok_and(|has| !has) && former().unwrap_or(false)
 }

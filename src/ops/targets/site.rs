@@ -5,7 +5,7 @@ use super::target_state::{self, TargetState};
 use crate::error::{Error, Result};
 use crate::exec::Executor;
 use crate::ops::Context;
-use crate::ops::context::{links, origin};
+use crate::ops::context::links;
 use crate::plan::addressing::{self, Families};
 use crate::plan::kind::veth::FarEnd;
 use crate::registry::record::{AttachmentRecord, Owner};
@@ -39,11 +39,11 @@ impl<'a> Site<'a> {
         place: &'a Place,
         settings: impl FnOnce(&Inside) -> Vec<String> + Send,
     ) -> Result<Self> {
-        let (mut inside, target) = match origin::is_left_outside(ctx) {
+        let (mut inside, target) = match ctx.origin.leaves_link_on_host() {
             true => (not_there_yet(ctx, settings)?, ctx.host_netlink()?),
             false => Inside::read(&place.netns, settings)?,
         };
-        if let Some(starting) = &ctx.starting {
+        if let Some(starting) = ctx.origin.starting() {
             inside.expect_networks(starting.container.networks);
         }
         Ok(Self {

@@ -234,7 +234,7 @@ fn container(ctx: &Context, record: &AttachmentRecord, name: &str) -> Result<Tar
 fn doubt_engine(ctx: &Context, record: &AttachmentRecord, engine: &mut Engine) -> Result<()> {
     let why = if has_process(ctx, record)? {
         "its processes still run"
-    } else if ctx.starting.is_none()
+    } else if !ctx.origin.blocks_engine()
         && engine
             .abilities(&ctx.interrupt)
             .is_ok_and(|it| it.is_blank())
@@ -312,9 +312,11 @@ fn recreated(
     };
     match place {
         // Had it asked for the link, its hook would have made the record its own.
-        Ok(_) if record.at_start.is_some() && ctx.starting.is_none() => Ok(TargetState::Gone(
-            "another container has its name now, and has not asked for it".into(),
-        )),
+        Ok(_) if record.at_start.is_some() && ctx.origin.starting().is_none() => {
+            Ok(TargetState::Gone(
+                "another container has its name now, and has not asked for it".into(),
+            ))
+        }
         Ok(mut place) => {
             place.described_in.clone_from(&record.described_in);
             Ok(TargetState::Recreated(Box::new(place)))
@@ -366,8 +368,7 @@ fn has_link(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
 /// live on: a process holds it, or an engine calls netpipe among other mounts. Then only the loss of the
 /// link's end on the host proves the opposite.
 pub fn is_abandoned(ctx: &Context, record: &AttachmentRecord, state: &TargetState) -> Result<bool> {
-    let is_engines_call = ctx.starting.is_some() || ctx.called.is_some();
-    is_abandoned_to(ctx, record, state, is_engines_call)
+    is_abandoned_to(ctx, record, state, ctx.origin.is_engine())
 }
 
 fn is_abandoned_to(
@@ -384,7 +385,7 @@ fn is_abandoned_to(
     }
     Ok(match &record.owner.target {
         // The sandbox of another engine is found by its path too.
-        Target::Container(_) if record.sandbox.is_some() && ctx.starting.is_some() => {
+        Target::Container(_) if record.sandbox.is_some() && ctx.origin.blocks_engine() => {
             !has_link(ctx, record)?
         }
         Target::Container(_) => true,

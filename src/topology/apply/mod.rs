@@ -21,8 +21,8 @@ mod tunnels;
 use std::time::Duration;
 
 use crate::error::{Error, Kind, Result};
-use crate::ops::Context;
 use crate::ops::attachment::attach::Outcome;
+use crate::ops::{Context, Origin};
 pub use settle::{Settled, settle};
 use survey::Survey;
 
@@ -177,6 +177,12 @@ fn signal(error: &Error) -> Option<i32> {
     }
 }
 
+/// The context in which new records belong to the topology, if it has a name.
+fn context_for(ctx: &Context, topology: &crate::spec::topology::Topology) -> Context {
+    let origin = topology.name.clone().map(Origin::Topology);
+    ctx.for_origin(origin.unwrap_or_default())
+}
+
 /// Applies a topology. A target gets all its attachments or none. A failure goes into the report
 /// and the rest continues. A signal rolls back the current change and starts no more.
 ///
@@ -188,6 +194,7 @@ pub fn apply(
     options: &Options,
     progress: &dyn Fn(usize, usize),
 ) -> Result<Report> {
+    let ctx = &context_for(ctx, topology);
     let mut report = Report::default();
     let mut survey = Survey::read(ctx, topology, options)?;
     let leaving = prune::leaving(&survey)?;
@@ -211,6 +218,7 @@ pub fn apply(
 
 /// The changes that [`apply`] would make, as commands. Nothing is changed.
 pub fn plan(ctx: &Context, Settled(topology): &Settled, options: &Options) -> Result<Plan> {
+    let ctx = &context_for(ctx, topology);
     let mut plan = preview::plan(ctx, topology, options)?;
     plan.kept = preview::without_prune(ctx, topology, options, &plan);
     Ok(plan)

@@ -56,7 +56,7 @@ pub(super) fn assess(survey: &Survey<'_>, late: bool) -> Assessed<Wanted> {
                 change.reasons = differences(&known.spec, spec);
                 let after = NetworkRecord {
                     spec: spec.clone(),
-                    topology: survey.ctx.topology().cloned(),
+                    topology: survey.ctx.origin.topology().cloned(),
                     ..known.clone()
                 };
                 let both = Box::new((known.clone(), after));

@@ -272,7 +272,7 @@ fn act(
             let record = item.record.as_ref();
             let of = record.and_then(|record| record.topology.as_ref());
             let mut request = request.clone();
-            request.replace |= replace || of.is_some() && of == ctx.topology();
+            request.replace |= replace || of.is_some() && of == ctx.origin.topology();
             attach::attach(ctx, &request, wait)?
         }
         Verdict::Anew => {

@@ -139,6 +139,6 @@ impl<'a> Survey<'a> {
 
     /// Whether an object belongs to the topology being applied.
     pub fn is_own(&self, made_for: Option<&TopologyName>) -> bool {
-        made_for.is_some() && made_for == self.ctx.topology()
+        made_for.is_some() && made_for == self.ctx.origin.topology()
     }
 }

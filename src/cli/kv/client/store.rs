@@ -3,6 +3,7 @@
 use super::connect::Connect;
 use super::prelude::*;
 use crate::cli::Global;
+use crate::ops::Purpose;
 use netpipe_store::convert::header;
 use netpipe_store::local::LocalKv;
 use netpipe_store::{Kv, Op, OpResponse, Txn};
@@ -45,8 +46,10 @@ impl Store {
             Need::Read => LocalKv::open_read_only(&state_dir),
             Need::Write => {
                 // A write would hide that the store is from a backup, so the records come back first.
-                if let Ok(ctx) = global.context(crate::sys::signal::Interrupt::default()) {
-                    ctx.mend_embedded()?;
+                if let Ok(ctx) =
+                    global.context(Purpose::Claim, crate::sys::signal::Interrupt::default())
+                {
+                    ctx.records.recover_embedded()?;
                 }
                 LocalKv::open(&state_dir)?
             }

@@ -86,13 +86,15 @@ fn refuse_other_engine(record: &AttachmentRecord, asks: bool) -> Result<()> {
 
 /// Moves a renamed container's records to its new name.
 fn follow_rename(ctx: &Context, place: &Place) -> Result<()> {
-    let registry = ctx.registry()?;
-    let is_new = ctx
-        .starting
-        .as_ref()
-        .is_some_and(|starting| starting.is_new);
     // The local copy of a shared store accepts no new keys.
-    if is_new || ctx.silence().is_some() || registry.knows(&place.target)? {
+    let Some(registry) = ctx.records.current()? else {
+        return Ok(());
+    };
+    let is_new = ctx
+        .origin
+        .starting()
+        .is_some_and(|starting| starting.is_new);
+    if is_new || registry.knows(&place.target)? {
         return Ok(());
     }
     let is_its = |record: &AttachmentRecord| {

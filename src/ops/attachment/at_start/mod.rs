@@ -51,7 +51,7 @@ pub fn attach_all(
 /// so that the container's records are intact at its next start.
 fn refuse_new(ctx: &Context, place: &Place, requests: &[Attachment]) -> Result<()> {
     let registry = ctx.registry()?;
-    let Some(silent) = ctx.silence() else {
+    let Some(silent) = ctx.records.outage() else {
         return Ok(());
     };
     let records = registry.of_target(&place.target)?;

@@ -148,7 +148,10 @@ fn choose(
 }
 
 /// The network that `auto` chooses from: the registered one, with the request's subnets and ranges.
-fn narrowed(registered: Option<&NetworkSpec>, request: &Attachment) -> Result<NetworkSpec> {
+pub(super) fn narrowed(
+    registered: Option<&NetworkSpec>,
+    request: &Attachment,
+) -> Result<NetworkSpec> {
     let mut network = registered.cloned().unwrap_or_default();
     if !request.subnets.is_empty() {
         let given = NetworkSpec {
@@ -246,46 +249,4 @@ fn in_use(
     }
     used.extend(ctx.probes.taken());
     Ok(used)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::draft::tests::{drafted, network, request};
-    use super::{check_parts, narrowed, outside};
-
-    #[test]
-    fn a_request_narrows_the_network_that_auto_chooses_from() {
-        let mut lan = network("10.0.0.0/24 10.0.1.0/24");
-        lan.ranges = ["10.0.0.8-10.0.0.9", "10.0.1.8-10.0.1.9"]
-            .map(|range| range.parse().unwrap())
-            .into();
-        assert_eq!(narrowed(Some(&lan), &request("br0 auto")).unwrap(), lan);
-        let mut asked = request("br0 auto --subnet=10.0.1.0/24");
-        let second = narrowed(Some(&lan), &asked).unwrap();
-        assert_eq!(second.subnets, lan.subnets[1..]);
-        assert_eq!(second.ranges, lan.ranges[1..]);
-        asked.ranges = vec!["10.0.1.20-10.0.1.29".parse().unwrap()];
-        asked.exclude = vec!["10.0.1.21-10.0.1.22".parse().unwrap()];
-        let own = narrowed(Some(&lan), &asked).unwrap();
-        assert_eq!((own.ranges, own.exclude), (asked.ranges, asked.exclude));
-    }
-
-    #[test]
-    fn chosen_addresses_must_fit_gateway_mtu_and_network() {
-        let check = |options: &str, chosen: &str| {
-            let mut record = drafted(&format!("br0 auto {options}")).unwrap();
-            record.addresses.push(chosen.parse().unwrap());
-            check_parts(&record).is_ok()
-        };
-        assert!(check("--gateway=10.0.0.1", "10.0.0.5/24"));
-        assert!(!check("--gateway=10.0.0.1", "10.0.1.5/24"));
-        assert!(check("dhcp --gateway=10.0.0.1", "10.0.1.5/24"));
-        assert!(!check("slaac --gateway=10.0.0.1", "10.0.1.5/24"));
-        assert!(check("--mtu=1280", "fd00::5/64") && !check("--mtu=1279", "fd00::5/64"));
-
-        let (name, lan) = ("lan".parse().unwrap(), network("10.0.0.0/24"));
-        let ips = ["10.0.0.5/24", "10.0.1.5/24"].map(|ip| ip.parse().unwrap());
-        let warning = "10.0.1.5/24 is in no subnet of network `lan`, which has 10.0.0.0/24";
-        assert_eq!(outside(Some((&name, &lan)), &ips), [warning]);
-    }
 }

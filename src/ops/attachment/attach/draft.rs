@@ -12,7 +12,6 @@ use crate::ops::Context;
 use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
 use crate::ops::attachment::multihomed;
 use crate::ops::context::links;
-use crate::ops::context::origin;
 use crate::ops::host::bridge::filtering;
 use crate::ops::host::manager;
 use crate::ops::ipam::network;
@@ -99,7 +98,7 @@ impl Draft {
             container: site.place.container.clone(),
             engine: site.place.engine.clone(),
             sandbox: site.place.sandbox.clone(),
-            engine_network: ctx.called.as_ref().map(|called| called.network.clone()),
+            engine_network: ctx.origin.network().cloned(),
             described_in: site.place.described_in.clone(),
             service: site.place.service.clone(),
             host_cookie: ctx.host_cookie,
@@ -108,7 +107,7 @@ impl Draft {
             filters: filtering::is_for_attachments(ctx, request, &attach_point)?,
             home: home.map(Box::new),
             rules: rules.clone(),
-            topology: ctx.topology().cloned(),
+            topology: ctx.origin.topology().cloned(),
             ..record
         };
         if request.mac.is_none() && !record.shares_mac() {
@@ -233,7 +232,7 @@ fn yields(
     network: Option<&NetworkSpec>,
 ) -> bool {
     network.is_some_and(NetworkSpec::gives_default_route)
-        && !origin::is_left_outside(ctx)
+        && !ctx.origin.leaves_link_on_host()
         && multihomed::yields(request, records)
 }
 
@@ -258,7 +257,7 @@ pub struct Planned {
 }
 
 /// The part of a record that needs no further look at the host, the target or the store.
-fn record(
+pub(super) fn record(
     request: &Attachment,
     (owner, netns_cookie): (Owner, u64),
     attach_point: &AttachPoint,
@@ -418,11 +417,7 @@ fn default_mac(ctx: &Context, home: Option<&Home>, owner: &Owner) -> Result<Mac>
         return Ok(home.mac);
     }
     let mac = names::mac(owner);
-    let Some(called) = ctx
-        .called
-        .as_ref()
-        .filter(|called| called.sandbox.is_some())
-    else {
+    let Some(called) = ctx.origin.call().filter(|called| called.sandbox.is_some()) else {
         return Ok(mac);
     };
     // A container that was renamed may still be running with this MAC.
@@ -450,119 +445,4 @@ fn refuse_far_end(site: &Site<'_>, owner: &Owner) -> Result<()> {
         "give another name with --ifname, or detach that: netpipe detach {} {}",
         near.target, near.ifname
     )))
-}
-
-#[cfg(test)]
-pub(super) mod tests {
-    use serde_json::json;
-
-    use super::super::request::on_link;
-    use super::*;
-    use crate::resolve::nic::Nic;
-    use crate::spec::{LinkArg, PeerSpec, samples};
-    use crate::sys::link::Link;
-
-    /// The request for what follows `netpipe attach web`.
-    pub fn request(line: &str) -> Attachment {
-        let args = samples::parse(line);
-        let (link, peer) = match args.link.clone() {
-            LinkArg::Link(link) => (link, None),
-            LinkArg::Veth(target) => ("veth:wire".parse().unwrap(), Some(PeerSpec::new(target))),
-            other => panic!("{other:?} needs a host"),
-        };
-        let meant = network::Meant {
-            link,
-            network: None,
-            vlan: None,
-            peer,
-            gives_default_route: false,
-        };
-        on_link("web".parse().unwrap(), meant, args).unwrap()
-    }
-
-    /// Its record with the static addresses, on a host whose NICs have an MTU of 9000.
-    pub fn drafted(line: &str) -> Result<AttachmentRecord> {
-        let request = request(line);
-        let (name, mac) = (request.link.name.to_string(), Some(Mac::derived(b"NIC")));
-        let nic = Link {
-            name,
-            mac,
-            mtu: 9000,
-            ..Link::default()
-        };
-        let on = match request.link.kind {
-            None => AttachPoint::Bridge(Bridge::Missing(request.link.name.clone())),
-            Some(LinkKind::Dummy) => AttachPoint::Nothing,
-            Some(LinkKind::Veth) => AttachPoint::Veth,
-            Some(kind @ (LinkKind::Phys | LinkKind::Ipoib)) => AttachPoint::Nic(kind, nic),
-            Some(kind) => AttachPoint::OnNic(Box::new(Nic::new(kind, nic))),
-        };
-        let name = |given: &Option<IfName>| given.clone().unwrap_or(IfName::eth(1));
-        let (host, target) = ("h".into(), request.target.clone());
-        let owner = Owner {
-            host,
-            target,
-            ifname: name(&request.ifname),
-        };
-        let peer = request.peer.as_ref().map(|peer| {
-            let mac = request.peer_mac.as_ref().map_or(Mac::derived(b"far"), |mac| mac.0);
-            let end = json!({"target": peer.target, "ifname": name(&request.peer_ifname), "mac": mac,
-                "addresses": request.peer_addresses, "netns_cookie": 2});
-            serde_json::from_value(end).unwrap()
-        });
-        let mut record = record(&request, (owner, 1), &on, peer, &[])?;
-        record.addresses = request.static_addresses().map(|given| given.ip).collect();
-        Ok(record)
-    }
-
-    pub fn network(subnets: &str) -> NetworkSpec {
-        let subnets = subnets.split(' ').map(|net| net.parse().unwrap()).collect();
-        NetworkSpec {
-            subnets,
-            ..NetworkSpec::default()
-        }
-    }
-
-    #[test]
-    fn what_is_not_requested_comes_from_the_owner_and_the_link() {
-        let port = drafted("br0 none --vlan=10").unwrap();
-        assert_eq!((port.mac, port.mtu), (names::mac(&port.owner), 1500));
-        assert_eq!(port.host_ifname, names::host_ifname(&port.owner, 1).ok());
-        assert_eq!(port.network, "br0.10".parse().ok());
-        let ipvlan = drafted("ipvlan:eth0 none --no-register").unwrap();
-        assert_eq!((ipvlan.mac, ipvlan.mtu), (Mac::derived(b"NIC"), 9000));
-        assert_eq!(ipvlan.mode(), Some(NicMode::L2));
-        assert_eq!((ipvlan.host_ifname, ipvlan.network), (None, None));
-        assert!(port.announce && !drafted("ipoib:ib0 none").unwrap().announce);
-    }
-
-    #[test]
-    fn options_for_another_kind_of_link_are_refused() {
-        for (line, why) in [
-            ("br0 none --pkey=0x8001", "--pkey is for a child"),
-            ("br0 none --take-default-route", "interface that moves"),
-            ("dummy none --host-ifname=end", "has no end on the host"),
-            ("phys:eth0 none --trunk=10,20", "--vlan is not for"),
-            ("ipoib:ib0 dhcp", "`dhcp` is for Ethernet links"),
-            ("ipvlan:eth0 none --mac=U:web", "it has the MAC of `eth0`"),
-            ("ipvlan:eth0 slaac --mode=l3", "`slaac` needs broadcasts"),
-        ] {
-            let error = drafted(line).unwrap_err().to_string();
-            assert!(error.contains(why), "{line}: {error}");
-        }
-    }
-
-    #[test]
-    fn a_default_route_takes_the_networks_gateway_where_none_is_given() {
-        let mut lan = network("10.0.0.0/24 fd00::/64");
-        lan.gateways = ["10.0.0.1", "fd00::1"].map(|ip| ip.parse().unwrap()).into();
-        let gateways = |line| {
-            let mut record = drafted(line).unwrap();
-            served::route(&mut record, Some(&lan), false).unwrap();
-            crate::spec::listed(record.gateways)
-        };
-        assert_eq!(gateways("br0 10.0.0.5/24"), "");
-        let both = gateways("br0 10.0.0.5/24@10.0.0.9 fd00::5/64 --default-route");
-        assert_eq!(both, "10.0.0.9, fd00::1");
-    }
 }

@@ -16,7 +16,6 @@ use crate::ops::attachment::change::{recover, remove};
 use crate::ops::attachment::dhcp::silence;
 use crate::ops::attachment::link::steps;
 use crate::ops::attachment::multihomed;
-use crate::ops::context::origin;
 use crate::ops::targets::site::Site;
 use crate::plan::{Side, Step, VlanStep};
 use crate::registry::record::{AttachmentRecord, Saved};
@@ -206,14 +205,14 @@ impl New<'_, '_> {
             draft.record.replaces = self.replaced.map(|(before, _)| Box::new(before.clone()));
             let was_held = self.replaced.is_some_and(|(before, _)| before.leasing.held);
             // When an engine connects a container, no foreground process could renew the leases.
-            let is_held = was_held || ctx.called.is_some();
+            let is_held = was_held || ctx.origin.network().is_some();
             draft.record.leasing.held |= is_held && !draft.record.leasing.asks.is_empty();
             let planned = draft.finish(ctx, site, request);
             let mut planned = planned.map_err(|error| suggest_ifname(error, request, &known))?;
             if let Some(earlier) = &site.earlier {
                 silence::allow(ctx, earlier, &mut planned.steps);
             }
-            if origin::is_left_outside(ctx) {
+            if ctx.origin.leaves_link_on_host() {
                 planned.steps.retain(is_for_host);
                 planned.record.saved = Saved::default();
             }

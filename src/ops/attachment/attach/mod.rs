@@ -13,6 +13,8 @@ mod preview;
 mod request;
 mod segment;
 pub mod served;
+#[cfg(test)]
+mod tests;
 
 pub use preview::{dry_run, preview};
 pub use request::request;
@@ -28,7 +30,6 @@ use super::link::veth;
 use crate::error::{Error, Kind, Result};
 use crate::ops::address::neighbours;
 use crate::ops::context::messages::while_doing;
-use crate::ops::context::origin;
 use crate::ops::host::bridge::repair as bridge_upkeep;
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::Presence;
@@ -136,7 +137,7 @@ fn plug(
             return fresh(ctx, &mut site, request, records, None);
         };
         if !difference.is_none() {
-            origin::refuse_engines(ctx, record)?;
+            ctx.origin.may_change(record)?;
         }
         if difference.conflicts.is_empty() {
             return extend_or_keep(ctx, &mut site, request, (record, records), &difference);
@@ -175,7 +176,7 @@ fn in_target(
     wait: Option<Duration>,
     work: impl FnOnce(Site<'_>, &Attachment, &[AttachmentRecord]) -> Result<Outcome>,
 ) -> Result<Outcome> {
-    let target = match origin::is_left_outside(ctx) {
+    let target = match ctx.origin.leaves_link_on_host() {
         true => "the container".to_owned(),
         false => format!("`{}`", request.target),
     };
@@ -254,7 +255,7 @@ fn make_way(ctx: &Context, request: &Attachment, taken: Taken) -> Result<()> {
     if !given || recover::free_abandoned(ctx, &taken)? {
         return Ok(());
     }
-    if taken.held.holder.is_some() || (taken.held.is_engines() && ctx.called.is_none()) {
+    if taken.held.holder.is_some() || (taken.held.is_engines() && ctx.origin.network().is_none()) {
         return Err(taken.into());
     }
     match (&taken.held.owner, request.reserved) {

@@ -99,7 +99,7 @@ impl Common {
         for (name, record) in ctx.registry()?.each_network()? {
             match record {
                 Ok(record) => {
-                    let is_other = |bridge| ctx.names.is_other(bridge);
+                    let is_other = |bridge| ctx.records.link_names.is_other(bridge);
                     let spec = match record.spec.bridge.as_ref().is_some_and(is_other) {
                         true => network::with_link_name(ctx, record.spec)?,
                         false => record.spec,

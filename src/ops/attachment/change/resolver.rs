@@ -17,7 +17,7 @@ pub fn offer(ctx: &Context, record: &mut AttachmentRecord) {
     // Engines and the hook name the servers of the containers that they connect.
     let is_engines = record.engine_network.is_some() || record.at_start.is_some();
     if is_engines
-        || is_locked_by_engine(ctx)
+        || ctx.origin.is_engine()
         || record.container.is_none()
         || name_server::served(ctx, record).is_none()
         || !name_server::agent_answers(ctx)
@@ -97,11 +97,6 @@ fn edit(ctx: &Context, file: &Path, edit: impl FnOnce(&mut ResolvConf)) {
     }
 }
 
-/// The engine keeps a container locked while it calls netpipe.
-fn is_locked_by_engine(ctx: &Context) -> bool {
-    ctx.starting.is_some() || ctx.called.is_some()
-}
-
 fn file_of(ctx: &Context, record: &AttachmentRecord) -> Option<PathBuf> {
     let leads_to_agent = record.kind == LinkKind::Bridge || record.tenant.is_some();
     // On an engine's network, the engine or the agent names the next server.
@@ -112,7 +107,7 @@ fn file_of(ctx: &Context, record: &AttachmentRecord) -> Option<PathBuf> {
     match &record.described_in {
         Some(all) => starting::resolv_conf(all, id),
         None if record.resolv_conf.is_some() => record.resolv_conf.clone(),
-        None if is_locked_by_engine(ctx) => None,
+        None if ctx.origin.is_engine() => None,
         // A link that was added later may be the last way to the agent.
         None => {
             let mut engine = ctx.engine_of(record).ok()?;

@@ -10,7 +10,6 @@ use crate::error::{Error, Kind, Result};
 use crate::exec::Executor;
 use crate::ops::context::locks::TargetLock;
 use crate::ops::context::messages::{listed, while_doing};
-use crate::ops::context::origin;
 use crate::ops::context::undo::done;
 use crate::ops::hints::spelling;
 use crate::ops::targets::target_state::{self, Presence, TargetState};
@@ -186,7 +185,7 @@ pub(crate) fn judged(
     let records = chosen(ctx, name, which)?;
     for record in &records {
         target_state::refuse_elsewhere(ctx, record)?;
-        origin::refuse_engines(ctx, record)?;
+        ctx.origin.may_change(record)?;
     }
     Ok((by_id(ctx, found, &records)?, records))
 }

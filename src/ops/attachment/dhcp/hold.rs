@@ -150,7 +150,7 @@ fn start(ctx: &Context, owner: &Owner) -> Result<u32> {
     let words = words(ctx, owner)?;
     let cannot = || "cannot start a process in the background".to_owned();
     let mut child = process::start_again(&words, password(ctx)).or_failed(cannot)?;
-    if ctx.starting.is_some() {
+    if ctx.origin.blocks_engine() {
         // Do not wait: the holder queries the engine, which answers only once the container runs.
         return Ok(child.id());
     }
@@ -177,7 +177,7 @@ fn start(ctx: &Context, owner: &Owner) -> Result<u32> {
 
 /// The store's password as an environment variable, since command lines are public.
 fn password(ctx: &Context) -> Option<(&str, &str)> {
-    Some((PASSWORD, ctx.remote.as_ref()?.password()?))
+    Some((PASSWORD, ctx.records.remote()?.password()?))
 }
 
 /// The holder's command line, with this context's global options.
@@ -194,9 +194,9 @@ fn words(ctx: &Context, owner: &Owner) -> Result<Vec<OsString>> {
         words.extend(["--ovs-db".into(), ovs_db.to_string().into()]);
     }
     // It finds the store of a fabric itself.
-    if let Some(remote) = ctx.remote.as_ref().filter(|_| ctx.membership.is_none()) {
+    if let Some(remote) = ctx.records.remote().filter(|_| ctx.membership.is_none()) {
         words.extend(remote.words()?);
-    } else if ctx.is_embedded {
+    } else if ctx.records.config().is_embedded {
         words.extend(["--kv".into(), crate::ops::context::EMBEDDED.into()]);
     }
     words.extend(["dhcp".into(), "hold".into(), "--".into()]);

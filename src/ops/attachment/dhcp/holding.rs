@@ -309,18 +309,19 @@ impl Holding {
 /// Runs `work` on the shared store, or on the local copy while that is away. A holder outlives
 /// outages, so it chooses each time.
 fn with_store<T>(ctx: &Context, work: impl FnOnce(&Context) -> Result<T>) -> Result<T> {
-    let mut ctx = ctx.anew(ctx.interrupt.clone())?;
+    let mut config = ctx.records.config().clone();
     // A member on this host may have taken the embedded store over.
-    ctx.remote = ctx.remote.or_else(|| Remote::of_host(&ctx.state_dir));
+    config.remote = config.remote.or_else(|| Remote::of_host(&ctx.state_dir));
     // The host may have joined or left a fabric, and its voters change.
     let now = Membership::read(&ctx.state_dir)?;
-    if ctx.membership.is_some() != now.is_some() || now.as_ref().is_some_and(|it| it.etcd.is_none())
-    {
-        let remote = now.map(|it| it.remote(&ctx.state_dir, File::Certificate));
-        ctx.remote = remote.transpose()?;
+    if config.in_fabric != now.is_some() || now.as_ref().is_some_and(|own| own.etcd.is_none()) {
+        let remote = now.map(|own| own.remote(&ctx.state_dir, File::Certificate));
+        config.remote = remote.transpose()?;
     }
+    let records = crate::ops::records::Records::open(config, ctx.records.purpose());
+    let ctx = ctx.with_records(records, ctx.interrupt.clone());
     let done = work(&ctx);
-    ctx.keep_copy(&done);
+    ctx.records.refresh_copy(&done);
     done
 }
 

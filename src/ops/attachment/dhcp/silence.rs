@@ -15,7 +15,7 @@ pub fn allow(ctx: &Context, record: &AttachmentRecord, steps: &mut [Step]) {
         if let Step::Dhcp(DhcpStep::Ask(question)) = step {
             question.before = record.leasing.of(question.kind).next().cloned();
             question.keeps = true;
-            question.optional = ctx.starting.is_some()
+            question.optional = ctx.origin.starting().is_some()
                 && !record.leasing.is_released()
                 && agent::process(&ctx.state_dir).is_some();
         }

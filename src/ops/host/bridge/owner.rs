@@ -69,7 +69,7 @@ fn noted(
         Some(before) => before.clone(),
         None => BridgeRecord::new(&ctx.host, name),
     };
-    if let Some(topology) = ctx.topology().filter(|_| is_new) {
+    if let Some(topology) = ctx.origin.topology().filter(|_| is_new) {
         record.topology = Some(topology.clone());
     }
     record

@@ -104,7 +104,7 @@ fn record(
         routes: spec.routes.clone(),
         peers: Vec::new(),
         removing: false,
-        topology: ctx.topology().cloned(),
+        topology: ctx.origin.topology().cloned(),
     })
 }
 

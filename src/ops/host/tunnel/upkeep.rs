@@ -101,7 +101,7 @@ pub fn adopt(ctx: &Context, name: &IfName) -> Result<()> {
         _ => return Ok(()),
     };
     let key = keys::tunnel(&ctx.host, name);
-    if let Some(value) = ctx.remembered().get(&key) {
+    if let Some(value) = ctx.records.journal_records().get(&key) {
         return ctx
             .registry()?
             .put_new(&decode::<TunnelRecord>(&key, value)?);

@@ -34,9 +34,7 @@ pub fn settle(
     options: &Options,
 ) -> Result<Result<Settled, Problems>> {
     check(&topology, options)?;
-    if let Some(name) = &topology.name {
-        ctx.work_for(name.clone());
-    }
+    let ctx = &super::context_for(ctx, &topology);
     let mut topology = with_link_names(ctx, topology)?;
     if is_plain(ctx, &topology)? {
         return Ok(Ok(Settled(topology)));
@@ -87,7 +85,9 @@ fn check(topology: &Topology, options: &Options) -> Result<()> {
 /// Replaces alternative link names with the kernel's names, which records use.
 fn with_link_names(ctx: &Context, mut topology: Topology) -> Result<Topology> {
     let links = links::list(&mut ctx.host_netlink()?)?;
-    links.iter().for_each(|link| ctx.names.learn(link));
+    links
+        .iter()
+        .for_each(|link| ctx.records.link_names.learn(link));
     if links.iter().all(|link| link.other_names.is_empty()) {
         return Ok(topology);
     }

@@ -107,9 +107,9 @@ fn one(
     let is_open = request.auto_vlan || request.ipv6 || request.spec.subnets.is_empty();
     let spec = if is_open {
         let links = claims_of_links(survey.topology, request.auto_vlan);
-        served::complete_among(ctx, name, request, &[all, &links].concat())?
+        served::complete(ctx, name, request, &[all, &links].concat())?
     } else {
-        served::complete_among(ctx, name, request, all)?
+        served::complete(ctx, name, request, all)?
     };
     // The addresses that pruning frees are still taken, so the operation itself has the last word.
     let may_ask = is_late(survey, item) && !leaving.detaches_from(name);
