@@ -1,4 +1,6 @@
-//! The only room that changes anything: runs steps, keeps the undo stack.
+//! The only module that changes the system: runs steps, keeps the undo stack.
+
+#![allow(clippy::disallowed_methods, reason = "the rule is for other modules")]
 
 mod announce;
 mod apply;

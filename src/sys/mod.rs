@@ -1,6 +1,8 @@
 //! Adapters to the kernel, without policy: each function does one thing to one object and reports
 //! what the kernel said. Only `exec` calls the functions that change the system; `resolve` only
-//! reads (a test holds both to it).
+//! reads. clippy.toml lists those functions.
+
+#![allow(clippy::disallowed_methods, reason = "they are defined here")]
 
 pub mod addr;
 pub mod announce;

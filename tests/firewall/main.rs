@@ -3,6 +3,7 @@
 //! lacks a program fails.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+#![allow(clippy::disallowed_methods, reason = "they are under test")]
 
 mod host;
 

@@ -7,6 +7,7 @@
     clippy::panic,
     clippy::print_stderr
 )]
+#![allow(clippy::disallowed_methods, reason = "they are under test")]
 
 #[path = "../checkout.rs"]
 mod checkout;
@@ -14,6 +15,7 @@ mod checkout;
 #[path = "../it/support/mod.rs"]
 mod support;
 
+mod documented;
 mod engine;
 mod executor;
 mod inside;

@@ -101,6 +101,7 @@ fn refused(feature: Feature, error: &KernelError) -> Check {
 
 const TENANTS: &str = "tenants";
 
+#[expect(clippy::disallowed_methods, reason = "in a scratch namespace")]
 pub fn tenants() -> Check {
     // A probe would load them.
     let is_loadable = |part: &Part| module::loadable_by_name(part.module().0);

@@ -1,70 +1,61 @@
-//! A test file that nobody named as a module would never run.
+//! A test file that no `mod` line names would never run.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use crate::checkout;
+use super::{Files, files, sample};
+use crate::checkout::root;
 
-fn rust_files(directory: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(directory).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            found.extend(rust_files(&path));
-        } else if path.extension().is_some_and(|ending| ending == "rs") {
-            found.push(path);
-        }
-    }
-    found
-}
-
-/// The file that has to name this one, and the name it has to use.
-fn parent(file: &Path) -> (PathBuf, String) {
-    let stem = |path: &Path| path.file_stem().unwrap().to_str().unwrap().to_owned();
-    let directory = file.parent().unwrap();
-    let (within, name) = match stem(file).as_str() {
-        "mod" => (directory.parent().unwrap(), stem(directory)),
-        own => (directory, own.to_owned()),
+/// The files that neither their parent module nor a manifest names.
+fn orphans<'a>(files: &'a Files, manifests: &str) -> Vec<&'a str> {
+    let is_named = |file: &str| {
+        let module = Path::new(file.trim_end_matches(".rs").trim_end_matches("/mod"));
+        let (parent, name) = (
+            module.parent().unwrap().display(),
+            module.file_name().unwrap().display(),
+        );
+        let owners = [
+            format!("{parent}/main.rs"),
+            format!("{parent}/mod.rs"),
+            format!("{parent}.rs"),
+        ];
+        let mut lines = owners
+            .iter()
+            .filter_map(|owner| files.get(owner))
+            .flat_map(|text| text.lines());
+        lines.any(|line| line.trim_start_matches("pub ") == format!("mod {name};"))
+            || ["", "tests/"]
+                .iter()
+                .any(|directory| manifests.contains(&format!("path = \"{directory}{file}\"")))
     };
-    let candidates = [
-        within.join("main.rs"),
-        within.join("mod.rs"),
-        within.with_extension("rs"),
-    ];
-    let owner = candidates.into_iter().find(|path| path.exists());
-    (owner.expect("a module file above"), name)
+    // The suites include the files at the top by `#[path]`.
+    let names = files.keys().map(String::as_str);
+    names
+        .filter(|file| file.contains('/') && !is_named(file))
+        .collect()
 }
 
 #[test]
 fn every_file_is_a_module() {
-    let package = checkout::root();
-    let manifest = fs::read_to_string(package.join("Cargo.toml")).unwrap();
-    let is_target = |file: &Path| {
-        let path = file.strip_prefix(package).unwrap().display();
-        manifest.contains(&format!("path = \"{path}\""))
-    };
-    let tests = package.join("tests");
-    for suite in fs::read_dir(&tests).unwrap() {
-        let root = suite.unwrap().path();
-        if root.is_file() {
-            continue;
-        }
-        for file in rust_files(&root) {
-            if file.ends_with("main.rs") || is_target(&file) {
-                continue;
-            }
-            let (owner, name) = parent(&file);
-            let text = fs::read_to_string(&owner).unwrap();
-            let named = text.lines().any(|line| {
-                let line = line.trim_start_matches("pub ").trim();
-                line == format!("mod {name};")
-            });
-            assert!(
-                named,
-                "{} lacks `mod {name};`, so {} never runs",
-                owner.display(),
-                file.display()
-            );
-        }
-    }
+    let manifests = ["Cargo.toml", "tests/Cargo.toml"]
+        .map(|file| std::fs::read_to_string(root().join(file)).unwrap());
+    let files = files("tests", ".rs");
+    let orphans = orphans(&files, &manifests.concat());
+    assert!(
+        orphans.is_empty(),
+        "no `mod` line and no manifest names these, so they never run: {orphans:#?}"
+    );
+}
+
+#[test]
+fn a_file_that_is_no_module_is_found() {
+    let files = sample(&[
+        ("it/main.rs", "mod named;\npub mod folder;\n// mod comment;"),
+        ("it/named.rs", ""),
+        ("it/comment.rs", ""),
+        ("it/folder/mod.rs", ""),
+        ("it/folder/named.rs", ""),
+        ("suite/main.rs", ""),
+    ]);
+    let expected = ["it/comment.rs", "it/folder/named.rs", "suite/main.rs"];
+    assert_eq!(orphans(&files, r#"path = "it/main.rs""#), expected);
 }

@@ -6,6 +6,8 @@ use std::fmt;
 
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
+use crate::rules::is_mark;
+
 /// The segments of a path. That of a module starts below `crate`.
 pub type Path = Vec<String>;
 
@@ -156,10 +158,6 @@ impl Module {
 
 fn child(parent: &[String], name: &str) -> Path {
     [parent, &[name.into()]].concat()
-}
-
-fn is_mark(token: &TokenTree, mark: char) -> bool {
-    matches!(token, TokenTree::Punct(punct) if punct.as_char() == mark)
 }
 
 /// Splits `a::b::c` off the tokens.

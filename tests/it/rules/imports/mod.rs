@@ -2,10 +2,11 @@
 
 mod graph;
 
+use std::collections::BTreeSet;
 use std::fs;
 
+use super::{Files, files};
 use crate::checkout::root;
-use crate::rules::rust_files;
 use graph::{Crate, Import, circles};
 
 /// The modules inside which no children import each other in a circle, at any depth.
@@ -18,13 +19,12 @@ const ROOMS: [&str; 6] = [
     "topology",
 ];
 
-/// The imports of the library.
-fn library() -> Vec<Import> {
-    let (src, mut library) = (root().join("src"), Crate::default());
-    for path in rust_files(&src) {
-        let name = path.strip_prefix(&src).unwrap().to_str().unwrap();
+/// The imports of a library, from the files below its `src`.
+fn imports(files: &Files) -> Vec<Import> {
+    let mut library = Crate::default();
+    for (name, text) in files {
         if name != "main.rs" && !name.starts_with("bin/") {
-            library.add(name, &fs::read_to_string(&path).unwrap());
+            library.add(name, text);
         }
     }
     library.imports()
@@ -35,40 +35,74 @@ fn in_words(circle: &[&Import]) -> String {
     steps.join("; ")
 }
 
-#[test]
-fn a_module_uses_only_those_below_it() {
-    let page = fs::read_to_string(root().join("docs/design/overview.md")).unwrap();
+/// The imports that lead upwards in a page's table of modules, and the modules that the table lacks.
+fn upward(page: &str, imports: &[Import]) -> BTreeSet<String> {
     let (_, table) = page.split_once("\n## Dependencies\n").unwrap();
     let rows = table.lines().skip_while(|line| !line.starts_with('|'));
     let modules: Vec<&str> = rows
         .take_while(|line| line.starts_with('|'))
         .filter_map(|line| line.strip_prefix("| `")?.split('`').next())
         .collect();
-    let row = |module: &String| {
-        let row = modules.iter().position(|known| known == module);
-        row.unwrap_or_else(|| panic!("the table lacks `{module}`"))
+    let row = |module: &String| modules.iter().position(|known| known == module);
+    let violation = |import: &Import| {
+        let (from, to) = (import.from.first()?, import.to.first()?);
+        match [from, to].into_iter().find(|module| row(module).is_none()) {
+            Some(module) => Some(format!("the table lacks `{module}`")),
+            None => (row(to) < row(from)).then(|| import.to_string()),
+        }
     };
-    let mut upward = library();
-    upward.retain(|import| match (import.from.first(), import.to.first()) {
-        (Some(from), Some(to)) => row(to) < row(from),
-        _ => false,
-    });
-    let mut found: Vec<_> = upward.iter().map(ToString::to_string).collect();
-    found.dedup();
+    imports.iter().filter_map(violation).collect()
+}
+
+/// The circles inside the modules of [`ROOMS`].
+fn circles_in_rooms(imports: &[Import]) -> Vec<String> {
+    let mut found = circles(imports);
+    found.retain(|parent, _| parent.first().is_some_and(|room| ROOMS.contains(&&**room)));
+    found.values().map(|circle| in_words(circle)).collect()
+}
+
+#[test]
+fn a_module_uses_only_those_below_it() {
+    let page = fs::read_to_string(root().join("docs/design/overview.md")).unwrap();
+    let found = upward(&page, &imports(&files("src", ".rs")));
     assert!(found.is_empty(), "{found:#?}");
 }
 
 #[test]
+fn an_upward_import_and_an_unlisted_module_are_found() {
+    let page = "\n## Dependencies\n\n| Module |\n|---|\n| `high` |\n| `low` |\n";
+    let files = super::sample(&[
+        ("lib.rs", ""),
+        ("high.rs", "use crate::low::Down;"),
+        ("low/mod.rs", ""),
+        ("low/inner.rs", "fn f() { crate::high::up() }"),
+        ("new.rs", "use crate::low::Down;"),
+    ]);
+    let expected = ["low::inner uses crate::high::up", "the table lacks `new`"];
+    assert_eq!(Vec::from_iter(upward(page, &imports(&files))), expected);
+}
+
+#[test]
 fn no_modules_of_a_room_import_each_other_in_a_circle() {
-    let imports = library();
+    let imports = imports(&files("src", ".rs"));
     for room in ROOMS {
         let is_its = |import: &Import| import.from.first().is_some_and(|first| first == room);
         assert!(imports.iter().any(is_its), "there is no room `{room}`");
     }
-    let mut found = circles(&imports);
-    found.retain(|parent, _| parent.first().is_some_and(|room| ROOMS.contains(&&**room)));
-    let found: Vec<_> = found.values().map(|circle| in_words(circle)).collect();
+    let found = circles_in_rooms(&imports);
     assert!(found.is_empty(), "{found:#?}");
+}
+
+#[test]
+fn a_circle_in_a_room_is_found() {
+    let files = super::sample(&[
+        ("lib.rs", ""),
+        ("ops/mod.rs", ""),
+        ("ops/a.rs", "use super::b;"),
+        ("ops/b.rs", "use super::a;"),
+    ]);
+    let expected = ["ops::a uses super::b; ops::b uses super::a"];
+    assert_eq!(circles_in_rooms(&imports(&files)), expected);
 }
 
 /// The circles of a crate in which `room::b::inner` imports `room::a`, with these files added.
@@ -85,7 +119,7 @@ fn sample(files: &[(&str, &str)]) -> Vec<String> {
     let imports = sample.imports();
     circles(&imports)
         .values()
-        .map(|one| in_words(one))
+        .map(|circle| in_words(circle))
         .collect()
 }
 

@@ -1,0 +1,86 @@
+//! The shell scripts of the repository.
+
+use std::fs;
+use std::process::Command;
+
+use super::{Files, files, sample};
+use crate::checkout::root;
+use crate::docker::engine::{Engine, Private};
+use crate::support::Host;
+
+/// The kernel gives the number of a mount namespace that has ended to the next one, which may be another
+/// engine's in a directory of the same name.
+#[test]
+fn an_engine_that_is_stopped_kills_nobody_in_a_namespace_of_the_same_number() {
+    let (host, other) = (Host::new(), Private::start(None));
+    let theirs = other.directory();
+    let ended = host.directory().join(theirs.file_name().unwrap());
+    fs::create_dir(&ended).unwrap();
+    fs::copy(theirs.join("mntns"), ended.join("mntns")).unwrap();
+    fs::write(ended.join("keeper"), "0").unwrap();
+    let script = root().join("scripts/engine");
+    host.sh(&format!("{} stop {}", script.display(), ended.display()));
+    Engine::in_directory(&theirs).client("ps").status(0);
+}
+
+/// The shell scripts that have `set -e` and no trap that reports a failure.
+fn silent_scripts(files: &Files) -> Vec<&str> {
+    let is_silent = |text: &str| {
+        let first = text.lines().next().unwrap_or_default();
+        let is_trap = |line: &str| line.starts_with("trap '") && line.contains("$?");
+        first.starts_with("#!")
+            && first.ends_with("sh")
+            && text.to_lowercase().contains("\nset -e")
+            && !text.lines().any(is_trap)
+    };
+    let silent = files.iter().filter(|(_, text)| is_silent(text));
+    silent.map(|(name, _)| name.as_str()).collect()
+}
+
+#[test]
+fn a_silent_script_is_found() {
+    let files = sample(&[
+        ("bash", "#!/usr/bin/env bash\nset -Eeuo pipefail\n"),
+        ("sh", "#!/bin/sh\nset -e\ntrap 'rm x' EXIT\n"),
+        ("strict", "#!/usr/bin/env bash\n. strict.bash\n"),
+        ("trap", "#!/bin/sh\nset -e\ntrap 'echo $?' EXIT\n"),
+    ]);
+    assert_eq!(silent_scripts(&files), ["bash", "sh"]);
+}
+
+/// `set -e` alone ends a script without a word.
+#[test]
+fn every_script_says_why_it_ends() {
+    for directory in ["scripts", ".ci", "examples"] {
+        let files = files(directory, "");
+        let silent = silent_scripts(&files);
+        assert!(
+            silent.is_empty(),
+            "source scripts/strict.bash first, in {directory}: {silent:#?}"
+        );
+    }
+
+    let run = |lines: &str| {
+        let mut bash = Command::new("bash");
+        let lines = format!(". scripts/strict.bash\n{lines}");
+        let ended = bash
+            .args(["-c", &lines, "it"])
+            .current_dir(root())
+            .output()
+            .unwrap();
+        (
+            ended.status.code(),
+            String::from_utf8(ended.stderr).unwrap(),
+        )
+    };
+    let (status, told) = run("f() { x=$(grep x /dev/null | cat); }; f");
+    assert_eq!((status, told.lines().count()), (Some(1), 1), "{told}");
+    assert!(
+        told.contains("failed with status 1: x=$(grep x /dev/null | cat)"),
+        "{told}"
+    );
+    assert_eq!(
+        run("x=$(false; echo); false || true"),
+        (Some(0), String::new())
+    );
+}
