@@ -9,8 +9,9 @@ fn options(command: &clap::Command, words: &str, all: &mut BTreeSet<String>) {
     let named = command.get_arguments().filter_map(clap::Arg::get_long);
     all.extend(named.map(|long| format!("{words} --{long}")));
     for below in command.get_subcommands() {
-        let words = format!("{words} {}", below.get_name());
-        options(below, words.trim_start(), all);
+        for name in below.get_name_and_visible_aliases() {
+            options(below, format!("{words} {name}").trim_start(), all);
+        }
     }
 }
 
@@ -20,6 +21,9 @@ fn every_released_option_is_still_taken() {
     command.build();
     let mut now = BTreeSet::new();
     options(&command, "", &mut now);
+    // The program reads `netpipe service` as `netpipe kv service`.
+    let kv = command.find_subcommand("kv").unwrap();
+    options(kv.find_subcommand("service").unwrap(), "service", &mut now);
     for commit in ["3004e55", "47bf2135", "da17702c"] {
         let file = format!("{}/tests/released/{commit}/options.txt", checkout::ROOT);
         let then = std::fs::read_to_string(file).unwrap();
