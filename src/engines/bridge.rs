@@ -7,7 +7,7 @@ use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::host::bridge::{self, NewBridge};
-use crate::spec::{AttachOptions, IfName, VlanProtocol};
+use crate::spec::{IfName, LinkConfig, VlanProtocol};
 
 /// The name for the bridge of a network that names no link, made of the engine's id of the network.
 pub fn name_for(id: &str) -> Option<IfName> {
@@ -18,7 +18,7 @@ pub fn name_for(id: &str) -> Option<IfName> {
 pub fn make(
     ctx: &Context,
     name: &IfName,
-    options: &AttachOptions,
+    options: &LinkConfig,
     addresses: &[IpNetwork],
 ) -> Result<()> {
     if links::find(&mut ctx.host_netlink()?, name)?.is_some() {

@@ -9,7 +9,7 @@ use crate::ops::Context;
 use crate::ops::context::HostOptions;
 use crate::spec::options::Given;
 use crate::spec::{
-    AddressSpec, Alias, AttachArgs, AttachOptions, LinkArg, NicMode, TunnelOptions, shown,
+    AddressSpec, Alias, AttachArgs, LinkArg, LinkConfig, NicMode, TunnelOptions, shown,
 };
 
 /// The keys that name the link, each with the prefix that it stands for in a LINK.
@@ -27,7 +27,7 @@ pub(super) const OF_COMMANDS: [&str; 3] = ["dry-run", "wait", "hold"];
 #[derive(Debug)]
 pub(super) struct NetworkOptions {
     pub link: Option<LinkArg>,
-    pub attach: AttachOptions,
+    pub attach: LinkConfig,
     pub host: HostOptions,
 }
 
@@ -96,7 +96,7 @@ pub(super) fn take_link(given: &mut Given) -> Result<Option<String>> {
     }
 }
 
-pub(super) fn take_attach(given: &mut Given) -> Result<AttachOptions> {
+pub(super) fn take_attach(given: &mut Given) -> Result<LinkConfig> {
     // `dry-run=false` is harmless.
     if given.take_switch("dry-run")? {
         return Err(only_for_commands("dry-run"));

@@ -10,7 +10,7 @@ use super::single::Single;
 use super::{Registry, keys};
 use crate::error::Result;
 use crate::spec::options::Given;
-use crate::spec::{AttachOptions, IfName, LinkArg};
+use crate::spec::{IfName, LinkArg, LinkConfig};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DockerNetwork {
@@ -61,7 +61,7 @@ impl DockerNetwork {
         self.words.first().map_or("", String::as_str).parse()
     }
 
-    pub fn options(&self) -> Result<AttachOptions> {
+    pub fn options(&self) -> Result<LinkConfig> {
         let mut given = Given::of_words(self.words.get(1..).unwrap_or_default());
         let options = given.take()?;
         given.finish().map(|()| options)

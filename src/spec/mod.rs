@@ -44,7 +44,7 @@ pub use ipoib::{Ipoib, IpoibMode, Pkey};
 pub use link::{BridgeFlag, LinkArg, LinkKind, LinkSpec, is_ovs_name};
 #[cfg(test)]
 pub(crate) use link_config::samples;
-pub use link_config::{AttachArgs, Diff, LinkConfig, LinkConfig as AttachOptions};
+pub use link_config::{AttachArgs, Diff, LinkConfig};
 pub use mac::{Mac, MacSpec};
 pub use netpipe_store::{KvUrl, shown};
 pub use network::{AddressRange, NetworkName, NetworkSpec, overlap};

@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 use crate::ops::attachment::{attach, engine_host};
 use crate::ops::{Context, ipam};
 use crate::spec::{
-    AddressSpec, AttachArgs, AttachOptions, Attachment, LEAST_MTU_OF_IPV6, LinkArg, NetworkName,
+    AddressSpec, AttachArgs, Attachment, LEAST_MTU_OF_IPV6, LinkArg, LinkConfig, NetworkName,
     NetworkSpec, StaticAddress, Sysctl, shown,
 };
 use crate::sys::sysctl;
@@ -53,7 +53,7 @@ pub(crate) fn bare(args: &AttachArgs) -> AttachArgs {
     AttachArgs {
         link: args.link.clone(),
         addresses: vec![AddressSpec::None],
-        options: AttachOptions {
+        options: LinkConfig {
             reserved: false,
             dhcp_client_id: None,
             dhcp_hostname: None,

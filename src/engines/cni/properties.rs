@@ -9,7 +9,7 @@ use super::result::Answer;
 use super::routes;
 use crate::fuzz::{self, assert_plain};
 use crate::resolve::Inside;
-use crate::spec::{AttachOptions, RouteSpec};
+use crate::spec::{LinkConfig, RouteSpec};
 
 const CONFIGURATIONS: [&str; 4] = [
     r#"{"cniVersion":"1.1.0","name":"a","type":"netpipe","bridge":"br0","address":["10.0.0.5/24"],
@@ -89,7 +89,7 @@ fn results() {
         assert_eq!(parts(&again), parts(&given));
         assert_eq!(again.into_json(version), told);
 
-        let mut options = AttachOptions::default();
+        let mut options = LinkConfig::default();
         let added = routes::add(&given, &Inside::default(), &mut options);
         let Ok(defaults) = added.map_err(|why| refusal(&why)) else {
             return;

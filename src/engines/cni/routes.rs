@@ -13,7 +13,7 @@ use super::config::typed;
 use super::result::{Answer, LINK, Route};
 use crate::error::{Error, Result};
 use crate::resolve::Inside;
-use crate::spec::{AttachOptions, RouteSpec, shown};
+use crate::spec::{LinkConfig, RouteSpec, shown};
 use crate::sys::route;
 
 /// The main table, and the usual scope of a route (linux/rtnetlink.h).
@@ -73,7 +73,7 @@ fn translated(route: &Route, near: Option<IpAddr>) -> Result<RouteSpec, Refused>
 }
 
 /// The places of the container's routes, and of those that the request and its addresses bring.
-fn taken(given: &Answer, inside: &Inside, options: &AttachOptions) -> Vec<Place> {
+fn taken(given: &Answer, inside: &Inside, options: &LinkConfig) -> Vec<Place> {
     let main = inside.routes.iter().map(|route| (None, route));
     let others = inside
         .policy
@@ -100,7 +100,7 @@ fn taken(given: &Answer, inside: &Inside, options: &AttachOptions) -> Vec<Place>
 pub(crate) fn add(
     given: &Answer,
     inside: &Inside,
-    options: &mut AttachOptions,
+    options: &mut LinkConfig,
 ) -> Result<Vec<RouteSpec>, Refused> {
     let mut taken = taken(given, inside, options);
     let (mut seen, mut defaults) = (Vec::new(), Vec::new());
@@ -150,7 +150,7 @@ pub(crate) fn add(
 #[cfg(test)]
 mod tests {
     use crate::resolve::Inside;
-    use crate::spec::{AttachOptions, RouteSpec};
+    use crate::spec::{LinkConfig, RouteSpec};
 
     /// The container's routes, the given ones, and the gateways and routes that come of them.
     const ROUTES: &str = r#"
@@ -182,7 +182,7 @@ mod tests {
             };
             let ips = r#"[{"address": "10.0.0.5/24", "gateway": "10.0.0.1"}]"#;
             let given = format!(r#"{{"ips": {ips}, "routes": [{routes}]}}"#);
-            let mut options = AttachOptions::default();
+            let mut options = LinkConfig::default();
             let found = match super::add(
                 &serde_json::from_str(&given).unwrap(),
                 &inside,

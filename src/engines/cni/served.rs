@@ -17,7 +17,7 @@ use crate::ops::Context;
 use crate::ops::attachment::{engine_nat, publish};
 use crate::ops::context::links;
 use crate::plan::kind::bridge::is_ours;
-use crate::spec::{AttachOptions, Attachment, IfName, LinkKind, NetworkName, NetworkSpec, Publish};
+use crate::spec::{Attachment, IfName, LinkConfig, LinkKind, NetworkName, NetworkSpec, Publish};
 use crate::sys::lock::{self, Lock};
 
 #[derive(Deserialize)]
@@ -70,7 +70,7 @@ pub(super) fn add_wishes(
     ctx: &Context,
     (call, config): (&Call, &Config),
     (name, network): (&NetworkName, &NetworkSpec),
-    options: &mut AttachOptions,
+    options: &mut LinkConfig,
 ) -> Result<Option<Lock>, Refused> {
     let mut lock = None;
     if ports(config).is_ok_and(|all| all.is_empty()) {

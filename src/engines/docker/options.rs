@@ -9,7 +9,7 @@ use crate::engines::options::{names_link, take_attach, take_link};
 use crate::error::{Error, Result};
 use crate::ops::context::HostOptions;
 use crate::spec::options::Given;
-use crate::spec::{AttachOptions, IfName, NicMode, TunnelOptions, shown};
+use crate::spec::{IfName, LinkConfig, NicMode, TunnelOptions, shown};
 
 const INTERNAL: &str = "com.docker.network.internal";
 const GIVEN: &str = "com.docker.network.generic";
@@ -84,7 +84,7 @@ pub(super) struct NetworkOptions {
     pub link: Option<String>,
     /// The `options` as records store them.
     pub words: Vec<String>,
-    pub options: AttachOptions,
+    pub options: LinkConfig,
     pub ends: Option<TunnelOptions>,
     pub internal: bool,
     pub prefix: Option<String>,
@@ -137,7 +137,7 @@ impl NetworkOptions {
         let mut given = Given::new(all);
         refuse_others(&given)?;
         let link = take_link(&mut given)?;
-        let words = given.words::<AttachOptions>()?;
+        let words = given.words::<LinkConfig>()?;
         let options = take_attach(&mut given)?;
         let has_tunnel = given.any_of::<TunnelOptions>().is_some();
         let ends = Some(given.take::<TunnelOptions>()?).filter(|_| has_tunnel);

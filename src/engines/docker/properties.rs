@@ -2,7 +2,7 @@
 
 use super::options::NetworkOptions;
 use crate::fuzz::{self, assert_told};
-use crate::spec::AttachOptions;
+use crate::spec::LinkConfig;
 use crate::spec::options::Given;
 
 #[test]
@@ -22,7 +22,7 @@ fn options() {
     let samples = [&samples[..], &["bridge=\x1b[2J|parent=eth0"][..]].concat();
     fuzz::texts(150, &samples, &|text| {
         if let Ok(wanted) = read(text).inspect_err(assert_told) {
-            let again: AttachOptions = Given::of_words(&wanted.words).take().unwrap();
+            let again: LinkConfig = Given::of_words(&wanted.words).take().unwrap();
             assert_eq!(format!("{again:?}"), format!("{:?}", wanted.options));
         }
     });

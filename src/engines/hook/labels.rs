@@ -13,7 +13,7 @@ use crate::resolve::Starting;
 use crate::resolve::starting::is_own_label;
 use crate::spec::options::mistake;
 use crate::spec::{
-    AddressSpec, AttachArgs, AttachOptions, Attachment, LinkArg, NetworkName, Publish, Service,
+    AddressSpec, AttachArgs, Attachment, LinkArg, LinkConfig, NetworkName, Publish, Service,
     StaticAddress, Target, near_miss, shown,
 };
 
@@ -159,7 +159,7 @@ impl<'l> Labels<'l> {
                     true => vec![AddressSpec::Auto],
                     false => own.into_iter().map(AddressSpec::Static).collect(),
                 },
-                options: AttachOptions::default(),
+                options: LinkConfig::default(),
             };
             let mut request = attach::request(ctx, target.clone(), args)?;
             request.at_start = Some(line);

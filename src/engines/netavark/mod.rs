@@ -23,7 +23,7 @@ use crate::ops::attachment::{engine_host, engine_network, multihomed, publish};
 use crate::ops::context::Warn;
 use crate::ops::{Context, DriverCall, Origin, Purpose, dns};
 use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
-use crate::spec::{AttachOptions, Attachment, IfName, NetworkSpec, Target, shown};
+use crate::spec::{Attachment, IfName, LinkConfig, NetworkSpec, Target, shown};
 use crate::sys::boot::{self, Phase};
 use crate::sys::signal::Interrupt;
 use network::{Network, SERVERS};
@@ -105,7 +105,7 @@ struct ForContainer {
 }
 
 impl ForContainer {
-    fn apply(&self, options: &mut AttachOptions, warn: Warn<'_>) -> Result<()> {
+    fn apply(&self, options: &mut LinkConfig, warn: Warn<'_>) -> Result<()> {
         set_once("ifname", &mut options.ifname, self.interface_name.clone())?;
         if let Some(mac) = &self.static_mac {
             set_once("mac", &mut options.mac, mac.parse()?)?;

@@ -12,9 +12,7 @@ use crate::engines::options::{NetworkOptions, names_link};
 use crate::error::{Error, Result};
 use crate::ops::context::HostOptions;
 use crate::ops::{Context, ipam};
-use crate::spec::{
-    AddressRange, AddressSpec, AttachArgs, AttachOptions, IfName, LinkArg, RouteSpec,
-};
+use crate::spec::{AddressRange, AddressSpec, AttachArgs, IfName, LinkArg, LinkConfig, RouteSpec};
 
 /// netpipe's notes among the `ipam_options`, which Podman stores and does not read. Each is a list of
 /// addresses: the gateways that the user named, those that netpipe took for granted, those that the
@@ -244,7 +242,7 @@ impl Network {
     /// Adds the routes of the network, and a default route by the first gateway of each family.
     fn route(
         &self,
-        options: &mut AttachOptions,
+        options: &mut LinkConfig,
         mut gateways: Vec<IpAddr>,
         ifname: &IfName,
     ) -> Result<()> {
