@@ -215,6 +215,14 @@ pub const ROWS: &[Bad<'_>] = &[
         "`lo` is in `netns:red` already",
         "--peer-ifname"
     ),
+    // Of a usage error and a conflict, the usage error is reported.
+    attach!(
+        "veth:netns:red",
+        ["none", "--peer-ifname", "lo", "--pkey", "0x8001"],
+        2,
+        "--pkey is for a child of an InfiniBand interface",
+        ""
+    ),
     attach!(
         "veth:netns:red",
         ["none", "--vlan", "10"],

@@ -19,6 +19,7 @@ use crate::ops::targets::site::{Far, Site};
 use crate::plan::{Step, default_routes, kind, policy_step};
 use crate::registry::ends::{Home, PeerEnd};
 use crate::registry::lease::{LeaseKind, Leasing};
+use crate::registry::on_nic::OnNic;
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::registry::segment::Networks;
 use crate::resolve::host::{AttachPoint, Bridge};
@@ -80,6 +81,8 @@ impl Draft {
     ) -> Result<Self> {
         let (mut attach_point, rules) = (segment.attach_point, segment.rules);
         let owner = owner(ctx, site, request, records)?;
+        let on_nic = check_link(request, &attach_point)?;
+        let home = home(ctx, site, request, (&attach_point, &owner))?;
         let peer = request
             .peer
             .as_ref()
@@ -88,11 +91,10 @@ impl Draft {
         let record = record(
             request,
             (owner, cookie),
-            &attach_point,
+            (&attach_point, on_nic),
             peer,
             &common.networks,
         )?;
-        let home = home(ctx, site, request, (&attach_point, &record.owner))?;
         let mut record = AttachmentRecord {
             boot_id: ctx.boot_id()?.to_owned(),
             container: site.place.container.clone(),
@@ -260,13 +262,11 @@ pub struct Planned {
 pub(super) fn record(
     request: &Attachment,
     (owner, netns_cookie): (Owner, u64),
-    attach_point: &AttachPoint,
+    (attach_point, on_nic): (&AttachPoint, Option<OnNic>),
     peer: Option<PeerEnd>,
     networks: &Networks,
 ) -> Result<AttachmentRecord> {
     let kind = attach_point.kind();
-    let on_nic = nic::on_nic(request, attach_point)?;
-    check_options(request, kind)?;
     let link = match &peer {
         Some(peer) => veth::name(&owner, peer)?,
         None => request.link.name.clone(),
@@ -298,6 +298,17 @@ pub(super) fn record(
         return Err(Error::usage(why));
     }
     Ok(record)
+}
+
+/// Checks the options against the kind of link, and returns those of a link on a NIC. This is the
+/// first check of a draft, so that a usage error takes precedence over a conflict.
+pub(super) fn check_link(
+    request: &Attachment,
+    attach_point: &AttachPoint,
+) -> Result<Option<OnNic>> {
+    let on_nic = nic::on_nic(request, attach_point)?;
+    check_options(request, attach_point.kind())?;
+    Ok(on_nic)
 }
 
 /// Refuses options that are for another kind of link.

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::addresses::{check_parts, narrowed, outside};
 use super::compare::{Difference, counterpart, difference};
-use super::draft::record;
+use super::draft::{check_link, record};
 use super::request::on_link;
 use super::served;
 use crate::error::Result;
@@ -69,7 +69,8 @@ fn drafted(line: &str) -> Result<AttachmentRecord> {
                 "addresses": request.peer_addresses, "netns_cookie": 2});
         serde_json::from_value(end).unwrap()
     });
-    let mut record = record(&request, (owner, 1), &on, peer, &[])?;
+    let on_nic = check_link(&request, &on)?;
+    let mut record = record(&request, (owner, 1), (&on, on_nic), peer, &[])?;
     record.addresses = request.static_addresses().map(|given| given.ip).collect();
     Ok(record)
 }
