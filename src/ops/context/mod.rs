@@ -97,7 +97,8 @@ impl Context {
         }
     }
 
-    /// A context with the same settings and origin that shares nothing else with this one.
+    /// A context with the same settings that shares nothing with this one, not even its locks. It keeps
+    /// the origin, except for a driver's call, which describes only the link of this request.
     #[must_use]
     pub fn with_records(&self, records: Records, interrupt: Interrupt) -> Self {
         let settings = Settings {
@@ -107,13 +108,17 @@ impl Context {
             membership: self.membership.clone(),
             ..Settings::default()
         };
+        let origin = match &self.origin {
+            Origin::Driver(_) => Origin::default(),
+            other => other.clone(),
+        };
         Self {
-            origin: self.origin.clone(),
+            origin,
             ..Self::new(&settings, records, interrupt)
         }
     }
 
-    /// The same, with a new connection to the same store.
+    /// A context as from [`Context::with_records`], with a new connection to the same store.
     #[must_use]
     pub fn reopen(&self, interrupt: Interrupt) -> Self {
         let records = Records::open(self.records.config().clone(), self.records.purpose());

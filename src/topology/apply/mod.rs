@@ -179,8 +179,10 @@ fn signal(error: &Error) -> Option<i32> {
 
 /// The context in which new records belong to the topology, if it has a name.
 fn context_for(ctx: &Context, topology: &crate::spec::topology::Topology) -> Context {
-    let origin = topology.name.clone().map(Origin::Topology);
-    ctx.for_origin(origin.unwrap_or_default())
+    match &topology.name {
+        Some(name) => ctx.for_origin(Origin::Topology(name.clone())),
+        None => ctx.clone(),
+    }
 }
 
 /// Applies a topology. A target gets all its attachments or none. A failure goes into the report
