@@ -39,7 +39,7 @@ use work::Work;
 
 /// Works until a signal arrives, or `options` and the host's file no longer give these `settings`.
 /// `log` gets each event. `ready` is called once the agent is subscribed
-/// to all sources and has caught up with the store, or has found it silent.
+/// to all sources and has caught up with the store, or has found it unreachable.
 pub fn run(
     options: &HostOptions,
     mut settings: Settings,
@@ -120,10 +120,10 @@ fn stop_at_signal(interrupt: Interrupt, inbox: Arc<Inbox>) -> oneshot::Receiver<
     stopped
 }
 
-/// How long work may go on after a signal while the store is silent.
+/// How long work may go on after a signal while the store is unreachable.
 const LAST: Duration = Duration::from_millis(500);
 
-/// Returns when the agent was told to stop, and its work waits for a silent store. That would hold up a
+/// Returns when the agent was told to stop, and its work waits for an unreachable store. That would hold up a
 /// shutdown, and the next start settles what is cut off.
 async fn stuck(stopped: oneshot::Receiver<()>, work: &Work) {
     let _ = stopped.await;

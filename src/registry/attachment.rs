@@ -44,17 +44,16 @@ pub struct AttachmentRecord {
     pub boot_id: String,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub container: Option<String>,
-    /// The network namespace of a container whose engine had netpipe connect it, and is not asked.
+    /// The container's namespace, as given in the engine's call. netpipe does not query that engine.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub sandbox: Option<Target>,
-    /// The engine's network that it is of: the engine has it taken away.
+    /// The engine's network that owns this link. That engine asks for its removal.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub engine_network: Option<EngineNetwork>,
-    /// The socket of the engine that knows the container: no other can say that it is gone.
+    /// The socket of the container's engine. Only this engine can confirm that the container was removed.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub engine: Option<String>,
-    /// Where that engine describes its containers: while it describes this one, nobody can say that
-    /// it is gone.
+    /// Where the engine stores its containers' metadata. The container exists while it is listed there.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub described_in: Option<PathBuf>,
     /// The resolv.conf of a container that was attached while it ran, if the agent is listed there.
@@ -64,7 +63,7 @@ pub struct AttachmentRecord {
     /// The cookie of the host's own namespace, where its links are; zero if not known.
     #[serde(default)]
     pub host_cookie: u64,
-    /// The store that its link's mark names; none of before stores had ids.
+    /// The store's id in the link's mark; none in records that are older than these ids.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub store: Option<StoreId>,
     pub kind: LinkKind,
@@ -110,7 +109,7 @@ pub struct AttachmentRecord {
     pub publish: Vec<Publish>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub aliases: Vec<Alias>,
-    /// The container's service of Compose, which is a name of it that nobody has to ask for.
+    /// The container's Compose service, which is automatically a DNS name.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub service: Option<Alias>,
     #[serde(default)]
@@ -118,7 +117,7 @@ pub struct AttachmentRecord {
     /// The addresses that may be reservations, which it borrows and returns when it is detached.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub reserved: Vec<IpAddr>,
-    /// Those of them that are only being added: a crash takes them back.
+    /// The entries of `addresses` that are still being added. Crash recovery removes them.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub adding: Vec<IpNetwork>,
     #[serde(skip_serializing_if = "Leasing::is_none", default)]
@@ -148,10 +147,10 @@ pub struct AttachmentRecord {
     pub rules: Vec<BridgeRule>,
     #[serde(default)]
     pub announce: bool,
-    /// Whether the link is being made anew: a crash then leaves the intent standing.
+    /// Set while a repair recreates the link. Crash recovery keeps the record.
     #[serde(default)]
     pub restoring: bool,
-    /// Whether it is being taken down: a crash then leaves it to be finished.
+    /// Set while the link is being removed. Crash recovery finishes the removal.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub detaching: bool,
     /// The previous attachment: it returns unless this one is completed, and holds its addresses
@@ -162,7 +161,7 @@ pub struct AttachmentRecord {
     pub saved: Saved,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
-    /// The words by which the container asks for it at each start: it goes when they do.
+    /// The request made at the container's start. The link is removed when a start no longer makes it.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub at_start: Option<String>,
 }
@@ -329,7 +328,7 @@ impl AttachmentRecord {
         }
     }
 
-    /// The alias that the end which [`AttachmentRecord::handle`] names was given.
+    /// The mark of ownership, stored as the alias of the end that [`AttachmentRecord::handle`] names.
     pub fn mark(&self) -> String {
         let mark = mark(self.store, &self.owner.to_string());
         match self.kind {
@@ -338,7 +337,7 @@ impl AttachmentRecord {
         }
     }
 
-    /// How far it has come: its fields tell that together.
+    /// The phase of its lifecycle, derived from the state and the progress fields.
     pub fn phase(&self) -> Phase {
         match self.state {
             _ if self.detaching => Phase::Leaving,
@@ -350,7 +349,7 @@ impl AttachmentRecord {
         }
     }
 
-    /// Marks it as done: what it adds is its own then, and what it replaces is gone.
+    /// A copy in the state `Active`, with the progress fields cleared.
     #[must_use]
     pub fn activated(&self) -> Self {
         let mut active = self.clone();
@@ -375,8 +374,7 @@ impl AttachmentRecord {
         self.network.as_ref() == network && self.all_addresses().any(|own| own.ip() == ip)
     }
 
-    /// Whether it is plugged in elsewhere: in another namespace than that host's one, of this
-    /// very boot. Its links cannot be seen from here.
+    /// Whether it was created in this boot from another host namespace, whose links are not visible here.
     pub fn is_elsewhere(&self, boot_id: &str, host_cookie: u64) -> bool {
         lifecycle::is_elsewhere((&self.boot_id, self.host_cookie), (boot_id, host_cookie))
     }

@@ -58,7 +58,7 @@ impl RecordCache {
         self.is_silent.load(Ordering::SeqCst)
     }
 
-    /// Whether the store is silent or the watch is lost.
+    /// Whether the store is unreachable or the watch is lost.
     pub fn is_away(&self) -> bool {
         self.is_silent() || self.is_lost()
     }

@@ -273,7 +273,7 @@ impl Diff {
         }
     }
 
-    /// A conflict if a value is asked for and the attachment has another one, or `unset`.
+    /// Adds a conflict if the requested value differs. `unset` is the text for a missing value.
     pub fn value<T>(&mut self, name: &str, asked: &Option<T>, has: &Option<T>, unset: &str)
     where
         T: PartialEq + Display,

@@ -59,7 +59,7 @@ pub struct Work {
 /// What one run leaves for later ones. None of it is needed after a restart.
 #[derive(Default)]
 pub struct Memory {
-    /// Tells other processes that the shared store is silent.
+    /// Tells other processes that the shared store is unreachable.
     silence: Mutex<Option<OwnLock>>,
     /// The engines that listen and do not answer, by their real paths.
     silent_engines: Mutex<BTreeSet<PathBuf>>,
@@ -197,7 +197,7 @@ impl Work {
         self.inbox.subscribe(key, watched.collect());
     }
 
-    /// A context whose reads are current. While a shared store is silent, it works on the local copy.
+    /// A context that may write. While a shared store is unreachable, it works on the local copy.
     fn context(&self, engine: Option<&Path>) -> Result<Context> {
         if self.cache.is_away() {
             return self.open(Purpose::restore_within(Duration::ZERO), engine);

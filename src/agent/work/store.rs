@@ -15,7 +15,7 @@ use crate::reconcile::Kind;
 const AGAIN: Duration = Duration::from_secs(1);
 
 impl Work {
-    /// Opens the store, which gives a shared one the changes that were made while it was silent.
+    /// Opens the store, which gives a shared one the changes that were made while it was unreachable.
     pub fn catch_up(&self, timeout: Duration) -> Result<Outcome> {
         let ctx = self.open(Purpose::restore_within(timeout), None)?;
         if let Err(error) = devices::keep_copy(&ctx) {
@@ -48,7 +48,7 @@ impl Work {
         }
     }
 
-    /// Remembers that a context has found the store silent.
+    /// Remembers that a context has found the store unreachable.
     pub(super) fn note_silence(&self, ctx: &Context) {
         // Work that has not waited may only have met the election of a leader.
         if !ctx.records.purpose().skips_store() {
@@ -61,7 +61,7 @@ impl Work {
     }
 
     /// Renews the lease. This is all that an idle agent asks of the store, and so how it hears that
-    /// the store has fallen silent or is back.
+    /// the store has become unreachable or is back.
     pub(super) fn renew_presence(&self) -> Result<Outcome> {
         let (ctx, services) = (self.context(None)?, self.memory.services.all());
         let outcome = self.memory.presence.renew(&ctx, services);

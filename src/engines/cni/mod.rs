@@ -102,7 +102,7 @@ impl Plugin<'_> {
                 container: self.call.container.clone(),
                 internal: false,
             },
-            // As Podman, nerdctl and CRI-O do.
+            // Podman, nerdctl and CRI-O bind the published ports themselves.
             binds_ports: true,
         });
         Ok(ctx.for_origin(call.map(Origin::Driver).unwrap_or_default()))

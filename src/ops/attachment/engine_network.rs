@@ -111,7 +111,7 @@ pub fn connect(ctx: &Context, request: &Attachment) -> Result<Outcome> {
     }
 }
 
-/// The record of a container that was disconnected while the shared store is silent. Its addresses are
+/// The record of a container that was disconnected while the shared store is unreachable. Its addresses are
 /// the only ones that it can get until the store answers.
 fn disconnected(ctx: &Context, owner: &Owner) -> Result<Option<AttachmentRecord>> {
     let key = keys::attachment(owner);

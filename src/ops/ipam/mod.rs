@@ -61,7 +61,7 @@ pub fn take(
     }
 }
 
-/// The addresses that a holder gave back while the shared store is silent, which still has them as its.
+/// The addresses that a holder gave back while the shared store is unreachable, which still has them as its.
 fn given_back(ctx: &Context, name: &NetworkName, note: &str) -> Result<Vec<IpAddr>> {
     let before = ctx
         .records

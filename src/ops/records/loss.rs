@@ -218,7 +218,8 @@ impl LossDetector {
             self.verify(kv).map_err(netpipe_store::KvError::storage)?;
             *verified = Instant::now();
         }
-        // While a position ahead counts as a loss, nobody may check between a change and its journal entry.
+        // While the store reuses revisions, hold the lock until the change is in the journal. Otherwise
+        // another process would mistake the change for a loss.
         let repeats = self.head().is_some_and(|head| head.reuses_revisions());
         let _lock = repeats.then(|| self.journal.lock());
         let answer = run()?;

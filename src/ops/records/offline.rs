@@ -64,17 +64,14 @@ impl OfflineStore {
 }
 
 /// Whether a key may be changed without the store; `is_new` if the store does not have it as this
-/// host's. Only the store knows whether an address is free, and whether other hosts use a network. An
-/// attachment may be new: engines make one at each start, around addresses that are recorded. So
-/// may an address of the host: a port brings what its DHCP server gave it in this boot.
+/// host's. Only the store knows whether an address is free, and whether other hosts use a network. New
+/// attachments are allowed, because engines recreate them at each start with recorded addresses. New
+/// addresses of the host are allowed too, because a port may get another one by DHCP after a reboot.
 fn may_change(key: &[u8], is_new: bool) -> bool {
-    match is_new {
-        true => {
-            keys::is_index(key)
-                || keys::parse_attachment(key).is_some()
-                || keys::is_host_address(key)
-        }
-        false => !key.starts_with(&keys::networks()),
+    if is_new {
+        keys::is_index(key) || keys::parse_attachment(key).is_some() || keys::is_host_address(key)
+    } else {
+        !key.starts_with(&keys::networks())
     }
 }
 

@@ -86,7 +86,7 @@ fn refuse_other_engine(record: &AttachmentRecord, asks: bool) -> Result<()> {
 
 /// Moves a renamed container's records to its new name.
 fn follow_rename(ctx: &Context, place: &Place) -> Result<()> {
-    // The local copy of a shared store accepts no new keys.
+    // Renaming waits until the shared store is reachable.
     let Some(registry) = ctx.records.current()? else {
         return Ok(());
     };

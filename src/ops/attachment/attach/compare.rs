@@ -64,7 +64,7 @@ pub fn difference(request: &Attachment, record: &AttachmentRecord) -> Difference
     {
         has.mtu = request.mtu;
     }
-    // The request for the first lease brings the client's options.
+    // An attachment without a lease adopts the request's DHCP options, so they cannot conflict.
     if record.leasing.asks.is_empty() {
         has.dhcp_client_id.clone_from(&request.dhcp_client_id);
         has.dhcp_hostname.clone_from(&request.dhcp_hostname);
@@ -117,8 +117,9 @@ pub fn satisfies(request: &Attachment, record: &AttachmentRecord) -> bool {
     difference(request, record).is_none() && (wants_address || record.own_addresses().is_empty())
 }
 
-/// The attachment that a request refers to: that of the named interface, or else one that satisfies
-/// it, if need be with other prefix lengths. Ports and aliases alone are no reason for a second one in a network.
+/// The attachment that a request refers to. The first match counts: the named interface, a record that
+/// satisfies the request, one that differs only in prefix lengths, and one in the same network if the
+/// request only adds ports or aliases.
 pub fn counterpart<'r>(
     request: &Attachment,
     records: &'r [AttachmentRecord],

@@ -50,7 +50,7 @@ pub struct Draft {
     rules: Vec<BridgeRule>,
     network: Option<NetworkSpec>,
     networks: Rc<Networks>,
-    /// Whether its network's default routes stand behind those of another interface.
+    /// Whether the network's default routes get a higher metric than those of another interface.
     yields: bool,
 }
 
@@ -226,7 +226,7 @@ impl Draft {
     }
 }
 
-/// Whether the default route that a network gives stands behind one that another attachment needs.
+/// Whether the network's default route must have a higher metric than one that another attachment needs.
 fn yields(
     ctx: &Context,
     request: &Attachment,
