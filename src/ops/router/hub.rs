@@ -2,7 +2,7 @@
 
 use super::change::Change;
 use super::inside::{self, Comparison};
-use super::{mesh, tables};
+use super::{lookup, mesh, tables};
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::ops::records::membership::File;
@@ -61,12 +61,19 @@ fn surplus(netns: &str, there: &Contents, wanted: &[Tunnel]) -> Vec<Change> {
     surplus.into_iter().map(removal).collect()
 }
 
-/// The tunnels go first: a namespace takes a while to end, and they would keep their ports meanwhile.
+/// The tunnels go first, because only the table guards them, and a namespace takes a while to end. That includes
+/// the tunnels of routers that have to stay for their containers.
 fn removal(ctx: &Context, name: String, there: &Contents) -> Result<Vec<Change>> {
     if !netns_file::exists(&name) {
         return Ok(Vec::new());
     }
     let mut all = surplus(&name, there, &[]);
+    for tenant in lookup::routers(ctx)? {
+        let router = names::netns(&tenant, ctx.store_id()?);
+        if let Some(mut open) = OpenRouter::open(&router)? {
+            all.extend(surplus(&router, &open.contents()?, &[]));
+        }
+    }
     all.extend(table(ctx, None, true)?);
     let last = Change::new(
         "this host is in no fabric".into(),

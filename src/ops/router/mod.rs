@@ -126,7 +126,6 @@ pub fn await_commands(ctx: &Context, part: &Part) -> Result<()> {
     lock(ctx, tenant, &[]).map(drop)
 }
 
-/// The hub comes last, because it can be removed only after the routers' tunnels.
 fn host(ctx: &Context) -> Result<bool> {
     let changed = whole_nat(ctx, Some(&[]))? | routers(ctx, lookup::tenants(ctx)?)?;
     Ok(changed | converge(ctx, Scope::Part(&Part::Hub))?)

@@ -120,3 +120,19 @@ fn no_command_opens_the_fabric_to_strangers() {
             .contains("netpipe-fabric")
     );
 }
+
+/// Without its networks' records, a router stays for its containers and cannot be converged.
+#[test]
+fn a_forced_leave_closes_the_tunnel_of_a_router_that_stays() {
+    let (scene, _all) = two_hosts();
+    let (host, router) = (scene.host(2), scene.router(2, "acme").unwrap());
+    let tunnels = || host.sh(&format!("ip -n {router} -o link show type vxlan"));
+    assert_ne!(tunnels(), "");
+    scene.stop_agent(2, nix::sys::signal::Signal::SIGTERM);
+    std::fs::remove_dir_all(host.state_dir().join("copy")).unwrap();
+
+    let left = scene.netpipe(2, "fabric leave --force").status(0);
+    left.stderr_has("its tenant has no network, and containers are on it");
+    assert!(!host.sh("nft list tables").contains("netpipe-fabric"));
+    assert_eq!(tunnels(), "");
+}
