@@ -68,7 +68,9 @@ pub enum Scope<'a> {
     HostRouting,
     /// The records of networks have changed from the first list to the second. Each is of one tenant, or of none.
     Networks(&'a [Named], &'a [Named]),
-    /// The records of these attachments have been written or deleted.
+    /// The records of these attachments have been written, and their links are about to be created.
+    NewAttachments(&'a [&'a AttachmentRecord]),
+    /// The records of these attachments have been changed or deleted.
     Attachments(&'a [&'a AttachmentRecord]),
 }
 
@@ -85,7 +87,7 @@ pub fn plan(ctx: &Context, part: &Part) -> Result<Plan> {
 /// Makes a scope match the records, after whatever has to be there first. Returns whether anything changed.
 ///
 /// To undo it, put the earlier records back and converge again. The caller may hold the locks of targets, but
-/// those of links only with [`Scope::Attachments`].
+/// those of links only with [`Scope::NewAttachments`] and [`Scope::Attachments`].
 pub fn converge(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
     match scope {
         Scope::Host => host(ctx),
@@ -107,7 +109,8 @@ pub fn converge(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
             Ok(lent::exists(ctx) && gateways(ctx, None, None, &[], Leeway::None)?)
         }
         Scope::Networks(before, after) => networks(ctx, before, after),
-        Scope::Attachments(all) => Ok(missing_routers(ctx, all)? | elements(ctx, all)?),
+        Scope::NewAttachments(all) => Ok(missing_routers(ctx, all)? | elements(ctx, all)?),
+        Scope::Attachments(all) => elements(ctx, all),
     }
 }
 

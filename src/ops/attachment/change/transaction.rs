@@ -203,7 +203,7 @@ impl<'a> Begun<'a> {
         let done = fault::point("the reservation")
             .and_then(|()| pending.iter().try_for_each(confirm))
             // Before the links, so that the tables are ready for the first packet.
-            .and_then(|()| router::converge(ctx, router::Scope::Attachments(&pending)))
+            .and_then(|()| router::converge(ctx, router::Scope::NewAttachments(&pending)))
             .and_then(|_| begun.executor.run(made))
             .and_then(|()| begun.ask(asked, bridges))
             .and_then(|()| place.still_there())
