@@ -289,7 +289,9 @@ fn gateways(
     let router = |name| run_router(ctx, tenant::plan(ctx, &served, name, gone, leeway)?, focus);
     let changed = match tenant {
         None => nat()?,
-        Some(name) if served.tenants.contains_key(name) => nat()? | router(name)?,
+        Some(name) if served.tenants.contains_key(name) && served.nat().is_needed() => {
+            nat()? | router(name)?
+        }
         Some(name) => router(name)? | nat()?,
     };
     leg::leave_bridges(ctx, gone).map(|()| changed)

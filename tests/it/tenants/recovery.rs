@@ -58,3 +58,24 @@ fn check_finds_and_repairs_without_an_agent() {
     }
     is_whole(&site, 20000);
 }
+
+/// Only NAT's table keeps an uplink from the host's services.
+#[test]
+fn a_killed_removal_leaves_no_uplink_without_nats_table() {
+    let site = Site::new();
+    let host = &site.host;
+    site.network("back", "10.2.0.0", "--tenant acme --internal");
+    for step in 1.. {
+        site.network("front", "10.1.0.0", "--tenant acme");
+        let removal = host.call("network del front");
+        let removal = removal.env("NETPIPE_FAULT", format!("kill:{step}")).run();
+        let has_uplink = host.sh("ip -o link").contains(" npr");
+        let has_table = host.sh("nft list tables").contains("netpipe-nat");
+        assert!(has_table || !has_uplink, "killed at step {step}");
+        if removal.code().is_some() {
+            removal.status(0);
+            assert!(step > 2 && !has_table && !has_uplink);
+            break;
+        }
+    }
+}
