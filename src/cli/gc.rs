@@ -36,13 +36,10 @@ impl Run for Gc {
             pretend::start();
         }
         let bar = out.progress(usize::MAX, "collecting");
-        let mut outcome = reconcile::gc(ctx, self.force, |nth, total| {
+        let outcome = reconcile::gc(ctx, self.force, holder::gc, |nth, total| {
             bar.set_length(total as u64);
             bar.set_position(nth as u64);
         })?;
-        let freed = holder::gc(ctx, &mut outcome.done);
-        ctx.interrupt.check()?;
-        outcome.errors.extend(freed.err());
         bar.finish_and_clear();
         let errors: Vec<_> = outcome.errors.iter().map(ToString::to_string).collect();
         let (done, would) = match self.dry_run {

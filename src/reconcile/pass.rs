@@ -155,11 +155,23 @@ pub fn check(
 }
 
 /// Prunes all objects of this host, and removes orphans. Objects that cannot be judged stay, and
-/// without `force` so do the orphans that containers use.
-pub fn gc(ctx: &Context, force: bool, progress: impl Fn(usize, usize)) -> Result<Pruned> {
+/// without `force` so do the orphans that containers use. `free_kept` frees the addresses that engines'
+/// drivers keep, and adds a line for each.
+pub fn gc(
+    ctx: &Context,
+    force: bool,
+    free_kept: impl Fn(&Context, &mut Vec<String>) -> Result<()>,
+    progress: impl Fn(usize, usize),
+) -> Result<Pruned> {
     migration::run(ctx)?;
     let mut pruned = Pruned::default();
     for kind in Kind::ALL.into_iter().rev() {
+        // A kept address would keep a claim's network from being removed.
+        if kind == Kind::Claim {
+            let freed = free_kept(ctx, &mut pruned.done);
+            ctx.interrupt.check()?;
+            pruned.errors.extend(freed.err());
+        }
         if kind.is_pruned() {
             prune(ctx, kind, &progress, &mut pruned)?;
         }

@@ -239,7 +239,8 @@ pub fn gc(ctx: &Context, done: &mut Vec<String>) -> Result<()> {
     if networks.ok_or_else(not_responding)?.is_empty() {
         return Ok(());
     }
-    let listed = containers(ctx, None, || true)?;
+    // No container waits for this answer, so a slow Docker gets the full timeout.
+    let listed = engine.shown(&ctx.interrupt)?;
     ids.retain(|id| !listed.iter().any(|container| container.id.starts_with(id)));
     for id in ids {
         for held in forget(ctx, of_container(ctx, &id)?)? {
