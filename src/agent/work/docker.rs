@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Work;
-use crate::agent::inbox::{Hint, Key, locked};
+use crate::agent::inbox::{GRACE, Hint, Key, locked};
 use crate::agent::queue::Outcome;
 use crate::engines::docker::{Cleanup, dns, holder, kept, sync};
 use crate::error::{Kind, Result};
@@ -32,7 +32,16 @@ pub(super) fn clean_up(work: &Work, cleanup: &Cleanup) -> Result<Outcome> {
     if work.cache.is_away() {
         return Ok(Outcome::Again(AWAY));
     }
-    work.docker.clean_up(cleanup).map(|()| Outcome::Done)
+    // A request would start a Docker that systemd has stopped. `connected` does the same work at its return.
+    if *cleanup == Cleanup::Addresses && kept::awake(&work.engines).next().is_none() {
+        return Ok(Outcome::Done);
+    }
+    work.docker.clean_up(cleanup, work.interrupt.clone())?;
+    // Docker's `ReleaseAddress` came while the endpoint still had the address, and had no effect.
+    if let Cleanup::Endpoint(_) = cleanup {
+        work.inbox.add(Key::Cleanup(Cleanup::Addresses), GRACE);
+    }
+    Ok(Outcome::Done)
 }
 
 /// Asks an engine a question that locks no container, and remembers if it does not answer.

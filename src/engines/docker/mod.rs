@@ -161,11 +161,15 @@ impl Driver {
     fn recover(&self) {
         // A failure is retried below, and by Docker's first request for an address.
         let at_boot = Purpose::restore_within(BOOT_TIMEOUT);
-        let _ = self.open(at_boot, |ctx| self.boot.keep_addresses(ctx));
+        let _ = self.open(at_boot, Interrupt::default(), |ctx| {
+            self.boot.keep_addresses(ctx)
+        });
         let ctx = self.settings.context(Purpose::Claim, Interrupt::default());
         // A shared store may be unreachable, and Docker's calls must not wait for it.
         if ctx.is_ok_and(|ctx| ctx.records.is_shared())
-            || self.clean_up(&Cleanup::Recovery).is_err()
+            || self
+                .clean_up(&Cleanup::Recovery, Interrupt::default())
+                .is_err()
         {
             (self.queue)(Cleanup::Recovery);
         }
@@ -173,33 +177,45 @@ impl Driver {
 
     /// Answers a call that removes something, and queues the cleanup if it fails.
     fn remove(&self, cleanup: Cleanup) -> Result<Value> {
-        let result = self.clean_up(&cleanup).map(|()| json!({}));
+        let result = self
+            .clean_up(&cleanup, Interrupt::default())
+            .map(|()| json!({}));
         if matches!(&result, Err(error) if error.kind() != Kind::Usage) {
             (self.queue)(cleanup);
         }
         result
     }
 
-    pub fn clean_up(&self, cleanup: &Cleanup) -> Result<()> {
-        match cleanup {
-            Cleanup::Recovery => self.on_store(|ctx| {
+    /// Runs a cleanup. The agent's retries pass its `interrupt`, so that they do not delay its shutdown.
+    pub fn clean_up(&self, cleanup: &Cleanup, interrupt: Interrupt) -> Result<()> {
+        let purpose = match cleanup {
+            Cleanup::Endpoint(_) => Purpose::RESTORE,
+            _ => Purpose::Claim,
+        };
+        self.open(purpose, interrupt, |ctx| match cleanup {
+            Cleanup::Recovery => {
                 // Taking the lock removes unfinished networks.
                 drop(network::lock(ctx)?);
                 self.boot.keep_addresses(ctx)
-            }),
-            Cleanup::Endpoint(id) => self.on_records(|ctx| endpoint::delete(self, ctx, id)),
-            Cleanup::Network(id) => self.on_store(|ctx| {
+            }
+            Cleanup::Endpoint(id) => endpoint::delete(self, ctx, id),
+            Cleanup::Network(id) => {
                 let _lock = network::lock(ctx)?;
                 network::delete(ctx, id)
-            }),
-            Cleanup::Pool(pool) => self.on_store(|ctx| holder::release_pool(ctx, pool)),
-            Cleanup::Addresses => self.on_store(|ctx| holder::collect(ctx, &[], true).map(drop)),
-        }
+            }
+            Cleanup::Pool(pool) => holder::release_pool(ctx, pool),
+            Cleanup::Addresses => holder::collect(ctx, &[], true).map(drop),
+        })
     }
 
     /// Does the work of one call, and keeps the local copy current.
-    fn open<T>(&self, purpose: Purpose, work: impl FnOnce(&Context) -> Result<T>) -> Result<T> {
-        let ctx = self.settings.context(purpose, Interrupt::default())?;
+    fn open<T>(
+        &self,
+        purpose: Purpose,
+        interrupt: Interrupt,
+        work: impl FnOnce(&Context) -> Result<T>,
+    ) -> Result<T> {
+        let ctx = self.settings.context(purpose, interrupt)?;
         let answer = work(&ctx);
         ctx.records.refresh_copy(&answer);
         for warning in ctx.warnings() {
@@ -210,12 +226,12 @@ impl Driver {
 
     /// Does work for a container, which the copy is enough for while a shared store is unreachable.
     fn on_records<T>(&self, work: impl FnOnce(&Context) -> Result<T>) -> Result<T> {
-        self.open(Purpose::RESTORE, work)
+        self.open(Purpose::RESTORE, Interrupt::default(), work)
     }
 
     /// Does work that needs the store itself.
     fn on_store<T>(&self, work: impl FnOnce(&Context) -> Result<T>) -> Result<T> {
-        self.open(Purpose::Claim, work)
+        self.open(Purpose::Claim, Interrupt::default(), work)
     }
 }
 

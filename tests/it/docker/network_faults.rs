@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 
 use super::network::Site;
-use crate::support::poll::until;
+use crate::support::poll::{until, until_within};
 use crate::support::{Call, scene};
 
 /// So many containers of so many groups: to one of each group something happens at once.
@@ -189,6 +189,33 @@ fn a_failed_removal_is_retried_by_the_agents_queue() {
     });
     assert_eq!(site.host.store(), []);
     before.assert_same(&site.host.snapshot());
+}
+
+/// Docker releases the address right after the failed call, while the link's record still has it.
+#[test]
+fn an_address_is_released_after_a_retried_removal_of_its_link() {
+    let mut site = Site::new(None);
+    site.network("--internal --ipam-driver netpipe --subnet 10.108.0.0/24 -o bridge=br108 lan");
+    let line = "run -d --name web --network lan local/busybox";
+    site.engine.client(line).status(0);
+    site.agent.awaits("attached: web eth0");
+    let before = addresses(&site);
+    site.renew_agent("fail:1");
+    site.agent.awaits("connected: ");
+
+    site.engine.client("kill web").status(0);
+    until_within(Duration::from_secs(40), "the address is in use", || {
+        let store = site.host.store();
+        let is_kept = |(_, record): &(String, String)| record.contains("/docker-stopped/");
+        store
+            .iter()
+            .any(is_kept)
+            .then_some(())
+            .ok_or(format!("{store:?}"))
+    });
+    site.engine.client("start web").status(0);
+    assert_eq!(addresses(&site), before);
+    site.engine.client("rm -f web").status(0);
 }
 
 /// With `live-restore`, Docker ends and its containers run on: it asks for none of their links again.
