@@ -26,7 +26,12 @@ fn commands(page: &str) -> Vec<Vec<String>> {
 fn errors(commands: &[Vec<String>]) -> Vec<String> {
     let mut parser = netpipe::cli::command();
     let error = |words: &Vec<String>| {
-        let error = parser.try_get_matches_from_mut(words).err()?;
+        let mut words = words.clone();
+        // The program reads `netpipe service` as `netpipe kv service`.
+        if words.get(1).is_some_and(|word| word == "service") {
+            words.insert(1, "kv".into());
+        }
+        let error = parser.try_get_matches_from_mut(&words).err()?;
         error
             .use_stderr()
             .then(|| format!("{}: {error}", words.join(" ")))
