@@ -310,3 +310,27 @@ fn a_container_of_podmans_may_have_the_name_of_one_of_dockers() {
     assert!(dockers.reaches("10.1.0.1"));
     site.host.netpipe("check").status(0);
 }
+
+/// Docker returns the link to the host, and gives up on the driver after a minute.
+#[test]
+fn a_container_that_is_removed_without_the_agent_leaves_no_link() {
+    let mut site = site();
+    add(&site, "shop");
+    let links = |site: &Site| site.host.sh("ip -o link | grep -c ' npi' || true");
+    let line = "run -d --name web --network shop local/busybox";
+    site.engine.client(line).status(0);
+    site.agent.awaits("attached: web eth0");
+
+    site.agent.kill();
+    let line = format!("-H {} rm -f web", site.engine.url);
+    let removal = Call::new(site.engine.place(), "docker", line).spawn_piped();
+    assert!(removal.wait_with_output().unwrap().status.success());
+    assert_eq!(links(&site), "1\n");
+
+    site.renew_agent("");
+    site.agent.awaits("connected: ");
+    let gc = site.host.call("gc").env("NETPIPE_ENGINE", &site.engine.url);
+    gc.run().status(0);
+    assert_eq!(links(&site), "0\n");
+    site.host.netpipe("check").status(0);
+}

@@ -13,7 +13,7 @@ use crate::ops::targets::old_netns::{self, OldNetns};
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::{self, Presence, TargetState};
 use crate::plan::kind::ovs as plan;
-use crate::plan::{Step, lease, teardown};
+use crate::plan::{Side, Step, lease, teardown};
 use crate::registry::ends::moved_from;
 use crate::registry::lease::LeaseKind;
 use crate::registry::record::{AttachmentRecord, Owner, State};
@@ -66,6 +66,7 @@ pub fn unplug(ctx: &Context, presence: Presence<'_>, record: &AttachmentRecord) 
         return Err(error);
     }
     failed.append(&mut switch);
+    failed.extend(remove_returned(ctx, &mut host, record)?);
     failed.extend(broken);
     failed.extend(veth::restore(ctx, record)?);
     failed.extend(put_back_displaced(ctx, presence, record)?);
@@ -78,6 +79,33 @@ pub fn unplug(ctx: &Context, presence: Presence<'_>, record: &AttachmentRecord) 
             failed.into_iter().map(|(_, error)| error).collect(),
         )),
     }
+}
+
+/// An engine that moves links itself returns them to the host before it calls its driver, which deletes them
+/// there. If that call was missed, only the mark tells which link it is.
+fn remove_returned(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+) -> Result<Leftover> {
+    let is_missed = record.engine_network.is_some() && ctx.origin.call().is_none();
+    if !is_missed || record.host_end().is_ok() || record.kind == LinkKind::Phys {
+        return Ok(Leftover::new());
+    }
+    let mark = Some(record.mark());
+    let mut steps = Vec::new();
+    for link in links::list(host)?
+        .into_iter()
+        .filter(|link| link.alias == mark)
+    {
+        steps.push(Step::DelLink {
+            side: Side::Host,
+            name: link.name.parse()?,
+            mac: None,
+            mark: link.alias,
+        });
+    }
+    Ok(Executor::new(host, None, &ctx.interrupt).run_all(&steps))
 }
 
 /// Restores the routes and sysctls that an attachment displaced in its target. Returns only
