@@ -171,6 +171,7 @@ pub fn line(outcome: &Outcome, out: &Output) {
         Change::Extended => "extended",
         Change::Repaired => "repaired",
         Change::Replaced => "replaced",
+        Change::Reshaped => "reshaped",
         Change::Unchanged => "unchanged",
     };
     let (target, ifname, link) = (&record.owner.target, &record.owner.ifname, record.plug());

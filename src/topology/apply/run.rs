@@ -284,7 +284,8 @@ fn act(
             attach::anew(ctx, &request, wait)?
         }
         Verdict::Repair => repair(ctx, recorded()?)?,
-        Verdict::Same | Verdict::Reshape => Outcome::new(Change::Unchanged, recorded()?.clone()),
+        Verdict::Reshape => Outcome::new(Change::Reshaped, recorded()?.clone()),
+        Verdict::Same => Outcome::new(Change::Unchanged, recorded()?.clone()),
     };
     undos.extend(Undo::of(&outcome, item.record.as_ref()));
     reshape(ctx, item, outcome, undos)

@@ -103,6 +103,28 @@ fn nics_shapes_peers_and_a_switch() {
 }
 
 #[test]
+fn a_changed_shape_is_reported_as_a_change() {
+    if !needs("tbf") {
+        return;
+    }
+    let host = Host::new();
+    let _blue = host.container("blue");
+    let path = host.directory().join("t.yaml");
+    let apply = |rate: &str| {
+        let link = format!("{{link: br0, address: none, shape: {{rate: {rate}}}}}");
+        let file = format!("version: 1\nattachments:\n  netns:blue:\n    - {link}\n");
+        std::fs::write(&path, file).unwrap();
+        host.netpipe(["apply", "-f", path.to_str().unwrap()])
+            .status(0)
+    };
+    apply("100mbit");
+    apply("10mbit")
+        .stdout_has("reshaped: netns:blue eth1")
+        .stdout_has("1 changed");
+    apply("10mbit").stdout_has("0 changed");
+}
+
+#[test]
 fn what_a_server_gave_is_no_part_of_the_file() {
     let host = Host::new();
     let (_blue, srv) = prepare(&host);

@@ -56,6 +56,8 @@ pub enum Change {
     Extended,
     Repaired,
     Replaced,
+    /// Only its traffic shaping has changed.
+    Reshaped,
     Unchanged,
 }
 
