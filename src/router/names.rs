@@ -115,6 +115,11 @@ fn is_numbered(name: &str, stem: &str) -> bool {
     number.is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
+/// Whether a link in a router is the router's own, and no container's port.
+pub fn is_routers_own(name: &str) -> bool {
+    name == UPLINK || is_leg(name) || is_tunnel(name) || is_bridge(name)
+}
+
 /// Whether a link of a router or of the hub leads to other hosts.
 pub fn is_tunnel(name: &str) -> bool {
     ["npx", "npw", "npg"]

@@ -5,9 +5,11 @@ use std::collections::BTreeSet;
 use crate::error::Result;
 use crate::exec::Executor;
 use crate::ops::Context;
+use crate::ops::context::links;
 use crate::ops::host::lent::Lent;
 use crate::plan::{RouterStep, Step, Within};
-use crate::router::Item;
+use crate::resolve::router::OpenRouter;
+use crate::router::{Item, names};
 use crate::spec::NetworkName;
 use crate::sys::sysctl;
 
@@ -149,10 +151,34 @@ fn run(ctx: &Context, changes: Vec<Change>, focus: Focus<'_>) -> Result<()> {
     for Change { network, steps, .. } in changes {
         let is_aside = matches!((focus, network), (Some(all), Some(own)) if !all.contains(&own));
         match steps {
-            Ok(steps) => executor.run(&steps)?,
+            Ok(steps) => match executor.run(&steps) {
+                Err(_) if is_for_lost_port(&steps) => {}
+                done => done?,
+            },
             Err(error) if is_aside => ctx.warn_once(format!("{error}; see `netpipe check`")),
             Err(error) => outcome = outcome.and(Err(error)),
         }
     }
     outcome
+}
+
+/// Whether the steps are for a container's port that no longer exists. The kernel deletes a port with its
+/// container's namespace, and no lock prevents that.
+fn is_for_lost_port(steps: &[Step]) -> bool {
+    let [Step::Router(Within::Router(router), step)] = steps else {
+        return false;
+    };
+    let (RouterStep::Add(item) | RouterStep::Del(item)) = &**step else {
+        return false;
+    };
+    let Some(port) = item
+        .link()
+        .filter(|link| !names::is_routers_own(link.as_str()))
+    else {
+        return false;
+    };
+    let Ok(Some(mut router)) = OpenRouter::open(router) else {
+        return false;
+    };
+    matches!(links::find(&mut router.netlink, port), Ok(None))
 }

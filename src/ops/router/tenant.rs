@@ -86,11 +86,6 @@ pub(super) fn plan(
     Ok(changes)
 }
 
-/// Whether a link is the router's own, and no container's port.
-fn is_own(name: &str) -> bool {
-    name == names::UPLINK || names::is_leg(name) || names::is_tunnel(name) || names::is_bridge(name)
-}
-
 /// Removes those of its own links that no network needs.
 fn surplus(
     ctx: &Context,
@@ -99,7 +94,7 @@ fn surplus(
     wanted: Option<&Router>,
     gone: &[Named],
 ) -> Vec<Change> {
-    let present = inside::links(there, is_own);
+    let present = inside::links(there, names::is_routers_own);
     let mut all = &present | &leg::legs_of(gone).collect();
     if let Some(router) = wanted {
         all.retain(|name| !router.inside.contains(&Item::Up(name.clone())));
@@ -127,7 +122,7 @@ fn removal(name: String, there: &Contents, pairs: Vec<Change>, force: bool) -> V
         vec![Step::DelNetns { name }],
     );
     let mut links = there.links.values();
-    if !force && links.any(|link| link.peer_elsewhere && !is_own(&link.name)) {
+    if !force && links.any(|link| link.peer_elsewhere && !names::is_routers_own(&link.name)) {
         change.steps = Err(
             Error::conflict("its tenant has no network, and containers are on it")
                 .hint("add its networks again, or cut them off: netpipe gc --force"),

@@ -5,6 +5,7 @@ use super::reach::{OF_ACME, OF_OTHERS};
 use super::site::Site;
 use super::sockets::{Client, PATIENCE, Protocol};
 use crate::converge::agent::Agent;
+use crate::support::Call;
 use crate::support::poll::until;
 
 #[track_caller]
@@ -78,4 +79,27 @@ fn a_killed_removal_leaves_no_uplink_without_nats_table() {
             break;
         }
     }
+}
+
+/// A repair compares the whole router, whose other ports may go at any moment with their containers.
+#[test]
+fn a_repair_succeeds_while_other_containers_end() {
+    let site = Site::new();
+    let host = &site.host;
+    site.network("shop", "10.1.0.0", "--tenant acme");
+    let attach = |number: u8| {
+        let line = format!("attach netns:c{number} net:shop 10.1.0.{number}/24");
+        host.netpipe(line).status(0);
+    };
+    for number in 2..60 {
+        host.container(&format!("c{number}"));
+        attach(number);
+    }
+    let script = "for n in $(seq 3 59); do ip -n c$n link del eth1; done";
+    let mut ending = Call::new(host.place(), "sh", ["-ec", script]).spawn_piped();
+    while ending.try_wait().unwrap().is_none() {
+        host.container("c2");
+        attach(2);
+    }
+    assert!(ending.wait().unwrap().success());
 }
