@@ -98,7 +98,7 @@ impl Context {
     }
 
     /// A context with the same settings that shares nothing with this one, not even its locks. It keeps
-    /// the origin, except for a driver's call, which describes only the link of this request.
+    /// the origin, which the rollback of a driver's call needs to find its link.
     #[must_use]
     pub fn with_records(&self, records: Records, interrupt: Interrupt) -> Self {
         let settings = Settings {
@@ -108,12 +108,8 @@ impl Context {
             membership: self.membership.clone(),
             ..Settings::default()
         };
-        let origin = match &self.origin {
-            Origin::Driver(_) => Origin::default(),
-            other => other.clone(),
-        };
         Self {
-            origin,
+            origin: self.origin.clone(),
             ..Self::new(&settings, records, interrupt)
         }
     }
