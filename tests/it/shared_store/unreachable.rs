@@ -9,6 +9,7 @@ use nix::unistd::Pid;
 
 use super::{RELEASES, Scene};
 use crate::dhcp::server::{NAK, REQUEST, Script, Talker, gives, good, option, prepare};
+use crate::support::poll::until;
 
 const MTU: &str = r#""mtu":1500"#;
 const OTHER_MTU: &str = r#""mtu":1400"#;
@@ -284,6 +285,16 @@ fn a_store_that_says_nothing_is_not_waited_for() {
     let pid = scene.etcd.borrow().as_ref().unwrap().id();
     let tell = |signal| kill(Pid::from_raw(pid.cast_signed()), signal).unwrap();
     tell(Signal::SIGSTOP);
+    // On a busy machine, a thread may answer one more request before it stops.
+    until("etcd still runs", || {
+        let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
+        let mut states = threads
+            .flatten()
+            .filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
+        states
+            .find(|stat| !stat.contains(") T "))
+            .map_or(Ok(()), Err)
+    });
     let begin = Instant::now();
     scene.netpipe(1, "check --repair").status(0);
     // Others wait for 15 seconds.
