@@ -2,6 +2,9 @@
 //!
 //! It is level-triggered: changes in the store or the kernel, and the exit of the member, only wake it.
 
+mod address;
+mod certificates;
+
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -11,9 +14,8 @@ use std::time::{Duration, Instant};
 use super::admin::{self, Admin};
 use super::answer::Handler;
 use super::member::{self, Member};
-use super::pki::{self, Authority, PublicKey};
-use super::underlay::{self, Publisher};
-use super::wire::{self, Renewal, Request};
+use super::underlay::Publisher;
+use super::wire::{self, Request};
 use super::{listener, manage, process};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Remote;
@@ -176,68 +178,6 @@ impl Controller {
     fn change(&self, own: &mut Membership, change: impl FnOnce(&mut Membership)) -> Result<()> {
         *own = Membership::change(&self.state_dir, change)?.ok_or_else(super::no_fabric)?;
         Ok(())
-    }
-
-    fn follow_address(&mut self, own: &mut Membership) -> Result<()> {
-        let wanted = underlay::wanted_vtep(own, &self.hosts)?;
-        let Some((local, mtu)) = wanted.filter(|pair| *pair != (own.local, own.mtu)) else {
-            return Ok(());
-        };
-        if local != own.local {
-            tracing::warn!(
-                "this host uses the address {local} instead of {}",
-                own.local
-            );
-            // The watches' connections use the old source address.
-            (self.view, self.admin) = (None, None);
-        }
-        self.change(own, |own| {
-            // Keep an advertised address that belongs to a NAT.
-            if own.address == own.local {
-                own.address = local;
-            }
-            (own.local, own.mtu) = (local, mtu);
-        })
-    }
-
-    fn renew(&self, own: &Membership) -> Result<()> {
-        let state_dir = &self.state_dir;
-        let is_due = pki::is_due(File::Certificate, state_dir, None);
-        let Some(authority) = Authority::read(state_dir)? else {
-            let renewed =
-                is_due.then(|| wire::ask_managers::<Renewal>(state_dir, own, &Request::Renew));
-            let renewed = renewed
-                .transpose()
-                .map_err(|error| error.while_doing("cannot renew the certificate"))?;
-            // If the clock is wrong, the new certificate is due for renewal too.
-            return renewed.map_or(Ok(()), |renewal| {
-                self.save_certificate(&renewal.certificate)
-            });
-        };
-        let key = || pki::read_key(File::Key, state_dir).map(|key| PublicKey::from_pair(&key));
-        if pki::is_due(
-            File::ManagerCertificate,
-            state_dir,
-            Some(&own.address.to_string()),
-        ) {
-            File::ManagerCertificate
-                .write(state_dir, authority.for_manager(&key()?, own.address)?)?;
-        }
-        if is_due {
-            self.save_certificate(&authority.for_host(&key()?)?)?;
-        }
-        Ok(())
-    }
-
-    fn save_certificate(&self, pem: &str) -> Result<()> {
-        let ca = pki::der(&File::Ca.read(&self.state_dir)?)?;
-        if pki::is_fresh(&pki::der(pem)?, &ca, None) {
-            File::Certificate.write(&self.state_dir, pem)
-        } else {
-            Err(Error::failed(
-                "a new certificate is not valid by this host's clock",
-            ))
-        }
     }
 
     /// Keeps the member running while it has data, because the quorum needs it until it is removed.

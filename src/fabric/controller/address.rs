@@ -1,0 +1,30 @@
+//! Follows this host's address and MTU.
+
+use super::Controller;
+use crate::error::Result;
+use crate::fabric::underlay;
+use crate::ops::records::membership::Membership;
+
+impl Controller {
+    pub(super) fn follow_address(&mut self, own: &mut Membership) -> Result<()> {
+        let wanted = underlay::wanted_vtep(own, &self.hosts)?;
+        let Some((local, mtu)) = wanted.filter(|pair| *pair != (own.local, own.mtu)) else {
+            return Ok(());
+        };
+        if local != own.local {
+            tracing::warn!(
+                "this host uses the address {local} instead of {}",
+                own.local
+            );
+            // The watches' connections use the old source address.
+            (self.view, self.admin) = (None, None);
+        }
+        self.change(own, |own| {
+            // Keep an advertised address that belongs to a NAT.
+            if own.address == own.local {
+                own.address = local;
+            }
+            (own.local, own.mtu) = (local, mtu);
+        })
+    }
+}
