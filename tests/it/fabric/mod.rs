@@ -10,3 +10,4 @@ mod recovery;
 pub mod scene;
 mod token;
 mod transports;
+mod upgrade;

@@ -36,14 +36,19 @@ pub struct Guest {
 
 pub struct Scene {
     agents: RefCell<BTreeMap<usize, Child>>,
+    /// The hosts that have another netpipe than today's.
+    programs: RefCell<BTreeMap<usize, String>>,
     pub wan: Wan,
 }
 
 impl Scene {
     /// Hosts that are in no fabric, and run nothing.
     pub fn new(hosts: usize) -> Self {
-        let (agents, wan) = (RefCell::default(), Wan::new(hosts, 1500));
-        Self { agents, wan }
+        Self {
+            agents: RefCell::default(),
+            programs: RefCell::default(),
+            wan: Wan::new(hosts, 1500),
+        }
     }
 
     /// The first `joined` of so many hosts in a fabric that was begun with these options, with their agents.
@@ -60,8 +65,18 @@ impl Scene {
         &self.wan.hosts[number - 1].host
     }
 
+    /// Gives a host another netpipe, for its next commands and its next agent.
+    pub fn install(&self, number: usize, program: &str) {
+        self.programs.borrow_mut().insert(number, program.into());
+    }
+
+    fn program(&self, number: usize) -> String {
+        let installed = self.programs.borrow().get(&number).cloned();
+        installed.unwrap_or_else(|| checkout::program().into())
+    }
+
     pub fn call(&self, number: usize, args: impl Args) -> Call<'_> {
-        let call = self.host(number).call(args);
+        let call = self.host(number).call_as(self.program(number), args);
         call.env("NETPIPE_HOST", format!("h{number}"))
     }
 
@@ -118,7 +133,7 @@ impl Scene {
     /// Starts a host's agent, unless it runs.
     #[track_caller]
     pub fn start_agent(&self, number: usize) {
-        let (program, log) = (checkout::program(), self.agents_log(number));
+        let (program, log) = (self.program(number), self.agents_log(number));
         let line = format!("exec {program} agent >> {} 2>&1", log.display());
         let start = || {
             let call = self.host(number).call_as("sh", ["-c", &line]);

@@ -1,0 +1,226 @@
+//! A running fabric is upgraded host by host, and loses no packet. Old and new hosts work together meanwhile.
+//!
+//! NETPIPE_TEST_OLD_PROGRAM names the `netpipe` of the last release. Without it, the hosts start with today's.
+//! NETPIPE_TEST_SEED gives the order of the hosts.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+use nix::sys::socket::{setsockopt, sockopt};
+
+use super::scene::{FAILOVER, Guest, Scene, of_role};
+use crate::checkout;
+use crate::support::poll::until_within;
+use crate::support::setting;
+
+/// The time between two packets of a stream.
+const INTERVAL: Duration = Duration::from_millis(5);
+
+/// The port of h2 that leads to the same port of a container.
+const PUBLISHED: u16 = 8009;
+
+/// Numbered datagrams from one container to another.
+struct Stream {
+    name: String,
+    from: UdpSocket,
+    to: UdpSocket,
+    address: SocketAddr,
+    arrived: BTreeSet<u32>,
+}
+
+impl Stream {
+    /// Returns when a first datagram has arrived. With port 0, the receiver takes any.
+    fn open(from: &Guest, to: &Guest, ip: IpAddr, port: u16) -> Self {
+        let bind = |guest: &Guest, port| {
+            let place = guest.container.place();
+            let socket = place.run(|| UdpSocket::bind(("::", port))).unwrap();
+            socket.set_nonblocking(true).unwrap();
+            setsockopt(&socket, sockopt::RcvBufForce, &(8 << 20)).unwrap();
+            socket
+        };
+        let receiver = bind(to, port);
+        let mut stream = Self {
+            name: format!("{} to {} at {ip}", from.name, to.name),
+            from: bind(from, 0),
+            address: SocketAddr::new(ip, receiver.local_addr().unwrap().port()),
+            to: receiver,
+            arrived: BTreeSet::new(),
+        };
+        until_within(FAILOVER, &stream.name.clone(), || {
+            stream.pass(0);
+            stream.arrived.contains(&0)
+        });
+        stream
+    }
+
+    /// A datagram that cannot be sent counts as lost.
+    fn pass(&mut self, number: u32) {
+        let _ = self.from.send_to(&number.to_be_bytes(), self.address);
+        self.receive();
+    }
+
+    fn receive(&mut self) {
+        let mut bytes = [0; 4];
+        while self.to.recv(&mut bytes).is_ok() {
+            self.arrived.insert(u32::from_be_bytes(bytes));
+        }
+    }
+}
+
+/// Streams that flow on a thread of their own.
+struct Traffic {
+    stop: mpsc::Sender<()>,
+    sender: JoinHandle<(Vec<Stream>, u32)>,
+}
+
+impl Traffic {
+    fn start(mut streams: Vec<Stream>) -> Self {
+        let (stop, stopped) = mpsc::channel();
+        let sender = thread::spawn(move || {
+            let mut sent = 0;
+            while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                sent += 1;
+                streams.iter_mut().for_each(|stream| stream.pass(sent));
+            }
+            (streams, sent)
+        });
+        Self { stop, sender }
+    }
+
+    #[track_caller]
+    fn has_lost_nothing(self) {
+        drop(self.stop);
+        let (mut streams, sent) = self.sender.join().unwrap();
+        assert!(sent > 100, "only {sent} datagrams were sent");
+        until_within(Duration::from_secs(5), "datagrams are lost", || {
+            let lost = streams.iter_mut().filter_map(|stream| {
+                stream.receive();
+                let lost = (1..=sent).filter(|number| !stream.arrived.contains(number));
+                let lost: Vec<_> = lost.collect();
+                let (name, count) = (&stream.name, lost.len());
+                let (first, last) = (lost.first()?, lost.last()?);
+                Some(format!("{name}: {count} of {sent}, {first} to {last}"))
+            });
+            let lost: Vec<_> = lost.collect();
+            lost.is_empty().then_some(()).ok_or(lost)
+        });
+        eprintln!("{} streams of {sent} datagrams", streams.len());
+    }
+}
+
+/// Containers of a routed and a layer 2 network on h1 to h4, and streams in a ring of each, in both families.
+/// One more stream leaves its host by NAT, and arrives at a published port.
+fn traffic(scene: &Scene) -> (Vec<Guest>, Traffic) {
+    scene.tenant(1, "acme", "");
+    scene.tenant(4, "emca", "--layer2");
+    let ring = |tenant| Vec::from_iter((1..=4).map(|it| scene.guest(it, tenant, 10 + it as u8)));
+    let rings = [ring("acme"), ring("emca")];
+    let addresses = "10.1.0.12/24,fd00:10:1::12/64";
+    let port = format!("--publish {PUBLISHED}:{PUBLISHED}/udp --replace");
+    scene.does(
+        2,
+        &format!("attach netns:acme-12 net:acme {addresses} {port}"),
+    );
+    let h2 = "192.0.2.2".parse().unwrap();
+    let mut streams = vec![Stream::open(&rings[1][0], &rings[0][1], h2, PUBLISHED)];
+    for ring in &rings {
+        for (from, to) in ring.iter().zip(ring.iter().cycle().skip(1)) {
+            streams.extend(to.ips.iter().map(|ip| Stream::open(from, to, *ip, 0)));
+        }
+    }
+    (
+        rings.into_iter().flatten().collect(),
+        Traffic::start(streams),
+    )
+}
+
+/// Joins a host with a token of one manager, and lets it ask no other.
+fn join_through(scene: &Scene, number: usize, manager: usize) {
+    let token = scene.does(manager, "fabric token").out;
+    scene.host(number).sh(&format!(
+        "nft 'add table inet one; add chain inet one out {{ type filter hook output priority 0; }}; \
+         add rule inet one out oifname up0 tcp dport 7471 ip daddr != 192.0.{manager}.2 reject'"
+    ));
+    scene.does(number, &format!("fabric join {token}"));
+    scene.host(number).sh("nft delete table inet one");
+    scene.start_agent(number);
+}
+
+/// Starts a container on each host. Each must reach all of them, by name and address.
+fn work_together(scene: &Scene, hosts: usize, tens: u8) -> Vec<Guest> {
+    let start = |number| scene.guest(number, "acme", 10 * tens + number as u8);
+    let all: Vec<_> = (1..=hosts).map(start).collect();
+    for from in &all {
+        for to in all.iter().filter(|to| to.name != from.name) {
+            from.reaches(to);
+            let (name, ip) = (&to.name, to.ips[0]);
+            let asked = format!("busybox nslookup -type=a {name} 10.1.0.1 | grep -w {ip}");
+            until_within(FAILOVER, &format!("{} finds no {name}", from.name), || {
+                from.container.try_sh(&asked).succeeded()
+            });
+        }
+    }
+    all
+}
+
+/// Does what the package does, and waits as the manual says.
+fn upgrade(scene: &Scene, number: usize) {
+    eprintln!("h{number} is upgraded");
+    scene.install(number, checkout::program());
+    scene.stop_agent(number, Signal::SIGTERM);
+    assert_eq!(scene.processes(number), [], "old processes are left");
+    scene.start_agent(number);
+    scene.does(number, "fabric status");
+    scene.does(number, "check");
+}
+
+fn upgrades(managers_first: bool) {
+    let old = std::env::var("NETPIPE_TEST_OLD_PROGRAM");
+    let old = old.as_deref().unwrap_or(checkout::program());
+    let seed = setting("NETPIPE_TEST_SEED").unwrap_or(1);
+    eprintln!("NETPIPE_TEST_SEED={seed}, from {old}");
+    let scene = Scene::new(6);
+    (1..=5).for_each(|number| scene.install(number, old));
+    let token = scene.init("");
+    scene.start_agent(1);
+    [2, 3].into_iter().for_each(|it| scene.join(it, &token));
+    scene.settles(3, "h1 h2 h3");
+    scene.join(4, &token);
+    let (_senders, traffic) = traffic(&scene);
+
+    let mut managers = [1, 2, 3];
+    fastrand::Rng::with_seed(seed).shuffle(&mut managers);
+    let [first, second, third] = managers;
+    let (before, after) = match managers_first {
+        true => (vec![first, second], vec![third, 4, 5]),
+        false => (vec![4, first], vec![5, second, third]),
+    };
+    before.into_iter().for_each(|it| upgrade(&scene, it));
+    join_through(&scene, 5, first);
+    join_through(&scene, 6, third);
+    let _mixed = work_together(&scene, 6, 2);
+    after.into_iter().for_each(|it| upgrade(&scene, it));
+
+    // The store's roles are still those that the old release has made.
+    scene.tenant(4, "mace", "");
+    scene
+        .guest(4, "mace", 5)
+        .reaches(&scene.guest(5, "mace", 6));
+    (1..=6).for_each(|number| drop(scene.does(number, "fabric status")));
+    assert_eq!(of_role(&scene.status(1), "voter").split(' ').count(), 3);
+    traffic.has_lost_nothing();
+}
+
+#[test]
+fn no_packet_is_lost_with_the_managers_first() {
+    upgrades(true);
+}
+
+#[test]
+fn no_packet_is_lost_with_the_managers_last() {
+    upgrades(false);
+}
