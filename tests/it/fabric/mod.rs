@@ -4,6 +4,7 @@ mod faults;
 mod joins;
 mod layer2;
 mod managers;
+mod model;
 mod paths;
 mod reach;
 mod recovery;

@@ -94,7 +94,7 @@ fn play(mut scene: Scene, steps: &[Step], tell: fn(&str)) -> Result<(), Fault> {
 }
 
 /// Leaves out ever smaller parts while the rest still fails, until no single item can go.
-fn shrink<T: Clone>(mut items: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
+pub fn shrink<T: Clone>(mut items: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
     let mut size = items.len().div_ceil(2).max(1);
     loop {
         let (length, mut start) = (items.len(), 0);

@@ -1,0 +1,378 @@
+//! Runs steps on the machines, and puts what it then observes before the judge.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::judge::{self, Broken, STATUS, Tag, Verdict, WAY_BACK};
+use super::state::{Ended, Power, State};
+use super::step::{Action, Kill, Name, Network, Plan, Step, Verb};
+use super::world::World;
+use crate::support::Run;
+
+/// A fabric is whole this long after its last fault has ended. docs/design/testing.md states both times.
+const HEALING: Duration = Duration::from_secs(120);
+
+/// A sound fabric shuts a host out this long after its removal.
+const REVOCATION: Duration = Duration::from_secs(20);
+
+/// A command that takes longer hangs.
+const LONGEST: Duration = Duration::from_secs(150);
+
+/// The pause between two looks at a fabric that is not whole yet.
+const PAUSE: Duration = Duration::from_millis(300);
+
+/// A run that has broken a rule.
+pub struct Failure {
+    pub broken: Broken,
+    /// The number of steps up to that.
+    pub length: usize,
+    /// Each step with its commands and their output, and the machines' logs.
+    pub story: String,
+}
+
+struct Player {
+    world: World,
+    state: State,
+    story: Vec<String>,
+    began: Instant,
+    is_loud: bool,
+}
+
+/// With `is_loud`, each step is printed as it runs.
+pub fn play(plan: &Plan, is_loud: bool) -> Result<(), Failure> {
+    let mut player = Player {
+        world: World::new(plan.store, plan.hosts),
+        state: State::new(plan.store, plan.hosts),
+        story: Vec::new(),
+        began: Instant::now(),
+        is_loud,
+    };
+    for (nth, step) in plan.steps.iter().enumerate() {
+        if !player.state.allows(step.action) {
+            player.tell(format!("({step}: passed over)"));
+            continue;
+        }
+        player.tell(step);
+        player.step(*step).map_err(|broken| Failure {
+            broken,
+            length: nth + 1,
+            story: format!("{}\n{}", player.story.join("\n"), player.report()),
+        })?;
+    }
+    player.tell("the end");
+    Ok(())
+}
+
+impl Player {
+    fn tell(&mut self, text: impl Display) {
+        let text = format!("{:6.1} {text}", self.began.elapsed().as_secs_f32());
+        if self.is_loud {
+            eprintln!("{text}");
+        }
+        self.story.push(text);
+    }
+
+    fn report(&self) -> String {
+        let all = self.state.members().into_iter();
+        let all = all.filter(|host| self.world.power(*host) != Power::Off);
+        let all = all.map(|host| (host, self.world.scene.netpipe(host, "fabric status")));
+        let all = all.map(|(host, run)| format!("--- status of h{host}\n{}{}", run.out, run.err));
+        String::from_iter(all) + &self.world.logs()
+    }
+
+    fn step(&mut self, step: Step) -> Verdict {
+        match step.action {
+            Action::Move(host, name) => self.moves(name, host, step.kill),
+            Action::On(Verb::Remove, host) => self.removes(host, step),
+            Action::On(Verb::Recover, host) => self.recovers(host),
+            Action::On(Verb::Status, host) => self.compares_status(host),
+            Action::Heal => self.heals(),
+            _ => self.act(step).map(drop),
+        }
+    }
+
+    /// Does one thing, and judges the packets that have arrived meanwhile.
+    fn act(&mut self, Step { action, kill }: Step) -> Result<Ended, Broken> {
+        self.always()?;
+        let ended = match action {
+            Action::On(verb, host) => self.on(verb, host, kill),
+            Action::StopEtcd => {
+                self.world.stop_etcd();
+                Ended::Done
+            }
+            _ => self.work(action, kill),
+        };
+        judge::command(&self.state, action, ended)?;
+        self.state.learn(action, ended, &self.world.addresses());
+        if let Action::Attach(_, name, ..) | Action::Detach(name) = action
+            && !self.state.guests.contains_key(&name)
+        {
+            self.world.end(name);
+        }
+        self.always().map(|()| ended)
+    }
+
+    fn always(&self) -> Verdict {
+        judge::always(&self.state, &self.world.beacons.take())
+    }
+
+    fn work(&mut self, action: Action, kill: Option<Kill>) -> Ended {
+        let (host, line) = match action {
+            Action::AddNetwork(host, network @ Network { tenant, number }) => {
+                let subnets = format!("--subnet 10.{number}.0.0/24 --subnet fd00:10:{number}::/64");
+                let kind = if number == 2 { " --layer2" } else { "" };
+                let line = format!("network add {network} --tenant {tenant} {subnets}{kind}");
+                (host, line)
+            }
+            Action::DelNetwork(host, network) => (host, format!("network del {network}")),
+            Action::DelTenant(host, tenant) => (host, format!("tenant del {tenant}")),
+            Action::Attach(host, name, network @ Network { tenant, number }, last) => {
+                self.world.start(Tag { name, tenant, host });
+                let given =
+                    last.map(|it| format!("10.{number}.0.{it}/24,fd00:10:{number}::{it}/64"));
+                let addresses = given.unwrap_or("auto".into());
+                let line = format!("attach netns:c{name} net:{network} {addresses}");
+                (host, line)
+            }
+            Action::Detach(name) => {
+                let host = self.state.guests[&name].host;
+                (host, format!("detach netns:c{name}"))
+            }
+            _ => unreachable!("{action:?} is no command about tenants"),
+        };
+        ended(&self.run(host, &line, kill))
+    }
+
+    fn on(&mut self, verb: Verb, host: usize, kill: Option<Kill>) -> Ended {
+        match verb {
+            Verb::Join => {
+                let token = self.manages(host, "fabric token", None);
+                let token = token.filter(|run| run.code() == Some(0));
+                let line = token.map(|run| format!("fabric join {}", run.out.trim()));
+                return line.map_or(Ended::Failed, |line| ended(&self.run(host, &line, kill)));
+            }
+            Verb::Leave => return ended(&self.run(host, "fabric leave", kill)),
+            Verb::Remove => {
+                return match self.manages(host, &format!("host del h{host}"), kill) {
+                    // An attempt that seemed to fail has removed it.
+                    Some(run) if run.code() == Some(4) => Ended::Done,
+                    run => run.as_ref().map_or(Ended::Failed, ended),
+                };
+            }
+            Verb::Recover => return ended(&self.run(host, "fabric init --recover", kill)),
+            Verb::Status => unreachable!("it changes nothing"),
+            Verb::Crash => self.world.crash(host),
+            Verb::PowerOff => self.world.power_off(host),
+            Verb::Boot => self.world.boot(host),
+            Verb::CutStore => self.world.cut(host, "store"),
+            Verb::CutTunnel => self.world.cut(host, "tunnel"),
+            Verb::FillDisk => self.world.fill_disk(host),
+            Verb::Image => self.world.take_image(host),
+            Verb::Revert => self.world.revert(host),
+            Verb::Readdress => self.world.readdress(host),
+        }
+        Ended::Done
+    }
+
+    fn run(&mut self, host: usize, line: &str, kill: Option<Kill>) -> Run {
+        let mut call = self.world.scene.call(host, line);
+        if let Some(Kill::Point(nth)) = kill {
+            call = call.fault(&format!("kill:{nth}"));
+        }
+        let mut child = call.spawn_piped();
+        if let Some(Kill::After(time)) = kill {
+            thread::sleep(Duration::from_millis(time));
+            child.kill().unwrap();
+        }
+        let run = Run::wait(child, line, LONGEST);
+        let status = run.code().map_or("killed".into(), |code| code.to_string());
+        let said = run.err.lines().map(|line| format!("\n             {line}"));
+        let said = String::from_iter(said);
+        self.tell(format!("    h{host}# {line:.90}: {status}{said}"));
+        run
+    }
+
+    /// Runs a command about a host on another one that is a manager, and if possible on one without a fault.
+    fn manages(&mut self, about: usize, line: &str, kill: Option<Kill>) -> Option<Run> {
+        let all = self.state.members().into_iter().filter(|host| {
+            *host != about
+                && self.world.power(*host) != Power::Off
+                && self.world.has(*host, "ca.key")
+        });
+        let manager = all.min_by_key(|host| self.state.is_faulty(*host))?;
+        Some(self.run(manager, line, kill))
+    }
+
+    /// Repeats a look until it finds no fault. Only a packet that breaks a rule of every moment ends that early.
+    fn within(
+        &mut self,
+        limit: Duration,
+        mut look: impl FnMut(&mut Self) -> Result<Verdict, Broken>,
+    ) -> Verdict {
+        let end = Instant::now() + limit;
+        loop {
+            let is_last = Instant::now() > end;
+            match look(self)? {
+                Err(_) if !is_last => thread::sleep(PAUSE),
+                verdict => return verdict,
+            }
+        }
+    }
+
+    /// Repeats a command that the manual gives as the way back.
+    fn insists(&mut self, action: Action) -> Verdict {
+        self.within(HEALING, |player| {
+            let failed = player.act(action.into())? != Ended::Done;
+            let told = failed.then(|| format!("`{}` keeps failing", Step::from(action)));
+            Ok(judge::unless(WAY_BACK, told))
+        })
+    }
+
+    /// The packets of one moment.
+    fn sound(&self) -> Result<judge::Arrivals, Broken> {
+        self.always()?;
+        let arrivals = self.world.beacons.sound();
+        judge::always(&self.state, &arrivals).map(|()| arrivals)
+    }
+
+    fn moves(&mut self, name: Name, host: usize, kill: Option<Kill>) -> Verdict {
+        let guest = self.state.guests[&name].clone();
+        let last = guest.ips.iter().find_map(|ip| match ip {
+            std::net::IpAddr::V4(four) => Some(four.octets()[3]),
+            std::net::IpAddr::V6(_) => None,
+        });
+        if self.act(Action::Detach(name).into())? == Ended::Done {
+            let action = Action::Attach(host, name, guest.network, last);
+            self.act(Step { action, kill })?;
+        }
+        Ok(())
+    }
+
+    fn removes(&mut self, host: usize, step: Step) -> Verdict {
+        // The lease of an agent that has ended is a reason to refuse for some seconds.
+        let end = Instant::now() + REVOCATION;
+        let is_down = self.world.power(host) != Power::On;
+        let mut ended = self.act(step)?;
+        while ended == Ended::Refused && is_down && Instant::now() < end {
+            thread::sleep(3 * PAUSE);
+            ended = self.act(step)?;
+        }
+        // A member that has a fault may not hear of the removal before it is healed.
+        if ended == Ended::Done && self.state.is_sound_but_for(host) {
+            self.within(REVOCATION, |player| {
+                let arrivals = player.sound()?;
+                Ok(judge::kept_out(&player.state, &arrivals, |it| it == host))
+            })?;
+            self.state.shut_out(host);
+        }
+        Ok(())
+    }
+
+    fn voters(&self) -> Vec<usize> {
+        let all = self.state.members().into_iter();
+        all.filter(|host| self.world.has(*host, "member")).collect()
+    }
+
+    fn recovers(&mut self, host: usize) -> Verdict {
+        let mut others = self.voters();
+        let sound = others.iter().filter(|it| !self.state.is_faulty(**it));
+        let survivor = sound.copied().min_by_key(|it| *it != host);
+        let Some(survivor) = survivor.filter(|_| others.len() == 3) else {
+            self.tell("(no three voters)");
+            return Ok(());
+        };
+        others.retain(|other| *other != survivor);
+        for other in &others {
+            self.act(Action::On(Verb::PowerOff, *other).into())?;
+        }
+        self.insists(Action::On(Verb::Recover, survivor))?;
+        let mut removals = others.into_iter().map(|it| Action::On(Verb::Remove, it));
+        removals.try_for_each(|removal| self.insists(removal))
+    }
+
+    /// Whether all that has succeeded is reachable at this moment, by address and name.
+    fn is_reachable(&self) -> Result<Verdict, Broken> {
+        let (state, addresses) = (&self.state, self.world.addresses());
+        let arrivals = self.sound()?;
+        let names = || {
+            let mut pairs = judge::pairs(state, &addresses).into_iter();
+            pairs.try_for_each(|pair @ [(asker, guest), (name, _)]| {
+                let answer = self.world.resolve((asker, guest.network), name);
+                judge::name(pair, answer.as_deref())
+            })
+        };
+        Ok(judge::holders(state, &addresses)
+            .and_then(|()| judge::reach(state, &addresses, &arrivals))
+            .and_then(|()| names()))
+    }
+
+    /// During faults, a host may claim a whole fabric only for as long as it takes to notice them.
+    fn compares_status(&mut self, host: usize) -> Verdict {
+        self.within(HEALING, |player| {
+            if player.run(host, "fabric status", None).code() != Some(0) {
+                return Ok(Ok(()));
+            }
+            let broken = player.is_reachable()?.err();
+            let lie = broken.map(|it| format!("it is 0 on h{host}, but:\n{}", it.detail));
+            Ok(judge::unless(STATUS, lie))
+        })
+    }
+
+    fn heals(&mut self) -> Verdict {
+        self.world.end_faults();
+        self.within(HEALING, |player| {
+            for action in player.state.unfinished() {
+                player.act(action.into())?;
+            }
+            let left = player.state.unfinished().into_iter();
+            let left = left.map(|action| format!("`{}` keeps failing", Step::from(action)));
+            let verdict = judge::unless(WAY_BACK, left).and(player.is_reachable()?);
+            let (state, arrivals) = (&player.state, player.sound()?);
+            Ok(verdict
+                .and_then(|()| judge::kept_out(state, &arrivals, |it| !state.is_member(it)))
+                .and_then(|()| player.reports()))
+        })?;
+        let addresses = self.world.addresses();
+        self.state.learn(Action::Heal, Ended::Done, &addresses);
+        Ok(())
+    }
+
+    /// Judges what the members say of a fabric in which all packets pass.
+    fn reports(&self) -> Verdict {
+        let members = self.state.members();
+        let ask = |host, line: &str| {
+            let run = self.world.scene.netpipe(host, line);
+            let told = format!("`{line}` fails on h{host}:\n{}{}", run.out, run.err);
+            judge::unless(STATUS, (run.code() != Some(0)).then_some(told)).map(|()| run)
+        };
+        for host in &members {
+            ask(*host, "fabric status")?;
+        }
+        let list = |line| ask(members[0], line).map(|run| run.json().as_array().unwrap().clone());
+        let mut numbers = BTreeSet::new();
+        for tenant in list("tenant list --json")? {
+            let [uplink, name] = ["uplink", "name"].map(|key| tenant[key].as_str().unwrap());
+            numbers.insert((uplink["npr".len()..].parse().unwrap(), name.to_owned()));
+        }
+        numbers.extend(members.iter().flat_map(|it| self.world.tenant_numbers(*it)));
+        judge::tenants(&numbers)?;
+        let addresses = list("ip list --json")?;
+        let owners = addresses
+            .iter()
+            .filter_map(|it| it["owner"]["host"].as_str());
+        let owners = owners.map(|host| host[1..].parse().unwrap());
+        judge::owners(&self.state, &owners.collect())
+    }
+}
+
+fn ended(run: &Run) -> Ended {
+    match run.code() {
+        Some(0) => Ended::Done,
+        Some(3 | 4) => Ended::Refused,
+        Some(1) => Ended::Failed,
+        None if run.signal() == Some(libc::SIGKILL) => Ended::Killed,
+        _ => panic!("the command is wrong, or has crashed: {run:?}"),
+    }
+}

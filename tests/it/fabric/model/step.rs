@@ -1,0 +1,210 @@
+//! The steps of a run, and the text in which a failure prints them and a replay reads them.
+
+use std::fmt;
+use std::str::FromStr;
+
+/// A run: `members 4: join 2; add-network 1 a1; attach 2 1 a1 auto @point 3; heal`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Plan {
+    pub store: Store,
+    /// The number of machines. The first has begun the fabric, and the others are in none.
+    pub hosts: usize,
+    pub steps: Vec<Step>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Store {
+    Members,
+    Etcd,
+}
+
+/// A step that makes no sense at its turn is passed over, so any step can be left out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Step {
+    pub action: Action,
+    pub kill: Option<Kill>,
+}
+
+/// A container's name is `c` and this number.
+pub type Name = u8;
+
+/// Hosts are given by their numbers, before all else.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    AddNetwork(usize, Network),
+    DelNetwork(usize, Network),
+    DelTenant(usize, char),
+    /// With the last number of the address, unless netpipe is to choose it.
+    Attach(usize, Name, Network, Option<u8>),
+    Detach(Name),
+    /// The container ends, and starts on that host with the same name and address.
+    Move(usize, Name),
+    On(Verb, usize),
+    StopEtcd,
+    /// Ends all faults, and waits until the fabric is whole.
+    Heal,
+}
+
+/// Commands and faults that take only a host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Verb {
+    Join,
+    Leave,
+    /// A manager runs `host del` for this host.
+    Remove,
+    /// The other voters lose power and are removed, after `init --recover` on this one.
+    Recover,
+    /// Compares `fabric status` with the packets, also during faults.
+    Status,
+    /// All of netpipe's processes die. The kernel goes on.
+    Crash,
+    PowerOff,
+    /// Ends a crash or a power cut.
+    Boot,
+    CutStore,
+    CutTunnel,
+    FillDisk,
+    /// Takes an image of the running host's disk.
+    Image,
+    /// The host boots from that image.
+    Revert,
+    Readdress,
+}
+
+pub const VERBS: [(Verb, &str); 14] = [
+    (Verb::Join, "join"),
+    (Verb::Leave, "leave"),
+    (Verb::Remove, "remove"),
+    (Verb::Recover, "recover"),
+    (Verb::Status, "status"),
+    (Verb::Crash, "crash"),
+    (Verb::PowerOff, "power-off"),
+    (Verb::Boot, "boot"),
+    (Verb::CutStore, "cut-store"),
+    (Verb::CutTunnel, "cut-tunnel"),
+    (Verb::FillDisk, "fill-disk"),
+    (Verb::Image, "image"),
+    (Verb::Revert, "revert"),
+    (Verb::Readdress, "readdress"),
+];
+
+/// When a command gets SIGKILL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kill {
+    /// At this point of `NETPIPE_FAULT`.
+    Point(u64),
+    /// After so many milliseconds, for commands that have few such points.
+    After(u64),
+}
+
+/// `a1` is tenant `a`'s routed network with 10.1.0.0/24, and `a2` its network of layer 2 with 10.2.0.0/24. All
+/// tenants have the same subnets, so a packet that strays finds a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Network {
+    pub tenant: char,
+    pub number: u8,
+}
+
+impl From<Action> for Step {
+    fn from(action: Action) -> Self {
+        Self { action, kill: None }
+    }
+}
+
+impl fmt::Display for Network {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", self.tenant, self.number)
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.action {
+            Action::AddNetwork(host, network) => write!(f, "add-network h{host} {network}"),
+            Action::DelNetwork(host, network) => write!(f, "del-network h{host} {network}"),
+            Action::DelTenant(host, tenant) => write!(f, "del-tenant h{host} {tenant}"),
+            Action::Attach(host, name, network, last) => {
+                let last = last.map_or("auto".into(), |last| format!(".{last}"));
+                write!(f, "attach h{host} c{name} {network} {last}")
+            }
+            Action::Detach(name) => write!(f, "detach c{name}"),
+            Action::Move(host, name) => write!(f, "move h{host} c{name}"),
+            Action::On(verb, host) => {
+                let (_, word) = VERBS.iter().find(|it| it.0 == verb).unwrap();
+                write!(f, "{word} h{host}")
+            }
+            Action::StopEtcd => write!(f, "stop-etcd"),
+            Action::Heal => write!(f, "heal"),
+        }?;
+        match self.kill {
+            Some(Kill::Point(nth)) => write!(f, " @point {nth}"),
+            Some(Kill::After(time)) => write!(f, " @ms {time}"),
+            None => Ok(()),
+        }
+    }
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let store = match self.store {
+            Store::Members => "members",
+            Store::Etcd => "etcd",
+        };
+        let steps: Vec<_> = self.steps.iter().map(Step::to_string).collect();
+        write!(f, "{store} {}: {}", self.hosts, steps.join("; "))
+    }
+}
+
+/// The number after a word's first character, as in `h2`.
+fn number<T: FromStr>(word: &str) -> Option<T> {
+    word.get(1..)?.parse().ok()
+}
+
+fn network(word: &str) -> Option<Network> {
+    let (tenant, number) = (word.chars().next()?, number(word)?);
+    Some(Network { tenant, number })
+}
+
+impl Step {
+    fn parse(text: &str) -> Option<Self> {
+        let words: Vec<_> = text.split_whitespace().collect();
+        let (words, kill) = match &words[..] {
+            [words @ .., "@point", nth] => (words, Some(Kill::Point(nth.parse().ok()?))),
+            [words @ .., "@ms", time] => (words, Some(Kill::After(time.parse().ok()?))),
+            words => (words, None),
+        };
+        let action = match *words {
+            ["add-network", host, name] => Action::AddNetwork(number(host)?, network(name)?),
+            ["del-network", host, name] => Action::DelNetwork(number(host)?, network(name)?),
+            ["del-tenant", host, name] => Action::DelTenant(number(host)?, name.parse().ok()?),
+            ["attach", host, name, to, last] => {
+                Action::Attach(number(host)?, number(name)?, network(to)?, number(last))
+            }
+            ["detach", name] => Action::Detach(number(name)?),
+            ["move", host, name] => Action::Move(number(host)?, number(name)?),
+            [word, host] => Action::On(VERBS.iter().find(|it| it.1 == word)?.0, number(host)?),
+            ["stop-etcd"] => Action::StopEtcd,
+            ["heal"] => Action::Heal,
+            _ => return None,
+        };
+        Some(Self { action, kill })
+    }
+}
+
+impl Plan {
+    #[track_caller]
+    pub fn parse(text: &str) -> Self {
+        let (head, steps) = text.split_once(':').expect("a colon before the steps");
+        let (store, hosts) = match head.trim().split_once(' ') {
+            Some(("members", hosts)) => (Store::Members, hosts),
+            Some(("etcd", hosts)) => (Store::Etcd, hosts),
+            _ => panic!("`{head}` is neither `members N` nor `etcd N`"),
+        };
+        let step = |text| Step::parse(text).unwrap_or_else(|| panic!("`{text}` is no step"));
+        Self {
+            store,
+            hosts: hosts.parse().unwrap(),
+            steps: steps.split(';').map(step).collect(),
+        }
+    }
+}

@@ -1,0 +1,292 @@
+//! The machines of a run: their power, disks, links and containers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, UdpSocket};
+use std::process::Child;
+use std::time::Duration;
+
+use nix::ifaddrs::getifaddrs;
+use nix::sys::signal::{Signal, kill};
+use simple_dns::rdata::RData;
+use simple_dns::{CLASS, Packet, PacketFlag, Question, TYPE};
+
+use super::super::recovery::readdress;
+use super::super::scene::{FAILOVER, Scene};
+use super::beacons::Beacons;
+use super::judge::Tag;
+use super::state::{Addresses, Power};
+use super::step::{Name, Network, Store};
+use crate::checkout;
+use crate::support::poll::until_within;
+use crate::support::{Container, routers};
+
+/// The size of a disk that is not full.
+const DISK: &str = "1g";
+
+/// The router drops all packets of the links in `off`, the TCP of those in `store`, and the UDP of those in `tunnel`.
+const CUTS: &str = "table inet cuts {
+    set off { type ifname; }; set store { type ifname; }; set tunnel { type ifname; }
+    chain forward {
+        type filter hook forward priority 0
+        iifname @off drop; oifname @off drop
+        meta l4proto tcp iifname @store drop; meta l4proto tcp oifname @store drop
+        meta l4proto udp iifname @tunnel drop; meta l4proto udp oifname @tunnel drop
+    }
+}";
+
+pub struct World {
+    pub beacons: Beacons,
+    /// A container has no namespace while its host is off.
+    guests: BTreeMap<Name, (Tag, Option<Container>)>,
+    /// The shell that keeps the agent of each host running, or etcd.
+    services: BTreeMap<usize, Child>,
+    off: BTreeSet<usize>,
+    /// The machine after the hosts, if it has the store.
+    etcd: Option<usize>,
+    moves: u8,
+    pub scene: Scene,
+}
+
+impl World {
+    /// Machines with agents, of which the first has begun a fabric.
+    pub fn new(store: Store, hosts: usize) -> Self {
+        let etcd = (store == Store::Etcd).then_some(hosts + 1);
+        let mut world = Self {
+            beacons: Beacons::start(),
+            guests: BTreeMap::new(),
+            services: BTreeMap::new(),
+            off: BTreeSet::new(),
+            etcd,
+            moves: 0,
+            scene: Scene::new(etcd.unwrap_or(hosts)),
+        };
+        world.scene.wan.router(&format!("nft '{CUTS}'"));
+        for host in 1..=world.scene.wan.hosts.len() {
+            let disk = format!("mkdir state; mount -t tmpfs -o size={DISK},mode=700 disk state");
+            world.sh(host, &disk);
+            world.boot(host);
+        }
+        let options = world.etcd_url().map(|url| format!("--kv {url}"));
+        let init = format!("fabric init {}", options.unwrap_or_default());
+        world.scene.does(1, &init);
+        world
+    }
+
+    pub fn etcd_url(&self) -> Option<String> {
+        Some(format!("http://192.0.{}.2:2379", self.etcd?))
+    }
+
+    /// Runs a shell line in the directory that has the host's disk, `state`.
+    #[track_caller]
+    pub fn sh(&self, host: usize, line: &str) -> String {
+        let host = self.scene.host(host);
+        host.sh(&format!(
+            "set -e; cd {}; {line}",
+            host.directory().display()
+        ))
+    }
+
+    /// Whether a host has this file of its fabric. Only the host sees its disk.
+    pub fn has(&self, host: usize, name: &str) -> bool {
+        let path = self.scene.file(host, name);
+        self.scene.host(host).place().run(|| path.exists())
+    }
+
+    pub fn power(&self, host: usize) -> Power {
+        match self.services.contains_key(&host) {
+            true => Power::On,
+            false if self.off.contains(&host) => Power::Off,
+            false => Power::Crashed,
+        }
+    }
+
+    /// Ends a power cut or a crash. After a power cut, the containers start anew.
+    pub fn boot(&mut self, host: usize) {
+        if self.off.remove(&host) {
+            let id = "/proc/sys/kernel/random/boot_id";
+            self.sh(
+                host,
+                &format!(
+                    "new=$(mktemp -p /run); cat /proc/sys/kernel/random/uuid > $new; mount --bind $new {id}"
+                ),
+            );
+            self.tags(host).into_iter().for_each(|tag| self.start(tag));
+            let link = format!("nft 'delete element inet cuts off {{ to{host} }}'");
+            self.scene.wan.router(&link);
+        }
+        let service = match self.etcd_url().filter(|_| self.etcd == Some(host)) {
+            Some(url) => format!(
+                "{}/etcd --data-dir state/etcd --listen-client-urls {url} --advertise-client-urls {url} \
+                 --logger zap --log-level error",
+                std::env::var("NETPIPE_TEST_ETCD35").expect("scripts/fetch etcd")
+            ),
+            None => format!("{} agent", checkout::program()),
+        };
+        // As systemd, it starts a service again that has ended.
+        let line = format!("while kill -0 $PPID; do {service}; sleep 1; done >> agent.log 2>&1");
+        let machine = self.scene.host(host);
+        let call = machine.call_as("sh", ["-c", &line]);
+        let call = call.env("NETPIPE_HOST", format!("h{host}"));
+        let start = || call.directory(machine.directory()).spawn();
+        self.services.entry(host).or_insert_with(start);
+    }
+
+    pub fn crash(&mut self, host: usize) {
+        self.scene.kill(host);
+        if let Some(mut service) = self.services.remove(&host) {
+            service.wait().unwrap();
+        }
+    }
+
+    pub fn power_off(&mut self, host: usize) {
+        self.cut(host, "off");
+        self.off.insert(host);
+        self.crash(host);
+        self.scene.cut_power(host);
+        for tag in self.tags(host) {
+            self.end(tag.name);
+            self.guests.insert(tag.name, (tag, None));
+        }
+        // The kernel deletes a namespace in the background, and a machine that boots has nothing of it.
+        until_within(FAILOVER, "an uplink is left", || {
+            !self.sh(host, "ip -o link").contains(": npr")
+        });
+    }
+
+    pub fn stop_etcd(&mut self) {
+        self.crash(self.etcd.unwrap());
+    }
+
+    /// Puts a host's link into a set of [`CUTS`].
+    pub fn cut(&self, host: usize, set: &str) {
+        let line = format!("nft 'add element inet cuts {set} {{ to{host} }}'");
+        self.scene.wan.router(&line);
+    }
+
+    pub fn fill_disk(&self, host: usize) {
+        let used = "$(df -k --output=used state | tail -n 1)";
+        let shrink = format!("mount -o remount,size=$(({used} + 4))k state");
+        self.sh(host, &format!("until {shrink}; do :; done"));
+        self.sh(host, "cat /dev/zero >> state/filler || true");
+    }
+
+    /// Copies a host's disk as it is at one moment.
+    pub fn take_image(&self, host: usize) {
+        let all = self.scene.processes(host);
+        let signal = |signal| all.iter().for_each(|pid| _ = kill(*pid, signal));
+        signal(Signal::SIGSTOP);
+        // A process that was in a system call may still finish a rename.
+        let copy = "rm -rf image && cp -a state image";
+        self.sh(host, &format!("{{ {copy}; }} || {{ {copy}; }}"));
+        signal(Signal::SIGCONT);
+    }
+
+    pub fn revert(&mut self, host: usize) {
+        self.power_off(host);
+        self.sh(host, "find state -mindepth 1 -delete; cp -a image/. state");
+        self.boot(host);
+    }
+
+    pub fn readdress(&mut self, host: usize) {
+        self.moves += 1;
+        readdress(&self.scene, host, 10 + self.moves);
+    }
+
+    pub fn end_faults(&mut self) {
+        let flush = "nft 'flush set inet cuts store; flush set inet cuts tunnel'";
+        self.scene.wan.router(flush);
+        for host in 1..=self.scene.wan.hosts.len() {
+            let grow = format!("mount -o remount,size={DISK} state; rm -f state/filler");
+            self.sh(host, &grow);
+            self.boot(host);
+        }
+    }
+
+    fn tags(&self, host: usize) -> Vec<Tag> {
+        let all = self.guests.values().map(|(tag, _)| *tag);
+        all.filter(|tag| tag.host == host).collect()
+    }
+
+    /// Starts a container without a link.
+    pub fn start(&mut self, tag: Tag) {
+        let host = self.scene.host(tag.host);
+        let container = host.container(&format!("c{}", tag.name));
+        self.beacons.add(tag, container.place());
+        self.guests.insert(tag.name, (tag, Some(container)));
+    }
+
+    pub fn end(&mut self, name: Name) {
+        self.beacons.remove(name);
+        if let Some((tag, Some(container))) = self.guests.remove(&name) {
+            self.scene.host(tag.host).remove(container);
+        }
+    }
+
+    /// Reads the containers' addresses, and has all containers send to them from now on.
+    pub fn addresses(&self) -> Addresses {
+        let read = || {
+            let all = getifaddrs().unwrap().filter_map(|it| it.address);
+            let all = all.filter_map(|it| match it.as_sockaddr_in6() {
+                Some(six) => (six.ip().is_unique_local()).then(|| IpAddr::from(six.ip())),
+                None => Some(it.as_sockaddr_in()?.ip().into()),
+            });
+            all.filter(|ip| !ip.is_loopback()).collect()
+        };
+        let running = self.guests.iter();
+        let running = running.filter_map(|(name, (_, it))| Some((*name, it.as_ref()?)));
+        let all = Addresses::from_iter(running.map(|(name, it)| (name, it.place().run(read))));
+        self.beacons.aim_at(all.values().flatten().copied());
+        all
+    }
+
+    /// The IPv4 addresses that a container's gateway gives for another container's name, if it answers.
+    pub fn resolve(&self, (asker, network): (Name, Network), name: Name) -> Option<Vec<IpAddr>> {
+        let place = self.guests[&asker].1.as_ref()?.place();
+        let socket = place.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
+        let patience = Some(Duration::from_secs(2));
+        socket.set_read_timeout(patience).unwrap();
+        let (name, mut query) = (format!("c{name}.netpipe.internal"), Packet::new_query(7));
+        let name = simple_dns::Name::new_unchecked(&name);
+        let question = Question::new(name, TYPE::A.into(), CLASS::IN.into(), false);
+        query.questions.push(question);
+        query.set_flags(PacketFlag::RECURSION_DESIRED);
+        let gateway = IpAddr::from([10, network.number, 0, 1]);
+        socket.connect((gateway, 53)).ok()?;
+        socket.send(&query.build_bytes_vec().unwrap()).ok()?;
+        let mut response = [0; 1024];
+        let length = socket.recv(&mut response).ok()?;
+        let answers = Packet::parse(&response[..length]).unwrap().answers;
+        let ips = answers.iter().filter_map(|record| match &record.rdata {
+            RData::A(it) => Some(it.address.to_be_bytes().into()),
+            _ => None,
+        });
+        Some(ips.collect())
+    }
+
+    /// The tenants of a host's routers, each with the number in the VNIs of its tunnels.
+    pub fn tenant_numbers(&self, host: usize) -> Vec<(u32, String)> {
+        let mut all = Vec::new();
+        for router in routers::all(self.scene.host(host)) {
+            let links = crate::support::Call::new(&router.place, "ip", "-d -o link").run();
+            let vnis = links.out.split("vxlan id ").skip(1);
+            let vnis = vnis.map(|rest| rest.split(' ').next().unwrap().parse::<u32>().unwrap());
+            all.extend(vnis.map(|vni| ((vni - 0xe0_0000) / 128, router.tenant.clone())));
+        }
+        all
+    }
+
+    /// Each machine's last lines of the agent and the controller.
+    pub fn logs(&self) -> String {
+        let logs = "agent.log state/fabric/controller.log";
+        let tail = format!("tail -n 25 {logs} 2>/dev/null | cut -c -300");
+        let all = 1..=self.scene.wan.hosts.len();
+        let all = all.map(|host| format!("--- h{host}\n{}", self.sh(host, &tail)));
+        all.collect()
+    }
+}
+
+impl Drop for World {
+    fn drop(&mut self) {
+        (1..=self.scene.wan.hosts.len()).for_each(|host| self.crash(host));
+    }
+}
