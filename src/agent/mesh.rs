@@ -2,13 +2,18 @@
 //! anything else is looked at. The reconciler compares all of them now and then.
 
 use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
+use super::inbox::{Inbox, Key};
 use crate::error::Result;
 use crate::exec::overlay;
 use crate::ops::Context;
 use crate::ops::router::mesh;
+use crate::reconcile::Kind;
 use crate::registry::cache::RecordCache;
 use crate::registry::keys;
 use crate::registry::record::{AddressRecord, NetworkRecord, decode};
@@ -23,21 +28,41 @@ const SAVE: Duration = Duration::from_secs(2);
 /// An address of a tenant, and the route to it if it is on another host.
 type Moved = (TenantName, IpAddr, Option<StaticRoute<IfName>>);
 
-pub fn start(ctx: &Context, cache: &RecordCache) -> Result<()> {
+pub fn start(ctx: &Context, cache: &RecordCache, inbox: Arc<Inbox>) -> Result<()> {
     let Some(overlay) = ctx.overlay() else {
         return Ok(());
     };
     let (tell, told) = mpsc::channel();
-    let (host, hosts) = (ctx.host.clone(), keys::of_fabric());
-    cache.subscribe(move |change, all| match change {
-        Change::Key { key, .. } if key.starts_with(&hosts) => drop(tell.send(None)),
-        Change::Key { key, before, now } => {
-            if let Some(moved) = moved((&overlay, &host), all, key, [before, now]) {
-                let _ = tell.send(Some(moved));
-            }
+    let (host, hosts, agents) = (ctx.host.clone(), keys::of_fabric(), keys::agents());
+    // Whether the store may lack hosts or containers, because it was restored.
+    let awaits = Arc::new(AtomicBool::new(false));
+    let may_lack = Arc::clone(&awaits);
+    cache.subscribe(move |change, all| {
+        let is_new = |key: &[u8]| key == keys::restored();
+        if change == Change::Listed || matches!(change, Change::Key { key, .. } if is_new(key)) {
+            may_lack.store(all.get(&keys::restored()).is_some(), SeqCst);
         }
-        Change::Listed => drop(tell.send(None)),
-        Change::Lost | Change::Resumed => {}
+        match change {
+            Change::Key { key, .. } if key.starts_with(&hosts) => drop(tell.send(None)),
+            // A host that gives back writes addresses whose routes exist already, and drops those that have moved to
+            // a host that has not given them back yet. The reconciler knows both.
+            Change::Key { key, before, now }
+                if may_lack.load(SeqCst)
+                    && (key.starts_with(&agents) || is_awaited(all, key, now.or(before))) =>
+            {
+                for kind in [Kind::Hub, Kind::Router] {
+                    inbox.add(Key::Kind(kind), Duration::ZERO);
+                }
+                let _ = tell.send(None);
+            }
+            Change::Key { key, before, now } => {
+                if let Some(moved) = moved((&overlay, &host), all, key, [before, now]) {
+                    let _ = tell.send(Some(moved));
+                }
+            }
+            Change::Listed => drop(tell.send(None)),
+            Change::Lost | Change::Resumed => {}
+        }
     });
     let (store, cache) = (ctx.store_id()?, cache.clone());
     let (state_dir, host) = (ctx.state_dir.clone(), ctx.host.clone());
@@ -45,17 +70,34 @@ pub fn start(ctx: &Context, cache: &RecordCache) -> Result<()> {
     std::thread::spawn(move || route(&told, store, &changed));
     // The disk must not hold up a route.
     std::thread::spawn(move || {
+        let mut last = None;
         for () in changes {
-            let mesh = cache.read(|all| mesh::of_contents(all, &host));
-            if mesh.hosts.0.contains_key(&host)
-                && let Err(error) = mesh::save(&state_dir, &mesh)
-            {
-                tracing::warn!(%error, "a boot without the store would not find the other hosts");
+            let (saved, awaited) = cache.read(|all| {
+                let both = mesh::of_contents(all, (&state_dir, &host));
+                awaits.store(both.1.as_ref().is_some_and(|it| !it.is_empty()), SeqCst);
+                both
+            });
+            if saved.mesh.hosts.0.contains_key(&host) {
+                let new = awaited.as_ref().filter(|_| awaited != last);
+                match mesh::save(&state_dir, &saved, new) {
+                    Ok(()) => last = awaited,
+                    Err(error) => {
+                        tracing::warn!(%error, "a boot without the store would not find the other hosts");
+                    }
+                }
             }
             std::thread::sleep(SAVE);
         }
     });
     Ok(())
+}
+
+/// Whether a key is the address of a host without an agent, as one is while it gives its records back.
+fn is_awaited(all: &Contents, key: &[u8], value: Option<&[u8]>) -> bool {
+    let held = keys::parse_address(key).and(value);
+    let held = held.and_then(|value| decode::<AddressRecord>(key, value).ok());
+    let host = held.as_ref().and_then(AddressRecord::host);
+    host.is_some_and(|host| all.get(&keys::agent(host)).is_none())
 }
 
 fn route(told: &Receiver<Option<Moved>>, store: StoreId, changed: &mpsc::SyncSender<()>) {

@@ -65,7 +65,7 @@ pub fn run(
     crate::fabric::process::supervise(settings.state_dir.clone(), interrupt.clone());
     let cache = settings.start_cache()?;
     let ctx = settings.context(Purpose::Claim, Interrupt::default())?;
-    mesh::start(&ctx, &cache)?;
+    mesh::start(&ctx, &cache, inbox.clone())?;
     let host = ctx.host;
     // A usual socket in the settings is the commands' choice: the other engine's containers count too.
     let engine = settings.engine.as_deref();

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use crate::error::{Error, Result};
 use crate::registry::keys;
+use crate::registry::numbers::Numbers;
 use crate::registry::own::Pairs;
-use crate::registry::record::{AddressRecord, AttachmentRecord, NetworkRecord, decode, encode};
-use crate::router::{choose, names};
-use crate::spec::{IfName, LinkKind, NetworkName, shown};
+use crate::registry::record::{AddressRecord, NetworkRecord, decode, encode};
+use crate::router::{choose, renumber};
+use crate::spec::{NetworkName, shown};
 
 /// The maximum number of conflicts that an error lists.
 const MAX_LISTED: usize = 20;
@@ -21,6 +22,7 @@ pub fn is_imported(host: &str, key: &[u8]) -> bool {
         .into_iter()
         .chain(keys::of_host(host))
         .any(|prefix| key.starts_with(&prefix))
+        && key != keys::numbers()
 }
 
 fn networks(pairs: &Pairs) -> Networks {
@@ -36,11 +38,13 @@ fn networks(pairs: &Pairs) -> Networks {
 /// A conflict that lists each network and address on which the host and the fabric differ.
 pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
     let (mut all, mut conflicts) = (networks(stored), Vec::new());
-    let mut uplinks = BTreeMap::new();
+    let spent = stored.get_key_value(&keys::numbers());
+    let spent = spent.map(|(key, value)| decode::<Numbers>(key, value));
+    let (numbers, mut changed) = (spent.transpose()?.unwrap_or_default(), BTreeMap::new());
     for (name, record) in networks(own) {
         let before = record.router;
-        match add_network(&mut all, &name, record) {
-            Ok(after) => uplinks.extend(before.map(names::uplink).zip(after.map(names::uplink))),
+        match add_network(&mut all, &name, record, &numbers) {
+            Ok(after) => changed.extend(before.zip(after)),
             Err(error) => conflicts.push(format!("network `{name}`: {error}")),
         }
     }
@@ -70,7 +74,7 @@ pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
                 .get(key)
                 .and_then(|existing| address_conflict(host, key, value, existing)),
         );
-        let (key, value) = renumbered(key, value, &uplinks)?;
+        let (key, value) = renumber::renumbered(key, value, &changed)?;
         if stored.get(&key) != Some(&value) {
             written.insert(key, value);
         }
@@ -93,6 +97,7 @@ fn add_network(
     all: &mut Networks,
     name: &NetworkName,
     mut record: NetworkRecord,
+    numbers: &Numbers,
 ) -> Result<Option<u16>> {
     if let Some((_, existing)) = all.iter_mut().find(|(other, _)| other == name) {
         if existing.spec != record.spec {
@@ -113,20 +118,9 @@ fn add_network(
         &record.spec,
         all.iter().map(|(name, network)| (name, &network.spec)),
     )?;
-    if let Some(tenant) = &record.spec.tenant {
-        let is_known = all
-            .iter()
-            .any(|(_, network)| network.spec.tenant.as_ref() == Some(tenant));
-        if is_known
-            || all
-                .iter()
-                .any(|(_, network)| network.router == record.router)
-        {
-            record.router = Some(choose::number(tenant, all)?);
-        }
-    }
-    record.segment = None;
-    record.segment = choose::segment(name, &record.spec, all);
+    // A host of the fabric may still have a removed tenant of that number.
+    record.router = record.router.filter(|number| !numbers.is_spent(*number));
+    let record = renumber::fitted((name, record), all, numbers)?;
     all.push((name.clone(), record));
     Ok(all.last().and_then(|(_, network)| network.router))
 }
@@ -150,29 +144,6 @@ fn address_conflict(host: &str, key: &[u8], own: &[u8], existing: &[u8]) -> Opti
             described(existing)
         )
     })
-}
-
-/// Updates the tenant's uplink name in a routed attachment or in its index entry.
-fn renumbered(
-    key: &[u8],
-    value: &[u8],
-    uplinks: &BTreeMap<IfName, IfName>,
-) -> Result<(Vec<u8>, Vec<u8>)> {
-    let changed = || uplinks.iter().filter(|(before, after)| before != after);
-    if let Some(owner) = keys::parse_user(key)
-        && let Some((_, after)) = changed().find(|(before, _)| keys::is_user(key, before))
-    {
-        return Ok((keys::user(&owner, after), value.into()));
-    }
-    if keys::parse_attachment(key).is_some()
-        && let Ok(mut record) = decode::<AttachmentRecord>(key, value)
-        && record.kind == LinkKind::Routed
-        && let Some((_, after)) = changed().find(|(before, _)| **before == record.link)
-    {
-        record.link = after.clone();
-        return Ok((key.into(), encode(&record)?));
-    }
-    Ok((key.into(), value.into()))
 }
 
 #[cfg(test)]
@@ -223,6 +194,15 @@ mod tests {
             Pairs::new(),
             "a repetition"
         );
+    }
+
+    #[test]
+    fn a_host_brings_no_number_that_a_removed_tenant_had() {
+        let spent = json!({ "version": 1, "spent": [[1, 2]], "cooling": [], "since": 0 });
+        let stored = pairs(&[("networks/tenants/numbers", spent)]);
+        let own = pairs(&[("networks/blog", network("emca", 1, "10.1.0.0/24"))]);
+        let written = networks(&merge("h2", &own, &stored).unwrap());
+        assert_eq!(written[0].1.router, Some(3));
     }
 
     #[test]

@@ -147,7 +147,7 @@ fn role(own: &Membership, node: &NodeRecord, vtep: &VtepRecord) -> Role {
 
 /// The hosts by their records alone, each with its number.
 fn hosts(ctx: &Context, own: &Membership) -> Result<Vec<(u16, Host)>> {
-    let (all, overlay) = (mesh::read(ctx, &[])?.mesh.hosts, own.overlay());
+    let (all, overlay) = (mesh::hosts(ctx)?, own.overlay());
     let agents = (!ctx.records.is_offline())
         .then(|| host::agents(ctx.records.kv()?))
         .transpose()?;

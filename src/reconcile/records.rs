@@ -1,5 +1,5 @@
 //! Where the records are wrong, and not the host: changes that the store has lost, links without a
-//! record, and addresses with two holders. No repair of these touches a link.
+//! record, and addresses with two holders. Only a fabric's repair of the last kind touches a link.
 
 use serde_json::{Value, json};
 
@@ -7,11 +7,12 @@ use super::object::{Diff, Object, Objects, Remedy, Topic, objects};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::check::Checker;
+use crate::ops::attachment::evict;
 use crate::ops::attachment::stray::{self, Stray};
 use crate::ops::host::tunnel;
 use crate::ops::records::BEHIND;
 use crate::registry::keys;
-use crate::registry::record::AddressRecord;
+use crate::registry::record::{AddressRecord, Owner};
 use crate::registry::rival::Disputed;
 use crate::spec::IfName;
 
@@ -148,6 +149,19 @@ fn conflict(one: &Disputed) -> Option<String> {
     (all.len() > 1).then(|| format!("conflict: it belongs to {}", all.join(" and to ")))
 }
 
+/// The attachments of this host that lose the address in a fabric, each with the reason.
+fn losers<'d>(ctx: &Context, one: &'d Disputed) -> Result<Vec<(&'d Owner, String)>> {
+    let rivals = one.holders.iter().skip(1);
+    let mut all = Vec::new();
+    for owner in rivals
+        .filter_map(|it| it.owner.as_ref())
+        .chain(&one.unlisted)
+    {
+        all.extend(evict::reason(ctx, owner)?.map(|why| (owner, why)));
+    }
+    Ok(all)
+}
+
 impl Object for Disputed {
     fn label(&self) -> String {
         format!("address {} of {}", self.ip, self.network)
@@ -171,6 +185,16 @@ impl Object for Disputed {
                 return Ok(Diff::default());
             }
         }
+        let lost = losers(ctx, self)?.into_iter().map(|(owner, why)| {
+            let (ip, ifname, target) = (self.ip, &owner.ifname, &owner.target);
+            format!(
+                "conflict: `{ifname}` on `{target}` loses {ip} and is disconnected, because {why}"
+            )
+        });
+        let lost: Vec<_> = lost.collect();
+        if !lost.is_empty() {
+            return Ok(Diff::of(lost));
+        }
         let unlisted = self.unlisted.as_ref().map(|owner| {
             let (ifname, target) = (&owner.ifname, &owner.target);
             format!("`{ifname}` on `{target}` has it, but it is not registered")
@@ -181,7 +205,10 @@ impl Object for Disputed {
     }
 
     fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
-        let registry = ctx.registry()?;
+        let (registry, losers) = (ctx.registry()?, losers(ctx, self)?);
+        if !losers.is_empty() {
+            return losers.iter().try_for_each(|(it, _)| evict::run(ctx, it));
+        }
         if let Some(owner) = &self.unlisted {
             let _lock = ctx.lock_target(&owner.target)?;
             if let Some(record) = registry.attachment(owner)? {

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::host::{AgentRecord, HostRecord};
 use super::record::{VERSION, decode, encode};
+use super::restored::Restored;
 use super::{keys, own};
 use crate::error::{Error, Result};
 use netpipe_store::{Compare, KeyValue, Kv, Op, RangeRequest, Revision, Txn};
@@ -33,11 +34,17 @@ pub struct Entry {
     /// The revision of the host's last change; 0 if the store has none.
     pub position: Revision,
     pub revision: Revision,
+    pub restored: Option<Restored>,
 }
 
 impl Entry {
     pub fn read(kv: &dyn Kv, host: &str) -> Result<Self> {
-        let keys = [keys::host(host), keys::agent(host), keys::mark(host)];
+        let keys = [
+            keys::host(host),
+            keys::agent(host),
+            keys::mark(host),
+            keys::restored(),
+        ];
         let (revision, found) = own::read_all(kv, keys.map(RangeRequest::key))?;
         let mut found = found.into_iter();
         let mut next = || found.next()?.kvs.into_iter().next();
@@ -46,7 +53,25 @@ impl Entry {
             agent: next(),
             position: next().map_or(0, |mark| mark.mod_revision),
             revision,
+            restored: next().as_ref().and_then(Restored::of_pair),
         })
+    }
+
+    /// The entry in an embedded store, all of whose changes are the host's.
+    pub fn of_embedded(kv: &dyn Kv, host: &str) -> Result<Self> {
+        let revision = kv.range(&RangeRequest::key(keys::mark(host)))?.revision;
+        Ok(Self {
+            machine: None,
+            agent: None,
+            position: revision,
+            revision,
+            restored: None,
+        })
+    }
+
+    /// The time of the store's last restore; 0 if there was none.
+    pub fn restored_at(&self) -> u64 {
+        self.restored.map_or(0, |restored| restored.at)
     }
 
     /// Whether [`Entry::claim`] has nothing to do.

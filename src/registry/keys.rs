@@ -38,6 +38,10 @@ fn owner([host, target, ifname]: [String; 3]) -> Option<Owner> {
     })
 }
 
+pub fn marks() -> Vec<u8> {
+    key(["marks", ""])
+}
+
 /// The key that a host writes with each of its changes to a shared store.
 pub fn mark(host: &str) -> Vec<u8> {
     key(["marks", host])
@@ -161,6 +165,10 @@ pub fn fabric() -> Vec<u8> {
     key(["fabric", "settings"])
 }
 
+pub fn restored() -> Vec<u8> {
+    key(["fabric", "restored"])
+}
+
 pub fn nodes() -> Vec<u8> {
     key(["fabric", NODES, ""])
 }
@@ -196,6 +204,12 @@ pub fn networks() -> Vec<u8> {
 
 pub fn network(name: &NetworkName) -> Vec<u8> {
     key(["networks", name.as_str()])
+}
+
+/// The spent numbers of tenants. The key is among the networks, which every host of a fabric may write and has a
+/// copy of, but no network can have its name.
+pub fn numbers() -> Vec<u8> {
+    key(["networks", "tenants", "numbers"])
 }
 
 pub fn parse_network(key: &[u8]) -> Option<NetworkName> {

@@ -20,6 +20,7 @@ pub mod lifecycle;
 mod names;
 mod networks;
 pub mod note;
+pub mod numbers;
 pub mod on_nic;
 pub mod own;
 #[cfg(test)]
@@ -31,6 +32,7 @@ mod release;
 mod rename;
 mod reservation;
 pub mod restore;
+pub mod restored;
 pub mod retire;
 pub mod rival;
 pub mod segment;

@@ -8,6 +8,7 @@ use ipnetwork::IpNetwork;
 
 use super::as_read::{AsRead, Disk};
 use super::note::Note;
+use super::numbers::Numbers;
 use super::record::{AddressRecord, NetworkRecord, Owner, decode, encode};
 use super::release::held;
 use super::reservation::Seen;
@@ -235,20 +236,22 @@ impl Registry<'_> {
         Ok((read.revision, all.collect()))
     }
 
-    /// Writes a network if none was added or changed after the revision; whether it did.
+    /// Writes a network, and the spent numbers if they have changed, unless any network or those numbers were
+    /// written after the revision. Returns whether it did.
     pub fn put_network(
         &self,
         name: &NetworkName,
-        record: &NetworkRecord,
+        (record, numbers): (&NetworkRecord, Option<&Numbers>),
         since: Revision,
     ) -> Result<bool> {
         let all = keys::networks();
         let same = Compare::new(all.clone(), CompareOp::Less, CompareTarget::Mod(since + 1));
         let txn = Txn::when([same.over(netpipe_store::prefix_end(&all))]);
-        self.run(
-            &txn.then([Op::put(keys::network(name), encode(record)?)]),
-            Disk::Now,
-        )
+        let mut ops = vec![Op::put(keys::network(name), encode(record)?)];
+        if let Some(numbers) = numbers {
+            ops.push(Op::put(keys::numbers(), encode(numbers)?));
+        }
+        self.run(&txn.then(ops), Disk::Now)
     }
 
     /// The network that was the first to have a subnet.

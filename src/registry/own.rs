@@ -19,13 +19,12 @@ pub trait LocalCopy {
     fn attachments(&self) -> Option<(Revision, Vec<KeyValue>)>;
 }
 
-/// The ranges of a host's records, of all networks, and of the host's own entry.
+/// The ranges of a host's records, of all networks, of the host's own entry, and of the last restore.
 fn ranges(host: &str) -> Vec<RangeRequest> {
     let prefixes = keys::of_host(host).into_iter().chain([keys::networks()]);
     let ranges = prefixes.map(RangeRequest::prefix);
-    ranges
-        .chain([RangeRequest::key(keys::host(host))])
-        .collect()
+    let single = [keys::host(host), keys::restored()].map(RangeRequest::key);
+    ranges.chain(single).collect()
 }
 
 /// The same request for the keys that were written after a revision. It still counts all keys.

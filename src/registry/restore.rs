@@ -3,30 +3,39 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::own::{self, Pairs};
-use super::record::{AddressRecord, NetworkRecord, decode, encode};
+use super::record::{AddressRecord, decode, encode};
 use super::{TRIES, host_address, keys, rival, was_faster};
 use crate::error::Result;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, KeyValue, Kv, Op, Revision, Txn};
 
 /// What a host knows of its part of the store.
+#[derive(Clone, Copy)]
 pub struct Known<'a> {
     pub host: &'a str,
     pub pairs: &'a Pairs,
     /// Whether the store has no record of the host that the host never saw. Then one that is not among
     /// the pairs has been removed.
     pub is_whole: bool,
-    /// The revision of the host's last change that the store has.
+    /// The revision of the host's last change that the store has, or that of the restore.
     pub position: Revision,
+    /// The backup, if `fabric restore` has made the store.
+    pub restored: Option<Backup>,
+}
+
+#[derive(Clone, Copy)]
+pub struct Backup {
+    /// Whether the host has read the store after the backup was taken.
+    pub is_outdated: bool,
 }
 
 type Stored = BTreeMap<Vec<u8>, KeyValue>;
 
-/// Makes the host's part of the store as the host knows it. Returns the number of changed keys.
+/// Makes the host's records and addresses in the store as the host knows them. Returns the number of changed keys.
 pub fn restore(kv: &dyn Kv, known: &Known<'_>) -> Result<usize> {
     let mut count = 0;
     for _ in 0..TRIES {
-        let shared = [keys::networks(), keys::all_addresses()];
+        let shared = [keys::all_addresses()];
         let mut stored = Stored::new();
         for prefix in shared.into_iter().chain(keys::of_host(known.host)) {
             let pairs = kv.prefix(&prefix)?.into_iter();
@@ -87,9 +96,15 @@ fn holders(key: &[u8], value: Option<&Vec<u8>>) -> Result<Vec<AddressRecord>> {
 }
 
 impl Known<'_> {
+    /// Whether a stored key is as a backup has it, and the host has seen the store since.
+    pub fn knows_better(&self, stored: &KeyValue) -> bool {
+        self.restored.is_some_and(|backup| backup.is_outdated)
+            && stored.mod_revision <= self.position
+    }
+
     /// The changes by their keys. Addresses come first, because other hosts may take them.
     fn changes(&self, stored: &Stored) -> Result<Vec<(Vec<u8>, Op)>> {
-        let (networks, own) = (keys::networks(), keys::of_host(self.host));
+        let own = keys::of_host(self.host);
         let all: BTreeSet<_> = self.pairs.keys().chain(stored.keys()).collect();
         let (mut first, mut rest) = (Vec::new(), Vec::new());
         for key in all {
@@ -100,9 +115,6 @@ impl Known<'_> {
             let put = || known.map(|value| Op::put(key.clone(), value.clone()));
             if keys::parse_address(key).is_some() {
                 first.extend(self.address(key, there)?.map(|op| (key.clone(), op)));
-            } else if key.starts_with(&networks) {
-                let op = put().filter(|_| self.is_network_due(key, stored));
-                rest.extend(op.map(|op| (key.clone(), op)));
             } else if own.iter().any(|prefix| key.starts_with(prefix)) {
                 let op = put().or_else(|| self.is_whole.then(|| Op::delete(key.clone())));
                 rest.extend(op.map(|op| (key.clone(), op)));
@@ -144,6 +156,17 @@ impl Known<'_> {
             return stored.into_iter().filter_map(left).collect();
         }
         known.retain(is_own);
+        if let Some(backup) = self.restored {
+            // A container has moved here since the backup. And one that runs goes before one that is stopped.
+            let runs = !known.iter().all(AddressRecord::is_of_stopped);
+            let is_other = |one: &AddressRecord| one.host().is_some_and(|host| host != self.host);
+            let yields =
+                |one: &AddressRecord| is_old && backup.is_outdated || runs && one.is_of_stopped();
+            stored.retain(|one| !is_other(one) || !yields(one));
+            if !runs && stored.iter().any(is_other) {
+                known.clear();
+            }
+        }
         // A reservation that this host has borrowed, or that had ended when it took the address.
         let ends = is_old || known.iter().any(|one| one.reserved);
         stored.retain(|one| one.host().is_some() || !ends);
@@ -152,47 +175,25 @@ impl Known<'_> {
         stored.splice(place..place, known);
         stored
     }
-
-    /// Whether the store gets a network as this host knows it. Networks belong to all hosts, so the
-    /// store's word counts, unless the host has seen a later one or needs its own.
-    fn is_network_due(&self, key: &[u8], stored: &Stored) -> bool {
-        let read = |value: &[u8]| decode::<NetworkRecord>(key, value).ok();
-        let Some(known) = self.pairs.get(key).and_then(|value| read(value)) else {
-            return false;
-        };
-        let prefix = keys::networks();
-        let name = String::from_utf8_lossy(&key[prefix.len()..]);
-        let all = self.pairs.keys().filter_map(|key| keys::parse_address(key));
-        let mut used = all.filter(|(network, _)| network.as_str() == name);
-        let has = |record: &NetworkRecord, ip| record.spec.subnets.iter().any(|it| it.contains(ip));
-        if let Some(there) = stored.get(key) {
-            let lacks = |now: NetworkRecord| used.any(|(_, ip)| has(&known, ip) && !has(&now, ip));
-            return there.mod_revision <= self.position || read(&there.value).is_some_and(lacks);
-        }
-        // An unused one may have made way for another.
-        let others = stored.values().filter(|pair| pair.key.starts_with(&prefix));
-        let mut others = others.filter(|pair| !self.pairs.contains_key(&pair.key));
-        let clashes = |other: NetworkRecord| {
-            let mut subnets = other.spec.subnets.iter();
-            subnets.any(|subnet| has(&known, subnet.network()))
-        };
-        used.next().is_some()
-            || self.is_whole && !others.any(|pair| read(&pair.value).is_some_and(clashes))
-    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{AddressRecord, Known, Pairs};
+    use super::{AddressRecord, Backup, Known, Pairs};
     use crate::registry::record::Owner;
 
     /// `HOST:NAME` is an attachment, with `+` on a reservation; `-` is a reservation alone.
+    /// `HOST:stopped` is a stopped container of Docker's.
     fn holders(text: &str) -> Vec<AddressRecord> {
         let one = |word: &str| {
             let free = AddressRecord::reservation(None);
             let Some((host, name)) = word.trim_end_matches('+').split_once(':') else {
                 return free;
             };
+            if name == "stopped" {
+                let note = format!("netpipe:{host}/docker-stopped/db/4f/7f");
+                return AddressRecord::reservation(Some(note));
+            }
             let owner = Owner {
                 host: host.into(),
                 target: name.parse().unwrap(),
@@ -213,6 +214,7 @@ mod tests {
             pairs: &Pairs::new(),
             is_whole: true,
             position: 0,
+            restored: None,
         };
         for (known, stored, is_old, merged) in [
             ("h:web", "", false, "h:web"),
@@ -230,6 +232,29 @@ mod tests {
             ("h:web", "-", false, "- h:web"),
             ("h:web+", "-", false, "h:web+"),
         ] {
+            let found = host.merged(holders(known), holders(stored), is_old);
+            assert_eq!(found, holders(merged), "{known} | {stored}");
+        }
+    }
+
+    #[test]
+    fn after_a_restore_only_running_containers_compete() {
+        for (known, stored, is_old, is_outdated, merged) in [
+            ("h:web", "other:db", true, true, "h:web"),
+            ("h:web", "other:db", true, false, "other:db h:web"),
+            ("h:web", "other:db", false, true, "other:db h:web"),
+            ("h:web", "other:stopped", false, true, "h:web"),
+            ("h:stopped", "other:db", true, true, "h:stopped"),
+            ("h:stopped", "other:db", false, true, "other:db"),
+            ("h:stopped", "other:stopped", true, false, "other:stopped"),
+        ] {
+            let host = Known {
+                host: "h",
+                pairs: &Pairs::new(),
+                is_whole: true,
+                position: 0,
+                restored: Some(Backup { is_outdated }),
+            };
             let found = host.merged(holders(known), holders(stored), is_old);
             assert_eq!(found, holders(merged), "{known} | {stored}");
         }

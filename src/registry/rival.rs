@@ -47,6 +47,12 @@ impl AddressRecord {
         Some(named.split_once('/')?.0)
     }
 
+    /// Whether it is only kept for the next start of one of Docker's containers.
+    pub fn is_of_stopped(&self) -> bool {
+        let note = self.note.as_deref().map(Note::from);
+        self.owner.is_none() && matches!(note, Some(Note::Docker(_, holder)) if !holder.uses)
+    }
+
     /// Whether the holder or a rival is of that host.
     pub fn involves(&self, host: &str) -> bool {
         self.host() == Some(host) || self.rival.as_ref().is_some_and(|it| it.involves(host))

@@ -8,6 +8,7 @@ use md5::{Digest, Md5};
 
 use super::names::{self, MOST_TENANTS, prefixed};
 use crate::error::{Error, Result};
+use crate::registry::numbers::{COOLING, Numbers};
 use crate::registry::record::NetworkRecord;
 use crate::spec::{NetworkName, NetworkSpec, TenantName, overlap};
 
@@ -55,20 +56,33 @@ pub fn gateway(subnet: IpNetwork) -> IpAddr {
     }
 }
 
-/// The number of a tenant: the one that its networks have, or else the lowest free one.
-pub fn number(tenant: &TenantName, all: &[(NetworkName, NetworkRecord)]) -> Result<u16> {
+/// The number of a tenant: the one that its networks have, or else the lowest one that is neither used nor spent.
+pub fn number(
+    tenant: &TenantName,
+    all: &[(NetworkName, NetworkRecord)],
+    numbers: &Numbers,
+) -> Result<u16> {
     let records = || all.iter().map(|(_, record)| record);
     let mut own = records().filter(|record| record.spec.tenant.as_ref() == Some(tenant));
     if let Some(number) = own.find_map(|record| record.router) {
         return Ok(number);
     }
     let used: BTreeSet<u16> = records().filter_map(|record| record.router).collect();
-    let free = (1..=MOST_TENANTS).find(|number| !used.contains(number));
-    free.ok_or_else(|| {
-        Error::conflict(format!(
+    let mut unused = (1..=MOST_TENANTS).filter(|number| !used.contains(number));
+    let is_full = unused.clone().next().is_none();
+    let free = unused.find(|number| !numbers.is_spent(*number));
+    free.ok_or_else(|| match is_full {
+        true => Error::conflict(format!(
             "there are {MOST_TENANTS} tenants, which is the most"
         ))
-        .hint("see `netpipe tenant list`")
+        .hint("see `netpipe tenant list`"),
+        false => Error::conflict(
+            "no number is free for a new tenant, because hosts may still have the removed tenants",
+        )
+        .hint(format!(
+            "try again in {} minutes, when `netpipe fabric status` shows an agent on each host",
+            COOLING / 60
+        )),
     })
 }
 

@@ -9,6 +9,7 @@ pub mod names;
 mod nat;
 mod overlay;
 mod ports;
+pub mod renumber;
 mod rules;
 mod tenant;
 

@@ -8,7 +8,7 @@ use md5::{Digest, Md5};
 use crate::spec::{IfName, MARK, Mac, NetworkName, StoreId, TenantName};
 
 /// The highest number of a tenant: each has a /31 of [`uplinks`].
-pub const MOST_TENANTS: u16 = 8191;
+pub const MOST_TENANTS: u16 = crate::registry::numbers::MOST;
 
 /// All uplinks on the host, as a pattern of rules.
 pub const UPLINKS: &str = "npr*";
@@ -139,6 +139,11 @@ pub fn hub(store: StoreId) -> String {
 /// The VNI of a tenant's routes, with segment 0, or of one of its networks of layer 2.
 pub fn vni(tenant: u16, segment: u8) -> u32 {
     u32::from(VNI_START) << 16 | u32::from(tenant) << 7 | u32::from(segment)
+}
+
+/// The tenant's number in a [`vni`].
+pub fn number_in(vni: u32) -> u16 {
+    u16::try_from(vni >> 7 & u32::from(MOST_TENANTS)).unwrap_or_default()
 }
 
 /// The MAC of a host in all routers.

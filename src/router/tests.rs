@@ -190,6 +190,13 @@ fn a_chosen_subnet_avoids_all_that_is_used() {
 #[test]
 fn a_number_is_kept_by_a_tenant_and_given_again_after_it() {
     let all = records(&[("a", routed("a", 1, 0)), ("c", routed("c", 3, 0))]);
-    let number = |name: &str| choose::number(&name.parse().unwrap(), &all).unwrap();
+    let number = |name: &str| {
+        choose::number(
+            &name.parse().unwrap(),
+            &all,
+            &crate::registry::numbers::Numbers::default(),
+        )
+        .unwrap()
+    };
     assert_eq!([number("c"), number("new")], [3, 2]);
 }

@@ -60,6 +60,9 @@ pub fn start(
             for kind in [Kind::Hub, Kind::Router] {
                 source.inbox.add(Key::Kind(kind), Duration::ZERO);
             }
+            if key == keys::restored() {
+                source.inbox.add(Key::Store, Duration::ZERO);
+            }
         }
         // The devices and the copy have all networks.
         Change::Key { key, before, now } if key.starts_with(&keys::networks()) => {

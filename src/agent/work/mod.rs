@@ -61,6 +61,8 @@ pub struct Work {
 pub struct Memory {
     /// Tells other processes that the shared store is unreachable.
     silence: Mutex<Option<OwnLock>>,
+    /// Since when the store answers while the cache's watch fails.
+    unwatched: Mutex<Option<Instant>>,
     /// The engines that listen and do not answer, by their real paths.
     silent_engines: Mutex<BTreeSet<PathBuf>>,
     /// Since when the containers of these attachments are gone.

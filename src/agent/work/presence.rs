@@ -12,7 +12,7 @@ use crate::ops::{Context, Remote};
 use crate::registry::cache::RecordCache;
 use crate::registry::host::{self, AgentRecord};
 use crate::registry::record::decode;
-use crate::registry::{keys, service};
+use crate::registry::{keys, restored, service};
 use netpipe_store::{Compare, Contents, Kv, LeaseId, Op, Txn};
 
 /// The time after which others know that a host is gone, in seconds.
@@ -41,6 +41,8 @@ struct Session {
     agent: Option<(Vec<u8>, Vec<u8>)>,
     /// The services under this lease; `None` until the agent's key is.
     published: Option<Services>,
+    /// In a fabric, the time of the last restore that the host has given its records back to.
+    given_back: Option<u64>,
 }
 
 impl Presence {
@@ -60,9 +62,11 @@ impl Presence {
             ctx.records.config().cache.clone(),
         );
         let boot = ctx.boot_id().ok()?.to_owned();
+        let given_back = ctx.overlay().map(|_| ctx.records.given_back());
         let (done, renewed) = mpsc::channel();
         std::thread::spawn(move || {
             let mut session = locked(&session);
+            session.given_back = given_back;
             let renewed = session.renew((&host, &boot), &remote, cache.as_ref(), &services);
             if renewed.is_err() {
                 // The members may be others by now.
@@ -124,6 +128,13 @@ impl Session {
         let is_due = |all: &Contents| all.get(key).is_none_or(|now| read(&now).asked);
         let cache = cache.filter(|cache| cache.is_current());
         if self.published.is_none() || cache.is_some_and(|cache| cache.read(is_due)) {
+            // The key tells other hosts that a restored store has this host's records again.
+            if let Some(given_back) = self.given_back
+                && let Some(restore) = kv.get(&whole(&keys::restored()))?
+                && restored::time(Some(restore.value)) != given_back
+            {
+                return Ok(());
+            }
             let now = kv.get(&whole(key))?;
             // Whoever opens the store finds out whether that agent runs, and reports or removes it.
             if now

@@ -1,6 +1,6 @@
 //! The agent's part in a store's silence: it finds out, tells other processes, and catches up after it.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::Work;
 use crate::agent::inbox::{Key, locked};
@@ -10,9 +10,14 @@ use crate::ops::address::migration;
 use crate::ops::setup::devices;
 use crate::ops::{Context, Purpose};
 use crate::reconcile::Kind;
+use crate::registry::keys;
+use netpipe_store::Contents;
 
 /// The pause after the lease could not be renewed in time.
 const AGAIN: Duration = Duration::from_secs(1);
+
+/// The time in which the cache connects again to a store that has returned.
+const RECONNECT: Duration = Duration::from_secs(10);
 
 impl Work {
     /// Opens the store, which gives a shared one the changes that were made while it was unreachable.
@@ -31,13 +36,33 @@ impl Work {
         }
         self.finish(&ctx, read)?;
         if let Some(silence) = ctx.records.outage() {
+            *locked(&self.memory.unwatched) = None;
             return Err(silence);
         }
         *locked(&self.memory.silence) = None;
         if self.cache.set_silent(false) {
             self.inbox.add(Key::All, Duration::ZERO);
         }
-        Ok(Outcome::Done)
+        let is_missing = |all: &Contents| all.get(&keys::agent(&ctx.host)).is_none();
+        if ctx.records.given_back() > 0 && self.cache.read(is_missing) {
+            self.inbox.add(Key::Presence, Duration::ZERO);
+        }
+        self.check_watch()
+    }
+
+    /// Fails if the store answers, but the cache has not been able to follow it for a while.
+    fn check_watch(&self) -> Result<Outcome> {
+        let mut since = locked(&self.memory.unwatched);
+        let Some(why) = self.cache.failure() else {
+            *since = None;
+            return Ok(Outcome::Done);
+        };
+        if since.get_or_insert_with(Instant::now).elapsed() < RECONNECT {
+            return Ok(Outcome::Again(AGAIN));
+        }
+        Err(error::Error::failed(format!(
+            "the store answers, but the agent hears of no changes, because its watch fails: {why}"
+        )))
     }
 
     /// Updates the devices. Another host's new network is no fault, so this does not count as a repair.

@@ -16,6 +16,7 @@ pub mod dhcp;
 pub mod engine_host;
 pub mod engine_nat;
 pub mod engine_network;
+pub mod evict;
 pub mod inspect;
 pub mod link;
 pub mod multihomed;

@@ -154,7 +154,7 @@ impl Settings {
                 .stream()
                 .map_or_else(netns::cookie_here, netns::cookie_of),
             remote: self.remote.clone().or_else(own_member),
-            in_fabric: self.membership.is_some(),
+            fabric: self.membership.as_ref().map(|own| own.fabric.id),
             is_embedded: self.is_embedded,
             saves_host_name,
             cache: self.cache.clone(),

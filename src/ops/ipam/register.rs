@@ -5,9 +5,13 @@ use super::{served, stopped};
 use crate::error::{Error, Result};
 use crate::exec::fault;
 use crate::ops::{Context, router};
+use crate::registry::fabric::Hosts;
+use crate::registry::host;
+use crate::registry::lease::now;
+use crate::registry::numbers::Numbers;
 use crate::registry::record::NetworkRecord;
-use crate::router::choose;
-use crate::spec::{NetworkName, NetworkRequest, NetworkSpec};
+use crate::router::{choose, renumber};
+use crate::spec::{NetworkName, NetworkRequest, NetworkSpec, TenantName};
 use crate::sys::capability::{self, Capability};
 
 /// The attempts while other processes change networks.
@@ -49,18 +53,16 @@ pub(super) fn put(
             refuse_unprivileged()?;
         }
         admit(&spec)?;
-        let router = spec
-            .tenant
-            .as_ref()
-            .map(|tenant| choose::number(tenant, &all));
+        let chosen = spec.tenant.as_ref().map(|it| number(ctx, it, &all));
+        let (router, numbers) = chosen.transpose()?.unzip();
         let record = NetworkRecord {
             segment: choose::segment(name, &spec, &all),
             spec,
-            router: router.transpose()?,
+            router,
             ..record.clone()
         };
         ctx.interrupt.check()?;
-        if !registry.put_network(name, &record, revision)? {
+        if !registry.put_network(name, (&record, numbers.flatten().as_ref()), revision)? {
             continue;
         }
         let old = Vec::from_iter(before.map(|one| (name.clone(), one.clone())));
@@ -70,6 +72,29 @@ pub(super) fn put(
         return Ok(Put::Written(record.spec));
     }
     Err(Error::failed("other processes keep changing the networks").hint("try again"))
+}
+
+/// Chooses a tenant's number. In a fabric it also returns the record of spent numbers, if that has to be written.
+fn number(ctx: &Context, tenant: &TenantName, all: &[Named]) -> Result<(u16, Option<Numbers>)> {
+    if ctx.overlay().is_none() {
+        return Ok((choose::number(tenant, all, &Numbers::default())?, None));
+    }
+    let (registry, kv) = (ctx.registry()?, ctx.records.kv()?);
+    let used = all.iter().filter_map(|(_, one)| one.router).collect();
+    let recycle = |numbers: &mut Numbers| {
+        numbers.recycle(&used, now(), || {
+            let (hosts, agents) = (Hosts::read(kv)?, host::agents(kv)?);
+            Ok(hosts.0.keys().all(|name| agents.contains_key(name)))
+        })
+    };
+    let before = registry.numbers()?;
+    let mut numbers = before.clone();
+    recycle(&mut numbers)?;
+    // If no number is free, the time until one is must start now.
+    let number = choose::number(tenant, all, &numbers)
+        .or_else(|error| registry.change_numbers(recycle).and(Err(error)))?;
+    numbers.spend([number]);
+    Ok((number, (numbers != before).then_some(numbers)))
 }
 
 /// Deletes networks in which no address is taken, all or none.
@@ -83,7 +108,18 @@ pub(super) fn delete(ctx: &Context, all: &[Named]) -> Result<()> {
         if all.iter().all(|(_, one)| one.spec.is_served()) {
             freed.make_way(&names, |_| true)?;
         }
-        ctx.registry()?.del_networks(&names)?;
+        let (registry, used) = (
+            ctx.registry()?,
+            all.iter().filter_map(|(_, one)| one.router),
+        );
+        if ctx.overlay().is_some() {
+            // A join or an earlier release may have brought the tenant.
+            registry.change_numbers(|numbers| {
+                numbers.spend(used.clone());
+                Ok(())
+            })?;
+        }
+        registry.del_networks(&names)?;
         follow_or_undo(ctx, all, &[])
     })
 }
@@ -133,18 +169,10 @@ fn follow_or_undo(ctx: &Context, old: &[Named], new: &[Named]) -> Result<()> {
 fn put_back(ctx: &Context, (name, record): &Named) -> Result<()> {
     let registry = ctx.registry()?;
     for _ in 0..TRIES {
-        let (revision, all) = registry.networks_now()?;
-        let mut record = record.clone();
-        let mut rivals = all
-            .iter()
-            .filter(|(_, other)| other.spec.tenant != record.spec.tenant);
-        if let Some(tenant) = &record.spec.tenant
-            && rivals.any(|(_, other)| other.router == record.router)
-        {
-            record.router = Some(choose::number(tenant, &all)?);
-        }
-        record.segment = choose::segment(name, &record.spec, &all);
-        if registry.put_network(name, &record, revision)? {
+        let (revision, mut all) = registry.networks_now()?;
+        all.retain(|(other, _)| other != name);
+        let record = renumber::fitted((name, record.clone()), &all, &registry.numbers()?)?;
+        if registry.put_network(name, (&record, None), revision)? {
             return Ok(());
         }
     }

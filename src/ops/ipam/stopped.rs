@@ -1,4 +1,4 @@
-//! The addresses that Docker's stopped containers keep in a served network. They do not prevent its removal,
+//! The addresses that Docker's stopped containers keep in a served network, on any host. They do not prevent its removal,
 //! as they would not with Docker's own, and Docker's network goes with it.
 
 use std::cell::RefCell;
@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use crate::error::{Error, Result};
 use crate::ops::Context;
-use crate::registry::note::Holder;
+use crate::registry::note::{Holder, Note};
 use crate::spec::{NetworkName, shown};
 
 /// The reservations that a change of networks has freed so far, each with its note.
@@ -47,9 +47,13 @@ impl Freed<'_> {
             let taken = registry.taken(Some(name))?.into_iter();
             for (name, ip, held) in taken.filter(|(_, ip, _)| is_lost(*ip)) {
                 let note = held.note.unwrap_or_default();
-                match Holder::of(&self.ctx.host, &note) {
-                    Some(holder) if holder.uses => return Err(runs(&name, ip, &holder)),
-                    Some(_) if held.owner.is_none() => kept.push((name, ip, note)),
+                match Note::from(note.as_str()) {
+                    Note::Docker(host, holder) if holder.uses => {
+                        let other = Some(host).filter(|host| *host != self.ctx.host);
+                        let error = runs(&name, ip, (&holder, other));
+                        return Err(registry.hint_at_absent(&name, error));
+                    }
+                    Note::Docker(..) if held.owner.is_none() => kept.push((name, ip, note)),
                     _ => has_others = true,
                 }
             }
@@ -80,12 +84,17 @@ impl Freed<'_> {
     }
 }
 
-fn runs(network: &NetworkName, ip: IpAddr, holder: &Holder) -> Error {
+fn runs(network: &NetworkName, ip: IpAddr, (holder, host): (&Holder, Option<&str>)) -> Error {
+    let place = host.map(|host| format!(" on host `{}`", shown(host)));
+    let place = place.unwrap_or_default();
     let who = match holder.name.as_str() {
         "" => "a container of Docker's".into(),
         name => format!("Docker's container `{}`", shown(name)),
     };
-    Error::conflict(format!("{who} runs with {ip} in network `{network}`")).hint(format!(
-        "stop or disconnect the containers of `docker ps --filter network={network}`"
+    Error::conflict(format!(
+        "{who} runs with {ip} in network `{network}`{place}"
+    ))
+    .hint(format!(
+        "stop or disconnect the containers of `docker ps --filter network={network}`{place}"
     ))
 }

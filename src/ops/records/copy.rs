@@ -12,13 +12,16 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::journal::{Head, LOST};
 use super::membership::{File, Membership, remove_all};
 use super::offline::{PREVIOUS, lock_copy, previous_entry};
 use super::{Records, Remote, StoreConfig};
 use crate::error::{Context as _, Result};
-use crate::registry::keys;
+use crate::registry::entry::Entry;
 use crate::registry::own::{self, Pairs, Update};
-use crate::registry::record::encode;
+use crate::registry::record::{AddressRecord, decode, encode};
+use crate::registry::{keys, restored};
+use crate::spec::Hex32;
 use netpipe_store::local::FILE_NAME;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, KeyValue, Kv, LocalKv, Op, Revision, Txn};
@@ -43,6 +46,9 @@ struct Source {
     /// The revision of the host's last change, as far as it is known.
     #[serde(default)]
     position: Revision,
+    /// The id of its fabric. A restore may change all of a fabric's addresses.
+    #[serde(default)]
+    fabric: Option<Hex32>,
 }
 
 impl Source {
@@ -50,7 +56,8 @@ impl Source {
         let mut members = self.members.iter();
         self.prefix == other.prefix
             && self.host == other.host
-            && members.any(|member| other.members.contains(member))
+            && (self.fabric.is_some() && self.fabric == other.fabric
+                || members.any(|member| other.members.contains(member)))
     }
 }
 
@@ -82,8 +89,8 @@ pub(super) struct HostCopy {
     state_dir: PathBuf,
     directory: PathBuf,
     source: Source,
-    /// Whether the store is that of a fabric, which the host may leave while this process runs.
-    in_fabric: bool,
+    /// The time of the last restore that the host has given its records back to, if there is a journal.
+    given_back: Option<u64>,
 }
 
 impl HostCopy {
@@ -92,20 +99,23 @@ impl HostCopy {
         Self {
             state_dir: config.state_dir.clone(),
             directory: config.state_dir.join(DIRECTORY),
-            in_fabric: config.in_fabric,
+            given_back: None,
             source: Source {
                 members: members.collect(),
                 prefix: remote.prefix.clone(),
                 host: config.host.clone(),
                 revision: 0,
                 position: 0,
+                fabric: config.fabric,
             },
         }
     }
 
     /// Sets the position that a refresh records: the revision of the host's last change.
-    pub(super) fn at(mut self, position: Revision) -> Self {
-        self.source.position = position;
+    pub(super) fn at(mut self, journal: Option<Head>) -> Self {
+        self.given_back = journal.as_ref().map(|head| head.header.restored);
+        let position = journal.map(|head| head.position);
+        self.source.position = position.filter(|it| *it != LOST).unwrap_or(0);
         self
     }
 
@@ -185,6 +195,9 @@ impl HostCopy {
         let Some(update) = Update::read(shared, &kv, &self.source.host, since, touched)? else {
             return Ok(false);
         };
+        if update.pairs.contains_key(&keys::restored()) {
+            return Ok(false);
+        }
         let _lock = lock_copy(&self.state_dir)?;
         let now = source(&kv).unwrap_or_default();
         let Some(now) = now.filter(|now| now.is_same(&self.source) && now.revision >= since) else {
@@ -218,6 +231,11 @@ impl HostCopy {
         let mut addresses = touched.clone();
         addresses.extend(known.into_iter().map(|pair| pair.key));
         let (revision, wanted) = own::read(shared, &self.source.host, &addresses)?;
+        // The store was restored while this process had it open. The copy has what the host must give back.
+        let restored_at = restored::time(wanted.get(&keys::restored()));
+        if self.given_back.is_some_and(|time| time != restored_at) {
+            return Ok(());
+        }
         let _lock = lock_copy(&self.state_dir)?;
         let mut there = self.read_or_discard(&kv)?;
         // Another process may have copied a reservation since.
@@ -258,7 +276,7 @@ impl HostCopy {
 
     fn write(&self, kv: &LocalKv, mut ops: Vec<Op>, revision: Revision) -> Result<()> {
         // A copy without a setting that names its store would have all commands refuse to work.
-        if self.in_fabric && !File::Membership.path(&self.state_dir).exists() {
+        if self.source.fabric.is_some() && !File::Membership.path(&self.state_dir).exists() {
             return Ok(());
         }
         let source = Source {
@@ -311,6 +329,13 @@ impl Copied {
     /// hosts have changed them, and the changes of an earlier release, which keeps no journal.
     pub(super) fn over(mut self, mut journal: Pairs, position: Revision) -> Pairs {
         let networks = keys::networks();
+        if self.position >= position {
+            // Another host may have taken or freed the address of a stopped container.
+            let is_stopped = |key: &[u8], value: &[u8]| {
+                decode::<AddressRecord>(key, value).is_ok_and(|held| held.is_of_stopped())
+            };
+            journal.retain(|key, value| self.pairs.contains_key(key) || !is_stopped(key, value));
+        }
         // Changes that were made without the store are replayed afterwards.
         if self.revision < position || self.has_offline_changes {
             self.pairs.retain(|key, _| key.starts_with(&networks));
@@ -324,9 +349,17 @@ impl Copied {
         journal
     }
 
-    /// Whether it has changes that a store at this position and revision has lost.
-    pub(super) fn is_past(&self, position: Revision, revision: Revision) -> bool {
-        self.position > position || self.revision > revision
+    /// The time of the store's last restore, and its revision, when the copy was refreshed.
+    pub(super) fn moment(&self) -> (u64, Revision) {
+        let restored_at = restored::time(self.pairs.get(&keys::restored()));
+        (restored_at, self.revision)
+    }
+
+    /// Whether it has changes that the store has lost.
+    pub(super) fn is_past(&self, store: &Entry) -> bool {
+        self.position > store.position
+            || self.revision > store.revision
+            || self.moment().0 != store.restored_at()
     }
 }
 
@@ -437,12 +470,13 @@ mod tests {
                 host: "h".into(),
                 revision: 0,
                 position: 0,
+                fabric: in_fabric.then_some(Hex32([0; 32])),
             };
             let copy = HostCopy {
                 state_dir: state_dir.into(),
                 directory: state_dir.join(DIRECTORY),
                 source,
-                in_fabric,
+                given_back: None,
             };
             copy.renew(&shared, &BTreeSet::new()).unwrap();
             assert_eq!(find(state_dir).is_none(), in_fabric);

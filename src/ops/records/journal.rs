@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use md5::{Digest as _, Md5};
 use serde::{Deserialize, Serialize};
 
+use crate::registry::entry::Entry;
 use crate::registry::own::Pairs;
 use crate::spec::StoreId;
 use netpipe_store::{Op, Revision};
@@ -49,6 +50,9 @@ pub struct Header {
     /// When the last loss was noticed, in seconds since 1970; 0 if there was none.
     #[serde(default)]
     pub lost_when: u64,
+    /// The time of the last restore of a fabric that the host has given its records back to; 0 if there was none.
+    #[serde(default)]
+    pub restored: u64,
 }
 
 impl Header {
@@ -67,8 +71,11 @@ pub struct Head {
 impl Head {
     /// Whether a store at this position lacks changes. A store that is ahead usually has a change that
     /// is not in the journal yet. But while revisions are being reused, it may be another backup.
-    pub fn is_lost_by(&self, position: Revision) -> bool {
-        position < self.position || position > self.position && position <= self.header.lost_at
+    pub fn is_lost_by(&self, store: &Entry) -> bool {
+        let position = store.position;
+        position < self.position
+            || position > self.position && position <= self.header.lost_at
+            || store.restored_at() != self.header.restored
     }
 
     /// Whether the store is reusing revisions that it had reached before a restore.
@@ -250,6 +257,7 @@ mod tests {
             members: Vec::new(),
             lost_at: 0,
             lost_when: 0,
+            restored: 0,
         };
         let pairs = |all: &[(&str, &str)]| -> Pairs {
             let bytes = |text: &str| text.as_bytes().to_vec();

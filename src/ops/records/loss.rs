@@ -4,7 +4,8 @@
 //! The store's position is the revision of the host's last change in it: that of the host's mark in a
 //! shared store, whatever other hosts have written since, and the embedded store's own. It never
 //! decreases, so a position below that of the [journal](super::journal) proves a loss. After a reboot,
-//! the [copy](super::copy) of a shared store takes the journal's place.
+//! the [copy](super::copy) of a shared store takes the journal's place. A fabric's restore also leaves a
+//! [record](crate::registry::restored), so that a host that has only learnt something gives that back too.
 
 use std::io;
 use std::path::PathBuf;
@@ -12,26 +13,26 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::Records;
-use super::copy::HostCopy;
+use super::copy::{Copied, HostCopy};
 use super::journal::{self, Head, Header, Journal, LOST};
+use super::{Records, give_back};
 use crate::error::{Context as _, Result};
 use crate::exec::pretend;
 use crate::registry::entry::{Claimant, Entry};
 use crate::registry::keys;
 use crate::registry::lease::now;
 use crate::registry::own::Pairs;
-use crate::registry::restore::{self, Known};
+use crate::registry::restore::{self, Backup, Known};
 use crate::spec::StoreId;
 use crate::sys::boot;
 use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{Kv, Op, RangeRequest, Revision, Txn, TxnResponse};
+use netpipe_store::{Kv, Op, Revision, Txn, TxnResponse};
 
 /// A process that has had the store open for this long checks it again before a write.
 const RECHECK_AFTER: Duration = Duration::from_secs(1);
 
 /// For this many seconds after a loss, the store may still lack the records of other hosts.
-const RECOVERY_PERIOD: u64 = 24 * 60 * 60;
+pub const RECOVERY_PERIOD: u64 = 24 * 60 * 60;
 
 const MAX_MEMBERS: usize = 9;
 
@@ -77,32 +78,47 @@ fn readable<T>(result: io::Result<T>) -> Result<T> {
     result.or_failed(|| "cannot use the journal in /run/netpipe".into())
 }
 
+/// The revision and the backup of a restore that the host has not given its records back to.
+fn new_restore(
+    store: &Entry,
+    head: Option<&Head>,
+    copied: Option<&Copied>,
+) -> Option<(Revision, Backup)> {
+    let of_copy = copied.map(Copied::moment);
+    let seen = head.map(|head| head.header.restored);
+    let seen = seen.or(of_copy.map(|(restored_at, _)| restored_at));
+    let restored = store.restored.filter(|it| Some(it.at) != seen)?;
+    let written = head.filter(|head| head.position != LOST);
+    let written = written.map(|head| (head.header.restored, head.position));
+    let is_outdated = of_copy
+        .max(written)
+        .is_some_and(|it| restored.is_older_than(it));
+    Some((restored.written, Backup { is_outdated }))
+}
+
 impl LossDetector {
     fn head(&self) -> Option<Head> {
         let head = self.journal.head();
         head.filter(|head| head.header.is_same(&self.header))
     }
 
-    /// The store's position and revision.
-    fn position(&self, kv: &dyn Kv) -> Result<(Revision, Revision)> {
-        let found = kv.range(&RangeRequest::key(keys::mark(&self.host)))?;
-        let position = match self.header.prefix {
-            Some(_) => found.kvs.first().map_or(0, |mark| mark.mod_revision),
-            None => found.revision,
-        };
-        Ok((position, found.revision))
+    fn entry(&self, kv: &dyn Kv) -> Result<Entry> {
+        match self.header.prefix {
+            Some(_) => Entry::read(kv, &self.host),
+            None => Entry::of_embedded(kv, &self.host),
+        }
     }
 
     /// Whether the store has all changes, given the journal's head before the position was read. Another
     /// process may have started to write them again in between, which moves the position.
-    fn agrees(&self, before: Option<&Head>, position: Revision) -> bool {
-        before.is_some_and(|head| !head.is_lost_by(position))
+    fn agrees(&self, before: Option<&Head>, store: &Entry) -> bool {
+        before.is_some_and(|head| !head.is_lost_by(store))
             && self.head().is_some_and(|now| now.position != LOST)
     }
 
     pub fn verify(&self, kv: &dyn Kv) -> Result<()> {
         let before = self.head();
-        if self.agrees(before.as_ref(), self.position(kv)?.0) {
+        if self.agrees(before.as_ref(), &self.entry(kv)?) {
             return Ok(());
         }
         self.recover(kv, || Ok(()))
@@ -112,15 +128,13 @@ impl LossDetector {
     /// the host. It may also write, so the loss is recorded in the journal first.
     fn recover(&self, kv: &dyn Kv, admit: impl FnOnce() -> Result<()>) -> Result<()> {
         let _lock = readable(self.journal.lock())?;
-        let (position, revision) = self.position(kv)?;
-        let head = self.head();
-        if head.as_ref().is_some_and(|head| !head.is_lost_by(position)) {
+        let (store, head) = (self.entry(kv)?, self.head());
+        if head.as_ref().is_some_and(|head| !head.is_lost_by(&store)) {
             return admit();
         }
         let copied = self.copy.as_ref().and_then(HostCopy::read_all);
-        let is_past = copied
-            .as_ref()
-            .is_some_and(|copied| copied.is_past(position, revision));
+        let is_past = copied.as_ref().is_some_and(|copied| copied.is_past(&store));
+        let restored = new_restore(&store, head.as_ref(), copied.as_ref());
         let is_lost = head.is_some() || is_past;
         let (mut header, last, mut pairs) = match head {
             Some(head) => {
@@ -141,20 +155,33 @@ impl LossDetector {
         if is_lost {
             restore::add_entries(&mut pairs)?;
             header.lost_when = now();
-            header.lost_at = header.lost_at.max(last);
+            // The revisions of a fabric's new store have nothing to do with the earlier ones.
+            header.lost_at = restored.map_or(header.lost_at.max(last), |_| 0);
             readable(self.journal.write(&header, LOST, pairs.clone()))?;
         }
         admit()?;
         if is_lost {
-            self.write_again(kv, &header, &pairs, position)?;
+            let is_known = |member| self.header.members.contains(member);
+            let known = Known {
+                host: &self.host,
+                pairs: &pairs,
+                // A store at other addresses may be another one, with records of its own.
+                is_whole: restored.is_some()
+                    || header.members.is_empty()
+                    || header.members.iter().any(is_known),
+                position: restored.map_or(store.position, |(revision, _)| revision),
+                restored: restored.map(|(_, backup)| backup),
+            };
+            self.write_again(kv, &known)?;
             self.skip_to(kv, header.lost_at)?;
         }
         header.members.clone_from(&self.header.members);
+        header.restored = store.restored_at();
         let addresses = pairs
             .into_keys()
             .filter(|key| keys::parse_address(key).is_some());
         let addresses = header.prefix.is_some().then(|| addresses.collect());
-        let (position, _) = self.position(kv)?;
+        let position = self.entry(kv)?.position;
         let pairs = restore::read(kv, &self.host, addresses)?;
         if let Err(error) = self.journal.write(&header, position, pairs) {
             tracing::info!(%error, "there is no journal");
@@ -167,7 +194,9 @@ impl LossDetector {
     fn skip_to(&self, kv: &dyn Kv, lost_at: Revision) -> Result<()> {
         let key = keys::scratch(&self.host);
         loop {
-            let (position, revision) = self.position(kv)?;
+            let Entry {
+                position, revision, ..
+            } = self.entry(kv)?;
             if position >= lost_at || lost_at - revision > MAX_SKIPPED {
                 return Ok(());
             }
@@ -177,22 +206,12 @@ impl LossDetector {
         }
     }
 
-    fn write_again(
-        &self,
-        kv: &dyn Kv,
-        header: &Header,
-        pairs: &Pairs,
-        position: Revision,
-    ) -> Result<()> {
-        let is_known = |member| self.header.members.contains(member);
-        let known = Known {
-            host: &self.host,
-            pairs,
-            // A store at other addresses may be another one, with records of its own.
-            is_whole: header.members.is_empty() || header.members.iter().any(is_known),
-            position,
-        };
-        let count = restore::restore(kv, &known).map_err(|error| error.while_doing(BEHIND))?;
+    fn write_again(&self, kv: &dyn Kv, known: &Known<'_>) -> Result<()> {
+        let given = give_back::run(kv, known);
+        let (count, conflicts) = given.map_err(|error| error.while_doing(BEHIND))?;
+        conflicts
+            .into_iter()
+            .for_each(|text| self.findings.warn(text));
         self.findings.has_restored.store(true, Ordering::SeqCst);
         if count > 0 {
             self.findings.warn(format!(
@@ -260,6 +279,7 @@ impl Records {
                 members: members.take(MAX_MEMBERS).map(ToString::to_string).collect(),
                 lost_at: 0,
                 lost_when: 0,
+                restored: 0,
             },
             host: self.config.host.clone(),
             copy: remote.map(|remote| HostCopy::new(&self.config, remote)),
@@ -302,7 +322,7 @@ impl Records {
         let entry = Entry::read(kv, &self.config.host)?;
         let is_own = entry.is_of(&claimant)?;
         match &detector {
-            Some(detector) if is_own && detector.agrees(noted.as_ref(), entry.position) => {}
+            Some(detector) if is_own && detector.agrees(noted.as_ref(), &entry) => {}
             Some(detector) => {
                 detector.recover(kv, || {
                     Entry::read(kv, &self.config.host)?.claim(kv, &claimant)
@@ -316,7 +336,7 @@ impl Records {
     fn warn_of_loss(&self, kv: &dyn Kv) {
         let is_lost = || match (self.read_only_detector(), &self.config.remote) {
             (Some(detector), _) if detector.head().is_some() => {
-                let is_lost = || Some(detector.head()?.is_lost_by(detector.position(kv).ok()?.0));
+                let is_lost = || Some(detector.head()?.is_lost_by(&detector.entry(kv).ok()?));
                 // Another command may be about to append a change, or be repairing the loss.
                 let _lock = is_lost()?.then(|| detector.journal.lock())?;
                 is_lost()
@@ -324,7 +344,7 @@ impl Records {
             (_, remote) => {
                 let copied = HostCopy::new(&self.config, remote.as_ref()?).read_all()?;
                 let entry = Entry::read(kv, &self.config.host).ok()?;
-                Some(copied.is_past(entry.position, entry.revision))
+                Some(copied.is_past(&entry))
             }
         };
         if is_lost() == Some(true) {
@@ -371,12 +391,14 @@ impl Records {
         read().unwrap_or_default()
     }
 
-    /// The position to record in a copy that is refreshed now.
-    pub(super) fn position(&self) -> Revision {
-        let noted = self
-            .read_only_detector()
-            .and_then(|detector| Some(detector.head()?.position));
-        noted.filter(|noted| *noted != LOST).unwrap_or(0)
+    /// The journal's head, which a refresh of the copy records.
+    pub(super) fn journal_head(&self) -> Option<Head> {
+        self.read_only_detector()?.head()
+    }
+
+    /// The time of the last restore that this host has given its records back to; 0 if there was none.
+    pub fn given_back(&self) -> u64 {
+        self.journal_head().map_or(0, |head| head.header.restored)
     }
 
     /// The id that the marks of this boot's links have, for a state directory that has lost it.

@@ -36,6 +36,8 @@ pub enum File {
     WireguardKey,
     /// The other hosts and their containers, as the agent last knew them.
     Mesh,
+    /// The part of that mesh that a restored store still lacks.
+    Awaited,
     /// The data directory of its member of the store.
     Member,
     /// A request to the controller to make this host's member the only one.
@@ -74,6 +76,7 @@ impl File {
             Self::ManagerCertificate => "manager.crt",
             Self::WireguardKey => "wireguard.key",
             Self::Mesh => "mesh.json",
+            Self::Awaited => "mesh-awaited.json",
             Self::Member => "member",
             Self::Recover => "recover",
             Self::Log => "controller.log",

@@ -6,6 +6,7 @@
 mod copy;
 mod dry_run;
 mod embedded;
+mod give_back;
 mod journal;
 mod loss;
 pub mod membership;
@@ -25,14 +26,14 @@ use crate::exec::pretend;
 use crate::registry::Registry;
 use crate::registry::cache::{Addresses, RecordCache};
 use crate::registry::segment::Names;
-use crate::spec::StoreId;
+use crate::spec::{Hex32, StoreId};
 use crate::sys::{boot, store_id};
 use netpipe_store::Kv;
 use netpipe_store::local::make_directory;
 use remote::Remote;
 
 pub use embedded::host_name;
-pub use loss::BEHIND;
+pub use loss::{BEHIND, RECOVERY_PERIOD};
 
 /// How long work that can use the local copy waits for a shared store: enough to elect a leader.
 pub const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -90,8 +91,8 @@ pub struct StoreConfig {
     pub host_cookie: u64,
     /// The shared store, if one is configured. It replaces the embedded one.
     pub remote: Option<Remote>,
-    /// Whether the shared store is that of a fabric.
-    pub in_fabric: bool,
+    /// The id of the fabric whose store that is.
+    pub fabric: Option<Hex32>,
     /// Whether the embedded store was asked for by name.
     pub is_embedded: bool,
     /// Whether the host name was not given explicitly, and is saved with the embedded store.
@@ -275,7 +276,7 @@ mod tests {
             host: "h".into(),
             host_cookie: 0,
             remote: None,
-            in_fabric: false,
+            fabric: None,
             is_embedded: false,
             saves_host_name: true,
             cache: None,

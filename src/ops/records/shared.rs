@@ -188,7 +188,8 @@ impl Records {
     fn replay(&self, copy: HostCopy, shared: &dyn Kv) {
         let replayed = copy.replay(shared).and_then(|refused| {
             if refused.is_some() {
-                copy.at(self.position()).renew(shared, &BTreeSet::new())?;
+                copy.at(self.journal_head())
+                    .renew(shared, &BTreeSet::new())?;
             }
             Ok(refused.unwrap_or(0))
         });
@@ -217,7 +218,7 @@ impl Records {
         else {
             return;
         };
-        let copy = HostCopy::new(&self.config, remote).at(self.position());
+        let copy = HostCopy::new(&self.config, remote).at(self.journal_head());
         let mut touched = self.touched.take();
         let kept = if self.findings.has_restored.swap(false, Ordering::SeqCst) {
             touched.extend(self.journal_records().into_keys());

@@ -6,7 +6,7 @@ use super::leg;
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
-use crate::resolve::router::{Gateway, find};
+use crate::resolve::router::{Contents, Gateway, find};
 use crate::router::{self, Networks, names};
 use crate::spec::{IfName, NetworkName, TenantName};
 use crate::sys::netns::Netns;
@@ -76,6 +76,32 @@ pub(super) fn is_needed(ctx: &Context, served: &Networks, tenant: &TenantName) -
         }
     }
     registry.link_is_used(&names::uplink(*number))
+}
+
+/// Refuses to connect a router to a later tenant of its name, while containers of the removed one are on it.
+pub(super) fn refuse_former(
+    ctx: &Context,
+    (served, tenant): (&Networks, &TenantName),
+    there: &Contents,
+) -> Result<()> {
+    let tunnel = there.named(&names::overlay());
+    let vni = tunnel.and_then(|link| there.encaps.get(&link.index)?.id);
+    let former = vni.map(names::number_in);
+    let Some(former) = former.filter(|number| served.tenants.get(tenant) != Some(number)) else {
+        return Ok(());
+    };
+    let is_its = |record: &AttachmentRecord| record.tenant.as_ref() == Some(tenant);
+    if ctx
+        .registry()?
+        .users_where(&names::uplink(former), is_its)?
+        .is_empty()
+    {
+        return Ok(());
+    }
+    Err(
+        Error::conflict("containers of a removed tenant of the same name are on the router")
+            .hint("disconnect them: netpipe check --repair"),
+    )
 }
 
 /// Whether this host of a fabric has a tenant's router without needing it.

@@ -3,12 +3,15 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use super::awaited::{Awaited, Saved};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::records::membership::File;
 use crate::registry::fabric::Hosts;
-use crate::registry::keys;
+use crate::registry::lease::now;
 use crate::registry::record::{AddressRecord, NetworkRecord, decode, encode};
+use crate::registry::restored::Restored;
+use crate::registry::{host, keys};
 use crate::router::{Mesh, place};
 use crate::spec::NetworkName;
 use netpipe_store::Contents;
@@ -19,38 +22,55 @@ pub struct Known {
     pub is_current: bool,
 }
 
+/// The host of each address, this one included.
 fn places<'k>(
     own: &str,
     pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>,
 ) -> BTreeMap<std::net::IpAddr, String> {
     let placed = pairs.filter_map(|(key, value)| {
         let held: AddressRecord = decode(key, value.as_ref()).ok()?;
-        Some((keys::parse_address(key)?.1, place(&held, own)?.to_owned()))
+        let host = place(&held, own).or_else(|| held.involves(own).then_some(own));
+        Some((keys::parse_address(key)?.1, host?.to_owned()))
     });
     placed.collect()
+}
+
+/// Adds the awaited hosts, and leaves out this host's addresses.
+fn completed(mut mesh: Mesh, awaited: Option<&Awaited>, own: &str) -> Mesh {
+    awaited.iter().for_each(|awaited| awaited.fill(&mut mesh));
+    for places in mesh.places.values_mut() {
+        places.retain(|_, host| host != own);
+    }
+    mesh
 }
 
 /// All hosts, and the containers of these networks: from the store, or as the agent last knew them.
 pub fn read(ctx: &Context, networks: &[&NetworkName]) -> Result<Known> {
     let kv = ctx.records.kv()?;
     if ctx.records.is_offline() {
-        let cache = ctx
-            .records
-            .config()
-            .cache
-            .as_ref()
-            .filter(|cache| cache.is_listed());
-        let saved = || serde_json::from_str(&File::Mesh.find(&ctx.state_dir).ok()??).ok();
-        let mesh = cache.map(|cache| cache.read(|all| of_contents(all, &ctx.host)));
+        let cache = ctx.records.config().cache.as_ref();
+        let cache = cache.filter(|cache| cache.is_listed());
+        let read = |all: &Contents| of_contents(all, (&ctx.state_dir, &ctx.host)).0.mesh;
+        let mesh = cache.map(|cache| cache.read(read));
         return Ok(Known {
-            mesh: mesh.or_else(saved).unwrap_or_default(),
+            mesh: mesh.or_else(|| saved(&ctx.state_dir)).unwrap_or_default(),
             is_current: false,
         });
     }
+    let (all, key) = (kv.prefix(&keys::of_fabric())?, keys::restored());
     let mut mesh = Mesh {
-        hosts: Hosts::read(kv)?,
+        hosts: Hosts::of(all.iter().map(|pair| (&pair.key[..], &pair.value))),
         ..Mesh::default()
     };
+    let restored = all.iter().find(|pair| pair.key == key);
+    let restored = restored.and_then(Restored::of_pair);
+    let mut awaited = restored.map(|restored| Awaited::read(&ctx.state_dir, &restored));
+    if let Some(awaited) = awaited.as_mut().filter(|awaited| !awaited.is_empty()) {
+        // The agents are read first, so that the addresses of their hosts are complete.
+        let agents = host::agents(kv)?;
+        let is_back = |name: &str| name == ctx.host || agents.contains_key(name);
+        awaited.update(&mesh.hosts, is_back, now());
+    }
     for name in networks {
         let all = kv.prefix(&keys::addresses(name))?;
         let all = all.iter().map(|pair| (&pair.key[..], &pair.value));
@@ -58,11 +78,21 @@ pub fn read(ctx: &Context, networks: &[&NetworkName]) -> Result<Known> {
     }
     // A store that was wiped or restored has lost this host too. That must cut nobody off.
     let is_current = mesh.hosts.0.contains_key(&ctx.host);
+    let mesh = completed(mesh, awaited.as_ref(), &ctx.host);
     Ok(Known { mesh, is_current })
 }
 
-/// The mesh of all tenants.
-pub fn of_contents(all: &Contents, own: &str) -> Mesh {
+/// The hosts of the store alone, or during an outage those that the agent last knew.
+pub fn hosts(ctx: &Context) -> Result<Hosts> {
+    let kv = ctx.records.kv()?;
+    match ctx.records.is_offline() {
+        true => Ok(read(ctx, &[])?.mesh.hosts),
+        false => Hosts::read(kv),
+    }
+}
+
+/// The mesh of all tenants, and after a restore the hosts that are still awaited.
+pub fn of_contents(all: &Contents, (state_dir, own): (&Path, &str)) -> (Saved, Option<Awaited>) {
     let mut mesh = Mesh {
         hosts: Hosts::of(all.prefix(&keys::of_fabric())),
         ..Mesh::default()
@@ -76,14 +106,30 @@ pub fn of_contents(all: &Contents, own: &str) -> Mesh {
             mesh.places.insert(name, found);
         }
     }
-    mesh
+    let restored = all.get(&keys::restored()).and_then(|it| Restored::of(&it));
+    let mut awaited = restored.map(|restored| Awaited::read(state_dir, &restored));
+    if let Some(awaited) = &mut awaited {
+        let is_back = |name: &str| name == own || all.get(&keys::agent(name)).is_some();
+        awaited.update(&mesh.hosts, is_back, now());
+    }
+    let saved = Saved {
+        mesh: completed(mesh, awaited.as_ref(), own),
+        moment: Some((restored.map_or(0, |it| it.at), all.revision())),
+    };
+    (saved, awaited)
 }
 
-/// Keeps it for a boot without the store.
-pub fn save(state_dir: &Path, mesh: &Mesh) -> Result<()> {
-    if File::Membership.path(state_dir).exists() {
-        File::Mesh.write(state_dir, encode(mesh)?)
-    } else {
-        Ok(())
+/// The mesh as the agent last saved it.
+pub fn saved(state_dir: &Path) -> Option<Mesh> {
+    Saved::read(state_dir).map(|saved| saved.mesh)
+}
+
+/// Keeps both for a boot without the store, and for a restore.
+pub fn save(state_dir: &Path, mesh: &Saved, awaited: Option<&Awaited>) -> Result<()> {
+    if !File::Membership.path(state_dir).exists() {
+        return Ok(());
     }
+    // Until this is saved, the awaited hosts follow from the earlier mesh.
+    awaited.map_or(Ok(()), |awaited| awaited.write(state_dir))?;
+    File::Mesh.write(state_dir, encode(mesh)?)
 }

@@ -6,6 +6,7 @@
 //!
 //! Nothing here has a record of its own, so each comparison also finishes what a crash has left.
 
+pub mod awaited;
 mod change;
 mod forwarding;
 mod hub;

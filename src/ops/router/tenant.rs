@@ -170,6 +170,7 @@ fn furnish(
     let (mut wanted, mut is_current) =
         (&router.inside | &ports(ctx, (served, tenant), there)?, true);
     if served.overlay.is_some() {
+        lookup::refuse_former(ctx, (served, tenant), there)?;
         let networks: Vec<_> = served.networks_of(tenant).map(|(name, _)| name).collect();
         let known = mesh::read(ctx, &networks)?;
         // An address that a container has here stays here, whatever the store says.

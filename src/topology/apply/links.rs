@@ -27,7 +27,7 @@ fn link_of(survey: &Survey<'_>, network: &NetworkItem) -> Result<LinkSpec> {
     if let Some(tenant) = spec.tenant.as_ref().filter(|_| spec.is_routed()) {
         return Ok(LinkSpec {
             kind: Some(LinkKind::Routed),
-            name: names::uplink(choose::number(tenant, &survey.networks)?),
+            name: names::uplink(choose::number(tenant, &survey.networks, &survey.numbers)?),
         });
     }
     let bridge = spec.bridge.clone().ok_or_else(|| {

@@ -8,6 +8,7 @@ use crate::ops::Context;
 use crate::ops::context::links;
 use crate::registry::bridge::BridgeRecord;
 use crate::registry::keys;
+use crate::registry::numbers::Numbers;
 use crate::registry::record::{AddressRecord, AttachmentRecord, NetworkRecord, Owner};
 use crate::registry::tunnel::TunnelRecord;
 use crate::resolve::Inside;
@@ -22,6 +23,7 @@ pub(super) struct Survey<'a> {
     /// The far ends of veth pairs by target, each with the owner of the near end.
     pub veths: BTreeMap<Target, Vec<(IfName, Owner)>>,
     pub networks: Vec<(NetworkName, NetworkRecord)>,
+    pub numbers: Numbers,
     pub tunnels: Vec<TunnelRecord>,
     pub bridges: Vec<BridgeRecord>,
     pub leaving: Vec<NetworkName>,
@@ -70,6 +72,10 @@ impl<'a> Survey<'a> {
             attachments,
             veths,
             networks: registry.network_records()?,
+            numbers: match ctx.overlay() {
+                Some(_) => registry.numbers()?,
+                None => Numbers::default(),
+            },
             tunnels: registry.tunnels()?,
             bridges: bridges.into_iter().flatten().collect(),
             leaving: Vec::new(),

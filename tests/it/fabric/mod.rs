@@ -1,10 +1,12 @@
 //! Fabrics of hosts that are namespaces behind a router, each with its agent, controller and member.
 
 mod faults;
+mod give_back;
 mod joins;
 mod layer2;
 mod managers;
 mod model;
+mod outage;
 mod paths;
 mod reach;
 mod recovery;

@@ -158,6 +158,7 @@ impl Shared {
     }
 
     fn lose(&self, error: &KvError) {
+        *self.failure() = error.to_string();
         let mut subscribers = self.subscribers();
         if self.progress().state != State::Lost {
             tracing::info!(%error, "the cache keeps its last contents");

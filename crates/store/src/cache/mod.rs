@@ -60,6 +60,8 @@ struct Shared {
     contents: RwLock<Contents>,
     progress: Mutex<Progress>,
     advanced: Condvar,
+    /// Why the last attempt to watch the store failed.
+    failure: Mutex<String>,
     waker: Waker,
     thread: OnceLock<ThreadId>,
 }
@@ -111,6 +113,7 @@ impl Cache {
                 stopped: false,
             }),
             advanced: Condvar::new(),
+            failure: Mutex::default(),
             waker: Waker::new().or_failed(cannot)?,
             thread: OnceLock::new(),
         });
@@ -156,6 +159,11 @@ impl Cache {
     /// Whether the store has stopped answering, or has not answered the first try.
     pub fn is_lost(&self) -> bool {
         self.shared.progress().state == State::Lost
+    }
+
+    /// The reason, if the cache [is lost](Cache::is_lost).
+    pub fn failure(&self) -> Option<String> {
+        self.is_lost().then(|| self.shared.failure().clone())
     }
 
     /// Returns when contents and subscribers have every change that the store had made before this
@@ -220,6 +228,10 @@ impl Shared {
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn failure(&self) -> MutexGuard<'_, String> {
+        self.failure.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn advance(&self, change: impl FnOnce(&mut Progress)) {

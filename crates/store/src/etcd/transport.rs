@@ -25,6 +25,9 @@ use crate::error::{Error, Result};
 /// The metadata in which a token is sent (etcd: `rpctypes.TokenFieldNameGRPC`).
 const TOKEN: &str = "token";
 
+/// The method that gives a token. etcd 3.4 refuses it if it comes with a token that has ended.
+const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
+
 /// The methods that answer when something happens, or go on: they have no deadline.
 const ENDLESS: [&str; 7] = [
     "/etcdserverpb.Watch/Watch",
@@ -220,7 +223,9 @@ impl Shared {
         mut request: Request<Body>,
     ) -> std::result::Result<Response<Body>, Status> {
         let endless = is_endless(request.uri().path());
-        if let Some(token) = &*self.token.read().unwrap_or_else(PoisonError::into_inner) {
+        if request.uri().path() != AUTHENTICATE
+            && let Some(token) = &*self.token.read().unwrap_or_else(PoisonError::into_inner)
+        {
             request.headers_mut().insert(TOKEN, token.clone());
         }
         let (mut channel, number) = self.channel().await?;

@@ -314,7 +314,9 @@ fn with_store<T>(ctx: &Context, work: impl FnOnce(&Context) -> Result<T>) -> Res
     config.remote = config.remote.or_else(|| Remote::of_host(&ctx.state_dir));
     // The host may have joined or left a fabric, and its voters change.
     let now = Membership::read(&ctx.state_dir)?;
-    if config.in_fabric != now.is_some() || now.as_ref().is_some_and(|own| own.etcd.is_none()) {
+    if config.fabric.is_some() != now.is_some()
+        || now.as_ref().is_some_and(|own| own.etcd.is_none())
+    {
         let remote = now.map(|own| own.remote(&ctx.state_dir, File::Certificate));
         config.remote = remote.transpose()?;
     }

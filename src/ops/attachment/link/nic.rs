@@ -47,8 +47,13 @@ pub fn attach_point_of_record(
     record: &AttachmentRecord,
 ) -> Result<AttachPoint> {
     if record.kind == LinkKind::Routed {
-        let found = crate::ops::router::lookup::gateway(ctx, record.network.as_ref());
-        return found.map(|(_, router)| AttachPoint::Router(router));
+        let (_, router) = crate::ops::router::lookup::gateway(ctx, record.network.as_ref())?;
+        let now = crate::router::names::tenant_of(&router.netns, ctx.store_id()?);
+        if now != record.tenant {
+            return Err(Error::conflict("its network belongs to another tenant now")
+                .hint("detach it, and attach it again"));
+        }
+        return Ok(AttachPoint::Router(router));
     }
     let spec = LinkSpec {
         kind: Some(record.kind),

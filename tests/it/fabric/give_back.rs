@@ -1,0 +1,138 @@
+//! A fabric's store is replaced by one that has the keys of a backup, and the hosts give back what came later.
+
+use std::process::Child;
+
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+
+use super::outage::{cut_off, heal};
+use super::scene::{FAILOVER, Scene, matrix};
+use crate::support::Call;
+use crate::support::poll::until_within;
+
+/// The store runs on the last host, which is in no fabric.
+const STORE: usize = 4;
+const URL: &str = "http://192.0.4.2:2379";
+
+fn start_etcd(scene: &Scene, data: &str) -> Child {
+    let host = scene.host(STORE);
+    let program = format!("{}/etcd", std::env::var("NETPIPE_TEST_ETCD35").unwrap());
+    let line = format!(
+        "--data-dir {} --listen-client-urls {URL} --advertise-client-urls {URL} --log-level fatal",
+        host.directory().join(data).display()
+    );
+    // With this variable it ends with the scene.
+    let etcd = Call::new(host.place(), program, line).env("NETPIPE_STATE_DIR", host.state_dir());
+    let etcd = etcd.spawn();
+    kv(scene, "get any");
+    etcd
+}
+
+fn kv(scene: &Scene, line: &str) -> String {
+    scene
+        .does(STORE, &format!("kv {line} --endpoints {URL}"))
+        .out
+}
+
+/// The records, without marks and agents.
+fn records(scene: &Scene) -> Vec<(String, String)> {
+    let all = kv(scene, "get --prefix /netpipe/");
+    let lines = Vec::from_iter(all.lines());
+    let pairs = lines.chunks(2).map(|pair| {
+        (
+            pair[0].to_owned(),
+            pair.get(1).map_or("", |it| it).to_owned(),
+        )
+    });
+    pairs
+        .filter(|(key, _)| !key.contains("/marks/") && !key.contains("/agents/"))
+        .collect()
+}
+
+fn put(scene: &Scene, key: &str, value: &str) {
+    let words = ["kv", "put", key, value, "--endpoints", URL];
+    scene.netpipe(STORE, words).status(0);
+}
+
+#[test]
+fn hosts_give_back_after_a_restore_and_keep_their_routes_meanwhile() {
+    let scene = Scene::new(STORE);
+    let mut first = start_etcd(&scene, "first");
+    let token = scene.init(&format!("--kv {URL}"));
+    scene.start_agent(1);
+    (2..=3).for_each(|number| scene.join(number, &token));
+    scene.tenant(1, "acme", "");
+    let mut all = vec![scene.guest(1, "acme", 5)];
+    let _old = [scene.guest(2, "acme", 6), scene.guest(2, "acme", 7)];
+    let backup = records(&scene);
+    let header: Value = serde_json::from_str(&kv(&scene, "get any -w json")).unwrap();
+
+    // One container goes, one moves, and a new tenant gets containers and another one none.
+    scene.does(2, "detach netns:acme-6");
+    scene.does(2, "detach netns:acme-7");
+    scene.tenant(3, "emca", "");
+    scene.tenant(3, "idle", "");
+    let later = [
+        (3, "acme", 7),
+        (2, "acme", 8),
+        (1, "emca", 5),
+        (3, "emca", 6),
+    ];
+    all.extend(later.map(|(host, tenant, last)| scene.guest(host, tenant, last)));
+    matrix(&all);
+    until_within(FAILOVER, "h1 saves no mesh", || {
+        let saved = std::fs::read_to_string(scene.file(1, "mesh.json")).unwrap();
+        let is_whole = saved.contains(r#""10.1.0.6":"h3""#);
+        is_whole.then_some(()).ok_or(saved)
+    });
+    let before = records(&scene);
+    let log = scene.host(1).directory().join("deleted");
+    let monitors = ["acme", "emca"].map(|tenant| {
+        let router = scene.router(1, tenant).unwrap();
+        let line = format!(
+            "exec ip -n {router} monitor route link >> {}",
+            log.display()
+        );
+        scene.host(1).call_as("sh", ["-c", &line]).spawn()
+    });
+
+    scene.stop_agent(3, Signal::SIGTERM);
+    cut_off(&scene, "2379");
+    scene.kill(STORE);
+    first.wait().unwrap();
+    let mut second = start_etcd(&scene, "second");
+    backup
+        .iter()
+        .for_each(|(key, value)| put(&scene, key, value));
+    let (now, revision) = (crate::support::now(), &header["header"]["revision"]);
+    let restored = json!({ "version": 1, "at": now, "backup_at": now, "revision": revision });
+    put(&scene, "/netpipe/v1/fabric/restored", &restored.to_string());
+    heal(&scene);
+    until_within(FAILOVER, "h1 and h2 do not give back", || {
+        let agents = kv(&scene, "get --prefix --keys-only /netpipe/v1/agents/");
+        (agents.contains("h1") && agents.contains("h2"))
+            .then_some(())
+            .ok_or(agents)
+    });
+    scene.does(1, "check --repair");
+    // The host that added this tenant is still away.
+    scene.does(2, "tenant show idle");
+    matrix(&all);
+
+    scene.start_agent(3);
+    scene.settles(1, "");
+    let is_kept = |(key, _): &(String, String)| !key.contains("/fabric/");
+    let [before, after] =
+        [before, records(&scene)].map(|all| Vec::from_iter(all.into_iter().filter(is_kept)));
+    assert_eq!(before, after);
+    (1..=3).for_each(|number| drop(scene.does(number, "check")));
+    matrix(&all);
+    for mut monitor in monitors {
+        monitor.kill().unwrap();
+        monitor.wait().unwrap();
+    }
+    let log = std::fs::read_to_string(log).unwrap();
+    assert!(!log.contains("npx"), "a route has changed:\n{log}");
+    scene.kill(STORE);
+    second.wait().unwrap();
+}
