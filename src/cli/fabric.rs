@@ -148,7 +148,9 @@ impl Fabric {
                 let entered = enter(out, |it| fabric::init(global, fixed, own.into(), it))?;
                 let admin = Admin::for_command(&entered.ctx, "make a token").ok();
                 let token = admin.map(|admin| admin.token(DAY, None)).transpose()?;
-                tell(out, &entered, "begun", token.as_ref())
+                let verb = if recover { "recovered" } else { "begun" };
+                let is_new = entered.is_new || recover;
+                tell(out, &Entered { is_new, ..entered }, verb, token.as_ref())
             }
             Self::Token { ttl, uses } => {
                 let ctx = global.context(Purpose::Read, Interrupt::default())?;

@@ -54,6 +54,9 @@ impl Handler {
             let verified = tls::require_manager(&channel.chain(), own.fabric.id, now());
             return channel.reply(verified.and_then(|()| self.update_managers(fabric)));
         }
+        if let Request::Fabric = request {
+            return channel.reply(Ok(&own.fabric)).map(drop);
+        }
         // Waiting for the store must not count against the client's deadline.
         channel.extend_deadline();
         let manager = match self.manager(&own, &channel) {
@@ -65,7 +68,7 @@ impl Handler {
             Request::Renew => channel.reply(manager.renew()).map(drop),
             Request::AuthorityKey => channel.reply(manager.authority_key()).map(drop),
             Request::Leave { keeps_records } => channel.reply(manager.leave(keeps_records)),
-            Request::Managers(_) => Ok(()),
+            Request::Managers(_) | Request::Fabric => Ok(()),
         }
     }
 

@@ -7,12 +7,11 @@ use super::admin::{self, Admin};
 use super::admit::{Admitted, Applicant};
 use super::credentials::Credentials;
 use super::enter::{self, Entered, Host, UnderlayOptions};
-use super::member::{self, Member};
+use super::member::Member;
 use super::pki::{Authority, PublicKey};
 use super::wire::Application;
 use super::{process, underlay};
 use crate::error::{Error, Kind, Result};
-use crate::ops::Purpose;
 use crate::ops::context::HostOptions;
 use crate::ops::records::membership::{File, Membership};
 use crate::registry::fabric::{FabricRecord, NodeRecord};
@@ -81,7 +80,7 @@ pub fn init(
     if let Some(own) = &host.membership {
         fixed.refuse_other(&own.fabric)?;
         if fixed.recover {
-            recover(&host, own)?;
+            super::recover::recover(&host, own)?;
         }
         return super::join::resume(&host, own, asked);
     }
@@ -105,6 +104,7 @@ pub fn init(
         mtu,
         chosen: (local, mtu),
         votes: etcd.is_none(),
+        is_member_superseded: false,
     };
     let ((vtep, wireguard), setup) = (host.vtep(&own)?, host.setup()?);
     let (brought, key) = (enter::count(&records), host.key()?);
@@ -155,29 +155,6 @@ pub fn init(
             });
             Err(host.undone(error, undone))
         }
-    }
-}
-
-/// Tells the controller to restart the member as a cluster of one.
-fn recover(host: &Host<'_>, own: &Membership) -> Result<()> {
-    let state_dir = host.state_dir();
-    if !own.votes || !member::has_data(state_dir) {
-        return Err(
-            Error::failed("this host is no voter, so it has no copy of the store")
-                .hint("run this on a voter: see `netpipe fabric status`"),
-        );
-    }
-    process::start(state_dir)?;
-    let ctx = host
-        .options
-        .context(Purpose::Claim, host.alone.interrupt.clone())?;
-    match enter::await_store(&ctx) {
-        Ok(_) => Err(
-            Error::conflict("the store has its majority, so there is nothing to recover")
-                .hint("remove a host that is gone: netpipe host del HOST"),
-        ),
-        Err(error) if error.kind() == Kind::Unreachable => File::Recover.write(state_dir, ""),
-        Err(error) => Err(error),
     }
 }
 

@@ -157,6 +157,7 @@ fn membership(
         mtu,
         chosen: (local, mtu),
         votes: false,
+        is_member_superseded: false,
     })
 }
 

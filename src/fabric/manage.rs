@@ -111,6 +111,7 @@ impl Timers {
                 is_eligible: !vtep.behind_nat && !vtep.leaving,
                 is_live: is_live && !is_broken,
                 is_lost: is_lost || is_broken,
+                member_fails: vtep.member_fails,
                 member: node.member,
                 url: peer_url(fabric, vtep.address),
             });

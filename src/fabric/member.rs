@@ -1,8 +1,10 @@
 //! A voter's member of the store: `netpipe kv serve` as a child process that exits with its parent.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -10,9 +12,14 @@ use nix::unistd::Pid;
 use super::listener::{MAX_SEGMENT, wildcard};
 use super::pki::ROOT;
 use crate::error::{Context as _, Result};
-use crate::ops::records::membership::{File, Membership};
+use crate::ops::records::membership::{self, File, Membership};
 use crate::registry::fabric::FabricRecord;
-use crate::sys::process;
+use crate::registry::lease::now;
+use crate::sys::signal::Interrupt;
+use crate::sys::{process, watch};
+
+/// How long a member may take to exit. A leader first transfers its leadership.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn url(ip: IpAddr, port: u16) -> String {
     format!("https://{}", SocketAddr::new(ip, port))
@@ -31,6 +38,37 @@ pub fn has_data(state_dir: &Path) -> bool {
 pub fn id(state_dir: &Path) -> Option<u64> {
     let text = std::fs::read(File::Member.path(state_dir).join("member.json")).ok()?;
     serde_json::from_slice::<serde_json::Value>(&text).ok()?["member"].as_u64()
+}
+
+/// Moves the member's data out of the fabric's directory, and returns its new path. The data may be the last copy of
+/// the store, so only the administrator deletes it.
+pub fn set_aside(state_dir: &Path) -> Result<Option<PathBuf>> {
+    let from = File::Member.path(state_dir);
+    if !has_data(state_dir) {
+        // A member that never got its identity has never stored anything.
+        return File::Member.remove(state_dir).map(|()| None);
+    }
+    let directory = membership::backups(state_dir);
+    let to = directory.join(format!("member-{}-{:x}", now(), id(state_dir).unwrap_or(0)));
+    let made = std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&directory);
+    made.and_then(|()| std::fs::rename(&from, &to))
+        .or_failed(|| format!("cannot move `{}` aside", from.display()))?;
+    Ok(Some(to))
+}
+
+/// Puts the data that `fabric restore` has prepared in the member's place, if there is any.
+pub fn take_restored(state_dir: &Path) -> Result<()> {
+    let (from, to) = (
+        File::RestoredMember.path(state_dir),
+        File::Member.path(state_dir),
+    );
+    if !from.exists() {
+        return Ok(());
+    }
+    std::fs::rename(&from, to).or_failed(|| format!("cannot move `{}`", from.display()))
 }
 
 /// The member's process. Dropping it stops the process.
@@ -110,7 +148,13 @@ impl Member {
 impl Drop for Member {
     fn drop(&mut self) {
         if let Ok(None) = self.0.try_wait() {
+            let ended = watch::process(self.0.id());
             let _ = kill(Pid::from_raw(self.0.id().cast_signed()), Signal::SIGTERM);
+            let waited = ended.map(|ended| Interrupt::default().wait_for(&ended, STOP_TIMEOUT));
+            // A member that is frozen never handles the signal.
+            if matches!(waited, Ok(Ok(false))) {
+                let _ = self.0.kill();
+            }
             let _ = self.0.wait();
         }
     }

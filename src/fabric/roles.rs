@@ -15,6 +15,8 @@ pub struct Host {
     pub is_live: bool,
     /// Whether its agent has been down for long, or its member is broken.
     pub is_lost: bool,
+    /// Whether the host reports that its member exits or lags.
+    pub member_fails: bool,
     pub member: Option<u64>,
     /// The peer URL that its member must have.
     pub url: String,
@@ -100,6 +102,13 @@ pub fn next(hosts: &[Host], members: Option<&[Member]>) -> Option<Step> {
         return Some(Step::Dismiss(host.name.clone()));
     }
     members?;
+    // No other host can take the place of this voter, so it starts again with a new member.
+    let failing = kept
+        .iter()
+        .find(|host| host.member_fails && votes(host) && can_dismiss(host));
+    if let Some(id) = failing.and_then(|host| host.member) {
+        return Some(Step::RemoveMember(id));
+    }
     if let Some(host) = kept
         .iter()
         .find(|host| host.member.is_none() && host.is_live)
@@ -177,6 +186,7 @@ mod tests {
                 is_eligible: true,
                 is_live: true,
                 is_lost: false,
+                member_fails: false,
                 member: None,
                 url: number.to_string(),
             });
@@ -278,6 +288,19 @@ mod tests {
         assert_eq!(scene.settle(), "1 3 4");
         (scene.host("2").is_live, scene.host("2").is_lost) = (true, false);
         assert_eq!(scene.settle(), "2 3 4");
+    }
+
+    #[test]
+    fn a_failing_voter_gets_a_new_member_if_no_host_is_spare() {
+        let mut scene = Scene::new(3);
+        let before = scene.host("2").member;
+        scene.lose("2");
+        scene.host("2").member_fails = true;
+        assert_eq!(scene.settle(), "1 3");
+        let host = scene.host("2");
+        (host.is_live, host.is_lost, host.member_fails) = (true, false, false);
+        assert_eq!(scene.settle(), "1 2 3");
+        assert_ne!(scene.host("2").member, before);
     }
 
     #[test]

@@ -43,6 +43,8 @@ pub enum Request {
     Leave { keeps_records: bool },
     /// A manager sends the managers' addresses to an unreachable host.
     Managers(FabricRecord),
+    /// Any controller answers with its [`FabricRecord`], which has no secret.
+    Fabric,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -1,6 +1,7 @@
 //! The state of a fabric as this host sees it: what the records say of each host, and what packets show.
 
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -8,7 +9,7 @@ use serde::Serialize;
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::context::agent;
-use crate::ops::records::membership::Membership;
+use crate::ops::records::membership::{self, File, Membership};
 use crate::ops::router::{self, mesh};
 use crate::registry::fabric::{NodeRecord, VtepRecord};
 use crate::registry::host;
@@ -45,8 +46,10 @@ pub struct Host {
     pub role: Role,
     pub this_host: bool,
     pub behind_nat: bool,
-    /// Whether its member of the store ends again and again.
+    /// Whether the host reports that its member of the store ends again and again, or lags.
     pub member_fails: bool,
+    /// Whether its member answers with the latest data; none if it has no vote, or if it was not asked.
+    pub member_keeps_up: Option<bool>,
     /// Whether its agent runs; none while the store does not answer.
     pub agent: Option<bool>,
     /// The MTU of containers' packets to it.
@@ -158,6 +161,7 @@ fn hosts(ctx: &Context, own: &Membership) -> Result<Vec<(u16, Host)>> {
             this_host: name == own.name,
             behind_nat: vtep.behind_nat,
             member_fails: vtep.member_fails,
+            member_keeps_up: None,
             agent: agents.as_ref().map(|all| all.contains_key(&name)),
             mtu: overlay.mtu_to(vtep.mtu),
             probe: None,
@@ -216,7 +220,10 @@ pub fn status(
             host.probe.is_some_and(|it| !it.small) && std::time::Instant::now() < end
         });
     }
-    let hosts: Vec<_> = all.into_iter().map(|(_, host)| host).collect();
+    let mut hosts: Vec<_> = all.into_iter().map(|(_, host)| host).collect();
+    if most.is_none() && !ctx.records.is_offline() {
+        ask_voters(ctx, own, &mut hosts);
+    }
     let mut faults = own_faults(ctx, own, &hosts)?;
     faults.extend(hosts.iter().filter_map(|host| fault(&own.overlay(), host)));
     // Right after a join, which asks only some hosts, new managers have had no time to vote.
@@ -246,6 +253,47 @@ pub fn status(
     })
 }
 
+fn ask_voters(ctx: &Context, own: &Membership, hosts: &mut [Host]) {
+    let voters: Vec<_> = hosts
+        .iter_mut()
+        .filter(|host| host.role == Role::Voter)
+        .collect();
+    let at = |host: &&mut Host| {
+        if host.this_host {
+            own.loopback()
+        } else {
+            host.address
+        }
+    };
+    let addresses: Vec<_> = voters.iter().map(at).collect();
+    let answers = own.members_answer(&ctx.state_dir, File::Certificate, &addresses);
+    for (host, answers) in voters.into_iter().zip(answers) {
+        host.member_keeps_up = Some(answers);
+    }
+}
+
+/// The hint that leads to `fabric restore`, with this host's latest daily backup if it has one.
+pub fn restore_hint(state_dir: &Path, condition: &str) -> String {
+    let latest = membership::daily_backups(state_dir).pop();
+    let file = latest.map_or("FILE".into(), |path| path.display().to_string());
+    format!("{condition}: netpipe fabric restore {file}")
+}
+
+/// What helps while the store does not answer. Each way leads only to those after it.
+fn ways_back(state_dir: &Path, own: &Membership) -> String {
+    if own.etcd.is_some() {
+        let restore = restore_hint(state_dir, "if the etcd has lost its data");
+        return format!("see `netpipe kv status`; {restore}");
+    }
+    format!(
+        "start the agents of the voters, and let TCP ports {} and {} through to them; if most are gone for good \
+         or have new addresses, on one that is left: netpipe fabric init --recover; {}",
+        own.fabric.client_port(),
+        own.fabric.peer_port(),
+        restore_hint(state_dir, "if no voter has its data")
+    )
+}
+
 fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Result<Vec<Fault>> {
     let mut faults = Vec::new();
     let mut add = |what: String, hint: String| {
@@ -256,16 +304,9 @@ fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Result<Vec<Fau
         });
     };
     if ctx.records.is_offline() {
-        let (clients, peers) = (own.fabric.client_port(), own.fabric.peer_port());
         add(
             "the store does not answer; traffic goes on, and nothing new gets an address".into(),
-            match own.etcd {
-                Some(_) => "see `netpipe kv status`".into(),
-                None => format!(
-                    "start the agents of the voters, and let TCP ports {clients} and {peers} through to them; \
-                     if most are gone for good, on one that is left: netpipe fabric init --recover"
-                ),
-            },
+            ways_back(&ctx.state_dir, own),
         );
     } else if !hosts.iter().any(|host| host.this_host) {
         add(REMOVED.into(), REJOIN.into());
@@ -291,6 +332,7 @@ fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Result<Vec<Fau
 
 pub const REMOVED: &str = "this host was removed from the fabric";
 pub const REJOIN: &str = "run `netpipe fabric leave` here, and then join again";
+const SEE_WHY: &str = "see why there: `journalctl -u netpipe-agent`, or the agent's output";
 const START: &str = "start it: `systemctl start netpipe-agent`, or `netpipe agent`";
 
 /// What is wrong with another host, and what helps.
@@ -301,8 +343,12 @@ pub fn fault(own: &Overlay, host: &Host) -> Option<Fault> {
     });
     let (what, hint) = match host.probe.filter(|it| !it.is_whole()) {
         None if host.member_fails => (
-            "its member of the store ends again and again".into(),
-            "see why there: `journalctl -u netpipe-agent`, or the agent's output".into(),
+            "its member of the store ends again and again, or lags".into(),
+            SEE_WHY.into(),
+        ),
+        None if host.member_keeps_up == Some(false) && host.agent != Some(false) => (
+            "its member of the store does not answer with the latest data".into(),
+            format!("a member that lags is replaced within a minute; if this lasts, let the store's TCP ports through, or {SEE_WHY}"),
         ),
         _ if host.this_host => return None,
         None if host.agent == Some(false) => ("its agent does not run, so it does not follow the others".into(), START.into()),

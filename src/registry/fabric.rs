@@ -25,11 +25,24 @@ pub struct FabricRecord {
     pub control_port: u16,
     /// The addresses of the managers; where the fabric has members, of those that vote.
     pub managers: Vec<IpAddr>,
-    /// It rises with each change of `managers`, which hosts may also hear of outside the store.
+    /// It rises with each change of `managers`, which hosts may also hear of outside the store. Its upper half is
+    /// the [epoch](Self::epoch).
     pub generation: u64,
 }
 
 impl FabricRecord {
+    /// The time at which the store was last recovered or restored, in seconds since 1970; 0 for the first store. It is
+    /// a part of the generation, so that earlier releases follow and keep it.
+    pub fn epoch(&self) -> u64 {
+        self.generation >> 32
+    }
+
+    /// Makes the member at this address the only voter of a store that supersedes all earlier ones.
+    pub fn begin_epoch(&mut self, voter: IpAddr, now: u64) {
+        self.generation = now.max(self.epoch() + 1) << 32;
+        self.managers = vec![voter];
+    }
+
     pub fn client_port(&self) -> u16 {
         self.control_port.saturating_add(1)
     }
@@ -67,7 +80,7 @@ pub struct VtepRecord {
     pub behind_nat: bool,
     /// Whether it asks to be no manager, because it is about to leave.
     pub leaving: bool,
-    /// Whether its member of the store ends again and again.
+    /// Whether its member of the store ends again and again, or cannot keep up.
     pub member_fails: bool,
     /// The subnets of its interfaces, which no network is given unasked.
     pub subnets: Vec<IpNetwork>,

@@ -4,16 +4,17 @@
 
 mod address;
 mod certificates;
+mod member;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::process::Stdio;
 use std::sync::mpsc::{self, SyncSender};
 use std::time::{Duration, Instant};
 
 use super::admin::{self, Admin};
 use super::answer::Handler;
-use super::member::{self, Member};
+use super::member::{self as data, Member};
+use super::seek::Seeker;
 use super::underlay::Publisher;
 use super::wire::{self, Request};
 use super::{listener, manage, process};
@@ -21,6 +22,7 @@ use crate::error::{Context as _, Error, Result};
 use crate::ops::Remote;
 use crate::ops::context::HostOptions;
 use crate::ops::records::membership::{File, Membership};
+use crate::ops::router::mesh;
 use crate::registry::fabric::{FabricRecord, Hosts, NodeRecord};
 use crate::registry::keys;
 use crate::registry::record::decode;
@@ -35,9 +37,6 @@ const BUSY: Duration = Duration::from_millis(100);
 const FAILED: Duration = Duration::from_secs(1);
 const MANAGING: Duration = Duration::from_secs(5);
 const IDLE: Duration = Duration::from_mins(10);
-
-/// A member that has run for this long has started successfully.
-const STEADY: Duration = Duration::from_secs(15);
 
 /// Caches of the fabric's records and, on a manager, of the agents. A single watch would also receive all keys
 /// between the two prefixes.
@@ -59,10 +58,10 @@ struct Controller {
     /// The last known hosts.
     hosts: Hosts,
     member: Option<(Member, Instant)>,
-    /// The number of consecutive early failures of the member, and the time of the last one.
-    failures: (usize, Instant),
+    health: member::Health,
     admin: Option<Admin>,
     publisher: Publisher,
+    seeker: Seeker,
     timers: manage::Timers,
 }
 
@@ -87,18 +86,25 @@ pub fn run(options: &HostOptions, interrupt: &Interrupt) -> Result<()> {
     };
     listener::serve(listener, move |tcp| handler.answer(tcp));
     wake_at_events(&state_dir, interrupt.clone(), wake.clone())?;
+    let hosts = mesh::saved(&state_dir)
+        .map(|mesh| mesh.hosts)
+        .unwrap_or_default();
     let mut controller = Controller {
         state_dir,
         etcd,
         wake,
         view: None,
-        hosts: Hosts::default(),
+        hosts,
         member: None,
-        failures: (0, Instant::now()),
+        health: member::Health::default(),
         admin: None,
         publisher: Publisher::default(),
+        seeker: Seeker::default(),
         timers: manage::Timers::default(),
     };
+    if data::has_data(&controller.state_dir) {
+        controller.seek(&own, &BTreeSet::new(), FAILED);
+    }
     let mut logged = Vec::new();
     while interrupt.check().is_ok()
         && let Some(own) = Membership::read(&controller.state_dir)?
@@ -157,14 +163,14 @@ impl Controller {
         let mut errors = Vec::new();
         errors.extend(self.follow_address(&mut own).err());
         errors.extend(self.renew(&own).err());
-        errors.extend(self.keep_member(&own).err());
+        errors.extend(self.keep_member(&mut own).err());
         let pause = self.follow_store(&mut own).unwrap_or_else(|error| {
             // The members may have changed.
             self.admin = None;
             errors.push(error);
             FAILED
         });
-        let is_member_down = self.member.is_none() && member::has_data(&self.state_dir);
+        let is_member_down = self.member.is_none() && data::has_data(&self.state_dir);
         (
             if errors.is_empty() && !is_member_down {
                 pause
@@ -180,58 +186,17 @@ impl Controller {
         Ok(())
     }
 
-    /// Keeps the member running while it has data, because the quorum needs it until it is removed.
-    fn keep_member(&mut self, own: &Membership) -> Result<()> {
-        if File::Recover.path(&self.state_dir).exists() {
-            self.member = None;
-            self.start_member(own, &[])?;
-            return File::Recover.remove(&self.state_dir);
-        }
-        if let Some((member, started)) = &mut self.member {
-            let ended = member
-                .0
-                .try_wait()
-                .or_failed(|| "cannot watch the member".into())?;
-            match ended {
-                None if started.elapsed() < STEADY => return Ok(()),
-                None => {
-                    self.failures.0 = 0;
-                    return Ok(());
-                }
-                Some(status) if !status.success() && started.elapsed() < FAILED => {
-                    return Err(Error::failed(format!(
-                        "the member of the store has ended: {status}"
-                    )));
-                }
-                // The member exits with 0 both when it is removed and on a signal. The store shows which.
-                Some(status) if status.success() && started.elapsed() < FAILED => return Ok(()),
-                Some(status) => {
-                    self.failures = (
-                        self.failures.0 + usize::from(!status.success()),
-                        Instant::now(),
-                    );
-                    self.member = None;
-                }
+    /// Asks the hosts that are not known to use this store whether the fabric has a newer one.
+    fn seek(&mut self, own: &Membership, live: &BTreeSet<String>, wait: Duration) {
+        let hosts = self.hosts.0.iter();
+        let hosts = hosts.filter(|(name, (_, vtep))| !live.contains(*name) && !vtep.behind_nat);
+        let mut all: Vec<_> = own.other_managers().filter(|_| live.is_empty()).collect();
+        for (name, (_, vtep)) in hosts {
+            if *name != own.name && !all.contains(&vtep.address) {
+                all.push(vtep.address);
             }
         }
-        if member::has_data(&self.state_dir) {
-            self.start_member(own, &[])
-        } else {
-            Ok(())
-        }
-    }
-
-    fn start_member(&mut self, own: &Membership, others: &[String]) -> Result<()> {
-        let member = Member::start(&self.state_dir, own, others, Stdio::inherit())?;
-        let (ended, wake) = (watch::process(member.0.id()), self.wake.clone());
-        std::thread::spawn(move || {
-            let is_over = |ended| Interrupt::default().wait_for(ended, IDLE).unwrap_or(true);
-            while ended.as_ref().is_ok_and(|ended| !is_over(ended)) {}
-            std::thread::sleep(FAILED);
-            wake.try_send(())
-        });
-        self.member = Some((member, Instant::now()));
-        Ok(())
+        self.seeker.ask(&self.state_dir, own, &all, wait);
     }
 
     fn watch(&self, remote: &Remote, name: &str, prefix: Vec<u8>) -> Result<Cache> {
@@ -276,6 +241,13 @@ impl Controller {
         )?;
         let cache = self.view.insert(view).hosts.clone();
         if !cache.is_current() {
+            if self
+                .view
+                .as_ref()
+                .is_some_and(|view| view.started.elapsed() >= FAILED)
+            {
+                self.seek(own, &BTreeSet::new(), Duration::ZERO);
+            }
             return self.resign_if_removed(own).map(|()| MANAGING);
         }
         let key = keys::fabric();
@@ -293,9 +265,18 @@ impl Controller {
             // A voter whose address has changed still votes until the list of managers is updated.
             own.votes = votes || own.votes && node.manager && node.member.is_some();
         })?;
-        let member_fails = self.failures.0 >= 3 && self.failures.1.elapsed() < IDLE;
+        if own.is_member_superseded {
+            return Ok(BUSY);
+        }
+        let member_fails = self.health.fails();
         self.publisher.publish(&cache, (own, member_fails), &vtep)?;
-        self.follow_role(own, &node, &cache)
+        let pause = self.follow_role(own, &node, &cache)?;
+        // The report of a failure ends by time.
+        Ok(if member_fails {
+            pause.min(MANAGING)
+        } else {
+            pause
+        })
     }
 
     /// Gives up the manager role if this host was removed. The store rejects a removed host, so another manager has
@@ -317,17 +298,30 @@ impl Controller {
         let Some(removal) = super::removal(&state_dir, own) else {
             return Ok(());
         };
-        self.member = None;
-        for file in [File::Member, File::ManagerCertificate, File::CaKey] {
-            file.remove(&state_dir)?;
-        }
+        self.give_up_member("this host was removed")?;
+        self.resign()?;
         self.change(own, |own| own.votes = false)?;
         Err(removal)
     }
 
+    /// Deletes everything that has or uses the CA's key.
+    fn resign(&self) -> Result<()> {
+        [File::ManagerCertificate, File::CaKey]
+            .into_iter()
+            .try_for_each(|file| file.remove(&self.state_dir))
+    }
+
+    fn open_admin(&mut self, own: &Membership) -> Result<Admin> {
+        let open = || {
+            let remote = admin::remote(&self.state_dir, own, self.etcd.as_ref())?;
+            Admin::open(&remote, own.etcd.is_none())
+        };
+        self.admin.take().map_or_else(open, Ok)
+    }
+
     fn follow_role(
         &mut self,
-        own: &Membership,
+        own: &mut Membership,
         node: &NodeRecord,
         cache: &Cache,
     ) -> Result<Duration> {
@@ -335,10 +329,13 @@ impl Controller {
         let has_key = File::CaKey.path(&state_dir).exists();
         let is_obsolete = match node.member {
             None => File::Member.path(&state_dir).exists() || has_key && !node.manager,
-            Some(id) => member::id(&state_dir).is_some_and(|old| old != id),
+            Some(id) => data::id(&state_dir).is_some_and(|old| old != id),
         };
+        if (is_obsolete || self.is_recovering()) && self.claim_store(own)? {
+            return Ok(BUSY);
+        }
         if is_obsolete {
-            // The cache may be stale, so confirm before deleting anything.
+            // The cache may be stale, so confirm before giving anything up.
             cache.sync()?;
             let key = keys::node(&own.name);
             if cache
@@ -348,14 +345,14 @@ impl Controller {
             {
                 return Ok(BUSY);
             }
-            self.member = None;
-            let of_manager = [File::ManagerCertificate, File::CaKey]
-                .into_iter()
-                .filter(|_| !node.manager);
-            [File::Member]
-                .into_iter()
-                .chain(of_manager)
-                .try_for_each(|file| file.remove(&state_dir))?;
+            self.give_up_member("the store no longer has it")?;
+            self.change(own, |own| own.votes = false)?;
+            if node.manager {
+                // The next member begins with new data.
+                self.health = member::Health::default();
+            } else {
+                self.resign()?;
+            }
         }
         if !node.manager {
             self.view.iter_mut().for_each(|view| view.agents = None);
@@ -366,44 +363,24 @@ impl Controller {
             File::CaKey.write(&state_dir, key)?;
             self.renew(own)?;
         }
-        let admin = match self.admin.take() {
-            Some(admin) => admin,
-            None => Admin::open(
-                &admin::remote(&state_dir, own, self.etcd.as_ref())?,
-                own.etcd.is_none(),
-            )?,
-        };
+        let admin = self.open_admin(own)?;
         if let Some(id) = node
             .member
-            .filter(|_| self.member.is_none() && !member::has_data(&state_dir))
+            .filter(|_| self.member.is_none() && !data::has_data(&state_dir))
         {
             self.join_members(&admin, own, id)?;
         }
-        let live = self
-            .live(&own.name)?
-            .filter(|live| manage::acts(&own.name, &self.hosts, live));
+        let live = self.live(&own.name)?;
+        if let Some(live) = &live {
+            self.seek(own, live, Duration::ZERO);
+        }
+        let live = live.filter(|live| manage::acts(&own.name, &self.hosts, live));
         let is_busy = match live {
             Some(live) => self.timers.act(&admin, (&state_dir, &own.name), &live)?,
             None => false,
         };
         self.admin = Some(admin);
         Ok(if is_busy { BUSY } else { MANAGING })
-    }
-
-    /// Starts a new member. A member that has lost its data is removed instead, and added again later.
-    fn join_members(&mut self, admin: &Admin, own: &Membership, id: u64) -> Result<()> {
-        let (own_member, others): (Vec<_>, Vec<_>) = admin
-            .members()?
-            .into_iter()
-            .partition(|member| member.id == id);
-        match own_member.first() {
-            Some(member) if !member.name.is_empty() => admin.remove_member(id),
-            Some(_) => self.start_member(
-                own,
-                &Vec::from_iter(others.into_iter().flat_map(|member| member.peer_ur_ls)),
-            ),
-            None => Ok(()),
-        }
     }
 
     /// The hosts whose agents are running, or `None` while that is unknown.

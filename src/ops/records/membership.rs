@@ -5,12 +5,13 @@ use std::io::{ErrorKind, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::remote::Remote;
 use crate::error::{Context as _, Result};
-use crate::registry::fabric::FabricRecord;
+use crate::registry::fabric::{self, FabricRecord};
 use crate::registry::record::{decode, encode};
 use crate::router::Overlay;
 use crate::sys::lock;
@@ -20,6 +21,9 @@ use netpipe_store::access::{Tls, User};
 
 /// The name in the certificates of managers. Their addresses may change.
 pub const MANAGER: &str = "manager.netpipe.internal";
+
+/// How long a healthy member may take to answer a read.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The files of the directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,6 +44,8 @@ pub enum File {
     Awaited,
     /// The data directory of its member of the store.
     Member,
+    /// The data that `fabric restore` has prepared, until the controller puts it in the member's place.
+    RestoredMember,
     /// A request to the controller to make this host's member the only one.
     Recover,
     Log,
@@ -51,6 +57,20 @@ pub enum File {
 
 pub fn directory(state_dir: &Path) -> PathBuf {
     state_dir.join("fabric")
+}
+
+/// The daily backups, and the data of former members. Leaving a fabric does not remove this directory.
+pub fn backups(state_dir: &Path) -> PathBuf {
+    state_dir.join("backups")
+}
+
+/// The daily backups, oldest first.
+pub fn daily_backups(state_dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(backups(state_dir)).into_iter().flatten();
+    let mut all: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
+    all.retain(|path| path.extension().is_some_and(|ending| ending == "backup"));
+    all.sort_unstable();
+    all
 }
 
 /// Removes a directory, in which an agent that has not noticed the end of the membership may still make a file.
@@ -78,6 +98,7 @@ impl File {
             Self::Mesh => "mesh.json",
             Self::Awaited => "mesh-awaited.json",
             Self::Member => "member",
+            Self::RestoredMember => "member.restored",
             Self::Recover => "recover",
             Self::Log => "controller.log",
             Self::EtcdCa => "etcd-ca.crt",
@@ -129,7 +150,7 @@ impl File {
     pub fn remove(self, state_dir: &Path) -> Result<()> {
         let path = self.path(state_dir);
         let removed = match self {
-            Self::Member => fs::remove_dir_all(&path),
+            Self::Member | Self::RestoredMember => fs::remove_dir_all(&path),
             _ => fs::remove_file(&path),
         };
         match removed {
@@ -169,6 +190,9 @@ pub struct Membership {
     pub chosen: (IpAddr, u32),
     /// Whether its own member votes, and so answers.
     pub votes: bool,
+    /// Whether the member's data, if there is any, belongs to the store of an earlier epoch.
+    #[serde(default)]
+    pub is_member_superseded: bool,
 }
 
 impl Membership {
@@ -211,9 +235,13 @@ impl Membership {
         lock::take(state_dir, "membership", "", &Interrupt::default())
     }
 
-    /// Adopts the fabric's record from the store or a manager, unless that record is older.
+    /// Adopts the fabric's record from the store or a manager, unless that record is older. A later epoch ends
+    /// this host's member, which could otherwise form a second store with the other former voters.
     pub fn follow(&mut self, fabric: FabricRecord) {
         if fabric.id == self.fabric.id && fabric.generation > self.fabric.generation {
+            if self.etcd.is_none() && fabric.epoch() > self.fabric.epoch() {
+                (self.votes, self.is_member_superseded) = (false, true);
+            }
             self.fabric = fabric;
         }
     }
@@ -242,6 +270,38 @@ impl Membership {
         let others = others.filter(|ip| !self.votes || *ip != self.address);
         let own = self.votes.then(|| self.loopback());
         own.into_iter().chain(others).collect()
+    }
+
+    /// The addresses of the managers other than this host.
+    pub fn other_managers(&self) -> impl Iterator<Item = IpAddr> {
+        let all = self.fabric.managers.iter().copied();
+        all.filter(|ip| *ip != self.address)
+    }
+
+    /// Whether the member at this address has the fabric's latest data. A member that lags, or has no majority, cannot
+    /// answer such a read.
+    pub fn member_answers(&self, state_dir: &Path, certificate: File, ip: IpAddr) -> bool {
+        let mut single = self.clone();
+        (single.votes, single.fabric.managers) = (false, vec![ip]);
+        let read = |mut remote: Remote| {
+            remote.access.request_timeout = ANSWER_TIMEOUT / 2;
+            fabric::record(&*remote.open(&self.name, Some(ANSWER_TIMEOUT))?)
+        };
+        let stored = single.remote(state_dir, certificate).and_then(read);
+        stored.is_ok_and(|stored| stored.is_some_and(|stored| stored.id == self.fabric.id))
+    }
+
+    /// Asks the members at these addresses at once.
+    pub fn members_answer(&self, state_dir: &Path, certificate: File, all: &[IpAddr]) -> Vec<bool> {
+        std::thread::scope(|scope| {
+            let ask = |&ip| scope.spawn(move || self.member_answers(state_dir, certificate, ip));
+            let asked: Vec<_> = all.iter().map(ask).collect();
+            Vec::from_iter(
+                asked
+                    .into_iter()
+                    .map(|thread| thread.join().unwrap_or(false)),
+            )
+        })
     }
 
     /// The store's endpoints, with one of the host's certificates.

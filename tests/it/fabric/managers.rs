@@ -63,7 +63,10 @@ fn one_voter_recovers_the_store_and_a_removed_one_gives_up_the_key() {
         .netpipe(2, "fabric status")
         .status(1)
         .stdout_has("fabric init --recover");
-    scene.netpipe(2, "fabric init --recover").status(0);
+    scene
+        .netpipe(2, "fabric init --recover")
+        .status(0)
+        .stdout_has("recovered: ");
     matrix(&all);
     scene.guest(2, "acme", 7).reaches(&all[1]);
     scene.does(2, "host del h1");

@@ -14,3 +14,4 @@ pub mod scene;
 mod token;
 mod transports;
 mod upgrade;
+mod voters;

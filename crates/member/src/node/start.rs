@@ -398,6 +398,9 @@ fn raft_config(config: &Config) -> Result<openraft::Config> {
         // A leader that was killed may have sent entries that its own disk does not have. In its
         // old term it would send others of the same places, and members would diverge.
         enable_leader_restore: Some(false),
+        // A member that was put back to an older image of its disk is sent what it lacks. Otherwise
+        // the leader would count entries that the member no longer has, and never repair it.
+        allow_log_reversion: Some(true),
         removed_leader_step_down: StepDownPolicy::After(millis(config.heartbeat)),
         backoff: "50ms 100ms 200ms ..500ms".into(),
         ..openraft::Config::default()

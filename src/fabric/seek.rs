@@ -1,0 +1,78 @@
+//! Finds a store that was recovered or restored elsewhere, by asking other hosts where the managers are.
+//!
+//! A host asks while it cannot reach the store. A voter also asks before its member starts, and asks the hosts that
+//! seem unreachable: the former voters may have a majority of their own, and so never miss the real store.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use super::tls;
+use super::wire::{self, Channel, Request};
+use crate::error::Result;
+use crate::ops::records::membership::Membership;
+use crate::registry::fabric::FabricRecord;
+use crate::registry::lease::now;
+
+/// The interval between two rounds of questions, and the most hosts that one round asks.
+const INTERVAL: Duration = Duration::from_secs(4);
+const AT_ONCE: usize = 8;
+
+#[derive(Default)]
+pub struct Seeker {
+    asked: Option<Instant>,
+    /// Where the next round begins among the addresses.
+    turn: usize,
+}
+
+impl Seeker {
+    /// Asks some of these hosts, and waits at most `wait` for their answers. A later answer counts too: it changes
+    /// the membership file, which wakes the controller.
+    pub fn ask(&mut self, state_dir: &Path, own: &Membership, all: &[IpAddr], wait: Duration) {
+        if all.is_empty() || self.asked.is_some_and(|at| at.elapsed() < INTERVAL) {
+            return;
+        }
+        let (is_running, all_ended) = mpsc::channel::<()>();
+        let turn = all.iter().cycle().skip(self.turn % all.len());
+        for &ip in turn.take(AT_ONCE.min(all.len())) {
+            let (state_dir, own) = (state_dir.to_owned(), own.clone());
+            let is_running = is_running.clone();
+            let _ = std::thread::Builder::new().spawn(move || {
+                if let Err(error) = follow(&state_dir, &own, ip) {
+                    tracing::debug!(%error, "{ip} does not say where the managers are");
+                }
+                drop(is_running);
+            });
+        }
+        (self.asked, self.turn) = (Some(Instant::now()), self.turn + AT_ONCE);
+        drop(is_running);
+        let _ = all_ended.recv_timeout(wait);
+    }
+}
+
+/// Only a manager is believed. The answer of any other host merely says which managers to ask.
+fn follow(state_dir: &Path, own: &Membership, ip: IpAddr) -> Result<()> {
+    let (fabric, is_manager) = ask(state_dir, own, ip)?;
+    if fabric.id != own.fabric.id || fabric.generation <= own.fabric.generation {
+        return Ok(());
+    }
+    let confirmed = if is_manager {
+        Some(fabric)
+    } else {
+        let managers = fabric.managers.into_iter().take(AT_ONCE);
+        let mut answers = managers.filter_map(|ip| ask(state_dir, own, ip).ok());
+        answers.find_map(|(fabric, is_manager)| is_manager.then_some(fabric))
+    };
+    confirmed.map_or(Ok(()), |fabric| {
+        Membership::change(state_dir, |own| own.follow(fabric)).map(drop)
+    })
+}
+
+/// A host's record of the fabric, and whether that host is a manager.
+fn ask(state_dir: &Path, own: &Membership, ip: IpAddr) -> Result<(FabricRecord, bool)> {
+    let to = SocketAddr::new(ip, own.fabric.control_port);
+    let mut channel = Channel::open(to, &wire::identity(state_dir)?)?;
+    let is_manager = tls::require_manager(&channel.chain(), own.fabric.id, now()).is_ok();
+    Ok((channel.ask(&Request::Fabric)?, is_manager))
+}

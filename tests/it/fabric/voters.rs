@@ -1,0 +1,155 @@
+//! A voter counts only while its member works, and a fabric has one store whatever its former voters do.
+
+use std::fs;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::recovery::readdress;
+use super::scene::{FAILOVER, Scene, matrix};
+use crate::support::poll::until_within;
+
+fn three_voters() -> Scene {
+    let scene = Scene::joined(3, 3, "");
+    (1..=3).for_each(|number| scene.settles(number, "h1 h2 h3"));
+    scene.tenant(1, "acme", "");
+    scene
+}
+
+fn member_process(scene: &Scene, number: usize) -> Pid {
+    let is_member = |pid: &Pid| {
+        let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        line.contains("--listen-peer")
+    };
+    scene.processes(number).into_iter().find(is_member).unwrap()
+}
+
+/// The number of members whose data a host has moved aside.
+pub fn set_aside(scene: &Scene, number: usize) -> usize {
+    let all = fs::read_dir(scene.host(number).state_dir().join("backups"));
+    let all = all.into_iter().flatten().flatten();
+    all.filter(|entry| entry.path().join("member.json").exists())
+        .count()
+}
+
+#[test]
+fn a_voter_from_an_old_disk_catches_up_and_a_frozen_one_is_replaced() {
+    let scene = three_voters();
+    let member = scene.file(3, "member").display().to_string();
+    scene.kill(3);
+    scene.host(3).sh(&format!("cp -a {member} {member}.image"));
+    scene.start_agent(3);
+    let all: Vec<_> = (1..=3)
+        .map(|number| scene.guest(number, "acme", 10 + number as u8))
+        .collect();
+    scene.settles(1, "h1 h2 h3");
+    scene.kill(3);
+    scene
+        .host(3)
+        .sh(&format!("rm -r {member}; mv {member}.image {member}"));
+    scene.start_agent(3);
+    scene.settles(1, "h1 h2 h3");
+
+    // The store now needs the vote of h3.
+    kill(member_process(&scene, 2), Signal::SIGSTOP).unwrap();
+    scene.does(1, "network add later");
+    let status = scene.netpipe(1, "fabric status").status(1);
+    status.stdout_has("h2: its member of the store");
+    until_within(FAILOVER, "the frozen member stays", || {
+        (set_aside(&scene, 2) == 1).then_some(()).ok_or("in place")
+    });
+    scene.settles(2, "h1 h2 h3");
+    scene.kill(1);
+    scene.guest(3, "acme", 20).reaches(&all[1]);
+}
+
+#[test]
+fn voters_that_were_given_up_make_no_second_store() {
+    let scene = three_voters();
+    scene.kill(2);
+    scene.kill(3);
+    scene.netpipe(1, "fabric init --recover").status(0);
+    scene.does(1, "host del h2");
+    let first = scene.guest(1, "acme", 5);
+    // They find each other first, and have a majority of the old voters.
+    let wall = "nft 'add table inet t; add chain inet t i { type filter hook input priority 0; }; \
+                add chain inet t o { type filter hook output priority 0; }; \
+                add rule inet t i iifname up0 drop; add rule inet t o oifname up0 drop'";
+    scene.host(1).sh(wall);
+    scene.start_agent(2);
+    scene.start_agent(3);
+    scene.does(3, "network add stale");
+    scene.host(1).sh("nft delete table inet t");
+    until_within(FAILOVER, "a former voter keeps its member", || {
+        let left = [2, 3].map(|number| set_aside(&scene, number));
+        (left == [1, 1]).then_some(()).ok_or(left)
+    });
+    // The host that was not removed uses the recovered store.
+    scene.guest(3, "acme", 6).reaches(&first);
+    scene.does(3, "ip list").stdout_has("h1/netns:acme-5");
+    let refused = scene.netpipe(2, "network add never");
+    assert_ne!(refused.code(), Some(0));
+}
+
+#[test]
+fn a_fabric_whose_voters_all_have_new_addresses_has_a_way_back() {
+    let scene = three_voters();
+    let all = [scene.guest(1, "acme", 5), scene.guest(3, "acme", 6)];
+    (1..=3).for_each(|number| scene.kill(number));
+    for number in 1..=3 {
+        readdress(&scene, number, 30);
+        scene.start_agent(number);
+    }
+    scene
+        .netpipe(1, "fabric status")
+        .status(1)
+        .stdout_has("have new addresses");
+    let recovered = scene
+        .netpipe(1, "fabric init --recover --json")
+        .status(0)
+        .json();
+    for number in [2, 3] {
+        scene.does(
+            number,
+            &format!("fabric join {}", recovered["token"].as_str().unwrap()),
+        );
+    }
+    scene.settles(2, "h1 h2 h3");
+    matrix(&all);
+}
+
+#[test]
+fn a_snapshot_that_is_restored_in_the_members_place_becomes_the_store() {
+    let scene = Scene::joined(2, 2, "");
+    scene.tenant(2, "acme", "");
+    let file = scene
+        .host(1)
+        .directory()
+        .join("saved.db")
+        .display()
+        .to_string();
+    scene.does(1, &format!("kv snapshot save {file}"));
+    scene.kill(1);
+    let member = scene.file(1, "member");
+    fs::remove_dir_all(&member).unwrap();
+    scene.start_agent(1);
+    let lost = scene.netpipe(1, "fabric init --recover").status(1);
+    lost.stderr_has("has lost its copy")
+        .stderr_has("netpipe fabric restore");
+    scene.kill(1);
+    let peer = "https://192.0.1.2:7473";
+    scene.does(
+        1,
+        &format!(
+            "kv snapshot restore {file} --name h1 --data-dir {} --initial-cluster h1={peer} \
+         --initial-advertise-peer-urls {peer}",
+            member.display()
+        ),
+    );
+    scene.start_agent(1);
+    scene
+        .guest(2, "acme", 6)
+        .reaches(&scene.guest(1, "acme", 5));
+    scene.settles(2, "h1");
+    assert_eq!(set_aside(&scene, 1), 0);
+}
