@@ -289,12 +289,13 @@ impl Command {
         })
     }
 
-    /// NAT has the host's links with an address forward, and shares those switches with direct routes.
+    /// NAT has the host's links with an address forward, and shares those switches with direct routes. It also
+    /// keeps containers out of tunnels.
     fn concerns_nat(&self) -> bool {
-        use Command::{Apply, Bridge, Compose, DirectRoute, Tunnel};
+        use Command::{Apply, Bridge, Compose, DirectRoute, Gc, Tunnel};
         let changes_links = matches!(
             self,
-            Apply(_) | Bridge(_) | Compose(_) | DirectRoute(_) | Tunnel(_)
+            Apply(_) | Bridge(_) | Compose(_) | DirectRoute(_) | Gc(_) | Tunnel(_)
         );
         changes_links && !self.purpose().is_read_only()
     }

@@ -13,7 +13,7 @@ use crate::ops::ipam::tenant;
 use crate::ops::{Context, Purpose};
 use crate::spec::{IfName, NetworkName, Publish, TenantName};
 
-/// List, show and remove tenants; `network add --tenant` makes one
+/// List, show, limit and remove tenants; `network add --tenant` makes one
 #[derive(Debug, Subcommand)]
 pub enum Tenant {
     /// List the tenants
@@ -22,6 +22,11 @@ pub enum Tenant {
     /// Show a tenant's router, networks, containers and ports
     #[command(visible_alias = "inspect")]
     Show(Name),
+    /// Change a tenant's limit on connections
+    ///
+    /// The limit counts the open connections from the tenant's containers to the outside, on each host. Connections
+    /// within the tenant and to its published ports do not count.
+    Set(Set),
     /// Remove a tenant with its networks and its router, if no container is on them
     #[command(visible_alias = "rm")]
     Del(Name),
@@ -33,6 +38,28 @@ pub struct Name {
     tenant: TenantName,
 }
 
+#[derive(Debug, Args)]
+pub struct Set {
+    /// The tenant
+    tenant: TenantName,
+    /// The most connections, or `default`: 16384, or a quarter of the host's conntrack table if that is less
+    #[arg(long, value_name = "N", value_parser = limit)]
+    max_connections: Limit,
+}
+
+/// None for the default.
+#[derive(Debug, Clone, Copy)]
+struct Limit(Option<u32>);
+
+fn limit(text: &str) -> Result<Limit, String> {
+    const MOST: u32 = 4_000_000;
+    match text.parse() {
+        Ok(most @ 1..=MOST) => Ok(Limit(Some(most))),
+        _ if text == "default" => Ok(Limit(None)),
+        _ => Err(format!("give a number from 1 to {MOST}, or `default`")),
+    }
+}
+
 view! {
     View of tenant: tenant::Tenant {
         name: &'a TenantName = &tenant.name,
@@ -40,6 +67,7 @@ view! {
         router: &'a str = &tenant.router,
         state: &'static str = if tenant.is_up { "up" } else if tenant.is_needed { "missing" } else { "idle" },
         uplink: Option<&'a IfName> = tenant.uplink.as_ref(),
+        max_connections: u32 = tenant.max_connections,
         networks: Vec<network::View<'a>> = tenant.networks.iter().map(network::View::from).collect(),
         attachments: Vec<AttachmentView<'a>> = tenant.attachments.iter().map(AttachmentView::from).collect(),
         ports: Vec<&'a Publish> = tenant.attachments.iter().flat_map(|one| &one.publish).collect(),
@@ -66,13 +94,24 @@ fn row(view: &View<'_>) -> Vec<String> {
 
 impl Run for Tenant {
     fn purpose(&self) -> Purpose {
-        Purpose::read_if(!matches!(self, Self::Del(_)))
+        Purpose::read_if(!matches!(self, Self::Set(_) | Self::Del(_)))
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         match self {
             Self::List => out.list(HEAD, tenant::list(ctx)?.iter().map(View::from), row),
             Self::Show(Name { tenant }) => show(&tenant::find(ctx, &tenant)?, out),
+            Self::Set(Set {
+                tenant,
+                max_connections: Limit(most),
+            }) => {
+                tenant::set_limit(ctx, &tenant, most)?;
+                let most = tenant::find(ctx, &tenant)?.max_connections;
+                out.both(
+                    &json!({ "name": tenant, "max_connections": most }),
+                    &format!("set: tenant {tenant}, at most {most} connections"),
+                );
+            }
             Self::Del(Name { tenant }) => {
                 stray::refuse_in(ctx, |_, spec| spec.tenant.as_ref() == Some(&tenant))?;
                 let networks: Vec<NetworkName> = tenant::del(ctx, &tenant)?;

@@ -16,7 +16,7 @@ use crate::resolve::router::OpenRouter;
 use crate::router::{Forward, Item, names};
 use crate::spec::{IfName, birth_group};
 use crate::sys::conntrack::{self, Flow};
-use crate::sys::firewall::{self, Element, Transport, lasting};
+use crate::sys::firewall::{self, Element, Layer, Transport, lasting};
 use crate::sys::link::{self, NewVeth};
 use crate::sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use crate::sys::netns::Netns;
@@ -115,7 +115,12 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
             before,
             translated,
         } => {
-            lasting::write(table).map_err(|error| no_table(table.name, error))?;
+            match lasting::write(table) {
+                Err(_) if table.layer != Layer::Inet && !lasting::has_layer(table.layer) => {
+                    return Ok(false);
+                }
+                done => done.map_err(|error| no_table(table.name, error))?,
+            }
             let gone = before.difference(&table.elements);
             forget(netlink, gone, &table.elements, translated)?;
         }

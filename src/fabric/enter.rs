@@ -154,6 +154,7 @@ impl<'o> Host<'o> {
             leaving: false,
             member_fails: false,
             subnets: underlay::subnets()?,
+            addresses: underlay::own_addresses()?,
         };
         let (version, number, key, manager, member) =
             (VERSION, own.number + 1, private, false, None);

@@ -19,6 +19,9 @@ use netpipe_store::Cache;
 /// The maximum number of subnets that a host publishes.
 const MAX_SUBNETS: usize = 16;
 
+/// The same for its addresses.
+const MAX_ADDRESSES: usize = 256;
+
 /// The lowest path MTU that is probed. IPv6 needs 1,280 bytes, and few IPv4 paths have less.
 const MIN_MTU: u32 = 1000;
 
@@ -76,6 +79,11 @@ fn addresses() -> Result<Vec<IpNetwork>> {
         is_usable(address.ip.ip()) && engines.iter().all(|link| link.index != address.link)
     });
     Ok(all.map(|address| address.ip).collect())
+}
+
+pub fn own_addresses() -> Result<Vec<IpAddr>> {
+    let all: std::collections::BTreeSet<_> = addresses()?.iter().map(IpNetwork::ip).collect();
+    Ok(all.into_iter().take(MAX_ADDRESSES).collect())
 }
 
 pub fn subnets() -> Result<Vec<IpNetwork>> {
@@ -183,8 +191,9 @@ impl Publisher {
         (own, member_fails): (&Membership, bool),
         stored: &VtepRecord,
     ) -> Result<()> {
-        let subnets = subnets()?;
+        let (subnets, addresses) = (subnets()?, own_addresses()?);
         let change = |vtep: &mut VtepRecord| {
+            vtep.addresses.clone_from(&addresses);
             (vtep.address, vtep.mtu, vtep.subnets) = (own.address, own.mtu, subnets.clone());
             (vtep.behind_nat, vtep.member_fails) = (own.behind_nat, member_fails);
         };

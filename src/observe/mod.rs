@@ -1,5 +1,6 @@
 //! Read-only views of the host: lists, statistics, metrics, traces, graphs and diagnoses.
 
+mod connections;
 pub mod doctor;
 pub mod fabric;
 pub mod graph;

@@ -128,7 +128,7 @@ impl RouterStep {
             Self::Del(item) => item_command(item, false),
             Self::WholeChecksums(port) => format!("ethtool -K {port} tx off"),
             Self::WriteTable { table, .. } => {
-                format!("# write the nftables table inet {}", table.name)
+                format!("# write the nftables table {} {}", table.layer, table.name)
             }
             Self::DelTable(name, _) => format!("nft delete table inet {name}"),
             Self::EditTable(name, edit) => format!(

@@ -71,13 +71,18 @@ impl Object for Part {
                 let name = ctx.store_id().map(names::hub).into_iter();
                 let file = name.map(|name| Topic::File(Path::new(NETNS_DIR).join(name)));
                 file.chain(cookie.map(Topic::Namespace))
-                    .chain([Topic::Firewall])
+                    .chain([Topic::Firewall, Topic::Routing])
                     .collect()
             }
             Self::Nat => {
                 let nat = lookup::networks(ctx).unwrap_or_default().nat();
                 let bridges = Topic::links(nat.gateways.iter().map(|(_, bridge, _)| bridge));
-                [bridges, vec![Topic::Firewall, Topic::Routing]].concat()
+                let mut all = [bridges, vec![Topic::Firewall, Topic::Routing]].concat();
+                // Its tunnels have no records.
+                if ctx.has_switch() {
+                    all.extend(Topic::switch(ctx.ovs_db()));
+                }
+                all
             }
             Self::Router(tenant) => router_topics(ctx, tenant, cookie),
         }

@@ -84,6 +84,9 @@ pub struct VtepRecord {
     pub member_fails: bool,
     /// The subnets of its interfaces, which no network is given unasked.
     pub subnets: Vec<IpNetwork>,
+    /// The addresses of its interfaces, at which tenants reach only published ports.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub addresses: Vec<IpAddr>,
 }
 
 /// A token. Its key has the digest of the secret.

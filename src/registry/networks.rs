@@ -244,13 +244,27 @@ impl Registry<'_> {
         (record, numbers): (&NetworkRecord, Option<&Numbers>),
         since: Revision,
     ) -> Result<bool> {
-        let all = keys::networks();
-        let same = Compare::new(all.clone(), CompareOp::Less, CompareTarget::Mod(since + 1));
-        let txn = Txn::when([same.over(netpipe_store::prefix_end(&all))]);
         let mut ops = vec![Op::put(keys::network(name), encode(record)?)];
         if let Some(numbers) = numbers {
             ops.push(Op::put(keys::numbers(), encode(numbers)?));
         }
+        self.unless_networks_changed(ops, since)
+    }
+
+    /// The same for several networks that exist, all or none.
+    pub fn put_networks(
+        &self,
+        all: &[(NetworkName, NetworkRecord)],
+        since: Revision,
+    ) -> Result<bool> {
+        let put = |(name, record): &(_, _)| Ok(Op::put(keys::network(name), encode(record)?));
+        self.unless_networks_changed(all.iter().map(put).collect::<Result<_>>()?, since)
+    }
+
+    fn unless_networks_changed(&self, ops: Vec<Op>, since: Revision) -> Result<bool> {
+        let all = keys::networks();
+        let same = Compare::new(all.clone(), CompareOp::Less, CompareTarget::Mod(since + 1));
+        let txn = Txn::when([same.over(netpipe_store::prefix_end(&all))]);
         self.run(&txn.then(ops), Disk::Now)
     }
 

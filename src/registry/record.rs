@@ -168,6 +168,10 @@ pub struct NetworkRecord {
     /// Its number among the tenant's networks of layer 2, which gives it its VNI in a fabric.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub segment: Option<u8>,
+    /// Its tenant's limit on connections to the outside, unless that is the default. All networks of a tenant
+    /// have the same.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub max_connections: Option<u32>,
     /// The networks of engines for which it was added; none if somebody registered it.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub users: Vec<String>,

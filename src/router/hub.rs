@@ -8,10 +8,9 @@ use std::net::SocketAddr;
 
 use super::overlay::TTL;
 use super::tenant::route;
-use super::{Item, Overlay, Tunnel, names, rules};
+use super::{Item, Overlay, Tunnel, names};
 use crate::registry::fabric::Hosts;
 use crate::spec::{Encap, IfName, StoreId, Transport, TunnelKind};
-use crate::sys::firewall::LastingTable;
 use crate::sys::wireguard::Peer;
 
 /// The seconds between the packets by which a host behind NAT keeps its NAT mapping open.
@@ -25,8 +24,6 @@ pub struct Hub {
     pub items: BTreeSet<Item>,
     /// The peers of the WireGuard link.
     pub peers: BTreeSet<Peer>,
-    /// The host's rules, unless the transport proves its senders itself.
-    pub table: Option<LastingTable>,
 }
 
 impl Overlay {
@@ -43,7 +40,6 @@ impl Overlay {
                 Item::global("ipv6/conf/default/disable_ipv6", "1"),
             ]),
             peers: BTreeSet::new(),
-            table: rules::transport_table(self, hosts, store),
         };
         if self.transport != Transport::Vxlan {
             let own = names::carried(self.number).into();

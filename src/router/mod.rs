@@ -5,21 +5,27 @@
 pub mod choose;
 mod hub;
 mod item;
+pub mod limit;
 pub mod names;
 mod nat;
+mod neighbours;
 mod overlay;
 mod ports;
 pub mod renumber;
 mod rules;
 mod tenant;
+mod transport;
+pub mod tunnels;
 
 pub use hub::Hub;
 pub use item::Item;
 pub use nat::Nat;
+pub use neighbours::NEIGHBOURS_TABLE;
 pub use overlay::{Mesh, Overlay, Tunnel, place};
 pub use ports::{Forward, Forwards, PortMap, has_elements, transport};
-pub use rules::{NAT_TABLE, ROUTER_TABLE, TRANSPORT_TABLE, table_owner};
+pub use rules::{NAT_TABLE, Opened, ROUTER_TABLE, TRANSPORT_TABLE, is_of_engine, table_owner};
 pub use tenant::{Leg, Pair, Router, port_items};
+pub use transport::{Surroundings, is_for_containers};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -42,6 +48,10 @@ pub struct Networks {
     pub segments: BTreeMap<NetworkName, u8>,
     /// None if the host is joined to no others.
     pub overlay: Option<Overlay>,
+    /// The limits on connections that tenants have been given.
+    pub limits: BTreeMap<TenantName, u32>,
+    /// The size of the host's table of tracked connections, if it has one.
+    pub table_size: Option<u32>,
 }
 
 impl Networks {
@@ -58,6 +68,8 @@ impl Networks {
             served
                 .segments
                 .extend(segment.map(|number| (name.clone(), number)));
+            let limit = record.max_connections.filter(|most| *most > 0);
+            served.limits.extend(record.spec.tenant.clone().zip(limit));
             let NetworkRecord { spec, router, .. } = record;
             match (&spec.tenant, router) {
                 (Some(tenant), Some(number @ 1..=names::MOST_TENANTS)) => {

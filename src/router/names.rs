@@ -37,6 +37,13 @@ pub const GRE_KEY: u32 = 0x6e70_6661;
 /// made again needs no announcement.
 pub const PORT_MAC: Mac = Mac([0x02, 0x6e, 0x70, 0xff, 0xff, 0xff]);
 
+/// The MAC by which a container of a routed network knows its neighbours. A link takes a multicast address without
+/// any setting, and Linux accepts one in an answer of ARP.
+pub const NEIGHBOUR_MAC: Mac = Mac([0x03, 0x6e, 0x70, 0xff, 0xff, 0xff]);
+
+/// The links of a router to other hosts, as a pattern of rules.
+pub const TUNNELS: &str = "npx*";
+
 const V4: Ipv4Addr = Ipv4Addr::new(169, 254, 64, 0);
 const V6: Ipv6Addr = Ipv6Addr::new(0xfd6e, 0x6574, 0x7069, 0x7065, 0, 0, 0, 0);
 

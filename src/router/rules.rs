@@ -9,25 +9,26 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-use super::names::{self, UPLINK, UPLINKS, prefixed};
+use super::names::{UPLINK, UPLINKS, prefixed};
 use super::ports::PortMap;
-use super::{Nat, Overlay};
-use crate::registry::fabric::Hosts;
-use crate::spec::{IfName, MARK, StoreId, Transport};
+use super::{Nat, Overlay, limit, tunnels};
+use crate::spec::{IfName, MARK, StoreId};
 use crate::sys::firewall::End::{self, Destination, Source};
 use crate::sys::firewall::Term::{self, Accept, Drop, Masquerade, Translated, Within};
-use crate::sys::firewall::{
-    self, At, Element, Family, Field, LastingChain, LastingRule, LastingTable, Set, Value,
-};
+use crate::sys::firewall::{At, Family, LastingChain, LastingRule, LastingTable, Layer};
 
 pub const NAT_TABLE: &str = "netpipe-nat";
 pub const ROUTER_TABLE: &str = "netpipe-router";
 pub const TRANSPORT_TABLE: &str = "netpipe-fabric";
 
 /// The priorities that nft calls `raw`, `filter` and `srcnat`.
-const RAW: i32 = -300;
-const FILTER: i32 = 0;
+pub(super) const RAW: i32 = -300;
+pub(super) const FILTER: i32 = 0;
 const SRCNAT: i32 = 100;
+
+/// Behind all translations of the source. In `postrouting`, only a routed packet has a link by which it came, so a
+/// rule for that link leaves alone the frames that br_netfilter shows to `forward`.
+pub(super) const LEAVING: i32 = 200;
 
 /// Behind the agent's port 53, and before the engines' translations at -100: an engine does not know
 /// netpipe's ports, so it may publish one of them again.
@@ -39,22 +40,43 @@ const NEIGHBOURS: [u8; 2] = [135, 136];
 /// The bridges of engines. Older releases of these protect their containers by FORWARD's policy alone.
 const ENGINES: [&str; 2] = ["docker*", "podman*"];
 
-fn link(end: End, name: &str) -> Term {
+pub fn is_of_engine(link: &IfName) -> bool {
+    let mut stems = ENGINES.iter().map(|all| all.trim_end_matches('*'));
+    stems.any(|stem| link.as_str().starts_with(stem))
+}
+
+pub(super) fn link(end: End, name: &str) -> Term {
     Term::Link(end, name.to_owned())
 }
 
-fn other(end: End, name: &str) -> Term {
+pub(super) fn other(end: End, name: &str) -> Term {
     Term::NotLink(end, name.to_owned())
 }
 
 /// A rule as its comment and its terms.
 macro_rules! rule {
     ($why:expr => $($term:expr),+) => {
-        LastingRule { why: $why, terms: vec![$($term),+] }
+        $crate::sys::firewall::LastingRule { why: $why, terms: vec![$($term),+] }
     };
 }
+pub(super) use rule;
 
-fn chain(name: &'static str, at: At, priority: i32, rules: Vec<LastingRule>) -> LastingChain {
+/// A chain that is jumped to.
+pub(super) fn branch(name: &'static str, rules: Vec<LastingRule>) -> LastingChain {
+    LastingChain {
+        name,
+        hook: None,
+        is_nat: false,
+        rules,
+    }
+}
+
+pub(super) fn chain(
+    name: &'static str,
+    at: At,
+    priority: i32,
+    rules: Vec<LastingRule>,
+) -> LastingChain {
     LastingChain {
         name,
         hook: Some((at, priority)),
@@ -68,13 +90,14 @@ pub fn table_owner(store: StoreId) -> String {
     format!("{MARK}{store}")
 }
 
-/// A table with the maps of published ports.
-fn table(name: &'static str, store: StoreId, chains: Vec<LastingChain>) -> LastingTable {
+/// A table without sets.
+pub(super) fn table(name: &'static str, store: StoreId, chains: Vec<LastingChain>) -> LastingTable {
     LastingTable {
+        layer: Layer::Inet,
         name,
         owner: table_owner(store),
         chains,
-        sets: PortMap::sets(),
+        sets: Vec::new(),
         elements: BTreeSet::new(),
     }
 }
@@ -102,19 +125,26 @@ fn closed(links: &str, why: &'static str) -> Vec<LastingRule> {
 
 /// All packets between a tenant's routed containers, and between its networks, pass `forward` in both
 /// directions. So rules between containers need only be appended there.
-pub(super) fn router_table(store: StoreId, internal: &[IpNetwork]) -> LastingTable {
+pub(super) fn router_table(
+    store: StoreId,
+    internal: &[IpNetwork],
+    overlay: Option<&Overlay>,
+    max_connections: u32,
+) -> LastingTable {
     let (from, to) = (|| link(Source, UPLINK), || link(Destination, UPLINK));
-    let source = rule!("nobody sends as another" => other(Source, "lo"), Term::WrongWay, Drop);
+    let mut source = Vec::from_iter(overlay.and_then(Overlay::unchecked));
+    source.push(rule!("nobody sends as another" => other(Source, "lo"), Term::WrongWay, Drop));
     let ports = Family::ALL.map(|family| {
         let by_address = false;
         rule!("published ports" => from(), PortMap { family, by_address }.dnat())
     });
-    let mut forward = vec![
+    let mut forward = Vec::from_iter(overlay.and_then(Overlay::sent_by_tenant));
+    forward.extend([
         rule!("answers" => Term::Established, Accept),
         rule!("no connection" => Term::Invalid, Drop),
         rule!("published ports" => from(), Translated, Accept),
         rule!("no way in" => from(), Drop),
-    ];
+    ]);
     // Amazon's metadata service has an address for IPv6 that is not link-local.
     let metadata = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
     let metadata = prefixed(metadata.into(), 128);
@@ -124,78 +154,45 @@ pub(super) fn router_table(store: StoreId, internal: &[IpNetwork]) -> LastingTab
     for subnet in internal {
         forward.push(rule!("internal network" => to(), Within(Source, *subnet), Drop));
     }
-    let translate = vec![rule!("way out" => to(), Masquerade)];
+    // A chain of NAT sees only the first packet of each connection.
+    let (limit, groups) = limit::chain(max_connections);
+    let translate = vec![
+        rule!("new connections" => to(), Term::Jump(limit.name)),
+        rule!("way out" => to(), Masquerade),
+    ];
     let chains = vec![
-        chain("source", At::Prerouting, RAW, vec![source]),
+        chain("source", At::Prerouting, RAW, source),
         chain("publish", At::Prerouting, DSTNAT, ports.into()),
         chain("input", At::Input, FILTER, closed(UPLINK, "no way in")),
         chain("forward", At::Forward, FILTER, forward),
         chain("translate", At::Postrouting, SRCNAT, translate),
+        limit,
     ];
-    table(ROUTER_TABLE, store, chains)
+    LastingTable {
+        sets: [PortMap::sets(), vec![groups]].concat(),
+        ..table(ROUTER_TABLE, store, chains)
+    }
 }
 
-/// Lets only the hosts of a fabric send its packets. The rules know them by their VNI or key, so other
-/// tunnels on the same port are left alone.
-pub(super) fn transport_table(
-    own: &Overlay,
-    hosts: &Hosts,
-    store: StoreId,
-) -> Option<LastingTable> {
-    let packets = match own.transport {
-        Transport::Wireguard => return None,
-        Transport::Vxlan => [
-            Term::Port(firewall::Transport::Udp, Destination, own.port?),
-            Term::Bits(12, vec![0xf0], vec![names::VNI_START]),
-        ],
-        Transport::Gre => [
-            Term::Protocol(libc::IPPROTO_GRE as u8),
-            Term::Bits(4, vec![0xff; 4], names::GRE_KEY.to_be_bytes().into()),
-        ],
-    };
-    let transport_rule = |why, more: &[Term]| LastingRule {
-        why,
-        terms: [&packets, more].concat(),
-    };
-    let family = Family::of(own.local);
-    let key = Field::Address(family, Source);
-    let set = Set::new(Set::name_for("hosts", family), &[key.key_type()], &[]);
-    let is_host = Term::In(set.name.clone(), vec![key]);
-    let untracked = || transport_rule("each direction has other ports", &[Term::NoTrack]);
-    let forged = transport_rule("no container sends as a host", &[Term::WrongWay, Drop]);
-    let input = vec![
-        // A term of connection tracking has the kernel join fragments before any rule, so that none hides the VNI.
-        transport_rule("needs whole packets", &[Term::Invalid, Drop]),
-        transport_rule("hosts of the fabric", &[is_host, Accept]),
-        transport_rule("strangers", &[Drop]),
-    ];
-    // NAT would give them this host's address.
-    let forward = vec![transport_rule("no container sends as a host", &[Drop])];
-    let chains = vec![
-        chain("source", At::Prerouting, RAW, vec![forged, untracked()]),
-        chain("own", At::Output, RAW, vec![untracked()]),
-        chain("input", At::Input, FILTER, input),
-        chain("forward", At::Forward, FILTER, forward),
-    ];
-    let addresses = own.peers(hosts).map(|(_, vtep)| vtep.address);
-    let addresses = addresses.filter(|ip| ip.is_ipv6() == own.local.is_ipv6());
-    let element = |ip| Element::new(&set.name, &[Value::Address(ip)], &[]);
-    Some(LastingTable {
-        elements: addresses.map(element).collect(),
-        sets: vec![set],
-        ..table(TRANSPORT_TABLE, store, chains)
-    })
+/// What the host forwards only because NAT needs it.
+#[derive(Debug, Default)]
+pub struct Opened {
+    pub links: BTreeSet<(IfName, Family)>,
+    /// Set if IPv6 was turned on for all links at once, with those that may forward for direct routes.
+    pub all_ipv6_but: Option<BTreeSet<IfName>>,
 }
 
 impl Nat {
-    /// `opened` are the links that forward a family only because NAT needs it.
-    pub fn table(&self, store: StoreId, opened: &BTreeSet<(IfName, Family)>) -> LastingTable {
+    pub fn table(&self, store: StoreId, opened: &Opened) -> LastingTable {
         let [_, local] = link_local();
         // Translated, a neighbour's packet for 127.0.0.1 would no longer be a martian.
         let publish = published(&[loopback(), local]);
         // The kernel cannot send from ::1 to another link. Refused at once, a client tries 127.0.0.1.
         let publish_own = published(&[prefixed(Ipv6Addr::LOCALHOST.into(), 128), local]);
         let input = closed(UPLINKS, "the host's own services");
+        let guard = tunnels::chain();
+        let guarded = |name| rule!("tunnels" => link(Source, name), Term::Jump(guard.name));
+        let leaving = self.links().into_iter().map(guarded).collect();
         let chains = vec![
             chain("source", At::Prerouting, RAW, self.raw()),
             chain("publish", At::Prerouting, DSTNAT, publish),
@@ -203,8 +200,13 @@ impl Nat {
             chain("input", At::Input, FILTER, input),
             chain("forward", At::Forward, FILTER, self.forward(opened)),
             chain("translate", At::Postrouting, SRCNAT, self.translate()),
+            chain("leaving", At::Postrouting, LEAVING, leaving),
+            guard,
         ];
-        table(NAT_TABLE, store, chains)
+        LastingTable {
+            sets: [PortMap::sets(), tunnels::sets()].concat(),
+            ..table(NAT_TABLE, store, chains)
+        }
     }
 
     /// The uplinks, and the bridges with a gateway.
@@ -234,7 +236,7 @@ impl Nat {
         rules
     }
 
-    fn forward(&self, opened: &BTreeSet<(IfName, Family)>) -> Vec<LastingRule> {
+    fn forward(&self, opened: &Opened) -> Vec<LastingRule> {
         let mut rules = vec![
             rule!("answers" => Term::Established, Accept),
             rule!("published ports" => Translated, Accept),
@@ -261,10 +263,21 @@ impl Nat {
                 rules.push(rule!("an engine's network" => from(), link(Destination, engine), Drop));
             }
         }
-        for (name, family) in opened {
+        for (name, family) in &opened.links {
             let from = link(Source, name.as_str());
             let away = other(Destination, name.as_str());
             rules.push(rule!("the host is no router" => Term::IsFamily(*family), from, away, Drop));
+        }
+        if let Some(routes) = &opened.all_ipv6_but {
+            let ipv6 = || Term::IsFamily(Family::V6);
+            let routes = routes.iter().map(IfName::as_str);
+            for name in self.links().into_iter().chain(ENGINES).chain(routes) {
+                rules.push(rule!("containers" => ipv6(), link(Source, name), Accept));
+            }
+            // br_netfilter shows them here. The bridges with an address have their rules above.
+            let [from, to] = [Source, Destination].map(|end| Term::LinkKind(end, "bridge"));
+            rules.push(rule!("bridged frames" => ipv6(), from, to, Accept));
+            rules.push(rule!("the host is no router" => ipv6(), Drop));
         }
         rules
     }

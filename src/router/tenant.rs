@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-use super::{Item, Mesh, Networks, Tunnel, gateways, names, rules};
+use super::{Item, Mesh, Networks, Tunnel, gateways, names, neighbours, rules};
 use crate::spec::{IfName, Mac, NetworkName, NetworkSpec, StoreId, TenantName, VlanId};
 use crate::sys::firewall::LastingTable;
 use crate::sys::static_route::StaticRoute;
@@ -59,6 +59,8 @@ pub struct Router {
     /// The subnets with outbound access.
     pub translated: Vec<IpNetwork>,
     pub table: LastingTable,
+    /// Its other tables, which have no elements.
+    pub guards: Vec<LastingTable>,
 }
 
 impl Networks {
@@ -121,9 +123,11 @@ impl Networks {
         if let Some(pair) = &uplink {
             outbound_access(pair, number, &translated, (&mut inside, &mut outside));
         }
+        let (overlay, most) = (self.overlay.as_ref(), self.max_connections(tenant));
         Some(Router {
             netns: names::netns(tenant, store),
-            table: rules::router_table(store, &internal),
+            table: rules::router_table(store, &internal, overlay, most),
+            guards: self.guards(tenant, store),
             mark,
             uplink,
             legs,
@@ -132,6 +136,17 @@ impl Networks {
             outside,
             translated,
         })
+    }
+
+    fn guards(&self, tenant: &TenantName, store: StoreId) -> Vec<LastingTable> {
+        let specs = self.networks_of(tenant).map(|(_, spec)| spec);
+        let routed = specs.filter(|spec| spec.is_routed() && !spec.layer2);
+        let mut all = Vec::from(neighbours::tables(store, routed));
+        let mut names = self.networks_of(tenant).map(|(name, _)| name);
+        let is_stretched = names.any(|name| self.segments.contains_key(name));
+        let overlay = self.overlay.as_ref().filter(|_| is_stretched);
+        all.extend(overlay.and_then(|overlay| overlay.bridge_table(store)));
+        all
     }
 
     /// What leads from a tenant's router to the other hosts and their containers.

@@ -10,10 +10,12 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use super::firewall::Transport;
 use super::netlink::attribute::{self, Attributes, Writer, octets};
 use super::netlink::{KernelResult, NetlinkSocket, Request, absent_is_false};
+use super::sysctl;
 
 /// `IPCTNL_MSG_CT_GET` of `NFNL_SUBSYS_CTNETLINK`.
 const GET: u16 = 0x0101;
 const DELETE: u16 = 0x0102;
+const GET_STATS: u16 = 0x0105;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
@@ -24,6 +26,47 @@ const CTA_TUPLE_PROTO: u16 = 2;
 const CTA_PROTO_NUM: u16 = 1;
 const CTA_PROTO_SRC_PORT: u16 = 2;
 const IPS_SRC_NAT: u32 = 1 << 4;
+
+/// The setting for the size of the table. All network namespaces have the same.
+pub const SIZE: &str = "net/netfilter/nf_conntrack_max";
+
+/// How full the table of a network namespace is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Usage {
+    pub entries: u32,
+    /// 0 for no limit.
+    pub size: u32,
+}
+
+impl Usage {
+    /// Whether new connections are being dropped, or are about to be.
+    pub fn is_full(self) -> bool {
+        self.size > 0 && self.entries >= self.size - self.size / 10
+    }
+}
+
+fn number(key: &str) -> Option<u32> {
+    sysctl::get(key)?.parse().ok()
+}
+
+/// That of this thread's namespace. None while the kernel tracks nothing.
+pub fn usage() -> Option<Usage> {
+    Some(Usage {
+        entries: number("net/netfilter/nf_conntrack_count")?,
+        size: number(SIZE)?,
+    })
+}
+
+/// The size of the table, if it has a limit. The kernel chooses it when it loads the module, which any request
+/// has it do.
+pub fn size() -> Option<u32> {
+    let loaded = || {
+        let mut socket = NetlinkSocket::open_on(NETLINK_NETFILTER).ok()?;
+        let _ = socket.ask(Request::new(GET_STATS, NLM_F_ACK, &[0; 4]), |_| None::<()>);
+        number(SIZE)
+    };
+    number(SIZE).or_else(loaded).filter(|size| *size > 0)
+}
 
 /// A tracked connection.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -62,6 +62,7 @@ fn table() -> LastingTable {
     ];
     let to_ports = vec![vec![Term::ToLocal, Jump("published")]];
     LastingTable {
+        layer: netpipe::sys::firewall::Layer::Inet,
         sets: PortMap::sets(),
         elements: some_forwards().iter().map(Forward::element).collect(),
         name: NAME,
@@ -225,6 +226,7 @@ fn table_of_sets() -> LastingTable {
         )],
     ];
     LastingTable {
+        layer: netpipe::sys::firewall::Layer::Inet,
         name: NAME,
         owner: "netpipe:store".into(),
         chains: vec![

@@ -131,6 +131,29 @@ pub fn tenants() -> Check {
     }
 }
 
+/// The parts of nftables that the kernel refuses, and without which tenants are guarded less well.
+#[expect(clippy::disallowed_methods, reason = "in a scratch namespace")]
+pub fn guards() -> Vec<Check> {
+    // A probe would load it.
+    let is_loadable = |part: Part| module::loadable_by_name(part.module().0);
+    let refused = |(part, loss): (Part, &str)| {
+        let error = (!is_loadable(part)).then(|| part.attempt().err())??;
+        let detail = format!("{loss}: the kernel refuses a rule: {error}");
+        let fix = match error.errno {
+            libc::EPERM => "run netpipe outside a user namespace".to_owned(),
+            _ => format!("use a kernel built with {}", part.module().1),
+        };
+        Some(Check::new("guards", Status::Warn, detail).fix(fix))
+    };
+    let all = || {
+        let has_tables = !is_loadable(Part::Tables) && Part::Tables.attempt().is_ok();
+        let parts = Part::OPTIONAL.into_iter().filter(|_| has_tables);
+        parts.filter_map(refused).collect()
+    };
+    let scratch = netns::create().and_then(|fd| Netns::from_fd(fd, "the scratch namespace"));
+    scratch.and_then(|it| it.run(all)).unwrap_or_default()
+}
+
 fn refused_part(part: Part, error: &KernelError) -> Check {
     let (module, option) = part.module();
     let detail =

@@ -1,6 +1,7 @@
 //! Checks everything on which netpipe depends, and suggests fixes. It tests the kernel instead of
 //! guessing, and changes nothing on the host.
 
+mod connections;
 mod firewall;
 mod host;
 mod kinds;
@@ -72,6 +73,7 @@ pub fn examine(given: &HostOptions, root: &Path, interrupt: Interrupt) -> Result
     let mut all = host::capabilities();
     all.extend(kinds::examine());
     all.push(kinds::tenants());
+    all.extend(kinds::guards());
     all.extend(host::namespaces());
     all.extend(settings::examine(ctx, given, &file, &places));
     all.extend(store::examine(ctx));
@@ -87,6 +89,7 @@ pub fn examine(given: &HostOptions, root: &Path, interrupt: Interrupt) -> Result
     all.extend(firewall::examine(ctx, has_store));
     all.extend(host::settings());
     all.extend(host::neighbours());
+    all.extend(connections::examine(ctx, has_store));
     Ok(all)
 }
 

@@ -3,13 +3,14 @@
 use std::collections::{BTreeSet, HashMap};
 
 use crate::error::Result;
+use crate::observe::connections::Counts;
 use crate::observe::list::Listed;
 use crate::observe::served::Served;
 use crate::observe::stats::{Interface, Stats, Traffic};
 use crate::ops::Context;
-use crate::ops::router::lookup::{needs_router, open_router};
+use crate::ops::router::lookup::{self, needs_router, open_router};
 use crate::spec::{Target, TenantName};
-use crate::sys::firewall;
+use crate::sys::conntrack;
 use netpipe_store::prometheus::{Kind, Labels, Text};
 
 struct Tenant<'a> {
@@ -19,7 +20,8 @@ struct Tenant<'a> {
     has_router: Option<bool>,
     /// The host's end of the way out.
     uplink: Option<&'a Interface>,
-    dropped: Option<u64>,
+    counts: Option<Counts>,
+    max_connections: u32,
 }
 
 /// Writes nothing on a host without tenants and ports.
@@ -49,7 +51,10 @@ pub(super) fn write(
     );
     let name = "netpipe_tenant_dropped_packets_total";
     let help = "Packets that the rules in a tenant's router have dropped.";
-    text.each((Kind::Counter, name, help), &all, |one| one.dropped);
+    text.each((Kind::Counter, name, help), &all, |one| {
+        Some(one.counts.as_ref()?.dropped)
+    });
+    connections(&all, text);
     type Way = fn(&Interface) -> Traffic;
     // The host's end receives what the tenant sends.
     let ways: [(_, _, Way); 2] = [
@@ -69,12 +74,38 @@ pub(super) fn write(
     Ok(())
 }
 
+fn connections(all: &[(Labels, Tenant<'_>)], text: &mut Text) {
+    let name = "netpipe_tenant_tracked_connections";
+    let help =
+        "Connections that a tenant's router tracks, also closed ones and those within the tenant.";
+    text.each((Kind::Gauge, name, help), all, |one| {
+        Some(one.counts.as_ref()?.usage?.entries)
+    });
+    let name = "netpipe_tenant_max_connections";
+    let help = "The limit on a tenant's open connections from this host to the outside.";
+    text.each((Kind::Gauge, name, help), all, |one| {
+        Some(one.max_connections)
+    });
+    let name = "netpipe_tenant_refused_connections_total";
+    let help = "Attempts to connect that this limit has dropped.";
+    text.each((Kind::Counter, name, help), all, |one| {
+        Some(one.counts.as_ref()?.refused)
+    });
+    if let Some(usage) = conntrack::usage() {
+        let (none, help) = (Labels::of(&[]), "Connections that the host tracks.");
+        text.gauge("netpipe_conntrack_entries", help, &none, usage.entries);
+        let help =
+            "The size of the host's conntrack table; when it is full, new connections are dropped.";
+        text.gauge("netpipe_conntrack_entries_limit", help, &none, usage.size);
+    }
+}
+
 fn read<'a>(
     ctx: &Context,
     stats: &'a Stats,
     attachments: &[(Labels, &Listed)],
 ) -> Result<Vec<(Labels, Tenant<'a>)>> {
-    let served = Served::read(ctx)?;
+    let (served, limits) = (Served::read(ctx)?, lookup::networks(ctx)?);
     let mut targets: HashMap<&TenantName, BTreeSet<&Target>> = HashMap::new();
     for (_, Listed { record, .. }) in attachments {
         if let Some(tenant) = &record.tenant {
@@ -88,7 +119,6 @@ fn read<'a>(
         let router = open_router(ctx, name).ok().flatten();
         let is_due = router.is_some() || needs_router(ctx, name).unwrap_or(true);
         let has_router = is_due.then_some(router.is_some());
-        let rules = router.and_then(|router| router.run(firewall::stopping).ok()?.ok());
         let uplink = served.uplink(name).and_then(|uplink| {
             let mut all = stats.host.as_ref()?.interfaces.iter();
             all.find(|one| one.ifname == uplink.as_str())
@@ -98,7 +128,8 @@ fn read<'a>(
             containers: targets.get(name).map_or(0, BTreeSet::len),
             has_router,
             uplink,
-            dropped: rules.map(|rules| rules.iter().map(|rule| rule.packets).sum()),
+            counts: router.as_ref().and_then(Counts::of),
+            max_connections: limits.max_connections(name),
         };
         (Labels::of(&[("tenant", name.as_str())]), tenant)
     });

@@ -6,13 +6,13 @@ use std::path::Path;
 use super::end::{End, Leaving};
 use super::{Stop, Walk};
 use crate::error::Result;
-use crate::router::{NAT_TABLE, ROUTER_TABLE};
-use crate::sys::counters;
+use crate::observe::connections;
+use crate::router::{NAT_TABLE, NEIGHBOURS_TABLE, ROUTER_TABLE, TRANSPORT_TABLE};
 use crate::sys::firewall::{self, Stopping};
 use crate::sys::netlink::{KernelResult, NetlinkSocket};
 use crate::sys::netns::Netns;
 use crate::sys::reach::{self, Connection};
-use crate::sys::{neigh, neighbour, sysctl};
+use crate::sys::{conntrack, counters, neigh, neighbour, sysctl};
 
 /// Sends probes and explains why they do not arrive. `expected` is the stop that the configuration
 /// predicts.
@@ -69,6 +69,9 @@ pub(super) fn judge(
 /// Explains lost packets for which the configuration gives no reason.
 fn lost(walk: &Walk<'_>, leaving: &Leaving) -> Result<Stop> {
     let (from, to) = (walk.from, walk.address);
+    if let Some(stop) = full_table(walk).or_else(|| walk.another_host()) {
+        return Ok(stop);
+    }
     if let Some(stop) = walk.between_hosts()? {
         return Ok(stop);
     }
@@ -104,6 +107,18 @@ fn lost(walk: &Walk<'_>, leaving: &Leaving) -> Result<Stop> {
     let command = from.within(&format!("tcpdump -ni {} host {to}", leaving.link.name));
     let hint = format!("{command}, and the same on each interface above");
     Ok(Stop::new(last(walk), why, hint))
+}
+
+/// Detects a full table of tracked connections, in a router or on the host.
+fn full_table(walk: &Walk<'_>) -> Option<Stop> {
+    let router = walk.router.as_ref();
+    let router = router.and_then(|end| Some((&end.name, end.netns.run(conntrack::usage).ok()??)));
+    let host = conntrack::usage().map(|usage| (&walk.ctx.host, usage));
+    let (at, usage) = host
+        .into_iter()
+        .chain(router)
+        .find(|(_, it)| it.is_full())?;
+    Some(Stop::new(at, connections::full(usage), connections::enlarge(usage)).apart())
 }
 
 fn ignores_pings(walk: &Walk<'_>) -> Option<Stop> {
@@ -247,8 +262,22 @@ fn dropped(at: &str, rule: &Stopping, walk: &Walk<'_>) -> Stop {
     let is_guard =
         rule.table == "raw" && rule.chain == "PREROUTING" && walk.hops.iter().any(is_its);
     let is_isolation = is_guard || rule.chain.starts_with("DOCKER") && rule.chain != "DOCKER-USER";
-    let is_own = matches!(rule.table.as_str(), NAT_TABLE | ROUTER_TABLE);
+    let is_own = matches!(
+        rule.table.as_str(),
+        NAT_TABLE | ROUTER_TABLE | TRANSPORT_TABLE
+    );
+    let tenant = walk.wiring.tenant_towards(walk.from, walk.address);
+    let tenant = tenant.map_or("TENANT", |name| name.as_str());
     let (why, hint) = match is_isolation {
+        _ if connections::is_limit(rule) => (
+            format!("tenant `{tenant}` has reached its limit on connections to the outside"),
+            connections::raise_limit(tenant),
+        ),
+        _ if rule.table == NEIGHBOURS_TABLE => (
+            "their route leads through another container, which a routed network does not allow"
+                .to_owned(),
+            "for a container as the gateway, add the network with --layer2".to_owned(),
+        ),
         _ if is_own => (
             format!("netpipe lets no such packets pass: a rule of {chain} drops them"),
             "tenants and networks with NAT let others in only by published ports".to_owned(),
@@ -419,6 +448,11 @@ pub(super) fn listens(
     }
     if outcome == Connection::Silence
         && let Some(stop) = before.explains(walk, reach::ASKED, &|| connect().map(drop))?
+    {
+        return Ok(Some(stop));
+    }
+    if outcome == Connection::Silence
+        && let Some(stop) = full_table(walk).or_else(|| walk.another_host())
     {
         return Ok(Some(stop));
     }

@@ -8,7 +8,7 @@ use super::end::End;
 use super::wiring::Wiring;
 use super::{Stop, Walk};
 use crate::observe::served::Network;
-use crate::ops::router::{self, Part, lookup::open_router};
+use crate::ops::router::{self, Part, lookup::open_router, mesh};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{LinkKind, Protocol, TenantName};
 use crate::sys::link::Link;
@@ -129,6 +129,22 @@ impl Walk<'_> {
             }
         };
         Some(Stop::new(&from.name, why, self.way_in(holder, port)).apart())
+    }
+
+    /// Explains the silence of another host of the fabric towards a tenant. That host drops the packets, so no
+    /// counter here shows it.
+    pub(super) fn another_host(&self) -> Option<Stop> {
+        let (ctx, ip) = (self.ctx, self.address);
+        let tenant = self.wiring.tenant_towards(self.from, ip);
+        tenant.filter(|it| ctx.overlay().is_some() && self.wiring.served.with(it, ip).is_none())?;
+        let mut hosts = mesh::read(ctx, &[]).ok()?.mesh.hosts.0.into_iter();
+        let (name, _) = hosts.find(|(name, (_, vtep))| {
+            *name != ctx.host && (vtep.address == ip || vtep.addresses.contains(&ip))
+        })?;
+        let why = format!("{ip} is a host of the fabric, where tenants reach only published ports");
+        let hint =
+            format!("see the ports that are published there: netpipe tenant list, on {name}");
+        Some(Stop::new(name, why, hint).apart())
     }
 
     /// Explains packets that do not take the source's link into the destination's tenant.

@@ -42,6 +42,7 @@ pub(crate) fn add_for(
         spec: NetworkSpec::default(),
         router: None,
         segment: None,
+        max_connections: None,
         users: users.iter().map(ToString::to_string).collect(),
         kept_off: Vec::new(),
         topology: ctx.origin.topology().cloned(),

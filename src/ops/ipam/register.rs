@@ -15,7 +15,7 @@ use crate::spec::{NetworkName, NetworkRequest, NetworkSpec, TenantName};
 use crate::sys::capability::{self, Capability};
 
 /// The attempts while other processes change networks.
-const TRIES: usize = 64;
+pub(super) const TRIES: usize = 64;
 
 type Named = (NetworkName, NetworkRecord);
 
@@ -57,6 +57,10 @@ pub(super) fn put(
         let (router, numbers) = chosen.transpose()?.unzip();
         let record = NetworkRecord {
             segment: choose::segment(name, &spec, &all),
+            max_connections: all
+                .iter()
+                .filter(|(_, other)| other.spec.tenant == spec.tenant)
+                .find_map(|(_, other)| other.max_connections),
             spec,
             router,
             ..record.clone()
@@ -125,7 +129,7 @@ pub(super) fn delete(ctx: &Context, all: &[Named]) -> Result<()> {
 }
 
 /// Refuses a caller who could write a served network's record, but could neither apply it nor take it back.
-fn refuse_unprivileged() -> Result<()> {
+pub(super) fn refuse_unprivileged() -> Result<()> {
     if capability::effective()?.contains(&Capability::NetAdmin) {
         return Ok(());
     }

@@ -22,6 +22,8 @@ pub struct Tenant {
     pub is_needed: bool,
     /// The host's link to the router, if it has outbound access.
     pub uplink: Option<IfName>,
+    /// The limit on its connections from this host to the outside.
+    pub max_connections: u32,
     /// Those of this host.
     pub attachments: Vec<AttachmentRecord>,
 }
@@ -47,6 +49,7 @@ pub fn list(ctx: &Context) -> Result<Vec<Tenant>> {
             is_up: router::lookup::open_router(ctx, name)?.is_some(),
             is_needed: router::lookup::needs_router(ctx, name)?,
             uplink: has_way_out.then(|| names::uplink(*number)),
+            max_connections: served.max_connections(name),
             attachments: attachments.remove(&Some(name.clone())).unwrap_or_default(),
             networks,
         })
@@ -66,6 +69,41 @@ pub fn find(ctx: &Context, name: &TenantName) -> Result<Tenant> {
             None => missing.hint("see `netpipe tenant list`"),
         },
     )
+}
+
+/// Gives a tenant a limit on its connections, or the default.
+pub fn set_limit(ctx: &Context, name: &TenantName, most: Option<u32>) -> Result<()> {
+    find(ctx, name)?;
+    while_doing(&format!("cannot change tenant `{name}`"), || {
+        register::refuse_unprivileged()?;
+        let before = write_limit(ctx, name, most)?;
+        let part = router::Part::Router(name.clone());
+        let Err(error) = router::converge(ctx, router::Scope::Part(&part)) else {
+            return Ok(());
+        };
+        let ctx = ctx.uninterruptible();
+        write_limit(&ctx, name, before)?;
+        // What has failed may fail again, and has then left the earlier limit in force.
+        let _ = router::converge(&ctx, router::Scope::Part(&part));
+        Err(error.hint("the limit has not changed"))
+    })
+}
+
+/// Writes the limit into all networks of a tenant, and returns the earlier one.
+fn write_limit(ctx: &Context, name: &TenantName, most: Option<u32>) -> Result<Option<u32>> {
+    let registry = ctx.registry()?;
+    for _ in 0..register::TRIES {
+        let (revision, mut all) = registry.networks_now()?;
+        all.retain(|(_, record)| record.spec.tenant.as_ref() == Some(name));
+        let mut before = None;
+        for (_, record) in &mut all {
+            before = std::mem::replace(&mut record.max_connections, most).or(before);
+        }
+        if registry.put_networks(&all, revision)? {
+            return Ok(before);
+        }
+    }
+    Err(Error::failed("other processes keep changing the networks").hint("try again"))
 }
 
 /// Removes all networks of a tenant, or none if one is in use. Returns their names.

@@ -14,7 +14,7 @@ use crate::ops::context::links;
 use crate::ops::host::direct_route::{self, forwarding::Forwarding};
 use crate::ops::host::lent::Lent;
 use crate::plan::{Side, Step};
-use crate::router::{Nat, Networks, names};
+use crate::router::{Nat, Networks, Opened, is_of_engine, names};
 use crate::spec::{IfName, Sysctl};
 use crate::sys::firewall::Family;
 use crate::sys::forwarding::{DEFAULT, global_key, link_key};
@@ -140,17 +140,44 @@ pub(super) fn uplink_switches(served: &Networks) -> Vec<Change> {
     off.map(|key| turn_on(key)).collect()
 }
 
-/// The links that forward only for NAT.
-pub(super) fn opened(ctx: &Context, nat: &Nat, lent: &Lent) -> Result<BTreeSet<(IfName, Family)>> {
-    let (mut opened, of_routes) = (BTreeSet::new(), direct_route::switches(ctx)?);
+/// What the host forwards only for NAT.
+pub(super) fn opened(ctx: &Context, nat: &Nat, lent: &Lent) -> Result<Opened> {
+    let (mut opened, of_routes) = (Opened::default(), direct_route::switches(ctx)?);
     for (key, link) in &lent.switches {
         if key.ends_with("forwarding") && !nat.has_gateway_on(link) && !of_routes.contains_key(key)
         {
             let ipv6 = key.starts_with("net/ipv6/");
-            opened.insert((link.clone(), if ipv6 { Family::V6 } else { Family::V4 }));
+            let family = if ipv6 { Family::V6 } else { Family::V4 };
+            opened.links.insert((link.clone(), family));
         }
     }
+    if is_ipv6_lent(lent) {
+        let link = |key: &String| {
+            key.strip_prefix("net/ipv6/conf/")?
+                .split('/')
+                .next()?
+                .parse()
+                .ok()
+        };
+        let routes: BTreeSet<IfName> = of_routes.keys().filter_map(link).collect();
+        let mut exits = exits(&mut ctx.host_netlink()?, true, Some(lent))?;
+        exits.retain(|link| {
+            !nat.has_gateway_on(link) && !routes.contains(link) && !is_of_engine(link)
+        });
+        opened
+            .links
+            .extend(exits.into_iter().map(|link| (link, Family::V6)));
+        opened.all_ipv6_but = Some(routes);
+    }
     Ok(opened)
+}
+
+/// Whether IPv6's global switch is on for netpipe alone. Whoever writes it again also turns on the default for new
+/// links, which netpipe leaves as it was.
+fn is_ipv6_lent(lent: &Lent) -> bool {
+    let default = format!("net/ipv6/conf/{DEFAULT}/forwarding");
+    let has_saved = |key: &str| lent.ipv6.iter().any(|saved| saved.key == key);
+    has_saved(global_key(true)) && (has_saved(&default) || is_off(&default))
 }
 
 /// IPv6 on a kernel before 6.17, which has only the global switch.

@@ -2,15 +2,14 @@
 
 use super::change::Change;
 use super::inside::{self, Comparison};
-use super::{lookup, mesh, tables};
+use super::{lookup, mesh, transport};
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::ops::records::membership::File;
 use crate::plan::{RouterStep, Step, Within};
 use crate::resolve::router::{Contents, OpenRouter};
-use crate::router::{Hub, Overlay, TRANSPORT_TABLE, Tunnel, names, table_owner};
+use crate::router::{Hub, Overlay, Tunnel, names};
 use crate::spec::{IfName, Transport};
-use crate::sys::firewall::LastingTable;
 use crate::sys::netns_file;
 use crate::sys::wireguard;
 
@@ -27,7 +26,7 @@ pub(super) fn plan(ctx: &Context) -> Result<Vec<Change>> {
     let hub = overlay.hub(&mesh.hosts, ctx.store_id()?);
     // The namespace is the sign that there may be a table, and the table guards what the rest opens.
     let mut changes = Vec::from_iter(open.is_none().then(|| inside::namespace(&name)));
-    changes.extend(table(ctx, hub.table.clone(), is_current)?);
+    changes.extend(transport::table(ctx, &mesh.hosts, is_current)?);
     if is_current {
         changes.extend(surplus(&name, &there, &hub.tunnels));
     }
@@ -74,28 +73,12 @@ fn removal(ctx: &Context, name: String, there: &Contents) -> Result<Vec<Change>>
             all.extend(surplus(&router, &open.contents()?, &[]));
         }
     }
-    all.extend(table(ctx, None, true)?);
+    all.extend(transport::removal(ctx)?);
     let last = Change::new(
         "this host is in no fabric".into(),
         vec![Step::DelNetns { name }],
     );
     Ok(all.into_iter().map(Change::silent).chain([last]).collect())
-}
-
-/// Unless the hosts are known for certain, only the rules are compared, and the set of hosts stays as it is.
-fn table(ctx: &Context, wanted: Option<LastingTable>, is_current: bool) -> Result<Option<Change>> {
-    let there = tables::read(TRANSPORT_TABLE, is_current)?;
-    let owner = table_owner(ctx.store_id()?);
-    let is_others = there.as_ref().is_some_and(|found| found.is_foreign(&owner));
-    match wanted {
-        Some(_) if is_others => Err(tables::taken(
-            TRANSPORT_TABLE,
-            "of this host is in a fabric, and has",
-        )),
-        Some(table) => Ok(tables::change(&Within::Host, there, table, Vec::new())),
-        None if is_others => Ok(None),
-        None => Ok(there.map(|found| tables::removal(TRANSPORT_TABLE, found, "nothing"))),
-    }
 }
 
 /// The change to the WireGuard link's key, port and peers. `kept` is the hub, if that has the link.

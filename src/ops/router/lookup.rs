@@ -10,7 +10,7 @@ use crate::resolve::router::{Contents, Gateway, find};
 use crate::router::{self, Networks, names};
 use crate::spec::{IfName, NetworkName, TenantName};
 use crate::sys::netns::Netns;
-use crate::sys::netns_file;
+use crate::sys::{conntrack, netns_file};
 
 /// The served networks. Those of a newer netpipe that cannot be read are left out.
 pub fn networks(ctx: &Context) -> Result<Networks> {
@@ -20,6 +20,9 @@ pub fn networks(ctx: &Context) -> Result<Networks> {
         overlay: ctx.overlay(),
         ..Networks::from_records(records)
     };
+    if !served.tenants.is_empty() {
+        served.table_size = conntrack::size();
+    }
     for (name, spec) in &served.networks {
         // Trunks may join such bridges already, and a second path between them would be a loop.
         if served.overlay.is_some()

@@ -18,6 +18,7 @@ mod nat;
 mod pair;
 mod tables;
 mod tenant;
+mod transport;
 
 pub use change::Plan;
 
@@ -65,7 +66,7 @@ pub enum Scope<'a> {
     ForRequest(&'a Attachment),
     /// The gateway and the published ports of a recorded attachment.
     ForRecord(&'a AttachmentRecord),
-    /// The host's own addresses, routes or forwarding have changed.
+    /// The host's own addresses, routes, tunnels or forwarding have changed.
     HostRouting,
     /// The records of networks have changed from the first list to the second. Each is of one tenant, or of none.
     Networks(&'a [Named], &'a [Named]),
@@ -106,8 +107,9 @@ pub fn converge(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
         }
         Scope::ForRequest(request) => for_request(ctx, request),
         Scope::ForRecord(record) => for_record(ctx, record),
+        Scope::HostRouting if lent::exists(ctx) => whole_nat(ctx, Some(&[])),
         Scope::HostRouting => {
-            Ok(lent::exists(ctx) && gateways(ctx, None, None, &[], Leeway::None)?)
+            Ok(ctx.overlay().is_some() && converge(ctx, Scope::Part(&Part::Hub))?)
         }
         Scope::Networks(before, after) => networks(ctx, before, after),
         Scope::NewAttachments(all) => Ok(missing_routers(ctx, all)? | elements(ctx, all)?),
@@ -324,7 +326,7 @@ fn lock(
     Ok((lookup::networks(ctx)?, locks))
 }
 
-/// Whether NAT differs in more than its published ports. It reads no attachment.
+/// Whether NAT differs in more than its published ports and tunnels. It reads no attachment.
 fn nat_differs(ctx: &Context, served: &Networks) -> Result<bool> {
     Ok(!nat::plan(ctx, served, false)?.is_done())
 }

@@ -12,11 +12,12 @@ use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::host::bridge::addresses;
 use crate::ops::host::lent::Lent;
+use crate::ops::host::tunnel::ovs_tunnel;
 use crate::plan::kind::bridge::is_ours;
 use crate::plan::{RouterStep, Side, Step, Within};
-use crate::router::{Forward, Item, NAT_TABLE, Nat, Networks, table_owner};
+use crate::router::{Forward, Item, NAT_TABLE, Nat, Networks, table_owner, tunnels};
 use crate::spec::{IfName, Sysctl};
-use crate::sys::firewall::{self, Found, Subject};
+use crate::sys::firewall::{self, Difference, Element, Found, LastingTable, Subject};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::{addr, sysctl};
 
@@ -37,7 +38,7 @@ fn localnet(nat: &Nat, forwards: &BTreeSet<Forward>) -> BTreeMap<String, IfName>
         .collect()
 }
 
-/// The changes that the host needs. Without `ports` it reads no attachment, and only tells whether any are
+/// The changes that the host needs. Without `ports` it reads no attachment and no tunnel, and only tells whether any are
 /// needed. NAT stays while there are routers, even without records.
 pub(super) fn plan(ctx: &Context, served: &Networks, ports: bool) -> Result<Plan> {
     let (nat, before) = (served.nat(), Lent::read(ctx)?);
@@ -88,8 +89,11 @@ pub(super) fn plan(ctx: &Context, served: &Networks, ports: bool) -> Result<Plan
     }
     // The table guards what the rest opens.
     let changes = if is_needed {
-        let first = table(ctx, &nat, &lent, there, &forwards.unwrap_or_default())?;
-        first.into_iter().chain(rest).collect()
+        let mut table = table(ctx, &nat, &lent, &forwards.unwrap_or_default())?;
+        if ports {
+            table.elements.extend(of_tunnels(ctx, there.as_ref())?);
+        }
+        change(&nat, there, table).into_iter().chain(rest).collect()
     } else {
         rest.extend(there.map(|found| tables::removal(NAT_TABLE, found, "no network")));
         rest
@@ -112,7 +116,18 @@ pub(super) fn plan_ports(
     let mut needed = localnet(&nat, forwards);
     needed.retain(|key, _| sysctl::get(key).is_some());
     let switches = forwarding::switches(ctx, &needed, &mut lent, is_localnet)?;
-    let first = table(ctx, &nat, &lent, tables::read(NAT_TABLE, true)?, forwards)?;
+    let (mut table, there) = (
+        table(ctx, &nat, &lent, forwards)?,
+        tables::read(NAT_TABLE, true)?,
+    );
+    // A container's start reads the tunnels only if it has to write the table anew.
+    let is_intact = |found: &&Found| found.difference(&table) != Some(Difference::Definition);
+    let guarded = match there.as_ref().filter(is_intact) {
+        Some(found) => guarded(found).collect(),
+        None => of_tunnels(ctx, there.as_ref())?,
+    };
+    table.elements.extend(guarded);
+    let first = change(&nat, there, table);
     Ok(Plan {
         changes: first.into_iter().chain(switches).collect(),
         lent: [before, Some(lent)],
@@ -123,13 +138,40 @@ fn table(
     ctx: &Context,
     nat: &Nat,
     lent: &Lent,
-    found: Option<Found>,
     forwards: &BTreeSet<Forward>,
-) -> Result<Option<Change>> {
+) -> Result<LastingTable> {
     let mut table = nat.table(ctx.store_id()?, &forwarding::opened(ctx, nat, lent)?);
     table.elements.extend(forwards.iter().map(Forward::element));
+    Ok(table)
+}
+
+fn change(nat: &Nat, found: Option<Found>, table: LastingTable) -> Option<Change> {
     let translated = nat.sources.iter().map(|(_, subnet)| *subnet).collect();
-    Ok(tables::change(&Within::Host, found, table, translated))
+    tables::change(&Within::Host, found, table, translated)
+}
+
+fn guarded(found: &Found) -> impl Iterator<Item = Element> {
+    found
+        .elements
+        .iter()
+        .filter(|it| tunnels::is_element(it))
+        .cloned()
+}
+
+/// The elements for the host's tunnels. While Open vSwitch does not answer, those that the table has stay.
+fn of_tunnels(ctx: &Context, found: Option<&Found>) -> Result<Vec<Element>> {
+    let mut all = Vec::new();
+    for record in ctx.registry()?.tunnels()? {
+        all.extend(tunnels::elements(&record.encap, &record.peers));
+    }
+    match ovs_tunnel::list(ctx) {
+        Ok(ports) => {
+            let own = ports.iter().filter(|port| port.owned);
+            all.extend(own.flat_map(|port| tunnels::elements(&port.encap, &[])));
+        }
+        Err(_) => all.extend(found.into_iter().flat_map(guarded)),
+    }
+    Ok(all)
 }
 
 /// The rules by which NAT's packets pass the policy of iptables' FORWARD.

@@ -6,12 +6,30 @@ use super::change::Change;
 use crate::error::{Context as _, Error, Result};
 use crate::plan::{RouterStep, Within};
 use crate::router::Forward;
-use crate::sys::firewall::{Difference, Edit, Found, LastingTable, lasting};
+use crate::sys::firewall::{Difference, Edit, Found, LastingTable, Layer, lasting};
+use crate::sys::netns::Netns;
 
 /// Reads a table in the namespace of this thread.
 pub(super) fn read(name: &str, with_elements: bool) -> Result<Option<Found>> {
     lasting::read(name, with_elements)
         .or_failed(|| format!("cannot read the nftables table `{name}`"))
+}
+
+/// Compares a router's table that has no elements. `netns` is none for a router that is yet to be created. A kernel
+/// that lacks the table's family does without it.
+pub(super) fn guard(
+    within: &Within,
+    netns: Option<&Netns>,
+    table: LastingTable,
+) -> Result<Option<Change>> {
+    let (layer, name) = (table.layer, table.name);
+    let read = netns.map(|netns| netns.run(|| lasting::read_in(layer, name, false)));
+    let found = read.transpose()?.transpose();
+    let found = found.or_failed(|| format!("cannot read the nftables table `{name}`"))?;
+    if found == Some(None) && layer != Layer::Inet && !lasting::has_layer(layer) {
+        return Ok(None);
+    }
+    Ok(change(within, found.flatten(), table, Vec::new()))
 }
 
 /// Replaces the table, or edits its elements if only they differ. `translated` are the subnets behind its NAT.

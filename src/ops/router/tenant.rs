@@ -163,7 +163,7 @@ fn ports(
 fn furnish(
     ctx: &Context,
     (served, tenant): (&Networks, &TenantName),
-    router: Router,
+    mut router: Router,
     (open, there): (Option<&OpenRouter>, &Contents),
 ) -> Result<Vec<Change>> {
     let mut host = ctx.host_netlink()?;
@@ -202,6 +202,10 @@ fn furnish(
     changes.extend(comparison.rest(is_current));
     let forwards = served.forwards(&published(ctx, served.tenants.get(tenant), &router)?);
     let netns = open.map(|open| &open.netns);
+    let within = Within::Router(router.netns.clone());
+    for guard in std::mem::take(&mut router.guards) {
+        changes.extend(tables::guard(&within, netns, guard)?);
+    }
     changes.extend(table(tenant, router, netns, &forwards)?);
     Ok(changes)
 }

@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 use super::expr::stored_comment;
 use super::nfsock::{Nfnetlink, is_unsupported};
 use super::set::{Edit, Element, Set};
-use super::table::{At, Changes};
+use super::table::{At, Changes, Layer};
 use super::term::Term;
 use super::uapi::*;
 use crate::sys::netlink::KernelResult;
@@ -57,9 +57,9 @@ impl LastingChain {
     }
 }
 
-/// A table of the family `inet`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LastingTable {
+    pub layer: Layer,
     pub name: &'static str,
     /// The table's comment.
     pub owner: String,
@@ -109,7 +109,8 @@ impl Found {
         if self.is_dormant || self.comments != wanted.comments() {
             return Some(Difference::Definition);
         }
-        if *self.sets.as_ref()? != wanted.sets.iter().cloned().collect() {
+        let fixed = wanted.sets.iter().filter(|set| !set.is_dynamic);
+        if *self.sets.as_ref()? != fixed.cloned().collect() {
             return Some(Difference::Definition);
         }
         let (found, wanted) = (&self.elements, &wanted.elements);
@@ -124,11 +125,16 @@ impl Found {
 /// Reads a table's rules, and on request its sets and their elements. None also on a kernel without
 /// nf_tables.
 pub fn read(name: &str, with_elements: bool) -> KernelResult<Option<Found>> {
-    let Some((mut nf, mut found)) = open(name)? else {
+    read_in(Layer::Inet, name, with_elements)
+}
+
+/// The same for a table of any family. Only those of `inet` have sets.
+pub fn read_in(layer: Layer, name: &str, with_elements: bool) -> KernelResult<Option<Found>> {
+    let Some((mut nf, mut found)) = open(layer, name)? else {
         return Ok(None);
     };
     let table = |body: &mut Writer| body.string(NFTA_TABLE, name);
-    let rules = nf.dump(NFT_MSG_GETRULE, NFPROTO_INET, table, |_, rule| {
+    let rules = nf.dump(NFT_MSG_GETRULE, layer.number(), table, |_, rule| {
         let comment = rule.find(NFTA_RULE_USERDATA).and_then(stored_comment);
         let chain = rule.string(NFTA_RULE_CHAIN)?;
         Some((chain.to_owned(), comment.unwrap_or_default().to_owned()))
@@ -159,13 +165,42 @@ fn elements(nf: &mut Nfnetlink, table: &str, set: &Set) -> KernelResult<Vec<Elem
     Ok(parts?.into_iter().flatten().collect())
 }
 
+/// Whether the kernel has tables of a family. The answer takes some 15 ms.
+pub fn has_layer(layer: Layer) -> bool {
+    let changes = Changes(layer, "netpipe-trial");
+    let chain = changes.new_chain("trial", Some((At::Output, 0)), false);
+    let trial = [changes.new_table(""), chain].into_iter();
+    let outcome = Nfnetlink::open().and_then(|mut nf| nf.rehearse(trial));
+    !outcome.is_err_and(|error| matches!(error.errno, libc::ENOENT | libc::EOPNOTSUPP))
+}
+
 /// Replaces the whole table at once: no packet finds it missing or half made.
+///
+/// Some kernels cannot count connections or rewrite headers. A rule that needs what the kernel refuses keeps its
+/// comment and does nothing, so that the table still compares as equal.
 pub fn write(table: &LastingTable) -> KernelResult<()> {
-    let changes = Changes(table.name);
+    let Err(error) = write_without(table, |_| false) else {
+        return Ok(());
+    };
+    let refused: [fn(&Term) -> bool; 3] = [Term::counts_connections, Term::rewrites, |term| {
+        term.counts_connections() || term.rewrites()
+    }];
+    let is_lack = matches!(error.errno, libc::ENOENT | libc::EOPNOTSUPP | libc::EPERM);
+    if is_lack && refused.iter().any(|it| write_without(table, *it).is_ok()) {
+        return Ok(());
+    }
+    Err(error)
+}
+
+pub(super) fn write_without(
+    table: &LastingTable,
+    is_refused: fn(&Term) -> bool,
+) -> KernelResult<()> {
+    let changes = Changes(table.layer, table.name);
     let mut nf = Nfnetlink::open()?;
     let mut batch = Vec::new();
     // After a deletion, closing the socket takes some 15 ms.
-    if head(&mut nf, table.name)?.is_some() {
+    if head(&mut nf, table.layer, table.name)?.is_some() {
         batch.extend(changes.delete_table());
     }
     batch.push(changes.new_table(&table.owner));
@@ -174,7 +209,13 @@ pub fn write(table: &LastingTable) -> KernelResult<()> {
     batch.extend(chains.map(|chain| changes.new_chain(chain.name, chain.hook, chain.is_nat)));
     for chain in &table.chains {
         for (rule, comment) in chain.rules.iter().zip(chain.comments()) {
-            batch.push(changes.new_rule(chain.name, &rule.terms, Some(&comment)));
+            let is_idle = rule.terms.iter().any(is_refused);
+            let terms = if is_idle {
+                &[Term::Count]
+            } else {
+                &rule.terms[..]
+            };
+            batch.push(changes.new_rule(chain.name, terms, Some(&comment)));
         }
     }
     // Last, because a verdict may name a chain.
@@ -188,7 +229,7 @@ pub fn edit(name: &str, edit: &Edit) -> KernelResult<()> {
     if *edit == Edit::default() {
         return Ok(());
     }
-    let changes = Changes(name);
+    let changes = Changes(Layer::Inet, name);
     let mut batch = changes.delete_elements(&edit.gone);
     batch.extend(changes.new_elements(&edit.new));
     Nfnetlink::open()?.batch(0, batch.into_iter())
@@ -196,26 +237,26 @@ pub fn edit(name: &str, edit: &Edit) -> KernelResult<()> {
 
 /// Whether there was such a table.
 pub fn delete(name: &str) -> KernelResult<bool> {
-    let Some((mut nf, _)) = open(name)? else {
+    let Some((mut nf, _)) = open(Layer::Inet, name)? else {
         return Ok(false);
     };
-    nf.batch(0, Changes(name).delete_table().into_iter())?;
+    nf.batch(0, Changes(Layer::Inet, name).delete_table().into_iter())?;
     Ok(true)
 }
 
 /// A socket, and the table without its rules, if it is there.
-fn open(name: &str) -> KernelResult<Option<(Nfnetlink, Found)>> {
-    let found =
-        Nfnetlink::open().and_then(|mut nf| Ok(head(&mut nf, name)?.map(|found| (nf, found))));
+fn open(layer: Layer, name: &str) -> KernelResult<Option<(Nfnetlink, Found)>> {
+    let found = Nfnetlink::open()
+        .and_then(|mut nf| Ok(head(&mut nf, layer, name)?.map(|found| (nf, found))));
     match found {
         Err(error) if is_unsupported(&error) => Ok(None),
         found => found,
     }
 }
 
-fn head(nf: &mut Nfnetlink, name: &str) -> KernelResult<Option<Found>> {
+fn head(nf: &mut Nfnetlink, layer: Layer, name: &str) -> KernelResult<Option<Found>> {
     let table = |body: &mut Writer| body.string(NFTA_TABLE, name);
-    nf.get(NFT_MSG_GETTABLE, NFPROTO_INET, table, |table| {
+    nf.get(NFT_MSG_GETTABLE, layer.number(), table, |table| {
         let owner = table.find(NFTA_TABLE_USERDATA).and_then(stored_comment);
         Some(Found {
             owner: owner.map(str::to_owned),
@@ -240,6 +281,7 @@ mod tests {
     fn table(term: Term, elements: &[(u16, &str)]) -> LastingTable {
         let (why, terms) = ("a reason", vec![term]);
         LastingTable {
+            layer: Layer::Inet,
             name: "test",
             owner: String::new(),
             chains: vec![LastingChain {

@@ -65,8 +65,8 @@ pub use route::{Direction, RouteRule, Subnet};
 pub use rule::{Backend, BridgeRule, Chain, Family, Rule, Subject, Table};
 pub use set::{Edit, Element, Set, Type, Value, Verdict};
 pub use state::{FamilyState, Filter, ForwardState, Policy, Warning};
-pub use table::At;
-pub use term::{End, Field, Term, Transport};
+pub use table::{At, Layer};
+pub use term::{End, Field, Group, Term, Transport};
 
 /// The rules that the bridge needs and does not have where they must be. Changes nothing.
 ///

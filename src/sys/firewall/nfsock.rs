@@ -93,12 +93,28 @@ impl Nfnetlink {
         generation: u32,
         changes: impl Iterator<Item = Request>,
     ) -> KernelResult<()> {
+        self.send(generation, changes, true)
+    }
+
+    /// Has the kernel check changes and discard them, as it does with a batch that has no end.
+    pub(super) fn rehearse(&mut self, changes: impl Iterator<Item = Request>) -> KernelResult<()> {
+        self.send(0, changes, false)
+    }
+
+    fn send(
+        &mut self,
+        generation: u32,
+        changes: impl Iterator<Item = Request>,
+        commits: bool,
+    ) -> KernelResult<()> {
         let [high, low] = NFTABLES.to_be_bytes();
         let mut begin = Writer::after(&[0, 0, high, low]);
         begin.be32(NFNL_BATCH_GENID, generation);
         let begin = Request::new(BATCH_BEGIN, 0, &begin.0);
         let end = Request::new(BATCH_END, 0, &[0, 0, high, low]);
-        let whole = std::iter::once(begin).chain(changes).chain([end]);
+        let whole = std::iter::once(begin)
+            .chain(changes)
+            .chain(commits.then_some(end));
         self.0.batch(whole.collect())
     }
 }

@@ -11,7 +11,7 @@
 
 use super::nfsock::Nfnetlink;
 use super::set::{Element, Set};
-use super::table::{At, Changes};
+use super::table::{At, Changes, Layer};
 use super::term::Term;
 use crate::sys::netlink::{KernelResult, Request};
 
@@ -41,7 +41,7 @@ impl OwnTable {
             nf: Nfnetlink::open()?,
             name: format!("{PREFIX}{purpose} "),
         };
-        let changes = Changes(&table.name);
+        let changes = Changes(Layer::Inet, &table.name);
         let mut batch = vec![changes.new_owned_table()];
         batch.extend(changes.new_sets(sets));
         for chain in chains {
@@ -56,7 +56,7 @@ impl OwnTable {
 
     /// Replaces the elements of these sets in one batch.
     pub fn fill(&mut self, sets: &[Set], elements: &[Element]) -> KernelResult<()> {
-        let changes = Changes(&self.name);
+        let changes = Changes(Layer::Inet, &self.name);
         let mut batch = Vec::from_iter(sets.iter().map(|set| changes.flush_set(&set.name)));
         batch.extend(changes.new_elements(elements));
         self.commit(batch)

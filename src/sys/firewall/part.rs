@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use super::lasting::{self, LastingChain, LastingRule, LastingTable};
 use super::rule::Family;
 use super::set::{Set, Type};
-use super::table::At;
-use super::term::{End, Field, Term};
+use super::table::{At, Layer};
+use super::term::{End, Field, Group, Term};
 use crate::sys::netlink::KernelResult;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,6 +16,10 @@ pub enum Part {
     Routes,
     Ports,
     Masquerade,
+    Connections,
+    Rewriting,
+    Arp,
+    Bridge,
 }
 
 impl Part {
@@ -28,6 +32,20 @@ impl Part {
         Self::Masquerade,
     ];
 
+    /// The parts without which tenants still work, each with what is lost then.
+    pub const OPTIONAL: [(Self, &'static str); 4] = [
+        (Self::Connections, "connections are not limited"),
+        (
+            Self::Rewriting,
+            "tenants reach no published ports of other hosts, and a route by a container may be bypassed",
+        ),
+        (Self::Arp, "a route by a container may be bypassed"),
+        (
+            Self::Bridge,
+            "only the host's table keeps strangers out of a fabric's networks of layer 2",
+        ),
+    ];
+
     /// Its module, and its option in the kernel's configuration.
     pub fn module(self) -> (&'static str, &'static str) {
         match self {
@@ -36,6 +54,10 @@ impl Part {
             Self::Routes => ("nft_fib_inet", "CONFIG_NFT_FIB_INET"),
             Self::Ports => ("nft_nat", "CONFIG_NFT_NAT"),
             Self::Masquerade => ("nft_masq", "CONFIG_NFT_MASQ"),
+            Self::Connections => ("nft_connlimit", "CONFIG_NFT_CONNLIMIT"),
+            Self::Rewriting => ("nf_tables", "CONFIG_NF_TABLES"),
+            Self::Arp => ("nf_tables", "CONFIG_NF_TABLES_ARP"),
+            Self::Bridge => ("nf_tables", "CONFIG_NF_TABLES_BRIDGE"),
         }
     }
 
@@ -46,8 +68,12 @@ impl Part {
         let map = Set::new("ports", &[Type::Port], &value);
         let key = vec![Field::Port(End::Destination)];
         let dnat = Term::DnatMap(Family::V4, map.name.clone(), key);
+        let groups = Set::dynamic("groups", Type::Number);
+        let too_many = Term::TooMany(groups.name.clone(), Group::InTurn(1), 1);
         let (at, is_nat, term) = match self {
-            Self::Tables => (At::Input, false, Term::Accept),
+            Self::Tables | Self::Arp | Self::Bridge => (At::Input, false, Term::Accept),
+            Self::Connections => (At::Input, false, too_many),
+            Self::Rewriting => (At::Input, false, Term::SetHops(Family::V4, 1)),
             Self::Tracking => (At::Input, false, Term::Established),
             Self::Routes => (At::Prerouting, false, Term::WrongWay),
             Self::Ports => (At::Prerouting, true, dnat),
@@ -64,12 +90,17 @@ impl Part {
             }],
         };
         let table = LastingTable {
+            layer: match self {
+                Self::Arp => Layer::Arp,
+                Self::Bridge => Layer::Bridge,
+                _ => Layer::Inet,
+            },
             name,
             owner: String::new(),
             chains: vec![chain],
-            sets: vec![map],
+            sets: vec![map, groups],
             elements: BTreeSet::new(),
         };
-        lasting::write(&table)
+        lasting::write_without(&table, |_| false)
     }
 }

@@ -20,6 +20,8 @@ pub enum Type {
     Port,
     /// The name of an interface.
     Link,
+    /// Only as the whole key of a dynamic set.
+    Number,
     /// Only as the whole value of a map.
     Verdict,
 }
@@ -41,6 +43,7 @@ impl Type {
             Self::Protocol => (12, 1),
             Self::Port => (13, 2),
             Self::Link => (41, IFNAMSIZ),
+            Self::Number => (19, 4),
             Self::Verdict => (NFT_DATA_VERDICT, 0),
         }
     }
@@ -86,6 +89,7 @@ pub struct Set {
     pub key: Vec<Type>,
     /// Empty unless it is a map.
     pub value: Vec<Type>,
+    pub(super) is_dynamic: bool,
 }
 
 impl Set {
@@ -94,6 +98,15 @@ impl Set {
             name: name.into(),
             key: key.to_vec(),
             value: value.to_vec(),
+            is_dynamic: false,
+        }
+    }
+
+    /// A set that rules fill. It is neither read nor compared.
+    pub fn dynamic(name: impl Into<String>, key: Type) -> Self {
+        Self {
+            is_dynamic: true,
+            ..Self::new(name, &[key], &[])
         }
     }
 
@@ -109,7 +122,9 @@ impl Set {
         body.be32(NFTA_SET_KEY_TYPE, number);
         body.be32(NFTA_SET_KEY_LEN, length);
         body.be32(NFTA_SET_ID, id);
-        if !self.value.is_empty() {
+        if self.is_dynamic {
+            body.be32(NFTA_SET_FLAGS, NFT_SET_EVAL);
+        } else if !self.value.is_empty() {
             let (number, length) = layout(&self.value);
             body.be32(NFTA_SET_FLAGS, NFT_SET_MAP);
             body.be32(NFTA_SET_DATA_TYPE, number);
@@ -130,7 +145,11 @@ impl Set {
     }
 
     pub(super) fn read(set: Attributes<'_>) -> Option<Self> {
+        if set.be32(NFTA_SET_FLAGS).unwrap_or(0) & NFT_SET_EVAL != 0 {
+            return None;
+        }
         Some(Self {
+            is_dynamic: false,
             name: set.string(NFTA_SET_NAME)?.to_owned(),
             key: types(set.be32(NFTA_SET_KEY_TYPE)?)?,
             value: types(set.be32(NFTA_SET_DATA_TYPE).unwrap_or(0))?,
@@ -231,6 +250,7 @@ fn read_values(parts: &[Type], data: Attributes<'_>) -> Option<Vec<Value>> {
                 let name = bytes()?.split(|byte| *byte == 0).next()?;
                 Value::Link(String::from_utf8(name.to_vec()).ok()?)
             }
+            Type::Number => return None,
             Type::Verdict => Value::Verdict(Verdict::read(data)?),
         })
     };

@@ -1,4 +1,4 @@
-//! The messages that build a table of netpipe's, of the family `inet`.
+//! The messages that build a table of netpipe's.
 //!
 //! Source: linux/netfilter/nf_tables.h; net/netfilter/nf_tables_api.c.
 
@@ -16,6 +16,43 @@ use crate::sys::netlink::attribute::Writer;
 /// 64 bytes with a jump to a chain of the longest name, has 356 bytes.
 const ELEMENTS: usize = 180;
 
+/// The family of a table: the packets that it sees.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Layer {
+    Inet,
+    /// Its chains are at the input or the output.
+    Arp,
+    Bridge,
+}
+
+impl Layer {
+    pub(super) fn number(self) -> u8 {
+        match self {
+            Self::Inet => NFPROTO_INET,
+            Self::Arp => NFPROTO_ARP,
+            Self::Bridge => NFPROTO_BRIDGE,
+        }
+    }
+
+    /// ARP numbers its hooks on its own (linux/netfilter_arp.h).
+    fn hook(self, at: At) -> u32 {
+        match self {
+            Self::Arp => u32::from(at == At::Output),
+            Self::Inet | Self::Bridge => at as u32,
+        }
+    }
+}
+
+impl std::fmt::Display for Layer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Inet => "inet",
+            Self::Arp => "arp",
+            Self::Bridge => "bridge",
+        })
+    }
+}
+
 /// `NF_INET_*` of linux/netfilter.h.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum At {
@@ -28,7 +65,7 @@ pub enum At {
 
 /// Writes the changes to the table of that name.
 #[derive(Clone, Copy)]
-pub(super) struct Changes<'a>(pub(super) &'a str);
+pub(super) struct Changes<'a>(pub(super) Layer, pub(super) &'a str);
 
 impl Changes<'_> {
     /// A table that ends with the socket that made it.
@@ -101,7 +138,7 @@ impl Changes<'_> {
             if let Some((at, priority)) = hook {
                 body.string(NFTA_CHAIN_TYPE, if is_nat { "nat" } else { "filter" });
                 body.nest(NFTA_CHAIN_HOOK, |hook| {
-                    hook.be32(NFTA_HOOK_HOOKNUM, at as u32);
+                    hook.be32(NFTA_HOOK_HOOKNUM, self.0.hook(at));
                     hook.be32(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
                 });
             }
@@ -121,8 +158,8 @@ impl Changes<'_> {
     }
 
     fn change(self, kind: u16, flags: u16, rest: impl FnOnce(&mut Writer)) -> Request {
-        nfsock::change(kind, flags, NFPROTO_INET, |body| {
-            body.string(NFTA_TABLE, self.0);
+        nfsock::change(kind, flags, self.0.number(), |body| {
+            body.string(NFTA_TABLE, self.1);
             rest(body);
         })
     }

@@ -2,6 +2,8 @@
 //!
 //! Source: linux/netfilter/nf_tables.h.
 
+use std::net::Ipv4Addr;
+
 use ipnetwork::IpNetwork;
 
 use super::bridge::IFNAMSIZ;
@@ -9,6 +11,7 @@ use super::nfchain::nfproto;
 use super::rule::Family;
 use super::set::{Type, Verdict};
 use super::uapi::*;
+use crate::spec::Mac;
 use crate::sys::netlink::attribute::{Writer, octets};
 
 /// The most bytes that nft compares at once.
@@ -21,6 +24,10 @@ const RELATED: u32 = 1 << 2;
 pub(super) const IPS_DST_NAT: u32 = 1 << 5;
 
 const UDP_HEADER: u32 = 8;
+
+/// The offsets of the sender's MAC and address in a packet of ARP over Ethernet (RFC 826).
+const ARP_SENDER_MAC: u32 = 8;
+const ARP_SENDER: u32 = 14;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
@@ -80,12 +87,23 @@ impl Field {
     }
 }
 
+/// How [`Term::TooMany`] divides connections into groups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Group {
+    /// One group for each source address. The rule then matches only packets of that family.
+    Client(Family),
+    /// So many groups, which take the packets in turn.
+    InTurn(u32),
+}
+
 /// A part of a rule. The rule goes on while its matches hold.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Term {
     /// The link by which the packet came in, or goes out. A `*` at the end stands for any end.
     Link(End, String),
     NotLink(End, String),
+    /// That link is of this kind, such as `bridge`.
+    LinkKind(End, &'static str),
     Within(End, IpNetwork),
     IsFamily(Family),
     /// Its connection has had an answer, or is related to one that has.
@@ -113,6 +131,23 @@ pub enum Term {
     Datagram(Vec<u8>),
     /// A socket of this host would take the packet.
     HasSocket,
+    /// Its TTL or hop limit is between these, both included.
+    Hops(Family, u8, u8),
+    /// Its frame was sent to this MAC.
+    ToMac(Mac),
+    /// The sender's address in a packet of ARP is in this subnet.
+    ArpSender(Ipv4Addr, u8),
+    /// The kernel's priority of the packet is not this one.
+    NotPriority(u32),
+    /// Counts its connection in a group of the named [dynamic set](super::Set::dynamic), and matches if the group
+    /// then has more open connections than this.
+    TooMany(String, Group, u32),
+    SetHops(Family, u8),
+    SetArpSender(Mac),
+    SetPriority(u32),
+    /// Has the kernel treat a multicast frame as one that was sent to the link's own MAC.
+    TakeAsOwn,
+    Count,
     /// Rewrites a port of this packet alone, unknown to connection tracking.
     SetPort(Transport, End, u16),
     /// Translates the destination of the connection to itself, so that no later chain translates it.
@@ -129,10 +164,25 @@ pub enum Term {
 }
 
 impl Term {
+    /// Whether it needs the module `nft_connlimit`.
+    pub(super) fn counts_connections(&self) -> bool {
+        matches!(self, Self::TooMany(..))
+    }
+
+    /// Whether it changes a header, which recent kernels refuse in a user namespace.
+    pub(super) fn rewrites(&self) -> bool {
+        matches!(self, Self::SetHops(..) | Self::SetArpSender(_))
+    }
+
+    #[expect(clippy::too_many_lines, reason = "one arm for each term")]
     pub(super) fn write(&self, list: &mut Writer) {
         match *self {
             Self::Link(end, ref name) => link(list, end, NFT_CMP_EQ, name),
             Self::NotLink(end, ref name) => link(list, end, NFT_CMP_NEQ, name),
+            Self::LinkKind(end, kind) => {
+                load_meta(list, [NFT_META_IIFKIND, NFT_META_OIFKIND][end as usize], 0);
+                compare(list, NFT_CMP_EQ, &name_bytes(kind));
+            }
             Self::Within(end, subnet) => {
                 Self::IsFamily(Family::of(subnet.ip())).write(list);
                 within(list, end, subnet);
@@ -176,14 +226,20 @@ impl Term {
                     transport_is(list, at, part);
                 }
             }
-            Self::HasSocket => {
-                // Without a socket, the load itself ends the rule.
-                expression(list, "socket", |data| {
-                    data.be32(NFTA_SOCKET_KEY, NFT_SOCKET_TRANSPARENT);
-                    data.be32(NFTA_SOCKET_DREG, NFT_REG32_00);
-                });
-                compare(list, NFT_CMP_LTE, &[1]);
+            Self::HasSocket => has_socket(list),
+            Self::Hops(family, least, most) => hops_between(list, family, least, most),
+            Self::ToMac(mac) => to_mac(list, mac),
+            Self::ArpSender(ip, prefix) => arp_sender(list, ip, prefix),
+            Self::NotPriority(priority) => {
+                load_meta(list, NFT_META_PRIORITY, 0);
+                compare(list, NFT_CMP_NEQ, &priority.to_ne_bytes());
             }
+            Self::TooMany(ref set, group, most) => too_many(list, set, group, most),
+            Self::SetHops(family, hops) => set_hops(list, family, hops),
+            Self::SetArpSender(mac) => set_header(list, ARP_SENDER_MAC, &mac.0, None),
+            Self::SetPriority(value) => set_meta(list, NFT_META_PRIORITY, &value.to_ne_bytes()),
+            Self::TakeAsOwn => set_meta(list, NFT_META_PKTTYPE, &[libc::PACKET_HOST]),
+            Self::Count => expression(list, "counter", |_| {}),
             Self::SetPort(transport, end, port) => set_port(list, transport, end, port),
             Self::KeepDestination(family) => {
                 load_address(list, family, End::Destination, 0);
@@ -252,11 +308,112 @@ pub(super) fn load_link(list: &mut Writer, end: End, register: u32) {
 
 fn link(list: &mut Writer, end: End, operation: u32, name: &str) {
     load_link(list, end, 0);
+    compare(list, operation, &name_bytes(name));
+}
+
+fn name_bytes(name: &str) -> Vec<u8> {
     let mut bytes = name.as_bytes().to_vec();
     if bytes.pop_if(|last| *last == b'*').is_none() {
         bytes.resize(IFNAMSIZ, 0);
     }
-    compare(list, operation, &bytes);
+    bytes
+}
+
+fn has_socket(list: &mut Writer) {
+    // Without a socket, the load itself ends the rule.
+    expression(list, "socket", |data| {
+        data.be32(NFTA_SOCKET_KEY, NFT_SOCKET_TRANSPARENT);
+        data.be32(NFTA_SOCKET_DREG, NFT_REG32_00);
+    });
+    compare(list, NFT_CMP_LTE, &[1]);
+}
+
+/// The offset of the TTL or the hop limit in the IP header.
+fn hops_offset(family: Family) -> u32 {
+    match family {
+        Family::V4 => 8,
+        Family::V6 => 7,
+    }
+}
+
+fn hops_between(list: &mut Writer, family: Family, least: u8, most: u8) {
+    Term::IsFamily(family).write(list);
+    for (operation, bound) in [(NFT_CMP_GTE, least), (NFT_CMP_LTE, most)] {
+        load(list, NFT_PAYLOAD_NETWORK_HEADER, hops_offset(family), 1);
+        compare(list, operation, &[bound]);
+    }
+}
+
+fn set_hops(list: &mut Writer, family: Family, hops: u8) {
+    Term::IsFamily(family).write(list);
+    let checksum = (family == Family::V4).then_some(10);
+    set_header(list, hops_offset(family), &[hops], checksum);
+}
+
+/// Writes into the network header, which may have a checksum at that offset.
+fn set_header(list: &mut Writer, offset: u32, bytes: &[u8], checksum: Option<u32>) {
+    immediate(list, bytes);
+    expression(list, "payload", |data| {
+        data.be32(NFTA_PAYLOAD_SREG, NFT_REG32_00);
+        place(data, NFT_PAYLOAD_NETWORK_HEADER, offset, bytes.len() as u32);
+        if let Some(at) = checksum {
+            data.be32(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
+            data.be32(NFTA_PAYLOAD_CSUM_OFFSET, at);
+        }
+    });
+}
+
+fn to_mac(list: &mut Writer, mac: Mac) {
+    load(list, NFT_PAYLOAD_LL_HEADER, 0, 6);
+    compare(list, NFT_CMP_EQ, &mac.0);
+}
+
+fn arp_sender(list: &mut Writer, ip: Ipv4Addr, prefix: u8) {
+    load(list, NFT_PAYLOAD_NETWORK_HEADER, ARP_SENDER, 4);
+    let mask = !u32::MAX.checked_shr(prefix.into()).unwrap_or(0);
+    keep_bits(list, &mask.to_be_bytes());
+    compare(list, NFT_CMP_EQ, &(ip.to_bits() & mask).to_be_bytes());
+}
+
+fn too_many(list: &mut Writer, set: &str, group: Group, most: u32) {
+    match group {
+        Group::Client(family) => {
+            Term::IsFamily(family).write(list);
+            load_address(list, family, End::Source, 0);
+        }
+        Group::InTurn(groups) => expression(list, "numgen", |data| {
+            data.be32(NFTA_NG_DREG, NFT_REG32_00);
+            data.be32(NFTA_NG_MODULUS, groups);
+            data.be32(NFTA_NG_TYPE, NFT_NG_INCREMENTAL);
+        }),
+    }
+    expression(list, "dynset", |data| {
+        data.string(NFTA_DYNSET_SET_NAME, set);
+        data.be32(NFTA_DYNSET_OP, NFT_DYNSET_OP_ADD);
+        data.be32(NFTA_DYNSET_SREG_KEY, NFT_REG32_00);
+        data.nest(NFTA_DYNSET_EXPR, |inner| {
+            inner.string(NFTA_EXPR_NAME, "connlimit");
+            inner.nest(NFTA_EXPR_DATA, |limit| {
+                limit.be32(NFTA_CONNLIMIT_COUNT, most);
+                limit.be32(NFTA_CONNLIMIT_FLAGS, NFT_CONNLIMIT_F_INV);
+            });
+        });
+    });
+}
+
+fn set_meta(list: &mut Writer, key: u32, bytes: &[u8]) {
+    immediate(list, bytes);
+    expression(list, "meta", |data| {
+        data.be32(NFTA_META_KEY, key);
+        data.be32(NFTA_META_SREG, NFT_REG32_00);
+    });
+}
+
+fn load(list: &mut Writer, base: u32, offset: u32, length: u32) {
+    expression(list, "payload", |data| {
+        data.be32(NFTA_PAYLOAD_DREG, NFT_REG32_00);
+        place(data, base, offset, length);
+    });
 }
 
 /// The packet has to be of the subnet's family.

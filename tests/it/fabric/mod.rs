@@ -15,3 +15,4 @@ mod token;
 mod transports;
 mod upgrade;
 mod voters;
+mod walls;

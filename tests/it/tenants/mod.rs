@@ -3,6 +3,7 @@
 //! Addresses are written in IPv4. Each has a twin in IPv6 ([`sockets::twins`]), and each claim is made for both.
 
 mod changes;
+mod limits;
 mod nat;
 mod ports;
 mod reach;
@@ -10,3 +11,4 @@ mod recovery;
 mod site;
 pub mod sockets;
 mod vlan;
+mod walls;

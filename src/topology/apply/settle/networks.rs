@@ -44,6 +44,7 @@ pub(super) fn complete(
 fn named(name: NetworkName, spec: NetworkSpec) -> Named {
     let record = NetworkRecord {
         segment: None,
+        max_connections: None,
         version: VERSION,
         spec,
         router: None,

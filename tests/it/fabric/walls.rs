@@ -1,0 +1,199 @@
+//! What tenants and strangers cannot reach in a fabric, and what its rules must leave alone.
+
+use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+
+use super::scene::{FAILOVER, Guest, Scene, matrix};
+use crate::support::poll::until_within;
+use crate::support::{Namespaces, needs};
+use crate::tenants::sockets::{Capture, Client, PATIENCE, PROTOCOLS, Protocol, Servers};
+
+const MOMENT: Duration = Duration::from_millis(500);
+
+fn asks(from: &Namespaces, protocol: Protocol, to: &str, wait: Duration) -> Option<String> {
+    let client = Client::open(from, protocol, None, to.parse().unwrap(), wait).ok()?;
+    Some(client.ask("who").ok()?.0)
+}
+
+/// Claims that a tenant on h2 reaches a published port of h1, and nothing else there.
+fn only_published_ports(scene: &Scene) -> [Guest; 2] {
+    scene.tenant(1, "acme", "");
+    let (server, guest) = (scene.guest(1, "acme", 5), scene.guest(2, "acme", 6));
+    let attach = "attach netns:acme-5 net:acme 10.1.0.5/24,fd00:10:1::5/64";
+    scene.does(1, &format!("{attach} -p 8007:7 -p 8007:7/udp --replace"));
+    let mut servers = Servers::default();
+    let (host, tenant) = (scene.host(1), guest.container.place());
+    servers.add("h1", host.place(), (Ipv6Addr::UNSPECIFIED, 81).into());
+    host.sh("ip address add 192.0.1.3/24 dev up0");
+    until_within(FAILOVER, "the second address is not known", || {
+        scene
+            .host(2)
+            .try_sh("nft list set inet netpipe-fabric addresses4 | grep 192.0.1.3")
+            .succeeded()
+    });
+    for protocol in PROTOCOLS {
+        for address in ["192.0.1.2", "[fd00:1::2]"] {
+            let (port, service) = (format!("{address}:8007"), format!("{address}:81"));
+            let answer = until_within(FAILOVER, &port, || {
+                asks(tenant, protocol, &port, MOMENT).ok_or("silence")
+            });
+            assert_eq!(answer, server.name);
+            assert_eq!(
+                asks(scene.host(2).place(), protocol, &service, PATIENCE).unwrap(),
+                "h1"
+            );
+        }
+    }
+    let closed = ["192.0.1.2:81", "192.0.1.3:81", "[fd00:1::2]:81"];
+    let ports = ["192.0.1.2:7471", "192.0.1.2:7472", "192.0.1.2:7473"];
+    std::thread::scope(|scope| {
+        for to in closed.into_iter().chain(ports) {
+            scope.spawn(move || {
+                let stream = Client::open(tenant, Protocol::Tcp, None, to.parse().unwrap(), MOMENT);
+                assert!(stream.is_err(), "a tenant connects to {to}");
+                let socket = tenant.run(|| UdpSocket::bind("[::]:0")).unwrap();
+                socket.send_to(b"from a tenant", to).unwrap();
+                assert_eq!(asks(tenant, Protocol::Udp, to, MOMENT), None);
+            });
+        }
+    });
+    assert!(!servers.have_heard("from a tenant"));
+    [server, guest]
+}
+
+/// A datagram from 10.1.0.6 to 10.1.0.5 in VXLAN, for the first tenant's routes or for its first segment.
+fn forged(segment: u8, to: [u8; 6], text: &str) -> Vec<u8> {
+    let inner = etherparse::PacketBuilder::ethernet2([2, 0x6e, 0x70, 0, 0, 2], to);
+    let inner = inner.ipv4([10, 1, 0, 6], [10, 1, 0, 5], 9).udp(9, 9);
+    let mut packet = vec![8, 0, 0, 0, 0xe0, 0, 0x80 | segment, 0];
+    inner.write(&mut packet, text.as_bytes()).unwrap();
+    packet
+}
+
+#[test]
+fn tenants_and_strangers_reach_no_service_and_no_tunnel() {
+    let scene = Scene::joined(3, 2, "");
+    let all = only_published_ports(&scene);
+    let traced = scene
+        .netpipe(2, "trace netns:acme-6 192.0.1.2 81")
+        .status(1);
+    traced.stdout_has("tenants reach only published ports");
+
+    // One client takes no more than its share of the store's connections.
+    let store: SocketAddr = "192.0.1.2:7472".parse().unwrap();
+    let connect =
+        |host, wait| Client::open(scene.host(host).place(), Protocol::Tcp, None, store, wait);
+    let held: Vec<_> = (0..512).map(|_| connect(3, PATIENCE).unwrap()).collect();
+    let rules = "nft list chain inet netpipe-fabric input | grep 'dport 7472.*clients4'";
+    let more: Vec<_> = (0..2000).map_while(|_| connect(3, MOMENT).ok()).collect();
+    assert!(
+        !scene.host(1).sh(rules).contains("packets 0 "),
+        "{} more",
+        more.len()
+    );
+    connect(2, PATIENCE).unwrap();
+    // A saved ruleset loads again, with these clients in its sets.
+    scene.stop_agent(1, Signal::SIGTERM);
+    drop((held, more));
+    scene
+        .host(1)
+        .sh(r#"saved=$(nft list ruleset); nft flush ruleset; echo "$saved" | nft -f -"#);
+    matrix(&all);
+    scene.start_agent(1);
+
+    scene.does(
+        1,
+        "network add flat --tenant acme --layer2 --subnet 10.2.0.0/24",
+    );
+    let flat = scene.host(1).container("flat");
+    scene.does(1, "attach netns:flat net:flat");
+    scene.stop_agent(1, Signal::SIGTERM);
+    let victims = [
+        (0, [2, 0x6e, 0x70, 0, 0, 1], &all[0].container),
+        (1, [0xff; 6], &flat),
+    ];
+    let captures = victims.map(|(.., container)| Capture::start(container.place()));
+    let send = |host: usize, text: &str| {
+        let socket = scene
+            .host(host)
+            .place()
+            .run(|| UdpSocket::bind("0.0.0.0:0"))
+            .unwrap();
+        for (segment, mac, _) in victims {
+            socket
+                .send_to(&forged(segment, mac, text), "192.0.1.2:4789")
+                .unwrap();
+        }
+    };
+    scene.host(1).sh("nft flush ruleset");
+    send(3, "stranger");
+    // The ping follows the datagrams on their way.
+    scene.host(3).sh("ping -n -c 1 -w 20 192.0.1.2");
+    scene.start_agent(1);
+    for capture in captures {
+        let mut frames = Vec::new();
+        until_within(FAILOVER, "not even a host gets in", || {
+            send(2, "host");
+            frames.extend(capture.frames());
+            frames
+                .iter()
+                .any(|it| it.ends_with(b"host"))
+                .then_some(())
+                .ok_or("nothing")
+        });
+        assert!(!frames.iter().any(|it| it.ends_with(b"stranger")));
+    }
+    matrix(&all);
+}
+
+#[test]
+fn tenants_reach_no_service_over_wireguard() {
+    if needs("wireguard") && needs("nftables") {
+        only_published_ports(&Scene::joined(2, 2, "--transport wireguard"));
+    }
+}
+
+/// h3 is a virtual machine on the LAN bridge of h1, and h2 has a second card.
+#[test]
+fn a_virtual_machine_and_a_second_card_stay_in_the_fabric() {
+    if !needs("br_netfilter") || !needs("nftables") {
+        return;
+    }
+    let scene = Scene::new(3);
+    let [second, machine] = [2, 3].map(|number| scene.host(number).place().path());
+    scene.host(3).sh("ip link del up0");
+    scene.host(1).sh(&format!(
+        "set -e; ip link add br0 up type bridge; ip address flush dev up0; ip link set up0 master br0
+         ip link add vnet0 up master br0 type veth peer name up0 netns {machine}
+         ip address add 192.0.1.2/24 dev br0; ip route add default via 192.0.1.1
+         echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables"
+    ));
+    scene.host(3).sh("ip link set up0 up && ip address add 192.0.1.20/24 dev up0 && ip route add default via 192.0.1.1");
+    let token = scene.init("");
+    scene.start_agent(1);
+    (2..=3).for_each(|number| scene.join(number, &token));
+    scene.tenant(1, "acme", "");
+    let all = [1, 2, 3].map(|number| scene.guest(number, "acme", 4 + number as u8));
+    matrix(&all);
+
+    // The router sends to the second card: a plain one, and then one in a bridge.
+    scene.wan.router(&format!(
+        "ip link add air up type veth peer name wlan0 netns {second} && ip route add 192.0.2.2 dev air"
+    ));
+    scene
+        .wan
+        .router("echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter");
+    scene.host(2).sh(
+        "set -e; echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter; ip link set wlan0 up
+        ip address add 192.0.2.11/24 dev wlan0 metric 600",
+    );
+    matrix(&all);
+    scene.host(2).sh(
+        "set -e; ip address flush dev wlan0; ip link add lan up type bridge
+        ip link set wlan0 master lan; ip address add 192.0.2.11/24 dev lan metric 600",
+    );
+    scene.wan.router("ip neighbour flush dev air");
+    matrix(&all);
+}

@@ -1,0 +1,134 @@
+//! No tenant uses up the host's ports or its table of tracked connections.
+
+use std::net::{SocketAddr, UdpSocket};
+use std::ops::Range;
+
+use super::site::Site;
+use super::sockets::{Client, PATIENCE, Protocol};
+use crate::support::Namespaces;
+
+fn tracked(site: &Site, name: &str) -> u32 {
+    let value = site
+        .host
+        .sh(&format!("cat /proc/sys/net/netfilter/nf_conntrack_{name}"));
+    value.trim().parse().unwrap()
+}
+
+/// Begins a flow to port 53 of the outside from each of these ports. Errors are those of a full queue.
+fn flows(from: &Namespaces, ports: Range<u16>) {
+    from.run(|| {
+        for port in ports {
+            let _ = UdpSocket::bind(("0.0.0.0", port))
+                .and_then(|it| it.send_to(b"x", "203.0.113.1:53"));
+        }
+    });
+}
+
+fn metric(site: &Site, name: &str) -> u64 {
+    let all = site.host.netpipe("metrics").status(0).out;
+    let value = all
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value
+        .unwrap_or_else(|| panic!("no {name} in {all}"))
+        .parse()
+        .unwrap()
+}
+
+#[test]
+fn a_busy_tenant_leaves_ports_and_entries_to_the_others() {
+    let mut site = Site::new();
+    let server: SocketAddr = "203.0.113.1:53".parse().unwrap();
+    let far = site.host.known("far");
+    site.servers.add("far", far.place(), server);
+    site.network("shop", "10.1.0.0", "--tenant busy");
+    site.network("blog", "10.1.0.0", "--tenant quiet");
+    site.attach("a1", "shop", "10.1.0.5", "-p 8080:80");
+    site.attach("a2", "shop", "10.1.0.6", "");
+    site.attach("b1", "blog", "10.1.0.5", "");
+    site.holds("a1 4 203.0.113.1:53 far");
+    let a1 = site.host.known("a1");
+    let open = Client::open(a1.place(), Protocol::Tcp, None, server, PATIENCE).unwrap();
+    let most = metric(&site, r#"netpipe_tenant_max_connections{tenant="busy"}"#) as u32;
+    assert_eq!(most, 16_384.min(tracked(&site, "max") / 4));
+    let refused = || {
+        metric(
+            &site,
+            r#"netpipe_tenant_refused_connections_total{tenant="busy"}"#,
+        )
+    };
+
+    let usual = (most * 9 / 10) as u16;
+    flows(a1.place(), 1024..1024 + usual);
+    assert_eq!(refused(), 0);
+    flows(a1.place(), 1024..u16::MAX);
+    assert!(refused() > 0);
+    let entries = tracked(&site, "count");
+    assert!((most * 8 / 10..most + 100).contains(&entries), "{entries}");
+    site.holds(&"b1 4 203.0.113.1:53 far\n host 4 203.0.113.1:53 far\n".repeat(20));
+    site.holds("a1 10.1.0.6:80 a2\n far 192.168.7.2:8080/tcp a1");
+    open.ask("still there").unwrap();
+    let doctor = site.host.netpipe("doctor");
+    doctor.stdout_has(&format!("tenant `busy` has reached its limit of {most}"));
+
+    // The limit is the tenant's, so it outlasts the network that it was set with.
+    let set = site.host.netpipe("tenant set quiet --max-connections 20");
+    set.status(0).stdout_has("at most 20 connections");
+    site.network("wiki", "10.2.0.0", "--tenant quiet");
+    site.host.netpipe("detach netns:b1").status(0);
+    site.host.netpipe("network del blog").status(0);
+    site.attach("b2", "wiki", "10.2.0.5", "");
+    flows(site.host.known("b2").place(), 1024..1044);
+    let traced = site.host.netpipe("trace netns:b2 203.0.113.1").status(1);
+    traced.stdout_has("netpipe tenant set quiet --max-connections N");
+    site.host
+        .netpipe("tenant set quiet --max-connections default")
+        .status(0);
+    site.holds("b2 203.0.113.1:80 far");
+    let shown = site.host.netpipe("tenant show quiet --json").json();
+    assert_eq!(shown["max_connections"], most);
+    site.host.netpipe("check").status(0);
+    for (line, status) in [
+        ("quiet --max-connections 0", 2),
+        ("quite --max-connections 9", 4),
+    ] {
+        site.host
+            .netpipe(format!("tenant set {line}"))
+            .status(status);
+    }
+}
+
+/// The size of the table is the machine's, and each namespace counts its own entries. So this fills the real one.
+#[test]
+fn doctor_trace_and_metrics_tell_of_a_full_table() {
+    let mut site = Site::new();
+    site.network("shop", "10.1.0.0", "--tenant acme");
+    site.attach("a1", "shop", "10.1.0.5", "");
+    site.host
+        .netpipe("doctor")
+        .stdout_has("no tenant may take more than");
+    let size = tracked(&site, "max");
+    site.host
+        .sh("ip link set lo up; echo 600 >/proc/sys/net/netfilter/nf_conntrack_udp_timeout");
+    let socket = site
+        .host
+        .place()
+        .run(|| UdpSocket::bind("127.0.0.1:0"))
+        .unwrap();
+    for nth in 0..size - size / 20 {
+        let to = std::net::Ipv4Addr::from_bits(0x7f00_0002 + nth);
+        socket.send_to(b"x", (to, 9)).unwrap();
+    }
+    let hint = "sysctl -w net.netfilter.nf_conntrack_max=";
+    let doctor = site.host.netpipe("doctor");
+    doctor
+        .stdout_has("the conntrack table is full")
+        .stdout_has(hint);
+    let traced = site.host.netpipe("trace netns:a1 203.0.113.77").status(1);
+    traced.stdout_has(hint);
+    assert_eq!(
+        metric(&site, "netpipe_conntrack_entries_limit"),
+        u64::from(size)
+    );
+    assert!(metric(&site, "netpipe_conntrack_entries") >= u64::from(size) * 9 / 10);
+}
