@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::output::{Output, Tone, columns};
-use super::{Global, setup};
+use super::{Global, setup, trust};
 use crate::error::{Context as _, Error, Result};
 use crate::fabric::{self, Admin, Entered, FabricOptions, Token, UnderlayOptions};
 use crate::observe::fabric::{self as observed, Fault, Host, Status};
@@ -60,20 +60,13 @@ Examples:
         #[arg(long)]
         recover: bool,
     },
-    /// Print a token by which hosts join; on a manager
+    /// Print a token by which hosts join, or list or revoke tokens; on a manager
     #[command(after_long_help = "\
 Examples:
   netpipe fabric token
-  netpipe fabric token --uses 1 --ttl 10m | ssh h4 netpipe fabric join -")]
-    Token {
-        /// For how long it is good, such as 90s, 30m or 2h; at most 8760h
-        #[arg(long, value_name = "TIME", default_value = "24h")]
-        #[arg(value_parser = super::seconds::<u64>(1..=31_536_000))]
-        ttl: u64,
-        /// How many hosts it admits [default: any number]
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-        uses: Option<u32>,
-    },
+  netpipe fabric token --uses 1 --ttl 10m | ssh h4 netpipe fabric join -
+  netpipe fabric token list")]
+    Token(trust::Tokens),
     /// Make this host one of a fabric, with its networks and containers
     ///
     /// Checks the fabric's CA before it sends the token's secret, and names all conflicts before anything
@@ -99,6 +92,14 @@ Example:
         #[arg(long)]
         force: bool,
     },
+    /// Replace the fabric's CA and all certificates; on a manager
+    ///
+    /// Containers' traffic goes on, and the store may pause for a moment. Each host gets a new certificate by
+    /// itself, and one that is off gets it when it returns. All tokens end, and earlier backups become useless.
+    #[command(after_long_help = "\
+Example:
+  netpipe fabric rotate-ca")]
+    RotateCa,
     /// Show the hosts, whether packets pass to each, and what helps if not
     ///
     /// Sends a small ping, a full one and a TCP segment through the tunnel to each host. The exit status is 1
@@ -152,14 +153,8 @@ impl Fabric {
                 let is_new = entered.is_new || recover;
                 tell(out, &Entered { is_new, ..entered }, verb, token.as_ref())
             }
-            Self::Token { ttl, uses } => {
-                let ctx = global.context(Purpose::Read, Interrupt::default())?;
-                let token = Admin::for_command(&ctx, "make a token")?.token(ttl, uses)?;
-                let shown =
-                    json!({ "token": token.to_string(), "expires": token.expires, "uses": uses });
-                out.both(&shown, &token.to_string());
-                Ok(())
-            }
+            Self::Token(tokens) => tokens.run(global, out),
+            Self::RotateCa => trust::rotate_ca(global, out),
             Self::Join { token, own } => {
                 let token = read_token(&token)?;
                 let entered = enter(out, |it| fabric::join(global, &token, own.into(), it))?;
@@ -256,6 +251,13 @@ fn status(global: &Global, out: &Output) -> Result<()> {
     let own = ctx.membership.as_ref().ok_or_else(fabric::no_fabric)?;
     let status = observed::status(&ctx, own, None, Duration::ZERO);
     let status = status.map_err(|error| fabric::removal(&ctx.state_dir, own).unwrap_or(error))?;
+    // The store closes the connections of a removed host, which looks like an outage.
+    if let Some(removal) = (!status.store_answers)
+        .then(|| fabric::told_removal(&ctx.state_dir, own))
+        .flatten()
+    {
+        return Err(removal);
+    }
     out.json(&status);
     let Status {
         transport,

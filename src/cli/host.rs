@@ -1,7 +1,7 @@
 //! `netpipe host`
 
 use clap::Subcommand;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::Run;
 use super::agent::ago;
@@ -9,7 +9,9 @@ use super::output::{Output, Tone, columns};
 use crate::error::Result;
 use crate::observe::host_list;
 use crate::ops::{Context, Purpose};
+use crate::registry::fabric::Hosts;
 use crate::registry::lease::now;
+use crate::registry::retire::Estate;
 use crate::spec::shown;
 
 /// Show the hosts that share the store, and remove one that is gone
@@ -29,15 +31,19 @@ Examples:
     ///
     /// Removes the host's records and its name from the store, and frees the addresses of its containers,
     /// links and engines. Networks, and reservations of `netpipe ip reserve`, stay. This host is refused,
-    /// and so is one whose agent runs; make sure yourself that one without an agent is off.
+    /// and without --force so is one whose agent runs; make sure yourself that one without an agent is off.
     ///
     /// If the host returns after all, it records its links again, and `netpipe check` reports the addresses
     /// that others have got meanwhile. In a fabric, run this on a manager: it also revokes the host, which then
     /// has to leave and join again.
+    ///
+    /// --force is for a host of a fabric that is stolen or does not cooperate. The other hosts drop its packets, and
+    /// the store closes its connections. If the host has been a manager, the fabric's CA is replaced.
     #[command(after_long_help = "\
 Examples:
   netpipe host del node3 --dry-run
-  netpipe host del node3")]
+  netpipe host del node3
+  netpipe host del node3 --force")]
     #[command(visible_alias = "rm")]
     Del {
         /// Its name, as `netpipe host list` shows it
@@ -45,6 +51,9 @@ Examples:
         /// Print what would be removed, and change nothing
         #[arg(long)]
         dry_run: bool,
+        /// In a fabric: shut the host out even if it runs, and replace the CA if the host may have its key
+        #[arg(long)]
+        force: bool,
     },
 }
 
@@ -56,35 +65,94 @@ impl Run for Host {
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         match self {
             Self::List => list(ctx, out),
-            Self::Del { name, dry_run } => del(ctx, out, &name, dry_run),
+            Self::Del {
+                name,
+                dry_run,
+                force,
+            } => del(ctx, out, &name, dry_run, force),
         }
     }
 }
 
-fn del(ctx: &Context, out: &Output, host: &str, dry_run: bool) -> Result<()> {
+fn del(ctx: &Context, out: &Output, host: &str, dry_run: bool, force: bool) -> Result<()> {
     let registry = ctx.registry()?;
-    let estate = registry.estate(host)?;
+    let estate = match force && ctx.membership.is_some() {
+        true => registry.estate_of_running(host)?,
+        false => registry.estate(host)?,
+    };
     let mut is_there = !estate.is_empty();
     if ctx.membership.is_some() {
-        is_there |= crate::registry::fabric::Hosts::read(ctx.records.kv()?)?
-            .0
-            .contains_key(host);
+        is_there |= Hosts::read(ctx.records.kv()?)?.0.contains_key(host);
     }
-    if is_there && !dry_run {
-        match &ctx.membership {
-            #[cfg(feature = "cluster")]
-            Some(_) => {
-                let admin = crate::fabric::Admin::for_command(ctx, "remove a host")?;
-                let hosts = crate::registry::fabric::Hosts::read(ctx.records.kv()?)?;
-                let was_manager = hosts.managers().any(|it| it == host);
-                admin.remove_host(host, |registry| registry.retire(host, &estate))?;
-                if was_manager {
-                    out.warn("it was a manager, and its disk has the key of the fabric's CA; if strangers have that, begin a new fabric");
-                }
+    let tell = || report(out, host, &estate, is_there, dry_run);
+    match &ctx.membership {
+        #[cfg(feature = "cluster")]
+        Some(own) if !dry_run && (is_there || force) => {
+            let admin = crate::fabric::Admin::for_command(ctx, "remove a host")?;
+            let silent = match force {
+                true => admin.expel(ctx, host)?,
+                false => admin
+                    .remove_host(host, |registry| registry.retire(host, &estate))
+                    .map(|_| Vec::new())?,
+            };
+            if is_there && !silent.is_empty() {
+                let silent = crate::spec::listed(&silent);
+                out.warn(&format!(
+                    "these hosts accept its packets until their agents run: {silent}"
+                ));
             }
-            _ => registry.retire(host, &estate)?,
+            let mut report = tell();
+            if let Some(etcd) = ctx
+                .records
+                .remote()
+                .filter(|_| own.etcd.is_some() && is_there)
+            {
+                out.warn(&crate::fabric::credentials_to_change(etcd));
+            }
+            let ca = follow_up(ctx, out, &admin, host, force);
+            report["ca"] = ca.as_ref().ok().cloned().into();
+            out.json(&report);
+            ca.map(drop)
+        }
+        _ => {
+            if is_there && !dry_run {
+                registry.retire(host, &estate)?;
+            }
+            out.json(&tell());
+            Ok(())
         }
     }
+}
+
+/// Deals with the CA's key on a removed host. Returns the new CA as JSON, or null.
+#[cfg(feature = "cluster")]
+fn follow_up(
+    ctx: &Context,
+    out: &Output,
+    admin: &crate::fabric::Admin,
+    host: &str,
+    force: bool,
+) -> Result<Value> {
+    if !force {
+        if admin.has_lost_ca_to(ctx, host)? {
+            out.warn("it was a manager, and its disk has the key of the fabric's CA; if strangers have that: netpipe fabric rotate-ca");
+        }
+        return Ok(Value::Null);
+    }
+    let still = format!(
+        "`{}` is removed, but it still has the key of the CA",
+        shown(host)
+    );
+    let rotated = admin
+        .take_ca_from(ctx, host)
+        .map_err(|error| error.while_doing(&still))?;
+    Ok(rotated
+        .map(|rotated| super::trust::tell_rotated(out, &rotated))
+        .into())
+}
+
+/// Prints what was removed, and returns it as JSON.
+fn report(out: &Output, host: &str, estate: &Estate, is_there: bool, dry_run: bool) -> Value {
     let (removed, freed) = match dry_run {
         true => ("would be removed", "would be freed"),
         false => ("removed", "freed"),
@@ -105,8 +173,8 @@ fn del(ctx: &Context, out: &Output, host: &str, dry_run: bool) -> Result<()> {
         "addresses": addresses,
     });
     let word = if is_there { removed } else { "not there" };
-    out.both(&report, &format!("{word}: host {}", shown(host)));
-    Ok(())
+    out.line(&format!("{word}: host {}", shown(host)));
+    report
 }
 
 fn list(ctx: &Context, out: &Output) -> Result<()> {

@@ -48,6 +48,8 @@ mod tenant;
 mod top;
 mod topology;
 mod trace;
+#[cfg(feature = "cluster")]
+mod trust;
 mod tunnel;
 mod typed;
 mod view;

@@ -1,16 +1,15 @@
-//! A manager's operations on the store: tokens, the hosts' users, and members.
+//! A manager's operations on the store: the hosts' users, and members.
 
 use std::path::Path;
 use std::time::Duration;
 
 use super::pki::{self, ROOT};
-use super::token::Token;
 use crate::error::{Error, Kind, Result};
 use crate::ops::records::membership::{File, Membership};
+use crate::ops::records::removed;
 use crate::ops::{Context, Remote};
-use crate::registry::fabric::{self, FabricRecord, Hosts, NodeRecord, TokenRecord};
-use crate::registry::lease::now;
-use crate::registry::record::{VERSION, decode, encode};
+use crate::registry::fabric::{self, FabricRecord, Hosts};
+use crate::registry::record::{decode, encode};
 use crate::registry::{Registry, keys, service};
 use crate::spec::{Hex32, listed};
 use netpipe_store::etcd::EtcdKv;
@@ -79,6 +78,9 @@ impl Admin {
     /// Opens the store for a command. `what` names the action in the error on a host that is no manager.
     pub fn for_command(ctx: &Context, what: &str) -> Result<Self> {
         let own = ctx.membership.as_ref().ok_or_else(super::no_fabric)?;
+        if ctx.records.is_removed() {
+            return Err(removed::error().as_failed());
+        }
         if !File::ManagerCertificate.path(&ctx.state_dir).exists() {
             let managers: Vec<_> = Hosts::read(ctx.records.kv()?)?
                 .managers()
@@ -89,10 +91,14 @@ impl Admin {
                     .hint(format!("run this on: {}", listed(&managers))),
             );
         }
-        Self::open(
-            &remote(&ctx.state_dir, own, ctx.records.remote())?,
-            own.etcd.is_none(),
-        )
+        let remote = remote(&ctx.state_dir, own, ctx.records.remote())?;
+        let admin = Self::open(&remote, own.etcd.is_none())?;
+        // A manager's credentials still open the store after its removal.
+        let removal = removed::own_key(&ctx.state_dir).map(|key| admin.kv.get(&keys::removal(key)));
+        match removal.transpose()?.flatten() {
+            Some(_) => Err(removed::error().as_failed()),
+            None => Ok(admin),
+        }
     }
 
     pub(super) fn fabric(&self) -> Result<FabricRecord> {
@@ -110,36 +116,6 @@ impl Admin {
         T: serde::Serialize + serde::de::DeserializeOwned,
     {
         change_in(&self.kv, key, change)
-    }
-
-    /// Creates a token, and deletes the expired ones.
-    pub fn token(&self, seconds: u64, uses: Option<u32>) -> Result<Token> {
-        for pair in self.kv.prefix(&keys::tokens())? {
-            if decode::<TokenRecord>(&pair.key, &pair.value)
-                .is_ok_and(|token| token.expires < now())
-            {
-                self.kv.delete(&pair.key)?;
-            }
-        }
-        let fabric = self.fabric()?;
-        let token = Token {
-            fabric: fabric.id,
-            secret: pki::random()?,
-            expires: now() + seconds,
-            port: fabric.control_port,
-            managers: fabric.managers,
-        };
-        let (version, expires) = (VERSION, token.expires);
-        let key = keys::token(Hex32::digest(&token.secret));
-        self.kv.put(
-            &key,
-            &encode(&TokenRecord {
-                version,
-                expires,
-                uses,
-            })?,
-        )?;
-        Ok(token)
     }
 
     /// Adds a role with these permissions, each for a single key or a prefix.
@@ -219,30 +195,20 @@ impl Admin {
         self.add_user(&user, &[HOSTS, &user])
     }
 
-    /// Removes a host from the fabric; `free` handles its records. The first step revokes its certificate, and a
-    /// repeated call finishes an interrupted one. Returns whether the host was in the fabric.
-    pub fn remove_host(
-        &self,
-        host: &str,
-        free: impl FnOnce(&Registry<'_>) -> Result<()>,
-    ) -> Result<bool> {
-        let node: Option<NodeRecord> = fabric::one(&self.kv, &keys::node(host))?;
-        if let Some(node) = node.as_ref().filter(|_| self.has_members) {
-            let (name, role) = (pki::user(node.key), pki::user(node.key));
-            idempotent(call!(
-                self,
-                auth.user_delete(pb::AuthUserDeleteRequest { name })
-            ))?;
-            idempotent(call!(
-                self,
-                auth.role_delete(pb::AuthRoleDeleteRequest { role })
-            ))?;
+    /// Deletes the user of the host with that key. The members then close the host's connections.
+    pub(super) fn revoke(&self, key: Hex32) -> Result<()> {
+        if !self.has_members {
+            return Ok(());
         }
-        free(&Registry::new(&self.kv, ""))?;
-        self.kv.txn(&Txn::all(
-            [keys::node(host), keys::vtep(host)].map(Op::delete),
+        let (name, role) = (pki::user(key), pki::user(key));
+        idempotent(call!(
+            self,
+            auth.user_delete(pb::AuthUserDeleteRequest { name })
         ))?;
-        Ok(node.is_some())
+        idempotent(call!(
+            self,
+            auth.role_delete(pb::AuthRoleDeleteRequest { role })
+        ))
     }
 
     /// Frees all records of a host. Retries on conflicts, because its agent may still be shutting down.

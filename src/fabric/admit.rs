@@ -8,9 +8,9 @@ use super::tls::wrong_clock;
 use super::wire::{Application, Hello};
 use crate::error::{Error, Result};
 use crate::registry::fabric::{self, Hosts, NodeRecord, TokenRecord, VtepRecord};
-use crate::registry::keys;
 use crate::registry::own::{self, Pairs};
 use crate::registry::record::{VERSION, decode, encode};
+use crate::registry::{Registry, keys};
 use crate::router::names::MOST_HOSTS;
 use crate::spec::{Hex32, is_name, shown};
 use netpipe_store::state::MAX_TXN_OPS;
@@ -40,7 +40,7 @@ pub struct Admitted {
 fn check_token(token: Option<&TokenRecord>, claimed_end: u64, now: u64) -> Result<()> {
     let why = match token {
         _ if token.map_or(claimed_end, |token| token.expires) < now => "the token has expired",
-        None => "the token is not one of this fabric",
+        None => "the token is not one of this fabric, or was revoked",
         Some(token) if token.uses == Some(0) => "the token is used up",
         Some(_) => return Ok(()),
     };
@@ -270,7 +270,7 @@ impl Admin {
 
     /// Rolls an admission back. Records that the host already had in an external etcd stay.
     pub(super) fn roll_back(&self, applicant: &Applicant<'_>, admitted: &Admitted) -> Result<()> {
-        self.remove_host(applicant.name, |registry| {
+        let free = |registry: &Registry<'_>| {
             if self.has_members
                 || !admitted.before.is_empty()
                     && admitted.before.iter().all(|entry| entry.1.is_none())
@@ -290,7 +290,9 @@ impl Admin {
                 self.kv.txn(&Txn::when(unused).then([op]))?;
             }
             Ok(())
-        })?;
+        };
+        // The host may try again with the same key.
+        self.deregister(applicant.name, free, |_| Ok(Vec::new()))?;
         let token = applicant.token.as_ref().filter(|_| admitted.is_new);
         token.map_or(Ok(()), |key| {
             self.change(key, |token: &mut TokenRecord| {
@@ -327,7 +329,7 @@ mod tests {
         assert_eq!(check(None, 999), Err("the token has expired".into()));
         assert_eq!(
             check(None, 2000),
-            Err("the token is not one of this fabric".into())
+            Err("the token is not one of this fabric, or was revoked".into())
         );
         assert_eq!(
             check(token(2000, Some(0)), 2000),

@@ -5,14 +5,15 @@ use std::path::PathBuf;
 
 use super::admin::{self, Admin};
 use super::admit::Applicant;
+use super::ca::{self, Ca, History};
 use super::credentials::Credentials;
 use super::pki::{Authority, PublicKey};
 use super::tls;
-use super::wire::{self, Channel, Hello, Offer, Renewal, Request, Verdict, Welcome};
+use super::wire::{self, Channel, Hello, Offer, Renewal, Request, Standing, Verdict, Welcome};
 use crate::error::{Context as _, Error, Result};
-use crate::observe::fabric::{REJOIN, REMOVED};
 use crate::ops::Remote;
 use crate::ops::records::membership::Membership;
+use crate::ops::records::removed;
 use crate::registry::fabric::{FabricRecord, NodeRecord};
 use crate::registry::lease::now;
 use crate::registry::{Registry, keys};
@@ -32,6 +33,7 @@ pub struct Handler {
 /// This host's credentials as a manager, and the client's public key.
 struct Manager {
     authority: Authority,
+    history: History,
     remote: Remote,
     admin: Admin,
     caller: PublicKey,
@@ -50,8 +52,25 @@ impl Handler {
         let channel = Channel::new(tcp, wire::identity(&self.state_dir)?.server()?);
         let mut channel = channel.or_failed(|| "no handshake".into())?;
         let request: Request = channel.receive()?;
+        let caller = channel.chain().first().and_then(PublicKey::in_certificate);
+        let Some(caller) = caller else {
+            return channel.reply(Err(Error::usage("a host's key is one of P-256")));
+        };
+        // A damaged file is replaced in the controller's next round, and the store knows the removals too.
+        let removals = removed::read(&self.state_dir).unwrap_or_default();
+        match (removals.0.get(&caller.digest()), &request) {
+            (Some(record), Request::Standing { .. }) => {
+                return channel
+                    .reply(Ok(Standing::Removed(record.clone())))
+                    .map(drop);
+            }
+            // A removed host may have to find the managers before they can tell it.
+            (None, _) | (_, Request::Fabric) => {}
+            (Some(_), _) => return channel.reply(Err(removed::error())),
+        }
         if let Request::Managers(fabric) = request {
-            let verified = tls::require_manager(&channel.chain(), own.fabric.id, now());
+            let verified =
+                tls::require_manager(&channel.chain(), ca::trusted(&self.state_dir)?, now());
             return channel.reply(verified.and_then(|()| self.update_managers(fabric)));
         }
         if let Request::Fabric = request {
@@ -59,7 +78,10 @@ impl Handler {
         }
         // Waiting for the store must not count against the client's deadline.
         channel.extend_deadline();
-        let manager = match self.manager(&own, &channel) {
+        if let Request::Standing { ca } = request {
+            return channel.reply(self.standing(&own, caller, ca)).map(drop);
+        }
+        let manager = match self.manager(&own, caller) {
             Ok(manager) => manager,
             Err(error) => return channel.reply(Err(error)),
         };
@@ -68,7 +90,7 @@ impl Handler {
             Request::Renew => channel.reply(manager.renew()).map(drop),
             Request::AuthorityKey => channel.reply(manager.authority_key()).map(drop),
             Request::Leave { keeps_records } => channel.reply(manager.leave(keeps_records)),
-            Request::Managers(_) | Request::Fabric => Ok(()),
+            Request::Managers(_) | Request::Fabric | Request::Standing { .. } => Ok(()),
         }
     }
 
@@ -78,16 +100,29 @@ impl Handler {
         Ok(())
     }
 
-    fn manager(&self, own: &Membership, channel: &Channel) -> Result<Manager> {
-        let caller = channel.chain().first().and_then(PublicKey::in_certificate);
-        let caller = caller.ok_or_else(|| Error::usage("a host's key is one of P-256"))?;
-        let authority = Authority::read(&self.state_dir)?;
+    /// The standing of a caller that is not removed, and trusts the CA `theirs`.
+    fn standing(&self, own: &Membership, caller: PublicKey, theirs: Hex32) -> Result<Standing> {
+        let mut ca = Ca::read(&self.state_dir)?;
+        let Some(authority) = ca.authority()?.filter(|_| ca.succeeds(theirs)) else {
+            return Ok(Standing::Unchanged);
+        };
+        let certificate = authority.for_host(&caller)?;
+        if !ca.was_made_for(caller.digest()) && !self.manager(own, caller)?.node()?.1.manager {
+            ca.key = None;
+        }
+        Ok(Standing::Replaced { ca, certificate })
+    }
+
+    fn manager(&self, own: &Membership, caller: PublicKey) -> Result<Manager> {
+        let ca = Ca::read(&self.state_dir)?;
+        let authority = ca.authority()?.filter(|_| !removed::own(&self.state_dir));
         let authority =
             authority.ok_or_else(|| Error::unreachable("it is no manager of the fabric"))?;
         let remote = admin::remote(&self.state_dir, own, self.etcd.as_ref())?;
         let admin = Admin::open(&remote, own.etcd.is_none())?;
         Ok(Manager {
             authority,
+            history: ca.history,
             remote,
             admin,
             caller,
@@ -100,7 +135,7 @@ impl Manager {
     fn node(&self) -> Result<(String, NodeRecord)> {
         let hosts = self.admin.hosts()?;
         let found = hosts.with_key(self.caller.digest());
-        let (name, node) = found.ok_or_else(|| Error::not_found(REMOVED).hint(REJOIN))?;
+        let (name, node) = found.ok_or_else(removed::error)?;
         Ok((name.into(), node.clone()))
     }
 
@@ -142,6 +177,7 @@ impl Manager {
             Ok(Offer {
                 fabric: self.admin.fabric()?,
                 ca: self.authority.certificate.clone(),
+                ca_history: self.history.clone(),
                 seen,
                 peers: peers
                     .map(|(_, vtep)| (vtep.address, vtep.mtu))

@@ -155,6 +155,8 @@ impl<'o> Host<'o> {
             member_fails: false,
             subnets: underlay::subnets()?,
             addresses: underlay::own_addresses()?,
+            // The controller corrects this if the CA has been replaced.
+            ca: Some(own.fabric.id),
         };
         let (version, number, key, manager, member) =
             (VERSION, own.number + 1, private, false, None);

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::admin::{self, Admin};
 use super::admit::{Admitted, Applicant};
+use super::ca::Ca;
 use super::credentials::Credentials;
 use super::enter::{self, Entered, Host, UnderlayOptions};
 use super::member::Member;
@@ -120,8 +121,7 @@ pub fn init(
         // An earlier attempt that was killed may have left a member's data.
         File::Member.remove(state_dir)?;
         File::Key.write(state_dir, key.serialize_pem())?;
-        File::Ca.write(state_dir, &authority.certificate)?;
-        File::CaKey.write(state_dir, authority.key())?;
+        Ca::first(&authority).install(state_dir)?;
         File::Certificate.write(state_dir, authority.for_host(&public)?)?;
         File::ManagerCertificate.write(state_dir, authority.for_manager(&public, address)?)?;
         wireguard

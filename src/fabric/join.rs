@@ -6,14 +6,14 @@ use super::enter::{self, Entered, Host, UnderlayOptions};
 use super::tls::Identity;
 use super::token::Token;
 use super::wire::{self, Application, Hello, Offer, Renewal, Request, Verdict, Welcome};
-use super::{pki, underlay};
+use super::{ca, pki, standing, underlay};
 use crate::error::{Error, Result};
 use crate::ops::context::HostOptions;
 use crate::ops::records::membership::{File, Membership};
 use crate::registry::fabric;
 use crate::registry::lease::now;
 use crate::registry::record::VERSION;
-use crate::spec::{Hex32, Transport};
+use crate::spec::Transport;
 use crate::sys::signal::Interrupt;
 
 pub fn join(
@@ -25,7 +25,7 @@ pub fn join(
     let host = Host::open(options, interrupt)?;
     let state_dir = host.state_dir();
     if let Some(own) = &host.membership {
-        if own.fabric.id != token.fabric {
+        if !standing::is_of_own_fabric(state_dir, token)? {
             return Err(Error::conflict("this host is in another fabric")
                 .hint("take it out first: netpipe fabric leave"));
         }
@@ -34,7 +34,7 @@ pub fn join(
         let managers: Vec<_> = token.addresses().into_iter().chain(known).collect();
         let (_, renewal): (_, Renewal) = wire::ask_any(
             &managers,
-            (&wire::identity(state_dir)?, token.fabric),
+            (&wire::identity(state_dir)?, ca::trusted(state_dir)?),
             &Request::Renew,
         )?;
         if pki::is_due(File::Certificate, state_dir, None) {
@@ -56,6 +56,7 @@ pub fn join(
     });
     let (mut channel, offer): (_, Offer) =
         wire::ask_any(&token.addresses(), (&identity, token.fabric), &hello)?;
+    offer.check_ca(&channel.chain())?;
     let mut own = membership(&host, (&offer, channel.local), asked)?;
     let ((vtep, wireguard), setup) = (host.vtep(&own)?, host.setup()?);
     let (brought, mut is_admitted) = (enter::count(&records), false);
@@ -65,6 +66,7 @@ pub fn join(
         let welcome: Welcome = channel.ask(&Application { vtep, records })?;
         is_admitted = true;
         File::Ca.write(state_dir, &offer.ca)?;
+        offer.ca_history.write(state_dir)?;
         File::Certificate.write(state_dir, &welcome.certificate)?;
         wireguard
             .iter()
@@ -109,11 +111,6 @@ fn membership(
     (offer, source): (&Offer, IpAddr),
     asked: UnderlayOptions,
 ) -> Result<Membership> {
-    if Hex32::digest(&pki::der(&offer.ca)?) != offer.fabric.id {
-        return Err(Error::failed(
-            "the manager has sent another CA than its own",
-        ));
-    }
     let (local, mut address) = asked.addresses(|| Ok(source))?;
     if local.is_ipv6() != source.is_ipv6() {
         return Err(Error::usage(format!(

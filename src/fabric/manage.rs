@@ -72,7 +72,12 @@ impl Timers {
             return Ok(true);
         }
         self.notify(state_dir, &fabric, &records);
-        let Some(step) = roles::next(&hosts, members.as_deref()) else {
+        let step = roles::next(&hosts, members.as_deref());
+        let may_replace = !matches!(step, Some(Step::RemoveMember(_)));
+        if admin.keep_ca((state_dir, own), &records, may_replace)? {
+            return Ok(true);
+        }
+        let Some(step) = step else {
             let has_learner = members.iter().flatten().any(|member| !member.votes);
             return Ok(has_learner && hosts.iter().all(|host| host.is_live || !host.is_manager));
         };

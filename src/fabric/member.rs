@@ -108,6 +108,7 @@ impl Member {
             ("initial-cluster", cluster.join(",")),
             ("initial-cluster-token", fabric.id.to_string()),
             ("peer-cert-allowed-cn", ROOT.into()),
+            ("known-users-only", "true".into()),
             ("max-learners", "2".into()),
             ("max-segment-size", MAX_SEGMENT.to_string()),
             (

@@ -6,6 +6,7 @@
 mod admin;
 mod admit;
 mod answer;
+mod ca;
 pub mod controller;
 mod credentials;
 mod enter;
@@ -19,10 +20,14 @@ mod merge;
 mod pki;
 pub mod process;
 mod recover;
+mod remove;
 mod roles;
+mod rotate;
 mod seek;
+mod standing;
 mod tls;
 mod token;
+mod tokens;
 mod underlay;
 mod wire;
 
@@ -31,17 +36,31 @@ pub use enter::{Entered, UnderlayOptions};
 pub use init::{FabricOptions, init};
 pub use join::join;
 pub use leave::leave;
-pub use token::Token;
+pub use remove::credentials_to_change;
+pub use rotate::Rotated;
+pub use token::{Token, TokenId};
 
 use std::path::Path;
 
 use crate::error::{Error, Kind};
 use crate::ops::records::membership::Membership;
+use crate::ops::records::removed;
 
 /// Asks the managers whether this host was removed, and returns their error if it was.
 pub fn removal(state_dir: &Path, own: &Membership) -> Option<Error> {
+    if removed::own(state_dir) {
+        return Some(removed::error());
+    }
     let asked = wire::ask_managers::<wire::Renewal>(state_dir, own, &wire::Request::Renew);
     asked.err().filter(|error| error.kind() == Kind::NotFound)
+}
+
+/// Like [`removal`], but the managers answer without the store, so an outage causes no long wait.
+pub fn told_removal(state_dir: &Path, own: &Membership) -> Option<Error> {
+    if !removed::own(state_dir) {
+        standing::ask(state_dir, &standing::others(own, std::iter::empty()));
+    }
+    removed::own(state_dir).then(removed::error)
 }
 
 /// The error of a command that needs a fabric.

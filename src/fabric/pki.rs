@@ -142,13 +142,13 @@ impl Authority {
         Ok(Self::new(certificate.pem(), key))
     }
 
-    /// Reads the CA. Returns `None` on a host that is no manager.
-    pub fn read(state_dir: &Path) -> Result<Option<Self>> {
-        if !File::CaKey.path(state_dir).exists() {
-            return Ok(None);
+    /// Fails unless the key is that of the certificate.
+    pub fn open(certificate: String, key: &str) -> Result<Self> {
+        let key = KeyPair::from_pem(key).or_failed(|| "the CA's key is damaged".into())?;
+        if PublicKey::in_certificate(&der(&certificate)?) != Some(PublicKey::from_pair(&key)) {
+            return Err(Error::failed("the CA's key is not that of its certificate"));
         }
-        let key = read_key(File::CaKey, state_dir)?;
-        Ok(Some(Self::new(File::Ca.read(state_dir)?, key)))
+        Ok(Self::new(certificate, key))
     }
 
     pub fn key(&self) -> String {
@@ -170,6 +170,15 @@ impl Authority {
         Ok(params.signed_by(key, &self.issuer).map_err(failed)?.pem())
     }
 
+    /// A certificate for the key of the CA that replaces this one. Who trusts this CA can verify the next one's
+    /// certificates with it.
+    pub fn for_successor(&self, next: &Self) -> Result<String> {
+        let mut params = Self::params(next.issuer.key());
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let signed = params.signed_by(next.issuer.key(), &self.issuer);
+        Ok(signed.map_err(failed)?.pem())
+    }
+
     pub fn for_host(&self, key: &PublicKey) -> Result<String> {
         self.sign(key, &user(key.digest()), Vec::new())
     }
@@ -188,6 +197,16 @@ pub fn verify(
     at: u64,
     name: Option<&str>,
 ) -> Result<(), webpki::Error> {
+    verify_through((certificate, &[]), ca, at, name)
+}
+
+/// The same for a certificate that may be signed by a later CA, with the certificates that lead there.
+pub fn verify_through(
+    (certificate, between): (&CertificateDer<'_>, &[CertificateDer<'_>]),
+    ca: &CertificateDer<'_>,
+    at: u64,
+    name: Option<&str>,
+) -> Result<(), webpki::Error> {
     let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
     let (own, anchors) = (
         EndEntityCert::try_from(certificate)?,
@@ -197,7 +216,7 @@ pub fn verify(
     own.verify_for_usage(
         algorithms.all,
         &anchors,
-        &[],
+        between,
         at,
         KeyUsage::server_auth(),
         None,
@@ -245,6 +264,16 @@ mod tests {
         assert!(verify(&manager, &other, now(), Some(MANAGER)).is_err());
         assert!(verify(&host, &ca, now() + LIFETIME + DAY, None).is_err());
         assert_eq!(PublicKey::in_certificate(&host), Some(key));
+    }
+
+    #[test]
+    fn the_records_find_the_same_digest_in_the_file_of_a_key() {
+        let (key, directory) = (new_key().unwrap(), tempfile::tempdir().unwrap());
+        File::Key
+            .write(directory.path(), key.serialize_pem())
+            .unwrap();
+        let found = crate::ops::records::removed::own_key(directory.path());
+        assert_eq!(found, Some(PublicKey::from_pair(&key).digest()));
     }
 
     #[test]

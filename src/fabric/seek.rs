@@ -8,8 +8,8 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use super::tls;
 use super::wire::{self, Channel, Request};
+use super::{ca, tls};
 use crate::error::Result;
 use crate::ops::records::membership::Membership;
 use crate::registry::fabric::FabricRecord;
@@ -73,6 +73,6 @@ fn follow(state_dir: &Path, own: &Membership, ip: IpAddr) -> Result<()> {
 fn ask(state_dir: &Path, own: &Membership, ip: IpAddr) -> Result<(FabricRecord, bool)> {
     let to = SocketAddr::new(ip, own.fabric.control_port);
     let mut channel = Channel::open(to, &wire::identity(state_dir)?)?;
-    let is_manager = tls::require_manager(&channel.chain(), own.fabric.id, now()).is_ok();
+    let is_manager = tls::require_manager(&channel.chain(), ca::trusted(state_dir)?, now()).is_ok();
     Ok((channel.ask(&Request::Fabric)?, is_manager))
 }

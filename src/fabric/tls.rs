@@ -124,19 +124,20 @@ impl Identity {
     }
 }
 
-/// Fails unless `chain` belongs to a manager of this fabric and is valid at the time `now`.
-pub fn require_manager(chain: &[CertificateDer<'_>], fabric: Hex32, now: u64) -> Result<()> {
+/// Fails unless `chain` belongs to a manager and is valid at the time `now`. Its CA is the one with the digest
+/// `trusted`, or has replaced that one.
+pub fn require_manager(chain: &[CertificateDer<'_>], trusted: Hex32, now: u64) -> Result<()> {
     let ca = chain
         .iter()
         .skip(1)
-        .find(|certificate| Hex32::digest(certificate) == fabric);
+        .find(|certificate| Hex32::digest(certificate) == trusted);
     let Some((own, ca)) = chain.first().zip(ca) else {
         return Err(Error::conflict(
             "it is a host of another fabric: its CA is not the expected one",
         )
         .hint("get a token from a manager of the fabric that is meant: netpipe fabric token"));
     };
-    match pki::verify(own, ca, now, Some(MANAGER)) {
+    match pki::verify_through((own, &chain[1..]), ca, now, Some(MANAGER)) {
         Ok(()) => Ok(()),
         Err(webpki::Error::CertExpired { .. }) => Err(wrong_clock("far ahead of")),
         Err(webpki::Error::CertNotValidYet { .. }) => Err(wrong_clock("far behind")),

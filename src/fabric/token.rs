@@ -19,7 +19,7 @@ const MAX_LENGTH: usize = 512;
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
-    /// The digest of the CA's certificate.
+    /// The digest of the CA's certificate when the token was made.
     pub fabric: Hex32,
     pub secret: [u8; 16],
     /// Seconds since 1970. Only used to report "expired" after the manager has deleted the token.
@@ -28,7 +28,48 @@ pub struct Token {
     pub managers: Vec<IpAddr>,
 }
 
+/// The beginning of the digest of a token's secret. It names the token, and admits nobody.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TokenId(u64);
+
+/// The hexadecimal digits of an id.
+const ID_DIGITS: usize = 12;
+
+impl From<Hex32> for TokenId {
+    fn from(digest: Hex32) -> Self {
+        let bytes = digest.0.into_iter().take(ID_DIGITS / 2);
+        Self(bytes.fold(0, |id, byte| id << 8 | u64::from(byte)))
+    }
+}
+
+impl fmt::Display for TokenId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:0ID_DIGITS$x}", self.0)
+    }
+}
+
+impl FromStr for TokenId {
+    type Err = Error;
+
+    /// Takes an id or a whole token. Errors never quote the text.
+    fn from_str(text: &str) -> Result<Self> {
+        if text.contains(PREFIX) {
+            return text.parse().map(|token: Token| token.id());
+        }
+        let is_id = text.len() == ID_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let id = u64::from_str_radix(text, 16).ok().filter(|_| is_id);
+        id.map(Self).ok_or_else(|| {
+            Error::usage("this is neither a token nor the id of one")
+                .hint("see `netpipe fabric token list`")
+        })
+    }
+}
+
 impl Token {
+    pub fn id(&self) -> TokenId {
+        Hex32::digest(&self.secret).into()
+    }
+
     pub fn addresses(&self) -> Vec<SocketAddr> {
         let all = self.managers.iter();
         all.map(|ip| SocketAddr::new(*ip, self.port)).collect()
@@ -127,6 +168,22 @@ mod tests {
     fn it_takes_back_what_it_prints_also_from_a_file() {
         for text in [token().to_string(), format!("\u{feff}{}\r\n", token())] {
             assert_eq!(text.parse::<Token>().unwrap(), token());
+        }
+    }
+
+    #[test]
+    fn an_id_is_read_from_itself_and_from_its_token() {
+        let id = token().id();
+        assert!(
+            Hex32::digest(&[9; 16])
+                .to_string()
+                .starts_with(&id.to_string())
+        );
+        for text in [id.to_string(), token().to_string()] {
+            assert_eq!(text.parse::<TokenId>().unwrap(), id);
+        }
+        for wrong in ["", "abc", "+23456789abc", "0123456789abc", "npf1-x"] {
+            assert!(wrong.parse::<TokenId>().is_err(), "{wrong}");
         }
     }
 

@@ -10,6 +10,7 @@ use rustls::{Connection, Stream};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::ca::{self, Ca, History};
 use super::credentials::Credentials;
 use super::pki;
 use super::tls::{self, Chain, Identity};
@@ -18,6 +19,7 @@ use crate::ops::records::membership::{File, Membership};
 use crate::registry::fabric::{FabricRecord, VtepRecord};
 use crate::registry::lease::now;
 use crate::registry::record::encode;
+use crate::registry::trust::RemovalRecord;
 use crate::spec::Hex32;
 
 /// How long to retry a controller that is at its connection limit.
@@ -45,6 +47,19 @@ pub enum Request {
     Managers(FabricRecord),
     /// Any controller answers with its [`FabricRecord`], which has no secret.
     Fabric,
+    /// A host that trusts the CA with this digest asks for its [`Standing`]. Any controller answers.
+    Standing { ca: Hex32 },
+}
+
+#[derive(Serialize, Deserialize)]
+pub enum Standing {
+    Unchanged,
+    Removed(RemovalRecord),
+    /// The new CA, with its key for a manager, and a certificate from it.
+    Replaced {
+        ca: Ca,
+        certificate: String,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -60,10 +75,24 @@ pub struct Hello {
 pub struct Offer {
     pub fabric: FabricRecord,
     pub ca: String,
+    #[serde(default)]
+    pub ca_history: History,
     /// The address that the connection came from.
     pub seen: IpAddr,
     /// The addresses and MTUs of some hosts, for measuring the path MTU.
     pub peers: Vec<(IpAddr, u32)>,
+}
+
+impl Offer {
+    /// Fails unless the offered CA is the one in the manager's chain.
+    pub fn check_ca(&self, chain: &Chain) -> Result<()> {
+        if chain.get(1) == Some(&pki::der(&self.ca)?) {
+            return Ok(());
+        }
+        Err(Error::failed(
+            "the manager has sent another CA than its own",
+        ))
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -308,7 +337,7 @@ pub fn identity(state_dir: &Path) -> Result<Identity> {
         None => File::Certificate.read(state_dir)?,
     };
     Ok(Identity {
-        chain: vec![pki::der(&own)?, pki::der(&File::Ca.read(state_dir)?)?],
+        chain: [vec![pki::der(&own)?], ca::chain(state_dir)?].concat(),
         key: pki::read_key(File::Key, state_dir)?,
     })
 }
@@ -316,13 +345,13 @@ pub fn identity(state_dir: &Path) -> Result<Identity> {
 /// Sends a request to the first manager that responds. Nothing is sent before the manager is authenticated.
 pub fn ask_any<T: DeserializeOwned>(
     managers: &[SocketAddr],
-    (own, fabric): (&Identity, Hex32),
+    (own, trusted): (&Identity, Hex32),
     request: &Request,
 ) -> Result<(Channel, T)> {
     let (mut failures, mut refusal) = (Vec::new(), None);
     for to in managers {
         let verified = Channel::open(*to, own).and_then(|channel| {
-            tls::require_manager(&channel.chain(), fabric, now()).map(|()| channel)
+            tls::require_manager(&channel.chain(), trusted, now()).map(|()| channel)
         });
         let mut channel = match verified {
             Ok(channel) => channel,
@@ -364,6 +393,10 @@ pub fn ask_managers<T: DeserializeOwned>(
 ) -> Result<T> {
     let at = |ip| SocketAddr::new(ip, own.fabric.control_port);
     let managers: Vec<_> = own.managers().into_iter().map(at).collect();
-    let asked = ask_any(&managers, (&identity(state_dir)?, own.fabric.id), request);
+    let asked = ask_any(
+        &managers,
+        (&identity(state_dir)?, ca::trusted(state_dir)?),
+        request,
+    );
     asked.map(|(_, answer)| answer)
 }

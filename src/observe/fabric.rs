@@ -10,11 +10,13 @@ use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::context::agent;
 use crate::ops::records::membership::{self, File, Membership};
+use crate::ops::records::removed::{REJOIN, REMOVED};
 use crate::ops::router::{self, mesh};
-use crate::registry::fabric::{NodeRecord, VtepRecord};
+use crate::registry::fabric::{Hosts, NodeRecord, VtepRecord};
 use crate::registry::host;
+use crate::registry::trust::CaRecord;
 use crate::router::{Overlay, names};
-use crate::spec::Transport;
+use crate::spec::{Transport, listed};
 use crate::sys::reach::{self, Connection};
 
 /// The hosts that are probed at once.
@@ -303,13 +305,27 @@ fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Result<Vec<Fau
             hint,
         });
     };
-    if ctx.records.is_offline() {
+    if ctx.records.is_removed() {
+        add(REMOVED.into(), REJOIN.into());
+    } else if ctx.records.is_offline() {
         add(
             "the store does not answer; traffic goes on, and nothing new gets an address".into(),
             ways_back(&ctx.state_dir, own),
         );
     } else if !hosts.iter().any(|host| host.this_host) {
         add(REMOVED.into(), REJOIN.into());
+    } else if CaRecord::read(ctx.records.kv()?, &own.fabric)?.due {
+        let older = Hosts::read(ctx.records.kv()?)?.bound_to_first_ca();
+        add(
+            "the fabric's CA is to be replaced, and is still in use".into(),
+            match older.is_empty() {
+                true => "start the managers' agents, or remove those that are gone".into(),
+                false => format!(
+                    "upgrade netpipe and restart its agent on: {}",
+                    listed(&older)
+                ),
+            },
+        );
     }
     if agent::process(&ctx.state_dir).is_none() {
         add(
@@ -330,8 +346,6 @@ fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Result<Vec<Fau
     Ok(faults)
 }
 
-pub const REMOVED: &str = "this host was removed from the fabric";
-pub const REJOIN: &str = "run `netpipe fabric leave` here, and then join again";
 const SEE_WHY: &str = "see why there: `journalctl -u netpipe-agent`, or the agent's output";
 const START: &str = "start it: `systemctl start netpipe-agent`, or `netpipe agent`";
 

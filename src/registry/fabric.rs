@@ -16,7 +16,7 @@ use netpipe_store::Kv;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FabricRecord {
     pub version: u32,
-    /// The digest of its CA's certificate, which tells it from all other fabrics.
+    /// The digest of its first CA's certificate, which tells it from all other fabrics.
     pub id: Hex32,
     pub transport: Transport,
     /// The transport's UDP port; none for GRE.
@@ -87,6 +87,9 @@ pub struct VtepRecord {
     /// The addresses of its interfaces, at which tenants reach only published ports.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub addresses: Vec<IpAddr>,
+    /// The digest of the CA that it trusts; none if its release cannot follow a replacement of the CA.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca: Option<Hex32>,
 }
 
 /// A token. Its key has the digest of the secret.

@@ -181,6 +181,30 @@ pub fn vtep(host: &str) -> Vec<u8> {
     key(["fabric", VTEPS, host])
 }
 
+/// The state of the fabric's CA.
+pub fn ca() -> Vec<u8> {
+    key(["fabric", "ca"])
+}
+
+pub fn removals() -> Vec<u8> {
+    key(["fabric", "removed", ""])
+}
+
+/// The removal of the host whose key has this digest.
+pub fn removal(digest: Hex32) -> Vec<u8> {
+    key(["fabric", "removed", &digest.to_string()])
+}
+
+pub fn parse_removal(key: &[u8]) -> Option<Hex32> {
+    let [kind, digest] = parts(key, "fabric")?;
+    digest.parse().ok().filter(|_| kind == "removed")
+}
+
+pub fn parse_token(key: &[u8]) -> Option<Hex32> {
+    let [digest] = parts(key, "tokens")?;
+    digest.parse().ok()
+}
+
 pub fn tokens() -> Vec<u8> {
     key(["tokens", ""])
 }

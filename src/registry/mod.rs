@@ -39,6 +39,7 @@ pub mod segment;
 pub mod service;
 pub mod single;
 mod stored;
+pub mod trust;
 pub mod tunnel;
 mod veths;
 

@@ -31,6 +31,9 @@ fn runs(host: &str) -> Error {
     let host = shown(host);
     Error::conflict(format!("host `{host}` is running: its agent holds a lease"))
         .hint("shut it down first; a lease ends 10 seconds after its agent")
+        .hint(format!(
+            "in a fabric, this shuts out a running host: netpipe host del {host} --force"
+        ))
 }
 
 /// The hint for what another host holds.
@@ -45,12 +48,17 @@ impl Registry<'_> {
     /// # Errors
     /// A usage error for this host, a conflict for one whose agent runs.
     pub fn estate(&self, host: &str) -> Result<Estate> {
+        if host != self.host && self.kv.get(&keys::agent(host))?.is_some() {
+            return Err(runs(host));
+        }
+        self.estate_of_running(host)
+    }
+
+    /// The same, whether or not the host's agent runs.
+    pub fn estate_of_running(&self, host: &str) -> Result<Estate> {
         if host == self.host {
             return Err(Error::usage(format!("`{}` is this host", shown(host)))
                 .hint("run this on another host once this one is off; `netpipe detach` frees one link"));
-        }
-        if self.kv.get(&keys::agent(host))?.is_some() {
-            return Err(runs(host));
         }
         let mut estate = Estate {
             has_name: self.kv.get(&keys::host(host))?.is_some(),

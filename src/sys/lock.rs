@@ -30,7 +30,7 @@ pub struct Lock {
 }
 
 /// Takes the lock of one host object, `class` being `fabric`, `docker`, `compose`, `cni`, `ports`, `target`, `tunnel`,
-/// `bridge`, `routes`, `membership` or `copy`. Names share 256 files a class, so that their number is bounded; a command takes them
+/// `bridge`, `routes`, `ca`, `membership` or `copy`. Names share 256 files a class, so that their number is bounded; a command takes them
 /// in this order, and several of a class by [`bucket`], so none can wait in a circle.
 pub fn take(state_dir: &Path, class: &str, name: &str, interrupt: &Interrupt) -> Result<Lock> {
     let (file, path) = open(state_dir, class, name)?;

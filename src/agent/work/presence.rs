@@ -8,6 +8,7 @@ use std::time::Duration;
 use crate::agent::inbox::locked;
 use crate::agent::queue::Outcome;
 use crate::error::Result;
+use crate::ops::records::removed::Fence;
 use crate::ops::{Context, Remote};
 use crate::registry::cache::RecordCache;
 use crate::registry::host::{self, AgentRecord};
@@ -52,7 +53,12 @@ impl Presence {
         if self.is_waiting() {
             return None;
         }
-        let Some(remote) = ctx.records.remote().cloned() else {
+        let Some(remote) = ctx
+            .records
+            .remote()
+            .filter(|_| !ctx.records.is_removed())
+            .cloned()
+        else {
             *locked(&self.0) = Session::default();
             return Some(Outcome::Done);
         };
@@ -63,11 +69,12 @@ impl Presence {
         );
         let boot = ctx.boot_id().ok()?.to_owned();
         let given_back = ctx.overlay().map(|_| ctx.records.given_back());
-        let (done, renewed) = mpsc::channel();
+        let (fence, (done, renewed)) = (ctx.records.fence(), mpsc::channel());
         std::thread::spawn(move || {
             let mut session = locked(&session);
             session.given_back = given_back;
-            let renewed = session.renew((&host, &boot), &remote, cache.as_ref(), &services);
+            let renewed =
+                session.renew((&host, &boot), (&remote, fence), cache.as_ref(), &services);
             if renewed.is_err() {
                 // The members may be others by now.
                 session.kv = None;
@@ -106,14 +113,17 @@ impl Session {
     fn renew(
         &mut self,
         (host, boot): (&str, &str),
-        remote: &Remote,
+        (remote, fence): (&Remote, Option<Fence>),
         cache: Option<&RecordCache>,
         services: &Services,
     ) -> Result<()> {
         let whole = |key: &[u8]| [remote.prefix.as_bytes(), key].concat();
         let kv = match &mut self.kv {
             Some(kv) => kv,
-            none => none.insert(remote.access.open("", whole(&keys::presence_mark(host)))?),
+            none => {
+                let kv = remote.access.open("", whole(&keys::presence_mark(host)))?;
+                none.insert(Fence::around(fence, kv, &remote.prefix))
+            }
         };
         let (key, value) = match &mut self.agent {
             Some(agent) => agent,

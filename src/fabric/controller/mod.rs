@@ -15,13 +15,14 @@ use super::admin::{self, Admin};
 use super::answer::Handler;
 use super::member::{self as data, Member};
 use super::seek::Seeker;
+use super::standing::Inquirer;
 use super::underlay::Publisher;
-use super::wire::{self, Request};
 use super::{listener, manage, process};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Remote;
 use crate::ops::context::HostOptions;
 use crate::ops::records::membership::{File, Membership};
+use crate::ops::records::removed;
 use crate::ops::router::mesh;
 use crate::registry::fabric::{FabricRecord, Hosts, NodeRecord};
 use crate::registry::keys;
@@ -62,6 +63,7 @@ struct Controller {
     admin: Option<Admin>,
     publisher: Publisher,
     seeker: Seeker,
+    inquirer: Inquirer,
     timers: manage::Timers,
 }
 
@@ -90,6 +92,7 @@ pub fn run(options: &HostOptions, interrupt: &Interrupt) -> Result<()> {
         .map(|mesh| mesh.hosts)
         .unwrap_or_default();
     let mut controller = Controller {
+        inquirer: Inquirer::start(state_dir.clone()),
         state_dir,
         etcd,
         wake,
@@ -160,6 +163,14 @@ fn wake_at_events(
 impl Controller {
     /// Reconciles everything once. A failure in one part does not stop the others.
     fn round(&mut self, mut own: Membership) -> (Duration, Vec<Error>) {
+        if removed::own(&self.state_dir) {
+            self.inquirer.rest();
+            (self.view, self.admin) = (None, None);
+            return match self.withdraw(&mut own) {
+                Ok(()) => (IDLE, vec![removed::error()]),
+                Err(error) => (FAILED, vec![error]),
+            };
+        }
         let mut errors = Vec::new();
         errors.extend(self.follow_address(&mut own).err());
         errors.extend(self.renew(&own).err());
@@ -240,6 +251,11 @@ impl Controller {
             Ok,
         )?;
         let cache = self.view.insert(view).hosts.clone();
+        self.follow_trust(own, &cache)?;
+        if removed::own(&self.state_dir) {
+            // The next round finds that out.
+            return Ok(BUSY);
+        }
         if !cache.is_current() {
             if self
                 .view
@@ -279,8 +295,8 @@ impl Controller {
         })
     }
 
-    /// Gives up the manager role if this host was removed. The store rejects a removed host, so another manager has
-    /// to be asked.
+    /// Gives up the manager role if a manager of an older release, which leaves no record of it, has removed this
+    /// host. The store rejects a removed host, so another manager has to be asked.
     fn resign_if_removed(&mut self, own: &mut Membership) -> Result<()> {
         let state_dir = self.state_dir.clone();
         let is_manager = own.etcd.is_none() && File::CaKey.path(&state_dir).exists();
@@ -298,10 +314,14 @@ impl Controller {
         let Some(removal) = super::removal(&state_dir, own) else {
             return Ok(());
         };
+        self.withdraw(own).and(Err(removal))
+    }
+
+    /// Ends all that a removed host did for the fabric.
+    fn withdraw(&mut self, own: &mut Membership) -> Result<()> {
         self.give_up_member("this host was removed")?;
         self.resign()?;
-        self.change(own, |own| own.votes = false)?;
-        Err(removal)
+        self.change(own, |own| own.votes = false)
     }
 
     /// Deletes everything that has or uses the CA's key.
@@ -359,9 +379,7 @@ impl Controller {
             return Ok(IDLE);
         }
         if !has_key {
-            let key: String = wire::ask_managers(&state_dir, own, &Request::AuthorityKey)?;
-            File::CaKey.write(&state_dir, key)?;
-            self.renew(own)?;
+            self.fetch_ca_key(own)?;
         }
         let admin = self.open_admin(own)?;
         if let Some(id) = node

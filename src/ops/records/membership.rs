@@ -33,6 +33,12 @@ pub enum File {
     Ca,
     /// Only managers have it.
     CaKey,
+    /// The earlier CAs, with the signatures that lead from them to this one.
+    CaHistory,
+    /// A CA that is being installed.
+    CaPending,
+    /// The hosts that were removed from the fabric.
+    Removed,
     Key,
     Certificate,
     /// A manager's certificate for the same key, with all rights in the store.
@@ -91,6 +97,9 @@ impl File {
             Self::Membership => "membership.json",
             Self::Ca => "ca.crt",
             Self::CaKey => "ca.key",
+            Self::CaHistory => "ca-history.json",
+            Self::CaPending => "ca-pending.json",
+            Self::Removed => "removed.json",
             Self::Key => "host.key",
             Self::Certificate => "host.crt",
             Self::ManagerCertificate => "manager.crt",

@@ -12,6 +12,7 @@ mod loss;
 pub mod membership;
 mod offline;
 pub mod remote;
+pub mod removed;
 mod shared;
 mod store;
 
@@ -209,7 +210,10 @@ impl Records {
     /// The error for new claims, if an earlier read has found the shared store unreachable.
     pub fn outage(&self) -> Option<Error> {
         let members = self.unreachable.get();
-        members.map(|members| offline::outage_error(members))
+        members.map(|members| match self.is_removed() {
+            true => Error::unreachable(removed::REMOVED).hint(removed::REJOIN),
+            false => offline::outage_error(members),
+        })
     }
 
     /// Whether an earlier read has found the shared store unreachable.

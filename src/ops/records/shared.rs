@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use super::copy::{HostCopy, has_offline_changes};
 use super::offline::{OfflineStore, outage_error, previous_values};
+use super::removed::{self, Fence};
 use super::{ELECTION_TIMEOUT, Purpose, Records, Remote};
 use crate::error::{Error, Kind, Result};
 use crate::exec::pretend;
@@ -65,10 +66,9 @@ impl Records {
     /// Connects to the shared store itself, waiting no longer than the purpose allows.
     pub fn connect(&self, remote: &Remote) -> Result<Box<dyn Kv>> {
         let holder = || lock::holder(&self.config.state_dir, OUTAGE_LOCK, &lock_name(remote));
-        remote.open(
-            &self.config.host,
-            timeout(self.purpose, || holder().is_some()),
-        )
+        let limit = timeout(self.purpose, || holder().is_some());
+        let kv = remote.open(&self.config.host, limit)?;
+        Ok(Fence::around(self.fence(), kv, ""))
     }
 
     /// Tells other processes that the shared store is unreachable, until the lock is dropped.
@@ -94,6 +94,14 @@ impl Records {
 
     /// Opens the shared store, or its copy if the store is unreachable and the copy is enough.
     pub(super) fn open_shared(&self, remote: &Remote) -> Result<Box<dyn Kv>> {
+        // The containers of a removed host go on as in an outage.
+        match self.is_removed() {
+            true if self.purpose.allows_copy() => {
+                return self.open_offline(remote, removed::error().as_failed());
+            }
+            true => return Err(removed::error().as_failed()),
+            false => {}
+        }
         if self.purpose.skips_store()
             && let Ok(offline) = self.open_offline(remote, outage_error(&remote.members()))
         {

@@ -10,6 +10,7 @@ mod outage;
 mod paths;
 mod reach;
 mod recovery;
+mod revocation;
 pub mod scene;
 mod token;
 mod transports;

@@ -23,6 +23,11 @@ impl AuthState {
         self.revision
     }
 
+    /// Whether there is a user of that name, or authentication is off.
+    pub fn knows(&self, user: &str) -> bool {
+        !self.enabled || self.users.contains_key(user)
+    }
+
     /// Checks that `who` is an administrator: has the role `root`.
     pub fn check_admin(&self, who: &Identity) -> Checked {
         if !self.enabled || who.is_member() {

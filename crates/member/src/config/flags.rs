@@ -171,6 +171,8 @@ pub const FLAGS: &[Flag] = &[
         "Ask the other members before an election, so that a reconnected member does not depose the leader [default: true]"),
     value("max-segment-size", "BYTES", "0",
         "The most data in a TCP segment, for paths that drop large packets in silence [default: 0, as the path allows]"),
+    switch("known-users-only", "false",
+        "With authentication on, close the connections and watches of a client whose certificate names no user [default: false]"),
     value("max-learners", "COUNT", "1", "The maximum number of learners [default: 1]"),
     value("listen-metrics-urls", "URLS", "",
         "Further URLs for /metrics and /health").or("listen-metrics"),

@@ -126,6 +126,8 @@ pub struct Config {
     /// Refuse changes of members that would lose the majority.
     pub strict_reconfig: bool,
     pub max_learners: usize,
+    /// Whether a client's certificate must name a user for as long as the client is connected.
+    pub known_users_only: bool,
     /// The most data in a TCP segment; 0 for no limit.
     pub max_segment: u32,
     /// The log level, in the words of tracing; none if it is not set.
@@ -215,6 +217,7 @@ impl Config {
             bcrypt_cost: of.number("bcrypt-cost")?,
             strict_reconfig: of.switch("strict-reconfig-check")?,
             max_learners: of.number("max-learners")?,
+            known_users_only: of.switch("known-users-only")?,
             max_segment: of.number("max-segment-size")?,
             log_level: of.log_level()?,
             as_etcd: *style == Style::Etcd,

@@ -44,7 +44,7 @@ pub(crate) use self::require_leader::last_frame;
 use self::watch::Hub;
 pub(crate) use self::watch::fragments;
 use super::Node;
-use super::tls::Listener;
+use super::tls::{Listener, Welcome};
 use netpipe_store::Revision;
 use netpipe_store::error::Error;
 use netpipe_store::proto::etcdserverpb::ResponseHeader;
@@ -104,6 +104,10 @@ impl Services {
         listener: Listener,
         runtimes: Vec<Handle>,
     ) -> netpipe_store::error::Result<()> {
+        let node = self.node.clone();
+        let is_user = move |name: &str| node.machine().auth().state().knows(name);
+        let only_users = self.node.config().known_users_only;
+        let listener = listener.only(only_users.then(|| Welcome(Arc::new(is_user))));
         self.answer(&Front::new(&self)?, listener, &runtimes).await
     }
 

@@ -57,6 +57,8 @@ impl Stamp {
 #[derive(Debug)]
 pub(super) struct Made {
     pub(super) server: Arc<ServerConfig>,
+    /// What `server` checks the other side with.
+    pub(super) clients: Arc<dyn ClientCertVerifier>,
     /// None if there is nothing to check others against.
     pub(super) client: Option<Arc<ClientConfig>>,
 }
@@ -76,7 +78,8 @@ impl Made {
     pub(super) fn read(files: &TlsFiles) -> Result<Self> {
         let provider = Arc::clone(&files.terms.provider);
         let parts = Parts::read(files)?;
-        let server = server(files, &parts, &provider)?;
+        let clients = clients(files, &parts, &provider)?;
+        let server = server(files, &parts, &provider, Arc::clone(&clients))?;
         let client = if files.unchecked {
             Some(client(
                 files,
@@ -101,6 +104,7 @@ impl Made {
         };
         Ok(Self {
             server: Arc::new(server),
+            clients,
             client: client.map(Arc::new),
         })
     }
@@ -151,8 +155,12 @@ impl Parts {
     }
 }
 
-fn server(files: &TlsFiles, parts: &Parts, provider: &Arc<CryptoProvider>) -> Result<ServerConfig> {
-    let verifier: Arc<dyn ClientCertVerifier> = match &parts.roots {
+fn clients(
+    files: &TlsFiles,
+    parts: &Parts,
+    provider: &Arc<CryptoProvider>,
+) -> Result<Arc<dyn ClientCertVerifier>> {
+    Ok(match &parts.roots {
         None => WebPkiClientVerifier::no_client_auth(),
         Some(roots) => {
             let roots = Arc::clone(roots);
@@ -164,7 +172,15 @@ fn server(files: &TlsFiles, parts: &Parts, provider: &Arc<CryptoProvider>) -> Re
                 .map_err(|cause| unusable(roots_of(files), cause))?;
             Trust::new(usual, parts.themselves())
         }
-    };
+    })
+}
+
+fn server(
+    files: &TlsFiles,
+    parts: &Parts,
+    provider: &Arc<CryptoProvider>,
+    verifier: Arc<dyn ClientCertVerifier>,
+) -> Result<ServerConfig> {
     let mut config = ServerConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(&files.terms.versions)
         .map_err(|cause| unusable(&files.cert, cause))?

@@ -14,12 +14,14 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use tokio_rustls::server::TlsStream;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
 use super::authority::Requests;
+use super::standing::{Standing, Welcome};
 use super::{Opened, Tls, names, silence};
 use crate::figures;
 
@@ -41,6 +43,7 @@ pub struct Listener {
     socket: Socket,
     tls: Option<Arc<Tls>>,
     places: Option<Arc<Semaphore>>,
+    welcome: Option<Welcome>,
 }
 
 #[derive(Debug)]
@@ -57,6 +60,14 @@ pub struct Connection {
     peer: PeerInfo,
     requests: Requests,
     place: Place,
+    /// None if the other side has no certificate.
+    standing: Option<Standing>,
+}
+
+impl Connection {
+    fn check(&mut self) -> io::Result<()> {
+        self.standing.as_mut().map_or(Ok(()), Standing::check)
+    }
 }
 
 /// The resources of an open connection.
@@ -119,6 +130,7 @@ impl Listener {
             socket: Socket::Tcp(tcp),
             tls,
             places: None,
+            welcome: None,
         }
     }
 
@@ -127,6 +139,7 @@ impl Listener {
             socket: Socket::Local(socket),
             tls: None,
             places: None,
+            welcome: None,
         }
     }
 
@@ -134,6 +147,11 @@ impl Listener {
     pub fn within(self, places: &Arc<Semaphore>) -> Self {
         let places = Some(Arc::clone(places));
         Self { places, ..self }
+    }
+
+    /// Ends the connections of clients as soon as the names in their certificates are not welcome.
+    pub fn only(self, welcome: Option<Welcome>) -> Self {
+        Self { welcome, ..self }
     }
 
     /// Limits the segments of both sides, unless `bytes` is 0.
@@ -191,7 +209,7 @@ impl Listener {
                 is_clients: lane.is_for_clients,
             };
             let ready = lane.ready.clone();
-            let served = hand_on(socket, self.tls.clone(), place, ready);
+            let served = hand_on(socket, self.tls.clone(), self.welcome.clone(), place, ready);
             lane.runtime.spawn(served);
         }
     }
@@ -207,7 +225,7 @@ impl Listener {
             is_clients: false,
         };
         Some(async move {
-            hand_on(socket, tls, place, ready).await;
+            hand_on(socket, tls, None, place, ready).await;
             connections.recv().await?.ok()
         })
     }
@@ -267,10 +285,13 @@ impl Lane {
 async fn hand_on(
     socket: Accepted,
     tls: Option<Arc<Tls>>,
+    welcome: Option<Welcome>,
     place: Place,
     ready: mpsc::Sender<io::Result<Connection>>,
 ) {
-    let way = match (socket, tls) {
+    // Read before the handshake, so that a reload during it counts.
+    let edition = tls.as_ref().map(|tls| tls.edition());
+    let way = match (socket, tls.clone()) {
         (Accepted::Local(socket), _) => UnixStream::from_std(socket).map(Way::Local),
         (Accepted::Tcp(socket), None) => TcpStream::from_std(socket).map(Way::Plain),
         (Accepted::Tcp(socket), Some(tls)) => match TcpStream::from_std(socket) {
@@ -289,8 +310,20 @@ async fn hand_on(
     };
     match way {
         Ok(way) => {
+            let peer = way.peer();
+            let standing = tls
+                .zip(edition)
+                .zip(way.chain())
+                .map(|((tls, edition), chain)| Standing {
+                    tls,
+                    chain,
+                    since: UnixTime::now(),
+                    edition,
+                    name: welcome.map(|it| (peer.common_name.clone().unwrap_or_default(), it)),
+                });
             let connection = Connection {
-                peer: way.peer(),
+                peer,
+                standing,
                 stream: way.stream(),
                 requests: Requests::default(),
                 place,
@@ -352,6 +385,13 @@ impl Way {
         }
     }
 
+    fn chain(&self) -> Option<Vec<CertificateDer<'static>>> {
+        match self {
+            Self::Local(_) | Self::Plain(_) => None,
+            Self::Tls(stream) => stream.get_ref().1.peer_certificates().map(Into::into),
+        }
+    }
+
     fn stream(self) -> Box<dyn Opened> {
         match self {
             Self::Local(stream) => Box::new(stream),
@@ -368,6 +408,7 @@ impl AsyncRead for Connection {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        this.check()?;
         let before = buf.filled().len();
         let read = this.requests.poll_read(Pin::new(&mut this.stream), cx, buf);
         if this.place.is_clients {
@@ -384,6 +425,7 @@ impl AsyncWrite for Connection {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
+        this.check()?;
         let written = Pin::new(&mut this.stream).poll_write(cx, buf);
         this.place.note(&written);
         written
@@ -395,6 +437,7 @@ impl AsyncWrite for Connection {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
+        this.check()?;
         let written = Pin::new(&mut this.stream).poll_write_vectored(cx, bufs);
         this.place.note(&written);
         written

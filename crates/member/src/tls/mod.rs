@@ -13,15 +13,18 @@ mod listener;
 mod names;
 mod refused;
 mod silence;
+mod standing;
 mod terms;
 #[cfg(test)]
 mod tests;
 
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
 
 use tokio_rustls::rustls;
-use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 
 pub use connector::{Connector, Opened};
 use files::{Made, Stamp};
@@ -29,9 +32,13 @@ pub use flags::{Side, asked_for, for_listener, refuse_plaintext};
 pub use listener::{Connection, Listener, PeerInfo};
 pub(super) use names::common_name;
 use refused::Refused;
+pub use standing::Welcome;
 pub use terms::Terms;
 
 use netpipe_store::error::{Error, Result};
+
+/// How often open connections have the files looked at, in milliseconds.
+const LOOK: u64 = 200;
 
 /// The files of one side, clients or members, as etcd's flags name them.
 #[derive(Debug, Clone, Default)]
@@ -65,6 +72,11 @@ pub struct Tls {
     files: TlsFiles,
     current: Mutex<Current>,
     refused: Refused,
+    /// It rises with each reload.
+    edition: AtomicU64,
+    loaded: Instant,
+    /// The last period of [`LOOK`] since `loaded` in which the files were looked at.
+    looked: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -83,6 +95,9 @@ impl Tls {
             files,
             current,
             refused: Refused::default(),
+            edition: AtomicU64::new(0),
+            loaded: Instant::now(),
+            looked: AtomicU64::new(0),
         }))
     }
 
@@ -104,6 +119,24 @@ impl Tls {
         names::allowed(&self.files, chain)
     }
 
+    /// The number of reloads so far. It is cheap enough for each read and write of a connection.
+    fn edition(&self) -> u64 {
+        let period = self.loaded.elapsed().as_millis() as u64 / LOOK;
+        if self.looked.load(Ordering::Relaxed) < period
+            && self.looked.fetch_max(period, Ordering::Relaxed) < period
+        {
+            self.made(|_| ());
+        }
+        self.edition.load(Ordering::Acquire)
+    }
+
+    /// Whether the current files would have let in a client with this chain at that time.
+    fn verifies(&self, chain: &[CertificateDer<'_>], at: UnixTime) -> bool {
+        let verifier = self.made(|made| Arc::clone(&made.clients));
+        let verified = |(own, between)| verifier.verify_client_cert(own, between, at).is_ok();
+        chain.split_first().is_some_and(verified)
+    }
+
     /// Notes on the log why a handshake failed; returns that.
     fn told(&self, why: Error) -> Error {
         self.refused.tell(&why.to_string());
@@ -121,6 +154,7 @@ impl Tls {
             match Made::read(&self.files) {
                 Ok(made) => {
                     current.made = made;
+                    self.edition.fetch_add(1, Ordering::Release);
                     tracing::info!("reloaded the certificate {cert}");
                 }
                 Err(error) => {

@@ -341,6 +341,25 @@ fn certificates_are_read_again_when_they_change() {
 }
 
 #[test]
+fn an_open_connection_outlasts_a_reload_only_while_its_ca_is_trusted() {
+    let (pki, other) = (pki(), pki());
+    let pki = pki.path();
+    let tls = Tls::load(files(pki, "server")).unwrap();
+    run(async {
+        let mut server = Server::start(&tls).await;
+        let connector = Connector::new(Some(Tls::load(files(pki, "client")).unwrap()));
+        let _opened = connector.open("127.0.0.1", server.port).await.unwrap();
+        let mut connection = server.accepted.next().await.unwrap().unwrap();
+        let [own, new] = [pki, other.path()].map(|it| std::fs::read(it.join("ca.crt")).unwrap());
+        for (trusted, stays) in [([own, new.clone()].concat(), true), (new, false)] {
+            std::fs::write(pki.join("ca.crt"), trusted).unwrap();
+            tls.server();
+            assert_eq!(connection.write_all(b"x").await.is_ok(), stays);
+        }
+    });
+}
+
+#[test]
 fn names_can_be_asked_for() {
     let pki = pki();
     let pki = pki.path();

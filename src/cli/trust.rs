@@ -1,0 +1,128 @@
+//! `netpipe fabric token` and `netpipe fabric rotate-ca`
+
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use super::Global;
+use super::output::{Output, columns};
+use crate::error::Result;
+use crate::fabric::{Admin, Rotated, TokenId};
+use crate::ops::Purpose;
+use crate::registry::lease::now;
+use crate::spec::listed;
+use crate::sys::signal::Interrupt;
+
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub struct Tokens {
+    #[command(subcommand)]
+    verb: Option<Verb>,
+    /// For how long it is good, such as 90s, 30m or 2h; at most 8760h
+    #[arg(long, value_name = "TIME", default_value = "24h")]
+    #[arg(value_parser = super::seconds::<u64>(1..=31_536_000))]
+    ttl: u64,
+    /// How many hosts it admits [default: any number]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    uses: Option<u32>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// List the tokens that still admit a host, by their ids
+    #[command(after_long_help = "\
+Example:
+  netpipe fabric token list")]
+    #[command(visible_alias = "ls")]
+    List,
+    /// End a token before it expires; hosts that have joined with it stay
+    #[command(after_long_help = "\
+Examples:
+  netpipe fabric token revoke 3f9a61c07b2e
+  netpipe fabric token revoke --all")]
+    Revoke {
+        /// The token itself, or its id from `netpipe fabric token list`
+        #[arg(required_unless_present = "all")]
+        token: Option<String>,
+        /// End all tokens
+        #[arg(long, conflicts_with = "token")]
+        all: bool,
+    },
+}
+
+impl Tokens {
+    pub fn run(self, global: &Global, out: &Output) -> Result<()> {
+        let admin = |what| {
+            let ctx = global.context(Purpose::Read, Interrupt::default())?;
+            Admin::for_command(&ctx, what)
+        };
+        match self.verb {
+            None => {
+                let token = admin("make a token")?.token(self.ttl, self.uses)?;
+                let shown = json!({
+                    "token": token.to_string(), "expires": token.expires, "uses": self.uses,
+                    "id": token.id().to_string(),
+                });
+                out.both(&shown, &token.to_string());
+                Ok(())
+            }
+            Some(Verb::List) => list(&admin("list the tokens")?, out),
+            Some(Verb::Revoke { token, .. }) => {
+                // Not clap's work, because its errors quote the word, which may be a secret.
+                let id: Option<TokenId> = token.map(|word| word.parse()).transpose()?;
+                let admin = admin("revoke a token")?;
+                let ids = match id {
+                    Some(id) => admin.revoke_token(id).map(|()| vec![id])?,
+                    None => admin.revoke_tokens()?,
+                };
+                let ids = Vec::from_iter(ids.iter().map(ToString::to_string));
+                out.json(&json!({ "revoked": ids }));
+                ids.iter()
+                    .for_each(|id| out.line(&format!("revoked: token {id}")));
+                if ids.is_empty() {
+                    out.line("unchanged: the fabric has no token");
+                }
+                Ok(())
+            }
+        }
+    }
+}
+
+fn list(admin: &Admin, out: &Output) -> Result<()> {
+    let all = admin.tokens()?;
+    let view = all.iter().map(
+        |(id, token)| json!({ "id": id.to_string(), "expires": token.expires, "uses": token.uses }),
+    );
+    out.json(&view.collect::<Vec<_>>());
+    let rows = all.iter().map(|(id, token)| {
+        let minutes = token.expires.saturating_sub(now()).div_ceil(60);
+        vec![
+            id.to_string(),
+            format!("in {}h{:02}m", minutes / 60, minutes % 60),
+            token.uses.map_or("any".into(), |left| left.to_string()),
+        ]
+    });
+    out.table(&columns("ID EXPIRES USES"), rows);
+    Ok(())
+}
+
+pub fn rotate_ca(global: &Global, out: &Output) -> Result<()> {
+    let ctx = global.context(Purpose::Read, Interrupt::default())?;
+    let rotated = Admin::for_command(&ctx, "replace the CA")?.rotate_ca(&ctx)?;
+    out.json(&tell_rotated(out, &rotated));
+    Ok(())
+}
+
+/// Prints the outcome for people, and returns it as JSON.
+pub fn tell_rotated(out: &Output, Rotated { ca, behind }: &Rotated) -> Value {
+    out.line("replaced: the fabric's CA; all tokens have ended");
+    if !behind.is_empty() {
+        out.warn(&format!(
+            "these hosts trust the old CA until their agents reach a manager: {}",
+            listed(behind)
+        ));
+    }
+    out.line(
+        "next: earlier backups have the old CA, so make a new one: netpipe fabric backup FILE",
+    );
+    json!({ "ca": ca, "behind": behind })
+}
