@@ -2,6 +2,7 @@
 
 use std::io::Read as _;
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -100,6 +101,34 @@ Example:
 Example:
   netpipe fabric rotate-ca")]
     RotateCa,
+    /// Save the fabric's records and its CA to a file; on a manager
+    ///
+    /// Only root can read the file. Whoever has it can take over the fabric, so keep it safe, and on another
+    /// machine. Each manager also keeps daily backups of the last seven days in /var/lib/netpipe/backups.
+    #[command(after_long_help = "\
+Example:
+  netpipe fabric backup /mnt/safe/fabric.backup")]
+    Backup {
+        /// A new file, or an earlier backup to replace
+        #[arg(value_hint = clap::ValueHint::FilePath)]
+        file: PathBuf,
+    },
+    /// Bring back a fabric whose store is lost, with this host as its manager
+    ///
+    /// This host may be in the fabric, or a new machine with any name and address. The other hosts find it by
+    /// themselves, and give back what they have made since the backup. Their containers keep running. If a voter
+    /// still has its data, use `netpipe fabric init --recover` there instead.
+    #[command(after_long_help = "\
+Examples:
+  netpipe fabric restore fabric.backup
+  netpipe fabric restore fabric.backup --advertise 198.51.100.7")]
+    Restore {
+        /// A file of `fabric backup`, or a daily backup
+        #[arg(value_hint = clap::ValueHint::FilePath)]
+        file: PathBuf,
+        #[command(flatten)]
+        own: Own,
+    },
     /// Show the hosts, whether packets pass to each, and what helps if not
     ///
     /// Sends a small ping, a full one and a TCP segment through the tunnel to each host. The exit status is 1
@@ -171,6 +200,8 @@ impl Fabric {
                 out.both(&json!({ "left": was_in }), line);
                 Ok(())
             }
+            Self::Backup { file } => backup(global, out, &file),
+            Self::Restore { file, own } => restore(global, out, &file, own.into()),
             Self::Status => status(global, out),
             Self::Controller => {
                 crate::sys::heap::keep_small();
@@ -190,6 +221,46 @@ fn enter(out: &Output, work: impl FnOnce(&Interrupt) -> Result<Entered>) -> Resu
         setup::bring(manual, &host(), false, out);
     }
     Ok(entered)
+}
+
+fn backup(global: &Global, out: &Output, file: &Path) -> Result<()> {
+    let ctx = global.context(Purpose::Read, Interrupt::default())?;
+    let saved = fabric::backup::save(&ctx, file)?;
+    ctx.warnings().iter().for_each(|text| out.warn(text));
+    let line = format!(
+        "saved: {}, with the CA and {} keys of the store",
+        file.display(),
+        saved.keys
+    );
+    out.both(&saved, &line);
+    Ok(())
+}
+
+fn restore(global: &Global, out: &Output, file: &Path, asked: UnderlayOptions) -> Result<()> {
+    let (mut backup_at, mut missing) = (0, Vec::new());
+    let Entered { ctx, has_units, .. } = enter(out, |interrupt| {
+        let restored = fabric::backup::restore(global, file, asked, interrupt)?;
+        (backup_at, missing) = (restored.backup_at, restored.missing);
+        Ok(restored.entered)
+    })?;
+    let own = ctx.membership.as_ref().ok_or_else(fabric::no_fabric)?;
+    ctx.warnings().iter().for_each(|text| out.warn(text));
+    out.both(
+        &json!({ "host": own.name, "address": own.address, "backup_at": backup_at, "missing": missing }),
+        &format!("restored: the fabric, with {} at {} as its manager", own.name, own.address),
+    );
+    if !missing.is_empty() {
+        out.warn(&format!(
+            "these hosts are not back yet: {}. A host returns by itself when its agent runs; one that is behind NAT \
+             or has a new address may need `netpipe fabric join TOKEN` again. Remove a host that is gone for good \
+             with `netpipe host del HOST`",
+            crate::spec::listed(&missing)
+        ));
+    }
+    if !has_units && agent::process(&ctx.state_dir).is_none() {
+        out.line("next: keep `netpipe agent` running on this host");
+    }
+    Ok(())
 }
 
 fn read_token(word: &str) -> Result<Token> {
@@ -278,6 +349,9 @@ fn status(global: &Global, out: &Output) -> Result<()> {
     out.table(&head, hosts.iter().map(|host| row(out, host)));
     for Fault { host, what, hint } in faults {
         out.line(&format!("{}: {what}\n  hint: {hint}", shown(host)));
+    }
+    for Fault { what, hint, .. } in &status.warnings {
+        out.warn(&format!("{what}; {hint}"));
     }
     match faults.len() {
         0 => Ok(()),

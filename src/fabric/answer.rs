@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use super::admin::{self, Admin};
 use super::admit::Applicant;
+use super::backup::survey::Knowledge;
 use super::ca::{self, Ca, History};
 use super::credentials::Credentials;
 use super::pki::{Authority, PublicKey};
@@ -52,6 +53,10 @@ impl Handler {
         let channel = Channel::new(tcp, wire::identity(&self.state_dir)?.server()?);
         let mut channel = channel.or_failed(|| "no handshake".into())?;
         let request: Request = channel.receive()?;
+        // A removed voter is told too, so that it stops its member.
+        if let Request::Fabric = request {
+            return channel.reply(Ok(&own.fabric)).map(drop);
+        }
         let caller = channel.chain().first().and_then(PublicKey::in_certificate);
         let Some(caller) = caller else {
             return channel.reply(Err(Error::usage("a host's key is one of P-256")));
@@ -64,8 +69,7 @@ impl Handler {
                     .reply(Ok(Standing::Removed(record.clone())))
                     .map(drop);
             }
-            // A removed host may have to find the managers before they can tell it.
-            (None, _) | (_, Request::Fabric) => {}
+            (None, _) => {}
             (Some(_), _) => return channel.reply(Err(removed::error())),
         }
         if let Request::Managers(fabric) = request {
@@ -73,8 +77,11 @@ impl Handler {
                 tls::require_manager(&channel.chain(), ca::trusted(&self.state_dir)?, now());
             return channel.reply(verified.and_then(|()| self.update_managers(fabric)));
         }
-        if let Request::Fabric = request {
-            return channel.reply(Ok(&own.fabric)).map(drop);
+        if let Request::Knowledge = request {
+            let verified =
+                tls::require_manager(&channel.chain(), ca::trusted(&self.state_dir)?, now());
+            let knowledge = verified.map(|()| Knowledge::read(&self.state_dir, &own));
+            return channel.reply(knowledge).map(drop);
         }
         // Waiting for the store must not count against the client's deadline.
         channel.extend_deadline();
@@ -90,7 +97,14 @@ impl Handler {
             Request::Renew => channel.reply(manager.renew()).map(drop),
             Request::AuthorityKey => channel.reply(manager.authority_key()).map(drop),
             Request::Leave { keeps_records } => channel.reply(manager.leave(keeps_records)),
-            Request::Managers(_) | Request::Fabric | Request::Standing { .. } => Ok(()),
+            Request::Return(name, records) => {
+                let proof = (&channel.chain(), manager.authority.certificate.as_str());
+                channel.reply(manager.admin.readmit(proof, &name, &records))
+            }
+            Request::Knowledge
+            | Request::Managers(_)
+            | Request::Fabric
+            | Request::Standing { .. } => Ok(()),
         }
     }
 

@@ -8,7 +8,7 @@ use crate::error::{Context as _, Error, Result};
 use crate::ops::Remote;
 use crate::ops::records::membership::{Etcd, File};
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Credentials {
     pub etcd: Etcd,
     ca: Option<String>,

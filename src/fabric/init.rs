@@ -1,6 +1,7 @@
 //! `netpipe fabric init`: creates a fabric with this host as its first manager.
 
 use std::net::IpAddr;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::admin::{self, Admin};
@@ -119,7 +120,7 @@ pub fn init(
     let work = || {
         let state_dir = host.state_dir();
         // An earlier attempt that was killed may have left a member's data.
-        File::Member.remove(state_dir)?;
+        super::member::set_aside(state_dir)?;
         File::Key.write(state_dir, key.serialize_pem())?;
         Ca::first(&authority).install(state_dir)?;
         File::Certificate.write(state_dir, authority.for_host(&public)?)?;
@@ -158,14 +159,12 @@ pub fn init(
     }
 }
 
-/// Writes the fabric's first records. The member runs only during this call; the controller starts it again.
-fn create_records(
+/// Opens the external etcd, or starts a first member in `state_dir` and waits until it answers.
+pub(super) fn open_new_store(
     host: &Host<'_>,
+    state_dir: &Path,
     own: &Membership,
-    (applicant, application): (&Applicant<'_>, &Application),
-    created: &mut Option<(Admin, Option<Admitted>)>,
-) -> Result<()> {
-    let state_dir = host.state_dir();
+) -> Result<(Admin, Option<Member>)> {
     let remote = admin::remote(state_dir, own, host.alone.records.remote())?;
     let start = || Member::start(state_dir, own, &[], process::log(state_dir)?);
     let mut member = own.etcd.is_none().then(start).transpose()?;
@@ -193,6 +192,17 @@ fn create_records(
             }
         }
     };
+    Ok((admin, member))
+}
+
+/// Writes the fabric's first records. The member runs only during this call; the controller starts it again.
+fn create_records(
+    host: &Host<'_>,
+    own: &Membership,
+    (applicant, application): (&Applicant<'_>, &Application),
+    created: &mut Option<(Admin, Option<Admitted>)>,
+) -> Result<()> {
+    let (admin, _member) = open_new_store(host, host.state_dir(), own)?;
     let first = Txn::when([Compare::missing(keys::fabric())]);
     if !admin
         .kv

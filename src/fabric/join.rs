@@ -164,7 +164,7 @@ fn other_store() -> Error {
 }
 
 /// The host's settings override the fabric's files, so both must name the same store.
-fn refuse_other_store(host: &Host<'_>, own: &Membership) -> Result<()> {
+pub(super) fn refuse_other_store(host: &Host<'_>, own: &Membership) -> Result<()> {
     let fabric_store = own.remote(host.state_dir(), File::Certificate)?;
     if host
         .alone

@@ -6,6 +6,7 @@
 mod admin;
 mod admit;
 mod answer;
+pub mod backup;
 mod ca;
 pub mod controller;
 mod credentials;

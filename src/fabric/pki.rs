@@ -228,6 +228,12 @@ pub fn verify_through(
     })
 }
 
+/// Whether a certificate of this CA is valid now, and was issued at the time `since` or later.
+pub fn was_issued_since(own: &CertificateDer<'_>, ca: &CertificateDer<'_>, since: u64) -> bool {
+    let earlier = verify(own, ca, since.saturating_sub(BACKDATE + 1), None);
+    verify(own, ca, now(), None).is_ok() && earlier.is_err()
+}
+
 /// Whether a certificate is valid now and for `name`, with at least half of its lifetime left.
 pub fn is_fresh(own: &CertificateDer<'_>, ca: &CertificateDer<'_>, name: Option<&str>) -> bool {
     [now(), now() + LIFETIME / 2]

@@ -8,10 +8,13 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use super::pki::PublicKey;
 use super::wire::{self, Channel, Request};
 use super::{ca, tls};
 use crate::error::Result;
 use crate::ops::records::membership::Membership;
+use crate::ops::records::removed;
+use crate::ops::router::mesh;
 use crate::registry::fabric::FabricRecord;
 use crate::registry::lease::now;
 
@@ -28,8 +31,14 @@ pub struct Seeker {
 
 impl Seeker {
     /// Asks some of these hosts, and waits at most `wait` for their answers. A later answer counts too: it changes
-    /// the membership file, which wakes the controller.
-    pub fn ask(&mut self, state_dir: &Path, own: &Membership, all: &[IpAddr], wait: Duration) {
+    /// the membership file, which wakes the controller. `is_refused` says that this host cannot use the store.
+    pub fn ask(
+        &mut self,
+        state_dir: &Path,
+        own: &Membership,
+        (all, is_refused): (&[IpAddr], bool),
+        wait: Duration,
+    ) {
         if all.is_empty() || self.asked.is_some_and(|at| at.elapsed() < INTERVAL) {
             return;
         }
@@ -45,10 +54,29 @@ impl Seeker {
                 drop(is_running);
             });
         }
+        if is_refused {
+            let (state_dir, own) = (state_dir.to_owned(), own.clone());
+            let _ = std::thread::Builder::new().spawn(move || ask_to_return(&state_dir, &own));
+        }
         (self.asked, self.turn) = (Some(Instant::now()), self.turn + AT_ONCE);
         drop(is_running);
         let _ = all_ended.recv_timeout(wait);
     }
+}
+
+/// Asks the managers of a store of a later epoch to take this host back, in case that store is from a backup that
+/// lacks this host.
+fn ask_to_return(state_dir: &Path, own: &Membership) -> Result<()> {
+    let hosts =
+        mesh::saved(state_dir).filter(|_| own.fabric.epoch() > 0 && !removed::own(state_dir));
+    let Some(records) = hosts.and_then(|mut mesh| mesh.hosts.0.remove(&own.name)) else {
+        return Ok(());
+    };
+    wire::ask_managers(
+        state_dir,
+        own,
+        &Request::Return(own.name.clone(), Box::new(records)),
+    )
 }
 
 /// Only a manager is believed. The answer of any other host merely says which managers to ask.
@@ -73,6 +101,9 @@ fn follow(state_dir: &Path, own: &Membership, ip: IpAddr) -> Result<()> {
 fn ask(state_dir: &Path, own: &Membership, ip: IpAddr) -> Result<(FabricRecord, bool)> {
     let to = SocketAddr::new(ip, own.fabric.control_port);
     let mut channel = Channel::open(to, &wire::identity(state_dir)?)?;
-    let is_manager = tls::require_manager(&channel.chain(), ca::trusted(state_dir)?, now()).is_ok();
+    let (chain, removed) = (channel.chain(), removed::read(state_dir)?);
+    let key = chain.first().and_then(PublicKey::in_certificate);
+    let is_manager = tls::require_manager(&chain, ca::trusted(state_dir)?, now()).is_ok()
+        && key.is_some_and(|key| !removed.0.contains_key(&key.digest()));
     Ok((channel.ask(&Request::Fabric)?, is_manager))
 }

@@ -16,7 +16,7 @@ use super::pki;
 use super::tls::{self, Chain, Identity};
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::ops::records::membership::{File, Membership};
-use crate::registry::fabric::{FabricRecord, VtepRecord};
+use crate::registry::fabric::{FabricRecord, NodeRecord, VtepRecord};
 use crate::registry::lease::now;
 use crate::registry::record::encode;
 use crate::registry::trust::RemovalRecord;
@@ -47,6 +47,10 @@ pub enum Request {
     Managers(FabricRecord),
     /// Any controller answers with its [`FabricRecord`], which has no secret.
     Fabric,
+    /// A manager that restores the fabric asks what this host knows of the others.
+    Knowledge,
+    /// A host that the store lacks after a restore gives its name and its records.
+    Return(String, Box<(NodeRecord, VtepRecord)>),
     /// A host that trusts the CA with this digest asks for its [`Standing`]. Any controller answers.
     Standing { ca: Hex32 },
 }

@@ -12,8 +12,10 @@ use crate::ops::context::agent;
 use crate::ops::records::membership::{self, File, Membership};
 use crate::ops::records::removed::{REJOIN, REMOVED};
 use crate::ops::router::{self, mesh};
-use crate::registry::fabric::{Hosts, NodeRecord, VtepRecord};
+use crate::registry::fabric::{self, BackupRecord, Hosts, NodeRecord, VtepRecord};
 use crate::registry::host;
+use crate::registry::keys;
+use crate::registry::lease::now;
 use crate::registry::trust::CaRecord;
 use crate::router::{Overlay, names};
 use crate::spec::{Transport, listed};
@@ -39,6 +41,8 @@ pub struct Status {
     pub store_answers: bool,
     pub hosts: Vec<Host>,
     pub faults: Vec<Fault>,
+    /// Risks that are no fault yet.
+    pub warnings: Vec<Fault>,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -250,6 +254,7 @@ pub fn status(
             .as_ref()
             .map_or("members".into(), |etcd| etcd.urls.clone()),
         store_answers: !ctx.records.is_offline(),
+        warnings: backup_warnings(ctx, own)?,
         hosts,
         faults,
     })
@@ -272,6 +277,52 @@ fn ask_voters(ctx: &Context, own: &Membership, hosts: &mut [Host]) {
     for (host, answers) in voters.into_iter().zip(answers) {
         host.member_keeps_up = Some(answers);
     }
+}
+
+/// Warns if the loss of one disk would end the fabric, and if this manager's daily backups have stopped.
+pub fn backup_warnings(ctx: &Context, own: &Membership) -> Result<Vec<Fault>> {
+    const DAY: u64 = 24 * 60 * 60;
+    let mut all = Vec::new();
+    if ctx.records.is_offline() {
+        return Ok(all);
+    }
+    let (kv, mut add) = (ctx.records.kv()?, |host: &str, what: &str, hint: String| {
+        all.push(Fault {
+            host: host.into(),
+            what: what.into(),
+            hint,
+        });
+    });
+    if own.etcd.is_none() && own.fabric.managers.len() == 1 {
+        let last = fabric::one::<BackupRecord>(kv, &keys::backup())?;
+        let hosts = Hosts::read(kv)?;
+        let manager = hosts.managers().next();
+        if let Some(manager) = manager.filter(|_| last.is_none_or(|last| last.at + 7 * DAY < now()))
+        {
+            let hint = format!(
+                "on {manager}, run `netpipe fabric backup FILE` and keep the file on another machine"
+            );
+            add(
+                manager,
+                "the store has one copy, and no backup of the last 7 days",
+                hint,
+            );
+        }
+    }
+    let age = |path: std::path::PathBuf| path.metadata().ok()?.modified().ok()?.elapsed().ok();
+    let latest = membership::daily_backups(&ctx.state_dir)
+        .pop()
+        .and_then(age);
+    if File::CaKey.path(&ctx.state_dir).exists()
+        && latest.is_some_and(|age| age.as_secs() > 2 * DAY)
+    {
+        add(
+            &own.name,
+            "its last daily backup is older than two days",
+            SEE_WHY.into(),
+        );
+    }
+    Ok(all)
 }
 
 /// The hint that leads to `fabric restore`, with this host's latest daily backup if it has one.

@@ -102,6 +102,14 @@ pub struct TokenRecord {
     pub uses: Option<u32>,
 }
 
+/// The last `fabric backup`. The managers' daily backups do not count, because they stay on the managers' disks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupRecord {
+    pub version: u32,
+    /// Seconds since 1970.
+    pub at: u64,
+}
+
 pub fn record(kv: &dyn Kv) -> Result<Option<FabricRecord>> {
     one(kv, &keys::fabric())
 }

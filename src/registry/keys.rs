@@ -169,6 +169,11 @@ pub fn restored() -> Vec<u8> {
     key(["fabric", "restored"])
 }
 
+/// The time of the administrator's last backup.
+pub fn backup() -> Vec<u8> {
+    key(["fabric", "backup"])
+}
+
 pub fn nodes() -> Vec<u8> {
     key(["fabric", NODES, ""])
 }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use super::admin::{self, Admin};
 use super::answer::Handler;
+use super::backup::daily::{self, Daily};
 use super::member::{self as data, Member};
 use super::seek::Seeker;
 use super::standing::Inquirer;
@@ -63,6 +64,7 @@ struct Controller {
     admin: Option<Admin>,
     publisher: Publisher,
     seeker: Seeker,
+    daily: Daily,
     inquirer: Inquirer,
     timers: manage::Timers,
 }
@@ -103,6 +105,7 @@ pub fn run(options: &HostOptions, interrupt: &Interrupt) -> Result<()> {
         admin: None,
         publisher: Publisher::default(),
         seeker: Seeker::default(),
+        daily: Daily::default(),
         timers: manage::Timers::default(),
     };
     if data::has_data(&controller.state_dir) {
@@ -207,7 +210,8 @@ impl Controller {
                 all.push(vtep.address);
             }
         }
-        self.seeker.ask(&self.state_dir, own, &all, wait);
+        self.seeker
+            .ask(&self.state_dir, own, (&all, live.is_empty()), wait);
     }
 
     fn watch(&self, remote: &Remote, name: &str, prefix: Vec<u8>) -> Result<Cache> {
@@ -270,6 +274,7 @@ impl Controller {
         let fabric = cache.read(|all| decode::<FabricRecord>(&key, &all.get(&key)?).ok());
         self.hosts = cache.read(|all| Hosts::of(all.prefix(&keys::of_fabric())));
         let Some((fabric, (node, vtep))) = fabric.zip(self.hosts.0.get(&own.name).cloned()) else {
+            self.seek(own, &BTreeSet::new(), Duration::ZERO);
             return Err(Error::failed(
                 "the fabric does not know this host: see `netpipe fabric status`",
             ));
@@ -320,12 +325,13 @@ impl Controller {
     /// Ends all that a removed host did for the fabric.
     fn withdraw(&mut self, own: &mut Membership) -> Result<()> {
         self.give_up_member("this host was removed")?;
-        self.resign()?;
+        self.resign(own)?;
         self.change(own, |own| own.votes = false)
     }
 
     /// Deletes everything that has or uses the CA's key.
-    fn resign(&self) -> Result<()> {
+    fn resign(&self, own: &Membership) -> Result<()> {
+        daily::remove_all(&self.state_dir, own)?;
         [File::ManagerCertificate, File::CaKey]
             .into_iter()
             .try_for_each(|file| file.remove(&self.state_dir))
@@ -371,7 +377,7 @@ impl Controller {
                 // The next member begins with new data.
                 self.health = member::Health::default();
             } else {
-                self.resign()?;
+                self.resign(own)?;
             }
         }
         if !node.manager {
@@ -397,6 +403,15 @@ impl Controller {
             Some(live) => self.timers.act(&admin, (&state_dir, &own.name), &live)?,
             None => false,
         };
+        // A backup waits until the voters have settled.
+        let store = (&admin, admin::remote(&state_dir, own, self.etcd.as_ref())?);
+        let kept = (!is_busy).then(|| {
+            self.daily
+                .keep((store.0, Some(&store.1)), &state_dir, (own, &self.hosts))
+        });
+        if let Some(Err(error)) = kept {
+            tracing::warn!("cannot make the daily backup: {error}");
+        }
         self.admin = Some(admin);
         Ok(if is_busy { BUSY } else { MANAGING })
     }

@@ -6,6 +6,7 @@ use nix::sys::statvfs::statvfs;
 use nix::unistd::{AccessFlags, access};
 
 use super::{Check, Status};
+use crate::observe::fabric::{self, Fault};
 use crate::ops::Context;
 use crate::ops::context::messages::listed;
 use netpipe_store::local::{FILE_NAME, FORMAT, LocalKv};
@@ -23,9 +24,30 @@ pub fn examine(ctx: &Context) -> Vec<Check> {
         return vec![Check::of_error("store", Status::Bad, &error)];
     }
     match shared(ctx) {
-        Some(check) => vec![check, writable(state_dir, nearest(state_dir))],
+        Some(check) => {
+            let backups = if check.status == Status::Ok {
+                backups(ctx)
+            } else {
+                Vec::new()
+            };
+            [
+                vec![check, writable(state_dir, nearest(state_dir))],
+                backups,
+            ]
+            .concat()
+        }
         None => local(state_dir),
     }
+}
+
+/// Checks that a fabric could be restored.
+fn backups(ctx: &Context) -> Vec<Check> {
+    let warnings = ctx
+        .membership
+        .iter()
+        .filter_map(|own| fabric::backup_warnings(ctx, own).ok());
+    let check = |warning: Fault| Check::new("backup", Status::Warn, warning.what).fix(warning.hint);
+    warnings.flatten().map(check).collect()
 }
 
 /// Checks the shared store, if one is configured.

@@ -1,5 +1,6 @@
 //! Fabrics of hosts that are namespaces behind a router, each with its agent, controller and member.
 
+mod backups;
 mod faults;
 mod give_back;
 mod joins;
@@ -13,6 +14,7 @@ mod recovery;
 mod revocation;
 pub mod scene;
 mod token;
+mod traffic;
 mod transports;
 mod upgrade;
 mod voters;

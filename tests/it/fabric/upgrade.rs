@@ -3,114 +3,16 @@
 //! NETPIPE_TEST_OLD_PROGRAM names the `netpipe` of the last release. Without it, the hosts start with today's.
 //! NETPIPE_TEST_SEED gives the order of the hosts.
 
-use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::thread::{self, JoinHandle};
-use std::time::Duration;
-
 use nix::sys::signal::Signal;
-use nix::sys::socket::{setsockopt, sockopt};
 
 use super::scene::{FAILOVER, Guest, Scene, of_role};
+use super::traffic::{Stream, Traffic};
 use crate::checkout;
 use crate::support::poll::until_within;
 use crate::support::setting;
 
-/// The time between two packets of a stream.
-const INTERVAL: Duration = Duration::from_millis(5);
-
 /// The port of h2 that leads to the same port of a container.
 const PUBLISHED: u16 = 8009;
-
-/// Numbered datagrams from one container to another.
-struct Stream {
-    name: String,
-    from: UdpSocket,
-    to: UdpSocket,
-    address: SocketAddr,
-    arrived: BTreeSet<u32>,
-}
-
-impl Stream {
-    /// Returns when a first datagram has arrived. With port 0, the receiver takes any.
-    fn open(from: &Guest, to: &Guest, ip: IpAddr, port: u16) -> Self {
-        let bind = |guest: &Guest, port| {
-            let place = guest.container.place();
-            let socket = place.run(|| UdpSocket::bind(("::", port))).unwrap();
-            socket.set_nonblocking(true).unwrap();
-            setsockopt(&socket, sockopt::RcvBufForce, &(8 << 20)).unwrap();
-            socket
-        };
-        let receiver = bind(to, port);
-        let mut stream = Self {
-            name: format!("{} to {} at {ip}", from.name, to.name),
-            from: bind(from, 0),
-            address: SocketAddr::new(ip, receiver.local_addr().unwrap().port()),
-            to: receiver,
-            arrived: BTreeSet::new(),
-        };
-        until_within(FAILOVER, &stream.name.clone(), || {
-            stream.pass(0);
-            stream.arrived.contains(&0)
-        });
-        stream
-    }
-
-    /// A datagram that cannot be sent counts as lost.
-    fn pass(&mut self, number: u32) {
-        let _ = self.from.send_to(&number.to_be_bytes(), self.address);
-        self.receive();
-    }
-
-    fn receive(&mut self) {
-        let mut bytes = [0; 4];
-        while self.to.recv(&mut bytes).is_ok() {
-            self.arrived.insert(u32::from_be_bytes(bytes));
-        }
-    }
-}
-
-/// Streams that flow on a thread of their own.
-struct Traffic {
-    stop: mpsc::Sender<()>,
-    sender: JoinHandle<(Vec<Stream>, u32)>,
-}
-
-impl Traffic {
-    fn start(mut streams: Vec<Stream>) -> Self {
-        let (stop, stopped) = mpsc::channel();
-        let sender = thread::spawn(move || {
-            let mut sent = 0;
-            while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                sent += 1;
-                streams.iter_mut().for_each(|stream| stream.pass(sent));
-            }
-            (streams, sent)
-        });
-        Self { stop, sender }
-    }
-
-    #[track_caller]
-    fn has_lost_nothing(self) {
-        drop(self.stop);
-        let (mut streams, sent) = self.sender.join().unwrap();
-        assert!(sent > 100, "only {sent} datagrams were sent");
-        until_within(Duration::from_secs(5), "datagrams are lost", || {
-            let lost = streams.iter_mut().filter_map(|stream| {
-                stream.receive();
-                let lost = (1..=sent).filter(|number| !stream.arrived.contains(number));
-                let lost: Vec<_> = lost.collect();
-                let (name, count) = (&stream.name, lost.len());
-                let (first, last) = (lost.first()?, lost.last()?);
-                Some(format!("{name}: {count} of {sent}, {first} to {last}"))
-            });
-            let lost: Vec<_> = lost.collect();
-            lost.is_empty().then_some(()).ok_or(lost)
-        });
-        eprintln!("{} streams of {sent} datagrams", streams.len());
-    }
-}
 
 /// Containers of a routed and a layer 2 network on h1 to h4, and streams in a ring of each, in both families.
 /// One more stream leaves its host by NAT, and arrives at a published port.
