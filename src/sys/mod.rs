@@ -34,6 +34,7 @@ pub mod link;
 pub mod listeners;
 pub mod lock;
 pub mod module;
+pub mod module_block;
 pub mod monitor;
 pub mod mounts;
 pub mod neigh;

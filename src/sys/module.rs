@@ -16,6 +16,16 @@ pub fn loadable_by_name(module: &str) -> bool {
     index("dep").is_some_and(|all| is_there(&all, module)) && !is_loaded(&loaded(), module)
 }
 
+/// A module, and those that it needs and that are not loaded yet.
+pub fn with_dependencies(module: &str) -> Vec<String> {
+    let (all, loaded) = (index("dep").unwrap_or_default(), loaded());
+    let line = all.lines().find(|line| is_there(line, module));
+    let paths = line.unwrap_or(module).split_ascii_whitespace();
+    let names = paths.filter_map(|path| path.rsplit('/').next()?.split('.').next());
+    let names = names.map(|name| name.replace('-', "_"));
+    names.filter(|name| !is_loaded(&loaded, name)).collect()
+}
+
 /// One of the lists that depmod(8) made for this kernel.
 fn index(list: &str) -> Option<String> {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").ok()?;

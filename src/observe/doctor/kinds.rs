@@ -3,10 +3,10 @@
 
 use super::{Check, Status};
 use crate::sys::firewall::Part;
-use crate::sys::module;
 use crate::sys::netlink::KernelError;
 use crate::sys::netns::{self, Netns};
 use crate::sys::probe::{Discipline, Feature, Scratch};
+use crate::sys::{module, module_block};
 
 /// Returns one check for each kind, probed in a temporary network namespace.
 pub fn examine() -> Vec<Check> {
@@ -38,8 +38,7 @@ fn shaping(discipline: Discipline) -> String {
 fn check_shaping(discipline: Discipline, scratch: &mut Scratch) -> Check {
     let (module, _) = discipline.module();
     if module::loadable_by_name(module) {
-        let detail = format!("not tried: the kernel loads module {module} when it is needed");
-        return Check::new(shaping(discipline), Status::Info, detail);
+        return not_tried(shaping(discipline), module, false);
     }
     match scratch.attempt_discipline(discipline) {
         Ok(()) => Check::new(shaping(discipline), Status::Ok, "the kernel has it"),
@@ -71,8 +70,11 @@ fn check(feature: Feature, scratch: &mut Scratch) -> Check {
     // A probe would load the module, and some modules then create links on the host (ip_gre: gre0,
     // gretap0, erspan0).
     if let Some(module) = module::loadable(feature.kind()) {
-        let detail = format!("not tried: the kernel loads module {module} when it is needed");
-        return Check::new(label(feature), Status::Info, detail);
+        let mut check = not_tried(label(feature), &module, true);
+        if check.status == Status::Warn {
+            check.status = without(feature);
+        }
+        return check;
     }
     match scratch.attempt(feature) {
         Ok(()) => Check::new(label(feature), Status::Ok, "the kernel has it"),
@@ -80,11 +82,31 @@ fn check(feature: Feature, scratch: &mut Scratch) -> Check {
     }
 }
 
-fn refused(feature: Feature, error: &KernelError) -> Check {
-    let status = match feature {
+/// The check of a module that the kernel has, and has not loaded.
+fn not_tried(label: String, module: &str, by_alias: bool) -> Check {
+    blocked(&label, module, by_alias).unwrap_or_else(|| {
+        let detail = format!("not tried: the kernel loads module {module} when it is needed");
+        Check::new(label, Status::Info, detail)
+    })
+}
+
+fn blocked(label: &str, module: &str, by_alias: bool) -> Option<Check> {
+    let cause = module_block::cause(module, by_alias)?;
+    let detail = format!("module {module} is blocked by {cause}");
+    let fix = format!("lift that block, or load module {module} at boot before it applies");
+    Some(Check::new(label, Status::Warn, detail).fix(fix))
+}
+
+/// How bad it is to lack a kind.
+fn without(feature: Feature) -> Status {
+    match feature {
         Feature::Veth | Feature::Bridge => Status::Bad,
         _ => Status::Warn,
-    };
+    }
+}
+
+fn refused(feature: Feature, error: &KernelError) -> Check {
+    let status = without(feature);
     if error.errno != libc::EOPNOTSUPP {
         let detail = format!("the kernel refuses to make one: {error}");
         return Check::new(label(feature), status, detail);
@@ -106,6 +128,12 @@ pub fn tenants() -> Check {
     // A probe would load them.
     let is_loadable = |part: &Part| module::loadable_by_name(part.module().0);
     let (later, now): (Vec<_>, Vec<_>) = Part::ALL.into_iter().partition(is_loadable);
+    if let Some(check) = later
+        .iter()
+        .find_map(|part| blocked(TENANTS, part.module().0, true))
+    {
+        return check;
+    }
     let first_refused = || {
         let mut parts = now.iter().filter(|_| !later.contains(&Part::Tables));
         parts.find_map(|part| Some((*part, part.attempt().err()?)))
