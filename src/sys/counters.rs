@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use super::procfile;
+use super::{procfile, tunnel};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Flow {
@@ -20,10 +20,15 @@ pub struct Counters {
     pub sent: Flow,
 }
 
-/// Those that a process sees in its namespace, given its directory in /proc; not the loopback's.
+/// Those that a process sees in its namespace, given its directory in /proc; not the loopback's, nor
+/// those of the kernel's own tunnels while they are idle.
 pub fn of_process(process: &Path) -> io::Result<Vec<Counters>> {
     let text = procfile::read(process.join("net/dev"))?;
-    Ok(text.lines().filter_map(parse).collect())
+    let is_idle = |one: &Counters| [one.received, one.sent] == [Flow::default(); 2];
+    let all = text.lines().filter_map(parse);
+    Ok(all
+        .filter(|one| !(is_idle(one) && tunnel::is_kernels_own(&one.name)))
+        .collect())
 }
 
 /// One of the namespace's extended IP counters: `TcpExt` of `net/netstat`, a line of names and one of

@@ -111,6 +111,13 @@ pub fn find(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<Option<Foun
     netlink.find(&RouteNetlinkMessage::GetLink(message), read)
 }
 
+/// Whether it is the name of a link that a tunnel's module gives each namespace, and that cannot be deleted
+/// (`fb_tunnels_only_for_init_net` in the kernel's sysctl/net.rst).
+pub fn is_kernels_own(name: &str) -> bool {
+    let all = "gre0 gretap0 erspan0 ip6gre0 ip6tnl0 tunl0 sit0 ip_vti0 ip6_vti0";
+    all.split(' ').any(|own| own == name)
+}
+
 /// Every tunnel of the namespace, but for those that the kernel makes itself and that lead
 /// nowhere (gre0, gretap0, ip6gre0).
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Found>> {

@@ -149,3 +149,21 @@ fn routes_and_addresses_are_checked_and_repaired() {
         .stderr_has("the host has a route to 10.2.0.0/24 already");
     before.assert_same_kernel(&site.host.snapshot());
 }
+
+#[test]
+fn the_kernels_own_tunnels_are_neither_listed_nor_to_be_deleted() {
+    if !needs("gretap") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let site = &wan.hosts[0];
+    site.netpipe("tunnel add gretap far --remote 192.0.2.2 --bridge br0")
+        .status(0);
+    site.host.sh("ip link show gre0");
+    let stats = site.netpipe("stats").status(0).stdout_has("far");
+    stats.stdout_lacks("gre0").stdout_lacks("erspan0");
+    for line in ["tunnel add gre gre0 --remote 192.0.2.2", "tunnel del gre0"] {
+        let refused = site.netpipe(line).status(3).stderr_has("kernel");
+        assert!(!refused.err.contains("ip link del"), "{refused:?}");
+    }
+}

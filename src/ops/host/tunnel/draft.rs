@@ -19,7 +19,7 @@ use crate::sys::firewall::{self, Subnet};
 use crate::sys::forwarding;
 use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
-use crate::sys::sysctl;
+use crate::sys::{module, sysctl, tunnel};
 
 /// The minimum MTU of a link (`ETH_MIN_MTU` in linux/if_ether.h; RFC 791).
 const LEAST_MTU: u32 = 68;
@@ -37,7 +37,21 @@ pub struct Draft {
 /// # Errors
 /// As [`underlay::find`]; a conflict if name, key or VNI is taken.
 pub fn new(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Result<Draft> {
-    if let Some(other) = links::find(netlink, &spec.name)? {
+    let other = links::find(netlink, &spec.name)?;
+    // The first tunnel loads its module, which takes the name then.
+    let is_coming = || spec.kind.is_gre() && module::loadable("gre").is_some();
+    if tunnel::is_kernels_own(spec.name.as_str())
+        && other
+            .as_ref()
+            .map_or_else(is_coming, |it| it.alias.is_none())
+    {
+        return Err(Error::conflict(format!(
+            "the kernel keeps the name `{}` for a link of its own",
+            spec.name
+        ))
+        .hint("give another name, such as tun1"));
+    }
+    if let Some(other) = other {
         return Err(match holder::is_marked(ctx, other.alias.as_deref())? {
             true => Error::conflict("it exists, but has lost its record")
                 .hint("`netpipe gc` removes it"),

@@ -186,6 +186,9 @@ fn refuse_foreign(ctx: &Context, name: &IfName) -> Result<()> {
         Some(found) if holder::is_unrecorded(ctx, &found)? => {
             Err(Error::conflict("it has lost its record").hint("`netpipe gc` removes it"))
         }
+        Some(_) if tunnel::is_kernels_own(name.as_str()) => Err(Error::conflict(
+            "it is the kernel's own, which carries nothing and cannot be removed",
+        )),
         Some(_) => Err(Error::conflict("it is not netpipe's, so it stays")
             .hint(format!("remove it yourself: ip link del {name}"))),
     }
