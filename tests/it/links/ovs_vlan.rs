@@ -121,3 +121,21 @@ fn a_trunk_carries_its_vlans_tagged_and_no_others() {
     assert!(has("10.0.5.99", None), "{seen}");
     assert!(!seen.contains("10.0.30.99"), "{seen}");
 }
+
+#[test]
+fn a_trunk_takes_the_steps_of_a_linux_bridge() {
+    let host = host();
+    host.sh("ip link add eth1 type veth peer name far");
+    host.netpipe("bridge add ovs0 --port eth1").status(0);
+    let add = || host.netpipe("vlan add ovs0 eth1 10");
+    add().status(0).stdout_has("unchanged");
+    host.netpipe("vlan del ovs0 eth1 10").status(3);
+    host.netpipe("vlan add ovs0 far 10").status(4);
+    for narrower in ["trunks=20", "vlan_mode=access tag=5"] {
+        host.vsctl(&format!("set port eth1 {narrower}"));
+        let refused = add().status(3);
+        let (_, remedy) = refused.err.split_once("ovs-vsctl ").unwrap();
+        host.vsctl(remedy.trim());
+        add().status(0);
+    }
+}

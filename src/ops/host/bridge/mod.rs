@@ -6,6 +6,7 @@ pub mod gateway;
 pub mod host_bridge;
 pub mod ovs_bridge;
 pub mod ovs_owner;
+mod ovs_trunk;
 pub mod owner;
 pub mod port;
 pub mod repair;

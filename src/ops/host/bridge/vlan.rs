@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 
-use super::Found;
 use super::filtering::{self, members};
+use super::{Found, ovs_bridge, ovs_trunk};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
@@ -81,6 +81,16 @@ fn steps(
     way: Way,
     wanted: &Change,
 ) -> Result<Vec<Step>> {
+    if ovs_bridge::has(ctx, &wanted.bridge)? {
+        refuse_attachments(ctx, &wanted.port)?;
+        let how = match way {
+            Way::Add if wanted.pvid || wanted.untagged => ovs_trunk::Wanted::Untagged,
+            Way::Add => ovs_trunk::Wanted::Tagged,
+            Way::Del => ovs_trunk::Wanted::Absent,
+        };
+        let place = (&wanted.bridge, &wanted.port);
+        return ovs_trunk::confirm(ctx, place, &wanted.vlans, how).map(|()| Vec::new());
+    }
     let bridge = find_bridge(ctx, &wanted.bridge)?;
     may_change(&bridge)?;
     let own = wanted.port == wanted.bridge;
