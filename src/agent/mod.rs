@@ -48,6 +48,9 @@ pub fn run(
     log: impl Fn(&Event) + Send + Sync + 'static,
     ready: impl FnOnce(&Driver),
 ) -> Result<()> {
+    settings
+        .context(Purpose::Read, Interrupt::default())?
+        .require_kernel()?;
     let (queue, messages) = tokio::sync::mpsc::unbounded_channel();
     let (inbox, reporter) = (Arc::new(Inbox::new(queue)), Arc::new(Reporter::new(log)));
     let retries = inbox.clone();

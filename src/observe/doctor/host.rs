@@ -40,9 +40,8 @@ pub fn namespaces() -> Vec<Check> {
     let cookie = match netns::cookie_here() {
         0 => Check::new(
             "namespace identity",
-            Status::Warn,
-            "kernel has no SO_NETNS_COOKIE: a container that was restarted may not be \
-             recognised as a new one",
+            Status::Bad,
+            "kernel has no SO_NETNS_COOKIE: `setup`, `attach` and `agent` refuse to run",
         )
         .fix("use Linux 5.14 or later"),
         _ => Check::new("namespace identity", Status::Ok, "SO_NETNS_COOKIE works"),

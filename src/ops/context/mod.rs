@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use super::records::Records;
 use super::records::membership::Membership;
-use crate::error::{Context as _, Result};
+use crate::error::{Context as _, Error, Result};
 use crate::registry::Registry;
 use crate::resolve::{Container, ovs};
 use crate::router::Overlay;
@@ -177,6 +177,17 @@ impl Context {
 
     pub fn store_id(&self) -> Result<StoreId> {
         self.records.store_id()
+    }
+
+    /// Refuses a kernel that cannot tell a namespace from a later one, where every link would look lost.
+    pub fn require_kernel(&self) -> Result<()> {
+        if self.host_cookie == 0 {
+            return Err(
+                Error::failed("the kernel is too old: it lacks SO_NETNS_COOKIE")
+                    .hint("use Linux 5.14 or later"),
+            );
+        }
+        Ok(())
     }
 
     /// This host's end of its fabric.

@@ -50,6 +50,7 @@ impl Plan {
         options.remote.refuse_password()?;
         let dropped = dropped(given, &options, &file.options)?;
         let ctx = options.checked()?.context(Purpose::Report, interrupt)?;
+        ctx.require_kernel()?;
         if !dropped.is_empty() {
             ctx.warn(format!(
                 "settings of the former store are dropped: {}",

@@ -28,6 +28,7 @@ mod ipv6;
 mod many_containers;
 mod netns;
 mod network_ip;
+mod old_kernel;
 mod options;
 mod other_release;
 mod owners;

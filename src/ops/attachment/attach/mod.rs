@@ -185,6 +185,8 @@ fn in_target(
     while_doing(
         &format!("cannot attach {target} to `{}`", request.plug()),
         || {
+            // The repairs below come before the target is opened.
+            ctx.require_kernel()?;
             let (place, far, _locks) = veth::locked(ctx, request, wait)?;
             let request = &veth::canonical(request, far.as_ref());
             let records = recover::target(ctx, &place)?;

@@ -38,6 +38,7 @@ pub fn open_among<'a>(
     records: &[AttachmentRecord],
     veths: Vec<(IfName, Owner)>,
 ) -> Result<Site<'a>> {
+    ctx.require_kernel()?;
     let site = Site::open(ctx, place, |inside| {
         let keys = requests
             .iter()
