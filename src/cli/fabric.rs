@@ -81,6 +81,9 @@ Examples:
         token: String,
         #[command(flatten)]
         own: Own,
+        /// This host's UDP port for WireGuard [default: the fabric's, or the next free one]
+        #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+        port: Option<u16>,
     },
     /// Take this host out, revoke its certificate and free its addresses
     ///
@@ -145,7 +148,7 @@ Examples:
 
 #[derive(Debug, Args)]
 pub struct Own {
-    /// The address at which other hosts reach this one [default: that of the route to them]
+    /// The address at which other hosts reach this one; the host takes no other [default: that of the route to them]
     #[arg(long, value_name = "ADDRESS")]
     advertise: Option<IpAddr>,
     /// The MTU of the paths between the hosts [default: as measured]
@@ -155,7 +158,11 @@ pub struct Own {
 
 impl From<Own> for UnderlayOptions {
     fn from(Own { advertise, mtu }: Own) -> Self {
-        Self { advertise, mtu }
+        Self {
+            advertise,
+            mtu,
+            port: None,
+        }
     }
 }
 
@@ -184,9 +191,9 @@ impl Fabric {
             }
             Self::Token(tokens) => tokens.run(global, out),
             Self::RotateCa => trust::rotate_ca(global, out),
-            Self::Join { token, own } => {
-                let token = read_token(&token)?;
-                let entered = enter(out, |it| fabric::join(global, &token, own.into(), it))?;
+            Self::Join { token, own, port } => {
+                let (token, own) = (read_token(&token)?, UnderlayOptions { port, ..own.into() });
+                let entered = enter(out, |it| fabric::join(global, &token, own, it))?;
                 tell(out, &entered, "joined", None)
             }
             Self::Leave { force } => {
@@ -293,7 +300,7 @@ fn tell(out: &Output, entered: &Entered, verb: &str, token: Option<&Token>) -> R
     }
     let (transport, mtu) = (own.fabric.transport, own.overlay().inner_mtu());
     out.json(&json!({
-        "host": own.name, "address": own.address, "transport": transport, "port": own.fabric.port, "mtu": mtu,
+        "host": own.name, "address": own.address, "transport": transport, "port": own.overlay().port, "mtu": mtu,
         "changed": is_new, "brought": brought, "token": token.map(Token::to_string), "faults": faults,
     }));
     let verb = if *is_new { verb } else { "there already" };
@@ -301,6 +308,11 @@ fn tell(out: &Output, entered: &Entered, verb: &str, token: Option<&Token>) -> R
         "{verb}: fabric over {transport}, with {} at {} and MTU {mtu}",
         own.name, own.address
     ));
+    if let Some(port) = own.fixed.port {
+        out.line(&format!(
+            "port: this host has UDP port {port} for WireGuard"
+        ));
+    }
     if *brought > 0 {
         out.line(&format!(
             "brought along: {brought} of this host's networks and attachments"
@@ -373,7 +385,10 @@ fn row(out: &Output, host: &Host) -> Vec<String> {
         format!(
             "{}{}",
             host.address,
-            if host.behind_nat { " (NAT)" } else { "" }
+            match &host.relay {
+                Some(relay) => format!(" (NAT, through {})", shown(relay)),
+                None => if host.behind_nat { " (NAT)" } else { "" }.into(),
+            }
         ),
         host.role.word().into(),
         told(host.agent, "running", "none"),

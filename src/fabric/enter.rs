@@ -1,7 +1,8 @@
 //! The steps that `init` and `join` share: reading the host's records, preparing its VTEP, and switching to the
 //! fabric's store.
 
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -10,13 +11,13 @@ use super::{listener, pki, process, underlay};
 use crate::error::{Context as _, Error, Kind, Result};
 use crate::exec::{fault, overlay};
 use crate::ops::context::{HostOptions, agent, settings_file};
-use crate::ops::records::membership::{self, File, Membership};
+use crate::ops::records::membership::{self, File, Fixed, Membership};
 use crate::ops::setup::{self, Places, Plan, systemd};
 use crate::ops::{Context, Purpose, firewall, router};
 use crate::registry::fabric::{FabricRecord, Hosts, NodeRecord, VtepRecord};
 use crate::registry::record::VERSION;
 use crate::registry::{host, keys};
-use crate::spec::{Hex32, Transport, shown};
+use crate::spec::{Hex32, shown};
 use crate::sys::capability::{self, Capability};
 use crate::sys::lock::{self, Lock};
 use crate::sys::signal::Interrupt;
@@ -26,11 +27,12 @@ use netpipe_store::{Kv as _, LocalKv};
 /// How long to wait for a store that was just started.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The options `--advertise` and `--mtu`.
+/// The options `--advertise` and `--mtu`, and `--port` for this host alone.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct UnderlayOptions {
     pub advertise: Option<IpAddr>,
     pub mtu: Option<u32>,
+    pub port: Option<u16>,
 }
 
 pub struct Entered {
@@ -123,12 +125,8 @@ impl<'o> Host<'o> {
     /// Checks that the ports are free and the kernel has the transport. Returns the host's VTEP and its private
     /// WireGuard key.
     pub fn vtep(&self, own: &Membership) -> Result<(VtepRecord, Option<Hex32>)> {
-        let FabricRecord {
-            transport,
-            port,
-            control_port,
-            ..
-        } = own.fabric;
+        self.alone.require_kernel()?;
+        let control_port = own.fabric.control_port;
         let ports = control_port..=if own.etcd.is_none() {
             own.fabric.peer_port()
         } else {
@@ -137,14 +135,7 @@ impl<'o> Host<'o> {
         ports
             .into_iter()
             .try_for_each(|port| listener::bind(own.local, port).map(drop))?;
-        // VXLAN can share its port with the kernel's other tunnels; a conflict is reported later.
-        if let Some(port) = port.filter(|_| transport == Transport::Wireguard) {
-            let bound = UdpSocket::bind(SocketAddr::new(listener::wildcard(own.local), port));
-            bound
-                .or_failed(|| format!("cannot take UDP port {port}"))
-                .map_err(|error| error.hint("see `ss -lunp`"))?;
-        }
-        let private = Hex32(pki::random()?);
+        let private = router::wireguard::new_key()?;
         let mut vtep = VtepRecord {
             version: VERSION,
             address: own.address,
@@ -157,6 +148,9 @@ impl<'o> Host<'o> {
             addresses: underlay::own_addresses()?,
             // The controller corrects this if the CA has been replaced.
             ca: Some(own.fabric.id),
+            port: underlay::wireguard_port(own),
+            local: underlay::translated(own),
+            hears: BTreeSet::new(),
         };
         let (version, number, key, manager, member) =
             (VERSION, own.number + 1, private, false, None);
@@ -364,6 +358,15 @@ impl UnderlayOptions {
         }
     }
 
+    /// What a new host with the source address `local` keeps to.
+    pub(super) fn fixed(&self, fabric: &FabricRecord, local: IpAddr) -> Result<Fixed> {
+        Ok(Fixed {
+            is_given: self.advertise == Some(local),
+            link: None,
+            port: underlay::own_port(fabric, self.port)?,
+        })
+    }
+
     /// Applies the options of a repeated `init` or `join`.
     pub(super) fn apply(&self, state_dir: &Path, own: &Membership) -> Result<()> {
         let given = self
@@ -376,11 +379,18 @@ impl UnderlayOptions {
                 own.address
             )));
         }
+        let port = self
+            .port
+            .filter(|it| Some(*it) != underlay::wireguard_port(own));
+        let port = port.map(|port| underlay::own_port(&own.fabric, Some(port)));
+        let port = port.transpose()?;
         let changed = Membership::change(state_dir, |own| {
             if let Some((local, address)) = given {
                 (own.local, own.chosen.0, own.address) = (local, local, address);
                 own.behind_nat = false;
+                (own.fixed.is_given, own.fixed.link) = (local == address, None);
             }
+            own.fixed.port = port.unwrap_or(own.fixed.port);
             if let Some(mtu) = self.mtu {
                 (own.mtu, own.chosen.1) = (mtu, mtu);
             }

@@ -55,6 +55,13 @@ impl FabricOptions {
         })
     }
 
+    /// A WireGuard port that was given is also this host's, and no free one replaces it.
+    fn for_host(&self, asked: UnderlayOptions) -> UnderlayOptions {
+        let is_own = self.transport == Some(Transport::Wireguard);
+        let port = self.port.filter(|_| is_own);
+        UnderlayOptions { port, ..asked }
+    }
+
     fn refuse_other(&self, fabric: &FabricRecord) -> Result<()> {
         let is_same = self
             .transport
@@ -94,9 +101,11 @@ pub fn init(
     let remote = host.alone.records.remote();
     let etcd = remote.map(Credentials::from_remote).transpose()?;
     let mtu = asked.mtu.map_or_else(|| underlay::link_mtu(local), Ok)?;
+    let fabric = fixed.record(authority.id()?, address)?;
     let own = Membership {
         version: VERSION,
-        fabric: fixed.record(authority.id()?, address)?,
+        fixed: fixed.for_host(asked).fixed(&fabric, local)?,
+        fabric,
         etcd: etcd.as_ref().map(|credentials| credentials.etcd.clone()),
         name: host.alone.host.clone(),
         number: 1,

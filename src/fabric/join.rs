@@ -155,6 +155,7 @@ fn membership(
         chosen: (local, mtu),
         votes: false,
         is_member_superseded: false,
+        fixed: asked.fixed(&offer.fabric, local)?,
     })
 }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::admin::Admin;
 use super::member::peer_url;
+use super::reachable::Unreachable;
 use super::roles::{self, Host, Member, Step};
 use super::wire::{self, Channel, Request};
 use crate::error::Result;
@@ -30,6 +31,7 @@ pub struct Timers {
     notified: BTreeMap<String, Instant>,
     /// The hosts whose members were added but have not started.
     unstarted_since: BTreeMap<String, Instant>,
+    passed_over: Unreachable,
 }
 
 /// Whether this is the acting manager: the first one whose agent runs, or the first of all if no agent does.
@@ -81,6 +83,9 @@ impl Timers {
             let has_learner = members.iter().flatten().any(|member| !member.votes);
             return Ok(has_learner && hosts.iter().all(|host| host.is_live || !host.is_manager));
         };
+        if matches!(&step, Step::Appoint(all) if !self.passed_over.admits(all, &fabric, &records)) {
+            return Ok(true);
+        }
         tracing::info!(?step, "the managers change");
         take(admin, step).map(|()| true)
     }
@@ -113,7 +118,7 @@ impl Timers {
                 name: name.clone(),
                 number: node.number,
                 is_manager: node.manager,
-                is_eligible: !vtep.behind_nat && !vtep.leaving,
+                is_eligible: !vtep.behind_nat && !vtep.leaving && !self.passed_over.contains(name),
                 is_live: is_live && !is_broken,
                 is_lost: is_lost || is_broken,
                 member_fails: vtep.member_fails,

@@ -20,6 +20,7 @@ mod member;
 mod merge;
 mod pki;
 pub mod process;
+mod reachable;
 mod recover;
 mod remove;
 mod roles;

@@ -68,7 +68,7 @@ pub fn start(state_dir: &Path) -> Result<u32> {
     command
         .args(["fabric", "controller", "--state-dir"])
         .arg(&state_dir);
-    command.stdout(Stdio::null()).stderr(log(&state_dir)?);
+    command.stdout(log(&state_dir)?).stderr(log(&state_dir)?);
     Ok(command.spawn().or_failed(cannot)?.id())
 }
 

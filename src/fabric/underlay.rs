@@ -1,6 +1,8 @@
 //! This host in the underlay network: chooses its address and its path MTU, and publishes them in the store.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use ipnetwork::IpNetwork;
 
@@ -8,10 +10,11 @@ use super::admin::change_in;
 use crate::error::{Context as _, Error, Result};
 use crate::ops::context::links;
 use crate::ops::records::membership::Membership;
-use crate::registry::fabric::{Hosts, VtepRecord};
+use crate::registry::fabric::{FabricRecord, Hosts, VtepRecord};
 use crate::registry::keys;
 use crate::router::names;
-use crate::spec::listed;
+use crate::spec::{IfName, Transport, listed, overlap};
+use crate::sys::link::Link;
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::{link, reach, way};
 use netpipe_store::Cache;
@@ -28,6 +31,20 @@ const MIN_MTU: u32 = 1000;
 /// The highest MTU that is used. Larger packets gain nothing, and tunnels are limited to 64 KiB.
 const MAX_MTU: u32 = 9000;
 
+/// The number of ports that are tried when the fabric's WireGuard port is taken.
+const SPARE_PORTS: usize = 64;
+
+/// The kinds of link that VPNs make.
+const VPNS: [&str; 7] = [
+    "wireguard",
+    "tun",
+    "ovpn",
+    "ovpn-dco",
+    "xfrm",
+    "vti",
+    "vti6",
+];
+
 fn netlink() -> Result<NetlinkSocket> {
     NetlinkSocket::open().or_failed(|| "cannot open netlink".into())
 }
@@ -37,14 +54,18 @@ pub fn is_own(ip: IpAddr) -> Result<bool> {
     Ok(all.iter().any(|address| address.ip.ip() == ip))
 }
 
-/// The source address of the route to the first routable host in `others`, or else of the default route.
-pub fn source_towards(others: &[IpAddr], ipv6: bool) -> Result<Option<IpAddr>> {
-    // Documentation addresses (RFC 5737, RFC 3849). Only the route is looked up; nothing is sent.
-    let far: IpAddr = if ipv6 {
+/// An address behind the default route (RFC 5737, RFC 3849). Only its route is looked up; nothing is sent.
+fn far(ipv6: bool) -> IpAddr {
+    if ipv6 {
         Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1).into()
     } else {
         Ipv4Addr::new(203, 0, 113, 255).into()
-    };
+    }
+}
+
+/// The source address of the route to the first routable host in `others`, or else of the default route.
+pub fn source_towards(others: &[IpAddr], ipv6: bool) -> Result<Option<IpAddr>> {
+    let far = far(ipv6);
     let mut netlink = netlink()?;
     let routes = others
         .iter()
@@ -90,7 +111,7 @@ pub fn subnets() -> Result<Vec<IpNetwork>> {
     let all = addresses()?
         .into_iter()
         .map(|ip| names::prefixed(ip.network(), ip.prefix()));
-    let all: std::collections::BTreeSet<_> = all.collect();
+    let all: BTreeSet<_> = all.collect();
     Ok(all.into_iter().take(MAX_SUBNETS).collect())
 }
 
@@ -116,15 +137,83 @@ pub fn first_address() -> Result<IpAddr> {
     .hint("give --advertise ADDRESS"))
 }
 
-/// The MTU of the interface that has the address `local`. `None` for loopback, which is reached through other
-/// interfaces.
-pub fn link_limit(local: IpAddr) -> Result<Option<u32>> {
+/// The interface that has the address `local`.
+fn link_of(local: IpAddr) -> Result<Option<Link>> {
     let mut netlink = netlink()?;
     let held = links::addresses(&mut netlink)?
         .into_iter()
         .find(|address| address.ip.ip() == local);
-    let link = held.and_then(|held| link::get_by_index(&mut netlink, held.link).ok().flatten());
+    Ok(held.and_then(|held| link::get_by_index(&mut netlink, held.link).ok().flatten()))
+}
+
+/// The MTU of the interface that has the address `local`. `None` for loopback, which is reached through other
+/// interfaces.
+pub fn link_limit(local: IpAddr) -> Result<Option<u32>> {
+    let link = link_of(local)?;
     Ok(link.filter(|link| !link.is_loopback()).map(|link| link.mtu))
+}
+
+/// The interface to which the host's unencrypted packets keep: a VPN's, or that of a network beside the default
+/// route, if it leads to all other hosts. It stays the same while the address or its routes are away.
+pub fn private_link(own: &Membership, hosts: &Hosts) -> Result<Option<IfName>> {
+    let kept = own.fixed.link.clone();
+    let is_new = |link: &Link| kept.as_ref().is_none_or(|name| name.as_str() != link.name);
+    if own.fabric.transport == Transport::Wireguard {
+        return Ok(None);
+    }
+    let Some(link) = link_of(own.local)?.filter(is_new) else {
+        return Ok(kept);
+    };
+    let mut netlink = netlink()?;
+    let all = links::addresses(&mut netlink)?;
+    let own_subnet = all.iter().find(|held| held.ip.ip() == own.local);
+    // The kernel may choose either of two cards in one LAN.
+    let mut others = all.iter().filter(|held| held.link != link.index);
+    let is_shared = own_subnet.is_some_and(|own| others.any(|held| overlap(held.ip, own.ip)));
+    let mut leaves_by = |to| way::get(&mut netlink, to, None).ok().map(|way| way.link);
+    let is_private = link.kind.as_deref().is_some_and(|it| VPNS.contains(&it))
+        || !is_shared && leaves_by(far(own.local.is_ipv6())).is_some_and(|it| it != link.index);
+    let mut peers = own.overlay().peers(hosts).peekable();
+    let leads_to_all = is_private
+        && peers.peek().is_some()
+        && peers.all(|(_, vtep)| leaves_by(vtep.address) == Some(link.index));
+    Ok(link.name.parse().ok().filter(|_| leads_to_all))
+}
+
+/// The WireGuard port of a new host, unless that is the fabric's: the given one, or the next free one.
+pub fn own_port(fabric: &FabricRecord, given: Option<u16>) -> Result<Option<u16>> {
+    // VXLAN can share its port with the kernel's other tunnels; a conflict is reported later.
+    let Some(usual) = fabric
+        .port
+        .filter(|_| fabric.transport == Transport::Wireguard)
+    else {
+        return given.map_or(Ok(None), |_| {
+            Err(Error::usage("only WireGuard has a port for each host").hint("leave --port out"))
+        });
+    };
+    // WireGuard takes its port in both families.
+    let any = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+    let is_free = |port: &u16| {
+        let bind = |ip: IpAddr| UdpSocket::bind((ip, *port)).err().map(|it| it.kind());
+        any.iter().all(|ip| bind(*ip) != Some(ErrorKind::AddrInUse))
+    };
+    let first = given.unwrap_or(usual);
+    let mut ports = (first..=given.unwrap_or(u16::MAX)).take(SPARE_PORTS);
+    let port = ports.find(is_free).ok_or_else(|| {
+        Error::failed(format!("cannot take UDP port {first}: it is in use"))
+            .hint("give another --port; `ss -lunp` and `wg` show who has it")
+    })?;
+    Ok((port != usual).then_some(port))
+}
+
+pub fn wireguard_port(own: &Membership) -> Option<u16> {
+    let port = own.overlay().port;
+    port.filter(|_| own.fabric.transport == Transport::Wireguard)
+}
+
+/// The host's address in its LAN, if the others see another.
+pub fn translated(own: &Membership) -> Option<IpAddr> {
+    (own.behind_nat || own.local != own.address).then_some(own.local)
 }
 
 pub fn link_mtu(local: IpAddr) -> Result<u32> {
@@ -157,13 +246,16 @@ pub fn mtu(local: IpAddr, peers: &[(IpAddr, u32)]) -> Result<u32> {
 const MAX_OVERWRITES: usize = 5;
 
 /// The address and MTU to use: the configured ones if the host has that address, and otherwise those of the route
-/// to the other hosts. `None` if there is no such route.
+/// to the other hosts. `None` if there is no such route, or if the host has to wait for its address.
 pub fn wanted_vtep(own: &Membership, hosts: &Hosts) -> Result<Option<(IpAddr, u32)>> {
     for (local, mtu) in [own.chosen, (own.local, own.mtu)] {
         if is_own(local)? {
             let limit = link_limit(local)?;
             return Ok(Some((local, mtu.min(limit.unwrap_or(mtu)))));
         }
+    }
+    if own.fixed.is_given {
+        return Ok(None);
     }
     let peers = own
         .overlay()
@@ -175,6 +267,11 @@ pub fn wanted_vtep(own: &Membership, hosts: &Hosts) -> Result<Option<(IpAddr, u3
     let others = sample.iter().map(|(ip, _)| ip).chain(&own.fabric.managers);
     let others: Vec<_> = others.copied().filter(|ip| *ip != own.address).collect();
     let local = source_towards(&others, own.local.is_ipv6())?.filter(is_free);
+    if let Some((local, kept)) = local.zip(own.fixed.link.as_ref())
+        && link_of(local)?.is_none_or(|link| link.name != kept.as_str())
+    {
+        return Ok(None);
+    }
     let with_mtu = |local| Ok((local, mtu(local, sample)?.min(own.chosen.1)));
     local.map(with_mtu).transpose()
 }
@@ -188,7 +285,7 @@ impl Publisher {
     pub fn publish(
         &mut self,
         cache: &Cache,
-        (own, member_fails): (&Membership, bool),
+        (own, member_fails, hears): (&Membership, bool, &BTreeSet<u16>),
         stored: &VtepRecord,
     ) -> Result<()> {
         let (subnets, addresses) = (subnets()?, own_addresses()?);
@@ -196,6 +293,8 @@ impl Publisher {
             vtep.addresses.clone_from(&addresses);
             (vtep.address, vtep.mtu, vtep.subnets) = (own.address, own.mtu, subnets.clone());
             (vtep.behind_nat, vtep.member_fails) = (own.behind_nat, member_fails);
+            (vtep.port, vtep.local) = (wireguard_port(own), translated(own));
+            vtep.hears.clone_from(hears);
         };
         let mut wanted = stored.clone();
         change(&mut wanted);

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::error::Result;
 use crate::ops::Context;
-use crate::ops::context::agent;
+use crate::ops::context::{agent, links};
 use crate::ops::records::membership::{self, File, Membership};
 use crate::ops::records::removed::{REJOIN, REMOVED};
 use crate::ops::router::{self, mesh};
@@ -17,7 +17,7 @@ use crate::registry::host;
 use crate::registry::keys;
 use crate::registry::lease::now;
 use crate::registry::trust::CaRecord;
-use crate::router::{Overlay, names};
+use crate::router::{Overlay, names, relay, relays};
 use crate::spec::{Transport, listed};
 use crate::sys::reach::{self, Connection};
 
@@ -52,6 +52,10 @@ pub struct Host {
     pub role: Role,
     pub this_host: bool,
     pub behind_nat: bool,
+    /// Its UDP port; none for GRE.
+    pub port: Option<u16>,
+    /// The host that relays this host's packets to it.
+    pub relay: Option<String>,
     /// Whether the host reports that its member of the store ends again and again, or lags.
     pub member_fails: bool,
     /// Whether its member answers with the latest data; none if it has no vote, or if it was not asked.
@@ -160,22 +164,28 @@ fn hosts(ctx: &Context, own: &Membership) -> Result<Vec<(u16, Host)>> {
     let agents = (!ctx.records.is_offline())
         .then(|| host::agents(ctx.records.kv()?))
         .transpose()?;
-    let host = |(name, (node, vtep)): (String, (NodeRecord, VtepRecord))| {
+    let (own_records, relays) = (overlay.records(&all), relays(&all));
+    let host = |(name, records): (&String, &(NodeRecord, VtepRecord))| {
+        let (node, vtep) = records;
+        let ours = own_records.filter(|_| *name != own.name);
+        let relay = ours.and_then(|ours| all.with_key(relay(ours, records, &relays)?.0.key));
         let host = Host {
             address: vtep.address,
-            role: role(own, &node, &vtep),
-            this_host: name == own.name,
+            role: role(own, node, vtep),
+            this_host: *name == own.name,
             behind_nat: vtep.behind_nat,
+            port: vtep.port.or(own.fabric.port),
+            relay: relay.map(|(name, _)| name.to_owned()),
             member_fails: vtep.member_fails,
             member_keeps_up: None,
-            agent: agents.as_ref().map(|all| all.contains_key(&name)),
+            agent: agents.as_ref().map(|all| all.contains_key(name)),
             mtu: overlay.mtu_to(vtep.mtu),
             probe: None,
-            name,
+            name: name.clone(),
         };
         (node.number, host)
     };
-    Ok(all.0.into_iter().map(host).collect())
+    Ok(all.0.iter().map(host).collect())
 }
 
 /// All hosts, of which the `chosen` others are probed once. Empty without a fabric.
@@ -356,6 +366,13 @@ fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Result<Vec<Fau
             hint,
         });
     };
+    let held = links::addresses(&mut ctx.host_netlink()?)?;
+    if held.iter().all(|held| held.ip.ip() != own.local) {
+        add(
+            format!("this host waits for its address {}", own.local),
+            "bring that back, or name another: netpipe fabric init --advertise ADDRESS".into(),
+        );
+    }
     if ctx.records.is_removed() {
         add(REMOVED.into(), REJOIN.into());
     } else if ctx.records.is_offline() {
@@ -403,9 +420,11 @@ const START: &str = "start it: `systemctl start netpipe-agent`, or `netpipe agen
 /// What is wrong with another host, and what helps.
 pub fn fault(own: &Overlay, host: &Host) -> Option<Fault> {
     let (name, address) = (&host.name, host.address);
-    let packets = own.port.map_or("IP protocol 47 (GRE)".into(), |port| {
-        format!("UDP port {port}")
-    });
+    let packets = match own.port.zip(host.port) {
+        None => "IP protocol 47 (GRE)".into(),
+        Some((ours, theirs)) if ours == theirs => format!("UDP port {ours}"),
+        Some((ours, theirs)) => format!("UDP ports {ours} and {theirs}"),
+    };
     let (what, hint) = match host.probe.filter(|it| !it.is_whole()) {
         None if host.member_fails => (
             "its member of the store ends again and again, or lags".into(),
@@ -418,14 +437,20 @@ pub fn fault(own: &Overlay, host: &Host) -> Option<Fault> {
         _ if host.this_host => return None,
         None if host.agent == Some(false) => ("its agent does not run, so it does not follow the others".into(), START.into()),
         None => return None,
-        Some(Probe { small: false, .. }) if host.behind_nat && own.behind_nat => (
-            "no packet passes, because both hosts are behind NAT".into(),
-            format!("have {packets} lead to one of them, and join it again with --advertise"),
-        ),
         Some(Probe { small: false, .. }) if host.agent == Some(false) => (
             "no packet passes, and its agent does not run: it may be off".into(),
             format!("{START}; if it is gone for good, on a manager: netpipe host del {name}"),
         ),
+        Some(Probe { small: false, .. }) if host.behind_nat && own.behind_nat => match &host.relay {
+            Some(relay) => (
+                format!("no packet passes through `{relay}`, which relays between hosts behind NAT"),
+                format!("run `netpipe fabric status` on `{relay}`, which must reach both"),
+            ),
+            None => (
+                "no packet passes, because both hosts are behind NAT".into(),
+                format!("in one LAN, let {packets} through between them; for a relay, upgrade netpipe on both and on a host that they reach"),
+            ),
+        },
         Some(Probe { small: false, .. }) => (
             format!("no packet passes the tunnel to {address}"),
             format!("let {packets} through between the two hosts, in both directions and in their own firewalls"),

@@ -250,7 +250,7 @@ impl<'a> Survey<'a> {
             .map_or(fabric.peer_port(), |_| fabric.control_port);
         let control = (fabric.control_port..=last)
             .map(|port| (Service::Tcp(port), format!("TCP port {port}")));
-        let transport = fabric.port.map_or(Service::Gre, Service::Udp);
+        let transport = own.overlay().port.map_or(Service::Gre, Service::Udp);
         let (link, _) = self.way(other)?;
         for (service, name) in control.chain([(transport, fabric.transport.to_string())]) {
             let what = format!("the fabric's {name} from other hosts");

@@ -9,6 +9,7 @@ use super::object::{Diff, Object, Objects, Pruned, Topic, objects};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::attachment::check::Checker;
+use crate::ops::records::membership::File;
 use crate::ops::router::{self, Part, Scope, lookup};
 use crate::router::names;
 use crate::spec::{NETNS_DIR, TenantName};
@@ -70,8 +71,10 @@ impl Object for Part {
             Self::Hub => {
                 let name = ctx.store_id().map(names::hub).into_iter();
                 let file = name.map(|name| Topic::File(Path::new(NETNS_DIR).join(name)));
+                let key = File::WireguardKey.path(&ctx.state_dir);
                 file.chain(cookie.map(Topic::Namespace))
                     .chain([Topic::Firewall, Topic::Routing])
+                    .chain(key.exists().then_some(Topic::File(key)))
                     .collect()
             }
             Self::Nat => {

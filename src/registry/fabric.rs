@@ -1,6 +1,6 @@
 //! The records of a fabric. Managers write all but the VTEPs, which each host writes for itself.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
@@ -90,6 +90,15 @@ pub struct VtepRecord {
     /// The digest of the CA that it trusts; none if its release cannot follow a replacement of the CA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<Hex32>,
+    /// Its UDP port, if the transport is WireGuard. A release that leaves it out has the fabric's, and relays nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
+    /// Its address in its LAN, if NAT translates that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub local: Option<IpAddr>,
+    /// If it is behind NAT, the numbers of the relays and of the hosts in its LAN that answer its pings.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub hears: BTreeSet<u16>,
 }
 
 /// A token. Its key has the digest of the secret.

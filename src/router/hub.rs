@@ -3,18 +3,14 @@
 //! With GRE or WireGuard, the routers' VXLAN leaves from here. Only a carrier leads out, so no fault can
 //! send it in the clear.
 
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::overlay::TTL;
 use super::tenant::route;
-use super::{Item, Overlay, Tunnel, names};
-use crate::registry::fabric::Hosts;
+use super::{Item, Overlay, Tunnel, WireguardPeer, names, relay, relays};
+use crate::registry::fabric::{Hosts, VtepRecord};
 use crate::spec::{Encap, IfName, StoreId, Transport, TunnelKind};
-use crate::sys::wireguard::Peer;
-
-/// The seconds between the packets by which a host behind NAT keeps its NAT mapping open.
-const KEEPALIVE: u16 = 25;
+use crate::sys::static_route::StaticRoute;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hub {
@@ -22,8 +18,8 @@ pub struct Hub {
     /// The carriers come first.
     pub tunnels: Vec<Tunnel>,
     pub items: BTreeSet<Item>,
-    /// The peers of the WireGuard link.
-    pub peers: BTreeSet<Peer>,
+    /// The peers of the WireGuard link, by their hosts' numbers.
+    pub peers: BTreeMap<u16, WireguardPeer>,
 }
 
 impl Overlay {
@@ -39,45 +35,16 @@ impl Overlay {
                 Item::global("ipv4/conf/default/rp_filter", "0"),
                 Item::global("ipv6/conf/default/disable_ipv6", "1"),
             ]),
-            peers: BTreeSet::new(),
+            peers: BTreeMap::new(),
         };
         if self.transport != Transport::Vxlan {
             let own = names::carried(self.number).into();
             hub.items.insert(Item::Address(names::loopback(), own));
         }
-        if self.transport == Transport::Wireguard {
-            hub.tunnels.push(self.carrier(names::wireguard(), None));
-        }
-        for (node, vtep) in self.peers(hosts) {
-            let inner = names::carried(node.number);
-            let link = match (self.transport, vtep.wireguard.zip(self.port)) {
-                (Transport::Wireguard, Some((key, port))) => {
-                    hub.peers.insert(Peer {
-                        key,
-                        allowed: Some(inner),
-                        endpoint: (!vtep.behind_nat).then(|| SocketAddr::new(vtep.address, port)),
-                        keepalive: if self.behind_nat { KEEPALIVE } else { 0 },
-                    });
-                    names::wireguard()
-                }
-                (Transport::Gre, _) => {
-                    let encap = Encap {
-                        kind: TunnelKind::Gre,
-                        local: Some(self.local),
-                        remote: Some(vtep.address),
-                        id: Some(names::GRE_KEY),
-                        ttl: TTL,
-                        tos: 0,
-                        port: None,
-                        learning: false,
-                    };
-                    hub.tunnels
-                        .push(self.carrier(names::gre(node.number), Some(encap)));
-                    names::gre(node.number)
-                }
-                _ => continue,
-            };
-            hub.items.insert(route(inner.into(), Some(&link), None));
+        match self.transport {
+            Transport::Vxlan => {}
+            Transport::Gre => self.add_gre(&mut hub, hosts),
+            Transport::Wireguard => self.add_wireguard(&mut hub, hosts),
         }
         let carriers = hub
             .tunnels
@@ -92,13 +59,78 @@ impl Overlay {
         hub
     }
 
+    fn add_gre(&self, hub: &mut Hub, hosts: &Hosts) {
+        for (node, vtep) in self.peers(hosts) {
+            let encap = Encap {
+                kind: TunnelKind::Gre,
+                local: Some(self.local),
+                remote: Some(vtep.address),
+                id: Some(names::GRE_KEY),
+                ttl: TTL,
+                tos: 0,
+                port: None,
+                learning: false,
+            };
+            let link = names::gre(node.number);
+            hub.tunnels.push(self.carrier(link.clone(), Some(encap)));
+            hub.items.insert(self.carried(node.number, link, [vtep]));
+        }
+    }
+
+    fn add_wireguard(&self, hub: &mut Hub, hosts: &Hosts) {
+        let link = names::wireguard();
+        hub.tunnels.push(self.carrier(link.clone(), None));
+        hub.peers = self.wireguard_peers(hosts);
+        hub.items.insert(if self.behind_nat {
+            Item::Address(names::loopback(), names::direct(self.number).into())
+        } else {
+            // Only peers get a packet out of this link, so the hub relays for nobody else.
+            Item::of_link("ipv4/conf", &link, "forwarding", "1")
+        });
+        let (own, relays) = (self.records(hosts), relays(hosts));
+        for host @ (node, vtep) in self.peers(hosts) {
+            let Some(peer) = hub.peers.get(&node.number) else {
+                continue;
+            };
+            let relay = own.and_then(|own| relay(own, host, &relays));
+            let way = [vtep].into_iter().chain(relay.map(|(_, vtep)| vtep));
+            hub.items
+                .insert(self.carried(node.number, link.clone(), way));
+            if peer.ping.1 != names::carried(node.number) {
+                hub.items
+                    .insert(route(peer.ping.1.into(), Some(&link), None));
+            }
+        }
+    }
+
+    /// The route to a host inside a carrier, by these hosts. WireGuard pads a packet to a multiple of 16 bytes, but
+    /// not beyond the MTU of its route (`calculate_skb_padding` in drivers/net/wireguard/send.c).
+    fn carried<'v>(
+        &self,
+        host: u16,
+        link: IfName,
+        way: impl IntoIterator<Item = &'v VtepRecord>,
+    ) -> Item {
+        let narrowest = way.into_iter().map(|vtep| vtep.mtu).min();
+        let narrowest = narrowest.filter(|mtu| *mtu < self.mtu);
+        Item::Route(StaticRoute {
+            via: None,
+            to: names::carried(host).into(),
+            link: Some(link),
+            mtu: narrowest.map(|mtu| self.carrier_mtu(mtu)),
+        })
+    }
+
+    fn carrier_mtu(&self, path: u32) -> u32 {
+        path.saturating_sub(self.transport.carrier_overhead(self.local.is_ipv6()))
+    }
+
     fn carrier(&self, name: IfName, encap: Option<Encap>) -> Tunnel {
-        let overhead = self.transport.carrier_overhead(self.local.is_ipv6());
         Tunnel {
             name,
             encap,
             mac: None,
-            mtu: self.mtu.saturating_sub(overhead),
+            mtu: self.carrier_mtu(self.mtu),
             below: None,
         }
     }

@@ -16,6 +16,7 @@ mod rules;
 mod tenant;
 mod transport;
 pub mod tunnels;
+mod wireguard;
 
 pub use hub::Hub;
 pub use item::Item;
@@ -26,6 +27,7 @@ pub use ports::{Forward, Forwards, PortMap, has_elements, transport};
 pub use rules::{NAT_TABLE, Opened, ROUTER_TABLE, TRANSPORT_TABLE, is_of_engine, table_owner};
 pub use tenant::{Leg, Pair, Router, port_items};
 pub use transport::{Surroundings, is_for_containers};
+pub use wireguard::{WireguardPeer, relay, relays};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -105,11 +107,12 @@ pub fn gateway(
     store: StoreId,
     overlay: Option<Overlay>,
 ) -> Option<Gateway> {
+    let has_ipv6 = spec.subnets.iter().any(IpNetwork::is_ipv6);
     Some(Gateway {
         netns: names::netns(&spec.tenant?, store),
         addresses: spec.gateways,
         bridge: spec.layer2.then(|| names::bridge(name)),
-        mtu: overlay.map(|overlay| overlay.inner_mtu()),
+        mtu: overlay.map(|overlay| overlay.network_mtu(has_ipv6)),
     })
 }
 

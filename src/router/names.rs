@@ -181,6 +181,12 @@ pub fn carried(host: u16) -> IpAddr {
     Ipv4Addr::new(100, 64, high, low).into()
 }
 
+/// The second address of a host behind NAT inside WireGuard. No relay carries it, so it tests the direct way.
+pub fn direct(host: u16) -> IpAddr {
+    let [high, low] = host.to_be_bytes();
+    Ipv4Addr::new(100, 65, high, low).into()
+}
+
 pub fn is_leg(name: &str) -> bool {
     name.starts_with(LEG)
 }

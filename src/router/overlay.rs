@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 use super::{Item, names};
 use crate::registry::fabric::{Hosts, NodeRecord, VtepRecord};
 use crate::registry::record::AddressRecord;
-use crate::spec::{Encap, IfName, Mac, NetworkName, StoreId, Transport, TunnelKind};
+use crate::spec::{
+    Encap, IfName, LEAST_MTU_OF_IPV6, Mac, NetworkName, StoreId, Transport, TunnelKind,
+};
 use crate::sys::static_route::StaticRoute;
 
 /// That of the outer packets. An inherited one would end multicast at the first router.
@@ -19,14 +21,13 @@ pub(super) const TTL: u8 = 64;
 /// its sender what fits (`skb_tunnel_check_pmtu`, since Linux 5.9).
 const BRIDGED_MTU: u32 = 9000;
 
-/// A narrower link would lose IPv6, and with it the router's whole plan.
-const LEAST_MTU_OF_IPV6: u32 = 1280;
-
 /// This host's end of a fabric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Overlay {
     pub transport: Transport,
+    /// This host's UDP port, and that of the hosts that state none. They differ only with WireGuard.
     pub port: Option<u16>,
+    pub fabric_port: Option<u16>,
     pub number: u16,
     pub local: IpAddr,
     pub behind_nat: bool,
@@ -70,6 +71,28 @@ impl Overlay {
         self.mtu.min(theirs).saturating_sub(overhead)
     }
 
+    /// The MTU of a network's containers. Where IPv6 needs more than the path has, the tunnel's packets are split.
+    pub fn network_mtu(&self, has_ipv6: bool) -> u32 {
+        // The kernel does not split the packets of a tunnel over IPv6. Inside a carrier, VXLAN is over IPv4.
+        let splits = self.transport != Transport::Vxlan || self.local.is_ipv4();
+        if has_ipv6 && splits {
+            self.routed_mtu()
+        } else {
+            self.inner_mtu()
+        }
+    }
+
+    /// That of the link for the routes. A narrower one would lose IPv6, and with it the router's whole plan.
+    fn routed_mtu(&self) -> u32 {
+        self.inner_mtu().max(LEAST_MTU_OF_IPV6)
+    }
+
+    /// This host's own records.
+    pub fn records<'h>(&self, hosts: &'h Hosts) -> Option<&'h (NodeRecord, VtepRecord)> {
+        let mut all = hosts.0.values();
+        all.find(|(node, _)| node.number == self.number)
+    }
+
     pub fn peers<'h>(
         &self,
         hosts: &'h Hosts,
@@ -102,7 +125,7 @@ impl Overlay {
                 learning: !is_routed,
             }),
             mtu: if is_routed {
-                self.inner_mtu().max(LEAST_MTU_OF_IPV6)
+                self.routed_mtu()
             } else {
                 BRIDGED_MTU
             },
@@ -154,11 +177,13 @@ impl Overlay {
         ip: IpAddr,
         (node, vtep): &(NodeRecord, VtepRecord),
     ) -> StaticRoute<IfName> {
+        let least = if ip.is_ipv6() { LEAST_MTU_OF_IPV6 } else { 0 };
+        let mtu = self.mtu_to(vtep.mtu).max(least);
         StaticRoute {
             via: Some(names::next_hop(node.number, ip.is_ipv6())),
             to: ip.into(),
             link: Some(names::overlay()),
-            mtu: (vtep.mtu < self.mtu).then(|| self.mtu_to(vtep.mtu)),
+            mtu: (mtu < self.routed_mtu()).then_some(mtu),
         }
     }
 

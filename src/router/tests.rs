@@ -63,6 +63,7 @@ fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_h
     let overlay = Overlay {
         transport: crate::spec::Transport::Vxlan,
         port: Some(4789),
+        fabric_port: Some(4789),
         number: 1,
         local: [172, 16, 0, 1].into(),
         behind_nat: false,

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use nix::sys::socket::sockopt::{Ipv6DontFrag, ReceiveTimeout};
 use nix::sys::socket::{
-    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrStorage, connect as to_peer,
-    recv, send, setsockopt, socket,
+    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrStorage, bind,
+    connect as to_peer, recv, send, setsockopt, socket,
 };
 use nix::sys::time::{TimeVal, TimeValLike};
 
@@ -28,7 +28,12 @@ pub const SENT: u64 = 3;
 /// Whether one of a few ICMP echo requests with so many bytes is answered by that address itself. Each
 /// goes as one packet, if it fits the interface.
 pub fn echoes(to: IpAddr, size: usize) -> bool {
-    (1..=SENT as u16).any(|nth| echo(to, size, (echo_id(), nth), false).is_ok())
+    (1..=SENT as u16).any(|nth| echo((None, to), size, (echo_id(), nth), false).is_ok())
+}
+
+/// The same for small requests from one of several own addresses.
+pub fn echoes_from(from: IpAddr, to: IpAddr) -> bool {
+    (1..=SENT as u16).any(|nth| echo((Some(from), to), 0, (echo_id(), nth), false).is_ok())
 }
 
 /// The round trip of a packet of just this size, which nobody may split, whatever the kernel has learnt of
@@ -38,7 +43,9 @@ pub fn whole_echo(to: IpAddr, mtu: u32) -> Option<Duration> {
     (1..=SENT as u16).find_map(|nth| {
         // A late answer to another size must not count.
         let (began, id) = (Instant::now(), (echo_id() ^ mtu as u16, nth));
-        echo(to, size, id, true).ok().map(|()| began.elapsed())
+        echo((None, to), size, id, true)
+            .ok()
+            .map(|()| began.elapsed())
     })
 }
 
@@ -68,7 +75,12 @@ pub fn echo_id() -> u16 {
     std::process::id() as u16
 }
 
-fn echo(to: IpAddr, size: usize, id: (u16, u16), whole: bool) -> nix::Result<()> {
+fn echo(
+    (from, to): (Option<IpAddr>, IpAddr),
+    size: usize,
+    id: (u16, u16),
+    whole: bool,
+) -> nix::Result<()> {
     let (family, protocol) = match to {
         IpAddr::V4(_) => (AddressFamily::Inet, SockProtocol::Icmp),
         IpAddr::V6(_) => (AddressFamily::Inet6, SockProtocol::IcmpV6),
@@ -76,6 +88,10 @@ fn echo(to: IpAddr, size: usize, id: (u16, u16), whole: bool) -> nix::Result<()>
     let socket = socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
     if whole {
         forbid_fragments(&socket, to)?;
+    }
+    if let Some(from) = from {
+        let from = SockaddrStorage::from(SocketAddr::new(from, 0));
+        bind(socket.as_raw_fd(), &from)?;
     }
     // Then nobody else's packets are heard.
     to_peer(

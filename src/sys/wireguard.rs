@@ -1,9 +1,10 @@
 //! The kernel's WireGuard links, over generic netlink (linux/wireguard.h).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, BorrowedFd};
 
+use ipnetwork::IpNetwork;
 use netlink_packet_core::{Emitable as _, NLM_F_ACK, NLM_F_DUMP, NlasIterator, Parseable as _};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_wireguard::{
@@ -21,22 +22,29 @@ use crate::spec::{Hex32, IfName};
 /// The peers of one message, whose attribute for them has at most 64 KiB.
 const MOST_PEERS: usize = 256;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
     pub key: Hex32,
-    /// The one address that it may send from, and gets the packets of; none if it has no such one.
-    pub allowed: Option<IpAddr>,
-    /// None leaves it to the peer to begin.
+    /// The addresses that it may send from, and gets the packets of. Each belongs to one peer.
+    pub allowed: BTreeSet<IpNetwork>,
+    /// None keeps the one that the kernel has, or leaves it to the peer to begin.
     pub endpoint: Option<SocketAddr>,
     /// Seconds; 0 for none.
     pub keepalive: u16,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Device {
+    pub private_key: Option<Hex32>,
     pub public_key: Option<Hex32>,
     pub port: u16,
     pub peers: BTreeMap<Hex32, Peer>,
+}
+
+/// A private key as the kernel keeps it (RFC 7748 section 5).
+pub fn clamped(Hex32(mut key): Hex32) -> Hex32 {
+    (key[0], key[31]) = (key[0] & 0xf8, key[31] & 0x7f | 0x40);
+    Hex32(key)
 }
 
 /// Makes a link in another namespace. Its UDP socket stays in that of `netlink`.
@@ -70,13 +78,14 @@ pub fn get(name: &IfName) -> KernelResult<Device> {
     let mut device = Device::default();
     for attribute in parts.into_iter().flatten() {
         match attribute {
+            Attribute::PrivateKey(key) => device.private_key = Some(Hex32(key)),
             Attribute::PublicKey(key) => device.public_key = Some(Hex32(key)),
             Attribute::ListenPort(port) => device.port = port,
             Attribute::Peers(peers) => {
                 for part in peers.into_iter().map(read) {
                     // The rest of a peer that did not fit one message has only its addresses.
-                    let peer = device.peers.entry(part.key).or_insert(part);
-                    peer.allowed = peer.allowed.or(part.allowed);
+                    let peer = device.peers.entry(part.key).or_insert_with(|| part.clone());
+                    peer.allowed.extend(part.allowed);
                 }
             }
             _ => {}
@@ -88,7 +97,7 @@ pub fn get(name: &IfName) -> KernelResult<Device> {
 fn read(found: WireguardPeer) -> Peer {
     let mut peer = Peer {
         key: Hex32([0; 32]),
-        allowed: None,
+        allowed: BTreeSet::new(),
         endpoint: None,
         keepalive: 0,
     };
@@ -97,37 +106,44 @@ fn read(found: WireguardPeer) -> Peer {
             OfPeer::PublicKey(key) => peer.key = Hex32(key),
             OfPeer::Endpoint(endpoint) => peer.endpoint = Some(endpoint),
             OfPeer::PersistentKeepalive(seconds) => peer.keepalive = seconds,
-            OfPeer::AllowedIps(all) if all.len() == 1 => {
-                peer.allowed = all[0].0.iter().find_map(|part| match part {
-                    Allowed::IpAddr(ip) => Some(*ip),
-                    _ => None,
-                });
-            }
+            OfPeer::AllowedIps(all) => peer.allowed.extend(all.iter().filter_map(read_allowed)),
             _ => {}
         }
     }
     peer
 }
 
-fn written(peer: &Peer) -> WireguardPeer {
-    let allowed = |ip: IpAddr| {
-        let (family, length) = match ip {
-            IpAddr::V4(_) => (WireguardAddressFamily::Ipv4, 32),
-            IpAddr::V6(_) => (WireguardAddressFamily::Ipv6, 128),
+fn read_allowed(found: &WireguardAllowedIp) -> Option<IpNetwork> {
+    let (mut ip, mut length) = (None, None);
+    for part in &found.0 {
+        match part {
+            Allowed::IpAddr(found) => ip = Some(*found),
+            Allowed::Cidr(found) => length = Some(*found),
+            _ => {}
+        }
+    }
+    IpNetwork::new(ip?, length?).ok()
+}
+
+fn written(peer: &Peer, replaces: bool) -> WireguardPeer {
+    let allowed = |subnet: &IpNetwork| {
+        let family = match subnet.ip() {
+            IpAddr::V4(_) => WireguardAddressFamily::Ipv4,
+            IpAddr::V6(_) => WireguardAddressFamily::Ipv6,
         };
         let parts = [
             Allowed::Family(family),
-            Allowed::IpAddr(ip),
-            Allowed::Cidr(length),
+            Allowed::IpAddr(subnet.ip()),
+            Allowed::Cidr(subnet.prefix()),
         ];
         WireguardAllowedIp(parts.into())
     };
     let mut all = vec![
         OfPeer::PublicKey(peer.key.0),
-        OfPeer::Flags(WireguardPeerFlags::ReplaceAllowedIps),
-        OfPeer::AllowedIps(peer.allowed.map(allowed).into_iter().collect()),
+        OfPeer::AllowedIps(peer.allowed.iter().map(allowed).collect()),
         OfPeer::PersistentKeepalive(peer.keepalive),
     ];
+    all.extend(replaces.then_some(OfPeer::Flags(WireguardPeerFlags::ReplaceAllowedIps)));
     all.extend(peer.endpoint.map(OfPeer::Endpoint));
     WireguardPeer(all)
 }
@@ -145,10 +161,17 @@ pub fn set(
         let flags = OfPeer::Flags(WireguardPeerFlags::RemoveMe);
         WireguardPeer(vec![OfPeer::PublicKey(key.0), flags])
     };
+    // A peer has no address for a moment while its list is replaced, but an address moves to another one at once.
+    let there = get(name)?.peers;
+    let wanted = BTreeSet::from_iter(new.iter().flat_map(|peer| &peer.allowed));
+    let has_surplus = |peer: &Peer| {
+        let mut had = there.get(&peer.key).into_iter().flat_map(|it| &it.allowed);
+        had.any(|subnet| !wanted.contains(subnet))
+    };
     let peers: Vec<_> = gone
         .iter()
         .map(removed)
-        .chain(new.iter().map(written))
+        .chain(new.iter().map(|peer| written(peer, has_surplus(peer))))
         .collect();
     let own = vec![
         Attribute::PrivateKey(private_key.0),

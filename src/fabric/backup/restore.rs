@@ -247,6 +247,7 @@ impl<'a> Stage<'a> {
             chosen: (local, mtu),
             votes: false,
             is_member_superseded: false,
+            fixed: asked.fixed(fabric, local)?,
         })
     }
 

@@ -7,6 +7,10 @@ use crate::ops::records::membership::Membership;
 
 impl Controller {
     pub(super) fn follow_address(&mut self, own: &mut Membership) -> Result<()> {
+        let link = underlay::private_link(own, &self.hosts)?;
+        if link != own.fixed.link {
+            self.change(own, |own| own.fixed.link = link)?;
+        }
         let wanted = underlay::wanted_vtep(own, &self.hosts)?;
         let Some((local, mtu)) = wanted.filter(|pair| *pair != (own.local, own.mtu)) else {
             return Ok(());

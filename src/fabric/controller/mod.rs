@@ -4,6 +4,7 @@
 
 mod address;
 mod certificates;
+mod hearing;
 mod member;
 
 use std::collections::BTreeSet;
@@ -66,6 +67,7 @@ struct Controller {
     seeker: Seeker,
     daily: Daily,
     inquirer: Inquirer,
+    hearing: hearing::Hearing,
     timers: manage::Timers,
 }
 
@@ -106,6 +108,7 @@ pub fn run(options: &HostOptions, interrupt: &Interrupt) -> Result<()> {
         publisher: Publisher::default(),
         seeker: Seeker::default(),
         daily: Daily::default(),
+        hearing: hearing::Hearing::default(),
         timers: manage::Timers::default(),
     };
     if data::has_data(&controller.state_dir) {
@@ -290,7 +293,11 @@ impl Controller {
             return Ok(BUSY);
         }
         let member_fails = self.health.fails();
-        self.publisher.publish(&cache, (own, member_fails), &vtep)?;
+        let hears = self
+            .hearing
+            .update(&self.state_dir, own, &self.hosts, &vtep)?;
+        self.publisher
+            .publish(&cache, (own, member_fails, &hears), &vtep)?;
         let pause = self.follow_role(own, &node, &cache)?;
         // The report of a failure ends by time.
         Ok(if member_fails {
@@ -382,7 +389,11 @@ impl Controller {
         }
         if !node.manager {
             self.view.iter_mut().for_each(|view| view.agents = None);
-            return Ok(IDLE);
+            return Ok(if own.behind_nat {
+                hearing::INTERVAL
+            } else {
+                IDLE
+            });
         }
         if !has_key {
             self.fetch_ca_key(own)?;

@@ -10,7 +10,8 @@ use crate::registry::fabric::Hosts;
 use crate::registry::record::{AttachmentRecord, NetworkRecord};
 use crate::router::choose;
 use crate::spec::{
-    IfName, NetworkName, NetworkRequest, NetworkSpec, PortVlan, PortVlans, StoreId, VlanId, VlanSet,
+    IfName, LEAST_MTU_OF_IPV6, NetworkName, NetworkRequest, NetworkSpec, PortVlan, PortVlans,
+    StoreId, VlanId, VlanSet,
 };
 use crate::sys::addr::Address;
 use crate::sys::netlink::NetlinkSocket;
@@ -83,6 +84,7 @@ pub fn complete(
         spec = spec.validated()?;
         if known != Some(&spec) {
             choose::refuse_clash(&spec, others())?;
+            refuse_narrow_fabric(ctx, &spec)?;
             // The host has the subnets of a network with NAT that is being changed.
             let is_new = |one: &&IpNetwork| {
                 !known.is_some_and(|known| known.nat && known.subnets.contains(one))
@@ -97,6 +99,19 @@ pub fn complete(
         choose::refuse_clash(&spec, others())?;
     }
     Ok(spec)
+}
+
+/// Refuses a tenant's network with IPv6 in which no container of this host could start.
+fn refuse_narrow_fabric(ctx: &Context, spec: &NetworkSpec) -> Result<()> {
+    let has_ipv6 = spec.tenant.is_some() && spec.subnets.iter().any(IpNetwork::is_ipv6);
+    let mtu = ctx.overlay().map(|overlay| overlay.network_mtu(true));
+    match mtu.filter(|mtu| has_ipv6 && *mtu < LEAST_MTU_OF_IPV6) {
+        Some(mtu) => Err(Error::usage(format!(
+            "IPv6 needs an MTU of at least {LEAST_MTU_OF_IPV6}, and the fabric leaves containers {mtu}"
+        ))
+        .hint("leave IPv6 out, or use a fabric with IPv4 addresses or with --transport wireguard")),
+        None => Ok(()),
+    }
 }
 
 /// The subnets that the other hosts of a fabric are in.

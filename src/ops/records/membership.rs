@@ -14,6 +14,7 @@ use crate::error::{Context as _, Result};
 use crate::registry::fabric::{self, FabricRecord};
 use crate::registry::record::{decode, encode};
 use crate::router::Overlay;
+use crate::spec::IfName;
 use crate::sys::lock;
 use crate::sys::signal::Interrupt;
 use netpipe_store::Access;
@@ -202,6 +203,20 @@ pub struct Membership {
     /// Whether the member's data, if there is any, belongs to the store of an earlier epoch.
     #[serde(default)]
     pub is_member_superseded: bool,
+    #[serde(default)]
+    pub fixed: Fixed,
+}
+
+/// What a host keeps to when its network changes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Fixed {
+    /// Whether `--advertise` has named one of its own addresses. It then waits for that one, and takes no other.
+    pub is_given: bool,
+    /// The interface that alone may carry its unencrypted packets, because that may be a VPN's.
+    pub link: Option<IfName>,
+    /// Its WireGuard port, unless that is the fabric's.
+    pub port: Option<u16>,
 }
 
 impl Membership {
@@ -258,7 +273,8 @@ impl Membership {
     pub fn overlay(&self) -> Overlay {
         Overlay {
             transport: self.fabric.transport,
-            port: self.fabric.port,
+            port: self.fixed.port.or(self.fabric.port),
+            fabric_port: self.fabric.port,
             number: self.number,
             local: self.local,
             behind_nat: self.behind_nat,

@@ -19,6 +19,7 @@ mod pair;
 mod tables;
 mod tenant;
 mod transport;
+pub mod wireguard;
 
 pub use change::Plan;
 
@@ -93,7 +94,7 @@ pub fn plan(ctx: &Context, part: &Part) -> Result<Plan> {
 pub fn converge(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
     match scope {
         Scope::Host => host(ctx),
-        Scope::Part(Part::Hub) => ctx.lock_routes().and_then(|_lock| run_hub(ctx)),
+        Scope::Part(Part::Hub) => ctx.lock_routes().and_then(|_lock| hub::run(ctx)),
         Scope::Part(Part::Nat) => whole_nat(ctx, None),
         Scope::Part(Part::Router(name)) => gateways(ctx, Some(name), None, &[], Leeway::None),
         Scope::Leftovers => {
@@ -331,19 +332,15 @@ fn nat_differs(ctx: &Context, served: &Networks) -> Result<bool> {
     Ok(!nat::plan(ctx, served, false)?.is_done())
 }
 
-fn run_hub(ctx: &Context) -> Result<bool> {
-    Plan::from(hub::plan(ctx)?).run(ctx, None)
-}
-
 fn run_router(ctx: &Context, changes: Vec<Change>, focus: Focus<'_>) -> Result<bool> {
     if ctx.overlay().is_some() && !changes.is_empty() {
-        run_hub(ctx)?;
+        hub::run(ctx)?;
     }
     Plan::from(changes).run(ctx, focus)
 }
 
 fn run_nat(ctx: &Context, served: &Networks, focus: Focus<'_>) -> Result<bool> {
-    let mut changed = ctx.overlay().is_some() && run_hub(ctx)?;
+    let mut changed = ctx.overlay().is_some() && hub::run(ctx)?;
     changed |= nat::plan(ctx, served, true)?.run(ctx, focus)?;
     // A bridge that has lost its gateway in the first round need not forward any longer.
     if nat_differs(ctx, served)? {

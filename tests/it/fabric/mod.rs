@@ -16,6 +16,7 @@ pub mod scene;
 mod token;
 mod traffic;
 mod transports;
+mod underlay;
 mod upgrade;
 mod voters;
 mod walls;

@@ -1,0 +1,249 @@
+//! The networks below a fabric: VPNs, narrow paths, closed ports and home routers.
+
+use std::net::UdpSocket;
+
+use super::scene::{FAILOVER, Guest, Scene, matrix};
+use crate::support::needs;
+use crate::support::poll::until_within;
+use crate::support::wan::{fits, transfers};
+use crate::tenants::sockets::Capture;
+
+/// A shell's word for the name of a host's hub.
+const HUB: &str = "$(cd /run/netns; echo netpipe.fabric-*)";
+
+/// Whether a guest's pings to another show on a host's links as they are.
+fn shows(scene: &Scene, number: usize, from: &Guest, to: &Guest) -> bool {
+    let capture = Capture::start(scene.host(number).place());
+    let ping = format!("ping -n -c 3 -i 0.2 -W 1 -p 5ec2e75ec2e7 {}", to.ips[0]);
+    from.container.try_sh(&ping);
+    let pattern = [0x5e, 0xc2, 0xe7, 0x5e, 0xc2, 0xe7];
+    let frames = capture.frames();
+    frames
+        .iter()
+        .any(|it| it.windows(6).any(|it| it == pattern))
+}
+
+#[track_caller]
+fn waits_for(scene: &Scene, number: usize, address: &str) {
+    let line = format!("this host waits for its address {address}");
+    scene
+        .netpipe(number, "fabric status")
+        .status(1)
+        .stdout_has(&line);
+}
+
+#[test]
+fn a_fabric_in_a_vpn_stays_in_it() {
+    let scene = Scene::new(2);
+    let other = scene.host(2).place().path();
+    scene.host(1).sh(&format!(
+        "ip link add vpn0 type veth peer name vpn0 netns {other}"
+    ));
+    let connect = |number: usize| {
+        let line = format!("ip address replace 100.70.0.{number}/24 dev vpn0; ip link set vpn0 up");
+        scene.host(number).sh(&line);
+    };
+    [1, 2].into_iter().for_each(connect);
+    // The second host is not told its address.
+    let token = scene.init("--advertise 100.70.0.1");
+    scene.start_agent(1);
+    scene.join(2, &token);
+    scene.tenant(1, "acme", "");
+    let all = [scene.guest(1, "acme", 5), scene.guest(2, "acme", 6)];
+    matrix(&all);
+    let leaks = |number: usize| {
+        let count = "nft list counter inet t clear | grep -c 'packets 0 ' || true";
+        shows(&scene, number, &all[number - 1], &all[2 - number]);
+        scene.wan.router(count).trim() != "1"
+    };
+    scene.wan.router(
+        "nft 'add table inet t; add counter inet t clear; \
+         add chain inet t p { type filter hook prerouting priority 0; }; \
+         add rule inet t p udp dport 4789 counter name clear'",
+    );
+    for number in [1, 2] {
+        scene.host(number).sh("ip address flush dev vpn0");
+        assert!(!leaks(number));
+        waits_for(&scene, number, &format!("100.70.0.{number}"));
+        assert!(!leaks(number));
+        connect(number);
+    }
+    matrix(&all);
+    scene.settles(2, "h1");
+}
+
+#[test]
+fn ipv6_works_on_a_path_that_is_too_narrow_for_it() {
+    let scene = Scene::new(2);
+    scene.host(2).sh("ip link set up0 mtu 1280");
+    scene.wan.router("ip link set to2 mtu 1280");
+    let token = scene.init("");
+    scene.start_agent(1);
+    scene.join(2, &token);
+    scene.tenant(2, "acme", "");
+    let all = [scene.guest(1, "acme", 5), scene.guest(2, "acme", 6)];
+    matrix(&all);
+    fits(&all[1].container, &all[0].ips[1].to_string(), 1280);
+    for (from, to) in [(&all[0], &all[1]), (&all[1], &all[0])] {
+        for ip in &to.ips {
+            transfers(&from.container, &to.container, &ip.to_string());
+        }
+    }
+    scene.does(2, "check");
+}
+
+#[test]
+fn ipv6_is_refused_where_the_tunnel_cannot_split_packets() {
+    let scene = Scene::joined(1, 1, "--advertise fd00:1::2 --mtu 1280");
+    let refused = scene.netpipe(1, "network add shop --tenant acme --ipv6");
+    refused
+        .status(2)
+        .stderr_has("the fabric leaves containers 1210");
+    scene.does(1, "network add shop --tenant acme");
+}
+
+#[test]
+fn a_host_becomes_a_manager_only_when_it_can_be_reached() {
+    let scene = Scene::joined(3, 2, "");
+    scene.wan.router(
+        "nft 'add table inet t; add chain inet t f { type filter hook forward priority 0; }; \
+         add rule inet t f oifname to3 tcp dport 7471-7473 reject with tcp reset'",
+    );
+    let token = scene.token("");
+    let own_port = scene.netpipe(3, format!("fabric join {token} --port 4790"));
+    own_port.status(2).stderr_has("only WireGuard");
+    scene.join(3, &token);
+    until_within(FAILOVER, "the host is not passed over", || {
+        let log = std::fs::read_to_string(scene.file(1, "controller.log")).unwrap();
+        let is_told = log.contains("`h3` cannot be a manager");
+        is_told.then_some(()).ok_or(log)
+    });
+    scene.settles(1, "h1");
+    assert!(!scene.file(3, "ca.key").exists());
+    scene.wan.router("nft flush ruleset");
+    scene.settles(1, "h1 h2 h3");
+}
+
+/// Waits until a host sends to another through this relay, or directly.
+#[track_caller]
+fn takes_way(scene: &Scene, (from, to): (usize, usize), relay: Option<&str>) {
+    until_within(FAILOVER, "it takes another way", || {
+        let host = scene.status(from)["hosts"][to - 1].clone();
+        let is_so = host["relay"].as_str() == relay && host["probe"]["full"] == true;
+        is_so.then_some(()).ok_or(host)
+    });
+}
+
+/// h1 is a server. h2 and h3 share a LAN behind NAT, where h3 has a WireGuard of its own. h4 is behind NAT
+/// elsewhere, on a path that drops packets of more than 1,400 bytes in silence.
+fn server_and_two_homes() -> Scene {
+    let scene = Scene::new(4);
+    scene.wan.router(
+        "ip link add lan type bridge; ip link set lan up; \
+         for one in to2 to3; do ip address flush dev $one; ip link set $one master lan; done; \
+         ip address add 192.0.2.1/24 dev lan; \
+         nft 'add table ip t; add chain ip t out { type nat hook postrouting priority 100; }; \
+         add rule ip t out oifname to1 masquerade; add chain ip t f { type filter hook forward priority 0; }; \
+         add rule ip t f iifname to4 ip length > 1400 drop; add rule ip t f oifname to4 ip length > 1400 drop; \
+         add rule ip t f iifname lan oifname lan accept; add rule ip t f oifname != to1 ct state new drop'",
+    );
+    scene.host(3).sh(
+        "ip -4 address flush dev up0; ip address add 192.0.2.3/24 dev up0; \
+         ip route replace default via 192.0.2.1",
+    );
+    let taken = scene
+        .host(3)
+        .place()
+        .run(|| UdpSocket::bind("0.0.0.0:51820"));
+    let token = scene.init("--transport wireguard");
+    scene.start_agent(1);
+    let refused = scene.netpipe(3, format!("fabric join {token} --port 51820"));
+    refused.status(1).stderr_has("give another --port");
+    (2..=4).for_each(|number| scene.join(number, &token));
+    drop(taken.unwrap());
+    scene
+}
+
+#[test]
+fn a_server_and_machines_in_two_homes_need_no_forwarded_port() {
+    if !needs("wireguard") || !needs("nftables") {
+        return;
+    }
+    let scene = server_and_two_homes();
+    scene.tenant(1, "acme", "");
+    let all = [1, 2, 3, 4].map(|number| scene.guest(number, "acme", 10 + number as u8));
+    matrix(&all);
+    takes_way(&scene, (2, 3), None);
+    takes_way(&scene, (3, 4), Some("h1"));
+    // A full packet from each wider host passes, with its padding.
+    takes_way(&scene, (1, 4), None);
+    assert_eq!(scene.status(1)["hosts"][2]["port"], 51821);
+    assert_eq!(scene.status(1)["hosts"][3]["mtu"], 1290);
+    assert!(!shows(&scene, 1, &all[1], &all[3]));
+    scene.settles(4, "h1");
+    scene.does(3, "check");
+
+    // Their switch stops passing packets between its ports.
+    let isolate = |how: &str| {
+        let line = format!("for one in to2 to3; do bridge link set dev $one isolated {how}; done");
+        scene.wan.router(&line);
+    };
+    isolate("on");
+    takes_way(&scene, (2, 3), Some("h1"));
+    all[1].reaches(&all[2]);
+    isolate("off");
+    takes_way(&scene, (3, 2), None);
+
+    // The kernel of the removed host goes on sending.
+    scene.kill(4);
+    scene.does(1, "host del h4");
+    until_within(FAILOVER, "a removed host is relayed", || {
+        let answers = all[3].asks(all[1].ips[0]);
+        answers.map_or(Ok(()), Err)
+    });
+    let capture = Capture::start(all[1].container.place());
+    all[3].container.try_sh("ping -n -c 2 -W 1 10.1.0.12");
+    let frames = capture.frames();
+    let is_from_it = |frame: &Vec<u8>| frame.get(26..30) == Some(&[10, 1, 0, 14]);
+    assert!(!frames.iter().any(is_from_it));
+}
+
+#[test]
+fn a_wrong_or_lost_wireguard_key_is_repaired_and_a_roaming_peer_is_no_drift() {
+    if !needs("wireguard") || !needs("nftables") {
+        return;
+    }
+    let scene = Scene::joined(2, 2, "--transport wireguard");
+    scene.settles(2, "h1");
+    scene.does(2, "agent pause");
+    let wg = |line: &str| scene.host(2).sh(&format!("ip netns exec {HUB} wg {line}"));
+    let (file, first) = (scene.file(2, "wireguard.key"), wg("show npw public-key"));
+    let file = file.display();
+    for (damage, keeps_key) in [
+        (
+            format!(
+                "wg genkey > /run/other; ip netns exec {HUB} wg set npw private-key /run/other"
+            ),
+            true,
+        ),
+        (format!("printf %064d 7 > {file}"), true),
+        (format!("rm {file}"), true),
+        (format!("echo > {file}; ip -n {HUB} link del npw"), false),
+    ] {
+        scene.host(2).sh(&damage);
+        scene.netpipe(2, "check").status(1).stdout_has("key");
+        scene.netpipe(2, "check --repair").status(0);
+        scene.netpipe(2, "check").status(0);
+        assert_eq!(wg("show npw public-key") == first, keeps_key, "{damage}");
+    }
+    takes_way(&scene, (2, 1), None);
+
+    scene.host(1).sh("ip address add 192.0.1.3/24 dev up0");
+    let peer = wg("show npw peers");
+    let roam = |to: &str| wg(&format!("set npw peer {} endpoint {to}", peer.trim()));
+    roam("192.0.1.3:51820");
+    scene.netpipe(2, "check").status(0);
+    roam("192.0.1.4:51820");
+    scene.netpipe(2, "check --repair").status(0);
+    takes_way(&scene, (2, 1), None);
+}
