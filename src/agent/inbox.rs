@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::queue::{GATHER, Priority, Ranked};
@@ -81,6 +82,8 @@ pub struct Inbox {
     queue: UnboundedSender<Message<Key>>,
     subscriptions: Mutex<BTreeMap<Key, Vec<Topic>>>,
     hints: Mutex<BTreeMap<String, Hint>>,
+    /// Notified when the agent is to end without a failure.
+    pub stopped: Notify,
 }
 
 impl Inbox {
@@ -89,6 +92,7 @@ impl Inbox {
             queue,
             subscriptions: Mutex::default(),
             hints: Mutex::default(),
+            stopped: Notify::new(),
         }
     }
 
@@ -115,6 +119,9 @@ impl Inbox {
     }
 
     pub fn stop(&self, end: Result<()>) {
+        if end.is_ok() {
+            self.stopped.notify_one();
+        }
         let _ = self.queue.send(Message::Stop(end));
     }
 

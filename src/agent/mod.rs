@@ -22,7 +22,6 @@ use std::thread;
 use std::time::Duration;
 
 use sd_notify::NotifyState;
-use tokio::sync::oneshot;
 
 use crate::engines::docker::{Cleanup, Driver, server};
 use crate::error::{Context as _, Error, Result};
@@ -54,11 +53,15 @@ pub fn run(
     let (queue, messages) = tokio::sync::mpsc::unbounded_channel();
     let (inbox, reporter) = (Arc::new(Inbox::new(queue)), Arc::new(Reporter::new(log)));
     let retries = inbox.clone();
-    let plugin = server::start(&settings, docker_plugin, move |cleanup| match cleanup {
-        // Docker's list still shows the address while Docker releases it.
-        Cleanup::Addresses => retries.add(Key::Cleanup(cleanup), GRACE),
-        _ => retries.add(Key::Cleanup(cleanup), Duration::ZERO),
-    })?;
+    let plugin = server::start(
+        (options, &settings),
+        docker_plugin,
+        move |cleanup| match cleanup {
+            // Docker's list still shows the address while Docker releases it.
+            Cleanup::Addresses => retries.add(Key::Cleanup(cleanup), GRACE),
+            _ => retries.add(Key::Cleanup(cleanup), Duration::ZERO),
+        },
+    )?;
     let docker = &plugin.driver;
     let _only = agent::claim(&settings.state_dir)?.ok_or_else(|| {
         Error::conflict("another agent runs on this host").hint("netpipe agent status")
@@ -78,7 +81,7 @@ pub fn run(
     let _socket = reporter.listen(&settings, &engines, docker.is_serving)?;
     let (to_inbox, to_reporter) = (inbox.clone(), reporter.clone());
     sources::store::start(&cache, host, engines.clone(), to_inbox, to_reporter);
-    let stopped = stop_at_signal(interrupt.clone(), inbox.clone());
+    stop_at_signal(interrupt.clone(), inbox.clone());
     let work = Arc::new(Work {
         origin: work::Origin::new(options, &settings),
         settings,
@@ -106,30 +109,27 @@ pub fn run(
     let end = runtime.block_on(async {
         tokio::select! {
             end = run::run(messages, &work) => end,
-            () = stuck(stopped, &work) => Ok(()),
+            () = stuck(&work) => Ok(()),
         }
     });
     work.leave();
     end
 }
 
-fn stop_at_signal(interrupt: Interrupt, inbox: Arc<Inbox>) -> oneshot::Receiver<()> {
-    let (tell, stopped) = oneshot::channel();
+fn stop_at_signal(interrupt: Interrupt, inbox: Arc<Inbox>) {
     thread::spawn(move || {
         while interrupt.check().is_ok() && interrupt.sleep(&[], None).is_ok() {}
         inbox.stop(Ok(()));
-        tell.send(())
     });
-    stopped
 }
 
-/// How long work may go on after a signal while the store is unreachable.
+/// How long work may go on after the agent was told to stop, while the store is unreachable.
 const LAST: Duration = Duration::from_millis(500);
 
 /// Returns when the agent was told to stop, and its work waits for an unreachable store. That would hold up a
-/// shutdown, and the next start settles what is cut off.
-async fn stuck(stopped: oneshot::Receiver<()>, work: &Work) {
-    let _ = stopped.await;
+/// shutdown or the change to another store, and the next start settles what is cut off.
+async fn stuck(work: &Work) {
+    work.inbox.stopped.notified().await;
     loop {
         tokio::time::sleep(LAST).await;
         if work.is_stuck() {

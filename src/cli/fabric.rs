@@ -87,7 +87,8 @@ Examples:
     },
     /// Take this host out, revoke its certificate and free its addresses
     ///
-    /// A manager hands over first. The host's containers go on among themselves, by its own store.
+    /// A manager hands over first. The host's containers go on among themselves, by its own store. At a
+    /// terminal, it asks first if tenants' containers are connected. If it is interrupted, run it again.
     #[command(after_long_help = "\
 Example:
   netpipe fabric leave")]
@@ -95,6 +96,9 @@ Example:
         /// Ask no other host; then run `netpipe host del` on a manager
         #[arg(long)]
         force: bool,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
     },
     /// Replace the fabric's CA and all certificates; on a manager
     ///
@@ -196,7 +200,10 @@ impl Fabric {
                 let entered = enter(out, |it| fabric::join(global, &token, own, it))?;
                 tell(out, &entered, "joined", None)
             }
-            Self::Leave { force } => {
+            Self::Leave { force, yes } => {
+                if !force && !yes && out.can_ask() {
+                    confirm_leave(global)?;
+                }
                 let (was_in, warnings) = fabric::leave(global, force, &Interrupt::install()?)?;
                 warnings.iter().for_each(|text| out.warn(text));
                 let line = if was_in {
@@ -268,6 +275,19 @@ fn restore(global: &Global, out: &Output, file: &Path, asked: UnderlayOptions) -
         out.line("next: keep `netpipe agent` running on this host");
     }
     Ok(())
+}
+
+/// Asks whether containers are to lose the other hosts, if there are both.
+fn confirm_leave(global: &Global) -> Result<()> {
+    // Whatever fails here is for the command itself to report.
+    let count = fabric::connected_containers(global).unwrap_or(0);
+    let question = format!(
+        "Containers on this host ({count}) will no longer reach the other hosts. Leave the fabric?"
+    );
+    if count == 0 || Output::confirm(&question) {
+        return Ok(());
+    }
+    Err(Error::failed("this host stays in the fabric").hint("to leave without a question: --yes"))
 }
 
 fn read_token(word: &str) -> Result<Token> {

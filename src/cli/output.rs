@@ -382,6 +382,24 @@ impl Output {
         let _ = writeln!(io::stderr().lock(), "{}", harmless(text, false));
     }
 
+    /// Whether a person reads the output and can answer.
+    pub fn can_ask(&self) -> bool {
+        !self.is_json()
+            && Self::is_terminal()
+            && io::stdin().is_terminal()
+            && io::stderr().is_terminal()
+    }
+
+    /// Asks a question, and returns whether the answer is yes.
+    pub fn confirm(question: &str) -> bool {
+        let mut answer = String::new();
+        let asked = write!(io::stderr().lock(), "{question} [y/N] ");
+        asked
+            .and_then(|()| io::stdin().read_line(&mut answer))
+            .is_ok()
+            && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
+    }
+
     pub fn warn(&self, text: &str) {
         Self::notice(&format!("warning: {text}"));
     }

@@ -81,7 +81,7 @@ fn known(hosts: &Hosts, name: &str, key: Hex32) -> Result<Option<u16>> {
     }
 }
 
-fn refuse_address(hosts: &Hosts, name: &str, own: &VtepRecord) -> Result<()> {
+pub(super) fn refuse_address(hosts: &Hosts, name: &str, own: &VtepRecord) -> Result<()> {
     let mut others = hosts.0.iter().filter(|(other, _)| *other != name);
     let clashes = |theirs: &VtepRecord| {
         theirs.address == own.address && !own.behind_nat && !theirs.behind_nat

@@ -56,7 +56,16 @@ pub(super) struct Host<'o> {
 }
 
 impl<'o> Host<'o> {
+    /// Opens a host that is to enter a fabric, after finishing a `leave` that was killed.
     pub fn open(options: &'o HostOptions, interrupt: &Interrupt) -> Result<Self> {
+        let host = Self::as_it_is(options, interrupt)?;
+        if host.membership.is_none() && super::leave::finish(&host)? {
+            host.forget()?;
+        }
+        Ok(host)
+    }
+
+    pub fn as_it_is(options: &'o HostOptions, interrupt: &Interrupt) -> Result<Self> {
         if !capability::effective()?.contains(&Capability::NetAdmin) {
             return Err(
                 Error::failed("a fabric changes the host, which is not permitted")
@@ -251,7 +260,8 @@ impl<'o> Host<'o> {
         }
         process::stop(state_dir)?;
         membership::remove_all(&membership::directory(state_dir))?;
-        if had_membership {
+        // A command that was killed may have left the hub.
+        if had_membership || router::lookup::has_hub(&self.alone)? {
             let ctx = self.alone.uninterruptible();
             follow(&ctx);
             ctx.warnings()

@@ -8,8 +8,10 @@ use super::token::Token;
 use super::wire::{self, Application, Hello, Offer, Renewal, Request, Verdict, Welcome};
 use super::{ca, pki, standing, underlay};
 use crate::error::{Error, Result};
+use crate::ops::Purpose;
 use crate::ops::context::HostOptions;
 use crate::ops::records::membership::{File, Membership};
+use crate::ops::router::mesh;
 use crate::registry::fabric;
 use crate::registry::lease::now;
 use crate::registry::record::VERSION;
@@ -179,9 +181,43 @@ pub(super) fn refuse_other_store(host: &Host<'_>, own: &Membership) -> Result<()
     }
 }
 
+/// The checks that a manager makes of a new host, for the options of a host that is in the fabric already.
+fn refuse_conflicts(host: &Host<'_>, own: &Membership, asked: UnderlayOptions) -> Result<()> {
+    let name = host.options.host_name.as_ref();
+    if name.is_some_and(|name| *name != own.name) {
+        return Err(
+            Error::conflict(format!("this host is in the fabric as `{}`", own.name))
+                .hint("leave --host-name out; for another name, first run: netpipe fabric leave"),
+        );
+    }
+    let Some(address) = asked.advertise.filter(|address| *address != own.address) else {
+        return Ok(());
+    };
+    // A host may need the new address to reach the store, so the hosts that it last knew will do.
+    let ctx = host
+        .options
+        .context(Purpose::Report, host.alone.interrupt.clone())?;
+    let hosts = mesh::hosts(&ctx).or_else(|error| {
+        mesh::saved(host.state_dir())
+            .map(|it| it.hosts)
+            .ok_or(error)
+    });
+    let hosts = hosts.unwrap_or_default();
+    let Some((_, vtep)) = hosts.0.get(&own.name) else {
+        return Ok(());
+    };
+    let wanted = fabric::VtepRecord {
+        address,
+        behind_nat: false,
+        ..vtep.clone()
+    };
+    super::admit::refuse_address(&hosts, &own.name, &wanted)
+}
+
 /// A repeated `init` or `join` applies the given options, and finishes an interrupted run.
 pub(super) fn resume(host: &Host<'_>, own: &Membership, asked: UnderlayOptions) -> Result<Entered> {
     refuse_other_store(host, own)?;
+    refuse_conflicts(host, own, asked)?;
     asked.apply(host.state_dir(), own)?;
     let own = Membership::read(host.state_dir())?.ok_or_else(super::no_fabric)?;
     let (ctx, has_units) = host.switch(&own, host.setup()?)?;

@@ -1,22 +1,29 @@
 //! `netpipe fabric leave`: removes this host from its fabric. Its containers keep running, and their records move
 //! to the local store.
+//!
+//! The membership ends before the fabric removes the host. In between, a file tells the next command what is left to do.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use super::admin::{Admin, change_in};
+use serde::{Deserialize, Serialize};
+
+use super::admin::{self, Admin, change_in};
 use super::enter::{Host, await_store};
 use super::merge::is_imported;
 use super::process;
 use super::wire::{self, Request};
 use crate::error::{Error, Kind, Result};
-use crate::ops::context::HostOptions;
-use crate::ops::records::membership::{File, Membership};
+use crate::exec::fault;
+use crate::ops::context::{EMBEDDED, HostOptions, agent};
+use crate::ops::records::membership::{File, Membership, SWITCH};
+use crate::ops::router::mesh;
 use crate::ops::{Context, Purpose};
 use crate::registry::fabric::{Hosts, VtepRecord};
 use crate::registry::own::Pairs;
-use crate::registry::record::{AddressRecord, decode};
+use crate::registry::record::{AddressRecord, VERSION, decode, encode};
 use crate::registry::{keys, restore};
+use crate::sys::lock;
 use crate::sys::signal::Interrupt;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Kv as _, LocalKv, Op, Txn};
@@ -24,21 +31,56 @@ use netpipe_store::{Kv as _, LocalKv, Op, Txn};
 /// How long to wait for another host to replace a leaving manager.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(40);
 
+/// How long to wait for the agent to change to the local store.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The number of this host's containers that a fabric connects to other hosts.
+pub fn connected_containers(options: &HostOptions) -> Result<usize> {
+    let ctx = options.context(Purpose::Report, Interrupt::default())?;
+    if ctx.membership.is_none() || mesh::hosts(&ctx)?.0.len() < 2 {
+        return Ok(0);
+    }
+    let (all, boot) = (ctx.registry()?.attachments()?.records, ctx.boot_id()?);
+    let all = all
+        .iter()
+        .filter(|it| it.tenant.is_some() && it.boot_id == boot);
+    Ok(BTreeSet::from_iter(all.map(|record| &record.owner.target)).len())
+}
+
 /// Returns whether the host was in a fabric, and the warnings. With `force`, no manager is contacted.
 pub fn leave(
     options: &HostOptions,
     force: bool,
     interrupt: &Interrupt,
 ) -> Result<(bool, Vec<String>)> {
-    let host = Host::open(options, interrupt)?;
-    let Some(own) = &host.membership else {
-        // An interrupted join may have left a key.
-        return host.forget().map(|()| (false, Vec::new()));
+    let host = Host::as_it_is(options, interrupt)?;
+    let state_dir = host.state_dir();
+    let was_in = host.membership.is_some() || File::Leaving.path(state_dir).exists();
+    let is_removed = match &host.membership {
+        Some(own) => {
+            let ctx = options.context(Purpose::Claim, interrupt.clone())?;
+            if force || !deregister(&host, own, &ctx).map_err(|it| or_force(it, own.votes))? {
+                switch_to_local(&host, || save_copy(&host, &ctx))?;
+            }
+            !force
+        }
+        None if was_in && !force => finish(&host)?,
+        // An interrupted join has left its key, with which a manager may have admitted the host.
+        None => !File::Key.path(state_dir).exists(),
     };
-    let ctx = options.context(Purpose::Claim, interrupt.clone())?;
-    let or_force = |error: Error| {
-        match error.kind() {
-        Kind::Unreachable if own.votes => error
+    if !is_removed {
+        host.alone.warn(format!(
+            "the fabric, if it goes on, still has this host; on a manager: netpipe host del {}",
+            host.alone.host
+        ));
+    }
+    host.forget()?;
+    Ok((was_in, host.alone.warnings()))
+}
+
+fn or_force(error: Error, votes: bool) -> Error {
+    match error.kind() {
+        Kind::Unreachable if votes => error
             .hint("if the other voters are gone for good, first: netpipe fabric init --recover")
             .hint("to leave without the fabric's word, and drop this copy of its store: netpipe fabric leave --force"),
         Kind::Unreachable => {
@@ -46,30 +88,34 @@ pub fn leave(
         }
         _ => error,
     }
+}
+
+/// Saves the records of the store's copy. A `leave` that has failed may have saved them and removed the copy.
+fn save_copy(host: &Host<'_>, ctx: &Context) -> Result<()> {
+    let pairs = match ctx.records.copy() {
+        Some(kv) => kv.prefix(&keys::all())?,
+        None if File::Leaving.path(host.state_dir()).exists() => return Ok(()),
+        None => Vec::new(),
     };
-    if force || !deregister(&host, own, &ctx).map_err(or_force)? {
-        let copy = ctx
-            .records
-            .copy()
-            .map(|kv| kv.prefix(&keys::all()))
-            .transpose()?
-            .unwrap_or_default();
-        save_locally(
-            &host,
-            copy.into_iter()
-                .map(|pair| (pair.key, pair.value))
-                .collect(),
-            false,
-        )?;
-        if force {
-            host.alone.warn(format!(
-                "the fabric, if it goes on, still has this host; on a manager: netpipe host del {}",
-                own.name
-            ));
-        }
+    let pairs = pairs.into_iter().map(|pair| (pair.key, pair.value));
+    save_locally(host, pairs.collect(), false)
+}
+
+/// Ends the membership once `save` has put the records into the local store. No call of Docker's comes in between.
+fn switch_to_local(host: &Host<'_>, save: impl FnOnce() -> Result<()>) -> Result<()> {
+    let (state_dir, (class, name)) = (host.state_dir(), SWITCH);
+    let lock = lock::take(state_dir, class, name, &host.alone.interrupt)?;
+    save()?;
+    host.alone.records.end_membership()?;
+    drop(lock);
+    // An agent that still follows the fabric would see its records deleted, and make the hub again.
+    let end = Instant::now() + AGENT_TIMEOUT;
+    let has_agent = !host.alone.records.is_shared() && agent::process(state_dir).is_some();
+    let has_followed = || agent::status(state_dir).is_ok_and(|status| status.store == EMBEDDED);
+    while has_agent && !has_followed() && Instant::now() < end {
+        std::thread::sleep(Duration::from_millis(20));
     }
-    host.forget()?;
-    Ok((true, host.alone.warnings()))
+    Ok(())
 }
 
 /// Leaves with the managers' consent. Returns false if they have already removed this host.
@@ -82,41 +128,13 @@ fn deregister(host: &Host<'_>, own: &Membership, ctx: &Context) -> Result<bool> 
         Ok(both) => both,
         Err(error) => return super::removal(state_dir, own).map_or(Err(error), |_| Ok(false)),
     };
-    let keeps_records = host.alone.records.is_shared();
     if hosts.0.len() == 1 {
-        save_locally(
-            host,
-            restore::read(ctx.records.kv()?, &own.name, None)?,
-            true,
-        )?;
-        if own.etcd.is_some() {
-            let admin = Admin::for_command(&ctx, "end a fabric")?;
-            Membership::remove(state_dir)?;
-            let ended = admin.remove_host(&own.name, |all| {
-                if keeps_records {
-                    Ok(())
-                } else {
-                    admin.retire(all, &own.name)
-                }
-            });
-            let all = Txn::all([keys::of_fabric(), keys::tokens()].map(Op::delete_prefix));
-            let ended = ended.and_then(|_| Ok(admin.kv.txn(&all)?));
-            ended.inspect_err(|_| drop(own.write(state_dir)))?;
-        }
-        return Ok(true);
+        return depart(host, &ctx, own, true).map(|()| true);
     }
     let left = hand_over(host, &ctx).and_then(|(ctx, own)| {
-        save_locally(
-            host,
-            restore::read(ctx.records.kv()?, &own.name, None)?,
-            false,
-        )?;
         // Ending the membership removes the tunnels, so first check that a manager is reachable.
         wire::ask_managers::<wire::Renewal>(state_dir, &own, &Request::Renew)?;
-        // Switch the agent to the local store first, so that it does not see its records deleted.
-        host.alone.records.end_membership()?;
-        let asked = wire::ask_managers::<()>(state_dir, &own, &Request::Leave { keeps_records });
-        asked.inspect_err(|_| drop(own.write(state_dir)))
+        depart(host, &ctx, &own, false)
     });
     if left.is_err() {
         let _ = host
@@ -125,6 +143,70 @@ fn deregister(host: &Host<'_>, own: &Membership, ctx: &Context) -> Result<bool> 
             .and_then(|ctx| set_leaving(&ctx, false));
     }
     left.map(|()| true)
+}
+
+/// The contents of [`File::Leaving`].
+#[derive(Serialize, Deserialize)]
+struct Leaving {
+    version: u32,
+    own: Membership,
+    /// Whether the fabric ends with this host.
+    is_last: bool,
+}
+
+/// Changes to the local store, and then has the fabric remove this host.
+fn depart(host: &Host<'_>, ctx: &Context, own: &Membership, is_last: bool) -> Result<()> {
+    let state_dir = host.state_dir();
+    let leaving = Leaving {
+        version: VERSION,
+        own: own.clone(),
+        is_last,
+    };
+    switch_to_local(host, || {
+        let pairs = restore::read(ctx.records.kv()?, &own.name, None)?;
+        save_locally(host, pairs, is_last)?;
+        File::Leaving.write(state_dir, encode(&leaving)?)
+    })?;
+    let removed = fault::point("the membership").and_then(|()| remove(host, &leaving));
+    removed.inspect_err(|_| drop(own.write(state_dir)))
+}
+
+/// Has the fabric remove a host whose `leave` was killed. Returns whether there was such a one.
+pub(super) fn finish(host: &Host<'_>) -> Result<bool> {
+    let Some(text) = File::Leaving.find(host.state_dir())? else {
+        return Ok(false);
+    };
+    let leaving = decode(b"leaving.json", text.as_bytes());
+    let removed = leaving.and_then(|leaving| remove(host, &leaving));
+    let explain = |error: Error| {
+        error
+            .while_doing("cannot finish an interrupted `fabric leave`")
+            .hint("to leave without the fabric's word: netpipe fabric leave --force")
+    };
+    removed.map(|()| true).map_err(explain)
+}
+
+/// Removes this host from the fabric's store. It may be repeated.
+fn remove(host: &Host<'_>, Leaving { own, is_last, .. }: &Leaving) -> Result<()> {
+    let (state_dir, keeps_records) = (host.state_dir(), host.alone.records.is_shared());
+    if !is_last {
+        match wire::ask_managers::<()>(state_dir, own, &Request::Leave { keeps_records }) {
+            Err(error) if error.kind() == Kind::NotFound => {}
+            asked => asked?,
+        }
+    } else if own.etcd.is_some() {
+        let remote = admin::remote(state_dir, own, host.alone.records.remote())?;
+        let admin = Admin::open(&remote, false)?;
+        admin.remove_host(&own.name, |all| match keeps_records {
+            true => Ok(()),
+            false => admin.retire(all, &own.name),
+        })?;
+        let all = [keys::of_fabric(), keys::tokens()].map(Op::delete_prefix);
+        admin.kv.txn(&Txn::all(
+            all.into_iter().chain([Op::delete(keys::numbers())]),
+        ))?;
+    }
+    File::Leaving.remove(state_dir)
 }
 
 fn set_leaving(ctx: &Context, is: bool) -> Result<()> {

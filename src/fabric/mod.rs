@@ -37,7 +37,7 @@ pub use admin::Admin;
 pub use enter::{Entered, UnderlayOptions};
 pub use init::{FabricOptions, init};
 pub use join::join;
-pub use leave::leave;
+pub use leave::{connected_containers, leave};
 pub use remove::credentials_to_change;
 pub use rotate::Rotated;
 pub use token::{Token, TokenId};

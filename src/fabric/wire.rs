@@ -28,8 +28,12 @@ const RETRY_BUSY: Duration = Duration::from_secs(15);
 /// The limits on bytes and time for an unauthenticated peer, including the handshake.
 const UNAUTHENTICATED: (usize, Duration) = (16 << 10, Duration::from_secs(5));
 
+/// The longest message, in bytes. It has room for the records of some 5,000 containers of one host, and a manager
+/// needs about ten times as much memory to merge them.
+const LONGEST: usize = 8 << 20;
+
 /// The limits for an authenticated peer.
-const AUTHENTICATED: (usize, Duration) = (64 << 20, Duration::from_mins(3));
+const AUTHENTICATED: (usize, Duration) = (2 * LONGEST, Duration::from_mins(3));
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -295,18 +299,19 @@ impl Channel {
 
     pub fn send(&mut self, message: &impl Serialize) -> Result<()> {
         let body = encode(message)?;
-        if body.len() > AUTHENTICATED.0 / 2 {
-            return Err(Error::failed(format!(
-                "a message has at most {} MiB",
-                AUTHENTICATED.0 >> 21
-            )));
+        if body.len() > LONGEST {
+            let why = format!(
+                "the records are too large: a message has at most {} MiB",
+                LONGEST >> 20
+            );
+            return Err(Error::failed(why).hint("remove unused records first: netpipe gc"));
         }
         let frame = [&(body.len() as u32).to_be_bytes(), &body[..]].concat();
         self.with(|stream| stream.write_all(&frame).and_then(|()| stream.flush()))
     }
 
     pub fn receive<T: DeserializeOwned>(&mut self) -> Result<T> {
-        let most = self.socket.left + UNAUTHENTICATED.0;
+        let most = LONGEST.min(self.socket.left + UNAUTHENTICATED.0);
         let body = self.with(|stream| {
             let mut length = [0; 4];
             stream.read_exact(&mut length)?;

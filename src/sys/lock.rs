@@ -29,14 +29,29 @@ pub struct Lock {
     _held: Flock<File>,
 }
 
-/// Takes the lock of one host object, `class` being `fabric`, `docker`, `compose`, `cni`, `ports`, `target`, `tunnel`,
+/// Takes the lock of one host object, `class` being `fabric`, `switch`, `docker`, `compose`, `cni`, `ports`, `target`, `tunnel`,
 /// `bridge`, `routes`, `ca`, `membership` or `copy`. Names share 256 files a class, so that their number is bounded; a command takes them
 /// in this order, and several of a class by [`bucket`], so none can wait in a circle.
 pub fn take(state_dir: &Path, class: &str, name: &str, interrupt: &Interrupt) -> Result<Lock> {
-    let (file, path) = open(state_dir, class, name)?;
-    let held = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+    let modes = [FlockArg::LockExclusiveNonblock, FlockArg::LockExclusive];
+    acquire(open(state_dir, class, name)?, modes, name, interrupt)
+}
+
+/// Takes a lock that others may have at the same time, but nobody who has called [`take`].
+pub fn share(state_dir: &Path, class: &str, name: &str, interrupt: &Interrupt) -> Result<Lock> {
+    let modes = [FlockArg::LockSharedNonblock, FlockArg::LockShared];
+    acquire(open(state_dir, class, name)?, modes, name, interrupt)
+}
+
+fn acquire(
+    (file, path): (File, PathBuf),
+    [at_once, waiting]: [FlockArg; 2],
+    name: &str,
+    interrupt: &Interrupt,
+) -> Result<Lock> {
+    let held = match Flock::lock(file, at_once) {
         Ok(held) => held,
-        Err((file, Errno::EWOULDBLOCK)) => wait(file, &path, name, interrupt)?,
+        Err((file, Errno::EWOULDBLOCK)) => wait((file, &path), waiting, name, interrupt)?,
         Err((_, errno)) => return Err(refused(&path, errno)),
     };
     Ok(Lock { _held: held })
@@ -156,7 +171,12 @@ fn create(path: &Path) -> Result<File> {
 
 /// Waits on a thread of its own, for flock(2) knows no time limit. A thread that
 /// waits in vain ends with the process.
-fn wait(file: File, path: &Path, name: &str, interrupt: &Interrupt) -> Result<Flock<File>> {
+fn wait(
+    (file, path): (File, &Path),
+    mode: FlockArg,
+    name: &str,
+    interrupt: &Interrupt,
+) -> Result<Flock<File>> {
     let cannot = || format!("cannot wait for the lock `{}`", path.display());
     let inode = file.metadata().or_failed(cannot)?.ino();
     let (done, announce) = UnixStream::pair().or_failed(cannot)?;
@@ -165,7 +185,7 @@ fn wait(file: File, path: &Path, name: &str, interrupt: &Interrupt) -> Result<Fl
         let _announce = announce;
         let mut file = file;
         loop {
-            match Flock::lock(file, FlockArg::LockExclusive) {
+            match Flock::lock(file, mode) {
                 Err((again, Errno::EINTR)) => file = again,
                 Err((_, errno)) => return Err(errno),
                 Ok(held) => return Ok(held),

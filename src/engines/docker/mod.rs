@@ -33,8 +33,10 @@ use crate::error::{Context as _, Kind, Result};
 use crate::ops::context::Settings;
 use crate::ops::dns::sandbox::Sandboxes;
 use crate::ops::records::BOOT_TIMEOUT;
+use crate::ops::records::membership::{File, SWITCH};
 use crate::ops::{Context, Purpose};
 use crate::spec::{NetworkName, shown};
+use crate::sys::lock;
 use crate::sys::signal::Interrupt;
 
 const NETWORK: &str = "NetworkDriver";
@@ -68,6 +70,8 @@ impl fmt::Display for Cleanup {
 /// What the driver remembers between Docker's calls. The server, the agent's queue and DNS share it.
 pub struct Driver {
     settings: Settings,
+    /// The settings for the moment between the end of a fabric's membership and the agent's restart.
+    alone: Settings,
     /// Adds a cleanup to the agent's queue.
     queue: Box<dyn Fn(Cleanup) + Send + Sync>,
     /// Whether this process has the plugin's socket. An agent without it still follows Docker's events.
@@ -215,7 +219,17 @@ impl Driver {
         interrupt: Interrupt,
         work: impl FnOnce(&Context) -> Result<T>,
     ) -> Result<T> {
-        let ctx = self.settings.context(purpose, interrupt)?;
+        let (state_dir, (class, name)) = (&self.settings.state_dir, SWITCH);
+        let in_fabric = self.settings.membership.as_ref();
+        let switch = in_fabric.map(|_| lock::share(state_dir, class, name, &interrupt));
+        let switch = switch.transpose()?;
+        let has_left = switch.is_some() && !File::Membership.path(state_dir).exists();
+        let settings = if has_left {
+            &self.alone
+        } else {
+            &self.settings
+        };
+        let ctx = settings.context(purpose, interrupt)?;
         let answer = work(&ctx);
         ctx.records.refresh_copy(&answer);
         for warning in ctx.warnings() {

@@ -84,7 +84,7 @@ fn listen_default(settings: &Settings) -> Option<(UnixListener, &'static Path)> 
 
 /// Serves Docker beside the agent's other work, if there is a socket for it.
 pub(crate) fn start(
-    settings: &Settings,
+    (options, settings): (&HostOptions, &Settings),
     path: Option<&Path>,
     queue: impl Fn(Cleanup) + Send + Sync + 'static,
 ) -> Result<Server> {
@@ -97,6 +97,10 @@ pub(crate) fn start(
     };
     let driver = Arc::new(Driver {
         settings: settings.clone(),
+        alone: Settings {
+            host_name: settings.host_name.clone(),
+            ..options.completed()?.without_fabric()?
+        },
         queue: Box::new(queue),
         is_serving: found.is_some(),
         sandboxes: Default::default(),

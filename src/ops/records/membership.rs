@@ -26,11 +26,16 @@ pub const MANAGER: &str = "manager.netpipe.internal";
 /// How long a healthy member may take to answer a read.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The lock that `leave` takes while it moves the host's records to the local store. Docker's calls share it.
+pub const SWITCH: (&str, &str) = ("switch", "the host's records");
+
 /// The files of the directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum File {
     /// A host is in a fabric while this file exists.
     Membership,
+    /// The membership of a host that has begun to leave, until the fabric has removed it.
+    Leaving,
     Ca,
     /// Only managers have it.
     CaKey,
@@ -96,6 +101,7 @@ impl File {
     pub fn path(self, state_dir: &Path) -> PathBuf {
         directory(state_dir).join(match self {
             Self::Membership => "membership.json",
+            Self::Leaving => "leaving.json",
             Self::Ca => "ca.crt",
             Self::CaKey => "ca.key",
             Self::CaHistory => "ca-history.json",

@@ -132,7 +132,11 @@ fn hosts_give_back_after_a_restore_and_keep_their_routes_meanwhile() {
         monitor.wait().unwrap();
     }
     let log = std::fs::read_to_string(log).unwrap();
-    assert!(!log.contains("npx"), "a route has changed:\n{log}");
+    // Until h2 has given back, the store has its removed container.
+    let of_removed = ["10.1.0.6 via 169.254.128.2 ", "1::6 via fe80::1:2 "];
+    let mut changes = log.lines().filter(|line| line.contains("npx"));
+    let is_harmless = |line: &str| of_removed.iter().any(|route| line.contains(route));
+    assert!(changes.all(is_harmless), "a route has changed:\n{log}");
     scene.kill(STORE);
     second.wait().unwrap();
 }

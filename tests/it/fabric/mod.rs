@@ -5,6 +5,7 @@ mod faults;
 mod give_back;
 mod joins;
 mod layer2;
+mod leaving;
 mod managers;
 mod model;
 mod outage;

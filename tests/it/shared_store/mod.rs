@@ -4,6 +4,7 @@ mod backup;
 mod commands;
 mod hosts;
 mod local_copy;
+mod login;
 mod own_member;
 mod owners;
 mod three_hosts;

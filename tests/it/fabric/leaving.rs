@@ -1,0 +1,99 @@
+//! `leave` when it is killed, at a terminal and beside Docker's calls, and the checks of a repeated `join`.
+
+use std::io::{Read as _, Write as _};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use super::scene::{FAILOVER, Scene};
+use crate::checkout;
+use crate::support::poll::until_within;
+
+#[test]
+fn a_killed_leave_is_finished_by_the_next_command() {
+    let scene = Scene::joined(2, 2, "");
+    scene.tenant(1, "acme", "");
+    let (far, near) = (scene.guest(1, "acme", 5), scene.guest(2, "acme", 6));
+    let join = format!("fabric join {}", scene.token(""));
+    let hosts = || scene.keys(1, "fabric/nodes").len();
+
+    for (options, cause) in [
+        (
+            "--advertise 192.0.1.2",
+            "`h1` has the address 192.0.1.2 too",
+        ),
+        ("--host-name h1", "in the fabric as `h2`"),
+    ] {
+        let repeated = scene.netpipe(2, format!("{join} {options}"));
+        repeated.status(3).stderr_has(cause);
+    }
+    let leave = format!("{} fabric leave", checkout::program());
+    let at_terminal = scene
+        .host(2)
+        .call_as("script", ["-qec", &leave, "/dev/null"]);
+    let declined = at_terminal.input("n\n").run().status(1);
+    declined.stdout_has("Containers on this host (1) will no longer reach");
+    near.reaches(&far);
+
+    let kill = || scene.call(2, "fabric leave").fault("kill:1").run().killed();
+    kill();
+    assert_eq!(hosts(), 2);
+    scene.does(2, &join).stdout_has("joined");
+    near.reaches(&far);
+
+    kill();
+    scene
+        .netpipe(2, "fabric leave")
+        .status(0)
+        .stdout_has("left");
+    assert_eq!(hosts(), 1);
+    scene.netpipe(1, "ip list").stdout_lacks("10.1.0.6");
+    scene.netpipe(2, "ip list").stdout_has("10.1.0.6");
+    let left = scene.host(2).sh("ls /run/netns; nft list tables");
+    assert!(
+        !left.contains("netpipe.fabric") && !left.contains("netpipe-fabric"),
+        "{left}"
+    );
+    assert!(!scene.file(2, "").exists());
+}
+
+/// Makes a call of Docker's that needs the store, and returns the answer; none while the agent starts again.
+fn remove_network(socket: &Path) -> Option<String> {
+    let (mut stream, mut answer) = (UnixStream::connect(socket).ok()?, String::new());
+    let body = format!(r#"{{"NetworkID":"{:064}"}}"#, 7);
+    let head = "POST /NetworkDriver.DeleteNetwork HTTP/1.1\r\nHost: plugin\r\nContent-Length";
+    write!(stream, "{head}: {}\r\n\r\n{body}", body.len()).ok()?;
+    stream.read_to_string(&mut answer).ok()?;
+    Some(answer.split_once("\r\n\r\n")?.1.to_owned())
+}
+
+#[test]
+fn dockers_calls_work_while_the_last_host_leaves() {
+    let scene = Scene::new(1);
+    scene.init("");
+    let socket = scene.host(1).directory().join("plugin.sock");
+    let line = format!("agent --docker-plugin {}", socket.display());
+    let mut agent = scene.call(1, line).spawn();
+    let answers = || {
+        until_within(FAILOVER, "the agent does not answer Docker", || {
+            remove_network(&socket).ok_or("silence")
+        })
+    };
+    assert_eq!(answers(), "{}");
+    let (has_left, end) = (AtomicBool::new(false), Instant::now() + FAILOVER);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !has_left.load(Ordering::SeqCst) && Instant::now() < end {
+                let answer = remove_network(&socket);
+                assert!(answer.as_ref().is_none_or(|it| it == "{}"), "{answer:?}");
+                std::thread::sleep(Duration::from_millis(5));
+            }
+        });
+        scene.netpipe(1, "fabric leave").status(0);
+        has_left.store(true, Ordering::SeqCst);
+    });
+    assert_eq!(remove_network(&socket).as_deref(), Some("{}"));
+    scene.kill(1);
+    agent.wait().unwrap();
+}
