@@ -4,9 +4,9 @@
 use super::Networks;
 use super::rules::{branch, rule};
 use crate::spec::TenantName;
-use crate::sys::firewall::{Group, LastingChain, Set, Term, Type};
+use crate::sys::firewall::{Group, LastingChain, Set, Term, Transport, Type};
 
-/// The chain of a router's table whose one rule drops the connections above the limit.
+/// The chain of a router's table whose rules drop the connections above the limit.
 pub const CHAIN: &str = "connections";
 
 /// A quarter of the ports that NAT has towards one server.
@@ -23,6 +23,22 @@ impl Networks {
         let own = self.limits.get(tenant).copied();
         own.unwrap_or(share.min(DEFAULT))
     }
+
+    /// The chain for a tenant's new connections, and the set in which it counts.
+    pub(super) fn limit(&self, tenant: &TenantName) -> (LastingChain, Set) {
+        let most = self.max_connections(tenant);
+        let (set, (groups, each)) = (Set::dynamic("groups", Type::Number), groups(most));
+        let too_many = Term::TooMany(set.name.clone(), Group::InTurn(groups), each);
+        let mut rules = vec![rule!("too many connections" => too_many, Term::Drop)];
+        // The count leaves out closed TCP connections, which stay in the table for two minutes.
+        if let Some(size) = self.table_size {
+            let burst = most.max(size / 4);
+            let (tcp, per_minute) = (Term::Protocol(Transport::Tcp as u8), burst.div_ceil(2));
+            let too_fast = Term::TooFast { per_minute, burst };
+            rules.push(rule!("too many new connections" => tcp, too_fast, Term::Drop));
+        }
+        (branch(CHAIN, rules), set)
+    }
 }
 
 /// The number of groups, and the connections in each. The number is odd, so that a client which alternates between
@@ -30,13 +46,6 @@ impl Networks {
 fn groups(most: u32) -> (u32, u32) {
     let groups = (most / GROUP) | 1;
     (groups, most / groups)
-}
-
-pub(super) fn chain(most: u32) -> (LastingChain, Set) {
-    let (set, (groups, each)) = (Set::dynamic("groups", Type::Number), groups(most));
-    let too_many = Term::TooMany(set.name.clone(), Group::InTurn(groups), each);
-    let rules = vec![rule!("too many connections" => too_many, Term::Drop)];
-    (branch(CHAIN, rules), set)
 }
 
 #[cfg(test)]

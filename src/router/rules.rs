@@ -11,11 +11,11 @@ use ipnetwork::IpNetwork;
 
 use super::names::{UPLINK, UPLINKS, prefixed};
 use super::ports::PortMap;
-use super::{Nat, Overlay, limit, tunnels};
+use super::{Nat, Overlay, tunnels};
 use crate::spec::{IfName, MARK, StoreId};
 use crate::sys::firewall::End::{self, Destination, Source};
 use crate::sys::firewall::Term::{self, Accept, Drop, Masquerade, Translated, Within};
-use crate::sys::firewall::{At, Family, LastingChain, LastingRule, LastingTable, Layer};
+use crate::sys::firewall::{At, Family, LastingChain, LastingRule, LastingTable, Layer, Set};
 
 pub const NAT_TABLE: &str = "netpipe-nat";
 pub const ROUTER_TABLE: &str = "netpipe-router";
@@ -129,7 +129,7 @@ pub(super) fn router_table(
     store: StoreId,
     internal: &[IpNetwork],
     overlay: Option<&Overlay>,
-    max_connections: u32,
+    (limit, groups): (LastingChain, Set),
 ) -> LastingTable {
     let (from, to) = (|| link(Source, UPLINK), || link(Destination, UPLINK));
     let mut source = Vec::from_iter(overlay.and_then(Overlay::unchecked));
@@ -155,7 +155,6 @@ pub(super) fn router_table(
         forward.push(rule!("internal network" => to(), Within(Source, *subnet), Drop));
     }
     // A chain of NAT sees only the first packet of each connection.
-    let (limit, groups) = limit::chain(max_connections);
     let translate = vec![
         rule!("new connections" => to(), Term::Jump(limit.name)),
         rule!("way out" => to(), Masquerade),

@@ -123,10 +123,9 @@ impl Networks {
         if let Some(pair) = &uplink {
             outbound_access(pair, number, &translated, (&mut inside, &mut outside));
         }
-        let (overlay, most) = (self.overlay.as_ref(), self.max_connections(tenant));
         Some(Router {
             netns: names::netns(tenant, store),
-            table: rules::router_table(store, &internal, overlay, most),
+            table: rules::router_table(store, &internal, self.overlay.as_ref(), self.limit(tenant)),
             guards: self.guards(tenant, store),
             mark,
             uplink,
@@ -145,7 +144,7 @@ impl Networks {
         let mut names = self.networks_of(tenant).map(|(name, _)| name);
         let is_stretched = names.any(|name| self.segments.contains_key(name));
         let overlay = self.overlay.as_ref().filter(|_| is_stretched);
-        all.extend(overlay.and_then(|overlay| overlay.bridge_table(store)));
+        all.extend(overlay.map(|overlay| overlay.bridge_table(store)));
         all
     }
 

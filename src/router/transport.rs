@@ -103,18 +103,15 @@ impl Overlay {
         (self.transport == Transport::Vxlan).then_some(rule)
     }
 
-    /// The same rule for the router's bridges.
-    pub(super) fn bridge_table(&self, store: StoreId) -> Option<LastingTable> {
-        let chains = vec![chain(
-            "source",
-            At::Prerouting,
-            RAW,
-            vec![self.unchecked()?],
-        )];
-        Some(LastingTable {
+    /// The same rule for the router's bridges. Another transport has an empty table, which replaces that of the
+    /// host's earlier fabric.
+    pub(super) fn bridge_table(&self, store: StoreId) -> LastingTable {
+        let source = |rule| chain("source", At::Prerouting, RAW, vec![rule]);
+        let chains = Vec::from_iter(self.unchecked().map(source));
+        LastingTable {
             layer: Layer::Bridge,
             ..table(ROUTER_TABLE, store, chains)
-        })
+        }
     }
 
     /// A router's rule for the time in which the host's table is gone, and another table's NAT is not.

@@ -26,7 +26,7 @@ pub fn examine(ctx: &Context, has_store: bool) -> Vec<Check> {
         if counts.refused > 0 {
             let (most, refused) = (served.max_connections(tenant), counts.refused);
             let detail = format!(
-                "tenant `{tenant}` has reached its limit of {most} connections, which has refused {refused}"
+                "tenant `{tenant}` has reached its limit of {most} connections, or opens them too fast: {refused} were dropped"
             );
             all.push(Check::new(NAME, Status::Warn, detail).fix(raise_limit(tenant.as_str())));
         }

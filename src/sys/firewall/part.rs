@@ -17,6 +17,7 @@ pub enum Part {
     Ports,
     Masquerade,
     Connections,
+    Rate,
     Rewriting,
     Arp,
     Bridge,
@@ -33,8 +34,9 @@ impl Part {
     ];
 
     /// The parts without which tenants still work, each with what is lost then.
-    pub const OPTIONAL: [(Self, &'static str); 4] = [
+    pub const OPTIONAL: [(Self, &'static str); 5] = [
         (Self::Connections, "connections are not limited"),
+        (Self::Rate, "a tenant's connections are not limited"),
         (
             Self::Rewriting,
             "tenants reach no published ports of other hosts, and a route by a container may be bypassed",
@@ -55,6 +57,7 @@ impl Part {
             Self::Ports => ("nft_nat", "CONFIG_NFT_NAT"),
             Self::Masquerade => ("nft_masq", "CONFIG_NFT_MASQ"),
             Self::Connections => ("nft_connlimit", "CONFIG_NFT_CONNLIMIT"),
+            Self::Rate => ("nft_limit", "CONFIG_NFT_LIMIT"),
             Self::Rewriting => ("nf_tables", "CONFIG_NF_TABLES"),
             Self::Arp => ("nf_tables", "CONFIG_NF_TABLES_ARP"),
             Self::Bridge => ("nf_tables", "CONFIG_NF_TABLES_BRIDGE"),
@@ -70,9 +73,11 @@ impl Part {
         let dnat = Term::DnatMap(Family::V4, map.name.clone(), key);
         let groups = Set::dynamic("groups", Type::Number);
         let too_many = Term::TooMany(groups.name.clone(), Group::InTurn(1), 1);
+        let (per_minute, burst) = (1, 1);
         let (at, is_nat, term) = match self {
             Self::Tables | Self::Arp | Self::Bridge => (At::Input, false, Term::Accept),
             Self::Connections => (At::Input, false, too_many),
+            Self::Rate => (At::Input, false, Term::TooFast { per_minute, burst }),
             Self::Rewriting => (At::Input, false, Term::SetHops(Family::V4, 1)),
             Self::Tracking => (At::Input, false, Term::Established),
             Self::Routes => (At::Prerouting, false, Term::WrongWay),

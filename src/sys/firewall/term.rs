@@ -142,6 +142,11 @@ pub enum Term {
     /// Counts its connection in a group of the named [dynamic set](super::Set::dynamic), and matches if the group
     /// then has more open connections than this.
     TooMany(String, Group, u32),
+    /// More packets come than so many in a minute, after a burst of this size.
+    TooFast {
+        per_minute: u32,
+        burst: u32,
+    },
     SetHops(Family, u8),
     SetArpSender(Mac),
     SetPriority(u32),
@@ -164,9 +169,9 @@ pub enum Term {
 }
 
 impl Term {
-    /// Whether it needs the module `nft_connlimit`.
+    /// Whether it needs the module `nft_connlimit` or `nft_limit`.
     pub(super) fn counts_connections(&self) -> bool {
-        matches!(self, Self::TooMany(..))
+        matches!(self, Self::TooMany(..) | Self::TooFast { .. })
     }
 
     /// Whether it changes a header, which recent kernels refuse in a user namespace.
@@ -235,6 +240,7 @@ impl Term {
                 compare(list, NFT_CMP_NEQ, &priority.to_ne_bytes());
             }
             Self::TooMany(ref set, group, most) => too_many(list, set, group, most),
+            Self::TooFast { per_minute, burst } => too_fast(list, per_minute, burst),
             Self::SetHops(family, hops) => set_hops(list, family, hops),
             Self::SetArpSender(mac) => set_header(list, ARP_SENDER_MAC, &mac.0, None),
             Self::SetPriority(value) => set_meta(list, NFT_META_PRIORITY, &value.to_ne_bytes()),
@@ -398,6 +404,15 @@ fn too_many(list: &mut Writer, set: &str, group: Group, most: u32) {
                 limit.be32(NFTA_CONNLIMIT_FLAGS, NFT_CONNLIMIT_F_INV);
             });
         });
+    });
+}
+
+fn too_fast(list: &mut Writer, per_minute: u32, burst: u32) {
+    expression(list, "limit", |data| {
+        data.put(NFTA_LIMIT_RATE, &u64::from(per_minute).to_be_bytes());
+        data.put(NFTA_LIMIT_UNIT, &60_u64.to_be_bytes());
+        data.be32(NFTA_LIMIT_BURST, burst);
+        data.be32(NFTA_LIMIT_FLAGS, NFT_LIMIT_F_INV);
     });
 }
 

@@ -1,9 +1,10 @@
 //! No tenant uses up the host's ports or its table of tracked connections.
 
-use std::net::{SocketAddr, UdpSocket};
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::ops::Range;
 
-use super::site::Site;
+use super::site::{Site, TRY};
 use super::sockets::{Client, PATIENCE, Protocol};
 use crate::support::Namespaces;
 
@@ -96,6 +97,31 @@ fn a_busy_tenant_leaves_ports_and_entries_to_the_others() {
             .netpipe(format!("tenant set {line}"))
             .status(status);
     }
+}
+
+#[test]
+fn closed_connections_are_limited_by_their_rate() {
+    let mut site = Site::new();
+    site.network("shop", "10.1.0.0", "--tenant busy");
+    site.attach("a1", "shop", "10.1.0.5", "");
+    site.holds("a1 4 203.0.113.1:80 far");
+    let (closed, burst) = ("203.0.113.1:9".parse().unwrap(), tracked(&site, "max") / 4);
+    let is_answered = |_: &u32| {
+        let outcome = TcpStream::connect_timeout(&closed, TRY / 2);
+        outcome.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    };
+    let a1 = site.host.known("a1");
+    let answered = a1
+        .place()
+        .run(|| (0..4 * burst).take_while(is_answered).last());
+    assert!(
+        (burst - 10..4 * burst - 1).contains(&answered.unwrap()),
+        "{answered:?}"
+    );
+    site.host
+        .netpipe("doctor")
+        .stdout_has("opens them too fast");
+    site.holds("a1 203.0.113.1:80 far");
 }
 
 /// The size of the table is the machine's, and each namespace counts its own entries. So this fills the real one.
