@@ -204,13 +204,25 @@ pub(super) fn write_without(
         batch.extend(changes.delete_table());
     }
     batch.push(changes.new_table(&table.owner));
-    batch.extend(changes.new_sets(&table.sets));
+    let is_idle = |rule: &LastingRule| rule.terms.iter().any(is_refused);
+    // The kernel refuses a dynamic set without its rule.
+    let is_filled = |set: &Set| {
+        let rules = table.chains.iter().flat_map(|chain| &chain.rules);
+        let mut terms = rules
+            .filter(|rule| !is_idle(rule))
+            .flat_map(|rule| &rule.terms);
+        terms.any(|term| matches!(term, Term::TooMany(name, ..) if *name == set.name))
+    };
+    let sets = table
+        .sets
+        .iter()
+        .filter(|set| !set.is_dynamic || is_filled(set));
+    batch.extend(changes.new_sets(&Vec::from_iter(sets.cloned())));
     let chains = table.chains.iter();
     batch.extend(chains.map(|chain| changes.new_chain(chain.name, chain.hook, chain.is_nat)));
     for chain in &table.chains {
         for (rule, comment) in chain.rules.iter().zip(chain.comments()) {
-            let is_idle = rule.terms.iter().any(is_refused);
-            let terms = if is_idle {
+            let terms = if is_idle(rule) {
                 &[Term::Count]
             } else {
                 &rule.terms[..]

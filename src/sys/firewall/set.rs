@@ -102,7 +102,8 @@ impl Set {
         }
     }
 
-    /// A set that rules fill. It is neither read nor compared.
+    /// A set that one rule fills, which nft calls a meter. It is neither read nor compared, and a listing of the
+    /// ruleset leaves out its elements.
     pub fn dynamic(name: impl Into<String>, key: Type) -> Self {
         Self {
             is_dynamic: true,
@@ -123,7 +124,7 @@ impl Set {
         body.be32(NFTA_SET_KEY_LEN, length);
         body.be32(NFTA_SET_ID, id);
         if self.is_dynamic {
-            body.be32(NFTA_SET_FLAGS, NFT_SET_EVAL);
+            body.be32(NFTA_SET_FLAGS, NFT_SET_ANONYMOUS | NFT_SET_EVAL);
         } else if !self.value.is_empty() {
             let (number, length) = layout(&self.value);
             body.be32(NFTA_SET_FLAGS, NFT_SET_MAP);

@@ -143,6 +143,7 @@ pub const NFT_REG32_00: u32 = 8;
 pub const NFT_REG_1: u32 = 1;
 pub const NFT_REG_VERDICT: u32 = 0;
 pub const NFT_RETURN: u32 = -5_i32 as u32;
+pub const NFT_SET_ANONYMOUS: u32 = 1;
 pub const NFT_SET_EVAL: u32 = 0x20;
 pub const NFT_SET_MAP: u32 = 8;
 pub const NFT_SOCKET_TRANSPARENT: u32 = 0;

@@ -94,7 +94,7 @@ fn tenants_and_strangers_reach_no_service_and_no_tunnel() {
         more.len()
     );
     connect(2, PATIENCE).unwrap();
-    // A saved ruleset loads again, with these clients in its sets.
+    // A saved ruleset loads again.
     scene.stop_agent(1, Signal::SIGTERM);
     drop((held, more));
     scene
