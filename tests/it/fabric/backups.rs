@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
+use super::give_back::{STORE, URL, start_etcd};
 use super::scene::{FAILOVER, Scene, matrix};
 use super::traffic::{Stream, Traffic};
 use super::voters::set_aside;
@@ -207,4 +208,40 @@ fn a_damaged_foreign_or_outdated_file_changes_nothing() {
     }
     let left = ["fabric", "restore"].map(|name| scene.host(3).state_dir().join(name).exists());
     assert_eq!((left, scene.processes(3)), ([false; 2], Vec::new()));
+}
+
+#[test]
+fn a_fabric_in_an_etcd_gets_its_manager_and_its_data_back() {
+    let scene = Scene::new(STORE);
+    let mut etcd = start_etcd(&scene, "first");
+    let token = scene.init(&format!("--kv {URL}"));
+    scene.start_agent(1);
+    scene.join(2, &token);
+    scene.tenant(1, "acme", "");
+    scene.does(1, "ip reserve acme 10.1.0.200 --note printer");
+    let restore = format!("fabric restore {}", back_up(&scene, 1));
+    let mut all = vec![scene.guest(2, "acme", 6)];
+    scene
+        .netpipe(2, &*restore)
+        .status(3)
+        .stderr_has("the fabric's store works");
+
+    // The etcd has everything but the CA's key.
+    scene.kill(1);
+    scene.netpipe(2, &*restore).status(0);
+    scene.does(2, "host del h1");
+    scene.does(2, "fabric token");
+
+    etcd.kill().and_then(|()| etcd.wait()).unwrap();
+    let mut etcd = start_etcd(&scene, "second");
+    scene.netpipe(3, &*restore).status(0);
+    scene.start_agent(3);
+    scene.settles(2, "");
+    all.push(scene.guest(3, "acme", 7));
+    matrix(&all);
+    scene
+        .does(3, "ip list")
+        .stdout_has("printer")
+        .stdout_has("h2/netns:acme-6");
+    etcd.kill().and_then(|()| etcd.wait()).unwrap();
 }

@@ -11,10 +11,10 @@ use crate::support::Call;
 use crate::support::poll::until_within;
 
 /// The store runs on the last host, which is in no fabric.
-const STORE: usize = 4;
-const URL: &str = "http://192.0.4.2:2379";
+pub const STORE: usize = 4;
+pub const URL: &str = "http://192.0.4.2:2379";
 
-fn start_etcd(scene: &Scene, data: &str) -> Child {
+pub fn start_etcd(scene: &Scene, data: &str) -> Child {
     let host = scene.host(STORE);
     let program = format!("{}/etcd", std::env::var("NETPIPE_TEST_ETCD35").unwrap());
     let line = format!(
