@@ -163,7 +163,10 @@ pub fn init(
                     .try_for_each(|admitted| admin.roll_back(&applicant, admitted))?;
                 Ok(admin.kv.delete(&keys::fabric()).map(drop)?)
             });
-            Err(host.undone(error, undone))
+            let error = host.undone(error, undone);
+            // The controller may have made a first backup, of a fabric that now never was.
+            let _ = super::backup::daily::remove_all(host.state_dir(), &own);
+            Err(error)
         }
     }
 }

@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::admin::{self, Admin, change_in};
+use super::backup::daily;
 use super::enter::{Host, await_store};
 use super::merge::is_imported;
-use super::process;
 use super::wire::{self, Request};
+use super::{member, process};
 use crate::error::{Error, Kind, Result};
 use crate::exec::fault;
 use crate::ops::context::{EMBEDDED, HostOptions, agent};
@@ -74,7 +75,20 @@ pub fn leave(
             host.alone.host
         ));
     }
+    if force {
+        // Nobody has confirmed that the store lives on elsewhere, so its data and the backups stay.
+        process::stop(state_dir)?;
+        if let Some(path) = member::set_aside(state_dir)? {
+            host.alone.warn(format!(
+                "this host's copy of the store is now in `{}`",
+                path.display()
+            ));
+        }
+    }
     host.forget()?;
+    if let Some(own) = host.membership.as_ref().filter(|_| !force) {
+        daily::remove_all(state_dir, own)?;
+    }
     Ok((was_in, host.alone.warnings()))
 }
 
@@ -82,7 +96,7 @@ fn or_force(error: Error, votes: bool) -> Error {
     match error.kind() {
         Kind::Unreachable if votes => error
             .hint("if the other voters are gone for good, first: netpipe fabric init --recover")
-            .hint("to leave without the fabric's word, and drop this copy of its store: netpipe fabric leave --force"),
+            .hint("to leave without the fabric's word, and set this copy of its store aside: netpipe fabric leave --force"),
         Kind::Unreachable => {
             error.hint("to leave without the fabric's word: netpipe fabric leave --force")
         }

@@ -57,7 +57,10 @@ impl Daily {
 
 /// Deletes the backups of a host that stops being a manager, because they have the CA's key.
 pub fn remove_all(state_dir: &Path, own: &Membership) -> Result<()> {
-    remove(&all(state_dir, own))
+    remove(&all(state_dir, own))?;
+    // The directory stays if it has anything else.
+    let _ = std::fs::remove_dir(membership::backups(state_dir));
+    Ok(())
 }
 
 fn infix(own: &Membership) -> String {
