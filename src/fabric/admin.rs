@@ -192,7 +192,13 @@ impl Admin {
         let singles = singles.map(|key| (Type::Write, key, false));
         let prefixes = prefixes.into_iter().map(|key| (Type::Write, key, true));
         self.add_role(&user, prefixes.chain(singles).collect())?;
-        self.add_user(&user, &[HOSTS, &user])
+        self.add_user(&user, &[HOSTS, &user])?;
+        // A removal deletes the node and then the user, so one of the two sides sees the other's work.
+        let node: Option<fabric::NodeRecord> = fabric::one(&self.kv, &keys::node(host))?;
+        if node.is_some_and(|node| node.key == key) {
+            return Ok(());
+        }
+        self.revoke(key).and(Err(removed::error()))
     }
 
     /// Deletes the user of the host with that key. The members then close the host's connections.

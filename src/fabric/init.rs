@@ -163,12 +163,16 @@ pub fn init(
                     .try_for_each(|admitted| admin.roll_back(&applicant, admitted))?;
                 Ok(admin.kv.delete(&keys::fabric()).map(drop)?)
             });
-            let error = host.undone(error, undone);
-            // The controller may have made a first backup, of a fabric that now never was.
-            let _ = super::backup::daily::remove_all(host.state_dir(), &own);
-            Err(error)
+            Err(undo(&host, &own, error, undone))
         }
     }
+}
+
+/// Also deletes the first daily backup, which the controller may have made of a fabric that now never was.
+fn undo(host: &Host<'_>, own: &Membership, error: Error, in_etcd: Result<()>) -> Error {
+    let error = host.undone(error, in_etcd);
+    let _ = super::backup::daily::remove_all(host.state_dir(), own);
+    error
 }
 
 /// Opens the external etcd, or starts a first member in `state_dir` and waits until it answers.

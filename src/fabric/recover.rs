@@ -67,9 +67,11 @@ pub(super) fn recover(host: &Host<'_>, own: &Membership) -> Result<()> {
     // The controller removes the request when the member is the store.
     while File::Recover.path(state_dir).exists() {
         if Instant::now() > end {
-            File::Recover.remove(state_dir)?;
-            let error = Error::failed("this host's member of the store does not start")
-                .hint("see why: `journalctl -u netpipe-agent`, or the agent's output");
+            // The request stays: a member that is merely slow must still tell the former voters to stop.
+            let error = Error::failed(
+                "this host's member of the store has not started yet, and the agent keeps trying",
+            )
+            .hint("see why: `journalctl -u netpipe-agent`, or the agent's output");
             return Err(with_other_ways(error, state_dir, own));
         }
         // The member may be the only one already, so a signal cannot take the request back.

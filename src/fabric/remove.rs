@@ -46,6 +46,8 @@ impl Admin {
         let mut ops = node.as_ref().map(more).transpose()?.unwrap_or_default();
         ops.extend([keys::node(host), keys::vtep(host)].map(Op::delete));
         self.kv.txn(&Txn::all(ops))?;
+        // The host may have had its user made again meanwhile, by repeating its join. See `Admin::grant`.
+        node.iter().try_for_each(|node| self.revoke(node.key))?;
         Ok(node.is_some())
     }
 

@@ -10,7 +10,7 @@ use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::context::{agent, links};
 use crate::ops::records::membership::{self, File, Membership};
-use crate::ops::records::removed::{REJOIN, REMOVED};
+use crate::ops::records::removed::{self, REJOIN, REMOVED};
 use crate::ops::router::{self, mesh};
 use crate::registry::fabric::{self, BackupRecord, Hosts, NodeRecord, VtepRecord};
 use crate::registry::host;
@@ -242,6 +242,7 @@ pub fn status(
     }
     let mut faults = own_faults(ctx, own, &hosts)?;
     faults.extend(hosts.iter().filter_map(|host| fault(&own.overlay(), host)));
+    faults.extend(resurrected(ctx)?);
     // Right after a join, which asks only some hosts, new managers have had no time to vote.
     let waiting = hosts
         .iter()
@@ -268,6 +269,22 @@ pub fn status(
         hosts,
         faults,
     })
+}
+
+/// The hosts that a restored store has, although this host knows of their removal.
+fn resurrected(ctx: &Context) -> Result<Vec<Fault>> {
+    let removed = removed::read(&ctx.state_dir).unwrap_or_default();
+    if removed.0.is_empty() || ctx.records.is_offline() {
+        return Ok(Vec::new());
+    }
+    let mut hosts = Hosts::read(ctx.records.kv()?)?.0;
+    hosts.retain(|name, (node, _)| *name != ctx.host && removed.0.contains_key(&node.key));
+    let fault = |host: String| Fault {
+        what: "it was removed after the backup that the store was restored from".into(),
+        hint: format!("on a manager: netpipe host del {host} --force"),
+        host,
+    };
+    Ok(hosts.into_keys().map(fault).collect())
 }
 
 fn ask_voters(ctx: &Context, own: &Membership, hosts: &mut [Host]) {
@@ -305,6 +322,8 @@ pub fn backup_warnings(ctx: &Context, own: &Membership) -> Result<Vec<Fault>> {
     });
     if own.etcd.is_none() && own.fabric.managers.len() == 1 {
         let last = fabric::one::<BackupRecord>(kv, &keys::backup())?;
+        let ca = CaRecord::read(kv, &own.fabric)?.digest;
+        let last = last.filter(|last| last.ca == ca);
         let hosts = Hosts::read(kv)?;
         let manager = hosts.managers().next();
         if let Some(manager) = manager.filter(|_| last.is_none_or(|last| last.at + 7 * DAY < now()))
@@ -314,7 +333,7 @@ pub fn backup_warnings(ctx: &Context, own: &Membership) -> Result<Vec<Fault>> {
             );
             add(
                 manager,
-                "the store has one copy, and no backup of the last 7 days",
+                "the store has one copy, and no usable backup of the last 7 days",
                 hint,
             );
         }

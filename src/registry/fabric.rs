@@ -117,6 +117,8 @@ pub struct BackupRecord {
     pub version: u32,
     /// Seconds since 1970.
     pub at: u64,
+    /// The digest of the backup's CA. No host accepts the backup once that CA is replaced.
+    pub ca: Hex32,
 }
 
 pub fn record(kv: &dyn Kv) -> Result<Option<FabricRecord>> {

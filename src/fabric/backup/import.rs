@@ -86,7 +86,13 @@ impl Admin {
         self.kv.put(&keys::fabric(), &encode(&own.fabric)?)?;
         let changed = self.change_ca(|record| {
             (record.digest, record.maker) = (contents.ca, None);
-            record.holders.extend(own_key);
+            // Any host may have been a manager since the backup.
+            let hosts = hosts
+                .0
+                .values()
+                .filter(|_| is_lost)
+                .map(|(node, _)| node.key);
+            record.holders.extend(hosts.chain(own_key));
         });
         changed.map(drop)
     }

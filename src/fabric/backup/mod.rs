@@ -52,10 +52,10 @@ pub fn save(ctx: &Context, path: &Path) -> Result<Saved> {
             },
         )?;
     backup.write(path)?;
-    let (version, at) = (VERSION, backup.taken);
+    let (version, at, ca) = (VERSION, backup.taken, backup.ca.digest()?);
     if let Err(error) = admin
         .kv
-        .put(&keys::backup(), &encode(&BackupRecord { version, at })?)
+        .put(&keys::backup(), &encode(&BackupRecord { version, at, ca })?)
     {
         ctx.warn(format!(
             "the backup is complete, but the store has not noted it: {error}"

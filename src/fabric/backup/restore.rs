@@ -76,7 +76,9 @@ pub fn restore(
 }
 
 /// An etcd cannot be built aside.
-const IN_ETCD: &str = "the etcd may have a part of the backup";
+const IN_ETCD: &str = "the etcd may have a part of the backup; run the same command again";
+
+const UNFINISHED: &str = "the store is restored; to finish, run: netpipe fabric init";
 
 /// A state directory of its own, in which this host is a manager of the backup's fabric. Dropping it removes it.
 struct Stage<'a> {
@@ -354,18 +356,30 @@ impl<'a> Stage<'a> {
             &admin::remote(files, own, self.host.alone.records.remote())?,
             false,
         )?;
-        let stored = admin.hosts()?;
-        let is_manager = |key: &Hex32| stored.with_key(*key).is_some_and(|(_, node)| node.manager);
+        let (stored, agents) = (admin.hosts()?, host::agents(&admin.kv)?);
+        // An interrupted restore leaves this host a manager without the CA's key.
+        let runs = |name: &String, node: &NodeRecord| {
+            if node.key == self.key() {
+                File::CaKey.path(self.host.state_dir()).exists()
+            } else {
+                answers.contains_key(&node.key) || agents.contains_key(name)
+            }
+        };
+        let mut hosts = stored.0.iter();
+        let is_in_use = hosts.any(|(name, (node, _))| {
+            (node.manager || *name == own.name && node.key != self.key()) && runs(name, node)
+        });
+        let is_known = |ca: Hex32| ca == contents.ca || self.ca.succeeds(ca);
         match fabric::record(&admin.kv)? {
             Some(other) if other.id != own.fabric.id => {
                 Err(Error::conflict("the etcd has another fabric")
                     .hint("if all its hosts are gone: netpipe kv del --prefix /netpipe/v1/fabric/"))
             }
-            Some(_) if answers.keys().any(is_manager) => Err(works()),
+            Some(_) if is_in_use => Err(works()),
+            Some(_) if !is_known(admin.ca()?.digest) => Err(survey::replaced_ca()),
             _ => {
                 let imported = admin.import(contents, own);
-                imported
-                    .map_err(|error| error.hint(format!("{IN_ETCD}; run the same command again")))
+                imported.map_err(|error| error.hint(IN_ETCD))
             }
         }
     }
@@ -400,9 +414,8 @@ impl<'a> Stage<'a> {
         while !has_switched()? && Instant::now() < end {
             std::thread::sleep(PAUSE);
         }
-        join::resume(self.host, own, UnderlayOptions::default()).map_err(|error| {
-            error.hint("the store is restored; to finish, run: netpipe fabric init")
-        })
+        join::resume(self.host, own, UnderlayOptions::default())
+            .map_err(|error| error.hint(UNFINISHED))
     }
 
     /// Takes a new host into the fabric, as `init` does.
@@ -435,7 +448,18 @@ impl<'a> Stage<'a> {
             }
             host.switch(own, setup)
         };
-        let (ctx, has_units) = work().map_err(|error| host.undone(error, Ok(())))?;
+        let failed = |error: Error| {
+            // Other hosts may follow the new store already, so it must stay.
+            if File::Membership.path(state_dir).exists() {
+                error.hint(UNFINISHED)
+            } else if own.etcd.is_some() {
+                let _ = host.forget();
+                error.hint(IN_ETCD)
+            } else {
+                host.undone(error, Ok(()))
+            }
+        };
+        let (ctx, has_units) = work().map_err(failed)?;
         Ok(Entered {
             ctx,
             is_new: true,
@@ -461,6 +485,9 @@ fn usable_ca(host: &Host<'_>, backup: &Backup) -> Result<Ca> {
                 "give a backup of this fabric, or take this host out first: netpipe fabric leave",
             ),
         );
+    }
+    if removed::own(host.state_dir()) {
+        return Err(removed::error());
     }
     let (ca, trusted) = (Ca::read(host.state_dir())?, ca::trusted(host.state_dir())?);
     if backup.ca.digest()? == trusted || backup.ca.succeeds(trusted) {

@@ -23,14 +23,20 @@ use crate::registry::record::encode;
 use crate::registry::restored::Restored;
 use crate::registry::trust::Removed;
 use crate::router::names::MOST_HOSTS;
-use crate::spec::{Hex32, is_name};
+use crate::spec::{Hex32, is_name, shown};
 use netpipe_store::{Compare, Kv as _, Op, Revision, Txn};
 
 /// The allowed clock skew between two hosts, in seconds.
 const MAX_SKEW: u64 = 5 * 60;
 
+/// How many seconds an epoch may be ahead of this host's clock.
+const MAX_LEAD: u64 = 365 * 24 * 60 * 60;
+
 /// The number of hosts that are asked at once.
 const AT_ONCE: usize = 64;
+
+/// The most hosts that are asked, however many the answers name.
+const MAX_ASKED: usize = 1024;
 
 /// What a host or a backup knows of the fabric's hosts.
 #[derive(Clone, Serialize, Deserialize)]
@@ -60,15 +66,19 @@ pub type Answers = BTreeMap<Hex32, Knowledge>;
 /// Asks all hosts that the backup or another host knows. `stage` has a manager's certificate of `ca`.
 pub fn ask_all(stage: &Path, ca: &Ca, backup: &Knowledge, mut answers: Answers) -> Result<Answers> {
     let mut asked = BTreeSet::new();
-    loop {
-        let hosts = merge(backup, &answers).0.0.into_values();
+    while asked.len() < MAX_ASKED {
+        // Nobody's word keeps a host from being asked, because its answer may contradict that word.
+        let hosts = answers
+            .values()
+            .chain([backup])
+            .flat_map(|source| source.hosts.0.values());
         let due = hosts.filter(|(node, vtep)| !vtep.behind_nat && !answers.contains_key(&node.key));
         let due = due
             .map(|(_, vtep)| vtep.address)
             .filter(|ip| asked.insert(*ip));
         let due: Vec<_> = due.take(AT_ONCE).collect();
         if due.is_empty() {
-            return Ok(answers);
+            break;
         }
         let found: Vec<_> = std::thread::scope(|scope| {
             let start = |ip| scope.spawn(move || ask(stage, ca, &backup.fabric, ip));
@@ -81,6 +91,7 @@ pub fn ask_all(stage: &Path, ca: &Ca, backup: &Knowledge, mut answers: Answers) 
             answers.extend([answer?]);
         }
     }
+    credible(backup, answers)
 }
 
 /// None if no host of this fabric answers there. An error if the host would refuse the restored manager.
@@ -101,7 +112,9 @@ fn ask(
     channel.trust();
     let key = PublicKey::in_certificate(certificate)?.digest();
     let knowledge: Knowledge = channel.ask(&Request::Knowledge).ok()?;
-    (knowledge.fabric.id == fabric.id).then_some(Ok((key, knowledge)))
+    // No later epoch could follow one from the far future.
+    let is_possible = knowledge.fabric.epoch() < now() + MAX_LEAD;
+    (knowledge.fabric.id == fabric.id && is_possible).then_some(Ok((key, knowledge)))
 }
 
 pub fn replaced_ca() -> Error {
@@ -109,21 +122,44 @@ pub fn replaced_ca() -> Error {
         .hint("use a later backup, or run this on a host that was a manager until now")
 }
 
-/// The hosts of the restored fabric, and those that were removed. A removal counts whoever tells of it, and a removed
-/// host vouches for nobody. Of two records of one host, the later counts.
-pub fn merge(backup: &Knowledge, answers: &Answers) -> (Hosts, Removed) {
-    let mut removed = backup.removed.clone();
-    for (key, answer) in answers {
-        if !backup.removed.0.contains_key(key) {
-            removed.0.extend(answer.removed.0.clone());
+/// Drops the answers of removed hosts, which may lie. Two hosts that report each other's removal cannot both be right,
+/// and only the administrator knows which one is.
+fn credible(backup: &Knowledge, mut answers: Answers) -> Result<Answers> {
+    answers.retain(|key, _| !backup.removed.0.contains_key(key));
+    let mut accused = BTreeSet::new();
+    for (accuser, answer) in &answers {
+        for (key, theirs) in &answers {
+            let Some(record) = answer.removed.0.get(key) else {
+                continue;
+            };
+            if let Some(other) = theirs.removed.0.get(accuser).filter(|_| key != accuser) {
+                return Err(Error::conflict(format!(
+                    "the hosts `{}` and `{}` each say that the other was removed",
+                    shown(&record.name),
+                    shown(&other.name)
+                ))
+                .hint(
+                    "block the one that you have removed in this host's firewall, and try again",
+                ));
+            }
+            accused.insert(*key);
         }
     }
+    answers.retain(|key, _| !accused.contains(key));
+    Ok(answers)
+}
+
+/// The hosts of the restored fabric, and those that were removed. Of two records of one host, the later counts.
+pub fn merge(backup: &Knowledge, answers: &Answers) -> (Hosts, Removed) {
+    let mut removed = backup.removed.clone();
+    for answer in answers.values() {
+        removed.0.extend(answer.removed.0.clone());
+    }
     // A host that was off since before the backup may still list a host that left long ago.
-    let counts = |key, moment| !removed.0.contains_key(key) && moment >= backup.moment;
     let sources = answers
-        .iter()
-        .filter(|(key, answer)| counts(key, answer.moment));
-    let mut sources: Vec<_> = sources.map(|(_, answer)| answer).chain([backup]).collect();
+        .values()
+        .filter(|answer| answer.moment >= backup.moment);
+    let mut sources: Vec<_> = sources.chain([backup]).collect();
     sources.sort_by_key(|source| std::cmp::Reverse(source.moment));
     let mut hosts = Hosts::default();
     for (name, (node, vtep)) in sources.into_iter().flat_map(|source| &source.hosts.0) {
@@ -171,7 +207,7 @@ impl Admin {
     }
 
     /// Takes back a host that joined after the backup of a restored store, and that no other host could tell of. Its
-    /// proof is a certificate that the CA issued after the backup.
+    /// proof is a certificate that the CA issued between the backup and the restore.
     pub(in crate::fabric) fn readmit(
         &self,
         (chain, ca): (&Chain, &str),
@@ -183,22 +219,20 @@ impl Admin {
         if PublicKey::in_certificate(certificate).is_none_or(|key| key.digest() != node.key) {
             return Err(removed::error());
         }
+        let restored: Option<Restored> = fabric::one(&self.kv, &keys::restored())?;
+        let is_issued_since = |time| pki::was_issued_since(certificate, &ca, time);
+        let is_between = |restored: Restored| {
+            is_issued_since(restored.backup_at.saturating_sub(MAX_SKEW))
+                && !is_issued_since(restored.at + MAX_SKEW)
+        };
+        if !restored.is_some_and(is_between) || self.kv.get(&keys::removal(node.key))?.is_some() {
+            return Err(removed::error());
+        }
         if let Some((name, _)) = hosts.with_key(node.key) {
             // An earlier attempt may have ended between the two steps.
             return self.grant(name, node.key);
         }
-        let restored: Option<Restored> = fabric::one(&self.kv, &keys::restored())?;
-        let is_later = |restored: Restored| {
-            pki::was_issued_since(
-                certificate,
-                &ca,
-                restored.backup_at.saturating_sub(MAX_SKEW),
-            )
-        };
-        if !restored.is_some_and(is_later)
-            || self.kv.get(&keys::removal(node.key))?.is_some()
-            || !has_room(&hosts, name, node)
-        {
+        if !has_room(&hosts, name, node) {
             return Err(removed::error());
         }
         self.add_host(name, &plain(node, vtep))
@@ -250,7 +284,11 @@ mod tests {
             let answer = |&(name, at, hosts, removed): &(&str, _, &str, &str)| {
                 (key(name), knowledge(at, hosts, removed))
             };
-            let (hosts, _) = merge(&backup, &answers.iter().map(answer).collect());
+            let answers = credible(&backup, answers.iter().map(answer).collect());
+            let (hosts, _) = match answers {
+                Ok(answers) => merge(&backup, &answers),
+                Err(error) => return error.to_string(),
+            };
             assert_eq!(hosts.managers().count(), 0);
             let shown = hosts
                 .0
@@ -271,7 +309,9 @@ mod tests {
             merged(&[("b", 10, "b:2 old:9", "")]),
             "a:1@1000 b:2@1000 c:3@1000"
         );
-        let lie = ("c", 9000, "c:3 friend:7", "");
+        let lie = ("c", 9000, "c:3 friend:7", "a");
+        let dispute = merged(&[("b", 2000, "b:2", "c"), ("c", 9000, "c:3", "b")]);
+        assert!(dispute.contains("each say"), "{dispute}");
         assert_eq!(
             merged(&[("b", 2000, "a:1 b:2", "c"), lie]),
             "a:1@2000 b:2@2000"

@@ -284,10 +284,17 @@ impl Controller {
         };
         let votes =
             own.etcd.is_none() && node.member.is_some() && fabric.managers.contains(&vtep.address);
+        // An earlier release takes note of a later epoch, but keeps its member.
+        let is_stale = fabric.epoch() < own.fabric.epoch()
+            && own.etcd.is_none()
+            && !own.fabric.managers.contains(&own.address)
+            && data::has_data(&self.state_dir);
         self.change(own, |own| {
             own.follow(fabric);
+            own.is_member_superseded |= is_stale;
             // A voter whose address has changed still votes until the list of managers is updated.
-            own.votes = votes || own.votes && node.manager && node.member.is_some();
+            let votes = votes || own.votes && node.manager && node.member.is_some();
+            own.votes = votes && !own.is_member_superseded;
         })?;
         if own.is_member_superseded {
             return Ok(BUSY);

@@ -35,9 +35,15 @@ fn places<'k>(
     placed.collect()
 }
 
-/// Adds the awaited hosts, and leaves out this host's addresses.
-fn completed(mut mesh: Mesh, awaited: Option<&Awaited>, own: &str) -> Mesh {
-    awaited.iter().for_each(|awaited| awaited.fill(&mut mesh));
+/// Adds the awaited hosts, and leaves out this host's addresses. A restored store may have hosts that were removed
+/// after its backup, and those stay out.
+fn completed(mut mesh: Mesh, awaited: Option<&Awaited>, (state_dir, own): (&Path, &str)) -> Mesh {
+    if let Some(awaited) = awaited {
+        awaited.fill(&mut mesh);
+        let removed = crate::ops::records::removed::read(state_dir).unwrap_or_default();
+        let hosts = &mut mesh.hosts.0;
+        hosts.retain(|name, (node, _)| name == own || !removed.0.contains_key(&node.key));
+    }
     for places in mesh.places.values_mut() {
         places.retain(|_, host| host != own);
     }
@@ -78,7 +84,7 @@ pub fn read(ctx: &Context, networks: &[&NetworkName]) -> Result<Known> {
     }
     // A store that was wiped or restored has lost this host too. That must cut nobody off.
     let is_current = mesh.hosts.0.contains_key(&ctx.host);
-    let mesh = completed(mesh, awaited.as_ref(), &ctx.host);
+    let mesh = completed(mesh, awaited.as_ref(), (&ctx.state_dir, &ctx.host));
     Ok(Known { mesh, is_current })
 }
 
@@ -113,7 +119,7 @@ pub fn of_contents(all: &Contents, (state_dir, own): (&Path, &str)) -> (Saved, O
         awaited.update(&mesh.hosts, is_back, now());
     }
     let saved = Saved {
-        mesh: completed(mesh, awaited.as_ref(), own),
+        mesh: completed(mesh, awaited.as_ref(), (state_dir, own)),
         moment: Some((restored.map_or(0, |it| it.at), all.revision())),
     };
     (saved, awaited)

@@ -199,6 +199,9 @@ fn a_damaged_foreign_or_outdated_file_changes_nothing() {
         .status(3)
         .stderr_has("another fabric");
     scene.does(1, "fabric rotate-ca");
+    scene
+        .does(2, "fabric status")
+        .stderr_has("no usable backup");
     scene.kill(1);
     for number in [2, 3] {
         scene
@@ -228,7 +231,7 @@ fn a_fabric_in_an_etcd_gets_its_manager_and_its_data_back() {
 
     // The etcd has everything but the CA's key.
     scene.kill(1);
-    scene.netpipe(2, &*restore).status(0);
+    scene.does(2, &restore);
     scene.does(2, "host del h1");
     scene.does(2, "fabric token");
 
@@ -244,4 +247,27 @@ fn a_fabric_in_an_etcd_gets_its_manager_and_its_data_back() {
         .stdout_has("printer")
         .stdout_has("h2/netns:acme-6");
     etcd.kill().and_then(|()| etcd.wait()).unwrap();
+}
+
+#[test]
+fn a_removal_that_the_restore_could_not_learn_of_still_holds() {
+    let scene = Scene::joined(4, 3, "");
+    scene.settles(1, "h1 h2 h3");
+    scene.tenant(1, "acme", "");
+    let all = [scene.guest(2, "acme", 5), scene.guest(3, "acme", 6)];
+    matrix(&all);
+    let file = back_up(&scene, 1);
+    scene.kill(3);
+    scene.does(1, "host del h3");
+    scene.settles(2, "h1");
+    knows(&scene, 2, ("removed.json", "h3"));
+    scene.kill(2);
+    destroy_store(&scene, &[1]);
+    scene.netpipe(4, format!("fabric restore {file}")).status(0);
+    scene.start_agent(4);
+    scene.start_agent(2);
+    scene.guest(4, "acme", 7).reaches(&all[0]);
+    assert_eq!(all[1].asks(all[0].ips[0]), None);
+    let status = scene.netpipe(2, "fabric status").status(1);
+    status.stdout_has("h3: it was removed after the backup");
 }
