@@ -111,6 +111,9 @@ impl Admin {
         if node.is_none_or(|node| node.key != key) {
             check_token(token.as_ref(), hello.expires, now)?;
         }
+        if self.kv.get(&keys::removal(key))?.is_some() {
+            return Err(crate::ops::records::removed::error());
+        }
         check_clock(hello.clock, now)?;
         let hosts = self.hosts()?;
         known(&hosts, &hello.name, key).map(|_| hosts)

@@ -135,6 +135,9 @@ fn switch_to_local(host: &Host<'_>, save: impl FnOnce() -> Result<()>) -> Result
 /// Leaves with the managers' consent. Returns false if they have already removed this host.
 fn deregister(host: &Host<'_>, own: &Membership, ctx: &Context) -> Result<bool> {
     let state_dir = host.state_dir();
+    if ctx.records.is_removed() {
+        return Ok(false);
+    }
     process::start(state_dir)?;
     let known = await_store(ctx).and_then(|ctx| Ok((Hosts::read(ctx.records.kv()?)?, ctx)));
     let (hosts, ctx) = match known {

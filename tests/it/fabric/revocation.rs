@@ -375,6 +375,13 @@ fn the_ca_waits_for_hosts_of_an_older_release_and_a_former_manager_counts() {
         (!all.contains(&before)).then_some(()).ok_or("the first")
     });
     scene.settles(2, "h1 h2 h4");
+
+    // A voter that has missed a replacement gets the key although the store has no majority without it.
+    scene.stop_agent(4, Signal::SIGTERM);
+    scene.netpipe(1, "fabric rotate-ca").status(0);
+    scene.kill(2);
+    scene.start_agent(4);
+    scene.tenant(4, "acme", "");
 }
 
 /// Starts an etcd with a password on h4, and a fabric of the other three hosts in it.
