@@ -91,9 +91,11 @@ fn addresses() -> Result<Vec<IpNetwork>> {
     let mut netlink = netlink()?;
     let mut engines = links::list(&mut netlink)?;
     engines.retain(|link| {
-        ["docker", "br-", "podman", "cni"]
-            .iter()
-            .any(|prefix| link.name.starts_with(prefix))
+        // Docker names the bridge of a network after its id; `br-lan` is the administrator's.
+        let is_id = |id: &str| id.len() == 12 && id.bytes().all(|it| it.is_ascii_hexdigit());
+        let mut stems = ["docker", "podman", "cni"].iter();
+        stems.any(|stem| link.name.starts_with(stem))
+            || link.name.strip_prefix("br-").is_some_and(is_id)
     });
     let all = links::addresses(&mut netlink)?.into_iter();
     let all = all.filter(|address| {

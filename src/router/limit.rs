@@ -32,7 +32,7 @@ impl Networks {
         let mut rules = vec![rule!("too many connections" => too_many, Term::Drop)];
         // The count leaves out closed TCP connections, which stay in the table for two minutes.
         if let Some(size) = self.table_size {
-            let burst = most.max(size / 4);
+            let burst = most.max(size / 8);
             let (tcp, per_minute) = (Term::Protocol(Transport::Tcp as u8), burst.div_ceil(2));
             let too_fast = Term::TooFast { per_minute, burst };
             rules.push(rule!("too many new connections" => tcp, too_fast, Term::Drop));

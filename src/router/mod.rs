@@ -24,9 +24,9 @@ pub use nat::Nat;
 pub use neighbours::NEIGHBOURS_TABLE;
 pub use overlay::{Mesh, Overlay, Tunnel, place};
 pub use ports::{Forward, Forwards, PortMap, has_elements, transport};
-pub use rules::{NAT_TABLE, Opened, ROUTER_TABLE, TRANSPORT_TABLE, is_of_engine, table_owner};
+pub use rules::{NAT_TABLE, Opened, ROUTER_TABLE, TRANSPORT_TABLE, table_owner};
 pub use tenant::{Leg, Pair, Router, port_items};
-pub use transport::{Surroundings, is_for_containers};
+pub use transport::Surroundings;
 pub use wireguard::{WireguardPeer, relay, relays};
 
 use std::collections::{BTreeMap, BTreeSet};

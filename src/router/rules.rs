@@ -40,11 +40,6 @@ const NEIGHBOURS: [u8; 2] = [135, 136];
 /// The bridges of engines. Older releases of these protect their containers by FORWARD's policy alone.
 const ENGINES: [&str; 2] = ["docker*", "podman*"];
 
-pub fn is_of_engine(link: &IfName) -> bool {
-    let mut stems = ENGINES.iter().map(|all| all.trim_end_matches('*'));
-    stems.any(|stem| link.as_str().starts_with(stem))
-}
-
 pub(super) fn link(end: End, name: &str) -> Term {
     Term::Link(end, name.to_owned())
 }
@@ -100,6 +95,14 @@ pub(super) fn table(name: &'static str, store: StoreId, chains: Vec<LastingChain
         sets: Vec::new(),
         elements: BTreeSet::new(),
     }
+}
+
+fn ipv6() -> Term {
+    Term::IsFamily(Family::V6)
+}
+
+fn bridge(end: End) -> Term {
+    Term::LinkKind(end, "bridge")
 }
 
 fn loopback() -> IpNetwork {
@@ -191,8 +194,15 @@ impl Nat {
         let input = closed(UPLINKS, "the host's own services");
         let guard = tunnels::chain();
         let guarded = |name| rule!("tunnels" => link(Source, name), Term::Jump(guard.name));
-        let leaving = self.links().into_iter().map(guarded).collect();
-        let chains = vec![
+        let mut leaving = Vec::from_iter(self.links().into_iter().map(guarded));
+        let between = opened
+            .all_ipv6_but
+            .as_ref()
+            .map(|routes| self.between_bridges(routes));
+        leaving.extend(between.iter().map(|chain| {
+            rule!("routed" => ipv6(), bridge(Source), bridge(Destination), Term::Jump(chain.name))
+        }));
+        let mut chains = vec![
             chain("source", At::Prerouting, RAW, self.raw()),
             chain("publish", At::Prerouting, DSTNAT, publish),
             chain("publish_own", At::Output, DSTNAT, publish_own),
@@ -202,6 +212,7 @@ impl Nat {
             chain("leaving", At::Postrouting, LEAVING, leaving),
             guard,
         ];
+        chains.extend(between);
         LastingTable {
             sets: [PortMap::sets(), tunnels::sets()].concat(),
             ..table(NAT_TABLE, store, chains)
@@ -268,17 +279,37 @@ impl Nat {
             rules.push(rule!("the host is no router" => Term::IsFamily(*family), from, away, Drop));
         }
         if let Some(routes) = &opened.all_ipv6_but {
-            let ipv6 = || Term::IsFamily(Family::V6);
-            let routes = routes.iter().map(IfName::as_str);
-            for name in self.links().into_iter().chain(ENGINES).chain(routes) {
-                rules.push(rule!("containers" => ipv6(), link(Source, name), Accept));
-            }
-            // br_netfilter shows them here. The bridges with an address have their rules above.
-            let [from, to] = [Source, Destination].map(|end| Term::LinkKind(end, "bridge"));
-            rules.push(rule!("bridged frames" => ipv6(), from, to, Accept));
+            rules.extend(self.ipv6_of_containers(routes));
+            rules.push(
+                rule!("perhaps bridged" => ipv6(), bridge(Source), bridge(Destination), Accept),
+            );
             rules.push(rule!("the host is no router" => ipv6(), Drop));
         }
         rules
+    }
+
+    fn ipv6_of_containers(&self, routes: &BTreeSet<IfName>) -> Vec<LastingRule> {
+        let routes = routes.iter().map(IfName::as_str);
+        let all = self.links().into_iter().chain(ENGINES).chain(routes);
+        all.map(|name| rule!("containers" => ipv6(), link(Source, name), Accept))
+            .collect()
+    }
+
+    /// The rules for IPv6 from one bridge to another, which `forward` cannot tell from bridged frames.
+    fn between_bridges(&self, routes: &BTreeSet<IfName>) -> LastingChain {
+        let mut rules = vec![
+            rule!("answers" => Term::Established, Accept),
+            rule!("published ports" => Translated, Accept),
+        ];
+        rules.extend(self.ipv6_of_containers(routes));
+        // The kernel's own packets for a link seem to have come by that link.
+        let [_, local] = link_local();
+        let multicast = prefixed(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0).into(), 8);
+        let own = [Within(Source, local), Within(Destination, multicast)];
+        let own = own.into_iter().chain(NEIGHBOURS.map(Term::Icmp6));
+        rules.extend(own.map(|term| rule!("neighbour discovery" => term, Accept)));
+        rules.push(rule!("the host is no router" => Drop));
+        branch("between_bridges", rules)
     }
 
     fn translate(&self) -> Vec<LastingRule> {

@@ -8,7 +8,7 @@ use ipnetwork::IpNetwork;
 
 use super::{Item, Mesh, Networks, Tunnel, gateways, names, neighbours, rules};
 use crate::spec::{IfName, Mac, NetworkName, NetworkSpec, StoreId, TenantName, VlanId};
-use crate::sys::firewall::LastingTable;
+use crate::sys::firewall::{LastingTable, Term};
 use crate::sys::static_route::StaticRoute;
 
 /// A veth pair between a router and the host.
@@ -61,6 +61,18 @@ pub struct Router {
     pub table: LastingTable,
     /// Its other tables, which have no elements.
     pub guards: Vec<LastingTable>,
+}
+
+impl Router {
+    /// Leaves out the rules that drop VXLAN which the host's table has not marked as checked.
+    pub fn trust_tunnels(&mut self) {
+        let is_check = |term: &Term| matches!(term, Term::NotPriority(_));
+        for table in self.guards.iter_mut().chain([&mut self.table]) {
+            for chain in &mut table.chains {
+                chain.rules.retain(|rule| !rule.terms.iter().any(is_check));
+            }
+        }
+    }
 }
 
 impl Networks {

@@ -45,34 +45,39 @@ pub struct Surroundings {
     pub lans: BTreeSet<IfName>,
 }
 
-/// The links by which containers send to their host: the starts of their names, and their kinds.
-const CONTAINERS: ([&str; 2], [&str; 2]) = ([UPLINKS, "veth*"], ["bridge", "openvswitch"]);
+const SENDS_AS_HOST: &str = "no container sends as a host";
 
-/// Whether the rules take a link for one of containers, unless it is among [`Surroundings::lans`].
-pub fn is_for_containers(name: &str, kind: Option<&str>) -> bool {
-    let (names, kinds) = CONTAINERS;
-    let mut starts = names.iter().map(|all| all.trim_end_matches('*'));
-    starts.any(|start| name.starts_with(start)) || kind.is_some_and(|kind| kinds.contains(&kind))
+fn lan() -> LastingRule {
+    rule!("a LAN of the fabric" => Term::In(LANS.into(), vec![Field::Link(Source)]), Accept)
 }
 
-/// A chain that drops the packets from containers' links for which these terms hold.
-fn from_containers(name: &'static str, terms: &[Term]) -> LastingChain {
-    let is_lan = Term::In(LANS.into(), vec![Field::Link(Source)]);
-    let mut rules = vec![rule!("a LAN of the fabric" => is_lan, Accept)];
-    let names = CONTAINERS.0.map(|name| link(Source, name));
-    let kinds = CONTAINERS.1.map(|kind| Term::LinkKind(Source, kind));
-    rules.extend(names.into_iter().chain(kinds).map(|link| LastingRule {
-        why: "no container sends as a host",
-        terms: [&[link], terms, &[Drop]].concat(),
-    }));
-    branch(name, rules)
+/// Drops packets that come by another link than leads to their sender. In a LAN, any of the host's cards may get them.
+fn forged() -> LastingChain {
+    let why = "nobody sends as a host";
+    let rules = vec![
+        lan(),
+        rule!(why => Term::ToLocal, Term::WrongWay, Drop),
+        // With br_netfilter, these may be frames that only pass. `routed` drops those that are routed.
+        rule!("bridged frames" => Term::LinkKind(Source, "bridge"), Accept),
+        rule!(why => Term::WrongWay, Drop),
+    ];
+    branch("forged", rules)
+}
+
+/// Drops packets that the host has routed from containers' links.
+fn routed() -> LastingChain {
+    let names = [UPLINKS, "veth*"].map(|name| link(Source, name));
+    let kinds = ["bridge", "openvswitch"].map(|kind| Term::LinkKind(Source, kind));
+    let links = names.into_iter().chain(kinds);
+    let drops = links.map(|link| rule!(SENDS_AS_HOST => link, Drop));
+    branch("routed", [lan()].into_iter().chain(drops).collect())
 }
 
 fn addresses(stem: &str, family: Family) -> Set {
     Set::new(Set::name_for(stem, family), &[Type::Address(family)], &[])
 }
 
-/// Matches a packet for any address of another host.
+/// Matches a packet for any address of a host.
 fn to_host(family: Family) -> Term {
     let set = addresses("addresses", family);
     Term::In(set.name, vec![Field::Address(family, Destination)])
@@ -117,19 +122,18 @@ impl Overlay {
     /// A router's rule for the time in which the host's table is gone, and another table's NAT is not.
     pub(super) fn sent_by_tenant(&self) -> Option<LastingRule> {
         let terms = [link(Destination, UPLINK), Drop];
-        self.rule("no container sends as a host", &terms)
+        self.rule(SENDS_AS_HOST, &terms)
     }
 
     /// The host's table.
     pub fn table(&self, hosts: &Hosts, around: &Surroundings, store: StoreId) -> LastingTable {
         let family = Family::of(self.local);
         let senders = addresses("hosts", family);
-        let forged = from_containers("forged", &[Term::ToLocal, Term::WrongWay]);
-        let routed = from_containers("routed", &[]);
+        let (forged, routed) = (forged(), routed());
         let services = self.services(around);
         // NAT skips what is not tracked, so these packets never get the host's address.
         let untracked = self.rule("each direction has other ports", &[Term::NoTrack]);
-        let arriving = self.rule("containers", &[Jump(forged.name)]);
+        let arriving = self.rule("the way back", &[Jump(forged.name)]);
         let source = untracked.iter().cloned().chain(arriving).collect();
         let mut leaving = Vec::from_iter(self.rule("containers", &[Jump(routed.name)]));
         let (mut forward, tenant) = (Vec::new(), || link(Source, UPLINKS));
@@ -148,9 +152,11 @@ impl Overlay {
         let mut sets = Vec::from(Family::ALL.map(|family| addresses("addresses", family)));
         let input = self.input(&senders, around, &mut sets);
         let mut elements = BTreeSet::new();
-        for (_, vtep) in self.peers(hosts) {
+        // This host counts too: a NAT in front of it may send packets for its public address back.
+        for (node, vtep) in hosts.0.values() {
             let element = |set: &str, ip: IpAddr| Element::new(set, &[Value::Address(ip)], &[]);
-            let sends = untracked.is_some() && Family::of(vtep.address) == family;
+            let is_peer = node.number != self.number && Family::of(vtep.address) == family;
+            let sends = is_peer && untracked.is_some();
             elements.extend(sends.then(|| element(&senders.name, vtep.address)));
             for ip in vtep.addresses.iter().chain([&vtep.address]) {
                 elements.insert(element(&Set::name_for("addresses", Family::of(*ip)), *ip));

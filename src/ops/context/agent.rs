@@ -103,9 +103,21 @@ impl Event {
 /// The class and the name of the agent's lock.
 const LOCK: &str = "agent";
 
-/// Takes the lock that the agent has while it runs; none if another one has it.
-pub fn claim(state_dir: &Path) -> Result<Option<OwnLock>> {
-    lock::try_take_own(state_dir, LOCK, LOCK)
+/// The name of a second lock, which an agent of version 0.2.0 or earlier does not take.
+const RECENT: &str = "recent";
+
+/// Takes the locks that the agent has while it runs; none if another one has them.
+pub fn claim(state_dir: &Path) -> Result<Option<(OwnLock, OwnLock)>> {
+    let Some(first) = lock::try_take_own(state_dir, LOCK, LOCK)? else {
+        return Ok(None);
+    };
+    Ok(Some(first).zip(lock::try_take_own(state_dir, LOCK, RECENT)?))
+}
+
+/// Whether an agent of version 0.2.0 or earlier runs, as it does in the middle of an upgrade.
+pub fn is_outdated(state_dir: &Path) -> bool {
+    let is_held = |name| lock::holder(state_dir, LOCK, name).is_some();
+    !is_held(RECENT) && is_held(LOCK)
 }
 
 /// The process id of the running agent. The agent is not asked, so this never waits.

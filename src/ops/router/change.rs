@@ -66,6 +66,13 @@ impl Change {
         })
     }
 
+    pub(super) fn writes_table(&self) -> bool {
+        self.steps.iter().flatten().any(|step| match step {
+            Step::Router(_, step) => matches!(**step, RouterStep::WriteTable { .. }),
+            _ => false,
+        })
+    }
+
     pub(super) fn silent(self) -> Self {
         Self { line: None, ..self }
     }

@@ -14,7 +14,7 @@ use crate::ops::context::links;
 use crate::ops::host::direct_route::{self, forwarding::Forwarding};
 use crate::ops::host::lent::Lent;
 use crate::plan::{Side, Step};
-use crate::router::{Nat, Networks, Opened, is_of_engine, names};
+use crate::router::{Nat, Networks, Opened, names};
 use crate::spec::{IfName, Sysctl};
 use crate::sys::firewall::Family;
 use crate::sys::forwarding::{DEFAULT, global_key, link_key};
@@ -159,15 +159,7 @@ pub(super) fn opened(ctx: &Context, nat: &Nat, lent: &Lent) -> Result<Opened> {
                 .parse()
                 .ok()
         };
-        let routes: BTreeSet<IfName> = of_routes.keys().filter_map(link).collect();
-        let mut exits = exits(&mut ctx.host_netlink()?, true, Some(lent))?;
-        exits.retain(|link| {
-            !nat.has_gateway_on(link) && !routes.contains(link) && !is_of_engine(link)
-        });
-        opened
-            .links
-            .extend(exits.into_iter().map(|link| (link, Family::V6)));
-        opened.all_ipv6_but = Some(routes);
+        opened.all_ipv6_but = Some(of_routes.keys().filter_map(link).collect());
     }
     Ok(opened)
 }

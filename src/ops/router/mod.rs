@@ -263,13 +263,19 @@ fn elements(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
     let mut changes = Vec::new();
     for tenant in tenants.into_iter().flatten() {
         // A missing router gets its elements when it is created.
-        if let Some(router) = served.router(tenant, ctx.store_id()?)
+        if let Some(mut router) = served.router(tenant, ctx.store_id()?)
             && let Some(netns) = lookup::open_router(ctx, tenant)?
         {
+            tenant::suit_agent(ctx, &mut router);
             changes.extend(tenant::table(tenant, router, Some(&netns), &forwards)?);
         }
     }
-    let changed = Plan::from(changes).run(ctx, None)?;
+    // A router's new rules may depend on those of the host.
+    let changed = if changes.iter().any(Change::writes_table) {
+        run_router(ctx, changes, None)?
+    } else {
+        Plan::from(changes).run(ctx, None)?
+    };
     Ok(changed | nat::plan_ports(ctx, &served, &forwards.host)?.run(ctx, None)?)
 }
 

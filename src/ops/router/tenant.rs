@@ -7,7 +7,7 @@ use super::inside::{self, Comparison, is_given};
 use super::{Named, leg, lookup, mesh, pair, tables};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
-use crate::ops::context::links;
+use crate::ops::context::{agent, links};
 use crate::plan::{RouterStep, Step, Within};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::router::{self, Contents, OpenRouter};
@@ -203,11 +203,19 @@ fn furnish(
     let forwards = served.forwards(&published(ctx, served.tenants.get(tenant), &router)?);
     let netns = open.map(|open| &open.netns);
     let within = Within::Router(router.netns.clone());
+    suit_agent(ctx, &mut router);
     for guard in std::mem::take(&mut router.guards) {
         changes.extend(tables::guard(&within, netns, guard)?);
     }
     changes.extend(table(tenant, router, netns, &forwards)?);
     Ok(changes)
+}
+
+/// An outdated agent restores a host's table that marks nothing, so its routers must ask for no mark.
+pub(super) fn suit_agent(ctx: &Context, router: &mut Router) {
+    if !router.tunnels.is_empty() && agent::is_outdated(&ctx.state_dir) {
+        router.trust_tunnels();
+    }
 }
 
 fn uplink(host: &mut NetlinkSocket, router: &Router, end: pair::End) -> Result<Vec<Change>> {

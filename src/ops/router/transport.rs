@@ -11,7 +11,7 @@ use crate::ops::context::links;
 use crate::ops::records::membership::Membership;
 use crate::plan::Within;
 use crate::registry::fabric::Hosts;
-use crate::router::{Surroundings, TRANSPORT_TABLE, is_for_containers, table_owner};
+use crate::router::{Surroundings, TRANSPORT_TABLE, table_owner};
 use crate::spec::IfName;
 use crate::sys::link;
 use netpipe_store::Access;
@@ -66,7 +66,6 @@ fn lans(ctx: &Context, own: &Membership, hosts: &Hosts) -> Result<BTreeSet<IfNam
     for address in held {
         let found = link::get_by_index(&mut netlink, address.link)
             .or_failed(|| "cannot look up the host's links".into())?;
-        let found = found.filter(|link| is_for_containers(&link.name, link.kind.as_deref()));
         all.extend(found.and_then(|link| link.name.parse().ok()));
     }
     Ok(all)

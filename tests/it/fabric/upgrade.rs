@@ -126,3 +126,25 @@ fn no_packet_is_lost_with_the_managers_first() {
 fn no_packet_is_lost_with_the_managers_last() {
     upgrades(false);
 }
+
+/// The program is replaced, and its commands run before the agent is started again.
+#[test]
+fn new_commands_beside_the_old_agent_cut_nobody_off() {
+    let old = std::env::var("NETPIPE_TEST_OLD_PROGRAM");
+    let scene = Scene::new(2);
+    scene.install(1, old.as_deref().unwrap_or(checkout::program()));
+    let token = scene.init("");
+    scene.start_agent(1);
+    scene.join(2, &token);
+    scene.tenant(1, "acme", "--layer2");
+    let (near, far) = (scene.guest(1, "acme", 5), scene.guest(2, "acme", 6));
+    scene.install(1, checkout::program());
+    let late = scene.guest(1, "acme", 7);
+    // The agent restores the tables that it knows.
+    if let Ok(old) = &old {
+        scene.install(1, old);
+    }
+    scene.does(1, "check --repair");
+    far.reaches(&near);
+    far.reaches(&late);
+}

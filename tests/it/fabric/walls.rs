@@ -26,7 +26,7 @@ fn only_published_ports(scene: &Scene) -> [Guest; 2] {
     let mut servers = Servers::default();
     let (host, tenant) = (scene.host(1), guest.container.place());
     servers.add("h1", host.place(), (Ipv6Addr::UNSPECIFIED, 81).into());
-    host.sh("ip address add 192.0.1.3/24 dev up0");
+    host.sh("ip link add br-lan up type bridge && ip address add 192.0.1.3/32 dev br-lan");
     until_within(FAILOVER, "the second address is not known", || {
         scene
             .host(2)
@@ -127,7 +127,26 @@ fn tenants_and_strangers_reach_no_service_and_no_tunnel() {
                 .unwrap();
         }
     };
-    scene.host(1).sh("nft flush ruleset");
+    // A stranger at another card of h1 has the address of h2.
+    let (host, outside) = (scene.host(1), scene.host(1).container("outside"));
+    host.sh(
+        "set -e; ip link add wan0 up type veth peer name eth0 netns outside
+        ip address add 198.51.100.2/24 dev wan0; echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter",
+    );
+    outside.sh(
+        "set -e; ip link set eth0 up; ip address add 198.51.100.9/24 dev eth0
+        ip address add 192.0.2.2/32 dev eth0; ping -n -c 1 -w 20 198.51.100.2",
+    );
+    let socket = outside
+        .place()
+        .run(|| UdpSocket::bind("192.0.2.2:0"))
+        .unwrap();
+    for (segment, mac, _) in victims {
+        let packet = forged(segment, mac, "stranger");
+        socket.send_to(&packet, "198.51.100.2:4789").unwrap();
+    }
+    outside.sh("ping -n -c 1 -w 20 198.51.100.2");
+    host.sh("nft flush ruleset");
     send(3, "stranger");
     // The ping follows the datagrams on their way.
     scene.host(3).sh("ping -n -c 1 -w 20 192.0.1.2");

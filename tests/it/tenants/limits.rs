@@ -105,7 +105,7 @@ fn closed_connections_are_limited_by_their_rate() {
     site.network("shop", "10.1.0.0", "--tenant busy");
     site.attach("a1", "shop", "10.1.0.5", "");
     site.holds("a1 4 203.0.113.1:80 far");
-    let (closed, burst) = ("203.0.113.1:9".parse().unwrap(), tracked(&site, "max") / 4);
+    let (closed, burst) = ("203.0.113.1:9".parse().unwrap(), tracked(&site, "max") / 8);
     let is_answered = |_: &u32| {
         let outcome = TcpStream::connect_timeout(&closed, TRY / 2);
         outcome.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)

@@ -130,6 +130,11 @@ fn ipv6_for_a_tenant_makes_no_router_of_an_older_kernel() {
     site.host.sh("set -e; ip link add eth2 up type veth peer name eth0 netns late; ip -n late link set eth0 up
         ip address add fe80::2/64 dev eth2 nodad; ip route add fd00:9::9 dev eth2
         ip -n late address add fd00:9::9/64 dev eth0 nodad; ip -n late route add default via fe80::2 dev eth0");
+    // Later that link and the second LAN become bridges.
+    let bridged = "set -e; for one in 'eth2 fe80::2' 'eth1 fd00:192:168:8::2'; do set -- $one
+        ip link add br-$1 up type bridge; ip -6 address flush dev $1; ip link set $1 master br-$1
+        ip address add $2/64 dev br-$1 nodad; done
+        ip route replace fd00:9::9 dev br-eth2; ip -n late neighbour flush all; ip -n side neighbour flush all";
     site.holds(
         "a1 203.0.113.1:80 far
          far 192.168.7.2:8080/tcp a1
@@ -139,6 +144,12 @@ fn ipv6_for_a_tenant_makes_no_router_of_an_older_kernel() {
          late fd00:192:168:8::9:80 -",
     );
     site.host.netpipe("check").status(0);
+    site.host.sh(bridged);
+    site.holds(
+        "host fd00:9::9:80 late
+         host fd00:192:168:8::9:80 side
+         late fd00:192:168:8::9:80 -",
+    );
     // The administrator makes the host a router after all.
     site.host
         .sh("echo 1 >/proc/sys/net/ipv6/conf/all/forwarding");
