@@ -106,6 +106,17 @@ impl Access {
     }
 
     fn way(&self) -> Result<Transport> {
+        let access = self.clone();
+        Ok(Transport::new(
+            self.dialable()?,
+            Box::new(move || access.dialable()),
+            self.dial_timeout,
+            self.request_timeout,
+        ))
+    }
+
+    /// Each member's URL, with what is needed to connect to it.
+    fn dialable(&self) -> Result<Vec<(String, Endpoint)>> {
         if self.endpoints.is_empty() {
             return Err(Error::usage("no member of the store is given"));
         }
@@ -121,12 +132,7 @@ impl Access {
             let endpoint = self.endpoint(&text, tls)?;
             Ok((text, endpoint))
         });
-        let endpoints = endpoints.collect::<Result<Vec<_>>>()?;
-        Ok(Transport::new(
-            endpoints,
-            self.dial_timeout,
-            self.request_timeout,
-        ))
+        endpoints.collect()
     }
 
     fn endpoint(&self, url: &str, tls: Option<Secured>) -> Result<Endpoint> {

@@ -50,8 +50,12 @@ pub struct Transport {
     shared: Arc<Shared>,
 }
 
+/// Makes the members' endpoints with the files of TLS as they are now.
+pub(super) type Reload = Box<dyn Fn() -> Result<Vec<(String, Endpoint)>> + Send + Sync>;
+
 struct Shared {
     members: Vec<(String, Endpoint)>,
+    reload: Reload,
     dial_timeout: Duration,
     request_timeout: Duration,
     line: Mutex<Line>,
@@ -64,6 +68,7 @@ struct Line {
     /// Counts connections, so that a late failure of an old one does not end a new one.
     number: u64,
     channel: Option<Channel>,
+    has_dialled: bool,
 }
 
 /// Why nothing was sent: no member takes a connection.
@@ -93,6 +98,7 @@ pub fn was_not_sent(status: &Status) -> bool {
 impl Transport {
     pub(super) fn new(
         members: Vec<(String, Endpoint)>,
+        reload: Reload,
         dial_timeout: Duration,
         request_timeout: Duration,
     ) -> Self {
@@ -100,10 +106,12 @@ impl Transport {
             member: 0,
             number: 0,
             channel: None,
+            has_dialled: false,
         };
         Self {
             shared: Arc::new(Shared {
                 members,
+                reload,
                 dial_timeout,
                 request_timeout,
                 line: Mutex::new(line),
@@ -167,9 +175,13 @@ impl Shared {
         if let Some(channel) = &line.channel {
             return Ok((channel.clone(), line.number));
         }
+        // The last connection may have ended because the certificates were replaced.
+        let is_again = std::mem::replace(&mut line.has_dialled, true);
+        let reloaded = is_again.then(|| (self.reload)().ok()).flatten();
+        let members = reloaded.as_ref().unwrap_or(&self.members);
         let mut failures = Vec::new();
         for _ in 0..self.members.len() {
-            let (url, endpoint) = &self.members[line.member];
+            let (url, endpoint) = &members[line.member];
             let why = match timeout(self.dial_timeout, self.connect(url, endpoint)).await {
                 Ok(Ok(channel)) => {
                     line.number += 1;
