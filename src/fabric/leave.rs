@@ -135,7 +135,8 @@ fn switch_to_local(host: &Host<'_>, save: impl FnOnce() -> Result<()>) -> Result
 /// Leaves with the managers' consent. Returns false if they have already removed this host.
 fn deregister(host: &Host<'_>, own: &Membership, ctx: &Context) -> Result<bool> {
     let state_dir = host.state_dir();
-    if ctx.records.is_removed() {
+    // The member of a removed voter may still answer with what it knew.
+    if ctx.records.is_removed() || own.votes && super::told_removal(state_dir, own).is_some() {
         return Ok(false);
     }
     process::start(state_dir)?;
@@ -193,6 +194,9 @@ pub(super) fn finish(host: &Host<'_>) -> Result<bool> {
     let Some(text) = File::Leaving.find(host.state_dir())? else {
         return Ok(false);
     };
+    if !File::Key.path(host.state_dir()).exists() {
+        return Ok(true);
+    }
     let leaving = decode(b"leaving.json", text.as_bytes());
     let removed = leaving.and_then(|leaving| remove(host, &leaving));
     let explain = |error: Error| {
@@ -203,7 +207,7 @@ pub(super) fn finish(host: &Host<'_>) -> Result<bool> {
     removed.map(|()| true).map_err(explain)
 }
 
-/// Removes this host from the fabric's store. It may be repeated.
+/// Removes this host from the fabric's store, and then its key.
 fn remove(host: &Host<'_>, Leaving { own, is_last, .. }: &Leaving) -> Result<()> {
     let (state_dir, keeps_records) = (host.state_dir(), host.alone.records.is_shared());
     if !is_last {
@@ -223,7 +227,8 @@ fn remove(host: &Host<'_>, Leaving { own, is_last, .. }: &Leaving) -> Result<()>
             all.into_iter().chain([Op::delete(keys::numbers())]),
         ))?;
     }
-    File::Leaving.remove(state_dir)
+    // The fabric never admits this key again, so no later join may find it.
+    File::Key.remove(state_dir)
 }
 
 fn set_leaving(ctx: &Context, is: bool) -> Result<()> {

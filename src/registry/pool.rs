@@ -38,6 +38,8 @@ pub struct Pool<'a> {
     pub used: &'a [IpAddr],
     /// The owner whose current addresses may be reused.
     pub own: Option<&'a Owner>,
+    /// Whether the highest free address is chosen, because the store may lack some of the lowest.
+    pub from_top: bool,
 }
 
 /// Taken addresses, as far as they were read.
@@ -57,6 +59,7 @@ impl<'a> Pool<'a> {
             network,
             used,
             own: None,
+            from_top: false,
         }
     }
 
@@ -110,6 +113,7 @@ impl<'a> Pool<'a> {
             self.read(registry, space, &prefix, &mut known)?;
         }
         if !known.large.is_empty()
+            && !self.from_top
             && let Some(free) = self.probe(registry, subnet, &known, lost)?
         {
             return Ok(Some(free));
@@ -122,7 +126,11 @@ impl<'a> Pool<'a> {
             known.taken.extend(self.of_others(&all.kvs));
         }
         let among = 1 << lost.min(MOST_LOST);
-        let free: Vec<_> = self.candidates(subnet, &known).take(among).collect();
+        let all = self.candidates(subnet, &known);
+        let free: Vec<_> = match self.from_top {
+            true => Vec::from_iter(all).into_iter().rev().take(among).collect(),
+            false => all.take(among).collect(),
+        };
         Ok(dice().checked_rem(free.len()).map(|one| free[one]))
     }
 
@@ -276,6 +284,7 @@ mod tests {
             network: &network,
             used: &[],
             own: None,
+            from_top: false,
         };
         Ok(pool.choose(&Registry::new(&kv, "h"), 0)?[0].ip())
     }

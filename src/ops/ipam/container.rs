@@ -138,6 +138,7 @@ impl<'a> Request<'a> {
         for _ in 0..TRIES {
             let pool = Pool {
                 beside: &beside,
+                from_top: ctx.records.awaits_hosts()?,
                 ..Pool::new(self.name, self.spec, &used)
             };
             let chosen = pool.choose(&ctx.registry()?, lost)?;

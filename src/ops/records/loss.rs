@@ -19,10 +19,11 @@ use super::{Records, give_back};
 use crate::error::{Context as _, Result};
 use crate::exec::pretend;
 use crate::registry::entry::{Claimant, Entry};
-use crate::registry::keys;
+use crate::registry::fabric::Hosts;
 use crate::registry::lease::now;
 use crate::registry::own::Pairs;
 use crate::registry::restore::{self, Backup, Known};
+use crate::registry::{host, keys};
 use crate::spec::StoreId;
 use crate::sys::boot;
 use netpipe_store::state::MAX_TXN_OPS;
@@ -399,6 +400,17 @@ impl Records {
     /// The time of the last restore that this host has given its records back to; 0 if there was none.
     pub fn given_back(&self) -> u64 {
         self.journal_head().map_or(0, |head| head.header.restored)
+    }
+
+    /// Whether the store of a fabric was restored lately, and may still lack the addresses of another host.
+    pub fn awaits_hosts(&self) -> Result<bool> {
+        if self.config.fabric.is_none() || now() > self.given_back().saturating_add(RECOVERY_PERIOD)
+        {
+            return Ok(false);
+        }
+        let (hosts, agents) = (Hosts::read(self.kv()?)?, host::agents(self.kv()?)?);
+        let mut others = hosts.0.keys().filter(|name| **name != self.config.host);
+        Ok(others.any(|name| !agents.contains_key(name)))
     }
 
     /// The id that the marks of this boot's links have, for a state directory that has lost it.

@@ -54,6 +54,15 @@ fn put(scene: &Scene, key: &str, value: &str) {
     scene.netpipe(STORE, words).status(0);
 }
 
+#[track_caller]
+fn no_route_has_changed(log: &str) {
+    // Until h2 has given back, the store has its removed container.
+    let of_removed = ["10.1.0.6 via 169.254.128.2 ", "1::6 via fe80::1:2 "];
+    let mut changes = log.lines().filter(|line| line.contains("npx"));
+    let is_harmless = |line: &str| of_removed.iter().any(|route| line.contains(route));
+    assert!(changes.all(is_harmless), "a route has changed:\n{log}");
+}
+
 #[test]
 fn hosts_give_back_after_a_restore_and_keep_their_routes_meanwhile() {
     let scene = Scene::new(STORE);
@@ -117,6 +126,11 @@ fn hosts_give_back_after_a_restore_and_keep_their_routes_meanwhile() {
     scene.does(1, "check --repair");
     // The host that added this tenant is still away.
     scene.does(2, "tenant show idle");
+    // That host may have any of the lowest addresses.
+    let _new = scene.host(1).container("new");
+    let attached = scene.does(1, "attach netns:new net:emca auto");
+    attached.stdout_has("10.1.0.254/24");
+    scene.does(1, "detach netns:new");
     matrix(&all);
 
     scene.start_agent(3);
@@ -131,12 +145,7 @@ fn hosts_give_back_after_a_restore_and_keep_their_routes_meanwhile() {
         monitor.kill().unwrap();
         monitor.wait().unwrap();
     }
-    let log = std::fs::read_to_string(log).unwrap();
-    // Until h2 has given back, the store has its removed container.
-    let of_removed = ["10.1.0.6 via 169.254.128.2 ", "1::6 via fe80::1:2 "];
-    let mut changes = log.lines().filter(|line| line.contains("npx"));
-    let is_harmless = |line: &str| of_removed.iter().any(|route| line.contains(route));
-    assert!(changes.all(is_harmless), "a route has changed:\n{log}");
+    no_route_has_changed(&std::fs::read_to_string(log).unwrap());
     scene.kill(STORE);
     second.wait().unwrap();
 }

@@ -129,6 +129,7 @@ fn choose(
     let mut used = in_use(ctx, site, request, own)?;
     used.extend(wanted.gateways().map(|(_, ip)| ip));
     let pool = pool::Pool {
+        from_top: ctx.records.awaits_hosts()?,
         name,
         beside: &beside,
         network: &network,
