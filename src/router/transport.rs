@@ -43,6 +43,8 @@ pub struct Surroundings {
     pub etcd: Vec<SocketAddr>,
     /// The links whose subnet has a host of the fabric. Such a bridge is a LAN, even if containers are on it too.
     pub lans: BTreeSet<IfName>,
+    /// The only link by which the fabric's packets may leave, because it may be a VPN's.
+    pub private_link: Option<IfName>,
 }
 
 const SENDS_AS_HOST: &str = "no container sends as a host";
@@ -165,9 +167,15 @@ impl Overlay {
         let lan = |name: &IfName| Element::new(LANS, &[Value::Link(name.to_string())], &[]);
         elements.extend(around.lans.iter().map(lan));
         sets.extend([senders, Set::new(LANS, &[Type::Link], &[])]);
+        // While a VPN has lost its routes, the default route would take them.
+        let astray = around.private_link.as_ref().and_then(|name| {
+            let terms = [other(Destination, name.as_str()), Drop];
+            self.rule("only by the fabric's own link", &terms)
+        });
+        let own = untracked.into_iter().chain(astray).collect();
         let chains = vec![
             chain("source", At::Prerouting, RAW, source),
-            chain("own", At::Output, RAW, Vec::from_iter(untracked)),
+            chain("own", At::Output, RAW, own),
             chain("input", At::Input, FILTER, input),
             chain("forward", At::Forward, FILTER, forward),
             chain("leaving", At::Postrouting, LEAVING, leaving),

@@ -33,6 +33,7 @@ pub(super) fn table(ctx: &Context, hosts: &Hosts, is_current: bool) -> Result<Op
         store_ports: own.etcd.is_none().then_some(store_ports),
         etcd: etcd(own),
         lans: lans(ctx, own, hosts)?,
+        private_link: own.fixed.link.clone(),
     };
     let table = own.overlay().table(hosts, &around, store);
     Ok(tables::change(&Within::Host, there, table, Vec::new()))

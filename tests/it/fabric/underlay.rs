@@ -67,6 +67,14 @@ fn a_fabric_in_a_vpn_stays_in_it() {
         waits_for(&scene, number, &format!("100.70.0.{number}"));
         assert!(!leaks(number));
         connect(number);
+        until_within(FAILOVER, "no rule keeps the packets in the VPN", || {
+            let rules = scene.host(number).sh("nft list table inet netpipe-fabric");
+            rules.contains("vpn0").then_some(()).ok_or(rules)
+        });
+        // The address stays, and its route goes.
+        scene.host(number).sh("ip link set vpn0 down");
+        assert!(!leaks(number));
+        connect(number);
     }
     matrix(&all);
     scene.settles(2, "h1");
