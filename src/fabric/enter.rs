@@ -242,6 +242,7 @@ impl<'o> Host<'o> {
             }
         }
         follow(&ctx);
+        underlay::warn_of_older_hosts(&ctx, own);
         firewall::warn(&ctx, |survey| {
             survey.fabric()?;
             let served = router::lookup::networks(&ctx)?;
@@ -369,11 +370,16 @@ impl UnderlayOptions {
     }
 
     /// What a new host with the source address `local` keeps to.
-    pub(super) fn fixed(&self, fabric: &FabricRecord, local: IpAddr) -> Result<Fixed> {
+    pub(super) fn fixed(
+        &self,
+        host: &Host<'_>,
+        fabric: &FabricRecord,
+        local: IpAddr,
+    ) -> Result<Fixed> {
         Ok(Fixed {
             is_given: self.advertise == Some(local),
             link: None,
-            port: underlay::own_port(fabric, self.port)?,
+            port: underlay::own_port(&host.alone, fabric, self.port)?,
         })
     }
 
@@ -389,18 +395,12 @@ impl UnderlayOptions {
                 own.address
             )));
         }
-        let port = self
-            .port
-            .filter(|it| Some(*it) != underlay::wireguard_port(own));
-        let port = port.map(|port| underlay::own_port(&own.fabric, Some(port)));
-        let port = port.transpose()?;
         let changed = Membership::change(state_dir, |own| {
             if let Some((local, address)) = given {
                 (own.local, own.chosen.0, own.address) = (local, local, address);
                 own.behind_nat = false;
                 (own.fixed.is_given, own.fixed.link) = (local == address, None);
             }
-            own.fixed.port = port.unwrap_or(own.fixed.port);
             if let Some(mtu) = self.mtu {
                 (own.mtu, own.chosen.1) = (mtu, mtu);
             }

@@ -104,7 +104,7 @@ pub fn init(
     let fabric = fixed.record(authority.id()?, address)?;
     let own = Membership {
         version: VERSION,
-        fixed: fixed.for_host(asked).fixed(&fabric, local)?,
+        fixed: fixed.for_host(asked).fixed(&host, &fabric, local)?,
         fabric,
         etcd: etcd.as_ref().map(|credentials| credentials.etcd.clone()),
         name: host.alone.host.clone(),

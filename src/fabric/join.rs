@@ -157,7 +157,7 @@ fn membership(
         chosen: (local, mtu),
         votes: false,
         is_member_superseded: false,
-        fixed: asked.fixed(&offer.fabric, local)?,
+        fixed: asked.fixed(host, &offer.fabric, local)?,
     })
 }
 
@@ -218,7 +218,15 @@ fn refuse_conflicts(host: &Host<'_>, own: &Membership, asked: UnderlayOptions) -
 pub(super) fn resume(host: &Host<'_>, own: &Membership, asked: UnderlayOptions) -> Result<Entered> {
     refuse_other_store(host, own)?;
     refuse_conflicts(host, own, asked)?;
+    let mut port = own.fixed.port;
+    if asked.port.is_some() && asked.port != underlay::wireguard_port(own) {
+        let ctx = host
+            .options
+            .context(Purpose::Report, host.alone.interrupt.clone())?;
+        port = underlay::own_port(&ctx, &own.fabric, asked.port)?;
+    }
     asked.apply(host.state_dir(), own)?;
+    Membership::change(host.state_dir(), |own| own.fixed.port = port)?;
     let own = Membership::read(host.state_dir())?.ok_or_else(super::no_fabric)?;
     let (ctx, has_units) = host.switch(&own, host.setup()?)?;
     Ok(Entered {

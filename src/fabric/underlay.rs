@@ -8,12 +8,14 @@ use ipnetwork::IpNetwork;
 
 use super::admin::change_in;
 use crate::error::{Context as _, Error, Result};
+use crate::ops::Context;
 use crate::ops::context::links;
 use crate::ops::records::membership::Membership;
+use crate::ops::router::mesh;
 use crate::registry::fabric::{FabricRecord, Hosts, VtepRecord};
 use crate::registry::keys;
 use crate::router::names;
-use crate::spec::{IfName, Transport, listed, overlap};
+use crate::spec::{IfName, Protocol, Transport, listed, overlap, shown};
 use crate::sys::link::Link;
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::{link, reach, way};
@@ -183,7 +185,7 @@ pub fn private_link(own: &Membership, hosts: &Hosts) -> Result<Option<IfName>> {
 }
 
 /// The WireGuard port of a new host, unless that is the fabric's: the given one, or the next free one.
-pub fn own_port(fabric: &FabricRecord, given: Option<u16>) -> Result<Option<u16>> {
+pub fn own_port(ctx: &Context, fabric: &FabricRecord, given: Option<u16>) -> Result<Option<u16>> {
     // VXLAN can share its port with the kernel's other tunnels; a conflict is reported later.
     let Some(usual) = fabric
         .port
@@ -195,17 +197,41 @@ pub fn own_port(fabric: &FabricRecord, given: Option<u16>) -> Result<Option<u16>
     };
     // WireGuard takes its port in both families.
     let any = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+    // A published port is a rule of NAT, and has no socket.
+    let records = ctx.registry()?.published()?;
+    let published = records.iter().flat_map(|record| &record.publish);
+    let published = published.filter(|it| it.protocol == Protocol::Udp);
     let is_free = |port: &u16| {
         let bind = |ip: IpAddr| UdpSocket::bind((ip, *port)).err().map(|it| it.kind());
-        any.iter().all(|ip| bind(*ip) != Some(ErrorKind::AddrInUse))
+        published.clone().all(|it| !it.host_ports().contains(port))
+            && any.iter().all(|ip| bind(*ip) != Some(ErrorKind::AddrInUse))
     };
     let first = given.unwrap_or(usual);
     let mut ports = (first..=given.unwrap_or(u16::MAX)).take(SPARE_PORTS);
     let port = ports.find(is_free).ok_or_else(|| {
         Error::failed(format!("cannot take UDP port {first}: it is in use"))
-            .hint("give another --port; `ss -lunp` and `wg` show who has it")
+            .hint("give another --port; `ss -lunp`, `wg` and `netpipe ls` show who has it")
     })?;
     Ok((port != usual).then_some(port))
+}
+
+/// Warns of the hosts whose release knows only the fabric's port. Their agents keep going back to that one.
+pub fn warn_of_older_hosts(ctx: &Context, own: &Membership) {
+    let Some(port) = own.fixed.port else {
+        return;
+    };
+    let hosts = mesh::hosts(ctx).unwrap_or_default();
+    let older = hosts
+        .0
+        .iter()
+        .filter(|(name, (_, vtep))| **name != own.name && vtep.port.is_none());
+    let older = Vec::from_iter(older.map(|(name, _)| shown(name)));
+    if !older.is_empty() {
+        ctx.warn(format!(
+            "an earlier netpipe does not know this host's UDP port {port}, and loses packets to it now and then; upgrade {}",
+            listed(&older)
+        ));
+    }
 }
 
 pub fn wireguard_port(own: &Membership) -> Option<u16> {

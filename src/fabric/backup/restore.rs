@@ -249,7 +249,7 @@ impl<'a> Stage<'a> {
             chosen: (local, mtu),
             votes: false,
             is_member_superseded: false,
-            fixed: asked.fixed(fabric, local)?,
+            fixed: asked.fixed(self.host, fabric, local)?,
         })
     }
 

@@ -255,3 +255,21 @@ fn a_wrong_or_lost_wireguard_key_is_repaired_and_a_roaming_peer_is_no_drift() {
     scene.netpipe(2, "check --repair").status(0);
     takes_way(&scene, (2, 1), None);
 }
+
+#[test]
+fn wireguard_leaves_a_published_port_alone() {
+    let scene = Scene::new(1);
+    scene.tenant(1, "acme", "");
+    let _vpn = scene.host(1).container("vpn");
+    scene.does(
+        1,
+        "attach netns:vpn net:acme 10.1.0.5/24 --publish 51820:51820/udp",
+    );
+    let refused = scene.netpipe(1, "fabric init --transport wireguard --port 51820");
+    refused.status(1).stderr_has("cannot take UDP port 51820");
+    if needs("wireguard") {
+        scene
+            .does(1, "fabric init --transport wireguard")
+            .stdout_has("UDP port 51821");
+    }
+}
