@@ -8,10 +8,26 @@ use std::collections::BTreeSet;
 use fastrand::Rng;
 
 use super::state::{Addresses, Ended, Standing, State};
-use super::step::{Action, Kill, Name, Network, Plan, Step, Store, VERBS, Verb};
+use super::step::{Action, Kill, Name, Network, Plan, Step, Store, Verb};
 
-/// The commands and faults about hosts in one run. Each is followed by some work with containers.
-const CARDS: usize = 9;
+/// Commands and faults about hosts. Each is followed by some work with containers.
+const DECK: [Verb; 15] = [
+    Verb::Join,
+    Verb::Leave,
+    Verb::Remove,
+    Verb::Expel,
+    Verb::RotateCa,
+    Verb::Restore,
+    Verb::Rebuild,
+    Verb::Recover,
+    Verb::Crash,
+    Verb::PowerOff,
+    Verb::CutStore,
+    Verb::CutTunnel,
+    Verb::FillDisk,
+    Verb::Revert,
+    Verb::Readdress,
+];
 
 /// More containers make no new case, and fill the kernel's table of neighbours, which all tests share.
 const MOST_GUESTS: usize = 9;
@@ -24,15 +40,19 @@ struct Draw {
     steps: Vec<Step>,
 }
 
-/// Each third seed is on etcd.
+/// Three seeds in a row share a deck. The first plays half of it on etcd, and the others a half each on members.
 pub fn plan(seed: u64) -> Plan {
+    let mut deck = DECK;
+    Rng::with_seed(!(seed / 3)).shuffle(&mut deck);
+    let (store, cards) = match seed % 3 {
+        0 => (Store::Etcd, Vec::from_iter(deck.into_iter().step_by(2))),
+        1 => (Store::Members, deck[..DECK.len() / 2].to_vec()),
+        _ => (Store::Members, deck[DECK.len() / 2..].to_vec()),
+    };
     let mut random = Rng::with_seed(seed);
-    let store = [Store::Etcd, Store::Members, Store::Members][(seed % 3) as usize];
-    let hosts = random.usize(3..=5);
-    let mut deck: Vec<_> = VERBS.iter().map(|(verb, _)| Some(*verb)).collect();
-    deck.retain(|card| !matches!(card, Some(Verb::Boot | Verb::Image | Verb::Status)));
-    deck.push(None);
-    random.shuffle(&mut deck);
+    // Some hosts must outlive the voters.
+    let least = if cards.contains(&Verb::Rebuild) { 5 } else { 3 };
+    let (hosts, etcd_stops) = (random.usize(least..=5), random.usize(..cards.len()));
     let mut draw = Draw {
         random,
         state: State::new(store, hosts),
@@ -41,10 +61,11 @@ pub fn plan(seed: u64) -> Plan {
         steps: Vec::new(),
     };
     draw.open();
-    let mut played = 0;
-    for card in deck {
-        if played < CARDS && draw.card(card) {
-            played += 1;
+    for (nth, verb) in cards.into_iter().enumerate() {
+        if draw.card(verb) {
+            draw.go_on();
+        }
+        if nth == etcd_stops && draw.push(Action::StopEtcd, None) {
             draw.go_on();
         }
     }
@@ -64,22 +85,30 @@ impl Draw {
             return false;
         }
         self.steps.push(Step { action, kill });
-        self.state.learn(action, Ended::Done, &Addresses::new());
-        match action {
-            Action::Move(host, name) => self.state.guests.get_mut(&name).unwrap().host = host,
-            Action::Heal => {}
-            Action::On(Verb::Recover, host) => {
-                let others = self.state.members().into_iter().filter(|it| *it != host);
-                for other in others.take(2) {
-                    for verb in [Verb::PowerOff, Verb::Remove] {
-                        let action = Action::On(verb, other);
-                        self.state.learn(action, Ended::Done, &Addresses::new());
-                    }
-                }
+        let parts = match action {
+            Action::On(verb @ (Verb::Recover | Verb::Restore | Verb::Rebuild), host) => {
+                self.state.disaster(verb, host, &self.voters()).concat()
             }
-            _ => {}
+            _ => vec![action],
+        };
+        for part in parts {
+            self.state.learn(part, Ended::Done, &Addresses::new());
+        }
+        if let Action::Move(host, name) = action {
+            self.state.guests.get_mut(&name).unwrap().host = host;
         }
         true
+    }
+
+    /// A guess. Where it is wrong, some later steps are passed over.
+    fn voters(&self) -> Vec<usize> {
+        let mut all = self.state.members();
+        all.truncate(match self.state.store {
+            Store::Etcd => 0,
+            Store::Members if all.len() < 3 => 1,
+            Store::Members => 3,
+        });
+        all
     }
 
     fn one_in(&mut self, cases: u8) -> bool {
@@ -101,47 +130,79 @@ impl Draw {
             }
         }
         self.push(Action::Heal, None);
+        if self.random.bool() {
+            self.on_any(Verb::Backup);
+        }
     }
 
-    /// Plays a command or fault on any host that allows it. `None` stops etcd.
-    fn card(&mut self, card: Option<Verb>) -> bool {
-        let Some(verb) = card else {
-            return self.push(Action::StopEtcd, None);
-        };
+    /// Plays a command or fault, after the steps that it needs.
+    fn card(&mut self, verb: Verb) -> bool {
+        let is_possible = |draw: &Self| !draw.candidates(verb).is_empty();
         match verb {
-            Verb::Recover if self.state.store == Store::Etcd => return false,
-            Verb::Recover | Verb::Leave | Verb::Remove if self.state.members().len() < 3 => {
-                self.rejoin();
-            }
+            Verb::Recover | Verb::Rebuild if self.state.store == Store::Etcd => return false,
+            Verb::Join if !is_possible(self) => drop(self.card(Verb::Leave)),
+            Verb::Join => {}
+            _ if self.state.members().len() < 3 => self.rejoin(),
             _ => {}
         }
         if matches!(verb, Verb::Recover | Verb::Revert) && self.state.needs_healing() {
             self.push(Action::Heal, None);
         }
-        if verb == Verb::Revert {
-            self.on_any(Verb::Image);
+        let copy = match verb {
+            Verb::Revert => Some(Verb::Image),
+            Verb::Restore | Verb::Rebuild if !self.state.has_backup => Some(Verb::Backup),
+            _ => None,
+        };
+        if let Some(copy) = copy {
+            if self.state.needs_healing() {
+                self.push(Action::Heal, None);
+            }
+            self.on_any(copy);
             (0..3).for_each(|_| self.work());
+            // The copy may also lack a host, or have one that is gone.
+            if let Some(change) = [Verb::Join, Verb::Leave].get(self.random.usize(..4))
+                && self.on_any(*change)
+            {
+                self.push(Action::Heal, None);
+            }
+        }
+        if !is_possible(self) {
+            self.push(Action::Heal, None);
         }
         self.on_any(verb)
     }
 
+    fn candidates(&self, verb: Verb) -> Vec<usize> {
+        let mut all = Vec::from_iter(self.state.hosts.keys().copied());
+        all.retain(|host| self.state.allows(Action::On(verb, *host)));
+        all.retain(|host| verb != Verb::Recover || self.voters().contains(host));
+        all
+    }
+
     fn on_any(&mut self, verb: Verb) -> bool {
-        let all = self.state.hosts.keys().copied();
-        let mut all = Vec::from_iter(all.filter(|it| self.state.allows(Action::On(verb, *it))));
-        if all.iter().any(|host| self.state.is_member(*host)) && !self.one_in(6) {
+        let mut all = self.candidates(verb);
+        let is_for_all = matches!(verb, Verb::Restore | Verb::Rebuild) || self.one_in(6);
+        if !is_for_all && all.iter().any(|host| self.state.is_member(*host)) {
             all.retain(|host| self.state.is_member(*host));
         }
         let Some(host) = self.random.choice(all) else {
             return false;
         };
-        if verb == Verb::Remove {
-            let end = [Verb::Crash, Verb::PowerOff][self.random.usize(..2)];
-            self.push(Action::On(end, host), None);
+        // Without force, its agent must be gone. With force, it may run, and perhaps never hear of its removal.
+        let before = match verb {
+            Verb::Remove => [Verb::Crash, Verb::PowerOff].get(self.random.usize(..2)),
+            Verb::Expel => [Verb::Crash, Verb::CutStore].get(self.random.usize(..4)),
+            _ => None,
+        };
+        if let Some(fault) = before {
+            self.push(Action::On(*fault, host), None);
         }
-        let is_killed = matches!(verb, Verb::Join | Verb::Leave | Verb::Remove) && self.one_in(3);
-        let kill =
-            is_killed.then(|| Kill::After(20 << self.random.u8(..6) | self.random.u64(..20)));
-        self.push(Action::On(verb, host), kill)
+        let time = 20 << self.random.u8(..7) | self.random.u64(..20);
+        let is_killed = verb.is_command() && verb != Verb::Backup && self.one_in(3);
+        self.push(
+            Action::On(verb, host),
+            is_killed.then_some(Kill::After(time)),
+        )
     }
 
     /// Brings back the hosts that have left or were removed.

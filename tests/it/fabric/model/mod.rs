@@ -20,9 +20,35 @@ use crate::support::setting;
 /// The seconds after which no further attempt to shrink starts, unless NETPIPE_TEST_SHRINKING gives others.
 const SHRINKING: u64 = 240;
 
+/// The seeds of CI. A change in `choose` gives them other steps.
+const SEEDS: [u64; 3] = [3, 4, 5];
+
 #[test]
-fn a_fabric_of_members_keeps_its_promises() {
-    try_seed(1);
+fn a_fabric_in_etcd_keeps_its_promises() {
+    try_seed(SEEDS[0]);
+}
+
+#[test]
+fn so_does_one_of_members() {
+    try_seed(SEEDS[1]);
+}
+
+#[test]
+fn so_it_does_under_the_other_faults() {
+    try_seed(SEEDS[2]);
+}
+
+#[test]
+fn those_seeds_have_each_command_and_fault() {
+    let all = SEEDS.map(|seed| choose::plan(seed).to_string()).concat();
+    let verbs = step::VERBS.iter().map(|(_, word)| *word);
+    let others = "add-network del-network del-tenant attach detach move stop-etcd @point @ms";
+    let mut missing = Vec::from_iter(verbs.chain(others.split(' ')));
+    // The last two are parts of other steps.
+    missing.retain(|word| {
+        !all.contains(&format!(" {word}")) && !["lose-store", "destroy"].contains(word)
+    });
+    assert!(missing.is_empty(), "{missing:?}");
 }
 
 /// Runs the steps in NETPIPE_TEST_STEPS, or else the seeds from NETPIPE_TEST_SEED on for NETPIPE_TEST_SECONDS.

@@ -20,7 +20,7 @@ const REVOCATION: Duration = Duration::from_secs(20);
 /// A command that takes longer hangs.
 const LONGEST: Duration = Duration::from_secs(150);
 
-/// The pause between two looks at a fabric that is not whole yet.
+/// The least pause between two looks at a fabric that is not whole yet.
 const PAUSE: Duration = Duration::from_millis(300);
 
 /// A run that has broken a rule.
@@ -85,8 +85,10 @@ impl Player {
     fn step(&mut self, step: Step) -> Verdict {
         match step.action {
             Action::Move(host, name) => self.moves(name, host, step.kill),
-            Action::On(Verb::Remove, host) => self.removes(host, step),
-            Action::On(Verb::Recover, host) => self.recovers(host),
+            Action::On(Verb::Remove | Verb::Expel, host) => self.removes(host, step),
+            Action::On(verb @ (Verb::Recover | Verb::Restore | Verb::Rebuild), host) => {
+                self.survives(verb, host, step.kill)
+            }
             Action::On(Verb::Status, host) => self.compares_status(host),
             Action::Heal => self.heals(),
             _ => self.act(step).map(drop),
@@ -146,23 +148,36 @@ impl Player {
     }
 
     fn on(&mut self, verb: Verb, host: usize, kill: Option<Kill>) -> Ended {
-        match verb {
+        let backup = self.world.backup();
+        let run = match verb {
             Verb::Join => {
                 let token = self.manages(host, "fabric token", None);
                 let token = token.filter(|run| run.code() == Some(0));
-                let line = token.map(|run| format!("fabric join {}", run.out.trim()));
-                return line.map_or(Ended::Failed, |line| ended(&self.run(host, &line, kill)));
+                token.map(|it| self.run(host, &format!("fabric join {}", it.out.trim()), kill))
             }
-            Verb::Leave => return ended(&self.run(host, "fabric leave", kill)),
-            Verb::Remove => {
-                return match self.manages(host, &format!("host del h{host}"), kill) {
+            Verb::Leave => Some(self.run(host, "fabric leave", kill)),
+            Verb::Remove | Verb::Expel => {
+                let force = if verb == Verb::Expel { " --force" } else { "" };
+                match self.manages(host, &format!("host del h{host}{force}"), kill) {
                     // An attempt that seemed to fail has removed it.
-                    Some(run) if run.code() == Some(4) => Ended::Done,
-                    run => run.as_ref().map_or(Ended::Failed, ended),
-                };
+                    Some(run) if run.code() == Some(4) => return Ended::Done,
+                    run => run,
+                }
             }
-            Verb::Recover => return ended(&self.run(host, "fabric init --recover", kill)),
-            Verb::Status => unreachable!("it changes nothing"),
+            Verb::RotateCa => self.as_manager(host, "fabric rotate-ca", kill),
+            Verb::Backup => self.as_manager(host, &format!("fabric backup {backup}"), kill),
+            Verb::Restore => Some(self.run(host, &format!("fabric restore {backup}"), kill)),
+            Verb::Recover => Some(self.run(host, "fabric init --recover", kill)),
+            _ => {
+                self.suffers(verb, host);
+                return Ended::Done;
+            }
+        };
+        run.as_ref().map_or(Ended::Failed, ended)
+    }
+
+    fn suffers(&mut self, verb: Verb, host: usize) {
+        match verb {
             Verb::Crash => self.world.crash(host),
             Verb::PowerOff => self.world.power_off(host),
             Verb::Boot => self.world.boot(host),
@@ -172,8 +187,10 @@ impl Player {
             Verb::Image => self.world.take_image(host),
             Verb::Revert => self.world.revert(host),
             Verb::Readdress => self.world.readdress(host),
+            Verb::LoseStore => self.world.lose_store(host),
+            Verb::Destroy => self.world.destroy(host),
+            _ => unreachable!("{verb:?} is no fault"),
         }
-        Ended::Done
     }
 
     fn run(&mut self, host: usize, line: &str, kill: Option<Kill>) -> Run {
@@ -194,14 +211,22 @@ impl Player {
         run
     }
 
+    fn managers(&self) -> Vec<usize> {
+        let mut all = self.state.members();
+        all.retain(|host| self.state.has_power(*host) && self.world.has(*host, "ca.key"));
+        all
+    }
+
     /// Runs a command about a host on another one that is a manager, and if possible on one without a fault.
     fn manages(&mut self, about: usize, line: &str, kill: Option<Kill>) -> Option<Run> {
-        let all = self.state.members().into_iter().filter(|host| {
-            *host != about
-                && self.world.power(*host) != Power::Off
-                && self.world.has(*host, "ca.key")
-        });
-        let manager = all.min_by_key(|host| self.state.is_faulty(*host))?;
+        let others = self.managers().into_iter().filter(|host| *host != about);
+        let manager = others.min_by_key(|host| self.state.is_impaired(*host))?;
+        Some(self.run(manager, line, kill))
+    }
+
+    /// Runs a command on this host if it is a manager, and otherwise on one that is.
+    fn as_manager(&mut self, host: usize, line: &str, kill: Option<Kill>) -> Option<Run> {
+        let manager = self.managers().into_iter().min_by_key(|it| *it != host)?;
         Some(self.run(manager, line, kill))
     }
 
@@ -211,21 +236,28 @@ impl Player {
         limit: Duration,
         mut look: impl FnMut(&mut Self) -> Result<Verdict, Broken>,
     ) -> Verdict {
-        let end = Instant::now() + limit;
+        let start = Instant::now();
         loop {
-            let is_last = Instant::now() > end;
+            let is_last = start.elapsed() > limit;
             match look(self)? {
-                Err(_) if !is_last => thread::sleep(PAUSE),
+                Err(_) if !is_last => {
+                    thread::sleep((start.elapsed() / 10).clamp(PAUSE, 10 * PAUSE));
+                }
                 verdict => return verdict,
             }
         }
     }
 
-    /// Repeats a command that the manual gives as the way back.
-    fn insists(&mut self, action: Action) -> Verdict {
+    /// Repeats a command that the manual gives as the way back. The first attempt may be killed.
+    fn insists(&mut self, action: Action, mut kill: Option<Kill>) -> Verdict {
+        let mut may_be_done = false;
         self.within(HEALING, |player| {
-            let failed = player.act(action.into())? != Ended::Done;
-            let told = failed.then(|| format!("`{}` keeps failing", Step::from(action)));
+            let kill = kill.take();
+            let ended = player.act(Step { action, kill })?;
+            // A store that is back refuses to be brought back. Healing shows whether it is.
+            let is_done = ended == Ended::Done || ended == Ended::Refused && may_be_done;
+            may_be_done |= ended == Ended::Killed;
+            let told = (!is_done).then(|| format!("`{}` keeps failing", Step::from(action)));
             Ok(judge::unless(WAY_BACK, told))
         })
     }
@@ -270,26 +302,27 @@ impl Player {
         Ok(())
     }
 
-    fn voters(&self) -> Vec<usize> {
-        let all = self.state.members().into_iter();
-        all.filter(|host| self.world.has(*host, "member")).collect()
-    }
-
-    fn recovers(&mut self, host: usize) -> Verdict {
-        let mut others = self.voters();
-        let sound = others.iter().filter(|it| !self.state.is_faulty(**it));
-        let survivor = sound.copied().min_by_key(|it| *it != host);
-        let Some(survivor) = survivor.filter(|_| others.len() == 3) else {
-            self.tell("(no three voters)");
-            return Ok(());
-        };
-        others.retain(|other| *other != survivor);
-        for other in &others {
-            self.act(Action::On(Verb::PowerOff, *other).into())?;
+    /// The store is lost, and the operator does what the manual says.
+    fn survives(&mut self, verb: Verb, mut host: usize, mut kill: Option<Kill>) -> Verdict {
+        let mut voters = self.state.members();
+        voters.retain(|host| self.world.has(*host, "member"));
+        if verb == Verb::Recover {
+            let sound = voters.iter().filter(|it| !self.state.is_faulty(**it));
+            match sound.min_by_key(|it| **it != host) {
+                Some(survivor) if voters.len() == 3 => host = *survivor,
+                _ => {
+                    self.tell("(no three voters)");
+                    return Ok(());
+                }
+            }
         }
-        self.insists(Action::On(Verb::Recover, survivor))?;
-        let mut removals = others.into_iter().map(|it| Action::On(Verb::Remove, it));
-        removals.try_for_each(|removal| self.insists(removal))
+        let [losses, way_back] = self.state.disaster(verb, host, &voters);
+        for loss in losses {
+            self.tell(format!("    {}", Step::from(loss)));
+            self.act(loss.into())?;
+        }
+        let mut way_back = way_back.into_iter();
+        way_back.try_for_each(|action| self.insists(action, kill.take()))
     }
 
     /// Whether all that has succeeded is reachable at this moment, by address and name.

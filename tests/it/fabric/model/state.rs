@@ -70,6 +70,8 @@ pub struct State {
     faults: BTreeSet<(Verb, usize)>,
     /// Whether the store may have lost writes since the last healing, and so have given an address out again.
     pub may_have_forgotten: bool,
+    /// Whether there is a backup whose CA the hosts still trust.
+    pub has_backup: bool,
     /// The number of steps so far, and that number at the last healing and the last change of the members.
     time: usize,
     healed: usize,
@@ -94,6 +96,7 @@ impl State {
             guests: BTreeMap::new(),
             faults: BTreeSet::new(),
             may_have_forgotten: false,
+            has_backup: false,
             time: 0,
             healed: 0,
             changed: 0,
@@ -117,6 +120,12 @@ impl State {
     /// Whether a host has had a fault since the last healing.
     pub fn is_faulty(&self, host: usize) -> bool {
         self.faults.iter().any(|(_, other)| *other == host)
+    }
+
+    /// Whether a host has a fault now that keeps it from a manager's work.
+    pub fn is_impaired(&self, host: usize) -> bool {
+        let has = |verb| self.faults.contains(&(verb, host));
+        self.hosts[&host].power != Power::On || has(Verb::CutStore) || has(Verb::FillDisk)
     }
 
     /// Whether nothing but this host has had a fault since the last healing.
@@ -173,7 +182,14 @@ impl State {
             Verb::Join => has_power && is_at_rest && machine.standing == Standing::Outside,
             Verb::Leave if machine.standing == Standing::Removed => has_power && is_at_rest,
             Verb::Leave => has_power && is_member && members > 2,
-            Verb::Remove => is_member && members > 2,
+            Verb::Remove | Verb::Expel => is_member && members > 2,
+            Verb::RotateCa | Verb::Backup => has_power && is_member && self.unfinished().is_empty(),
+            Verb::Restore | Verb::Rebuild => {
+                let is_free = machine.standing != Standing::Removed && !self.is_faulty(host);
+                let has_voters = verb == Verb::Restore || self.store == Store::Members;
+                self.has_backup && has_voters && is_free && self.unfinished().is_empty()
+            }
+            Verb::LoseStore | Verb::Destroy => false,
             Verb::Recover => {
                 let has_voters = self.store == Store::Members && members > 2 && is_settled;
                 has_voters && is_member && !self.is_faulty(host)
@@ -194,6 +210,32 @@ impl State {
             // Hosts that all move at once have no way to find each other.
             Verb::Readdress => !self.has_had(Verb::Readdress),
         }
+    }
+
+    /// The losses that `Recover`, `Restore` or `Rebuild` begins with, and the commands that the manual gives for them.
+    pub fn disaster(&self, verb: Verb, host: usize, voters: &[usize]) -> [Vec<Action>; 2] {
+        let others = Vec::from_iter(voters.iter().copied().filter(|it| *it != host));
+        let on =
+            |verb, hosts: &[usize]| Vec::from_iter(hosts.iter().map(|it| Action::On(verb, *it)));
+        let own = match (self.is_member(host), voters.contains(&host)) {
+            (false, _) => vec![
+                Action::On(Verb::Destroy, host),
+                Action::On(Verb::Boot, host),
+            ],
+            (true, true) => on(Verb::LoseStore, &[host]),
+            (true, false) => Vec::new(),
+        };
+        let (restore, removals) = (on(Verb::Restore, &[host]), on(Verb::Remove, &others));
+        let parts = match (verb, self.store) {
+            (Verb::Recover, _) => [
+                [on(Verb::PowerOff, &others), vec![]],
+                [on(verb, &[host]), removals],
+            ],
+            (Verb::Rebuild, _) => [[on(Verb::Destroy, &others), own], [restore, removals]],
+            (_, Store::Members) => [[on(Verb::LoseStore, &others), own], [restore, vec![]]],
+            (_, Store::Etcd) => [[on(Verb::LoseStore, &[0]), own], [restore, vec![]]],
+        };
+        parts.map(|part| part.concat())
     }
 
     /// Takes note of a step that has ended, after which the containers have these addresses.
@@ -219,10 +261,21 @@ impl State {
                 let guest = self.guests.get_mut(&name).unwrap();
                 guest.is_promised &= ended != Ended::Killed && of(name) == guest.ips;
             }
-            (Action::On(verb @ (Verb::Join | Verb::Leave | Verb::Remove), host), _) => {
+            (
+                Action::On(verb @ (Verb::Join | Verb::Leave | Verb::Remove | Verb::Expel), host),
+                _,
+            ) => {
+                self.has_backup &= verb != Verb::Expel;
                 self.change(verb, host, ended, addresses);
             }
             (Action::On(Verb::Recover, _), _) => self.may_have_forgotten = true,
+            (Action::On(Verb::Restore, host), _) => {
+                (self.may_have_forgotten, self.changed) = (true, self.time);
+                let machine = self.machine(host);
+                (machine.standing, machine.is_shut_out) = (Standing::Member, false);
+            }
+            (Action::On(Verb::Backup, _), _) => self.has_backup |= ended == Ended::Done,
+            (Action::On(Verb::RotateCa, _), _) => self.has_backup = false,
             (Action::On(Verb::Status, _), _) => {}
             (Action::On(Verb::Image, host), _) => {
                 let (time, members) = (self.time, self.members().len());
@@ -272,7 +325,14 @@ impl State {
             Verb::Crash => self.machine(host).power = Power::Crashed,
             Verb::PowerOff => self.machine(host).power = Power::Off,
             Verb::Boot => self.machine(host).power = Power::On,
+            Verb::LoseStore if host != 0 => self.machine(host).power = Power::On,
             Verb::Revert => self.revert(host),
+            Verb::Destroy => {
+                self.guests.retain(|_, guest| guest.host != host);
+                let machine = self.machine(host);
+                (machine.standing, machine.power) = (Standing::Outside, Power::Off);
+                machine.image = None;
+            }
             _ => {}
         }
         self.faults.insert((verb, host));

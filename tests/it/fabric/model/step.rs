@@ -45,13 +45,22 @@ pub enum Action {
     Heal,
 }
 
-/// Commands and faults that take only a host.
+/// Commands and then faults that take only a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verb {
     Join,
     Leave,
     /// A manager runs `host del` for this host.
     Remove,
+    /// The same with `--force`.
+    Expel,
+    RotateCa,
+    Backup,
+    /// The voters, or etcd, lose the store's data. The last backup is restored on this host, which is a new machine
+    /// if it is outside the fabric.
+    Restore,
+    /// The same, but the other voters are destroyed, and then removed.
+    Rebuild,
     /// The other voters lose power and are removed, after `init --recover` on this one.
     Recover,
     /// Compares `fabric status` with the packets, also during faults.
@@ -69,12 +78,21 @@ pub enum Verb {
     /// The host boots from that image.
     Revert,
     Readdress,
+    /// A part of `Restore`: the machine boots without the store's data. Host 0 is etcd.
+    LoseStore,
+    /// A part of `Rebuild`: the machine loses its power, its disk and its containers.
+    Destroy,
 }
 
-pub const VERBS: [(Verb, &str); 14] = [
+pub const VERBS: [(Verb, &str); 21] = [
     (Verb::Join, "join"),
     (Verb::Leave, "leave"),
     (Verb::Remove, "remove"),
+    (Verb::Expel, "expel"),
+    (Verb::RotateCa, "rotate-ca"),
+    (Verb::Backup, "backup"),
+    (Verb::Restore, "restore"),
+    (Verb::Rebuild, "rebuild"),
     (Verb::Recover, "recover"),
     (Verb::Status, "status"),
     (Verb::Crash, "crash"),
@@ -86,7 +104,16 @@ pub const VERBS: [(Verb, &str); 14] = [
     (Verb::Image, "image"),
     (Verb::Revert, "revert"),
     (Verb::Readdress, "readdress"),
+    (Verb::LoseStore, "lose-store"),
+    (Verb::Destroy, "destroy"),
 ];
+
+impl Verb {
+    /// Whether it runs a command that changes something.
+    pub fn is_command(self) -> bool {
+        self <= Self::Recover
+    }
+}
 
 /// When a command gets SIGKILL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -72,7 +72,7 @@ impl World {
         world
     }
 
-    pub fn etcd_url(&self) -> Option<String> {
+    fn etcd_url(&self) -> Option<String> {
         Some(format!("http://192.0.{}.2:2379", self.etcd?))
     }
 
@@ -185,6 +185,27 @@ impl World {
         self.power_off(host);
         self.sh(host, "find state -mindepth 1 -delete; cp -a image/. state");
         self.boot(host);
+    }
+
+    /// A voter, or etcd for host 0, boots without the store's data.
+    pub fn lose_store(&mut self, host: usize) {
+        let host = self.etcd.filter(|_| host == 0).unwrap_or(host);
+        self.power_off(host);
+        self.sh(host, "rm -rf state/fabric/member state/etcd");
+        self.boot(host);
+    }
+
+    pub fn destroy(&mut self, host: usize) {
+        self.power_off(host);
+        self.tags(host)
+            .into_iter()
+            .for_each(|tag| self.end(tag.name));
+        self.sh(host, "find state -mindepth 1 ! -name filler -delete");
+    }
+
+    /// The file of the last backup, which is on no machine's disk.
+    pub fn backup(&self) -> String {
+        format!("{}/backup", self.scene.host(1).directory().display())
     }
 
     pub fn readdress(&mut self, host: usize) {
