@@ -13,7 +13,9 @@ use super::wire::{self, Channel, Request};
 use crate::error::Result;
 use crate::registry::fabric::{FabricRecord, Hosts, NodeRecord};
 use crate::registry::keys;
+use crate::registry::record::{decode, encode};
 use crate::sys::reach::{self, Connection};
+use netpipe_store::{Compare, Kv as _, Op, Txn};
 
 /// A manager counts as lost this long after its agent's lease has ended. This leaves time for a reboot.
 const LOST: Duration = Duration::from_secs(20);
@@ -42,6 +44,11 @@ pub fn acts(own: &str, hosts: &Hosts, live: &BTreeSet<String>) -> bool {
 }
 
 impl Timers {
+    /// Forgets since when hosts are unreachable. A manager that does not act does not see them return.
+    pub fn pause(&mut self) {
+        self.unreachable_since.clear();
+    }
+
     /// Takes one step, and returns whether more may follow soon.
     pub fn act(
         &mut self,
@@ -87,7 +94,7 @@ impl Timers {
             return Ok(true);
         }
         tracing::info!(?step, "the managers change");
-        take(admin, step).map(|()| true)
+        take(admin, step, &records).map(|()| true)
     }
 
     /// The state of each host, sorted by number. A host whose member does not work counts as lost.
@@ -193,14 +200,37 @@ fn manager_addresses(hosts: &Hosts, members: Option<&[Member]>) -> Vec<IpAddr> {
     all.map(|(_, vtep)| vtep.address).collect()
 }
 
-fn take(admin: &Admin, step: Step) -> Result<()> {
+/// Dismisses a manager, unless the managers have changed since they were `seen`. Two managers act at once while an
+/// agent restarts, and if each dismissed the other, nobody would be left to appoint a new one.
+fn dismiss(admin: &Admin, name: &str, seen: &Hosts) -> Result<()> {
+    let (mut unchanged, mut dismissal) = (Vec::new(), None);
+    for (host, (node, _)) in seen.0.iter().filter(|(_, (node, _))| node.manager) {
+        let key = keys::node(host);
+        let Some(pair) = admin.kv.get(&key)? else {
+            return Ok(());
+        };
+        let mut stored: NodeRecord = decode(&key, &pair.value)?;
+        if stored != *node {
+            return Ok(());
+        }
+        if host == name {
+            stored.manager = false;
+            dismissal = Some(Op::put(key.clone(), encode(&stored)?));
+        }
+        unchanged.push(Compare::mod_revision(key, pair.mod_revision));
+    }
+    admin.kv.txn(&Txn::when(unchanged).then(dismissal))?;
+    Ok(())
+}
+
+fn take(admin: &Admin, step: Step, seen: &Hosts) -> Result<()> {
     let change =
         |name: &str, change: &dyn Fn(&mut NodeRecord)| admin.change(&keys::node(name), change);
     match step {
         Step::Appoint(all) => all
             .iter()
             .try_for_each(|name| change(name, &|node| node.manager = true)),
-        Step::Dismiss(name) => change(&name, &|node| node.manager = false),
+        Step::Dismiss(name) => dismiss(admin, &name, seen),
         Step::Forget(name) => change(&name, &|node| node.member = None),
         Step::AddMember(name, url) => {
             let id = admin.add_member(url)?;

@@ -419,7 +419,10 @@ impl Controller {
         let live = live.filter(|live| manage::acts(&own.name, &self.hosts, live));
         let is_busy = match live {
             Some(live) => self.timers.act(&admin, (&state_dir, &own.name), &live)?,
-            None => false,
+            None => {
+                self.timers.pause();
+                false
+            }
         };
         // A backup waits until the voters have settled.
         let store = (&admin, admin::remote(&state_dir, own, self.etcd.as_ref())?);
