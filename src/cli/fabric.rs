@@ -238,6 +238,11 @@ fn enter(out: &Output, work: impl FnOnce(&Interrupt) -> Result<Entered>) -> Resu
 }
 
 fn backup(global: &Global, out: &Output, file: &Path) -> Result<()> {
+    if file == Path::new("-") {
+        return Err(
+            Error::usage("a backup is not written to stdout").hint("give the name of a file")
+        );
+    }
     let ctx = global.context(Purpose::Read, Interrupt::default())?;
     let saved = fabric::backup::save(&ctx, file)?;
     ctx.warnings().iter().for_each(|text| out.warn(text));
@@ -342,8 +347,14 @@ fn tell(out: &Output, entered: &Entered, verb: &str, token: Option<&Token>) -> R
         out.line("next: keep `netpipe agent` running on this host");
     }
     if let Some(token) = token {
+        let hosts = if verb == "recovered" {
+            "next: the other hosts return by themselves; remove one that is gone with `netpipe host del HOST`\n\
+             on a host that has a new address"
+        } else {
+            "on each other host"
+        };
         out.line(&format!(
-            "on each other host, within 24 hours:\nnetpipe fabric join {token}"
+            "{hosts}, within 24 hours:\nnetpipe fabric join {token}"
         ));
     }
     Ok(())

@@ -6,12 +6,13 @@ use serde_json::{Value, json};
 use super::Run;
 use super::agent::ago;
 use super::output::{Output, Tone, columns};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::observe::host_list;
 use crate::ops::{Context, Purpose};
 use crate::registry::fabric::Hosts;
 use crate::registry::lease::now;
 use crate::registry::retire::Estate;
+use crate::registry::trust::Removed;
 use crate::spec::shown;
 
 /// Show the hosts that share the store, and remove one that is gone
@@ -83,6 +84,16 @@ fn del(ctx: &Context, out: &Output, host: &str, dry_run: bool, force: bool) -> R
     let mut is_there = !estate.is_empty();
     if ctx.membership.is_some() {
         is_there |= Hosts::read(ctx.records.kv()?)?.0.contains_key(host);
+    }
+    // A repeated command finishes a removal. Any other unknown name is a mistake, and must not look like success.
+    if force && !is_there && ctx.membership.is_some() {
+        let removed = Removed::read(ctx.records.kv()?)?;
+        if removed.0.values().all(|record| record.name != host) {
+            return Err(
+                Error::not_found(format!("the fabric has no host `{}`", shown(host)))
+                    .hint("see `netpipe fabric status`"),
+            );
+        }
     }
     let tell = || report(out, host, &estate, is_there, dry_run);
     match &ctx.membership {

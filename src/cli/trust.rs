@@ -122,7 +122,7 @@ pub fn tell_rotated(out: &Output, Rotated { ca, behind }: &Rotated) -> Value {
         ));
     }
     out.line(
-        "next: earlier backups have the old CA, so make a new one: netpipe fabric backup FILE",
+        "next: earlier backups have the old CA, so make a new one on a manager: netpipe fabric backup FILE",
     );
     json!({ "ca": ca, "behind": behind })
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::pki::{self, ROOT};
 use crate::error::{Error, Kind, Result};
 use crate::ops::records::membership::{File, Membership};
-use crate::ops::records::removed;
+use crate::ops::records::{removed, with_way_back};
 use crate::ops::{Context, Remote};
 use crate::registry::fabric::{self, FabricRecord, Hosts};
 use crate::registry::record::{decode, encode};
@@ -92,7 +92,7 @@ impl Admin {
             );
         }
         let remote = remote(&ctx.state_dir, own, ctx.records.remote())?;
-        let admin = Self::open(&remote, own.etcd.is_none())?;
+        let admin = Self::open(&remote, own.etcd.is_none()).map_err(with_way_back)?;
         // A manager's credentials still open the store after its removal.
         let removal = removed::own_key(&ctx.state_dir).map(|key| admin.kv.get(&keys::removal(key)));
         match removal.transpose()?.flatten() {

@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 use crate::registry::fabric::{self, Hosts, NodeRecord, TokenRecord, VtepRecord};
 use crate::registry::own::{self, Pairs};
 use crate::registry::record::{VERSION, decode, encode};
-use crate::registry::{Registry, keys};
+use crate::registry::{Registry, keys, restored};
 use crate::router::names::MOST_HOSTS;
 use crate::spec::{Hex32, is_name, shown};
 use netpipe_store::state::MAX_TXN_OPS;
@@ -98,6 +98,18 @@ pub(super) fn refuse_address(hosts: &Hosts, name: &str, own: &VtepRecord) -> Res
     }
 }
 
+/// The number for a new host. A restored store may lack hosts that joined after its backup, and those return with
+/// their numbers. So each restore continues in a range that follows from its time.
+pub(super) fn free_number(used: &std::collections::BTreeSet<u16>, restored_at: u64) -> Option<u16> {
+    let first = match restored_at {
+        0 => 1,
+        at => 2000 + 100 * (at % 300) as u16,
+    };
+    (first..=MOST_HOSTS)
+        .chain(1..first)
+        .find(|number| !used.contains(number))
+}
+
 fn unchanged(prefix: Vec<u8>, since: Revision) -> Compare {
     let end = prefix_end(&prefix);
     Compare::new(prefix, CompareOp::Less, CompareTarget::Mod(since + 1)).over(end)
@@ -169,7 +181,9 @@ impl Admin {
             refuse_address(&hosts, applicant.name, vtep)?;
             let used: std::collections::BTreeSet<_> =
                 hosts.0.values().map(|(node, _)| node.number).collect();
-            let number = known.or_else(|| (1..=MOST_HOSTS).find(|number| !used.contains(number)));
+            let restored = read.kvs.iter().find(|pair| pair.key == keys::restored());
+            let restored_at = restored::time(restored.map(|pair| &pair.value));
+            let number = known.or_else(|| free_number(&used, restored_at));
             let full = || {
                 Error::conflict(format!(
                     "the fabric has {MOST_HOSTS} hosts, which is the most"
@@ -310,6 +324,17 @@ type Stored = std::collections::BTreeMap<Vec<u8>, (Revision, Vec<u8>)>;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_host_that_joins_after_a_restore_leaves_the_low_numbers_free() {
+        let used = [1, 3, 2700].into();
+        assert_eq!(
+            [0, 307].map(|at| free_number(&used, at)),
+            [Some(2), Some(2701)]
+        );
+        let all_high = (2000..=MOST_HOSTS).collect();
+        assert_eq!(free_number(&all_high, 299), Some(1));
+    }
 
     #[test]
     fn each_refusal_of_a_token_or_a_clock_names_its_cause() {

@@ -1,6 +1,7 @@
 //! `netpipe fabric join`: adds this host to a fabric.
 
 use std::net::IpAddr;
+use std::path::Path;
 
 use super::enter::{self, Entered, Host, UnderlayOptions};
 use super::tls::Identity;
@@ -27,22 +28,7 @@ pub fn join(
     let host = Host::open(options, interrupt)?;
     let state_dir = host.state_dir();
     if let Some(own) = &host.membership {
-        if !standing::is_of_own_fabric(state_dir, token)? {
-            return Err(Error::conflict("this host is in another fabric")
-                .hint("take it out first: netpipe fabric leave"));
-        }
-        // The token may list managers that this host does not know.
-        let known = own.managers().into_iter().map(|ip| (ip, token.port).into());
-        let managers: Vec<_> = token.addresses().into_iter().chain(known).collect();
-        let (_, renewal): (_, Renewal) = wire::ask_any(
-            &managers,
-            (&wire::identity(state_dir)?, ca::trusted(state_dir)?),
-            &Request::Renew,
-        )?;
-        if pki::is_due(File::Certificate, state_dir, None) {
-            File::Certificate.write(state_dir, &renewal.certificate)?;
-        }
-        Membership::change(state_dir, |own| own.follow(renewal.fabric))?;
+        find_managers(state_dir, own, token)?;
         return resume(&host, own, asked);
     }
     let (key, records) = (host.key()?, host.records()?);
@@ -105,6 +91,31 @@ pub fn join(
             Err(host.undone(error, undone))
         }
     }
+}
+
+/// Lets a host of the fabric learn from a token where the managers are now.
+fn find_managers(state_dir: &Path, own: &Membership, token: &Token) -> Result<()> {
+    if !standing::is_of_own_fabric(state_dir, token)? {
+        return Err(Error::conflict("this host is in another fabric")
+            .hint("take it out first: netpipe fabric leave"));
+    }
+    // The token may list managers that this host does not know.
+    let known = own.managers().into_iter().map(|ip| (ip, token.port).into());
+    let managers: Vec<_> = token.addresses().into_iter().chain(known).collect();
+    let credentials = (&wire::identity(state_dir)?, ca::trusted(state_dir)?);
+    let renew = || wire::ask_any::<Renewal>(&managers, credentials, &Request::Renew);
+    let (_, renewal) = match renew() {
+        Err(error) if error.kind() == crate::error::Kind::NotFound => {
+            super::seek::ask_to_return(state_dir, own, &managers).map_err(|_| error)?;
+            renew()?
+        }
+        renewed => renewed?,
+    };
+    if pki::is_due(File::Certificate, state_dir, None) {
+        File::Certificate.write(state_dir, &renewal.certificate)?;
+    }
+    Membership::change(state_dir, |own| own.follow(renewal.fabric))?;
+    Ok(())
 }
 
 /// Builds the membership from a manager's offer. The host's number is assigned later.

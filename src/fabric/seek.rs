@@ -9,6 +9,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use super::pki::PublicKey;
+use super::standing;
 use super::wire::{self, Channel, Request};
 use super::{ca, tls};
 use crate::error::Result;
@@ -17,6 +18,7 @@ use crate::ops::records::removed;
 use crate::ops::router::mesh;
 use crate::registry::fabric::FabricRecord;
 use crate::registry::lease::now;
+use crate::spec::Hex32;
 
 /// The interval between two rounds of questions, and the most hosts that one round asks.
 const INTERVAL: Duration = Duration::from_secs(4);
@@ -54,9 +56,11 @@ impl Seeker {
                 drop(is_running);
             });
         }
-        if is_refused {
+        if is_refused && own.fabric.epoch() > 0 && !removed::own(state_dir) {
             let (state_dir, own) = (state_dir.to_owned(), own.clone());
-            let _ = std::thread::Builder::new().spawn(move || ask_to_return(&state_dir, &own));
+            let managers = standing::others(&own, std::iter::empty());
+            let _ = std::thread::Builder::new()
+                .spawn(move || ask_to_return(&state_dir, &own, &managers));
         }
         (self.asked, self.turn) = (Some(Instant::now()), self.turn + AT_ONCE);
         drop(is_running);
@@ -64,19 +68,15 @@ impl Seeker {
     }
 }
 
-/// Asks the managers of a store of a later epoch to take this host back, in case that store is from a backup that
-/// lacks this host.
-fn ask_to_return(state_dir: &Path, own: &Membership) -> Result<()> {
-    let hosts =
-        mesh::saved(state_dir).filter(|_| own.fabric.epoch() > 0 && !removed::own(state_dir));
-    let Some(records) = hosts.and_then(|mut mesh| mesh.hosts.0.remove(&own.name)) else {
-        return Ok(());
-    };
-    wire::ask_managers(
-        state_dir,
-        own,
-        &Request::Return(own.name.clone(), Box::new(records)),
-    )
+/// Asks these managers to take this host back, in case their store is from a backup that lacks this host.
+pub fn ask_to_return(state_dir: &Path, own: &Membership, managers: &[SocketAddr]) -> Result<()> {
+    let records = mesh::saved(state_dir).and_then(|mut mesh| mesh.hosts.0.remove(&own.name));
+    let request = Request::Return(
+        own.name.clone(),
+        Box::new(records.ok_or_else(removed::error)?),
+    );
+    let credentials = (&wire::identity(state_dir)?, ca::trusted(state_dir)?);
+    wire::ask_any(managers, credentials, &request).map(|(_, ())| ())
 }
 
 /// Only a manager is believed. The answer of any other host merely says which managers to ask.
@@ -105,5 +105,14 @@ fn ask(state_dir: &Path, own: &Membership, ip: IpAddr) -> Result<(FabricRecord, 
     let key = chain.first().and_then(PublicKey::in_certificate);
     let is_manager = tls::require_manager(&chain, ca::trusted(state_dir)?, now()).is_ok()
         && key.is_some_and(|key| !removed.0.contains_key(&key.digest()));
+    // A voter that has missed a replacement of the CA and then recovers the store is believed only with the new CA.
+    let trusted = ca::trusted(state_dir)?;
+    if is_manager
+        && chain
+            .get(1)
+            .is_some_and(|theirs| Hex32::digest(theirs) != trusted)
+    {
+        standing::ask(state_dir, &[to]);
+    }
     Ok((channel.ask(&Request::Fabric)?, is_manager))
 }

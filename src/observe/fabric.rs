@@ -280,7 +280,7 @@ fn resurrected(ctx: &Context) -> Result<Vec<Fault>> {
     let mut hosts = Hosts::read(ctx.records.kv()?)?.0;
     hosts.retain(|name, (node, _)| *name != ctx.host && removed.0.contains_key(&node.key));
     let fault = |host: String| Fault {
-        what: "it was removed after the backup that the store was restored from".into(),
+        what: "it was removed after the backup or copy that the store was made from".into(),
         hint: format!("on a manager: netpipe host del {host} --force"),
         host,
     };
@@ -368,7 +368,7 @@ fn ways_back(state_dir: &Path, own: &Membership) -> String {
         return format!("see `netpipe kv status`; {restore}");
     }
     format!(
-        "start the agents of the voters, and let TCP ports {} and {} through to them; if most are gone for good \
+        "start the agents of the voters, see `netpipe doctor` there, and let TCP ports {} and {} through to them; if most are gone for good \
          or have new addresses, on one that is left: netpipe fabric init --recover; {}",
         own.fabric.client_port(),
         own.fabric.peer_port(),
@@ -401,6 +401,11 @@ fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Result<Vec<Fau
         );
     } else if !hosts.iter().any(|host| host.this_host) {
         add(REMOVED.into(), REJOIN.into());
+    } else if hosts.iter().all(|host| host.role == Role::Host) {
+        add(
+            "the fabric has no manager".into(),
+            "start the agents of its last managers".into(),
+        );
     } else if CaRecord::read(ctx.records.kv()?, &own.fabric)?.due {
         let older = Hosts::read(ctx.records.kv()?)?.bound_to_first_ca();
         add(

@@ -11,7 +11,7 @@ use crate::ops::records::membership::Membership;
 use crate::registry::fabric::{self, Hosts, NodeRecord};
 use crate::registry::record::encode;
 use crate::registry::trust::Removed;
-use crate::registry::{keys, restored};
+use crate::registry::{Registry, keys, restored};
 use crate::spec::Hex32;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Kv as _, Op, RangeRequest, Txn};
@@ -80,7 +80,7 @@ impl Admin {
             self.kv.put(&keys::removal(*key), &encode(record)?)?;
         }
         if is_lost {
-            self.restore_hosts(contents)?;
+            self.restore_hosts(contents, &own.name)?;
             restored::note(&self.kv, backup.taken, backup.revision)?;
         }
         self.kv.put(&keys::fabric(), &encode(&own.fabric)?)?;
@@ -97,18 +97,21 @@ impl Admin {
         changed.map(drop)
     }
 
-    /// Registers the hosts, and frees the records of those that were removed after the backup.
-    fn restore_hosts(&self, Contents { backup, hosts, .. }: &Contents<'_>) -> Result<()> {
-        for (name, records) in &hosts.0 {
+    /// Registers the hosts, and frees the records of those that were removed after the backup, even if a later host has
+    /// the same name. A new machine that restores under a host's name takes over that host's records.
+    fn restore_hosts(&self, contents: &Contents<'_>, own: &str) -> Result<()> {
+        for (name, records) in &contents.hosts.0 {
             self.add_host(name, records)?;
         }
-        let registry = crate::registry::Registry::new(&self.kv, "");
-        let mut gone = backup
-            .hosts()
-            .0
-            .into_keys()
-            .filter(|name| !hosts.0.contains_key(name));
-        gone.try_for_each(|name| self.retire(&registry, &name))
+        let registry = Registry::new(&self.kv, "");
+        for (name, (node, _)) in &contents.backup.hosts().0 {
+            let is_taken_over = name == own && contents.newcomer.is_some();
+            if contents.hosts.with_key(node.key).is_none() && !is_taken_over {
+                self.retire(&registry, name)?;
+                self.kv.delete(&keys::host(name))?;
+            }
+        }
+        Ok(())
     }
 
     /// Writes the backup's keys, except the lists of hosts. Running hosts may have given records back to an etcd

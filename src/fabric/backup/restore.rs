@@ -18,7 +18,7 @@ use crate::fabric::ca::{self, Ca, Files};
 use crate::fabric::enter::{self, Entered, Host, UnderlayOptions};
 use crate::fabric::pki::PublicKey;
 use crate::fabric::wire::Application;
-use crate::fabric::{init, join, listener, member, process, recover, underlay};
+use crate::fabric::{admit, init, join, listener, member, process, recover, underlay};
 use crate::ops::context::HostOptions;
 use crate::ops::records::membership::{self, File, Membership};
 use crate::ops::records::removed;
@@ -27,7 +27,6 @@ use crate::registry::host;
 use crate::registry::lease::now;
 use crate::registry::record::VERSION;
 use crate::registry::trust::RemovalRecord;
-use crate::router::names::MOST_HOSTS;
 use crate::spec::{Hex32, shown};
 use crate::sys::signal::Interrupt;
 
@@ -35,9 +34,6 @@ use crate::sys::signal::Interrupt;
 const RETURN_TIMEOUT: Duration = Duration::from_secs(20);
 
 const PAUSE: Duration = Duration::from_millis(50);
-
-/// A new host skips so many numbers, because hosts that nobody knows of may have joined after the backup.
-const SKIPPED_NUMBERS: u16 = 100;
 
 pub struct Restored {
     pub entered: Entered,
@@ -226,10 +222,7 @@ impl<'a> Stage<'a> {
         }
         let mtu = asked.mtu.map_or_else(|| underlay::mtu(local, &peers), Ok)?;
         let used: BTreeSet<_> = hosts.0.values().map(|(node, _)| node.number).collect();
-        let first = used.last().map_or(1, |last| last + SKIPPED_NUMBERS);
-        let free = (first..=MOST_HOSTS)
-            .chain(1..first)
-            .find(|number| !used.contains(number));
+        let free = admit::free_number(&used, now());
         let number = hosts.0.get(name).map(|(node, _)| node.number).or(free);
         Ok(Membership {
             version: VERSION,

@@ -394,6 +394,13 @@ impl Controller {
                 self.resign(own)?;
             }
         }
+        // Two managers of an earlier release can dismiss each other, and then nobody appoints a new one.
+        if has_key && !is_obsolete && self.hosts.managers().next().is_none() {
+            let appoint = |node: &mut NodeRecord| node.manager = true;
+            self.open_admin(own)?
+                .change(&keys::node(&own.name), appoint)?;
+            return Ok(BUSY);
+        }
         if !node.manager {
             self.view.iter_mut().for_each(|view| view.agents = None);
             return Ok(if own.behind_nat {

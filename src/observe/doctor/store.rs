@@ -25,6 +25,7 @@ pub fn examine(ctx: &Context) -> Vec<Check> {
     }
     match shared(ctx) {
         Some(check) => {
+            let votes = ctx.membership.as_ref().is_some_and(|own| own.votes);
             let backups = if check.status == Status::Ok {
                 backups(ctx)
             } else {
@@ -32,6 +33,7 @@ pub fn examine(ctx: &Context) -> Vec<Check> {
             };
             [
                 vec![check, writable(state_dir, nearest(state_dir))],
+                Vec::from_iter(votes.then(|| room(state_dir))),
                 backups,
             ]
             .concat()

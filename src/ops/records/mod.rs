@@ -35,6 +35,7 @@ use remote::Remote;
 
 pub use embedded::host_name;
 pub use loss::{BEHIND, RECOVERY_PERIOD};
+pub use shared::with_way_back;
 
 /// How long work that can use the local copy waits for a shared store: enough to elect a leader.
 pub const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);

@@ -51,6 +51,15 @@ fn timeout(purpose: Purpose, is_known_outage: impl FnOnce() -> bool) -> Option<D
     }
 }
 
+/// In a fabric, one command knows the way back from each state in which the store is unreachable.
+pub fn with_way_back(error: Error) -> Error {
+    if error.kind() == Kind::Unreachable {
+        error.hint_instead("`netpipe fabric status` says what helps")
+    } else {
+        error
+    }
+}
+
 impl LocalCopy for Records {
     fn attachments(&self) -> Option<(Revision, Vec<KeyValue>)> {
         let copy = HostCopy::new(&self.config, self.remote()?).open().ok()?;
@@ -67,7 +76,15 @@ impl Records {
     pub fn connect(&self, remote: &Remote) -> Result<Box<dyn Kv>> {
         let holder = || lock::holder(&self.config.state_dir, OUTAGE_LOCK, &lock_name(remote));
         let limit = timeout(self.purpose, || holder().is_some());
-        let kv = remote.open(&self.config.host, limit)?;
+        let kv = remote.open(&self.config.host, limit).map_err(|error| {
+            if self.is_removed() {
+                removed::error().as_failed()
+            } else if self.config.fabric.is_some() {
+                with_way_back(error)
+            } else {
+                error
+            }
+        })?;
         Ok(Fence::around(self.fence(), kv, ""))
     }
 

@@ -35,15 +35,13 @@ fn places<'k>(
     placed.collect()
 }
 
-/// Adds the awaited hosts, and leaves out this host's addresses. A restored store may have hosts that were removed
-/// after its backup, and those stay out.
+/// Adds the awaited hosts, and leaves out this host's addresses. A store from a backup, or from a voter that
+/// was off, may have hosts that were removed since, and those stay out.
 fn completed(mut mesh: Mesh, awaited: Option<&Awaited>, (state_dir, own): (&Path, &str)) -> Mesh {
-    if let Some(awaited) = awaited {
-        awaited.fill(&mut mesh);
-        let removed = crate::ops::records::removed::read(state_dir).unwrap_or_default();
-        let hosts = &mut mesh.hosts.0;
-        hosts.retain(|name, (node, _)| name == own || !removed.0.contains_key(&node.key));
-    }
+    awaited.iter().for_each(|awaited| awaited.fill(&mut mesh));
+    let removed = crate::ops::records::removed::read(state_dir).unwrap_or_default();
+    let hosts = &mut mesh.hosts.0;
+    hosts.retain(|name, (node, _)| name == own || !removed.0.contains_key(&node.key));
     for places in mesh.places.values_mut() {
         places.retain(|_, host| host != own);
     }

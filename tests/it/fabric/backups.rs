@@ -271,3 +271,29 @@ fn a_removal_that_the_restore_could_not_learn_of_still_holds() {
     let status = scene.netpipe(2, "fabric status").status(1);
     status.stdout_has("h3: it was removed after the backup");
 }
+
+#[test]
+fn a_replaced_host_and_one_that_nobody_knows_of_come_back() {
+    let scene = Scene::joined(4, 2, "");
+    scene.tenant(1, "acme", "");
+    let _before = scene.guest(2, "acme", 5);
+    let file = back_up(&scene, 1);
+    scene.does(2, "detach netns:acme-5");
+    scene.does(2, "fabric leave");
+    scene.join(2, &scene.token(""));
+    let again = scene.guest(2, "acme", 6);
+    // Only h3 itself will know that it has joined.
+    knows(&scene, 2, ("mesh.json", "h1"));
+    scene.kill(2);
+    scene.join(3, &scene.token(""));
+    let unknown = scene.guest(3, "acme", 7);
+    knows(&scene, 3, ("mesh.json", "h3"));
+    destroy_store(&scene, &[1]);
+    scene.start_agent(2);
+    scene.netpipe(4, format!("fabric restore {file}")).status(0);
+    scene.start_agent(4);
+    let token = scene.does(4, "fabric token").out;
+    scene.does(3, &format!("fabric join {}", token.trim()));
+    matrix(&[again, unknown, scene.guest(4, "acme", 8)]);
+    scene.does(4, "ip list").stdout_lacks("acme-5");
+}

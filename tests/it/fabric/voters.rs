@@ -153,3 +153,41 @@ fn a_snapshot_that_is_restored_in_the_members_place_becomes_the_store() {
     scene.settles(2, "h1");
     assert_eq!(set_aside(&scene, 1), 0);
 }
+
+#[test]
+fn a_fabric_without_a_manager_gets_one() {
+    let scene = Scene::joined(2, 2, "");
+    scene.settles(2, "h1");
+    scene.netpipe(1, "host del h22 --force").status(4);
+    let key = "/netpipe/v1/fabric/nodes/h1";
+    let node = scene
+        .does(1, &format!("kv get {key} --print-value-only"))
+        .out;
+    let dismissed = node.trim().replace("\"manager\":true", "\"manager\":false");
+    assert_ne!(dismissed, node.trim());
+    scene.netpipe(1, ["kv", "put", key, &dismissed]).status(0);
+    scene.settles(2, "h1");
+    scene.kill(1);
+    let refused = scene.netpipe(2, "network add never").status(1);
+    refused.stderr_has("`netpipe fabric status` says what helps");
+}
+
+#[test]
+fn a_voter_that_has_missed_a_new_ca_recovers_the_only_store() {
+    let scene = three_voters();
+    scene.stop_agent(3, Signal::SIGTERM);
+    scene.does(1, "fabric rotate-ca");
+    scene.kill(1);
+    scene.kill(2);
+    scene.start_agent(3);
+    scene.netpipe(3, "fabric init --recover").status(0);
+    let first = scene.guest(3, "acme", 5);
+    scene.start_agent(1);
+    scene.start_agent(2);
+    until_within(FAILOVER, "a former voter keeps its member", || {
+        let left = [1, 2].map(|number| set_aside(&scene, number));
+        (!left.contains(&0)).then_some(()).ok_or(left)
+    });
+    scene.settles(1, "h1 h2 h3");
+    scene.guest(2, "acme", 6).reaches(&first);
+}
