@@ -50,6 +50,12 @@ fn assert_whole(commit: &str, bridges: &[&str], lists: &[&str]) {
         let mut then: Value = serde_json::from_str(&then).unwrap();
         without_kernel(&mut now);
         without_kernel(&mut then);
+        // A tenant that was stored without a limit on connections has the default one.
+        if *command == "tenant list" {
+            for tenant in then.as_array_mut().unwrap() {
+                tenant["max_connections"] = 16_384.into();
+            }
+        }
         assert_eq!(now, then, "{command}");
     }
     host.netpipe("export")
