@@ -258,6 +258,9 @@ fn a_wrong_or_lost_wireguard_key_is_repaired_and_a_roaming_peer_is_no_drift() {
 
 #[test]
 fn wireguard_leaves_a_published_port_alone() {
+    if !needs("nftables") {
+        return;
+    }
     let scene = Scene::new(1);
     scene.tenant(1, "acme", "");
     let _vpn = scene.host(1).container("vpn");
