@@ -309,7 +309,7 @@ impl Admin {
             Ok(())
         };
         // The host may try again with the same key.
-        self.deregister(applicant.name, free, |_| Ok(Vec::new()))?;
+        self.deregister(applicant.name, free)?;
         let token = applicant.token.as_ref().filter(|_| admitted.is_new);
         token.map_or(Ok(()), |key| {
             self.change(key, |token: &mut TokenRecord| {

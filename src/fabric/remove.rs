@@ -23,28 +23,29 @@ const PATIENCE: (Duration, Duration) = (Duration::from_secs(30), Duration::from_
 const MAX_TRIMMED: usize = 16;
 
 impl Admin {
-    /// Removes a host from the fabric; `free` handles its records. The first step revokes its certificate, and a
-    /// repeated call finishes an interrupted one. Returns whether the host was in the fabric.
+    /// Removes a host from the fabric; `free` handles its records. The first step records the removal, so that an
+    /// interrupted call shows in `fabric status`, and a repeated call finishes it. Returns whether the host was in the fabric.
     pub fn remove_host(
         &self,
         host: &str,
         free: impl FnOnce(&Registry<'_>) -> Result<()>,
     ) -> Result<bool> {
-        self.deregister(host, free, |node| self.record_removal(host, node))
+        if let Some(node) = fabric::one(&self.kv, &keys::node(host))? {
+            self.kv.txn(&Txn::all(self.record_removal(host, &node)?))?;
+        }
+        self.deregister(host, free)
     }
 
-    /// The same without a record of the removal, but with the operations from `more`.
+    /// The same without a record of the removal.
     pub(super) fn deregister(
         &self,
         host: &str,
         free: impl FnOnce(&Registry<'_>) -> Result<()>,
-        more: impl FnOnce(&NodeRecord) -> Result<Vec<Op>>,
     ) -> Result<bool> {
         let node: Option<NodeRecord> = fabric::one(&self.kv, &keys::node(host))?;
         node.iter().try_for_each(|node| self.revoke(node.key))?;
         free(&Registry::new(&self.kv, ""))?;
-        let mut ops = node.as_ref().map(more).transpose()?.unwrap_or_default();
-        ops.extend([keys::node(host), keys::vtep(host)].map(Op::delete));
+        let ops = [keys::node(host), keys::vtep(host)].map(Op::delete);
         self.kv.txn(&Txn::all(ops))?;
         // The host may have had its user made again meanwhile, by repeating its join. See `Admin::grant`.
         node.iter().try_for_each(|node| self.revoke(node.key))?;

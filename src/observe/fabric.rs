@@ -271,7 +271,7 @@ pub fn status(
     })
 }
 
-/// The hosts that a restored store has, although this host knows of their removal.
+/// The hosts that the store has although this host knows of their removal: after a restore, or an interrupted removal.
 fn resurrected(ctx: &Context) -> Result<Vec<Fault>> {
     let removed = removed::read(&ctx.state_dir).unwrap_or_default();
     if removed.0.is_empty() || ctx.records.is_offline() {
@@ -280,7 +280,7 @@ fn resurrected(ctx: &Context) -> Result<Vec<Fault>> {
     let mut hosts = Hosts::read(ctx.records.kv()?)?.0;
     hosts.retain(|name, (node, _)| *name != ctx.host && removed.0.contains_key(&node.key));
     let fault = |host: String| Fault {
-        what: "it was removed after the backup or copy that the store was made from".into(),
+        what: "it was removed, but the store still has it".into(),
         hint: format!("on a manager: netpipe host del {host} --force"),
         host,
     };

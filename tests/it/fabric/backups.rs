@@ -269,7 +269,7 @@ fn a_removal_that_the_restore_could_not_learn_of_still_holds() {
     scene.guest(4, "acme", 7).reaches(&all[0]);
     assert_eq!(all[1].asks(all[0].ips[0]), None);
     let status = scene.netpipe(2, "fabric status").status(1);
-    status.stdout_has("h3: it was removed after the backup");
+    status.stdout_has("h3: it was removed, but the store still has it");
 }
 
 #[test]
