@@ -222,6 +222,12 @@ fn a_wrong_or_lost_wireguard_key_is_repaired_and_a_roaming_peer_is_no_drift() {
         return;
     }
     let scene = Scene::joined(2, 2, "--transport wireguard");
+    // The peer roams to this address later. The table of h2 must have it before that host's agent pauses.
+    scene.host(1).sh("ip address add 192.0.1.3/24 dev up0");
+    until_within(FAILOVER, "h2 does not learn of the address", || {
+        let table = scene.host(2).sh("nft list table inet netpipe-fabric");
+        table.contains("192.0.1.3").then_some(()).ok_or(table)
+    });
     scene.settles(2, "h1");
     scene.does(2, "agent pause");
     let wg = |line: &str| scene.host(2).sh(&format!("ip netns exec {HUB} wg {line}"));
@@ -246,7 +252,6 @@ fn a_wrong_or_lost_wireguard_key_is_repaired_and_a_roaming_peer_is_no_drift() {
     }
     takes_way(&scene, (2, 1), None);
 
-    scene.host(1).sh("ip address add 192.0.1.3/24 dev up0");
     let peer = wg("show npw peers");
     let roam = |to: &str| wg(&format!("set npw peer {} endpoint {to}", peer.trim()));
     roam("192.0.1.3:51820");
