@@ -114,7 +114,13 @@ impl Overlay {
     /// host's earlier fabric.
     pub(super) fn bridge_table(&self, store: StoreId) -> LastingTable {
         let source = |rule| chain("source", At::Prerouting, RAW, vec![rule]);
-        let chains = Vec::from_iter(self.unchecked().map(source));
+        let mut chains = Vec::from_iter(self.unchecked().map(source));
+        if !chains.is_empty() {
+            // VXLAN turns a frame that is too big into the ICMP error for its sender, which then seems to come from
+            // the tunnel. It keeps the frame's priority.
+            let own = rule!("errors for frames that are too big" => link(Destination, TUNNELS), Term::SetPriority(CHECKED));
+            chains.push(chain("leaving", At::Postrouting, FILTER, vec![own]));
+        }
         LastingTable {
             layer: Layer::Bridge,
             ..table(ROUTER_TABLE, store, chains)
