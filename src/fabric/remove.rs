@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use super::admin::Admin;
 use super::rotate::Rotated;
 use crate::error::{Error, Kind, Result};
+use crate::exec::fault;
 use crate::ops::records::membership::File;
 use crate::ops::records::removed;
 use crate::ops::{Context, Remote};
@@ -32,6 +33,7 @@ impl Admin {
     ) -> Result<bool> {
         if let Some(node) = fabric::one(&self.kv, &keys::node(host))? {
             self.kv.txn(&Txn::all(self.record_removal(host, &node)?))?;
+            fault::point("the record of the removal")?;
         }
         self.deregister(host, free)
     }
@@ -44,6 +46,7 @@ impl Admin {
     ) -> Result<bool> {
         let node: Option<NodeRecord> = fabric::one(&self.kv, &keys::node(host))?;
         node.iter().try_for_each(|node| self.revoke(node.key))?;
+        fault::point("the revocation")?;
         free(&Registry::new(&self.kv, ""))?;
         let ops = [keys::node(host), keys::vtep(host)].map(Op::delete);
         self.kv.txn(&Txn::all(ops))?;

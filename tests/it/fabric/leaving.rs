@@ -1,4 +1,5 @@
-//! `leave` when it is killed, at a terminal and beside Docker's calls, and the checks of a repeated `join`.
+//! `leave` and `host del` when they are killed, `leave` at a terminal and beside Docker's calls, and the checks of a
+//! repeated `join`.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -56,6 +57,26 @@ fn a_killed_leave_is_finished_by_the_next_command() {
         "{left}"
     );
     assert!(!scene.file(2, "").exists());
+}
+
+#[test]
+fn a_killed_removal_is_reported_and_finished_by_the_next() {
+    let scene = Scene::joined(2, 2, "");
+    scene.tenant(1, "acme", "");
+    let _guest = scene.guest(2, "acme", 6);
+    scene.kill(2);
+    for point in ["kill:1", "kill:2"] {
+        let remove = scene.call(1, "host del h2 --force");
+        remove.fault(point).run().killed();
+        until_within(FAILOVER, "the removal is not reported", || {
+            let status = scene.netpipe(1, "fabric status");
+            let is_told = status.out.contains("netpipe host del h2 --force");
+            is_told.then_some(()).ok_or(status)
+        });
+    }
+    scene.does(1, "host del h2 --force");
+    scene.netpipe(1, "ip list").stdout_lacks("10.1.0.6");
+    scene.does(1, "fabric status").stdout_lacks("h2");
 }
 
 /// Makes a call of Docker's that needs the store, and returns the answer; none while the agent starts again.
