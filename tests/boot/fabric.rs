@@ -1,8 +1,9 @@
-//! Three hosts that boot, behind a router, joined by the commands of docs/fabric.md.
+//! Three hosts that boot, behind a router, joined and upgraded by the commands of docs/fabric.md.
 
 use std::process::{Child, Command, Stdio};
 use std::thread;
 
+use crate::checkout;
 use crate::machine::Machine;
 use crate::readme::{README, example};
 
@@ -19,8 +20,8 @@ impl Drop for Router {
 }
 
 /// Host N is at 198.18.N.10. The third has Podman too.
-fn host(number: usize, router: u32) -> Machine {
-    let machine = Machine::start();
+fn host(program: &str, number: usize, router: u32) -> Machine {
+    let machine = Machine::with(&[program, &format!("{program}-member")]);
     machine
         .lan(&format!(
             "until [ $(cat /proc/{router}/comm) = cat ]; do sleep 0.02; done
@@ -94,8 +95,8 @@ fn a_stack_of_compose_spans_two_hosts(hosts: &[Machine]) {
     assert_eq!(said.last().unwrap().trim(), "row 1 of the table");
 }
 
-#[test]
-fn two_commands_join_hosts_and_containers_move_between_them() {
+/// Three hosts that start with this `netpipe`, and their router.
+fn three_hosts(program: &str) -> (Router, [Machine; 3]) {
     let mut unshare = Command::new("unshare");
     let router = Router(
         unshare
@@ -106,9 +107,15 @@ fn two_commands_join_hosts_and_containers_move_between_them() {
     );
     let pid = router.0.id();
     let hosts = thread::scope(|scope| {
-        let all = [1, 2, 3].map(|number| scope.spawn(move || host(number, pid)));
+        let all = [1, 2, 3].map(|number| scope.spawn(move || host(program, number, pid)));
         all.map(|thread| thread.join().unwrap())
     });
+    (router, hosts)
+}
+
+#[test]
+fn two_commands_join_hosts_and_containers_move_between_them() {
+    let (_router, hosts) = three_hosts(checkout::program());
     follow_the_page(&hosts);
     let [h1, h2, h3] = &hosts;
     h1.until("netpipe fabric status | grep -c ' voter ' | grep -x 3 && netpipe fabric status");
@@ -137,6 +144,56 @@ fn two_commands_join_hosts_and_containers_move_between_them() {
     h3.until("curl -fsS --noproxy '*' -m 2 198.18.1.10:8080");
     for host in &hosts {
         host.until("netpipe fabric status && netpipe check && netpipe doctor");
+        host.no_unit_has_failed();
+    }
+}
+
+/// Waits until each host's ping has had some more answers.
+fn pings_are_answered(hosts: &[Machine]) {
+    for host in hosts {
+        let count = "$(grep -c 'bytes from' /run/ping)";
+        let seen = host.until(&format!("echo {count}"));
+        host.until(&format!("(({count} > {seen} + 3))"));
+    }
+}
+
+/// NETPIPE_TEST_OLD_PROGRAM names the `netpipe` of the last release. Without it, the hosts start with today's.
+#[test]
+fn setup_upgrades_host_by_host_and_no_packet_is_lost() {
+    let old = std::env::var("NETPIPE_TEST_OLD_PROGRAM");
+    let (_router, hosts) = three_hosts(old.as_deref().unwrap_or(checkout::program()));
+    follow_the_page(&hosts);
+    hosts[0].until("netpipe fabric status | grep -c ' voter ' | grep -x 3");
+    let addresses = hosts.each_ref().map(|host| {
+        host.until(
+            "docker rm -f on-$HOSTNAME >/dev/null; docker run -dit --name on-$HOSTNAME --network shop busybox >/dev/null
+            docker inspect -f '{{.NetworkSettings.Networks.shop.IPAddress}}' on-$HOSTNAME",
+        )
+    });
+    for (host, next) in hosts.iter().zip(addresses.iter().cycle().skip(1)) {
+        let ping = "nsenter -n -t $(docker inspect -f '{{.State.Pid}}' on-$HOSTNAME) ping -n";
+        host.until(&format!("{ping} -c 1 -W 1 {next}"));
+        host.sh(&format!(
+            "systemd-run -q -u ping -p StandardOutput=append:/run/ping {ping} -i 0.02 {next}"
+        ));
+    }
+    pings_are_answered(&hosts);
+
+    for host in [&hosts[1], &hosts[0], &hosts[2]] {
+        host.copy(checkout::program(), "/usr/local/bin/netpipe");
+        let member = format!("{}-member", checkout::program());
+        host.copy(member, "/usr/local/bin/netpipe-member");
+        host.sh("netpipe setup
+            [[ /proc/$(systemctl show -P MainPID netpipe-agent)/exe -ef /usr/local/bin/netpipe ]]");
+        host.until("netpipe fabric status && netpipe check");
+        host.until("docker run --rm --network shop busybox ping -c 1 -W 2 db");
+    }
+
+    pings_are_answered(&hosts);
+    for host in &hosts {
+        let gaps = r#"systemctl stop ping; grep -oP 'bytes from.*icmp_seq=\K[0-9]+' /run/ping | sort -nu |
+            awk '$1 != last + 1 {print "lost", last + 1, "to", $1 - 1} {last = $1}'"#;
+        host.run(gaps).status(0).stdout("");
         host.no_unit_has_failed();
     }
 }
