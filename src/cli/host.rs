@@ -146,7 +146,7 @@ fn follow_up(
 ) -> Result<Value> {
     if !force {
         if admin.has_lost_ca_to(ctx, host)? {
-            out.warn("it was a manager, and its disk has the key of the fabric's CA; if strangers have that: netpipe fabric rotate-ca");
+            out.warn("it was a manager, and its disk has the key of the fabric's CA; if others can read that disk: netpipe fabric rotate-ca");
         }
         return Ok(Value::Null);
     }

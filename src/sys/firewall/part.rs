@@ -44,7 +44,7 @@ impl Part {
         (Self::Arp, "a route by a container may be bypassed"),
         (
             Self::Bridge,
-            "only the host's table keeps strangers out of a fabric's networks of layer 2",
+            "only the host's table keeps unknown hosts out of a fabric's networks of layer 2",
         ),
     ];
 
