@@ -77,30 +77,32 @@ impl Run for Host {
 
 fn del(ctx: &Context, out: &Output, host: &str, dry_run: bool, force: bool) -> Result<()> {
     let registry = ctx.registry()?;
-    let estate = match force && ctx.membership.is_some() {
+    let (mut node, mut removed) = (None, Removed::default());
+    if ctx.membership.is_some() {
+        node = Hosts::read(ctx.records.kv()?)?.0.remove(host);
+        removed = Removed::read(ctx.records.kv()?)?;
+    }
+    // An interrupted removal has already revoked the host, so an agent that has returned since is no reason to refuse.
+    let is_begun = (node.as_ref()).is_some_and(|(node, _)| removed.0.contains_key(&node.key));
+    let may_run = is_begun || force && ctx.membership.is_some();
+    let estate = match may_run {
         true => registry.estate_of_running(host)?,
         false => registry.estate(host)?,
     };
-    let mut is_there = !estate.is_empty();
-    if ctx.membership.is_some() {
-        is_there |= Hosts::read(ctx.records.kv()?)?.0.contains_key(host);
-    }
+    let is_there = !estate.is_empty() || node.is_some();
     // A repeated command finishes a removal. Any other unknown name is a mistake, and must not look like success.
-    if force && !is_there && ctx.membership.is_some() {
-        let removed = Removed::read(ctx.records.kv()?)?;
-        if removed.0.values().all(|record| record.name != host) {
-            return Err(
-                Error::not_found(format!("the fabric has no host `{}`", shown(host)))
-                    .hint("see `netpipe fabric status`"),
-            );
-        }
+    if may_run && !is_there && removed.0.values().all(|record| record.name != host) {
+        return Err(
+            Error::not_found(format!("the fabric has no host `{}`", shown(host)))
+                .hint("see `netpipe fabric status`"),
+        );
     }
     let tell = || report(out, host, &estate, is_there, dry_run);
     match &ctx.membership {
         #[cfg(feature = "cluster")]
         Some(own) if !dry_run && (is_there || force) => {
             let admin = crate::fabric::Admin::for_command(ctx, "remove a host")?;
-            let silent = match force {
+            let silent = match may_run {
                 true => admin.expel(ctx, host)?,
                 false => admin
                     .remove_host(host, |registry| registry.retire(host, &estate))
