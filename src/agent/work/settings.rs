@@ -14,7 +14,7 @@ use crate::ops::Purpose;
 use crate::ops::context::agent::{Event, What};
 use crate::ops::context::{HostOptions, Settings, settings_file};
 use crate::ops::records::ELECTION_TIMEOUT;
-use crate::ops::records::membership::File;
+use crate::ops::records::membership::{self, File};
 use crate::ops::setup;
 use crate::reconcile::Topic;
 use crate::sys::signal::Interrupt;
@@ -55,7 +55,11 @@ fn digest(settings: &Settings) -> Vec<u8> {
 pub(super) fn follow(work: &Work) -> Result<Outcome> {
     let options = &work.origin.options;
     let root = settings_file::root(options.own_directory());
-    let mut files = vec![root.join(settings_file::PATH)];
+    // `fabric leave` deletes this directory, which ends the watches in it, and `fabric join` makes a new one.
+    // It is subscribed to first, so that it cannot appear unnoticed while the files in it are looked for.
+    let directory = membership::directory(&work.settings.state_dir);
+    work.subscribe(Key::Settings, vec![Topic::File(directory.clone())]);
+    let mut files = vec![root.join(settings_file::PATH), directory];
     let of_fabric = [File::Membership, File::Certificate];
     files.extend(of_fabric.map(|file| file.path(&work.settings.state_dir)));
     if let Ok(HostOptions { remote, .. }) = options.completed() {

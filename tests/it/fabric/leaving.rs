@@ -2,6 +2,7 @@
 //! repeated `join`.
 
 use std::io::{Read as _, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -74,9 +75,33 @@ fn a_killed_removal_is_reported_and_finished_by_the_next() {
             is_told.then_some(()).ok_or(status)
         });
     }
-    scene.does(1, "host del h2 --force");
+    // The lease of the host's agent has not ended yet, but the removal has begun.
+    scene.netpipe(1, "host del h2").status(0);
     scene.netpipe(1, "ip list").stdout_lacks("10.1.0.6");
     scene.does(1, "fabric status").stdout_lacks("h2");
+}
+
+#[test]
+fn an_agent_that_starts_during_a_leave_follows_the_next_join() {
+    let scene = Scene::joined(2, 1, "");
+    // The agent starts again when the membership ends, and `leave` deletes the directory after that.
+    let directory = scene.file(2, "");
+    std::fs::create_dir_all(&directory).unwrap();
+    scene.start_agent(2);
+    let watch = format!(" ino:{:x} ", directory.metadata().unwrap().ino());
+    until_within(FAILOVER, "the agent does not watch the directory", || {
+        let all = scene.processes(2).into_iter();
+        let all = all.map(|pid| format!("cat /proc/{pid}/fdinfo/*;"));
+        let mut cat = std::process::Command::new("sh");
+        let watches = cat.args(["-c", &String::from_iter(all)]).output().unwrap();
+        String::from_utf8_lossy(&watches.stdout).contains(&watch)
+    });
+    std::fs::remove_dir(&directory).unwrap();
+    scene.does(2, &format!("fabric join {}", scene.token("")));
+    until_within(FAILOVER, "the agent has not followed", || {
+        let status = scene.netpipe(1, "fabric status");
+        (status.code() == Some(0)).then_some(()).ok_or(status)
+    });
 }
 
 /// Makes a call of Docker's that needs the store, and returns the answer; none while the agent starts again.
