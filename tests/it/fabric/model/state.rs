@@ -72,6 +72,8 @@ pub struct State {
     pub may_have_forgotten: bool,
     /// Whether there is a backup whose CA the hosts still trust.
     pub has_backup: bool,
+    /// The hosts that the backup has.
+    backed_up: Vec<usize>,
     /// The number of steps so far, and that number at the last healing and the last change of the members.
     time: usize,
     healed: usize,
@@ -97,6 +99,7 @@ impl State {
             faults: BTreeSet::new(),
             may_have_forgotten: false,
             has_backup: false,
+            backed_up: Vec::new(),
             time: 0,
             healed: 0,
             changed: 0,
@@ -231,7 +234,13 @@ impl State {
                 [on(Verb::PowerOff, &others), vec![]],
                 [on(verb, &[host]), removals],
             ],
-            (Verb::Rebuild, _) => [[on(Verb::Destroy, &others), own], [restore, removals]],
+            (Verb::Rebuild, _) => {
+                // Perhaps no machine is left that knows which hosts have left since the backup.
+                let mut gone = self.backed_up.clone();
+                gone.retain(|it| *it != host && !self.is_member(*it));
+                let removals = [removals, on(Verb::Remove, &gone)].concat();
+                [[on(Verb::Destroy, &others), own], [restore, removals]]
+            }
             (_, Store::Members) => [[on(Verb::LoseStore, &others), own], [restore, vec![]]],
             (_, Store::Etcd) => [[on(Verb::LoseStore, &[0]), own], [restore, vec![]]],
         };
@@ -274,9 +283,11 @@ impl State {
                 let machine = self.machine(host);
                 (machine.standing, machine.is_shut_out) = (Standing::Member, false);
             }
-            (Action::On(Verb::Backup, _), _) => self.has_backup |= ended == Ended::Done,
+            (Action::On(Verb::Backup, _), Ended::Done) => {
+                (self.has_backup, self.backed_up) = (true, self.members());
+            }
             (Action::On(Verb::RotateCa, _), _) => self.has_backup = false,
-            (Action::On(Verb::Status, _), _) => {}
+            (Action::On(Verb::Status | Verb::Backup, _), _) => {}
             (Action::On(Verb::Image, host), _) => {
                 let (time, members) = (self.time, self.members().len());
                 self.machine(host).image = Some(Image { time, members });
