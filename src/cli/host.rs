@@ -104,9 +104,7 @@ fn del(ctx: &Context, out: &Output, host: &str, dry_run: bool, force: bool) -> R
             let admin = crate::fabric::Admin::for_command(ctx, "remove a host")?;
             let silent = match may_run {
                 true => admin.expel(ctx, host)?,
-                false => admin
-                    .remove_host(host, |registry| registry.retire(host, &estate))
-                    .map(|_| Vec::new())?,
+                false => admin.remove_stopped(ctx, host, &estate)?,
             };
             if is_there && !silent.is_empty() {
                 let silent = crate::spec::listed(&silent);

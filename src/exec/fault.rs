@@ -1,6 +1,6 @@
 //! Faults on demand, to prove that an operation is all or nothing: NETPIPE_FAULT is
-//! `fail:N`, `kill:N` or `int:N` and makes the Nth point of this process fail, kill
-//! the process, or send it SIGINT. Unset, which is always but in tests, a point costs
+//! `fail:N`, `kill:N`, `int:N` or `stop:N` and makes the Nth point of this process fail, or
+//! send it SIGKILL, SIGINT or SIGSTOP. Unset, which is always but in tests, a point costs
 //! one load.
 
 use std::sync::OnceLock;
@@ -13,8 +13,7 @@ use crate::error::{Error, Result};
 #[derive(Clone, Copy)]
 enum Kind {
     Fail,
-    Kill,
-    Interrupt,
+    Signal(Signal),
 }
 
 static ARMED: OnceLock<Option<(Kind, u32)>> = OnceLock::new();
@@ -25,8 +24,9 @@ fn armed() -> Option<(Kind, u32)> {
     let (kind, nth) = text.split_once(':')?;
     let kind = match kind {
         "fail" => Kind::Fail,
-        "kill" => Kind::Kill,
-        "int" => Kind::Interrupt,
+        "kill" => Kind::Signal(Signal::SIGKILL),
+        "int" => Kind::Signal(Signal::SIGINT),
+        "stop" => Kind::Signal(Signal::SIGSTOP),
         _ => return None,
     };
     Some((kind, nth.parse().ok()?))
@@ -49,8 +49,7 @@ pub fn point(after: &str) -> Result<()> {
     }
     let sent = match kind {
         Kind::Fail => return Err(Error::failed(format!("{INJECTED} after {after}"))),
-        Kind::Kill => raise(Signal::SIGKILL),
-        Kind::Interrupt => raise(Signal::SIGINT),
+        Kind::Signal(signal) => raise(signal),
     };
     sent.map_err(|errno| Error::failed("cannot inject a fault").because(errno))
 }

@@ -12,6 +12,7 @@ use crate::ops::{Context, Remote};
 use crate::registry::fabric::{self, NodeRecord, VtepRecord};
 use crate::registry::lease::now;
 use crate::registry::record::{VERSION, encode};
+use crate::registry::retire::Estate;
 use crate::registry::trust::{RemovalRecord, Removed};
 use crate::registry::{Registry, host, keys};
 use crate::spec::shown;
@@ -73,6 +74,20 @@ impl Admin {
         let oldest = oldest.map(|key| Op::delete(keys::removal(key)));
         let put = Op::put(keys::removal(node.key), encode(&record)?);
         Ok(oldest.chain([put]).collect())
+    }
+
+    /// Removes a host whose agent did not run when `estate` was read. If the agent has started since, the host is
+    /// already revoked when that shows, so it is expelled and not left half removed.
+    pub fn remove_stopped(
+        &self,
+        ctx: &Context,
+        host: &str,
+        estate: &Estate,
+    ) -> Result<Vec<String>> {
+        match self.remove_host(host, |registry| registry.retire(host, estate)) {
+            Err(error) if error.kind() == Kind::Conflict => self.expel(ctx, host),
+            removed => removed.map(|_| Vec::new()),
+        }
     }
 
     /// Removes a host that may still run. The other hosts drop its packets before its addresses become free.

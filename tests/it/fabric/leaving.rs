@@ -8,8 +8,13 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::unistd::Pid;
+
 use super::scene::{FAILOVER, Scene};
 use crate::checkout;
+use crate::support::Run;
 use crate::support::poll::until_within;
 
 #[test]
@@ -77,6 +82,27 @@ fn a_killed_removal_is_reported_and_finished_by_the_next() {
     }
     // The lease of the host's agent has not ended yet, but the removal has begun.
     scene.netpipe(1, "host del h2").status(0);
+    scene.netpipe(1, "ip list").stdout_lacks("10.1.0.6");
+    scene.does(1, "fabric status").stdout_lacks("h2");
+}
+
+#[test]
+fn a_host_that_returns_during_its_removal_is_not_left_half_removed() {
+    let scene = Scene::joined(2, 2, "");
+    scene.tenant(1, "acme", "");
+    let _guest = scene.guest(2, "acme", 6);
+    scene.stop_agent(2, Signal::SIGTERM);
+    until_within(FAILOVER, "the agent's lease has not ended", || {
+        scene.keys(1, "agents/h2").is_empty()
+    });
+    let remove = scene.call(1, "host del h2").fault("stop:1").spawn_piped();
+    let pid = Pid::from_raw(remove.id().cast_signed());
+    let stopped = waitpid(pid, Some(WaitPidFlag::WUNTRACED)).unwrap();
+    assert_eq!(stopped, WaitStatus::Stopped(pid, Signal::SIGSTOP));
+    // The key of an agent that has started before it heard of the removal.
+    scene.does(1, "kv put /netpipe/v1/agents/h2 {}");
+    kill(pid, Signal::SIGCONT).unwrap();
+    Run::wait(remove, "host del h2", FAILOVER).status(0);
     scene.netpipe(1, "ip list").stdout_lacks("10.1.0.6");
     scene.does(1, "fabric status").stdout_lacks("h2");
 }
