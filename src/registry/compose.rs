@@ -212,7 +212,7 @@ impl Registry<'_> {
         for (network, ips) in fresh {
             // Leaves room for the condition that bars a change without an answer.
             let room = (MAX_TXN_OPS - 2).saturating_sub(compares.len());
-            compares.extend(self.beside(network, &ips, room)?);
+            compares.extend(self.absent_from(&self.spaces_beside(network)?, &ips, room)?);
         }
         if self.change(&[read], Txn::when(compares).then(ops), Disk::Now)? {
             return Ok(true);

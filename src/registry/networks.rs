@@ -94,7 +94,9 @@ impl Registry<'_> {
     ) -> Result<bool> {
         let held = AddressRecord::reservation(note.map(Into::into));
         let key = keys::address(network, ip);
-        let mut free = self.beside(network, &[ip], MAX_TXN_OPS)?;
+        let mut spaces = self.spaces_beside(network)?;
+        spaces.retain(|space| !(held.is_users() && space.is_of_hosts()));
+        let mut free = self.absent_from(&spaces, &[ip], MAX_TXN_OPS)?;
         free.push(Compare::missing(key.clone()));
         let txn = Txn::when(free).then([Op::put(key, encode(&held)?)]);
         self.run(&txn, disk_of(note))

@@ -38,6 +38,12 @@ impl AddressRecord {
         self.owner.is_none() && self.holder.is_none() || self.reserved
     }
 
+    /// Whether it is an unused reservation of `ip reserve`, which only keeps containers from the address.
+    pub fn is_users(&self) -> bool {
+        let is_own = self.note.as_deref().is_some_and(|it| it.starts_with(MARK));
+        self.owner.is_none() && self.holder.is_none() && !is_own
+    }
+
     /// Whether an engine has reserved it for a container.
     pub fn is_engines(&self) -> bool {
         let note = self.note.as_deref().filter(|note| note.starts_with(MARK));

@@ -242,16 +242,20 @@ impl<'a> Registry<'a> {
         Ok(found.next().map(|taken| (taken.network, taken.held)))
     }
 
-    /// At most `room` conditions that the addresses to reserve are in no other address space of a
-    /// network's segment.
-    pub(super) fn beside(
+    /// The other address spaces of a network's segment.
+    pub(super) fn spaces_beside(&self, network: &NetworkName) -> Result<Vec<NetworkName>> {
+        let mut others = self.spaces_with(network)?;
+        others.retain(|space| space != network);
+        Ok(others)
+    }
+
+    /// At most `room` conditions that the addresses to reserve are in none of these address spaces.
+    pub(super) fn absent_from(
         &self,
-        network: &NetworkName,
+        others: &[NetworkName],
         ips: &[IpAddr],
         room: usize,
     ) -> Result<Vec<Compare>> {
-        let mut others = self.spaces_with(network)?;
-        others.retain(|space| space != network);
         let each = ips
             .iter()
             .flat_map(|ip| others.iter().map(|other| (*ip, other)));

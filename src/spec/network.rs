@@ -42,6 +42,11 @@ impl NetworkName {
         Self(format!("{link}@"))
     }
 
+    /// Whether it is an address space of [`Self::of_hosts`].
+    pub fn is_of_hosts(&self) -> bool {
+        self.0.ends_with('@')
+    }
+
     /// One host's address space for a segment, since another host's link of the same name may lead
     /// elsewhere. The host's name is cut to fit into a network name.
     #[must_use]

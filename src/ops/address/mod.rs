@@ -32,8 +32,10 @@ pub enum Taker<'a> {
     Attachment(&'a [IpAddr]),
     /// A container whose engine asks for the address alone, with the note of its reservation.
     Container(&'a str),
-    /// A user or a Compose service, for whoever will use it or uses it without a record.
+    /// A user, who keeps containers from an address that a host or another machine has or will get.
     Reservation,
+    /// A Compose service, for a container that will use it.
+    Service,
     /// A network, for its router: a link of a host, or any machine without a record.
     Gateway,
     Link(&'a HostLink, Stage),
@@ -161,7 +163,7 @@ fn refuse_gateways(wanted: &Wanted<'_>) -> Result<()> {
     let meant: &[IpAddr] = match wanted.taker {
         Taker::Attachment(reserved) => reserved,
         Taker::Container(_) => &[],
-        Taker::Reservation | Taker::Gateway | Taker::Link(..) => return Ok(()),
+        Taker::Reservation | Taker::Service | Taker::Gateway | Taker::Link(..) => return Ok(()),
     };
     let mut gateways = wanted.gateways();
     let found = gateways.find(|(_, ip)| wanted.ips.contains(ip) && !meant.contains(ip));

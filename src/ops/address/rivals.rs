@@ -35,7 +35,8 @@ pub(super) fn refuse(ctx: &Context, wanted: &Wanted<'_>) -> Result<()> {
     for taken in all {
         match wanted.taker {
             Taker::Container(note) if taken.held.note.as_deref() == Some(note) => {}
-            Taker::Attachment(_) | Taker::Container(_) | Taker::Reservation => {
+            Taker::Reservation if taken.held.holder.is_some() => {}
+            Taker::Attachment(_) | Taker::Container(_) | Taker::Reservation | Taker::Service => {
                 return Err(taken.into());
             }
             Taker::Gateway => refuse_for_gateway(ctx, &taken)?,
@@ -118,7 +119,7 @@ fn bars_link(ctx: &Context, taken: &Taken, link: &HostLink, stage: Stage) -> Res
     match (&held.holder, &held.owner) {
         // A link keeps what it has on record, unless that would disturb a running container.
         (_, Some(owner)) if stage == Stage::Restoring => runs(ctx, owner),
-        _ if stage == Stage::Restoring => Ok(false),
+        _ if stage == Stage::Restoring || held.is_users() => Ok(false),
         (Some(other), _) => Ok(other.host != link.host && ctx.registry()?.are_joined(link, other)?),
         (None, Some(owner)) if !held.reserved && is_gone(ctx, owner)? => {
             if stage == Stage::Recorded {

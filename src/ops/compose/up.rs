@@ -447,7 +447,7 @@ fn free_or_refused(
     // or another change frees it.
     let held = ctx.registry()?.holder(name, ip)?;
     if held.is_none_or(|held| record.label_in(&held).is_none()) {
-        network::admit(ctx, (name, Some(spec)), Taker::Reservation, &[ip])?;
+        network::admit(ctx, (name, Some(spec)), Taker::Service, &[ip])?;
     }
     Ok(ip)
 }

@@ -36,7 +36,6 @@ fn a_bridge_gets_no_address_of_a_container_by_any_way() {
         .status(0);
     host.netpipe("attach netns:web br0 10.0.1.1/24 -i eth2 --no-register")
         .status(0);
-    host.netpipe("ip reserve br0 10.0.0.9").status(0);
     let before = host.snapshot();
     for (line, holder) in [
         ("bridge add br0 --address 10.0.0.1/24", "`netns:web`"),
@@ -49,7 +48,6 @@ fn a_bridge_gets_no_address_of_a_container_by_any_way() {
             "`netns:web`",
         ),
         ("bridge add br0 --address 10.0.1.1/24", "`eth2`"),
-        ("bridge add br0 --address 10.0.0.9/24", "ip release br0"),
         (
             "network add lab --bridge br0 --subnet 10.0.0.0/24 --gateway 10.0.0.1",
             "`netns:web`",
@@ -95,7 +93,6 @@ fn a_container_gets_no_address_of_the_host_while_the_kernel_lacks_it() {
         "attach netns:web br0 10.0.0.1/24",
         "attach netns:web br0 10.0.0.1/24 --no-probe --reserved",
         "attach netns:web br0 10.0.0.1/24 --network other",
-        "ip reserve lab 10.0.0.1",
         "ip release lab 10.0.0.1",
     ] {
         host.netpipe(line)
@@ -119,6 +116,46 @@ fn a_container_gets_no_address_of_the_host_while_the_kernel_lacks_it() {
         host.netpipe(line).status(0);
     }
     assert_eq!(host.store(), []);
+}
+
+/// Scripts reserve a bridge's address so that no container gets it, before or after the bridge has it.
+#[test]
+fn a_link_of_the_host_may_have_a_reserved_address() {
+    let host = Host::new();
+    host.container("web");
+    host.sh(
+        "ip link add eth0 up type veth peer name far && ip address add 192.168.7.2/24 dev eth0",
+    );
+    for line in [
+        "network add lab --bridge br0 --subnet 10.0.0.0/24",
+        "ip reserve lab 10.0.0.1 --note host",
+        "bridge add br0 --address 10.0.0.1/24 --dry-run",
+        "bridge add br0 --address 10.0.0.1/24",
+        "network add lan --bridge br1 --subnet 10.1.0.0/24",
+        "bridge add br1 --address 10.1.0.1/24",
+        "ip reserve lan 10.1.0.1",
+        "ip reserve vx0 10.9.0.1",
+        "tunnel add vxlan vx0 --remote 192.168.7.9 --vni 7 --address 10.9.0.1/24,10.9.0.2/24",
+        "ip reserve vx0 10.9.0.2",
+        "ip reserve br2 10.2.0.1",
+    ] {
+        host.netpipe(line).status(0);
+    }
+    apply(&host, "apply", "bridges: {br2: {address: 10.2.0.1/24}}").status(0);
+    host.netpipe("check").status(0);
+
+    // The reservation does not lend the bridge's address to a container, and each ends without the other.
+    for link in ["br0", "net:lab"] {
+        host.netpipe(format!(
+            "attach netns:web {link} 10.0.0.1/24 --reserved --no-probe"
+        ))
+        .status(3)
+        .stderr_has("belongs to bridge `br0`");
+    }
+    host.netpipe("ip release lan 10.1.0.1").status(0);
+    host.netpipe("ip list lan").stdout_has("h1/bridge:br1");
+    host.netpipe("tunnel del vx0").status(0);
+    host.netpipe("ip list vx0").stdout_has("10.9.0.2");
 }
 
 #[test]
@@ -164,7 +201,7 @@ fn ports_and_tunnels_own_their_addresses() {
     host.netpipe("ip list")
         .stdout_has("h1/port:eth0")
         .stdout_has("h1/tunnel:vx0");
-    host.netpipe("ip reserve vx0 10.9.0.1").status(3);
+    host.netpipe("ip release vx0 10.9.0.1").status(3);
     host.netpipe("tunnel del vx0").status(0);
     host.netpipe("bridge port del br0 eth0").status(0);
     host.netpipe("ip list --json").stdout_lacks("address");
