@@ -16,6 +16,10 @@ use crate::resolve::docker::{COMPOSE_HASH, Container};
 
 const FILE: &str = "config.v2.json";
 
+/// netpipe's copy of the image's labels that matter to it. It is in the container's directory, so Docker removes
+/// it with the container.
+const OF_IMAGE: &str = "netpipe-image-labels.json";
+
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Described {
@@ -93,13 +97,24 @@ struct Manifest {
     config: Digest,
 }
 
-/// The labels that an image brings, which Docker adds to those of its containers.
+/// The labels that an image brings, which Docker adds to those of its containers. They are copied at the
+/// container's first start, because the image may be removed later: in containerd's store, a rebuild does that.
 fn of_image(described: &Described, all: &Path, bundle: &Path) -> Result<BTreeMap<String, String>> {
+    let copy = all.join(&described.id).join(OF_IMAGE);
+    if let Ok(labels) = read_json(&copy) {
+        return Ok(labels);
+    }
     let image: Image = match &described.image_manifest {
         Some(manifest) => in_containerd(bundle, &manifest.digest)?,
         None => read_json(&in_docker(all, &described.image)?)?,
     };
-    Ok(image.config.labels.unwrap_or_default())
+    let mut labels = image.config.labels.unwrap_or_default();
+    labels.retain(|name, _| is_own_label(name) || name == COMPOSE_HASH);
+    // A missing or partial copy is written again at the next start.
+    if let Ok(text) = serde_json::to_vec(&labels) {
+        let _ = fs::write(copy, text);
+    }
+    Ok(labels)
 }
 
 /// The file of an image in Docker's own store, one directory for each storage driver.
@@ -148,8 +163,9 @@ pub(super) fn starting(state: &State, bundle: &Bundle, directory: &Path) -> Resu
     if labels.keys().any(|name| is_own_label(name)) {
         // The builder of an image does not decide which links its containers get on this host.
         let of_image = of_image(&described, all, &state.bundle).map_err(|error| {
-            let error = error.while_doing("labels of the container and of its image look the same");
-            error.hint("give `docker run --annotation netpipe.…` instead of the labels")
+            error
+                .while_doing("cannot tell the container's labels from those of its image")
+                .hint("create the container again, or give `--annotation` in place of the labels")
         })?;
         labels.retain(|name, value| of_image.get(name) != Some(value));
     }

@@ -152,3 +152,26 @@ fn a_container_that_asks_for_nothing_starts_without_a_store() {
     std::fs::remove_dir(&store).unwrap();
     std::fs::rename(&aside, &store).unwrap();
 }
+
+/// In containerd's store of images, which Docker 29 uses, a rebuild removes the image of existing containers.
+#[test]
+fn they_count_as_before_when_the_image_is_gone() {
+    let ready = Ready::new();
+    let (image, model) = (format!("local/{}", ready.class), ready.name("model"));
+    let (web, device) = (ready.name("web"), format!("netpipe/{}=label", ready.class));
+    let of_image = "LABEL netpipe.address=10.7.0.6/24";
+    let own = format!("netpipe.attach={} 10.7.0.5/24", ready.class);
+    let docker = |words: &[&str]| ready.docker(words).status(0);
+    docker(&["create", "--name", &model, "local/busybox"]);
+    docker(&["commit", "--change", of_image, &model, &image]);
+    let start = ["run", "-d", "--name", &web, "--network", "none"];
+    docker(&[&start[..], &["--device", &device, "--label", &own, &image]].concat());
+    docker(&["stop", "-t", "2", &web]);
+    let id = docker(&["inspect", "-f", "{{.Image}}", &web]).out;
+    docker(&["rmi", "-f", id.trim()]).stdout_has("Deleted: ");
+
+    docker(&["start", &web]);
+    docker(&["exec", &web, "ip", "-o", "address"])
+        .stdout_has("10.7.0.5/24")
+        .stdout_lacks("10.7.0.6");
+}
