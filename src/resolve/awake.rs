@@ -2,12 +2,16 @@
 //! administrator who stops Docker wants it to stay stopped.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use tokio::io::AsyncWriteExt as _;
 
+use crate::sys::connect::to_listener;
 use crate::sys::process;
+use crate::sys::signal::Interrupt;
 
 /// The end of the path of Docker's socket, which /var/run and /run both lead to.
 const DOCKER: &str = "/run/docker.sock";
@@ -53,6 +57,13 @@ pub(super) async fn falls_asleep(socket: &Path) {
 
 pub fn answers(socket: &Path) -> bool {
     !is_asleep(socket) && UnixStream::connect(socket).is_ok()
+}
+
+/// Whether nothing listens at a socket, not even systemd.
+pub(super) fn is_dead(socket: &Path) -> bool {
+    let attempt = || to_listener(socket, Instant::now(), &Interrupt::default());
+    !is_asleep(socket)
+        && matches!(attempt(), Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
 }
 
 /// The socket that a symbolic link leads to: a new one is noticed in its own directory.

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
+use super::awake;
 use crate::error::{Error, Result};
 use crate::spec::shown;
 
@@ -49,7 +50,8 @@ pub fn all(given: Option<&str>) -> Result<Vec<PathBuf>> {
 }
 
 /// The engine's socket: `given` (`--engine`), else DOCKER_HOST, else the active
-/// docker context's, else the first usual one that exists.
+/// docker context's, else the first usual one that exists. A socket that Docker has left behind does not hide
+/// Podman's.
 pub fn find(given: Option<&str>) -> Result<PathBuf> {
     if let Some(url) = given {
         return socket_of(url);
@@ -62,6 +64,9 @@ pub fn find(given: Option<&str>) -> Result<PathBuf> {
     }
     let is_socket =
         |path: &str| fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket());
+    if USUAL.into_iter().all(is_socket) && awake::is_dead(Path::new(DOCKER)) {
+        return Ok(PODMAN.into());
+    }
     USUAL
         .iter()
         .find(|path| is_socket(path))

@@ -46,15 +46,21 @@ pub struct Podman {
     is_host: bool,
 }
 
-/// The files of settings, the last of which counts.
+/// The files of root's settings, the last of which counts (containers-config(5) of Podman 6). Earlier versions
+/// read a part of these.
 fn settings(root: &Path) -> Vec<PathBuf> {
-    let more = fs::read_dir(root.join("etc/containers/containers.conf.d"));
-    let more = more.into_iter().flatten().flatten().map(|one| one.path());
+    let places = ["usr/share", "etc", "root/.config"].map(|it| root.join(it).join("containers"));
+    // Drop-in files are sorted by name, and one replaces that of the same name in an earlier directory.
+    let mut drop_ins = BTreeMap::new();
+    for place in &places {
+        for directory in ["containers.conf.d", "containers.rootful.conf.d"] {
+            let files = fs::read_dir(place.join(directory)).into_iter().flatten();
+            drop_ins.extend(files.flatten().map(|one| (one.file_name(), one.path())));
+        }
+    }
     let is_conf = |path: &PathBuf| path.extension().is_some_and(|end| end == "conf");
-    let mut more: Vec<_> = more.filter(is_conf).collect();
-    more.sort();
-    let usual = ["usr/share", "etc"].map(|it| root.join(it).join("containers/containers.conf"));
-    usual.into_iter().chain(more).collect()
+    let main = places.iter().map(|place| place.join("containers.conf"));
+    main.chain(drop_ins.into_values().filter(is_conf)).collect()
 }
 
 fn json_in(path: &Path) -> Value {
@@ -208,5 +214,33 @@ impl Podman {
             "network `{name}`: {why}; give it a second name there: podman network create -d netpipe \
              -o network={name} NAME"
         ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Podman, fs};
+
+    #[test]
+    fn each_further_file_of_settings_wins() {
+        let root = tempfile::tempdir().unwrap();
+        for (nth, file) in [
+            "usr/share/containers/containers.conf",
+            "etc/containers/containers.conf",
+            "etc/containers/containers.conf.d/10.conf",
+            "etc/containers/containers.rootful.conf.d/10.conf",
+            "usr/share/containers/containers.rootful.conf.d/20.conf",
+            "etc/containers/containers.conf.d/20.conf",
+            "root/.config/containers/containers.conf.d/30.conf",
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            let path = root.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, format!("[network]\nnetwork_config_dir = '/{nth}'")).unwrap();
+            let found = Podman::below(root.path()).networks;
+            assert_eq!(found, root.path().join(nth.to_string()), "{file}");
+        }
     }
 }

@@ -46,6 +46,11 @@ fn podmans_socket_where_there_is_no_docker() {
     ));
     host.netpipe(format!("attach {} br0 10.0.0.5/24", web.name))
         .status(0);
+
+    // Docker leaves its socket behind when it is killed or uninstalled.
+    host.sh("python3 -c 'import socket; socket.socket(socket.AF_UNIX).bind(\"/run/docker.sock\")'");
+    host.netpipe(format!("attach {} br1 10.1.0.5/24", web.name))
+        .status(0);
 }
 
 #[test]
