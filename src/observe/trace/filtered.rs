@@ -65,7 +65,7 @@ fn without_comment(command: &str) -> &str {
 
 pub(super) fn stop_at(at: &str, obstacle: Obstacle) -> Stop {
     Stop {
-        is_certain: obstacle.cause != Cause::Rule,
+        is_certain: matches!(obstacle.cause, Cause::Policy | Cause::LastRule),
         ..Stop::new(at, obstacle.detail, obstacle.fix).apart()
     }
 }

@@ -261,7 +261,9 @@ fn dropped(at: &str, rule: &Stopping, walk: &Walk<'_>) -> Stop {
     let is_its = |hop: &super::Hop| hop.link.starts_with("br-") || hop.link.starts_with("docker");
     let is_guard =
         rule.table == "raw" && rule.chain == "PREROUTING" && walk.hops.iter().any(is_its);
-    let is_isolation = is_guard || rule.chain.starts_with("DOCKER") && rule.chain != "DOCKER-USER";
+    let is_isolation = is_guard
+        || rule.table == firewall::DOCKERS_TABLE
+        || rule.chain.starts_with("DOCKER") && rule.chain != "DOCKER-USER";
     let is_own = matches!(
         rule.table.as_str(),
         NAT_TABLE | ROUTER_TABLE | TRANSPORT_TABLE

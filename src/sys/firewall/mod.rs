@@ -60,7 +60,7 @@ pub use legacy_watch::LegacyWatch;
 pub use nat::NatFlow;
 pub use own_table::{OwnChain, OwnTable};
 pub use part::Part;
-pub use probe::{Cause, Flow, Hook, Obstacle, Probe, Scope, Service};
+pub use probe::{Cause, DOCKERS_TABLE, Flow, Hook, Obstacle, Probe, Scope, Service};
 pub use route::{Direction, RouteRule, Subnet};
 pub use rule::{Backend, BridgeRule, Chain, Family, Rule, Subject, Table};
 pub use set::{Edit, Element, Set, Type, Value, Verdict};

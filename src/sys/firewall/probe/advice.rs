@@ -13,6 +13,9 @@ use crate::sys::firewall::nfchain::BaseChain;
 /// What nftables.service loads on Debian and Arch, and on Fedora.
 const NFT_FILES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf"];
 
+/// The table of Docker's nftables backend. Docker rewrites it, so no advice may change it.
+pub const DOCKERS_TABLE: &str = "docker-bridges";
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Obstacle {
     pub cause: Cause,
@@ -41,6 +44,9 @@ impl Obstacle {
         (chain, cause): (String, Cause),
         entered: &[String],
     ) -> Self {
+        if base.table == DOCKERS_TABLE {
+            return Self::of_docker(flow, &chain);
+        }
         // Pings that are forwarded stand for all traffic, and a bridge is allowed as a whole. So are
         // published ports: netpipe's own table lets nothing else in.
         let is_whole = flow.is_bridged
@@ -97,6 +103,20 @@ impl Obstacle {
             detail,
             fix,
             is_command,
+        }
+    }
+
+    fn of_docker(flow: &Flow, chain: &str) -> Self {
+        Self {
+            cause: Cause::Docker,
+            detail: format!(
+                "Docker keeps its networks apart: chain `{}` of table `{DOCKERS_TABLE}` drops {}",
+                shown(chain),
+                flow.what
+            ),
+            fix: "connect both to one network with `docker network connect`, or publish the port"
+                .to_owned(),
+            is_command: false,
         }
     }
 }

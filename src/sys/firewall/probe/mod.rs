@@ -25,7 +25,7 @@ use crate::sys::netlink::attribute::Attributes;
 use nft_rule::Element;
 use walk::Walk;
 
-pub use advice::Obstacle;
+pub use advice::{DOCKERS_TABLE, Obstacle};
 pub use flow::{Flow, Hook, Scope, Service};
 pub use walk::Cause;
 

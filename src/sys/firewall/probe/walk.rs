@@ -47,6 +47,8 @@ pub enum Cause {
     /// A rule for all packets that get this far.
     LastRule,
     Rule,
+    /// A rule by which Docker isolates its networks.
+    Docker,
 }
 
 /// What can become of the packet in a chain.
