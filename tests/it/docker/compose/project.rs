@@ -8,6 +8,10 @@ use crate::checkout::root;
 use crate::docker::engine::{Engine, variable};
 use crate::support::{Args, Call, Host, Run, locked};
 
+/// The variables with the paths of Compose's versions.
+pub const COMPOSE_2: &str = "NETPIPE_TEST_COMPOSE";
+pub const COMPOSE_5: &str = "NETPIPE_TEST_COMPOSE5";
+
 /// A project: Compose beside an engine, with netpipe on its PATH.
 pub struct Project<'a> {
     engine: &'a Engine,
@@ -17,6 +21,8 @@ pub struct Project<'a> {
     pub name: String,
     files: Vec<PathBuf>,
     variables: Vec<(&'static str, String)>,
+    /// The variable that has the path of Compose.
+    program: &'static str,
 }
 
 impl<'a> Project<'a> {
@@ -43,6 +49,7 @@ impl<'a> Project<'a> {
             name: Engine::new_name(),
             files,
             variables: Vec::new(),
+            program: COMPOSE_2,
         }
     }
 
@@ -62,6 +69,13 @@ impl<'a> Project<'a> {
         self
     }
 
+    /// Chooses the version of Compose.
+    #[must_use]
+    pub fn run_by(mut self, program: &'static str) -> Self {
+        self.program = program;
+        self
+    }
+
     fn call(&self, line: impl Args) -> Call<'_> {
         let netpipe = Path::new(checkout::program()).parent().unwrap();
         let socket = self.engine.url.strip_prefix("unix://").unwrap();
@@ -70,24 +84,20 @@ impl<'a> Project<'a> {
             words.extend(["-f".into(), file.into()]);
         }
         words.extend(line.words());
-        let mut call = Call::new(
-            self.host.place(),
-            variable("NETPIPE_TEST_COMPOSE"),
-            words.as_slice(),
-        )
-        .env(
-            "PATH",
-            format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", netpipe.display()),
-        )
-        .env("DOCKER_HOST", &self.engine.url)
-        .env("DOCKER_SOCK", socket)
-        .env("HOME", self.host.directory())
-        .env("IMAGE", "local/busybox")
-        .env("NETPIPE_IMAGE", image())
-        .env("NETPIPE_STATE_DIR", self.host.state_dir())
-        .env("NETPIPE_SETUP_ROOT", self.host.directory())
-        .env("NETPIPE_HOST", "h1")
-        .envs(self.host.ovs_rundir().map(|path| ("OVS_RUNDIR", path)));
+        let mut call = Call::new(self.host.place(), variable(self.program), words.as_slice())
+            .env(
+                "PATH",
+                format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", netpipe.display()),
+            )
+            .env("DOCKER_HOST", &self.engine.url)
+            .env("DOCKER_SOCK", socket)
+            .env("HOME", self.host.directory())
+            .env("IMAGE", "local/busybox")
+            .env("NETPIPE_IMAGE", image())
+            .env("NETPIPE_STATE_DIR", self.host.state_dir())
+            .env("NETPIPE_SETUP_ROOT", self.host.directory())
+            .env("NETPIPE_HOST", "h1")
+            .envs(self.host.ovs_rundir().map(|path| ("OVS_RUNDIR", path)));
         for (name, value) in &self.variables {
             call = call.env(name, value);
         }

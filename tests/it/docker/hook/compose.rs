@@ -1,7 +1,7 @@
 //! Services of Compose that ask for links by `devices:` and `labels:` alone.
 
 use super::Ready;
-use crate::docker::compose::project::Project;
+use crate::docker::compose::project::{COMPOSE_2, COMPOSE_5, Project};
 
 fn text(ready: &Ready, more: &str) -> String {
     format!(
@@ -34,8 +34,17 @@ fn addresses(ready: &Ready, project: &Project<'_>) -> Vec<String> {
 
 #[test]
 fn a_project_is_scaled_and_updated_without_a_manual_step() {
+    scale_and_update(COMPOSE_2);
+}
+
+#[test]
+fn compose_5_scales_and_updates_a_project_too() {
+    scale_and_update(COMPOSE_5);
+}
+
+fn scale_and_update(compose: &'static str) {
     let ready = Ready::new();
-    let project = Project::new(&ready.engine, &ready.host, &text(&ready, ""));
+    let project = Project::new(&ready.engine, &ready.host, &text(&ready, "")).run_by(compose);
     project.does("up -d --scale web=3");
     let three = addresses(&ready, &project);
     assert_eq!(three.len(), 3);
