@@ -102,7 +102,12 @@ fn allocate(driver: &Driver, ctx: &Context, pool: &Pool, asker: &Asker<'_>) -> R
             mac: asker.mac,
         };
         let ip = match (kept(&held, &starting, asker), asker.ip) {
-            (Some((own, holder)), _) if own.transfer(ctx, &holder)? => own.ip,
+            (Some((own, holder)), _) if own.transfer(ctx, &holder)? => {
+                match check_kept(ctx, &spec, own, holder)? {
+                    true => own.ip,
+                    false => continue,
+                }
+            }
             // A concurrently starting container was mistaken for the same one and won. The next
             // round tells them apart.
             (Some(_), _) => continue,
@@ -123,6 +128,32 @@ fn allocate(driver: &Driver, ctx: &Context, pool: &Pool, asker: &Asker<'_>) -> R
         return in_subnet(&spec, &pool.network, ip);
     }
     Err(Error::failed("the addresses of the network change all the time").hint("try again"))
+}
+
+/// Probes a kept address that has just gone to `holder`, and returns whether it is still free. One that another
+/// machine has taken is given up, unless the container asks for that very address.
+fn check_kept(ctx: &Context, spec: &NetworkSpec, before: &Held, holder: Holder) -> Result<bool> {
+    // A routed network has no machines without a record.
+    if spec.is_routed() {
+        return Ok(true);
+    }
+    let (network, ip) = (before.network.clone(), before.ip);
+    let (note, link) = (holder.note(&ctx.host), link_towards(ctx, spec, ip)?);
+    let request = container::Request::on(ctx, (&network, spec), &note, link.as_ref());
+    let Err(error) = request.and_then(|request| request.check_kept(ip)) else {
+        return Ok(true);
+    };
+    let now = Held {
+        network,
+        ip,
+        holder,
+    };
+    if error.kind() != Kind::Conflict || now.holder.fixed {
+        now.transfer(ctx, &before.holder)?;
+        return Err(error);
+    }
+    ctx.warn(format!("a container gets a new address: {error}"));
+    now.free(ctx).map(|()| false)
 }
 
 /// The short ids of the starting containers that may have made this request.
@@ -284,7 +315,11 @@ fn choose(
     };
     // Take a stopped container's address. That container gets another at its next start.
     for held in held {
-        if !held.holder.uses && !held.holder.fixed && held.transfer(ctx, starting)? {
+        if !held.holder.uses
+            && !held.holder.fixed
+            && held.transfer(ctx, starting)?
+            && check_kept(ctx, &spec, held, starting.clone())?
+        {
             return in_subnet(&spec, &pool.network, held.ip);
         }
     }

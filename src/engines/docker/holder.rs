@@ -40,7 +40,7 @@ impl Held {
         }
     }
 
-    fn free(&self, ctx: &Context) -> Result<()> {
+    pub(super) fn free(&self, ctx: &Context) -> Result<()> {
         let (registry, note) = (ctx.registry()?, self.holder.note(&ctx.host));
         registry.free_noted(&self.network, self.ip, &note).map(drop)
     }

@@ -92,7 +92,7 @@ impl<'a> Request<'a> {
         let reserved = ips.iter().try_for_each(|ip| {
             network::write_reservation(ctx, name, *ip, Some(self.note)).map(|()| written += 1)
         });
-        if let Err(error) = reserved.and_then(|()| self.probe(&mut host, ips)) {
+        if let Err(error) = reserved.and_then(|()| self.probe(&mut host, &self.wanted(ips))) {
             for ip in &ips[..written] {
                 ctx.registry()?.free_noted(name, *ip, self.note)?;
             }
@@ -101,7 +101,19 @@ impl<'a> Request<'a> {
         Ok(all)
     }
 
-    fn probe(&self, host: &mut NetlinkSocket, ips: &[IpAddr]) -> Result<()> {
+    /// Refuses an address that was kept for a stopped container if the host or another machine has taken it.
+    pub fn check_kept(&self, ip: IpAddr) -> Result<()> {
+        let (mut host, ips) = (self.ctx.host_netlink()?, [ip]);
+        // The records have granted it already.
+        let wanted = Wanted {
+            spaces: &[],
+            ..self.wanted(&ips)
+        };
+        address::admit(self.ctx, &mut host, &wanted)?;
+        self.probe(&mut host, &wanted)
+    }
+
+    fn probe(&self, host: &mut NetlinkSocket, wanted: &Wanted<'_>) -> Result<()> {
         match &self.near {
             Some(link) if neighbours::is_open(self.ctx, host, link)? => {
                 let asked_by = std::slice::from_ref(link);
@@ -110,7 +122,7 @@ impl<'a> Request<'a> {
                     host,
                     &Wanted {
                         asked_by,
-                        ..self.wanted(ips)
+                        ..*wanted
                     },
                 )
             }

@@ -165,3 +165,29 @@ fn a_wrong_network_is_refused_in_dockers_own_output() {
     }
     assert_eq!(site.host.store(), []);
 }
+
+#[test]
+fn a_kept_address_is_probed_again() {
+    let site = Site::new();
+    let _agent = site.agent();
+    let lan = site.host.container("lan");
+    site.host
+        .sh("ip link add eth0 up type veth peer name eth0 netns lan && ip address add 10.91.0.200/24 dev eth0");
+    lan.sh("ip link set eth0 up");
+    site.network("-d netpipe -o parent=eth0 --subnet 10.91.0.0/24 --gateway 10.91.0.1 lan");
+    let web = site.engine.run("--network lan");
+    let fixed = site.engine.run("--network lan --ip 10.91.0.77");
+    web.client("restart -t 2");
+    assert_eq!(site.address(&web), "10.91.0.2/24");
+    web.client("stop -t 2");
+    fixed.client("stop -t 2");
+
+    lan.sh("ip address add 10.91.0.2/24 dev eth0 && ip address add 10.91.0.77/24 dev eth0");
+    web.client("start");
+    assert_eq!(site.address(&web), "10.91.0.3/24");
+    let refused = site.engine.client(&format!("start {}", fixed.name));
+    refused.status(1).stderr_has("10.91.0.77 is in use");
+    lan.sh("ip address flush dev eth0");
+    fixed.client("start");
+    site.host.netpipe("ip list").stdout_lacks("10.91.0.2 ");
+}
