@@ -9,6 +9,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::docker::{Container, bare, own_name};
+use super::ports::{self, Binding};
 
 /// Whether the engine gives a container a link for the network of this name.
 pub(super) fn has_link(network: &str) -> bool {
@@ -57,6 +58,7 @@ pub struct Endpoints {
     pub pid: u32,
     pub endpoints: Vec<Endpoint>,
     pub addresses: Vec<IpAddr>,
+    pub ports: Vec<Binding>,
 }
 
 /// A container in an engine's list.
@@ -83,7 +85,7 @@ pub struct Resolver {
 }
 
 /// The gateways in a network's configuration. Docker 28 lists one that it has made up only for a subnet
-/// that it has chosen too. One at the start of `--ip-range` counts as made up in any version.
+/// that it has chosen too, and Docker 29 always. One at the start of `--ip-range` counts as made up in any version.
 pub(super) fn given_gateways(subnets: &[IpamConfig]) -> Vec<IpAddr> {
     let ip = |text: &str| text.split('/').next()?.parse::<IpAddr>().ok();
     let given = |one: &IpamConfig| {
@@ -126,6 +128,7 @@ impl From<ContainerInspectResponse> for Container {
 /// Empty for a container without a process.
 impl From<ContainerInspectResponse> for Endpoints {
     fn from(found: ContainerInspectResponse) -> Self {
+        let ports = ports::of(&found);
         let pid = found.state.and_then(|state| state.pid?.try_into().ok());
         let Some(pid @ 1..) = pid else {
             return Self::default();
@@ -137,6 +140,7 @@ impl From<ContainerInspectResponse> for Endpoints {
             pid,
             endpoints,
             addresses,
+            ports,
         }
     }
 }

@@ -54,6 +54,10 @@ pub enum Event {
     Joined {
         id: String,
     },
+    /// A container has left a network of another driver, so one of netpipe's may have its default route now.
+    Left {
+        id: String,
+    },
     NetworkRemoved {
         name: String,
     },
@@ -179,6 +183,7 @@ impl Event {
             return match (action.as_str(), driver.as_str()) {
                 ("connect" | "disconnect", "netpipe") => Some(Self::Changed { id }),
                 ("connect", _) => Some(Self::Joined { id }),
+                ("disconnect", _) => Some(Self::Left { id }),
                 _ => None,
             };
         }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 
 use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest};
-use bollard::query_parameters::ListNetworksOptions;
+use bollard::query_parameters::{ListContainersOptions, ListNetworksOptions};
 
 use super::Engine;
 use super::api::{Answer, Api, Fault, filters, within};
@@ -28,6 +28,15 @@ pub struct ListedNetwork {
     pub labels: HashMap<String, String>,
     /// The registered network that it leads to, if its driver is netpipe.
     pub leads_to: Option<String>,
+}
+
+/// The gateways that Docker lists for a network.
+#[derive(Debug)]
+pub struct Gateways {
+    pub listed: Vec<IpAddr>,
+    /// Whether those that Docker has made up are among them, as from Docker 29 on (`buildIPAMResources` in
+    /// moby's daemon/network.go).
+    pub may_be_made_up: bool,
 }
 
 impl ListedNetwork {
@@ -99,14 +108,49 @@ impl Engine {
         Some(all.into_iter().filter_map(|one| one.name).collect())
     }
 
-    /// The gateways that the user has named for the network of this id, if the engine says them soon.
-    pub fn gateways_of(&mut self, id: &str, interrupt: &Interrupt) -> Option<Vec<IpAddr>> {
-        let all = self.ask("", interrupt, async |api| {
-            within(3 * SOON, list(api, &[])).await
+    /// The gateways of the network with this id, if the engine says them soon.
+    pub fn gateways_of(&mut self, id: &str, interrupt: &Interrupt) -> Option<Gateways> {
+        let answer = self.ask("", interrupt, async |api| {
+            let all = within(3 * SOON, list(api, &[])).await?;
+            Ok((all, api.version().await?.version.clone()))
         });
-        let mut all = all.ok()?.into_iter();
-        let found = all.find(|one| one.id.as_deref() == Some(id))?;
-        Some(given_gateways(&found.ipam?.config?))
+        let (all, version) = answer.ok()?;
+        let found = all.into_iter().find(|one| one.id.as_deref() == Some(id))?;
+        let major = version.and_then(|text| text.split('.').next()?.parse::<u32>().ok());
+        Some(Gateways {
+            listed: given_gateways(&found.ipam?.config?),
+            may_be_made_up: major.is_none_or(|major| major >= 29),
+        })
+    }
+
+    /// Whether a network with IPv6 and outbound access is among those of the container with this id, or among
+    /// all. None unless the engine says so soon. Docker answers both requests while it starts the container.
+    pub fn has_ipv6_network(&mut self, id: Option<&str>, interrupt: &Interrupt) -> Option<bool> {
+        let question = async |api: &mut Api| {
+            let mut all = list(api, &[]).await?;
+            all.retain(|one| one.enable_ipv6 == Some(true) && one.internal != Some(true));
+            let Some(id) = id.filter(|_| !all.is_empty()) else {
+                return Ok(!all.is_empty());
+            };
+            let options = ListContainersOptions {
+                all: true,
+                filters: filters(&[("id", &[id])]),
+                ..Default::default()
+            };
+            let found = api.containers(options).await?.into_iter();
+            let own = found.filter_map(|(one, _)| one.network_settings?.networks);
+            // A network that was named by its id has that id here until it is connected.
+            let is_it = |one: &Network, name: &str| {
+                one.name.as_deref() == Some(name)
+                    || one.id.as_ref().is_some_and(|id| id.starts_with(name))
+            };
+            let mut names = own.flat_map(HashMap::into_keys);
+            Ok(names.any(|name| all.iter().any(|one| is_it(one, &name))))
+        };
+        let answer = self.ask("", interrupt, async |api| {
+            within(3 * SOON, question(api)).await
+        });
+        answer.ok()
     }
 
     /// Docker's networks of that name, or all of them; none if the engine is Podman.

@@ -1,7 +1,7 @@
 //! Published ports: ports of the host that lead to a container.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
@@ -10,7 +10,7 @@ use super::{digits, refused, serde_as_text, words};
 use crate::error::{Error, Result};
 
 /// The most ports of one attachment. Each is an element in the kernel's maps.
-const MOST: usize = 4096;
+const MOST: usize = 65_535;
 
 words! {
     /// The transport protocol of a published port.
@@ -38,6 +38,59 @@ pub struct Publish {
 impl Publish {
     pub fn host_ports(&self) -> RangeInclusive<u16> {
         self.host..=self.host.saturating_add(self.count.saturating_sub(1))
+    }
+
+    /// The host's port that leads to this port of the container.
+    pub fn host_of(&self, port: u16) -> Option<u16> {
+        let nth = port
+            .checked_sub(self.port)
+            .filter(|nth| *nth < self.count)?;
+        self.host.checked_add(nth)
+    }
+
+    /// Joins consecutive ports into ranges, which engines split.
+    pub fn joined(mut all: Vec<Self>) -> Vec<Self> {
+        all.sort_by_key(|port| (port.protocol == Protocol::Udp, port.address, port.host));
+        all.dedup();
+        all.dedup_by(|next, range| {
+            let goes_on = (next.protocol, next.address) == (range.protocol, range.address)
+                && range.host.checked_add(range.count) == Some(next.host)
+                && range.port.checked_add(range.count) == Some(next.port);
+            if goes_on {
+                range.count = range.count.saturating_add(next.count);
+            }
+            goes_on
+        });
+        all
+    }
+
+    /// Limits the ports without an address to IPv4 where another entry has them at `[::]`. Before version 6,
+    /// Podman passes `0.0.0.0` as no address.
+    pub fn leave_ipv6_to_named(all: Vec<Self>) -> Vec<Self> {
+        let is_named = |one: &Self| one.address == Some(Ipv6Addr::UNSPECIFIED.into());
+        let named = Vec::from_iter(all.iter().copied().filter(is_named));
+        let is_shared = |one: &Self| {
+            one.address.is_none() && named.iter().any(|other| other.clash(one).is_some())
+        };
+        if !all.iter().any(is_shared) {
+            return all;
+        }
+        let each = all.into_iter().flat_map(|range| {
+            let ports = range.host_ports().zip(range.port..=u16::MAX);
+            ports.map(move |(host, port)| Self {
+                host,
+                port,
+                count: 1,
+                ..range
+            })
+        });
+        let limited = each.map(|mut one| {
+            if is_shared(&one) {
+                one.address = Some(Ipv4Addr::UNSPECIFIED.into());
+            }
+            one
+        });
+        Self::joined(limited.collect())
     }
 
     /// Whether it takes packets of that family.
@@ -196,6 +249,23 @@ mod tests {
         for text in bad.split(' ') {
             assert!(text.parse::<Publish>().is_err(), "{text}");
         }
+    }
+
+    fn ports(line: &str) -> Vec<Publish> {
+        line.split(' ').map(port).collect()
+    }
+
+    #[test]
+    fn only_ports_that_continue_on_both_sides_form_a_range() {
+        let ranges = Publish::joined(ports("81:8081 80:8080 81:8081 82-83:8082-8083 84:9000"));
+        assert_eq!(ranges, ports("80-83:8080-8083 84:9000"));
+    }
+
+    #[test]
+    fn a_port_without_an_address_leaves_ipv6_to_a_named_one() {
+        let limited = Publish::leave_ipv6_to_named(ports("80-82:80-82 [::]:82:90 [::]:80:80/udp"));
+        let expected = ports("80-81:80-81 0.0.0.0:82:82 [::]:82:90 [::]:80:80/udp");
+        assert_eq!(limited, expected);
     }
 
     #[test]

@@ -61,6 +61,9 @@ fn queue(socket: &Path, event: Event, docker: &Driver, inbox: &Inbox) {
         }
         Event::Changed { id } => endpoints(id, Hint::Changed),
         Event::Joined { id } if docker.has_unnamed_addresses() => endpoints(id, Hint::Changed),
+        Event::Left { id } if docker.is_serving && !endpoint::is_podmans(socket) => {
+            endpoints(id, Hint::Changed);
+        }
         Event::Removed { id } => {
             let topics = BTreeSet::from([Topic::Container(id.clone())]);
             inbox.publish(&topics);
@@ -72,6 +75,6 @@ fn queue(socket: &Path, event: Event, docker: &Driver, inbox: &Inbox) {
             }
         }
         // The kernel reports the end of a container's namespace.
-        Event::Joined { .. } | Event::Stopped | Event::Gone => {}
+        Event::Joined { .. } | Event::Left { .. } | Event::Stopped | Event::Gone => {}
     }
 }

@@ -61,7 +61,7 @@ fn ports(config: &Config) -> Result<Vec<Publish>> {
             ports.push(port);
         }
     }
-    Ok(ports)
+    Ok(Publish::leave_ipv6_to_named(ports))
 }
 
 /// Adds the runtime's ports and names for the container to the options. The lock keeps its other networks,

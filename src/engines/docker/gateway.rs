@@ -3,7 +3,7 @@
 //! Docker's own allocator hands out the first address of a subnet, where most LANs have their router,
 //! unless it has made that address the gateway. From version 28 on it asks the driver whether to do
 //! so, before it knows the subnet, and does not tell it whether a gateway is the user's. Its API does,
-//! once the network exists.
+//! once the network exists, but only before version 29.
 
 use std::net::IpAddr;
 use std::sync::Mutex;
@@ -83,34 +83,66 @@ pub(super) fn check(spared: &Spared, ctx: &Context, wanted: &NetworkOptions) -> 
     Ok(json!({ "SkipIPv4": !v4, "SkipIPv6": !v6 }))
 }
 
-/// Whether something on a link has the first address of its subnet, as far as the host can tell.
-fn has_first(ctx: &Context, meant: &Meant, v4: bool) -> Result<bool> {
+/// What the host knows about the first address of a link's subnet, without a probe.
+#[derive(PartialEq, Eq)]
+enum First {
+    IsUsed(bool),
+    /// Nothing is known, so a router is assumed, as in the usual LAN behind a NIC.
+    Assumed,
+    /// The first addresses of the host's subnets on the link.
+    OneOf(Vec<IpAddr>),
+}
+
+fn first_address(ctx: &Context, meant: &Meant, v4: bool) -> Result<First> {
     let registered = meant.network.as_ref().map(|name| network::find(ctx, name));
     let spec = registered.transpose()?.flatten().unwrap_or_default();
     if let Some(gateway) = spec.gateways.iter().find(|ip| ip.is_ipv4() == v4) {
         let mut firsts = spec.subnets.iter().copied().filter_map(first_of);
-        return Ok(firsts.any(|first| first == *gateway));
+        return Ok(First::IsUsed(firsts.any(|first| first == *gateway)));
     }
     let mut host = ctx.host_netlink()?;
     let Some(link) = links::find(&mut host, &meant.link.name)? else {
-        return Ok(false);
+        return Ok(First::IsUsed(false));
     };
     let mut held = links::addresses(&mut host)?;
     held.retain(|held| held.link == link.index && !held.link_scope && held.ip.is_ipv4() == v4);
     let firsts: Vec<_> = held.iter().filter_map(|held| first_of(held.ip)).collect();
-    if firsts.is_empty() || meant.vlan.is_some() {
-        // Nothing is known: assume the usual LAN behind a NIC, as Docker's own drivers do.
-        return Ok(match meant.link.kind {
-            Some(kind) => matches!(kind, LinkKind::Macvlan | LinkKind::Ipvlan),
-            None => !link.is_bridge(),
-        });
-    }
-    for first in firsts {
-        if is_there(ctx, &meant.link.name, first)? {
-            return Ok(true);
+    let is_nic = match meant.link.kind {
+        Some(kind) => matches!(kind, LinkKind::Macvlan | LinkKind::Ipvlan),
+        None => !link.is_bridge(),
+    };
+    Ok(match (firsts.is_empty() || meant.vlan.is_some(), is_nic) {
+        (false, _) => First::OneOf(firsts),
+        (true, true) => First::Assumed,
+        (true, false) => First::IsUsed(false),
+    })
+}
+
+/// Whether something on a link has the first address of its subnet, as far as the host can tell.
+fn has_first(ctx: &Context, meant: &Meant, v4: bool) -> Result<bool> {
+    match first_address(ctx, meant, v4)? {
+        First::IsUsed(is_used) => Ok(is_used),
+        First::Assumed => Ok(true),
+        First::OneOf(firsts) => {
+            for first in firsts {
+                if is_there(ctx, &meant.link.name, first)? {
+                    return Ok(true);
+                }
+            }
+            Ok(false)
         }
     }
-    Ok(false)
+}
+
+/// Whether [`check`] has let Docker make up this gateway without knowing that a machine has it.
+fn may_be_assumed(ctx: &Context, network: &DockerNetwork, gateway: IpAddr) -> Result<bool> {
+    let mut firsts = network.subnets.iter().copied().filter_map(first_of);
+    if !firsts.any(|first| first == gateway) {
+        return Ok(false);
+    }
+    let mut meant = network::link(ctx, network.link()?)?;
+    meant.vlan = network.options()?.vlan.or(meant.vlan);
+    Ok(first_address(ctx, &meant, gateway.is_ipv4())? == First::Assumed)
 }
 
 fn is_there(ctx: &Context, link: &IfName, ip: IpAddr) -> Result<bool> {
@@ -120,6 +152,8 @@ fn is_there(ctx: &Context, link: &IfName, ip: IpAddr) -> Result<bool> {
 
 /// Removes from a network the gateways that Docker has made up and that no machine on `link` has. While
 /// Docker or the link cannot be asked, they count, and the next container asks again.
+///
+/// A gateway that may be either Docker's or the user's counts from the first time that it answers.
 pub(super) fn settle(ctx: &Context, network: &mut DockerNetwork, link: &IfName) -> Result<()> {
     if !network.unsure {
         return Ok(());
@@ -131,13 +165,24 @@ pub(super) fn settle(ctx: &Context, network: &mut DockerNetwork, link: &IfName) 
     else {
         return Ok(());
     };
+    let mut is_settled = true;
     for ip in std::mem::take(&mut network.gateways) {
-        if given.contains(&ip) || is_there(ctx, link, ip)? {
+        let is_listed = given.listed.contains(&ip);
+        let is_doubtful = is_listed && given.may_be_made_up && may_be_assumed(ctx, network, ip)?;
+        if is_listed && !is_doubtful || is_there(ctx, link, ip)? {
             network.gateways.push(ip);
+        } else if is_doubtful {
+            ctx.warn(format!(
+                "no router answers at {ip} on `{link}`, so the container does not get that gateway"
+            ));
+            is_settled = false;
         }
     }
     if let (true, LinkArg::Network(name)) = (network.gateways.is_empty(), network.link()?) {
         network.gateways = network::find(ctx, &name)?.unwrap_or_default().gateways;
+    }
+    if !is_settled {
+        return Ok(());
     }
     network.unsure = false;
     // The container starts also while a shared store is unreachable.

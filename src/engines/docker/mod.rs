@@ -1,6 +1,7 @@
 //! Docker's network driver and IPAM driver. This file leads from each call to its function.
 
 mod address;
+mod bindings;
 pub mod dns;
 mod endpoint;
 mod gateway;
@@ -131,7 +132,7 @@ impl Driver {
                 self.on_records(|ctx| Ok(endpoint::info(self, ctx, &ids(body)?.endpoint)))?
             }
             (NETWORK, "ProgramExternalConnectivity") => {
-                empty(self.on_records(|ctx| ports::program(ctx, ids(body)?))?)
+                empty(self.on_records(|ctx| ports::program(self, ctx, ids(body)?))?)
             }
             (NETWORK, "RevokeExternalConnectivity") => {
                 empty(self.on_records(|ctx| ports::revoke(ctx, &ids(body)?.endpoint))?)

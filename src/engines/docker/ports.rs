@@ -1,103 +1,69 @@
-//! Published ports (`docker run -p`). Docker chooses one endpoint of a container for outbound access, and
-//! gives it the default routes and the ports. It revokes them when it chooses another.
+//! Published ports (`docker run -p`). For each address family, Docker chooses one endpoint of a container for
+//! outbound access, and gives it the default route and the ports.
+//!
+//! Docker passes all ports to each of these endpoints. It marks the one that lacks IPv6, but not the one that
+//! lacks IPv4 (`ProgramExternalConnectivity` in moby's libnetwork/drivers/remote/driver.go). It has set the
+//! default routes by then, so those tell the family.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
-use serde::Deserialize;
 use serde_json::Value;
 
+use super::bindings::{self, Port};
 use super::endpoint::Request;
-use super::{parse_ip, read, records};
-use crate::error::{Error, Kind, Result};
+use super::{Driver, read, records};
+use crate::error::{Error, Result};
 use crate::ops::Context;
-use crate::ops::attachment::publish;
-use crate::registry::record::{AttachmentRecord, Owner};
-use crate::spec::{Protocol, Publish};
+use crate::ops::attachment::multihomed::INTERNAL;
+use crate::registry::record::AttachmentRecord;
+use crate::resolve::connected::Endpoints;
+use crate::resolve::ports::Binding;
+use crate::resolve::{Inside, Starting};
+use crate::spec::{NetworkSpec, Target};
+use crate::sys::netns::Netns;
 
 const PORTS: &str = "com.docker.network.portmap";
 
 /// True if another network has the container's default route for IPv6.
 const NO_IPV6: &str = "com.docker.network.driver.private.no_proxy_6to4";
 
-/// The number of attempts when a chosen port turns out to be taken.
-const TRIES: usize = 16;
-
-/// `PortBinding` of moby's libnetwork/types.
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "PascalCase", default)]
-struct Binding {
-    /// The number of the protocol in IP.
-    proto: u8,
-    port: u16,
-    #[serde(rename = "HostIP")]
-    host_ip: String,
-    /// 0 for any port.
-    host_port: u16,
-    host_port_end: u16,
-}
-
-/// A port to publish. The host's port is one from `first.host` to `last`, or any if that is 0.
-struct Port {
-    first: Publish,
-    last: u16,
-}
-
-impl Binding {
-    fn parse(&self) -> Result<Port> {
-        let (port, host) = (self.port, self.host_port);
-        let protocol = match self.proto {
-            6 => Protocol::Tcp,
-            17 => Protocol::Udp,
-            other => {
-                let name = if other == 132 { "SCTP" } else { "its protocol" };
-                let why =
-                    format!("port {port} cannot be published: netpipe does not forward {name}");
-                return Err(Error::usage(why).hint("publish only ports of TCP and UDP"));
-            }
-        };
-        let first = Publish {
-            address: parse_ip(&self.host_ip)?,
-            host,
-            port,
-            count: 1,
-            protocol,
-        };
-        let last = self.host_port_end.max(host);
-        Ok(Port { first, last })
-    }
-}
-
-impl Port {
-    fn fixed(&self) -> Option<Publish> {
-        (self.first.host > 0 && self.first.host == self.last).then_some(self.first)
-    }
-}
-
 /// `ProgramExternalConnectivity`: records the default routes, and publishes all ports or none.
-pub(super) fn program(ctx: &Context, call: Request) -> Result<()> {
-    let (endpoint, options) = (&call.endpoint, call.options.unwrap_or_default());
-    let bindings: Option<Vec<Binding>> = read(options.get(PORTS).cloned().unwrap_or_default())?;
-    let bindings = bindings.unwrap_or_default();
+pub(super) fn program(driver: &Driver, ctx: &Context, call: Request) -> Result<()> {
+    let (endpoint, mut options) = (&call.endpoint, call.options.unwrap_or_default());
+    let asked: Option<Vec<Binding>> = read(options.remove(PORTS).unwrap_or_default())?;
+    let asked = asked.unwrap_or_default();
     let Some((record, spec)) = records::served(ctx, endpoint)? else {
-        if bindings.is_empty() {
+        if asked.is_empty() {
             return Ok(());
         }
         let why = "ports cannot be published: the gateway of this network is not this host";
         let hint = "leave them out: the container has an address of its own in the network";
         return Err(Error::usage(why).hint(hint));
     };
-    let mut ports: Vec<_> = bindings.iter().map(Binding::parse).collect::<Result<_>>()?;
-    // If each family has its default route on another endpoint, Docker tells all ports to both.
-    let is_v6 = record.addresses.iter().all(ipnetwork::IpNetwork::is_ipv6);
-    if is_v6 || options.get(NO_IPV6) == Some(&Value::Bool(true)) {
-        let any: IpAddr = if is_v6 {
-            Ipv6Addr::UNSPECIFIED.into()
-        } else {
-            Ipv4Addr::UNSPECIFIED.into()
-        };
-        ports.retain_mut(|port| port.first.address.get_or_insert(any).is_ipv6() == is_v6);
+    let sandbox = || {
+        let joined = driver.sandboxes.path(endpoint);
+        Netns::open(&joined.or_else(|| record.sandbox.as_ref().and_then(Target::path))?).ok()
+    };
+    let mut gateways = records::gateways(&spec, &record);
+    let shares = options.get(NO_IPV6) == Some(&Value::Bool(true));
+    if shares {
+        gateways.retain(IpAddr::is_ipv4);
+    } else if gateways.len() > 1
+        && let Some(routes) = sandbox().and_then(|netns| Routes::read(&netns, &record, &spec))
+        && !routes.own.is_empty()
+    {
+        gateways = routes.own;
     }
-    update(ctx, endpoint, &ports, &records::gateways(&spec, &record))
+    let (ports, closed) = select(&asked, &record, &gateways, shares)?;
+    if let Some(port) = closed.first() {
+        let error = needs_ipv6(port);
+        // After a disconnect, Docker only logs an error, and the other ports would be lost too.
+        if record.awaits_engine() && !may_get_ipv6(ctx, sandbox().as_ref()) {
+            return Err(error);
+        }
+        ctx.warn(error.to_string());
+    }
+    update(ctx, endpoint, &ports, &gateways)
 }
 
 /// `RevokeExternalConnectivity`: removes the ports and default routes from an endpoint's record.
@@ -108,6 +74,108 @@ pub fn revoke(ctx: &Context, endpoint: &str) -> Result<()> {
     update(ctx, endpoint, &[], &[])
 }
 
+/// Publishes a running container's ports on an endpoint that has got a default route without a call. After a
+/// restart with `live-restore`, Docker 29 has forgotten which endpoints it has joined, and makes none.
+pub(super) fn follow(ctx: &Context, container: &Endpoints, sandbox: &Target) -> Result<()> {
+    let Some(netns) = sandbox.path().and_then(|path| Netns::open(&path).ok()) else {
+        return Ok(());
+    };
+    let target = Target::Container(container.name.clone());
+    // If Docker moves the routes again meanwhile, its call waits for this lock and has the last word.
+    let _lock = ctx.lock_target(&target)?;
+    for record in ctx.registry()?.of_target(&target)? {
+        let Some(spec) = records::served_by(ctx, &record)? else {
+            continue;
+        };
+        let is_complete = record.gateways.len() >= records::gateways(&spec, &record).len();
+        if is_complete || !record.is_routed_by_docker() || !spec.has_way_out() {
+            continue;
+        }
+        let Some(routes) = Routes::read(&netns, &record, &spec) else {
+            continue;
+        };
+        if routes.own.iter().any(|ip| !record.gateways.contains(ip)) {
+            let (ports, _) = select(
+                &container.ports,
+                &record,
+                &routes.own,
+                routes.ipv6_elsewhere,
+            )?;
+            update(ctx, records::endpoint_id(&record), &ports, &routes.own)?;
+        }
+    }
+    Ok(())
+}
+
+/// A container's default routes, as seen from one of its endpoints.
+struct Routes {
+    /// The gateways of the endpoint that have a default route.
+    own: Vec<IpAddr>,
+    ipv6_elsewhere: bool,
+}
+
+impl Routes {
+    /// None if the endpoint's link is not in this namespace.
+    fn read(netns: &Netns, record: &AttachmentRecord, spec: &NetworkSpec) -> Option<Self> {
+        let (inside, _) = Inside::read(netns, |_| Vec::new()).ok()?;
+        let mut links = inside.links.iter();
+        let link = links.find(|link| link.mac == Some(record.mac))?.index;
+        let defaults = inside.routes.iter().filter(|route| route.is_default());
+        let outbound = defaults.filter(|route| route.metric < INTERNAL);
+        let (here, others): (Vec<_>, Vec<_>) = outbound.partition(|route| route.link == link);
+        let mut own = records::gateways(spec, record);
+        own.retain(|ip| here.iter().any(|route| route.gateway == Some(*ip)));
+        Some(Self {
+            own,
+            ipv6_elsewhere: others.iter().any(|route| route.destination.is_ipv6()),
+        })
+    }
+}
+
+/// The ports of an endpoint that has the default routes by `gateways`, and those that stay closed because no
+/// network has the route for IPv6. With `ipv6_elsewhere`, another network has it.
+fn select(
+    asked: &[Binding],
+    record: &AttachmentRecord,
+    gateways: &[IpAddr],
+    ipv6_elsewhere: bool,
+) -> Result<(Vec<Port>, Vec<Port>)> {
+    let has_ipv6 = record.addresses.iter().any(|own| own.is_ipv6());
+    let mut ports = bindings::parse(asked, has_ipv6)?;
+    let routes = |ipv6| gateways.iter().any(|ip| ip.is_ipv6() == ipv6);
+    match (routes(false), routes(true)) {
+        (false, true) => bindings::keep_family(&mut ports, true),
+        (true, false) if has_ipv6 || ipv6_elsewhere => bindings::keep_family(&mut ports, false),
+        _ => {}
+    }
+    let is_open = |port: &Port| has_ipv6 || port.first.serves(false);
+    Ok(ports.into_iter().partition(is_open))
+}
+
+fn needs_ipv6(Port { first, .. }: &Port) -> Error {
+    let address = first.address.map(|ip| ip.to_string()).unwrap_or_default();
+    Error::usage(format!(
+        "port {}/{} cannot be published at [{address}]: the network has no IPv6, and netpipe does not \
+         translate IPv6 to IPv4",
+        first.port, first.protocol
+    ))
+    .hint("publish it at an IPv4 address, or use a network that was added with --ipv6")
+}
+
+/// Whether Docker may still connect the container in this namespace to a network with IPv6, which then gets
+/// the ports of that family. Docker connects a container's networks one by one.
+fn may_get_ipv6(ctx: &Context, sandbox: Option<&Netns>) -> bool {
+    let container = sandbox.and_then(Starting::in_namespace);
+    let container = container.map(|starting| starting.container);
+    if container.as_ref().is_some_and(|known| known.networks < 2) {
+        return false;
+    }
+    let id = container.as_ref().map(|known| known.id.as_str());
+    let engine = ctx.engine().ok();
+    let answer = engine.and_then(|mut engine| engine.has_ipv6_network(id, &ctx.interrupt));
+    answer.unwrap_or(true)
+}
+
 /// Publishes an endpoint's ports, and records the default routes that Docker sets, for a repair.
 fn update(ctx: &Context, endpoint: &str, ports: &[Port], gateways: &[IpAddr]) -> Result<()> {
     // The agent may rename the record meanwhile.
@@ -115,7 +183,7 @@ fn update(ctx: &Context, endpoint: &str, ports: &[Port], gateways: &[IpAddr]) ->
         let _lock = ctx.lock_target(&seen.owner.target)?;
         let now = ctx.registry()?.attachment(&seen.owner)?;
         if let Some(record) = now.filter(|now| now.engine_network == seen.engine_network) {
-            let before = with_ports(ctx, &record, ports)?;
+            let before = bindings::publish(ctx, &record, ports)?;
             let mut after = before.clone();
             (after.default_route, after.gateways) = (!gateways.is_empty(), gateways.to_vec());
             if after != before {
@@ -125,78 +193,4 @@ fn update(ctx: &Context, endpoint: &str, ports: &[Port], gateways: &[IpAddr]) ->
         }
     }
     Ok(())
-}
-
-fn with_ports(
-    ctx: &Context,
-    record: &AttachmentRecord,
-    ports: &[Port],
-) -> Result<AttachmentRecord> {
-    if ports.is_empty() && record.publish.is_empty() {
-        return Ok(record.clone());
-    }
-    let mut fixed = joined(ports.iter().filter_map(Port::fixed).collect());
-    publish::keep_families(ctx, &mut fixed, &record.addresses);
-    let mut left = TRIES;
-    loop {
-        let mut all = fixed.clone();
-        for port in ports.iter().filter(|port| port.fixed().is_none()) {
-            all.push(choose(ctx, &record.owner, port, &all)?);
-        }
-        left -= 1;
-        let has_chosen = all.len() > fixed.len();
-        match publish::set(ctx, record, all) {
-            // A container that starts at the same time may have chosen the same.
-            Err(error) if error.kind() == Kind::Conflict && has_chosen && left > 0 => {}
-            done => return done,
-        }
-    }
-}
-
-/// A free port of the host, other than those that the container gets already.
-fn choose(ctx: &Context, owner: &Owner, port: &Port, own: &[Publish]) -> Result<Publish> {
-    let Port { first, last } = *port;
-    let at = |host| Publish { host, ..first };
-    let is_new = |mapping: &Publish| own.iter().all(|other| other.clash(mapping).is_none());
-    let mut cause = Error::conflict(format!("the host has no port left for port {}", first.port));
-    if first.host == 0 {
-        for _ in 0..TRIES {
-            let mapping = at(publish::free_port(ctx, first.protocol, first.address)?);
-            if is_new(&mapping) {
-                return Ok(mapping);
-            }
-        }
-        return Err(cause);
-    }
-    for mapping in (first.host..=last).map(at).filter(is_new) {
-        match publish::refuse_taken(ctx, owner, &[mapping], &[]) {
-            Err(error) if error.kind() == Kind::Conflict => cause = error,
-            done => return done.map(|()| mapping),
-        }
-    }
-    Err(cause.while_doing(&format!("no port from {} to {last} is free", first.host)))
-}
-
-/// Joins consecutive ports again: Docker's client splits a range.
-fn joined(mut all: Vec<Publish>) -> Vec<Publish> {
-    all.sort_by_key(|port| (port.protocol == Protocol::Udp, port.address, port.host));
-    all.dedup();
-    all.dedup_by(|next, range| {
-        let goes_on = (next.protocol, next.address) == (range.protocol, range.address)
-            && range.host.checked_add(range.count) == Some(next.host)
-            && range.port.checked_add(range.count) == Some(next.port);
-        range.count += u16::from(goes_on);
-        goes_on
-    });
-    all
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn only_ports_that_continue_on_both_sides_form_a_range() {
-        let parse = |line: &str| Vec::from_iter(line.split(' ').map(|port| port.parse().unwrap()));
-        let ranges = super::joined(parse("81:8081 80:8080 81:8081 82:9000"));
-        assert_eq!(ranges, parse("80-81:8080-8081 82:9000"));
-    }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -23,7 +23,8 @@ use crate::error::{Context as _, Error, Result};
 use crate::ops::context::{HostOptions, Settings};
 use crate::sys::{inherited, watch};
 
-const MAX_BODY: usize = 1 << 20;
+/// Docker lists each port of a range, in about 130 bytes. This is room for all ports of TCP and UDP.
+const MAX_BODY: usize = 32 << 20;
 
 /// The most connections at once. Others wait in the socket's backlog, where they take no file.
 const CONNECTIONS: usize = 128;
@@ -220,6 +221,10 @@ async fn answer(
     let method = request.uri().path().trim_start_matches('/').to_owned();
     let body = Limited::new(request.into_body(), MAX_BODY).collect();
     let (status, answer) = match tokio::time::timeout(READ_TIMEOUT, body).await {
+        Ok(Err(error)) if error.is::<LengthLimitError>() => (
+            StatusCode::PAYLOAD_TOO_LARGE,
+            refused("netpipe: the request is longer than 32 MiB: the container has too many ports"),
+        ),
         Err(_) | Ok(Err(_)) => (
             StatusCode::PAYLOAD_TOO_LARGE,
             refused("the request cannot be read"),

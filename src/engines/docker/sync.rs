@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::holder::{self, Held};
 use super::records::{self, endpoint_id};
-use super::{Driver, endpoint};
+use super::{Driver, endpoint, ports};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::attachment::change::{remove, repair};
@@ -134,6 +134,9 @@ impl Driver {
         let words: Vec<_> = ids.chain([place.as_str()]).collect();
         let mut records = ctx.registry()?.attachments_naming(&words)?;
         records.retain(AttachmentRecord::is_dockers);
+        if records.is_empty() {
+            return Ok(Vec::new());
+        }
         let synced = records.into_iter().filter_map(|record| {
             let is_recorded = |endpoint: &&Endpoint| endpoint.id == endpoint_id(&record);
             match found.endpoints.iter().find(is_recorded) {
@@ -144,7 +147,9 @@ impl Driver {
                 None => None,
             }
         });
-        Ok(synced.collect())
+        let mut synced: Vec<_> = synced.collect();
+        synced.extend(ports::follow(ctx, &found, &sandbox).err().map(Err));
+        Ok(synced)
     }
 }
 

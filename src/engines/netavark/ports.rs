@@ -33,5 +33,5 @@ pub(super) fn published(all: &[PortMapping]) -> Result<Vec<Publish>> {
             });
         }
     }
-    Ok(ports)
+    Ok(Publish::leave_ipv6_to_named(ports))
 }

@@ -1,8 +1,6 @@
 //! Who may publish a port of the host. The records of this host's attachments say who has which, and are
 //! written under the lock of NAT.
 
-use std::net::{IpAddr, Ipv4Addr};
-
 use ipnetwork::IpNetwork;
 
 use crate::error::{Error, Result};
@@ -16,7 +14,7 @@ use crate::sys::{listeners, way};
 
 /// The ports that are chosen for whoever names none. They are above those that the kernel gives to clients by
 /// default, and above the agent's.
-const CHOSEN: std::ops::RangeInclusive<u16> = 61100..=65000;
+pub const CHOSEN: std::ops::RangeInclusive<u16> = 61100..=65000;
 
 /// Checks that an attachment's network and addresses allow its ports.
 pub fn check(
@@ -54,7 +52,7 @@ pub fn check(
 
 /// Leaves out an engine's ports at host addresses of a family that the network lacks. One list of ports is
 /// for all of a container's networks.
-pub fn keep_families(ctx: &Context, ports: &mut Vec<Publish>, own: &[IpNetwork]) {
+fn keep_families(ctx: &Context, ports: &mut Vec<Publish>, own: &[IpNetwork]) {
     let is_lost = |port: &mut Publish| !own.iter().any(|own| port.serves(own.is_ipv6()));
     for port in ports.extract_if(.., is_lost) {
         ctx.warn(format!(
@@ -99,14 +97,19 @@ pub fn fit(record: &mut AttachmentRecord, network: Option<&NetworkSpec>) -> Resu
     Ok(())
 }
 
-/// The first of `all` that has one of these ports, with that port.
+/// The first of `all` that has one of these ports, with that port. An attachment has its ports only in the
+/// families of its addresses.
 pub(super) fn holder<'r>(
     ports: &[Publish],
     all: impl IntoIterator<Item = &'r AttachmentRecord>,
 ) -> Option<(&'r AttachmentRecord, u16, Protocol)> {
     all.into_iter().find_map(|record| {
+        let may_clash = |one: &&Publish| {
+            one.address.is_none() || record.addresses.iter().any(|own| one.serves(own.is_ipv6()))
+        };
         let mut pairs = ports
             .iter()
+            .filter(may_clash)
             .flat_map(|one| record.publish.iter().map(move |other| (one, other)));
         pairs.find_map(|(one, other)| Some((record, one.clash(other)?, one.protocol)))
     })
@@ -229,34 +232,43 @@ pub fn foresee(ctx: &Context, request: &crate::spec::Attachment) -> Result<()> {
     refuse_taken(ctx, &nobody, &ports, &[])
 }
 
-/// A port that nothing on the host has.
-pub fn free_port(ctx: &Context, protocol: Protocol, address: Option<IpAddr>) -> Result<u16> {
-    let all = ctx.registry()?.published()?;
-    // A random start keeps callers apart that have not written their choices yet.
-    let random = crate::spec::birth_group(&crate::spec::StoreId::random().to_string());
-    let skipped = random as usize % CHOSEN.len();
-    let is_free = |host: &u16| {
-        let (host, port, count) = (*host, 1, 1);
-        let wanted = Publish {
-            address,
-            host,
-            port,
-            count,
-            protocol,
-        };
-        let transport = crate::router::transport(protocol);
-        holder(&[wanted], &all).is_none()
-            && listeners::holder(transport, address, host..=host).is_none()
-    };
-    let found = CHOSEN
-        .cycle()
-        .skip(skipped)
-        .take(CHOSEN.len())
-        .find(is_free);
-    let at = address.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-    found.ok_or_else(|| {
-        Error::conflict(format!("{at} has no free port")).hint("name the host's port")
-    })
+/// Chooses ports that nothing on the host has. Successive choices are consecutive where they can be.
+pub struct FreePorts {
+    published: Vec<AttachmentRecord>,
+    /// The position in [`CHOSEN`] of the next port to try.
+    next: usize,
+}
+
+impl FreePorts {
+    pub fn of_host(ctx: &Context) -> Result<Self> {
+        // A random start keeps callers apart that have not written their choices yet.
+        let random = crate::spec::birth_group(&crate::spec::StoreId::random().to_string());
+        Ok(Self {
+            published: ctx.registry()?.published()?,
+            next: random as usize % CHOSEN.len(),
+        })
+    }
+
+    /// Gives `wanted` a port of the host, other than those of `own`.
+    pub fn choose(&mut self, wanted: Publish, own: &[Publish]) -> Result<Publish> {
+        let transport = crate::router::transport(wanted.protocol);
+        for host in CHOSEN.cycle().skip(self.next).take(CHOSEN.len()) {
+            self.next = (self.next + 1) % CHOSEN.len();
+            let mapping = Publish { host, ..wanted };
+            if own.iter().all(|other| other.clash(&mapping).is_none())
+                && holder(&[mapping], &self.published).is_none()
+                && listeners::holder(transport, wanted.address, host..=host).is_none()
+            {
+                return Ok(mapping);
+            }
+        }
+        let (first, last) = (CHOSEN.start(), CHOSEN.end());
+        Err(Error::conflict(format!(
+            "the host has no port left for port {}: netpipe chooses at most the ports {first} to {last}",
+            wanted.port
+        ))
+        .hint("name the host's ports, as in -p 8000-8009:8000-8009"))
+    }
 }
 
 /// Replaces the ports of an attachment, all or none. An engine may tell them after the link is made.

@@ -161,6 +161,11 @@ impl Sandboxes {
         }
     }
 
+    /// The file of an endpoint's network namespace.
+    pub fn path(&self, endpoint: &str) -> Option<PathBuf> {
+        Some(self.get(endpoint)?.path)
+    }
+
     pub fn remove(&self, endpoint: &str) {
         locked(&self.0).remove(endpoint);
     }

@@ -74,7 +74,7 @@ fn attachments_are_refused() {
         ("attach netns:blue net:shop -p 70000:80", 2, "from 1 to 65535", form),
         ("attach netns:blue net:shop -p 1:1/sctp", 2, "`sctp` is not", "tcp or udp"),
         ("attach netns:blue net:shop -p 1-2:1", 2, "differ in length", form),
-        ("attach netns:blue net:shop -p 1-9000:1-9000", 2, "more than the 4096", ""),
+        ("attach netns:blue net:shop -p 1-40000:1-40000 -p 1-40000:1-40000/udp", 2, "more than the 65535", ""),
         ("attach netns:blue net:shop -p 1:1 -p 127.0.0.1:1:2", 2, "published twice", ""),
         ("attach netns:blue net:shop -p [::1]:1:1", 2, "no port can be published at ::1", "127.0.0.1"),
         ("attach netns:blue net:shop -p [::]:1:1", 2, "no fixed address of that family", ""),

@@ -21,6 +21,7 @@ mod network_store_down;
 mod network_tunnel;
 mod networks;
 mod pipework;
+mod ports;
 pub mod proxy;
 mod rename;
 mod tenants;

@@ -16,7 +16,7 @@ use crate::support::{Call, Host, Namespaces, Run};
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A host that shares the engine's mounts, among which are the namespaces of its containers.
-fn site() -> Site {
+pub(super) fn site() -> Site {
     Site::within(None, |engine| {
         let keeper = engine.url["unix://".len()..].replace("docker.sock", "keeper");
         let keeper = std::fs::read_to_string(keeper).unwrap();
@@ -25,7 +25,7 @@ fn site() -> Site {
 }
 
 /// A machine beyond the host, with no route to the containers.
-fn world(site: &Site) -> Namespaces {
+pub(super) fn world(site: &Site) -> Namespaces {
     let world = Namespaces::container();
     site.host.sh(&format!(
         "ip link add out0 type veth peer name eth0 netns {} && ip link set out0 up && \
@@ -38,18 +38,18 @@ fn world(site: &Site) -> Namespaces {
     world
 }
 
-fn add(site: &Site, words: &str) {
+pub(super) fn add(site: &Site, words: &str) {
     site.host.netpipe(format!("network add {words}")).status(0);
 }
 
-fn start<'a>(site: &'a Site, name: &str, options: &str) -> Container<'a> {
+pub(super) fn start<'a>(site: &'a Site, name: &str, options: &str) -> Container<'a> {
     let made = site.engine.create_as(name, options);
     made.client("start");
     made
 }
 
 /// Runs a script as the first instruction of a new container.
-fn first(site: &Site, options: &str, script: &str) -> Run {
+pub(super) fn first(site: &Site, options: &str, script: &str) -> Run {
     let mut words = vec!["-H", &site.engine.url, "run", "--rm"];
     words.extend(options.split(' '));
     words.extend(["local/busybox", "sh", "-ec", script]);
@@ -59,7 +59,7 @@ fn first(site: &Site, options: &str, script: &str) -> Run {
 
 /// The source with which a connection to an address arrives at a container's port.
 #[track_caller]
-fn source(from: &Namespaces, to: &str, at: &Container<'_>, port: u16) -> IpAddr {
+pub(super) fn source(from: &Namespaces, to: &str, at: &Container<'_>, port: u16) -> IpAddr {
     let listener = at.place().run(|| TcpListener::bind(("::", port))).unwrap();
     listener.set_nonblocking(true).unwrap();
     let connect = || TcpStream::connect_timeout(&to.parse().unwrap(), PATIENCE);
@@ -68,7 +68,7 @@ fn source(from: &Namespaces, to: &str, at: &Container<'_>, port: u16) -> IpAddr 
 }
 
 #[track_caller]
-fn datagram_arrives(from: &Namespaces, to: &str, at: &Container<'_>, port: u16) {
+pub(super) fn datagram_arrives(from: &Namespaces, to: &str, at: &Container<'_>, port: u16) {
     let server = at.place().run(|| UdpSocket::bind(("::", port))).unwrap();
     server.set_nonblocking(true).unwrap();
     let client = from.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
@@ -94,7 +94,7 @@ fn networks(site: &Site) -> Vec<String> {
 }
 
 /// The ports of a container's interfaces, as netpipe has recorded them.
-fn ports(site: &Site, name: &str) -> Vec<String> {
+pub(super) fn ports(site: &Site, name: &str) -> Vec<String> {
     let store = site.host.store().into_iter();
     let records = store.filter_map(|(_, text)| serde_json::from_str(&text).ok());
     let own = records.filter(|one: &serde_json::Value| one["target"] == name);

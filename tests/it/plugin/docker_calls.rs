@@ -14,8 +14,14 @@ use crate::support::{Container, Host, needs};
 
 /// An agent that serves Docker, and where.
 pub fn agent(host: &Host) -> (Talker, PathBuf) {
+    agent_of(host, None)
+}
+
+/// The same with the address of Docker's API.
+pub fn agent_of(host: &Host, engine: Option<&str>) -> (Talker, PathBuf) {
     let socket = host.directory().join("netpipe.sock");
-    let agent = Talker::start(host.call(["agent", "--docker-plugin", socket.to_str().unwrap()]));
+    let call = host.call(["agent", "--docker-plugin", socket.to_str().unwrap()]);
+    let agent = Talker::start(call.envs(engine.map(|url| ("NETPIPE_ENGINE", url))));
     let end = Instant::now() + Duration::from_secs(30);
     while UnixStream::connect(&socket).is_err() {
         assert!(Instant::now() < end, "the agent does not listen");

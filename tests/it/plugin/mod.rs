@@ -3,6 +3,7 @@
 pub mod cni;
 mod cni_reference;
 mod cni_served;
+mod docker_29;
 pub mod docker_calls;
 mod engines;
 pub mod netavark;

@@ -43,10 +43,13 @@ podman root network rm second
 $netpipe network add blog --tenant emca --subnet 10.1.0.0/24
 podman root run -d --name blog --hostname blog --network blog:ip=10.1.0.5 --network home -p 8081:80 $web
 podman root run -d --name web --hostname web --network shop --ip 10.1.0.5 --network-alias www \
-  -p 8080:80 -p 192.168.7.2:7000-7001:79-80 -p 5353:53/udp $web
+  -p 8080:80 -p 192.168.7.2:7000-7001:79-80 -p 5353:53/udp \
+  -p 0.0.0.0:8082:80 -p '[::]:8082:80' $web
 serves 8081 blog
 serves 8080 web
 serves 7001 web
+serves 8082 web
+$netpipe list --json | grep -F '[::]:8082:80/tcp'
 soon "ip netns exec lan bash -c 'echo >/dev/udp/192.168.7.2/5353'
   $netpipe exec web -- cat /proc/net/snmp | grep -E '^Udp: [0-9]+ [1-9]'"
 soon "$netpipe exec web -- busybox nslookup -type=a www. 10.1.0.1 | grep 10.1.0.5"

@@ -34,6 +34,7 @@ fn answer(mut client: &UnixStream, version: &Value, web: &Value, tell: &Sender<S
         asked if asked.contains("/containers/web/json") => web,
         asked if asked.contains("/containers/json") => &list,
         asked if asked.contains("/info") => &version["Info"],
+        asked if asked.contains("/networks") => &version["Networks"],
         _ => &Value::Null,
     };
     let _ = tell.send(question);

@@ -1,0 +1,124 @@
+//! The forms of `docker run -p` on a tenant's network.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::os::unix::net::{UnixListener, UnixStream};
+
+use super::network::Site;
+use super::tenants::{add, datagram_arrives, first, ports, site, source, start, world};
+use crate::support::poll::until;
+
+/// The ports of a container, once the agent has recorded it under its name.
+#[track_caller]
+fn recorded(site: &Site, name: &str) -> Vec<String> {
+    until(name, || {
+        let all = ports(site, name);
+        (!all.is_empty()).then_some(all).ok_or(())
+    })
+}
+
+#[test]
+fn every_form_works_or_is_refused_with_its_cause() {
+    let site = site();
+    let world = world(&site);
+    add(&site, "back --tenant acme");
+    add(&site, "front --tenant acme");
+    add(&site, "six --tenant acme --ipv6");
+    for (options, cause) in [
+        ("front -p [2001:db8::1]:8080:80", "the network has no IPv6"),
+        ("front -p 8080:80 -p [::]::81", "the network has no IPv6"),
+        ("front --network back -p [::]:8080:80", "with --ipv6"),
+        ("six -p [::1]:8080:80", "does not forward from there"),
+        (
+            "six -p [2001:db8::7]:8080:80",
+            "not an address of this host",
+        ),
+        (
+            "front -p 8080-8081:80 -p 8080-8081:81-82",
+            "no port from 8080 to 8081",
+        ),
+    ] {
+        let refused = first(&site, &format!("--network {options}"), "true");
+        refused.status(125).stderr_has(cause);
+    }
+
+    // Docker connects `front` first, and that must not refuse the port of `six`.
+    let options = "--network front --network six -p [2001:db8::1]:8080:80 \
+                   -p 127.0.0.1:8081:81 -p [::1]:8081:81";
+    let web = start(&site, "web", options);
+    source(&world, "[2001:db8::1]:8080", &web, 80);
+    source(site.host.place(), "127.0.0.1:8081", &web, 81);
+
+    let options = "--network front -p 10000-20000:10000-20000/udp -p 0.0.0.0:5060:5060 \
+                   -p [::]:5060:5060 -p 192.0.2.1::7000-7099 -p 8081-8083:22";
+    let phone = start(&site, "phone", options);
+    datagram_arrives(&world, "192.0.2.1:10000", &phone, 10000);
+    datagram_arrives(&world, "192.0.2.1:20000", &phone, 20000);
+    source(&world, "192.0.2.1:5060", &phone, 5060);
+    source(&world, "192.0.2.1:8082", &phone, 22);
+    let all = recorded(&site, "phone");
+    assert!(
+        all.contains(&"10000-20000:10000-20000/udp".into()),
+        "{all:?}"
+    );
+    // The chosen ports are one range, or two if they pass the end of those that netpipe chooses from.
+    assert!(all.len() <= 5, "{all:?}");
+    let chosen = all.iter().find(|one| one.contains(":7000")).unwrap();
+    let (chosen, _) = chosen.split_at("192.0.2.1:61100".len());
+    source(&world, chosen, &phone, 7000);
+    until("all is in order", || site.host.netpipe("check").succeeded());
+    drop(phone);
+    assert!(
+        !site
+            .host
+            .sh("nft list table inet netpipe-nat")
+            .contains("udp . 20000")
+    );
+}
+
+/// From now on the agent gets no calls about ports, as from Docker 29 after a restart with `live-restore`.
+fn withhold_calls_about_ports(site: &Site) {
+    let socket = site.private.directory().join("plugins/netpipe.sock");
+    let behind = socket.with_extension("behind");
+    std::fs::rename(&socket, &behind).unwrap();
+    let listener = UnixListener::bind(&socket).unwrap();
+    let relay = move |mut docker: UnixStream| {
+        let (mut reader, mut head) = (BufReader::new(docker.try_clone()?), String::new());
+        while reader.read_line(&mut head)? > "\r\n".len() {}
+        let length = head
+            .lines()
+            .find_map(|it| it.strip_prefix("Content-Length: "));
+        let mut body = vec![0; length.map_or(0, |text| text.parse().unwrap())];
+        reader.read_exact(&mut body)?;
+        if head.contains("ExternalConnectivity") {
+            let done = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\n{}";
+            return docker.write_all(done.as_bytes());
+        }
+        let mut agent = UnixStream::connect(&behind)?;
+        agent.write_all(&[head.as_bytes(), &body].concat())?;
+        std::io::copy(&mut agent, &mut docker).map(drop)
+    };
+    // It ends with the test's process.
+    std::thread::spawn(move || listener.incoming().flatten().map(relay).for_each(drop));
+}
+
+#[test]
+fn they_follow_the_default_route_when_docker_does_not_call() {
+    let site = site();
+    let world = world(&site);
+    add(&site, "blog --tenant acme");
+    add(&site, "shop --tenant acme");
+    site.engine.client("network create a-bridge").status(0);
+    let options = "--network a-bridge --network blog --network shop -p 8080:80 --expose 81 -P";
+    let web = start(&site, "web", options);
+    site.recorded(&web);
+    withhold_calls_about_ports(&site);
+
+    for network in ["a-bridge", "blog"] {
+        web.client(&format!("network disconnect {network}"));
+        let all = recorded(&site, "web");
+        source(&world, "192.0.2.1:8080", &web, 80);
+        let chosen = all.iter().find_map(|one| one.strip_suffix(":81/tcp"));
+        source(&world, &format!("192.0.2.1:{}", chosen.unwrap()), &web, 81);
+    }
+    until("all is in order", || site.host.netpipe("check").succeeded());
+}
