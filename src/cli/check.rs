@@ -9,15 +9,19 @@ use super::Run;
 use super::output::{Output, Tone};
 use super::view::AttachmentView;
 use crate::error::{Error, Result};
+use crate::observe::fabric::{self, Fault};
 use crate::ops::{Context, Purpose};
 use crate::reconcile::{self, Finding, Kind, Remedy, Scope};
-use crate::spec::Target;
+use crate::spec::{Target, shown};
 
 /// Compare the records with the kernel, and repair differences
 ///
 /// The exit status is 1 if anything differs or a record is unreadable. --repair restores missing
 /// links, also after a restart gave the container a new network namespace. It also records
 /// links that have netpipe's mark and no record. An address with two holders is only reported.
+///
+/// In a fabric, `check` without TARGET and --host also warns about each host that packets do not reach,
+/// or whose agent does not run. That does not change the exit status, as it does for `fabric status`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -74,7 +78,20 @@ impl Run for Check {
         let rows: Vec<Value> = found.iter().map(|one| self.json(ctx, one)).collect();
         out.json(&rows);
         found.iter().for_each(|one| print(one, out));
+        if matches!(scope, Scope::All) {
+            warn_of_other_hosts(ctx, out);
+        }
         self.verdict(&found)
+    }
+}
+
+/// This host's links can all be in order while the tunnel is blocked or another host is down.
+fn warn_of_other_hosts(ctx: &Context, out: &Output) {
+    match fabric::faults_of_others(ctx) {
+        Ok(faults) => faults.iter().for_each(|Fault { host, what, hint }| {
+            out.warn(&format!("host `{}`: {what}; {hint}", shown(host)));
+        }),
+        Err(error) => out.warn(&format!("cannot check the other hosts: {error}")),
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::Global;
-use super::output::{Output, Tone};
+use super::output::{Output, Tone, columns};
 use crate::error::{Error, Result};
 use crate::observe::doctor::{self, Check, Status};
 use crate::sys::signal::Interrupt;
@@ -13,10 +13,14 @@ use crate::sys::signal::Interrupt;
 /// Check that this host can run netpipe, and suggest fixes
 ///
 /// Creates each kind of link in a temporary network namespace, and checks privileges, store,
-/// container engine, firewall, and the files and services of `netpipe setup`. Shows where each setting
-/// comes from. Changes nothing. The exit status is 1 if a check is bad; a warning affects only some uses.
+/// container engine, firewall, the files and services of `netpipe setup`, and the other hosts of a
+/// fabric. Shows what matters on this host, and ends with a verdict. Changes nothing. The exit status
+/// is 1 if a check is bad; a warning affects only some uses.
 #[derive(Debug, Args)]
 pub struct Doctor {
+    /// Show every check, as --json does: also unused features, and where each setting comes from
+    #[arg(long)]
+    all: bool,
     /// Look below this directory for what `setup --root` wrote
     #[arg(
         long,
@@ -30,13 +34,23 @@ pub struct Doctor {
 impl Doctor {
     pub fn run(self, global: &Global, out: &Output) -> Result<()> {
         let all = doctor::examine(global, &self.root, Interrupt::install()?)?;
-        let row = |check: &&Check| cells(check, out);
-        out.list("CHECK STATUS DETAIL", all.iter(), row);
-        let bad: Vec<_> = all
-            .iter()
-            .filter(|check| check.status == Status::Bad)
-            .map(|check| check.check.as_str())
-            .collect();
+        out.json(&all);
+        let shown = all.iter().filter(|check| self.all || check.matters);
+        let rows: Vec<_> = shown.map(|check| cells(check, out)).collect();
+        let hidden = all.len() - rows.len();
+        out.table(&columns("CHECK STATUS DETAIL"), rows);
+        out.line("");
+        if hidden > 0 {
+            out.line(&format!(
+                "`netpipe doctor --all` shows {hidden} more checks"
+            ));
+        }
+        let [bad, warnings] = [Status::Bad, Status::Warn].map(|status| {
+            let found = all.iter().filter(|it| it.status == status && it.matters);
+            Vec::from_iter(found.map(|check| check.check.as_str()))
+        });
+        let (tone, verdict) = verdict(bad.len(), warnings.len());
+        out.line(&format!("verdict: {}", out.toned(tone, &verdict)));
         if bad.is_empty() {
             return Ok(());
         }
@@ -44,6 +58,16 @@ impl Doctor {
             "netpipe cannot work here: {}",
             bad.join(", ")
         )))
+    }
+}
+
+fn verdict(bad: usize, warnings: usize) -> (Tone, String) {
+    match (bad, warnings) {
+        (0, 0) => (Tone::Good, "no problems found".into()),
+        (0, 1) => (Tone::Warn, "1 warning needs attention".into()),
+        (0, _) => (Tone::Warn, format!("{warnings} warnings need attention")),
+        (1, _) => (Tone::Bad, "1 check has failed".into()),
+        _ => (Tone::Bad, format!("{bad} checks have failed")),
     }
 }
 

@@ -139,7 +139,7 @@ Examples:
     /// Show the hosts, whether packets pass to each, and what helps if not
     ///
     /// Sends a small ping, a full one and a TCP segment through the tunnel to each host. The exit status is 1
-    /// if there is a fault.
+    /// if there is a fault. Right after a join, it waits a few seconds for new managers to vote.
     #[command(after_long_help = "\
 Examples:
   netpipe fabric status
@@ -361,9 +361,10 @@ fn tell(out: &Output, entered: &Entered, verb: &str, token: Option<&Token>) -> R
 }
 
 fn status(global: &Global, out: &Output) -> Result<()> {
-    let ctx = global.context(Purpose::Report, Interrupt::default())?;
+    let open = || global.context(Purpose::Report, Interrupt::default());
+    let ctx = open()?;
     let own = ctx.membership.as_ref().ok_or_else(fabric::no_fabric)?;
-    let status = observed::status(&ctx, own, None, Duration::ZERO);
+    let status = observed::settled_status(&ctx, own, open);
     let status = status.map_err(|error| fabric::removal(&ctx.state_dir, own).unwrap_or(error))?;
     // The store closes the connections of a removed host, which looks like an outage.
     if let Some(removal) = (!status.store_answers)

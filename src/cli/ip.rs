@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::output::Output;
+use super::output::{Output, columns};
 use super::view::{listed, view};
 use super::{Run, by};
 use crate::error::{Error, Result};
@@ -63,6 +63,8 @@ view! {
         address: IpAddr = taken.1,
         owner: Option<&'a Owner> = taken.2.owner.as_ref(),
         reserved: bool = taken.2.is_reservation(),
+        #[serde(skip)]
+        is_engines: bool = taken.2.is_engines(),
         note: Option<&'a str> = taken.2.note.as_deref(),
         #[serde(skip_serializing_if = "Option::is_none")]
         holder: Option<&'a HostLink> = taken.2.holder.as_ref(),
@@ -97,22 +99,46 @@ impl Run for Ip {
             }
             Self::List { network } => {
                 let taken = network::taken(ctx, network.as_ref())?;
-                out.list(HEAD, taken.iter().map(View::from), row);
+                let all: Vec<_> = taken.iter().map(View::from).collect();
+                out.json(&all);
+                table(&all, out);
             }
         }
         Ok(())
     }
 }
 
-pub(super) const HEAD: &str = "NETWORK ADDRESS OWNER NOTE";
+pub(super) fn table(all: &[View<'_>], out: &Output) {
+    // OWNER names Docker's containers too.
+    let is_spare = |note: &str| matches!(Note::from(note), Note::Docker(..));
+    let spare = all.iter().filter_map(|view| view.note).all(is_spare);
+    let (head, spare) = (
+        columns("NETWORK ADDRESS OWNER NOTE"),
+        spare.then_some("NOTE"),
+    );
+    out.table_sparing(&head, spare.as_slice(), all.iter().map(row));
+}
 
-pub(super) fn row(view: &View<'_>) -> Vec<String> {
-    let owner = match (view.holder, view.owner, view.reserved) {
+/// An engine's address is a reservation in the registry, but for its user it is simply a container's.
+fn owner(view: &View<'_>) -> String {
+    let note = view.note.map(Note::from);
+    match (view.holder, view.owner, note) {
         (Some(link), ..) => format!("{}/{}:{}", shown(&link.host), link.kind.word(), link.name),
+        (None, Some(owner), _) if view.reserved && !view.is_engines => {
+            format!("{owner} (reserved)")
+        }
+        (None, Some(owner), _) => owner.to_string(),
+        (None, None, Some(Note::Docker(host, holder))) => {
+            let name = Some(holder.name.as_str()).filter(|name| !name.is_empty());
+            let state = if holder.uses { "" } else { " (stopped)" };
+            format!("{}/{}{state}", shown(host), name.unwrap_or("?"))
+        }
+        (None, None, _) if view.is_engines => "container".to_owned(),
         (None, None, _) => "reserved".to_owned(),
-        (None, Some(owner), true) => format!("{owner} (reserved)"),
-        (None, Some(owner), false) => owner.to_string(),
-    };
+    }
+}
+
+fn row(view: &View<'_>) -> Vec<String> {
     let (network, ip) = (view.network.to_string(), view.address.to_string());
     let note = match view.note.map(Note::from) {
         Some(Note::Docker(_, holder)) if holder.name.is_empty() => {
@@ -121,5 +147,5 @@ pub(super) fn row(view: &View<'_>) -> Vec<String> {
         Some(Note::Docker(_, holder)) => format!("container {} of Docker", holder.name),
         _ => listed(view.note),
     };
-    vec![network, ip, owner, note]
+    vec![network, ip, owner(view), note]
 }

@@ -6,13 +6,13 @@ use serde_json::{Value, json};
 use super::Run;
 use super::output::{Output, Tone, columns};
 use super::view::{AttachmentView, listed};
-use crate::error::Result;
+use crate::error::{Kind, Result};
 use crate::observe::list::{self, Kernel, Listed};
 use crate::ops::ipam::tenant;
 use crate::ops::{Context, Purpose};
 use crate::registry::lease::now;
 use crate::registry::record::AttachmentRecord;
-use crate::spec::{Target, TenantName};
+use crate::spec::{LinkKind, Target, TenantName};
 
 /// List the attachments of this host and the state of their links
 ///
@@ -21,13 +21,22 @@ use crate::spec::{Target, TenantName};
 /// `down`, `missing`, `unplugged` if the host's end is not in its bridge, or `unknown` if the
 /// container engine does not answer. A veth pair between two containers has a line for each end.
 /// TENANT, PORTS and ALIASES are shown if an attachment has one.
+///
+/// A narrow terminal gets fewer columns, and never a shortened name. A pipe gets all columns.
 #[derive(Debug, Args)]
+#[command(after_long_help = "\
+Examples:
+  netpipe ls
+  netpipe ls --all-hosts --tenant acme")]
 pub struct List {
     /// Only attachments of this target
     target: Option<Target>,
     /// Only attachments to the networks of this tenant
     #[arg(long, value_name = "NAME")]
     tenant: Option<TenantName>,
+    /// Also those of the other hosts of the fabric or store, with a column HOST; their KERNEL is `-`
+    #[arg(long)]
+    all_hosts: bool,
 }
 
 fn view(one: &Listed) -> Value {
@@ -52,45 +61,95 @@ const OPTIONAL: [Column; 3] = [
     }),
 ];
 
+/// A line of the table: one end of an attachment.
+type Line<'a> = (&'a AttachmentRecord, Kernel);
+
+impl List {
+    fn found(&self, ctx: &Context) -> Result<Vec<Listed>> {
+        if let Some(name) = &self.tenant {
+            tenant::find(ctx, name)?;
+        }
+        let is_chosen = |it: &AttachmentRecord| self.tenant.is_none() || it.tenant == self.tenant;
+        let target = self.target.as_ref();
+        let mut all = match self.all_hosts {
+            true => list::of_other_hosts(ctx, target, is_chosen)?,
+            false => Vec::new(),
+        };
+        match list::list(ctx, target) {
+            // A name that another host has is not misspelt.
+            Err(error) if error.kind() == Kind::NotFound && !all.is_empty() => {}
+            own => all.extend(own?.into_iter().filter(|one| is_chosen(&one.record))),
+        }
+        all.sort_by(|one, other| one.record.owner.host.cmp(&other.record.owner.host));
+        Ok(all)
+    }
+}
+
 impl Run for List {
     const PURPOSE: Purpose = Purpose::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let mut all = list::list(ctx, self.target.as_ref())?;
-        if let Some(name) = &self.tenant {
-            tenant::find(ctx, name)?;
-            all.retain(|one| one.record.tenant == self.tenant);
-        }
+        let all = self.found(ctx)?;
         out.json(&all.iter().map(view).collect::<Vec<_>>());
         let is_used = |(_, cell): &Column| all.iter().any(|one| cell(&one.record) != "-");
         let more: Vec<Column> = OPTIONAL.into_iter().filter(is_used).collect();
-        let row = |record: &AttachmentRecord, kernel| {
-            let mut row = cells(record, kernel, out);
+        let lines = all.iter().flat_map(|one| {
+            let far = one.far.as_ref().map(|(record, kernel)| (record, *kernel));
+            std::iter::once((&one.record, one.kernel)).chain(far)
+        });
+        let lines: Vec<Line<'_>> = lines.collect();
+        let row = |&(record, kernel): &Line<'_>| {
+            let is_here = record.owner.host == ctx.host;
+            let mut row = cells(record, is_here.then_some(kernel), out);
             row.extend(more.iter().map(|(_, cell)| cell(record)));
+            if self.all_hosts {
+                row.insert(1, record.owner.host.clone());
+            }
             row
         };
-        let rows = all.iter().flat_map(|one| {
-            let near = row(&one.record, one.kernel);
-            let far = one.far.as_ref();
-            std::iter::once(near).chain(far.map(|(record, kernel)| row(record, *kernel)))
-        });
         let mut head = columns(HEAD);
         head.extend(more.iter().map(|(name, _)| *name));
-        out.table(&head, rows);
+        if self.all_hosts {
+            head.insert(1, "HOST");
+        }
+        out.table_sparing(&head, &spare(&lines, &ctx.host), lines.iter().map(row));
         Ok(())
     }
 }
 
-fn cells(record: &AttachmentRecord, kernel: Kernel, out: &Output) -> Vec<String> {
+/// The columns that a narrow terminal does without, the least useful first. A column that shows a fault stays.
+fn spare(lines: &[Line<'_>], host: &str) -> Vec<&'static str> {
+    let all = |holds: fn(&AttachmentRecord) -> bool| lines.iter().all(|(record, _)| holds(record));
+    let is_up = |(record, kernel): &Line<'_>| *kernel == Kernel::Up || record.owner.host != host;
+    let repeats_network = |record: &AttachmentRecord| {
+        record.kind == LinkKind::Routed || record.plug() == listed(&record.network)
+    };
+    let columns = [
+        ("LINK", all(repeats_network)),
+        ("STATE", all(|record| !record.is_unfinished())),
+        ("KERNEL", lines.iter().all(is_up)),
+        (
+            "TENANT",
+            all(|it| listed(&it.tenant) == listed(&it.network)),
+        ),
+        ("ALIASES", true),
+        ("IFNAME", true),
+        ("TENANT", true),
+    ];
+    let spare = columns.into_iter().filter(|(_, is_spare)| *is_spare);
+    spare.map(|(name, _)| name).collect()
+}
+
+fn cells(record: &AttachmentRecord, kernel: Option<Kernel>, out: &Output) -> Vec<String> {
     let tone = match record.is_unfinished() {
         true => Tone::Warn,
         false => Tone::Good,
     };
     let state = out.toned(tone, record.state_word());
-    let tone = match kernel {
-        Kernel::Up => Tone::Good,
-        _ => Tone::Bad,
-    };
+    let kernel = kernel.map(|kernel| match kernel {
+        Kernel::Up => out.toned(Tone::Good, kernel.word()),
+        _ => out.toned(Tone::Bad, kernel.word()),
+    });
     let addresses = record.own_addresses().into_iter();
     let addresses = addresses.map(|ip| match record.leasing.has_ended(&ip, now()) {
         true => out.toned(Tone::Bad, &format!("{ip}(expired)")),
@@ -103,6 +162,6 @@ fn cells(record: &AttachmentRecord, kernel: Kernel, out: &Output) -> Vec<String>
         listed(addresses),
         listed(&record.network),
         state,
-        out.toned(tone, kernel.word()),
+        listed(kernel),
     ]
 }

@@ -26,6 +26,7 @@ mod ip;
 mod iproute;
 #[cfg(feature = "etcd")]
 mod kv;
+mod layout;
 mod list;
 mod man;
 mod meant;
@@ -118,7 +119,7 @@ Environment:
                             the container engine, as for docker
   NETPIPE_KV, NETPIPE_KV_…  defaults of --kv and the other options of a shared store
   NETPIPE_LOG_FORMAT        the default of the agent's --log-format
-  COLUMNS                   the width of the tables of `stats`
+  COLUMNS                   the width of tables
   NETPIPE_LOG               the messages to log, such as netpipe=debug
   NO_COLOR                  no colours"))]
 pub struct Cli {

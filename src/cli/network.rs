@@ -109,12 +109,6 @@ view! {
     }
 }
 
-impl View<'_> {
-    pub(super) fn name(&self) -> &NetworkName {
-        self.name
-    }
-}
-
 impl Run for Network {
     fn purpose(&self) -> Purpose {
         Purpose::read_if(matches!(self, Self::List | Self::Show(_)))
@@ -158,7 +152,7 @@ impl Run for Network {
                 out.table(&columns(&head(is_wide)), [row(&view, is_wide)]);
                 if !addresses.is_empty() {
                     out.line("");
-                    out.table(&columns(ip::HEAD), addresses.iter().map(ip::row));
+                    ip::table(&addresses, out);
                 }
             }
         }

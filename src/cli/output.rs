@@ -18,7 +18,10 @@ use tabled::settings::object::Rows;
 use tabled::settings::peaker::Peaker;
 use tabled::settings::{Alignment, Padding, Style, Width};
 
+use super::layout::Layout;
 use crate::error::{Error, Kind, Result};
+
+const USUAL_WIDTH: usize = 80;
 
 #[derive(Debug)]
 pub struct Output {
@@ -91,16 +94,24 @@ fn toned_word(text: &str) -> Option<usize> {
     })
 }
 
-/// Chooses the column to cut: the widest from `first` on, but none that is as narrow as a number.
-struct Longest {
-    first: usize,
-}
+/// Chooses the column to cut: the widest, but not the first, and none that is as narrow as a number.
+struct Longest;
 
 impl Peaker for Longest {
     fn peak(&mut self, _: &[usize], widths: &[usize]) -> Option<usize> {
-        let long = (self.first..widths.len()).filter(|nth| widths[*nth] > 15);
+        let long = (1..widths.len()).filter(|nth| widths[*nth] > 15);
         long.max_by_key(|nth| widths[*nth])
     }
+}
+
+/// The width that tables have to fit: COLUMNS, or the terminal's. A pipe has none.
+fn width() -> Option<usize> {
+    let set = std::env::var("COLUMNS").ok().and_then(|it| it.parse().ok());
+    set.filter(|it| *it > 0).or_else(|| {
+        let own = Output::is_terminal().then(window_size)?;
+        let own = own.ok().map(|it| it.columns.into());
+        Some(own.filter(|it| *it > 0).unwrap_or(USUAL_WIDTH))
+    })
 }
 
 /// The heads of a table's columns, from one text.
@@ -271,10 +282,30 @@ impl Output {
     }
 
     pub fn table(&self, head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
+        self.table_sparing(head, &[], rows);
+    }
+
+    /// A table that fits COLUMNS or the terminal, if need be without the `spare` columns. Scripts split the lines of
+    /// a pipe into fields, so a pipe gets all columns, and each row in one line.
+    pub fn table_sparing(
+        &self,
+        head: &[&str],
+        spare: &[&str],
+        rows: impl IntoIterator<Item = Vec<String>>,
+    ) {
         if self.json {
             return;
         }
-        self.print(&self.plain(head, rows));
+        let Some(most) = width() else {
+            return self.print(&self.plain(head, rows));
+        };
+        let escaped = |row: Vec<String>| {
+            let cells = row.iter().map(|cell| harmless(cell, self.colour));
+            cells.map(Cow::into_owned).collect()
+        };
+        let mut layout = Layout::new(head, rows.into_iter().map(escaped));
+        layout.drop_columns(spare, most);
+        self.line(&layout.lines(most).join("\n"));
     }
 
     fn plain(&self, head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> Table {
@@ -283,46 +314,21 @@ impl Output {
         table
     }
 
-    /// A table that fits COLUMNS, the terminal, or else 80 columns. While it is too wide, it loses empty
-    /// columns, then the `spare` ones in their order, and then the ends of its longest cells. A pipe gets
-    /// the first column whole, for `grep`.
-    pub fn fitted(&self, head: &str, spare: &str, mut rows: Vec<Vec<String>>) {
-        let set = std::env::var("COLUMNS").ok().and_then(|it| it.parse().ok());
-        let own = || {
-            Self::is_terminal()
-                .then(window_size)?
-                .ok()
-                .map(|it| it.columns.into())
-        };
-        // The last column's padding is not printed.
-        let most = set
-            .or_else(own)
-            .filter(|it| *it > 0)
-            .unwrap_or(80_usize)
-            .saturating_add(2);
-        let mut head = columns(head);
-        let is_empty = |nth: &usize| {
-            rows.iter()
-                .all(|row| row.get(*nth).is_none_or(String::is_empty))
-        };
-        let empty: Vec<_> = (0..head.len())
-            .filter(is_empty)
-            .map(|nth| head[nth])
-            .collect();
-        rows.iter_mut()
-            .for_each(|row| row.resize(head.len(), String::new()));
-        let mut table = self.plain(&head, rows.clone());
-        for name in empty.into_iter().chain(columns(spare)) {
-            let nth = head.iter().position(|one| *one == name);
-            if let Some(nth) = nth.filter(|_| table.total_width() > most) {
-                head.remove(nth);
-                rows.iter_mut().for_each(|row| drop(row.remove(nth)));
-                table = self.plain(&head, rows.clone());
-            }
+    /// Like [`Self::table_sparing`], but a pipe gets 80 columns too: without the `spare` columns, and without the
+    /// ends of the longest cells. The first column stays whole, for `grep`.
+    pub fn fitted(&self, head: &str, spare: &str, rows: Vec<Vec<String>>) {
+        let (head, spare) = (columns(head), columns(spare));
+        if width().is_some() {
+            return self.table_sparing(&head, &spare, rows);
         }
-        let cut = Width::truncate(most).suffix("…");
-        let first = usize::from(set.is_none() && !Self::is_terminal());
-        self.print(table.with(cut.priority(Longest { first })));
+        let mut layout = Layout::new(&head, rows);
+        layout.drop_columns(&spare, USUAL_WIDTH);
+        let mut rows = layout.into_rows();
+        let head = rows.remove(0);
+        let mut table = self.plain(&Vec::from_iter(head.iter().map(String::as_str)), rows);
+        // The last column's padding is not printed.
+        let cut = Width::truncate(USUAL_WIDTH + 2).suffix("…");
+        self.print(table.with(cut.priority(Longest)));
     }
 
     fn print(&self, table: &Table) {

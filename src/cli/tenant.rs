@@ -1,5 +1,7 @@
 //! `netpipe tenant`
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -8,18 +10,23 @@ use super::view::{AttachmentView, listed, view};
 use super::{Run, network};
 use crate::engines::docker::kept;
 use crate::error::Result;
+use crate::observe::elsewhere::{self, OtherHost};
 use crate::ops::attachment::stray;
 use crate::ops::ipam::tenant;
 use crate::ops::{Context, Purpose};
+use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, NetworkName, Publish, TenantName};
 
 /// List, show, limit and remove tenants; `network add --tenant` makes one
 #[derive(Debug, Subcommand)]
 pub enum Tenant {
     /// List the tenants
+    ///
+    /// ATTACHMENTS and PORTS count those of all hosts. STATE is `up` or `missing` for the router on this host. In a
+    /// fabric, a tenant without containers here is `elsewhere` if other hosts have some, and otherwise `idle`.
     #[command(visible_alias = "ls")]
     List,
-    /// Show a tenant's router, networks, containers and ports
+    /// Show a tenant's router and networks, and its containers and ports on all hosts
     #[command(visible_alias = "inspect")]
     Show(Name),
     /// Change a tenant's limit on connections
@@ -60,36 +67,107 @@ fn limit(text: &str) -> Result<Limit, String> {
     }
 }
 
+/// A tenant, with its attachments on other hosts.
+struct Whole {
+    here: tenant::Tenant,
+    others: Vec<OtherHost>,
+}
+
+impl Whole {
+    fn read(ctx: &Context, tenants: Vec<tenant::Tenant>) -> Result<Vec<Self>> {
+        let whole = |here: tenant::Tenant| {
+            let others = Vec::new();
+            (here.name.clone(), Self { here, others })
+        };
+        let mut all: BTreeMap<_, _> = tenants.into_iter().map(whole).collect();
+        let is_chosen =
+            |it: &AttachmentRecord| it.tenant.as_ref().is_some_and(|it| all.contains_key(it));
+        let hosts = elsewhere::hosts(ctx, is_chosen)?;
+        elsewhere::warn_of_absent(ctx, &hosts);
+        for host in hosts {
+            for (name, part) in host.by_tenant() {
+                all.entry(name).and_modify(|it| it.others.push(part));
+            }
+        }
+        Ok(all.into_values().collect())
+    }
+
+    /// Those of all hosts, this host's first.
+    fn attachments(&self) -> impl Iterator<Item = &AttachmentRecord> {
+        let others = self.others.iter().flat_map(|host| &host.attachments);
+        self.here.attachments.iter().chain(others)
+    }
+}
+
 view! {
-    View of tenant: tenant::Tenant {
+    View of whole: Whole where
+        tenant = &whole.here;
+    {
         name: &'a TenantName = &tenant.name,
         /// The router's network namespace.
         router: &'a str = &tenant.router,
-        state: &'static str = if tenant.is_up { "up" } else if tenant.is_needed { "missing" } else { "idle" },
+        /// That of the router on this host.
+        state: &'static str = state(tenant),
         uplink: Option<&'a IfName> = tenant.uplink.as_ref(),
         max_connections: u32 = tenant.max_connections,
         networks: Vec<network::View<'a>> = tenant.networks.iter().map(network::View::from).collect(),
         attachments: Vec<AttachmentView<'a>> = tenant.attachments.iter().map(AttachmentView::from).collect(),
         ports: Vec<&'a Publish> = tenant.attachments.iter().flat_map(|one| &one.publish).collect(),
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        other_hosts: Vec<HostView<'a>> = whole.others.iter().map(HostView::from).collect(),
     }
 }
 
-const HEAD: &str = "TENANT NETWORKS ATTACHMENTS PORTS UPLINK ROUTER STATE";
+view! {
+    HostView of other: OtherHost {
+        host: &'a str = &other.name,
+        agent: bool = other.has_agent,
+        attachments: Vec<AttachmentView<'a>> = other.attachments.iter().map(AttachmentView::from).collect(),
+        ports: Vec<&'a Publish> = other.attachments.iter().flat_map(|one| &one.publish).collect(),
+    }
+}
 
-fn row(view: &View<'_>) -> Vec<String> {
+fn state(tenant: &tenant::Tenant) -> &'static str {
+    match (tenant.is_up, tenant.is_needed) {
+        (true, _) => "up",
+        (false, true) => "missing",
+        (false, false) => "idle",
+    }
+}
+
+fn row(whole: &Whole) -> Vec<String> {
+    let tenant = &whole.here;
+    let ports = whole.attachments().flat_map(|one| &one.publish);
+    let ports: usize = ports.map(|one| usize::from(one.count)).sum();
+    let is_elsewhere = !tenant.is_up && !tenant.is_needed && !whole.others.is_empty();
     vec![
-        view.name.to_string(),
-        listed(view.networks.iter().map(network::View::name)),
-        view.attachments.len().to_string(),
-        view.ports
-            .iter()
-            .map(|one| usize::from(one.count))
-            .sum::<usize>()
-            .to_string(),
-        listed(view.uplink),
-        view.router.to_owned(),
-        view.state.to_owned(),
+        tenant.name.to_string(),
+        listed(tenant.networks.iter().map(|(name, _)| name)),
+        whole.attachments().count().to_string(),
+        ports.to_string(),
+        listed(&tenant.uplink),
+        tenant.router.clone(),
+        if is_elsewhere {
+            "elsewhere"
+        } else {
+            state(tenant)
+        }
+        .to_owned(),
     ]
+}
+
+/// A line for each tenant. HOSTS is shown if another host has an attachment.
+fn summary(all: &[Whole], out: &Output) {
+    let mut head = columns("TENANT NETWORKS ATTACHMENTS PORTS UPLINK ROUTER STATE");
+    let has_others = all.iter().any(|one| !one.others.is_empty());
+    head.extend(has_others.then_some("HOSTS"));
+    let rows = all.iter().map(|one| {
+        let hosts: BTreeSet<_> = one.attachments().map(|it| &it.owner.host).collect();
+        let mut row = row(one);
+        row.extend(has_others.then(|| listed(hosts)));
+        row
+    });
+    out.table_sparing(&head, &["ROUTER", "UPLINK"], rows);
 }
 
 impl Run for Tenant {
@@ -99,8 +177,15 @@ impl Run for Tenant {
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         match self {
-            Self::List => out.list(HEAD, tenant::list(ctx)?.iter().map(View::from), row),
-            Self::Show(Name { tenant }) => show(&tenant::find(ctx, &tenant)?, out),
+            Self::List => {
+                let all = Whole::read(ctx, tenant::list(ctx)?)?;
+                out.json(&Vec::from_iter(all.iter().map(View::from)));
+                summary(&all, out);
+            }
+            Self::Show(Name { tenant }) => {
+                let found = Whole::read(ctx, vec![tenant::find(ctx, &tenant)?])?;
+                found.iter().for_each(|whole| show(whole, out));
+            }
             Self::Set(Set {
                 tenant,
                 max_connections: Limit(most),
@@ -134,12 +219,11 @@ impl Run for Tenant {
     }
 }
 
-fn show(tenant: &tenant::Tenant, out: &Output) {
-    let view = View::from(tenant);
-    out.json(&view);
-    out.table(&columns(HEAD), [row(&view)]);
+fn show(whole: &Whole, out: &Output) {
+    out.json(&View::from(whole));
+    summary(std::slice::from_ref(whole), out);
     out.line("");
-    let rows = tenant.networks.iter().map(|(name, spec)| {
+    let rows = whole.here.networks.iter().map(|(name, spec)| {
         vec![
             name.to_string(),
             spec.bridge
@@ -152,18 +236,25 @@ fn show(tenant: &tenant::Tenant, out: &Output) {
         ]
     });
     out.table(&columns("NETWORK LINK VLAN SUBNETS GATEWAYS OUTSIDE"), rows);
-    if tenant.attachments.is_empty() {
+    if whole.attachments().next().is_none() {
         return;
     }
     out.line("");
-    let rows = tenant.attachments.iter().map(|one| {
-        vec![
+    let has_others = !whole.others.is_empty();
+    let rows = whole.attachments().map(|one| {
+        let mut row = vec![
             one.owner.target.to_string(),
             one.owner.ifname.to_string(),
             listed(&one.network),
             listed(one.own_addresses()),
             listed(&one.publish),
-        ]
+        ];
+        row.extend(has_others.then(|| one.owner.host.clone()));
+        row
     });
-    out.table(&columns("TARGET IFNAME NETWORK ADDRESSES PORTS"), rows);
+    let mut head = columns("TARGET IFNAME NETWORK ADDRESSES PORTS");
+    head.extend(has_others.then_some("HOST"));
+    let mut spare = vec!["IFNAME"];
+    spare.extend((whole.here.networks.len() == 1).then_some("NETWORK"));
+    out.table_sparing(&head, &spare, rows);
 }

@@ -16,6 +16,8 @@ use crate::ops::{Context, Purpose};
 /// It follows the way over interfaces, bridges, VLANs, tunnels, routers and NAT, and sends a few
 /// packets. If they do not arrive, it says where the way ends and why, what proves it, and which command helps. The
 /// exit status is 1 then.
+///
+/// A name is resolved as FROM would resolve it, and each of its addresses is tried, on whichever host.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -112,21 +114,36 @@ impl Run for Trace {
             out.table(&columns("AT LINK DETAIL"), rows);
         }
         let port = port.map(|port| format!(" port {port}")).unwrap_or_default();
-        let ends = format!("{} to {} ({}{port})", found.from, found.to, found.address);
-        match &found.stop {
-            None => out.line(&format!("{}: {ends}", out.toned(Tone::Good, "reaches"))),
-            Some(stop) => {
-                let word = out.toned(Tone::Bad, "ends");
-                out.line(&format!("{word} at {}: {}", stop.at, stop.why));
-                if let Some(proof) = &stop.proof {
-                    out.line(&format!("proof: {proof}"));
-                }
-                out.line(&format!("hint: {}", stop.hint));
-                out.exit_with(1);
-            }
+        let all: Vec<_> = std::iter::once(&found).chain(&found.others).collect();
+        for one in &all {
+            outcome(one, &port, all.len() > 1, out);
+        }
+        if all.len() > 1 {
+            let (reached, total) = (all.iter().filter(|one| one.reached).count(), all.len());
+            out.line(&format!("reached: {reached} of {total} addresses"));
+        }
+        if !found.reached {
+            out.exit_with(1);
         }
         Ok(())
     }
+}
+
+fn outcome(found: &trace::Trace, port: &str, is_one_of_several: bool, out: &Output) {
+    let ends = format!("{} to {} ({}{port})", found.from, found.to, found.address);
+    let Some(stop) = &found.stop else {
+        return out.line(&format!("{}: {ends}", out.toned(Tone::Good, "reaches")));
+    };
+    if is_one_of_several {
+        out.line(&format!("{}: {ends}", out.toned(Tone::Bad, "fails")));
+    }
+    let indent = if is_one_of_several { "  " } else { "" };
+    let word = out.toned(Tone::Bad, "ends");
+    out.line(&format!("{indent}{word} at {}: {}", stop.at, stop.why));
+    if let Some(proof) = &stop.proof {
+        out.line(&format!("{indent}proof: {proof}"));
+    }
+    out.line(&format!("{indent}hint: {}", stop.hint));
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
@@ -30,6 +30,12 @@ const SMALL: u32 = 84;
 /// A port that is closed in every hub. The kernel's refusal is the answer, so no process has to run there.
 const CLOSED: u16 = 9;
 
+/// The time that new managers get to become voters.
+const PROMOTION: Duration = Duration::from_secs(15);
+
+/// The fabric's own store, as opposed to an etcd.
+const MEMBERS: &str = "members";
+
 #[derive(Debug, Clone, Serialize)]
 pub struct Status {
     pub transport: Transport,
@@ -43,6 +49,14 @@ pub struct Status {
     pub faults: Vec<Fault>,
     /// Risks that are no fault yet.
     pub warnings: Vec<Fault>,
+}
+
+impl Status {
+    /// Whether each fault is that of a manager without a vote.
+    fn only_awaits_voters(&self) -> bool {
+        let waiting = self.hosts.iter().filter(|host| host.role == Role::Manager);
+        self.store == MEMBERS && !self.faults.is_empty() && self.faults.len() == waiting.count()
+    }
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -218,7 +232,7 @@ pub fn status(
     patience: Duration,
 ) -> Result<Status> {
     let mut all = hosts(ctx, own)?;
-    let end = std::time::Instant::now() + patience;
+    let end = Instant::now() + patience;
     let due = all
         .iter_mut()
         .filter(|(_, host)| !host.this_host && (most.is_none() || host.agent == Some(true)));
@@ -232,9 +246,7 @@ pub fn status(
         due.iter_mut()
             .zip(probes)
             .for_each(|((_, host), probe)| host.probe = Some(probe));
-        due.retain(|(_, host)| {
-            host.probe.is_some_and(|it| !it.small) && std::time::Instant::now() < end
-        });
+        due.retain(|(_, host)| host.probe.is_some_and(|it| !it.small) && Instant::now() < end);
     }
     let mut hosts: Vec<_> = all.into_iter().map(|(_, host)| host).collect();
     if most.is_none() && !ctx.records.is_offline() {
@@ -263,12 +275,41 @@ pub fn status(
         store: own
             .etcd
             .as_ref()
-            .map_or("members".into(), |etcd| etcd.urls.clone()),
+            .map_or(MEMBERS.into(), |etcd| etcd.urls.clone()),
         store_answers: !ctx.records.is_offline(),
         warnings: backup_warnings(ctx, own)?,
         hosts,
         faults,
     })
+}
+
+/// The state of all hosts. The third host's join gives the store two more voters, which takes a few seconds: while
+/// nothing else is wrong, this waits for them. `reopen` gives a context with the latest membership.
+pub fn settled_status(
+    ctx: &Context,
+    own: &Membership,
+    reopen: impl Fn() -> Result<Context>,
+) -> Result<Status> {
+    let end = Instant::now() + PROMOTION;
+    let mut found = status(ctx, own, None, Duration::ZERO)?;
+    while found.only_awaits_voters() && Instant::now() < end {
+        ctx.interrupt.check()?;
+        std::thread::sleep(Duration::from_millis(500));
+        let ctx = reopen()?;
+        let Some(own) = &ctx.membership else { break };
+        found = status(&ctx, own, None, Duration::ZERO)?;
+    }
+    Ok(found)
+}
+
+/// The faults of the other hosts and of the tunnels to them. Empty without a fabric.
+pub fn faults_of_others(ctx: &Context) -> Result<Vec<Fault>> {
+    let Some(own) = ctx.overlay() else {
+        return Ok(Vec::new());
+    };
+    let all = probed(ctx, true, |_| true)?;
+    let others = all.iter().filter(|host| !host.this_host);
+    Ok(others.filter_map(|host| fault(&own, host)).collect())
 }
 
 /// The hosts that the store has although this host knows of their removal: after a restore, or an interrupted removal.

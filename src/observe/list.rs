@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 
+use super::elsewhere;
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
@@ -25,7 +26,7 @@ pub enum Kernel {
     /// Not a port of its bridge.
     Unplugged,
     Missing,
-    /// The target's engine does not answer.
+    /// The target's engine does not answer, or the attachment is on another host.
     Unknown,
 }
 
@@ -81,6 +82,26 @@ pub fn list(ctx: &Context, target: Option<&Target>) -> Result<Vec<Listed>> {
     }
     renamed::tell(ctx, &records);
     compared(ctx, records)
+}
+
+/// The chosen attachments of the other hosts, or those with an end in one target. Their kernels are not asked.
+pub fn of_other_hosts(
+    ctx: &Context,
+    target: Option<&Target>,
+    chosen: impl Fn(&AttachmentRecord) -> bool,
+) -> Result<Vec<Listed>> {
+    let hosts = elsewhere::hosts(ctx, |record| {
+        let peer = record.peer.as_ref().map(|peer| &peer.target);
+        chosen(record) && target.is_none_or(|it| *it == record.owner.target || Some(it) == peer)
+    })?;
+    elsewhere::warn_of_absent(ctx, &hosts);
+    let listed = |record: AttachmentRecord| Listed {
+        far: record.far().map(|far| (far, Kernel::Unknown)),
+        kernel: Kernel::Unknown,
+        record,
+    };
+    let records = hosts.into_iter().flat_map(|host| host.attachments);
+    Ok(records.map(listed).collect())
 }
 
 /// Adds the kernel state to each record.

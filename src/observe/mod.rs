@@ -2,6 +2,7 @@
 
 mod connections;
 pub mod doctor;
+pub mod elsewhere;
 pub mod fabric;
 pub mod graph;
 pub mod host_list;

@@ -74,6 +74,14 @@ impl Registry<'_> {
         Ok(Found::of(&pairs))
     }
 
+    /// The attachments of all other hosts.
+    pub fn attachments_elsewhere(&self) -> Result<Found> {
+        let own = keys::attachments(self.host);
+        let mut pairs = self.kv.prefix(&keys::all_attachments())?;
+        pairs.retain(|pair| !pair.key.starts_with(&own));
+        Ok(Found::of(&pairs))
+    }
+
     /// The readable attachments whose records have one of these words. The others, of which there may
     /// be many, are not decoded.
     pub fn attachments_naming(&self, words: &[&str]) -> Result<Vec<AttachmentRecord>> {

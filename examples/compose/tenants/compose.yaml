@@ -1,7 +1,7 @@
 # One stack for each customer. Each has the subnet 10.1.0.0/24 and a `db` of its own.
 #
-#   netpipe network create acme --tenant acme --subnet 10.1.0.0/24
-#   netpipe network create emca --tenant emca --subnet 10.1.0.0/24
+#   netpipe network add acme --tenant acme --subnet 10.1.0.0/24
+#   netpipe network add emca --tenant emca --subnet 10.1.0.0/24
 #   PORT=8081 docker compose -p acme up -d
 #   PORT=8082 docker compose -p emca up -d
 #   docker compose -p acme exec web wget -qO- db

@@ -1,6 +1,6 @@
 # One stack on two hosts of a fabric (docs/fabric.md). Each host has this file, and starts its part.
 #
-#   h1# netpipe network create stack
+#   h1# netpipe network add stack
 #   h1# docker compose up -d db
 #   h2# docker compose up -d web
 #   h2# docker compose exec web wget -qO- db

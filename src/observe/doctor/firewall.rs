@@ -27,6 +27,8 @@ pub fn examine(ctx: &Context, answers: bool) -> Vec<Check> {
     if answers {
         let _ = recorded(ctx, &mut survey, &mut bridges);
     }
+    // Without a bridge, the further findings concern only a bridge that may be added later.
+    let real = bridges.is_empty().then_some(survey.found.len());
     if bridges.is_empty() {
         bridges.insert("BRIDGE".to_owned(), Vec::new());
     }
@@ -35,10 +37,12 @@ pub fn examine(ctx: &Context, answers: bool) -> Vec<Check> {
             .bridge(&name, &subnets)
             .and_then(|()| survey.dhcp(&name));
     }
-    let found = survey.found.into_iter();
-    found
-        .map(|one| Check::new("firewall", Status::Warn, one.detail).fix(one.fix))
-        .collect()
+    let found = survey.found.into_iter().enumerate();
+    let checks = found.map(|(nth, one)| {
+        let check = Check::new("firewall", Status::Warn, one.detail).fix(one.fix);
+        check.if_used(real.is_none_or(|real| nth < real))
+    });
+    checks.collect()
 }
 
 /// Checks the recorded ways out, ports, tunnels and routes, and adds the bridges that are in use, with their subnets.

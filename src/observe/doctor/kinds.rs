@@ -1,6 +1,7 @@
 //! Probes the kernel for link kinds, for the queueing disciplines of traffic shaping, and for what tenants and NAT
 //! need. Each probe runs in a temporary network namespace.
 
+use super::used::Used;
 use super::{Check, Status};
 use crate::sys::firewall::Part;
 use crate::sys::netlink::KernelError;
@@ -9,11 +10,12 @@ use crate::sys::probe::{Discipline, Feature, Scratch};
 use crate::sys::{module, module_block};
 
 /// Returns one check for each kind, probed in a temporary network namespace.
-pub fn examine() -> Vec<Check> {
+pub fn examine(used: &Used) -> Vec<Check> {
     match netns::create().and_then(Scratch::open) {
         Ok(mut scratch) => {
-            let links = Feature::ALL.map(|feature| check(feature, &mut scratch));
-            let shaping = Discipline::ALL.map(|one| check_shaping(one, &mut scratch));
+            let links = Feature::ALL.map(|one| check(one, &mut scratch).if_used(used.link(one)));
+            let shaping = Discipline::ALL
+                .map(|one| check_shaping(one, &mut scratch).if_used(used.discipline(one)));
             links.into_iter().chain(shaping).collect()
         }
         Err(error) => {

@@ -2,6 +2,7 @@
 //! guessing, and changes nothing on the host.
 
 mod connections;
+mod fabric;
 mod firewall;
 mod host;
 mod kinds;
@@ -9,6 +10,7 @@ mod managers;
 mod settings;
 mod setup;
 mod store;
+mod used;
 
 use std::path::Path;
 
@@ -20,6 +22,7 @@ use crate::ops::setup::Places;
 use crate::ops::{Context, Purpose};
 use crate::sys::ovsdb;
 use crate::sys::signal::Interrupt;
+use used::Used;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -38,6 +41,8 @@ pub struct Check {
     pub status: Status,
     pub detail: String,
     pub fix: Option<String>,
+    /// Whether it concerns this host as it is used, so that `doctor` shows it without `--all`.
+    pub matters: bool,
 }
 
 impl Check {
@@ -47,7 +52,20 @@ impl Check {
             status,
             detail: detail.into(),
             fix: None,
+            matters: matches!(status, Status::Warn | Status::Bad),
         }
+    }
+
+    /// Shows the check even if it has found nothing wrong.
+    fn essential(mut self) -> Self {
+        self.matters = true;
+        self
+    }
+
+    /// Hides a warning about a feature that this host does not use.
+    fn if_used(mut self, is_used: bool) -> Self {
+        self.matters &= is_used || self.status == Status::Bad;
+        self
     }
 
     fn fix(mut self, fix: impl Into<String>) -> Self {
@@ -70,26 +88,32 @@ pub fn examine(given: &HostOptions, root: &Path, interrupt: Interrupt) -> Result
     let (file, places) = (given.file()?, Places::below(root));
     let settings = given.over(&file.options).checked()?;
     let ctx = &settings.context(Purpose::Read, interrupt)?;
+    let store = store::examine(ctx);
+    let is_store = |one: &Check| one.check == "store" && one.status == Status::Ok;
+    let has_store = store.iter().any(is_store);
+    let used = has_store.then(|| Used::read(ctx).ok()).flatten();
+    let used = used.unwrap_or_default();
     let mut all = host::capabilities();
-    all.extend(kinds::examine());
+    all.extend(kinds::examine(&used));
     all.push(kinds::tenants());
-    all.extend(kinds::guards());
+    let guards = kinds::guards().into_iter();
+    all.extend(guards.map(|check| check.if_used(used.has_tenants)));
     all.extend(host::namespaces());
     all.extend(settings::examine(ctx, given, &file, &places));
-    all.extend(store::examine(ctx));
-    let engine = engine(ctx);
+    all.extend(store);
+    let engine = engine(ctx).essential();
     let answers = engine.status == Status::Ok;
     all.push(engine);
     all.extend(setup::examine(ctx, &settings, &file, &places, answers));
     all.push(switch(ctx));
     all.extend(host::firewall());
     all.extend(managers::examine(ctx));
-    let is_store = |one: &Check| one.check == "store" && one.status == Status::Ok;
-    let has_store = all.iter().any(is_store);
     all.extend(firewall::examine(ctx, has_store));
     all.extend(host::settings());
     all.extend(host::neighbours());
     all.extend(connections::examine(ctx, has_store));
+    let reopen = || settings.context(Purpose::Read, ctx.interrupt.clone());
+    all.extend(fabric::examine(ctx, has_store, reopen));
     Ok(all)
 }
 

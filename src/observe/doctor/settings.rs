@@ -22,9 +22,9 @@ pub fn examine(
             let detail = format!("{path} is for another state directory");
             Check::new(name, Status::Info, detail)
         }
-        (None, false) => {
-            Check::new(name, Status::Info, format!("there is no {path}")).fix("netpipe setup")
-        }
+        (None, false) => Check::new(name, Status::Info, format!("there is no {path}"))
+            .fix("netpipe setup")
+            .essential(),
     }];
     let entries = given.over(&file.options).entries().into_iter();
     for ((key, value), (_, own)) in entries.zip(given.entries()) {

@@ -30,7 +30,7 @@ pub fn examine(
         file("Podman hook", &places.hook()),
     ];
     all.extend(services(places, of_host.member.is_some()));
-    all.push(agent(settings, places.unit_in_use(AGENT).exists()));
+    all.push(agent(settings, places.unit_in_use(AGENT).exists()).essential());
     if !answers {
         return all;
     }

@@ -32,7 +32,7 @@ pub fn examine(ctx: &Context) -> Vec<Check> {
                 Vec::new()
             };
             [
-                vec![check, writable(state_dir, nearest(state_dir))],
+                vec![check.essential(), writable(state_dir, nearest(state_dir))],
                 Vec::from_iter(votes.then(|| room(state_dir))),
                 backups,
             ]
@@ -82,7 +82,7 @@ fn shared(ctx: &Context) -> Option<Check> {
 fn local(state_dir: &Path) -> Vec<Check> {
     let existing = nearest(state_dir);
     vec![
-        contents(state_dir),
+        contents(state_dir).essential(),
         writable(state_dir, existing),
         room(existing),
     ]

@@ -1,18 +1,18 @@
 //! Resolves the ends of a trace. Tenants may have the same addresses, so the source's networks decide
 //! whose address is meant.
 
-use std::net::{IpAddr, ToSocketAddrs as _};
+use std::net::IpAddr;
 
 use super::Spot;
 use super::end::End;
+use super::named::{self, Answer};
 use super::walls::has;
 use super::wiring::Wiring;
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
-use crate::ops::dns::{Directory, Names};
 use crate::registry::record::AttachmentRecord;
 use crate::router::names;
-use crate::spec::{Target, listed};
+use crate::spec::{Target, listed, shown};
 
 pub(super) struct Destination {
     pub name: String,
@@ -27,7 +27,9 @@ pub(super) fn source(wiring: &Wiring<'_>, spot: &Spot) -> Result<End> {
     let ctx = wiring.ctx;
     let ip = match spot {
         Spot::Host => return End::host(ctx),
-        Spot::Target(target) => return End::of_target(ctx, target),
+        Spot::Target(target) => {
+            return End::of_target(ctx, target).map_err(|error| or_remote(ctx, target, error));
+        }
         Spot::Address(ip) => *ip,
     };
     let here = holders(ctx, ip)?.into_iter().map(|record| record.owner);
@@ -49,89 +51,109 @@ pub(super) fn source(wiring: &Wiring<'_>, spot: &Spot) -> Result<End> {
     }
 }
 
-pub(super) fn destination(wiring: &Wiring<'_>, to: &Spot, from: &End) -> Result<Destination> {
-    let ctx = wiring.ctx;
+/// Explains a missing source that another host has: only that host can send its packets.
+fn or_remote(ctx: &Context, target: &Target, error: Error) -> Error {
+    let all = ctx.registry().and_then(|it| it.attachments_elsewhere());
+    let mut all = all.into_iter().flat_map(|found| found.records);
+    match all.find(|record| record.owner.target == *target) {
+        Some(record) if is_absent(ctx, &error) => error.hint(format!(
+            "host `{}` has `{target}`: run the trace there",
+            shown(&record.owner.host)
+        )),
+        _ => error,
+    }
+}
+
+/// Whether an error leaves open that a target is somewhere else.
+fn is_absent(ctx: &Context, error: &Error) -> bool {
+    error.kind() == Kind::NotFound || ctx.engine().is_err()
+}
+
+/// Everything that `to` stands for, which is at least one destination.
+pub(super) fn destinations(wiring: &Wiring<'_>, to: &Spot, from: &End) -> Result<Vec<Destination>> {
     match to {
-        Spot::Address(ip) => {
-            let mut all = holders(ctx, *ip)?;
-            all.retain(|record| wiring.is_meant(from, record, *ip));
-            let holder = nearest(wiring, from, all);
-            let tenant = wiring.tenant_towards(from, *ip);
-            let is_tenants = tenant.is_some_and(|it| wiring.served.with(it, *ip).is_some());
-            let is_far = |record: &AttachmentRecord| record.owner.host != ctx.host;
-            let end = match holder.as_ref().filter(|record| !is_far(record)) {
-                Some(record) => End::of_target(ctx, &record.owner.target).ok(),
-                None if is_tenants => None,
-                None => Some(End::host(ctx)?).filter(|host| host.link_with(*ip).is_some()),
-            };
-            Ok(Destination {
-                name: end
-                    .as_ref()
-                    .map_or_else(|| ip.to_string(), |end| end.name.clone()),
-                address: *ip,
-                far: holder.filter(|record| is_far(record) && end.is_none()),
-                end,
-            })
+        Spot::Address(ip) => Ok(vec![at_address(wiring, *ip, from)?]),
+        Spot::Host => Ok(vec![of_end(wiring, End::host(wiring.ctx)?, from)?]),
+        Spot::Target(target) => of_target(wiring, target, from),
+    }
+}
+
+fn at_address(wiring: &Wiring<'_>, ip: IpAddr, from: &End) -> Result<Destination> {
+    let ctx = wiring.ctx;
+    let mut all = holders(ctx, ip)?;
+    all.retain(|record| wiring.is_meant(from, record, ip));
+    let holder = nearest(wiring, from, all);
+    let tenant = wiring.tenant_towards(from, ip);
+    let is_tenants = tenant.is_some_and(|it| wiring.served.with(it, ip).is_some());
+    let is_far = |record: &AttachmentRecord| record.owner.host != ctx.host;
+    let end = match holder.as_ref().filter(|record| !is_far(record)) {
+        Some(record) => End::of_target(ctx, &record.owner.target).ok(),
+        None if is_tenants => None,
+        None => Some(End::host(ctx)?).filter(|host| host.link_with(ip).is_some()),
+    };
+    Ok(Destination {
+        name: end
+            .as_ref()
+            .map_or_else(|| ip.to_string(), |end| end.name.clone()),
+        address: ip,
+        far: holder.filter(|record| is_far(record) && end.is_none()),
+        end,
+    })
+}
+
+/// For a tenant's container, the tenant's names come first: a container of that name on this host may be another
+/// customer's. Then come the targets of this host and of others, the names without a tenant, and the outside.
+fn of_target(wiring: &Wiring<'_>, target: &Target, from: &End) -> Result<Vec<Destination>> {
+    let (ctx, name) = (wiring.ctx, target.to_string());
+    if matches!(target, Target::Container(_)) {
+        let answers = named::in_tenants(wiring, &name, from)?;
+        if !answers.is_empty() {
+            return of_answers(ctx, answers);
         }
-        Spot::Host => of_end(wiring, End::host(ctx)?, from),
-        Spot::Target(target) => match End::of_target(ctx, target) {
-            Ok(end) => of_end(wiring, end, from),
-            Err(_) if let Some(end) = in_tenants(wiring, target, from) => of_end(wiring, end, from),
-            Err(error) if error.kind() == Kind::NotFound || ctx.engine().is_err() => {
-                match elsewhere(wiring, target, from)? {
-                    Some(found) => Ok(found),
-                    // Try it as a DNS name, such as `db.lab`.
-                    None => match address_of(wiring, target, from)? {
-                        Some(ip) => destination(wiring, &Spot::Address(ip), from),
-                        None => Err(error),
-                    },
-                }
-            }
-            Err(error) => Err(error),
-        },
+        let is_in_tenant = wiring.records_of(from).any(|own| own.tenant.is_some());
+        if is_in_tenant && let Some(stopped) = named::stopped(wiring, target, from) {
+            return Err(stopped);
+        }
+    }
+    let error = match End::of_target(ctx, target) {
+        Ok(end) => return Ok(vec![of_end(wiring, end, from)?]),
+        Err(error) if is_absent(ctx, &error) => error,
+        Err(error) => return Err(error),
+    };
+    if let Some(found) = elsewhere(wiring, target, from)? {
+        return Ok(vec![found]);
+    }
+    let answers = named::in_plain(wiring, &name, from)?;
+    if !answers.is_empty() {
+        return of_answers(ctx, answers);
+    }
+    match &named::outside(&name, from)[..] {
+        [] if let Some(stopped) = named::stopped(wiring, target, from) => Err(stopped),
+        [] if ctx.records.is_shared() => {
+            Err(error.hint("no other host has it running either: see `netpipe ls --all-hosts`"))
+        }
+        [] => Err(error),
+        all => all.iter().map(|ip| at_address(wiring, *ip, from)).collect(),
     }
 }
 
-/// The container that has this name in one of the source's tenants: an alias, or `NAME.NETWORK`.
-fn in_tenants(wiring: &Wiring<'_>, target: &Target, from: &End) -> Option<End> {
-    let asked = target.to_string();
-    let is_near = |record: &&AttachmentRecord| {
-        let mut own = wiring.records_of(from);
-        record.tenant.is_some() && own.any(|own| own.tenant == record.tenant)
-    };
-    let is_named = |record: &&AttachmentRecord| {
-        let suffix = record.network.as_ref().map(|network| format!(".{network}"));
-        let name = suffix.and_then(|suffix| asked.strip_suffix(&suffix));
-        let name = name.unwrap_or(&asked);
-        let mut aliases = record.aliases.iter().chain(&record.service);
-        record.owner.target.to_string() == name
-            || aliases.any(|alias| alias.as_str().eq_ignore_ascii_case(name))
-    };
-    let all = || wiring.records.iter().filter(is_near);
-    // A container's own name is not another's alias, even while it is stopped.
-    if all().any(|record| record.owner.target == *target) {
-        return None;
+/// A replica that has stopped and still has its name is a destination that fails. If all have stopped, the first
+/// one's error says so.
+fn of_answers(ctx: &Context, answers: Vec<Answer>) -> Result<Vec<Destination>> {
+    let (mut all, mut errors) = (Vec::new(), Vec::new());
+    for (address, record) in answers {
+        let is_here = record.owner.host == ctx.host;
+        let end = is_here.then(|| End::of_target(ctx, &record.owner.target));
+        all.push(Destination {
+            name: record.owner.target.to_string(),
+            address,
+            end: end.and_then(|end| end.map_err(|error| errors.push(error)).ok()),
+            far: (!is_here).then_some(record),
+        });
     }
-    let mut named = all().filter(is_named);
-    named.find_map(|record| End::of_target(wiring.ctx, &record.owner.target).ok())
-}
-
-/// A name as the source's DNS would answer it: of its tenants, of no tenant, or else of the outside.
-fn address_of(wiring: &Wiring<'_>, target: &Target, from: &End) -> Result<Option<IpAddr>> {
-    let (all, name) = (Directory::read(wiring.ctx)?, target.to_string());
-    let is_near = |names: &&Names| {
-        let mut own = wiring.records_of(from);
-        names.tenant().is_none() || own.any(|own| own.tenant.as_ref() == names.tenant())
-    };
-    let found = all.all().filter(is_near);
-    let found = found.flat_map(|names| names.find(&name, None).unwrap_or_default());
-    if let Some(named) = found.min_by_key(|named| named.tenant.is_none()) {
-        return Ok(Some(named.address));
-    }
-    let outside = name.contains('.').then(|| (&*name, 0).to_socket_addrs());
-    let outside = outside.and_then(std::io::Result::ok).into_iter().flatten();
-    let lacks_family = |ip: &IpAddr| from.addresses().all(|own| own.ip.is_ipv4() != ip.is_ipv4());
-    Ok(outside.map(|one| one.ip()).min_by_key(lacks_family))
+    let all_stopped = errors.len() == all.len();
+    let error = errors.into_iter().next().filter(|_| all_stopped);
+    error.map_or(Ok(all), Err)
 }
 
 /// The attachments that have an address, on any host.

@@ -96,6 +96,9 @@ fn lost(walk: &Walk<'_>, leaving: &Leaving) -> Result<Stop> {
     if let Some(stop) = walk.wiring.drift(own.filter(|_| is_routed)) {
         return Ok(stop);
     }
+    if let Some(stop) = walk.silent_elsewhere() {
+        return Ok(stop);
+    }
     let is_foreign =
         |ip: &IpAddr| walk.router.is_none() && walk.wiring.host.link_with(*ip).is_none();
     if let Some(gateway) = leaving.gateway.filter(is_foreign) {
@@ -473,9 +476,11 @@ pub(super) fn listens(
         ),
     };
     let command = "ss -ltn";
-    let command = walk
-        .to
-        .map_or_else(|| command.to_owned(), |to| to.within(command));
+    let command = match (walk.to, walk.far.map(|far| &far.owner)) {
+        (Some(to), _) => to.within(command),
+        (None, Some(far)) => format!("on {}: netpipe exec {} -- {command}", far.host, far.target),
+        (None, None) => command.to_owned(),
+    };
     let hint = format!("see what listens there: {command}");
     Ok(Some(Stop::new(name, why, hint).proven(proof).apart()))
 }

@@ -8,6 +8,7 @@ mod end;
 mod far;
 mod filtered;
 mod measured;
+mod named;
 mod published;
 mod routed;
 mod routes;
@@ -20,7 +21,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::Serialize;
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::check;
 use crate::ops::attachment::inspect::drift::Drift;
@@ -51,6 +52,9 @@ pub struct Trace {
     pub way: Vec<Hop>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop: Option<Stop>,
+    /// The traces to the name's further addresses.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub others: Vec<Self>,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -157,25 +161,47 @@ impl Walk<'_> {
     }
 }
 
+/// Traces to every address of `to`. The result is the first trace that fails, or else the first of all, with the
+/// others in it. So it has `reached` only if all addresses are reached.
 pub fn trace(ctx: &Context, from: &Spot, to: &Spot, port: Option<u16>) -> Result<Trace> {
     let wiring = Wiring::read(ctx)?;
     let from = far::source(&wiring, from)?;
-    let mut found = far::destination(&wiring, to, &from)?;
+    let mut all = Vec::new();
+    for found in far::destinations(&wiring, to, &from)? {
+        ctx.interrupt.check()?;
+        all.push(follow(&wiring, &from, (to, found), port)?);
+    }
+    all.sort_by_key(|one| one.reached);
+    let mut all = all.into_iter();
+    let first = all.next();
+    let first = first.ok_or_else(|| Error::not_found("the destination has no address"))?;
+    Ok(Trace {
+        others: all.collect(),
+        ..first
+    })
+}
+
+fn follow(
+    wiring: &Wiring<'_>,
+    from: &End,
+    (to, mut found): (&Spot, far::Destination),
+    port: Option<u16>,
+) -> Result<Trace> {
     if let (Spot::Host, Some(port)) = (to, port) {
-        found.address = wiring.host_at(&from, found.address, port);
+        found.address = wiring.host_at(from, found.address, port);
     }
     let is_host = found.end.as_ref().is_some_and(|end| end.is_host);
     let outer = port
         .filter(|_| is_host)
         .map(|port| SocketAddr::new(found.address, port));
-    let published = outer.and_then(|outer| wiring.published(&from, outer));
+    let published = outer.and_then(|outer| wiring.published(from, outer));
     if let Some(published) = &published {
         found.name = published.record.owner.target.to_string();
     }
     let mut walk = Walk {
-        ctx,
-        wiring: &wiring,
-        from: &from,
+        ctx: wiring.ctx,
+        wiring,
+        from,
         to: found.end.as_ref(),
         far: found.far.as_ref(),
         is_any: matches!(to, Spot::Address(_)),
@@ -188,7 +214,7 @@ pub fn trace(ctx: &Context, from: &Spot, to: &Spot, port: Option<u16>) -> Result
         is_proxied: false,
         is_barred: false,
     };
-    let (source, stop) = match from.leave(found.address, walk.to, &wiring) {
+    let (source, stop) = match from.leave(found.address, walk.to, wiring) {
         _ if let Some(published) = &published => walk.published(published)?,
         _ if let Some(stop) = walk.wall(&found.name, port) => (None, Some(stop)),
         _ if let Some(link) = from.link_with(found.address) => {
@@ -222,6 +248,7 @@ pub fn trace(ctx: &Context, from: &Spot, to: &Spot, port: Option<u16>) -> Result
         reached: stop.is_none(),
         way: walk.hops,
         stop,
+        others: Vec::new(),
     })
 }
 

@@ -137,6 +137,15 @@ impl<'a> Walk<'a> {
         Ok(fault.map(|it| Stop::new(format!("fabric to {}", it.host), it.what, it.hint).apart()))
     }
 
+    /// Explains the silence of another host's container, once the tunnel to that host has proved to work.
+    pub(super) fn silent_elsewhere(&self) -> Option<Stop> {
+        self.ctx.overlay()?;
+        let far = &self.far.filter(|far| far.tenant.is_some())?.owner;
+        let (host, target) = (&far.host, &far.target);
+        let why = format!("the tunnel works, but `{target}` does not answer: it may have stopped");
+        Some(Stop::new(host, why, format!("on {host}: netpipe check {target}")).apart())
+    }
+
     /// Follows the path from the router into one of its networks.
     fn inside(&mut self, own: Member<'a>, network: &'a Network) -> Passed {
         let (ip, wiring, name) = (self.address, self.wiring, &network.name);

@@ -142,8 +142,7 @@ impl Walk<'_> {
             *name != ctx.host && (vtep.address == ip || vtep.addresses.contains(&ip))
         })?;
         let why = format!("{ip} is a host of the fabric, where tenants reach only published ports");
-        let hint =
-            format!("see the ports that are published there: netpipe tenant list, on {name}");
+        let hint = "see the ports that are published there: netpipe ls --all-hosts";
         Some(Stop::new(name, why, hint).apart())
     }
 

@@ -185,7 +185,7 @@ fn the_screens_fit_and_have_addresses_and_times() {
         .status(0);
     host.netpipe("stats").stdout_has(name);
     let narrow = host.call("stats").env("COLUMNS", "80").run();
-    let stats = narrow.status(0).stdout_has("RECEIVES").out;
+    let stats = narrow.status(0).stdout_has("RECEIVES").stdout_has(name).out;
     assert!(
         stats.lines().all(|line| line.chars().count() <= 80),
         "{stats}"

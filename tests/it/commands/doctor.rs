@@ -42,7 +42,7 @@ fn every_check_has_the_same_fields() {
         let fields = check.as_object().unwrap();
         let mut names: Vec<_> = fields.keys().map(String::as_str).collect();
         names.sort_unstable();
-        assert_eq!(names, ["check", "detail", "fix", "status"]);
+        assert_eq!(names, ["check", "detail", "fix", "matters", "status"]);
         let status = check["status"].as_str().unwrap();
         assert!(["ok", "warn", "info"].contains(&status), "{check}");
         assert!(check["fix"].is_null() || check["fix"].is_string());
@@ -195,6 +195,35 @@ fn people_get_a_table_with_fixes_below() {
     assert!(row.contains("  warn    strict on all links"), "{row}");
     let fix = lines.next().unwrap();
     assert_eq!(fix.trim(), "fix: sysctl -w net.ipv4.conf.all.rp_filter=2");
+}
+
+#[test]
+fn people_see_what_matters_and_a_verdict() {
+    let host = Host::new();
+    let short = host.netpipe("doctor").status(0);
+    let short = short.stdout_has("\nstore ").stdout_has("\nagent ");
+    let short = short.stdout_lacks("\nlink ").stdout_lacks("\nshape ").out;
+    assert!(short.lines().count() < 20, "{short}");
+    let (all, checks) = (host.netpipe("doctor --all").status(0).out, doctor(&host));
+    for check in &checks {
+        let start = format!("\n{} ", check["check"].as_str().unwrap());
+        assert!(all.contains(&start), "{check}");
+        assert!(
+            check["matters"] == false || short.contains(&start),
+            "{check}"
+        );
+    }
+    let verdict = short.lines().last().unwrap();
+    assert!(verdict.starts_with("verdict: "), "{short}");
+    assert_eq!(all.lines().last(), Some(verdict));
+    host.sh("echo 1 > /proc/sys/net/ipv4/conf/all/rp_filter");
+    let worse = host.netpipe("doctor").status(0).out;
+    assert!(
+        worse.ends_with(" attention\n") && !worse.contains(verdict),
+        "{worse}"
+    );
+    let unprivileged = host.call("doctor").user(65534).run().status(1);
+    unprivileged.stdout_has("checks have failed\n");
 }
 
 #[test]

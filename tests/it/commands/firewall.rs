@@ -265,7 +265,7 @@ fn reading_the_legacy_tables_without_their_save_program_takes_no_lock() {
     }
     let (host, path) = legacy("");
     let lock = host.directory().join("xtables.lock");
-    let call = host.call("doctor").env("PATH", &path);
+    let call = host.call("doctor --all").env("PATH", &path);
     call.env("XTABLES_LOCKFILE", lock.to_str().unwrap())
         .run()
         .stdout_has("FORWARD policy DROP (legacy)\nrp_filter");

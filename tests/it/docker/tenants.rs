@@ -178,6 +178,31 @@ fn tenants_share_a_subnet_and_publish_ports() {
 }
 
 #[test]
+fn trace_and_ip_list_know_replicas_and_stopped_containers() {
+    let site = site();
+    add(&site, "shop --tenant acme --subnet 10.1.0.0/24");
+    let _client = start(&site, "client", "--network shop");
+    let replicas = ["shop-app-1", "shop-app-2"];
+    let replicas = replicas.map(|name| start(&site, name, "--network shop --network-alias app"));
+    let shows = |line: &str, text: &str| {
+        until(text, || {
+            let run = site.host.netpipe(line);
+            let said = format!("{}{}", run.out, run.err);
+            said.contains(text).then_some(run).ok_or(said)
+        })
+    };
+    shows("trace client app", "reached: 2 of 2 addresses").status(0);
+    let _server = replicas[0]
+        .place()
+        .run(|| TcpListener::bind("0.0.0.0:80").unwrap());
+    shows("trace client app:80", "reached: 1 of 2 addresses").status(1);
+    shows("ip ls", "/shop-app-2/").stdout_lacks("reserved");
+    replicas.iter().for_each(|one| one.client("stop -t 0"));
+    shows("ip ls", "/shop-app-2 (stopped)").stdout_lacks("reserved");
+    shows("trace client app", "is stopped, on host").status(4);
+}
+
+#[test]
 fn the_way_out_follows_a_containers_networks() {
     let site = site();
     let world = world(&site);

@@ -19,5 +19,6 @@ mod traffic;
 mod transports;
 mod underlay;
 mod upgrade;
+mod view;
 mod voters;
 mod walls;

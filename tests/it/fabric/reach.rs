@@ -136,7 +136,7 @@ fn a_router_is_only_where_containers_are_and_peers_follow_a_move() {
     let (stays, moves) = (scene.guest(1, "acme", 5), scene.guest(2, "acme", 6));
     stays.reaches(&moves);
     assert_eq!(scene.router(3, "acme"), None);
-    scene.does(3, "tenant list").stdout_has("idle");
+    scene.does(3, "tenant list").stdout_has("elsewhere");
     scene.does(2, "detach netns:acme-6");
     drop(moves);
     let moved = scene.guest(3, "acme", 6);

@@ -29,6 +29,21 @@ fn no_sentence_begins_with_a_question_word() {
     assert_eq!(found.status.code(), Some(1), "{found:?}");
 }
 
+/// `create` is an alias for Docker's users. A manual that uses both words seems to describe two commands.
+#[test]
+fn the_pages_add_networks_with_one_word() {
+    let mut grep = Command::new("grep");
+    grep.args([
+        "-rnE",
+        "netpipe [a-z-]+ create",
+        "README.md",
+        "docs",
+        "examples",
+    ]);
+    let found = grep.current_dir(root()).output().unwrap();
+    assert_eq!(found.status.code(), Some(1), "{found:?}");
+}
+
 #[test]
 fn a_sentence_that_begins_with_a_question_word_is_found() {
     let directory = tempfile::tempdir().unwrap();

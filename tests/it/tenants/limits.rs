@@ -131,7 +131,7 @@ fn doctor_trace_and_metrics_tell_of_a_full_table() {
     site.network("shop", "10.1.0.0", "--tenant acme");
     site.attach("a1", "shop", "10.1.0.5", "");
     site.host
-        .netpipe("doctor")
+        .netpipe("doctor --all")
         .stdout_has("no tenant may take more than");
     let size = tracked(&site, "max");
     site.host
