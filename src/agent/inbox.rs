@@ -51,6 +51,10 @@ pub enum Key {
     KeptNetworks,
     /// Docker's network of the same name as a served one.
     KeptNetwork(NetworkName),
+    /// Whether each Docker network with the option `tenant` has joined its tenant, and still exists.
+    DeclaredNetworks,
+    /// Whether a tenant's network has lost the last of the Docker networks that asked for it, on any host.
+    UnusedNetworks,
     /// Whether a tenant's router has nothing left to do on this host of a fabric.
     Idle(TenantName),
     /// The services of an engine's containers.

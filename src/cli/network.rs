@@ -202,6 +202,7 @@ impl Add {
             spec,
             auto_vlan,
             ipv6: self.ipv6,
+            ipv4: false,
         };
         let made = network::add(ctx, &self.name, request)?;
         if is_served {

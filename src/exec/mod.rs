@@ -7,6 +7,7 @@ mod apply;
 pub mod dhcp;
 pub mod dns_port;
 pub mod fault;
+pub mod hosts_file;
 mod lan;
 mod new_link;
 mod nic;

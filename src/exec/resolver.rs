@@ -97,7 +97,7 @@ fn chomped(text: &str) -> &str {
 }
 
 /// Opens a regular file, not through a link. The container may hold a lease on it, for which nobody waits.
-fn open(path: &Path, writes: bool) -> io::Result<(File, String)> {
+pub(super) fn open(path: &Path, writes: bool) -> io::Result<(File, String)> {
     let mut options = File::options();
     options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
     let file = options.read(true).write(writes).open(path)?;

@@ -5,12 +5,21 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
+use super::record::NetworkRecord;
 use super::record::{AttachmentRecord, EngineNetwork};
 use super::single::Single;
 use super::{Registry, keys};
 use crate::error::Result;
 use crate::spec::options::Given;
-use crate::spec::{IfName, LinkArg, LinkConfig};
+use crate::spec::{
+    AddressRange, IfName, LinkArg, LinkConfig, NetworkName, NetworkRequest, NetworkSpec, TenantName,
+};
+
+/// The prefix of a Docker network among the users of a tenant's network.
+const USER: &str = "docker:";
+
+/// Stands for the name of a tenant's network until Docker has told it.
+pub const UNNAMED: &str = "@";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DockerNetwork {
@@ -54,9 +63,73 @@ pub struct DockerNetwork {
     /// Whether it is being made or removed. If that is cut off, Docker forgets the network.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub unfinished: bool,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub declaration: Option<Declaration>,
+}
+
+/// The tenant's network that a Docker network with the option `tenant` asks for.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Declaration {
+    pub tenant: TenantName,
+    pub ipv4: bool,
+    pub ipv6: bool,
+    /// The subnets that the user gave, with their gateways and auxiliary addresses.
+    pub subnets: Vec<IpNetwork>,
+    pub gateways: Vec<IpAddr>,
+    pub exclude: Vec<AddressRange>,
+    /// The subnets of Docker's own allocator.
+    pub pools: Vec<IpNetwork>,
+    /// The tokens of the pools of netpipe's allocator.
+    pub tokens: Vec<String>,
+}
+
+impl NetworkRecord {
+    /// Whether Docker networks with the option `tenant` have created it.
+    pub fn is_declared(&self) -> bool {
+        self.users.iter().any(|user| user.starts_with(USER))
+    }
+}
+
+impl Declaration {
+    pub fn request(&self, internal: bool) -> NetworkRequest {
+        let spec = NetworkSpec {
+            tenant: Some(self.tenant.clone()),
+            internal,
+            subnets: self.subnets.clone(),
+            gateways: self.gateways.clone(),
+            exclude: self.exclude.clone(),
+            ..NetworkSpec::default()
+        };
+        NetworkRequest {
+            ipv6: self.ipv6,
+            ipv4: self.ipv4,
+            ..spec.into()
+        }
+    }
 }
 
 impl DockerNetwork {
+    /// The tenant's network that the option `tenant` has asked for, once its name is known.
+    pub fn declared_name(&self) -> Option<NetworkName> {
+        match self.link() {
+            Ok(LinkArg::Network(name)) if name.as_str() != UNNAMED => {
+                self.declaration.is_some().then_some(name)
+            }
+            _ => None,
+        }
+    }
+
+    /// Its entry in the users of a tenant's network.
+    pub fn as_user(&self) -> String {
+        format!("{USER}{}/{}", self.host, self.id)
+    }
+
+    /// The key of the record that such an entry names.
+    pub fn key_of_user(user: &str) -> Option<Vec<u8>> {
+        let (host, id) = user.strip_prefix(USER)?.rsplit_once('/')?;
+        Some(keys::docker_network(host, id))
+    }
+
     pub fn link(&self) -> Result<LinkArg> {
         self.words.first().map_or("", String::as_str).parse()
     }

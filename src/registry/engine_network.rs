@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use super::record::AttachmentRecord;
@@ -14,6 +15,9 @@ pub struct EngineNetwork {
     /// Whether the engine keeps the network from the outside (`--internal`), and so from its names.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub internal: bool,
+    /// A second address from the engine's own allocator, which only this host's router leads to.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub local_address: Option<IpNetwork>,
 }
 
 /// Stored and shown as text, such as `CNI network lan`.
@@ -29,6 +33,16 @@ pub enum EngineNetworkName {
 }
 
 impl AttachmentRecord {
+    pub fn local_address(&self) -> Option<IpNetwork> {
+        self.engine_network.as_ref()?.local_address
+    }
+
+    /// The addresses that a tenant's router on this host leads to.
+    pub fn routed_addresses(&self) -> Vec<IpNetwork> {
+        let own = self.addresses.iter().copied();
+        own.chain(self.local_address()).collect()
+    }
+
     /// Whether its default routes are Docker's, which moves them between its networks as it sees fit.
     /// Docker sets no metric, so those of an internal network are netpipe's.
     pub fn is_routed_by_docker(&self) -> bool {

@@ -414,6 +414,10 @@ pub fn compose_service(host: &str, project: &ComposeName, service: &ComposeName)
     key(["compose", host, project.as_str(), service.as_str()])
 }
 
+pub fn all_docker_networks() -> Vec<u8> {
+    key(["docker", ""])
+}
+
 pub fn docker_networks(host: &str) -> Vec<u8> {
     key(["docker", host, ""])
 }

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use bollard::models::SystemInfo;
+use ipnetwork::IpNetwork;
 
 /// Where Podman looks for devices.
 const OF_PODMAN: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
@@ -32,6 +33,22 @@ impl Abilities {
     /// Whether it has neither an image nor a container.
     pub fn is_blank(&self) -> bool {
         (self.info.images, self.info.containers) == (Some(0), Some(0))
+    }
+
+    pub fn id(&self) -> &str {
+        self.info.id.as_deref().unwrap_or_default()
+    }
+
+    /// The `default-address-pools` of its settings, each with the prefix length of its subnets.
+    pub fn address_pools(&self) -> Vec<(IpNetwork, u8)> {
+        let all = self.info.default_address_pools.iter().flatten();
+        all.filter_map(|pool| {
+            Some((
+                pool.base.as_ref()?.parse().ok()?,
+                pool.size?.try_into().ok()?,
+            ))
+        })
+        .collect()
     }
 
     fn version(&self) -> &str {

@@ -17,7 +17,8 @@ use crate::sys::signal::Interrupt;
 use crate::sys::watch;
 
 /// Podman says `died` and `remove` where Docker says `die` and `destroy`.
-const ACTIONS: [&str; 9] = [
+const ACTIONS: [&str; 10] = [
+    "create",
     "start",
     "unpause",
     "die",
@@ -58,6 +59,8 @@ pub enum Event {
     Left {
         id: String,
     },
+    /// A network with the driver netpipe was created.
+    NetworkCreated,
     NetworkRemoved {
         name: String,
     },
@@ -177,6 +180,9 @@ impl Event {
             if action == "destroy" {
                 let name = attributes.remove("name")?;
                 return Some(Self::NetworkRemoved { name });
+            }
+            if action == "create" {
+                return (attributes.get("type")? == "netpipe").then_some(Self::NetworkCreated);
             }
             let id = attributes.remove("container")?;
             let driver = attributes.get("type")?;

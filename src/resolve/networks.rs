@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest};
 use bollard::query_parameters::{ListContainersOptions, ListNetworksOptions};
+use ipnetwork::IpNetwork;
 
 use super::Engine;
 use super::api::{Answer, Api, Fault, filters, within};
@@ -20,6 +21,9 @@ pub const DRIVER: &str = "netpipe";
 /// The option of both drivers that names a registered network.
 const NETWORK: &str = "network";
 
+/// The option by which a Docker network leads to the tenant's network of its own name.
+pub const TENANT: &str = "tenant";
+
 /// A network in an engine's list.
 #[derive(Debug)]
 pub struct ListedNetwork {
@@ -28,6 +32,7 @@ pub struct ListedNetwork {
     pub labels: HashMap<String, String>,
     /// The registered network that it leads to, if its driver is netpipe.
     pub leads_to: Option<String>,
+    pub subnets: Vec<IpNetwork>,
 }
 
 /// The gateways that Docker lists for a network.
@@ -42,12 +47,20 @@ pub struct Gateways {
 impl ListedNetwork {
     fn of(found: Network) -> Option<Self> {
         let is_own = found.driver.as_deref() == Some(DRIVER);
-        let options = found.options.filter(|_| is_own);
+        let mut options = found.options.filter(|_| is_own).unwrap_or_default();
+        let name = found.name?;
+        let own = options.contains_key(TENANT).then(|| name.clone());
+        let pools = found
+            .ipam
+            .and_then(|ipam| ipam.config)
+            .into_iter()
+            .flatten();
         Some(Self {
             id: found.id?,
-            name: found.name?,
+            name,
             labels: found.labels.unwrap_or_default(),
-            leads_to: options.and_then(|mut all| all.remove(NETWORK)),
+            leads_to: options.remove(NETWORK).or(own),
+            subnets: pools.filter_map(|pool| pool.subnet?.parse().ok()).collect(),
         })
     }
 }
@@ -71,7 +84,11 @@ fn verdict<T>(answer: Answer<T>) -> Answer<Result<()>> {
     }
 }
 
-fn request(name: &NetworkName, spec: &NetworkSpec, label: (&str, &str)) -> NetworkCreateRequest {
+fn request(
+    name: &NetworkName,
+    spec: &NetworkSpec,
+    labels: &[(&str, &str)],
+) -> NetworkCreateRequest {
     let only = |(key, value): (&str, &str)| Some(HashMap::from([(key.into(), value.into())]));
     let subnets = spec.subnets.iter().map(|subnet| IpamConfig {
         subnet: Some(subnet.to_string()),
@@ -83,7 +100,12 @@ fn request(name: &NetworkName, spec: &NetworkSpec, label: (&str, &str)) -> Netwo
         name: name.to_string(),
         driver: Some(DRIVER.into()),
         options: only((NETWORK, name.as_str())),
-        labels: only(label),
+        labels: Some(
+            labels
+                .iter()
+                .map(|&(key, value)| (key.into(), value.into()))
+                .collect(),
+        ),
         internal: Some(spec.internal),
         enable_ipv4: has(true),
         enable_ipv6: has(false),
@@ -153,6 +175,31 @@ impl Engine {
         answer.ok()
     }
 
+    /// The addresses that containers have asked for in a network, if the engine says them soon.
+    pub fn fixed_addresses(
+        &mut self,
+        name: &NetworkName,
+        interrupt: &Interrupt,
+    ) -> Option<Vec<IpAddr>> {
+        let options = ListContainersOptions {
+            all: true,
+            ..ListContainersOptions::default()
+        };
+        let all = self.ask("", interrupt, async |api| {
+            let all = api.get(async |client| client.list_containers(Some(options)).await);
+            within(3 * SOON, all).await
+        });
+        let asked = all.ok()?.into_iter().filter_map(|container| {
+            container
+                .network_settings?
+                .networks?
+                .remove(name.as_str())?
+                .ipam_config
+        });
+        let texts = asked.flat_map(|asked| [asked.ipv4_address, asked.ipv6_address]);
+        Some(texts.filter_map(|text| text?.parse().ok()).collect())
+    }
+
     /// Docker's networks of that name, or all of them; none if the engine is Podman.
     pub fn docker_networks(
         &mut self,
@@ -176,10 +223,10 @@ impl Engine {
     pub fn create_network(
         &mut self,
         (name, spec): (&NetworkName, &NetworkSpec),
-        label: (&str, &str),
+        labels: &[(&str, &str)],
         interrupt: &Interrupt,
     ) -> Result<()> {
-        let request = request(name, spec, label);
+        let request = request(name, spec, labels);
         self.ask("", interrupt, async |api| {
             let made = api.get(async |client| client.create_network(request).await);
             verdict(made.await)

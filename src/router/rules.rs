@@ -130,7 +130,7 @@ fn closed(links: &str, why: &'static str) -> Vec<LastingRule> {
 /// directions. So rules between containers need only be appended there.
 pub(super) fn router_table(
     store: StoreId,
-    internal: &[IpNetwork],
+    (translated, internal): (&[IpNetwork], &[IpNetwork]),
     overlay: Option<&Overlay>,
     (limit, groups): (LastingChain, Set),
 ) -> LastingTable {
@@ -156,6 +156,12 @@ pub(super) fn router_table(
     }
     for subnet in internal {
         forward.push(rule!("internal network" => to(), Within(Source, *subnet), Drop));
+    }
+    if !internal.is_empty() {
+        // A container of an internal network may have a second address, from Docker's allocator.
+        let allowed = |from| rule!("outbound access" => to(), Within(Source, from), Accept);
+        forward.extend(translated.iter().copied().map(allowed));
+        forward.push(rule!("internal network" => to(), Drop));
     }
     // A chain of NAT sees only the first packet of each connection.
     let translate = vec![

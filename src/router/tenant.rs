@@ -137,7 +137,12 @@ impl Networks {
         }
         Some(Router {
             netns: names::netns(tenant, store),
-            table: rules::router_table(store, &internal, self.overlay.as_ref(), self.limit(tenant)),
+            table: rules::router_table(
+                store,
+                (&translated, &internal),
+                self.overlay.as_ref(),
+                self.limit(tenant),
+            ),
             guards: self.guards(tenant, store),
             mark,
             uplink,

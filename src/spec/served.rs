@@ -42,6 +42,8 @@ pub struct NetworkRequest {
     pub auto_vlan: bool,
     /// Whether it gets a subnet of IPv6 if it names none.
     pub ipv6: bool,
+    /// Whether it gets a subnet of IPv4 even if it names one of IPv6.
+    pub ipv4: bool,
 }
 
 impl From<NetworkSpec> for NetworkRequest {

@@ -19,6 +19,9 @@ use crate::spec::Target;
 /// Services are listed after this time, because containers come several at once.
 pub const SERVICES: Duration = Duration::from_millis(300);
 
+/// The time that Compose or a script gets to create its own network in place of a kept one that it has removed.
+const REPLACEMENT: Duration = Duration::from_secs(3);
+
 pub fn start(socket: PathBuf, docker: Arc<Driver>, inbox: Arc<Inbox>, reporter: Arc<Reporter>) {
     thread::spawn(move || {
         let mut each = |event| {
@@ -69,9 +72,10 @@ fn queue(socket: &Path, event: Event, docker: &Driver, inbox: &Inbox) {
             inbox.publish(&topics);
             inbox.add(Key::Removed(socket.into(), id), GRACE);
         }
+        Event::NetworkCreated => inbox.add(Key::DeclaredNetworks, Duration::ZERO),
         Event::NetworkRemoved { name } => {
             if let Ok(name) = name.parse() {
-                inbox.add(Key::KeptNetwork(name), Duration::ZERO);
+                inbox.add(Key::KeptNetwork(name), REPLACEMENT);
             }
         }
         // The kernel reports the end of a container's namespace.

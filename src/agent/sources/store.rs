@@ -67,6 +67,7 @@ pub fn start(
         // The devices and the copy have all networks.
         Change::Key { key, before, now } if key.starts_with(&keys::networks()) => {
             source.inbox.add(Key::Store, Duration::ZERO);
+            source.inbox.add(Key::UnusedNetworks, DOUBT);
             let records = before.into_iter().chain(now);
             let records = records.filter_map(|value| decode::<NetworkRecord>(key, value).ok());
             for spec in records.map(|one| one.spec).filter(NetworkSpec::is_served) {
@@ -126,6 +127,11 @@ impl Source {
             }
             Some(kind) => self.inbox.add(Key::Kind(kind), COMMAND),
             None => {}
+        }
+        let is_below = |prefix: Vec<u8>| key.starts_with(&prefix);
+        if is_deleted && (is_below(keys::all_docker_networks()) || is_below(keys::all_addresses()))
+        {
+            self.inbox.add(Key::UnusedNetworks, DOUBT);
         }
         // It may have been the last user of a bridge or network of a project that is down.
         if is_deleted && (kind.is_some() || key.starts_with(&keys::all_addresses())) {

@@ -9,10 +9,11 @@ use std::time::Duration;
 use super::Work;
 use crate::agent::inbox::{GRACE, Hint, Key, locked};
 use crate::agent::queue::Outcome;
-use crate::engines::docker::{Cleanup, dns, holder, kept, sync};
+use crate::engines::docker::{Cleanup, dns, holder, kept, sync, tenant};
 use crate::error::{Kind, Result};
 use crate::ops::Context;
 use crate::ops::context::agent::{Event, What};
+use crate::ops::ipam::declared;
 use crate::resolve::awake;
 use crate::spec::NetworkName;
 
@@ -175,6 +176,35 @@ fn kept_engines(work: &Work) -> Vec<&PathBuf> {
     }
     let awake = kept::awake(&work.engines);
     awake.filter(|socket| work.answers(socket)).collect()
+}
+
+pub(super) fn declared_networks(work: &Work) -> Result<Outcome> {
+    if kept_engines(work).is_empty() {
+        return Ok(Outcome::Done);
+    }
+    on_store(work, tenant::follow)
+}
+
+pub(super) fn unused_networks(work: &Work) -> Result<Outcome> {
+    match work.reader(None).and_then(|ctx| declared::unused(&ctx)) {
+        Ok(unused) if !unused.is_empty() => on_store(work, declared::remove_unused),
+        // A store that cannot be read is reported by its own key, and its return starts a full pass.
+        _ => Ok(Outcome::Done),
+    }
+}
+
+/// Does work that needs the store itself. An unreachable engine or store is reported by its own key.
+fn on_store(work: &Work, change: fn(&Context) -> Result<()>) -> Result<Outcome> {
+    if let Some(paused) = work.paused(&[])? {
+        return Ok(paused);
+    }
+    match work
+        .context(None)
+        .and_then(|ctx| work.finish(&ctx, change(&ctx)))
+    {
+        Err(error) if error.kind() == Kind::Unreachable => Ok(Outcome::Again(AWAY)),
+        done => done.map(|()| Outcome::Done),
+    }
 }
 
 /// Adds the keys of the networks that differ.

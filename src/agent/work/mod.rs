@@ -102,6 +102,8 @@ fn subject(key: &Key) -> Subject {
         }
         Key::Idle(tenant) => Subject::new("router", format!("idle router of {tenant}")),
         Key::Cleanup(cleanup) => Subject::new("engine", cleanup.to_string()),
+        Key::DeclaredNetworks => Subject::new("engine", "Docker's networks with a tenant"),
+        Key::UnusedNetworks => Subject::new("store", "unused networks"),
         Key::KeptNetworks => Subject::new("engine", "Docker's networks"),
         Key::KeptNetwork(name) => Subject::new("engine", format!("network {name}")),
         Key::Endpoints(_, id) | Key::Removed(_, id) => {
@@ -130,6 +132,8 @@ impl Work {
             Key::Removed(socket, id) => docker::removed(self, socket, id),
             Key::Cleanup(cleanup) => docker::clean_up(self, cleanup),
             Key::Idle(tenant) => object::remove_idle(self, tenant),
+            Key::DeclaredNetworks => docker::declared_networks(self),
+            Key::UnusedNetworks => docker::unused_networks(self),
             Key::KeptNetworks => docker::kept_networks(self),
             Key::KeptNetwork(name) => docker::kept_network(self, name),
             Key::Services(socket) => services::list(self, socket),
@@ -157,6 +161,7 @@ impl Work {
         let engines = engines.flat_map(|one| [Key::Engine(real(one)), Key::Services(one.clone())]);
         let keys = [Key::Settings, Key::Store, Key::Presence, Key::KeptNetworks]
             .into_iter()
+            .chain([Key::DeclaredNetworks, Key::UnusedNetworks])
             .chain(kinds);
         for key in keys.chain(engines) {
             self.inbox.add(key, Duration::ZERO);

@@ -98,6 +98,7 @@ impl Plugin<'_> {
             target,
             sandbox: Some(sandbox),
             network: EngineNetwork {
+                local_address: None,
                 name: self.network(),
                 container: self.call.container.clone(),
                 internal: false,

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use super::holder::{self, Held};
 use super::pool::{Pool, TRIES};
+use super::tenant::pending;
 use super::{Cleanup, Driver, parse_ip};
 use crate::engines::builtin::first_of;
 use crate::error::{Error, Kind, Result};
@@ -66,7 +67,13 @@ pub fn request(driver: &Driver, ctx: &Context, wanted: &Request) -> Result<Value
     let option = |name: &str| wanted.options.as_ref().and_then(|all| all.get(name));
     let is_gateway = option(TYPE).is_some_and(|kind| kind == GATEWAY);
     let spared = || driver.spared.gateway(pool.subnet, Instant::now());
+    let is_unnamed = pool.is_unnamed();
     let address = match ip {
+        _ if is_unnamed && is_gateway => driver.pending.gateway(&pool, ip)?,
+        // `CreateNetwork` has the auxiliary addresses too.
+        Some(ip) if is_unnamed && option(MAC).is_none() => {
+            IpNetwork::new(ip, pool.subnet.prefix()).unwrap_or(ip.into())
+        }
         None if is_gateway && let Some(spared) = spared() => spared,
         _ if is_gateway => pool.gateway(ctx, ip)?,
         Some(ip) if option(MAC).is_none() => {
@@ -78,6 +85,7 @@ pub fn request(driver: &Driver, ctx: &Context, wanted: &Request) -> Result<Value
             let name = option(NAME).map(String::as_str);
             let mac = option(MAC).and_then(|mac| mac.parse().ok());
             driver.boot.keep_addresses(ctx)?;
+            let pool = pending::named(ctx, &pool, true)?;
             let address = allocate(driver, ctx, &pool, &Asker { ip, name, mac })?;
             locked(&driver.allocated).push((pool.network.clone(), address.ip()));
             address
@@ -355,6 +363,11 @@ pub fn release(driver: &Driver, call: &Request) -> Result<()> {
     let ip = parse_ip(&call.address)?.ok_or_else(|| Error::usage("no address is named"))?;
     let pool: Pool = call.pool.parse()?;
     let released = driver.on_records(|ctx| {
+        let pool = match pending::named(ctx, &pool, false) {
+            // Its network has gone, or has never had a container.
+            Err(error) if error.kind() == Kind::NotFound => return Ok(()),
+            named => named?,
+        };
         let held = holder::in_pool(ctx, &pool)?;
         let held = held.iter().find(|held| held.ip == ip);
         held.map_or(Ok(()), |held| held.release(ctx))

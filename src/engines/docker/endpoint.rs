@@ -13,7 +13,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::options::EndpointOptions;
-use super::{Driver, dns, gateway, holder, ifname, parse_ip, records};
+use super::pool::TRIES;
+use super::{Driver, dns, gateway, holder, ifname, records, tenant};
 use crate::error::{Error, Kind, Result};
 use crate::exec::Executor;
 use crate::ops::address::neighbours;
@@ -29,7 +30,10 @@ use crate::plan::{DevRoute, Side, Step, default_routes};
 use crate::registry::docker::DockerNetwork;
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::resolve::Place;
-use crate::spec::{AddressSpec, AttachArgs, IfName, LinkKind, Mac, NetworkName, RouteSpec};
+use crate::spec::{
+    AddressSpec, AttachArgs, IfName, LinkKind, Mac, MacSpec, NetworkName, NetworkSpec, RouteSpec,
+    StaticAddress,
+};
 
 /// A call about a network or one of its endpoints.
 #[derive(Deserialize)]
@@ -56,8 +60,8 @@ struct Interface {
 }
 
 /// `CreateEndpoint`: creates the link, and leaves it on the host.
-pub fn create(ctx: &Context, call: &Request) -> Result<Value> {
-    let network = records::network(ctx, &call.network)?;
+pub fn create(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
+    let mut network = records::network(ctx, &call.network)?;
     let none = Interface::default();
     let own = call.interface.as_ref().unwrap_or(&none);
     let all = call.options.clone().unwrap_or_default();
@@ -66,63 +70,134 @@ pub fn create(ctx: &Context, call: &Request) -> Result<Value> {
         known => known?,
     }
     let asked = EndpointOptions::parse(&all)?;
-    let mut texts = vec![own.address.as_str()];
-    texts.extend((!asked.lacks_ipv6).then_some(own.address_v6.as_str()));
-    texts.retain(|text| !text.is_empty());
-    let mut addresses = Result::<Vec<_>>::from_iter(texts.iter().map(|text| text.parse()))?;
-    if addresses.is_empty() {
-        addresses.push(AddressSpec::None);
+    let mut offered = own.addresses()?;
+    let is_unaddressed = offered.is_empty();
+    let joined = tenant::join(ctx, &mut network)?.filter(|_| !network.gives_addresses);
+    if let Some((_, spec)) = joined.as_ref().filter(|_| is_unaddressed) {
+        // `--ipam-driver null` leaves the choice to the driver.
+        offered = tenant::addresses::any(spec);
     }
-    let (link, mut options) = (network.link()?, network.options()?);
-    options.ifname = Some(records::link_name(&call.endpoint)?);
-    if !own.mac_address.is_empty() {
-        options.mac = Some(own.mac_address.parse()?);
-    }
-    if network.gives_addresses {
-        // The IPAM driver has reserved and probed them.
-        (options.reserved, options.no_probe) = (true, true);
-        if let Some(first) = parse_ip(texts.first().unwrap_or(&""))? {
-            match records::served_network(ctx, &link)? {
-                Some((name, _)) if !ctx.registry()?.is_taken(&name, first)? => {
-                    let why = format!("{first} is not from network `{name}`");
-                    let hint = format!("create Docker's network with --ipam-opt network={name}");
-                    return Err(Error::usage(why).hint(hint));
-                }
-                None if options.network.is_none() => {
-                    options.network = address_space_of(ctx, first, own.mac_address.parse().ok())?;
-                }
-                _ => {}
-            }
-        }
-    }
-    let mut called = records::called(&call.endpoint)?;
-    called.network.internal = network.internal;
-    let args = AttachArgs {
-        link,
-        addresses,
-        options,
+    offered.retain(|ip| ip.is_ipv4() || !asked.lacks_ipv6);
+    let mac = (!own.mac_address.is_empty()).then(|| own.mac_address.parse());
+    let link = NewLink {
+        network: &network,
+        endpoint: &call.endpoint,
+        mac: mac.transpose()?,
     };
-    let request = attach::request(ctx, called.target.clone(), args)?;
-    let ctx = &ctx.for_origin(Origin::Driver(called));
     if let Some(name) = &asked.ifname {
         ifname::keep(ctx, &call.endpoint, "", name)?;
     }
-    let attached = attach::attach(ctx, &request, None);
-    let forget = |_: &Error| ifname::forget(ctx, &call.endpoint);
-    let advise = |error: Error| match error.kind() {
-        // Docker's own allocator offers the same address again and again.
-        Kind::Conflict if !network.gives_addresses => {
-            error.hint("with `--ipam-driver netpipe`, Docker gets only addresses that are free")
-        }
-        _ => error,
+    let attached = match &joined {
+        Some((name, spec)) => link.attach_to_tenant(driver, ctx, (name, spec), &offered),
+        None => link
+            .attach(ctx, &offered, None)
+            .map_err(|error| match error.kind() {
+                // Docker's own allocator offers the same address again and again.
+                Kind::Conflict if !network.gives_addresses => error
+                    .hint("with `--ipam-driver netpipe`, Docker gets only addresses that are free"),
+                _ => error,
+            }),
     };
-    let record = attached.inspect_err(forget).map_err(advise)?.record;
+    let record = attached.inspect_err(|_| ifname::forget(ctx, &call.endpoint))?;
     // Docker refuses an answer with a field that it has set itself.
-    Ok(if own.mac_address.is_empty() && !record.shares_mac() {
-        json!({ "Interface": { "MacAddress": record.mac } })
-    } else {
-        json!({})
-    })
+    let mut answer = json!({});
+    if link.mac.is_none() && !record.shares_mac() {
+        answer["Interface"]["MacAddress"] = json!(record.mac);
+    }
+    for ip in record.addresses.iter().filter(|_| is_unaddressed) {
+        let family = if ip.is_ipv4() { "" } else { "IPv6" };
+        answer["Interface"][format!("Address{family}")] = json!(ip);
+    }
+    Ok(answer)
+}
+
+impl Interface {
+    fn addresses(&self) -> Result<Vec<IpNetwork>> {
+        let texts = [&self.address, &self.address_v6].into_iter();
+        let texts = texts.filter(|text| !text.is_empty());
+        texts
+            .map(|text| Ok(text.parse::<StaticAddress>()?.ip))
+            .collect()
+    }
+}
+
+/// The link that Docker asks for.
+struct NewLink<'a> {
+    network: &'a DockerNetwork,
+    endpoint: &'a str,
+    mac: Option<Mac>,
+}
+
+impl NewLink<'_> {
+    /// Attaches with addresses that are free on all hosts, in place of those that Docker has `offered`.
+    fn attach_to_tenant(
+        &self,
+        driver: &Driver,
+        ctx: &Context,
+        (name, spec): (&NetworkName, &NetworkSpec),
+        offered: &[IpNetwork],
+    ) -> Result<AttachmentRecord> {
+        let local = tenant::addresses::local(ctx, spec, offered)?;
+        let mut lost = 0;
+        loop {
+            let chosen = tenant::addresses::choose(driver, ctx, (name, spec), offered, lost)?;
+            match self.attach(ctx, &chosen, local) {
+                // Another container has just taken one of them.
+                Err(error) if error.kind() == Kind::Conflict && lost < TRIES => lost += 1,
+                attached => return attached,
+            }
+        }
+    }
+
+    fn attach(
+        &self,
+        ctx: &Context,
+        addresses: &[IpNetwork],
+        local_address: Option<IpNetwork>,
+    ) -> Result<AttachmentRecord> {
+        let Self {
+            network,
+            endpoint,
+            mac,
+        } = *self;
+        let (link, mut options) = (network.link()?, network.options()?);
+        options.ifname = Some(records::link_name(endpoint)?);
+        options.mac = mac.map(MacSpec).or(options.mac);
+        if network.gives_addresses {
+            // The IPAM driver has reserved and probed them.
+            (options.reserved, options.no_probe) = (true, true);
+            if let Some(first) = addresses.first().map(IpNetwork::ip) {
+                match records::served_network(ctx, &link)? {
+                    Some((name, _)) if !ctx.registry()?.is_taken(&name, first)? => {
+                        let why = format!("{first} is not from network `{name}`");
+                        let hint =
+                            format!("create Docker's network with --ipam-opt network={name}");
+                        return Err(Error::usage(why).hint(hint));
+                    }
+                    None if options.network.is_none() => {
+                        options.network = address_space_of(ctx, first, mac)?;
+                    }
+                    _ => {}
+                }
+            }
+        }
+        let mut called = records::called(endpoint)?;
+        called.network.internal = network.internal;
+        called.network.local_address = local_address;
+        let addresses = addresses.iter().map(|ip| ip.to_string().parse());
+        let mut addresses: Vec<_> = addresses.collect::<Result<_>>()?;
+        if addresses.is_empty() {
+            addresses.push(AddressSpec::None);
+        }
+        let args = AttachArgs {
+            link,
+            addresses,
+            options,
+        };
+        let request = attach::request(ctx, called.target.clone(), args)?;
+        let ctx = &ctx.for_origin(Origin::Driver(called));
+        Ok(attach::attach(ctx, &request, None)?.record)
+    }
 }
 
 /// The address space in which netpipe reserved an address for a Docker link. Several may have the
@@ -165,6 +240,13 @@ pub fn join(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
     let prefix = prefix.as_deref().or(network.prefix.as_deref());
     let prefix = prefix.unwrap_or("eth");
     let mut routes = routes(&record);
+    if network.declaration.is_some() && !network.gives_addresses {
+        // Docker adds the default routes while the link has Docker's addresses, which may be of other subnets.
+        let to = |ip: &IpAddr| json!({ "Destination": IpNetwork::from(*ip), "RouteType": 1 });
+        let mut direct: Vec<_> = routers.iter().map(to).collect();
+        direct.retain(|route| !routes.contains(route));
+        routes.extend(direct);
+    }
     if network.on_link && !network.internal {
         routes.extend(record.addresses.iter().map(|own| {
             let everywhere = if own.is_ipv4() { "0.0.0.0/0" } else { "::/0" };
@@ -224,16 +306,18 @@ fn routes(record: &AttachmentRecord) -> Vec<Value> {
 
 /// `EndpointOperInfo`. Ports in the answer would not reach `docker port`: Docker takes only its own
 /// Go types for them (`getEndpointPortMapInfo` in moby's daemon/network.go).
-pub fn info(driver: &Driver, ctx: &Context, endpoint: &str) -> Value {
+pub fn info(driver: &Driver, ctx: &Context, call: &Request) -> Value {
+    let network = records::network(ctx, &call.network);
+    let is_declared = network.is_ok_and(|it| it.declaration.is_some() && !it.gives_addresses);
     // Docker would not show the error.
-    if let Err(error) = finish_join(driver, ctx, endpoint) {
+    if let Err(error) = finish_join(driver, ctx, &call.endpoint, is_declared) {
         ctx.warn(error.to_string());
     }
     json!({ "Value": {} })
 }
 
 /// Does what Docker cannot, after it has moved a link and before the container's first instruction.
-fn finish_join(driver: &Driver, ctx: &Context, endpoint: &str) -> Result<()> {
+fn finish_join(driver: &Driver, ctx: &Context, endpoint: &str, is_declared: bool) -> Result<()> {
     let renamed = ifname::rename(ctx, endpoint);
     // Without it, as before Docker 28, the repair after the start does the rest.
     let Some(sandbox) = driver.sandboxes.take_new(endpoint) else {
@@ -242,6 +326,9 @@ fn finish_join(driver: &Driver, ctx: &Context, endpoint: &str) -> Result<()> {
     let Some((record, spec)) = records::served(ctx, endpoint)? else {
         return renamed;
     };
+    if is_declared {
+        tenant::addresses::replace(ctx, &record, &sandbox)?;
+    }
     if spec.internal {
         route_inside(ctx, &record, &ifname::place(&sandbox.to_string_lossy())?)?;
     }

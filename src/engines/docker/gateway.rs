@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::options::NetworkOptions;
 use super::records;
 use crate::engines::builtin::first_of;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::address::{neighbours, occupied};
 use crate::ops::context::links;
@@ -63,9 +63,9 @@ impl Spared {
 
 /// `GwAllocCheck`: tells Docker for which families to allocate a gateway.
 pub(super) fn check(spared: &Spared, ctx: &Context, wanted: &NetworkOptions) -> Result<Value> {
-    if let Some(link) = &wanted.link
-        && records::served_network(ctx, &link.parse()?)?.is_some()
-    {
+    let is_served =
+        |link: &str| Ok::<_, Error>(records::served_network(ctx, &link.parse()?)?.is_some());
+    if wanted.tenant.is_some() || wanted.link.as_deref().map_or(Ok(false), is_served)? {
         // It has gateways. The agent creates such networks at any time, so nothing is noted for them.
         return Ok(json!({ "SkipIPv4": false, "SkipIPv6": false }));
     }

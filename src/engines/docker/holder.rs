@@ -98,6 +98,15 @@ pub(super) fn release_pool(ctx: &Context, pool: &Pool) -> Result<()> {
     pool.unregister(ctx)
 }
 
+/// Frees the addresses of the pools with these tokens.
+pub(super) fn free_all(ctx: &Context, network: &NetworkName, tokens: &[String]) -> Result<()> {
+    let held = in_networks(ctx, std::slice::from_ref(network))?;
+    let mut own = held
+        .iter()
+        .filter(|held| tokens.contains(&held.holder.token));
+    own.try_for_each(|held| held.free(ctx))
+}
+
 /// Records an address's container, once Docker has reported it.
 pub(super) fn identify(
     ctx: &Context,

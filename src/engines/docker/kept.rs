@@ -30,6 +30,19 @@ fn definition(spec: &NetworkSpec) -> String {
     format!("{subnets} via {gateways}{internal}")
 }
 
+/// Labels that make Compose replace a kept network with the one that its file declares, whose tenant netpipe then
+/// checks. Compose names networks `PROJECT_KEY`. Version 2 refuses a network without its key, and version 5 uses
+/// a network of another project unchecked.
+fn for_compose(name: &NetworkName) -> Vec<(&'static str, &str)> {
+    let (project, key) = name.as_str().rsplit_once('_').unzip();
+    let mut labels = vec![
+        ("com.docker.compose.network", key.unwrap_or(name.as_str())),
+        ("com.docker.compose.config-hash", LABEL),
+    ];
+    labels.extend(project.map(|project| ("com.docker.compose.project", project)));
+    labels
+}
+
 fn to_keep(record: NetworkRecord) -> Option<NetworkSpec> {
     record.is_for_all_engines().then_some(record.spec)
 }
@@ -109,8 +122,10 @@ pub fn keep(ctx: &Context, socket: &Path, name: &NetworkName) -> Result<Option<S
     match others.first() {
         Some(own) if own.leads_to.as_deref() == Some(name.as_str()) => Ok(None),
         None if name.as_str() != RESERVED => {
-            let label = (LABEL, &*definition(&spec));
-            let made = engine.create_network((name, &spec), label, &ctx.interrupt);
+            let definition = definition(&spec);
+            let mut labels = for_compose(name);
+            labels.push((LABEL, &definition));
+            let made = engine.create_network((name, &spec), &labels, &ctx.interrupt);
             let cannot =
                 |error: Error| error.while_doing(&format!("Docker gets no network `{name}`"));
             made.map(|()| None).map_err(cannot)

@@ -16,6 +16,7 @@ mod reboot;
 mod records;
 pub mod server;
 pub mod sync;
+pub mod tenant;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -86,6 +87,7 @@ pub struct Driver {
     /// For each engine's socket, what was unclaimed and when.
     unclaimed: Mutex<BTreeMap<PathBuf, (Instant, sync::Unclaimed)>>,
     spared: gateway::Spared,
+    pending: tenant::pending::Pending,
     pub boot: reboot::Boot,
 }
 
@@ -119,17 +121,22 @@ impl Driver {
             }
             (NETWORK, "GwAllocCheck") => self.on_records(|ctx| {
                 let options = network::parse_options(ctx, &read(body)?)?;
+                self.pending.begin(&options);
                 gateway::check(&self.spared, ctx, &options)
             })?,
             (NETWORK, "CreateNetwork") => {
-                empty(self.on_store(|ctx| network::create(self, ctx, &read(body)?))?)
+                let request: network::NewNetwork = read(body)?;
+                empty(match request.names_tenant() {
+                    true => tenant::create(self, &request)?,
+                    false => self.on_store(|ctx| network::create(self, ctx, &request))?,
+                })
             }
             (NETWORK, "CreateEndpoint") => {
-                self.on_records(|ctx| endpoint::create(ctx, &ids(body)?))?
+                self.on_records(|ctx| endpoint::create(self, ctx, &ids(body)?))?
             }
             (NETWORK, "Join") => self.on_records(|ctx| endpoint::join(self, ctx, &ids(body)?))?,
             (NETWORK, "EndpointOperInfo") => {
-                self.on_records(|ctx| Ok(endpoint::info(self, ctx, &ids(body)?.endpoint)))?
+                self.on_records(|ctx| Ok(endpoint::info(self, ctx, &ids(body)?)))?
             }
             (NETWORK, "ProgramExternalConnectivity") => {
                 empty(self.on_records(|ctx| ports::program(self, ctx, ids(body)?))?)
@@ -147,7 +154,7 @@ impl Driver {
                 json!({ "LocalDefaultAddressSpace": "netpipe", "GlobalDefaultAddressSpace": "netpipe" })
             }
             (IPAM, "RequestPool") => self
-                .on_store(|ctx| pool::request(ctx, &read(body)?))
+                .on_store(|ctx| pool::request(ctx, &read(body)?, self.pending.count() > 0))
                 .inspect_err(|_| self.spared.reset(None))?,
             (IPAM, "RequestAddress") => {
                 self.on_records(|ctx| address::request(self, ctx, &ipam(body)?))?
@@ -156,6 +163,7 @@ impl Driver {
             (IPAM, "ReleasePool") => {
                 let pool: pool::Pool = ipam(body)?.pool.parse()?;
                 self.spared.release(pool.subnet);
+                self.pending.release(&pool);
                 self.remove(Cleanup::Pool(pool))?
             }
             _ => return Ok(None),
@@ -208,6 +216,8 @@ impl Driver {
                 let _lock = network::lock(ctx)?;
                 network::delete(ctx, id)
             }
+            // Its addresses go with its network.
+            Cleanup::Pool(pool) if pool.is_unnamed() => Ok(()),
             Cleanup::Pool(pool) => holder::release_pool(ctx, pool),
             Cleanup::Addresses => holder::collect(ctx, &[], true).map(drop),
         })

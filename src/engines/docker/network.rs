@@ -1,20 +1,24 @@
 //! The calls that create and delete a network, with its bridge and its tunnel.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
 use ipnetwork::IpNetwork;
 use serde::Deserialize;
 
 use super::options::{self, NetworkOptions};
-use super::{Driver, parse_ip, pool, records};
+use super::{Driver, holder, parse_ip, pool, records};
 use crate::engines::bridge;
 use crate::engines::builtin::{self, Map};
 use crate::error::{Error, Kind, Result};
 use crate::ops::attachment::attach;
 use crate::ops::context::links;
 use crate::ops::host::tunnel::{self, choice};
-use crate::ops::ipam::{self, network};
+use crate::ops::ipam::{self, declared, network};
 use crate::ops::{Context, Origin};
 use crate::registry::docker::DockerNetwork;
 use crate::registry::record::VERSION;
+use crate::resolve::networks::TENANT;
 use crate::spec::{
     AddressSpec, AttachArgs, LinkArg, LinkKind, LinkMode, LinkSpec, NetworkName, NetworkSpec,
     NicMode, TunnelKind, TunnelOptions, TunnelSpec,
@@ -36,10 +40,11 @@ pub(super) struct NewNetwork {
 
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
-struct Subnet {
+pub(super) struct Subnet {
     address_space: String,
     pool: String,
     gateway: String,
+    aux_addresses: Option<BTreeMap<String, String>>,
 }
 
 pub(super) fn parse_options(ctx: &Context, request: &NewNetwork) -> Result<NetworkOptions> {
@@ -52,6 +57,12 @@ pub(super) fn parse_options(ctx: &Context, request: &NewNetwork) -> Result<Netwo
 /// `CreateNetwork`: checks the options, and creates the bridge and the tunnel.
 pub(super) fn create(driver: &Driver, ctx: &Context, request: &NewNetwork) -> Result<()> {
     let mut wanted = parse_options(ctx, request)?;
+    let mut gateways = request.subnets().filter(|subnet| subnet.is_netpipes());
+    if gateways.any(|it| matches!(it.gateway_ip(), Ok(Some(ip)) if driver.pending.has_gateway(ip)))
+    {
+        let why = "Docker was creating a network with the option `tenant` at the same time";
+        return Err(Error::conflict(why).hint("try again"));
+    }
     let of_tunnel = || Some(format!("bridge:br{}", identity(wanted.ends.as_ref()?).2));
     let of_network = || Some(format!("bridge:{}", bridge::name_for(&request.id)?));
     let link = wanted.link.clone().or_else(of_tunnel).or_else(of_network);
@@ -168,18 +179,71 @@ fn make(
 
 impl Subnet {
     /// None for that of `--ipam-driver null`, which has no addresses.
-    fn pool(&self) -> Option<IpNetwork> {
+    pub fn pool(&self) -> Option<IpNetwork> {
         let pool = self.pool.parse::<IpNetwork>().ok();
         pool.filter(|pool| pool.prefix() > 0)
     }
 
+    pub fn is_ipv6(&self) -> bool {
+        self.pool.contains(':')
+    }
+
+    /// Whether it is from `--ipam-driver netpipe`.
+    pub fn is_netpipes(&self) -> bool {
+        self.address_space == "netpipe"
+    }
+
+    pub fn gateway_ip(&self) -> Result<Option<IpAddr>> {
+        parse_ip(&self.gateway)
+    }
+
+    /// The addresses of `--aux-address`.
+    pub fn auxiliary(&self) -> Result<Vec<IpAddr>> {
+        let texts = self.aux_addresses.iter().flat_map(BTreeMap::values);
+        texts
+            .filter_map(|text| parse_ip(text).transpose())
+            .collect()
+    }
+
     fn gateway(&self) -> Result<Option<IpNetwork>> {
-        let both = parse_ip(&self.gateway)?.zip(self.pool());
+        let both = self.gateway_ip()?.zip(self.pool());
         Ok(both.and_then(|(ip, pool)| IpNetwork::new(ip, pool.prefix()).ok()))
     }
 }
 
 impl NewNetwork {
+    pub fn names_tenant(&self) -> bool {
+        let given = self.options.as_ref().map(options::of_user);
+        given.is_some_and(|given| given.is_ok_and(|given| given.contains_key(TENANT)))
+    }
+
+    pub fn subnets(&self) -> impl Iterator<Item = &Subnet> {
+        self.v4.iter().chain(&self.v6).flatten()
+    }
+
+    /// The record of a network for which nothing is created on the host.
+    pub fn bare_record(&self, ctx: &Context, wanted: NetworkOptions) -> DockerNetwork {
+        DockerNetwork {
+            version: VERSION,
+            host: ctx.host.clone(),
+            id: self.id.clone(),
+            words: wanted.words,
+            internal: wanted.internal,
+            subnets: Vec::new(),
+            gateways: Vec::new(),
+            unsure: false,
+            strict: true,
+            gives_addresses: self.subnets().any(Subnet::is_netpipes),
+            bridge: None,
+            bridge_addresses: Vec::new(),
+            prefix: wanted.prefix,
+            on_link: wanted.on_link,
+            tunnel: None,
+            unfinished: false,
+            declaration: None,
+        }
+    }
+
     fn record(
         &self,
         driver: &Driver,
@@ -187,11 +251,11 @@ impl NewNetwork {
         args: &AttachArgs,
         mut wanted: NetworkOptions,
     ) -> Result<DockerNetwork> {
-        let all = || self.v4.iter().chain(&self.v6).flatten();
+        let all = || self.subnets();
         let given = all().filter_map(|subnet| subnet.gateway().transpose());
         let mut given: Vec<IpNetwork> = given.collect::<Result<_>>()?;
         let meant = network::link(ctx, args.link.clone())?;
-        let gives_addresses = all().any(|subnet| subnet.address_space == "netpipe");
+        let gives_addresses = all().any(Subnet::is_netpipes);
         let subnets: Vec<_> = all().filter_map(Subnet::pool).collect();
         if let Some(name) = args.options.network.as_ref().or(meant.network.as_ref()) {
             builtin::keep_to(ctx, name, &subnets, "--ipam-driver netpipe ")?;
@@ -221,22 +285,12 @@ impl NewNetwork {
             return Err(builtin::taken_subnet(subnet, &link));
         }
         Ok(DockerNetwork {
-            version: VERSION,
-            host: ctx.host.clone(),
-            id: self.id.clone(),
-            words: wanted.words,
-            internal: wanted.internal,
             subnets,
             gateways,
             unsure: !(is_sure || wanted.on_link || wanted.internal),
-            strict: true,
-            gives_addresses,
-            bridge: None,
             bridge_addresses: given,
-            prefix: wanted.prefix,
-            on_link: wanted.on_link,
-            tunnel: None,
             unfinished: true,
+            ..self.bare_record(ctx, wanted)
         })
     }
 }
@@ -288,7 +342,15 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
     {
         unless_taken(bridge::remove(ctx, name, &network.bridge_addresses))?;
     }
-    ctx.registry()?.forget(&network)
+    if let Some((name, declaration)) = network.declared_name().zip(network.declaration.as_ref()) {
+        // Stopped containers have kept these addresses.
+        holder::free_all(ctx, &name, &declaration.tokens)?;
+    }
+    ctx.registry()?.forget(&network)?;
+    if network.declaration.is_some() {
+        declared::remove_unused(ctx)?;
+    }
+    Ok(())
 }
 
 /// Locks the creation and removal of networks. Any unfinished network is then left from a crash,

@@ -8,8 +8,9 @@ use crate::engines::builtin::{self, BRIDGE_NAME, Map, only, take, take_switch, u
 use crate::engines::options::{names_link, take_attach, take_link};
 use crate::error::{Error, Result};
 use crate::ops::context::HostOptions;
+use crate::resolve::networks::TENANT;
 use crate::spec::options::Given;
-use crate::spec::{IfName, LinkConfig, NicMode, TunnelOptions, shown};
+use crate::spec::{IfName, LinkConfig, NicMode, TenantName, TunnelOptions, shown};
 
 const INTERNAL: &str = "com.docker.network.internal";
 const GIVEN: &str = "com.docker.network.generic";
@@ -93,6 +94,8 @@ pub(super) struct NetworkOptions {
     pub on_host: Option<[bool; 2]>,
     /// Whether the default route has no gateway, as with Docker's ipvlan in the modes l3 and l3s.
     pub on_link: bool,
+    /// The tenant in which the network of the same name is created or joined.
+    pub tenant: Option<TenantName>,
 }
 
 /// The user's options (`-o`) among those of a call.
@@ -114,6 +117,8 @@ impl NetworkOptions {
         let has_tunnel = TUNNELS.iter().any(|key| all.contains_key(*key));
         let mut is_plain = !names_link(&all) && !has_tunnel;
         let mode = builtin::mode(&all);
+        let tenant = take_tenant(&mut all, !is_plain || bridge.is_some() || mode.is_some())?;
+        is_plain &= tenant.is_none();
         if let Some(mode) = mode.filter(|_| is_plain && bridge.is_none()) {
             without_parent(&mut all, mode)?;
             (is_plain, internal) = (false, true);
@@ -151,9 +156,24 @@ impl NetworkOptions {
             internal,
             prefix,
             on_host: (is_plain && !has_vlans).then_some(on_host),
+            tenant,
             on_link: has_parent && mode.is_some_and(NicMode::is_routed),
         })
     }
+}
+
+fn take_tenant(all: &mut Map, names_link: bool) -> Result<Option<TenantName>> {
+    let Some(tenant) = take(all, TENANT) else {
+        return Ok(None);
+    };
+    let tenant = tenant
+        .parse()
+        .map_err(|error: Error| error.while_doing("option `tenant`"))?;
+    if names_link || ["vlan", "trunk"].iter().any(|key| all.contains_key(*key)) {
+        let why = "the option `tenant` cannot be combined with a link, a mode, a VLAN or a tunnel";
+        return Err(Error::usage(why).hint("leave one of the two out"));
+    }
+    Ok(Some(tenant))
 }
 
 fn refuse_dhcp(all: &Map) -> Result<()> {
@@ -341,6 +361,8 @@ mod tests {
             "ipvlan_mode=l2 mode=bridge",
             "macvlan_mode=l2",
             "macvlan_mode=brigde",
+            "tenant=a/b",
+            "tenant=acme bridge=br0",
         ] {
             let why = wanted(option).unwrap_err();
             let key = option

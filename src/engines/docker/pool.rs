@@ -17,6 +17,7 @@ use crate::error::{Context as _, Error, Result};
 use crate::ops::context::links;
 use crate::ops::ipam::{self, in_subnet, network};
 use crate::ops::{Context, setup};
+use crate::registry::docker::UNNAMED;
 use crate::registry::record::{KeptOff, NetworkRecord};
 use crate::spec::{
     AddressRange, IfName, NetworkName, NetworkSpec, VlanId, check_host_address, overlap, shown,
@@ -78,8 +79,9 @@ pub struct NewPool {
     options: Option<BTreeMap<String, String>>,
 }
 
-/// `RequestPool`: uses the named network, or the one that has the subnet, or else a new one.
-pub fn request(ctx: &Context, wanted: &NewPool) -> Result<Value> {
+/// `RequestPool`: uses the named network, or the one that has the subnet, or else a new one. While
+/// Docker creates a network `for_tenant`, the pool gets its network later.
+pub fn request(ctx: &Context, wanted: &NewPool, for_tenant: bool) -> Result<Value> {
     let subnet = |text: &str| {
         let subnet = (!text.is_empty()).then(|| text.parse::<IpNetwork>());
         let why = || format!("`{}` is no subnet", shown(text));
@@ -97,6 +99,20 @@ pub fn request(ctx: &Context, wanted: &NewPool) -> Result<Value> {
         }
     }
     let (own, range) = (subnet(&wanted.pool)?, subnet(&wanted.sub_pool)?);
+    let token = format!("{:08x}", RandomState::new().hash_one(()) as u32);
+    if for_tenant && named.is_none() {
+        let any = subnet(if wanted.v6 { "::/0" } else { "0.0.0.0/0" })?;
+        if let Some(subnet) = own.filter(|own| !own.ip().is_unspecified()).or(any) {
+            let network = UNNAMED.parse()?;
+            return Ok(Pool {
+                network,
+                subnet,
+                range,
+                token,
+            }
+            .answer());
+        }
+    }
     if let Some(any) = own.filter(|own| own.ip().is_unspecified()) {
         // From Docker 29 on, this asks for any subnet of that size.
         let why = format!("netpipe does not choose a subnet for {any}");
@@ -109,7 +125,6 @@ pub fn request(ctx: &Context, wanted: &NewPool) -> Result<Value> {
     }
     // Docker before 27 retries for ever if it dislikes a subnet that it did not name.
     let subnet = own.ok_or_else(|| Error::usage("no subnet is given").hint("give --subnet"))?;
-    let token = format!("{:08x}", RandomState::new().hash_one(()) as u32);
     for _ in 0..TRIES {
         let network = match &named {
             None => find_or_add(ctx, subnet)?,
@@ -134,7 +149,7 @@ pub fn request(ctx: &Context, wanted: &NewPool) -> Result<Value> {
                 range,
                 token,
             };
-            return Ok(json!({ "PoolID": pool.to_string(), "Pool": subnet, "Data": {} }));
+            return Ok(pool.answer());
         }
     }
     Err(Error::failed(format!("the network of {subnet} comes and goes")).hint("try again"))
@@ -186,6 +201,15 @@ fn find_or_add(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
 }
 
 impl Pool {
+    /// Whether it is for a Docker network with the option `tenant`, whose name Docker had not told yet.
+    pub fn is_unnamed(&self) -> bool {
+        self.network.as_str() == UNNAMED
+    }
+
+    fn answer(&self) -> Value {
+        json!({ "PoolID": self.to_string(), "Pool": self.subnet, "Data": {} })
+    }
+
     /// A network's gateway. Every host requests it and gets the same one.
     pub fn gateway(&self, ctx: &Context, wanted: Option<IpAddr>) -> Result<IpNetwork> {
         let spec = ipam::network(ctx, &self.network)?;
@@ -281,7 +305,7 @@ pub fn set_bridge(
 ) -> Result<()> {
     for (name, record) in ctx.registry()?.network_records()? {
         let is_free = !record.users.is_empty() && record.spec.bridge.is_none();
-        if is_free && record.spec.subnets.contains(&subnet) {
+        if is_free && !record.spec.is_served() && record.spec.subnets.contains(&subnet) {
             change(ctx, &name, |record| {
                 record.spec.bridge = Some(bridge.clone());
                 record.spec.vlan = vlan;

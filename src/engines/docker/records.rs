@@ -30,6 +30,7 @@ pub fn called(endpoint: &str) -> Result<DriverCall> {
         target: Target::Container(format!("docker-{}", short(endpoint)?)),
         sandbox: None,
         network: EngineNetwork {
+            local_address: None,
             name: EngineNetworkName::Docker(None),
             container: endpoint.to_owned(),
             internal: false,

@@ -109,6 +109,7 @@ pub(crate) fn start(
         allocated: Default::default(),
         unclaimed: Default::default(),
         spared: Default::default(),
+        pending: Default::default(),
         boot: Default::default(),
     });
     let Some((listener, path)) = found else {

@@ -132,6 +132,7 @@ impl Request {
             target: self.container_name.parse()?,
             sandbox: Some(netns.parse::<Target>()?),
             network: EngineNetwork {
+                local_address: None,
                 name: EngineNetworkName::Podman(self.network.name.clone()),
                 container: self.container_id.clone(),
                 internal: self.network.internal,

@@ -12,6 +12,7 @@ use crate::engines::options::{NetworkOptions, names_link};
 use crate::error::{Error, Result};
 use crate::ops::context::HostOptions;
 use crate::ops::{Context, ipam};
+use crate::resolve::networks::TENANT;
 use crate::spec::{AddressRange, AddressSpec, AttachArgs, IfName, LinkArg, LinkConfig, RouteSpec};
 
 /// netpipe's notes among the `ipam_options`, which Podman stores and does not read. Each is a list of
@@ -108,6 +109,12 @@ pub(super) struct Translated {
 impl Network {
     pub fn translated(&self) -> Result<Translated> {
         let mut all = self.options.clone().unwrap_or_default();
+        if all.contains_key(TENANT) {
+            // netavark tells a plugin nothing when a network is removed.
+            return Err(Error::usage("a network of Podman's cannot create a tenant").hint(
+                "run `netpipe network add NAME --tenant TENANT`, which creates Podman's network too",
+            ));
+        }
         let bridge = builtin::translate(&mut all)?;
         for (key, done, hint) in ONLY {
             only(&mut all, key, done, hint)?;

@@ -2,6 +2,7 @@
 //! are reservations whose note names the holder.
 
 pub mod container;
+pub mod declared;
 pub mod network;
 mod register;
 pub mod served;

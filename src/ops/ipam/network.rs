@@ -55,6 +55,9 @@ pub(crate) fn add_for(
             return Ok(true);
         }
     };
+    if known.tenant.is_some() && known.tenant != spec.tenant {
+        return Err(of_other_tenant(name, &known));
+    }
     if with_link_name(ctx, known)? != spec {
         return Err(Error::conflict(format!(
             "network `{name}` is registered already, and differs"
@@ -63,12 +66,25 @@ pub(crate) fn add_for(
             "see `netpipe network show {name}`, or remove it with `netpipe network del {name}`"
         )));
     }
+    if users.is_empty() {
+        register::keep(ctx, name)?;
+    }
     if spec.is_served() {
         let new = [(name.clone(), spec.clone())];
         router::converge(ctx, router::Scope::Networks(&[], &new))?;
         firewall::warn_of_network(ctx, name, &spec);
     }
     Ok(false)
+}
+
+/// The error for a name that is in use outside the caller's tenant. Its hint must not lead to that network's removal.
+pub fn of_other_tenant(name: &NetworkName, known: &NetworkSpec) -> Error {
+    let owner = match &known.tenant {
+        Some(tenant) => format!("tenant `{tenant}`"),
+        None => "no tenant".into(),
+    };
+    Error::conflict(format!("network `{name}` exists and belongs to {owner}"))
+        .hint("all tenants share the names of networks, so choose another name")
 }
 
 /// The checks of [`add`] that follow those of [`super::served::complete`]. Changes nothing.

@@ -4,7 +4,7 @@
 use super::{served, stopped};
 use crate::error::{Error, Result};
 use crate::exec::fault;
-use crate::ops::{Context, router};
+use crate::ops::{Context, router, setup};
 use crate::registry::fabric::Hosts;
 use crate::registry::host;
 use crate::registry::lease::now;
@@ -112,20 +112,50 @@ pub(super) fn delete(ctx: &Context, all: &[Named]) -> Result<()> {
         if all.iter().all(|(_, one)| one.spec.is_served()) {
             freed.make_way(&names, |_| true)?;
         }
-        let (registry, used) = (
-            ctx.registry()?,
-            all.iter().filter_map(|(_, one)| one.router),
-        );
-        if ctx.overlay().is_some() {
-            // A join or an earlier release may have brought the tenant.
-            registry.change_numbers(|numbers| {
-                numbers.spend(used.clone());
-                Ok(())
-            })?;
-        }
-        registry.del_networks(&names)?;
+        spend_numbers(ctx, all)?;
+        ctx.registry()?.del_networks(&names)?;
         follow_or_undo(ctx, all, &[])
     })
+}
+
+/// Deletes a network unless its record has changed or an address is taken in it. Returns whether it did.
+pub(super) fn delete_unchanged(ctx: &Context, network: Named) -> Result<bool> {
+    let all = [network];
+    let [(name, record)] = &all;
+    spend_numbers(ctx, &all)?;
+    if !ctx.registry()?.drop_network(name, record)? {
+        return Ok(false);
+    }
+    follow(ctx, &all, &[]).map(|()| true)
+}
+
+/// Makes a network outlast its Docker networks, because `network add` has asked for it too.
+pub(super) fn keep(ctx: &Context, name: &NetworkName) -> Result<()> {
+    let registry = ctx.registry()?;
+    let Some(before) = registry
+        .network_record(name)?
+        .filter(NetworkRecord::is_declared)
+    else {
+        return Ok(());
+    };
+    let after = NetworkRecord {
+        users: Vec::new(),
+        ..before.clone()
+    };
+    registry.change_network(name, &before, &after)?;
+    setup::refresh(ctx);
+    Ok(())
+}
+
+/// Notes the tenants' numbers as spent in a fabric. A join or an earlier release may have brought the tenants.
+fn spend_numbers(ctx: &Context, all: &[Named]) -> Result<()> {
+    if ctx.overlay().is_some() {
+        ctx.registry()?.change_numbers(|numbers| {
+            numbers.spend(all.iter().filter_map(|(_, one)| one.router));
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 /// Refuses a caller who could write a served network's record, but could neither apply it nor take it back.

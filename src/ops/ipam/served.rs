@@ -33,6 +33,7 @@ pub fn complete(
         mut spec,
         auto_vlan,
         ipv6,
+        ipv4,
     } = request.validated()?;
     if let Some(bridge) = &mut spec.bridge {
         *bridge = ctx.link_name(bridge)?;
@@ -56,7 +57,7 @@ pub fn complete(
     }
     if spec.is_served() {
         let families = [
-            spec.subnets.is_empty(),
+            spec.subnets.is_empty() || ipv4 && !spec.subnets.iter().any(IpNetwork::is_ipv4),
             ipv6 && !spec.subnets.iter().any(IpNetwork::is_ipv6),
         ];
         let used = Used::read(&mut host, &spec, families)?;

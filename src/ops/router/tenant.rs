@@ -153,7 +153,10 @@ fn ports(
         if let (Some(port), Some(name)) = (&record.router_port, &record.network)
             && let Some(spec) = served.networks.get(name).filter(|_| present.contains(port))
         {
-            let (addresses, bridge) = (&record.addresses, spec.layer2.then(|| names::bridge(name)));
+            let (addresses, bridge) = (
+                &record.routed_addresses(),
+                spec.layer2.then(|| names::bridge(name)),
+            );
             items.extend(port_items(port, addresses, &spec.gateways, bridge.as_ref()));
         }
     }

@@ -30,7 +30,7 @@ pub fn steps(wanted: &Wanted<'_>, router: &Gateway) -> Result<Vec<Step>> {
         Within::Router(router.netns.clone()).step(pair),
         mark(record),
     ];
-    steps.extend(routes_to(record, router, &record.addresses)?);
+    steps.extend(routes_to(record, router, &record.routed_addresses())?);
     Ok(steps)
 }
 

@@ -171,6 +171,11 @@ impl Starting {
         Ok(starting)
     }
 
+    /// The file that Docker mounts as /etc/hosts, unless the user mounts another.
+    pub fn dockers_hosts_file(&self) -> PathBuf {
+        self.directory().join(&self.container.id).join("hosts")
+    }
+
     pub fn is_dockers(&self) -> bool {
         matches!(self.siblings, Siblings::Docker(_))
     }

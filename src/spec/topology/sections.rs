@@ -133,6 +133,7 @@ pub(super) fn networks(node: Option<&Node>, problems: &mut Problems) -> Vec<Netw
             spec,
             auto_vlan: vlan == Some(VlanChoice::Auto),
             ipv6: found.flag("ipv6", problems),
+            ipv4: false,
         };
         if problems.count() > before {
             return None;

@@ -94,6 +94,12 @@ pub(super) fn may_change(
     if survey.is_own(known.topology.as_ref()) || survey.options.replace {
         return Ok(());
     }
+    if known.spec.tenant.is_some() && known.spec.tenant != wanted.tenant {
+        return Err(crate::ops::ipam::network::of_other_tenant(
+            name,
+            &known.spec,
+        ));
+    }
     Err(Error::conflict(format!(
         "network `{name}` is registered already, and {}",
         differences(&known.spec, wanted).join("; ")

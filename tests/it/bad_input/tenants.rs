@@ -56,7 +56,7 @@ fn networks_are_refused() {
         ("network add x --tenant emca --vlan auto", 2, "a VLAN needs a bridge", "--bridge"),
         ("network add x --tenant emca --bridge br2 --vlan 1", 3, "the host itself is in VLAN 1", "--vlan"),
         ("network add x --tenant emca --bridge br1 --vlan 7", 3, "network `plain` is in VLAN 7", "--vlan"),
-        ("network add shop --tenant emca", 3, "registered already, and differs", "network show shop"),
+        ("network add shop --tenant emca", 3, "belongs to tenant `acme`", "another name"),
         ("network del shop", 3, "still has 1 registered", "ip list shop"),
         ("tenant del acme", 3, "`shop` still has 1 registered", "ip list shop"),
         ("tenant show acne", 4, "no tenant `acne`", "`acme`"),

@@ -5,6 +5,7 @@ mod agent;
 mod attach;
 mod canned_engines;
 pub mod compose;
+mod declared;
 mod discovery;
 pub mod engine;
 pub mod hook;

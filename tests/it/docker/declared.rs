@@ -1,0 +1,334 @@
+//! Docker networks that create their tenant's network or join it (`-o tenant=NAME`).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::engine::{Engine, Private, variable};
+use crate::dhcp::server::Talker;
+use crate::support::poll::until_within;
+use crate::support::{Call, Host, Namespaces, Run};
+
+const PATIENCE: Duration = Duration::from_secs(90);
+
+/// The variables that name the two versions of Compose.
+const COMPOSE: [&str; 2] = ["NETPIPE_TEST_COMPOSE", "NETPIPE_TEST_COMPOSE5"];
+
+const PROJECT: &str = "
+services:
+  app:
+    image: local/busybox
+    stop_signal: SIGKILL
+    networks:
+      front: {}
+      back: {}
+networks:
+  front: {driver: netpipe, driver_opts: {tenant: acme}, enable_ipv6: true}
+  back:
+    driver: netpipe
+    driver_opts: {tenant: acme}
+    internal: true
+    ipam: {config: [{subnet: 10.5.0.0/24}]}
+";
+
+/// A host with an engine of its own.
+struct Machine {
+    name: &'static str,
+    agent: Option<Talker>,
+    engine: Engine,
+    host: Host,
+    private: Private,
+}
+
+impl Machine {
+    fn new(name: &'static str) -> Self {
+        let private = Private::start(None);
+        let keeper = std::fs::read_to_string(private.directory().join("keeper")).unwrap();
+        Self {
+            name,
+            agent: None,
+            engine: Engine::in_directory(&private.directory()),
+            host: Host::within(Namespaces::of_process(keeper.trim())),
+            private,
+        }
+    }
+
+    fn call(&self, line: &str) -> Call<'_> {
+        let call = self.host.call(line).env("NETPIPE_HOST", self.name);
+        call.env("NETPIPE_ENGINE", &self.engine.url)
+    }
+
+    fn start_agent(&mut self) {
+        let socket = self.private.directory().join("plugins/netpipe.sock");
+        let line = format!("agent --docker-plugin {}", socket.display());
+        let agent = Talker::start(self.call(&line));
+        agent.awaits("connected: ");
+        self.agent = Some(agent);
+    }
+
+    #[track_caller]
+    fn docker(&self, line: &str) -> String {
+        self.engine.client(line).status(0).out.trim().to_owned()
+    }
+
+    fn compose(&self, version: &str, text: &str, line: &str) -> Run {
+        let file = self.host.directory().join("compose.yaml");
+        std::fs::write(&file, text).unwrap();
+        let line = format!("-p shop -f {} {line}", file.display());
+        let call = Call::new(self.host.place(), variable(version), line);
+        let call = call.env("DOCKER_HOST", &self.engine.url);
+        call.env("HOME", self.host.directory()).run()
+    }
+
+    /// The global addresses of a container.
+    fn addresses(&self, container: &str) -> Vec<String> {
+        let all = self.docker(&format!("exec {container} ip -o address show scope global"));
+        let all = all
+            .lines()
+            .filter_map(|line| line.split_whitespace().nth(3));
+        all.map(|ip| ip.split('/').next().unwrap().into()).collect()
+    }
+
+    #[track_caller]
+    fn reaches(&self, container: &str, ip: &str) {
+        let line = format!("exec {container} ping -c 1 -W 2 {ip}");
+        until_within(PATIENCE, &line, || self.engine.client(&line).succeeded());
+    }
+
+    /// The address that Docker's API shows.
+    fn shown(&self, container: &str, network: &str) -> String {
+        let all = self.engine.client(&format!("inspect {container}")).json();
+        let ip = &all[0]["NetworkSettings"]["Networks"][network]["IPAddress"];
+        ip.as_str().unwrap().into()
+    }
+
+    fn has(&self, network: &str) -> bool {
+        let code = self.call(&format!("network show {network}")).run().code();
+        assert!(matches!(code, Some(0 | 4)), "{code:?}");
+        code == Some(0)
+    }
+
+    #[track_caller]
+    fn comes_to_have(&self, network: &str, has: bool) {
+        until_within(PATIENCE, network, || {
+            (self.has(network) == has).then_some(()).ok_or(!has)
+        });
+    }
+
+    #[track_caller]
+    fn refuses(&self, options: &str, name: &str, cause: &str) {
+        self.docker(&format!("network create -d netpipe {options} {name}"));
+        let run = format!("run --rm --network {name} local/busybox true");
+        self.engine.client(&run).status(125).stderr_has(cause);
+        self.docker(&format!("network rm {name}"));
+    }
+}
+
+fn fabric() -> [Machine; 2] {
+    let (mut one, mut two) = (Machine::new("h1"), Machine::new("h2"));
+    let far = two.host.place().path();
+    one.host.sh(&format!(
+        "ip link add up0 type veth peer name up0 netns {far}"
+    ));
+    for (machine, last) in [(&one, 1), (&two, 2)] {
+        let up = format!("ip address add 192.0.2.{last}/24 dev up0 && ip link set up0 up");
+        machine.host.sh(&up);
+    }
+    let begun = one.call("fabric init --json --advertise 192.0.2.1").run();
+    let token = begun.status(0).json()["token"].as_str().unwrap().to_owned();
+    one.start_agent();
+    let join = format!("fabric join {token} --advertise 192.0.2.2");
+    until_within(PATIENCE, "join", || two.call(&join).run().succeeded());
+    two.start_agent();
+    [one, two]
+}
+
+#[test]
+fn a_project_makes_its_tenant_on_two_hosts() {
+    let [one, mut two] = fabric();
+    let (app, both) = ("shop-app-1", [(&one, COMPOSE[0]), (&two, COMPOSE[1])]);
+    let at_once = |line: &str| {
+        let file = |machine: &Machine| machine.host.directory().join("compose.yaml");
+        let all = both.map(|(machine, version)| {
+            std::fs::write(file(machine), PROJECT).unwrap();
+            let line = format!("-p shop -f {} {line}", file(machine).display());
+            let call = Call::new(machine.host.place(), variable(version), line);
+            call.env("DOCKER_HOST", &machine.engine.url).spawn_piped()
+        });
+        for child in all {
+            Run::wait(child, line, PATIENCE).status(0);
+        }
+    };
+    at_once("up -d");
+    let is_own = |ip: &String| !ip.starts_with("172.");
+    let [here, there] =
+        [&one, &two].map(|it| Vec::from_iter(it.addresses(app).into_iter().filter(is_own)));
+    assert_eq!(
+        BTreeSet::from_iter(here.iter().chain(&there)).len(),
+        6,
+        "{here:?} {there:?}"
+    );
+    assert!(
+        there.iter().any(|ip| ip.starts_with("10.5.0.")),
+        "{there:?}"
+    );
+    there.iter().for_each(|ip| one.reaches(app, ip));
+    let named = two.docker(&format!("exec {app} hostname -i"));
+    assert!(
+        named.split(' ').all(|ip| there.iter().any(|own| own == ip)),
+        "{named}"
+    );
+    two.docker("run -d --name proxy --network shop_front local/busybox");
+    two.reaches("proxy", &two.shown(app, "shop_front"));
+    // Both hosts' allocators offer the same address, and the name leads to the one that the container has.
+    for (machine, name) in [(&one, "first"), (&two, "second")] {
+        machine.docker(&format!(
+            "run -d --name {name} --network shop_back local/busybox"
+        ));
+    }
+    let second = two.addresses("second");
+    assert_ne!(one.addresses("first"), second);
+    for machine in [&one, &two] {
+        machine.reaches(app, "second");
+        let said = machine.docker(&format!("exec {app} ping -c 1 second"));
+        assert!(said.contains(&format!("({})", second[0])), "{said}");
+    }
+    one.docker("rm -f first");
+    two.docker("rm -f second");
+    two.call("check").run().status(0);
+    two.docker("rm -f proxy");
+    one.docker("run -d --name fixed --network shop_back --ip 10.5.0.77 local/busybox");
+    let again = two
+        .engine
+        .client("run --rm --network shop_back --ip 10.5.0.77 local/busybox true");
+    again.status(125).stderr_has("10.5.0.77 is in use");
+    one.docker("rm -f fixed");
+    at_once("down");
+    one.comes_to_have("shop_front", false);
+    one.comes_to_have("shop_back", false);
+
+    // Docker shows the addresses that it gets from netpipe.
+    let mut shown = BTreeSet::new();
+    for (machine, driver) in [(&one, "netpipe"), (&two, "null")] {
+        machine.docker(&format!(
+            "network create -d netpipe --ipam-driver {driver} -o tenant=acme lan"
+        ));
+        machine.docker("run -d --name web --network lan local/busybox");
+        assert_eq!(machine.addresses("web"), [machine.shown("web", "lan")]);
+        assert!(shown.insert(machine.shown("web", "lan")));
+    }
+    two.reaches("web", &one.shown("web", "lan"));
+    one.docker("rm -f web");
+    one.docker("network rm lan");
+    assert!(one.has("lan"));
+    for (options, cause) in [
+        ("-o tenant=emca", "belongs to tenant `acme`"),
+        ("-o tenant=acme --internal", "is not internal"),
+        ("-o tenant=acme --subnet 10.6.0.0/24", "not 10.6.0.0/24"),
+    ] {
+        one.refuses(options, "lan", cause);
+    }
+
+    // The last host is removed without a `down`.
+    two.docker("rm -f web");
+    two.agent.take().unwrap().kill();
+    until_within(PATIENCE, "host del", || {
+        one.call("host del h2 --force").run().succeeded()
+    });
+    one.comes_to_have("lan", false);
+}
+
+#[test]
+fn a_network_goes_with_dockers_unless_it_was_added() {
+    let mut machine = Machine::new("h1");
+    machine.start_agent();
+    let world = Namespaces::container();
+    machine.host.sh(&format!(
+        "ip link add out0 type veth peer name eth0 netns {} && ip link set out0 up && \
+         ip address add 192.0.2.1/24 dev out0",
+        world.path()
+    ));
+    let up = "ip link set eth0 up && ip address add 192.0.2.2/24 dev eth0";
+    Call::new(&world, "sh", ["-c", up]).run().status(0);
+    machine.docker("network create -d netpipe -o tenant=acme --subnet 172.28.0.0/16 open");
+    machine.docker("network create -d netpipe -o tenant=acme --internal vault");
+    machine.comes_to_have("vault", true);
+    machine.docker("run -d --name web --network open local/busybox");
+    machine.docker("run -d --name db --network vault local/busybox");
+    assert_eq!(machine.addresses("web"), ["172.28.0.2"]);
+    machine.reaches("web", "192.0.2.2");
+    machine.reaches("db", "172.28.0.2");
+    let own = machine.addresses("db");
+    assert_eq!(own.last(), Some(&machine.shown("db", "vault")));
+    for source in own {
+        let line = format!("exec db ping -c 1 -W 1 -I {source} 192.0.2.2");
+        machine
+            .engine
+            .client(&line)
+            .status(1)
+            .stdout_has("0 packets received");
+    }
+    machine.docker("rm -f web db");
+    machine
+        .call("network add open --tenant acme")
+        .run()
+        .status(0);
+    machine.docker("network rm open");
+    assert!(machine.has("open"));
+
+    // Docker gives up on a driver that does not answer, and removes its network all the same.
+    machine.agent.take().unwrap().kill();
+    machine.docker("network rm vault");
+    machine.start_agent();
+    machine.comes_to_have("vault", false);
+}
+
+#[test]
+fn compose_joins_an_added_network_only_in_its_tenant() {
+    let mut machine = Machine::new("h1");
+    machine.start_agent();
+    let add = "network add shop_default --tenant acme --subnet 10.7.0.0/24";
+    machine.call(add).run().status(0);
+    let project = |tenant: &str| {
+        format!(
+            "services: {{app: {{image: local/busybox, stop_signal: SIGKILL}}}}\n\
+             networks: {{default: {{driver: netpipe, driver_opts: {{tenant: {tenant}}}}}}}"
+        )
+    };
+    for version in COMPOSE {
+        for (tenant, is_its) in [("emca", false), ("acme", true)] {
+            let kept = "network inspect shop_default";
+            until_within(PATIENCE, kept, || machine.engine.client(kept).succeeded());
+            let up = machine.compose(version, &project(tenant), "up -d");
+            if is_its {
+                up.status(0);
+                assert!(machine.addresses("shop-app-1")[0].starts_with("10.7.0."));
+            } else {
+                up.status(1).stderr_has("belongs to tenant `acme`");
+            }
+            machine.compose(version, &project(tenant), "down").status(0);
+            assert!(machine.has("shop_default"));
+        }
+    }
+}
+
+#[test]
+fn two_tenants_have_one_subnet_with_netpipes_allocator() {
+    let mut machine = Machine::new("h1");
+    machine.start_agent();
+    for tenant in ["acme", "emca"] {
+        machine.docker(&format!(
+            "network create -d netpipe --ipam-driver netpipe --subnet 10.8.0.0/24 -o tenant={tenant} {tenant}"
+        ));
+        machine.docker(&format!(
+            "run -d --name {tenant} --network {tenant} local/busybox"
+        ));
+        assert_eq!(machine.addresses(tenant), ["10.8.0.2"]);
+        assert_eq!(machine.shown(tenant, tenant), "10.8.0.2");
+    }
+    // A stopped container's address does not keep the network.
+    machine.docker("kill acme");
+    machine.docker("network rm acme");
+    machine.comes_to_have("acme", false);
+    assert!(machine.has("emca"));
+    machine.docker("rm -f emca");
+}
