@@ -20,6 +20,7 @@ pub mod spec;
 pub mod sys;
 pub mod telemetry;
 pub mod topology;
+pub mod uninstall;
 
 pub use error::{Error, Result};
 pub use netpipe_store::error;

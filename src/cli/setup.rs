@@ -3,15 +3,18 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use serde_json::json;
 
 use super::Global;
 use super::output::Output;
+use crate::engines::docker::kept;
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::context::settings_file::Member;
 use crate::ops::setup::manual::{self, Manual, SHELLS};
 use crate::ops::setup::{self, Change, Places, Plan, Runtime, Step, runtime, systemd};
 use crate::sys::signal::Interrupt;
+use crate::uninstall::Uninstall;
 
 /// Set this host up: its settings, the engines' hooks, and the services
 ///
@@ -37,11 +40,20 @@ Examples:
   netpipe setup --kv https://10.0.0.1:2379 --kv-cacert ca.crt --kv-cert client.crt --kv-key client.key
   netpipe setup --member -- --listen-client http://127.0.0.1:2379
   netpipe setup --docker-runtime
-  netpipe setup --undo")]
+  netpipe setup --undo
+  netpipe setup --undo --all")]
 pub struct Setup {
     /// Stop the services and remove what setup wrote; settings stay
     #[arg(long)]
     undo: bool,
+    /// With --undo: leave the fabric, and remove all networks, links, records and settings too
+    ///
+    /// It lists what it will remove, and asks first. Containers keep running, without netpipe's links.
+    #[arg(long, requires = "undo", conflicts_with = "no_start")]
+    all: bool,
+    /// With --all: do not ask for confirmation
+    #[arg(long, requires = "all")]
+    yes: bool,
     /// Print the files and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -69,10 +81,19 @@ pub struct Setup {
 
 impl Setup {
     pub fn run(self, global: &Global, out: &Output) -> Result<()> {
+        if self.all {
+            return self.uninstall(global, out);
+        }
         let (places, interrupt) = (Places::below(&self.root), Interrupt::install()?);
         let manages = places.is_host && !self.no_start && !self.dry_run;
+        let mut _suspended = None;
         let plan = if self.undo {
-            Plan::undo(global, places.clone(), interrupt)?
+            let plan = || Plan::undo(global, places.clone(), interrupt.clone());
+            if manages && systemd::runs() {
+                // A Docker that fails must not prevent the undo, which names the networks that are left.
+                _suspended = kept::remove_idle(&plan()?.ctx).ok();
+            }
+            plan()?
         } else {
             if self.docker_runtime {
                 has_runtime()?;
@@ -123,6 +144,47 @@ impl Setup {
         if !self.undo && !out.is_json() {
             offered(&plan.ctx, out);
         }
+        if manages && !self.undo {
+            out.line(match plan.has_networks {
+                true => "next: check this host with `netpipe doctor`",
+                false => "next: netpipe network add shop, and then docker run --network shop IMAGE",
+            });
+        }
+        Ok(())
+    }
+
+    /// `--undo --all`
+    fn uninstall(&self, global: &Global, out: &Output) -> Result<()> {
+        let (places, warn) = (Places::below(&self.root), |text: &str| out.warn(text));
+        let uninstall = Uninstall::new(global, places.clone())?;
+        let mut all = uninstall.list(&warn)?;
+        if !bring(Ok(Manual::default()), &places, true, out).is_empty() {
+            all.push("the manual pages and completions".into());
+        }
+        all.iter()
+            .for_each(|one| out.line(&format!("to remove: {one}")));
+        if self.dry_run {
+            out.json(&json!({ "done": [], "would": all }));
+            return Ok(());
+        }
+        if !self.yes && !out.can_ask() {
+            let why = "nothing was removed, because there is no terminal to ask for confirmation";
+            return Err(
+                Error::usage(why).hint("to remove all of it: netpipe setup --undo --all --yes")
+            );
+        }
+        if !self.yes && !Output::confirm("This cannot be undone. Remove all of it?") {
+            return Err(Error::failed("nothing was removed"));
+        }
+        let steps = uninstall.run(&Interrupt::install()?, &warn)?;
+        bring(Ok(Manual::default()), &places, false, out);
+        let report = json!({ "done": all, "would": [] });
+        out.both(&report, "removed: everything but netpipe's programs");
+        next(out, &steps);
+        out.line(match manual::is_packaged(&places) {
+            true => "next: apt purge netpipe",
+            false => "next: cargo uninstall --root /usr/local netpipe",
+        });
         Ok(())
     }
 

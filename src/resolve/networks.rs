@@ -3,7 +3,9 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest};
+use bollard::models::{
+    ContainerSummary, Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkDisconnectRequest,
+};
 use bollard::query_parameters::{ListContainersOptions, ListNetworksOptions};
 use ipnetwork::IpNetwork;
 
@@ -82,6 +84,15 @@ fn verdict<T>(answer: Answer<T>) -> Answer<Result<()>> {
         }
         answer => answer.map(|_| Ok(())),
     }
+}
+
+async fn containers(api: &mut Api) -> Answer<Vec<ContainerSummary>> {
+    let options = ListContainersOptions {
+        all: true,
+        ..ListContainersOptions::default()
+    };
+    let all = api.containers(options).await?.into_iter();
+    Ok(all.map(|(container, _)| container).collect())
 }
 
 fn request(
@@ -181,13 +192,8 @@ impl Engine {
         name: &NetworkName,
         interrupt: &Interrupt,
     ) -> Option<Vec<IpAddr>> {
-        let options = ListContainersOptions {
-            all: true,
-            ..ListContainersOptions::default()
-        };
         let all = self.ask("", interrupt, async |api| {
-            let all = api.get(async |client| client.list_containers(Some(options)).await);
-            within(3 * SOON, all).await
+            within(3 * SOON, containers(api)).await
         });
         let asked = all.ok()?.into_iter().filter_map(|container| {
             container
@@ -230,6 +236,40 @@ impl Engine {
         self.ask("", interrupt, async |api| {
             let made = api.get(async |client| client.create_network(request).await);
             verdict(made.await)
+        })?
+    }
+
+    /// The names of a network's containers, also of the stopped ones.
+    pub fn containers_in(&mut self, network: &str, interrupt: &Interrupt) -> Result<Vec<String>> {
+        let all = self.ask("containers", interrupt, async |api| containers(api).await)?;
+        let names = all.into_iter().filter_map(|container| {
+            container.network_settings?.networks?.get(network)?;
+            // Legacy links add names with a second slash.
+            let mut names = container.names?.into_iter();
+            names.find_map(|name| {
+                Some(
+                    name.strip_prefix('/')
+                        .filter(|it| !it.contains('/'))?
+                        .to_owned(),
+                )
+            })
+        });
+        Ok(names.collect())
+    }
+
+    pub fn disconnect(
+        &mut self,
+        network: &str,
+        container: &str,
+        interrupt: &Interrupt,
+    ) -> Result<()> {
+        let request = NetworkDisconnectRequest {
+            container: container.into(),
+            force: Some(true),
+        };
+        self.ask("", interrupt, async |api| {
+            let done = api.get(async |client| client.disconnect_network(network, request).await);
+            verdict(done.await)
         })?
     }
 

@@ -24,4 +24,5 @@ mod matrix;
 mod package;
 mod readme;
 mod tenants;
+mod uninstall;
 mod units;

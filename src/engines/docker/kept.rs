@@ -15,13 +15,16 @@ use crate::registry::record::NetworkRecord;
 use crate::resolve::networks::ListedNetwork;
 use crate::resolve::{Engine, awake, endpoint};
 use crate::spec::{NetworkName, NetworkSpec};
-use crate::sys::lock;
+use crate::sys::lock::{self, Lock};
 
 /// The label of a kept network. Its value is the [`definition`].
 const LABEL: &str = "netpipe.kept";
 
 /// Docker has no network of this name, and creates none.
 const RESERVED: &str = "default";
+
+/// The class of the lock that [`suspend`] takes.
+const SUSPENSION: &str = "keeping";
 
 /// The parts of a network that Docker is told, and cannot change later.
 fn definition(spec: &NetworkSpec) -> String {
@@ -58,7 +61,7 @@ pub fn awake(engines: &[PathBuf]) -> impl Iterator<Item = &PathBuf> {
     all.filter(|socket| !endpoint::is_podmans(socket) && awake::answers(socket))
 }
 
-fn engine_at(socket: &Path) -> Result<Engine> {
+pub fn engine_at(socket: &Path) -> Result<Engine> {
     Engine::connect(Some(&socket.display().to_string()))
 }
 
@@ -98,6 +101,7 @@ fn is_current(ctx: &Context, kept: &ListedNetwork, wanted: Option<&NetworkSpec>)
 /// Creates, replaces or removes Docker's network of that name. Returns a warning if the name is another's.
 pub fn keep(ctx: &Context, socket: &Path, name: &NetworkName) -> Result<Option<String>> {
     // Docker calls the drivers meanwhile, so this is no lock that they take.
+    let _running = lock::share(&ctx.state_dir, SUSPENSION, "all", &ctx.interrupt)?;
     let _lock = lock::take(&ctx.state_dir, "kept", name.as_str(), &ctx.interrupt)?;
     let mut engine = engine_at(socket)?;
     let Some(there) = engine.docker_networks(Some(name), &ctx.interrupt)? else {
@@ -135,6 +139,36 @@ pub fn keep(ctx: &Context, socket: &Path, name: &NetworkName) -> Result<Option<S
              does not lead to netpipe's. Remove it with `docker network rm {name}`, or choose another name"
         ))),
     }
+}
+
+/// Keeps the agent from creating networks in Docker, for as long as the lock is held.
+pub fn suspend(ctx: &Context) -> Result<Lock> {
+    lock::take(&ctx.state_dir, SUSPENSION, "all", &ctx.interrupt)
+}
+
+/// Removes the kept networks that no container uses, before the agent is stopped. A later agent creates them again,
+/// but Docker cannot remove them without one. Returns the lock of [`suspend`] if the agent answers Docker.
+pub fn remove_idle(ctx: &Context) -> Result<Option<Lock>> {
+    let Some(status) = agent::status(&ctx.state_dir)
+        .ok()
+        .filter(|it| it.docker_plugin)
+    else {
+        return Ok(None);
+    };
+    let suspended = suspend(ctx)?;
+    for socket in awake(&status.engines) {
+        let mut engine = engine_at(socket)?;
+        let all = engine.docker_networks(None, &ctx.interrupt)?.into_iter();
+        for found in all.flatten().filter(is_kept) {
+            if engine
+                .containers_in(&found.name, &ctx.interrupt)?
+                .is_empty()
+            {
+                engine.remove_network(&found.id, &ctx.interrupt)?;
+            }
+        }
+    }
+    Ok(Some(suspended))
 }
 
 /// Brings Docker up to date with networks that a command has added, changed or removed. A failure is only

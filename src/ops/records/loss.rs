@@ -257,7 +257,7 @@ impl LossDetector {
 }
 
 impl Records {
-    fn journal_path(&self) -> PathBuf {
+    pub fn journal_path(&self) -> PathBuf {
         journal::path(
             &self.config.state_dir,
             &self.config.host,

@@ -75,6 +75,18 @@ impl Step {
         matches!(self.change, Change::Written | Change::Removed)
     }
 
+    /// Describes what a step of an undo removes.
+    pub fn removal(&self) -> Option<String> {
+        let path = self.path.display();
+        match self.change {
+            Change::Removed => Some(path.to_string()),
+            Change::Written if self.path.ends_with("daemon.json") => {
+                Some(format!("the runtime {RUNTIME} from {path}"))
+            }
+            _ => None,
+        }
+    }
+
     fn run(&self) -> Result<()> {
         match self.change {
             Change::Written => replace(&self.path, &self.text),

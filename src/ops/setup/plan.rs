@@ -29,7 +29,7 @@ pub struct Plan {
     is_undo: bool,
     pub has_member: bool,
     /// Whether there are networks, for which Podman may need files.
-    has_networks: bool,
+    pub has_networks: bool,
     /// The units that must start again because their settings change.
     outdated: Vec<&'static str>,
 }
@@ -167,6 +167,20 @@ impl Plan {
             has_networks: false,
             outdated: Vec::new(),
         })
+    }
+
+    /// Undoes the setup, and also removes the settings and Podman's networks, which no container uses any more.
+    pub fn undo_all(given: &HostOptions, places: Places, interrupt: Interrupt) -> Result<Self> {
+        let mut plan = Self::undo(given, places, interrupt)?;
+        let (places, podman) = (&plan.places, Podman::below(&plan.places.root));
+        let mut paths = vec![places.root.join(settings_file::PATH)];
+        paths.extend(podman.driven().into_keys());
+        paths.extend(podman.plugin().filter(|link| link.is_symlink()));
+        plan.steps.retain(|step| !paths.contains(&step.path));
+        plan.steps.extend(paths.into_iter().map(Step::remove));
+        plan.steps
+            .extend(stand_in::removing_unused(&plan.ctx, places));
+        Ok(plan)
     }
 
     /// Runs all steps, and with `starts` has systemd start or stop the units, which it returns. A

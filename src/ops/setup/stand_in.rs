@@ -29,6 +29,11 @@ pub(super) fn removing(places: &Places) -> Option<Step> {
     is_own.then(|| Step::remove(path(places)))
 }
 
+/// The step that removes it, if Docker has no network left that needs it.
+pub(super) fn removing_unused(ctx: &Context, places: &Places) -> Option<Step> {
+    removing(places).filter(|_| networks(ctx).is_none())
+}
+
 /// The step that writes it, if Docker has networks that need netpipe.
 pub(super) fn writing(ctx: &Context, places: &Places) -> Result<Option<Step>> {
     let path = path(places);

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use crate::checkout;
-use crate::support::{Host, Run};
+use crate::support::{Etcd, Host, Run};
 
 const FILES: [&str; 7] = [
     "etc/cdi/netpipe.json",
@@ -89,6 +89,45 @@ impl Site {
             .map(|device| device["name"].as_str().unwrap().to_owned())
             .collect()
     }
+}
+
+#[test]
+fn undo_all_leaves_the_networks_of_a_shared_store_to_the_other_hosts() {
+    let site = Site::new();
+    let (host, web) = (&site.host, site.host.container("web"));
+    let etcd = Etcd::start(host.place());
+    let shared = |line: &str| host.netpipe(format!("{line} --kv {}", etcd.url)).status(0);
+    let links = || host.sh("ip -o link | cut -d: -f2");
+    let before = links();
+    // The engine that the tests share has the networks of other tests.
+    let engine = format!("--engine unix://{}/none.sock", site.root.display());
+    let undo = |options: &str| site.setup(&format!("--undo --all {options} {engine}"));
+    site.setup(&format!("--kv {}", etcd.url)).status(0);
+    shared("network add shop --internal --tenant acme");
+    shared("attach netns:web net:shop");
+    shared("bridge add br0");
+    undo("--dry-run")
+        .status(0)
+        .stdout_has("to remove: bridge br0\n")
+        .stdout_lacks("network shop");
+    undo("--json").status(2).stderr_has("--yes");
+    let at_terminal = |answer: &str| {
+        let (program, root) = (site.program.display(), site.root.display());
+        let line = format!("{program} setup --root {root} --undo --all {engine}");
+        let call = host.call_as("script", ["-qec", &line, "/dev/null"]);
+        call.input(answer).run()
+    };
+    at_terminal("n\n")
+        .status(1)
+        .stdout_has("nothing was removed");
+    web.sh("ip link show eth1");
+
+    at_terminal("y\n").status(0).stdout_has("netpipe host del");
+    assert_eq!(links(), before);
+    assert!(!host.sh("ip netns").contains("netpipe-acme"));
+    assert!(!site.tree().contains("netpipe"), "{}", site.tree());
+    shared("network list").stdout_has("shop");
+    shared("ip list shop").stdout_lacks("web");
 }
 
 /// What `setup` prints about its files, but for the settings.

@@ -1,0 +1,80 @@
+//! Docker's networks that have their links or addresses from netpipe.
+
+use std::fmt;
+use std::path::PathBuf;
+
+use crate::engines::docker::kept;
+use crate::error::{Error, Result};
+use crate::ops::Context;
+use crate::ops::context::agent;
+use crate::resolve::endpoint;
+use crate::resolve::networks::DRIVER;
+use crate::spec::shown;
+
+pub(super) struct Network {
+    socket: PathBuf,
+    name: String,
+    containers: Vec<String>,
+}
+
+impl fmt::Display for Network {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Docker's network {}", shown(&self.name))?;
+        if !self.containers.is_empty() {
+            let names: Vec<_> = self.containers.iter().map(|name| shown(name)).collect();
+            write!(f, ", which disconnects {}", names.join(", "))?;
+        }
+        Ok(())
+    }
+}
+
+/// Lists the networks of each Docker that answers.
+fn listed(ctx: &Context) -> Result<Vec<Network>> {
+    let mut sockets = agent::status(&ctx.state_dir).map_or_else(|_| Vec::new(), |it| it.engines);
+    if sockets.is_empty() {
+        sockets.extend(endpoint::find(ctx.engine.as_deref()));
+    }
+    let mut all = Vec::new();
+    for socket in kept::awake(&sockets) {
+        let mut engine = kept::engine_at(socket)?;
+        let names = engine.networks_of(DRIVER, &ctx.interrupt);
+        let names = names.ok_or_else(|| Error::unreachable("Docker does not list its networks"))?;
+        for name in names {
+            all.push(Network {
+                socket: socket.clone(),
+                containers: engine.containers_in(&name, &ctx.interrupt)?,
+                name,
+            });
+        }
+    }
+    Ok(all)
+}
+
+/// # Errors
+/// A conflict if Docker has networks that it cannot remove, because no agent answers it.
+pub(super) fn networks(ctx: &Context) -> Result<Vec<Network>> {
+    let all = listed(ctx)?;
+    let is_served = agent::status(&ctx.state_dir).is_ok_and(|status| status.docker_plugin);
+    if !all.is_empty() && !is_served {
+        let why = "Docker can remove its networks of netpipe only while the agent answers it";
+        return Err(Error::conflict(why).hint("run `netpipe setup` first"));
+    }
+    if all.is_empty() && !ctx.registry()?.docker_networks()?.is_empty() {
+        ctx.warn("if Docker is stopped, it keeps its networks of netpipe: start it first".into());
+    }
+    Ok(all)
+}
+
+pub(super) fn remove_all(ctx: &Context) -> Result<()> {
+    for network in listed(ctx)? {
+        let (mut engine, name) = (kept::engine_at(&network.socket)?, &network.name);
+        for container in &network.containers {
+            // The container may have gone meanwhile. If it is still connected, the removal says so.
+            let _ = engine.disconnect(name, container, &ctx.interrupt);
+        }
+        let doing = format!("cannot remove Docker's network `{}`", shown(name));
+        let removed = engine.remove_network(name, &ctx.interrupt);
+        removed.map_err(|error| error.while_doing(&doing))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,59 @@
+//! The state directory, and the journals in /run.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use crate::error::{Context as _, Result};
+
+/// Whether a state directory is netpipe's alone. One with another name may have the user's files too.
+fn is_own(state_dir: &Path) -> bool {
+    state_dir.ends_with("netpipe")
+}
+
+pub(super) fn describe(state_dir: &Path) -> Option<String> {
+    let text = format!(
+        "{}, with its records, keys and backups",
+        state_dir.display()
+    );
+    (is_own(state_dir) && state_dir.exists()).then_some(text)
+}
+
+pub(super) fn remove(state_dir: &Path, journals: &[PathBuf], warn: &dyn Fn(&str)) -> Result<()> {
+    for journal in journals {
+        let _ = fs::remove_file(journal);
+        // The directories stay while another state directory has its journal there.
+        for directory in journal.ancestors().skip(1).take(2) {
+            let _ = fs::remove_dir(directory);
+        }
+    }
+    let keep =
+        |path: &Path, why: &str| warn(&format!("`{}` is kept, because {why}", path.display()));
+    let Ok(own) = fs::metadata(state_dir) else {
+        return Ok(());
+    };
+    if !is_own(state_dir) {
+        keep(state_dir, "it may have other files than netpipe's");
+        return Ok(());
+    }
+    let cannot = |path: &Path| format!("cannot remove `{}`", path.display());
+    for entry in fs::read_dir(state_dir)
+        .or_failed(|| cannot(state_dir))?
+        .flatten()
+    {
+        let path = entry.path();
+        let about = entry.metadata().or_failed(|| cannot(&path))?;
+        if !about.is_dir() {
+            fs::remove_file(&path).or_failed(|| cannot(&path))?;
+        } else if about.dev() != own.dev() {
+            keep(&path, "it is a mount");
+        } else if path.ends_with("cluster") || path.join("member.json").exists() {
+            keep(&path, "it has the data of a member");
+        } else {
+            fs::remove_dir_all(&path).or_failed(|| cannot(&path))?;
+        }
+    }
+    // It may be a mount point, or a link to one.
+    let _ = fs::remove_dir(state_dir);
+    Ok(())
+}
