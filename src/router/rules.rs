@@ -26,6 +26,9 @@ pub(super) const RAW: i32 = -300;
 pub(super) const FILTER: i32 = 0;
 const SRCNAT: i32 = 100;
 
+/// Behind the administrator's rules in iptables (100) and firewalld (110). The first translation of a connection counts.
+const LAST_SRCNAT: i32 = 120;
+
 /// Behind all translations of the source. In `postrouting`, only a routed packet has a link by which it came, so a
 /// rule for that link leaves alone the frames that br_netfilter shows to `forward`.
 pub(super) const LEAVING: i32 = 200;
@@ -75,7 +78,7 @@ pub(super) fn chain(
     LastingChain {
         name,
         hook: Some((at, priority)),
-        is_nat: matches!(priority, DSTNAT | SRCNAT),
+        is_nat: matches!(priority, DSTNAT | SRCNAT | LAST_SRCNAT),
         rules,
     }
 }
@@ -214,7 +217,7 @@ impl Nat {
             chain("publish_own", At::Output, DSTNAT, publish_own),
             chain("input", At::Input, FILTER, input),
             chain("forward", At::Forward, FILTER, self.forward(opened)),
-            chain("translate", At::Postrouting, SRCNAT, self.translate()),
+            chain("translate", At::Postrouting, LAST_SRCNAT, self.translate()),
             chain("leaving", At::Postrouting, LEAVING, leaving),
             guard,
         ];

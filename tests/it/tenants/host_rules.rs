@@ -1,0 +1,29 @@
+//! The host's own NAT rules, routes and name servers beside tenants and bridges with `--nat`.
+
+use super::site::{Site, published};
+
+const SOURCES: &str = "
+    a1 203.0.113.1:80    far 192.168.7.3
+    n1 203.0.113.1:80    far 192.168.7.3
+    a1 192.168.7.9:80    far 192.168.7.2  # the rule is for another destination
+    n1 192.168.7.9:80    far 192.168.7.2
+    far 192.168.7.2:8080 a1 192.168.7.9
+";
+
+#[test]
+fn the_administrators_snat_comes_before_netpipes() {
+    // Of two chains with one priority, the kernel asks the newer first.
+    for priority in [100, 110] {
+        let mut site = Site::new();
+        site.host.sh(&format!(
+            "nft 'table inet mine {{ chain out {{ type nat hook postrouting priority {priority}; \
+             ip daddr 203.0.113.1 snat ip to 192.168.7.3; \
+             ip6 daddr fd00:203:0:113::1 snat ip6 to fd00:192:168:7::3; }}; }}'"
+        ));
+        site.network("shop", "10.1.0.0", "--tenant acme");
+        site.network("lan", "10.5.0.0", "--bridge br0 --nat");
+        site.attach("a1", "shop", "10.1.0.5", &published("8080:80"));
+        site.attach("n1", "lan", "10.5.0.5", "");
+        site.holds(SOURCES);
+    }
+}
