@@ -192,6 +192,13 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Route>> {
     Ok(answers.into_iter().filter_map(read_main).collect())
 }
 
+/// The destinations of the unicast routes in all tables.
+pub fn list_destinations(netlink: &mut NetlinkSocket) -> KernelResult<Vec<IpNetwork>> {
+    let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
+    let routes = answers.into_iter().filter_map(read);
+    Ok(routes.map(|(_, route)| route.destination).collect())
+}
+
 /// Those of one family. The kernel leaves out the other tables, which have a route for each of the host's
 /// addresses.
 pub fn get_family(netlink: &mut NetlinkSocket, ipv6: bool) -> KernelResult<Vec<Route>> {

@@ -29,9 +29,23 @@ pub struct Upstream {
 impl Upstream {
     /// Reads the file. Doing so for each question follows every way in which it changes, mounts too.
     pub fn read() -> Self {
+        Self::of_file("/etc/resolv.conf")
+    }
+
+    /// The addresses of the host's name servers, and of those that systemd-resolved asks for it.
+    pub fn addresses() -> impl Iterator<Item = IpAddr> {
+        let both = [
+            Self::read(),
+            Self::of_file("/run/systemd/resolve/resolv.conf"),
+        ];
+        let servers = both.into_iter().flat_map(|file| file.servers);
+        servers.map(|server| server.ip())
+    }
+
+    fn of_file(path: &str) -> Self {
         let mut bytes = Vec::new();
         // A missing file says as much as an empty one.
-        let _ = File::open("/etc/resolv.conf").map(|it| it.take(LONGEST).read_to_end(&mut bytes));
+        let _ = File::open(path).map(|it| it.take(LONGEST).read_to_end(&mut bytes));
         let index_of = |name: &str| nix::net::if_::if_nametoindex(name).ok();
         Self::parse(&String::from_utf8_lossy(&bytes), index_of)
     }

@@ -2,9 +2,10 @@
 
 use ipnetwork::IpNetwork;
 
-use crate::error::{Error, Result};
+use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
+use crate::ops::dns::Upstream;
 use crate::ops::host::bridge::{filtering, ovs_bridge};
 use crate::registry::fabric::Hosts;
 use crate::registry::record::{AttachmentRecord, NetworkRecord};
@@ -15,7 +16,7 @@ use crate::spec::{
 };
 use crate::sys::addr::Address;
 use crate::sys::netlink::NetlinkSocket;
-use crate::sys::route::Route;
+use crate::sys::route::{self, Route};
 use crate::sys::{link, ovsdb};
 
 /// Shorter prefixes stand for "everything else", as those of a VPN do.
@@ -69,7 +70,7 @@ pub fn complete(
             let mut had = known.iter().flat_map(|one| &one.subnets);
             let had = had.find(|one| one.is_ipv6() == ipv6).copied();
             let taken = others().flat_map(|(_, spec)| spec.subnets.iter().copied());
-            let free = || used.free(ipv6, taken.chain(of_other_hosts(ctx)?));
+            let free = || used.free(&mut host, ipv6, taken.chain(of_other_hosts(ctx)?));
             spec.subnets.push(had.map_or_else(free, Ok)?);
         }
         for subnet in spec.subnets.clone() {
@@ -153,9 +154,17 @@ impl Used {
         Ok(used)
     }
 
-    fn free(&self, ipv6: bool, taken: impl Iterator<Item = IpNetwork>) -> Result<IpNetwork> {
-        let routed = self.routes.iter().map(|route| route.destination);
-        let routed = routed.filter(|to| to.prefix() >= LEAST_PREFIX);
+    /// A subnet that hides nothing from containers that the host reaches. VPNs keep their routes in other tables.
+    fn free(
+        &self,
+        host: &mut NetlinkSocket,
+        ipv6: bool,
+        taken: impl Iterator<Item = IpNetwork>,
+    ) -> Result<IpNetwork> {
+        let routed = route::list_destinations(host);
+        let routed = routed.or_failed(|| "cannot read the host's routes".into())?;
+        let routed = routed.into_iter().filter(|to| to.prefix() >= LEAST_PREFIX);
+        let taken = taken.chain(Upstream::addresses().map(IpNetwork::from));
         let routers = self
             .routes
             .iter()

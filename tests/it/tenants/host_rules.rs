@@ -27,3 +27,15 @@ fn the_administrators_snat_comes_before_netpipes() {
         site.holds(SOURCES);
     }
 }
+
+#[test]
+fn a_chosen_subnet_avoids_name_servers_and_the_routes_of_other_tables() {
+    let host = Site::new().host;
+    host.sh(&format!(
+        "set -e; cd {}; echo nameserver 10.64.0.2 >resolv.conf; mount --bind resolv.conf /etc/resolv.conf
+        ip route add 10.64.4.0/24 via 192.168.7.9 table 52; ip route add default via 192.168.7.9 table 52",
+        host.directory().display()
+    ));
+    let added = host.netpipe("network add shop").status(0);
+    added.stdout_has("10.64.8.0/22");
+}
