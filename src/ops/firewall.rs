@@ -11,6 +11,8 @@ use ipnetwork::IpNetwork;
 use super::Context;
 use super::context::{agent, links};
 use crate::error::Result;
+use crate::registry::keys;
+use crate::registry::port::DirectRouteRecord;
 use crate::registry::record::AttachmentRecord;
 use crate::router::{Networks, names};
 use crate::spec::{Encap, NetworkName, NetworkSpec};
@@ -52,6 +54,37 @@ pub fn warn_of_network(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) {
     if spec.has_way_out() {
         warn(ctx, |survey| survey.way_out(&served(ctx, name)?, name));
     }
+    if spec.nat {
+        warn_of_routes_to_nat(ctx);
+    }
+}
+
+/// Warns about each bridge with NAT if the host has a route to another host's containers. Such a bridge takes
+/// connections only at published ports, and opening it for a route would expose it unasked.
+pub fn warn_of_routes_to_nat(ctx: &Context) {
+    let look = || -> Result<()> {
+        let registry = ctx.registry()?;
+        let direct = registry.singles::<DirectRouteRecord>(&keys::direct_routes(&ctx.host))?;
+        let direct = direct.into_iter().flatten().map(|route| route.subnet);
+        let tunnels = registry.tunnels()?.into_iter();
+        let Some(route) = direct.chain(tunnels.flat_map(|it| it.routes)).next() else {
+            return Ok(());
+        };
+        let records = registry.each_network()?.into_iter();
+        let records = records.filter_map(|(name, record)| Some((name, record.ok()?)));
+        let served = Networks::from_records(records);
+        for (name, spec) in &served.networks {
+            if spec.nat && !served.open.contains(name) {
+                ctx.warn_once(format!(
+                    "network `{name}` has NAT, so other hosts, such as that of {route}, reach only its published \
+                     ports; to route to its containers, use a bridge without --nat, or a fabric"
+                ));
+            }
+        }
+        Ok(())
+    };
+    // A warning fails no command.
+    let _ = look();
 }
 
 /// An address of the subnet for a sample packet; the subnet's own, unless that names no host.

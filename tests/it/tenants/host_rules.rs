@@ -39,3 +39,17 @@ fn a_chosen_subnet_avoids_name_servers_and_the_routes_of_other_tables() {
     let added = host.netpipe("network add shop").status(0);
     added.stdout_has("10.64.8.0/22");
 }
+
+#[test]
+fn a_route_and_a_bridge_with_nat_warn_in_either_order() {
+    let host = Site::new().host;
+    let (route, warning) = (
+        "direct-route add 10.6.0.0/24 via 192.168.7.9",
+        "network `lan` has NAT, so other hosts, such as that of 10.6.0.0/24, reach only its published ports",
+    );
+    assert!(!host.netpipe(route).status(0).err.contains("NAT"));
+    let added = host.netpipe("network add lan --bridge br0 --subnet 10.5.0.0/24 --nat");
+    added.status(0).stderr_has(warning);
+    host.netpipe("direct-route del 10.6.0.0/24").status(0);
+    host.netpipe(route).status(0).stderr_has(warning);
+}

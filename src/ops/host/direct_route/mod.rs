@@ -45,6 +45,7 @@ pub fn add(ctx: &Context, request: &Request) -> Result<(bool, DirectRouteRecord)
             survey.route(record.dev.as_str(), record.subnet)
         });
     }
+    crate::ops::firewall::warn_of_routes_to_nat(ctx);
     Ok((made, record))
 }
 

@@ -63,6 +63,9 @@ pub fn add(ctx: &Context, spec: &TunnelSpec) -> Result<Added> {
         port_mtu::fit(ctx, bridge, spec.vlan, added.record.mtu);
     }
     super::direct_route::admit(ctx, &spec.name);
+    if !spec.routes.is_empty() {
+        crate::ops::firewall::warn_of_routes_to_nat(ctx);
+    }
     let own = [(spec.name.as_str(), added.record.encap.link_kind())];
     if let Some(advice) = super::manager::catch_all(&own) {
         ctx.warn(advice.to_string());
