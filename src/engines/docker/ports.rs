@@ -1,9 +1,9 @@
 //! Published ports (`docker run -p`). For each address family, Docker chooses one endpoint of a container for
 //! outbound access, and gives it the default route and the ports.
 //!
-//! Docker passes all ports to each of these endpoints. It marks the one that lacks IPv6, but not the one that
-//! lacks IPv4 (`ProgramExternalConnectivity` in moby's libnetwork/drivers/remote/driver.go). It has set the
-//! default routes by then, so those tell the family.
+//! Docker passes all ports to each of these endpoints. Docker 29 marks the one that lacks IPv6, but not the one
+//! that lacks IPv4, and Docker 28 marks whichever joins second (`sbJoin` in moby's libnetwork/endpoint.go). Docker
+//! has set the default routes by then, so those tell the family.
 
 use std::net::IpAddr;
 
@@ -24,7 +24,7 @@ use crate::sys::netns::Netns;
 
 const PORTS: &str = "com.docker.network.portmap";
 
-/// True if another network has the container's default route for IPv6.
+/// On an endpoint with IPv4, true if another network has the container's default route for IPv6.
 const NO_IPV6: &str = "com.docker.network.driver.private.no_proxy_6to4";
 
 /// `ProgramExternalConnectivity`: records the default routes, and publishes all ports or none.
@@ -45,7 +45,8 @@ pub(super) fn program(driver: &Driver, ctx: &Context, call: Request) -> Result<(
         Netns::open(&joined.or_else(|| record.sandbox.as_ref().and_then(Target::path))?).ok()
     };
     let mut gateways = records::gateways(&spec, &record);
-    let shares = options.get(NO_IPV6) == Some(&Value::Bool(true));
+    let is_marked = options.get(NO_IPV6) == Some(&Value::Bool(true));
+    let shares = is_marked && gateways.iter().any(IpAddr::is_ipv4);
     if shares {
         gateways.retain(IpAddr::is_ipv4);
     } else if gateways.len() > 1

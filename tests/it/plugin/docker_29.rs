@@ -12,7 +12,7 @@ use super::docker_calls::{agent, agent_of, call};
 use crate::support::poll::until;
 use crate::support::{Container, Host, canned_engine, needs};
 
-/// A link of a container in a tenant's network with the subnet 10.N.0.0/24, and perhaps fd0N::/64.
+/// A link of a container in a tenant's network with the subnet 10.N.0.0/24, fd0N::/64, or both.
 struct Endpoint<'a> {
     socket: &'a Path,
     about: Value,
@@ -21,25 +21,24 @@ struct Endpoint<'a> {
 
 impl<'a> Endpoint<'a> {
     /// Creates the network, and connects the container as Docker does before it sets the default routes.
-    fn join((host, socket): (&Host, &'a Path), web: &Container, n: u8, ipv6: bool) -> Self {
+    fn join((host, socket): (&Host, &'a Path), web: &Container, n: u8, families: &[u8]) -> Self {
         let (id, name) = (format!("{n:0<64}"), format!("net{n}"));
-        let (v4, v6) = (format!("10.{n}.0.0/24"), format!("fd0{n}::/64"));
-        let mut line = format!("network add {name} --tenant acme --subnet {v4}");
+        let mut line = format!("network add {name} --tenant acme");
         let mut network = json!({
-            "NetworkID": id, "IPv4Data": [{ "Pool": v4 }],
-            "Options": { "com.docker.network.generic": { "network": name } },
+            "NetworkID": id, "Options": { "com.docker.network.generic": { "network": name } },
         });
-        let mut about = json!({
-            "NetworkID": id, "EndpointID": id, "SandboxKey": web.path(),
-            "Interface": { "Address": format!("10.{n}.0.9/24") },
-        });
-        let mut script =
-            format!("ip link set eth{n} up && ip address add 10.{n}.0.9/24 dev eth{n}");
-        if ipv6 {
-            line += &format!(" --subnet {v6}");
-            network["IPv6Data"] = json!([{ "Pool": v6 }]);
-            about["Interface"]["AddressIPv6"] = format!("fd0{n}::9/64").into();
-            script += &format!(" && ip address add fd0{n}::9/64 dev eth{n} nodad");
+        let mut about = json!({ "NetworkID": id, "EndpointID": id, "SandboxKey": web.path() });
+        let mut script = format!("ip link set eth{n} up");
+        for family in families {
+            let (stem, length, key, flag) = match family {
+                4 => (format!("10.{n}.0."), 24, "Address", ""),
+                _ => (format!("fd0{n}::"), 64, "AddressIPv6", "nodad"),
+            };
+            let (subnet, own) = (format!("{stem}0/{length}"), format!("{stem}9/{length}"));
+            line += &format!(" --subnet {subnet}");
+            script += &format!(" && ip address add {own} dev eth{n} {flag}");
+            network[format!("IPv{family}Data")] = json!([{ "Pool": subnet }]);
+            about["Interface"][key] = own.into();
         }
         host.netpipe(line).status(0);
         call(socket, "CreateNetwork", &network);
@@ -131,13 +130,13 @@ fn two_networks_share_a_port_by_family() {
     let (_agent, socket) = agent(&host);
     let site = (&host, socket.as_path());
 
-    let both = Endpoint::join(site, &web, 1, true);
+    let both = Endpoint::join(site, &web, 1, &[4, 6]);
     web.sh("ip route add default via 10.1.0.1 && ip -6 route add default via fd01::1");
     both.program(false);
     assert_eq!(arrivals(&client, &web), ["10.1.0.9", "fd01::9"]);
     let number = chosen(&host);
 
-    let front = Endpoint::join(site, &web, 2, false);
+    let front = Endpoint::join(site, &web, 2, &[4]);
     web.sh("ip route replace default via 10.2.0.1");
     both.program(false);
     assert_eq!(chosen(&host), number);
@@ -152,13 +151,32 @@ fn two_networks_share_a_port_by_family() {
     both.remove(&web);
 
     // In the other order, Docker does not call for the first network again.
-    let front = Endpoint::join(site, &web, 3, false);
+    let front = Endpoint::join(site, &web, 3, &[4]);
     web.sh("ip route add default via 10.3.0.1");
     front.program(false);
-    let both = Endpoint::join(site, &web, 4, true);
+    let both = Endpoint::join(site, &web, 4, &[4, 6]);
     web.sh("ip -6 route add default via fd04::1");
     both.program(false);
     assert_eq!(arrivals(&client, &web), ["10.3.0.9", "fd04::9"]);
+}
+
+/// Docker 28 marks the endpoint that joins second, even if that is the one with IPv6.
+#[test]
+fn a_network_with_only_ipv6_gets_its_ports_despite_the_mark() {
+    if !needs("nftables") {
+        return;
+    }
+    let (host, client) = host_with_client();
+    let web = host.container("web");
+    let (_agent, socket) = agent(&host);
+    let site = (&host, socket.as_path());
+    let four = Endpoint::join(site, &web, 1, &[4]);
+    web.sh("ip route add default via 10.1.0.1");
+    four.program(false);
+    let six = Endpoint::join(site, &web, 2, &[6]);
+    web.sh("ip -6 route add default via fd02::1");
+    six.program(true);
+    assert_eq!(arrivals(&client, &web), ["10.1.0.9", "fd02::9"]);
 }
 
 #[test]
@@ -186,7 +204,7 @@ fn dockers_own_bridge_keeps_the_port_for_ipv4() {
         .run(|| TcpListener::bind("0.0.0.0:8080"))
         .unwrap();
 
-    let both = Endpoint::join((&host, &socket), &web, 1, true);
+    let both = Endpoint::join((&host, &socket), &web, 1, &[4, 6]);
     web.sh("ip -6 route add default via fd01::1");
     both.program(false);
     assert_eq!(arrivals(&client, &web), ["172.18.0.2", "fd01::9"]);
