@@ -50,18 +50,15 @@ fn ports(config: &Config) -> Result<Vec<Publish>> {
     let all = typed::<Vec<PortMapping>>("portMappings", all)?;
     for one in all.into_iter().filter(|one| one.host_port != 0) {
         let protocol = one.protocol.as_deref().unwrap_or("tcp");
-        let port = Publish {
+        ports.push(Publish {
             address: one.address,
             host: one.host_port,
             port: one.container_port,
             count: 1,
             protocol: protocol.to_ascii_lowercase().parse()?,
-        };
-        if !ports.contains(&port) {
-            ports.push(port);
-        }
+        });
     }
-    Ok(Publish::leave_ipv6_to_named(ports))
+    Ok(Publish::leave_ipv6_to_named(Publish::joined(ports)))
 }
 
 /// Adds the runtime's ports and names for the container to the options. The lock keeps its other networks,
