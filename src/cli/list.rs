@@ -22,7 +22,7 @@ use crate::spec::{LinkKind, Target, TenantName};
 /// container engine does not answer. A veth pair between two containers has a line for each end.
 /// TENANT, PORTS and ALIASES are shown if an attachment has one.
 ///
-/// A narrow terminal gets fewer columns, and never a shortened name. A pipe gets all columns.
+/// A narrow terminal gets fewer columns, and never a shortened name. A pipe gets all columns, unless COLUMNS is set.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
