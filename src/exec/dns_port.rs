@@ -24,8 +24,8 @@ pub const OWN: u16 = 61053;
 /// Before the translations of the engines, which are at -100.
 const BEFORE_ENGINES: i32 = -110;
 /// Before connection tracking and the table `raw`.
-const FIRST: i32 = -450;
-const LAST: i32 = 1 << 30;
+pub(super) const FIRST: i32 = -450;
+pub(super) const LAST: i32 = 1 << 30;
 
 const SERVERS: &str = "servers";
 const ASKERS: &str = "askers";
@@ -89,7 +89,7 @@ fn chains(probe: &[u8]) -> [OwnChain; 4] {
     let (mut keep, mut take, mut rest, mut back) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for transport in [Transport::Udp, Transport::Tcp] {
         let asks = Term::Port(transport, End::Destination, DNS);
-        let to_agent = Term::SetPort(transport, End::Destination, OWN);
+        let to_agent = |rule: &Vec<Term>| with_port(rule, transport, End::Destination, OWN);
         rest.push(vec![asks.clone(), Term::HasSocket, Term::Accept]);
         for family in Family::ALL {
             let to_server = vec![asks.clone(), is_in(SERVERS, family, &[End::Destination])];
@@ -103,13 +103,13 @@ fn chains(probe: &[u8]) -> [OwnChain; 4] {
                 own.iter()
                     .map(|rule| then(rule, Term::KeepDestination(family))),
             );
-            take.extend(own.iter().map(|rule| then(rule, to_agent.clone())));
-            rest.push(then(&to_server, to_agent.clone()));
-            back.push(vec![
+            take.extend(own.iter().flat_map(to_agent));
+            rest.extend(to_agent(&to_server));
+            let answer = [
                 Term::Port(transport, End::Source, OWN),
                 is_in(SERVERS, family, &[End::Source]),
-                Term::SetPort(transport, End::Source, DNS),
-            ]);
+            ];
+            back.extend(with_port(&answer, transport, End::Source, DNS));
         }
     }
     take.extend(rest);
@@ -126,6 +126,20 @@ fn chains(probe: &[u8]) -> [OwnChain; 4] {
         chain("questions", At::Input, LAST, take),
         chain("answers", At::Output, FIRST, back),
     ]
+}
+
+/// The rules that rewrite a port. `matches` must test that port, so that only one of them applies.
+pub(super) fn with_port(
+    matches: &[Term],
+    transport: Transport,
+    end: End,
+    port: u16,
+) -> Vec<Vec<Term>> {
+    let bare = (transport == Transport::Udp).then_some(Term::SetPortWithoutChecksum(end, port));
+    let all = bare
+        .into_iter()
+        .chain([Term::SetPort(transport, end, port)]);
+    all.map(|last| then(matches, last)).collect()
 }
 
 fn then(matches: &[Term], last: Term) -> Vec<Term> {

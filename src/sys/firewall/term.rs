@@ -155,6 +155,9 @@ pub enum Term {
     Count,
     /// Rewrites a port of this packet alone, unknown to connection tracking.
     SetPort(Transport, End, u16),
+    /// Matches a UDP datagram without a checksum (RFC 768), and rewrites its port. [`Self::SetPort`] would
+    /// give it a wrong checksum.
+    SetPortWithoutChecksum(End, u16),
     /// Translates the destination of the connection to itself, so that no later chain translates it.
     KeepDestination(Family),
     /// Translates the destination of the connection to the address and port that the named map has for
@@ -247,6 +250,14 @@ impl Term {
             Self::TakeAsOwn => set_meta(list, NFT_META_PKTTYPE, &[libc::PACKET_HOST]),
             Self::Count => expression(list, "counter", |_| {}),
             Self::SetPort(transport, end, port) => set_port(list, transport, end, port),
+            Self::SetPortWithoutChecksum(end, port) => {
+                transport_is(list, 6, &[0, 0]);
+                immediate(list, &port.to_be_bytes());
+                expression(list, "payload", |data| {
+                    data.be32(NFTA_PAYLOAD_SREG, NFT_REG32_00);
+                    place(data, NFT_PAYLOAD_TRANSPORT_HEADER, 2 * end as u32, 2);
+                });
+            }
             Self::KeepDestination(family) => {
                 load_address(list, family, End::Destination, 0);
                 dnat(list, family, false);
