@@ -116,6 +116,7 @@ impl Agent {
                 let state_dir = settings.state_dir.clone();
                 let (is_json, plugin) = (out.is_json(), self.docker_plugin.as_deref());
                 let log = move |event: &Event| say(event, "", &Output::new(is_json));
+                let mut server = None;
                 agent::run(
                     global,
                     settings.clone(),
@@ -123,14 +124,13 @@ impl Agent {
                     &interrupt,
                     log,
                     |docker| {
-                        let joined = docker.sandboxes.clone();
-                        if !self.no_dns
-                            && let Err(error) = dns::start(settings, joined)
-                        {
-                            out.warn(&error.to_string());
+                        if !self.no_dns {
+                            let started = dns::start(settings, docker.sandboxes.clone());
+                            server = started.map_err(|error| out.warn(&error.to_string())).ok();
                         }
                     },
                 )?;
+                server.into_iter().for_each(dns::Running::stop);
                 // It ends without a signal when the settings have changed.
                 match interrupt.release() {
                     Ok(()) => Err(inherited::begin_again()),

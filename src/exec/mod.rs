@@ -5,6 +5,7 @@
 mod announce;
 mod apply;
 pub mod dhcp;
+pub mod dns_divert;
 pub mod dns_port;
 pub mod fault;
 pub mod hosts_file;

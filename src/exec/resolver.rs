@@ -11,6 +11,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use super::dns_divert::DOCKERS;
 use super::pretend;
 
 /// The most bytes of such a file.
@@ -41,6 +42,12 @@ pub struct ResolvConf {
 impl ResolvConf {
     pub fn read(path: &Path) -> io::Result<Self> {
         Ok(Self::parse(&open(path, false)?.1))
+    }
+
+    /// Whether Docker's server is the only one that the engine has named. A file with others is
+    /// somebody's own.
+    pub fn has_only_dockers(&self) -> bool {
+        servers(&self.engines) == [DOCKERS]
     }
 
     /// Writes the file if `edit` changes it.

@@ -32,6 +32,24 @@ pub struct Saved {
     pub sysctls: Vec<Sysctl>,
 }
 
+/// What a container's engine says about its DNS.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ContainerDns {
+    /// The names that the engine gives it automatically: its short id and its hostname.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<Alias>,
+    /// Its own servers (`--dns`).
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub servers: Vec<IpAddr>,
+    /// Whether it has the label `netpipe.dns=false`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub refused: bool,
+    /// Its process, if it has Docker's server and nothing else leads the agent to its namespace.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub process: Option<u32>,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachmentRecord {
     pub version: u32,
@@ -59,6 +77,9 @@ pub struct AttachmentRecord {
     /// The resolv.conf of a container that was attached while it ran, if the agent is listed there.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub resolv_conf: Option<PathBuf>,
+    /// Set on Docker's networks once the container runs, and elsewhere if it has DNS servers of its own.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub dns: Option<Box<ContainerDns>>,
     pub netns_cookie: u64,
     /// The cookie of the host's own namespace, where its links are; zero if not known.
     #[serde(default)]
@@ -207,6 +228,7 @@ impl AttachmentRecord {
             engine: None,
             described_in: None,
             resolv_conf: None,
+            dns: None,
             netns_cookie: 0,
             host_cookie: 0,
             store: None,

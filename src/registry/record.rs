@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize};
 
-pub use super::attachment::{AttachmentRecord, IPV6_OF_LOOPBACK, Saved};
+pub use super::attachment::{AttachmentRecord, ContainerDns, IPV6_OF_LOOPBACK, Saved};
 pub use super::engine_network::{EngineNetwork, EngineNetworkName};
 use super::host_address::HostLink;
 pub use super::lifecycle::State;

@@ -56,6 +56,10 @@ pub struct Endpoints {
     pub id: String,
     pub name: String,
     pub pid: u32,
+    pub hostname: Option<String>,
+    /// The DNS servers that it was given (`--dns`).
+    pub dns: Vec<IpAddr>,
+    pub labels: BTreeMap<String, String>,
     pub endpoints: Vec<Endpoint>,
     pub addresses: Vec<IpAddr>,
     pub ports: Vec<Binding>,
@@ -79,8 +83,8 @@ pub struct Resolver {
     /// The resolv.conf that the engine has made for it; none if a file of the user's is mounted there.
     pub file: Option<PathBuf>,
     pub pid: Option<u32>,
-    /// Whether it was given servers (`--dns`).
-    pub has_own_servers: bool,
+    /// The servers that it was given (`--dns`).
+    pub servers: Vec<IpAddr>,
     pub labels: BTreeMap<String, String>,
 }
 
@@ -93,6 +97,12 @@ pub(super) fn given_gateways(subnets: &[IpamConfig]) -> Vec<IpAddr> {
         ip(one.gateway.as_deref()?).filter(|gateway| Some(*gateway) != start)
     };
     subnets.iter().filter_map(given).collect()
+}
+
+/// The addresses in the values of `--dns`.
+pub(super) fn dns_servers(all: Option<Vec<String>>) -> Vec<IpAddr> {
+    let without_zone = |text: &String| text.split('%').next()?.parse().ok();
+    all.iter().flatten().filter_map(without_zone).collect()
 }
 
 /// Links and addresses, in the order of the networks' names.
@@ -134,7 +144,11 @@ impl From<ContainerInspectResponse> for Endpoints {
             return Self::default();
         };
         let (endpoints, addresses) = links(found.network_settings.and_then(|all| all.networks));
+        let config = found.config.unwrap_or_default();
         Self {
+            hostname: config.hostname,
+            dns: dns_servers(found.host_config.and_then(|options| options.dns)),
+            labels: config.labels.into_iter().flatten().collect(),
             id: found.id.unwrap_or_default(),
             name: bare(&found.name.unwrap_or_default()),
             pid,
@@ -151,13 +165,12 @@ impl From<ContainerInspectResponse> for Resolver {
         // Docker's, and Podman's.
         let own = ["", "/userdata"].map(|below| format!("{id}{below}/resolv.conf"));
         let file = found.resolv_conf_path.map(PathBuf::from);
-        let servers = found.host_config.and_then(|config| config.dns);
         let labels = found.config.and_then(|config| config.labels);
         Self {
             name: bare(&found.name.unwrap_or_default()),
             file: file.filter(|path| own.iter().any(|own| path.ends_with(own))),
             pid: found.state.and_then(|state| state.pid?.try_into().ok()),
-            has_own_servers: servers.is_some_and(|all| !all.is_empty()),
+            servers: dns_servers(found.host_config.and_then(|options| options.dns)),
             labels: labels.into_iter().flatten().collect(),
         }
     }

@@ -1,13 +1,14 @@
 //! One question to one other DNS server.
 
 use std::io::{self, ErrorKind};
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::timeout;
 
+use crate::exec::dns_divert::{DOCKERS, FORWARDER};
 use crate::ops::dns::sandbox::Sandbox;
 use crate::ops::dns::{DATAGRAM, Message, SMALLEST, Upstream, Verdict};
 
@@ -68,12 +69,19 @@ impl Peer<'_> {
         }
     }
 
+    /// In a container, only this source reaches Docker's server and is not diverted to the agent.
+    fn source(self) -> SocketAddr {
+        let ip = match self.address.ip() {
+            DOCKERS if self.sandbox.is_some() => FORWARDER,
+            IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        SocketAddr::new(ip, 0)
+    }
+
     /// A socket of its own has a port that the kernel picks at random, and hears only this server.
     async fn by_udp(self, query: &Message<'_>, options: &Upstream) -> io::Result<Told> {
-        let socket = self.open(|| match self.address {
-            SocketAddr::V4(_) => std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)),
-            SocketAddr::V6(_) => std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)),
-        })?;
+        let socket = self.open(|| std::net::UdpSocket::bind(self.source()))?;
         socket.connect(self.address)?;
         socket.set_nonblocking(true)?;
         let socket = UdpSocket::from_std(socket)?;
@@ -103,6 +111,7 @@ impl Peer<'_> {
             SocketAddr::V4(_) => TcpSocket::new_v4(),
             SocketAddr::V6(_) => TcpSocket::new_v6(),
         })?;
+        socket.bind(self.source())?;
         let mut stream = socket.connect(self.address).await?;
         send(&mut stream, query.bytes()).await?;
         loop {

@@ -32,13 +32,14 @@ const GLANCE: Duration = Duration::from_millis(200);
 /// A client whose question is passed on.
 pub struct Client {
     pub address: IpAddr,
-    /// The address of the host that it has asked; none if it has asked in a tenant's router.
+    /// The host's address on its bridge, where another server may listen too.
     pub server: Option<IpAddr>,
+    pub is_tenants: bool,
     pub account: Account,
-    /// Where Docker's server answers for it.
+    /// Where its engine's server, or its own, answer for it.
     pub sandbox: Option<Sandbox>,
-    /// Whether its networks keep it from the host's servers.
-    pub is_internal: bool,
+    /// Whether the host's servers are for it: it has none of its own, and a network that is not internal.
+    pub asks_host: bool,
 }
 
 /// The servers that get a question; Docker's comes first.
@@ -102,7 +103,7 @@ impl Forwarder {
 
     /// The answer of Docker's server in the client's sandbox, or else of the host's servers.
     pub async fn forward(&self, query: &Message<'_>, client: &Client) -> Option<Vec<u8>> {
-        let told = self.fly(query, client, !client.is_internal).await;
+        let told = self.fly(query, client, client.asks_host).await;
         told.map(|(_, answer)| answer)
     }
 
@@ -128,9 +129,10 @@ impl Forwarder {
         let told = flight.told.get_or_init(|| async {
             let (sent, options) = (query.with_id(flight.id), Upstream::read());
             let sandbox = client.sandbox.as_ref().filter(|_| flight.route.docker);
-            let dockers = sandbox.map(|it| (SocketAddr::new(it.server, PORT), sandbox));
+            let dockers = sandbox.into_iter().flat_map(|it| &it.servers);
+            let dockers = dockers.map(|ip| (SocketAddr::new(*ip, PORT), sandbox));
             let hosts = options.servers.iter().filter(|_| flight.route.host);
-            let peers = dockers.into_iter().chain(hosts.map(|at| (*at, None)));
+            let peers = dockers.chain(hosts.map(|at| (*at, None)));
             let peers = peers.map(|(address, sandbox)| Peer { address, sandbox });
             let peers: Vec<_> = peers.collect();
             let round = Round {
@@ -139,6 +141,7 @@ impl Forwarder {
                 query: Message::parse(&sent)?,
                 due: Instant::now() + options.timeout * 9 / 10,
                 is_docker_cut_off: flight.is_tenants
+                    && flight.route.host
                     && sandbox.is_some()
                     && options.servers.first().is_some_and(is_closed_to_tenants),
                 options,
@@ -157,16 +160,25 @@ impl Forwarder {
 
     /// Whether a question is one that the agent has passed on for a tenant.
     pub fn is_tenants(&self, question: &[u8]) -> bool {
+        self.has_sent(question, |flight| flight.is_tenants)
+    }
+
+    /// Whether a question is one that the agent has passed on.
+    pub fn is_own(&self, question: &[u8]) -> bool {
+        self.has_sent(question, |_| true)
+    }
+
+    fn has_sent(&self, question: &[u8], is_meant: impl Fn(&Flight) -> bool) -> bool {
         Message::parse(question).is_some_and(|query| {
             let flights = locked(&self.flights);
             let mut alike = flights.get(&query.key()).into_iter().flatten();
-            alike.any(|flight| flight.is_tenants && flight.id == query.id())
+            alike.any(|flight| is_meant(flight) && flight.id == query.id())
         })
     }
 
     /// The flight that answers a question; none if no server is left for it.
     fn join(&self, query: &Message<'_>, client: &Client, mut route: Route) -> Option<Waiting<'_>> {
-        let (is_tenants, client) = (client.server.is_none(), (client.account, client.address));
+        let (is_tenants, client) = (client.is_tenants, (client.account, client.address));
         let (key, mut flights) = (query.key(), locked(&self.flights));
         let alike = flights.get(&key).map_or(&[][..], Vec::as_slice);
         // With the id of a flight it is the agent's own question. Docker passes that back if the agent

@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinHandle;
 
 use super::Server;
-use super::serve::At;
+use super::serve::{At, Place};
 use super::sockets::Sockets;
 use crate::exec::dns_port::{DNS, OWN, Redirect, Wanted};
 use crate::ops::dns;
@@ -95,9 +95,9 @@ impl Listeners {
             Some(both) => (OWN, both),
             None => (DNS, bind(address.ip(), DNS)?),
         };
-        let tenant = None;
+        let place = Place::Host;
         let task =
-            tokio::spawn(Arc::clone(server).serve(datagrams, streams, At { tenant, address }));
+            tokio::spawn(Arc::clone(server).serve(datagrams, streams, At { place, address }));
         Ok((port, task))
     }
 

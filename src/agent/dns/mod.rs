@@ -1,6 +1,8 @@
-//! The agent's DNS server, on the addresses of the bridges that containers are attached to, and in the
-//! routers of tenants.
+//! The agent's DNS server, on the addresses of the bridges that containers are attached to, in the
+//! routers of tenants, and inside Docker's containers.
 
+mod answer;
+mod containers;
 mod exchange;
 mod forward;
 mod limits;
@@ -23,9 +25,10 @@ use crate::ops::context::Settings;
 use crate::ops::dns;
 use crate::sys::monitor::LinkEvents;
 use crate::sys::signal::Interrupt;
+use containers::Inside;
 use forward::Forwarder;
 use listen::Listeners;
-use names::CurrentNames;
+use names::{CurrentNames, Known};
 
 /// The pause after a change of interfaces, of which many come at once.
 const SETTLES: Duration = Duration::from_millis(200);
@@ -40,10 +43,21 @@ struct Server {
     connections: Quota<dns::Account>,
     hosts: std::sync::Mutex<dns::Hosts>,
     others: Forwarder,
+    inside: Inside,
+}
+
+/// A DNS server that has been started.
+pub struct Running(Arc<Server>);
+
+impl Running {
+    /// Prepares the end of the process.
+    pub fn stop(self) {
+        self.0.inside.close();
+    }
 }
 
 /// Begins to answer beside the agent's other work.
-pub fn start(mut settings: Settings, joined: dns::sandbox::Sandboxes) -> Result<()> {
+pub fn start(mut settings: Settings, joined: dns::Sandboxes) -> Result<Running> {
     let cannot = || "cannot answer by DNS".to_owned();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -52,9 +66,11 @@ pub fn start(mut settings: Settings, joined: dns::sandbox::Sandboxes) -> Result<
         .or_failed(cannot)?;
     let events = LinkEvents::subscribe_to_all_addresses().or_failed(cannot)?;
     let (changed, changes) = mpsc::channel(1);
-    let host = settings.context(Purpose::Claim, Interrupt::default())?.host;
+    let ctx = settings.context(Purpose::Claim, Interrupt::default())?;
+    let notices = joined.subscribe();
+    let known = Known::new(ctx.host.clone(), ctx.boot_id()?.to_owned(), joined);
     let cache = settings.start_cache()?;
-    let names = CurrentNames::follow(cache, settings.clone(), host, joined, changed.clone());
+    let names = CurrentNames::follow(cache, settings.clone(), known, changed.clone());
     std::thread::spawn(move || {
         let nobody = Interrupt::default();
         while events.sleep(&nobody, None).is_ok() {
@@ -72,18 +88,24 @@ pub fn start(mut settings: Settings, joined: dns::sandbox::Sandboxes) -> Result<
         connections: limits::connections(),
         hosts: std::sync::Mutex::default(),
         others: Forwarder::new(),
+        inside: Inside::new(),
     });
-    std::thread::spawn(move || runtime.block_on(server.run(changes)));
+    let running = Running(Arc::clone(&server));
+    std::thread::spawn(move || runtime.block_on(server.run(changes, notices)));
     dns::ANSWERS.store(true, Ordering::Relaxed);
-    Ok(())
+    Ok(running)
 }
 
 impl Server {
-    async fn run(self: Arc<Self>, changes: mpsc::Receiver<()>) {
+    async fn run(
+        self: Arc<Self>,
+        changes: mpsc::Receiver<()>,
+        notices: mpsc::UnboundedReceiver<dns::Notice>,
+    ) {
         let listeners = Mutex::new(Listeners::default());
         let own_changed = Arc::clone(&self.names.read().own_changed);
         // A new container asks at once, so this does not wait for things to settle.
-        let containers = async {
+        let askers = async {
             loop {
                 own_changed.notified().await;
                 listeners.lock().await.follow_containers(&self);
@@ -91,7 +113,8 @@ impl Server {
         };
         tokio::select! {
             () = self.follow_bridges(&listeners, changes) => {}
-            () = containers => {}
+            () = askers => {}
+            () = containers::follow(&self, notices) => {}
             () = routers::follow(&self) => {}
         }
     }

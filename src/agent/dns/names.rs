@@ -12,8 +12,9 @@ use tokio::sync::{Mutex, Notify, mpsc};
 
 use crate::ops::Purpose;
 use crate::ops::context::Settings;
-use crate::ops::dns::sandbox::Sandboxes;
-use crate::ops::dns::{Account, Directory, Edit, Names};
+use crate::ops::dns::{
+    Account, Container, Containers, Directory, Edit, Liveness, Names, Sandboxes,
+};
 use crate::registry::cache::RecordCache;
 use crate::registry::record::{NetworkRecord, decode};
 use crate::registry::{found, keys};
@@ -25,6 +26,9 @@ use netpipe_store::{Change, Contents, Kv as _};
 /// How long a query waits for the store before it is answered from the cache.
 const SOON: Duration = Duration::from_millis(300);
 
+/// How long Docker's driver waits for the store, to learn whether the agent answers in a container.
+const CATCHES_UP: Duration = Duration::from_secs(2);
+
 /// The minimum interval of store reads for unknown clients.
 const STRANGERS: Duration = Duration::from_millis(50);
 
@@ -32,7 +36,6 @@ const STRANGERS: Duration = Duration::from_millis(50);
 const COPY: Duration = Duration::from_millis(200);
 
 pub struct CurrentNames {
-    pub joined: Sandboxes,
     names: Arc<RwLock<Known>>,
     cache: RecordCache,
     settings: Settings,
@@ -46,7 +49,12 @@ pub struct CurrentNames {
 #[derive(Default)]
 pub struct Known {
     names: Directory,
+    pub liveness: Liveness,
+    containers: Containers,
+    pub joined: Sandboxes,
     host: String,
+    /// Records of an earlier boot may have the cookie of another container.
+    boot: String,
     own: BTreeMap<Vec<u8>, Vec<u8>>,
     /// Whether the networks have been loaded, from the store or from the local copy.
     has_networks: bool,
@@ -67,6 +75,20 @@ impl Deref for Known {
 }
 
 impl Known {
+    pub fn new(host: String, boot: String, joined: Sandboxes) -> Self {
+        Self {
+            liveness: Liveness::new(&host),
+            joined,
+            host,
+            boot,
+            ..Self::default()
+        }
+    }
+
+    pub fn container(&self, cookie: u64) -> Container {
+        self.joined.container(&self.containers, cookie)
+    }
+
     /// Applies a change of an attachment.
     fn set(&mut self, key: &[u8], before: Option<&[u8]>, now: Option<&[u8]>) {
         let before = match (key.starts_with(&keys::attachments(&self.host)), now) {
@@ -83,6 +105,11 @@ impl Known {
         for (edit, value) in [(Edit::Remove, before.as_deref()), (Edit::Add, now)] {
             if let Some(Ok(record)) = value.map(|value| found::read(key, value)) {
                 self.names.edit(edit, &record, &self.host);
+                let is_here = record.owner.host == self.host && record.boot_id == self.boot;
+                if is_here && !record.awaits_engine() {
+                    self.containers.edit(edit, &record);
+                    self.joined.notify(record.netns_cookie);
+                }
             }
         }
     }
@@ -114,19 +141,37 @@ impl Known {
         }
     }
 
-    fn listed(contents: &Contents, host: &str) -> Self {
-        let mut known = Self {
-            host: host.into(),
-            has_networks: true,
-            ..Self::default()
+    /// Replaces all records. They are read before the lock is taken, so that queries do not wait.
+    fn set_all(shared: &RwLock<Self>, contents: &Contents) {
+        let mut listed = {
+            let known = read(shared);
+            Self::new(known.host.clone(), known.boot.clone(), Sandboxes::default())
         };
+        listed.has_networks = true;
         for (key, value) in contents.prefix(&keys::networks()) {
-            known.set_network(key, None, Some(&value));
+            listed.set_network(key, None, Some(&value));
         }
         for (key, value) in contents.prefix(&keys::all_attachments()) {
-            known.set(key, None, Some(&value));
+            listed.set(key, None, Some(&value));
         }
-        known
+        let prefix = keys::agents();
+        let agents = contents.prefix(&prefix);
+        let agents = agents.filter_map(|(key, _)| keys::parse_agent(key));
+        let mut known = write(shared);
+        listed.liveness = known.liveness.clone();
+        listed.liveness.set_all(&agents.collect(), Instant::now());
+        listed.names.plain.servers = std::mem::take(&mut known.names.plain.servers);
+        listed.tenants.append(&mut known.tenants);
+        let tenants = known.all().filter_map(Names::tenant);
+        listed.tenants.extend(tenants.cloned());
+        listed.tenants_changed = Arc::clone(&known.tenants_changed);
+        listed.tenants_changed.notify_one();
+        listed.own_changed = Arc::clone(&known.own_changed);
+        listed.joined = known.joined.clone();
+        for cookie in (known.containers.cookies()).chain(listed.containers.cookies()) {
+            listed.joined.notify(cookie);
+        }
+        *known = listed;
     }
 }
 
@@ -135,14 +180,11 @@ impl CurrentNames {
     pub fn follow(
         cache: RecordCache,
         settings: Settings,
-        host: String,
-        joined: Sandboxes,
+        known: Known,
         bridges_changed: mpsc::Sender<()>,
     ) -> Self {
-        let names = Arc::new(RwLock::new(Known {
-            host: host.clone(),
-            ..Known::default()
-        }));
+        let host = known.host.clone();
+        let names = Arc::new(RwLock::new(known));
         let (shared, attachments) = (Arc::clone(&names), keys::all_attachments());
         let (networks, users) = (keys::networks(), keys::users_of_host(&host));
         let of_routers = [&users, UPLINKS.trim_end_matches('*').as_bytes()].concat();
@@ -156,26 +198,16 @@ impl CurrentNames {
                 }
                 Change::Key { key, .. }
                     if key.starts_with(&users) && !key.starts_with(&of_routers) => {}
-                Change::Listed => {
-                    let mut listed = Known::listed(contents, &host);
-                    let mut known = write(&shared);
-                    listed.names.plain.servers = std::mem::take(&mut known.names.plain.servers);
-                    listed.tenants.append(&mut known.tenants);
-                    listed
-                        .tenants
-                        .extend(known.all().filter_map(Names::tenant).cloned());
-                    listed.tenants_changed = Arc::clone(&known.tenants_changed);
-                    listed.tenants_changed.notify_one();
-                    listed.own_changed = Arc::clone(&known.own_changed);
-                    *known = listed;
+                Change::Key { key, now, .. } if let Some(host) = keys::parse_agent(key) => {
+                    return (write(&shared).liveness).set(&host, now.is_some(), Instant::now());
                 }
+                Change::Listed => Known::set_all(&shared, contents),
                 _ => return,
             }
             // A pending notification covers this change too.
             let _ = bridges_changed.try_send(());
         });
         Self {
-            joined,
             names,
             cache,
             settings,
@@ -185,7 +217,7 @@ impl CurrentNames {
     }
 
     pub fn read(&self) -> RwLockReadGuard<'_, Known> {
-        self.names.read().unwrap_or_else(PoisonError::into_inner)
+        read(&self.names)
     }
 
     pub fn set_servers(&self, servers: Vec<(IfName, IpNetwork)>) {
@@ -200,6 +232,14 @@ impl CurrentNames {
     /// Reads this host's names from the local copy while the store is unreachable, and from the cache otherwise.
     pub async fn follow_copy(&self) {
         self.read_copy(COPY).await;
+    }
+
+    /// Waits for the records that have just been written.
+    pub async fn catch_up(&self) {
+        self.read_copy(Duration::ZERO).await;
+        if !self.cache.is_silent() {
+            self.sync(Duration::ZERO, CATCHES_UP).await;
+        }
     }
 
     async fn read_copy(&self, age: Duration) {
@@ -241,22 +281,17 @@ impl CurrentNames {
         }
     }
 
-    /// Whether the host, an attachment or the tenant has this address. A record may be newer than the cache, or about to
-    /// get its sandbox.
+    /// Whether the host, an attachment or the tenant has this address. A record may be newer than the cache.
     pub async fn knows(&self, tenant: Option<&TenantName>, client: IpAddr) -> bool {
         let account = || self.read().of(tenant).map(|names| names.account(client));
         if matches!(account(), Some(Account::Stranger | Account::Tenant(_))) {
-            self.sync(STRANGERS).await;
-        }
-        let awaits_docker = |names: &Names| names.awaits_docker(client, &self.joined);
-        if self.read().of(tenant).is_some_and(awaits_docker) {
-            self.sync(Duration::ZERO).await;
+            self.sync(STRANGERS, SOON).await;
         }
         account().is_some_and(|account| account != Account::Stranger)
     }
 
-    /// Waits until the names are no older than `age`, if the store answers soon.
-    async fn sync(&self, age: Duration) {
+    /// Waits until the names are no older than `age`, if the store answers within `patience`.
+    async fn sync(&self, age: Duration, patience: Duration) {
         if self.cache.is_away() {
             return self.read_copy(age).await;
         }
@@ -269,8 +304,12 @@ impl CurrentNames {
                 let _ = tokio::task::spawn_blocking(move || (cache.sync(), last).0).await;
             }
         };
-        let _ = tokio::time::timeout(SOON, synced).await;
+        let _ = tokio::time::timeout(patience, synced).await;
     }
+}
+
+fn read(names: &RwLock<Known>) -> RwLockReadGuard<'_, Known> {
+    names.read().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn write(names: &RwLock<Known>) -> RwLockWriteGuard<'_, Known> {

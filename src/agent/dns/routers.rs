@@ -17,7 +17,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::task::JoinSet;
 
 use super::Server;
-use super::serve::At;
+use super::serve::{At, Place};
 use super::sockets::Sockets;
 use crate::error::{Context as _, Kind, Result};
 use crate::exec::dns_port::DNS;
@@ -189,7 +189,7 @@ fn listen(
         .and_then(Sockets::register);
     let (datagrams, streams) = both.or_failed(|| format!("cannot listen at {own}"))?;
     let at = At {
-        tenant: Some(tenant.clone()),
+        place: Place::Router(tenant.clone()),
         address: gateway.into(),
     };
     let mut task = JoinSet::new();

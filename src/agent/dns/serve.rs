@@ -14,10 +14,8 @@ use tokio::time::timeout;
 
 use super::Server;
 use super::exchange::{receive, send};
-use super::forward::Client;
 use super::limits::Backlog;
-use crate::agent::inbox::locked;
-use crate::ops::dns::{self, Account, Asker, DATAGRAM, Message, Reply};
+use crate::ops::dns::{Account, Asker, DATAGRAM};
 use crate::spec::TenantName;
 
 /// The pause after a connection that could not be accepted, for lack of descriptors.
@@ -40,9 +38,25 @@ const UNREAD: usize = 32 << 10;
 
 /// Where a socket listens.
 pub(super) struct At {
-    /// The tenant in whose router it is; none on the host.
-    pub(super) tenant: Option<TenantName>,
+    pub(super) place: Place,
     pub(super) address: IpNetwork,
+}
+
+/// The network namespace of a socket.
+pub(super) enum Place {
+    Host,
+    Router(TenantName),
+    /// By its cookie.
+    Container(u64),
+}
+
+impl At {
+    pub(super) fn tenant(&self) -> Option<&TenantName> {
+        match &self.place {
+            Place::Router(tenant) => Some(tenant),
+            _ => None,
+        }
+    }
 }
 
 impl Server {
@@ -59,8 +73,11 @@ impl Server {
     /// The account of a client. Others than the bridge's own segment, or the tenant's subnets, have none
     /// and get no answer, so that nobody else is sent any.
     fn account(&self, at: &At, client: IpAddr) -> Option<Account> {
+        if let Place::Container(cookie) = at.place {
+            return Some(Account::Container(cookie));
+        }
         let known = self.names.read();
-        let names = known.of(at.tenant.as_ref())?;
+        let names = known.of(at.tenant())?;
         let is_near = at.address.contains(client) || names.network_at(client).is_some();
         is_near.then(|| names.account(client))
     }
@@ -179,53 +196,6 @@ impl Server {
             io::Result::Ok(())
         };
         tokio::try_join!(read, write).map(drop)
-    }
-
-    /// Answers containers and this host. Other machines on the segment have servers of their own, unless
-    /// it is a tenant's.
-    async fn answer(&self, question: &[u8], asker: Asker, at: &At) -> Option<Vec<u8>> {
-        let (address, tenant) = (asker.address, at.tenant.as_ref());
-        self.names.follow_copy().await;
-        // A container's start waits for the probe, and the names may not have that container yet.
-        if !dns::is_probe(question) && !self.names.knows(tenant, address).await {
-            return None;
-        }
-        let (own, client) = {
-            let known = self.names.read();
-            let names = known.of(tenant)?;
-            let account = names.account(address);
-            // The host may name the agent as its server, which gives a tenant no names but its own.
-            let reply = match account == Account::Host && self.others.is_tenants(question) {
-                true => Reply::Forward,
-                false => dns::answer(names, question, asker, &self.names.joined),
-            };
-            let own = match reply {
-                Reply::Answer(answer) => return Some(answer),
-                Reply::Nothing => return None,
-                Reply::AfterDocker(answer) => Some(answer),
-                Reply::Forward => None,
-            };
-            let client = Client {
-                address,
-                account,
-                sandbox: names.sandbox_of(address, &self.names.joined),
-                server: tenant.is_none().then(|| asker.server.ip()),
-                is_internal: names.is_internal(address),
-            };
-            (own, client)
-        };
-        let query = Message::parse(question)?;
-        let own = own.or_else(|| {
-            let mut hosts = (!client.is_internal).then(|| locked(&self.hosts))?;
-            hosts.follow();
-            dns::from_hosts(&hosts, &query, asker)
-        });
-        let told = match own {
-            Some(_) => self.others.known_to_docker(&query, &client).await,
-            None => self.others.forward(&query, &client).await,
-        };
-        let told = told.and_then(|told| query.fitted(&told, asker.by_tcp));
-        told.or(own).or_else(|| dns::failure(question))
     }
 }
 

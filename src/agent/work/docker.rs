@@ -135,7 +135,7 @@ pub(super) fn sync(work: &Work, ctx: &Context, container: &str, hint: Hint) -> R
     let all = work.docker.sync(ctx, container)?;
     let has_new_link = hint == Hint::Nothing || all.iter().any(Result::is_ok);
     let mut outcome = if has_new_link || hint == Hint::Changed {
-        dns::follow(ctx, container, has_new_link)
+        dns::follow(&work.docker, ctx, container, has_new_link)
     } else {
         Ok(())
     };

@@ -1,23 +1,38 @@
-//! DNS for containers on Docker networks that netpipe drives. A network driver cannot set a DNS
-//! server, and Docker embeds its own in each container. So once a container is connected, the agent
-//! lists itself before Docker's server, and forwards unknown names to it.
-//!
-//! On a network that netpipe serves, it does so in Docker's last call before the first instruction.
+//! DNS for containers on Docker networks that netpipe drives. A network driver cannot set a DNS server, and
+//! Docker embeds its own in each container. The agent therefore answers at that server's address, and forwards
+//! unknown names to it. Where the kernel does not allow that, the agent lists itself first in resolv.conf.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
+use super::{Driver, records};
 use crate::error::{Context as _, Result};
 use crate::exec::resolver::{Listed, ResolvConf};
 use crate::ops::Context;
-use crate::ops::dns::sandbox::{can_ask, is_alone};
 use crate::ops::host::name_server::{self, ANSWERS, is_refused, server_for};
-use crate::registry::record::AttachmentRecord;
+use crate::registry::record::{AttachmentRecord, ContainerDns};
 use crate::resolve::Starting;
+use crate::resolve::connected::Endpoints;
 use crate::spec::Target;
 use crate::sys::netns::Netns;
+
+/// The digits of a container's id that Docker's server knows as a name.
+const SHORT_ID: usize = 12;
+
+/// What the records of a running container say about its DNS.
+pub(super) fn settings(found: &Endpoints) -> ContainerDns {
+    let names = [found.id.get(..SHORT_ID), found.hostname.as_deref()].into_iter();
+    let mut names: Vec<_> = names.filter_map(|name| name?.parse().ok()).collect();
+    names.dedup();
+    ContainerDns {
+        names,
+        servers: found.dns.clone(),
+        refused: is_refused(&found.labels),
+        process: None,
+    }
+}
 
 /// Whether a server is in a subnet of an attachment.
 fn is_near(record: &AttachmentRecord, server: IpAddr) -> bool {
@@ -25,43 +40,71 @@ fn is_near(record: &AttachmentRecord, server: IpAddr) -> bool {
     own.iter().any(|own| own.contains(server))
 }
 
-/// Lists the agent for a container on a served network, once Docker has moved the link and named its own
-/// server. Docker keeps the container locked meanwhile, so it cannot be asked. If this finds no container,
-/// [`follow`] comes a moment later.
-pub fn has_joined(ctx: &Context, record: &AttachmentRecord, sandbox: &Path) -> Result<()> {
-    if !ANSWERS.load(Ordering::Relaxed) {
-        return Ok(());
-    }
+/// Whether an attachment is of a Docker network, and can ask the agent at a gateway. In a VLAN without a
+/// router of netpipe's, another container may have the same address.
+fn can_ask(record: &AttachmentRecord) -> bool {
+    record.is_dockers() && (record.vlan.is_none() || record.tenant.is_some())
+}
+
+/// Gives a container its names in Docker's last call before the first instruction. Docker keeps the container
+/// locked meanwhile, so it cannot be asked. If this finds no container, [`follow`] comes a moment later.
+pub fn has_joined(
+    driver: &Driver,
+    ctx: &Context,
+    record: &AttachmentRecord,
+    sandbox: &Path,
+) -> Result<()> {
     let netns = Netns::open(sandbox)?;
     let starting = Starting::in_namespace(&netns).filter(|found| !is_refused(&found.labels));
+    let dns = starting.as_ref().map(|found| ContainerDns {
+        servers: found.dns.clone(),
+        ..ContainerDns::default()
+    });
+    let endpoint = records::endpoint_id(record);
+    let cookie = driver.sandboxes.connect(endpoint, record, dns.as_ref());
+    if !ANSWERS.load(Ordering::Relaxed)
+        || starting.is_none()
+        || cookie.is_some_and(|cookie| driver.sandboxes.is_answered_in(cookie))
+        || name_server::served(ctx, record).is_none()
+    {
+        return Ok(());
+    }
     let Some(file) = starting.and_then(|found| found.resolv_conf) else {
         return Ok(());
     };
     edit(&file, |conf| {
-        if is_alone(conf) && conf.listed.is_none() {
+        if conf.has_only_dockers() && conf.listed.is_none() {
             let (server, process) = (name_server::server_in(ctx, record, &netns), None);
             conf.listed = server.map(|server| Listed { server, process });
         }
     })
 }
 
-/// Keeps the agent first in a container's resolv.conf while one of its networks reaches the agent,
-/// unless it has its own DNS servers. Reachability is tested when the container gains a link or
-/// loses the one in use.
-pub fn follow(ctx: &Context, container: &str, has_new_link: bool) -> Result<()> {
+/// Follows a change of a running container's networks. If the agent cannot answer inside the container, it stays
+/// first in resolv.conf while one of the networks reaches it. Reachability is tested when the container gains a
+/// link or loses the one in use.
+pub fn follow(driver: &Driver, ctx: &Context, container: &str, has_new_link: bool) -> Result<()> {
     if !ANSWERS.load(Ordering::Relaxed) {
         return Ok(());
     }
     let found = ctx.engine()?.resolver(container, &ctx.interrupt)?;
-    let is_wanted = !is_refused(&found.labels) && !found.has_own_servers;
-    let Some(file) = found.file.filter(|_| is_wanted) else {
+    if is_refused(&found.labels) {
+        return Ok(());
+    }
+    let records = ctx.registry()?.of_target(&Target::Container(found.name))?;
+    let is_inside =
+        |record: &AttachmentRecord| driver.sandboxes.is_answered_in(record.netns_cookie);
+    let is_inside = records.iter().any(is_inside);
+    let Some(file) = found.file.filter(|_| found.servers.is_empty()) else {
         return Ok(());
     };
-    let records = ctx.registry()?.of_target(&Target::Container(found.name))?;
     let is_reached = |now: &Listed| records.iter().any(|record| is_near(record, now.server));
     let choose = |conf: &mut ResolvConf| {
         let stays = conf.listed.as_ref().map_or(!has_new_link, is_reached);
-        if is_alone(conf) && !stays {
+        if is_inside {
+            // A line with a process is that of a device or of `attach`, and leads the agent to the container.
+            conf.listed.take_if(|listed| listed.process.is_none());
+        } else if conf.has_only_dockers() && !stays {
             let mut own = records.iter().filter(|record| can_ask(record));
             let server = own.find_map(|record| server_for(ctx, record));
             let process = None;

@@ -323,16 +323,17 @@ fn finish_join(driver: &Driver, ctx: &Context, endpoint: &str, is_declared: bool
     let Some(sandbox) = driver.sandboxes.take_new(endpoint) else {
         return renamed;
     };
-    let Some((record, spec)) = records::served(ctx, endpoint)? else {
+    let Some(record) = records::attachment(ctx, endpoint)? else {
         return renamed;
     };
-    if is_declared {
+    let served = records::served_by(ctx, &record)?;
+    if is_declared && served.is_some() {
         tenant::addresses::replace(ctx, &record, &sandbox)?;
     }
-    if spec.internal {
+    if served.is_some_and(|spec| spec.internal) {
         route_inside(ctx, &record, &ifname::place(&sandbox.to_string_lossy())?)?;
     }
-    renamed.and(dns::has_joined(ctx, &record, &sandbox))
+    renamed.and(dns::has_joined(driver, ctx, &record, &sandbox))
 }
 
 /// Gives the link of an internal network its default routes, if Docker has moved it to this place. They

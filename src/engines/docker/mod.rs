@@ -33,7 +33,7 @@ use serde_json::{Value, json};
 use super::one_line;
 use crate::error::{Context as _, Kind, Result};
 use crate::ops::context::Settings;
-use crate::ops::dns::sandbox::Sandboxes;
+use crate::ops::dns::Sandboxes;
 use crate::ops::records::BOOT_TIMEOUT;
 use crate::ops::records::membership::{File, SWITCH};
 use crate::ops::{Context, Purpose};

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::holder::{self, Held};
 use super::records::{self, endpoint_id};
-use super::{Driver, endpoint, ports};
+use super::{Driver, dns, endpoint, ports};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::attachment::change::{remove, repair};
@@ -50,6 +50,11 @@ pub fn compare(ctx: &Context) -> Result<Differences> {
     Ok(differences(&records::attachments(ctx)?, &listed))
 }
 
+/// Whether a record has what only Docker's API tells. Those of earlier releases lack the DNS settings.
+fn is_complete(record: &AttachmentRecord) -> bool {
+    !record.awaits_engine() && record.dns.is_some()
+}
+
 fn differences(records: &[AttachmentRecord], listed: &[Listed]) -> Differences {
     let (mut by_endpoint, mut by_name) = (HashMap::new(), HashMap::new());
     for container in listed {
@@ -60,7 +65,7 @@ fn differences(records: &[AttachmentRecord], listed: &[Listed]) -> Differences {
     for record in records {
         let (name, endpoint) = (record.owner.target.to_string(), endpoint_id(record));
         let stale = match by_endpoint.get(endpoint) {
-            Some(container) if !record.awaits_engine() && container.name == name => None,
+            Some(container) if is_complete(record) && container.name == name => None,
             Some(container) => Some(container),
             None => {
                 let unclaimed = record.awaits_engine().then(|| endpoint.to_owned());
@@ -164,7 +169,7 @@ fn sync_endpoint(
     endpoint: &Endpoint,
 ) -> Result<Option<AttachmentRecord>> {
     let target = &Target::Container(found.name.clone());
-    if !record.awaits_engine() && record.owner.target == *target {
+    if is_complete(record) && record.owner.target == *target {
         return Ok(None);
     }
     let locks = ctx.lock_targets([&record.owner.target, target])?;
@@ -175,11 +180,20 @@ fn sync_endpoint(
         let now = records::attachment(ctx, &endpoint.id)?.filter(|now| now != record);
         return now.map_or(Ok(None), |now| sync_endpoint(ctx, &now, found, endpoint));
     }
+    let dns = Some(Box::new(dns::settings(found)));
+    if !record.awaits_engine() && record.owner.target == *target {
+        let after = AttachmentRecord {
+            dns,
+            ..record.clone()
+        };
+        return registry.update(record, &after).map(|_| None);
+    }
     let place = Place::in_sandbox(target, &sandbox_of(found.pid)?, &Wait::default())?;
     let mut site = Site::open(ctx, &place, |_| inspect::settings(record))?;
     let Some(after) = moved(ctx, record, &site, endpoint)? else {
         return Ok(None);
     };
+    let after = AttachmentRecord { dns, ..after };
     drop_former(ctx, &after.owner)?;
     registry.rename(record, &after)?;
     site.executor(ctx).run(&[marked(record, &after)])?;
@@ -275,7 +289,7 @@ mod tests {
                 "version": 1, "host": "h", "target": target, "ifname": "eth0", "boot_id": "b", "kind": "bridge",
                 "state": "active", "netns_cookie": 1, "link": "br0", "mac": "02:00:00:00:00:01", "mtu": 1500,
                 "engine_network": { "name": "Docker network", "container": endpoint },
-                "sandbox": is_moved.then_some("/proc/7/ns/net"),
+                "sandbox": is_moved.then_some("/proc/7/ns/net"), "dns": {},
             });
             serde_json::from_value(record).unwrap()
         };

@@ -3,23 +3,31 @@
 //! All hosts that share a store know the same names. A name is `CONTAINER` or `CONTAINER.NETWORK`.
 //! Each tenant has names of its own, and all networks without a tenant have theirs together.
 
+mod container;
 mod directory;
 mod hosts;
 mod index;
+mod joined;
+mod liveness;
 mod message;
 mod names;
 mod rationed;
 pub mod sandbox;
 pub mod start;
 mod upstream;
+mod view;
 mod wire;
 
+pub use container::{Container, Containers};
 pub use directory::Directory;
 pub use hosts::Hosts;
 pub use index::Edit;
+pub use joined::{Notice, Sandboxes};
+pub use liveness::Liveness;
 pub use message::{DATAGRAM, Message, SMALLEST, Verdict};
 pub use names::{Account, Named, Names};
 pub use upstream::Upstream;
+pub use view::View;
 pub use wire::{Asker, Reply, answer, failure, for_ipv4, from_hosts, is_probe};
 
 pub use super::host::name_server::{ANSWERS, LABEL, asks_itself, is_served, server_for, servers};

@@ -1,6 +1,6 @@
 //! The names and addresses of attached containers, indexed both ways.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use ipnetwork::IpNetwork;
 use serde::Serialize;
 
 use super::index::{Edit, Index};
-use super::sandbox::{Sandbox, Sandboxes, Started};
+use super::joined::Sandboxes;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, NetworkName, NetworkSpec, Target, TenantName};
 
@@ -25,6 +25,16 @@ pub struct Named {
     pub alias_of: Option<String>,
     #[serde(skip)]
     interface: Interface,
+    /// The target's own name as it is written, if that has capital letters.
+    #[serde(skip)]
+    written: Option<Box<str>>,
+}
+
+impl Named {
+    /// The name in a PTR record, which keeps its case as in Docker.
+    pub(super) fn as_written(&self) -> &str {
+        self.written.as_deref().unwrap_or(&self.name)
+    }
 }
 
 /// The interface that has an address.
@@ -60,8 +70,6 @@ pub struct Names {
     of_engines: Index<String, String>,
     /// The attachments of this host.
     clients: Index<IpAddr, Client>,
-    /// The containers of this host, with each network that their engine does not keep internal.
-    outward: Index<Account, Option<NetworkName>>,
     /// The addresses at which the agent answers, each with its bridge.
     pub servers: Vec<(IfName, IpNetwork)>,
 }
@@ -86,21 +94,19 @@ struct Client {
     link: IfName,
     account: Account,
     is_internal: bool,
-    /// As [`Sandbox::of`].
-    docker: Option<Option<Sandbox>>,
+    /// That of its namespace; none until Docker has reported it.
+    cookie: Option<u64>,
     /// Docker's id of the link.
     endpoint: Option<String>,
-    started: Option<Started>,
 }
 
 /// A target's DNS name; none for a process or a file.
-fn name_of(target: &Target) -> Option<String> {
-    let name = match target {
-        Target::Container(name) | Target::Netns(name) => name.as_str(),
-        Target::Cgroup(path) => path.rsplit('/').next()?,
-        Target::Pid(_) | Target::Path(_) => return None,
-    };
-    Some(name.to_ascii_lowercase())
+fn name_of(target: &Target) -> Option<&str> {
+    match target {
+        Target::Container(name) | Target::Netns(name) => Some(name.as_str()),
+        Target::Cgroup(path) => path.rsplit('/').next(),
+        Target::Pid(_) | Target::Path(_) => None,
+    }
 }
 
 /// The engine's name for the network of an attachment, and netpipe's.
@@ -144,7 +150,7 @@ impl Names {
     pub(super) fn edit(&mut self, edit: Edit, record: &AttachmentRecord, host: &str) {
         if let Some(mut far) = record.far() {
             far.aliases.clear();
-            far.service = None;
+            (far.service, far.dns) = (None, None);
             self.edit_end(edit, &far);
         }
         self.edit_end(edit, record);
@@ -159,26 +165,21 @@ impl Names {
             link: record.link.clone(),
             account: Account::Container(hash((&self.tenant, &record.owner.target))),
             is_internal: of_engine.is_some_and(|it| it.internal),
-            docker: Sandbox::of(record),
+            cookie: (!record.awaits_engine()).then_some(record.netns_cookie),
             endpoint: of_engine.map(|it| it.container.clone()),
-            started: Started::of(record),
         };
-        if !client.is_internal {
-            self.outward
-                .edit(edit, &client.account, record.network.clone());
-        }
         for address in record.own_addresses() {
             self.clients.edit(edit, &address.ip(), client.clone());
         }
     }
 
     fn edit_end(&mut self, edit: Edit, end: &AttachmentRecord) {
-        let own = name_of(&end.owner.target);
-        let aliases = end
-            .aliases
-            .iter()
-            .chain(&end.service)
-            .map(|it| it.as_str().to_ascii_lowercase());
+        // Until Docker has reported the container, the target is a placeholder.
+        let written = name_of(&end.owner.target).filter(|_| !end.awaits_engine());
+        let own = written.map(str::to_ascii_lowercase);
+        let automatic = end.dns.iter().flat_map(|dns| &dns.names);
+        let aliases = end.aliases.iter().chain(&end.service).chain(automatic);
+        let aliases = aliases.map(|it| it.as_str().to_ascii_lowercase());
         let mut names: Vec<_> = own.iter().cloned().chain(aliases).collect();
         names.sort_unstable();
         names.dedup();
@@ -200,6 +201,7 @@ impl Names {
                     tenant: self.tenant.clone(),
                     alias_of: is_alias.then(|| end.owner.target.to_string()),
                     interface,
+                    written: written.filter(|it| !is_alias && it != name).map(Into::into),
                 };
                 self.edit_one(edit, named);
             }
@@ -242,7 +244,7 @@ impl Names {
                 || servers
                     .any(|(bridge, server)| *bridge == client.link && server.contains(address))
         });
-        all.max_by_key(|client| client.docker.is_some())
+        all.max_by_key(|client| client.endpoint.is_some())
     }
 
     pub fn account(&self, address: IpAddr) -> Account {
@@ -255,31 +257,17 @@ impl Names {
         }
     }
 
-    /// Whether the container with this address has only internal networks.
+    /// Whether this host's attachment with an address is in an engine's internal network.
     pub fn is_internal(&self, address: IpAddr) -> bool {
-        let Some(client) = self.client_at(address) else {
-            return self.network_at(address).is_some_and(|it| it.internal);
-        };
-        let mut all = self.outward.0.get(&client.account).into_iter().flatten();
-        all.all(|name| {
-            let network = name.as_ref().and_then(|name| self.networks.get(name));
-            network.is_some_and(|it| it.internal)
-        })
+        self.client_at(address).is_some_and(|it| it.is_internal)
     }
 
-    pub(super) fn is_dockers(&self, address: IpAddr) -> bool {
-        let client = self.client_at(address);
-        client.is_some_and(|client| client.docker.is_some())
-    }
-
-    /// Where Docker's server answers for the container with this address.
-    pub fn sandbox_of(&self, address: IpAddr, joined: &Sandboxes) -> Option<Sandbox> {
+    /// The cookie of the container of this host that has an address.
+    pub fn cookie_at(&self, address: IpAddr, joined: &Sandboxes) -> Option<u64> {
         let client = self.client_at(address)?;
-        match &client.docker {
-            Some(Some(recorded)) => Some(recorded.clone()),
-            Some(None) => joined.get(client.endpoint.as_ref()?),
-            None => client.started.as_ref()?.sandbox(),
-        }
+        client
+            .cookie
+            .or_else(|| joined.cookie(client.endpoint.as_ref()?))
     }
 
     /// The addresses of this host's containers that reach the agent on their bridge.
@@ -288,38 +276,37 @@ impl Names {
         all.filter(|address| self.client_at(*address).is_some())
     }
 
-    /// Whether Docker has yet to report the sandbox of the container with this address.
-    pub fn awaits_docker(&self, address: IpAddr, joined: &Sandboxes) -> bool {
-        self.is_dockers(address) && self.sandbox_of(address, joined).is_none()
+    /// The addresses that a name in lower case has in the network of a client's subnet, of both families.
+    pub(super) fn find_near(&self, name: &str, near: IpNetwork) -> Vec<&Named> {
+        let all = self.by_name.0.get(name).into_iter().flatten();
+        let all = all.map(Arc::as_ref);
+        if let Some(own) = self.network_at(near.ip()) {
+            return all.filter(|one| is_in(own, one.address)).collect();
+        }
+        let is_near = all.clone().filter(|one| near.contains(one.address));
+        let networks: BTreeSet<_> = is_near.map(|one| &one.network).collect();
+        all.filter(|one| networks.contains(&one.network)).collect()
     }
 
     /// The addresses of a name; `None` if it is unknown. If the name has an address in the client's
-    /// subnet, returns only that network's, because the others may be unreachable.
+    /// subnet, returns only that network's: another network may be unreachable, or another project's.
     pub fn find(&self, name: &str, near: Option<IpNetwork>) -> Option<Vec<&Named>> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
-        let called = |name: &str| Some(self.by_name.0.get(name)?.iter().map(Arc::as_ref));
-        if let Some(all) = called(&name) {
-            if let Some(near) = near.filter(|_| self.tenant.is_some()) {
-                let mut containers: Vec<_> = all.map(|one| one.interface.container).collect();
-                containers.sort_unstable();
-                containers.dedup();
-                let own = self.network_at(near.ip());
-                let each = containers.into_iter();
-                return Some(each.flat_map(|one| self.answering(one, own)).collect());
-            }
-            let is_near = |one: &&Named| near.is_some_and(|near| near.contains(one.address));
-            let networks: Vec<_> = all
-                .clone()
-                .filter(is_near)
-                .map(|one| &one.network)
-                .collect();
-            // Matching by network includes the other address family.
-            let own = |one: &&Named| networks.is_empty() || networks.contains(&&one.network);
-            return Some(all.filter(own).collect());
+        let Some(all) = self.by_name.0.get(&name) else {
+            // Names of containers and of networks may both have dots.
+            let mut dots = name.match_indices('.');
+            return dots.find_map(|(at, _)| self.in_network(&name[..at], &name[at + 1..]));
+        };
+        let own = near.map(|near| self.find_near(&name, near));
+        if let Some(own) = own.filter(|own| !own.is_empty()) {
+            return Some(own);
         }
-        // Names of containers and of networks may both have dots.
-        let mut dots = name.match_indices('.');
-        dots.find_map(|(at, _)| self.in_network(&name[..at], &name[at + 1..]))
+        let Some(near) = near.filter(|_| self.tenant.is_some()) else {
+            return Some(all.iter().map(Arc::as_ref).collect());
+        };
+        let containers: BTreeSet<_> = all.iter().map(|one| one.interface.container).collect();
+        let (own, each) = (self.network_at(near.ip()), containers.into_iter());
+        Some(each.flat_map(|one| self.answering(one, own)).collect())
     }
 
     /// The addresses at which a tenant's container answers clients of a network: its own there, or else those
@@ -368,6 +355,7 @@ mod tests {
                 tenant: None,
                 alias_of: None,
                 interface: super::Interface::default(),
+                written: None,
             }
         }
     }

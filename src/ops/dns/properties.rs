@@ -27,7 +27,8 @@ fn asked(names: &Names, query: &[u8], by_tcp: bool) -> Reply {
         server: "10.0.9.1/16".parse().unwrap(),
         by_tcp,
     };
-    answer(names, query, asker, &super::sandbox::Sandboxes::default())
+    let view = super::View::of_address(names, asker.address, asker.server);
+    answer(&view, query, asker)
 }
 
 fn query<'n>(name: &'n str, kind: TYPE, draw: &mut Draw<'_>) -> Packet<'n> {

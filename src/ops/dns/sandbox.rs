@@ -1,35 +1,26 @@
-//! The DNS server that an engine runs in a container's namespace. The agent forwards unknown names to it.
+//! The DNS servers that are asked from a container's namespace: its engine's, or its own. The agent forwards
+//! unknown names to them.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read as _;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use super::rationed::Rationed;
+use crate::exec::dns_divert::DOCKERS;
 use crate::exec::resolver::{self, ResolvConf};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::starting;
 use crate::spec::Target;
-use crate::sys::lock::locked;
-use crate::sys::netns::Netns;
+use crate::sys::netns::{self, Netns};
 use crate::sys::procfile;
-
-/// The address of Docker's embedded DNS server in each container's namespace.
-const SERVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
 
 /// Podman searches this domain on the networks that have its server, aardvark-dns.
 const PODMANS_DOMAIN: &str = "dns.podman";
 
 /// The bytes that are read of a container's list of sockets, which hold 8,000 of them.
 const SOCKETS: u64 = 1 << 20;
-
-/// Whether Docker's server is the only one that the engine has named. A file with others is
-/// somebody's own.
-pub fn is_alone(conf: &ResolvConf) -> bool {
-    resolver::servers(&conf.engines) == [SERVER]
-}
 
 /// The server of Podman's own that a file names.
 pub(super) fn podmans_server(conf: &ResolvConf) -> Option<IpAddr> {
@@ -44,12 +35,6 @@ fn listens(pid: u32) -> bool {
     let sockets = file.and_then(|file| procfile::read_open(file.take(SOCKETS)));
     let own = format!(": {:08X}:", u32::from_ne_bytes([127, 0, 0, 11]));
     sockets.is_ok_and(|sockets| sockets.contains(&own))
-}
-
-/// Whether an attachment is of a Docker network, and can ask the agent. In a VLAN without a router of
-/// netpipe's, another container may have the same address.
-pub fn can_ask(record: &AttachmentRecord) -> bool {
-    record.is_dockers() && (record.vlan.is_none() || record.tenant.is_some())
 }
 
 /// A container that netpipe has connected itself, and that may be on a network with its engine's server
@@ -101,79 +86,66 @@ impl Started {
             };
             let conf = ResolvConf::read(&file).ok()?;
             let pid = conf.listed?.process?;
-            let dockers = || (is_alone(&conf) || listens(pid)).then_some(SERVER);
+            let dockers = || (conf.has_only_dockers() || listens(pid)).then_some(DOCKERS);
+            let server = podmans_server(&conf).or_else(dockers)?;
             Some(Sandbox {
-                path: format!("/proc/{pid}/ns/net").into(),
-                cookie: self.cookie,
-                server: podmans_server(&conf).or_else(dockers)?,
+                servers: vec![server],
+                ..Sandbox::dockers(path_of(pid), self.cookie)
             })
         })
     }
 }
 
-/// The network namespace of a container with a DNS server of its engine's.
+fn path_of(pid: u32) -> PathBuf {
+    format!("/proc/{pid}/ns/net").into()
+}
+
+/// The network namespace of a container, with the servers that are asked there.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sandbox {
-    path: PathBuf,
-    cookie: u64,
-    /// The server's address in that namespace.
-    pub server: IpAddr,
+    pub(super) path: PathBuf,
+    pub(super) cookie: u64,
+    pub servers: Vec<IpAddr>,
 }
 
 impl Sandbox {
-    /// The sandbox of a container on a Docker network that can ask the agent; `Some(None)` until Docker
-    /// has told where it is.
-    pub(super) fn of(record: &AttachmentRecord) -> Option<Option<Self>> {
-        let path = record.sandbox.as_ref().and_then(Target::path);
-        can_ask(record).then(|| path.map(|path| Self::dockers(path, record.netns_cookie)))
+    /// The sandbox that a record names. Docker's server knows the container's own servers, and asks them itself.
+    pub(super) fn of(record: &AttachmentRecord) -> Option<Self> {
+        let (dns, cookie) = (record.dns.as_deref(), record.netns_cookie);
+        if let Some(pid) = dns.and_then(|dns| dns.process) {
+            return Some(Self::dockers(path_of(pid), cookie));
+        }
+        let dockers = Self::dockers(record.sandbox.as_ref().and_then(Target::path)?, cookie);
+        if record.is_dockers() {
+            return Some(dockers);
+        }
+        let servers = dns.map(|dns| dns.servers.clone());
+        let servers = servers.filter(|all| !all.is_empty())?;
+        Some(Self { servers, ..dockers })
     }
 
-    fn dockers(path: PathBuf, cookie: u64) -> Self {
+    pub(super) fn dockers(path: PathBuf, cookie: u64) -> Self {
         Self {
             path,
             cookie,
-            server: SERVER,
+            servers: vec![DOCKERS],
         }
+    }
+
+    pub(super) fn is_dockers(&self) -> bool {
+        self.servers == [DOCKERS]
+    }
+
+    /// The process by which the namespace is found.
+    pub fn process(&self) -> Option<u32> {
+        let below = self.path.to_str()?.strip_prefix("/proc/")?;
+        below.strip_suffix("/ns/net")?.parse().ok()
     }
 
     /// Runs `work` in the namespace; none if the path now refers to another one.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Option<T> {
         let netns = Netns::open(&self.path).ok()?;
-        (netns.cookie().ok()? == self.cookie).then(|| netns.run(work).ok())?
-    }
-}
-
-/// The sandbox that Docker has named for each endpoint, and whether it is new. A record names the
-/// sandbox only once the container runs. Clones share the entries.
-#[derive(Default, Clone)]
-pub struct Sandboxes(Arc<Mutex<BTreeMap<String, (Sandbox, bool)>>>);
-
-impl Sandboxes {
-    pub(super) fn get(&self, endpoint: &str) -> Option<Sandbox> {
-        Some(locked(&self.0).get(endpoint)?.0.clone())
-    }
-
-    /// Adds an endpoint's sandbox. Before Docker 28, that of a starting container does not exist yet.
-    pub fn join(&self, endpoint: &str, path: &str) {
-        if let Ok(cookie) = Netns::open(path.as_ref()).and_then(|netns| netns.cookie()) {
-            let sandbox = Sandbox::dockers(path.into(), cookie);
-            locked(&self.0).insert(endpoint.into(), (sandbox, true));
-        }
-    }
-
-    /// The file of an endpoint's network namespace.
-    pub fn path(&self, endpoint: &str) -> Option<PathBuf> {
-        Some(self.get(endpoint)?.path)
-    }
-
-    pub fn remove(&self, endpoint: &str) {
-        locked(&self.0).remove(endpoint);
-    }
-
-    /// An endpoint's sandbox, at the first call after [`Self::join`].
-    pub fn take_new(&self, endpoint: &str) -> Option<PathBuf> {
-        let mut sandboxes = locked(&self.0);
-        let (sandbox, is_new) = sandboxes.get_mut(endpoint)?;
-        std::mem::take(is_new).then(|| sandbox.path.clone())
+        let is_same = || netns::cookie_here() == self.cookie;
+        netns.run(|| is_same().then(work)).ok()?
     }
 }

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::{sandbox, server_for};
 use crate::exec::resolver::{self, Listed, ResolvConf};
 use crate::ops::Context;
+use crate::ops::attachment::change::resolver::note_servers;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Starting;
 use crate::sys::signal::Interrupt;
@@ -32,8 +33,14 @@ const HOSTS: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"
 const DEFAULTS: &str = "nameserver 8.8.8.8\nnameserver 8.8.4.4\n";
 const DEFAULTS_OF_IPV6: &str = "nameserver 2001:4860:4860::8888\nnameserver 2001:4860:4860::8844\n";
 
-/// Lists the agent first in a starting container's resolv.conf, unless it has its own DNS servers.
+/// Lists the agent first in a starting container's resolv.conf. A container with its own DNS servers keeps its
+/// file, and gets the agent only in the place of Docker's server.
 pub fn prefer(ctx: &Context, starting: &Starting, records: &[&AttachmentRecord]) {
+    if starting.gets_dockers_server && !starting.dns.is_empty() {
+        for record in records {
+            note_servers(ctx, record, &starting.dns, starting.container.pid);
+        }
+    }
     let Some(file) = starting.resolv_conf.clone() else {
         return;
     };
@@ -126,7 +133,7 @@ impl Listing {
         // Closing a file that is open for writing is a change to inotify.
         let conf = ResolvConf::read(&self.file)?;
         let is_written = match self.engines {
-            Engines::DockersServer => sandbox::is_alone(&conf),
+            Engines::DockersServer => conf.has_only_dockers(),
             Engines::DockersCopy => true,
             Engines::Podmans => !conf.engines.is_empty(),
         };
@@ -140,7 +147,7 @@ impl Listing {
         let hosts = || HOSTS.map(|path| fs::read_to_string(path).unwrap_or_default());
         let is_hosts = || conf.listed.is_none() && is_inherited(&conf.engines, &hosts());
         let is_nobodys_choice = match self.engines {
-            Engines::DockersServer => sandbox::is_alone(conf),
+            Engines::DockersServer => conf.has_only_dockers(),
             Engines::DockersCopy => is_hosts(),
             Engines::Podmans => sandbox::podmans_server(conf).is_some() || is_hosts(),
         };

@@ -1,12 +1,12 @@
 //! The server's own answers to DNS queries.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
 use super::message::{self, Message, code, flag};
-use super::sandbox::Sandboxes;
-use super::{Hosts, Named, Names};
+use super::{Hosts, View};
 use crate::exec::resolver::DOMAIN;
 use crate::ops::host::name_server::{ITSELF, asks_itself};
 
@@ -52,7 +52,7 @@ pub struct Asker {
     pub by_tcp: bool,
 }
 
-pub fn answer(names: &Names, question: &[u8], asker: Asker, joined: &Sandboxes) -> Reply {
+pub fn answer(view: &View<'_>, question: &[u8], asker: Asker) -> Reply {
     // An answer to a response could be answered in turn, for ever.
     let Some(flags) = message::flags(question).filter(|flags| flags & flag::RESPONSE == 0) else {
         return Reply::Nothing;
@@ -67,30 +67,29 @@ pub fn answer(names: &Names, question: &[u8], asker: Asker, joined: &Sandboxes) 
     let unserved = (!is_served).then_some(code::REFUSED);
     match other_opcode.or(query.flaw()).or(unserved) {
         Some(code) => Reply::Answer(query.response((code, 0), &[], &[])),
-        None => reply(names, &query, asker, joined),
+        None => reply(view, &query, asker),
     }
 }
 
-fn reply(names: &Names, query: &Message<'_>, asker: Asker, joined: &Sandboxes) -> Reply {
+fn reply(view: &View<'_>, query: &Message<'_>, asker: Asker) -> Reply {
     let name = query.name().unwrap_or_default();
     let short = below_domain(&name);
-    // The client goes on to the bare name, for which Docker's server comes first.
-    let is_dockers = short.is_some_and(|short| is_far(names, short, asker, joined));
-    let Some(all) = find(names, short.unwrap_or(&name), asker).filter(|_| !is_dockers) else {
-        let is_internal = names.is_internal(asker.address);
-        if is_internal && names.tenant().is_some() && short.is_none() {
-            // The container may have a way out that its tenant knows nothing of, and a next server there.
-            return Reply::Answer(query.response((code::REFUSED, 0), &[], &[]));
+    let found = find(view, short.unwrap_or(&name), asker);
+    let is_dockers = found.as_ref().is_some_and(|(_, is_far)| *is_far) && view.has_other_server();
+    // From the agent's domain the client goes on to the bare name, for which Docker's server comes first.
+    let Some((all, _)) = found.filter(|_| !is_dockers || short.is_none()) else {
+        // The engine's server knows more names, also on an internal network.
+        if short.is_none() && (!view.is_internal() || view.has_other_server()) {
+            return Reply::Forward;
         }
-        // Docker's server knows more names, also on an internal network.
-        let is_closed = is_internal && !names.is_dockers(asker.address);
-        return match is_closed || short.is_some() {
-            true => Reply::Answer(query.response((code::NXDOMAIN, 0), &[], &[soa(ROOT)])),
-            false => Reply::Forward,
-        };
+        return Reply::Answer(match short.is_none() && view.has_tenant() {
+            // The container may have outbound access that netpipe knows nothing of, and a next server there.
+            true => query.response((code::REFUSED, 0), &[], &[]),
+            false => query.response((code::NXDOMAIN, 0), &[], &[soa(ROOT)]),
+        });
     };
     match told(query, &all, asker) {
-        Some(answer) if is_far(names, &name, asker, joined) => Reply::AfterDocker(answer),
+        Some(answer) if is_dockers => Reply::AfterDocker(answer),
         fitted => fitted.map_or(Reply::Nothing, Reply::Answer),
     }
 }
@@ -147,17 +146,6 @@ fn soa(zone: &[u8]) -> Vec<u8> {
     record(zone, SOA, &[&server, ROOT, &serial_and_times].concat())
 }
 
-/// Whether a Docker container asks for the bare name of a container outside its subnet.
-/// Within a tenant none is far, for its networks reach each other.
-fn is_far(names: &Names, name: &str, asker: Asker, joined: &Sandboxes) -> bool {
-    let is_far =
-        |one: &Named| !asker.server.contains(one.address) && one.name.eq_ignore_ascii_case(name);
-    let all = || names.find(name, Some(asker.server));
-    names.tenant().is_none()
-        && all().is_some_and(|all| all.into_iter().all(is_far))
-        && names.sandbox_of(asker.address, joined).is_some()
-}
-
 /// The same query with type A; none if it has that type.
 pub fn for_ipv4(query: &Message<'_>) -> Option<Vec<u8>> {
     (query.kind() != A).then(|| query.with_kind(A))
@@ -168,20 +156,21 @@ pub fn is_probe(question: &[u8]) -> bool {
     question == asks_itself()
 }
 
-/// All records of a name.
-fn find(names: &Names, name: &str, asker: Asker) -> Option<Vec<Data>> {
+/// All records of a name, and whether they are [far](super::view::Found::is_far).
+fn find(view: &View<'_>, name: &str, asker: Asker) -> Option<(Vec<Data>, bool)> {
     if let Some(address) = reversed(name) {
-        return Some(Vec::from_iter(pointer(names.of_address(address)?)));
+        return Some((Vec::from_iter(pointer(view.holder(address)?)), false));
     }
-    if name.eq_ignore_ascii_case(ITSELF) {
-        return Some(vec![data(asker.server.ip())]);
+    // Nobody probes the agent inside a container.
+    if name.eq_ignore_ascii_case(ITSELF) && !asker.server.ip().is_loopback() {
+        return Some((vec![data(asker.server.ip())], false));
     }
-    // A container may ask the gateway of any network of its tenant.
-    let near = names
-        .tenant()
-        .map_or(asker.server, |_| asker.address.into());
-    let all = names.find(name, Some(near))?;
-    Some(all.iter().map(|named| data(named.address)).collect())
+    let mut found = view.find(name)?;
+    // Most clients take the first address, so a random order spreads them over the replicas.
+    let order = RandomState::new();
+    (found.all).sort_by_cached_key(|one| order.hash_one(one.address));
+    let all = found.all.iter().map(|one| data(one.address));
+    Some((all.collect(), found.is_far))
 }
 
 /// A SERVFAIL response for a query that no server answered, which spares the client a timeout.
@@ -197,10 +186,9 @@ fn data(address: IpAddr) -> Data {
 }
 
 /// The longest name of a container that DNS can hold; an id of 64 digits is none.
-fn pointer(named: &Named) -> Option<Data> {
-    let network = named.network.as_ref();
-    let full = network.and_then(|network| message::encoded(&format!("{}.{network}", named.name)));
-    Some((PTR, full.or_else(|| message::encoded(&named.name))?))
+fn pointer((name, network): (&str, Option<&str>)) -> Option<Data> {
+    let full = network.and_then(|network| message::encoded(&format!("{name}.{network}")));
+    Some((PTR, full.or_else(|| message::encoded(name))?))
 }
 
 /// The address that a name under `in-addr.arpa` or `ip6.arpa` stands for.
@@ -229,13 +217,14 @@ fn reversed(name: &str) -> Option<IpAddr> {
 mod tests {
     use super::super::message::tests::query;
     use super::super::message::{HEAD, code};
-    use super::super::{Edit, Named};
-    use super::{A, AAAA, AXFR, Names, PTR, Reply, SOA, asks_itself, reversed};
+    use super::super::{Edit, Named, Names, View};
+    use super::{A, AAAA, AXFR, PTR, Reply, SOA, asks_itself, reversed};
     use simple_dns::rdata::RData;
     use simple_dns::{Packet, PacketFlag};
 
     fn answer(names: &Names, question: &[u8], asker: super::Asker) -> Reply {
-        super::answer(names, question, asker, &Default::default())
+        let view = View::of_address(names, asker.address, asker.server);
+        super::answer(&view, question, asker)
     }
 
     fn asker(by_tcp: bool) -> super::Asker {
@@ -355,6 +344,17 @@ mod tests {
             assert_eq!(told.has_flags(PacketFlag::TRUNCATION), count < 40);
             assert_eq!(told.opt().is_some(), size.is_some());
         }
+    }
+
+    #[test]
+    fn each_replica_comes_first_about_equally_often() {
+        let (mut names, mut firsts) = (Names::default(), [0; 3]);
+        (0..3).for_each(|last| add(&mut names, "app", "lab", last));
+        let question = query("app", A, None);
+        for _ in 0..3000 {
+            firsts[usize::from(told(&names, &question, false)[question.len() + 15])] += 1;
+        }
+        assert!(firsts.iter().all(|count| *count > 800), "{firsts:?}");
     }
 
     #[test]

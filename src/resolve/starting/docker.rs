@@ -5,13 +5,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 
 use super::{
     Bundle, Siblings, Starting, State, dockers_resolv_conf, is_id, is_own_label, read_json,
 };
 use crate::error::{Context, Error, Result};
-use crate::resolve::connected::NetworkSettings;
+use crate::resolve::connected::{NetworkSettings, dns_servers};
 use crate::resolve::docker::{COMPOSE_HASH, Container};
 
 const FILE: &str = "config.v2.json";
@@ -59,7 +58,7 @@ struct Config {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Options {
-    dns: Option<Vec<IgnoredAny>>,
+    dns: Option<Vec<String>>,
 }
 
 /// The directory of a container. Docker has its root file system and the files that it mounts into
@@ -172,17 +171,16 @@ pub(super) fn starting(state: &State, bundle: &Bundle, directory: &Path) -> Resu
     // Annotations come from `docker run --annotation` alone; Docker takes none from images.
     labels.extend(state.annotations.clone());
     let own = dockers_resolv_conf(all, &state.id);
-    let has_servers = || {
-        let options = read_json::<Options>(&directory.join("hostconfig.json"));
-        options.is_ok_and(|options| options.dns.is_some_and(|all| !all.is_empty()))
-    };
-    let is_in_use = bundle.resolv_conf() == Some(own.as_path()) && !has_servers();
+    let options = read_json::<Options>(&directory.join("hostconfig.json"));
+    let dns = dns_servers(options.ok().and_then(|options| options.dns));
+    let is_in_use = bundle.resolv_conf() == Some(own.as_path()) && dns.is_empty();
     Ok(Starting {
         container,
         labels,
         devices: Vec::new(),
         is_new: !described.has_been_started_before,
         resolv_conf: is_in_use.then_some(own),
+        dns,
         gets_dockers_server: described.network_settings.has_users(),
         siblings: Siblings::Docker(all.to_owned()),
     })

@@ -7,6 +7,7 @@ mod podman;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -35,6 +36,8 @@ pub struct Starting {
     /// The resolv.conf(5) that the engine has made for it. None if it has a user's file or another
     /// container's there, or was given servers by Docker's `--dns`.
     pub resolv_conf: Option<PathBuf>,
+    /// The servers of Docker's `--dns`.
+    pub dns: Vec<IpAddr>,
     /// Whether it is on a network with Docker's own DNS server.
     pub gets_dockers_server: bool,
     siblings: Siblings,

@@ -66,6 +66,7 @@ pub(super) fn starting(state: &State, bundle: &Bundle) -> Result<Starting> {
         devices: Vec::new(),
         is_new: false,
         resolv_conf: resolv_conf(&listed.id, bundle),
+        dns: Vec::new(),
         gets_dockers_server: false,
         siblings: Siblings::Podman(storage),
     })

@@ -1,5 +1,6 @@
 //! The agent's DNS server between containers and the host's servers.
 
+mod answers;
 mod containers;
 mod forward;
 mod hosts;
@@ -14,7 +15,7 @@ use std::time::Duration;
 
 use crate::checkout;
 use crate::dhcp::server::Talker;
-use crate::support::{Call, Container, Host};
+use crate::support::{Call, Container, Host, Namespaces};
 
 const AGENT: &str = "10.0.0.1:53";
 
@@ -89,11 +90,15 @@ impl Scene {
 
 /// A dnsmasq on the host that knows only what its options say, and refuses the rest.
 pub fn dnsmasq(host: &Host, options: &str) -> Talker {
+    dnsmasq_in(host.place(), options)
+}
+
+pub fn dnsmasq_in(place: &Namespaces, options: &str) -> Talker {
     let line = format!(
         "--keep-in-foreground --conf-file=/dev/null --no-resolv --no-hosts --log-facility=- \
          --pid-file= --user=root --bind-interfaces {options}"
     );
-    let server = Talker::start(Call::new(host.place(), "dnsmasq", line));
+    let server = Talker::start(Call::new(place, "dnsmasq", line));
     server.awaits("started");
     server
 }
@@ -120,7 +125,7 @@ impl Server {
 }
 
 /// A query for addresses, without EDNS.
-fn query(id: u16, name: &str) -> Vec<u8> {
+pub fn query(id: u16, name: &str) -> Vec<u8> {
     let mut bytes = [id, 0x100, 1, 0, 0, 0].map(u16::to_be_bytes).concat();
     for label in name.split('.') {
         bytes.push(u8::try_from(label.len()).unwrap());

@@ -135,7 +135,9 @@ fn names_stay_within_their_tenant(scene: &Scene) {
         ("twin.back", A, "10.2.0.6"),
         ("twin.netpipe.internal", A, "10.2.0.6"),
         ("WWW", AAAA, "fd01::5"),
-        ("pool", A, "10.1.0.5 10.2.0.6"),
+        // Another network of the tenant may be another project's, with the same service names.
+        ("pool", A, "10.1.0.5"),
+        ("pool.back", A, "10.2.0.6"),
         ("5.0.1.10.in-addr.arpa", PTR, "app.shop"),
         // Its default route is in `back`, and so are its replies.
         ("both", A, "10.2.0.7"),
@@ -171,6 +173,7 @@ fn names_stay_within_their_tenant(scene: &Scene) {
         NXDOMAIN,
     );
 
+    told(&safe, "10.3.0.1", ("pool", A), "10.1.0.5 10.2.0.6");
     told(&safe, "10.3.0.1", ("both", A), "10.3.0.7");
     told(&safe, "10.3.0.1", ("example.test", A), REFUSED);
     let both = scene.host.known("both");
@@ -180,6 +183,30 @@ fn names_stay_within_their_tenant(scene: &Scene) {
     scene.set_resolv_conf("nameserver 10.0.0.1\nnameserver 127.0.0.2\n");
     told(&app, SHOP, ("db", A), NXDOMAIN);
     scene.set_resolv_conf("nameserver 127.0.0.2\n");
+}
+
+/// The two tenants' subnets differ, as they must in one container.
+fn a_container_in_two_tenants_has_one_view(host: &Host) {
+    host.netpipe("network add side --tenant mace --subnet 10.5.0.0/24")
+        .status(0);
+    let (dual, aside) = (host.container("dual"), host.container("Aside"));
+    for line in [
+        "Aside net:side 10.5.0.5/24",
+        "dual net:shop 10.1.0.9/24",
+        "dual net:side 10.5.0.9/24",
+    ] {
+        host.netpipe(format!("attach netns:{line}")).status(0);
+    }
+    for server in [SHOP, "10.5.0.1"] {
+        told(&dual, server, ("aside", A), "10.5.0.5");
+        told(&dual, server, ("app", A), "10.1.0.5");
+        told(&dual, server, ("5.0.5.10.in-addr.arpa", PTR), "Aside.side");
+        told(&dual, server, ("page", A), NXDOMAIN);
+    }
+    told(&aside, "10.5.0.1", ("app", A), NXDOMAIN);
+    told(&host.known("app"), SHOP, ("aside", A), NXDOMAIN);
+    host.netpipe("detach netns:dual eth2").status(0);
+    told(&dual, SHOP, ("aside", A), NXDOMAIN);
 }
 
 fn the_command_knows_tenants(host: &Host) {
@@ -213,11 +240,11 @@ fn both_libcs_find_them(host: &Host) {
         ["--mount", "--propagation", "private", "sh", "-c", &line],
     );
     let found = Call::new(app.place(), "unshare", words).run();
-    assert_eq!(found.status(0).out, "13101310");
+    assert_eq!(found.status(0).out, "12101210");
 }
 
 fn the_agent_follows_the_router(host: &Host) {
-    let (app, page) = (host.known("app"), host.known("page"));
+    let (safe, page) = (host.known("safe"), host.known("page"));
     let mut open = connect(&page, SHOP);
     send(&mut open, &question("web", A));
     receive(&mut open);
@@ -240,7 +267,7 @@ fn the_agent_follows_the_router(host: &Host) {
     host.netpipe("network del blog").status(0);
     host.sh(is_gone);
     host.netpipe("detach netns:twin").status(0);
-    told(&app, SHOP, ("pool", A), "10.1.0.5");
+    told(&safe, "10.3.0.1", ("pool", A), "10.1.0.5");
 }
 
 #[test]
@@ -250,6 +277,7 @@ fn each_tenant_has_names_of_its_own() {
     let _server = dnsmasq(&scene.host, options);
     populate(&scene.host);
     names_stay_within_their_tenant(&scene);
+    a_container_in_two_tenants_has_one_view(&scene.host);
     the_command_knows_tenants(&scene.host);
     both_libcs_find_them(&scene.host);
     the_agent_follows_the_router(&scene.host);

@@ -1,11 +1,13 @@
 //! Containers on a network of Docker's find by name what Docker knows, and what netpipe knows.
 
+use std::net::UdpSocket;
+
 use super::engine::{Container, variable};
 use super::network::Site;
 use crate::checkout;
 use crate::dhcp::server::Talker;
 use crate::dns::dnsmasq;
-use crate::support::Call;
+use crate::support::poll::until;
 
 /// The answer of the server that a container asks first.
 fn asked(container: &Container<'_>, name: &str) -> String {
@@ -41,18 +43,19 @@ fn both_are_asked(programs: Option<String>) {
         container
     };
     let (web, _db) = (run(""), run("--network-alias db --ip 10.92.0.9"));
-    assert_eq!(servers(&web), ["10.92.0.1", "127.0.0.11"]);
+    assert_eq!(servers(&web), ["127.0.0.11"]);
     for (name, address) in [
         ("far", "10.92.0.50"),
         ("db", "10.92.0.9"),
         ("db.br93", "10.93.0.50"),
         ("log", "10.93.0.51"),
     ] {
-        let told = asked(&web, name);
-        assert!(
-            told.contains("10.92.0.1:53") && told.contains(address),
-            "{name}: {told}"
-        );
+        for server in ["127.0.0.11", "10.92.0.1"] {
+            let line = format!("exec {} nslookup -type=a {name}. {server}", web.name);
+            site.engine
+                .client(&line)
+                .stdout_has(&format!("Address: {address}\n"));
+        }
     }
     // With `ndots`, Docker says of all unknown names that they have no such address.
     let dotted = run("--dns-option ndots:1");
@@ -65,36 +68,47 @@ fn both_are_asked(programs: Option<String>) {
     elsewhere.run().status(4);
     web.client("restart -t 2");
     site.recorded(&web);
-    assert_eq!(servers(&web), ["10.92.0.1", "127.0.0.11"]);
-    assert_eq!(servers(&run("--label netpipe.dns=false")), ["127.0.0.11"]);
+    assert_eq!(servers(&web), ["127.0.0.11"]);
+    assert!(asked(&web, "far").contains("10.92.0.50"));
+    let refused = run("--label netpipe.dns=false");
+    assert_eq!(servers(&refused), ["127.0.0.11"]);
+    assert!(!asked(&refused, "far").contains("10.92.0.50"));
     let own = site.host.directory().join("resolv.conf");
     std::fs::write(&own, "nameserver 127.0.0.11\n").unwrap();
-    let mounted = format!("-v {}:/etc/resolv.conf:ro", own.display());
-    assert_eq!(servers(&run(&mounted)), ["127.0.0.11"]);
+    let mounted = run(&format!("-v {}:/etc/resolv.conf:ro", own.display()));
+    assert_eq!(servers(&mounted), ["127.0.0.11"]);
+    assert!(asked(&mounted, "far").contains("10.92.0.50"));
 
     // Docker passes questions on to the agent, which does not pass them back for ever.
     let given = run("--dns 10.92.0.1");
     assert_eq!(servers(&given), ["127.0.0.11"]);
     assert!(asked(&given, "far").contains("10.92.0.50"));
+    assert!(asked(&given, "nosuch").contains("can't find nosuch"));
 
     let leave = format!("network disconnect lan {}", web.name);
     site.engine.client(&leave).status(0);
-    let until = "while grep -q 10.92.0.1 /etc/resolv.conf; do usleep 20000; done";
-    let words = [
-        "-H",
-        &site.engine.url,
-        "exec",
-        &web.name,
-        "timeout",
-        "60",
-        "sh",
-        "-c",
-        until,
-    ];
-    Call::new(site.host.place(), "docker", words)
-        .run()
-        .status(0);
-    assert_eq!(servers(&web), ["127.0.0.11"]);
+    until("the agent stays in the container", || {
+        !web.sh("ss -Hltn").contains(":61053")
+    });
+    the_gateway_is_listed_if_the_agent_cannot_listen_inside(&site);
+}
+
+fn the_gateway_is_listed_if_the_agent_cannot_listen_inside(site: &Site) {
+    let docker = |line: &str| site.engine.client(line).status(0);
+    docker("network create --subnet 10.94.0.0/24 own");
+    let busy = site.engine.run("--network own");
+    let _taken = busy
+        .place()
+        .run(|| UdpSocket::bind("0.0.0.0:61053"))
+        .unwrap();
+    docker(&format!("network connect lan {}", busy.name));
+    site.recorded(&busy);
+    assert_eq!(servers(&busy), ["10.92.0.1", "127.0.0.11"]);
+    assert!(asked(&busy, "far").contains("10.92.0.50"));
+    docker(&format!("network disconnect lan {}", busy.name));
+    until("the gateway stays listed", || {
+        servers(&busy) == ["127.0.0.11"]
+    });
 }
 
 #[test]
@@ -142,7 +156,7 @@ fn the_hosts_servers_stand_in_for_dockers_except_on_an_internal_network() {
         let web = site.engine.run(&format!("--network lan{n}"));
         site.recorded(&web);
         let told = asked(&web, "example.test");
-        assert!(told.contains(&format!("10.{n}.0.1:53")), "{told}");
+        assert!(told.contains("127.0.0.11:53"), "{told}");
         assert_eq!(told.contains("192.0.2.7"), finds, "{option}: {told}");
         let told = asked(&web, "nas");
         assert_eq!(told.contains("192.0.2.8"), finds, "{option}: {told}");

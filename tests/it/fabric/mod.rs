@@ -8,6 +8,7 @@ mod layer2;
 mod leaving;
 mod managers;
 mod model;
+mod names;
 mod outage;
 mod paths;
 mod reach;

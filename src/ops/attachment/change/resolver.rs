@@ -1,18 +1,20 @@
 //! The agent's line in the resolv.conf of a running container that gains or loses a link.
 
 use std::io::ErrorKind;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use crate::error::{Kind, Result};
 use crate::exec::resolver::{Listed, ResolvConf};
 use crate::ops::Context;
 use crate::ops::host::name_server::{self, is_refused, server_for};
-use crate::registry::record::AttachmentRecord;
+use crate::registry::record::{AttachmentRecord, ContainerDns};
 use crate::resolve::starting;
 use crate::spec::LinkKind;
 
-/// Lists the agent first for a running container on a served network, unless the container has servers of
-/// its own or asks the agent already. The record gets the file. The link stays if this fails.
+/// Lists the agent first for a running container on a served network, unless the container asks the agent
+/// already. One with servers of its own gets the agent only in the place of Docker's server. The record gets the
+/// file. The link stays if this fails.
 pub fn offer(ctx: &Context, record: &mut AttachmentRecord) {
     // Engines and the hook name the servers of the containers that they connect.
     let is_engines = record.engine_network.is_some() || record.at_start.is_some();
@@ -38,30 +40,69 @@ pub fn offer(ctx: &Context, record: &mut AttachmentRecord) {
 fn list(ctx: &Context, record: &mut AttachmentRecord) -> Result<()> {
     let id = record.container.as_deref().unwrap_or_default();
     let found = ctx.engine_of(record)?.resolver(id, &ctx.interrupt)?;
-    let is_wanted = !is_refused(&found.labels) && !found.has_own_servers;
-    let Some(file) = found.file.filter(|_| is_wanted) else {
+    let Some(file) = found.file.filter(|_| !is_refused(&found.labels)) else {
         return Ok(());
     };
+    if !found.servers.is_empty() {
+        if ResolvConf::read(&file).is_ok_and(|conf| conf.has_only_dockers()) {
+            note_servers(ctx, record, &found.servers, found.pid);
+        }
+        return Ok(());
+    }
     let Some(server) = server_for(ctx, record) else {
         return Ok(());
     };
     let _lock = ctx.lock_targets([&record.owner.target])?;
-    let registry = ctx.registry()?;
-    let Some(now) = registry.attachment(&record.owner)? else {
+    // The agent finds the engine's own server by the file, so the record comes first.
+    let Some(noted) = note(ctx, record, |it| it.resolv_conf = Some(file.clone()))? else {
         return Ok(());
     };
-    // The agent finds the engine's own server by the file, so the record comes first.
-    let mut noted = now.clone();
-    noted.resolv_conf = Some(file.clone());
-    if noted != now {
-        registry.update(&now, &noted)?;
-    }
     *record = noted;
     let process = found.pid;
     edit(ctx, &file, |conf| {
         conf.listed.get_or_insert(Listed { server, process });
     });
     Ok(())
+}
+
+/// Records a container's own DNS servers, to which the agent then forwards its other names. With `process`, the
+/// agent answers in that process's namespace, in the place of Docker's server. The link stays if this fails.
+pub fn note_servers(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    servers: &[IpAddr],
+    process: Option<u32>,
+) {
+    let dns = Box::new(ContainerDns {
+        servers: servers.into(),
+        process,
+        ..ContainerDns::default()
+    });
+    let target = &record.owner.target;
+    let noted = ctx.lock_targets([target]);
+    if let Err(error) = noted.and_then(|_lock| note(ctx, record, |it| it.dns = Some(dns))) {
+        ctx.warn(format!(
+            "cannot record the DNS servers of `{target}`: {error}"
+        ));
+    }
+}
+
+/// Changes the current record of a locked target, and returns it; none if it has been detached.
+fn note(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    change: impl FnOnce(&mut AttachmentRecord),
+) -> Result<Option<AttachmentRecord>> {
+    let registry = ctx.registry()?;
+    let Some(now) = registry.attachment(&record.owner)? else {
+        return Ok(None);
+    };
+    let mut noted = now.clone();
+    change(&mut noted);
+    if noted != now {
+        registry.update(&now, &noted)?;
+    }
+    Ok(Some(noted))
 }
 
 /// Takes the agent out of the resolv.conf of a container that has reached it only by an attachment

@@ -1,8 +1,13 @@
 //! Every way into a served network gives a container of Docker's the same names.
 
+use std::net::UdpSocket;
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+
 use super::table::Site;
 use crate::dhcp::server::Talker;
-use crate::dns::dnsmasq;
+use crate::dns::{dnsmasq, dnsmasq_in, query};
 use crate::support::poll::until;
 use crate::support::{Host, Namespaces};
 
@@ -71,6 +76,8 @@ fn a_running_container_gets_the_gateway(site: &Site) {
         });
     };
     finds_both_by("10.1.0.1");
+    let at_dockers = "until nslookup -type=a db. 127.0.0.11 | grep 10.2.0.9; do usleep 20000; done";
+    docker(site, "exec late", Some(at_dockers));
     docker(site, "restart -t 2 late", None);
     let listed = "until grep -q 10.1.0.1 /etc/resolv.conf; do usleep 20000; done";
     docker(site, "exec late", Some(listed));
@@ -80,6 +87,77 @@ fn a_running_container_gets_the_gateway(site: &Site) {
     finds_both_by("10.2.0.1");
     site.netpipe("detach late").status(0);
     assert_eq!(ask("mine"), found("127.0.0.11", "10.8.0.2"));
+}
+
+/// `wiki.test` is known only to the server of `--dns`, and `example.test` only to the host's.
+fn own_servers_get_the_other_names(site: &Site) {
+    let place = site.host.container("ns");
+    site.netpipe("attach netns:ns net:shop 10.1.0.53/24")
+        .status(0);
+    let options = "--local=/#/ --host-record=wiki.test,192.0.2.9";
+    let _server = dnsmasq_in(place.place(), options);
+    let names = look_up("ns wiki.test example.test");
+    let wanted = found("127.0.0.11", "10.1.0.53 192.0.2.9 none");
+    let first = "run --rm --network shop --dns 10.1.0.53 local/busybox";
+    assert_eq!(docker(site, first, Some(&names)), wanted);
+    for (name, device) in [("device", "--device netpipe/net=shop"), ("attached", "")] {
+        let run =
+            format!("run -d --name {name} --network own --dns 10.1.0.53 {device} local/busybox");
+        docker(site, &run, None);
+        if device.is_empty() {
+            site.netpipe("attach attached net:shop").status(0);
+        }
+        until(name, || {
+            let told = docker(site, &format!("exec {name}"), Some(&names));
+            (told == wanted).then_some(()).ok_or(told)
+        });
+    }
+    docker(site, "rm -f device attached", None);
+}
+
+/// `ns` and `nas` are as unknown to Docker as containers of other hosts.
+fn dockers_server_answers_while_the_agent_is_stopped(site: &Site, mut running: Talker) -> Talker {
+    let run = "run -d --name Both --hostname box --network shop --ip 10.1.0.20 local/busybox";
+    docker(site, run, None);
+    running.awaits("attached: Both ");
+    docker(site, "network connect home Both", None);
+    running.awaits("attached: Both ");
+    site.netpipe("dns box --tenant acme")
+        .status(0)
+        .stdout_has("10.1.0.20");
+    let pointer = docker(site, "exec Both", Some("nslookup 10.1.0.20"));
+    assert!(pointer.contains("name = Both.shop"), "{pointer}");
+    // nginx keeps one socket for all its queries.
+    let pid = docker(site, "inspect -f {{.State.Pid}} Both", None);
+    let inside = Namespaces::open(&format!("/proc/{}/ns/net", pid.trim()));
+    let socket = inside.run(|| UdpSocket::bind("127.0.0.1:0")).unwrap();
+    socket.connect("127.0.0.11:53").unwrap();
+    socket
+        .set_read_timeout(Some(Duration::from_secs(2)))
+        .unwrap();
+    let finds = |name: &str, address: [u8; 4]| {
+        until(name, || {
+            let mut answer = [0; 512];
+            socket.send(&query(7, name))?;
+            let length = socket.recv(&mut answer)?;
+            let is_found = answer[..length].ends_with(&address);
+            is_found
+                .then_some(())
+                .ok_or(std::io::Error::other("another answer"))
+        });
+    };
+    for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+        finds("ns", [10, 1, 0, 53]);
+        finds("nas", [10, 4, 0, 9]);
+        running.signal(signal);
+        running.gone();
+        let told = docker(site, "exec Both", Some(&look_up("box")));
+        assert!(told.contains("Address: 10."), "{signal}: {told}");
+        finds("Both.shop", [10, 1, 0, 20]);
+        running = agent(site);
+    }
+    finds("ns", [10, 1, 0, 53]);
+    running
 }
 
 #[test]
@@ -110,13 +188,16 @@ fn every_way_in_has_names_at_its_first_instruction() {
         .stdout_has("10.2.0.9");
 
     let names = look_up("pg db nas example.test");
-    let of_tenant = found("10.1.0.1", "10.2.0.9 10.2.0.9 none 192.0.2.7");
+    let of_tenant = "10.2.0.9 10.2.0.9 none 192.0.2.7";
     for (way, wanted) in [
-        ("--network shop", &of_tenant),
-        ("--network none --device netpipe/net=shop", &of_tenant),
+        ("--network shop", found("127.0.0.11", of_tenant)),
+        (
+            "--network none --device netpipe/net=shop",
+            found("10.1.0.1", of_tenant),
+        ),
         (
             "--network home",
-            &found("10.4.0.1", "none none 10.4.0.9 192.0.2.7"),
+            found("127.0.0.11", "none none 10.4.0.9 192.0.2.7"),
         ),
     ] {
         let told = docker(
@@ -124,12 +205,14 @@ fn every_way_in_has_names_at_its_first_instruction() {
             &format!("run --rm {way} local/busybox"),
             Some(&names),
         );
-        assert_eq!(told, *wanted, "{way}");
+        assert_eq!(told, wanted, "{way}");
     }
     let refused = "run --rm --network shop --label netpipe.dns=false local/busybox";
     let told = docker(&site, refused, Some("grep ^nameserver /etc/resolv.conf"));
     assert_eq!(told, "nameserver 127.0.0.11\n");
     a_running_container_gets_the_gateway(&site);
+    own_servers_get_the_other_names(&site);
+    let _agent = dockers_server_answers_while_the_agent_is_stopped(&site, agent);
     // Docker's end would wait for the agent, which ends first.
-    docker(&site, "rm -f pg late", None);
+    docker(&site, "rm -f pg late Both", None);
 }

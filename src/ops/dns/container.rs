@@ -1,0 +1,159 @@
+//! This host's containers as DNS clients. A container is its network namespace, identified by the cookie, so
+//! it has the links of all its tenants and engines, and includes the containers that share the namespace.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnetwork::IpNetwork;
+
+use super::index::{Edit, Index};
+use super::sandbox::{Sandbox, Started};
+use crate::registry::record::{AttachmentRecord, ContainerDns};
+use crate::spec::{IfName, NetworkName, TenantName};
+
+/// What DNS needs to know of an attachment of this host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Link {
+    pub(super) tenant: Option<TenantName>,
+    pub(super) network: Option<NetworkName>,
+    /// The engine's name for the network.
+    pub(super) engines_name: Option<String>,
+    pub(super) bridge: IfName,
+    pub(super) addresses: Vec<IpNetwork>,
+    /// Whether the engine keeps the network from the outside.
+    pub(super) is_internal: bool,
+    forward: Option<Forward>,
+    has_own_servers: bool,
+    /// Whether the agent takes the place of Docker's server.
+    replaces_docker: bool,
+}
+
+/// Where the container's other names go.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Forward {
+    To(Sandbox),
+    Listed(Started),
+}
+
+impl Link {
+    fn of(record: &AttachmentRecord) -> Self {
+        let (engines, dns) = (record.engine_network.as_ref(), record.dns.as_ref());
+        let name = engines.and_then(|it| it.engine_and_name());
+        let listed = || Started::of(record).map(Forward::Listed);
+        let forward = Sandbox::of(record).map(Forward::To).or_else(listed);
+        Self {
+            tenant: record.tenant.clone(),
+            network: record.network.clone(),
+            engines_name: name.map(|(_, name)| name.to_owned()),
+            bridge: record.link.clone(),
+            addresses: record.own_addresses(),
+            is_internal: engines.is_some_and(|it| it.internal),
+            has_own_servers: dns.is_some_and(|dns| !dns.servers.is_empty()),
+            replaces_docker: match &forward {
+                Some(Forward::To(_)) => dns.is_some_and(|dns| !dns.refused),
+                other => other.is_some(),
+            },
+            forward,
+        }
+    }
+
+    /// A link that Docker has just moved into a sandbox, and whose record does not name the container yet.
+    /// `dns` is none if the container's settings are not known.
+    pub(super) fn joining(
+        record: &AttachmentRecord,
+        sandbox: Sandbox,
+        dns: Option<&ContainerDns>,
+    ) -> Self {
+        Self {
+            forward: Some(Forward::To(sandbox)),
+            has_own_servers: dns.is_some_and(|dns| !dns.servers.is_empty()),
+            replaces_docker: dns.is_some_and(|dns| !dns.refused),
+            ..Self::of(record)
+        }
+    }
+
+    fn sandbox(&self) -> Option<Sandbox> {
+        match self.forward.as_ref()? {
+            Forward::To(sandbox) => Some(sandbox.clone()),
+            Forward::Listed(started) => started.sandbox(),
+        }
+    }
+}
+
+/// The recorded links of this boot, by the cookie of their namespace.
+#[derive(Debug, Default)]
+pub struct Containers(Index<u64, Arc<Link>>);
+
+impl Containers {
+    pub fn edit(&mut self, edit: Edit, record: &AttachmentRecord) {
+        self.edit_link(edit, record.netns_cookie, Arc::new(Link::of(record)));
+    }
+
+    pub(super) fn edit_link(&mut self, edit: Edit, cookie: u64, link: Arc<Link>) {
+        self.0.edit(edit, &cookie, link);
+    }
+
+    pub fn cookies(&self) -> impl Iterator<Item = u64> {
+        self.0.0.keys().copied()
+    }
+
+    pub fn get(&self, cookie: u64) -> Container {
+        let links = self.0.0.get(&cookie).cloned().unwrap_or_default();
+        Container { links }
+    }
+}
+
+/// A container's links. The recorded ones come first, because they know its settings best.
+#[derive(Debug, Default)]
+pub struct Container {
+    pub(super) links: Vec<Arc<Link>>,
+}
+
+impl Container {
+    /// Adds the links that Docker has joined, unless they are recorded by now.
+    pub(super) fn add(&mut self, joined: Self) {
+        for link in joined.links {
+            let is_same = |it: &Arc<Link>| {
+                it.bridge == link.bridge
+                    && it.addresses == link.addresses
+                    && it.tenant == link.tenant
+            };
+            if !self.links.iter().any(is_same) {
+                self.links.push(link);
+            }
+        }
+    }
+
+    /// Whether it has an address in a tenant, or without one.
+    pub fn has(&self, tenant: Option<&TenantName>, address: IpAddr) -> bool {
+        let links = self.links.iter().filter(|it| it.tenant.as_ref() == tenant);
+        let mut addresses = links.flat_map(|link| &link.addresses);
+        addresses.any(|own| own.ip() == address)
+    }
+
+    /// Where its own servers, or its engine's, are asked.
+    pub fn sandbox(&self) -> Option<Sandbox> {
+        self.links.iter().find_map(|link| link.sandbox())
+    }
+
+    /// Whether it was given servers (`--dns`), so that the host's are not for it.
+    pub fn has_own_servers(&self) -> bool {
+        let mut links = self.links.iter();
+        let first = links.find(|link| matches!(link.forward, Some(Forward::To(_))));
+        first.is_some_and(|link| link.has_own_servers)
+    }
+
+    /// Its sandbox, if the agent is to answer there in the place of Docker's server.
+    pub fn replaced(&self) -> Option<Sandbox> {
+        let wanted = self.links.iter().filter(|link| link.replaces_docker);
+        wanted
+            .filter_map(|link| link.sandbox())
+            .find(Sandbox::is_dockers)
+    }
+
+    /// Whether [`Self::replaced`] depends on its resolv.conf, which is written after the record.
+    pub fn depends_on_file(&self) -> bool {
+        let mut links = self.links.iter();
+        links.any(|link| matches!(link.forward, Some(Forward::Listed(_))))
+    }
+}

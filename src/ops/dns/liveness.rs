@@ -1,0 +1,84 @@
+//! Which hosts count as dead, judged by the keys that their agents hold under a lease.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+/// How long an agent's key may be missing, as during a restart. The lease adds 10 s after a power cut.
+const GRACE: Duration = Duration::from_secs(4);
+
+#[derive(Debug, Default, Clone)]
+pub struct Liveness {
+    host: String,
+    agents: BTreeSet<String>,
+    /// The hosts whose key has recently gone, and when.
+    left: BTreeMap<String, Instant>,
+    /// When this host's own key appeared. If it is missing, the store is not shared or has let all leases
+    /// expire, and a missing key says nothing about its host.
+    since: Option<Instant>,
+}
+
+impl Liveness {
+    pub fn new(host: &str) -> Self {
+        Self {
+            host: host.into(),
+            ..Self::default()
+        }
+    }
+
+    /// Notes that a host's agent has its key, or has lost it.
+    pub fn set(&mut self, host: &str, has_key: bool, now: Instant) {
+        if host == self.host {
+            self.since = has_key.then(|| self.since.unwrap_or(now));
+        }
+        self.left.retain(|_, since| now < *since + GRACE);
+        if has_key {
+            self.agents.insert(host.into());
+        } else if self.agents.remove(host) {
+            self.left.insert(host.into(), now);
+        }
+    }
+
+    /// Replaces the list of hosts with a key.
+    pub fn set_all(&mut self, hosts: &BTreeSet<String>, now: Instant) {
+        for host in self.agents.clone().symmetric_difference(hosts) {
+            self.set(host, hosts.contains(host), now);
+        }
+    }
+
+    pub fn is_dead(&self, host: &str, now: Instant) -> bool {
+        let is_over = |since: &Instant| *since + GRACE <= now;
+        self.since.as_ref().is_some_and(is_over)
+            && !self.agents.contains(host)
+            && self.left.get(host).is_none_or(is_over)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{GRACE, Instant, Liveness};
+
+    #[test]
+    fn a_host_is_dead_once_its_key_has_been_missing_for_a_while() {
+        let (mut hosts, start) = (Liveness::new("h1"), Instant::now());
+        let at = |graces: u32| start + GRACE * graces;
+        assert!(!hosts.is_dead("h2", at(9)), "no key at all");
+        hosts.set_all(&["h1".into(), "h2".into()].into(), at(0));
+        assert!(!hosts.is_dead("h2", at(9)));
+        assert!(!hosts.is_dead("h3", at(0)) && hosts.is_dead("h3", at(1)));
+        hosts.set("h2", false, at(2));
+        assert!(!hosts.is_dead("h2", at(2)) && hosts.is_dead("h2", at(3)));
+        hosts.set("h2", true, at(4));
+        assert!(!hosts.is_dead("h2", at(9)));
+    }
+
+    #[test]
+    fn leases_that_expire_together_remove_nothing() {
+        let (mut hosts, start) = (Liveness::new("h1"), Instant::now());
+        let at = |graces: u32| start + GRACE * graces;
+        hosts.set_all(&["h1".into(), "h2".into()].into(), at(0));
+        hosts.set_all(&[].into(), at(2));
+        assert!(!hosts.is_dead("h1", at(9)) && !hosts.is_dead("h2", at(9)));
+        hosts.set("h1", true, at(9));
+        assert!(!hosts.is_dead("h2", at(9)) && hosts.is_dead("h2", at(10)));
+    }
+}
