@@ -17,6 +17,7 @@ pub mod networks;
 pub mod nic;
 pub mod ovs;
 pub mod place;
+pub mod podman_database;
 pub mod ports;
 pub mod router;
 pub mod running;

@@ -19,10 +19,12 @@ use super::options::{add_aliases, set_once};
 use super::{Reply, one_line};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::attachment::attach;
+use crate::ops::attachment::change::resolver::note_servers;
 use crate::ops::attachment::{engine_host, engine_network, multihomed, publish};
 use crate::ops::context::Warn;
 use crate::ops::{Context, DriverCall, Origin, Purpose, dns};
 use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
+use crate::resolve::podman_database;
 use crate::spec::{Attachment, IfName, LinkConfig, NetworkSpec, Target, shown};
 use crate::sys::boot::{self, Phase};
 use crate::sys::signal::Interrupt;
@@ -155,6 +157,12 @@ fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
         let record = connect(ctx, &request, target, warn);
         let record = record.inspect_err(|_| remove_bridge(ctx, network))?;
         let given = network.noted(SERVERS).filter(|all| !all.is_empty());
+        let own = podman_database::dns_servers(&request.container_id);
+        if given.is_none() && !own.is_empty() {
+            note_servers(ctx, &record, &own, None);
+        }
+        // Podman writes a container's own servers only if no network names any.
+        let given = given.map(|given| if own.is_empty() { given } else { own });
         let agent = given.is_none().then(|| dns::server_for(ctx, &record));
         Ok(status(&record, given, agent.flatten()))
     })

@@ -64,6 +64,7 @@ grep 'src 10.12.0.129' seen
 grep '^10.9.0.0/16 via 10.12.0.9' seen
 grep '^default via 10.12.0.1 .*metric 50' seen
 grep 'nameserver 10.12.0.53' seen
+podman root run --rm --network plain --dns 10.12.0.54 local/busybox grep 'nameserver 10.12.0.54' /etc/resolv.conf
 podman root network rm plain
 "#;
 

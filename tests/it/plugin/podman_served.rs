@@ -61,6 +61,21 @@ podman root restart -t 0 web
 serves 8080 web
 $netpipe list --json >list
 
+# The agent forwards to the server of --dns, which alone knows `wiki.test`.
+$netpipe netns add ns
+$netpipe attach netns:ns net:shop 10.1.0.53/24
+$netpipe exec netns:ns -- dnsmasq -C /dev/null -u root --pid-file="$PWD/dnsmasq.pid" --no-resolv --no-hosts \
+  --host-record=wiki.test,192.0.2.9
+status=0
+podman root run --rm --network shop --dns 10.1.0.53 local/busybox sh -c \
+  'nslookup -type=a wiki.test.; nslookup -type=a www.' >seen || status=$?
+kill "$(cat dnsmasq.pid)"
+cat seen
+test $status = 0
+grep -x 'Address: 192.0.2.9' seen
+grep -x 'Address: 10.1.0.5' seen
+$netpipe detach netns:ns --all
+
 $netpipe netns add box
 $netpipe attach netns:box net:shop -p 9090:80
 refused '9090.*box' podman root run --rm --network shop -p 9090:80 local/busybox true

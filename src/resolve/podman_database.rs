@@ -1,0 +1,174 @@
+//! A starting container's `--dns`, from Podman's SQLite database.
+//!
+//! netavark does not pass that option on to a plugin, and Podman cannot be asked, because it keeps the container
+//! locked until the plugin has answered. One row is needed, so this reads the file's pages without an SQL library.
+//!
+//! Sources: the table `ContainerConfig` in libpod/sqlite_state_internal.go; "Database File Format" at sqlite.org,
+//! sections 1.3, 1.6, 1.7 and 2.1.
+
+use std::fs::{self, File};
+use std::io::Read as _;
+use std::net::IpAddr;
+
+use serde::Deserialize;
+
+use crate::sys::procfile;
+
+const FILE: &str = "db.sql";
+
+/// The bytes that are read of it, which hold several thousand containers.
+const LONGEST: u64 = 128 << 20;
+
+/// The first byte of a page with rows.
+const TABLE_LEAF: u8 = 13;
+
+#[derive(Deserialize)]
+struct Config {
+    id: String,
+    #[serde(rename = "dnsServer", default)]
+    dns_servers: Vec<IpAddr>,
+}
+
+/// The DNS servers of the container that this process is called for as netavark's plugin; empty if it has none,
+/// or if Podman has another kind of database.
+pub fn dns_servers(id: &str) -> Vec<IpAddr> {
+    let config = callers_database().and_then(|bytes| Database::new(&bytes)?.config(id));
+    config.map(|config| config.dns_servers).unwrap_or_default()
+}
+
+/// The database that the parent of netavark has open. Options and settings can put it anywhere.
+fn callers_database() -> Option<Vec<u8>> {
+    let netavark = std::os::unix::process::parent_id();
+    let stat = procfile::read(format!("/proc/{netavark}/stat")).ok()?;
+    let podman = stat.rsplit_once(") ")?.1.split(' ').nth(1)?;
+    let open = fs::read_dir(format!("/proc/{podman}/fd")).ok()?.flatten();
+    let mut paths = open.filter_map(|entry| fs::read_link(entry.path()).ok());
+    let path = paths.find(|path| path.ends_with(FILE) && path.is_file())?;
+    let mut bytes = Vec::new();
+    let file = File::open(path).ok()?;
+    file.take(LONGEST).read_to_end(&mut bytes).ok()?;
+    Some(bytes)
+}
+
+struct Database<'d> {
+    pages: Vec<&'d [u8]>,
+}
+
+impl<'d> Database<'d> {
+    fn new(bytes: &'d [u8]) -> Option<Self> {
+        let size = match number(bytes.get(16..18)?) {
+            1 => 1 << 16,
+            size @ 1024.. => size,
+            _ => return None,
+        };
+        let usable = size - usize::from(*bytes.get(20)?);
+        let pages = bytes.chunks_exact(size).map(|page| &page[..usable]);
+        Some(Self {
+            pages: pages.collect(),
+        })
+    }
+
+    /// Other tables have rows with the same id, but without a configuration in their last column.
+    fn config(&self, id: &str) -> Option<Config> {
+        let pages = self.pages.iter().rev();
+        let leaves = pages.filter(|page| page.first() == Some(&TABLE_LEAF));
+        let mut cells = leaves.flat_map(|page| {
+            let starts = page[8..].chunks_exact(2).take(number(&page[3..5]));
+            starts.filter_map(|start| page.get(number(start)..))
+        });
+        cells.find_map(|cell| {
+            let columns = self.row(cell, id)?;
+            let json = &columns[columns.iter().position(|byte| *byte == b'{')?..];
+            let config: Config = serde_json::from_slice(json).ok()?;
+            (config.id == id).then_some(config)
+        })
+    }
+
+    /// The values of a cell's columns one after the other, if they begin with `id`.
+    fn row(&self, cell: &[u8], id: &str) -> Option<Vec<u8>> {
+        let (length, rest) = varint(cell).filter(|(length, _)| *length as u64 <= LONGEST)?;
+        let (_row_id, rest) = varint(rest)?;
+        let (first, rest) = rest.split_at_checked(self.in_leaf(length)?)?;
+        let (header, _) = varint(first)?;
+        let values = first.get(header..)?;
+        let mut values = values.starts_with(id.as_bytes()).then(|| values.to_vec())?;
+        // The rest is in a chain of pages, each of which begins with the number of the next.
+        let mut link = rest;
+        while header + values.len() < length {
+            link = self.pages.get(number(link.get(..4)?).checked_sub(1)?)?;
+            values.extend(&link[4..]);
+        }
+        values.truncate(length - header);
+        Some(values)
+    }
+
+    /// How many bytes of a row are in its leaf page.
+    fn in_leaf(&self, length: usize) -> Option<usize> {
+        let usable = self.pages.first()?.len();
+        let (least, most) = ((usable - 12) * 32 / 255 - 23, usable - 35);
+        if length <= most {
+            return Some(length);
+        }
+        let fitting = least + (length - least) % (usable - 4);
+        Some(if fitting <= most { fitting } else { least })
+    }
+}
+
+/// A big-endian number of at most four bytes.
+fn number(bytes: &[u8]) -> usize {
+    let digits = bytes.iter();
+    digits.fold(0, |value, byte| value << 8 | usize::from(*byte))
+}
+
+/// A number of seven bits a byte, and the bytes behind it. No length or row id here needs more than four bytes.
+fn varint(bytes: &[u8]) -> Option<(usize, &[u8])> {
+    let last = bytes.iter().take(4).position(|byte| *byte < 0x80)?;
+    let (digits, rest) = bytes.split_at(last + 1);
+    let digits = digits.iter().map(|byte| usize::from(byte & 0x7f));
+    Some((digits.fold(0, |value, digit| value << 7 | digit), rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Database, TABLE_LEAF};
+
+    /// Three pages of 1,024 bytes: the header, a leaf with 180 bytes of a row, and the other 1,020.
+    fn database() -> Vec<u8> {
+        let json = r#""id":"abc","dnsServer":["10.1.0.53"]}"#;
+        let row = format!("\x02\x00abc{{{json:>1194}");
+        let mut bytes = vec![0; 3 * 1024];
+        bytes[16] = 4;
+        bytes[1024..1034].copy_from_slice(&[TABLE_LEAF, 0, 0, 0, 1, 0, 0, 0, 0, 10]);
+        let cell = [&[0x89, 0x30, 1], &row.as_bytes()[..180], &[0, 0, 0, 3]].concat();
+        bytes[1034..][..cell.len()].copy_from_slice(&cell);
+        bytes[2052..].copy_from_slice(&row.as_bytes()[180..]);
+        bytes
+    }
+
+    #[test]
+    fn a_row_is_read_across_pages() {
+        let bytes = database();
+        let database = Database::new(&bytes).unwrap();
+        let servers = database.config("abc").unwrap().dns_servers;
+        assert_eq!(servers, [std::net::IpAddr::from([10, 1, 0, 53])]);
+        assert!(database.config("ab").is_none() && database.config("abd").is_none());
+    }
+
+    #[test]
+    fn a_file_that_is_being_written_gives_no_other_servers() {
+        let good = database();
+        for at in (0..24)
+            .chain(1024..1044)
+            .chain(1215..1222)
+            .chain(2048..2052)
+        {
+            assert!(Database::new(&good[..at]).is_none_or(|it| it.config("abc").is_none()));
+            for value in [0, 1, 2, 0x7f, 0x80, 0xff] {
+                let mut bad = good.clone();
+                bad[at] = value;
+                let config = Database::new(&bad).and_then(|it| it.config("abc"));
+                assert!(config.is_none_or(|config| config.dns_servers.len() == 1));
+            }
+        }
+    }
+}
