@@ -77,7 +77,7 @@ fn follow_the_page(hosts: &[Machine]) {
 }
 
 /// The place of a line's host among all, and its command.
-fn on_host(line: &str) -> Option<(usize, &str)> {
+pub fn on_host(line: &str) -> Option<(usize, &str)> {
     let (number, command) = line.strip_prefix('h')?.split_once("# ")?;
     Some((number.parse::<usize>().ok()? - 1, command))
 }

@@ -15,6 +15,7 @@ mod poll;
 mod run;
 
 mod addresses;
+mod compose;
 mod fabric;
 mod firewalls;
 mod harness;
