@@ -87,7 +87,7 @@ pub fn request(driver: &Driver, ctx: &Context, wanted: &Request) -> Result<Value
             driver.boot.keep_addresses(ctx)?;
             let pool = pending::named(ctx, &pool, true)?;
             let address = allocate(driver, ctx, &pool, &Asker { ip, name, mac })?;
-            locked(&driver.allocated).push((pool.network.clone(), address.ip()));
+            locked(&driver.allocated).push((pool.network, address.ip()));
             address
         }
     };

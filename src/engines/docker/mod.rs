@@ -126,10 +126,11 @@ impl Driver {
             })?,
             (NETWORK, "CreateNetwork") => {
                 let request: network::NewNetwork = read(body)?;
-                empty(match request.names_tenant() {
+                match request.names_tenant() {
                     true => tenant::create(self, &request)?,
                     false => self.on_store(|ctx| network::create(self, ctx, &request))?,
-                })
+                }
+                json!({})
             }
             (NETWORK, "CreateEndpoint") => {
                 self.on_records(|ctx| endpoint::create(self, ctx, &ids(body)?))?

@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use crate::checkout;
+use crate::dhcp::server::Talker;
+use crate::support::poll::until;
 use crate::support::{Etcd, Host, Run};
 
 const FILES: [&str; 7] = [
@@ -106,6 +108,10 @@ fn undo_all_leaves_the_networks_of_a_shared_store_to_the_other_hosts() {
     shared("network add shop --internal --tenant acme");
     shared("attach netns:web net:shop");
     shared("bridge add br0");
+    let agent = Talker::start(host.call(format!("agent --kv {} {engine}", etcd.url)));
+    until("the agent runs", || {
+        host.netpipe("agent status").succeeded()
+    });
     undo("--dry-run")
         .status(0)
         .stdout_has("to remove: bridge br0\n")
@@ -123,6 +129,8 @@ fn undo_all_leaves_the_networks_of_a_shared_store_to_the_other_hosts() {
     web.sh("ip link show eth1");
 
     at_terminal("y\n").status(0).stdout_has("netpipe host del");
+    assert!(host.netpipe("agent status").succeeded().is_err());
+    drop(agent);
     assert_eq!(links(), before);
     assert!(!host.sh("ip netns").contains("netpipe-acme"));
     assert!(!site.tree().contains("netpipe"), "{}", site.tree());

@@ -206,9 +206,13 @@ fn a_project_makes_its_tenant_on_two_hosts() {
     one.comes_to_have("shop_front", false);
     one.comes_to_have("shop_back", false);
 
+    other_allocators_and_a_removed_host(&one, &mut two);
+}
+
+fn other_allocators_and_a_removed_host(one: &Machine, two: &mut Machine) {
     // Docker shows the addresses that it gets from netpipe.
     let mut shown = BTreeSet::new();
-    for (machine, driver) in [(&one, "netpipe"), (&two, "null")] {
+    for (machine, driver) in [(one, "netpipe"), (&*two, "null")] {
         machine.docker(&format!(
             "network create -d netpipe --ipam-driver {driver} -o tenant=acme lan"
         ));
