@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 
-use super::Context;
 use super::context::{agent, links};
+use super::{Context, exposure};
 use crate::error::Result;
 use crate::registry::keys;
 use crate::registry::port::DirectRouteRecord;
 use crate::registry::record::AttachmentRecord;
-use crate::router::{Networks, names};
+use crate::router::{Forward, Forwards, Networks, names};
 use crate::spec::{Encap, NetworkName, NetworkSpec};
 use crate::sys::addr::Address;
-use crate::sys::firewall::{Family, Flow, Hook, Obstacle, Probe, Scope, Service, Transport};
+use crate::sys::firewall::{Family, Flow, Hook, Obstacle, Probe, Scope, Service};
 use crate::sys::link::Link;
 use crate::sys::{procfile, way};
 
@@ -388,11 +388,10 @@ impl<'a> Survey<'a> {
             return Ok(());
         };
         let outbound = self.outbound(served, name)?;
-        let all = served
-            .forwards(std::slice::from_ref(record))
-            .host
-            .into_iter();
-        let open = all.filter(|port| !port.address.is_some_and(|own| own.is_loopback()));
+        let Forwards { host, routers } = served.forwards(std::slice::from_ref(record));
+        let open = host
+            .into_iter()
+            .filter(|port| !port.address.is_some_and(|own| own.is_loopback()));
         for forward in open.take(PORTS) {
             let (to, port) = (forward.to.ip(), forward.to.port());
             let is_its = |flow: &&Flow| flow.scope.source.is_some_and(|subnet| subnet.contains(to));
@@ -403,15 +402,23 @@ impl<'a> Survey<'a> {
                 "{} to the published ports of network `{name}`",
                 Family::of(to)
             );
-            self.check(&Flow {
+            let flow = Flow {
                 destination: to,
-                service: match forward.transport {
-                    Transport::Tcp => Service::Tcp(port),
-                    Transport::Udp => Service::Udp(port),
-                },
+                service: exposure::service(&forward),
                 is_translated: true,
                 ..reversed(flow.clone(), what, Hook::Forward)
-            })?;
+            };
+            let mut found = self.obstacles(&flow)?;
+            let is_next = |next: &&Forward| {
+                (next.transport, next.port, next.to.is_ipv6())
+                    == (forward.transport, port, to.is_ipv6())
+            };
+            let next = routers.values().flatten().find(is_next);
+            if let Some(next) = next.filter(|_| found.is_empty()) {
+                let chain = exposure::missed_rule(&mut self.probe, &flow, next)?;
+                found.extend(chain.map(|chain| Obstacle::missed(&flow, &chain, forward.port)));
+            }
+            self.keep(found);
         }
         Ok(())
     }

@@ -5,6 +5,7 @@ pub mod attachment;
 pub mod compose;
 pub mod context;
 pub mod dns;
+mod exposure;
 pub mod firewall;
 pub mod hints;
 pub mod host;

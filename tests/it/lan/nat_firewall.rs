@@ -237,3 +237,45 @@ fn forwarding_lasts_while_routes_or_networks_need_it() {
     assert_eq!(switches(), before);
     assert!(!host.state_dir().join("nat").exists());
 }
+
+/// ufw-docker's rules, and a ban of fail2ban's at the container's port.
+const FOR_DOCKER: [[&str; 2]; 2] = [
+    [
+        "-A DOCKER-USER -s 10.0.0.0/8 -j RETURN",
+        "-A DOCKER-USER -p tcp --syn -d 172.16.0.0/12 -j DROP",
+    ],
+    [
+        "-A DOCKER-USER -p tcp --dport 443 -j DROP",
+        "-A DOCKER-USER -s 192.168.7.0/24 -p tcp -m multiport --dports 80,443 -j DROP",
+    ],
+];
+
+#[test]
+fn a_rule_that_guards_only_dockers_ports_is_reported() {
+    if !needs("iptables") {
+        return;
+    }
+    let missed = "a rule in chain `DOCKER-USER` guards the ports of Docker's bridges, but not a tenant's port 8080/tcp";
+    for flavour in ["nft", "legacy"] {
+        let host = host();
+        tables(&host, flavour, &DOCKER_AND_UFW);
+        let run = |rule: &str| host.sh(&format!("iptables-{flavour} -w 60 {rule}"));
+        run("-F DOCKER-USER");
+        run(FOR_DOCKER[0][1]);
+        assert_eq!(populate(&host).matches(missed).count(), 1);
+        for [harmless, guard] in FOR_DOCKER {
+            run("-F DOCKER-USER");
+            run(harmless);
+            assert_eq!(doctors_advice(&host), [""; 0]);
+            run(guard);
+            host.netpipe("doctor").stdout_has(missed);
+            knock(&host, 8080, "60").stderr_has("refused");
+
+            let [fix] = doctors_advice(&host).try_into().unwrap();
+            let words = fix.split('`').nth(1).unwrap();
+            run(&format!("-A DOCKER-USER {words} -j DROP"));
+            assert_eq!(knock(&host, 8080, "0.3").code(), Some(124));
+            assert_eq!(doctors_advice(&host), [""; 0]);
+        }
+    }
+}

@@ -31,7 +31,10 @@ pub struct Obstacle {
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let run = if self.is_command { " run:" } else { "" };
-        write!(f, "{}; to allow it,{run} {}", self.detail, self.fix)
+        match self.cause {
+            Cause::Missed => write!(f, "{}; {}", self.detail, self.fix),
+            _ => write!(f, "{}; to allow it,{run} {}", self.detail, self.fix),
+        }
     }
 }
 
@@ -103,6 +106,24 @@ impl Obstacle {
             detail,
             fix,
             is_command,
+        }
+    }
+
+    /// A rule in `chain` does not match `flow`, which leads to the `port` of a tenant.
+    pub fn missed(flow: &Flow, chain: &str, port: u16) -> Self {
+        let (protocol, family) = (flow.protocol().1, flow.family());
+        Self {
+            cause: Cause::Missed,
+            detail: format!(
+                "a rule in chain `{}` guards the ports of Docker's bridges, but not a tenant's port \
+                 {port}/{protocol} in {family}: the host sees neither the container's address nor its port",
+                shown(chain)
+            ),
+            fix: format!(
+                "repeat the rule with `-o npr+ -p {protocol} -m conntrack --ctdir ORIGINAL \
+                 --ctorigdstport {port}` in place of the address and the port"
+            ),
+            is_command: false,
         }
     }
 

@@ -59,6 +59,8 @@ pub struct Flow {
     pub gets_rule: bool,
     /// Whether the host has translated its destination, as for a published port.
     pub is_translated: bool,
+    /// Whether it stands for all clients, so that a rule for any source address may match.
+    pub has_any_source: bool,
 }
 
 impl Flow {
@@ -81,6 +83,7 @@ impl Flow {
             is_bridged: true,
             gets_rule: true,
             is_translated: false,
+            has_any_source: false,
         }
     }
 
@@ -102,6 +105,7 @@ impl Flow {
             is_bridged: false,
             gets_rule: false,
             is_translated: false,
+            has_any_source: false,
         }
     }
 

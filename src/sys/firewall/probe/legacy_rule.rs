@@ -48,6 +48,7 @@ fn holds(option: &str, value: &str, flow: &Flow) -> Option<bool> {
     Some(match option {
         "-i" => is_link(&flow.input),
         "-o" => is_link(&flow.output),
+        "-s" if flow.has_any_source => return None,
         "-s" => value.parse::<IpNetwork>().ok()?.contains(flow.source),
         "-d" => value.parse::<IpNetwork>().ok()?.contains(flow.destination),
         "-p" => has(flow.protocol().1) || has(&flow.protocol().0.to_string()),

@@ -23,7 +23,7 @@ use crate::error::Result;
 use crate::sys::link::NfCall;
 use crate::sys::netlink::attribute::Attributes;
 use nft_rule::Element;
-use walk::Walk;
+use walk::{Met, Walk};
 
 pub use advice::{DOCKERS_TABLE, Obstacle};
 pub use flow::{Flow, Hook, Scope, Service};
@@ -39,6 +39,14 @@ pub struct Probe {
     legacy: BTreeMap<Family, String>,
 }
 
+/// Reads the rules of a chain that a flow may match.
+type Rules<'a> = &'a mut dyn FnMut(&str) -> Result<Vec<Met>>;
+
+/// Takes a walk through one table, from its base chain.
+trait Visit: FnMut(Backend, &BaseChain, Walk<Rules<'_>>) -> Result<()> {}
+
+impl<F: FnMut(Backend, &BaseChain, Walk<Rules<'_>>) -> Result<()>> Visit for F {}
+
 impl Probe {
     pub fn open() -> Result<Self> {
         let mut nft = Nft::open()?;
@@ -52,6 +60,27 @@ impl Probe {
 
     /// What stops the flow. `own` is the setting of its bridge, if it is bridged.
     pub fn obstacles(&mut self, flow: &Flow, own: NfCall) -> Result<Vec<Obstacle>> {
+        let mut found = Vec::new();
+        self.each_table(flow, own, |backend, base, mut walk| {
+            let stop = walk.stop(&base.name, drops(base, flow))?;
+            found
+                .extend(stop.map(|stop| Obstacle::new(flow, backend, base, stop, &walk.entered())));
+            Ok(())
+        })?;
+        Ok(found)
+    }
+
+    /// The chain of each rule that may stop a routed flow.
+    pub fn hazards(&mut self, flow: &Flow) -> Result<Vec<String>> {
+        let mut found = Vec::new();
+        self.each_table(flow, NfCall::default(), |_, base, mut walk| {
+            walk.hazards(&base.name).map(|all| found.extend(all))
+        })?;
+        Ok(found)
+    }
+
+    /// Gives `visit` a walk through each table that the flow meets.
+    fn each_table(&mut self, flow: &Flow, own: NfCall, mut visit: impl Visit) -> Result<()> {
         let family = flow.family();
         let meets_ip = !flow.is_bridged
             || state::bridge_netfilter(family)?.is_some_and(|all| all || family.is_called(own));
@@ -61,25 +90,18 @@ impl Probe {
             "inet" => meets_ip,
             _ => meets_ip && base.family == nfchain::nfproto(family),
         };
-        let mut found = Vec::new();
-        for base in self
-            .bases
-            .iter()
-            .filter(is_met)
-            .cloned()
-            .collect::<Vec<_>>()
-        {
-            found.extend(self.in_nft(&base, flow)?);
+        for base in Vec::from_iter(self.bases.iter().filter(is_met).cloned()) {
+            self.in_nft(&base, flow, &mut visit)?;
         }
         if meets_ip {
-            found.extend(self.in_legacy(flow)?);
+            self.in_legacy(flow, &mut visit)?;
         }
-        Ok(found)
+        Ok(())
     }
 
-    fn in_nft(&mut self, base: &BaseChain, flow: &Flow) -> Result<Option<Obstacle>> {
+    fn in_nft(&mut self, base: &BaseChain, flow: &Flow, visit: &mut impl Visit) -> Result<()> {
         let Self { nft, chains, .. } = self;
-        let mut walk = Walk::new(|chain: &str| {
+        let mut rules = |chain: &str| -> Result<Vec<Met>> {
             let rules = match chains.entry((base.family, base.table.clone(), chain.to_owned())) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(place) => {
@@ -92,12 +114,11 @@ impl Probe {
             let sees_ports = base.family_name() == "bridge";
             let meet = |rule: &Vec<u8>| nft_rule::meet(rule, flow, sees_ports, &mut sets);
             Ok(rules.iter().filter_map(meet).collect())
-        });
-        let stop = walk.stop(&base.name, drops(base, flow))?;
-        Ok(stop.map(|stop| Obstacle::new(flow, Backend::Nft, base, stop, &walk.entered())))
+        };
+        visit(Backend::Nft, base, Walk::new(&mut rules as Rules<'_>))
     }
 
-    fn in_legacy(&mut self, flow: &Flow) -> Result<Option<Obstacle>> {
+    fn in_legacy(&mut self, flow: &Flow, visit: &mut impl Visit) -> Result<()> {
         let family = flow.family();
         let listing = match self.legacy.entry(family) {
             Entry::Occupied(known) => known.into_mut(),
@@ -120,15 +141,14 @@ impl Probe {
             hook: flow.hook as u32,
             drops: listing.lines().any(is_drop),
         };
-        let mut walk = Walk::new(|chain: &str| {
+        let mut rules = |chain: &str| -> Result<Vec<Met>> {
             let start = format!("-A {chain} ");
             let rules = listing.lines().filter_map(|line| line.strip_prefix(&start));
             Ok(rules
                 .filter_map(|rule| legacy_rule::meet(rule, flow))
                 .collect())
-        });
-        let stop = walk.stop(name, drops(&base, flow))?;
-        Ok(stop.map(|stop| Obstacle::new(flow, Backend::Legacy, &base, stop, &walk.entered())))
+        };
+        visit(Backend::Legacy, &base, Walk::new(&mut rules as Rules<'_>))
     }
 }
 

@@ -233,10 +233,11 @@ fn payload(data: Attributes<'_>, flow: &Flow) -> Option<Bytes> {
                 (6, 8)
             };
             put(protocol, &[flow.protocol().0]);
-            put(
-                source,
-                &[octets(flow.source), octets(flow.destination)].concat(),
-            );
+            let destination = octets(flow.destination);
+            put(source + destination.len(), &destination);
+            if !flow.has_any_source {
+                put(source, &octets(flow.source));
+            }
         }
         (libc::NFT_PAYLOAD_TRANSPORT_HEADER, Some(port)) => {
             put(

@@ -49,6 +49,8 @@ pub enum Cause {
     Rule,
     /// A rule by which Docker isolates its networks.
     Docker,
+    /// No rule stops it, although one would if the container were on Docker's bridge.
+    Missed,
 }
 
 /// What can become of the packet in a chain.
@@ -87,6 +89,28 @@ impl<F: FnMut(&str) -> Result<Vec<Met>>> Walk<F> {
             (false, true) => drops.then(|| (base.to_owned(), Cause::Policy)),
             (false, false) => fate.stop,
         })
+    }
+
+    /// The chain of each rule that may stop the packet, on any of its ways from `base`.
+    pub(super) fn hazards(&mut self, base: &str) -> Result<Vec<String>> {
+        let (mut due, mut found) = (vec![base.to_owned()], Vec::new());
+        while let Some(chain) = due.pop() {
+            if self.seen.insert(chain.clone(), Fate::default()).is_some() {
+                continue;
+            }
+            for rule in (self.rules)(&chain)? {
+                let is_last = rule.is_certain && !matches!(rule.verdict, Verdict::Jump(_));
+                match rule.verdict {
+                    Verdict::Stop => found.push(chain.clone()),
+                    Verdict::Jump(other) | Verdict::Goto(other) => due.push(other),
+                    Verdict::Accept | Verdict::Return => {}
+                }
+                if is_last {
+                    break;
+                }
+            }
+        }
+        Ok(found)
     }
 
     fn follow(&mut self, chain: &str, depth: usize) -> Result<Fate> {
@@ -135,6 +159,18 @@ mod tests {
     fn stop(base: &[Met], inner: &[Met], drops: bool) -> Option<(String, Cause)> {
         let rules = |chain: &str| Ok(if chain == "base" { base } else { inner }.to_vec());
         Walk::new(rules).stop("base", drops).unwrap()
+    }
+
+    #[test]
+    fn every_rule_that_may_stop_a_packet_is_a_hazard() {
+        let sure = Met::unconditional;
+        let mut maybe = sure(Accept);
+        maybe.given(None);
+        let jump = sure(Jump("inner".into()));
+        let base = [maybe, jump.clone(), jump, sure(Return), sure(Stop)];
+        let inner = [sure(Stop), sure(Stop)];
+        let rules = |chain: &str| Ok(if chain == "base" { &base[..] } else { &inner }.to_vec());
+        assert_eq!(Walk::new(rules).hazards("base").unwrap(), ["inner"]);
     }
 
     #[test]
