@@ -102,12 +102,15 @@ fn the_bridges_of_47bf2135_get_their_entries_and_nothing_else_changes() {
         folder.display()
     ));
     let before = host.store();
-    host.netpipe("ip reserve lan 10.0.0.1")
-        .status(3)
-        .stderr_has("belongs to bridge `br0` of host `h1`");
+    // The first command that changes the store adds the entries.
+    host.netpipe("ip reserve lan 10.0.0.1").status(0);
     let mut new = host.store();
     assert!(before.iter().all(|pair| new.contains(pair)));
     new.retain(|pair| !before.contains(pair));
     let keys: Vec<_> = new.iter().map(|(key, _)| key.as_str()).collect();
-    assert_eq!(keys, ["/netpipe/v1/addresses/br0@/10.0.0.1/h1/br0"]);
+    let expected = ["br0@/10.0.0.1/h1/br0", "lan/10.0.0.1"];
+    assert_eq!(
+        keys,
+        expected.map(|it| format!("/netpipe/v1/addresses/{it}"))
+    );
 }
