@@ -21,7 +21,7 @@ pub struct Gateway {
     pub addresses: Vec<IpAddr>,
     /// The router's bridge, if the network is of layer 2.
     pub bridge: Option<IfName>,
-    /// The MTU of the fabric.
+    /// The MTU of the fabric, or of a narrow default route.
     pub mtu: Option<u32>,
 }
 

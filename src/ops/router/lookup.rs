@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use super::leg;
 use crate::error::{Error, Result};
 use crate::ops::Context;
+use crate::ops::firewall::anybody;
+use crate::plan::kind::USUAL_MTU;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::router::{Contents, Gateway, find};
 use crate::router::{self, Networks, names};
-use crate::spec::{IfName, NetworkName, TenantName};
+use crate::spec::{IfName, LEAST_MTU_OF_IPV6, NetworkName, TenantName};
 use crate::sys::netns::Netns;
-use crate::sys::{conntrack, netns_file};
+use crate::sys::{conntrack, link, netns_file, way};
 
 /// The served networks. Those of a newer netpipe that cannot be read are left out.
 pub fn networks(ctx: &Context) -> Result<Networks> {
@@ -132,10 +134,22 @@ pub fn gateway(ctx: &Context, network: Option<&NetworkName>) -> Result<(IfName, 
         && let Some(number) = record.router.filter(|_| record.spec.is_routed())
         && let Some(gateway) = router::gateway(name, record.spec, ctx.store_id()?, ctx.overlay())
     {
-        return Ok((names::uplink(number), gateway));
+        let mtu = gateway.mtu.or_else(|| narrow_outbound_mtu(ctx));
+        return Ok((names::uplink(number), Gateway { mtu, ..gateway }));
     }
     Err(
         Error::usage("a routed link needs a routed network of a tenant")
             .hint("name it as the link, `net:NAME`; see `netpipe network list`"),
     )
+}
+
+/// The MTU of the host's default route, if that is below Ethernet's. Many clouds drop larger packets without an
+/// error, so a container has to announce a segment size that fits.
+fn narrow_outbound_mtu(ctx: &Context) -> Option<u32> {
+    let mut host = ctx.host_netlink().ok()?;
+    let mut ways = [false, true].into_iter().map(anybody);
+    let way = ways.find_map(|to| way::get(&mut host, to, None).ok())?;
+    let link = link::get_by_index(&mut host, way.link).ok()??;
+    let mtu = way.mtu.map_or(link.mtu, |own| own.min(link.mtu));
+    (mtu < USUAL_MTU).then_some(mtu.max(LEAST_MTU_OF_IPV6))
 }

@@ -18,7 +18,7 @@ use crate::spec::IfName;
 use crate::sys::firewall::BridgeRule;
 
 /// The default MTU of a link, in bytes.
-const USUAL_MTU: u32 = 1500;
+pub const USUAL_MTU: u32 = 1500;
 
 /// The input of the plan for a link.
 #[derive(Debug)]

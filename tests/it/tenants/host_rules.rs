@@ -1,4 +1,4 @@
-//! The host's own NAT rules, routes and name servers beside tenants and bridges with `--nat`.
+//! The host's own NAT rules, routes, name servers and MTU beside tenants and bridges with `--nat`.
 
 use super::site::{Site, published};
 
@@ -52,4 +52,23 @@ fn a_route_and_a_bridge_with_nat_warn_in_either_order() {
     added.status(0).stderr_has(warning);
     host.netpipe("direct-route del 10.6.0.0/24").status(0);
     host.netpipe(route).status(0).stderr_has(warning);
+}
+
+#[test]
+fn containers_fit_the_mtu_of_the_default_route() {
+    let mut site = Site::new();
+    site.network("shop", "10.1.0.0", "--tenant acme");
+    for (last, card, option, mtu) in [
+        (5, 1400, "", "1400"),
+        (6, 1400, "--mtu 1450", "1450"),
+        (7, 9000, "", "1500"),
+    ] {
+        let name = format!("a{last}");
+        site.host.sh(&format!("ip link set eth0 mtu {card}"));
+        site.attach(&name, "shop", &format!("10.1.0.{last}"), option);
+        let link = site.host.known(&name).sh("ip link show eth1");
+        assert!(link.contains(&format!(" mtu {mtu} ")), "{link}");
+    }
+    site.host.netpipe("check").status(0);
+    site.holds("a5 203.0.113.1:80 far 192.168.7.2");
 }
