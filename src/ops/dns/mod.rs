@@ -14,7 +14,6 @@ mod names;
 mod rationed;
 pub mod sandbox;
 pub mod start;
-mod upstream;
 mod view;
 mod wire;
 
@@ -26,11 +25,11 @@ pub use joined::{Notice, Sandboxes};
 pub use liveness::Liveness;
 pub use message::{DATAGRAM, Message, SMALLEST, Verdict};
 pub use names::{Account, Named, Names};
-pub use upstream::Upstream;
 pub use view::View;
 pub use wire::{Asker, Reply, answer, failure, for_ipv4, from_hosts, is_probe};
 
 pub use super::host::name_server::{ANSWERS, LABEL, asks_itself, is_served, server_for, servers};
+pub use super::host::upstream::Upstream;
 
 use std::net::IpAddr;
 
