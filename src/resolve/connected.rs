@@ -101,8 +101,8 @@ pub(super) fn given_gateways(subnets: &[IpamConfig]) -> Vec<IpAddr> {
 
 /// The addresses in the values of `--dns`.
 pub(super) fn dns_servers(all: Option<Vec<String>>) -> Vec<IpAddr> {
-    let without_zone = |text: &String| text.split('%').next()?.parse().ok();
-    all.iter().flatten().filter_map(without_zone).collect()
+    let without_zone = |text: String| text.split('%').next()?.parse().ok();
+    all.into_iter().flatten().filter_map(without_zone).collect()
 }
 
 /// Links and addresses, in the order of the networks' names.
