@@ -2,15 +2,13 @@
 
 import contextlib
 import functools
-import os
 import statistics
 import subprocess
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
-from hand import sh
-from hosts import PATIENCE, until
+from hosts import PATIENCE
+from machines import Machine, machine
 from report import Result, goal
 from run import fail, in_turn
 
@@ -20,45 +18,21 @@ SLOWEST_JOIN = 1
 ASK = "lost=0; until ping -c 1 -W 1 db-$0 >/dev/null 2>&1; do lost=1; done; echo $lost"
 
 
-class Machine:
-    """Number N is at 198.18.N.10."""
-
-    def __init__(self, name: str, number: int, programs: list[str]) -> None:
-        self.inside = ["scripts/boot", "exec", name, "sh", "-ec"]
-        sh(f"""scripts/boot start {name} {" ".join(programs)}
-            scripts/boot lan {name} \
-              ip link add uplink master lan up type veth peer m{number} netns {os.getpid()}
-            ip address add 198.18.{number}.1/24 dev m{number}; ip link set m{number} up""")
-        self.run(f"""ip address replace 198.18.{number}.10/24 dev eth0; ip link set eth0 up
-            ip route replace default via 198.18.{number}.1; images docker""")
-
-    def run(self, script: str) -> str:
-        return until([*self.inside, script]).strip()
-
-    def first_answer(self, before: str, network: str) -> tuple[float, bool]:
-        """The milliseconds from a script's start until a new container has an answer from another
-        host, and whether it had to ask twice."""
-        run = f"docker run --rm --network {network} busybox sh -c '{ASK}' {network}"
-        script = f"echo; {before}; until {run} 2>/dev/null; do sleep 0.02; done"
-        command = ["timeout", str(PATIENCE), *self.inside, script]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-            lines = iter(process.stdout or ())
-            next(lines, "")
-            begin = time.perf_counter()
-            said = next(lines, "").strip()
-            spent = (time.perf_counter() - begin) * 1000
-        if said not in ("0", "1"):
-            fail(f"no answer in {network}")
-        return spent, said == "1"
-
-
-@contextlib.contextmanager
-def machine(number: int, programs: list[str]) -> Iterator[Machine]:
-    """It is removed even if this program is killed."""
-    name = f"bench-{os.getpid()}-{number}"
-    guard = ["scripts/boot", "guard", name]
-    with subprocess.Popen(guard, stdin=subprocess.PIPE, start_new_session=True):
-        yield Machine(name, number, programs)
+def first_answer(host: Machine, before: str, network: str) -> tuple[float, bool]:
+    """The milliseconds from a script's start until a new container has an answer from another
+    host, and whether it had to ask twice."""
+    run = f"docker run --rm --network {network} busybox sh -c '{ASK}' {network}"
+    script = f"echo; {before}; until {run} 2>/dev/null; do sleep 0.02; done"
+    command = ["timeout", str(PATIENCE), *host.inside, script]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        lines = iter(process.stdout or ())
+        next(lines, "")
+        begin = time.perf_counter()
+        said = next(lines, "").strip()
+        spent = (time.perf_counter() - begin) * 1000
+    if said not in ("0", "1"):
+        fail(f"no answer in {network}")
+    return spent, said == "1"
 
 
 def beside_swarm(program: str, rounds: int) -> Result:
@@ -89,14 +63,14 @@ def beside_swarm(program: str, rounds: int) -> Result:
                    " | grep -c running | tr 2 1)")  # fmt: skip
 
         def joined(network: str, _: int) -> float:
-            spent, _lost = h3.first_answer(f"{joins[network]} >/dev/null", network)
+            spent, _lost = first_answer(h3, f"{joins[network]} >/dev/null", network)
             settle()
             h3.run(leaves[network])
             settle()
             return spent
 
         def started(network: str, nth: int) -> float:
-            spent, is_lost = h3.first_answer(":", network)
+            spent, is_lost = first_answer(h3, ":", network)
             lost[network] += is_lost and nth > 0
             return spent
 
