@@ -104,6 +104,9 @@ fn add_network(
             return Err(Error::conflict("the fabric has another one of this name"));
         }
         // A network without users was added explicitly, and must not be removed with its last user.
+        if record.users.is_empty() && existing.is_declared() {
+            existing.users.clear();
+        }
         record
             .users
             .retain(|user| !existing.users.is_empty() && !existing.users.contains(user));

@@ -28,14 +28,23 @@ impl fmt::Display for Network {
     }
 }
 
-/// Lists the networks of each Docker that answers.
-fn listed(ctx: &Context) -> Result<Vec<Network>> {
+/// The sockets at which a Docker answers.
+fn sockets(ctx: &Context) -> Vec<PathBuf> {
     let mut sockets = agent::status(&ctx.state_dir).map_or_else(|_| Vec::new(), |it| it.engines);
     if sockets.is_empty() {
         sockets.extend(endpoint::find(ctx.engine.as_deref()));
     }
+    kept::awake(&sockets).cloned().collect()
+}
+
+fn is_installed() -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).any(|directory| directory.join("docker").exists())
+}
+
+fn listed(ctx: &Context) -> Result<Vec<Network>> {
     let mut all = Vec::new();
-    for socket in kept::awake(&sockets) {
+    for socket in &sockets(ctx) {
         let mut engine = kept::engine_at(socket)?;
         let names = engine.networks_of(DRIVER, &ctx.interrupt);
         let names = names.ok_or_else(|| Error::unreachable("Docker does not list its networks"))?;
@@ -51,7 +60,7 @@ fn listed(ctx: &Context) -> Result<Vec<Network>> {
 }
 
 /// # Errors
-/// A conflict if Docker has networks that it cannot remove, because no agent answers it.
+/// A conflict if Docker has networks that it cannot remove, because it or the agent is stopped.
 pub(super) fn networks(ctx: &Context) -> Result<Vec<Network>> {
     let all = listed(ctx)?;
     let is_served = agent::status(&ctx.state_dir).is_ok_and(|status| status.docker_plugin);
@@ -59,8 +68,9 @@ pub(super) fn networks(ctx: &Context) -> Result<Vec<Network>> {
         let why = "Docker can remove its networks of netpipe only while the agent answers it";
         return Err(Error::conflict(why).hint("run `netpipe setup` first"));
     }
-    if all.is_empty() && !ctx.registry()?.docker_networks()?.is_empty() {
-        ctx.warn("if Docker is stopped, it keeps its networks of netpipe: start it first".into());
+    if sockets(ctx).is_empty() && is_installed() && !ctx.registry()?.docker_networks()?.is_empty() {
+        let why = "Docker has networks of netpipe, and cannot remove them while it is stopped";
+        return Err(Error::conflict(why).hint("start Docker first"));
     }
     Ok(all)
 }

@@ -5,10 +5,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::error::{Context as _, Result};
+use crate::ops::context::HostOptions;
 
-/// Whether a state directory is netpipe's alone. One with another name may have the user's files too.
+/// Whether a state directory is netpipe's alone. Any but the default one may have the user's files too.
 fn is_own(state_dir: &Path) -> bool {
-    state_dir.ends_with("netpipe")
+    state_dir == HostOptions::default().directory()
 }
 
 pub(super) fn describe(state_dir: &Path) -> Option<String> {
@@ -47,7 +48,7 @@ pub(super) fn remove(state_dir: &Path, journals: &[PathBuf], warn: &dyn Fn(&str)
             fs::remove_file(&path).or_failed(|| cannot(&path))?;
         } else if about.dev() != own.dev() {
             keep(&path, "it is a mount");
-        } else if path.ends_with("cluster") || path.join("member.json").exists() {
+        } else if has_members_data(&path) {
             keep(&path, "it has the data of a member");
         } else {
             fs::remove_dir_all(&path).or_failed(|| cannot(&path))?;
@@ -55,5 +56,23 @@ pub(super) fn remove(state_dir: &Path, journals: &[PathBuf], warn: &dyn Fn(&str)
     }
     // It may be a mount point, or a link to one.
     let _ = fs::remove_dir(state_dir);
+    Ok(())
+}
+
+/// Whether a directory has a member's data, also such that `fabric leave --force` has set aside. It may be the
+/// last copy of other hosts' records.
+fn has_members_data(path: &Path) -> bool {
+    let mut entries = fs::read_dir(path).into_iter().flatten().flatten();
+    path.ends_with("cluster")
+        || path.join("member.json").exists()
+        || entries.any(|entry| entry.file_name().to_string_lossy().starts_with("member-"))
+}
+
+pub(super) fn remove_settings(path: &Path) -> Result<()> {
+    if path.exists() {
+        fs::remove_file(path).or_failed(|| format!("cannot remove `{}`", path.display()))?;
+    }
+    // The directory stays if it has the user's keys.
+    let _ = path.parent().map(fs::remove_dir);
     Ok(())
 }

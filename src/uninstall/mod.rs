@@ -15,9 +15,10 @@ use nix::unistd::Pid;
 
 use crate::engines::docker::kept;
 use crate::error::{Error, Result};
-use crate::ops::context::settings_file::SettingsFile;
+use crate::ops::context::settings_file::{self, SettingsFile};
 use crate::ops::context::{HostOptions, Settings, agent};
 use crate::ops::records::membership::File;
+use crate::ops::router::mesh;
 use crate::ops::setup::{Places, Plan, Step, systemd};
 use crate::ops::{Context, Purpose};
 use crate::spec::shown;
@@ -68,7 +69,13 @@ impl Uninstall {
         let ctx = self.context(Purpose::Report, &interrupt)?;
         let mut all = Vec::new();
         if ctx.membership.is_some() {
-            all.push("this host from its fabric, whose other hosts keep their networks".into());
+            if mesh::hosts(&ctx)?.0.len() > 1 {
+                all.push("this host from its fabric, whose other hosts keep their networks".into());
+            } else {
+                all.push("the whole fabric, since this is its last host".into());
+                let networks = ctx.registry()?.readable_networks()?;
+                all.extend(networks.iter().map(|(name, _)| format!("network {name}")));
+            }
         }
         all.extend(docker::networks(&ctx)?.iter().map(ToString::to_string));
         all.extend(objects::all(&ctx)?.iter().map(ToString::to_string));
@@ -115,7 +122,10 @@ impl Uninstall {
         journals.push(ctx.records.journal_path());
         drop(ctx);
 
-        let plan = self.plan(interrupt)?;
+        // A second attempt needs the settings, so they go last.
+        let settings = self.places.root.join(settings_file::PATH);
+        let mut plan = self.plan(interrupt)?;
+        plan.steps.retain(|step| step.path != settings);
         let undone = plan.run(self.places.is_host && systemd::runs());
         reported(
             &plan.ctx,
@@ -137,6 +147,7 @@ impl Uninstall {
         journals.push(ctx.records.journal_path());
         drop(ctx);
         files::remove(&state_dir, &journals, warn)?;
+        files::remove_settings(&settings)?;
         Ok(plan.steps)
     }
 

@@ -43,7 +43,8 @@ fn one_command_leaves_the_host_as_it_was() {
     machine
         .run("netpipe setup --undo --all")
         .status(2)
-        .stdout_has("to remove: this host from its fabric")
+        .stdout_has("to remove: the whole fabric")
+        .stdout_has("to remove: network lan\n")
         .stdout_has("to remove: Docker's network shop, which disconnects web\n")
         .stdout_has("to remove: tunnel vx10\n")
         .stderr_has("--yes");
@@ -62,4 +63,10 @@ fn one_command_leaves_the_host_as_it_was() {
     machine.sh("netpipe setup --undo --all --yes");
     machine.sh(&is_as_before);
     machine.no_unit_has_failed();
+
+    // This comes last, because Docker reorders its own rules at a restart.
+    machine.sh("netpipe setup; netpipe network add shop");
+    machine.sh("systemctl stop docker.socket docker");
+    let refused = machine.run("netpipe setup --undo --all --yes").status(3);
+    refused.stderr_has("start Docker first");
 }

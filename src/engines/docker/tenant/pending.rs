@@ -77,6 +77,11 @@ impl Pending {
         let gateway = gateway.and_then(|ip| IpNetwork::new(ip, pool.subnet.prefix()).ok());
         let no_room = || Error::usage(format!("{} has no room for a gateway", pool.subnet));
         let gateway = gateway.ok_or_else(no_room)?;
+        // `CreateNetwork` could not tell two pools with one gateway apart.
+        if gateways.iter().any(|(other, _)| *other == gateway.ip()) {
+            let why = format!("Docker is creating another network with the gateway {gateway}");
+            return Err(Error::conflict(why).hint("try again"));
+        }
         gateways.push((gateway.ip(), pool.token.clone()));
         Ok(gateway)
     }
