@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use super::Server;
 use super::exchange::{receive, send};
 use super::limits::Backlog;
+use crate::exec::dns_divert::RECEIPTS;
 use crate::ops::dns::{Account, Asker, DATAGRAM};
 use crate::spec::TenantName;
 
@@ -90,6 +91,10 @@ impl Server {
         while !backlog.is_empty() || reaping(&mut open, socket.readable()).await.is_ok() {
             while open.try_join_next().is_some() {}
             self.read_datagrams(&socket, at, &mut backlog);
+            if matches!(at.place, Place::Container(_)) {
+                // The call fails, because the table drops the receipt.
+                let _ = socket.try_send_to(&[], RECEIPTS);
+            }
             for (account, (from, question)) in backlog.turn() {
                 let (this, socket, at) = (Arc::clone(self), Arc::clone(&socket), Arc::clone(at));
                 let asker = Asker {

@@ -12,6 +12,10 @@ use crate::sys::netlink::attribute::{Attributes, Writer, ip, octets};
 /// The number of a concatenation has this many bits for each of its types.
 const TYPE_BITS: u32 = 6;
 
+/// The milliseconds between the kernel's removals of expired elements. Until then they stay in their key's hash
+/// chain, which holds 16.
+const SWEEP: u32 = 10_000;
+
 /// The type of one part of a key or of a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Type {
@@ -90,6 +94,7 @@ pub struct Set {
     /// Empty unless it is a map.
     pub value: Vec<Type>,
     pub(super) is_dynamic: bool,
+    expires: bool,
 }
 
 impl Set {
@@ -99,6 +104,7 @@ impl Set {
             key: key.to_vec(),
             value: value.to_vec(),
             is_dynamic: false,
+            expires: false,
         }
     }
 
@@ -107,6 +113,14 @@ impl Set {
     pub fn dynamic(name: impl Into<String>, key: Type) -> Self {
         Self {
             is_dynamic: true,
+            ..Self::new(name, &[key], &[])
+        }
+    }
+
+    /// A set that rules fill with [`Term::Remember`](super::Term::Remember). A key may expire at most once a second.
+    pub fn expiring(name: impl Into<String>, key: Type) -> Self {
+        Self {
+            expires: true,
             ..Self::new(name, &[key], &[])
         }
     }
@@ -125,6 +139,9 @@ impl Set {
         body.be32(NFTA_SET_ID, id);
         if self.is_dynamic {
             body.be32(NFTA_SET_FLAGS, NFT_SET_ANONYMOUS | NFT_SET_EVAL);
+        } else if self.expires {
+            body.be32(NFTA_SET_FLAGS, NFT_SET_TIMEOUT | NFT_SET_EVAL);
+            body.be32(NFTA_SET_GC_INTERVAL, SWEEP);
         } else if !self.value.is_empty() {
             let (number, length) = layout(&self.value);
             body.be32(NFTA_SET_FLAGS, NFT_SET_MAP);
@@ -151,6 +168,7 @@ impl Set {
         }
         Some(Self {
             is_dynamic: false,
+            expires: false,
             name: set.string(NFTA_SET_NAME)?.to_owned(),
             key: types(set.be32(NFTA_SET_KEY_TYPE)?)?,
             value: types(set.be32(NFTA_SET_DATA_TYPE).unwrap_or(0))?,

@@ -121,6 +121,10 @@ pub enum Term {
     Port(Transport, End, u16),
     /// The named set has these fields as a key.
     In(String, Vec<Field>),
+    /// The named set lacks this address of the packet, which has to be of IPv4.
+    Lacks(&'static str, End),
+    /// Keeps this address of an IPv4 packet in the named [set](super::Set::expiring) for so many seconds from now.
+    Remember(&'static str, End, u32),
     /// Applies the verdict that the named map has for these fields, if any.
     VerdictMap(String, Vec<Field>),
     /// It is of this IP protocol.
@@ -223,6 +227,8 @@ impl Term {
                 let is_map = matches!(self, Self::VerdictMap(..));
                 look_up(list, set, key, is_map.then_some(NFT_REG_VERDICT));
             }
+            Self::Lacks(set, end) => lacks(list, set, end),
+            Self::Remember(set, end, seconds) => remember(list, set, end, seconds),
             Self::Protocol(number) => meta_is(list, NFT_META_L4PROTO, number),
             Self::Bits(offset, ref mask, ref value) => {
                 load_transport(list, offset, mask.len() as u32, 0);
@@ -415,6 +421,28 @@ fn too_many(list: &mut Writer, set: &str, group: Group, most: u32) {
                 limit.be32(NFTA_CONNLIMIT_FLAGS, NFT_CONNLIMIT_F_INV);
             });
         });
+    });
+}
+
+fn lacks(list: &mut Writer, set: &str, end: End) {
+    load_address(list, Family::V4, end, 0);
+    expression(list, "lookup", |data| {
+        data.string(NFTA_LOOKUP_SET, set);
+        data.be32(NFTA_LOOKUP_SREG, NFT_REG32_00);
+        data.be32(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV);
+    });
+}
+
+fn remember(list: &mut Writer, set: &str, end: End, seconds: u32) {
+    load_address(list, Family::V4, end, 0);
+    expression(list, "dynset", |data| {
+        data.string(NFTA_DYNSET_SET_NAME, set);
+        data.be32(NFTA_DYNSET_OP, NFT_DYNSET_OP_UPDATE);
+        data.be32(NFTA_DYNSET_SREG_KEY, NFT_REG32_00);
+        data.put(
+            NFTA_DYNSET_TIMEOUT,
+            &(1000 * u64::from(seconds)).to_be_bytes(),
+        );
     });
 }
 

@@ -9,7 +9,7 @@ use super::table::Site;
 use crate::dhcp::server::Talker;
 use crate::dns::{dnsmasq, dnsmasq_in, query};
 use crate::support::poll::until;
-use crate::support::{Host, Namespaces};
+use crate::support::{Call, Host, Namespaces};
 
 /// A host that shares the engine's mounts, and whose server is on the loopback interface, as
 /// systemd-resolved is.
@@ -146,6 +146,18 @@ fn dockers_server_answers_while_the_agent_is_stopped(site: &Site, mut running: T
                 .ok_or(std::io::Error::other("another answer"))
         });
     };
+    // A pause between queries is not taken for a silent agent.
+    finds("ns", [10, 1, 0, 53]);
+    let paused = format!("{0}; sleep 2; {0}; sleep 4; {0}", look_up("ns"));
+    let told = docker(site, "exec Both", Some(&paused));
+    assert_eq!(told, found("127.0.0.11", "10.1.0.53").repeat(3));
+    let listed = Call::new(&inside, "nft", "list ruleset").run();
+    listed.status(0).stdout_has("update @asked");
+    running.signal(Signal::SIGSTOP);
+    finds("Both.shop", [10, 1, 0, 20]);
+    let told = docker(site, "exec Both", Some(&look_up("Both.shop example.test")));
+    running.signal(Signal::SIGCONT);
+    assert_eq!(told, found("127.0.0.11", "10.1.0.20 192.0.2.7"));
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         finds("ns", [10, 1, 0, 53]);
         finds("nas", [10, 4, 0, 9]);
