@@ -74,14 +74,14 @@ impl Server {
             .as_ref()
             .is_some_and(dns::Container::has_own_servers)
             && !self.others.is_own(question);
-        let is_internal = view.is_internal() || container.is_none() && names.is_internal(address);
+        let is_internal = container.is_none() && names.is_internal(address);
         let client = Client {
             address,
             account,
             sandbox: container.as_ref().and_then(dns::Container::sandbox),
             server: view.bridge_server(),
             is_tenants: view.has_tenant(),
-            asks_host: !is_internal && !has_own_servers,
+            asks_host: view.may_ask_host() && !is_internal && !has_own_servers,
         };
         Some(Next::Forward(client, own))
     }

@@ -38,7 +38,7 @@ pub struct Client {
     pub account: Account,
     /// Where its engine's server, or its own, answer for it.
     pub sandbox: Option<Sandbox>,
-    /// Whether the host's servers are for it: it has none of its own, and a network that is not internal.
+    /// Whether the host's servers are for it: it has none of its own, and a way outside through this host.
     pub asks_host: bool,
 }
 

@@ -112,6 +112,14 @@ impl<'v> View<'v> {
         !self.scopes.is_empty() && self.scopes.iter().all(|scope| scope.is_internal)
     }
 
+    /// Whether one of the client's networks leads outside through this host. On any other network, a firewall
+    /// may keep the client from DNS, and the host's servers would be a way around it.
+    pub fn may_ask_host(&self) -> bool {
+        self.scopes
+            .iter()
+            .any(|scope| scope.is_wide && !scope.is_internal)
+    }
+
     pub fn has_tenant(&self) -> bool {
         let mut scopes = self.scopes.iter();
         scopes.any(|scope| scope.names.tenant().is_some())
@@ -167,5 +175,16 @@ impl<'v> View<'v> {
         let (one, link) = all.min_by_key(|(_, link)| link.is_none())?;
         let engines = link.and_then(|link| link.engines_name.as_deref());
         Some((one.as_written(), engines.or(one.network.as_deref())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_container_without_links_does_not_ask_the_host() {
+        let (directory, container) = (Directory::default(), Container::default());
+        assert!(!View::of_container(&directory, &container).may_ask_host());
     }
 }

@@ -147,9 +147,15 @@ fn the_hosts_servers_stand_in_for_dockers_except_on_an_internal_network() {
     site.agent = agent_with_local_server(&site);
     let options = "--listen-address=127.0.0.2 --address=/example.test/192.0.2.7";
     let _server = dnsmasq(&site.host, options);
-    for (n, option, finds) in [(92, "", true), (93, "--internal", false)] {
-        let bridge = format!("bridge add br{n} --address 10.{n}.0.1/24");
-        site.host.netpipe(bridge).status(0);
+    // The host has no address in the third network.
+    for line in [
+        "br92 --address 10.92.0.1/24",
+        "br93 --address 10.93.0.1/24",
+        "br94",
+    ] {
+        site.host.netpipe(format!("bridge add {line}")).status(0);
+    }
+    for (n, option, finds) in [(92, "", true), (93, "--internal", false), (94, "", false)] {
         site.network(&format!(
             "{option} --subnet 10.{n}.0.0/24 --gateway 10.{n}.0.1 -o bridge=br{n} lan{n}"
         ));
