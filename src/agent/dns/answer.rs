@@ -50,6 +50,14 @@ impl Server {
                 let cookie = names.cookie_at(address, &known.joined);
                 let container = cookie.map(|cookie| known.container(cookie));
                 let container = container.filter(|it| it.has(at.tenant(), address));
+                // Unless the network is routed, a neighbour can take the address of a container with other tenants.
+                let is_proven = names
+                    .network_at(address)
+                    .is_some_and(|it| it.vlan.is_none() && !it.layer2);
+                let container = container.map(|it| match is_proven {
+                    true => it,
+                    false => it.within(at.tenant()),
+                });
                 (names.account(address), container)
             }
         };

@@ -99,7 +99,10 @@ impl Containers {
 
     pub fn get(&self, cookie: u64) -> Container {
         let links = self.0.0.get(&cookie).cloned().unwrap_or_default();
-        Container { links }
+        Container {
+            links,
+            hides_engine: false,
+        }
     }
 }
 
@@ -107,6 +110,8 @@ impl Containers {
 #[derive(Debug, Default)]
 pub struct Container {
     pub(super) links: Vec<Arc<Link>>,
+    /// Whether its engine's server knows names that the client must not get.
+    hides_engine: bool,
 }
 
 impl Container {
@@ -124,6 +129,15 @@ impl Container {
         }
     }
 
+    /// Leaves only its links in one tenant, or those without a tenant.
+    #[must_use]
+    pub fn within(mut self, tenant: Option<&TenantName>) -> Self {
+        let mut others = self.links.iter().filter(|it| it.tenant.as_ref() != tenant);
+        self.hides_engine = others.any(|it| it.tenant.is_some() && it.engines_name.is_some());
+        self.links.retain(|it| it.tenant.as_ref() == tenant);
+        self
+    }
+
     /// Whether it has an address in a tenant, or without one.
     pub fn has(&self, tenant: Option<&TenantName>, address: IpAddr) -> bool {
         let links = self.links.iter().filter(|it| it.tenant.as_ref() == tenant);
@@ -133,7 +147,8 @@ impl Container {
 
     /// Where its own servers, or its engine's, are asked.
     pub fn sandbox(&self) -> Option<Sandbox> {
-        self.links.iter().find_map(|link| link.sandbox())
+        let sandbox = self.links.iter().find_map(|link| link.sandbox());
+        sandbox.filter(|it| !self.hides_engine || self.has_own_servers() && !it.is_dockers())
     }
 
     /// Whether it was given servers (`--dns`), so that the host's are not for it.

@@ -1,4 +1,4 @@
-//! The names that one client sees. A container has the same view at every address of the agent.
+//! The names that one client sees.
 
 use std::net::IpAddr;
 use std::time::Instant;

@@ -205,8 +205,20 @@ fn a_container_in_two_tenants_has_one_view(host: &Host) {
     }
     told(&aside, "10.5.0.1", ("app", A), NXDOMAIN);
     told(&host.known("app"), SHOP, ("aside", A), NXDOMAIN);
+    // An address on a bridge does not prove who asks.
+    host.netpipe("attach netns:dual br0 10.0.0.9/24").status(0);
+    told(&dual, SHOP, ("db", A), "10.0.0.6");
+    told(&dual, "10.0.0.1", ("db", A), "10.0.0.6");
+    told(&dual, "10.0.0.1", ("app", A), NXDOMAIN);
+    told(&dual, "10.0.0.1", ("5.0.1.10.in-addr.arpa", PTR), NXDOMAIN);
     host.netpipe("detach netns:dual eth2").status(0);
     told(&dual, SHOP, ("aside", A), NXDOMAIN);
+    host.netpipe("network add flat --tenant mace --layer2 --subnet 10.6.0.0/24")
+        .status(0);
+    host.netpipe("attach netns:dual net:flat 10.6.0.9/24 -i flat")
+        .status(0);
+    told(&dual, "10.6.0.1", ("aside", A), "10.5.0.5");
+    told(&dual, "10.6.0.1", ("app", A), NXDOMAIN);
 }
 
 fn the_command_knows_tenants(host: &Host) {
