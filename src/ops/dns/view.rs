@@ -153,12 +153,12 @@ impl<'v> View<'v> {
         self.best(near).or_else(|| self.best(others))
     }
 
-    /// The first with a live container, without its dead ones. If all seem dead, they may yet answer.
+    /// The first, without its dead containers. If all seem dead, they may yet answer, and the same name in a later
+    /// network is another service.
     fn best(&self, candidates: impl Iterator<Item = Found<'v>>) -> Option<Found<'v>> {
         let now = Instant::now();
         let is_live = |one: &&Named| self.liveness.is_none_or(|it| !it.is_dead(&one.host, now));
-        let mut best =
-            candidates.min_by_key(|found| (found.is_far, !found.all.iter().any(is_live)))?;
+        let mut best = candidates.min_by_key(|found| found.is_far)?;
         if best.all.iter().any(is_live) {
             best.all.retain(is_live);
         }
@@ -181,6 +181,29 @@ impl<'v> View<'v> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ops::dns::Edit;
+
+    #[test]
+    fn a_name_stays_in_its_network_when_its_host_seems_dead() {
+        let mut names = Names::default();
+        for (network, third, host) in [("a", 1, "h2"), ("b", 2, "h1")] {
+            let mut named = Named::sample("db", network, [10, 0, third, 5].into());
+            named.host = host.into();
+            names.edit_one(Edit::Add, named);
+        }
+        let (mut liveness, now) = (Liveness::new("h1"), Instant::now());
+        let earlier = now.checked_sub(std::time::Duration::from_secs(5));
+        liveness.set("h1", true, earlier.unwrap());
+        assert!(liveness.is_dead("h2", now));
+        let scopes =
+            ["10.0.1.1/24", "10.0.2.1/24"].map(|it| Scope::at(&names, it.parse().unwrap()));
+        let view = View {
+            scopes: scopes.into(),
+            container: None,
+            liveness: Some(&liveness),
+        };
+        assert_eq!(view.find("db").unwrap().all[0].host, "h2");
+    }
 
     #[test]
     fn a_container_without_links_does_not_ask_the_host() {
