@@ -276,6 +276,11 @@ impl Names {
         all.filter(|address| self.client_at(*address).is_some())
     }
 
+    /// Whether a container has this name or alias, in lower case and without a network.
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.by_name.0.contains_key(name)
+    }
+
     /// The addresses that a name in lower case has in the network of a client's subnet, of both families.
     pub(super) fn find_near(&self, name: &str, near: IpNetwork) -> Vec<&Named> {
         let all = self.by_name.0.get(name).into_iter().flatten();

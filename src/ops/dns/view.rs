@@ -137,6 +137,12 @@ impl<'v> View<'v> {
         self.container.is_some_and(|it| it.sandbox().is_some())
     }
 
+    /// Whether a container's name or alias has a dot, so that it may be a public domain too.
+    pub(super) fn is_domain(&self, name: &str) -> bool {
+        let name = name.trim_end_matches('.').to_ascii_lowercase();
+        name.contains('.') && self.scopes.iter().any(|scope| scope.names.has(&name))
+    }
+
     /// As in Docker, the first of the client's networks that has the name answers alone.
     pub(super) fn find(&self, name: &str) -> Option<Found<'v>> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();

@@ -20,6 +20,7 @@ const MOST: usize = 2000;
 const A: u16 = 1;
 const SOA: u16 = 6;
 const PTR: u16 = 12;
+const MX: u16 = 15;
 const AAAA: u16 = 28;
 const IXFR: u16 = 251;
 const AXFR: u16 = 252;
@@ -74,12 +75,17 @@ pub fn answer(view: &View<'_>, question: &[u8], asker: Asker) -> Reply {
 fn reply(view: &View<'_>, query: &Message<'_>, asker: Asker) -> Reply {
     let name = query.name().unwrap_or_default();
     let short = below_domain(&name);
+    // The engine's server knows more names, also on an internal network.
+    let may_forward = short.is_none() && (!view.is_internal() || view.has_other_server());
+    // As in Docker, the hostname `example.com` leaves that domain its other records.
+    if may_forward && !matches!(query.kind(), A | AAAA | MX | ANY) && view.is_domain(&name) {
+        return Reply::Forward;
+    }
     let found = find(view, short.unwrap_or(&name), asker);
     let is_dockers = found.as_ref().is_some_and(|(_, is_far)| *is_far) && view.has_other_server();
     // From the agent's domain the client goes on to the bare name, for which Docker's server comes first.
     let Some((all, _)) = found.filter(|_| !is_dockers || short.is_none()) else {
-        // The engine's server knows more names, also on an internal network.
-        if short.is_none() && (!view.is_internal() || view.has_other_server()) {
+        if may_forward {
             return Reply::Forward;
         }
         return Reply::Answer(match short.is_none() && view.has_tenant() {

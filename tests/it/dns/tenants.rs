@@ -11,6 +11,7 @@ use crate::support::{Call, Container, Host};
 
 const A: u8 = 1;
 const PTR: u8 = 12;
+const TXT: u8 = 16;
 const AAAA: u8 = 28;
 
 const SHOP: &str = "10.1.0.1";
@@ -29,6 +30,7 @@ fn gist(response: &[u8]) -> String {
         RData::A(it) => Ipv4Addr::from(it.address).to_string(),
         RData::AAAA(it) => Ipv6Addr::from(it.address).to_string(),
         RData::PTR(it) => it.0.to_string(),
+        RData::TXT(_) => "text".into(),
         other => panic!("{other:?}"),
     });
     let mut all: Vec<_> = each.collect();
@@ -116,7 +118,7 @@ fn populate(host: &Host) {
     }
     for line in [
         "app net:shop 10.1.0.5/24 fd01::5/64 --alias www --alias pool",
-        "twin net:back 10.2.0.6/24 --alias pool",
+        "twin net:back 10.2.0.6/24 --alias pool --alias site.test",
         "both net:vault 10.3.0.7/24 --alias keeper",
         "both net:back 10.2.0.7/24",
         "safe net:vault 10.3.0.8/24",
@@ -144,6 +146,9 @@ fn names_stay_within_their_tenant(scene: &Scene) {
         ("keeper", A, "10.2.0.7"),
         ("both.vault", A, "10.3.0.7"),
         ("example.test", A, "192.0.2.7"),
+        ("site.test", A, "10.2.0.6"),
+        ("site.test", TXT, "text"),
+        ("twin.back", TXT, "0"),
     ] {
         for server in [SHOP, "fd01::1"] {
             told(&app, server, (name, kind), wanted);
@@ -285,7 +290,8 @@ fn the_agent_follows_the_router(host: &Host) {
 #[test]
 fn each_tenant_has_names_of_its_own() {
     let mut scene = Scene::new("nameserver 127.0.0.2\n");
-    let options = "--listen-address=127.0.0.2 --local=/#/ --host-record=example.test,192.0.2.7";
+    let options = "--listen-address=127.0.0.2 --local=/#/ --host-record=example.test,192.0.2.7 \
+                   --txt-record=site.test,public";
     let _server = dnsmasq(&scene.host, options);
     populate(&scene.host);
     names_stay_within_their_tenant(&scene);
