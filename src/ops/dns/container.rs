@@ -1,10 +1,12 @@
 //! This host's containers as DNS clients. A container is its network namespace, identified by the cookie, so
 //! it has the links of all its tenants and engines, and includes the containers that share the namespace.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
+use nix::ifaddrs::getifaddrs;
 
 use super::index::{Edit, Index};
 use super::sandbox::{Sandbox, Started};
@@ -149,6 +151,29 @@ impl Container {
     pub fn sandbox(&self) -> Option<Sandbox> {
         let sandbox = self.links.iter().find_map(|link| link.sandbox());
         sandbox.filter(|it| !self.hides_engine || self.has_own_servers() && !it.is_dockers())
+    }
+
+    /// Whether Docker's server may know a network of the container that is not netpipe's. Docker tells a driver
+    /// nothing about other networks, so this looks for an interface with only unknown IPv4 addresses.
+    pub(super) fn has_foreign_network(&self) -> bool {
+        let sandbox = self.sandbox().filter(Sandbox::is_dockers);
+        let listed = sandbox.and_then(|it| {
+            it.run(|| {
+                let all = getifaddrs().into_iter().flatten();
+                let all = all
+                    .filter_map(|it| Some((it.address?.as_sockaddr_in()?.ip(), it.interface_name)));
+                all.collect::<Vec<_>>()
+            })
+        });
+        let (mut all, mut known) = (BTreeSet::new(), BTreeSet::new());
+        for (ip, name) in listed.iter().flatten() {
+            let mut own = self.links.iter().flat_map(|link| &link.addresses);
+            if ip.is_loopback() || own.any(|own| own.ip() == *ip) {
+                known.insert(name);
+            }
+            all.insert(name);
+        }
+        all != known
     }
 
     /// Whether it was given servers (`--dns`), so that the host's are not for it.

@@ -30,7 +30,7 @@ struct Scope<'v> {
 /// The addresses of a name.
 pub(super) struct Found<'v> {
     pub(super) all: Vec<&'v Named>,
-    /// Whether it is the bare name of containers in other networks, which the client may not reach.
+    /// Whether it is the bare name of containers in other networks, which must not hide one of the engine's names.
     pub(super) is_far: bool,
 }
 
@@ -152,8 +152,10 @@ impl<'v> View<'v> {
         });
         let others = self.scopes.iter().filter_map(|scope| {
             let all = scope.visible(scope.names.find(&name, Some(scope.near))?)?;
-            // The networks of a tenant reach each other.
-            let is_far = scope.names.tenant().is_none() && all.iter().all(|one| one.name == name);
+            // The networks of a tenant reach each other, so only a network of Docker's own can be nearer.
+            let is_far = scope.names.has(&name)
+                && (scope.names.tenant().is_none()
+                    || self.container.is_some_and(Container::has_foreign_network));
             Some(Found { all, is_far })
         });
         self.best(near).or_else(|| self.best(others))
@@ -164,7 +166,9 @@ impl<'v> View<'v> {
     fn best(&self, candidates: impl Iterator<Item = Found<'v>>) -> Option<Found<'v>> {
         let now = Instant::now();
         let is_live = |one: &&Named| self.liveness.is_none_or(|it| !it.is_dead(&one.host, now));
-        let mut best = candidates.min_by_key(|found| found.is_far)?;
+        let may_be_unreachable =
+            |found: &Found<'_>| found.is_far && found.all.iter().all(|one| one.tenant.is_none());
+        let mut best = candidates.min_by_key(may_be_unreachable)?;
         if best.all.iter().any(is_live) {
             best.all.retain(is_live);
         }

@@ -64,7 +64,8 @@ fn found(server: &str, addresses: &str) -> String {
 
 fn a_running_container_gets_the_gateway(site: &Site) {
     docker(site, "network create --subnet 10.8.0.0/24 own", None);
-    let run = "run -d --name late --network own --network-alias mine local/busybox";
+    let run =
+        "run -d --name late --network own --network-alias mine --network-alias pg local/busybox";
     docker(site, run, None);
     site.netpipe("attach late net:shop -i first").status(0);
     let ask = |names: &str| docker(site, "exec late", Some(&look_up(names)));
@@ -78,6 +79,8 @@ fn a_running_container_gets_the_gateway(site: &Site) {
     finds_both_by("10.1.0.1");
     let at_dockers = "until nslookup -type=a db. 127.0.0.11 | grep 10.2.0.9; do usleep 20000; done";
     docker(site, "exec late", Some(at_dockers));
+    // The tenant has a `pg` too, in a network that the client is not in.
+    assert_eq!(ask("pg"), found("10.1.0.1", "10.8.0.2"));
     docker(site, "restart -t 2 late", None);
     let listed = "until grep -q 10.1.0.1 /etc/resolv.conf; do usleep 20000; done";
     docker(site, "exec late", Some(listed));
