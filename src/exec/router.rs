@@ -180,6 +180,7 @@ fn add(netlink: &mut NetlinkSocket, item: &Item) -> KernelResult<bool> {
         }
         Item::Master(name, bridge) => link::index(netlink, bridge.as_str())
             .and_then(|index| link::set_master(netlink, name, index)),
+        Item::Mtu(name, mtu) => link::set_mtu(netlink, name, *mtu),
         Item::Up(name) => link::set_up(netlink, name),
         Item::Fdb(name, mac, to) => link::index(netlink, name.as_str())
             .and_then(|index| fdb::set(netlink, index, *mac, *to)),
@@ -222,9 +223,13 @@ fn forget<'f>(
     new: impl IntoIterator<Item = &'f Element>,
     translated: &[IpNetwork],
 ) -> Result<()> {
-    let gone = gone.into_iter().filter_map(Forward::from_element);
-    let gone = BTreeSet::from_iter(gone.map(|port| (port.transport, port.port, port.to)));
     let mut new = Vec::from_iter(new.into_iter().filter_map(Forward::from_element));
+    // A port whose tenant has only got a private address keeps its connections to the link-local one.
+    let kept = BTreeSet::from_iter(new.iter().filter_map(|port| port.link_local()));
+    let gone = gone.into_iter().filter_map(Forward::from_element);
+    let gone = gone.filter(|port| !kept.contains(port));
+    let gone = gone.flat_map(|port| port.link_local().into_iter().chain([port]));
+    let gone = BTreeSet::from_iter(gone.map(|port| (port.transport, port.port, port.to)));
     new.retain(|port| port.transport == Transport::Udp);
     if gone.is_empty() && new.is_empty() && translated.is_empty() {
         return Ok(());
@@ -242,6 +247,7 @@ fn forget<'f>(
                     .address
                     .map_or_else(|| is_own(to.ip()), |own| own == to.ip())
                 && flow.answerer != forward.to
+                && forward.link_local().is_none_or(|it| it.to != flow.answerer)
         };
         let leaves =
             || is_inside(flow.source.ip()) && !is_inside(flow.answerer.ip()) && !is_own(to.ip());

@@ -9,6 +9,7 @@ use std::time::Duration;
 use ipnetwork::IpNetwork;
 
 use super::context::{agent, links};
+use super::host::uplink_range;
 use super::{Context, exposure};
 use crate::error::Result;
 use crate::registry::keys;
@@ -342,11 +343,8 @@ impl<'a> Survey<'a> {
             let (who, (link, sample), (links, subnet)) = match (number, &spec.bridge) {
                 (Some(&number), _) => (
                     "tenants".to_owned(),
-                    (
-                        names::uplink(number),
-                        names::uplink_ends(number, ipv6)[1].ip(),
-                    ),
-                    (names::UPLINKS, names::uplinks(ipv6)),
+                    (names::uplink(number), served.uplinks.address(number, ipv6)),
+                    (names::UPLINKS, served.uplinks.subnet(ipv6)),
                 ),
                 (None, Some(bridge)) => (
                     format!("network `{name}`"),
@@ -428,7 +426,10 @@ impl<'a> Survey<'a> {
 pub fn served(ctx: &Context, name: &NetworkName) -> Result<Networks> {
     let record = ctx.registry()?.network_record(name)?;
     let named = record.map(|record| (name.clone(), record));
-    Ok(Networks::from_records(named))
+    Ok(Networks {
+        uplinks: uplink_range::current(ctx),
+        ..Networks::from_records(named)
+    })
 }
 
 /// An agent that systemd has yet to start, perhaps after this very command, counts as serving.

@@ -90,8 +90,8 @@ impl OpenRouter {
                 .into_iter();
             all.encaps = tunnels.map(|one| (one.link.index, one.encap)).collect();
             all.fdb = fdb::get_permanent(&mut self.netlink).or_failed(cannot)?;
-            all.neighbours = neigh::get_permanent(&mut self.netlink).or_failed(cannot)?;
         }
+        all.neighbours = neigh::get_permanent(&mut self.netlink).or_failed(cannot)?;
         Ok(all)
     }
 }

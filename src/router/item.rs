@@ -21,6 +21,7 @@ pub enum Item {
     Bridge(IfName),
     /// A link is a port of that bridge.
     Master(IfName, IfName),
+    Mtu(IfName, u32),
     Up(IfName),
     Address(IfName, IpNetwork),
     /// A VXLAN link sends the frames for a MAC to that address.
@@ -32,6 +33,7 @@ pub enum Item {
 /// The place of which the kernel has only one item, so that a new one replaces the old.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Slot {
+    Mtu(IfName),
     Fdb(IfName, Mac),
     Neighbour(IfName, IpAddr),
     Route(IpNetwork),
@@ -45,6 +47,7 @@ impl Item {
         match self {
             Self::Fdb(link, mac, _) if *mac != Self::FLOOD => Some(Slot::Fdb(link.clone(), *mac)),
             Self::Neighbour(link, ip, _) => Some(Slot::Neighbour(link.clone(), *ip)),
+            Self::Mtu(link, _) => Some(Slot::Mtu(link.clone())),
             Self::Route(route) => Some(Slot::Route(route.to)),
             _ => None,
         }
@@ -77,6 +80,7 @@ impl Item {
             Self::Setting { link, .. } => link.as_ref(),
             Self::Bridge(link)
             | Self::Master(link, _)
+            | Self::Mtu(link, _)
             | Self::Up(link)
             | Self::Address(link, _)
             | Self::Fdb(link, ..)
@@ -90,6 +94,7 @@ impl Item {
         match self {
             Self::Setting { key, value, .. } => format!("the sysctl `{key}` is not {value}"),
             Self::Up(link) => format!("`{link}` is down"),
+            Self::Mtu(link, mtu) => format!("the MTU of `{link}` is not {mtu}"),
             other => format!("{other} is missing"),
         }
     }
@@ -100,6 +105,7 @@ impl fmt::Display for Item {
         match self {
             Self::Setting { key, value, .. } => write!(f, "the sysctl `{key}={value}`"),
             Self::Up(link) => write!(f, "the state of `{link}`"),
+            Self::Mtu(link, mtu) => write!(f, "MTU {mtu} of `{link}`"),
             Self::Address(link, ip) => write!(f, "address {ip} of `{link}`"),
             Self::Bridge(link) => write!(f, "bridge `{link}`"),
             Self::Master(link, bridge) => write!(f, "port `{link}` of `{bridge}`"),

@@ -16,6 +16,7 @@ mod rules;
 mod tenant;
 mod transport;
 pub mod tunnels;
+pub mod uplinks;
 mod wireguard;
 
 pub use hub::Hub;
@@ -37,6 +38,8 @@ use ipnetwork::IpNetwork;
 use crate::registry::record::NetworkRecord;
 use crate::resolve::router::Gateway;
 use crate::spec::{IfName, NetworkName, NetworkSpec, RouteSpec, StoreId, TenantName};
+use crate::sys::firewall::Helper;
+use uplinks::UplinkRange;
 
 /// The served networks of a store.
 #[derive(Debug, Default)]
@@ -54,6 +57,10 @@ pub struct Networks {
     pub limits: BTreeMap<TenantName, u32>,
     /// The size of the host's table of tracked connections, if it has one.
     pub table_size: Option<u32>,
+    /// The range in which the host sees its tenants.
+    pub uplinks: UplinkRange,
+    /// The helpers of connection tracking that the host may use. A connection needs its helper at both translations.
+    pub helpers: Vec<Helper>,
 }
 
 impl Networks {

@@ -42,7 +42,7 @@ impl Networks {
                 None => {}
             }
             let uplinks = subnets.filter(|_| spec.has_way_out());
-            let uplinks = uplinks.map(|subnet| names::uplinks(subnet.is_ipv6()));
+            let uplinks = uplinks.map(|subnet| self.uplinks.subnet(subnet.is_ipv6()));
             nat.sources
                 .extend(uplinks.map(|all| (names::UPLINKS.to_owned(), all)));
         }
@@ -53,6 +53,12 @@ impl Networks {
 impl Nat {
     pub fn is_needed(&self) -> bool {
         !self.sources.is_empty() || !self.bridged.is_empty()
+    }
+
+    /// Whether a tenant has outbound access for IPv4.
+    pub fn has_uplinks(&self) -> bool {
+        let mut all = self.sources.iter();
+        all.any(|(link, subnet)| link == names::UPLINKS && subnet.is_ipv4())
     }
 
     pub fn has_gateway_on(&self, link: &IfName) -> bool {

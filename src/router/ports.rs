@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
-use super::{Networks, names};
+use super::{Networks, uplinks};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{Protocol, TenantName};
 use crate::sys::firewall::{Element, End, Family, Field, Set, Term, Transport, Type, Value};
@@ -65,6 +65,12 @@ impl Forward {
             family: Family::of(self.to.ip()),
             by_address: self.address.is_some(),
         }
+    }
+
+    /// The same port as it was while its tenant had a link-local address. None if it leads to no tenant's private one.
+    pub fn link_local(self) -> Option<Self> {
+        let to = SocketAddr::new(uplinks::link_local_of(self.to.ip())?, self.to.port());
+        Some(Self { to, ..self })
     }
 
     pub fn element(&self) -> Element {
@@ -184,8 +190,8 @@ impl Networks {
             else {
                 continue;
             };
-            let [_, uplink] = names::uplink_ends(*number, forward.to.is_ipv6());
-            let (to, address) = (SocketAddr::new(uplink.ip(), port), None);
+            let uplink = self.uplinks.address(*number, forward.to.is_ipv6());
+            let (to, address) = (SocketAddr::new(uplink, port), None);
             forwards.host.insert(Forward { to, ..forward });
             let inside = forwards.routers.entry(tenant.clone()).or_default();
             inside.insert(Forward {

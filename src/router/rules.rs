@@ -15,7 +15,9 @@ use super::{Nat, Overlay, tunnels};
 use crate::spec::{IfName, MARK, StoreId};
 use crate::sys::firewall::End::{self, Destination, Source};
 use crate::sys::firewall::Term::{self, Accept, Drop, Masquerade, Translated, Within};
-use crate::sys::firewall::{At, Family, LastingChain, LastingRule, LastingTable, Layer, Set};
+use crate::sys::firewall::{
+    At, Family, Helper, LastingChain, LastingRule, LastingTable, Layer, Set,
+};
 
 pub const NAT_TABLE: &str = "netpipe-nat";
 pub const ROUTER_TABLE: &str = "netpipe-router";
@@ -134,6 +136,7 @@ fn closed(links: &str, why: &'static str) -> Vec<LastingRule> {
 pub(super) fn router_table(
     store: StoreId,
     (translated, internal): (&[IpNetwork], &[IpNetwork]),
+    (private, helpers): (Option<Ipv4Addr>, &[Helper]),
     overlay: Option<&Overlay>,
     (limit, groups): (LastingChain, Set),
 ) -> LastingTable {
@@ -148,6 +151,16 @@ pub(super) fn router_table(
     forward.extend([
         rule!("answers" => Term::Established, Accept),
         rule!("no connection" => Term::Invalid, Drop),
+    ]);
+    for helper in helpers {
+        let (port, help) = (
+            Term::Port(helper.transport, Destination, helper.port),
+            Term::Help(*helper),
+        );
+        forward
+            .extend([from(), to()].map(|way| rule!("helper" => port.clone(), way, help.clone())));
+    }
+    forward.extend([
         rule!("published ports" => from(), Translated, Accept),
         rule!("no way in" => from(), Drop),
     ]);
@@ -167,10 +180,9 @@ pub(super) fn router_table(
         forward.push(rule!("internal network" => to(), Drop));
     }
     // A chain of NAT sees only the first packet of each connection.
-    let translate = vec![
-        rule!("new connections" => to(), Term::Jump(limit.name)),
-        rule!("way out" => to(), Masquerade),
-    ];
+    let mut translate = vec![rule!("new connections" => to(), Term::Jump(limit.name))];
+    translate.extend(private.map(|ip| rule!("outbound access" => to(), Term::Snat(ip))));
+    translate.push(rule!("way out" => to(), Masquerade));
     let chains = vec![
         chain("source", At::Prerouting, RAW, source),
         chain("publish", At::Prerouting, DSTNAT, ports.into()),

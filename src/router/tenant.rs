@@ -22,6 +22,9 @@ pub struct Pair {
 }
 
 impl Pair {
+    /// An uplink's usual MTU. The host tells containers if its own outbound path is narrower.
+    pub const MTU: u32 = 1500;
+
     fn new(mark: &str, inside: IfName, outside: IfName) -> Self {
         let mac = |end| Mac::derived(format!("{end} {mark} {outside}").as_bytes());
         Self {
@@ -133,13 +136,14 @@ impl Networks {
         let uplink = (!translated.is_empty()).then(pair);
         let mut outside = BTreeSet::new();
         if let Some(pair) = &uplink {
-            outbound_access(pair, number, &translated, (&mut inside, &mut outside));
+            self.uplink_items(pair, number, &translated, (&mut inside, &mut outside));
         }
         Some(Router {
             netns: names::netns(tenant, store),
             table: rules::router_table(
                 store,
                 (&translated, &internal),
+                (self.uplinks.private(number), &self.helpers),
                 self.overlay.as_ref(),
                 self.limit(tenant),
             ),
@@ -152,6 +156,32 @@ impl Networks {
             outside,
             translated,
         })
+    }
+
+    fn uplink_items(
+        &self,
+        pair: &Pair,
+        number: u16,
+        subnets: &[IpNetwork],
+        (inside, outside): (&mut BTreeSet<Item>, &mut BTreeSet<Item>),
+    ) {
+        outbound_access(pair, number, subnets, (inside, outside));
+        let has_ipv4 = subnets.iter().any(IpNetwork::is_ipv4);
+        // Containers that have a fabric's jumbo frames keep them as far as the host.
+        let mtu = self.overlay.map(|overlay| overlay.inner_mtu());
+        let mtu = mtu.unwrap_or_default().max(Pair::MTU);
+        inside.insert(Item::Mtu(pair.inside.clone(), mtu));
+        outside.insert(Item::Mtu(pair.outside.clone(), mtu));
+        if let Some(route) = self.uplinks.route(number).filter(|_| has_ipv4) {
+            outside.insert(route);
+            // The host ignores ARP from a link-local address that a VPN's rules route elsewhere.
+            let [host, _] = names::uplink_ends(number, false);
+            inside.insert(Item::Neighbour(
+                pair.inside.clone(),
+                host.ip(),
+                pair.outside_mac,
+            ));
+        }
     }
 
     fn guards(&self, tenant: &TenantName, store: StoreId) -> Vec<LastingTable> {

@@ -37,6 +37,18 @@ fn store() -> StoreId {
     "0123abcd".parse().unwrap()
 }
 
+fn overlay(mtu: u32) -> Overlay {
+    Overlay {
+        transport: crate::spec::Transport::Vxlan,
+        port: Some(4789),
+        fabric_port: Some(4789),
+        number: 1,
+        local: [172, 16, 0, 1].into(),
+        behind_nat: false,
+        mtu,
+    }
+}
+
 #[test]
 fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_host() {
     let host = |number: u16| {
@@ -60,15 +72,7 @@ fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_h
         hosts: crate::registry::fabric::Hosts((1..=5000).map(host).collect()),
         places: [("shop".parse().unwrap(), (0..50_000).map(place).collect())].into(),
     };
-    let overlay = Overlay {
-        transport: crate::spec::Transport::Vxlan,
-        port: Some(4789),
-        fabric_port: Some(4789),
-        number: 1,
-        local: [172, 16, 0, 1].into(),
-        behind_nat: false,
-        mtu: 1500,
-    };
+    let overlay = overlay(1500);
     let served = Networks {
         overlay: Some(overlay),
         ..Networks::from_records(records(&[("shop", routed("acme", 1, 0))]))
@@ -200,4 +204,17 @@ fn a_number_is_kept_by_a_tenant_and_given_again_after_it() {
         .unwrap()
     };
     assert_eq!([number("c"), number("new")], [3, 2]);
+}
+
+#[test]
+fn an_uplink_has_a_fabrics_jumbo_frames_and_never_less_than_usual() {
+    for (path, uplink) in [(9000, 8950), (1400, 1500)] {
+        let served = Networks {
+            overlay: Some(overlay(path)),
+            ..Networks::from_records(records(&[("shop", routed("acme", 1, 0))]))
+        };
+        let router = served.router(&"acme".parse().unwrap(), StoreId::random());
+        let wanted = Item::Mtu(names::uplink(1), uplink);
+        assert!(router.unwrap().outside.contains(&wanted));
+    }
 }

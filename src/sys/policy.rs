@@ -3,6 +3,7 @@
 
 use std::net::IpAddr;
 
+use ipnetwork::IpNetwork;
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
@@ -59,6 +60,48 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<(Vec<Route>, Policy)> {
 fn rules(netlink: &mut NetlinkSocket) -> KernelResult<Vec<SourceRule>> {
     let all = netlink.dump(&RouteNetlinkMessage::GetRule(RuleMessage::default()))?;
     Ok(all.into_iter().filter_map(read_rule).collect())
+}
+
+/// The packets that a rule of any kind is about.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Selector {
+    pub ipv6: bool,
+    pub from: Option<IpNetwork>,
+    pub to: Option<IpNetwork>,
+    /// The link by which they come.
+    pub input: Option<String>,
+    /// None if the rule leads to no table.
+    pub table: Option<u32>,
+}
+
+/// All rules. A kernel without policy routing has none.
+pub fn selectors(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Selector>> {
+    let read = |answer| {
+        let RouteNetlinkMessage::NewRule(RuleMessage {
+            header, attributes, ..
+        }) = answer
+        else {
+            return None;
+        };
+        let mut rule = Selector {
+            ipv6: header.family == AddressFamily::Inet6,
+            ..Selector::default()
+        };
+        for attribute in attributes {
+            match attribute {
+                RuleAttribute::Source(ip) => rule.from = IpNetwork::new(ip, header.src_len).ok(),
+                RuleAttribute::Destination(ip) => rule.to = IpNetwork::new(ip, header.dst_len).ok(),
+                RuleAttribute::Iifname(name) => rule.input = Some(name),
+                RuleAttribute::Table(number) => rule.table = (number != 0).then_some(number),
+                _ => {}
+            }
+        }
+        Some(rule)
+    };
+    match netlink.dump(&RouteNetlinkMessage::GetRule(RuleMessage::default())) {
+        Err(error) if error.errno == libc::EOPNOTSUPP => Ok(Vec::new()),
+        all => Ok(all?.into_iter().filter_map(read).collect()),
+    }
 }
 
 /// A rule with a whole address as its only condition.

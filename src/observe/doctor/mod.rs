@@ -10,6 +10,7 @@ mod managers;
 mod settings;
 mod setup;
 mod store;
+mod uplinks;
 mod used;
 
 use std::path::Path;
@@ -111,6 +112,7 @@ pub fn examine(given: &HostOptions, root: &Path, interrupt: Interrupt) -> Result
     all.extend(firewall::examine(ctx, has_store));
     all.extend(host::settings());
     all.extend(host::neighbours());
+    all.extend(uplinks::examine(ctx, has_store));
     all.extend(connections::examine(ctx, has_store));
     let reopen = || settings.context(Purpose::Read, ctx.interrupt.clone());
     all.extend(fabric::examine(ctx, has_store, reopen));

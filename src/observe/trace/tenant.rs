@@ -8,6 +8,7 @@ use super::{Stop, Walk};
 use crate::error::Result;
 use crate::observe::fabric as hosts;
 use crate::observe::served::Network;
+use crate::ops::host::uplink_range;
 use crate::registry::record::AttachmentRecord;
 use crate::router::names;
 use crate::spec::{IfName, TenantName};
@@ -208,7 +209,7 @@ impl<'a> Walk<'a> {
         };
         self.uplink(own, &uplink)?;
         self.routes(ip, names::UPLINK)?;
-        let [_, source] = names::uplink_ends(number, ip.is_ipv6()).map(|end| end.ip());
+        let source = uplink_range::current(self.ctx).address(number, ip.is_ipv6());
         let detail = format!("routed from {}, NAT to {source}", network.name);
         self.passes(&own.router(), names::UPLINK, detail);
         Ok((uplink, source))

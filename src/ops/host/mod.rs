@@ -9,4 +9,5 @@ pub mod name_server;
 pub mod netns;
 mod subnets;
 pub mod tunnel;
+pub mod uplink_range;
 pub mod upstream;

@@ -41,6 +41,8 @@ fn items(there: &Contents) -> BTreeSet<Item> {
         let master = link.master.and_then(name);
         all.extend(master.map(|bridge| Item::Master(own.clone(), bridge)));
         all.extend(link.is_bridge().then(|| Item::Bridge(own.clone())));
+        let is_uplink = link.name == names::UPLINK;
+        all.extend(is_uplink.then(|| Item::Mtu(own.clone(), link.mtu)));
         all.extend(link.up.then_some(Item::Up(own)));
     }
     let addresses = there.addresses.iter().filter(|address| is_given(address));

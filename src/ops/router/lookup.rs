@@ -6,11 +6,13 @@ use super::leg;
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::firewall::anybody;
+use crate::ops::host::uplink_range;
 use crate::plan::kind::USUAL_MTU;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::router::{Contents, Gateway, find};
 use crate::router::{self, Networks, names};
 use crate::spec::{IfName, LEAST_MTU_OF_IPV6, NetworkName, TenantName};
+use crate::sys::firewall::Helper;
 use crate::sys::netns::Netns;
 use crate::sys::{conntrack, link, netns_file, way};
 
@@ -24,6 +26,8 @@ pub fn networks(ctx: &Context) -> Result<Networks> {
     };
     if !served.tenants.is_empty() {
         served.table_size = conntrack::size();
+        served.uplinks = uplink_range::current(ctx);
+        served.helpers = Helper::loaded();
     }
     for (name, spec) in &served.networks {
         // Trunks may join such bridges already, and a second path between them would be a loop.

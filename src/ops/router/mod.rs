@@ -19,6 +19,7 @@ mod pair;
 mod tables;
 mod tenant;
 mod transport;
+pub mod uplinks;
 pub mod wireguard;
 
 pub use change::Plan;
@@ -287,15 +288,17 @@ fn gateways(
     gone: &[Named],
     leeway: Leeway,
 ) -> Result<bool> {
-    let (served, _locks) = lock(ctx, tenant, gone)?;
+    let (mut served, _locks) = lock(ctx, tenant, gone)?;
+    let has_moved = uplinks::settle(ctx, &mut served)?;
     let new = focus.unwrap_or_default();
     for name in new.iter().filter(|name| served.is_local_vlan(name)) {
         ctx.warn(format!(
             "the fabric does not carry the VLAN of `{name}`, for trunks may join its bridges; if none do, add it with --layer2"
         ));
     }
-    let nat =
-        || -> Result<bool> { Ok(nat_differs(ctx, &served)? && run_nat(ctx, &served, Some(new))?) };
+    let nat = || -> Result<bool> {
+        Ok((has_moved || nat_differs(ctx, &served)?) && run_nat(ctx, &served, Some(new))?)
+    };
     let router = |name| run_router(ctx, tenant::plan(ctx, &served, name, gone, leeway)?, focus);
     let changed = match tenant {
         None => nat()?,
@@ -304,13 +307,21 @@ fn gateways(
         }
         Some(name) => router(name)? | nat()?,
     };
+    uplinks::release(ctx, &served)?;
     leg::leave_bridges(ctx, gone).map(|()| changed)
 }
 
 /// Converges the host's NAT with all published ports.
 fn whole_nat(ctx: &Context, focus: Focus<'_>) -> Result<bool> {
-    let (served, _locks) = lock(ctx, None, &[])?;
-    run_nat(ctx, &served, focus)
+    let (mut served, locks) = lock(ctx, None, &[])?;
+    let has_moved = uplinks::settle(ctx, &mut served)?;
+    let changed = run_nat(ctx, &served, focus)?;
+    uplinks::release(ctx, &served)?;
+    drop(locks);
+    if has_moved {
+        routers(ctx, lookup::routers(ctx)?)?;
+    }
+    Ok(changed || has_moved)
 }
 
 /// Locks the host's links of the NAT networks and of a tenant, and then the routes. Returns the networks as they

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnetwork::IpNetwork;
 
 use super::change::{Change, Plan};
-use super::{forwarding, leg, lookup, tables};
+use super::{forwarding, leg, lookup, tables, uplinks};
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
@@ -15,9 +15,9 @@ use crate::ops::host::lent::Lent;
 use crate::ops::host::tunnel::ovs_tunnel;
 use crate::plan::kind::bridge::is_ours;
 use crate::plan::{RouterStep, Side, Step, Within};
-use crate::router::{Forward, Item, NAT_TABLE, Nat, Networks, table_owner, tunnels};
+use crate::router::{Forward, Item, NAT_TABLE, Nat, Networks, names, table_owner, tunnels};
 use crate::spec::{IfName, Sysctl};
-use crate::sys::firewall::{self, Difference, Element, Found, LastingTable, Subject};
+use crate::sys::firewall::{self, Difference, Element, Found, LastingTable, NatFlow, Subject};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::{addr, sysctl};
 
@@ -86,6 +86,10 @@ pub(super) fn plan(ctx: &Context, served: &Networks, ports: bool) -> Result<Plan
     }
     if !is_others {
         rest.extend(rules(&nat)?);
+    }
+    if uplinks::is_due(ctx, served) {
+        let line = "the range of the tenants' addresses on the host is not chosen";
+        rest.push(Change::new(line.into(), Vec::new()));
     }
     // The table guards what the rest opens.
     let changes = if is_needed {
@@ -174,18 +178,24 @@ fn of_tunnels(ctx: &Context, found: Option<&Found>) -> Result<Vec<Element>> {
     Ok(all)
 }
 
-/// The rules by which NAT's packets pass the policy of iptables' FORWARD.
+/// Adds the rules by which NAT's packets pass the policy of iptables' FORWARD.
+pub(super) fn missing_rules(nat: &Nat) -> Result<Option<Change>> {
+    let missing = firewall::missing_for_nat(&nat.flows())?;
+    let line = missing
+        .first()
+        .map(|it| format!("a firewall rule is missing: {it}"));
+    Ok(line.map(|line| Change::step(line, &Within::Host, RouterStep::AddRules(missing))))
+}
+
+/// The same, and deletes those that are not needed. Connections from before an upgrade still need the rules for
+/// the link-local range.
 fn rules(nat: &Nat) -> Result<Vec<Change>> {
-    let flows = nat.flows();
-    let mut changes = Vec::new();
-    let missing = firewall::missing_for_nat(&flows)?;
-    if let Some(first) = missing.first() {
-        let line = format!("a firewall rule is missing: {first}");
-        let step = RouterStep::AddRules(missing);
-        changes.push(Change::step(line, &Within::Host, step));
-    }
+    let (flows, mut changes) = (nat.flows(), Vec::from_iter(missing_rules(nat)?));
+    let is_needed = |flow: &NatFlow| {
+        flows.contains(flow) || nat.has_uplinks() && flow.subnet == names::uplinks(false)
+    };
     let mut surplus = firewall::owned_for_nat()?;
-    surplus.retain(|rule| !matches!(&rule.subject, Subject::Nat(flow) if flows.contains(flow)));
+    surplus.retain(|rule| !matches!(&rule.subject, Subject::Nat(flow) if is_needed(flow)));
     if let Some(first) = surplus.first() {
         let line = format!("no network needs a firewall rule: {first}");
         let step = RouterStep::DelRules(surplus);

@@ -11,15 +11,14 @@ use crate::ops::context::{agent, links};
 use crate::plan::{RouterStep, Step, Within};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::router::{self, Contents, OpenRouter};
-use crate::router::{Forward, Forwards, Item, Networks, ROUTER_TABLE, Router, names, port_items};
+use crate::router::{
+    Forward, Forwards, Item, Networks, Pair, ROUTER_TABLE, Router, names, port_items, uplinks,
+};
 use crate::spec::{IfName, TenantName};
-use crate::sys::addr;
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::netns::Netns;
 use crate::sys::netns_file;
-
-/// That of containers, unless they ask for another. The host tells them if its own outbound path is narrower.
-const UPLINK_MTU: u32 = 1500;
+use crate::sys::{addr, static_route};
 
 /// Whether a router has its links to the host, and its table, which is made last.
 pub(super) fn seems_whole(ctx: &Context, served: &Networks, tenant: &TenantName) -> Result<bool> {
@@ -185,7 +184,7 @@ fn furnish(
     let mut comparison = Comparison::new(&router.netns, wanted, (open, there))?;
     let mut changes = comparison.settings();
     if let Some(pair) = &router.uplink {
-        let end = pair::plan(&mut host, (&router, there), pair, UPLINK_MTU)?;
+        let end = pair::plan(&mut host, (&router, there), pair, Pair::MTU)?;
         if end.link.is_none() {
             comparison.new.insert(pair.inside.clone());
         }
@@ -241,10 +240,22 @@ fn uplink(host: &mut NetlinkSocket, router: &Router, end: pair::End) -> Result<V
     has.extend(link.up.then(|| Item::Up(name.clone())));
     let item = |address: &addr::Address| Item::Address(name.clone(), address.ip);
     has.extend(held.iter().map(item));
+    has.insert(Item::Mtu(name.clone(), link.mtu));
+    let mut routes =
+        static_route::list(host).or_failed(|| "cannot read the host's routes".into())?;
+    // The administrator may route more to the uplink.
+    routes.retain(|it| it.link == Some(link.index) && uplinks::link_local_of(it.to.ip()).is_some());
+    let routes = routes
+        .iter()
+        .map(|it| Item::Route(it.on(Some(name.clone()))));
+    has.extend(routes.clone());
     let missing = router.outside.difference(&has);
     changes.extend(missing.map(|item| Change::add(&Within::Host, item)));
-    let given = BTreeSet::from_iter(held.iter().filter(|address| is_given(address)).map(item));
+    let given = held.iter().filter(|address| is_given(address)).map(item);
+    let given = BTreeSet::from_iter(routes.chain(given));
+    let replaced = BTreeSet::from_iter(router.outside.iter().filter_map(Item::slot));
     let surplus = given.difference(&router.outside);
+    let surplus = surplus.filter(|item| item.slot().is_none_or(|slot| !replaced.contains(&slot)));
     changes.extend(surplus.map(|item| Change::delete(&Within::Host, item)));
     Ok(changes)
 }

@@ -176,17 +176,26 @@ pub fn has_layer(layer: Layer) -> bool {
 
 /// Replaces the whole table at once: no packet finds it missing or half made.
 ///
-/// Some kernels cannot count connections or rewrite headers. A rule that needs what the kernel refuses keeps its
+/// Some kernels cannot count connections, rewrite headers or assign helpers. A rule that needs what the kernel refuses keeps its
 /// comment and does nothing, so that the table still compares as equal.
 pub fn write(table: &LastingTable) -> KernelResult<()> {
     let Err(error) = write_without(table, |_| false) else {
         return Ok(());
     };
-    let refused: [fn(&Term) -> bool; 3] = [Term::counts_connections, Term::rewrites, |term| {
-        term.counts_connections() || term.rewrites()
+    let optional: [fn(&Term) -> bool; 3] = [Term::counts_connections, Term::rewrites, |term| {
+        term.helper().is_some()
     }];
+    // Each bit of `choice` leaves out one of them.
+    let works_without = |choice: u8| {
+        let chosen = || {
+            (0..)
+                .zip(optional)
+                .filter(|(bit, _)| choice >> bit & 1 == 1)
+        };
+        write_without(table, |term| chosen().any(|(_, is)| is(term))).is_ok()
+    };
     let is_lack = matches!(error.errno, libc::ENOENT | libc::EOPNOTSUPP | libc::EPERM);
-    if is_lack && refused.iter().any(|it| write_without(table, *it).is_ok()) {
+    if is_lack && (1..1 << optional.len()).any(works_without) {
         return Ok(());
     }
     Err(error)
@@ -194,7 +203,7 @@ pub fn write(table: &LastingTable) -> KernelResult<()> {
 
 pub(super) fn write_without(
     table: &LastingTable,
-    is_refused: fn(&Term) -> bool,
+    is_refused: impl Fn(&Term) -> bool,
 ) -> KernelResult<()> {
     let changes = Changes(table.layer, table.name);
     let mut nf = Nfnetlink::open()?;
@@ -204,14 +213,17 @@ pub(super) fn write_without(
         batch.extend(changes.delete_table());
     }
     batch.push(changes.new_table(&table.owner));
-    let is_idle = |rule: &LastingRule| rule.terms.iter().any(is_refused);
+    let is_idle = |rule: &LastingRule| rule.terms.iter().any(&is_refused);
+    let rules = table.chains.iter().flat_map(|chain| &chain.rules);
+    let used = rules
+        .filter(|rule| !is_idle(rule))
+        .flat_map(|rule| &rule.terms);
+    let helpers = BTreeSet::from_iter(used.clone().filter_map(Term::helper));
+    batch.extend(helpers.into_iter().map(|helper| changes.new_helper(helper)));
     // The kernel refuses a dynamic set without its rule.
     let is_filled = |set: &Set| {
-        let rules = table.chains.iter().flat_map(|chain| &chain.rules);
-        let mut terms = rules
-            .filter(|rule| !is_idle(rule))
-            .flat_map(|rule| &rule.terms);
-        terms.any(|term| matches!(term, Term::TooMany(name, ..) if *name == set.name))
+        used.clone()
+            .any(|term| matches!(term, Term::TooMany(name, ..) if *name == set.name))
     };
     let sets = table
         .sets

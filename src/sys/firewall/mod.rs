@@ -26,9 +26,11 @@
 mod bridge;
 mod counted;
 mod expr;
+mod helper;
 pub mod lasting;
 mod legacy;
 mod legacy_watch;
+mod mentions;
 mod nat;
 mod nfchain;
 mod nfsock;
@@ -55,8 +57,10 @@ use others::is_in_position;
 
 pub use bridge::Bridge;
 pub use counted::{Stopping, grown, stopping};
+pub use helper::Helper;
 pub use lasting::{Difference, Found, LastingChain, LastingRule, LastingTable};
 pub use legacy_watch::LegacyWatch;
+pub use mentions::mentions;
 pub use nat::NatFlow;
 pub use own_table::{OwnChain, OwnTable};
 pub use part::Part;

@@ -5,6 +5,7 @@
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 
 use super::expr::comment;
+use super::helper::Helper;
 use super::nfsock;
 use super::set::{Element, Set};
 use super::term::Term;
@@ -94,6 +95,12 @@ impl Changes<'_> {
             self.change(NFT_MSG_NEWSET, NLM_F_CREATE, |body| set.write(id, body))
         };
         (1..).zip(sets).map(new).collect()
+    }
+
+    pub(super) fn new_helper(self, helper: Helper) -> Request {
+        self.change(NFT_MSG_NEWOBJ, NLM_F_CREATE, |body| {
+            helper.write_object(body)
+        })
     }
 
     pub(super) fn flush_set(self, set: &str) -> Request {

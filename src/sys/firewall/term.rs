@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 use ipnetwork::IpNetwork;
 
 use super::bridge::IFNAMSIZ;
+use super::helper::Helper;
 use super::nfchain::nfproto;
 use super::rule::Family;
 use super::set::{Type, Verdict};
@@ -167,7 +168,11 @@ pub enum Term {
     /// Translates the destination of the connection to the address and port that the named map has for
     /// these fields, if any.
     DnatMap(Family, String, Vec<Field>),
+    /// Translates the source of an IPv4 connection to this address.
+    Snat(Ipv4Addr),
     Masquerade,
+    /// Has this helper follow the connection.
+    Help(Helper),
     NoTrack,
     Accept,
     /// Counts the packet, and drops it.
@@ -184,6 +189,14 @@ impl Term {
     /// Whether it changes a header, which recent kernels refuse in a user namespace.
     pub(super) fn rewrites(&self) -> bool {
         matches!(self, Self::SetHops(..) | Self::SetArpSender(_))
+    }
+
+    /// The helper that it needs.
+    pub(super) fn helper(&self) -> Option<Helper> {
+        match self {
+            Self::Help(helper) => Some(*helper),
+            _ => None,
+        }
     }
 
     #[expect(clippy::too_many_lines, reason = "one arm for each term")]
@@ -266,13 +279,19 @@ impl Term {
             }
             Self::KeepDestination(family) => {
                 load_address(list, family, End::Destination, 0);
-                dnat(list, family, false);
+                translate(list, NFT_NAT_DNAT, family, false);
             }
             Self::DnatMap(family, ref map, ref key) => {
                 Self::IsFamily(family).write(list);
                 look_up(list, map, key, Some(NFT_REG32_00));
-                dnat(list, family, true);
+                translate(list, NFT_NAT_DNAT, family, true);
             }
+            Self::Snat(ip) => {
+                Self::IsFamily(Family::V4).write(list);
+                immediate(list, &ip.octets());
+                translate(list, NFT_NAT_SNAT, Family::V4, false);
+            }
+            Self::Help(helper) => helper.assign(list),
             Self::Masquerade => expression(list, "masq", |_| {}),
             Self::NoTrack => expression(list, "notrack", |_| {}),
             Self::Accept => verdict(list, &Verdict::Accept),
@@ -511,9 +530,9 @@ fn set_port(list: &mut Writer, transport: Transport, end: End, port: u16) {
 }
 
 /// Translates to the address in the first registers, and to the port behind it.
-fn dnat(list: &mut Writer, family: Family, with_port: bool) {
+fn translate(list: &mut Writer, kind: u32, family: Family, with_port: bool) {
     expression(list, "nat", |data| {
-        data.be32(NFTA_NAT_TYPE, NFT_NAT_DNAT);
+        data.be32(NFTA_NAT_TYPE, kind);
         data.be32(NFTA_NAT_FAMILY, nfproto(family).into());
         data.be32(NFTA_NAT_REG_ADDR_MIN, NFT_REG32_00);
         if with_port {

@@ -127,7 +127,7 @@ fn only_the_policy_is_overridden(flavour: &str) {
     tables(&host, flavour, &["-A ufw-reject-forward -j REJECT"]);
     let fixes = doctors_advice(&host);
     for fix in [
-        "ufw route allow in on npr+ from 169.254.64.0/18",
+        "ufw route allow in on npr+ from 172.16.192.0/18",
         "ufw route allow out on npr+ to fd6e:6574:7069:7065::/64",
         "ufw route allow in on br0 from fd02::/64",
         "ufw route allow out on br0 to 10.2.0.0/24",
@@ -189,7 +189,7 @@ fn another_table_wins_until_the_advice_is_followed() {
     );
     let said = host.netpipe(NETWORKS[0]).status(0).err;
     let rule =
-        "--policy=netpipe --add-rich-rule='rule family=ipv4 source address=169.254.64.0/18 accept'";
+        "--policy=netpipe --add-rich-rule='rule family=ipv4 source address=172.16.192.0/18 accept'";
     assert!(said.contains(rule) && advice(&said).len() == 2, "{said}");
 }
 
@@ -238,11 +238,11 @@ fn forwarding_lasts_while_routes_or_networks_need_it() {
     assert!(!host.state_dir().join("nat").exists());
 }
 
-/// ufw-docker's rules, and a ban of fail2ban's at the container's port.
+/// A rule for Docker's own subnets, and a ban of fail2ban's at the container's port.
 const FOR_DOCKER: [[&str; 2]; 2] = [
     [
         "-A DOCKER-USER -s 10.0.0.0/8 -j RETURN",
-        "-A DOCKER-USER -p tcp --syn -d 172.16.0.0/12 -j DROP",
+        "-A DOCKER-USER -p tcp --syn -d 172.17.0.0/16 -j DROP",
     ],
     [
         "-A DOCKER-USER -p tcp --dport 443 -j DROP",

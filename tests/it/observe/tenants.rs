@@ -196,7 +196,7 @@ fn open_ways_are_traced() {
     reaches(&host, "netns:api www").stdout_has("to netns:web");
     reaches(&host, "netns:api 10.1.0.1").stdout_has("router of acme");
     let out = reaches(&host, "netns:web 203.0.113.1");
-    out.stdout_has("routed from shop, NAT to 169.254.")
+    out.stdout_has("routed from shop, NAT to 172.16.192.")
         .stdout_has("to eth0, NAT to 192.168.7.2");
     reaches(&host, "netns:web 2001:db8::1").stdout_has("NAT to fd07::2");
     reaches(&host, "netns:plain 203.0.113.1").stdout_has("br0 to eth0, NAT to 192.168.7.2");

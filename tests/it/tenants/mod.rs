@@ -11,5 +11,6 @@ mod reach;
 mod recovery;
 mod site;
 pub mod sockets;
+mod uplinks;
 mod vlan;
 mod walls;
