@@ -45,6 +45,9 @@ pub struct ContainerDns {
     /// Whether it has the label `netpipe.dns=false`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub refused: bool,
+    /// The priority of this link among its others (`gw_priority`), if that is not 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub priority: Option<i64>,
     /// Its process, if it has Docker's server and nothing else leads the agent to its namespace.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub process: Option<u32>,

@@ -48,6 +48,8 @@ pub struct Endpoint {
     pub id: String,
     /// The container's further names there, such as that of its Compose service.
     pub aliases: Vec<String>,
+    /// Its `gw_priority`, if that is not 0.
+    pub priority: Option<i64>,
 }
 
 /// A running container, with the links that its engine has given it.
@@ -114,6 +116,7 @@ fn links(networks: Option<HashMap<String, EndpointSettings>>) -> (Vec<Endpoint>,
             network,
             id,
             aliases,
+            priority: link.gw_priority.filter(|it| *it != 0),
         }));
         let texts = [link.ip_address, link.global_ipv6_address].into_iter();
         addresses.extend(texts.filter_map(|text| text?.parse::<IpAddr>().ok()));

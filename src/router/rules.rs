@@ -171,13 +171,16 @@ pub(super) fn router_table(
         forward.push(rule!("link-local addresses" => to(), Within(Destination, subnet), Drop));
     }
     for subnet in internal {
-        forward.push(rule!("internal network" => to(), Within(Source, *subnet), Drop));
+        // The client gets an error at once, as in Docker. The second rule is for a kernel that cannot reject.
+        let from = || Within(Source, *subnet);
+        forward
+            .extend([Term::Reject, Drop].map(|end| rule!("internal network" => to(), from(), end)));
     }
     if !internal.is_empty() {
         // A container of an internal network may have a second address, from Docker's allocator.
         let allowed = |from| rule!("outbound access" => to(), Within(Source, from), Accept);
         forward.extend(translated.iter().copied().map(allowed));
-        forward.push(rule!("internal network" => to(), Drop));
+        forward.extend([Term::Reject, Drop].map(|end| rule!("internal network" => to(), end)));
     }
     // A chain of NAT sees only the first packet of each connection.
     let mut translate = vec![rule!("new connections" => to(), Term::Jump(limit.name))];

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
+use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize};
 
 use super::address::{check_as_host, check_gateway};
@@ -28,6 +29,15 @@ name! {
 }
 
 impl NetworkName {
+    /// The name for an engine's network. A longer one than netpipe allows ends with a digest, which all hosts agree on.
+    pub fn shortened(text: &str) -> Result<Self> {
+        let Some((start, _)) = text.split_at_checked(54).filter(|_| text.len() > 63) else {
+            return text.parse();
+        };
+        let [a, b, c, d, ..]: [u8; 16] = Md5::digest(text).into();
+        format!("{start}-{:08x}", u32::from_be_bytes([a, b, c, d])).parse()
+    }
+
     /// The network that attachments to this link belong to unless they name another; in a
     /// VLAN it is one of its own, such as `br0.10`, for VLANs may use the same addresses.
     pub fn of_link(link: &IfName, vlan: Option<VlanId>) -> Self {

@@ -212,7 +212,9 @@ fn await_holder(done: &UnixStream, inode: u64, name: &str, interrupt: &Interrupt
     let stuck = || locked(&STUCK);
     let is_stuck = holder.is_some_and(|pid| stuck().contains(&pid));
     if !is_stuck {
-        patience::tell(&format!("waiting for {shown}, which works on `{name}`"));
+        if holder != Some(std::process::id()) {
+            patience::tell(&format!("waiting for {shown}, which works on `{name}`"));
+        }
         if interrupt.wait_for(done, PATIENCE)? {
             return Ok(());
         }

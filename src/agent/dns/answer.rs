@@ -1,5 +1,7 @@
 //! Answers one query, from the agent's own names, the host's /etc/hosts, or other servers.
 
+use ipnetwork::IpNetwork;
+
 use super::Server;
 use super::forward::Client;
 use super::serve::{At, Place};
@@ -11,6 +13,8 @@ enum Next {
     Send(Vec<u8>),
     /// With the answer to give if the engine's server does not know the name.
     Forward(Client, Option<Vec<u8>>),
+    /// Sends the answer, unless Docker has one in these subnets.
+    Compare(Client, Vec<u8>, Vec<IpNetwork>),
 }
 
 impl Server {
@@ -26,6 +30,13 @@ impl Server {
         let (client, own) = match self.look_up(question, asker, at)? {
             Next::Send(answer) => return Some(answer),
             Next::Forward(client, own) => (client, own),
+            Next::Compare(client, own, subnets) => {
+                let query = Message::parse(question)?;
+                let told = self.others.dockers_in(&subnets, &query, &client).await;
+                return told
+                    .and_then(|it| query.fitted(&it, asker.by_tcp))
+                    .or(Some(own));
+            }
         };
         let query = Message::parse(question)?;
         let own = own.or_else(|| {
@@ -71,11 +82,12 @@ impl Server {
             true => Reply::Forward,
             false => dns::answer(&view, question, asker),
         };
-        let own = match reply {
+        let (own, rivals) = match reply {
             Reply::Answer(answer) => return Some(Next::Send(answer)),
             Reply::Nothing => return None,
-            Reply::AfterDocker(answer) => Some(answer),
-            Reply::Forward => None,
+            Reply::AfterDocker(answer) => (Some(answer), None),
+            Reply::UnlessDocker(answer, subnets) => (None, Some((answer, subnets))),
+            Reply::Forward => (None, None),
         };
         // A container's own server may be the agent, which then gets its own query back.
         let has_own_servers = container
@@ -91,6 +103,9 @@ impl Server {
             is_tenants: view.has_tenant(),
             asks_host: view.may_ask_host() && !is_internal && !has_own_servers,
         };
-        Some(Next::Forward(client, own))
+        Some(match rivals {
+            Some((answer, subnets)) => Next::Compare(client, answer, subnets),
+            None => Next::Forward(client, own),
+        })
     }
 }

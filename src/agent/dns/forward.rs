@@ -7,6 +7,7 @@ use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use ipnetwork::IpNetwork;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -21,6 +22,9 @@ const PORT: u16 = 53;
 
 /// The time in which Docker answers for a name of its own. Clients wait 5 s for the agent's answer after it.
 const DOCKERS_OWN: Duration = Duration::from_secs(2);
+
+/// The same for a name that the agent knows too. Docker asks outside servers about one that only other hosts have.
+const DOCKERS_TOO: Duration = Duration::from_millis(500);
 
 /// The longest time for which a server is asked alone.
 const HEAD_START: Duration = Duration::from_secs(1);
@@ -120,6 +124,27 @@ impl Forwarder {
             (verdict == Verdict::Found).then_some(answer)
         };
         timeout(DOCKERS_OWN, asked).await.ok()?
+    }
+
+    /// Docker's answer, if the name has an IPv4 address in one of these subnets there.
+    pub async fn dockers_in(
+        &self,
+        subnets: &[IpNetwork],
+        query: &Message<'_>,
+        client: &Client,
+    ) -> Option<Vec<u8>> {
+        let asked = async {
+            let for_ipv4 = dns::for_ipv4(query);
+            let first = Message::parse(for_ipv4.as_deref().unwrap_or(query.bytes()))?;
+            let (_, answer) = self.fly(&first, client, false).await?;
+            let is_inside = |ip: &IpAddr| subnets.iter().any(|subnet| subnet.contains(*ip));
+            dns::addresses(&answer).into_iter().find(is_inside)?;
+            match for_ipv4 {
+                Some(_) => Some(self.fly(query, client, false).await?.1),
+                None => Some(answer),
+            }
+        };
+        timeout(DOCKERS_TOO, asked).await.ok()?
     }
 
     async fn fly(&self, query: &Message<'_>, client: &Client, host: bool) -> Option<Told> {

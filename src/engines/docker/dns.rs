@@ -7,22 +7,25 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
+use ipnetwork::IpNetwork;
+
 use super::{Driver, records};
 use crate::error::{Context as _, Result};
+use crate::exec::hosts_file;
 use crate::exec::resolver::{Listed, ResolvConf};
 use crate::ops::Context;
 use crate::ops::host::name_server::{self, ANSWERS, is_refused, server_for};
 use crate::registry::record::{AttachmentRecord, ContainerDns};
 use crate::resolve::Starting;
-use crate::resolve::connected::Endpoints;
+use crate::resolve::connected::{Endpoint, Endpoints};
 use crate::spec::Target;
 use crate::sys::netns::Netns;
 
 /// The digits of a container's id that Docker's server knows as a name.
 const SHORT_ID: usize = 12;
 
-/// What the records of a running container say about its DNS.
-pub(super) fn settings(found: &Endpoints) -> ContainerDns {
+/// What the record of a running container's link says about its DNS.
+pub(super) fn settings(found: &Endpoints, link: &Endpoint) -> ContainerDns {
     let names = [found.id.get(..SHORT_ID), found.hostname.as_deref()].into_iter();
     let mut names: Vec<_> = names.filter_map(|name| name?.parse().ok()).collect();
     names.dedup();
@@ -30,6 +33,7 @@ pub(super) fn settings(found: &Endpoints) -> ContainerDns {
         names,
         servers: found.dns.clone(),
         refused: is_refused(&found.labels),
+        priority: link.priority,
         process: None,
     }
 }
@@ -55,7 +59,14 @@ pub fn has_joined(
     sandbox: &Path,
 ) -> Result<()> {
     let netns = Netns::open(sandbox)?;
-    let starting = Starting::in_namespace(&netns).filter(|found| !is_refused(&found.labels));
+    let starting = Starting::in_namespace(&netns);
+    if let Some(found) = &starting {
+        unmap_own_addresses(ctx, record, &found.dockers_hosts_file());
+        if !driver.api_responds.load(Ordering::Relaxed) {
+            name_service(ctx, record, found).unwrap_or_else(|error| ctx.warn(error.to_string()));
+        }
+    }
+    let starting = starting.filter(|found| !is_refused(&found.labels));
     let dns = starting.as_ref().map(|found| ContainerDns {
         servers: found.dns.clone(),
         ..ContainerDns::default()
@@ -78,6 +89,45 @@ pub fn has_joined(
             conf.listed = server.map(|server| Listed { server, process });
         }
     })
+}
+
+/// Gives a link the name of its container's Compose service. A starting Docker tells the aliases only after it has
+/// started all containers, and a proxy among those would find only the replicas of other hosts.
+fn name_service(ctx: &Context, record: &AttachmentRecord, found: &Starting) -> Result<()> {
+    let service = found.container.service.as_ref();
+    let Some(alias) = service.and_then(|it| it.as_str().parse().ok()) else {
+        return Ok(());
+    };
+    let _lock = ctx.lock_target(&record.owner.target)?;
+    let registry = ctx.registry()?;
+    let now = registry.attachment(&record.owner)?;
+    let Some(before) = now.filter(|it| it.awaits_engine() && !it.aliases.contains(&alias)) else {
+        return Ok(());
+    };
+    let mut after = before.clone();
+    after.aliases.push(alias);
+    registry.update(&before, &after).map(drop)
+}
+
+/// Docker 28 writes an address from another allocator into /etc/hosts as `::ffff:10.0.0.5` (`getEtcHostsAddrs` in
+/// libnetwork/endpoint.go). `hostname -i` then prints that, and few programs can use it.
+fn unmap_own_addresses(ctx: &Context, record: &AttachmentRecord, file: &Path) {
+    let pair = |own: &IpNetwork| match own.ip() {
+        IpAddr::V4(ip) => Some((ip.to_ipv6_mapped().into(), own.ip())),
+        IpAddr::V6(_) => None,
+    };
+    let pairs = Vec::from_iter(record.addresses.iter().filter_map(pair));
+    match hosts_file::replace(file, &pairs) {
+        Err(error) if !is_gone(&error) => {
+            ctx.warn(format!("cannot change `{}`: {error}", file.display()));
+        }
+        _ => {}
+    }
+}
+
+/// Whether the container has gone, or has made the file its own.
+fn is_gone(error: &std::io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData)
 }
 
 /// Follows a change of a running container's networks. If the agent cannot answer inside the container, it stays
@@ -116,10 +166,7 @@ pub fn follow(driver: &Driver, ctx: &Context, container: &str, has_new_link: boo
 
 fn edit(file: &Path, edit: impl FnOnce(&mut ResolvConf)) -> Result<()> {
     match ResolvConf::edit(file, edit) {
-        // The container has gone, or has made the file its own.
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => {
-            Ok(())
-        }
+        Err(error) if is_gone(&error) => Ok(()),
         done => done.or_failed(|| format!("cannot change `{}`", file.display())),
     }
 }

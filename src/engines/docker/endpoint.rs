@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::atomic::Ordering;
 
 use ipnetwork::IpNetwork;
 use serde::Deserialize;
@@ -138,9 +139,18 @@ impl NewLink<'_> {
         offered: &[IpNetwork],
     ) -> Result<AttachmentRecord> {
         let local = tenant::addresses::local(ctx, spec, offered)?;
+        // Such a network gives a starting Docker no earlier reason to load the driver.
+        if !driver.api_responds.load(Ordering::Relaxed) {
+            delete_ended(driver, ctx)?;
+        }
         let mut lost = 0;
         loop {
-            let chosen = tenant::addresses::choose(driver, ctx, (name, spec), offered, lost)?;
+            let chosen = match tenant::addresses::choose(driver, ctx, (name, spec), offered, lost) {
+                Err(error) if error.kind() == Kind::Conflict && delete_ended(driver, ctx)? => {
+                    continue;
+                }
+                chosen => chosen?,
+            };
             match self.attach(ctx, &chosen, local) {
                 // Another container has just taken one of them.
                 Err(error) if error.kind() == Kind::Conflict && lost < TRIES => lost += 1,
@@ -381,6 +391,21 @@ pub fn delete(driver: &Driver, ctx: &Context, endpoint: &str) -> Result<()> {
         detach::detach(ctx, &target, &Which::Named(ifname))?;
     }
     Ok(())
+}
+
+/// Deletes the endpoints whose containers have ended, and returns whether there were any. After a crash, Docker
+/// removes its own without telling a driver that it has not loaded yet (`Endpoint.deleteEndpoint` in libnetwork).
+pub fn delete_ended(driver: &Driver, ctx: &Context) -> Result<bool> {
+    let has_ended = |record: &AttachmentRecord| {
+        let state = || target_state::of(ctx, record);
+        !record.awaits_engine() && state().is_ok_and(|it| !matches!(it, TargetState::Here(_)))
+    };
+    let mut ended = records::attachments(ctx)?;
+    ended.retain(has_ended);
+    for record in &ended {
+        delete(driver, ctx, records::endpoint_id(record))?;
+    }
+    Ok(!ended.is_empty())
 }
 
 /// Removes a link that Docker has returned to the host. Its mark is cleared first, so that the

@@ -180,7 +180,7 @@ fn sync_endpoint(
         let now = records::attachment(ctx, &endpoint.id)?.filter(|now| now != record);
         return now.map_or(Ok(None), |now| sync_endpoint(ctx, &now, found, endpoint));
     }
-    let dns = Some(Box::new(dns::settings(found)));
+    let dns = Some(Box::new(dns::settings(found, endpoint)));
     if !record.awaits_engine() && record.owner.target == *target {
         let after = AttachmentRecord {
             dns,

@@ -3,15 +3,17 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
-use nix::ifaddrs::getifaddrs;
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 
 use super::index::{Edit, Index};
 use super::sandbox::{Sandbox, Started};
 use crate::registry::record::{AttachmentRecord, ContainerDns};
 use crate::spec::{IfName, NetworkName, TenantName};
+use crate::sys::lock::locked;
 
 /// What DNS needs to know of an attachment of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,11 +26,33 @@ pub struct Link {
     pub(super) addresses: Vec<IpNetwork>,
     /// Whether the engine keeps the network from the outside.
     pub(super) is_internal: bool,
+    /// Its `gw_priority` in Docker.
+    pub(super) priority: i64,
+    /// Whether it is on one of Docker's networks, so that Docker's server knows the neighbours on this host.
+    pub(super) is_dockers: bool,
+    foreign: Foreign,
     forward: Option<Forward>,
     has_own_servers: bool,
     /// Whether the agent takes the place of Docker's server.
     replaces_docker: bool,
 }
+
+/// How long a list of [foreign subnets](Container::foreign_subnets) is used. Reading it takes longer than an answer.
+const RECENT: Duration = Duration::from_secs(1);
+
+/// The last such list of the link's container, and when it was read. It is no part of the link's identity.
+#[derive(Debug, Clone, Default)]
+struct Foreign(Arc<Mutex<Option<Reading>>>);
+
+type Reading = (Instant, Vec<IpNetwork>);
+
+impl PartialEq for Foreign {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Foreign {}
 
 /// Where the container's other names go.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,6 +74,9 @@ impl Link {
             bridge: record.link.clone(),
             addresses: record.own_addresses(),
             is_internal: engines.is_some_and(|it| it.internal),
+            priority: dns.and_then(|dns| dns.priority).unwrap_or_default(),
+            is_dockers: record.is_dockers(),
+            foreign: Foreign::default(),
             has_own_servers: dns.is_some_and(|dns| !dns.servers.is_empty()),
             replaces_docker: match &forward {
                 Some(Forward::To(_)) => dns.is_some_and(|dns| !dns.refused),
@@ -153,27 +180,36 @@ impl Container {
         sandbox.filter(|it| !self.hides_engine || self.has_own_servers() && !it.is_dockers())
     }
 
-    /// Whether Docker's server may know a network of the container that is not netpipe's. Docker tells a driver
-    /// nothing about other networks, so this looks for an interface with only unknown IPv4 addresses.
-    pub(super) fn has_foreign_network(&self) -> bool {
+    /// The subnets of its networks that are not netpipe's, and whose names Docker's server may know. Docker tells a
+    /// driver nothing about other networks, so this looks for interfaces with only unknown IPv4 addresses.
+    pub(super) fn foreign_subnets(&self) -> Vec<IpNetwork> {
         let sandbox = self.sandbox().filter(Sandbox::is_dockers);
-        let listed = sandbox.and_then(|it| {
-            it.run(|| {
-                let all = getifaddrs().into_iter().flatten();
-                let all = all
-                    .filter_map(|it| Some((it.address?.as_sockaddr_in()?.ip(), it.interface_name)));
-                all.collect::<Vec<_>>()
-            })
-        });
-        let (mut all, mut known) = (BTreeSet::new(), BTreeSet::new());
-        for (ip, name) in listed.iter().flatten() {
+        let held = |it: InterfaceAddress| {
+            let [ip, mask] = [it.address?, it.netmask?].map(|it| Some(it.as_sockaddr_in()?.ip()));
+            let own = IpNetwork::with_netmask(ip?.into(), mask?.into()).ok()?;
+            Some((own, it.interface_name))
+        };
+        let read = || Vec::from_iter(getifaddrs().into_iter().flatten().filter_map(held));
+        let all = sandbox.and_then(|it| it.run(read)).unwrap_or_default();
+        let is_known = |ip: IpAddr| {
             let mut own = self.links.iter().flat_map(|link| &link.addresses);
-            if ip.is_loopback() || own.any(|own| own.ip() == *ip) {
-                known.insert(name);
-            }
-            all.insert(name);
-        }
-        all != known
+            ip.is_loopback() || own.any(|own| own.ip() == ip)
+        };
+        let known = all.iter().filter(|(own, _)| is_known(own.ip()));
+        let known = BTreeSet::from_iter(known.map(|(_, name)| name));
+        let foreign = all.iter().filter(|(_, name)| !known.contains(name));
+        foreign.map(|(subnet, _)| *subnet).collect()
+    }
+
+    /// The same, as it was at most a second ago.
+    pub(super) fn recent_foreign_subnets(&self) -> Vec<IpNetwork> {
+        let Some(link) = self.links.first() else {
+            return Vec::new();
+        };
+        let mut last = locked(&link.foreign.0);
+        last.take_if(|(time, _)| time.elapsed() > RECENT);
+        let (_, subnets) = last.get_or_insert_with(|| (Instant::now(), self.foreign_subnets()));
+        subnets.clone()
     }
 
     /// Whether it was given servers (`--dns`), so that the host's are not for it.

@@ -214,6 +214,15 @@ impl<'m> Message<'m> {
         self.word(self.asked - 2)
     }
 
+    /// The whole records of one type in the answer section.
+    pub(super) fn answers(&self, kind: u16) -> Vec<&'m [u8]> {
+        let all = self.records.iter();
+        let meant = all.filter(|it| it.section == Section::Answer && it.kind == kind);
+        meant
+            .filter_map(|it| self.bytes.get(it.span.clone()))
+            .collect()
+    }
+
     fn opts(&self) -> impl Iterator<Item = &'m [u8]> {
         let all = self.records.iter().filter(|record| record.kind == OPT);
         all.map(|record| &self.bytes[record.span.clone()])

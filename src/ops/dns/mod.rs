@@ -26,7 +26,7 @@ pub use liveness::Liveness;
 pub use message::{DATAGRAM, Message, SMALLEST, Verdict};
 pub use names::{Account, Named, Names};
 pub use view::View;
-pub use wire::{Asker, Reply, answer, failure, for_ipv4, from_hosts, is_probe};
+pub use wire::{Asker, Reply, addresses, answer, failure, for_ipv4, from_hosts, is_probe};
 
 pub use super::host::name_server::{ANSWERS, LABEL, asks_itself, is_served, server_for, servers};
 pub use super::host::upstream::Upstream;

@@ -107,7 +107,9 @@ fn damaged_queries() {
         let bytes = match asked(&names, query, false) {
             Reply::Nothing => return assert!(!is_query),
             Reply::Forward => super::failure(query).unwrap(),
-            Reply::Answer(bytes) | Reply::AfterDocker(bytes) => bytes,
+            Reply::Answer(bytes) | Reply::AfterDocker(bytes) | Reply::UnlessDocker(bytes, _) => {
+                bytes
+            }
         };
         assert!(is_query && bytes.len() <= DATAGRAM && bytes[..2] == query[..2]);
         assert_eq!(asked(&names, &bytes, false), Reply::Nothing);

@@ -1,5 +1,6 @@
 //! The names that one client sees.
 
+use std::cmp::Reverse;
 use std::net::IpAddr;
 use std::time::Instant;
 
@@ -32,6 +33,8 @@ pub(super) struct Found<'v> {
     pub(super) all: Vec<&'v Named>,
     /// Whether it is the bare name of containers in other networks, which must not hide one of the engine's names.
     pub(super) is_far: bool,
+    /// Whether it is a name on one of the client's networks of Docker's, where Docker's order of networks decides.
+    is_dockers: bool,
 }
 
 impl<'v> Scope<'v> {
@@ -90,8 +93,9 @@ impl<'v> View<'v> {
             .collect();
         // Docker's order (`Endpoint.Less` in libnetwork/sandbox.go).
         scopes.sort_by_key(|scope| {
+            let priority = scope.link.map(|link| link.priority);
             let network = scope.link.and_then(|link| link.network.as_ref());
-            (scope.is_internal, network)
+            (Reverse(priority), scope.is_internal, network)
         });
         Self {
             scopes,
@@ -148,17 +152,36 @@ impl<'v> View<'v> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let near = self.scopes.iter().filter_map(|scope| {
             let all = scope.visible(scope.names.find_near(&name, scope.near))?;
-            Some(Found { all, is_far: false })
+            let is_dockers = scope.link.is_some_and(|link| link.is_dockers);
+            Some(Found {
+                all,
+                is_far: false,
+                is_dockers,
+            })
         });
         let others = self.scopes.iter().filter_map(|scope| {
             let all = scope.visible(scope.names.find(&name, Some(scope.near))?)?;
             // The networks of a tenant reach each other, so only a network of Docker's own can be nearer.
             let is_far = scope.names.has(&name)
                 && (scope.names.tenant().is_none()
-                    || self.container.is_some_and(Container::has_foreign_network));
-            Some(Found { all, is_far })
+                    || self
+                        .container
+                        .is_some_and(|it| !it.foreign_subnets().is_empty()));
+            Some(Found {
+                all,
+                is_far,
+                is_dockers: false,
+            })
         });
         self.best(near).or_else(|| self.best(others))
+    }
+
+    /// The subnets of the client's other networks of Docker's. A container there may have the same name, and come first.
+    pub(super) fn rivals(&self, found: &Found<'_>) -> Vec<IpNetwork> {
+        let container = self.container.filter(|_| found.is_dockers);
+        container
+            .map(Container::recent_foreign_subnets)
+            .unwrap_or_default()
     }
 
     /// The first, without its dead containers. If all seem dead, they may yet answer, and the same name in a later

@@ -38,6 +38,8 @@ pub enum Reply {
     /// Answer only if Docker has no answer: `db` of another network must not hide a service or
     /// alias `db`.
     AfterDocker(Vec<u8>),
+    /// Answer unless Docker has an address in one of these subnets: Docker puts that network first.
+    UnlessDocker(Vec<u8>, Vec<IpNetwork>),
     /// Forward it: netpipe does not know the name.
     Forward,
     /// Ignore it: it is not a query.
@@ -82,9 +84,9 @@ fn reply(view: &View<'_>, query: &Message<'_>, asker: Asker) -> Reply {
         return Reply::Forward;
     }
     let found = find(view, short.unwrap_or(&name), asker);
-    let is_dockers = found.as_ref().is_some_and(|(_, is_far)| *is_far) && view.has_other_server();
+    let is_dockers = found.as_ref().is_some_and(|it| it.is_far) && view.has_other_server();
     // From the agent's domain the client goes on to the bare name, for which Docker's server comes first.
-    let Some((all, _)) = found.filter(|_| !is_dockers || short.is_none()) else {
+    let Some(Records { all, rivals, .. }) = found.filter(|_| !is_dockers || short.is_none()) else {
         if may_forward {
             return Reply::Forward;
         }
@@ -96,6 +98,9 @@ fn reply(view: &View<'_>, query: &Message<'_>, asker: Asker) -> Reply {
     };
     match told(query, &all, asker) {
         Some(answer) if is_dockers => Reply::AfterDocker(answer),
+        Some(answer) if short.is_none() && !rivals.is_empty() => {
+            Reply::UnlessDocker(answer, rivals)
+        }
         fitted => fitted.map_or(Reply::Nothing, Reply::Answer),
     }
 }
@@ -157,26 +162,54 @@ pub fn for_ipv4(query: &Message<'_>) -> Option<Vec<u8>> {
     (query.kind() != A).then(|| query.with_kind(A))
 }
 
+/// The IPv4 addresses in a response.
+pub fn addresses(response: &[u8]) -> Vec<IpAddr> {
+    let all = Message::parse(response)
+        .map(|it| it.answers(A))
+        .unwrap_or_default();
+    let ip = |record: &[u8]| Some(IpAddr::from(*record.last_chunk::<4>()?));
+    all.into_iter().filter_map(ip).collect()
+}
+
 /// Whether a query is the probe for the agent.
 pub fn is_probe(question: &[u8]) -> bool {
     question == asks_itself()
 }
 
-/// All records of a name, and whether they are [far](super::view::Found::is_far).
-fn find(view: &View<'_>, name: &str, asker: Asker) -> Option<(Vec<Data>, bool)> {
+/// All records of a name.
+#[derive(Default)]
+struct Records {
+    all: Vec<Data>,
+    /// See [`super::view::Found::is_far`].
+    is_far: bool,
+    /// See [`View::rivals`].
+    rivals: Vec<IpNetwork>,
+}
+
+fn find(view: &View<'_>, name: &str, asker: Asker) -> Option<Records> {
+    let only = |all| {
+        Some(Records {
+            all,
+            ..Records::default()
+        })
+    };
     if let Some(address) = reversed(name) {
-        return Some((Vec::from_iter(pointer(view.holder(address)?)), false));
+        return only(Vec::from_iter(pointer(view.holder(address)?)));
     }
     // Nobody probes the agent inside a container.
     if name.eq_ignore_ascii_case(ITSELF) && !asker.server.ip().is_loopback() {
-        return Some((vec![data(asker.server.ip())], false));
+        return only(vec![data(asker.server.ip())]);
     }
     let mut found = view.find(name)?;
     // Most clients take the first address, so a random order spreads them over the replicas.
     let order = RandomState::new();
     (found.all).sort_by_cached_key(|one| order.hash_one(one.address));
     let all = found.all.iter().map(|one| data(one.address));
-    Some((all.collect(), found.is_far))
+    Some(Records {
+        all: all.collect(),
+        is_far: found.is_far,
+        rivals: view.rivals(&found),
+    })
 }
 
 /// A SERVFAIL response for a query that no server answered, which spares the client a timeout.

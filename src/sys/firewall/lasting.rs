@@ -176,15 +176,18 @@ pub fn has_layer(layer: Layer) -> bool {
 
 /// Replaces the whole table at once: no packet finds it missing or half made.
 ///
-/// Some kernels cannot count connections, rewrite headers or assign helpers. A rule that needs what the kernel refuses keeps its
-/// comment and does nothing, so that the table still compares as equal.
+/// Some kernels cannot count connections, rewrite headers, assign helpers or reject. A rule that needs what the
+/// kernel refuses keeps its comment and does nothing, so that the table still compares as equal.
 pub fn write(table: &LastingTable) -> KernelResult<()> {
     let Err(error) = write_without(table, |_| false) else {
         return Ok(());
     };
-    let optional: [fn(&Term) -> bool; 3] = [Term::counts_connections, Term::rewrites, |term| {
-        term.helper().is_some()
-    }];
+    let optional: [fn(&Term) -> bool; 4] = [
+        Term::counts_connections,
+        Term::rewrites,
+        |term| term.helper().is_some(),
+        |term| *term == Term::Reject,
+    ];
     // Each bit of `choice` leaves out one of them.
     let works_without = |choice: u8| {
         let chosen = || {

@@ -177,6 +177,8 @@ pub enum Term {
     Accept,
     /// Counts the packet, and drops it.
     Drop,
+    /// Counts the packet, drops it, and tells the sender that the network is unreachable.
+    Reject,
     Jump(&'static str),
 }
 
@@ -298,6 +300,13 @@ impl Term {
             Self::Drop => {
                 expression(list, "counter", |_| {});
                 verdict(list, &Verdict::Drop);
+            }
+            Self::Reject => {
+                expression(list, "counter", |_| {});
+                expression(list, "reject", |data| {
+                    data.be32(NFTA_REJECT_TYPE, NFT_REJECT_ICMPX_UNREACH);
+                    data.put(NFTA_REJECT_ICMP_CODE, &[NFT_REJECT_ICMPX_NO_ROUTE]);
+                });
             }
             Self::Jump(chain) => verdict(list, &Verdict::Jump(chain.into())),
         }

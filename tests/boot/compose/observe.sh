@@ -99,6 +99,7 @@ proxies() {
 
 get_chosen() { get_on "$h1" "$1:$(chosen "$2")"; }
 is_listed() { compose_says "$h1" port "$1" 80 | grep -E ':[1-9]'; }
+is_seen_as_link_local() { get_on "$h1" 127.0.0.1:8080/peer | grep -F :169.254.; }
 can_bind() { on "$h1" timeout 1 busybox nc -l -p "$1" || (($? == 124)); }
 
 ports() {
@@ -123,6 +124,8 @@ ports() {
   same 'UDP by IPv6' 100 echoed "$address6" 8080 100
   same 'the server sees the address of an outside client' ::ffff:203.0.113.1 get "$address:8080/peer" --interface 203.0.113.1
   same 'the server sees the IPv6 address of an outside client' 2001:db8::1 get "[$address6]:8080/peer" --interface 2001:db8::1
+  differs 'Local clients' 'the server sees a link-local address for 127.0.0.1' no yes works is_seen_as_link_local
+  workaround 'Local clients' "the server sees the host's own address" "::ffff:$address" get_on "$h1" "$address:8080/peer"
   same 'a port in a network without IPv6' ok get "$address_of_h2:8200"
   workaround 'Port listing' "a port by a network of Docker's is listed" yes works is_listed edge
   workaround 'Access from the host' 'the host reaches a published port' 80 get_on "$h1" 127.0.0.1:8081

@@ -336,3 +336,54 @@ fn two_tenants_have_one_subnet_with_netpipes_allocator() {
     assert!(machine.has("emca"));
     machine.docker("rm -f emca");
 }
+
+#[test]
+fn a_name_in_several_networks_is_answered_in_dockers_order() {
+    let mut machine = Machine::new("h1");
+    machine.start_agent();
+    // The last is longer than the name of one of netpipe's networks may be.
+    let long = "z".repeat(70);
+    for (name, options) in [
+        ("own", ""),
+        ("m", "-d netpipe --ipam-driver netpipe -o tenant=acme"),
+        (&long, "-d netpipe --ipam-driver netpipe -o tenant=acme"),
+    ] {
+        machine.docker(&format!("network create {options} {name}"));
+        let db = format!("--name db-{name:.1} --network {name} --network-alias db");
+        machine.docker(&format!("run -d {db} local/busybox"));
+    }
+    for (first, second) in [("own", "m"), ("m", "own"), (&long, "m")] {
+        let networks = format!("--network name={first},gw-priority=1 --network {second}");
+        machine.docker(&format!("run -d --name app {networks} local/busybox"));
+        let wanted = format!("({})", machine.addresses(&format!("db-{first:.1}"))[0]);
+        until_within(PATIENCE, first, || {
+            let run = machine.engine.client("exec app ping -c 1 db");
+            run.out.contains(&wanted).then_some(()).ok_or(run)
+        });
+        machine.docker("rm -f app");
+    }
+    let own = machine.docker("exec db-m hostname -i");
+    assert_eq!(machine.addresses("db-m"), [own]);
+    assert!(!machine.docker("exec db-m cat /etc/hosts").contains("ffff"));
+}
+
+#[test]
+fn a_service_returns_with_its_port_and_name_after_dockers_crash() {
+    let mut machine = Machine::new("h1");
+    machine.start_agent();
+    let project = "services: {web: {image: local/busybox, stop_signal: SIGKILL, restart: always, ports: ['8080:80'],
+        networks: {default: {ipv4_address: 10.9.0.77}}}}
+networks: {default: {driver: netpipe, driver_opts: {tenant: acme}, ipam: {config: [{subnet: 10.9.0.0/24}]}}}";
+    machine.compose(COMPOSE[1], project, "up -d").status(0);
+    let is_published = || {
+        until_within(PATIENCE, "the port", || {
+            let run = machine.call("show shop-web-1").run();
+            run.out.contains("8080:80").then_some(()).ok_or(run)
+        });
+    };
+    is_published();
+    machine.private.script(&["restart", "--kill"]);
+    assert_eq!(machine.addresses("shop-web-1"), ["10.9.0.77"]);
+    machine.reaches("shop-web-1", "web");
+    is_published();
+}

@@ -117,7 +117,7 @@ pub(super) fn join(
 }
 
 fn record_name(ctx: &Context, id: &str, name: &str) -> Result<DockerNetwork> {
-    let name: NetworkName = name.parse()?;
+    let name = NetworkName::shortened(name)?;
     // The network may be in removal, and its record must then not return.
     let _lock = network::lock(ctx)?;
     let mut network = records::network(ctx, id)?;

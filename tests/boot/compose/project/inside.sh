@@ -36,6 +36,7 @@ downloads() { [[ $(get "$1/large" | md5sum) == "$(md5sum </usr/bin/bash)" ]]; }
 reverse() { "lookup-$1" "$(lookup-glibc "$2" 4)" name; }
 by_own_hostname() { get "$(get "$1/name")"; }
 is_own_name_local() { has_address "$(lookup-glibc "$HOSTNAME" 4 | head -n 1)"; }
+has_mapped_name() { hostname -i | grep -F ::ffff:; }
 failure() { curl -s -m 5 "$1"; echo $?; }
 link() { cat "/sys/class/net/$1"; }
 link_to() { ip -o route get "$1" | sed -E 's/.* dev ([^ ]+).*/\1/'; }
@@ -88,6 +89,7 @@ dns() {
   same 'outside SRV records are found' '0 0 5432 www.outside.test.' ask _pg._tcp.outside.test SRV
   same 'outside addresses have names' www.outside.test. ask -x 203.0.113.1
   same 'the own hostname is a local address' yes works is_own_name_local
+  same 'hostname -i gives plain addresses' no works has_mapped_name
 }
 
 traffic() {
@@ -109,6 +111,7 @@ traffic() {
   differs MTU 'the MTU' 1500 1450 mtu_to $custom4
   differs 'Services of the host' 'host.docker.internal' host closed get host.docker.internal:9000
   differs 'Services of the host' "the host's address" host closed get "$ADDRESS:9000"
+  differs 'Services of the host' "a published port at the gateway" 80 closed get "$(gateway):8080"
 }
 
 client() {
@@ -156,6 +159,7 @@ db() {
   same 'an internal network has its own services' ok get client
   wait
   same 'an internal network has no outbound access' closed get 203.0.113.1
+  same 'an internal network refuses the outside at once' 7 failure 203.0.113.1
   same 'an internal network has no outside names' no found www.outside.test
 }
 
