@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 
-use super::context::{agent, links};
-use super::host::uplink_range;
+use super::context::{agent, links, uplink_range};
 use super::{Context, exposure};
 use crate::error::Result;
 use crate::registry::keys;

@@ -143,24 +143,24 @@ pub(super) fn router_table(
     let (from, to) = (|| link(Source, UPLINK), || link(Destination, UPLINK));
     let mut source = Vec::from_iter(overlay.and_then(Overlay::unchecked));
     source.push(rule!("nobody sends as another" => other(Source, "lo"), Term::WrongWay, Drop));
-    let ports = Family::ALL.map(|family| {
+    // On most kernels, a translation adjusts TCP's sequence numbers only for a helper that was set before it.
+    let help = |way: Term| {
+        let port = |it: &Helper| Term::Port(it.transport, Destination, it.port);
+        Vec::from_iter(
+            helpers
+                .iter()
+                .map(|it| rule!("helper" => way.clone(), port(it), Term::Help(*it))),
+        )
+    };
+    let mut ports = help(from());
+    ports.extend(Family::ALL.map(|family| {
         let by_address = false;
         rule!("published ports" => from(), PortMap { family, by_address }.dnat())
-    });
+    }));
     let mut forward = Vec::from_iter(overlay.and_then(Overlay::sent_by_tenant));
     forward.extend([
         rule!("answers" => Term::Established, Accept),
         rule!("no connection" => Term::Invalid, Drop),
-    ]);
-    for helper in helpers {
-        let (port, help) = (
-            Term::Port(helper.transport, Destination, helper.port),
-            Term::Help(*helper),
-        );
-        forward
-            .extend([from(), to()].map(|way| rule!("helper" => port.clone(), way, help.clone())));
-    }
-    forward.extend([
         rule!("published ports" => from(), Translated, Accept),
         rule!("no way in" => from(), Drop),
     ]);
@@ -184,11 +184,12 @@ pub(super) fn router_table(
     }
     // A chain of NAT sees only the first packet of each connection.
     let mut translate = vec![rule!("new connections" => to(), Term::Jump(limit.name))];
+    translate.extend(help(to()));
     translate.extend(private.map(|ip| rule!("outbound access" => to(), Term::Snat(ip))));
     translate.push(rule!("way out" => to(), Masquerade));
     let chains = vec![
         chain("source", At::Prerouting, RAW, source),
-        chain("publish", At::Prerouting, DSTNAT, ports.into()),
+        chain("publish", At::Prerouting, DSTNAT, ports),
         chain("input", At::Input, FILTER, closed(UPLINK, "no way in")),
         chain("forward", At::Forward, FILTER, forward),
         chain("translate", At::Postrouting, SRCNAT, translate),

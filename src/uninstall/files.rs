@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{Context as _, Result};
 use crate::ops::context::HostOptions;
+use crate::ops::records::membership;
 
 /// Whether a state directory is netpipe's alone. Any but the default one may have the user's files too.
 fn is_own(state_dir: &Path) -> bool {
@@ -56,6 +57,16 @@ pub(super) fn remove(state_dir: &Path, journals: &[PathBuf], warn: &dyn Fn(&str)
     }
     // It may be a mount point, or a link to one.
     let _ = fs::remove_dir(state_dir);
+    Ok(())
+}
+
+/// Removes the backups, with the copies of the store that former members have left there.
+pub(super) fn remove_backups(state_dir: &Path) -> Result<()> {
+    let path = membership::backups(state_dir);
+    let device = |path: &Path| fs::symlink_metadata(path).ok().map(|about| about.dev());
+    if is_own(state_dir) && path.is_dir() && device(&path) == device(state_dir) {
+        fs::remove_dir_all(&path).or_failed(|| format!("cannot remove `{}`", path.display()))?;
+    }
     Ok(())
 }
 

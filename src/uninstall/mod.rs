@@ -97,6 +97,7 @@ impl Uninstall {
                 .records
                 .journal_path(),
         ];
+        let was_member = File::Membership.path(&state_dir).exists();
         let files = [File::Membership, File::Leaving, File::Key];
         if files.iter().any(|file| file.path(&state_dir).exists()) {
             self.leave(interrupt, warn)?;
@@ -146,6 +147,10 @@ impl Uninstall {
         )?;
         journals.push(ctx.records.journal_path());
         drop(ctx);
+        if was_member {
+            // The fabric has agreed to the leave, so no copy of its store here is the last one.
+            files::remove_backups(&state_dir)?;
+        }
         files::remove(&state_dir, &journals, warn)?;
         files::remove_settings(&settings)?;
         Ok(plan.steps)

@@ -35,6 +35,7 @@ use crate::spec::{
     AddressSpec, AttachArgs, IfName, LinkKind, Mac, MacSpec, NetworkName, NetworkSpec, RouteSpec,
     StaticAddress,
 };
+use crate::sys::lock::locked;
 
 /// A call about a network or one of its endpoints.
 #[derive(Deserialize)]
@@ -145,12 +146,8 @@ impl NewLink<'_> {
         }
         let mut lost = 0;
         loop {
-            let chosen = match tenant::addresses::choose(driver, ctx, (name, spec), offered, lost) {
-                Err(error) if error.kind() == Kind::Conflict && delete_ended(driver, ctx)? => {
-                    continue;
-                }
-                chosen => chosen?,
-            };
+            let choose = || tenant::addresses::choose(driver, ctx, (name, spec), offered, lost);
+            let chosen = past_ended(driver, ctx, choose)?;
             match self.attach(ctx, &chosen, local) {
                 // Another container has just taken one of them.
                 Err(error) if error.kind() == Kind::Conflict && lost < TRIES => lost += 1,
@@ -393,19 +390,30 @@ pub fn delete(driver: &Driver, ctx: &Context, endpoint: &str) -> Result<()> {
     Ok(())
 }
 
-/// Deletes the endpoints whose containers have ended, and returns whether there were any. After a crash, Docker
-/// removes its own without telling a driver that it has not loaded yet (`Endpoint.deleteEndpoint` in libnetwork).
-pub fn delete_ended(driver: &Driver, ctx: &Context) -> Result<bool> {
-    let has_ended = |record: &AttachmentRecord| {
-        let state = || target_state::of(ctx, record);
-        !record.awaits_engine() && state().is_ok_and(|it| !matches!(it, TargetState::Here(_)))
-    };
-    let mut ended = records::attachments(ctx)?;
-    ended.retain(has_ended);
-    for record in &ended {
-        delete(driver, ctx, records::endpoint_id(record))?;
+/// Deletes the endpoints whose containers have ended. After a crash, Docker removes its own without telling a driver
+/// that it has not loaded yet (`Endpoint.deleteEndpoint` in libnetwork).
+fn delete_ended(driver: &Driver, ctx: &Context) -> Result<()> {
+    let _turn = locked(&driver.deletes_ended);
+    for record in records::attachments(ctx)? {
+        let state = || target_state::of(ctx, &record);
+        if !record.awaits_engine()
+            && state().is_ok_and(|it| !matches!(it, TargetState::Here(_)))
+            && let Err(error) = delete(driver, ctx, records::endpoint_id(&record))
+        {
+            ctx.warn(format!("cannot remove {}: {error}", record.owner));
+        }
     }
-    Ok(!ended.is_empty())
+    Ok(())
+}
+
+/// Tries again after a conflict, which may be with a container that has ended.
+pub fn past_ended<T>(driver: &Driver, ctx: &Context, work: impl Fn() -> Result<T>) -> Result<T> {
+    match work() {
+        Err(error) if error.kind() == Kind::Conflict => {
+            delete_ended(driver, ctx).and_then(|()| work())
+        }
+        done => done,
+    }
 }
 
 /// Removes a link that Docker has returned to the host. Its mark is cleared first, so that the

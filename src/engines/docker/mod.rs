@@ -82,6 +82,8 @@ pub struct Driver {
     /// Whether Docker's API responds. A starting daemon accepts requests but answers none until its
     /// containers have restarted, and those need their addresses first.
     pub api_responds: AtomicBool,
+    /// Locked while a call deletes the endpoints of ended containers, so that parallel starts delete each once.
+    deletes_ended: Mutex<()>,
     /// Recently allocated addresses, whose container may be unknown.
     allocated: Mutex<Vec<(NetworkName, IpAddr)>>,
     /// For each engine's socket, what was unclaimed and when.

@@ -10,9 +10,9 @@ use std::net::IpAddr;
 use serde_json::Value;
 
 use super::bindings::{self, Port};
-use super::endpoint::{Request, delete_ended};
+use super::endpoint::{Request, past_ended};
 use super::{Driver, read, records};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::multihomed::INTERNAL;
 use crate::registry::record::AttachmentRecord;
@@ -64,11 +64,7 @@ pub(super) fn program(driver: &Driver, ctx: &Context, call: Request) -> Result<(
         }
         ctx.warn(error.to_string());
     }
-    let publish = || update(ctx, endpoint, &ports, &gateways);
-    match publish() {
-        Err(error) if error.kind() == Kind::Conflict && delete_ended(driver, ctx)? => publish(),
-        done => done,
-    }
+    past_ended(driver, ctx, || update(ctx, endpoint, &ports, &gateways))
 }
 
 /// `RevokeExternalConnectivity`: removes the ports and default routes from an endpoint's record.

@@ -106,6 +106,7 @@ pub(crate) fn start(
         is_serving: found.is_some(),
         sandboxes: Default::default(),
         api_responds: false.into(),
+        deletes_ended: ().into(),
         allocated: Default::default(),
         unclaimed: Default::default(),
         spared: Default::default(),

@@ -8,7 +8,7 @@ use super::{Stop, Walk};
 use crate::error::Result;
 use crate::observe::fabric as hosts;
 use crate::observe::served::Network;
-use crate::ops::host::uplink_range;
+use crate::ops::context::uplink_range;
 use crate::registry::record::AttachmentRecord;
 use crate::router::names;
 use crate::spec::{IfName, TenantName};

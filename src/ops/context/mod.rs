@@ -13,6 +13,7 @@ pub mod settings_file;
 mod target;
 pub mod typed;
 pub mod undo;
+pub mod uplink_range;
 
 pub use options::{EMBEDDED, HostOptions};
 pub use settings::Settings;

@@ -1,6 +1,5 @@
 //! The names and addresses of attached containers, indexed both ways.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::net::IpAddr;
@@ -47,8 +46,6 @@ struct Interface {
     name: u64,
     /// That of its default routes; none if it has none.
     metric: Option<u32>,
-    /// Docker gives the default route to the link with the highest.
-    priority: i64,
 }
 
 fn hash(value: impl Hash) -> u64 {
@@ -191,11 +188,6 @@ impl Names {
             container: hash((&end.owner.host, &end.owner.target)),
             name: hash(&end.owner.ifname),
             metric: has_default.then(|| end.metric.unwrap_or_default()),
-            priority: end
-                .dns
-                .as_ref()
-                .and_then(|dns| dns.priority)
-                .unwrap_or_default(),
         };
         let network = end.network.as_ref();
         for address in end.own_addresses() {
@@ -330,16 +322,10 @@ impl Names {
         let displaced = self.displaced.0.get(&container);
         let best = all.iter().min_by_key(|one| {
             let is_near = clients.is_some_and(|network| is_in(network, one.address));
-            let Interface {
-                name,
-                metric,
-                priority,
-                ..
-            } = one.interface;
+            let Interface { name, metric, .. } = one.interface;
             let metric = metric.filter(|_| !displaced.is_some_and(|all| all.contains(&name)));
-            // Docker gives the default route to the first network by priority and name.
-            let dockers = (Reverse(priority), one.network.as_deref());
-            (!is_near, metric.is_none(), metric, dockers)
+            // Docker gives the default route to the first network by name.
+            (!is_near, metric.is_none(), metric, one.network.as_deref())
         });
         let best = best.map(|one| one.interface);
         all.retain(|one| Some(one.interface) == best);

@@ -95,7 +95,11 @@ impl<'v> View<'v> {
         scopes.sort_by_key(|scope| {
             let priority = scope.link.map(|link| link.priority);
             let network = scope.link.and_then(|link| link.network.as_ref());
-            (Reverse(priority), scope.is_internal, network)
+            let has_both = scope.link.is_some_and(|link| {
+                let has = |ipv6| link.addresses.iter().any(|it| it.is_ipv6() == ipv6);
+                link.is_dockers && has(false) && has(true)
+            });
+            (Reverse(priority), scope.is_internal, !has_both, network)
         });
         Self {
             scopes,

@@ -9,5 +9,4 @@ pub mod name_server;
 pub mod netns;
 mod subnets;
 pub mod tunnel;
-pub mod uplink_range;
 pub mod upstream;

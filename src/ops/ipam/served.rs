@@ -9,7 +9,7 @@ use crate::ops::host::bridge::{filtering, ovs_bridge};
 use crate::ops::host::upstream::Upstream;
 use crate::registry::fabric::Hosts;
 use crate::registry::record::{AttachmentRecord, NetworkRecord};
-use crate::router::{choose, uplinks};
+use crate::router::choose;
 use crate::spec::{
     IfName, LEAST_MTU_OF_IPV6, NetworkName, NetworkRequest, NetworkSpec, PortVlan, PortVlans,
     StoreId, VlanId, VlanSet,
@@ -148,10 +148,7 @@ impl Used {
             if is_chosen || spec.subnets.iter().any(|one| one.is_ipv6() == ipv6) {
                 let (addresses, routes) = links::of_family(host, ipv6)?;
                 used.addresses.extend(addresses);
-                let others = routes
-                    .into_iter()
-                    .filter(|it| !uplinks::is_router(it.gateway));
-                used.routes.extend(others);
+                used.routes.extend(routes);
             }
         }
         Ok(used)

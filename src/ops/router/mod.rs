@@ -16,6 +16,7 @@ pub mod lookup;
 pub mod mesh;
 mod nat;
 mod pair;
+mod policy;
 mod tables;
 mod tenant;
 mod transport;

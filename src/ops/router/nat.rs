@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnetwork::IpNetwork;
 
 use super::change::{Change, Plan};
-use super::{forwarding, leg, lookup, tables, uplinks};
+use super::{forwarding, leg, lookup, policy, tables, uplinks};
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
@@ -15,9 +15,9 @@ use crate::ops::host::lent::Lent;
 use crate::ops::host::tunnel::ovs_tunnel;
 use crate::plan::kind::bridge::is_ours;
 use crate::plan::{RouterStep, Side, Step, Within};
-use crate::router::{Forward, Item, NAT_TABLE, Nat, Networks, names, table_owner, tunnels};
+use crate::router::{Forward, Item, NAT_TABLE, Nat, Networks, table_owner, tunnels};
 use crate::spec::{IfName, Sysctl};
-use crate::sys::firewall::{self, Difference, Element, Found, LastingTable, NatFlow, Subject};
+use crate::sys::firewall::{Difference, Element, Found, LastingTable};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::{addr, sysctl};
 
@@ -76,6 +76,7 @@ pub(super) fn plan(ctx: &Context, served: &Networks, ports: bool) -> Result<Plan
     })?);
     if ports {
         rest.extend(forwarding::uplink_switches(served));
+        rest.extend(uplinks::missing_routes(ctx, served)?);
     }
     rest.extend(forwarding::global_ipv6(ctx, &mut host, &nat, &mut lent)?);
     let lent_before = before.iter().flat_map(|note| &note.addresses);
@@ -85,7 +86,7 @@ pub(super) fn plan(ctx: &Context, served: &Networks, ports: bool) -> Result<Plan
         rest.push(Change::new(String::new(), leg::leave_bridge(ctx, &mut host, link)?).silent());
     }
     if !is_others {
-        rest.extend(rules(&nat)?);
+        rest.extend(policy::rules(&nat)?);
     }
     if uplinks::is_due(ctx, served) {
         let line = "the range of the tenants' addresses on the host is not chosen";
@@ -176,32 +177,6 @@ fn of_tunnels(ctx: &Context, found: Option<&Found>) -> Result<Vec<Element>> {
         Err(_) => all.extend(found.into_iter().flat_map(guarded)),
     }
     Ok(all)
-}
-
-/// Adds the rules by which NAT's packets pass the policy of iptables' FORWARD.
-pub(super) fn missing_rules(nat: &Nat) -> Result<Option<Change>> {
-    let missing = firewall::missing_for_nat(&nat.flows())?;
-    let line = missing
-        .first()
-        .map(|it| format!("a firewall rule is missing: {it}"));
-    Ok(line.map(|line| Change::step(line, &Within::Host, RouterStep::AddRules(missing))))
-}
-
-/// The same, and deletes those that are not needed. Connections from before an upgrade still need the rules for
-/// the link-local range.
-fn rules(nat: &Nat) -> Result<Vec<Change>> {
-    let (flows, mut changes) = (nat.flows(), Vec::from_iter(missing_rules(nat)?));
-    let is_needed = |flow: &NatFlow| {
-        flows.contains(flow) || nat.has_uplinks() && flow.subnet == names::uplinks(false)
-    };
-    let mut surplus = firewall::owned_for_nat()?;
-    surplus.retain(|rule| !matches!(&rule.subject, Subject::Nat(flow) if is_needed(flow)));
-    if let Some(first) = surplus.first() {
-        let line = format!("no network needs a firewall rule: {first}");
-        let step = RouterStep::DelRules(surplus);
-        changes.push(Change::step(line, &Within::Host, step));
-    }
-    Ok(changes)
 }
 
 fn held(host: &mut NetlinkSocket, name: &IfName) -> Result<Vec<IpNetwork>> {

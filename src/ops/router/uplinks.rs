@@ -1,23 +1,28 @@
 //! Chooses the [range](UplinkRange) in which the host sees its tenants, and moves existing tenants there.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
 use ipnetwork::IpNetwork;
 
 use super::change::{Change, Plan};
-use super::{lookup, nat};
+use super::{lookup, mesh};
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
-use crate::ops::context::{agent, links};
+use crate::ops::context::{agent, links, uplink_range};
 use crate::ops::firewall::Survey;
+use crate::ops::host::lent;
 use crate::ops::host::upstream::Upstream;
-use crate::ops::host::{lent, uplink_range};
 use crate::plan::Within;
 use crate::router::uplinks::{UplinkRange, is_router};
-use crate::router::{Networks, names};
-use crate::sys::{firewall, policy};
+use crate::router::{Item, Networks, names};
+use crate::sys::firewall::{self, End};
+use crate::sys::{policy, static_route};
 
 /// A shorter prefix is a default route, or a VPN's half of one.
 const LEAST_PREFIX: u8 = 8;
 
+/// An outdated agent would restore the link-local addresses, so the choice waits for its end.
 pub(super) fn is_due(ctx: &Context, served: &Networks) -> bool {
     uplink_range::stored(ctx).is_none()
         && served.nat().has_uplinks()
@@ -32,7 +37,9 @@ pub(super) fn settle(ctx: &Context, served: &mut Networks) -> Result<bool> {
     served.uplinks = choose(ctx, served)?;
     // Tenants that have traffic already need the way to their new addresses before any table names those.
     if lent::exists(ctx) {
-        Plan::from(ways_to(ctx, served)?).run(ctx, None)?;
+        let mut changes = missing_routes(ctx, served)?;
+        changes.extend(super::policy::missing_rules(&served.nat())?);
+        Plan::from(changes).run(ctx, None)?;
     }
     uplink_range::store(ctx, served.uplinks)?;
     Ok(true)
@@ -65,17 +72,16 @@ pub fn routed(ctx: &Context) -> Result<Vec<IpNetwork>> {
 /// their outbound access, or escape a rule that is meant to stop them.
 fn choose(ctx: &Context, served: &mut Networks) -> Result<UplinkRange> {
     let (link_local, mut host) = (UplinkRange::default(), ctx.host_netlink()?);
-    let subnet = link_local.subnet(false);
-    let is_inside = |it: &IpNetwork| it.prefix() >= subnet.prefix() && subnet.contains(it.ip());
-    let rules =
-        policy::selectors(&mut host).or_failed(|| "cannot read the host's routes".into())?;
-    let mut named = rules.iter().flat_map(|rule| [rule.from, rule.to]).flatten();
-    if named.any(|it| is_inside(&it)) || firewall::mentions(subnet).unwrap_or_default() {
+    if is_named(ctx)? {
         return Ok(link_local);
     }
     let mut used = routed(ctx)?;
     used.extend(links::addresses(&mut host)?.iter().map(|held| held.ip));
     used.extend(Upstream::addresses().map(IpNetwork::from));
+    if ctx.overlay().is_some() {
+        let hosts = mesh::hosts(ctx)?.0.into_values();
+        used.extend(hosts.map(|(_, vtep)| IpNetwork::from(vtep.address)));
+    }
     let on_host = served.networks.values().filter(|it| it.tenant.is_none());
     used.extend(on_host.flat_map(|spec| &spec.subnets));
     let private = UplinkRange::choose(&used);
@@ -92,18 +98,46 @@ fn choose(ctx: &Context, served: &mut Networks) -> Result<UplinkRange> {
     Ok(if would_stop { link_local } else { private })
 }
 
-/// The routes to the tenants that have an uplink, and the rules by which their packets pass FORWARD's policy.
-fn ways_to(ctx: &Context, served: &Networks) -> Result<Vec<Change>> {
-    let mut changes = Vec::from_iter(nat::missing_rules(&served.nat())?);
-    let held = links::addresses(&mut ctx.host_netlink()?)?;
-    let all = links::list(&mut ctx.host_netlink()?)?;
+/// Whether a firewall or routing rule names the link-local range. A rule for all link-local sources counts only on a
+/// host that has had NAT already, because many such rules are about forged packets from outside.
+fn is_named(ctx: &Context) -> Result<bool> {
+    let (range, was_used) = (names::uplinks(false), lent::exists(ctx));
+    let all_link_local = IpAddr::from([169, 254, 0, 0]);
+    let counts = |(end, ip): (End, IpAddr)| {
+        range.contains(ip) || was_used && end == End::Source && ip == all_link_local
+    };
+    let rules = policy::selectors(&mut ctx.host_netlink()?);
+    let rules = rules.or_failed(|| "cannot read the routing rules".into())?;
+    let ends = |rule: &policy::Selector| [(End::Source, rule.from), (End::Destination, rule.to)];
+    let named = rules.iter().flat_map(ends);
+    let mut named = named.filter_map(|(end, subnet)| Some((end, subnet?.ip())));
+    // Rules that cannot be read may name it.
+    let in_firewall = || firewall::addresses().map_or(was_used, |all| all.into_iter().any(counts));
+    Ok(named.any(counts) || in_firewall())
+}
+
+/// Adds the host's routes to the tenants whose uplinks are up.
+pub(super) fn missing_routes(ctx: &Context, served: &Networks) -> Result<Vec<Change>> {
+    if !served.uplinks.is_private() {
+        return Ok(Vec::new());
+    }
+    let mut host = ctx.host_netlink()?;
+    let there =
+        static_route::list(&mut host).or_failed(|| "cannot read the host's routes".into())?;
+    let there = BTreeSet::from_iter(there.iter().map(|route| route.to));
+    let mut changes = Vec::new();
+    let held = links::addresses(&mut host)?;
+    let held = BTreeMap::from_iter(held.iter().map(|it| (it.ip, it.link)));
     for number in served.tenants.values().copied() {
         let [own, _] = names::uplink_ends(number, false);
-        let name = names::uplink(number);
-        let mut up = all.iter().filter(|it| it.up && it.name == name.as_str());
-        if up.any(|link| held.iter().any(|it| it.link == link.index && it.ip == own)) {
-            let route = served.uplinks.route(number);
-            changes.extend(route.map(|route| Change::add(&Within::Host, &route)));
+        let is_missing = |item: &Item| matches!(item, Item::Route(it) if !there.contains(&it.to));
+        if let Some(route) = served.uplinks.route(number).filter(is_missing)
+            && let Some(index) = held.get(&own)
+            && let Some(link) = links::find(&mut host, &names::uplink(number))?
+            && link.up
+            && link.index == *index
+        {
+            changes.push(Change::add(&Within::Host, &route));
         }
     }
     Ok(changes)

@@ -1,49 +1,75 @@
-//! Whether the rules of others name an IPv4 address.
+//! The IPv4 addresses that the rules of others name.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
-use ipnetwork::IpNetwork;
+use ipnetwork::Ipv4Network;
 
 use super::nft::Nft;
 use super::uapi::*;
-use super::{Family, legacy, own_table};
+use super::{End, Family, legacy, own_table};
 use crate::error::Result;
 use crate::spec::MARK;
 use crate::sys::netlink::attribute::Attributes;
 
-/// Whether a rule that is not netpipe's compares with an address or a subnet inside `subnet`. Sets are not searched.
-pub fn mentions(subnet: IpNetwork) -> Result<bool> {
-    let found = Nft::open()?.ask("cannot list the nf_tables rules", |nf| {
-        let read = |_, rule: Attributes<'_>| in_rule(rule, subnet).filter(|found| *found);
-        nf.dump(NFT_MSG_GETRULE, 0, |_| {}, read)
+/// Each address that a rule compares one of a packet's with; for a subnet its first. Sets are not searched.
+pub fn addresses() -> Result<Vec<(End, IpAddr)>> {
+    let of_nft = Nft::open()?.ask("cannot list the nf_tables rules", |nf| {
+        nf.dump(NFT_MSG_GETRULE, 0, |_| {}, |_, rule| in_rule(rule))
     })?;
     let listing = legacy::listing(Family::V4)?.unwrap_or_default();
-    Ok(!found.is_empty() || in_listing(&listing, subnet))
+    let lines = listing.lines().filter(|line| !line.contains(MARK));
+    Ok(Vec::from_iter(
+        lines.flat_map(in_line).chain(of_nft.concat()),
+    ))
 }
 
-fn in_rule(rule: Attributes<'_>, subnet: IpNetwork) -> Option<bool> {
+fn in_rule(rule: Attributes<'_>) -> Option<Vec<(End, IpAddr)>> {
     let is_marked = rule.0.windows(MARK.len()).any(|it| it == MARK.as_bytes());
     if is_marked || rule.string(NFTA_TABLE)?.starts_with(own_table::PREFIX) {
         return None;
     }
+    let mut end = End::Destination;
     let compared = |(_, element)| {
         let element = Attributes(element);
-        element.string(NFTA_EXPR_NAME).filter(|it| *it == "cmp")?;
-        let data = element.inside(NFTA_EXPR_DATA)?.inside(NFTA_CMP_DATA)?;
-        // A prefix of whole bytes is compared without the rest.
-        match *data.find(NFTA_DATA_VALUE)? {
-            [a, b, c] => Some(Ipv4Addr::new(a, b, c, 0)),
-            [a, b, c, d] => Some(Ipv4Addr::new(a, b, c, d)),
+        let data = element.inside(NFTA_EXPR_DATA)?;
+        match element.string(NFTA_EXPR_NAME)? {
+            "payload" => {
+                let place = [NFTA_PAYLOAD_BASE, NFTA_PAYLOAD_OFFSET].map(|it| data.be32(it));
+                let source = [NFT_PAYLOAD_NETWORK_HEADER, End::Source.offset(Family::V4)];
+                end = if place == source.map(Some) {
+                    End::Source
+                } else {
+                    End::Destination
+                };
+                None
+            }
+            "cmp" => {
+                // A prefix of whole bytes is compared without the rest.
+                let (value, mut ip) = (data.inside(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)?, [0; 4]);
+                ip.get_mut(..value.len())?.copy_from_slice(value);
+                Some((end, ip.into()))
+            }
             _ => None,
         }
     };
-    let mut all = rule.inside(NFTA_RULE_EXPRESSIONS)?.filter_map(compared);
-    Some(all.any(|ip| subnet.contains(ip.into())))
+    Some(
+        rule.inside(NFTA_RULE_EXPRESSIONS)?
+            .filter_map(compared)
+            .collect(),
+    )
 }
 
-fn in_listing(listing: &str, subnet: IpNetwork) -> bool {
-    let others = listing.lines().filter(|line| !line.contains(MARK));
-    let words = others.flat_map(str::split_whitespace);
-    let mut named = words.filter_map(|word| word.parse::<IpNetwork>().ok());
-    named.any(|it| subnet.contains(it.ip()))
+fn in_line(line: &str) -> impl Iterator<Item = (End, IpAddr)> {
+    let words = line.split_whitespace();
+    words
+        .clone()
+        .zip(words.skip(1))
+        .filter_map(|(option, value)| {
+            let end = if option == "-s" {
+                End::Source
+            } else {
+                End::Destination
+            };
+            Some((end, value.parse::<Ipv4Network>().ok()?.ip().into()))
+        })
 }

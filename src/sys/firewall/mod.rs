@@ -60,7 +60,7 @@ pub use counted::{Stopping, grown, stopping};
 pub use helper::Helper;
 pub use lasting::{Difference, Found, LastingChain, LastingRule, LastingTable};
 pub use legacy_watch::LegacyWatch;
-pub use mentions::mentions;
+pub use mentions::addresses;
 pub use nat::NatFlow;
 pub use own_table::{OwnChain, OwnTable};
 pub use part::Part;

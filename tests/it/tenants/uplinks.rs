@@ -174,3 +174,15 @@ fn the_hosts_helper_for_tftp_serves_a_tenant() {
         (run.out == "firmware\n").then_some(()).ok_or(run)
     });
 }
+
+#[test]
+fn a_rule_for_all_link_local_sources_still_stops_the_tenants_of_an_upgraded_host() {
+    let site = site_after("ip rule add pref 9 from 169.254.64.0/18 to 192.168.8.9 prohibit");
+    site.host.sh(
+        "ip rule del pref 9; nft 'table ip mine { chain crossing { type filter hook forward priority 0; \
+         ip saddr 169.254.0.0/16 ip daddr 192.168.8.9 drop; }; }'",
+    );
+    let [(_, fix)] = doctor(&site, "info").try_into().unwrap();
+    choose_again(&site, &fix);
+    site.holds("a1 203.0.113.1:80 far 192.168.7.2\n a1 4 192.168.8.9:80 -");
+}

@@ -10,7 +10,6 @@ use std::path::PathBuf;
 use crate::error::{Context as _, Result};
 use crate::exec::pretend;
 use crate::ops::Context;
-use crate::ops::context::agent;
 use crate::router::uplinks::UplinkRange;
 
 /// A symbolic link whose text is the range.
@@ -22,10 +21,9 @@ pub fn stored(ctx: &Context) -> Option<UplinkRange> {
     std::fs::read_link(file(ctx)).ok()?.to_str()?.parse().ok()
 }
 
-/// The range in use. An outdated agent would restore the link-local addresses, so they stay while it runs.
+/// The range in use: the link-local one until another is chosen.
 pub fn current(ctx: &Context) -> UplinkRange {
-    let chosen = stored(ctx).filter(|_| !agent::is_outdated(&ctx.state_dir));
-    chosen.unwrap_or_default()
+    stored(ctx).unwrap_or_default()
 }
 
 pub(in crate::ops) fn store(ctx: &Context, range: UplinkRange) -> Result<()> {
