@@ -49,6 +49,8 @@ fn one_command_leaves_the_host_as_it_was() {
         .stdout_has("to remove: tunnel vx10\n")
         .stderr_has("--yes");
     machine.until("netpipe check && netpipe fabric status");
+    // As a voter leaves it when it loses its vote.
+    machine.sh("mkdir -p /var/lib/netpipe/backups/member-1-2");
 
     machine
         .run("netpipe setup --undo --all --yes")
