@@ -125,7 +125,7 @@ fn allocate(driver: &Driver, ctx: &Context, pool: &Pool, asker: &Asker<'_>) -> R
             {
                 ip
             }
-            (None, None) => return choose(ctx, pool, spec, &held, &starting),
+            (None, None) => return choose(driver, ctx, pool, spec, &held, &starting),
             (None, Some(ip)) => {
                 let (note, link) = (starting.note(&ctx.host), link_towards(ctx, &spec, ip)?);
                 let network = (&pool.network, &spec);
@@ -285,7 +285,16 @@ fn take_from_other_host(
     Ok(None)
 }
 
+/// Whether a request without a known holder may be an existing container's, whose own address has gone to another
+/// one that started at the same time. A starting Docker starts only existing containers.
+fn may_be_mistaken(driver: &Driver, held: &[Held]) -> bool {
+    let ids = created::ids();
+    let is_starting = |held: &Held| held.holder.uses && ids.contains(&held.holder.id);
+    !driver.api_responds.load(Ordering::Relaxed) || held.iter().any(is_starting)
+}
+
 fn choose(
+    driver: &Driver,
     ctx: &Context,
     pool: &Pool,
     mut spec: NetworkSpec,
@@ -316,6 +325,8 @@ fn choose(
     let request = container::Request::on(ctx, (&pool.network, &spec), &note, link.as_ref())?;
     let full = match request.choose(&used, &beside) {
         Err(full) if full.kind() == Kind::Conflict => full,
+        // No new address can be had without the store, and Docker does not try a failed start again.
+        Err(error) if ctx.records.is_offline() && may_be_mistaken(driver, held) => error,
         chosen => {
             let none = || Error::failed(format!("no address of {} was chosen", pool.subnet));
             return chosen?.first().copied().ok_or_else(none);

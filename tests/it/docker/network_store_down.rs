@@ -90,6 +90,20 @@ fn containers_keep_their_addresses_and_names_without_the_store() {
     assert_eq!(both(), theirs);
     let new = docker("run --rm --network lan local/busybox ip -o -4 address");
     assert!(new.contains(" 10.3.0.3/24 "), "{new}");
+
+    // The address of `web` is gone, as when Docker 28 has got it for another container that started with it.
+    docker("stop web db");
+    let listed = call("ip list --json").run().json();
+    let space = listed[0]["network"].as_str().unwrap();
+    call(&format!("ip release {space} 10.3.0.1"))
+        .run()
+        .status(0);
+    // The agent renews its copy of the records with this start.
+    docker("start db");
+    docker("stop db");
+    etcd.stop();
+    private.script(&["restart"]);
+    until_within(RECONNECT, "web runs", || addresses("web") == theirs[1]);
     docker("rm -f web db");
     drop(agent);
 }
