@@ -99,7 +99,7 @@ impl Changes<'_> {
 
     pub(super) fn new_helper(self, helper: Helper) -> Request {
         self.change(NFT_MSG_NEWOBJ, NLM_F_CREATE, |body| {
-            helper.write_object(body)
+            helper.write_object(body);
         })
     }
 

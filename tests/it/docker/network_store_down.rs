@@ -8,6 +8,10 @@ use crate::support::Etcd;
 use crate::support::poll::{RECONNECT, until_within};
 
 #[test]
+#[expect(
+    clippy::too_many_lines,
+    reason = "one engine and one store go through all outages"
+)]
 fn containers_keep_their_addresses_and_names_without_the_store() {
     let private = Private::start(None);
     let engine = Engine::in_directory(&private.directory());

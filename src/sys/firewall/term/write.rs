@@ -1,4 +1,4 @@
-//! The matches and actions of the rules in netpipe's own tables, as nf_tables' expressions.
+//! Writes terms as nf_tables' expressions.
 //!
 //! Source: linux/netfilter/nf_tables.h.
 
@@ -6,13 +6,13 @@ use std::net::Ipv4Addr;
 
 use ipnetwork::IpNetwork;
 
-use super::bridge::IFNAMSIZ;
-use super::helper::Helper;
-use super::nfchain::nfproto;
-use super::rule::Family;
-use super::set::{Type, Verdict};
-use super::uapi::*;
+use super::{End, Field, Group, Term, Transport};
 use crate::spec::Mac;
+use crate::sys::firewall::bridge::IFNAMSIZ;
+use crate::sys::firewall::nfchain::nfproto;
+use crate::sys::firewall::rule::Family;
+use crate::sys::firewall::set::{Type, Verdict};
+use crate::sys::firewall::uapi::*;
 use crate::sys::netlink::attribute::{Writer, octets};
 
 /// The most bytes that nft compares at once.
@@ -22,7 +22,7 @@ const COMPARED: usize = 16;
 const INVALID: u32 = 1;
 const ESTABLISHED: u32 = 1 << 1;
 const RELATED: u32 = 1 << 2;
-pub(super) const IPS_DST_NAT: u32 = 1 << 5;
+pub(in crate::sys::firewall) const IPS_DST_NAT: u32 = 1 << 5;
 
 const UDP_HEADER: u32 = 8;
 
@@ -30,179 +30,9 @@ const UDP_HEADER: u32 = 8;
 const ARP_SENDER_MAC: u32 = 8;
 const ARP_SENDER: u32 = 14;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
-    Source = 0,
-    Destination = 1,
-}
-
-impl End {
-    /// The offset of its address in the IP header (RFC 791 section 3.1, RFC 8200 section 3).
-    pub(super) fn offset(self, family: Family) -> u32 {
-        match family {
-            Family::V4 => 12 + 4 * self as u32,
-            Family::V6 => 8 + 16 * self as u32,
-        }
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Transport {
-    Tcp = 6,
-    Udp = 17,
-}
-
-impl Transport {
-    pub fn from_number(protocol: u8) -> Option<Self> {
-        [Self::Tcp, Self::Udp]
-            .into_iter()
-            .find(|transport| *transport as u8 == protocol)
-    }
-}
-
-/// The part of a packet that a rule looks up in a set.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Field {
-    /// The rule then matches only packets of that family.
-    Address(Family, End),
-    Protocol,
-    Port(End),
-    Link(End),
-}
-
-impl Field {
-    fn family(self) -> Option<Family> {
-        match self {
-            Self::Address(family, _) => Some(family),
-            _ => None,
-        }
-    }
-
-    pub fn key_type(self) -> Type {
-        match self {
-            Self::Address(family, _) => Type::Address(family),
-            Self::Protocol => Type::Protocol,
-            Self::Port(_) => Type::Port,
-            Self::Link(_) => Type::Link,
-        }
-    }
-}
-
-/// How [`Term::TooMany`] divides connections into groups.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Group {
-    /// One group for each source address. The rule then matches only packets of that family.
-    Client(Family),
-    /// So many groups, which take the packets in turn.
-    InTurn(u32),
-}
-
-/// A part of a rule. The rule goes on while its matches hold.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Term {
-    /// The link by which the packet came in, or goes out. A `*` at the end stands for any end.
-    Link(End, String),
-    NotLink(End, String),
-    /// That link is of this kind, such as `bridge`.
-    LinkKind(End, &'static str),
-    Within(End, IpNetwork),
-    IsFamily(Family),
-    /// Its connection has had an answer, or is related to one that has.
-    Established,
-    /// Connection tracking can make nothing of it.
-    Invalid,
-    /// The destination of its connection has been translated.
-    Translated,
-    /// It is for an address of this host.
-    ToLocal,
-    /// No route to its source leads through the link by which it came.
-    WrongWay,
-    /// An ICMPv6 message of that type.
-    Icmp6(u8),
-    Port(Transport, End, u16),
-    /// The named set has these fields as a key.
-    In(String, Vec<Field>),
-    /// The named set lacks this address of the packet, which has to be of IPv4.
-    Lacks(&'static str, End),
-    /// Keeps this address of an IPv4 packet in the named [set](super::Set::expiring) for so many seconds from now.
-    Remember(&'static str, End, u32),
-    /// Applies the verdict that the named map has for these fields, if any.
-    VerdictMap(String, Vec<Field>),
-    /// It is of this IP protocol.
-    Protocol(u8),
-    /// From this offset behind the IP header on, its bits in the first bytes are those of the second.
-    Bits(u32, Vec<u8>, Vec<u8>),
-    /// The data of a UDP datagram begin with these bytes.
-    Datagram(Vec<u8>),
-    /// A socket of this host would take the packet.
-    HasSocket,
-    /// Its TTL or hop limit is between these, both included.
-    Hops(Family, u8, u8),
-    /// Its frame was sent to this MAC.
-    ToMac(Mac),
-    /// The sender's address in a packet of ARP is in this subnet.
-    ArpSender(Ipv4Addr, u8),
-    /// The kernel's priority of the packet is not this one.
-    NotPriority(u32),
-    /// Counts its connection in a group of the named [dynamic set](super::Set::dynamic), and matches if the group
-    /// then has more open connections than this.
-    TooMany(String, Group, u32),
-    /// More packets come than so many in a minute, after a burst of this size.
-    TooFast {
-        per_minute: u32,
-        burst: u32,
-    },
-    SetHops(Family, u8),
-    SetArpSender(Mac),
-    SetPriority(u32),
-    /// Has the kernel treat a multicast frame as one that was sent to the link's own MAC.
-    TakeAsOwn,
-    Count,
-    /// Rewrites a port of this packet alone, unknown to connection tracking.
-    SetPort(Transport, End, u16),
-    /// Matches a UDP datagram without a checksum (RFC 768), and rewrites its port. [`Self::SetPort`] would
-    /// give it a wrong checksum.
-    SetPortWithoutChecksum(End, u16),
-    /// Translates the destination of the connection to itself, so that no later chain translates it.
-    KeepDestination(Family),
-    /// Translates the destination of the connection to the address and port that the named map has for
-    /// these fields, if any.
-    DnatMap(Family, String, Vec<Field>),
-    /// Translates the source of an IPv4 connection to this address.
-    Snat(Ipv4Addr),
-    Masquerade,
-    /// Has this helper follow the connection.
-    Help(Helper),
-    NoTrack,
-    Accept,
-    /// Counts the packet, and drops it.
-    Drop,
-    /// Counts the packet, drops it, and tells the sender that the network is unreachable.
-    Reject,
-    Jump(&'static str),
-}
-
 impl Term {
-    /// Whether it needs the module `nft_connlimit` or `nft_limit`.
-    pub(super) fn counts_connections(&self) -> bool {
-        matches!(self, Self::TooMany(..) | Self::TooFast { .. })
-    }
-
-    /// Whether it changes a header, which recent kernels refuse in a user namespace.
-    pub(super) fn rewrites(&self) -> bool {
-        matches!(self, Self::SetHops(..) | Self::SetArpSender(_))
-    }
-
-    /// The helper that it needs.
-    pub(super) fn helper(&self) -> Option<Helper> {
-        match self {
-            Self::Help(helper) => Some(*helper),
-            _ => None,
-        }
-    }
-
     #[expect(clippy::too_many_lines, reason = "one arm for each term")]
-    pub(super) fn write(&self, list: &mut Writer) {
+    pub(in crate::sys::firewall) fn write(&self, list: &mut Writer) {
         match *self {
             Self::Link(end, ref name) => link(list, end, NFT_CMP_EQ, name),
             Self::NotLink(end, ref name) => link(list, end, NFT_CMP_NEQ, name),
@@ -313,7 +143,11 @@ impl Term {
     }
 }
 
-pub(super) fn expression(list: &mut Writer, name: &str, data: impl FnOnce(&mut Writer)) {
+pub(in crate::sys::firewall) fn expression(
+    list: &mut Writer,
+    name: &str,
+    data: impl FnOnce(&mut Writer),
+) {
     list.nest(NFTA_LIST_ELEM, |element| {
         element.string(NFTA_EXPR_NAME, name);
         element.nest(NFTA_EXPR_DATA, data);
@@ -349,7 +183,7 @@ fn look_up(list: &mut Writer, set: &str, key: &[Field], result: Option<u32>) {
     });
 }
 
-pub(super) fn load_link(list: &mut Writer, end: End, register: u32) {
+pub(in crate::sys::firewall) fn load_link(list: &mut Writer, end: End, register: u32) {
     let key = match end {
         End::Source => NFT_META_IIFNAME,
         End::Destination => NFT_META_OIFNAME,
@@ -499,7 +333,7 @@ fn load(list: &mut Writer, base: u32, offset: u32, length: u32) {
 }
 
 /// The packet has to be of the subnet's family.
-pub(super) fn within(list: &mut Writer, end: End, subnet: IpNetwork) {
+pub(in crate::sys::firewall) fn within(list: &mut Writer, end: End, subnet: IpNetwork) {
     load_address(list, Family::of(subnet.ip()), end, 0);
     let mask = octets(subnet.mask());
     if mask.last() != Some(&u8::MAX) {
@@ -601,7 +435,7 @@ fn place(data: &mut Writer, base: u32, offset: u32, length: u32) {
     data.be32(NFTA_PAYLOAD_LEN, length);
 }
 
-pub(super) fn compare(list: &mut Writer, operation: u32, bytes: &[u8]) {
+pub(in crate::sys::firewall) fn compare(list: &mut Writer, operation: u32, bytes: &[u8]) {
     expression(list, "cmp", |data| {
         data.be32(NFTA_CMP_SREG, NFT_REG32_00);
         data.be32(NFTA_CMP_OP, operation);
