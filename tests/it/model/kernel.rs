@@ -67,10 +67,18 @@ pub fn read(host: &Host, containers: &[(&str, &Namespaces)]) -> BTreeSet<Address
     let routers: Vec<_> = routers.collect();
     let mut all = of_links(host.place(), &routers, containers);
     all.extend(routers.iter().flat_map(gateways));
-    for (port, to) in ports(host.place(), "netpipe-nat").unwrap_or_default() {
+    for (port, (ip, inside)) in ports(host.place(), "netpipe-nat").unwrap_or_default() {
+        let to = (next_hop(host.place(), ip).unwrap_or(ip), inside);
         all.insert(follow(port, to, &routers, &all));
     }
     all
+}
+
+/// The gateway of the host's route to just this address, as it has one to each tenant.
+fn next_hop(host: &Namespaces, ip: IpAddr) -> Option<IpAddr> {
+    let route = Call::new(host, "ip", format!("route show exact {ip}")).run();
+    let (_, rest) = route.out.split_once(" via ")?;
+    rest.split(' ').next()?.parse().ok()
 }
 
 fn of_links(
