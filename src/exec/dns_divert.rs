@@ -5,7 +5,7 @@
 //! [`super::dns_port`], the container's own firewall sees only port 53.
 //!
 //! The kernel also notices an agent that is suspended or hangs. The agent sends a receipt whenever it has read
-//! datagrams. If a query has had none for [`PATIENCE`], later queries go to Docker's server, until the agent reads
+//! datagrams. If a query has had none for `PATIENCE`, later queries go to Docker's server, until the agent reads
 //! again. So the agent needs no timer.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
