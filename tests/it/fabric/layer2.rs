@@ -98,7 +98,7 @@ fn a_network_of_layer_2_is_one_ethernet_with_a_gateway_on_each_host() {
     scene.does(1, "detach netns:acme-7");
     all[0].reaches(&scene.guest(2, "acme", 7));
     scene
-        .netpipe(1, "export")
+        .answered(1, "export")
         .status(0)
         .stdout_has("layer2: true");
 }
@@ -114,7 +114,7 @@ fn a_tenants_vlan_is_on_the_bridges_of_all_hosts() {
     scene.does(2, "bridge add br1 --vlan-filtering");
     let unasked = "network add plain --tenant mace --bridge br1 --vlan 12";
     scene
-        .netpipe(2, unasked)
+        .answered(2, unasked)
         .status(0)
         .stderr_has("add it with --layer2");
     scene.tenant(1, "emca", "--bridge br1 --vlan 11 --layer2");

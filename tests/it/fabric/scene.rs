@@ -97,6 +97,19 @@ impl Scene {
         })
     }
 
+    /// Repeats a command only while it gives up on the store. Once the agent has had a late answer, commands wait just
+    /// half a second, which an emulated machine may miss.
+    #[track_caller]
+    pub fn answered(&self, number: usize, line: &str) -> Run {
+        until_within(FAILOVER, line, || {
+            let run = self.netpipe(number, line);
+            match run.err.contains("does not answer") {
+                true => Err(run),
+                false => Ok(run),
+            }
+        })
+    }
+
     /// Begins a fabric on h1, and returns its token.
     #[track_caller]
     pub fn init(&self, options: &str) -> String {

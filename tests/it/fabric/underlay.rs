@@ -245,9 +245,9 @@ fn a_wrong_or_lost_wireguard_key_is_repaired_and_a_roaming_peer_is_no_drift() {
         (format!("echo > {file}; ip -n {HUB} link del npw"), false),
     ] {
         scene.host(2).sh(&damage);
-        scene.netpipe(2, "check").status(1).stdout_has("key");
-        scene.netpipe(2, "check --repair").status(0);
-        scene.netpipe(2, "check").status(0);
+        scene.answered(2, "check").status(1).stdout_has("key");
+        scene.answered(2, "check --repair").status(0);
+        scene.answered(2, "check").status(0);
         assert_eq!(wg("show npw public-key") == first, keeps_key, "{damage}");
     }
     takes_way(&scene, (2, 1), None);
@@ -255,9 +255,9 @@ fn a_wrong_or_lost_wireguard_key_is_repaired_and_a_roaming_peer_is_no_drift() {
     let peer = wg("show npw peers");
     let roam = |to: &str| wg(&format!("set npw peer {} endpoint {to}", peer.trim()));
     roam("192.0.1.3:51820");
-    scene.netpipe(2, "check").status(0);
+    scene.answered(2, "check").status(0);
     roam("192.0.1.4:51820");
-    scene.netpipe(2, "check --repair").status(0);
+    scene.answered(2, "check --repair").status(0);
     takes_way(&scene, (2, 1), None);
 }
 

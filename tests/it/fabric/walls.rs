@@ -77,7 +77,7 @@ fn tenants_and_strangers_reach_no_service_and_no_tunnel() {
     let scene = Scene::joined(3, 2, "");
     let all = only_published_ports(&scene);
     let traced = scene
-        .netpipe(2, "trace netns:acme-6 192.0.1.2 81")
+        .answered(2, "trace netns:acme-6 192.0.1.2 81")
         .status(1);
     traced.stdout_has("tenants reach only published ports");
 
