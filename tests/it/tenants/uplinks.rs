@@ -1,9 +1,10 @@
 //! The host sees tenants at private addresses, so its rules treat them as they treat Docker's containers.
 
-use std::net::SocketAddr;
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 
 use super::site::{Site, published};
-use super::sockets::{Client, PATIENCE, PROTOCOLS};
+use super::sockets::{Client, PATIENCE, PROTOCOLS, Protocol};
 use crate::dhcp::server::dnsmasq;
 use crate::support::needs;
 use crate::support::poll::until_within;
@@ -185,4 +186,34 @@ fn a_rule_for_all_link_local_sources_still_stops_the_tenants_of_an_upgraded_host
     let [(_, fix)] = doctor(&site, "info").try_into().unwrap();
     choose_again(&site, &fix);
     site.holds("a1 203.0.113.1:80 far 192.168.7.2\n a1 4 192.168.8.9:80 -");
+}
+
+#[test]
+fn the_hosts_helper_for_ftp_opens_a_published_servers_passive_port() {
+    let mut site = site_after(
+        r#"nft 'table ip mine { ct helper files { type "ftp" protocol tcp; }; chain early {
+            type filter hook prerouting priority -150; tcp dport 21 ct helper set "files"; }; }'
+        test ! -e /proc/modules || modprobe nf_nat_ftp"#,
+    );
+    site.attach("a2", "shop", "10.1.0.6", "-p 21:21");
+    site.holds(WORKS);
+    let (a2, far) = (site.host.known("a2"), site.host.known("far"));
+    let listener = a2.place().run(|| TcpListener::bind("0.0.0.0:21")).unwrap();
+    let client = far.place().run(|| TcpStream::connect("192.168.7.2:21"));
+    let (client, (mut server, _)) = (client.unwrap(), listener.accept().unwrap());
+    client.set_read_timeout(Some(PATIENCE)).unwrap();
+    let mut lines = BufReader::new(&client).lines();
+    let mut tell = |line: &str| {
+        server.write_all(format!("{line}\r\n").as_bytes()).unwrap();
+        lines.next().unwrap().unwrap()
+    };
+    tell("220 ready");
+    // Both translations change the length of the line, and the next one must still arrive.
+    let passive = tell("227 Entering Passive Mode (10,1,0,6,0,80)");
+    assert_eq!(passive, "227 Entering Passive Mode (192,168,7,2,0,80)");
+    // The port is open for one connection only.
+    let to = "192.168.7.2:80".parse().unwrap();
+    let data = Client::open(far.place(), Protocol::Tcp, None, to, PATIENCE).unwrap();
+    assert_eq!(data.ask("file").unwrap().0, "a2");
+    assert_eq!(tell("226 done"), "226 done");
 }
