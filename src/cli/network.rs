@@ -99,6 +99,13 @@ pub struct Add {
     #[arg(long = "exclude", value_name = "RANGE")]
     #[arg(value_delimiter = ',')]
     exclude: Vec<AddressRange>,
+    /// Who may connect to each container that has no list of its own, such as 'proxy' [default: any]
+    #[arg(long = "in", value_name = "LIST")]
+    inbound: Option<spec::InList>,
+    /// Where each container without a list of its own may connect outside the tenant, such as 'internet'
+    /// [default: any]
+    #[arg(long = "out", value_name = "LIST")]
+    outbound: Option<spec::OutList>,
 }
 
 view! {
@@ -187,6 +194,8 @@ impl Add {
             internal: self.internal,
             layer2: self.layer2,
             nat: self.nat,
+            inbound: self.inbound,
+            outbound: self.outbound,
         };
         let auto_vlan = self.vlan == Some(VlanChoice::Auto);
         let is_served = spec.is_served();

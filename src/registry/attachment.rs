@@ -14,9 +14,9 @@ use super::record::{EngineNetwork, Owner, Side, State, VERSION, mark};
 use super::stored;
 use crate::error::{Error, Result};
 use crate::spec::{
-    Alias, Attachment, BridgeFlag, IfName, Ipoib, LinkConfig, LinkKind, LinkMode, Mac, MacSpec,
-    Mtu, NetworkName, OvsdbRemote, PortVlan, Publish, RouteSpec, Shape, StaticAddress, StoreId,
-    Sysctl, Target, TenantName, TopologyName, VlanId,
+    Alias, Attachment, BridgeFlag, IfName, InList, Ipoib, LinkConfig, LinkKind, LinkMode, Mac,
+    MacSpec, Mtu, NetworkName, OutList, OvsdbRemote, PortVlan, Publish, RouteSpec, Shape,
+    StaticAddress, StoreId, Sysctl, Target, TenantName, TopologyName, VlanId,
 };
 use crate::sys::firewall::BridgeRule;
 use crate::sys::route::DevRoute;
@@ -133,6 +133,12 @@ pub struct AttachmentRecord {
     pub publish: Vec<Publish>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub aliases: Vec<Alias>,
+    /// Its own list of who may connect to it, which replaces its network's.
+    #[serde(rename = "in", skip_serializing_if = "Option::is_none", default)]
+    pub inbound: Option<InList>,
+    /// The same for where it may connect outside its tenant.
+    #[serde(rename = "out", skip_serializing_if = "Option::is_none", default)]
+    pub outbound: Option<OutList>,
     /// The container's Compose service, which is automatically a DNS name.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub service: Option<Alias>,
@@ -205,6 +211,8 @@ impl AttachmentRecord {
             ipoib: request.ipoib(),
             publish: request.publish.clone(),
             aliases: request.aliases.clone(),
+            inbound: request.inbound.clone(),
+            outbound: request.outbound.clone(),
             reserved: request.may_be_reserved(),
             auto: request.wants_auto(),
             same_subnet: request.same_subnet,
@@ -302,6 +310,8 @@ impl AttachmentRecord {
             sysctls: self.sysctls.clone(),
             publish: self.publish.clone(),
             aliases: self.aliases.clone(),
+            inbound: self.inbound.clone(),
+            outbound: self.outbound.clone(),
             network: self.network.clone(),
             no_register: self.network.is_none(),
             same_subnet: self.same_subnet,

@@ -1,6 +1,7 @@
 //! The owners of addresses, and the attachments: records in the store, changed only by
 //! compare-and-swap.
 
+mod access;
 mod as_read;
 mod attachment;
 pub mod bridge;

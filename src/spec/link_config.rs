@@ -14,8 +14,8 @@ use ipnetwork::IpNetwork;
 use super::options::options;
 use super::{
     AddressSpec, Alias, Attachment, DhcpClientId, DhcpHostname, DhcpOptions, DhcpTimeout, IfName,
-    Ipoib, LinkArg, LinkMode, Mac, MacSpec, Mtu, NetworkName, NicMode, Pkey, PortVlan, Publish,
-    RouteSpec, StaticAddress, Sysctl, Trunk, VlanId, ip, subnet,
+    InList, Ipoib, LinkArg, LinkMode, Mac, MacSpec, Mtu, NetworkName, NicMode, OutList, Pkey,
+    PortVlan, Publish, RouteSpec, StaticAddress, Sysctl, Trunk, VlanId, ip, subnet,
 };
 use crate::error::{Error, Result};
 
@@ -129,6 +129,14 @@ options! {
         #[arg(long = "alias", value_name = "NAME")]
         #[arg(value_delimiter = ',')]
         aliases: Vec<Alias>,
+        /// Who may connect to the container, such as '5432 from api, 22 from lan' [default: the network's
+        /// list, or any]
+        #[arg(long = "in", value_name = "LIST")]
+        inbound: Option<InList>,
+        /// Where the container may connect outside its tenant, such as 'api.example.com:443' or none
+        /// [default: the network's list, or any]
+        #[arg(long = "out", value_name = "LIST")]
+        outbound: Option<OutList>,
         /// The network that registers the addresses [default: the link's]
         #[arg(long, value_name = "NAME")]
         network: Option<NetworkName>,

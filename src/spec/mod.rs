@@ -1,6 +1,7 @@
 //! The validated nouns and their grammars. No I/O happens here: what has one of
 //! these types is well-formed, and everything that changes the system takes these.
 
+pub mod access;
 mod address;
 mod attachment;
 mod compose;
@@ -33,6 +34,7 @@ mod tunnel;
 mod tunnel_request;
 mod vlan;
 
+pub use access::{InList, OutList};
 pub use address::{AddressSpec, Gateway, StaticAddress, check_gateway, check_host_address};
 pub use attachment::{Attachment, PeerSpec, is_on_link};
 pub use compose::{ComposeName, Reservation, Segment, SegmentBridge, variable_of};

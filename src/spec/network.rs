@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::address::{check_as_host, check_gateway};
 use super::ip::is_link_local;
-use super::{IfName, TenantName, VlanId, name, refused, serde_as_text};
+use super::{IfName, InList, OutList, TenantName, VlanId, name, refused, serde_as_text};
 use crate::error::{Error, Result};
 
 name! {
@@ -150,6 +150,12 @@ pub struct NetworkSpec {
     /// Whether each container gets a default route by the gateway, as in a network that is served.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub default_route: bool,
+    /// The list `in` of each container that has none of its own.
+    #[serde(rename = "in", skip_serializing_if = "Option::is_none", default)]
+    pub inbound: Option<InList>,
+    /// The same for the list `out`.
+    #[serde(rename = "out", skip_serializing_if = "Option::is_none", default)]
+    pub outbound: Option<OutList>,
 }
 
 impl NetworkSpec {

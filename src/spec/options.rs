@@ -62,7 +62,7 @@ arguments! {
     AddressRange AddressSpec ComposeName Datapath DhcpClientId DhcpHostname DhcpTimeout IfName
     LinkArg LinkMode LinkSpec Mac MacSpec Mtu NetworkName OvsdbRemote Percent Pkey Rate Reservation
     RouteSpec Size StaticAddress Sysctl Target Time TopologyName Tos Trunk Ttl TunnelKey TunnelKind
-    Alias Publish TenantName UdpPort VlanChoice VlanId VlanProtocol VlanSet Vni
+    Alias InList OutList Publish TenantName UdpPort VlanChoice VlanId VlanProtocol VlanSet Vni
 }
 
 /// Defines a struct of options as `#[derive(Args)]` does, and implements [`Options`] for it.

@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::index::{Edit, Index};
 use super::joined::Sandboxes;
 use crate::registry::record::AttachmentRecord;
-use crate::spec::{IfName, NetworkName, NetworkSpec, Target, TenantName};
+use crate::spec::{IfName, NetworkName, NetworkSpec, TenantName};
 
 /// A container's address with its name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -100,15 +100,6 @@ struct Client {
     endpoint: Option<String>,
 }
 
-/// A target's DNS name; none for a process or a file.
-fn name_of(target: &Target) -> Option<&str> {
-    match target {
-        Target::Container(name) | Target::Netns(name) => Some(name.as_str()),
-        Target::Cgroup(path) => path.rsplit('/').next(),
-        Target::Pid(_) | Target::Path(_) => None,
-    }
-}
-
 /// The engine's name for the network of an attachment, and netpipe's.
 fn names_of_network(record: &AttachmentRecord) -> Option<(String, String)> {
     let (_, engines) = record.engine_network.as_ref()?.engine_and_name()?;
@@ -174,15 +165,8 @@ impl Names {
     }
 
     fn edit_end(&mut self, edit: Edit, end: &AttachmentRecord) {
-        // Until Docker has reported the container, the target is a placeholder.
-        let written = name_of(&end.owner.target).filter(|_| !end.awaits_engine());
+        let (written, names) = (end.own_name(), end.names());
         let own = written.map(str::to_ascii_lowercase);
-        let automatic = end.dns.iter().flat_map(|dns| &dns.names);
-        let aliases = end.aliases.iter().chain(&end.service).chain(automatic);
-        let aliases = aliases.map(|it| it.as_str().to_ascii_lowercase());
-        let mut names: Vec<_> = own.iter().cloned().chain(aliases).collect();
-        names.sort_unstable();
-        names.dedup();
         let has_default = end.default_route || !end.gateways.is_empty();
         let interface = Interface {
             container: hash((&end.owner.host, &end.owner.target)),

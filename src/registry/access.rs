@@ -1,0 +1,37 @@
+//! The access lists that apply to an attachment, and the names by which the lists of others know it.
+
+use std::collections::BTreeSet;
+
+use super::record::AttachmentRecord;
+use crate::spec::{InList, NetworkSpec, OutList, Target};
+
+impl AttachmentRecord {
+    /// Its own list `in`, or else its network's. None allows everything.
+    pub fn inbound_list<'r>(&'r self, network: &'r NetworkSpec) -> Option<&'r InList> {
+        self.inbound.as_ref().or(network.inbound.as_ref())
+    }
+
+    /// The same for the list `out`.
+    pub fn outbound_list<'r>(&'r self, network: &'r NetworkSpec) -> Option<&'r OutList> {
+        self.outbound.as_ref().or(network.outbound.as_ref())
+    }
+
+    /// Its target's DNS name. A process and a file have none, and the target is a placeholder until Docker has
+    /// reported the container.
+    pub fn own_name(&self) -> Option<&str> {
+        match &self.owner.target {
+            _ if self.awaits_engine() => None,
+            Target::Container(name) | Target::Netns(name) => Some(name.as_str()),
+            Target::Cgroup(path) => path.rsplit('/').next(),
+            Target::Pid(_) | Target::Path(_) => None,
+        }
+    }
+
+    /// All its names in lower case. DNS answers these, and an entry of a list `in` matches them.
+    pub fn names(&self) -> BTreeSet<String> {
+        let automatic = self.dns.iter().flat_map(|dns| &dns.names);
+        let aliases = self.aliases.iter().chain(&self.service).chain(automatic);
+        let all = aliases.map(|alias| alias.as_str()).chain(self.own_name());
+        all.map(str::to_ascii_lowercase).collect()
+    }
+}
