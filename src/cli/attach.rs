@@ -21,7 +21,8 @@ const USUAL_WAIT: &str = "60";
 ///
 /// Creates an interface in the network namespace of TARGET, gives it the addresses, and registers
 /// them. If any step fails, netpipe undoes the others. The same command again changes nothing; with
-/// a further address it adds that address.
+/// a further address it adds that address. With another --in or --out it changes that access list in
+/// place, and without these options the lists stay.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -30,6 +31,7 @@ Examples:
   netpipe attach -i eth1 web br0 10.0.0.7/24
   netpipe attach --subnet 10.0.0.0/24 web br0 auto
   netpipe attach --reserved web net:lamp 10.50.0.9/24
+  netpipe attach db net:shop --in '5432 from api' --out none
   netpipe attach --mac U:web --mtu 1400 web bridge:lan 10.0.0.5/24
   netpipe attach web eth0 10.0.0.5/24@10.0.0.1 --host-shim
   netpipe attach web eth0 10.0.0.5/24 --vlan 10
@@ -172,6 +174,7 @@ pub fn line(outcome: &Outcome, out: &Output) {
         Change::Repaired => "repaired",
         Change::Replaced => "replaced",
         Change::Reshaped => "reshaped",
+        Change::Updated => "updated",
         Change::Unchanged => "unchanged",
     };
     let (target, ifname, link) = (&record.owner.target, &record.owner.ifname, record.plug());
@@ -179,20 +182,30 @@ pub fn line(outcome: &Outcome, out: &Output) {
         true => String::new(),
         false => format!(", freed {}", listed(&outcome.freed)),
     };
+    let lists = record.lists().options().into_iter();
+    let lists: String = lists.flat_map(|option| [" ".to_owned(), option]).collect();
     out.line(&format!(
-        "{verb}: {target} {ifname} in {link} with {}{}{freed}",
+        "{verb}: {target} {ifname} in {link} with {}{}{freed}{lists}",
         listed(record.own_addresses()),
         far.unwrap_or_default()
     ));
 }
 
-/// A dry run has no commands for a repair, so its silence must not pass for "unchanged".
+/// A dry run has no commands for a repair or for access lists, so its silence must not pass for "unchanged".
 fn warn_of_repair(ctx: &Context, request: &Attachment) {
     let all = check::show(ctx, &request.target, request.ifname.as_ref()).unwrap_or_default();
     for one in all {
         let found = attach::compare::counterpart(request, std::slice::from_ref(&one.record));
-        if found.is_some_and(|(_, difference)| difference.is_none()) && !one.drift.is_empty() {
-            let (ifname, drift) = (&one.record.owner.ifname, listed(&one.drift));
+        let Some((record, difference)) = found else {
+            continue;
+        };
+        let ifname = &record.owner.ifname;
+        if let Some(lists) = &difference.lists {
+            let why = record.lists().differences(lists).join("; ");
+            ctx.warn(format!("`{ifname}` would be updated: {why}"));
+        }
+        if difference.is_same_link() && !one.drift.is_empty() {
+            let drift = listed(&one.drift);
             ctx.warn(format!("`{ifname}` would be repaired: {drift}"));
         }
     }

@@ -10,6 +10,7 @@ use super::output::{Output, Tone};
 use super::view::AttachmentView;
 use crate::error::{Error, Result};
 use crate::observe::fabric::{self, Fault};
+use crate::ops::attachment::access;
 use crate::ops::{Context, Purpose};
 use crate::reconcile::{self, Finding, Kind, Remedy, Scope};
 use crate::spec::{Target, shown};
@@ -19,6 +20,8 @@ use crate::spec::{Target, shown};
 /// The exit status is 1 if anything differs or a record is unreadable. --repair restores missing
 /// links, also after a restart gave the container a new network namespace. It also records
 /// links that have netpipe's mark and no record. An address with two holders is only reported.
+///
+/// A name or network in an access list that the tenant does not have is only a warning.
 ///
 /// In a fabric, `check` without TARGET and --host also warns about each host that packets do not reach,
 /// or whose agent does not run. That does not change the exit status, as it does for `fabric status`.
@@ -78,6 +81,10 @@ impl Run for Check {
         let rows: Vec<Value> = found.iter().map(|one| self.json(ctx, one)).collect();
         out.json(&rows);
         found.iter().for_each(|one| print(one, out));
+        if !self.host {
+            let unknown = access::unknown_clients(ctx, self.target.as_ref());
+            unknown.iter().flatten().for_each(|text| out.warn(text));
+        }
         if matches!(scope, Scope::All) {
             warn_of_other_hosts(ctx, out);
         }

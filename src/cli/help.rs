@@ -29,10 +29,11 @@ tunnel-add: Bridge: bridge vlan
 tunnel-add: Addresses and routes: address route
 network-add: Bridge: bridge vlan
 network-add: Addresses: subnet gateway default-route range exclude
+network-add: Access lists: in out no-in no-out
 shape: Bandwidth: rate burst latency
 shape: Delay and loss: delay jitter loss duplicate corrupt reorder
 compose-up: Bridge: bridge bridge-address bridge-mtu bridge-port stp vlan-filtering datapath vlan
-compose-up: Network: network subnet gateway range exclude address
+compose-up: Network: network subnet gateway range exclude address in out
 compose-up: Tunnel: tunnel kind local remote group key vni dev
 compose-up: Tunnel: ttl tos port mtu learning tunnel-address route";
 

@@ -1,11 +1,11 @@
 //! `netpipe list`
 
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::Run;
 use super::output::{Output, Tone, columns};
-use super::view::{AttachmentView, listed};
+use super::view::{Defaults, listed};
 use crate::error::{Kind, Result};
 use crate::observe::list::{self, Kernel, Listed};
 use crate::ops::ipam::tenant;
@@ -39,8 +39,8 @@ pub struct List {
     all_hosts: bool,
 }
 
-fn view(one: &Listed) -> Value {
-    let mut view = json!(AttachmentView::from(&one.record));
+fn view(one: &Listed, defaults: &Defaults) -> Value {
+    let mut view = defaults.view(&one.record);
     view["kernel"] = one.kernel.word().into();
     if let Some((_, kernel)) = &one.far {
         view["peer_kernel"] = kernel.word().into();
@@ -90,7 +90,8 @@ impl Run for List {
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let all = self.found(ctx)?;
-        out.json(&all.iter().map(view).collect::<Vec<_>>());
+        let defaults = Defaults::read(ctx, all.iter().map(|one| &one.record))?;
+        out.json(&Vec::from_iter(all.iter().map(|one| view(one, &defaults))));
         let is_used = |(_, cell): &Column| all.iter().any(|one| cell(&one.record) != "-");
         let more: Vec<Column> = OPTIONAL.into_iter().filter(is_used).collect();
         let lines = all.iter().flat_map(|one| {

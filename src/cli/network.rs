@@ -12,10 +12,11 @@ use super::{Run, by, ip};
 use crate::engines::docker::kept;
 use crate::error::{Error, Result};
 use crate::ops::attachment::stray;
-use crate::ops::ipam::network;
+use crate::ops::ipam::{defaults, network};
 use crate::ops::{Context, Purpose};
 use crate::spec::{
-    self, AddressRange, IfName, NetworkName, NetworkRequest, NetworkSpec, TenantName, VlanChoice,
+    self, AddressRange, IfName, Lists, NetworkName, NetworkRequest, NetworkSpec, TenantName,
+    VlanChoice,
 };
 
 /// Add networks: named subnets, of a tenant, with NAT, or only for their addresses
@@ -25,6 +26,9 @@ pub enum Network {
     ///
     /// Without --tenant, --bridge and --subnet, it is a tenant of its own name: isolated, with a way out, ports
     /// and names, for `docker run --network NAME`.
+    ///
+    /// For an existing network, --in and --out change its default access lists while containers run. The other
+    /// options need not be repeated, and a list that is not named stays.
     #[command(visible_alias = "create")]
     Add(Add),
     /// Remove a network without registered addresses
@@ -49,6 +53,7 @@ pub struct Name {
 Examples:
   netpipe network add shop
   netpipe network add shop --tenant acme --subnet 10.1.0.0/24
+  netpipe network add apps --in traefik --out internet
   netpipe network add db --tenant acme --internal
   netpipe network add office --tenant acme --bridge br0 --vlan auto
   netpipe network add lan --bridge br0 --subnet 10.0.0.0/24 --nat
@@ -106,6 +111,12 @@ pub struct Add {
     /// [default: any]
     #[arg(long = "out", value_name = "LIST")]
     outbound: Option<spec::OutList>,
+    /// Remove the network's list of --in
+    #[arg(long, conflicts_with = "inbound")]
+    no_in: bool,
+    /// Remove the network's list of --out
+    #[arg(long, conflicts_with = "outbound")]
+    no_out: bool,
 }
 
 view! {
@@ -157,6 +168,12 @@ impl Run for Network {
                 out.json(&all);
                 let is_wide = view.spec.is_served();
                 out.table(&columns(&head(is_wide)), [row(&view, is_wide)]);
+                if view.spec.has_lists() {
+                    out.line("");
+                }
+                for (key, text) in view.spec.lists().texts() {
+                    text.into_iter().for_each(|text| out.field(key, text));
+                }
                 if !addresses.is_empty() {
                     out.line("");
                     ip::table(&addresses, out);
@@ -181,46 +198,81 @@ impl Add {
             .map_err(|error| error.hint("or name the network's tenant: --tenant NAME"))
     }
 
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+    /// The request with only the given options.
+    fn request(&self) -> NetworkRequest {
         let spec = NetworkSpec {
-            tenant: self.tenant()?,
+            tenant: self.tenant.clone(),
             default_route: self.default_route,
-            bridge: self.bridge,
+            bridge: self.bridge.clone(),
             vlan: self.vlan.and_then(VlanChoice::id),
-            subnets: self.subnets,
-            gateways: self.gateways,
-            ranges: self.ranges,
-            exclude: self.exclude,
+            subnets: self.subnets.clone(),
+            gateways: self.gateways.clone(),
+            ranges: self.ranges.clone(),
+            exclude: self.exclude.clone(),
             internal: self.internal,
             layer2: self.layer2,
             nat: self.nat,
-            inbound: self.inbound,
-            outbound: self.outbound,
+            inbound: self.inbound.clone(),
+            outbound: self.outbound.clone(),
         };
-        let auto_vlan = self.vlan == Some(VlanChoice::Auto);
-        let is_served = spec.is_served();
+        NetworkRequest {
+            spec,
+            auto_vlan: self.vlan == Some(VlanChoice::Auto),
+            ipv6: self.ipv6,
+            ipv4: false,
+        }
+    }
+
+    /// Changes the defaults of an existing network, and returns whether they differ. Returns none if the command
+    /// names no list or describes another network.
+    fn change_lists(&self, ctx: &Context, request: &NetworkRequest) -> Result<Option<bool>> {
+        if !request.spec.has_lists() && !self.no_in && !self.no_out {
+            return Ok(None);
+        }
+        let known = ctx.registry()?.network_record(&self.name)?;
+        let Some(known) = known.filter(|known| request.is_part_of(&known.spec)) else {
+            return Ok(None);
+        };
+        let kept = Lists {
+            inbound: known.spec.inbound.clone().filter(|_| !self.no_in),
+            outbound: known.spec.outbound.clone().filter(|_| !self.no_out),
+        };
+        defaults::set(ctx, &self.name, &known, request.spec.lists().or(kept)).map(Some)
+    }
+
+    /// Adds the network, and returns whether it is new.
+    fn add(&self, ctx: &Context, mut request: NetworkRequest, out: &Output) -> Result<bool> {
+        request.spec.tenant = self.tenant()?;
+        let has_no_link = !request.spec.is_served() && request.spec.bridge.is_none();
         // That is Docker's word, for a network that containers can use.
-        if !is_served && spec.bridge.is_none() && std::env::args_os().any(|word| word == "create") {
+        if has_no_link && std::env::args_os().any(|word| word == "create") {
             let why = "with only --subnet, a network has only addresses";
             out.warn(&format!(
                 "{why}; for `docker run --network`, make it with --tenant NAME"
             ));
         }
-        let is_open = auto_vlan || is_served;
-        let request = NetworkRequest {
-            spec,
-            auto_vlan,
-            ipv6: self.ipv6,
-            ipv4: false,
+        network::add(ctx, &self.name, request)
+    }
+
+    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+        let request = self.request();
+        let auto_vlan = request.auto_vlan;
+        let (made, updated) = match self.change_lists(ctx, &request)? {
+            Some(updated) => (false, updated),
+            None => (self.add(ctx, request, out)?, false),
         };
-        let made = network::add(ctx, &self.name, request)?;
-        if is_served {
+        let spec = network::find(ctx, &self.name)?;
+        if spec.as_ref().is_some_and(NetworkSpec::is_served) {
             kept::follow(ctx, std::slice::from_ref(&self.name));
         }
-        let word = if made { "registered" } else { "there already" };
+        let word = match (made, updated) {
+            (true, _) => "registered",
+            (_, true) => "updated",
+            _ => "there already",
+        };
         let mut line = format!("{word}: network {}", self.name);
         let mut shown = json!({ "name": self.name });
-        if is_open && let Some(spec) = network::find(ctx, &self.name)? {
+        if let Some(spec) = spec.filter(|spec| auto_vlan || spec.is_served()) {
             line.extend(
                 spec.tenant
                     .iter()
@@ -228,9 +280,14 @@ impl Add {
             );
             line.extend(spec.vlan.map(|id| format!(" in VLAN {id}")));
             line.extend(spec.subnets.iter().map(|subnet| format!(", {subnet}")));
+            let lists = spec.lists().options();
+            line.extend(lists.iter().map(|option| format!(" {option}")));
             shown = json!(View::from(&(self.name, spec)));
         }
         shown["made"] = made.into();
+        if updated {
+            shown["updated"] = true.into();
+        }
         out.both(&shown, &line);
         Ok(())
     }

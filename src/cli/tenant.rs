@@ -26,7 +26,7 @@ pub enum Tenant {
     /// fabric, a tenant without containers here is `elsewhere` if other hosts have some, and otherwise `idle`.
     #[command(visible_alias = "ls")]
     List,
-    /// Show a tenant's router and networks, and its containers and ports on all hosts
+    /// Show a tenant's router and networks, and its containers, ports and access lists on all hosts
     #[command(visible_alias = "inspect")]
     Show(Name),
     /// Change a tenant's limit on connections
@@ -236,9 +236,38 @@ fn show(whole: &Whole, out: &Output) {
         ]
     });
     out.table(&columns("NETWORK LINK VLAN SUBNETS GATEWAYS OUTSIDE"), rows);
-    if whole.attachments().next().is_none() {
-        return;
+    if whole.attachments().next().is_some() {
+        containers(whole, out);
     }
+    access_lists(whole, out);
+}
+
+/// A row for each list of a network or a container. The list comes last, because it has spaces.
+fn access_lists(whole: &Whole, out: &Output) {
+    let networks = whole.here.networks.iter();
+    let defaults =
+        networks.map(|(name, spec)| ("(default)".to_owned(), name.to_string(), spec.lists()));
+    let own = whole.attachments();
+    let own = own.map(|one| {
+        (
+            one.owner.target.to_string(),
+            listed(&one.network),
+            one.lists(),
+        )
+    });
+    let mut rows = Vec::new();
+    for (target, network, lists) in defaults.chain(own) {
+        for (key, text) in lists.texts() {
+            rows.extend(text.map(|text| vec![target.clone(), network.clone(), key.into(), text]));
+        }
+    }
+    if !rows.is_empty() {
+        out.line("");
+        out.table(&columns("TARGET NETWORK LIST ENTRIES"), rows);
+    }
+}
+
+fn containers(whole: &Whole, out: &Output) {
     out.line("");
     let has_others = !whole.others.is_empty();
     let rows = whole.attachments().map(|one| {

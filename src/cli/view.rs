@@ -1,15 +1,20 @@
 //! How records look: in tables and as JSON. Field names here are stable.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
+use serde_json::{Value, json};
 
+use crate::error::Result;
 use crate::observe::list::link_of;
+use crate::ops::Context;
 use crate::registry::ends::{Home, PeerEnd};
 use crate::registry::lease::{Lease, LeaseKind};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{
-    Alias, IfName, LinkMode, Mac, Pkey, PortVlan, Publish, RouteSpec, Shape, TenantName, VlanId,
+    Alias, IfName, InList, LinkMode, Mac, NetworkName, NetworkSpec, OutList, Pkey, PortVlan,
+    Publish, RouteSpec, Shape, TenantName, VlanId,
 };
 
 /// Defines the `--json` output of a value, one line a field: name, type and value. Expressions that
@@ -77,6 +82,11 @@ view! {
         publish: &'a [Publish] = &record.publish,
         #[serde(skip_serializing_if = "<[_]>::is_empty")]
         aliases: Vec<&'a Alias> = record.aliases.iter().chain(&record.service).collect(),
+        /// Its own access lists.
+        #[serde(rename = "in", skip_serializing_if = "Option::is_none")]
+        inbound: Option<&'a InList> = record.inbound.as_ref(),
+        #[serde(rename = "out", skip_serializing_if = "Option::is_none")]
+        outbound: Option<&'a OutList> = record.outbound.as_ref(),
         asks: &'a [LeaseKind] = &record.leasing.asks,
         leases: &'a [Lease] = &record.leasing.leases,
         gateways: &'a [IpAddr] = &record.gateways,
@@ -100,6 +110,44 @@ view! {
         #[serde(skip_serializing_if = "Option::is_none")]
         shape: Option<&'a Shape> = peer.shape.as_ref(),
         container: Option<&'a str> = peer.container.as_deref(),
+    }
+}
+
+/// The networks that have default access lists.
+pub struct Defaults(BTreeMap<NetworkName, NetworkSpec>);
+
+impl Defaults {
+    /// Reads the networks only if one of these attachments is in a tenant.
+    pub fn read<'r>(
+        ctx: &Context,
+        mut records: impl Iterator<Item = &'r AttachmentRecord>,
+    ) -> Result<Self> {
+        let mut all = match records.any(|record| record.tenant.is_some()) {
+            true => ctx.registry()?.readable_networks()?,
+            false => Vec::new(),
+        };
+        all.retain(|(_, spec)| spec.has_lists());
+        Ok(Self(all.into_iter().collect()))
+    }
+
+    /// The key and text of each list that applies to an attachment because it has none of its own.
+    pub fn of(&self, record: &AttachmentRecord) -> Vec<(&'static str, String)> {
+        let network = record.network.as_ref().and_then(|name| self.0.get(name));
+        let defaults = network.map(NetworkSpec::lists).unwrap_or_default().texts();
+        let both = defaults.into_iter().zip(record.lists().texts());
+        let lacking = both.filter(|(_, (_, own))| own.is_none());
+        lacking
+            .filter_map(|((key, text), _)| Some((key, text?)))
+            .collect()
+    }
+
+    /// An attachment as JSON, with these lists as `network_in` and `network_out`.
+    pub fn view(&self, record: &AttachmentRecord) -> Value {
+        let mut view = json!(AttachmentView::from(record));
+        for (key, text) in self.of(record) {
+            view[format!("network_{key}")] = text.into();
+        }
+        view
     }
 }
 

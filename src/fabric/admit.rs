@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 
 use super::admin::{Admin, TRIES, too_many_conflicts};
-use super::merge::merge;
+use super::merge::{merge, network_with_lists};
 use super::tls::wrong_clock;
 use super::wire::{Application, Hello};
 use crate::error::{Error, Result};
@@ -141,16 +141,17 @@ impl Admin {
             .map(|(key, value)| (key.clone().into(), value.clone().into()))
             .collect();
         // Report conflicts before anything changes.
-        merge(
-            applicant.name,
-            &own,
-            &self
-                .stored(&own)?
-                .1
-                .into_iter()
-                .map(|(key, entry)| (key, entry.1))
-                .collect(),
-        )?;
+        let stored = self.stored(&own)?.1.into_iter();
+        let stored: Pairs = stored.map(|(key, entry)| (key, entry.1)).collect();
+        merge(applicant.name, &own, &stored)?;
+        if let Some(network) =
+            network_with_lists(&stored).filter(|_| !application.vtep.knows_lists())
+        {
+            Hosts::refuse_defaults(&[applicant.name.to_owned()], &network)?;
+        }
+        if let Some(network) = network_with_lists(&own) {
+            Hosts::refuse_defaults(&self.hosts()?.without_lists(), &network)?;
+        }
         let mut admitted = self.register(applicant, &application.vtep)?;
         let done = self
             .grant(applicant.name, applicant.key)

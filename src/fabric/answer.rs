@@ -193,6 +193,7 @@ impl Manager {
                 ca: self.authority.certificate.clone(),
                 ca_history: self.history.clone(),
                 seen,
+                knows_lists: true,
                 peers: peers
                     .map(|(_, vtep)| (vtep.address, vtep.mtu))
                     .take(MAX_PROBED_PEERS)

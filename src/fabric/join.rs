@@ -45,6 +45,14 @@ pub fn join(
     let (mut channel, offer): (_, Offer) =
         wire::ask_any(&token.addresses(), (&identity, token.fabric), &hello)?;
     offer.check_ca(&channel.chain())?;
+    let pairs = records.iter().filter(|_| !offer.knows_lists).cloned();
+    let pairs = pairs.map(|(key, value)| (key.into(), value.into()));
+    if let Some(network) = super::merge::network_with_lists(&pairs.collect()) {
+        return Err(Error::conflict(format!(
+            "network `{network}` has default access lists, and the fabric's manager runs an earlier release"
+        ))
+        .hint("upgrade netpipe on all hosts of the fabric first"));
+    }
     let mut own = membership(&host, (&offer, channel.local), asked)?;
     let ((vtep, wireguard), setup) = (host.vtep(&own)?, host.setup()?);
     let (brought, mut is_admitted) = (enter::count(&records), false);

@@ -31,6 +31,12 @@ fn networks(pairs: &Pairs) -> Networks {
     pairs.iter().filter_map(read).collect()
 }
 
+/// The first network among these records that has default access lists.
+pub fn network_with_lists(pairs: &Pairs) -> Option<NetworkName> {
+    let mut all = networks(pairs).into_iter();
+    all.find_map(|(name, record)| record.spec.has_lists().then_some(name))
+}
+
 /// The pairs to write to import the host's `own` records. `stored` has the fabric's networks and its values for the
 /// host's keys. Tenants with the same name are merged; other tenants may be renumbered.
 ///

@@ -89,6 +89,9 @@ pub struct Offer {
     pub seen: IpAddr,
     /// The addresses and MTUs of some hosts, for measuring the path MTU.
     pub peers: Vec<(IpAddr, u32)>,
+    /// Whether the manager can import networks with access lists. Release 0.2.0 would leave them out.
+    #[serde(default)]
+    pub knows_lists: bool,
 }
 
 impl Offer {

@@ -3,9 +3,17 @@
 use std::collections::BTreeSet;
 
 use super::record::AttachmentRecord;
-use crate::spec::{InList, NetworkSpec, OutList, Target};
+use crate::spec::{InList, Lists, NetworkSpec, OutList, Target};
 
 impl AttachmentRecord {
+    /// Its own lists, without its network's.
+    pub fn lists(&self) -> Lists {
+        Lists {
+            inbound: self.inbound.clone(),
+            outbound: self.outbound.clone(),
+        }
+    }
+
     /// Its own list `in`, or else its network's. None allows everything.
     pub fn inbound_list<'r>(&'r self, network: &'r NetworkSpec) -> Option<&'r InList> {
         self.inbound.as_ref().or(network.inbound.as_ref())

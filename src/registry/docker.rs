@@ -12,7 +12,8 @@ use super::{Registry, keys};
 use crate::error::Result;
 use crate::spec::options::Given;
 use crate::spec::{
-    AddressRange, IfName, LinkArg, LinkConfig, NetworkName, NetworkRequest, NetworkSpec, TenantName,
+    AddressRange, IfName, LinkArg, LinkConfig, Lists, NetworkName, NetworkRequest, NetworkSpec,
+    TenantName,
 };
 
 /// The prefix of a Docker network among the users of a tenant's network.
@@ -81,6 +82,12 @@ pub struct Declaration {
     pub pools: Vec<IpNetwork>,
     /// The tokens of the pools of netpipe's allocator.
     pub tokens: Vec<String>,
+    /// The network's default access lists.
+    #[serde(skip_serializing_if = "Lists::is_empty", default)]
+    pub lists: Lists,
+    /// Whether the network has had these lists. From then on `network add` may change them.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub has_had_lists: bool,
 }
 
 impl NetworkRecord {
@@ -103,7 +110,7 @@ impl Declaration {
         NetworkRequest {
             ipv6: self.ipv6,
             ipv4: self.ipv4,
-            ..spec.into()
+            ..spec.with_lists(self.lists.clone()).into()
         }
     }
 }

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::keys;
 use super::record::decode;
-use crate::error::Result;
-use crate::spec::{Hex32, Transport};
+use crate::error::{Error, Result};
+use crate::spec::{Hex32, NetworkName, Transport, listed, shown};
 use netpipe_store::Kv;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,6 +101,13 @@ pub struct VtepRecord {
     pub hears: BTreeSet<u16>,
 }
 
+impl VtepRecord {
+    /// Whether the host's release knows access lists. They came in the same release as [`Self::ca`].
+    pub fn knows_lists(&self) -> bool {
+        self.ca.is_some()
+    }
+}
+
 /// A token. Its key has the digest of the secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenRecord {
@@ -163,6 +170,29 @@ impl Hosts {
     pub fn with_key(&self, key: Hex32) -> Option<(&str, &NodeRecord)> {
         let mut all = self.0.iter().map(|(name, (node, _))| (name.as_str(), node));
         all.find(|(_, node)| node.key == key)
+    }
+
+    /// The hosts whose release does not know access lists.
+    pub fn without_lists(&self) -> Vec<String> {
+        let all = self.0.iter().filter(|(_, (_, vtep))| !vtep.knows_lists());
+        all.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Refuses a fabric that has both a network with default lists and these `older` hosts. Release 0.2.0 cannot
+    /// read such a network. It would give the tenant's number, and so its VNI, to a new tenant, and after a boot
+    /// its Docker driver would start no container of any network.
+    pub fn refuse_defaults(older: &[String], network: &NetworkName) -> Result<()> {
+        if older.is_empty() {
+            return Ok(());
+        }
+        let hosts = listed(older.iter().map(|host| format!("`{}`", shown(host))));
+        Err(Error::conflict(format!(
+            "the default access lists of network `{network}` cannot be enforced: an earlier release \
+             of netpipe runs on {hosts}"
+        ))
+        .hint(format!(
+            "upgrade netpipe on {hosts}, or give the lists to the containers and none to the network"
+        )))
     }
 
     pub fn managers(&self) -> impl Iterator<Item = &str> {

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use md5::{Digest, Md5};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 pub use super::attachment::{AttachmentRecord, ContainerDns, IPV6_OF_LOOPBACK, Saved};
 pub use super::engine_network::{EngineNetwork, EngineNetworkName};
@@ -20,6 +20,10 @@ pub enum Side {
 }
 
 pub const VERSION: u32 = 1;
+
+/// The version of a network with access lists. Release 0.2.0 skips unknown fields, and would start containers in
+/// such a network without its lists.
+const VERSION_WITH_LISTS: u32 = 2;
 
 const OWN_START: &[u8] = br#"{"version":1,"#;
 
@@ -138,10 +142,15 @@ pub fn decode<T: for<'de> Deserialize<'de>>(key: &[u8], value: &[u8]) -> Result<
         true => Versioned { version: VERSION },
         false => serde_json::from_slice(value).map_err(unreadable)?,
     };
-    if version > VERSION {
+    let is_network = || super::keys::parse_network(key).is_some();
+    let newest = match version > VERSION && is_network() {
+        true => VERSION_WITH_LISTS,
+        false => VERSION,
+    };
+    if version > newest {
         return Err(
             Error::failed(format!("the record `{}` is of version {version}", name())).hint(
-                format!("this netpipe knows up to version {VERSION}: upgrade it"),
+                format!("this netpipe knows up to version {newest}: upgrade it"),
             ),
         );
     }
@@ -158,8 +167,7 @@ pub struct KeptOff {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkRecord {
-    pub version: u32,
-    #[serde(flatten)]
+    #[serde(flatten, serialize_with = "with_version")]
     pub spec: NetworkSpec,
     /// The number of its tenant, which names the router's uplink and gives it its addresses. All networks
     /// of a tenant have the same, so the tenant needs no record.
@@ -182,6 +190,21 @@ pub struct NetworkRecord {
     pub topology: Option<TopologyName>,
 }
 
+/// A network's version follows from its contents, so that no writer can get it wrong.
+fn with_version<S: Serializer>(spec: &NetworkSpec, out: S) -> Result<S::Ok, S::Error> {
+    #[derive(Serialize)]
+    struct Versioned<'s> {
+        version: u32,
+        #[serde(flatten)]
+        spec: &'s NetworkSpec,
+    }
+    let version = match spec.has_lists() {
+        true => VERSION_WITH_LISTS,
+        false => VERSION,
+    };
+    Versioned { version, spec }.serialize(out)
+}
+
 impl NetworkRecord {
     /// The user of a network that CNI's `ipMasq` has asked for.
     pub const CNI: &str = "cni";
@@ -201,8 +224,20 @@ impl NetworkRecord {
 #[cfg(test)]
 mod tests {
     use super::{
-        AddressRecord, LONGEST_MARK, OWN_START, VERSION, decode, encode, mark, may_be_shortened,
+        AddressRecord, LONGEST_MARK, NetworkRecord, OWN_START, VERSION, decode, encode, mark,
+        may_be_shortened,
     };
+
+    #[test]
+    fn only_a_network_with_lists_has_the_second_version() {
+        let key = b"/netpipe/v1/networks/shop";
+        let text = br#"{"version":2,"subnets":[],"gateways":[],"ranges":[],"exclude":[],"tenant":"a","in":"any"}"#;
+        let mut record: NetworkRecord = decode(key, text).unwrap();
+        assert_eq!(encode(&record).unwrap(), text);
+        record.spec.inbound = None;
+        assert!(encode(&record).unwrap().starts_with(OWN_START));
+        assert!(decode::<NetworkRecord>(key, br#"{"version":3}"#).is_err());
+    }
 
     #[test]
     fn the_version_comes_first() {

@@ -160,7 +160,7 @@ options! {
         #[arg(long)]
         no_firewall: bool,
         /// Make the interface anew if it differs in more than further addresses: it then has only what
-        /// is named here, and its other addresses are freed
+        /// is named here, its access lists and its shaping, and its other addresses are freed
         #[arg(long)]
         replace: bool,
     }
@@ -365,6 +365,8 @@ br0 none | --sysctl=net.ipv4.ip_forward=1 | it lacks the sysctl net/ipv4/ip_forw
     | it has the sysctl net/ipv4/ip_forward=1
 br0 10.0.0.5/24 | --publish=8080:80,53:53/udp | it does not publish 8080:80 | it publishes 8080:80
 br0 none | --alias=www | it has no alias `www` | it has the alias `www`
+br0 none | --in=proxy,lan | |
+br0 none | --out=api.example.com:443,lan | |
 br0 none | --network=lan | its network is br0, not lan |
 br0 auto | --subnet=10.0.0.0/24,fd00::/64 | |
 br0 none | --no-register | its addresses are registered |

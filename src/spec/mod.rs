@@ -34,7 +34,7 @@ mod tunnel;
 mod tunnel_request;
 mod vlan;
 
-pub use access::{InList, OutList};
+pub use access::{InList, Lists, OutList};
 pub use address::{AddressSpec, Gateway, StaticAddress, check_gateway, check_host_address};
 pub use attachment::{Attachment, PeerSpec, is_on_link};
 pub use compose::{ComposeName, Reservation, Segment, SegmentBridge, variable_of};

@@ -193,6 +193,7 @@ impl NetworkSpec {
             return Err(error.hint("name it with --gateway, or make the host one with --nat"));
         }
         self.check_served()?;
+        self.lists().check(&"the network", &self)?;
         Ok(self)
     }
 

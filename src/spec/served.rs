@@ -73,6 +73,34 @@ impl NetworkRequest {
         self.spec.vlan = given;
         Ok(self)
     }
+
+    /// Whether a registered network has all that the request names, apart from access lists.
+    pub fn is_part_of(&self, known: &NetworkSpec) -> bool {
+        fn one<T: PartialEq>(asked: Option<&T>, has: Option<&T>) -> bool {
+            asked.is_none() || asked == has
+        }
+        fn all<T: PartialEq>(asked: &[T], has: &[T]) -> bool {
+            asked.iter().all(|item| has.contains(item))
+        }
+        let asked = &self.spec;
+        let has_ipv6 = known.subnets.iter().any(ipnetwork::IpNetwork::is_ipv6);
+        let switches = [
+            (asked.internal, known.internal),
+            (asked.layer2, known.layer2),
+            (asked.nat, known.nat),
+            (asked.default_route, known.default_route),
+            (self.auto_vlan, known.vlan.is_some()),
+            (self.ipv6, has_ipv6),
+        ];
+        switches.iter().all(|(asked, has)| !asked || *has)
+            && one(asked.tenant.as_ref(), known.tenant.as_ref())
+            && one(asked.bridge.as_ref(), known.bridge.as_ref())
+            && one(asked.vlan.as_ref(), known.vlan.as_ref())
+            && all(&asked.subnets, &known.subnets)
+            && all(&asked.gateways, &known.gateways)
+            && all(&asked.ranges, &known.ranges)
+            && all(&asked.exclude, &known.exclude)
+    }
 }
 
 impl NetworkSpec {

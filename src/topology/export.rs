@@ -102,6 +102,8 @@ impl Export<'_> {
             net.flag("default-route", spec.default_route);
             net.all("range", spec.ranges);
             net.all("exclude", spec.exclude);
+            net.some("in", spec.inbound);
+            net.some("out", spec.outbound);
             section.part(name, net.into());
         }
         Ok(section)

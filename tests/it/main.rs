@@ -15,6 +15,7 @@
 #[path = "../checkout.rs"]
 mod checkout;
 
+mod access;
 mod bad_input;
 mod commands;
 mod converge;

@@ -82,6 +82,13 @@ pub struct Options {
     #[arg(long, value_name = "SUBNET", value_parser = by(spec::destination))]
     #[arg(value_delimiter = ',')]
     route: Vec<IpNetwork>,
+    // Compose drops options that are not declared, so these two would be ignored in silence.
+    /// Refused: access lists need a tenant's network, which a provider does not make
+    #[arg(long = "in", value_name = "LIST")]
+    inbound: Vec<String>,
+    /// Refused, like `in`
+    #[arg(long = "out", value_name = "LIST")]
+    outbound: Vec<String>,
 }
 
 /// A service's options for each part. After `=` stands the name in the part's own command, if it differs.
@@ -141,6 +148,12 @@ impl Options {
     }
 
     pub fn segment(self) -> Result<Segment> {
+        if !self.inbound.is_empty() || !self.outbound.is_empty() {
+            let why = "access lists cannot be enforced: a provider's network belongs to no tenant";
+            return Err(Error::usage(why).hint(
+                "declare the network with `driver: netpipe` and `driver_opts: {tenant: NAME, in: LIST}`",
+            ));
+        }
         let mut asked = self.asked();
         let parts = [("bridge", BRIDGE), ("network", NETWORK), ("tunnel", TUNNEL)];
         for (what, options) in parts.into_iter().chain([("tunnel", "learning")]) {

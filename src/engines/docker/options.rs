@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 use crate::ops::context::HostOptions;
 use crate::resolve::networks::TENANT;
 use crate::spec::options::Given;
-use crate::spec::{IfName, LinkConfig, NicMode, TenantName, TunnelOptions, shown};
+use crate::spec::{IfName, LinkConfig, Lists, NicMode, TenantName, TunnelOptions, shown};
 
 const INTERNAL: &str = "com.docker.network.internal";
 const GIVEN: &str = "com.docker.network.generic";
@@ -96,6 +96,8 @@ pub(super) struct NetworkOptions {
     pub on_link: bool,
     /// The tenant in which the network of the same name is created or joined.
     pub tenant: Option<TenantName>,
+    /// The default access lists of that network.
+    pub lists: Lists,
 }
 
 /// The user's options (`-o`) among those of a call.
@@ -118,6 +120,7 @@ impl NetworkOptions {
         let mut is_plain = !names_link(&all) && !has_tunnel;
         let mode = builtin::mode(&all);
         let tenant = take_tenant(&mut all, !is_plain || bridge.is_some() || mode.is_some())?;
+        let lists = take_lists(&mut all, tenant.is_some())?;
         is_plain &= tenant.is_none();
         if let Some(mode) = mode.filter(|_| is_plain && bridge.is_none()) {
             without_parent(&mut all, mode)?;
@@ -157,6 +160,7 @@ impl NetworkOptions {
             prefix,
             on_host: (is_plain && !has_vlans).then_some(on_host),
             tenant,
+            lists,
             on_link: has_parent && mode.is_some_and(NicMode::is_routed),
         })
     }
@@ -174,6 +178,20 @@ fn take_tenant(all: &mut Map, names_link: bool) -> Result<Option<TenantName>> {
         return Err(Error::usage(why).hint("leave one of the two out"));
     }
     Ok(Some(tenant))
+}
+
+/// Takes `in` and `out`, which are defaults of the tenant's network and not options of each link.
+fn take_lists(all: &mut Map, has_tenant: bool) -> Result<Lists> {
+    let given = ["in", "out"].map(|key| all.remove_entry(key));
+    let given: Map = given.into_iter().flatten().collect();
+    if let Some(key) = given.keys().next().filter(|_| !has_tenant) {
+        let why = format!("the option `{key}` needs the option `tenant`");
+        return Err(Error::usage(why).hint(format!(
+            "access lists hold only in tenants; for an existing tenant's network: \
+             netpipe network add NAME --{key} LIST"
+        )));
+    }
+    Ok(Given::new(given).take::<LinkConfig>()?.lists())
 }
 
 fn refuse_dhcp(all: &Map) -> Result<()> {
@@ -363,6 +381,10 @@ mod tests {
             "macvlan_mode=brigde",
             "tenant=a/b",
             "tenant=acme bridge=br0",
+            "in=proxy",
+            "out=none network=shop",
+            "out=db tenant=acme",
+            "in= tenant=acme",
         ] {
             let why = wanted(option).unwrap_err();
             let key = option

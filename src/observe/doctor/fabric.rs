@@ -4,6 +4,7 @@ use super::{Check, Status};
 use crate::error::Result;
 use crate::observe::fabric::{self, Fault};
 use crate::ops::Context;
+use crate::ops::ipam::access;
 use crate::spec::shown;
 
 const NAME: &str = "fabric";
@@ -18,10 +19,21 @@ pub fn examine(ctx: &Context, has_store: bool, reopen: impl Fn() -> Result<Conte
         let detail = "the other hosts are not checked without the store";
         return vec![Check::new(NAME, Status::Warn, detail).fix(STATUS)];
     }
-    let status = match fabric::settled_status(ctx, own, reopen) {
-        Ok(status) => status,
+    let mut checks = match fabric::settled_status(ctx, own, reopen) {
+        Ok(status) => of_status(status),
         Err(error) => return vec![Check::of_error(NAME, Status::Warn, &error)],
     };
+    for host in access::older_hosts(ctx).unwrap_or_default() {
+        let detail = format!(
+            "host `{}` runs an earlier release of netpipe, which ignores access lists",
+            shown(&host)
+        );
+        checks.push(Check::new(NAME, Status::Warn, detail).fix("upgrade netpipe on that host"));
+    }
+    checks
+}
+
+fn of_status(status: fabric::Status) -> Vec<Check> {
     if status.faults.is_empty() {
         let detail = match status.hosts.len() {
             1 => format!("only this host, over {}", status.transport),

@@ -7,6 +7,7 @@
 //! - `inspect` compares a record with the kernel; `dhcp` gets and renews leases
 //! - `link`: names, steps, and the parts that depend on the kind of link
 
+pub mod access;
 pub mod at_start;
 pub mod attach;
 pub mod change;

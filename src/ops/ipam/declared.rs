@@ -10,7 +10,7 @@ use crate::ops::context::messages::listed;
 use crate::ops::{Context, setup};
 use crate::registry::docker::DockerNetwork;
 use crate::registry::record::NetworkRecord;
-use crate::spec::{NetworkName, NetworkRequest, NetworkSpec};
+use crate::spec::{Lists, NetworkName, NetworkRequest, NetworkSpec};
 
 /// Creates the network that a Docker network asks for, or joins the existing one.
 ///
@@ -28,6 +28,9 @@ pub fn join(ctx: &Context, name: &NetworkName, docker: &DockerNetwork) -> Result
             None => network::add_for(ctx, name, request.clone(), &[&user]).map(drop),
             Some(before) => {
                 refuse_other(name, &before.spec, &request)?;
+                if !declaration.has_had_lists {
+                    refuse_other_lists(name, &before.spec, &declaration.lists)?;
+                }
                 if !before.is_declared() || before.users.contains(&user) {
                     return Ok(before.spec.clone());
                 }
@@ -73,6 +76,21 @@ fn refuse_other(name: &NetworkName, known: &NetworkSpec, request: &NetworkReques
     Err(Error::conflict(format!("network `{name}` exists and {why}")).hint(format!(
         "create Docker's network as `netpipe network show {name}` describes it, or with another name; to change it, first run `docker compose down` on all hosts"
     )))
+}
+
+/// Refuses default lists that the existing network lacks. Taking them would change them for the containers of all hosts.
+fn refuse_other_lists(name: &NetworkName, known: &NetworkSpec, asked: &Lists) -> Result<()> {
+    let has = known.lists();
+    let differences = has.differences(&asked.clone().or(has.clone()));
+    if differences.is_empty() {
+        return Ok(());
+    }
+    let (why, options) = (differences.join("; "), asked.options().join(" "));
+    Err(
+        Error::conflict(format!("network `{name}` exists, and {why}")).hint(format!(
+            "change its lists on all hosts: netpipe network add {name} {options}"
+        )),
+    )
 }
 
 /// Whether a user still needs its network. Users of other kinds remove themselves.

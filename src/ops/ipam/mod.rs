@@ -1,8 +1,10 @@
 //! Address management. This file serves engines that create the links themselves: their addresses
 //! are reservations whose note names the holder.
 
+pub mod access;
 pub mod container;
 pub mod declared;
+pub mod defaults;
 pub mod network;
 mod register;
 pub mod served;

@@ -5,14 +5,14 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::register::{self, Put};
-use super::stopped;
+use super::{access, stopped};
 use crate::error::{Error, Result};
 use crate::ops::address::{self, Taker, Wanted};
 use crate::ops::context::links;
 use crate::ops::context::messages::listed;
 use crate::ops::host::bridge::ovs_bridge;
 use crate::ops::{Context, firewall, router, setup};
-use crate::registry::record::{AddressRecord, NetworkRecord, VERSION};
+use crate::registry::record::{AddressRecord, NetworkRecord};
 use crate::registry::segment::Segment;
 use crate::resolve::host;
 use crate::spec::{
@@ -21,7 +21,7 @@ use crate::spec::{
 };
 
 /// Registers a network, makes its gateway if it is served, and returns whether it is new. Repeating the same
-/// definition succeeds.
+/// definition succeeds, also without the network's access lists.
 pub fn add(ctx: &Context, name: &NetworkName, request: impl Into<NetworkRequest>) -> Result<bool> {
     add_for(ctx, name, request, &[])
 }
@@ -38,7 +38,6 @@ pub(crate) fn add_for(
         refuse_other_link(ctx, name, &ctx.link_name(bridge)?)?;
     }
     let record = NetworkRecord {
-        version: VERSION,
         spec: NetworkSpec::default(),
         router: None,
         segment: None,
@@ -58,6 +57,7 @@ pub(crate) fn add_for(
     if known.tenant.is_some() && known.tenant != spec.tenant {
         return Err(of_other_tenant(name, &known));
     }
+    let spec = spec.with_lists(spec.lists().or(known.lists()));
     if with_link_name(ctx, known)? != spec {
         return Err(Error::conflict(format!(
             "network `{name}` is registered already, and differs"
@@ -96,6 +96,7 @@ pub fn admit_new(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Resul
 }
 
 fn admit_unused(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
+    access::admit_defaults(ctx, name, None, spec)?;
     refuse_members(ctx, name, spec.tenant.is_some())?;
     admit_gateways(ctx, name, spec, &spec.gateways)
 }
@@ -141,6 +142,7 @@ pub fn admit_change(
     old: &NetworkSpec,
     spec: &NetworkSpec,
 ) -> Result<()> {
+    access::admit_defaults(ctx, name, Some(old), spec)?;
     let place = |one: &NetworkSpec| {
         (
             one.tenant.clone(),

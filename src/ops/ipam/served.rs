@@ -84,7 +84,7 @@ pub fn complete(
             }
         }
         spec = spec.validated()?;
-        if known != Some(&spec) {
+        if !known.is_some_and(|known| known.is_like(&spec)) {
             choose::refuse_clash(&spec, others())?;
             refuse_narrow_fabric(ctx, &spec)?;
             // The host has the subnets of a network with NAT that is being changed.

@@ -4,10 +4,12 @@
 
 mod correct;
 mod inbound;
+mod lists;
 mod outbound;
 mod ports;
 
 pub use inbound::{InEntry, InList, Who};
+pub use lists::Lists;
 pub use outbound::{Domain, OutEntry, OutList, Where};
 pub use ports::Ports;
 

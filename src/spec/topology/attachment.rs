@@ -39,7 +39,8 @@ pub(super) static KEYS: Keys = Keys::new(|| {
         if name == "no-register" {
             all.extend(keys("wait"));
         }
-        let plural = (field != name).then_some(field.as_str());
+        let is_plural = field != name && !["in", "out"].contains(&name.as_str());
+        let plural = is_plural.then_some(field.as_str());
         all.push(Key { name, plural });
     }
     all.extend(keys("shape peer-shape target"));
@@ -49,7 +50,7 @@ pub(super) static KEYS: Keys = Keys::new(|| {
 /// The order in which `export` writes keys. Those that are not listed follow.
 const ORDER: &str = "link ifname address reserved dhcp-client-id dhcp-hostname dhcp-timeout vlan
     trunk svlan vlan-filtering mode source-mac host-shim pkey host-ifname mac mtu gateway
-    default-route metric route sysctl publish alias no-register network same-subnet no-announce
+    default-route metric route sysctl publish alias in out no-register network same-subnet no-announce
     no-firewall peer-ifname peer-address peer-mac peer-shape take-default-route shape";
 
 /// One attachment of a file.
@@ -253,6 +254,8 @@ fn config(found: &Fields<'_>, problems: &mut Problems) -> LinkConfig {
             // Files have their own message for a bad number, and may give sysctls as a mapping.
             "metric" => config.metric = found.parsed(key, problems, number),
             "sysctl" => config.sysctls = sysctls(found, problems),
+            "in" => config.inbound = found.access_list(key, problems),
+            "out" => config.outbound = found.access_list(key, problems),
             _ => read_option(&mut config, arg, found, problems),
         }
     }

@@ -198,6 +198,20 @@ impl<'n> Fields<'n> {
         self.several_parsed(key, problems, str::parse)
     }
 
+    /// An access list: one text, or a list of its entries.
+    pub fn access_list<T: FromStr<Err = Error>>(
+        &self,
+        key: &str,
+        problems: &mut Problems,
+    ) -> Option<T> {
+        let (node, before) = (self.node(key)?, problems.count());
+        let entries = self.all_parsed(key, problems, |text| Ok(text.to_owned()));
+        if problems.count() > before {
+            return None;
+        }
+        problems.sift(node.spot, &self.path_of(key), entries.join(", ").parse())
+    }
+
     /// Whether a switch is on.
     pub fn flag(&self, key: &str, problems: &mut Problems) -> bool {
         let read = self.parsed(key, problems, |text| {

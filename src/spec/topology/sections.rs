@@ -14,7 +14,7 @@ use crate::spec::{
 pub(super) static NETWORK: Keys = Keys::new(|| {
     keys(
         "bridge vlan subnet/subnets gateway/gateways range/ranges exclude tenant internal layer2 nat ipv6 \
-         default-route",
+         default-route in out",
     )
 });
 
@@ -124,8 +124,8 @@ pub(super) fn networks(node: Option<&Node>, problems: &mut Problems) -> Vec<Netw
             layer2: found.flag("layer2", problems),
             nat: found.flag("nat", problems),
             default_route: found.flag("default-route", problems),
-            inbound: found.one("in", problems),
-            outbound: found.one("out", problems),
+            inbound: found.access_list("in", problems),
+            outbound: found.access_list("out", problems),
         };
         if !spec.nat && found.node("tenant").is_none() {
             let hint = "give one, such as subnet: 10.1.0.0/24, or a list for dual stack";

@@ -18,7 +18,7 @@ use crate::registry::record::AttachmentRecord;
 use crate::resolve::place::canonical;
 use crate::resolve::{Inside, Place};
 use crate::spec::topology::AttachmentItem;
-use crate::spec::{Attachment, IfName, Shape, Target, Topology};
+use crate::spec::{Attachment, IfName, Lists, Shape, Target, Topology};
 
 /// The work for one attachment.
 #[derive(Debug)]
@@ -31,6 +31,8 @@ pub(super) enum Verdict {
     Mend,
     Anew,
     Reshape,
+    /// Only its access lists differ.
+    Update,
     Refused(Error),
 }
 
@@ -40,6 +42,8 @@ pub(super) struct Item {
     pub request: Attachment,
     pub verdict: Verdict,
     pub record: Option<AttachmentRecord>,
+    /// The access lists that the record gets before the verdict's own work.
+    pub lists: Option<Lists>,
     pub change: Change,
 }
 
@@ -105,19 +109,39 @@ fn item_of(
         Ok(judged) => judged,
         Err(error) => (Verdict::Refused(error), Vec::new()),
     };
-    let request = match (&verdict, record) {
+    let mut request = match (&verdict, record) {
         (Verdict::Anew, Some(record)) if survey.options.prune == Prune::No => {
             compare::keep_shape(&request, record)
         }
         _ => request,
+    };
+    let lists = match (&verdict, record) {
+        (Verdict::Anew, Some(record)) => {
+            let Lists { inbound, outbound } = wanted_lists(survey, &request, record);
+            (request.config.inbound, request.config.outbound) = (inbound, outbound);
+            None
+        }
+        (Verdict::Refused(_), _) | (_, None) => None,
+        // The attach recovers an unfinished record, and then sets the file's lists.
+        (_, Some(record)) => Some(wanted_lists(survey, &request, record))
+            .filter(|lists| *lists != record.lists() && !record.is_unfinished()),
     };
     let change = change(&request, record, &verdict, reasons);
     Some(Item {
         request,
         verdict,
         record: record.cloned(),
+        lists,
         change,
     })
+}
+
+/// The file's access lists, and those of the record that stay because they are not pruned.
+fn wanted_lists(survey: &Survey<'_>, request: &Attachment, record: &AttachmentRecord) -> Lists {
+    match survey.prunes(survey.is_own(record.topology.as_ref())) {
+        true => request.lists(),
+        false => request.lists().or(record.lists()),
+    }
 }
 
 fn assess(
@@ -294,11 +318,17 @@ fn judge(
     }
     let found = differs(survey, request, record);
     let own = survey.is_own(record.topology.as_ref());
+    let relisted = record
+        .lists()
+        .differences(&wanted_lists(survey, request, record));
     if !found.conflicts.is_empty() {
         if may_replace(survey, request, record) {
-            return Ok((Verdict::Anew, found.conflicts));
+            return Ok((Verdict::Anew, [found.conflicts, relisted].concat()));
         }
         return Err(anothers(record, &found.conflicts));
+    }
+    if !relisted.is_empty() && record.topology.is_some() && !may_replace(survey, request, record) {
+        return Err(anothers(record, &relisted));
     }
     let mut reasons = lacks(&found);
     let diff = reconcile::compare(checker, &reconcile::Attachment(record.clone()))?;
@@ -311,11 +341,13 @@ fn judge(
         _ => Verdict::Mend,
     };
     reasons.extend(diff.lines);
-    match reshaped(request, record, survey.prunes(own)) {
-        _ if !reasons.is_empty() => Ok((verdict, reasons)),
-        Some(reason) => Ok((Verdict::Reshape, vec![reason])),
-        None => Ok((Verdict::Same, Vec::new())),
-    }
+    let (verdict, reasons) = match reshaped(request, record, survey.prunes(own)) {
+        _ if !reasons.is_empty() => (verdict, reasons),
+        Some(reason) => (Verdict::Reshape, vec![reason]),
+        None if !relisted.is_empty() => (Verdict::Update, Vec::new()),
+        None => (Verdict::Same, Vec::new()),
+    };
+    Ok((verdict, [reasons, relisted].concat()))
 }
 
 /// How the shapes of an attachment and its far end differ, if they do.

@@ -33,7 +33,8 @@ pub(super) fn assess(survey: &Survey<'_>, late: bool) -> Assessed<Wanted> {
     let (mut tasks, mut same, mut compared) = (Vec::new(), 0, BTreeSet::new());
     let items = survey.topology.networks.iter();
     for item in items.filter(|item| is_late(survey, item) == late) {
-        let (name, spec) = (&item.name, &item.request.spec);
+        let name = &item.name;
+        let spec = &with_kept_lists(survey, survey.network(name), &item.request.spec);
         let mut change = Change::new(Action::Change, Sort::Network, name, listed(&spec.subnets));
         let wanted = match survey.network(name) {
             None => {
@@ -54,9 +55,13 @@ pub(super) fn assess(survey: &Survey<'_>, late: bool) -> Assessed<Wanted> {
             }
             Some(known) => {
                 change.reasons = differences(&known.spec, spec);
+                let topology = match known.spec.is_like(spec) {
+                    true => known.topology.clone(),
+                    false => survey.ctx.origin.topology().cloned(),
+                };
                 let after = NetworkRecord {
                     spec: spec.clone(),
-                    topology: survey.ctx.origin.topology().cloned(),
+                    topology,
                     ..known.clone()
                 };
                 let both = Box::new((known.clone(), after));
@@ -66,6 +71,17 @@ pub(super) fn assess(survey: &Survey<'_>, late: bool) -> Assessed<Wanted> {
         tasks.push((change, wanted));
     }
     (tasks, same)
+}
+
+/// The network as the file wants it. Access lists that the file lacks stay until they are pruned.
+pub(super) fn with_kept_lists(
+    survey: &Survey<'_>,
+    known: Option<&NetworkRecord>,
+    spec: &NetworkSpec,
+) -> NetworkSpec {
+    let stays = |known: &&NetworkRecord| !survey.prunes(survey.is_own(known.topology.as_ref()));
+    let kept = known.filter(stays).map(|known| known.spec.lists());
+    spec.with_lists(spec.lists().or(kept.unwrap_or_default()))
 }
 
 /// Networks share NAT and routers, so each is compared for the first that has it.
@@ -92,6 +108,10 @@ pub(super) fn may_change(
     wanted: &NetworkSpec,
 ) -> Result<()> {
     if survey.is_own(known.topology.as_ref()) || survey.options.replace {
+        return Ok(());
+    }
+    // A repeated `network add` changes access lists too.
+    if known.topology.is_none() && known.spec.is_like(wanted) {
         return Ok(());
     }
     if known.spec.tenant.is_some() && known.spec.tenant != wanted.tenant {
@@ -135,6 +155,7 @@ fn differences(is: &NetworkSpec, wanted: &NetworkSpec) -> Vec<String> {
         .map(|((what, is), (_, wanted))| {
             format!("its {what}: {}, not {}", or_none(is), or_none(wanted))
         })
+        .chain(is.lists().differences(&wanted.lists()))
         .collect()
 }
 
@@ -156,7 +177,7 @@ pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
 pub(super) fn commands(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
     match wanted {
         Wanted::Add(name, spec) => Ok(vec![command(name, spec)]),
-        // No command but `apply` changes a network.
+        // No command but `apply` changes more of a network than its access lists.
         Wanted::Change(..) => Ok(Vec::new()),
         Wanted::Repair(repairs) => repairs.commands(ctx),
     }
@@ -175,5 +196,6 @@ fn command(name: &NetworkName, spec: &NetworkSpec) -> String {
     words.extend(spec.default_route.then(|| "--default-route".into()));
     words.extend(spec.ranges.iter().map(|one| format!("--range {one}")));
     words.extend(spec.exclude.iter().map(|one| format!("--exclude {one}")));
+    words.extend(spec.lists().options());
     words.join(" ")
 }

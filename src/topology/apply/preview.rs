@@ -171,7 +171,7 @@ impl<'a> Scene<'a> {
                 }
                 return attach::preview(ctx, &request, None, (true, common));
             }
-            Verdict::Repair => return Ok(Vec::new()),
+            Verdict::Repair | Verdict::Update => return Ok(Vec::new()),
             Verdict::Reshape => {
                 let Some(record) = &item.record else {
                     return Ok(Vec::new());

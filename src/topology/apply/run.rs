@@ -12,7 +12,7 @@ use crate::ops::attachment::attach::group::{self, Job, OPERATIONS};
 use crate::ops::attachment::attach::{self, Change, Outcome};
 use crate::ops::attachment::change::{recover, remove};
 use crate::ops::attachment::detach::{self, Which};
-use crate::ops::attachment::{publish, shape};
+use crate::ops::attachment::{access, publish, shape};
 use crate::ops::context::locks::TargetLock;
 use crate::ops::targets::target_state::{self, Presence};
 use crate::reconcile::{self, Id};
@@ -263,7 +263,12 @@ fn act(
 ) -> Result<Outcome> {
     let request = &item.request;
     let unknown = || Error::failed("there is no record of it");
-    let recorded = || item.record.as_ref().ok_or_else(unknown);
+    let mut record = item.record.clone();
+    if let Some((before, lists)) = item.record.as_ref().zip(item.lists.clone()) {
+        record = Some(access::set(ctx, before, lists, |_| {})?);
+        undos.push(Undo::Relist(Box::new(before.clone())));
+    }
+    let recorded = || record.as_ref().ok_or_else(unknown);
     let outcome = match &item.verdict {
         Verdict::Refused(error) => return Err(again(error)),
         Verdict::New => attach::attach(ctx, request, wait)?,
@@ -285,6 +290,7 @@ fn act(
         }
         Verdict::Repair => repair(ctx, recorded()?)?,
         Verdict::Reshape => Outcome::new(Change::Reshaped, recorded()?.clone()),
+        Verdict::Update => Outcome::new(Change::Updated, recorded()?.clone()),
         Verdict::Same => Outcome::new(Change::Unchanged, recorded()?.clone()),
     };
     undos.extend(Undo::of(&outcome, item.record.as_ref()));
@@ -355,6 +361,8 @@ pub(super) enum Undo {
     Shorten(Box<AttachmentRecord>, Box<AttachmentRecord>),
     PutBack(Box<AttachmentRecord>),
     Reshape(Target, IfName, Option<Shape>),
+    /// Restores the access lists of this record.
+    Relist(Box<AttachmentRecord>),
 }
 
 impl Undo {
@@ -382,6 +390,7 @@ impl Undo {
             }
             Self::Shorten(before, after) => shorten(ctx, &before, &after),
             Self::PutBack(before) => put_back(ctx, &before),
+            Self::Relist(before) => access::set(ctx, &before, before.lists(), |_| {}).map(drop),
             Self::Reshape(target, ifname, before) => {
                 shape::set(ctx, &target, &ifname, before).map(drop)
             }

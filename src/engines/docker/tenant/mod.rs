@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::ipam::{self, declared};
 use crate::registry::docker::{Declaration, DockerNetwork, UNNAMED};
-use crate::spec::{AddressRange, NetworkName, NetworkSpec, TenantName, shown};
+use crate::spec::{AddressRange, Lists, NetworkName, NetworkSpec, TenantName, shown};
 
 /// `CreateNetwork`: records what the network asks for.
 pub(super) fn create(driver: &Driver, request: &network::NewNetwork) -> Result<()> {
@@ -31,8 +31,12 @@ pub(super) fn create(driver: &Driver, request: &network::NewNetwork) -> Result<(
             ))
         })?;
         let _lock = network::lock(ctx)?;
+        let declaration = Declaration {
+            lists: wanted.lists.clone(),
+            ..declare(driver, ctx, (tenant, request), others)?
+        };
         let network = DockerNetwork {
-            declaration: Some(declare(driver, ctx, (tenant, request), others)?),
+            declaration: Some(declaration),
             words: [vec![format!("net:{UNNAMED}")], wanted.words.clone()].concat(),
             ..request.bare_record(ctx, wanted)
         };
@@ -58,6 +62,8 @@ fn declare(
         exclude: Vec::new(),
         pools: Vec::new(),
         tokens: Vec::new(),
+        lists: Lists::default(),
+        has_had_lists: false,
     };
     for subnet in request.subnets() {
         let (pool, gateway) = (subnet.pool(), subnet.gateway_ip()?);
@@ -107,21 +113,35 @@ pub(super) fn join(
         let all = ctx.engine()?.docker_networks(None, &ctx.interrupt)?;
         let found = all.into_iter().flatten().find(|it| it.id == network.id);
         let found = found.ok_or_else(|| Error::not_found("Docker does not list the network"))?;
-        *network = record_name(ctx, &network.id, &found.name)?;
+        let link = format!("net:{}", NetworkName::shortened(&found.name)?);
+        *network = update(ctx, &network.id, |network| {
+            network.words.splice(..1, [link]);
+        })?;
     }
     let Some(name) = network.declared_name() else {
         return Ok(None);
     };
     let spec = declared::join(ctx, &name, network)?;
+    let is_first = |it: &Declaration| !it.lists.is_empty() && !it.has_had_lists;
+    if network.declaration.as_ref().is_some_and(is_first) {
+        *network = update(ctx, &network.id, |network| {
+            if let Some(declaration) = &mut network.declaration {
+                declaration.has_had_lists = true;
+            }
+        })?;
+    }
     Ok(Some((name, spec)))
 }
 
-fn record_name(ctx: &Context, id: &str, name: &str) -> Result<DockerNetwork> {
-    let name = NetworkName::shortened(name)?;
+fn update(
+    ctx: &Context,
+    id: &str,
+    change: impl FnOnce(&mut DockerNetwork),
+) -> Result<DockerNetwork> {
     // The network may be in removal, and its record must then not return.
     let _lock = network::lock(ctx)?;
     let mut network = records::network(ctx, id)?;
-    network.words.splice(..1, [format!("net:{name}")]);
+    change(&mut network);
     records::write_network(ctx, &network).map(|()| network)
 }
 

@@ -6,7 +6,7 @@ use crate::error::Error;
 use crate::registry::lease::LeaseKind;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::place::canonical;
-use crate::spec::{Attachment, Diff, LinkKind};
+use crate::spec::{Attachment, Diff, LinkKind, Lists};
 
 /// The differences between a request and a record.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -21,11 +21,18 @@ pub struct Difference {
     pub addresses: Vec<IpNetwork>,
     pub auto: bool,
     pub asks: Vec<LeaseKind>,
+    /// The access lists that the attachment is to have, if they differ. They change in place.
+    pub lists: Option<Lists>,
 }
 
 impl Difference {
     /// Whether the attachment already satisfies the request.
     pub fn is_none(&self) -> bool {
+        self.lists.is_none() && self.is_same_link()
+    }
+
+    /// Whether at most the access lists differ.
+    pub fn is_same_link(&self) -> bool {
         self.conflicts.is_empty() && !self.adds_addresses() && self.asks.is_empty()
     }
 
@@ -83,10 +90,14 @@ pub fn difference(request: &Attachment, record: &AttachmentRecord) -> Difference
     diff.options(request, &has);
 
     asks.retain(|kind| !record.leasing.asks.contains(kind));
+    let lists = request.lists().or(record.lists());
+    // `net:NAME` alone implies `auto`, but a request that changes a list is not meant to add an address.
+    let has_address = record.auto || gives_lists(request, record) && !record.addresses.is_empty();
     let mut found = Difference {
         conflicts: diff.conflicts,
         extras: diff.extras,
-        auto: request.wants_auto() && !record.auto,
+        auto: request.wants_auto() && !has_address,
+        lists: Some(lists).filter(|lists| *lists != record.lists()),
         asks,
         ..Difference::default()
     };
@@ -94,6 +105,12 @@ pub fn difference(request: &Attachment, record: &AttachmentRecord) -> Difference
         found.check_address(ip, record);
     }
     found
+}
+
+/// Whether the request has access lists for the container's link in the record's network.
+fn gives_lists(request: &Attachment, record: &AttachmentRecord) -> bool {
+    let has_lists = request.inbound.is_some() || request.outbound.is_some();
+    has_lists && request.network == record.network && !request.same_subnet
 }
 
 /// The recorded link and the requested one.
@@ -109,17 +126,18 @@ fn plugs(request: &Attachment, record: &AttachmentRecord) -> (String, String) {
     }
 }
 
-/// Whether a request without an interface name means this attachment. A request for a link without
-/// addresses does not mean one that has some.
+/// Whether a request without an interface name means this attachment, whatever access lists it has. A request
+/// for a link without addresses does not mean one that has some.
 pub fn satisfies(request: &Attachment, record: &AttachmentRecord) -> bool {
     let has_static = request.static_addresses().next().is_some();
     let wants_address = has_static || request.wants_auto() || request.wants_lease();
-    difference(request, record).is_none() && (wants_address || record.own_addresses().is_empty())
+    difference(request, record).is_same_link()
+        && (wants_address || record.own_addresses().is_empty())
 }
 
 /// The attachment that a request refers to. The first match counts: the named interface, a record that
 /// satisfies the request, one that differs only in prefix lengths, and one in the same network if the
-/// request only adds ports or aliases.
+/// request only adds ports, aliases or access lists.
 pub fn counterpart<'r>(
     request: &Attachment,
     records: &'r [AttachmentRecord],
@@ -135,11 +153,12 @@ pub fn counterpart<'r>(
     let is_same_place = |(record, difference): &(&AttachmentRecord, Difference)| {
         let offers = !request.publish.is_empty() || !request.aliases.is_empty();
         let is_in = request.network.is_some() && record.network == request.network;
+        let offers = offers || gives_lists(request, record);
         offers && is_in && !request.same_subnet && difference.addresses.is_empty()
     };
     let offering = || compared().find(is_same_place);
-    let satisfying = records.iter().find(|record| satisfies(request, record));
-    let satisfying = satisfying.map(|record| (record, Difference::default()));
+    let satisfying = compared().filter(|(record, _)| satisfies(request, record));
+    let satisfying = satisfying.min_by_key(|(_, difference)| difference.lists.is_some());
     satisfying.or_else(resized).or_else(offering)
 }
 
@@ -154,6 +173,16 @@ pub fn conflict(record: &AttachmentRecord, difference: &Difference) -> Error {
     } else {
         error.hint("give --replace to attach it again, or another --ifname")
     }
+}
+
+/// Copies the replaced attachment's access lists into a request that has none, so that a change of another
+/// option does not open the container. A container's start names all the lists that it wants.
+pub fn keep_lists(mut request: Attachment, before: &AttachmentRecord) -> Attachment {
+    if request.at_start.is_none() {
+        let Lists { inbound, outbound } = request.lists().or(before.lists());
+        (request.config.inbound, request.config.outbound) = (inbound, outbound);
+    }
+    request
 }
 
 /// Copies the replaced attachment's shape into the request. Shaping is set by its own command, and

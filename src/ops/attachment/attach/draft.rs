@@ -14,7 +14,7 @@ use crate::ops::attachment::multihomed;
 use crate::ops::context::links;
 use crate::ops::host::bridge::filtering;
 use crate::ops::host::manager;
-use crate::ops::ipam::network;
+use crate::ops::ipam::{access, network};
 use crate::ops::targets::site::{Far, Site};
 use crate::plan::{Step, default_routes, kind, policy_step};
 use crate::registry::ends::{Home, PeerEnd};
@@ -118,6 +118,8 @@ impl Draft {
         nic::prepare(ctx, &mut site.host, &mut attach_point, &record)?;
         let network = common.network(record.network.as_ref())?;
         served::join(&mut record, network.as_ref())?;
+        let named = record.network.as_ref().zip(network.as_ref());
+        access::admit(ctx, &record.lists(), named)?;
         Ok(Self {
             yields: yields(ctx, request, records, network.as_ref()),
             network,

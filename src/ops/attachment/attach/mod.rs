@@ -25,8 +25,8 @@ use ipnetwork::IpNetwork;
 
 use super::change::transaction::{self, Reservation};
 use super::change::{recover, remove, repair};
-use super::dhcp;
 use super::link::veth;
+use super::{access, dhcp};
 use crate::error::{Error, Kind, Result};
 use crate::ops::address::neighbours;
 use crate::ops::context::messages::while_doing;
@@ -49,6 +49,9 @@ const TRIES: u32 = 64;
 /// The number of retries to restore a replaced attachment while the store is unreachable.
 const RETURNS: u32 = 5;
 
+const BY_LABEL: &str = "give the container the label netpipe.in or netpipe.out, or change the network's \
+                        default: netpipe network add NAME --in LIST";
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Change {
@@ -58,6 +61,8 @@ pub enum Change {
     Replaced,
     /// Only its traffic shaping has changed.
     Reshaped,
+    /// Only its access lists have changed.
+    Updated,
     Unchanged,
 }
 
@@ -139,10 +144,14 @@ fn plug(
             return fresh(ctx, &mut site, request, records, None);
         };
         if !difference.is_none() {
-            ctx.origin.may_change(record)?;
+            let allowed = ctx.origin.may_change(record);
+            allowed.map_err(|error| match difference.lists {
+                Some(_) => error.hint_instead(BY_LABEL),
+                None => error,
+            })?;
         }
         if difference.conflicts.is_empty() {
-            return extend_or_keep(ctx, &mut site, request, (record, records), &difference);
+            return in_place(ctx, &mut site, request, (record, records), difference);
         }
         remove::recall_if_away(ctx, &mut site, request)?;
         match request.replace {
@@ -154,7 +163,7 @@ fn plug(
 
 /// The request that replaces an attachment, pinned to its interface.
 fn in_place_of(request: &Attachment, record: &AttachmentRecord) -> Attachment {
-    let mut request = compare::keep_shape(request, record);
+    let mut request = compare::keep_lists(compare::keep_shape(request, record), record);
     request.ifname = Some(record.owner.ifname.clone());
     request
 }
@@ -291,6 +300,40 @@ fn told(
     Ok(Some(told))
 }
 
+/// Changes an attachment that does not conflict with the request. Its access lists come first, so that a link
+/// which is repaired or extended never has the earlier ones.
+fn in_place(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    request: &Attachment,
+    (record, records): (&AttachmentRecord, &[AttachmentRecord]),
+    mut difference: Difference,
+) -> Result<Outcome> {
+    let Some(lists) = difference.lists.take() else {
+        return extend_or_keep(ctx, site, request, (record, records), &difference);
+    };
+    let updated = access::set(ctx, record, lists, |_| {})?;
+    let current = |one: &AttachmentRecord| match one.owner == updated.owner {
+        true => updated.clone(),
+        false => one.clone(),
+    };
+    let records = Vec::from_iter(records.iter().map(current));
+    match extend_or_keep(ctx, site, request, (&updated, &records), &difference) {
+        Ok(outcome) if outcome.change == Change::Unchanged => Ok(Outcome {
+            change: Change::Updated,
+            ..outcome
+        }),
+        Ok(outcome) => Ok(outcome),
+        Err(error) => {
+            ctx.interrupt.clear();
+            Err(match access::set(ctx, record, record.lists(), |_| {}) {
+                Ok(_) => error,
+                Err(why) => error.hint(format!("the new access lists stay: {why}")),
+            })
+        }
+    }
+}
+
 /// Repairs an existing attachment that does not conflict with the request, and adds what is
 /// missing.
 fn extend_or_keep(
@@ -342,6 +385,13 @@ fn replace(
     request: &Attachment,
     record: &AttachmentRecord,
 ) -> Result<Outcome> {
+    access::admit(ctx, &request.lists(), request.network.as_ref()).map_err(|error| match record
+        .lists()
+        .is_empty()
+    {
+        true => error,
+        false => error.hint("a replacement keeps the access lists; to drop them, detach first"),
+    })?;
     let place = site.place;
     let far = site.far.map(|far| far.place);
     // The old attachment's far end may be in a third target.

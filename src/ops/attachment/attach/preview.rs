@@ -10,7 +10,7 @@ use super::in_place_of;
 use super::open::open;
 use crate::error::Result;
 use crate::ops::attachment::link::{steps, veth};
-use crate::ops::attachment::{detach, dhcp};
+use crate::ops::attachment::{access, detach, dhcp};
 use crate::ops::context::locks::Links;
 use crate::ops::context::messages::commands;
 use crate::ops::targets::site::Site;
@@ -43,7 +43,11 @@ pub fn preview(
     let mut site = open(ctx, (&place, far), &[request], &records)?;
     let steps = match counterpart(request, &records) {
         Some((record, difference)) if difference.conflicts.is_empty() && !anew => {
-            if difference.is_none() {
+            if let Some(lists) = &difference.lists {
+                ctx.origin.may_change(record)?;
+                access::admit(ctx, lists, record.network.as_ref())?;
+            }
+            if difference.is_same_link() {
                 return Ok(Vec::new());
             }
             extension(ctx, &mut site, request, record, &difference)?.steps

@@ -147,6 +147,20 @@ fn every_option_is_recorded_and_compared() {
 }
 
 #[test]
+fn access_lists_change_in_place_and_stay_unless_named() {
+    let made = "br0 10.0.0.5/24 --network=br0 --in=web --out=none";
+    assert!(compared("br0 10.0.0.5/24", made).is_none());
+    let records = [drafted(made).unwrap()];
+    for asked in ["br0 10.0.0.5/24", "br0 auto --network=br0"] {
+        let asked = request(&format!("{asked} --in=any"));
+        let (_, found) = counterpart(&asked, &records).unwrap();
+        assert!(found.is_same_link() && !found.is_none());
+        let options = found.lists.unwrap().options();
+        assert_eq!(options, ["--in 'any'", "--out 'none'"]);
+    }
+}
+
+#[test]
 fn further_addresses_are_no_conflict() {
     let found = compared(
         "br0 10.0.0.6/24 auto dhcp --dhcp-hostname=web",

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crate::error::{Error, Kind, Result};
-use crate::ops::address;
 use crate::ops::attachment::attach::served;
 use crate::ops::attachment::publish;
-use crate::ops::ipam::network;
+use crate::ops::ipam::{access, network};
+use crate::ops::{Context, address};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::topology::{AttachmentItem, Problems};
 use crate::spec::{Attachment, NetworkName, NetworkSpec, Publish, Topology};
@@ -29,7 +29,7 @@ pub(super) fn check(survey: &Survey<'_>, leaving: &Leaving, problems: &mut Probl
     let (networks, coming) = (survey.future_networks(), coming(survey.topology));
     let mut earlier: Vec<&Asked<'_>> = Vec::new();
     for one in &all {
-        let checked = in_network(&one.request, &networks)
+        let checked = in_network(survey.ctx, &one.request, &networks)
             .and_then(|()| refuse_twice(&one.request.publish, &earlier))
             .and_then(|()| refuse_held(survey, one, &holders, &coming));
         problems.sift(one.item.spot, &one.item.path, checked);
@@ -107,7 +107,11 @@ fn coming(topology: &Topology) -> BTreeSet<IpAddr> {
     links.map(|own| own.ip()).chain(gateways.copied()).collect()
 }
 
-fn in_network(request: &Attachment, networks: &[(NetworkName, NetworkSpec)]) -> Result<()> {
+fn in_network(
+    ctx: &Context,
+    request: &Attachment,
+    networks: &[(NetworkName, NetworkSpec)],
+) -> Result<()> {
     let name = match &request.network {
         _ if request.no_register => None,
         Some(name) => Some(name.clone()),
@@ -119,7 +123,11 @@ fn in_network(request: &Attachment, networks: &[(NetworkName, NetworkSpec)]) -> 
     {
         // It has a mistake of its own.
         Some((_, spec)) if spec.is_served() && spec.gateways.is_empty() => Ok(()),
-        found => served::foresee(request, found.map(|(name, spec)| (name, spec))),
+        found => {
+            let network = found.map(|(name, spec)| (name, spec));
+            served::foresee(request, network)?;
+            access::admit(ctx, &request.lists(), network)
+        }
     }
 }
 

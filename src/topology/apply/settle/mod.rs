@@ -59,8 +59,9 @@ pub fn settle(
 /// Whether there is nothing to choose, and no served network to conflict with.
 fn is_plain(ctx: &Context, topology: &Topology) -> Result<bool> {
     let is_open = |item: &NetworkItem| item.request.spec.is_served() || item.request.auto_vlan;
-    let needs_gateway =
-        |item: &AttachmentItem| !item.request.publish.is_empty() || item.request.metric.is_some();
+    let needs_gateway = |AttachmentItem { request, .. }: &AttachmentItem| {
+        !request.publish.is_empty() || request.metric.is_some() || !request.lists().is_empty()
+    };
     if topology.networks.iter().any(is_open) || topology.attachments.iter().any(needs_gateway) {
         return Ok(false);
     }

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use crate::error::{Error, Result};
 use crate::ops::ipam::{network, served};
-use crate::registry::record::{NetworkRecord, VERSION};
+use crate::registry::record::NetworkRecord;
 use crate::router::choose;
 use crate::spec::topology::{NetworkItem, Problems};
 use crate::spec::{NetworkName, NetworkRequest, NetworkSpec, Topology};
-use crate::topology::apply::networks::{is_late, is_same, may_change};
+use crate::topology::apply::networks::{is_late, is_same, may_change, with_kept_lists};
 use crate::topology::apply::prune::Leaving;
 use crate::topology::apply::survey::Survey;
 
@@ -45,7 +45,6 @@ fn named(name: NetworkName, spec: NetworkSpec) -> Named {
     let record = NetworkRecord {
         segment: None,
         max_connections: None,
-        version: VERSION,
         spec,
         router: None,
         users: Vec::new(),
@@ -114,11 +113,12 @@ fn one(
     };
     // The addresses that pruning frees are still taken, so the operation itself has the last word.
     let may_ask = is_late(survey, item) && !leaving.detaches_from(name);
+    let wanted = with_kept_lists(survey, known, &spec);
     match known {
-        Some(known) if is_same(ctx, &known.spec, &spec) => {}
+        Some(known) if is_same(ctx, &known.spec, &wanted) => {}
         Some(known) if may_ask => {
-            may_change(survey, name, known, &spec)?;
-            network::admit_change(ctx, name, &known.spec, &spec)?;
+            may_change(survey, name, known, &wanted)?;
+            network::admit_change(ctx, name, &known.spec, &wanted)?;
         }
         None if may_ask => network::admit_new(ctx, name, &spec)?,
         _ => {}

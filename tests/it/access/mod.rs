@@ -1,0 +1,4 @@
+//! Access lists.
+
+mod versions;
+mod ways;
