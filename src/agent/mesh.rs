@@ -34,6 +34,7 @@ pub fn start(ctx: &Context, cache: &RecordCache, inbox: Arc<Inbox>) -> Result<()
     };
     let (tell, told) = mpsc::channel();
     let (host, hosts, agents) = (ctx.host.clone(), keys::of_fabric(), keys::agents());
+    let (attachments, own) = (keys::all_attachments(), keys::attachments(&host));
     // Whether the store may lack hosts or containers, because it was restored.
     let awaits = Arc::new(AtomicBool::new(false));
     let may_lack = Arc::clone(&awaits);
@@ -54,6 +55,12 @@ pub fn start(ctx: &Context, cache: &RecordCache, inbox: Arc<Inbox>) -> Result<()
                     inbox.add(Key::Kind(kind), Duration::ZERO);
                 }
                 let _ = tell.send(None);
+            }
+            // The saved mesh has the names of other hosts' containers.
+            Change::Key { key, .. } if key.starts_with(&attachments) => {
+                if !key.starts_with(&own) {
+                    let _ = tell.send(None);
+                }
             }
             Change::Key { key, before, now } => {
                 if let Some(moved) = moved((&overlay, &host), all, key, [before, now]) {

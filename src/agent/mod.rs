@@ -5,6 +5,7 @@
 
 pub mod dns;
 mod inbox;
+mod members;
 mod mesh;
 pub mod metrics;
 #[cfg(feature = "cluster")]
@@ -72,6 +73,7 @@ pub fn run(
     let cache = settings.start_cache()?;
     let ctx = settings.context(Purpose::Claim, Interrupt::default())?;
     mesh::start(&ctx, &cache, inbox.clone())?;
+    members::start(&ctx, &cache, inbox.clone())?;
     let host = ctx.host;
     // A usual socket in the settings is the commands' choice: the other engine's containers count too.
     let engine = settings.engine.as_deref();

@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "the rule is for other modules")]
 
+pub mod access;
 mod announce;
 mod apply;
 pub mod dhcp;

@@ -9,7 +9,7 @@ use ipnetwork::IpNetwork;
 
 use super::apply::add_rules;
 use super::refusal::{absent_is_done, refused};
-use super::{Executor, overlay};
+use super::{Executor, access, overlay};
 use crate::error::{Context as _, Error, Result};
 use crate::plan::{RouterStep, Side, Within};
 use crate::resolve::router::OpenRouter;
@@ -132,6 +132,7 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
             lasting::edit(name, edit).map_err(|error| no_table(name, error))?;
             forget(netlink, &edit.gone, &edit.new, &[])?;
         }
+        RouterStep::PatchTable(patch) => access::patch(patch)?,
         RouterStep::AddRules(rules) => add_rules(rules)?,
         RouterStep::DelRules(rules) => firewall::remove_all(rules)?,
     }

@@ -10,6 +10,7 @@ use super::{Side, Step};
 use crate::router::names::PORT_MAC;
 use crate::router::{Item, Tunnel};
 use crate::spec::{Hex32, IfName, Mac};
+use crate::sys::firewall::patch::Patch;
 use crate::sys::firewall::{Edit, Element, LastingTable, Rule};
 use crate::sys::wireguard::Peer;
 
@@ -56,6 +57,8 @@ pub enum RouterStep {
     DelTable(&'static str, BTreeSet<Element>),
     /// Changes elements of a table's sets in one batch, and deletes the conntrack entries that become stale.
     EditTable(&'static str, Edit),
+    /// Changes chains and elements of a table in one batch.
+    PatchTable(Patch),
     /// Lets NAT's packets pass the policy of iptables' FORWARD.
     AddRules(Vec<Rule>),
     DelRules(Vec<Rule>),
@@ -136,6 +139,7 @@ impl RouterStep {
                 edit.new.len(),
                 edit.gone.len()
             ),
+            Self::PatchTable(patch) => format!("# {patch}"),
             Self::AddRules(rules) => lines(rules),
             Self::DelRules(rules) => del_rules_commands(rules),
         }

@@ -118,6 +118,10 @@ fn router_topics(ctx: &Context, tenant: &TenantName, cookie: Option<u64>) -> Vec
     let Ok(Some(router)) = wanted else {
         return all;
     };
+    // `lan` and `host` follow the host's addresses.
+    if router::access::has_table(ctx, tenant).unwrap_or(true) {
+        all.push(Topic::Routing);
+    }
     all.extend(Topic::links(router.uplink.iter().map(|pair| &pair.outside)));
     for leg in &router.legs {
         all.extend(Topic::links([&leg.bridge, &leg.pair.outside]));

@@ -2,6 +2,7 @@
 //!
 //! `ops::router` reads the kernel, and applies the differences. docs/design/routers.md has the reasons.
 
+pub mod access;
 pub mod choose;
 mod hub;
 mod item;
@@ -24,7 +25,7 @@ pub use item::Item;
 pub use nat::Nat;
 pub use neighbours::NEIGHBOURS_TABLE;
 pub use overlay::{Mesh, Overlay, Tunnel, place};
-pub use ports::{Forward, Forwards, PortMap, has_elements, transport};
+pub use ports::{Forward, Forwards, PortMap, has_elements, is_in_tables, transport};
 pub use rules::{NAT_TABLE, Opened, ROUTER_TABLE, TRANSPORT_TABLE, table_owner};
 pub use tenant::{Leg, Pair, Router, port_items};
 pub use transport::Surroundings;

@@ -6,11 +6,12 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use super::access::Member;
 use super::{Item, names};
 use crate::registry::fabric::{Hosts, NodeRecord, VtepRecord};
 use crate::registry::record::AddressRecord;
 use crate::spec::{
-    Encap, IfName, LEAST_MTU_OF_IPV6, Mac, NetworkName, StoreId, Transport, TunnelKind,
+    Encap, IfName, LEAST_MTU_OF_IPV6, Mac, NetworkName, StoreId, TenantName, Transport, TunnelKind,
 };
 use crate::sys::static_route::StaticRoute;
 
@@ -52,6 +53,9 @@ pub struct Tunnel {
 pub struct Mesh {
     pub hosts: Hosts,
     pub places: BTreeMap<NetworkName, BTreeMap<IpAddr, String>>,
+    /// The names of the other hosts' containers. They are read only for access lists.
+    #[serde(default)]
+    pub members: BTreeMap<TenantName, BTreeMap<IpAddr, Member>>,
 }
 
 /// The other host that has an address. One that this host has too stays here.

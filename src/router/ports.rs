@@ -129,6 +129,12 @@ pub fn has_elements(record: &AttachmentRecord) -> bool {
     !record.publish.is_empty() || record.replaces.as_deref().is_some_and(has_elements)
 }
 
+/// The same, or whether one of the two is in a tenant, whose access lists may name it.
+pub fn is_in_tables(record: &AttachmentRecord) -> bool {
+    let is_own = record.tenant.is_some() || !record.publish.is_empty();
+    is_own || record.replaces.as_deref().is_some_and(is_in_tables)
+}
+
 /// The ports of an attachment, as if the host reached it directly: at its first address of each family.
 fn direct(record: &AttachmentRecord) -> Vec<Forward> {
     let mut all = Vec::new();

@@ -11,7 +11,7 @@ use ipnetwork::IpNetwork;
 
 use super::names::{UPLINK, UPLINKS, prefixed};
 use super::ports::PortMap;
-use super::{Nat, Overlay, tunnels};
+use super::{Nat, Overlay, access, tunnels};
 use crate::spec::{IfName, MARK, StoreId};
 use crate::sys::firewall::End::{self, Destination, Source};
 use crate::sys::firewall::Term::{self, Accept, Drop, Masquerade, Translated, Within};
@@ -131,8 +131,8 @@ fn closed(links: &str, why: &'static str) -> Vec<LastingRule> {
     rules
 }
 
-/// All packets between a tenant's routed containers, and between its networks, pass `forward` in both
-/// directions. So rules between containers need only be appended there.
+/// The rules that keep a tenant apart. Its access lists are in a table of their own, because `forward` accepts
+/// answers without a look at them.
 pub(super) fn router_table(
     store: StoreId,
     (translated, internal): (&[IpNetwork], &[IpNetwork]),
@@ -348,7 +348,10 @@ impl Nat {
                 rule!("ports on the same bridge" => to, own(), inside, Translated, Masquerade),
             );
         }
-        for name in self.links() {
+        // Containers at a published port have the uplink's address, so access lists need another one for the host.
+        let (to, own) = (link(Destination, UPLINKS), Within(Source, loopback()));
+        rules.push(rule!("ports at 127.0.0.1" => to, own, Term::Snat(access::LOOPBACK)));
+        for name in self.links().into_iter().filter(|name| *name != UPLINKS) {
             let to = link(Destination, name);
             rules.push(rule!("ports at 127.0.0.1" => to, Within(Source, loopback()), Masquerade));
         }

@@ -71,6 +71,7 @@ fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_h
     let mesh = Mesh {
         hosts: crate::registry::fabric::Hosts((1..=5000).map(host).collect()),
         places: [("shop".parse().unwrap(), (0..50_000).map(place).collect())].into(),
+        ..Mesh::default()
     };
     let overlay = overlay(1500);
     let served = Networks {

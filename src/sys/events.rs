@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, IoSliceMut};
+use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
@@ -36,6 +37,9 @@ const DAEMONS: [u8; 8] = [11, 12, 42, 186, 187, 188, 189, 192];
 /// The port id of the socket by which the agent follows other hosts' containers. It is above all process
 /// ids, and its changes are no news.
 pub const FOLLOWER: u32 = 0x6e70_6661;
+
+/// The same for the sockets that patch a table of nftables, of which several may be open in one namespace.
+pub(super) const QUIET: Range<u32> = FOLLOWER..FOLLOWER + 64;
 
 #[derive(Debug)]
 pub enum Event {
@@ -256,7 +260,10 @@ impl FirewallEvents {
     pub fn changed(&mut self) -> io::Result<BTreeSet<Option<i32>>> {
         let mut changed = BTreeSet::from_iter(self.legacy.changed().then_some(None));
         for socket in self.nftables.iter().cycle().take(BATCH) {
-            changed.insert(match receive(socket, &mut []) {
+            let mut header = [0; HEADER];
+            changed.insert(match receive(socket, &mut header) {
+                // `nlmsg_pid`.
+                Ok(_) if number(&header[12..]).is_some_and(|it| QUIET.contains(&it)) => continue,
                 Ok((_, number)) => number,
                 Err(Errno::EAGAIN) => break,
                 Err(Errno::EINTR) => continue,

@@ -8,12 +8,12 @@ use super::holder::{self, Held};
 use super::records::{self, endpoint_id};
 use super::{Driver, dns, endpoint, ports};
 use crate::error::Result;
-use crate::ops::Context;
 use crate::ops::attachment::change::{remove, repair};
 use crate::ops::attachment::engine_network::{self, another_has, marked, rename_running};
 use crate::ops::attachment::inspect;
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::{self, Presence, TargetState};
+use crate::ops::{Context, router};
 use crate::plan::Step;
 use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName, Owner};
 use crate::resolve::connected::{Endpoint, Endpoints, Listed};
@@ -186,7 +186,8 @@ fn sync_endpoint(
             dns,
             ..record.clone()
         };
-        return registry.update(record, &after).map(|_| None);
+        registry.update(record, &after)?;
+        return router::access::renamed(ctx, record, &after).map(|()| None);
     }
     let place = Place::in_sandbox(target, &sandbox_of(found.pid)?, &Wait::default())?;
     let mut site = Site::open(ctx, &place, |_| inspect::settings(record))?;
@@ -196,6 +197,7 @@ fn sync_endpoint(
     let after = AttachmentRecord { dns, ..after };
     drop_former(ctx, &after.owner)?;
     registry.rename(record, &after)?;
+    router::access::renamed(ctx, record, &after)?;
     site.executor(ctx).run(&[marked(record, &after)])?;
     if let Some(space) = &after.network {
         for ip in &after.reserved {

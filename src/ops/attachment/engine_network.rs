@@ -10,7 +10,7 @@ use crate::error::{Error, Kind, Result};
 use crate::ops::context::undo::collected;
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::{self, TargetState};
-use crate::ops::{Context, DriverCall, Origin};
+use crate::ops::{Context, DriverCall, Origin, router};
 use crate::plan::{Side, Step};
 use crate::registry::keys;
 use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName, Owner, decode};
@@ -185,6 +185,7 @@ fn under(ctx: &Context, former: &AttachmentRecord, target: Target) -> Result<Att
     let mut aside = former.clone();
     aside.owner.target = target;
     ctx.registry()?.rename(former, &aside)?;
+    router::access::renamed(ctx, former, &aside)?;
     Ok(aside)
 }
 

@@ -310,9 +310,9 @@ pub fn set(
     Err(undo(ctx, &[&before, &after], error))
 }
 
-/// Withdraws the ports of attachments whose records were removed or put back. A signal does not stop it.
+/// Withdraws the ports, lists and names of attachments whose records were removed or put back. A signal does not stop it.
 pub(super) fn withdraw(ctx: &Context, records: &[&AttachmentRecord]) -> Result<()> {
-    if records.iter().copied().any(crate::router::has_elements) {
+    if records.iter().copied().any(crate::router::is_in_tables) {
         router::converge(&ctx.uninterruptible(), router::Scope::Attachments(records))?;
     }
     Ok(())

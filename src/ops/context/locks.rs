@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::rc::{Rc, Weak};
 
 use crate::error::{Context as _, Error, Result};
@@ -124,7 +125,12 @@ impl Context {
 
     /// Locks the host's routes, forwarding sysctls and their firewall rules.
     pub fn lock_routes(&self) -> Result<Lock> {
-        lock::take(&self.state_dir, "routes", "all", &self.interrupt)
+        Self::lock_routes_in(&self.state_dir, &self.interrupt)
+    }
+
+    /// The same for a thread that has no context.
+    pub fn lock_routes_in(state_dir: &Path, interrupt: &Interrupt) -> Result<Lock> {
+        lock::take(state_dir, "routes", "all", interrupt)
     }
 
     pub fn lock_tunnel(&self, name: &IfName) -> Result<Lock> {

@@ -74,7 +74,11 @@ impl Awaited {
         let numbers = BTreeSet::from_iter(stored.0.values().map(|(node, _)| node.number));
         let is_recent = now < self.restored.saturating_add(RECOVERY_PERIOD);
         self.unknown.retain(|name| !stored.0.contains_key(name));
-        let Mesh { hosts, places } = &mut self.mesh;
+        let Mesh {
+            hosts,
+            places,
+            members,
+        } = &mut self.mesh;
         hosts
             .0
             .retain(|name, (before, _)| match stored.0.get(name) {
@@ -86,6 +90,10 @@ impl Awaited {
         self.unknown.retain(|name| hosts.0.contains_key(name));
         places.retain(|_, all| {
             all.retain(|_, host| hosts.0.contains_key(host));
+            !all.is_empty()
+        });
+        members.retain(|_, all| {
+            all.retain(|_, member| hosts.0.contains_key(&member.owner.host));
             !all.is_empty()
         });
     }
@@ -102,6 +110,17 @@ impl Awaited {
             for (ip, host) in before {
                 if places.get(ip).is_none_or(|now| awaited.contains_key(now)) {
                     places.insert(*ip, host.clone());
+                }
+            }
+        }
+        for (tenant, before) in &self.mesh.members {
+            let members = mesh.members.entry(tenant.clone()).or_default();
+            for (ip, member) in before {
+                if members
+                    .get(ip)
+                    .is_none_or(|now| awaited.contains_key(&now.owner.host))
+                {
+                    members.insert(*ip, member.clone());
                 }
             }
         }
@@ -139,6 +158,7 @@ mod tests {
         Mesh {
             hosts: Hosts(hosts.iter().map(host).collect()),
             places: [("shop".parse().unwrap(), places.iter().map(place).collect())].into(),
+            ..Mesh::default()
         }
     }
 

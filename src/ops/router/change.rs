@@ -73,6 +73,14 @@ impl Change {
         })
     }
 
+    /// Whether it creates the table of the access lists.
+    pub(super) fn creates_lists(&self) -> bool {
+        self.steps.iter().flatten().any(|step| match step {
+            Step::Router(_, step) => matches!(&**step, RouterStep::PatchTable(it) if it.is_anew),
+            _ => false,
+        })
+    }
+
     pub(super) fn silent(self) -> Self {
         Self { line: None, ..self }
     }

@@ -1,6 +1,7 @@
 //! Reads the other hosts of a fabric, and where their containers are.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::Path;
 
 use super::awaited::{Awaited, Saved};
@@ -11,9 +12,10 @@ use crate::registry::fabric::Hosts;
 use crate::registry::lease::now;
 use crate::registry::record::{AddressRecord, NetworkRecord, decode, encode};
 use crate::registry::restored::Restored;
-use crate::registry::{host, keys};
+use crate::registry::{found, host, keys};
+use crate::router::access::Member;
 use crate::router::{Mesh, place};
-use crate::spec::NetworkName;
+use crate::spec::{NetworkName, TenantName};
 use netpipe_store::Contents;
 
 pub struct Known {
@@ -26,13 +28,39 @@ pub struct Known {
 fn places<'k>(
     own: &str,
     pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>,
-) -> BTreeMap<std::net::IpAddr, String> {
+) -> BTreeMap<IpAddr, String> {
     let placed = pairs.filter_map(|(key, value)| {
         let held: AddressRecord = decode(key, value.as_ref()).ok()?;
         let host = place(&held, own).or_else(|| held.involves(own).then_some(own));
         Some((keys::parse_address(key)?.1, host?.to_owned()))
     });
     placed.collect()
+}
+
+/// The other hosts' members of tenants, from these attachments. `held` reads the key of an address.
+fn members<'k>(
+    own: &str,
+    pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>,
+    held: impl Fn(&[u8]) -> Option<AddressRecord>,
+) -> BTreeMap<TenantName, BTreeMap<IpAddr, Member>> {
+    let (mut all, own) = (BTreeMap::new(), keys::attachments(own));
+    for (key, value) in pairs.filter(|(key, _)| !key.starts_with(&own)) {
+        let Ok(record) = found::read(key, value.as_ref()) else {
+            continue;
+        };
+        let (Some(tenant), Some(network)) = (&record.tenant, &record.network) else {
+            continue;
+        };
+        let members: &mut BTreeMap<_, _> = all.entry(tenant.clone()).or_default();
+        for (ip, member) in Member::of_other_host(&record) {
+            // The record of a container that is gone may still list an address that another has got since.
+            let is_its = |held: AddressRecord| held.owner.as_ref() == Some(&record.owner);
+            if !members.contains_key(&ip) || held(&keys::address(network, ip)).is_some_and(is_its) {
+                members.insert(ip, member);
+            }
+        }
+    }
+    all
 }
 
 /// Adds the awaited hosts, and leaves out this host's addresses. A store from a backup, or from a voter that
@@ -45,11 +73,23 @@ fn completed(mut mesh: Mesh, awaited: Option<&Awaited>, (state_dir, own): (&Path
     for places in mesh.places.values_mut() {
         places.retain(|_, host| host != own);
     }
+    for members in mesh.members.values_mut() {
+        members.retain(|_, member| member.owner.host != own);
+    }
     mesh
 }
 
 /// All hosts, and the containers of these networks: from the store, or as the agent last knew them.
 pub fn read(ctx: &Context, networks: &[&NetworkName]) -> Result<Known> {
+    gather(ctx, networks, false)
+}
+
+/// All hosts, and the names of their containers.
+pub(super) fn read_members(ctx: &Context) -> Result<Known> {
+    gather(ctx, &[], true)
+}
+
+fn gather(ctx: &Context, networks: &[&NetworkName], with_members: bool) -> Result<Known> {
     let kv = ctx.records.kv()?;
     if ctx.records.is_offline() {
         let cache = ctx.records.config().cache.as_ref();
@@ -79,6 +119,12 @@ pub fn read(ctx: &Context, networks: &[&NetworkName]) -> Result<Known> {
         let all = kv.prefix(&keys::addresses(name))?;
         let all = all.iter().map(|pair| (&pair.key[..], &pair.value));
         mesh.places.insert((*name).clone(), places(&ctx.host, all));
+    }
+    if with_members {
+        let all = kv.prefix(&keys::all_attachments())?;
+        let all = all.iter().map(|pair| (&pair.key[..], &pair.value));
+        let held = |key: &[u8]| decode(key, &kv.get(key).ok()??.value).ok();
+        mesh.members = members(&ctx.host, all, held);
     }
     // A store that was wiped or restored has lost this host too. That must cut nobody off.
     let is_current = mesh.hosts.0.contains_key(&ctx.host);
@@ -110,6 +156,8 @@ pub fn of_contents(all: &Contents, (state_dir, own): (&Path, &str)) -> (Saved, O
             mesh.places.insert(name, found);
         }
     }
+    let held = |key: &[u8]| decode(key, &all.get(key)?).ok();
+    mesh.members = members(own, all.prefix(&keys::all_attachments()), held);
     let restored = all.get(&keys::restored()).and_then(|it| Restored::of(&it));
     let mut awaited = restored.map(|restored| Awaited::read(state_dir, &restored));
     if let Some(awaited) = &mut awaited {

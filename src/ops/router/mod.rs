@@ -6,6 +6,7 @@
 //!
 //! Nothing here has a record of its own, so each comparison also finishes what a crash has left.
 
+pub mod access;
 pub mod awaited;
 mod change;
 mod forwarding;
@@ -75,7 +76,8 @@ pub enum Scope<'a> {
     Networks(&'a [Named], &'a [Named]),
     /// The records of these attachments have been written, and their links are about to be created.
     NewAttachments(&'a [&'a AttachmentRecord]),
-    /// The records of these attachments have been changed or deleted.
+    /// The records of these attachments have been changed, renamed or deleted. One that is marked as detaching has
+    /// lost its link.
     Attachments(&'a [&'a AttachmentRecord]),
 }
 
@@ -110,13 +112,18 @@ pub fn converge(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
         }
         Scope::ForRequest(request) => for_request(ctx, request),
         Scope::ForRecord(record) => for_record(ctx, record),
-        Scope::HostRouting if lent::exists(ctx) => whole_nat(ctx, Some(&[])),
+        Scope::HostRouting if lent::exists(ctx) => {
+            Ok(whole_nat(ctx, Some(&[]))? | access::host_addresses(ctx)?)
+        }
         Scope::HostRouting => {
             Ok(ctx.overlay().is_some() && converge(ctx, Scope::Part(&Part::Hub))?)
         }
         Scope::Networks(before, after) => networks(ctx, before, after),
-        Scope::NewAttachments(all) => Ok(missing_routers(ctx, all)? | elements(ctx, all)?),
-        Scope::Attachments(all) => elements(ctx, all),
+        Scope::NewAttachments(all) => {
+            let changed = missing_routers(ctx, all)?;
+            Ok(changed | access::attachments(ctx, all, true)? | elements(ctx, all)?)
+        }
+        Scope::Attachments(all) => Ok(access::attachments(ctx, all, false)? | elements(ctx, all)?),
     }
 }
 
@@ -213,8 +220,8 @@ fn for_record(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     if !spec.is_some_and(|spec| spec.is_served()) {
         return Ok(false);
     }
-    let changed = gateways(ctx, tenant, Some(from_ref(name)), &[], Leeway::Force)?;
-    Ok(changed | elements(ctx, &[record])?)
+    let changed = gateways(ctx, tenant, Some(from_ref(name)), &[], Leeway::Repair)?;
+    Ok(changed | converge(ctx, Scope::Attachments(&[record]))?)
 }
 
 /// A network that moves to another tenant leaves its old router first.
@@ -232,6 +239,10 @@ fn networks(ctx: &Context, before: &[Named], after: &[Named]) -> Result<bool> {
         let names = Vec::from_iter(new.iter().map(|(name, _)| name.clone()));
         changed |= gateways(ctx, tenant.as_ref(), Some(&names), &gone, Leeway::Force)?;
     }
+    // The gateway of such a network is an address of the host.
+    if before.iter().chain(after).any(|(_, spec)| spec.nat) {
+        changed |= access::host_addresses(ctx)?;
+    }
     Ok(changed)
 }
 
@@ -244,7 +255,7 @@ fn missing_routers(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool>
         {
             let _lock = ctx.lock_routes()?;
             let changes = tenant::plan(ctx, &lookup::networks(ctx)?, tenant, &[], Leeway::Make)?;
-            changed |= run_router(ctx, changes, Some(&[]))?;
+            changed |= run_tenant(ctx, tenant, changes, Some(&[]))?;
         }
     }
     Ok(changed)
@@ -300,7 +311,14 @@ fn gateways(
     let nat = || -> Result<bool> {
         Ok((has_moved || nat_differs(ctx, &served)?) && run_nat(ctx, &served, Some(new))?)
     };
-    let router = |name| run_router(ctx, tenant::plan(ctx, &served, name, gone, leeway)?, focus);
+    let router = |name| {
+        run_tenant(
+            ctx,
+            name,
+            tenant::plan(ctx, &served, name, gone, leeway)?,
+            focus,
+        )
+    };
     let changed = match tenant {
         None => nat()?,
         Some(name) if served.tenants.contains_key(name) && served.nat().is_needed() => {
@@ -348,6 +366,18 @@ fn lock(
 /// Whether NAT differs in more than its published ports and tunnels. It reads no attachment.
 fn nat_differs(ctx: &Context, served: &Networks) -> Result<bool> {
     Ok(!nat::plan(ctx, served, false)?.is_done())
+}
+
+fn run_tenant(
+    ctx: &Context,
+    tenant: &TenantName,
+    changes: Vec<Change>,
+    focus: Focus<'_>,
+) -> Result<bool> {
+    let creates_lists = changes.iter().any(Change::creates_lists);
+    let changed = run_router(ctx, changes, focus);
+    let caught_up = creates_lists.then(|| access::catch_up(ctx, tenant));
+    changed.and_then(|changed| caught_up.transpose().map(|_| changed))
 }
 
 fn run_router(ctx: &Context, changes: Vec<Change>, focus: Focus<'_>) -> Result<bool> {

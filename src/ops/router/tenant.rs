@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::change::{self, Change};
 use super::inside::{self, Comparison, is_given};
-use super::{Named, leg, lookup, mesh, pair, tables};
+use super::{Named, access, leg, lookup, mesh, pair, tables};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
 use crate::ops::context::{agent, links};
@@ -46,6 +46,8 @@ pub(super) enum Leeway {
     None,
     /// Such a router is removed.
     Force,
+    /// The same, for the repair of one attachment.
+    Repair,
     /// A router is made although nothing needs it yet.
     Make,
 }
@@ -70,10 +72,27 @@ pub(super) fn plan(
     let wanted = served.router(tenant, store);
     let mut changes = surplus(ctx, (&name, &mark), &there, wanted.as_ref(), gone);
     let Some(wanted) = wanted else {
-        return Ok(removal(name, &there, changes, leeway == Leeway::Force));
+        let force = matches!(leeway, Leeway::Force | Leeway::Repair);
+        return Ok(removal(name, &there, changes, force));
     };
     changes.extend(open.is_none().then(|| inside::namespace(&name)));
-    let rest = furnish(ctx, (served, tenant), wanted, (open.as_ref(), &there))?;
+    let routed = access::routed(ctx, served, tenant, open.is_some())?;
+    let router = (open.as_ref().map(|open| &open.netns), &there);
+    // The lists come before all that forwards. A caller with one attachment converges that one's lists itself.
+    let is_whole = !matches!(leeway, Leeway::Repair | Leeway::Make);
+    let mut rest = Vec::from_iter(access::plan(
+        ctx,
+        (served, tenant),
+        router,
+        &routed,
+        is_whole,
+    )?);
+    rest.extend(furnish(
+        ctx,
+        (served, tenant),
+        (wanted, &routed),
+        (open.as_ref(), &there),
+    )?);
     // A missing namespace explains all other differences.
     changes.extend(rest.into_iter().map(|change| {
         if open.is_none() && change.steps.is_ok() {
@@ -137,18 +156,10 @@ fn removal(name: String, there: &Contents, pairs: Vec<Change>, force: bool) -> V
 
 /// The ports that the tenant's routed attachments have in the router. A missing port is its attachment's to
 /// make.
-fn ports(
-    ctx: &Context,
-    (served, tenant): (&Networks, &TenantName),
-    there: &Contents,
-) -> Result<BTreeSet<Item>> {
+fn ports(served: &Networks, routed: &[AttachmentRecord], there: &Contents) -> BTreeSet<Item> {
     let present = inside::links(there, |_| true);
     let mut items = BTreeSet::new();
-    let Some(number) = served.tenants.get(tenant).filter(|_| !present.is_empty()) else {
-        return Ok(items);
-    };
-    let (registry, uplink) = (ctx.registry()?, names::uplink(*number));
-    for record in registry.users_where(&uplink, |record| !record.detaching)? {
+    for record in routed.iter().filter(|record| !record.detaching) {
         if let (Some(port), Some(name)) = (&record.router_port, &record.network)
             && let Some(spec) = served.networks.get(name).filter(|_| present.contains(port))
         {
@@ -159,18 +170,17 @@ fn ports(
             items.extend(port_items(port, addresses, &spec.gateways, bridge.as_ref()));
         }
     }
-    Ok(items)
+    items
 }
 
 fn furnish(
     ctx: &Context,
     (served, tenant): (&Networks, &TenantName),
-    mut router: Router,
+    (mut router, routed): (Router, &[AttachmentRecord]),
     (open, there): (Option<&OpenRouter>, &Contents),
 ) -> Result<Vec<Change>> {
     let mut host = ctx.host_netlink()?;
-    let (mut wanted, mut is_current) =
-        (&router.inside | &ports(ctx, (served, tenant), there)?, true);
+    let (mut wanted, mut is_current) = (&router.inside | &ports(served, routed, there), true);
     if served.overlay.is_some() {
         lookup::refuse_former(ctx, (served, tenant), there)?;
         let networks: Vec<_> = served.networks_of(tenant).map(|(name, _)| name).collect();

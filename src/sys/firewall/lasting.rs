@@ -27,6 +27,18 @@ pub struct LastingRule {
     pub terms: Vec<Term>,
 }
 
+impl LastingRule {
+    /// Its reason, and a digest of its expressions and of `place`.
+    pub(super) fn comment(&self, place: &[u8]) -> String {
+        let mut written = Writer::default();
+        self.terms.iter().for_each(|term| term.write(&mut written));
+        written.0.extend(place);
+        let hash = Sha256::digest(&written.0);
+        let digest = u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]);
+        format!("{:.LONGEST_REASON$} #{digest:08x}", self.why)
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LastingChain {
     /// No keyword of nft's, such as `dnat`: it would not read the listing back.
@@ -46,14 +58,7 @@ impl LastingChain {
             place.push(at as u8);
             place.extend(priority.to_be_bytes());
         }
-        self.rules.iter().map(move |rule| {
-            let mut written = Writer::default();
-            rule.terms.iter().for_each(|term| term.write(&mut written));
-            written.0.extend(&place);
-            let hash = Sha256::digest(&written.0);
-            let digest = u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]);
-            format!("{:.LONGEST_REASON$} #{digest:08x}", rule.why)
-        })
+        self.rules.iter().map(move |rule| rule.comment(&place))
     }
 }
 
@@ -152,7 +157,7 @@ pub fn read_in(layer: Layer, name: &str, with_elements: bool) -> KernelResult<Op
     Ok(Some(found))
 }
 
-fn elements(nf: &mut Nfnetlink, table: &str, set: &Set) -> KernelResult<Vec<Element>> {
+pub(super) fn elements(nf: &mut Nfnetlink, table: &str, set: &Set) -> KernelResult<Vec<Element>> {
     let named = |body: &mut Writer| {
         body.string(NFTA_TABLE, table);
         body.string(NFTA_SET_NAME, &set.name);
@@ -186,7 +191,7 @@ pub fn write(table: &LastingTable) -> KernelResult<()> {
         Term::counts_connections,
         Term::rewrites,
         |term| term.helper().is_some(),
-        |term| *term == Term::Reject,
+        Term::rejects,
     ];
     // Each bit of `choice` leaves out one of them.
     let works_without = |choice: u8| {

@@ -38,6 +38,7 @@ mod nft;
 mod others;
 mod own_table;
 mod part;
+pub mod patch;
 mod probe;
 mod route;
 mod rule;
@@ -45,6 +46,7 @@ mod set;
 mod state;
 mod table;
 mod term;
+pub mod timed;
 mod uapi;
 
 use std::collections::BTreeSet;
@@ -70,7 +72,7 @@ pub use rule::{Backend, BridgeRule, Chain, Family, Rule, Subject, Table};
 pub use set::{Edit, Element, Set, Type, Value, Verdict};
 pub use state::{FamilyState, Filter, ForwardState, Policy, Warning};
 pub use table::{At, Layer};
-pub use term::{End, Field, Group, Term, Transport};
+pub use term::{Connection, End, Field, Group, Term, Transport};
 
 /// The rules that the bridge needs and does not have where they must be. Changes nothing.
 ///

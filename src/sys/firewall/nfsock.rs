@@ -7,6 +7,7 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::errno::Errno;
 
 use super::uapi::*;
+use crate::sys::events::QUIET;
 use crate::sys::netlink::attribute::{Attributes, Writer};
 use crate::sys::netlink::{KernelError, KernelResult, NetlinkSocket, Request};
 
@@ -44,6 +45,18 @@ pub(super) struct Nfnetlink(NetlinkSocket);
 impl Nfnetlink {
     pub(super) fn open() -> KernelResult<Self> {
         NetlinkSocket::open_on(NETLINK_NETFILTER).map(Self)
+    }
+
+    /// A socket whose changes the agent does not take for news, so they cause no comparison.
+    pub(super) fn open_quiet() -> KernelResult<Self> {
+        NetlinkSocket::open_among(NETLINK_NETFILTER, QUIET).map(Self)
+    }
+
+    /// Closes the socket on another thread. After a deletion, that takes some 15 ms (`nft_rcv_nl_event`).
+    pub(super) fn close_later(self) {
+        let thread = std::thread::Builder::new().name("nft-close".into());
+        // Without a thread, the closure is dropped here, which closes the socket too.
+        let _ = thread.spawn(move || drop(self));
     }
 
     /// Dumps objects; `parse` takes those that are wanted, by family and attributes. A table, chain or set that is

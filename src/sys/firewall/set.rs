@@ -24,19 +24,20 @@ pub enum Type {
     Port,
     /// The name of an interface.
     Link,
-    /// Only as the whole key of a dynamic set.
+    /// Four bytes in the host's order, which nft calls a mark.
     Number,
     /// Only as the whole value of a map.
     Verdict,
 }
 
 impl Type {
-    const CONCATENABLE: [Self; 5] = [
+    const CONCATENABLE: [Self; 6] = [
         Self::Address(Family::V4),
         Self::Address(Family::V6),
         Self::Protocol,
         Self::Port,
         Self::Link,
+        Self::Number,
     ];
 
     /// nft's number, and the length in bytes.
@@ -94,7 +95,10 @@ pub struct Set {
     /// Empty unless it is a map.
     pub value: Vec<Type>,
     pub(super) is_dynamic: bool,
-    expires: bool,
+    pub(super) expires: bool,
+    pub(super) has_ranges: bool,
+    /// The most elements that rules may add.
+    size: Option<u32>,
 }
 
 impl Set {
@@ -105,6 +109,8 @@ impl Set {
             value: value.to_vec(),
             is_dynamic: false,
             expires: false,
+            has_ranges: false,
+            size: None,
         }
     }
 
@@ -119,10 +125,36 @@ impl Set {
 
     /// A set that rules fill with [`Term::Remember`](super::Term::Remember). A key may expire at most once a second.
     pub fn expiring(name: impl Into<String>, key: Type) -> Self {
+        Self::timed(name, &[key], None)
+    }
+
+    /// A set whose elements have timeouts. Without a size, rules may add 65,535.
+    pub fn timed(name: impl Into<String>, key: &[Type], size: Option<u32>) -> Self {
         Self {
             expires: true,
-            ..Self::new(name, &[key], &[])
+            size,
+            ..Self::new(name, key, &[])
         }
+    }
+
+    /// A set of address ranges. Its elements are the first address of each range, and the address behind
+    /// its last one with [`Value::RangeEnd`].
+    pub fn of_ranges(name: impl Into<String>, family: Family) -> Self {
+        Self {
+            has_ranges: true,
+            ..Self::new(name, &[Type::Address(family)], &[])
+        }
+    }
+
+    /// Whether the kernel describes this set.
+    pub(super) fn is(&self, set: Attributes<'_>) -> bool {
+        let flags = set.be32(NFTA_SET_FLAGS).unwrap_or(0);
+        let parts = |kind| types(set.be32(kind).unwrap_or(0));
+        set.string(NFTA_SET_NAME) == Some(self.name.as_str())
+            && parts(NFTA_SET_KEY_TYPE).as_ref() == Some(&self.key)
+            && parts(NFTA_SET_DATA_TYPE).as_ref() == Some(&self.value)
+            && (flags & NFT_SET_TIMEOUT != 0) == self.expires
+            && (flags & NFT_SET_INTERVAL != 0) == self.has_ranges
     }
 
     /// The name of the set for one address family, such as `hosts4`.
@@ -142,11 +174,16 @@ impl Set {
         } else if self.expires {
             body.be32(NFTA_SET_FLAGS, NFT_SET_TIMEOUT | NFT_SET_EVAL);
             body.be32(NFTA_SET_GC_INTERVAL, SWEEP);
+        } else if self.has_ranges {
+            body.be32(NFTA_SET_FLAGS, NFT_SET_INTERVAL);
         } else if !self.value.is_empty() {
             let (number, length) = layout(&self.value);
             body.be32(NFTA_SET_FLAGS, NFT_SET_MAP);
             body.be32(NFTA_SET_DATA_TYPE, number);
             body.be32(NFTA_SET_DATA_LEN, length);
+        }
+        if let Some(size) = self.size {
+            body.nest(NFTA_SET_DESC, |it| it.be32(NFTA_SET_DESC_SIZE, size));
         }
         // nft lists a single name only if a note says that it is in the host's byte order
         // (`NFTNL_UDATA_SET_KEYBYTEORDER` is 0, `NFTNL_UDATA_SET_DATABYTEORDER` is 1).
@@ -166,18 +203,18 @@ impl Set {
         if set.be32(NFTA_SET_FLAGS).unwrap_or(0) & NFT_SET_EVAL != 0 {
             return None;
         }
-        Some(Self {
-            is_dynamic: false,
-            expires: false,
-            name: set.string(NFTA_SET_NAME)?.to_owned(),
-            key: types(set.be32(NFTA_SET_KEY_TYPE)?)?,
-            value: types(set.be32(NFTA_SET_DATA_TYPE).unwrap_or(0))?,
-        })
+        Some(Self::new(
+            set.string(NFTA_SET_NAME)?,
+            &types(set.be32(NFTA_SET_KEY_TYPE)?)?,
+            &types(set.be32(NFTA_SET_DATA_TYPE).unwrap_or(0))?,
+        ))
     }
 
     pub(super) fn read_element(&self, element: Attributes<'_>) -> Option<Element> {
+        let flags = element.be32(NFTA_SET_ELEM_FLAGS).unwrap_or(0);
         let value = match element.inside(NFTA_SET_ELEM_DATA) {
             Some(data) => read_values(&self.value, data)?,
+            None if flags & NFT_SET_ELEM_INTERVAL_END != 0 => vec![Value::RangeEnd],
             None => Vec::new(),
         };
         Some(Element {
@@ -192,6 +229,7 @@ impl Set {
 pub enum Verdict {
     Accept,
     Drop,
+    Return,
     Jump(String),
     Goto(String),
 }
@@ -201,6 +239,7 @@ impl Verdict {
         let (code, chain) = match self {
             Self::Accept => (NF_ACCEPT, None),
             Self::Drop => (NF_DROP, None),
+            Self::Return => (NFT_RETURN, None),
             Self::Jump(chain) => (libc::NFT_JUMP.cast_unsigned(), Some(chain)),
             Self::Goto(chain) => (libc::NFT_GOTO.cast_unsigned(), Some(chain)),
         };
@@ -218,6 +257,7 @@ impl Verdict {
         match verdict.be32(NFTA_VERDICT_CODE)?.cast_signed() {
             libc::NF_ACCEPT => Some(Self::Accept),
             libc::NF_DROP => Some(Self::Drop),
+            libc::NFT_RETURN => Some(Self::Return),
             libc::NFT_JUMP => chain().map(Self::Jump),
             libc::NFT_GOTO => chain().map(Self::Goto),
             _ => None,
@@ -232,10 +272,13 @@ pub enum Value {
     Protocol(u8),
     Port(u16),
     Link(String),
+    Number(u32),
     Verdict(Verdict),
+    /// As an element's whole value: its key is the first address behind a range.
+    RangeEnd,
 }
 
-fn write_values(values: &[Value], data: &mut Writer) {
+pub(super) fn write_values(values: &[Value], data: &mut Writer) {
     let mut bytes = Vec::new();
     for value in values {
         match value {
@@ -243,6 +286,8 @@ fn write_values(values: &[Value], data: &mut Writer) {
             Value::Protocol(number) => bytes.push(*number),
             Value::Port(port) => bytes.extend(port.to_be_bytes()),
             Value::Link(name) => bytes.extend(name.bytes().chain([0; IFNAMSIZ]).take(IFNAMSIZ)),
+            Value::Number(number) => bytes.extend(number.to_ne_bytes()),
+            Value::RangeEnd => {}
             Value::Verdict(verdict) => return verdict.write(data),
         }
         if values.len() > 1 {
@@ -269,7 +314,7 @@ fn read_values(parts: &[Type], data: Attributes<'_>) -> Option<Vec<Value>> {
                 let name = bytes()?.split(|byte| *byte == 0).next()?;
                 Value::Link(String::from_utf8(name.to_vec()).ok()?)
             }
-            Type::Number => return None,
+            Type::Number => Value::Number(u32::from_ne_bytes(bytes()?.try_into().ok()?)),
             Type::Verdict => Value::Verdict(Verdict::read(data)?),
         })
     };
@@ -297,7 +342,9 @@ impl Element {
     pub(super) fn write(&self, list: &mut Writer, with_value: bool) {
         list.nest(NFTA_LIST_ELEM, |element| {
             element.nest(NFTA_SET_ELEM_KEY, |data| write_values(&self.key, data));
-            if with_value && !self.value.is_empty() {
+            if self.value == [Value::RangeEnd] {
+                element.be32(NFTA_SET_ELEM_FLAGS, NFT_SET_ELEM_INTERVAL_END);
+            } else if with_value && !self.value.is_empty() {
                 element.nest(NFTA_SET_ELEM_DATA, |data| write_values(&self.value, data));
             }
         });

@@ -2,12 +2,14 @@
 //!
 //! Source: linux/netfilter/nf_tables.h; net/netfilter/nf_tables_api.c.
 
+use std::time::Duration;
+
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 
 use super::expr::comment;
 use super::helper::Helper;
 use super::nfsock;
-use super::set::{Element, Set};
+use super::set::{Element, Set, write_values};
 use super::term::Term;
 use super::uapi::*;
 use crate::sys::netlink::Request;
@@ -149,6 +151,32 @@ impl Changes<'_> {
                     hook.be32(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
                 });
             }
+        })
+    }
+
+    pub(super) fn flush_chain(self, chain: &str) -> Request {
+        // Without a handle, it deletes all rules.
+        self.change(NFT_MSG_DELRULE, 0, |body| {
+            body.string(NFTA_RULE_CHAIN, chain);
+        })
+    }
+
+    pub(super) fn delete_chain(self, chain: &str) -> Request {
+        self.change(NFT_MSG_DELCHAIN, 0, |body| {
+            body.string(NFTA_CHAIN_NAME, chain);
+        })
+    }
+
+    pub(super) fn new_timed_element(self, element: &Element, timeout: Duration) -> Request {
+        let milliseconds = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        self.change(NFT_MSG_NEWSETELEM, NLM_F_CREATE, |body| {
+            body.string(NFTA_SET_NAME, &element.set);
+            body.nest(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
+                list.nest(NFTA_LIST_ELEM, |one| {
+                    one.nest(NFTA_SET_ELEM_KEY, |key| write_values(&element.key, key));
+                    one.put(NFTA_SET_ELEM_TIMEOUT, &milliseconds.to_be_bytes());
+                });
+            });
         })
     }
 

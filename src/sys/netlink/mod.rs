@@ -6,6 +6,7 @@
 pub(in crate::sys) mod attribute;
 pub(super) mod generic;
 
+use std::ops::Range;
 use std::os::fd::AsFd;
 use std::{fmt, io};
 
@@ -82,8 +83,13 @@ impl NetlinkSocket {
 
     /// The same with this port id, which the notifications of its changes carry, if that is free.
     pub fn open_as(port: u32) -> KernelResult<Self> {
-        let mut socket = Socket::new(NETLINK_ROUTE)?;
-        let _ = socket.bind(&SocketAddr::new(port, 0));
+        Self::open_among(NETLINK_ROUTE, port..port + 1)
+    }
+
+    /// A socket with the first of these port ids that is free, or else with any.
+    pub(super) fn open_among(protocol: isize, mut ports: Range<u32>) -> KernelResult<Self> {
+        let mut socket = Socket::new(protocol)?;
+        let _ = ports.find(|port| socket.bind(&SocketAddr::new(*port, 0)).is_ok());
         Self::connected(socket)
     }
 

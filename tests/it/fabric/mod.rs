@@ -9,7 +9,7 @@ mod leaving;
 mod managers;
 mod model;
 mod names;
-mod outage;
+pub mod outage;
 mod paths;
 mod reach;
 mod recovery;

@@ -2,9 +2,9 @@
 //! with its name.
 
 use crate::error::{Error, Result};
-use crate::ops::Context;
 use crate::ops::attachment::check;
 use crate::ops::attachment::link::names;
+use crate::ops::{Context, router};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::{Place, starting};
 use crate::spec::Target;
@@ -106,7 +106,9 @@ fn follow_rename(ctx: &Context, place: &Place) -> Result<()> {
         let Some(_lock) = ctx.try_lock_target(&record.owner.target)? else {
             continue;
         };
-        registry.rename(&record, &under(&record, &place.target)?)?;
+        let after = under(&record, &place.target)?;
+        registry.rename(&record, &after)?;
+        router::access::renamed(ctx, &record, &after)?;
     }
     Ok(())
 }

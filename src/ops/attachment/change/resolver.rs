@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{Kind, Result};
 use crate::exec::resolver::{Listed, ResolvConf};
-use crate::ops::Context;
 use crate::ops::host::name_server::{self, is_refused, server_for};
+use crate::ops::{Context, router};
 use crate::registry::record::{AttachmentRecord, ContainerDns};
 use crate::resolve::starting;
 use crate::spec::LinkKind;
@@ -101,6 +101,7 @@ fn note(
     change(&mut noted);
     if noted != now {
         registry.update(&now, &noted)?;
+        router::access::renamed(ctx, &now, &noted)?;
     }
     Ok(Some(noted))
 }

@@ -1,7 +1,9 @@
 //! The matches and actions of the rules in netpipe's own tables.
 
+mod connection;
 mod write;
 
+pub use connection::Connection;
 pub(super) use write::{IPS_DST_NAT, compare, expression, load_link, within};
 
 use std::net::Ipv4Addr;
@@ -10,7 +12,7 @@ use ipnetwork::IpNetwork;
 
 use super::helper::Helper;
 use super::rule::Family;
-use super::set::Type;
+use super::set::{Type, Verdict};
 use crate::spec::Mac;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +53,13 @@ pub enum Field {
     Protocol,
     Port(End),
     Link(End),
+    /// The address of the connection's client (`Source`) or server, behind any translation of the destination and
+    /// before any of the source. The rule then matches only connections of that family.
+    Peer(Family, End),
+    /// That server's port. nft reads it back only behind [`Term::Protocol`].
+    ServerPort,
+    /// A constant.
+    Number(u32),
 }
 
 impl Field {
@@ -63,9 +72,10 @@ impl Field {
 
     pub fn key_type(self) -> Type {
         match self {
-            Self::Address(family, _) => Type::Address(family),
+            Self::Address(family, _) | Self::Peer(family, _) => Type::Address(family),
+            Self::Number(_) => Type::Number,
             Self::Protocol => Type::Protocol,
-            Self::Port(_) => Type::Port,
+            Self::Port(_) | Self::ServerPort => Type::Port,
             Self::Link(_) => Type::Link,
         }
     }
@@ -105,6 +115,19 @@ pub enum Term {
     Port(Transport, End, u16),
     /// The named set has these fields as a key.
     In(String, Vec<Field>),
+    /// The named set lacks this key, which has no [`Field::Address`].
+    NotIn(String, Vec<Field>),
+    /// Keeps this key in the named [set](super::Set::timed) for so many seconds from now, and counts its packets.
+    /// It matches unless the set is full.
+    Note(String, Vec<Field>, u32),
+    /// Keeps this key in such a set, and matches if it comes more often than once a minute, after a burst.
+    TooOften {
+        set: String,
+        key: Vec<Field>,
+        seconds: u32,
+        burst: u32,
+    },
+    Connection(Connection),
     /// The named set lacks this address of the packet, which has to be of IPv4.
     Lacks(&'static str, End),
     /// Keeps this address of an IPv4 packet in the named [set](super::Set::expiring) for so many seconds from now.
@@ -113,6 +136,7 @@ pub enum Term {
     VerdictMap(String, Vec<Field>),
     /// It is of this IP protocol.
     Protocol(u8),
+    NotProtocol(u8),
     /// From this offset behind the IP header on, its bits in the first bytes are those of the second.
     Bits(u32, Vec<u8>, Vec<u8>),
     /// The data of a UDP datagram begin with these bytes.
@@ -162,13 +186,26 @@ pub enum Term {
     Drop,
     /// Counts the packet, drops it, and tells the sender that the network is unreachable.
     Reject,
+    /// Drops a segment of TCP, and answers it with a reset.
+    Reset,
+    /// Drops the packet, and tells the sender that it is prohibited.
+    Prohibit,
     Jump(&'static str),
+    Verdict(Verdict),
 }
 
 impl Term {
     /// Whether it needs the module `nft_connlimit` or `nft_limit`.
     pub(super) fn counts_connections(&self) -> bool {
-        matches!(self, Self::TooMany(..) | Self::TooFast { .. })
+        matches!(
+            self,
+            Self::TooMany(..) | Self::TooFast { .. } | Self::TooOften { .. }
+        )
+    }
+
+    /// Whether it needs the module `nft_reject_inet`.
+    pub(super) fn rejects(&self) -> bool {
+        matches!(self, Self::Reject | Self::Reset | Self::Prohibit)
     }
 
     /// Whether it changes a header, which recent kernels refuse in a user namespace.

@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 
 use ipnetwork::IpNetwork;
 
+use super::connection;
 use super::{End, Field, Group, Term, Transport};
 use crate::spec::Mac;
 use crate::sys::firewall::bridge::IFNAMSIZ;
@@ -21,7 +22,7 @@ const COMPARED: usize = 16;
 /// Bits of a connection's state and status (linux/netfilter/nf_conntrack_common.h).
 const INVALID: u32 = 1;
 const ESTABLISHED: u32 = 1 << 1;
-const RELATED: u32 = 1 << 2;
+pub(super) const RELATED: u32 = 1 << 2;
 pub(in crate::sys::firewall) const IPS_DST_NAT: u32 = 1 << 5;
 
 const UDP_HEADER: u32 = 8;
@@ -71,6 +72,35 @@ impl Term {
                 }
                 let is_map = matches!(self, Self::VerdictMap(..));
                 look_up(list, set, key, is_map.then_some(NFT_REG_VERDICT));
+            }
+            Self::NotIn(ref set, ref key) => {
+                load_key(list, key);
+                is_missing(list, set);
+            }
+            Self::Note(ref set, ref key, seconds) => {
+                load_key(list, key);
+                update(list, set, seconds, |data| {
+                    data.nest(NFTA_DYNSET_EXPR, |it| it.string(NFTA_EXPR_NAME, "counter"));
+                });
+            }
+            Self::TooOften {
+                ref set,
+                ref key,
+                seconds,
+                burst,
+            } => {
+                load_key(list, key);
+                update(list, set, seconds, |data| {
+                    data.nest(NFTA_DYNSET_EXPR, |inner| {
+                        inner.string(NFTA_EXPR_NAME, "limit");
+                        inner.nest(NFTA_EXPR_DATA, |limit| over_rate(limit, 1, burst));
+                    });
+                });
+            }
+            Self::Connection(connection) => connection.write(list),
+            Self::NotProtocol(number) => {
+                load_meta(list, NFT_META_L4PROTO, 0);
+                compare(list, NFT_CMP_NEQ, &[number]);
             }
             Self::Lacks(set, end) => lacks(list, set, end),
             Self::Remember(set, end, seconds) => remember(list, set, end, seconds),
@@ -133,11 +163,13 @@ impl Term {
             }
             Self::Reject => {
                 expression(list, "counter", |_| {});
-                expression(list, "reject", |data| {
-                    data.be32(NFTA_REJECT_TYPE, NFT_REJECT_ICMPX_UNREACH);
-                    data.put(NFTA_REJECT_ICMP_CODE, &[NFT_REJECT_ICMPX_NO_ROUTE]);
-                });
+                unreachable(list, NFT_REJECT_ICMPX_NO_ROUTE);
             }
+            Self::Reset => expression(list, "reject", |data| {
+                data.be32(NFTA_REJECT_TYPE, NFT_REJECT_TCP_RST);
+            }),
+            Self::Prohibit => unreachable(list, NFT_REJECT_ICMPX_ADMIN_PROHIBITED),
+            Self::Verdict(ref own) => verdict(list, own),
             Self::Jump(chain) => verdict(list, &Verdict::Jump(chain.into())),
         }
     }
@@ -162,8 +194,25 @@ fn load_address(list: &mut Writer, family: Family, end: End, register: u32) {
     });
 }
 
-/// A map's value goes to the register `result`.
-fn look_up(list: &mut Writer, set: &str, key: &[Field], result: Option<u32>) {
+fn unreachable(list: &mut Writer, code: u8) {
+    expression(list, "reject", |data| {
+        data.be32(NFTA_REJECT_TYPE, NFT_REJECT_ICMPX_UNREACH);
+        data.put(NFTA_REJECT_ICMP_CODE, &[code]);
+    });
+}
+
+/// nft has no syntax for a constant in a key, so this loads the packet's mark and replaces all its bits.
+fn load_number(list: &mut Writer, number: u32, register: u32) {
+    load_meta(list, NFT_META_MARK, register);
+    bitwise(
+        list,
+        NFT_REG32_00 + register,
+        &[0; 4],
+        &number.to_ne_bytes(),
+    );
+}
+
+fn load_key(list: &mut Writer, key: &[Field]) {
     let mut register = 0;
     for field in key {
         match *field {
@@ -171,9 +220,17 @@ fn look_up(list: &mut Writer, set: &str, key: &[Field], result: Option<u32>) {
             Field::Protocol => load_meta(list, NFT_META_L4PROTO, register),
             Field::Port(end) => load_transport(list, 2 * end as u32, 2, register),
             Field::Link(end) => load_link(list, end, register),
+            Field::Peer(family, end) => connection::load_peer(list, family, end, register),
+            Field::ServerPort => connection::load_port(list, register),
+            Field::Number(number) => load_number(list, number, register),
         }
         register += field.key_type().registers();
     }
+}
+
+/// A map's value goes to the register `result`.
+fn look_up(list: &mut Writer, set: &str, key: &[Field], result: Option<u32>) {
+    load_key(list, key);
     expression(list, "lookup", |data| {
         data.string(NFTA_LOOKUP_SET, set);
         data.be32(NFTA_LOOKUP_SREG, NFT_REG32_00);
@@ -288,6 +345,11 @@ fn too_many(list: &mut Writer, set: &str, group: Group, most: u32) {
 
 fn lacks(list: &mut Writer, set: &str, end: End) {
     load_address(list, Family::V4, end, 0);
+    is_missing(list, set);
+}
+
+/// Whether the set lacks the key that was loaded.
+fn is_missing(list: &mut Writer, set: &str) {
     expression(list, "lookup", |data| {
         data.string(NFTA_LOOKUP_SET, set);
         data.be32(NFTA_LOOKUP_SREG, NFT_REG32_00);
@@ -297,6 +359,11 @@ fn lacks(list: &mut Writer, set: &str, end: End) {
 
 fn remember(list: &mut Writer, set: &str, end: End, seconds: u32) {
     load_address(list, Family::V4, end, 0);
+    update(list, set, seconds, |_| {});
+}
+
+/// Adds or renews the key that was loaded. `state` may write an expression that each element has for itself.
+fn update(list: &mut Writer, set: &str, seconds: u32, state: impl FnOnce(&mut Writer)) {
     expression(list, "dynset", |data| {
         data.string(NFTA_DYNSET_SET_NAME, set);
         data.be32(NFTA_DYNSET_OP, NFT_DYNSET_OP_UPDATE);
@@ -305,16 +372,19 @@ fn remember(list: &mut Writer, set: &str, end: End, seconds: u32) {
             NFTA_DYNSET_TIMEOUT,
             &(1000 * u64::from(seconds)).to_be_bytes(),
         );
+        state(data);
     });
 }
 
 fn too_fast(list: &mut Writer, per_minute: u32, burst: u32) {
-    expression(list, "limit", |data| {
-        data.put(NFTA_LIMIT_RATE, &u64::from(per_minute).to_be_bytes());
-        data.put(NFTA_LIMIT_UNIT, &60_u64.to_be_bytes());
-        data.be32(NFTA_LIMIT_BURST, burst);
-        data.be32(NFTA_LIMIT_FLAGS, NFT_LIMIT_F_INV);
-    });
+    expression(list, "limit", |data| over_rate(data, per_minute, burst));
+}
+
+fn over_rate(data: &mut Writer, per_minute: u32, burst: u32) {
+    data.put(NFTA_LIMIT_RATE, &u64::from(per_minute).to_be_bytes());
+    data.put(NFTA_LIMIT_UNIT, &60_u64.to_be_bytes());
+    data.be32(NFTA_LIMIT_BURST, burst);
+    data.be32(NFTA_LIMIT_FLAGS, NFT_LIMIT_F_INV);
 }
 
 fn set_meta(list: &mut Writer, key: u32, bytes: &[u8]) {
@@ -343,7 +413,7 @@ pub(in crate::sys::firewall) fn within(list: &mut Writer, end: End, subnet: IpNe
 }
 
 /// Whether the connection has one of these bits in its state or status.
-fn tracked(list: &mut Writer, key: u32, bits: u32) {
+pub(super) fn tracked(list: &mut Writer, key: u32, bits: u32) {
     expression(list, "ct", |data| {
         data.be32(NFTA_CT_DREG, NFT_REG32_00);
         data.be32(NFTA_CT_KEY, key);
@@ -393,14 +463,18 @@ fn verdict(list: &mut Writer, verdict: &Verdict) {
 }
 
 /// Clears the other bits of what was loaded into the first register.
-fn keep_bits(list: &mut Writer, mask: &[u8]) {
+pub(super) fn keep_bits(list: &mut Writer, mask: &[u8]) {
+    bitwise(list, NFT_REG_1, mask, &vec![0; mask.len()]);
+}
+
+fn bitwise(list: &mut Writer, register: u32, mask: &[u8], flipped: &[u8]) {
     expression(list, "bitwise", |data| {
-        data.be32(NFTA_BITWISE_SREG, NFT_REG_1);
-        data.be32(NFTA_BITWISE_DREG, NFT_REG_1);
+        data.be32(NFTA_BITWISE_SREG, register);
+        data.be32(NFTA_BITWISE_DREG, register);
         data.be32(NFTA_BITWISE_LEN, mask.len() as u32);
         data.nest(NFTA_BITWISE_MASK, |value| value.put(NFTA_DATA_VALUE, mask));
         data.nest(NFTA_BITWISE_XOR, |value| {
-            value.put(NFTA_DATA_VALUE, &vec![0; mask.len()]);
+            value.put(NFTA_DATA_VALUE, flipped)
         });
     });
 }
@@ -443,7 +517,7 @@ pub(in crate::sys::firewall) fn compare(list: &mut Writer, operation: u32, bytes
     });
 }
 
-fn immediate(list: &mut Writer, bytes: &[u8]) {
+pub(super) fn immediate(list: &mut Writer, bytes: &[u8]) {
     expression(list, "immediate", |data| {
         data.be32(NFTA_IMMEDIATE_DREG, NFT_REG32_00);
         data.nest(NFTA_IMMEDIATE_DATA, |value| {

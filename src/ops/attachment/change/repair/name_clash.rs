@@ -6,11 +6,11 @@
 
 use crate::error::Result;
 use crate::exec::Executor;
-use crate::ops::Context;
 use crate::ops::attachment::link::names;
 use crate::ops::context::undo::done;
 use crate::ops::targets::old_netns;
 use crate::ops::targets::site::Site;
+use crate::ops::{Context, router};
 use crate::plan::teardown;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, LinkKind};
@@ -46,6 +46,7 @@ pub fn renamed(
         old_netns::leave(ctx, record)?;
     }
     registry.rename(record, &after)?;
+    router::access::renamed(ctx, record, &after)?;
     ctx.warn(format!(
         "`{}` of `{}` is another interface by now: the attachment has `{}`",
         record.owner.ifname, record.owner.target, after.owner.ifname

@@ -1,0 +1,98 @@
+//! Names in a list that belong to containers on other hosts.
+
+use std::net::SocketAddr;
+
+use nix::sys::signal::Signal;
+
+use crate::fabric::outage::{cut_off, heal};
+use crate::fabric::scene::{FAILOVER, Guest, Scene};
+use crate::support::needs;
+use crate::support::poll::until_within;
+use crate::tenants::sockets::{Client, PATIENCE, Protocol};
+
+#[track_caller]
+fn is_stopped(client: &Guest, server: &Guest) {
+    for ip in &server.ips {
+        assert_eq!(client.asks(*ip), None, "{}", client.name);
+    }
+}
+
+#[test]
+fn names_of_other_hosts_are_followed_and_outlast_the_store() {
+    if !needs("nftables") {
+        return;
+    }
+    let scene = Scene::joined(2, 2, "");
+    scene.tenant(1, "shop", "");
+    let (early, other) = (scene.guest(1, "shop", 6), scene.guest(1, "shop", 7));
+    let db = scene.guest(2, "shop", 5);
+    other.reaches(&db);
+    scene.does(
+        2,
+        "attach netns:shop-5 net:shop 10.1.0.5/24 --in shop-6,shop-8",
+    );
+    early.reaches(&db);
+    is_stopped(&other, &db);
+
+    // The agent is stopped, so the name arrives after the first packet. The first connection succeeds all the same.
+    scene.stop_agent(2, Signal::SIGKILL);
+    let late = scene.guest(1, "shop", 8);
+    let to = SocketAddr::new(db.ips[0], 7);
+    let in_router = |command: &str| {
+        let router = scene.router(2, "shop").unwrap();
+        scene
+            .host(2)
+            .sh(&format!("ip netns exec {router} {command}"))
+    };
+    let held = std::thread::scope(|scope| {
+        let place = late.container.place();
+        let first = scope.spawn(move || Client::open(place, Protocol::Tcp, None, to, PATIENCE));
+        in_router("ip route add 10.1.0.8 via 169.254.128.1 dev npx proto static");
+        until_within(FAILOVER, "the first packet is not noted", || {
+            in_router("nft list set inet netpipe-access noted4").contains("10.1.0.8 . 10.1.0.5")
+        });
+        scene.start_agent(2);
+        first.join().unwrap().unwrap()
+    });
+    held.ask("first").unwrap();
+
+    // Events alone give an address to another name: the paused agent compares nothing.
+    scene.does(2, "agent pause");
+    scene.does(1, "detach netns:shop-7");
+    scene.does(1, "detach netns:shop-6");
+    scene.does(
+        1,
+        "attach netns:shop-7 net:shop 10.1.0.6/24,fd00:10:1::6/64",
+    );
+    scene.does(
+        1,
+        "attach netns:shop-6 net:shop 10.1.0.7/24,fd00:10:1::7/64",
+    );
+    let (mut early, mut other) = (early, other);
+    std::mem::swap(&mut early.ips, &mut other.ips);
+    early.reaches(&db);
+    is_stopped(&other, &db);
+    scene.does(2, "check");
+    scene.does(2, "agent resume");
+
+    // Without the store, neither a new agent nor a repair removes a name, and a lost table gets them back.
+    until_within(FAILOVER, "the names are not saved", || {
+        let saved = std::fs::read(scene.file(2, "mesh.json")).unwrap_or_default();
+        let saved: serde_json::Value = serde_json::from_slice(&saved).unwrap_or_default();
+        saved["members"]["shop"]["10.1.0.7"]["names"][0] == "shop-6"
+    });
+    cut_off(&scene, "7471-7473");
+    scene.stop_agent(2, Signal::SIGKILL);
+    scene.start_agent(2);
+    scene.netpipe(2, "check --repair");
+    held.ask("without the store").unwrap();
+    in_router("nft delete table inet netpipe-access");
+    until_within(FAILOVER, "the table stays away", || {
+        in_router("nft list tables").contains("netpipe-access")
+    });
+    early.reaches(&db);
+    is_stopped(&other, &db);
+    heal(&scene);
+    scene.does(2, "check");
+    held.ask("with the store").unwrap();
+}
