@@ -2,11 +2,12 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::process::Stdio;
 
 use super::scene::Scene;
 use crate::converge::agent::Agent;
-use crate::support::needs;
 use crate::support::poll::until;
+use crate::support::{Call, needs};
 use crate::tenants::sockets::PATIENCE;
 
 const TABLE: &str = "inet netpipe-access";
@@ -207,4 +208,40 @@ fn the_agent_restores_the_table_and_follows_the_addresses_of_the_host() {
     scene.holds("db world:80 no \n api world:80 yes");
     subnets("del");
     scene.holds("db world:80 yes");
+}
+
+#[test]
+fn a_start_fails_if_the_kernel_refuses_its_list() {
+    if !needs("nftables") {
+        return;
+    }
+    let mut scene = Scene::new();
+    scene.network("shop", &[]);
+    scene.prepare("db", "shop");
+    // Only the process that owns a table may change it, and the table ends with that process.
+    let words = format!("netns exec {} nft -i", scene.router("acme"));
+    let mut owner = Call::new(scene.host.place(), "ip", words)
+        .stdin(Stdio::piped())
+        .spawn();
+    let mut input = owner.stdin.take().unwrap();
+    writeln!(input, "add table {TABLE} {{ flags owner; }}").unwrap();
+    until("nft has no table", || {
+        scene.in_router("acme", "nft list tables").contains(TABLE)
+    });
+
+    let words = scene.attaching("db", "shop", &["--in", "none"]);
+    scene
+        .host
+        .netpipe(&words[..])
+        .status(1)
+        .stderr_has("netpipe-access");
+    assert!(!scene.container("db").sh("ip link").contains("eth1"));
+    scene
+        .host
+        .netpipe("list")
+        .status(0)
+        .stdout_lacks("netns:db");
+    drop(input);
+    owner.wait().unwrap();
+    scene.host.netpipe(&words[..]).status(0);
 }

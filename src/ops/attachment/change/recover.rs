@@ -222,6 +222,7 @@ fn take_down(
         return Err(error);
     }
     ctx.registry()?.update(record, before)?;
+    publish::withdraw(ctx, &[record])?;
     let mut gone = record.adding.clone();
     gone.extend(record.leasing.addresses());
     gone.retain(|ip| !before.holds(before.network.as_ref(), ip.ip()));
