@@ -23,6 +23,7 @@ macro_rules! features {
 }
 
 features! {
+    access: "docs/access.md" "iptables",
     attach_ovs: "docs/attach.md" "ovs",
     attach_veth: "docs/attach.md" "veth",
     cni: "docs/cni.md" "bridge",
