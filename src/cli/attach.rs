@@ -12,7 +12,7 @@ use crate::ops::attachment::attach::{self, Change, Outcome};
 use crate::ops::attachment::check;
 use crate::ops::attachment::dhcp::hold as holding;
 use crate::ops::{Context, Origin, Purpose};
-use crate::spec::{AttachArgs, Attachment, Target};
+use crate::spec::{AttachArgs, Attachment, LinkKind, Target, TargetArg};
 
 /// How long `--wait` waits without a number, in seconds.
 const USUAL_WAIT: &str = "60";
@@ -32,6 +32,7 @@ Examples:
   netpipe attach --subnet 10.0.0.0/24 web br0 auto
   netpipe attach --reserved web net:lamp 10.50.0.9/24
   netpipe attach db net:shop --in '5432 from api' --out none
+  netpipe attach host net:shop --in '11434 from webui'
   netpipe attach --mac U:web --mtu 1400 web bridge:lan 10.0.0.5/24
   netpipe attach web eth0 10.0.0.5/24@10.0.0.1 --host-shim
   netpipe attach web eth0 10.0.0.5/24 --vlan 10
@@ -70,6 +71,11 @@ ADDRESS:
   records its name servers. It adds the default route if the container has none of that
   family, or with --default-route or --metric.
 
+The host as TARGET:
+  It can join a tenant's routed network, and then reaches the tenant's containers. They know
+  it as host.docker.internal, and reach only the ports that --in names. If a container is
+  named `host`, write /proc/self/ns/net for the host.
+
 VLANs and host access on a network interface:
   --vlan 10 creates eth0.10 if it is missing, and removes it after its last use. With
   --svlan 100 that is eth0.100.10 (QinQ). The host and the macvlans and ipvlans on its
@@ -77,8 +83,8 @@ VLANs and host access on a network interface:
   that.")]
 pub struct Attach {
     /// The container's name or id, or another network namespace: pid:N, netns:NAME, cgroup:NAME or
-    /// a path
-    target: Target,
+    /// a path. `host` is this host, unless a container has that name
+    target: TargetArg,
     #[command(flatten)]
     args: AttachArgs,
     /// Wait until the container runs, for at most 60 or SECONDS seconds
@@ -156,7 +162,18 @@ impl Attach {
     }
 
     pub fn request(self, ctx: &Context) -> Result<Attachment> {
-        attach::request(ctx, self.target, self.args)
+        let is_word = self.target == TargetArg::HostWord;
+        // Only a container can be waited for.
+        let target = match self.wait {
+            Some(_) => self.target.or_container(),
+            None => ctx.meant(&self.target)?,
+        };
+        let request = attach::request(ctx, target, self.args)?;
+        let is_container = is_word && request.target != Target::Host;
+        if is_container && request.link.kind == Some(LinkKind::Routed) {
+            ctx.warn_of_host_word();
+        }
+        Ok(request)
     }
 }
 

@@ -13,7 +13,7 @@ use crate::observe::fabric::{self, Fault};
 use crate::ops::attachment::access;
 use crate::ops::{Context, Purpose};
 use crate::reconcile::{self, Finding, Kind, Remedy, Scope};
-use crate::spec::{Target, shown};
+use crate::spec::{TargetArg, shown};
 
 /// Compare the records with the kernel, and repair differences
 ///
@@ -33,8 +33,9 @@ Examples:
   netpipe check --host --repair")]
 pub struct Check {
     /// Only attachments of this target
-    target: Option<Target>,
-    /// Only bridges, their ports, tunnels and direct routes: what containers are plugged into
+    target: Option<TargetArg>,
+    /// Only bridges, their ports, tunnels and direct routes: what containers are plugged into. Also this
+    /// host as a member of networks
     #[arg(long, conflicts_with = "target")]
     host: bool,
     /// Restore everything that differs from the records
@@ -53,7 +54,8 @@ impl Run for Check {
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let scope = match &self.target {
+        let target = self.target.as_ref().map(|it| ctx.meant(it)).transpose()?;
+        let scope = match &target {
             Some(target) => Scope::Target(target),
             None if self.host => Scope::Host,
             None => Scope::All,
@@ -82,7 +84,7 @@ impl Run for Check {
         out.json(&rows);
         found.iter().for_each(|one| print(one, out));
         if !self.host {
-            let unknown = access::unknown_clients(ctx, self.target.as_ref());
+            let unknown = access::unknown_clients(ctx, target.as_ref());
             unknown.iter().flatten().for_each(|text| out.warn(text));
         }
         if matches!(scope, Scope::All) {

@@ -8,7 +8,7 @@ use super::view::{AttachmentView, listed};
 use crate::error::Result;
 use crate::ops::attachment::detach::{self, Which, preview};
 use crate::ops::{Context, Purpose};
-use crate::spec::{IfName, Target};
+use crate::spec::{IfName, TargetArg};
 
 /// Disconnect a container
 ///
@@ -20,10 +20,11 @@ use crate::spec::{IfName, Target};
 Examples:
   netpipe detach web
   netpipe detach web eth1
-  netpipe detach web --all")]
+  netpipe detach web --all
+  netpipe detach host")]
 pub struct Detach {
     /// The container or other target, as for attach
-    target: Target,
+    target: TargetArg,
     /// The interface in the container; required if it has several attachments
     #[arg(conflicts_with = "all")]
     ifname: Option<IfName>,
@@ -41,15 +42,16 @@ impl Run for Detach {
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+        let target = ctx.meant(&self.target)?;
         let which = match self.ifname {
             Some(ifname) => Which::Named(ifname),
             None if self.all => Which::All,
             None => Which::Only,
         };
         if self.dry_run {
-            return out.commands(preview::commands(ctx, &self.target, &which));
+            return out.commands(preview::commands(ctx, &target, &which));
         }
-        let outcome = detach::detach(ctx, &self.target, &which)?;
+        let outcome = detach::detach(ctx, &target, &which)?;
         let views: Vec<AttachmentView<'_>> = outcome.removed.iter().map(Into::into).collect();
         out.json(&serde_json::json!({ "removed": views }));
         for record in &outcome.removed {
@@ -63,7 +65,7 @@ impl Run for Detach {
                 true => String::new(),
                 false => format!(", which has {}", listed(&outcome.others)),
             };
-            out.line(&format!("nothing to detach: {}{others}", self.target));
+            out.line(&format!("nothing to detach: {target}{others}"));
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use crate::ops::ipam::tenant;
 use crate::ops::{Context, Purpose};
 use crate::registry::lease::now;
 use crate::registry::record::AttachmentRecord;
-use crate::spec::{LinkKind, Target, TenantName};
+use crate::spec::{LinkKind, TargetArg, TenantName};
 
 /// List the attachments of this host and the state of their links
 ///
@@ -30,7 +30,7 @@ Examples:
   netpipe ls --all-hosts --tenant acme")]
 pub struct List {
     /// Only attachments of this target
-    target: Option<Target>,
+    target: Option<TargetArg>,
     /// Only attachments to the networks of this tenant
     #[arg(long, value_name = "NAME")]
     tenant: Option<TenantName>,
@@ -70,7 +70,8 @@ impl List {
             tenant::find(ctx, name)?;
         }
         let is_chosen = |it: &AttachmentRecord| self.tenant.is_none() || it.tenant == self.tenant;
-        let target = self.target.as_ref();
+        let target = self.target.as_ref().map(|it| ctx.meant(it)).transpose()?;
+        let target = target.as_ref();
         let mut all = match self.all_hosts {
             true => list::of_other_hosts(ctx, target, is_chosen)?,
             false => Vec::new(),

@@ -9,7 +9,7 @@ use crate::error::{Error, Result};
 use crate::ops::attachment::shape;
 use crate::ops::{Context, Purpose};
 use crate::registry::record::AttachmentRecord;
-use crate::spec::{IfName, Shape as Wanted, Target};
+use crate::spec::{IfName, Shape as Wanted, Target, TargetArg};
 
 /// Limit bandwidth, and add delay or packet loss, on a container's interface
 ///
@@ -45,7 +45,7 @@ Examples:
   netpipe shape")]
 pub struct Shape {
     /// The container or other target, as for attach
-    target: Option<Target>,
+    target: Option<TargetArg>,
     /// The interface in the container [default for a change: the only one that netpipe has made]
     #[arg(value_name = "IFNAME")]
     ifname: Option<IfName>,
@@ -76,7 +76,8 @@ impl Run for Shape {
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let wanted = self.shape;
         let changes = self.clear || !wanted.is_empty();
-        match (&self.target, &self.ifname) {
+        let target = self.target.as_ref().map(|it| ctx.meant(it)).transpose()?;
+        match (&target, &self.ifname) {
             (Some(target), ifname) if changes => {
                 let shape = (!self.clear).then(|| wanted.validated()).transpose()?;
                 let only = || shape::only_interface(ctx, target);

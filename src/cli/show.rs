@@ -11,7 +11,7 @@ use crate::ops::attachment::check::{self, Checked};
 use crate::ops::{Context, Purpose};
 use crate::registry::lease::{FOREVER, now};
 use crate::registry::record::AttachmentRecord;
-use crate::spec::{IfName, Target};
+use crate::spec::{IfName, TargetArg};
 
 /// Show all details of a container's attachments, and differences in the kernel
 ///
@@ -20,7 +20,7 @@ use crate::spec::{IfName, Target};
 #[derive(Debug, Args)]
 pub struct Show {
     /// The container or other target, as for attach
-    target: Target,
+    target: TargetArg,
     /// Only this interface
     ifname: Option<IfName>,
 }
@@ -36,7 +36,7 @@ impl Run for Show {
     const PURPOSE: Purpose = Purpose::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let all = check::show(ctx, &self.target, self.ifname.as_ref())?;
+        let all = check::show(ctx, &ctx.meant(&self.target)?, self.ifname.as_ref())?;
         let defaults = Defaults::read(ctx, all.iter().map(|one| &one.record))?;
         out.json(&Vec::from_iter(all.iter().map(|one| view(one, &defaults))));
         all.iter().for_each(|one| print(one, &defaults, out));

@@ -52,7 +52,7 @@ fn netlink() -> Result<NetlinkSocket> {
 }
 
 pub fn is_own(ip: IpAddr) -> Result<bool> {
-    let all = links::addresses(&mut netlink()?)?;
+    let all = links::outer_addresses(&mut netlink()?)?;
     Ok(all.iter().any(|address| address.ip.ip() == ip))
 }
 
@@ -88,7 +88,7 @@ pub fn is_usable(ip: IpAddr) -> bool {
     !(is_link_local || ip.is_loopback() || ip.is_unspecified() || ip.is_multicast())
 }
 
-/// The addresses of the host's interfaces, except those of container engines' bridges.
+/// The addresses of the host's interfaces, except those of container engines' bridges and those inside tenants.
 fn addresses() -> Result<Vec<IpNetwork>> {
     let mut netlink = netlink()?;
     let mut engines = links::list(&mut netlink)?;
@@ -99,7 +99,7 @@ fn addresses() -> Result<Vec<IpNetwork>> {
         stems.any(|stem| link.name.starts_with(stem))
             || link.name.strip_prefix("br-").is_some_and(is_id)
     });
-    let all = links::addresses(&mut netlink)?.into_iter();
+    let all = links::outer_addresses(&mut netlink)?.into_iter();
     let all = all.filter(|address| {
         is_usable(address.ip.ip()) && engines.iter().all(|link| link.index != address.link)
     });

@@ -15,7 +15,7 @@ use crate::registry::keys;
 use crate::registry::port::DirectRouteRecord;
 use crate::registry::record::AttachmentRecord;
 use crate::router::{Forward, Forwards, Networks, names};
-use crate::spec::{Encap, NetworkName, NetworkSpec};
+use crate::spec::{Encap, NetworkName, NetworkSpec, Protocol};
 use crate::sys::addr::Address;
 use crate::sys::firewall::{Family, Flow, Hook, Obstacle, Probe, Scope, Service};
 use crate::sys::link::Link;
@@ -198,6 +198,31 @@ impl<'a> Survey<'a> {
     /// The agent's DNS server on a bridge.
     pub fn dns(&mut self, bridge: &str, client: IpAddr, server: IpAddr) -> Result<()> {
         self.check(&dns(bridge, client, server))
+    }
+
+    /// The ports that the host's list `in` opens, if the record is that of the host as a member.
+    pub fn member(&mut self, record: &AttachmentRecord) -> Result<()> {
+        let Some(list) = record.inbound.as_ref().filter(|_| record.is_host()) else {
+            return Ok(());
+        };
+        let mut services = Vec::new();
+        for entry in &list.entries {
+            services.extend(entry.ports.is_empty().then_some(Service::Any));
+            services.extend(entry.ports.iter().map(|ports| match ports.protocol {
+                Protocol::Tcp => Service::Tcp(ports.first),
+                Protocol::Udp => Service::Udp(ports.first),
+            }));
+        }
+        let (link, network) = (record.owner.ifname.as_str(), record.plug());
+        for own in &record.addresses {
+            let subnet = names::prefixed(own.network(), own.prefix());
+            for service in services.iter().take(PORTS) {
+                let what = format!("connections from `{network}` that the host's list `in` allows");
+                let ends = (host_of(subnet), own.ip());
+                self.check(&Flow::to_host(what, link, ends, *service))?;
+            }
+        }
+        Ok(())
     }
 
     /// A DHCP server on the host itself, if there is one and the bridge has an address for it.

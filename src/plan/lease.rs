@@ -29,7 +29,7 @@ pub fn client(record: &AttachmentRecord) -> Client {
         Target::Path(path) => path
             .file_name()
             .and_then(|name| DhcpHostname::near(&name.to_string_lossy())),
-        Target::Pid(_) => None,
+        Target::Pid(_) | Target::Host => None,
     };
     Client {
         dev: owner.ifname.clone(),

@@ -157,6 +157,10 @@ impl Object for Attachment {
         let links = [&record.link, record.uplink()].into_iter();
         let mut all = Topic::links(links.chain(&record.host_ifname).chain(&shim));
         all.extend(shim.map(|_| Topic::Routing));
+        if record.is_host() {
+            all.extend(Topic::links([&record.owner.ifname]));
+            all.push(Topic::Routing);
+        }
         for end in [Some(record.clone()), record.far()].into_iter().flatten() {
             let target = end.owner.target;
             let is_file = !target.is_of_process() && !matches!(target, Target::Container(_));

@@ -171,6 +171,14 @@ impl Id {
             .collect()
     }
 
+    /// The host's table and routes as a member of networks.
+    pub fn of_member() -> Self {
+        Self {
+            kind: Kind::Nat,
+            key: Part::Member.key(),
+        }
+    }
+
     /// The object as it is recorded now. Of attachments, only its own target's are read.
     pub fn find(&self, ctx: &Context) -> Result<Option<Box<dyn Object>>> {
         let all = match keys::parse_attachment(&self.key) {

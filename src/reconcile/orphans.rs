@@ -38,9 +38,10 @@ impl Known {
     pub(crate) fn read(ctx: &Context, store: StoreId) -> Result<Self> {
         let found = ctx.registry()?.attachments()?;
         // A NIC is identified by its mark alone, because the host chose its name. So is a link that an engine is
-        // about to move.
+        // about to move, and the host's own link into a tenant.
         let nics = found.records.iter();
-        let nics = nics.filter(|one| one.kind == LinkKind::Phys || one.awaits_engine());
+        let nics =
+            nics.filter(|one| one.kind == LinkKind::Phys || one.awaits_engine() || one.is_host());
         let nics: Vec<String> = nics.map(AttachmentRecord::mark).collect();
         let records = found.records.into_iter();
         let names = records.filter_map(|record| record.host_ifname);

@@ -15,7 +15,7 @@ use crate::spec::Target;
 #[derive(Debug, Clone, Copy)]
 pub enum Scope<'a> {
     All,
-    /// All but the attachments, whose engines may not run yet.
+    /// All but the attachments of containers, whose engines may not run yet.
     Host,
     /// The attachments of a target, their bridges, routers and NAT.
     Target(&'a Target),
@@ -93,7 +93,7 @@ fn chosen(ctx: &Context, scope: Scope<'_>) -> Result<Vec<(Kind, Box<dyn Object>)
             .iter()
             .filter_map(|one| served.get(one.network.as_ref()?));
         let networks: Vec<_> = networks.collect();
-        if networks.iter().any(|spec| spec.has_way_out()) {
+        if *target == Target::Host || networks.iter().any(|spec| spec.has_way_out()) {
             all.extend(Kind::Nat.objects(ctx)?.into_iter().map(of_kind(Kind::Nat)));
         }
         let tenants: Vec<_> = networks
@@ -110,8 +110,10 @@ fn chosen(ctx: &Context, scope: Scope<'_>) -> Result<Vec<(Kind, Box<dyn Object>)
     for kind in Kind::ALL {
         let objects = match (kind, scope) {
             // Claims are only pruned, and each attachment reports the rules that it lacks.
-            (Kind::Claim | Kind::Rules, _) | (Kind::Attachment, Scope::Host) => continue,
-            (Kind::Records, _) => continue,
+            (Kind::Claim | Kind::Rules | Kind::Records, _) => continue,
+            (Kind::Attachment, Scope::Host) => {
+                attachment::of(ctx.registry()?.all_of_target(&Target::Host)?)
+            }
             (Kind::Attachment, _) => attachment::of(check::records(ctx, None)?),
             _ => kind.objects(ctx)?,
         };

@@ -10,16 +10,21 @@ use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::attachment::check::Checker;
 use crate::ops::records::membership::File;
-use crate::ops::router::{self, Part, Scope, lookup};
+use crate::ops::router::{self, Part, Scope, lookup, member};
 use crate::router::names;
-use crate::spec::{NETNS_DIR, TenantName};
+use crate::spec::{HOST_WORD, NETNS_DIR, TenantName};
 use crate::sys::netns::Netns;
 
-/// NAT is an object while a network needs it, or something is left of it.
+/// NAT is an object while a network needs it, or something is left of it. So is the host's part as a member.
 pub(super) fn nat(ctx: &Context) -> Result<Objects> {
     let is_needed = lookup::networks(ctx)?.nat().is_needed();
     let is_there = is_needed || !router::plan(ctx, &Part::Nat)?.is_empty();
-    Ok(objects(is_there.then_some(Ok(Part::Nat))))
+    let is_member =
+        !member::records(ctx)?.is_empty() || !router::plan(ctx, &Part::Member)?.is_empty();
+    let all = [(is_there, Part::Nat), (is_member, Part::Member)].into_iter();
+    Ok(objects(all.filter_map(|(is_there, part)| {
+        is_there.then_some(Ok(part))
+    })))
 }
 
 pub(super) fn hub(ctx: &Context) -> Result<Objects> {
@@ -37,6 +42,7 @@ impl Object for Part {
         match self {
             Self::Hub => "fabric".into(),
             Self::Nat => "NAT".into(),
+            Self::Member => "host as a member".into(),
             Self::Router(tenant) => format!("router of {tenant}"),
         }
     }
@@ -45,6 +51,7 @@ impl Object for Part {
         match self {
             Self::Hub => json!({ "fabric": true }),
             Self::Nat => json!({ "nat": true }),
+            Self::Member => json!({ "member": true }),
             Self::Router(tenant) => json!({ "tenant": tenant }),
         }
     }
@@ -87,6 +94,7 @@ impl Object for Part {
                 }
                 all
             }
+            Self::Member => vec![Topic::Firewall, Topic::Routing],
             Self::Router(tenant) => router_topics(ctx, tenant, cookie),
         }
     }
@@ -95,6 +103,7 @@ impl Object for Part {
         Some(match self {
             Self::Hub => "fabric".into(),
             Self::Nat => "nat".into(),
+            Self::Member => HOST_WORD.into(),
             Self::Router(tenant) => tenant.to_string(),
         })
     }
@@ -102,7 +111,7 @@ impl Object for Part {
     fn namespace(&self, ctx: &Context) -> Option<Netns> {
         match self {
             Self::Hub => lookup::open_hub(ctx).ok()?,
-            Self::Nat => None,
+            Self::Nat | Self::Member => None,
             Self::Router(tenant) => lookup::open_router(ctx, tenant).ok()?,
         }
     }
@@ -170,4 +179,11 @@ pub(super) fn remove_routers(ctx: &Context, force: bool, pruned: &mut Pruned) ->
 pub(super) fn remove_nat(ctx: &Context, pruned: &mut Pruned) {
     let done = router::converge(ctx, Scope::UnusedNat);
     pruned.note("NAT: removed, no network needs it".into(), done);
+    if member::records(ctx).is_ok_and(|all| all.is_empty()) {
+        let done = router::converge(ctx, Scope::Part(&Part::Member));
+        pruned.note(
+            "table netpipe-member: removed, the host is no member".into(),
+            done,
+        );
+    }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::record::AttachmentRecord;
-use crate::spec::{InList, Lists, NetworkSpec, OutList, Target};
+use crate::spec::{HOST_WORD, InList, Lists, NetworkSpec, OutList, Target};
 
 impl AttachmentRecord {
     /// Its own lists, without its network's.
@@ -31,12 +31,20 @@ impl AttachmentRecord {
             _ if self.awaits_engine() => None,
             Target::Container(name) | Target::Netns(name) => Some(name.as_str()),
             Target::Cgroup(path) => path.rsplit('/').next(),
-            Target::Pid(_) | Target::Path(_) => None,
+            Target::Pid(_) | Target::Path(_) | Target::Host => None,
         }
     }
 
-    /// All its names in lower case. DNS answers these, and an entry of a list `in` matches them.
+    /// The names that an entry of a list `in` matches. Only a member host has `host`, which no container can claim.
     pub fn names(&self) -> BTreeSet<String> {
+        let mut names = self.dns_names();
+        names.remove(HOST_WORD);
+        names.extend(self.is_host().then(|| HOST_WORD.to_owned()));
+        names
+    }
+
+    /// All its names in lower case, which DNS answers.
+    pub fn dns_names(&self) -> BTreeSet<String> {
         let automatic = self.dns.iter().flat_map(|dns| &dns.names);
         let aliases = self.aliases.iter().chain(&self.service).chain(automatic);
         let all = aliases.map(|alias| alias.as_str()).chain(self.own_name());

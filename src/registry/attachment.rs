@@ -211,7 +211,7 @@ impl AttachmentRecord {
             ipoib: request.ipoib(),
             publish: request.publish.clone(),
             aliases: request.aliases.clone(),
-            inbound: request.inbound.clone(),
+            inbound: request.lists().of_target(&request.target).inbound,
             outbound: request.outbound.clone(),
             reserved: request.may_be_reserved(),
             auto: request.wants_auto(),
@@ -328,6 +328,11 @@ impl AttachmentRecord {
     /// that gives no cookie cannot tell, and another boot gives the same ones again.
     pub fn is_of(&self, boot_id: &str, cookie: u64) -> bool {
         cookie != 0 && self.netns_cookie == cookie && self.boot_id == boot_id
+    }
+
+    /// Whether it makes the host itself a member of a network.
+    pub fn is_host(&self) -> bool {
+        self.owner.target == Target::Host
     }
 
     /// Whether its link is left on the host, for an engine that moves it into the container.

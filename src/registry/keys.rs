@@ -33,7 +33,7 @@ fn parts<const N: usize>(key: &[u8], kind: &str) -> Option<[String; N]> {
 fn owner([host, target, ifname]: [String; 3]) -> Option<Owner> {
     Some(Owner {
         host,
-        target: target.parse().ok()?,
+        target: Target::from_stored(&target).ok()?,
         ifname: ifname.parse().ok()?,
     })
 }
@@ -309,11 +309,11 @@ pub fn attachments(host: &str) -> Vec<u8> {
 }
 
 pub fn of_target(host: &str, target: &Target) -> Vec<u8> {
-    key(["attachments", host, &target.to_string(), ""])
+    key(["attachments", host, &target.stored(), ""])
 }
 
 pub fn attachment(of: &Owner) -> Vec<u8> {
-    let target = of.target.to_string();
+    let target = of.target.stored();
     key(["attachments", &of.host, &target, of.ifname.as_str()])
 }
 
@@ -336,7 +336,7 @@ pub fn users(host: &str, link: &IfName) -> Vec<u8> {
 }
 
 pub fn user(of: &Owner, link: &IfName) -> Vec<u8> {
-    let target = of.target.to_string();
+    let target = of.target.stored();
     key([
         "users",
         &of.host,
@@ -428,11 +428,11 @@ pub fn docker_network(host: &str, id: &str) -> Vec<u8> {
 
 /// The index from the far ends of veth pairs in one target to their attachments.
 pub fn peers(host: &str, target: &Target) -> Vec<u8> {
-    key(["peers", host, &target.to_string(), ""])
+    key(["peers", host, &target.stored(), ""])
 }
 
 pub fn peer(host: &str, target: &Target, ifname: &IfName) -> Vec<u8> {
-    key(["peers", host, &target.to_string(), ifname.as_str()])
+    key(["peers", host, &target.stored(), ifname.as_str()])
 }
 
 #[cfg(test)]

@@ -102,6 +102,7 @@ impl Place {
             Target::Container(name) => {
                 return Self::of_container(name, engine, wait, meanwhile);
             }
+            Target::Host => return Self::outside(target),
             Target::Pid(pid) => {
                 let process = PinnedProcess::open(*pid)?;
                 (process.netns()?, Some(process))
@@ -162,7 +163,7 @@ impl Place {
         (place.netns.cookie().ok()? == cookie).then_some(place)
     }
 
-    /// The host itself, for a link that its engine moves into the container.
+    /// The host itself: as a target, or for a link that its engine moves into the container.
     pub fn outside(target: &Target) -> Result<Self> {
         Ok(Self::of_netns(target, Netns::here()?))
     }
@@ -244,6 +245,8 @@ impl Place {
         let path = match (&self.process, self.file()) {
             (Some(process), _) => format!("/proc/{}/ns/net", process.pid()),
             (None, Some(path)) => path.display().to_string(),
+            // The command may run in a router, where `self` would be that.
+            (None, None) if self.target == Target::Host => "/proc/$$/ns/net".into(),
             (None, None) => self.target.to_string(),
         };
         format!("nsenter --net={path}")

@@ -7,6 +7,7 @@ pub mod choose;
 mod hub;
 mod item;
 pub mod limit;
+pub mod member;
 pub mod names;
 mod nat;
 mod neighbours;

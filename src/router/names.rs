@@ -13,6 +13,11 @@ pub const MOST_TENANTS: u16 = crate::registry::numbers::MOST;
 /// All uplinks on the host, as a pattern of rules.
 pub const UPLINKS: &str = "npr*";
 
+/// The links by which the host is a member of networks, as a pattern of rules.
+pub const MEMBERS: &str = "nph*";
+
+const MEMBER: &str = "nph";
+
 /// The uplink's name in the router.
 pub const UPLINK: &str = "uplink";
 
@@ -86,6 +91,17 @@ pub fn loopback() -> IfName {
 fn of_network(stem: &'static str, network: &NetworkName) -> IfName {
     let [a, b, c, d, ..]: [u8; 16] = Md5::digest(network.as_str()).into();
     IfName::numbered(stem, u32::from_be_bytes([a, b, c, d]))
+}
+
+/// The host's link as a member of a network. It is as long as the names of containers' links on the host, so that a
+/// network manager's exception for those covers it too.
+pub fn member(network: &NetworkName) -> IfName {
+    let digest = u128::from_be_bytes(Md5::digest(network.as_str()).into());
+    IfName::hexadecimal(MEMBER, digest >> 84)
+}
+
+pub fn is_member(name: &str) -> bool {
+    name.starts_with(MEMBER)
 }
 
 /// Both ends of the router's veth pair into a network's VLAN.

@@ -30,6 +30,11 @@ impl IfName {
         Self(format!("{stem}{n}"))
     }
 
+    /// A name of netpipe's own: up to four letters, and a number of 44 bits in 11 hexadecimal digits.
+    pub(crate) fn hexadecimal(stem: &'static str, n: u128) -> Self {
+        Self(format!("{stem}{n:011x}"))
+    }
+
     /// `eth<n>`, the pattern of default names inside a container.
     pub fn eth(n: u32) -> Self {
         Self(format!("eth{n}"))

@@ -61,7 +61,7 @@ pub use shape::Shape;
 pub use shape_value::{Percent, Rate, Size, Time};
 pub use store_id::{MARK, StoreId, birth_group};
 pub use sysctl::{Sysctl, same_value};
-pub use target::{NETNS_DIR, Target};
+pub use target::{HOST_PATH, HOST_WORD, NETNS_DIR, Target, TargetArg};
 pub use topology::{Topology, TopologyName};
 pub use tunnel::{Encap, TunnelKind};
 pub use tunnel_request::{TunnelOptions, TunnelSpec, check_end};

@@ -102,6 +102,7 @@ fn names() {
         stored::<LinkSpec>(text, |link| is_component(link.name.as_str(), 15));
         stored::<Target>(text, |target| match target {
             Target::Container(name) | Target::Netns(name) => is_component(name, 255),
+            Target::Host => false,
             Target::Pid(pid) => (1..=1 << 22).contains(pid),
             Target::Cgroup(path) => path.split('/').all(|part| !matches!(part, "" | "..")),
             Target::Path(path) => path.is_absolute() && path.as_os_str().len() < 4096,

@@ -1,14 +1,21 @@
 //! The TARGET argument of a command: a network namespace.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use super::{digits, is_name, refused, serde_as_text};
+use super::{digits, is_name, refused};
 use crate::error::{Error, Result};
 
 /// Where iproute2 keeps named namespaces (ip-netns(8)).
 pub const NETNS_DIR: &str = "/run/netns";
+
+/// The word for this host, unless a container has it as its name.
+pub const HOST_WORD: &str = "host";
+
+/// The spelling of this host that no container can take. Records have it too, because version 0.2.0 can read it.
+pub const HOST_PATH: &str = "/proc/self/ns/net";
 
 /// A network namespace as the user names it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -24,13 +31,62 @@ pub enum Target {
     Cgroup(String),
     /// A namespace file: `/proc/4242/ns/net`.
     Path(PathBuf),
+    /// This host, as a member of a tenant's network. Only a [`TargetArg`] or a record gives this, so no name or
+    /// path that an engine passes on can mean the host.
+    Host,
+}
+
+/// The TARGET of a command or a topology that may be this host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TargetArg {
+    /// The bare word `host`: the container of that name if there is one, and otherwise this host.
+    HostWord,
+    Exact(Target),
+}
+
+impl TargetArg {
+    /// The target if `host` is a container.
+    pub fn or_container(self) -> Target {
+        match self {
+            Self::HostWord => Target::Container(HOST_WORD.into()),
+            Self::Exact(target) => target,
+        }
+    }
+}
+
+impl FromStr for TargetArg {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        match text {
+            HOST_WORD => Ok(Self::HostWord),
+            _ => Target::from_stored(text).map(Self::Exact),
+        }
+    }
 }
 
 impl Target {
+    /// Its text in keys and records, which tells this host from a container named `host`.
+    pub fn stored(&self) -> Cow<'_, str> {
+        match self {
+            Self::Host => HOST_PATH.into(),
+            Self::Container(name) => name.into(),
+            other => other.to_string().into(),
+        }
+    }
+
+    /// Reads the text of [`Target::stored`].
+    pub fn from_stored(text: &str) -> Result<Self> {
+        Ok(match text.parse()? {
+            Self::Path(path) if path == Path::new(HOST_PATH) => Self::Host,
+            other => other,
+        })
+    }
+
     /// Whether it names a process by its id, which another one may get later.
     pub fn is_of_process(&self) -> bool {
         match self {
-            Self::Container(_) | Self::Netns(_) | Self::Cgroup(_) => false,
+            Self::Container(_) | Self::Netns(_) | Self::Cgroup(_) | Self::Host => false,
             Self::Pid(_) => true,
             Self::Path(path) => {
                 let below = path.strip_prefix("/proc").ok();
@@ -43,7 +99,7 @@ impl Target {
     /// The namespace file this target names, if it names one without an engine.
     pub fn path(&self) -> Option<PathBuf> {
         match self {
-            Self::Container(_) | Self::Cgroup(_) => None,
+            Self::Container(_) | Self::Cgroup(_) | Self::Host => None,
             Self::Pid(pid) => Some(format!("/proc/{pid}/ns/net").into()),
             Self::Netns(name) => Some(Path::new(NETNS_DIR).join(name)),
             Self::Path(path) => Some(path.clone()),
@@ -137,8 +193,20 @@ impl fmt::Display for Target {
             Self::Netns(name) => write!(f, "netns:{name}"),
             Self::Cgroup(name) => write!(f, "cgroup:{name}"),
             Self::Path(path) => write!(f, "{}", path.display()),
+            Self::Host => f.write_str(HOST_WORD),
         }
     }
 }
 
-serde_as_text!(Target);
+impl serde::Serialize for Target {
+    fn serialize<S: serde::Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        out.serialize_str(&self.stored())
+    }
+}
+
+impl<'de> serde::Deserialize<'de> for Target {
+    fn deserialize<D: serde::Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(input)?;
+        Self::from_stored(&text).map_err(serde::de::Error::custom)
+    }
+}

@@ -22,8 +22,8 @@ use crate::registry::tunnel::TunnelRecord;
 use crate::router;
 use crate::spec::topology::{Fill, Part, write_config};
 use crate::spec::{
-    Attachment, Encap, IfName, LinkConfig, LinkKind, LinkMode, LinkSpec, NetworkName, NetworkSpec,
-    NicMode, Shape, TopologyName, TunnelKind, is_ovs_name,
+    Attachment, Encap, HOST_PATH, HOST_WORD, IfName, LinkConfig, LinkKind, LinkMode, LinkSpec,
+    NetworkName, NetworkSpec, NicMode, Shape, Target, TopologyName, TunnelKind, is_ovs_name,
 };
 use crate::sys::link::Link;
 
@@ -194,7 +194,7 @@ impl Export<'_> {
                 continue;
             }
             let out = attachment(&record, &networks, &mtus)?;
-            let target = targets.entry(record.owner.target.to_string());
+            let target = targets.entry(key(ctx, &record.owner.target)?);
             target.or_default().push(out.into());
         }
         let mut section = Fill::new();
@@ -203,6 +203,15 @@ impl Export<'_> {
         }
         Ok(section)
     }
+}
+
+/// A target's key in the file, which does not confuse this host with a container named `host`.
+fn key(ctx: &Context, target: &Target) -> Result<String> {
+    Ok(match target {
+        Target::Host if ctx.has_container_named_host()? => HOST_PATH.to_owned(),
+        Target::Container(name) if name == HOST_WORD => format!("docker:{name}"),
+        other => other.to_string(),
+    })
 }
 
 fn linux_bridge(ctx: &Context, name: &IfName, found: &Found) -> Result<Fill> {
@@ -390,6 +399,7 @@ fn omit_defaults(
 ) -> Result<()> {
     let host_ifname = names::host_ifname(&record.owner, record.netns_cookie)?;
     config.host_ifname.take_if(|name| *name == host_ifname);
+    config.ifname.take_if(|_| record.is_host());
     let mode = NicMode::default_of(record.kind).map(LinkMode::Nic);
     config.mode.take_if(|own| Some(*own) == mode);
     config.mac.take_if(|mac| match record.kind {

@@ -54,7 +54,8 @@ fn make(machine: &Machine) {
         "docker run -d --name web --network shop -p 8080:80 --restart always --stop-signal KILL \
            -v /srv/acme:/www busybox httpd -f -h /www
         docker compose -f /srv/emca/compose.yaml up -d
-        systemctl daemon-reload; systemctl start web",
+        systemctl daemon-reload; systemctl start web
+        netpipe attach host net:shop",
     );
 }
 
@@ -66,6 +67,12 @@ fn all_is_there(machine: &Machine, when: &str) {
         assert_eq!(machine.until(&get("127.0.0.1")), tenant, "{when}");
     }
     machine.until(&format!("netpipe check # {when}"));
+    // The host is a member of `shop`, whose containers know it by Docker's name.
+    let web = "$(docker inspect -f '{{.NetworkSettings.Networks.shop.IPAddress}}' web)";
+    let got = machine.until(&format!("curl -fsS --noproxy '*' -m 2 {web} # {when}"));
+    assert_eq!(got, "acme", "{when}");
+    machine
+        .until("docker exec web nslookup -type=a host.docker.internal | grep 'Address: 10.1.0.'");
     for (client, name, tenant) in [
         ("docker run --network shop", "web", "acme"),
         ("docker run --network blog", "web", "emca"),

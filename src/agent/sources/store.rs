@@ -13,7 +13,7 @@ use crate::reconcile::{Id, Kind};
 use crate::registry::host::AgentRecord;
 use crate::registry::record::{AddressRecord, NetworkRecord, decode};
 use crate::registry::{found, keys, own};
-use crate::spec::NetworkSpec;
+use crate::spec::{NetworkSpec, Target};
 use netpipe_store::{Cache, Change, Contents};
 
 /// A command writes its record before and after its work, and has mostly ended after this time.
@@ -74,6 +74,9 @@ pub fn start(
                 for id in Id::of_gateway(spec.tenant) {
                     source.inbox.add(Key::Object(id), COMMAND);
                 }
+                if contents.prefix(&source.members()).next().is_some() {
+                    source.inbox.add(Key::Object(Id::of_member()), COMMAND);
+                }
                 // Podman has a file for each, which has to be watched.
                 source.inbox.add(Key::Kind(Kind::Devices), DOUBT);
             }
@@ -111,6 +114,11 @@ pub fn start(
 }
 
 impl Source {
+    /// The prefix of the host's own attachments.
+    fn members(&self) -> Vec<u8> {
+        keys::of_target(&self.host, &Target::Host)
+    }
+
     fn queue(&self, key: &[u8], is_deleted: bool) {
         let has = |kind: &Kind| {
             kind.prefix(&self.host)
@@ -119,6 +127,9 @@ impl Source {
         let kind = Kind::ALL.into_iter().find(has);
         match kind {
             Some(kind @ Kind::Attachment) => {
+                if key.starts_with(&self.members()) {
+                    self.inbox.add(Key::Object(Id::of_member()), COMMAND);
+                }
                 let key = key.to_vec();
                 self.inbox.add(Key::Object(Id { kind, key }), COMMAND);
                 for engine in &self.engines {

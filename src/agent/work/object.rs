@@ -70,7 +70,8 @@ fn engines(ctx: &Context, record: &AttachmentRecord) -> Vec<PathBuf> {
 /// Has the namespaces of an attachment watched. If one cannot be entered, the comparison says why.
 fn watch_namespaces(work: &Work, ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     for end in record.far().iter().chain([record]) {
-        if !work.watches.has_namespace(end.netns_cookie)
+        if !end.is_host()
+            && !work.watches.has_namespace(end.netns_cookie)
             && let Ok(Some(place)) = target_state::of(ctx, end).map(|state| state.place())
         {
             let mut netlink = ctx.host_netlink()?;

@@ -352,7 +352,7 @@ fn change(ctx: &Context, name: &NetworkName, work: impl Fn(&mut NetworkRecord)) 
 
 fn name_for(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
     let mut host = ctx.host_netlink()?;
-    let addresses = links::addresses(&mut host)?;
+    let addresses = links::outer_addresses(&mut host)?;
     let near = addresses.iter().find(|held| subnet.contains(held.ip.ip()));
     if let Some(near) = near {
         let links = links::list(&mut host)?;

@@ -57,6 +57,7 @@ fn recorded(
             let subnets = bridges.entry(record.link.to_string()).or_default();
             subnets.extend(record.own_addresses());
         }
+        survey.member(&record)?;
     }
     for (_, network) in registry.networks()? {
         if let Some(bridge) = network.bridge {

@@ -219,7 +219,7 @@ pub(super) fn find(ctx: &Context, files: &Files, wiring: &Wiring) -> Result<Spot
     let mut all = containers(files, wiring);
     for target in &wiring.targets {
         let key = target.to_string();
-        if matches!(target, Target::Container(_)) || all.contains_key(&key) {
+        if matches!(target, Target::Container(_) | Target::Host) || all.contains_key(&key) {
             continue;
         }
         ctx.interrupt.check()?;

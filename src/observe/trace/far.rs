@@ -207,7 +207,8 @@ fn of_end(wiring: &Wiring<'_>, end: End, from: &End) -> Result<Destination> {
         let holder = wiring.records_of(&end).find(|record| has(record, *ip));
         let is_walled = holder.is_some_and(|record| !wiring.is_meant(from, record, *ip));
         let is_uplink = end.is_host && names::uplinks(ip.is_ipv6()).contains(*ip);
-        (is_walled, is_uplink, near.is_none(), is_apart)
+        let is_outside = end.is_host && holder.is_none();
+        (is_walled, is_uplink, is_outside, near.is_none(), is_apart)
     };
     let address = all.into_iter().min_by_key(distance).ok_or_else(|| {
         let hint = wiring.attach_command(&end.name, Some(from));

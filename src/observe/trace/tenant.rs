@@ -249,8 +249,11 @@ impl<'a> Walk<'a> {
         };
         if is_hosts {
             let why = format!("{ip} is this host, and tenants are kept from its own services");
-            let hint = "nothing is broken; run the service in a container, and publish its port";
-            return Ok(Some(self.bars(here.to_owned(), why, hint.into())));
+            let hint = format!(
+                "nothing is broken; for host.docker.internal: netpipe attach host net:{} --in 'PORT from NAME'",
+                own.network.name
+            );
+            return Ok(Some(self.bars(here.to_owned(), why, hint)));
         }
         if forwarding::missing(ip.is_ipv6(), uplink.as_str()).is_some() {
             return Ok(Some(Stop::broken(

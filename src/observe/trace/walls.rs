@@ -36,7 +36,7 @@ impl Wiring<'_> {
         let routed = || Some(end.leave(ip, None, self).ok()?.link);
         match end.link_with(ip).cloned().or_else(routed) {
             Some(link) => self.record_on(end, &link)?.tenant.as_ref(),
-            None => Some(likely),
+            None => Some(likely).filter(|it| !end.is_host || self.served.with(it, ip).is_some()),
         }
     }
 
@@ -186,7 +186,13 @@ impl Walk<'_> {
             let nth = port.map_or(Some(0), |port| port.checked_sub(one.port))?;
             (nth < one.count).then(|| (one.port + nth, one.host + nth))
         });
+        let network = holder.network.as_ref().filter(|_| self.from.is_host);
         match found {
+            None if let Some(network) = network.filter(|_| holder.kind == LinkKind::Routed) => {
+                format!(
+                    "nothing is broken; publish a port with -p, or make the host a member: netpipe attach host net:{network}"
+                )
+            }
             Some((inner, outer)) => format!(
                 "its port {inner} is published: netpipe trace {} host {outer}",
                 self.from.name

@@ -10,7 +10,7 @@ use crate::error::Result;
 use crate::observe::served::Served;
 use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
-use crate::router::names::of_mark;
+use crate::router::names::{is_member, of_mark};
 use crate::spec::{LinkKind, PortVlans, VlanId, shown};
 use crate::sys::addr::Address;
 use crate::sys::bridge_vlan;
@@ -86,16 +86,21 @@ impl<'a> Wiring<'a> {
         // An end may be named by its id, or share the namespace of another container.
         let is_in = |record: &AttachmentRecord| {
             let (boot, cookie) = (self.ctx.boot_id(), end.inside.cookie);
-            !end.is_host && boot.is_ok_and(|boot| record.is_of(boot, cookie))
+            boot.is_ok_and(|boot| record.is_of(boot, cookie))
         };
         let all = self.records.iter();
-        all.filter(move |record| record.owner.target.to_string() == end.name || is_in(record))
+        all.filter(move |record| match end.is_host || record.is_host() {
+            true => end.is_host && record.is_host(),
+            false => record.owner.target.to_string() == end.name || is_in(record),
+        })
     }
 
     pub fn host_end(&self, inner: &Link) -> Option<&Link> {
         let is_veth = |link: &Link| link.kind.as_deref() == Some("veth");
         // An index says nothing of the namespace: a router's links have their own.
-        let is_routers = |link: &Link| link.alias.as_deref().and_then(of_mark).is_some();
+        let is_routers = |link: &Link| {
+            link.alias.as_deref().and_then(of_mark).is_some() || is_member(&link.name)
+        };
         let mut all = self
             .links()
             .filter(|one| is_veth(inner) && !is_routers(one));

@@ -21,6 +21,7 @@ pub fn set(
     let before = registry.attachment(&record.owner)?;
     let before = before
         .ok_or_else(|| Error::not_found(format!("`{}` is not attached", record.owner.target)))?;
+    let lists = lists.of_target(&record.owner.target);
     if lists != before.lists() {
         admit(ctx, &lists, before.network.as_ref())?;
     }

@@ -179,6 +179,18 @@ pub fn refuse_hosts(ctx: &Context, ports: &[Publish]) -> Result<()> {
             ))
             .hint("see `ip address`, or leave the address out"));
         }
+        if let Some(ip) = one
+            .address
+            .filter(|ip| !ip.is_unspecified() && !ip.is_loopback())
+            && router::member::records(ctx)?
+                .iter()
+                .any(|it| it.holds(it.network.as_ref(), ip))
+        {
+            return Err(Error::usage(format!(
+                "port {one} cannot be published: {ip} is the host's address inside a tenant"
+            ))
+            .hint("give another address of the host, or none"));
+        }
         let transport = crate::router::transport(one.protocol);
         if !is_bound
             && let Some((port, holder)) =

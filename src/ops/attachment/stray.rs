@@ -20,7 +20,7 @@ use crate::registry::{found, keys, tunnel};
 use crate::resolve::Inside;
 use crate::resolve::router::OpenRouter;
 use crate::spec::{
-    IfName, LinkKind, NetworkName, NetworkSpec, PortVlan, TenantName, VlanId, shown,
+    IfName, LinkKind, NetworkName, NetworkSpec, PortVlan, Target, TenantName, VlanId, shown,
 };
 use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
@@ -72,7 +72,7 @@ pub fn is_in_use(ctx: &Context, network: &NetworkName, ip: std::net::IpAddr) -> 
             })
         })
     });
-    let own = links::addresses(&mut ctx.host_netlink()?)?;
+    let own = links::outer_addresses(&mut ctx.host_netlink()?)?;
     Ok(!inside.is_empty() || own.iter().any(|one| one.ip.ip() == ip))
 }
 
@@ -105,7 +105,11 @@ fn marked(ctx: &Context) -> Result<Vec<Stray>> {
             let rest = rest.rsplit_once(WAS).map_or(rest, |(owner, _)| owner);
             let parts = rest.rsplit_once('/').filter(|_| !may_be_shortened(&mark));
             let owner = parts.and_then(|(target, ifname)| {
-                Some(ctx.owner(&target.parse().ok()?, &ifname.parse().ok()?))
+                let target = match cookie.is_none() && crate::router::names::is_member(&link.name) {
+                    true if link.name == ifname => Target::Host,
+                    _ => target.parse().ok()?,
+                };
+                Some(ctx.owner(&target, &ifname.parse().ok()?))
             });
             let stray = Stray {
                 mark: mark.clone(),

@@ -1,7 +1,10 @@
 //! The links of a namespace, looked up through its netlink socket.
 
+use std::collections::BTreeSet;
+
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
+use crate::router::names;
 use crate::spec::{IfName, MARK};
 use crate::sys::addr::{self, Address};
 use crate::sys::link::{self, Link};
@@ -19,6 +22,37 @@ pub fn list(netlink: &mut NetlinkSocket) -> Result<Vec<Link>> {
 /// The addresses of all links.
 pub fn addresses(netlink: &mut NetlinkSocket) -> Result<Vec<Address>> {
     addr::list(netlink).or_failed(|| "cannot read the host's addresses".into())
+}
+
+/// The indices of those links with one of these addresses by which the host is a member of a tenant's network.
+pub fn of_members(netlink: &mut NetlinkSocket, held: &[Address]) -> Result<BTreeSet<u32>> {
+    // Each container's link and each uplink has one of these, and each lookup is a request.
+    let is_usual = |it: &&Address| {
+        let ip = it.ip.ip();
+        it.link_scope || ip.is_loopback() || names::uplinks(ip.is_ipv6()).contains(ip)
+    };
+    let others = held.iter().filter(|it| !is_usual(it));
+    let mut found = BTreeSet::new();
+    for index in BTreeSet::from_iter(others.map(|it| it.link)) {
+        let link = link::get_by_index(netlink, index)
+            .or_failed(|| "cannot look up the host's links".into())?;
+        found.extend(link.filter(|it| names::is_member(&it.name)).map(|_| index));
+    }
+    Ok(found)
+}
+
+/// Removes the addresses that the host has inside tenants. They mean nothing elsewhere, and other tenants may have
+/// the same ones.
+pub fn drop_members(netlink: &mut NetlinkSocket, held: &mut Vec<Address>) -> Result<()> {
+    let members = of_members(netlink, held)?;
+    held.retain(|it| !members.contains(&it.link));
+    Ok(())
+}
+
+/// [`addresses`] without those [inside tenants](drop_members).
+pub fn outer_addresses(netlink: &mut NetlinkSocket) -> Result<Vec<Address>> {
+    let mut held = addresses(netlink)?;
+    drop_members(netlink, &mut held).map(|()| held)
 }
 
 /// The addresses and the main table's routes of one family.

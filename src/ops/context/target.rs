@@ -1,5 +1,6 @@
 //! Finds a target: its engine, its namespace, and the name under which it is recorded.
 
+use std::path::Path;
 use std::time::Duration;
 
 use super::Context;
@@ -7,7 +8,7 @@ use crate::error::{Error, Kind, Result};
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::resolve::place::canonical;
 use crate::resolve::{Engine, Place, Wait};
-use crate::spec::{IfName, Target};
+use crate::spec::{HOST_PATH, HOST_WORD, IfName, Target, TargetArg};
 
 impl Context {
     /// The record's engine if it is listening, and otherwise this command's.
@@ -29,6 +30,48 @@ impl Context {
         match self.origin.starting() {
             Some(starting) => Engine::of(starting, url),
             None => Engine::connect(url),
+        }
+    }
+
+    /// The target that the user means. If `host` is a container beside the member, a warning says so.
+    pub fn meant(&self, arg: &TargetArg) -> Result<Target> {
+        if *arg == TargetArg::HostWord {
+            if !self.has_container_named_host()? {
+                return Ok(Target::Host);
+            }
+            if self.registry()?.knows(&Target::Host)? {
+                self.warn_of_host_word();
+            }
+        }
+        Ok(arg.clone().or_container())
+    }
+
+    pub fn warn_of_host_word(&self) {
+        self.warn_once(format!(
+            "`host` means the container of that name; for this host itself, write `{HOST_PATH}`"
+        ));
+    }
+
+    /// Whether the records or the engine have a container named `host`.
+    pub fn has_container_named_host(&self) -> Result<bool> {
+        let registry = self.registry()?;
+        if registry.knows(&TargetArg::HostWord.or_container())? {
+            return Ok(true);
+        }
+        let engine = self.engine().ok();
+        let Some(mut engine) = engine.filter(|it| Path::new(&it.address()).exists()) else {
+            return Ok(false);
+        };
+        match engine.container(HOST_WORD, &self.interrupt) {
+            Ok(_) => Ok(true),
+            Err(error) if error.kind() == Kind::NotFound => Ok(false),
+            // The member must stay manageable while the engine is down.
+            Err(error) if error.kind() == Kind::Unreachable && registry.knows(&Target::Host)? => {
+                Ok(false)
+            }
+            Err(error) => Err(error
+                .while_doing("cannot tell whether a container is named `host`")
+                .hint(format!("for this host itself, write `{HOST_PATH}`"))),
         }
     }
 

@@ -13,6 +13,10 @@ use super::joined::Sandboxes;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, NetworkName, NetworkSpec, TenantName};
 
+/// The names by which Docker and Podman let containers find their host.
+const HOST: &str = "host.docker.internal";
+const PODMANS_HOST: &str = "host.containers.internal";
+
 /// A container's address with its name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Named {
@@ -142,9 +146,9 @@ impl Names {
         if let Some(mut far) = record.far() {
             far.aliases.clear();
             (far.service, far.dns) = (None, None);
-            self.edit_end(edit, &far);
+            self.edit_end(edit, &far, host);
         }
-        self.edit_end(edit, record);
+        self.edit_end(edit, record, host);
         if record.owner.host != host {
             return;
         }
@@ -164,8 +168,12 @@ impl Names {
         }
     }
 
-    fn edit_end(&mut self, edit: Edit, end: &AttachmentRecord) {
-        let (written, names) = (end.own_name(), end.names());
+    fn edit_end(&mut self, edit: Edit, end: &AttachmentRecord, host: &str) {
+        let (mut written, mut names) = (end.own_name(), end.dns_names());
+        if end.is_host() && end.owner.host == host {
+            written = Some(HOST);
+            names.extend([HOST, PODMANS_HOST].map(String::from));
+        }
         let own = written.map(str::to_ascii_lowercase);
         let has_default = end.default_route || !end.gateways.is_empty();
         let interface = Interface {

@@ -151,6 +151,9 @@ impl Used {
                 used.routes.extend(routes);
             }
         }
+        if spec.tenant.is_some() {
+            links::drop_members(host, &mut used.addresses)?;
+        }
         Ok(used)
     }
 

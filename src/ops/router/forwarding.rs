@@ -45,7 +45,7 @@ fn exits(host: &mut NetlinkSocket, ipv6: bool, lent: Option<&Lent>) -> Result<BT
         let link = link::get_by_index(host, index)
             .or_failed(|| "cannot look up the host's links".into())?;
         found.extend(
-            link.filter(|link| !link.is_loopback())
+            link.filter(|link| !link.is_loopback() && !names::is_member(&link.name))
                 .and_then(|link| link.name.parse().ok()),
         );
     }

@@ -14,6 +14,7 @@ mod hub;
 mod inside;
 mod leg;
 pub mod lookup;
+pub mod member;
 pub mod mesh;
 mod nat;
 mod pair;
@@ -48,6 +49,8 @@ pub enum Part {
     Hub,
     /// The host's NAT table, forwarding switches, and gateways on bridges.
     Nat,
+    /// The host's table and routes as a member of tenants' networks.
+    Member,
     Router(TenantName),
 }
 
@@ -76,6 +79,8 @@ pub enum Scope<'a> {
     Networks(&'a [Named], &'a [Named]),
     /// The records of these attachments have been written, and their links are about to be created.
     NewAttachments(&'a [&'a AttachmentRecord]),
+    /// The links of these attachments have been created or repaired.
+    Linked(&'a [&'a AttachmentRecord]),
     /// The records of these attachments have been changed, renamed or deleted. One that is marked as detaching has
     /// lost its link.
     Attachments(&'a [&'a AttachmentRecord]),
@@ -87,6 +92,7 @@ pub fn plan(ctx: &Context, part: &Part) -> Result<Plan> {
     Ok(match part {
         Part::Hub => hub::plan(ctx)?.into(),
         Part::Nat => nat::plan(ctx, &served()?, true)?,
+        Part::Member => member::plan(ctx)?.into(),
         Part::Router(name) => tenant::plan(ctx, &served()?, name, &[], Leeway::None)?.into(),
     })
 }
@@ -94,12 +100,13 @@ pub fn plan(ctx: &Context, part: &Part) -> Result<Plan> {
 /// Makes a scope match the records, after whatever has to be there first. Returns whether anything changed.
 ///
 /// To undo it, put the earlier records back and converge again. The caller may hold the locks of targets, but
-/// those of links only with [`Scope::NewAttachments`] and [`Scope::Attachments`].
+/// those of links only with [`Scope::NewAttachments`], [`Scope::Linked`] and [`Scope::Attachments`].
 pub fn converge(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
     match scope {
         Scope::Host => host(ctx),
         Scope::Part(Part::Hub) => ctx.lock_routes().and_then(|_lock| hub::run(ctx)),
         Scope::Part(Part::Nat) => whole_nat(ctx, None),
+        Scope::Part(Part::Member) => member::run(ctx),
         Scope::Part(Part::Router(name)) => gateways(ctx, Some(name), None, &[], Leeway::None),
         Scope::Leftovers => {
             Ok(routers(ctx, lookup::routers(ctx)?)? | converge(ctx, Scope::HostRouting)?)
@@ -120,17 +127,20 @@ pub fn converge(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
         }
         Scope::Networks(before, after) => networks(ctx, before, after),
         Scope::NewAttachments(all) => {
-            let changed = missing_routers(ctx, all)?;
+            let changed = missing_routers(ctx, all)? | members(ctx, all)?;
             Ok(changed | access::attachments(ctx, all, true)? | elements(ctx, all)?)
         }
-        Scope::Attachments(all) => Ok(access::attachments(ctx, all, false)? | elements(ctx, all)?),
+        Scope::Linked(all) => members(ctx, all),
+        Scope::Attachments(all) => {
+            Ok(access::attachments(ctx, all, false)? | elements(ctx, all)? | members(ctx, all)?)
+        }
     }
 }
 
 /// Returns when no command is changing this part, so that a difference that remains is drift.
 pub fn await_commands(ctx: &Context, part: &Part) -> Result<()> {
     let tenant = match part {
-        Part::Hub => return ctx.lock_routes().map(drop),
+        Part::Hub | Part::Member => return ctx.lock_routes().map(drop),
         Part::Nat => None,
         Part::Router(tenant) => Some(tenant),
     };
@@ -144,7 +154,12 @@ pub fn await_commands(ctx: &Context, part: &Part) -> Result<()> {
 
 fn host(ctx: &Context) -> Result<bool> {
     let changed = whole_nat(ctx, Some(&[]))? | routers(ctx, lookup::tenants(ctx)?)?;
-    Ok(changed | converge(ctx, Scope::Part(&Part::Hub))?)
+    Ok(changed | converge(ctx, Scope::Part(&Part::Hub))? | member::run(ctx)?)
+}
+
+/// Converges the host as a member, if one of these attachments is its own.
+fn members(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
+    Ok(records.iter().any(|record| record.is_host()) && member::run(ctx)?)
 }
 
 fn routers(ctx: &Context, tenants: BTreeSet<TenantName>) -> Result<bool> {
@@ -238,6 +253,13 @@ fn networks(ctx: &Context, before: &[Named], after: &[Named]) -> Result<bool> {
     if let Some(tenant) = to {
         let names = Vec::from_iter(new.iter().map(|(name, _)| name.clone()));
         changed |= gateways(ctx, tenant.as_ref(), Some(&names), &gone, Leeway::Force)?;
+    }
+    let is_tenants = before
+        .iter()
+        .chain(after)
+        .any(|(_, it)| it.tenant.is_some());
+    if is_tenants && !member::records(ctx)?.is_empty() {
+        changed |= member::run(ctx)?;
     }
     // The gateway of such a network is an address of the host.
     if before.iter().chain(after).any(|(_, spec)| spec.nat) {

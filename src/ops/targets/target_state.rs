@@ -84,6 +84,8 @@ pub fn of(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
     }
     match &record.owner.target {
         Target::Container(name) => container(ctx, record, name),
+        // The host outlasts its boots.
+        Target::Host => Ok(TargetState::Here(Box::new(ctx.place(&Target::Host, None)?))),
         _ => namespace(ctx, record),
     }
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{InList, OutList};
 use crate::error::{Error, Result};
-use crate::spec::{LinkConfig, NetworkName, NetworkSpec};
+use crate::spec::{LinkConfig, NetworkName, NetworkSpec, Target};
 
 /// An attachment's own lists, or a network's defaults.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +29,16 @@ impl Lists {
             inbound: self.inbound.or(other.inbound),
             outbound: self.outbound.or(other.outbound),
         }
+    }
+
+    /// These lists as those of a target. The host has `in: none` unless it is given another, whatever its network's
+    /// default is.
+    #[must_use]
+    pub fn of_target(mut self, target: &Target) -> Self {
+        if *target == Target::Host {
+            self.inbound.get_or_insert(InList::NONE);
+        }
+        self
     }
 
     /// The key of each direction, with the text of its list.

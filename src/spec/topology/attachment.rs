@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::spec::options::{Options, Source};
 use crate::spec::{
     AddressSpec, Attachment, IfName, LinkArg, LinkConfig, LinkKind, LinkSpec, PeerSpec, Shape,
-    Sysctl, Target,
+    Sysctl, Target, TargetArg,
 };
 
 /// How long `wait: true` waits, in seconds.
@@ -62,6 +62,8 @@ pub struct AttachmentItem {
     pub link: LinkArg,
     /// The rest of the request. Its link is the one of `link` only where that says all.
     pub request: Attachment,
+    /// Whether its target is the bare word `host`. The request has the container of that name until a host settles it.
+    pub is_host_word: bool,
     /// For how many seconds its container is waited for.
     pub wait: Option<u32>,
 }
@@ -109,7 +111,7 @@ pub(super) fn read(node: Option<&Node>, problems: &mut Problems) -> Vec<Attachme
 fn read_one(
     node: &Node,
     path: &str,
-    target: Option<&Target>,
+    target: Option<&TargetArg>,
     problems: &mut Problems,
 ) -> Option<AttachmentItem> {
     let found = fields(node, path, &KEYS, problems)?;
@@ -129,7 +131,8 @@ fn read_one(
     let shapes = ["shape", "peer-shape"].map(|key| shape(&found, key, problems));
     let wait = found.parsed("wait", problems, wait).flatten();
     let (target, link) = (target?, link?);
-    let mut request = request(target, &link, addresses, config);
+    let is_host_word = target == TargetArg::HostWord;
+    let mut request = request(target.or_container(), &link, addresses, config);
     request.shape = shapes[0];
     let mut keys = ["peer-ifname", "peer-address", "peer-mac", "peer-shape"].into_iter();
     if let Some(peer) = &mut request.peer {
@@ -152,6 +155,7 @@ fn read_one(
         path: found.path,
         link,
         request,
+        is_host_word,
         wait,
     })
 }
@@ -159,10 +163,10 @@ fn read_one(
 /// The target of an attachment: the key that it is under, or that it names.
 fn own_target(
     found: &Fields<'_>,
-    above: Option<&Target>,
+    above: Option<&TargetArg>,
     problems: &mut Problems,
-) -> Option<Target> {
-    let given: Option<Target> = found.one("target", problems);
+) -> Option<TargetArg> {
+    let given: Option<TargetArg> = found.one("target", problems);
     match (above, given) {
         (Some(_), Some(_)) => {
             let error = Error::usage("the target is named twice")

@@ -139,7 +139,7 @@ fn item_of(
 /// The file's access lists, and those of the record that stay because they are not pruned.
 fn wanted_lists(survey: &Survey<'_>, request: &Attachment, record: &AttachmentRecord) -> Lists {
     match survey.prunes(survey.is_own(record.topology.as_ref())) {
-        true => request.lists(),
+        true => request.lists().of_target(&request.target),
         false => request.lists().or(record.lists()),
     }
 }

@@ -2,6 +2,7 @@
 
 use super::survey::Survey;
 use crate::error::{Error, Result};
+use crate::ops::attachment::attach::member;
 use crate::ops::host::bridge::ovs_bridge;
 use crate::ops::ipam::network;
 use crate::router::{choose, names};
@@ -65,5 +66,6 @@ pub(super) fn resolved(survey: &Survey<'_>, item: &AttachmentItem) -> Result<Att
     };
     request.default_route |= gives_default_route && request.metric.is_some();
     request.join_vlan(vlan)?;
+    member::fit(&mut request)?;
     request.validated()
 }

@@ -116,6 +116,29 @@ fn a_stopped_container_is_a_clear_error() {
 }
 
 #[test]
+fn a_container_named_host_keeps_that_word() {
+    let (engine, host) = (Engine::docker(), Host::new());
+    let call = |line: &str| host.call(line).env("NETPIPE_ENGINE", &engine.url).run();
+    let hint = "for this host itself, write `/proc/self/ns/net`";
+    call("network add shop").status(0);
+    call("attach docker:host net:shop").status(4);
+    call("attach host net:shop").status(0).stdout_has(" nph");
+
+    let namesake = engine.create_as("host", "--network none");
+    namesake.client("start");
+    let detached = call("detach host").status(0).stderr_has(hint);
+    detached.stdout_has("nothing to detach");
+    call("attach host net:shop").status(0).stderr_has(hint);
+    assert!(namesake.sh("ip -br address").contains("10.64.0.3"));
+    let exported = call("export").status(0).stdout_has("docker:host");
+    exported.stdout_has("/proc/self/ns/net");
+    call("check").status(0);
+    call("detach host").status(0).stdout_has("host eth1");
+    let detached = call("detach /proc/self/ns/net").status(0);
+    detached.stdout_has("detached: host nph");
+}
+
+#[test]
 fn a_container_in_the_hosts_network_is_refused() {
     let engine = Engine::docker();
     let host = engine.host();

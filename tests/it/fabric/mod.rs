@@ -7,6 +7,7 @@ mod joins;
 mod layer2;
 mod leaving;
 mod managers;
+mod member;
 mod model;
 mod names;
 pub mod outage;

@@ -23,7 +23,7 @@ use crate::tenants::sockets::{Client, Protocol, Servers, twins};
 pub const FAILOVER: Duration = Duration::from_secs(150);
 
 /// The port at which each container tells its name.
-const PORT: u16 = 7;
+pub const PORT: u16 = 7;
 
 /// A container of a tenant, which tells its name at [`PORT`].
 pub struct Guest {

@@ -9,7 +9,7 @@ mod nat;
 mod ports;
 mod reach;
 mod recovery;
-mod site;
+pub mod site;
 pub mod sockets;
 mod uplinks;
 mod vlan;

@@ -105,6 +105,10 @@ pub fn wanted_addresses(
         ..wanted
     };
     address::admit(ctx, &mut site.host, &wanted)?;
+    // A new member has a stricter check of its own, whose hint fits the host.
+    if source.record.is_host() && source.record.addresses.is_empty() {
+        return Ok(addresses);
+    }
     let new = || IfName::eth(u32::MAX);
     let dev = request.ifname.clone().unwrap_or_else(new);
     for address in &addresses {

@@ -92,7 +92,8 @@ pub fn difference(request: &Attachment, record: &AttachmentRecord) -> Difference
     asks.retain(|kind| !record.leasing.asks.contains(kind));
     let lists = request.lists().or(record.lists());
     // `net:NAME` alone implies `auto`, but a request that changes a list is not meant to add an address.
-    let has_address = record.auto || gives_lists(request, record) && !record.addresses.is_empty();
+    let is_update = gives_lists(request, record) || record.is_host();
+    let has_address = record.auto || is_update && !record.addresses.is_empty();
     let mut found = Difference {
         conflicts: diff.conflicts,
         extras: diff.extras,

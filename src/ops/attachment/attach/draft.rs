@@ -6,7 +6,7 @@ pub use super::segment::{Common, Segment};
 
 use super::addresses::{Source, check_parts, outside, wanted_addresses};
 use super::compare::Difference;
-use super::{gateway, served};
+use super::{gateway, member, served};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
@@ -119,6 +119,10 @@ impl Draft {
         let network = common.network(record.network.as_ref())?;
         served::join(&mut record, network.as_ref())?;
         let named = record.network.as_ref().zip(network.as_ref());
+        if record.is_host() {
+            named.map_or(Ok(()), member::check_network)?;
+            member::refuse_second(&record, records)?;
+        }
         access::admit(ctx, &record.lists(), named)?;
         Ok(Self {
             yields: yields(ctx, request, records, network.as_ref()),
@@ -139,6 +143,9 @@ impl Draft {
     ) -> Result<Planned> {
         let mut warnings = self.warnings();
         self.choose_addresses(ctx, site, request)?;
+        if self.record.is_host() {
+            warnings.extend(member::admit_subnets(ctx, &self.record)?);
+        }
         let network = self.record.network.as_ref().zip(self.network.as_ref());
         warnings.extend(outside(network, &self.record.addresses));
         let steps = self.plan(site)?;
@@ -163,6 +170,7 @@ impl Draft {
                 let vlans = vlans.map(|vlan| (vlan.name.as_str(), "vlan"));
                 vlans.chain(shim.map(|_| manager::SHIMS)).collect()
             }
+            _ if self.record.is_host() => vec![manager::VETHS],
             _ => Vec::new(),
         }
     }

@@ -7,6 +7,7 @@ pub mod draft;
 mod extend;
 mod gateway;
 pub mod group;
+pub mod member;
 pub mod open;
 pub mod pipework;
 mod preview;
@@ -33,7 +34,7 @@ use crate::ops::context::messages::while_doing;
 use crate::ops::host::bridge::repair as bridge_upkeep;
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::Presence;
-use crate::ops::{Context, router};
+use crate::ops::{Context, firewall, router};
 use crate::registry::Taken;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Place;
@@ -122,6 +123,9 @@ fn with_holder(ctx: &Context, request: &Attachment, plugged: Result<Outcome>) ->
     }
     let mut outcome = plugged?;
     super::change::resolver::offer(ctx, &mut outcome.record);
+    if outcome.record.is_host() {
+        firewall::warn(ctx, |survey| survey.member(&outcome.record));
+    }
     let is_new = matches!(outcome.change, Change::Repaired | Change::Replaced);
     if outcome.record.leasing.held
         && let Err(error) = dhcp::hold::resume(ctx, &outcome.record.owner, is_new)

@@ -33,5 +33,6 @@ pub(super) fn on_link(target: Target, meant: Meant, args: AttachArgs) -> Result<
         let needs = format!("{option} needs the link `veth:TARGET`, not `{link}`");
         return Err(Error::usage(needs).hint("name the other target as the link: `veth:TARGET`"));
     }
+    super::member::fit(&mut request)?;
     request.validated()
 }

@@ -205,7 +205,8 @@ impl<'a> Begun<'a> {
             // Before the links, so that the tables are ready for the first packet.
             .and_then(|()| router::converge(ctx, router::Scope::NewAttachments(&pending)))
             .and_then(|_| begun.executor.run(made))
-            .and_then(|()| begun.ask(asked, bridges))
+            .and_then(|()| router::converge(ctx, router::Scope::Linked(&pending)))
+            .and_then(|_| begun.ask(asked, bridges))
             .and_then(|()| place.still_there())
             .and_then(|()| far_place.map_or(Ok(()), Place::still_there))
             .and_then(|()| begun.apply_leases(ctx, inside));

@@ -2,14 +2,14 @@
 
 use ipnetwork::IpNetwork;
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::ops::host::bridge::host_bridge;
 use crate::plan::addressing::{self, DefaultRoute, Families};
 use crate::plan::kind::bridge::is_unfinished;
 use crate::plan::{
     PolicyStep, Side, Step, default_routes, kind, lease, leased_routes, policy_step, shape,
 };
-use crate::registry::record::AttachmentRecord;
+use crate::registry::record::{AttachmentRecord, IPV6_OF_LOOPBACK};
 use crate::resolve::Inside;
 use crate::resolve::host::{AttachPoint, Bridge};
 use crate::spec::{IfName, Sysctl};
@@ -112,6 +112,11 @@ pub fn addressing_steps(
         announce: record.announces(),
     };
     let mut steps = addressing::steps(&wanted, inside)?;
+    let turns_on_ipv6 = |step: &Step| matches!(step, Step::SetSysctl { setting, .. } if setting.key == IPV6_OF_LOOPBACK);
+    if record.is_host() && steps.iter().any(turns_on_ipv6) {
+        return Err(Error::conflict("IPv6 is turned off on this host")
+            .hint("give only an IPv4 address, or the network's IPv4 subnet as --subnet"));
+    }
     let at = announced_at(&steps).unwrap_or(steps.len());
     let policy = policy_step::missing(record, inside).into_iter();
     steps.splice(at..at, policy.map(Step::Policy));

@@ -5,11 +5,12 @@ use ipnetwork::IpNetwork;
 use crate::error::{Context as _, Result};
 use crate::exec;
 use crate::ops::Context;
+use crate::ops::context::links;
 use crate::resolve::router::find;
 use crate::router::access::{Denied, Lan, Learnt, Noted, TABLE, noted_sets};
 use crate::router::names;
 use crate::spec::TenantName;
-use crate::sys::addr::{self, Address};
+use crate::sys::addr::Address;
 use crate::sys::firewall::patch::OpenTable;
 use crate::sys::firewall::timed;
 use crate::sys::netlink::NetlinkSocket;
@@ -38,8 +39,8 @@ pub fn has_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
 
 /// The LAN of the host whose namespace this thread is in.
 pub fn lan() -> Result<Lan> {
-    let all = NetlinkSocket::open().and_then(|mut netlink| addr::list(&mut netlink));
-    let all = all.or_failed(|| "cannot read the host's addresses".into())?;
+    let netlink = NetlinkSocket::open().or_failed(|| "cannot read the host's addresses".into());
+    let all = links::outer_addresses(&mut netlink?)?;
     Ok(Lan::new(all.iter().map(with_subnet)))
 }
 

@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
 use crate::spec::topology::{AttachmentItem, NetworkItem, Problems};
-use crate::spec::{IfName, LinkArg, Topology};
+use crate::spec::{IfName, LinkArg, TargetArg, Topology};
 
 /// A topology with the kernel's names of links, whose networks leave nothing open.
 #[derive(Debug)]
@@ -36,6 +36,11 @@ pub fn settle(
     check(&topology, options)?;
     let ctx = &super::context_for(ctx, &topology);
     let mut topology = with_link_names(ctx, topology)?;
+    // An attachment that waits for its target means a container.
+    let all = topology.attachments.iter_mut();
+    for item in all.filter(|item| item.is_host_word && item.wait.is_none()) {
+        item.request.target = ctx.meant(&TargetArg::HostWord)?;
+    }
     if is_plain(ctx, &topology)? {
         return Ok(Ok(Settled(topology)));
     }

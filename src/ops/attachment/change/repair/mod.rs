@@ -52,6 +52,7 @@ pub fn record(
         }
     };
     if repaired.is_some() {
+        router::converge(ctx, router::Scope::Linked(&[record]))?;
         // Check this last, since the attachment is useful without that route.
         policy_step::refuse_clash(record, &site.inside)?;
     }

@@ -1,0 +1,228 @@
+//! The host as a member of a tenant's network.
+
+use std::net::Ipv6Addr;
+
+use crate::converge::agent::Agent;
+use crate::support::poll::until;
+use crate::support::scene::reboot;
+use crate::support::{Host, needs};
+use crate::tenants::site::{Site, published};
+
+const ATTACH: &str = "attach host net:shop 10.1.0.250/24,fd00:10:1::250/64";
+
+/// Tenant acme has `web` and `job` in `shop`, and `db` in an internal network. `twin` has the address of `web` in
+/// another tenant, and `guest` is in a third one. The host answers at the ports 81 and 82.
+fn site() -> Site {
+    let mut site = Site::new();
+    let anywhere = (Ipv6Addr::UNSPECIFIED, 82).into();
+    site.servers.add("host", site.host.place(), anywhere);
+    site.network("shop", "10.1.0.0", "--tenant acme");
+    site.network("vault", "10.3.0.0", "--tenant acme --internal");
+    site.network("blog", "10.1.0.0", "--tenant emca");
+    site.network("wiki", "10.4.0.0", "--tenant mace");
+    site.attach("web", "shop", "10.1.0.5", &published("8080:80"));
+    site.attach("job", "shop", "10.1.0.6", "");
+    site.attach("db", "vault", "10.3.0.5", "");
+    site.attach("twin", "blog", "10.1.0.5", &published("8081:80"));
+    site.attach("guest", "wiki", "10.4.0.5", "");
+    site
+}
+
+#[track_caller]
+fn opens(host: &Host, target: &str, list: &str) {
+    host.netpipe(["attach", target, "net:shop", "--in", list])
+        .status(0);
+}
+
+/// The host's link into a tenant.
+fn link(host: &Host) -> String {
+    let shown = host.netpipe("show host --json").json();
+    shown[0]["ifname"].as_str().unwrap().to_owned()
+}
+
+#[test]
+fn the_host_reaches_its_tenant_and_opens_only_what_its_list_names() {
+    if !needs("nftables") {
+        return;
+    }
+    let site = site();
+    let host = &site.host;
+    let whole = "ip route show default; ip -6 route show default; cat /etc/resolv.conf
+        grep -s . /proc/sys/net/ipv[46]/conf/all/* /proc/sys/net/ipv[46]/conf/lo/*; true";
+    let (before, settings) = (host.snapshot(), host.sh(whole));
+    // The network's default must not open the host.
+    host.netpipe("network add shop --in any").status(0);
+    host.netpipe(ATTACH).status(0).stdout_has("attached: host");
+    assert_eq!(host.sh(whole), settings);
+    site.holds(
+        "host 10.1.0.5:80 web 10.1.0.250
+         host 10.3.0.5:80 db 10.1.0.250
+         far 192.168.7.2:8080 web 192.168.7.9
+         far 192.168.7.2:8081 twin 192.168.7.9
+         host 192.168.7.2:8081 twin
+         twin 203.0.113.1:80 far
+         web 10.1.0.250:81 -",
+    );
+    opens(host, "host", "81 81/udp from web db");
+    opens(host, "netns:job", "80 80/udp from host");
+    host.netpipe("attach host net:shop").stdout_has("unchanged");
+    site.holds(
+        "web 10.1.0.250:81 host 10.1.0.5
+         db 10.1.0.250:81 host 10.3.0.5
+         host 10.1.0.6:80 job
+         web 10.1.0.6:80 -
+         web 10.1.0.250:82 -
+         job 10.1.0.250:81 -
+         web 192.168.7.2:81 -",
+    );
+    for ends in ["host netns:web 80", "host db 80", "netns:web host 81"] {
+        host.netpipe(format!("trace {ends}")).status(0);
+    }
+    host.netpipe("check").status(0).stdout_has("host nph");
+
+    // Docker and many VPNs turn on forwarding for all links, and masquerade.
+    opens(host, "host", "any");
+    host.sh("set -e; sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1
+        nft 'table inet mine { chain out { type nat hook postrouting priority 100; iifname eth1 masquerade; }; }'");
+    host.netpipe("check --repair").status(0);
+    site.holds(
+        "side 192.168.7.9:80 far
+         job 10.1.0.250:82 host
+         side 10.1.0.5:80 -
+         guest 10.1.0.5:80 -
+         guest 10.3.0.5:80 -
+         far 10.1.0.250:81 -
+         job 10.1.0.250:8081 -",
+    );
+    // Only the member's table keeps these out.
+    host.sh("nft delete table inet netpipe-member");
+    site.holds("guest 10.1.0.5:80 web 10.1.0.250");
+    host.netpipe("check").status(1);
+
+    host.netpipe("detach host").status(0);
+    site.holds("host 10.1.0.5:80 -");
+    let left = before.difference(&host.snapshot());
+    let is_members = |line: &String| line.contains("nph") || line.contains(".250");
+    assert!(!left.iter().any(is_members), "{left:#?}");
+}
+
+#[test]
+fn the_host_is_refused_where_it_does_not_fit() {
+    if !needs("nftables") {
+        return;
+    }
+    let site = Site::new();
+    let host = &site.host;
+    site.network("shop", "10.1.0.0", "--tenant acme");
+    site.network("back", "10.2.0.0", "--tenant acme");
+    site.network("office", "10.7.0.0", "--tenant acme");
+    site.network("flat", "10.5.0.0", "--tenant emca --layer2");
+    site.network("vpn", "10.8.0.0", "--tenant emca");
+    host.sh("ip route add 10.7.0.0/24 via 192.168.7.9; ip route add 10.8.0.0/16 via 192.168.7.9 table 52
+        ip route add 0.0.0.0/1 via 192.168.7.9");
+    let before = host.snapshot();
+    let option = |name: &str| format!("{name} is not for the host");
+    for (words, code, why) in [
+        ("net:shop --out none", 2, option("--out")),
+        ("net:shop -p 80:80", 2, option("--publish")),
+        ("net:shop --default-route", 2, option("--default-route")),
+        ("net:shop -i eth5", 2, option("--ifname")),
+        ("net:shop 10.1.0.9/24@10.1.0.1", 2, "no gateway".into()),
+        ("br0 10.0.0.5/24", 2, "routed network".into()),
+        ("net:flat", 2, "--layer2".into()),
+        ("net:vpn", 3, "its route to 10.8.0.0/16".into()),
+    ] {
+        let run = host.netpipe(format!("attach host {words}"));
+        run.status(code).stderr_has(&why);
+    }
+    host.netpipe("attach host net:shop --dry-run").status(0);
+    before.assert_same(&host.snapshot());
+
+    let attached = host.netpipe(ATTACH).status(0);
+    attached.stderr_has("no route to the tenant's subnet 10.7.0.0/24");
+    assert!(host.sh("ip route get 10.7.0.9").contains("dev eth0"));
+    // Other tenants may still have the same subnets, but the host cannot be in both.
+    site.network("blog", "10.1.0.0", "--tenant emca");
+    site.network("wiki", "10.2.0.0", "--tenant mace");
+    for network in ["blog", "wiki", "back"] {
+        let run = host.netpipe(format!("attach host net:{network}"));
+        run.status(3).stderr_has("the host already routes");
+    }
+    host.netpipe("network del shop").status(3);
+    site.network("news", "10.9.0.0", "--tenant mace");
+    host.netpipe("attach host net:news").status(0);
+    host.netpipe("check").status(0);
+    host.netpipe("detach host --all").status(0);
+    assert!(!host.sh("nft list tables; ip link").contains("member"));
+
+    host.sh("sysctl -qw net.ipv6.conf.lo.disable_ipv6=1");
+    let run = host.netpipe("attach host net:shop").status(3);
+    run.stderr_has("IPv6 is turned off");
+    host.netpipe("attach host net:shop --subnet 10.1.0.0/24")
+        .status(0);
+}
+
+#[test]
+fn the_membership_outlasts_boots_and_damage() {
+    if !needs("nftables") {
+        return;
+    }
+    // Without a way out, the host has no NAT and none of its rules.
+    let mut site = Site::new();
+    site.network("shop", "10.1.0.0", "--tenant acme --internal");
+    site.attach("web", "shop", "10.1.0.5", "");
+    site.host.netpipe(ATTACH).status(0);
+    opens(&site.host, "host", "81 81/udp from web");
+    site.network("back", "10.2.0.0", "--tenant acme --internal");
+    site.attach("db", "back", "10.2.0.5", "");
+    let (host, table) = (&site.host, "host 10.2.0.5:80 db\n web 10.1.0.250:81 host");
+    let link = link(host);
+    site.holds(table);
+
+    let file = host.directory().join("host.yaml");
+    let exported = host.netpipe("export").status(0).stdout_has("  host:\n");
+    std::fs::write(&file, &exported.out).unwrap();
+    let apply = format!("apply --prune=all -f {}", file.display());
+    host.netpipe("detach host").status(0);
+    host.netpipe(&apply).status(0);
+    let before = host.snapshot();
+    host.netpipe(&apply).status(0);
+    host.netpipe("gc --force").status(0);
+    before.assert_same(&host.snapshot());
+    site.holds(table);
+    // A list that leaves the file closes the host, and does not fall back to `any`.
+    let lines = exported.out.lines().filter(|line| !line.contains(" in: "));
+    std::fs::write(&file, Vec::from_iter(lines).join("\n")).unwrap();
+    host.netpipe(&apply).status(0);
+    assert_eq!(host.netpipe("show host --json").json()[0]["in"], "none");
+    opens(host, "host", "81 81/udp from web");
+
+    let router = site.router("acme");
+    host.sh(&format!(
+        "ip link del {link}; ip netns del {router}; nft flush ruleset"
+    ));
+    reboot(host);
+    host.netpipe("check --host --repair").status(0);
+    assert!(host.sh("ip route get 10.2.0.5").contains(&link));
+    host.netpipe("check --repair").status(0);
+    site.holds(&format!("{table}\n db 10.1.0.250:81 -"));
+
+    let agent = Agent::settled(host);
+    for damage in [
+        format!("ip link del {link}"),
+        format!("ip link set {link} down"),
+        "ip route del 10.2.0.0/24".into(),
+        "nft flush ruleset".into(),
+    ] {
+        host.sh(&damage);
+        until(&damage, || host.netpipe("check").succeeded());
+    }
+    site.holds(table);
+    agent.awaits_no_problem();
+    drop(agent);
+
+    host.netpipe("detach netns:db").status(0);
+    host.netpipe("network del back").status(0);
+    assert!(!host.sh("ip route; ip -6 route").contains("10.2.0.0"));
+    host.netpipe("check").status(0);
+}
