@@ -9,6 +9,7 @@ use super::engine::SERVICES;
 use crate::agent::inbox::{IDLE, Inbox, Key};
 use crate::agent::status::Reporter;
 use crate::ops::context::agent::{Event, What};
+use crate::ops::ipam::stale;
 use crate::reconcile::{Id, Kind};
 use crate::registry::host::AgentRecord;
 use crate::registry::record::{AddressRecord, NetworkRecord, decode};
@@ -24,6 +25,7 @@ const DOUBT: Duration = Duration::from_secs(1);
 
 struct Source {
     host: String,
+    state_dir: PathBuf,
     engines: Vec<PathBuf>,
     inbox: Arc<Inbox>,
     reporter: Arc<Reporter>,
@@ -33,13 +35,14 @@ struct Source {
 
 pub fn start(
     cache: &Cache,
-    host: String,
+    (host, state_dir): (String, PathBuf),
     engines: Vec<PathBuf>,
     inbox: Arc<Inbox>,
     reporter: Arc<Reporter>,
 ) {
     let mut source = Source {
         host,
+        state_dir,
         engines,
         inbox,
         reporter,
@@ -57,6 +60,9 @@ pub fn start(
             }
         }
         Change::Key { key, .. } if key.starts_with(&keys::of_fabric()) => {
+            if key.starts_with(&keys::nodes()) {
+                source.note_stale(contents);
+            }
             for kind in [Kind::Hub, Kind::Router] {
                 source.inbox.add(Key::Kind(kind), Duration::ZERO);
             }
@@ -170,7 +176,14 @@ impl Source {
         }
     }
 
+    fn note_stale(&self, contents: &Contents) {
+        if let Err(error) = stale::follow(&self.state_dir, &self.host, contents) {
+            tracing::warn!(%error, "new containers may get addresses that an absent host knows by name");
+        }
+    }
+
     fn report_agents(&mut self, contents: &Contents) {
+        self.note_stale(contents);
         let prefix = keys::agents();
         let names = contents.prefix(&prefix);
         let names = names.filter_map(|(key, _)| keys::parse_agent(key));

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::network::{self, in_subnet};
+use super::stale;
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::address::{self, Taker, Wanted, neighbours, occupied};
@@ -150,6 +151,7 @@ impl<'a> Request<'a> {
         for _ in 0..TRIES {
             let pool = Pool {
                 beside: &beside,
+                avoided: &stale::addresses(ctx, self.name, self.spec),
                 from_top: ctx.records.awaits_hosts()?,
                 ..Pool::new(self.name, self.spec, &used)
             };

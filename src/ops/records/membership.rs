@@ -54,6 +54,8 @@ pub enum File {
     Mesh,
     /// The part of that mesh that a restored store still lacks.
     Awaited,
+    /// The addresses that hosts without an agent may know under outdated names.
+    Stale,
     /// The data directory of its member of the store.
     Member,
     /// The data that `fabric restore` has prepared, until the controller puts it in the member's place.
@@ -113,6 +115,7 @@ impl File {
             Self::WireguardKey => "wireguard.key",
             Self::Mesh => "mesh.json",
             Self::Awaited => "mesh-awaited.json",
+            Self::Stale => "stale-addresses.json",
             Self::Member => "member",
             Self::RestoredMember => "member.restored",
             Self::Recover => "recover",

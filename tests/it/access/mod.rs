@@ -1,9 +1,11 @@
 //! Access lists.
 
 mod changes;
+mod defaults;
 mod entries;
 mod hosts;
 mod member;
 pub mod scene;
+mod stale;
 mod versions;
 mod ways;

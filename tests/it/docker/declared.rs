@@ -316,6 +316,39 @@ fn compose_joins_an_added_network_only_in_its_tenant() {
 }
 
 #[test]
+fn driver_options_give_the_network_its_default_lists() {
+    let mut machine = Machine::new("h1");
+    machine.start_agent();
+    let project = "services:
+  app: {image: local/busybox, stop_signal: SIGKILL}
+networks:
+  default: {driver: netpipe, driver_opts: {tenant: acme, in: '80 from app, 22 from lan', out: none}}";
+    machine.compose(COMPOSE[0], project, "up -d").status(0);
+    let shown = machine.call("ls --json").run().json();
+    assert_eq!(shown[0]["network_in"], "80 from app, 22 from lan");
+    assert_eq!(shown[0]["network_out"], "none");
+
+    // A later change of the defaults keeps no container from starting, but a new Docker network has to agree.
+    let change = "network add shop_default --in none";
+    machine.call(change).run().status(0);
+    machine.docker("restart shop-app-1");
+    machine.compose(COMPOSE[0], project, "down").status(0);
+    let kept = "network inspect shop_default";
+    until_within(PATIENCE, kept, || machine.engine.client(kept).succeeded());
+    let refused = machine.compose(COMPOSE[0], project, "up -d").status(1);
+    refused.stderr_has("netpipe network add shop_default --in '80 from app, 22 from lan'");
+
+    for (options, cause) in [
+        ("-o in=none", "needs the option `tenant`"),
+        ("-o network=shop_default -o out=none", "needs the option"),
+        ("-o tenant=acme -o out=db", "is not a destination"),
+    ] {
+        let line = format!("network create -d netpipe {options} other");
+        machine.engine.client(&line).status(1).stderr_has(cause);
+    }
+}
+
+#[test]
 fn two_tenants_have_one_subnet_with_netpipes_allocator() {
     let mut machine = Machine::new("h1");
     machine.start_agent();

@@ -15,6 +15,7 @@ use crate::error::{Context as _, Error, Result};
 use crate::exec::hosts_file;
 use crate::ops::Context;
 use crate::ops::context::undo::done;
+use crate::ops::ipam::stale;
 use crate::ops::targets::site::Site;
 use crate::plan::{Side, Step};
 use crate::registry::pool::Pool;
@@ -32,7 +33,7 @@ pub fn choose(
     lost: u32,
 ) -> Result<Vec<IpNetwork>> {
     let registry = ctx.registry()?;
-    let mut chosen = Vec::new();
+    let (mut chosen, avoided) = (Vec::new(), &stale::addresses(ctx, name, spec));
     for own in offered {
         let (ip, mut subnets) = (own.ip(), spec.subnets.iter());
         let around = subnets.clone().find(|subnet| subnet.contains(ip));
@@ -42,7 +43,8 @@ pub fn choose(
         };
         let is_kept_off =
             spec.gateways.contains(&ip) || spec.exclude.iter().any(|range| range.contains(ip));
-        if around.is_some() && !is_kept_off && !registry.is_taken(name, ip)? {
+        let is_stale = avoided.contains(&ip) && !is_fixed(driver, ctx, name, ip);
+        if around.is_some() && !is_kept_off && !is_stale && !registry.is_taken(name, ip)? {
             chosen.extend(IpNetwork::new(ip, subnet.prefix()));
             continue;
         }
@@ -57,6 +59,7 @@ pub fn choose(
         let pool = Pool {
             // The low addresses are left to the allocators of the hosts, and to fixed addresses.
             from_top: around.is_some() || ctx.records.awaits_hosts()?,
+            avoided,
             ..Pool::new(name, &spec, &[])
         };
         chosen.extend(pool.choose(&registry, lost)?);

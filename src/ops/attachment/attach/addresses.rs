@@ -9,7 +9,7 @@ use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::address::{self, Taker, Wanted, neighbours, occupied};
 use crate::ops::context::links;
-use crate::ops::ipam::network;
+use crate::ops::ipam::{network, stale};
 use crate::ops::targets::site::Site;
 use crate::registry::pool;
 use crate::registry::record::{AttachmentRecord, Owner};
@@ -138,6 +138,7 @@ fn choose(
         beside: &beside,
         network: &network,
         used: &used,
+        avoided: &stale::addresses(ctx, name, &network),
         own,
     };
     let chosen = pool.choose(&registry, site.lost);
