@@ -106,8 +106,7 @@ fn upgrades(managers_first: bool) {
     join_through(&scene, 6, third);
     let mixed = work_together(&scene, 6, 2);
     super::member::joins_and_reaches(&scene, 6, &mixed);
-    let listed = scene.does(5, "list --all-hosts");
-    listed.stdout_has(" nph");
+    scene.does(5, "ip list acme").stdout_has("/nph");
     after.into_iter().for_each(|it| upgrade(&scene, it));
 
     // The store's roles are still those that the old release has made.
