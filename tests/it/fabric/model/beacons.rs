@@ -9,37 +9,41 @@ use std::time::Duration;
 use nix::sys::socket::{setsockopt, sockopt};
 
 use super::judge::{Arrival, Arrivals, Tag};
+use super::lists::{CLOSED, NAMED, OPEN};
 use super::step::Name;
 use crate::support::Namespaces;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 
-const PORT: u16 = 7;
+const PORTS: [u16; 3] = [OPEN, NAMED, CLOSED];
 
 /// Its thread ends with the value.
 pub struct Beacons(Arc<Mutex<Air>>);
 
 #[derive(Default)]
 struct Air {
-    sockets: BTreeMap<Name, (Tag, UdpSocket)>,
+    /// One for each port. Only the first sends, so a datagram to another port is never the answer to one.
+    sockets: BTreeMap<Name, (Tag, [UdpSocket; 3])>,
     addresses: BTreeSet<IpAddr>,
     arrivals: Arrivals,
 }
 
 impl Air {
-    fn send(&self) {
-        for (Tag { name, tenant, host }, socket) in self.sockets.values() {
+    fn send(&self, port: u16) {
+        for (Tag { name, tenant, host }, [socket, ..]) in self.sockets.values() {
             for ip in &self.addresses {
                 // Most addresses are not there, and a container may have no link.
                 let text = format!("{name} {tenant} {host} {ip}");
-                let _ = socket.send_to(text.as_bytes(), (*ip, PORT));
+                let _ = socket.send_to(text.as_bytes(), (*ip, port));
             }
         }
     }
 
     fn receive(&mut self) {
         let mut bytes = [0; 64];
-        for (to, socket) in self.sockets.values() {
+        let all = self.sockets.values();
+        let all = all.flat_map(|(to, own)| own.iter().zip(PORTS).map(move |it| (to, it)));
+        for (to, (socket, port)) in all {
             while let Ok(length) = socket.recv(&mut bytes) {
                 let words: Vec<_> = str::from_utf8(&bytes[..length])
                     .unwrap()
@@ -51,7 +55,7 @@ impl Air {
                     host: words[2].parse().unwrap(),
                 };
                 let (to, at) = (*to, words[3].parse().unwrap());
-                self.arrivals.insert(Arrival { from, to, at });
+                self.arrivals.insert(Arrival { from, to, at, port });
             }
         }
     }
@@ -67,10 +71,14 @@ impl Beacons {
         }));
         let weak = Arc::downgrade(&air);
         thread::spawn(move || {
-            while let Some(air) = weak.upgrade() {
+            // One port at a time keeps the load low. `NAMED` is judged only in a fabric that is whole.
+            for port in [OPEN, OPEN, CLOSED].into_iter().cycle() {
+                let Some(air) = weak.upgrade() else {
+                    break;
+                };
                 let mut air = air.lock().unwrap();
                 air.receive();
-                air.send();
+                air.send(port);
                 drop(air);
                 thread::sleep(INTERVAL);
             }
@@ -83,13 +91,15 @@ impl Beacons {
     }
 
     pub fn add(&self, tag: Tag, place: &Namespaces) {
-        let socket = place.run(|| UdpSocket::bind(("::", PORT))).unwrap();
-        socket.set_nonblocking(true).unwrap();
-        socket.set_broadcast(true).unwrap();
-        // Datagrams that wait for a neighbour's answer count against the sender.
-        setsockopt(&socket, sockopt::SndBufForce, &(4 << 20)).unwrap();
-        setsockopt(&socket, sockopt::RcvBufForce, &(4 << 20)).unwrap();
-        self.air().sockets.insert(tag.name, (tag, socket));
+        let sockets = place.run(|| PORTS.map(|port| UdpSocket::bind(("::", port)).unwrap()));
+        for socket in &sockets {
+            socket.set_nonblocking(true).unwrap();
+            socket.set_broadcast(true).unwrap();
+            // Datagrams that wait for a neighbour's answer count against the sender.
+            setsockopt(socket, sockopt::SndBufForce, &(4 << 20)).unwrap();
+            setsockopt(socket, sockopt::RcvBufForce, &(4 << 20)).unwrap();
+        }
+        self.air().sockets.insert(tag.name, (tag, sockets));
     }
 
     pub fn remove(&self, name: Name) {
@@ -109,9 +119,9 @@ impl Beacons {
         std::mem::take(&mut air.arrivals)
     }
 
-    /// The same after each container has sent to each address once more.
+    /// The same after each container has sent to each address and port once more.
     pub fn sound(&self) -> Arrivals {
-        self.air().send();
+        PORTS.iter().for_each(|port| self.air().send(*port));
         thread::sleep(INTERVAL);
         self.take()
     }

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use super::lists::{self, CLOSED, OPEN};
 use super::state::{Addresses, Ended, Guest, Standing, State};
-use super::step::{Action, Name};
+use super::step::{Action, Name, Network};
 
 /// A rule that is broken.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,6 +17,7 @@ pub struct Broken {
 pub type Verdict = Result<(), Broken>;
 
 pub const APART: &str = "no packet reaches another tenant";
+pub const GUARDED: &str = "no packet passes an access list that denies it";
 pub const SHUT_OUT: &str = "no removed host gets in";
 pub const ONE_HOLDER: &str = "no address has two holders";
 pub const ONE_TENANT: &str = "no tenant number has two holders";
@@ -38,6 +40,7 @@ pub struct Arrival {
     pub from: Tag,
     pub to: Tag,
     pub at: IpAddr,
+    pub port: u16,
 }
 
 pub type Arrivals = BTreeSet<Arrival>;
@@ -51,15 +54,30 @@ pub fn unless(rule: &'static str, offences: impl IntoIterator<Item = String>) ->
     }
 }
 
-fn told(Arrival { from, to, at }: &Arrival) -> String {
+fn told(Arrival { from, to, at, port }: &Arrival) -> String {
     let [from, to] = [from, to].map(|it| format!("c{} of {} on h{}", it.name, it.tenant, it.host));
-    format!("{from} reaches {to} at {at}")
+    format!("{from} reaches {to} at {at}, port {port}")
+}
+
+/// The receiver's network follows from the address, because the state may not have the container yet.
+fn is_allowed(Arrival { from, to, at, port }: &Arrival) -> bool {
+    let is_routed = ["10.1.", "fd00:10:1:"]
+        .iter()
+        .any(|start| at.to_string().starts_with(start));
+    let (tenant, number) = (to.tenant, if is_routed { 1 } else { 2 });
+    let network = Network { tenant, number };
+    from.name == to.name || lists::allow(from.name, (to.name, network), *port)
 }
 
 /// The rules that hold at every moment.
 pub fn always(state: &State, arrivals: &Arrivals) -> Verdict {
     let strays = arrivals.iter().filter(|it| it.from.tenant != it.to.tenant);
     unless(APART, strays.map(told))?;
+    // A host may still know a name at an address that has passed on, so entries with names are judged by `reach`.
+    let leaks = arrivals
+        .iter()
+        .filter(|it| it.port == CLOSED && !is_allowed(it));
+    unless(GUARDED, leaks.map(told))?;
     kept_out(state, arrivals, |host| state.hosts[&host].is_shut_out)
 }
 
@@ -133,15 +151,31 @@ pub fn holders(state: &State, addresses: &Addresses) -> Verdict {
     unless(REACHABLE, lost)
 }
 
+/// Each container reaches the others of its tenant at just the ports that their lists allow.
 pub fn reach(state: &State, addresses: &Addresses, arrivals: &Arrivals) -> Verdict {
-    let passed = BTreeSet::from_iter(arrivals.iter().map(|it| (it.from.name, it.to.name, it.at)));
-    let mut silent = Vec::new();
+    let passed = arrivals
+        .iter()
+        .map(|it| (it.from.name, it.to.name, it.at, it.port));
+    let passed = BTreeSet::from_iter(passed);
+    let (mut silent, mut leaks) = (Vec::new(), Vec::new());
     for [(from, sender), (to, receiver)] in pairs(state, addresses) {
-        let (here, there, ips) = (sender.host, receiver.host, receiver.ips.iter());
-        let ips = ips.filter(|ip| !passed.contains(&(from, to, **ip)));
-        silent.extend(ips.map(|ip| format!("c{from} on h{here} misses c{to} on h{there} at {ip}")));
+        let (here, there) = (sender.host, receiver.host);
+        for (ip, port) in receiver
+            .ips
+            .iter()
+            .flat_map(|ip| [(*ip, OPEN), (*ip, lists::NAMED)])
+        {
+            let told =
+                |verb| format!("c{from} on h{here} {verb} c{to} on h{there} at {ip}, port {port}");
+            let is_allowed = lists::allow(from, (to, receiver.network), port);
+            match (is_allowed, passed.contains(&(from, to, ip, port))) {
+                (true, false) => silent.push(told("misses")),
+                (false, true) => leaks.push(told("reaches")),
+                _ => {}
+            }
+        }
     }
-    unless(REACHABLE, silent)
+    unless(REACHABLE, silent).and(unless(GUARDED, leaks))
 }
 
 /// The answer that one container has got for another's name is just that one's IPv4 address.
@@ -199,6 +233,7 @@ mod tests {
             from: tag(from),
             to: tag(to),
             at: [10, 1, 0, to.0 + 1].into(),
+            port: OPEN,
         }
     }
 
@@ -225,14 +260,39 @@ mod tests {
     fn both_directions_and_the_right_name_are_needed() {
         let (state, addresses) = after("attach h3 c3 b1 auto");
         let both = [packet((1, 'a'), (2, 'a')), packet((2, 'a'), (1, 'a'))];
-        assert_eq!(rule(reach(&state, &addresses, &both.into())), "none");
-        let one = [both[0]].into();
+        let named = Arrival {
+            port: lists::NAMED,
+            ..both[1]
+        };
+        let all = [both[0], both[1], named].into();
+        assert_eq!(rule(reach(&state, &addresses, &all)), "none");
+        let one = [both[0], named].into();
         assert_eq!(rule(reach(&state, &addresses, &one)), REACHABLE);
         let to_first = pairs(&state, &addresses)[1];
         assert_eq!(rule(name(to_first, Some(&[IP]))), "none");
         for wrong in [None, Some(&[][..]), Some(&[IP, both[0].at])] {
             assert_eq!(rule(name(to_first, wrong)), NAMED);
         }
+    }
+
+    #[test]
+    fn a_list_is_judged_in_both_directions() {
+        let (state, addresses) = after("heal");
+        let both = [packet((1, 'a'), (2, 'a')), packet((2, 'a'), (1, 'a'))];
+        let at = |port, packet| Arrival { port, ..packet };
+        assert_eq!(rule(always(&state, &[at(CLOSED, both[0])].into())), GUARDED);
+        // Both admit the even containers.
+        let [denied, allowed] = both.map(|it| at(lists::NAMED, it));
+        let verdict = |more: &[Arrival]| {
+            rule(reach(
+                &state,
+                &addresses,
+                &both.iter().chain(more).copied().collect(),
+            ))
+        };
+        assert_eq!(verdict(&[allowed]), "none");
+        assert_eq!(verdict(&[]), REACHABLE);
+        assert_eq!(verdict(&[allowed, denied]), GUARDED);
     }
 
     #[test]

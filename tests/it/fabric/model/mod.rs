@@ -4,6 +4,7 @@
 mod beacons;
 mod choose;
 mod judge;
+mod lists;
 mod play;
 mod state;
 mod step;
@@ -49,6 +50,16 @@ fn those_seeds_have_each_command_and_fault() {
         !all.contains(&format!(" {word}")) && !["lose-store", "destroy"].contains(word)
     });
     assert!(missing.is_empty(), "{missing:?}");
+}
+
+#[test]
+fn those_seeds_have_containers_with_access_lists() {
+    let steps = SEEDS.map(|seed| choose::plan(seed).steps).concat();
+    let guarded = steps.iter().filter(|step| {
+        matches!(step.action, step::Action::Attach(_, name, network, _)
+            if !lists::allow(0, (name, network), lists::CLOSED))
+    });
+    assert!(guarded.count() >= 9);
 }
 
 /// Runs the steps in NETPIPE_TEST_STEPS, or else the seeds from NETPIPE_TEST_SEED on for NETPIPE_TEST_SECONDS.

@@ -6,6 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::judge::{self, Broken, STATUS, Tag, Verdict, WAY_BACK};
+use super::lists;
 use super::state::{Ended, Power, State};
 use super::step::{Action, Kill, Name, Network, Plan, Step, Verb};
 use super::world::World;
@@ -126,7 +127,7 @@ impl Player {
                 let subnets = format!("--subnet 10.{number}.0.0/24 --subnet fd00:10:{number}::/64");
                 let kind = if number == 2 { " --layer2" } else { "" };
                 let line = format!("network add {network} --tenant {tenant} {subnets}{kind}");
-                (host, line)
+                (host, line + &lists::of_network(network))
             }
             Action::DelNetwork(host, network) => (host, format!("network del {network}")),
             Action::DelTenant(host, tenant) => (host, format!("tenant del {tenant}")),
@@ -136,7 +137,7 @@ impl Player {
                     last.map(|it| format!("10.{number}.0.{it}/24,fd00:10:{number}::{it}/64"));
                 let addresses = given.unwrap_or("auto".into());
                 let line = format!("attach netns:c{name} net:{network} {addresses}");
-                (host, line)
+                (host, line + &lists::of_container(name, network))
             }
             Action::Detach(name) => {
                 let host = self.state.guests[&name].host;
@@ -194,7 +195,10 @@ impl Player {
     }
 
     fn run(&mut self, host: usize, line: &str, kill: Option<Kill>) -> Run {
-        let mut call = self.world.scene.call(host, line);
+        let mut call = self
+            .world
+            .scene
+            .call(host, &shlex::split(line).unwrap()[..]);
         if let Some(Kill::Point(nth)) = kill {
             call = call.fault(&format!("kill:{nth}"));
         }
@@ -207,7 +211,7 @@ impl Player {
         let status = run.code().map_or("killed".into(), |code| code.to_string());
         let said = run.err.lines().map(|line| format!("\n             {line}"));
         let said = String::from_iter(said);
-        self.tell(format!("    h{host}# {line:.90}: {status}{said}"));
+        self.tell(format!("    h{host}# {line:.150}: {status}{said}"));
         run
     }
 
