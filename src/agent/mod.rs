@@ -27,7 +27,7 @@ use sd_notify::NotifyState;
 use crate::engines::docker::{Cleanup, Driver, server};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Purpose;
-use crate::ops::context::agent::{self, Event};
+use crate::ops::context::agent::{self, Event, What};
 use crate::ops::context::{HostOptions, Settings};
 use crate::ops::records::BOOT_TIMEOUT;
 use crate::resolve::endpoint;
@@ -53,7 +53,7 @@ pub fn run(
         .require_kernel()?;
     let (queue, messages) = tokio::sync::mpsc::unbounded_channel();
     let (inbox, reporter) = (Arc::new(Inbox::new(queue)), Arc::new(Reporter::new(log)));
-    let retries = inbox.clone();
+    let (retries, warnings) = (inbox.clone(), reporter.clone());
     let plugin = server::start(
         (options, &settings),
         docker_plugin,
@@ -62,6 +62,7 @@ pub fn run(
             Cleanup::Addresses => retries.add(Key::Cleanup(cleanup), GRACE),
             _ => retries.add(Key::Cleanup(cleanup), Duration::ZERO),
         },
+        move |text| warnings.report(&Event::new(What::Warning, text)),
     )?;
     let docker = &plugin.driver;
     let _only = agent::claim(&settings.state_dir)?.ok_or_else(|| {

@@ -25,6 +25,8 @@ Labels (Docker) or annotations (Podman) of the container:
   netpipe.attach    LINK ADDRESS… and options as for `netpipe attach`, one link a line; lines
                     that start with # are comments
   netpipe.address   the address in the network of a device netpipe/net=NETWORK
+  netpipe.in        who may connect to the container, such as '5432 from api'
+  netpipe.out       where it may connect outside its tenant, such as 'api.example.com:443'
   netpipe.optional  true: start the container even if it cannot be connected
   netpipe.service   the services that the container has, for other hosts: NAME:PORT
   netpipe.dns       false: leave its DNS servers as they are. Otherwise it asks the agent first, if

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 
 use bollard::models::{ContainerInspectResponse, ContainerSummary, EndpointSettings, IpamConfig};
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 
 use super::docker::{Container, bare, own_name};
+use super::labels::ListLabels;
 use super::ports::{self, Binding};
 
 /// Whether the engine gives a container a link for the network of this name.
@@ -25,7 +25,17 @@ fn count<'a>(networks: impl Iterator<Item = &'a String>) -> u32 {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct NetworkSettings {
-    networks: Option<BTreeMap<String, IgnoredAny>>,
+    pub networks: Option<BTreeMap<String, Connection>>,
+}
+
+/// A container's settings for one network.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Connection {
+    #[serde(rename = "NetworkID")]
+    pub network: Option<String>,
+    #[serde(rename = "Aliases")]
+    pub aliases: Option<Vec<String>>,
 }
 
 impl NetworkSettings {
@@ -62,6 +72,7 @@ pub struct Endpoints {
     /// The DNS servers that it was given (`--dns`).
     pub dns: Vec<IpAddr>,
     pub labels: BTreeMap<String, String>,
+    pub lists: ListLabels,
     pub endpoints: Vec<Endpoint>,
     pub addresses: Vec<IpAddr>,
     pub ports: Vec<Binding>,
@@ -126,6 +137,7 @@ fn links(networks: Option<HashMap<String, EndpointSettings>>) -> (Vec<Endpoint>,
 
 impl From<ContainerInspectResponse> for Container {
     fn from(found: ContainerInspectResponse) -> Self {
+        let lists = ListLabels::of_inspected(&found);
         let state = found.state.unwrap_or_default();
         let runs = state.running == Some(true) && state.restarting != Some(true);
         let pid = state.pid.filter(|_| runs).unwrap_or_default();
@@ -135,13 +147,14 @@ impl From<ContainerInspectResponse> for Container {
         Self::new(found.id.unwrap_or_default(), &name, pid)
             .with_networks(count(networks.iter().flat_map(HashMap::keys)))
             .with_labels(|name| labels.as_ref()?.get(name))
+            .with_lists(lists)
     }
 }
 
 /// Empty for a container without a process.
 impl From<ContainerInspectResponse> for Endpoints {
     fn from(found: ContainerInspectResponse) -> Self {
-        let ports = ports::of(&found);
+        let (ports, lists) = (ports::of(&found), ListLabels::of_inspected(&found));
         let pid = found.state.and_then(|state| state.pid?.try_into().ok());
         let Some(pid @ 1..) = pid else {
             return Self::default();
@@ -155,6 +168,7 @@ impl From<ContainerInspectResponse> for Endpoints {
             id: found.id.unwrap_or_default(),
             name: bare(&found.name.unwrap_or_default()),
             pid,
+            lists,
             endpoints,
             addresses,
             ports,

@@ -13,6 +13,7 @@ use super::abilities::Abilities;
 use super::api::{Answer, Api, DEADLINE, Fault, filters, within};
 use super::connected::{Endpoints, Listed, Resolver};
 use super::events::until_running;
+use super::labels::ListLabels;
 use super::starting::Starting;
 use super::{endpoint, inspect};
 use crate::error::{Error, Result};
@@ -33,6 +34,7 @@ pub struct Container {
     pub networks: u32,
     /// The service of Compose that it runs.
     pub service: Option<Alias>,
+    pub lists: ListLabels,
 }
 
 /// The label with the hash of a service's definition.
@@ -58,11 +60,16 @@ impl Container {
             pid: u32::try_from(pid).ok().filter(|pid| *pid > 0),
             networks: 0,
             service: None,
+            lists: ListLabels::default(),
         }
     }
 
     pub(super) fn with_networks(self, networks: u32) -> Self {
         Self { networks, ..self }
+    }
+
+    pub(super) fn with_lists(self, lists: ListLabels) -> Self {
+        Self { lists, ..self }
     }
 
     /// With the service that its labels name. Images that Compose builds have the label of the service too,

@@ -11,6 +11,7 @@ use serde::Deserialize;
 
 use super::connected::NetworkSettings;
 use super::docker::{self, Container};
+use super::labels::ListLabels;
 use crate::error::Result;
 use crate::spec::shown;
 use crate::sys::connect::to_listener;
@@ -27,6 +28,14 @@ struct Answer {
     network_settings: NetworkSettings,
     #[serde(default)]
     config: Config,
+    image: Option<String>,
+    host_config: Option<Options>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Options {
+    annotations: Option<HashMap<String, String>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -48,9 +57,12 @@ impl Answer {
     fn container(self) -> Container {
         let state = self.state;
         let runs = state.running && !state.restarting;
+        let annotations = self.host_config.and_then(|options| options.annotations);
+        let (labels, image) = (self.config.labels.as_ref(), self.image.as_deref());
         Container::new(self.id, &self.name, if runs { state.pid } else { 0 })
             .with_networks(self.network_settings.count())
-            .with_labels(|name| self.config.labels.as_ref()?.get(name))
+            .with_labels(|name| labels?.get(name))
+            .with_lists(ListLabels::new(labels, annotations.as_ref(), image))
     }
 }
 

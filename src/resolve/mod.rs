@@ -13,6 +13,7 @@ pub mod history;
 pub mod host;
 pub mod inside;
 mod inspect;
+pub mod labels;
 pub mod networks;
 pub mod nic;
 pub mod ovs;

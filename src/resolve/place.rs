@@ -8,6 +8,7 @@ use nix::sys::inotify::Inotify;
 
 use super::cgroup;
 use super::docker::{Container, Engine};
+use super::labels::ListLabels;
 use crate::error::{Context, Error, Kind, Result};
 use crate::spec::{Alias, NETNS_DIR, Target};
 use crate::sys::netlink::NetlinkSocket;
@@ -60,6 +61,7 @@ pub struct Place {
     pub has_networks: bool,
     /// The service of Compose that it runs.
     pub service: Option<Alias>,
+    pub labels: ListLabels,
     process: Option<PinnedProcess>,
 }
 
@@ -135,6 +137,7 @@ impl Place {
             described_in: None,
             has_networks: false,
             service: None,
+            labels: ListLabels::default(),
             netns,
             process: None,
         }
@@ -211,6 +214,7 @@ impl Place {
             described_in: engine.directory(),
             has_networks: container.networks > 0,
             service: container.service,
+            labels: container.lists,
             netns,
             process: Some(process),
         };

@@ -22,6 +22,9 @@ pub const SERVICES: Duration = Duration::from_millis(300);
 /// The time that Compose or a script gets to create its own network in place of a kept one that it has removed.
 const REPLACEMENT: Duration = Duration::from_secs(3);
 
+/// Labels are looked at after this time, in which the agent records a container's links.
+const LABELS: Duration = Duration::from_secs(1);
+
 pub fn start(socket: PathBuf, docker: Arc<Driver>, inbox: Arc<Inbox>, reporter: Arc<Reporter>) {
     thread::spawn(move || {
         let mut each = |event| {
@@ -51,6 +54,12 @@ fn queue(socket: &Path, event: Event, docker: &Driver, inbox: &Inbox) {
         inbox.hint(&id, hint);
         inbox.add(Key::Endpoints(socket.into(), id), Duration::ZERO);
     };
+    let labels = |id: Option<&String>| inbox.add(Key::Labels(socket.into(), id.cloned()), LABELS);
+    match &event {
+        Event::Connected => labels(None),
+        Event::Started { id, .. } | Event::Joined { id } => labels(Some(id)),
+        _ => {}
+    }
     match event {
         Event::Connected => {
             inbox.add(Key::Connected(socket.into()), Duration::ZERO);

@@ -12,6 +12,7 @@ use crate::agent::queue::Outcome;
 use crate::engines::docker::{Cleanup, dns, holder, kept, sync, tenant};
 use crate::error::{Kind, Result};
 use crate::ops::Context;
+use crate::ops::attachment::labels::unguarded;
 use crate::ops::context::agent::{Event, What};
 use crate::ops::ipam::declared;
 use crate::resolve::awake;
@@ -151,6 +152,20 @@ pub(super) fn sync(work: &Work, ctx: &Context, container: &str, hint: Hint) -> R
         }
     }
     outcome.and(work.docker.name_addresses(ctx, container))
+}
+
+/// Warns of labels whose access lists have no effect. An engine or a store that fails is reported by its own key.
+pub(super) fn labels(work: &Work, socket: &Path, container: Option<&str>) -> Outcome {
+    let look = || unguarded(&work.reader(Some(socket)).ok()?, container).ok();
+    for warning in work
+        .answers(socket)
+        .then(look)
+        .flatten()
+        .unwrap_or_default()
+    {
+        work.reporter.report(&Event::new(What::Warning, &warning));
+    }
+    Outcome::Done
 }
 
 /// Frees the addresses that a removed container has kept in Docker's networks.

@@ -97,9 +97,10 @@ fn subject(key: &Key) -> Subject {
         Key::Object(id) | Key::Leases(id) => {
             Subject::new(id.kind.word(), String::from_utf8_lossy(&id.key))
         }
-        Key::Engine(socket) | Key::Connected(socket) | Key::Services(socket) => {
-            Subject::new("engine", format!("engine {}", socket.display()))
-        }
+        Key::Engine(socket)
+        | Key::Connected(socket)
+        | Key::Services(socket)
+        | Key::Labels(socket, _) => Subject::new("engine", format!("engine {}", socket.display())),
         Key::Idle(tenant) => Subject::new("router", format!("idle router of {tenant}")),
         Key::Cleanup(cleanup) => Subject::new("engine", cleanup.to_string()),
         Key::DeclaredNetworks => Subject::new("engine", "Docker's networks with a tenant"),
@@ -129,6 +130,7 @@ impl Work {
             Key::Engine(socket) => docker::engine(self, socket),
             Key::Connected(socket) => docker::connected(self, socket),
             Key::Endpoints(socket, id) => docker::endpoints(self, socket, id),
+            Key::Labels(socket, id) => Ok(docker::labels(self, socket, id.as_deref())),
             Key::Removed(socket, id) => docker::removed(self, socket, id),
             Key::Cleanup(cleanup) => docker::clean_up(self, cleanup),
             Key::Idle(tenant) => object::remove_idle(self, tenant),

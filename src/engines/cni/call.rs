@@ -142,6 +142,10 @@ impl Call {
         ifname.map_err(|_| Refused::environment("CNI_IFNAME is no interface name"))
     }
 
+    pub fn args(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.args.iter()
+    }
+
     pub fn arg(&self, name: &str) -> Option<&str> {
         let value = self.args.get(name).map(String::as_str);
         value.filter(|value| !value.is_empty())

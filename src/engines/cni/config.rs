@@ -71,6 +71,10 @@ pub(crate) struct ForContainer {
     pub aliases: Option<Value>,
     #[serde(rename = "deviceID")]
     pub device: Option<String>,
+    labels: Option<Value>,
+    /// Those of a pod, which containerd passes for the capability of this name.
+    #[serde(rename = "io.kubernetes.cri.pod-annotations")]
+    pub annotations: Option<Value>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -167,6 +171,18 @@ impl Config {
     /// The keys beside `ipam`.
     pub fn keys(&self) -> Section {
         own(&self.others)
+    }
+
+    /// The keys with a dot that have a text. They are for other programs, unless they are labels of netpipe's.
+    pub fn dotted_keys(&self) -> BTreeMap<String, String> {
+        let all = self.others.iter().filter(|(key, _)| key.contains('.'));
+        let texts = all.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())));
+        texts.collect()
+    }
+
+    /// The container's labels in `args.cni`.
+    pub fn labels(&self) -> Option<Value> {
+        self.args.cni.labels.clone()
     }
 
     /// The keys below `ipam`.

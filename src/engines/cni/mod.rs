@@ -8,6 +8,7 @@ mod config;
 mod delegate;
 mod ipam;
 mod keys;
+mod lists;
 mod network;
 mod ranges;
 mod result;
@@ -59,6 +60,9 @@ pub(super) fn run(warn: Warn<'_>) -> Reply {
 fn answer(call: &Call, config: &Config, warn: Warn<'_>) -> Result<Option<Value>, Refused> {
     config.version()?;
     if ipam::is_asked(config) {
+        if call.command == "ADD" {
+            lists::refuse(call, config)?;
+        }
         return ipam::answer(call, config, warn);
     }
     // Only ADD and STATUS read the other keys: runtimes call DEL after a refused ADD, until it succeeds.

@@ -62,9 +62,6 @@ pub fn has_joined(
     let starting = Starting::in_namespace(&netns);
     if let Some(found) = &starting {
         unmap_own_addresses(ctx, record, &found.dockers_hosts_file());
-        if !driver.api_responds.load(Ordering::Relaxed) {
-            name_service(ctx, record, found).unwrap_or_else(|error| ctx.warn(error.to_string()));
-        }
     }
     let starting = starting.filter(|found| !is_refused(&found.labels));
     let dns = starting.as_ref().map(|found| ContainerDns {
@@ -89,24 +86,6 @@ pub fn has_joined(
             conf.listed = server.map(|server| Listed { server, process });
         }
     })
-}
-
-/// Gives a link the name of its container's Compose service. A starting Docker tells the aliases only after it has
-/// started all containers, and a proxy among those would find only the replicas of other hosts.
-fn name_service(ctx: &Context, record: &AttachmentRecord, found: &Starting) -> Result<()> {
-    let service = found.container.service.as_ref();
-    let Some(alias) = service.and_then(|it| it.as_str().parse().ok()) else {
-        return Ok(());
-    };
-    let _lock = ctx.lock_target(&record.owner.target)?;
-    let registry = ctx.registry()?;
-    let now = registry.attachment(&record.owner)?;
-    let Some(before) = now.filter(|it| it.awaits_engine() && !it.aliases.contains(&alias)) else {
-        return Ok(());
-    };
-    let mut after = before.clone();
-    after.aliases.push(alias);
-    registry.update(&before, &after).map(drop)
 }
 
 /// Docker 28 writes an address from another allocator into /etc/hosts as `::ffff:10.0.0.5` (`getEtcHostsAddrs` in

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::options::EndpointOptions;
 use super::pool::TRIES;
-use super::{Driver, dns, gateway, holder, ifname, records, tenant};
+use super::{Driver, access, dns, gateway, holder, ifname, records, tenant};
 use crate::error::{Error, Kind, Result};
 use crate::exec::Executor;
 use crate::ops::address::neighbours;
@@ -231,6 +231,7 @@ pub fn join(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
     let mut network = records::network(ctx, &call.network)?;
     let record = records::attachment(ctx, &call.endpoint)?
         .ok_or_else(|| Error::not_found("netpipe has made no link for this container"))?;
+    access::join(driver, ctx, &record, (&call.network, &call.sandbox_key))?;
     let routers = match records::served_by(ctx, &record)? {
         Some(spec) if spec.internal => {
             // Docker would prefer a gateway of both families to an outbound gateway of one family: see `finish_join`.

@@ -1,5 +1,6 @@
 //! Docker's network driver and IPAM driver. This file leads from each call to its function.
 
+mod access;
 mod address;
 mod bindings;
 pub mod dns;
@@ -76,6 +77,8 @@ pub struct Driver {
     alone: Settings,
     /// Adds a cleanup to the agent's queue.
     queue: Box<dyn Fn(Cleanup) + Send + Sync>,
+    /// Adds a warning to the agent's log. Docker shows none of a driver's.
+    warn: Box<dyn Fn(&str) + Send + Sync>,
     /// Whether this process has the plugin's socket. An agent without it still follows Docker's events.
     pub is_serving: bool,
     pub sandboxes: Sandboxes,
@@ -247,7 +250,7 @@ impl Driver {
         let answer = work(&ctx);
         ctx.records.refresh_copy(&answer);
         for warning in ctx.warnings() {
-            tracing::warn!(%warning, "for Docker");
+            (self.warn)(&warning);
         }
         answer
     }

@@ -88,6 +88,7 @@ pub(crate) fn start(
     (options, settings): (&HostOptions, &Settings),
     path: Option<&Path>,
     queue: impl Fn(Cleanup) + Send + Sync + 'static,
+    warn: impl Fn(&str) + Send + Sync + 'static,
 ) -> Result<Server> {
     let found = match path {
         Some(path) => Some((listen(path)?, Some(path))),
@@ -103,6 +104,7 @@ pub(crate) fn start(
             ..options.completed()?.without_fabric()?
         },
         queue: Box::new(queue),
+        warn: Box::new(warn),
         is_serving: found.is_some(),
         sandboxes: Default::default(),
         api_responds: false.into(),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::holder::{self, Held};
 use super::records::{self, endpoint_id};
-use super::{Driver, dns, endpoint, ports};
+use super::{Driver, access, dns, endpoint, ports};
 use crate::error::Result;
 use crate::ops::attachment::change::{remove, repair};
 use crate::ops::attachment::engine_network::{self, another_has, marked, rename_running};
@@ -180,6 +180,7 @@ fn sync_endpoint(
         let now = records::attachment(ctx, &endpoint.id)?.filter(|now| now != record);
         return now.map_or(Ok(None), |now| sync_endpoint(ctx, &now, found, endpoint));
     }
+    let record = &access::follow(ctx, record, found)?;
     let dns = Some(Box::new(dns::settings(found, endpoint)));
     if !record.awaits_engine() && record.owner.target == *target {
         let after = AttachmentRecord {

@@ -11,9 +11,10 @@ use crate::ops::ipam::network;
 use crate::ops::{Context, dns};
 use crate::resolve::Starting;
 use crate::resolve::starting::is_own_label;
+use crate::spec::access::labels::{IN, OUT};
 use crate::spec::options::mistake;
 use crate::spec::{
-    AddressSpec, AttachArgs, Attachment, LinkArg, LinkConfig, NetworkName, Publish, Service,
+    AddressSpec, AttachArgs, Attachment, LinkArg, LinkConfig, Lists, NetworkName, Publish, Service,
     StaticAddress, Target, near_miss, shown,
 };
 
@@ -22,7 +23,16 @@ const ADDRESS: &str = "netpipe.address";
 const PUBLISH: &str = "netpipe.publish";
 pub(super) const OPTIONAL: &str = "netpipe.optional";
 pub(super) const DNS: &str = dns::LABEL;
-const LABELS: [&str; 6] = [ATTACH, ADDRESS, PUBLISH, OPTIONAL, DNS, Service::LABEL];
+const LABELS: [&str; 8] = [
+    ATTACH,
+    ADDRESS,
+    PUBLISH,
+    OPTIONAL,
+    DNS,
+    Service::LABEL,
+    IN,
+    OUT,
+];
 
 /// The most lines of `netpipe.attach`, and the most bytes of a label.
 const MOST_LINES: usize = 64;
@@ -33,10 +43,12 @@ pub(super) struct Labels<'l> {
     lines: Vec<(usize, &'l str)>,
     addresses: Vec<StaticAddress>,
     ports: Vec<Publish>,
+    pub lists: Lists,
 }
 
 impl<'l> Labels<'l> {
     pub fn of(all: &'l BTreeMap<String, String>) -> Result<Self> {
+        let lists = Lists::of_labels(all)?;
         for (name, value) in all.iter().filter(|(name, _)| is_own_label(name)) {
             if !LABELS.contains(&name.as_str()) {
                 let error = Error::usage(format!("netpipe knows no label `{}`", shown(name)));
@@ -78,6 +90,7 @@ impl<'l> Labels<'l> {
         let ports = ports.and_then(|all| Publish::check_all(&all).map(|()| all));
         Ok(Self {
             lines,
+            lists,
             ports: ports.map_err(|error| in_label(PUBLISH, error))?,
             addresses: addresses.map_err(|error| in_label(ADDRESS, error))?,
         })

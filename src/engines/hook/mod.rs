@@ -42,8 +42,10 @@ pub fn run(
         syslog::warn(&format!("container {}: {text}", starting.container.name));
     };
     let labels = Labels::of(&starting.labels);
+    let has_lists = !starting.container.lists.is_empty();
     // netpipe's failures must not stop a container that asks for no link. A mistake in its labels does.
     let asks = network.is_some()
+        || has_lists
         || !starting.devices.is_empty()
         || labels.as_ref().ok().is_none_or(Labels::ask_for_links);
     let done = labels.and_then(|labels| {
@@ -54,6 +56,10 @@ pub fn run(
         ctx.finish(&warn, |ctx| connect(ctx, &starting, &labels, network))
     });
     let Err(error) = done else { return done };
+    // Without its links, a container may still have other networks, or get recorded links from the agent.
+    if has_lists && error.kind() == Kind::Usage {
+        return Err(error);
+    }
     if !asks || label(&starting, OPTIONAL) == "true" {
         warn(&error.to_string());
         return Ok(Vec::new());
@@ -103,7 +109,8 @@ fn connect(
     let mut requests = labels.attachments(ctx, &target)?;
     requests.extend(labels.in_networks(ctx, &target, &networks)?);
     labels.serve(ctx, starting, &mut requests)?;
-    if requests.is_empty() && starting.is_new && !ctx.registry()?.knows(&target)? {
+    let asks = !requests.is_empty() || !labels.lists.is_empty();
+    if !asks && starting.is_new && !ctx.registry()?.knows(&target)? {
         return Ok(Vec::new());
     }
     let outcomes = at_start::attach_all(ctx, &target, requests)?;

@@ -5,6 +5,7 @@ mod create;
 mod network;
 mod ports;
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::Read;
 use std::net::IpAddr;
@@ -24,10 +25,12 @@ use crate::ops::attachment::{engine_host, engine_network, multihomed, publish};
 use crate::ops::context::Warn;
 use crate::ops::{Context, DriverCall, Origin, Purpose, dns};
 use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
-use crate::resolve::podman_database;
-use crate::spec::{Attachment, IfName, LinkConfig, NetworkSpec, Target, shown};
+use crate::resolve::podman_database::Found;
+use crate::spec::access::labels::{IN, OUT, meant};
+use crate::spec::{Attachment, IfName, LinkConfig, Lists, NetworkSpec, Target, shown};
 use crate::sys::boot::{self, Phase};
 use crate::sys::signal::Interrupt;
+use crate::sys::syslog;
 use network::{Network, SERVERS};
 use ports::PortMapping;
 
@@ -107,7 +110,7 @@ struct ForContainer {
 }
 
 impl ForContainer {
-    fn apply(&self, options: &mut LinkConfig, warn: Warn<'_>) -> Result<()> {
+    fn apply(&self, options: &mut LinkConfig, labelled: Lists, warn: Warn<'_>) -> Result<()> {
         set_once("ifname", &mut options.ifname, self.interface_name.clone())?;
         if let Some(mac) = &self.static_mac {
             set_once("mac", &mut options.mac, mac.parse()?)?;
@@ -116,6 +119,8 @@ impl ForContainer {
         if let Some(name) = take(&mut rest, "host_interface_name") {
             set_once("host-ifname", &mut options.host_ifname, name.parse()?)?;
         }
+        let lists = take_lists(&mut rest)?.or(labelled).or(options.lists());
+        (options.inbound, options.outbound) = (lists.inbound, lists.outbound);
         // Podman's own drivers ignore them, so a container that has some must start.
         for key in rest.keys() {
             warn(&format!(
@@ -126,6 +131,41 @@ impl ForContainer {
         }
         Ok(())
     }
+}
+
+/// Takes the options `in` and `out`, which may also be written as the labels are.
+fn take_lists(options: &mut Map) -> Result<Lists> {
+    let mut labels = BTreeMap::new();
+    for key in Vec::from_iter(options.keys().cloned()) {
+        let label = format!("netpipe.{}", key.trim_start_matches("netpipe."));
+        let Some(known) = meant(&label) else {
+            continue;
+        };
+        if label != known {
+            let error = Error::usage(format!("there is no option `{}`", shown(&key)));
+            let known = known.trim_start_matches("netpipe.");
+            return Err(error.hint(format!("did you mean `{known}`?")));
+        }
+        labels.insert(label, take(options, &key).unwrap_or_default());
+    }
+    Lists::of_labels(&labels)
+}
+
+/// The lists in the labels of the call's container.
+fn labelled(ctx: &Context, call: &Request, found: Option<&Found>) -> Result<Lists> {
+    let Some(found) = found else {
+        return Ok(Lists::default());
+    };
+    if !found.is_read {
+        let warning = format!(
+            "cannot find Podman's database, so the labels {IN} and {OUT} of `{}` have no effect; give the \
+             lists as options instead: --network NETWORK:in=LIST,out=LIST",
+            shown(&call.container_name)
+        );
+        syslog::warn(&warning);
+        ctx.warn(warning);
+    }
+    Lists::of_labels(&found.list_labels()?)
 }
 
 impl Request {
@@ -154,10 +194,12 @@ fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
             request.network.learn_subnets(ctx)?;
         }
         let network = &request.network;
-        let record = connect(ctx, &request, target, warn);
+        let found = Found::of_caller(&request.container_id);
+        let lists = labelled(ctx, &request, found.as_ref())?;
+        let record = connect(ctx, &request, (target, lists), warn);
         let record = record.inspect_err(|_| remove_bridge(ctx, network))?;
         let given = network.noted(SERVERS).filter(|all| !all.is_empty());
-        let own = podman_database::dns_servers(&request.container_id);
+        let own = found.map_or_else(Vec::new, |found| found.dns_servers().to_vec());
         if given.is_none() && !own.is_empty() {
             note_servers(ctx, &record, &own, None);
         }
@@ -171,13 +213,13 @@ fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
 fn connect(
     ctx: &Context,
     call: &Request,
-    target: Target,
+    (target, labelled): (Target, Lists),
     warn: Warn<'_>,
 ) -> Result<AttachmentRecord> {
     let (network, own) = (&call.network, &call.network_options);
     let ips = own.static_ips.as_deref().unwrap_or_default();
     let (_, mut args) = network.args(ips, &own.interface_name)?;
-    own.apply(&mut args.options, warn)?;
+    own.apply(&mut args.options, labelled, warn)?;
     if let Some((name, addresses)) = network.own_bridge() {
         bridge::make(ctx, &name, &args.options, &addresses)?;
     }

@@ -18,6 +18,7 @@ use std::path::Path;
 use serde::Serialize;
 
 use crate::error::{Error, Result};
+use crate::ops::attachment::labels::unguarded;
 use crate::ops::context::HostOptions;
 use crate::ops::setup::Places;
 use crate::ops::{Context, Purpose};
@@ -106,6 +107,7 @@ pub fn examine(given: &HostOptions, root: &Path, interrupt: Interrupt) -> Result
     let answers = engine.status == Status::Ok;
     all.push(engine);
     all.extend(setup::examine(ctx, &settings, &file, &places, answers));
+    all.extend(answers.then(|| labels(ctx)).into_iter().flatten());
     all.push(switch(ctx));
     all.extend(host::firewall());
     all.extend(managers::examine(ctx));
@@ -128,6 +130,13 @@ fn engine(ctx: &Context) -> Check {
         // Only a warning: targets such as netns:NAME and pid:N need no engine.
         Err(error) => Check::of_error("engine", Status::Warn, &error),
     }
+}
+
+/// Finds the running containers whose labels do not guard them.
+fn labels(ctx: &Context) -> Vec<Check> {
+    let found = unguarded(ctx, None).unwrap_or_default().into_iter();
+    let check = |detail: String| Check::new("access labels", Status::Warn, detail);
+    found.map(check).collect()
 }
 
 const NAME: &str = "Open vSwitch";

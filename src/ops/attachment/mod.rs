@@ -5,6 +5,7 @@
 //! - the commands: `attach`, `detach`, `check`, `shape`; `stray` finds links without a record
 //! - `change`: create, repair, remove or recover one attachment in a locked target
 //! - `inspect` compares a record with the kernel; `dhcp` gets and renews leases
+//! - `labels`: the access lists in a container's labels
 //! - `link`: names, steps, and the parts that depend on the kind of link
 
 pub mod access;
@@ -19,6 +20,7 @@ pub mod engine_nat;
 pub mod engine_network;
 pub mod evict;
 pub mod inspect;
+pub mod labels;
 pub mod link;
 pub mod multihomed;
 pub mod publish;

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
+use super::naming::Naming;
 use super::{
     Bundle, Siblings, Starting, State, dockers_resolv_conf, is_id, is_own_label, read_json,
 };
@@ -51,6 +52,7 @@ struct Process {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Config {
+    hostname: Option<String>,
     labels: Option<BTreeMap<String, String>>,
 }
 
@@ -182,6 +184,11 @@ pub(super) fn starting(state: &State, bundle: &Bundle, directory: &Path) -> Resu
         resolv_conf: is_in_use.then_some(own),
         dns,
         gets_dockers_server: described.network_settings.has_users(),
+        shares_network: bundle.joins_network(),
+        naming: Naming {
+            hostname: described.config.hostname,
+            networks: described.network_settings.networks.unwrap_or_default(),
+        },
         siblings: Siblings::Docker(all.to_owned()),
     })
 }

@@ -2,6 +2,7 @@
 //! cannot be asked: it keeps the container locked until the hook has ended.
 
 mod docker;
+mod naming;
 mod podman;
 
 use std::collections::BTreeMap;
@@ -15,7 +16,9 @@ use serde::de::DeserializeOwned;
 
 use super::docker::Container;
 use super::endpoint;
+use super::labels::ListLabels;
 use crate::error::{Context, Error, Result};
+use crate::spec::access::labels::is_list;
 use crate::spec::shown;
 use crate::sys::netns::Netns;
 use crate::sys::procfile;
@@ -40,6 +43,9 @@ pub struct Starting {
     pub dns: Vec<IpAddr>,
     /// Whether it is on a network with Docker's own DNS server.
     pub gets_dockers_server: bool,
+    /// Whether Docker gives it the network of another container.
+    pub shares_network: bool,
+    pub naming: naming::Naming,
     siblings: Siblings,
 }
 
@@ -72,6 +78,23 @@ struct Bundle {
     root: Root,
     #[serde(default)]
     annotations: BTreeMap<String, String>,
+    #[serde(default)]
+    linux: Linux,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Linux {
+    namespaces: Vec<Namespace>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Namespace {
+    #[serde(rename = "type")]
+    kind: String,
+    /// Empty for a new one.
+    path: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -88,6 +111,12 @@ impl Bundle {
         let all = std::iter::once(&self.root.path).chain(sources);
         all.filter(|path| path.is_absolute())
             .flat_map(|path| path.ancestors())
+    }
+
+    /// Whether the container enters a network namespace that exists already.
+    fn joins_network(&self) -> bool {
+        let mut all = self.linux.namespaces.iter();
+        all.any(|one| one.kind == "network" && !one.path.is_empty())
     }
 
     /// The file that is mounted as /etc/resolv.conf.
@@ -135,33 +164,41 @@ impl Starting {
         Self::of(&state, bundle)
     }
 
-    /// The container of Docker's that has this network namespace. The parent of its process is
-    /// containerd's shim, which works in the bundle (containerd, core/runtime/v2/README.md).
+    /// [`Self::identify`] for a caller that can do without the container.
     pub fn in_namespace(netns: &Netns) -> Option<Self> {
-        let file = |pid: u32, name: &str| PathBuf::from(format!("/proc/{pid}/{name}"));
-        let names = std::fs::read_dir("/proc").ok()?.flatten();
-        let pids = names.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        let mut pids: Vec<u32> = pids.collect();
+        Self::identify(netns).ok().flatten()
+    }
+
+    /// The container of Docker's for which this network namespace was created; none if no container is in it.
+    pub fn identify(netns: &Netns) -> Result<Option<Self>> {
+        let names = std::fs::read_dir("/proc").or_failed(|| "cannot read /proc".into())?;
+        let names = names.flatten().map(|entry| entry.file_name());
+        let mut pids: Vec<u32> = names
+            .filter_map(|name| name.to_str()?.parse().ok())
+            .collect();
         pids.sort_unstable();
-        // It is among the newest.
-        let pid = pids
-            .into_iter()
-            .rfind(|pid| netns.is_at(&file(*pid, "ns/net")))?;
-        let stat = procfile::read(file(pid, "stat")).ok()?;
-        let parent = stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()?;
-        // A process of the container would choose its directory itself.
-        let is_hosts = Netns::here().ok()?.is_at(&file(parent, "ns/net"));
-        let path = std::fs::read_link(file(parent, "cwd"))
-            .ok()
-            .filter(|_| is_hosts)?;
-        let bundle: Bundle = read_json(&path.join("config.json")).ok()?;
-        let state = State {
-            id: path.file_name()?.to_str().filter(|id| is_id(id))?.into(),
-            pid,
-            bundle: path,
-            annotations: bundle.annotations.clone(),
-        };
-        Self::of(&state, bundle).ok()
+        let host = Netns::here()?;
+        // A starting container is among the newest processes. A running one may have children and sidecars there.
+        for pid in pids.into_iter().rev() {
+            let is_inside = netns.is_at(&of_process(pid, "ns/net"));
+            let Some((id, path)) = is_inside.then(|| bundle_of(pid, &host)).flatten() else {
+                continue;
+            };
+            let bundle: Bundle = read_json(&path.join("config.json"))?;
+            if bundle.joins_network() {
+                continue;
+            }
+            // The processes of `docker exec` have the same parent.
+            let first = std::fs::read_to_string(path.join("init.pid")).unwrap_or_default();
+            let state = State {
+                id,
+                pid: first.trim().parse().unwrap_or(pid),
+                bundle: path,
+                annotations: bundle.annotations.clone(),
+            };
+            return Self::of(&state, bundle).map(Some);
+        }
+        Ok(None)
     }
 
     fn of(state: &State, bundle: Bundle) -> Result<Self> {
@@ -169,6 +206,7 @@ impl Starting {
             Some(directory) => docker::starting(state, &bundle, &directory)?,
             None => podman::starting(state, &bundle)?,
         };
+        starting.container.lists = ListLabels::of_own(&starting.labels);
         let hooks = bundle.hooks.create_runtime.into_iter();
         starting.devices = hooks.filter_map(|hook| device(&hook)).collect();
         Ok(starting)
@@ -211,6 +249,22 @@ impl Starting {
     }
 }
 
+fn of_process(pid: u32, name: &str) -> PathBuf {
+    PathBuf::from(format!("/proc/{pid}/{name}"))
+}
+
+/// The id and the bundle of a container, if the parent of this process is containerd's shim, which works in the
+/// bundle (containerd, core/runtime/v2/README.md).
+fn bundle_of(pid: u32, host: &Netns) -> Option<(String, PathBuf)> {
+    let stat = procfile::read(of_process(pid, "stat")).ok()?;
+    let parent = stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()?;
+    // A process of the container would choose its directory itself.
+    let is_hosts = host.is_at(&of_process(parent, "ns/net"));
+    let path = std::fs::read_link(of_process(parent, "cwd")).ok()?;
+    let id = path.file_name()?.to_str()?.to_owned();
+    (is_hosts && is_id(&id)).then_some((id, path))
+}
+
 /// The container of that name or id as its engine describes it in that directory; none if there is
 /// none.
 pub fn described(directory: &Path, name: &str) -> Result<Option<Container>> {
@@ -234,7 +288,7 @@ fn dockers_resolv_conf(directory: &Path, id: &str) -> PathBuf {
 
 /// Whether a label or an annotation is for netpipe.
 pub fn is_own_label(name: &str) -> bool {
-    name.starts_with("netpipe.")
+    name.starts_with("netpipe.") || is_list(name)
 }
 
 /// Whether the container of a bundle is known to have a label or an annotation for netpipe.

@@ -6,10 +6,13 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
+use super::naming::Naming;
 use super::{Bundle, Hook, Siblings, Starting, State, device, is_own_label, read_json};
 use crate::error::{Error, Result};
 use crate::resolve::docker::Container;
+use crate::resolve::podman_database::Found;
 use crate::spec::shown;
+use crate::sys::syslog;
 
 /// The lists: of containers that stay, and of those that go with the boot.
 const LISTS: [&str; 2] = ["containers.json", "volatile-containers.json"];
@@ -59,6 +62,21 @@ pub(super) fn starting(state: &State, bundle: &Bundle) -> Result<Starting> {
         let of_image = of_image(&storage, bundle, &listed.image)?;
         labels.retain(|name, value| of_image.get(name) != Some(value));
     }
+    // Podman gives a hook no labels, and a list among them must not be lost.
+    let roots = storage
+        .parent()
+        .into_iter()
+        .chain(bundle.root.path.ancestors().nth(3));
+    let mut roots = Vec::from_iter(roots.map(Path::to_owned));
+    roots.dedup();
+    let found = Found::in_storage(roots, &listed.id);
+    labels.append(&mut found.list_labels()?);
+    if !found.is_read {
+        let name = shown(name(&listed));
+        syslog::warn(&format!(
+            "container {name}: Podman's database was not found, so only annotations can give access lists"
+        ));
+    }
     Ok(Starting {
         container: Container::new(listed.id.clone(), name(&listed), state.pid.into())
             .with_networks(connected(state.pid)),
@@ -68,6 +86,8 @@ pub(super) fn starting(state: &State, bundle: &Bundle) -> Result<Starting> {
         resolv_conf: resolv_conf(&listed.id, bundle),
         dns: Vec::new(),
         gets_dockers_server: false,
+        shares_network: false,
+        naming: Naming::default(),
         siblings: Siblings::Podman(storage),
     })
 }

@@ -4,6 +4,7 @@
 
 mod correct;
 mod inbound;
+pub mod labels;
 mod lists;
 mod outbound;
 mod ports;

@@ -8,9 +8,11 @@ use super::links::resolved;
 use super::survey::Survey;
 use super::{Action, Change, Options, Prune, Report, Sort};
 use crate::error::{Error, Result};
+use crate::ops::Context;
 use crate::ops::attachment::attach::compare::{self, Difference, difference};
 use crate::ops::attachment::attach::served;
 use crate::ops::attachment::check::Checker;
+use crate::ops::attachment::labels;
 use crate::ops::context::messages::listed;
 use crate::ops::ipam::network;
 use crate::reconcile::{self, Remedy};
@@ -144,6 +146,19 @@ fn wanted_lists(survey: &Survey<'_>, request: &Attachment, record: &AttachmentRe
     }
 }
 
+/// Adds the access lists in the labels of the request's container, so that they are not pruned.
+fn with_labels(
+    ctx: &Context,
+    place: Option<&Place>,
+    mut request: Attachment,
+) -> Result<Attachment> {
+    if let Some(place) = place {
+        let Lists { inbound, outbound } = labels::complete(ctx, place, request.lists())?;
+        (request.config.inbound, request.config.outbound) = (inbound, outbound);
+    }
+    Ok(request)
+}
+
 fn assess(
     survey: &Survey<'_>,
     checker: &mut Checker<'_>,
@@ -169,6 +184,7 @@ fn assess(
     let mut out: Vec<Item> = Vec::new();
     for ((request, at), item) in resolved.into_iter().zip(pairs).zip(items) {
         let record = at.and_then(|at| records.get(at));
+        let request = request.and_then(|request| with_labels(ctx, place.as_ref().ok(), request));
         let (request, judged) = match (request, &entered, record.zip(place.as_ref().ok())) {
             (Err(error), ..) => (item.request.clone(), Err(error)),
             (Ok(request), Err(error), _) => (request, Err(Error::failed(error.to_string()))),

@@ -1,6 +1,7 @@
 //! Containers of a real engine. `scripts/engine` starts one and names it in the
 //! environment; without it these tests fail.
 
+mod access;
 mod agent;
 mod attach;
 mod canned_engines;

@@ -1,5 +1,6 @@
 //! netpipe as the network plugin of container engines.
 
+mod access;
 pub mod cni;
 mod cni_reference;
 mod cni_served;

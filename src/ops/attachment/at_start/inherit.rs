@@ -138,6 +138,8 @@ pub(super) fn give_back(ctx: &Context, moved: &[Moved]) -> Result<()> {
             container: before.container.clone(),
             engine: before.engine.clone(),
             described_in: before.described_in.clone(),
+            inbound: before.inbound.clone(),
+            outbound: before.outbound.clone(),
             ..current.as_ref().unwrap_or(before).clone()
         };
         match &current {

@@ -1,13 +1,14 @@
 //! Attaches a container while its engine starts it, before its first instruction.
 
 mod inherit;
+mod lists;
 
 use ipnetwork::IpNetwork;
 
 use super::attach::compare::{counterpart, keep_shape};
 use super::attach::{self, Change, Outcome};
 use super::change::remove;
-use super::check;
+use super::{check, labels};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::context::messages::while_doing;
@@ -24,16 +25,29 @@ use crate::spec::{AddressRange, Attachment, Target};
 pub fn attach_all(
     ctx: &Context,
     target: &Target,
-    requests: Vec<Attachment>,
+    mut requests: Vec<Attachment>,
 ) -> Result<Vec<Outcome>> {
     while_doing(&format!("cannot connect `{target}`"), || {
         let place = ctx.place(target, None)?;
         let _lock = ctx.lock_target(&place.target)?;
+        let labelled = labels::lists_of(ctx, &place)?;
+        for request in &mut requests {
+            let lists = request.config.lists().or(labelled.clone());
+            request.inbound = lists.inbound;
+            request.outbound = lists.outbound;
+        }
         refuse_new(ctx, &place, &requests)?;
         let mut moved = Vec::new();
         let made = inherit::records(ctx, &place, !requests.is_empty(), &mut moved)
             .and_then(|records| without_former(ctx, &place, &requests, records))
-            .and_then(|records| all_or_none(ctx, &place, requests, &records));
+            .and_then(|records| lists::renew(ctx, &labelled, &requests, records))
+            .and_then(|records| {
+                match requests.is_empty() && records.is_empty() {
+                    true => lists::refuse_unheld(ctx, &place, &labelled)?,
+                    false => lists::warn_of_others(ctx, &place, &labelled),
+                }
+                all_or_none(ctx, &place, requests, &records)
+            });
         if made.is_err()
             && let Err(error) = inherit::give_back(ctx, &moved)
         {

@@ -10,7 +10,7 @@ use super::{gateway, member, served};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
-use crate::ops::attachment::multihomed;
+use crate::ops::attachment::{labels, multihomed};
 use crate::ops::context::links;
 use crate::ops::host::bridge::filtering;
 use crate::ops::host::manager;
@@ -118,6 +118,8 @@ impl Draft {
         nic::prepare(ctx, &mut site.host, &mut attach_point, &record)?;
         let network = common.network(record.network.as_ref())?;
         served::join(&mut record, network.as_ref())?;
+        let lists = labels::complete(ctx, site.place, record.lists())?;
+        (record.inbound, record.outbound) = (lists.inbound, lists.outbound);
         let named = record.network.as_ref().zip(network.as_ref());
         if record.is_host() {
             named.map_or(Ok(()), member::check_network)?;

@@ -6,10 +6,10 @@ mod name_clash;
 use super::transaction::{self, Reservation};
 use crate::error::{Error, Result};
 use crate::ops::address::neighbours;
-use crate::ops::attachment::dhcp;
 use crate::ops::attachment::inspect::drift::{Drift, needs_rebuild};
 use crate::ops::attachment::inspect::{drift, host_side, missing_rules};
 use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
+use crate::ops::attachment::{dhcp, labels};
 use crate::ops::context::undo::commit_or_undo;
 use crate::ops::host::bridge::filtering;
 use crate::ops::targets::old_netns;
@@ -44,6 +44,8 @@ pub fn record(
     record: &AttachmentRecord,
     all: &[AttachmentRecord],
 ) -> Result<Option<AttachmentRecord>> {
+    let labelled = labels::hand_over(ctx, site.place, record)?;
+    let record = labelled.as_ref().unwrap_or(record);
     router::converge(ctx, router::Scope::ForRecord(record))?;
     let repaired = loop {
         match attempt(ctx, site, record, all) {

@@ -1,61 +1,19 @@
-//! A starting container's `--dns`, from Podman's SQLite database.
+//! The rows of a SQLite database, read from the file's pages without an SQL library.
 //!
-//! netavark does not pass that option on to a plugin, and Podman cannot be asked, because it keeps the container
-//! locked until the plugin has answered. One row is needed, so this reads the file's pages without an SQL library.
-//!
-//! Sources: the table `ContainerConfig` in libpod/sqlite_state_internal.go; "Database File Format" at sqlite.org,
-//! sections 1.3, 1.6, 1.7 and 2.1.
-
-use std::fs::{self, File};
-use std::io::Read as _;
-use std::net::IpAddr;
-
-use serde::Deserialize;
-
-use crate::sys::procfile;
-
-const FILE: &str = "db.sql";
-
-/// The bytes that are read of it, which hold several thousand containers.
-const LONGEST: u64 = 128 << 20;
+//! Source: "Database File Format" at sqlite.org, sections 1.3, 1.6, 1.7 and 2.1.
 
 /// The first byte of a page with rows.
 const TABLE_LEAF: u8 = 13;
 
-#[derive(Deserialize)]
-struct Config {
-    id: String,
-    #[serde(rename = "dnsServer", default)]
-    dns_servers: Vec<IpAddr>,
-}
+/// The most bytes of a row.
+const LONGEST: usize = 4 << 20;
 
-/// The DNS servers of the container that this process is called for as netavark's plugin; empty if it has none,
-/// or if Podman has another kind of database.
-pub fn dns_servers(id: &str) -> Vec<IpAddr> {
-    let config = callers_database().and_then(|bytes| Database::new(&bytes)?.config(id));
-    config.map(|config| config.dns_servers).unwrap_or_default()
-}
-
-/// The database that the parent of netavark has open. Options and settings can put it anywhere.
-fn callers_database() -> Option<Vec<u8>> {
-    let netavark = std::os::unix::process::parent_id();
-    let stat = procfile::read(format!("/proc/{netavark}/stat")).ok()?;
-    let podman = stat.rsplit_once(") ")?.1.split(' ').nth(1)?;
-    let open = fs::read_dir(format!("/proc/{podman}/fd")).ok()?.flatten();
-    let mut paths = open.filter_map(|entry| fs::read_link(entry.path()).ok());
-    let path = paths.find(|path| path.ends_with(FILE) && path.is_file())?;
-    let mut bytes = Vec::new();
-    let file = File::open(path).ok()?;
-    file.take(LONGEST).read_to_end(&mut bytes).ok()?;
-    Some(bytes)
-}
-
-struct Database<'d> {
+pub(super) struct Database<'d> {
     pages: Vec<&'d [u8]>,
 }
 
 impl<'d> Database<'d> {
-    fn new(bytes: &'d [u8]) -> Option<Self> {
+    pub fn new(bytes: &'d [u8]) -> Option<Self> {
         let size = match number(bytes.get(16..18)?) {
             1 => 1 << 16,
             size @ 1024.. => size,
@@ -68,30 +26,24 @@ impl<'d> Database<'d> {
         })
     }
 
-    /// Other tables have rows with the same id, but without a configuration in their last column.
-    fn config(&self, id: &str) -> Option<Config> {
+    /// The rows of all tables.
+    pub fn rows(&self) -> impl Iterator<Item = Vec<u8>> {
         let pages = self.pages.iter().rev();
         let leaves = pages.filter(|page| page.first() == Some(&TABLE_LEAF));
-        let mut cells = leaves.flat_map(|page| {
+        let cells = leaves.flat_map(|page| {
             let starts = page[8..].chunks_exact(2).take(number(&page[3..5]));
             starts.filter_map(|start| page.get(number(start)..))
         });
-        cells.find_map(|cell| {
-            let columns = self.row(cell, id)?;
-            let json = &columns[columns.iter().position(|byte| *byte == b'{')?..];
-            let config: Config = serde_json::from_slice(json).ok()?;
-            (config.id == id).then_some(config)
-        })
+        cells.filter_map(|cell| self.row(cell))
     }
 
-    /// The values of a cell's columns one after the other, if they begin with `id`.
-    fn row(&self, cell: &[u8], id: &str) -> Option<Vec<u8>> {
-        let (length, rest) = varint(cell).filter(|(length, _)| *length as u64 <= LONGEST)?;
+    /// The values of a cell's columns one after the other.
+    fn row(&self, cell: &[u8]) -> Option<Vec<u8>> {
+        let (length, rest) = varint(cell).filter(|(length, _)| *length <= LONGEST)?;
         let (_row_id, rest) = varint(rest)?;
         let (first, rest) = rest.split_at_checked(self.in_leaf(length)?)?;
         let (header, _) = varint(first)?;
-        let values = first.get(header..)?;
-        let mut values = values.starts_with(id.as_bytes()).then(|| values.to_vec())?;
+        let mut values = first.get(header..)?.to_vec();
         // The rest is in a chain of pages, each of which begins with the number of the next.
         let mut link = rest;
         while header + values.len() < length {
@@ -149,25 +101,25 @@ mod tests {
     fn a_row_is_read_across_pages() {
         let bytes = database();
         let database = Database::new(&bytes).unwrap();
-        let servers = database.config("abc").unwrap().dns_servers;
-        assert_eq!(servers, [std::net::IpAddr::from([10, 1, 0, 53])]);
-        assert!(database.config("ab").is_none() && database.config("abd").is_none());
+        let rows = Vec::from_iter(database.rows());
+        assert_eq!(rows.len(), 1);
+        assert!(rows[0].starts_with(b"abc{") && rows[0].ends_with(br#"["10.1.0.53"]}"#));
     }
 
     #[test]
-    fn a_file_that_is_being_written_gives_no_other_servers() {
+    fn a_file_that_is_being_written_gives_no_longer_row() {
         let good = database();
         for at in (0..24)
             .chain(1024..1044)
             .chain(1215..1222)
             .chain(2048..2052)
         {
-            assert!(Database::new(&good[..at]).is_none_or(|it| it.config("abc").is_none()));
+            assert!(Database::new(&good[..at]).is_none_or(|it| it.rows().count() == 0));
             for value in [0, 1, 2, 0x7f, 0x80, 0xff] {
                 let mut bad = good.clone();
                 bad[at] = value;
-                let config = Database::new(&bad).and_then(|it| it.config("abc"));
-                assert!(config.is_none_or(|config| config.dns_servers.len() == 1));
+                let is_bounded = |row: Vec<u8>| row.len() <= super::LONGEST;
+                assert!(Database::new(&bad).is_none_or(|it| it.rows().all(is_bounded)));
             }
         }
     }

@@ -1,0 +1,155 @@
+//! A container's access lists and names, which must be in force before its first instruction.
+//!
+//! Docker tells a driver no container. From Docker 28 on, the container's process exists at `Join`, and leads to
+//! Docker's files. With an older Docker, the labels are known only when it reports the start.
+
+use std::sync::atomic::Ordering;
+
+use super::{Driver, records};
+use crate::engines::one_line;
+use crate::error::{Error, Result};
+use crate::ops::Context;
+use crate::ops::attachment::access;
+use crate::registry::record::{AttachmentRecord, ContainerDns};
+use crate::resolve::connected::Endpoints;
+use crate::resolve::{Starting, created};
+use crate::spec::access::List;
+use crate::spec::{Alias, Lists, NetworkSpec, shown};
+use crate::sys::netns::Netns;
+
+const CLOSED: Lists = Lists {
+    inbound: Some(List::NONE),
+    outbound: Some(List::NONE),
+};
+
+/// The network of an attachment, if access lists can hold there.
+fn guarded_network(ctx: &Context, record: &AttachmentRecord) -> Result<Option<NetworkSpec>> {
+    let network = records::served_by(ctx, record)?;
+    Ok(network.filter(|spec| spec.is_routed() && !spec.layer2))
+}
+
+/// Records the lists and the names of the container in `sandbox`, which joins the network with the id `network`.
+/// An error fails the start.
+pub(super) fn join(
+    driver: &Driver,
+    ctx: &Context,
+    record: &AttachmentRecord,
+    (network, sandbox): (&str, &str),
+) -> Result<()> {
+    let netns = Netns::open(sandbox.as_ref()).ok();
+    let can_hold = guarded_network(ctx, record)?.is_some();
+    let responds = driver.api_responds.load(Ordering::Relaxed);
+    let found = match netns.as_ref().map(Starting::identify) {
+        Some(Ok(Some(found))) => found,
+        _ if !can_hold => return Ok(()),
+        // Before Docker 28, no process waits for its networks.
+        None if created::ids().is_empty() => return Ok(()),
+        Some(Err(why)) => return close(ctx, record, responds, &why),
+        _ if !responds => return Ok(()),
+        _ => {
+            let why = format!("no process was found in `{}`", shown(sandbox));
+            return close(ctx, record, responds, &Error::not_found(why));
+        }
+    };
+    let lists = Lists::of_labels(&found.labels)?;
+    // A starting Docker reports no container until it has started all, and DNS needs their names meanwhile.
+    if lists.is_empty() && !can_hold && responds {
+        return Ok(());
+    }
+    // The report of the start replaces these, so a container that is renamed later does not keep them.
+    let dns = ContainerDns {
+        names: names(ctx, &found, (record, network), responds),
+        ..ContainerDns::default()
+    };
+    let has_lists = !lists.is_empty();
+    match access::set(ctx, record, lists, |after| after.dns = Some(Box::new(dns))) {
+        Err(error) if has_lists => return Err(error),
+        Err(error) => ctx.warn(format!("cannot record a container's names: {error}")),
+        Ok(_) => {}
+    }
+    Ok(())
+}
+
+/// Closes the link of an unknown container until Docker reports it, unless no container has lists.
+fn close(ctx: &Context, record: &AttachmentRecord, responds: bool, why: &Error) -> Result<()> {
+    let may_have_lists = || -> Result<bool> {
+        let mut engine = ctx.engine()?;
+        Ok(!engine.labelled(None, &ctx.interrupt)?.is_empty()
+            && engine.creates_before_connecting(&ctx.interrupt)?)
+    };
+    if responds && matches!(may_have_lists(), Ok(false)) {
+        return Ok(());
+    }
+    ctx.warn(format!(
+        "cannot read the labels of a starting container, so its link is closed until Docker reports the \
+         start: {why}"
+    ));
+    access::set(ctx, record, CLOSED, |_| {}).map(drop)
+}
+
+/// The names that a container has in the network that it joins.
+fn names(
+    ctx: &Context,
+    found: &Starting,
+    (record, network): (&AttachmentRecord, &str),
+    responds: bool,
+) -> Vec<Alias> {
+    let usual = record.network.as_ref().map(ToString::to_string);
+    let asked = || {
+        let mut engine = ctx.engine().ok().filter(|_| responds)?;
+        let all = engine.docker_networks(None, &ctx.interrupt).ok()??;
+        Some(all.into_iter().find(|one| one.id == network)?.name)
+    };
+    let aliases = found.naming.aliases(network, usual.as_deref(), asked);
+    let container = &found.container;
+    let own = [
+        Some(container.name.as_str()),
+        container.id.get(..created::SHORT),
+        found.naming.hostname.as_deref(),
+    ];
+    let all = own.into_iter().flatten();
+    let mut names = Vec::new();
+    for text in all.chain(aliases.iter().map(String::as_str)) {
+        let name = text.parse::<Alias>().ok();
+        let name = name.filter(|name| !names.contains(name));
+        names.extend(name);
+    }
+    names
+}
+
+/// Applies the labels of a running container that `Join` has not identified. It is too late to fail the start,
+/// so a mistake closes the link.
+pub(super) fn follow(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    found: &Endpoints,
+) -> Result<AttachmentRecord> {
+    let is_known = !record.awaits_engine() || record.dns.is_some();
+    if is_known || found.lists.is_empty() && record.lists().is_empty() {
+        return Ok(record.clone());
+    }
+    // Elsewhere, the agent reports the labels as having no effect.
+    let Some(network) = guarded_network(ctx, record)? else {
+        return Ok(record.clone());
+    };
+    let name = shown(&found.name);
+    let labels = found.lists.without_images(|| ctx.engine(), &ctx.interrupt);
+    let lists = Lists::of_labels(&labels?).unwrap_or_else(|error| {
+        let why = one_line(&error);
+        ctx.warn(format!(
+            "container `{name}` can make and get no connection: {why}"
+        ));
+        CLOSED
+    });
+    let before = record.lists().or(network.lists());
+    let was_open = lists.inbound.is_some() && before.inbound != CLOSED.inbound
+        || lists.outbound.is_some() && before.outbound != CLOSED.outbound;
+    let after = access::set(ctx, record, lists, |_| {})?;
+    if let Some(network) = record.network.as_ref().filter(|_| was_open) {
+        ctx.warn(format!(
+            "the access lists of `{name}` took effect only after its start, as always before Docker 28; \
+             to close that gap, run `netpipe network add {network} --in none --out none`"
+        ));
+    }
+    Ok(after)
+}

@@ -1,0 +1,143 @@
+//! The access lists that a container's labels give to each of its links, and the cases where they have no effect.
+
+use std::collections::BTreeMap;
+
+use super::access;
+use crate::error::Result;
+use crate::ops::Context;
+use crate::registry::record::AttachmentRecord;
+use crate::resolve::labels::Labelled;
+use crate::resolve::{Engine, Place};
+use crate::spec::access::labels::{IN, OUT};
+use crate::spec::{Lists, shown};
+
+/// The lists in the labels of a target. Its engine is asked only if it has such labels.
+pub fn lists_of(ctx: &Context, place: &Place) -> Result<Lists> {
+    let engine = || Engine::connect(place.engine.as_deref());
+    Lists::of_labels(&place.labels.without_images(engine, &ctx.interrupt)?)
+}
+
+/// The lists of a link for which `asked` were given. Such an option takes precedence over a label.
+pub fn complete(ctx: &Context, place: &Place, asked: Lists) -> Result<Lists> {
+    let labelled = lists_of(ctx, place)?;
+    let lists = asked.or(labelled.clone());
+    if !ctx.origin.is_engine() && labelled.or(lists.clone()) != lists {
+        ctx.warn_once(format!(
+            "the given access list replaces the label of `{}` on this link, but the label may apply \
+             again at the container's next start",
+            place.target
+        ));
+    }
+    Ok(lists)
+}
+
+/// Gives the record of an earlier container the lists in the labels of the one that has its name now. Returns the
+/// record if it may have changed.
+pub(super) fn hand_over(
+    ctx: &Context,
+    place: &Place,
+    record: &AttachmentRecord,
+) -> Result<Option<AttachmentRecord>> {
+    if place.container == record.container || place.labels.is_empty() {
+        return Ok(None);
+    }
+    let lists = lists_of(ctx, place)?.or(record.lists());
+    access::set(ctx, record, lists, |_| {}).map(Some)
+}
+
+/// A warning for each way in which the labels of a running container do not guard it. With `id`, only that
+/// container is looked at.
+pub fn unguarded(ctx: &Context, id: Option<&str>) -> Result<Vec<String>> {
+    let mut containers = ctx.engine()?.labelled(id, &ctx.interrupt)?;
+    containers.retain(|container| container.is_running);
+    let mut warnings = Vec::new();
+    for container in &containers {
+        let labels = &container.labels;
+        let own = labels.without_images(|| ctx.engine(), &ctx.interrupt)?;
+        let mut found = Vec::new();
+        for name in labels.names().filter(|name| !own.contains_key(*name)) {
+            found.push(format!(
+                "its label `{}` has no effect, because its image has the same label; to keep the list, \
+                 write it differently, such as with a comma at its end",
+                shown(name)
+            ));
+        }
+        if !own.is_empty() {
+            found.extend(gaps(container, &own, &links(ctx, container)?));
+        }
+        let name = shown(&container.name);
+        warnings.extend(found.iter().map(|why| format!("container `{name}`: {why}")));
+    }
+    Ok(warnings)
+}
+
+/// The start of a container's id, which is one of its names on Docker's networks.
+fn short(id: &str) -> &str {
+    id.get(..12).unwrap_or(id)
+}
+
+/// The attachments in a container's network namespace.
+fn links(ctx: &Context, container: &Labelled) -> Result<Vec<AttachmentRecord>> {
+    if !ctx.records.exist() {
+        return Ok(Vec::new());
+    }
+    let owner = container.network_mode.strip_prefix("container:");
+    let endpoints = container.networks.values().map(String::as_str);
+    let mut words: Vec<_> = endpoints.filter(|id| short(id).len() == 12).collect();
+    words.push(short(owner.unwrap_or(&container.id)));
+    ctx.registry()?.attachments_naming(&words)
+}
+
+fn gaps(
+    container: &Labelled,
+    labels: &BTreeMap<String, String>,
+    links: &[AttachmentRecord],
+) -> Vec<String> {
+    let lists = match Lists::of_labels(labels) {
+        Ok(lists) => lists,
+        Err(error) => return vec![format!("{error}; {}", error.hints().join("; "))],
+    };
+    if container.network_mode == "host" {
+        return vec!["its access lists have no effect, because it uses the host's network".into()];
+    }
+    if container.network_mode.starts_with("container:") {
+        let differ = links.is_empty() || !links.iter().all(|link| has_all(link, &lists));
+        return Vec::from_iter(differ.then(|| SHARED.to_owned()));
+    }
+    let mut found = Vec::new();
+    for (network, endpoint) in &container.networks {
+        let mut own = links.iter().filter_map(|link| link.engine_network.as_ref());
+        let is_netpipes = own.any(|own| {
+            let name = own.engine_and_name().map(|(_, name)| name);
+            own.container == *endpoint || name == Some(network.as_str())
+        });
+        found.extend((!is_netpipes).then(|| {
+            format!(
+                "its access lists have no effect on network `{}`, which is not netpipe's; connect it \
+                 only to networks of `netpipe network add`",
+                shown(network)
+            )
+        }));
+    }
+    for link in links {
+        let lacks_in = lists.inbound.is_some() && link.inbound.is_none();
+        let lacks_out = lists.outbound.is_some() && link.outbound.is_none();
+        let labels = [(IN, lacks_in), (OUT, lacks_out)].into_iter();
+        found.extend(labels.filter(|(_, lacks)| *lacks).map(|(label, _)| {
+            let ifname = &link.owner.ifname;
+            format!(
+                "its label {label} is not in force on `{ifname}`; restart it on a routed network of a tenant"
+            )
+        }));
+    }
+    found
+}
+
+/// Why the lists of a sidecar, or of a member of a pod, have no effect.
+pub(super) const SHARED: &str = "its access lists cannot hold, because it uses the network of another \
+                                 container or of a pod; give the labels to that container or pod";
+
+/// Whether a link has exactly these lists, as far as they are given.
+pub(super) fn has_all(link: &AttachmentRecord, lists: &Lists) -> bool {
+    lists.clone().or(link.lists()) == link.lists()
+}

@@ -1,0 +1,140 @@
+//! The labels by which containers give their access lists, as an engine's API reports them.
+
+use std::collections::{BTreeMap, HashMap};
+
+use bollard::models::{ContainerInspectResponse, ContainerSummary};
+use bollard::query_parameters::ListContainersOptions;
+
+use super::api::filters;
+use super::connected::has_link;
+use super::docker::{Engine, own_name};
+use crate::error::Result;
+use crate::spec::access::labels::is_list;
+use crate::sys::signal::Interrupt;
+
+/// A container's labels and annotations that give access lists, or were meant to.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ListLabels {
+    /// Those that may have come from the image.
+    merged: BTreeMap<String, String>,
+    /// Those that are known to be the container's own.
+    own: BTreeMap<String, String>,
+    image: String,
+}
+
+type Given<'g> = Option<&'g HashMap<String, String>>;
+
+fn lists<'a>(all: impl IntoIterator<Item = (&'a String, &'a String)>) -> BTreeMap<String, String> {
+    let lists = all.into_iter().filter(|(name, _)| is_list(name));
+    let owned = lists.map(|(name, value)| (name.clone(), value.clone()));
+    owned.collect()
+}
+
+impl ListLabels {
+    pub(super) fn new(labels: Given<'_>, annotations: Given<'_>, image: Option<&str>) -> Self {
+        Self {
+            merged: lists(labels.into_iter().flatten()),
+            own: lists(annotations.into_iter().flatten()),
+            image: image.unwrap_or_default().to_owned(),
+        }
+    }
+
+    /// From labels among which are none of the image's.
+    pub(super) fn of_own(all: &BTreeMap<String, String>) -> Self {
+        Self {
+            own: lists(all),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn of_inspected(found: &ContainerInspectResponse) -> Self {
+        let (config, options) = (found.config.as_ref(), found.host_config.as_ref());
+        Self::new(
+            config.and_then(|config| config.labels.as_ref()),
+            options.and_then(|options| options.annotations.as_ref()),
+            found.image.as_deref(),
+        )
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.merged.is_empty() && self.own.is_empty()
+    }
+
+    /// The names of all, whoever has set them.
+    pub fn names(&self) -> impl Iterator<Item = &String> {
+        self.merged.keys().chain(self.own.keys())
+    }
+
+    /// Those that count. The builder of an image does not decide who reaches its containers.
+    pub fn without_images(
+        &self,
+        engine: impl FnOnce() -> Result<Engine>,
+        interrupt: &Interrupt,
+    ) -> Result<BTreeMap<String, String>> {
+        let mut all = self.merged.clone();
+        // A container of Podman's `--rootfs` has no image.
+        if !all.is_empty() && !self.image.is_empty() {
+            let of_image = engine()?.image_labels(&self.image, interrupt)?;
+            all.retain(|name, value| of_image.get(name) != Some(value));
+        }
+        all.extend(self.own.clone());
+        Ok(all)
+    }
+}
+
+/// A container that has such labels.
+#[derive(Debug, Default)]
+pub struct Labelled {
+    pub id: String,
+    pub name: String,
+    pub is_running: bool,
+    pub labels: ListLabels,
+    /// Such as `host` or `container:ID`.
+    pub network_mode: String,
+    /// The names of its networks, each with the engine's id of the link.
+    pub networks: BTreeMap<String, String>,
+}
+
+impl Labelled {
+    fn of((found, state): (ContainerSummary, String)) -> Option<Self> {
+        let options = found.host_config.unwrap_or_default();
+        let (labels, annotations) = (found.labels.as_ref(), options.annotations.as_ref());
+        let labels = ListLabels::new(labels, annotations, found.image_id.as_deref());
+        let networks = found.network_settings.and_then(|all| all.networks);
+        let networks = networks.into_iter().flatten();
+        let networks = networks.filter(|(name, _)| has_link(name));
+        let networks = networks.map(|(name, link)| (name, link.endpoint_id.unwrap_or_default()));
+        Some(Self {
+            id: found.id?,
+            name: own_name(&found.names?)?,
+            is_running: state == "running",
+            labels,
+            network_mode: options.network_mode.unwrap_or_default(),
+            networks: networks.collect(),
+        })
+    }
+}
+
+impl Engine {
+    /// The containers that have labels for access lists; with `id`, at most that one. This is answered also
+    /// while the engine starts a container.
+    pub fn labelled(&mut self, id: Option<&str>, interrupt: &Interrupt) -> Result<Vec<Labelled>> {
+        let options = ListContainersOptions {
+            all: true,
+            filters: id.and_then(|id| filters(&[("id", &[id])])),
+            ..Default::default()
+        };
+        let all = self.ask("", interrupt, async |api| api.containers(options).await)?;
+        let all = all.into_iter().filter_map(Labelled::of);
+        Ok(all.filter(|one| !one.labels.is_empty()).collect())
+    }
+
+    /// Whether this is a Docker that creates a container's process before it connects the networks.
+    pub fn creates_before_connecting(&mut self, interrupt: &Interrupt) -> Result<bool> {
+        let version = self.ask("", interrupt, async |api| {
+            Ok(api.version().await?.version.clone())
+        })?;
+        let major = version.and_then(|text| text.split('.').next()?.parse::<u32>().ok());
+        Ok(major.is_none_or(|major| major >= 28))
+    }
+}

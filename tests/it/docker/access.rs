@@ -1,0 +1,322 @@
+//! The labels `netpipe.in` and `netpipe.out` on Docker's containers. A probe is a container's first instruction.
+
+use std::net::{TcpListener, TcpStream};
+use std::time::Duration;
+
+use super::compose::project::Project;
+use super::engine::variable;
+use super::network::Site;
+use super::tenants::{add, site, world};
+use crate::dhcp::server::Talker;
+use crate::support::poll::until;
+use crate::support::{Call, Etcd, Namespaces, Run};
+
+/// `yes` fails if its connection needed a second SYN, and `no` if it gets one at all.
+const PROBES: &str = r#"yes() { nc -w 20 "$@" -e true; awk '/^Tcp: [0-9]/ { exit $13 }' /proc/net/snmp; }
+no() { if nc -w 1 "$@" -e true; then echo "reached $*" >&2; exit 1; fi; }"#;
+
+const SERVE: &str = "httpd -p 81; exec httpd -f -p 80";
+
+/// Runs Docker's client with a line that is quoted as for a shell.
+fn docker(site: &Site, line: &str) -> Run {
+    let mut words = vec!["-H".to_owned(), site.engine.url.clone()];
+    words.extend(shlex::split(line).unwrap());
+    Call::new(site.host.place(), "docker", words.as_slice()).run()
+}
+
+fn script(site: &Site, verb: &str, script: &str) -> Run {
+    let script = format!("{PROBES}\n{script}");
+    let script = shlex::try_quote(&script).unwrap();
+    docker(site, &format!("{verb} sh -ec {script}"))
+}
+
+fn first(site: &Site, options: &str, probes: &str) -> Run {
+    script(site, &format!("run --rm {options} local/busybox"), probes)
+}
+
+/// Starts a container that answers at the ports 80 and 81, after these probes.
+#[track_caller]
+fn serve(site: &Site, name: &str, options: &str, probes: &str) {
+    let verb = format!("run -d --stop-timeout 0 --name {name} {options} local/busybox");
+    script(site, &verb, &format!("{probes}\n{SERVE}")).status(0);
+    listens(site, name);
+}
+
+#[track_caller]
+fn listens(site: &Site, name: &str) {
+    until(name, || {
+        docker(site, &format!("exec {name} nc 127.0.0.1 80 -e true")).succeeded()
+    });
+}
+
+#[track_caller]
+fn comes_to(site: &Site, name: &str, probes: &str) {
+    // The count of repeated packets is that of the container's whole life.
+    let probes = probes.replace("yes ", "reach ");
+    let probes = format!("reach() {{ nc -w 1 \"$@\" -e true; }}\n{probes}");
+    until(&probes, || {
+        script(site, &format!("exec {name}"), &probes).succeeded()
+    });
+}
+
+/// The network `shop`, and a machine 192.0.2.2 beyond the host that answers at the ports 443 and 444.
+fn shop(site: &Site) -> (Namespaces, [TcpListener; 2]) {
+    add(site, "shop --tenant acme --subnet 10.1.0.0/24");
+    let world = world(site);
+    let servers = [443, 444].map(|port| world.run(|| TcpListener::bind(("::", port)).unwrap()));
+    (world, servers)
+}
+
+fn netpipe(site: &Site, line: &str) -> Run {
+    let call = site.host.call(shlex::split(line).unwrap().as_slice());
+    call.env("NETPIPE_ENGINE", &site.engine.url).run()
+}
+
+fn clear(site: &Site) {
+    let all = docker(site, "ps -aq").status(0).out;
+    docker(site, &format!("rm -f {all}")).status(0);
+}
+
+const OUT: &str = "-l netpipe.out=192.0.2.2:443";
+const KEPT_IN: &str = "no 192.0.2.2 444; yes 192.0.2.2 443";
+const DB: &str = "--ip 10.1.0.9 -l 'netpipe.in=80 from api'";
+
+#[test]
+fn labels_hold_before_the_first_instruction() {
+    let mut site = site();
+    let _world = shop(&site);
+    add(&site, "back --tenant acme --subnet 10.2.0.0/24");
+    serve(&site, "db", &format!("--network shop {DB} {OUT}"), KEPT_IN);
+    for client in [
+        "--network shop --name api",
+        "--network shop --hostname api",
+        "--network name=back,alias=api --network name=shop,alias=api",
+    ] {
+        first(&site, client, "yes 10.1.0.9 80; no 10.1.0.9 81").status(0);
+    }
+    docker(&site, "restart db").status(0);
+    listens(&site, "db");
+
+    // A name is lost with a rename, and only then.
+    serve(&site, "web", "--network shop", "no 10.1.0.9 80");
+    docker(&site, "rename web api").status(0);
+    comes_to(&site, "api", "yes 10.1.0.9 80");
+    site.renew_agent("");
+    site.agent.awaits("connected: ");
+    comes_to(&site, "api", "yes 10.1.0.9 80; no 10.1.0.9 81");
+    docker(&site, "rename api web").status(0);
+    comes_to(&site, "web", "no 10.1.0.9 80");
+
+    // The newest processes in the namespace are a sidecar's, and a child of the container's own.
+    serve(&site, "late", &format!("{OUT} -l netpipe.in=none"), "");
+    site.agent.awaits("no effect on network `bridge`");
+    docker(&site, "exec -d late sh -c 'sleep 1000; true'").status(0);
+    let sidecar = "--network container:late -l netpipe.in=any";
+    docker(
+        &site,
+        &format!("run -d --name side {sidecar} local/busybox"),
+    )
+    .status(0);
+    site.agent.awaits("`side`: its access lists cannot hold");
+    docker(&site, "network connect --ip 10.1.0.8 shop late").status(0);
+    script(&site, "exec web", "no 10.1.0.8 80").status(0);
+    let doctor = netpipe(&site, "doctor").stdout_has("`late`: its access lists");
+    doctor.stdout_has("`side`: its").stdout_lacks("`db`: its");
+
+    // The labels of an image have no effect, and a warning says so.
+    let labels = "-c 'LABEL netpipe.out=none' -c 'LABEL netpipe.inn=x'";
+    docker(
+        &site,
+        &format!("commit --pause=false {labels} web local/own"),
+    )
+    .status(0);
+    let run = "run -d --name copy --network shop local/own";
+    script(&site, run, &format!("yes 192.0.2.2 444; {SERVE}")).status(0);
+    listens(&site, "copy");
+    site.agent.awaits("its image has the same label");
+    netpipe(&site, "check").status(0);
+    mistakes_fail_the_start(&site);
+    the_hook_and_attach_obey(&site);
+    clear(&site);
+}
+
+fn mistakes_fail_the_start(site: &Site) {
+    add(site, "flat --tenant acme --layer2 --subnet 10.3.0.0/24");
+    add(site, "lan --nat --bridge br9 --subnet 10.4.0.0/24");
+    let root = site.host.directory().join("root");
+    let devices = site.private.directory().join("cdi");
+    std::fs::create_dir_all(root.join("etc")).unwrap();
+    std::os::unix::fs::symlink(devices, root.join("etc/cdi")).unwrap();
+    netpipe(site, &format!("setup --root {}", root.display())).status(0);
+    let before = netpipe(site, "list").out;
+    let optional = "--network none -l netpipe.optional=true --device netpipe/net=";
+    for way in ["--network ", optional] {
+        for (options, why) in [
+            ("shop -l netpipe-in=api", "`netpipe.in=api`"),
+            ("shop -l netpipe.in=api:80", "`80 from api`"),
+            ("flat -l netpipe.in=none", "layer 2"),
+        ] {
+            let run = first(site, &format!("{way}{options}"), "true");
+            run.status(125).stderr_has(why);
+        }
+    }
+    for (network, why) in [
+        ("bridge", "none of its networks is netpipe's"),
+        ("container:db", "the network of another container"),
+        ("host", "the host's own network"),
+    ] {
+        let options = format!("--network {network} --device netpipe/net=label {OUT}");
+        first(site, &options, "true").status(125).stderr_has(why);
+    }
+    assert_eq!(netpipe(site, "list").out, before);
+}
+
+fn the_hook_and_attach_obey(site: &Site) {
+    let device = "--network none --name api --device netpipe/net=shop";
+    let probes = format!("{KEPT_IN}; yes 10.1.0.9 80");
+    first(site, &format!("{device} {OUT}"), &probes).status(0);
+    // The next container of that name gets the link, with its own labels.
+    let changed = format!("{device} -l netpipe.out=192.0.2.2:444");
+    first(site, &changed, "no 192.0.2.2 443; yes 192.0.2.2 444").status(0);
+    first(site, device, "yes 192.0.2.2 443").status(0);
+    let line = "--network none --device netpipe/net=label -l 'netpipe.attach=net:shop auto'";
+    first(site, &format!("{line} {OUT}"), KEPT_IN).status(0);
+
+    let run = "run -d --stop-timeout 0 --name hand --network none";
+    docker(site, &format!("{run} {OUT} local/busybox")).status(0);
+    let refused = netpipe(site, "attach hand net:lan").status(2);
+    refused.stderr_has("no tenant");
+    netpipe(site, "attach hand net:shop").status(0);
+    script(site, "exec hand", KEPT_IN).status(0);
+    // The agent gives the link to the next container of that name.
+    docker(site, "rm -f hand").status(0);
+    docker(
+        site,
+        &format!("{run} -l netpipe.out=192.0.2.2:444 local/busybox"),
+    )
+    .status(0);
+    comes_to(site, "hand", "yes 192.0.2.2 444; no 192.0.2.2 443");
+}
+
+#[test]
+fn a_compose_project_has_its_lists_and_names_at_once() {
+    let site = site();
+    let (world, _servers) = shop(&site);
+    let service = |probes: &str| {
+        let script = format!("{PROBES}\n{probes}\n{SERVE}").replace('$', "$$");
+        let command = serde_json::json!(["sh", "-ec", script]);
+        format!("image: local/busybox, stop_grace_period: 0s, command: {command}")
+    };
+    let healthy = "healthcheck: {test: 'nc 127.0.0.1 80 -e true', interval: 200ms, retries: 500}";
+    let text = format!(
+        "services:
+  proxy: {{{}, ports: ['443:80', '8080:81'], depends_on: {{api: {{condition: service_healthy}}}},
+    labels: {{netpipe.in: '80 from any, 81 from host'}}}}
+  api: {{{}, {healthy}, depends_on: {{db: {{condition: service_healthy}}}},
+    labels: {{netpipe.in: 80 from proxy, netpipe.out: '192.0.2.2:443'}}}}
+  db: {{{}, {healthy}, labels: {{netpipe.in: 80 from api, netpipe.out: none}}}}
+networks: {{default: {{name: shop, external: true}}}}
+",
+        service("yes api 80; no db 80"),
+        service(&format!("yes db 80; {KEPT_IN}")),
+        service("no 192.0.2.2 443"),
+    );
+    let project = Project::new(&site.engine, &site.host, &text);
+    project.does("up -d");
+    listens(&site, &format!("{}-proxy-1", project.name));
+    let connect = |to: &str| {
+        world.run(|| TcpStream::connect_timeout(&to.parse().unwrap(), Duration::from_secs(1)))
+    };
+    until("the open port", || connect("192.0.2.1:443"));
+    assert!(connect("192.0.2.1:8080").is_err());
+}
+
+#[test]
+fn labels_hold_while_the_store_is_down_and_docker_starts() {
+    let mut site = site();
+    let mut etcd = Etcd::start(site.engine.place());
+    site.agent.kill();
+    let variables = [
+        ("NETPIPE_ENGINE", site.engine.url.clone()),
+        ("NETPIPE_KV", etcd.url.clone()),
+    ];
+    let call = |line: &str| site.host.call(line).envs(variables.clone());
+    let socket = site.private.directory().join("plugins/netpipe.sock");
+    let agent = Talker::start(call(&format!("agent --docker-plugin {}", socket.display())));
+    agent.awaits("connected: ");
+    let added = call("network add shop --tenant acme --subnet 10.1.0.0/24").run();
+    added.status(0);
+    let world = world(&site);
+    let _servers = [443, 444].map(|port| world.run(|| TcpListener::bind(("::", port)).unwrap()));
+    // A failed probe leaves a file, and no later start serves.
+    let probes = "test ! -e /tried; touch /tried; no 192.0.2.2 444; rm /tried";
+    let always = "--restart always --network shop";
+    serve(&site, "db", &format!("{always} {DB} {OUT}"), probes);
+    let client = format!("{always} --ip 10.1.0.7 --network-alias api");
+    serve(&site, "client", &client, "yes 10.1.0.9 80");
+    agent.awaits("attached: client ");
+
+    etcd.stop();
+    agent.awaits("does not answer");
+    let holds = || {
+        listens(&site, "db");
+        comes_to(&site, "client", "yes 10.1.0.9 80; no 10.1.0.9 81");
+    };
+    docker(&site, "restart db").status(0);
+    holds();
+    std::fs::write(site.private.directory().join("runtime/live-restore"), "").unwrap();
+    // The first restart starts the containers again, and the second leaves them running.
+    for _ in 0..2 {
+        site.private.script(&["restart"]);
+        holds();
+    }
+    clear(&site);
+}
+
+#[test]
+fn before_docker_28_labels_hold_from_the_start_event() {
+    let site = Site::new(Some(variable("NETPIPE_TEST_DOCKER20")));
+    let _world = shop(&site);
+    serve(&site, "db", &format!("--network shop {DB} {OUT}"), "");
+    site.agent.awaits("network add shop --in none --out none");
+    serve(&site, "api", "--network shop", "");
+    comes_to(&site, "api", "yes 10.1.0.9 80; no 10.1.0.9 81");
+    comes_to(&site, "db", KEPT_IN);
+    serve(
+        &site,
+        "typo",
+        "--network shop --ip 10.1.0.8 -l netpipe.In=any",
+        "",
+    );
+    site.agent.awaits("`typo` can make and get no connection");
+    comes_to(&site, "api", "no 10.1.0.8 80");
+    comes_to(&site, "typo", "no 192.0.2.2 443");
+
+    add(&site, "shop --in none --out none");
+    serve(
+        &site,
+        "safe",
+        &format!("--network shop {OUT}"),
+        "no 192.0.2.2 444",
+    );
+    comes_to(&site, "safe", KEPT_IN);
+    clear(&site);
+}
+
+/// This agent does not see Docker's mounts, among which are the namespaces of containers.
+#[test]
+fn a_container_that_cannot_be_identified_starts_closed() {
+    let site = Site::new(None);
+    let _world = shop(&site);
+    serve(
+        &site,
+        "db",
+        &format!("--network shop {OUT}"),
+        "no 192.0.2.2 444",
+    );
+    site.agent.awaits("its link is closed");
+    comes_to(&site, "db", KEPT_IN);
+    serve(&site, "plain", "--network shop", "");
+    comes_to(&site, "plain", "yes 192.0.2.2 444");
+    clear(&site);
+}
