@@ -7,6 +7,7 @@ mod announce;
 mod apply;
 pub mod dhcp;
 pub mod dns_divert;
+pub mod dns_guard;
 pub mod dns_port;
 pub mod fault;
 pub mod hosts_file;

@@ -1,7 +1,7 @@
 //! netpipe's lines in the resolv.conf(5) that an engine has made for a container.
 //!
-//! Each of them follows a comment that marks it, and the engine's lines stay as they are. So netpipe's
-//! can be found, replaced and removed.
+//! Each of them follows a comment that marks it, and the engine's lines stay, at most commented out. So
+//! netpipe's can be found, replaced and removed.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -18,6 +18,8 @@ use super::pretend;
 const LONGEST: u64 = 64 << 10;
 
 const MARK: &str = "# netpipe's agent, for the names of other hosts' containers";
+/// The start of an engine's line that is hidden.
+const HIDDEN: &str = "# hidden by netpipe, because of the list `out`: ";
 const PROCESS: &str = "; process ";
 
 /// The domain below which the agent answers all its names, and forwards none.
@@ -35,6 +37,8 @@ pub struct Listed {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResolvConf {
     pub listed: Option<Listed>,
+    /// Whether the engine's servers are commented out while the agent is listed.
+    pub is_alone: bool,
     /// All lines but netpipe's.
     pub engines: String,
 }
@@ -72,7 +76,7 @@ impl ResolvConf {
         let mut lines = text.split_inclusive('\n').peekable();
         while let Some(line) = lines.next() {
             let Some(note) = line.strip_prefix(MARK) else {
-                engines += line;
+                engines += line.strip_prefix(HIDDEN).unwrap_or(line);
                 continue;
             };
             let process = note.strip_prefix(PROCESS);
@@ -81,7 +85,12 @@ impl ResolvConf {
             let server = lines.next_if(is_own).and_then(|line| servers(line).pop());
             listed = listed.or(server.map(|server| Listed { server, process }));
         }
-        Self { listed, engines }
+        let is_alone = text.lines().any(|line| line.starts_with(HIDDEN));
+        Self {
+            listed,
+            is_alone,
+            engines,
+        }
     }
 
     fn text(&self) -> String {
@@ -90,7 +99,11 @@ impl ResolvConf {
             return engines.clone();
         };
         let note = process.map_or_else(String::new, |pid| format!("{PROCESS}{pid}"));
-        let text = format!("{MARK}{note}\nnameserver {server}\n{engines}");
+        let mut text = format!("{MARK}{note}\nnameserver {server}\n");
+        for line in engines.split_inclusive('\n') {
+            let is_hidden = self.is_alone && !servers(line).is_empty();
+            text.extend([if is_hidden { HIDDEN } else { "" }, line]);
+        }
         match search(engines).as_slice() {
             [] => text,
             // Resolvers take the last such line.
@@ -166,9 +179,12 @@ mod tests {
             for process in [None, Some(7)] {
                 let file = ResolvConf {
                     listed: Some(Listed { server, process }),
+                    is_alone: process.is_some() && !engines.is_empty(),
                     engines: engines.into(),
                 };
                 let text = file.text();
+                let is_only = super::servers(&text) == [server];
+                assert_eq!(is_only, file.is_alone || engines.is_empty());
                 assert_eq!(text.lines().nth(1), Some("nameserver 10.0.0.1"));
                 assert_eq!(ResolvConf::parse(&text), file);
                 // The container adds a line.

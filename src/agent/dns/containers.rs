@@ -77,13 +77,13 @@ pub(super) async fn follow(server: &Arc<Server>, mut notices: UnboundedReceiver<
             Some(Ok(retry)) = retries.join_next() => retry,
             else => return,
         };
-        let current = || server.names.read().container(cookie);
+        let wanted = || server.names.read().replaced(cookie);
         // The driver may have written the container's record just now.
-        if reply.is_some() && current().replaced().is_none() {
+        if reply.is_some() && wanted().is_none() {
             server.names.catch_up().await;
         }
-        let container = current();
-        let outcome = set(server, cookie, container.replaced()).await;
+        let container = server.names.read().container(cookie);
+        let outcome = set(server, cookie, wanted()).await;
         if let Some(reply) = reply {
             let _ = reply.send(matches!(outcome, Ok(true)));
         }

@@ -34,6 +34,7 @@ const SILENT: Duration = Duration::from_secs(30);
 const GLANCE: Duration = Duration::from_millis(200);
 
 /// A client whose question is passed on.
+#[derive(Clone)]
 pub struct Client {
     pub address: IpAddr,
     /// The host's address on its bridge, where another server may listen too.

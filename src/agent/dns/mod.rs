@@ -5,9 +5,12 @@ mod answer;
 mod containers;
 mod exchange;
 mod forward;
+mod histories;
+mod learner;
 mod limits;
 mod listen;
 mod names;
+mod outside;
 mod routers;
 mod serve;
 mod sockets;
@@ -16,17 +19,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use tokio::net::UnixListener;
 use tokio::sync::{Mutex, mpsc};
 
 use super::quota::Quota;
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Purpose;
-use crate::ops::context::Settings;
+use crate::ops::context::{Settings, agent};
 use crate::ops::dns;
 use crate::sys::monitor::LinkEvents;
 use crate::sys::signal::Interrupt;
 use containers::Inside;
 use forward::Forwarder;
+use histories::Histories;
+use learner::Learner;
 use listen::Listeners;
 use names::{CurrentNames, Known};
 
@@ -44,6 +50,8 @@ struct Server {
     hosts: std::sync::Mutex<dns::Hosts>,
     others: Forwarder,
     inside: Inside,
+    learner: Learner,
+    histories: Histories,
 }
 
 /// A DNS server that has been started.
@@ -52,6 +60,7 @@ pub struct Running(Arc<Server>);
 impl Running {
     /// Prepares the end of the process.
     pub fn stop(self) {
+        let _ = std::fs::remove_file(agent::dns_socket(&self.0.settings.state_dir));
         self.0.inside.close();
     }
 }
@@ -65,6 +74,10 @@ pub fn start(mut settings: Settings, joined: dns::Sandboxes) -> Result<Running> 
         .build()
         .or_failed(cannot)?;
     let events = LinkEvents::subscribe_to_all_addresses().or_failed(cannot)?;
+    let requests = {
+        let _entered = runtime.enter();
+        histories::bind(&agent::dns_socket(&settings.state_dir)).or_failed(cannot)?
+    };
     let (changed, changes) = mpsc::channel(1);
     let ctx = settings.context(Purpose::Claim, Interrupt::default())?;
     let notices = joined.subscribe();
@@ -82,6 +95,8 @@ pub fn start(mut settings: Settings, joined: dns::Sandboxes) -> Result<Running> 
         }
     });
     let server = Arc::new(Server {
+        learner: Learner::new(settings.clone()),
+        histories: Histories::default(),
         settings,
         names,
         questions: limits::questions(),
@@ -91,7 +106,7 @@ pub fn start(mut settings: Settings, joined: dns::Sandboxes) -> Result<Running> 
         inside: Inside::new(),
     });
     let running = Running(Arc::clone(&server));
-    std::thread::spawn(move || runtime.block_on(server.run(changes, notices)));
+    std::thread::spawn(move || runtime.block_on(server.run(changes, notices, requests)));
     dns::ANSWERS.store(true, Ordering::Relaxed);
     Ok(running)
 }
@@ -101,6 +116,7 @@ impl Server {
         self: Arc<Self>,
         changes: mpsc::Receiver<()>,
         notices: mpsc::UnboundedReceiver<dns::Notice>,
+        requests: UnixListener,
     ) {
         let listeners = Mutex::new(Listeners::default());
         let own_changed = Arc::clone(&self.names.read().own_changed);
@@ -116,6 +132,7 @@ impl Server {
             () = askers => {}
             () = containers::follow(&self, notices) => {}
             () = routers::follow(&self) => {}
+            () = histories::serve(&self, requests) => {}
         }
     }
 

@@ -12,8 +12,9 @@ use tokio::sync::{Mutex, Notify, mpsc};
 
 use crate::ops::Purpose;
 use crate::ops::context::Settings;
+use crate::ops::dns::sandbox::Sandbox;
 use crate::ops::dns::{
-    Account, Container, Containers, Directory, Edit, Liveness, Names, Sandboxes,
+    Account, Container, Containers, Directory, Edit, Liveness, Names, Policy, Sandboxes,
 };
 use crate::registry::cache::RecordCache;
 use crate::registry::record::{NetworkRecord, decode};
@@ -29,7 +30,7 @@ const SOON: Duration = Duration::from_millis(300);
 /// How long Docker's driver waits for the store, to learn whether the agent answers in a container.
 const CATCHES_UP: Duration = Duration::from_secs(2);
 
-/// The minimum interval of store reads for unknown clients.
+/// The minimum interval of store reads for unknown clients and refused names.
 const STRANGERS: Duration = Duration::from_millis(50);
 
 /// The minimum interval of reads of the local copy for known clients.
@@ -89,6 +90,12 @@ impl Known {
         self.joined.container(&self.containers, cookie)
     }
 
+    /// A container's sandbox, if the agent is to answer there in the place of Docker's server.
+    pub fn replaced(&self, cookie: u64) -> Option<Sandbox> {
+        let container = self.container(cookie);
+        container.replaced(Policy::of(self, &container).needs_agent())
+    }
+
     /// Applies a change of an attachment.
     fn set(&mut self, key: &[u8], before: Option<&[u8]>, now: Option<&[u8]>) {
         let before = match (key.starts_with(&keys::attachments(&self.host)), now) {
@@ -125,6 +132,12 @@ impl Known {
             {
                 self.tenants.insert(tenant.clone());
                 self.tenants_changed.notify_one();
+                if spec.outbound.is_some() {
+                    // The list decides whether the agent answers in spite of `netpipe.dns=false`.
+                    self.containers
+                        .cookies()
+                        .for_each(|it| self.joined.notify(it));
+                }
                 self.names.edit_network(edit, name.clone(), spec);
             }
         }
@@ -285,9 +298,17 @@ impl CurrentNames {
     pub async fn knows(&self, tenant: Option<&TenantName>, client: IpAddr) -> bool {
         let account = || self.read().of(tenant).map(|names| names.account(client));
         if matches!(account(), Some(Account::Stranger | Account::Tenant(_))) {
-            self.sync(STRANGERS, SOON).await;
+            self.refresh().await;
+        }
+        if tenant.is_some() && self.read().lacks(tenant, client) {
+            self.catch_up().await;
         }
         account().is_some_and(|account| account != Account::Stranger)
+    }
+
+    /// Reads the newest records, unless that has just been done.
+    pub async fn refresh(&self) {
+        self.sync(STRANGERS, SOON).await;
     }
 
     /// Waits until the names are no older than `age`, if the store answers within `patience`.

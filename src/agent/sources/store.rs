@@ -74,6 +74,11 @@ pub fn start(
         Change::Key { key, before, now } if key.starts_with(&keys::networks()) => {
             source.inbox.add(Key::Store, Duration::ZERO);
             source.inbox.add(Key::UnusedNetworks, DOUBT);
+            let outbound = |value| decode::<NetworkRecord>(key, value).ok()?.spec.outbound;
+            if before.and_then(outbound) != now.and_then(outbound) {
+                // The list decides whether Docker's DNS server is closed in the network's containers.
+                source.inbox.add(Key::Kind(Kind::Attachment), COMMAND);
+            }
             let records = before.into_iter().chain(now);
             let records = records.filter_map(|value| decode::<NetworkRecord>(key, value).ok());
             for spec in records.map(|one| one.spec).filter(NetworkSpec::is_served) {

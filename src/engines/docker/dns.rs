@@ -14,11 +14,12 @@ use crate::error::{Context as _, Result};
 use crate::exec::hosts_file;
 use crate::exec::resolver::{Listed, ResolvConf};
 use crate::ops::Context;
-use crate::ops::host::name_server::{self, ANSWERS, is_refused, server_for};
+use crate::ops::host::dns_guard;
+use crate::ops::host::name_server::{self, ANSWERS, is_refused, needs_agent, server_for};
 use crate::registry::record::{AttachmentRecord, ContainerDns};
 use crate::resolve::Starting;
 use crate::resolve::connected::{Endpoint, Endpoints};
-use crate::spec::Target;
+use crate::spec::{NetworkSpec, Target};
 use crate::sys::netns::Netns;
 
 /// The digits of a container's id that Docker's server knows as a name.
@@ -50,6 +51,24 @@ fn can_ask(record: &AttachmentRecord) -> bool {
     record.is_dockers() && (record.vlan.is_none() || record.tenant.is_some())
 }
 
+/// Closes Docker's server at `Join`, where an error still stops the container, if the link's list needs that.
+pub fn guard(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    network: Option<&NetworkSpec>,
+    sandbox: &str,
+) -> Result<()> {
+    // Before Docker 28, a starting container has no namespace yet, and the repair after its start does this.
+    let netns = record
+        .router_port
+        .as_ref()
+        .and_then(|_| Netns::open(sandbox.as_ref()).ok());
+    let Some(netns) = netns else { return Ok(()) };
+    // The labels have been recorded since the caller has read the record.
+    let now = ctx.registry()?.attachment(&record.owner)?;
+    dns_guard::prepare(now.as_ref().unwrap_or(record), network, &netns)
+}
+
 /// Gives a container its names in Docker's last call before the first instruction. Docker keeps the container
 /// locked meanwhile, so it cannot be asked. If this finds no container, [`follow`] comes a moment later.
 pub fn has_joined(
@@ -63,7 +82,7 @@ pub fn has_joined(
     if let Some(found) = &starting {
         unmap_own_addresses(ctx, record, &found.dockers_hosts_file());
     }
-    let starting = starting.filter(|found| !is_refused(&found.labels));
+    let starting = starting.filter(|found| !is_refused(&found.labels) || needs_agent(ctx, record));
     let dns = starting.as_ref().map(|found| ContainerDns {
         servers: found.dns.clone(),
         ..ContainerDns::default()

@@ -232,18 +232,20 @@ pub fn join(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
     let record = records::attachment(ctx, &call.endpoint)?
         .ok_or_else(|| Error::not_found("netpipe has made no link for this container"))?;
     access::join(driver, ctx, &record, (&call.network, &call.sandbox_key))?;
-    let routers = match records::served_by(ctx, &record)? {
+    let served = records::served_by(ctx, &record)?;
+    let routers = match &served {
         Some(spec) if spec.internal => {
             // Docker would prefer a gateway of both families to an outbound gateway of one family: see `finish_join`.
             network.internal = true;
             Vec::new()
         }
-        Some(spec) if !network.internal => records::gateways(&spec, &record),
+        Some(spec) if !network.internal => records::gateways(spec, &record),
         _ => {
             gateway::settle(ctx, &mut network, record.uplink())?;
             routers(ctx, &network, &record)?
         }
     };
+    dns::guard(ctx, &record, served.as_ref(), &call.sandbox_key)?;
     let prefix = ifname::prefix(ctx, &call.endpoint, &call.sandbox_key)?;
     let prefix = prefix.as_deref().or(network.prefix.as_deref());
     let prefix = prefix.unwrap_or("eth");

@@ -22,7 +22,7 @@ const ATTACH: &str = "netpipe.attach";
 const ADDRESS: &str = "netpipe.address";
 const PUBLISH: &str = "netpipe.publish";
 pub(super) const OPTIONAL: &str = "netpipe.optional";
-pub(super) const DNS: &str = dns::LABEL;
+const DNS: &str = dns::LABEL;
 const LABELS: [&str; 8] = [
     ATTACH,
     ADDRESS,

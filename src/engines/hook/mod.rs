@@ -18,7 +18,7 @@ use crate::resolve::starting::{CALLED_BY_ENGINES, LONGEST};
 use crate::spec::{NetworkName, Target, shown};
 use crate::sys::signal::Interrupt;
 use crate::sys::syslog;
-use labels::{DNS, Labels, OPTIONAL};
+use labels::{Labels, OPTIONAL};
 
 /// The hook's own deadline. It is shorter than the engine's, which would lose the error message.
 const LIMIT: u32 = HOOK_TIMEOUT - 10;
@@ -114,10 +114,8 @@ fn connect(
         return Ok(Vec::new());
     }
     let outcomes = at_start::attach_all(ctx, &target, requests)?;
-    if label(starting, DNS) != "false" {
-        let records: Vec<_> = outcomes.iter().map(|outcome| &outcome.record).collect();
-        dns::start::prefer(ctx, starting, &records);
-    }
+    let records: Vec<_> = outcomes.iter().map(|outcome| &outcome.record).collect();
+    dns::start::prefer(ctx, starting, &records);
     Ok(outcomes)
 }
 

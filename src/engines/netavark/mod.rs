@@ -200,6 +200,13 @@ fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
         let record = record.inspect_err(|_| remove_bridge(ctx, network))?;
         let given = network.noted(SERVERS).filter(|all| !all.is_empty());
         let own = found.map_or_else(Vec::new, |found| found.dns_servers().to_vec());
+        // The agent learns a name's addresses only if it is the container's server.
+        let (given, own) = match given {
+            Some(given) if dns::needs_agent(ctx, &record) => {
+                (None, if own.is_empty() { given } else { own })
+            }
+            given => (given, own),
+        };
         if given.is_none() && !own.is_empty() {
             note_servers(ctx, &record, &own, None);
         }

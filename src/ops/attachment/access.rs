@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::error::{Error, Result};
+use crate::ops::host::dns_guard;
 use crate::ops::{Context, ipam, router};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::access::Who;
@@ -35,20 +36,29 @@ pub fn set(
         return Ok(before);
     }
     registry.update(&before, &after)?;
-    let Err(error) = router::converge(ctx, router::Scope::Attachments(&[&before, &after])) else {
+    let Err(error) = follow(ctx, &before, &after) else {
         return Ok(after);
     };
     let ctx = ctx.uninterruptible();
     let undone = ctx.registry().and_then(|registry| {
         registry.update(&after, &before)?;
-        router::converge(&ctx, router::Scope::Attachments(&[&after, &before]))
+        follow(&ctx, &after, &before)
     });
     Err(match undone {
-        Ok(_) => error.hint("the access lists have not changed"),
+        Ok(()) => error.hint("the access lists have not changed"),
         Err(why) => error.hint(format!(
             "not all was taken back ({why}): netpipe check --repair"
         )),
     })
+}
+
+/// Has the router and the container's DNS follow a record that has been written.
+fn follow(ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord) -> Result<()> {
+    let converge = || router::converge(ctx, router::Scope::Attachments(&[before, after])).map(drop);
+    match before.outbound == after.outbound || after.awaits_engine() {
+        true => converge(),
+        false => dns_guard::change(ctx, after, converge),
+    }
 }
 
 /// [`ipam::access::admit`] for a network that is known by its name.

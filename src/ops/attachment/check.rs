@@ -6,8 +6,10 @@ use super::inspect::drift::Drift;
 use super::inspect::host_view::HostView;
 use super::inspect::{drift, settings_of};
 use crate::error::{Error, Kind, Result};
+use crate::exec::dns_guard::Guard;
 use crate::ops::Context;
 use crate::ops::hints::spelling;
+use crate::ops::host::dns_guard;
 use crate::ops::targets::renamed;
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::{self, Locked, TargetState};
@@ -45,7 +47,16 @@ impl Made {
 }
 
 /// A target's snapshot and attachments, or the reason why it cannot be read.
-type Looked = std::result::Result<(Inside, Vec<AttachmentRecord>), Drift>;
+type Looked = std::result::Result<(Inside, Guard, Vec<AttachmentRecord>), Drift>;
+
+fn look(place: &Place, records: Vec<AttachmentRecord>) -> Result<Looked> {
+    let (inside, _) = Inside::read(&place.netns, |_| settings_of(&records))?;
+    let guard = match records.iter().any(|record| record.router_port.is_some()) {
+        true => Guard::read(&place.netns)?,
+        false => Guard::default(),
+    };
+    Ok(Ok((inside, guard, records)))
+}
 
 /// Compares attachments with the kernel. Shared facts are read once, until something is repaired.
 pub struct Checker<'a> {
@@ -87,8 +98,7 @@ impl<'a> Checker<'a> {
     /// nor store is asked again.
     pub fn enter(&mut self, place: &Place, records: &[AttachmentRecord]) -> Result<()> {
         if let Some(record) = records.iter().find(|one| one.container == place.container) {
-            let (inside, _) = Inside::read(&place.netns, |_| settings_of(records))?;
-            self.target = Some((Made::of(record), Ok((inside, records.to_vec()))));
+            self.target = Some((Made::of(record), look(place, records.to_vec())?));
         }
         Ok(())
     }
@@ -114,7 +124,7 @@ impl<'a> Checker<'a> {
             None => self.look_into(record)?,
         };
         let (_, looked) = self.target.insert((made, looked));
-        let (inside, others) = match looked {
+        let (inside, guard, others) = match looked {
             Ok(looked) => looked,
             Err(why) => return Ok(vec![why.clone()]),
         };
@@ -127,7 +137,12 @@ impl<'a> Checker<'a> {
                 super::inspect::host_side(self.ctx, &mut self.ctx.host_netlink()?, &record)?
             }
         };
-        Ok(drift(self.ctx.boot_id()?, record, others, &side, inside))
+        let mut found = drift(self.ctx.boot_id()?, record, others, &side, inside);
+        if found.is_empty() {
+            let difference = dns_guard::difference(self.ctx, record, guard)?;
+            found.extend(difference.map(|is_needed| Drift::DnsGuard { is_needed }));
+        }
+        Ok(found)
     }
 
     fn look_into(&mut self, record: &AttachmentRecord) -> Result<Looked> {
@@ -149,9 +164,7 @@ impl<'a> Checker<'a> {
             Ok(place) => place,
             Err(why) => return Ok(Err(Drift::TargetGone(why))),
         };
-        let others = self.ctx.registry()?.all_of_target(target)?.records;
-        let (inside, _) = Inside::read(&place.netns, |_| settings_of(&others))?;
-        Ok(Ok((inside, others)))
+        look(&place, self.ctx.registry()?.all_of_target(target)?.records)
     }
 }
 

@@ -1,17 +1,20 @@
 //! The running agent as other processes see it: its status and its events. Field names are stable.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Read as _, Write as _};
+use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use super::pause::Pause;
 use crate::error::{Context, Error, Result};
 use crate::registry::lease::now;
 use crate::registry::record::Owner;
+use crate::spec::{OutList, TenantName};
 use crate::sys::lock::{self, OwnLock};
 
 /// An agent of an earlier release sends fewer fields.
@@ -127,6 +130,44 @@ pub fn process(state_dir: &Path) -> Option<u32> {
 
 pub fn socket(state_dir: &Path) -> PathBuf {
     state_dir.join("agent.sock")
+}
+
+/// A request to the agent's DNS server, which first reads the records that have just been written.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DnsRequest {
+    /// For the names that containers have looked up.
+    Lookups,
+    /// To learn the earlier answers of these clients for a list that they are about to get.
+    Prepare {
+        tenant: TenantName,
+        clients: Vec<IpNetwork>,
+        list: OutList,
+    },
+    /// To follow a change of the container with this cookie.
+    Follow(u64),
+}
+
+pub fn dns_socket(state_dir: &Path) -> PathBuf {
+    state_dir.join("dns.sock")
+}
+
+/// How long a suspended DNS server is waited for.
+const DNS_PATIENCE: Duration = Duration::from_secs(5);
+
+/// The DNS server's answer; none if no agent serves DNS.
+pub fn ask_dns(state_dir: &Path, request: &DnsRequest) -> Option<Vec<u8>> {
+    let mut stream = UnixStream::connect(dns_socket(state_dir)).ok()?;
+    stream.set_read_timeout(Some(DNS_PATIENCE)).ok()?;
+    stream.write_all(&serde_json::to_vec(request).ok()?).ok()?;
+    stream.shutdown(Shutdown::Write).ok()?;
+    let mut answer = Vec::new();
+    stream.read_to_end(&mut answer).ok().map(|_| answer)
+}
+
+/// Waits until a running agent answers a container's queries by its current lists.
+pub fn await_dns(state_dir: &Path, cookie: u64) {
+    ask_dns(state_dir, &DnsRequest::Follow(cookie));
 }
 
 /// The time in which an agent that is not stopped tells its status.

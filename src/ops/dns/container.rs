@@ -12,7 +12,7 @@ use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use super::index::{Edit, Index};
 use super::sandbox::{Sandbox, Started};
 use crate::registry::record::{AttachmentRecord, ContainerDns};
-use crate::spec::{IfName, NetworkName, TenantName};
+use crate::spec::{IfName, NetworkName, OutList, TenantName};
 use crate::sys::lock::locked;
 
 /// What DNS needs to know of an attachment of this host.
@@ -30,9 +30,12 @@ pub struct Link {
     pub(super) priority: i64,
     /// Whether it is on one of Docker's networks, so that Docker's server knows the neighbours on this host.
     pub(super) is_dockers: bool,
+    /// Its own list `out`.
+    pub(super) outbound: Option<OutList>,
     foreign: Foreign,
     forward: Option<Forward>,
-    has_own_servers: bool,
+    /// The container's own servers (`--dns`).
+    servers: Vec<IpAddr>,
     /// Whether the agent takes the place of Docker's server.
     replaces_docker: bool,
 }
@@ -62,7 +65,7 @@ enum Forward {
 }
 
 impl Link {
-    fn of(record: &AttachmentRecord) -> Self {
+    pub(super) fn of(record: &AttachmentRecord) -> Self {
         let (engines, dns) = (record.engine_network.as_ref(), record.dns.as_ref());
         let name = engines.and_then(|it| it.engine_and_name());
         let listed = || Started::of(record).map(Forward::Listed);
@@ -77,7 +80,8 @@ impl Link {
             priority: dns.and_then(|dns| dns.priority).unwrap_or_default(),
             is_dockers: record.is_dockers(),
             foreign: Foreign::default(),
-            has_own_servers: dns.is_some_and(|dns| !dns.servers.is_empty()),
+            outbound: record.outbound.clone(),
+            servers: dns.map(|dns| dns.servers.clone()).unwrap_or_default(),
             replaces_docker: match &forward {
                 Some(Forward::To(_)) => dns.is_some_and(|dns| !dns.refused),
                 other => other.is_some(),
@@ -95,7 +99,7 @@ impl Link {
     ) -> Self {
         Self {
             forward: Some(Forward::To(sandbox)),
-            has_own_servers: dns.is_some_and(|dns| !dns.servers.is_empty()),
+            servers: dns.map(|dns| dns.servers.clone()).unwrap_or_default(),
             replaces_docker: dns.is_some_and(|dns| !dns.refused),
             ..Self::of(record)
         }
@@ -202,7 +206,7 @@ impl Container {
     }
 
     /// The same, as it was at most a second ago.
-    pub(super) fn recent_foreign_subnets(&self) -> Vec<IpNetwork> {
+    pub fn recent_foreign_subnets(&self) -> Vec<IpNetwork> {
         let Some(link) = self.links.first() else {
             return Vec::new();
         };
@@ -214,14 +218,28 @@ impl Container {
 
     /// Whether it was given servers (`--dns`), so that the host's are not for it.
     pub fn has_own_servers(&self) -> bool {
-        let mut links = self.links.iter();
-        let first = links.find(|link| matches!(link.forward, Some(Forward::To(_))));
-        first.is_some_and(|link| link.has_own_servers)
+        self.own_servers().is_some()
     }
 
-    /// Its sandbox, if the agent is to answer there in the place of Docker's server.
-    pub fn replaced(&self) -> Option<Sandbox> {
-        let wanted = self.links.iter().filter(|link| link.replaces_docker);
+    /// Those servers, to be asked from its namespace without Docker's server in between.
+    pub fn own_servers(&self) -> Option<Sandbox> {
+        let (sandbox, servers) = self.links.iter().find_map(|link| match &link.forward {
+            Some(Forward::To(sandbox)) => Some((sandbox, &link.servers)),
+            _ => None,
+        })?;
+        (!servers.is_empty()).then(|| Sandbox {
+            servers: servers.clone(),
+            ..sandbox.clone()
+        })
+    }
+
+    /// Its sandbox, if the agent is to answer there in the place of Docker's server. With `is_needed`, which a
+    /// list `out` causes, `netpipe.dns=false` does not count.
+    pub fn replaced(&self, is_needed: bool) -> Option<Sandbox> {
+        let wanted = self
+            .links
+            .iter()
+            .filter(|link| link.replaces_docker || is_needed);
         wanted
             .filter_map(|link| link.sandbox())
             .find(Sandbox::is_dockers)

@@ -39,6 +39,16 @@ impl Directory {
         [&self.plain].into_iter().chain(self.tenants.values())
     }
 
+    /// Whether an address of a routed network has no attachment on this host. Nobody else can send from there, so
+    /// the record of such a client has yet to arrive.
+    pub fn lacks(&self, tenant: Option<&TenantName>, client: IpAddr) -> bool {
+        self.of(tenant).is_none_or(|names| {
+            let network = names.network_at(client);
+            network.is_some_and(|it| it.is_routed() && !it.layer2)
+                && names.link_at(client).is_none()
+        })
+    }
+
     /// The addresses at which a tenant's router is asked.
     pub fn gateways(&self, tenant: &TenantName) -> Vec<IpAddr> {
         let names = self.tenants.get(tenant).into_iter();

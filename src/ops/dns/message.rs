@@ -214,13 +214,19 @@ impl<'m> Message<'m> {
         self.word(self.asked - 2)
     }
 
-    /// The whole records of one type in the answer section.
+    /// The data of the records of one type in the answer section.
     pub(super) fn answers(&self, kind: u16) -> Vec<&'m [u8]> {
         let all = self.records.iter();
         let meant = all.filter(|it| it.section == Section::Answer && it.kind == kind);
-        meant
-            .filter_map(|it| self.bytes.get(it.span.clone()))
-            .collect()
+        let data = |it: &Record| {
+            let fixed = name_end(self.bytes, it.span.start, true)?;
+            self.bytes.get(fixed + 10..it.span.end)
+        };
+        meant.filter_map(data).collect()
+    }
+
+    pub(super) fn has_edns(&self) -> bool {
+        self.opt().is_some()
     }
 
     fn opts(&self) -> impl Iterator<Item = &'m [u8]> {

@@ -5,12 +5,15 @@
 
 mod container;
 mod directory;
+mod history;
 mod hosts;
 mod index;
 mod joined;
 mod liveness;
+pub mod lookups;
 mod message;
 mod names;
+mod policy;
 mod rationed;
 pub mod sandbox;
 pub mod start;
@@ -19,16 +22,23 @@ mod wire;
 
 pub use container::{Container, Containers};
 pub use directory::Directory;
+pub use history::{History, Newest};
 pub use hosts::Hosts;
 pub use index::Edit;
 pub use joined::{Notice, Sandboxes};
 pub use liveness::Liveness;
 pub use message::{DATAGRAM, Message, SMALLEST, Verdict};
 pub use names::{Account, Named, Names};
+pub use policy::{Policy, Resolves, to_learn};
 pub use view::View;
-pub use wire::{Asker, Reply, addresses, answer, failure, for_ipv4, from_hosts, is_probe};
+pub use wire::{
+    Asker, Reply, Subject, addresses, answer, failure, for_ipv4, from_hosts, is_probe, name,
+    refusal, subject,
+};
 
-pub use super::host::name_server::{ANSWERS, LABEL, asks_itself, is_served, server_for, servers};
+pub use super::host::name_server::{
+    ANSWERS, LABEL, asks_itself, is_served, needs_agent, server_for, servers,
+};
 pub use super::host::upstream::Upstream;
 
 use std::net::IpAddr;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use ipnetwork::IpNetwork;
 use serde::Serialize;
 
+use super::container::Link;
 use super::index::{Edit, Index};
 use super::joined::Sandboxes;
 use crate::registry::record::AttachmentRecord;
@@ -102,6 +103,8 @@ struct Client {
     cookie: Option<u64>,
     /// Docker's id of the link.
     endpoint: Option<String>,
+    /// Only in a tenant, where it may have a list.
+    own: Option<Arc<Link>>,
 }
 
 /// The engine's name for the network of an attachment, and netpipe's.
@@ -162,6 +165,7 @@ impl Names {
             is_internal: of_engine.is_some_and(|it| it.internal),
             cookie: (!record.awaits_engine()).then_some(record.netns_cookie),
             endpoint: of_engine.map(|it| it.container.clone()),
+            own: self.tenant.is_some().then(|| Arc::new(Link::of(record))),
         };
         for address in record.own_addresses() {
             self.clients.edit(edit, &address.ip(), client.clone());
@@ -252,6 +256,11 @@ impl Names {
     /// Whether this host's attachment with an address is in an engine's internal network.
     pub fn is_internal(&self, address: IpAddr) -> bool {
         self.client_at(address).is_some_and(|it| it.is_internal)
+    }
+
+    /// This host's link of the tenant that has an address.
+    pub(super) fn link_at(&self, address: IpAddr) -> Option<&Link> {
+        self.client_at(address)?.own.as_deref()
     }
 
     /// The cookie of the container of this host that has an address.

@@ -132,7 +132,7 @@ impl Sandbox {
         }
     }
 
-    pub(super) fn is_dockers(&self) -> bool {
+    pub fn is_dockers(&self) -> bool {
         self.servers == [DOCKERS]
     }
 

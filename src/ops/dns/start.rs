@@ -14,10 +14,12 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::{sandbox, server_for};
+use super::{needs_agent, sandbox, server_for};
 use crate::exec::resolver::{self, Listed, ResolvConf};
 use crate::ops::Context;
 use crate::ops::attachment::change::resolver::note_servers;
+use crate::ops::context::agent;
+use crate::ops::host::name_server::is_refused;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Starting;
 use crate::sys::signal::Interrupt;
@@ -34,14 +36,32 @@ const DEFAULTS: &str = "nameserver 8.8.8.8\nnameserver 8.8.4.4\n";
 const DEFAULTS_OF_IPV6: &str = "nameserver 2001:4860:4860::8888\nnameserver 2001:4860:4860::8844\n";
 
 /// Lists the agent first in a starting container's resolv.conf. A container with its own DNS servers keeps its
-/// file, and gets the agent only in the place of Docker's server.
+/// file, and gets the agent only in the place of Docker's server. A list `out` that needs the agent makes it the only
+/// server in every case.
 pub fn prefer(ctx: &Context, starting: &Starting, records: &[&AttachmentRecord]) {
-    if starting.gets_dockers_server && !starting.dns.is_empty() {
-        for record in records {
-            note_servers(ctx, record, &starting.dns, starting.container.pid);
-        }
+    let needy = records.iter().find(|record| needs_agent(ctx, record));
+    let is_alone = needy.is_some();
+    if is_refused(&starting.labels) && !is_alone {
+        return;
     }
-    let Some(file) = starting.resolv_conf.clone() else {
+    let own = &starting.dns;
+    let is_noted = match is_alone {
+        true => starting.gets_dockers_server || !own.is_empty(),
+        false => starting.gets_dockers_server && !own.is_empty(),
+    };
+    for record in records.iter().filter(|_| is_noted) {
+        note_servers(ctx, record, own, starting.container.pid);
+    }
+    if let Some(record) = needy.filter(|_| is_noted) {
+        // The first query may go to 127.0.0.11, where Docker's server is closed.
+        agent::await_dns(&ctx.state_dir, record.netns_cookie);
+    }
+    let with_own_servers = || {
+        let all = needy?.described_in.as_ref();
+        let all = all.filter(|_| !own.is_empty() && !starting.gets_dockers_server)?;
+        crate::resolve::starting::resolv_conf(all, &starting.container.id)
+    };
+    let Some(file) = starting.resolv_conf.clone().or_else(with_own_servers) else {
         return;
     };
     // A tenant's names are told nowhere else. An internal network has the highest metric.
@@ -65,6 +85,7 @@ pub fn prefer(ctx: &Context, starting: &Starting, records: &[&AttachmentRecord])
     let done = Listing {
         file,
         listed,
+        is_alone,
         engines,
     }
     .now_or_later();
@@ -114,6 +135,9 @@ enum Engines {
 pub struct Listing {
     file: PathBuf,
     listed: Listed,
+    /// Whether the agent takes the place of all other servers.
+    #[serde(default)]
+    is_alone: bool,
     engines: Engines,
 }
 
@@ -151,8 +175,8 @@ impl Listing {
             Engines::DockersCopy => is_hosts(),
             Engines::Podmans => sandbox::podmans_server(conf).is_some() || is_hosts(),
         };
-        if is_nobodys_choice {
-            conf.listed = Some(self.listed);
+        if is_nobodys_choice || self.is_alone {
+            (conf.listed, conf.is_alone) = (Some(self.listed), self.is_alone);
             if self.engines == Engines::DockersCopy {
                 conf.engines = without_loopback(&conf.engines);
             }

@@ -27,6 +27,10 @@ const AXFR: u16 = 252;
 const ANY: u16 = 255;
 const IN: u16 = 1;
 
+/// The EDNS option that gives the reason of a response, and the reason of a refusal (RFC 8914).
+const EXTENDED_ERROR: u16 = 15;
+const PROHIBITED: u16 = 18;
+
 /// The owners of records: a pointer to the question's name, and the root.
 const ASKED: &[u8] = &[0xc0, message::HEAD as u8];
 const ROOT: &[u8] = &[0];
@@ -162,13 +166,64 @@ pub fn for_ipv4(query: &Message<'_>) -> Option<Vec<u8>> {
     (query.kind() != A).then(|| query.with_kind(A))
 }
 
-/// The IPv4 addresses in a response.
+/// The addresses in the answer section of a response, which include those at the end of a chain of CNAMEs.
 pub fn addresses(response: &[u8]) -> Vec<IpAddr> {
-    let all = Message::parse(response)
-        .map(|it| it.answers(A))
-        .unwrap_or_default();
-    let ip = |record: &[u8]| Some(IpAddr::from(*record.last_chunk::<4>()?));
-    all.into_iter().filter_map(ip).collect()
+    let Some(response) = Message::parse(response) else {
+        return Vec::new();
+    };
+    let ipv4 = response.answers(A).into_iter();
+    let ipv4 = ipv4.filter_map(|data| <[u8; 4]>::try_from(data).ok().map(IpAddr::from));
+    let ipv6 = response.answers(AAAA).into_iter();
+    let ipv6 = ipv6.filter_map(|data| <[u8; 16]>::try_from(data).ok().map(IpAddr::from));
+    ipv4.chain(ipv6.map(|ip| ip.to_canonical())).collect()
+}
+
+/// The name of a query in lower case; empty if it is no plain text.
+pub fn name(question: &[u8]) -> String {
+    let name = Message::parse(question).and_then(|query| query.name());
+    name.unwrap_or_default().to_ascii_lowercase()
+}
+
+/// The kind of record that a query asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Subject {
+    Ipv4,
+    Ipv6,
+    /// The name of this address.
+    Reverse(IpAddr),
+    Other,
+}
+
+pub fn subject(query: &Message<'_>) -> Subject {
+    match query.kind() {
+        A => Subject::Ipv4,
+        AAAA => Subject::Ipv6,
+        PTR => {
+            (query.name().as_deref().and_then(reversed)).map_or(Subject::Other, Subject::Reverse)
+        }
+        _ => Subject::Other,
+    }
+}
+
+/// The response for a name that a list `out` does not allow: "no such name", or "no such record" if the name
+/// `may_exist`. It is not REFUSED, which musl ignores until its timeout, and at which both libcs end their search list.
+pub fn refusal(query: &Message<'_>, may_exist: bool) -> Vec<u8> {
+    let code = if may_exist {
+        code::NOERROR
+    } else {
+        code::NXDOMAIN
+    };
+    let mut response = query.response((code, 0), &[], &[soa(ROOT)]);
+    if query.has_edns() {
+        // The response ends with the length of its EDNS options.
+        response.truncate(response.len() - 2);
+        response.extend(
+            [6, EXTENDED_ERROR, 2, PROHIBITED]
+                .map(u16::to_be_bytes)
+                .concat(),
+        );
+    }
+    response
 }
 
 /// Whether a query is the probe for the agent.
@@ -272,6 +327,16 @@ mod tests {
             server: "10.0.0.1/24".parse().unwrap(),
             by_tcp,
         }
+    }
+
+    #[test]
+    fn a_refusal_says_no_such_name_and_gives_its_reason() {
+        let question = query("example.test", A, Some(1232));
+        let refusal = super::refusal(&super::Message::parse(&question).unwrap(), false);
+        let refusal = Packet::parse(&refusal).unwrap();
+        assert_eq!(refusal.rcode(), simple_dns::RCODE::NameError);
+        let option = &refusal.opt().unwrap().opt_codes[0];
+        assert_eq!((option.code, &*option.data), (15, &[0, 18][..]));
     }
 
     #[test]

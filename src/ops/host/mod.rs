@@ -2,6 +2,7 @@
 
 pub mod bridge;
 pub mod direct_route;
+pub mod dns_guard;
 pub(super) mod lent;
 pub mod lifecycle;
 pub mod manager;

@@ -12,7 +12,7 @@ use crate::error::Result;
 use crate::ops::context::{agent, links};
 use crate::ops::{Context, firewall};
 use crate::registry::record::AttachmentRecord;
-use crate::spec::{IfName, NetworkSpec};
+use crate::spec::{IfName, NetworkSpec, OutList};
 use crate::sys::link::Link;
 use crate::sys::netns::Netns;
 
@@ -93,6 +93,15 @@ pub fn served(ctx: &Context, record: &AttachmentRecord) -> Option<NetworkSpec> {
     network.ok()?.filter(NetworkSpec::is_served)
 }
 
+/// Whether the attachment's list `out` works only with the agent as its container's DNS server.
+pub fn needs_agent(ctx: &Context, record: &AttachmentRecord) -> bool {
+    let network = record
+        .router_port
+        .as_ref()
+        .and_then(|_| served(ctx, record));
+    network.is_some_and(|it| record.outbound_list(&it).is_some_and(OutList::needs_agent))
+}
+
 /// The attachment's gateway in a served network, that of IPv4 first.
 pub fn gateway_for(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
     let network = served(ctx, record)?;
@@ -113,11 +122,11 @@ fn address_for(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
     }
 }
 
-/// The agent's address, if the attachment can reach it.
+/// The agent's address, if the attachment can reach it, or has to use it once the agent runs.
 pub fn server_for(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
     let server = address_for(ctx, record)?;
     let place = ctx.place(&record.owner.target, None).ok()?;
-    is_reached(ctx, record, server, &place.netns).then_some(server)
+    (is_reached(ctx, record, server, &place.netns) || needs_agent(ctx, record)).then_some(server)
 }
 
 /// The same for an attachment whose link is in this namespace.

@@ -4,6 +4,7 @@
 use super::{served, stopped};
 use crate::error::{Error, Result};
 use crate::exec::fault;
+use crate::ops::host::dns_guard;
 use crate::ops::{Context, router, setup};
 use crate::registry::fabric::Hosts;
 use crate::registry::host;
@@ -173,7 +174,13 @@ pub(super) fn refuse_unprivileged() -> Result<()> {
 fn follow(ctx: &Context, old: &[Named], new: &[Named]) -> Result<()> {
     let spec = |(name, record): &Named| (name.clone(), record.spec.clone());
     let [before, after] = &[old, new].map(|records| Vec::from_iter(records.iter().map(spec)));
-    router::converge(ctx, router::Scope::Networks(before, after)).map(drop)
+    let converge = || router::converge(ctx, router::Scope::Networks(before, after)).map(drop);
+    match (before.as_slice(), after.as_slice()) {
+        ([(_, old)], [(name, new)]) if old.outbound != new.outbound => {
+            dns_guard::change_network(ctx, name, new, converge)
+        }
+        _ => converge(),
+    }
 }
 
 fn follow_or_undo(ctx: &Context, old: &[Named], new: &[Named]) -> Result<()> {

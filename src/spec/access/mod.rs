@@ -6,6 +6,7 @@ mod correct;
 mod inbound;
 pub mod labels;
 mod lists;
+mod names;
 mod outbound;
 mod ports;
 

@@ -56,6 +56,14 @@ impl Talker {
         }
     }
 
+    /// Waits for a line with `last`, and claims that no line up to it has this piece.
+    #[track_caller]
+    pub fn never_says(&self, piece: &str, last: &str) {
+        self.awaits(last);
+        let seen = self.seen.borrow();
+        assert_eq!(seen.iter().find(|line| line.contains(piece)), None);
+    }
+
     /// Sends it a signal.
     pub fn id(&self) -> u32 {
         self.child.id()

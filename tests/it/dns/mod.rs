@@ -6,6 +6,7 @@ mod forward;
 mod hosts;
 mod libcs;
 mod limits;
+mod lists;
 mod port_53;
 mod tenants;
 

@@ -9,14 +9,14 @@ use simple_dns::rdata::RData;
 use super::{NXDOMAIN, PATIENCE, REFUSED, Scene, dnsmasq, libcs, query, receive, send};
 use crate::support::{Call, Container, Host};
 
-const A: u8 = 1;
-const PTR: u8 = 12;
-const TXT: u8 = 16;
-const AAAA: u8 = 28;
+pub(super) const A: u8 = 1;
+pub(super) const PTR: u8 = 12;
+pub(super) const TXT: u8 = 16;
+pub(super) const AAAA: u8 = 28;
 
 const SHOP: &str = "10.1.0.1";
 
-fn question(name: &str, kind: u8) -> Vec<u8> {
+pub(super) fn question(name: &str, kind: u8) -> Vec<u8> {
     let mut bytes = query(7, name);
     let at = bytes.len() - 3;
     bytes[at] = kind;
@@ -24,9 +24,11 @@ fn question(name: &str, kind: u8) -> Vec<u8> {
 }
 
 /// The data of an answer's records, or else its code.
-fn gist(response: &[u8]) -> String {
+pub(super) fn gist(response: &[u8]) -> String {
     let packet = Packet::parse(response).unwrap();
-    let each = packet.answers.iter().map(|record| match &record.rdata {
+    let each = packet.answers.iter();
+    let each = each.filter(|record| !matches!(record.rdata, RData::CNAME(_)));
+    let each = each.map(|record| match &record.rdata {
         RData::A(it) => Ipv4Addr::from(it.address).to_string(),
         RData::AAAA(it) => Ipv6Addr::from(it.address).to_string(),
         RData::PTR(it) => it.0.to_string(),
@@ -61,7 +63,7 @@ fn socket(
     Ok(socket)
 }
 
-fn ask(client: &Container, server: &str, question: &[u8]) -> std::io::Result<String> {
+pub(super) fn ask(client: &Container, server: &str, question: &[u8]) -> std::io::Result<String> {
     let socket = socket(client, server, Some(Duration::from_secs(2)))?;
     socket.send(question)?;
     let mut response = [0; 4096];
@@ -94,7 +96,7 @@ fn told(
     }
 }
 
-fn connect(client: &Container, server: &str) -> TcpStream {
+pub(super) fn connect(client: &Container, server: &str) -> TcpStream {
     let stream = client
         .place()
         .run(|| TcpStream::connect(at(server)))

@@ -9,6 +9,7 @@ use crate::ops::attachment::publish;
 use crate::ops::context::links;
 use crate::ops::context::undo::collected;
 use crate::ops::host::bridge::{filtering, host_bridge};
+use crate::ops::host::dns_guard;
 use crate::ops::targets::old_netns::{self, OldNetns};
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::{self, Presence, TargetState};
@@ -319,6 +320,9 @@ pub fn record(ctx: &Context, presence: Presence<'_>, record: &AttachmentRecord) 
     };
     unplug(ctx, presence, &record)?;
     publish::withdraw(ctx, &[&record])?;
+    if let Presence::Here(place) = presence {
+        dns_guard::release(&record, &place.netns)?;
+    }
     displaced::bequeath(ctx, &record)?;
     registry.release(&record)?;
     // An engine writes the file anew for a container that starts again.

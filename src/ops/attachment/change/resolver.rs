@@ -6,15 +6,17 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{Kind, Result};
 use crate::exec::resolver::{Listed, ResolvConf};
-use crate::ops::host::name_server::{self, is_refused, server_for};
+use crate::ops::context::agent;
+use crate::ops::host::dns_guard;
+use crate::ops::host::name_server::{self, is_refused, needs_agent, server_for};
 use crate::ops::{Context, router};
 use crate::registry::record::{AttachmentRecord, ContainerDns};
 use crate::resolve::starting;
 use crate::spec::LinkKind;
 
 /// Lists the agent first for a running container on a served network, unless the container asks the agent
-/// already. One with servers of its own gets the agent only in the place of Docker's server. The record gets the
-/// file. The link stays if this fails.
+/// already. One with servers of its own gets the agent only in the place of Docker's server. A list `out` that
+/// needs the agent makes it the only server in every case. The record gets the file. The link stays if this fails.
 pub fn offer(ctx: &Context, record: &mut AttachmentRecord) {
     // Engines and the hook name the servers of the containers that they connect.
     let is_engines = record.engine_network.is_some() || record.at_start.is_some();
@@ -22,11 +24,18 @@ pub fn offer(ctx: &Context, record: &mut AttachmentRecord) {
         || ctx.origin.is_engine()
         || record.container.is_none()
         || name_server::served(ctx, record).is_none()
-        || !name_server::agent_answers(ctx)
     {
         return;
     }
-    match list(ctx, record) {
+    let is_alone = needs_agent(ctx, record);
+    if !is_alone && !name_server::agent_answers(ctx) {
+        return;
+    }
+    let listed = list(ctx, record, is_alone);
+    if is_alone {
+        agent::await_dns(&ctx.state_dir, record.netns_cookie);
+    }
+    match listed {
         Err(error) if error.kind() != Kind::NotFound => {
             let target = &record.owner.target;
             ctx.warn(format!(
@@ -37,17 +46,23 @@ pub fn offer(ctx: &Context, record: &mut AttachmentRecord) {
     }
 }
 
-fn list(ctx: &Context, record: &mut AttachmentRecord) -> Result<()> {
+fn list(ctx: &Context, record: &mut AttachmentRecord, is_alone: bool) -> Result<()> {
     let id = record.container.as_deref().unwrap_or_default();
     let found = ctx.engine_of(record)?.resolver(id, &ctx.interrupt)?;
-    let Some(file) = found.file.filter(|_| !is_refused(&found.labels)) else {
+    let Some(file) = found
+        .file
+        .filter(|_| is_alone || !is_refused(&found.labels))
+    else {
         return Ok(());
     };
     if !found.servers.is_empty() {
-        if ResolvConf::read(&file).is_ok_and(|conf| conf.has_only_dockers()) {
+        let has_dockers = ResolvConf::read(&file).is_ok_and(|conf| conf.has_only_dockers());
+        if has_dockers || is_alone {
             note_servers(ctx, record, &found.servers, found.pid);
         }
-        return Ok(());
+        if has_dockers || !is_alone {
+            return Ok(());
+        }
     }
     let Some(server) = server_for(ctx, record) else {
         return Ok(());
@@ -61,6 +76,7 @@ fn list(ctx: &Context, record: &mut AttachmentRecord) -> Result<()> {
     let process = found.pid;
     edit(ctx, &file, |conf| {
         conf.listed.get_or_insert(Listed { server, process });
+        conf.is_alone |= is_alone;
     });
     Ok(())
 }
@@ -129,6 +145,7 @@ pub fn forget(ctx: &Context, former: &AttachmentRecord) {
             conf.listed = next.map(|server| Listed { server, ..listed });
         }
     });
+    dns_guard::hide_others(ctx, former);
 }
 
 fn edit(ctx: &Context, file: &Path, edit: impl FnOnce(&mut ResolvConf)) {

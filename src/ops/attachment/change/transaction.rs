@@ -9,8 +9,10 @@ use crate::error::{Error, Kind, Result};
 use crate::exec::{Executor, fault};
 use crate::ops::attachment::link::displaced;
 use crate::ops::attachment::{dhcp, publish};
+use crate::ops::context::agent;
 use crate::ops::context::undo::with_leftover;
 use crate::ops::host::bridge::filtering;
+use crate::ops::host::dns_guard;
 use crate::ops::targets::site::Site;
 use crate::ops::{Context, router};
 use crate::plan::Step;
@@ -18,7 +20,9 @@ use crate::registry::Taken;
 use crate::registry::record::{AttachmentRecord, NetworkRecord};
 use crate::resolve::{Inside, Place};
 use crate::router::names;
+use crate::spec::{NetworkSpec, OutList};
 use crate::sys::lock::Lock;
+use crate::sys::netns::Netns;
 
 /// A pending record to be written.
 pub struct Reservation<'a> {
@@ -161,6 +165,9 @@ struct Begun<'a> {
     /// The records with their leases, each with the addresses that it no longer needs.
     leased: Vec<(AttachmentRecord, Vec<IpNetwork>)>,
     later: &'a [Step],
+    netns: &'a Netns,
+    /// Whether a list `out` of its links needs the agent's DNS server.
+    needs_agent: bool,
 }
 
 impl<'a> Begun<'a> {
@@ -197,11 +204,16 @@ impl<'a> Begun<'a> {
             reservations: work.reservations,
             leased: Vec::new(),
             later,
+            netns: &place.netns,
+            needs_agent: false,
         };
         let pending = Vec::from_iter(begun.pending());
-        let confirm = |record: &&AttachmentRecord| confirm_network(ctx, record);
         let done = fault::point("the reservation")
-            .and_then(|()| pending.iter().try_for_each(confirm))
+            .and_then(|()| {
+                pending
+                    .iter()
+                    .try_for_each(|record| begun.prepare(ctx, record))
+            })
             // Before the links, so that the tables are ready for the first packet.
             .and_then(|()| router::converge(ctx, router::Scope::NewAttachments(&pending)))
             .and_then(|_| begun.executor.run(made))
@@ -216,6 +228,14 @@ impl<'a> Begun<'a> {
         }
     }
 
+    /// Confirms a link's network, and guards the container's DNS before the link exists.
+    fn prepare(&mut self, ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+        let network = confirm_network(ctx, record)?;
+        let list = network.as_ref().and_then(|it| record.outbound_list(it));
+        self.needs_agent |= !record.awaits_engine() && list.is_some_and(OutList::needs_agent);
+        dns_guard::prepare(record, network.as_ref(), self.netns)
+    }
+
     fn apply_leases(&mut self, ctx: &Context, inside: &Inside) -> Result<()> {
         for one in &mut self.reservations {
             let executor = &mut self.executor;
@@ -227,6 +247,12 @@ impl<'a> Begun<'a> {
 
     fn take_back(&mut self, ctx: &Context, error: Error) -> Error {
         let leftover = self.executor.roll_back();
+        let new = self.reservations.iter().filter(|one| one.known.is_none());
+        for one in new.filter(|_| self.needs_agent) {
+            if let Err(error) = dns_guard::release(one.pending, self.netns) {
+                ctx.warn(error.to_string());
+            }
+        }
         let mut all = self.reservations.iter();
         let forgotten = all.try_for_each(|one| forget(ctx, one));
         let error = with_leftover(error, leftover, forgotten);
@@ -245,6 +271,10 @@ impl<'a> Begun<'a> {
                 ctx.registry()?.free(record, gone)?;
             }
         }
+        // The agent may still know the address's last holder, which had another list.
+        if let Some((record, _)) = self.leased.first().filter(|_| self.needs_agent) {
+            agent::await_dns(&ctx.state_dir, record.netns_cookie);
+        }
         if let Err(error) = self.executor.run(self.later)
             && !matches!(error.kind(), Kind::Interrupted(_))
         {
@@ -255,13 +285,13 @@ impl<'a> Begun<'a> {
 }
 
 /// Refuses an attachment whose served network was removed after it was planned. From its reservation on, its
-/// addresses keep the network.
-fn confirm_network(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+/// addresses keep the network. Returns the network of a tenant, or of published ports.
+fn confirm_network(ctx: &Context, record: &AttachmentRecord) -> Result<Option<NetworkSpec>> {
     let is_served = record.tenant.is_some() || !record.publish.is_empty();
     let Some(name) = record.network.as_ref().filter(|_| is_served) else {
-        return Ok(());
+        return Ok(None);
     };
-    let is_same = |NetworkRecord { spec, router, .. }: NetworkRecord| {
+    let is_same = |NetworkRecord { spec, router, .. }: &NetworkRecord| {
         let is_in = |own: &IpNetwork| spec.subnets.iter().any(|subnet| subnet.contains(own.ip()));
         let is_there = match &spec.bridge {
             Some(bridge) => *bridge == record.link && spec.vlan == record.access_vlan(),
@@ -272,8 +302,8 @@ fn confirm_network(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
         };
         spec.is_served() && spec.tenant == record.tenant && is_there
     };
-    if ctx.registry()?.network_record(name)?.is_some_and(is_same) {
-        return Ok(());
+    if let Some(network) = ctx.registry()?.network_record(name)?.filter(is_same) {
+        return Ok(Some(network.spec));
     }
     Err(Error::conflict(format!(
         "another process has removed or changed network `{name}`"

@@ -49,6 +49,10 @@ pub enum Drift {
     Lease(LeaseKind, String),
     /// The lease holder has exited.
     NoHolder,
+    /// Docker's DNS server in the target is open although the list `out` restricts names, or the reverse.
+    DnsGuard {
+        is_needed: bool,
+    },
     /// A route is missing: its destination, and a description.
     NoRoute(ipnetwork::IpNetwork, String),
     /// A policy route or its rule is missing: the command that adds it.
@@ -139,6 +143,12 @@ impl fmt::Display for Drift {
                 )
             }
             Self::NoHolder => f.write_str("no process renews its leases"),
+            Self::DnsGuard { is_needed: true } => f.write_str(
+                "the table `netpipe-dns-guard`, which its list `out` needs, is missing or changed",
+            ),
+            Self::DnsGuard { is_needed: false } => {
+                f.write_str("the table `netpipe-dns-guard` is left from an earlier list `out`")
+            }
             Self::NoRoute(_, route) => write!(f, "route `{route}` is missing"),
             Self::Shape(name, differ) => match &**differ {
                 (_, wanted) if wanted.is_empty() => {

@@ -12,6 +12,7 @@ mod names;
 mod other_hosts;
 mod podman;
 mod random;
+mod sandbox;
 mod served;
 mod setup;
 mod states;

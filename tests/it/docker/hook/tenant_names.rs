@@ -13,7 +13,7 @@ use crate::support::{Call, Host, Namespaces};
 
 /// A host that shares the engine's mounts, and whose server is on the loopback interface, as
 /// systemd-resolved is.
-fn site() -> Site {
+pub(super) fn site() -> Site {
     let site = Site::within(None, |private, _| {
         let keeper = std::fs::read_to_string(private.directory().join("keeper")).unwrap();
         Host::within(Namespaces::of_process(keeper.trim()))
@@ -25,7 +25,7 @@ fn site() -> Site {
     site
 }
 
-fn agent(site: &Site) -> Talker {
+pub(super) fn agent(site: &Site) -> Talker {
     let socket = site.private.directory().join("plugins/netpipe.sock");
     let call = site
         .host
@@ -36,7 +36,7 @@ fn agent(site: &Site) -> Talker {
 }
 
 #[track_caller]
-fn docker(site: &Site, line: &str, script: Option<&str>) -> String {
+pub(super) fn docker(site: &Site, line: &str, script: Option<&str>) -> String {
     let mut words: Vec<_> = line.split_whitespace().collect();
     words.extend(
         script
@@ -47,14 +47,14 @@ fn docker(site: &Site, line: &str, script: Option<&str>) -> String {
 }
 
 /// Prints the first server, and then what each name is.
-fn look_up(names: &str) -> String {
+pub(super) fn look_up(names: &str) -> String {
     format!(
         "grep -m1 ^nameserver /etc/resolv.conf; \
          for name in {names}; do nslookup -type=a $name. | grep -A1 ^Name | grep ^Address || echo none; done"
     )
 }
 
-fn found(server: &str, addresses: &str) -> String {
+pub(super) fn found(server: &str, addresses: &str) -> String {
     let each = addresses.split(' ').map(|one| match one {
         "none" => "none\n".to_owned(),
         _ => format!("Address: {one}\n"),

@@ -70,6 +70,7 @@ fn mend(record: &AttachmentRecord, host: &HostSide, inside: &Inside, drift: &Dri
         | Drift::NoPolicy(_)
         | Drift::Lease(..)
         | Drift::NoHolder
+        | Drift::DnsGuard { .. }
         | Drift::Sysctl(..)
         | Drift::TargetGone(_)
         | Drift::Unseen(_)

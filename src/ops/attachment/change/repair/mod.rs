@@ -12,6 +12,7 @@ use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
 use crate::ops::attachment::{dhcp, labels};
 use crate::ops::context::undo::commit_or_undo;
 use crate::ops::host::bridge::filtering;
+use crate::ops::host::dns_guard;
 use crate::ops::targets::old_netns;
 use crate::ops::targets::site::{Far, Site};
 use crate::ops::{Context, firewall, router};
@@ -47,6 +48,10 @@ pub fn record(
     let labelled = labels::hand_over(ctx, site.place, record)?;
     let record = labelled.as_ref().unwrap_or(record);
     router::converge(ctx, router::Scope::ForRecord(record))?;
+    let is_in_place = !record.awaits_engine() && record.is_of(ctx.boot_id()?, site.inside.cookie);
+    if is_in_place && dns_guard::set(ctx, record, &site.place.netns)? {
+        dns_guard::hide_others(ctx, record);
+    }
     let repaired = loop {
         match attempt(ctx, site, record, all) {
             Err(_) if neighbours::ask(ctx)? => {}
@@ -357,6 +362,8 @@ fn renewed(ctx: &Context, site: &Site<'_>, record: &AttachmentRecord) -> Result<
     if !record.is_of(ctx.boot_id()?, cookie) {
         // In the same namespace the link may still exist with its old mark.
         pending.store = Some(ctx.store_id()?);
+        // That process has ended. The servers are noted again with the next one.
+        pending.dns.take_if(|dns| dns.process.is_some());
     }
     Ok(pending)
 }

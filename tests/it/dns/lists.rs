@@ -1,0 +1,196 @@
+//! The names in a list `out`: which of them resolve, and which addresses they open.
+
+use std::fs;
+use std::io::Write as _;
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
+use std::time::{Duration, Instant};
+
+use super::tenants::{A, AAAA, PTR, TXT, ask, connect, gist, question};
+use super::{NXDOMAIN, dnsmasq, libcs, receive, send};
+use crate::access::scene::Scene;
+use crate::dhcp::server::Talker;
+use crate::support::poll::until;
+use crate::support::{Call, needs};
+
+const GATEWAY: &str = "10.1.0.1";
+
+/// The host's server. No name below `secret.test` may ever reach it.
+const RECORDS: &str = "--listen-address=127.0.0.2 --local=/#/ --log-queries \
+    --host-record=edge.cdn.test,203.0.113.1,2001:db8:ff::1 --cname=api.test,edge.cdn.test \
+    --host-record=b.a.wild.test,203.0.113.2,2001:db8:ff::2 --host-record=wild.test,203.0.113.1 \
+    --host-record=nas.test,inner.wild.test,192.168.7.9,2001:db8:7::9 --host-record=old.test,192.168.7.9 \
+    --address=/secret.test/203.0.113.2";
+
+fn agent(scene: &Scene) -> Talker {
+    let agent = Talker::start(scene.host.call("agent").env("NETPIPE_LOG", "netpipe=info"));
+    // One line for each gateway.
+    (0..4).for_each(|_| drop(agent.awaits("DNS is answered")));
+    agent
+}
+
+/// The answer to the first query, which has to be right already.
+#[track_caller]
+fn told(scene: &Scene, client: &str, name: &str, kind: u8) -> String {
+    let mut stream = connect(&scene.container(client), GATEWAY);
+    send(&mut stream, &question(name, kind));
+    gist(&receive(&mut stream))
+}
+
+#[track_caller]
+fn resolves(scene: &Scene, client: &str, name: &str) -> bool {
+    [A, AAAA].map(|kind| told(scene, client, name, kind))[0].contains('.')
+}
+
+fn is_guarded(scene: &Scene, name: &str) -> bool {
+    let rules = scene.container(name).sh("nft list ruleset");
+    rules.contains("netpipe-dns-guard")
+}
+
+fn only_listed_names_resolve(scene: &Scene) {
+    scene.holds("box world:80/tcp no");
+    let client = scene.container("box");
+    for server in [GATEWAY, "fd00:1::1", "10.2.0.1"] {
+        for (name, kind, wanted) in [
+            ("API.test", A, "203.0.113.1"),
+            ("api.test", AAAA, "2001:db8:ff::1"),
+            ("free", A, "10.1.0.11"),
+            ("11.0.1.10.in-addr.arpa", PTR, "free.shop"),
+            ("a.secret.test", A, "3"),
+            ("a.secret.test", TXT, "3"),
+            ("api.test.secret.test", A, "3"),
+            ("wild.test", A, "3"),
+            ("file.test", A, "3"),
+            ("2.113.0.203.in-addr.arpa", PTR, "3"),
+        ] {
+            let told = until(name, || ask(&client, server, &question(name, kind)));
+            assert_eq!(told, wanted, "{name} at {server}");
+        }
+    }
+    scene.holds("box world:80/tcp yes \n box world:81 no \n box world2:80 no \n twin world:80 no");
+    assert!(resolves(scene, "box", "b.a.wild.test") && resolves(scene, "box", "inner.wild.test"));
+    scene.holds("box world2:81/tcp yes \n box world2:80 no \n box lan:81 no");
+    // This name is in the host's /etc/hosts.
+    assert!(resolves(scene, "twin", "file.test"));
+    scene.holds("twin lan:80 yes");
+}
+
+fn both_libcs_pass_their_search_list_at_once(scene: &Scene) {
+    let directory = scene.host.directory().display();
+    fs::write(format!("{directory}/find.c"), libcs::PROGRAM).unwrap();
+    scene.host.sh(&format!(
+        "cd {directory} && gcc -o glibc find.c && musl-gcc -static -o musl find.c"
+    ));
+    let line = format!(
+        "cd {directory} && printf 'nameserver {GATEWAY}\\nsearch secret.test\\noptions ndots:5 timeout:30\\n' >box.conf && \
+         mount --bind box.conf /etc/resolv.conf && \
+         for libc in glibc musl; do for name in api.test free b.secret.test; do ./$libc $name; done; done"
+    );
+    let words = ["--mount", "--propagation", "private", "sh", "-c", &line];
+    let (client, start) = (scene.container("box"), Instant::now());
+    Call::new(client.place(), "unshare", words)
+        .run()
+        .status(0)
+        .stdout("220220");
+    assert!(
+        start.elapsed() < Duration::from_secs(30),
+        "a libc has waited for its timeout"
+    );
+}
+
+/// The names of the search list, the reverse names and the tenant's names are left out.
+fn the_agent_remembers_the_names(scene: &Scene) {
+    let mut stream = UnixStream::connect(scene.host.state_dir().join("dns.sock")).unwrap();
+    stream.write_all(b"\"lookups\"").unwrap();
+    stream.shutdown(Shutdown::Write).unwrap();
+    let all: serde_json::Value = serde_json::from_reader(stream).unwrap();
+    let refused = all[0]["refused"].as_object().unwrap();
+    assert!(refused.contains_key("b.secret.test"), "{all}");
+    let is_noise = |name: &String| name.ends_with(".arpa") || name.starts_with("b.secret.test.");
+    assert!(!refused.keys().any(is_noise), "{all}");
+    assert_eq!(all[0]["resolved"]["203.0.113.1"][0], "api.test");
+}
+
+fn changes_count_at_once(scene: &mut Scene) {
+    scene.attach("twin", "shop", &["--out", "lan"]);
+    assert!(resolves(scene, "twin", "nas.test") && !resolves(scene, "twin", "api.test"));
+    assert_eq!(told(scene, "twin", "old.test", AAAA), "0");
+    assert_eq!(told(scene, "twin", "a.secret.test", TXT), "0");
+    assert!(told(scene, "twin", "9.7.168.192.in-addr.arpa", PTR).ends_with(".test"));
+
+    // A list that `denied --suggest` has written ends no connection to its names.
+    scene.attach("twin", "shop", &["--out", "watch"]);
+    assert!(!is_guarded(scene, "twin") && resolves(scene, "twin", "b.a.wild.test"));
+    let held = scene.hold("twin world2:80/tcp");
+    scene.attach("twin", "shop", &["--out", "b.a.wild.test:80"]);
+    held.goes_on();
+    assert!(is_guarded(scene, "twin") && !resolves(scene, "twin", "c.secret.test"));
+
+    assert!(!is_guarded(scene, "free") && resolves(scene, "free", "api.test"));
+    scene.network("shop", &["--out", "none"]);
+    assert_eq!(
+        told(scene, "free", "d.secret.test", A),
+        NXDOMAIN.to_string()
+    );
+    assert!(is_guarded(scene, "free"));
+    scene.network("shop", &["--out", "internet"]);
+    assert!(!is_guarded(scene, "free") && resolves(scene, "free", "api.test"));
+}
+
+fn the_oldest_addresses_make_room(scene: &Scene) {
+    let line = |nth: usize| {
+        format!(
+            "198.18.{}.{} n{}.wild.test\n",
+            nth / 256,
+            nth % 256,
+            nth / 600
+        )
+    };
+    let file = scene.host.directory().join("hosts");
+    fs::write(file, Vec::from_iter((0..1200).map(line)).concat()).unwrap();
+    assert!(resolves(scene, "box", "n0.wild.test") && resolves(scene, "box", "n1.wild.test"));
+    let rules = scene.in_router("acme", "nft list set inet netpipe-access learnt4");
+    assert_eq!(rules.matches("10.1.0.10 . 198.18.").count(), 1024);
+    assert!(!rules.contains("10.1.0.10 . 203.0.113.1 "));
+    assert!(resolves(scene, "box", "api.test"));
+    scene.holds("box world:80/tcp yes \n twin world2:80/tcp yes");
+}
+
+#[test]
+fn names_open_their_addresses_and_others_do_not_resolve() {
+    if !needs("nftables") {
+        return;
+    }
+    let mut scene = Scene::new();
+    scene.host.sh(&format!(
+        "cd {} && echo nameserver 127.0.0.2 >resolv.conf && mount --bind resolv.conf /etc/resolv.conf && \
+         printf '192.168.7.9 file.test\\n2001:db8:7::9 file.test\\n' >hosts && mount --bind hosts /etc/hosts",
+        scene.host.directory().display()
+    ));
+    let server = dnsmasq(&scene.host, RECORDS);
+    scene.network("shop", &[]);
+    scene.network("back", &[]);
+    scene.attach("box", "shop", &["--out", "api.test:80, *.wild.test:81"]);
+    scene.attach("free", "shop", &[]);
+    scene.attach("twin", "shop", &["--out", "api.test:80, file.test"]);
+    let mut running = agent(&scene);
+    only_listed_names_resolve(&scene);
+    both_libcs_pass_their_search_list_at_once(&scene);
+    the_agent_remembers_the_names(&scene);
+    changes_count_at_once(&mut scene);
+    the_oldest_addresses_make_room(&scene);
+    resolves(&scene, "free", "last.test");
+    server.never_says("secret", "last.test");
+
+    running.kill();
+    scene.holds("box world:80/tcp yes");
+    let client = scene.container("box");
+    client.sh("nft flush ruleset");
+    scene.host.netpipe("check").stdout_has("netpipe-dns-guard");
+    scene.host.netpipe("check --repair").status(0);
+    assert!(is_guarded(&scene, "box"));
+    let _running = agent(&scene);
+    scene.holds("box world:80/tcp yes \n box world2:80 no");
+    scene.host.netpipe("detach netns:box").status(0);
+    assert_eq!(client.sh("nft list ruleset"), "");
+}
