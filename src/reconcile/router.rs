@@ -182,7 +182,7 @@ pub(super) fn remove_nat(ctx: &Context, pruned: &mut Pruned) {
     if member::records(ctx).is_ok_and(|all| all.is_empty()) {
         let done = router::converge(ctx, Scope::Part(&Part::Member));
         pruned.note(
-            "table netpipe-member: removed, the host is no member".into(),
+            "table netpipe-host: removed, the host is no member".into(),
             done,
         );
     }

@@ -16,7 +16,7 @@ use crate::sys::firewall::{At, LastingTable};
 use crate::sys::static_route::StaticRoute;
 
 /// It is apart from NAT's table, which a tenant with only internal networks does not have.
-pub const TABLE: &str = "netpipe-member";
+pub const TABLE: &str = "netpipe-host";
 
 /// The host's table for these attachments of its own.
 pub fn guard(store: StoreId, members: &[AttachmentRecord]) -> LastingTable {

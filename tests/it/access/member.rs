@@ -95,7 +95,7 @@ fn the_host_reaches_its_tenant_and_opens_only_what_its_list_names() {
          job 10.1.0.250:8081 -",
     );
     // Only the member's table keeps these out.
-    host.sh("nft delete table inet netpipe-member");
+    host.sh("nft delete table inet netpipe-host");
     site.holds("guest 10.1.0.5:80 web 10.1.0.250");
     host.netpipe("check").status(1);
 
