@@ -99,12 +99,8 @@ impl Server {
         }
         let answer = answer?;
         let addresses = dns::addresses(&answer);
-        let is_reverse = matches!(subject, Subject::Reverse(_));
-        if outside.resolves == Resolves::InLan
-            && !is_reverse
-            && is_settled(&answer)
-            && !is_lan(&addresses)
-        {
+        // An empty answer stays as it is, because the name may have a LAN address of the other family.
+        if outside.resolves == Resolves::InLan && !addresses.is_empty() && !is_lan(&addresses) {
             return refuse(may_exist);
         }
         for exit in &policy.exits {

@@ -1,4 +1,4 @@
-//! The frame of a DNS message (RFC 1035 section 4.1). The data of records is not read, so types that
+//! The frame of a DNS message (RFC 1035 section 4.1). The data of records is not changed, so types that
 //! are unknown here pass like all others.
 
 use std::ops::Range;
@@ -19,6 +19,10 @@ const NAME: usize = 255;
 /// The type of the record that holds EDNS (RFC 6891), and its length without options.
 const OPT: u16 = 41;
 const BARE_OPT: usize = 11;
+
+/// The type of an alias, and the longest chain of aliases that is followed.
+const CNAME: u16 = 5;
+const MOST_ALIASES: usize = 32;
 
 /// The bits of the header's second word.
 pub(super) mod flag {
@@ -100,6 +104,26 @@ fn name_end(bytes: &[u8], start: usize, may_point: bool) -> Option<usize> {
             0 => return Some(at + 1),
             length @ 1..=LABEL => at += 1 + length,
             0xc0.. if may_point => return Some(at + 2),
+            _ => return None,
+        }
+    }
+    None
+}
+
+/// The name at `start` in wire format and in lower case, with its pointers followed (RFC 1035 section 4.1.4).
+fn whole_name(bytes: &[u8], start: usize) -> Option<Vec<u8>> {
+    let (mut name, mut at) = (Vec::new(), start);
+    // Pointers may form a circle.
+    for _ in 0..NAME {
+        match usize::from(*bytes.get(at)?) {
+            0xc0.. => at = usize::from(word(bytes, at)? & 0x3fff),
+            length @ 0..=LABEL if name.len() < NAME => {
+                name.extend(bytes.get(at..=at + length)?.to_ascii_lowercase());
+                if length == 0 {
+                    return Some(name);
+                }
+                at += 1 + length;
+            }
             _ => return None,
         }
     }
@@ -214,15 +238,28 @@ impl<'m> Message<'m> {
         self.word(self.asked - 2)
     }
 
-    /// The data of the records of one type in the answer section.
+    /// The data of the records of one type that answer the question, also at the end of a chain of CNAMEs. A
+    /// server may send records of other names too, and those must open no address.
     pub(super) fn answers(&self, kind: u16) -> Vec<&'m [u8]> {
-        let all = self.records.iter();
-        let meant = all.filter(|it| it.section == Section::Answer && it.kind == kind);
-        let data = |it: &Record| {
+        let read = |it: &Record| {
             let fixed = name_end(self.bytes, it.span.start, true)?;
-            self.bytes.get(fixed + 10..it.span.end)
+            let counts = it.section == Section::Answer && self.word(fixed + 2) == self.class();
+            let owner = whole_name(self.bytes, it.span.start).filter(|_| counts)?;
+            Some((owner, it.kind, fixed + 10..it.span.end))
         };
-        meant.filter_map(data).collect()
+        let all = Vec::from_iter(self.records.iter().filter_map(read));
+        let mut name = self.raw_name().to_ascii_lowercase();
+        for _ in 0..MOST_ALIASES {
+            let alias = all.iter().find(|it| it.1 == CNAME && it.0 == name);
+            match alias.and_then(|(.., data)| whole_name(self.bytes, data.start)) {
+                Some(next) => name = next,
+                None => break,
+            }
+        }
+        let meant = all.into_iter().filter(|it| it.1 == kind && it.0 == name);
+        meant
+            .filter_map(|(.., data)| self.bytes.get(data))
+            .collect()
     }
 
     pub(super) fn has_edns(&self) -> bool {
@@ -392,6 +429,27 @@ pub(super) mod tests {
     fn addresses(count: u8) -> Vec<Vec<u8>> {
         let record = |last| vec![0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4, 192, 0, 2, last];
         (0..count).map(record).collect()
+    }
+
+    #[test]
+    fn only_records_that_the_question_leads_to_are_answers() {
+        let bytes = query("api.test", 1, None);
+        let record = |owner: &[u8], kind: u8, data: &[u8]| {
+            let length = u8::try_from(data.len()).unwrap();
+            [owner, &[0, kind, 0, 1, 0, 0, 0, 5, 0, length], data].concat()
+        };
+        let [edge, other] = ["Edge.test", "other.test"].map(|name| encoded(name).unwrap());
+        let records = [
+            record(&other, 1, &[10, 0, 0, 5]),
+            record(&edge, 1, &[192, 0, 2, 1]),
+            // Both names point into the question.
+            record(&[0xc0, 12], 5, b"\x04edge\xc0\x10"),
+        ];
+        let sent = Message::parse(&bytes).unwrap();
+        let response = sent.response((code::NOERROR, 0), &records, &[]);
+        let answers = Message::parse(&response).unwrap().answers(1);
+        assert_eq!(answers, [[192, 0, 2, 1]]);
+        assert_eq!(super::whole_name(&[0xc0, 0], 0), None);
     }
 
     #[test]
