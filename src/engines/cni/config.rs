@@ -173,11 +173,12 @@ impl Config {
         own(&self.others)
     }
 
-    /// The keys with a dot that have a text. They are for other programs, unless they are labels of netpipe's.
+    /// The keys with a dot. They are for other programs, unless they are labels of netpipe's. A value that is no
+    /// text is kept as an empty one, so that an access list of another type is refused and not lost.
     pub fn dotted_keys(&self) -> BTreeMap<String, String> {
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let all = self.others.iter().filter(|(key, _)| key.contains('.'));
-        let texts = all.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())));
-        texts.collect()
+        all.map(|(key, value)| (key.clone(), text(value))).collect()
     }
 
     /// The container's labels in `args.cni`.

@@ -45,7 +45,7 @@ pub(super) fn join(
         // Before Docker 28, no process waits for its networks.
         None if created::ids().is_empty() => return Ok(()),
         Some(Err(why)) => return close(ctx, record, responds, &why),
-        _ if !responds => return Ok(()),
+        None if !responds => return Ok(()),
         _ => {
             let why = format!("no process was found in `{}`", shown(sandbox));
             return close(ctx, record, responds, &Error::not_found(why));

@@ -67,7 +67,7 @@ pub struct Found {
     own: Option<Config>,
     /// The containers that use its network, such as those of its pod.
     guests: Vec<Config>,
-    /// Whether a database was there.
+    /// Whether the container's database was there. With `static_dir`, the usual place may have an unused one.
     pub is_read: bool,
     /// Whether any container in it has access lists.
     has_lists: bool,
@@ -84,7 +84,8 @@ impl Found {
         let is_podman = |pid: &u32| {
             let program = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
             let name = program.file_name().and_then(|name| name.to_str());
-            name.is_some_and(|name| name.starts_with("podman"))
+            // Nix calls it `.podman-wrapped`.
+            name.is_some_and(|name| name.contains("podman"))
         };
         // netavark stands between Podman and its plugins.
         let podman = [parent, above].into_iter().find(is_podman)?;
@@ -112,6 +113,7 @@ impl Found {
             }
         }
         found.has_lists &= !is_of_build(id);
+        found.is_read &= found.own.is_some() || is_of_build(id);
         found
     }
 
