@@ -63,6 +63,8 @@ pub enum Key {
     Services(PathBuf),
     /// The lease under which other hosts see this one and its services.
     Presence,
+    /// The answer to another host that asks what the access lists have denied here.
+    Answer,
 }
 
 impl Ranked for Key {

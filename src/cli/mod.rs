@@ -8,6 +8,7 @@ mod bridge;
 mod check;
 mod completions;
 mod compose;
+mod denied;
 mod detach;
 mod dhcp;
 mod direct_route;
@@ -208,6 +209,7 @@ subcommands! {
     Top(top::Top),
     Metrics(metrics::Metrics),
     Trace(trace::Trace),
+    Denied(denied::Denied),
     Dns(dns::Dns),
     Check(check::Check),
     Gc(gc::Gc),

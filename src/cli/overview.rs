@@ -23,6 +23,7 @@ Connect running containers:
 
 Watch and repair:
   trace         Find where packets stop: netpipe trace web db:5432
+  denied        Show what access lists have stopped, and suggest entries
   check         Compare the records with the kernel, and repair
   doctor        Check the host, and suggest fixes
   top, stats    Show use and traffic, live or once

@@ -1,5 +1,6 @@
 //! `netpipe trace`
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::str::FromStr;
 
@@ -16,6 +17,8 @@ use crate::ops::{Context, Purpose};
 /// It follows the way over interfaces, bridges, VLANs, tunnels, routers and NAT, and sends a few
 /// packets. If they do not arrive, it says where the way ends and why, what proves it, and which command helps. The
 /// exit status is 1 then.
+///
+/// If an access list stops the connection, it names the list and the entry that would allow it.
 ///
 /// A name is resolved as FROM would resolve it, and each of its addresses is tried, on whichever host.
 #[derive(Debug, Args)]
@@ -117,6 +120,10 @@ impl Run for Trace {
         let all: Vec<_> = std::iter::once(&found).chain(&found.others).collect();
         for one in &all {
             outcome(one, &port, all.len() > 1, out);
+        }
+        let notes = BTreeSet::from_iter(all.iter().flat_map(|one| &one.notes));
+        for note in notes {
+            out.line(&format!("{}: {note}", out.toned(Tone::Warn, "note")));
         }
         if all.len() > 1 {
             let (reached, total) = (all.iter().filter(|one| one.reached).count(), all.len());

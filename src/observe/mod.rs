@@ -1,5 +1,6 @@
 //! Read-only views of the host: lists, statistics, metrics, traces, graphs and diagnoses.
 
+pub mod access;
 mod connections;
 pub mod doctor;
 pub mod elsewhere;
@@ -8,6 +9,7 @@ pub mod graph;
 pub mod host_list;
 pub mod list;
 pub mod metrics;
+mod saved;
 mod served;
 pub mod stats;
 pub mod trace;

@@ -57,6 +57,21 @@ pub fn scratch(host: &str) -> Vec<u8> {
     key(["marks", host, "scratch"])
 }
 
+/// A host's question to the agents of others. Hosts of every release may write below their mark, and no backup or
+/// local copy has those keys.
+pub fn question(host: &str) -> Vec<u8> {
+    key(["marks", host, "question"])
+}
+
+pub fn is_question(key: &[u8]) -> bool {
+    key.ends_with(b"/question") && parts::<2>(key, "marks").is_some()
+}
+
+/// A host's last answer to a [`question`].
+pub fn answer(host: &str) -> Vec<u8> {
+    key(["marks", host, "answer"])
+}
+
 /// The kind of a host's record, and the parts of its key after the host.
 pub fn kind_and_name(key: &[u8]) -> Option<(String, String)> {
     let mut parts = std::str::from_utf8(key)
@@ -101,7 +116,7 @@ pub fn of_host(host: &str) -> [Vec<u8>; 9] {
 
 /// The prefixes that the agent of a host keeps in memory.
 pub fn cached(host: &str) -> impl Iterator<Item = Vec<u8>> {
-    let shared = [all_addresses(), agents(), networks(), of_fabric()];
+    let shared = [all_addresses(), agents(), networks(), of_fabric(), marks()];
     let indices = ["peers", "users"].map(|kind| key([kind, host, ""]));
     shared.into_iter().chain(of_hosts()).chain(indices)
 }

@@ -10,6 +10,7 @@ use crate::agent::inbox::{IDLE, Inbox, Key};
 use crate::agent::status::Reporter;
 use crate::ops::context::agent::{Event, What};
 use crate::ops::ipam::stale;
+use crate::ops::records::question;
 use crate::reconcile::{Id, Kind};
 use crate::registry::host::AgentRecord;
 use crate::registry::record::{AddressRecord, NetworkRecord, decode};
@@ -49,6 +50,7 @@ pub fn start(
         agents: None,
     };
     let mut attachments = super::attachments::Attachments::default();
+    let marks = keys::marks();
     cache.subscribe(move |change, contents| match change {
         Change::Key { key, now, .. } if key.starts_with(&keys::agents()) => {
             source.report_agents(contents);
@@ -57,6 +59,11 @@ pub fn start(
                 source.inbox.add(Key::Presence, Duration::ZERO);
                 // All records may have gone with the key.
                 source.inbox.add(Key::Store, Duration::ZERO);
+            }
+        }
+        Change::Key { key, now, .. } if key.starts_with(&marks) => {
+            if now.is_some_and(|value| question::is_for(&source.host, key, value)) {
+                source.inbox.add(Key::Answer, Duration::ZERO);
             }
         }
         Change::Key { key, .. } if key.starts_with(&keys::of_fabric()) => {

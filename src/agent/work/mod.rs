@@ -26,6 +26,7 @@ use super::sources::switch::Switches;
 use super::status::{Reporter, Subject};
 use crate::engines::docker::Driver;
 use crate::error::{self, Result};
+use crate::observe::access;
 use crate::ops::context::agent::{Event, What};
 use crate::ops::context::{Settings, pause};
 use crate::ops::records::ELECTION_TIMEOUT;
@@ -93,6 +94,7 @@ impl Runner<Key> for Arc<Work> {
 fn subject(key: &Key) -> Subject {
     match key {
         Key::All | Key::Kind(_) | Key::Store | Key::Presence => Subject::new("store", "store"),
+        Key::Answer => Subject::new("store", "answer to `netpipe denied`"),
         Key::Settings => Subject::new("settings", "settings"),
         Key::Object(id) | Key::Leases(id) => {
             Subject::new(id.kind.word(), String::from_utf8_lossy(&id.key))
@@ -140,6 +142,7 @@ impl Work {
             Key::KeptNetwork(name) => docker::kept_network(self, name),
             Key::Services(socket) => services::list(self, socket),
             Key::Presence => self.renew_presence(),
+            Key::Answer => Ok(self.answer()),
         };
         let outcome = outcome.unwrap_or_else(|error| match error.kind() {
             error::Kind::Interrupted(_) => Outcome::Done,
@@ -169,6 +172,15 @@ impl Work {
             self.inbox.add(key, Duration::ZERO);
         }
         Outcome::Again(FULL_PASS)
+    }
+
+    /// A failure is not retried: the host that asked has stopped waiting by then, and says so.
+    fn answer(&self) -> Outcome {
+        let ctx = self.open(Purpose::Report, None);
+        if let Err(error) = ctx.and_then(|ctx| access::answer(&ctx)) {
+            tracing::warn!("cannot tell another host what was denied: {error}");
+        }
+        Outcome::Done
     }
 
     /// Adds the objects of a kind, and those whose records have gone: they have problems to clear.

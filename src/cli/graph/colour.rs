@@ -7,6 +7,7 @@ const FIRST: [&str; 10] = [
 ];
 
 pub const NONE: &str = "#57606a";
+pub const GOOD: &str = "#1a7f37";
 pub const BAD: &str = "#cf222e";
 pub const WEAK: &str = "#bf8700";
 

@@ -74,7 +74,7 @@ fn joined(nth: usize, edge: &Edge, graph: &Graph, palette: &Palette<'_>) -> Stri
 }
 
 /// A text in quotes. A backslash would begin an escape of labels, and a NUL ends the file.
-fn quoted(text: &str) -> String {
+pub(super) fn quoted(text: &str) -> String {
     let mut out = String::from("\"");
     for character in text.chars() {
         match character {

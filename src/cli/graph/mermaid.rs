@@ -100,7 +100,7 @@ fn look(colour: &str, state: State) -> String {
 
 /// A text in quotes, in which only letters, digits and some signs stand for themselves: Mermaid
 /// reads entities of HTML written with `#`, and its renderers read HTML and Markdown besides.
-fn quoted(text: &str) -> String {
+pub(super) fn quoted(text: &str) -> String {
     let mut out = String::from("\"");
     for character in text.chars() {
         match character {

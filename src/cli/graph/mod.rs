@@ -1,5 +1,6 @@
 //! `netpipe graph`
 
+mod access;
 mod colour;
 mod dot;
 mod host;
@@ -19,29 +20,50 @@ use clap::{Args, ValueEnum};
 
 use super::Run;
 use super::output::Output;
-use crate::error::Result;
+use crate::error::{Error, Result};
+use crate::observe::access::Survey;
 use crate::observe::graph;
 use crate::observe::graph::model::{Edge, EdgeKind, Graph as Model, Node, NodeKind};
 use crate::ops::{Context, Purpose};
+use crate::spec::TenantName;
+
+/// The most arrows of a tenant in an image. Nobody could follow more, and their layout would take long.
+const MOST_ARROWS: usize = 300;
 
 /// Draw hosts, bridges, VLANs, tunnels, routers and containers
 ///
 /// The drawing has all hosts with records in the store, and a colour for each network. On this
 /// host, missing links are red and dashed, and links that are down are dotted.
+///
+/// With --access, the drawing has the services of each tenant, an arrow for each path that an access list
+/// allows, and a dashed or dotted arrow for the traffic that `netpipe denied` shows.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 JSON:
   nodes  id, kind, name, host, parent, state, about, network, addresses
   edges  kind, from and to (ids of nodes), state, link, ifname, addresses, …
 
+JSON with --access:
+  tenants  tenant, nodes, edges
+  nodes    kind, name, containers, hosts, in, out
+  edges    from and to (indices of nodes), state, ports, packets
+  gaps     host, why
+
 Examples:
   netpipe graph > network.svg
   netpipe graph --format dot | dot -Tpdf > network.pdf
-  netpipe graph --format mermaid")]
+  netpipe graph --format mermaid
+  netpipe graph --access > access.svg")]
 pub struct Graph {
     /// The format of the drawing
     #[arg(long, value_enum, default_value = "svg")]
     format: Format,
+    /// Draw who may connect to whom, and what was denied
+    #[arg(long)]
+    access: bool,
+    /// With --access, only this tenant; by default, all tenants that have access lists
+    #[arg(long, value_name = "TENANT", requires = "access")]
+    tenant: Option<TenantName>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -58,6 +80,9 @@ impl Run for Graph {
     const PURPOSE: Purpose = Purpose::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+        if self.access {
+            return self.draw_access(ctx, out);
+        }
         let model = graph::collect(ctx)?;
         if out.is_json() {
             out.json(&model);
@@ -69,6 +94,32 @@ impl Run for Graph {
             Format::Mermaid => mermaid::render,
         };
         out.raw(draw(&model).as_bytes());
+        Ok(())
+    }
+}
+
+impl Graph {
+    fn draw_access(&self, ctx: &Context, out: &Output) -> Result<()> {
+        let survey = Survey::take(ctx)?;
+        let all = survey.paths(self.tenant.as_ref())?;
+        if out.is_json() {
+            out.json(&serde_json::json!({ "tenants": all, "gaps": survey.gaps }));
+            return Ok(());
+        }
+        let crowded = all.iter().find(|paths| paths.edges.len() > MOST_ARROWS);
+        let drawing = match (self.format, crowded) {
+            (Format::Svg, Some(paths)) => {
+                let (tenant, count) = (&paths.tenant, paths.edges.len());
+                return Err(Error::failed(format!(
+                    "tenant `{tenant}` has {count} paths, and an image has room for {MOST_ARROWS}"
+                ))
+                .hint("give --format dot for Graphviz, or choose another tenant with --tenant"));
+            }
+            (Format::Svg, None) => access::svg(&all),
+            (Format::Dot, _) => access::graphviz(&all),
+            (Format::Mermaid, _) => access::flowchart(&all),
+        };
+        out.raw(drawing.as_bytes());
         Ok(())
     }
 }

@@ -21,13 +21,17 @@ pub fn render(graph: &Graph) -> String {
     write(&picture)
 }
 
-fn write(picture: &Picture) -> String {
-    let (w, h) = (picture.width, picture.height);
-    let mut out = format!(
+/// A white image of this size with these elements.
+pub(super) fn document((w, h): (i32, i32), body: &str) -> String {
+    format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{w}\" height=\"{h}\" \
          viewBox=\"0 0 {w} {h}\" role=\"img\">\n<title>netpipe</title>\n<style>{STYLE}</style>\n\
-         <rect width=\"{w}\" height=\"{h}\" fill=\"#ffffff\"/>\n"
-    );
+         <rect width=\"{w}\" height=\"{h}\" fill=\"#ffffff\"/>\n{body}</svg>\n"
+    )
+}
+
+fn write(picture: &Picture) -> String {
+    let mut out = String::new();
     // Hosts and bridges are behind the lines, all else is before them, and their ends are
     // before everything.
     let is_behind = |block: &&Block| matches!(block.look, Look::Host | Look::Parent);
@@ -36,8 +40,7 @@ fn write(picture: &Picture) -> String {
     picture.lines.iter().for_each(|one| line(&mut out, one));
     before.into_iter().for_each(|one| block(&mut out, one));
     picture.lines.iter().for_each(|one| ends(&mut out, one));
-    out += "</svg>\n";
-    out
+    document((picture.width, picture.height), &out)
 }
 
 fn stroke(colour: &str, state: State) -> String {
@@ -122,7 +125,7 @@ fn ends(out: &mut String, line: &Line) {
 }
 
 /// A text as XML has it. Characters that XML cannot write (XML 1.0, section 2.2) are left out.
-fn escaped(text: &str) -> String {
+pub(super) fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for character in text.chars() {
         match character {

@@ -1,5 +1,6 @@
 //! Prometheus metrics: netpipe's own, and cAdvisor's for existing dashboards.
 
+mod access;
 mod cadvisor;
 mod fabric;
 mod own;

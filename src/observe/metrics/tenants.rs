@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use super::access;
 use crate::error::Result;
 use crate::observe::connections::Counts;
 use crate::observe::list::Listed;
@@ -32,7 +33,9 @@ pub(super) fn write(
     text: &mut Text,
 ) -> Result<()> {
     ports(attachments, text);
-    let all = read(ctx, stats, attachments)?;
+    let served = Served::read(ctx)?;
+    access::write(ctx, &served, attachments, text);
+    let all = read(ctx, &served, stats, attachments)?;
     if all.is_empty() {
         return Ok(());
     }
@@ -102,10 +105,11 @@ fn connections(all: &[(Labels, Tenant<'_>)], text: &mut Text) {
 
 fn read<'a>(
     ctx: &Context,
+    served: &Served,
     stats: &'a Stats,
     attachments: &[(Labels, &Listed)],
 ) -> Result<Vec<(Labels, Tenant<'a>)>> {
-    let (served, limits) = (Served::read(ctx)?, lookup::networks(ctx)?);
+    let limits = lookup::networks(ctx)?;
     let mut targets: HashMap<&TenantName, BTreeSet<&Target>> = HashMap::new();
     for (_, Listed { record, .. }) in attachments {
         if let Some(tenant) = &record.tenant {

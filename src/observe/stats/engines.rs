@@ -7,8 +7,9 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use super::{ImageUse, saved};
+use super::ImageUse;
 use crate::error::Result;
+use crate::observe::saved;
 use crate::ops::Context;
 use crate::resolve::running::{Image, Shown};
 use crate::resolve::{Engine, awake, endpoint};

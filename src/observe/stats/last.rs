@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::host::HostLook;
 use super::spots::{Look, Used};
+use crate::observe::saved;
 use crate::ops::Context;
 use crate::sys::counters::{Counters, Flow};
 use crate::sys::usage::{Disk, Usage};
@@ -73,7 +74,7 @@ fn read_back(all: Vec<Interface>) -> Vec<Counters> {
 
 /// The saved sample, if it is recent.
 pub(super) fn read(ctx: &Context) -> Option<Look> {
-    let saved: Saved = super::saved::read(&path(ctx))?;
+    let saved: Saved = saved::read(&path(ctx))?;
     let ago = since_boot()?.checked_sub(saved.at)?;
     if saved.boot != ctx.boot_id().ok()? || ago > FRESH {
         return None;
@@ -124,5 +125,5 @@ pub(super) fn write(ctx: &Context, look: &Look) {
         host: saved(&look.host.counters),
         used: used.collect(),
     };
-    super::saved::write(&path(ctx), &saved);
+    saved::write(&path(ctx), &saved);
 }

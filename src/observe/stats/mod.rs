@@ -6,7 +6,6 @@
 mod engines;
 mod host;
 mod last;
-mod saved;
 mod spots;
 
 pub use host::{Disk, Host, Memory};

@@ -127,7 +127,7 @@ fn of_target(wiring: &Wiring<'_>, target: &Target, from: &End) -> Result<Vec<Des
     if !answers.is_empty() {
         return of_answers(ctx, answers);
     }
-    match &named::outside(&name, from)[..] {
+    match &named::outside(wiring, &name, from)[..] {
         [] if let Some(stopped) = named::stopped(wiring, target, from) => Err(stopped),
         [] if ctx.records.is_shared() => {
             Err(error.hint("no other host has it running either: see `netpipe ls --all-hosts`"))

@@ -7,7 +7,7 @@ use super::end::{End, Leaving};
 use super::{Stop, Walk};
 use crate::error::Result;
 use crate::observe::connections;
-use crate::router::{NAT_TABLE, NEIGHBOURS_TABLE, ROUTER_TABLE, TRANSPORT_TABLE};
+use crate::router::{NAT_TABLE, NEIGHBOURS_TABLE, ROUTER_TABLE, TRANSPORT_TABLE, access};
 use crate::sys::firewall::{self, Stopping};
 use crate::sys::netlink::{KernelResult, NetlinkSocket};
 use crate::sys::netns::Netns;
@@ -278,6 +278,11 @@ fn dropped(at: &str, rule: &Stopping, walk: &Walk<'_>) -> Stop {
             format!("tenant `{tenant}` has reached its limit on connections to the outside"),
             connections::raise_limit(tenant),
         ),
+        _ if rule.table == access::TABLE => (
+            "an access list in the router denies them, although the recorded lists do not"
+                .to_owned(),
+            "netpipe check --repair".to_owned(),
+        ),
         _ if rule.table == NEIGHBOURS_TABLE => (
             "their route leads through another container, which a routed network does not allow"
                 .to_owned(),
@@ -469,6 +474,10 @@ pub(super) fn listens(
         Connection::Refused => (
             format!("nothing listens on port {port} of {}", walk.address),
             "the connection was refused",
+        ),
+        Connection::Silence if !walk.may_ping => (
+            format!("port {port} of {} does not answer", walk.address),
+            "the connection was not answered, and the list `out` allows no pings",
         ),
         Connection::Silence => (
             format!("a firewall there drops connections to port {port}"),

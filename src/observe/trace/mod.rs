@@ -7,6 +7,7 @@ mod bridged;
 mod end;
 mod far;
 mod filtered;
+mod lists;
 mod measured;
 mod named;
 mod published;
@@ -30,7 +31,10 @@ use crate::spec::Target;
 use crate::sys::firewall::{Flow, Service};
 use crate::sys::link::Link;
 use end::{End, Leaving};
+use lists::Gates;
 use wiring::Wiring;
+
+pub use lists::Unlisted;
 
 /// The source or destination of a trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,6 +56,12 @@ pub struct Trace {
     pub way: Vec<Hop>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop: Option<Stop>,
+    /// The access list that has no entry for the connection.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub access: Option<Unlisted>,
+    /// Facts about access lists that the probes do not show.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
     /// The traces to the name's further addresses.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<Self>,
@@ -142,6 +152,8 @@ struct Walk<'a> {
     is_proxied: bool,
     /// Whether the path is closed on purpose.
     is_barred: bool,
+    /// Whether the access lists on the path let pings pass.
+    may_ping: bool,
 }
 
 impl Walk<'_> {
@@ -213,32 +225,34 @@ fn follow(
         router: None,
         is_proxied: false,
         is_barred: false,
+        may_ping: true,
+    };
+    let wall = walk.wall(&found.name, port).filter(|_| published.is_none());
+    let name = match to {
+        Spot::Target(Target::Container(name)) if walk.to.is_none() => Some(name.as_str()),
+        _ => None,
+    };
+    let gates = match wall {
+        Some(_) => Gates::default(),
+        None => walk.gates(
+            published.as_ref().map(|it| (it.record, it.inner)),
+            name,
+            port,
+        ),
     };
     let (source, stop) = match from.leave(found.address, walk.to, wiring) {
-        _ if let Some(published) = &published => walk.published(published)?,
-        _ if let Some(stop) = walk.wall(&found.name, port) => (None, Some(stop)),
+        _ if let Some(published) = &published => walk.published(published, gates.denial())?,
+        _ if wall.is_some() => (None, wall),
         _ if let Some(link) = from.link_with(found.address) => {
             (Some(found.address), walk.stays(link, port)?)
         }
         Err(stop) => (None, Some(walk.unrouted(stop))),
-        Ok(leaving) => {
-            let stop = match walk.walk(&leaving)? {
-                Some(stop) if walk.is_barred => walk.barred(stop, port)?,
-                expected => measured::judge(&walk, &leaving, expected, port)?,
-            };
-            if stop.is_none() && !walk.has_arrived() {
-                walk.arrive();
-            }
-            (leaving.source, stop)
-        }
+        Ok(leaving) => (leaving.source, walk.probed(&leaving, &gates, port)?),
     };
+    gates.remember_probes(wiring);
     let stop = stop.map(|stop| walk.with_namesake(walk.with_repair(stop)));
-    if let (Some(stop), Some(last)) = (&stop, walk.hops.last())
-        && (last.at == found.name || walk.far.is_some_and(|far| last.at == far.owner.host))
-        && stop.at != last.at
-        && walk.hops.len() > 1
-    {
-        walk.hops.pop();
+    if let Some(stop) = &stop {
+        walk.end_at(stop, &found.name, gates.denial().is_some());
     }
     Ok(Trace {
         from: from.name.clone(),
@@ -247,12 +261,53 @@ fn follow(
         address: found.address,
         reached: stop.is_none(),
         way: walk.hops,
+        access: gates.unlisted(stop.is_none()),
+        notes: gates.notes(wiring.ctx, stop.is_none()),
         stop,
         others: Vec::new(),
     })
 }
 
 impl Walk<'_> {
+    /// Follows the path, and tests it with the probes that its access lists permit.
+    fn probed(
+        &mut self,
+        leaving: &Leaving,
+        gates: &Gates<'_>,
+        port: Option<u16>,
+    ) -> Result<Option<Stop>> {
+        let expected = self.walk(leaving)?;
+        self.may_ping = gates.pass_pings();
+        let has_left = expected.as_ref().is_none_or(|it| it.at != self.from.name);
+        let stop = match (expected, gates.denial(), port) {
+            (Some(stop), ..) if self.is_barred => self.barred(stop, port)?,
+            (_, Some(denial), _) if has_left => self.barred(denial, port)?,
+            (Some(stop), ..) if !self.may_ping => self.barred(stop, port)?,
+            (None, _, Some(port)) if !self.may_ping => {
+                measured::listens(self, Some(leaving), port)?
+            }
+            (expected, ..) => measured::judge(self, leaving, expected, port)?,
+        };
+        if stop.is_none() && !self.has_arrived() {
+            self.arrive();
+        }
+        Ok(stop)
+    }
+
+    /// Removes the hops that the packets do not get to. `name` is the destination's.
+    fn end_at(&mut self, stop: &Stop, name: &str, is_denied: bool) {
+        let router = self.hops.iter().rposition(|hop| hop.at == stop.at);
+        if let Some(router) = router.filter(|_| is_denied) {
+            self.hops.truncate(router + 1);
+        } else if let Some(last) = self.hops.last()
+            && (last.at == name || self.far.is_some_and(|far| last.at == far.owner.host))
+            && stop.at != last.at
+            && self.hops.len() > 1
+        {
+            self.hops.pop();
+        }
+    }
+
     /// Traces to one of the source's own addresses, which never leaves the namespace.
     fn stays(&mut self, link: &Link, port: Option<u16>) -> Result<Option<Stop>> {
         let (name, address) = (&self.from.name, self.address);

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, ToSocketAddrs as _};
 
 use super::end::End;
+use super::lists;
 use super::walls::has;
 use super::wiring::Wiring;
 use crate::error::{Error, Result};
@@ -60,8 +61,13 @@ fn with_records(wiring: &Wiring<'_>, mut found: Vec<&Named>, from: &End) -> Resu
     Ok(found.into_iter().filter_map(answer).collect())
 }
 
-/// The addresses that the host's resolver has for a name with a dot.
-pub(super) fn outside(name: &str, from: &End) -> Vec<IpAddr> {
+/// The addresses of a name with a dot: from the agent if the source's list `out` has the name, or else from the host's
+/// resolver.
+pub(super) fn outside(wiring: &Wiring<'_>, name: &str, from: &End) -> Vec<IpAddr> {
+    let listed = lists::resolved(wiring, name, from);
+    if !listed.is_empty() {
+        return usable(listed, from);
+    }
     let found = name.contains('.').then(|| (name, 0).to_socket_addrs());
     let found = found.and_then(std::io::Result::ok).into_iter().flatten();
     usable(found.map(|one| one.ip()).collect(), from)

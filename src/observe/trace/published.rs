@@ -16,18 +16,26 @@ use crate::sys::reach::{self, Connection};
 pub(super) struct Published<'a> {
     pub record: &'a AttachmentRecord,
     outer: SocketAddr,
-    inner: SocketAddr,
+    pub inner: SocketAddr,
+}
+
+fn has_port(one: &Publish, port: u16) -> bool {
+    one.protocol == Protocol::Tcp && one.host_ports().contains(&port)
+}
+
+/// The container's own address and port, if it publishes this port at this address of its host.
+pub(super) fn behind(record: &AttachmentRecord, outer: SocketAddr) -> Option<SocketAddr> {
+    let (ip, port) = (outer.ip(), outer.port());
+    let one = record.publish.iter().find(|one| {
+        let is_at = one.address.is_none_or(|at| at == ip || at.is_unspecified());
+        has_port(one, port) && is_at && one.serves(ip.is_ipv6())
+    })?;
+    let mut own = record.own_addresses().into_iter();
+    let own = own.find(|held| held.is_ipv4() == ip.is_ipv4())?;
+    Some(SocketAddr::new(own.ip(), one.port + (port - one.host)))
 }
 
 impl Wiring<'_> {
-    fn publishing(&self, port: u16) -> impl Iterator<Item = (&AttachmentRecord, &Publish)> {
-        let all = self.records.iter();
-        let all = all.flat_map(|record| record.publish.iter().map(move |one| (record, one)));
-        all.filter(move |(_, one)| {
-            one.protocol == Protocol::Tcp && one.host_ports().contains(&port)
-        })
-    }
-
     /// What an end's connections to this address and port lead to, if that is a published port.
     pub fn published(&self, from: &End, outer: SocketAddr) -> Option<Published<'_>> {
         let ip = outer.ip();
@@ -37,21 +45,19 @@ impl Wiring<'_> {
         if is_nearer || ip == Ipv6Addr::LOCALHOST || self.host.link_with(ip).is_none() {
             return None;
         }
-        self.publishing(outer.port()).find_map(|(record, one)| {
-            let is_at = one.address.is_none_or(|at| at == ip || at.is_unspecified());
-            let mut own = record.own_addresses().into_iter();
-            let own = own.find(|held| held.is_ipv4() == ip.is_ipv4())?;
-            (is_at && one.serves(ip.is_ipv6())).then(|| Published {
+        self.records.iter().find_map(|record| {
+            Some(Published {
                 record,
                 outer,
-                inner: SocketAddr::new(own.ip(), one.port + (outer.port() - one.host)),
+                inner: behind(record, outer)?,
             })
         })
     }
 
     /// The address that `host` means with this port: the usual one, unless the port is only at others.
     pub fn host_at(&self, from: &End, usual: IpAddr, port: u16) -> IpAddr {
-        let named = self.publishing(port).filter_map(|(_, one)| one.address);
+        let ports = self.records.iter().flat_map(|record| &record.publish);
+        let named = ports.filter_map(|one| one.address.filter(|_| has_port(one, port)));
         let others = self.host.addresses().map(|held| held.ip.ip());
         let mut all = [usual].into_iter().chain(named).chain(others);
         let found = all.find(|ip| self.published(from, SocketAddr::new(*ip, port)).is_some());
@@ -60,10 +66,11 @@ impl Wiring<'_> {
 }
 
 impl<'a> Walk<'a> {
-    /// Gives the source address, and what stops the connection.
+    /// Gives the source address, and what stops the connection. `denial` is that of an access list.
     pub(super) fn published(
         &mut self,
         port: &Published<'a>,
+        denial: Option<Stop>,
     ) -> Result<(Option<IpAddr>, Option<Stop>)> {
         let from = self.from;
         let leaving = match from.leave(self.address, None, self.wiring) {
@@ -87,7 +94,7 @@ impl<'a> Walk<'a> {
             self.router = End::router(self.ctx, port.record)?;
             expected = self.behind(port, to.as_ref()).err();
         }
-        let stop = self.connects(port, to.as_ref(), expected)?;
+        let stop = self.connects(port, to.as_ref(), expected.or(denial))?;
         Ok((leaving.source, stop))
     }
 

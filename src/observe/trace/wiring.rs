@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use super::Stop;
 use super::end::End;
 use crate::error::Result;
+use crate::observe::access::members::Members;
 use crate::observe::served::Served;
 use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
@@ -23,6 +24,8 @@ pub(super) struct Wiring<'a> {
     /// The attachments of this host.
     pub records: Vec<AttachmentRecord>,
     pub served: Served,
+    /// The containers of all tenants, on all hosts.
+    pub members: Members,
     /// The bridges of Open vSwitch. It may hang, so it is asked once, and only about its own ports.
     switch: OnceCell<Result<Vec<ovsdb::Bridge>>>,
 }
@@ -74,6 +77,7 @@ impl<'a> Wiring<'a> {
             // The kernel can be asked without the store.
             records: found.map(|found| found.records).unwrap_or_default(),
             served: Served::read(ctx).unwrap_or_default(),
+            members: Members::read(ctx).unwrap_or_default(),
             switch: OnceCell::new(),
         })
     }

@@ -11,6 +11,7 @@ mod journal;
 mod loss;
 pub mod membership;
 mod offline;
+pub mod question;
 pub mod remote;
 pub mod removed;
 mod shared;

@@ -23,7 +23,8 @@ use crate::sys::firewall::{End, Family, Field, Term, Value, Verdict};
 pub const TABLE: &str = "netpipe-access";
 
 /// One of the two lists.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Direction {
     In,
     Out,
@@ -32,7 +33,7 @@ pub enum Direction {
 impl Direction {
     const BOTH: [Self; 2] = [Self::In, Self::Out];
 
-    fn word(self) -> &'static str {
+    pub fn word(self) -> &'static str {
         match self {
             Self::In => "in",
             Self::Out => "out",

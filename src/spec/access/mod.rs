@@ -3,14 +3,18 @@
 //! A list only allows, and its entries have no order. docs/access.md describes the grammar.
 
 mod correct;
+mod extend;
 mod inbound;
+mod judge;
 pub mod labels;
 mod lists;
 mod names;
 mod outbound;
 mod ports;
 
+pub use extend::{ECHO_PORT, Fit};
 pub use inbound::{InEntry, InList, Who};
+pub use judge::{Client, Destination, Traffic};
 pub use lists::Lists;
 pub use outbound::{Domain, OutEntry, OutList, Where};
 pub use ports::Ports;

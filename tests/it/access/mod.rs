@@ -2,6 +2,7 @@
 
 mod changes;
 mod defaults;
+mod denied;
 mod entries;
 mod hosts;
 mod member;

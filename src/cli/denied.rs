@@ -1,0 +1,182 @@
+//! `netpipe denied`
+
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::output::{Output, Tone};
+use super::{Run, grammar};
+use crate::error::Result;
+use crate::observe::access::rows::Row;
+use crate::observe::access::suggest::Suggestion;
+use crate::observe::access::{State, Survey};
+use crate::ops::{Context, Purpose};
+use crate::router::access::NOTED_FOR;
+use crate::spec::{Target, listed};
+
+/// Show the connections that access lists have denied, on all hosts
+///
+/// Each row has a client, a destination and a port, the list that has stopped the packets, and the
+/// entry that would allow them. A list with `watch` stops nothing, and its rows are `watched`. The port
+/// `dns` stands for a name that was not resolved. A row stays until a day after its last packet, or
+/// until the list allows it.
+///
+/// The agents of the other hosts are asked through the store. A warning names each host that does not
+/// answer. This host's packets are shown without the agent and the store too.
+#[derive(Debug, Args)]
+#[command(after_long_help = "\
+JSON:
+  traffic      tenant, from, to, protocol, port, packets, state, list, of, entry,
+               hosts, from_addresses, to_addresses, age, only_trace
+  suggestions  with --suggest: tenant, service, in, out, command, notes
+  gaps         host, why
+
+Examples:
+  netpipe denied
+  netpipe denied db
+  netpipe denied --suggest")]
+pub struct Denied {
+    /// Only the rows with this container or Compose service, of any host, as client or destination
+    #[arg(value_parser = grammar::<Target>)]
+    target: Option<Target>,
+    /// Print the labels that would allow all traffic seen, for a Compose file; with TARGET, only its own
+    #[arg(long)]
+    suggest: bool,
+}
+
+impl Run for Denied {
+    const PURPOSE: Purpose = Purpose::Report;
+
+    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+        let (survey, target) = (Survey::take(ctx)?, self.target.as_ref());
+        let rows = survey.rows(target);
+        // Without the store, the containers of other hosts are not known.
+        if let Some(target) = target.filter(|_| rows.is_empty() && !ctx.records.is_offline()) {
+            survey.require(target)?;
+        }
+        if self.suggest {
+            let all = survey.suggestions(target);
+            out.json(&json!({ "suggestions": all, "gaps": survey.gaps }));
+            let gaps = survey.gaps.iter();
+            gaps.for_each(|gap| out.line(&format!("# incomplete: {}", gap.why)));
+            yaml(&all).iter().for_each(|line| out.line(line));
+            return Ok(());
+        }
+        out.json(&json!({ "traffic": rows, "gaps": survey.gaps }));
+        if rows.is_empty() {
+            out.line(&nothing(&survey, target));
+        } else {
+            table(&rows, ctx.records.is_shared(), out);
+        }
+        Ok(())
+    }
+}
+
+fn nothing(survey: &Survey, target: Option<&Target>) -> String {
+    let of = target.map(|target| format!(" from or to {target}"));
+    let (of, hours) = (of.unwrap_or_default(), NOTED_FOR.as_secs() / 3600);
+    if !survey.gaps.is_empty() {
+        format!("nothing{of} was denied on the hosts that have answered")
+    } else if survey.has_lists(target) {
+        format!("nothing{of} was denied in the last {hours} hours that the lists do not allow now")
+    } else {
+        format!(
+            "nothing{of} was denied, because there is no access list; to see who talks to whom: \
+             netpipe network add NETWORK --in watch --out watch"
+        )
+    }
+}
+
+fn table(rows: &[Row], has_hosts: bool, out: &Output) {
+    let has_tenants = rows.iter().any(|row| row.tenant != rows[0].tenant);
+    let mut head = vec!["FROM", "TO", "PORT", "PACKETS", "STATE"];
+    head.extend(has_tenants.then_some("TENANT"));
+    head.extend(has_hosts.then_some("HOST"));
+    head.extend(["LIST", "ALLOW WITH"]);
+    let cells = |row: &Row| {
+        let is_denied = row.state == State::Denied;
+        let tone = if is_denied { Tone::Bad } else { Tone::Warn };
+        let trace = if row.only_trace { " (trace)" } else { "" };
+        let mut cells = vec![
+            row.from.clone(),
+            row.to.clone(),
+            row.traffic.to_string(),
+            row.packets.to_string(),
+            out.toned(tone, row.state.word()) + trace,
+        ];
+        cells.extend(has_tenants.then(|| row.tenant.to_string()));
+        cells.extend(has_hosts.then(|| listed(&row.hosts)));
+        cells.push(format!("{} of {}", row.list.word(), row.of));
+        cells.push(row.entry.clone());
+        cells
+    };
+    out.table_sparing(&head, &["HOST"], rows.iter().map(cells));
+}
+
+/// The lines of one document for each tenant.
+fn yaml(all: &[Suggestion]) -> Vec<String> {
+    if all.is_empty() {
+        return vec!["# nothing to suggest: no list has `watch`, and nothing was denied".into()];
+    }
+    let mut lines = Vec::new();
+    for own in all.chunk_by(|one, other| one.tenant == other.tenant) {
+        lines.extend((!lines.is_empty()).then(|| "---".to_owned()));
+        lines.push(format!("# tenant {}", own[0].tenant));
+        lines.push("services:".into());
+        for one in own {
+            if let Some(command) = &one.command {
+                let all = [command].into_iter().chain(&one.notes);
+                lines.extend(all.map(|line| format!("  # {}: {line}", one.service)));
+                continue;
+            }
+            lines.push(format!("  {}:", key(&one.service)));
+            lines.push("    labels:".into());
+            lines.extend(one.notes.iter().map(|note| format!("      # {note}")));
+            // No list has a character that needs an escape in double quotes.
+            let inbound = one.inbound.iter();
+            lines.extend(inbound.map(|list| format!("      netpipe.in: \"{list}\"")));
+            let outbound = one.outbound.iter();
+            lines.extend(outbound.map(|list| format!("      netpipe.out: \"{list}\"")));
+        }
+    }
+    lines
+}
+
+/// A service's name, in quotes if YAML would read it as something else.
+fn key(name: &str) -> String {
+    let words = ["y", "n", "yes", "no", "on", "off", "true", "false", "null"];
+    let is_plain = name.starts_with(|c: char| c.is_ascii_alphabetic())
+        && name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+        && !words.contains(&name.to_ascii_lowercase().as_str());
+    if is_plain {
+        name.to_owned()
+    } else {
+        Value::from(name).to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Suggestion, yaml};
+
+    #[test]
+    fn each_tenant_is_a_document_whose_names_stay_text() {
+        let one = |tenant: &str, service: &str| Suggestion {
+            tenant: tenant.parse().unwrap(),
+            service: service.into(),
+            inbound: None,
+            outbound: "*.example.com:443".parse().ok(),
+            command: None,
+            notes: Vec::new(),
+        };
+        let labels = "    labels:\n      netpipe.out: \"*.example.com:443\"";
+        let expected = format!(
+            "# tenant a\nservices:\n  web:\n{labels}\n---\n# tenant b\nservices:\n  \"no\":\n{labels}"
+        );
+        assert_eq!(
+            yaml(&[one("a", "web"), one("b", "no")]).join("\n"),
+            expected
+        );
+    }
+}

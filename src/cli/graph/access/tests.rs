@@ -1,0 +1,150 @@
+use std::path::Path;
+
+use super::super::picture::Rect;
+use super::{flowchart, graphviz, svg};
+use crate::observe::access::State;
+use crate::observe::access::paths::{Edge, Kind, Node, Paths};
+
+/// Paths from lines `FROM TO PORTS STATE`. A client begins with `<`, and a destination with `>`.
+fn paths(lines: &str) -> Paths {
+    let (mut words, mut edges) = (Vec::new(), Vec::new());
+    for line in lines.lines() {
+        let [from, to, ports, state] = Vec::from_iter(line.split_whitespace())[..] else {
+            continue;
+        };
+        let [from, to] = [from, to].map(|word| {
+            let known = words.iter().position(|known| *known == word);
+            words.extend(known.is_none().then_some(word));
+            known.unwrap_or(words.len() - 1)
+        });
+        let all = [State::Allowed, State::Watched, State::Denied];
+        edges.push(Edge {
+            from,
+            to,
+            state: all.into_iter().find(|it| it.word() == state).unwrap(),
+            ports: ports.split(',').map(Into::into).collect(),
+            packets: None,
+        });
+    }
+    let node = |word: &str| Node {
+        kind: match word.as_bytes()[0] {
+            b'<' => Kind::Client,
+            b'>' => Kind::Destination,
+            _ => Kind::Service,
+        },
+        name: word.trim_start_matches(['<', '>']).into(),
+        containers: 1,
+        hosts: ["h1".into()].into(),
+        inbound: Some("80 from any".into()),
+        outbound: None,
+    };
+    Paths {
+        tenant: "shop".into(),
+        nodes: words.into_iter().map(node).collect(),
+        edges,
+    }
+}
+
+/// Ten services, with a circle, two arrows between the same ends, and a path between replicas.
+const SHOP: &str = "
+    <any proxy 80,443 allowed
+    <lan proxy 8080 allowed
+    <internet proxy 8080 denied
+    <lan grafana 3000 allowed
+    proxy web 3000 allowed
+    proxy api 8000 allowed
+    web api 8000 allowed
+    web db 5432 denied
+    api db 5432 allowed
+    api cache 6379 allowed
+    api queue 5672 allowed
+    api queue 15672 watched
+    worker queue 5672 allowed
+    worker db 5432 allowed
+    backup db 5432 allowed
+    cache cache 16379 allowed
+    db api 22,23,80,443,8000 denied
+    grafana prometheus 9090 allowed
+    prometheus api 9100 allowed
+    api >api.stripe.com 443 allowed
+    worker >smtp.example.com 587 allowed
+    backup >*.amazonaws.com 443 allowed
+    db >203.0.113.9 443 denied";
+
+fn overlap(one: &Rect, other: &Rect) -> bool {
+    one.x < other.right()
+        && other.x < one.right()
+        && one.y < other.bottom()
+        && other.y < one.bottom()
+}
+
+#[test]
+fn no_box_or_label_is_covered_and_each_arrow_joins_its_boxes() {
+    let paths = paths(SHOP);
+    let layout = super::svg::lay_out(&paths);
+    let labels = layout.routes.iter().map(|route| &route.label);
+    let all = Vec::from_iter(layout.boxes.iter().chain(labels));
+    for (nth, one) in all.iter().enumerate() {
+        assert!(all[..nth].iter().all(|other| !overlap(one, other)));
+        assert!(one.y >= 0 && one.bottom() <= layout.height + 1 && one.right() <= layout.width);
+    }
+    let touches = |(x, y): (i32, i32), place: &Rect| {
+        (x == place.x || x == place.right()) && (place.y..place.bottom()).contains(&y)
+    };
+    for edge in paths.edges.iter().filter(|edge| edge.from != edge.to) {
+        assert!(layout.routes.iter().any(|route| {
+            let mut ends = [route.points[0], *route.points.last().unwrap()];
+            ends.rotate_left(route.is_backwards.into());
+            touches(ends[0], &layout.boxes[edge.from]) && touches(ends[1], &layout.boxes[edge.to])
+        }));
+    }
+    let backwards = layout.routes.iter().filter(|route| route.is_backwards);
+    assert_eq!(backwards.count(), 1);
+}
+
+#[test]
+fn every_format_tells_the_states_apart_and_quotes_names() {
+    let all = [paths(SHOP), paths("a\"<b c 80 allowed"), paths("")];
+    for drawing in [svg(&all), graphviz(&all), flowchart(&all)] {
+        for text in ["80, 443", "15672 watched", "22, 23, 80 +2 denied", "16379"] {
+            assert!(drawing.contains(text), "{text} in {drawing}");
+        }
+        assert!(!drawing.contains("a\"<b"));
+    }
+    assert!(svg(&[]).contains("no container has an access list"));
+}
+
+#[test]
+fn the_example_is_this_drawing() {
+    let mut example = paths(
+        "<any proxy 443 allowed
+         <lan proxy 8080 allowed
+         proxy api 8000 allowed
+         api db 5432 allowed
+         api >api.stripe.com 443 allowed
+         proxy db 5432 denied
+         <internet proxy 8080 denied",
+    );
+    for node in &mut example.nodes {
+        let (inbound, outbound, hosts) = match node.name.as_str() {
+            "proxy" => ("443 from any, 8080 from lan", None, "h1"),
+            "api" => ("8000 from proxy", Some("api.stripe.com:443"), "h1 h2"),
+            "db" => ("5432 from api", Some("none"), "h2"),
+            _ => ("", None, ""),
+        };
+        node.hosts = hosts.split_whitespace().map(Into::into).collect();
+        node.containers = node.hosts.len();
+        node.inbound = (!inbound.is_empty()).then(|| inbound.into());
+        node.outbound = outbound.map(Into::into);
+    }
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/access.svg");
+    let drawn = svg(&[example]);
+    if std::env::var_os("NETPIPE_DRAW_EXAMPLE").is_some() {
+        std::fs::write(&path, &drawn).unwrap();
+    }
+    let kept = std::fs::read_to_string(&path).unwrap_or_default();
+    assert!(
+        kept == drawn,
+        "it is old: NETPIPE_DRAW_EXAMPLE=1 cargo test --lib the_example_is"
+    );
+}
