@@ -13,6 +13,7 @@ use super::run::Message;
 use crate::engines::docker::Cleanup;
 use crate::error::Result;
 use crate::reconcile::{Id, Kind, Topic};
+use crate::registry::record::Owner;
 use crate::spec::{NetworkName, TenantName};
 pub use crate::sys::lock::locked;
 
@@ -34,6 +35,8 @@ pub enum Key {
     Settings,
     /// The thread that renews the DHCP leases of an attachment.
     Leases(Id),
+    /// Whether the router has the access lists and names of an attachment whose record has changed.
+    Lists(Owner),
     /// Whether the store answers, and has what was changed while it did not; then the copy and
     /// the devices follow it.
     Store,
@@ -90,6 +93,9 @@ pub struct Inbox {
     queue: UnboundedSender<Message<Key>>,
     subscriptions: Mutex<BTreeMap<Key, Vec<Topic>>>,
     hints: Mutex<BTreeMap<String, Hint>>,
+    /// The routers whose next look compares all access lists. The events of links and routes, which every start
+    /// causes, do not ask for that.
+    thorough: Mutex<BTreeSet<Id>>,
     /// Notified when the agent is to end without a failure.
     pub stopped: Notify,
 }
@@ -100,18 +106,34 @@ impl Inbox {
             queue,
             subscriptions: Mutex::default(),
             hints: Mutex::default(),
+            thorough: Mutex::default(),
             stopped: Notify::new(),
         }
     }
 
     // A send fails only when the loop has ended.
     pub fn add(&self, key: Key, delay: Duration) {
+        self.ask_for_thorough(&key);
         let _ = self.queue.send(Message::Add(key, delay, Priority::Event));
     }
 
     pub fn add_in_background(&self, key: Key) {
+        self.ask_for_thorough(&key);
         let message = Message::Add(key, Duration::ZERO, Priority::Background);
         let _ = self.queue.send(message);
+    }
+
+    /// If the key is a router's, has its next look compare all access lists.
+    pub fn ask_for_thorough(&self, key: &Key) {
+        if let Key::Object(id) = key
+            && id.kind == Kind::Router
+        {
+            locked(&self.thorough).insert(id.clone());
+        }
+    }
+
+    pub fn take_thorough(&self, id: &Id) -> bool {
+        locked(&self.thorough).remove(id)
     }
 
     /// Notes a hint for a container; of two, the one that assumes less counts.
@@ -157,6 +179,15 @@ impl Inbox {
                 Some(Topic::Container(_) | Topic::Target(_)) => (Duration::ZERO, Priority::Engine),
                 Some(_) => (GATHER, Priority::Event),
             };
+            let may_change_lists =
+                |topic: &&Topic| matches!(topic, Topic::FirewallOf(_) | Topic::File(_));
+            if topics
+                .iter()
+                .filter(may_change_lists)
+                .any(|it| changed.contains(it))
+            {
+                self.ask_for_thorough(key);
+            }
             let _ = self.queue.send(Message::Add(key.clone(), delay, priority));
         }
     }

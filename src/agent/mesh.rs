@@ -38,7 +38,15 @@ pub fn start(ctx: &Context, cache: &RecordCache, inbox: Arc<Inbox>) -> Result<()
     // Whether the store may lack hosts or containers, because it was restored.
     let awaits = Arc::new(AtomicBool::new(false));
     let may_lack = Arc::clone(&awaits);
+    // Whether this host has ever had a list `in`. A container that a shutdown has removed needs the names at the boot.
+    let has_saved = mesh::saved(&ctx.state_dir).is_some_and(|it| !it.members.is_empty());
+    let saves_names = Arc::new(AtomicBool::new(has_saved));
+    let needs_names = Arc::clone(&saves_names);
     cache.subscribe(move |change, all| {
+        if !needs_names.load(SeqCst) && brings_list(change, all, &own) {
+            needs_names.store(true, SeqCst);
+            let _ = tell.send(None);
+        }
         let is_new = |key: &[u8]| key == keys::restored();
         if change == Change::Listed || matches!(change, Change::Key { key, .. } if is_new(key)) {
             may_lack.store(all.get(&keys::restored()).is_some(), SeqCst);
@@ -58,7 +66,7 @@ pub fn start(ctx: &Context, cache: &RecordCache, inbox: Arc<Inbox>) -> Result<()
             }
             // The saved mesh has the names of other hosts' containers.
             Change::Key { key, .. } if key.starts_with(&attachments) => {
-                if !key.starts_with(&own) {
+                if !key.starts_with(&own) && needs_names.load(SeqCst) {
                     let _ = tell.send(None);
                 }
             }
@@ -79,11 +87,15 @@ pub fn start(ctx: &Context, cache: &RecordCache, inbox: Arc<Inbox>) -> Result<()
     std::thread::spawn(move || {
         let mut last = None;
         for () in changes {
-            let (saved, awaited) = cache.read(|all| {
-                let both = mesh::of_contents(all, (&state_dir, &host));
-                awaits.store(both.1.as_ref().is_some_and(|it| !it.is_empty()), SeqCst);
-                both
+            let copied = cache.read(|all| {
+                let copied = mesh::Copied::of(all, (&state_dir, &host), saves_names.load(SeqCst));
+                awaits.store(
+                    copied.awaited.as_ref().is_some_and(|it| !it.is_empty()),
+                    SeqCst,
+                );
+                copied
             });
+            let (saved, awaited) = copied.finish(&cache, (&state_dir, &host));
             if saved.mesh.hosts.0.contains_key(&host) {
                 let new = awaited.as_ref().filter(|_| awaited != last);
                 match mesh::save(&state_dir, &saved, new) {
@@ -97,6 +109,22 @@ pub fn start(ctx: &Context, cache: &RecordCache, inbox: Arc<Inbox>) -> Result<()
         }
     });
     Ok(())
+}
+
+/// Whether a change gives a list `in` to a network, or to an attachment below the prefix `own`.
+fn brings_list(change: Change<'_>, all: &Contents, own: &[u8]) -> bool {
+    let has_list = |value: &[u8]| std::str::from_utf8(value).is_ok_and(|it| it.contains("\"in\":"));
+    let networks = keys::networks();
+    match change {
+        Change::Key { key, now, .. } => {
+            (key.starts_with(own) || key.starts_with(&networks)) && now.is_some_and(has_list)
+        }
+        Change::Listed => {
+            let mut records = all.prefix(own).chain(all.prefix(&networks));
+            records.any(|(_, value)| has_list(&value))
+        }
+        Change::Lost | Change::Resumed => false,
+    }
 }
 
 /// Whether a key is the address of a host without an agent, as one is while it gives its records back.

@@ -2,12 +2,17 @@
 
 use super::refusal::refused;
 use crate::error::{Context as _, Result};
-use crate::router::access::{LEARNT_FOR, TABLE};
+use crate::router::access::{LEARNT_FOR, TABLE, vacated};
+use crate::sys::conntrack;
 use crate::sys::firewall::patch::{self, OpenTable, Patch};
 use crate::sys::firewall::{Element, timed};
 
 /// Applies a patch in the namespace of this thread.
 pub fn patch(patch: &Patch) -> Result<()> {
+    // The next holder of an address would get packets as replies. This comes first, because after the patch nothing
+    // tells that it is due.
+    conntrack::forget_addresses(&vacated(patch))
+        .or_failed(|| "cannot delete stale entries of connection tracking".into())?;
     patch::apply(patch).map_err(|error| {
         let is_lack = matches!(
             error.errno,

@@ -13,7 +13,7 @@ use super::{Executor, access, overlay};
 use crate::error::{Context as _, Error, Result};
 use crate::plan::{RouterStep, Side, Within};
 use crate::resolve::router::OpenRouter;
-use crate::router::{Forward, Item, names};
+use crate::router::{Forward, Item, ROUTER_TABLE, names};
 use crate::spec::{IfName, birth_group};
 use crate::sys::conntrack::{self, Flow};
 use crate::sys::firewall::{self, Element, Layer, Transport, lasting};
@@ -129,7 +129,12 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
             forget(netlink, before, [], &[])?;
         }
         RouterStep::EditTable(name, edit) => {
-            lasting::edit(name, edit).map_err(|error| no_table(name, error))?;
+            // A firewall event in a router has all its access lists compared.
+            let done = match *name == ROUTER_TABLE {
+                true => lasting::edit_quietly(name, edit),
+                false => lasting::edit(name, edit),
+            };
+            done.map_err(|error| no_table(name, error))?;
             forget(netlink, &edit.gone, &edit.new, &[])?;
         }
         RouterStep::PatchTable(patch) => access::patch(patch)?,

@@ -57,7 +57,9 @@ impl Object for Part {
     }
 
     fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
-        Ok(Diff::of(router::plan(checker.ctx, self)?.lines()))
+        Ok(Diff::of(
+            router::plan_to(checker.ctx, self, checker.depth)?.lines(),
+        ))
     }
 
     fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {

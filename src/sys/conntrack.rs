@@ -2,6 +2,7 @@
 //!
 //! Source: linux/netfilter/nfnetlink_conntrack.h, net/netfilter/nf_conntrack_netlink.c.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
@@ -78,7 +79,6 @@ pub struct Flow {
     /// The source of the answers.
     pub answerer: SocketAddr,
     pub is_source_translated: bool,
-    /// The body of a request that names this connection, and no later one between the same ends.
     name: Vec<u8>,
 }
 
@@ -88,33 +88,46 @@ impl Flow {
         let (first, reply) = (all.inside(CTA_TUPLE_ORIG)?, all.inside(CTA_TUPLE_REPLY)?);
         let protocol = first.inside(CTA_TUPLE_PROTO)?.find(CTA_PROTO_NUM)?;
         let transport = Transport::from_number(*protocol.first()?)?;
-        let mut name = Writer::after(&[*body.first()?, 0, 0, 0]);
-        name.nest(CTA_TUPLE_ORIG, |tuple| tuple.0.extend(first.0));
-        for (kind, value) in all.filter(|(kind, _)| [CTA_ID, CTA_ZONE].contains(kind)) {
-            name.put(kind, value);
-        }
         Some(Self {
             transport,
             source: end(first, 0)?,
             destination: end(first, 1)?,
             answerer: end(reply, 0)?,
             is_source_translated: all.be32(CTA_STATUS)? & IPS_SRC_NAT != 0,
-            name: name.0,
+            name: name(body)?,
         })
     }
 }
 
+/// The body of a request that names this connection, and no later one between the same ends.
+fn name(body: &[u8]) -> Option<Vec<u8>> {
+    let all = Attributes(body.get(4..)?);
+    let first = all.inside(CTA_TUPLE_ORIG)?;
+    let mut name = Writer::after(&[*body.first()?, 0, 0, 0]);
+    name.nest(CTA_TUPLE_ORIG, |tuple| tuple.0.extend(first.0));
+    for (kind, value) in all.filter(|(kind, _)| [CTA_ID, CTA_ZONE].contains(kind)) {
+        name.put(kind, value);
+    }
+    Some(name.0)
+}
+
 /// The source (0) or the destination (1) of a tuple. IPv4's two attributes come before IPv6's.
-fn end(tuple: Attributes<'_>, nth: u16) -> Option<SocketAddr> {
+fn address(tuple: Attributes<'_>, nth: u16) -> Option<IpAddr> {
     let addresses = tuple.inside(CTA_TUPLE_IP)?;
-    let address = addresses
-        .find(1 + nth)
-        .or_else(|| addresses.find(3 + nth))?;
+    attribute::ip(
+        addresses
+            .find(1 + nth)
+            .or_else(|| addresses.find(3 + nth))?,
+    )
+}
+
+/// The same with its port.
+fn end(tuple: Attributes<'_>, nth: u16) -> Option<SocketAddr> {
     let port = tuple
         .inside(CTA_TUPLE_PROTO)?
         .find(CTA_PROTO_SRC_PORT + nth)?;
     Some(SocketAddr::new(
-        attribute::ip(address)?,
+        address(tuple, nth)?,
         u16::from_be_bytes(*port.first_chunk()?),
     ))
 }
@@ -122,8 +135,31 @@ fn end(tuple: Attributes<'_>, nth: u16) -> Option<SocketAddr> {
 /// Deletes the stale ones among this network namespace's connections of TCP and UDP, so that their next
 /// packets meet today's translations. Returns how many there were.
 pub fn forget(mut is_stale: impl FnMut(&Flow) -> bool) -> KernelResult<usize> {
+    delete(Flow::read, |flow| is_stale(&flow).then_some(flow.name))
+}
+
+/// Deletes this network namespace's connections of all protocols whose client or server has one of these addresses.
+/// The kernel's own filter cannot be used: in many releases it inverts the comparison for IPv6.
+pub fn forget_addresses(all: &BTreeSet<IpAddr>) -> KernelResult<usize> {
+    if all.is_empty() {
+        return Ok(0);
+    }
+    let read = |body: &[u8]| {
+        let entry = Attributes(body.get(4..)?);
+        let tuples = [CTA_TUPLE_ORIG, CTA_TUPLE_REPLY].into_iter();
+        let mut ends = tuples.filter_map(|kind| address(entry.inside(kind)?, 0));
+        ends.any(|ip| all.contains(&ip)).then(|| name(body))?
+    };
+    delete(read, Some)
+}
+
+/// Lists the connections with `read`, and deletes those for which `pick` gives a name.
+fn delete<T>(
+    read: impl Fn(&[u8]) -> Option<T>,
+    pick: impl FnMut(T) -> Option<Vec<u8>>,
+) -> KernelResult<usize> {
     let listed = NetlinkSocket::open_on(NETLINK_NETFILTER).and_then(|mut socket| {
-        let flows = socket.ask(Request::new(GET, NLM_F_DUMP, &[0; 4]), Flow::read)?;
+        let flows = socket.ask(Request::new(GET, NLM_F_DUMP, &[0; 4]), read)?;
         Ok((socket, flows))
     });
     let (mut socket, flows) = match listed {
@@ -132,8 +168,8 @@ pub fn forget(mut is_stale: impl FnMut(&Flow) -> bool) -> KernelResult<usize> {
         listed => listed?,
     };
     let mut count = 0;
-    for flow in flows.iter().filter(|flow| is_stale(flow)) {
-        let deleted = socket.ask(Request::new(DELETE, NLM_F_ACK, &flow.name), |_| None::<()>);
+    for name in flows.into_iter().filter_map(pick) {
+        let deleted = socket.ask(Request::new(DELETE, NLM_F_ACK, &name), |_| None::<()>);
         count += usize::from(absent_is_false(deleted.map(drop))?);
     }
     Ok(count)

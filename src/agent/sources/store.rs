@@ -106,6 +106,7 @@ pub fn start(
         Change::Key { key, before, now } => {
             source.queue(key, now.is_none());
             source.doubt(key, before, now);
+            source.doubt_lists(key, before, now);
             if key.starts_with(&keys::attachments(&source.host))
                 && let Some(event) = attachments.event(key, [before, now])
             {
@@ -191,6 +192,20 @@ impl Source {
     fn note_stale(&self, contents: &Contents) {
         if let Err(error) = stale::follow(&self.state_dir, &self.host, contents) {
             tracing::warn!(%error, "new containers may get addresses that an absent host knows by name");
+        }
+    }
+
+    /// A command records an attachment's lists or names first, and may be killed before the router has them.
+    fn doubt_lists(&self, key: &[u8], before: Option<&[u8]>, now: Option<&[u8]>) {
+        if !key.starts_with(&keys::attachments(&self.host)) {
+            return;
+        }
+        let read = |value: Option<&[u8]>| found::read(key, value?).ok();
+        let Some(now) = read(now).filter(|it| it.tenant.is_some() && !it.is_unfinished()) else {
+            return;
+        };
+        if read(before).is_none_or(|it| it.lists() != now.lists() || it.names() != now.names()) {
+            self.inbox.add(Key::Lists(now.owner), DOUBT);
         }
     }
 

@@ -10,10 +10,11 @@ use crate::agent::status::Subject;
 use crate::error::{Kind, Result};
 use crate::ops::attachment::check::Checker;
 use crate::ops::context::agent::What;
+use crate::ops::router::Depth;
 use crate::ops::targets::target_state::{self, TargetState};
 use crate::ops::{Context, router};
 use crate::reconcile::{self, Diff, Id, Object, Remedy, Removal};
-use crate::registry::record::AttachmentRecord;
+use crate::registry::record::{AttachmentRecord, Owner};
 use crate::spec::{LinkKind, Target, TenantName};
 
 /// The pause before an object is looked at again whose lock a command has held for very long.
@@ -81,14 +82,27 @@ fn watch_namespaces(work: &Work, ctx: &Context, record: &AttachmentRecord) -> Re
     Ok(())
 }
 
-fn look(ctx: &Context, object: &dyn Object) -> Result<Option<(Action, Diff)>> {
-    let diff = reconcile::compare(&mut Checker::for_one(ctx), object)?;
+fn look(ctx: &Context, object: &dyn Object, depth: Depth) -> Result<Option<(Action, Diff)>> {
+    let mut checker = Checker::for_one(ctx);
+    checker.depth = depth;
+    let diff = reconcile::compare(&mut checker, object)?;
     let action = action(&diff, object.attachment(), ctx.boot_id()?);
     Ok(action.map(|action| (action, diff)))
 }
 
 /// Brings one object to its record. The first look costs the store nothing, and mostly ends it.
 pub(super) fn reconcile(work: &Work, id: &Id, subject: &mut Subject) -> Result<Outcome> {
+    if !work.inbox.take_thorough(id) {
+        return reconcile_to(work, id, subject, Depth::Frame);
+    }
+    let outcome = reconcile_to(work, id, subject, Depth::Whole);
+    if !matches!(outcome, Ok(Outcome::Done)) {
+        work.inbox.ask_for_thorough(&Key::Object(id.clone()));
+    }
+    outcome
+}
+
+fn reconcile_to(work: &Work, id: &Id, subject: &mut Subject, depth: Depth) -> Result<Outcome> {
     let key = Key::Object(id.clone());
     let gone_since = locked(&work.memory.gone).remove(id);
     let reader = work.reader(None)?;
@@ -119,7 +133,7 @@ pub(super) fn reconcile(work: &Work, id: &Id, subject: &mut Subject) -> Result<O
         }
         watch_namespaces(work, &reader, record)?;
     }
-    let Some((action, diff)) = work.finish(&reader, look(&reader, &*object))? else {
+    let Some((action, diff)) = work.finish(&reader, look(&reader, &*object, depth))? else {
         return Ok(Outcome::Done);
     };
     for socket in engines
@@ -163,17 +177,22 @@ pub(super) fn reconcile(work: &Work, id: &Id, subject: &mut Subject) -> Result<O
             synced => drop(work.finish(&ctx, synced)),
         }
     }
-    work.finish(&ctx, act(work, &ctx, id, action, subject))
+    work.finish(&ctx, act(work, &ctx, (id, depth), action, subject))
 }
 
 /// Whether a difference outlasts the command that may have begun since the last wait. It cannot be compared
 /// under the locks: an engine that is asked may itself wait for them.
-fn lasts(ctx: &Context, id: &Id, object: &dyn Object, diff: &Diff) -> Result<bool> {
+fn lasts(
+    ctx: &Context,
+    (id, depth): (&Id, Depth),
+    object: &dyn Object,
+    diff: &Diff,
+) -> Result<bool> {
     match object.await_commands(ctx) {
         Err(error) if error.kind() == Kind::Unreachable => return Ok(false),
         waited => waited?,
     }
-    let now = id.find(ctx)?.map(|object| look(ctx, &*object));
+    let now = id.find(ctx)?.map(|object| look(ctx, &*object, depth));
     let now = now.transpose()?.flatten();
     Ok(now.is_some_and(|(_, now)| now.lines == diff.lines))
 }
@@ -190,16 +209,22 @@ fn is_pair_alive(ctx: &Context, object: &dyn Object) -> Result<bool> {
 }
 
 /// Looks again, now that no command is at work, and acts if the action is still the same.
-fn act(work: &Work, ctx: &Context, id: &Id, seen: Action, subject: &Subject) -> Result<Outcome> {
+fn act(
+    work: &Work,
+    ctx: &Context,
+    (id, depth): (&Id, Depth),
+    seen: Action,
+    subject: &Subject,
+) -> Result<Outcome> {
     let Some(object) = id.find(ctx)? else {
         return Ok(Outcome::Done);
     };
-    let diff = match look(ctx, &*object)? {
+    let diff = match look(ctx, &*object, depth)? {
         Some((action, diff)) if action == seen => diff,
         Some(_) => return Ok(Outcome::Again(GATHER)),
         None => return Ok(Outcome::Done),
     };
-    if seen == Action::Repair && !lasts(ctx, id, &*object, &diff)? {
+    if seen == Action::Repair && !lasts(ctx, (id, depth), &*object, &diff)? {
         return Ok(Outcome::Again(GATHER));
     }
     let differences = diff.lines.join("; ");
@@ -234,7 +259,7 @@ fn act(work: &Work, ctx: &Context, id: &Id, seen: Action, subject: &Subject) -> 
             }
             Err(error) => {
                 // It may have been removed meanwhile, or its target may have ended.
-                let now = id.find(ctx)?.map(|object| look(ctx, &*object));
+                let now = id.find(ctx)?.map(|object| look(ctx, &*object, depth));
                 match now.transpose()?.flatten() {
                     Some((Action::Repair, _)) => Err(error),
                     _ => Ok(Outcome::Again(GATHER)),
@@ -242,6 +267,22 @@ fn act(work: &Work, ctx: &Context, id: &Id, seen: Action, subject: &Subject) -> 
             }
         },
     }
+}
+
+/// Has a router repaired if a command was killed after it had recorded an attachment's new lists or names. If that
+/// cannot be told, the router's comparison reports why.
+pub(super) fn compare_lists(work: &Work, owner: &Owner) -> Outcome {
+    let differs = || -> Result<bool> {
+        let ctx = work.reader(None)?;
+        let record = ctx.registry()?.attachment(owner)?;
+        let record = record.filter(|it| !it.is_unfinished());
+        record.map_or(Ok(false), |it| router::access::differs(&ctx, &it))
+    };
+    if differs().unwrap_or(true) {
+        work.inbox
+            .add(Key::Kind(reconcile::Kind::Router), Duration::ZERO);
+    }
+    Outcome::Done
 }
 
 /// Removes a router that has had no container for a while. That is no repair, so it is not reported.

@@ -10,6 +10,7 @@ use crate::exec::dns_guard::Guard;
 use crate::ops::Context;
 use crate::ops::hints::spelling;
 use crate::ops::host::dns_guard;
+use crate::ops::router::Depth;
 use crate::ops::targets::renamed;
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::{self, Locked, TargetState};
@@ -61,6 +62,7 @@ fn look(place: &Place, records: Vec<AttachmentRecord>) -> Result<Looked> {
 /// Compares attachments with the kernel. Shared facts are read once, until something is repaired.
 pub struct Checker<'a> {
     pub ctx: &'a Context,
+    pub depth: Depth,
     /// Whether one dump of all links of the host pays.
     is_for_many: bool,
     host: Option<HostView<'a>>,
@@ -73,6 +75,7 @@ impl<'a> Checker<'a> {
     pub fn new(ctx: &'a Context) -> Self {
         Self {
             ctx,
+            depth: Depth::Whole,
             is_for_many: true,
             host: None,
             target: None,

@@ -16,7 +16,7 @@ use crate::registry::{found, host, keys};
 use crate::router::access::Member;
 use crate::router::{Mesh, place};
 use crate::spec::{NetworkName, TenantName};
-use netpipe_store::Contents;
+use netpipe_store::{Cache, Contents};
 
 pub struct Known {
     pub mesh: Mesh,
@@ -94,8 +94,11 @@ fn gather(ctx: &Context, networks: &[&NetworkName], with_members: bool) -> Resul
     if ctx.records.is_offline() {
         let cache = ctx.records.config().cache.as_ref();
         let cache = cache.filter(|cache| cache.is_listed());
-        let read = |all: &Contents| of_contents(all, (&ctx.state_dir, &ctx.host)).0.mesh;
-        let mesh = cache.map(|cache| cache.read(read));
+        let own = (ctx.state_dir.as_path(), ctx.host.as_str());
+        let mesh = cache.map(|cache| {
+            let copied = cache.read(|all| Copied::of(all, own, with_members));
+            copied.finish(cache, own).0.mesh
+        });
         return Ok(Known {
             mesh: mesh.or_else(|| saved(&ctx.state_dir)).unwrap_or_default(),
             is_current: false,
@@ -141,34 +144,68 @@ pub fn hosts(ctx: &Context) -> Result<Hosts> {
     }
 }
 
-/// The mesh of all tenants, and after a restore the hosts that are still awaited.
-pub fn of_contents(all: &Contents, (state_dir, own): (&Path, &str)) -> (Saved, Option<Awaited>) {
-    let mut mesh = Mesh {
-        hosts: Hosts::of(all.prefix(&keys::of_fabric())),
-        ..Mesh::default()
-    };
-    for (key, value) in all.prefix(&keys::networks()) {
-        let record = decode::<NetworkRecord>(key, &value);
-        if let Some(name) = keys::parse_network(key)
-            && record.is_ok_and(|record| record.spec.tenant.is_some())
-        {
-            let found = places(own, all.prefix(&keys::addresses(&name)));
-            mesh.places.insert(name, found);
+/// The mesh of all tenants in a cache. The attachments are only copied, so that the cache does not wait while they
+/// are decoded.
+pub struct Copied {
+    saved: Saved,
+    attachments: Vec<(Vec<u8>, Vec<u8>)>,
+    /// After a restore, the hosts that are still awaited.
+    pub awaited: Option<Awaited>,
+}
+
+impl Copied {
+    pub fn of(all: &Contents, (state_dir, own): (&Path, &str), with_members: bool) -> Self {
+        let mut mesh = Mesh {
+            hosts: Hosts::of(all.prefix(&keys::of_fabric())),
+            ..Mesh::default()
+        };
+        for (key, value) in all.prefix(&keys::networks()) {
+            let record = decode::<NetworkRecord>(key, &value);
+            if let Some(name) = keys::parse_network(key)
+                && record.is_ok_and(|record| record.spec.tenant.is_some())
+            {
+                let found = places(own, all.prefix(&keys::addresses(&name)));
+                mesh.places.insert(name, found);
+            }
+        }
+        let mut attachments = Vec::new();
+        if with_members {
+            let prefix = keys::all_attachments();
+            attachments.extend(
+                all.prefix(&prefix)
+                    .map(|(key, value)| (key.to_vec(), value.into_owned())),
+            );
+        }
+        let restored = all.get(&keys::restored()).and_then(|it| Restored::of(&it));
+        let mut awaited = restored.map(|restored| Awaited::read(state_dir, &restored));
+        if let Some(awaited) = &mut awaited {
+            let is_back = |name: &str| name == own || all.get(&keys::agent(name)).is_some();
+            awaited.update(&mesh.hosts, is_back, now());
+        }
+        let moment = Some((restored.map_or(0, |it| it.at), all.revision()));
+        Self {
+            saved: Saved { mesh, moment },
+            attachments,
+            awaited,
         }
     }
-    let held = |key: &[u8]| decode(key, &all.get(key)?).ok();
-    mesh.members = members(own, all.prefix(&keys::all_attachments()), held);
-    let restored = all.get(&keys::restored()).and_then(|it| Restored::of(&it));
-    let mut awaited = restored.map(|restored| Awaited::read(state_dir, &restored));
-    if let Some(awaited) = &mut awaited {
-        let is_back = |name: &str| name == own || all.get(&keys::agent(name)).is_some();
-        awaited.update(&mesh.hosts, is_back, now());
+
+    /// Decodes the attachments, and adds the awaited hosts.
+    pub fn finish(
+        self,
+        cache: &Cache,
+        (state_dir, own): (&Path, &str),
+    ) -> (Saved, Option<Awaited>) {
+        let Saved { mut mesh, moment } = self.saved;
+        let held = |key: &[u8]| cache.read(|all| decode::<AddressRecord>(key, &all.get(key)?).ok());
+        let all = self
+            .attachments
+            .iter()
+            .map(|(key, value)| (&key[..], value));
+        mesh.members = members(own, all, held);
+        let mesh = completed(mesh, self.awaited.as_ref(), (state_dir, own));
+        (Saved { mesh, moment }, self.awaited)
     }
-    let saved = Saved {
-        mesh: completed(mesh, awaited.as_ref(), (state_dir, own)),
-        moment: Some((restored.map_or(0, |it| it.at), all.revision())),
-    };
-    (saved, awaited)
 }
 
 /// The mesh as the agent last saved it.

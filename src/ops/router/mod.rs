@@ -86,14 +86,31 @@ pub enum Scope<'a> {
     Attachments(&'a [&'a AttachmentRecord]),
 }
 
+/// How much of a router's access lists a comparison reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Depth {
+    /// Only the parts that belong to no attachment, unless these differ.
+    Frame,
+    Whole,
+}
+
 /// Compares a part with the records. It changes nothing and takes no lock.
 pub fn plan(ctx: &Context, part: &Part) -> Result<Plan> {
+    plan_to(ctx, part, Depth::Whole)
+}
+
+/// The same to a given depth.
+pub fn plan_to(ctx: &Context, part: &Part, depth: Depth) -> Result<Plan> {
+    let leeway = match depth {
+        Depth::Frame => Leeway::Frame,
+        Depth::Whole => Leeway::None,
+    };
     let served = || lookup::networks(ctx);
     Ok(match part {
         Part::Hub => hub::plan(ctx)?.into(),
         Part::Nat => nat::plan(ctx, &served()?, true)?,
         Part::Member => member::plan(ctx)?.into(),
-        Part::Router(name) => tenant::plan(ctx, &served()?, name, &[], Leeway::None)?.into(),
+        Part::Router(name) => tenant::plan(ctx, &served()?, name, &[], leeway)?.into(),
     })
 }
 

@@ -44,6 +44,8 @@ pub(super) fn seems_whole(ctx: &Context, served: &Networks, tenant: &TenantName)
 pub(super) enum Leeway {
     /// A router without networks stays while containers are on it, for the store may be the wrong one.
     None,
+    /// The same, and access lists with an intact frame count as right.
+    Frame,
     /// Such a router is removed.
     Force,
     /// The same, for the repair of one attachment.
@@ -79,7 +81,7 @@ pub(super) fn plan(
     let routed = access::routed(ctx, served, tenant, open.is_some())?;
     let router = (open.as_ref().map(|open| &open.netns), &there);
     // The lists come before all that forwards. A caller with one attachment converges that one's lists itself.
-    let is_whole = !matches!(leeway, Leeway::Repair | Leeway::Make);
+    let is_whole = matches!(leeway, Leeway::None | Leeway::Force);
     let mut rest = Vec::from_iter(access::plan(
         ctx,
         (served, tenant),

@@ -1,11 +1,13 @@
 //! The parts of the table that belong to no attachment: its sets, the chains that find a packet's list, and the
 //! lists of networks.
 
+use ipnetwork::IpNetwork;
+
 use super::lan::{Lan, host_set, lan_set};
 use super::lists::{chain_name, compile, learnt_set, list_map};
 use super::members::{index_set, names_set};
 use super::notes::{ending_chains, noted_sets, noting_chains, quota_set};
-use super::{Direction, TABLE, goto, icmp};
+use super::{Direction, TABLE, first_syn, goto, icmp};
 use crate::router::rules::{FILTER, link, rule};
 use crate::router::{Networks, names, table_owner};
 use crate::spec::{StoreId, TenantName};
@@ -49,8 +51,14 @@ pub fn bare_size() -> usize {
     [BASE, LEAVING].len() + ending_chains().len() + noting_chains().len() + sets().len()
 }
 
-/// All that an attachment's lists depend on to stop a packet.
-pub fn frame(served: &Networks, tenant: &TenantName, lan: &Lan) -> Pieces {
+/// All that an attachment's lists depend on to stop a packet. The chains of the `kept` subnets exist, and only get
+/// their jumps.
+pub fn frame(
+    served: &Networks,
+    tenant: &TenantName,
+    lan: &Lan,
+    kept: &[(Direction, IpNetwork)],
+) -> Pieces {
     let mut pieces = Pieces {
         chains: ending_chains(),
         elements: lan.elements().into_iter().collect(),
@@ -58,19 +66,22 @@ pub fn frame(served: &Networks, tenant: &TenantName, lan: &Lan) -> Pieces {
     let (mut inbound, mut outbound) = (sorting(), Vec::new());
     inbound.extend(own_lists(Direction::In));
     outbound.extend(own_lists(Direction::Out));
+    let mut defaults = Vec::new();
     for (_, spec) in served.networks_of(tenant) {
         let lists = (spec.inbound.as_ref(), spec.outbound.as_ref());
         for subnet in &spec.subnets {
             for (direction, rules) in compile((served, tenant), lists, Family::of(subnet.ip())) {
-                let chain = chain_name(direction, subnet);
-                let within = Term::Connection(Connection::Within(direction.guarded(), *subnet));
-                let default = rule!("a network's list" => within, goto(chain.clone()));
-                match direction {
-                    Direction::In => inbound.push(default),
-                    Direction::Out => outbound.push(default),
-                }
-                pieces.chains.insert(chain, rules);
+                defaults.push((direction, *subnet));
+                pieces.chains.insert(chain_name(direction, subnet), rules);
             }
+        }
+    }
+    for &(direction, subnet) in defaults.iter().chain(kept) {
+        let within = Term::Connection(Connection::Within(direction.guarded(), subnet));
+        let default = rule!("a network's list" => within, goto(chain_name(direction, subnet)));
+        match direction {
+            Direction::In => inbound.push(default),
+            Direction::Out => outbound.push(default),
         }
     }
     pieces
@@ -88,6 +99,10 @@ fn sorting() -> Vec<LastingRule> {
     // Such a packet has no client and no server, so it would miss every list.
     rules.push(rule!("no connection" => Term::Connection(Connection::Untracked), Term::Drop));
     let overlay = names::overlay();
+    // The other host has tracked its sender as the client, so neither host would judge this connection.
+    let answer = Term::Connection(Connection::SentBy(Destination));
+    let (far, [tcp, syn]) = (link(Source, overlay.as_str()), first_syn());
+    rules.push(rule!("simultaneous open" => answer, far, tcp, syn, Term::Drop));
     for (why, name, verdict) in [
         ("leaves the tenant", names::UPLINK, goto(LEAVING.into())),
         ("the server's host decides", overlay.as_str(), Term::Accept),

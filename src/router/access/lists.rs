@@ -15,7 +15,7 @@ use crate::router::{Networks, transport};
 use crate::spec::TenantName;
 use crate::spec::access::{Domain, InList, OutList, Ports, Where, Who};
 use crate::sys::firewall::End::{self, Destination, Source};
-use crate::sys::firewall::patch::Pieces;
+use crate::sys::firewall::patch::{Pieces, Seen};
 use crate::sys::firewall::{
     Connection, Element, Family, Field, LastingRule, Set, Term, Type, Value, Verdict,
 };
@@ -109,6 +109,30 @@ pub fn add_lists(pieces: &mut Pieces, served: &Networks, record: &AttachmentReco
             .insert(Element::new(map, &[Value::Address(ip)], &[verdict]));
         pieces.chains.insert(chain, rules);
     }
+}
+
+/// If the record of an attachment's network is lost or unreadable, takes the address's copies of that network's lists
+/// out of `seen`, so that they stay. Returns whether it has any.
+pub fn keep_copies(
+    seen: &mut Seen,
+    served: &Networks,
+    record: &AttachmentRecord,
+    ip: IpAddr,
+) -> bool {
+    let network = record.network.as_ref();
+    if network.is_none_or(|name| served.networks.contains_key(name)) {
+        return false;
+    }
+    let (own, mut has_any) = ([record.inbound.is_some(), record.outbound.is_some()], false);
+    for (direction, has_own) in Direction::BOTH.into_iter().zip(own) {
+        if !has_own && seen.chains.remove(&chain_name(direction, ip)).is_some() {
+            let map = list_map(direction, Family::of(ip)).name;
+            seen.elements
+                .retain(|it| it.set != map || it.key != [Value::Address(ip)]);
+            has_any = true;
+        }
+    }
+    has_any
 }
 
 /// The rules of those lists that are given.

@@ -10,12 +10,17 @@ use serde::{Deserialize, Serialize};
 
 use super::Digest;
 use crate::registry::record::{AttachmentRecord, Owner};
+use crate::spec::IfName;
+use crate::sys::firewall::patch::Patch;
 use crate::sys::firewall::{Element, End, Family, Field, Set, Term, Type, Value};
 
 /// An attachment as the lists of others know it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     pub owner: Owner,
+    /// The outer end of its link, which a rename keeps.
+    #[serde(default)]
+    pub port: Option<IfName>,
     pub names: BTreeSet<String>,
 }
 
@@ -23,6 +28,11 @@ impl Member {
     pub fn of(record: &AttachmentRecord) -> Self {
         Self {
             owner: record.owner.clone(),
+            port: record
+                .router_port
+                .as_ref()
+                .or(record.host_ifname.as_ref())
+                .cloned(),
             names: record.names(),
         }
     }
@@ -35,19 +45,48 @@ impl Member {
     }
 }
 
-/// The attachment for which an address has its elements. The lowest bit is set if it is on this host.
+/// The attachment for which an address has its elements: a word for its port, and one for its owner. The lowest bit
+/// is set if it is on this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Holder(Digest);
 
 impl Holder {
-    pub fn new(owner: &Owner, is_local: bool) -> Self {
-        let Digest([high, low]) = Digest::of(&owner.to_string());
-        Self(Digest([high, low & !1 | u32::from(is_local)]))
+    fn new(member: &Member, is_local: bool) -> Self {
+        let Digest([port, _]) = Digest::of(member.port.as_ref().map_or("", |it| it.as_str()));
+        Self(Digest([port, Self::word(&member.owner, is_local)]))
+    }
+
+    fn word(owner: &Owner, is_local: bool) -> u32 {
+        Digest::of(&owner.to_string()).0[1] & !1 | u32::from(is_local)
+    }
+
+    pub fn is(self, owner: &Owner, is_local: bool) -> bool {
+        self.0.0[1] == Self::word(owner, is_local)
     }
 
     pub fn is_local(self) -> bool {
         self.0.0[1] & 1 == 1
     }
+
+    fn port(self) -> u32 {
+        self.0.0[0]
+    }
+}
+
+/// The addresses that a patch takes from their holders. A renamed holder keeps its address.
+pub fn vacated(patch: &Patch) -> BTreeSet<IpAddr> {
+    let (gone, new) = (
+        Holding::read(&patch.edit.gone),
+        Holding::read(&patch.edit.new),
+    );
+    let has_left = |(ip, before): &(IpAddr, Holding)| {
+        new.get(ip)
+            .is_none_or(|now| now.holder.port() != before.holder.port())
+    };
+    gone.into_iter()
+        .filter(has_left)
+        .map(|(ip, _)| ip)
+        .collect()
 }
 
 /// The holder and the names of one address.
@@ -90,13 +129,13 @@ pub(super) fn address_in(element: &Element) -> Option<IpAddr> {
 impl Holding {
     pub fn new(member: &Member, is_local: bool) -> Self {
         Self {
-            holder: Holder::new(&member.owner, is_local),
+            holder: Holder::new(member, is_local),
             names: member.names.iter().map(|name| Digest::of(name)).collect(),
         }
     }
 
-    /// The holdings in the elements of the index.
-    pub fn read(elements: &BTreeSet<Element>) -> BTreeMap<IpAddr, Self> {
+    /// The holdings in the sorted elements of the index.
+    pub fn read<'e>(elements: impl IntoIterator<Item = &'e Element>) -> BTreeMap<IpAddr, Self> {
         let mut all: BTreeMap<IpAddr, Self> = BTreeMap::new();
         for element in elements {
             use Value::{Address, Number};

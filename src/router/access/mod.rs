@@ -11,8 +11,8 @@ mod whole;
 
 pub use frame::{bare_size, frame, frame_sets, layout};
 pub use lan::{LOOPBACK, Lan};
-pub use lists::{LEARNT_FOR, Learnt, add_lists, chains_of, list_keys};
-pub use members::{Holder, Holding, Member, index_key};
+pub use lists::{LEARNT_FOR, Learnt, add_lists, chains_of, keep_copies, list_keys};
+pub use members::{Holder, Holding, Member, index_key, vacated};
 pub use notes::{Denied, MOST_NOTED, NOTED_AT_ONCE, NOTED_FOR, Noted, noted_sets};
 pub use whole::{Facts, describe, has_lists};
 
@@ -73,6 +73,14 @@ impl Digest {
 
 fn goto(chain: String) -> Term {
     Term::Verdict(Verdict::Goto(chain))
+}
+
+/// Matches a segment of TCP with SYN and without ACK.
+fn first_syn() -> [Term; 2] {
+    [
+        Term::Protocol(libc::IPPROTO_TCP as u8),
+        Term::Bits(13, vec![0x12], vec![0x02]),
+    ]
 }
 
 /// The protocol of pings and errors.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{Direction, goto};
+use super::{Direction, first_syn, goto};
 use crate::router::rules::rule;
 use crate::sys::firewall::End::{Destination, Source};
 use crate::sys::firewall::timed::Counted;
@@ -101,15 +101,14 @@ impl Ending {
     fn rules(self, family: Family) -> Vec<LastingRule> {
         let note = Verdict::Jump(format!("note-{}", self.chain(family)));
         let mut rules = vec![rule!("no entry" => Term::Count, Term::Verdict(note))];
-        let tcp = || Term::Protocol(TCP);
-        let reset = rule!("ends the connection" => tcp(), Term::Reset);
+        let reset = rule!("ends the connection" => Term::Protocol(TCP), Term::Reset);
         let drop = || Term::Verdict(Verdict::Drop);
         match self.direction {
             _ if self.is_watched => return [rules, vec![rule!("watch" => Term::Accept)]].concat(),
             Direction::In => {
                 // The client's name may be on its way from another host, and then the next SYN passes.
-                let is_syn = Term::Bits(13, vec![0x12], vec![0x02]);
-                rules.extend([rule!("new connections" => tcp(), is_syn, drop()), reset]);
+                let [is_tcp, is_syn] = first_syn();
+                rules.extend([rule!("new connections" => is_tcp, is_syn, drop()), reset]);
             }
             Direction::Out => rules.extend([reset, rule!("tells the client" => Term::Prohibit)]),
         }

@@ -8,7 +8,7 @@ use crate::registry::record::AttachmentRecord;
 use crate::router::Networks;
 use crate::spec::TenantName;
 use crate::spec::access::Who;
-use crate::sys::firewall::patch::{Pieces, Seen};
+use crate::sys::firewall::patch::{Patch, Pieces, Seen};
 
 fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
@@ -142,5 +142,42 @@ fn an_address_has_the_names_of_the_container_that_it_leads_to() {
     assert_eq!(
         wanted(&mut Seen::default(), |it| it.records.push(former)),
         alone
+    );
+}
+
+#[test]
+fn a_rename_vacates_no_address() {
+    let before = seen(wanted(&mut Seen::default(), |_| {}).unwrap());
+    let vacates = |name: &str, port: &str| {
+        let now = record(
+            "h1",
+            name,
+            "10.0.0.5",
+            &json!({ "in": "none", "router_port": port }),
+        );
+        let after = wanted(&mut Seen::default(), |it| {
+            (it.records, it.links) = (vec![now], [String::from(port)].into());
+        });
+        let layout = layout(crate::spec::StoreId::random());
+        vacated(&Patch::between(layout, &before, after.unwrap())).contains(&ip("10.0.0.5"))
+    };
+    assert!(!vacates("db", "db") && !vacates("renamed", "db"));
+    assert!(vacates("heir", "heir"));
+}
+
+#[test]
+fn the_lists_of_a_lost_network_stay_as_long_as_its_routes() {
+    let names = ["in-10.0.0.0/24", "out-10.0.0.5", "in-10.9.0.0/24"];
+    let mut compared = Seen::default();
+    compared
+        .chains
+        .extend(names.map(|it| (it.to_owned(), Vec::new())));
+    let pieces = wanted(&mut compared, |it| it.records[0].inbound = None).unwrap();
+    assert_eq!(Vec::from_iter(compared.chains.keys()), [names[2]]);
+    let jump = goto(names[0].into());
+    assert!(
+        pieces.chains["forward"]
+            .iter()
+            .any(|it| it.terms.contains(&jump))
     );
 }

@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use ipnetwork::IpNetwork;
+
 use super::frame::frame;
-use super::lists::{add_lists, chains_of, guarded_by};
+use super::lists::{add_lists, chains_of, guarded_by, keep_copies};
 use super::members::{Holding, Member, address_in};
 use super::notes::noting_chains;
-use super::{Lan, TABLE};
+use super::{Direction, Lan, TABLE};
 use crate::registry::record::AttachmentRecord;
 use crate::router::Networks;
 use crate::spec::{TenantName, shown};
@@ -66,6 +68,28 @@ impl Facts<'_> {
             .collect()
     }
 
+    /// Takes the default lists of lost or unreadable networks out of `seen`, as long as containers have routes in
+    /// their subnets.
+    fn keep_defaults(&self, seen: &mut Seen) -> Vec<(Direction, IpNetwork)> {
+        let networks = self.served.networks_of(self.tenant);
+        let known = Vec::from_iter(networks.flat_map(|(_, spec)| &spec.subnets));
+        let is_stray = |ip: &&IpAddr| !known.iter().any(|subnet| subnet.contains(**ip));
+        let strays = Vec::from_iter(self.routes.keys().filter(is_stray));
+        let default = |chain: &str| {
+            let (direction, guarded) = guarded_by(chain).filter(|(_, it)| it.contains('/'))?;
+            let subnet: IpNetwork = guarded.parse().ok()?;
+            let is_used = strays.iter().any(|ip| subnet.contains(**ip));
+            is_used.then_some((direction, subnet))
+        };
+        let mut kept = Vec::new();
+        seen.chains.retain(|chain, _| {
+            let found = default(chain);
+            kept.extend(found);
+            found.is_none()
+        });
+        kept
+    }
+
     /// The wanted table, or none if nothing needs one. The pieces that have to stay as they are go out of `seen`.
     pub fn wanted(&self, seen: &mut Seen) -> Option<Pieces> {
         let local = self.local();
@@ -76,7 +100,11 @@ impl Facts<'_> {
         for chain in unknown.iter().copied().flat_map(chains_of) {
             is_needed |= seen.chains.remove(&chain).is_some();
         }
-        if !is_needed {
+        for (ip, record) in local.iter().filter(|(ip, _)| self.routes.contains_key(*ip)) {
+            is_needed |= keep_copies(seen, self.served, record, *ip);
+        }
+        let kept = self.keep_defaults(seen);
+        if !is_needed && kept.is_empty() {
             return None;
         }
         seen.elements
@@ -91,7 +119,7 @@ impl Facts<'_> {
             holdings.extend(known.filter(|(_, it)| !it.holder.is_local()));
         }
         holdings.retain(|ip, _| !unknown.contains(ip));
-        let mut pieces = frame(self.served, self.tenant, &self.lan);
+        let mut pieces = frame(self.served, self.tenant, &self.lan, &kept);
         pieces.chains.extend(noting_chains());
         for (ip, record) in local {
             holdings.insert(ip, Holding::new(&Member::of(record), true));

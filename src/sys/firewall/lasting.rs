@@ -258,13 +258,22 @@ pub(super) fn write_without(
 /// Deletes and adds elements in one batch. If one to delete is missing, the error is ENOENT and nothing
 /// changes.
 pub fn edit(name: &str, edit: &Edit) -> KernelResult<()> {
+    edit_by(Nfnetlink::open, name, edit)
+}
+
+/// The same, but the agent does not take it for news.
+pub fn edit_quietly(name: &str, edit: &Edit) -> KernelResult<()> {
+    edit_by(Nfnetlink::open_quiet, name, edit)
+}
+
+fn edit_by(open: fn() -> KernelResult<Nfnetlink>, name: &str, edit: &Edit) -> KernelResult<()> {
     if *edit == Edit::default() {
         return Ok(());
     }
     let changes = Changes(Layer::Inet, name);
     let mut batch = changes.delete_elements(&edit.gone);
     batch.extend(changes.new_elements(&edit.new));
-    Nfnetlink::open()?.batch(0, batch.into_iter())
+    open()?.batch(0, batch.into_iter())
 }
 
 /// Whether there was such a table.

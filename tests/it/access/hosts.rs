@@ -1,6 +1,7 @@
 //! Names in a list that belong to containers on other hosts.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
@@ -55,6 +56,18 @@ fn names_of_other_hosts_are_followed_and_outlast_the_store() {
         first.join().unwrap().unwrap()
     });
     held.ask("first").unwrap();
+
+    // Each router takes the other container's SYN for an answer to its own container's.
+    scene.does(1, "attach netns:shop-7 net:shop 10.1.0.7/24 --in none");
+    std::thread::scope(|scope| {
+        for (from, to) in [(&other, &db), (&db, &other)] {
+            let place = from.container.place();
+            let [own, to] = [from, to].map(|it| SocketAddr::new(it.ips[0], 7946));
+            let open =
+                move || Client::open(place, Protocol::Tcp, Some(own), to, Duration::from_secs(2));
+            scope.spawn(move || assert!(open().is_err(), "{own} is connected"));
+        }
+    });
 
     // Events alone give an address to another name: the paused agent compares nothing.
     scene.does(2, "agent pause");

@@ -6,6 +6,7 @@ mod denied;
 mod entries;
 mod hosts;
 mod member;
+mod mishaps;
 pub mod scene;
 mod stale;
 mod versions;

@@ -82,6 +82,12 @@ impl<'a> Agent<'a> {
         self.process.id().into()
     }
 
+    /// How many of its lines have this text.
+    pub fn logged(&self, text: &str) -> usize {
+        let lines = self.lines.lock().unwrap();
+        lines.iter().filter(|line| line.contains(text)).count()
+    }
+
     /// Its events so far.
     pub fn events(&self) -> Vec<Value> {
         let lines = self.lines.lock().unwrap();

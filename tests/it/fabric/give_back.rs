@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use super::outage::{cut_off, heal};
 use super::scene::{FAILOVER, Scene, matrix};
-use crate::support::Call;
 use crate::support::poll::until_within;
+use crate::support::{Call, needs};
 
 /// The store runs on the last host, which is in no fabric.
 pub const STORE: usize = 4;
@@ -148,4 +148,40 @@ fn hosts_give_back_after_a_restore_and_keep_their_routes_meanwhile() {
     no_route_has_changed(&std::fs::read_to_string(log).unwrap());
     scene.kill(STORE);
     second.wait().unwrap();
+}
+
+#[test]
+fn a_wiped_store_takes_no_name_from_the_access_lists() {
+    if !needs("nftables") {
+        return;
+    }
+    let scene = Scene::new(STORE);
+    let mut etcd = start_etcd(&scene, "data");
+    let token = scene.init(&format!("--kv {URL}"));
+    scene.start_agent(1);
+    scene.join(2, &token);
+    scene.tenant(1, "acme", "");
+    let [db, api, _last] =
+        [(1, 5), (2, 6), (2, 7)].map(|(host, last)| scene.guest(host, "acme", last));
+    scene.does(1, "attach netns:acme-5 net:acme 10.1.0.5/24 --in acme-6");
+    let is_last =
+        |(key, _): &(String, String)| key.contains("/attachments/") && key.contains("acme-7");
+    let (key, value) = records(&scene).into_iter().find(is_last).unwrap();
+    let router = scene.router(1, "acme").unwrap();
+    let names = format!("ip netns exec {router} nft list set inet netpipe-access names4");
+    let is_named = |ip: &str| scene.host(1).sh(&names).contains(ip);
+    scene.does(2, "detach netns:acme-7");
+    until_within(FAILOVER, "a name stays", || !is_named("10.1.0.7"));
+    api.reaches(&db);
+
+    // That host would give its records back.
+    scene.stop_agent(2, Signal::SIGKILL);
+    kv(&scene, "del --prefix /netpipe/");
+    // Events are followed in their order, so this one shows that the deletions are past.
+    put(&scene, &key, &value);
+    until_within(FAILOVER, "no name is added", || is_named("10.1.0.7"));
+    assert!(is_named("10.1.0.6"));
+    api.reaches(&db);
+    scene.kill(STORE);
+    etcd.wait().unwrap();
 }

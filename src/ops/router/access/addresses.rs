@@ -131,23 +131,14 @@ fn update(ctx: &Context, tenant: &TenantName, given: &[&AttachmentRecord]) -> Re
     }
     let (mut seen, mut wanted) = (Seen::default(), Pieces::default());
     for (ip, record) in addresses {
-        let (found, pieces) = read(&mut table, ip).or_failed(cannot_read)?;
-        let is_given = |holder: &Holder| {
-            given
-                .iter()
-                .any(|it| Holder::new(&it.owner, true) == *holder)
-        };
+        let (found, mut pieces) = read(&mut table, ip).or_failed(cannot_read)?;
+        let is_given = |holder: &Holder| given.iter().any(|it| holder.is(&it.owner, true));
         let other = found.map(|it| it.holder).filter(|it| !is_given(it));
         match (other, record) {
             // The address has passed to another attachment.
             (Some(_), None) => continue,
             (Some(other), Some(record)) if is_lost_to(ctx, record, ip, other)? => continue,
-            (_, Some(record)) => {
-                wanted
-                    .elements
-                    .extend(Holding::new(&Member::of(record), true).elements(ip));
-                access::add_lists(&mut wanted, &served, record, ip);
-            }
+            (_, Some(record)) => add_address((&mut wanted, &mut pieces), &served, record, ip),
             (None, None) => {}
         }
         seen.chains.extend(pieces.chains);
@@ -158,16 +149,50 @@ fn update(ctx: &Context, tenant: &TenantName, given: &[&AttachmentRecord]) -> Re
         && table.size <= access::bare_size() + seen.chains.len();
     drop(table);
     let patch = Patch::between(access::layout(ctx.store_id()?), &seen, wanted);
-    let change = match is_last && is_unneeded(ctx, tenant)? {
-        true => whole::removal(ctx, tenant)?,
-        false if patch.is_empty() => return Ok(false),
-        false => Change::step(
-            access::describe(&patch),
-            &Within::Router(router),
-            RouterStep::PatchTable(patch),
-        ),
+    // The last patch too makes the router forget the connections of its addresses.
+    let mut changes = Vec::new();
+    if !patch.is_empty() {
+        let (line, within) = (access::describe(&patch), Within::Router(router));
+        changes.push(Change::step(line, &within, RouterStep::PatchTable(patch)));
+    }
+    if is_last && is_unneeded(ctx, tenant)? {
+        changes.push(whole::removal(ctx, tenant)?);
+    }
+    Plan::from(changes).run(ctx, None)
+}
+
+/// Adds the wanted pieces for an address of a local attachment. Those that have to stay go out of `seen`.
+fn add_address(
+    (wanted, seen): (&mut Pieces, &mut Seen),
+    served: &Networks,
+    record: &AttachmentRecord,
+    ip: IpAddr,
+) {
+    let holding = Holding::new(&Member::of(record), true);
+    wanted.elements.extend(holding.elements(ip));
+    access::add_lists(wanted, served, record, ip);
+    access::keep_copies(seen, served, record, ip);
+}
+
+/// Whether the router has other lists or names for an attachment than its record. It takes no lock.
+pub fn differs(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    let Some(tenant) = &record.tenant else {
+        return Ok(false);
     };
-    Plan::from(vec![change]).run(ctx, None)
+    let store = ctx.store_id()?;
+    let Some(mut table) = table::open(&names::netns(tenant, store))? else {
+        return need_table(ctx, &[record], false);
+    };
+    let served = lookup::networks(ctx)?;
+    for ip in record.routed_addresses().into_iter().map(|own| own.ip()) {
+        let (_, mut seen) = read(&mut table, ip).or_failed(cannot_read)?;
+        let mut wanted = Pieces::default();
+        add_address((&mut wanted, &mut seen), &served, record, ip);
+        if !Patch::between(access::layout(store), &seen, wanted).is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Whether the registry has given a recorded address to the attachment that the table has for it.
@@ -179,7 +204,7 @@ fn is_lost_to(ctx: &Context, record: &AttachmentRecord, ip: IpAddr, other: Holde
         .registry()?
         .holder(network, ip)?
         .and_then(|held| held.owner);
-    Ok(owner.is_some_and(|owner| Holder::new(&owner, owner.host == ctx.host) == other))
+    Ok(owner.is_some_and(|owner| other.is(&owner, owner.host == ctx.host)))
 }
 
 fn is_unneeded(ctx: &Context, tenant: &TenantName) -> Result<bool> {
@@ -232,9 +257,7 @@ pub fn follow(
         match moved {
             Moved::Held(_, member) => *holding = Some(Holding::new(member, false)),
             // A renamed record is written before its former key is deleted.
-            Moved::Left(_, owner) => {
-                drop(holding.take_if(|it| it.holder == Holder::new(owner, false)))
-            }
+            Moved::Left(_, owner) => drop(holding.take_if(|it| it.holder.is(owner, false))),
         }
     }
     drop(table);

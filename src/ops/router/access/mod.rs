@@ -7,6 +7,6 @@ mod table;
 mod whole;
 
 pub(super) use addresses::attachments;
-pub use addresses::{Moved, follow, renamed};
+pub use addresses::{Moved, differs, follow, renamed};
 pub use table::{denied, has_table, lan, learn, noted};
 pub(super) use whole::{catch_up, host_addresses, plan, routed};

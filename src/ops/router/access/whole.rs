@@ -50,6 +50,7 @@ pub(in crate::ops::router) fn plan(
     if is_done {
         return Ok(None);
     }
+    tracing::debug!(%tenant, "comparing all access lists");
     // The kernel is read before the records, so each name in it is known to the store.
     let layout = access::layout(store);
     let seen = table.map(|mut table| table.read_all(&layout));
@@ -89,7 +90,7 @@ pub(super) fn has_frame(
     served: &Networks,
     tenant: &TenantName,
 ) -> Result<bool> {
-    let (wanted, mut seen) = (access::frame(served, tenant, &lan()?), Seen::default());
+    let (wanted, mut seen) = (access::frame(served, tenant, &lan()?, &[]), Seen::default());
     for chain in wanted.chains.keys() {
         let found = table.read_chain(chain).or_failed(cannot_read)?;
         seen.chains

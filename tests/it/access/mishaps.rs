@@ -1,0 +1,125 @@
+//! Lists beside lost records, killed commands and reused addresses.
+
+use std::net::{SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use netpipe_store::{Kv, LocalKv};
+
+use super::scene::Scene;
+use crate::converge::agent::Agent;
+use crate::support::needs;
+use crate::support::poll::until;
+
+/// Changes the one record whose key or value has this text, or deletes it.
+fn edit_record(scene: &Scene, part: &str, change: impl FnOnce(&str) -> Option<String>) {
+    let mut all = scene.host.store().into_iter();
+    let (key, value) = all
+        .find(|(key, value)| key.contains(part) || value.contains(part))
+        .unwrap();
+    let store = LocalKv::open(&scene.host.state_dir()).unwrap();
+    match change(&value) {
+        Some(new) => {
+            assert_ne!(new, value);
+            store.put(key.as_bytes(), new.as_bytes()).unwrap();
+        }
+        None => {
+            store.delete(key.as_bytes()).unwrap();
+        }
+    }
+}
+
+#[test]
+fn default_lists_outlast_the_record_of_their_network() {
+    if !needs("nftables") {
+        return;
+    }
+    let mut scene = Scene::new();
+    scene.network("shop", &["--in", "80 from api"]);
+    scene.network("back", &[]);
+    scene.attach("db", "shop", &[]);
+    scene.attach("api", "back", &[]);
+    let newer = |value: &str| Some(value.replace("\"version\":2", "\"version\":9"));
+    edit_record(&scene, "/networks/shop", newer);
+    scene.host.netpipe("check --repair");
+    scene.attach("web", "back", &[]);
+    let table = "api db:80/tcp yes \n api db:81 no \n web db:80 no";
+    scene.holds(table);
+
+    edit_record(&scene, "/networks/shop", |_| None);
+    scene.network("back", &["--out", "none"]);
+    scene.holds(table);
+}
+
+#[test]
+fn the_next_holder_of_an_address_gets_no_replies_of_the_former() {
+    if !needs("nftables") {
+        return;
+    }
+    let mut scene = Scene::new();
+    scene.network("shop", &[]);
+    scene.attach("peer", "shop", &[]);
+    // The table goes with this one, and connections are tracked all the same.
+    scene.attach("former", "shop", &["--in", "none"]);
+    let bind = |scene: &Scene, name: &str| {
+        scene.ips(name).map(|ip| {
+            let bind = || UdpSocket::bind(SocketAddr::new(ip, 7946));
+            let socket = until("no socket", || scene.container(name).place().run(bind));
+            socket
+                .set_read_timeout(Some(Duration::from_millis(700)))
+                .unwrap();
+            socket
+        })
+    };
+    let arrives = |from: &UdpSocket, to: &UdpSocket| {
+        from.send_to(b"hello", to.local_addr().unwrap()).unwrap();
+        to.recv(&mut [0; 8]).is_ok()
+    };
+    let peers = bind(&scene, "peer");
+    for (former, peer) in bind(&scene, "former").iter().zip(&peers) {
+        until("no exchange", || {
+            arrives(former, peer) && arrives(peer, former)
+        });
+    }
+    scene.host.netpipe("detach netns:former").status(0);
+    let heir = scene.host.container("heir");
+    scene.add_place("heir", heir, scene.ips("former"));
+    scene.attach("heir", "shop", &["--in", "80 from peer"]);
+    scene.holds("peer heir:80/tcp yes");
+    for (heir, peer) in bind(&scene, "heir").iter().zip(&peers) {
+        assert!(!arrives(peer, heir));
+    }
+}
+
+#[test]
+fn the_agent_compares_all_lists_after_a_killed_change_and_not_after_a_start() {
+    if !needs("nftables") {
+        return;
+    }
+    let mut scene = Scene::new();
+    scene.network("shop", &[]);
+    scene.attach("db", "shop", &["--in", "api"]);
+    scene.attach("api", "shop", &[]);
+    scene.prepare("web", "shop");
+    let agent = Agent::settled_with(
+        &scene.host,
+        &[("NETPIPE_LOG", "netpipe::ops::router=debug")],
+    );
+    let comparisons = || agent.logged("comparing all access lists");
+    until("the first pass compares nothing", || comparisons() > 0);
+
+    // The last comparisons of the agent's own start may fall into the first try.
+    let start = scene.attaching("web", "shop", &["--in", "none", "-p", "8080:80"]);
+    until("each start has all lists compared", || {
+        let before = comparisons();
+        scene.host.netpipe("detach netns:web");
+        scene.host.netpipe(&start[..]).status(0);
+        agent.restores_mark();
+        comparisons() == before
+    });
+
+    // This is all that a command leaves if it is killed after it has recorded a new list.
+    let recorded = |value: &str| Some(value.replace(r#""in":"api""#, r#""in":"web""#));
+    edit_record(&scene, r#""in":"api""#, recorded);
+    agent.awaits("repaired", "netpipe-access");
+    scene.holds("web db:80 yes \n api db:80 no");
+}
