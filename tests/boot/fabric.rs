@@ -3,9 +3,9 @@
 use std::process::{Child, Command, Stdio};
 use std::thread;
 
-use crate::checkout;
 use crate::machine::Machine;
 use crate::readme::{README, example};
+use crate::{checkout, lists};
 
 const PAGE: &str = include_str!("../../docs/fabric.md");
 
@@ -114,8 +114,8 @@ fn three_hosts(program: &str) -> (Router, [Machine; 3]) {
 }
 
 #[test]
-fn two_commands_join_hosts_and_containers_move_between_them() {
-    let (_router, hosts) = three_hosts(checkout::program());
+fn two_commands_join_hosts_and_containers_move_and_keep_their_lists() {
+    let (router, hosts) = three_hosts(checkout::program());
     follow_the_page(&hosts);
     let [h1, h2, h3] = &hosts;
     h1.until("netpipe fabric status | grep -c ' voter ' | grep -x 3 && netpipe fabric status");
@@ -146,6 +146,17 @@ fn two_commands_join_hosts_and_containers_move_between_them() {
         host.until("netpipe fabric status && netpipe check && netpipe doctor");
         host.no_unit_has_failed();
     }
+    // This saves the boots of three more machines.
+    lists::packets_agree_with_the_model(&hosts, router.0.id());
+}
+
+#[test]
+#[ignore = "it tries NETPIPE_TEST_SEED on the access lists alone"]
+fn explore_lists() {
+    let (router, hosts) = three_hosts(checkout::program());
+    follow_the_page(&hosts);
+    hosts[0].until("netpipe fabric status | grep -c ' voter ' | grep -x 3");
+    lists::packets_agree_with_the_model(&hosts, router.0.id());
 }
 
 /// Waits until each host's ping has had some more answers.

@@ -77,6 +77,12 @@ impl Machine {
         &self.name
     }
 
+    /// The number of its init in the test's own PID namespace, until the next boot.
+    #[track_caller]
+    pub fn pid(&self) -> String {
+        self.script("pid", &[]).status(0).out.trim_end().to_owned()
+    }
+
     fn command(&self, verb: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(SCRIPT);
         command.args([verb, &self.name]).args(arguments);

@@ -8,11 +8,17 @@ mod checkout;
 
 mod machine;
 #[allow(dead_code, reason = "tests/it uses the rest")]
+#[path = "../it/support/namespaces.rs"]
+mod namespaces;
+#[allow(dead_code, reason = "tests/it uses the rest")]
 #[path = "../it/support/poll.rs"]
 mod poll;
 #[allow(dead_code, reason = "tests/it uses the rest")]
 #[path = "../it/support/run.rs"]
 mod run;
+#[allow(dead_code, reason = "tests/it uses the rest")]
+#[path = "../it/support/settings.rs"]
+mod settings;
 
 mod addresses;
 mod compose;
@@ -20,6 +26,7 @@ mod fabric;
 mod firewalls;
 mod harness;
 mod leases;
+mod lists;
 mod managers;
 mod matrix;
 mod package;

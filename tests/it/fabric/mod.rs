@@ -6,6 +6,7 @@ mod give_back;
 mod joins;
 mod layer2;
 mod leaving;
+mod lists;
 mod managers;
 mod member;
 mod model;

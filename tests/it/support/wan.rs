@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::thread;
 use std::time::Duration;
 
-use super::{Args, Container, Host, Run};
+use super::{Args, Container, Host, Namespaces, Run};
 
 /// Long enough for an emulated machine.
 const PATIENCE: Duration = Duration::from_secs(50);
@@ -34,6 +34,11 @@ impl Wan {
         let hosts = (1..=hosts).map(|number| join(&router, number, mtu));
         let hosts = hosts.collect();
         Self { router, hosts }
+    }
+
+    /// The router's namespaces.
+    pub fn place(&self) -> &Namespaces {
+        self.router.place()
     }
 
     /// Runs a shell command on the router.

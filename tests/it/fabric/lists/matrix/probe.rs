@@ -1,0 +1,167 @@
+//! Tries many connections at once. Clients and servers are sockets of the test's own process.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{Read, Write};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::os::fd::AsRawFd;
+use std::thread;
+use std::time::Duration;
+
+use nix::sys::socket::{
+    AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, setsockopt, socket, sockopt,
+};
+
+use super::Namespaces;
+use super::draw::PORTS;
+use super::model::{Connection, Place};
+
+/// The time between two sweeps over all sockets. Limits count sweeps, so they grow on a slow machine.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// The sweeps after which a connection counts as stopped.
+const MOST_SWEEPS: usize = 75;
+
+/// The sweeps that denied packets get after the last allowed connection was answered.
+const GRACE: usize = 10;
+
+/// What a client sends: a number of this attempt, and the place of its connection among all.
+type Message = [u8; 8];
+
+/// Connections are given by their places.
+#[derive(Default)]
+pub struct Outcome {
+    /// The server that has got the client's message, even if the answer was lost.
+    pub heard: BTreeMap<usize, Place>,
+    pub answered: BTreeSet<usize>,
+}
+
+#[derive(Default)]
+struct Servers {
+    listeners: Vec<(Place, TcpListener)>,
+    accepted: Vec<(Place, TcpStream)>,
+    datagrams: Vec<(Place, UdpSocket)>,
+}
+
+impl Servers {
+    fn listen(&mut self, place: Place, addresses: &[IpAddr]) {
+        for ip in addresses {
+            for port in PORTS {
+                let tcp = TcpListener::bind((*ip, port)).unwrap();
+                let udp = UdpSocket::bind((*ip, port)).unwrap();
+                tcp.set_nonblocking(true).unwrap();
+                udp.set_nonblocking(true).unwrap();
+                self.listeners.push((place, tcp));
+                self.datagrams.push((place, udp));
+            }
+        }
+    }
+
+    /// Sends each message back, and returns them all.
+    fn answer(&mut self) -> Vec<(Place, Message)> {
+        let (mut all, mut message) = (Vec::new(), Message::default());
+        for (place, listener) in &self.listeners {
+            while let Ok((stream, _)) = listener.accept() {
+                stream.set_nonblocking(true).unwrap();
+                self.accepted.push((*place, stream));
+            }
+        }
+        self.accepted.retain_mut(|(place, stream)| {
+            let has_spoken = stream.read_exact(&mut message).is_ok();
+            if has_spoken {
+                all.push((*place, message));
+                let _ = stream.write_all(&message);
+            }
+            !has_spoken
+        });
+        for (place, socket) in &self.datagrams {
+            while let Ok((_, client)) = socket.recv_from(&mut message) {
+                all.push((*place, message));
+                let _ = socket.send_to(&message, client);
+            }
+        }
+        all
+    }
+}
+
+/// A socket of the thread's namespace, which has begun to connect. Reading and writing are the same for UDP.
+fn dial(connection: &Connection) -> TcpStream {
+    let family = match connection.from {
+        IpAddr::V4(_) => AddressFamily::Inet,
+        IpAddr::V6(_) => AddressFamily::Inet6,
+    };
+    let kind = match connection.is_udp {
+        true => SockType::Datagram,
+        false => SockType::Stream,
+    };
+    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+    let socket = socket(family, kind, flags, None).unwrap();
+    // A closed socket that lingers would keep the namespace of a machine that reboots.
+    let reset = libc::linger {
+        l_onoff: 1,
+        l_linger: 0,
+    };
+    setsockopt(&socket, sockopt::Linger, &reset).unwrap();
+    if connection.client == Place::Outside {
+        let own = SockaddrStorage::from(SocketAddr::new(connection.from, 0));
+        bind(socket.as_raw_fd(), &own).unwrap();
+    }
+    // A client without a route is just not answered.
+    let to = SockaddrStorage::from(SocketAddr::from(connection.to));
+    let _ = connect(socket.as_raw_fd(), &to);
+    socket.into()
+}
+
+/// Tries each connection once. It ends soon after the `awaited` ones are answered, and otherwise after a few seconds.
+pub fn probe(
+    places: &BTreeMap<Place, Namespaces>,
+    outside: &[IpAddr],
+    connections: &[Connection],
+    awaited: &BTreeSet<usize>,
+) -> Outcome {
+    let attempt = fastrand::u32(..);
+    let mut servers = Servers::default();
+    for (place, namespace) in places {
+        match place {
+            Place::Guest(_) => {
+                namespace.run(|| servers.listen(*place, &[Ipv6Addr::UNSPECIFIED.into()]))
+            }
+            // A datagram's answer has to come from the address that was asked.
+            Place::Outside => namespace.run(|| servers.listen(*place, outside)),
+            Place::Host(_) => {}
+        }
+    }
+    let mut clients = Vec::new();
+    for (place, namespace) in places {
+        let own = connections
+            .iter()
+            .enumerate()
+            .filter(|it| it.1.client == *place);
+        namespace.run(|| clients.extend(own.map(|(nth, it)| (nth, dial(it), false))));
+    }
+    let (mut outcome, mut end, mut sweep) = (Outcome::default(), MOST_SWEEPS, 0);
+    while sweep < end {
+        clients.retain_mut(|(nth, socket, has_spoken)| {
+            if !*has_spoken {
+                let message = u64::from(attempt) << 32 | u64::try_from(*nth).unwrap();
+                *has_spoken = socket.write_all(&message.to_be_bytes()).is_ok();
+                return true;
+            }
+            let is_answered = socket.read_exact(&mut Message::default()).is_ok();
+            outcome.answered.extend(is_answered.then_some(*nth));
+            !is_answered
+        });
+        for (place, message) in servers.answer() {
+            let message = u64::from_be_bytes(message);
+            if message >> 32 == u64::from(attempt) {
+                let nth = usize::try_from(message & 0xffff_ffff).unwrap();
+                outcome.heard.insert(nth, place);
+            }
+        }
+        if outcome.answered.is_superset(awaited) {
+            end = end.min(sweep + GRACE);
+        }
+        sweep += 1;
+        thread::sleep(PAUSE);
+    }
+    outcome
+}

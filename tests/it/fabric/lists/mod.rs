@@ -1,0 +1,135 @@
+//! Access lists on a fabric: the reach matrix with namespaces as containers, and what a start costs other hosts.
+
+mod cost;
+mod matrix;
+
+use std::path::Path;
+use std::process::Child;
+
+use nix::sys::signal::Signal;
+use tempfile::TempDir;
+
+use super::scene::{FAILOVER, Scene};
+use crate::checkout;
+use crate::support::poll::until_within;
+use crate::support::{Call, Namespaces, Run};
+use matrix::{Guest, NETWORKS, Site, Twins};
+
+/// Two on each host, because an emulated machine is slow.
+const CONTAINERS: usize = 6;
+
+const STORE: &str = "198.51.100.9";
+
+impl Site for Scene {
+    fn addresses(&self, host: usize) -> Twins {
+        [false, true].map(|is_ipv6| self.wan.hosts[host].ip(is_ipv6).parse().unwrap())
+    }
+
+    fn run(&self, host: usize, line: &str) -> Run {
+        let programs = Path::new(checkout::program()).parent().unwrap();
+        let line = format!("PATH={}:$PATH; {line}", programs.display());
+        let call = self.wan.hosts[host].host.call_as("sh", ["-c", &line]);
+        call.env("NETPIPE_HOST", format!("h{}", host + 1)).run()
+    }
+
+    fn on_router(&self, line: &str) {
+        self.wan.router(line);
+    }
+
+    fn router(&self) -> Namespaces {
+        Namespaces::open(&self.wan.place().path())
+    }
+
+    fn host(&self, host: usize) -> Namespaces {
+        Namespaces::open(&self.wan.hosts[host].host.place().path())
+    }
+
+    fn container(&self, guest: &Guest) -> Namespaces {
+        Namespaces::open(&self.wan.hosts[guest.host].host.known(&guest.name).path())
+    }
+
+    fn start(&self, guest: &Guest) {
+        let Guest {
+            name,
+            ips: [four, six],
+            published: (outer, inner),
+            ..
+        } = guest;
+        self.wan.hosts[guest.host].host.container(name);
+        let line = format!(
+            "netpipe attach netns:{name} net:{} {four}/24,{six}/64 --alias {} \
+             --publish {outer}:{inner} --publish {outer}:{inner}/udp{}",
+            NETWORKS[guest.network],
+            guest.aliases.join(" --alias "),
+            guest.lists.options(|key| format!("--{key} ")),
+        );
+        until_within(FAILOVER, &line, || self.run(guest.host, &line).succeeded());
+    }
+
+    fn kill_agent(&self, host: usize) {
+        self.stop_agent(host + 1, Signal::SIGKILL);
+    }
+
+    fn start_agent(&self, host: usize) {
+        Self::start_agent(self, host + 1);
+    }
+
+    fn reboot(&self, host: usize, _: &[&Guest]) {
+        self.cut_power(host + 1);
+        // The kernel deletes a namespace in the background, and a machine that boots has nothing of it.
+        until_within(FAILOVER, "an uplink is left", || {
+            !self.run(host, "ip -o link").out.contains(": npr")
+        });
+        Self::start_agent(self, host + 1);
+    }
+}
+
+fn prove(containers: usize) {
+    let scene = Scene::new(3);
+    let data = TempDir::new().unwrap();
+    let _etcd = start_etcd(&scene, data.path());
+    let init = scene.does(1, &format!("fabric init --json --kv http://{STORE}:2379"));
+    let token = init.json()["token"].as_str().unwrap().to_owned();
+    scene.start_agent(1);
+    (2..=3).for_each(|number| scene.join(number, &token));
+    matrix::prove(&scene, containers);
+}
+
+/// It ends with the value.
+struct Server(Child);
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// The store is an etcd on the router, because three members are too much for an emulated machine.
+fn start_etcd(scene: &Scene, data: &Path) -> Server {
+    scene.on_router(&format!("ip address add {STORE} dev lo"));
+    let programs = std::env::var("NETPIPE_TEST_ETCD35").expect("scripts/fetch etcd");
+    let options = format!(
+        "--data-dir {} --listen-client-urls http://{STORE}:2379 --advertise-client-urls http://{STORE}:2379 \
+         --unsafe-no-fsync --logger zap --log-level fatal",
+        data.display()
+    );
+    Server(Call::new(scene.wan.place(), format!("{programs}/etcd"), options).spawn())
+}
+
+/// docs/design/testing.md has the command that runs this under Linux 6.1.
+#[test]
+fn packets_agree_with_the_model() {
+    prove(CONTAINERS);
+}
+
+#[test]
+#[ignore = "it tries NETPIPE_TEST_SEED with more containers"]
+fn explore() {
+    prove(12);
+}
+
+#[test]
+fn the_seed_of_ci_has_each_kind_of_peer() {
+    matrix::assert_seed_has_each_kind_of_peer(&[CONTAINERS, 9]);
+}
