@@ -35,6 +35,12 @@ impl AttachmentRecord {
         }
     }
 
+    /// Its Compose service, by whichever way it was connected.
+    pub fn compose_service(&self) -> Option<&str> {
+        let of_docker = self.dns.as_ref().and_then(|dns| dns.service.as_ref());
+        Some(self.service.as_ref().or(of_docker)?.as_str())
+    }
+
     /// The names that an entry of a list `in` matches. Only a member host has `host`, which no container can claim.
     pub fn names(&self) -> BTreeSet<String> {
         let mut names = self.dns_names();

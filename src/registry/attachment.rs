@@ -39,6 +39,9 @@ pub struct ContainerDns {
     /// The names that the engine gives it automatically: its short id and its hostname.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<Alias>,
+    /// The alias that is its Compose service, on a network of Docker's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service: Option<Alias>,
     /// Its own servers (`--dns`).
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub servers: Vec<IpAddr>,

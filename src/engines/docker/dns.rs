@@ -30,8 +30,11 @@ pub(super) fn settings(found: &Endpoints, link: &Endpoint) -> ContainerDns {
     let names = [found.id.get(..SHORT_ID), found.hostname.as_deref()].into_iter();
     let mut names: Vec<_> = names.filter_map(|name| name?.parse().ok()).collect();
     names.dedup();
+    let service = found.labels.get("com.docker.compose.service");
+    let service = service.filter(|name| link.aliases.contains(name));
     ContainerDns {
         names,
+        service: service.and_then(|name| name.parse().ok()),
         servers: found.dns.clone(),
         refused: is_refused(&found.labels),
         priority: link.priority,

@@ -70,13 +70,16 @@ impl Peer {
     /// A client at a published port. All of the host's containers share the address of an uplink there, so an entry
     /// with that address would be no narrower than it seems.
     pub fn outside(address: IpAddr, zones: &[Zone]) -> Self {
-        let is_shared = names::uplinks(address.is_ipv6()).contains(address)
-            || uplinks::link_local_of(address).is_some();
-        let is_public = zones == [Zone::Internet] && !is_shared;
+        let is_public = zones == [Zone::Internet] && !is_shared(address);
         let own = is_public.then(|| Who::Subnet(address.into()));
         let zones = zones.iter().map(|zone| zone.who());
         let known_as = own.into_iter().chain(zones).collect();
         Self::Client(Client { address, known_as })
+    }
+
+    /// Whether it is one of the host's containers at a published port, which only `internet` would allow.
+    pub fn is_behind_uplink(&self) -> bool {
+        matches!(self, Self::Client(it) if is_shared(it.address) && it.word() == Who::Internet)
     }
 
     pub fn direction(&self) -> Direction {
@@ -93,6 +96,10 @@ impl Peer {
             Self::Destination(to) => listed(to.entries(traffic)),
         }
     }
+}
+
+fn is_shared(address: IpAddr) -> bool {
+    names::uplinks(address.is_ipv6()).contains(address) || uplinks::link_local_of(address).is_some()
 }
 
 /// A container's link to a tenant.
@@ -142,7 +149,7 @@ impl Member {
     /// The words that stand for it in a list `in`, first the one that survives a new container.
     pub fn known_as(&self) -> Vec<Who> {
         let (record, all) = (&self.record, self.record.names());
-        let service = record.service.as_ref().map(|name| name.as_str());
+        let service = record.compose_service();
         let preferred = service.into_iter().chain(record.own_name());
         let aliases = record.aliases.iter().map(|name| name.as_str());
         let names = preferred
@@ -159,7 +166,7 @@ impl Member {
             return Some(format!("{}@{}", self.label, shown(self.host())));
         }
         let (start, number) = self.record.own_name()?.rsplit_once('-')?;
-        let service = self.record.service.as_ref()?.as_str();
+        let service = self.record.compose_service()?;
         (number.parse::<u32>().is_ok() && start.ends_with(service)).then(|| start.to_owned())
     }
 }
@@ -199,7 +206,7 @@ impl Members {
             let key = (tenant.clone(), address.ip());
             self.holders.insert(key, self.all.len());
         }
-        let service = record.service.as_ref().map(|name| name.as_str());
+        let service = record.compose_service();
         let alias = record.aliases.first().map(|name| name.as_str());
         let name = service.or(record.own_name()).or(alias);
         self.all.push(Member {

@@ -113,7 +113,7 @@ fn united<'l, E: Clone + PartialEq + 'l>(
 
 /// The address of a client that is gone may be any container's tomorrow.
 fn is_taken(seen: &Seen<'_>) -> bool {
-    !seen.is_only_trace() && !seen.is_client_gone
+    !seen.is_only_trace() && !seen.is_client_gone && !seen.peer.is_behind_uplink()
 }
 
 fn notes(seen: &[Seen<'_>]) -> Vec<String> {
@@ -127,6 +127,8 @@ fn notes(seen: &[Seen<'_>]) -> Vec<String> {
     for one in left_out {
         let why = if one.is_only_trace() {
             "left out, because only `netpipe trace` has sent it:"
+        } else if one.peer.is_behind_uplink() {
+            "left out, because a container came by the published port; have it connect by name, or add:"
         } else {
             "left out, because no container has the address any more:"
         };

@@ -229,6 +229,11 @@ networks: {{default: {{name: shop, external: true}}}}
     };
     until("the open port", || connect("192.0.2.1:443"));
     assert!(connect("192.0.2.1:8080").is_err());
+    // A suggestion has to fit the Compose file, which knows services and not containers.
+    until("the suggestion names containers", || {
+        let labels = netpipe(&site, "denied --suggest db").out;
+        labels.contains("\n  db:\n") && labels.contains("proxy") && !labels.contains("proxy-1")
+    });
 }
 
 #[test]
