@@ -1,11 +1,15 @@
 //! Changes the table of a router's access lists.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
 use super::refusal::refused;
 use crate::error::{Context as _, Result};
-use crate::router::access::{LEARNT_FOR, TABLE, vacated};
+use crate::router::access::{LEARNT_FOR, NOTED_FOR, Noted, TABLE, noted_sets, taken, vacated};
 use crate::sys::conntrack;
 use crate::sys::firewall::patch::{self, OpenTable, Patch};
 use crate::sys::firewall::{Element, timed};
+use crate::sys::netlink::KernelResult;
 
 /// Applies a patch in the namespace of this thread.
 pub fn patch(patch: &Patch) -> Result<()> {
@@ -13,6 +17,8 @@ pub fn patch(patch: &Patch) -> Result<()> {
     // tells that it is due.
     conntrack::forget_addresses(&vacated(patch))
         .or_failed(|| "cannot delete stale entries of connection tracking".into())?;
+    // Notes only inform, so a failure must not keep the lists from taking effect.
+    let _ = forget_notes(&taken(patch));
     patch::apply(patch).map_err(|error| {
         let is_lack = matches!(
             error.errno,
@@ -27,6 +33,25 @@ pub fn patch(patch: &Patch) -> Result<()> {
             false => failed,
         }
     })
+}
+
+/// Deletes the noted pairs of addresses that get new holders, which would be blamed for them. Until then, the pairs
+/// of a container that has ended can be seen.
+fn forget_notes(addresses: &BTreeSet<IpAddr>) -> KernelResult<()> {
+    if addresses.is_empty() {
+        return Ok(());
+    }
+    let Some(mut table) = OpenTable::open(TABLE)? else {
+        return Ok(());
+    };
+    let is_theirs = |it: Noted| addresses.contains(&it.from) || addresses.contains(&it.to);
+    let mut gone = Vec::new();
+    for set in noted_sets() {
+        let mut all = timed::read(&mut table, &set)?;
+        all.retain(|one| Noted::read(one).is_some_and(is_theirs));
+        gone.extend(all.iter().map(|one| Element::new(&set.name, &one.key, &[])));
+    }
+    timed::renew(table, (&[], &gone), NOTED_FOR)
 }
 
 /// Adds or renews the learnt addresses `new`, and deletes `gone`.

@@ -34,7 +34,12 @@ pub struct Probe {
 
 /// The probes that a list may still have noted.
 pub fn read(ctx: &Context) -> Vec<Probe> {
-    let mut all: Vec<Probe> = saved::read(&ctx.state_dir.join(FILE)).unwrap_or_default();
+    let (boot, mut all): (String, Vec<Probe>) =
+        saved::read(&ctx.state_dir.join(FILE)).unwrap_or_default();
+    // The counters begin anew at a boot.
+    if !ctx.boot_id().is_ok_and(|own| own == boot) {
+        return Vec::new();
+    }
     all.retain(|probe| now().saturating_sub(probe.at) <= NOTED_FOR.as_secs());
     all
 }
@@ -46,5 +51,6 @@ pub fn add(ctx: &Context, new: Vec<Probe>) {
     let mut all = read(ctx);
     all.extend(new);
     let newest = &all[all.len().saturating_sub(MOST)..];
-    saved::write(&ctx.state_dir.join(FILE), &newest);
+    let boot = ctx.boot_id().unwrap_or_default();
+    saved::write(&ctx.state_dir.join(FILE), &(boot, newest));
 }

@@ -89,6 +89,17 @@ pub fn vacated(patch: &Patch) -> BTreeSet<IpAddr> {
         .collect()
 }
 
+/// The addresses that a patch gives to new holders.
+pub fn taken(patch: &Patch) -> BTreeSet<IpAddr> {
+    let before = Holding::read(&patch.edit.gone);
+    let mut all = Holding::read(&patch.edit.new);
+    all.retain(|ip, now| {
+        let before = before.get(ip);
+        before.is_none_or(|before| before.holder.port() != now.holder.port())
+    });
+    all.into_keys().collect()
+}
+
 /// The holder and the names of one address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holding {

@@ -91,6 +91,33 @@ fn the_next_holder_of_an_address_gets_no_replies_of_the_former() {
 }
 
 #[test]
+fn the_next_holder_of_an_address_is_not_blamed_for_the_former() {
+    if !needs("nftables") {
+        return;
+    }
+    let mut scene = Scene::new();
+    scene.network("shop", &[]);
+    scene.attach("db", "shop", &["--in", "none", "--publish", "8080:80"]);
+    scene.attach("former", "shop", &[]);
+    scene.attach("other", "shop", &[]);
+    scene.holds("former db:80/tcp no \n other db:81/tcp no \n other host:8080/tcp no");
+    scene.host.netpipe("detach netns:former").status(0);
+    let (heir, ips) = (scene.host.container("heir"), scene.ips("former"));
+    let denied = |scene: &Scene, line: &str| scene.host.netpipe(line).status(0).out;
+    assert!(denied(&scene, "denied").contains(&ips[0].to_string()));
+    scene.add_place("heir", heir, ips);
+    scene.attach("heir", "shop", &[]);
+    let rows = denied(&scene, "denied");
+    assert!(rows.contains("81 from other"), "{rows}");
+    assert!(!rows.contains("heir"), "{rows}");
+    // A neighbour at the published port is no reason to open that port to everybody.
+    let labels = denied(&scene, "denied --suggest");
+    let list = labels.lines().find(|line| line.contains("netpipe.in"));
+    assert!(list.is_some_and(|it| !it.contains("internet")), "{labels}");
+    assert!(labels.contains("came by the published port"), "{labels}");
+}
+
+#[test]
 fn the_agent_compares_all_lists_after_a_killed_change_and_not_after_a_start() {
     if !needs("nftables") {
         return;
