@@ -71,7 +71,14 @@ pub(super) fn inbound(entries: &[&str]) -> String {
 pub(super) fn outbound(entries: &[&str]) -> String {
     // Each destination with its ports.
     let mut all: Vec<(String, Option<String>)> = Vec::new();
-    for entry in entries.iter().flat_map(|entry| entry.split(';')) {
+    let mut words = Vec::from_iter(entries.iter().flat_map(|entry| entry.split(';')));
+    // In `443 to api.example.com`, the port belongs to the destination after it.
+    for at in 2..words.len() {
+        if words[at - 1] == "to" && Ports::are_meant(words[at - 2]) {
+            words.swap(at - 2, at);
+        }
+    }
+    for entry in words {
         let entry = entry.trim_matches(['"', '\'']).to_ascii_lowercase();
         let (rest, usual) = match entry.split_once("://") {
             Some(("https" | "wss", rest)) => (rest.split('/').next(), Some("443")),
@@ -87,7 +94,8 @@ pub(super) fn outbound(entries: &[&str]) -> String {
                 let again = (before.clone(), Some(to.to_owned()));
                 all.push(again);
             }
-            None if Ports::are_meant(to) => all.push(("any".to_owned(), Some(to.to_owned()))),
+            // A guess must not open a port to everywhere.
+            None if Ports::are_meant(to) => return String::new(),
             _ if to.len() > 1 && to.starts_with(['.', '*']) => {
                 all.push((format!("*.{}", to.trim_start_matches(['.', '*'])), ports));
             }

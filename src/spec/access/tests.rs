@@ -42,7 +42,7 @@ none, 80 from api | 80 from api
 const OUTBOUND_MISTAKES: &str = "\
 https://api.stripe.com/v1/charges | api.stripe.com:443
 api.stripe.com:80,443 | api.stripe.com:80, api.stripe.com:443
-443 | any:443
+443 to api.stripe.com, 25 to mail.example | api.stripe.com:443, mail.example:25
 to api.stripe.com 443 | api.stripe.com:443
 .amazonaws.com *github.com | *.amazonaws.com, *.github.com
 interent | internet
