@@ -30,7 +30,7 @@ pub enum Network {
     /// For an existing network, --in and --out change its default access lists while containers run. The other
     /// options need not be repeated, and a list that is not named stays.
     #[command(visible_alias = "create")]
-    Add(Add),
+    Add(Box<Add>),
     /// Remove a network without registered addresses
     #[command(visible_alias = "rm")]
     Del(Name),

@@ -79,15 +79,7 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
                 peer_mac: *mac,
                 peer_netns: peer.as_fd(),
             };
-            let made = match link::add_veth(netlink, &veth) {
-                Err(error) if error.is_exists() => {
-                    link::delete(netlink, port).and_then(|_| link::add_veth(netlink, &veth))
-                }
-                made => made,
-            };
-            made.map_err(|error| {
-                refused(format!("cannot make `{port}` and its peer `{name}`"), error)
-            })?;
+            add_port(netlink, &veth)?;
         }
         RouterStep::DelPort(port) => {
             return link::delete(netlink, port)
@@ -142,6 +134,19 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
         RouterStep::DelRules(rules) => firewall::remove_all(rules)?,
     }
     Ok(true)
+}
+
+/// Replaces a port of the same name that an earlier attempt has left.
+fn add_port(netlink: &mut NetlinkSocket, veth: &NewVeth<'_>) -> Result<()> {
+    let (port, name) = (veth.name, veth.peer_name);
+    let made = match link::add_veth(netlink, veth) {
+        Err(error) if error.is_exists() => {
+            link::delete(netlink, port).and_then(|_| link::add_veth(netlink, veth))
+        }
+        made => made,
+    };
+    let failed = |error| refused(format!("cannot make `{port}` and its peer `{name}`"), error);
+    made.map(drop).map_err(failed)
 }
 
 fn no_table(name: &str, error: KernelError) -> Error {

@@ -1,7 +1,12 @@
 //! netpipe on a machine that boots: a Debian with systemd, Docker and Podman (`scripts/boot`).
 //! Each test has a machine and a LAN of its own. If there can be none, the test fails.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::print_stderr
+)]
 
 #[path = "../checkout.rs"]
 mod checkout;

@@ -66,7 +66,7 @@ fn is_current(known: &Known, key: &Key, cookie: Option<u64>) -> bool {
 impl Histories {
     pub(super) fn note(&self, known: &Known, policy: &Policy, name: &str, is_refused: bool) {
         self.edit(known, policy, |it| {
-            it.note(name, is_refused, &hosts_domains)
+            it.note(name, is_refused, &hosts_domains);
         });
     }
 

@@ -77,31 +77,8 @@ pub fn start(
                 source.inbox.add(Key::Store, Duration::ZERO);
             }
         }
-        // The devices and the copy have all networks.
         Change::Key { key, before, now } if key.starts_with(&keys::networks()) => {
-            source.inbox.add(Key::Store, Duration::ZERO);
-            source.inbox.add(Key::UnusedNetworks, DOUBT);
-            let outbound = |value| decode::<NetworkRecord>(key, value).ok()?.spec.outbound;
-            if before.and_then(outbound) != now.and_then(outbound) {
-                // The list decides whether Docker's DNS server is closed in the network's containers.
-                source.inbox.add(Key::Kind(Kind::Attachment), COMMAND);
-            }
-            let records = before.into_iter().chain(now);
-            let records = records.filter_map(|value| decode::<NetworkRecord>(key, value).ok());
-            for spec in records.map(|one| one.spec).filter(NetworkSpec::is_served) {
-                for id in Id::of_gateway(spec.tenant) {
-                    source.inbox.add(Key::Object(id), COMMAND);
-                }
-                if contents.prefix(&source.members()).next().is_some() {
-                    source.inbox.add(Key::Object(Id::of_member()), COMMAND);
-                }
-                // Podman has a file for each, which has to be watched.
-                source.inbox.add(Key::Kind(Kind::Devices), DOUBT);
-            }
-            let name = String::from_utf8_lossy(&key[keys::networks().len()..]);
-            if let Ok(name) = name.parse() {
-                source.inbox.add(Key::KeptNetwork(name), COMMAND);
-            }
+            source.queue_network(key, [before, now], contents);
         }
         Change::Key { key, before, now } => {
             source.queue(key, now.is_none());
@@ -136,6 +113,33 @@ impl Source {
     /// The prefix of the host's own attachments.
     fn members(&self) -> Vec<u8> {
         keys::of_target(&self.host, &Target::Host)
+    }
+
+    fn queue_network(&self, key: &[u8], [before, now]: [Option<&[u8]>; 2], contents: &Contents) {
+        // The devices and the copy have all networks.
+        self.inbox.add(Key::Store, Duration::ZERO);
+        self.inbox.add(Key::UnusedNetworks, DOUBT);
+        let outbound = |value| decode::<NetworkRecord>(key, value).ok()?.spec.outbound;
+        if before.and_then(outbound) != now.and_then(outbound) {
+            // The list decides whether Docker's DNS server is closed in the network's containers.
+            self.inbox.add(Key::Kind(Kind::Attachment), COMMAND);
+        }
+        let records = before.into_iter().chain(now);
+        let records = records.filter_map(|value| decode::<NetworkRecord>(key, value).ok());
+        for spec in records.map(|one| one.spec).filter(NetworkSpec::is_served) {
+            for id in Id::of_gateway(spec.tenant) {
+                self.inbox.add(Key::Object(id), COMMAND);
+            }
+            if contents.prefix(&self.members()).next().is_some() {
+                self.inbox.add(Key::Object(Id::of_member()), COMMAND);
+            }
+            // Podman has a file for each, which has to be watched.
+            self.inbox.add(Key::Kind(Kind::Devices), DOUBT);
+        }
+        let name = String::from_utf8_lossy(&key[keys::networks().len()..]);
+        if let Ok(name) = name.parse() {
+            self.inbox.add(Key::KeptNetwork(name), COMMAND);
+        }
     }
 
     fn queue(&self, key: &[u8], is_deleted: bool) {

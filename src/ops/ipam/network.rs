@@ -50,6 +50,7 @@ pub(crate) fn add_for(
     let (known, spec) = match register::put(ctx, (name, &request), (None, &record), admit)? {
         Put::Found(both) => *both,
         Put::Written(spec) => {
+            let spec = *spec;
             added(ctx, name, &spec, users.is_empty());
             return Ok(true);
         }

@@ -22,7 +22,7 @@ type Named = (NetworkName, NetworkRecord);
 
 /// What [`put`] found.
 pub(super) enum Put {
-    Written(NetworkSpec),
+    Written(Box<NetworkSpec>),
     /// Another record than the expected one is there. The request came to the second network.
     Found(Box<(NetworkSpec, NetworkSpec)>),
 }
@@ -74,7 +74,7 @@ pub(super) fn put(
         let new = [(name.clone(), record)];
         follow_or_undo(ctx, &old, &new)?;
         let [(_, record)] = new;
-        return Ok(Put::Written(record.spec));
+        return Ok(Put::Written(Box::new(record.spec)));
     }
     Err(Error::failed("other processes keep changing the networks").hint("try again"))
 }

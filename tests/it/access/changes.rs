@@ -191,7 +191,7 @@ fn the_agent_restores_the_table_and_follows_the_addresses_of_the_host() {
     let is_repaired = || {
         until("the table differs", || {
             scene.host.netpipe("check").succeeded()
-        })
+        });
     };
     scene.in_router("acme", "nft flush ruleset");
     is_repaired();

@@ -474,7 +474,7 @@ fn bitwise(list: &mut Writer, register: u32, mask: &[u8], flipped: &[u8]) {
         data.be32(NFTA_BITWISE_LEN, mask.len() as u32);
         data.nest(NFTA_BITWISE_MASK, |value| value.put(NFTA_DATA_VALUE, mask));
         data.nest(NFTA_BITWISE_XOR, |value| {
-            value.put(NFTA_DATA_VALUE, flipped)
+            value.put(NFTA_DATA_VALUE, flipped);
         });
     });
 }

@@ -124,7 +124,7 @@ pub fn connections(tenant: &Tenant) -> Vec<Connection> {
                 server,
                 to,
                 is_udp,
-            })
+            });
         };
         let outside = Vec::from_iter(tenant.outside().iter().map(|ips| ips[family]));
         for (nth, guest) in tenant.guests.iter().enumerate() {

@@ -123,7 +123,7 @@ pub fn probe(
     for (place, namespace) in places {
         match place {
             Place::Guest(_) => {
-                namespace.run(|| servers.listen(*place, &[Ipv6Addr::UNSPECIFIED.into()]))
+                namespace.run(|| servers.listen(*place, &[Ipv6Addr::UNSPECIFIED.into()]));
             }
             // A datagram's answer has to come from the address that was asked.
             Place::Outside => namespace.run(|| servers.listen(*place, outside)),
