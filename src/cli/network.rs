@@ -104,7 +104,7 @@ pub struct Add {
     #[arg(long = "exclude", value_name = "RANGE")]
     #[arg(value_delimiter = ',')]
     exclude: Vec<AddressRange>,
-    /// Who may connect to each container that has no list of its own, such as 'proxy' [default: any]
+    /// The clients that may connect to each container that has no list of its own, such as 'proxy' [default: any]
     #[arg(long = "in", value_name = "LIST")]
     inbound: Option<spec::InList>,
     /// Where each container without a list of its own may connect outside the tenant, such as 'internet'

@@ -140,7 +140,15 @@ mod tests {
     #[test]
     fn every_option_has_its_key() {
         // Options of the command, not properties of the object.
-        const NOT: [&str; 5] = ["help", "dry-run", "hold", "background", "detach"];
+        const NOT: [&str; 7] = [
+            "help",
+            "dry-run",
+            "hold",
+            "background",
+            "detach",
+            "no-in",
+            "no-out",
+        ];
         for (words, section) in [
             (&["attach"][..], "attachments"),
             (&["bridge", "add"], "bridges"),

@@ -129,8 +129,8 @@ options! {
         #[arg(long = "alias", value_name = "NAME")]
         #[arg(value_delimiter = ',')]
         aliases: Vec<Alias>,
-        /// Who may connect to the container, such as '5432 from api, 22 from lan' [default: the network's
-        /// list, or any]
+        /// The clients that may connect to the container, such as '5432 from api, 22 from lan' [default:
+        /// the network's list, or any]
         #[arg(long = "in", value_name = "LIST")]
         inbound: Option<InList>,
         /// Where the container may connect outside its tenant, such as 'api.example.com:443' or none
