@@ -45,7 +45,8 @@ pub(super) fn join(
         // Before Docker 28, no process waits for its networks.
         None if created::ids().is_empty() => return Ok(()),
         Some(Err(why)) => return close(ctx, record, responds, &why),
-        None if !responds => return Ok(()),
+        // Only Docker's API could open the link again, and an agent may never reach it.
+        _ if !responds => return Ok(()),
         _ => {
             let why = format!("no process was found in `{}`", shown(sandbox));
             return close(ctx, record, responds, &Error::not_found(why));
