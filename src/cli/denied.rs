@@ -115,7 +115,7 @@ fn table(rows: &[Row], has_hosts: bool, out: &Output) {
 /// The lines of one document for each tenant.
 fn yaml(all: &[Suggestion]) -> Vec<String> {
     if all.is_empty() {
-        return vec!["# nothing to suggest: no list has `watch`, and nothing was denied".into()];
+        return vec!["# nothing to suggest: these containers' lists have no `watch`, and have denied nothing".into()];
     }
     let mut lines = Vec::new();
     for own in all.chunk_by(|one, other| one.tenant == other.tenant) {

@@ -1,6 +1,6 @@
 //! A lasting table of the family `inet` that is too large to read or write as a whole for each change.
 //!
-//! Single chains and elements are read, compared and replaced. As in [`lasting`](super::lasting), a rule is known by
+//! Single chains and elements are read, compared and replaced. As in [`lasting`], a rule is known by
 //! its comment.
 
 use std::collections::{BTreeMap, BTreeSet};
