@@ -10,7 +10,7 @@ use crate::ops::records::{removed, with_way_back};
 use crate::ops::{Context, Remote};
 use crate::registry::fabric::{self, FabricRecord, Hosts};
 use crate::registry::record::{decode, encode};
-use crate::registry::{Registry, keys, service};
+use crate::registry::{Registry, announced, keys};
 use crate::spec::{Hex32, listed};
 use netpipe_store::etcd::EtcdKv;
 use netpipe_store::proto::authpb::{Permission, UserAddOptions, permission::Type};
@@ -168,7 +168,7 @@ impl Admin {
         let shared = [
             keys::all_addresses(),
             keys::networks(),
-            service::ADDRESSES.into(),
+            announced::ADDRESSES.into(),
         ];
         let shared = shared.map(|prefix| (Type::Readwrite, prefix, true));
         self.add_role(

@@ -44,6 +44,7 @@ impl AttachmentRecord {
     /// The names that an entry of a list `in` matches. Only a member host has `host`, which no container can claim.
     pub fn names(&self) -> BTreeSet<String> {
         let mut names = self.dns_names();
+        names.extend(self.services().map(|service| service.name.to_string()));
         names.remove(HOST_WORD);
         names.extend(self.is_host().then(|| HOST_WORD.to_owned()));
         names

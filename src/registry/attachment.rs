@@ -11,6 +11,7 @@ use super::lease::Leasing;
 use super::lifecycle::{self, Phase};
 use super::on_nic::OnNic;
 use super::record::{EngineNetwork, Owner, Side, State, VERSION, mark};
+use super::service::Backend;
 use super::stored;
 use crate::error::{Error, Result};
 use crate::spec::{
@@ -145,6 +146,9 @@ pub struct AttachmentRecord {
     /// The container's Compose service, which is automatically a DNS name.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub service: Option<Alias>,
+    /// The services that it is a backend of, and its health.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub backend: Option<Box<Backend>>,
     #[serde(default)]
     pub addresses: Vec<IpNetwork>,
     /// The addresses that may be reservations, which it borrows and returns when it is detached.
@@ -216,6 +220,7 @@ impl AttachmentRecord {
             aliases: request.aliases.clone(),
             inbound: request.lists().of_target(&request.target).inbound,
             outbound: request.outbound.clone(),
+            backend: Backend::of_services(&request.services).map(Box::new),
             reserved: request.may_be_reserved(),
             auto: request.wants_auto(),
             same_subnet: request.same_subnet,
@@ -313,6 +318,10 @@ impl AttachmentRecord {
             sysctls: self.sysctls.clone(),
             publish: self.publish.clone(),
             aliases: self.aliases.clone(),
+            services: self
+                .services()
+                .map(|service| service.name.clone())
+                .collect(),
             inbound: self.inbound.clone(),
             outbound: self.outbound.clone(),
             network: self.network.clone(),

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::spec::{ComposeName, Hex32, IfName, NetworkName, Target};
+use crate::spec::{ComposeName, Hex32, IfName, NetworkName, ServiceName, Target, TenantName};
 
 use super::record::Owner;
 
@@ -313,6 +313,52 @@ pub fn parse_address(key: &[u8]) -> Option<(NetworkName, IpAddr)> {
     let of_host = || parts(key, "addresses").map(|[space, ip, _, _]| [space, ip]);
     let [network, ip] = parts(key, "addresses").or_else(of_host)?;
     Some((network.parse().ok()?, ip.parse().ok()?))
+}
+
+/// The prefix of the shared keys about services. They lie among the addresses, which every host of a fabric may write
+/// and every agent follows. Each has three parts, so no release takes it for an address.
+pub fn of_services() -> Vec<u8> {
+    let mut prefix = all_addresses();
+    prefix.push(b':');
+    prefix
+}
+
+/// No name of a network has a colon, so no network can have these keys.
+fn about_services(kind: &str, rest: [&str; 2]) -> Vec<u8> {
+    let rest = key(rest);
+    [&of_services(), kind.as_bytes(), &rest[ROOT.len()..]].concat()
+}
+
+pub fn service(tenant: &TenantName, name: &ServiceName) -> Vec<u8> {
+    about_services("services", [tenant.as_str(), name.as_str()])
+}
+
+pub fn services(tenant: &TenantName) -> Vec<u8> {
+    about_services("services", [tenant.as_str(), ""])
+}
+
+pub fn parse_service(key: &[u8]) -> Option<(TenantName, ServiceName)> {
+    let [kind, tenant, name] = parts(key, "addresses")?;
+    let both = tenant.parse().ok().zip(name.parse().ok());
+    both.filter(|_| kind == ":services")
+}
+
+/// The ports that every host opens.
+pub fn fabric_ports() -> Vec<u8> {
+    about_services("fabric", ["ports", "all"])
+}
+
+pub fn drains() -> Vec<u8> {
+    about_services("hosts", ["drained", ""])
+}
+
+pub fn drain(host: &str) -> Vec<u8> {
+    about_services("hosts", ["drained", host])
+}
+
+pub fn parse_drain(key: &[u8]) -> Option<String> {
+    let [_, _, host] = parts(key, "addresses").filter(|_| key.starts_with(&drains()))?;
+    Some(host)
 }
 
 pub fn all_attachments() -> Vec<u8> {

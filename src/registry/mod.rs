@@ -2,6 +2,7 @@
 //! compare-and-swap.
 
 mod access;
+pub mod announced;
 mod as_read;
 mod attachment;
 pub mod bridge;

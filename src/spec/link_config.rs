@@ -15,7 +15,7 @@ use super::options::options;
 use super::{
     AddressSpec, Alias, Attachment, DhcpClientId, DhcpHostname, DhcpOptions, DhcpTimeout, IfName,
     InList, Ipoib, LinkArg, LinkMode, Mac, MacSpec, Mtu, NetworkName, NicMode, OutList, Pkey,
-    PortVlan, Publish, RouteSpec, StaticAddress, Sysctl, Trunk, VlanId, ip, subnet,
+    PortVlan, Publish, RouteSpec, ServiceName, StaticAddress, Sysctl, Trunk, VlanId, ip, subnet,
 };
 use crate::error::{Error, Result};
 
@@ -129,6 +129,10 @@ options! {
         #[arg(long = "alias", value_name = "NAME")]
         #[arg(value_delimiter = ',')]
         aliases: Vec<Alias>,
+        /// A service of the tenant that the container is a backend of; repeatable
+        #[arg(long = "service", value_name = "NAME")]
+        #[arg(value_delimiter = ',')]
+        services: Vec<ServiceName>,
         /// The clients that may connect to the container, such as '5432 from api, 22 from lan' [default:
         /// the network's list, or any]
         #[arg(long = "in", value_name = "LIST")]

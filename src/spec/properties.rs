@@ -113,8 +113,8 @@ fn names() {
         if let Some(LinkArg::Link(link)) = read(text, LinkArg::from_str) {
             takes_back(&link);
         }
-        if let Some(service) = read(text, Service::from_str) {
-            assert!(Service::is_name(&service.name) && service.port != 0);
+        if let Some(service) = read(text, Announced::from_str) {
+            assert!(Announced::is_name(&service.name) && service.port != 0);
         }
         // Names that netpipe derives go into records too.
         DhcpHostname::near(text).inspect(takes_back);

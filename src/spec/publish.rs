@@ -21,7 +21,10 @@ words! {
     }
 }
 
-/// `[ADDRESS:]HOST[-END]:PORT[-END][/tcp|udp]`, as `docker run -p` has it.
+/// The word in place of an address that opens a port on every host.
+const FABRIC: &str = "fabric:";
+
+/// `[ADDRESS:]HOST[-END]:PORT[-END][/tcp|udp]`, as `docker run -p` has it. ADDRESS may also be `fabric`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Publish {
     /// The host's address; `0.0.0.0` or `::` for all of one family, none for all of both.
@@ -33,6 +36,8 @@ pub struct Publish {
     /// The number of consecutive ports.
     pub count: u16,
     pub protocol: Protocol,
+    /// Whether every host of the fabric opens it, for all backends of the container's service. It then has no address.
+    pub fabric: bool,
 }
 
 impl Publish {
@@ -53,7 +58,8 @@ impl Publish {
         all.sort_by_key(|port| (port.protocol == Protocol::Udp, port.address, port.host));
         all.dedup();
         all.dedup_by(|next, range| {
-            let goes_on = (next.protocol, next.address) == (range.protocol, range.address)
+            let goes_on = (next.protocol, next.address, next.fabric)
+                == (range.protocol, range.address, range.fabric)
                 && range.host.checked_add(range.count) == Some(next.host)
                 && range.port.checked_add(range.count) == Some(next.port);
             if goes_on {
@@ -140,6 +146,10 @@ impl Publish {
         let Some(address) = self.address else {
             return Ok(());
         };
+        if self.fabric {
+            return Err(Error::usage("a port on every host cannot have an address")
+                .hint("write fabric:HOST-PORT:PORT, such as fabric:443:8000"));
+        }
         let is_mapped = matches!(address, IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some());
         if address == Ipv6Addr::LOCALHOST
             || is_mapped
@@ -172,6 +182,10 @@ impl FromStr for Publish {
             refused(text, format_args!("a published port: {why}"), hint)
         };
         let (rest, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+        let (fabric, rest) = (
+            rest.starts_with(FABRIC),
+            rest.strip_prefix(FABRIC).unwrap_or(rest),
+        );
         let (rest, port) = rest
             .rsplit_once(':')
             .ok_or_else(|| refuse("it needs the host's port and the container's"))?;
@@ -197,6 +211,7 @@ impl FromStr for Publish {
             port,
             count,
             protocol: protocol.parse()?,
+            fabric,
         };
         publish.check().map(|()| publish)
     }
@@ -207,6 +222,7 @@ impl fmt::Display for Publish {
         match self.address {
             Some(IpAddr::V4(address)) => write!(f, "{address}:")?,
             Some(IpAddr::V6(address)) => write!(f, "[{address}]:")?,
+            None if self.fabric => f.write_str(FABRIC)?,
             None => {}
         }
         let range = |first: u16| match self.count {

@@ -1,40 +1,65 @@
-//! The services of a container, as its label names them.
+//! The names of services, and the label that lists them.
 
+use std::fmt;
 use std::str::FromStr;
 
-use super::shown;
+use super::{HOST_WORD, is_name, refused, serde_as_text, shown};
 use crate::error::{Error, Result};
 
-/// A service and its port in a container: `NAME:PORT`.
+/// The name of a service in its tenant. It is a DNS name, so it is kept in lower case.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ServiceName(String);
+
+impl ServiceName {
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl FromStr for ServiceName {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let name = text.to_ascii_lowercase();
+        if [HOST_WORD, "localhost"].contains(&name.as_str()) {
+            let hint = "choose another name";
+            return Err(refused(text, "a service name: it is reserved", hint));
+        }
+        // A resolver reads a number as an address.
+        match is_name(text, 63, "", "_-") && !text.bytes().all(|byte| byte.is_ascii_digit()) {
+            true => Ok(Self(name)),
+            false => Err(refused(
+                text,
+                "a service name",
+                "use 1 to 63 letters, digits, '_' or '-', starting with a letter or digit, and not only digits",
+            )),
+        }
+    }
+}
+
+impl fmt::Display for ServiceName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+serde_as_text!(ServiceName);
+
+/// `NAME:PORT`: a container's port that is announced in the store, for `netpipe service resolve`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Service {
+pub struct Announced {
     pub name: String,
     pub port: u16,
 }
 
-impl Service {
-    /// The label of a container that has them, separated by commas.
-    pub const LABEL: &str = "netpipe.service";
-
-    /// The most of them that a container has.
-    const MOST: usize = 16;
-
-    /// All of them in the value of the label.
-    pub fn all(label: &str) -> Result<Vec<Self>> {
-        if label.split(',').count() > Self::MOST {
-            let most = format!("a container has at most {} services", Self::MOST);
-            return Err(Error::usage(most));
-        }
-        label.split(',').map(|text| text.trim().parse()).collect()
-    }
-
+impl Announced {
     pub fn is_name(text: &str) -> bool {
         let fits = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         (1..=253).contains(&text.len()) && text.chars().all(fits)
     }
 }
 
-impl FromStr for Service {
+impl FromStr for Announced {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
@@ -45,27 +70,61 @@ impl FromStr for Service {
         });
         parsed.ok_or_else(|| {
             Error::usage(format!("`{}` is no service and its port", shown(text)))
-                .hint("write NAME:PORT, such as shop:8080")
+                .hint("write NAME for a service address, or NAME:PORT to announce a port, such as shop:8080")
         })
+    }
+}
+
+/// The value of the label `netpipe.service`: entries with commas between them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ServiceLabel {
+    /// The entries without a port: the services that the container is a backend of.
+    pub services: Vec<ServiceName>,
+    pub announced: Vec<Announced>,
+}
+
+impl ServiceLabel {
+    pub const NAME: &str = "netpipe.service";
+
+    /// The most entries of one container.
+    pub const MOST: usize = 16;
+}
+
+impl FromStr for ServiceLabel {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        if text.split(',').count() > Self::MOST {
+            let most = format!("a container has at most {} services", Self::MOST);
+            return Err(Error::usage(most));
+        }
+        let mut label = Self::default();
+        for entry in text.split(',').map(str::trim) {
+            if entry.contains(':') {
+                label.announced.push(entry.parse()?);
+                continue;
+            }
+            let name = entry.parse()?;
+            if !label.services.contains(&name) {
+                label.services.push(name);
+            }
+        }
+        Ok(label)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Service;
+    use super::ServiceLabel;
 
     #[test]
-    fn a_label_names_services_and_their_ports() {
-        let all = Service::all("shop:8080, admin:81").unwrap();
-        let all: Vec<_> = all
-            .iter()
-            .map(|one| (one.name.as_str(), one.port))
-            .collect();
-        assert_eq!(all, [("shop", 8080), ("admin", 81)]);
-        for text in [
-            "", "shop", "shop:", ":80", "shop:0", "a:70000", "a/b:1", "a:1,",
-        ] {
-            assert!(Service::all(text).is_err(), "{text:?}");
+    fn a_label_names_services_and_announced_ports() {
+        let label: ServiceLabel = "shop:8080, API, admin:81,api".parse().unwrap();
+        let announced = label.announced.iter().map(|it| (it.name.as_str(), it.port));
+        assert_eq!(Vec::from_iter(announced), [("shop", 8080), ("admin", 81)]);
+        assert_eq!(label.services, ["api".parse().unwrap()]);
+        for text in "|shop:|:80|shop:0|a:70000|a/b:1|a:1,|a b|a.b|-a|80|host".split('|') {
+            assert!(text.parse::<ServiceLabel>().is_err(), "{text:?}");
         }
     }
 }

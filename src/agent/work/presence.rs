@@ -13,7 +13,7 @@ use crate::ops::{Context, Remote};
 use crate::registry::cache::RecordCache;
 use crate::registry::host::{self, AgentRecord};
 use crate::registry::record::decode;
-use crate::registry::{keys, restored, service};
+use crate::registry::{announced, keys, restored};
 use netpipe_store::{Compare, Contents, Kv, LeaseId, Op, Txn};
 
 /// The time after which others know that a host is gone, in seconds.
@@ -162,9 +162,9 @@ impl Session {
         let published = self.published.get_or_insert_default();
         for one in published.clone().symmetric_difference(services) {
             let (name, address) = (&one.0, one.1.to_string());
-            let key = service::key(name, &address, lease);
+            let key = announced::key(name, &address, lease);
             if services.contains(one) {
-                write(Op::put_leased(key, service::value(&address), lease))?;
+                write(Op::put_leased(key, announced::value(&address), lease))?;
                 published.insert(one.clone());
             } else {
                 write(Op::delete(key))?;

@@ -14,7 +14,7 @@ use crate::error::{Kind, Result};
 use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::running::Shown;
-use crate::spec::{Service, Target, shown};
+use crate::spec::{Announced, ServiceLabel, Target, shown};
 
 /// The pause between two looks at what is left of an engine that does not answer.
 const AGAIN: Duration = Duration::from_secs(10);
@@ -34,7 +34,7 @@ impl Memory {
 
     fn served(&self, ctx: &Context) -> Result<Services> {
         let mut all = ctx.engine()?.shown(&ctx.interrupt)?;
-        all.retain(|one| one.state == "running" && one.labels.contains_key(Service::LABEL));
+        all.retain(|one| one.state == "running" && one.labels.contains_key(ServiceLabel::NAME));
         if all.is_empty() {
             return Ok(BTreeSet::new());
         }
@@ -45,7 +45,7 @@ impl Memory {
         for container in &all {
             // The builder of an image does not decide which names lead to its containers.
             let of_image = self.label_of_image(ctx, &container.image_id)?;
-            if of_image.as_ref() != container.labels.get(Service::LABEL) {
+            if of_image.as_ref() != container.labels.get(ServiceLabel::NAME) {
                 found.extend(services_of(container, &records));
             }
         }
@@ -57,7 +57,7 @@ impl Memory {
             return Ok(known.clone());
         }
         let mut labels = ctx.engine()?.image_labels(id, &ctx.interrupt)?;
-        let label = labels.remove(Service::LABEL);
+        let label = labels.remove(ServiceLabel::NAME);
         locked(&self.of_images).insert(id.to_owned(), label.clone());
         Ok(label)
     }
@@ -105,14 +105,15 @@ fn services_of(container: &Shown, records: &[AttachmentRecord]) -> Services {
     let own = records.iter().filter(is_its);
     let addresses = own.flat_map(AttachmentRecord::own_addresses);
     let address = addresses.map(|one| one.ip()).min_by_key(|ip| !ip.is_ipv4());
-    let (Some(address), Some(label)) = (address, container.labels.get(Service::LABEL)) else {
+    let (Some(address), Some(label)) = (address, container.labels.get(ServiceLabel::NAME)) else {
         return Services::new();
     };
-    let services = Service::all(label).unwrap_or_else(|error| {
+    let services = label.parse::<ServiceLabel>().map(|label| label.announced);
+    let services = services.unwrap_or_else(|error| {
         let name = shown(&container.name);
-        tracing::warn!("container {name}, label {}: {error}", Service::LABEL);
+        tracing::warn!("container {name}, label {}: {error}", ServiceLabel::NAME);
         Vec::new()
     });
-    let at_address = |Service { name, port }| (name, SocketAddr::new(address, port));
+    let at_address = |Announced { name, port }| (name, SocketAddr::new(address, port));
     services.into_iter().map(at_address).collect()
 }

@@ -51,6 +51,7 @@ fn ports(config: &Config) -> Result<Vec<Publish>> {
     for one in all.into_iter().filter(|one| one.host_port != 0) {
         let protocol = one.protocol.as_deref().unwrap_or("tcp");
         ports.push(Publish {
+            fabric: false,
             address: one.address,
             host: one.host_port,
             port: one.container_port,

@@ -38,6 +38,7 @@ impl Port {
             }
         };
         let first = Publish {
+            fabric: false,
             address: parse_ip(&binding.host_ip)?,
             host,
             port,

@@ -14,8 +14,8 @@ use crate::resolve::starting::is_own_label;
 use crate::spec::access::labels::{IN, OUT};
 use crate::spec::options::mistake;
 use crate::spec::{
-    AddressSpec, AttachArgs, Attachment, LinkArg, LinkConfig, Lists, NetworkName, Publish, Service,
-    StaticAddress, Target, near_miss, shown,
+    AddressSpec, AttachArgs, Attachment, LinkArg, LinkConfig, Lists, NetworkName, Publish,
+    ServiceLabel, StaticAddress, Target, near_miss, shown,
 };
 
 const ATTACH: &str = "netpipe.attach";
@@ -29,7 +29,7 @@ const LABELS: [&str; 8] = [
     PUBLISH,
     OPTIONAL,
     DNS,
-    Service::LABEL,
+    ServiceLabel::NAME,
     IN,
     OUT,
 ];
@@ -68,8 +68,10 @@ impl<'l> Labels<'l> {
                 return Err(Error::usage(why));
             }
         }
-        if let Some(services) = all.get(Service::LABEL) {
-            Service::all(services).map_err(|error| in_label(Service::LABEL, error))?;
+        if let Some(services) = all.get(ServiceLabel::NAME) {
+            services
+                .parse::<ServiceLabel>()
+                .map_err(|error| in_label(ServiceLabel::NAME, error))?;
         }
         let attach = all.get(ATTACH).map_or("", String::as_str);
         let lines = (1..).zip(attach.lines().map(str::trim));

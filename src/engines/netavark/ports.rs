@@ -25,6 +25,7 @@ pub(super) fn published(all: &[PortMapping]) -> Result<Vec<Publish>> {
         for protocol in one.protocol.split(',') {
             let protocol = Some(protocol).filter(|word| !word.is_empty());
             ports.push(Publish {
+                fabric: false,
                 address,
                 host: one.host_port,
                 port: one.container_port,

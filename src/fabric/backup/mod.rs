@@ -21,7 +21,7 @@ use crate::ops::{Context, Remote};
 use crate::registry::fabric::BackupRecord;
 use crate::registry::lease::now;
 use crate::registry::record::{VERSION, encode};
-use crate::registry::{keys, service};
+use crate::registry::{announced, keys};
 use file::Backup;
 use netpipe_store::{Kv as _, RangeRequest};
 
@@ -84,7 +84,7 @@ fn take(admin: &Admin, state_dir: &Path, etcd: Option<&Remote>) -> Result<Backup
     let prefixes = if admin.has_members {
         vec![Vec::new()]
     } else {
-        vec![keys::all(), service::ADDRESSES.into()]
+        vec![keys::all(), announced::ADDRESSES.into()]
     };
     let (taken, mut revision, mut pairs) = (now(), 0, Vec::new());
     for prefix in prefixes {

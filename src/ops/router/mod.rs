@@ -22,6 +22,7 @@ mod policy;
 mod tables;
 mod tenant;
 mod transport;
+pub mod unreachable;
 pub mod uplinks;
 pub mod wireguard;
 

@@ -13,7 +13,7 @@ use super::lease::{AGAIN, keep_alive};
 use super::prelude::*;
 use super::run::Program;
 use super::session::{Session, Signals, Stop};
-use crate::registry::service::{ADDRESSES, key, value};
+use crate::registry::announced::{ADDRESSES, key, value};
 use netpipe_store::types::prefix_end;
 use netpipe_store::{Compare, Op, Txn};
 
@@ -98,7 +98,7 @@ const USES: &str = "service-uses/";
 const USE: i64 = 30;
 
 fn name(text: &str) -> Result<String, String> {
-    match crate::spec::Service::is_name(text) {
+    match crate::spec::Announced::is_name(text) {
         true => Ok(text.to_owned()),
         false => Err("the name of a service has letters, digits, '.', '-' and '_'".into()),
     }
