@@ -9,6 +9,8 @@ mod lag;
 mod link;
 mod network;
 mod server;
+#[cfg(test)]
+mod tests;
 mod wire;
 
 pub(super) use link::{Links, who};

@@ -125,7 +125,7 @@ async fn attend(handler: impl Handler, connection: Connection, full: bool) -> io
         return Ok(());
     };
     let (out, frames) = mpsc::channel(BACKLOG);
-    let writing = tokio::spawn(frame::send_all(writer, frames));
+    let mut writing = tokio::spawn(frame::send_all(writer, frames));
     let refusal = if full {
         Some(Refusal::Busy)
     } else {
@@ -151,7 +151,12 @@ async fn attend(handler: impl Handler, connection: Connection, full: bool) -> io
                 entries: None,
                 snapshot: None,
             };
-            session.run(&mut reader).await
+            tokio::select! {
+                served = session.run(&mut reader) => served,
+                // A write can fail on a sound socket, as after a change of the CA. Only the end of the
+                // connection tells the sender of a snapshot that no answer will come.
+                written = &mut writing => return written?,
+            }
         }
     };
     let _ = timeout(GREET, writing).await;
