@@ -9,6 +9,7 @@ use super::admin::Admin;
 use super::member::peer_url;
 use super::reachable::Unreachable;
 use super::roles::{self, Host, Member, Step};
+use super::starts::{Start, Starts};
 use super::wire::{self, Channel, Request};
 use crate::error::Result;
 use crate::registry::fabric::{FabricRecord, Hosts, NodeRecord};
@@ -20,9 +21,6 @@ use netpipe_store::{Compare, Kv as _, Op, Txn};
 /// A manager counts as lost this long after its agent's lease has ended. This leaves time for a reboot.
 const LOST: Duration = Duration::from_secs(20);
 
-/// How long a new member may take to start, and how long its host is skipped if it does not.
-const START: (Duration, Duration) = (Duration::from_mins(1), Duration::from_mins(10));
-
 /// The interval of notices to an unreachable host, and the most hosts that are notified in one round.
 const NOTIFY: (Duration, usize) = (Duration::from_secs(5), 16);
 
@@ -31,8 +29,7 @@ const NOTIFY: (Duration, usize) = (Duration::from_secs(5), 16);
 pub struct Timers {
     unreachable_since: BTreeMap<String, Instant>,
     notified: BTreeMap<String, Instant>,
-    /// The hosts whose members were added but have not started.
-    unstarted_since: BTreeMap<String, Instant>,
+    starts: Starts,
     passed_over: Unreachable,
 }
 
@@ -104,23 +101,15 @@ impl Timers {
         members: Option<&[Member]>,
         (own, live): (&str, &BTreeSet<String>),
     ) -> Vec<Host> {
-        let mut hosts = Vec::new();
+        self.starts.retain(|key| records.with_key(key).is_some());
+        let (mut hosts, now) = (Vec::new(), Instant::now());
         for (name, (node, vtep)) in &records.0 {
             let is_live = name == own || live.contains(name);
             let is_lost = !is_live && since(&mut self.unreachable_since, name) >= LOST;
             let mut all = members.into_iter().flatten();
-            let is_stuck =
-                if all.any(|member| Some(member.id) == node.member && !member.has_started) {
-                    since(&mut self.unstarted_since, name) >= START.0
-                } else {
-                    let counts =
-                        |at: &Instant| !node.manager && (START.0..START.1).contains(&at.elapsed());
-                    let before = self.unstarted_since.remove(name).filter(counts);
-                    self.unstarted_since
-                        .extend(before.map(|at| (name.clone(), at)));
-                    before.is_some()
-                };
-            let is_broken = is_stuck || vtep.member_fails;
+            let member = all.find(|member| Some(member.id) == node.member);
+            let start = self.starts.note(node.key, node.manager, member, now);
+            let is_broken = start != Start::Fine || vtep.member_fails;
             hosts.push(Host {
                 name: name.clone(),
                 number: node.number,
@@ -129,6 +118,7 @@ impl Timers {
                 is_live: is_live && !is_broken,
                 is_lost: is_lost || is_broken,
                 member_fails: vtep.member_fails,
+                is_overdue: is_live && start == Start::Overdue,
                 member: node.member,
                 url: peer_url(fabric, vtep.address),
             });

@@ -27,6 +27,7 @@ mod roles;
 mod rotate;
 mod seek;
 mod standing;
+mod starts;
 mod tls;
 mod token;
 mod tokens;

@@ -17,6 +17,8 @@ pub struct Host {
     pub is_lost: bool,
     /// Whether the host reports that its member exits or lags.
     pub member_fails: bool,
+    /// Whether its agent runs, and its new member has had all its time to start.
+    pub is_overdue: bool,
     pub member: Option<u64>,
     /// The peer URL that its member must have.
     pub url: String,
@@ -102,10 +104,11 @@ pub fn next(hosts: &[Host], members: Option<&[Member]>) -> Option<Step> {
         return Some(Step::Dismiss(host.name.clone()));
     }
     members?;
-    // No other host can take the place of this voter, so it starts again with a new member.
-    let failing = kept
-        .iter()
-        .find(|host| host.member_fails && votes(host) && can_dismiss(host));
+    // No other host can take the place of this manager, so it starts again with a new member.
+    let failing = kept.iter().find(|host| match votes(host) {
+        true => host.member_fails && can_dismiss(host),
+        false => host.is_overdue,
+    });
     if let Some(id) = failing.and_then(|host| host.member) {
         return Some(Step::RemoveMember(id));
     }
@@ -187,6 +190,7 @@ mod tests {
                 is_live: true,
                 is_lost: false,
                 member_fails: false,
+                is_overdue: false,
                 member: None,
                 url: number.to_string(),
             });
@@ -301,6 +305,25 @@ mod tests {
         (host.is_live, host.is_lost, host.member_fails) = (true, false, false);
         assert_eq!(scene.settle(), "1 2 3");
         assert_ne!(scene.host("2").member, before);
+    }
+
+    #[test]
+    fn a_learner_that_never_starts_gets_a_new_member_if_no_host_is_spare() {
+        let mut scene = Scene::new(2);
+        scene.join(3);
+        scene.run(Step::Appoint(vec!["2".into(), "3".into()]));
+        scene.run(Step::AddMember("2".into(), "2".into()));
+        scene.members[1].has_started = false;
+        assert_eq!(scene.settle(), "1");
+        scene.lose("2");
+        assert_eq!(scene.settle(), "1");
+        assert_eq!(scene.members.len(), 3, "its host may be off");
+        scene.host("2").is_overdue = true;
+        assert_eq!(scene.settle(), "1");
+        assert_eq!(scene.host("2").member, None);
+        let host = scene.host("2");
+        (host.is_live, host.is_lost, host.is_overdue) = (true, false, false);
+        assert_eq!(scene.settle(), "1 2 3");
     }
 
     #[test]
