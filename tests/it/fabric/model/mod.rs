@@ -18,7 +18,7 @@ use step::Plan;
 use crate::model::shrink;
 use crate::support::setting;
 
-/// The seconds after which no further attempt to shrink starts, unless NETPIPE_TEST_SHRINKING gives others.
+/// The seconds after which shrinking ends, also within an attempt, unless NETPIPE_TEST_SHRINKING gives others.
 const SHRINKING: u64 = 240;
 
 /// The seeds of CI. A change in `choose` gives them other steps.
@@ -90,11 +90,13 @@ fn try_seed(seed: u64) {
 
 fn try_plan(origin: &str, plan: &Plan) {
     eprintln!("{origin}: {plan}");
-    let Err(mut last) = play(plan, true) else {
+    let Err(mut last) = play(plan, None) else {
         return;
     };
     let rule = last.broken.rule;
-    eprintln!("{origin} breaks: {rule}\n{}\nshrinking", last.broken.detail);
+    // A race may not show again, and the run may be ended while it shrinks.
+    let (detail, report) = (&last.broken.detail, &last.report);
+    eprintln!("{origin} breaks: {rule}\n{detail}\n{report}\nshrinking");
     let time = Duration::from_secs(setting("NETPIPE_TEST_SHRINKING").unwrap_or(SHRINKING));
     let end = Instant::now() + time;
     // The last step is the one that has shown the fault, so it stays.
@@ -104,11 +106,12 @@ fn try_plan(origin: &str, plan: &Plan) {
         ..*plan
     };
     let shrunk = shrink(before.to_vec(), |fewer| {
-        let again = (Instant::now() < end).then(|| play(&with(fewer), false));
+        let again = (Instant::now() < end).then(|| play(&with(fewer), Some(end)));
         let same = again.and_then(Result::err);
         let same = same.filter(|failure| failure.broken.rule == rule);
         same.map(|failure| last = failure).is_some()
     });
     let (story, detail, shrunk) = (last.story, last.broken.detail, with(&shrunk));
-    panic!("{story}\n{origin} breaks: {rule}\n{detail}\nNETPIPE_TEST_STEPS='{shrunk}'");
+    let report = last.report;
+    panic!("{story}\n{report}\n{origin} breaks: {rule}\n{detail}\nNETPIPE_TEST_STEPS='{shrunk}'");
 }

@@ -29,8 +29,10 @@ pub struct Failure {
     pub broken: Broken,
     /// The number of steps up to that.
     pub length: usize,
-    /// Each step with its commands and their output, and the machines' logs.
+    /// Each step with its commands and their output.
     pub story: String,
+    /// The machines' logs, and what they say of the fabric.
+    pub report: String,
 }
 
 struct Player {
@@ -38,17 +40,17 @@ struct Player {
     state: State,
     story: Vec<String>,
     began: Instant,
-    is_loud: bool,
+    end: Option<Instant>,
 }
 
-/// With `is_loud`, each step is printed as it runs.
-pub fn play(plan: &Plan, is_loud: bool) -> Result<(), Failure> {
+/// A run with an `end` is an attempt to shrink: it prints no steps, and counts as passed once that time has come.
+pub fn play(plan: &Plan, end: Option<Instant>) -> Result<(), Failure> {
     let mut player = Player {
         world: World::new(plan.store, plan.hosts),
         state: State::new(plan.store, plan.hosts),
         story: Vec::new(),
         began: Instant::now(),
-        is_loud,
+        end,
     };
     for (nth, step) in plan.steps.iter().enumerate() {
         if !player.state.allows(step.action) {
@@ -56,10 +58,15 @@ pub fn play(plan: &Plan, is_loud: bool) -> Result<(), Failure> {
             continue;
         }
         player.tell(step);
-        player.step(*step).map_err(|broken| Failure {
+        let verdict = player.step(*step);
+        if player.is_over() {
+            return Ok(());
+        }
+        verdict.map_err(|broken| Failure {
             broken,
             length: nth + 1,
-            story: format!("{}\n{}", player.story.join("\n"), player.report()),
+            story: player.story.join("\n"),
+            report: player.report(),
         })?;
     }
     player.tell("the end");
@@ -69,18 +76,27 @@ pub fn play(plan: &Plan, is_loud: bool) -> Result<(), Failure> {
 impl Player {
     fn tell(&mut self, text: impl Display) {
         let text = format!("{:6.1} {text}", self.began.elapsed().as_secs_f32());
-        if self.is_loud {
+        if self.end.is_none() {
             eprintln!("{text}");
         }
         self.story.push(text);
     }
 
+    fn is_over(&self) -> bool {
+        self.end.is_some_and(|end| Instant::now() >= end)
+    }
+
     fn report(&self) -> String {
         let all = self.state.members().into_iter();
         let all = all.filter(|host| self.world.power(*host) != Power::Off);
-        let all = all.map(|host| (host, self.world.scene.netpipe(host, "fabric status")));
-        let all = all.map(|(host, run)| format!("--- status of h{host}\n{}{}", run.out, run.err));
-        String::from_iter(all) + &self.world.logs()
+        let members = self.managers().into_iter().take(1);
+        let members = members.map(|host| (host, "kv member list"));
+        let asked = members.chain(all.map(|host| (host, "fabric status")));
+        let told = asked.map(|(host, line)| {
+            let run = self.world.scene.netpipe(host, line);
+            format!("--- h{host}# {line}\n{}{}", run.out, run.err)
+        });
+        self.world.logs() + &String::from_iter(told)
     }
 
     fn step(&mut self, step: Step) -> Verdict {
@@ -242,7 +258,7 @@ impl Player {
     ) -> Verdict {
         let start = Instant::now();
         loop {
-            let is_last = start.elapsed() > limit;
+            let is_last = start.elapsed() > limit || self.is_over();
             match look(self)? {
                 Err(_) if !is_last => {
                     thread::sleep((start.elapsed() / 10).clamp(PAUSE, 10 * PAUSE));

@@ -296,10 +296,11 @@ impl World {
         all
     }
 
-    /// Each machine's last lines of the agent and the controller.
+    /// Each machine's last lines of the agent, and of the controller with its member. Of equal lines, the last stays.
     pub fn logs(&self) -> String {
         let logs = "agent.log state/fabric/controller.log";
-        let tail = format!("tail -n 25 {logs} 2>/dev/null | cut -c -300");
+        let last = "tac $log 2>/dev/null | awk '!seen[$0]++' | head -n 25 | tac | cut -c -300";
+        let tail = format!("for log in {logs}; do echo \"$log:\"; {last}; done");
         let all = 1..=self.scene.wan.hosts.len();
         let all = all.map(|host| format!("--- h{host}\n{}", self.sh(host, &tail)));
         all.collect()
