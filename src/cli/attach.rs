@@ -12,7 +12,7 @@ use crate::ops::attachment::attach::{self, Change, Outcome};
 use crate::ops::attachment::check;
 use crate::ops::attachment::dhcp::hold as holding;
 use crate::ops::{Context, Origin, Purpose};
-use crate::spec::{AttachArgs, Attachment, LinkKind, Target, TargetArg};
+use crate::spec::{AttachArgs, Attachment, LinkKind, ServiceName, Target, TargetArg};
 
 /// How long `--wait` waits without a number, in seconds.
 const USUAL_WAIT: &str = "60";
@@ -22,7 +22,7 @@ const USUAL_WAIT: &str = "60";
 /// Creates an interface in the network namespace of TARGET, gives it the addresses, and registers
 /// them. If any step fails, netpipe undoes the others. The same command again changes nothing; with
 /// a further address it adds that address. With another --in or --out it changes that access list in
-/// place, and without these options the lists stay.
+/// place, and with another --service the services. Without these options they stay.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -32,6 +32,7 @@ Examples:
   netpipe attach --subnet 10.0.0.0/24 web br0 auto
   netpipe attach --reserved web net:lamp 10.50.0.9/24
   netpipe attach db net:shop --in '5432 from api' --out none
+  netpipe attach api-1 net:shop --service api
   netpipe attach host net:shop --in '11434 from webui'
   netpipe attach --mac U:web --mtu 1400 web bridge:lan 10.0.0.5/24
   netpipe attach web eth0 10.0.0.5/24@10.0.0.1 --host-shim
@@ -87,6 +88,9 @@ pub struct Attach {
     target: TargetArg,
     #[command(flatten)]
     args: AttachArgs,
+    /// Take the container out of its services, and keep its interface
+    #[arg(long, conflicts_with = "services")]
+    no_service: bool,
     /// Wait until the container runs, for at most 60 or SECONDS seconds
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = USUAL_WAIT, value_parser = seconds::<u64>(1..=86_400))]
@@ -168,7 +172,8 @@ impl Attach {
             Some(_) => self.target.or_container(),
             None => ctx.meant(&self.target)?,
         };
-        let request = attach::request(ctx, target, self.args)?;
+        let mut request = attach::request(ctx, target, self.args)?;
+        request.no_service = self.no_service;
         let is_container = is_word && request.target != Target::Host;
         if is_container && request.link.kind == Some(LinkKind::Routed) {
             ctx.warn_of_host_word();
@@ -201,14 +206,19 @@ pub fn line(outcome: &Outcome, out: &Output) {
     };
     let lists = record.lists().options().into_iter();
     let lists: String = lists.flat_map(|option| [" ".to_owned(), option]).collect();
+    let services = record.services().map(|service| {
+        let addresses = listed(&service.addresses);
+        format!(", backend of {} at {addresses}", service.name)
+    });
+    let services: String = Vec::from_iter(services).concat();
     out.line(&format!(
-        "{verb}: {target} {ifname} in {link} with {}{}{freed}{lists}",
+        "{verb}: {target} {ifname} in {link} with {}{}{freed}{services}{lists}",
         listed(record.own_addresses()),
         far.unwrap_or_default()
     ));
 }
 
-/// A dry run has no commands for a repair or for access lists, so its silence must not pass for "unchanged".
+/// A dry run has no commands for a repair, access lists or services, so its silence must not pass for "unchanged".
 fn warn_of_repair(ctx: &Context, request: &Attachment) {
     let all = check::show(ctx, &request.target, request.ifname.as_ref()).unwrap_or_default();
     for one in all {
@@ -219,6 +229,12 @@ fn warn_of_repair(ctx: &Context, request: &Attachment) {
         let ifname = &record.owner.ifname;
         if let Some(lists) = &difference.lists {
             let why = record.lists().differences(lists).join("; ");
+            ctx.warn(format!("`{ifname}` would be updated: {why}"));
+        }
+        let services = difference.services.as_ref();
+        if let Some(why) =
+            services.and_then(|it| ServiceName::difference(&record.service_names(), it))
+        {
             ctx.warn(format!("`{ifname}` would be updated: {why}"));
         }
         if difference.is_same_link() && !one.drift.is_empty() {

@@ -19,7 +19,8 @@ use crate::spec::{TenantName, listed};
 /// names.
 ///
 /// Each tenant has names of its own, which the agent answers at the gateways of its networks, and only
-/// there. This command shows those of all tenants, unless one is given.
+/// there. This command shows those of all tenants, unless one is given. The name of a service has
+/// the service's addresses, and hides containers and aliases of that name.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -67,7 +68,10 @@ impl Run for Dns {
                 one.name.clone(),
                 network,
                 one.address.to_string(),
-                one.host.clone(),
+                match one.is_service {
+                    true => "(service)".into(),
+                    false => one.host.clone(),
+                },
             ];
             let tenant = one.tenant.as_ref().map(ToString::to_string);
             row.extend(has_tenants.then(|| tenant.unwrap_or_default()));

@@ -15,7 +15,8 @@ use crate::reconcile;
 ///
 /// Undoes unfinished commands, and releases the links and addresses of containers and namespaces
 /// that no longer exist. Stopped containers keep theirs. A link that a container uses stays even
-/// if it has no record; `netpipe check --repair` records it.
+/// if it has no record; `netpipe check --repair` records it. Services that have no backend on any
+/// host are removed, and their addresses are freed.
 #[derive(Debug, Args)]
 pub struct Gc {
     /// Print what would be removed, and change nothing

@@ -65,6 +65,8 @@ view! {
         reserved: bool = taken.2.is_reservation(),
         #[serde(skip)]
         is_engines: bool = taken.2.is_engines(),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        service: Option<&'a str> = taken.2.service(),
         note: Option<&'a str> = taken.2.note.as_deref(),
         #[serde(skip_serializing_if = "Option::is_none")]
         holder: Option<&'a HostLink> = taken.2.holder.as_ref(),
@@ -109,8 +111,8 @@ impl Run for Ip {
 }
 
 pub(super) fn table(all: &[View<'_>], out: &Output) {
-    // OWNER names Docker's containers too.
-    let is_spare = |note: &str| matches!(Note::from(note), Note::Docker(..));
+    // OWNER names Docker's containers and services too.
+    let is_spare = |note: &str| matches!(Note::from(note), Note::Docker(..) | Note::Service(_));
     let spare = all.iter().filter_map(|view| view.note).all(is_spare);
     let (head, spare) = (
         columns("NETWORK ADDRESS OWNER NOTE"),
@@ -133,6 +135,7 @@ fn owner(view: &View<'_>) -> String {
             let state = if holder.uses { "" } else { " (stopped)" };
             format!("{}/{}{state}", shown(host), name.unwrap_or("?"))
         }
+        (None, None, Some(Note::Service(name))) => format!("service {}", shown(name)),
         (None, None, _) if view.is_engines => "container".to_owned(),
         (None, None, _) => "reserved".to_owned(),
     }
@@ -145,6 +148,7 @@ fn row(view: &View<'_>) -> Vec<String> {
             "a container of Docker".to_owned()
         }
         Some(Note::Docker(_, holder)) => format!("container {} of Docker", holder.name),
+        Some(Note::Service(_)) => listed(None::<&str>),
         _ => listed(view.note),
     };
     vec![network, ip, owner(view), note]

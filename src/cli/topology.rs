@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn every_option_has_its_key() {
         // Options of the command, not properties of the object.
-        const NOT: [&str; 7] = [
+        const NOT: [&str; 8] = [
             "help",
             "dry-run",
             "hold",
@@ -148,6 +148,7 @@ mod tests {
             "detach",
             "no-in",
             "no-out",
+            "no-service",
         ];
         for (words, section) in [
             (&["attach"][..], "attachments"),

@@ -4,6 +4,7 @@ use std::sync::Mutex;
 
 use super::admin::{Admin, TRIES, too_many_conflicts};
 use super::merge::{merge, network_with_lists};
+use super::services;
 use super::tls::wrong_clock;
 use super::wire::{Application, Hello};
 use crate::error::{Error, Result};
@@ -152,6 +153,7 @@ impl Admin {
         if let Some(network) = network_with_lists(&own) {
             Hosts::refuse_defaults(&self.hosts()?.without_lists(), &network)?;
         }
+        self.refuse_services(applicant, &application.vtep, &own)?;
         let mut admitted = self.register(applicant, &application.vtep)?;
         let done = self
             .grant(applicant.name, applicant.key)
@@ -168,6 +170,25 @@ impl Admin {
                 Err(error)
             }
         }
+    }
+
+    /// Refuses a join after which the fabric would have both services and a host that does not know them.
+    fn refuse_services(
+        &self,
+        applicant: &Applicant<'_>,
+        vtep: &VtepRecord,
+        own: &Pairs,
+    ) -> Result<()> {
+        if let Some(service) = services::first(own.keys()) {
+            Hosts::refuse_services(&self.hosts()?.without_lists(), &service)?;
+        }
+        if vtep.knows_lists() {
+            return Ok(());
+        }
+        let stored = self.kv.prefix(&keys::of_services())?;
+        let all = stored.iter().map(|pair| &pair.key).chain(own.keys());
+        let older = [applicant.name.to_owned()];
+        services::first(all).map_or(Ok(()), |service| Hosts::refuse_services(&older, &service))
     }
 
     /// Gives the host a number, and counts the use of its token, in one transaction.

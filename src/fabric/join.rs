@@ -15,9 +15,23 @@ use crate::ops::records::membership::{File, Membership};
 use crate::ops::router::mesh;
 use crate::registry::fabric;
 use crate::registry::lease::now;
+use crate::registry::own::Pairs;
 use crate::registry::record::VERSION;
 use crate::spec::Transport;
 use crate::sys::signal::Interrupt;
+
+/// Refuses to give a manager of release 0.2.0 the records that its hosts would not know.
+fn refuse_older_manager(records: &Pairs) -> Result<()> {
+    let what = if let Some(network) = super::merge::network_with_lists(records) {
+        format!("network `{network}` has default access lists")
+    } else if let Some(service) = super::services::first(records.keys()) {
+        format!("this host has the service `{service}`")
+    } else {
+        return Ok(());
+    };
+    let why = format!("{what}, and the fabric's manager runs an earlier release");
+    Err(Error::conflict(why).hint("upgrade netpipe on all hosts of the fabric first"))
+}
 
 pub fn join(
     options: &HostOptions,
@@ -47,12 +61,7 @@ pub fn join(
     offer.check_ca(&channel.chain())?;
     let pairs = records.iter().filter(|_| !offer.knows_lists).cloned();
     let pairs = pairs.map(|(key, value)| (key.into(), value.into()));
-    if let Some(network) = super::merge::network_with_lists(&pairs.collect()) {
-        return Err(Error::conflict(format!(
-            "network `{network}` has default access lists, and the fabric's manager runs an earlier release"
-        ))
-        .hint("upgrade netpipe on all hosts of the fabric first"));
-    }
+    refuse_older_manager(&pairs.collect())?;
     let mut own = membership(&host, (&offer, channel.local), asked)?;
     let ((vtep, wireguard), setup) = (host.vtep(&own)?, host.setup()?);
     let (brought, mut is_admitted) = (enter::count(&records), false);

@@ -13,7 +13,7 @@ use super::backup::daily;
 use super::enter::{Host, await_store};
 use super::merge::is_imported;
 use super::wire::{self, Request};
-use super::{member, process};
+use super::{member, process, services};
 use crate::error::{Error, Kind, Result};
 use crate::exec::fault;
 use crate::ops::context::{EMBEDDED, HostOptions, agent};
@@ -270,8 +270,8 @@ fn hand_over(host: &Host<'_>, ctx: &Context) -> Result<(Context, Membership)> {
     }
 }
 
-/// Replaces the local store's contents with this host's part of `pairs`: its records, and the networks that it uses
-/// or had before it joined.
+/// Replaces the local store's contents with this host's part of `pairs`: its records, the services of its backends, and
+/// the networks that it uses or had before it joined.
 fn save_locally(host: &Host<'_>, mut pairs: Pairs, all_networks: bool) -> Result<()> {
     // The host's settings name the external etcd, so its records stay there.
     if host.alone.records.is_shared() {
@@ -288,11 +288,13 @@ fn save_locally(host: &Host<'_>, mut pairs: Pairs, all_networks: bool) -> Result
             .ok()
             .filter(|_| keys::parse_address(key).is_some())
     };
+    let of_services = services::keep_own(&mut pairs, all_networks)?;
     let own = pairs
         .iter()
         .filter(|(key, value)| holder(key, value).is_some_and(|address| address.involves(name)));
     let used: BTreeSet<_> = own
         .filter_map(|(key, _)| Some(keys::network(&keys::parse_address(key)?.0)))
+        .chain(of_services)
         .collect();
     let stays =
         |network: &Vec<u8>| all_networks || used.contains(network) || before.contains(network);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::services;
 use crate::error::{Error, Result};
 use crate::registry::keys;
 use crate::registry::numbers::Numbers;
@@ -23,6 +24,7 @@ pub fn is_imported(host: &str, key: &[u8]) -> bool {
         .chain(keys::of_host(host))
         .any(|prefix| key.starts_with(&prefix))
         && key != keys::numbers()
+        && keys::parse_drain(key).is_none_or(|drained| drained == host)
 }
 
 fn networks(pairs: &Pairs) -> Networks {
@@ -41,7 +43,7 @@ pub fn network_with_lists(pairs: &Pairs) -> Option<NetworkName> {
 /// host's keys. Tenants with the same name are merged; other tenants may be renumbered.
 ///
 /// # Errors
-/// A conflict that lists each network and address on which the host and the fabric differ.
+/// A conflict that lists each network, service, port and address on which the host and the fabric differ.
 pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
     let (mut all, mut conflicts) = (networks(stored), Vec::new());
     let spent = stored.get_key_value(&keys::numbers());
@@ -74,6 +76,14 @@ pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
                 "`{}` is no key of this host",
                 shown(&String::from_utf8_lossy(key))
             )));
+        }
+        if let Some(existing) = stored
+            .get(key)
+            .filter(|_| key.starts_with(&keys::of_services()))
+        {
+            let both = services::merged(key, (value, existing), &mut conflicts)?;
+            written.extend((both != *existing).then(|| (key.clone(), both)));
+            continue;
         }
         conflicts.extend(
             stored
@@ -234,6 +244,20 @@ mod tests {
         ] {
             assert!(message.contains(piece), "{message}");
         }
+    }
+
+    #[test]
+    fn services_of_one_name_become_one_if_they_have_the_same_addresses() {
+        let api = |ip: &str| {
+            let record = json!({ "version": 1, "network": "shop", "addresses": [ip] });
+            pairs(&[("addresses/:services/acme/api", record)])
+        };
+        let stored = api("10.1.0.254");
+        assert_eq!(merge("h2", &stored, &stored).unwrap(), Pairs::new());
+        assert_eq!(merge("h2", &stored, &Pairs::new()).unwrap(), stored);
+        let error = merge("h2", &api("10.1.0.253"), &stored).unwrap_err();
+        let cause = "service `api` of tenant `acme` has 10.1.0.253 of `shop` here";
+        assert!(error.to_string().contains(cause), "{error}");
     }
 
     #[test]

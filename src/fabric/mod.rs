@@ -26,6 +26,7 @@ mod remove;
 mod roles;
 mod rotate;
 mod seek;
+mod services;
 mod standing;
 mod starts;
 mod tls;

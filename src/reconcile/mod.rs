@@ -14,6 +14,7 @@ mod ovs_orphans;
 mod pass;
 mod records;
 mod router;
+mod services;
 mod twice;
 
 pub use attachment::Attachment;

@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::check::Checker;
-use crate::registry::record::AttachmentRecord;
+use crate::registry::record::{AttachmentRecord, Owner};
 use crate::spec::{IfName, OvsdbRemote, Target};
 use crate::sys::netns::Netns;
 
@@ -182,6 +182,8 @@ impl std::fmt::Display for Removal {
 pub struct Pruned {
     pub done: Vec<String>,
     pub errors: Vec<Error>,
+    /// The attachments that were released. After a dry run their records are still there.
+    pub released: Vec<Owner>,
 }
 
 impl Pruned {

@@ -3,8 +3,8 @@
 use std::collections::HashSet;
 
 use super::kind::Kind;
-use super::object::{Diff, Object, Pruned, Remedy, Topic};
-use super::{attachment, twice};
+use super::object::{Diff, Object, Pruned, Remedy, Removal, Topic};
+use super::{attachment, services, twice};
 use crate::error::{self, Error, Result};
 use crate::ops::Context;
 use crate::ops::address::migration;
@@ -177,6 +177,9 @@ pub fn gc(
         if kind.is_pruned() {
             prune(ctx, kind, &progress, &mut pruned)?;
         }
+        if kind == Kind::Attachment {
+            services::collect(ctx, &mut pruned)?;
+        }
         kind.remove_orphans(ctx, force, &mut pruned)?;
     }
     Ok(pruned)
@@ -201,9 +204,14 @@ fn prune(
         if engine.is_some() && silent.contains(&engine) {
             continue;
         }
+        let owner = object.attachment().map(|record| record.owner.clone());
         let label = object.label();
         match object.prune(ctx) {
-            Ok(done) => pruned.done.extend(done.map(|it| format!("{label}: {it}"))),
+            Ok(done) => {
+                let is_released = matches!(done, Some(Removal::Released(_)));
+                pruned.released.extend(owner.filter(|_| is_released));
+                pruned.done.extend(done.map(|it| format!("{label}: {it}")));
+            }
             Err(error) => {
                 if error.kind() == error::Kind::Unreachable {
                     silent.insert(engine);

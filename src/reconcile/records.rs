@@ -26,6 +26,7 @@ pub(super) fn all(ctx: &Context) -> Result<Objects> {
     // The copy has no addresses of other hosts.
     if !ctx.records.is_offline() {
         all.extend(objects(disputed(ctx)?.into_iter().map(Ok)));
+        all.extend(super::services::lost(ctx)?);
     }
     Ok(all)
 }

@@ -318,10 +318,7 @@ impl AttachmentRecord {
             sysctls: self.sysctls.clone(),
             publish: self.publish.clone(),
             aliases: self.aliases.clone(),
-            services: self
-                .services()
-                .map(|service| service.name.clone())
-                .collect(),
+            services: self.service_names(),
             inbound: self.inbound.clone(),
             outbound: self.outbound.clone(),
             network: self.network.clone(),

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::keys;
 use super::record::decode;
 use crate::error::{Error, Result};
-use crate::spec::{Hex32, NetworkName, Transport, listed, shown};
+use crate::spec::{Hex32, NetworkName, ServiceName, Transport, listed, shown};
 use netpipe_store::Kv;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -193,6 +193,18 @@ impl Hosts {
         .hint(format!(
             "upgrade netpipe on {hosts}, or give the lists to the containers and none to the network"
         )))
+    }
+
+    /// Refuses a fabric that has both a service and these `older` hosts, whose routers would not know its address.
+    pub fn refuse_services(older: &[String], service: &ServiceName) -> Result<()> {
+        if older.is_empty() {
+            return Ok(());
+        }
+        let hosts = listed(older.iter().map(|host| format!("`{}`", shown(host))));
+        Err(Error::conflict(format!(
+            "service `{service}` cannot work on all hosts: an earlier release of netpipe runs on {hosts}"
+        ))
+        .hint(format!("upgrade netpipe on {hosts}")))
     }
 
     pub fn managers(&self) -> impl Iterator<Item = &str> {

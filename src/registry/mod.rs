@@ -115,6 +115,10 @@ impl From<Taken> for Error {
                 format!("is reserved for the Compose service `{service}`"),
                 "give another address, or take the service down: docker compose down".to_owned(),
             ),
+            (_, None, Note::Service(_)) => (
+                belongs,
+                "give another address; `netpipe gc` frees this one once the service has no backends".to_owned(),
+            ),
             (_, None, Note::Other) if held.is_engines() => (
                 belongs,
                 "give another address, or remove the container".to_owned(),

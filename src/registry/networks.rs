@@ -158,14 +158,15 @@ impl Registry<'_> {
     /// its attachment, and freed with it.
     ///
     /// # Errors
-    /// [`Taken`] as the inner error if an attachment has it.
+    /// [`Taken`] as the inner error if an attachment or a service has it.
     pub fn free_reservation(
         &self,
         network: &NetworkName,
         ip: IpAddr,
     ) -> Result<Result<bool, Taken>> {
         let key = keys::address(network, ip);
-        let freed = self.change_if(&key, AddressRecord::is_reservation, Seen::given_up)?;
+        let may_free = |held: &AddressRecord| held.is_reservation() && held.service().is_none();
+        let freed = self.change_if(&key, may_free, Seen::given_up)?;
         if freed.is_some() {
             return Ok(Ok(true));
         }

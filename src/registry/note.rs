@@ -1,6 +1,6 @@
 //! The notes of addresses. netpipe's own start with [`MARK`], and say for whom an address is reserved.
 
-use crate::spec::{MARK, Mac};
+use crate::spec::{MARK, Mac, ServiceName};
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Note<'a> {
@@ -8,6 +8,8 @@ pub enum Note<'a> {
     Docker(&'a str, Holder),
     /// A service of Compose, as `HOST/PROJECT/SERVICE`.
     Compose(&'a str),
+    /// A service of the network's tenant, by its name. The note has no slash, so no release takes it for a host's.
+    Service(&'a str),
     /// A user's text, or a holder of CNI.
     Other,
 }
@@ -21,7 +23,14 @@ impl<'a> From<&'a str> for Note<'a> {
 }
 
 impl<'a> Note<'a> {
+    pub(super) fn of_service(name: &ServiceName) -> String {
+        format!("{MARK}service {name}")
+    }
+
     fn own(text: &'a str) -> Option<Self> {
+        if let Some(name) = text.strip_prefix("service ").filter(|it| !it.contains('/')) {
+            return Some(Self::Service(name));
+        }
         if let Some(service) = text.strip_prefix("compose ") {
             return service.split(' ').next().map(Self::Compose);
         }
@@ -135,6 +144,7 @@ mod tests {
         }
         let service = Note::from("netpipe:compose h1/lamp/net printer");
         assert_eq!(service, Note::Compose("h1/lamp/net"));
+        assert_eq!(Note::from("netpipe:service api"), Note::Service("api"));
         for text in ["h1/docker/web/4f/7f", "netpipe:h1/docker/web/eth0"] {
             assert_eq!(Note::from(text), Note::Other);
         }

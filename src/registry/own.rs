@@ -19,9 +19,10 @@ pub trait LocalCopy {
     fn attachments(&self) -> Option<(Revision, Vec<KeyValue>)>;
 }
 
-/// The ranges of a host's records, of all networks, of the host's own entry, and of the last restore.
+/// The ranges of a host's records, of all networks and services, of the host's own entry, and of the last restore.
 fn ranges(host: &str) -> Vec<RangeRequest> {
-    let prefixes = keys::of_host(host).into_iter().chain([keys::networks()]);
+    let shared = [keys::networks(), keys::of_services()];
+    let prefixes = keys::of_host(host).into_iter().chain(shared);
     let ranges = prefixes.map(RangeRequest::prefix);
     let single = [keys::host(host), keys::restored()].map(RangeRequest::key);
     ranges.chain(single).collect()
@@ -58,7 +59,7 @@ pub fn get_all(kv: &dyn Kv, keys: &[Vec<u8>]) -> Result<Vec<KeyValue>> {
     Ok(pairs)
 }
 
-/// The records of a host with its addresses, all networks, and the revision that they are of. No
+/// The records of a host with its addresses, all networks and services, and the revision that they are of. No
 /// record leads to the addresses that its engines have reserved: they are looked for among `others`.
 pub fn read(kv: &dyn Kv, host: &str, others: &BTreeSet<Vec<u8>>) -> Result<(Revision, Pairs)> {
     let (revision, found) = read_all(kv, ranges(host))?;

@@ -7,6 +7,7 @@ use super::compose::ComposeRecord;
 use super::host::HostRecord;
 use super::port::{DirectRouteRecord, PortRecord};
 use super::record::{AddressRecord, AttachmentRecord, NetworkRecord, decode, encode};
+use super::service::{Backend, DrainRecord, FabricPorts, ServiceRecord};
 use super::tunnel::TunnelRecord;
 
 /// Claims that a text, less the white space between its lines, is read and written as it stands.
@@ -93,6 +94,24 @@ fn an_address_and_a_network() {
         "gateways":["10.20.0.1"],"ranges":["10.20.0.10-10.20.0.99"],
         "exclude":["10.20.0.20-10.20.0.29"],"topology":"shop"}"#,
     );
+}
+
+#[test]
+fn a_service_with_its_backends_and_ports() {
+    pin::<ServiceRecord>(
+        r#"{"version":1,"network":"shop","addresses":["10.1.0.254","fd00::1:0"]}"#,
+    );
+    pin::<FabricPorts>(
+        r#"{"version":1,"ports":[{"tenant":"acme","service":"api","protocol":"tcp",
+        "ports":{"start":443,"end":443}}]}"#,
+    );
+    pin::<DrainRecord>(r#"{"version":1,"since":1000,"boot":"b"}"#);
+    let reserved = encode(&AddressRecord::of_service(&"api".parse().unwrap())).unwrap();
+    assert_eq!(reserved, br#"{"version":1,"note":"netpipe:service api"}"#);
+    // It is the field `backend` of an attachment, and has no version of its own.
+    let text = r#"{"services":[{"name":"api","addresses":["10.1.0.254"]}],"health":"stopping"}"#;
+    let backend: Backend = serde_json::from_str(text).unwrap();
+    assert_eq!(encode(&backend).unwrap(), text.as_bytes());
 }
 
 #[test]

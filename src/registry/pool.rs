@@ -40,7 +40,7 @@ pub struct Pool<'a> {
     pub avoided: &'a [IpAddr],
     /// The owner whose current addresses may be reused.
     pub own: Option<&'a Owner>,
-    /// Whether the highest free address is chosen, because the store may lack some of the lowest.
+    /// Whether the highest free address is chosen: for a service, or because the store may lack some of the lowest.
     pub from_top: bool,
 }
 
@@ -144,7 +144,7 @@ impl<'a> Pool<'a> {
         let among = 1 << lost.min(MOST_LOST);
         let all = self.candidates(subnet, &known);
         let free: Vec<_> = match self.from_top {
-            true => Vec::from_iter(all).into_iter().rev().take(among).collect(),
+            true => all.rev().take(among).collect(),
             false => all.take(among).collect(),
         };
         Ok(dice().checked_rem(free.len()).map(|one| free[one]))
@@ -226,7 +226,11 @@ impl<'a> Pool<'a> {
     }
 
     /// The addresses of a subnet that are not known to be taken, lowest first.
-    fn candidates(&self, subnet: IpNetwork, known: &Known<'_>) -> impl Iterator<Item = IpNetwork> {
+    fn candidates(
+        &self,
+        subnet: IpNetwork,
+        known: &Known<'_>,
+    ) -> impl DoubleEndedIterator<Item = IpNetwork> {
         let exclude = &self.network.exclude;
         candidates(subnet, &self.network.ranges)
             .filter(|ip| !known.taken.contains(ip) && !exclude.iter().any(|no| no.contains(*ip)))
@@ -240,7 +244,10 @@ fn dice() -> usize {
 }
 
 /// The addresses of a subnet that may be handed out, lowest first.
-fn candidates(subnet: IpNetwork, ranges: &[AddressRange]) -> impl Iterator<Item = IpAddr> {
+fn candidates(
+    subnet: IpNetwork,
+    ranges: &[AddressRange],
+) -> impl DoubleEndedIterator<Item = IpAddr> {
     let mine = ranges.iter().filter(|range| subnet.contains(range.first));
     let mine: Vec<_> = mine.copied().collect();
     let whole = AddressRange {
@@ -251,7 +258,7 @@ fn candidates(subnet: IpNetwork, ranges: &[AddressRange]) -> impl Iterator<Item 
     ranges.into_iter().flat_map(each_of)
 }
 
-fn each_of(range: AddressRange) -> Box<dyn Iterator<Item = IpAddr>> {
+fn each_of(range: AddressRange) -> Box<dyn DoubleEndedIterator<Item = IpAddr>> {
     match (range.first, range.last) {
         (IpAddr::V4(first), IpAddr::V4(last)) => Box::new(
             (first.to_bits()..=last.to_bits()).map(|bits| Ipv4Addr::from_bits(bits).into()),

@@ -47,7 +47,7 @@ impl AddressRecord {
     /// Whether an engine has reserved it for a container.
     pub fn is_engines(&self) -> bool {
         let note = self.note.as_deref().filter(|note| note.starts_with(MARK));
-        note.is_some_and(|note| !matches!(Note::from(note), Note::Compose(_)))
+        note.is_some_and(|note| !matches!(Note::from(note), Note::Compose(_) | Note::Service(_)))
     }
 
     #[must_use]
@@ -133,7 +133,9 @@ impl Registry<'_> {
         }
         // An engine's reservation is a container's address, whose link only an engine asks for.
         let may_lend = |held: &AddressRecord| {
-            held.owner.is_none() && (!held.is_engines() || record.engine_network.is_some())
+            held.owner.is_none()
+                && held.service().is_none()
+                && (!held.is_engines() || record.engine_network.is_some())
         };
         Ok(self.seen(key)?.filter(|seen| may_lend(&seen.held)))
     }

@@ -146,7 +146,8 @@ impl Known<'_> {
         let is_own = |one: &AddressRecord| one.host() == Some(self.host);
         if !known.iter().any(is_own) {
             if stored.is_empty() {
-                known.retain(|one| one.host().is_none());
+                // A service comes back with its backends: another host may have removed it.
+                known.retain(|one| one.host().is_none() && one.service().is_none());
                 return known;
             }
             let left = |one: AddressRecord| match self.is_whole {

@@ -90,6 +90,7 @@ impl AddressRecord {
                 shown(&holder.name),
                 shown(host)
             ),
+            (None, Note::Service(name)) => format!("the service `{}`", shown(name)),
             (None, _) => match note.strip_prefix(MARK) {
                 Some(holder) if self.is_engines() => format!("`{}` of CNI", shown(holder)),
                 Some(holder) => format!("`{}`", shown(holder)),

@@ -7,8 +7,8 @@ use ipnetwork::IpNetwork;
 
 use super::address::{check_router, is_gateway_apart};
 use super::{
-    AddressRange, AddressSpec, BridgeFlag, LEAST_MTU_OF_IPV6, LinkConfig, LinkKind, LinkSpec, Mtu,
-    Publish, RouteSpec, Shape, StaticAddress, Sysctl, Target, repeated,
+    AddressRange, AddressSpec, BridgeFlag, Health, LEAST_MTU_OF_IPV6, LinkConfig, LinkKind,
+    LinkSpec, Mtu, Publish, RouteSpec, ServiceName, Shape, StaticAddress, Sysctl, Target, repeated,
 };
 use crate::error::{Error, Result};
 
@@ -43,6 +43,10 @@ pub struct Attachment {
     pub shape: Option<Shape>,
     /// The words by which the container itself asks for this at each start.
     pub at_start: Option<String>,
+    /// Whether an existing link leaves its services. Otherwise a request without services keeps them.
+    pub no_service: bool,
+    /// The health of a backend. Without it, a new one is healthy and an existing one keeps its own.
+    pub health: Option<Health>,
 }
 
 /// The far end of a veth pair between two targets. The `peer` options describe it further.
@@ -90,6 +94,8 @@ impl Attachment {
             exclude: Vec::new(),
             shape: None,
             at_start: None,
+            no_service: false,
+            health: None,
         }
     }
 
@@ -177,6 +183,7 @@ impl Attachment {
         self.check_nic()?;
         self.check_peer()?;
         Publish::check_all(&self.publish)?;
+        ServiceName::check_all(&self.services)?;
         self.route_to_gateways();
         Ok(self)
     }

@@ -129,7 +129,8 @@ options! {
         #[arg(long = "alias", value_name = "NAME")]
         #[arg(value_delimiter = ',')]
         aliases: Vec<Alias>,
-        /// A service of the tenant that the container is a backend of; repeatable
+        /// Make the container a backend of this service of its tenant, which has one address for all its
+        /// backends; repeatable
         #[arg(long = "service", value_name = "NAME")]
         #[arg(value_delimiter = ',')]
         services: Vec<ServiceName>,
@@ -164,7 +165,7 @@ options! {
         #[arg(long)]
         no_firewall: bool,
         /// Make the interface anew if it differs in more than further addresses: it then has only what
-        /// is named here, its access lists and its shaping, and its other addresses are freed
+        /// is named here, its access lists, services and shaping, and its other addresses are freed
         #[arg(long)]
         replace: bool,
     }
@@ -369,6 +370,7 @@ br0 none | --sysctl=net.ipv4.ip_forward=1 | it lacks the sysctl net/ipv4/ip_forw
     | it has the sysctl net/ipv4/ip_forward=1
 br0 10.0.0.5/24 | --publish=8080:80,53:53/udp | it does not publish 8080:80 | it publishes 8080:80
 br0 none | --alias=www | it has no alias `www` | it has the alias `www`
+br0 none | --service=api,web | |
 br0 none | --in=proxy,lan | |
 br0 none | --out=api.example.com:443,lan | |
 br0 none | --network=lan | its network is br0, not lan |

@@ -56,7 +56,7 @@ pub use ovsdb::{Datapath, OvsdbRemote};
 pub use publish::{Protocol, Publish};
 pub use route::RouteSpec;
 pub use served::{Alias, NetworkRequest, TenantName, VlanChoice};
-pub use service::{Announced, ServiceLabel, ServiceName};
+pub use service::{Announced, Health, ServiceLabel, ServiceName};
 pub use shape::Shape;
 pub use shape_value::{Percent, Rate, Size, Time};
 pub use store_id::{MARK, StoreId, birth_group};

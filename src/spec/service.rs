@@ -1,9 +1,11 @@
-//! The names of services, and the label that lists them.
+//! The names of services, the label that lists them, and the health of their backends.
 
 use std::fmt;
 use std::str::FromStr;
 
-use super::{HOST_WORD, is_name, refused, serde_as_text, shown};
+use serde::{Deserialize, Serialize};
+
+use super::{HOST_WORD, is_name, listed, refused, repeated, serde_as_text, shown};
 use crate::error::{Error, Result};
 
 /// The name of a service in its tenant. It is a DNS name, so it is kept in lower case.
@@ -13,6 +15,27 @@ pub struct ServiceName(String);
 impl ServiceName {
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+
+    /// Checks the services of one attachment against each other.
+    pub fn check_all(all: &[Self]) -> Result<()> {
+        if all.len() > ServiceLabel::MOST {
+            return Err(ServiceLabel::too_many());
+        }
+        match repeated(all.iter()) {
+            Some(name) => Err(Error::usage(format!("the service `{name}` is given twice"))),
+            None => Ok(()),
+        }
+    }
+
+    /// How the services of an attachment differ from the wanted ones, in words.
+    pub fn difference(has: &[Self], wanted: &[Self]) -> Option<String> {
+        let [is, should] = [has, wanted].map(|all| listed(all.iter().map(|it| format!("`{it}`"))));
+        (has != wanted).then(|| match (has, wanted) {
+            ([], _) => format!("it is no backend of {should}"),
+            (_, []) => format!("it is a backend of {is}"),
+            _ => format!("it is a backend of {is}, not of {should}"),
+        })
     }
 }
 
@@ -44,6 +67,22 @@ impl fmt::Display for ServiceName {
 }
 
 serde_as_text!(ServiceName);
+
+/// A backend's container, as its engine last reported it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Health {
+    /// It runs, and passes its health check if it has one.
+    #[default]
+    Healthy,
+    /// It does not run yet, or its health check has not passed yet.
+    Starting,
+    Unhealthy,
+    Paused,
+    /// It has had its stop signal.
+    Stopping,
+    Stopped,
+}
 
 /// `NAME:PORT`: a container's port that is announced in the store, for `netpipe service resolve`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,6 +127,10 @@ impl ServiceLabel {
 
     /// The most entries of one container.
     pub const MOST: usize = 16;
+
+    fn too_many() -> Error {
+        Error::usage(format!("a container has at most {} services", Self::MOST))
+    }
 }
 
 impl FromStr for ServiceLabel {
@@ -95,8 +138,7 @@ impl FromStr for ServiceLabel {
 
     fn from_str(text: &str) -> Result<Self> {
         if text.split(',').count() > Self::MOST {
-            let most = format!("a container has at most {} services", Self::MOST);
-            return Err(Error::usage(most));
+            return Err(Self::too_many());
         }
         let mut label = Self::default();
         for entry in text.split(',').map(str::trim) {

@@ -33,6 +33,7 @@ mod package;
 mod plugin;
 mod released;
 mod rules;
+mod services;
 mod shared_store;
 mod support;
 mod tenants;

@@ -57,7 +57,7 @@ pub struct Known {
     /// Records of an earlier boot may have the cookie of another container.
     boot: String,
     own: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// Whether the networks have been loaded, from the store or from the local copy.
+    /// Whether the networks and services have been loaded, from the store or from the local copy.
     has_networks: bool,
     /// Notified when the bridges in use may have changed.
     pub own_changed: Arc<Notify>,
@@ -143,6 +143,18 @@ impl Known {
         }
     }
 
+    /// Applies a change of a service.
+    fn set_service(&mut self, key: &[u8], before: Option<&[u8]>, now: Option<&[u8]>) {
+        let Some(id) = keys::parse_service(key) else {
+            return;
+        };
+        for (edit, value) in [(Edit::Remove, before), (Edit::Add, now)] {
+            if let Some(Ok(record)) = value.map(|value| decode(key, value)) {
+                self.names.edit_service(edit, &id, &record);
+            }
+        }
+    }
+
     /// Replaces the attachments of this host.
     fn set_own(&mut self, all: &BTreeMap<Vec<u8>, Vec<u8>>) {
         let gone = self.own.keys().filter(|key| !all.contains_key(*key));
@@ -163,6 +175,9 @@ impl Known {
         listed.has_networks = true;
         for (key, value) in contents.prefix(&keys::networks()) {
             listed.set_network(key, None, Some(&value));
+        }
+        for (key, value) in contents.prefix(&keys::of_services()) {
+            listed.set_service(key, None, Some(&value));
         }
         for (key, value) in contents.prefix(&keys::all_attachments()) {
             listed.set(key, None, Some(&value));
@@ -201,10 +216,14 @@ impl CurrentNames {
         let (shared, attachments) = (Arc::clone(&names), keys::all_attachments());
         let (networks, users) = (keys::networks(), keys::users_of_host(&host));
         let of_routers = [&users, UPLINKS.trim_end_matches('*').as_bytes()].concat();
+        let services = keys::of_services();
         cache.subscribe(move |change, contents| {
             match change {
                 Change::Key { key, before, now } if key.starts_with(&attachments) => {
                     return write(&shared).set(key, before, now);
+                }
+                Change::Key { key, before, now } if key.starts_with(&services) => {
+                    return write(&shared).set_service(key, before, now);
                 }
                 Change::Key { key, before, now } if key.starts_with(&networks) => {
                     write(&shared).set_network(key, before, now);
@@ -279,12 +298,15 @@ impl CurrentNames {
                     .ok()?;
                 let copy = ctx.records.copy()?;
                 let own = copy.prefix(&keys::attachments(&ctx.host)).ok();
-                own.zip(copy.prefix(&keys::networks()).ok())
+                let mut shared = copy.prefix(&keys::networks()).ok()?;
+                shared.extend(copy.prefix(&keys::of_services()).ok()?);
+                own.zip(Some(shared))
             });
-            if let Ok(Some((own, networks))) = read.await {
+            if let Ok(Some((own, shared))) = read.await {
                 let mut known = write(&self.names);
                 if !std::mem::replace(&mut known.has_networks, true) {
-                    for pair in networks {
+                    for pair in shared {
+                        known.set_service(&pair.key, None, Some(&pair.value));
                         known.set_network(&pair.key, None, Some(&pair.value));
                     }
                 }

@@ -183,6 +183,8 @@ impl Source {
         };
         let is_due = match key.starts_with(&keys::attachments(&self.host)) {
             true => now.is_none() && before.is_some_and(is_active),
+            // This host may have a backend of it.
+            false if keys::parse_service(key).is_some() => before.is_some(),
             false => {
                 key.starts_with(&keys::all_addresses())
                     && before.into_iter().chain(now).any(is_disputed)

@@ -149,7 +149,10 @@ pub fn foresee(
         let is_free = match &held.owner {
             Some(owner) => *owner == record.owner || rivals::is_gone(ctx, owner)?,
             None => {
-                held.holder.is_none() && !held.is_engines() && record.reserved.contains(&taken.ip)
+                held.holder.is_none()
+                    && !held.is_engines()
+                    && held.service().is_none()
+                    && record.reserved.contains(&taken.ip)
             }
         };
         if !is_free && !may_leave(held) {

@@ -158,8 +158,9 @@ fn for_link(taken: Taken) -> Error {
 /// Refuses a container's address, unless it was attached as a router: with `--reserved`.
 fn refuse_for_gateway(ctx: &Context, taken: &Taken) -> Result<()> {
     let Taken { ip, held, .. } = taken;
+    let is_bound = held.is_engines() || held.service().is_some();
     let is_used = match &held.owner {
-        _ if held.is_engines() => true,
+        _ if is_bound => true,
         Some(owner) => {
             let record = ctx.registry()?.attachment(owner)?;
             !record.is_some_and(|record| record.reserved.contains(ip)) && !is_gone(ctx, owner)?
@@ -173,7 +174,7 @@ fn refuse_for_gateway(ctx: &Context, taken: &Taken) -> Result<()> {
         .hint("give another gateway; `netpipe ip list` shows the addresses that are taken");
     let gone = held.host().filter(|host| *host != ctx.host);
     let error = gone.map(retire::hint).into_iter().fold(error, Error::hint);
-    Err(match held.is_engines() {
+    Err(match is_bound {
         true => error,
         false => error.hint("if it is the router, attach it again with --reserved --replace"),
     })

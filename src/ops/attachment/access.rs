@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::error::{Error, Result};
+use super::amend;
+use crate::error::Result;
 use crate::ops::host::dns_guard;
 use crate::ops::{Context, ipam, router};
 use crate::registry::record::AttachmentRecord;
@@ -17,39 +18,16 @@ pub fn set(
     lists: Lists,
     name: impl FnOnce(&mut AttachmentRecord),
 ) -> Result<AttachmentRecord> {
-    let _target = ctx.lock_target(&record.owner.target)?;
-    let registry = ctx.registry()?;
-    let before = registry.attachment(&record.owner)?;
-    let before = before
-        .ok_or_else(|| Error::not_found(format!("`{}` is not attached", record.owner.target)))?;
-    let lists = lists.of_target(&record.owner.target);
-    if lists != before.lists() {
-        admit(ctx, &lists, before.network.as_ref())?;
-    }
-    let mut after = AttachmentRecord {
-        inbound: lists.inbound,
-        outbound: lists.outbound,
-        ..before.clone()
+    let change = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
+        let lists = lists.of_target(&before.owner.target);
+        if lists != before.lists() {
+            admit(ctx, &lists, before.network.as_ref())?;
+        }
+        (after.inbound, after.outbound) = (lists.inbound, lists.outbound);
+        name(after);
+        Ok(None)
     };
-    name(&mut after);
-    if after == before {
-        return Ok(before);
-    }
-    registry.update(&before, &after)?;
-    let Err(error) = follow(ctx, &before, &after) else {
-        return Ok(after);
-    };
-    let ctx = ctx.uninterruptible();
-    let undone = ctx.registry().and_then(|registry| {
-        registry.update(&after, &before)?;
-        follow(&ctx, &after, &before)
-    });
-    Err(match undone {
-        Ok(()) => error.hint("the access lists have not changed"),
-        Err(why) => error.hint(format!(
-            "not all was taken back ({why}): netpipe check --repair"
-        )),
-    })
+    amend::run(ctx, &record.owner, "the access lists", change, follow)
 }
 
 /// Has the router and the container's DNS follow a record that has been written.

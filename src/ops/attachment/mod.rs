@@ -6,11 +6,14 @@
 //! - `change`: create, repair, remove or recover one attachment in a locked target
 //! - `inspect` compares a record with the kernel; `dhcp` gets and renews leases
 //! - `labels`: the access lists in a container's labels
+//! - `access`, `backend` and `publish` change a part of the record in place, through `amend`
 //! - `link`: names, steps, and the parts that depend on the kind of link
 
 pub mod access;
+mod amend;
 pub mod at_start;
 pub mod attach;
+pub mod backend;
 pub mod change;
 pub mod check;
 pub mod detach;

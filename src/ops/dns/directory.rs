@@ -8,6 +8,7 @@ use super::names::Names;
 use crate::error::Result;
 use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
+use crate::registry::service::{ServiceId, ServiceRecord};
 use crate::spec::{NetworkName, NetworkSpec, TenantName};
 
 #[derive(Debug, Default)]
@@ -18,11 +19,14 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Reads all networks and attachments of the store.
+    /// Reads all networks, services and attachments of the store.
     pub fn read(ctx: &Context) -> Result<Self> {
         let (mut all, registry) = (Self::default(), ctx.registry()?);
         for (name, network) in registry.networks()? {
             all.edit_network(Edit::Add, name, network);
+        }
+        for (id, record) in registry.services()? {
+            all.edit_service(Edit::Add, &id, &record);
         }
         for record in registry.everything()?.attachments.records {
             all.edit(Edit::Add, &record, &ctx.host);
@@ -62,6 +66,10 @@ impl Directory {
             Some(tenant) => self.change(tenant, |names| names.edit(edit, record, host)),
             None => self.plain.edit(edit, record, host),
         }
+    }
+
+    pub fn edit_service(&mut self, edit: Edit, id: &ServiceId, record: &ServiceRecord) {
+        self.change(&id.0, |names| names.services.edit(edit, id, record));
     }
 
     /// Adds or removes a network. Only those of tenants matter.

@@ -1,4 +1,4 @@
-//! The names of attached containers, which the agent serves by DNS (RFC 1035).
+//! The names of attached containers and of services, which the agent serves by DNS (RFC 1035).
 //!
 //! All hosts that share a store know the same names. A name is `CONTAINER` or `CONTAINER.NETWORK`.
 //! Each tenant has names of its own, and all networks without a tenant have theirs together.
@@ -12,10 +12,12 @@ mod joined;
 mod liveness;
 pub mod lookups;
 mod message;
+mod named;
 mod names;
 mod policy;
 mod rationed;
 pub mod sandbox;
+mod services;
 pub mod start;
 mod view;
 mod wire;
@@ -28,7 +30,8 @@ pub use index::Edit;
 pub use joined::{Notice, Sandboxes};
 pub use liveness::Liveness;
 pub use message::{DATAGRAM, Message, SMALLEST, Verdict};
-pub use names::{Account, Named, Names};
+pub use named::Named;
+pub use names::{Account, Names};
 pub use policy::{Policy, Resolves, to_learn};
 pub use view::View;
 pub use wire::{

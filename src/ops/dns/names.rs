@@ -6,52 +6,18 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
-use serde::Serialize;
 
 use super::container::Link;
 use super::index::{Edit, Index};
 use super::joined::Sandboxes;
+use super::named::{Interface, Named};
+use super::services::Services;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, NetworkName, NetworkSpec, TenantName};
 
 /// The names by which Docker and Podman let containers find their host.
 const HOST: &str = "host.docker.internal";
 const PODMANS_HOST: &str = "host.containers.internal";
-
-/// A container's address with its name.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Named {
-    pub name: String,
-    pub network: Option<String>,
-    pub address: IpAddr,
-    pub host: String,
-    pub tenant: Option<TenantName>,
-    /// The target of which it is a further name.
-    pub alias_of: Option<String>,
-    #[serde(skip)]
-    interface: Interface,
-    /// The target's own name as it is written, if that has capital letters.
-    #[serde(skip)]
-    written: Option<Box<str>>,
-}
-
-impl Named {
-    /// The name in a PTR record, which keeps its case as in Docker.
-    pub(super) fn as_written(&self) -> &str {
-        self.written.as_deref().unwrap_or(&self.name)
-    }
-}
-
-/// The interface that has an address.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Interface {
-    /// The hash of its host and target.
-    container: u64,
-    /// The hash of its name.
-    name: u64,
-    /// That of its default routes; none if it has none.
-    metric: Option<u32>,
-}
 
 fn hash(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
@@ -64,6 +30,7 @@ pub struct Names {
     tenant: Option<TenantName>,
     /// The tenant's networks.
     pub(super) networks: BTreeMap<NetworkName, NetworkSpec>,
+    pub(super) services: Services,
     /// The addresses of each container of the tenant.
     by_container: Index<u64, Arc<Named>>,
     /// The interfaces of each, whose default route a later attachment has taken.
@@ -134,7 +101,10 @@ impl Names {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.networks.is_empty() && self.by_name.0.is_empty() && self.clients.0.is_empty()
+        self.networks.is_empty()
+            && self.by_name.0.is_empty()
+            && self.clients.0.is_empty()
+            && self.services.is_empty()
     }
 
     /// The tenant's network that has an address.
@@ -152,6 +122,7 @@ impl Names {
             self.edit_end(edit, &far, host);
         }
         self.edit_end(edit, record, host);
+        self.services.edit_backend(edit, record);
         if record.owner.host != host {
             return;
         }
@@ -196,6 +167,7 @@ impl Names {
                     host: end.owner.host.clone(),
                     tenant: self.tenant.clone(),
                     alias_of: is_alias.then(|| end.owner.target.to_string()),
+                    is_service: false,
                     interface,
                     written: written.filter(|it| !is_alias && it != name).map(Into::into),
                 };
@@ -221,13 +193,25 @@ impl Names {
             .edit(edit, &named.address, Arc::clone(&named));
     }
 
+    /// All names that are answered: those of services, and those of containers that no service hides.
     pub fn all(&self) -> impl Iterator<Item = &Named> {
-        self.by_name.0.values().flatten().map(Arc::as_ref)
+        let services = self.services.names().filter_map(|name| self.service(name));
+        let containers = self.by_name.0.values().flatten().map(Arc::as_ref);
+        let containers = containers.filter(|one| self.service(&one.name).is_none());
+        services.flatten().chain(containers)
+    }
+
+    /// The addresses of the service that answers to a name in lower case, without a network.
+    pub(super) fn service(&self, name: &str) -> Option<Vec<&Named>> {
+        Some(self.services.find(name, self.has(name))?.iter().collect())
     }
 
     /// Separate segments may have the same address: the first by host and name has it then.
     pub fn of_address(&self, address: IpAddr) -> Option<&Named> {
-        let all = self.by_address.0.get(&address)?.iter().map(Arc::as_ref);
+        let Some(all) = self.by_address.0.get(&address) else {
+            return self.services.of_address(address);
+        };
+        let all = all.iter().map(Arc::as_ref);
         all.min_by_key(|named| (named.alias_of.is_some(), &named.host, &named.name))
     }
 
@@ -298,6 +282,9 @@ impl Names {
     /// subnet, returns only that network's: another network may be unreachable, or another project's.
     pub fn find(&self, name: &str, near: Option<IpNetwork>) -> Option<Vec<&Named>> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
+        if let Some(service) = self.service(&name) {
+            return Some(service);
+        }
         let Some(all) = self.by_name.0.get(&name) else {
             // Names of containers and of networks may both have dots.
             let mut dots = name.match_indices('.');
@@ -336,8 +323,13 @@ impl Names {
     }
 
     fn in_network(&self, name: &str, network: &str) -> Option<Vec<&Named>> {
-        let all = self.by_name.0.get(name)?.iter().map(Arc::as_ref);
+        let all = self.by_name.0.get(name).into_iter().flatten();
+        let all = all.map(Arc::as_ref);
         let within = |is_meant: &dyn Fn(&String) -> bool| {
+            let service = self.service(name);
+            if service.is_some() && self.services.is_in(name, is_meant) {
+                return service;
+            }
             let is_in = |one: &&Named| one.network.as_ref().is_some_and(is_meant);
             Some(all.clone().filter(is_in).collect::<Vec<_>>()).filter(|found| !found.is_empty())
         };
@@ -360,6 +352,7 @@ mod tests {
                 host: "h1".into(),
                 tenant: None,
                 alias_of: None,
+                is_service: false,
                 interface: super::Interface::default(),
                 written: None,
             }

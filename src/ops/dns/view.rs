@@ -155,8 +155,11 @@ impl<'v> View<'v> {
     pub(super) fn find(&self, name: &str) -> Option<Found<'v>> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let near = self.scopes.iter().filter_map(|scope| {
-            let all = scope.visible(scope.names.find_near(&name, scope.near))?;
-            let is_dockers = scope.link.is_some_and(|link| link.is_dockers);
+            // A service is in all networks of its tenant, and comes before any answer of Docker's.
+            let service = scope.names.service(&name);
+            let is_dockers = service.is_none() && scope.link.is_some_and(|link| link.is_dockers);
+            let all =
+                service.or_else(|| scope.visible(scope.names.find_near(&name, scope.near)))?;
             Some(Found {
                 all,
                 is_far: false,

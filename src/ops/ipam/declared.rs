@@ -101,7 +101,7 @@ fn counts(ctx: &Context, user: &str) -> Result<bool> {
     }
 }
 
-/// The networks that have neither a user nor an address left.
+/// The networks that have neither a user nor an address left, but for those of services.
 pub fn unused(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRecord)>> {
     let (registry, mut unused) = (ctx.registry()?, Vec::new());
     'networks: for (name, record) in registry.each_network()? {
@@ -113,7 +113,8 @@ pub fn unused(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRecord)>> {
                 continue 'networks;
             }
         }
-        if registry.taken(Some(&name))?.is_empty() {
+        let taken = registry.taken(Some(&name))?;
+        if taken.iter().all(|(.., held)| held.service().is_some()) {
             unused.push((name, record));
         }
     }
@@ -129,9 +130,9 @@ pub fn remove_unused(ctx: &Context) -> Result<()> {
     }
     for network in unused(ctx)? {
         match register::delete_unchanged(ctx, network) {
-            Ok(true) => setup::refresh(ctx),
-            Err(error) if error.kind() != Kind::Conflict => return Err(error),
-            _ => {}
+            Ok(()) => setup::refresh(ctx),
+            Err(error) if error.kind() == Kind::Conflict => {}
+            Err(error) => return Err(error),
         }
     }
     Ok(())

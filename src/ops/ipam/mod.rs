@@ -8,6 +8,7 @@ pub mod defaults;
 pub mod network;
 mod register;
 pub mod served;
+pub mod service;
 pub mod stale;
 mod stopped;
 pub mod tenant;

@@ -172,6 +172,11 @@ pub fn change(
     stopped::changing(ctx, |freed| {
         let admit = |spec: &NetworkSpec| {
             admit_change(ctx, name, old, spec)?;
+            if old.why_unrouted().is_none()
+                && (old.tenant != spec.tenant || spec.why_unrouted().is_some())
+            {
+                freed.remove_services(&[name], |_| true)?;
+            }
             if old.is_served() {
                 let is_lost = |ip| !spec.subnets.iter().any(|subnet| subnet.contains(ip));
                 freed.make_way(&[name], is_lost)?;

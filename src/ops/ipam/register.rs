@@ -119,15 +119,22 @@ pub(super) fn delete(ctx: &Context, all: &[Named]) -> Result<()> {
     })
 }
 
-/// Deletes a network unless its record has changed or an address is taken in it. Returns whether it did.
-pub(super) fn delete_unchanged(ctx: &Context, network: Named) -> Result<bool> {
+/// Deletes a network with its services.
+///
+/// # Errors
+/// A conflict if its record has changed, an address is taken in it, or one of its services has a backend.
+pub(super) fn delete_unchanged(ctx: &Context, network: Named) -> Result<()> {
     let all = [network];
     let [(name, record)] = &all;
-    spend_numbers(ctx, &all)?;
-    if !ctx.registry()?.drop_network(name, record)? {
-        return Ok(false);
-    }
-    follow(ctx, &all, &[]).map(|()| true)
+    stopped::changing(ctx, |freed| {
+        freed.remove_services(&[name], |_| true)?;
+        spend_numbers(ctx, &all)?;
+        match ctx.registry()?.drop_network(name, record)? {
+            true => Ok(()),
+            false => Err(Error::conflict(format!("network `{name}` is in use again"))),
+        }
+    })?;
+    follow(ctx, &all, &[])
 }
 
 /// Makes a network outlast its Docker networks, because `network add` has asked for it too.

@@ -1,5 +1,5 @@
 //! The addresses that Docker's stopped containers keep in a served network, on any host. They do not prevent its removal,
-//! as they would not with Docker's own, and Docker's network goes with it.
+//! as they would not with Docker's own, and Docker's network goes with it. Services without backends go with it too.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -7,35 +7,38 @@ use std::net::IpAddr;
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::registry::note::{Holder, Note};
+use crate::registry::record::Owner;
+use crate::registry::service::{ServiceId, ServiceRecord};
 use crate::spec::{NetworkName, shown};
 
 /// The reservations that a change of networks has freed so far, each with its note.
 pub(super) struct Freed<'c> {
     ctx: &'c Context,
     all: RefCell<Vec<(NetworkName, IpAddr, String)>>,
+    services: RefCell<Vec<(ServiceId, ServiceRecord)>>,
 }
 
-/// Runs a change of networks. If it fails, the stopped containers get back the addresses that it has freed.
+/// Runs a change of networks. If it fails, stopped containers and services get back the addresses that it has freed.
 pub(super) fn changing<T>(
     ctx: &Context,
     change: impl FnOnce(&Freed<'_>) -> Result<T>,
 ) -> Result<T> {
-    let all = RefCell::default();
-    let freed = Freed { ctx, all };
+    let (all, services) = Default::default();
+    let freed = Freed { ctx, all, services };
     change(&freed).map_err(|error| match freed.put_back() {
         Ok(()) => error,
         Err(why) => error.hint(format!(
-            "Docker's stopped containers may get other addresses: {why}"
+            "Docker's stopped containers and services without backends may get other addresses: {why}"
         )),
     })
 }
 
 impl Freed<'_> {
-    /// Frees the addresses of these networks that would be lost, if stopped containers have them all. The
-    /// registry refuses to lose any others.
+    /// Frees the addresses of these networks that would be lost, if stopped containers and services have them all.
+    /// The registry refuses to lose any others.
     ///
     /// # Errors
-    /// A conflict if a container of Docker's runs with one.
+    /// A conflict if a container of Docker's runs with one, or a service with backends has one.
     pub(super) fn make_way(
         &self,
         names: &[&NetworkName],
@@ -53,12 +56,18 @@ impl Freed<'_> {
                         let error = runs(&name, ip, (&holder, other));
                         return Err(registry.hint_at_absent(&name, error));
                     }
-                    Note::Docker(..) if held.owner.is_none() => kept.push((name, ip, note)),
+                    Note::Docker(..) | Note::Service(_) if held.owner.is_none() => {
+                        kept.push((name, ip, note))
+                    }
                     _ => has_others = true,
                 }
             }
         }
-        for (name, ip, note) in kept.into_iter().filter(|_| !has_others) {
+        if has_others {
+            return Ok(());
+        }
+        self.remove_services(names, is_lost)?;
+        for (name, ip, note) in kept {
             if registry.free_noted(&name, ip, &note)? {
                 self.all.borrow_mut().push((name, ip, note));
             }
@@ -66,13 +75,45 @@ impl Freed<'_> {
         Ok(())
     }
 
-    fn put_back(self) -> Result<()> {
-        let all = self.all.into_inner();
+    /// Removes the services that would lose an address in these networks.
+    ///
+    /// # Errors
+    /// A conflict if one of them has a backend.
+    pub(super) fn remove_services(
+        &self,
+        names: &[&NetworkName],
+        is_lost: impl Fn(IpAddr) -> bool,
+    ) -> Result<()> {
+        let registry = self.ctx.registry()?;
+        let is_meant = |record: &ServiceRecord| {
+            names.contains(&&record.network) && record.addresses.iter().any(|ip| is_lost(*ip))
+        };
+        let mut all = registry.services()?;
+        all.retain(|_, record| is_meant(record));
         if all.is_empty() {
+            return Ok(());
+        }
+        let backends = registry.backends()?;
+        for (id, record) in &all {
+            if let Some(owner) = backends.of(id).first() {
+                return Err(serves(id, record, owner));
+            }
+        }
+        let removed = registry.remove_unused_services(|_, record| is_meant(record), &[])?;
+        self.services.borrow_mut().extend(removed);
+        Ok(())
+    }
+
+    fn put_back(self) -> Result<()> {
+        let (all, services) = (self.all.into_inner(), self.services.into_inner());
+        if all.is_empty() && services.is_empty() {
             return Ok(());
         }
         let ctx = self.ctx.uninterruptible();
         let registry = ctx.registry()?;
+        for (id, record) in &services {
+            registry.add_service(id, record)?;
+        }
         for (name, ip, note) in all {
             // The network may not have come back.
             let spec = registry.network(&name)?;
@@ -82,6 +123,18 @@ impl Freed<'_> {
         }
         Ok(())
     }
+}
+
+fn serves((_, name): &ServiceId, service: &ServiceRecord, backend: &Owner) -> Error {
+    Error::conflict(format!(
+        "service `{name}` has its address in network `{}`, and `{}` on host `{}` is its backend",
+        service.network,
+        backend.target,
+        shown(&backend.host)
+    ))
+    .hint(format!(
+        "remove the backends first; `netpipe service show {name}` lists them"
+    ))
 }
 
 fn runs(network: &NetworkName, ip: IpAddr, (holder, host): (&Holder, Option<&str>)) -> Error {

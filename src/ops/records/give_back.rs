@@ -1,4 +1,5 @@
-//! Gives a store that has lost changes the networks that this host knows, together with the host's own records.
+//! Gives a store that has lost changes the networks that this host knows, the host's own records, and the services
+//! of its backends.
 //!
 //! Networks belong to all hosts. So the store's record wins, unless this host has seen a later one. No two tenants get
 //! one number, and no tenant gets two.
@@ -6,11 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::error::{Error, Result};
-use crate::registry::keys;
 use crate::registry::numbers::Numbers;
 use crate::registry::own::Pairs;
-use crate::registry::record::{NetworkRecord, decode, encode};
+use crate::registry::record::{AttachmentRecord, NetworkRecord, decode, encode};
 use crate::registry::restore::{self, Known};
+use crate::registry::{Registry, keys};
 use crate::router::{choose, renumber};
 use crate::spec::NetworkName;
 use netpipe_store::state::MAX_TXN_OPS;
@@ -33,6 +34,9 @@ pub(super) fn run(kv: &dyn Kv, known: &Known<'_>) -> Result<(usize, Vec<String>)
         let pairs = &plan.own_records(known.pairs)?;
         count += restore::restore(kv, &Known { pairs, ..*known })?;
         if write(kv, &plan.changes, stored.revision)? {
+            let own = pairs.iter();
+            let own = own.filter_map(|(key, value)| AttachmentRecord::backend_at(key, value));
+            count += Registry::new(kv, known.host).give_back_services(&Vec::from_iter(own))?;
             return Ok((count + plan.changes.len(), plan.conflicts));
         }
     }
@@ -218,7 +222,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::registry::Registry;
     use crate::registry::restore::Backup;
     use netpipe_store::LocalKv;
 

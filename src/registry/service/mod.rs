@@ -1,8 +1,11 @@
 //! The records of services. docs/design/services.md has the reasons.
 
 mod catalog;
+mod store;
 
+pub use crate::spec::Health;
 pub use catalog::{Catalog, Entry, State};
+pub use store::{Backends, ServiceId};
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -31,22 +34,6 @@ pub struct Service {
     pub addresses: Vec<IpAddr>,
 }
 
-/// A backend's container, as its engine last reported it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Health {
-    /// It runs, and passes its health check if it has one.
-    #[default]
-    Healthy,
-    /// It does not run yet, or its health check has not passed yet.
-    Starting,
-    Unhealthy,
-    Paused,
-    /// It has had its stop signal.
-    Stopping,
-    Stopped,
-}
-
 /// The part of an attachment's record that makes it a backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backend {
@@ -73,6 +60,42 @@ impl AttachmentRecord {
     /// The services that it is a backend of.
     pub fn services(&self) -> impl Iterator<Item = &Service> {
         self.backend.iter().flat_map(|backend| &backend.services)
+    }
+
+    pub fn service_names(&self) -> Vec<ServiceName> {
+        Vec::from_iter(self.services().map(|service| service.name.clone()))
+    }
+
+    /// Its services with their tenant, in the same order.
+    pub fn service_ids(&self) -> impl Iterator<Item = ServiceId> {
+        let names = self.services().map(|service| service.name.clone());
+        self.tenant.iter().cloned().cycle().zip(names)
+    }
+
+    /// Makes it a backend of exactly these services. It keeps its health, and the addresses of those that it has.
+    pub fn set_services(&mut self, names: &[ServiceName]) {
+        let mut wanted = Backend::of_services(names);
+        if let Some(wanted) = &mut wanted {
+            wanted.health = self.health().unwrap_or_default();
+            for service in &mut wanted.services {
+                if let Some(known) = self.services().find(|it| it.name == service.name) {
+                    service.addresses.clone_from(&known.addresses);
+                }
+            }
+        }
+        self.backend = wanted.map(Box::new);
+    }
+
+    /// None if it is no backend.
+    pub fn health(&self) -> Option<Health> {
+        self.backend.as_ref().map(|backend| backend.health)
+    }
+
+    /// Has no effect unless it is a backend.
+    pub fn set_health(&mut self, health: Health) {
+        if let Some(backend) = &mut self.backend {
+            backend.health = health;
+        }
     }
 
     /// The service whose backends share its published ports.

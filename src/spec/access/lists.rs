@@ -84,11 +84,8 @@ impl Lists {
             (None, Some(_)) => "the list `out`",
             (Some(_), Some(_)) => "the lists `in` and `out`",
         };
-        let why = match (&spec.tenant, &spec.bridge) {
-            (None, _) => "belongs to no tenant",
-            (_, Some(_)) => "is a VLAN of a bridge, where containers reach each other directly",
-            _ if spec.layer2 => "is on layer 2, where containers reach each other directly",
-            _ => return Ok(()),
+        let Some(why) = spec.why_unrouted() else {
+            return Ok(());
         };
         Err(
             Error::usage(format!("{lists} cannot be enforced: {subject} {why}")).hint(
@@ -109,6 +106,18 @@ impl LinkConfig {
 }
 
 impl NetworkSpec {
+    /// Says why packets of its containers may not pass a tenant's router; none if they all do.
+    pub fn why_unrouted(&self) -> Option<&'static str> {
+        match (&self.tenant, &self.bridge) {
+            (None, _) => Some("belongs to no tenant"),
+            (_, Some(_)) => {
+                Some("is a VLAN of a bridge, where containers reach each other directly")
+            }
+            _ if self.layer2 => Some("is on layer 2, where containers reach each other directly"),
+            _ => None,
+        }
+    }
+
     /// The defaults for its containers.
     pub fn lists(&self) -> Lists {
         Lists {

@@ -50,7 +50,7 @@ pub(super) static KEYS: Keys = Keys::new(|| {
 /// The order in which `export` writes keys. Those that are not listed follow.
 const ORDER: &str = "link ifname address reserved dhcp-client-id dhcp-hostname dhcp-timeout vlan
     trunk svlan vlan-filtering mode source-mac host-shim pkey host-ifname mac mtu gateway
-    default-route metric route sysctl publish alias in out no-register network same-subnet no-announce
+    default-route metric route sysctl publish alias service in out no-register network same-subnet no-announce
     no-firewall peer-ifname peer-address peer-mac peer-shape take-default-route shape";
 
 /// One attachment of a file.

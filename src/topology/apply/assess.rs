@@ -20,7 +20,7 @@ use crate::registry::record::AttachmentRecord;
 use crate::resolve::place::canonical;
 use crate::resolve::{Inside, Place};
 use crate::spec::topology::AttachmentItem;
-use crate::spec::{Attachment, IfName, Lists, Shape, Target, Topology};
+use crate::spec::{Attachment, IfName, Lists, ServiceName, Shape, Target, Topology};
 
 /// The work for one attachment.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub(super) enum Verdict {
     Mend,
     Anew,
     Reshape,
-    /// Only its access lists differ.
+    /// Only its access lists or its services differ.
     Update,
     Refused(Error),
 }
@@ -46,6 +46,8 @@ pub(super) struct Item {
     pub record: Option<AttachmentRecord>,
     /// The access lists that the record gets before the verdict's own work.
     pub lists: Option<Lists>,
+    /// The same for its services.
+    pub services: Option<Vec<ServiceName>>,
     pub change: Change,
 }
 
@@ -128,12 +130,22 @@ fn item_of(
         (_, Some(record)) => Some(wanted_lists(survey, &request, record))
             .filter(|lists| *lists != record.lists() && !record.is_unfinished()),
     };
+    let services = match (&verdict, record) {
+        (Verdict::Anew, Some(record)) => {
+            request.config.services = wanted_services(survey, &request, record);
+            None
+        }
+        (Verdict::Refused(_), _) | (_, None) => None,
+        (_, Some(record)) => Some(wanted_services(survey, &request, record))
+            .filter(|names| *names != record.service_names() && !record.is_unfinished()),
+    };
     let change = change(&request, record, &verdict, reasons);
     Some(Item {
         request,
         verdict,
         record: record.cloned(),
         lists,
+        services,
         change,
     })
 }
@@ -143,6 +155,18 @@ fn wanted_lists(survey: &Survey<'_>, request: &Attachment, record: &AttachmentRe
     match survey.prunes(survey.is_own(record.topology.as_ref())) {
         true => request.lists().of_target(&request.target),
         false => request.lists().or(record.lists()),
+    }
+}
+
+/// The file's services, or else those of the record unless they are pruned.
+fn wanted_services(
+    survey: &Survey<'_>,
+    request: &Attachment,
+    record: &AttachmentRecord,
+) -> Vec<ServiceName> {
+    match survey.prunes(survey.is_own(record.topology.as_ref())) {
+        true => request.services.clone(),
+        false => compare::wanted_services(request, record),
     }
 }
 
@@ -334,9 +358,11 @@ fn judge(
     }
     let found = differs(survey, request, record);
     let own = survey.is_own(record.topology.as_ref());
-    let relisted = record
+    let mut relisted = record
         .lists()
         .differences(&wanted_lists(survey, request, record));
+    let services = wanted_services(survey, request, record);
+    relisted.extend(ServiceName::difference(&record.service_names(), &services));
     if !found.conflicts.is_empty() {
         if may_replace(survey, request, record) {
             return Ok((Verdict::Anew, [found.conflicts, relisted].concat()));

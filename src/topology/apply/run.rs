@@ -12,8 +12,9 @@ use crate::ops::attachment::attach::group::{self, Job, OPERATIONS};
 use crate::ops::attachment::attach::{self, Change, Outcome};
 use crate::ops::attachment::change::{recover, remove};
 use crate::ops::attachment::detach::{self, Which};
-use crate::ops::attachment::{access, publish, shape};
+use crate::ops::attachment::{access, backend, publish, shape};
 use crate::ops::context::locks::TargetLock;
+use crate::ops::ipam::service::{self, Claimed};
 use crate::ops::targets::target_state::{self, Presence};
 use crate::reconcile::{self, Id};
 use crate::registry::keys;
@@ -264,9 +265,16 @@ fn act(
     let request = &item.request;
     let unknown = || Error::failed("there is no record of it");
     let mut record = item.record.clone();
+    let new = service::missing(ctx, request.network.as_ref(), &request.services)?;
+    undos.extend((!new.is_empty()).then_some(Undo::Unclaim(new)));
     if let Some((before, lists)) = item.record.as_ref().zip(item.lists.clone()) {
         record = Some(access::set(ctx, before, lists, |_| {})?);
         undos.push(Undo::Relist(Box::new(before.clone())));
+    }
+    if let Some((before, services)) = item.record.as_ref().zip(item.services.as_ref()) {
+        let health = before.health().unwrap_or_default();
+        record = Some(backend::set(ctx, before, services, health)?);
+        undos.push(Undo::Rejoin(Box::new(before.clone())));
     }
     let recorded = || record.as_ref().ok_or_else(unknown);
     let outcome = match &item.verdict {
@@ -363,6 +371,10 @@ pub(super) enum Undo {
     Reshape(Target, IfName, Option<Shape>),
     /// Restores the access lists of this record.
     Relist(Box<AttachmentRecord>),
+    /// Restores the services of this record.
+    Rejoin(Box<AttachmentRecord>),
+    /// Removes the services that did not exist before.
+    Unclaim(Claimed),
 }
 
 impl Undo {
@@ -391,6 +403,11 @@ impl Undo {
             Self::Shorten(before, after) => shorten(ctx, &before, &after),
             Self::PutBack(before) => put_back(ctx, &before),
             Self::Relist(before) => access::set(ctx, &before, before.lists(), |_| {}).map(drop),
+            Self::Rejoin(before) => backend::restore(ctx, &before).map(drop),
+            Self::Unclaim(new) => {
+                new.undo(ctx);
+                Ok(())
+            }
             Self::Reshape(target, ifname, before) => {
                 shape::set(ctx, &target, &ifname, before).map(drop)
             }

@@ -140,6 +140,7 @@ pub(super) fn give_back(ctx: &Context, moved: &[Moved]) -> Result<()> {
             described_in: before.described_in.clone(),
             inbound: before.inbound.clone(),
             outbound: before.outbound.clone(),
+            backend: before.backend.clone(),
             ..current.as_ref().unwrap_or(before).clone()
         };
         match &current {

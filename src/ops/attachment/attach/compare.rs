@@ -6,7 +6,7 @@ use crate::error::Error;
 use crate::registry::lease::LeaseKind;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::place::canonical;
-use crate::spec::{Attachment, Diff, LinkKind, Lists};
+use crate::spec::{Attachment, Diff, LinkKind, Lists, ServiceName};
 
 /// The differences between a request and a record.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -23,15 +23,22 @@ pub struct Difference {
     pub asks: Vec<LeaseKind>,
     /// The access lists that the attachment is to have, if they differ. They change in place.
     pub lists: Option<Lists>,
+    /// The same for its services.
+    pub services: Option<Vec<ServiceName>>,
 }
 
 impl Difference {
     /// Whether the attachment already satisfies the request.
     pub fn is_none(&self) -> bool {
-        self.lists.is_none() && self.is_same_link()
+        !self.is_update() && self.is_same_link()
     }
 
-    /// Whether at most the access lists differ.
+    /// Whether the access lists or the services differ.
+    pub fn is_update(&self) -> bool {
+        self.lists.is_some() || self.services.is_some()
+    }
+
+    /// Whether at most the access lists and the services differ.
     pub fn is_same_link(&self) -> bool {
         self.conflicts.is_empty() && !self.adds_addresses() && self.asks.is_empty()
     }
@@ -91,14 +98,15 @@ pub fn difference(request: &Attachment, record: &AttachmentRecord) -> Difference
 
     asks.retain(|kind| !record.leasing.asks.contains(kind));
     let lists = request.lists().or(record.lists());
-    // `net:NAME` alone implies `auto`, but a request that changes a list is not meant to add an address.
-    let is_update = gives_lists(request, record) || record.is_host();
+    // `net:NAME` alone implies `auto`, but a request that changes a list or a service is not meant to add an address.
+    let is_update = updates(request, record) || record.is_host();
     let has_address = record.auto || is_update && !record.addresses.is_empty();
     let mut found = Difference {
         conflicts: diff.conflicts,
         extras: diff.extras,
         auto: request.wants_auto() && !has_address,
         lists: Some(lists).filter(|lists| *lists != record.lists()),
+        services: Some(wanted_services(request, record)).filter(|it| *it != record.service_names()),
         asks,
         ..Difference::default()
     };
@@ -108,10 +116,20 @@ pub fn difference(request: &Attachment, record: &AttachmentRecord) -> Difference
     found
 }
 
-/// Whether the request has access lists for the container's link in the record's network.
-fn gives_lists(request: &Attachment, record: &AttachmentRecord) -> bool {
+/// The services that an attachment is to have. A request without any keeps them, but a container's start names all
+/// that it wants.
+pub fn wanted_services(request: &Attachment, record: &AttachmentRecord) -> Vec<ServiceName> {
+    match request.services.is_empty() && !request.no_service && request.at_start.is_none() {
+        true => record.service_names(),
+        false => request.services.clone(),
+    }
+}
+
+/// Whether the request has access lists or services for the container's link in the record's network.
+fn updates(request: &Attachment, record: &AttachmentRecord) -> bool {
     let has_lists = request.inbound.is_some() || request.outbound.is_some();
-    has_lists && request.network == record.network && !request.same_subnet
+    let has_services = !request.services.is_empty() || request.no_service;
+    (has_lists || has_services) && request.network == record.network && !request.same_subnet
 }
 
 /// The recorded link and the requested one.
@@ -127,8 +145,8 @@ fn plugs(request: &Attachment, record: &AttachmentRecord) -> (String, String) {
     }
 }
 
-/// Whether a request without an interface name means this attachment, whatever access lists it has. A request
-/// for a link without addresses does not mean one that has some.
+/// Whether a request without an interface name means this attachment, whatever access lists and services it has. A
+/// request for a link without addresses does not mean one that has some.
 pub fn satisfies(request: &Attachment, record: &AttachmentRecord) -> bool {
     let has_static = request.static_addresses().next().is_some();
     let wants_address = has_static || request.wants_auto() || request.wants_lease();
@@ -138,7 +156,7 @@ pub fn satisfies(request: &Attachment, record: &AttachmentRecord) -> bool {
 
 /// The attachment that a request refers to. The first match counts: the named interface, a record that
 /// satisfies the request, one that differs only in prefix lengths, and one in the same network if the
-/// request only adds ports, aliases or access lists.
+/// request only adds ports, aliases, access lists or services.
 pub fn counterpart<'r>(
     request: &Attachment,
     records: &'r [AttachmentRecord],
@@ -154,12 +172,12 @@ pub fn counterpart<'r>(
     let is_same_place = |(record, difference): &(&AttachmentRecord, Difference)| {
         let offers = !request.publish.is_empty() || !request.aliases.is_empty();
         let is_in = request.network.is_some() && record.network == request.network;
-        let offers = offers || gives_lists(request, record);
+        let offers = offers || updates(request, record);
         offers && is_in && !request.same_subnet && difference.addresses.is_empty()
     };
     let offering = || compared().find(is_same_place);
     let satisfying = compared().filter(|(record, _)| satisfies(request, record));
-    let satisfying = satisfying.min_by_key(|(_, difference)| difference.lists.is_some());
+    let satisfying = satisfying.min_by_key(|(_, difference)| difference.is_update());
     satisfying.or_else(resized).or_else(offering)
 }
 

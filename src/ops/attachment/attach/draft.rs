@@ -14,7 +14,7 @@ use crate::ops::attachment::{labels, multihomed};
 use crate::ops::context::links;
 use crate::ops::host::bridge::filtering;
 use crate::ops::host::manager;
-use crate::ops::ipam::{access, network};
+use crate::ops::ipam::{access, network, service};
 use crate::ops::targets::site::{Far, Site};
 use crate::plan::{Step, default_routes, kind, policy_step};
 use crate::registry::ends::{Home, PeerEnd};
@@ -126,6 +126,7 @@ impl Draft {
             member::refuse_second(&record, records)?;
         }
         access::admit(ctx, &record.lists(), named)?;
+        service::admit(ctx, &record.service_names(), named)?;
         Ok(Self {
             yields: yields(ctx, request, records, network.as_ref()),
             network,

@@ -16,6 +16,7 @@ use crate::ops::attachment::change::{recover, remove};
 use crate::ops::attachment::dhcp::silence;
 use crate::ops::attachment::link::steps;
 use crate::ops::attachment::multihomed;
+use crate::ops::ipam::service::{self, Claimed};
 use crate::ops::targets::site::Site;
 use crate::plan::{Side, Step, VlanStep};
 use crate::registry::record::{AttachmentRecord, Saved};
@@ -115,12 +116,31 @@ pub(crate) fn make(
     // meanwhile.
     let (locks, mut common) = lock(ctx, &mut all, alone)?;
     let plans = all.iter_mut().map(|new| new.plan(ctx, &mut common, alone));
-    let plans: Vec<Plan> = plans.collect::<Result<_>>()?;
+    let mut plans: Vec<Plan> = plans.collect::<Result<_>>()?;
     look_around(ctx, &mut all, &plans)?;
     let records = plans.iter().flat_map(|plan| &plan.records);
     if !alone && records.map(reservation_size).sum::<usize>() > OPERATIONS {
         return Err(not_together());
     }
+    let mut claimed = Claimed::default();
+    let mut records = plans.iter_mut().flat_map(|plan| &mut plan.records);
+    let claim =
+        |record: &mut AttachmentRecord| service::claim(ctx, record).map(|new| claimed.add(new));
+    let admitted = records.try_for_each(claim);
+    let done = admitted.and_then(|()| run(ctx, all, plans, locks));
+    if !matches!(&done, Ok(Ok(all)) if all.iter().all(Result::is_ok)) {
+        claimed.undo(ctx);
+    }
+    done
+}
+
+/// Reserves and creates the planned attachments, and releases the locks.
+fn run(
+    ctx: &Context,
+    all: Vec<New<'_, '_>>,
+    plans: Vec<Plan>,
+    locks: Vec<Lock>,
+) -> Result<Result<Vec<Result<Vec<Outcome>>>, Taken>> {
     let works = all.into_iter().zip(&plans).map(|(new, plan)| {
         let leaving = new.replaced.map(|(_, leaving)| leaving);
         let reserve = |record| Reservation::new(record, leaving);
@@ -203,6 +223,10 @@ impl New<'_, '_> {
             }
             let mut draft = Draft::new(ctx, site, request, &known, segment, common)?;
             draft.record.replaces = self.replaced.map(|(before, _)| Box::new(before.clone()));
+            let earlier = self.replaced.and_then(|(before, _)| before.health());
+            if let Some(health) = request.health.or(earlier) {
+                draft.record.set_health(health);
+            }
             let was_held = self.replaced.is_some_and(|(before, _)| before.leasing.held);
             // When an engine connects a container, no foreground process could renew the leases.
             let is_held = was_held || ctx.origin.network().is_some();

@@ -46,6 +46,7 @@ pub fn fit(request: &mut Attachment) -> Result<()> {
         let hint = match option.as_str() {
             "out" => "leave it out: the host reaches the outside by its own routes",
             "publish" => "leave it out; --in opens the host's ports to the tenant",
+            "service" => "leave it out: only containers can be backends of a service",
             "ifname" => "leave it out: the firewall's rules depend on the interface's name",
             _ => "leave it out: the host gets only an address and the routes to the tenant",
         };

@@ -27,11 +27,12 @@ use ipnetwork::IpNetwork;
 use super::change::transaction::{self, Reservation};
 use super::change::{recover, remove, repair};
 use super::link::veth;
-use super::{access, dhcp};
+use super::{access, backend, dhcp};
 use crate::error::{Error, Kind, Result};
 use crate::ops::address::neighbours;
 use crate::ops::context::messages::while_doing;
 use crate::ops::host::bridge::repair as bridge_upkeep;
+use crate::ops::ipam::service;
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::Presence;
 use crate::ops::{Context, firewall, router};
@@ -53,6 +54,8 @@ const RETURNS: u32 = 5;
 const BY_LABEL: &str = "give the container the label netpipe.in or netpipe.out, or change the network's \
                         default: netpipe network add NAME --in LIST";
 
+const BY_SERVICE_LABEL: &str = "give the container the label netpipe.service";
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Change {
@@ -62,7 +65,7 @@ pub enum Change {
     Replaced,
     /// Only its traffic shaping has changed.
     Reshaped,
-    /// Only its access lists have changed.
+    /// Only its access lists or its services have changed.
     Updated,
     Unchanged,
 }
@@ -151,6 +154,7 @@ fn plug(
             let allowed = ctx.origin.may_change(record);
             allowed.map_err(|error| match difference.lists {
                 Some(_) => error.hint_instead(BY_LABEL),
+                None if difference.services.is_some() => error.hint_instead(BY_SERVICE_LABEL),
                 None => error,
             })?;
         }
@@ -168,6 +172,7 @@ fn plug(
 /// The request that replaces an attachment, pinned to its interface.
 fn in_place_of(request: &Attachment, record: &AttachmentRecord) -> Attachment {
     let mut request = compare::keep_lists(compare::keep_shape(request, record), record);
+    request.config.services = compare::wanted_services(&request, record);
     request.ifname = Some(record.owner.ifname.clone());
     request
 }
@@ -272,7 +277,10 @@ fn make_way(ctx: &Context, request: &Attachment, taken: Taken) -> Result<()> {
     if !given || recover::free_abandoned(ctx, &taken)? {
         return Ok(());
     }
-    if taken.held.holder.is_some() || (taken.held.is_engines() && ctx.origin.network().is_none()) {
+    if taken.held.holder.is_some()
+        || taken.held.service().is_some()
+        || (taken.held.is_engines() && ctx.origin.network().is_none())
+    {
         return Err(taken.into());
     }
     match (&taken.held.owner, request.reserved) {
@@ -285,7 +293,7 @@ fn make_way(ctx: &Context, request: &Attachment, taken: Taken) -> Result<()> {
     }
 }
 
-/// Updates `named` and `unprobed` from a repeated request. Returns the record if it changed.
+/// Updates `named`, `unprobed` and the health from a repeated request. Returns the record if it changed.
 fn told(
     ctx: &Context,
     site: &Site<'_>,
@@ -297,6 +305,9 @@ fn told(
         told.named = Some(true);
     }
     told.leasing.unprobed |= request.no_probe;
+    if let Some(health) = request.health {
+        told.set_health(health);
+    }
     if told == *record {
         return Ok(None);
     }
@@ -304,8 +315,8 @@ fn told(
     Ok(Some(told))
 }
 
-/// Changes an attachment that does not conflict with the request. Its access lists come first, so that a link
-/// which is repaired or extended never has the earlier ones.
+/// Changes an attachment that does not conflict with the request. Its access lists and services come first, so that
+/// a link which is repaired or extended never has the earlier ones.
 fn in_place(
     ctx: &Context,
     site: &mut Site<'_>,
@@ -313,27 +324,50 @@ fn in_place(
     (record, records): (&AttachmentRecord, &[AttachmentRecord]),
     mut difference: Difference,
 ) -> Result<Outcome> {
-    let Some(lists) = difference.lists.take() else {
+    if !difference.is_update() {
         return extend_or_keep(ctx, site, request, (record, records), &difference);
+    }
+    let (lists, services) = (difference.lists.take(), difference.services.take());
+    let (network, names) = (
+        record.network.as_ref(),
+        services.as_deref().unwrap_or_default(),
+    );
+    service::admit_in(ctx, names, network)?;
+    let new = service::missing(ctx, network, names)?;
+    let mut updated = record.clone();
+    let update = || {
+        if let Some(lists) = lists {
+            updated = access::set(ctx, record, lists, |_| {})?;
+        }
+        if let Some(services) = &services {
+            let health = request.health.or(record.health()).unwrap_or_default();
+            updated = backend::set(ctx, record, services, health)?;
+        }
+        let current = |one: &AttachmentRecord| match one.owner == updated.owner {
+            true => updated.clone(),
+            false => one.clone(),
+        };
+        let records = Vec::from_iter(records.iter().map(current));
+        extend_or_keep(ctx, site, request, (&updated, &records), &difference)
     };
-    let updated = access::set(ctx, record, lists, |_| {})?;
-    let current = |one: &AttachmentRecord| match one.owner == updated.owner {
-        true => updated.clone(),
-        false => one.clone(),
-    };
-    let records = Vec::from_iter(records.iter().map(current));
-    match extend_or_keep(ctx, site, request, (&updated, &records), &difference) {
+    match update() {
         Ok(outcome) if outcome.change == Change::Unchanged => Ok(Outcome {
             change: Change::Updated,
             ..outcome
         }),
         Ok(outcome) => Ok(outcome),
-        Err(error) => {
+        Err(mut error) => {
             ctx.interrupt.clear();
-            Err(match access::set(ctx, record, record.lists(), |_| {}) {
-                Ok(_) => error,
-                Err(why) => error.hint(format!("the new access lists stay: {why}")),
-            })
+            if updated.backend != record.backend
+                && let Err(why) = backend::restore(ctx, record)
+            {
+                error = error.hint(format!("the new services stay: {why}"));
+            }
+            if let Err(why) = access::set(ctx, record, record.lists(), |_| {}) {
+                error = error.hint(format!("the new access lists stay: {why}"));
+            }
+            new.undo(ctx);
+            Err(error)
         }
     }
 }
@@ -395,6 +429,14 @@ fn replace(
     {
         true => error,
         false => error.hint("a replacement keeps the access lists; to drop them, detach first"),
+    })?;
+    service::admit_in(ctx, &request.services, request.network.as_ref()).map_err(|error| {
+        match request.services == record.service_names() {
+            true => {
+                error.hint("a replacement keeps the services; to leave them, give --no-service")
+            }
+            false => error,
+        }
     })?;
     let place = site.place;
     let far = site.far.map(|far| far.place);

@@ -13,6 +13,7 @@ use crate::ops::attachment::link::{steps, veth};
 use crate::ops::attachment::{access, detach, dhcp};
 use crate::ops::context::locks::Links;
 use crate::ops::context::messages::commands;
+use crate::ops::ipam::service;
 use crate::ops::targets::site::Site;
 use crate::ops::{Context, address};
 use crate::plan::{Step, lease};
@@ -47,6 +48,12 @@ pub fn preview(
                 ctx.origin.may_change(record)?;
                 access::admit(ctx, lists, record.network.as_ref())?;
             }
+            if let Some(services) = &difference.services {
+                ctx.origin.may_change(record)?;
+                let network = common.network(record.network.as_ref())?;
+                let network = record.network.as_ref().zip(network.as_ref());
+                service::foresee(ctx, services, network, &[])?;
+            }
             if difference.is_same_link() {
                 return Ok(Vec::new());
             }
@@ -68,6 +75,7 @@ pub fn preview(
             let draft = Draft::new(ctx, &mut site, request, &records, segment, &common)?;
             let mut planned = draft.finish(ctx, &mut site, request)?;
             address::foresee(ctx, &planned.record, &common.networks, |_| false)?;
+            service::foresee_record(ctx, &planned.record, &common.networks)?;
             let foreseen = lease::foreseen(&planned.record, &site.inside)?;
             planned.steps.extend(foreseen);
             planned.steps
@@ -127,6 +135,7 @@ fn replacement(
     draft.record.host_ifname = keep.or(draft.record.host_ifname);
     draft.record.home = home.cloned().or(draft.record.home);
     let planned = draft.finish(ctx, site, &anew)?;
+    service::foresee_record(ctx, &planned.record, &common.networks)?;
     steps.extend(planned.steps);
     steps.extend(lease::foreseen(&planned.record, &site.inside)?);
     Ok(steps)

@@ -161,6 +161,20 @@ fn access_lists_change_in_place_and_stay_unless_named() {
 }
 
 #[test]
+fn services_change_in_place_and_stay_unless_named() {
+    let made = "br0 10.0.0.5/24 --network=br0 --service=api";
+    assert!(compared("br0 10.0.0.5/24", made).is_none());
+    let records = [drafted(made).unwrap()];
+    let mut asked = request("br0 auto --network=br0 --service=web");
+    let (_, found) = counterpart(&asked, &records).unwrap();
+    assert!(found.is_same_link());
+    assert_eq!(found.services.as_ref(), Some(&asked.services));
+    (asked.config.services, asked.no_service) = (Vec::new(), true);
+    let (_, found) = counterpart(&asked, &records).unwrap();
+    assert_eq!(found.services, Some(Vec::new()));
+}
+
+#[test]
 fn further_addresses_are_no_conflict() {
     let found = compared(
         "br0 10.0.0.6/24 auto dhcp --dhcp-hostname=web",

@@ -13,6 +13,7 @@ use crate::ops::context::agent;
 use crate::ops::context::undo::with_leftover;
 use crate::ops::host::bridge::filtering;
 use crate::ops::host::dns_guard;
+use crate::ops::ipam::service;
 use crate::ops::targets::site::Site;
 use crate::ops::{Context, router};
 use crate::plan::Step;
@@ -228,9 +229,10 @@ impl<'a> Begun<'a> {
         }
     }
 
-    /// Confirms a link's network, and guards the container's DNS before the link exists.
+    /// Confirms a link's network and services, and guards the container's DNS before the link exists.
     fn prepare(&mut self, ctx: &Context, record: &AttachmentRecord) -> Result<()> {
         let network = confirm_network(ctx, record)?;
+        service::confirm(ctx, record)?;
         let list = network.as_ref().and_then(|it| record.outbound_list(it));
         self.needs_agent |= !record.awaits_engine() && list.is_some_and(OutList::needs_agent);
         dns_guard::prepare(record, network.as_ref(), self.netns)

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use crate::error::{Error, Kind, Result};
 use crate::ops::attachment::attach::served;
 use crate::ops::attachment::publish;
-use crate::ops::ipam::{access, network};
+use crate::ops::ipam::{access, network, service};
 use crate::ops::{Context, address};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::topology::{AttachmentItem, Problems};
@@ -126,7 +126,9 @@ fn in_network(
         found => {
             let network = found.map(|(name, spec)| (name, spec));
             served::foresee(request, network)?;
-            access::admit(ctx, &request.lists(), network)
+            access::admit(ctx, &request.lists(), network)?;
+            let own = Vec::from_iter(request.static_addresses().map(|address| address.ip));
+            service::foresee(ctx, &request.services, network, &own)
         }
     }
 }

@@ -65,7 +65,10 @@ pub fn settle(
 fn is_plain(ctx: &Context, topology: &Topology) -> Result<bool> {
     let is_open = |item: &NetworkItem| item.request.spec.is_served() || item.request.auto_vlan;
     let needs_gateway = |AttachmentItem { request, .. }: &AttachmentItem| {
-        !request.publish.is_empty() || request.metric.is_some() || !request.lists().is_empty()
+        !request.publish.is_empty()
+            || request.metric.is_some()
+            || !request.lists().is_empty()
+            || !request.services.is_empty()
     };
     if topology.networks.iter().any(is_open) || topology.attachments.iter().any(needs_gateway) {
         return Ok(false);

@@ -9,7 +9,7 @@ use crate::ops::address::neighbours;
 use crate::ops::attachment::inspect::drift::{Drift, needs_rebuild};
 use crate::ops::attachment::inspect::{drift, host_side, missing_rules};
 use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
-use crate::ops::attachment::{dhcp, labels};
+use crate::ops::attachment::{backend, dhcp, labels};
 use crate::ops::context::undo::commit_or_undo;
 use crate::ops::host::bridge::filtering;
 use crate::ops::host::dns_guard;
@@ -21,7 +21,7 @@ use crate::plan::{Step, default_routes, lease, policy_step, teardown};
 use crate::registry::record::{AttachmentRecord, State};
 use crate::resolve::Inside;
 use crate::resolve::host::AttachPoint;
-use crate::spec::LinkKind;
+use crate::spec::{Health, LinkKind};
 use crate::sys::firewall::BridgeRule;
 use crate::sys::link::Link;
 use in_place::{mending, mending_far};
@@ -47,6 +47,11 @@ pub fn record(
 ) -> Result<Option<AttachmentRecord>> {
     let labelled = labels::hand_over(ctx, site.place, record)?;
     let record = labelled.as_ref().unwrap_or(record);
+    let claimed = record.backend.is_some();
+    let claimed = claimed
+        .then(|| backend::reclaim(ctx, &record.owner))
+        .transpose()?;
+    let record = claimed.as_ref().unwrap_or(record);
     router::converge(ctx, router::Scope::ForRecord(record))?;
     let is_in_place = !record.awaits_engine() && record.is_of(ctx.boot_id()?, site.inside.cookie);
     if is_in_place && dns_guard::set(ctx, record, &site.place.netns)? {
@@ -364,6 +369,10 @@ fn renewed(ctx: &Context, site: &Site<'_>, record: &AttachmentRecord) -> Result<
         pending.store = Some(ctx.store_id()?);
         // That process has ended. The servers are noted again with the next one.
         pending.dns.take_if(|dns| dns.process.is_some());
+        // No engine will report the health of a plain namespace.
+        if pending.container.is_none() && pending.engine_network.is_none() {
+            pending.set_health(Health::Healthy);
+        }
     }
     Ok(pending)
 }

@@ -1,0 +1,4 @@
+//! Services: one address for several containers.
+
+mod names;
+mod records;

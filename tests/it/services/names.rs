@@ -1,0 +1,77 @@
+//! The DNS names of services.
+
+use nix::sys::signal::Signal;
+
+use crate::fabric::outage::cut_off;
+use crate::fabric::scene::Scene;
+use crate::support::poll::until;
+use crate::support::{Container, needs};
+
+/// Waits until a query has these addresses or this name as its answer.
+#[track_caller]
+fn finds(from: &Container, query: &str, wanted: &str) {
+    let asked = format!(
+        "busybox nslookup -type={query} 10.1.0.1 | sed -n 's/^Address: //p; s/.*name = //p' | sort | xargs"
+    );
+    until(&format!("{query} is not `{wanted}`"), || {
+        let found = from.try_sh(&asked).out;
+        (found.trim() == wanted).then_some(()).ok_or(found)
+    });
+}
+
+#[test]
+fn the_name_of_a_service_has_its_addresses_in_its_tenant_on_every_host() {
+    if !needs("nftables") {
+        return;
+    }
+    let scene = Scene::joined(2, 2, "");
+    scene.tenant(1, "acme", "");
+    scene.tenant(1, "emca", "");
+    scene.does(1, "network add back --tenant acme --subnet 10.2.0.0/24");
+    let attach = |name: &str, rest: &str| {
+        scene.host(1).container(name);
+        scene.does(1, &format!("attach netns:{name} {rest}"));
+    };
+    attach("api", "net:acme 10.1.0.10/24");
+    attach("one", "net:acme 10.1.0.11/24 --alias api --service api");
+    attach("two", "net:back 10.2.0.12/24 --alias api --service api");
+    let clients = [scene.guest(1, "acme", 5), scene.guest(2, "acme", 6)];
+    let stranger = scene.guest(1, "emca", 5);
+    for client in &clients {
+        for (query, wanted) in [
+            ("a API.", "10.1.0.254"),
+            ("aaaa api.", "fd00:10:1::1:0"),
+            ("a api.acme.", "10.1.0.254"),
+            ("a api.back.netpipe.internal.", "10.1.0.254"),
+            ("ptr 254.0.1.10.in-addr.arpa.", "api.acme"),
+            ("a one.", "10.1.0.11"),
+        ] {
+            finds(&client.container, query, wanted);
+        }
+    }
+    finds(&stranger.container, "a emca-5.", "10.1.0.5");
+    finds(&stranger.container, "a api.netpipe.internal.", "");
+    let listed = scene.does(2, "dns api").stdout_has("(service)");
+    listed.stdout_has("10.1.0.254").stdout_lacks("10.1.0.10");
+    assert_eq!(
+        scene.does(2, "dns 10.1.0.254 --json").json()[0]["service"],
+        true
+    );
+
+    // Without backends the name goes to the container that has it, and otherwise stays.
+    let far = &clients[1].container;
+    scene.does(1, "detach netns:one");
+    scene.does(1, "detach netns:two");
+    finds(far, "a api.", "10.1.0.10");
+    scene.does(1, "detach netns:api");
+    finds(far, "a api.", "10.1.0.254");
+
+    // An agent that starts without the store has the services of its local copy.
+    scene.does(2, "attach netns:acme-6 net:acme --alias www --replace");
+    scene.stop_agent(2, Signal::SIGTERM);
+    cut_off(&scene, "7471-7473");
+    scene.start_agent(2);
+    finds(far, "a api.", "10.1.0.254");
+    scene.does(1, "gc");
+    finds(&clients[0].container, "a api.netpipe.internal.", "");
+}
