@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
+use super::backends::may_be_backend;
 use super::inbox::{Inbox, Key};
 use crate::error::Result;
 use crate::exec::overlay;
@@ -35,6 +36,7 @@ pub fn start(ctx: &Context, cache: &RecordCache, inbox: Arc<Inbox>) -> Result<()
     let (tell, told) = mpsc::channel();
     let (host, hosts, agents) = (ctx.host.clone(), keys::of_fabric(), keys::agents());
     let (attachments, own) = (keys::all_attachments(), keys::attachments(&host));
+    let services = keys::of_services();
     // Whether the store may lack hosts or containers, because it was restored.
     let awaits = Arc::new(AtomicBool::new(false));
     let may_lack = Arc::clone(&awaits);
@@ -64,9 +66,11 @@ pub fn start(ctx: &Context, cache: &RecordCache, inbox: Arc<Inbox>) -> Result<()
                 }
                 let _ = tell.send(None);
             }
-            // The saved mesh has the names of other hosts' containers.
-            Change::Key { key, .. } if key.starts_with(&attachments) => {
-                if !key.starts_with(&own) && needs_names.load(SeqCst) {
+            // The saved mesh has the services, and the backends and names of other hosts.
+            Change::Key { key, .. } if key.starts_with(&services) => drop(tell.send(None)),
+            Change::Key { key, before, now } if key.starts_with(&attachments) => {
+                let is_backend = || before.into_iter().chain(now).any(may_be_backend);
+                if !key.starts_with(&own) && (needs_names.load(SeqCst) || is_backend()) {
                     let _ = tell.send(None);
                 }
             }

@@ -3,6 +3,7 @@
 //! It is level-triggered: `sources` only put keys into one `queue`, and the `work` behind a key
 //! compares the current record with the current host. Everything else works without the agent.
 
+mod backends;
 pub mod dns;
 mod inbox;
 mod members;
@@ -75,6 +76,7 @@ pub fn run(
     let ctx = settings.context(Purpose::Claim, Interrupt::default())?;
     mesh::start(&ctx, &cache, inbox.clone())?;
     members::start(&ctx, &cache, inbox.clone())?;
+    backends::start(&ctx, &settings, &cache, inbox.clone());
     let host = ctx.host;
     // A usual socket in the settings is the commands' choice: the other engine's containers count too.
     let engine = settings.engine.as_deref();

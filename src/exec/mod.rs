@@ -23,6 +23,7 @@ mod recorded_lease;
 mod refusal;
 pub mod resolver;
 mod router;
+mod services;
 pub mod shape;
 mod steps;
 mod tunnel;

@@ -9,14 +9,14 @@ use ipnetwork::IpNetwork;
 
 use super::apply::add_rules;
 use super::refusal::{absent_is_done, refused};
-use super::{Executor, access, overlay};
+use super::{Executor, access, overlay, services};
 use crate::error::{Context as _, Error, Result};
 use crate::plan::{RouterStep, Side, Within};
 use crate::resolve::router::OpenRouter;
 use crate::router::{Forward, Item, ROUTER_TABLE, names};
 use crate::spec::{IfName, birth_group};
 use crate::sys::conntrack::{self, Flow};
-use crate::sys::firewall::{self, Element, Layer, Transport, lasting};
+use crate::sys::firewall::{self, Element, Layer, Transport, lasting, patch};
 use crate::sys::link::{self, NewVeth};
 use crate::sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use crate::sys::netns::Netns;
@@ -128,6 +128,10 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
             };
             done.map_err(|error| no_table(name, error))?;
             forget(netlink, &edit.gone, &edit.new, &[])?;
+        }
+        RouterStep::PatchTable(patch) if patch.table() == crate::router::services::TABLE => {
+            patch::apply(patch).map_err(|error| no_table(patch.table(), error))?;
+            services::forget_flows(patch)?;
         }
         RouterStep::PatchTable(patch) => access::patch(patch)?,
         RouterStep::AddRules(rules) => add_rules(rules)?,

@@ -410,7 +410,11 @@ impl<'a> Survey<'a> {
             return Ok(());
         };
         let outbound = self.outbound(served, name)?;
-        let Forwards { host, routers } = served.forwards(std::slice::from_ref(record));
+        let Forwards {
+            host,
+            routers,
+            shared,
+        } = served.forwards(std::slice::from_ref(record));
         let open = host
             .into_iter()
             .filter(|port| !port.address.is_some_and(|own| own.is_loopback()));
@@ -435,7 +439,8 @@ impl<'a> Survey<'a> {
                 (next.transport, next.port, next.to.is_ipv6())
                     == (forward.transport, port, to.is_ipv6())
             };
-            let next = routers.values().flatten().find(is_next);
+            let shared = shared.values().flatten().map(|(_, forward)| forward);
+            let next = routers.values().flatten().chain(shared).find(is_next);
             if let Some(next) = next.filter(|_| found.is_empty()) {
                 let chain = exposure::missed_rule(&mut self.probe, &flow, next)?;
                 found.extend(chain.map(|chain| Obstacle::missed(&flow, &chain, forward.port)));

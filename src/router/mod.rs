@@ -15,6 +15,7 @@ mod overlay;
 mod ports;
 pub mod renumber;
 mod rules;
+pub mod services;
 mod tenant;
 mod transport;
 pub mod tunnels;

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::access::Member;
+use super::services::Offers;
 use super::{Item, names};
 use crate::registry::fabric::{Hosts, NodeRecord, VtepRecord};
 use crate::registry::record::AddressRecord;
@@ -56,6 +57,9 @@ pub struct Mesh {
     /// The names of the other hosts' containers. They are read only for access lists.
     #[serde(default)]
     pub members: BTreeMap<TenantName, BTreeMap<IpAddr, Member>>,
+    /// The services, and their backends on the other hosts. They are read only for the table of services.
+    #[serde(default)]
+    pub services: Offers,
 }
 
 /// The other host that has an address. One that this host has too stays here.

@@ -7,9 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
+use ipnetwork::IpNetwork;
+
 use super::{Networks, uplinks};
-use crate::registry::record::AttachmentRecord;
-use crate::spec::{Protocol, TenantName};
+use crate::registry::record::{AttachmentRecord, Owner};
+use crate::spec::{Protocol, Publish, ServiceName, TenantName};
 use crate::sys::firewall::{Element, End, Family, Field, Set, Term, Transport, Type, Value};
 
 /// A map from a protocol and a port to an address and a port.
@@ -115,6 +117,8 @@ impl fmt::Display for Forward {
 pub struct Forwards {
     pub host: BTreeSet<Forward>,
     pub routers: BTreeMap<TenantName, BTreeSet<Forward>>,
+    /// The ports of backends in each router. They are in the table of services, and several backends may have one.
+    pub shared: BTreeMap<TenantName, Vec<(Owner, Forward)>>,
 }
 
 pub fn transport(protocol: Protocol) -> Transport {
@@ -135,76 +139,109 @@ pub fn is_in_tables(record: &AttachmentRecord) -> bool {
     is_own || record.replaces.as_deref().is_some_and(is_in_tables)
 }
 
-/// The ports of an attachment, as if the host reached it directly: at its first address of each family.
-fn direct(record: &AttachmentRecord) -> Vec<Forward> {
+/// These ports as if the host reached them directly, at the first of the addresses in each family.
+pub(super) fn direct<'p>(
+    ports: impl IntoIterator<Item = &'p Publish>,
+    addresses: &[IpAddr],
+) -> Vec<Forward> {
+    let first = [false, true].map(|ipv6| addresses.iter().find(|own| own.is_ipv6() == ipv6));
     let mut all = Vec::new();
-    for ipv6 in [false, true] {
-        let Some(own) = record.addresses.iter().find(|own| own.is_ipv6() == ipv6) else {
-            continue;
-        };
-        for publish in record.publish.iter().filter(|publish| publish.serves(ipv6)) {
+    for publish in ports {
+        let served = first.iter().flatten();
+        for own in served.filter(|own| publish.serves(own.is_ipv6())) {
             let ports = publish.host_ports().zip(publish.port..=u16::MAX);
             all.extend(ports.map(|(port, inside)| Forward {
                 address: publish.address.filter(|own| !own.is_unspecified()),
                 transport: transport(publish.protocol),
                 port,
-                to: SocketAddr::new(own.ip(), inside),
+                to: SocketAddr::new(**own, inside),
             }));
         }
     }
     all
 }
 
+/// The attachments that have one port of the host: a single one, or backends of one service.
+struct Users<'u> {
+    tenant: Option<&'u TenantName>,
+    service: Option<&'u ServiceName>,
+    /// Not empty.
+    all: Vec<(&'u Owner, Forward)>,
+}
+
+/// A port of the host, by whether it is of IPv6, and with the one address that is meant.
+type HostPort = (bool, Transport, u16, Option<IpAddr>);
+
 impl Networks {
-    /// The maps for these attachments of one host. If a store that was wrong has given a port twice, the
-    /// first keeps it.
-    pub fn forwards(&self, attachments: &[AttachmentRecord]) -> Forwards {
-        let mut all = BTreeMap::new();
+    /// If a store that was wrong has given a port twice, the first keeps it.
+    fn users<'u>(&'u self, attachments: &'u [AttachmentRecord]) -> BTreeMap<HostPort, Users<'u>> {
+        let mut ports = BTreeMap::new();
         for record in attachments.iter().filter(|record| !record.detaching) {
             let network = record.network.as_ref();
             let spec = network.and_then(|name| self.networks.get(name));
             let Some(spec) = spec.filter(|spec| spec.has_way_out()) else {
                 continue;
             };
-            for forward in direct(record) {
+            let (tenant, service) = (spec.tenant.as_ref(), record.service_of_ports());
+            let own = record.publish.iter().filter(|it| !it.fabric);
+            let addresses = Vec::from_iter(record.addresses.iter().map(IpNetwork::ip));
+            for forward in direct(own, &addresses) {
                 let ipv6 = forward.to.is_ipv6();
                 let key = (ipv6, forward.transport, forward.port, forward.address);
-                all.entry(key).or_insert((spec.tenant.as_ref(), forward));
+                let users = ports.entry(key).or_insert(Users {
+                    tenant,
+                    service,
+                    all: Vec::new(),
+                });
+                let shares =
+                    service.is_some() && (users.tenant, users.service) == (tenant, service);
+                if users.all.is_empty() || shares {
+                    users.all.push((&record.owner, forward));
+                }
             }
         }
-        let at_router = |tenant, forward: &Forward, port| {
-            (tenant, forward.to.is_ipv6(), forward.transport, port)
-        };
-        let asked: BTreeSet<_> = all
-            .values()
-            .map(|(tenant, forward)| at_router(*tenant, forward, forward.port))
-            .collect();
+        ports
+    }
+
+    /// The maps for these attachments of one host, without the ports that every host opens.
+    pub fn forwards(&self, attachments: &[AttachmentRecord]) -> Forwards {
+        let all = self.users(attachments);
         let (mut given, mut forwards) = (BTreeSet::new(), Forwards::default());
-        for &(owner, forward) in all.values() {
-            let Some((tenant, number)) = owner.and_then(|name| self.tenants.get_key_value(name))
-            else {
+        let asked: BTreeSet<_> = all
+            .iter()
+            .map(|(&(ipv6, transport, port, _), users)| (users.tenant, ipv6, transport, port))
+            .collect();
+        for (&(ipv6, transport, wanted, _), users) in &all {
+            let forward = users.all[0].1;
+            let numbered = users.tenant.and_then(|it| self.tenants.get_key_value(it));
+            let Some((tenant, number)) = numbered else {
                 forwards.host.insert(forward);
                 continue;
             };
             // Two addresses of the host may publish one port to the same tenant. The second gets another
             // port of the uplink.
-            let spare = (1..=u16::MAX)
-                .rev()
-                .filter(|port| !asked.contains(&at_router(owner, &forward, *port)));
-            let mut ports = std::iter::once(forward.port).chain(spare);
-            let Some(port) = ports.find(|port| given.insert(at_router(owner, &forward, *port)))
-            else {
+            let at_router = |port| (users.tenant, ipv6, transport, port);
+            let spare = (1..=u16::MAX).rev();
+            let spare = spare.filter(|port| !asked.contains(&at_router(*port)));
+            let mut ports = std::iter::once(wanted).chain(spare);
+            let Some(port) = ports.find(|port| given.insert(at_router(*port))) else {
                 continue;
             };
-            let uplink = self.uplinks.address(*number, forward.to.is_ipv6());
-            let (to, address) = (SocketAddr::new(uplink, port), None);
+            let to = SocketAddr::new(self.uplinks.address(*number, ipv6), port);
             forwards.host.insert(Forward { to, ..forward });
-            let inside = forwards.routers.entry(tenant.clone()).or_default();
-            inside.insert(Forward {
-                address,
+            let inside = |forward| Forward {
+                address: None,
                 port,
                 ..forward
-            });
+            };
+            if users.service.is_some() {
+                let each = users.all.iter();
+                let shared = forwards.shared.entry(tenant.clone()).or_default();
+                shared.extend(each.map(|&(owner, it)| (owner.clone(), inside(it))));
+            } else {
+                let own = forwards.routers.entry(tenant.clone()).or_default();
+                own.insert(inside(forward));
+            }
         }
         forwards
     }

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 
-use super::firewall::Transport;
+use super::firewall::{Family, Transport};
 use super::netlink::attribute::{self, Attributes, Writer, octets};
 use super::netlink::{KernelResult, NetlinkSocket, Request, absent_is_false};
 use super::sysctl;
@@ -22,11 +22,17 @@ const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
 const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
+const CTA_FILTER: u16 = 25;
+const CTA_FILTER_ORIG_FLAGS: u16 = 1;
+const CTA_FILTER_F_CTA_PROTO_NUM: u32 = 1 << 3;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
 const CTA_PROTO_NUM: u16 = 1;
 const CTA_PROTO_SRC_PORT: u16 = 2;
 const IPS_SRC_NAT: u32 = 1 << 4;
+
+/// The body of a request for all connections.
+const ALL: [u8; 4] = [0; 4];
 
 /// The setting for the size of the table. All network namespaces have the same.
 pub const SIZE: &str = "net/netfilter/nf_conntrack_max";
@@ -135,7 +141,33 @@ fn end(tuple: Attributes<'_>, nth: u16) -> Option<SocketAddr> {
 /// Deletes the stale ones among this network namespace's connections of TCP and UDP, so that their next
 /// packets meet today's translations. Returns how many there were.
 pub fn forget(mut is_stale: impl FnMut(&Flow) -> bool) -> KernelResult<usize> {
-    delete(Flow::read, |flow| is_stale(&flow).then_some(flow.name))
+    delete(&ALL, Flow::read, |flow| {
+        is_stale(&flow).then_some(flow.name)
+    })
+}
+
+/// The same for the UDP flows of one family. Since Linux 5.8 the kernel lists no others, so the many connections of
+/// TCP cost little.
+pub fn forget_udp(family: Family, is_stale: impl Fn(&Flow) -> bool) -> KernelResult<usize> {
+    let family = match family {
+        Family::V4 => libc::AF_INET,
+        Family::V6 => libc::AF_INET6,
+    };
+    let mut filter = Writer::after(&[family as u8, 0, 0, 0]);
+    filter.nest(CTA_TUPLE_ORIG, |tuple| {
+        tuple.nest(CTA_TUPLE_PROTO, |it| {
+            it.put(CTA_PROTO_NUM, &[Transport::Udp as u8])
+        });
+    });
+    filter.nest(CTA_FILTER, |it| {
+        it.put(
+            CTA_FILTER_ORIG_FLAGS,
+            &CTA_FILTER_F_CTA_PROTO_NUM.to_ne_bytes(),
+        );
+    });
+    delete(&filter.0, Flow::read, |flow| {
+        (flow.transport == Transport::Udp && is_stale(&flow)).then_some(flow.name)
+    })
 }
 
 /// Deletes this network namespace's connections of all protocols whose client or server has one of these addresses.
@@ -150,16 +182,17 @@ pub fn forget_addresses(all: &BTreeSet<IpAddr>) -> KernelResult<usize> {
         let mut ends = tuples.filter_map(|kind| address(entry.inside(kind)?, 0));
         ends.any(|ip| all.contains(&ip)).then(|| name(body))?
     };
-    delete(read, Some)
+    delete(&ALL, read, Some)
 }
 
-/// Lists the connections with `read`, and deletes those for which `pick` gives a name.
+/// Lists the connections that pass `filter` with `read`, and deletes those for which `pick` gives a name.
 fn delete<T>(
+    filter: &[u8],
     read: impl Fn(&[u8]) -> Option<T>,
     pick: impl FnMut(T) -> Option<Vec<u8>>,
 ) -> KernelResult<usize> {
     let listed = NetlinkSocket::open_on(NETLINK_NETFILTER).and_then(|mut socket| {
-        let flows = socket.ask(Request::new(GET, NLM_F_DUMP, &[0; 4]), read)?;
+        let flows = socket.ask(Request::new(GET, NLM_F_DUMP, filter), read)?;
         Ok((socket, flows))
     });
     let (mut socket, flows) = match listed {

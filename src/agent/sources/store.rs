@@ -13,7 +13,7 @@ use crate::ops::ipam::stale;
 use crate::ops::records::question;
 use crate::reconcile::{Id, Kind};
 use crate::registry::host::AgentRecord;
-use crate::registry::record::{AddressRecord, NetworkRecord, decode};
+use crate::registry::record::{AddressRecord, AttachmentRecord, NetworkRecord, decode};
 use crate::registry::{found, keys, own};
 use crate::spec::{NetworkSpec, Target};
 use netpipe_store::{Cache, Change, Contents};
@@ -201,7 +201,7 @@ impl Source {
         }
     }
 
-    /// A command records an attachment's lists or names first, and may be killed before the router has them.
+    /// A command records an attachment's lists, names or health first, and may be killed before the router has them.
     fn doubt_lists(&self, key: &[u8], before: Option<&[u8]>, now: Option<&[u8]>) {
         if !key.starts_with(&keys::attachments(&self.host)) {
             return;
@@ -210,7 +210,11 @@ impl Source {
         let Some(now) = read(now).filter(|it| it.tenant.is_some() && !it.is_unfinished()) else {
             return;
         };
-        if read(before).is_none_or(|it| it.lists() != now.lists() || it.names() != now.names()) {
+        let differs = |it: AttachmentRecord| {
+            let is_backend = it.backend.is_some() || now.backend.is_some();
+            is_backend || it.lists() != now.lists() || it.names() != now.names()
+        };
+        if read(before).is_none_or(differs) {
             self.inbox.add(Key::Lists(now.owner), DOUBT);
         }
     }

@@ -269,14 +269,16 @@ fn act(
     }
 }
 
-/// Has a router repaired if a command was killed after it had recorded an attachment's new lists or names. If that
+/// Has a router repaired if a command was killed after it had recorded an attachment's new lists, names or health. If that
 /// cannot be told, the router's comparison reports why.
 pub(super) fn compare_lists(work: &Work, owner: &Owner) -> Outcome {
     let differs = || -> Result<bool> {
         let ctx = work.reader(None)?;
         let record = ctx.registry()?.attachment(owner)?;
         let record = record.filter(|it| !it.is_unfinished());
-        record.map_or(Ok(false), |it| router::access::differs(&ctx, &it))
+        record.map_or(Ok(false), |it| {
+            Ok(router::access::differs(&ctx, &it)? || router::services::differs(&ctx, &it)?)
+        })
     };
     if differs().unwrap_or(true) {
         work.inbox

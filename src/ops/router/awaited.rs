@@ -15,6 +15,7 @@ use crate::registry::fabric::Hosts;
 use crate::registry::record::encode;
 use crate::registry::restored::Restored;
 use crate::router::Mesh;
+use crate::router::services::Offers;
 use netpipe_store::Revision;
 
 /// The contents of [`File::Mesh`].
@@ -78,6 +79,7 @@ impl Awaited {
             hosts,
             places,
             members,
+            services,
         } = &mut self.mesh;
         hosts
             .0
@@ -96,6 +98,12 @@ impl Awaited {
             all.retain(|_, member| hosts.0.contains_key(&member.owner.host));
             !all.is_empty()
         });
+        let mut backends = std::mem::take(&mut services.backends);
+        backends.retain(|it| hosts.0.contains_key(&it.owner.host));
+        *services = Offers {
+            backends,
+            ..Offers::default()
+        };
     }
 
     /// Adds the awaited hosts and their containers to the store's mesh, which must have this host's own addresses too.
@@ -113,6 +121,10 @@ impl Awaited {
                 }
             }
         }
+        // The backup may have backends that have ended since.
+        let backends = &mut mesh.services.backends;
+        backends.retain(|it| !awaited.contains_key(&it.owner.host));
+        backends.extend_from_slice(&self.mesh.services.backends);
         for (tenant, before) in &self.mesh.members {
             let members = mesh.members.entry(tenant.clone()).or_default();
             for (ip, member) in before {

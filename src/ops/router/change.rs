@@ -9,7 +9,7 @@ use crate::ops::context::links;
 use crate::ops::host::lent::Lent;
 use crate::plan::{RouterStep, Step, Within};
 use crate::resolve::router::OpenRouter;
-use crate::router::{Item, names};
+use crate::router::{Item, access, names};
 use crate::spec::NetworkName;
 use crate::sys::sysctl;
 
@@ -76,7 +76,9 @@ impl Change {
     /// Whether it creates the table of the access lists.
     pub(super) fn creates_lists(&self) -> bool {
         self.steps.iter().flatten().any(|step| match step {
-            Step::Router(_, step) => matches!(&**step, RouterStep::PatchTable(it) if it.is_anew),
+            Step::Router(_, step) => {
+                matches!(&**step, RouterStep::PatchTable(it) if it.is_anew && it.table() == access::TABLE)
+            }
             _ => false,
         })
     }

@@ -12,8 +12,10 @@ use crate::registry::fabric::Hosts;
 use crate::registry::lease::now;
 use crate::registry::record::{AddressRecord, NetworkRecord, decode, encode};
 use crate::registry::restored::Restored;
+use crate::registry::service::Catalog;
 use crate::registry::{found, host, keys};
 use crate::router::access::Member;
+use crate::router::services::Offers;
 use crate::router::{Mesh, place};
 use crate::spec::{NetworkName, TenantName};
 use netpipe_store::{Cache, Contents};
@@ -76,21 +78,44 @@ fn completed(mut mesh: Mesh, awaited: Option<&Awaited>, (state_dir, own): (&Path
     for members in mesh.members.values_mut() {
         members.retain(|_, member| member.owner.host != own);
     }
+    let backends = &mut mesh.services.backends;
+    backends.retain(|it| it.owner.host != own && mesh.hosts.0.contains_key(&it.owner.host));
     mesh
 }
 
 /// All hosts, and the containers of these networks: from the store, or as the agent last knew them.
 pub fn read(ctx: &Context, networks: &[&NetworkName]) -> Result<Known> {
-    gather(ctx, networks, false)
+    gather(ctx, networks, None)
 }
 
 /// All hosts, and the names of their containers.
 pub(super) fn read_members(ctx: &Context) -> Result<Known> {
-    gather(ctx, &[], true)
+    gather(ctx, &[], Some(Extra::Members))
 }
 
-fn gather(ctx: &Context, networks: &[&NetworkName], with_members: bool) -> Result<Known> {
-    let kv = ctx.records.kv()?;
+/// All hosts, the services, and their backends on the other hosts. It also serves a host that is in no fabric.
+pub fn read_services(ctx: &Context) -> Result<Known> {
+    let mut known = gather(ctx, &[], Some(Extra::Services))?;
+    if ctx.overlay().is_none() {
+        known.mesh.services.backends.clear();
+        known.is_current = !ctx.records.is_offline();
+    } else if !known.mesh.hosts.0.contains_key(&ctx.host)
+        && let Some(saved) = saved(&ctx.state_dir)
+    {
+        known.mesh.services = saved.services;
+    }
+    Ok(known)
+}
+
+/// The parts of a mesh that cost as much to read as all attachments.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Extra {
+    Members,
+    Services,
+}
+
+fn gather(ctx: &Context, networks: &[&NetworkName], extra: Option<Extra>) -> Result<Known> {
+    let (kv, with_members) = (ctx.records.kv()?, extra == Some(Extra::Members));
     if ctx.records.is_offline() {
         let cache = ctx.records.config().cache.as_ref();
         let cache = cache.filter(|cache| cache.is_listed());
@@ -129,6 +154,9 @@ fn gather(ctx: &Context, networks: &[&NetworkName], with_members: bool) -> Resul
         let held = |key: &[u8]| decode(key, &kv.get(key).ok()??.value).ok();
         mesh.members = members(&ctx.host, all, held);
     }
+    if extra == Some(Extra::Services) {
+        mesh.services = Offers::of(Catalog::read(kv)?);
+    }
     // A store that was wiped or restored has lost this host too. That must cut nobody off.
     let is_current = mesh.hosts.0.contains_key(&ctx.host);
     let mesh = completed(mesh, awaited.as_ref(), (&ctx.state_dir, &ctx.host));
@@ -149,6 +177,9 @@ pub fn hosts(ctx: &Context) -> Result<Hosts> {
 pub struct Copied {
     saved: Saved,
     attachments: Vec<(Vec<u8>, Vec<u8>)>,
+    with_members: bool,
+    /// The keys about services.
+    services: Vec<(Vec<u8>, Vec<u8>)>,
     /// After a restore, the hosts that are still awaited.
     pub awaited: Option<Awaited>,
 }
@@ -168,13 +199,13 @@ impl Copied {
                 mesh.places.insert(name, found);
             }
         }
-        let mut attachments = Vec::new();
-        if with_members {
-            let prefix = keys::all_attachments();
-            attachments.extend(
-                all.prefix(&prefix)
-                    .map(|(key, value)| (key.to_vec(), value.into_owned())),
-            );
+        let copy = |prefix: Vec<u8>| {
+            let pairs = all.prefix(&prefix);
+            Vec::from_iter(pairs.map(|(key, value)| (key.to_vec(), value.into_owned())))
+        };
+        let (services, mut attachments) = (copy(keys::of_services()), Vec::new());
+        if with_members || !services.is_empty() {
+            attachments = copy(keys::all_attachments());
         }
         let restored = all.get(&keys::restored()).and_then(|it| Restored::of(&it));
         let mut awaited = restored.map(|restored| Awaited::read(state_dir, &restored));
@@ -186,6 +217,8 @@ impl Copied {
         Self {
             saved: Saved { mesh, moment },
             attachments,
+            with_members,
+            services,
             awaited,
         }
     }
@@ -202,7 +235,11 @@ impl Copied {
             .attachments
             .iter()
             .map(|(key, value)| (&key[..], value));
-        mesh.members = members(own, all, held);
+        if self.with_members {
+            mesh.members = members(own, all.clone(), held);
+        }
+        let services = self.services.iter().map(|(key, value)| (&key[..], value));
+        mesh.services = Offers::of(Catalog::of(services.chain(all)));
         let mesh = completed(mesh, self.awaited.as_ref(), (state_dir, own));
         (Saved { mesh, moment }, self.awaited)
     }

@@ -19,6 +19,7 @@ pub mod mesh;
 mod nat;
 mod pair;
 mod policy;
+pub mod services;
 mod tables;
 mod tenant;
 mod transport;
@@ -87,7 +88,7 @@ pub enum Scope<'a> {
     Attachments(&'a [&'a AttachmentRecord]),
 }
 
-/// How much of a router's access lists a comparison reads.
+/// How much of a router's access lists and services a comparison reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Depth {
     /// Only the parts that belong to no attachment, unless these differ.
@@ -146,11 +147,13 @@ pub fn converge(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
         Scope::Networks(before, after) => networks(ctx, before, after),
         Scope::NewAttachments(all) => {
             let changed = missing_routers(ctx, all)? | members(ctx, all)?;
-            Ok(changed | access::attachments(ctx, all, true)? | elements(ctx, all)?)
+            let changed = changed | access::attachments(ctx, all, true)?;
+            Ok(changed | services::attachments(ctx, all)? | elements(ctx, all)?)
         }
-        Scope::Linked(all) => members(ctx, all),
+        Scope::Linked(all) => Ok(members(ctx, all)? | services::attachments(ctx, all)?),
         Scope::Attachments(all) => {
-            Ok(access::attachments(ctx, all, false)? | elements(ctx, all)? | members(ctx, all)?)
+            let changed = access::attachments(ctx, all, false)? | services::attachments(ctx, all)?;
+            Ok(changed | elements(ctx, all)? | members(ctx, all)?)
         }
     }
 }

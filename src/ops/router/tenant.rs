@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::change::{self, Change};
 use super::inside::{self, Comparison, is_given};
-use super::{Named, access, leg, lookup, mesh, pair, tables};
+use super::{Named, access, leg, lookup, mesh, pair, services, tables};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
 use crate::ops::context::{agent, links};
@@ -44,7 +44,7 @@ pub(super) fn seems_whole(ctx: &Context, served: &Networks, tenant: &TenantName)
 pub(super) enum Leeway {
     /// A router without networks stays while containers are on it, for the store may be the wrong one.
     None,
-    /// The same, and access lists with an intact frame count as right.
+    /// The same, and access lists and services with an intact frame count as right.
     Frame,
     /// Such a router is removed.
     Force,
@@ -95,6 +95,14 @@ pub(super) fn plan(
         (wanted, &routed),
         (open.as_ref(), &there),
     )?);
+    // The router's own table comes last, because it tells that the router is complete.
+    let last = rest.iter().rposition(Change::writes_table);
+    let (last, is_whole) = (
+        last.unwrap_or(rest.len()),
+        is_whole || leeway == Leeway::Make,
+    );
+    let services = services::plan(ctx, (served, tenant), router, &routed, is_whole)?;
+    rest.splice(last..last, services);
     // A missing namespace explains all other differences.
     changes.extend(rest.into_iter().map(|change| {
         if open.is_none() && change.steps.is_ok() {
@@ -183,6 +191,8 @@ fn furnish(
 ) -> Result<Vec<Change>> {
     let mut host = ctx.host_netlink()?;
     let (mut wanted, mut is_current) = (&router.inside | &ports(served, routed, there), true);
+    // The routes of service addresses are compared with the table of services.
+    wanted.extend(services::routes(there));
     if served.overlay.is_some() {
         lookup::refuse_former(ctx, (served, tenant), there)?;
         let networks: Vec<_> = served.networks_of(tenant).map(|(name, _)| name).collect();

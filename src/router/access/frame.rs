@@ -25,7 +25,8 @@ pub fn layout(store: StoreId) -> Layout {
     Layout {
         name: TABLE,
         owner: table_owner(store),
-        base: (BASE, At::Forward, PRIORITY),
+        bases: vec![(BASE, At::Forward, PRIORITY)],
+        is_nat: false,
         sets: sets(),
     }
 }

@@ -22,9 +22,18 @@ pub struct Layout {
     pub name: &'static str,
     /// The table's comment.
     pub owner: String,
-    /// The one chain that has a hook, with that hook and its priority.
-    pub base: (&'static str, At, i32),
+    /// The chains that have a hook, each with that hook and its priority.
+    pub bases: Vec<(&'static str, At, i32)>,
+    /// Whether those chains translate addresses, and so see only the first packet of a connection.
+    pub is_nat: bool,
     pub sets: Vec<Set>,
+}
+
+impl Layout {
+    fn hook(&self, chain: &str) -> Option<(At, i32)> {
+        let base = self.bases.iter().find(|(name, ..)| *name == chain);
+        base.map(|&(_, at, priority)| (at, priority))
+    }
 }
 
 /// Some wanted chains and elements of a table.
@@ -107,6 +116,11 @@ impl Patch {
         }
     }
 
+    /// The name of its table.
+    pub fn table(&self) -> &'static str {
+        self.layout.name
+    }
+
     pub fn is_empty(&self) -> bool {
         self.written.is_empty() && self.edit.new.is_empty() && !self.deletes()
     }
@@ -132,10 +146,8 @@ impl Patch {
         batch.extend(self.flushed.iter().map(|name| changes.flush_chain(name)));
         batch.extend(self.refilled.iter().map(|name| changes.flush_set(name)));
         batch.extend(changes.delete_elements(&self.edit.gone));
-        let (base, at, priority) = self.layout.base;
         for name in self.written.keys().filter(|it| !self.flushed.contains(*it)) {
-            let hook = (name == base).then_some((at, priority));
-            batch.push(changes.new_chain(name, hook, false));
+            batch.push(changes.new_chain(name, self.layout.hook(name), self.layout.is_nat));
         }
         for (name, rules) in &self.written {
             for (rule, comment) in rules.iter().zip(comments(rules)) {
@@ -239,7 +251,6 @@ impl OpenTable {
             .dump(NFT_MSG_GETSET, NFPROTO_INET, table, |_, found| {
                 layout.sets.iter().find(|set| set.is(found))
             })?;
-        let (base, at, priority) = layout.base;
         let chains = self
             .nf
             .dump(NFT_MSG_GETCHAIN, NFPROTO_INET, table, |_, chain| {
@@ -250,8 +261,9 @@ impl OpenTable {
                         .zip(hook.be32(NFTA_HOOK_PRIORITY));
                     place.zip(chain.be32(NFTA_CHAIN_POLICY))
                 });
-                let wanted =
-                    (own == base).then_some(((at as u32, priority.cast_unsigned()), NF_ACCEPT));
+                let wanted = layout
+                    .hook(own)
+                    .map(|(at, priority)| ((at as u32, priority.cast_unsigned()), NF_ACCEPT));
                 (chain.string(NFTA_TABLE)? == name).then(|| (own.to_owned(), hook == wanted))
             })?;
         let has_hooks = chains.iter().all(|(_, is_as_wanted)| *is_as_wanted);

@@ -2,3 +2,5 @@
 
 mod names;
 mod records;
+mod routers;
+pub mod scene;

@@ -10,6 +10,7 @@ use crate::ops::context::links;
 use crate::ops::context::undo::collected;
 use crate::ops::host::bridge::{filtering, host_bridge};
 use crate::ops::host::dns_guard;
+use crate::ops::router::services;
 use crate::ops::targets::old_netns::{self, OldNetns};
 use crate::ops::targets::site::Site;
 use crate::ops::targets::target_state::{self, Presence, TargetState};
@@ -52,6 +53,8 @@ pub fn unplug(ctx: &Context, presence: Presence<'_>, record: &AttachmentRecord) 
     let registry = ctx.registry()?;
     let mut host = ctx.host_netlink()?;
     let mut site = link_site(ctx, presence, record)?;
+    // A failure here must not keep the link. The removal of the record's ports tries again, and reports it.
+    let _ = services::leave(ctx, record);
     let broken = give_back(ctx, presence, record, &record.leasing.asks);
     // Remove the port from Open vSwitch first, which would otherwise look for a missing link.
     let mut switch = plug_out(ctx, &mut host, plan::plug_out(record));
@@ -64,7 +67,7 @@ pub fn unplug(ctx: &Context, presence: Presence<'_>, record: &AttachmentRecord) 
             ..record.clone()
         };
         registry.update(record, &before)?;
-        return Err(error);
+        return Err(publish::undo(ctx, &[&before], error));
     }
     failed.append(&mut switch);
     failed.extend(remove_returned(ctx, &mut host, record)?);

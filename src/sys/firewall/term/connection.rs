@@ -97,6 +97,15 @@ pub(super) fn load_peer(list: &mut Writer, family: Family, end: End, register: u
     load(list, key, Some(direction(end)), register);
 }
 
+/// The address that the client has connected to, before any translation.
+pub(super) fn load_destination(list: &mut Writer, family: Family) {
+    let key = match family {
+        Family::V4 => NFT_CT_DST_IP,
+        Family::V6 => NFT_CT_DST_IP6,
+    };
+    load(list, key, Some(ORIGINAL), 0);
+}
+
 pub(super) fn load_port(list: &mut Writer, register: u32) {
     load(list, NFT_CT_PROTO_SRC, Some(REPLY), register);
 }

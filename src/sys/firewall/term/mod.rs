@@ -60,6 +60,10 @@ pub enum Field {
     ServerPort,
     /// A constant.
     Number(u32),
+    /// A random number below this one.
+    Random(u32),
+    /// The packet's mark.
+    Mark,
 }
 
 impl Field {
@@ -73,7 +77,8 @@ impl Field {
     pub fn key_type(self) -> Type {
         match self {
             Self::Address(family, _) | Self::Peer(family, _) => Type::Address(family),
-            Self::Number(_) => Type::Number,
+            Self::Number(_) | Self::Mark => Type::Number,
+            Self::Random(_) => Type::Random,
             Self::Protocol => Type::Protocol,
             Self::Port(_) | Self::ServerPort => Type::Port,
             Self::Link(_) => Type::Link,
@@ -134,6 +139,8 @@ pub enum Term {
     Remember(&'static str, End, u32),
     /// Applies the verdict that the named map has for these fields, if any.
     VerdictMap(String, Vec<Field>),
+    /// Matches if the named map has these fields as a key, and gives the packet the value as its mark.
+    MarkMap(String, Vec<Field>),
     /// It is of this IP protocol.
     Protocol(u8),
     NotProtocol(u8),
@@ -162,6 +169,7 @@ pub enum Term {
     SetHops(Family, u8),
     SetArpSender(Mac),
     SetPriority(u32),
+    ClearMark,
     /// Has the kernel treat a multicast frame as one that was sent to the link's own MAC.
     TakeAsOwn,
     Count,
@@ -175,6 +183,10 @@ pub enum Term {
     /// Translates the destination of the connection to the address and port that the named map has for
     /// these fields, if any.
     DnatMap(Family, String, Vec<Field>),
+    /// The same with a map that has only addresses, so the port stays.
+    DnatAddressMap(Family, String, Vec<Field>),
+    /// Translates the source of the connection to the address that its client has connected to.
+    SnatToDestination(Family),
     /// Translates the source of an IPv4 connection to this address.
     Snat(Ipv4Addr),
     Masquerade,
@@ -190,6 +202,8 @@ pub enum Term {
     Reset,
     /// Drops the packet, and tells the sender that it is prohibited.
     Prohibit,
+    /// Drops the packet, and tells the sender that the port is unreachable.
+    Refuse,
     Jump(&'static str),
     Verdict(Verdict),
 }
@@ -205,7 +219,10 @@ impl Term {
 
     /// Whether it needs the module `nft_reject_inet`.
     pub(super) fn rejects(&self) -> bool {
-        matches!(self, Self::Reject | Self::Reset | Self::Prohibit)
+        matches!(
+            self,
+            Self::Reject | Self::Reset | Self::Prohibit | Self::Refuse
+        )
     }
 
     /// Whether it changes a header, which recent kernels refuse in a user namespace.

@@ -73,6 +73,13 @@ impl Term {
                 let is_map = matches!(self, Self::VerdictMap(..));
                 look_up(list, set, key, is_map.then_some(NFT_REG_VERDICT));
             }
+            Self::MarkMap(ref map, ref key) => {
+                if let Some(family) = key.iter().find_map(|field| field.family()) {
+                    Self::IsFamily(family).write(list);
+                }
+                look_up(list, map, key, Some(NFT_REG32_00));
+                store_meta(list, NFT_META_MARK);
+            }
             Self::NotIn(ref set, ref key) => {
                 load_key(list, key);
                 is_missing(list, set);
@@ -128,6 +135,7 @@ impl Term {
             Self::SetHops(family, hops) => set_hops(list, family, hops),
             Self::SetArpSender(mac) => set_header(list, ARP_SENDER_MAC, &mac.0, None),
             Self::SetPriority(value) => set_meta(list, NFT_META_PRIORITY, &value.to_ne_bytes()),
+            Self::ClearMark => set_meta(list, NFT_META_MARK, &[0; 4]),
             Self::TakeAsOwn => set_meta(list, NFT_META_PKTTYPE, &[libc::PACKET_HOST]),
             Self::Count => expression(list, "counter", |_| {}),
             Self::SetPort(transport, end, port) => set_port(list, transport, end, port),
@@ -143,10 +151,16 @@ impl Term {
                 load_address(list, family, End::Destination, 0);
                 translate(list, NFT_NAT_DNAT, family, false);
             }
-            Self::DnatMap(family, ref map, ref key) => {
+            Self::DnatMap(family, ref map, ref key)
+            | Self::DnatAddressMap(family, ref map, ref key) => {
                 Self::IsFamily(family).write(list);
                 look_up(list, map, key, Some(NFT_REG32_00));
-                translate(list, NFT_NAT_DNAT, family, true);
+                let with_port = matches!(self, Self::DnatMap(..));
+                translate(list, NFT_NAT_DNAT, family, with_port);
+            }
+            Self::SnatToDestination(family) => {
+                connection::load_destination(list, family);
+                translate(list, NFT_NAT_SNAT, family, false);
             }
             Self::Snat(ip) => {
                 Self::IsFamily(Family::V4).write(list);
@@ -169,6 +183,7 @@ impl Term {
                 data.be32(NFTA_REJECT_TYPE, NFT_REJECT_TCP_RST);
             }),
             Self::Prohibit => unreachable(list, NFT_REJECT_ICMPX_ADMIN_PROHIBITED),
+            Self::Refuse => unreachable(list, NFT_REJECT_ICMPX_PORT_UNREACH),
             Self::Verdict(ref own) => verdict(list, own),
             Self::Jump(chain) => verdict(list, &Verdict::Jump(chain.into())),
         }
@@ -223,6 +238,8 @@ fn load_key(list: &mut Writer, key: &[Field]) {
             Field::Peer(family, end) => connection::load_peer(list, family, end, register),
             Field::ServerPort => connection::load_port(list, register),
             Field::Number(number) => load_number(list, number, register),
+            Field::Random(below) => generate(list, NFT_NG_RANDOM, below, register),
+            Field::Mark => load_meta(list, NFT_META_MARK, register),
         }
         register += field.key_type().registers();
     }
@@ -317,17 +334,21 @@ fn arp_sender(list: &mut Writer, ip: Ipv4Addr, prefix: u8) {
     compare(list, NFT_CMP_EQ, &(ip.to_bits() & mask).to_be_bytes());
 }
 
+fn generate(list: &mut Writer, kind: u32, below: u32, register: u32) {
+    expression(list, "numgen", |data| {
+        data.be32(NFTA_NG_DREG, NFT_REG32_00 + register);
+        data.be32(NFTA_NG_MODULUS, below);
+        data.be32(NFTA_NG_TYPE, kind);
+    });
+}
+
 fn too_many(list: &mut Writer, set: &str, group: Group, most: u32) {
     match group {
         Group::Client(family) => {
             Term::IsFamily(family).write(list);
             load_address(list, family, End::Source, 0);
         }
-        Group::InTurn(groups) => expression(list, "numgen", |data| {
-            data.be32(NFTA_NG_DREG, NFT_REG32_00);
-            data.be32(NFTA_NG_MODULUS, groups);
-            data.be32(NFTA_NG_TYPE, NFT_NG_INCREMENTAL);
-        }),
+        Group::InTurn(groups) => generate(list, NFT_NG_INCREMENTAL, groups, 0),
     }
     expression(list, "dynset", |data| {
         data.string(NFTA_DYNSET_SET_NAME, set);
@@ -389,6 +410,11 @@ fn over_rate(data: &mut Writer, per_minute: u32, burst: u32) {
 
 fn set_meta(list: &mut Writer, key: u32, bytes: &[u8]) {
     immediate(list, bytes);
+    store_meta(list, key);
+}
+
+/// Sets it to what the first register has.
+fn store_meta(list: &mut Writer, key: u32) {
     expression(list, "meta", |data| {
         data.be32(NFTA_META_KEY, key);
         data.be32(NFTA_META_SREG, NFT_REG32_00);

@@ -2,6 +2,8 @@
 //!
 //! Source: linux/netfilter/nf_tables.h; nft's include/datatype.h for the numbers of the types.
 
+mod notes;
+
 use std::net::IpAddr;
 
 use super::bridge::IFNAMSIZ;
@@ -26,18 +28,22 @@ pub enum Type {
     Link,
     /// Four bytes in the host's order, which nft calls a mark.
     Number,
+    /// The same, as [`Field::Random`](super::Field::Random) draws them. The other parts of such a map have to be
+    /// protocols, addresses and ports.
+    Random,
     /// Only as the whole value of a map.
     Verdict,
 }
 
 impl Type {
-    const CONCATENABLE: [Self; 6] = [
+    const CONCATENABLE: [Self; 7] = [
         Self::Address(Family::V4),
         Self::Address(Family::V6),
         Self::Protocol,
         Self::Port,
         Self::Link,
         Self::Number,
+        Self::Random,
     ];
 
     /// nft's number, and the length in bytes.
@@ -49,6 +55,7 @@ impl Type {
             Self::Port => (13, 2),
             Self::Link => (41, IFNAMSIZ),
             Self::Number => (19, 4),
+            Self::Random => (4, 4),
             Self::Verdict => (NFT_DATA_VERDICT, 0),
         }
     }
@@ -185,15 +192,7 @@ impl Set {
         if let Some(size) = self.size {
             body.nest(NFTA_SET_DESC, |it| it.be32(NFTA_SET_DESC_SIZE, size));
         }
-        // nft lists a single name only if a note says that it is in the host's byte order
-        // (`NFTNL_UDATA_SET_KEYBYTEORDER` is 0, `NFTNL_UDATA_SET_DATABYTEORDER` is 1).
-        let mut notes = Vec::new();
-        for (note, parts) in [(0, &self.key), (1, &self.value)] {
-            if *parts == [Type::Link] {
-                notes.extend([note, 4]);
-                notes.extend(1_u32.to_ne_bytes());
-            }
-        }
+        let notes = notes::of(self);
         if !notes.is_empty() {
             body.put(NFTA_SET_USERDATA, &notes);
         }
@@ -314,7 +313,9 @@ fn read_values(parts: &[Type], data: Attributes<'_>) -> Option<Vec<Value>> {
                 let name = bytes()?.split(|byte| *byte == 0).next()?;
                 Value::Link(String::from_utf8(name.to_vec()).ok()?)
             }
-            Type::Number => Value::Number(u32::from_ne_bytes(bytes()?.try_into().ok()?)),
+            Type::Number | Type::Random => {
+                Value::Number(u32::from_ne_bytes(bytes()?.try_into().ok()?))
+            }
             Type::Verdict => Value::Verdict(Verdict::read(data)?),
         })
     };
