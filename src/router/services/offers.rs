@@ -20,9 +20,9 @@ use crate::sys::firewall::Family;
 pub struct Offer {
     pub tenant: TenantName,
     pub owner: Owner,
-    addresses: Vec<IpAddr>,
+    pub addresses: Vec<IpAddr>,
     /// The addresses of its services.
-    services: Vec<IpAddr>,
+    pub services: Vec<IpAddr>,
     /// Its ports that every host opens.
     ports: Vec<Publish>,
 }

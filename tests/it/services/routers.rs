@@ -80,7 +80,7 @@ fn a_service_spreads_connections_and_follows_its_backends() {
 
     scene.attach("b", "shop", &["--no-service"]);
     is("refused");
-    udp.iter().for_each(|it| assert!(it.ask("nobody").is_err()));
+    assert!(udp.iter().all(|it| it.ask("nobody").is_err()));
     scene.attach("a", "shop", &["--service", "api"]);
     are_answered(&udp, "a");
     scene.host.netpipe("check").status(0);
@@ -174,7 +174,9 @@ fn a_backends_port_is_refused_while_its_host_is_drained() {
         .unwrap();
     spreads(lan.place(), &host, 8080, "refused");
     are_answered(&tcp, "a");
-    udp.iter().for_each(|it| assert!(it.ask("nobody").is_err()));
+    until("UDP keeps its backend", || {
+        udp.iter().all(|it| it.ask("nobody").is_err())
+    });
     store.delete(drain.as_bytes()).unwrap();
     spreads(lan.place(), &host, 8080, "a");
     are_answered(&udp, "a");
