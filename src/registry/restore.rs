@@ -146,7 +146,7 @@ impl Known<'_> {
         let is_own = |one: &AddressRecord| one.host() == Some(self.host);
         if !known.iter().any(is_own) {
             if stored.is_empty() {
-                // A service comes back with its backends: another host may have removed it.
+                // A service's addresses come back only together with its record.
                 known.retain(|one| one.host().is_none() && one.service().is_none());
                 return known;
             }

@@ -95,6 +95,10 @@ pub fn start(
             {
                 source.inbox.add(Key::Idle(tenant), IDLE);
             }
+            // The local copy has all services.
+            if key.starts_with(&keys::of_services()) {
+                source.inbox.add(Key::Store, DOUBT);
+            }
             // If another host has freed it, the copy would still give it out.
             let is_own = |value: &[u8]| own::is_reserved_by(&source.host, key, value);
             if before.is_some_and(is_own) && !now.is_some_and(is_own) {

@@ -325,10 +325,10 @@ pub(super) struct Copied {
 }
 
 impl Copied {
-    /// The records of a journal at this position, with what only the copy knows: the networks as other
-    /// hosts have changed them, and the changes of an earlier release, which keeps no journal.
+    /// The records of a journal at this position, with what only the copy knows: the networks and services
+    /// as other hosts have changed them, and the changes of an earlier release, which keeps no journal.
     pub(super) fn over(mut self, mut journal: Pairs, position: Revision) -> Pairs {
-        let networks = keys::networks();
+        let (networks, services) = (keys::networks(), keys::of_services());
         if self.position >= position {
             // Another host may have taken or freed the address of a stopped container.
             let is_stopped = |key: &[u8], value: &[u8]| {
@@ -338,12 +338,14 @@ impl Copied {
         }
         // Changes that were made without the store are replayed afterwards.
         if self.revision < position || self.has_offline_changes {
-            self.pairs.retain(|key, _| key.starts_with(&networks));
+            self.pairs
+                .retain(|key, _| key.starts_with(&networks) || key.starts_with(&services));
         }
         if self.position >= position {
             let used = journal.keys().filter_map(|key| keys::parse_address(key));
             let used: BTreeSet<_> = used.map(|(name, _)| keys::network(&name)).collect();
             journal.retain(|key, _| !key.starts_with(&networks) || used.contains(key));
+            journal.retain(|key, _| !key.starts_with(&services));
         }
         journal.extend(self.pairs);
         journal

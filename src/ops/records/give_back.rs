@@ -1,5 +1,4 @@
-//! Gives a store that has lost changes the networks that this host knows, the host's own records, and the services
-//! of its backends.
+//! Gives a store that has lost changes the networks and services that this host knows, and the host's own records.
 //!
 //! Networks belong to all hosts. So the store's record wins, unless this host has seen a later one. No two tenants get
 //! one number, and no tenant gets two.
@@ -9,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::error::{Error, Result};
 use crate::registry::numbers::Numbers;
 use crate::registry::own::Pairs;
-use crate::registry::record::{AttachmentRecord, NetworkRecord, decode, encode};
+use crate::registry::record::{NetworkRecord, decode, encode};
 use crate::registry::restore::{self, Known};
 use crate::registry::{Registry, keys};
 use crate::router::{choose, renumber};
@@ -34,9 +33,8 @@ pub(super) fn run(kv: &dyn Kv, known: &Known<'_>) -> Result<(usize, Vec<String>)
         let pairs = &plan.own_records(known.pairs)?;
         count += restore::restore(kv, &Known { pairs, ..*known })?;
         if write(kv, &plan.changes, stored.revision)? {
-            let own = pairs.iter();
-            let own = own.filter_map(|(key, value)| AttachmentRecord::backend_at(key, value));
-            count += Registry::new(kv, known.host).give_back_services(&Vec::from_iter(own))?;
+            let knows_all = known.restored.map_or(known.is_whole, |it| it.is_outdated);
+            count += Registry::new(kv, known.host).give_back_services(pairs, knows_all)?;
             return Ok((count + plan.changes.len(), plan.conflicts));
         }
     }

@@ -7,6 +7,7 @@ use super::ServiceRecord;
 use crate::error::Result;
 use crate::registry::as_read::Disk;
 use crate::registry::note::Note;
+use crate::registry::own::Pairs;
 use crate::registry::record::{AddressRecord, AttachmentRecord, Owner, VERSION, decode, encode};
 use crate::registry::segment::Networks;
 use crate::registry::{Registry, TRIES, keys, was_faster};
@@ -228,20 +229,27 @@ impl Registry<'_> {
         Ok(freed)
     }
 
-    /// Gives a store that has lost changes the services of these attachments back, where their addresses are free.
-    /// Returns the number of changed services.
-    pub fn give_back_services(&self, own: &[AttachmentRecord]) -> Result<usize> {
+    /// Gives a store that has lost changes the services of the backends among a host's `known` records back, where
+    /// their addresses are free. With `all`, the host's other services follow: their backends may be on a host that
+    /// has not returned yet, and no container may get their addresses meanwhile. Returns the number of changes.
+    pub fn give_back_services(&self, known: &Pairs, all: bool) -> Result<usize> {
+        let (mut own, mut others) = (BTreeMap::new(), BTreeMap::new());
+        for (key, value) in known {
+            if let Some(id) = keys::parse_service(key).filter(|_| all) {
+                others.extend(decode(key, value).map(|it: ServiceRecord| (id, it.addresses)));
+            } else if let Some(record) = AttachmentRecord::backend_at(key, value) {
+                let addresses = record.services().map(|service| service.addresses.clone());
+                own.extend(record.service_ids().zip(addresses));
+            }
+        }
         let mut count = self.remove_displaced_services()?;
-        if own.is_empty() {
+        if own.is_empty() && others.is_empty() {
             return Ok(count);
         }
-        let networks = self.readable_networks()?;
-        let all = own.iter().flat_map(|record| {
-            let addresses = record.services().map(|service| &service.addresses);
-            record.service_ids().zip(addresses)
-        });
-        for (id, addresses) in all.collect::<BTreeMap<_, _>>() {
-            if let Some(record) = ServiceRecord::among(&networks, &id.0, addresses) {
+        let (networks, stored) = (self.readable_networks()?, self.services()?);
+        let wanted = own.into_iter().chain(others);
+        for (id, addresses) in wanted.filter(|(id, _)| !stored.contains_key(id)) {
+            if let Some(record) = ServiceRecord::among(&networks, &id.0, &addresses) {
                 count += usize::from(self.add_service(&id, &record)?);
             }
         }
@@ -336,10 +344,15 @@ mod tests {
         let (_directory, kv) = store();
         let registry = Registry::new(&kv, "h");
         assert!(registry.add_service(&id("old"), &service()).unwrap());
-        assert_eq!(registry.give_back_services(&[backend()]).unwrap(), 0);
+        let known = [(
+            keys::attachment(&backend().owner),
+            encode(&backend()).unwrap(),
+        )]
+        .into();
+        assert_eq!(registry.give_back_services(&known, true).unwrap(), 0);
         kv.delete(&keys::address(&service().network, IP.into()))
             .unwrap();
-        assert_eq!(registry.give_back_services(&[backend()]).unwrap(), 2);
+        assert_eq!(registry.give_back_services(&known, true).unwrap(), 2);
         let all = registry.services().unwrap();
         assert_eq!(all, [(id("api"), service())].into());
     }

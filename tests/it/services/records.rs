@@ -70,10 +70,14 @@ fn a_service_keeps_its_address_until_gc_or_the_removal_of_its_network() {
 
     // A lost store gets the services back.
     let both = "admin=10.2.0.254 api=10.1.0.254";
+    does("attach netns:c net:shop --service idle");
+    does("detach netns:c");
     std::fs::remove_file(host.state_dir().join("kv.redb")).unwrap();
     does("check --repair");
+    does("gc").stdout(
+        "service idle of acme: removed, it has no backends; freed 10.1.0.253, fd00:1::ffff\n",
+    );
     assert_eq!(services(&host), both);
-    does("gc").stdout("nothing to collect\n");
 
     does("detach netns:a");
     let refused = host.netpipe("network del shop").status(3);
@@ -264,6 +268,38 @@ fn a_host_brings_its_services_into_a_fabric_and_takes_them_along() {
         .does(1, "gc")
         .stdout_has("service db of acme: removed");
     assert_eq!(services(1), "web=10.1.0.252 api=10.1.0.254");
+}
+
+#[test]
+fn a_restored_fabric_has_the_services_of_its_backup_and_the_later_ones() {
+    if !needs("nftables") {
+        return;
+    }
+    let scene = Scene::joined(2, 2, "");
+    scene.tenant(1, "acme", "");
+    let _guests = (scene.guest(1, "acme", 5), scene.guest(2, "acme", 6));
+    scene.does(1, "attach netns:acme-5 net:acme --service api,old");
+    let file = scene.host(1).directory().join("fabric.backup");
+    scene.does(1, &format!("fabric backup {}", file.display()));
+
+    // A container gets the address of a service of the backup, and both hosts get a new service.
+    scene.does(1, "attach netns:acme-5 net:acme --service api");
+    scene.does(1, "gc");
+    let _heir = scene.guest(2, "acme", 253);
+    scene.does(1, "attach netns:acme-5 net:acme --service api,far");
+    scene.does(2, "attach netns:acme-6 net:acme --service near");
+    scene.kill(1);
+    let restore = format!("fabric restore {}", file.display());
+    scene.netpipe(2, &*restore).status(0);
+    scene.does(2, "check --repair");
+    let services = || services_in(&scene.does(2, "ip list --json").json());
+    let all = "near=10.1.0.251 far=10.1.0.252 api=10.1.0.254";
+    assert_eq!(services(), all);
+    scene.does(2, "gc").stdout_lacks("service");
+    scene.start_agent(1);
+    scene.settles(1, "h2");
+    (1..=2).for_each(|number| drop(scene.does(number, "check")));
+    assert_eq!(services(), all);
 }
 
 /// NETPIPE_TEST_OLD_PROGRAM names the `netpipe` of release 0.2.0.
