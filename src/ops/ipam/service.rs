@@ -283,7 +283,7 @@ pub fn remove_unused(
     };
     let removed = registry.remove_unused_services(|id, _| is_meant(id), gone)?;
     if !removed.is_empty() {
-        router::converge(ctx, router::Scope::Leftovers)?;
+        router::services::converge_all(ctx)?;
     }
     Ok(removed)
 }

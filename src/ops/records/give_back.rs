@@ -33,8 +33,7 @@ pub(super) fn run(kv: &dyn Kv, known: &Known<'_>) -> Result<(usize, Vec<String>)
         let pairs = &plan.own_records(known.pairs)?;
         count += restore::restore(kv, &Known { pairs, ..*known })?;
         if write(kv, &plan.changes, stored.revision)? {
-            let knows_all = known.restored.map_or(known.is_whole, |it| it.is_outdated);
-            count += Registry::new(kv, known.host).give_back_services(pairs, knows_all)?;
+            count += Registry::new(kv, known.host).give_back_services(known)?;
             return Ok((count + plan.changes.len(), plan.conflicts));
         }
     }

@@ -7,8 +7,8 @@ use super::ServiceRecord;
 use crate::error::Result;
 use crate::registry::as_read::Disk;
 use crate::registry::note::Note;
-use crate::registry::own::Pairs;
 use crate::registry::record::{AddressRecord, AttachmentRecord, Owner, VERSION, decode, encode};
+use crate::registry::restore::Known;
 use crate::registry::segment::Networks;
 use crate::registry::{Registry, TRIES, keys, was_faster};
 use crate::spec::{NetworkName, ServiceName, TenantName};
@@ -229,20 +229,30 @@ impl Registry<'_> {
         Ok(freed)
     }
 
-    /// Gives a store that has lost changes the services of the backends among a host's `known` records back, where
-    /// their addresses are free. With `all`, the host's other services follow: their backends may be on a host that
-    /// has not returned yet, and no container may get their addresses meanwhile. Returns the number of changes.
-    pub fn give_back_services(&self, known: &Pairs, all: bool) -> Result<usize> {
+    /// Gives a store that has lost changes the services of a host's backends back, where their addresses are free.
+    /// If the host knows the lost state, its other services follow: their backends may be on a host that has not
+    /// returned yet, and no container may get their addresses meanwhile. Returns the number of changes.
+    pub fn give_back_services(&self, known: &Known<'_>) -> Result<usize> {
+        let knows_all = known.restored.map_or(known.is_whole, |it| it.is_outdated);
         let (mut own, mut others) = (BTreeMap::new(), BTreeMap::new());
-        for (key, value) in known {
-            if let Some(id) = keys::parse_service(key).filter(|_| all) {
+        for (key, value) in known.pairs {
+            if let Some(id) = keys::parse_service(key).filter(|_| knows_all) {
                 others.extend(decode(key, value).map(|it: ServiceRecord| (id, it.addresses)));
             } else if let Some(record) = AttachmentRecord::backend_at(key, value) {
                 let addresses = record.services().map(|service| service.addresses.clone());
                 own.extend(record.service_ids().zip(addresses));
             }
         }
-        let mut count = self.remove_displaced_services()?;
+        let is_superseded = |old: &Stored| {
+            let differs = |(id, addresses): (&ServiceId, &Vec<IpAddr>)| match *id == old.id {
+                true => *addresses != old.record.addresses,
+                false => {
+                    id.0 == old.id.0 && addresses.iter().any(|ip| old.record.addresses.contains(ip))
+                }
+            };
+            knows_all && old.revision <= known.position && own.iter().any(differs)
+        };
+        let mut count = self.remove_displaced_services(is_superseded)?;
         if own.is_empty() && others.is_empty() {
             return Ok(count);
         }
@@ -257,7 +267,7 @@ impl Registry<'_> {
     }
 
     /// Removes the services of a backup whose address or network another has got since. They would take its packets.
-    fn remove_displaced_services(&self) -> Result<usize> {
+    fn remove_displaced_services(&self, is_superseded: impl Fn(&Stored) -> bool) -> Result<usize> {
         let all = self.stored_services()?;
         if all.is_empty() {
             return Ok(0);
@@ -273,7 +283,8 @@ impl Registry<'_> {
                 held.is_some_and(|it| it.service() == Some(name.as_str()) && it.rival.is_none())
             };
             let place = ServiceRecord::among(&networks, tenant, &record.addresses);
-            if place.as_ref() != Some(record) || !record.addresses.iter().all(is_its) {
+            let is_whole = place.as_ref() == Some(record) && record.addresses.iter().all(is_its);
+            if !is_whole || is_superseded(&one) {
                 count += usize::from(self.delete_services(&[one], Txn::default())?);
             }
         }
@@ -344,15 +355,18 @@ mod tests {
         let (_directory, kv) = store();
         let registry = Registry::new(&kv, "h");
         assert!(registry.add_service(&id("old"), &service()).unwrap());
-        let known = [(
-            keys::attachment(&backend().owner),
-            encode(&backend()).unwrap(),
-        )]
-        .into();
-        assert_eq!(registry.give_back_services(&known, true).unwrap(), 0);
+        let key = keys::attachment(&backend().owner);
+        let known = Known {
+            host: "h",
+            pairs: &[(key, encode(&backend()).unwrap())].into(),
+            is_whole: true,
+            position: 0,
+            restored: None,
+        };
+        assert_eq!(registry.give_back_services(&known).unwrap(), 0);
         kv.delete(&keys::address(&service().network, IP.into()))
             .unwrap();
-        assert_eq!(registry.give_back_services(&known, true).unwrap(), 2);
+        assert_eq!(registry.give_back_services(&known).unwrap(), 2);
         let all = registry.services().unwrap();
         assert_eq!(all, [(id("api"), service())].into());
     }

@@ -278,22 +278,24 @@ fn a_restored_fabric_has_the_services_of_its_backup_and_the_later_ones() {
     let scene = Scene::joined(2, 2, "");
     scene.tenant(1, "acme", "");
     let _guests = (scene.guest(1, "acme", 5), scene.guest(2, "acme", 6));
-    scene.does(1, "attach netns:acme-5 net:acme --service api,old");
+    scene.does(1, "attach netns:acme-5 net:acme --service api,old,older");
     let file = scene.host(1).directory().join("fabric.backup");
     scene.does(1, &format!("fabric backup {}", file.display()));
 
-    // A container gets the address of a service of the backup, and both hosts get a new service.
+    // A container and a new service get the addresses of services of the backup.
     scene.does(1, "attach netns:acme-5 net:acme --service api");
     scene.does(1, "gc");
     let _heir = scene.guest(2, "acme", 253);
-    scene.does(1, "attach netns:acme-5 net:acme --service api,far");
     scene.does(2, "attach netns:acme-6 net:acme --service near");
+    scene.does(1, "attach netns:acme-5 net:acme --service api,far");
+    // Any change brings the local copy up to date.
+    scene.does(2, "ip reserve acme 10.1.0.99");
     scene.kill(1);
     let restore = format!("fabric restore {}", file.display());
     scene.netpipe(2, &*restore).status(0);
     scene.does(2, "check --repair");
     let services = || services_in(&scene.does(2, "ip list --json").json());
-    let all = "near=10.1.0.251 far=10.1.0.252 api=10.1.0.254";
+    let all = "far=10.1.0.251 near=10.1.0.252 api=10.1.0.254";
     assert_eq!(services(), all);
     scene.does(2, "gc").stdout_lacks("service");
     scene.start_agent(1);
