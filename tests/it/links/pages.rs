@@ -36,6 +36,7 @@ features! {
     names: "docs/names.md" "bridge",
     lan_bridge: "docs/lan.md" "bridge",
     lan_macvlan: "docs/lan.md" "macvlan",
+    services: "docs/services.md" "iptables",
     shape: "docs/shape.md" "netem",
     tenants: "docs/tenants.md" "iptables",
     topology: "docs/topology.md" "vxlan",
