@@ -46,7 +46,7 @@ pub enum Key {
     Connected(PathBuf),
     /// The links and addresses that a container has in Docker's networks.
     Endpoints(PathBuf, String),
-    /// Whether the access lists in the labels of a container, or of all containers, have an effect.
+    /// Whether the labels of a container, or of all containers, have an effect.
     Labels(PathBuf, Option<String>),
     /// The addresses in Docker's networks of a container that was removed.
     Removed(PathBuf, String),

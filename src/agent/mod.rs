@@ -5,6 +5,7 @@
 
 mod backends;
 pub mod dns;
+mod health;
 mod inbox;
 mod members;
 mod mesh;
@@ -88,7 +89,7 @@ pub fn run(
     let state_dir = settings.state_dir.clone();
     sources::store::start(
         &cache,
-        (host, state_dir),
+        (host.clone(), state_dir),
         engines.clone(),
         to_inbox,
         to_reporter,
@@ -99,7 +100,7 @@ pub fn run(
         settings,
         cache,
         interrupt: interrupt.clone(),
-        engines: engines.clone(),
+        engines,
         inbox: inbox.clone(),
         reporter: reporter.clone(),
         watches,
@@ -110,9 +111,7 @@ pub fn run(
     // A failure is reported by the full pass, which tries again.
     let _ = work.catch_up(BOOT_TIMEOUT);
     ready(docker);
-    for socket in engines {
-        sources::engine::start(socket, docker.clone(), inbox.clone(), reporter.clone());
-    }
+    follow_engines(&work, &host)?;
     inbox.add(Key::All, Duration::ZERO);
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().build();
@@ -126,6 +125,22 @@ pub fn run(
     });
     work.leave();
     end
+}
+
+fn follow_engines(work: &Arc<Work>, host: &str) -> Result<()> {
+    let follower = health::start(work.clone(), host)?;
+    for socket in &work.engines {
+        let (docker, follower) = (work.docker.clone(), follower.clone());
+        let (inbox, reporter) = (work.inbox.clone(), work.reporter.clone());
+        sources::engine::start(
+            socket.clone(),
+            docker,
+            inbox,
+            reporter,
+            move |socket, event| follower.hear(socket, event),
+        );
+    }
+    Ok(())
 }
 
 fn stop_at_signal(interrupt: Interrupt, inbox: Arc<Inbox>) {

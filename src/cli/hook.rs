@@ -28,7 +28,9 @@ Labels (Docker) or annotations (Podman) of the container:
   netpipe.in        who may connect to the container, such as '5432 from api'
   netpipe.out       where it may connect outside its tenant, such as 'api.example.com:443'
   netpipe.optional  true: start the container even if it cannot be connected
-  netpipe.service   the services that the container has, for other hosts: NAME:PORT
+  netpipe.service   the services of its tenant that it is a backend of, such as api; NAME:PORT only
+                    announces a port in a shared store
+  netpipe.publish   its published ports, such as 8080:80, or fabric:443:8000 for every host
   netpipe.dns       false: leave its DNS servers as they are. Otherwise it asks the agent first, if
                     the bridge has an address, and unless it was given servers of its own
 

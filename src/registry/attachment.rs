@@ -135,6 +135,9 @@ pub struct AttachmentRecord {
     pub router_port: Option<IfName>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub publish: Vec<Publish>,
+    /// On a network of Docker's, the ports of the label `netpipe.publish`. They stay when Docker revokes its own.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub labelled_ports: Vec<Publish>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub aliases: Vec<Alias>,
     /// Its own list of who may connect to it, which replaces its network's.
@@ -262,6 +265,7 @@ impl AttachmentRecord {
             network: None,
             tenant: None,
             router_port: None,
+            labelled_ports: Vec::new(),
             service: None,
             addresses: Vec::new(),
             leasing: Leasing::default(),

@@ -160,6 +160,18 @@ impl AttachmentRecord {
         let network = self.engine_network.as_ref();
         network.is_some_and(EngineNetwork::is_dockers)
     }
+
+    /// The first 12 digits of its container's id, by whichever way it was connected. Docker tells its drivers no
+    /// container, so there the id is the first of the automatic DNS names.
+    pub fn short_id(&self) -> Option<&str> {
+        let id = match &self.engine_network {
+            Some(network) if network.is_dockers() => self.dns.as_ref()?.names.first()?.as_str(),
+            Some(network) => network.container.as_str(),
+            None => self.container.as_deref()?,
+        };
+        let is_id = id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        id.get(..12).filter(|_| is_id)
+    }
 }
 
 impl Registry<'_> {

@@ -8,12 +8,19 @@ use bollard::models::{ContainerInspectResponse, ContainerSummary, EndpointSettin
 use serde::Deserialize;
 
 use super::docker::{Container, bare, own_name};
-use super::labels::ListLabels;
+use super::health::check_of;
+use super::labels::LinkLabels;
 use super::ports::{self, Binding};
+use crate::registry::service::Health;
 
 /// Whether the engine gives a container a link for the network of this name.
 pub(super) fn has_link(network: &str) -> bool {
     !["none", "host"].contains(&network)
+}
+
+/// Whether the network of this name is not one that Docker has by itself.
+pub(super) fn is_users(network: &str) -> bool {
+    has_link(network) && !["bridge", "default"].contains(&network)
 }
 
 fn count<'a>(networks: impl Iterator<Item = &'a String>) -> u32 {
@@ -47,7 +54,7 @@ impl NetworkSettings {
     /// Whether one of them is a user's, on which containers have Docker's DNS server.
     pub(super) fn has_users(&self) -> bool {
         let mut names = self.networks.iter().flat_map(BTreeMap::keys);
-        names.any(|name| has_link(name) && !["bridge", "default"].contains(&name.as_str()))
+        names.any(|name| is_users(name))
     }
 }
 
@@ -72,7 +79,9 @@ pub struct Endpoints {
     /// The DNS servers that it was given (`--dns`).
     pub dns: Vec<IpAddr>,
     pub labels: BTreeMap<String, String>,
-    pub lists: ListLabels,
+    pub link_labels: LinkLabels,
+    /// The result of its health check; none if it has no check.
+    pub check: Option<Health>,
     pub endpoints: Vec<Endpoint>,
     pub addresses: Vec<IpAddr>,
     pub ports: Vec<Binding>,
@@ -137,7 +146,7 @@ fn links(networks: Option<HashMap<String, EndpointSettings>>) -> (Vec<Endpoint>,
 
 impl From<ContainerInspectResponse> for Container {
     fn from(found: ContainerInspectResponse) -> Self {
-        let lists = ListLabels::of_inspected(&found);
+        let (link_labels, check) = (LinkLabels::of_inspected(&found), check_of(&found));
         let state = found.state.unwrap_or_default();
         let runs = state.running == Some(true) && state.restarting != Some(true);
         let pid = state.pid.filter(|_| runs).unwrap_or_default();
@@ -147,14 +156,16 @@ impl From<ContainerInspectResponse> for Container {
         Self::new(found.id.unwrap_or_default(), &name, pid)
             .with_networks(count(networks.iter().flat_map(HashMap::keys)))
             .with_labels(|name| labels.as_ref()?.get(name))
-            .with_lists(lists)
+            .with_link_labels(link_labels)
+            .with_check(check)
     }
 }
 
 /// Empty for a container without a process.
 impl From<ContainerInspectResponse> for Endpoints {
     fn from(found: ContainerInspectResponse) -> Self {
-        let (ports, lists) = (ports::of(&found), ListLabels::of_inspected(&found));
+        let (ports, link_labels) = (ports::of(&found), LinkLabels::of_inspected(&found));
+        let check = check_of(&found);
         let pid = found.state.and_then(|state| state.pid?.try_into().ok());
         let Some(pid @ 1..) = pid else {
             return Self::default();
@@ -168,7 +179,8 @@ impl From<ContainerInspectResponse> for Endpoints {
             id: found.id.unwrap_or_default(),
             name: bare(&found.name.unwrap_or_default()),
             pid,
-            lists,
+            link_labels,
+            check,
             endpoints,
             addresses,
             ports,

@@ -13,11 +13,12 @@ use super::abilities::Abilities;
 use super::api::{Answer, Api, DEADLINE, Fault, filters, within};
 use super::connected::{Endpoints, Listed, Resolver};
 use super::events::until_running;
-use super::labels::ListLabels;
+use super::labels::LinkLabels;
 use super::starting::Starting;
 use super::{endpoint, inspect};
 use crate::error::{Error, Result};
-use crate::spec::{Alias, near_miss, shown};
+use crate::registry::service::Health;
+use crate::spec::{Alias, Offer, near_miss, shown};
 use crate::sys::connect::to_listener;
 use crate::sys::signal::Interrupt;
 use crate::sys::{boot, watch};
@@ -34,7 +35,9 @@ pub struct Container {
     pub networks: u32,
     /// The service of Compose that it runs.
     pub service: Option<Alias>,
-    pub lists: ListLabels,
+    pub link_labels: LinkLabels,
+    /// The result of its health check; none if it has no check.
+    pub check: Option<Health>,
 }
 
 /// The label with the hash of a service's definition.
@@ -60,7 +63,8 @@ impl Container {
             pid: u32::try_from(pid).ok().filter(|pid| *pid > 0),
             networks: 0,
             service: None,
-            lists: ListLabels::default(),
+            link_labels: LinkLabels::default(),
+            check: None,
         }
     }
 
@@ -68,8 +72,15 @@ impl Container {
         Self { networks, ..self }
     }
 
-    pub(super) fn with_lists(self, lists: ListLabels) -> Self {
-        Self { lists, ..self }
+    pub(super) fn with_link_labels(self, link_labels: LinkLabels) -> Self {
+        Self {
+            link_labels,
+            ..self
+        }
+    }
+
+    pub(super) fn with_check(self, check: Option<Health>) -> Self {
+        Self { check, ..self }
     }
 
     /// With the service that its labels name. Images that Compose builds have the label of the service too,
@@ -77,7 +88,7 @@ impl Container {
     /// their service.
     pub(super) fn with_labels<'l>(self, label: impl Fn(&str) -> Option<&'l String>) -> Self {
         let is_own = label(COMPOSE_HASH).is_some()
-            && label("com.docker.compose.oneoff").is_none_or(|oneoff| oneoff != "True");
+            && label(Offer::ONE_OFF).is_none_or(|oneoff| oneoff != "True");
         let name = label("com.docker.compose.service").filter(|_| is_own);
         let service = name.and_then(|name| name.parse().ok());
         Self { service, ..self }

@@ -12,15 +12,20 @@ use futures_util::StreamExt;
 use super::api::{Answer, Api, Fault, filters, timestamp};
 use super::awake;
 use super::docker::{Container, bare};
+use super::health::verdict;
 use crate::error::{Context, Result};
+use crate::registry::service::Health;
 use crate::sys::signal::Interrupt;
 use crate::sys::watch;
 
 /// Podman says `died` and `remove` where Docker says `die` and `destroy`.
-const ACTIONS: [&str; 10] = [
+const ACTIONS: [&str; 13] = [
     "create",
     "start",
+    "pause",
     "unpause",
+    "kill",
+    "health_status",
     "die",
     "died",
     "destroy",
@@ -39,9 +44,18 @@ pub enum Event {
     Started {
         id: String,
         name: String,
+        /// Whether it only continues after a pause.
+        was_paused: bool,
+    },
+    /// Something has happened to a running container that may change its health.
+    Health {
+        id: String,
+        sign: Sign,
     },
     /// A container has ended; it may start again.
-    Stopped,
+    Stopped {
+        id: String,
+    },
     /// The stream of events has ended. The containers may run on.
     Gone,
     Removed {
@@ -64,6 +78,17 @@ pub enum Event {
     NetworkRemoved {
         name: String,
     },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Sign {
+    /// The engine has sent it this signal.
+    Signal(i32),
+    Paused,
+    /// Its health check has a new result.
+    Checked(Health),
+    /// Only the engine can tell. Podman's events have no signal, and no result in a field that Docker's API has.
+    Unclear,
 }
 
 /// Passes the events of the engine at a socket to `tell`, until that returns false. Waits for an engine
@@ -195,12 +220,25 @@ impl Event {
         }
         let id = actor.id.unwrap_or_default();
         let name = bare(attributes.get("name").map_or("", String::as_str));
-        match action.as_str() {
-            "start" | "unpause" => Some(Self::Started { id, name }),
-            "die" | "died" => Some(Self::Stopped),
-            "destroy" | "remove" => Some(Self::Removed { id }),
-            "rename" => Some(Self::Changed { id }),
-            _ => None,
-        }
+        let (action, result) = action.split_once(": ").unwrap_or((&action, ""));
+        let sign = match action {
+            "start" | "unpause" => {
+                let was_paused = action == "unpause";
+                return Some(Self::Started {
+                    id,
+                    name,
+                    was_paused,
+                });
+            }
+            "die" | "died" => return Some(Self::Stopped { id }),
+            "destroy" | "remove" => return Some(Self::Removed { id }),
+            "rename" => return Some(Self::Changed { id }),
+            "pause" => Some(Sign::Paused),
+            "kill" => (attributes.get("signal")).and_then(|it| it.parse().ok().map(Sign::Signal)),
+            "health_status" => verdict(result).map(Sign::Checked),
+            _ => return None,
+        };
+        let sign = sign.unwrap_or(Sign::Unclear);
+        Some(Self::Health { id, sign })
     }
 }

@@ -11,7 +11,8 @@ use serde::Deserialize;
 
 use super::connected::NetworkSettings;
 use super::docker::{self, Container};
-use super::labels::ListLabels;
+use super::health::verdict;
+use super::labels::LinkLabels;
 use crate::error::Result;
 use crate::spec::shown;
 use crate::sys::connect::to_listener;
@@ -51,6 +52,13 @@ struct State {
     #[serde(default)]
     restarting: bool,
     pid: i64,
+    health: Option<Checked>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Checked {
+    status: Option<String>,
 }
 
 impl Answer {
@@ -62,7 +70,8 @@ impl Answer {
         Container::new(self.id, &self.name, if runs { state.pid } else { 0 })
             .with_networks(self.network_settings.count())
             .with_labels(|name| labels?.get(name))
-            .with_lists(ListLabels::new(labels, annotations.as_ref(), image))
+            .with_check(state.health.and_then(|it| verdict(&it.status?)))
+            .with_link_labels(LinkLabels::new(labels, annotations.as_ref(), image))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The labels by which containers give their access lists, as an engine's API reports them.
+//! The labels by which containers give their access lists, services and ports, as an engine's API reports them.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -9,12 +9,13 @@ use super::api::filters;
 use super::connected::has_link;
 use super::docker::{Engine, own_name};
 use crate::error::Result;
+use crate::spec::Offer;
 use crate::spec::access::labels::is_list;
 use crate::sys::signal::Interrupt;
 
-/// A container's labels and annotations that give access lists, or were meant to.
+/// A container's labels and annotations that give access lists, services or ports, or were meant to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ListLabels {
+pub struct LinkLabels {
     /// Those that may have come from the image.
     merged: BTreeMap<String, String>,
     /// Those that are known to be the container's own.
@@ -24,17 +25,23 @@ pub struct ListLabels {
 
 type Given<'g> = Option<&'g HashMap<String, String>>;
 
-fn lists<'a>(all: impl IntoIterator<Item = (&'a String, &'a String)>) -> BTreeMap<String, String> {
-    let lists = all.into_iter().filter(|(name, _)| is_list(name));
-    let owned = lists.map(|(name, value)| (name.clone(), value.clone()));
+/// A container of `docker compose run` has the lists of its Compose service, and not its services and ports.
+fn of_links<'a>(
+    all: impl Iterator<Item = (&'a String, &'a String)> + Clone,
+) -> BTreeMap<String, String> {
+    let is_one_off = (all.clone()).any(|(name, value)| name == Offer::ONE_OFF && value == "True");
+    let is_offer =
+        |name: &str, value: &str| name == Offer::PUBLISH || Offer::names_service(name, value);
+    let meant = all.filter(|(name, value)| is_list(name) || !is_one_off && is_offer(name, value));
+    let owned = meant.map(|(name, value)| (name.clone(), value.clone()));
     owned.collect()
 }
 
-impl ListLabels {
+impl LinkLabels {
     pub(super) fn new(labels: Given<'_>, annotations: Given<'_>, image: Option<&str>) -> Self {
         Self {
-            merged: lists(labels.into_iter().flatten()),
-            own: lists(annotations.into_iter().flatten()),
+            merged: of_links(labels.into_iter().flatten()),
+            own: of_links(annotations.into_iter().flatten()),
             image: image.unwrap_or_default().to_owned(),
         }
     }
@@ -42,7 +49,7 @@ impl ListLabels {
     /// From labels among which are none of the image's.
     pub(super) fn of_own(all: &BTreeMap<String, String>) -> Self {
         Self {
-            own: lists(all),
+            own: of_links(all.iter()),
             ..Self::default()
         }
     }
@@ -58,6 +65,14 @@ impl ListLabels {
 
     pub fn is_empty(&self) -> bool {
         self.merged.is_empty() && self.own.is_empty()
+    }
+
+    pub fn has_lists(&self) -> bool {
+        self.names().any(|name| is_list(name))
+    }
+
+    pub fn has_offer(&self) -> bool {
+        self.names().any(|name| Offer::is_label(name))
     }
 
     /// The names of all, whoever has set them.
@@ -88,7 +103,7 @@ pub struct Labelled {
     pub id: String,
     pub name: String,
     pub is_running: bool,
-    pub labels: ListLabels,
+    pub labels: LinkLabels,
     /// Such as `host` or `container:ID`.
     pub network_mode: String,
     /// The names of its networks, each with the engine's id of the link.
@@ -99,7 +114,7 @@ impl Labelled {
     fn of((found, state): (ContainerSummary, String)) -> Option<Self> {
         let options = found.host_config.unwrap_or_default();
         let (labels, annotations) = (found.labels.as_ref(), options.annotations.as_ref());
-        let labels = ListLabels::new(labels, annotations, found.image_id.as_deref());
+        let labels = LinkLabels::new(labels, annotations, found.image_id.as_deref());
         let networks = found.network_settings.and_then(|all| all.networks);
         let networks = networks.into_iter().flatten();
         let networks = networks.filter(|(name, _)| has_link(name));
@@ -116,7 +131,7 @@ impl Labelled {
 }
 
 impl Engine {
-    /// The containers that have labels for access lists; with `id`, at most that one. This is answered also
+    /// The containers that have labels for their links; with `id`, at most that one. This is answered also
     /// while the engine starts a container.
     pub fn labelled(&mut self, id: Option<&str>, interrupt: &Interrupt) -> Result<Vec<Labelled>> {
         let options = ListContainersOptions {

@@ -9,6 +9,7 @@ pub mod created;
 pub mod docker;
 pub mod endpoint;
 pub mod events;
+pub mod health;
 pub mod history;
 pub mod host;
 pub mod inside;

@@ -8,8 +8,9 @@ use nix::sys::inotify::Inotify;
 
 use super::cgroup;
 use super::docker::{Container, Engine};
-use super::labels::ListLabels;
+use super::labels::LinkLabels;
 use crate::error::{Context, Error, Kind, Result};
+use crate::registry::service::Health;
 use crate::spec::{Alias, NETNS_DIR, Target};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::netns::{Netns, PinnedProcess};
@@ -61,7 +62,9 @@ pub struct Place {
     pub has_networks: bool,
     /// The service of Compose that it runs.
     pub service: Option<Alias>,
-    pub labels: ListLabels,
+    pub labels: LinkLabels,
+    /// The result of its health check; none if it has no check.
+    pub check: Option<Health>,
     process: Option<PinnedProcess>,
 }
 
@@ -137,7 +140,8 @@ impl Place {
             described_in: None,
             has_networks: false,
             service: None,
-            labels: ListLabels::default(),
+            labels: LinkLabels::default(),
+            check: None,
             netns,
             process: None,
         }
@@ -214,7 +218,8 @@ impl Place {
             described_in: engine.directory(),
             has_networks: container.networks > 0,
             service: container.service,
-            labels: container.lists,
+            labels: container.link_labels,
+            check: container.check,
             netns,
             process: Some(process),
         };

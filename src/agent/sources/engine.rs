@@ -25,9 +25,17 @@ const REPLACEMENT: Duration = Duration::from_secs(3);
 /// Labels are looked at after this time, in which the agent records a container's links.
 const LABELS: Duration = Duration::from_secs(1);
 
-pub fn start(socket: PathBuf, docker: Arc<Driver>, inbox: Arc<Inbox>, reporter: Arc<Reporter>) {
+/// `first` gets each event before the queue does.
+pub fn start(
+    socket: PathBuf,
+    docker: Arc<Driver>,
+    inbox: Arc<Inbox>,
+    reporter: Arc<Reporter>,
+    first: impl Fn(&Path, &Event) + Send + 'static,
+) {
     thread::spawn(move || {
         let mut each = |event| {
+            first(&socket, &event);
             if event == Event::Connected {
                 reporter.report(&agent::Event {
                     engine: Some(socket.display().to_string()),
@@ -45,6 +53,9 @@ pub fn start(socket: PathBuf, docker: Arc<Driver>, inbox: Arc<Inbox>, reporter: 
 
 /// A container waits for its links, so its keys run at once.
 fn queue(socket: &Path, event: Event, docker: &Driver, inbox: &Inbox) {
+    if matches!(event, Event::Health { .. }) {
+        return;
+    }
     if !endpoint::is_podmans(socket) {
         let responds = event != Event::Gone;
         docker.api_responds.store(responds, Ordering::Relaxed);
@@ -65,7 +76,7 @@ fn queue(socket: &Path, event: Event, docker: &Driver, inbox: &Inbox) {
             inbox.add(Key::Connected(socket.into()), Duration::ZERO);
             inbox.add(Key::All, Duration::ZERO);
         }
-        Event::Started { id, name } => {
+        Event::Started { id, name, .. } => {
             let name = Topic::Target(Target::Container(name));
             let topics = BTreeSet::from([name, Topic::Container(id.clone())]);
             inbox.publish(&topics);
@@ -88,6 +99,10 @@ fn queue(socket: &Path, event: Event, docker: &Driver, inbox: &Inbox) {
             }
         }
         // The kernel reports the end of a container's namespace.
-        Event::Joined { .. } | Event::Left { .. } | Event::Stopped | Event::Gone => {}
+        Event::Joined { .. }
+        | Event::Left { .. }
+        | Event::Stopped { .. }
+        | Event::Health { .. }
+        | Event::Gone => {}
     }
 }

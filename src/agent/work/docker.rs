@@ -154,7 +154,7 @@ pub(super) fn sync(work: &Work, ctx: &Context, container: &str, hint: Hint) -> R
     outcome.and(work.docker.name_addresses(ctx, container))
 }
 
-/// Warns of labels whose access lists have no effect. An engine or a store that fails is reported by its own key.
+/// Warns of labels that have no effect. An engine or a store that fails is reported by its own key.
 pub(super) fn labels(work: &Work, socket: &Path, container: Option<&str>) -> Outcome {
     let look = || unguarded(&work.reader(Some(socket)).ok()?, container).ok();
     for warning in work

@@ -221,7 +221,7 @@ impl Work {
     }
 
     /// A context that may write. While a shared store is unreachable, it works on the local copy.
-    fn context(&self, engine: Option<&Path>) -> Result<Context> {
+    pub(super) fn context(&self, engine: Option<&Path>) -> Result<Context> {
         if self.cache.is_away() {
             return self.open(Purpose::restore_within(Duration::ZERO), engine);
         }
@@ -229,7 +229,7 @@ impl Work {
     }
 
     /// A context for a first look: it reads from memory, and may lag behind the store.
-    fn reader(&self, engine: Option<&Path>) -> Result<Context> {
+    pub(super) fn reader(&self, engine: Option<&Path>) -> Result<Context> {
         if self.cache.is_current() && !self.cache.is_away() {
             return self.open(Purpose::Report, engine);
         }
@@ -245,7 +245,7 @@ impl Work {
     }
 
     /// Ends the work of a context that may have changed records, and passes its result on.
-    fn finish<T>(&self, ctx: &Context, result: Result<T>) -> Result<T> {
+    pub(super) fn finish<T>(&self, ctx: &Context, result: Result<T>) -> Result<T> {
         ctx.records.refresh_copy(&result);
         for warning in ctx.warnings() {
             self.reporter.report(&Event::new(What::Warning, &warning));

@@ -8,6 +8,7 @@ use crate::agent::inbox::{GRACE, Hint, IDLE, Key, locked};
 use crate::agent::queue::{GATHER, Outcome};
 use crate::agent::status::Subject;
 use crate::error::{Kind, Result};
+use crate::ops::attachment::backend;
 use crate::ops::attachment::check::Checker;
 use crate::ops::context::agent::What;
 use crate::ops::router::Depth;
@@ -15,6 +16,7 @@ use crate::ops::targets::target_state::{self, TargetState};
 use crate::ops::{Context, router};
 use crate::reconcile::{self, Diff, Id, Object, Remedy, Removal};
 use crate::registry::record::{AttachmentRecord, Owner};
+use crate::registry::service::Health;
 use crate::spec::{LinkKind, Target, TenantName};
 
 /// The pause before an object is looked at again whose lock a command has held for very long.
@@ -82,6 +84,33 @@ fn watch_namespaces(work: &Work, ctx: &Context, record: &AttachmentRecord) -> Re
     Ok(())
 }
 
+/// Marks a backend as stopped whose namespace has ended, so that other hosts send it nothing. Its engine may not
+/// report that, and a namespace has no engine.
+fn stop_ended_backend(work: &Work, reader: &Context, record: &AttachmentRecord) -> Result<()> {
+    let counts = record
+        .backend
+        .as_ref()
+        .is_some_and(|it| it.health != Health::Stopped);
+    if !counts
+        || record.awaits_engine()
+        || record.is_unfinished()
+        || work.watches.has_namespace(record.netns_cookie)
+        || reader.namespaces().contains_key(&record.netns_cookie)
+    {
+        return Ok(());
+    }
+    let ctx = work.context(None)?;
+    let _lock = ctx.lock_target(&record.owner.target)?;
+    // A restart may have given it a new namespace meanwhile.
+    if ctx.registry()?.attachment(&record.owner)?.as_ref() == Some(record) {
+        work.finish(
+            &ctx,
+            backend::set_health(&ctx, &record.owner, Health::Stopped),
+        )?;
+    }
+    Ok(())
+}
+
 fn look(ctx: &Context, object: &dyn Object, depth: Depth) -> Result<Option<(Action, Diff)>> {
     let mut checker = Checker::for_one(ctx);
     checker.depth = depth;
@@ -127,6 +156,7 @@ fn reconcile_to(work: &Work, id: &Id, subject: &mut Subject, depth: Depth) -> Re
     let mut engines = Vec::new();
     if let Some(record) = object.attachment() {
         subject.owner = Some(record.owner.clone());
+        stop_ended_backend(work, &reader, record)?;
         engines = self::engines(&reader, record);
         if !engines.iter().all(|socket| work.answers(socket)) {
             return Ok(Outcome::Done);

@@ -9,17 +9,18 @@ use super::keys::Gateway;
 use super::network::{Network, Offer, bare, fixed};
 use super::ranges::first_host;
 use super::result::Answer;
-use super::{routes, served};
+use super::{labels, routes, served};
 use crate::error::{Error, Kind, Result};
 use crate::ops::address::neighbours::is_host_there;
-use crate::ops::attachment::{engine_nat, engine_network, multihomed};
+use crate::ops::attachment::{engine_nat, engine_network, multihomed, offer};
 use crate::ops::context::links;
 use crate::ops::host::bridge::gateway;
 use crate::ops::{Context, dns};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Inside;
 use crate::spec::{
-    AddressRange, AddressSpec, AttachArgs, LinkArg, LinkKind, NetworkName, NetworkSpec, PortVlan,
+    AddressRange, AddressSpec, AttachArgs, Attachment, LinkArg, LinkKind, NetworkName, NetworkSpec,
+    PortVlan,
 };
 use crate::sys::link::Link;
 use crate::sys::lock::Lock;
@@ -134,13 +135,27 @@ impl Adding<'_> {
             }));
             request.ranges = pool.ranges;
         }
+        let record = self.attach(request, &network)?;
+        drop(lock);
+        Ok((record, given))
+    }
+
+    /// Creates the link, or completes the one that is there, with the services and ports of the container's labels.
+    fn attach(
+        &mut self,
+        mut request: Attachment,
+        network: &NetworkSpec,
+    ) -> Result<AttachmentRecord> {
+        let (ctx, labelled) = (self.ctx, labels::offer(self.call, self.config)?);
+        // No call tells whether the container gets further networks.
+        let others = offer::add(ctx, &labelled, (&mut request, network), true)?;
         let record = match self.is_connected {
             true => engine_network::complete(ctx, &request)?,
             false => engine_network::connect(ctx, &request)?.record,
         };
         self.is_connected = true;
-        drop(lock);
-        Ok((record, given))
+        offer::retire(ctx, &record, &others);
+        Ok(record)
     }
 
     /// The network of the container's addresses, with the NAT that `ipMasq` asks for and the lock that

@@ -8,7 +8,7 @@ mod config;
 mod delegate;
 mod ipam;
 mod keys;
-mod lists;
+mod labels;
 mod network;
 mod ranges;
 mod result;
@@ -61,7 +61,7 @@ fn answer(call: &Call, config: &Config, warn: Warn<'_>) -> Result<Option<Value>,
     config.version()?;
     if ipam::is_asked(config) {
         if call.command == "ADD" {
-            lists::refuse(call, config)?;
+            labels::refuse_lists(call, config)?;
         }
         return ipam::answer(call, config, warn);
     }

@@ -9,7 +9,7 @@ use super::call::{Call, Refused};
 use super::config::{Config, Section, typed};
 use super::ipam::wanted;
 use super::keys::{Keys, Unnamed, interface_of};
-use super::lists;
+use super::labels;
 use super::ranges::{Ranges, first_host};
 use super::result::{Answer, Ip, Route};
 use crate::engines::options::{NetworkOptions, set_once};
@@ -139,7 +139,7 @@ impl<'a> Network<'a> {
     /// The arguments for the container, without addresses.
     pub fn args(&self, ctx: &Context) -> Result<AttachArgs> {
         let mut options = self.options.attach.clone();
-        let lists = lists::of(self.call, self.config)?.or(options.lists());
+        let lists = labels::lists(self.call, self.config)?.or(options.lists());
         (options.inbound, options.outbound) = (lists.inbound, lists.outbound);
         // A container may be in one subnet twice, as with the reference plugins.
         options.same_subnet = true;

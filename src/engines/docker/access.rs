@@ -29,33 +29,34 @@ fn guarded_network(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Ne
 }
 
 /// Records the lists and the names of the container in `sandbox`, which joins the network with the id `network`.
-/// An error fails the start.
+/// Returns the container and the cookie of its namespace, if it has labels for `offer`. An error fails the start.
 pub(super) fn join(
     driver: &Driver,
     ctx: &Context,
     record: &AttachmentRecord,
     (network, sandbox): (&str, &str),
-) -> Result<()> {
+) -> Result<Option<(Starting, u64)>> {
     let netns = Netns::open(sandbox.as_ref()).ok();
     let can_hold = guarded_network(ctx, record)?.is_some();
     let responds = driver.api_responds.load(Ordering::Relaxed);
     let found = match netns.as_ref().map(Starting::identify) {
         Some(Ok(Some(found))) => found,
-        _ if !can_hold => return Ok(()),
+        _ if !can_hold => return Ok(None),
         // Before Docker 28, no process waits for its networks.
-        None if created::ids().is_empty() => return Ok(()),
-        Some(Err(why)) => return close(ctx, record, responds, &why),
+        None if created::ids().is_empty() => return Ok(None),
+        Some(Err(why)) => return close(ctx, record, responds, &why).map(|()| None),
         // Only Docker's API could open the link again, and an agent may never reach it.
-        _ if !responds => return Ok(()),
+        _ if !responds => return Ok(None),
         _ => {
             let why = format!("no process was found in `{}`", shown(sandbox));
-            return close(ctx, record, responds, &Error::not_found(why));
+            return close(ctx, record, responds, &Error::not_found(why)).map(|()| None);
         }
     };
     let lists = Lists::of_labels(&found.labels)?;
     // A starting Docker reports no container until it has started all, and DNS needs their names meanwhile.
-    if lists.is_empty() && !can_hold && responds {
-        return Ok(());
+    let has_offer = found.container.link_labels.has_offer();
+    if lists.is_empty() && !has_offer && !can_hold && responds {
+        return Ok(None);
     }
     // The report of the start replaces these, so a container that is renamed later does not keep them.
     let dns = ContainerDns {
@@ -68,14 +69,16 @@ pub(super) fn join(
         Err(error) => ctx.warn(format!("cannot record a container's names: {error}")),
         Ok(_) => {}
     }
-    Ok(())
+    let cookie = netns.filter(|_| has_offer).map(|netns| netns.cookie());
+    Ok(cookie.transpose()?.map(|cookie| (found, cookie)))
 }
 
 /// Closes the link of an unknown container until Docker reports it, unless no container has lists.
 fn close(ctx: &Context, record: &AttachmentRecord, responds: bool, why: &Error) -> Result<()> {
     let may_have_lists = || -> Result<bool> {
         let mut engine = ctx.engine()?;
-        Ok(!engine.labelled(None, &ctx.interrupt)?.is_empty()
+        let labelled = engine.labelled(None, &ctx.interrupt)?;
+        Ok(labelled.iter().any(|it| it.labels.has_lists())
             && engine.creates_before_connecting(&ctx.interrupt)?)
     };
     if responds && matches!(may_have_lists(), Ok(false)) {
@@ -88,7 +91,7 @@ fn close(ctx: &Context, record: &AttachmentRecord, responds: bool, why: &Error) 
     access::set(ctx, record, CLOSED, |_| {}).map(drop)
 }
 
-/// The names that a container has in the network that it joins.
+/// The names that a container has in the network that it joins. The first is its short id.
 fn names(
     ctx: &Context,
     found: &Starting,
@@ -104,8 +107,8 @@ fn names(
     let aliases = found.naming.aliases(network, usual.as_deref(), asked);
     let container = &found.container;
     let own = [
-        Some(container.name.as_str()),
         container.id.get(..created::SHORT),
+        Some(container.name.as_str()),
         found.naming.hostname.as_deref(),
     ];
     let all = own.into_iter().flatten();
@@ -126,7 +129,7 @@ pub(super) fn follow(
     found: &Endpoints,
 ) -> Result<AttachmentRecord> {
     let is_known = !record.awaits_engine() || record.dns.is_some();
-    if is_known || found.lists.is_empty() && record.lists().is_empty() {
+    if is_known || !found.link_labels.has_lists() && record.lists().is_empty() {
         return Ok(record.clone());
     }
     // Elsewhere, the agent reports the labels as having no effect.
@@ -134,7 +137,9 @@ pub(super) fn follow(
         return Ok(record.clone());
     };
     let name = shown(&found.name);
-    let labels = found.lists.without_images(|| ctx.engine(), &ctx.interrupt);
+    let labels = found
+        .link_labels
+        .without_images(|| ctx.engine(), &ctx.interrupt);
     let lists = Lists::of_labels(&labels?).unwrap_or_else(|error| {
         let why = one_line(&error);
         ctx.warn(format!(

@@ -9,7 +9,7 @@ use crate::ops::Context;
 use crate::ops::attachment::publish::{self, FreePorts};
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::resolve::ports::Binding;
-use crate::spec::{Protocol, Publish};
+use crate::spec::{Offer, Protocol, Publish};
 
 /// The number of attempts when a chosen port turns out to be taken.
 const TRIES: usize = 16;
@@ -96,7 +96,8 @@ pub(super) fn keep_family(ports: &mut Vec<Port>, ipv6: bool) {
     ports.retain_mut(|port| port.first.address.get_or_insert(any).is_ipv6() == ipv6);
 }
 
-/// Replaces the ports of an attachment, all or none. Ports that were chosen before keep their numbers.
+/// Replaces the ports of an attachment, all or none. Ports that were chosen before keep their numbers, and
+/// those of the label `netpipe.publish` stay.
 pub(super) fn publish(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -105,7 +106,8 @@ pub(super) fn publish(
     if ports.is_empty() && record.publish.is_empty() {
         return Ok(record.clone());
     }
-    let fixed = Publish::joined(ports.iter().filter_map(Port::fixed).collect());
+    let mut fixed = Publish::joined(ports.iter().filter_map(Port::fixed).collect());
+    Offer::add_ports(&mut fixed, &record.labelled_ports);
     let open = Vec::from_iter(ports.iter().filter(|port| port.fixed().is_none()));
     if open.is_empty() {
         return publish::set(ctx, record, fixed);

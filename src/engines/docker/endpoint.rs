@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::options::EndpointOptions;
 use super::pool::TRIES;
-use super::{Driver, access, dns, gateway, holder, ifname, records, tenant};
+use super::{Driver, access, dns, gateway, holder, ifname, offer, records, tenant};
 use crate::error::{Error, Kind, Result};
 use crate::exec::Executor;
 use crate::ops::address::neighbours;
@@ -231,7 +231,12 @@ pub fn join(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
     let mut network = records::network(ctx, &call.network)?;
     let record = records::attachment(ctx, &call.endpoint)?
         .ok_or_else(|| Error::not_found("netpipe has made no link for this container"))?;
-    access::join(driver, ctx, &record, (&call.network, &call.sandbox_key))?;
+    let labelled = access::join(driver, ctx, &record, (&call.network, &call.sandbox_key))?;
+    if let Some((found, cookie)) = &labelled {
+        offer::join(driver, ctx, &record, (found, *cookie), || {
+            delete_ended(driver, ctx)
+        })?;
+    }
     let served = records::served_by(ctx, &record)?;
     let routers = match &served {
         Some(spec) if spec.internal => {
@@ -343,7 +348,14 @@ fn finish_join(driver: &Driver, ctx: &Context, endpoint: &str, is_declared: bool
     if served.is_some_and(|spec| spec.internal) {
         route_inside(ctx, &record, &ifname::place(&sandbox.to_string_lossy())?)?;
     }
-    renamed.and(dns::has_joined(driver, ctx, &record, &sandbox))
+    let answers = match record.routes.iter().any(|route| route.table.is_some()) {
+        true => ifname::place(&sandbox.to_string_lossy())
+            .and_then(|place| offer::route_answers(ctx, &record, &place)),
+        false => Ok(()),
+    };
+    renamed
+        .and(answers)
+        .and(dns::has_joined(driver, ctx, &record, &sandbox))
 }
 
 /// Gives the link of an internal network its default routes, if Docker has moved it to this place. They
@@ -371,8 +383,10 @@ fn route_inside(ctx: &Context, record: &AttachmentRecord, place: &Place) -> Resu
 pub fn delete(driver: &Driver, ctx: &Context, endpoint: &str) -> Result<()> {
     ifname::forget(ctx, endpoint);
     driver.sandboxes.remove(endpoint);
+    let mut has_run = false;
     // The agent may rename its record meanwhile.
     while let Some(record) = records::attachment(ctx, endpoint)? {
+        has_run |= !record.awaits_engine();
         if record.host_ifname.is_none() {
             remove_returned(ctx, &record, &records::link_name(endpoint)?)?;
         }
@@ -390,6 +404,7 @@ pub fn delete(driver: &Driver, ctx: &Context, endpoint: &str) -> Result<()> {
         }));
         detach::detach(ctx, &target, &Which::Named(ifname))?;
     }
+    offer::leave(driver, ctx, endpoint, has_run);
     Ok(())
 }
 

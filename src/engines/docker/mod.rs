@@ -10,6 +10,7 @@ pub mod holder;
 mod ifname;
 pub mod kept;
 mod network;
+mod offer;
 mod options;
 mod pool;
 mod ports;
@@ -35,6 +36,7 @@ use super::one_line;
 use crate::error::{Context as _, Kind, Result};
 use crate::ops::context::Settings;
 use crate::ops::dns::Sandboxes;
+use crate::ops::ipam::service::Claimed;
 use crate::ops::records::BOOT_TIMEOUT;
 use crate::ops::records::membership::{File, SWITCH};
 use crate::ops::{Context, Purpose};
@@ -91,6 +93,8 @@ pub struct Driver {
     allocated: Mutex<Vec<(NetworkName, IpAddr)>>,
     /// For each engine's socket, what was unclaimed and when.
     unclaimed: Mutex<BTreeMap<PathBuf, (Instant, sync::Unclaimed)>>,
+    /// For each endpoint, the services that its `Join` has created. They go again if the start fails.
+    new_services: Mutex<BTreeMap<String, Claimed>>,
     spared: gateway::Spared,
     pending: tenant::pending::Pending,
     pub boot: reboot::Boot,

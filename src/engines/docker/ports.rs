@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::bindings::{self, Port};
 use super::endpoint::{Request, past_ended};
-use super::{Driver, read, records};
+use super::{Driver, offer, read, records};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::multihomed::INTERNAL;
@@ -64,10 +64,15 @@ pub(super) fn program(driver: &Driver, ctx: &Context, call: Request) -> Result<(
         }
         ctx.warn(error.to_string());
     }
+    if !ports.is_empty()
+        && let Some(netns) = sandbox()
+    {
+        offer::take_over(ctx, &record, netns.cookie()?)?;
+    }
     past_ended(driver, ctx, || update(ctx, endpoint, &ports, &gateways))
 }
 
-/// `RevokeExternalConnectivity`: removes the ports and default routes from an endpoint's record.
+/// `RevokeExternalConnectivity`: removes Docker's ports and default routes from an endpoint's record.
 pub fn revoke(ctx: &Context, endpoint: &str) -> Result<()> {
     if records::served(ctx, endpoint)?.is_none() {
         return Ok(());

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::holder::{self, Held};
 use super::records::{self, endpoint_id};
-use super::{Driver, access, dns, endpoint, ports};
+use super::{Driver, access, dns, endpoint, offer, ports};
 use crate::error::Result;
 use crate::ops::attachment::change::{remove, repair};
 use crate::ops::attachment::engine_network::{self, another_has, marked, rename_running};
@@ -153,6 +153,7 @@ impl Driver {
             }
         });
         let mut synced: Vec<_> = synced.collect();
+        synced.extend(offer::follow(ctx, &found).err().map(Err));
         synced.extend(ports::follow(ctx, &found, &sandbox).err().map(Err));
         Ok(synced)
     }

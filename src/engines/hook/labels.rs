@@ -6,6 +6,7 @@ use clap::{Args, FromArgMatches};
 
 use crate::engines::options::{OF_COMMANDS, only_for_commands};
 use crate::error::{Error, Result};
+use crate::ops::attachment::offer::{self, Other};
 use crate::ops::attachment::{attach, engine_host, multihomed};
 use crate::ops::ipam::network;
 use crate::ops::{Context, dns};
@@ -14,13 +15,13 @@ use crate::resolve::starting::is_own_label;
 use crate::spec::access::labels::{IN, OUT};
 use crate::spec::options::mistake;
 use crate::spec::{
-    AddressSpec, AttachArgs, Attachment, LinkArg, LinkConfig, Lists, NetworkName, Publish,
+    AddressSpec, AttachArgs, Attachment, LinkArg, LinkConfig, Lists, NetworkName, Offer, Publish,
     ServiceLabel, StaticAddress, Target, near_miss, shown,
 };
 
 const ATTACH: &str = "netpipe.attach";
 const ADDRESS: &str = "netpipe.address";
-const PUBLISH: &str = "netpipe.publish";
+const PUBLISH: &str = Offer::PUBLISH;
 pub(super) const OPTIONAL: &str = "netpipe.optional";
 const DNS: &str = dns::LABEL;
 const LABELS: [&str; 8] = [
@@ -42,7 +43,7 @@ const LONGEST_LABEL: usize = 64 << 10;
 pub(super) struct Labels<'l> {
     lines: Vec<(usize, &'l str)>,
     addresses: Vec<StaticAddress>,
-    ports: Vec<Publish>,
+    offer: Offer,
     pub lists: Lists,
 }
 
@@ -68,11 +69,6 @@ impl<'l> Labels<'l> {
                 return Err(Error::usage(why));
             }
         }
-        if let Some(services) = all.get(ServiceLabel::NAME) {
-            services
-                .parse::<ServiceLabel>()
-                .map_err(|error| in_label(ServiceLabel::NAME, error))?;
-        }
         let attach = all.get(ATTACH).map_or("", String::as_str);
         let lines = (1..).zip(attach.lines().map(str::trim));
         let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
@@ -87,19 +83,16 @@ impl<'l> Labels<'l> {
             .filter(|word| !word.is_empty());
         let addresses = addresses.map(|word| word.parse::<StaticAddress>());
         let addresses: Result<_> = addresses.collect();
-        let ports = text(PUBLISH).split(',').flat_map(str::split_whitespace);
-        let ports: Result<Vec<Publish>> = ports.map(str::parse).collect();
-        let ports = ports.and_then(|all| Publish::check_all(&all).map(|()| all));
         Ok(Self {
             lines,
             lists,
-            ports: ports.map_err(|error| in_label(PUBLISH, error))?,
+            offer: Offer::of_labels(all)?,
             addresses: addresses.map_err(|error| in_label(ADDRESS, error))?,
         })
     }
 
     pub fn ask_for_links(&self) -> bool {
-        !self.lines.is_empty() || !self.addresses.is_empty() || !self.ports.is_empty()
+        !self.lines.is_empty() || !self.addresses.is_empty() || !self.offer.ports.is_empty()
     }
 
     pub fn attachments(&self, ctx: &Context, target: &Target) -> Result<Vec<Attachment>> {
@@ -114,34 +107,59 @@ impl<'l> Labels<'l> {
         requests.collect()
     }
 
-    /// Gives the requests for served networks the container's ports.
+    /// Gives the requests for served networks the container's services and ports.
     pub fn serve(
         &self,
         ctx: &Context,
         starting: &Starting,
         requests: &mut [Attachment],
     ) -> Result<()> {
+        if self.offer.ports.is_empty() && (self.offer.services.is_empty() || requests.is_empty()) {
+            return Ok(());
+        }
         let has_several = requests.len() > 1 || starting.container.networks > 0;
-        let mut ports = self.ports.clone();
+        let place = ctx.place(&starting.container.name.parse()?, None)?;
+        let mut others = Other::of_records(ctx, &offer::connected(ctx, place.netns.cookie()?)?)?;
+        let mut links = Vec::with_capacity(requests.len());
         // The last one has the default route.
         for request in requests.iter_mut().rev() {
             let (_, network) = engine_host::network_of(ctx, request)?;
-            if network.has_way_out() && !ports.is_empty() {
-                request.publish.append(&mut ports);
+            links.push((request, network));
+        }
+        // A line with --service takes the place of the label in its tenant.
+        links.sort_by_key(|(request, network)| {
+            (request.services.is_empty(), !network.has_way_out())
+        });
+        for (request, network) in &mut links {
+            let own = offer::share(&self.offer, network, &others);
+            if request.services.is_empty() && !others.iter().any(|it| it.is_backend_in(network)) {
+                request.services = own.services;
+            }
+            if !own.ports.is_empty() {
+                request.publish.extend(own.ports);
                 Publish::check_all(&request.publish).map_err(|error| in_label(PUBLISH, error))?;
-                if has_several {
-                    multihomed::answer_by_own_link(request, &network);
+                if has_several && request.services.is_empty() {
+                    multihomed::answer_by_own_link(request, network);
                 }
             }
+            others.push(Other::of_request(request, network));
         }
-        if ports.is_empty() {
+        // Docker connects its networks after the hook, and netpipe's driver then takes what is left.
+        if starting.gets_dockers_server && !ctx.registry()?.docker_networks()?.is_empty() {
             return Ok(());
         }
-        let error = Error::usage("none of the container's links can publish ports").hint(
-            "give it `--device netpipe/net=NETWORK` for a network with --nat, or with --tenant and \
-             without --internal; with `--network NETWORK`, use -p",
-        );
-        Err(in_label(PUBLISH, error))
+        let left = offer::left(&self.offer, &others);
+        if let Some((request, _)) = links.first_mut().filter(|_| !left.services.is_empty()) {
+            // The checks of its network refuse this with the cause.
+            request.services = left.services;
+        } else if !left.ports.is_empty() {
+            let error = Error::usage("none of the container's links can publish ports").hint(
+                "give it `--network NETWORK` or `--device netpipe/net=NETWORK`, for a network with --nat, \
+                 or with --tenant and without --internal",
+            );
+            return Err(in_label(PUBLISH, error));
+        }
+        Ok(())
     }
 
     /// An address in each network that the container has a device of.

@@ -42,7 +42,7 @@ pub fn run(
         syslog::warn(&format!("container {}: {text}", starting.container.name));
     };
     let labels = Labels::of(&starting.labels);
-    let has_lists = !starting.container.lists.is_empty();
+    let has_lists = starting.container.link_labels.has_lists();
     // netpipe's failures must not stop a container that asks for no link. A mistake in its labels does.
     let asks = network.is_some()
         || has_lists

@@ -21,13 +21,13 @@ use super::{Reply, one_line};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::attachment::attach;
 use crate::ops::attachment::change::resolver::note_servers;
-use crate::ops::attachment::{engine_host, engine_network, multihomed, publish};
+use crate::ops::attachment::{engine_host, engine_network, health, multihomed, offer, publish};
 use crate::ops::context::Warn;
 use crate::ops::{Context, DriverCall, Origin, Purpose, dns};
 use crate::registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
 use crate::resolve::podman_database::Found;
 use crate::spec::access::labels::{IN, OUT, meant};
-use crate::spec::{Attachment, IfName, LinkConfig, Lists, NetworkSpec, Target, shown};
+use crate::spec::{Attachment, IfName, LinkConfig, Lists, NetworkSpec, Offer, Target, shown};
 use crate::sys::boot::{self, Phase};
 use crate::sys::signal::Interrupt;
 use crate::sys::syslog;
@@ -151,10 +151,18 @@ fn take_lists(options: &mut Map) -> Result<Lists> {
     Lists::of_labels(&labels)
 }
 
-/// The lists in the labels of the call's container.
-fn labelled(ctx: &Context, call: &Request, found: Option<&Found>) -> Result<Lists> {
+/// The wishes in a container's labels and annotations.
+#[derive(Default)]
+struct Labelled {
+    lists: Lists,
+    offer: Offer,
+    /// The number of links that the container is known to get.
+    links: usize,
+}
+
+fn labelled(ctx: &Context, call: &Request, found: Option<&Found>) -> Result<Labelled> {
     let Some(found) = found else {
-        return Ok(Lists::default());
+        return Ok(Labelled::default());
     };
     if !found.is_read {
         let warning = format!(
@@ -165,7 +173,12 @@ fn labelled(ctx: &Context, call: &Request, found: Option<&Found>) -> Result<List
         syslog::warn(&warning);
         ctx.warn(warning);
     }
-    Lists::of_labels(&found.list_labels()?)
+    let labels = found.link_labels()?;
+    Ok(Labelled {
+        lists: Lists::of_labels(&labels)?,
+        offer: Offer::of_labels(&labels)?,
+        links: found.links(),
+    })
 }
 
 impl Request {
@@ -195,9 +208,16 @@ fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
         }
         let network = &request.network;
         let found = Found::of_caller(&request.container_id);
-        let lists = labelled(ctx, &request, found.as_ref())?;
-        let record = connect(ctx, &request, (target, lists), warn);
+        let labelled = labelled(ctx, &request, found.as_ref())?;
+        let record = connect(ctx, &request, (target, labelled), warn);
         let record = record.inspect_err(|_| remove_bridge(ctx, network))?;
+        let has_check = found.as_ref().is_some_and(|found| found.check().is_some());
+        if has_check && record.backend.is_some() && !health::is_followed(ctx, None) {
+            // Podman shows a plugin's output only if it fails.
+            let warning = health::unfollowed(&record.owner.target);
+            syslog::warn(&warning);
+            ctx.warn(warning);
+        }
         let given = network.noted(SERVERS).filter(|all| !all.is_empty());
         let own = found.map_or_else(Vec::new, |found| found.dns_servers().to_vec());
         // The agent learns a name's addresses only if it is the container's server.
@@ -220,19 +240,19 @@ fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
 fn connect(
     ctx: &Context,
     call: &Request,
-    (target, labelled): (Target, Lists),
+    (target, labelled): (Target, Labelled),
     warn: Warn<'_>,
 ) -> Result<AttachmentRecord> {
     let (network, own) = (&call.network, &call.network_options);
     let ips = own.static_ips.as_deref().unwrap_or_default();
     let (_, mut args) = network.args(ips, &own.interface_name)?;
-    own.apply(&mut args.options, labelled, warn)?;
+    own.apply(&mut args.options, labelled.lists, warn)?;
     if let Some((name, addresses)) = network.own_bridge() {
         bridge::make(ctx, &name, &args.options, &addresses)?;
     }
     let mut request = attach::request(ctx, target, args)?;
     (request.ranges, request.exclude) = (network.ranges(), network.excluded());
-    let (_, spec) = engine_host::network_of(ctx, &request)?;
+    let (_, mut spec) = engine_host::network_of(ctx, &request)?;
     let aliases = own.aliases.as_deref().unwrap_or_default();
     add_aliases(ctx, &mut request.aliases, aliases);
     if spec.gives_default_route() {
@@ -248,7 +268,20 @@ fn connect(
             shown(&network.name)
         ));
     }
-    Ok(engine_network::connect(ctx, &request.validated()?)?.record)
+    spec.internal |= network.internal;
+    let connected = || -> Result<usize> {
+        let inside = engine_network::inside(ctx, &request.target)?;
+        Ok(inside
+            .links
+            .iter()
+            .filter(|it| it.up && it.name != "lo")
+            .count())
+    };
+    let is_last = labelled.offer.is_empty() || connected()? + 1 >= labelled.links;
+    let others = offer::add(ctx, &labelled.offer, (&mut request, &spec), is_last)?;
+    let record = engine_network::connect(ctx, &request.validated()?)?.record;
+    offer::retire(ctx, &record, &others);
+    Ok(record)
 }
 
 /// The first of a container's networks with a way out gets its default route and its ports.

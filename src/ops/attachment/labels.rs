@@ -1,4 +1,4 @@
-//! The access lists that a container's labels give to each of its links, and the cases where they have no effect.
+//! The access lists that a container's labels give to each of its links, and the cases where labels have no effect.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +8,8 @@ use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::labels::Labelled;
 use crate::resolve::{Engine, Place};
-use crate::spec::access::labels::{IN, OUT};
-use crate::spec::{Lists, shown};
+use crate::spec::access::labels::{IN, OUT, is_list};
+use crate::spec::{Lists, Offer, Publish, ServiceLabel, shown};
 
 /// The lists in the labels of a target. Its engine is asked only if it has such labels.
 pub fn lists_of(ctx: &Context, place: &Place) -> Result<Lists> {
@@ -38,14 +38,14 @@ pub(super) fn hand_over(
     place: &Place,
     record: &AttachmentRecord,
 ) -> Result<Option<AttachmentRecord>> {
-    if place.container == record.container || place.labels.is_empty() {
+    if place.container == record.container || !place.labels.has_lists() {
         return Ok(None);
     }
     let lists = lists_of(ctx, place)?.or(record.lists());
     access::set(ctx, record, lists, |_| {}).map(Some)
 }
 
-/// A warning for each way in which the labels of a running container do not guard it. With `id`, only that
+/// A warning for each way in which the labels of a running container have no effect. With `id`, only that
 /// container is looked at.
 pub fn unguarded(ctx: &Context, id: Option<&str>) -> Result<Vec<String>> {
     let mut containers = ctx.engine()?.labelled(id, &ctx.interrupt)?;
@@ -56,14 +56,21 @@ pub fn unguarded(ctx: &Context, id: Option<&str>) -> Result<Vec<String>> {
         let own = labels.without_images(|| ctx.engine(), &ctx.interrupt)?;
         let mut found = Vec::new();
         for name in labels.names().filter(|name| !own.contains_key(*name)) {
+            let remedy = match is_list(name) {
+                true => "the list, write it differently, such as with a comma at its end",
+                false => "it, write it differently, such as with a space at its end",
+            };
             found.push(format!(
-                "its label `{}` has no effect, because its image has the same label; to keep the list, \
-                 write it differently, such as with a comma at its end",
+                "its label `{}` has no effect, because its image has the same label; to keep {remedy}",
                 shown(name)
             ));
         }
         if !own.is_empty() {
-            found.extend(gaps(container, &own, &links(ctx, container)?));
+            let links = links(ctx, container)?;
+            if own.keys().any(|name| is_list(name)) {
+                found.extend(gaps(container, &own, &links));
+            }
+            found.extend(unoffered(ctx, container, &own, &links)?);
         }
         let name = shown(&container.name);
         warnings.extend(found.iter().map(|why| format!("container `{name}`: {why}")));
@@ -131,6 +138,52 @@ fn gaps(
         }));
     }
     found
+}
+
+/// Why a container is no backend, or lacks the ports of its label.
+fn unoffered(
+    ctx: &Context,
+    container: &Labelled,
+    labels: &BTreeMap<String, String>,
+    links: &[AttachmentRecord],
+) -> Result<Option<String>> {
+    let offer = match Offer::of_labels(labels) {
+        Ok(offer) => offer,
+        Err(error) => return Ok(Some(format!("{error}; {}", error.hints().join("; ")))),
+    };
+    let is_served = |name| {
+        links
+            .iter()
+            .flat_map(AttachmentRecord::services)
+            .any(|it| it.name == name)
+    };
+    let is_published = |port: &&Publish| {
+        let mut all = links.iter().flat_map(|link| &link.publish);
+        all.any(|other| other.clash(port).is_some())
+    };
+    if offer.services.into_iter().all(is_served) {
+        let mut closed = offer.ports.iter().filter(|port| !is_published(port));
+        let label = Offer::PUBLISH;
+        return Ok(closed
+            .next()
+            .map(|port| format!("port {port} of its label {label} is not published")));
+    }
+    let mut can_serve = false;
+    for name in links.iter().filter_map(|link| link.network.as_ref()) {
+        let network = ctx.registry()?.network(name)?;
+        can_serve |= network.is_some_and(|it| it.why_unrouted().is_none());
+    }
+    let why = if container.network_mode.starts_with("container:") {
+        "it uses the network of another container or of a pod; give the label to that container or pod"
+    } else if can_serve {
+        "it was not applied at the start; restart the container, or for a link of `netpipe attach`, give --service"
+    } else {
+        "none of its networks is a routed network of a tenant; connect it to one of `netpipe network add`"
+    };
+    let label = ServiceLabel::NAME;
+    Ok(Some(format!(
+        "its label {label} has no effect, because {why}"
+    )))
 }
 
 /// Why the lists of a sidecar, or of a member of a pod, have no effect.

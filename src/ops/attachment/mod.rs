@@ -5,7 +5,7 @@
 //! - the commands: `attach`, `detach`, `check`, `shape`; `stray` finds links without a record
 //! - `change`: create, repair, remove or recover one attachment in a locked target
 //! - `inspect` compares a record with the kernel; `dhcp` gets and renews leases
-//! - `labels`: the access lists in a container's labels
+//! - `labels`: the access lists in a container's labels; `offer`: its services and ports; `health`: a new backend's
 //! - `access`, `backend` and `publish` change a part of the record in place, through `amend`
 //! - `link`: names, steps, and the parts that depend on the kind of link
 
@@ -22,10 +22,12 @@ pub mod engine_host;
 pub mod engine_nat;
 pub mod engine_network;
 pub mod evict;
+pub mod health;
 pub mod inspect;
 pub mod labels;
 pub mod link;
 pub mod multihomed;
+pub mod offer;
 pub mod publish;
 pub mod shape;
 pub mod stray;

@@ -2,7 +2,8 @@
 //!
 //! Published ports have to answer by their own link: a router drops what comes by another. Engines connect
 //! networks one by one, so their attachments get a routing table for that. For other attachments, later
-//! default routes stand behind that of the ports.
+//! default routes stand behind that of the ports. A backend always gets such a table, because its clients may be in the
+//! subnet of a link that comes later.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -12,7 +13,7 @@ use crate::plan::Step;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Inside;
 use crate::router;
-use crate::spec::{Attachment, IfName, NetworkSpec, RouteSpec};
+use crate::spec::{Attachment, IfName, NetworkSpec, RouteSpec, birth_group};
 
 /// The routing table for answers from published ports: `np` as a number.
 const ANSWERS: u32 = 0x6e70;
@@ -36,7 +37,38 @@ pub fn answer_by_own_link(request: &mut Attachment, network: &NetworkSpec) {
     }
     let defaults = request.static_addresses().map(|address| address.ip);
     let free = network.subnets.iter().filter(|_| request.wants_auto());
-    let defaults = defaults.chain(free.copied()).filter_map(|ip| {
+    let routes = table_of(defaults.chain(free.copied()), network, ANSWERS);
+    request.routes.extend(routes);
+}
+
+/// The routes by which a backend answers. A container may be a backend in several tenants, so the number of the
+/// table depends on the link.
+pub fn answers(record: &AttachmentRecord, network: &NetworkSpec) -> Vec<RouteSpec> {
+    let (Some(name), Some(first)) = (&record.network, record.addresses.first()) else {
+        return Vec::new();
+    };
+    // Only the lack of a default route keeps the containers of such an engine's network inside.
+    if record.engine_network.as_ref().is_some_and(|it| it.internal) && !network.internal {
+        return Vec::new();
+    }
+    let table = (ANSWERS << 16) | (birth_group(&format!("{name} {first}")) & 0xffff);
+    table_of(record.addresses.iter().copied(), network, table)
+}
+
+/// Adds [`answers`] to a record that has no table yet.
+pub fn add_answers(record: &mut AttachmentRecord, network: &NetworkSpec) {
+    if record.routes.iter().all(|route| route.table.is_none()) {
+        record.routes.extend(answers(record, network));
+    }
+}
+
+/// A table that leads all packets from these addresses to the network's gateways.
+fn table_of(
+    addresses: impl Iterator<Item = IpNetwork>,
+    network: &NetworkSpec,
+    table: u32,
+) -> Vec<RouteSpec> {
+    let defaults = addresses.filter_map(|ip| {
         let everywhere: IpAddr = match ip {
             IpNetwork::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             IpNetwork::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -53,9 +85,8 @@ pub fn answer_by_own_link(request: &mut Attachment, network: &NetworkSpec) {
     if routes.iter().any(|route| route.destination.is_ipv6()) {
         routes.extend(router::routes_inside(network));
     }
-    let table = Some(ANSWERS);
-    let routes = routes.into_iter().map(|one| RouteSpec { table, ..one });
-    request.routes.extend(routes);
+    let table = Some(table);
+    Vec::from_iter(routes.into_iter().map(|one| RouteSpec { table, ..one }))
 }
 
 /// The metric of default routes that leave the first place to those of published ports. It is above the kernel's

@@ -13,11 +13,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
+use super::health::Check;
 use crate::error::{Error, Result};
+use crate::registry::service::Health;
 use crate::spec::access::labels::{IN, OUT, is_list};
-use crate::spec::shown;
+use crate::spec::{Offer, ServiceLabel, shown};
 use crate::sys::procfile;
 
 const SQLITE: &str = "db.sql";
@@ -53,6 +56,10 @@ struct Config {
     /// The container whose network it uses.
     #[serde(rename = "netNsCtr")]
     network_of: String,
+    healthcheck: Option<Check>,
+    /// Only the SQLite database has them here.
+    #[serde(rename = "newNetworks")]
+    networks: Option<BTreeMap<String, IgnoredAny>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -69,8 +76,8 @@ pub struct Found {
     guests: Vec<Config>,
     /// Whether the container's database was there. With `static_dir`, the usual place may have an unused one.
     pub is_read: bool,
-    /// Whether any container in it has access lists.
-    has_lists: bool,
+    /// Whether any container in it has access lists or services.
+    has_labels: bool,
     /// The directories that may be Podman's storage.
     roots: Vec<PathBuf>,
 }
@@ -108,11 +115,11 @@ impl Found {
                     found.read(&file, id);
                 }
             }
-            if found.own.is_some() || !found.has_lists || is_of_build(id) {
+            if found.own.is_some() || !found.has_labels || is_of_build(id) {
                 break;
             }
         }
-        found.has_lists &= !is_of_build(id);
+        found.has_labels &= !is_of_build(id);
         found.is_read &= found.own.is_some() || is_of_build(id);
         found
     }
@@ -131,7 +138,9 @@ impl Found {
         };
         for row in &rows {
             let text = String::from_utf8_lossy(row);
-            self.has_lists |= text.contains(IN) || text.contains(OUT);
+            self.has_labels |= [IN, OUT, ServiceLabel::NAME]
+                .iter()
+                .any(|it| text.contains(it));
             for config in naming(&text, id) {
                 if config.id == id {
                     self.own = Some(config);
@@ -147,21 +156,36 @@ impl Found {
         self.own.as_ref().map_or(&[][..], |own| &own.dns_servers)
     }
 
-    /// The container's labels and annotations that give access lists, or were meant to. Those of its image are
-    /// left out.
-    pub fn list_labels(&self) -> Result<Labels> {
+    /// The result of its health check at its start; none if it has no check.
+    pub fn check(&self) -> Option<Health> {
+        self.own.as_ref()?.healthcheck.as_ref()?.at_start()
+    }
+
+    /// The number of links that it is known to get at its start. Those of the hook count as one.
+    pub fn links(&self) -> usize {
+        self.own.as_ref().map_or(0, |own| {
+            let has_hook = own.spec.annotations.contains_key("netpipe.attach");
+            own.networks.as_ref().map_or(0, BTreeMap::len) + usize::from(has_hook)
+        })
+    }
+
+    /// The container's labels and annotations that give access lists or were meant to, and those of a backend. Those
+    /// of its image are left out.
+    pub fn link_labels(&self) -> Result<Labels> {
         let Some(own) = &self.own else {
             let error = Error::failed("cannot read the container's labels in Podman's database");
-            return match self.has_lists {
+            return match self.has_labels {
                 true => Err(error.hint("try again")),
                 false => Ok(Labels::new()),
             };
         };
-        let labels = self.lists_of(own)?;
+        let labels = self.labels_of(own)?;
         let is_member = |guest: &&Config| own.is_infra && guest.pod == own.pod;
         for member in self.guests.iter().filter(is_member) {
-            let wanted = self.lists_of(member)?;
-            let differs = |(name, list): &(&String, &String)| labels.get(*name) != Some(*list);
+            let wanted = self.labels_of(member)?;
+            let differs = |(name, list): &(&String, &String)| {
+                is_list(name) && labels.get(*name) != Some(*list)
+            };
             if let Some((label, _)) = wanted.iter().find(differs) {
                 let (label, name) = (shown(label), shown(&member.name));
                 return Err(Error::usage(format!(
@@ -173,11 +197,13 @@ impl Found {
         Ok(labels)
     }
 
-    fn lists_of(&self, config: &Config) -> Result<Labels> {
+    fn labels_of(&self, config: &Config) -> Result<Labels> {
         let mut labels = config.labels.clone().unwrap_or_default();
         let mut annotations = config.spec.annotations.clone();
-        labels.retain(|name, _| is_list(name));
-        annotations.retain(|name, _| is_list(name));
+        let is_backend = Offer::is_backend(&labels) || Offer::is_backend(&annotations);
+        let is_meant = |name: &str| is_list(name) || is_backend && Offer::is_label(name);
+        labels.retain(|name, _| is_meant(name));
+        annotations.retain(|name, _| is_meant(name));
         // A container of `--rootfs` has no image.
         if !(config.image.is_empty() || labels.is_empty() && annotations.is_empty()) {
             let files = self.files_of(&config.image)?;
@@ -192,6 +218,9 @@ impl Found {
             }
         }
         labels.append(&mut annotations);
+        if !Offer::is_backend(&labels) {
+            labels.retain(|name, _| is_list(name));
+        }
         Ok(labels)
     }
 

@@ -13,6 +13,7 @@ use super::{
 use crate::error::{Context, Error, Result};
 use crate::resolve::connected::{NetworkSettings, dns_servers};
 use crate::resolve::docker::{COMPOSE_HASH, Container};
+use crate::resolve::health::Check;
 
 const FILE: &str = "config.v2.json";
 
@@ -54,6 +55,7 @@ struct Process {
 struct Config {
     hostname: Option<String>,
     labels: Option<BTreeMap<String, String>>,
+    healthcheck: Option<Check>,
 }
 
 /// The options of a container, in `hostconfig.json`.
@@ -153,8 +155,10 @@ pub(super) fn starting(state: &State, bundle: &Bundle, directory: &Path) -> Resu
     let described: Described = read_json(&directory.join(FILE))?;
     let all = directory.parent().unwrap_or(directory);
     let mut labels = described.config.labels.clone().unwrap_or_default();
+    let check = described.config.healthcheck.as_ref();
     let mut container = Container::new(described.id.clone(), &described.name, state.pid.into())
         .with_networks(described.network_settings.count())
+        .with_check(check.and_then(Check::at_start))
         .with_labels(|name| labels.get(name));
     // An image that `docker commit` has made of a service's container has all of its labels.
     container.service.take_if(|_| {

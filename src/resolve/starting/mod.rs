@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 
 use super::docker::Container;
 use super::endpoint;
-use super::labels::ListLabels;
+use super::labels::LinkLabels;
 use crate::error::{Context, Error, Result};
 use crate::spec::access::labels::is_list;
 use crate::spec::shown;
@@ -206,7 +206,7 @@ impl Starting {
             Some(directory) => docker::starting(state, &bundle, &directory)?,
             None => podman::starting(state, &bundle)?,
         };
-        starting.container.lists = ListLabels::of_own(&starting.labels);
+        starting.container.link_labels = LinkLabels::of_own(&starting.labels);
         let hooks = bundle.hooks.create_runtime.into_iter();
         starting.devices = hooks.filter_map(|hook| device(&hook)).collect();
         Ok(starting)

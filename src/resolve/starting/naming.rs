@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::resolve::connected::Connection;
+use crate::resolve::connected::{Connection, is_users};
 
 #[derive(Debug, Clone, Default)]
 pub struct Naming {
@@ -12,6 +12,11 @@ pub struct Naming {
 }
 
 impl Naming {
+    /// The number of its networks that may be netpipe's.
+    pub fn user_networks(&self) -> usize {
+        self.networks.keys().filter(|name| is_users(name)).count()
+    }
+
     /// The aliases in the network with this id. `usual` is the name that the network probably has, and `ask` gets
     /// its name from Docker. Those of `docker network connect` to a running container are not stored yet.
     pub fn aliases(

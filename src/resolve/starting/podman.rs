@@ -62,7 +62,7 @@ pub(super) fn starting(state: &State, bundle: &Bundle) -> Result<Starting> {
         let of_image = of_image(&storage, bundle, &listed.image)?;
         labels.retain(|name, value| of_image.get(name) != Some(value));
     }
-    // Podman gives a hook no labels, and a list among them must not be lost.
+    // Podman gives a hook no labels, and a list or a service among them must not be lost.
     let roots = storage
         .parent()
         .into_iter()
@@ -70,7 +70,7 @@ pub(super) fn starting(state: &State, bundle: &Bundle) -> Result<Starting> {
     let mut roots = Vec::from_iter(roots.map(Path::to_owned));
     roots.dedup();
     let found = Found::in_storage(roots, &listed.id);
-    labels.append(&mut found.list_labels()?);
+    labels.append(&mut found.link_labels()?);
     if !found.is_read {
         let name = shown(name(&listed));
         syslog::warn(&format!(
@@ -79,6 +79,7 @@ pub(super) fn starting(state: &State, bundle: &Bundle) -> Result<Starting> {
     }
     Ok(Starting {
         container: Container::new(listed.id.clone(), name(&listed), state.pid.into())
+            .with_check(found.check())
             .with_networks(connected(state.pid)),
         labels,
         devices: Vec::new(),

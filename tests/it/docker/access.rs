@@ -18,7 +18,7 @@ no() { if nc -w 1 "$@" -e true; then echo "reached $*" >&2; exit 1; fi; }"#;
 const SERVE: &str = "httpd -p 81; exec httpd -f -p 80";
 
 /// Runs Docker's client with a line that is quoted as for a shell.
-fn docker(site: &Site, line: &str) -> Run {
+pub(super) fn docker(site: &Site, line: &str) -> Run {
     let mut words = vec!["-H".to_owned(), site.engine.url.clone()];
     words.extend(shlex::split(line).unwrap());
     Call::new(site.host.place(), "docker", words.as_slice()).run()
@@ -67,12 +67,21 @@ fn shop(site: &Site) -> (Namespaces, [TcpListener; 2]) {
     (world, servers)
 }
 
-fn netpipe(site: &Site, line: &str) -> Run {
+pub(super) fn netpipe(site: &Site, line: &str) -> Run {
     let call = site.host.call(shlex::split(line).unwrap().as_slice());
     call.env("NETPIPE_ENGINE", &site.engine.url).run()
 }
 
-fn clear(site: &Site) {
+/// Gives the engine a device for each network.
+pub(super) fn set_up_devices(site: &Site) {
+    let root = site.host.directory().join("root");
+    let devices = site.private.directory().join("cdi");
+    std::fs::create_dir_all(root.join("etc")).unwrap();
+    std::os::unix::fs::symlink(devices, root.join("etc/cdi")).unwrap();
+    netpipe(site, &format!("setup --root {}", root.display())).status(0);
+}
+
+pub(super) fn clear(site: &Site) {
     let all = docker(site, "ps -aq").status(0).out;
     docker(site, &format!("rm -f {all}")).status(0);
 }
@@ -143,11 +152,7 @@ fn labels_hold_before_the_first_instruction() {
 fn mistakes_fail_the_start(site: &Site) {
     add(site, "flat --tenant acme --layer2 --subnet 10.3.0.0/24");
     add(site, "lan --nat --bridge br9 --subnet 10.4.0.0/24");
-    let root = site.host.directory().join("root");
-    let devices = site.private.directory().join("cdi");
-    std::fs::create_dir_all(root.join("etc")).unwrap();
-    std::os::unix::fs::symlink(devices, root.join("etc/cdi")).unwrap();
-    netpipe(site, &format!("setup --root {}", root.display())).status(0);
+    set_up_devices(site);
     let before = netpipe(site, "list").out;
     let optional = "--network none -l netpipe.optional=true --device netpipe/net=";
     for way in ["--network ", optional] {

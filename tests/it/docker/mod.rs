@@ -26,5 +26,6 @@ mod pipework;
 mod ports;
 pub mod proxy;
 mod rename;
+mod services;
 mod tenants;
 mod wait;

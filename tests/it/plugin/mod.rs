@@ -11,3 +11,4 @@ pub mod netavark;
 mod netavark_options;
 mod packets;
 pub mod podman_served;
+mod services;

@@ -10,7 +10,7 @@ use super::{gateway, member, served};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
-use crate::ops::attachment::{labels, multihomed};
+use crate::ops::attachment::{health, labels, multihomed};
 use crate::ops::context::links;
 use crate::ops::host::bridge::filtering;
 use crate::ops::host::manager;
@@ -127,6 +127,7 @@ impl Draft {
         }
         access::admit(ctx, &record.lists(), named)?;
         service::admit(ctx, &record.service_names(), named)?;
+        health::begin(ctx, site.place, &mut record);
         Ok(Self {
             yields: yields(ctx, request, records, network.as_ref()),
             network,

@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 
 use crate::error::{Error, Result};
 use crate::ops::attachment::link::names;
-use crate::ops::attachment::multihomed::{BEHIND, INTERNAL};
+use crate::ops::attachment::multihomed::{self, BEHIND, INTERNAL};
 use crate::ops::attachment::publish;
 use crate::registry::lease::LeaseKind;
 use crate::registry::record::AttachmentRecord;
@@ -160,6 +160,9 @@ pub fn route(
     let mut routes = router::routes_inside(spec);
     routes.retain(|route| is_used(route.destination) && !record.routes.contains(route));
     record.routes.splice(..0, routes);
+    if record.backend.is_some() {
+        multihomed::add_answers(record, spec);
+    }
     Ok(())
 }
 
@@ -180,7 +183,11 @@ pub fn as_asked(record: &AttachmentRecord, spec: Option<&NetworkSpec>) -> Attach
     let is_given =
         |spec: &NetworkSpec| spec.default_route && record.metric.is_none_or(|it| it == BEHIND);
     if let Some(spec) = spec.filter(|spec| is_member(record, spec) || is_given(spec)) {
-        let implied = router::routes_inside(spec);
+        let implied = [
+            router::routes_inside(spec),
+            multihomed::answers(record, spec),
+        ]
+        .concat();
         asked.routes.retain(|route| !implied.contains(route));
         asked.gateways.retain(|ip| !spec.gateways.contains(ip));
         asked

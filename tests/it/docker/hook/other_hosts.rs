@@ -32,7 +32,7 @@ fn a_container_with_the_label_is_found_while_it_runs() {
     await_services(&ready, &both);
     let wrong = ["--label", "netpipe.service=shop"];
     let refused = ready.run("wrong", "lan", &wrong).status(125);
-    refused.stderr_has("NAME:PORT");
+    refused.stderr_has("no tenant");
     let web = ready.name("web");
     ready.docker(&["stop", "-t", "2", &web]).status(0);
     await_services(&ready, "");

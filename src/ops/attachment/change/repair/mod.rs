@@ -9,7 +9,7 @@ use crate::ops::address::neighbours;
 use crate::ops::attachment::inspect::drift::{Drift, needs_rebuild};
 use crate::ops::attachment::inspect::{drift, host_side, missing_rules};
 use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
-use crate::ops::attachment::{backend, dhcp, labels};
+use crate::ops::attachment::{backend, dhcp, health, labels};
 use crate::ops::context::undo::commit_or_undo;
 use crate::ops::host::bridge::filtering;
 use crate::ops::host::dns_guard;
@@ -21,7 +21,7 @@ use crate::plan::{Step, default_routes, lease, policy_step, teardown};
 use crate::registry::record::{AttachmentRecord, State};
 use crate::resolve::Inside;
 use crate::resolve::host::AttachPoint;
-use crate::spec::{Health, LinkKind};
+use crate::spec::LinkKind;
 use crate::sys::firewall::BridgeRule;
 use crate::sys::link::Link;
 use in_place::{mending, mending_far};
@@ -369,10 +369,7 @@ fn renewed(ctx: &Context, site: &Site<'_>, record: &AttachmentRecord) -> Result<
         pending.store = Some(ctx.store_id()?);
         // That process has ended. The servers are noted again with the next one.
         pending.dns.take_if(|dns| dns.process.is_some());
-        // No engine will report the health of a plain namespace.
-        if pending.container.is_none() && pending.engine_network.is_none() {
-            pending.set_health(Health::Healthy);
-        }
+        health::begin(ctx, site.place, &mut pending);
     }
     Ok(pending)
 }

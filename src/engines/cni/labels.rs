@@ -1,4 +1,4 @@
-//! The access lists that a runtime gives for one container.
+//! The access lists, services and ports that a runtime gives for one container.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +8,8 @@ use super::call::Call;
 use super::config::{Config, typed};
 use crate::error::{Error, Result};
 use crate::resolve::podman_database::Found;
-use crate::spec::Lists;
 use crate::spec::access::labels::{IN, OUT};
+use crate::spec::{Lists, Offer, ServiceLabel};
 
 /// A label as CNI's conventions have it.
 #[derive(Deserialize)]
@@ -19,8 +19,8 @@ struct Label {
     value: String,
 }
 
-/// For each direction, the first source that has a list decides. The keys `in` and `out` come after all of these.
-pub(super) fn of(call: &Call, config: &Config) -> Result<Lists> {
+/// The places where runtimes put labels, in the order of their precedence.
+fn sources(call: &Call, config: &Config) -> Result<[BTreeMap<String, String>; 5]> {
     let annotations = config.runtime_config.annotations.clone();
     let annotations = annotations.map(|all| typed("pod-annotations", all));
     let labels = config.labels().map(|all| typed("args.cni.labels", all));
@@ -29,28 +29,43 @@ pub(super) fn of(call: &Call, config: &Config) -> Result<Lists> {
         let key = match key.as_str() {
             "NETPIPE_IN" => IN,
             "NETPIPE_OUT" => OUT,
+            "NETPIPE_SERVICE" => ServiceLabel::NAME,
+            "NETPIPE_PUBLISH" => Offer::PUBLISH,
             key => key,
         };
         (key.to_owned(), value.clone())
     });
-    let sources: [BTreeMap<String, String>; 5] = [
+    Ok([
         annotations.transpose()?.unwrap_or_default(),
         labels.into_iter().map(|it| (it.key, it.value)).collect(),
         args.collect(),
-        Found::of_caller(&call.container).map_or(Ok(BTreeMap::new()), |it| it.list_labels())?,
+        Found::of_caller(&call.container).map_or(Ok(BTreeMap::new()), |it| it.link_labels())?,
         config.dotted_keys(),
-    ];
+    ])
+}
+
+/// For each label, the first source that has it decides. Containers that are no backends have `portMappings`.
+pub(super) fn offer(call: &Call, config: &Config) -> Result<Offer> {
+    let all: BTreeMap<_, _> = sources(call, config)?.into_iter().rev().flatten().collect();
+    match Offer::is_backend(&all) {
+        true => Offer::of_labels(&all),
+        false => Ok(Offer::default()),
+    }
+}
+
+/// For each direction, the first source that has a list decides. The keys `in` and `out` come after all of these.
+pub(super) fn lists(call: &Call, config: &Config) -> Result<Lists> {
     let mut lists = Lists::default();
-    for source in &sources {
+    for source in &sources(call, config)? {
         lists = lists.or(Lists::of_labels(source)?);
     }
     Ok(lists)
 }
 
 /// Refuses lists where another plugin makes the link.
-pub(super) fn refuse(call: &Call, config: &Config) -> Result<()> {
+pub(super) fn refuse_lists(call: &Call, config: &Config) -> Result<()> {
     let keys = config.keys();
-    if of(call, config)?.is_empty() && !keys.contains_key("in") && !keys.contains_key("out") {
+    if lists(call, config)?.is_empty() && !keys.contains_key("in") && !keys.contains_key("out") {
         return Ok(());
     }
     let why = "access lists cannot hold, because another plugin makes the link";

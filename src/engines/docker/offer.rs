@@ -1,0 +1,241 @@
+//! The labels `netpipe.service` and `netpipe.publish` on Docker's networks.
+//!
+//! From Docker 28 on they are known at `Join`, so a mistake fails the start, and a service is recorded before Docker
+//! passes the ports that its backends share. With an older Docker, they take effect when it reports the start.
+
+use std::collections::BTreeMap;
+
+use super::{Driver, records};
+use crate::engines::one_line;
+use crate::error::{Error, Kind, Result};
+use crate::ops::Context;
+use crate::ops::attachment::offer::{self, Other};
+use crate::ops::attachment::{backend, multihomed, publish};
+use crate::ops::context::undo::done;
+use crate::ops::ipam::service;
+use crate::ops::targets::site::Site;
+use crate::plan::{Step, policy_step};
+use crate::registry::record::AttachmentRecord;
+use crate::registry::service::Health;
+use crate::resolve::connected::Endpoints;
+use crate::resolve::{Place, Starting, Wait, created};
+use crate::spec::{Offer, Publish, Target, shown};
+use crate::sys::lock::locked;
+
+/// The other links that the container with this id has, or is getting, in the namespace with this cookie.
+fn other_links(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    (id, cookie): (&str, u64),
+) -> Result<Vec<AttachmentRecord>> {
+    let (short, boot_id) = (id.get(..created::SHORT).unwrap_or(id), ctx.boot_id()?);
+    let mut links = ctx.registry()?.attachments_naming(&[short])?;
+    links.retain(|link| {
+        let is_coming = link.awaits_engine() && link.boot_id == boot_id;
+        link.short_id() == Some(short)
+            && link.owner != record.owner
+            && (is_coming || link.is_of(boot_id, cookie))
+    });
+    Ok(links)
+}
+
+/// Gives a link that joins the namespace with this cookie its share of the labels. An error fails the start of a
+/// backend. Other containers start without the label's ports, as they did when the label had no effect here.
+pub(super) fn join(
+    driver: &Driver,
+    ctx: &Context,
+    record: &AttachmentRecord,
+    (found, cookie): (&Starting, u64),
+    delete_ended: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    let labels = &found.container.link_labels;
+    let labels = labels.without_images(|| ctx.engine(), &ctx.interrupt)?;
+    let joined = Offer::of_labels(&labels).and_then(|offer| {
+        if offer.is_empty() {
+            return Ok(());
+        }
+        let links = other_links(ctx, record, (&found.container.id, cookie))?;
+        let joined = links.iter().filter(|link| link.is_dockers()).count() + 1;
+        let choose = match joined < found.naming.user_networks() {
+            true => offer::share,
+            false => offer::last_share,
+        };
+        let network = offer::network_of(ctx, record)?;
+        let own = choose(&offer, &network, &Other::of_records(ctx, &links)?);
+        let claimed = service::missing(ctx, record.network.as_ref(), &own.services)?;
+        locked(&driver.new_services).insert(records::endpoint_id(record).into(), claimed);
+        let attempt = || give(ctx, record, &own, Health::Starting);
+        let new = match attempt() {
+            // A container that has ended may still have the port.
+            Err(error) if error.kind() == Kind::Conflict => {
+                delete_ended().and_then(|()| attempt())?
+            }
+            new => new?,
+        };
+        offer::retire(ctx, &new, &links);
+        Ok(())
+    });
+    match joined {
+        Err(error) if !is_binding(&labels) => warn(ctx, &found.container.name, &error),
+        joined => joined?,
+    }
+    Ok(())
+}
+
+/// Whether a container cannot do without these labels.
+fn is_binding(labels: &BTreeMap<String, String>) -> bool {
+    let is_everywhere = |offer: Offer| offer.ports.iter().any(|port| port.fabric);
+    Offer::is_backend(labels) || Offer::of_labels(labels).is_ok_and(is_everywhere)
+}
+
+fn warn(ctx: &Context, container: &str, error: &Error) {
+    let (name, why) = (shown(container), one_line(error));
+    ctx.warn_once(format!(
+        "container `{name}` runs without a part of its labels: {why}"
+    ));
+}
+
+/// Forgets an endpoint that has been deleted. If its container never ran, the services go that its `Join` created.
+pub(super) fn leave(driver: &Driver, ctx: &Context, endpoint: &str, has_run: bool) {
+    let claimed = locked(&driver.new_services).remove(endpoint);
+    if let Some(claimed) = claimed.filter(|_| !has_run) {
+        claimed.undo(ctx);
+    }
+}
+
+/// Gives a link the services and ports that it lacks of `own`. With new services, it gets this health.
+fn give(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    own: &Offer,
+    health: Health,
+) -> Result<AttachmentRecord> {
+    if own.is_empty() {
+        return Ok(record.clone());
+    }
+    let _lock = ctx.lock_target(&record.owner.target)?;
+    let network = offer::network_of(ctx, record)?;
+    let mut now = note(ctx, record, |it| multihomed::add_answers(it, &network))?;
+    if let Some(sandbox) = &now.sandbox {
+        let place = Place::in_sandbox(&now.owner.target, sandbox, &Wait::default())?;
+        route_answers(ctx, &now, &place)?;
+    }
+    if !own.services.is_empty() && own.services != now.service_names() {
+        now = backend::set(ctx, &now, &own.services, health)?;
+    }
+    match own.ports.is_empty() {
+        true => Ok(now),
+        false => set_ports(ctx, &now, &own.ports),
+    }
+}
+
+/// Replaces the ports that a link has from the label, and keeps those of `-p`.
+fn set_ports(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    ports: &[Publish],
+) -> Result<AttachmentRecord> {
+    if record.labelled_ports == ports {
+        return Ok(record.clone());
+    }
+    let mut all = record.publish.clone();
+    all.retain(|port| !record.labelled_ports.contains(port));
+    Offer::add_ports(&mut all, ports);
+    let doing = format!("label {}", Offer::PUBLISH);
+    publish::set(ctx, record, all).map_err(|error| error.while_doing(&doing))?;
+    note(ctx, record, |it| it.labelled_ports = ports.to_vec())
+}
+
+/// Changes fields of the current record that no router depends on.
+fn note(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    change: impl FnOnce(&mut AttachmentRecord),
+) -> Result<AttachmentRecord> {
+    let _lock = ctx.lock_target(&record.owner.target)?;
+    let registry = ctx.registry()?;
+    let before = registry.attachment(&record.owner)?;
+    let before = before.ok_or_else(|| Error::not_found("the container has left the network"))?;
+    let mut after = before.clone();
+    change(&mut after);
+    if after != before {
+        registry.update(&before, &after)?;
+    }
+    Ok(after)
+}
+
+/// Adds the routing table for a link's answers, if Docker has moved the link to this place.
+pub(super) fn route_answers(ctx: &Context, record: &AttachmentRecord, place: &Place) -> Result<()> {
+    let mut site = Site::open(ctx, place, |_| Vec::new())?;
+    let mut links = site.inside.links.iter();
+    let Some(link) = links.find(|link| link.mac == Some(record.mac)) else {
+        return Ok(());
+    };
+    let mut moved = record.clone();
+    moved.owner.ifname = link.name.parse()?;
+    let steps = policy_step::missing(&moved, &site.inside).into_iter();
+    let steps = Vec::from_iter(steps.map(Step::Policy));
+    done(site.executor(ctx).run_all(&steps))
+}
+
+/// Moves the labels' effect to the link that is about to get the ports of `-p`. Only a backend can share those, and
+/// they may repeat the ports of the label.
+pub(super) fn take_over(ctx: &Context, record: &AttachmentRecord, cookie: u64) -> Result<()> {
+    let Some(id) = record.short_id().filter(|_| record.backend.is_none()) else {
+        return Ok(());
+    };
+    let links = other_links(ctx, record, (id, cookie))?;
+    let can_serve = !links.is_empty() && offer::network_of(ctx, record)?.why_unrouted().is_none();
+    let is_movable = |link: &&AttachmentRecord| {
+        let fits = match link.backend {
+            Some(_) => can_serve && link.tenant == record.tenant,
+            None => !link.labelled_ports.is_empty(),
+        };
+        let mut ports = link.publish.iter();
+        fits && link.is_dockers() && ports.all(|port| link.labelled_ports.contains(port))
+    };
+    let Some(former) = links.iter().find(is_movable) else {
+        return Ok(());
+    };
+    let own = Offer {
+        services: former.service_names(),
+        ports: former.labelled_ports.clone(),
+    };
+    let health = former.backend.as_ref().map(|it| it.health);
+    // The agent finds out when a link that is still joining can have connections.
+    let health = health.filter(|_| !record.awaits_engine());
+    set_ports(ctx, former, &[])?;
+    let new = give(ctx, record, &own, health.unwrap_or(Health::Starting))?;
+    offer::retire(ctx, &new, &links);
+    Ok(())
+}
+
+/// Applies the labels of a running container: one that `Join` has not identified, or one that has left the network
+/// in which it was a backend. It is too late to fail the start, so a refusal is a warning.
+pub(super) fn follow(ctx: &Context, found: &Endpoints) -> Result<()> {
+    if !found.link_labels.has_offer() {
+        return Ok(());
+    }
+    let labels = &found.link_labels;
+    let labels = labels.without_images(|| ctx.engine(), &ctx.interrupt)?;
+    // The agent reports a mistake with the other labels that have no effect.
+    let offer = Offer::of_labels(&labels).unwrap_or_default();
+    let target = Target::Container(found.name.clone());
+    let _lock = ctx.lock_target(&target)?;
+    for endpoint in found.endpoints.iter().filter(|_| !offer.is_empty()) {
+        let mut all = ctx.registry()?.of_target(&target)?.into_iter();
+        let Some(record) = all.find(|it| records::endpoint_id(it) == endpoint.id) else {
+            continue;
+        };
+        let links = other_links(ctx, &record, (&found.id, record.netns_cookie))?;
+        let network = offer::network_of(ctx, &record)?;
+        let own = offer::share(&offer, &network, &Other::of_records(ctx, &links)?);
+        match give(ctx, &record, &own, found.check.unwrap_or(Health::Healthy)) {
+            Ok(new) if !own.services.is_empty() => offer::retire(ctx, &new, &links),
+            Ok(_) => {}
+            Err(error) if error.kind() == Kind::Unreachable => return Err(error),
+            Err(error) => warn(ctx, &found.name, &error),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,331 @@
+//! The labels `netpipe.service` and `netpipe.publish` on Docker's containers, and their health.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use serde_json::Value;
+
+use super::access::{clear, docker, netpipe, set_up_devices};
+use super::compose::project::Project;
+use super::engine::variable;
+use super::network::Site;
+use super::tenants::{add, ports, site, world};
+use crate::checkout::root;
+use crate::support::poll::until;
+use crate::support::{Call, Namespaces, Run, needs};
+
+const API: &str = "-l netpipe.service=api";
+
+/// A health check that passes while the container has the file /ok.
+const CHECK: &str = "--health-cmd 'test -e /ok' --health-interval 100ms --health-retries 1";
+
+/// Starts a container that answers with its name. As the first process, the server ignores all signals but SIGKILL.
+fn try_start(site: &Site, name: &str, options: &str) -> Run {
+    let own = format!("--name {name} --hostname {name} --stop-timeout 0");
+    docker(
+        site,
+        &format!("run -d {own} {options} local/busybox httpd -f -h /etc"),
+    )
+}
+
+#[track_caller]
+fn start(site: &Site, name: &str, options: &str) {
+    try_start(site, name, options).status(0);
+}
+
+#[track_caller]
+fn does(site: &Site, line: &str) {
+    docker(site, line).status(0);
+}
+
+/// Waits until a container is a backend in exactly these networks, each as `NETWORK:HEALTH`.
+#[track_caller]
+fn becomes(site: &Site, name: &str, wanted: &str) {
+    until(&format!("`{name}` is `{wanted}`"), || {
+        let store = site.host.store().into_iter();
+        let records = store.filter_map(|(_, text)| serde_json::from_str::<Value>(&text).ok());
+        let own = records.filter(|it| it["target"] == name);
+        let states = own.filter_map(|it| {
+            let (network, health) = (it["network"].as_str()?, it["backend"]["health"].as_str()?);
+            Some(format!("{network}:{health}"))
+        });
+        let found = Vec::from_iter(BTreeSet::from_iter(states)).join(" ");
+        (found == wanted).then_some(()).ok_or(found)
+    });
+}
+
+/// Waits until exactly these answer at a URL. `client` runs a shell script.
+#[track_caller]
+fn answers(client: impl Fn(&str) -> Run, url: &str, wanted: &str) {
+    let once = format!("busybox timeout 3 busybox wget -qO- {url} || {{ echo none; break; }}");
+    let script = format!("for n in $(busybox seq 40); do {once}; done");
+    until(&format!("`{wanted}` at {url}"), || {
+        let out = client(&script).out;
+        let found = Vec::from_iter(BTreeSet::from_iter(out.lines())).join(" ");
+        (found == wanted).then_some(()).ok_or(found)
+    });
+}
+
+#[track_caller]
+fn serve(site: &Site, client: &str, wanted: &str) {
+    let exec = |script: &str| docker(site, &format!("exec {client} sh -c '{script}'"));
+    answers(exec, "http://api/hostname", wanted);
+}
+
+#[track_caller]
+fn serve_at(world: &Namespaces, port: u16, wanted: &str) {
+    let sh = |script: &str| Call::new(world, "sh", ["-c", script]).run();
+    answers(sh, &format!("http://192.0.2.1:{port}/hostname"), wanted);
+}
+
+#[test]
+fn only_healthy_backends_get_connections() {
+    if !needs("nftables") {
+        return;
+    }
+    let mut site = site();
+    let world = world(&site);
+    add(&site, "shop --tenant acme --subnet 10.1.0.0/24");
+    set_up_devices(&site);
+    start(&site, "client", "--network shop");
+    let replica = format!("--network shop {API} -p 8080:80 -l netpipe.publish=fabric:443:80");
+    start(&site, "a", &format!("{replica} --stop-signal QUIT"));
+    start(&site, "b", &format!("{replica} {CHECK}"));
+    let slow = "--health-cmd true --health-interval 1h";
+    let device = "--network none --device netpipe/net=shop";
+    start(&site, "c", &format!("{device} {API} {slow}"));
+    becomes(&site, "b", "shop:unhealthy");
+    becomes(&site, "c", "shop:starting");
+    serve(&site, "client", "a");
+    does(&site, "exec b touch /ok");
+    serve(&site, "client", "a b");
+    serve_at(&world, 8080, "a b");
+    serve_at(&world, 443, "a b");
+
+    // Events arrive in order, so the pause shows that these signals have been seen.
+    does(&site, "kill -s HUP a");
+    does(&site, "kill -s TERM a");
+    does(&site, "pause b");
+    becomes(&site, "b", "shop:paused");
+    serve(&site, "client", "a");
+    does(&site, "unpause b");
+    becomes(&site, "b", "shop:healthy");
+    does(&site, "kill -s QUIT a");
+    becomes(&site, "a", "shop:stopping");
+    serve_at(&world, 8080, "b");
+
+    // A new agent keeps what the last one has recorded, and finds the signal that nobody has seen.
+    does(&site, "restart a");
+    becomes(&site, "a", "shop:healthy");
+    site.agent.kill();
+    does(&site, "kill -s TERM b");
+    site.renew_agent("");
+    becomes(&site, "b", "shop:stopping");
+    does(&site, "exec b rm /ok");
+    let awaits = |status: &str| {
+        let line = "inspect -f {{.State.Health.Status}} b";
+        until(status, || docker(&site, line).out.trim() == status);
+    };
+    awaits("unhealthy");
+    does(&site, "exec b touch /ok");
+    awaits("healthy");
+    does(&site, "stop c");
+    becomes(&site, "c", "shop:stopped");
+    becomes(&site, "b", "shop:stopping");
+    serve(&site, "client", "a");
+    does(&site, "start c");
+    becomes(&site, "c", "shop:starting");
+
+    attached_backends_are_followed(&site);
+    site.agent.kill();
+    start(&site, "alone", &format!("--network none {slow}"));
+    let attached = netpipe(&site, "attach alone net:shop --service api");
+    attached.status(0).stderr_has("no agent follows");
+    becomes(&site, "alone", "shop:healthy");
+    site.renew_agent("");
+    clear(&site);
+}
+
+fn attached_backends_are_followed(site: &Site) {
+    start(site, "hand", &format!("--network none {CHECK}"));
+    netpipe(site, "attach hand net:shop --service api").status(0);
+    becomes(site, "hand", "shop:unhealthy");
+    does(site, "exec hand touch /ok");
+    serve(site, "client", "a hand");
+    does(site, "stop hand");
+    becomes(site, "hand", "shop:stopped");
+    does(site, "start hand");
+    serve(site, "client", "a hand");
+
+    netpipe(site, "netns add box").status(0);
+    netpipe(site, "attach netns:box net:shop --service api").status(0);
+    becomes(site, "netns:box", "shop:healthy");
+    site.host.sh("ip netns delete box");
+    becomes(site, "netns:box", "shop:stopped");
+}
+
+#[test]
+fn a_container_with_several_networks_is_one_backend_in_each_tenant() {
+    if !needs("nftables") {
+        return;
+    }
+    let site = site();
+    let world = world(&site);
+    for network in [
+        "back --tenant acme --subnet 10.2.0.0/24 --internal",
+        "flat --tenant acme --subnet 10.3.0.0/24 --layer2",
+        "shop --tenant acme --subnet 10.1.0.0/24 --subnet fd01::/64",
+        "side --tenant acme --subnet 10.4.0.0/24",
+        "blog --tenant emca --subnet 10.5.0.0/24",
+    ] {
+        add(&site, network);
+    }
+    set_up_devices(&site);
+    for network in ["back", "side", "blog"] {
+        start(
+            &site,
+            &format!("in-{network}"),
+            &format!("--network {network}"),
+        );
+    }
+    let networks = "--network back --network flat --network shop --network name=side,gw-priority=1";
+    let offer = format!("{API} -l netpipe.publish=8081:80");
+    for name in ["a", "b"] {
+        start(&site, name, &format!("{networks} {offer} -p 8080:80"));
+        becomes(&site, name, "side:healthy");
+    }
+    serve(&site, "in-back", "a b");
+    serve_at(&world, 8080, "a b");
+
+    // The default route goes to another tenant, and Docker revokes the ports of `-p` in this one.
+    does(&site, "rm -f b");
+    does(&site, "network connect --gw-priority 2 blog a");
+    becomes(&site, "a", "blog:healthy side:healthy");
+    for client in ["in-back", "in-side", "in-blog"] {
+        serve(&site, client, "a");
+    }
+    serve_at(&world, 8081, "a");
+    does(&site, "network disconnect side a");
+    becomes(&site, "a", "blog:healthy shop:healthy");
+    serve(&site, "in-side", "a");
+    serve_at(&world, 8081, "a");
+    until("no drift", || netpipe(&site, "check").succeeded());
+
+    mistakes_fail_the_start(&site);
+    other_containers_start(&site);
+    clear(&site);
+}
+
+fn mistakes_fail_the_start(site: &Site) {
+    let driver = [(
+        "shop -l netpipe.service=new -p 8081:80",
+        "8081/tcp is taken",
+    )];
+    let both = [
+        ("shop -l netpipe.service=a.b", "a service name"),
+        ("flat -l netpipe.service=new", "layer 2"),
+        (
+            "shop -l netpipe.service=new -l netpipe.publish=8081:80",
+            "8081/tcp is taken",
+        ),
+        ("shop -l netpipe.publish=fabric:444:80", "service"),
+    ];
+    let driver = driver.iter().chain(&both).map(|it| ("--network ", it));
+    let hook = both
+        .iter()
+        .map(|it| ("--network none --device netpipe/net=", it));
+    for (way, (options, why)) in driver.chain(hook) {
+        let refused = try_start(site, "wrong", &format!("--rm {way}{options}"));
+        refused.status(125).stderr_has(why);
+        until("the container is gone", || {
+            docker(site, "inspect wrong").code() != Some(0)
+        });
+        let store = site.host.store();
+        assert!(
+            store.iter().all(|(key, _)| !key.ends_with("/new")),
+            "{options}: {store:#?}"
+        );
+    }
+}
+
+fn other_containers_start(site: &Site) {
+    // The label alone had no effect on Docker's networks, so it fails no start.
+    start(
+        site,
+        "plain",
+        "--network shop -l netpipe.publish=8082:80,8083:80 -p 8083:80",
+    );
+    until("the label's port", || {
+        ports(site, "plain") == ["8083:80/tcp", "8082:80/tcp"]
+    });
+    start(site, "twin", "--network shop -l netpipe.publish=8082:80");
+    site.agent
+        .awaits("`twin` runs without a part of its labels");
+    start(site, "lost", API);
+    site.agent
+        .awaits("`lost`: its label netpipe.service has no effect");
+    does(
+        site,
+        "commit --pause=false -c 'LABEL netpipe.service=api' in-side local/own",
+    );
+    does(site, "run -d --name copy --network shop local/own");
+    site.agent
+        .awaits("`copy`: its label `netpipe.service` has no effect");
+    becomes(site, "copy", "");
+}
+
+#[test]
+fn before_docker_28_a_container_is_a_backend_from_the_start_event() {
+    if !needs("nftables") {
+        return;
+    }
+    let site = Site::new(Some(variable("NETPIPE_TEST_DOCKER20")));
+    let world = world(&site);
+    add(&site, "shop --tenant acme --subnet 10.1.0.0/24");
+    let replica = format!("--network shop {API} -l netpipe.publish=8080:80");
+    start(&site, "a", &replica);
+    start(&site, "b", &format!("{replica} {CHECK}"));
+    becomes(&site, "b", "shop:unhealthy");
+    does(&site, "exec b touch /ok");
+    serve_at(&world, 8080, "a b");
+    does(&site, "kill -s TERM a");
+    serve_at(&world, 8080, "b");
+    start(&site, "typo", "--network shop -l netpipe.service=a.b");
+    site.agent.awaits("a service name");
+    clear(&site);
+}
+
+#[test]
+fn the_compose_example_spreads_connections_over_its_replicas() {
+    if !needs("nftables") {
+        return;
+    }
+    let site = site();
+    let world = world(&site);
+    let text = fs::read_to_string(root().join("examples/compose/service/compose.yaml")).unwrap();
+    let mut lines = text.lines();
+    let line = lines.find_map(|line| line.strip_prefix("#   netpipe "));
+    netpipe(&site, line.unwrap()).status(0);
+    does(
+        &site,
+        &format!("import {} apps", variable("NETPIPE_TEST_APPS")),
+    );
+    let project = Project::new(&site.engine, &site.host, &text).with("IMAGE", "apps");
+    project.does("up -d --wait");
+    let replicas = |client: &str| {
+        let all = project.containers().into_iter();
+        Vec::from_iter(all.map(|id| format!("{id:.12} {client}"))).join(" ")
+    };
+    let sh = |script: &str| Call::new(&world, "sh", ["-c", script]).run();
+    answers(sh, "http://192.0.2.1:443/", &replicas("192.0.2.2"));
+
+    // The one-off container has the labels too, and would refuse its share of the connections if it were a backend.
+    let wanted = replicas("");
+    let script = "sleep 1; for n in $(seq 60); do curl -fsS http://api:8000/ || exit; done";
+    let out = project.does(["run", "--rm", "api", "sh", "-c", script]).out;
+    let names = out.lines().filter_map(|line| line.split(' ').next());
+    assert_eq!(
+        BTreeSet::from_iter(names),
+        wanted.split_whitespace().collect()
+    );
+}
