@@ -11,7 +11,7 @@ use super::docker::{Container, bare, own_name};
 use super::health::check_of;
 use super::labels::LinkLabels;
 use super::ports::{self, Binding};
-use crate::registry::service::Health;
+use crate::spec::Health;
 
 /// Whether the engine gives a container a link for the network of this name.
 pub(super) fn has_link(network: &str) -> bool {

@@ -14,7 +14,7 @@ use super::awake;
 use super::docker::{Container, bare};
 use super::health::verdict;
 use crate::error::{Context, Result};
-use crate::registry::service::Health;
+use crate::spec::Health;
 use crate::sys::signal::Interrupt;
 use crate::sys::watch;
 
@@ -220,7 +220,7 @@ impl Event {
         }
         let id = actor.id.unwrap_or_default();
         let name = bare(attributes.get("name").map_or("", String::as_str));
-        let (action, result) = action.split_once(": ").unwrap_or((&action, ""));
+        let (action, result) = action.split_once(": ").unwrap_or((action.as_str(), ""));
         let sign = match action {
             "start" | "unpause" => {
                 let was_paused = action == "unpause";

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use super::api::{Answer, Api, DEADLINE, filters, timestamp, within};
 use super::docker::Engine;
 use crate::error::Result;
-use crate::registry::service::Health;
+use crate::spec::Health;
 use crate::sys::netns::Netns;
 use crate::sys::signal::Interrupt;
 

@@ -7,8 +7,8 @@ use ipnetwork::IpNetwork;
 
 use super::address::{check_router, is_gateway_apart};
 use super::{
-    AddressRange, AddressSpec, BridgeFlag, Health, LEAST_MTU_OF_IPV6, LinkConfig, LinkKind,
-    LinkSpec, Mtu, Publish, RouteSpec, ServiceName, Shape, StaticAddress, Sysctl, Target, repeated,
+    AddressRange, AddressSpec, BridgeFlag, LEAST_MTU_OF_IPV6, LinkConfig, LinkKind, LinkSpec, Mtu,
+    Publish, RouteSpec, ServiceName, Shape, StaticAddress, Sysctl, Target, repeated,
 };
 use crate::error::{Error, Result};
 
@@ -45,8 +45,6 @@ pub struct Attachment {
     pub at_start: Option<String>,
     /// Whether an existing link leaves its services. Otherwise a request without services keeps them.
     pub no_service: bool,
-    /// The health of a backend. Without it, a new one is healthy and an existing one keeps its own.
-    pub health: Option<Health>,
 }
 
 /// The far end of a veth pair between two targets. The `peer` options describe it further.
@@ -95,7 +93,6 @@ impl Attachment {
             shape: None,
             at_start: None,
             no_service: false,
-            health: None,
         }
     }
 

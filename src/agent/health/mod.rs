@@ -23,10 +23,10 @@ use crate::ops::attachment::backend;
 use crate::ops::context::agent::{self, What};
 use crate::registry::keys;
 use crate::registry::record::AttachmentRecord;
-use crate::registry::service::Health;
 use crate::resolve::awake;
 use crate::resolve::created::SHORT;
 use crate::resolve::events::{Event, Sign};
+use crate::spec::Health;
 use netpipe_store::Change;
 use state::State;
 
@@ -174,7 +174,7 @@ impl Follower {
     /// Has the engine asked if another process has written a health that differs from the known one. That process may
     /// know of a start whose event is yet to come.
     fn doubt(&self, record: &AttachmentRecord) {
-        let recorded = record.backend.as_ref().map(|it| it.health);
+        let recorded = record.health();
         if let Some(id) = record.short_id()
             && self.health_of(record, &record.boot_id) != recorded
         {
@@ -189,7 +189,7 @@ impl Follower {
         };
         let containers = locked(&self.containers);
         let state = containers.get(record.short_id()?)?;
-        state.health(record.backend.as_ref()?.health, is_in)
+        state.health(record.health()?, is_in)
     }
 
     fn add(&self, job: Job, delay: Duration) {
@@ -234,7 +234,7 @@ impl Follower {
         let mut outcome = Outcome::Done;
         for record in self.backends(&reader, id)? {
             let health = self.health_of(&record, reader.boot_id()?);
-            let recorded = record.backend.as_ref().map(|it| it.health);
+            let recorded = record.health();
             // The cache may still lack an earlier write. It then shows that write later, which causes a question.
             let Some(health) = health.filter(|it| Some(*it) != recorded) else {
                 continue;

@@ -1,8 +1,8 @@
 //! Decides a container's health from its engine's events and answers.
 
-use crate::registry::service::Health;
 use crate::resolve::events::Sign;
 use crate::resolve::health::{Signals, Vitals};
+use crate::spec::Health;
 
 /// The agent's knowledge of one container.
 #[derive(Debug, Clone, Default)]

@@ -16,8 +16,7 @@ use crate::ops::targets::target_state::{self, TargetState};
 use crate::ops::{Context, router};
 use crate::reconcile::{self, Diff, Id, Object, Remedy, Removal};
 use crate::registry::record::{AttachmentRecord, Owner};
-use crate::registry::service::Health;
-use crate::spec::{LinkKind, Target, TenantName};
+use crate::spec::{Health, LinkKind, Target, TenantName};
 
 /// The pause before an object is looked at again whose lock a command has held for very long.
 const LOCKED: Duration = Duration::from_secs(5);
@@ -87,11 +86,7 @@ fn watch_namespaces(work: &Work, ctx: &Context, record: &AttachmentRecord) -> Re
 /// Marks a backend as stopped whose namespace has ended, so that other hosts send it nothing. Its engine may not
 /// report that, and a namespace has no engine.
 fn stop_ended_backend(work: &Work, reader: &Context, record: &AttachmentRecord) -> Result<()> {
-    let counts = record
-        .backend
-        .as_ref()
-        .is_some_and(|it| it.health != Health::Stopped);
-    if !counts
+    if record.health().is_none_or(|it| it == Health::Stopped)
         || record.awaits_engine()
         || record.is_unfinished()
         || work.watches.has_namespace(record.netns_cookie)
@@ -103,10 +98,8 @@ fn stop_ended_backend(work: &Work, reader: &Context, record: &AttachmentRecord) 
     let _lock = ctx.lock_target(&record.owner.target)?;
     // A restart may have given it a new namespace meanwhile.
     if ctx.registry()?.attachment(&record.owner)?.as_ref() == Some(record) {
-        work.finish(
-            &ctx,
-            backend::set_health(&ctx, &record.owner, Health::Stopped),
-        )?;
+        let written = backend::set_health(&ctx, &record.owner, Health::Stopped);
+        work.finish(&ctx, written)?;
     }
     Ok(())
 }

@@ -16,10 +16,9 @@ use crate::ops::ipam::service;
 use crate::ops::targets::site::Site;
 use crate::plan::{Step, policy_step};
 use crate::registry::record::AttachmentRecord;
-use crate::registry::service::Health;
 use crate::resolve::connected::Endpoints;
 use crate::resolve::{Place, Starting, Wait, created};
-use crate::spec::{Offer, Publish, Target, shown};
+use crate::spec::{Health, Offer, Publish, Target, shown};
 use crate::sys::lock::locked;
 
 /// The other links that the container with this id has, or is getting, in the namespace with this cookie.
@@ -201,7 +200,7 @@ pub(super) fn take_over(ctx: &Context, record: &AttachmentRecord, cookie: u64) -
         services: former.service_names(),
         ports: former.labelled_ports.clone(),
     };
-    let health = former.backend.as_ref().map(|it| it.health);
+    let health = former.health();
     // The agent finds out when a link that is still joining can have connections.
     let health = health.filter(|_| !record.awaits_engine());
     set_ports(ctx, former, &[])?;

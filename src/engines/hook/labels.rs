@@ -118,7 +118,8 @@ impl<'l> Labels<'l> {
             return Ok(());
         }
         let has_several = requests.len() > 1 || starting.container.networks > 0;
-        let place = ctx.place(&starting.container.name.parse()?, None)?;
+        let target: Target = starting.container.name.parse()?;
+        let place = ctx.place(&target, None)?;
         let mut others = Other::of_records(ctx, &offer::connected(ctx, place.netns.cookie()?)?)?;
         let mut links = Vec::with_capacity(requests.len());
         // The last one has the default route.

@@ -5,14 +5,13 @@ use std::path::{Path, PathBuf};
 use crate::ops::Context;
 use crate::ops::context::agent;
 use crate::registry::record::{AttachmentRecord, EngineNetworkName};
-use crate::registry::service::Health;
 use crate::resolve::{Place, awake};
-use crate::spec::Target;
+use crate::spec::{Health, Target};
 
 /// Sets the health of a backend that gets a link in a namespace for the first time.
 pub(super) fn begin(ctx: &Context, place: &Place, record: &mut AttachmentRecord) {
-    if let Some(backend) = &mut record.backend {
-        backend.health = initial(ctx, place);
+    if record.backend.is_some() {
+        record.set_health(initial(ctx, place));
     }
 }
 

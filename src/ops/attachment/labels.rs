@@ -9,7 +9,7 @@ use crate::registry::record::AttachmentRecord;
 use crate::resolve::labels::Labelled;
 use crate::resolve::{Engine, Place};
 use crate::spec::access::labels::{IN, OUT, is_list};
-use crate::spec::{Lists, Offer, Publish, ServiceLabel, shown};
+use crate::spec::{Lists, Offer, Publish, ServiceLabel, ServiceName, shown};
 
 /// The lists in the labels of a target. Its engine is asked only if it has such labels.
 pub fn lists_of(ctx: &Context, place: &Place) -> Result<Lists> {
@@ -151,17 +151,17 @@ fn unoffered(
         Ok(offer) => offer,
         Err(error) => return Ok(Some(format!("{error}; {}", error.hints().join("; ")))),
     };
-    let is_served = |name| {
+    let is_served = |name: &ServiceName| {
         links
             .iter()
             .flat_map(AttachmentRecord::services)
-            .any(|it| it.name == name)
+            .any(|it| it.name == *name)
     };
     let is_published = |port: &&Publish| {
         let mut all = links.iter().flat_map(|link| &link.publish);
         all.any(|other| other.clash(port).is_some())
     };
-    if offer.services.into_iter().all(is_served) {
+    if offer.services.iter().all(is_served) {
         let mut closed = offer.ports.iter().filter(|port| !is_published(port));
         let label = Offer::PUBLISH;
         return Ok(closed

@@ -3,11 +3,12 @@
 //! Engines connect a container's networks one by one. The container is a backend once in each tenant, and one link
 //! has the ports. A backend's ports belong to its service, so both are on the same link.
 
-use super::{backend, publish};
+use super::{backend, health, multihomed, publish};
 use crate::error::Result;
+use crate::ops::targets::site::Site;
 use crate::ops::{Context, Origin};
 use crate::registry::record::AttachmentRecord;
-use crate::spec::{Attachment, NetworkSpec, Offer, Publish, TenantName};
+use crate::spec::{Attachment, NetworkSpec, Offer, Publish, ServiceName, TenantName};
 
 /// Another link of the same container.
 #[derive(Debug, Default)]
@@ -139,6 +140,30 @@ pub fn retire(ctx: &Context, new: &AttachmentRecord, others: &[AttachmentRecord]
             ctx.warn(format!("{} stays a backend: {error}", other.owner));
         }
     }
+}
+
+/// Changes the services of an attachment. A new backend with further links gets the routes for its answers, which the
+/// repair then adds.
+pub(super) fn with_services(
+    ctx: &Context,
+    site: &Site<'_>,
+    record: &AttachmentRecord,
+    services: &[ServiceName],
+) -> Result<AttachmentRecord> {
+    let (network, inside) = (network_of(ctx, record)?, &site.inside);
+    let own = inside.link(&record.owner.ifname).map(|link| link.index);
+    let has_others = inside.routes.iter().any(|route| Some(route.link) != own);
+    backend::change(ctx, &record.owner, |now| {
+        let is_new = now.backend.is_none();
+        now.set_services(services);
+        if is_new {
+            health::begin(ctx, site.place, now);
+        }
+        if is_new && has_others {
+            multihomed::add_answers(now, &network);
+        }
+        Ok(())
+    })
 }
 
 #[cfg(test)]

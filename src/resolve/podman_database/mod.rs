@@ -18,9 +18,8 @@ use serde_json::Value;
 
 use super::health::Check;
 use crate::error::{Error, Result};
-use crate::registry::service::Health;
 use crate::spec::access::labels::{IN, OUT, is_list};
-use crate::spec::{Offer, ServiceLabel, shown};
+use crate::spec::{Health, Offer, ServiceLabel, shown};
 use crate::sys::procfile;
 
 const SQLITE: &str = "db.sql";

@@ -318,6 +318,8 @@ fn the_compose_example_spreads_connections_over_its_replicas() {
     };
     let sh = |script: &str| Call::new(&world, "sh", ["-c", script]).run();
     answers(sh, "http://192.0.2.1:443/", &replicas("192.0.2.2"));
+    let found = project.exec("api", "dig +short api").status(0);
+    found.stdout("10.1.0.254\n");
 
     // The one-off container has the labels too, and would refuse its share of the connections if it were a backend.
     let wanted = replicas("");

@@ -12,6 +12,7 @@ use super::{check, labels};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::context::messages::while_doing;
+use crate::ops::ipam::service::{self, Claimed};
 use crate::ops::targets::target_state::Presence;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::Place;
@@ -109,24 +110,36 @@ fn all_or_none(
     records: &[AttachmentRecord],
 ) -> Result<Vec<Outcome>> {
     let mut outcomes: Vec<Outcome> = Vec::with_capacity(requests.len());
+    let mut new = Claimed::default();
+    for request in &requests {
+        new.add(service::missing(
+            ctx,
+            request.network.as_ref(),
+            &request.services,
+        )?);
+    }
     for request in requests {
         match one(ctx, named(request, records), records) {
             Ok(outcome) => outcomes.push(outcome),
             Err(error) => {
                 ctx.interrupt.clear();
-                return Err(undone(ctx, place, &outcomes, error));
+                let error = undone(ctx, place, &outcomes, error);
+                new.undo(ctx);
+                return Err(error);
             }
         }
     }
     Ok(outcomes)
 }
 
-/// Ports and aliases come from other labels than the words of a link, and `attach` keeps those that a
+/// Ports, aliases and services come from other labels than the words of a link, and `attach` keeps those that a
 /// request omits. So a link is made anew if they have changed, with the addresses that it had.
 fn one(ctx: &Context, mut request: Attachment, records: &[AttachmentRecord]) -> Result<Outcome> {
     let has_changed = |record: &&AttachmentRecord| {
         record.at_start == request.at_start
-            && (record.publish != request.publish || record.aliases != request.aliases)
+            && (record.publish != request.publish
+                || record.aliases != request.aliases
+                || record.service_names() != request.services)
     };
     let Some(before) = records.iter().find(has_changed) else {
         return attach::attach(ctx, &request, None);

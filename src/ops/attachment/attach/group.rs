@@ -223,8 +223,9 @@ impl New<'_, '_> {
             }
             let mut draft = Draft::new(ctx, site, request, &known, segment, common)?;
             draft.record.replaces = self.replaced.map(|(before, _)| Box::new(before.clone()));
-            let earlier = self.replaced.and_then(|(before, _)| before.health());
-            if let Some(health) = request.health.or(earlier) {
+            let (boot_id, cookie) = (&draft.record.boot_id, draft.record.netns_cookie);
+            let earlier = self.replaced.filter(|(it, _)| it.is_of(boot_id, cookie));
+            if let Some(health) = earlier.and_then(|(before, _)| before.health()) {
                 draft.record.set_health(health);
             }
             let was_held = self.replaced.is_some_and(|(before, _)| before.leasing.held);

@@ -27,7 +27,7 @@ use ipnetwork::IpNetwork;
 use super::change::transaction::{self, Reservation};
 use super::change::{recover, remove, repair};
 use super::link::veth;
-use super::{access, backend, dhcp};
+use super::{access, backend, dhcp, offer};
 use crate::error::{Error, Kind, Result};
 use crate::ops::address::neighbours;
 use crate::ops::context::messages::while_doing;
@@ -293,7 +293,7 @@ fn make_way(ctx: &Context, request: &Attachment, taken: Taken) -> Result<()> {
     }
 }
 
-/// Updates `named`, `unprobed` and the health from a repeated request. Returns the record if it changed.
+/// Updates `named` and `unprobed` from a repeated request. Returns the record if it changed.
 fn told(
     ctx: &Context,
     site: &Site<'_>,
@@ -305,9 +305,6 @@ fn told(
         told.named = Some(true);
     }
     told.leasing.unprobed |= request.no_probe;
-    if let Some(health) = request.health {
-        told.set_health(health);
-    }
     if told == *record {
         return Ok(None);
     }
@@ -340,8 +337,7 @@ fn in_place(
             updated = access::set(ctx, record, lists, |_| {})?;
         }
         if let Some(services) = &services {
-            let health = request.health.or(record.health()).unwrap_or_default();
-            updated = backend::set(ctx, record, services, health)?;
+            updated = offer::with_services(ctx, site, record, services)?;
         }
         let current = |one: &AttachmentRecord| match one.owner == updated.owner {
             true => updated.clone(),
