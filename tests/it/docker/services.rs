@@ -84,58 +84,63 @@ fn only_healthy_backends_get_connections() {
         return;
     }
     let mut site = site();
+    // With this setting, containers outlast the next restart of Docker.
+    fs::write(site.private.directory().join("runtime/live-restore"), "").unwrap();
+    site.private.script(&["restart"]);
     let world = world(&site);
     add(&site, "shop --tenant acme --subnet 10.1.0.0/24");
     set_up_devices(&site);
     start(&site, "client", "--network shop");
     let replica = format!("--network shop {API} -p 8080:80 -l netpipe.publish=fabric:443:80");
-    start(&site, "a", &format!("{replica} --stop-signal QUIT"));
-    start(&site, "b", &format!("{replica} {CHECK}"));
+    start(&site, "one", &format!("{replica} --stop-signal QUIT"));
+    start(&site, "two", &format!("{replica} {CHECK}"));
     let slow = "--health-cmd true --health-interval 1h";
     let device = "--network none --device netpipe/net=shop";
-    start(&site, "c", &format!("{device} {API} {slow}"));
-    becomes(&site, "b", "shop:unhealthy");
-    becomes(&site, "c", "shop:starting");
-    serve(&site, "client", "a");
-    does(&site, "exec b touch /ok");
-    serve(&site, "client", "a b");
-    serve_at(&world, 8080, "a b");
-    serve_at(&world, 443, "a b");
+    start(&site, "slow", &format!("{device} {API} {slow}"));
+    becomes(&site, "two", "shop:unhealthy");
+    becomes(&site, "slow", "shop:starting");
+    serve(&site, "client", "one");
+    does(&site, "exec two touch /ok");
+    serve(&site, "client", "one two");
+    serve_at(&world, 8080, "one two");
+    serve_at(&world, 443, "one two");
 
     // Events arrive in order, so the pause shows that these signals have been seen.
-    does(&site, "kill -s HUP a");
-    does(&site, "kill -s TERM a");
-    does(&site, "pause b");
-    becomes(&site, "b", "shop:paused");
-    serve(&site, "client", "a");
-    does(&site, "unpause b");
-    becomes(&site, "b", "shop:healthy");
-    does(&site, "kill -s QUIT a");
-    becomes(&site, "a", "shop:stopping");
-    serve_at(&world, 8080, "b");
+    does(&site, "kill -s HUP one");
+    does(&site, "kill -s TERM one");
+    does(&site, "pause two");
+    becomes(&site, "two", "shop:paused");
+    serve(&site, "client", "one");
+    does(&site, "unpause two");
+    becomes(&site, "two", "shop:healthy");
+    does(&site, "kill -s QUIT one");
+    becomes(&site, "one", "shop:stopping");
+    serve_at(&world, 8080, "two");
 
     // A new agent keeps what the last one has recorded, and finds the signal that nobody has seen.
-    does(&site, "restart a");
-    becomes(&site, "a", "shop:healthy");
+    does(&site, "restart one");
+    becomes(&site, "one", "shop:healthy");
     site.agent.kill();
-    does(&site, "kill -s TERM b");
+    does(&site, "kill -s TERM two");
     site.renew_agent("");
-    becomes(&site, "b", "shop:stopping");
-    does(&site, "exec b rm /ok");
+    becomes(&site, "two", "shop:stopping");
+    does(&site, "exec two rm /ok");
     let awaits = |status: &str| {
-        let line = "inspect -f {{.State.Health.Status}} b";
+        let line = "inspect -f {{.State.Health.Status}} two";
         until(status, || docker(&site, line).out.trim() == status);
     };
     awaits("unhealthy");
-    does(&site, "exec b touch /ok");
+    does(&site, "exec two touch /ok");
     awaits("healthy");
-    does(&site, "stop c");
-    becomes(&site, "c", "shop:stopped");
-    becomes(&site, "b", "shop:stopping");
-    serve(&site, "client", "a");
-    does(&site, "start c");
-    becomes(&site, "c", "shop:starting");
+    does(&site, "stop slow");
+    becomes(&site, "slow", "shop:stopped");
+    becomes(&site, "two", "shop:stopping");
+    serve(&site, "client", "one");
+    does(&site, "start slow");
+    becomes(&site, "slow", "shop:starting");
 
+    site.private.script(&["restart"]);
+    serve(&site, "client", "one");
     attached_backends_are_followed(&site);
     site.agent.kill();
     start(&site, "alone", &format!("--network none {slow}"));
@@ -151,11 +156,11 @@ fn attached_backends_are_followed(site: &Site) {
     netpipe(site, "attach hand net:shop --service api").status(0);
     becomes(site, "hand", "shop:unhealthy");
     does(site, "exec hand touch /ok");
-    serve(site, "client", "a hand");
+    serve(site, "client", "hand one");
     does(site, "stop hand");
     becomes(site, "hand", "shop:stopped");
     does(site, "start hand");
-    serve(site, "client", "a hand");
+    serve(site, "client", "hand one");
 
     netpipe(site, "netns add box").status(0);
     netpipe(site, "attach netns:box net:shop --service api").status(0);
@@ -190,29 +195,30 @@ fn a_container_with_several_networks_is_one_backend_in_each_tenant() {
     }
     let networks = "--network back --network flat --network shop --network name=side,gw-priority=1";
     let offer = format!("{API} -l netpipe.publish=8081:80");
-    for name in ["a", "b"] {
+    for name in ["one", "two"] {
         start(&site, name, &format!("{networks} {offer} -p 8080:80"));
         becomes(&site, name, "side:healthy");
     }
-    serve(&site, "in-back", "a b");
-    serve_at(&world, 8080, "a b");
+    serve(&site, "in-back", "one two");
+    serve_at(&world, 8080, "one two");
 
     // The default route goes to another tenant, and Docker revokes the ports of `-p` in this one.
-    does(&site, "rm -f b");
-    does(&site, "network connect --gw-priority 2 blog a");
-    becomes(&site, "a", "blog:healthy side:healthy");
+    does(&site, "rm -f two");
+    does(&site, "network connect --gw-priority 2 blog one");
+    becomes(&site, "one", "blog:healthy side:healthy");
     for client in ["in-back", "in-side", "in-blog"] {
-        serve(&site, client, "a");
+        serve(&site, client, "one");
     }
-    serve_at(&world, 8081, "a");
-    does(&site, "network disconnect side a");
-    becomes(&site, "a", "blog:healthy shop:healthy");
-    serve(&site, "in-side", "a");
-    serve_at(&world, 8081, "a");
+    serve_at(&world, 8081, "one");
+    does(&site, "network disconnect side one");
+    becomes(&site, "one", "blog:healthy shop:healthy");
+    serve(&site, "in-side", "one");
+    serve_at(&world, 8081, "one");
     until("no drift", || netpipe(&site, "check").succeeded());
 
     mistakes_fail_the_start(&site);
     other_containers_start(&site);
+    a_project_takes_its_service_down(&site);
     clear(&site);
 }
 
@@ -274,6 +280,25 @@ fn other_containers_start(site: &Site) {
     becomes(site, "copy", "");
 }
 
+fn a_project_takes_its_service_down(site: &Site) {
+    let text = "services:
+  job: {image: local/busybox, stop_grace_period: 0s, labels: {netpipe.service: job}}
+networks:
+  default: {driver: netpipe, driver_opts: {tenant: jobs}, ipam: {config: [subnet: 10.9.0.0/24]}}
+";
+    let project = Project::new(&site.engine, &site.host, text);
+    let is_recorded = || {
+        site.host
+            .store()
+            .iter()
+            .any(|(key, _)| key.ends_with("/job"))
+    };
+    project.does("up -d");
+    assert!(is_recorded());
+    project.does("down");
+    until("the service goes with its network", || !is_recorded());
+}
+
 #[test]
 fn before_docker_28_a_container_is_a_backend_from_the_start_event() {
     if !needs("nftables") {
@@ -283,13 +308,13 @@ fn before_docker_28_a_container_is_a_backend_from_the_start_event() {
     let world = world(&site);
     add(&site, "shop --tenant acme --subnet 10.1.0.0/24");
     let replica = format!("--network shop {API} -l netpipe.publish=8080:80");
-    start(&site, "a", &replica);
-    start(&site, "b", &format!("{replica} {CHECK}"));
-    becomes(&site, "b", "shop:unhealthy");
-    does(&site, "exec b touch /ok");
-    serve_at(&world, 8080, "a b");
-    does(&site, "kill -s TERM a");
-    serve_at(&world, 8080, "b");
+    start(&site, "one", &replica);
+    start(&site, "two", &format!("{replica} {CHECK}"));
+    becomes(&site, "two", "shop:unhealthy");
+    does(&site, "exec two touch /ok");
+    serve_at(&world, 8080, "one two");
+    does(&site, "kill -s TERM one");
+    serve_at(&world, 8080, "two");
     start(&site, "typo", "--network shop -l netpipe.service=a.b");
     site.agent.awaits("a service name");
     clear(&site);
