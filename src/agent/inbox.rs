@@ -66,8 +66,8 @@ pub enum Key {
     Services(PathBuf),
     /// The lease under which other hosts see this one and its services.
     Presence,
-    /// The answer to another host that asks what the access lists have denied here.
-    Answer,
+    /// The answer to another host that asks about this one.
+    Answer(crate::ops::records::question::Subject),
 }
 
 impl Ranked for Key {

@@ -290,7 +290,7 @@ fn say(event: &Event, before: &str, out: &Output) {
     out.line(&format!("{before}{}: {}", event.event, parts.join(" ")));
 }
 
-/// Print what happens: containers that connect and disconnect, repairs, hosts that come and go
+/// Print what happens: containers and hosts that come and go, repairs, states of backends
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:

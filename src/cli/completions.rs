@@ -80,7 +80,10 @@ pub fn answer(words: &[OsString]) -> bool {
 
 /// All commands, also those that clap does not parse.
 fn offered() -> clap::Command {
-    let root = named(super::command(), "").disable_help_subcommand(true);
+    let root = super::command();
+    #[cfg(feature = "etcd")]
+    let root = root.subcommand(super::kv::service_command());
+    let root = named(root, "").disable_help_subcommand(true);
     let commands = root.get_subcommands().map(clap::Command::get_name);
     let all = commands.chain(overview::TOPICS.map(|(topic, _)| topic));
     let all: Vec<_> = all.map(str::to_owned).collect();
@@ -118,6 +121,7 @@ fn names(parent: &str, argument: &str) -> Option<Names> {
         (_, "network") | ("network", "name") => complete::networks,
         (_, "ifname") => complete::attached,
         ("host", "name") => complete::hosts,
+        ("service", "name") => complete::services,
         ("netpipe", "name") => dns_names,
         (_, "thing") => complete::things,
         (_, "tenant") => complete::tenants,

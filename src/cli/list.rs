@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::Run;
 use super::output::{Output, Tone, columns};
-use super::view::{Defaults, listed};
+use super::view::{Surroundings, listed};
 use crate::error::{Kind, Result};
 use crate::observe::list::{self, Kernel, Listed};
 use crate::ops::ipam::tenant;
@@ -20,7 +20,7 @@ use crate::spec::{LinkKind, TargetArg, TenantName};
 /// command was killed, the next command on the target or `netpipe gc` cleans up. KERNEL is `up`,
 /// `down`, `missing`, `unplugged` if the host's end is not in its bridge, or `unknown` if the
 /// container engine does not answer. A veth pair between two containers has a line for each end.
-/// TENANT, PORTS and ALIASES are shown if an attachment has one.
+/// TENANT, PORTS, SERVICES and ALIASES are shown if an attachment has one.
 ///
 /// A narrow terminal gets fewer columns, and never a shortened name. A pipe gets all columns, unless COLUMNS is set.
 #[derive(Debug, Args)]
@@ -39,8 +39,8 @@ pub struct List {
     all_hosts: bool,
 }
 
-fn view(one: &Listed, defaults: &Defaults) -> Value {
-    let mut view = defaults.view(&one.record);
+fn view(one: &Listed, around: &Surroundings) -> Value {
+    let mut view = around.view(&one.record);
     view["kernel"] = one.kernel.word().into();
     if let Some((_, kernel)) = &one.far {
         view["peer_kernel"] = kernel.word().into();
@@ -53,9 +53,12 @@ const HEAD: &str = "TARGET IFNAME LINK ADDRESSES NETWORK STATE KERNEL";
 type Column = (&'static str, fn(&AttachmentRecord) -> String);
 
 /// The columns that are left out while they are empty.
-const OPTIONAL: [Column; 3] = [
+const OPTIONAL: [Column; 4] = [
     ("TENANT", |record| listed(&record.tenant)),
     ("PORTS", |record| listed(&record.publish)),
+    ("SERVICES", |record| {
+        listed(record.services().map(|it| &it.name))
+    }),
     ("ALIASES", |record| {
         listed(record.aliases.iter().chain(&record.service))
     }),
@@ -91,8 +94,8 @@ impl Run for List {
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let all = self.found(ctx)?;
-        let defaults = Defaults::read(ctx, all.iter().map(|one| &one.record))?;
-        out.json(&Vec::from_iter(all.iter().map(|one| view(one, &defaults))));
+        let around = Surroundings::read(ctx, all.iter().map(|one| &one.record))?;
+        out.json(&Vec::from_iter(all.iter().map(|one| view(one, &around))));
         let is_used = |(_, cell): &Column| all.iter().any(|one| cell(&one.record) != "-");
         let more: Vec<Column> = OPTIONAL.into_iter().filter(is_used).collect();
         let lines = all.iter().flat_map(|one| {

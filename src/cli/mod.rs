@@ -42,6 +42,8 @@ mod plugin;
 mod port;
 mod quick;
 mod runtime;
+#[cfg(feature = "etcd")]
+mod service;
 mod setup;
 mod shape;
 mod show;
@@ -354,7 +356,7 @@ fn arguments() -> impl Iterator<Item = OsString> {
     let subcommand = by_name.then(|| pipework::NAME.into());
     // It has the options of `netpipe kv`, with which it is defined.
     let mut words = words.peekable();
-    let help = words.next_if(|word| word == "help" && !by_name);
+    let help = words.next_if(|word| (word == "help" || word == "--json") && !by_name);
     let is_service = words.peek().is_some_and(|word| word == "service");
     let within = (cfg!(feature = "etcd") && is_service && !by_name).then(|| "kv".into());
     std::iter::once(name)

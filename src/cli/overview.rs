@@ -35,7 +35,7 @@ Watch and repair:
 Tenants, addresses and names:
   tenant, host  List and remove tenants and hosts
   ip, dhcp      List and reserve addresses; manage leases
-  dns           Show the names of containers
+  dns, service  Show the names of containers; list services and their backends
 
 Links of the host:
   bridge, vlan  Manage Linux and Open vSwitch bridges, and their ports' VLANs
@@ -49,7 +49,7 @@ Many at once:
 
 More:
   exec, route, rule, tc  Run a program in a container's network namespace
-  kv, service            Use or serve a key-value store compatible with etcd
+  kv                     Use or serve a key-value store compatible with etcd
   pipework               Take the command line of pipework
   compose, hook, wait    For Compose, container engines and entry points
   metrics                Print metrics for Prometheus

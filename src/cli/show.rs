@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::Run;
 use super::output::{Output, Tone};
-use super::view::{Defaults, listed, shim_name};
+use super::view::{Surroundings, listed, shim_name, toned_state};
 use crate::error::Result;
 use crate::observe::list::link_of;
 use crate::ops::attachment::check::{self, Checked};
@@ -25,8 +25,8 @@ pub struct Show {
     ifname: Option<IfName>,
 }
 
-fn view(one: &Checked, defaults: &Defaults) -> serde_json::Value {
-    let mut view = defaults.view(&one.record);
+fn view(one: &Checked, around: &Surroundings) -> serde_json::Value {
+    let mut view = around.view(&one.record);
     let drift: Vec<_> = one.drift.iter().map(ToString::to_string).collect();
     view["drift"] = drift.into();
     view
@@ -37,9 +37,9 @@ impl Run for Show {
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let all = check::show(ctx, &ctx.meant(&self.target)?, self.ifname.as_ref())?;
-        let defaults = Defaults::read(ctx, all.iter().map(|one| &one.record))?;
-        out.json(&Vec::from_iter(all.iter().map(|one| view(one, &defaults))));
-        all.iter().for_each(|one| print(one, &defaults, out));
+        let around = Surroundings::read(ctx, all.iter().map(|one| &one.record))?;
+        out.json(&Vec::from_iter(all.iter().map(|one| view(one, &around))));
+        all.iter().for_each(|one| print(one, &around, out));
         Ok(())
     }
 }
@@ -95,7 +95,7 @@ fn on_the_host(record: &AttachmentRecord, field: &dyn Fn(&str, String)) {
     field("router port", listed(&record.router_port));
 }
 
-fn print(one: &Checked, defaults: &Defaults, out: &Output) {
+fn print(one: &Checked, around: &Surroundings, out: &Output) {
     let record = &one.record;
     out.line(&format!("{} {}", record.owner.target, record.owner.ifname));
     let field = |name: &str, value: String| {
@@ -119,10 +119,18 @@ fn print(one: &Checked, defaults: &Defaults, out: &Output) {
         "aliases",
         listed(record.aliases.iter().chain(&record.service)),
     );
+    for service in record.services() {
+        field(
+            "service",
+            format!("{} {}", service.name, listed(&service.addresses)),
+        );
+    }
+    let state = around.services.state(&record.owner);
+    field("backend", listed(state.map(|it| toned_state(it, out))));
     for (key, text) in record.lists().texts() {
         field(key, listed(text));
     }
-    for (key, text) in defaults.of(record) {
+    for (key, text) in around.defaults(record) {
         field(key, format!("{text} (the network's default)"));
     }
     field("sysctls", listed(&record.sysctls));

@@ -7,6 +7,7 @@ use std::str::FromStr;
 use clap::Args;
 
 use super::output::{Output, Tone, columns};
+use super::view::toned_state;
 use super::{Run, grammar};
 use crate::error::{Error, Result};
 use crate::observe::trace::{self, Spot};
@@ -20,7 +21,8 @@ use crate::ops::{Context, Purpose};
 ///
 /// If an access list stops the connection, it names the list and the entry that would allow it.
 ///
-/// A name is resolved as FROM would resolve it, and each of its addresses is tried, on whichever host.
+/// A name is resolved as FROM would resolve it, and each of its addresses is tried, on whichever host. For a
+/// service, each healthy backend is tried, and then the service address.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -34,7 +36,7 @@ pub struct Trace {
     /// A container, another target, `host`, or an address of one
     #[arg(value_parser = grammar::<Spot>)]
     from: Spot,
-    /// The same, a DNS name or any other address, with `:PORT` if wanted; for a tenant's container, an address
+    /// The same, a service, a DNS name or any other address, with `:PORT` if wanted; for a tenant's container, an address
     /// is that tenant's
     #[arg(value_parser = grammar::<Destination>)]
     to: Destination,
@@ -120,6 +122,14 @@ impl Run for Trace {
         let all: Vec<_> = std::iter::once(&found).chain(&found.others).collect();
         for one in &all {
             outcome(one, &port, all.len() > 1, out);
+        }
+        let backends = found.service.iter().flat_map(|service| &service.backends);
+        for one in backends.filter(|one| !one.is_healthy()) {
+            let state = toned_state(one.state, out);
+            out.line(&format!(
+                "left out: {} on {} is {state}",
+                one.target, one.host
+            ));
         }
         let notes = BTreeSet::from_iter(all.iter().flat_map(|one| &one.notes));
         for note in notes {

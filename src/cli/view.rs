@@ -6,15 +6,18 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 
+use super::output::{Output, Tone};
 use crate::error::Result;
 use crate::observe::list::link_of;
+use crate::observe::service::Services;
 use crate::ops::Context;
 use crate::registry::ends::{Home, PeerEnd};
 use crate::registry::lease::{Lease, LeaseKind};
 use crate::registry::record::AttachmentRecord;
+use crate::registry::service::State;
 use crate::spec::{
     Alias, IfName, InList, LinkMode, Mac, NetworkName, NetworkSpec, OutList, Pkey, PortVlan,
-    Publish, RouteSpec, Shape, TenantName, VlanId,
+    Publish, RouteSpec, ServiceName, Shape, TenantName, VlanId,
 };
 
 /// Defines the `--json` output of a value, one line a field: name, type and value. Expressions that
@@ -82,6 +85,9 @@ view! {
         publish: &'a [Publish] = &record.publish,
         #[serde(skip_serializing_if = "<[_]>::is_empty")]
         aliases: Vec<&'a Alias> = record.aliases.iter().chain(&record.service).collect(),
+        /// The services that it is a backend of.
+        #[serde(skip_serializing_if = "<[_]>::is_empty")]
+        services: Vec<&'a ServiceName> = record.services().map(|it| &it.name).collect(),
         /// Its own access lists.
         #[serde(rename = "in", skip_serializing_if = "Option::is_none")]
         inbound: Option<&'a InList> = record.inbound.as_ref(),
@@ -113,26 +119,38 @@ view! {
     }
 }
 
-/// The networks that have default access lists.
-pub struct Defaults(BTreeMap<NetworkName, NetworkSpec>);
+/// The facts about attachments that their own records lack.
+pub struct Surroundings {
+    /// The networks that have default access lists.
+    networks: BTreeMap<NetworkName, NetworkSpec>,
+    pub services: Services,
+}
 
-impl Defaults {
-    /// Reads the networks only if one of these attachments is in a tenant.
+impl Surroundings {
+    /// Reads the networks only if one of these attachments is in a tenant, and the services only for a backend.
     pub fn read<'r>(
         ctx: &Context,
-        mut records: impl Iterator<Item = &'r AttachmentRecord>,
+        mut records: impl Iterator<Item = &'r AttachmentRecord> + Clone,
     ) -> Result<Self> {
-        let mut all = match records.any(|record| record.tenant.is_some()) {
+        let mut all = match records.clone().any(|record| record.tenant.is_some()) {
             true => ctx.registry()?.readable_networks()?,
             false => Vec::new(),
         };
         all.retain(|(_, spec)| spec.has_lists());
-        Ok(Self(all.into_iter().collect()))
+        let services = match records.any(|record| record.backend.is_some()) {
+            true => Services::read(ctx)?,
+            false => Services::default(),
+        };
+        let networks = all.into_iter().collect();
+        Ok(Self { networks, services })
     }
 
     /// The key and text of each list that applies to an attachment because it has none of its own.
-    pub fn of(&self, record: &AttachmentRecord) -> Vec<(&'static str, String)> {
-        let network = record.network.as_ref().and_then(|name| self.0.get(name));
+    pub fn defaults(&self, record: &AttachmentRecord) -> Vec<(&'static str, String)> {
+        let network = record
+            .network
+            .as_ref()
+            .and_then(|name| self.networks.get(name));
         let defaults = network.map(NetworkSpec::lists).unwrap_or_default().texts();
         let both = defaults.into_iter().zip(record.lists().texts());
         let lacking = both.filter(|(_, (_, own))| own.is_none());
@@ -141,11 +159,14 @@ impl Defaults {
             .collect()
     }
 
-    /// An attachment as JSON, with these lists as `network_in` and `network_out`.
+    /// An attachment as JSON, with these lists as `network_in` and `network_out`, and a backend's state as `backend`.
     pub fn view(&self, record: &AttachmentRecord) -> Value {
         let mut view = json!(AttachmentView::from(record));
-        for (key, text) in self.of(record) {
+        for (key, text) in self.defaults(record) {
             view[format!("network_{key}")] = text.into();
+        }
+        if let Some(state) = self.services.state(&record.owner) {
+            view["backend"] = state.word().into();
         }
         view
     }
@@ -159,6 +180,15 @@ fn mode(record: &AttachmentRecord) -> Option<LinkMode> {
 pub fn shim_name(record: &AttachmentRecord) -> Option<String> {
     let shim = record.shim().ok().flatten();
     shim.map(|shim| shim.name.to_string())
+}
+
+pub fn toned_state(state: State, out: &Output) -> String {
+    let tone = match state {
+        State::Healthy => Tone::Good,
+        State::Unhealthy | State::Unreachable => Tone::Bad,
+        _ => Tone::Warn,
+    };
+    out.toned(tone, state.word())
 }
 
 /// Values in one cell: separated by commas, `-` for none.

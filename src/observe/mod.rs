@@ -11,5 +11,6 @@ pub mod list;
 pub mod metrics;
 mod saved;
 mod served;
+pub mod service;
 pub mod stats;
 pub mod trace;

@@ -72,6 +72,11 @@ pub fn answer(host: &str) -> Vec<u8> {
     key(["marks", host, "answer"])
 }
 
+/// A host's last answer to a [`question`] about its backends.
+pub fn report(host: &str) -> Vec<u8> {
+    key(["marks", host, "report"])
+}
+
 /// The kind of a host's record, and the parts of its key after the host.
 pub fn kind_and_name(key: &[u8]) -> Option<(String, String)> {
     let mut parts = std::str::from_utf8(key)

@@ -2,7 +2,7 @@
 //!
 //! Source: linux/netfilter/nfnetlink_conntrack.h, net/netfilter/nf_conntrack_netlink.c.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
@@ -20,6 +20,8 @@ const GET_STATS: u16 = 0x0105;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
+const CTA_PROTOINFO: u16 = 4;
+const CTA_TIMEOUT: u16 = 7;
 const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
 const CTA_FILTER: u16 = 25;
@@ -29,7 +31,16 @@ const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
 const CTA_PROTO_NUM: u16 = 1;
 const CTA_PROTO_SRC_PORT: u16 = 2;
+const CTA_PROTOINFO_TCP: u16 = 1;
+const CTA_PROTOINFO_TCP_STATE: u16 = 1;
+const IPS_SEEN_REPLY: u32 = 1 << 1;
+const IPS_ASSURED: u32 = 1 << 2;
 const IPS_SRC_NAT: u32 = 1 << 4;
+/// `TCP_CONNTRACK_SYN_RECV` and `TCP_CONNTRACK_ESTABLISHED` of linux/netfilter/nf_conntrack_tcp.h.
+const TCP_OPEN: [u8; 2] = [2, 3];
+
+/// The seconds after its last packet in which a flow of UDP counts as open.
+const RECENT: u32 = 5;
 
 /// The body of a request for all connections.
 const ALL: [u8; 4] = [0; 4];
@@ -206,6 +217,45 @@ fn delete<T>(
         count += usize::from(absent_is_false(deleted.map(drop))?);
     }
     Ok(count)
+}
+
+/// The number of open connections of each server's address in this network namespace: those of TCP that are not
+/// closing, and those of UDP with a recent packet.
+pub fn open_connections() -> KernelResult<BTreeMap<IpAddr, usize>> {
+    // Each packet sets an entry's timeout to one of these, so the time that is left tells its age.
+    let short = number("net/netfilter/nf_conntrack_udp_timeout").unwrap_or(30);
+    let long = number("net/netfilter/nf_conntrack_udp_timeout_stream").unwrap_or(120);
+    let server = |body: &[u8]| {
+        let (flow, all) = (Flow::read(body)?, Attributes(body.get(4..)?));
+        let status = all.be32(CTA_STATUS)?;
+        let is_open = match flow.transport {
+            Transport::Tcp => {
+                let tcp = all.inside(CTA_PROTOINFO)?.inside(CTA_PROTOINFO_TCP)?;
+                let state = tcp.find(CTA_PROTOINFO_TCP_STATE)?.first()?;
+                status & IPS_SEEN_REPLY != 0 && TCP_OPEN.contains(state)
+            }
+            Transport::Udp => {
+                let full = if status & IPS_ASSURED == 0 {
+                    short
+                } else {
+                    long
+                };
+                full.saturating_sub(all.be32(CTA_TIMEOUT)?) <= RECENT
+            }
+        };
+        is_open.then(|| flow.answerer.ip())
+    };
+    let listed = NetlinkSocket::open_on(NETLINK_NETFILTER)
+        .and_then(|mut socket| socket.ask(Request::new(GET, NLM_F_DUMP, &[0; 4]), server));
+    let servers = match listed {
+        Err(error) if matches!(error.errno, libc::EINVAL | libc::EPROTONOSUPPORT) => Vec::new(),
+        listed => listed?,
+    };
+    let mut counts = BTreeMap::new();
+    for ip in servers {
+        *counts.entry(ip).or_default() += 1;
+    }
+    Ok(counts)
 }
 
 /// Whether this host has given the echo requests with that id another source address. An address is

@@ -3,5 +3,6 @@
 mod attachments;
 pub mod engine;
 pub mod kernel;
+mod services;
 pub mod store;
 pub mod switch;

@@ -62,8 +62,8 @@ pub fn start(
             }
         }
         Change::Key { key, now, .. } if key.starts_with(&marks) => {
-            if now.is_some_and(|value| question::is_for(&source.host, key, value)) {
-                source.inbox.add(Key::Answer, Duration::ZERO);
+            if let Some(about) = now.and_then(|it| question::subject_for(&source.host, key, it)) {
+                source.inbox.add(Key::Answer(about), Duration::ZERO);
             }
         }
         Change::Key { key, .. } if key.starts_with(&keys::of_fabric()) => {
@@ -84,6 +84,9 @@ pub fn start(
             source.queue(key, now.is_none());
             source.doubt(key, before, now);
             source.doubt_lists(key, before, now);
+            for event in super::services::events(&source.host, key, [before, now]) {
+                source.reporter.report(&event);
+            }
             if key.starts_with(&keys::attachments(&source.host))
                 && let Some(event) = attachments.event(key, [before, now])
             {

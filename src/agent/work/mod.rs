@@ -26,10 +26,11 @@ use super::sources::switch::Switches;
 use super::status::{Reporter, Subject};
 use crate::engines::docker::Driver;
 use crate::error::{self, Result};
-use crate::observe::access;
+use crate::observe::{access, service};
 use crate::ops::context::agent::{Event, What};
 use crate::ops::context::{Settings, pause};
 use crate::ops::records::ELECTION_TIMEOUT;
+use crate::ops::records::question;
 use crate::ops::setup::devices;
 use crate::ops::{Context, Purpose};
 use crate::reconcile::{Id, Kind, Topic};
@@ -94,7 +95,7 @@ impl Runner<Key> for Arc<Work> {
 fn subject(key: &Key) -> Subject {
     match key {
         Key::All | Key::Kind(_) | Key::Store | Key::Presence => Subject::new("store", "store"),
-        Key::Answer => Subject::new("store", "answer to `netpipe denied`"),
+        Key::Answer(_) => Subject::new("store", "answer to another host"),
         Key::Settings => Subject::new("settings", "settings"),
         Key::Object(id) | Key::Leases(id) => {
             Subject::new(id.kind.word(), String::from_utf8_lossy(&id.key))
@@ -144,7 +145,7 @@ impl Work {
             Key::KeptNetwork(name) => docker::kept_network(self, name),
             Key::Services(socket) => services::list(self, socket),
             Key::Presence => self.renew_presence(),
-            Key::Answer => Ok(self.answer()),
+            Key::Answer(about) => Ok(self.answer(*about)),
         };
         let outcome = outcome.unwrap_or_else(|error| match error.kind() {
             error::Kind::Interrupted(_) => Outcome::Done,
@@ -177,10 +178,14 @@ impl Work {
     }
 
     /// A failure is not retried: the host that asked has stopped waiting by then, and says so.
-    fn answer(&self) -> Outcome {
+    fn answer(&self, about: question::Subject) -> Outcome {
+        let answer = match about {
+            question::Subject::Denied => access::answer,
+            question::Subject::Services => service::answer,
+        };
         let ctx = self.open(Purpose::Report, None);
-        if let Err(error) = ctx.and_then(|ctx| access::answer(&ctx)) {
-            tracing::warn!("cannot tell another host what was denied: {error}");
+        if let Err(error) = ctx.and_then(|ctx| answer(&ctx)) {
+            tracing::warn!("cannot answer another host: {error}");
         }
         Outcome::Done
     }

@@ -45,6 +45,7 @@ fn thing(node: &Node, palette: &Palette<'_>) -> String {
         NodeKind::Nic => "component",
         NodeKind::Tunnel | NodeKind::Uplink => "tab",
         NodeKind::Peer => "ellipse",
+        NodeKind::Service => "trapezium",
     };
     let look = look(&palette.of(node.network.as_deref()), node.state);
     let (id, text) = (quoted(&node.id), quoted(&node_text(node)));

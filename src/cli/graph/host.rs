@@ -1,13 +1,13 @@
 //! The drawing of one host: containers in a column, beside them their parents (bridges and NICs with their VLANs,
-//! routers with their networks), and at the inner edge tunnels, outbound access and NICs that are bridge ports. It
-//! is drawn with that edge on the right, and mirrored if the edge is on the left.
+//! routers with their networks), and at the inner edge tunnels, outbound access, services and NICs that are bridge
+//! ports. It is drawn with that edge on the right, and mirrored if the edge is on the left.
 
 use std::collections::HashMap;
 
 use super::colour::Palette;
 use super::picture::{Block, Label, Line, Look, Picture, Rect};
 use super::text::{Face, natural};
-use super::{edges, wished};
+use super::{edges, title, wished};
 use crate::observe::graph::model::{Edge, EdgeKind, Graph, Node, NodeKind, State};
 
 const PAD: i32 = 16;
@@ -327,6 +327,7 @@ impl<'g> Draft<'g> {
         let nodes = tunnels
             .chain(self.graph.of_host(host, NodeKind::Nic))
             .chain(self.graph.of_host(host, NodeKind::Uplink))
+            .chain(self.graph.of_host(host, NodeKind::Service))
             .filter(is_port);
         let port_of =
             |node: &Node| edges(self.graph, EdgeKind::Port).find(|edge| edge.from == node.id);
@@ -344,7 +345,7 @@ impl<'g> Draft<'g> {
         ports.sort_by(|one, other| wished((one.0, one.1), (other.0, other.1)));
         let width = ports.iter().map(|(_, node)| {
             let about = Face::Small.width(&brief(node));
-            about.max(Face::Name.width(&node.name)) + 22
+            about.max(Face::Name.width(&title(node))) + 22
         });
         let width = width.max().unwrap_or(0).clamp(84, 200);
         let left = edge + if edge > PAD { 44 } else { 0 };
@@ -384,7 +385,10 @@ impl<'g> Draft<'g> {
                 thick: false,
                 colour: colour.clone(),
                 state: edge.state,
-                title: format!("{} is a port", node.name),
+                title: match node.kind {
+                    NodeKind::Service => format!("{} has its address here", title(node)),
+                    _ => format!("{} is a port", node.name),
+                },
             });
         }
         self.doors
@@ -397,7 +401,7 @@ impl<'g> Draft<'g> {
             colour,
             state: node.state,
             title: format!("{kind} {}\n{about}\n{}", node.name, node.state.word()),
-            labels: titles(place, 9, place.w - 16, &node.name, &brief(node)),
+            labels: titles(place, 9, place.w - 16, &title(node), &brief(node)),
         });
     }
 
@@ -507,6 +511,9 @@ fn about(node: &Node) -> String {
 
 fn brief(node: &Node) -> String {
     let about = node.about.as_deref().unwrap_or_else(|| node.kind.label());
+    if let Some(first) = node.addresses.first() {
+        return format!("{first}, {about}");
+    }
     let end = [" from ", " to "]
         .iter()
         .filter_map(|word| about.find(word))
@@ -586,6 +593,7 @@ impl<'g> Card<'g> {
                 .map(str::to_owned),
             (edge.to.is_none()).then(|| "leads nowhere".to_owned()),
             edge.shape.clone().filter(|_| !far),
+            edge.backend_text(),
         ];
         texts.extend(notes.into_iter().flatten().map(|note| (note, true)));
         if texts.is_empty() {
@@ -647,6 +655,7 @@ fn told(edge: &Edge, far: bool) -> String {
     words.extend(network.map(|network| format!("network {network}")));
     words.extend(edge.publish.iter().map(|port| format!("port {port}")));
     words.extend(edge.shape.clone().filter(|_| !far));
+    words.extend(edge.backend_text());
     words.push(edge.state.word().to_owned());
     words.join(" · ")
 }

@@ -85,6 +85,7 @@ fn thing(node: &Node, ids: &HashMap<&str, String>) -> String {
         NodeKind::Nic => ("[/", "/]"),
         NodeKind::Tunnel | NodeKind::Uplink => (">", "]"),
         NodeKind::Peer => ("([", "])"),
+        NodeKind::Service => ("(", ")"),
     };
     let (id, text) = (&ids[node.id.as_str()], quoted(&node_text(node)));
     format!("{id}{open}{text}{close}")

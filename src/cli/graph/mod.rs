@@ -30,7 +30,7 @@ use crate::spec::TenantName;
 /// The most arrows of a tenant in an image. Nobody could follow more, and their layout would take long.
 const MOST_ARROWS: usize = 300;
 
-/// Draw hosts, bridges, VLANs, tunnels, routers and containers
+/// Draw hosts, bridges, VLANs, tunnels, routers, services and containers
 ///
 /// The drawing has all hosts with records in the store, and a colour for each network. On this
 /// host, missing links are red and dashed, and links that are down are dotted.
@@ -45,7 +45,7 @@ JSON:
 
 JSON with --access:
   tenants  tenant, nodes, edges
-  nodes    kind, name, containers, hosts, in, out
+  nodes    kind, name, containers, hosts, services, in, out
   edges    from and to (indices of nodes), state, ports, packets
   gaps     host, why
 
@@ -139,15 +139,20 @@ fn members<'g>(graph: &'g Model, host: &'g Node) -> impl Iterator<Item = &'g Nod
     nodes.filter(|node| node.host == host.host && node.id != host.id)
 }
 
+/// A node's name, with its kind where the name alone could be a container's or a number.
+fn title(node: &Node) -> String {
+    match node.kind {
+        NodeKind::Vlan => format!("VLAN {}", node.name),
+        NodeKind::Service => format!("service {}", node.name),
+        _ => node.name.clone(),
+    }
+}
+
 /// The text in a node of Graphviz or Mermaid.
 fn node_text(node: &Node) -> String {
     let is_vlan = node.kind == NodeKind::Vlan;
-    let name = match is_vlan {
-        true => format!("VLAN {}", node.name),
-        false => node.name.clone(),
-    };
     let network = node.network.clone().filter(|_| is_vlan);
-    let lines = [Some(name), node.about.clone(), network];
+    let lines = [Some(title(node)), node.about.clone(), network];
     lines
         .into_iter()
         .flatten()
@@ -167,6 +172,8 @@ fn edge_text(edge: &Edge) -> String {
     }
     lines.extend(edge.publish.iter().map(String::as_str));
     lines.extend(edge.shape.as_deref());
+    let backend = edge.backend_text();
+    lines.extend(backend.as_deref());
     lines.join("\n")
 }
 

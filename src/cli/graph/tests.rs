@@ -287,19 +287,35 @@ fn a_router_has_its_networks_leg_and_way_out() {
     };
     let (shop, old) = (network("shop"), network("old"));
     let web = new(NodeKind::Container, "www");
+    let api = Node {
+        about: Some("1 of 2 healthy".into()),
+        addresses: vec!["10.1.0.254".into()],
+        ..new(NodeKind::Service, "front")
+    };
     graph.edges.extend([
+        Edge::plain(EdgeKind::Port, &api.id, &shop.id, State::Up),
         Edge {
             publish: vec!["8080:80/tcp".into(); 6],
+            services: vec!["front".into()],
+            backend: Some("healthy"),
             ..attachment(&web.id, Some(&shop.id), "eth0", &["10.1.0.2/24"])
         },
         Edge::plain(EdgeKind::Port, &uplink.id, &router.id, State::Up),
         Edge::plain(EdgeKind::Leg, &old.id, "vlan:osaka/br0/10", State::Down),
     ]);
-    graph.nodes.extend([router, uplink, shop, old, web]);
+    graph.nodes.extend([router, uplink, shop, old, web, api]);
     is_tidy(&graph);
     assert_eq!(picture(&graph).lines.len(), graph.edges.len());
     let texts = is_xml(&graph);
-    for wanted in ["shop", "npr1", "port 8080:80/tcp", "and 2 more"] {
+    let of_service = [
+        "service front",
+        "10.1.0.254, 1 of 2 healthy",
+        "service front: healthy",
+    ];
+    for wanted in ["shop", "npr1", "port 8080:80/tcp", "and 2 more"]
+        .into_iter()
+        .chain(of_service)
+    {
         assert!(texts.iter().any(|text| text == wanted), "{wanted}");
     }
 }

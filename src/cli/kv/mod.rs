@@ -73,6 +73,11 @@ fn described(command: clap::Command) -> clap::Command {
     }
 }
 
+/// `netpipe service` for the shells, whose words get no `kv` before it.
+pub(super) fn service_command() -> clap::Command {
+    client::Service::augment_subcommands(clap::Command::new("service"))
+}
+
 impl Args for Kv {
     fn augment_args(command: clap::Command) -> clap::Command {
         command.about(ABOUT).defer(described)

@@ -11,12 +11,14 @@ use super::screen::{HISTORY, Line, Screen, Sort, networks, traffic};
 use crate::observe::stats::{Container, Host};
 
 const TENANT: &str = "TENANT";
+const SERVICE: &str = "SERVICE";
 
 /// The least width for a column, its head, and how wide it is.
-const COLUMNS: [(u16, &str, Constraint); 12] = [
+const COLUMNS: [(u16, &str, Constraint); 13] = [
     (0, "CONTAINER", Constraint::Fill(2)),
     (50, "ADDRESS", Constraint::Length(15)),
     (80, TENANT, Constraint::Fill(1)),
+    (100, SERVICE, Constraint::Fill(2)),
     (0, "CPU", Constraint::Length(6)),
     (100, "LAST MINUTE", Constraint::Length(12)),
     (0, "MEMORY", Constraint::Length(8)),
@@ -29,16 +31,16 @@ const COLUMNS: [(u16, &str, Constraint); 12] = [
 ];
 
 pub(super) fn draw(screen: &mut Screen, frame: &mut Frame<'_>) {
-    let hosts = hosts(screen);
+    let (hosts, services) = (hosts(screen), services(screen));
     let areas = Layout::vertical([
-        Constraint::Length(2 + u16::from(hosts.is_some())),
+        Constraint::Length(2 + u16::from(hosts.is_some()) + u16::from(services.is_some())),
         Constraint::Min(3),
         Constraint::Length(1),
     ]);
     let [head, body, foot] = areas.areas(frame.area());
     if let Some(host) = screen.stats.as_ref().and_then(|stats| stats.host.as_ref()) {
         let mut lines = summary(host, screen.warning.as_deref());
-        lines.extend(hosts);
+        lines.extend(hosts.into_iter().chain(services));
         frame.render_widget(Paragraph::new(lines), head);
     }
     table(screen, frame, body);
@@ -85,6 +87,17 @@ fn hosts(screen: &Screen) -> Option<Text<'static>> {
     Some(Text::raw(format!("{count} hosts: {}", parts.join("; "))))
 }
 
+/// The healthy backends of each service. Services that lack some come first, since the line may be cut.
+fn services(screen: &Screen) -> Option<Text<'static>> {
+    let mut all = Vec::from_iter(screen.services.iter().map(|it| (it.healthy().count(), it)));
+    all.sort_by_key(|(healthy, it)| (*healthy > 0, *healthy == it.backends.len()));
+    let texts = all
+        .iter()
+        .map(|(healthy, it)| format!("{}.{} {healthy}/{}", it.name, it.tenant, it.backends.len()));
+    let texts = Vec::from_iter(texts).join(", ");
+    (!all.is_empty()).then(|| Text::raw(format!("healthy backends: {texts}")))
+}
+
 fn keys(screen: &Screen) -> String {
     if screen.types {
         return format!("show names with: {}_", screen.filter);
@@ -108,7 +121,12 @@ fn table(screen: &Screen, frame: &mut Frame<'_>, area: Rect) {
         .containers()
         .iter()
         .any(|one| !tenants(one).is_empty());
-    let is_shown = |least: u16, head: &str| area.width >= least && (has_tenants || head != TENANT);
+    let is_shown = |least: u16, head: &str| match head {
+        _ if area.width < least => false,
+        TENANT => has_tenants,
+        SERVICE => !screen.backends.is_empty(),
+        _ => true,
+    };
     let columns = || {
         COLUMNS
             .iter()
@@ -151,7 +169,7 @@ fn style(screen: &Screen, colour: Color) -> Style {
 }
 
 /// All cells of a container, also of columns that are not shown.
-fn cells(screen: &Screen, one: &Container) -> [String; 12] {
+fn cells(screen: &Screen, one: &Container) -> [String; 13] {
     let load = one.usage.as_ref();
     let of = |value: &dyn Fn(&crate::observe::stats::Load) -> String| {
         load.map(value).unwrap_or_default()
@@ -172,6 +190,11 @@ fn cells(screen: &Screen, one: &Container) -> [String; 12] {
         name,
         address(one),
         tenants(one).join(" "),
+        screen
+            .backends
+            .get(&one.target)
+            .map(|all| all.join(" "))
+            .unwrap_or_default(),
         of(&|load| format!("{:.1}%", load.cpu_percent)),
         graph(screen.history(&one.target)),
         of(&|load| size(load.memory_bytes)),
@@ -357,6 +380,9 @@ mod tests {
         let hosts = super::hosts(&screen).unwrap().to_string();
         assert_eq!(hosts, "2 hosts: no agent on h2; running h1");
         assert!(drawn(&mut screen, 200).contains("local/busybox"));
+        assert!(!drawn(&mut screen, 200).contains("SERVICE"));
+        screen.backends = [("db".into(), vec!["sql (paused)".into()])].into();
+        assert!(drawn(&mut screen, 200).contains("sql (paused)"));
         for width in [1, 10, 40] {
             drawn(&mut screen, width);
         }

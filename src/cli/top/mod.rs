@@ -14,6 +14,7 @@ use super::output::Output;
 use super::{Run, seconds};
 use crate::error::{Context as _, Error, Result};
 use crate::observe::host_list;
+use crate::observe::service::Services;
 use crate::observe::stats::Sampler;
 use crate::observe::trace::{self, Spot, Trace};
 use crate::ops::{Context, Purpose};
@@ -23,8 +24,8 @@ const HUNG_UP: i32 = 128 + libc::SIGHUP;
 
 /// Watch what runs on this host, how much it uses, and who talks
 ///
-/// A screen of this host's containers with their addresses, tenants and use, and of the hosts that share
-/// its store. From 100 columns on it has the last minute of each container. It works in any terminal,
+/// A screen of this host's containers with their addresses, tenants, services and use, and of the hosts that
+/// share its store. From 100 columns on it has the last minute of each container. It works in any terminal,
 /// over ssh and without colours (NO_COLOR).
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
@@ -33,7 +34,8 @@ Keys:
   p, Enter   show the way from this host to it, and where it ends
   c m r n    sort by processor, memory, traffic, name
   t          group by tenant, network and VLAN
-  /          show only containers and tenants whose names contain a text; Esc shows all
+  /          show only containers, tenants and services whose names contain a text
+  Esc        show all
   q          leave
 
 Examples:
@@ -95,6 +97,10 @@ impl Top {
                 // The sampler has warned of a store that does not answer.
                 let all = host_list::list(ctx).unwrap_or_default().into_iter();
                 screen.hosts = all.map(|(name, agent)| (name, agent.is_some())).collect();
+            }
+            // A change of health is no event of a link.
+            if sampler.has_asked() || !screen.services.is_empty() {
+                screen.set_services(Services::read(ctx).unwrap_or_default().all, &ctx.host);
             }
             let warnings = ctx.warnings();
             if sampler.has_asked() || !warnings.is_empty() {

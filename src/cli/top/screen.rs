@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
+use crate::observe::service::Service;
 use crate::observe::stats::{Container, Stats};
 
 /// How many looks back the graph of a container goes.
@@ -34,6 +35,9 @@ pub(super) struct Screen {
     pub stats: Option<Stats>,
     /// The hosts that share the store, and whether the agent of each runs.
     pub hosts: BTreeMap<String, bool>,
+    pub services: Vec<Service>,
+    /// The services of each backend of this host, with its state unless it is healthy.
+    pub backends: HashMap<String, Vec<String>>,
     pub sort: Sort,
     pub grouped: bool,
     pub filter: String,
@@ -70,6 +74,8 @@ impl Screen {
             colours,
             stats: None,
             hosts: BTreeMap::new(),
+            services: Vec::new(),
+            backends: HashMap::new(),
             sort: Sort::Processor,
             grouped: false,
             filter: String::new(),
@@ -93,6 +99,23 @@ impl Screen {
             }
         }
         self.staying(|screen| screen.stats = Some(stats));
+    }
+
+    pub fn set_services(&mut self, all: Vec<Service>, host: &str) {
+        self.backends.clear();
+        for service in &all {
+            for backend in service.backends.iter().filter(|one| one.host == host) {
+                let text = match backend.is_healthy() {
+                    true => service.name.to_string(),
+                    false => format!("{} ({})", service.name, backend.state.word()),
+                };
+                self.backends
+                    .entry(backend.target.clone())
+                    .or_default()
+                    .push(text);
+            }
+        }
+        self.services = all;
     }
 
     /// Changes the lines; the chosen container stays chosen wherever it is then.
@@ -124,8 +147,9 @@ impl Screen {
         let all = self.containers();
         let is_shown = |nth: &usize| {
             let one = &all[*nth];
-            let mut tenants = one.interfaces.iter().filter_map(|it| it.tenant.as_ref());
-            one.target.contains(&self.filter) || tenants.any(|name| name.contains(&self.filter))
+            let tenants = one.interfaces.iter().filter_map(|it| it.tenant.as_ref());
+            let mut names = tenants.chain(self.backends.get(&one.target).into_iter().flatten());
+            one.target.contains(&self.filter) || names.any(|name| name.contains(&self.filter))
         };
         let mut shown: Vec<usize> = (0..all.len()).filter(is_shown).collect();
         let weight = |one: &Container| match self.sort {

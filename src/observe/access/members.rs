@@ -150,7 +150,8 @@ impl Member {
     pub fn known_as(&self) -> Vec<Who> {
         let (record, all) = (&self.record, self.record.names());
         let service = record.compose_service();
-        let preferred = service.into_iter().chain(record.own_name());
+        let backed = record.services().map(|it| it.name.as_str());
+        let preferred = service.into_iter().chain(backed).chain(record.own_name());
         let aliases = record.aliases.iter().map(|name| name.as_str());
         let names = preferred
             .chain(aliases)

@@ -20,6 +20,7 @@ use serde::Serialize;
 
 use crate::error::{Error, Result};
 use crate::ops::Context;
+use crate::ops::records::question::Subject;
 use crate::ops::router::mesh;
 use crate::registry::record::decode;
 use crate::registry::{host, keys};
@@ -88,7 +89,7 @@ impl Survey {
         }
         let agents = host::agents(ctx.records.kv()?)?;
         asked.retain(|host| agents.contains_key(host));
-        let (answers, failure) = match ctx.records.ask(&asked, &ctx.interrupt) {
+        let (answers, failure) = match ctx.records.ask(Subject::Denied, &asked, &ctx.interrupt) {
             Ok(answers) => (answers, None),
             Err(error) => (BTreeMap::new(), Some(error)),
         };

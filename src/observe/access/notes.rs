@@ -11,6 +11,7 @@ use super::probes::{self, Probe};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::dns::lookups::{self, Lookups};
+use crate::ops::records::question::Subject;
 use crate::ops::router::{access, lookup};
 use crate::registry::record::{VERSION, encode};
 use crate::router::access::{Direction, Lan, MOST_NOTED, NOTED_AT_ONCE, Noted};
@@ -62,7 +63,8 @@ pub(super) enum Other {
 
 /// Tells the hosts that ask.
 pub fn answer(ctx: &Context) -> Result<()> {
-    ctx.records.answer(encode(&Notes::read(ctx)?.bounded())?)
+    let value = encode(&Notes::read(ctx)?.bounded())?;
+    ctx.records.answer(Subject::Denied, value)
 }
 
 impl Notes {

@@ -39,6 +39,9 @@ pub struct Node {
     pub name: String,
     pub containers: usize,
     pub hosts: BTreeSet<String>,
+    /// The service addresses that lead to its containers, by name.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub services: BTreeSet<String>,
     /// The lists of a service. None allows everything.
     #[serde(rename = "in")]
     pub inbound: Option<String>,
@@ -74,6 +77,7 @@ impl Builder {
                 name: name.to_owned(),
                 containers: 0,
                 hosts: BTreeSet::new(),
+                services: BTreeSet::new(),
                 inbound: None,
                 outbound: None,
             });
@@ -104,6 +108,8 @@ impl Builder {
         let containers = all().map(|it| (it.host(), &it.record.owner.target));
         node.containers = BTreeSet::from_iter(containers).len();
         node.hosts = all().map(|it| it.host().to_owned()).collect();
+        let services = all().flat_map(|it| it.record.services());
+        node.services = services.map(|it| it.name.to_string()).collect();
         node.inbound = all().find_map(|it| Some(it.inbound.as_ref()?.to_string()));
         node.outbound = all().find_map(|it| Some(it.outbound.as_ref()?.to_string()));
     }

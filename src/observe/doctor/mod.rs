@@ -7,6 +7,7 @@ mod firewall;
 mod host;
 mod kinds;
 mod managers;
+mod services;
 mod settings;
 mod setup;
 mod store;
@@ -116,6 +117,7 @@ pub fn examine(given: &HostOptions, root: &Path, interrupt: Interrupt) -> Result
     all.extend(host::neighbours());
     all.extend(uplinks::examine(ctx, has_store));
     all.extend(connections::examine(ctx, has_store));
+    all.extend(services::examine(ctx, has_store));
     let reopen = || settings.context(Purpose::Read, ctx.interrupt.clone());
     all.extend(fabric::examine(ctx, has_store, reopen));
     Ok(all)

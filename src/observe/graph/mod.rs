@@ -4,6 +4,7 @@
 mod fabric;
 pub mod model;
 mod routers;
+mod services;
 mod tunnels;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -11,6 +12,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use super::host_list;
 use super::list::{self, Kernel};
 use super::served::Served;
+use super::service::Services;
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::context::links;
@@ -30,6 +32,7 @@ struct Draft<'a> {
     /// The names of the kernel's bridges.
     bridges: HashSet<String>,
     served: &'a Served,
+    services: &'a Services,
 }
 
 pub fn collect(ctx: &Context) -> Result<Graph> {
@@ -38,7 +41,8 @@ pub fn collect(ctx: &Context) -> Result<Graph> {
         ctx.warn(broken.clone());
     }
     let served = Served::read(ctx)?;
-    let mut draft = Draft::new(ctx, &served)?;
+    let services = Services::read(ctx)?;
+    let mut draft = Draft::new(ctx, &served, &services)?;
     let bridges = bridge::list(ctx)?;
     for bridge in bridges.iter().filter(|bridge| bridge.is_ours()) {
         draft.bridge(&ctx.host, &bridge.link.name, LinkKind::Bridge);
@@ -62,6 +66,7 @@ pub fn collect(ctx: &Context) -> Result<Graph> {
         }
     }
     routers::draw(ctx, &mut draft);
+    services.all.iter().for_each(|one| draft.service(one));
     everything.ports.iter().for_each(|port| draft.port(port));
     let ends = tunnels::ends(ctx, everything.tunnels)?;
     tunnels::draw(&mut draft, &ends);
@@ -96,7 +101,7 @@ fn state(kernel: Kernel) -> State {
 }
 
 impl<'a> Draft<'a> {
-    fn new(ctx: &'a Context, served: &'a Served) -> Result<Self> {
+    fn new(ctx: &'a Context, served: &'a Served, services: &'a Services) -> Result<Self> {
         let up = |up: bool| if up { State::Up } else { State::Down };
         let links = links::list(&mut ctx.host_netlink()?)?;
         let bridges = links.iter().filter(|link| link.is_bridge());
@@ -113,6 +118,7 @@ impl<'a> Draft<'a> {
             links: links.collect(),
             bridges,
             served,
+            services,
         })
     }
 
@@ -243,6 +249,8 @@ impl<'a> Draft<'a> {
             network: network.map(str::to_owned),
             shape: record.shape.as_ref().map(ToString::to_string),
             publish: record.publish.iter().map(ToString::to_string).collect(),
+            services: record.services().map(|it| it.name.to_string()).collect(),
+            backend: self.services.state(&record.owner).map(|it| it.word()),
             ..Edge::plain(EdgeKind::Attachment, &from, "", state)
         };
         edge.to = match (&parent, &record.vlan) {

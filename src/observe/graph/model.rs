@@ -26,6 +26,8 @@ pub enum NodeKind {
     Network,
     /// The way out of a router, or of a bridge with NAT.
     Uplink,
+    /// A tenant's service, in the router of one host.
+    Service,
 }
 
 impl NodeKind {
@@ -50,6 +52,7 @@ impl NodeKind {
             Self::Router => "router",
             Self::Network => "network",
             Self::Uplink => "uplink",
+            Self::Service => "service",
         }
     }
 }
@@ -89,7 +92,7 @@ pub struct Node {
     /// Further details, such as a tunnel's kind and ends.
     pub about: Option<String>,
     pub network: Option<String>,
-    /// Those of a bridge of this host.
+    /// Those of a bridge of this host, or of a service.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
 }
@@ -144,6 +147,12 @@ pub struct Edge {
     /// The published ports of an attachment.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub publish: Vec<String>,
+    /// The services that an attachment is a backend of.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<String>,
+    /// Its state in them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backend: Option<&'static str>,
 }
 
 impl Edge {
@@ -163,7 +172,15 @@ impl Edge {
             network: None,
             shape: None,
             publish: Vec::new(),
+            services: Vec::new(),
+            backend: None,
         }
+    }
+
+    /// Such as `service api: healthy`, for a backend.
+    pub fn backend_text(&self) -> Option<String> {
+        let state = self.backend?;
+        Some(format!("service {}: {state}", self.services.join(", ")))
     }
 }
 

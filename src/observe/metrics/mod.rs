@@ -4,6 +4,7 @@ mod access;
 mod cadvisor;
 mod fabric;
 mod own;
+mod services;
 mod tenants;
 
 use std::sync::Arc;

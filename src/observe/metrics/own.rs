@@ -27,6 +27,7 @@ pub(super) fn write(ctx: &Context, stats: &Stats, text: &mut Text) {
         networks(ctx, text),
         tunnels(ctx, text),
         super::fabric::write(ctx, text),
+        super::services::write(ctx, text),
     ];
     for error in parts.into_iter().filter_map(Result::err) {
         ctx.warn(error.to_string());

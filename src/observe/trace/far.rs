@@ -78,7 +78,7 @@ pub(super) fn destinations(wiring: &Wiring<'_>, to: &Spot, from: &End) -> Result
     }
 }
 
-fn at_address(wiring: &Wiring<'_>, ip: IpAddr, from: &End) -> Result<Destination> {
+pub(super) fn at_address(wiring: &Wiring<'_>, ip: IpAddr, from: &End) -> Result<Destination> {
     let ctx = wiring.ctx;
     let mut all = holders(ctx, ip)?;
     all.retain(|record| wiring.is_meant(from, record, ip));

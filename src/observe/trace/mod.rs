@@ -13,6 +13,7 @@ mod named;
 mod published;
 mod routed;
 mod routes;
+mod service;
 mod tenant;
 mod tunnels;
 mod walls;
@@ -62,7 +63,10 @@ pub struct Trace {
     /// Facts about access lists that the probes do not show.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
-    /// The traces to the name's further addresses.
+    /// The service that the destination is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service: Option<super::service::Service>,
+    /// The traces to the name's further addresses, or to the service's backends.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<Self>,
 }
@@ -156,7 +160,32 @@ struct Walk<'a> {
     may_ping: bool,
 }
 
-impl Walk<'_> {
+impl<'a> Walk<'a> {
+    fn new(
+        wiring: &'a Wiring<'a>,
+        from: &'a End,
+        found: &'a far::Destination,
+        is_any: bool,
+    ) -> Self {
+        Self {
+            ctx: wiring.ctx,
+            wiring,
+            from,
+            to: found.end.as_ref(),
+            far: found.far.as_ref(),
+            is_any,
+            address: found.address,
+            hops: Vec::new(),
+            flow: None,
+            exit: None,
+            if_unanswered: None,
+            router: None,
+            is_proxied: false,
+            is_barred: false,
+            may_ping: true,
+        }
+    }
+
     /// The namespaces on the path, without the host in between.
     fn ends(&self) -> impl Iterator<Item = &End> {
         [Some(self.from), self.to, self.router.as_ref()]
@@ -178,19 +207,45 @@ impl Walk<'_> {
 pub fn trace(ctx: &Context, from: &Spot, to: &Spot, port: Option<u16>) -> Result<Trace> {
     let wiring = Wiring::read(ctx)?;
     let from = far::source(&wiring, from)?;
-    let mut all = Vec::new();
-    for found in far::destinations(&wiring, to, &from)? {
-        ctx.interrupt.check()?;
-        all.push(follow(&wiring, &from, (to, found), port)?);
+    let mut all = service::at_address(&wiring, (&from, to), port)?;
+    if all.is_empty() {
+        all = to_each(&wiring, (&from, to), port)?;
+    }
+    let service = all.iter().find_map(|one| one.service.clone());
+    for one in &mut all {
+        one.service = None;
     }
     all.sort_by_key(|one| one.reached);
     let mut all = all.into_iter();
     let first = all.next();
     let first = first.ok_or_else(|| Error::not_found("the destination has no address"))?;
     Ok(Trace {
+        service,
         others: all.collect(),
         ..first
     })
+}
+
+/// The traces to a destination that is no service's name or address.
+fn to_each(
+    wiring: &Wiring<'_>,
+    (from, to): (&End, &Spot),
+    port: Option<u16>,
+) -> Result<Vec<Trace>> {
+    let (mut all, found) = (Vec::new(), far::destinations(wiring, to, from));
+    for mut found in found.map_err(|error| service::or_foreign(wiring, (from, to), error))? {
+        wiring.ctx.interrupt.check()?;
+        if let (Spot::Host, Some(port)) = (to, port) {
+            found.address = wiring.host_at(from, found.address, port);
+        }
+        let outer = port.map(|port| SocketAddr::new(found.address, port));
+        let shared = outer.map(|outer| service::at_port(wiring, from, outer));
+        match shared.transpose()?.filter(|traces| !traces.is_empty()) {
+            Some(traces) => all.extend(traces),
+            None => all.push(follow(wiring, from, (to, found), port)?),
+        }
+    }
+    Ok(all)
 }
 
 fn follow(
@@ -199,9 +254,6 @@ fn follow(
     (to, mut found): (&Spot, far::Destination),
     port: Option<u16>,
 ) -> Result<Trace> {
-    if let (Spot::Host, Some(port)) = (to, port) {
-        found.address = wiring.host_at(from, found.address, port);
-    }
     let is_host = found.end.as_ref().is_some_and(|end| end.is_host);
     let outer = port
         .filter(|_| is_host)
@@ -210,23 +262,7 @@ fn follow(
     if let Some(published) = &published {
         found.name = published.record.owner.target.to_string();
     }
-    let mut walk = Walk {
-        ctx: wiring.ctx,
-        wiring,
-        from,
-        to: found.end.as_ref(),
-        far: found.far.as_ref(),
-        is_any: matches!(to, Spot::Address(_)),
-        address: found.address,
-        hops: Vec::new(),
-        flow: None,
-        exit: None,
-        if_unanswered: None,
-        router: None,
-        is_proxied: false,
-        is_barred: false,
-        may_ping: true,
-    };
+    let mut walk = Walk::new(wiring, from, &found, matches!(to, Spot::Address(_)));
     let wall = walk.wall(&found.name, port).filter(|_| published.is_none());
     let name = match to {
         Spot::Target(Target::Container(name)) if walk.to.is_none() => Some(name.as_str()),
@@ -256,7 +292,7 @@ fn follow(
     }
     Ok(Trace {
         from: from.name.clone(),
-        to: found.name,
+        to: found.name.clone(),
         source,
         address: found.address,
         reached: stop.is_none(),
@@ -264,6 +300,7 @@ fn follow(
         access: gates.unlisted(stop.is_none()),
         notes: gates.notes(wiring.ctx, stop.is_none()),
         stop,
+        service: None,
         others: Vec::new(),
     })
 }

@@ -17,19 +17,30 @@ pub(super) type Answer = (IpAddr, AttachmentRecord);
 
 /// The answers of the source's tenants, from all hosts.
 pub(super) fn in_tenants(wiring: &Wiring<'_>, name: &str, from: &End) -> Result<Vec<Answer>> {
+    let found = named_in_tenants(wiring, name, from)?;
+    with_records(wiring, found.iter().collect(), from)
+}
+
+/// The addresses of those answers, which may also be a service's.
+pub(super) fn addresses(wiring: &Wiring<'_>, name: &str, from: &End) -> Result<Vec<IpAddr>> {
+    let found = named_in_tenants(wiring, name, from)?;
+    Ok(usable(found.iter().map(|one| one.address).collect(), from))
+}
+
+fn named_in_tenants(wiring: &Wiring<'_>, name: &str, from: &End) -> Result<Vec<Named>> {
     let own = wiring.records_of(from).filter(|own| own.tenant.is_some());
     let own: Vec<_> = own.collect();
     if own.is_empty() {
         return Ok(Vec::new());
     }
-    let (all, mut found) = (Directory::read(wiring.ctx)?, Vec::<&Named>::new());
+    let (all, mut found) = (Directory::read(wiring.ctx)?, Vec::new());
     for record in own {
         let near = record.own_addresses().first().map(|it| it.ip().into());
         let names = all.of(record.tenant.as_ref());
         let more = names.and_then(|names| names.find(name, near));
-        found.extend(more.into_iter().flatten());
+        found.extend(more.into_iter().flatten().cloned());
     }
-    with_records(wiring, found, from)
+    Ok(found)
 }
 
 /// The answers among the networks without a tenant.

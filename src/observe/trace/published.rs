@@ -25,24 +25,37 @@ fn has_port(one: &Publish, port: u16) -> bool {
 
 /// The container's own address and port, if it publishes this port at this address of its host.
 pub(super) fn behind(record: &AttachmentRecord, outer: SocketAddr) -> Option<SocketAddr> {
+    let own = Vec::from_iter(record.own_addresses().iter().map(|held| held.ip()));
+    translated(&record.publish, &own, outer)
+}
+
+/// The same for a container with these ports and addresses.
+pub(super) fn translated(
+    ports: &[Publish],
+    own: &[IpAddr],
+    outer: SocketAddr,
+) -> Option<SocketAddr> {
     let (ip, port) = (outer.ip(), outer.port());
-    let one = record.publish.iter().find(|one| {
+    let one = ports.iter().find(|one| {
         let is_at = one.address.is_none_or(|at| at == ip || at.is_unspecified());
         has_port(one, port) && is_at && one.serves(ip.is_ipv6())
     })?;
-    let mut own = record.own_addresses().into_iter();
-    let own = own.find(|held| held.is_ipv4() == ip.is_ipv4())?;
-    Some(SocketAddr::new(own.ip(), one.port + (port - one.host)))
+    let own = own.iter().find(|held| held.is_ipv4() == ip.is_ipv4())?;
+    Some(SocketAddr::new(*own, one.port + (port - one.host)))
 }
 
 impl Wiring<'_> {
-    /// What an end's connections to this address and port lead to, if that is a published port.
-    pub fn published(&self, from: &End, outer: SocketAddr) -> Option<Published<'_>> {
-        let ip = outer.ip();
+    /// Whether an end's connections to this address get to the published ports of this host.
+    pub fn is_hosts(&self, from: &End, ip: IpAddr) -> bool {
         let tenant = self.tenant_towards(from, ip);
         let is_nearer = !from.is_host && from.link_with(ip).is_some()
             || tenant.is_some_and(|tenant| self.served.with(tenant, ip).is_some());
-        if is_nearer || ip == Ipv6Addr::LOCALHOST || self.host.link_with(ip).is_none() {
+        !is_nearer && ip != Ipv6Addr::LOCALHOST && self.host.link_with(ip).is_some()
+    }
+
+    /// What an end's connections to this address and port lead to, if that is a published port.
+    pub fn published(&self, from: &End, outer: SocketAddr) -> Option<Published<'_>> {
+        if !self.is_hosts(from, outer.ip()) {
             return None;
         }
         self.records.iter().find_map(|record| {

@@ -9,6 +9,7 @@ use super::end::End;
 use crate::error::Result;
 use crate::observe::access::members::Members;
 use crate::observe::served::Served;
+use crate::observe::service::Services;
 use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
 use crate::router::names::{is_member, of_mark};
@@ -26,6 +27,7 @@ pub(super) struct Wiring<'a> {
     pub served: Served,
     /// The containers of all tenants, on all hosts.
     pub members: Members,
+    pub services: Services,
     /// The bridges of Open vSwitch. It may hang, so it is asked once, and only about its own ports.
     switch: OnceCell<Result<Vec<ovsdb::Bridge>>>,
 }
@@ -78,6 +80,7 @@ impl<'a> Wiring<'a> {
             records: found.map(|found| found.records).unwrap_or_default(),
             served: Served::read(ctx).unwrap_or_default(),
             members: Members::read(ctx).unwrap_or_default(),
+            services: Services::read(ctx).unwrap_or_default(),
             switch: OnceCell::new(),
         })
     }

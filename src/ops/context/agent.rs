@@ -59,6 +59,10 @@ pub enum What {
     Released,
     HostJoined,
     HostLeft,
+    HostDrained,
+    HostUndrained,
+    /// A backend of any host has a new state.
+    Backend,
     Warning,
     Failed,
     Contested,
@@ -78,6 +82,13 @@ pub struct Event {
     pub target: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ifname: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
+    /// That of a backend.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub state: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
 }

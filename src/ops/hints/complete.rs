@@ -2,7 +2,7 @@
 
 use crate::ops::Context;
 use crate::ops::context::links;
-use crate::registry::host;
+use crate::registry::{host, keys};
 use crate::router::names::tenant_of;
 use crate::spec::IfName;
 use crate::sys::link::Link;
@@ -24,7 +24,15 @@ pub fn targets(ctx: &Context) -> Vec<String> {
 pub fn ends(ctx: &Context) -> Vec<String> {
     let mut all = targets(ctx);
     all.push("host".to_owned());
+    all.extend(services(ctx));
     all
+}
+
+pub fn services(ctx: &Context) -> Vec<String> {
+    let read = || ctx.records.kv().ok()?.prefix(&keys::of_services()).ok();
+    let found = read().unwrap_or_default().into_iter();
+    let names = found.filter_map(|pair| keys::parse_service(&pair.key));
+    sorted(names.map(|(_, name)| name.to_string()).collect())
 }
 
 /// The named network namespaces, without the tenants' routers.

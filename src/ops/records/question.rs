@@ -1,7 +1,7 @@
 //! Asks the agents of other hosts through the shared store, which is the only thing that all hosts can reach.
 //!
-//! Each host has one key for its question and one for its answer, and both expire. Nothing is written unless somebody
-//! asks. There is one question: what have the access lists denied?
+//! Each host has one key for its question and one for its answer on each [`Subject`], and all expire. Nothing is
+//! written unless somebody asks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc;
@@ -17,25 +17,58 @@ use crate::registry::record::{VERSION, decode, encode};
 use crate::sys::signal::Interrupt;
 use netpipe_store::{Cache, Change, KeyRange, Location, Op, Txn};
 
-/// How long the answers are waited for.
+/// How long the store and the answers are waited for.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// How soon a signal ends that wait.
 const SOON: Duration = Duration::from_millis(100);
 
-/// The lifetime of both keys, in seconds.
+/// The lifetime of the keys, in seconds.
 const TTL: i64 = 15;
+
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum Subject {
+    /// The traffic that the access lists have denied.
+    #[default]
+    Denied,
+    /// The connections of the backends, and the ports that are taken.
+    Services,
+}
+
+impl Subject {
+    pub fn answer_key(self, host: &str) -> Vec<u8> {
+        match self {
+            Self::Denied => keys::answer(host),
+            Self::Services => keys::report(host),
+        }
+    }
+
+    /// A list of services is of use without a host's answer, so it waits less.
+    fn patience(self) -> Duration {
+        match self {
+            Self::Denied => PATIENCE,
+            Self::Services => Duration::from_secs(2),
+        }
+    }
+}
 
 #[derive(Serialize, Deserialize)]
 struct Question {
     version: u32,
+    #[serde(default)]
+    subject: Subject,
     /// The hosts that are to answer.
     hosts: BTreeSet<String>,
 }
 
-/// Whether a key that was just written asks this host.
-pub fn is_for(host: &str, key: &[u8], value: &[u8]) -> bool {
-    keys::is_question(key) && decode::<Question>(key, value).is_ok_and(|it| it.hosts.contains(host))
+/// The subject of a key that was just written, if that is a question to this host.
+pub fn subject_for(host: &str, key: &[u8], value: &[u8]) -> Option<Subject> {
+    let question = keys::is_question(key).then(|| decode::<Question>(key, value))?;
+    let question = question.ok().filter(|it| it.hosts.contains(host));
+    question.map(|it| it.subject)
 }
 
 enum Heard {
@@ -49,6 +82,7 @@ impl Records {
     /// one answer serves all who ask at the same time.
     pub fn ask(
         &self,
+        subject: Subject,
         hosts: &BTreeSet<String>,
         interrupt: &Interrupt,
     ) -> Result<BTreeMap<String, Vec<u8>>> {
@@ -62,7 +96,9 @@ impl Records {
             mark: keys::presence_mark(&self.config.host),
         };
         let cache = Cache::start(location, [KeyRange::prefix(keys::marks())])?;
-        let awaited = hosts.iter().map(|host| (keys::answer(host), host.clone()));
+        let awaited = hosts
+            .iter()
+            .map(|host| (subject.answer_key(host), host.clone()));
         let (awaited, (tell, heard)) = (BTreeMap::from_iter(awaited), mpsc::channel());
         cache.subscribe(move |change, _| match change {
             Change::Listed => drop(tell.send(Heard::Listening)),
@@ -75,6 +111,7 @@ impl Records {
         });
         let question = encode(&Question {
             version: VERSION,
+            subject,
             hosts: hosts.clone(),
         })?;
         let (mut end, mut has_asked) = (Instant::now() + PATIENCE, false);
@@ -83,7 +120,7 @@ impl Records {
             match heard.recv_timeout(SOON) {
                 Ok(Heard::Listening) if !has_asked => {
                     self.post(keys::question(&self.config.host), question.clone())?;
-                    (end, has_asked) = (Instant::now() + PATIENCE, true);
+                    (end, has_asked) = (Instant::now() + subject.patience(), true);
                 }
                 Ok(Heard::Answer(host, value)) => drop(answers.insert(host, value)),
                 _ => {}
@@ -92,8 +129,8 @@ impl Records {
         Ok(answers)
     }
 
-    pub fn answer(&self, value: Vec<u8>) -> Result<()> {
-        self.post(keys::answer(&self.config.host), value)
+    pub fn answer(&self, subject: Subject, value: Vec<u8>) -> Result<()> {
+        self.post(subject.answer_key(&self.config.host), value)
     }
 
     /// Writes a key that is no record. The host's own mark must not move, because the journal lacks this change.

@@ -72,7 +72,8 @@ fn details(node: &Node) -> Vec<String> {
     };
     let lists = [("in", &node.inbound), ("out", &node.outbound)].into_iter();
     let lists = Vec::from_iter(lists.filter_map(summary)).join(", ");
-    let lines = [place, lists].into_iter();
+    let services = node.services.iter().map(|name| format!("service {name}"));
+    let lines = services.chain([place, lists]);
     lines.filter(|line| !line.is_empty()).collect()
 }
 

@@ -35,6 +35,7 @@ fn paths(lines: &str) -> Paths {
         name: word.trim_start_matches(['<', '>']).into(),
         containers: 1,
         hosts: ["h1".into()].into(),
+        services: [].into(),
         inbound: Some("80 from any".into()),
         outbound: None,
     };

@@ -47,6 +47,7 @@ use netpipe_store::local::taken::was_taken;
 use netpipe_store::own_member;
 use print::Printer;
 use remote::Server;
+pub use service::Service;
 use store::{Need, Store};
 
 /// The names that the file of every verb imports.
@@ -139,6 +140,7 @@ impl Verb {
             hex: connect.hex,
             value_only: false,
         };
+        let is_named = !connect.endpoints.is_empty() || connect.discovery_srv.is_some();
         let connect = &or_own_member(connect, global, self.maintains())?;
         if self.has_keys() && connect.endpoints.is_empty() {
             refuse_prefix(global)?;
@@ -162,7 +164,7 @@ impl Verb {
             Self::Barrier(verb) => verb.run(store(Need::Write)?, printer),
             Self::Status(verb) => verb.run(server("status")?, printer),
             Self::Discovery(verb) => verb.run(server("discovery")?, printer),
-            Self::Service(verb) => server("service")?.run(|remote| verb.run(remote, printer)),
+            Self::Service(verb) => verb.run((connect, global), is_named, printer),
             Self::Member(verb) => server("member")?.run(|remote| verb.run(remote, printer)),
             Self::Endpoint(verb) => verb.run(server("endpoint")?, printer),
             Self::MoveLeader(verb) => verb.run(server("move-leader")?, printer),

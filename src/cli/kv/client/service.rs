@@ -9,11 +9,19 @@ use clap::{Args, Subcommand};
 use tokio::sync::Notify;
 
 use super::changes::Changes;
+use super::connect::Connect;
 use super::lease::{AGAIN, keep_alive};
 use super::prelude::*;
+use super::print::Form;
 use super::run::Program;
 use super::session::{Session, Signals, Stop};
+use crate::cli::output::Output;
+use crate::cli::{Global, finish, grammar, service};
+use crate::ops::Purpose;
+use crate::ops::ipam::tenant;
 use crate::registry::announced::{ADDRESSES, key, value};
+use crate::spec::{ServiceName, TenantName};
+use crate::sys::signal::Interrupt;
 use netpipe_store::types::prefix_end;
 use netpipe_store::{Compare, Op, Txn};
 
@@ -25,12 +33,50 @@ struct Place {
     address: String,
 }
 
-/// Announce and find the addresses of services
+/// Show services and their backends; announce and find addresses
 ///
-/// A service is announced below the key services/NAME/, as the resolver of etcd's Go client reads it:
-/// a gRPC client finds it by etcd:///services/NAME.
+/// In a tenant, the label netpipe.service=NAME gives containers one service address. `list` and `show`
+/// describe these services.
+///
+/// Any program can also announce HOST:PORT under a name. That is a key below services/NAME/, as the
+/// resolver of etcd's Go client reads it: a gRPC client finds it by etcd:///services/NAME.
 #[derive(Debug, Subcommand)]
 pub enum Service {
+    /// List the services with their addresses and backends
+    ///
+    /// Each announced address is a line `NAME HOST:PORT`. The tenants' services follow in a table, with a
+    /// row for each backend. With --endpoints, only the announced addresses of those servers are listed.
+    #[command(after_long_help = "\
+JSON:
+  An array. An announced address has only `service` and `address`; a tenant's
+  service has the fields of `netpipe service show`.
+
+Examples:
+  netpipe service list
+  netpipe service list --tenant shop")]
+    List(List),
+    /// Show a service's addresses and ports, and the host, state and connections of each backend
+    ///
+    /// Only a `healthy` backend gets new connections. The other states are `starting`, `unhealthy`, `paused`,
+    /// `stopping`, `stopped`, `drained` and `unreachable`. CONNECTIONS counts a backend's open inbound
+    /// connections, and is `unknown` if the agent of its host does not answer within 2 seconds.
+    #[command(after_long_help = "\
+JSON:
+  service, tenant, network, address, addresses, ports
+  conflicts  host, protocol, port, holder
+  backends   target, host, addresses, state, connections, ports
+
+Examples:
+  netpipe service show api
+  netpipe service show api --tenant shop --json")]
+    Show {
+        /// The name of the service
+        #[arg(value_parser = grammar::<ServiceName>)]
+        name: ServiceName,
+        /// Its tenant, if several have a service of that name
+        #[arg(long, value_name = "NAME")]
+        tenant: Option<TenantName>,
+    },
     /// Announce an address of a service for as long as this program or COMMAND runs
     ///
     /// If the host dies, the address is gone after --ttl.
@@ -39,16 +85,7 @@ Examples:
   netpipe service register shop 10.0.0.5:8080
   netpipe service register shop 10.0.0.5:8080 -- shop-server --port 8080")]
     Register(Register),
-    /// List the services and their addresses
-    #[command(after_long_help = "\
-Example:
-  netpipe service list")]
-    List {
-        /// Only this service
-        #[arg(value_parser = name)]
-        name: Option<String>,
-    },
-    /// Print the addresses of a service, and each that comes or goes
+    /// Print the announced addresses of a service, and each that comes or goes
     #[command(after_long_help = "\
 Example:
   netpipe service watch shop")]
@@ -57,7 +94,7 @@ Example:
         #[arg(value_parser = name)]
         name: String,
     },
-    /// Print one address of a service
+    /// Print one announced address of a service
     ///
     /// Any of them, so that many callers are spread evenly. With COMMAND, it is the address with the
     /// fewest commands at that time; COMMAND has it in SERVICE_ADDRESS.
@@ -73,6 +110,16 @@ Examples:
         #[arg(last = true)]
         command: Vec<OsString>,
     },
+}
+
+#[derive(Debug, Args)]
+pub struct List {
+    /// Only this service
+    #[arg(value_parser = name)]
+    name: Option<String>,
+    /// Only the services of this tenant, and no announced addresses
+    #[arg(long, value_name = "NAME")]
+    tenant: Option<TenantName>,
 }
 
 #[derive(Debug, Args)]
@@ -142,18 +189,103 @@ fn range(prefix: String) -> (Vec<u8>, Vec<u8>) {
 }
 
 impl Service {
-    pub async fn run(self, remote: Remote, printer: Printer<'_>) -> Result<()> {
+    /// `is_named` tells whether the options name servers, which need not have this host's records.
+    pub fn run(
+        self,
+        options: (&Connect, &Global),
+        is_named: bool,
+        printer: Printer<'_>,
+    ) -> Result<()> {
+        let (connect, global) = options;
+        let server = || Server::of(connect, global, "service");
         match self {
-            Self::Register(verb) => verb.run(&remote, printer).await,
-            Self::List { name } => {
-                let prefix =
-                    name.map_or_else(|| ADDRESSES.into(), |name| format!("{ADDRESSES}{name}/"));
-                let found = places(&mut Changes::new(&remote, range(prefix))).await?;
-                printer.print(&found.into_iter().collect::<Vec<_>>())
+            Self::List(list) if is_named && list.tenant.is_none() => {
+                printer.print(&list.announced(options)?)
             }
-            Self::Watch { name } => watch(&remote, &name, printer).await,
-            Self::Resolve { name, command } => resolve(&remote, &name, &command, printer).await,
+            Self::List(list) => list.run(options, printer),
+            Self::Show { name, tenant } => {
+                let as_json = (printer.form == Form::Json).then(|| Output::new(true));
+                let out = as_json.as_ref().unwrap_or(printer.out);
+                let ctx = global.context(Purpose::Report, Interrupt::default())?;
+                finish(ctx, out, |ctx| {
+                    service::show(ctx, &name, tenant.as_ref(), out)
+                })
+            }
+            Self::Register(verb) => {
+                server()?.run(|remote| async move { verb.run(&remote, printer).await })
+            }
+            Self::Watch { name } => {
+                server()?.run(|remote| async move { watch(&remote, &name, printer).await })
+            }
+            Self::Resolve { name, command } => server()?
+                .run(|remote| async move { resolve(&remote, &name, &command, printer).await }),
         }
+    }
+}
+
+impl List {
+    /// A store without a server has none, because they need leases.
+    fn announced(&self, (connect, global): (&Connect, &Global)) -> Result<Vec<Place>> {
+        let Some(access) = connect.access(global)? else {
+            return Ok(Vec::new());
+        };
+        let name = self.name.as_ref();
+        let prefix = name.map_or_else(|| ADDRESSES.into(), |name| format!("{ADDRESSES}{name}/"));
+        let server = Server::new(access, connect.command_timeout)?;
+        let found = server
+            .run(|remote| async move { places(&mut Changes::new(&remote, range(prefix))).await })?;
+        Ok(found.into_iter().collect())
+    }
+
+    /// Without a tenant's service, the output and the errors are those of the announced addresses alone.
+    fn run(self, options: (&Connect, &Global), printer: Printer<'_>) -> Result<()> {
+        let (out, tenant) = (printer.out, self.tenant.as_ref());
+        let ctx = options.1.context(Purpose::Report, Interrupt::default());
+        let found = ctx.and_then(|ctx| {
+            ctx.finish(&|warning| out.warn(warning), |ctx| {
+                if let Some(tenant) = tenant {
+                    tenant::find(ctx, tenant)?;
+                }
+                Ok((
+                    service::find(ctx, self.name.as_deref(), tenant)?,
+                    ctx.records.is_offline(),
+                ))
+            })
+        });
+        let (places, services) = match found {
+            Ok((services, is_offline))
+                if tenant.is_some() || is_offline && !services.is_empty() =>
+            {
+                (Vec::new(), services)
+            }
+            Ok((services, _)) => (self.announced(options)?, services),
+            Err(error) if tenant.is_some() || options.0.access(options.1)?.is_none() => {
+                return Err(error);
+            }
+            Err(error) => {
+                let places = self.announced(options)?;
+                out.warn(&format!("the tenants' services are not listed: {error}"));
+                (places, Vec::new())
+            }
+        };
+        if services.is_empty() {
+            return printer.print(&places);
+        }
+        let announced = places.iter().map(|one| serde_json::json!(json(one)));
+        let all =
+            Vec::from_iter(announced.chain(services.iter().map(|one| serde_json::json!(one))));
+        if out.is_json() {
+            out.json(&all);
+        } else if printer.form == Form::Json {
+            Output::new(true).json_line(&all);
+        } else {
+            if !places.is_empty() {
+                printer.print(&places)?;
+                out.line("");
+            }
+            service::table(&services, out);
+        }
+        Ok(())
     }
 }
 

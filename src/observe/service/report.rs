@@ -1,0 +1,107 @@
+//! The facts about services that only a host's own kernel has, in the form in which it tells other hosts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Context as _, Result};
+use crate::ops::Context;
+use crate::ops::records::question::Subject;
+use crate::ops::router::lookup::open_router;
+use crate::registry::host;
+use crate::registry::keys;
+use crate::registry::record::{AttachmentRecord, Owner, VERSION, decode, encode};
+use crate::spec::TenantName;
+use crate::sys::conntrack;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    version: u32,
+    /// One entry for each backend of the host.
+    pub connections: Vec<Open>,
+}
+
+/// The inbound connections of a backend, whichever address they were made to.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Open {
+    pub owner: Owner,
+    pub open: usize,
+}
+
+impl Report {
+    /// The open connections of all backends of the host.
+    pub fn open(&self) -> usize {
+        let all = self.connections.iter();
+        all.fold(0, |sum, one| one.open.saturating_add(sum))
+    }
+
+    fn read(ctx: &Context) -> Result<Self> {
+        Ok(Self {
+            version: VERSION,
+            connections: connections(ctx)?,
+        })
+    }
+}
+
+/// Counts the connections of this host's backends, with one dump for each router.
+pub(super) fn connections(ctx: &Context) -> Result<Vec<Open>> {
+    let own = ctx.records.kv()?.prefix(&keys::attachments(&ctx.host))?;
+    let backends = own
+        .iter()
+        .filter_map(|pair| AttachmentRecord::backend_at(&pair.key, &pair.value));
+    let (mut routers, mut all) = (BTreeMap::new(), Vec::new());
+    for record in backends {
+        let Some(tenant) = &record.tenant else {
+            continue;
+        };
+        if !routers.contains_key(tenant) {
+            routers.insert(tenant.clone(), in_router(ctx, tenant)?);
+        }
+        let own = record.own_addresses().into_iter();
+        let open = own.filter_map(|held| routers.get(tenant)?.get(&held.ip()));
+        all.push(Open {
+            open: open.sum(),
+            owner: record.owner.clone(),
+        });
+    }
+    Ok(all)
+}
+
+fn in_router(ctx: &Context, tenant: &TenantName) -> Result<BTreeMap<IpAddr, usize>> {
+    let Some(router) = open_router(ctx, tenant)? else {
+        return Ok(BTreeMap::new());
+    };
+    let counted = router.run(conntrack::open_connections)?;
+    counted.or_failed(|| format!("cannot list the connections of tenant `{tenant}`"))
+}
+
+/// Tells the hosts that ask.
+pub fn answer(ctx: &Context) -> Result<()> {
+    let value = encode(&Report::read(ctx)?)?;
+    ctx.records.answer(Subject::Services, value)
+}
+
+/// The reports of these hosts: this host's from its kernel, and the others' from their agents. A host without an
+/// agent is not asked, and one that does not answer in time is missing.
+pub fn report(ctx: &Context, hosts: &BTreeSet<String>) -> Result<BTreeMap<String, Report>> {
+    let (mut all, mut others) = (BTreeMap::new(), hosts.clone());
+    if others.remove(&ctx.host) {
+        all.insert(ctx.host.clone(), Report::read(ctx)?);
+    }
+    if others.is_empty() {
+        return Ok(all);
+    }
+    let agents = host::agents(ctx.records.kv()?)?;
+    others.retain(|host| agents.contains_key(host) && !ctx.records.is_offline());
+    let answers = ctx.records.ask(Subject::Services, &others, &ctx.interrupt);
+    ctx.interrupt.check()?;
+    let answers = answers.inspect_err(|error| tracing::info!(%error, "cannot ask other hosts"));
+    for (host, value) in answers.unwrap_or_default() {
+        if let Ok(report) = decode(&Subject::Services.answer_key(&host), &value) {
+            all.insert(host, report);
+        }
+    }
+    Ok(all)
+}
